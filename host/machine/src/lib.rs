@@ -124,7 +124,7 @@ pub use self::{
     crashes::{Failpoint, Stop, entry_being_applied, mark_skipped, set_entry_being_applied},
     modules::catalog::{MODULES_MAX, NAMES_MAX, UPLOADS_MAX},
     open::{check_database, open, open_or_rebuild, open_with},
-    options::{IDLE_READERS_MAX, MachineOptions, engine_name, is_first_engine, keep_temporary_files_in, rename_engine},
+    options::{MachineOptions, engine_name, is_first_engine, keep_temporary_files_in, rename_engine},
     read::{
         export::Export,
         live::OutsideWindow,

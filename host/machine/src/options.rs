@@ -16,7 +16,7 @@ use crate::crashes::{Failpoint, Stop};
 const SETTINGS: u32 = 6;
 
 /// Default maximum number of idle connections that a machine keeps open for reads.
-pub const IDLE_READERS_MAX: usize = 8;
+const IDLE_READERS_MAX: usize = 8;
 
 /// The name of the engine that computes results on this host. Hosts with equal names compute equal results. The name
 /// contains the versions of Wasmtime and SQLite, the processor that modules are compiled for, and a number that rises

@@ -3,18 +3,15 @@
 use std::sync::Arc;
 
 use telegraft_config::settings::Settings;
-
-use crate::{
-    access::issuers::Issuers,
-    api::Features,
-    backup::Backups,
-    events::{Subscriptions, alarms::Alarms, webhooks::Webhooks},
-    machines::Feature,
-    outgoing::Calls,
-    outside::{client::Client, keys::KeyFile},
-    rollouts::Rollouts,
-    telemetry::http::access::Access,
-};
+use telegraft_server_access::issuers::Issuers;
+use telegraft_server_api::Features;
+use telegraft_server_backups::Backups;
+use telegraft_server_calls::Calls;
+use telegraft_server_cluster::machines::Feature;
+use telegraft_server_events::{alarms::Alarms, subscriptions::Subscriptions, webhooks::Webhooks};
+use telegraft_server_monitoring::access::Access;
+use telegraft_server_outside::{client::Client, keys::KeyFile};
+use telegraft_server_rollouts::Rollouts;
 
 /// Creates all features, in the order in which `telegraft status` shows their problems. Also returns those that the API needs.
 pub fn create(

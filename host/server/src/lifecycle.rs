@@ -12,53 +12,68 @@ use telegraft_config::settings::{LogKind, Settings};
 use telegraft_log::KEEP_DATA;
 use telegraft_ports::{LogWriter, chain};
 use telegraft_proto::internal::{FoundCluster, HostRecord, SnapshotInfo, directory_command::Body};
-use tokio::{
-    net::TcpListener,
-    sync::{mpsc, watch},
-};
-
-use crate::{
-    access::{credentials::Authenticator, guard::Guard},
-    api::{ForOthers, Services, waiting::Waiting, web::Web},
-    backup::{archive::rest::Archiver, restores},
-    features,
-    host::{
-        condition, disk,
-        folder_lock::FolderLock,
-        identity::{Identity, Recovery},
-        migration,
-        state::HostState,
-    },
-    leadership::balance,
-    machines::{Logs, Machines, copies, directory_data, directory_log, engines, follow, sealing},
-    membership::{
-        duplicates,
-        hosts::Hosts,
-        joining::{become_member, check_folder, keep, own_address, record},
-        members,
-        moves::Moves,
-        newcomer::Newcomer,
-    },
-    modules::{instances, unneeded},
-    outside::keys::KeyFile,
+use telegraft_server_access::{credentials::Authenticator, guard::Guard};
+use telegraft_server_api::{ForOthers, Services, waiting::Waiting, web::Web};
+use telegraft_server_backups::archive::rest::Archiver;
+use telegraft_server_base::{
+    disk::diagnosis,
     process::{
-        blame,
-        crashes::{self, Crashes},
         faults::{Fault, Faults, spawn_task},
         priority,
         signals::{Stop, exit_at_once},
         systemd,
     },
-    replica::{Shared, groups::Groups, integrity::damage::Damage, log::LogThread, start, tasks::Pools},
-    routing::forward::Forward,
-    snapshots::{fetch::Fetches, take},
-    telemetry::{guests, http, slow, traces},
-    transport::{
-        connections::{self, Ports},
-        listen::{self, Incoming, bind},
-        peers::{certificate_names, roster::Roster, round_trips},
-    },
+    telemetry::{slow, traces},
 };
+use telegraft_server_cluster::{
+    activations::unneeded,
+    balance,
+    machines::{Logs, Machines, copies, directory_data, directory_log, engines, follow, restores, sealing},
+    membership::{
+        duplicates,
+        hosts::Hosts,
+        joining::{become_member, check_folder, keep, own_address, record},
+        migration,
+        newcomer::Newcomer,
+    },
+    modules::instances,
+    snapshots::take,
+};
+use telegraft_server_member::{
+    calling::{certificate_names, round_trips},
+    folder::{
+        folder_lock::FolderLock,
+        identity::{Identity, Recovery},
+    },
+    host::{condition, state::HostState},
+};
+use telegraft_server_monitoring::{http, samples};
+use telegraft_server_outside::keys::KeyFile;
+use telegraft_server_replica::{
+    Shared,
+    group::{damage::Damage, groups::Groups, moves::Moves},
+    members,
+    messages::roster::Roster,
+    process::{
+        blame,
+        crashes::{self, Crashes},
+    },
+    records::guests,
+    routing::forward::Forward,
+    snapshots::fetch::Fetches,
+    start,
+    tasks::{Pools, log::LogThread},
+};
+use telegraft_server_transport::{
+    connections::{self, Ports},
+    listen::{self, Incoming, bind},
+};
+use tokio::{
+    net::TcpListener,
+    sync::{mpsc, watch},
+};
+
+use crate::features;
 
 /// How long calls under way may take to end when the host is told to stop, after leadership was transferred.
 const STOP_GRACE: Duration = Duration::from_secs(1);
@@ -399,7 +414,7 @@ fn start_telemetry(host: &Arc<HostState>, faults: &Faults) -> anyhow::Result<()>
     slow::set_threshold(host.settings.telemetry.slow_time);
     guests::name_by(host.directory.subscribe());
     spawn_task("round trips", faults.clone(), round_trips::measure(host.clone()));
-    spawn_task("samples", faults.clone(), http::samples::take(host.clone()));
+    spawn_task("samples", faults.clone(), samples::take(host.clone()));
     if let Some(export) = traces::start(&host.settings.telemetry, &host.member.cluster, host.id())? {
         spawn_task("traces", faults.clone(), export);
     }
@@ -464,7 +479,7 @@ async fn hand_over(machines: &Machines) -> bool {
 /// Converts a fault to an error, with a diagnosis of the disk if the disk may be the cause.
 async fn explained(fault: Fault, data_dir: &Path) -> anyhow::Error {
     let of_disk = matches!(fault, Fault::Log(_) | Fault::Machine(_) | Fault::Node(_));
-    let found = if of_disk { disk::diagnose(data_dir).await } else { None };
+    let found = if of_disk { diagnosis::diagnose(data_dir).await } else { None };
     let fault = anyhow::Error::from(fault);
     match found {
         Some(found) => fault.context(found),

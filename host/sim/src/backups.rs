@@ -11,10 +11,10 @@ use telegraft_raft::{Entry, Index, NodeId};
 use crate::{
     clients::{Consistency, PlainRead, get_call, seen_in},
     counts::Counted,
-    fetches::file_fault,
     judge::{Violation, own_fault, violation},
     machine::{
         MachineDisk, RunningMachine,
+        parcel::file_fault,
         wasm::{self, WasmDisk},
     },
     world::World,

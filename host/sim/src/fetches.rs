@@ -17,6 +17,7 @@ use telegraft_raft::{Index, Message, NodeId, Snapshot, SnapshotMeta};
 use crate::{
     counts::Counted,
     judge::{Violation, own_fault},
+    machine::parcel::file_fault,
     process::{Fetch, MachineJob, Process, Running},
     settings::Micros,
     world::{Event, World},
@@ -36,10 +37,6 @@ const ATTEMPT_PAUSE: Micros = 50_000;
 /// How long a fetch waits until the node has taken note of its snapshot, and the interval at which it looks.
 const PASS_TIMEOUT: Micros = 500_000;
 const PASS_INTERVAL: Micros = 10_000;
-
-pub(crate) fn file_fault(error: std::io::Error) -> MachineFault {
-    MachineFault::new("a file of the simulated disk cannot be used").caused_by(error)
-}
 
 /// The snapshots of a node; `None` if its machine has no files.
 pub(crate) fn snapshots_of(process: &Process) -> Option<SnapshotFolder> {

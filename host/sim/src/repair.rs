@@ -9,8 +9,9 @@ use telegraft_raft::NodeId;
 
 use crate::{
     counts::Counted,
-    fetches::{file_fault, snapshots_of},
+    fetches::snapshots_of,
     judge::{Violation, own_fault, violation},
+    machine::parcel::file_fault,
     plan::Harm,
     world::{Event, World},
 };

@@ -170,7 +170,7 @@ pub enum ReadKind {
 pub const CLOCK_DRIFT_PERCENT_MAX: u32 = 10;
 
 /// Ticks by which a voter's real waiting time may be shorter than its election timeout: after a
-/// pause, two ticks come at once, and the third half a tick later (see `server/replica/turn.rs`).
+/// pause, two ticks come at once, and the third half a tick later (see `server/replica/src/tasks/turn.rs`).
 const EARLY_TIMEOUT_TICKS: u32 = 3;
 
 /// Settings of consensus: times (multiples of `tick`) and limits.

@@ -10,7 +10,7 @@ use telegraft_ports::{Machine, MachineFault, Outcome};
 use telegraft_proto::internal::Caller;
 use telegraft_raft::Index;
 
-mod parcel;
+pub(crate) mod parcel;
 pub mod plain;
 pub mod wasm;
 

@@ -12,7 +12,9 @@ use telegraft_machine::{MachineReader, SnapshotFolder, in_files};
 use telegraft_ports::{Digest, MachineFault};
 use telegraft_proto::internal::SnapshotInfo;
 
-use crate::fetches::file_fault;
+pub(crate) fn file_fault(error: std::io::Error) -> MachineFault {
+    MachineFault::new("a file of the simulated disk cannot be used").caused_by(error)
+}
 
 fn damaged() -> MachineFault {
     MachineFault::new("the parcel with a snapshot's files is damaged")

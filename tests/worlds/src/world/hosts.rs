@@ -140,7 +140,7 @@ impl Hosts {
         Ok(host)
     }
 
-    /// Draws a host's thresholds, which no world would reach otherwise (host/server/src/process/simulated.rs).
+    /// Draws a host's thresholds, which no world would reach otherwise (host/server/base/src/process/simulated.rs).
     fn conditions(&self) -> String {
         let conditions = [
             format!("session_entries = {SESSION_ENTRIES}"),

@@ -23,7 +23,7 @@ use super::{
     file::{lacking_in, not_written, note_kept_states, plain},
     records,
 };
-use crate::cli::machine::lifecycle;
+use crate::cli::lifecycle;
 
 /// Deadline of a machine's backup and of its restoration, unless `--timeout` sets another.
 pub const TIMEOUT: Duration = Duration::from_secs(24 * 3600);

@@ -18,7 +18,7 @@ use super::{
     records::NOT_SAVED,
     whole::{self, Options},
 };
-use crate::cli::machine::held::{AlarmHold, Held};
+use crate::cli::held::{AlarmHold, Held};
 
 /// The note of a restore that fails in a new cluster.
 const LACKS_DATA: &str = "the cluster was created, but lacks data";

@@ -51,10 +51,8 @@ use self::{
     whole::Options,
 };
 use crate::cli::{
-    machine::{
-        held::{AlarmHold, Held},
-        lifecycle::{self, replicas},
-    },
+    held::{AlarmHold, Held},
+    lifecycle::{self, replicas},
     many::is_prefix,
     module::compiler::temporary_compiler,
 };

@@ -24,7 +24,7 @@ use super::{
     points::Moment,
     replay::Replay,
 };
-use crate::cli::machine::{held::AlarmHold, lifecycle};
+use crate::cli::{held::AlarmHold, lifecycle};
 
 /// Number of replicas of a restored machine, unless the backup or the user names one. `main` gets more by itself.
 pub const REPLICAS: u32 = 3;

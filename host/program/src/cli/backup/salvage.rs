@@ -29,7 +29,7 @@ use super::{
     file::Backup,
     put::{Wanted, free_name, send},
 };
-use crate::cli::machine::{
+use crate::cli::{
     held::{AlarmHold, Held},
     lifecycle::{self, confirmed},
 };

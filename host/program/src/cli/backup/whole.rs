@@ -29,10 +29,8 @@ use super::{
     records::{self, NOT_SAVED, Report},
 };
 use crate::cli::{
-    machine::{
-        held::{AlarmHold, Held},
-        lifecycle,
-    },
+    held::{AlarmHold, Held},
+    lifecycle,
     many::{Outcomes, Selection, some_of},
     module::compiler::temporary_compiler,
 };

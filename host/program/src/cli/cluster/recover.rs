@@ -10,10 +10,7 @@ use telegraft_cli_base::{
 use telegraft_ports::chain;
 use telegraft_server::recovery::{Found, Survivor};
 
-use crate::cli::{
-    machine::{held::Held, lifecycle::confirmed},
-    serve::SettingArgs,
-};
+use crate::cli::{held::Held, lifecycle::confirmed, serve::SettingArgs};
 
 /// `telegraft cluster recover`
 #[derive(Args, Debug)]

@@ -17,7 +17,7 @@ use telegraft_server::recovery::OldData;
 
 use super::carry_out;
 use crate::cli::{
-    machine::lifecycle::{COPY_TIMEOUT, confirmed},
+    lifecycle::{COPY_TIMEOUT, confirmed},
     serve::SettingArgs,
 };
 

@@ -13,7 +13,7 @@ use telegraft_machine::trial::{ImportError, ImportProblem, ImportReport, Remedy,
 use telegraft_ports::chain;
 use telegraft_proto::v1::MachineInfo;
 
-use crate::cli::{machine::lifecycle, sql::printable};
+use crate::cli::{lifecycle, sql::printable};
 
 /// The failure of writing the temporary files.
 pub fn not_written(error: &(dyn Error + 'static)) -> Failure {

@@ -32,10 +32,8 @@ use tonic::Code;
 use super::findings;
 use crate::cli::{
     backup,
-    machine::{
-        Setting,
-        lifecycle::{self, replicas},
-    },
+    lifecycle::{self, replicas},
+    machine::Setting,
     module::compiler::temporary_compiler,
     sql::printable,
 };

@@ -14,8 +14,10 @@ use telegraft_directory::MAIN_NAME;
 use telegraft_ports::cut;
 use telegraft_proto::v1::{Alarm, AlarmList, ChangeAlarm, ListAlarms, alarms_client::AlarmsClient};
 
-use super::lifecycle::confirmed;
-use crate::cli::many::{self, Done};
+use crate::cli::{
+    lifecycle::confirmed,
+    many::{self, Done},
+};
 
 /// Maximum number of alarms that one call lists, or changes.
 const PAGE: u32 = 1_000;

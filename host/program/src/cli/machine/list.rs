@@ -19,7 +19,7 @@ use telegraft_cli_base::{
 use telegraft_directory::MAIN_NAME;
 use telegraft_proto::v1::{GetReplicas, MachineInfo, ModuleInfo, ReplicaList, monitor_client::MonitorClient};
 
-use super::lifecycle::{HEADINGS, cells, json_of};
+use crate::cli::lifecycle::{HEADINGS, cells, json_of};
 
 /// Number of machines in one request for details: as many as a host allows.
 const BATCH: usize = 100;

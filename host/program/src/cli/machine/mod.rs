@@ -1,4 +1,4 @@
-//! `telegraft machine`: shows a machine's limits, sets them through the log, and shows its history. `lifecycle` creates,
+//! `telegraft machine`: shows a machine's limits, sets them through the log, and shows its history. `cli::lifecycle` creates,
 //! renames and drops machines, takes their snapshots, and rebuilds their data. `template` is `telegraft template`.
 
 mod alarms;
@@ -6,8 +6,6 @@ mod backfills;
 mod calls;
 mod events;
 mod explain;
-pub mod held;
-pub mod lifecycle;
 mod list;
 mod resume;
 mod shrink;
@@ -34,12 +32,12 @@ use self::{
     calls::CallsArgs,
     events::EventsArgs,
     explain::ExplainArgs,
-    lifecycle::{CreateArgs, DropArgs, RebuildArgs, RenameArgs, SnapshotArgs},
     list::ListArgs,
     resume::{ResumeArgs, resume},
 };
 use crate::cli::{
     backup::salvage,
+    lifecycle::{self, CreateArgs, DropArgs, RebuildArgs, RenameArgs, SnapshotArgs},
     many::{self, Done},
 };
 

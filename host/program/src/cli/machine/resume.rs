@@ -8,7 +8,7 @@ use telegraft_cli_base::{connect::Target, failure::Failure, operation::Operation
 use telegraft_directory::MAIN_NAME;
 use telegraft_proto::v1::{ResumeMachine, ResumedMachine};
 
-use super::lifecycle::name_of;
+use crate::cli::lifecycle::name_of;
 
 /// Default time limit. The hosts ask each other twice, and start their replicas again.
 const TIMEOUT: Duration = Duration::from_secs(30);

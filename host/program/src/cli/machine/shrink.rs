@@ -15,8 +15,8 @@ use telegraft_cli_base::{
 use telegraft_directory::MAIN_NAME;
 use telegraft_proto::v1::{MachineFiles, ShrinkMachine, ShrunkMachine};
 
-use super::lifecycle::{COPY_TIMEOUT, name_of};
 use crate::cli::{
+    lifecycle::{COPY_TIMEOUT, name_of},
     many::{self, Done, Selection},
     monitor::each_host,
 };

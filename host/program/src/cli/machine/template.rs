@@ -21,8 +21,9 @@ use telegraft_proto::v1::{
 };
 use tonic::Code;
 
-use super::{LIMITS, Setting as LimitValue, lifecycle::replicas};
+use super::{LIMITS, Setting as LimitValue};
 use crate::cli::{
+    lifecycle::replicas,
     many::{Done, Selection, is_prefix},
     module::Wanted,
     rollout::{shown, watch},

@@ -14,7 +14,8 @@ use telegraft_proto::v1::{CallList, ListCalls, ReleaseCalls, calls_client::Calls
 
 use super::shown::totals_json;
 use crate::cli::{
-    machine::{held::BEFORE_RELEASE, lifecycle::confirmed},
+    held::BEFORE_RELEASE,
+    lifecycle::confirmed,
     many::{Done, Outcomes, Selection, is_prefix, some_of},
 };
 

@@ -15,8 +15,11 @@ use telegraft_cli_base::{
 use telegraft_directory::MAIN_NAME;
 use telegraft_proto::v1::{CallList, CallState, ChangeCalls, ListCalls, calls_client::CallsClient};
 
-use super::{held::Held, lifecycle::confirmed};
-use crate::cli::many::{self, Done, is_prefix};
+use crate::cli::{
+    held::Held,
+    lifecycle::confirmed,
+    many::{self, Done, is_prefix},
+};
 
 /// Maximum number of calls that one request changes.
 const CHANGED_MAX: u64 = 1_000;

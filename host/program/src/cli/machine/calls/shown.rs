@@ -21,7 +21,7 @@ use tonic::Code;
 
 use crate::cli::{
     events::{payload_text, text_or_hex},
-    machine::held::Held,
+    held::Held,
 };
 
 /// Maximum length of a request or a failure in the table, in bytes. `show` has all of it.

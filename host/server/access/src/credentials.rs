@@ -1,0 +1,170 @@
+//! Authentication: from a caller's token or certificate to its identity. Owns the form of tokens, and the file with the
+//! admin token.
+
+use std::{
+    sync::Arc,
+    time::{SystemTime, UNIX_EPOCH},
+};
+
+use anyhow::ensure;
+use base64::{Engine as _, engine::general_purpose::URL_SAFE_NO_PAD};
+use http::{HeaderMap, HeaderValue, header::AUTHORIZATION};
+use sha2::{Digest as _, Sha256};
+use telegraft_config::settings::{AccessSettings, Settings};
+use telegraft_directory::{ADMIN_ROLE, Access};
+use telegraft_proto::internal::{AccessKind, Actor, Identity};
+use telegraft_server_base::refusal::{Cause, Refusal};
+
+use crate::{issuers::Issuers, watched::Watched};
+
+/// The proof of an identity that comes from a client certificate.
+pub const CERTIFICATE_PROOF: &str = "certificate";
+/// The proof of an identity that comes from a token in the directory.
+pub const TOKEN_PROOF: &str = "token";
+/// The beginning of every token that a cluster creates, by which people and scanners for secrets recognize it.
+const TOKEN_PREFIX: &str = "tgt_";
+/// Minimum length of the admin token, in bytes. Nothing but its length keeps it from being guessed.
+const ADMIN_TOKEN_BYTES_MIN: usize = 24;
+
+/// Creates the text of a token, with 256 random bits.
+pub fn new_token() -> String {
+    format!("{TOKEN_PREFIX}{}", URL_SAFE_NO_PAD.encode(rand::random::<[u8; 32]>()))
+}
+
+/// What is kept of a token. Only hashes are compared, so the time of a comparison says nothing about a token.
+pub fn hash(token: &str) -> [u8; 32] {
+    Sha256::digest(token).into()
+}
+
+/// The current time, in microseconds since the Unix epoch.
+pub fn now_us() -> u64 {
+    u64::try_from(SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_micros()).unwrap_or(u64::MAX)
+}
+
+/// What a caller presents. A token takes precedence, so that a gateway with a certificate can pass its users' tokens.
+#[derive(Clone, Default)]
+pub struct Credentials {
+    authorization: Option<HeaderValue>,
+    /// The common name of the connection's verified certificate.
+    certificate: Option<Arc<str>>,
+}
+
+impl Credentials {
+    /// The credentials of a call.
+    pub fn of(headers: &HeaderMap, certificate: Option<&Arc<str>>) -> Self {
+        Self { authorization: headers.get(AUTHORIZATION).cloned(), certificate: certificate.cloned() }
+    }
+
+    /// Whether the caller presents nothing.
+    pub fn is_empty(&self) -> bool {
+        self.authorization.is_none() && self.certificate.is_none()
+    }
+
+    /// The bearer token (RFC 6750, section 2.1).
+    fn token(&self) -> Option<&str> {
+        let (scheme, token) = self.authorization.as_ref()?.to_str().ok()?.split_once(' ')?;
+        scheme.eq_ignore_ascii_case("bearer").then(|| token.trim())
+    }
+
+    /// Whether there is a token that looks like one that a cluster has created.
+    pub fn has_created_token(&self) -> bool {
+        self.token().is_some_and(|token| token.starts_with(TOKEN_PREFIX))
+    }
+}
+
+fn admin_token_hash(text: &str) -> anyhow::Result<[u8; 32]> {
+    let token = text.trim();
+    ensure!(
+        token.len() >= ADMIN_TOKEN_BYTES_MIN && token.bytes().all(|byte| byte.is_ascii_graphic()),
+        "it must have one word of at least {ADMIN_TOKEN_BYTES_MIN} ASCII characters, such as `openssl rand -hex 32` prints"
+    );
+    Ok(hash(token))
+}
+
+/// Finds out who callers are.
+pub struct Authenticator {
+    /// The host's settings of access control.
+    pub settings: AccessSettings,
+    admin_token: Option<Arc<Watched<[u8; 32]>>>,
+    /// The issuers of JWTs.
+    pub issuers: Arc<Issuers>,
+}
+
+impl Authenticator {
+    /// Reads the files that the settings name, and follows their changes and the issuers' keys. Must be called within the
+    /// runtime.
+    ///
+    /// # Errors
+    ///
+    /// Fails if a file cannot be read or has the wrong content.
+    pub fn start(Settings { access, data_dir, .. }: &Settings) -> anyhow::Result<Arc<Self>> {
+        Ok(Arc::new(Self {
+            settings: access.clone(),
+            admin_token: Watched::start(&access.admin_token_file, "access.admin_token_file", admin_token_hash)?,
+            issuers: Arc::new(Issuers::start(access, data_dir)?),
+        }))
+    }
+
+    /// The identity that credentials prove, according to the directory's `records`. `None` for an anonymous caller.
+    ///
+    /// # Errors
+    ///
+    /// Refuses a token that is unknown, revoked or expired. Its holder is never taken for an anonymous caller.
+    pub fn identify(&self, credentials: &Credentials, records: &Access) -> Result<Option<Arc<Identity>>, Refusal> {
+        let refuse = |message: &str| Refusal::new(Cause::Unauthenticated, message);
+        if let Some(token) = credentials.token()
+            && let Some(identity) = self.identify_token(token, records)?
+        {
+            let has_expired = identity.expires_us != 0 && identity.expires_us <= now_us();
+            return if has_expired { Err(refuse("the token has expired: get a new one")) } else { Ok(Some(identity)) };
+        }
+        // An open host ignores credentials that are meant for others, such as a proxy.
+        if credentials.authorization.is_some() && self.settings.required {
+            let is_bearer = credentials.token().is_some();
+            return Err(refuse(if is_bearer {
+                "this host does not know the token"
+            } else {
+                "the metadata `authorization` must be `Bearer TOKEN`"
+            }));
+        }
+        Ok(credentials.certificate.as_deref().map(|name| {
+            let granted = records.get(AccessKind::Certificate, name).map(|record| record.grants.clone());
+            let is_admin = self.settings.admin_certificates.iter().any(|admin| admin == name);
+            let grants = granted.into_iter().flatten().chain(is_admin.then(|| ADMIN_ROLE.to_owned())).collect();
+            identity(name, CERTIFICATE_PROOF, grants, 0)
+        }))
+    }
+
+    /// The JWT whose signature [`Self::identify`] would have to verify, which takes up to a millisecond.
+    pub fn unverified<'a>(&self, credentials: &'a Credentials) -> Option<&'a str> {
+        credentials.token().filter(|token| self.may_be_jwt(token) && self.issuers.verified(&hash(token)).is_none())
+    }
+
+    fn may_be_jwt(&self, token: &str) -> bool {
+        !self.issuers.is_empty() && token.contains('.')
+    }
+
+    /// `None` if the token is of no kind that this host accepts.
+    fn identify_token(&self, token: &str, records: &Access) -> Result<Option<Arc<Identity>>, Refusal> {
+        let (hash, refuse) = (hash(token), |message: &str| Refusal::new(Cause::Unauthenticated, message));
+        if self.admin_token.as_ref().is_some_and(|admin| admin.with(|admin| *admin == hash)) {
+            return Ok(Some(identity(ADMIN_ROLE, "admin-token", vec![ADMIN_ROLE.to_owned()], 0)));
+        }
+        if token.starts_with(TOKEN_PREFIX) {
+            let unknown = || refuse("the token was revoked or rotated, or belongs to another cluster");
+            let record = records.token(&hash).ok_or_else(unknown)?;
+            let is_former = record.key != hash[..];
+            if is_former && record.old_expires_us <= now_us() {
+                return Err(refuse("the token was rotated, and its former secret has expired: use the new one"));
+            }
+            let expires_us = if is_former { record.old_expires_us } else { record.expires_us };
+            return Ok(Some(identity(&record.name, TOKEN_PROOF, record.grants.clone(), expires_us)));
+        }
+        self.may_be_jwt(token).then(|| self.issuers.identify(token, hash)).transpose()
+    }
+}
+
+fn identity(principal: &str, proof: &str, grants: Vec<String>, expires_us: u64) -> Arc<Identity> {
+    let actor = Actor { principal: principal.to_owned(), proof: proof.to_owned(), address: String::new() };
+    Arc::new(Identity { actor: Some(actor), grants, claims: Vec::new(), expires_us })
+}

@@ -1,0 +1,187 @@
+//! The keys that a host fetches from one issuer: when it asks, and what holds while the issuer gives no usable answer.
+//!
+//! It asks at its start, at an interval, and for a JWT with an unknown key (OpenID Connect Core, section 10.1.1). The newest
+//! set is also kept in the data folder, as `issuer-HASH.json`, for a host that starts while the issuer is down. `HASH` is 16
+//! hexadecimal digits that stand for the issuer's settings. The file has the set's text as one JSON string.
+
+use std::{
+    path::{Path, PathBuf},
+    sync::Arc,
+    time::Duration,
+};
+
+use sha2::{Digest as _, Sha256};
+use telegraft_config::settings::IssuerSettings;
+use telegraft_ports::chain;
+use telegraft_server_base::{disk::files::replace_file, process::backoff::Backoff};
+use tokio::{
+    sync::watch,
+    task::spawn_blocking,
+    time::{Instant, sleep, sleep_until, timeout},
+};
+
+use crate::{
+    discovery::Discovery,
+    jwt::{Claimed, Keys, NO_KEY},
+};
+
+/// Minimum time between two fetches that callers cause. Anybody can send a JWT with an unknown key.
+const ASKED_PAUSE: Duration = Duration::from_secs(5);
+/// Maximum time for which a call waits for a fetch. It is less than the first attempt of a client library takes.
+const WAIT_MAX: Duration = Duration::from_millis(1_500);
+/// The pause after the first failure, and the longest one. Each is twice as long as the one before.
+const RETRY_PAUSES: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_secs(30));
+
+/// The keys of one issuer.
+pub struct Fetched {
+    issuer: String,
+    /// The folder and the name of the file with the newest set.
+    file: (PathBuf, String),
+    state: watch::Sender<State>,
+}
+
+#[derive(Default)]
+struct State {
+    keys: Arc<Keys>,
+    /// The text that `keys` were read from. Empty before the first one.
+    text: Arc<str>,
+    /// Why the newest fetch has failed.
+    failure: Option<String>,
+    /// The number of fetches that have begun, and that have ended.
+    begun: u64,
+    ended: u64,
+    /// The number of the newest fetch that a caller has asked for, and when it may begin.
+    asked: Option<(u64, Instant)>,
+}
+
+impl Fetched {
+    /// Starts the task that fetches the keys. Must be called within the runtime.
+    pub fn start(settings: &IssuerSettings, interval: Duration, data_dir: &Path) -> Arc<Self> {
+        let IssuerSettings { issuer, keys_url, audience, .. } = settings;
+        let hash = Sha256::digest(format!("{issuer}\n{keys_url}\n{audience}"));
+        let name = format!("issuer-{:016x}.json", hash.iter().take(8).fold(0, |all, byte| all << 8 | u64::from(*byte)));
+        let state = watch::Sender::new(State::default());
+        let fetched = Arc::new(Self { issuer: issuer.clone(), file: (data_dir.to_owned(), name), state });
+        tokio::spawn(fetched.clone().follow(Discovery::new(settings), interval));
+        fetched
+    }
+
+    /// The keys that are valid now.
+    pub fn keys(&self) -> Arc<Keys> {
+        self.state.borrow().keys.clone()
+    }
+
+    /// Asks for a fetch if no key fits a JWT, and waits for it unless it is too far away.
+    pub async fn ask_for(&self, claimed: &Claimed) {
+        if !self.keys().lack_key_of(claimed) {
+            return;
+        }
+        let (now, mut asked) = (Instant::now(), None);
+        self.state.send_if_modified(|state| {
+            // A fetch that has begun may have missed the key.
+            let is_new = state.asked.is_none_or(|(number, _)| number <= state.begun);
+            if is_new {
+                // If the last time is still ahead, a fetch at its interval has taken the place of that one.
+                let after = |(_, last)| if last > now { last } else { now.max(last + ASKED_PAUSE) };
+                state.asked = Some((state.begun + 1, state.asked.map_or(now, after)));
+            }
+            asked = state.asked.map(|(number, at)| if at < now + WAIT_MAX { number } else { state.begun });
+            is_new
+        });
+        let mut changes = self.state.subscribe();
+        let answered = changes.wait_for(|state| Some(state.ended) >= asked || !state.keys.lack_key_of(claimed));
+        let _ = timeout(WAIT_MAX, answered).await;
+    }
+
+    /// Whether no key fits a JWT, and the issuer has not just confirmed that.
+    pub fn cannot_tell(&self, claimed: &Claimed) -> bool {
+        let state = self.state.borrow();
+        let is_current = state.ended > 0 && state.ended == state.begun && state.failure.is_none();
+        !is_current && state.keys.lack_key_of(claimed)
+    }
+
+    /// What is wrong with the issuer's answers, for an operator.
+    pub fn failure(&self) -> Option<String> {
+        let (state, issuer) = (self.state.borrow(), &self.issuer);
+        match (&state.failure, state.keys.is_empty()) {
+            (Some(why), true) => {
+                Some(format!("JWTs of {issuer} are refused, because its keys cannot be fetched: {why}"))
+            }
+            (Some(why), false) => {
+                Some(format!("the keys of {issuer} cannot be fetched, so its earlier ones stay valid: {why}"))
+            }
+            (None, true) if state.ended > 0 => Some(format!("JWTs of {issuer} are refused, because {NO_KEY}")),
+            (None, _) => None,
+        }
+    }
+
+    /// Starts the task that writes each new set to the data folder.
+    pub fn store(&self) {
+        let (file, mut changes) = (self.file.clone(), self.state.subscribe());
+        tokio::spawn(async move {
+            let mut stored: Arc<str> = Arc::default();
+            while let Ok(text) = changes.wait_for(|state| state.text != stored).await.map(|state| state.text.clone()) {
+                let (folder, name) = file.clone();
+                stored = text.clone();
+                if let Ok(Err(error)) = spawn_blocking(move || replace_file(&folder, &name, &&*text)).await {
+                    tracing::warn!(file = file.1, %error, "cannot store an issuer's keys for the next start");
+                    sleep(RETRY_PAUSES.max()).await;
+                    stored = Arc::default();
+                }
+            }
+        });
+    }
+
+    async fn follow(self: Arc<Self>, discovery: Discovery, interval: Duration) {
+        let (mut changes, mut pauses) = (self.state.subscribe(), RETRY_PAUSES);
+        loop {
+            let pause = if self.fetch(&discovery).await {
+                pauses.reset();
+                interval
+            } else {
+                pauses.pause().min(interval)
+            };
+            let asked = async {
+                let is_asked = |state: &State| state.asked.is_some_and(|(number, _)| number > state.begun);
+                if let Some((_, at)) = changes.wait_for(is_asked).await.ok().and_then(|state| state.asked) {
+                    sleep_until(at).await;
+                }
+            };
+            let _ = timeout(pause, asked).await;
+        }
+    }
+
+    /// Fetches the keys once. Returns whether the issuer has answered with a set.
+    async fn fetch(&self, discovery: &Discovery) -> bool {
+        let reported = self.failure();
+        self.state.send_modify(|state| state.begun += 1);
+        let (set, failure) = match discovery.keys().await {
+            Ok(set) => (Some(set), None),
+            Err(error) => (self.stored().await, Some(chain(&*error))),
+        };
+        let has_answered = failure.is_none();
+        self.state.send_modify(|state| {
+            // The same keys keep the JWTs that they have verified.
+            if let Some((text, keys)) = set.filter(|(text, _)| **text != *state.text) {
+                (state.text, state.keys) = (text.into(), Arc::new(keys));
+            }
+            (state.failure, state.ended) = (failure, state.begun);
+        });
+        match self.failure() {
+            Some(failure) if Some(&failure) != reported.as_ref() => tracing::warn!("{failure}"),
+            None if reported.is_some() => tracing::info!(issuer = self.issuer, "the issuer's keys were fetched again"),
+            _ => {}
+        }
+        has_answered
+    }
+
+    /// The set from before this host's start, if it has no newer one. It counts only after a failure, because the issuer may
+    /// have withdrawn a key meanwhile.
+    async fn stored(&self) -> Option<(String, Keys)> {
+        if !self.state.borrow().text.is_empty() {
+            return None;
+        }
+        let text: String = serde_json::from_slice(&tokio::fs::read(self.file.0.join(&self.file.1)).await.ok()?).ok()?;
+        Keys::parse_any(&text).ok().map(|keys| (text, keys))
+    }
+}

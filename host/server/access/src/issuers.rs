@@ -1,0 +1,134 @@
+//! The issuers whose JWTs this host accepts: which of them a JWT belongs to, where its keys come from, and that no two of
+//! them can name the same principal.
+
+use std::{path::Path, sync::Arc};
+
+use telegraft_config::settings::{AccessSettings, IssuerSettings};
+use telegraft_proto::internal::Identity;
+use telegraft_server_base::refusal::{Cause, Refusal};
+
+use crate::{
+    fetched::Fetched,
+    jwt::{Claimed, Keys},
+    watched::Watched,
+};
+
+/// All issuers of a host's settings.
+#[derive(Default)]
+pub struct Issuers(Vec<Issuer>);
+
+struct Issuer {
+    settings: IssuerSettings,
+    source: Source,
+}
+
+/// Where keys come from. New keys replace the old ones together with the JWTs that those have verified.
+enum Source {
+    File(Arc<Watched<Keys>>),
+    Fetched(Arc<Fetched>),
+}
+
+impl Issuer {
+    fn with_keys<R>(&self, look: impl FnOnce(&Keys) -> R) -> R {
+        match &self.source {
+            Source::File(file) => file.with(look),
+            Source::Fetched(fetched) => look(&fetched.keys()),
+        }
+    }
+
+    fn fetched(&self) -> Option<&Arc<Fetched>> {
+        if let Source::Fetched(fetched) = &self.source { Some(fetched) } else { None }
+    }
+}
+
+impl Issuers {
+    /// Reads the files with keys, and begins to fetch the other keys. Must be called within the runtime.
+    ///
+    /// # Errors
+    ///
+    /// Fails if a file cannot be used, but never because of an issuer's answer.
+    pub fn start(access: &AccessSettings, data_dir: &Path) -> anyhow::Result<Self> {
+        let start = |settings: IssuerSettings| {
+            let key = if settings.name.is_empty() { "access.jwt_keys_file" } else { "access.issuers" };
+            let source = match Watched::start(&settings.keys_file, key, Keys::parse)? {
+                Some(file) => Source::File(file),
+                None => Source::Fetched(Fetched::start(&settings, access.jwt_keys_interval, data_dir)),
+            };
+            Ok(Issuer { settings, source })
+        };
+        access.all_issuers().map(start).collect::<anyhow::Result<_>>().map(Self)
+    }
+
+    /// From now on, keeps the fetched keys in the data folder, which must be this host's own by now.
+    pub fn store_keys(&self) {
+        self.0.iter().filter_map(Issuer::fetched).for_each(|fetched| fetched.store());
+    }
+
+    /// Whether the host accepts no JWTs.
+    pub fn is_empty(&self) -> bool {
+        self.0.is_empty()
+    }
+
+    /// The identity in the JWT with this SHA-256, if a key that is still valid has verified it.
+    pub fn verified(&self, hash: &[u8; 32]) -> Option<Arc<Identity>> {
+        self.0.iter().find_map(|issuer| issuer.with_keys(|keys| keys.verified(hash)))
+    }
+
+    /// If this host lacks the key of a JWT, asks its issuer for newer keys, and waits a short time for them.
+    pub async fn fetch_key_of(&self, jwt: &str) {
+        if let Ok(claimed) = Claimed::by(jwt)
+            && let Ok(issuer) = self.of(&claimed)
+            && let Some(fetched) = issuer.fetched()
+        {
+            fetched.ask_for(&claimed).await;
+        }
+    }
+
+    /// The identity in a JWT whose SHA-256 is `hash`. It may have expired since it was first verified.
+    ///
+    /// # Errors
+    ///
+    /// Refuses a JWT that is not accepted, and one of which this host cannot tell without its issuer.
+    pub fn identify(&self, jwt: &str, hash: [u8; 32]) -> Result<Arc<Identity>, Refusal> {
+        if let Some(known) = self.verified(&hash) {
+            return Ok(known);
+        }
+        let refuse = |why: String| Refusal::new(Cause::Unauthenticated, format!("the JWT is not accepted: {why}"));
+        let claimed = Claimed::by(jwt).map_err(refuse)?;
+        let issuer = self.of(&claimed).map_err(refuse)?;
+        if issuer.fetched().is_some_and(|fetched| fetched.cannot_tell(&claimed)) {
+            // The caller is not authenticated, so it does not learn why.
+            let message = "this host lacks the key of the JWT, and cannot fetch its issuer's keys now (`telegraft status` says \
+                           why): try again, or ask another host";
+            return Err(Refusal::new(Cause::IssuerDown, message));
+        }
+        issuer.with_keys(|keys| keys.identify(jwt, hash, &issuer.settings)).map_err(refuse)
+    }
+
+    /// The issuer that a JWT claims. One `iss` may have settings for several audiences.
+    fn of(&self, claimed: &Claimed) -> Result<&Issuer, String> {
+        let named = || self.0.iter().filter(|issuer| claimed.is_from(&issuer.settings));
+        let Some(issuer) = named().find(|issuer| claimed.is_for(&issuer.settings)).or_else(|| named().next()) else {
+            return Err(match &self.0[..] {
+                [only] => format!("its `iss` is not {:?}", only.settings.issuer),
+                _ => "its `iss` is not one of this host's issuers (access.issuers)".to_owned(),
+            });
+        };
+        // The subjects of the issuer without a name are principals as they are.
+        let prefix = claimed.subject().split_once(':').map(|(prefix, _)| prefix).filter(|prefix| !prefix.is_empty());
+        if issuer.settings.name.is_empty() && self.0.iter().any(|other| Some(&*other.settings.name) == prefix) {
+            return Err("its `sub` begins like the principals of another issuer (access.issuers)".to_owned());
+        }
+        Ok(issuer)
+    }
+
+    /// The issuers whose keys are fetched, each with the reason why the newest attempt has failed, if it has.
+    pub fn fetched(&self) -> impl Iterator<Item = (&IssuerSettings, Option<String>)> {
+        self.0.iter().filter_map(|issuer| Some((&issuer.settings, issuer.fetched()?.failure())))
+    }
+
+    /// What `telegraft status` says.
+    pub fn alarms(&self) -> impl Iterator<Item = String> {
+        self.fetched().filter_map(|(_, failure)| failure)
+    }
+}

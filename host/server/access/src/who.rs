@@ -1,0 +1,222 @@
+//! Authorization: what a caller may do, and what modules, the audit log and other hosts learn of it.
+
+use std::{net::SocketAddr, sync::Arc};
+
+use prost::Message as _;
+use telegraft_config::settings::AccessSettings;
+use telegraft_directory::{ADMIN_ROLE, Access, BUILT_IN_ROLES, Grant, MAIN_NAME, Permission, State};
+use telegraft_ports::cut;
+use telegraft_proto::internal::{AccessKind, Actor, Caller, Identity, caller::Kind};
+use telegraft_server_base::refusal::{Cause, Refusal};
+use telegraft_server_member::host::state::HostState;
+use tonic::{
+    Extensions,
+    metadata::{MetadataMap, MetadataValue},
+};
+
+use crate::credentials::{CERTIFICATE_PROOF, TOKEN_PROOF};
+
+/// Metadata of a call that a host forwards for a client: the client's [`Identity`].
+const IDENTITY_KEY: &str = "telegraft-identity-bin";
+/// Maximum length, in bytes, of a machine's name that a refusal repeats.
+const NAME_BYTES_SHOWN_MAX: usize = 128;
+
+/// Who has made a call.
+#[derive(Clone, Debug)]
+pub enum Who {
+    /// A client. Without an identity it is anonymous.
+    Client {
+        /// What its credentials prove.
+        identity: Option<Arc<Identity>>,
+        /// Where it is connected from, if it is connected to this host.
+        address: Option<SocketAddr>,
+    },
+    /// Another host, for a part of an operation that it has authorized.
+    Host,
+}
+
+/// What a permission is needed for.
+#[derive(Clone, Copy, Debug)]
+pub enum Scope<'a> {
+    /// One machine, by name. An empty name stands for `main`.
+    Machine(&'a str),
+    /// At least one machine, whichever it is.
+    Any,
+    /// The whole cluster.
+    Cluster,
+}
+
+impl Scope<'_> {
+    fn is_within(self, grant: Grant<'_>) -> bool {
+        match self {
+            Self::Machine(name) => grant.covers(if name.is_empty() { MAIN_NAME } else { name }),
+            Self::Any => true,
+            Self::Cluster => grant.machines.is_none(),
+        }
+    }
+}
+
+impl Who {
+    /// A client without credentials.
+    pub const ANONYMOUS: Self = Self::Client { identity: None, address: None };
+
+    /// The caller of a request. It is anonymous unless it was authenticated.
+    pub fn of(extensions: &Extensions) -> Self {
+        extensions.get().cloned().unwrap_or(Self::ANONYMOUS)
+    }
+
+    /// The caller of a request that has arrived on the peer port.
+    pub fn forwarded(metadata: &MetadataMap) -> Self {
+        let Some(value) = metadata.get_bin(IDENTITY_KEY) else { return Self::Host };
+        let identity = value.to_bytes().ok().and_then(|bytes| Identity::decode(bytes).ok());
+        Self::Client { identity: identity.map(Arc::new), address: None }
+    }
+
+    /// Replaces the credentials in a request to another host by what they have proven.
+    pub fn forward(&self, metadata: &mut MetadataMap) {
+        metadata.remove("authorization");
+        metadata.remove_bin(IDENTITY_KEY);
+        if let Self::Client { identity, .. } = self {
+            let identity = Identity { actor: self.actor(), ..identity.as_deref().cloned().unwrap_or_default() };
+            metadata.insert_bin(IDENTITY_KEY, MetadataValue::from_bytes(&identity.encode_to_vec()));
+        }
+    }
+
+    /// What the caller's credentials prove. `None` if it has none.
+    pub fn identity(&self) -> Option<&Identity> {
+        match self {
+            Self::Client { identity, .. } => identity.as_deref().filter(|identity| !proof(identity).is_empty()),
+            Self::Host => None,
+        }
+    }
+
+    /// The caller, for the audit log. `None` for a host.
+    pub fn actor(&self) -> Option<Actor> {
+        let Self::Client { identity, address } = self else { return None };
+        let actor = identity.as_ref().and_then(|identity| identity.actor.clone()).unwrap_or_default();
+        Some(Actor { address: address.map_or(actor.address, |address| address.to_string()), ..actor })
+    }
+
+    /// The caller's own grants, and those of everyone.
+    pub fn grants<'a>(&'a self, settings: &'a AccessSettings) -> impl Iterator<Item = &'a String> {
+        self.identity().into_iter().flat_map(|identity| &identity.grants).chain(&settings.anonymous)
+    }
+
+    /// Whether the caller has a permission, according to a host's `settings` and the directory's `records`.
+    pub fn has(
+        &self,
+        (settings, records): (&AccessSettings, &Access),
+        permission: Permission,
+        scope: Scope<'_>,
+    ) -> bool {
+        let mut grants = self.grants(settings).map(|text| Grant::of(text));
+        !settings.required
+            || matches!(self, Self::Host)
+            || grants.any(|grant| scope.is_within(grant) && records.gives(grant, permission))
+    }
+
+    /// Whether a change of the directory can revoke the caller's identity or its grants. Admins that the settings name do not
+    /// depend on it, so that they can repair a cluster without a majority.
+    pub fn has_stored_credentials(&self, settings: &AccessSettings) -> bool {
+        self.identity().is_some_and(|identity| match proof(identity) {
+            TOKEN_PROOF => true,
+            CERTIFICATE_PROOF => {
+                (settings.required || !identity.grants.is_empty())
+                    && !settings.admin_certificates.iter().any(|admin| admin == principal(identity))
+            }
+            _ => false,
+        })
+    }
+
+    /// Whether the caller's permissions depend on a role that the directory defines.
+    pub fn has_stored_role(&self, settings: &AccessSettings, directory: &State) -> bool {
+        let is_stored = |grant: &String| {
+            let role = Grant::of(grant).role;
+            // A host that is joining has no directory yet.
+            !BUILT_IN_ROLES.iter().any(|(name, _)| *name == role)
+                && (directory.index == 0 || directory.access.get(AccessKind::Role, role).is_some())
+        };
+        settings.required
+            && matches!(self, Self::Client { .. })
+            && self.grants(settings).any(is_stored)
+            && !self.grants(settings).any(|grant| grant == ADMIN_ROLE)
+    }
+
+    /// Whether the caller has a permission for a machine.
+    pub fn may(&self, host: &HostState, permission: Permission, machine: &str) -> bool {
+        let settings = &host.settings.access;
+        !settings.required
+            || self.has((settings, &host.directory.current().access), permission, Scope::Machine(machine))
+    }
+
+    /// Whether the caller has a permission for the whole cluster.
+    pub fn may_everywhere(&self, host: &HostState, permission: Permission) -> bool {
+        self.has((&host.settings.access, &host.directory.current().access), permission, Scope::Cluster)
+    }
+
+    /// Refuses a caller that lacks a permission for a machine. Call this before the machine is looked up, so that the
+    /// refusal does not tell whether it exists.
+    pub fn permit(&self, host: &HostState, permission: Permission, machine: &str) -> Result<(), Refusal> {
+        if self.may(host, permission, machine) {
+            Ok(())
+        } else {
+            Err(self.refusal(permission, Scope::Machine(machine)))
+        }
+    }
+
+    /// Like [`Self::permit`], for a write or a read. Returns the caller as the module sees it; `None` if it is anonymous and
+    /// has no role, or while some host would not understand it.
+    pub fn calling(&self, host: &HostState, permission: Permission, machine: &str) -> Result<Option<Caller>, Refusal> {
+        self.permit(host, permission, machine)?;
+        let grants = self.grants(&host.settings.access).map(|text| Grant::of(text));
+        let here = grants.filter(|grant| Scope::Machine(machine).is_within(*grant));
+        let mut roles: Vec<String> = here.map(|grant| grant.role.to_owned()).collect();
+        let identity = self.identity();
+        if identity.is_none() && roles.is_empty() {
+            return Ok(None);
+        }
+        roles.sort_unstable();
+        roles.dedup();
+        let Some(identity) = identity else { return Ok(Some(Caller { roles, ..Caller::default() })) };
+        let kind = if proof(identity) == CERTIFICATE_PROOF { Kind::Certificate } else { Kind::Token };
+        let (principal, claims) = (principal(identity).to_owned(), identity.claims.clone());
+        Ok(Some(Caller { principal, kind: kind.into(), roles, claims }))
+    }
+
+    /// The refusal of a caller that lacks a permission.
+    pub fn refusal(&self, permission: Permission, scope: Scope<'_>) -> Refusal {
+        let place = match scope {
+            Scope::Machine("") => format!(" for the machine {MAIN_NAME}"),
+            Scope::Machine(name) => format!(" for the machine {:?}", cut(name, NAME_BYTES_SHOWN_MAX)),
+            Scope::Any => String::new(),
+            Scope::Cluster => " for the whole cluster".to_owned(),
+        };
+        let needed = if permission == Permission::Describe {
+            format!("a role{place}")
+        } else {
+            let roles = BUILT_IN_ROLES.iter().filter(|(_, permissions)| permissions.contains(&permission));
+            let roles: Vec<&str> = roles.map(|(name, _)| *name).collect();
+            format!("the permission `{permission}`{place} (roles with it: {})", roles.join(", "))
+        };
+        match self.identity() {
+            Some(identity) => {
+                let message = format!("this call needs {needed}, which {:?} does not have", principal(identity));
+                Refusal::new(Cause::Denied, message)
+            }
+            None => Refusal::new(
+                Cause::Unauthenticated,
+                format!(
+                    "this call needs {needed}: send a token (`authorization: Bearer TOKEN`) or a client certificate"
+                ),
+            ),
+        }
+    }
+}
+
+fn proof(identity: &Identity) -> &str {
+    identity.actor.as_ref().map_or("", |actor| &actor.proof)
+}
+
+fn principal(identity: &Identity) -> &str {
+    identity.actor.as_ref().map_or("", |actor| &actor.principal)
+}

@@ -1,0 +1,93 @@
+//! `telegraft.v1.Telegraft`: writes and reads by method name and bytes.
+
+use std::sync::Arc;
+
+use telegraft_directory::Permission;
+use telegraft_proto::v1::{
+    CallReply, LocateMachine, MachineLocation, ReadCall, StreamCall, WriteCall, telegraft_server::Telegraft,
+};
+use telegraft_server_access::who::Who;
+use telegraft_server_cluster::machines::Machines;
+use telegraft_server_member::calling::identity::is_introduced;
+use telegraft_server_transport::listen::Stopped;
+use tonic::{Request, Response, Status, Streaming};
+
+use super::{
+    first::{self, Missed},
+    stream::{self, Replies},
+};
+use crate::{
+    checks::{
+        admission::{Held, arrived},
+        naming,
+    },
+    request::parts,
+};
+
+/// The gRPC service `telegraft.v1.Telegraft`, for all machines.
+pub struct ClientService {
+    /// The machines that run on this host.
+    pub machines: Arc<Machines>,
+    /// Ends the streams.
+    pub stopped: Stopped,
+}
+
+#[tonic::async_trait]
+impl Telegraft for ClientService {
+    async fn client_request(&self, mut request: Request<WriteCall>) -> Result<Response<CallReply>, Status> {
+        let weight = arrived(&mut request, |call| &mut call.payload)?;
+        let is_forwarded = is_introduced(request.metadata().as_ref());
+        let (who, timeout, call) = parts(request);
+        let caller = who.calling(&self.machines.shared().host, Permission::Write, &call.machine)?;
+        Ok(Response::new(match self.machines.named_for_calls(&call.machine).await {
+            Ok(machine) => machine.write(call, caller, timeout, weight).await?,
+            Err(refusal) => {
+                Box::pin(first::write(&self.machines, Missed { call, refusal, who, is_forwarded, timeout, weight }))
+                    .await?
+            }
+        }))
+    }
+
+    async fn client_query(&self, mut request: Request<ReadCall>) -> Result<Response<CallReply>, Status> {
+        let weight = arrived(&mut request, |call| &mut call.payload)?;
+        let (who, timeout, call) = parts(request);
+        let caller = who.calling(&self.machines.shared().host, Permission::Read, &call.machine)?;
+        Ok(Response::new(
+            self.machines.named_for_calls(&call.machine).await?.read(call, caller, timeout, weight).await?,
+        ))
+    }
+
+    async fn locate(&self, request: Request<LocateMachine>) -> Result<Response<MachineLocation>, Status> {
+        let name = &request.get_ref().machine;
+        let who = Who::of(request.extensions());
+        who.permit(&self.machines.shared().host, Permission::Describe, name)?;
+        let principal = who.actor().unwrap_or_default().principal;
+        let machine = match self.machines.named_for_calls(name).await {
+            Ok(machine) => machine,
+            // Clients ask before they write. The log that their first write begins has no entries yet.
+            Err(unknown) => {
+                self.machines.permit_first_write(&who, name, unknown)?;
+                return Ok(Response::new(MachineLocation { principal, ..MachineLocation::default() }));
+            }
+        };
+        // The index of a host that the others refuse may be from another cluster's log.
+        machine.reads.check_member()?;
+        let leader = machine.host.client_address(machine.group.leader());
+        let index = machine.group.positions.commit.get();
+        Ok(Response::new(MachineLocation { index, leader, origin: machine.origin.clone(), principal }))
+    }
+
+    type ClientStreamStream = Replies;
+
+    async fn client_stream(&self, request: Request<Streaming<StreamCall>>) -> Result<Response<Replies>, Status> {
+        let (renewal, held) = (request.extensions().get().cloned(), Held::of(&request)?);
+        let named = naming::in_metadata(request.metadata().as_ref())?.to_owned();
+        Ok(Response::new(stream::serve(
+            (self.machines.clone(), named),
+            renewal,
+            held,
+            request.into_inner(),
+            self.stopped.clone(),
+        )))
+    }
+}

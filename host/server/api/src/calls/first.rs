@@ -1,0 +1,102 @@
+//! A write whose machine was not found. If it is the first one of a template's machine, the machine is created, and the write
+//! goes to a host that has it. No other write comes here.
+
+use std::time::{Duration, Instant};
+
+use telegraft_directory::{Permission, has_replica};
+use telegraft_proto::{
+    internal::{Call, MachineRecord},
+    v1::{CallReply, WriteCall, stream_call},
+};
+use telegraft_server_access::who::Who;
+use telegraft_server_base::{
+    admission::memory::Weight,
+    refusal::{Cause, INDEX_KEY, ORIGIN_KEY, Refusal},
+};
+use telegraft_server_cluster::machines::{
+    Machines,
+    calls::{check_form, check_session},
+};
+use tonic::Status;
+
+use super::forward::forward;
+
+/// A write, and how it has arrived.
+pub struct Missed {
+    /// The write.
+    pub call: WriteCall,
+    /// Why its machine was not found.
+    pub refusal: Refusal,
+    /// Its caller.
+    pub who: Who,
+    /// Whether another host has forwarded it. Then it is not forwarded again.
+    pub is_forwarded: bool,
+    /// The caller's time limit.
+    pub timeout: Option<Duration>,
+    /// Its weight in the machine's queue.
+    pub weight: Weight,
+}
+
+/// Whether a write could have created the machine with this name, or could create it now.
+pub fn may_be_first(machines: &Machines, name: &str) -> bool {
+    let directory = machines.shared().host.directory.current();
+    directory.creating_template(name).is_some() && directory.machine(name).is_none_or(|record| record.takes_module)
+}
+
+/// Has a first write applied. Any other one gets its refusal.
+pub async fn write(machines: &Machines, missed: Missed) -> Result<CallReply, Status> {
+    let Missed { call, refusal, who, is_forwarded, timeout, weight } = missed;
+    let (host, name) = (&machines.shared().host, &call.machine);
+    if !may_be_first(machines, name) {
+        return Err(refusal.into());
+    }
+    let caller = who.calling(host, Permission::Write, name)?;
+    let deadline = machines.directory().writes.deadline(timeout);
+    // Another first write may have created it meanwhile.
+    let known = host.directory.current().machine(name).map(|record| MachineRecord::clone(record));
+    let (is_new, record) = match known {
+        Some(record) => (matches!(refusal.cause, Cause::NoSuchTarget | Cause::NotCaughtUp), record),
+        None => (true, create(machines, &who, &call, refusal, deadline).await?),
+    };
+    let left = || Some(deadline.saturating_duration_since(Instant::now()));
+    if !has_replica(&record, host.id())
+        && !is_forwarded
+        && let Some(peer) = machines.elsewhere(name, false)
+    {
+        return forward(host.clone(), peer, (who, weight), stream_call::Call::Write(call), left()).await;
+    }
+    let machine = loop {
+        match machines.named_for_calls(name).await {
+            // Many machines that are created at once take turns to start.
+            Err(Refusal { cause: Cause::Stopping, .. })
+                if is_new && machines.will_run(record.group) && Instant::now() < deadline =>
+            {
+                tokio::task::yield_now().await;
+            }
+            found => break found?,
+        }
+    };
+    Ok(machine.write(call, caller, left(), weight).await?)
+}
+
+async fn create(
+    machines: &Machines,
+    who: &Who,
+    call: &WriteCall,
+    unknown: Refusal,
+    deadline: Instant,
+) -> Result<MachineRecord, Refusal> {
+    machines.permit_first_write(who, &call.machine, unknown)?;
+    check_form(&machines.shared().host, &call.method, call.payload.len())?;
+    check_session(&call.client_id, call.request_id)?;
+    if !call.origin.is_empty() {
+        // The dropped machine may have applied this write. A client that knows better starts over, without an origin.
+        let message =
+            "the call's index belongs to a machine that no longer has this name, so the call creates no new one";
+        return Err(Refusal::new(Cause::OtherOrigin, message)
+            .with_metadata(ORIGIN_KEY, "")
+            .with_metadata(INDEX_KEY, 0));
+    }
+    let first = Call { method: call.method.clone(), payload: call.payload.clone() };
+    machines.create_by_write(who, &call.machine, &first, deadline).await
+}

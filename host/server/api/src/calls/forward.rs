@@ -1,0 +1,37 @@
+//! Forwards a single call that this host has read already: one of a stream, whose calls may be for different machines, or a
+//! first write. `relay` forwards all others as they are.
+
+use std::{convert::Infallible, sync::Arc, time::Duration};
+
+use axum::body::Body;
+use telegraft_proto::v1::{CallReply, stream_call::Call, telegraft_client::TelegraftClient};
+use telegraft_server_access::who::Who;
+use telegraft_server_base::admission::memory::Weight;
+use telegraft_server_member::{host::state::HostState, peers::peer::PeerState};
+use tonic::{Request, Status};
+
+use crate::relay::outgoing;
+
+/// Forwards a call to a host that has its machine.
+pub async fn forward(
+    host: Arc<HostState>,
+    peer: Arc<PeerState>,
+    (who, weight): (Who, Weight),
+    call: Call,
+    timeout: Option<Duration>,
+) -> Result<CallReply, Status> {
+    let mut request = Request::new(());
+    request.extensions_mut().insert(who);
+    request.extensions_mut().insert(weight);
+    request.set_timeout(timeout.unwrap_or(host.settings.requests.timeout).min(host.settings.requests.timeout_max));
+    let relay = tower::service_fn(move |request: http::Request<tonic::body::Body>| {
+        let (host, peer) = (host.clone(), peer.clone());
+        async move { Ok::<_, Infallible>(outgoing::send(request.map(Body::new), &peer, &host).await) }
+    });
+    let mut client = TelegraftClient::new(relay).max_decoding_message_size(usize::MAX);
+    let reply = match call {
+        Call::Write(write) => client.client_request(request.map(|()| write)).await,
+        Call::Read(read) => client.client_query(request.map(|()| read)).await,
+    };
+    Ok(reply?.into_inner())
+}

@@ -1,0 +1,330 @@
+//! `ClientStream`: many calls in one stream (docs/clients/streams.md). Owns the limits of a stream, and how it ends.
+//!
+//! One task runs all calls of a stream. It keeps running them while the client reads no replies, so they never hold on to
+//! anything that others wait for. Each call looks up its machine, like a separate call, so a stream outlasts a machine that
+//! is dropped, replaced, rebuilt or moved.
+
+use std::{
+    future::poll_fn,
+    pin::pin,
+    sync::Arc,
+    task::Poll,
+    time::{Duration, Instant},
+};
+
+use bytes::Bytes;
+use futures::{
+    FutureExt as _, Stream, StreamExt as _,
+    stream::{self, BoxStream, FuturesUnordered},
+};
+use parking_lot::Mutex;
+use prost::Message as _;
+use telegraft_directory::Permission;
+use telegraft_proto::v1::{
+    CallFailure, CallReply, ReadCall, StreamCall, StreamReply, WriteCall, stream_call::Call, stream_reply::Outcome,
+};
+use telegraft_server_access::{guard::Renewal, who::Who};
+use telegraft_server_base::{
+    admission::memory::{CALL_BYTES, Charge},
+    refusal::{Cause, Refusal},
+    telemetry::context::Context,
+};
+use telegraft_server_cluster::machines::Machines;
+use telegraft_server_transport::listen::Stopped;
+use tokio::{
+    sync::mpsc,
+    task::{JoinSet, coop::unconstrained, yield_now},
+};
+use tokio_stream::wrappers::ReceiverStream;
+use tonic::{Status, Streaming};
+
+use super::{
+    first::{self, Missed},
+    forward::forward,
+};
+use crate::{
+    checks::{admission::Held, naming},
+    request::oversize,
+};
+
+/// Number of calls that run or whose replies wait, at which a stream is no longer read. Enough to fill several batches of
+/// the log.
+const CALLS_MAX: usize = 1_024;
+/// Size of these calls and replies at which a stream is no longer read, in bytes.
+const BYTES_MAX: usize = 16 << 20;
+/// Minimum size with which a running read counts, in bytes: its reply may be large, and all clients share the queue of reads.
+const READ_BYTES: usize = BYTES_MAX / 128;
+/// Time of reading calls after which other tasks, such as Raft's, get the thread. Small messages may inflate to large calls.
+const TURN_MAX: Duration = Duration::from_millis(1);
+/// Interval of the checks for a client that reads none of its waiting replies.
+const UNREAD_INTERVAL: Duration = Duration::from_secs(30);
+
+/// The stream of replies to a client.
+pub type Replies = BoxStream<'static, Result<StreamReply, Status>>;
+
+/// Replies that were ready together. The transport sends them in one frame.
+type Batch = Vec<Result<StreamReply, Status>>;
+
+/// Serves a stream until the client ends it or the host stops. Without a `renewal`, the client is anonymous. `named` is
+/// the machine in the stream's metadata, or empty.
+pub fn serve(
+    (machines, named): (Arc<Machines>, String),
+    renewal: Option<Renewal>,
+    held: Held,
+    calls: Streaming<StreamCall>,
+    stopped: Stopped,
+) -> Replies {
+    let (replies, batches) = mpsc::channel(1);
+    let outbox =
+        Outbox::new(ReceiverStream::new(batches).flat_map(stream::iter).boxed(), held.account().empty_charge());
+    let (filled, watched, mut tasks) = (outbox.clone(), outbox.clone(), JoinSet::new());
+    tasks.spawn(Context::current().around(async move {
+        let answer = |call| answer((&machines, &named), renewal.as_ref(), &held, call).map(|reply| filled.add(reply));
+        run(calls, answer, replies, stopped, TURN_MAX).await;
+    }));
+    tasks.spawn(async move {
+        loop {
+            tokio::time::sleep(UNREAD_INTERVAL).await;
+            watched.end_if_unread();
+        }
+    });
+    outbox.into_replies(tasks)
+}
+
+/// The replies that the transport has not taken. It does not poll while the client does not read, so a task must free them.
+#[derive(Clone)]
+struct Outbox(Arc<Mutex<Waiting>>);
+
+struct Waiting {
+    replies: Replies,
+    /// The memory of the replies.
+    charge: Charge,
+    answered: u64,
+    taken: u64,
+    /// Whether replies waited at the last check, and none was taken since.
+    is_stalled: bool,
+}
+
+impl Outbox {
+    fn new(replies: Replies, charge: Charge) -> Self {
+        Self(Arc::new(Mutex::new(Waiting { replies, charge, answered: 0, taken: 0, is_stalled: false })))
+    }
+
+    /// Counts a reply that is to be sent. Returns it, or a refusal in its place if the connection has no room for it.
+    fn add(&self, mut reply: StreamReply) -> StreamReply {
+        let (mut waiting, bytes) = (self.0.lock(), reply.encoded_len() as u64);
+        waiting.answered += 1;
+        if bytes <= CALL_BYTES {
+            waiting.charge.force(bytes);
+        } else if let Err(refusal) = waiting.charge.grow(bytes) {
+            reply.outcome = Some(failure(&Refusal::of_dropped_reply(refusal).into()));
+            waiting.charge.force(reply.encoded_len() as u64);
+        }
+        reply
+    }
+
+    /// Replaces the replies by an error if some have waited since the last call, and none was taken.
+    fn end_if_unread(&self) {
+        let mut waiting = self.0.lock();
+        if waiting.is_stalled {
+            let seconds = UNREAD_INTERVAL.as_secs();
+            let message = format!("no reply was read for {seconds} s: the calls without one may have been applied");
+            waiting.replies = stream::iter([Err(Refusal::new(Cause::Deadline, message).into())]).boxed();
+            waiting.charge.shrink(u64::MAX);
+        }
+        waiting.is_stalled = waiting.answered > waiting.taken;
+    }
+
+    /// The stream for the transport. `tasks` end when it is dropped.
+    fn into_replies(self, tasks: JoinSet<()>) -> Replies {
+        Box::pin(stream::poll_fn(move |context| {
+            let (_owned, mut waiting) = (&tasks, self.0.lock());
+            let reply = std::task::ready!(waiting.replies.poll_next_unpin(context));
+            if let Some(Ok(reply)) = &reply {
+                waiting.charge.shrink(reply.encoded_len() as u64);
+            }
+            waiting.taken += 1;
+            waiting.is_stalled = false;
+            Poll::Ready(reply)
+        }))
+    }
+}
+
+/// Reads calls while there is room, and answers every call that it has read, unless the client is gone.
+async fn run<F: Future<Output = StreamReply>>(
+    mut calls: impl Stream<Item = Result<StreamCall, Status>> + Unpin,
+    answer: impl Fn(StreamCall) -> F,
+    replies: mpsc::Sender<Batch>,
+    mut stopped: Stopped,
+    turn_max: Duration,
+) {
+    let (mut running, mut running_bytes) = (FuturesUnordered::new(), 0);
+    let (mut ready, mut ready_bytes) = (Batch::new(), 0);
+    let (mut stopped, mut gone) = (pin!(stopped.changed()), pin!(replies.closed()));
+    let mut end: Option<Result<(), Status>> = None;
+    let mut turn: Option<Instant> = None;
+    while end.is_none() || !running.is_empty() || !ready.is_empty() {
+        let has_room = running.len() + ready.len() < CALLS_MAX && running_bytes + ready_bytes < BYTES_MAX;
+        tokio::select! {
+            biased;
+            // Otherwise the runtime interrupts a large batch, and all its other calls are polled in vain.
+            Some((reply, bytes)) = unconstrained(running.next()) => {
+                running_bytes -= bytes;
+                ready_bytes += StreamReply::encoded_len(&reply);
+                ready.push(Ok(reply));
+            }
+            Ok(place) = replies.reserve(), if !ready.is_empty() => {
+                place.send(std::mem::take(&mut ready));
+                ready_bytes = 0;
+            }
+            _ = &mut stopped, if end.is_none() => {
+                let message = "this host is stopping: send the calls that have no reply to another host";
+                end = Some(Err(Refusal::new(Cause::Stopping, message).into()));
+            }
+            call = calls.next(), if end.is_none() && has_room => match call {
+                Some(Ok(call)) => {
+                    let bytes = counted_bytes(&call);
+                    running_bytes += bytes;
+                    running.push(answer(call).map(move |reply| (reply, bytes)));
+                    if turn.get_or_insert_with(Instant::now).elapsed() >= turn_max {
+                        yield_now().await;
+                        turn = Some(Instant::now());
+                    }
+                }
+                Some(Err(status)) => end = Some(Err(oversize(&status).unwrap_or(status))),
+                None => end = Some(Ok(())),
+            },
+            () = &mut gone => return,
+            // Reached only if nothing is ready, so that the task gives up the thread.
+            () = poll_fn(|_| { turn = None; Poll::<()>::Pending }) => {}
+        }
+    }
+    if let Some(Err(status)) = end {
+        // The client may be gone.
+        let _ = replies.send(vec![Err(status)]).await;
+    }
+}
+
+fn counted_bytes(call: &StreamCall) -> usize {
+    call.encoded_len().max(if matches!(call.call, Some(Call::Read(_))) { READ_BYTES } else { 0 })
+}
+
+async fn answer(
+    (machines, named): (&Machines, &str),
+    renewal: Option<&Renewal>,
+    held: &Held,
+    StreamCall { id, timeout_ms, call }: StreamCall,
+) -> StreamReply {
+    let timeout = (timeout_ms > 0).then(|| Duration::from_millis(timeout_ms.into()));
+    let outcome = match carry_out((machines, named), renewal, held, call, timeout).await {
+        Ok(reply) => Outcome::Reply(reply),
+        Err(status) => failure(&status),
+    };
+    StreamReply { id, outcome: Some(outcome) }
+}
+
+fn failure(status: &Status) -> Outcome {
+    let details = Bytes::copy_from_slice(status.details());
+    Outcome::Failure(CallFailure { code: status.code().into(), message: status.message().to_owned(), details })
+}
+
+async fn carry_out(
+    (machines, named): (&Machines, &str),
+    renewal: Option<&Renewal>,
+    held: &Held,
+    call: Option<Call>,
+    timeout: Option<Duration>,
+) -> Result<CallReply, Status> {
+    let mut call = call.ok_or_else(|| Refusal::bad_call("a call of a stream needs `write` or `read`"))?;
+    let _charge = held.account().charge(CALL_BYTES + call.encoded_len() as u64)?;
+    let (Call::Write(WriteCall { machine, payload, .. }) | Call::Read(ReadCall { machine, payload, .. })) = &mut call;
+    if naming::agreed(named, machine)? != machine {
+        named.clone_into(machine);
+    }
+    held.detach(payload);
+    let weight = held.account().weight();
+    let (Call::Write(WriteCall { machine, .. }) | Call::Read(ReadCall { machine, .. })) = &call;
+    machines.check_directory()?;
+    let who = match renewal {
+        Some(renewal) => renewal.who().await?,
+        None => Who::ANONYMOUS,
+    };
+    let permission = if matches!(call, Call::Write(_)) { Permission::Write } else { Permission::Read };
+    let caller = who.calling(&machines.shared().host, permission, machine)?;
+    if machines.some_are_elsewhere()
+        && let Some(peer) = machines.elsewhere(machine, false)
+    {
+        return forward(machines.shared().host.clone(), peer, (who, weight), call, timeout).boxed().await;
+    }
+    Ok(match (machines.named_for_calls(machine).await, call) {
+        (Ok(calls), Call::Write(write)) => calls.write(write, caller, timeout, weight).await?,
+        (Err(refusal), Call::Write(call)) => {
+            first::write(machines, Missed { call, refusal, who, is_forwarded: false, timeout, weight }).boxed().await?
+        }
+        (calls, Call::Read(read)) => calls?.read(read, caller, timeout, weight).await?,
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use std::cell::Cell;
+
+    use tokio::sync::watch;
+
+    use super::*;
+    use telegraft_server_transport::connections::Port;
+
+    /// Offers endless copies of a call, and reads no replies. Returns how many calls begin while none finishes, and how many
+    /// have begun when all finish.
+    fn begun_without_reading(call: Call, reply_bytes: usize) -> (usize, usize) {
+        let (begun, finished) = (Cell::new(0), Cell::new(0));
+        let (may_finish, stop) = (watch::Sender::new(false), watch::Sender::new(()));
+        let reply = CallReply { payload: vec![0; reply_bytes].into(), ..CallReply::default() };
+        let answer = |_| async {
+            begun.set(begun.get() + 1);
+            may_finish.subscribe().wait_for(|may| *may).await.unwrap();
+            finished.set(finished.get() + 1);
+            StreamReply { id: 0, outcome: Some(Outcome::Reply(reply.clone())) }
+        };
+        let calls = stream::repeat(Ok(StreamCall { call: Some(call), ..StreamCall::default() }));
+        let (replies, unread) = mpsc::channel(1);
+        let mut task = pin!(run(calls, answer, replies, stop.subscribe(), Duration::MAX));
+        assert!(task.as_mut().now_or_never().is_none());
+        let at_once = begun.get();
+        may_finish.send_replace(true);
+        assert!(task.as_mut().now_or_never().is_none());
+        assert_eq!(finished.get(), begun.get(), "calls finish although their replies are not read");
+        assert_eq!(unread.len(), 1);
+        drop(unread);
+        assert!(task.now_or_never().is_some(), "the client is gone");
+        (at_once, begun.get())
+    }
+
+    #[test]
+    fn a_stream_is_read_only_while_it_has_room() {
+        let write = |bytes| Call::Write(WriteCall { payload: vec![0; bytes].into(), ..WriteCall::default() });
+        assert_eq!(begun_without_reading(write(1), 1), (CALLS_MAX, 2 * CALLS_MAX));
+        assert_eq!(begun_without_reading(write(1 << 20), 1), (16, 16 + CALLS_MAX));
+        assert_eq!(begun_without_reading(Call::Read(ReadCall::default()), 1 << 20), (128, 128 + 16));
+    }
+
+    #[test]
+    fn reading_pauses_when_the_turn_is_over() {
+        let (read, stop, (replies, _unread)) = (Cell::new(0), watch::Sender::new(()), mpsc::channel(1));
+        let calls = stream::repeat(Ok(StreamCall::default())).inspect(|_| read.set(read.get() + 1));
+        run(calls, |_| std::future::pending(), replies, stop.subscribe(), Duration::ZERO).now_or_never();
+        assert_eq!(read.get(), 1);
+    }
+
+    #[test]
+    fn a_stream_ends_only_if_waiting_replies_stay_unread() {
+        let charge = Port::new("client", 1).account().empty_charge();
+        let outbox = Outbox::new(stream::repeat(Ok(StreamReply::default())).boxed(), charge);
+        let mut replies = outbox.clone().into_replies(JoinSet::new());
+        for (answered, checks, continues) in [(0, 3, true), (9, 1, true), (9, 1, true), (9, 2, false)] {
+            outbox.0.lock().answered = answered;
+            (0..checks).for_each(|_| outbox.end_if_unread());
+            assert_eq!(replies.next().now_or_never().flatten().unwrap().is_ok(), continues);
+        }
+    }
+}

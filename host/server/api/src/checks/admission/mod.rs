@@ -1,0 +1,166 @@
+//! The first thing that a client's call meets: the bounds of metadata, memory and transfer times
+//! (docs/operating/overload.md). A call counts for its connection from its headers until the transport has sent its reply.
+
+mod reply;
+pub mod request;
+
+use std::sync::Arc;
+
+use axum::{body::Body, extract::Request, response::Response};
+use bytes::Bytes;
+use futures::{FutureExt as _, TryFutureExt as _, future::BoxFuture};
+use http::{HeaderMap, header::CONTENT_TYPE};
+use telegraft_server_base::{
+    admission::{
+        bounds::Bound,
+        memory::{Account, CALL_BYTES, Charge, Weight},
+    },
+    refusal::{Cause, Refusal},
+    status::HEADER_BYTES_EACH,
+};
+use telegraft_server_cluster::modules::descriptors;
+use telegraft_server_transport::listen::Remote;
+use tonic::Status;
+
+use self::{reply::Leaving, request::Arriving};
+
+/// The method that carries many calls.
+const CLIENT_STREAM: &str = "/telegraft.v1.Telegraft/ClientStream";
+/// The beginning of the content types of Connect's streams, whose messages have heads like those of gRPC.
+const CONNECT_STREAM: &[u8] = b"application/connect+";
+/// Metadata of a relayed call whose client's connection is light.
+const LIGHT: &str = "telegraft-light";
+
+/// What a call holds of its connection's memory. It is in the request's extensions.
+#[derive(Clone)]
+pub struct Held {
+    charge: Arc<Charge>,
+    /// Bytes of the charge that do not depend on the call's messages.
+    base: u64,
+}
+
+impl Held {
+    /// What the call of a request holds.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the request has not passed [`admit`].
+    pub fn of<T>(request: &tonic::Request<T>) -> Result<Self, Refusal> {
+        request.extensions().get::<Self>().cloned().ok_or_else(not_counted)
+    }
+
+    /// The account of the call's connection.
+    pub fn account(&self) -> &Arc<Account> {
+        self.charge.account()
+    }
+
+    /// Makes a payload hold no more memory than its length. It is a part of its message, which may be padded or inflated.
+    /// Returns whether it had to be copied.
+    pub fn detach(&self, payload: &mut Bytes) -> bool {
+        let may_hold_more = self.charge.bytes() > self.base + 2 * payload.len() as u64 + CALL_BYTES;
+        if may_hold_more {
+            *payload = Bytes::copy_from_slice(payload);
+        }
+        may_hold_more
+    }
+}
+
+/// Counts only the payload of a call that has arrived, instead of what its message might have needed. Returns the weight of
+/// its connection.
+///
+/// # Errors
+///
+/// Fails if the request has not passed [`admit`].
+pub fn arrived<T>(request: &mut tonic::Request<T>, payload: impl Fn(&mut T) -> &mut Bytes) -> Result<Weight, Refusal> {
+    let held = request.extensions_mut().remove::<Held>().ok_or_else(not_counted)?;
+    let payload = payload(request.get_mut());
+    if held.detach(payload) {
+        held.charge.shrink(held.charge.bytes().saturating_sub(held.base + payload.len() as u64));
+    }
+    Ok(held.account().weight())
+}
+
+/// Tells the host to which a call is relayed whether its client's connection is light.
+pub fn pass_weight_on(request: &mut http::request::Parts) {
+    request.headers.remove(LIGHT);
+    // A call out of a stream has only the weight.
+    let of_held = || request.extensions.get::<Held>().map(|held| held.account().weight());
+    if request.extensions.get::<Weight>().copied().or_else(of_held) == Some(Weight::Light) {
+        request.headers.insert(LIGHT, http::HeaderValue::from_static("1"));
+    }
+}
+
+fn not_counted() -> Refusal {
+    Refusal::defect("the call belongs to no connection: this is a bug in Telegraft; please report it")
+}
+
+/// The account of the connection over which a request came.
+///
+/// # Errors
+///
+/// Fails if it came over none.
+pub fn account_of(extensions: &http::Extensions) -> Result<&Arc<Account>, Refusal> {
+    extensions.get::<Remote>().map(Remote::account).ok_or_else(not_counted)
+}
+
+/// Runs a call within the bounds, or refuses it. `message_bytes_max` is the size to which a message may be inflated.
+pub async fn admit<F: Future<Output = Response>>(
+    message_bytes_max: u64,
+    mut request: Request,
+    next: impl FnOnce(Request) -> F,
+) -> Response {
+    let held = match count(&request) {
+        Ok(held) => held,
+        Err(refusal) => return Status::from(refusal).into_http(),
+    };
+    let path = request.uri().path();
+    let carries_calls = path == CLIENT_STREAM;
+    let may_last = carries_calls || descriptors::is_reflection(path);
+    let message_bytes_max =
+        if descriptors::is_health(path) { descriptors::HEALTH_MESSAGE_BYTES_MAX as u64 } else { message_bytes_max };
+    request.extensions_mut().insert(held.clone());
+    let request =
+        request.map(|body| Body::new(Arriving::new(body, held.charge.clone(), Some(message_bytes_max), may_last)));
+    let response = next(request).await;
+    response.map(|body| Body::new(Leaving::new(body, held.charge.clone(), !carries_calls)))
+}
+
+/// The response to a request in another protocol than gRPC.
+type Translated<E> = BoxFuture<'static, Result<http::Response<tonic::body::Body>, E>>;
+
+/// Counts the bodies of a request in another protocol than gRPC, which its translation buffers. The call that stands for the
+/// request passes [`admit`], which checks everything else.
+pub fn translated<E: 'static>(
+    request: http::Request<tonic::body::Body>,
+    answer: impl FnOnce(http::Request<tonic::body::Body>) -> Translated<E>,
+) -> Translated<E> {
+    let Ok(account) = account_of(request.extensions()) else { return answer(request) };
+    let (arriving, leaving) = (Arc::new(account.empty_charge()), Arc::new(account.empty_charge()));
+    let is_stream = request.headers().get(CONTENT_TYPE).is_some_and(|kind| kind.as_bytes().starts_with(CONNECT_STREAM));
+    let counted = |body| tonic::body::Body::new(Arriving::new(Body::new(body), arriving, is_stream.then_some(0), true));
+    let count = |body| tonic::body::Body::new(Leaving::new(Body::new(body), leaving, false));
+    answer(request.map(counted)).map_ok(|response| response.map(count)).boxed()
+}
+
+/// The size of headers as HTTP/2 counts it, in bytes.
+pub fn header_bytes(headers: &HeaderMap) -> u64 {
+    headers.iter().map(|(name, value)| (name.as_str().len() + value.len() + HEADER_BYTES_EACH) as u64).sum()
+}
+
+/// Checks the size of a call's metadata, and counts the call for its connection.
+fn count(request: &Request) -> Result<Held, Refusal> {
+    let account = account_of(request.extensions())?;
+    let bytes = header_bytes(request.headers());
+    let max = account.bounds().settings.metadata_bytes_max;
+    // A host that forwards a call has checked it, and adds its own metadata.
+    if bytes > max && !account.is_peer() {
+        let message =
+            format!("the metadata has {bytes} bytes, at most {max} are allowed (overload.metadata_bytes_max)");
+        return Err(account.bounds().refuse(Bound::Metadata, Cause::BadCall, message));
+    }
+    let target = request.uri().path_and_query().map_or(0, |target| target.as_str().len());
+    let base = CALL_BYTES + bytes + target as u64;
+    // All clients of another host share one connection. The light ones must not be refused for what the others hold.
+    let apart = (account.is_peer() && request.headers().contains_key(LIGHT)).then(|| account.apart());
+    Ok(Held { charge: Arc::new(apart.as_ref().unwrap_or(account).call(base)?), base })
+}

@@ -1,0 +1,189 @@
+//! The check that every call to the client port passes first. Owns the permission that each method needs.
+//!
+//! It authenticates the caller, and refuses one that lacks the method's permission for every machine, before the request is
+//! read. A method about one machine checks again when it has read the machine's name.
+
+use axum::{
+    extract::{Request, State},
+    middleware::Next,
+    response::Response,
+};
+use telegraft_directory::Permission::{
+    self, Access, Audit, Backup, Describe, Hosts, Inspect, Machines, Modules, Read, Repair, Restore, Sql, Write,
+};
+use telegraft_proto::MACHINE_METADATA;
+use telegraft_server_access::{
+    credentials::Credentials,
+    guard::{Guard, Proven},
+    who::{Scope, Who},
+};
+use telegraft_server_base::refusal::{Cause, Refusal};
+use telegraft_server_cluster::modules::descriptors;
+use telegraft_server_transport::listen::Remote;
+
+/// What a method needs.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Need {
+    /// Nothing. Credentials are not examined.
+    Public,
+    /// Credentials that are valid, or none.
+    Valid,
+    /// A permission for the machine that is called. Nothing is audited.
+    Call(Permission),
+    /// A role for the machine in the metadata, whose module decides whether the call is a write or a read.
+    OfModule,
+    /// Like [`Self::Call`], for each call of a stream.
+    Stream,
+    /// `Read` or `Sql` for the machine, depending on the request.
+    Watch,
+    /// A permission for the machines that the request names, or that the reply shows.
+    OfMachine(Permission),
+    /// A permission for the whole cluster.
+    OfCluster(Permission),
+}
+
+/// What a method of Telegraft's own API needs. `None` if there is no such method.
+fn need_of_own(method: &str) -> Option<Need> {
+    use Need::{OfCluster, OfMachine};
+    Some(match method.split_once('/')? {
+        ("Telegraft", "ClientRequest") => Need::Call(Write),
+        ("Telegraft", "ClientQuery") => Need::Call(Read),
+        ("Telegraft", "Locate") => Need::Call(Describe),
+        ("Telegraft", "ClientStream") => Need::Stream,
+        ("Modules", "Describe") => OfMachine(Describe),
+        ("Modules", "List") | ("Machines", "List" | "Limits" | "History") | ("Cluster", "Status" | "Hosts") => {
+            OfMachine(Inspect)
+        }
+        ("Modules", "Upload" | "Activate" | "DryRun" | "Rehearse" | "Rollback" | "Remove" | "Prune") => {
+            OfMachine(Modules)
+        }
+        ("Machines", "Create" | "Drop" | "Rename" | "SetLimits" | "Snapshot" | "Shrink" | "Rebuild" | "Resume")
+        | ("Cluster", "TransferLeader") => OfMachine(Machines),
+        ("Rollouts", "Start" | "Revert" | "Change") => OfMachine(Modules),
+        // They show the rollouts for which the caller has `Inspect` or `Modules`.
+        ("Rollouts", "Get" | "List") => OfMachine(Describe),
+        ("Machines", "DefaultLimits") => OfCluster(Inspect),
+        ("Machines", "SetDefaultLimits") => OfCluster(Machines),
+        ("Alarms" | "Calls", "List") => OfMachine(Inspect),
+        ("Alarms", "Change") | ("Calls", "Retry" | "Cancel" | "Release") => OfMachine(Machines),
+        ("Machines", "Backup" | "Survivor" | "Salvage") => OfMachine(Backup),
+        ("Machines", "Restore") => OfMachine(Restore),
+        ("Machines", "Select") | ("Exports", "Export") => OfMachine(Sql),
+        ("Data", "Change" | "DryRun" | "Progress" | "Import") => OfMachine(Repair),
+        ("Cluster", "Init" | "ChangeHost" | "Balance") => OfCluster(Hosts),
+        ("Events", "Watch") => Need::Watch,
+        ("Events", "Settings") => OfMachine(Inspect),
+        ("Events", "Configure") => OfMachine(Machines),
+        ("Monitor", "Logs" | "Replicas") => OfMachine(Inspect),
+        ("Monitor", "Entries" | "Explain") => OfMachine(Sql),
+        // The messages of failures are a machine's data.
+        ("Monitor", "Journal") => OfCluster(Sql),
+        ("Monitor", "Activity" | "Diagnose" | "Samples") => OfCluster(Inspect),
+        ("Access", "WhoAmI") => Need::Valid,
+        ("Access", "CreateToken" | "RotateToken" | "Set" | "Remove" | "List") => OfCluster(Access),
+        // A webhook has hosts call any address, and sends a machine's events there.
+        ("Webhooks", "Create" | "Update" | "Remove") => OfCluster(Access),
+        ("Webhooks", "List") => OfCluster(Inspect),
+        ("Settings", "Get" | "GetOfPrefix") => OfMachine(Inspect),
+        ("Settings", "Change" | "ChangeOfPrefix" | "Wait") => OfMachine(Machines),
+        ("Templates", "List") => OfMachine(Inspect),
+        // Its module needs `modules`, and its other parts `machines`.
+        ("Templates", "Set") => OfMachine(Describe),
+        ("Templates", "Drop") => OfMachine(Machines),
+        // A destination opens the hosts' network to a module.
+        ("Destinations", "Allow" | "Remove") | ("Secrets", "Set" | "Remove" | "Reencrypt") => OfCluster(Access),
+        ("Destinations" | "Secrets", "List") => OfCluster(Inspect),
+        ("Records", "Save" | "Restore") => OfCluster(Access),
+        ("Access", "Audit") => OfCluster(Audit),
+        _ => return None,
+    })
+}
+
+fn need(path: &str) -> Need {
+    match path.strip_prefix("/telegraft.v1.") {
+        // A method that was forgotten above is only for admins.
+        Some(method) => need_of_own(method).unwrap_or(Need::OfCluster(Access)),
+        // Load balancers and orchestrators send no credentials.
+        None if descriptors::is_health(path) => Need::Public,
+        None if descriptors::is_reflection(path) => Need::Call(Describe),
+        None => Need::OfModule,
+    }
+}
+
+/// Checks a call, and adds [`Who`] has made it to its extensions. Returns what this host has verified, if anything.
+pub async fn admit(guard: &Guard, request: &mut Request) -> Result<Option<Proven>, Refusal> {
+    let need = need(request.uri().path());
+    if need == Need::Public {
+        return Ok(None);
+    }
+    let mut proven = None;
+    // Only the peer port adds this before the guard sees a call.
+    let who = if let Some(forwarded) = request.extensions().get::<Who>().cloned() {
+        guard.confirm_roles(&forwarded).await?;
+        forwarded
+    } else {
+        let remote = request.extensions().get::<Remote>();
+        let credentials = Credentials::of(request.headers(), remote.and_then(Remote::certificate_name));
+        if !guard.settings().required
+            && credentials.is_empty()
+            && matches!(need, Need::Call(_) | Need::OfModule | Need::Stream | Need::Watch)
+        {
+            return Ok(None);
+        }
+        let who = guard.authenticate(&credentials, remote.map(Remote::address)).await?;
+        if need == Need::Stream {
+            request.extensions_mut().insert(guard.renewal(credentials));
+        } else if matches!(need, Need::OfModule | Need::Watch) {
+            proven = Some(guard.proven(credentials, who.clone()));
+        }
+        request.extensions_mut().insert(who.clone());
+        who
+    };
+    let (permission, scope) = match need {
+        Need::Public | Need::Valid => return Ok(None),
+        Need::OfModule => {
+            let machine = request.headers().get(MACHINE_METADATA).and_then(|name| name.to_str().ok());
+            (Describe, Scope::Machine(machine.unwrap_or_default()))
+        }
+        Need::Stream | Need::Watch => (Describe, Scope::Any),
+        Need::Call(permission) | Need::OfMachine(permission) => (permission, Scope::Any),
+        Need::OfCluster(permission) => (permission, Scope::Cluster),
+    };
+    guard.check(&who, permission, scope).map(|()| proven)
+}
+
+/// Checks a call to a host that has no directory yet.
+pub async fn without_cluster(
+    State(guard): State<Guard>,
+    mut request: Request,
+    next: Next,
+) -> Result<Response, Refusal> {
+    let has_token = Credentials::of(request.headers(), None).has_created_token();
+    match admit(&guard, &mut request).await {
+        // Its holder must not conclude that the token is wrong.
+        Err(_) if guard.settings().required && has_token => Err(Refusal::new(
+            Cause::NoCluster,
+            "this host is starting or belongs to no cluster yet, so it knows only the admins in its settings",
+        )),
+        Err(refusal) if guard.settings().required => Err(refusal),
+        _ => Ok(next.run(request).await),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use prost_reflect::DescriptorPool;
+
+    use super::*;
+
+    #[test]
+    fn every_method_has_a_need() {
+        let pool = DescriptorPool::decode(telegraft_proto::v1::FILE_DESCRIPTOR_SET).unwrap();
+        for method in pool.services().flat_map(|service| service.methods().collect::<Vec<_>>()) {
+            let name = format!("{}/{}", method.parent_service().name(), method.name());
+            assert!(need_of_own(&name).is_some(), "{name}");
+        }
+        assert_eq!(need("/telegraft.v1.Cluster/Later"), Need::OfCluster(Access));
+        assert_eq!(need("/grpc.health.v1.Health/Other"), Need::OfModule);
+    }
+}

@@ -1,0 +1,178 @@
+//! Which machine a call is for. A call names it in the metadata `telegraft-machine`, in a field of its message, or in both.
+//! Owns the rule that all of these must agree, and that `main` is meant only if there is none.
+//!
+//! The name in the metadata is written into the message before a service reads it. So the host's own services, and the
+//! hosts to which a call is relayed, need look only at the field.
+
+use std::{collections::HashMap, sync::LazyLock};
+
+use axum::{body::Body, extract::Request, response::Response};
+use bytes::{Bytes, BytesMut};
+use futures::{StreamExt as _, TryStreamExt as _, stream};
+use http::HeaderMap;
+use telegraft_config::settings::Settings;
+use telegraft_ports::cut;
+use telegraft_proto::MACHINE_METADATA;
+use telegraft_server_base::refusal::Refusal;
+use telegraft_server_cluster::modules::{descriptors, fields::text_field};
+use tonic::Status;
+
+use crate::{
+    codec::{
+        compression::GRPC_ENCODING,
+        frames::{PLAIN, framed, put_frame},
+        unary,
+    },
+    request::{message_bytes_max, oversize},
+};
+
+/// The services of the host itself. All others belong to modules, but for reflection, which also describes these.
+const OF_HOSTS: [&str; 2] = ["/telegraft.v1.", "/grpc.health."];
+/// The service whose messages have payloads, and their size limit.
+const WITH_PAYLOADS: &str = "/telegraft.v1.Telegraft/";
+/// The methods that have the name of an existing machine in the field `name`. All others have it in `machine`.
+const BY_NAME: [(&str, Use); 5] = [
+    ("/telegraft.v1.Machines/Survivor", Use::Here),
+    ("/telegraft.v1.Machines/Salvage", Use::Here),
+    ("/telegraft.v1.Machines/Rebuild", Use::Here),
+    ("/telegraft.v1.Machines/Drop", Use::Explicit),
+    ("/telegraft.v1.Machines/Rename", Use::Explicit),
+];
+/// The method whose field is [`Use::Optional`].
+const OF_ONE_HOST: &str = "/telegraft.v1.Monitor/Replicas";
+/// Maximum length of a name that a refusal repeats, in bytes. No machine has a longer one.
+const NAME_BYTES_SHOWN_MAX: usize = 128;
+
+/// What a method does with the machine that it names.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Use {
+    /// It calls any replica.
+    Replica,
+    /// It is about the replica on the host that is called.
+    Here,
+    /// It takes the name away from the machine, so metadata that was set for all calls must not choose it.
+    Explicit,
+    /// It is about the host that is called, unless its field asks for a host with a replica. The metadata does not count.
+    Optional,
+}
+
+/// For the path of each of the host's own methods that name a machine: the number of that field, and its use.
+static FIELDS: LazyLock<HashMap<String, (u32, Use)>> = LazyLock::new(|| {
+    let with_field = descriptors::methods().into_iter().filter_map(|(name, method)| {
+        let path = format!("/{name}");
+        let by_name = BY_NAME.iter().find(|(listed, _)| *listed == path);
+        let usual = if path == OF_ONE_HOST { Use::Optional } else { Use::Replica };
+        let (field, used) = by_name.map_or(("machine", usual), |(_, used)| ("name", *used));
+        Some((path, (method.input().get_field_by_name(field)?.number(), used)))
+    });
+    with_field.collect()
+});
+
+/// The name in a call's metadata; empty if there is none.
+///
+/// # Errors
+///
+/// Fails if it is not text, or if there are several different ones.
+pub fn in_metadata(headers: &HeaderMap) -> Result<&str, Refusal> {
+    let mut all = headers.get_all(MACHINE_METADATA).into_iter();
+    let Some(first) = all.next() else { return Ok("") };
+    if all.any(|other| other != first) {
+        let message = format!("the metadata `{MACHINE_METADATA}` occurs with different values: send it once");
+        return Err(Refusal::bad_call(message));
+    }
+    let refuse = |e| Refusal::bad_call(format!("the metadata `{MACHINE_METADATA}` must be ASCII text")).caused_by(e);
+    first.to_str().map_err(refuse)
+}
+
+/// The machine that a call means with two names, either of which may be empty.
+///
+/// # Errors
+///
+/// Fails if they are those of different machines.
+pub fn agreed<'a>(one: &'a str, other: &'a str) -> Result<&'a str, Refusal> {
+    match (one, other) {
+        ("", name) | (name, "") => Ok(name),
+        _ if one == other => Ok(one),
+        _ => Err(Refusal::bad_call(format!(
+            "the call names two machines, {:?} and {:?}: its messages and its metadata `{MACHINE_METADATA}` must agree",
+            cut(one, NAME_BYTES_SHOWN_MAX),
+            cut(other, NAME_BYTES_SHOWN_MAX)
+        ))),
+    }
+}
+
+/// Finds out which machine a call is for, and writes that into its first message. Also returns the name, which may be empty,
+/// if any replica of that machine can answer the call.
+///
+/// # Errors
+///
+/// Returns the response to a call that names two machines, or whose message cannot be read.
+pub async fn settle(request: Request, settings: &Settings) -> Result<(Request, Option<String>), Response> {
+    let named = in_metadata(request.headers()).map_err(|refusal| Status::from(refusal).into_http())?.to_owned();
+    let path = request.uri().path();
+    let Some(&(field, used)) = FIELDS.get(path) else {
+        let is_of_module = !OF_HOSTS.iter().any(|service| path.starts_with(service));
+        return Ok((request, Some(named).filter(|name| is_of_module && !name.is_empty())));
+    };
+    let bytes_max =
+        if path.starts_with(WITH_PAYLOADS) { message_bytes_max(settings) } else { descriptors::MESSAGE_BYTES_MAX };
+    let (mut head, body) = request.into_parts();
+    let mut messages = unary::messages(head.headers.remove(GRPC_ENCODING), body, bytes_max).await?;
+    let explained = |status: Status| oversize(&status).unwrap_or(status);
+    let first = messages.message().await.map_err(|status| explained(status).into_http())?;
+    let Some(first) = first else { return Ok((Request::from_parts(head, Body::empty()), None)) };
+    let (first, name) = completed(first, (field, used), &named).map_err(|refusal| Status::from(refusal).into_http())?;
+    let rest = messages.map_err(explained).map_ok(|message| framed(PLAIN, &message));
+    let body = Body::from_stream(stream::iter([Ok(first)]).chain(rest));
+    head.headers.remove(http::header::CONTENT_LENGTH);
+    let is_for_any_replica = used == Use::Replica || (used == Use::Optional && !name.is_empty());
+    Ok((Request::from_parts(head, body), is_for_any_replica.then_some(name)))
+}
+
+/// The frame of a message with the machine's name in its field, and that name. `named` is the one in the metadata.
+fn completed(message: Bytes, (field, used): (u32, Use), named: &str) -> Result<(Bytes, String), Refusal> {
+    let in_field = text_field(message.clone(), field)?;
+    // The command line sends the metadata of --machine also when it renames a machine that it has made on the way.
+    let named = if used == Use::Optional || (used == Use::Explicit && !in_field.is_empty()) { "" } else { named };
+    let name = agreed(named, &in_field)?.to_owned();
+    if name == in_field {
+        return Ok((framed(PLAIN, &message), name));
+    }
+    if used == Use::Explicit {
+        let message = format!("this method needs the machine in its field `name`, not only in `{MACHINE_METADATA}`");
+        return Err(Refusal::bad_call(message));
+    }
+    // Hosts of earlier releases look for the name at the beginning, and of a field that occurs twice, the last counts.
+    let (mut encoded, mut frame) = (Vec::new(), BytesMut::new());
+    prost::encoding::string::encode(field, &name, &mut encoded);
+    put_frame(&mut frame, PLAIN, &[&encoded, &message, &encoded]);
+    Ok((frame.freeze(), name))
+}
+
+#[cfg(test)]
+mod tests {
+    use prost::Message as _;
+    use telegraft_proto::v1::WriteCall;
+
+    use super::*;
+    use crate::codec::frames::HEAD_BYTES;
+
+    #[test]
+    fn the_name_is_found_and_set_however_the_message_is_encoded() {
+        let (method, empty, orders) = (&b"\x12\x03a/b"[..], &b"\x0a\x00"[..], &b"\x0a\x06orders"[..]);
+        let complete = |parts: &[&[u8]], named| completed(parts.concat().into(), (1, Use::Replica), named);
+        for (parts, named) in [
+            (&[method][..], "orders"),
+            (&[method, empty], "orders"),
+            (&[method, orders], "orders"),
+            (&[method, orders], ""),
+            (&[empty, method, orders], ""),
+        ] {
+            let (message, name) = complete(parts, named).unwrap();
+            let call = WriteCall::decode(message.slice(HEAD_BYTES..)).unwrap();
+            assert_eq!((&*name, &*call.machine, &*call.method), ("orders", "orders", "a/b"), "{parts:?} {named}");
+        }
+        assert_eq!(complete(&[method], "").unwrap().1, "");
+        assert!(complete(&[method, orders], "main").is_err() && complete(&[&orders[..4]], "").is_err());
+    }
+}

@@ -1,0 +1,129 @@
+//! `telegraft.v1.Access`: tokens, the grants of certificates, roles, signers, and the audit log. `checks::guard` has checked
+//! the permissions, which are those of the whole cluster.
+
+use bytes::Bytes;
+use telegraft_directory::BUILT_IN_ROLES;
+use telegraft_proto::{
+    internal::{AccessKind, AccessRecord, Actor, AuditRecord, RemoveAccess, directory_command::Body},
+    v1::{
+        AccessChanged, AccessEntries, AccessEntry, AuditEntry, AuditLog, CallerIdentity, CreatedToken, GetAuditLog,
+        GetIdentity, ListAccessEntries, NewToken, RemoveAccessEntry, TokenRotation, access_entry::Kind,
+        access_server::Access,
+    },
+};
+use telegraft_server_access::{credentials::now_us, who::Who};
+use telegraft_server_base::refusal::Refusal;
+use tonic::{Request, Response, Status};
+
+use crate::{request::page_size, service::Service};
+
+/// Default and maximum number of records in one reply of the audit log.
+const PAGE: usize = 100;
+const PAGE_MAX: usize = 1_000;
+/// Maximum size of a request, in bytes. It would be replicated even if the directory refuses it.
+pub const REQUEST_BYTES_MAX: usize = 16 << 10;
+
+#[tonic::async_trait]
+impl Access for Service {
+    async fn who_am_i(&self, request: Request<GetIdentity>) -> Result<Response<CallerIdentity>, Status> {
+        let (who, settings) = (Who::of(request.extensions()), &self.host.settings.access);
+        let Actor { principal, proof, .. } = who.actor().unwrap_or_default();
+        let (grants, open) = (who.grants(settings).cloned().collect(), !settings.required);
+        let expires_us = who.identity().map_or(0, |identity| identity.expires_us);
+        Ok(Response::new(CallerIdentity { principal, proof, grants, expires_us, open }))
+    }
+
+    async fn create_token(&self, request: Request<NewToken>) -> Result<Response<CreatedToken>, Status> {
+        let (by, asked) = self.open(request);
+        let (token, record) = by.create_token(asked).await?;
+        Ok(Response::new(CreatedToken { token, entry: Some(entry(&record)) }))
+    }
+
+    async fn rotate_token(&self, request: Request<TokenRotation>) -> Result<Response<CreatedToken>, Status> {
+        let (by, asked) = self.open(request);
+        let level = self.machines.current_directory(by.deadline()).await?.level;
+        let (token, record) = by.rotate_token(asked, level).await?;
+        Ok(Response::new(CreatedToken { token, entry: Some(entry(&record)) }))
+    }
+
+    async fn set(&self, request: Request<AccessEntry>) -> Result<Response<AccessChanged>, Status> {
+        let (by, asked) = self.open(request);
+        let kind = kind(asked.kind())?;
+        let AccessEntry { name, grants, permissions, public_key: key, .. } = asked;
+        let record = AccessRecord { kind: kind.into(), name, grants, permissions, key, ..AccessRecord::default() };
+        by.set_access(record).await?;
+        Ok(Response::new(AccessChanged {}))
+    }
+
+    async fn remove(&self, request: Request<RemoveAccessEntry>) -> Result<Response<AccessChanged>, Status> {
+        let (by, asked) = self.open(request);
+        let remove = RemoveAccess { kind: kind(asked.kind())?.into(), name: asked.name };
+        if remove.kind() == AccessKind::Machine {
+            by.check_rules_level().await?;
+        }
+        by.change_directory(Body::RemoveAccess(remove)).await?;
+        Ok(Response::new(AccessChanged {}))
+    }
+
+    async fn list(&self, request: Request<ListAccessEntries>) -> Result<Response<AccessEntries>, Status> {
+        let (kind, directory) = (kind(request.get_ref().kind())?, self.host.directory.current());
+        let built_in =
+            BUILT_IN_ROLES.iter().filter(|_| kind == AccessKind::Role).map(|(name, permissions)| AccessEntry {
+                kind: Kind::Role.into(),
+                name: (*name).to_owned(),
+                permissions: permissions.iter().map(ToString::to_string).collect(),
+                built_in: true,
+                ..AccessEntry::default()
+            });
+        Ok(Response::new(AccessEntries { entries: built_in.chain(directory.access.list(kind).map(entry)).collect() }))
+    }
+
+    async fn audit(&self, request: Request<GetAuditLog>) -> Result<Response<AuditLog>, Status> {
+        let GetAuditLog { after, limit } = request.into_inner();
+        let (limit, directory) = (page_size(limit, PAGE, PAGE_MAX)?, self.host.directory.current());
+        let after = after.unwrap_or_else(|| directory.audit.last().saturating_sub(limit as u64));
+        Ok(Response::new(AuditLog { entries: directory.audit.after(after).take(limit).map(audit_entry).collect() }))
+    }
+}
+
+fn kind(kind: Kind) -> Result<AccessKind, Refusal> {
+    match kind {
+        Kind::Unspecified => Err(Refusal::bad_call("`kind` is missing or unknown")),
+        Kind::Token => Ok(AccessKind::Token),
+        Kind::Certificate => Ok(AccessKind::Certificate),
+        Kind::Role => Ok(AccessKind::Role),
+        Kind::Signer => Ok(AccessKind::Signer),
+        Kind::Machine => Ok(AccessKind::Machine),
+    }
+}
+
+/// A record for clients, without a token's hash.
+fn entry(record: &AccessRecord) -> AccessEntry {
+    let AccessRecord { name, grants, permissions, key, expires_us, .. } = record.clone();
+    let (kind, public_key) = match record.kind() {
+        AccessKind::Unspecified => (Kind::Unspecified, Bytes::new()),
+        AccessKind::Token => (Kind::Token, Bytes::new()),
+        AccessKind::Certificate => (Kind::Certificate, Bytes::new()),
+        AccessKind::Role => (Kind::Role, Bytes::new()),
+        AccessKind::Signer => (Kind::Signer, key),
+        AccessKind::Machine => (Kind::Machine, Bytes::new()),
+    };
+    let old_expires_us = if record.old_expires_us > now_us() { record.old_expires_us } else { 0 };
+    AccessEntry {
+        kind: kind.into(),
+        name,
+        grants,
+        permissions,
+        public_key,
+        expires_us,
+        built_in: false,
+        old_expires_us,
+    }
+}
+
+fn audit_entry(record: &AuditRecord) -> AuditEntry {
+    let AuditRecord { number, time_us, actor, action, target, detail, outcome } = record.clone();
+    let Actor { principal, proof, address } = actor.unwrap_or_default();
+    let outcome = if outcome.is_empty() { "unknown".to_owned() } else { outcome };
+    AuditEntry { number, time_us, principal, proof, address, action, target, detail, outcome }
+}

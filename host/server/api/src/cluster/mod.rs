@@ -1,0 +1,85 @@
+//! `telegraft.v1.Cluster`: the status of this host and its view of the others, changes of the cluster's hosts, and
+//! leadership transfers.
+//!
+//! `access` and `monitor` are the other services for the cluster as a whole.
+
+pub mod access;
+mod monitor;
+
+use telegraft_directory::Permission;
+use telegraft_proto::v1::{
+    BalanceMachines, BalancedMachines, ChangeHost, ChangedHost, GetStatus, HostList, HostStatus, InitCluster,
+    InitializedCluster, ListHosts, TransferLeadership, TransferredLeadership, change_host::Change as WireChange,
+    cluster_server::Cluster,
+};
+use telegraft_server_access::who::Who;
+use telegraft_server_base::refusal::{Cause, Refusal};
+use telegraft_server_cluster::membership::hosts::Change;
+use telegraft_server_monitoring::status::{Report, host_infos};
+use telegraft_server_replica::transfer::Transferred;
+use tonic::{Request, Response, Status};
+
+use crate::service::Service;
+
+#[tonic::async_trait]
+impl Cluster for Service {
+    async fn status(&self, request: Request<GetStatus>) -> Result<Response<HostStatus>, Status> {
+        Ok(Response::new(
+            Report::of(&self.machines).status(&Who::of(request.extensions()), request.get_ref().digest).await?,
+        ))
+    }
+
+    async fn transfer_leader(
+        &self,
+        request: Request<TransferLeadership>,
+    ) -> Result<Response<TransferredLeadership>, Status> {
+        let (by, TransferLeadership { machine, to }) = self.open(request);
+        let deadline = by.deadline();
+        let machine = self.named(&by, Permission::Machines, &machine).await?;
+        let Transferred { leader, term, previous } =
+            machine.replica.transfers.transfer((to != 0).then_some(to), deadline).await?;
+        Ok(Response::new(TransferredLeadership {
+            leader_id: leader,
+            leader_address: self.host.client_address(leader),
+            term,
+            previous_leader_id: previous,
+        }))
+    }
+
+    async fn init(&self, _: Request<InitCluster>) -> Result<Response<InitializedCluster>, Status> {
+        let member = &self.host.member;
+        let message = format!("this host already is host {} of the cluster `{}`", member.host_id, member.cluster);
+        Err(Refusal::new(Cause::NotChanged, message).into())
+    }
+
+    async fn hosts(&self, _: Request<ListHosts>) -> Result<Response<HostList>, Status> {
+        Ok(Response::new(HostList { hosts: host_infos(&self.machines, &self.host.directory.current()) }))
+    }
+
+    async fn change_host(&self, request: Request<ChangeHost>) -> Result<Response<ChangedHost>, Status> {
+        let (by, ChangeHost { host_id, change, continues }) = self.open(request);
+        let (hosts, deadline) = (self.hosts.by(by.who.actor()), by.deadline());
+        let change = match WireChange::try_from(change) {
+            Ok(WireChange::Drain) => Change::Drain,
+            Ok(WireChange::Resume) => Change::Resume,
+            Ok(WireChange::Remove) => Change::Remove,
+            Ok(WireChange::Replace) => Change::Replace,
+            Ok(WireChange::Unspecified) | Err(_) => {
+                return Err(Refusal::bad_call(
+                    "`change` is missing or unknown: set it to drain, resume, remove or replace",
+                )
+                .into());
+            }
+        };
+        let left = hosts.change(host_id, change, continues, deadline).await?;
+        let [votes_left, groups_short] = [left.votes, left.short].map(|count| u32::try_from(count).unwrap_or(u32::MAX));
+        let (waits_for, awaits_host) = (left.down.into_iter().collect(), left.awaits_host);
+        Ok(Response::new(ChangedHost { votes_left, waits_for, groups_short, awaits_host }))
+    }
+
+    async fn balance(&self, request: Request<BalanceMachines>) -> Result<Response<BalancedMachines>, Status> {
+        let (by, _) = self.open(request);
+        let moving = self.hosts.by(by.who.actor()).balance(by.deadline()).await?;
+        Ok(Response::new(BalancedMachines { moving }))
+    }
+}

@@ -1,0 +1,90 @@
+//! `telegraft.v1.Monitor`: what this host tells `telegraft logs`, `top`, `dev`, `machine explain`, `debug bundle` and the
+//! console.
+
+use telegraft_directory::Permission;
+use telegraft_proto::v1::{
+    Diagnosis, ExplainEntry, Explanation, GetActivity, GetDiagnosis, GetEntries, GetJournal, GetLogs, GetReplicas,
+    GetSamples, HostActivity, HostSamples, JournalPage, LogEntries, LogLines, ReplicaList, monitor_server::Monitor,
+};
+use telegraft_server_access::who::Who;
+use telegraft_server_base::refusal::Refusal;
+use telegraft_server_cluster::machines::Machines;
+use telegraft_server_data::{entries, explain};
+use telegraft_server_monitoring::{bundle, http::ready, overview, samples, status::Report};
+use telegraft_server_replica::records::{guests, journal};
+use tonic::{Request, Response, Status};
+
+use crate::{request::page_size, service::Service};
+
+/// Default and maximum number of lines in a reply.
+const LINES_DEFAULT: usize = 100;
+const LINES_MAX: usize = 1_000;
+/// Maximum number of machines that a request may name: a page of a list.
+const NAMES_MAX: usize = 100;
+
+#[tonic::async_trait]
+impl Monitor for Service {
+    async fn logs(&self, request: Request<GetLogs>) -> Result<Response<LogLines>, Status> {
+        let (by, GetLogs { machine, cursor, limit }) = self.open(request);
+        by.permit(Permission::Inspect, &machine)?;
+        let limit = page_size(limit, LINES_DEFAULT, LINES_MAX)?;
+        let machine = self.machines.named_for_calls(&machine).await?;
+        Ok(Response::new(LogLines {
+            host_id: machine.host.id(),
+            ..guests::lines(machine.group.logger(), cursor, limit)
+        }))
+    }
+
+    async fn activity(&self, _: Request<GetActivity>) -> Result<Response<HostActivity>, Status> {
+        Ok(Response::new(self.aside(overview::activity).await?))
+    }
+
+    async fn diagnose(&self, _: Request<GetDiagnosis>) -> Result<Response<Diagnosis>, Status> {
+        let (_, ready) = ready::answer(&self.machines, "verbose&sync&timeout=2s").await;
+        let mut files = self.aside(bundle::files).await?;
+        files.insert("ready.txt".to_owned(), ready);
+        Ok(Response::new(Diagnosis { host_id: self.host.id(), files }))
+    }
+
+    async fn replicas(&self, request: Request<GetReplicas>) -> Result<Response<ReplicaList>, Status> {
+        let (who, names) = (Who::of(request.extensions()), &request.get_ref().machines);
+        if names.len() > NAMES_MAX {
+            let message = format!("`machines` has {} names, at most {NAMES_MAX} are allowed", names.len());
+            return Err(Refusal::bad_call(message).into());
+        }
+        Ok(Response::new(Report::of(&self.machines).replica_list(&who, names).await))
+    }
+
+    async fn entries(&self, request: Request<GetEntries>) -> Result<Response<LogEntries>, Status> {
+        let (by, GetEntries { machine, before, limit }) = self.open(request);
+        let named = self.named(&by, Permission::Sql, &machine).await?;
+        let limit = page_size(limit, entries::ENTRIES_DEFAULT, entries::ENTRIES_MAX)?;
+        let entries = entries::read(named.machine.clone(), before, limit).await?;
+        named.check_name()?;
+        Ok(Response::new(entries))
+    }
+
+    async fn explain(&self, request: Request<ExplainEntry>) -> Result<Response<Explanation>, Status> {
+        let (by, ExplainEntry { machine, index }) = self.open(request);
+        let named = self.named(&by, Permission::Sql, &machine).await?;
+        Ok(Response::new(explain::explain(named, index, by.timeout).await?))
+    }
+
+    async fn journal(&self, request: Request<GetJournal>) -> Result<Response<JournalPage>, Status> {
+        let page = journal::after(request.get_ref().cursor, &self.host.directory.current());
+        Ok(Response::new(JournalPage { host_id: self.host.id(), ..page }))
+    }
+
+    async fn samples(&self, request: Request<GetSamples>) -> Result<Response<HostSamples>, Status> {
+        Ok(Response::new(HostSamples { samples: samples::after(request.get_ref().after_us) }))
+    }
+}
+
+impl Service {
+    /// Looks at all machines, on a thread that does not carry Raft's messages.
+    async fn aside<T: Send + 'static>(&self, look: fn(&Machines) -> T) -> Result<T, Refusal> {
+        let machines = self.machines.clone();
+        let seen = tokio::task::spawn_blocking(move || look(&machines)).await;
+        seen.map_err(|e| Refusal::panicked("monitoring", e))
+    }
+}

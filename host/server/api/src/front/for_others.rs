@@ -1,0 +1,73 @@
+//! Answers the calls that other hosts relay to this one, because it has a replica of their machine.
+
+use std::{
+    sync::{
+        Arc, OnceLock,
+        atomic::{AtomicUsize, Ordering::Relaxed},
+    },
+    time::{Duration, Instant},
+};
+
+use axum::{body::Body, extract::Request, response::Response};
+use http_body_util::BodyExt as _;
+use telegraft_server_access::who::Who;
+use telegraft_server_base::refusal::{Cause, Refusal};
+use telegraft_server_member::{calling::identity::identify, host::state::HostState};
+use tonic::metadata::MetadataMap;
+
+use super::Front;
+
+/// How long a forwarded call waits until this host knows the directory as the other one does.
+const DIRECTORY_PATIENCE: Duration = Duration::from_secs(2);
+
+/// The services for clients, once this host has them. Other hosts forward their clients' calls to them.
+#[derive(Clone, Default)]
+pub struct ForOthers(Arc<Inner>);
+
+#[derive(Default)]
+struct Inner {
+    clients: OnceLock<Front>,
+    /// Number of calls that are being answered.
+    under_way: AtomicUsize,
+}
+
+/// Counts a call until it is dropped.
+struct UnderWay(ForOthers);
+
+impl Drop for UnderWay {
+    fn drop(&mut self) {
+        self.0.0.under_way.fetch_sub(1, Relaxed);
+    }
+}
+
+impl ForOthers {
+    /// Begins to serve.
+    pub fn open(&self, clients: Front) {
+        let _ = self.0.clients.set(clients);
+    }
+
+    /// Whether no call is being answered.
+    pub fn is_idle(&self) -> bool {
+        self.0.under_way.load(Relaxed) == 0
+    }
+
+    /// Answers a call that another host has forwarded.
+    pub async fn answer(self, host: Arc<HostState>, mut request: Request) -> Result<Response, Refusal> {
+        self.0.under_way.fetch_add(1, Relaxed);
+        let under_way = UnderWay(self.clone());
+        let metadata = MetadataMap::from_headers(std::mem::take(request.headers_mut()));
+        let caller = identify(&metadata, &host)?;
+        request.extensions_mut().insert(Who::forwarded(&metadata));
+        *request.headers_mut() = metadata.into_headers();
+        // The caller may know of a machine that was just created.
+        host.directory.until(Instant::now() + DIRECTORY_PATIENCE, |state| state.index >= caller.as_of).await;
+        let starting = || Refusal::new(Cause::Stopping, "this host is starting: try again");
+        let Ok(response) = self.0.clients.get().ok_or_else(starting)?.call(request.map(tonic::body::Body::new)).await;
+        // The call ends with its body.
+        let counted = move |frame| {
+            let _ = &under_way;
+            frame
+        };
+        Ok(response.map(|body| Body::new(body.map_frame(counted))))
+    }
+}

@@ -1,0 +1,103 @@
+//! The steps that every gRPC call of a client takes, in their order: it is recorded (`observed`), counted against the bounds
+//! (`admission`), checked and perhaps forwarded (`relay`), and answered by the host's own services or by a module's.
+//! The calls that other hosts forward take them too (`for_others`).
+//!
+//! The steps are plain functions instead of axum middleware, which clones and allocates at each layer for every call.
+
+pub mod for_others;
+mod observed;
+
+use std::{convert::Infallible, pin::pin, sync::Arc};
+
+use axum::{extract::Request, response::Response};
+use futures::{FutureExt as _, future::BoxFuture};
+use telegraft_server_access::guard::Guard;
+use telegraft_server_cluster::machines::Machines;
+use telegraft_server_events::subscriptions::Subscriptions;
+use telegraft_server_transport::listen::Stopped;
+use tonic::{body::Body, service::Routes};
+use tower::Service as _;
+
+use crate::{
+    calls::native::NativeService,
+    checks::admission,
+    relay::outgoing,
+    request::{explain_oversize, message_bytes_max},
+};
+
+/// The beginnings of the paths that may belong to the host's own services.
+const OWN: [&str; 2] = ["/telegraft.", "/grpc."];
+
+/// The response to a call, once its head is there.
+pub type Answer = BoxFuture<'static, Result<http::Response<Body>, Infallible>>;
+
+/// Answers gRPC calls. Cheap to clone.
+#[derive(Clone)]
+pub struct Front(Arc<dyn Fn(http::Request<Body>) -> Answer + Send + Sync>);
+
+impl Front {
+    /// The front of a member of a cluster. `own` has the host's own services.
+    pub fn new(
+        own: Routes,
+        guard: Guard,
+        machines: Arc<Machines>,
+        subscriptions: Arc<Subscriptions>,
+        stopped: Stopped,
+    ) -> Self {
+        observed::add_own_methods();
+        let native = NativeService { machines: machines.clone(), subscriptions };
+        let of_modules = native.clone();
+        let of_modules = move |request| async move { of_modules.serve(request).await };
+        let own = Routes::from(own.into_axum_router().fallback(of_modules)).prepare();
+        let steps = Arc::new(Steps { own, native, guard, machines, stopped });
+        Self(Arc::new(move |request| {
+            let (steps, request) = (steps.clone(), request.map(axum::body::Body::new));
+            let call = observed::Call::begin(&steps.machines, &request);
+            async move {
+                let answer = pin!(steps.admit(request));
+                Ok(call.around(answer).await.map(Body::new))
+            }
+            .boxed()
+        }))
+    }
+
+    /// A front that only passes calls to `routes`.
+    pub fn of(routes: Routes) -> Self {
+        let routes = routes.prepare();
+        Self(Arc::new(move |request| routes.clone().call(request).boxed()))
+    }
+
+    /// Answers a call.
+    pub fn call(&self, request: http::Request<Body>) -> Answer {
+        (self.0)(request)
+    }
+}
+
+struct Steps {
+    own: Routes,
+    native: NativeService,
+    guard: Guard,
+    machines: Arc<Machines>,
+    stopped: Stopped,
+}
+
+impl Steps {
+    fn admit(&self, request: Request) -> impl Future<Output = Response> + Send {
+        let inflated = message_bytes_max(&self.machines.shared().host.settings) as u64;
+        admission::admit(inflated, request, |request| {
+            outgoing::forward(
+                (&self.guard, &self.machines, &self.native.subscriptions, &self.stopped),
+                request,
+                |request| self.serve(request),
+            )
+        })
+    }
+
+    fn serve(&self, request: Request) -> BoxFuture<'_, Response> {
+        if !OWN.iter().any(|own| request.uri().path().starts_with(own)) {
+            return self.native.serve(request).map(explain_oversize).boxed();
+        }
+        let answer = self.own.clone().call(request);
+        answer.map(|Ok(response)| explain_oversize(response.map(axum::body::Body::new))).boxed()
+    }
+}

@@ -1,0 +1,129 @@
+//! Gives each call on the client port a request id and a span, and records it in the metrics `grpc_server_*` and in the log.
+//!
+//! A reply that is not a stream has its error in its head, so such a call ends with the head, and its body is left alone.
+
+use std::{future::poll_fn, pin::Pin, sync::Arc, time::Instant};
+
+use axum::{body::Body, extract::Request, response::Response};
+use http::HeaderMap;
+use http_body_util::BodyExt as _;
+use opentelemetry::trace::SpanKind;
+use telegraft_proto::MACHINE_METADATA;
+use telegraft_server_base::telemetry::{
+    context::{Context, RequestId, Trace},
+    histogram::millis,
+    methods::{CODES, METHODS, Method, Streams},
+    traces::{self, Span},
+};
+use telegraft_server_cluster::{machines::Machines, modules::descriptors};
+use tonic::{Code, Status};
+
+/// The target of the log's line for each call.
+const TARGET: &str = "telegraft::calls";
+
+/// Gives the host's own methods their meters, so that those of modules cannot take their place.
+pub fn add_own_methods() {
+    for (name, method) in descriptors::methods() {
+        let streams = Streams { client: method.is_client_streaming(), server: method.is_server_streaming() };
+        METHODS.get(&name, || Some(streams));
+    }
+}
+
+/// A call under way. It is recorded when this is dropped.
+pub struct Call {
+    method: Arc<Method>,
+    begun: Instant,
+    context: Context,
+    span: Span,
+    /// Adds the request id to all lines that are logged during the call.
+    in_log: tracing::Span,
+    code: Code,
+}
+
+impl Call {
+    /// Begins to record the call of a request.
+    pub fn begin(machines: &Machines, request: &Request) -> Self {
+        let (name, headers) = (request.uri().path().trim_start_matches('/'), request.headers());
+        let method = METHODS.get(name, || {
+            let machine = headers.get(MACHINE_METADATA).and_then(|name| name.to_str().ok()).unwrap_or_default();
+            let active = machines.running_as(machine)?.reader.active()?;
+            active.service.method(name).map(|method| Streams { client: false, server: method.stream.is_some() })
+        });
+        method.started.add(1);
+        let id = RequestId::of(headers);
+        let (span, trace) = match traces::are_on() {
+            false => (Span::default(), Trace::Off),
+            // A stream may last for days. Each of its calls decides for itself.
+            true if method.streams == (Streams { client: true, server: true }) => (Span::default(), Trace::Undecided),
+            true => {
+                let mut span = Span::begin(Trace::of(headers), SpanKind::Server, || method.name.clone().into());
+                span.set("rpc.system", || "grpc");
+                span.set("telegraft.request_id", || id.to_string());
+                let trace = span.trace();
+                (span, trace)
+            }
+        };
+        // Such a span allocates, so only operators' calls get one. The lines about writes and reads have the id as a field.
+        let is_operation = name.starts_with("telegraft.v1.") && !name.starts_with("telegraft.v1.Telegraft/");
+        let in_log = if is_operation { tracing::info_span!("call", request_id = %id) } else { tracing::Span::none() };
+        let context = Context { id: Some(id), trace };
+        Self { method, begun: Instant::now(), context, span, in_log, code: Code::Cancelled }
+    }
+
+    /// Runs `answer` with the call's request id and span.
+    pub async fn around(self, mut answer: Pin<&mut impl Future<Output = Response>>) -> Response {
+        let Self { context, in_log, .. } = &self;
+        let response = poll_fn(|task| in_log.in_scope(|| context.during(|| answer.as_mut().poll(task)))).await;
+        self.answered(response)
+    }
+
+    fn answered(mut self, mut response: Response) -> Response {
+        let code = code_in(response.headers());
+        // A drawn id would cost each successful call an allocation, and tell its client little.
+        if let Some(id) = self.context.id.filter(|id| code.is_some() || matches!(id, RequestId::Given(_))) {
+            id.add_to(response.headers_mut());
+        }
+        if code.is_some() || !self.method.streams.server {
+            self.code = code.unwrap_or(if response.status().is_success() { Code::Ok } else { Code::Unknown });
+            return response;
+        }
+        response.map(|body| {
+            Body::new(body.map_frame(move |frame| {
+                self.saw(frame.trailers_ref());
+                frame
+            }))
+        })
+    }
+
+    fn saw(&mut self, trailers: Option<&HeaderMap>) {
+        self.code = trailers.and_then(code_in).unwrap_or(self.code);
+    }
+}
+
+fn code_in(headers: &HeaderMap) -> Option<Code> {
+    headers.get(Status::GRPC_STATUS).map(|code| Code::from_bytes(code.as_bytes()))
+}
+
+impl Drop for Call {
+    fn drop(&mut self) {
+        let (time, number) = (self.begun.elapsed(), self.code as usize);
+        let (Some(handled), Some(&code)) = (self.method.handled.get(number), CODES.get(number)) else { return };
+        handled.add(1);
+        self.method.time.record(time);
+        self.span.set_number("rpc.grpc.status_code", number as u64);
+        // The codes that OpenTelemetry's conventions for gRPC count as errors of the server.
+        use Code::{DataLoss, DeadlineExceeded, Internal, Unavailable, Unimplemented, Unknown};
+        if matches!(self.code, Unknown | DeadlineExceeded | Unimplemented | Internal | Unavailable | DataLoss) {
+            self.span.fail(code);
+        }
+        tracing::debug!(
+            target: TARGET,
+            request_id = self.context.id.map(display),
+            trace_id = self.context.trace_id().map(display),
+            method = self.method.name,
+            code,
+            milliseconds = millis(time),
+            "call"
+        );
+    }
+}

@@ -1,0 +1,146 @@
+//! The services that clients, operators and other hosts call, and how they are assembled. A method decodes its request, checks
+//! the permission, calls a feature, and encodes the reply. No other crate creates gRPC statuses: elsewhere, refusals are typed,
+//! and `status` in the base translates them.
+//!
+//! | module | owns |
+//! |---|---|
+//! | `web` | Connect and gRPC-Web, as gRPC calls |
+//! | `front` | the steps of every call, in their order |
+//! | `checks` | the bounds, the permission that a call needs, and the machine that it is for |
+//! | `relay` | calls to machines that have no replica on the host that the client is connected to |
+//! | `calls` | writes and reads of a machine |
+//! | `events` | subscriptions, webhooks and alarms |
+//! | `outgoing` | the calls that modules make |
+//! | `machines` | machines, their limits, history, backups and data |
+//! | `data` | operators' statements that write, and imports of rows |
+//! | `rules` | settings of machines, destinations and secrets |
+//! | `templates` | the templates of prefixes |
+//! | `records` | backups of the cluster's records, and their restoration |
+//! | `exports` | a machine's data as a file |
+//! | `modules` | upload, activation, rollback, trials |
+//! | `rollouts` | activations and rollbacks for a prefix |
+//! | `cluster` | status, hosts and leadership; tokens, roles and the audit log; monitoring |
+//! | `standard` | gRPC's standard services |
+//! | `peer` | calls from other hosts |
+//! | `waiting` | the services of a host that does not belong to a cluster yet |
+//! | `codec` | messages in bodies, and their compression |
+//! | `services`, `service`, `request` | the parts of the host that services use; code that they share to read requests |
+
+#![deny(unsafe_code)]
+
+mod calls;
+mod checks;
+mod cluster;
+mod codec;
+mod data;
+mod events;
+mod exports;
+mod front;
+mod machines;
+mod modules;
+mod outgoing;
+mod peer;
+mod records;
+mod relay;
+mod request;
+mod rollouts;
+mod rules;
+mod service;
+mod services;
+mod standard;
+mod templates;
+pub mod waiting;
+pub mod web;
+
+use telegraft_proto::{
+    internal::peer_server::PeerServer,
+    v1::{
+        access_server::AccessServer, alarms_server::AlarmsServer, calls_server::CallsServer,
+        cluster_server::ClusterServer, data_server::DataServer, destinations_server::DestinationsServer,
+        events_server::EventsServer, exports_server::ExportsServer, machines_server::MachinesServer,
+        modules_server::ModulesServer, monitor_server::MonitorServer, records_server::RecordsServer,
+        rollouts_server::RolloutsServer, secrets_server::SecretsServer, settings_server::SettingsServer,
+        telegraft_server::TelegraftServer, templates_server::TemplatesServer, webhooks_server::WebhooksServer,
+    },
+};
+use telegraft_server_base::process::faults::{Faults, spawn_task};
+use telegraft_server_cluster::modules::descriptors;
+use telegraft_server_transport::listen::Stopped;
+use tonic::service::Routes;
+use tonic_health::pb::health_server::HealthServer;
+
+use self::{
+    calls::by_name::ClientService,
+    cluster::access,
+    front::Front,
+    peer::{certificate, message_size},
+    request::taking_compressed,
+    service::Service,
+    standard::{health, reflection::Reflection},
+};
+pub use self::{front::for_others::ForOthers, service::Features, services::Services};
+
+impl Services {
+    /// The services for the client port. Also starts the task that updates the health service.
+    pub fn for_clients(&self, faults: &Faults, stopped: Stopped) -> Front {
+        let (reporter, health) = health::Reporter::new(self.machines.clone(), stopped.clone());
+        spawn_task("health", faults.clone(), reporter.run());
+        let machines = &self.machines;
+        let service = Service {
+            host: self.host.clone(),
+            machines: machines.clone(),
+            directory: self.directory.clone(),
+            hosts: self.hosts.clone(),
+            compiler: self.compiler.clone(),
+            features: self.features.clone(),
+        };
+        let calls = ClientService { machines: machines.clone(), stopped: stopped.clone() };
+        let access = taking_compressed!(AccessServer::new(service.clone()));
+        let webhooks = taking_compressed!(WebhooksServer::new(service.clone()));
+        let templates = taking_compressed!(TemplatesServer::new(service.clone()));
+        let destinations = taking_compressed!(DestinationsServer::new(service.clone()));
+        let secrets = taking_compressed!(SecretsServer::new(service.clone()));
+        let own = Routes::new(
+            taking_compressed!(TelegraftServer::new(calls))
+                .max_decoding_message_size(request::message_bytes_max(&self.host.settings))
+                .max_encoding_message_size(usize::MAX),
+        )
+        .add_service(taking_compressed!(AlarmsServer::new(service.clone())))
+        .add_service(taking_compressed!(CallsServer::new(service.clone())))
+        .add_service(taking_compressed!(ModulesServer::new(service.clone())))
+        .add_service(taking_compressed!(RolloutsServer::new(service.clone())))
+        .add_service(taking_compressed!(MachinesServer::new(service.clone())))
+        .add_service(taking_compressed!(RecordsServer::new(service.clone())))
+        .add_service(taking_compressed!(ExportsServer::new(service.clone())))
+        .add_service(taking_compressed!(EventsServer::new(service.clone())))
+        .add_service(taking_compressed!(SettingsServer::new(service.clone())))
+        .add_service(templates.max_decoding_message_size(access::REQUEST_BYTES_MAX))
+        .add_service(taking_compressed!(DataServer::new(service.clone())))
+        .add_service(destinations.max_decoding_message_size(access::REQUEST_BYTES_MAX))
+        .add_service(secrets.max_decoding_message_size(access::REQUEST_BYTES_MAX))
+        .add_service(taking_compressed!(ClusterServer::new(service.clone())))
+        .add_service(taking_compressed!(MonitorServer::new(service)))
+        .add_service(access.max_decoding_message_size(access::REQUEST_BYTES_MAX))
+        .add_service(
+            taking_compressed!(HealthServer::new(health))
+                .max_decoding_message_size(descriptors::HEALTH_MESSAGE_BYTES_MAX),
+        )
+        .add_service(webhooks.max_decoding_message_size(access::REQUEST_BYTES_MAX))
+        .add_service(Reflection::<false>::new(machines.clone()))
+        .add_service(Reflection::<true>::new(machines.clone()));
+        let front = Front::new(own, self.guard.clone(), machines.clone(), self.features.subscriptions.clone(), stopped);
+        self.for_others.open(front.clone());
+        front
+    }
+
+    /// Routes for the peer port.
+    pub fn for_peers(&self) -> Routes {
+        let server =
+            PeerServer::new(self.clone()).max_encoding_message_size(usize::MAX).max_decoding_message_size(usize::MAX);
+        let limit = axum::middleware::map_request_with_state(self.host.ports.bounds.clone(), message_size::limit);
+        let router = Routes::new(server).into_axum_router().layer(limit);
+        let (for_others, host) = (self.for_others.clone(), self.host.clone());
+        let forwarded = move |request| for_others.clone().answer(host.clone(), request);
+        Routes::from(certificate::checked(router.fallback(forwarded), &self.host))
+    }
+}

@@ -1,0 +1,255 @@
+//! `telegraft.v1.Machines`: creates, lists, renames and drops machines, changes their limits (through the log), and
+//! shows their history.
+
+use std::time::Instant;
+
+use futures::{TryStreamExt as _, stream::ErrInto};
+use telegraft_directory::Permission;
+use telegraft_machine::{HistoryPart, HistoryRecord, Limits};
+use telegraft_proto::{
+    WARNING_METADATA,
+    internal::{DropMachine, MachineRecord, RenameMachine, StandIn, begin_sealing::Change as Unnaming},
+    v1::{
+        self, BackupMachine, Consistency, DetailPart, DroppedMachine, GetDefaultLimits, GetHistory, GetLimits,
+        HistoryEntry, ListMachines, MachineHistory, MachineInfo, MachineLimits, MachineList, RebuildMachine,
+        RebuiltMachine, RestoreMachine, SelectRows, SelectedRows, SetClusterLimits, SetMachineLimits, TakeSnapshot,
+        TakenSnapshot, detail_part, machines_server::Machines as MachinesApi,
+    },
+};
+use telegraft_server_access::who::Scope;
+use telegraft_server_backups::{archive::rest::Archiver, send};
+use telegraft_server_base::refusal::Refusal;
+use telegraft_server_cluster::{
+    machines::{
+        beginning,
+        limits::answer,
+        rebuild,
+        resume::{self, Way},
+    },
+    operations::{operation::Operation, requests, shrink, survivor},
+    requester::Requester,
+    snapshots::take,
+};
+use telegraft_server_data::select;
+use telegraft_server_member::calling::identity::is_introduced;
+use telegraft_server_replica::routing::reads::read_blocking;
+use tonic::{Request, Response, Status, Streaming, metadata::MetadataValue};
+
+use crate::{calls::native::consistency, request::page_size, service::Service};
+
+/// Default and maximum number of machines on a page of the list.
+const PAGE: usize = 100;
+const PAGE_MAX: usize = 1_000;
+
+impl Service {
+    fn archiver(&self) -> Archiver<'_> {
+        Archiver::new(&self.features.backups, &self.machines)
+    }
+
+    /// The work on the directory for one request.
+    fn operation(&self, Requester { who, timeout, .. }: Requester<'_>) -> Operation {
+        Operation { machines: self.machines.clone(), who, timeout }
+    }
+}
+
+/// A reply that may have a warning for people in its metadata.
+fn with_warning<T>(message: T, warning: Option<String>) -> Response<T> {
+    let mut reply = Response::new(message);
+    if let Some(warning) = warning {
+        reply.metadata_mut().insert_bin(WARNING_METADATA, MetadataValue::from_bytes(warning.as_bytes()));
+    }
+    reply
+}
+
+fn info(record: &MachineRecord) -> MachineInfo {
+    let MachineRecord { name, group, replicas, voters, voters_so_far, awaits_copies, .. } = record.clone();
+    let voters = if voters_so_far.is_empty() { voters } else { voters_so_far };
+    MachineInfo { name, group, replicas, voters, awaits_copies }
+}
+
+#[tonic::async_trait]
+impl MachinesApi for Service {
+    async fn create(&self, request: Request<v1::CreateMachine>) -> Result<Response<MachineInfo>, Status> {
+        let forwarded = is_introduced(request.metadata().as_ref());
+        let (by, asked) = self.open(request);
+        by.permit(Permission::Machines, &asked.name)?;
+        if !asked.from.is_empty() {
+            by.permit(Permission::Machines, &asked.from)?;
+        }
+        if !forwarded && let Some(created) = requests::create_elsewhere(&self.machines, &by, &asked).await? {
+            return Ok(Response::new(created));
+        }
+        Ok(Response::new(info(&self.operation(by).create(asked).await?)))
+    }
+
+    async fn list(&self, request: Request<ListMachines>) -> Result<Response<MachineList>, Status> {
+        let is_linearizable = consistency(request.metadata())?.0 == Consistency::Linearizable;
+        let (by, ListMachines { prefix, limit, page_token }) = self.open(request);
+        let (who, host) = (&by.who, by.host);
+        if is_linearizable {
+            // A backup of the cluster relies on the whole list.
+            if prefix.is_empty() && !who.may_everywhere(host, Permission::Inspect) {
+                return Err(who.refusal(Permission::Inspect, Scope::Cluster).into());
+            }
+            self.machines.until_all_are_known(by.deadline()).await?;
+        }
+        let (page, next_page_token) = requests::page(&by, &prefix, &page_token, page_size(limit, PAGE, PAGE_MAX)?);
+        let machines = page.iter().map(|one| info(one)).collect();
+        Ok(Response::new(MachineList { machines, next_page_token }))
+    }
+
+    async fn drop(&self, request: Request<v1::DropMachine>) -> Result<Response<DroppedMachine>, Status> {
+        let (by, v1::DropMachine { name, force }) = self.open(request);
+        by.permit(Permission::Machines, &name)?;
+        let (_, warning) = self
+            .archiver()
+            .unname(self.operation(by), Unnaming::Drop(DropMachine { name, sealed: None }), force)
+            .await?;
+        Ok(with_warning(DroppedMachine {}, warning))
+    }
+
+    async fn rename(&self, request: Request<v1::RenameMachine>) -> Result<Response<MachineInfo>, Status> {
+        let (by, v1::RenameMachine { name, to, replace, force }) = self.open(request);
+        by.permit(Permission::Machines, &name)?;
+        by.permit(Permission::Machines, &to)?;
+        let rename = Unnaming::Rename(RenameMachine { name, to, replace, sealed: None });
+        let (renamed, warning) = self.archiver().unname(self.operation(by), rename, force).await?;
+        Ok(with_warning(info(&renamed), warning))
+    }
+
+    async fn limits(&self, request: Request<GetLimits>) -> Result<Response<MachineLimits>, Status> {
+        let (by, asked) = self.open(request);
+        let machine = self.named(&by, Permission::Inspect, &asked.machine).await?;
+        let _turn = self.host.ports.bounds.begin_inspection().await?;
+        let (index, limits, used) = beginning::limits_of(&machine)?;
+        Ok(Response::new(answer(index, limits, self.host.initial_limits(), used)))
+    }
+
+    async fn set_limits(&self, request: Request<SetMachineLimits>) -> Result<Response<MachineLimits>, Status> {
+        let (by, asked) = self.open(request);
+        let machine = self.named(&by, Permission::Machines, &asked.machine).await?;
+        Ok(Response::new(requests::set_limits(&machine, &by, asked).await?))
+    }
+
+    async fn default_limits(&self, _: Request<GetDefaultLimits>) -> Result<Response<MachineLimits>, Status> {
+        Ok(Response::new(answer(self.host.directory.current().index, self.host.initial_limits(), Limits::DEFAULT, 0)))
+    }
+
+    async fn set_default_limits(&self, request: Request<SetClusterLimits>) -> Result<Response<MachineLimits>, Status> {
+        let (by, asked) = self.open(request);
+        Ok(Response::new(requests::set_default_limits(&by, asked).await?))
+    }
+
+    async fn history(&self, request: Request<GetHistory>) -> Result<Response<MachineHistory>, Status> {
+        let (by, GetHistory { machine, limit }) = self.open(request);
+        let machine = self.named(&by, Permission::Inspect, &machine).await?;
+        let limit = page_size(limit, usize::MAX, usize::MAX)?;
+        let _turn = self.host.ports.bounds.begin_inspection().await?;
+        let entries = read_blocking(|| machine.reader.history(limit))?.into_iter().map(entry).collect();
+        Ok(Response::new(MachineHistory { entries }))
+    }
+
+    type BackupStream = ErrInto<send::Parts, Status>;
+
+    async fn backup(&self, request: Request<BackupMachine>) -> Result<Response<Self::BackupStream>, Status> {
+        let (by, asked) = self.open(request);
+        by.permit(Permission::Backup, &asked.machine)?;
+        let parts = match asked.survivor {
+            true => send::of_survivor(&self.machines, &asked.machine).await?,
+            false => send::current(&self.machines, &asked.machine, by.timeout).await?,
+        };
+        Ok(Response::new(parts.err_into()))
+    }
+
+    async fn survivor(&self, request: Request<v1::GetSurvivor>) -> Result<Response<v1::SurvivingReplica>, Status> {
+        let (by, asked) = self.open(request);
+        by.permit(Permission::Backup, &asked.name)?;
+        Ok(Response::new(survivor::describe(&self.machines, &asked.name).await?))
+    }
+
+    type SalvageStream = ErrInto<send::Parts, Status>;
+
+    async fn salvage(&self, request: Request<v1::SalvageMachine>) -> Result<Response<Self::SalvageStream>, Status> {
+        let (by, asked) = self.open(request);
+        by.permit(Permission::Backup, &asked.name)?;
+        Ok(Response::new(send::salvaged(&self.machines, &asked.name, asked.through_index)?.err_into()))
+    }
+
+    async fn restore(&self, request: Request<Streaming<RestoreMachine>>) -> Result<Response<MachineInfo>, Status> {
+        let _upload = self.host.ports.bounds.begin_upload()?;
+        let (by, mut stream) = self.open(request);
+        let first = stream.message().await?.unwrap_or_default();
+        by.permit(Permission::Restore, &first.name)?;
+        Ok(Response::new(info(&self.operation(by).restore(first, stream).await?)))
+    }
+
+    async fn snapshot(&self, request: Request<TakeSnapshot>) -> Result<Response<TakenSnapshot>, Status> {
+        let (by, asked) = self.open(request);
+        let machine = self.named(&by, Permission::Machines, &asked.machine).await?;
+        let (begun, host_id) = (Instant::now(), machine.host.id());
+        let (info, existed) = take::take_now(&self.machines, machine.machine).await?;
+        let bytes = info.files.iter().map(|file| file.bytes).sum();
+        let duration_ms = u64::try_from(begun.elapsed().as_millis()).unwrap_or(u64::MAX);
+        Ok(Response::new(TakenSnapshot { host_id, index: info.index, bytes, duration_ms, existed }))
+    }
+
+    async fn shrink(&self, request: Request<v1::ShrinkMachine>) -> Result<Response<v1::ShrunkMachine>, Status> {
+        let (by, asked) = self.open(request);
+        let machine = self.named(&by, Permission::Machines, &asked.machine).await?;
+        Ok(Response::new(shrink::shrink(&self.machines, machine, by.deadline()).await?))
+    }
+
+    async fn rebuild(&self, request: Request<RebuildMachine>) -> Result<Response<RebuiltMachine>, Status> {
+        let (by, asked) = self.open(request);
+        by.permit(Permission::Machines, &asked.name)?;
+        let applied_index = rebuild::rebuild_now(&self.machines, &asked.name, by.timeout).await?;
+        Ok(Response::new(RebuiltMachine { host_id: self.host.id(), applied_index }))
+    }
+
+    async fn resume(&self, request: Request<v1::ResumeMachine>) -> Result<Response<v1::ResumedMachine>, Status> {
+        let (by, v1::ResumeMachine { machine, skip, new_engine }) = self.open(request);
+        by.permit(Permission::Machines, &machine)?;
+        let way = match (skip, new_engine) {
+            (0, false) => Way::Again,
+            (0, true) => Way::NewEngine,
+            (index, false) => Way::Skip(index),
+            (_, true) => return Err(Refusal::bad_call("set either `skip` or `new_engine`").into()),
+        };
+        let order = resume::resume(&self.machines, &machine, (way, by.who.actor()), by.deadline()).await?;
+        let answer =
+            |by: StandIn| v1::ResumedMachine { host_id: by.host, first_index: by.after + 1, last_index: by.through };
+        Ok(Response::new(order.stand_in.map(answer).unwrap_or_default()))
+    }
+
+    async fn select(&self, request: Request<SelectRows>) -> Result<Response<SelectedRows>, Status> {
+        let (by, asked) = self.open(request);
+        let machine = self.named(&by, Permission::Sql, &asked.machine).await?;
+        Ok(Response::new(select::select(machine, asked, by.timeout).await?))
+    }
+}
+
+fn entry(record: HistoryRecord) -> HistoryEntry {
+    HistoryEntry {
+        index: record.index,
+        time_us: record.time_us,
+        what: record.what,
+        digest: record.digest.map(|digest| digest.to_string()).unwrap_or_default(),
+        name: record.name,
+        version: record.version,
+        schema: record.schema,
+        engine: record.engine,
+        detail: record.detail.to_string(),
+        commands: record.commands,
+        parts: record.detail.0.into_iter().map(part).collect(),
+    }
+}
+
+fn part(part: HistoryPart) -> DetailPart {
+    let part = match part {
+        HistoryPart::Words(text) => detail_part::Part::Words(text),
+        HistoryPart::Count(number) => detail_part::Part::Count(number),
+        HistoryPart::Bytes(size) => detail_part::Part::Bytes(size),
+        HistoryPart::Digest(digest) => detail_part::Part::Digest(digest),
+    };
+    DetailPart { part: Some(part) }
+}

@@ -1,0 +1,164 @@
+//! `telegraft.v1.Modules`: upload, activation, rollback, removal, trials, listing.
+
+mod trial_report;
+
+use bytes::Bytes;
+use futures::{Stream, StreamExt as _};
+use telegraft_directory::{MAIN_NAME, Permission};
+use telegraft_machine::{ModuleRecord, trial::Candidate};
+use telegraft_proto::v1::{
+    ActivateModule, ActivatedModule, DescribeModule, DryRunReport, ListModules, ModuleDescription, ModuleInfo,
+    ModuleList, PruneModules, RehearsalEvent, RemoveModule, RemovedModules, RollbackModule, RolledBack, TryModule,
+    UploadModule, UploadedModule, modules_server::Modules,
+};
+use telegraft_server_access::who::Who;
+use telegraft_server_base::refusal::Refusal;
+use telegraft_server_cluster::{
+    activations::{
+        cluster,
+        requests::{self, module_info},
+    },
+    machines::named::Named,
+    operations::first_write::Awaited,
+};
+use telegraft_server_replica::routing::reads::read_blocking;
+use telegraft_server_rollouts::templates::cluster_module_info;
+use tokio_stream::wrappers::ReceiverStream;
+use tonic::{Request, Response, Status, Streaming};
+
+use self::trial_report::{dry_run_report, rehearsal_message};
+use crate::{calls::native::CONSISTENCY, checks::naming, service::Service};
+
+#[tonic::async_trait]
+impl Modules for Service {
+    async fn upload(&self, request: Request<Streaming<UploadModule>>) -> Result<Response<UploadedModule>, Status> {
+        let (by, mut stream) = self.open(request);
+        let _upload = requests::begin_upload(&by)?;
+        let UploadModule { machine, data } = stream.message().await?.unwrap_or_default();
+        let bytes = requests::receive(by.host, data, parts(&machine, stream, |part| (part.machine, part.data)));
+        if machine.ends_with('*') {
+            cluster::permit_prefix(&by, &machine).await?;
+            return Ok(Response::new(cluster::upload(&by, &machine, bytes.await?, self.compiler.clone()).await?));
+        }
+        let of = self.named(&by, Permission::Modules, &machine).await?;
+        of.check_not_halted()?;
+        Ok(Response::new(requests::upload(&of, &by, &machine, bytes.await?, self.compiler.clone()).await?))
+    }
+
+    async fn activate(&self, request: Request<ActivateModule>) -> Result<Response<ActivatedModule>, Status> {
+        let (by, asked) = self.open(request);
+        let of = self.named(&by, Permission::Modules, &asked.machine).await?;
+        let (digest, index) = requests::activate((&self.machines, &self.compiler), &of, &by, asked).await?;
+        Ok(Response::new(ActivatedModule { module: of.module(digest)?.map(|record| info(&of, &record)), index }))
+    }
+
+    async fn rollback(&self, request: Request<RollbackModule>) -> Result<Response<RolledBack>, Status> {
+        let (by, asked) = self.open(request);
+        let of = self.named(&by, Permission::Modules, &asked.machine).await?;
+        let (digest, done) = requests::roll_back(&of, &by, asked).await?;
+        Ok(Response::new(RolledBack { module: of.module(digest)?.map(|record| info(&of, &record)), ..done }))
+    }
+
+    async fn remove(&self, request: Request<RemoveModule>) -> Result<Response<RemovedModules>, Status> {
+        let (by, asked) = self.open(request);
+        let of = self.named(&by, Permission::Modules, &asked.machine).await?;
+        Ok(Response::new(requests::remove(&of, &by, asked).await?))
+    }
+
+    async fn prune(&self, request: Request<PruneModules>) -> Result<Response<RemovedModules>, Status> {
+        let (by, asked) = self.open(request);
+        let of = self.named(&by, Permission::Modules, &asked.machine).await?;
+        Ok(Response::new(requests::prune(&of, &by, asked).await?))
+    }
+
+    async fn dry_run(&self, request: Request<Streaming<TryModule>>) -> Result<Response<DryRunReport>, Status> {
+        let (of, who, first, stream) = self.begin_trial(request).await?;
+        Ok(Response::new(dry_run_report(of.trials.dry_run(self.candidate(&who, first, stream)).await?)))
+    }
+
+    type RehearseStream = ReceiverStream<Result<RehearsalEvent, Status>>;
+
+    async fn rehearse(&self, request: Request<Streaming<TryModule>>) -> Result<Response<Self::RehearseStream>, Status> {
+        let (of, who, first, stream) = self.begin_trial(request).await?;
+        requests::prepare_rehearsal(&of).await?;
+        let asked = async {
+            let (last, candidate) = (first.last, self.candidate(&who, first, stream).await?);
+            if last == 0 {
+                let message = "`last`, the number of the newest writes to replay, must be at least 1";
+                return Err(Status::from(Refusal::bad_call(message)));
+            }
+            Ok((candidate, last))
+        };
+        let render = |report: Result<_, Refusal>| report.map(rehearsal_message).map_err(Status::from);
+        Ok(Response::new(ReceiverStream::new(of.trials.rehearse(asked, render).await?)))
+    }
+
+    async fn list(&self, request: Request<ListModules>) -> Result<Response<ModuleList>, Status> {
+        let (by, asked) = self.open(request);
+        let of = self.named(&by, Permission::Inspect, &asked.machine).await?;
+        let _turn = of.host.ports.bounds.begin_inspection().await?;
+        let modules = of.modules()?.iter().map(|record| info(&of, record)).collect();
+        let before = read_blocking(|| of.reader.module_before())?;
+        let rollback_digest = before.map(|record| record.digest.to_string()).unwrap_or_default();
+        Ok(Response::new(ModuleList { modules, rollback_digest }))
+    }
+
+    async fn describe(&self, request: Request<DescribeModule>) -> Result<Response<ModuleDescription>, Status> {
+        let catches_up = request.metadata().get(CONSISTENCY).is_some_and(|asked| asked == "linearizable");
+        let (by, asked) = self.open(request);
+        by.permit(Permission::Describe, &asked.machine)?;
+        if let Some(Awaited { module, service }) = self.machines.awaited(&asked.machine).await? {
+            let (module, service) = (Some(cluster_module_info(&module)), Bytes::copy_from_slice(&service.bytes));
+            return Ok(Response::new(ModuleDescription { module, service }));
+        }
+        let of = self.named(&by, Permission::Describe, &asked.machine).await?;
+        let active = requests::active(&of, &by, catches_up).await?;
+        Ok(Response::new(ModuleDescription {
+            module: Some(info(&of, &active.record)),
+            service: Bytes::copy_from_slice(&active.service.bytes),
+        }))
+    }
+}
+
+impl Service {
+    /// Reads the first message of a trial, which has its parameters, and finds its machine.
+    async fn begin_trial(
+        &self,
+        request: Request<Streaming<TryModule>>,
+    ) -> Result<(Named, Who, TryModule, Streaming<TryModule>), Status> {
+        // Check before the module's bytes are received: there may be many.
+        self.machines.trial_room.check_free()?;
+        let (by, mut stream) = self.open(request);
+        let first = stream.message().await?.unwrap_or_default();
+        Ok((self.named(&by, Permission::Modules, &first.machine).await?, by.who, first, stream))
+    }
+
+    /// Receives the module of a trial.
+    async fn candidate(&self, who: &Who, first: TryModule, rest: Streaming<TryModule>) -> Result<Candidate, Status> {
+        let rest = parts(&first.machine, rest, |part| (part.machine, part.data));
+        let mut bytes = requests::receive(&self.host, first.data, rest).await?;
+        if !first.digest.is_empty() {
+            bytes = self.machines.trial_room.tried.keep(who, &first.digest, bytes)?;
+        }
+        Ok(requests::candidate(&self.host, bytes, first.reuse))
+    }
+}
+
+/// The bytes in the further messages of a module for `machine`. `split` returns the machine and the bytes in a message.
+fn parts<T>(
+    machine: &str,
+    rest: Streaming<T>,
+    split: fn(T) -> (String, Bytes),
+) -> impl Stream<Item = Result<Bytes, Status>> + Unpin + use<T> {
+    let machine = if machine.is_empty() { MAIN_NAME } else { machine }.to_owned();
+    rest.map(move |part| {
+        let (named, data) = split(part?);
+        naming::agreed(&machine, &named)?;
+        Ok(data)
+    })
+}
+
+/// Describes a module of a machine.
+fn info(of: &Named, record: &ModuleRecord) -> ModuleInfo {
+    module_info(record, of.reader.active().is_some_and(|active| active.record.digest == record.digest))
+}

@@ -1,0 +1,62 @@
+//! The check before every call on the peer port, relayed ones included: the caller's certificate must be that of the member
+//! that it claims to be.
+
+use std::sync::Arc;
+
+use axum::{
+    Router,
+    extract::{Request, State},
+    middleware::{Next, from_fn_with_state},
+    response::Response,
+};
+use telegraft_config::settings::Plaintext;
+use telegraft_server_base::refusal::{Cause, Refusal};
+use telegraft_server_member::{
+    calling::{certificate_names::CertificateNames, identity::claimed_id},
+    host::state::HostState,
+};
+use telegraft_server_transport::listen::Remote;
+
+/// Adds the check to the routes of the peer port, if that has TLS.
+pub fn checked(router: Router, host: &Arc<HostState>) -> Router {
+    match host.ports.peer.tls() {
+        Some(_) => router.layer(from_fn_with_state(host.clone(), check)),
+        None => router,
+    }
+}
+
+/// The name of the certificate of the host that makes a call.
+pub fn name(extensions: &http::Extensions) -> Option<Arc<str>> {
+    extensions.get::<Remote>()?.host_certificate_name().cloned()
+}
+
+async fn check(State(host): State<Arc<HostState>>, request: Request, next: Next) -> Result<Response, Refusal> {
+    let refuse = |why: String| {
+        if host.ports.peer.may_log() {
+            tracing::warn!("a call from another host was refused: {why}");
+        }
+        Err(Refusal::new(Cause::NoMember, why))
+    };
+    let Some(name) = name(request.extensions()) else {
+        if host.ports.peer.tls().is_some_and(|tls| tls.settings.plaintext != Plaintext::Refuse) {
+            return Ok(next.run(request).await);
+        }
+        return refuse("a call between hosts needs a certificate".to_owned());
+    };
+    // Without an id only `Join` is served, and the directory checks its name.
+    let Some(id) = claimed_id(request.headers()) else { return Ok(next.run(request).await) };
+    let mut names = CertificateNames::of(&host);
+    // A stream of Raft messages is answered when it ends. Meanwhile this host may learn who the member is.
+    let mut answer = std::pin::pin!(next.run(request));
+    loop {
+        let is_settled = names.is_settled(id);
+        if let Err(why) = names.check(id, &name, |id| !host.is_down(id)) {
+            return refuse(why);
+        }
+        tokio::select! {
+            biased;
+            () = names.changed(), if !is_settled => {}
+            answer = &mut answer => return Ok(answer),
+        }
+    }
+}

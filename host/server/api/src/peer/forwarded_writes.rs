@@ -1,0 +1,59 @@
+//! The leader's end of a stream of forwarded writes. Owns the replies, and how a reply carries a refusal.
+
+use std::pin::Pin;
+
+use bytes::Bytes;
+use telegraft_proto::internal::{ForwardFailure, ForwardReply, ForwardRequest, forward_reply::Outcome};
+use telegraft_server_base::refusal::{Cause, Refusal};
+use telegraft_server_cluster::from_peers::{Answer, FromPeer};
+use tokio::sync::mpsc;
+use tokio_stream::{Stream, StreamExt, wrappers::ReceiverStream};
+use tonic::{Code, Status, Streaming};
+
+/// The stream of replies to a peer.
+pub type Replies = Pin<Box<dyn Stream<Item = Result<ForwardReply, Status>> + Send>>;
+
+/// Serves a stream of writes that a host forwards, and sends each reply as soon as it is known.
+pub fn serve(peer: FromPeer, mut stream: Streaming<ForwardRequest>) -> Replies {
+    let (replies, receiver) = mpsc::channel(256);
+    tokio::spawn(async move {
+        while let Some(request) = stream.next().await {
+            let request = match request {
+                Ok(request) => request,
+                // A message was too large.
+                Err(status) if status.code() == Code::InvalidArgument => {
+                    let _ = replies.send(Err(status)).await;
+                    return;
+                }
+                Err(_) => return,
+            };
+            let (id, replies) = (request.id, replies.clone());
+            let send = move |answer| async move {
+                let _ = replies.send(Ok(reply(id, answer))).await;
+            };
+            peer.submit(request, send).await;
+        }
+    });
+    Box::pin(ReceiverStream::new(receiver))
+}
+
+/// The reply to the request `id`.
+fn reply(id: u64, answer: Answer) -> ForwardReply {
+    let outcome = match answer {
+        Some(Ok((index, payload))) => return ForwardReply { id, index, outcome: Some(Outcome::Payload(payload)) },
+        Some(Err(refusal)) => failure(refusal),
+        None => ForwardFailure { not_leader: true, ..failure(Refusal::new(Cause::LeaderChanged, "not the leader")) },
+    };
+    ForwardReply { id, index: 0, outcome: Some(Outcome::Failure(outcome)) }
+}
+
+/// Converts a refusal so that the follower can pass it to its client unchanged.
+fn failure(refusal: Refusal) -> ForwardFailure {
+    let status = Status::from(refusal);
+    ForwardFailure {
+        code: status.code().into(),
+        message: status.message().to_owned(),
+        details: Bytes::copy_from_slice(status.details()),
+        not_leader: false,
+    }
+}

@@ -1,0 +1,39 @@
+//! `telegraft.v1.Records`. `checks::guard` has checked the permission, which is that of the whole cluster.
+
+use bytes::BytesMut;
+use futures::{StreamExt as _, stream::BoxStream};
+use telegraft_directory::records::RECORDS_BYTES_MAX;
+use telegraft_proto::v1::{BackupPart, RecordsPart, RestoredRecords, SaveRecords, records_server::Records};
+use telegraft_server_backups::{records, send::PART_BYTES};
+use telegraft_server_base::refusal::Refusal;
+use tonic::{Request, Response, Status, Streaming};
+
+use crate::service::Service;
+
+#[tonic::async_trait]
+impl Records for Service {
+    type SaveStream = BoxStream<'static, Result<BackupPart, Status>>;
+
+    async fn save(&self, request: Request<SaveRecords>) -> Result<Response<Self::SaveStream>, Status> {
+        let (by, SaveRecords { survivor }) = self.open(request);
+        let file = records::file(&self.machines, &self.features.backups.keys, &by, survivor).await?;
+        let parts: Vec<_> = file.chunks(PART_BYTES).map(|part| BackupPart { data: file.slice_ref(part) }).collect();
+        Ok(Response::new(futures::stream::iter(parts).map(Ok).boxed()))
+    }
+
+    async fn restore(&self, request: Request<Streaming<RecordsPart>>) -> Result<Response<RestoredRecords>, Status> {
+        let _upload = self.host.ports.bounds.begin_upload()?;
+        let (by, mut stream) = self.open(request);
+        let RecordsPart { data, replace } = stream.message().await?.unwrap_or_default();
+        let mut file = BytesMut::from(data);
+        while let Some(part) = stream.message().await? {
+            if (file.len() + part.data.len()) as u64 > RECORDS_BYTES_MAX {
+                return Err(Refusal::bad_call(format!("records have at most {} MiB", RECORDS_BYTES_MAX >> 20)).into());
+            }
+            file.extend_from_slice(&part.data);
+        }
+        Ok(Response::new(
+            records::restore(&self.machines, &self.features.backups.keys, &by, file.freeze(), replace).await?,
+        ))
+    }
+}

@@ -1,0 +1,157 @@
+//! Calls to machines that have no replica on this host. They are forwarded as they are, over the connections between hosts,
+//! to a host that has one, and so are the answers. Owns this host's end; `incoming` has the other one.
+
+use std::{error::Error, sync::Arc};
+
+use axum::{body::Body, extract::Request, response::Response};
+use futures::future::poll_fn;
+use http::{HeaderMap, HeaderValue};
+use telegraft_proto::MACHINE_METADATA;
+use telegraft_server_access::{guard::Guard, who::Who};
+use telegraft_server_base::{
+    refusal::{Applied, Cause, Refusal},
+    telemetry::context::Context,
+};
+use telegraft_server_cluster::{machines::Machines, modules::descriptors};
+use telegraft_server_events::subscriptions::Subscriptions;
+use telegraft_server_member::{
+    calling::{
+        identity::{add_identity, is_introduced},
+        refusals,
+    },
+    host::state::HostState,
+    peers::peer::PeerState,
+};
+use telegraft_server_transport::listen::Stopped;
+use tonic::{ConnectError, Status, TimeoutExpired, metadata::MetadataMap};
+use tower::Service as _;
+
+use super::replies;
+use crate::{
+    checks::{
+        admission::{account_of, pass_weight_on},
+        guard::admit,
+        naming,
+    },
+    events::{delivery, subscriptions::POSITION_METADATA},
+};
+
+/// The services that only hosts may call. A client's call of them is never forwarded: it would arrive on the peer port with
+/// this host's identity and certificate.
+const BETWEEN_HOSTS: &str = "/telegraft.internal.";
+/// The service with the host's own subscriptions.
+const EVENTS: &str = "/telegraft.v1.Events/";
+/// Metadata of a call that was forwarded twice.
+const AGAIN: &str = "telegraft-forwarded-again";
+
+/// Forwards a call that the guard admits, if this host does not answer those of its machine.
+pub async fn forward<F: Future<Output = Response>>(
+    (guard, machines, subscriptions, stopped): (&Guard, &Arc<Machines>, &Subscriptions, &Stopped),
+    mut request: Request,
+    next: impl FnOnce(Request) -> F,
+) -> Response {
+    // Before the guard, which would take a new token for a wrong one, so that its client would not try another host.
+    let for_rescue = match machines.guard_for_rescue(guard, request.uri().path()) {
+        Ok(for_rescue) => for_rescue,
+        Err(refusal) => return Status::from(refusal).into_http(),
+    };
+    let guard = for_rescue.as_ref().unwrap_or(guard);
+    let proven = match admit(guard, &mut request).await {
+        Ok(proven) => proven,
+        Err(refusal) => return Status::from(refusal).into_http(),
+    };
+    let headers = request.headers();
+    // Most calls need no look at their messages.
+    let is_plain = !machines.some_are_elsewhere() && !is_introduced(headers) && !headers.contains_key(MACHINE_METADATA);
+    let response = if is_plain { next(request).await } else { Box::pin(answer(machines, request, next)).await };
+    let revoked = |proven| {
+        let permit = guard.permit(&proven);
+        let (changed, quarantined) = (guard.until_changed(proven), machines.until_quarantined());
+        let revoked = async move {
+            tokio::select! { refusal = changed => refusal, refusal = quarantined => refusal }
+        };
+        (revoked, permit)
+    };
+    delivery::complete(response, (&machines.shared().host, subscriptions), || proven.map(revoked), stopped)
+}
+
+async fn answer<F: Future<Output = Response>>(
+    machines: &Machines,
+    request: Request,
+    next: impl FnOnce(Request) -> F,
+) -> Response {
+    let comes_from_host = is_introduced(request.headers());
+    let hops = if request.headers().contains_key(AGAIN) { 2 } else { u8::from(comes_from_host) };
+    let (mut request, name) = match naming::settle(request, &machines.shared().host.settings).await {
+        Ok(settled) => settled,
+        Err(refused) => return refused,
+    };
+    let Some(name) = name else { return next(request).await };
+    let Some(peer) = machines.next_hop(&name, hops).await else { return next(request).await };
+    if comes_from_host {
+        request.headers_mut().insert(AGAIN, HeaderValue::from_static("1"));
+    }
+    // A module's subscriptions are recognized by their responses, and so are the others.
+    let path = request.uri().path();
+    let streams = descriptors::streams_replies(path) && !path.starts_with(EVENTS);
+    let account = account_of(request.extensions()).cloned();
+    let received = async {
+        let account = account?;
+        let mut response = replies::receive(send(request, &peer, &machines.shared().host), streams, &account).await?;
+        if response.headers().contains_key(POSITION_METADATA) {
+            response.extensions_mut().insert(account);
+        }
+        Ok::<_, Refusal>(response)
+    };
+    Box::pin(received).await.unwrap_or_else(|refusal| Status::from(refusal).into_http())
+}
+
+/// Forwards a call to `peer`, and returns its answer, or the refusal if none comes.
+pub async fn send(request: Request, peer: &PeerState, host: &HostState) -> Response {
+    if request.uri().path().starts_with(BETWEEN_HOSTS) {
+        let refusal = Refusal::new(Cause::NotServed, "this service is for hosts, on their peer ports");
+        return Status::from(refusal).into_http();
+    }
+    let mut channel = peer.for_clients.clone();
+    let (mut parts, body) = request.into_parts();
+    let mut metadata = MetadataMap::from_headers(std::mem::take(&mut parts.headers));
+    add_identity(&mut metadata, host);
+    Who::of(&parts.extensions).forward(&mut metadata);
+    parts.headers = metadata.into_headers();
+    Context::current().add_to(&mut parts.headers);
+    pass_weight_on(&mut parts);
+    let request = http::Request::from_parts(parts, tonic::body::Body::new(body));
+    let answer = match poll_fn(|context| channel.poll_ready(context)).await {
+        Ok(()) => channel.call(request).await,
+        Err(error) => Err(error),
+    };
+    match answer.map_err(lost).and_then(|answer| check_accepted(answer.headers()).map(|()| answer)) {
+        Ok(answer) => answer.map(Body::new),
+        Err(refusal) => Status::from(refusal).into_http(),
+    }
+}
+
+/// Fails if the head of an answer says that the other host refuses this one, and not the client's call.
+fn check_accepted(head: &HeaderMap) -> Result<(), Refusal> {
+    Status::from_header_map(head).as_ref().and_then(refusals::of_this_host).map_or(Ok(()), Err)
+}
+
+fn unreachable(applied: Applied) -> Refusal {
+    let message = match applied {
+        Applied::No => "a host that has this machine cannot be reached",
+        _ => "the host that has this machine became unreachable during the call, so a write may have been applied",
+    };
+    Refusal::new(Cause::LeaderChanged, message).with_applied(applied)
+}
+
+/// The refusal of a call whose answer did not come.
+fn lost(error: tonic::transport::Error) -> Refusal {
+    let causes = || std::iter::successors(error.source(), |error: &&(dyn Error + 'static)| (*error).source());
+    if causes().any(|cause| cause.is::<TimeoutExpired>()) {
+        let message =
+            "the deadline passed before the host that has this machine had answered, so a write may have been applied";
+        return Refusal::new(Cause::Deadline, message).with_applied(Applied::Unknown);
+    }
+    let was_sent = !causes().any(|cause| cause.is::<ConnectError>());
+    unreachable(if was_sent { Applied::Unknown } else { Applied::No }).caused_by(error)
+}

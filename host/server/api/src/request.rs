@@ -1,0 +1,111 @@
+//! Code that all services use to read requests: caller, deadline, compression, the size of pages, and the reply to a
+//! request that is too large.
+
+use std::time::Duration;
+
+use http::HeaderMap;
+use telegraft_config::settings::Settings;
+use telegraft_server_access::who::Who;
+use telegraft_server_base::refusal::{Cause, Refusal};
+use tonic::{Code, Request, Status};
+
+/// Makes a service, or the server of one call, accept the compressions that clients may use. The transport does not
+/// compress replies. The size limit applies to the decompressed message.
+macro_rules! taking_compressed {
+    ($server:expr) => {
+        $server
+            .accept_compressed(tonic::codec::CompressionEncoding::Gzip)
+            .accept_compressed(tonic::codec::CompressionEncoding::Deflate)
+            .accept_compressed(tonic::codec::CompressionEncoding::Zstd)
+    };
+}
+pub(super) use taking_compressed;
+
+/// Maximum size of a client's message, in bytes. It is larger than the limit of a payload, which is checked later and
+/// has a message that explains it.
+pub fn message_bytes_max(settings: &Settings) -> usize {
+    let payload_max = usize::try_from(settings.requests.payload_bytes_max).unwrap_or(usize::MAX);
+    payload_max.saturating_mul(2).saturating_add(64 << 10)
+}
+
+/// Replaces the transport's error for an oversized message. The transport reports OUT_OF_RANGE, or RESOURCE_EXHAUSTED
+/// for a compressed message; clients of Telegraft expect INVALID_ARGUMENT. Also explains its error for an unknown method,
+/// which has no message.
+pub fn explain_oversize(response: axum::response::Response) -> axum::response::Response {
+    // The host's own refusals have details, and need not be decoded.
+    let is_own = response.headers().contains_key(Status::GRPC_STATUS_DETAILS);
+    let Some(status) = (!is_own).then(|| Status::from_header_map(response.headers())).flatten() else {
+        return response;
+    };
+    if status.code() == Code::Unimplemented && status.message().is_empty() {
+        let message = concat!("this service has no such method in Telegraft ", env!("CARGO_PKG_VERSION"));
+        return Status::from(Refusal::new(Cause::NotServed, message)).into_http();
+    }
+    oversize(&status).map_or(response, Status::into_http)
+}
+
+/// The status for the client, if `status` is the transport's error for an oversized message.
+pub fn oversize(status: &Status) -> Option<Status> {
+    // A module may refuse a call with the same code. Its refusal has details, the transport's error has none.
+    let is_unread = matches!(status.code(), Code::OutOfRange | Code::ResourceExhausted) && status.details().is_empty();
+    let message = "the message is far larger than this host accepts (requests.payload_bytes_max), and was not read";
+    is_unread.then(|| Refusal::bad_call(message).into())
+}
+
+/// The caller of a request, its time limit, and its message.
+pub fn parts<T>(request: Request<T>) -> (Who, Option<Duration>, T) {
+    (Who::of(request.extensions()), timeout(request.metadata().as_ref()), request.into_inner())
+}
+
+/// The number of items on a page whose request has this `limit`, which is 0 for the default.
+pub fn page_size(limit: u32, default: usize, max: usize) -> Result<usize, Refusal> {
+    match limit as usize {
+        0 => Ok(default),
+        limit if limit <= max => Ok(limit),
+        _ => Err(Refusal::bad_call(format!("`limit` is {limit}, at most {max} are allowed"))),
+    }
+}
+
+/// The client's `grpc-timeout` (gRPC over HTTP/2, "Timeout"): up to eight digits and a unit. `None` if it is absent or
+/// malformed, as the specification requires.
+pub fn timeout(headers: &HeaderMap) -> Option<Duration> {
+    let text = headers.get("grpc-timeout")?.to_str().ok()?;
+    let (digits, unit) = text.split_at_checked(text.len().checked_sub(1)?)?;
+    if digits.is_empty() || digits.len() > 8 || !digits.bytes().all(|b| b.is_ascii_digit()) {
+        return None;
+    }
+    let count: u64 = digits.parse().ok()?;
+    Some(match unit {
+        "H" => Duration::from_secs(count * 3_600),
+        "M" => Duration::from_secs(count * 60),
+        "S" => Duration::from_secs(count),
+        "m" => Duration::from_millis(count),
+        "u" => Duration::from_micros(count),
+        "n" => Duration::from_nanos(count),
+        _ => return None,
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn parse(text: &str) -> Option<Duration> {
+        timeout(&HeaderMap::from_iter([("grpc-timeout".parse().unwrap(), text.parse().unwrap())]))
+    }
+
+    #[test]
+    fn timeouts_are_read_as_the_specification_writes_them() {
+        assert_eq!(parse("100m"), Some(Duration::from_millis(100)));
+        assert_eq!(parse("99999999H"), Some(Duration::from_secs(99_999_999 * 3_600)));
+        assert_eq!(parse("7S"), Some(Duration::from_secs(7)));
+        assert_eq!(parse("250000u"), Some(Duration::from_millis(250)));
+    }
+
+    #[test]
+    fn malformed_timeouts_are_none() {
+        for text in ["", "m", "100", "100x", "123456789m", "-1S", "1.5S", "+1S"] {
+            assert_eq!(parse(text), None, "{text}");
+        }
+    }
+}

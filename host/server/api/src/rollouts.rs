@@ -1,0 +1,46 @@
+//! `telegraft.v1.Rollouts`. `rollouts::requests` checks the permissions, which are those for a rollout's prefix.
+
+use telegraft_proto::v1::{
+    ChangeRollout, GetRollout, ListRollouts, RevertMachines, Rollout, RolloutList, StartRollout,
+    rollouts_server::Rollouts,
+};
+use telegraft_server_rollouts::{requests, tasks::Worker};
+use tonic::{Request, Response, Status};
+
+use crate::service::Service;
+
+impl Service {
+    fn worker(&self) -> Worker {
+        Worker { machines: self.machines.clone(), compiler: self.compiler.clone() }
+    }
+}
+
+#[tonic::async_trait]
+impl Rollouts for Service {
+    async fn start(&self, request: Request<StartRollout>) -> Result<Response<Rollout>, Status> {
+        let (by, asked) = self.open(request);
+        Ok(Response::new(requests::start(&self.worker(), &by, asked).await?))
+    }
+
+    async fn revert(&self, request: Request<RevertMachines>) -> Result<Response<Rollout>, Status> {
+        let (by, asked) = self.open(request);
+        Ok(Response::new(requests::revert(&self.worker(), &by, asked).await?))
+    }
+
+    async fn change(&self, request: Request<ChangeRollout>) -> Result<Response<Rollout>, Status> {
+        let (by, asked) = self.open(request);
+        Ok(Response::new(requests::change(&by, asked).await?))
+    }
+
+    async fn get(&self, request: Request<GetRollout>) -> Result<Response<Rollout>, Status> {
+        let (by, asked) = self.open(request);
+        let _turn = self.host.ports.bounds.begin_inspection().await?;
+        Ok(Response::new(requests::get(&by, asked).await?))
+    }
+
+    async fn list(&self, request: Request<ListRollouts>) -> Result<Response<RolloutList>, Status> {
+        let (by, _) = self.open(request);
+        let _turn = self.host.ports.bounds.begin_inspection().await?;
+        Ok(Response::new(RolloutList { rollouts: requests::list(&by) }))
+    }
+}

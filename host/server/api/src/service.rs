@@ -1,0 +1,62 @@
+//! The value that answers all services for operators. Each of them is implemented in a file of its own.
+
+use std::sync::Arc;
+
+use telegraft_directory::Permission;
+use telegraft_server_backups::Backups;
+use telegraft_server_base::refusal::Refusal;
+use telegraft_server_calls::Calls;
+use telegraft_server_cluster::{
+    machines::{Machines, named::Named},
+    membership::hosts::Hosts,
+    requester::Requester,
+};
+use telegraft_server_events::subscriptions::Subscriptions;
+use telegraft_server_member::host::state::HostState;
+use telegraft_server_replica::routing::writes::Writes;
+use telegraft_wasm::Compiler;
+use tonic::Request;
+
+use crate::request::parts;
+
+/// The features that operators' calls reach.
+#[derive(Clone)]
+pub struct Service {
+    /// This host.
+    pub host: Arc<HostState>,
+    /// The machines that run on this host.
+    pub machines: Arc<Machines>,
+    /// Submits writes to the directory.
+    pub directory: Writes,
+    /// Adds, drains and removes hosts.
+    pub hosts: Hosts,
+    /// Checks and compiles modules.
+    pub compiler: Compiler,
+    /// The features that have state.
+    pub features: Features,
+}
+
+impl Service {
+    /// Splits a request into its caller and its message.
+    pub fn open<T>(&self, request: Request<T>) -> (Requester<'_>, T) {
+        let (who, timeout, message) = parts(request);
+        (Requester { who, timeout, host: &self.host, directory: &self.directory }, message)
+    }
+
+    /// Finds a machine for a caller that has the permission for it.
+    pub async fn named(&self, by: &Requester<'_>, permission: Permission, machine: &str) -> Result<Named, Refusal> {
+        by.permit(permission, machine)?;
+        self.machines.named(machine).await
+    }
+}
+
+/// The features whose state the services need.
+#[derive(Clone)]
+pub struct Features {
+    /// Begin subscriptions.
+    pub subscriptions: Arc<Subscriptions>,
+    /// The calls that modules make.
+    pub calls: Arc<Calls>,
+    /// Backups and archives.
+    pub backups: Arc<Backups>,
+}

@@ -1,0 +1,147 @@
+//! Which web pages may call this host. A browser lets any page send requests to any address, also to a cluster on
+//! loopback that asks nobody for a token. CORS alone only keeps the page from reading some answers, so the host refuses
+//! such requests before they have an effect:
+//!
+//! - A browser names the page in `Origin` with every POST, and with a script's GET to another origin. The origin must be
+//!   allowed, or be that of the console: a member's client address, or the request's own under a name that this host knows.
+//!   Any page can get the request's own origin under another name, by DNS rebinding: its name changes to the host's address.
+//! - A GET for an image, a script or a link has no `Origin`. To loopback and with TLS, it has `Sec-Fetch-Site`.
+//! - A GET after DNS rebinding has neither. Its `Host` has the page's name, which this host does not know.
+
+use std::{net::IpAddr, sync::Arc, time::Duration};
+
+use http::{Method, Request, StatusCode, header, uri::Authority};
+use telegraft_config::settings::{Plaintext, Settings, WebSettings};
+use telegraft_server_member::host::state::HostState;
+use tower_http::cors::{AllowHeaders, AllowOrigin, Any, CorsLayer};
+
+use super::failure::Failure;
+
+/// How long a browser may rely on the answer to a preflight request. Chromium does so for two hours at most.
+const PREFLIGHT_AGE: Duration = Duration::from_secs(2 * 3600);
+
+/// The origins and names under which this host may be called.
+pub struct Browsers {
+    origins: Vec<String>,
+    names: Vec<String>,
+    /// Whether the client port refuses connections without TLS.
+    only_tls: bool,
+    /// `None` while the host belongs to no cluster.
+    host: Option<Arc<HostState>>,
+}
+
+impl Browsers {
+    /// Takes them from the settings. The names include those that the settings have for other purposes.
+    pub fn new(settings: &Settings, host: Option<Arc<HostState>>) -> Self {
+        let WebSettings { allowed_origins, allowed_names } = &settings.web;
+        let own = settings.hosts.iter().map(|host| host.client.as_str()).chain([settings.client_address.as_str()]);
+        let of_pages = allowed_origins.iter().filter_map(|origin| Some(origin.split_once("://")?.1));
+        let known = own.chain(of_pages).filter_map(name_in).chain(["localhost".to_owned()]);
+        let [tls, ..] = settings.tls.ports();
+        Self {
+            origins: allowed_origins.clone(),
+            names: known.chain(allowed_names.iter().cloned()).collect(),
+            only_tls: tls.is_on() && tls.plaintext == Plaintext::Refuse,
+            host,
+        }
+    }
+
+    /// The client addresses of the cluster's hosts, without those that could not be written into a page as they are.
+    pub fn members(&self) -> Vec<Authority> {
+        let Some(directory) = self.host.as_ref().map(|host| host.directory.current()) else { return Vec::new() };
+        let is_plain = |address: &&str| address.chars().all(|c| c.is_ascii_alphanumeric() || ".:-_[]".contains(c));
+        let addresses = directory.present().map(|host| host.client_address.as_str()).filter(is_plain);
+        addresses.filter_map(|address| address.parse().ok()).collect()
+    }
+
+    /// Whether `origin` is that of a console of this cluster. `called` is the address in the request.
+    fn is_console(&self, origin: &str, called: Option<&str>) -> bool {
+        let (address, default_port) = match origin.split_once("://") {
+            Some(("https", address)) => (address, 443),
+            Some(("http", address)) if !self.only_tls => (address, 80),
+            _ => return false,
+        };
+        let Ok(page) = address.parse::<Authority>() else { return false };
+        let name = page.host();
+        // `*` in `web.allowed_names` is for reads only: it must not let every page write.
+        let is_known = self.only_tls || is_address(name) || self.names.iter().any(|one| one.eq_ignore_ascii_case(name));
+        let is_member = |member: &Authority| {
+            member.port_u16() == Some(page.port_u16().unwrap_or(default_port))
+                && (member.host().eq_ignore_ascii_case(name) || (member.host(), name) == ("127.0.0.1", "localhost"))
+        };
+        (is_known && called == Some(address)) || self.members().iter().any(is_member)
+    }
+
+    /// Checks a request.
+    ///
+    /// # Errors
+    ///
+    /// Fails if it may come from a page that is not allowed.
+    pub fn check<B>(&self, request: &Request<B>) -> Result<(), Failure> {
+        let text = |name: &str| request.headers().get(name).map(|value| value.to_str().unwrap_or("?"));
+        let refuse = |message: String| Err(Failure::of_http(StatusCode::FORBIDDEN, message));
+        if let Some(origin) = text(header::ORIGIN.as_str()) {
+            if allows(&self.origins, origin) || self.is_console(origin, called(request)) {
+                return Ok(());
+            }
+            return refuse(format!(
+                "web pages of {origin} may not call this host. If you trust them, add their origin to web.allowed_origins"
+            ));
+        }
+        if matches!(text("sec-fetch-site"), Some("cross-site" | "same-site")) {
+            return refuse("web pages may not link to a call or embed it: use `fetch`, from an allowed origin".into());
+        }
+        if request.method() == Method::POST { Ok(()) } else { self.check_name(request) }
+    }
+
+    /// Checks the name under which a request without `Origin` has come. With TLS, a browser itself checks that it is the
+    /// host's.
+    ///
+    /// # Errors
+    ///
+    /// Fails if this host does not know the name.
+    pub fn check_name<B>(&self, request: &Request<B>) -> Result<(), Failure> {
+        match called(request).map(|address| name_in(address).unwrap_or_default()) {
+            Some(name) if !self.only_tls && !is_address(&name) && !allows(&self.names, &name) => {
+                let message = format!(
+                    "this host does not know the name `{name}`, so the request may come from a hostile web page. Use POST, \
+                     or if the name is yours, add it to web.allowed_names"
+                );
+                Err(Failure::of_http(StatusCode::FORBIDDEN, message))
+            }
+            _ => Ok(()),
+        }
+    }
+}
+
+/// The address that a request was sent to.
+fn called<B>(request: &Request<B>) -> Option<&str> {
+    let in_header = || request.headers().get(header::HOST).map(|value| value.to_str().unwrap_or("?"));
+    request.uri().authority().map(Authority::as_str).or_else(in_header)
+}
+
+fn allows(allowed: &[String], given: &str) -> bool {
+    allowed.iter().any(|one| one == WebSettings::ANY || one.eq_ignore_ascii_case(given))
+}
+
+/// The name in `name:port`.
+fn name_in(address: &str) -> Option<String> {
+    Some(address.parse::<Authority>().ok()?.host().to_owned())
+}
+
+/// Whether a name is an IP address, which DNS cannot change.
+fn is_address(name: &str) -> bool {
+    name.trim_start_matches('[').trim_end_matches(']').parse::<IpAddr>().is_ok()
+}
+
+/// The layer that answers preflight requests and adds the headers of CORS, for requests that have passed the check. It does
+/// not allow credentials that a browser adds by itself: a page has only the token that it sends.
+pub fn cors() -> CorsLayer {
+    CorsLayer::new()
+        .allow_origin(AllowOrigin::mirror_request())
+        .allow_methods([Method::GET, Method::POST])
+        .allow_headers(AllowHeaders::mirror_request())
+        .allow_private_network(true)
+        .expose_headers(Any)
+        .max_age(PREFLIGHT_AGE)
+}

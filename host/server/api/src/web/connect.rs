@@ -1,0 +1,329 @@
+//! Connect's requests and responses, unary and streaming, as those of a gRPC call.
+//!
+//! A request's body is read and converted only when a service asks for it, so a call that is refused for its headers costs
+//! no more than over gRPC. If that fails, the service sees a broken body, and the client gets the reason.
+
+use std::sync::{Arc, OnceLock};
+
+use bytes::{Bytes, BytesMut};
+use futures::{Stream, StreamExt as _, TryStreamExt as _, stream};
+use http::{HeaderMap, HeaderValue, Request, Response, StatusCode, Version};
+use http_body::Frame;
+use http_body_util::{BodyExt as _, Full, StreamBody};
+use prost_reflect::{MethodDescriptor, prost_types::method_options::IdempotencyLevel};
+use serde_json::json;
+use telegraft_server_base::{
+    admission::memory::Account,
+    refusal::{Applied, Cause, Refusal},
+};
+use telegraft_server_cluster::{machines::calls::other_module, modules::json};
+use tokio::time::Instant;
+use tonic::{Code, Status, body::Body};
+
+use super::{
+    failure::{Failure, response, unbuffered},
+    head::{Form, Head},
+    inside::{Inside, until},
+    methods::{Found, Methods, Module},
+};
+use crate::{
+    checks::admission::account_of,
+    codec::{
+        aside,
+        frames::{COMPRESSED, END_OF_STREAM, Frames, PLAIN, framed, too_long},
+    },
+    events::subscriptions::POSITION_METADATA,
+};
+
+/// Answers a request that is neither gRPC nor gRPC-Web.
+pub async fn answer(inside: Inside, methods: Arc<Methods>, request: Request<Body>) -> Response<Body> {
+    let (mut request, body) = request.into_parts();
+    let read = Head::read(&request).and_then(|head| Ok((head, account_of(&request.extensions)?.clone())));
+    let (head, account) = match read {
+        Ok(read) => read,
+        Err(failure) => return unread(failure, Form::of_stream(&request)),
+    };
+    for of_grpc in ["grpc-encoding", "grpc-accept-encoding", "grpc-timeout"] {
+        request.headers.remove(of_grpc);
+    }
+    let inside = Inside { timeout: head.timeout, ..inside };
+    let found = methods.find(&head, &request, &inside).await;
+    let bytes_max = methods.bytes_max(&head.method);
+    let call = Arc::new(Call { head, account, bytes_max, method: OnceLock::new(), failure: OnceLock::new() });
+    let (deadline, is_stream) = (inside.deadline(), call.head.form.is_stream);
+    let answered = match found {
+        Err(refusal) => Status::from(refusal).into_http(),
+        Ok(found) => {
+            let module = match call.take(found) {
+                Ok(module) => module,
+                Err(failure) => return failure.into_response(),
+            };
+            // A stream may be idle for long, if HTTP/2 probes its connection.
+            let body = if is_stream && request.version == Version::HTTP_2 { body } else { inside.timed(body) };
+            let body = if is_stream { call.requests(body, module) } else { call.request(body, module) };
+            inside.call(request, body).await
+        }
+    };
+    let (answered, body) = answered.into_parts();
+    // The form of a call to a module may be checked only now.
+    let wrong_form = match answered.headers.contains_key(POSITION_METADATA) {
+        true => call.check_form(true).err(),
+        false => call.failure.get().filter(|failure| failure.is_of_form()).cloned(),
+    };
+    if let Some(failure) = wrong_form {
+        return failure.into_response();
+    }
+    let mut replies = Replies { call, frames: Frames::new(body, usize::MAX), deadline };
+    // A call that fails at once has its status among the headers.
+    if answered.headers.contains_key(Status::GRPC_STATUS) {
+        replies.frames.trailers.clone_from(&answered.headers);
+    }
+    let mut response = if is_stream { replies.stream() } else { replies.single().await };
+    pass_metadata(&answered.headers, response.headers_mut());
+    response
+}
+
+/// The response to a request whose head is wrong. If that is a `stream`, its client looks for the error in the last message.
+fn unread(failure: Failure, stream: Option<Form>) -> Response<Body> {
+    let Some(form) = stream else { return failure.into_response() };
+    let end = framed(END_OF_STREAM, json!({"error": failure.to_json()}).to_string().as_bytes());
+    let mut response = response(form.content_type, Body::new(Full::new(end)));
+    response.headers_mut().insert(form.accept_header(), HeaderValue::from_static("zstd, gzip"));
+    response
+}
+
+fn pass_metadata(from: &HeaderMap, to: &mut HeaderMap) {
+    for (name, value) in from {
+        if !["grpc-", "content-"].iter().any(|prefix| name.as_str().starts_with(prefix)) {
+            to.append(name, value.clone());
+        }
+    }
+}
+
+/// What the two directions of a call share.
+struct Call {
+    head: Head,
+    /// What the connection holds.
+    account: Arc<Account>,
+    /// Maximum size of a request's message, in bytes.
+    bytes_max: usize,
+    /// Known before the first message is converted.
+    method: OnceLock<MethodDescriptor>,
+    /// Why the request's body was broken off.
+    failure: OnceLock<Failure>,
+}
+
+impl Call {
+    /// Takes what is known of the method. Returns its module, if the messages need that.
+    fn take(&self, found: Found) -> Result<Option<Module>, Failure> {
+        match (found.method, &found.module) {
+            (Some(method), _) => self.set_method(method)?,
+            (None, None) => self.check_form(false)?,
+            (None, Some(_)) => {}
+        }
+        Ok(found.module)
+    }
+
+    /// Finds the method in its module, unless it is known.
+    async fn find_method(&self, module: Option<&Module>) -> Result<(), Failure> {
+        match module.filter(|_| self.method.get().is_none()) {
+            Some(module) => self.set_method(module.method(&self.head.method).await?),
+            None => Ok(()),
+        }
+    }
+
+    fn set_method(&self, method: MethodDescriptor) -> Result<(), Failure> {
+        let options = method.method_descriptor_proto().options.as_ref();
+        let is_read = options.is_some_and(|options| options.idempotency_level() == IdempotencyLevel::NoSideEffects);
+        if self.head.in_url.is_some() && !is_read {
+            let message =
+                format!("`{}` is not marked NO_SIDE_EFFECTS, so GET cannot call it: use POST", self.head.method);
+            return Err(Failure::of_http(StatusCode::METHOD_NOT_ALLOWED, message));
+        }
+        self.check_form(method.is_client_streaming() || method.is_server_streaming())?;
+        let _ = self.method.set(method);
+        Ok(())
+    }
+
+    fn check_form(&self, streams: bool) -> Result<(), Failure> {
+        let advice = match (streams, self.head.form.is_stream) {
+            (true, false) => "streams: use application/connect+json or application/connect+proto",
+            (false, true) => "does not stream: use application/json or application/proto",
+            _ => return Ok(()),
+        };
+        Err(Failure::of_http(StatusCode::UNSUPPORTED_MEDIA_TYPE, format!("`{}` {advice}", self.head.method)))
+    }
+
+    /// The descriptor with which messages are converted; `None` if they are binary.
+    fn for_json(&self) -> Option<&MethodDescriptor> {
+        self.method.get().filter(|_| self.head.form.is_json)
+    }
+
+    /// The gRPC body for a unary request.
+    fn request(self: &Arc<Self>, mut body: Body, module: Option<Module>) -> Body {
+        let call = self.clone();
+        self.body(stream::once(async move {
+            let message = match &call.head.in_url {
+                Some(message) => message.clone(),
+                None => read_whole(&mut body, call.bytes_max).await?,
+            };
+            call.find_method(module.as_ref()).await?;
+            call.for_grpc(message, call.head.compression.is_some(), module.as_ref()).await
+        }))
+    }
+
+    /// The gRPC body for a stream of requests.
+    fn requests(self: &Arc<Self>, body: Body, module: Option<Module>) -> Body {
+        let next = |(call, mut frames, module): (Arc<Self>, Frames, Option<Module>)| async move {
+            call.find_method(module.as_ref()).await?;
+            let Some((flags, message)) = frames.next().await? else { return Ok(None) };
+            if flags != PLAIN && (flags != COMPRESSED || call.head.compression.is_none()) {
+                let message = format!("a message has the flags {flags}: use 0, or 1 with `connect-content-encoding`");
+                return Err(Failure::from(Refusal::bad_call(message)));
+            }
+            let message = call.for_grpc(message, flags == COMPRESSED, module.as_ref()).await?;
+            Ok(Some((message, (call, frames, module))))
+        };
+        self.body(stream::try_unfold((self.clone(), Frames::new(body, self.bytes_max), module), next))
+    }
+
+    fn body(self: &Arc<Self>, messages: impl Stream<Item = Result<Bytes, Failure>> + Send + 'static) -> Body {
+        let call = self.clone();
+        let noted = move |failure: Failure| call.failure.get_or_init(|| failure).status.clone();
+        Body::new(StreamBody::new(messages.map_ok(Frame::data).map_err(noted)))
+    }
+
+    /// A request's message as gRPC has it. It is decompressed and converted in one piece of work, so that only what the
+    /// client has sent waits for a turn.
+    async fn for_grpc(
+        &self,
+        mut message: Bytes,
+        is_compressed: bool,
+        module: Option<&Module>,
+    ) -> Result<Bytes, Failure> {
+        let (compression, bytes_max) = (self.head.compression.filter(|_| is_compressed), self.bytes_max);
+        let input = self.for_json().map(MethodDescriptor::input);
+        let bytes = match (compression, &input) {
+            (None, None) => return Ok(framed(PLAIN, &message)),
+            (None, Some(_)) => message.len(),
+            (Some(_), _) => bytes_max,
+        };
+        let convert = move || {
+            if let Some(compression) = compression {
+                message = compression.expand(message, bytes_max)?;
+            }
+            let binary = match input {
+                Some(input) => json::to_binary(input, message),
+                None => Ok(message),
+            };
+            Ok(binary.map(|message| framed(PLAIN, &message)))
+        };
+        let converted = aside::run(bytes, convert).await?;
+        // The JSON may fit a module that the replica does not have yet.
+        if let (Err(_), Some(module)) = (&converted, module)
+            && self.method.get() != Some(&module.newest(&self.head.method).await?)
+        {
+            return Err(other_module().into());
+        }
+        Ok(converted?)
+    }
+
+    /// A reply as the client wants it, with the flags of its frame.
+    async fn for_client(&self, mut reply: Bytes) -> Result<(u8, Bytes), Failure> {
+        let (compression, output) = (self.head.accepted, self.for_json().map(MethodDescriptor::output));
+        if compression.is_none() && output.is_none() {
+            return Ok((PLAIN, reply));
+        }
+        let bytes = reply.len();
+        let convert = move || {
+            if let Some(output) = output {
+                reply = json::to_json(output, reply).map_err(|refusal| refusal.with_applied(Applied::Yes))?;
+            }
+            Ok(match compression {
+                Some(compression) => compression.shrink(reply),
+                None => (PLAIN, reply),
+            })
+        };
+        Ok(aside::run_for_reply(&self.account, bytes, convert).await?)
+    }
+}
+
+async fn read_whole(body: &mut Body, bytes_max: usize) -> Result<Bytes, Status> {
+    let mut whole = BytesMut::new();
+    while let Some(frame) = body.frame().await {
+        let data = frame?.into_data().unwrap_or_default();
+        if whole.len() + data.len() > bytes_max {
+            return Err(too_long(bytes_max).into());
+        }
+        whole.extend_from_slice(&data);
+    }
+    Ok(whole.freeze())
+}
+
+/// The response of the gRPC call.
+struct Replies {
+    call: Arc<Call>,
+    frames: Frames,
+    deadline: Option<Instant>,
+}
+
+impl Replies {
+    /// The next reply, for the client; `None` if the call has succeeded.
+    async fn next(&mut self) -> Result<Option<(u8, Bytes)>, Failure> {
+        let status = match until(self.deadline, self.frames.next()).await? {
+            Ok(Some((_, reply))) => return self.call.for_client(reply).await.map(Some),
+            Ok(None) => Status::from_header_map(&self.frames.trailers),
+            Err(_) => None,
+        };
+        match (self.call.failure.get(), status) {
+            (Some(failure), _) => Err(failure.clone()),
+            (None, Some(status)) if status.code() == Code::Ok => Ok(None),
+            (None, Some(status)) => Err(status.into()),
+            (None, None) => Err(broken_off()),
+        }
+    }
+
+    /// The response to a unary request.
+    async fn single(mut self) -> Response<Body> {
+        let reply = match self.next().await {
+            Ok(Some(reply)) => self.next().await.map(|_| reply),
+            Ok(None) => Err(broken_off()),
+            Err(failure) => Err(failure),
+        };
+        let ((flags, reply), head) = match reply {
+            Ok(reply) => (reply, &self.call.head),
+            Err(failure) => return failure.into_response(),
+        };
+        let mut response = response(head.form.content_type, Body::new(Full::new(reply)));
+        if let Some(used) = head.accepted.filter(|_| flags == COMPRESSED) {
+            response.headers_mut().insert(head.form.encoding_header(), HeaderValue::from_static(used.name()));
+        }
+        response
+    }
+
+    /// The response to a streaming request. Its last message has the call's status.
+    fn stream(self) -> Response<Body> {
+        let (form, accepted) = (self.call.head.form, self.call.head.accepted);
+        let next = |replies: Option<Self>| async move {
+            let mut replies = replies?;
+            let end = match replies.next().await {
+                Ok(Some((flags, reply))) => return Some((framed(flags, &reply), Some(replies))),
+                Ok(None) => json!({}),
+                Err(failure) => json!({"error": failure.to_json()}),
+            };
+            Some((framed(END_OF_STREAM, end.to_string().as_bytes()), None))
+        };
+        let frames = stream::unfold(Some(self), next).fuse().map(|frame| Ok::<_, Status>(Frame::data(frame)));
+        let mut response = unbuffered(response(form.content_type, Body::new(StreamBody::new(frames))));
+        if let Some(accepted) = accepted {
+            response.headers_mut().insert(form.encoding_header(), HeaderValue::from_static(accepted.name()));
+        }
+        response
+    }
+}
+
+/// The failure of a call whose response ended without a status, which only that of another host can.
+fn broken_off() -> Failure {
+    let message = "the host that has this machine became unreachable during the call, so a write may have been applied";
+    Refusal::new(Cause::LeaderChanged, message).with_applied(Applied::Unknown).into()
+}

@@ -1,0 +1,117 @@
+//! Errors in Connect's form: an HTTP status, and a JSON object with the code, the message and the details of the gRPC
+//! status.
+
+use base64::{Engine as _, engine::general_purpose::STANDARD_NO_PAD};
+use bytes::Bytes;
+use http::{HeaderValue, Response, StatusCode, header};
+use http_body_util::Full;
+use prost::Message as _;
+use prost_reflect::DynamicMessage;
+use serde_json::{Value, json};
+use telegraft_server_base::refusal::Refusal;
+use telegraft_server_cluster::modules::descriptors;
+use tonic::{Code, Status, body::Body};
+
+/// Connect's name and HTTP status for each gRPC code ("Error Codes" in the protocol's reference).
+const CODES: [(Code, &str, u16); 16] = [
+    (Code::Cancelled, "canceled", 499),
+    (Code::Unknown, "unknown", 500),
+    (Code::InvalidArgument, "invalid_argument", 400),
+    (Code::DeadlineExceeded, "deadline_exceeded", 504),
+    (Code::NotFound, "not_found", 404),
+    (Code::AlreadyExists, "already_exists", 409),
+    (Code::PermissionDenied, "permission_denied", 403),
+    (Code::ResourceExhausted, "resource_exhausted", 429),
+    (Code::FailedPrecondition, "failed_precondition", 400),
+    (Code::Aborted, "aborted", 409),
+    (Code::OutOfRange, "out_of_range", 400),
+    (Code::Unimplemented, "unimplemented", 501),
+    (Code::Internal, "internal", 500),
+    (Code::Unavailable, "unavailable", 503),
+    (Code::DataLoss, "data_loss", 500),
+    (Code::Unauthenticated, "unauthenticated", 401),
+];
+
+fn in_connect(code: Code) -> (&'static str, StatusCode) {
+    let (name, http) = CODES.iter().find(|row| row.0 == code).map_or(("unknown", 500), |row| (row.1, row.2));
+    (name, StatusCode::from_u16(http).unwrap_or(StatusCode::INTERNAL_SERVER_ERROR))
+}
+
+/// A failed request.
+#[derive(Clone, Debug)]
+pub struct Failure {
+    /// What a gRPC client would get.
+    pub status: Status,
+    http: StatusCode,
+}
+
+impl From<Status> for Failure {
+    fn from(status: Status) -> Self {
+        Self { http: in_connect(status.code()).1, status }
+    }
+}
+
+impl From<Refusal> for Failure {
+    fn from(refusal: Refusal) -> Self {
+        Status::from(refusal).into()
+    }
+}
+
+impl Failure {
+    /// The failure of an invalid request for whose mistake HTTP has a status of its own.
+    pub fn of_http(http: StatusCode, message: impl Into<String>) -> Self {
+        Self { status: Refusal::bad_call(message).into(), http }
+    }
+
+    /// Whether the request's content type does not fit its method.
+    pub fn is_of_form(&self) -> bool {
+        self.http == StatusCode::UNSUPPORTED_MEDIA_TYPE
+    }
+
+    /// The error as JSON. Each detail is there as bytes for programs, and under `debug` for people.
+    pub fn to_json(&self) -> Value {
+        let details = tonic_types::pb::Status::decode(self.status.details()).unwrap_or_default().details;
+        let details = details.iter().map(|detail| {
+            let name = detail.type_url.rsplit('/').next().unwrap_or_default();
+            let known = descriptors::POOL.get_message_by_name(name).filter(|_| name.starts_with("google.rpc."));
+            let message = known.and_then(|known| DynamicMessage::decode(known, detail.value.as_slice()).ok());
+            let mut json = json!({"type": name, "value": STANDARD_NO_PAD.encode(&detail.value)});
+            if let Some(debug) = message.and_then(|message| serde_json::to_value(message).ok()) {
+                json["debug"] = debug;
+            }
+            json
+        });
+        let details: Vec<Value> = details.collect();
+        json!({"code": in_connect(self.status.code()).0, "message": self.status.message(), "details": details})
+    }
+
+    /// The response to a unary request.
+    pub fn into_response(self) -> Response<Body> {
+        let mut response = response("application/json", Body::new(Full::new(Bytes::from(self.to_json().to_string()))));
+        *response.status_mut() = self.http;
+        let (name, value) = match self.http {
+            StatusCode::METHOD_NOT_ALLOWED => ("allow", "POST"),
+            StatusCode::UNSUPPORTED_MEDIA_TYPE => ("accept-post", "application/json, application/proto"),
+            StatusCode::UNAUTHORIZED => ("www-authenticate", "Bearer"),
+            _ => return response,
+        };
+        response.headers_mut().insert(name, HeaderValue::from_static(value));
+        response
+    }
+}
+
+/// A response that no cache keeps, since a machine's data changes, and that no browser takes for a script or a page.
+pub fn response(content_type: &'static str, body: Body) -> Response<Body> {
+    let mut response = Response::new(body);
+    let headers = response.headers_mut();
+    headers.insert(header::CONTENT_TYPE, HeaderValue::from_static(content_type));
+    headers.insert(header::CACHE_CONTROL, HeaderValue::from_static("no-store"));
+    headers.insert(header::X_CONTENT_TYPE_OPTIONS, HeaderValue::from_static("nosniff"));
+    response
+}
+
+/// Tells nginx to pass on each part of a response at once. By default it collects them, so that no event would arrive.
+pub fn unbuffered(mut response: Response<Body>) -> Response<Body> {
+    response.headers_mut().insert("x-accel-buffering", HeaderValue::from_static("no"));
+    response
+}

@@ -1,0 +1,160 @@
+//! What the URL and the headers of a Connect request say (<https://connectrpc.com/docs/protocol>).
+
+use std::time::Duration;
+
+use base64::{Engine as _, engine::general_purpose::URL_SAFE_NO_PAD};
+use bytes::Bytes;
+use http::{Method, StatusCode, request::Parts};
+use telegraft_server_base::refusal::Refusal;
+
+use super::failure::Failure;
+use crate::codec::compression::Compression;
+
+/// Maximum number of digits in `connect-timeout-ms`.
+const TIMEOUT_DIGITS_MAX: usize = 10;
+
+/// The form of a Connect request, and of its response.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Form {
+    /// The content type of both.
+    pub content_type: &'static str,
+    /// Whether messages are JSON, and not binary.
+    pub is_json: bool,
+    /// Whether the bodies have framed messages, and not one bare message.
+    pub is_stream: bool,
+}
+
+const JSON: Form = Form { content_type: "application/json", is_json: true, is_stream: false };
+const PROTO: Form = Form { content_type: "application/proto", is_json: false, is_stream: false };
+const FORMS: [Form; 4] = [
+    JSON,
+    PROTO,
+    Form { content_type: "application/connect+json", is_json: true, is_stream: true },
+    Form { content_type: "application/connect+proto", is_json: false, is_stream: true },
+];
+
+impl Form {
+    /// The form of a request that is a stream, whatever is wrong with its other headers.
+    pub fn of_stream(request: &Parts) -> Option<Self> {
+        let form = form_of(request.headers.get("content-type")?.to_str().ok()?).ok()?;
+        (form.is_stream && request.method == Method::POST && method_in(request.uri.path()).is_ok()).then_some(form)
+    }
+
+    /// The header that names the compression of messages.
+    pub fn encoding_header(self) -> &'static str {
+        if self.is_stream { "connect-content-encoding" } else { "content-encoding" }
+    }
+
+    /// The header that lists the compressions that the client accepts.
+    pub fn accept_header(self) -> &'static str {
+        if self.is_stream { "connect-accept-encoding" } else { "accept-encoding" }
+    }
+}
+
+/// The head of a Connect request.
+#[derive(Debug)]
+pub struct Head {
+    /// The method's full name, such as `chat.v1.Chat/SendMessage`.
+    pub method: String,
+    /// The form of the messages.
+    pub form: Form,
+    /// The message of a GET request; `None` for POST.
+    pub in_url: Option<Bytes>,
+    /// The compression of requests.
+    pub compression: Option<Compression>,
+    /// The compression for replies.
+    pub accepted: Option<Compression>,
+    /// The client's time limit.
+    pub timeout: Option<Duration>,
+}
+
+impl Head {
+    /// Reads the head of a request.
+    ///
+    /// # Errors
+    ///
+    /// Fails if it is not a Connect request.
+    pub fn read(request: &Parts) -> Result<Self, Failure> {
+        let text = |name: &str| request.headers.get(name).map(|value| value.to_str().unwrap_or("?"));
+        let method = method_in(request.uri.path())?;
+        let (form, in_url, compression) = match request.method {
+            Method::POST => {
+                let form = form_of(text("content-type").unwrap_or_default())?;
+                (form, None, Compression::named(text(form.encoding_header()).unwrap_or_default())?)
+            }
+            Method::GET => read_query(request.uri.query().unwrap_or_default())?,
+            _ => return Err(Failure::of_http(StatusCode::METHOD_NOT_ALLOWED, "use POST, or GET for a read")),
+        };
+        if let Some(other) = text("connect-protocol-version").filter(|version| *version != "1") {
+            return Err(Refusal::bad_call(format!("`connect-protocol-version` must be 1, not `{other}`")).into());
+        }
+        let accepted = text(form.accept_header()).map_or(compression, Compression::preferred);
+        let timeout = text("connect-timeout-ms").map(timeout_of).transpose()?;
+        Ok(Self { method, form, in_url, compression, accepted, timeout })
+    }
+}
+
+fn method_in(path: &str) -> Result<String, Failure> {
+    let is_name =
+        |name: &str| !name.is_empty() && name.bytes().all(|b| b.is_ascii_alphanumeric() || b"._".contains(&b));
+    let method = path.strip_prefix('/').unwrap_or_default();
+    if !method.split_once('/').is_some_and(|(service, name)| is_name(service) && is_name(name)) {
+        return Err(Failure::of_http(
+            StatusCode::NOT_FOUND,
+            "this is the client port of a Telegraft host, and a path must name a method, such as \
+             /telegraft.v1.Cluster/Status. Metrics and health are on another port (http_listen)",
+        ));
+    }
+    Ok(method.to_owned())
+}
+
+fn form_of(content_type: &str) -> Result<Form, Failure> {
+    let (name, parameter) = content_type.split_once(';').unwrap_or((content_type, ""));
+    let is_utf8 = ["", "charset=utf-8"].iter().any(|known| known.eq_ignore_ascii_case(parameter.trim()));
+    let form = FORMS.into_iter().find(|form| is_utf8 && form.content_type.eq_ignore_ascii_case(name.trim()));
+    form.ok_or_else(|| {
+        let message = if name.starts_with("application/grpc-web") {
+            "gRPC-Web takes only binary messages here: use application/grpc-web+proto, or Connect for JSON".to_owned()
+        } else if name.starts_with("application/grpc+") && name != "application/grpc+proto" {
+            "gRPC takes only binary messages here: use application/grpc, or Connect for JSON".to_owned()
+        } else if name.starts_with("application/grpc") {
+            "gRPC needs HTTP/2. Over HTTP/1.1, use Connect or gRPC-Web".to_owned()
+        } else {
+            format!("the header `content-type` must be application/json or application/proto, not `{content_type}`")
+        };
+        Failure::of_http(StatusCode::UNSUPPORTED_MEDIA_TYPE, message)
+    })
+}
+
+/// The form, the message and its compression in the query of a GET request.
+fn read_query(query: &str) -> Result<(Form, Option<Bytes>, Option<Compression>), Failure> {
+    let value = |name: &str| form_urlencoded::parse(query.as_bytes()).find(|pair| pair.0 == name).map(|pair| pair.1);
+    let form = match value("encoding").as_deref() {
+        Some("json") => JSON,
+        Some("proto") => PROTO,
+        _ => {
+            let message = "a GET request needs `?encoding=json&message=…` or `?encoding=proto&base64=1&message=…`";
+            return Err(Failure::of_http(StatusCode::UNSUPPORTED_MEDIA_TYPE, message));
+        }
+    };
+    if let Some(other) = value("connect").filter(|version| version != "v1") {
+        return Err(Refusal::bad_call(format!("the parameter `connect` must be v1, not `{other}`")).into());
+    }
+    let message = value("message").unwrap_or_default();
+    let message = if value("base64").as_deref() == Some("1") {
+        let invalid = |e| Refusal::bad_call("the parameter `message` is not URL-safe base64").caused_by(e);
+        URL_SAFE_NO_PAD.decode(message.trim_end_matches('=')).map_err(invalid)?
+    } else if !form.is_json && message.contains(char::REPLACEMENT_CHARACTER) {
+        return Err(Refusal::bad_call("the parameter `message` is not text: send it with `base64=1`").into());
+    } else {
+        message.into_owned().into_bytes()
+    };
+    Ok((form, Some(message.into()), Compression::named(&value("compression").unwrap_or_default())?))
+}
+
+fn timeout_of(text: &str) -> Result<Duration, Refusal> {
+    let is_number = text.len() <= TIMEOUT_DIGITS_MAX && text.bytes().all(|b| b.is_ascii_digit());
+    text.parse().ok().filter(|_| is_number).map(Duration::from_millis).ok_or_else(|| {
+        Refusal::bad_call(format!("`connect-timeout-ms` must have 1 to {TIMEOUT_DIGITS_MAX} digits, but is `{text}`"))
+    })
+}

@@ -1,0 +1,103 @@
+//! The gRPC call that stands for a request in another protocol, and the time limits of that request.
+
+use std::time::Duration;
+
+use futures::stream;
+use http::{HeaderValue, Method, Request, Response, Version, header, request::Parts};
+use http_body_util::{BodyExt as _, StreamBody};
+use telegraft_config::settings::format_duration;
+use telegraft_server_base::refusal::{Applied, Cause, Refusal};
+use tokio::time::{Instant, timeout_at};
+use tonic::{Status, body::Body, metadata::GRPC_CONTENT_TYPE};
+
+use crate::front::Front;
+
+/// Headers that describe the client's connection or its form of the body. They would be wrong for the gRPC call, and
+/// HTTP/2 forbids some of them.
+const NOT_PASSED: [&str; 11] = [
+    "host",
+    "connection",
+    "proxy-connection",
+    "keep-alive",
+    "upgrade",
+    "http2-settings",
+    "expect",
+    "transfer-encoding",
+    "content-length",
+    "content-encoding",
+    "accept-encoding",
+];
+/// The largest number in `grpc-timeout`.
+const TIMEOUT_MAX: u128 = 99_999_999;
+
+/// The gRPC services, for one request.
+#[derive(Clone)]
+pub struct Inside {
+    /// Answers the call.
+    pub front: Front,
+    /// When the request's head arrived.
+    pub arrived: Instant,
+    /// The client's time limit.
+    pub timeout: Option<Duration>,
+    /// Time in which the request's body must arrive.
+    pub body_time_max: Duration,
+}
+
+impl Inside {
+    /// Makes the gRPC call, with the request's headers and extensions. `body` has gRPC's messages.
+    pub async fn call(self, mut head: Parts, body: Body) -> Response<Body> {
+        (head.method, head.version) = (Method::POST, Version::HTTP_2);
+        head.uri = head.uri.path().parse().unwrap_or_default();
+        for name in NOT_PASSED {
+            head.headers.remove(name);
+        }
+        head.headers.insert(header::CONTENT_TYPE, GRPC_CONTENT_TYPE);
+        head.headers.insert(header::TE, HeaderValue::from_static("trailers"));
+        if let Some(left) = self.timeout.and_then(|all| grpc_timeout(all.saturating_sub(self.arrived.elapsed()))) {
+            head.headers.insert("grpc-timeout", left);
+        }
+        let call = self.front.call(Request::from_parts(head, body));
+        let Ok(response) = until(self.deadline(), call).await.unwrap_or_else(|late| Ok(late.into_http()));
+        response
+    }
+
+    /// The client's deadline.
+    pub fn deadline(&self) -> Option<Instant> {
+        self.arrived.checked_add(self.timeout?)
+    }
+
+    /// A body that fails if it is not complete in time. Over HTTP/1.1, nothing else would notice a client that is gone.
+    pub fn timed(&self, body: Body) -> Body {
+        let (end, most) = (self.arrived + self.body_time_max, self.body_time_max);
+        let next = move |mut body: Body| async move {
+            let frame = timeout_at(end, body.frame()).await.map_err(|_| {
+                let most = format_duration(most);
+                let message = format!("the request's body did not arrive within {most} (requests.timeout_max)");
+                Refusal::new(Cause::Deadline, message)
+            })?;
+            Ok::<_, Status>(frame.transpose()?.map(|frame| (frame, body)))
+        };
+        Body::new(StreamBody::new(stream::try_unfold(body, next)))
+    }
+}
+
+/// Waits for a part of a call.
+///
+/// # Errors
+///
+/// Fails at the client's deadline. Services answer before it, and say more, unless the request itself was slow.
+pub async fn until<T>(deadline: Option<Instant>, part: impl Future<Output = T>) -> Result<T, Status> {
+    let Some(deadline) = deadline else { return Ok(part.await) };
+    timeout_at(deadline, part).await.map_err(|_| {
+        let message = "the deadline passed before the call had ended, so a write may have been applied";
+        Refusal::new(Cause::Deadline, message).with_applied(Applied::Unknown).into()
+    })
+}
+
+fn grpc_timeout(left: Duration) -> Option<HeaderValue> {
+    let text = match left.as_millis() {
+        millis @ ..=TIMEOUT_MAX => format!("{millis}m"),
+        millis => format!("{}S", (millis / 1000).min(TIMEOUT_MAX)),
+    };
+    text.parse().ok()
+}

@@ -1,0 +1,205 @@
+//! Finds the descriptor of a method, which JSON, streams and GET need.
+//!
+//! A caller learns nothing about a module from this that the services would not tell it. A module on this host is looked at
+//! only when a service reads the request, so after the call was admitted. A module on other hosts is described by a call
+//! with the caller's own headers.
+
+use std::{collections::HashMap, sync::Arc};
+
+use http::{HeaderValue, request::Parts};
+use parking_lot::Mutex;
+use prost_reflect::{DescriptorPool, MethodDescriptor};
+use telegraft_proto::v1::{DescribeModule, ModuleDescription};
+use telegraft_server_base::refusal::{Cause, Refusal};
+use telegraft_server_cluster::{
+    machines::Machines,
+    modules::{descriptors, json::check_maps},
+    operations::first_write::Awaited,
+};
+use telegraft_server_member::calling::refusals;
+use telegraft_server_rollouts::templates::cluster_module_info;
+use telegraft_wasm::decode_descriptors;
+use tonic::{Status, body::Body};
+
+use super::{head::Head, inside::Inside};
+use crate::{
+    calls::native::CONSISTENCY,
+    checks::naming,
+    codec::{
+        aside,
+        frames::{Frames, PLAIN, framed},
+    },
+};
+
+/// Maximum number of modules whose descriptors are kept.
+const KEPT_MAX: usize = 64;
+const DESCRIBE: &str = "/telegraft.v1.Modules/Describe";
+
+/// What is known of a request's method before the call is made.
+pub struct Found {
+    /// Its descriptor. `None` if [`Module::method`] is to find it later, or if the request needs none.
+    pub method: Option<MethodDescriptor>,
+    /// Its module, if it has one and the request needs a descriptor.
+    pub module: Option<Module>,
+}
+
+/// The active module of a request's machine.
+pub struct Module {
+    methods: Arc<Methods>,
+    machine: String,
+    /// The request, if the machine is on other hosts.
+    elsewhere: Option<Box<(Parts, Inside)>>,
+}
+
+impl Module {
+    /// Finds a method. A replica may be behind, so one that is missing is looked for again, in the newest module.
+    ///
+    /// # Errors
+    ///
+    /// Returns the refusal that a gRPC call of the method would get.
+    pub async fn method(&self, method: &str) -> Result<MethodDescriptor, Refusal> {
+        match self.look(method, false).await {
+            Err(refusal) if refusal.cause == Cause::NotServed && self.elsewhere.is_some() => {}
+            found => return found,
+        }
+        self.newest(method).await
+    }
+
+    /// Like [`Self::method`], with all activations that were committed before.
+    ///
+    /// # Errors
+    ///
+    /// Also fails if the replica cannot confirm that it has them.
+    pub async fn newest(&self, method: &str) -> Result<MethodDescriptor, Refusal> {
+        Box::pin(self.look(method, true)).await
+    }
+
+    async fn look(&self, method: &str, catches_up: bool) -> Result<MethodDescriptor, Refusal> {
+        let Some((request, inside)) = self.elsewhere.as_deref() else {
+            return self.methods.here(&self.machine, method, catches_up).await;
+        };
+        let mut request = request.clone();
+        request
+            .headers
+            .insert(CONSISTENCY, HeaderValue::from_static(if catches_up { "linearizable" } else { "local" }));
+        // Asked for each call, since this host does not learn of the machine's activations.
+        let described = describe(&self.machine, request, inside.clone()).await?;
+        let digest = described.module.unwrap_or_default().digest;
+        let decode = move || {
+            let refuse = |e| Refusal::new(Cause::BadModule, "the module's descriptors cannot be read").caused_by(e);
+            decode_descriptors(&described.service).map_err(refuse)
+        };
+        method_in(&self.methods.checked(digest, decode).await?, method)
+    }
+}
+
+/// The methods of the host and of the active modules.
+pub struct Methods {
+    machines: Option<Arc<Machines>>,
+    message_bytes_max: usize,
+    /// Descriptors that have passed the check, by the digests of their modules.
+    kept: Mutex<HashMap<String, DescriptorPool>>,
+}
+
+impl Methods {
+    /// Creates the methods of a host whose modules take messages of up to `message_bytes_max` bytes.
+    pub fn new(machines: Option<Arc<Machines>>, message_bytes_max: usize) -> Self {
+        Self { machines, message_bytes_max, kept: Mutex::default() }
+    }
+
+    /// Maximum size of a request's message, in bytes, as it is sent and after decompression.
+    pub fn bytes_max(&self, method: &str) -> usize {
+        if descriptors::is_health(method) {
+            return descriptors::HEALTH_MESSAGE_BYTES_MAX;
+        }
+        let is_own =
+            method.split_once('/').is_some_and(|(service, _)| descriptors::POOL.get_service_by_name(service).is_some());
+        if is_own { self.message_bytes_max.max(descriptors::MESSAGE_BYTES_MAX) } else { self.message_bytes_max }
+    }
+
+    /// Looks for the method of a request.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the method does not exist, or if a module on other hosts cannot be described.
+    pub async fn find(self: &Arc<Self>, head: &Head, request: &Parts, inside: &Inside) -> Result<Found, Refusal> {
+        let service = head.method.split('/').next().unwrap_or_default();
+        if descriptors::POOL.get_service_by_name(service).is_some() {
+            return Ok(Found { method: Some(method_in(&descriptors::POOL, &head.method)?), module: None });
+        }
+        if !head.form.is_stream && !head.form.is_json && head.in_url.is_none() {
+            return Ok(Found { method: None, module: None });
+        }
+        let machine = naming::in_metadata(&request.headers)?.to_owned();
+        let is_elsewhere = self.machines.as_ref().is_some_and(|machines| machines.elsewhere(&machine, false).is_some());
+        let elsewhere = is_elsewhere.then(|| Box::new((request.clone(), inside.clone())));
+        let module = Module { methods: self.clone(), machine, elsewhere };
+        let method = if is_elsewhere { Some(module.method(&head.method).await?) } else { None };
+        Ok(Found { method, module: Some(module) })
+    }
+
+    /// Finds a method of a machine that has a replica on this host, or that a first write would create.
+    async fn here(&self, machine: &str, method: &str, catches_up: bool) -> Result<MethodDescriptor, Refusal> {
+        let starting = || Refusal::new(Cause::NoCluster, "this host runs no machines yet");
+        let machines = self.machines.as_ref().ok_or_else(starting)?;
+        if let Some(Awaited { module, service }) = machines.awaited(machine).await? {
+            let digest = cluster_module_info(&module).digest;
+            return method_in(&self.checked(digest, move || Ok(service.pool.clone())).await?, method);
+        }
+        let calls = machines.named_for_calls(machine).await?;
+        if catches_up {
+            calls.catch_up(None).await?;
+        }
+        calls.is_query(method, None).await?;
+        let active = calls.reader.active().ok_or_else(|| not_served(method))?;
+        let pool = active.service.pool.clone();
+        method_in(&self.checked(active.record.digest.to_string(), move || Ok(pool)).await?, method)
+    }
+
+    /// The descriptors of a module, which `decode` returns if they are not kept.
+    async fn checked(
+        &self,
+        digest: String,
+        decode: impl FnOnce() -> Result<DescriptorPool, Refusal> + Send + 'static,
+    ) -> Result<DescriptorPool, Refusal> {
+        let kept = self.kept.lock().get(&digest).cloned();
+        if let Some(pool) = kept {
+            return Ok(pool);
+        }
+        let pool = aside::run(usize::MAX, || decode().and_then(|pool| check_maps(&pool).map(|()| pool))).await?;
+        let mut kept = self.kept.lock();
+        if kept.len() >= KEPT_MAX {
+            kept.clear();
+        }
+        kept.insert(digest, pool.clone());
+        Ok(pool)
+    }
+}
+
+fn method_in(pool: &DescriptorPool, method: &str) -> Result<MethodDescriptor, Refusal> {
+    descriptors::method(pool, method).ok_or_else(|| not_served(method))
+}
+
+fn not_served(method: &str) -> Refusal {
+    Refusal::new(Cause::NotServed, format!("neither this host nor the active module has a method `{method}`"))
+}
+
+/// Asks for the description of a machine's active module, in the name of a request's caller.
+async fn describe(machine: &str, mut request: Parts, inside: Inside) -> Result<ModuleDescription, Refusal> {
+    request.uri = http::Uri::from_static(DESCRIBE);
+    let asked = framed(PLAIN, &prost::Message::encode_to_vec(&DescribeModule { machine: machine.to_owned() }));
+    let (head, body) = inside.call(request, Body::new(http_body_util::Full::new(asked))).await.into_parts();
+    if let Some(status) = Status::from_header_map(&head.headers) {
+        // The call itself has not been made, whatever became of this one.
+        let refusal = refusals::of_status(&status);
+        let cause = if refusal.cause == Cause::NoModule { Cause::NotServed } else { refusal.cause };
+        let message = "the machine's module cannot be described";
+        return Err(Refusal::new(cause, format!("{message}: {}", status.message())).with_leader(&refusal.leader));
+    }
+    let mut frames = Frames::new(body, descriptors::MESSAGE_BYTES_MAX);
+    let described = frames.next().await.ok().flatten().and_then(|(_, reply)| prost::Message::decode(reply).ok());
+    // Read the trailers too, or the call would count as canceled.
+    let _ = frames.next().await;
+    let lost = || Refusal::new(Cause::LeaderChanged, "the host that has this machine became unreachable");
+    described.ok_or_else(lost)
+}

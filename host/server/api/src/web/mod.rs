@@ -1,0 +1,198 @@
+//! Connect and gRPC-Web on the client port (docs/clients/http.md). This is the outermost layer: it translates such a request to
+//! a gRPC call with the same headers and extensions, and the call's response back. All other code sees only gRPC.
+//!
+//! | file | owns |
+//! |---|---|
+//! | `browsers` | which web pages may call: CORS, and the defense against DNS rebinding |
+//! | `console` | the console's files, at `/ui` |
+//! | `head` | what the URL and the headers of a Connect request say |
+//! | `connect` | Connect's requests and responses, unary and streaming |
+//! | `methods` | finds a method's descriptor, on this host or on one that has the machine |
+//! | `inside` | the gRPC call that stands for a request, and its time limits |
+//! | `failure` | errors in Connect's form |
+
+mod browsers;
+mod connect;
+mod console;
+mod failure;
+mod head;
+mod inside;
+mod methods;
+
+use std::{
+    convert::Infallible,
+    sync::Arc,
+    task::{Context, Poll},
+    time::Duration,
+};
+
+use futures::{FutureExt as _, TryFutureExt as _};
+use http::{HeaderValue, Method, Request, Response, StatusCode, Version, header};
+use http_body_util::BodyExt as _;
+use telegraft_config::settings::Settings;
+use telegraft_server_base::{admission::bounds::Bound, status::fit_for_proxies};
+use telegraft_server_cluster::machines::Machines;
+use tokio::time::Instant;
+use tonic::{Status, body::Body};
+use tonic_web::GrpcWebLayer;
+use tower::{Layer as _, Service, service_fn};
+
+use self::{
+    browsers::Browsers,
+    failure::{Failure, unbuffered},
+    inside::{Inside, until},
+    methods::Methods,
+};
+use crate::{
+    checks::admission::{self, account_of, header_bytes},
+    front::{Answer, Front},
+    request::{message_bytes_max, timeout},
+};
+
+/// The content types of gRPC-Web.
+const GRPC_WEB: [&str; 4] = [
+    "application/grpc-web",
+    "application/grpc-web+proto",
+    "application/grpc-web-text",
+    "application/grpc-web-text+proto",
+];
+
+/// The services of the client port, in all protocols.
+#[derive(Clone)]
+pub struct Web {
+    front: Front,
+    shared: Arc<Shared>,
+}
+
+struct Shared {
+    browsers: Browsers,
+    methods: Arc<Methods>,
+    /// Time in which a request's body must arrive.
+    body_time_max: Duration,
+    /// Maximum size of a request's headers, in bytes. HTTP/1.1 itself would accept far more.
+    header_bytes_max: u64,
+    /// Whether errors in headers are cut for proxies.
+    short_errors: bool,
+}
+
+impl Web {
+    /// Serves the calls of `front` in all protocols. `machines` is `None` on a host that does not belong to a cluster yet.
+    pub fn new(front: Front, settings: &Settings, machines: Option<Arc<Machines>>) -> Self {
+        let shared = Shared {
+            browsers: Browsers::new(settings, machines.as_ref().map(|machines| machines.shared().host.clone())),
+            methods: Arc::new(Methods::new(machines, message_bytes_max(settings))),
+            body_time_max: settings.requests.timeout_max,
+            header_bytes_max: settings.overload.metadata_bytes_max,
+            short_errors: settings.overload.short_errors,
+        };
+        Self { front, shared: Arc::new(shared) }
+    }
+
+    /// Answers a request that is not gRPC.
+    fn answer(&self, request: Request<Body>) -> Answer {
+        if console::is_for(&request) {
+            return std::future::ready(Ok(console::answer(&request, &self.shared.browsers))).boxed();
+        }
+        let checked = self.shared.browsers.check(&request);
+        if let Err(failure) = checked.and_then(|()| check_headers(&request, self.shared.header_bytes_max)) {
+            return std::future::ready(Ok(failure.into_response())).boxed();
+        }
+        if !request.headers().contains_key(header::ORIGIN) {
+            return self.translate(request);
+        }
+        browsers::cors().layer(service_fn(|request| self.translate(request))).call(request).boxed()
+    }
+
+    fn translate(&self, mut request: Request<Body>) -> Answer {
+        let inside = Inside {
+            front: self.front.clone(),
+            arrived: Instant::now(),
+            timeout: None,
+            body_time_max: self.shared.body_time_max,
+        };
+        let content_type = request.headers().get(header::CONTENT_TYPE);
+        let Some(known) = GRPC_WEB.into_iter().find(|known| content_type.is_some_and(|given| given == known)) else {
+            return connect::answer(inside, self.shared.methods.clone(), request).map(Ok).boxed();
+        };
+        // The library chooses between text and binary by this header alone, which many clients leave at its default.
+        if request.headers().get(header::ACCEPT).is_none_or(|accepted| accepted == "*/*") {
+            request.headers_mut().insert(header::ACCEPT, HeaderValue::from_static(known));
+        }
+        let inside = Inside { timeout: timeout(request.headers()), ..inside };
+        let is_cut = self.shared.short_errors;
+        let grpc = service_fn(|request: Request<Body>| -> Answer {
+            let (head, body) = request.into_parts();
+            inside.clone().call(head, inside.timed(body)).map(move |reply| for_proxies(reply, is_cut)).map(Ok).boxed()
+        });
+        GrpcWebLayer::new().layer(grpc).call(request).map_ok(unbuffered).boxed()
+    }
+
+    /// Answers a gRPC request.
+    fn pass_on(&self, request: Request<Body>) -> Answer {
+        let deadline = timeout(request.headers()).and_then(|time| Instant::now().checked_add(time));
+        let answer = until(deadline, self.front.call(request));
+        let is_cut = self.shared.short_errors;
+        let fit = move |reply| for_proxies(reply, is_cut);
+        answer.map(move |answer| answer.unwrap_or_else(|late| Ok(late.into_http())).map(fit)).boxed()
+    }
+}
+
+/// Makes the status of a response short enough for proxies, in its headers or its trailers, if it `is_cut`.
+fn for_proxies(mut response: Response<Body>, is_cut: bool) -> Response<Body> {
+    if !is_cut {
+        return response;
+    }
+    if response.headers().contains_key(Status::GRPC_STATUS) {
+        fit_for_proxies(response.headers_mut());
+        return response;
+    }
+    response.map(|body| {
+        Body::new(body.map_frame(|mut frame| {
+            if let Some(trailers) = frame.trailers_mut() {
+                fit_for_proxies(trailers);
+            }
+            frame
+        }))
+    })
+}
+
+impl Service<Request<Body>> for Web {
+    type Response = Response<Body>;
+    type Error = Infallible;
+    type Future = Answer;
+
+    fn poll_ready(&mut self, _: &mut Context<'_>) -> Poll<Result<(), Infallible>> {
+        Poll::Ready(Ok(()))
+    }
+
+    fn call(&mut self, request: Request<Body>) -> Self::Future {
+        if is_grpc(&request) {
+            self.pass_on(request)
+        } else {
+            admission::translated(request, |request| self.answer(request))
+        }
+    }
+}
+
+/// Whether a request is gRPC, and so does not come from a hostile web page. A browser uses HTTP/2 only with TLS, which
+/// defeats DNS rebinding, and it asks before it sends this content type to another origin.
+fn is_grpc(request: &Request<Body>) -> bool {
+    let content_type = request.headers().get(header::CONTENT_TYPE);
+    let rest = content_type.and_then(|given| given.as_bytes().strip_prefix(b"application/grpc"));
+    // Messages in another format would be misread as protobuf.
+    let rest = rest.map(|rest| rest.strip_prefix(b"+proto").unwrap_or(rest));
+    request.version() == Version::HTTP_2 && request.method() == Method::POST && matches!(rest, Some([] | [b';', ..]))
+}
+
+fn check_headers(request: &Request<Body>, max: u64) -> Result<(), Failure> {
+    let bytes = header_bytes(request.headers()) + request.uri().path().len() as u64;
+    if bytes > max {
+        let message =
+            format!("the headers have {bytes} bytes, at most {max} are allowed (overload.metadata_bytes_max)");
+        if let Ok(account) = account_of(request.extensions()) {
+            account.bounds().count(Bound::Metadata, &message);
+        }
+        return Err(Failure::of_http(StatusCode::REQUEST_HEADER_FIELDS_TOO_LARGE, message));
+    }
+    Ok(())
+}

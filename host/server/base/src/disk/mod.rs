@@ -1,0 +1,6 @@
+//! The disk of the data folder. Owns the levels of its free `space`, its `diagnosis` after a fault, and how small `files` are
+//! replaced.
+
+pub mod diagnosis;
+pub mod files;
+pub mod space;

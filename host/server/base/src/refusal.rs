@@ -1,0 +1,511 @@
+//! Refusals: why a call is not carried out or not answered. Owns the list of causes, with the gRPC code and the reason
+//! that represent each of them on the wire.
+//!
+//! `status` converts refusals to gRPC statuses, and `member::calling` decodes those of other hosts. No other code reads a status,
+//! and no code reads a message: callers distinguish refusals by their [`Cause`].
+
+use std::{collections::BTreeMap, error::Error, sync::Arc, time::Duration};
+
+use prost::DecodeError;
+use telegraft_ports::{Code as OutcomeCode, FaultKind, MachineFault, Rejection, chain};
+use tokio::task::JoinError;
+use tonic::Code;
+
+/// Domain of all `google.rpc.ErrorInfo`s that Telegraft sends.
+pub const DOMAIN: &str = "telegraft";
+
+/// Key of [`Refusal::applied`] in the metadata of an `ErrorInfo`.
+pub const APPLIED_KEY: &str = "applied";
+
+/// Key of [`Refusal::leader`] in the metadata of an `ErrorInfo`.
+pub const LEADER_KEY: &str = "leader";
+
+/// Key of the machine's limit that was exceeded ([`telegraft_ports::cause::Limit::name`]) in the metadata of an
+/// `ErrorInfo`. Absent if the cause is not a limit.
+pub const LIMIT_KEY: &str = "limit";
+
+/// Key of the machine's own cause ([`telegraft_ports::Cause::name`]) in the metadata of an `ErrorInfo`.
+pub const CAUSE_KEY: &str = "cause";
+
+/// Key of an index in the metadata of an `ErrorInfo`: the entry of a write that the machine has rejected, or for
+/// [`Cause::WriteExpired`] and [`Cause::OtherOrigin`] the leader's commit index.
+pub const INDEX_KEY: &str = "index";
+
+/// Key of the row for which an operator's statement has failed, counted from 0, in the metadata of an `ErrorInfo`.
+pub const ROW_KEY: &str = "row";
+
+/// Key of the machine's origin in the metadata of an `ErrorInfo`, for [`Cause::OtherOrigin`].
+pub const ORIGIN_KEY: &str = "origin";
+
+/// Key in the metadata of [`Cause::NoMember`] if the caller is certainly the duplicate of a member. Its value is that one's address.
+pub const ORIGINAL_KEY: &str = "original";
+
+/// Key of the oldest position after which a stream can begin, in the metadata of [`Cause::PositionTooOld`].
+pub const OLDEST_KEY: &str = "oldest";
+
+/// Key of the position up to which a stream has had all its events, in the metadata of the refusal that ends it.
+pub const POSITION_KEY: &str = "position";
+
+/// Value of [`CAUSE_KEY`] for a rollback without an earlier module.
+pub const ROLLBACK_NOTHING_BEFORE: &str = "ROLLBACK_NOTHING_BEFORE";
+
+/// Value of [`CAUSE_KEY`] for the removal of a module that does not exist.
+pub const REMOVE_UNKNOWN: &str = "REMOVE_UNKNOWN";
+
+/// Value of [`CAUSE_KEY`] for a SQL statement that is invalid.
+pub const STATEMENT_INVALID: &str = "STATEMENT_INVALID";
+
+/// Value of [`CAUSE_KEY`] for a SQL statement that writes, or that is refused for another reason.
+pub const STATEMENT_DENIED: &str = "STATEMENT_DENIED";
+
+/// Whether a failed write may have taken effect.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Applied {
+    /// The write took effect.
+    Yes,
+    /// The write did not take effect, and will not.
+    No,
+    /// The write may have taken effect, or may still do so.
+    Unknown,
+}
+
+impl Applied {
+    /// The value of [`APPLIED_KEY`].
+    pub fn name(self) -> &'static str {
+        match self {
+            Self::Yes => "yes",
+            Self::No => "no",
+            Self::Unknown => "unknown",
+        }
+    }
+
+    /// Parses a value of [`APPLIED_KEY`]. A missing or unknown value is [`Self::Unknown`].
+    pub fn of_name(name: Option<&str>) -> Self {
+        match name {
+            Some("yes") => Self::Yes,
+            Some("no") => Self::No,
+            _ => Self::Unknown,
+        }
+    }
+}
+
+/// Why a call was refused. Each cause has one gRPC code and one reason; several causes may share a
+/// reason.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Cause {
+    /// No leader was known until the deadline.
+    NoLeader,
+    /// The leader changed or could not be reached while the call was under way.
+    LeaderChanged,
+    /// The deadline passed, or a read exceeded this host's time limit.
+    Deadline,
+    /// A read's deadline passed before this host had applied the necessary index, or before a majority confirmed the
+    /// read; or other hosts have not copied a machine's data yet.
+    NotCaughtUp,
+    /// Too many calls are under way on this host or on the leader.
+    Overloaded,
+    /// The log has reached the index at which the client's write expires.
+    WriteExpired,
+    /// Too few hosts have disk space for more writes.
+    DiskFull,
+    /// A first write would create more machines than its template or the cluster allows.
+    QuotaUsed,
+    /// The leader's clock differs too much from the other hosts' clocks.
+    ClockOff,
+    /// The host is stopping.
+    Stopping,
+    /// A fault stops the host.
+    Fault,
+    /// The read failed on this host, which keeps running.
+    ReadFailed,
+    /// The read failed because this host has no disk space, memory or file descriptors left for it.
+    ReadExhausted,
+    /// The call itself is invalid, for example too large or with a malformed field.
+    BadCall,
+    /// The call names a machine or a host that does not exist.
+    NoSuchTarget,
+    /// The host that should lead has no vote.
+    NoVote,
+    /// The caller's credentials are missing or invalid.
+    Unauthenticated,
+    /// This host lacks the key of the caller's JWT, and cannot fetch its issuer's keys now.
+    IssuerDown,
+    /// The caller lacks a permission.
+    Denied,
+    /// The module lacks a signature that the cluster accepts.
+    Unsigned,
+    /// The module was refused.
+    BadModule,
+    /// The module is larger than this host accepts.
+    ModuleTooLarge,
+    /// No module is active, or there is none to roll back to.
+    NoModule,
+    /// No module has this digest or name, or several match.
+    NoSuchModule,
+    /// Neither the host nor the active module has this method.
+    NotServed,
+    /// Leadership was not transferred as requested.
+    NotTransferred,
+    /// The machine or its module rejected the call, with this code.
+    Rejected(Code),
+    /// A trial failed because of a fault that does not affect the machine itself.
+    TrialFailed,
+    /// The state, the log or the module does not allow the trial.
+    TrialNotPossible,
+    /// There is too little disk space for a trial.
+    TrialNoSpace,
+    /// The trial's caller is gone.
+    TrialStopped,
+    /// An unknown peer, or a host of another cluster.
+    WrongCluster,
+    /// The calling host was removed from the cluster, uses the id of another host, or has other timing settings.
+    NoMember,
+    /// Most other hosts refuse this one, so it answers no reads.
+    ShutOut,
+    /// The members cannot be changed as requested now.
+    NotChanged,
+    /// This host belongs to no cluster yet.
+    NoCluster,
+    /// This host's machine has halted.
+    Halted,
+    /// Replicas differ, and no digest has a majority.
+    Unsettled,
+    /// Events after a subscriber's position have left the machine's window.
+    PositionTooOld,
+    /// A subscriber's position is beyond the machine's log.
+    PositionAhead,
+    /// A client's index or a subscriber's position belongs to another log than the machine's.
+    OtherOrigin,
+    /// A subscriber has let its events wait for too long.
+    SubscriberTooSlow,
+    /// A call or a subscription must begin again, because its module, its machine's name or its caller's roles have changed.
+    Resume,
+    /// A bug in Telegraft.
+    Defect,
+    /// A refusal by another host that this version has no cause for.
+    Foreign {
+        /// The refusal's gRPC code.
+        code: Code,
+        /// The refusal's reason, if it has one.
+        reason: Option<Box<str>>,
+    },
+}
+
+/// The gRPC code and the reason of every cause that has fixed ones.
+const ON_THE_WIRE: &[(Cause, Code, &str)] = &[
+    (Cause::NoLeader, Code::Unavailable, "NO_LEADER"),
+    (Cause::LeaderChanged, Code::Unavailable, "LEADER_CHANGED"),
+    (Cause::Deadline, Code::DeadlineExceeded, "DEADLINE"),
+    (Cause::NotCaughtUp, Code::Unavailable, "DEADLINE"),
+    (Cause::Overloaded, Code::ResourceExhausted, "OVERLOADED"),
+    (Cause::WriteExpired, Code::Aborted, "WRITE_EXPIRED"),
+    (Cause::DiskFull, Code::ResourceExhausted, "DISK_FULL"),
+    (Cause::QuotaUsed, Code::ResourceExhausted, "QUOTA_USED"),
+    (Cause::ClockOff, Code::Unavailable, "CLOCK_OFF"),
+    (Cause::Stopping, Code::Unavailable, "STOPPING"),
+    (Cause::Fault, Code::DataLoss, "STOPPING"),
+    (Cause::ReadFailed, Code::Unavailable, "READ_FAILED"),
+    (Cause::ReadExhausted, Code::ResourceExhausted, "READ_FAILED"),
+    (Cause::BadCall, Code::InvalidArgument, "BAD_CALL"),
+    (Cause::NoSuchTarget, Code::NotFound, "BAD_CALL"),
+    (Cause::NoVote, Code::FailedPrecondition, "BAD_CALL"),
+    (Cause::Unauthenticated, Code::Unauthenticated, "UNAUTHENTICATED"),
+    (Cause::IssuerDown, Code::Unavailable, "ISSUER_DOWN"),
+    (Cause::Denied, Code::PermissionDenied, "DENIED"),
+    (Cause::Unsigned, Code::PermissionDenied, "BAD_MODULE"),
+    (Cause::BadModule, Code::FailedPrecondition, "BAD_MODULE"),
+    (Cause::ModuleTooLarge, Code::InvalidArgument, "BAD_MODULE"),
+    (Cause::NoModule, Code::FailedPrecondition, "NO_MODULE"),
+    (Cause::NoSuchModule, Code::NotFound, "NO_MODULE"),
+    (Cause::NotServed, Code::Unimplemented, "NOT_SERVED"),
+    (Cause::NotTransferred, Code::Unavailable, "NOT_TRANSFERRED"),
+    (Cause::TrialFailed, Code::Internal, "TRIAL_FAILED"),
+    (Cause::TrialNotPossible, Code::FailedPrecondition, "TRIAL_FAILED"),
+    (Cause::TrialNoSpace, Code::ResourceExhausted, "TRIAL_FAILED"),
+    (Cause::TrialStopped, Code::Cancelled, "TRIAL_FAILED"),
+    (Cause::WrongCluster, Code::PermissionDenied, "WRONG_CLUSTER"),
+    (Cause::NoMember, Code::PermissionDenied, "NO_MEMBER"),
+    (Cause::ShutOut, Code::Unavailable, "NO_MEMBER"),
+    (Cause::NotChanged, Code::FailedPrecondition, "NOT_CHANGED"),
+    (Cause::NoCluster, Code::Unavailable, "NO_CLUSTER"),
+    (Cause::Halted, Code::Unavailable, "HALTED"),
+    (Cause::Unsettled, Code::Unavailable, "REPLICAS_DIFFER"),
+    (Cause::PositionTooOld, Code::OutOfRange, "POSITION_TOO_OLD"),
+    (Cause::PositionAhead, Code::OutOfRange, "POSITION_AHEAD"),
+    (Cause::OtherOrigin, Code::OutOfRange, "OTHER_ORIGIN"),
+    (Cause::SubscriberTooSlow, Code::ResourceExhausted, "SUBSCRIBER_TOO_SLOW"),
+    (Cause::Resume, Code::Unavailable, "RESUME"),
+];
+
+/// The reason of [`Cause::Rejected`].
+const REJECTED: &str = "REJECTED";
+
+impl Cause {
+    /// The gRPC code of this cause.
+    pub fn code(&self) -> Code {
+        match self {
+            Self::Rejected(code) | Self::Foreign { code, .. } => *code,
+            known => on_the_wire(known).map_or(Code::Internal, |(code, _)| code),
+        }
+    }
+
+    /// The reason in the status' `ErrorInfo`. `None` if the status has no such details.
+    pub fn reason(&self) -> Option<&str> {
+        match self {
+            Self::Rejected(_) => Some(REJECTED),
+            Self::Foreign { reason, .. } => reason.as_deref(),
+            known => on_the_wire(known).map(|(_, reason)| reason),
+        }
+    }
+
+    /// The cause with this code and this reason.
+    pub fn of_wire(code: Code, reason: &str) -> Self {
+        let known = ON_THE_WIRE.iter().find(|row| (row.1, row.2) == (code, reason));
+        match known {
+            Some((cause, ..)) => cause.clone(),
+            None if reason == REJECTED => Self::Rejected(code),
+            None => Self::Foreign { code, reason: Some(reason.into()) },
+        }
+    }
+}
+
+fn on_the_wire(cause: &Cause) -> Option<(Code, &'static str)> {
+    ON_THE_WIRE.iter().find(|row| row.0 == *cause).map(|row| (row.1, row.2))
+}
+
+/// A refused call: the cause, whether the write was applied, and a message for people.
+#[derive(Clone, Debug, thiserror::Error)]
+#[error("{message} ({cause:?}, applied: {})", applied.name())]
+pub struct Refusal {
+    /// The cause, by which callers distinguish refusals.
+    pub cause: Cause,
+    /// Whether the write may have taken effect.
+    pub applied: Applied,
+    /// For [`Cause::Overloaded`]: the pause before a retry, in milliseconds. 0 if nothing better than the usual is known.
+    pub retry_ms: u32,
+    /// The leader's client address. Empty if it is unknown or irrelevant.
+    pub leader: String,
+    /// What failed, for people; the source says why. No code reads it.
+    pub message: String,
+    /// Further metadata of the status, by key.
+    pub metadata: BTreeMap<String, String>,
+    /// The underlying error, if it occurred on this host.
+    pub source: Option<Arc<dyn Error + Send + Sync>>,
+}
+
+/// Two refusals are equal if the caller sees the same.
+impl PartialEq for Refusal {
+    fn eq(&self, other: &Self) -> bool {
+        (&self.cause, self.applied, &self.leader, &self.message, &self.metadata)
+            == (&other.cause, other.applied, &other.leader, &other.message, &other.metadata)
+    }
+}
+
+impl Eq for Refusal {}
+
+impl Refusal {
+    /// Creates the refusal of a call that was not applied.
+    pub fn new(cause: Cause, message: impl Into<String>) -> Self {
+        let (applied, leader, metadata) = (Applied::No, String::new(), BTreeMap::new());
+        Self { cause, applied, retry_ms: 0, leader, message: message.into(), metadata, source: None }
+    }
+
+    /// Sets whether the write may have been applied.
+    pub fn with_applied(self, applied: Applied) -> Self {
+        Self { applied, ..self }
+    }
+
+    /// Sets the leader's client address.
+    pub fn with_leader(self, leader: &str) -> Self {
+        Self { leader: leader.to_owned(), ..self }
+    }
+
+    /// Sets the pause before a retry.
+    pub fn with_retry_after(self, pause: Duration) -> Self {
+        Self { retry_ms: u32::try_from(pause.as_millis()).unwrap_or(u32::MAX), ..self }
+    }
+
+    /// Sets the underlying error.
+    pub fn caused_by(self, source: impl Into<Box<dyn Error + Send + Sync>>) -> Self {
+        Self { source: Some(Arc::from(source.into())), ..self }
+    }
+
+    /// Sets [`CAUSE_KEY`] in the metadata.
+    pub fn because(self, name: &str) -> Self {
+        self.with_metadata(CAUSE_KEY, name)
+    }
+
+    /// Adds a value to the metadata.
+    pub fn with_metadata(mut self, key: &str, value: impl std::fmt::Display) -> Self {
+        self.metadata.insert(key.to_owned(), value.to_string());
+        self
+    }
+
+    /// The text for a client: the message and all causes.
+    pub fn told(&self) -> String {
+        match &self.source {
+            Some(source) => format!("{}: {}", self.message, chain(&**source)),
+            None => self.message.clone(),
+        }
+    }
+
+    /// Creates the refusal that replaces a reply, from the refusal of the memory for it.
+    pub fn of_dropped_reply(no_room: Self) -> Self {
+        let message = format!("the call was carried out, but its reply was dropped: {}", no_room.message);
+        Self { message, ..no_room }.with_applied(Applied::Unknown)
+    }
+
+    /// Creates the refusal of an invalid call, which had no effect.
+    pub fn bad_call(message: impl Into<String>) -> Self {
+        Self::new(Cause::BadCall, message)
+    }
+
+    /// Creates the refusal of a call to a halted machine. `why` is the reason for the halt.
+    pub fn halted(why: &str) -> Self {
+        Self::new(Cause::Halted, format!("this host has halted its machine; ask another host. {why}"))
+    }
+
+    /// Creates the refusal of a call that needs an active module.
+    pub fn no_module() -> Self {
+        Self::new(Cause::NoModule, "no module is active: upload and activate one")
+    }
+
+    /// Creates the refusal of a call that has met its machine's fence.
+    pub fn sealed() -> Self {
+        let cause = telegraft_ports::Cause::Sealed;
+        Self::new(Cause::Resume, cause.to_string()).because(cause.name())
+    }
+
+    /// Creates the refusal of a read that failed on this host.
+    pub fn unread(fault: MachineFault) -> Self {
+        let cause = match fault.kind {
+            FaultKind::Damaged => Cause::Halted,
+            FaultKind::Exhausted => Cause::ReadExhausted,
+            FaultKind::Other => Cause::ReadFailed,
+        };
+        Self::new(cause, "this host cannot read its machine now (ask another host)").caused_by(fault)
+    }
+
+    /// Creates the refusal of a call that the machine or its module rejected. The rejection was applied as the call's
+    /// result, so its effects are undone permanently. The rejection is not a source, because the refusal says
+    /// the same.
+    pub fn rejected(rejection: Rejection) -> Self {
+        let applied = if rejection.code() == OutcomeCode::DataLoss { Applied::Yes } else { Applied::No };
+        let code = Code::from_i32(rejection.code() as i32);
+        let refusal = Self::new(Cause::Rejected(code), rejection.message()).with_applied(applied);
+        let mut refusal = refusal.because(rejection.cause.name());
+        if let Some(limit) = rejection.cause.limit() {
+            refusal.metadata.insert(LIMIT_KEY.to_owned(), limit.name().to_owned());
+        }
+        if let telegraft_ports::Cause::RowRefused { row, .. } = rejection.cause {
+            refusal.metadata.insert(ROW_KEY.to_owned(), row.to_string());
+        }
+        refusal
+    }
+
+    /// Creates the refusal for a bug in Telegraft. Whether the call was applied is unknown.
+    pub fn defect(message: impl Into<String>) -> Self {
+        Self::new(Cause::Defect, message).with_applied(Applied::Unknown)
+    }
+
+    /// Creates the refusal for a task that has panicked. `what` names its work.
+    pub fn panicked(what: &str, error: JoinError) -> Self {
+        Self::defect(format!("{what} panicked: this is a bug in Telegraft; please report it")).caused_by(error)
+    }
+
+    /// Creates the refusal for an answer that this host cannot decode. `whose` names the sender.
+    pub fn undecodable(whose: &str, error: DecodeError) -> Self {
+        Self::defect(format!("{whose} answer cannot be decoded")).caused_by(error)
+    }
+
+    /// Adjusts the refusal of a retried write: "not applied" holds only for the last attempt, so it becomes unknown. A
+    /// rejection by the machine stays final, since the machine knows the session.
+    pub fn in_doubt(self) -> Self {
+        match self.cause {
+            Cause::Rejected(_) => self,
+            _ => self.with_applied(Applied::Unknown),
+        }
+    }
+}
+
+/// The name of a gRPC code, such as `NOT_FOUND`.
+pub fn code_name(number: u32) -> String {
+    let mut name = String::new();
+    for letter in format!("{:?}", Code::from_i32(number.cast_signed())).chars() {
+        if letter.is_ascii_uppercase() && !name.is_empty() {
+            name.push('_');
+        }
+        name.push(letter.to_ascii_uppercase());
+    }
+    name
+}
+
+/// The refusal that ends a subscription which the client can resume. `why` completes "the subscription ends because …".
+pub fn ended(cause: Cause, why: &str) -> Refusal {
+    Refusal::new(cause, format!("the subscription ends because {why}: resume it after its last position, at any host"))
+}
+
+#[cfg(test)]
+mod tests {
+    use telegraft_ports::{Cause as Why, cause::Limit};
+
+    use super::*;
+
+    #[test]
+    fn a_refusal_after_an_attempt_in_doubt_is_in_doubt() {
+        let refused = Refusal::new(Cause::Overloaded, "too much").with_leader("a:1");
+        let doubtful = refused.clone().in_doubt();
+        assert_eq!(doubtful, Refusal { applied: Applied::Unknown, ..refused });
+    }
+
+    #[test]
+    fn what_the_machine_said_is_final() {
+        let said = Refusal::rejected(Rejection::module(OutcomeCode::NotFound, "no such user"));
+        assert_eq!((said.cause.code(), said.applied), (Code::NotFound, Applied::No));
+        assert_eq!(said.clone().in_doubt(), said);
+    }
+
+    #[test]
+    fn a_limit_that_was_reached_is_named() {
+        let reached = Why::LimitReached { limit: Limit::SqlSteps, max: 5, actual: None };
+        let refusal = Refusal::rejected(reached.into());
+        let metadata = [(CAUSE_KEY, "LIMIT_REACHED"), (LIMIT_KEY, "sql_steps")];
+        assert_eq!(refusal.metadata, metadata.map(|(key, value)| (key.to_owned(), value.to_owned())).into());
+        let own = Refusal::rejected(Rejection::module(OutcomeCode::ResourceExhausted, "no seats (rows)"));
+        assert_eq!(own.metadata.get(LIMIT_KEY), None);
+    }
+
+    #[test]
+    fn an_answer_that_is_gone_was_applied() {
+        let gone = Refusal::rejected(Why::AnswerNotKept { client: "c".into(), request: 1, first: 2 }.into());
+        assert_eq!((gone.cause.clone(), gone.applied), (Cause::Rejected(Code::DataLoss), Applied::Yes));
+    }
+
+    #[test]
+    fn a_refusal_keeps_the_error_that_it_comes_from() {
+        let fault = MachineFault::new("no file is left");
+        let refusal = Refusal::unread(fault.clone()).with_leader("a:1");
+        assert_eq!(refusal.source().map(ToString::to_string), Some(fault.to_string()));
+        assert_eq!(
+            refusal.told(),
+            "this host cannot read its machine now (ask another host): machine: no file is left"
+        );
+        assert!(Refusal::bad_call("too large").source().is_none());
+    }
+
+    #[test]
+    fn code_and_reason_name_one_cause() {
+        for (cause, code, reason) in ON_THE_WIRE {
+            assert_eq!((cause.code(), cause.reason()), (*code, Some(*reason)));
+            assert_eq!(Cause::of_wire(*code, reason), *cause);
+        }
+        assert_eq!(Cause::of_wire(Code::Aborted, REJECTED), Cause::Rejected(Code::Aborted));
+        let newer = Cause::of_wire(Code::NotFound, "NO_SUCH_TENANT");
+        assert_eq!((newer.code(), newer.reason()), (Code::NotFound, Some("NO_SUCH_TENANT")));
+    }
+
+    #[test]
+    fn a_defect_is_internal_and_has_no_reason() {
+        assert_eq!((Cause::Defect.code(), Cause::Defect.reason()), (Code::Internal, None));
+    }
+}

@@ -1,0 +1,266 @@
+//! Changes of a machine's modules: upload, activation, rollback and removal. Owns their entries, and the checks before them.
+//! The directory keeps a module's bytes, once for all machines.
+
+use std::time::{Duration, Instant};
+
+use bytes::Bytes;
+use prost::Message as _;
+use telegraft_directory::{CALLS_LEVEL, command};
+use telegraft_machine::{Limits, ModuleRecord, engine_name};
+use telegraft_ports::{Cause as Rejected, Digest, cause::Limit};
+use telegraft_proto::{
+    internal::{
+        AccessKind, Activate, Command, ModuleChunk, Remove, Rollback, StoreModule, command::Body,
+        directory_command::Body as Change, rollback::Way,
+    },
+    v1::RemovedModules,
+};
+use telegraft_raft::Index;
+use telegraft_server_base::refusal::{Cause, ROLLBACK_NOTHING_BEFORE, Refusal};
+use telegraft_server_member::host::state::HostState;
+use telegraft_server_replica::{
+    routing::{reads::read_blocking, writes::Writes},
+    start::module_files,
+};
+use telegraft_wasm::{Compiler, Inspection};
+use tokio::task::spawn_blocking;
+
+use crate::{
+    levels::check_level,
+    machines::{inheritance::until_inherited, named::Named},
+    modules::signature::Signed,
+};
+
+/// Bytes of a module that one log entry carries.
+const CHUNK_BYTES: usize = 256 << 10;
+
+/// Refuses a module that none of the cluster's signers has signed, if it has any. Returns the signer's name.
+pub fn check_signature(host: &HostState, module: &[u8]) -> Result<Option<String>, Refusal> {
+    let directory = host.directory.current();
+    let mut signers = directory.access.list(AccessKind::Signer).peekable();
+    if signers.peek().is_none() {
+        return Ok(None);
+    }
+    let refuse =
+        |why: &str| Refusal::new(Cause::Unsigned, format!("this cluster takes only signed modules, and {why}"));
+    let signed = Signed::of(module).ok_or_else(|| refuse("this one is not: sign it with `telegraft module sign`"))?;
+    let signer = signers.find(|signer| signer.key == signed.key);
+    let signer = signer.ok_or_else(|| refuse("this one's key is not among those of `telegraft signer list`"))?;
+    if signed.is_valid() {
+        Ok(Some(signer.name.clone()))
+    } else {
+        Err(refuse("this one was changed after it was signed"))
+    }
+}
+
+/// Checks a module as a whole.
+pub async fn inspect(compiler: Compiler, bytes: Bytes) -> Result<Inspection, Refusal> {
+    let checked = spawn_blocking(move || compiler.inspect(&bytes)).await;
+    let checked = checked.map_err(|e| Refusal::panicked("the check of the module", e))?;
+    checked.map_err(|bad| Refusal::new(Cause::BadModule, "the module is refused").caused_by(bad))
+}
+
+/// Refuses a module that some hosts of the cluster could not run, because they lack one of its imports.
+pub async fn check_imports(host: &HostState, module: &Inspection) -> Result<(), Refusal> {
+    let is_new = |name: &&String| {
+        ["telegraft:machine/calls@", "telegraft:machine/settings@"].iter().any(|new| name.starts_with(new))
+    };
+    let Some(import) = module.imports.iter().find(is_new) else { return Ok(()) };
+    if host.directory.current().level < CALLS_LEVEL {
+        // This host may be behind.
+        host.confirmations.confirm().await;
+    }
+    let checked = check_level(host.directory.current().level, &format!("a module that imports {import}"));
+    checked.map_err(|refusal| Refusal { cause: Cause::BadModule, ..refusal })
+}
+
+/// The same for a module of a backup.
+pub async fn check_restored_module(host: &HostState, compiler: &Compiler, bytes: &Bytes) -> Result<(), Refusal> {
+    if host.directory.current().level >= CALLS_LEVEL {
+        return Ok(());
+    }
+    // One that no host can run does no harm, unless it is active. That is checked later.
+    match inspect(compiler.clone(), bytes.clone()).await {
+        Ok(module) => check_imports(host, &module).await,
+        Err(_) => Ok(()),
+    }
+}
+
+/// The chunks in which a module is written to a log, each with its offset.
+fn chunks_of(bytes: &Bytes) -> impl Iterator<Item = (u64, Bytes)> {
+    let starts = (0..bytes.len()).step_by(CHUNK_BYTES);
+    starts.map(|start| (start as u64, bytes.slice(start..bytes.len().min(start + CHUNK_BYTES))))
+}
+
+/// Whether machines can get a module without storing it again. A file that is lost on this host is replaced by storing it.
+fn is_stored(host: &HostState, digest: &Digest) -> bool {
+    let (state, files) = (host.directory.current(), module_files(&host.settings.data_dir));
+    state.offers_module(digest) && state.modules.get(digest).is_some_and(|module| files.has(digest, module))
+}
+
+/// Writes a module to the directory, unless it is there.
+pub async fn store_in_directory(
+    host: &HostState,
+    directory: &Writes,
+    digest: &Digest,
+    bytes: Bytes,
+    timeout: Option<Duration>,
+) -> Result<(), Refusal> {
+    if is_stored(host, digest) {
+        return Ok(());
+    }
+    for (offset, data) in chunks_of(&bytes) {
+        let (digest, size) = (Bytes::copy_from_slice(&digest.0), bytes.len() as u64);
+        let chunk = StoreModule { digest, size, offset, data };
+        directory.submit(command(Change::StoreModule(chunk)), directory.deadline(timeout)).await?;
+    }
+    Ok(())
+}
+
+/// Replaces this host's file of a module that was uploaded before, if that is lost or damaged.
+pub async fn store_again(
+    host: &HostState,
+    directory: &Writes,
+    digest: Digest,
+    bytes: Bytes,
+    timeout: Option<Duration>,
+) -> Result<(), Refusal> {
+    if !host.directory.current().has_module(&digest) {
+        return Ok(());
+    }
+    // Reading the file sets a damaged one aside.
+    let files = module_files(&host.settings.data_dir);
+    let _ = tokio::task::spawn_blocking(move || files.bytes(&digest).map(drop)).await;
+    store_in_directory(host, directory, &digest, bytes, timeout).await
+}
+
+/// The entry that activates a module. A machine without limits gets `limits`.
+pub fn activation(digest: Digest, reuse: bool, limits: Limits) -> Activate {
+    Activate {
+        digest: Bytes::copy_from_slice(&digest.0),
+        reuse,
+        limits: Some(limits.into()),
+        engine: engine_name().to_owned(),
+        ..Activate::default()
+    }
+}
+
+impl Named {
+    /// Adds a module to the machine, which has `limits`; `head` describes it. Its bytes are written to the directory, unless they are there.
+    /// Returns the index at which the machine has the module.
+    pub async fn replicate_module(
+        &self,
+        directory: &Writes,
+        (head, limits): (&ModuleChunk, Limits),
+        bytes: impl FnOnce() -> Result<Bytes, Refusal>,
+        timeout: Option<Duration>,
+    ) -> Result<Index, Refusal> {
+        // The directory does not know the machine's limit.
+        let max = limits.module_bytes;
+        if head.size > max {
+            let cause = Rejected::LimitReached { limit: Limit::ModuleBytes, max, actual: Some(head.size) };
+            return Err(Refusal::rejected(cause.into()));
+        }
+        if let Ok(digest) = Digest::try_from(&*head.digest)
+            && !is_stored(&self.host, &digest)
+        {
+            store_in_directory(&self.host, directory, &digest, bytes()?, timeout).await?;
+        }
+        let stored = Body::ModuleChunk(ModuleChunk { stored: true, ..head.clone() });
+        let command = Command { body: Some(stored), ..Command::default() };
+        Ok(self.submit(command, self.writes.deadline(timeout)).await?.0)
+    }
+
+    /// Activates a module when all hosts have compiled it. A machine without limits gets `limits`. Returns the activation's index.
+    pub async fn activate_module(
+        &self,
+        digest: Digest,
+        reuse: bool,
+        limits: Limits,
+        timeout: Option<Duration>,
+    ) -> Result<Index, Refusal> {
+        // A migration may read them.
+        until_inherited(&self.host, &self.group, &self.reader, self.writes.deadline(timeout)).await?;
+        self.readiness.wait(digest, timeout).await;
+        let activate = activation(digest, reuse, limits);
+        Ok(self.change(Body::Activate(activate), self.writes.deadline(timeout)).await?.0)
+    }
+
+    /// Prepares a rollback from the module `from_digest`, or from the active one if that is empty. With `discard`, it may
+    /// return to the state from before the activation. Returns the module that it activates, and its entry.
+    pub async fn plan_rollback(
+        &self,
+        from_digest: &str,
+        discard: bool,
+        timeout: Option<Duration>,
+    ) -> Result<(Digest, Body), Refusal> {
+        // Read the active module before the one below it. If a change comes between, at least one of the two is not
+        // what the machine finds, and it refuses.
+        let look = || {
+            let from = match from_digest {
+                "" => self.reader.active().map(|active| active.record.digest),
+                digest => Some(self.module_by_digest(digest, "from_digest")?),
+            };
+            Ok((from, self.module_before(from)?))
+        };
+        let (from, to) = self.find(timeout, look).await?;
+        // Each replica that lacks the state would halt at the entry.
+        if discard && read_blocking(|| self.reader.lacks_kept_state())? {
+            let message = "the state from before the activation is damaged or lost on this host, so nothing was changed: ask \
+                           another host, if one has a replica of the machine";
+            return Err(Refusal::new(Cause::NotChanged, message));
+        }
+        let way = if discard { Way::KeptState } else { Way::Unspecified };
+        let rollback = Rollback {
+            digest: Bytes::copy_from_slice(&to.0),
+            way: way.into(),
+            engine: engine_name().to_owned(),
+            from: from.map(|from| Bytes::copy_from_slice(&from.0)).unwrap_or_default(),
+            ..Rollback::default()
+        };
+        Ok((to, Body::Rollback(rollback)))
+    }
+
+    /// The module that a rollback from `from` would activate, according to what this host has applied.
+    fn module_before(&self, from: Option<Digest>) -> Result<Digest, Refusal> {
+        let found = read_blocking(|| self.reader.module_before())?;
+        found.map(|record| record.digest).ok_or_else(|| {
+            let active = self.reader.active();
+            let message = nothing_before(active.as_ref().map(|active| &active.record), from);
+            Refusal::new(Cause::NoModule, message).because(ROLLBACK_NOTHING_BEFORE)
+        })
+    }
+
+    /// Has the machine remove modules, and waits until this host has removed them too.
+    pub async fn remove_modules(&self, remove: Remove, deadline: Instant) -> Result<RemovedModules, Refusal> {
+        let (index, reply) = self.change(Body::Remove(remove), deadline).await?;
+        let removed = RemovedModules::decode(reply).map_err(|e| Refusal::undecodable("the machine's", e))?;
+        Ok(RemovedModules { index, ..removed })
+    }
+
+    /// Repeats a removal until an entry finds nothing to remove: one entry removes a limited number of bytes.
+    pub async fn prune_modules(&self, remove: Remove, deadline: Instant) -> Result<RemovedModules, Refusal> {
+        let mut all = RemovedModules::default();
+        loop {
+            let removed = self.remove_modules(remove.clone(), deadline).await?;
+            all.index = removed.index;
+            all.rollbacks += removed.rollbacks;
+            if removed.modules.is_empty() {
+                return Ok(all);
+            }
+            all.modules.extend(removed.modules);
+        }
+    }
+}
+
+/// Explains why there is no module to roll back to. If `from` is not the active module, the message says that first.
+fn nothing_before(active: Option<&ModuleRecord>, from: Option<Digest>) -> String {
+    let other = active.filter(|active| from.is_some_and(|from| from != active.digest)).zip(from);
+    let first = other.map_or_else(String::new, |(active, from)| {
+        let ModuleRecord { name, version, digest, .. } = active;
+        format!(
+            "the active module is {name} {version} {digest}, not {from}, from which the rollback was requested; and "
+        )
+    });
+    format!("{first}there is no earlier module to roll back to: `telegraft machine history` shows which were active")
+}

@@ -1,0 +1,16 @@
+//! Which module a machine runs. Owns what happens to a module from its upload to its removal.
+//!
+//! | file | owns |
+//! |---|---|
+//! | `changes`, `names` | upload, activation, rollback and removal; how people name a module |
+//! | `cluster` | modules apart from any machine: uploads for a prefix, and how a machine gets one |
+//! | `requests` | the steps of operators' requests |
+//! | `services` | the gRPC services of the active modules |
+//! | `unneeded` | the removal of modules from the directory |
+
+pub mod changes;
+pub mod cluster;
+pub mod names;
+pub mod requests;
+pub mod services;
+pub mod unneeded;

@@ -1,0 +1,26 @@
+//! The machines, modules and members of the cluster, as this host has them. Features run on top of this crate, and it knows them
+//! only as [`machines::Feature`].
+//!
+//! | module | owns |
+//! |---|---|
+//! | `machines` | which replicas run here; machines by name, and their calls |
+//! | `modules` | stored modules, their descriptors, signatures and trials |
+//! | `activations` | uploads, activations and rollbacks |
+//! | `operations` | what operators do to a machine: create, restore, rename, drop, shrink |
+//! | `snapshots` | taking and sending snapshots, compaction of logs |
+//! | `membership`, `balance` | the hosts of the cluster; how leaders are spread over them |
+//! | `from_peers` | which commands a leader takes from other hosts, and their submission |
+//! | `requester`, `levels` | the requests of operators, and their records in the audit log; what needs all hosts to be upgraded |
+
+#![deny(unsafe_code)]
+
+pub mod activations;
+pub mod balance;
+pub mod from_peers;
+pub mod levels;
+pub mod machines;
+pub mod membership;
+pub mod modules;
+pub mod operations;
+pub mod requester;
+pub mod snapshots;

@@ -1,0 +1,164 @@
+//! What a new machine begins with: the active module, the limits and the own settings of another machine, or the cluster's
+//! default limits. Its creator carries this out. What it gets from a template is in `inheritance` and `setup`.
+
+use std::time::{Duration, Instant};
+
+use bytes::Bytes;
+use telegraft_machine::{Limits, MachineReader, ModuleRecord, SettingSource};
+use telegraft_proto::{
+    internal::{self, ChangeSettings, ModuleChunk, SetLimits, Setting, command::Body},
+    v1::{
+        self, ActivateModule, SetMachineLimits, UploadModule, machines_client::MachinesClient,
+        modules_client::ModulesClient, settings_client::SettingsClient,
+    },
+};
+use telegraft_server_base::refusal::Refusal;
+use telegraft_server_member::{
+    calling::{identity::introduced, refusals},
+    host::state::HostState,
+};
+use telegraft_server_replica::routing::reads::read_blocking;
+use tonic::{Status, transport::Channel};
+
+use super::{Machine, Machines, inheritance::until_inherited, limits::to_client, settings};
+
+/// Bytes of a module in one message to another host.
+const UPLOAD_BYTES: usize = 256 << 10;
+
+/// The cluster's default limits, if the machine has not got any limits yet, because its creation was interrupted.
+fn owed_limits(machine: &Machine) -> Result<Option<Limits>, Refusal> {
+    let Some(beginning) = Beginning::of_cluster(&machine.host) else { return Ok(None) };
+    Ok((!read_blocking(|| machine.reader.has_limits())?).then_some(beginning.limits))
+}
+
+/// The applied index, the limits that hold for a machine or that its first activation sets, and the size of its data.
+pub fn limits_of(machine: &Machine) -> Result<(u64, Limits, u64), Refusal> {
+    let owed = owed_limits(machine)?;
+    let (index, limits, used) = read_blocking(|| machine.reader.limits())?;
+    Ok((index, owed.unwrap_or(limits), used))
+}
+
+/// The entry that sets some limits. If it is a machine's first, it sets the others to the cluster's defaults.
+///
+/// # Errors
+///
+/// Fails if the machine's database cannot be read, or if this replica may be behind.
+pub async fn setting(machine: &Machine, asked: internal::Limits, deadline: Instant) -> Result<SetLimits, Refusal> {
+    if machine.host.directory.current().template_limits(&machine.host.machine_name(machine.group.id)).is_some() {
+        // The later change must win.
+        until_inherited(&machine.host, &machine.group, &machine.reader, deadline).await?;
+    }
+    if owed_limits(machine)?.is_none() {
+        return Ok(SetLimits { limits: Some(asked) });
+    }
+    // A replica that is behind must not overwrite limits that it has not seen yet.
+    machine.until_current(deadline).await?;
+    Ok(SetLimits { limits: Some(owed_limits(machine)?.map_or(asked, |owed| Limits::from(&asked).or(owed).into())) })
+}
+
+/// The limits, the settings and the module for a new machine.
+pub struct Beginning {
+    limits: Limits,
+    settings: Vec<Setting>,
+    /// The module, and the machine that has its bytes.
+    module: Option<(ModuleRecord, MachineReader)>,
+}
+
+impl Beginning {
+    /// The cluster's default limits; `None` if it has none.
+    pub fn of_cluster(host: &HostState) -> Option<Self> {
+        host.directory.current().default_limits.map(|_| Self {
+            limits: host.initial_limits(),
+            settings: Vec::new(),
+            module: None,
+        })
+    }
+
+    /// The limits, the settings and the active module of a machine, for a new one with this name.
+    pub fn of(machine: &Machine, name: &str) -> Result<Self, Refusal> {
+        let directory = machine.host.directory.current();
+        let is_inherited = |setting: &str| directory.rules.settings(name).iter().any(|rule| rule.name == setting);
+        let settings = read_blocking(|| machine.reader.settings())?.1.into_iter();
+        let settings = settings.filter(|(name, (_, source))| match source {
+            SettingSource::Own => true,
+            SettingSource::Prefix => false,
+            SettingSource::Restored => !is_inherited(name),
+        });
+        let settings = settings.map(|(name, (value, _))| Setting { name, value }).collect();
+        Ok(match machine.reader.active() {
+            Some(active) => {
+                Self { limits: active.limits, settings, module: Some((active.record.clone(), machine.reader.clone())) }
+            }
+            None => Self { limits: limits_of(machine)?.1, settings, module: None },
+        })
+    }
+
+    /// Gives a new machine the limits, the settings and the module.
+    pub async fn apply(mut self, machines: &Machines, name: &str, timeout: Option<Duration>) -> Result<(), Refusal> {
+        let of_template = machines.shared().host.directory.current().template_limits(name);
+        if let Some((limits, _)) = &of_template {
+            self.limits = Limits::from(limits).or(self.limits);
+        }
+        if let Some(peer) = machines.elsewhere(name, false) {
+            let applied = self.apply_elsewhere(&machines.shared().host, peer.channel.clone(), name, timeout).await;
+            return applied.map_err(|status| refusals::for_client(&status));
+        }
+        let calls = machines.named(name).await?;
+        if !self.settings.is_empty() {
+            let change = ChangeSettings { set: self.settings, unset: Vec::new() };
+            settings::submit(&calls, change, calls.writes.deadline(timeout)).await?;
+        }
+        // The first activation sets the limits too, but a large module needs them before that, and a template may come first.
+        let is_small = |(record, _): &(ModuleRecord, _)| record.size <= Limits::DEFAULT.module_bytes;
+        if of_template.is_some() || !self.module.as_ref().is_some_and(is_small) {
+            let set = SetLimits { limits: Some(self.limits.into()) };
+            calls.change(Body::SetLimits(set), calls.writes.deadline(timeout)).await?;
+        }
+        let Some((record, reader)) = self.module else { return Ok(()) };
+        let head = ModuleChunk {
+            digest: Bytes::copy_from_slice(&record.digest.0),
+            size: record.size,
+            name: record.name,
+            version: record.version,
+            schema: record.schema,
+            ..ModuleChunk::default()
+        };
+        let bytes = || read_blocking(|| reader.module_bytes(&record.digest)).map(Bytes::from);
+        calls.replicate_module(&machines.directory.writes, (&head, self.limits), bytes, timeout).await?;
+        calls.activate_module(record.digest, record.reuse, self.limits, timeout).await.map(drop)
+    }
+
+    /// The same for a machine without a replica on this host.
+    async fn apply_elsewhere(
+        self,
+        host: &HostState,
+        channel: Channel,
+        name: &str,
+        timeout: Option<Duration>,
+    ) -> Result<(), Status> {
+        let limits = Some(to_client(self.limits));
+        let set = introduced(host, SetMachineLimits { machine: name.to_owned(), limits }, timeout);
+        MachinesClient::new(channel.clone()).set_limits(set).await?;
+        if !self.settings.is_empty() {
+            let set = self.settings.into_iter().map(|Setting { name, value }| v1::Setting {
+                name,
+                value,
+                source: String::new(),
+            });
+            let change = v1::ChangeSettings { machine: name.to_owned(), set: set.collect(), unset: Vec::new() };
+            SettingsClient::new(channel.clone()).change(introduced(host, change, timeout)).await?;
+        }
+        let Some((record, reader)) = self.module else { return Ok(()) };
+        let bytes = read_blocking(|| reader.module_bytes(&record.digest))?;
+        let parts: Vec<_> = bytes.chunks(UPLOAD_BYTES).map(|part| part.to_vec().into()).collect();
+        let parts = parts.into_iter().map({
+            let machine = name.to_owned();
+            move |data| UploadModule { machine: machine.clone(), data }
+        });
+        let mut modules = ModulesClient::new(channel);
+        modules.upload(introduced(host, tokio_stream::iter(parts), timeout)).await?;
+        let (digest, reuse) = (record.digest.to_string(), record.reuse);
+        let activate = ActivateModule { machine: name.to_owned(), digest, reuse };
+        modules.activate(introduced(host, activate, timeout)).await.map(drop)
+    }
+}

@@ -1,0 +1,268 @@
+//! Writes and reads of one machine. Owns the checks that every call passes, whichever service it came by.
+
+use std::time::{Duration, Instant};
+
+use bytes::Bytes;
+use telegraft_ports::Cause as Rejected;
+use telegraft_proto::{
+    internal::{Call, Caller, Command, command::Body},
+    v1::{CallReply, Consistency, ReadCall, WriteCall},
+};
+use telegraft_raft::Index;
+use telegraft_server_base::{
+    admission::memory::Weight,
+    refusal::{CAUSE_KEY, Cause, INDEX_KEY, ORIGIN_KEY, Refusal},
+};
+use telegraft_server_member::host::state::HostState;
+use tonic::Code;
+
+use super::{
+    named::Named,
+    record::{Kind, Recording},
+};
+
+/// Maximum length of a `client_id`, in bytes.
+const CLIENT_ID_BYTES_MAX: usize = 64;
+/// Maximum length of a method name, in bytes.
+const METHOD_BYTES_MAX: usize = 256;
+/// Time limit for confirming that a module or a method which this replica does not know does not exist.
+const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(2);
+
+impl Named {
+    /// Checks a write and has it applied.
+    pub async fn write(
+        &self,
+        call: WriteCall,
+        caller: Option<Caller>,
+        timeout: Option<Duration>,
+        weight: Weight,
+    ) -> Result<CallReply, Refusal> {
+        let deadline = self.writes.deadline(timeout);
+        self.check((&call.machine, &call.origin), &call.method, call.payload.len(), deadline).await?;
+        self.check_unary(&call.method)?;
+        check_session(&call.client_id, call.request_id)?;
+        let admitted = self.group.write_queue.admit(&self.host.ports.bounds, weight, deadline)?;
+        let recording = Recording::begin(&self.host, self.group.id, Kind::Write, &call.method);
+        let command = Command {
+            client_id: call.client_id,
+            request_id: call.request_id,
+            caller,
+            expires_index: call.expires_index,
+            body: Some(Body::Call(Call { method: call.method, payload: call.payload })),
+            ..Command::default()
+        };
+        let answer = recording.span.around(self.submit(command, deadline)).await;
+        admitted.end(&answer);
+        let (index, payload) = recording.end(answer)?;
+        Ok(CallReply { payload, index, origin: self.origin.clone() })
+    }
+
+    /// Checks a read and answers it.
+    pub async fn read(
+        &self,
+        call: ReadCall,
+        caller: Option<Caller>,
+        timeout: Option<Duration>,
+        weight: Weight,
+    ) -> Result<CallReply, Refusal> {
+        self.check_unary(&call.method)?;
+        let (generation, is_current) = (self.reader.generation(), call.consistency() == Consistency::Linearizable);
+        let answer = self.query(call, caller, timeout, weight).await;
+        // If this host waits for another engine, the answer is that of another host.
+        if !is_current && answer.as_ref().is_err_and(lacks_method) && self.group.status.waits_for().is_none() {
+            self.catch_up(timeout).await?;
+            if self.reader.generation() != generation {
+                return Err(other_module());
+            }
+        }
+        answer
+    }
+
+    /// Looks for a module or a method in this replica. If it is missing, catches up and looks again: clients do not retry
+    /// such a refusal, and this replica may not have applied the newest upload or activation yet.
+    ///
+    /// # Errors
+    ///
+    /// Returns the refusal of `look`, or that of [`Self::catch_up`].
+    pub async fn find<T>(
+        &self,
+        timeout: Option<Duration>,
+        look: impl Fn() -> Result<T, Refusal>,
+    ) -> Result<T, Refusal> {
+        match look() {
+            Err(Refusal { cause: Cause::NotServed | Cause::NoModule | Cause::NoSuchModule, .. }) => {}
+            found => return found,
+        }
+        self.catch_up(timeout).await?;
+        look()
+    }
+
+    /// Waits until this replica has applied everything that was committed before.
+    ///
+    /// # Errors
+    ///
+    /// Returns a refusal that clients retry if that cannot be confirmed soon, or if the machine has lost its name.
+    pub async fn catch_up(&self, timeout: Option<Duration>) -> Result<(), Refusal> {
+        let deadline = self.writes.deadline(timeout).min(Instant::now() + CATCH_UP_TIMEOUT);
+        Box::pin(self.until_current(deadline)).await.map_err(|refusal| {
+            let message = "this host has no method or module that fits the call, but may be behind: ask another host";
+            Refusal::new(Cause::NotCaughtUp, message).with_leader(&refusal.leader)
+        })?;
+        self.check_name()
+    }
+
+    /// Origins have no order, so either the client or this host may be behind. A client starts over at `OTHER_ORIGIN`, so this
+    /// host says it only after majorities have confirmed that the name is this machine's, and how far its log is.
+    async fn refuse_origin(&self, name: &str, deadline: Instant) -> Refusal {
+        let (host, deadline) = (&self.host, deadline.min(Instant::now() + CATCH_UP_TIMEOUT));
+        let is_confirmed = tokio::time::timeout_at(deadline.into(), host.confirmations.confirm()).await;
+        let is_current = is_confirmed.is_ok_and(|confirmed| confirmed.is_some())
+            && host.directory.current().machine(name).is_some_and(|record| record.group == self.group.id)
+            && self.until_current(deadline).await.is_ok();
+        if !is_current {
+            let message =
+                "the call's origin is not that of this host's machine, which may be outdated: ask another host";
+            return Refusal::new(Cause::NotCaughtUp, message);
+        }
+        let message = format!(
+            "the call's index belongs to another log than this machine's, whose origin is {}: the name has got another \
+             machine, or its cluster was recovered",
+            self.origin
+        );
+        // A read may have been answered before this host has published the commit index.
+        let index = self.group.positions.commit.get().max(self.group.applied_ahead());
+        Refusal::new(Cause::OtherOrigin, message)
+            .with_metadata(ORIGIN_KEY, &self.origin)
+            .with_metadata(INDEX_KEY, index)
+    }
+
+    fn check_unary(&self, method: &str) -> Result<(), Refusal> {
+        if !self.is_subscription(method) {
+            return Ok(());
+        }
+        Err(Refusal::bad_call(format!(
+            "`{method}` is a subscription: call it as a gRPC stream, or with telegraft.v1.Events/Watch or `telegraft watch`"
+        )))
+    }
+
+    /// Whether a method of the active module streams its replies.
+    pub fn is_subscription(&self, method: &str) -> bool {
+        self.reader.active().is_some_and(|active| active.service.method(method).is_some_and(|one| one.stream.is_some()))
+    }
+
+    /// Like [`Self::read`], for any method that the module's `query` answers.
+    pub async fn query(
+        &self,
+        call: ReadCall,
+        caller: Option<Caller>,
+        timeout: Option<Duration>,
+        weight: Weight,
+    ) -> Result<CallReply, Refusal> {
+        let deadline = self.writes.deadline(timeout);
+        self.check((&call.machine, &call.origin), &call.method, call.payload.len(), deadline).await?;
+        let consistency = Consistency::try_from(call.consistency)
+            .map_err(|e| Refusal::bad_call("`consistency` cannot be read").caused_by(e))?;
+        // The client decides how long a read waits for an index, so that time says nothing about the queue.
+        let is_queued = consistency != Consistency::AtLeast || call.min_index <= self.group.applied_ahead();
+        let admit = || self.group.read_queue.admit(&self.host.ports.bounds, weight, deadline);
+        let admitted = is_queued.then(admit).transpose()?;
+        let recording = Recording::begin(&self.host, self.group.id, Kind::Read, &call.method);
+        let asked = Call { method: call.method, payload: call.payload };
+        let answer = self.reads.read(asked, (caller, self.epoch), consistency, call.min_index, deadline).await;
+        let answer = self.check_name().and(answer);
+        if let Some(admitted) = admitted {
+            admitted.end(&answer);
+        }
+        let (index, payload) = recording.end(answer)?;
+        Ok(CallReply { payload, index, origin: self.origin.clone() })
+    }
+
+    /// Has an operator's change applied, and waits until this host has applied it too, so that its next answer shows it. That
+    /// wait ends early at the deadline, or when the machine halts. Returns the log index and the machine's answer.
+    pub async fn change(&self, body: Body, deadline: Instant) -> Result<(Index, Bytes), Refusal> {
+        let (index, reply) = self.submit(Command { body: Some(body), ..Command::default() }, deadline).await?;
+        tokio::select! {
+            _ = self.group.until_visible(index, deadline) => {}
+            _ = self.group.status.until_halted() => {}
+        }
+        Ok((index, reply))
+    }
+
+    /// Refuses a call that this host would answer from a halted machine.
+    pub fn check_not_halted(&self) -> Result<(), Refusal> {
+        self.group.status.halted().map_or(Ok(()), |why| Err(self.halted(&why)))
+    }
+
+    /// The refusal for calls to a halted machine; `why` is the reason for the halt.
+    pub fn halted(&self, why: &str) -> Refusal {
+        Refusal::halted(why).with_leader(&self.host.client_address(self.group.leader()))
+    }
+
+    /// Refuses a malformed call to the machine `name`, and one whose index belongs to another log. Waits until a new
+    /// machine has the module of its template.
+    async fn check(
+        &self,
+        (name, origin): (&str, &str),
+        method: &str,
+        payload_bytes: usize,
+        deadline: Instant,
+    ) -> Result<(), Refusal> {
+        check_form(&self.host, method, payload_bytes)?;
+        self.check_origin(name, origin, deadline).await?;
+        self.until_set_up(deadline).await
+    }
+
+    /// Refuses a call that is meant for another machine of this name. An empty origin stands for any.
+    pub async fn check_origin(&self, name: &str, origin: &str, deadline: Instant) -> Result<(), Refusal> {
+        if origin.is_empty() || origin == self.origin {
+            return Ok(());
+        }
+        Err(Box::pin(self.refuse_origin(name, deadline)).await)
+    }
+}
+
+/// Refuses a call with a malformed method, or too large a payload.
+pub fn check_form(host: &HostState, method: &str, payload_bytes: usize) -> Result<(), Refusal> {
+    // This also refuses the method of alarms, which has no slash.
+    let well_formed = method.split('/').count() == 2 && !method.starts_with('/') && !method.ends_with('/');
+    if !well_formed || method.len() > METHOD_BYTES_MAX {
+        return Err(Refusal::bad_call(format!(
+            "`method` must be a full gRPC method name of at most {METHOD_BYTES_MAX} bytes, such as \
+                 `chat.v1.Chat/SendMessage`"
+        )));
+    }
+    let limit = host.settings.requests.payload_bytes_max;
+    if payload_bytes as u64 > limit {
+        return Err(Refusal::bad_call(format!(
+            "the payload is {payload_bytes} bytes long, at most {limit} are allowed (requests.payload_bytes_max)"
+        )));
+    }
+    Ok(())
+}
+
+/// Refuses a write with a malformed session.
+pub fn check_session(client_id: &str, request_id: u64) -> Result<(), Refusal> {
+    if client_id.len() > CLIENT_ID_BYTES_MAX {
+        return Err(Refusal::bad_call(format!(
+            "`client_id` is {} bytes long, at most {CLIENT_ID_BYTES_MAX} are allowed",
+            client_id.len()
+        )));
+    }
+    if client_id.is_empty() != (request_id == 0) {
+        return Err(Refusal::bad_call(
+            "a session needs a `client_id` and a `request_id` that is greater than 0 and new for each write: set both, or neither",
+        ));
+    }
+    Ok(())
+}
+
+/// Whether a read was rejected because there is no module, or because the module does not have the method.
+fn lacks_method(refusal: &Refusal) -> bool {
+    refusal.cause == Cause::Rejected(Code::Unimplemented)
+        || refusal.metadata.get(CAUSE_KEY).is_some_and(|cause| cause == Rejected::NoModuleActive.name())
+}
+
+/// The refusal of a call that was checked against a module which is no longer active.
+pub fn other_module() -> Refusal {
+    Refusal::new(Cause::Resume, "another module was activated during the call: try again")
+}

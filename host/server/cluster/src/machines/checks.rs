@@ -1,0 +1,57 @@
+//! What the machines of this host say of its health: their checks, and the state of their logs.
+
+use std::sync::Arc;
+
+use telegraft_directory::{DIRECTORY_GROUP, MAIN_NAME, has_replica};
+use telegraft_server_replica::group::checks::Check;
+
+use super::{Logs, Machines};
+
+impl Machines {
+    /// The checks of a machine on this host; `None` if no machine has this name.
+    pub fn checks(&self, name: &str) -> Option<Vec<Check>> {
+        let checks = self.checks_of_machine(name);
+        let Some(why) = self.directory_quarantine() else { return checks };
+        // Such a directory does not know which machines exist.
+        Some(checks.into_iter().flatten().chain([("directory", Some(why))]).collect())
+    }
+
+    /// If a machine's replicas are on other hosts, this one forwards its calls, and only knows whether it reaches them.
+    fn checks_of_machine(&self, name: &str) -> Option<Vec<Check>> {
+        let host = &self.shared.host;
+        let Some(record) = host.directory.current().machine(name).cloned() else {
+            return (name == MAIN_NAME).then(|| vec![("started", self.not_ready())]);
+        };
+        if let Some(machine) = self.of_group(record.group) {
+            return Some([("started", None)].into_iter().chain(machine.group.checks(host)).collect());
+        }
+        if has_replica(&record, host.id()) {
+            let why =
+                self.failed(record.group).unwrap_or_else(|| format!("the machine {} is being started", record.name));
+            return Some(vec![("started", Some(why))]);
+        }
+        let reached = record.voters.iter().filter(|id| !host.is_down(**id)).count();
+        let all = record.voters.len();
+        let why =
+            (reached <= all / 2).then(|| format!("{reached} of the machine's {all} hosts are connected to this one"));
+        Some(vec![("forwarding", why)])
+    }
+
+    /// Waits until a table of the log turns out to be damaged, and then has the logs checked: RocksDB does not say whose entries
+    /// the damaged block has.
+    pub async fn check_logs_after_damage(self: Arc<Self>) {
+        let host = &self.shared.host;
+        self.shared.damage.until_in_log_table().await;
+        let directory = host.directory.current();
+        let replicas = directory.machines.values().filter_map(|record| self.replica(record.group));
+        replicas.for_each(|replica| replica.check_log(&self.shared));
+    }
+
+    /// The size of the logs of all groups, in bytes; 0 if they are in memory.
+    pub fn log_bytes(&self) -> u64 {
+        match &self.logs {
+            Logs::Durable(logs) => logs.group(DIRECTORY_GROUP).map_or(0, |log| log.stats().stored_bytes),
+            Logs::Memory(_) => 0,
+        }
+    }
+}

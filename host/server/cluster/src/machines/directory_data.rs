@@ -1,0 +1,210 @@
+//! Opens the directory of this host, and rebuilds it if its file is damaged or lost: from its log, or from another host's state.
+//!
+//! While it is rebuilt, the directory passes through old states, with machines that were dropped and tokens that were revoked.
+//! The rest of the host sees none of them: it has no directory, like a host that has just joined, so it starts and removes no
+//! machine and serves no client. The replica votes and stores the log as usual.
+
+use std::{
+    fs::{self, File},
+    path::Path,
+    sync::Arc,
+    time::{Duration, Instant},
+};
+
+use anyhow::{Context as _, bail, ensure};
+use prost::Message as _;
+use telegraft_directory::{DIRECTORY_GROUP, Directory};
+use telegraft_ports::{FaultKind, Machine as _, WaitsFor, chain, conf_state};
+use telegraft_proto::internal::{DirectoryState, RaftSnapshot, SnapshotRequest};
+use telegraft_raft::{Index, NodeId, Snapshot, SnapshotMeta, Storage};
+use telegraft_server_member::{calling::client::Call, host::state::HostState};
+use telegraft_server_replica::{Shared, group::state::GroupState, start::DIRECTORY_FOLDER};
+use tokio::{task::spawn_blocking, time::timeout};
+
+use super::{
+    Machines,
+    withheld::{Until, Withheld},
+};
+
+/// The name under which other hosts send the directory's state, like a file of a snapshot.
+pub const STATE_NAME: &str = "state";
+/// The file that exists until a rebuilt directory is up to date, in the directory's folder.
+pub const REBUILDING: &str = "rebuilding";
+
+/// Interval at which the progress is checked.
+const INTERVAL: Duration = Duration::from_millis(50);
+/// Time limit for a majority's confirmation, and for the next part of another host's state.
+const PATIENCE: Duration = Duration::from_secs(5);
+/// Maximum size of another host's state, in bytes. The largest directory is much smaller.
+const STATE_BYTES_MAX: usize = 1 << 30;
+
+impl Machines {
+    /// Opens the directory that belongs to this log. A damaged file is set aside if it can be rebuilt.
+    pub(super) fn open_directory(
+        Shared { host, damage, .. }: &Shared,
+        withheld: &Arc<Withheld>,
+        log: &dyn Storage,
+    ) -> anyhow::Result<Directory> {
+        let folder = host.settings.data_dir.join(DIRECTORY_FOLDER);
+        fs::create_dir_all(&folder).with_context(|| format!("cannot create {}", folder.display()))?;
+        let open = || {
+            let (host, withheld) = (host.clone(), withheld.clone());
+            Directory::open(&folder, move |state| withheld.take_in(&host, state))
+        };
+        withheld.begin(Until::Confirmed);
+        let (is_compacted, is_rebuilding) = (log.first_index() > 1, folder.join(REBUILDING).exists());
+        let is_behind = |directory: &Directory| directory.applied_index() + 1 < log.first_index();
+        let path = Directory::file(&folder);
+        let opened = match fs::metadata(&path).map(|file| file.len()) {
+            _ if log.last_index() == 0 || is_rebuilding => Ok(open()),
+            Ok(0) => Err(format!("{} is damaged: it is empty", path.display())),
+            Err(error) if error.kind() == std::io::ErrorKind::NotFound => Err(format!("{} is missing", path.display())),
+            _ => Ok(open()),
+        };
+        let opened = match opened {
+            Ok(Err(fault)) if fault.kind == FaultKind::Damaged => Err(chain(&fault)),
+            Ok(Ok(directory)) if is_behind(&directory) && !is_rebuilding => {
+                Err(format!("{} is damaged: it lacks entries that the log no longer has", path.display()))
+            }
+            Ok(other) => Ok(other?),
+            Err(found) => Err(found),
+        };
+        let (hard_state, members) = log.initial_state()?;
+        let mut directory = match opened {
+            Ok(directory) => directory,
+            Err(found) => {
+                let mut all = members.voters.iter().chain(&members.voters_outgoing).chain(&members.learners);
+                if is_compacted && all.all(|id| *id == host.id()) {
+                    bail!(
+                        "{found}. It has the list of hosts, machines and tokens, and cannot be rebuilt: its log is compacted, and \
+                         the cluster has no other host. Keep this data folder, which still has the data of all machines. Start a \
+                         new cluster in another folder from your backups, with `telegraft cluster init --from FILE`"
+                    );
+                }
+                let source = if is_compacted { "another host's state" } else { "its log" };
+                tracing::error!("{found}. The cluster's directory is rebuilt from {source}");
+                damage.repaired(DIRECTORY_GROUP);
+                mark(&folder).with_context(|| format!("cannot write a file in {}", folder.display()))?;
+                Directory::set_aside(&folder)?;
+                open()?
+            }
+        };
+        if is_behind(&directory) {
+            directory.await_data();
+        }
+        let (applied, commit) = (directory.applied_index(), hard_state.commit);
+        if folder.join(REBUILDING).exists() || (applied == 0 && commit > 0) {
+            return Ok(directory);
+        }
+        if applied < commit {
+            withheld.begin(Until::Applied(commit));
+        } else {
+            directory.remove_unused_modules();
+            withheld.release(host);
+        }
+        Ok(directory)
+    }
+
+    /// Why this host has no directory yet; `None` unless it is being rebuilt.
+    pub fn rebuilds_directory(&self) -> Option<String> {
+        let status = (self.withheld.until() == Some(Until::Confirmed)).then_some(&self.directory.group.status)?;
+        let why = if status.has_forked() {
+            "this host cannot rebuild its copy of the cluster's directory, because that replica is quarantined. Keep its data \
+             folder, and replace the host; docs/operating/repair/lost-host.md has the steps"
+        } else if status.waits_for() == Some(WaitsFor::Data) {
+            "this host rebuilds its copy of the cluster's directory, for which it needs a host with an intact one, and a \
+             majority of the hosts: start those that are down. If no host has an intact directory, keep all data folders, and \
+             start a new cluster in other folders from your backups, with `telegraft cluster init --from FILE`"
+        } else {
+            "this host rebuilds its copy of the cluster's directory, for which it needs a majority of the hosts: start those \
+             that are down"
+        };
+        Some(format!("{why}. This host's log says why"))
+    }
+
+    /// Waits until the directory is no longer withheld.
+    pub async fn until_directory_is_published(&self) {
+        while self.withheld.until().is_some() {
+            tokio::time::sleep(INTERVAL).await;
+        }
+    }
+}
+
+/// Records durably that the directory is being rebuilt.
+fn mark(folder: &Path) -> std::io::Result<()> {
+    File::create(folder.join(REBUILDING))?.sync_all()?;
+    File::open(folder)?.sync_all()
+}
+
+/// Brings a directory that is withheld up to date, and then publishes it.
+pub async fn catch_up(machines: Arc<Machines>) {
+    let Some(until) = machines.withheld.until() else { return };
+    let (host, group) = (&machines.shared.host, &machines.directory.group);
+    loop {
+        let is_done = match until {
+            Until::Applied(index) => group.applied_index() >= index || group.status.halted().is_some(),
+            Until::Confirmed if group.status.waits_for() == Some(WaitsFor::Data) => {
+                seek_state(host, group).await;
+                false
+            }
+            Until::Confirmed => machines.current_directory(Instant::now() + PATIENCE).await.is_ok(),
+        };
+        if is_done {
+            break;
+        }
+        tokio::time::sleep(INTERVAL).await;
+    }
+    let ended = spawn_blocking(move || {
+        let host = &machines.shared.host;
+        // If this fails, the next start tries again.
+        let _ = machines.clear_dropped(&machines.withheld.newest());
+        machines.withheld.release(host);
+        let folder = host.settings.data_dir.join(DIRECTORY_FOLDER);
+        if fs::remove_file(folder.join(REBUILDING)).is_ok() {
+            tracing::info!("the cluster's directory is rebuilt");
+            // Otherwise a power loss would make the next start wait for a majority.
+            let _ = File::open(folder).and_then(|folder| folder.sync_all());
+        }
+    });
+    let _ = ended.await;
+}
+
+/// Asks the other hosts for a state that this host's log can follow, and continues from the first one.
+async fn seek_state(host: &HostState, group: &GroupState) {
+    let positions = &group.positions;
+    for id in host.peer_ids() {
+        let first = positions.first.get();
+        // A host that has no such state prepares one when it is asked.
+        let Ok(state) = fetch_state(host, id, first).await else { continue };
+        let index = state.meta.index;
+        if (first.saturating_sub(1)..=positions.commit.get()).contains(&index) {
+            tracing::info!(index, from = id, "a state of the directory has arrived");
+            group.replacement.give(state);
+            let _ = group.watch_applied().wait_for(|applied| *applied >= index).await;
+            return;
+        }
+    }
+    // Other hosts prepare a state once a second.
+    tokio::time::sleep(INTERVAL * 5).await;
+}
+
+async fn fetch_state(host: &HostState, id: NodeId, first: Index) -> anyhow::Result<Snapshot> {
+    let name = STATE_NAME.to_owned();
+    let request = SnapshotRequest { group: DIRECTORY_GROUP, index: first, name, offset: 0 };
+    let mut parts = Call::to(host, id).snapshot(request).await?;
+    let mut bytes = Vec::new();
+    while let Some(part) = timeout(PATIENCE, parts.message()).await?? {
+        ensure!(bytes.len() + part.data.len() <= STATE_BYTES_MAX, "the state is too large");
+        bytes.extend_from_slice(&part.data);
+    }
+    let RaftSnapshot { index, term, conf_state, data } = RaftSnapshot::decode(&*bytes)?;
+    ensure!(!DirectoryState::decode(data.clone())?.cluster_id.is_empty(), "the state is empty");
+    let conf_state = conf_state::from_proto(conf_state.context("the state has no members")?);
+    Ok(Snapshot { meta: SnapshotMeta { conf_state, index, term }, data })
+}
+
+/// The directory's state for a host whose log begins at `first`, as [`fetch_state`] reads it. If there is none, one is prepared soon.
+pub fn state_for(group: &GroupState, first: Index) -> Option<Vec<u8>> {
+    let Snapshot { meta: SnapshotMeta { conf_state, index, term }, data } = group.snapshots.before(first)?;
+    Some(RaftSnapshot { index, term, conf_state: Some(conf_state::to_proto(conf_state)), data }.encode_to_vec())
+}

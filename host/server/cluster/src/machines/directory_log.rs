@@ -1,0 +1,49 @@
+//! Keeps the directory's log short. The directory's file is durable and small, so it needs no copies: its state is encoded
+//! for hosts that are behind, and the log is compacted. A host that gets such a state fetches the files of the modules that
+//! it lacks.
+
+use std::{sync::Arc, time::Duration};
+
+use prost::Message as _;
+use telegraft_directory::DIRECTORY_GROUP;
+use telegraft_proto::internal::DirectoryState;
+use telegraft_raft::Snapshot;
+use telegraft_server_base::process::beat;
+
+use super::Machines;
+
+/// Interval at which the log's length is examined.
+const INTERVAL: Duration = Duration::from_secs(1);
+/// Number of entries, and their size in bytes, after which the log is compacted, unless the settings for snapshots of machines
+/// are lower. It then begins after the state before, so that a follower that is a little behind needs no state.
+const ENTRIES_MAX: u64 = 2_000;
+const BYTES_MAX: u64 = 32 << 20;
+
+/// Compacts the directory's log, as long as the host runs.
+pub async fn keep_short(machines: Arc<Machines>) {
+    loop {
+        beat::wait(INTERVAL).await;
+        compact(&machines).await;
+    }
+}
+
+async fn compact(machines: &Machines) {
+    let (state, group) = (machines.shared.host.directory.current(), &machines.directory.group);
+    let (snapshots, positions) = (&group.snapshots, &group.positions);
+    let before = snapshots.index();
+    let applied_bytes = positions.applied_bytes.get();
+    let entries = state.index.saturating_sub(before.max(positions.first.get()));
+    let settings = &machines.shared.host.settings.snapshots;
+    let is_due = snapshots.is_wanted()
+        || entries >= settings.entries.min(ENTRIES_MAX)
+        || snapshots.bytes_since(applied_bytes) >= settings.log_bytes.min(BYTES_MAX);
+    if !is_due || state.index <= before {
+        return;
+    }
+    let Some(meta) = machines.directory.node.snapshot_meta(state.index).await else { return };
+    let data = DirectoryState::from(&*state).encode_to_vec().into();
+    snapshots.publish(Snapshot { meta, data }, applied_bytes);
+    if before > 0 {
+        machines.shared.log.compact(DIRECTORY_GROUP, before);
+    }
+}

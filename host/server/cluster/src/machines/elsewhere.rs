@@ -1,0 +1,207 @@
+//! Machines that have no replica on this host: which host has one, who their members are, and when this host's own replica
+//! may be removed after the directory has placed a machine on other hosts.
+
+use std::{
+    sync::{Arc, atomic::Ordering::Relaxed},
+    time::{Duration, Instant},
+};
+
+use telegraft_directory::{GroupMembers, State, has_replica, is_everywhere};
+use telegraft_proto::internal::MachineRecord;
+use telegraft_server_base::refusal::{Cause, Refusal};
+use telegraft_server_member::peers::peer::PeerState;
+use telegraft_server_replica::Replica;
+use tokio::task::spawn_blocking;
+
+use super::{Machines, group_members::members_elsewhere};
+
+/// Time limit for learning whether a group still counts on this host's replica.
+const MEMBERS_TIMEOUT: Duration = Duration::from_secs(5);
+/// Time limit for learning whether a machine that this host does not know exists.
+const DIRECTORY_TIMEOUT: Duration = Duration::from_millis(500);
+/// Time limit for confirming that it does not exist.
+const UNKNOWN_TIMEOUT: Duration = Duration::from_secs(2);
+
+impl Machines {
+    /// The directory's state. If this host knows no machine of this name, first asks a majority for a moment: the machine may have
+    /// been created through another host just now.
+    pub(crate) async fn directory_with(&self, name: &str) -> Arc<State> {
+        let state = self.shared.host.directory.current();
+        if state.machine(name).is_some() {
+            return state;
+        }
+        let _ = Box::pin(self.current_directory(Instant::now() + DIRECTORY_TIMEOUT)).await;
+        self.shared.host.directory.current()
+    }
+
+    /// The refusal of a call to a machine that this host does not know. It is final only if this host is not behind.
+    pub(super) async fn refuse_unknown(&self, name: &str) -> Refusal {
+        let unknown = self.shared.host.unknown_machine(name);
+        if unknown.cause != Cause::NoSuchTarget {
+            return unknown;
+        }
+        let current = self.current_directory(Instant::now() + UNKNOWN_TIMEOUT).await;
+        if current.is_ok_and(|state| state.machine(name).is_none()) {
+            return unknown;
+        }
+        Refusal::new(
+            Cause::NotCaughtUp,
+            format!("this host knows no machine {name}, but may be behind: ask another host"),
+        )
+    }
+
+    /// Whether some machines have no replica on this host.
+    pub fn some_are_elsewhere(&self) -> bool {
+        self.some_are_elsewhere.load(Relaxed)
+    }
+
+    /// The host to which a call of the machine is forwarded. `None` if this host answers it: it votes in the machine's group, or
+    /// the machine does not exist. If the call comes from another host, only the leader is better than this one. An empty name
+    /// stands for `main`, which every host answers.
+    pub fn elsewhere(&self, name: &str, comes_from_host: bool) -> Option<Arc<PeerState>> {
+        let host = &self.shared.host;
+        let directory = host.directory.current();
+        let record = directory.machine(name)?;
+        let replica = self.replica(record.group);
+        if is_everywhere(record) && replica.is_some() {
+            return None;
+        }
+        let leader = replica.as_ref().map_or(0, |replica| replica.group.leader());
+        let serves = replica.as_ref().is_some_and(|replica| replica.votes(host.id()));
+        if leader == host.id() || (serves && has_replica(record, host.id())) {
+            return None;
+        }
+        if let Some(leader) = host.peer(leader) {
+            return Some(leader);
+        }
+        let mut peers: Vec<_> = record.voters.iter().filter_map(|id| host.peer(*id)).collect();
+        if comes_from_host || peers.is_empty() {
+            return None;
+        }
+        // A host to which the machine is still moving has no data yet, and knows no leader.
+        let voters = replica.map(|replica| replica.group.members().voters.clone()).unwrap_or_default();
+        if peers.iter().any(|peer| voters.contains(&peer.address.id) && peer.connected()) {
+            peers.retain(|peer| voters.contains(&peer.address.id));
+        }
+        // Spread the calls of this host's clients over the hosts that have the machine.
+        let start = usize::try_from(host.id()).unwrap_or_default() % peers.len();
+        peers.rotate_left(start);
+        peers.iter().find(|peer| peer.connected()).or(peers.first()).cloned()
+    }
+
+    /// Like [`Self::elsewhere`], for a call that hosts have forwarded `hops` times. A call that another host has forwarded is
+    /// forwarded at most once more, to the leader.
+    pub async fn next_hop(&self, name: &str, hops: u8) -> Option<Arc<PeerState>> {
+        if hops > 1 || (hops == 0 && !self.some_are_elsewhere()) {
+            return None;
+        }
+        self.directory_with(name).await;
+        self.elsewhere(name, hops > 0)
+    }
+
+    /// A warning that names a machine whose voters this host cannot reach, if there is one. No host reports its status then.
+    pub fn out_of_reach(&self) -> Option<String> {
+        let (host, directory) = (&self.shared.host, self.shared.host.directory.current());
+        let is_down = |id: &u64| host.is_down(*id);
+        let mut down =
+            directory.machines.values().filter(|record| !is_everywhere(record) && record.voters.iter().all(is_down));
+        let first = down.next()?;
+        let more = match down.count() {
+            0 => String::new(),
+            more => format!(", nor are those of {more} more"),
+        };
+        Some(format!("no host of the machine {} is connected{more}: see `telegraft machine list`", first.name))
+    }
+
+    /// The refusal of a call to a machine that is on other hosts, if the call cannot be forwarded.
+    pub(super) fn refuse_elsewhere(&self, record: &MachineRecord) -> Refusal {
+        let host = &self.shared.host;
+        let addresses: Vec<String> = record.voters.iter().map(|id| host.client_address(*id)).collect();
+        let message = format!(
+            "the machine {} has no replica on this host: call {}, or name the machine in the metadata `{}`, so that this host \
+             can forward the call",
+            record.name,
+            addresses.join(" or "),
+            telegraft_proto::MACHINE_METADATA
+        );
+        Refusal::new(Cause::Stopping, message)
+    }
+
+    /// The members of all groups of the cluster, as far as this host knows. Of those that do not run here, it only knows who
+    /// should be one.
+    pub fn members(&self) -> Vec<GroupMembers> {
+        let directory = self.shared.host.directory.current();
+        let of = |record: &Arc<MachineRecord>| match self.replica(record.group) {
+            Some(replica) => GroupMembers { group: record.group, members: replica.group.members() },
+            None => GroupMembers::wanted(record),
+        };
+        directory.machines.values().map(of).collect()
+    }
+
+    /// The members of all groups of the cluster, with all changes that were committed before this call. With a `voter`, only of
+    /// the groups in which that host should vote.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the directory or one of these groups has no majority.
+    pub async fn members_now(&self, voter: Option<u64>, deadline: Instant) -> Result<Vec<GroupMembers>, Refusal> {
+        let (host, state) = (&self.shared.host, self.current_directory(deadline).await?);
+        let (mut replicas, mut elsewhere) = (Vec::new(), Vec::new());
+        for record in state.machines.values().filter(|record| voter.is_none_or(|id| record.voters.contains(&id))) {
+            // A replica that is catching up, or that was replaced, would not learn the members in time.
+            let knows = |one: &Arc<Replica>| {
+                is_everywhere(record) || one.group.leads() || has_replica(record, host.id()) && one.votes(host.id())
+            };
+            match self.replica(record.group).filter(knows) {
+                Some(replica) => replicas.push(replica),
+                None => elsewhere.push(record),
+            }
+        }
+        futures::future::try_join_all(replicas.iter().map(|replica| replica.until_current(host, deadline))).await?;
+        let known = replicas.iter().map(|one| GroupMembers { group: one.group.id, members: one.group.members() });
+        let mut all: Vec<GroupMembers> = known.collect();
+        let groups: Vec<u64> = elsewhere.iter().map(|record| record.group).collect();
+        let others = members_elsewhere(host, &groups, deadline).await;
+        let is_found = |group| others.binary_search_by_key(&group, |one| one.group).is_ok();
+        if let Some(record) = elsewhere.iter().find(|record| !is_found(record.group)) {
+            let message = format!(
+                "no host knows for certain who has the machine {0}: see `telegraft status --machine {0}`. If most of its \
+                 voters are permanently lost, run `telegraft machine recover {0}`",
+                record.name
+            );
+            return Err(Refusal::new(Cause::NoLeader, message));
+        }
+        all.extend(others);
+        Ok(all)
+    }
+
+    /// Removes this host's replica of a machine that the directory has placed on other hosts, if the group has already
+    /// replaced this host. Otherwise returns `false`.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the replica's promises cannot be written, or its data cannot be removed.
+    pub(super) async fn leave(self: Arc<Self>, group: u64) -> anyhow::Result<bool> {
+        // The log of a replica that has forked may have writes that the others lack.
+        let has_forked = self.replica(group).is_some_and(|replica| replica.group.status.has_forked());
+        if has_forked || self.is_needed(group).await {
+            return Ok(false);
+        }
+        self.before_removal(self.shared.host.directory.current().machines.get(&group).cloned()).await;
+        let machines = self.clone();
+        spawn_blocking(move || machines.stop_one(group)).await?;
+        // The machine may have returned just before the replica stopped. Then it is started again.
+        if self.is_needed(group).await {
+            return Ok(false);
+        }
+        spawn_blocking(move || self.give_up(group)).await??;
+        Ok(true)
+    }
+
+    /// Whether the other members of a group may count on this host, or will.
+    async fn is_needed(&self, group: u64) -> bool {
+        let host = &self.shared.host;
+        let members = members_elsewhere(host, &[group], Instant::now() + MEMBERS_TIMEOUT).await;
+        host.directory.current().needs_replica(host.id(), group, members.first())
+    }
+}

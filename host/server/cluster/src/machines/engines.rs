@@ -1,0 +1,137 @@
+//! Moves the machines to another engine while the cluster serves, when its hosts get another version one by one.
+//!
+//! 1. A host whose engine is not the one that a machine runs on waits: it stores the log and votes, but does not apply
+//!    writes. The other hosts serve the machine.
+//! 2. As soon as a majority of the voters has another engine, the leader proposes an entry that names this engine.
+//! 3. Hosts without that engine halt before the entry. They offer the state that they have there.
+//! 4. Hosts with that engine fetch this state, unless they have it already, apply the entry, and continue.
+//!
+//! docs/operating/upgrade.md has the cases of failure.
+//!
+//! A machine that has lost its data on this host continues in the same way, from any state that its log can follow.
+
+use std::{sync::Arc, time::Duration};
+
+use futures::StreamExt as _;
+use telegraft_machine::{engine_name, files_of, is_first_engine};
+use telegraft_node::engines::Standing;
+use telegraft_ports::{WaitsFor, chain};
+use telegraft_proto::internal::{SnapshotInfo, StateForRequest};
+use telegraft_raft::Index;
+use telegraft_server_base::process::beat;
+use telegraft_server_member::calling::client::Call;
+use telegraft_server_replica::{group::engines::engine_of_most, snapshots::fetch::Fetches};
+
+use super::{
+    Machine, Machines,
+    resume::{Way, resume},
+};
+
+/// Interval at which the machines are checked.
+const INTERVAL: Duration = Duration::from_millis(250);
+/// Maximum number of machines that are moved at once.
+const JOBS_MAX: usize = 16;
+
+/// Moves the machines of this host, as long as the host runs.
+pub async fn follow_versions(machines: Arc<Machines>, fetches: Fetches) {
+    loop {
+        beat::wait(machines.scan_interval(INTERVAL)).await;
+        let is_another = |engine: Arc<str>| *engine != *engine_name();
+        let differ = machines.shared.host.peers.all().values().filter_map(|peer| peer.engine()).any(is_another);
+        // There may be thousands, and almost always there is nothing to do.
+        let concerned =
+            machines.all().into_iter().filter(|machine| differ || machine.group.status.waits_for().is_some());
+        futures::stream::iter(concerned)
+            .for_each_concurrent(JOBS_MAX, |machine| {
+                let (fetches, machines) = (fetches.clone(), machines.clone());
+                async move {
+                    if decide(&machine, |replica| replica.seeks_state()) {
+                        seek_state(&machine, &fetches).await;
+                        Box::pin(leave_first_engine(&machines, &machine)).await;
+                    } else {
+                        set_engine(&machine).await;
+                    }
+                }
+            })
+            .await;
+    }
+}
+
+/// Makes a decision that depends on the standing of this host's replica.
+fn decide<T>(Machine { group, reader, .. }: &Machine, by: impl FnOnce(&Standing<'_>) -> T) -> T {
+    let active = reader.active();
+    by(&Standing {
+        active: active.as_ref().map(|active| (&*active.record.engine, active.record.activated_index)),
+        waits_for: group.status.waits_for(),
+        is_halted: group.status.halted().is_some(),
+        applied: group.applied_index(),
+        first: group.positions.first.get(),
+        commit: group.positions.commit.get(),
+        last: group.positions.last.get(),
+    })
+}
+
+/// Proposes the entry that names another engine, if this host leads and it is time.
+async fn set_engine(machine: &Machine) {
+    let (host, group) = (&machine.host, &machine.group);
+    // While replicas differ, it is unknown whose state is right.
+    if !group.leads() || group.status.unsettled().is_some() {
+        return;
+    }
+    let Some(active) = machine.reader.active() else { return };
+    let most = engine_of_most(host, &group.members().voters);
+    let Some(engine) = most.filter(|most| decide(machine, |replica| replica.proposes(most))) else { return };
+    if Box::pin(machine.writes.set_engine(&engine)).await {
+        tracing::info!(
+            group = group.id,
+            from = active.record.engine,
+            to = &*engine,
+            "the machine moves to another engine"
+        );
+    }
+}
+
+/// Has one replica apply the rest of a log that the first release wrote, if this host leads and no replica can continue. No host
+/// of that release can do it, so there is nothing for an operator to decide.
+async fn leave_first_engine(machines: &Arc<Machines>, Machine { host, group, reader, writes, .. }: &Machine) {
+    let needs_it = match group.status.waits_for() {
+        Some(WaitsFor::Named(engine)) => is_first_engine(&engine),
+        Some(WaitsFor::State) => reader.active().is_some_and(|active| is_first_engine(&active.record.engine)),
+        _ => false,
+    };
+    if needs_it && group.leads() {
+        let name = host.machine_name(group.id);
+        match resume(machines, &name, (Way::NewEngine, None), writes.deadline(None)).await {
+            Ok(order) => {
+                tracing::warn!(group = group.id, by = ?order.stand_in, "no host of the release 21d23c1 has applied these entries: one replica applies them with its own engine")
+            }
+            Err(refusal) => tracing::debug!(group = group.id, why = %chain(&refusal), "the rest of the old log waits"),
+        }
+    }
+}
+
+/// Asks the other hosts for a state with which this host's machine can continue, and continues from the first one.
+async fn seek_state(machine: &Machine, fetches: &Fetches) {
+    let group = &machine.group;
+    for id in machine.host.peer_ids() {
+        let (engine, first_index) = (engine_name().to_owned(), group.positions.first.get());
+        let request = StateForRequest { group: group.id, engine, first_index };
+        let Ok(info) = Call::to(&machine.host, id).state_for(request).await else { continue };
+        if !decide(machine, |replica| replica.can_use(info.index)) {
+            continue;
+        }
+        match fetches.continue_from(group.id, id, info).await {
+            Ok(()) => return,
+            Err(error) => {
+                tracing::warn!(group = group.id, from = id, error = %chain(&*error), "a state could not be fetched: this host tries again");
+            }
+        }
+    }
+}
+
+/// A snapshot with which a host of this engine can continue, whose log begins at `first_index`. If there is none, one is taken
+/// soon.
+pub fn state_for(machine: &Machine, engine: &str, first_index: Index) -> Option<SnapshotInfo> {
+    let oldest = decide(machine, |replica| replica.oldest_state_for(engine))?;
+    files_of(&machine.group.snapshots.before(first_index.max(oldest + 1))?.data)
+}

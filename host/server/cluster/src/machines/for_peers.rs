@@ -1,0 +1,80 @@
+//! What other hosts ask about the replicas on this one: their condition, the members of their groups, and reads.
+
+use std::{
+    collections::BTreeSet,
+    sync::Arc,
+    time::{Duration, Instant},
+};
+
+use telegraft_ports::{Digest, WaitsFor, conf_state};
+use telegraft_proto::{
+    internal::{Call, ConditionReply, ConditionRequest, GroupMembers, ReadReply, ReadRequest},
+    v1::Consistency,
+};
+use telegraft_server_base::refusal::{Cause, Refusal};
+use telegraft_server_replica::Replica;
+use telegraft_wasm::Compiler;
+
+use super::Machines;
+
+/// The replica that another host asks for.
+pub fn replica(machines: &Machines, group: u64) -> Result<Arc<Replica>, Refusal> {
+    let missing = || Refusal::new(Cause::NoSuchTarget, format!("group {group} does not run on this host"));
+    machines.replica(group).ok_or_else(missing)
+}
+
+/// Whether a replica runs, how far it is, and whether it has a module and an entry.
+pub async fn condition(
+    machines: &Machines,
+    compiler: &Compiler,
+    asked: ConditionRequest,
+) -> Result<ConditionReply, Refusal> {
+    let ConditionRequest { group, module, entry_index, entry_term } = asked;
+    // Only a host that waits for a module asks without an entry.
+    if entry_index == 0 && machines.replica(group).is_none() && machines.will_run(group) {
+        return Ok(ConditionReply::default());
+    }
+    let standing = machines.standing(group);
+    if entry_index == 0 && standing.is_some() && machines.replica(group).is_none() {
+        return Ok(ConditionReply { halted: true, standing, ..ConditionReply::default() });
+    }
+    let replica = replica(machines, group)?;
+    // A host that is stopping applies nothing soon. One that waits for another engine would return leadership to it.
+    let halted = replica.group.status.halted().is_some() || machines.shared().host.leading.is_stopping();
+    // Read this first: a module's compilation begins before its entry counts as applied.
+    let applied_index = replica.group.applied_ahead();
+    let asked = Digest::try_from(&*module);
+    let module_ready = asked.is_ok_and(|digest| !compiler.is_compiling(&digest));
+    let has_other_entry = replica.forks.differs_from(entry_index, entry_term).await;
+    let awaits_engine = replica.group.status.waits_for() == Some(WaitsFor::Entry);
+    Ok(ConditionReply { halted, applied_index, module_ready, has_other_entry, awaits_engine, standing })
+}
+
+/// The members of those groups in which this host votes, if their majorities confirm them before the deadline.
+pub async fn members(machines: &Machines, groups: BTreeSet<u64>, deadline: Instant) -> Vec<GroupMembers> {
+    let host = &machines.shared().host;
+    let replicas = groups.into_iter().filter_map(|group| machines.replica(group));
+    // One that is catching up would delay the answer.
+    let known = replicas.filter(|replica| replica.votes(host.id())).map(|replica| async move {
+        replica.until_current(host, deadline).await.ok()?;
+        let members = Some(conf_state::to_proto(replica.group.members()));
+        Some(GroupMembers { group: replica.group.id, members })
+    });
+    futures::future::join_all(known).await.into_iter().flatten().collect()
+}
+
+/// Answers a read that another host cannot answer itself, if the machine still has the name that the caller has resolved.
+pub async fn read(machines: &Machines, asked: ReadRequest) -> Result<ReadReply, Refusal> {
+    let ReadRequest { group, method, payload, consistency, min_index, timeout_ms, caller, epoch } = asked;
+    let missing = || Refusal::new(Cause::Halted, "the machine does not run on this host");
+    let machine = machines.of_group(group).ok_or_else(missing)?;
+    if let Some(why) = machine.group.status.halted() {
+        return Err(Refusal::halted(&why));
+    }
+    let consistency = Consistency::try_from(consistency)
+        .map_err(|e| Refusal::bad_call("`consistency` cannot be read").caused_by(e))?;
+    let deadline = machine.writes.deadline(Some(Duration::from_millis(timeout_ms)));
+    let answer = machine.reads.read(Call { method, payload }, (caller, epoch), consistency, min_index, deadline).await;
+    let (index, payload) = machine.check_epoch(epoch).and(answer)?;
+    Ok(ReadReply { index, payload })
+}

@@ -1,0 +1,156 @@
+//! Copies the settings of prefixes and the limits of templates from the directory into the log of a machine that this host
+//! leads, and then has `setup` give a new one its module. Only a leader proposes that entry; whoever needs the settings waits
+//! for it. While the machine has them, nothing here has a timer or opens a file.
+
+use std::{
+    sync::Arc,
+    time::{Duration, Instant},
+};
+
+use telegraft_directory::{RULES_LEVEL, State};
+use telegraft_machine::{Inherited, MachineReader};
+use telegraft_ports::chain;
+use telegraft_proto::internal::{Command, InheritSettings, InheritedLimits, Setting, command::Body};
+use telegraft_server_base::{
+    process::backoff::Backoff,
+    refusal::{Cause, Refusal},
+};
+use telegraft_server_member::host::state::HostState;
+use telegraft_server_replica::{
+    group::{inbox::NodeHandle, state::GroupState},
+    routing::{reads::until_linearizable, writes::Writes},
+};
+use tokio::sync::Semaphore;
+
+use super::setup;
+use crate::modules::readiness::Readiness;
+
+/// Maximum number of this host's machines that take settings at once. A prefix may have thousands, whose files are closed.
+const AT_ONCE_MAX: usize = 16;
+/// Shortest and longest pause after a failed attempt.
+const PAUSES: Backoff = Backoff::new(Duration::from_millis(50), Duration::from_secs(5));
+
+/// The entry that a machine lacks, by a state of the directory.
+fn lacking(host: &HostState, directory: &State, group: u64, machine: &MachineReader) -> Option<InheritSettings> {
+    let record = directory.machines.get(&group).filter(|_| directory.level >= RULES_LEVEL)?;
+    let settings = directory.rules.settings(&record.name).into_iter();
+    let settings = settings.map(|rule| Setting { name: rule.name.clone(), value: rule.value.clone() }).collect();
+    let limits = directory.template_limits(&record.name).map(|(values, set_at)| InheritedLimits {
+        values: Some(values),
+        set_at: Some(set_at),
+        after: record.limits_after,
+        defaults: Some(host.initial_limits().into()),
+    });
+    let (origin, version) = (host.origin(group), directory.rules.settings_version);
+    let entry = InheritSettings { origin, version, settings, limits: limits.map(Box::new) };
+    (!Inherited::covers(machine.inherited().as_deref(), &entry)).then_some(entry)
+}
+
+/// Whether this host's replica has what prefixes give it in this host's directory.
+pub(super) fn has_inherited(host: &HostState, group: &GroupState, machine: &MachineReader) -> bool {
+    lacking(host, &host.directory.current(), group.id, machine).is_none()
+}
+
+/// Waits until this host's replica has the settings that prefixes give it in this host's directory.
+///
+/// # Errors
+///
+/// Fails at the deadline.
+pub async fn until_inherited(
+    host: &HostState,
+    group: &GroupState,
+    machine: &MachineReader,
+    deadline: Instant,
+) -> Result<(), Refusal> {
+    let (mut applied, mut rules) = (group.watch_applied(), host.directory.watch_settings());
+    while !has_inherited(host, group, machine) {
+        tokio::select! {
+            _ = applied.changed() => {}
+            _ = rules.changed() => {}
+            () = tokio::time::sleep_until(deadline.into()) => {
+                let name = host.machine_name(group.id);
+                let message = format!(
+                    "the machine {name} has not taken the settings and limits of its prefixes yet: see `telegraft status --machine {name}`"
+                );
+                return Err(Refusal::new(Cause::NotCaughtUp, message));
+            }
+        }
+    }
+    Ok(())
+}
+
+/// The parts of a machine that its settings need.
+pub struct Heir {
+    /// This host.
+    pub host: Arc<HostState>,
+    /// The state of the machine's group.
+    pub group: Arc<GroupState>,
+    /// Reads what the machine has applied.
+    pub machine: MachineReader,
+    /// Sends inputs to the group's node.
+    pub node: NodeHandle,
+    /// Proposes the entries.
+    pub writes: Writes,
+    /// Checks whether all hosts have compiled a module.
+    pub readiness: Readiness,
+}
+
+impl Heir {
+    /// Looks at the settings whenever they or the leader have changed. Runs as long as the machine's task.
+    pub async fn run(self) {
+        let (mut leadership, mut rules) = (self.group.watch_leadership(), self.host.directory.watch_settings());
+        let mut current_in = None;
+        loop {
+            let (term, mut pauses) = (self.group.leadership().term, PAUSES);
+            // Most machines have no such settings, so their task stays small.
+            while self.group.leads()
+                && let Err(refusal) = Box::pin(self.take_all(term, &mut current_in)).await
+            {
+                tracing::debug!(group = self.group.id, refusal = %chain(&refusal), "the settings of prefixes have to wait");
+                tokio::time::sleep(pauses.pause()).await;
+            }
+            if self.group.leadership().term != term {
+                continue;
+            }
+            tokio::select! {
+                _ = leadership.changed() => {}
+                _ = rules.changed() => {}
+            }
+        }
+    }
+
+    /// The module comes last, because its `init` may read the settings.
+    async fn take_all(&self, term: u64, current_in: &mut Option<u64>) -> Result<(), Refusal> {
+        self.inherit(term, current_in).await?;
+        setup::activate_owed((&self.host, &self.group), &self.machine, (&self.writes, &self.readiness)).await
+    }
+
+    /// Proposes the entry that the machine lacks, if any. `current_in` is the term in which this replica is known to have applied
+    /// all such entries.
+    async fn inherit(&self, term: u64, current_in: &mut Option<u64>) -> Result<(), Refusal> {
+        static TURNS: Semaphore = Semaphore::const_new(AT_ONCE_MAX);
+        let Self { host, group, machine, node, writes, .. } = self;
+        let lacks = || lacking(host, &host.directory.current(), group.id, machine);
+        if *current_in != Some(term) && host.directory.current().rules.settings_version > 0 {
+            until_linearizable(host, group, node, writes.deadline(None)).await?;
+            *current_in = Some(term);
+        }
+        if lacks().is_none() {
+            return Ok(());
+        }
+        let (_turn, not_now) = (TURNS.acquire().await, |why| Refusal::new(Cause::NotCaughtUp, why));
+        // A directory that is behind would bring back values that an operator has seen go.
+        host.confirmations.confirm().await.ok_or_else(|| not_now("the directory is not confirmed"))?;
+        let Some(entry) = lacks() else { return Ok(()) };
+        let command = Command { body: Some(Body::InheritSettings(entry)), ..Command::default() };
+        // If the outcome is not learned, the entry may still be applied.
+        let (before, deadline) = (current_in.take(), writes.deadline(None));
+        let (index, _) =
+            writes.submit_here(command, deadline).await.ok_or_else(|| not_now("this host does not lead"))??;
+        if !group.until_visible(index, deadline).await {
+            return Err(not_now("the entry is not visible"));
+        }
+        *current_in = before;
+        Ok(())
+    }
+}

@@ -1,0 +1,52 @@
+//! Which methods a machine's active module has, and when this replica can tell.
+
+use std::time::Duration;
+
+use telegraft_server_base::refusal::{Cause, Refusal};
+use telegraft_server_replica::group::status::ReplicaStatus;
+
+use super::named::Named;
+
+impl Named {
+    /// Whether a method of the active module is a read.
+    ///
+    /// # Errors
+    ///
+    /// Fails if there is no such method, or if this host cannot tell within `timeout`.
+    pub async fn is_query(&self, method: &str, timeout: Option<Duration>) -> Result<bool, Refusal> {
+        if let Ok(is_query) = self.is_query_here(method) {
+            return Ok(is_query);
+        }
+        self.until_set_up(self.writes.deadline(timeout)).await?;
+        self.find(timeout, || self.is_query_here(method)).await
+    }
+
+    fn is_query_here(&self, method: &str) -> Result<bool, Refusal> {
+        // Writes are forwarded to the leader even if this machine has halted, and reads if it waits for a change of the engine.
+        // But its module may be outdated, so this host cannot tell which methods exist and which are reads.
+        let is_query = || self.reader.active().and_then(|active| active.is_query(method));
+        match self.group.status.now() {
+            ReplicaStatus::Waits(_, why) if is_query().is_none() => return Err(self.halted(&why)),
+            ReplicaStatus::Halted(why) | ReplicaStatus::Unusable(why) | ReplicaStatus::Forked(why)
+                if is_query() != Some(false) =>
+            {
+                return Err(self.halted(&why));
+            }
+            _ => {}
+        }
+        let unimplemented = |message: String| Err(Refusal::new(Cause::NotServed, message));
+        let Some(active) = self.reader.active() else {
+            self.group.check_first_state()?;
+            return unimplemented(format!(
+                "this host has no method `{method}`, and no module is active: upload and activate one"
+            ));
+        };
+        match active.is_query(method) {
+            Some(query) => Ok(query),
+            None => unimplemented(format!(
+                "neither this host nor the active module `{}` has a method `{method}`",
+                active.record.name
+            )),
+        }
+    }
+}

@@ -1,0 +1,642 @@
+//! The machines that have a replica on this host, and the directory. Owns which replicas run: starts and stops them as the
+//! directory says, tells the features, and finds machines for calls.
+//!
+//! | file | owns |
+//! |---|---|
+//! | `machine` | one machine, with what its calls need |
+//! | `per_machine`, `problems` | a feature's state of each machine; what it reports to operators |
+//! | `follow`, `elsewhere`, `group_members` | starts and stops as the directory changes; machines that have no replica here, and their members |
+//! | `named`, `sealing` | a machine that a call has found by its name; how a machine loses its name |
+//! | `calls`, `record`, `methods` | the checks that every write and read passes, and what is recorded of it; which methods the active module has |
+//! | `setup`, `template_services` | how a new machine gets its template's module; the methods that it will have |
+//! | `beginning`, `limits` | what a new machine begins with; limits |
+//! | `settings`, `inheritance` | operators' changes of settings; how a machine takes those of its prefixes, and their limits |
+//! | `restores`, `copies` | the backups from which machines are being created; the voters that these have so far |
+//! | `rebuild`, `resume`, `orders`, `engines` | replicas that start again: after damage, by an operator's order, with another engine |
+//! | `directory_data`, `directory_log` | the directory's file and log |
+//! | `confirm` | the directory's current state, and its answers to commands |
+//! | `withheld`, `frozen` | a directory that is too old, or quarantined |
+//! | `applied_log`, `checks` | a log as it was applied; the checks of `/readyz`, and of logs after damage |
+//! | `for_peers` | what other hosts ask about replicas |
+
+mod applied_log;
+pub mod beginning;
+pub mod calls;
+mod checks;
+mod confirm;
+pub mod copies;
+pub mod directory_data;
+pub mod directory_log;
+mod elsewhere;
+pub mod engines;
+pub mod follow;
+pub mod for_peers;
+mod frozen;
+pub mod group_members;
+pub mod inheritance;
+pub mod limits;
+mod machine;
+mod methods;
+pub mod named;
+mod orders;
+pub mod per_machine;
+pub mod problems;
+pub mod rebuild;
+mod record;
+pub mod restores;
+pub mod resume;
+pub mod sealing;
+pub mod settings;
+mod setup;
+mod template_services;
+mod withheld;
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    fs, io,
+    path::{Path, PathBuf},
+    sync::{Arc, atomic::AtomicBool},
+    time::{Duration, Instant},
+};
+
+use anyhow::{Context as _, ensure};
+use futures::future::BoxFuture;
+use parking_lot::{Mutex, RwLock};
+use telegraft_directory::{DIRECTORY_GROUP, MAIN_GROUP, MAIN_NAME, ModuleFiles, State, Stored, has_replica};
+use telegraft_log::{MemoryStore, Store};
+use telegraft_machine::{ActiveModule, SnapshotFolder};
+use telegraft_ports::{LogReader, MachineFault, chain};
+use telegraft_proto::internal::{MachineRecord, SnapshotInfo};
+use telegraft_raft::Index;
+use telegraft_server_base::{
+    process::{
+        faults::{Faults, spawn_task},
+        thread_safe::thread_safe,
+    },
+    refusal::{Cause, Refusal},
+    telemetry::page::{Page, Row},
+};
+use telegraft_server_replica::{
+    Replica, Shared,
+    given_up::{self, GivenUp},
+    integrity::checkpoints,
+    machine_time,
+    process::{blame::Blame, crashes::Work},
+    routing::reads::{ReadThreads, Reads},
+    start::{self, MACHINES_FOLDER},
+};
+use telegraft_wasm::Compiler;
+use tokio::{sync::OwnedMutexGuard, task::spawn_blocking};
+
+pub use self::machine::Machine;
+use self::{
+    inheritance::Heir, machine::Hold, problems::Problems, template_services::TemplateServices, withheld::Withheld,
+};
+use crate::modules::{
+    readiness::Readiness,
+    stored::DirectoryModules,
+    trials::{TrialRoom, Trials},
+};
+
+/// Maximum time for which a call waits until its machine runs, and the interval at which it looks.
+const START_PATIENCE: Duration = Duration::from_secs(2);
+const START_INTERVAL: Duration = Duration::from_millis(5);
+
+/// Number of machines that a periodic task looks at in its usual interval.
+const SCANNED_PER_INTERVAL: usize = 1_250;
+
+/// The logs of all groups.
+pub enum Logs {
+    /// In RocksDB, on disk.
+    Durable(Store),
+    /// In memory. They are lost when the process ends.
+    Memory(MemoryStore),
+}
+
+/// What runs on top of the replicas of a host, such as backups or webhooks. A feature owns its state, and is told what happens to
+/// the machines. It keeps no `Machines` in that state, which would keep both alive.
+pub trait Feature: Send + Sync {
+    /// Starts the feature's tasks, once the directory runs.
+    fn start(self: Arc<Self>, _machines: &Arc<Machines>) {}
+
+    /// A machine's replica has started, and calls cannot find it yet. Tasks that end with it go to [`Replica::add_task`], and
+    /// [`GroupState::watch_leadership`] tells them when it leads.
+    fn replica_starts(&self, _machine: &Arc<Machine>, _faults: &Faults) {}
+
+    /// A machine's replica is about to be removed from this host, with its data. That waits for the result.
+    fn before_removal<'a>(&'a self, _machines: &'a Machines, _record: &'a MachineRecord) -> BoxFuture<'a, ()> {
+        Box::pin(std::future::ready(()))
+    }
+
+    /// Calls no longer find a machine's replica, and its tasks are about to end.
+    fn replica_stops(&self, _machine: &Machine) {}
+
+    /// The index after which the feature still needs a machine's log. Compaction waits for that, but not without bound.
+    fn needs_log_after(&self, _machine: &Machine) -> Option<Index> {
+        None
+    }
+
+    /// Adds what an operator should know now. `telegraft status` and the console show it. Must not read a file.
+    fn report(&self, _machines: &Machines, _problems: &mut Problems) {}
+
+    /// Adds the feature's metrics of the whole host.
+    fn metrics(&self, _machines: &Machines, _page: &mut Page) {}
+
+    /// The feature's metrics of one machine. All machines must have the same rows.
+    fn machine_metrics(&self, _machine: &Machine) -> Vec<Row> {
+        Vec::new()
+    }
+}
+
+/// All machines that run on this host, and what they share.
+pub struct Machines {
+    pub(crate) shared: Shared,
+    logs: Logs,
+    pub compiler: Compiler,
+    pub(crate) modules: Arc<DirectoryModules>,
+    read_threads: ReadThreads,
+    /// The room for trials, in which backups are prepared too.
+    pub trial_room: Arc<TrialRoom>,
+    snapshot_turn: Arc<tokio::sync::Mutex<()>>,
+    checkpoint_turn: checkpoints::Turn,
+    /// The directory's replica, which runs as long as the host.
+    pub(crate) directory: Arc<Replica>,
+    running: RwLock<BTreeMap<u64, Arc<Machine>>>,
+    /// Whether some machines have no replica on this host.
+    some_are_elsewhere: AtomicBool,
+    /// Why machines could not be started on this host, by group.
+    failed: Mutex<BTreeMap<u64, String>>,
+    withheld: Arc<Withheld>,
+    pub(crate) template_services: TemplateServices,
+    features: Vec<Arc<dyn Feature>>,
+}
+
+thread_safe!(
+    Machines: shared, logs, compiler, modules, read_threads, trial_room, snapshot_turn,
+    checkpoint_turn, directory, running, some_are_elsewhere, failed, withheld, template_services, features
+);
+
+impl Machines {
+    /// Starts the directory, the machine `main` if the directory already knows it, and the features. Must be called within the
+    /// runtime.
+    ///
+    /// # Errors
+    ///
+    /// Fails if data is damaged, or if the system lacks a resource.
+    pub fn start(
+        shared: Shared,
+        logs: Logs,
+        compiler: Compiler,
+        features: Vec<Arc<dyn Feature>>,
+    ) -> anyhow::Result<Arc<Self>> {
+        let read_threads = ReadThreads::start(&shared.host, &shared.faults)?;
+        let trial_room = Arc::new(TrialRoom::new(&shared.host, compiler.clone())?);
+        compiler.clear_leftovers();
+        let files = start::module_files(&shared.host.settings.data_dir);
+        let modules = DirectoryModules { files, directory: shared.host.directory.subscribe() };
+        let withheld = Arc::default();
+        let directory = Arc::new(start_directory(&shared, &logs, &withheld)?);
+        let machines = Self {
+            shared,
+            logs,
+            compiler,
+            modules: Arc::new(modules),
+            read_threads,
+            trial_room,
+
+            snapshot_turn: Arc::default(),
+
+            checkpoint_turn: checkpoints::Turn::default(),
+            directory,
+            running: RwLock::default(),
+            some_are_elsewhere: AtomicBool::new(false),
+            failed: Mutex::default(),
+            withheld,
+            template_services: TemplateServices::default(),
+            features,
+        };
+        let state = machines.shared.host.directory.current();
+        machines.clear_dropped(&state)?;
+        // The host is ready with this one; `follow_directory` starts the others. If modules must be fetched first, it starts this
+        // one too.
+        let has_all = || state.modules.iter().all(|(digest, module)| machines.modules.files.has(digest, module));
+        if let Some(main) = state.machine(MAIN_NAME).filter(|_| has_all())
+            && let Err(error) = machines.start_one(main)
+        {
+            // A damaged module is set aside when it is read, and then fetched.
+            ensure!(!has_all() || machines.has_others_than_main(), error);
+            machines.set_failed(main.group, chain(&*error));
+        }
+        let machines = Arc::new(machines);
+        machines.features.iter().for_each(|feature| feature.clone().start(&machines));
+        Ok(machines)
+    }
+
+    /// Runs `prepare`, and then starts a machine, both on a thread that may block. Returns whether the machine runs.
+    async fn start_after(
+        self: &Arc<Self>,
+        record: Arc<MachineRecord>,
+        prepare: impl FnOnce(&Self, &MachineRecord) -> anyhow::Result<()> + Send + 'static,
+    ) -> bool {
+        let (machines, group) = (self.clone(), record.group);
+        let started = spawn_blocking(move || prepare(&machines, &record).and_then(|()| machines.start_one(&record)));
+        let started = started.await.unwrap_or_else(|panic| Err(panic.into()));
+        started.inspect_err(|error| self.set_failed(group, chain(&**error))).is_ok()
+    }
+
+    /// Starts a machine that does not run. If this host had begun to give up its replica, finishes that first.
+    fn start_one(&self, record: &MachineRecord) -> anyhow::Result<()> {
+        let given_up = GivenUp::read(&self.shared.host.settings.data_dir, record.group)?;
+        if let Some(given_up) = given_up.filter(|given_up| !given_up.is_removed) {
+            self.remove_given_up(record.group, given_up)?;
+        }
+        let started = match &self.logs {
+            Logs::Durable(logs) => logs
+                .group_lazily(record.group)
+                .map_err(anyhow::Error::from)
+                .and_then(|log| self.start_machine(record, given_up, log)),
+            Logs::Memory(logs) => self.start_machine(record, given_up, logs.group(record.group)),
+        };
+        started.with_context(|| format!("the machine {}", record.name))
+    }
+
+    /// Records why a machine does not run on this host.
+    fn set_failed(&self, group: u64, why: String) {
+        self.shared.groups.forget(group);
+        let mut failed = self.failed.lock();
+        if failed.get(&group) != Some(&why) {
+            tracing::error!("a machine cannot be started on this host, which will try again: {why}");
+            failed.insert(group, why);
+        }
+    }
+
+    fn start_machine<S: LogReader>(
+        &self,
+        record: &MachineRecord,
+        given_up: Option<GivenUp>,
+        log: S,
+    ) -> anyhow::Result<()> {
+        let (host, faults) = (&self.shared.host, &self.shared.faults);
+        let folder = self.machine_folder(record.group);
+        if given_up.is_some() && log.last_index() == 0 {
+            // A snapshot may have arrived while the earlier replica stopped.
+            remove_folder(&folder)?;
+            if !has_replica(record, host.id()) {
+                return Ok(());
+            }
+        } else if !record.restored.is_empty() && record.first_voters == [host.id()] && log.last_index() == 0 {
+            restores::place(&host.settings.data_dir, record, &folder)?;
+        }
+        let blame = Blame::begin(record.group, record.resumed(), Work::Open);
+        let options = self.options_for(record, log.last_index())?;
+        let (machine, reader) = self.open_or_rebuild(record.group, &folder, &log, &options)?;
+        drop(blame);
+        let begins = (&*record.first_voters, given_up, record.resumption.clone());
+
+        let replica = Replica::start(&self.shared, record.group, begins, log.clone(), Box::new(machine))?;
+        let replica = Arc::new(replica);
+        let (group, node, writes) = (replica.group.clone(), replica.node.clone(), replica.writes.clone());
+        let reads = Reads::new(host.clone(), group.clone(), node.clone(), reader.clone(), self.read_threads.clone());
+        let log = Arc::new(applied_log::AppliedLog(log, group.clone()));
+        let readiness = Readiness::new(host.clone(), group.clone(), self.compiler.clone());
+        let heir = Heir {
+            host: host.clone(),
+            group: group.clone(),
+            machine: reader.clone(),
+            node: node.clone(),
+            writes: writes.clone(),
+            readiness: readiness.clone(),
+        };
+        replica.add_task(spawn_task("settings", faults.clone(), heir.run()));
+        let machine = Machine {
+            host: host.clone(),
+            group: group.clone(),
+            origin: host.origin(record.group),
+
+            reads,
+            hold: Hold::of(host, record),
+            snapshots: SnapshotFolder::of(&folder),
+            node,
+            log: log.clone(),
+            replica: replica.clone(),
+            trials: Trials::new(self.trial_room.clone(), host.clone(), reader.clone(), log, (record.group, folder)),
+            readiness,
+            writes: writes.clone(),
+            reader: reader.clone(),
+        };
+
+        replica.add_task(spawn_task("clock", faults.clone(), machine_time::watch(reader, group.watch_applied())));
+        let checkpoints = checkpoints::propose_checkpoints(host.clone(), group, writes, self.checkpoint_turn.clone());
+        replica.add_task(spawn_task("checkpoint", faults.clone(), checkpoints));
+        self.failed.lock().remove(&record.group);
+        let machine = Arc::new(machine);
+        self.features.iter().for_each(|feature| feature.replica_starts(&machine, faults));
+        self.running.write().insert(record.group, machine);
+        Ok(())
+    }
+
+    /// Lets the features finish with a replica that is about to be removed, if the machine's record is known.
+    async fn before_removal(&self, record: Option<Arc<MachineRecord>>) {
+        let Some(record) = record else { return };
+        for feature in &self.features {
+            feature.before_removal(self, &record).await;
+        }
+    }
+
+    /// Stops a machine that was dropped, and removes its data.
+    fn drop_one(&self, group: u64) {
+        self.stop_one(group);
+        self.remove_data(group);
+        tracing::info!(group, "the machine was dropped");
+    }
+
+    fn stop_one(&self, group: u64) {
+        self.shared.groups.forget(group);
+        let running = self.running.write().remove(&group);
+        self.failed.lock().remove(&group);
+        if let Some(machine) = running {
+            self.features.iter().for_each(|feature| feature.replica_stops(&machine));
+            self.shared.groups.remove(group);
+            self.trial_room.forget(group);
+            machine.replica.stop();
+        }
+    }
+
+    /// Removes the data of a stopped replica whose machine is now on other hosts. Its promises are kept.
+    fn give_up(&self, group: u64) -> anyhow::Result<()> {
+        let data_dir = &self.shared.host.settings.data_dir;
+        let earlier = GivenUp::read(data_dir, group)?;
+        let given_up = match &self.logs {
+            Logs::Durable(logs) => GivenUp::of(&logs.group(group)?, earlier)?,
+            Logs::Memory(logs) => GivenUp::of(&logs.group(group), earlier)?,
+        };
+        given_up.write(data_dir, group)?;
+        self.remove_given_up(group, given_up)?;
+        tracing::info!(group, "the machine's replica on this host was removed: others have it now");
+        Ok(())
+    }
+
+    fn remove_given_up(&self, group: u64, given_up: GivenUp) -> anyhow::Result<()> {
+        ensure!(self.shared.log.remove(group), "the host is stopping");
+        remove_folder(&self.machine_folder(group))?;
+        GivenUp { is_removed: true, ..given_up }.write(&self.shared.host.settings.data_dir, group)
+    }
+
+    /// What this host has of a machine, which may be on other hosts now.
+    pub fn stored(&self, group: u64) -> Stored {
+        match GivenUp::read(&self.shared.host.settings.data_dir, group) {
+            _ if self.machine_folder(group).exists() => Stored::Data,
+            Ok(None) => Stored::Nothing,
+            Ok(Some(_)) | Err(_) => Stored::Promises,
+        }
+    }
+
+    /// The size of a machine's database on this host.
+    pub fn database_bytes(&self, group: u64) -> u64 {
+        start::database_bytes(&self.shared.host.settings, group)
+    }
+
+    fn folder(&self) -> PathBuf {
+        self.shared.host.settings.data_dir.join(MACHINES_FOLDER)
+    }
+
+    fn machine_folder(&self, group: u64) -> PathBuf {
+        self.folder().join(group.to_string())
+    }
+
+    /// Removes the data of a dropped machine that has been stopped.
+    pub fn remove_data(&self, group: u64) {
+        self.shared.log.remove(group);
+        if let Err(error) = remove_folder(&self.machine_folder(group)) {
+            // The next start of the host tries again.
+            tracing::warn!(error = %chain(&*error), "the data of a dropped machine cannot be removed");
+        }
+        given_up::forget(&self.shared.host.settings.data_dir, group);
+    }
+
+    /// Removes the data of machines that were dropped while this host was down or could not remove it.
+    fn clear_dropped(&self, state: &State) -> anyhow::Result<()> {
+        let is_dropped =
+            |group: &u64| (MAIN_GROUP..=state.last_group).contains(group) && !state.machines.contains_key(group);
+        let mut groups: Vec<u64> = match &self.logs {
+            Logs::Durable(logs) => logs.groups()?,
+            Logs::Memory(_) => Vec::new(),
+        };
+        if let Ok(folders) = fs::read_dir(self.folder()) {
+            groups.extend(folders.flatten().filter_map(|folder| folder.file_name().to_str()?.parse::<u64>().ok()));
+        }
+        groups.extend(given_up::groups(&self.shared.host.settings.data_dir));
+        groups.sort_unstable();
+        groups.dedup();
+        groups.into_iter().filter(is_dropped).for_each(|group| self.remove_data(group));
+        Ok(())
+    }
+
+    /// Waits for the turn to take a snapshot. Until the result is dropped, no other task takes or removes one, or compacts a log.
+    pub async fn snapshot_turn(&self) -> OwnedMutexGuard<()> {
+        self.snapshot_turn.clone().lock_owned().await
+    }
+
+    /// All machines that run on this host, without the directory.
+    pub fn all(&self) -> Vec<Arc<Machine>> {
+        self.running.read().values().cloned().collect()
+    }
+
+    /// The interval of a task that looks at all machines: `usual`, or longer if there are thousands, so that idle ones cost little.
+    pub fn scan_interval(&self, usual: Duration) -> Duration {
+        let running = self.running.read().len();
+        usual * u32::try_from(1 + running / SCANNED_PER_INTERVAL).unwrap_or(1)
+    }
+
+    /// The active modules of all machines that run on this host, each once, with that of `main` first.
+    pub fn active_modules(&self, of_group: impl Fn(u64) -> bool) -> Vec<Arc<ActiveModule>> {
+        let mut digests = BTreeSet::new();
+        let machines = self.all().into_iter().filter(|machine| of_group(machine.group.id));
+        let active = machines.filter_map(|machine| machine.reader.active());
+        active.filter(|active| digests.insert(active.record.digest)).collect()
+    }
+
+    /// All groups that run on this host, with the directory's.
+    pub fn replicas(&self) -> Vec<Arc<Replica>> {
+        let running = self.running.read();
+        [&self.directory].into_iter().chain(running.values().map(|machine| &machine.replica)).cloned().collect()
+    }
+
+    /// The replica of one group, if it runs on this host.
+    pub fn replica(&self, group: u64) -> Option<Arc<Replica>> {
+        match group {
+            DIRECTORY_GROUP => Some(self.directory.clone()),
+            _ => self.running.read().get(&group).map(|machine| machine.replica.clone()),
+        }
+    }
+
+    /// The directory's replica.
+    pub fn directory(&self) -> &Arc<Replica> {
+        &self.directory
+    }
+
+    /// The machine `main`, which every cluster has. `None` until this host has learned of it.
+    pub fn main(&self) -> Option<Arc<Machine>> {
+        self.running_as(MAIN_NAME)
+    }
+
+    /// The group of the machine `main`.
+    pub fn main_group(&self) -> Option<u64> {
+        self.shared.host.directory.current().machine(MAIN_NAME).map(|main| main.group)
+    }
+
+    /// The machine with this name, if it runs on this host now.
+    pub fn running_as(&self, name: &str) -> Option<Arc<Machine>> {
+        self.of_group(self.shared.host.directory.current().machine(name)?.group)
+    }
+
+    /// The machine of a group, if it runs on this host.
+    pub fn of_group(&self, group: u64) -> Option<Arc<Machine>> {
+        self.running.read().get(&group).cloned()
+    }
+
+    /// Moves the complete files of another host's snapshot to a machine, and checks them.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the machine does not run here, or cannot continue with this state.
+    pub fn accept(&self, group: u64, info: &SnapshotInfo, files: &[PathBuf]) -> Result<(), MachineFault> {
+        let machine = self.of_group(group).ok_or_else(|| MachineFault::new("the machine has stopped"))?;
+        machine.snapshots.accept(&machine.reader, info, files)
+    }
+
+    /// The machine of a record. After a start of the host, waits until it runs here.
+    async fn of_record(&self, record: &MachineRecord) -> Result<Arc<Machine>, Refusal> {
+        if !has_replica(record, self.shared.host.id()) && self.replica(record.group).is_none() {
+            return Err(self.refuse_elsewhere(record));
+        }
+        self.until_running(record.group).await.ok_or_else(|| {
+            let message = match self.failed(record.group) {
+                Some(why) => format!("this host cannot start a machine; ask another host ({why})"),
+                None => format!("the machine {} is starting on this host: try again, or ask another host", record.name),
+            };
+            Refusal::new(Cause::Stopping, message)
+        })
+    }
+
+    /// The replica of a group. After a start of the host, waits until it runs.
+    pub async fn replica_soon(&self, group: u64) -> Option<Arc<Replica>> {
+        match group {
+            DIRECTORY_GROUP => Some(self.directory.clone()),
+            _ => self.until_running(group).await.map(|machine| machine.replica.clone()),
+        }
+    }
+
+    /// The machine of a group, as soon as it runs on this host. `None` if it cannot be started, or not soon.
+    async fn until_running(&self, group: u64) -> Option<Arc<Machine>> {
+        let begun = Instant::now();
+        loop {
+            if let Some(machine) = self.of_group(group) {
+                return Some(machine);
+            }
+            if !self.will_run(group) || begun.elapsed() > START_PATIENCE {
+                return None;
+            }
+            self.shared.groups.want(group, None);
+            tokio::time::sleep(START_INTERVAL).await;
+        }
+    }
+
+    /// Why this host should not get requests now; `None` if it is ready.
+    pub fn not_ready(&self) -> Option<String> {
+        match self.main() {
+            Some(main) => main.group.not_ready(&main.host).or_else(|| self.directory_quarantine()),
+            None => Some(self.main_failed().unwrap_or_else(|| "the machine main is being started".to_owned())),
+        }
+    }
+
+    /// Why the machine `main` could not be started on this host.
+    pub fn main_failed(&self) -> Option<String> {
+        self.failed(self.main_group()?)
+    }
+
+    /// Whether this host has a replica of another machine than `main`.
+    pub fn has_others_than_main(&self) -> bool {
+        let (directory, own) = (self.shared.host.directory.current(), self.shared.host.id());
+        let is_other = |record: &MachineRecord| record.group != DIRECTORY_GROUP && record.name != MAIN_NAME;
+        directory.machines.values().any(|record| is_other(record) && has_replica(record, own))
+    }
+
+    /// Describes the machines that could not be started on this host. `None` if there are none.
+    pub fn not_started(&self) -> Option<String> {
+        let failed = self.failed.lock();
+        let why = failed.values().next()?;
+        Some(format!("{} of this host's machines cannot be started, among them {why}", failed.len()))
+    }
+
+    /// The machines that could not be started on this host: their groups, and why.
+    pub fn all_failed(&self) -> BTreeMap<u64, String> {
+        self.failed.lock().clone()
+    }
+
+    /// Why a machine could not be started on this host.
+    pub fn failed(&self, group: u64) -> Option<String> {
+        self.failed.lock().get(&group).cloned()
+    }
+
+    /// Whether a group runs on this host, or is about to.
+    pub fn will_run(&self, group: u64) -> bool {
+        let has_failed = self.failed.lock().contains_key(&group);
+        let (directory, own) = (self.shared.host.directory.current(), self.shared.host.id());
+        !has_failed && directory.machines.get(&group).is_some_and(|record| has_replica(record, own))
+    }
+
+    /// The parts that all groups of this host share.
+    pub fn shared(&self) -> &Shared {
+        &self.shared
+    }
+
+    /// What runs on top of the replicas.
+    pub fn features(&self) -> &[Arc<dyn Feature>] {
+        &self.features
+    }
+
+    /// What the features report now.
+    pub fn problems(&self) -> Problems {
+        let mut problems = Problems::default();
+        self.features.iter().for_each(|feature| feature.report(self, &mut problems));
+        problems
+    }
+
+    /// The compiler of this host.
+    pub fn compiler(&self) -> &Compiler {
+        &self.compiler
+    }
+
+    /// The files of the directory's modules.
+    pub fn module_files(&self) -> &ModuleFiles {
+        &self.modules.files
+    }
+}
+
+fn start_directory(shared: &Shared, logs: &Logs, withheld: &Arc<Withheld>) -> anyhow::Result<Replica> {
+    let founder = [shared.host.member.founder];
+    match logs {
+        Logs::Durable(logs) => {
+            let log = logs.group(DIRECTORY_GROUP)?;
+            let directory = Box::new(Machines::open_directory(shared, withheld, &log)?);
+            directory.take_modules_from(&log)?;
+            Replica::start(shared, DIRECTORY_GROUP, (&founder, None, None), log, directory)
+        }
+        Logs::Memory(logs) => {
+            let log = logs.group(DIRECTORY_GROUP);
+            let directory = Box::new(Machines::open_directory(shared, withheld, &log)?);
+            Replica::start(shared, DIRECTORY_GROUP, (&founder, None, None), log, directory)
+        }
+    }
+}
+
+/// Removes a machine's folder, if it exists.
+fn remove_folder(folder: &Path) -> anyhow::Result<()> {
+    match fs::remove_dir_all(folder) {
+        Err(error) if error.kind() != io::ErrorKind::NotFound => {
+            Err(error).with_context(|| format!("cannot remove {}", folder.display()))
+        }
+        _ => Ok(()),
+    }
+}

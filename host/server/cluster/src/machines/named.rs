@@ -1,0 +1,173 @@
+//! A machine as a call has found it by its name. Owns the rule that the call reaches the machine only while it has that name:
+//! the call carries the epoch that the directory had for the machine, and the machine's fence refuses lower ones. So the
+//! permissions that were checked for the name hold for the machine, however far this host's directory is behind.
+
+use std::{
+    ops::Deref,
+    sync::Arc,
+    time::{Duration, Instant},
+};
+
+use bytes::Bytes;
+use telegraft_directory::State;
+use telegraft_proto::internal::{Command, Fence, MachineRecord};
+use telegraft_raft::Index;
+use telegraft_server_base::refusal::{Cause, Refusal};
+use telegraft_server_member::host::state::HostState;
+
+use super::{Machine, Machines, sealing};
+
+/// How long a call waits for a change of its machine's record that is under way. Usually that takes a few commits.
+const CHANGE_PATIENCE: Duration = Duration::from_millis(500);
+
+/// A machine, and what the directory said when its name was resolved.
+#[derive(Clone)]
+pub struct Named {
+    /// The machine.
+    pub machine: Arc<Machine>,
+    /// The epoch of its name.
+    pub epoch: u64,
+    awaits_copies: bool,
+}
+
+impl Deref for Named {
+    type Target = Machine;
+
+    fn deref(&self) -> &Machine {
+        &self.machine
+    }
+}
+
+impl Named {
+    /// Gets a client's command applied. Returns its log index and the machine's answer.
+    pub async fn submit(&self, command: Command, deadline: Instant) -> Result<(Index, Bytes), Refusal> {
+        if self.awaits_copies {
+            Box::pin(self.until_copied(deadline)).await?;
+        }
+        self.writes.submit(Command { epoch: self.epoch, ..command }, deadline).await
+    }
+
+    /// Checks that everything which was read of the machine so far was read while it had its name.
+    ///
+    /// # Errors
+    ///
+    /// Returns a refusal that clients retry.
+    pub fn check_name(&self) -> Result<(), Refusal> {
+        self.check_epoch(self.epoch)
+    }
+
+    async fn until_copied(&self, deadline: Instant) -> Result<(), Refusal> {
+        let time = CHANGE_PATIENCE.min(deadline.saturating_duration_since(Instant::now()) / 2);
+        if until_record(&self.host, self.group.id, time, |record| !record.awaits_copies).await {
+            return Ok(());
+        }
+        let message = "the machine was restored, and takes writes when its data is on its other hosts: try again soon";
+        Err(Refusal::new(Cause::NotCaughtUp, message))
+    }
+}
+
+impl Machine {
+    /// Like [`Named::check_name`], for a name that was resolved at `epoch`.
+    ///
+    /// # Errors
+    ///
+    /// Returns a refusal that clients retry.
+    pub fn check_epoch(&self, epoch: u64) -> Result<(), Refusal> {
+        if epoch < self.reader.fence() { Err(Refusal::sealed()) } else { Ok(()) }
+    }
+}
+
+impl Machines {
+    /// Like [`Self::named_for_calls`], for a caller that uses the machine's reader itself: it sees the writes that this host
+    /// has applied.
+    pub async fn named(&self, name: &str) -> Result<Named, Refusal> {
+        let named = self.named_for_calls(name).await?;
+        named.group.refresh().await;
+        named.check_name().map(|()| named)
+    }
+
+    /// The machine with this name; an empty name stands for `main`. After a start of the host, waits until the machine
+    /// runs here. If the machine is losing its name, waits a moment for the result.
+    ///
+    /// # Errors
+    ///
+    /// Fails if no machine has this name, if it is sealed, or if it cannot be started on this host.
+    pub async fn named_for_calls(&self, name: &str) -> Result<Named, Refusal> {
+        let (named, is_sealing) = self.resolve(name).await?;
+        if is_sealing || named.check_name().is_err() { Box::pin(self.after_seal(name, named)).await } else { Ok(named) }
+    }
+
+    /// The machine with this name, when a backup of it would have every write that was acknowledged before.
+    ///
+    /// # Errors
+    ///
+    /// See [`Self::named_for_calls`]. Also fails if the machine's state must not be copied, or if no majority confirms it.
+    pub async fn ready_for_backup(&self, name: &str, timeout: Option<Duration>) -> Result<Named, Refusal> {
+        let machine = self.named_for_backup(name).await?;
+        let (group, members) = (&machine.group, machine.group.members());
+        let is_only_voter = members.voters == [machine.host.id()] && members.voters_outgoing.is_empty();
+        // If the log of the only voter is damaged, its database is all that can be saved.
+        if !(group.status.has_forked() && is_only_voter) {
+            machine.check_not_halted()?;
+            group.status.check_sound()?;
+            machine.until_current(machine.writes.deadline(timeout)).await?;
+        }
+        Ok(machine)
+    }
+
+    /// Like [`Self::named`], but a quarantined directory never learns of a new epoch, so its names pass every fence: a backup
+    /// is the only way to save a machine that has no other replica.
+    async fn named_for_backup(&self, name: &str) -> Result<Named, Refusal> {
+        if self.check_directory().is_ok() {
+            return self.named(name).await;
+        }
+        let (named, _) = self.resolve(name).await?;
+        named.group.refresh().await;
+        Ok(Named { epoch: u64::MAX, ..named })
+    }
+
+    /// Resolves a name again when the directory has ended the epoch of `old`.
+    async fn after_seal(&self, name: &str, old: Named) -> Result<Named, Refusal> {
+        let (host, group, fence) = (&self.shared.host, old.group.id, old.reader.fence());
+        let has_ended = until_record(host, group, CHANGE_PATIENCE, |record| record.epoch > old.epoch).await;
+        if !has_ended && fence > old.epoch {
+            self.end_lost_intent(Fence { group, epoch: fence }).await;
+        }
+        let (named, _) = self.resolve(name).await?;
+        named.check_name().map(|()| named)
+    }
+
+    /// Opens a machine with a fence of which the directory knows nothing. A cluster has such a one if it was recovered from a
+    /// host whose directory was behind.
+    async fn end_lost_intent(&self, fence: Fence) {
+        let (host, deadline) = (&self.shared.host, Instant::now() + CHANGE_PATIENCE);
+        let is_lost = || {
+            let state = host.directory.current();
+            state.machines.get(&fence.group).is_some_and(|record| !record.sealing && record.epoch < fence.epoch)
+        };
+        if is_lost() && self.current_directory(deadline).await.is_ok() && is_lost() {
+            sealing::undo(&self.directory.writes, vec![fence]).await;
+        }
+    }
+
+    /// The machine that has a name in this host's directory, and whether it is being sealed.
+    async fn resolve(&self, name: &str) -> Result<(Named, bool), Refusal> {
+        let state = self.directory_with(name).await;
+        let Some(record) = state.machine(name) else {
+            return Err(Box::pin(self.refuse_unknown(name)).await);
+        };
+        let machine = self.of_record(record).await?;
+        Ok((Named { machine, epoch: record.epoch, awaits_copies: record.awaits_copies }, record.sealing))
+    }
+}
+
+/// Waits until a machine's record is as `wanted`, or is gone. Returns whether that has happened in `time`.
+pub(crate) async fn until_record(
+    host: &HostState,
+    group: u64,
+    time: Duration,
+    wanted: impl Fn(&MachineRecord) -> bool,
+) -> bool {
+    let is_wanted = |state: &State| state.machines.get(&group).is_none_or(|record| wanted(record));
+    host.directory.until(Instant::now() + time, is_wanted).await
+}

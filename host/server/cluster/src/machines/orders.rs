@@ -1,0 +1,64 @@
+//! How this host's replica follows its crashes and the directory's orders to [resume](super::resume): it starts with them as
+//! options, and starts again when a new order concerns it.
+
+use std::sync::Arc;
+
+use anyhow::bail;
+use telegraft_machine::{CHECKPOINT_BYTES, Failpoint, MachineOptions, REMEMBERED, engine_name};
+use telegraft_proto::internal::MachineRecord;
+use telegraft_raft::Index;
+use telegraft_server_base::process::simulated::Simulated;
+use telegraft_server_replica::process::crashes::Work;
+use telegraft_server_transport::connections;
+
+use super::Machines;
+
+impl Machines {
+    /// The options with which a machine starts on this host, whose log ends at `last_index`. Fails if opening it has crashed the host repeatedly.
+    pub(super) fn options_for(&self, record: &MachineRecord, last_index: Index) -> anyhow::Result<MachineOptions> {
+        let host = &self.shared.host;
+        let crash = self.shared.crashes.repeated(record.group, record.resumed());
+        if let Some(crash) = crash.filter(|crash| crash.work == Work::Open) {
+            bail!(crash.stop(&record.name).why);
+        }
+        let stand_in = record.resumption.as_ref().and_then(|resumption| resumption.stand_in.as_ref());
+        let stand_in = stand_in.filter(|by| by.host == host.id() && by.engine == engine_name());
+        Ok(MachineOptions {
+            idle_readers_max: connections::idle_readers(&host.settings.machine),
+            checkpoint_bytes: Some(Simulated::at_start().checkpoint_bytes.unwrap_or(CHECKPOINT_BYTES)),
+            modules: Some(self.modules.clone()),
+            stop: crash.map(|crash| crash.stop(&record.name)),
+            stands_in: stand_in.map(|by| by.after + 1..=by.through),
+            commits_singly_through: if self.shared.crashes.was_in_commit(record.group) { last_index } else { 0 },
+            session_entries: Simulated::at_start().session_entries.unwrap_or(REMEMBERED),
+            failpoint: failpoint(),
+            ..MachineOptions::default()
+        })
+    }
+
+    /// Whether the replica of a machine was started before the newest order, and that concerns it. One that runs may still be on
+    /// its way to the entry.
+    pub(super) fn is_to_resume(&self, record: &MachineRecord) -> bool {
+        let (Some(replica), Some(newest)) = (self.replica(record.group), &record.resumption) else { return false };
+        let (group, own) = (&replica.group, &replica.group.resumption);
+        let may_halt = group.status.halted().is_some() || self.shared.crashes.repeated(group.id, own.count).is_some();
+        own.count < newest.count && (may_halt || own.skipped != newest.skipped || own.stand_in != newest.stand_in)
+    }
+
+    /// Stops a machine, and starts it with the newest order. Returns whether it runs again.
+    pub(super) async fn start_again(self: Arc<Self>, record: Arc<MachineRecord>) -> bool {
+        let _turn = self.snapshot_turn().await;
+        tracing::info!(group = record.group, "the machine starts again, because it was resumed");
+        let stop = |machines: &Self, record: &MachineRecord| {
+            machines.stop_one(record.group);
+            Ok(())
+        };
+        self.start_after(record, stop).await
+    }
+}
+
+/// The failpoint that tests simulate for a machine that starts now.
+fn failpoint() -> Option<Failpoint> {
+    let Simulated { crash_on, crash_by, .. } = Simulated::now();
+    Some(Failpoint { text: crash_on?, how: crash_by })
+}

@@ -1,0 +1,166 @@
+//! Rebuilds the data of a machine that is damaged or lost on this host: from a snapshot and the log, or from another host's
+//! state. The log, which has what this host has promised, stays as it is.
+
+use std::{
+    path::Path,
+    sync::Arc,
+    time::{Duration, Instant},
+};
+
+use anyhow::Context as _;
+use telegraft_directory::has_replica;
+use telegraft_machine::{MachineOptions, MachineReader, SnapshotFolder, SqliteMachine, open_or_rebuild};
+use telegraft_ports::WaitsFor;
+use telegraft_proto::internal::MachineRecord;
+use telegraft_raft::{Index, Storage};
+use telegraft_server_base::refusal::{Cause, Refusal};
+use telegraft_server_replica::group::status::ReplicaStatus;
+use tokio::task::spawn_blocking;
+
+use super::{Logs, Machines};
+
+/// Maximum time for which a client waits until data has been copied.
+pub(crate) const COPY_TIME_MAX: Duration = Duration::from_secs(24 * 3600);
+/// Interval at which a request looks whether the data has been rebuilt.
+const INTERVAL: Duration = Duration::from_millis(10);
+
+impl Machines {
+    /// Opens the machine of a group with this log. If its data is damaged or lost, rebuilds it. Without a
+    /// usable snapshot, the machine waits for another host's state.
+    pub(super) fn open_or_rebuild(
+        &self,
+        group: u64,
+        folder: &Path,
+        log: &dyn Storage,
+        options: &MachineOptions,
+    ) -> anyhow::Result<(SqliteMachine, MachineReader)> {
+        // A database that was set aside has been reported.
+        let is_lost =
+            log.last_index() > 0 && !SnapshotFolder::of(folder).has_database() && !folder.join("damaged").exists();
+        if is_lost {
+            tracing::error!(folder = %folder.display(), "the machine's database is missing or empty, and is rebuilt");
+        }
+        let (machine, reader, was_damaged) = open_or_rebuild(&self.compiler, folder, log.first_index(), options)
+            .with_context(|| format!("cannot open the machine in {}", folder.display()))?;
+        if was_damaged || is_lost {
+            self.shared.damage.repaired(group);
+        }
+        Ok((machine, reader))
+    }
+
+    /// Rebuilds the data of a machine that was found to be damaged while it ran, or as an operator has asked. Returns whether the
+    /// machine runs again.
+    pub(super) async fn rebuild(self: Arc<Self>, record: Arc<MachineRecord>) -> bool {
+        let group = record.group;
+        let Some(trusted) = self.shared.damage.begin(group) else { return true };
+        if let Some(replica) = self.replica(group) {
+            // Reads that have begun must not be answered from older data.
+            replica.group.status.halt_for_data(|| "the machine's data is being rebuilt on request".to_owned());
+            replica.transfers.before_stop().await;
+        }
+        let _turn = self.snapshot_turn().await;
+        let replace = move |machines: &Self, record: &MachineRecord| {
+            machines.stop_one(group);
+            machines.replace_data(record, trusted).inspect_err(|_| machines.shared.damage.again(group, trusted))
+        };
+        self.start_after(record, replace).await
+    }
+
+    /// Replaces the data of a machine that does not run by that of a snapshot up to the index `trusted`. Without one, the machine
+    /// begins empty. The old data and the other snapshots are kept until the machine's next snapshot: the other hosts may have
+    /// the same problem.
+    fn replace_data(&self, record: &MachineRecord, trusted: Index) -> anyhow::Result<()> {
+        let snapshots = SnapshotFolder::of(&self.machine_folder(record.group));
+        // A single replica has no better source.
+        snapshots.set_data_aside(if record.voters.len() > 1 { trusted } else { Index::MAX })?;
+        snapshots.rebuild(self.first_index(record.group)?)?;
+        Ok(())
+    }
+
+    /// Index of the oldest entry in the log of a group.
+    fn first_index(&self, group: u64) -> anyhow::Result<Index> {
+        Ok(match &self.logs {
+            Logs::Durable(logs) => logs.group(group)?.first_index(),
+            Logs::Memory(logs) => logs.group(group).first_index(),
+        })
+    }
+}
+
+/// Rebuilds the data of a machine on this host because an operator has asked for it. Returns the index of the newest entry that
+/// it has then.
+///
+/// # Errors
+///
+/// Fails if the machine has no replica on this host, if it cannot be rebuilt, or if that is not done in time.
+pub async fn rebuild_now(machines: &Arc<Machines>, name: &str, timeout: Option<Duration>) -> Result<Index, Refusal> {
+    let host = &machines.shared.host;
+    // Copying takes longer than the calls that the settings limit.
+    let deadline = Instant::now() + timeout.unwrap_or(host.settings.requests.timeout).min(COPY_TIME_MAX);
+    let directory = host.directory.current();
+    let record = directory.machine(name).ok_or_else(|| host.unknown_machine(name))?;
+    let group = record.group;
+    if !has_replica(record, host.id()) {
+        return Err(machines.refuse_elsewhere(record));
+    }
+    let before = machines.of_group(group).map(|machine| machine.group.clone());
+    let (checking, of) = (machines.clone(), record.clone());
+    let trusted = spawn_blocking(move || check(&checking, &of)).await;
+    let trusted = trusted.map_err(|e| Refusal::defect("the check of the snapshots panicked").caused_by(e))??;
+    if let Some(machine) = machines.of_group(group)
+        && matches!(machine.group.status.now(), ReplicaStatus::Halted(_))
+        && record.voters.len() > 1
+        && !machine.replica.transfers.runs_elsewhere().await
+    {
+        let message = "no other host answers whose replica runs, so this one may have the only good data: start the hosts \
+                       that are down, or see docs/operating/repair/halted-machine.md";
+        return Err(Refusal::new(Cause::NotChanged, message));
+    }
+    machines.shared.damage.ask(group, trusted);
+    loop {
+        let rebuilt = machines.of_group(group).filter(|machine| {
+            let is_new = before.as_ref().is_none_or(|before| !Arc::ptr_eq(before, &machine.group));
+            is_new
+                && !machines.shared.damage.concerns(group)
+                && machine.group.status.waits_for() != Some(WaitsFor::Data)
+        });
+        if let Some(machine) = rebuilt {
+            return Ok(machine.group.applied_index());
+        }
+        if !host.directory.current().machines.contains_key(&group) {
+            return Err(Refusal::new(Cause::NoSuchTarget, format!("the machine {name} was dropped meanwhile")));
+        }
+        if Instant::now() >= deadline {
+            let why = machines.failed(group).unwrap_or_else(|| "see `telegraft status`".to_owned());
+            return Err(Refusal::new(Cause::Deadline, format!("the data is not rebuilt yet: {why}")));
+        }
+        tokio::time::sleep(INTERVAL).await;
+    }
+}
+
+/// Checks that a machine's data can be rebuilt. Returns the index of the newest snapshot that may be used.
+fn check(machines: &Machines, record: &MachineRecord) -> Result<Index, Refusal> {
+    let refuse = |message: String| Err(Refusal::new(Cause::NotChanged, message));
+    let failed = |error: anyhow::Error| {
+        Refusal::new(Cause::ReadFailed, "the log and the snapshots cannot be read").caused_by(error)
+    };
+    let snapshots = SnapshotFolder::of(&machines.machine_folder(record.group));
+    let first_index = machines.first_index(record.group).map_err(failed)?;
+    let lacks_snapshot = || snapshots.usable(first_index).map(|found| found.is_none()).map_err(|e| failed(e.into()));
+    if record.voters == [machines.shared.host.id()] && first_index > 1 && lacks_snapshot()? {
+        return refuse("this host has the only replica, and no usable snapshot: its data cannot be rebuilt".to_owned());
+    }
+    let Some(machine) = machines.of_group(record.group) else { return Ok(Index::MAX) };
+    match machine.group.status.now() {
+        ReplicaStatus::Waits(wait, _) => refuse(format!("new data would not help: {wait}")),
+        ReplicaStatus::Forked(_) => {
+            let why = "the log of this host has forked or is damaged, so its data cannot be rebuilt. While the host \
+                       still runs, save the machines that have no other replica with `telegraft backup FILE --machine \
+                       NAME`. Only then stop the host, and replace it with `telegraft host repair --replace`; \
+                       docs/operating/repair/damaged-log.md has the steps";
+            refuse(why.to_owned())
+        }
+        // A machine that differs from the others may have done so before its newest snapshots.
+        ReplicaStatus::Halted(_) if record.voters.len() > 1 => Ok(machine.reader.verified_index()),
+        _ => Ok(Index::MAX),
+    }
+}

@@ -1,0 +1,107 @@
+//! What is recorded of a client's write or read, whichever service it came by: its meters, its span, and a line in the log
+//! if it was slow.
+
+use std::time::Instant;
+
+use opentelemetry::trace::SpanKind;
+use telegraft_raft::Index;
+use telegraft_server_base::{
+    refusal::{Cause, Refusal},
+    telemetry::{
+        context::{Context, Short},
+        histogram::millis,
+        meters::{Ending, METERS},
+        slow::{self, Rate},
+        traces::Span,
+    },
+};
+use telegraft_server_member::host::state::HostState;
+
+/// Bytes of a method's name that are logged.
+const METHOD_BYTES: usize = 95;
+
+static SLOW_LINES: Rate = Rate::unused();
+
+/// Whether a call is a write or a read.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Kind {
+    /// A write.
+    Write,
+    /// A read.
+    Read,
+}
+
+impl Kind {
+    /// The kind's name in metrics, logs and traces.
+    pub fn name(self) -> &'static str {
+        if self == Self::Write { "write" } else { "read" }
+    }
+}
+
+/// A call under way. It is recorded when this is dropped, also if its caller is gone.
+pub struct Recording<'a> {
+    host: &'a HostState,
+    group: u64,
+    kind: Kind,
+    method: Short<METHOD_BYTES>,
+    begun: Instant,
+    context: Context,
+    ending: Ending,
+    index: Option<Index>,
+    /// The call's span.
+    pub span: Span,
+}
+
+impl<'a> Recording<'a> {
+    /// Begins to record a call of a group's machine.
+    pub fn begin(host: &'a HostState, group: u64, kind: Kind, method: &str) -> Self {
+        let (context, method) = (Context::current(), Short::of(method));
+        let mut span = Span::begin(context.trace, SpanKind::Internal, || kind.name().into());
+        span.set("telegraft.machine", || host.machine_name(group));
+        span.set("telegraft.method", || method.as_str().to_owned());
+        let context = Context { trace: span.trace(), ..context };
+        Self { host, group, kind, method, begun: Instant::now(), context, ending: Ending::Canceled, index: None, span }
+    }
+
+    /// Ends the call with its answer, and returns that.
+    pub fn end<T>(mut self, answer: Result<(Index, T), Refusal>) -> Result<(Index, T), Refusal> {
+        self.index = answer.as_ref().ok().map(|(index, _)| *index);
+        self.ending = match answer.as_ref().map_err(|refusal| &refusal.cause) {
+            Ok(_) => Ending::Ok,
+            Err(Cause::Rejected(_) | Cause::BadCall) => Ending::Rejected,
+            Err(cause) => {
+                self.span.fail(cause.reason().unwrap_or_default());
+                Ending::Failed
+            }
+        };
+        answer
+    }
+}
+
+impl Drop for Recording<'_> {
+    fn drop(&mut self) {
+        let time = self.begun.elapsed();
+        let meters = if self.kind == Kind::Write { &METERS.writes } else { &METERS.reads };
+        meters.ended(self.ending).add(1);
+        meters.time.record(time);
+        self.span.set("telegraft.outcome", || self.ending.name());
+        if time < slow::threshold() {
+            return;
+        }
+        METERS.slow_calls.add(1);
+        if SLOW_LINES.allows() {
+            tracing::warn!(
+                target: slow::TARGET,
+                request_id = self.context.id.map(display),
+                trace_id = self.context.trace_id().map(display),
+                machine = self.host.machine_name(self.group),
+                kind = self.kind.name(),
+                method = self.method.as_str(),
+                index = self.index,
+                outcome = self.ending.name(),
+                milliseconds = millis(time),
+                "slow call"
+            );
+        }
+    }
+}

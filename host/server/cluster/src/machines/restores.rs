@@ -1,0 +1,194 @@
+//! Backups from which machines are being created on this host: receives and checks them, moves their files to the machines,
+//! and removes those that no machine needs.
+
+use std::{
+    fs,
+    path::{Path, PathBuf},
+    sync::Arc,
+    time::Duration,
+};
+
+use anyhow::Context as _;
+use bytes::Bytes;
+use futures::{Stream, TryStreamExt as _};
+use telegraft_machine::{SnapshotFolder, calls_in_folder, found, read_backup};
+use telegraft_ports::Digest;
+use telegraft_proto::{internal::MachineRecord, v1::RestoreMachine};
+use telegraft_server_base::refusal::{Cause, Refusal};
+use telegraft_server_member::host::state::HostState;
+use telegraft_server_replica::Replica;
+use tokio::{io::AsyncWriteExt as _, task::spawn_blocking, time::Instant};
+
+/// The folder for their files.
+pub const RESTORES_FOLDER: &str = "restores";
+/// How long to wait for the directory before the next attempt.
+const PATIENCE: Duration = Duration::from_secs(10);
+/// How long to wait for entries that were proposed before this host's start.
+const GRACE: Duration = Duration::from_secs(5);
+
+/// Number of indexes that a restored log leaves out after those of the machine that it replaces. They cover what that machine
+/// still applies meanwhile, and make the writes that are in doubt there expire.
+const SKIPPED_ENTRIES: u64 = telegraft_machine::REMEMBERED / 2;
+/// Maximum index of a machine that is replaced. No log gets so far, and JSON's numbers hold twice as much.
+const REPLACED_INDEX_MAX: u64 = 1 << 52;
+
+/// Moves the files of a backup to the machine's folder, before its first start.
+///
+/// # Errors
+///
+/// If they are missing or cannot be moved.
+pub fn place(data_dir: &Path, record: &MachineRecord, folder: &Path) -> anyhow::Result<()> {
+    let machines = folder.parent().unwrap_or(folder);
+    let from = data_dir.join(RESTORES_FOLDER).join(&record.restored);
+    if !folder.exists() && from.exists() {
+        fs::create_dir_all(machines)?;
+        fs::rename(&from, folder).with_context(|| format!("cannot move {} to {}", from.display(), folder.display()))?;
+        fs::File::open(machines)?.sync_all()?;
+    }
+    let name = &record.name;
+    anyhow::ensure!(
+        folder.join("machine.db").exists(),
+        "the state from which the machine {name} is restored is gone. Drop it, and restore the backup again: \
+         telegraft machine drop {name} --force"
+    );
+    Ok(())
+}
+
+/// Removes the backups that are there now, before the first request, and from which no machine was created.
+pub fn remove_unused(host: Arc<HostState>, directory: Arc<Replica>) -> impl Future<Output = ()> {
+    let folder = host.settings.data_dir.join(RESTORES_FOLDER);
+    let there: Vec<PathBuf> = fs::read_dir(folder).into_iter().flatten().flatten().map(|entry| entry.path()).collect();
+    async move {
+        if there.is_empty() {
+            return;
+        }
+        // A machine may have been created of which this host has not heard yet.
+        loop {
+            let deadline = Instant::now() + PATIENCE;
+            if directory.until_current(&host, deadline.into()).await.is_ok() {
+                break;
+            }
+            tokio::time::sleep_until(deadline).await;
+        }
+        // Its creation may also have been on its way to the leader when this host stopped.
+        tokio::time::sleep(GRACE).await;
+        let state = host.directory.current();
+        if state.machines.is_empty() {
+            // The directory is being rebuilt.
+            return;
+        }
+        for path in there {
+            let name = path.file_name().unwrap_or_default();
+            if !state.machines.values().any(|machine| *machine.restored == *name)
+                && let Err(error) = tokio::fs::remove_dir_all(&path).await
+            {
+                tracing::warn!(%error, "the files of a backup cannot be removed from {}", path.display());
+            }
+        }
+    }
+}
+
+/// The files of a machine that is to be restored from a backup. They are removed on drop, unless the machine was created.
+pub struct Restored {
+    folder: PathBuf,
+    /// The modules that the cluster must get first, with their files.
+    pub modules: Vec<(Digest, PathBuf)>,
+}
+
+impl Restored {
+    /// Receives a backup, whose first part is in `first`, and checks it.
+    ///
+    /// # Errors
+    ///
+    /// Returns the refusal of a bad backup, or the error with which the stream failed.
+    pub async fn receive<E: From<Refusal>>(
+        host: &HostState,
+        (first, mut replaced_index): (Bytes, u64),
+        mut stream: impl Stream<Item = Result<RestoreMachine, E>> + Unpin,
+    ) -> Result<Self, E> {
+        let name = format!("{:032x}", rand::random::<u128>());
+        let restored = Self { folder: host.settings.data_dir.join(RESTORES_FOLDER).join(name), modules: Vec::new() };
+        tokio::fs::create_dir_all(&restored.folder).await.map_err(not_stored)?;
+        let path = restored.folder.join("backup.tar");
+        let mut file = tokio::fs::File::create(&path).await.map_err(not_stored)?;
+        let (mut part, left) = (first, host.left_by_copies());
+        loop {
+            let (folder, bytes) = (restored.folder.clone(), part.len() as u64);
+            let checked = spawn_blocking(move || SnapshotFolder::of(&folder).check_space(bytes, left)).await;
+            checked.map_err(not_stored)?.map_err(not_stored)?;
+            file.write_all(&part).await.map_err(not_stored)?;
+            match stream.try_next().await? {
+                Some(next) => (part, replaced_index) = (next.data, replaced_index.max(next.replaced_index)),
+                None => break,
+            }
+        }
+        file.flush().await.map_err(not_stored)?;
+        if replaced_index > REPLACED_INDEX_MAX {
+            return Err(Refusal::bad_call(format!("`replaced_index` is at most {REPLACED_INDEX_MAX}")).into());
+        }
+        let founder = host.id();
+        let unpacked = spawn_blocking(move || unpack(restored, &path, left, (founder, replaced_index))).await;
+        unpacked.map_err(|e| Refusal::defect("the check of the backup panicked").caused_by(e))?.map_err(E::from)
+    }
+
+    /// The folder with the machine's state.
+    pub fn folder(&self) -> &Path {
+        &self.folder
+    }
+
+    /// The origin of the newest release that the state has had, or 0.
+    ///
+    /// # Errors
+    ///
+    /// Refuses a state that cannot be read.
+    pub async fn released_origin(&self) -> Result<u64, Refusal> {
+        let folder = self.folder.clone();
+        let calls = spawn_blocking(move || calls_in_folder(&folder)).await;
+        let calls = calls.map_err(|e| Refusal::defect("the check of the backup panicked").caused_by(e))?;
+        Ok(calls.map_err(|e| Refusal::bad_call("the backup is refused").caused_by(e))?.released_origin)
+    }
+
+    /// The name of the folder, under which the machine finds it.
+    pub fn name(&self) -> String {
+        self.folder.file_name().unwrap_or_default().to_string_lossy().into_owned()
+    }
+
+    /// Leaves the files to the machine that is being created. Returns their folder.
+    pub fn keep(mut self) -> PathBuf {
+        std::mem::take(&mut self.folder)
+    }
+}
+
+impl Drop for Restored {
+    fn drop(&mut self) {
+        if self.folder.as_os_str().is_empty() {
+            return;
+        }
+        let folder = std::mem::take(&mut self.folder);
+        spawn_blocking(move || {
+            if let Err(error) = fs::remove_dir_all(&folder) {
+                tracing::warn!(%error, "the files of a backup cannot be removed from {}", folder.display());
+            }
+        });
+    }
+}
+
+fn not_stored(error: impl std::error::Error + Send + Sync + 'static) -> Refusal {
+    Refusal::new(Cause::ReadExhausted, "the backup cannot be stored").caused_by(error)
+}
+
+/// Checks a backup, and makes it the beginning of a machine.
+fn unpack(
+    mut restored: Restored,
+    backup: &Path,
+    left: u64,
+    (founder, replaced_index): (u64, u64),
+) -> Result<Restored, Refusal> {
+    let bad = || Refusal::bad_call("the backup is refused");
+    let file = fs::File::open(backup).map_err(|e| bad().caused_by(e))?;
+    let info = read_backup(file, Some((&restored.folder, left))).map_err(|e| bad().caused_by(e))?;
+    fs::remove_file(backup).map_err(|e| bad().caused_by(e))?;
+    let after = if replaced_index > info.index { replaced_index + SKIPPED_ENTRIES } else { 0 };
+    restored.modules = found(&restored.folder, &info, founder, after).map_err(|e| bad().caused_by(e))?;
+    Ok(restored)
+}

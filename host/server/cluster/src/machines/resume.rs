@@ -1,0 +1,252 @@
+//! Resumes a machine that cannot continue by itself: its hosts have crashed at one of its entries or reads, or no host has the
+//! engine that its log needs. Checks an operator's order against the standing of all replicas, and records it in the directory.
+//!
+//! A replica that was halted like this stays halted until the directory has a new order, also across restarts, and the directory
+//! takes an order only if it has got no other since the check. So no replica can apply an entry between the check and the order
+//! that skips it. Each replica follows an order by starting again ([`orders`](super::orders)).
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+    time::{Duration, Instant},
+};
+
+use futures::future::join_all;
+use telegraft_directory::{RESUMPTION_LEVEL, command_by};
+use telegraft_machine::engine_name;
+use telegraft_ports::WaitsFor;
+use telegraft_proto::internal::{
+    Actor, ConditionRequest, MachineRecord, ReplicaStanding, ResumeMachine, StandIn, directory_command::Body,
+    replica_standing::Halt,
+};
+use telegraft_raft::{Index, NodeId};
+use telegraft_server_base::refusal::{Cause, Refusal};
+use telegraft_server_member::calling::client::{Call, SOON};
+use telegraft_server_replica::{Shared, group::status::ReplicaStatus, process::crashes::Work};
+
+use super::Machines;
+
+/// Interval at which to look whether the replicas follow an order.
+const INTERVAL: Duration = Duration::from_millis(50);
+
+/// How a machine is to continue.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Way {
+    /// The replicas that crashes have halted try again.
+    Again,
+    /// All replicas record this entry as failed.
+    Skip(Index),
+    /// One replica applies the rest of the log, although it was written for another engine.
+    NewEngine,
+}
+
+/// The standing of each replica; `None` if its host does not answer.
+type Standings = BTreeMap<NodeId, Option<ReplicaStanding>>;
+
+impl Machines {
+    /// The standing of this host's replica of a group. `None` if it does not run, unless crashes are the reason.
+    pub fn standing(&self, group: u64) -> Option<ReplicaStanding> {
+        let Shared { host, crashes, .. } = &self.shared;
+        let known = ReplicaStanding { engine: engine_name().to_owned(), ..ReplicaStanding::default() };
+        let Some(replica) = self.replica(group) else {
+            let resumed = host.directory.current().machines.get(&group)?.resumed();
+            crashes.repeated(group, resumed).filter(|crash| crash.work == Work::Open)?;
+            return Some(ReplicaStanding { halt: Halt::Unopened.into(), resumed, ..known });
+        };
+        let group = &replica.group;
+        let (resumed, applied_index) = (group.resumption.count, group.applied_ahead());
+        let crash = crashes.repeated(group.id, resumed).filter(|it| it.entry == 0 || it.entry == applied_index + 1);
+        let halt = match group.status.now() {
+            ReplicaStatus::Runs | ReplicaStatus::Unsettled(_) => Halt::None,
+            ReplicaStatus::Waits(WaitsFor::State | WaitsFor::Named(_), _) => Halt::Engine,
+            ReplicaStatus::Waits(WaitsFor::Data, _) => Halt::Data,
+            ReplicaStatus::Waits(WaitsFor::Entry, _) => Halt::Other,
+            _ if crash.is_some() => Halt::Crashes,
+            _ => Halt::Other,
+        };
+        // A replica that has lost its data has applied what its snapshots and its compacted log had.
+        let known_applied = group.snapshots.index().max(group.positions.first.get().saturating_sub(1));
+        let applied_index = if halt == Halt::Data { applied_index.max(known_applied) } else { applied_index };
+        Some(ReplicaStanding {
+            halt: halt.into(),
+            crashed_at: crash.map_or(0, |crash| crash.entry),
+            applied_index,
+            last_index: group.positions.last.get(),
+            resumed,
+            ..known
+        })
+    }
+
+    /// Asks all hosts that have a replica of a machine, or are about to give theirs up.
+    async fn standings(&self, record: &MachineRecord) -> Standings {
+        let (host, group) = (&self.shared.host, record.group);
+        let members = self.replica(group).map(|replica| replica.group.members()).unwrap_or_default();
+        let directory = host.directory.current();
+        let leaving = members.voters.iter().chain(&members.learners).filter(|id| directory.host(**id).is_some());
+        let ids: BTreeSet<NodeId> = record.voters.iter().chain(&record.learners).chain(leaving).copied().collect();
+        let ask = async |id: NodeId| {
+            if id == host.id() {
+                return self.standing(group);
+            }
+            let request = ConditionRequest { group, ..ConditionRequest::default() };
+            Call::to(host, id).condition(request).await.ok()?.standing
+        };
+        let mut asked = Vec::new();
+        for id in &ids {
+            asked.push(ask(*id));
+        }
+        ids.iter().copied().zip(join_all(asked).await).collect()
+    }
+}
+
+/// Checks that a machine may continue in this way, and orders it. Returns the order when all replicas that answer follow it, or at
+/// the deadline.
+///
+/// # Errors
+///
+/// If the machine must not continue in this way, or the directory does not take the order.
+pub async fn resume(
+    machines: &Arc<Machines>,
+    name: &str,
+    (way, actor): (Way, Option<Actor>),
+    deadline: Instant,
+) -> Result<ResumeMachine, Refusal> {
+    let host = &machines.shared.host;
+    let refuse = |message: String| Refusal::new(Cause::NotChanged, message);
+    let state = machines.current_directory(deadline).await?;
+    let record = state.machine(name).ok_or_else(|| host.unknown_machine(name))?;
+    if state.level < RESUMPTION_LEVEL {
+        return Err(refuse("a machine can be resumed when all hosts of the cluster run this version".to_owned()));
+    }
+    let order = order(record, way, &machines.standings(record).await).map_err(refuse)?;
+    machines.directory.writes.submit(command_by(actor, Body::ResumeMachine(order.clone())), deadline).await?;
+    let has_followed =
+        |it: &ReplicaStanding| it.resumed > order.count || (way == Way::Again && it.halt() == Halt::None);
+    while Instant::now() + SOON < deadline {
+        tokio::time::sleep(INTERVAL).await;
+        if machines.standings(record).await.values().flatten().all(has_followed) {
+            break;
+        }
+    }
+    Ok(order)
+}
+
+/// The order for a machine, or why there must be none.
+fn order(record: &MachineRecord, way: Way, standings: &Standings) -> Result<ResumeMachine, String> {
+    let (group, count, name) = (record.group, record.resumed(), &record.name);
+    let order = ResumeMachine { group, count, hosts: standings.keys().copied().collect(), ..ResumeMachine::default() };
+    let answered = || standings.values().flatten();
+    let runs = |it: &Option<ReplicaStanding>| it.as_ref().is_some_and(|it| it.halt() == Halt::None);
+    if standings.values().all(runs) {
+        return Err(format!("the machine {name} runs on all of its hosts: there is nothing to resume"));
+    }
+    match way {
+        Way::Again if answered().any(|it| matches!(it.halt(), Halt::Crashes | Halt::Unopened)) => Ok(order),
+        Way::Again if answered().any(|it| it.halt() == Halt::Engine) => Err(format!(
+            "no crash has halted {name}, but it waits for another engine: see `telegraft status --machine {name}`"
+        )),
+        Way::Again => Err(format!("no crash has halted {name} on a host that answers: nothing was changed")),
+        Way::Skip(skip) => {
+            if let Some((id, _)) =
+                standings.iter().find(|(_, it)| it.as_ref().is_some_and(|it| it.applied_index >= skip))
+            {
+                return Err(format!(
+                    "host {id} has applied entry {skip}, so a client may have its result, and it cannot be recorded as failed. \
+                     Run `telegraft machine resume {name}`, so that the halted hosts try it again"
+                ));
+            }
+            if !answered().any(|it| it.halt() == Halt::Crashes && it.crashed_at == skip) {
+                return Err(format!(
+                    "no host has halted {name} because of crashes at entry {skip}: `telegraft status --machine {name}` \
+                     says what it needs"
+                ));
+            }
+            all_halted(standings, record, &[Halt::Crashes, Halt::Engine, Halt::Data])?;
+            Ok(ResumeMachine { skip, ..order })
+        }
+        Way::NewEngine => {
+            // A new replica without a log waits for the others, and cannot apply the old entries either.
+            let mut with_log = standings.clone();
+            with_log.retain(|_, it| it.as_ref().is_none_or(|it| it.last_index > 0 || it.halt() != Halt::None));
+            let all = all_halted(&with_log, record, &[Halt::Engine, Halt::Data])?;
+            if let Some((id, _)) = all.iter().find(|(_, it)| it.engine != engine_name()) {
+                return Err(format!("host {id} has another engine than this host: upgrade all hosts first"));
+            }
+            let waiting = all.iter().filter(|(id, it)| it.halt() == Halt::Engine && record.voters.contains(id));
+            let (host, first) =
+                waiting.max_by_key(|(_, it)| it.applied_index).ok_or("no voter has the machine's data")?;
+            let through = all.iter().map(|(_, it)| it.last_index).max().unwrap_or(0);
+            let stand_in = StandIn { host: *host, engine: first.engine.clone(), after: first.applied_index, through };
+            Ok(ResumeMachine { stand_in: Some(stand_in), ..order })
+        }
+    }
+}
+
+/// Checks that all replicas answer, follow the newest order, and are halted for one of these reasons.
+fn all_halted<'s>(
+    standings: &'s Standings,
+    record: &MachineRecord,
+    reasons: &[Halt],
+) -> Result<Vec<(NodeId, &'s ReplicaStanding)>, String> {
+    let (count, name) = (record.resumed(), &record.name);
+    let check = |(id, standing): (&NodeId, &'s Option<ReplicaStanding>)| match standing {
+        None => Err(format!(
+            "host {id} has a replica and does not answer, so it may have applied more than the others: start it, or replace \
+             it if it is lost"
+        )),
+        Some(it) if it.resumed == count && reasons.contains(&it.halt()) => Ok((*id, it)),
+        Some(_) => Err(format!(
+            "the replica on host {id} may still continue by itself, or is halted for another reason: see `telegraft status \
+             --machine {name}`"
+        )),
+    };
+    standings.iter().map(check).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn replica(halt: Halt, applied_index: Index) -> Option<ReplicaStanding> {
+        let crashed_at = if halt == Halt::Crashes { applied_index + 1 } else { 0 };
+        let (engine, last_index) = (engine_name().to_owned(), applied_index + 10);
+        Some(ReplicaStanding { halt: halt.into(), crashed_at, applied_index, last_index, resumed: 0, engine })
+    }
+
+    fn ordered(way: Way, replicas: [Option<ReplicaStanding>; 3]) -> Result<ResumeMachine, String> {
+        let record = MachineRecord { group: 2, voters: vec![1, 2, 3], ..MachineRecord::default() };
+        order(&record, way, &(1..).zip(replicas).collect())
+    }
+
+    #[test]
+    fn an_entry_is_skipped_only_if_no_replica_has_applied_it_or_still_can() {
+        let crashed = || replica(Halt::Crashes, 6);
+        let skip = |third| ordered(Way::Skip(7), [crashed(), crashed(), third]).map(|order| order.skip);
+        assert_eq!(skip(crashed()), Ok(7));
+        assert_eq!(skip(replica(Halt::Data, 0)), Ok(7));
+        let outdated = crashed().map(|it| ReplicaStanding { resumed: 1, ..it });
+        for (third, why) in [
+            (replica(Halt::None, 7), "host 3 has applied entry 7"),
+            (replica(Halt::Crashes, 8), "host 3 has applied entry 7"),
+            (replica(Halt::None, 6), "host 3 may still continue"),
+            (replica(Halt::Other, 6), "host 3 may still continue"),
+            (replica(Halt::Unopened, 0), "host 3 may still continue"),
+            (outdated, "host 3 may still continue"),
+            (None, "host 3 has a replica and does not answer"),
+        ] {
+            assert!(skip(third).unwrap_err().contains(why), "{why}");
+        }
+        assert!(ordered(Way::Skip(8), [crashed(), crashed(), crashed()]).unwrap_err().contains("no host has halted"));
+    }
+
+    #[test]
+    fn the_replica_that_has_applied_most_stands_in_for_a_lost_engine() {
+        let by = |third| ordered(Way::NewEngine, [replica(Halt::Engine, 4), replica(Halt::Engine, 6), third]);
+        let StandIn { host, after, through, .. } = by(replica(Halt::Data, 0)).unwrap().stand_in.unwrap();
+        assert_eq!((host, after, through), (2, 6, 16));
+        let old = replica(Halt::Engine, 5).map(|it| ReplicaStanding { engine: "old".to_owned(), ..it });
+        for third in [old, replica(Halt::None, 9), replica(Halt::Other, 9), None] {
+            assert!(by(third).unwrap_err().contains("host 3"));
+        }
+    }
+}

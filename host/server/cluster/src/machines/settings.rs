@@ -1,0 +1,120 @@
+//! What operators do with the settings of a machine, which are in its log, and of a prefix, which are in the directory.
+
+use std::{collections::BTreeSet, time::Instant};
+
+use prost::Message as _;
+use telegraft_directory::{Permission, State, check_machines};
+use telegraft_ports::settings::{check, fit, too_many};
+use telegraft_proto::{
+    internal::{self, ChangeRules, ChangedSettings, Rule, RuleKind, command::Body},
+    v1::{AwaitSettings, ChangePrefixSettings, ChangeSettings, ChangedPrefixSettings, Setting, SettingList},
+};
+use telegraft_server_base::refusal::{Cause, Refusal};
+use telegraft_server_replica::routing::reads::read_blocking;
+use tonic::Code;
+
+use super::{Machines, inheritance::until_inherited, named::Named};
+use crate::requester::Requester;
+
+/// The settings that a machine's module sees on this host.
+pub fn of_machine(machine: &Named) -> Result<SettingList, Refusal> {
+    machine.check_not_halted()?;
+    let (index, settings) = read_blocking(|| machine.reader.settings())?;
+    machine.check_name()?;
+    let settings =
+        settings.into_iter().map(|(name, (value, source))| Setting { name, value, source: source.name().into() });
+    Ok(SettingList { settings: settings.collect(), index })
+}
+
+/// Changes a machine's own settings. Returns all that its module sees afterwards.
+pub async fn change(machine: &Named, by: &Requester<'_>, asked: ChangeSettings) -> Result<SettingList, Refusal> {
+    let ChangeSettings { machine: name, set, unset } = asked;
+    check_change(&set, &unset)?;
+    machine.check_not_halted()?;
+    by.check_rules_level().await?;
+    let names = set.iter().map(|setting| setting.name.clone()).chain(unset.iter().map(|name| format!("unset {name}")));
+    let detail = names.collect::<Vec<_>>().join(", ");
+    let set = set.into_iter().map(|Setting { name, value, .. }| internal::Setting { name, value }).collect();
+    let changed = submit(machine, internal::ChangeSettings { set, unset }, by.deadline());
+    let index = by.audited("setting.change", &name, &detail, changed).await?;
+    let list = of_machine(machine).map_err(Refusal::in_doubt)?;
+    Ok(SettingList { index: list.index.min(index), ..list })
+}
+
+/// Has a change of a machine's own settings applied. Returns its log index.
+pub(super) async fn submit(
+    machine: &Named,
+    change: internal::ChangeSettings,
+    deadline: Instant,
+) -> Result<u64, Refusal> {
+    let (index, reply) = machine.change(Body::ChangeSettings(change), deadline).await?;
+    let reply = ChangedSettings::decode(reply).map_err(|e| Refusal::undecodable("the machine's", e))?;
+    if reply.are_too_many { Err(Refusal::new(Cause::Rejected(Code::ResourceExhausted), too_many())) } else { Ok(index) }
+}
+
+/// The settings that a prefix and the shorter ones give machines.
+pub async fn of_prefix(machines: &Machines, by: &Requester<'_>, pattern: &str) -> Result<SettingList, Refusal> {
+    permit_prefix(by, Permission::Inspect, pattern)?;
+    Ok(SettingList { settings: given(&*machines.current_directory(by.deadline()).await?, pattern), index: 0 })
+}
+
+/// Changes the settings of a prefix. Its machines take them afterwards.
+pub async fn change_prefix(by: &Requester<'_>, asked: ChangePrefixSettings) -> Result<ChangedPrefixSettings, Refusal> {
+    let ChangePrefixSettings { machines: pattern, set, unset } = asked;
+    let prefix = permit_prefix(by, Permission::Machines, &pattern)?;
+    check_change(&set, &unset)?;
+    let put = set.into_iter().map(|Setting { name, value, .. }| Rule { name, value, ..Rule::default() }).collect();
+    let change =
+        ChangeRules { kind: RuleKind::Setting.into(), machines: pattern.clone(), put, remove: unset, replaces: None };
+    let version = by.change_rules(change).await?;
+    let directory = by.host.directory.current();
+    if directory.index < version {
+        return Err(
+            Refusal::new(Cause::NotCaughtUp, "the change is made, but this host has not applied it yet").in_doubt()
+        );
+    }
+    let machines = directory.named(prefix, None).map(|machine| machine.name.clone()).collect();
+    Ok(ChangedPrefixSettings { settings: given(&directory, &pattern), machines, version })
+}
+
+/// Waits until a machine has taken a change of a prefix.
+pub async fn until_taken(machines: &Machines, by: &Requester<'_>, asked: AwaitSettings) -> Result<(), Refusal> {
+    let deadline = by.deadline();
+    if !by.host.directory.until(deadline, |state| state.index >= asked.version).await {
+        return Err(Refusal::new(Cause::NotCaughtUp, "this host does not know that change: ask another host"));
+    }
+    let machine = machines.named_for_calls(&asked.machine).await?;
+    machine.check_not_halted()?;
+    // A replica that is behind may have the new values from before the previous change.
+    machine.until_current(deadline).await?;
+    until_inherited(by.host, &machine.group, &machine.reader, deadline).await
+}
+
+/// Refuses a caller that lacks a permission for all machines of a pattern. Returns its prefix.
+pub fn permit_prefix<'p>(by: &Requester<'_>, permission: Permission, pattern: &'p str) -> Result<&'p str, Refusal> {
+    // A grant covers this text only if its own prefix begins this one.
+    by.permit(permission, pattern)?;
+    check_machines(pattern).map_err(Refusal::bad_call)?;
+    pattern.strip_suffix('*').ok_or_else(|| Refusal::bad_call("`machines` must end with *"))
+}
+
+fn given(directory: &State, pattern: &str) -> Vec<Setting> {
+    let setting =
+        |rule: &Rule| Setting { name: rule.name.clone(), value: rule.value.clone(), source: rule.machines.clone() };
+    directory.rules.settings(pattern).into_iter().map(setting).collect()
+}
+
+fn check_change(set: &[Setting], unset: &[String]) -> Result<(), Refusal> {
+    let set = || set.iter().map(|setting| (&*setting.name, &*setting.value));
+    let (unset, mut names) = (|| unset.iter().map(|name| (&**name, "")), BTreeSet::new());
+    for (name, value) in set().chain(unset()) {
+        check(name, value).map_err(Refusal::bad_call)?;
+        if !names.insert(name) {
+            return Err(Refusal::bad_call(format!("the setting {name} is named twice")));
+        }
+    }
+    if names.is_empty() {
+        return Err(Refusal::bad_call("the request changes no setting"));
+    }
+    if fit(set()) && fit(unset()) { Ok(()) } else { Err(Refusal::bad_call(too_many())) }
+}

@@ -1,0 +1,49 @@
+//! The services of templates' modules, by which calls are checked and converted before their machine exists.
+
+use std::{collections::BTreeMap, sync::Arc};
+
+use telegraft_directory::ModuleFiles;
+use telegraft_ports::Digest;
+use telegraft_server_base::refusal::{Cause, Refusal};
+use telegraft_wasm::{Compiler, InstanceLimits, Service, describe};
+use tokio::{sync::Mutex, task::spawn_blocking};
+
+/// Maximum number of modules whose services are kept.
+const KEPT_MAX: usize = 64;
+
+/// The services, by digest.
+#[derive(Default)]
+pub struct TemplateServices {
+    kept: parking_lot::Mutex<BTreeMap<Digest, Arc<Service>>>,
+    /// Held while a module is described, which may need its compilation.
+    turn: Mutex<()>,
+}
+
+impl TemplateServices {
+    /// The services of a module that the directory has.
+    pub async fn of(&self, digest: Digest, compiler: &Compiler, files: &ModuleFiles) -> Result<Arc<Service>, Refusal> {
+        let known = || self.kept.lock().get(&digest).cloned();
+        if let Some(service) = known() {
+            return Ok(service);
+        }
+        let _turn = self.turn.lock().await;
+        if let Some(service) = known() {
+            return Ok(service);
+        }
+        let (compiler, files) = (compiler.clone(), files.clone());
+        let described = spawn_blocking(move || {
+            let unusable =
+                |bad| Refusal::new(Cause::ReadFailed, "this host cannot run a template's module").caused_by(bad);
+            let prepared =
+                compiler.prepare(&digest, || files.bytes(&digest)).map_err(Refusal::unread)?.map_err(unusable)?;
+            describe(&prepared, InstanceLimits::DEFAULT).map_err(Refusal::unread)?.map_err(unusable)
+        });
+        let (_, service) = described.await.map_err(|e| Refusal::panicked("the description of a module", e))??;
+        let mut kept = self.kept.lock();
+        if kept.len() >= KEPT_MAX {
+            kept.clear();
+        }
+        kept.insert(digest, service.clone());
+        Ok(service)
+    }
+}

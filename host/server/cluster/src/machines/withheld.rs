@@ -1,0 +1,64 @@
+//! Publishes the directory's states to the rest of the host, or withholds them while they are older than those that the host
+//! has acted on before.
+
+use std::sync::Arc;
+
+use parking_lot::Mutex;
+use telegraft_directory::State;
+use telegraft_raft::Index;
+use telegraft_server_member::host::state::HostState;
+
+/// The directory's newest state while the rest of the host must not see it.
+#[derive(Default)]
+pub struct Withheld(Mutex<Option<(Until, Arc<State>)>>);
+
+/// How long the directory's states are withheld.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum Until {
+    /// Until it has applied this entry, which its log knows to be committed.
+    Applied(Index),
+    /// Until a majority has confirmed that it is up to date. The log alone does not say how far the lost file had come.
+    Confirmed,
+}
+
+impl Withheld {
+    /// Publishes a new state, or keeps it.
+    pub fn take_in(&self, host: &HostState, state: &State) {
+        match &mut *self.0.lock() {
+            Some((_, newest)) => *newest = Arc::new(state.clone()),
+            None => publish(host, Arc::new(state.clone())),
+        }
+    }
+
+    /// Publishes the newest state, and all later ones. The lock keeps them in order.
+    pub fn release(&self, host: &HostState) {
+        let mut withheld = self.0.lock();
+        if let Some((_, newest)) = withheld.take() {
+            publish(host, newest);
+        }
+    }
+
+    /// Withholds all states from now on.
+    pub fn begin(&self, until: Until) {
+        let newest = self.newest();
+        *self.0.lock() = Some((until, newest));
+    }
+
+    /// The state that is withheld; an empty one if there is none.
+    pub fn newest(&self) -> Arc<State> {
+        self.0.lock().as_ref().map(|(_, newest)| newest.clone()).unwrap_or_default()
+    }
+
+    /// How long the states are withheld; `None` if they are published.
+    pub fn until(&self) -> Option<Until> {
+        self.0.lock().as_ref().map(|(until, _)| *until)
+    }
+}
+
+fn publish(host: &HostState, state: Arc<State>) {
+    // A host that has just joined replays the directory's log from its beginning. The early entries have outdated information
+    // about the other hosts.
+    if state.index >= host.member.as_of {
+        host.directory.replace(state);
+    }
+}

@@ -1,0 +1,407 @@
+//! Hosts that join, drain, leave or are replaced. Owns the checks that come before the directory's own: those that need
+//! to know which hosts are up.
+
+use std::{
+    collections::BTreeSet,
+    sync::Arc,
+    time::{Duration, Instant},
+};
+
+use parking_lot::Mutex;
+use telegraft_directory::{GroupMembers, State, VACANCY_LEVEL, command, command_by};
+use telegraft_ports::chain;
+use telegraft_proto::internal::{
+    Actor, AdmitHost, BalanceReplicas, BalancedReplicas, HostRecord, HostState as Standing, JoinReply, JoinRequest,
+    SetHostState, directory_command::Body,
+};
+use telegraft_raft::NodeId;
+use telegraft_server_base::refusal::{Cause, Refusal};
+use telegraft_server_member::{
+    calling::{certificate_names, identity::timing},
+    host::state::HostState,
+};
+
+use super::join_request::Candidate;
+use crate::machines::Machines;
+
+/// Maximum number of hosts in a cluster. Each of them has connections to all others.
+const HOSTS_MAX: usize = 64;
+
+/// Time limit for the directory to record this host's addresses, and pause before the next attempt.
+const KNOWN_TIMEOUT: Duration = Duration::from_secs(5);
+const KNOWN_PAUSE: Duration = Duration::from_secs(1);
+/// How long the progress of a change is reported from this host's own knowledge, before all groups are asked again.
+const CONFIRMATION_LASTS: Duration = Duration::from_secs(3);
+
+/// A change to a host's part in the cluster.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Change {
+    /// Moves the host's votes and leadership to others. It stays a member.
+    Drain,
+    /// Lets a drained host vote and lead again.
+    Resume,
+    /// Removes the host permanently, after other hosts have replaced it in all groups.
+    Remove,
+    /// Removes a host whose data is lost, at once, so that a new host can take its place.
+    Replace,
+}
+
+/// What is left to do of a change.
+#[derive(Clone, Debug, Default)]
+pub struct Left {
+    /// Number of groups in which the host still votes.
+    pub votes: usize,
+    /// Number of groups that lack a member.
+    pub short: usize,
+    /// The other hosts of all these groups that are down.
+    pub down: BTreeSet<NodeId>,
+    /// Whether a new host has yet to join.
+    pub awaits_host: bool,
+}
+
+impl Left {
+    fn is_nothing(&self) -> bool {
+        self.votes == 0 && self.short == 0 && !self.awaits_host
+    }
+}
+
+/// Adds, drains and removes hosts. Cheap to clone.
+#[derive(Clone)]
+pub struct Hosts {
+    host: Arc<HostState>,
+    machines: Arc<Machines>,
+    /// Who requests the changes, for the audit log.
+    actor: Option<Actor>,
+    /// When all groups have last confirmed their members for a change of a host.
+    confirmed: Arc<Mutex<Option<Instant>>>,
+}
+
+impl Hosts {
+    /// Creates the operations of the host that has these machines.
+    pub fn new(machines: Arc<Machines>) -> Self {
+        Self { host: machines.shared().host.clone(), machines, actor: None, confirmed: Arc::default() }
+    }
+
+    /// The same operations, recorded in the audit log as those of `actor`.
+    pub fn by(&self, actor: Option<Actor>) -> Self {
+        Self { actor, ..self.clone() }
+    }
+
+    /// Admits a host to the cluster. The directory's leader may be any host. `certificate_name` is the one that the caller's
+    /// connection has proven: what the request says about it does not count.
+    pub async fn join(
+        &self,
+        request: JoinRequest,
+        certificate_name: Option<&str>,
+        deadline: Instant,
+    ) -> Result<JoinReply, Refusal> {
+        let JoinRequest { host, timing: theirs, cluster_id } = request;
+        let host = host.unwrap_or_default();
+        self.check_announcement(&host, &cluster_id)?;
+        self.host.outsiders.applies(&host.folder_id, &host.client_address);
+        let ours = timing(&self.host.settings);
+        if theirs != ours {
+            let message = format!(
+                "the hosts of this cluster run with {ours}, and this one runs with {theirs}: use the same settings"
+            );
+            return Err(Refusal::new(Cause::NoMember, message));
+        }
+        let state = self.host.directory.current();
+        if certificate_name.is_some() && state.cluster_id.is_empty() {
+            return Err(Refusal::new(Cause::Stopping, "it is a member and is still starting"));
+        }
+        let certificate_name = certificate_name.unwrap_or_default().to_owned();
+        let host = HostRecord { certificate_name, ..host };
+        let is_known = state.present().any(|known| known.folder_id == host.folder_id);
+        if !is_known && state.present().count() >= HOSTS_MAX {
+            return Err(Refusal::new(Cause::NotChanged, format!("a cluster has at most {HOSTS_MAX} hosts")));
+        }
+        let host = self.announce(host, deadline).await?;
+        let state = self.host.directory.current();
+        let hosts = state.present().map(|host| HostRecord::clone(host)).collect();
+        Ok(JoinReply {
+            cluster_id: self.host.member.cluster_id.to_string(),
+            cluster: self.host.member.cluster.clone(),
+            host: Some(host),
+            founder: self.host.member.founder,
+            hosts,
+            as_of: state.index,
+        })
+    }
+
+    /// Refuses the addresses of a copy of a member: one of another cluster by now, or one whose original is up.
+    fn check_announcement(&self, host: &HostRecord, cluster_id: &str) -> Result<(), Refusal> {
+        if !cluster_id.is_empty() && cluster_id != self.host.member.cluster_id.to_string() {
+            return Err(Refusal::new(Cause::WrongCluster, "the caller is a member of another cluster"));
+        }
+        let state = self.host.directory.current();
+        let Some(id) = state.present().find(|known| known.folder_id == host.folder_id).map(|known| known.id) else {
+            return Ok(());
+        };
+        let connected = self.host.peer(id).filter(|peer| peer.connected()).map(|peer| peer.address.peer.clone());
+        match connected.or_else(|| (id == self.host.id()).then(|| self.host.address.peer.clone())) {
+            Some(address) if address != host.peer_address => {
+                Err(Refusal::new(Cause::NoMember, format!("host {id} has this data folder, and runs at {address}")))
+            }
+            _ => Ok(()),
+        }
+    }
+
+    /// Keeps the directory's record of this host up to date, forever. `creation` is the directory's first command; only
+    /// the host that creates the cluster has it.
+    pub async fn keep_known(self, own: HostRecord, creation: Option<Body>) {
+        let mut directory = self.host.directory.subscribe();
+        loop {
+            let (state, deadline) = (directory.borrow_and_update().clone(), Instant::now() + KNOWN_TIMEOUT);
+            let own = HostRecord { certificate_name: certificate_names::to_record(&self.host, &state), ..own.clone() };
+            let done = match (&creation, state.hosts.get(&own.id)) {
+                (Some(creation), None) if state.cluster_id.is_empty() => {
+                    self.machines.directory().writes.submit(command(creation.clone()), deadline).await.map(drop)
+                }
+                // Only this command raises the feature level, also after the last older host was removed.
+                (_, Some(known))
+                    if HostRecord { state: known.state, ..own.clone() } != **known
+                        || (state.lowest_level() > state.level && state.host(own.id).is_some()) =>
+                {
+                    self.announce(own.clone(), deadline).await.map(drop)
+                }
+                _ => Ok(()),
+            };
+            let changed = directory.changed();
+            if let Err(refusal) = done {
+                tracing::warn!(
+                    refusal = %chain(&refusal),
+                    "the cluster's directory does not have this host's current record yet"
+                );
+                self.announce_through_others(&own).await;
+                let _ = tokio::time::timeout(KNOWN_PAUSE, changed).await;
+            } else if changed.await.is_err() {
+                return;
+            }
+        }
+    }
+
+    /// Sends this host's record to the other hosts, for the case that the directory's leader cannot reach this host at
+    /// its new address.
+    async fn announce_through_others(&self, own: &HostRecord) {
+        let (settings, cluster_id) = (&self.host.settings, self.host.member.cluster_id.to_string());
+        let request = JoinRequest { host: Some(own.clone()), timing: timing(settings), cluster_id };
+        let peers = self.host.peers.all();
+        if peers.is_empty() {
+            // The settings of a recovered host may still name the hosts of its former cluster.
+            return;
+        }
+        let connected = peers.values().filter(|peer| peer.connected()).map(|peer| &peer.address.peer);
+        for address in connected.chain(&settings.join).chain(settings.hosts.iter().map(|host| &host.peer)) {
+            if *address != own.peer_address
+                && let Ok(candidate) = Candidate::new(address, &self.host.ports.peer)
+                && candidate.ask(&request).await.is_ok()
+            {
+                return;
+            }
+        }
+    }
+
+    /// Writes a host's record to the directory. Returns the record as the directory has it now.
+    async fn announce(&self, host: HostRecord, deadline: Instant) -> Result<HostRecord, Refusal> {
+        self.machines.ask_directory(None, Body::AdmitHost(AdmitHost { host: Some(host) }), deadline).await
+    }
+
+    /// Changes a host's part in the cluster. While something is left, the request must be repeated with `continues` set: a host is
+    /// not removed while it has votes.
+    pub async fn change(
+        &self,
+        id: NodeId,
+        change: Change,
+        continues: bool,
+        deadline: Instant,
+    ) -> Result<Left, Refusal> {
+        let (to, checked) = match change {
+            Change::Resume if continues => {
+                let left = self.progress(Some(id), deadline, |groups| self.left_to_resume(id, groups)).await?;
+                let state = self.host.directory.current();
+                let is_active = state.active().any(|host| host.id == id);
+                return if is_active { Ok(left) } else { Err(not_changed(state.changed_by_another(id))) };
+            }
+            Change::Resume => (Standing::Active, None),
+            Change::Replace => return self.replace(id, continues, deadline).await,
+            Change::Drain | Change::Remove => {
+                let (left, checked) = self.drain(id, continues, deadline).await?;
+                let is_draining = checked.host(id).is_some_and(|host| host.state() == Standing::Draining);
+                if is_draining && (left.votes > 0 || change == Change::Drain) {
+                    return Ok(left);
+                }
+                // The directory refuses to drain a host that is no member, and says why.
+                (if change == Change::Drain { Standing::Draining } else { Standing::Removed }, Some(checked))
+            }
+        };
+        self.set((id, to, false), checked.as_deref(), deadline).await.map(|()| Left::default())
+    }
+
+    /// Removes a host whose data is lost, unless it is removed already. Returns what is left until others have its place.
+    async fn replace(&self, id: NodeId, continues: bool, deadline: Instant) -> Result<Left, Refusal> {
+        if continues {
+            return self.progress(None, deadline, |groups| self.left_to_replace(id, groups)).await;
+        }
+        // If there is no majority, only this host's own knowledge can explain the refusal.
+        self.check_lost(id, &self.machines.members())?;
+        let groups = self.confirm(None, deadline).await?;
+        let checked = self.host.directory.current();
+        self.check_lost(id, &groups)?;
+        self.set((id, Standing::Removed, checked.level >= VACANCY_LEVEL), Some(&checked), deadline).await?;
+        Ok(self.left_to_replace(id, &groups))
+    }
+
+    /// What is `left` of a change that has begun. Only the groups' current members can show that nothing is. With a `voter`, only
+    /// the groups in which that host should vote are asked.
+    async fn progress(
+        &self,
+        voter: Option<NodeId>,
+        deadline: Instant,
+        left: impl Fn(&[GroupMembers]) -> Left,
+    ) -> Result<Left, Refusal> {
+        match self.lately(left(&self.machines.members())) {
+            Some(left) => Ok(left),
+            None => Ok(left(&self.confirm(voter, deadline).await?)),
+        }
+    }
+
+    /// Starts draining a host, unless it is draining already. Returns what is left, and the directory's state in which it was draining.
+    async fn drain(&self, id: NodeId, continues: bool, deadline: Instant) -> Result<(Left, Arc<State>), Refusal> {
+        let is_active = |state: &State| state.active().any(|host| host.id == id);
+        let state = self.host.directory.current();
+        if !continues {
+            // If there is no majority, only this host's own knowledge can explain the refusal.
+            state.check_drain(id, |id| !self.host.is_down(id)).map_err(not_changed)?;
+        } else if let Some(left) = self.lately(self.left(id, &self.machines.members())).filter(|_| !is_active(&state)) {
+            return Ok((left, state));
+        }
+        let mut groups = self.confirm(None, deadline).await?;
+        let mut state = self.host.directory.current();
+        if is_active(&state) && !continues {
+            state.check_drain(id, |id| !self.host.is_down(id)).map_err(not_changed)?;
+            self.set((id, Standing::Draining, false), Some(&state), deadline).await?;
+            // From here on the host gets no new votes.
+            groups = self.machines.members_now(None, deadline).await?;
+            state = self.host.directory.current();
+        }
+        if is_active(&state) {
+            return Err(not_changed(state.changed_by_another(id)));
+        }
+        Ok((self.left(id, &groups), state))
+    }
+
+    /// Waits for the current members of all groups, and records when they were confirmed.
+    async fn confirm(&self, voter: Option<NodeId>, deadline: Instant) -> Result<Vec<GroupMembers>, Refusal> {
+        self.machines.members_now(voter, deadline).await.inspect(|_| *self.confirmed.lock() = Some(Instant::now()))
+    }
+
+    /// What is left as far as this host knows, if something is, and all groups were asked a moment ago. Asking them again and again
+    /// would keep them awake.
+    fn lately(&self, known: Left) -> Option<Left> {
+        let is_recent = self.confirmed.lock().is_some_and(|at| at.elapsed() < CONFIRMATION_LASTS);
+        Some(known).filter(|left| is_recent && !left.is_nothing())
+    }
+
+    fn left(&self, id: NodeId, groups: &[GroupMembers]) -> Left {
+        let (state, mut left) = (self.host.directory.current(), Left::default());
+        for group in groups.iter().filter(|group| group.has_vote(id)) {
+            left.votes += 1;
+            left.down.extend(state.machines.get(&group.group).into_iter().flat_map(|record| &record.voters));
+        }
+        left.down.retain(|other| self.host.is_down(*other));
+        left
+    }
+
+    /// Counts only the groups that still wait for this host's vote.
+    fn left_to_resume(&self, id: NodeId, groups: &[GroupMembers]) -> Left {
+        let state = self.host.directory.current();
+        let waits = |group: &&GroupMembers| {
+            let has_it = group.members.voters.contains(&id) && group.members.voters_outgoing.is_empty();
+            !has_it && state.machines.get(&group.group).is_some_and(|record| record.voters.contains(&id))
+        };
+        self.with_short(Left::default(), &state, groups.iter().filter(waits))
+    }
+
+    fn left_to_replace(&self, id: NodeId, groups: &[GroupMembers]) -> Left {
+        // In one state, the new host is either awaited, or wanted by groups.
+        let state = self.host.directory.current();
+        let awaits_host =
+            state.vacancies().any(|vacant| vacant == id) || !self.host.outsiders.applicants(&state).is_empty();
+        self.with_short(Left { awaits_host, ..self.left(id, groups) }, &state, groups.iter())
+    }
+
+    /// Adds the groups that lack a member.
+    fn with_short<'a>(&self, mut left: Left, state: &State, groups: impl Iterator<Item = &'a GroupMembers>) -> Left {
+        let short = |group: &GroupMembers| state.machines.get(&group.group).filter(|record| group.is_short(record));
+        for record in groups.filter_map(short) {
+            left.short += 1;
+            left.down.extend(record.voters.iter().filter(|id| self.host.is_down(**id)));
+        }
+        left
+    }
+
+    /// Spreads the replicas of the machines evenly over the hosts. Returns the number of machines that do not have the members
+    /// yet that they should have. If there are any, no others are moved before the request is repeated.
+    pub async fn balance(&self, deadline: Instant) -> Result<u32, Refusal> {
+        let groups = self.machines.members_now(None, deadline).await?;
+        let state = self.host.directory.current();
+        if let Some(down) = state.active().find(|host| self.host.is_down(host.id)) {
+            let message = format!(
+                "host {0} is down, and could get no replicas: start it first, or remove it (telegraft cluster remove {0}, or \
+                 replace if its data is lost)",
+                down.id
+            );
+            return Err(Refusal::new(Cause::NotChanged, message));
+        }
+        let is_moving = |group: &&GroupMembers| {
+            let wanted = state.machines.get(&group.group).map(|record| &record.voters);
+            wanted.is_some_and(|wanted| *wanted != group.members.voters || !group.members.voters_outgoing.is_empty())
+        };
+        let moving = groups.iter().filter(is_moving).count();
+        if moving > 0 {
+            return Ok(u32::try_from(moving).unwrap_or(u32::MAX));
+        }
+        let balance = Body::BalanceReplicas(BalanceReplicas {});
+        let reply: BalancedReplicas = self.machines.ask_directory(self.actor.clone(), balance, deadline).await?;
+        Ok(reply.moved)
+    }
+
+    /// Removes hosts that were given up, after this host has become the only member of its cluster.
+    pub async fn remove_lost(&self, lost: &[NodeId]) {
+        // This host may have been draining. Then the others could not be removed.
+        let changes =
+            std::iter::once((self.host.id(), Standing::Active)).chain(lost.iter().map(|id| (*id, Standing::Removed)));
+        for (id, to) in changes {
+            while let Err(refusal) = self.set((id, to, false), None, Instant::now() + KNOWN_TIMEOUT).await {
+                tracing::warn!(refusal = %chain(&refusal), host = id, "the recovery is not complete yet");
+                tokio::time::sleep(KNOWN_PAUSE).await;
+            }
+        }
+        tracing::info!(hosts = ?lost, "the cluster was recovered from this host: the others were removed");
+    }
+
+    /// Sets a host's state, also if this host's copy of the directory has it already: that copy may be outdated. Fails if another
+    /// operator has changed hosts since the state in which the request was `checked`. With `replaces`, a new host is to follow.
+    async fn set(
+        &self,
+        (id, to, replaces): (NodeId, Standing, bool),
+        checked: Option<&State>,
+        deadline: Instant,
+    ) -> Result<(), Refusal> {
+        let active = checked.map(State::active_ids).unwrap_or_default();
+        let set = Body::SetHostState(SetHostState { host_id: id, state: to.into(), active, replaces });
+        let (index, _) = self.machines.directory().writes.submit(command_by(self.actor.clone(), set), deadline).await?;
+        // Only then does this host know where the replicas are to be.
+        self.host.directory.until(deadline, |state| state.index >= index).await;
+        Ok(())
+    }
+
+    fn check_lost(&self, id: NodeId, groups: &[GroupMembers]) -> Result<(), Refusal> {
+        self.host.directory.current().check_replace(id, groups, |id| !self.host.is_down(id)).map_err(not_changed)
+    }
+}
+
+fn not_changed(why: impl ToString) -> Refusal {
+    Refusal::new(Cause::NotChanged, why.to_string())
+}

@@ -1,0 +1,276 @@
+//! How a host becomes a member: `telegraft cluster init` creates a cluster with it, or the hosts of a cluster admit it.
+//! Until then it has no vote and no data, and its status says what to do.
+//!
+//! Owns the first write to the data folder. `api::waiting` has the services that the host offers meanwhile.
+
+use std::{collections::BTreeMap, sync::Arc, time::Duration};
+
+use anyhow::{Context as _, bail};
+use telegraft_config::settings::{HostAddress, LogKind, Settings};
+use telegraft_directory::FEATURE_LEVEL;
+use telegraft_proto::internal::{HostRecord, JoinReply, JoinRequest};
+use telegraft_raft::NodeId;
+use telegraft_server_base::process::signals::Stop;
+use telegraft_server_member::{
+    calling::identity::timing,
+    folder::{
+        folder_lock::FolderLock,
+        identity::{Id, Identity, Membership},
+    },
+};
+use telegraft_server_transport::connections::Port;
+
+use super::{
+    join_request::Candidate,
+    newcomer::{ALONE, CreateRequest, Newcomer, Requests},
+};
+
+/// Pause between two rounds of requests to all known hosts.
+const PAUSE: Duration = Duration::from_millis(250);
+
+/// The addresses at which clients and other hosts reach this host.
+///
+/// # Errors
+///
+/// Fails if the host listens on all addresses and the settings name none that others can use.
+pub fn own_address(settings: &Settings, id: NodeId) -> anyhow::Result<HostAddress> {
+    let listed = settings.hosts.iter().find(|host| host.id == settings.host_id);
+    let address = |key: &str, set: &str, listed: Option<&String>, listens: std::net::SocketAddr| {
+        if !set.is_empty() {
+            return Ok(set.to_owned());
+        }
+        match listed {
+            Some(listed) => Ok(listed.clone()),
+            None if listens.ip().is_unspecified() => bail!(
+                "this host listens on {listens}, to which others cannot connect: set `{key}_address` to an address that \
+                 they can use"
+            ),
+            None => Ok(listens.to_string()),
+        }
+    };
+    Ok(HostAddress {
+        id,
+        client: address("client", &settings.client_address, listed.map(|host| &host.client), settings.client_listen)?,
+        peer: address("peer", &settings.peer_address, listed.map(|host| &host.peer), settings.peer_listen)?,
+    })
+}
+
+/// This host's record for the directory.
+pub fn record(settings: &Settings, address: &HostAddress, folder_id: Id) -> HostRecord {
+    HostRecord {
+        id: address.id,
+        folder_id: folder_id.to_string(),
+        client_address: address.client.clone(),
+        peer_address: address.peer.clone(),
+        version: env!("CARGO_PKG_VERSION").to_owned(),
+        level: FEATURE_LEVEL,
+        zone: settings.zone.clone(),
+        ..HostRecord::default()
+    }
+}
+
+/// Waits until this host is a member of a cluster and its membership is on disk, and returns the membership. Returns
+/// `None` if the host is told to stop first. `known` is the content of the data folder,
+/// and `lock` its lock.
+///
+/// # Errors
+///
+/// Fails if an address in the settings cannot be used, if the data folder cannot be written, or if it is missing on a host that
+/// may have been a member.
+pub async fn become_member(
+    settings: &Settings,
+    (newcomer, requests): (&Newcomer, &mut Requests),
+    peer_port: &Arc<Port>,
+    (known, lock): (Option<Identity>, &mut FolderLock),
+    mut stop: Stop,
+) -> anyhow::Result<Option<Identity>> {
+    let address = own_address(settings, settings.host_id)?;
+    let listed = settings.hosts.iter().filter(|host| host.id != settings.host_id).map(|host| &host.peer);
+    let candidates = settings.join.iter().chain(listed).map(|other| Candidate::new(other, peer_port));
+    let candidates = candidates.collect::<Result<Vec<Candidate>, _>>()?;
+    if !lock.has_folder() && settings.join.is_empty() && !candidates.is_empty() {
+        bail!(
+            "the data folder {} does not exist. If this host was a member: is the disk mounted, and is `data_dir` right? If the \
+             host is new, or its data is lost, create the folder, and start the host again",
+            settings.data_dir.display()
+        );
+    }
+    let folder = known.unwrap_or_else(Identity::new);
+    let host = Some(record(settings, &address, folder.folder_id));
+    let request = JoinRequest { host, timing: timing(settings), cluster_id: String::new() };
+    if candidates.is_empty() {
+        tracing::warn!("{ALONE}");
+    } else {
+        // Write the folder's id first: the cluster may admit this folder without this host learning of it.
+        lock.create(&settings.data_dir)?;
+        keep(settings, &folder)?;
+        newcomer.waits_because("this host is not a member yet: it is asking the others".to_owned());
+    }
+    let (member, answer) = loop {
+        let CreateRequest { name, answer } = tokio::select! {
+            () = stop.wait() => return Ok(None),
+            () = newcomer.report_waiting(Duration::ZERO) => continue,
+            reply = join(&request, &candidates, newcomer) => break (membership(settings, reply)?, None),
+            Some(why) = requests.expected.recv(), if !lock.has_folder() => {
+                bail!("the data folder {} does not exist: {why}", settings.data_dir.display())
+            }
+            Some(create) = requests.create.recv() => create,
+        };
+        match existing(&request, &settings.join, &candidates).await {
+            None => break (first_membership(settings, name), Some(answer)),
+            // The caller may be gone.
+            Some(why) => drop(answer.send(Err(why))),
+        }
+    };
+    let identity = Identity { member: Some(member.clone()), ..folder };
+    lock.create(&settings.data_dir)?;
+    keep(settings, &identity)?;
+    tracing::info!(host = member.host_id, cluster = member.cluster, id = %member.cluster_id, "this host is a member");
+    if let Some(answer) = answer {
+        // The caller may be gone; the cluster exists.
+        let _ = answer.send(Ok(member));
+    }
+    Ok(Some(identity))
+}
+
+/// Refuses a data folder that belongs to another host than the one in the settings.
+///
+/// # Errors
+///
+/// Fails if the ids or the clusters' names differ.
+pub fn check_folder(settings: &Settings, member: &Membership) -> anyhow::Result<()> {
+    // A host that replaced another one has a new id, while the settings still have the old one. The cluster may have
+    // been created with another name than the one in the settings.
+    let is_its_host = [0, member.host_id, member.listed_id].contains(&settings.host_id);
+    if is_its_host && [&member.cluster, &member.listed_cluster].contains(&&settings.cluster) {
+        return Ok(());
+    }
+    let configured = if settings.host_id == 0 { String::new() } else { format!("host {} of ", settings.host_id) };
+    bail!(
+        "the data folder {} belongs to host {} of cluster `{}`, but the settings are those of {configured}cluster `{}`: correct \
+         `data_dir`, or the settings. Nothing was changed",
+        settings.data_dir.display(),
+        member.host_id,
+        member.cluster,
+        settings.cluster
+    )
+}
+
+/// Writes the file `identity`, unless the host keeps its log in memory.
+pub fn keep(settings: &Settings, identity: &Identity) -> anyhow::Result<()> {
+    match settings.log {
+        LogKind::Rocksdb => identity.write(&settings.data_dir),
+        LogKind::Memory => Ok(()),
+    }
+}
+
+/// The membership of the host that creates a cluster. An empty `name` stands for the one in the settings.
+fn first_membership(settings: &Settings, name: String) -> Membership {
+    let host_id = settings.host_id.max(1);
+    Membership {
+        cluster_id: Id::random(),
+        cluster: if name.is_empty() { settings.cluster.clone() } else { name },
+        host_id,
+        listed_id: settings.host_id,
+        listed_cluster: settings.cluster.clone(),
+        founder: host_id,
+        hosts: Vec::new(),
+        as_of: 0,
+        certificate_names: BTreeMap::new(),
+    }
+}
+
+/// Asks all candidates whether one may already be a member of a cluster. If so, returns why no cluster should be
+/// created. A host that is to `join` others creates one only if that list names the first hosts, itself among them, and all answer.
+async fn existing(request: &JoinRequest, join: &[String], candidates: &[Candidate]) -> Option<String> {
+    if !join.is_empty() && !request.host.as_ref().is_some_and(|own| join.contains(&own.peer_address)) {
+        return Some(format!(
+            "this host was started to join {}, so it creates no cluster. If there is none yet, create it with a host that has no \
+             `join`, or whose `join` also lists its own peer address",
+            join.join(" or ")
+        ));
+    }
+    let asked = candidates.iter().map(async |candidate| match candidate.ask(request).await {
+        Ok(reply) => Some(format!(
+            "{} is a member of the cluster {}, which this host is now joining",
+            candidate.address, reply.cluster
+        )),
+        Err(closed) => closed.is_member.unwrap_or(!join.is_empty()).then(|| {
+            format!(
+                "a cluster may already exist; a second one would not have its data. {}: {}",
+                candidate.address, closed.why
+            )
+        }),
+    });
+    futures::future::join_all(asked).await.into_iter().flatten().next()
+}
+
+/// Asks one host after another, in rounds, until one admits this host.
+async fn join(request: &JoinRequest, candidates: &[Candidate], newcomer: &Newcomer) -> JoinReply {
+    if candidates.is_empty() {
+        return std::future::pending().await;
+    }
+    loop {
+        let mut answers = Vec::new();
+        for candidate in candidates {
+            match candidate.ask(request).await {
+                Ok(reply) => return reply,
+                Err(closed) => answers.push(format!("{}: {}", candidate.address, closed.why)),
+            }
+        }
+        let now = format!("this host is not a member yet; {}", answers.join("; "));
+        if newcomer.waits_because(now.clone()) {
+            tracing::warn!("{now}");
+        }
+        tokio::time::sleep(PAUSE).await;
+    }
+}
+
+fn membership(settings: &Settings, reply: JoinReply) -> anyhow::Result<Membership> {
+    let address = |host: HostRecord| HostAddress { id: host.id, client: host.client_address, peer: host.peer_address };
+    let host = reply.host.context("the cluster's answer does not say who this host is")?;
+    let named = reply.hosts.iter().filter(|host| !host.certificate_name.is_empty());
+    Ok(Membership {
+        certificate_names: named.map(|host| (host.id, host.certificate_name.clone())).collect(),
+        cluster_id: reply.cluster_id.parse().context("the cluster's id")?,
+        cluster: reply.cluster,
+        host_id: host.id,
+        listed_id: settings.host_id,
+        listed_cluster: settings.cluster.clone(),
+        founder: reply.founder,
+        hosts: reply.hosts.into_iter().map(address).collect(),
+        as_of: reply.as_of,
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_own_address_is_one_that_others_can_use() {
+        let mut settings = Settings::default();
+        assert_eq!(own_address(&settings, 3).unwrap().client, "127.0.0.1:7400");
+        settings.client_listen = "0.0.0.0:7400".parse().unwrap();
+        let error = own_address(&settings, 3).unwrap_err().to_string();
+        assert!(error.contains("0.0.0.0:7400") && error.contains("`client_address`"), "{error}");
+        settings.hosts = vec![HostAddress { id: 2, client: "two:1".into(), peer: "two:2".into() }];
+        settings.host_id = 2;
+        assert_eq!(own_address(&settings, 2).unwrap(), settings.hosts[0]);
+        settings.client_address = "public:1".into();
+        assert_eq!(own_address(&settings, 2).unwrap().client, "public:1");
+    }
+
+    #[test]
+    fn a_folder_goes_with_the_settings_that_it_was_made_with() {
+        let mut settings = Settings { host_id: 2, cluster: "prod".to_owned(), ..Settings::default() };
+        let member = Membership { host_id: 4, ..first_membership(&settings, "named".to_owned()) };
+        assert!(check_folder(&settings, &member).is_ok(), "it took the place of host 2");
+        for (host_id, cluster, is_right) in
+            [(4, "named", true), (0, "prod", true), (3, "prod", false), (2, "other", false)]
+        {
+            (settings.host_id, settings.cluster) = (host_id, cluster.to_owned());
+            assert_eq!(check_folder(&settings, &member).is_ok(), is_right, "{host_id} {cluster}");
+        }
+    }
+}

@@ -1,0 +1,17 @@
+//! Who belongs to the cluster. Owns the changes of that.
+//!
+//! | file | owns |
+//! |---|---|
+//! | `joining`, `join_request`, `newcomer` | how this host becomes a member; its request to another host; why it waits |
+//! | `hosts` | hosts that join, drain, leave or are replaced |
+//! | `duplicates` | that a copy of a data folder stays out |
+//! | `migration` | the conversion of a data folder from release 21d23c1 |
+//! | `recovery` | a cluster of one host, after the majority is lost |
+
+pub mod duplicates;
+pub mod hosts;
+mod join_request;
+pub mod joining;
+pub mod migration;
+pub mod newcomer;
+pub mod recovery;

@@ -1,0 +1,138 @@
+//! A host that is not a running member of a cluster yet. Owns why it waits, and whether it may create a cluster: not if one
+//! already has a member at its address.
+
+use std::{
+    sync::{Arc, OnceLock},
+    time::{Duration, Instant},
+};
+
+use parking_lot::Mutex;
+use telegraft_config::settings::Settings;
+use telegraft_server_base::{
+    process::systemd,
+    refusal::{Cause, Refusal},
+};
+use telegraft_server_member::folder::identity::Membership;
+use tokio::sync::{mpsc, oneshot, watch};
+
+/// Message of a host that has no data and no cluster to join.
+pub(super) const ALONE: &str = "this host belongs to no cluster yet. If it is new, create a cluster with `telegraft cluster init`, or \
+                         start it with `--join` and the peer address of a member. If it was a member before, do not run \
+                         `init`: its data folder is missing (is the disk mounted?). If the data is lost, run `telegraft cluster replace` \
+                         with its old id on another host, and start it with `--join`";
+
+/// How long a host counts as expected after a member has opened a stream to it. Members try twice a second.
+const EXPECTED_LASTS: Duration = Duration::from_secs(3);
+
+/// Time after the start within which a member would have done so. A host that knows no others creates no cluster before.
+const EXPECTED_WITHIN: Duration = Duration::from_millis(750);
+
+/// A request to create a cluster.
+pub(super) struct CreateRequest {
+    /// The cluster's name. Empty: the name in the settings.
+    pub name: String,
+    /// Receives the host's membership, or the reason why no cluster was created.
+    pub answer: oneshot::Sender<Result<Membership, String>>,
+}
+
+/// What reaches a newcomer from outside. When this is dropped, requests to create a cluster are refused.
+pub struct Requests {
+    /// Requests to create a cluster.
+    pub(super) create: mpsc::Receiver<CreateRequest>,
+    /// Says what to do when a cluster has a member at the address of this host, which knows no cluster.
+    pub(super) expected: mpsc::Receiver<String>,
+}
+
+/// A host that waits.
+pub struct Newcomer {
+    /// Publishes why the host waits, and what to do.
+    why: watch::Sender<String>,
+    member: OnceLock<Membership>,
+    create_requests: mpsc::Sender<CreateRequest>,
+    tell_expected: mpsc::Sender<String>,
+    /// The earliest time at which a cluster is created.
+    creates_from: Instant,
+    /// The peer address of the member that has last opened a stream to this host, and when.
+    expected_by: Mutex<Option<(String, Instant)>>,
+}
+
+impl Newcomer {
+    /// Creates the state of a host that has just started.
+    pub fn new(settings: &Settings) -> (Arc<Self>, Requests) {
+        let (create_requests, create) = mpsc::channel(1);
+        let (tell_expected, expected) = mpsc::channel(1);
+        let knows_hosts = !settings.hosts.is_empty() || !settings.join.is_empty();
+        let newcomer = Self {
+            why: watch::Sender::new(ALONE.to_owned()),
+            member: OnceLock::new(),
+            create_requests,
+            tell_expected,
+            creates_from: Instant::now() + if knows_hosts { Duration::ZERO } else { EXPECTED_WITHIN },
+            expected_by: Mutex::default(),
+        };
+        (Arc::new(newcomer), Requests { create, expected })
+    }
+
+    /// Reports that the host is a member and is starting. It takes no more requests.
+    pub fn is_member(&self, member: &Membership, requests: Requests) {
+        let _ = self.member.set(member.clone());
+        self.waits_because("this host is a member of its cluster and is starting: try again soon".to_owned());
+        drop(requests);
+    }
+
+    /// The host's membership, if it has one and is starting.
+    pub fn member(&self) -> Option<&Membership> {
+        self.member.get()
+    }
+
+    /// Creates a cluster of this host. An empty `name` stands for the one in the settings.
+    pub async fn create_cluster(&self, name: String) -> Result<Membership, Refusal> {
+        tokio::time::sleep_until(self.creates_from.into()).await;
+        if let Some(why) = self.expected() {
+            return Err(Refusal::new(Cause::NotChanged, why));
+        }
+        let (answer, created) = oneshot::channel();
+        let stopping = || Refusal::new(Cause::Stopping, "this host is joining a cluster, or stopping");
+        self.create_requests.send(CreateRequest { name, answer }).await.map_err(|_| stopping())?;
+        created.await.map_err(|_| stopping())?.map_err(|why| Refusal::new(Cause::NotChanged, why))
+    }
+
+    /// Records that the member with this peer address has opened a stream to this host.
+    pub fn is_called_by(&self, address: &str) {
+        let before = self.expected_by.lock().replace((address.to_owned(), Instant::now()));
+        if let Some(why) = self.expected().filter(|_| before.is_none()) {
+            tracing::error!("{why}");
+            // There is room for this one message.
+            let _ = self.tell_expected.try_send(why);
+        }
+    }
+
+    /// Publishes why this host waits, and what to do. Returns whether that is new.
+    pub fn waits_because(&self, why: String) -> bool {
+        self.why.send_if_modified(|known| std::mem::replace(known, why) != *known)
+    }
+
+    /// Tells systemd why this host waits; see [`systemd::report_waiting`].
+    pub async fn report_waiting(&self, after: Duration) {
+        systemd::report_waiting(&self.why, after).await;
+    }
+
+    /// Why this host waits, and what to do.
+    pub fn why(&self) -> String {
+        self.expected().unwrap_or_else(|| self.why.borrow().clone())
+    }
+
+    /// What to do if this host asks no others, although a cluster has a member at its address. Only they know that it was one.
+    fn expected(&self) -> Option<String> {
+        let expected_by = self.expected_by.lock();
+        let (address, at) = expected_by.as_ref()?;
+        (at.elapsed() < EXPECTED_LASTS && *self.why.borrow() == ALONE).then(|| {
+            format!(
+                "the cluster of the host at {address} has a member at this host's address, but this host does not have that \
+                 member's data folder. Is the disk mounted, and is `data_dir` right? If the data is lost, run `telegraft cluster \
+                 replace` with the member's id on another host, and start this one with `--join {address}`. If that cluster \
+                 was given up, stop its remaining hosts before you create another one"
+            )
+        })
+    }
+}

@@ -1,0 +1,42 @@
+//! Starts the host's compiler, and drops the restored instances that calls no longer need.
+
+use std::time::Duration;
+
+use anyhow::Context as _;
+use telegraft_config::settings::Settings;
+use telegraft_server_base::process::{
+    beat,
+    faults::{Faults, spawn_task},
+    simulated::Simulated,
+};
+use telegraft_wasm::{Compiler, CompilerOptions, CompilerProcess};
+
+/// An instance is dropped after one to two of these intervals without a call.
+const INTERVAL: Duration = Duration::from_secs(10);
+
+/// Creates the compiler. Must be called within the runtime.
+pub fn start(settings: &Settings, faults: &Faults) -> anyhow::Result<Compiler> {
+    let process =
+        CompilerProcess::of_this_program(settings.machine.compile_memory_max, settings.machine.compile_time_max)
+            .context("cannot find this program, which compiles modules")?;
+    let compiler = Compiler::new(CompilerOptions {
+        cache_dir: settings.data_dir.join("modules"),
+        module_bytes_max: settings.machine.module_bytes_max,
+        process: Some(process),
+    })?;
+    spawn_task("idle instances", faults.clone(), drop_idle(compiler.clone()));
+    Ok(if Simulated::at_start().fresh_instances { compiler.without_restoring() } else { compiler })
+}
+
+async fn drop_idle(compiler: Compiler) {
+    loop {
+        beat::wait(INTERVAL).await;
+        let compiler = compiler.clone();
+        if compiler.restored_bytes() == 0 {
+            // Only counts of calls are left, so this needs no thread.
+            compiler.drop_idle_instances();
+        } else {
+            drop(tokio::task::spawn_blocking(move || compiler.drop_idle_instances()).await);
+        }
+    }
+}

@@ -1,0 +1,21 @@
+//! The modules of the cluster, as this host has them. `activations` decides which one a machine runs.
+//!
+//! | file | owns |
+//! |---|---|
+//! | `signature` | the format of signed modules |
+//! | `stored` | the modules in the directory |
+//! | `trials`, `readiness` | dry runs and rehearsals; the wait for all compilers before an activation |
+//! | `tried` | the module that is kept between dry runs on many machines |
+//! | `instances` | the compiler, and the end of idle instances |
+//! | `descriptors` | the definitions of the host's own services, and how they are served beside a module's |
+//! | `json`, `fields` | a module's messages to and from JSON; single fields of them |
+
+pub mod descriptors;
+pub mod fields;
+pub mod instances;
+pub mod json;
+pub mod readiness;
+pub mod signature;
+pub mod stored;
+pub mod trials;
+mod tried;

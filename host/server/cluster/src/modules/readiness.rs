@@ -1,0 +1,301 @@
+//! Waits until all hosts have compiled a module before it is activated. An activation that is applied before that
+//! blocks the machine until the compiler is done. So the host that is asked to activate first waits for the others,
+//! which compile in the background as soon as an upload is complete.
+
+use std::{
+    sync::Arc,
+    time::{Duration, Instant},
+};
+
+use bytes::Bytes;
+use telegraft_ports::Digest;
+use telegraft_proto::internal::ConditionRequest;
+use telegraft_raft::{Index, NodeId};
+use telegraft_server_base::process::backoff::Backoff;
+use telegraft_server_member::{calling::client::Call, host::state::HostState};
+use telegraft_server_replica::group::state::GroupState;
+use telegraft_wasm::Compiler;
+
+/// Longest interval at which the other hosts are asked. It is shorter at first: they often have the module already.
+const INTERVAL: Duration = Duration::from_millis(50);
+/// How long to wait for other hosts if the caller sets no timeout.
+const PATIENCE: Duration = Duration::from_secs(60);
+/// Maximum time to wait for other hosts, whatever the caller's timeout is.
+const PATIENCE_MAX: Duration = Duration::from_secs(600);
+
+/// Asks the other hosts whether they have compiled a module. Cheap to clone.
+#[derive(Clone)]
+pub struct Readiness {
+    host: Arc<HostState>,
+    group: Arc<GroupState>,
+    compiler: Compiler,
+}
+
+impl Readiness {
+    /// Creates the check. The first part of this file explains it.
+    pub fn new(host: Arc<HostState>, group: Arc<GroupState>, compiler: Compiler) -> Self {
+        Self { host, group, compiler }
+    }
+
+    /// Waits until neither this host nor any other that answers is still compiling the module, but at most half of the
+    /// caller's `timeout`.
+    pub async fn wait(&self, digest: Digest, timeout: Option<Duration>) {
+        let until = Instant::now() + timeout.map_or(PATIENCE, |timeout| timeout / 2).min(PATIENCE_MAX);
+        // The upload is complete at this index. A host that has applied it has begun to compile the module.
+        let applied = self.group.applied_index();
+        let mut pauses = Backoff::new(INTERVAL / 16, INTERVAL);
+        while Instant::now() < until {
+            let others = self.host.peer_ids().into_iter().map(|id| self.is_ready(id, digest, applied));
+            let others = futures::future::join_all(others).await;
+            if !self.compiler.is_compiling(&digest) && others.into_iter().all(|ready| ready) {
+                return;
+            }
+            tokio::time::sleep(pauses.pause()).await;
+        }
+        tracing::info!(%digest, "activating a module that a host may still be compiling");
+    }
+
+    /// Whether a host has applied `applied` and is not compiling the module. Also true if the host does not answer or
+    /// has halted, because then waiting is useless.
+    async fn is_ready(&self, id: NodeId, digest: Digest, applied: Index) -> bool {
+        let module = Bytes::copy_from_slice(&digest.0);
+        let request = ConditionRequest { group: self.group.id, module, ..ConditionRequest::default() };
+        let reply = Call::to(&self.host, id).condition(request).await.ok();
+        reply.is_none_or(|reply| reply.halted || (reply.module_ready && reply.applied_index >= applied))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::net::SocketAddr;
+
+    use telegraft_config::settings::Settings;
+    use telegraft_modules::CHAT;
+    use telegraft_proto::internal::{
+        AttemptsReply, AttemptsRequest, ConditionReply, DeliverReply, DeliverRequest, ForwardReply, ForwardRequest,
+        JoinReply, JoinRequest, MembersReply, MembersRequest, NeededModulesReply, NeededModulesRequest, RaftEnd,
+        RaftFrames, ReadReply, ReadRequest, RolloutTask, RolloutTaskReply, ServicesReply, ServicesRequest,
+        SnapshotChunk, SnapshotInfo, SnapshotRequest, StateForRequest, TransferReply, TransferRequest,
+        peer_server::{Peer, PeerServer},
+    };
+    use telegraft_wasm::CompilerOptions;
+    use tempfile::TempDir;
+    use tokio::{net::TcpListener, sync::watch};
+    use tonic::{
+        Request, Response, Status, Streaming,
+        transport::{Server, server::TcpIncoming},
+    };
+
+    use super::*;
+    use telegraft_server_member::calling::{dial::Callee, identity::channel};
+
+    /// The newest entry that the asking host has applied.
+    const APPLIED: Index = 10;
+    const WELL: ConditionReply = ConditionReply {
+        standing: None,
+        halted: false,
+        applied_index: APPLIED,
+        module_ready: true,
+        has_other_entry: false,
+        awaits_engine: false,
+    };
+    const COMPILING: ConditionReply = ConditionReply { module_ready: false, ..WELL };
+    const BEHIND: ConditionReply = ConditionReply { applied_index: APPLIED - 1, ..WELL };
+    const HALTED: ConditionReply = ConditionReply { halted: true, applied_index: 0, module_ready: false, ..WELL };
+
+    /// Time limit for actions that a host takes at once.
+    const SOON: Duration = Duration::from_secs(20);
+    /// A timeout that no test reaches.
+    const LONG: Option<Duration> = Some(Duration::from_secs(600));
+
+    /// How the other host answers when it is asked for its condition.
+    #[derive(Clone)]
+    enum Answer {
+        Is(ConditionReply),
+        Fails,
+        /// The host accepts the question and never answers.
+        Hangs,
+    }
+
+    /// The peer service of another host, which gives a fixed answer.
+    #[derive(Clone)]
+    struct Other {
+        address: SocketAddr,
+        answer: watch::Sender<Answer>,
+        /// The module in the newest question, and the number of questions.
+        asked: watch::Sender<(Bytes, u64)>,
+    }
+
+    impl Other {
+        async fn start(answer: Answer) -> Self {
+            let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+            let address = listener.local_addr().unwrap();
+            let other = Self { address, answer: watch::Sender::new(answer), asked: watch::Sender::default() };
+            let server = Server::builder().add_service(PeerServer::new(other.clone()));
+            tokio::spawn(server.serve_with_incoming(TcpIncoming::from(listener)));
+            other
+        }
+
+        /// Waits until the host was asked this many times.
+        async fn until_asked(&self, times: u64) {
+            let mut asked = self.asked.subscribe();
+            let asked = tokio::time::timeout(SOON, asked.wait_for(|(_, so_far)| *so_far >= times)).await;
+            assert!(asked.is_ok_and(|asked| asked.is_ok()), "asked only {} times", self.asked.borrow().1);
+        }
+    }
+
+    #[tonic::async_trait]
+    impl Peer for Other {
+        async fn condition(&self, request: Request<ConditionRequest>) -> Result<Response<ConditionReply>, Status> {
+            self.asked.send_modify(|(module, times)| {
+                *module = request.into_inner().module;
+                *times += 1;
+            });
+            let answer = self.answer.borrow().clone();
+            match answer {
+                Answer::Is(reply) => Ok(Response::new(reply)),
+                Answer::Fails => Err(Status::unavailable("this host is stopping")),
+                Answer::Hangs => std::future::pending().await,
+            }
+        }
+
+        async fn raft(&self, _: Request<Streaming<RaftFrames>>) -> Result<Response<RaftEnd>, Status> {
+            Err(Status::unimplemented("not asked for"))
+        }
+
+        type ForwardStream = tokio_stream::Empty<Result<ForwardReply, Status>>;
+
+        async fn forward(
+            &self,
+            _: Request<Streaming<ForwardRequest>>,
+        ) -> Result<Response<Self::ForwardStream>, Status> {
+            Err(Status::unimplemented("not asked for"))
+        }
+
+        async fn transfer(&self, _: Request<TransferRequest>) -> Result<Response<TransferReply>, Status> {
+            Err(Status::unimplemented("not asked for"))
+        }
+
+        type SnapshotStream = tokio_stream::Empty<Result<SnapshotChunk, Status>>;
+
+        async fn snapshot(&self, _: Request<SnapshotRequest>) -> Result<Response<Self::SnapshotStream>, Status> {
+            Err(Status::unimplemented("not asked for"))
+        }
+
+        async fn members(&self, _: Request<MembersRequest>) -> Result<Response<MembersReply>, Status> {
+            Err(Status::unimplemented("not asked for"))
+        }
+
+        async fn state_for(&self, _: Request<StateForRequest>) -> Result<Response<SnapshotInfo>, Status> {
+            Err(Status::unimplemented("not asked for"))
+        }
+
+        async fn read(&self, _: Request<ReadRequest>) -> Result<Response<ReadReply>, Status> {
+            Err(Status::unimplemented("not asked for"))
+        }
+
+        async fn needed_modules(
+            &self,
+            _: Request<NeededModulesRequest>,
+        ) -> Result<Response<NeededModulesReply>, Status> {
+            Err(Status::unimplemented("not asked for"))
+        }
+
+        async fn rollout(&self, _: Request<RolloutTask>) -> Result<Response<RolloutTaskReply>, Status> {
+            Err(Status::unimplemented("not asked for"))
+        }
+
+        async fn services(&self, _: Request<ServicesRequest>) -> Result<Response<ServicesReply>, Status> {
+            Err(Status::unimplemented("not asked for"))
+        }
+
+        async fn deliver(&self, _: Request<DeliverRequest>) -> Result<Response<DeliverReply>, Status> {
+            Err(Status::unimplemented("not asked for"))
+        }
+
+        async fn attempts(&self, _: Request<AttemptsRequest>) -> Result<Response<AttemptsReply>, Status> {
+            Err(Status::unimplemented("not asked for"))
+        }
+
+        async fn join(&self, _: Request<JoinRequest>) -> Result<Response<JoinReply>, Status> {
+            Err(Status::unimplemented("not asked for"))
+        }
+    }
+
+    /// The check of a host in a cluster with others at these addresses.
+    fn readiness(others: &[SocketAddr]) -> (Readiness, TempDir) {
+        let folder = tempfile::tempdir().unwrap();
+        let compiler = Compiler::new(CompilerOptions::new(folder.path())).unwrap();
+        let host = HostState::alone(Settings::default());
+        for (id, address) in (2..).zip(others) {
+            host.peers.add(id, channel(&address.to_string(), Callee::member(&host, id)).unwrap());
+        }
+        (Readiness::new(host, GroupState::new(1, APPLIED), compiler), folder)
+    }
+
+    fn digest() -> Digest {
+        Digest::of(b"a module")
+    }
+
+    #[tokio::test]
+    async fn one_host_that_compiles_or_has_not_come_so_far_is_waited_for_until_it_has() {
+        for not_yet in [COMPILING, BEHIND] {
+            let ready = Other::start(Answer::Is(WELL)).await;
+            let late = Other::start(Answer::Is(not_yet.clone())).await;
+            let (readiness, _folder) = readiness(&[ready.address, late.address]);
+            let waiting = tokio::spawn(async move { readiness.wait(digest(), LONG).await });
+            late.until_asked(3).await;
+            assert!(!waiting.is_finished(), "{not_yet:?} was not waited for");
+            assert_eq!(late.asked.borrow().0, digest().0[..], "asked about another module");
+            late.answer.send_replace(Answer::Is(WELL));
+            tokio::time::timeout(SOON, waiting).await.expect("it waits for no one").expect("a panic");
+        }
+    }
+
+    #[tokio::test]
+    async fn this_host_is_waited_for_while_it_compiles() {
+        let (readiness, _folder) = readiness(&[]);
+        // Compile the same module under other digests, made by adding an empty section, until the compiler is seen at
+        // work.
+        for name in b'a'..=b'z' {
+            let bytes = [CHAT, &[0, 2, 1, name]].concat();
+            let (compiler, module) = (readiness.compiler.clone(), Digest::of(&bytes));
+            let compiling = std::thread::spawn(move || compiler.inspect(&bytes).map(drop));
+            while !readiness.compiler.is_compiling(&module) && !compiling.is_finished() {
+                std::thread::yield_now();
+            }
+            let seen = readiness.compiler.is_compiling(&module);
+            readiness.wait(module, LONG).await;
+            assert!(!readiness.compiler.is_compiling(&module), "it was not waited for");
+            compiling.join().expect("a panic").expect("the chat is a module");
+            if seen {
+                return;
+            }
+        }
+        panic!("the compiler was never seen at work");
+    }
+
+    #[tokio::test]
+    async fn a_host_that_has_halted_or_does_not_answer_is_not_waited_for() {
+        let halted = Other::start(Answer::Is(HALTED)).await;
+        let stopping = Other::start(Answer::Fails).await;
+        let silent = Other::start(Answer::Hangs).await;
+        let nobody = TcpListener::bind("127.0.0.1:0").await.unwrap().local_addr().unwrap();
+        for other in [halted.address, stopping.address, silent.address, nobody] {
+            let (readiness, _folder) = readiness(&[other]);
+            let waited = tokio::time::timeout(SOON, readiness.wait(digest(), LONG)).await;
+            assert!(waited.is_ok(), "host {other} is waited for");
+        }
+        assert!([&halted, &stopping, &silent].into_iter().all(|other| other.asked.borrow().1 > 0), "nobody was asked");
+    }
+
+    #[tokio::test]
+    async fn patience_ends_with_half_of_the_callers_time() {
+        let other = Other::start(Answer::Is(COMPILING)).await;
+        let (readiness, _folder) = readiness(&[other.address]);
+        let begun = Instant::now();
+        let time = Duration::from_secs(4);
+        readiness.wait(digest(), Some(time)).await;
+        assert!((time / 2..time).contains(&begun.elapsed()), "{:?}", begun.elapsed());
+    }
+}

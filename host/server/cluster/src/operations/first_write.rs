@@ -1,0 +1,162 @@
+//! Creates a machine for the first write to its name, where a template allows that. Owns which writes may: only those that
+//! the template's module could take, from a caller with the permission. The directory checks the quota, and makes one machine
+//! of several such requests.
+
+use std::{
+    sync::Arc,
+    time::{Duration, Instant},
+};
+
+use prost_reflect::DynamicMessage;
+use telegraft_directory::{Permission, bad_name, has_replica};
+use telegraft_proto::internal::{Actor, Call, ClusterModule, CreateMachine, MachineRecord, directory_command::Body};
+use telegraft_server_access::who::Who;
+use telegraft_server_base::refusal::{Applied, Cause, Refusal};
+use telegraft_wasm::Service;
+use tokio::task::spawn_blocking;
+use tonic::Code;
+
+use crate::{activations::cluster::digest_of, machines::Machines, modules::json::check_maps};
+
+/// Pause before the directory is asked again, after its leader has changed.
+const PAUSE: Duration = Duration::from_millis(20);
+
+/// What is known of a machine that a first write would create.
+pub struct Awaited {
+    /// The module of its template.
+    pub module: ClusterModule,
+    /// The module's services.
+    pub service: Arc<Service>,
+}
+
+impl Awaited {
+    /// Refuses a call that is no write of the module, or whose payload is not the method's request.
+    async fn check(&self, Call { method, payload }: &Call) -> Result<(), Refusal> {
+        if self.service.bytes.is_empty() {
+            return Ok(());
+        }
+        let Some(declared) = self.service.method(method) else {
+            let message =
+                format!("the module `{}` of the machine's template has no method `{method}`", self.module.name);
+            return Err(Refusal::new(Cause::NotServed, message));
+        };
+        if declared.query {
+            return Err(Refusal::bad_call(format!("`{method}` is a read, and only a write creates a machine")));
+        }
+        let pool = &self.service.pool;
+        let Some(input) = pool.get_message_by_name(&declared.input).filter(|_| check_maps(pool).is_ok()) else {
+            return Ok(());
+        };
+        let payload = payload.clone();
+        let decoded = spawn_blocking(move || DynamicMessage::decode(input, payload).map(drop)).await;
+        let decoded = decoded.map_err(|e| Refusal::panicked("the check of a first write", e))?;
+        decoded.map_err(|e| Refusal::bad_call(format!("the payload is no `{}`", declared.input)).caused_by(e))
+    }
+}
+
+impl Machines {
+    /// Describes a machine that does not exist, if a first write would create it. Cheap for one that this host knows.
+    ///
+    /// # Errors
+    ///
+    /// Fails if this host cannot describe the template's module.
+    pub async fn awaited(&self, name: &str) -> Result<Option<Awaited>, Refusal> {
+        let host = &self.shared.host;
+        let directory = host.directory.current();
+        if directory.machine(name).is_some() || directory.templates.is_empty() || bad_name(name).is_some() {
+            return Ok(None);
+        }
+        let directory = self.directory_with(name).await;
+        // Another first write may have just created it on other hosts, to which this call can no longer be forwarded.
+        let is_new_elsewhere = |record: &Arc<MachineRecord>| record.takes_module && !has_replica(record, host.id());
+        if directory.creating_template(name).is_none() || !directory.machine(name).is_none_or(is_new_elsewhere) {
+            return Ok(None);
+        }
+        Box::pin(self.of_template(name)).await
+    }
+
+    /// The module that templates give a new machine with this name, with its services.
+    ///
+    /// # Errors
+    ///
+    /// Fails if this host cannot describe the module.
+    pub async fn of_template(&self, name: &str) -> Result<Option<Awaited>, Refusal> {
+        let Some(module) = self.shared.host.directory.current().template_module(name).cloned() else { return Ok(None) };
+        let service = self.template_services.of(digest_of(&module)?, &self.compiler, self.module_files()).await?;
+        Ok(Some(Awaited { module, service }))
+    }
+
+    /// Refuses a caller whose write would not create the missing machine `name`. `unknown` is the refusal of a call to it.
+    ///
+    /// # Errors
+    ///
+    /// Returns `unknown`, with a hint if only the permission is missing.
+    pub fn permit_first_write(&self, who: &Who, name: &str, unknown: Refusal) -> Result<(), Refusal> {
+        let host = &self.shared.host;
+        let creates =
+            unknown.cause == Cause::NoSuchTarget && host.directory.current().creating_template(name).is_some();
+        if !creates || !who.may(host, Permission::Write, name) {
+            return Err(unknown);
+        }
+        if who.may(host, Permission::Create, name) {
+            return Ok(());
+        }
+        let message =
+            format!("{}, and a write creates it only for a caller with the permission `create`", unknown.message);
+        Err(Refusal { message, ..unknown })
+    }
+
+    /// Creates a machine for a permitted caller's `call`, unless it exists by now. Returns when this host knows of it.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the call is invalid, or if the directory refuses. The call has not been applied in any case.
+    pub async fn create_by_write(
+        &self,
+        who: &Who,
+        name: &str,
+        call: &Call,
+        deadline: Instant,
+    ) -> Result<MachineRecord, Refusal> {
+        let host = &self.shared.host;
+        let awaited = self.of_template(name).await?;
+        awaited.ok_or_else(|| host.unknown_machine(name))?.check(call).await?;
+        let directory = host.directory.current();
+        if directory.machine(name).is_none() {
+            // Writes beyond the quota must not fill the directory's log.
+            directory.check_first_write(name).map_err(|rejection| for_writer(Refusal::rejected(rejection)))?;
+        }
+        let create =
+            CreateMachine { name: name.to_owned(), down: host.suspects(), by_write: true, ..CreateMachine::default() };
+        // An open host does not note where anonymous writes come from, and an empty actor would stand for a host.
+        let unknown = || Actor { address: "unknown".to_owned(), ..Actor::default() };
+        let actor = who.actor().map(|actor| if actor == Actor::default() { unknown() } else { actor });
+        let created: MachineRecord = loop {
+            match self.ask_directory(actor.clone(), Body::CreateMachine(create.clone()), deadline).await {
+                Err(refusal) if refusal.cause == Cause::LeaderChanged && Instant::now() + PAUSE < deadline => {
+                    tokio::time::sleep(PAUSE).await;
+                }
+                answer => break answer.map_err(for_writer)?,
+            }
+        };
+        if !host.directory.until(deadline, |state| state.last_group >= created.group).await {
+            return Err(Refusal::new(Cause::NotCaughtUp, "this host does not know the new machine yet: try again"));
+        }
+        Ok(created)
+    }
+}
+
+/// A refusal by the directory, without what a client would take for its machine's index, leader or outcome.
+fn for_writer(refusal: Refusal) -> Refusal {
+    let cause = match refusal.cause {
+        Cause::Rejected(Code::ResourceExhausted) => Cause::QuotaUsed,
+        Cause::Rejected(Code::NotFound) => Cause::NoSuchTarget,
+        Cause::Rejected(_) => Cause::BadCall,
+        other => {
+            let message = "the machine could not be created now, so the write was not applied";
+            let failed = Refusal::new(other, format!("{message} (the cluster's directory: {})", refusal.message));
+            return Refusal { retry_ms: refusal.retry_ms, applied: Applied::No, ..failed };
+        }
+    };
+    Refusal::new(cause, refusal.message)
+}

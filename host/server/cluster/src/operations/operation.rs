@@ -1,0 +1,314 @@
+//! Creates, restores, renames and drops machines. Owns the steps around the directory's command: what is checked before, what
+//! a client may rely on when it has the answer, and what continues if the client leaves.
+
+use std::{
+    sync::Arc,
+    time::{Duration, Instant},
+};
+
+use futures::Stream;
+use telegraft_directory::{Permission, TEMPLATES_LEVEL, has_replica};
+use telegraft_proto::{
+    internal::{
+        CreateMachine, DropMachine, MachineRecord, RenameMachine, begin_sealing::Change as Unnaming,
+        directory_command::Body as Change,
+    },
+    v1::{
+        self, AwaitSettings, DescribeModule, RestoreMachine, modules_client::ModulesClient,
+        settings_client::SettingsClient,
+    },
+};
+use telegraft_server_access::who::Who;
+use telegraft_server_base::refusal::{Applied, Cause, Refusal};
+use telegraft_server_member::{
+    calling::{identity::introduced, refusals},
+    host::state::HostState,
+};
+use telegraft_server_replica::Replica;
+use tonic::Code;
+
+use super::replacing;
+use crate::{
+    activations::changes::{check_restored_module, store_in_directory},
+    levels::check_level,
+    machines::{
+        Machines, beginning::Beginning, inheritance::until_inherited, named::until_record, rebuild::COPY_TIME_MAX,
+        restores::Restored, sealing,
+    },
+};
+
+/// Interval at which a host checks whether a machine that was just created runs on it.
+const PAUSE: Duration = Duration::from_millis(10);
+/// How long a creation waits for the new machine's first leader. The machine exists without one too.
+const ELECTION_PATIENCE: Duration = Duration::from_secs(2);
+/// How long a restoration waits until the machine takes writes, if the client can follow that in the list.
+const COPIES_PATIENCE: Duration = Duration::from_secs(5);
+
+/// One request that changes the cluster's machines. Its caller has the permissions for it.
+pub struct Operation {
+    /// The machines that run on this host.
+    pub machines: Arc<Machines>,
+    /// The caller.
+    pub who: Who,
+    /// The caller's time limit, which each step gets anew.
+    pub timeout: Option<Duration>,
+}
+
+/// Refuses to restore a machine as `name`, before its backup is received.
+fn check_restore(host: &HostState, name: &str) -> Result<(), Refusal> {
+    let directory = host.directory.current();
+    if !directory.active().any(|active| active.id == host.id()) {
+        let message = "this host is draining, and gets no new replicas: restore through another one";
+        return Err(Refusal::new(Cause::NotChanged, message));
+    }
+    if name.is_empty() {
+        return Err(Refusal::bad_call("the request has no name for the new machine"));
+    }
+    if directory.machine(name).is_some() {
+        return Err(Refusal::new(Cause::NotChanged, format!("the machine {name:?} already exists: name another one")));
+    }
+    Ok(())
+}
+
+impl Operation {
+    /// Creates a machine, with the module, the limits and the own settings of the machine `from` unless that is empty.
+    /// Otherwise it gets what its templates have.
+    pub async fn create(&self, asked: v1::CreateMachine) -> Result<MachineRecord, Refusal> {
+        let v1::CreateMachine { name, replicas, from, own_module } = asked;
+        let (host, timeout) = (&self.machines.shared.host, self.timeout);
+        // Read this first, so that nothing is created if the other machine does not exist.
+        let copied = if from.is_empty() {
+            None
+        } else {
+            Some(Beginning::of(&self.machines.named(&from).await?.machine, &name)?)
+        };
+        let own_module = (own_module || copied.is_some()) && host.directory.current().level >= TEMPLATES_LEVEL;
+        let create = CreateMachine { name, replicas, down: host.suspects(), own_module, ..CreateMachine::default() };
+        let created = self.change(Change::CreateMachine(create)).await?;
+        self.until_known(created.group).await;
+        // Until its first turn, the replica would be taken for one that does not vote.
+        self.until_it_runs(&created, timeout, |replica| !replica.group.members().voters.is_empty()).await;
+        // Otherwise a client could create machines faster than they elect their leaders.
+        let patience = timeout.map_or(ELECTION_PATIENCE, |timeout| ELECTION_PATIENCE.min(timeout / 2));
+        self.until_it_runs(&created, Some(patience), |replica| replica.group.leader() != 0).await;
+        let has_template = created.takes_module || host.directory.current().template_limits(&created.name).is_some();
+        let (setup, done) = match (copied, Beginning::of_cluster(host)) {
+            (Some(copied), _) => (format!("like {from}"), copied.apply(&self.machines, &created.name, timeout).await),
+            _ if has_template => {
+                ("by its template".to_owned(), until_followed(&self.machines, &created, timeout).await)
+            }
+            (None, Some(defaults)) => {
+                ("with the default limits".to_owned(), defaults.apply(&self.machines, &created.name, timeout).await)
+            }
+            (None, None) => return Ok(created),
+        };
+        if let Err(refusal) = done {
+            // Another client may already have written to it, so it is not dropped here.
+            let (name, why) = (&created.name, &refusal.message);
+            let message = format!("the machine {name} was created, but it could not be set up {setup}: {why}");
+            return Err(Refusal { message, applied: Applied::Unknown, ..refusal });
+        }
+        Ok(created)
+    }
+
+    /// Receives a backup, and creates a machine with its state.
+    pub async fn restore<E: From<Refusal>>(
+        self,
+        first: RestoreMachine,
+        rest: impl Stream<Item = Result<RestoreMachine, E>> + Unpin,
+    ) -> Result<MachineRecord, E> {
+        let (host, RestoreMachine { name, replicas, data, replaced_index, hold_alarms }) =
+            (&self.machines.shared.host, first);
+        check_restore(host, &name)?;
+        if hold_alarms {
+            // A leader of an earlier release would fire them.
+            check_level(self.machines.current_directory(self.deadline()).await?.level, "a restore that holds alarms")?;
+        }
+        let restored = Restored::receive(host, (data, replaced_index), rest).await?;
+        let alarm_hold = if hold_alarms { Some(restored.released_origin().await?) } else { None };
+        // If the client leaves now, this ends all the same: a machine may have been created, and need the files.
+        let created = tokio::spawn(async move { self.create_restored(restored, name, replicas, alarm_hold).await });
+        Ok(created.await.map_err(|e| Refusal::defect("the restoration panicked").caused_by(e))??)
+    }
+
+    async fn create_restored(
+        &self,
+        restored: Restored,
+        name: String,
+        replicas: u32,
+        alarm_hold: Option<u64>,
+    ) -> Result<MachineRecord, Refusal> {
+        let (host, timeout) = (&self.machines.shared.host, self.timeout);
+        let unreadable = |e: std::io::Error| Refusal::defect("a module of the backup cannot be read").caused_by(e);
+        for (digest, file) in &restored.modules {
+            let bytes = tokio::fs::read(file).await.map_err(unreadable)?;
+            let bytes = bytes::Bytes::from(bytes);
+            check_restored_module(host, &self.machines.compiler, &bytes).await?;
+            store_in_directory(host, &self.machines.directory.writes, digest, bytes, timeout).await?;
+            let _ = host.directory.subscribe().wait_for(|state| state.offers_module(digest)).await;
+            tokio::fs::remove_file(file).await.map_err(unreadable)?;
+        }
+        let (machines, folder) = (self.machines.clone(), restored.folder().to_owned());
+        let check = move || telegraft_machine::check_folder(&machines.compiler, &*machines.modules, &folder);
+        let checked = tokio::task::spawn_blocking(check).await;
+        let checked = checked.map_err(|e| Refusal::defect("the check of the backup panicked").caused_by(e))?;
+        if checked.map_err(|e| Refusal::bad_call("this host cannot run the machine in the backup").caused_by(e))? {
+            // Hosts of an earlier release would have other digests, and halt at a change of these tables.
+            let level = self.machines.current_directory(self.deadline()).await?.level;
+            check_level(level, "a backup of a machine with settings, calls or imports")?;
+        }
+        let (founder, down) = (host.id(), host.suspects());
+        let create = CreateMachine {
+            name,
+            replicas,
+            founder,
+            restored: restored.name(),
+            down,
+            alarm_hold,
+            ..CreateMachine::default()
+        };
+        // Even if this host stops now, the machine may be created, and need the files.
+        let folder = restored.keep();
+        let created = self.change(Change::CreateMachine(create)).await;
+        if created.as_ref().is_err_and(|refusal| refusal.applied == Applied::No) {
+            let _ = tokio::fs::remove_dir_all(folder).await;
+        }
+        let created = created?;
+        // It begins as a group of one, which elects itself.
+        self.until_it_runs(&created, timeout, |replica| replica.group.leader() != 0).await;
+        let can_follow = self.who.may(host, Permission::Inspect, &created.name);
+        let patience = if can_follow { COPIES_PATIENCE } else { COPY_TIME_MAX };
+        let patience = timeout.map_or(patience, |timeout| patience.min(timeout / 4));
+        until_record(host, created.group, patience, |record| !record.awaits_copies).await;
+        Ok(host.directory.current().machines.get(&created.group).map_or(created, |now| MachineRecord::clone(now)))
+    }
+
+    /// Drops or renames a machine, after those that lose their names are sealed. Returns the record of a renamed one, and
+    /// warnings for people.
+    pub async fn unname(self, change: Unnaming, force: bool) -> Result<(MachineRecord, Option<String>), Refusal> {
+        let command = |change, sealed| match change {
+            Unnaming::Drop(dropped) => Change::DropMachine(DropMachine { sealed, ..dropped }),
+            Unnaming::Rename(rename) => Change::RenameMachine(RenameMachine { sealed, ..rename }),
+        };
+        // If the client leaves, this ends all the same: a sealed machine serves nobody.
+        let work = async move {
+            let sealed = match self.machines.seal(change.clone(), force, self.deadline()).await {
+                Ok(sealed) => sealed,
+                Err(refusal) => return Err(self.explain(refusal, &command(change, None)).await),
+            };
+            let changed = self.change(command(change, sealed.fences.clone())).await;
+            if let Some(sealed) = sealed.fences.filter(|_| changed.as_ref().is_err_and(|e| e.applied == Applied::No)) {
+                tokio::spawn(async move { sealing::undo(&self.machines.directory.writes, sealed.fences).await });
+            }
+            Ok((changed?, sealed.warning))
+        };
+        tokio::spawn(work).await.map_err(|e| Refusal::defect("the change panicked").caused_by(e))?
+    }
+
+    /// The name of the machine that a change would drop, if any. Call this before [`Self::unname`].
+    ///
+    /// # Errors
+    ///
+    /// Fails if the change replaces a machine by one that cannot take its place yet.
+    pub async fn check_unnaming(&self, change: &Unnaming) -> Result<Option<String>, Refusal> {
+        Ok(match change {
+            Unnaming::Drop(dropped) => Some(dropped.name.clone()),
+            Unnaming::Rename(rename) if rename.replace => {
+                replacing::check(&self.machines, &rename.name).await?;
+                (rename.to != rename.name).then(|| rename.to.clone())
+            }
+            Unnaming::Rename(_) => None,
+        })
+    }
+
+    fn deadline(&self) -> Instant {
+        self.machines.directory.writes.deadline(self.timeout)
+    }
+
+    /// Has the directory change a machine. Returns the machine's record; it is empty if the reply has none.
+    async fn change(&self, body: Change) -> Result<MachineRecord, Refusal> {
+        match self.machines.ask_directory(self.who.actor(), body.clone(), self.deadline()).await {
+            Ok(record) => Ok(record),
+            Err(refusal) => Err(self.explain(refusal, &body).await),
+        }
+    }
+
+    /// Adds to the directory's refusal of a change who has got there first.
+    async fn explain(&self, refusal: Refusal, change: &Change) -> Refusal {
+        let host = &self.machines.shared.host;
+        // The name that must exist, and the one that must not.
+        let (old, new) = match change {
+            Change::CreateMachine(create) => ("", &*create.name),
+            Change::DropMachine(dropped) => (&*dropped.name, ""),
+            Change::RenameMachine(rename) => (&*rename.name, &*rename.to),
+            _ => Default::default(),
+        };
+        match refusal.cause.code() {
+            Code::NotFound if !old.is_empty() => match self.changer(old).await {
+                Some(changer) => Refusal { message: format!("there is no machine {old}: {changer}"), ..refusal },
+                // The directory suggests names which the caller may not know.
+                None if host.settings.access.required => host.unknown_machine(old),
+                None => refusal,
+            },
+            Code::AlreadyExists => match self.changer(new).await {
+                Some(changer) => Refusal { message: format!("{}: {changer}", refusal.message), ..refusal },
+                None => refusal,
+            },
+            _ => refusal,
+        }
+    }
+
+    /// Says who has last changed a machine, if the caller may read the audit log.
+    async fn changer(&self, name: &str) -> Option<String> {
+        if !self.who.may_everywhere(&self.machines.shared.host, Permission::Audit) {
+            return None;
+        }
+        self.machines.current_directory(self.deadline()).await.ok()?.who_changed(name)
+    }
+
+    /// Waits until this host knows of a new machine, for which the client may send its next call.
+    async fn until_known(&self, group: u64) {
+        self.machines.shared.host.directory.until(self.deadline(), |state| state.machines.contains_key(&group)).await;
+    }
+
+    /// Waits until a new machine runs on this host, to which the client may send its next call. Does not wait for one that is
+    /// on other hosts.
+    async fn until_it_runs(
+        &self,
+        created: &MachineRecord,
+        timeout: Option<Duration>,
+        ready: impl Fn(&Replica) -> bool,
+    ) {
+        let deadline = self.machines.directory.writes.deadline(timeout);
+        let here = has_replica(created, self.machines.shared.host.id());
+        while here
+            && !self.machines.replica(created.group).is_some_and(|replica| ready(&replica))
+            && Instant::now() < deadline
+        {
+            tokio::time::sleep(PAUSE).await;
+        }
+    }
+}
+
+/// Waits until a machine that was just created has what its templates give it, wherever it runs.
+async fn until_followed(
+    machines: &Machines,
+    created: &MachineRecord,
+    timeout: Option<Duration>,
+) -> Result<(), Refusal> {
+    let (host, machine) = (&machines.shared().host, created.name.clone());
+    let Some(peer) = machines.elsewhere(&machine, false) else {
+        let (machine, deadline) =
+            (machines.named_for_calls(&machine).await?, machines.directory.writes.deadline(timeout));
+        until_inherited(host, &machine.group, &machine.reader, deadline).await?;
+        return machine.until_set_up(deadline).await;
+    };
+    let waited = if created.takes_module {
+        let request = introduced(host, DescribeModule { machine }, timeout);
+        ModulesClient::new(peer.channel.clone()).max_decoding_message_size(usize::MAX).describe(request).await.map(drop)
+    } else {
+        let request = introduced(host, AwaitSettings { machine, version: 0 }, timeout);
+        SettingsClient::new(peer.channel.clone()).wait(request).await.map(drop)
+    };
+    waited.map_err(|status| refusals::for_client(&status))
+}

@@ -1,0 +1,118 @@
+//! Gives the free pages of this host's replica back to the disk, while it serves. Owns when that may run, the pause of the
+//! machine, and the new snapshot afterwards. [`Trial::shrink`] makes the copy.
+
+use std::{
+    path::Path,
+    sync::Arc,
+    thread,
+    time::{Duration, Instant},
+};
+
+use telegraft_machine::trial::{Trial, TrialError, file_bytes};
+use telegraft_ports::Cancellation;
+use telegraft_proto::v1::{MachineFiles, ShrunkMachine};
+use telegraft_raft::Index;
+use telegraft_server_base::{
+    refusal::{Cause, Refusal},
+    telemetry::histogram::micros,
+};
+use tokio::{runtime::Handle, task::spawn_blocking, time::timeout};
+
+use crate::{
+    levels::check_level,
+    machines::{Machine, Machines, named::Named},
+    modules::trials::CancelOnDrop,
+    snapshots::take,
+};
+
+/// How long to wait for the machine to pause. It does so after the entry that it is applying.
+const PAUSE_PATIENCE: Duration = Duration::from_secs(5);
+/// The waits before the attempts to replace the database, in milliseconds. A long read makes one fail, and each pauses the
+/// machine for a moment. The host takes no snapshots meanwhile.
+const WAITS_MS: [u64; 7] = [0, 250, 1_000, 2_000, 4_000, 8_000, 16_000];
+
+/// Shrinks this host's replica. It has every write that was acknowledged before, so their deleted rows are gone from its files.
+///
+/// # Errors
+///
+/// If the replica does not run, the disk has no room for the copy, or the database stays in use. Nothing is lost then.
+pub async fn shrink(machines: &Arc<Machines>, machine: Named, deadline: Instant) -> Result<ShrunkMachine, Refusal> {
+    // Hosts of lower levels charge for the number of a table's pages.
+    check_level(machine.host.directory.current().level, "shrinking a machine")?;
+    machine.check_not_halted()?;
+    machine.until_current(deadline).await?;
+    let (folder, slot) = machines.trial_room.enter_soon().await?;
+    // So the log keeps the entries that the copy needs.
+    let turn = machines.snapshot_turn().await;
+    machine.group.status.check_sound()?;
+    let (machines, gone, runtime) = (machines.clone(), Cancellation::default(), Handle::current());
+    let _caller = CancelOnDrop(gone.clone());
+    let run = move || {
+        let (_slot, _turn, begun, before) = (slot, turn, Instant::now(), files_of(&machine));
+        let (index, pause) = replace(&machines, &machine, folder.path(), &gone)?;
+        let no_snapshot =
+            || Refusal::new(Cause::ReadFailed, "the database is shrunk, but not its snapshots: try again");
+        if !runtime.block_on(take::replace_all(&machines, &machine)).map_err(|fault| no_snapshot().caused_by(fault))? {
+            return Err(no_snapshot());
+        }
+        let (after, pause_us) = (files_of(&machine), micros(pause));
+        let (from_bytes, to_bytes) = (before.database_bytes, after.database_bytes);
+        tracing::info!(group = machine.group.id, index, from_bytes, to_bytes, pause_us, "the machine was shrunk");
+        let (host_id, duration_ms) = (machine.host.id(), micros(begun.elapsed()) / 1_000);
+        Ok(ShrunkMachine { host_id, index, before: Some(before), after: Some(after), pause_us, duration_ms })
+    };
+    spawn_blocking(run).await.map_err(|error| Refusal::panicked("shrinking the machine", error))?
+}
+
+/// Replaces the database by a small copy. Returns their index, and the longest pause of the machine.
+fn replace(
+    machines: &Machines,
+    machine: &Named,
+    folder: &Path,
+    gone: &Cancellation,
+) -> Result<(Index, Duration), Refusal> {
+    let (host, group) = (&machine.host, &machine.group);
+    let stop = &|| gone.is_canceled() || host.leading.is_stopping();
+    let trial = Trial { compiler: &machines.compiler, live: &machine.reader, folder, stop };
+    let (mut copy, mut longest) = (trial.shrink(host.left_by_copies()).map_err(refused)?, Duration::ZERO);
+    for wait in WAITS_MS {
+        thread::sleep(Duration::from_millis(wait));
+        if stop() {
+            return Err(refused(TrialError::Stopped));
+        }
+        copy.catch_up(&trial, &*machine.log).map_err(refused)?;
+        let begun = Instant::now();
+        let paused = Handle::current().block_on(async { timeout(PAUSE_PATIENCE, group.files.pause()).await });
+        group.status.check_sound()?;
+        machine.check_not_halted()?;
+        let Ok(Some(paused)) = paused else { continue };
+        let replaced = copy.replace(&trial, &*machine.log);
+        drop(paused);
+        longest = longest.max(begun.elapsed());
+        if let Some(replaced) = replaced.map_err(refused)? {
+            return Ok((replaced.index, longest));
+        }
+    }
+    let message = "the machine was not shrunk, because its database stayed in use: by a long read such as an export, by a \
+                   migration, or by another process. Try again when that has ended";
+    Err(Refusal::new(Cause::NotChanged, message))
+}
+
+fn refused(error: TrialError) -> Refusal {
+    match error {
+        TrialError::Stopped => {
+            let message =
+                "the machine was not shrunk, because this host is stopping or has replaced its data: try again";
+            Refusal::new(Cause::NotChanged, message)
+        }
+        error => Refusal::new(Cause::NotChanged, "the machine was not shrunk, and nothing is lost").caused_by(error),
+    }
+}
+
+fn files_of(machine: &Machine) -> MachineFiles {
+    let (database_bytes, kept_bytes) = file_bytes(&machine.reader);
+    let snapshots = machine.snapshots.list().unwrap_or_default();
+    // The other files are links to the kept states.
+    let snapshot_bytes = snapshots.iter().filter_map(|info| info.files.first()).map(|file| file.bytes).sum();
+    MachineFiles { database_bytes, kept_bytes, snapshot_bytes }
+}

@@ -1,0 +1,212 @@
+//! The requests of operators: who has made one, its time limit, and its record in the audit log.
+//!
+//! The directory has the audit log, and records its own changes. An action on a machine changes another group, so its record is
+//! written first and its outcome afterwards: no action takes effect without a record.
+
+use std::{
+    collections::BTreeSet,
+    time::{Duration, Instant},
+};
+
+use bytes::Bytes;
+use prost::Message as _;
+use telegraft_directory::{
+    DONE, MAIN_NAME, Permission, REPAIR_LEVEL, ROTATION_LEVEL, RULES_LEVEL, TEMPLATES_LEVEL, command, command_by,
+};
+use telegraft_ports::{chain, cut};
+use telegraft_proto::{
+    internal::{
+        AccessKind, AccessRecord, Actor, AuditRecord, BeginAction, ChangeRules, EndAction, RotateToken,
+        directory_command::Body,
+    },
+    v1::{NewToken, TokenRotation},
+};
+use telegraft_raft::Index;
+use telegraft_server_access::{
+    credentials::{hash, new_token, now_us},
+    who::Who,
+};
+use telegraft_server_base::refusal::{Applied, Cause, Refusal};
+use telegraft_server_member::host::state::HostState;
+use telegraft_server_replica::routing::writes::Writes;
+
+/// Maximum length of a record's details, in bytes.
+const DETAIL_BYTES_MAX: usize = 256;
+/// Number of permissions below feature level 10.
+const RELEASED_PERMISSIONS: usize = 11;
+
+/// The caller of one request, and what acts for it.
+pub struct Requester<'a> {
+    /// The caller.
+    pub who: Who,
+    /// The caller's time limit, which each step gets anew.
+    pub timeout: Option<Duration>,
+    /// This host.
+    pub host: &'a HostState,
+    /// Submits writes to the directory.
+    pub directory: &'a Writes,
+}
+
+impl Requester<'_> {
+    /// The deadline of a step that begins now.
+    pub fn deadline(&self) -> Instant {
+        self.directory.deadline(self.timeout)
+    }
+
+    /// See [`Who::permit`].
+    pub fn permit(&self, permission: Permission, machine: &str) -> Result<(), Refusal> {
+        self.who.permit(self.host, permission, machine)
+    }
+
+    /// Has the directory make a change, and waits until this host has applied it: the caller's next call may ask for it. Returns
+    /// the log index and the directory's answer.
+    pub async fn change_directory(&self, body: Body) -> Result<(Index, Bytes), Refusal> {
+        let deadline = self.deadline();
+        let (index, reply) = self.directory.submit(command_by(self.who.actor(), body), deadline).await?;
+        self.host.directory.until(deadline, |state| state.index >= index).await;
+        Ok((index, reply))
+    }
+
+    /// Changes destinations, secrets, or the settings of a prefix. Returns the directory's log index.
+    pub async fn change_rules(&self, change: ChangeRules) -> Result<Index, Refusal> {
+        self.check_rules_level().await?;
+        Ok(self.change_directory(Body::ChangeRules(change)).await?.0)
+    }
+
+    /// Refuses what hosts of an earlier release would halt at, or decide differently.
+    pub async fn check_rules_level(&self) -> Result<(), Refusal> {
+        self.check_level(RULES_LEVEL, "settings, destinations, secrets and grants of machines").await
+    }
+
+    /// Refuses `things` in a cluster below a feature level.
+    pub async fn check_level(&self, level: u32, things: &str) -> Result<(), Refusal> {
+        let has_level = || self.host.directory.current().level >= level;
+        if has_level() || (self.host.confirmations.confirm().await.is_some() && has_level()) {
+            return Ok(());
+        }
+        let message = format!("{things} need all hosts of the cluster to run this version: finish the upgrade first");
+        Err(Refusal::new(Cause::NotChanged, message))
+    }
+
+    /// The same for templates, and for webhooks of prefixes.
+    pub async fn check_templates_level(&self) -> Result<(), Refusal> {
+        self.check_level(TEMPLATES_LEVEL, "templates and webhooks of prefixes").await
+    }
+
+    /// Creates a token. Returns its text, and its record, which has only the hash.
+    pub async fn create_token(&self, asked: NewToken) -> Result<(String, AccessRecord), Refusal> {
+        let NewToken { name, grants, valid_s } = asked;
+        let now_us = now_us();
+        let expires_us = if valid_s == 0 { 0 } else { now_us.saturating_add(valid_s.saturating_mul(1_000_000)) };
+        let issued_us = if self.host.directory.current().level >= ROTATION_LEVEL { now_us } else { 0 };
+        let token = new_token();
+        let (kind, key) = (AccessKind::Token.into(), Bytes::copy_from_slice(&hash(&token)));
+        let record = AccessRecord { kind, name, grants, key, expires_us, issued_us, ..AccessRecord::default() };
+        self.change_directory(Body::PutAccess(record.clone())).await?;
+        Ok((token, record))
+    }
+
+    /// Gives a token a new secret, in a cluster with this feature level. Returns like [`Self::create_token`].
+    pub async fn rotate_token(&self, asked: TokenRotation, level: u32) -> Result<(String, AccessRecord), Refusal> {
+        if level < ROTATION_LEVEL {
+            let message = "a token can be rotated when all hosts of the cluster run this version. Until then, create one with \
+                           another name, or revoke it and create it again";
+            return Err(Refusal::new(Cause::NotChanged, message));
+        }
+        let (TokenRotation { name, valid_s, overlap_s, keeps_older }, token) = (asked, new_token());
+        let key = Bytes::copy_from_slice(&hash(&token));
+        let rotation = RotateToken { name, key, issued_us: now_us(), valid_s, overlap_s, keeps_older };
+        let (_, reply) = self.change_directory(Body::RotateToken(rotation)).await?;
+        Ok((token, AccessRecord::decode(reply).map_err(|e| Refusal::undecodable("the directory's", e))?))
+    }
+
+    /// Adds or replaces the grants of a certificate, a role or a signer.
+    pub async fn set_access(&self, record: AccessRecord) -> Result<(), Refusal> {
+        if record.kind() == AccessKind::Token {
+            return Err(Refusal::bad_call("a token's grants cannot be changed: revoke it, and create another one"));
+        }
+        if record.kind() == AccessKind::Machine {
+            self.check_rules_level().await?;
+        }
+        for (permission, level) in [(Permission::Create, TEMPLATES_LEVEL), (Permission::Repair, REPAIR_LEVEL)] {
+            if record.permissions.iter().any(|name| name == permission.name()) {
+                self.check_level(level, &format!("roles with the permission `{permission}`")).await?;
+            }
+        }
+        // Hosts of an earlier release allow a shorter list, and would decide differently.
+        let distinct: BTreeSet<&String> = record.permissions.iter().collect();
+        if distinct.len() < record.permissions.len() && record.permissions.len() > RELEASED_PERMISSIONS {
+            return Err(Refusal::bad_call("a role lists each permission once"));
+        }
+        self.change_directory(Body::PutAccess(record)).await.map(drop)
+    }
+
+    /// Records an `action` on a machine, such as `module.activate`, with a `detail` for people, and then runs `work`.
+    /// An anonymous caller of an open host is not recorded: there is no name to add to what the machine's history says.
+    ///
+    /// # Errors
+    ///
+    /// Returns the refusal of `work`. If the record cannot be written, `work` does not run.
+    pub async fn audited<T>(
+        &self,
+        action: &'static str,
+        machine: &str,
+        detail: &str,
+        work: impl Future<Output = Result<T, Refusal>>,
+    ) -> Result<T, Refusal> {
+        let is_named = self.who.identity().is_some() || self.host.settings.access.required;
+        let actor = self.who.actor().filter(|_| is_named);
+        if actor.is_none() {
+            return work.await;
+        }
+        // The audit log is bounded, and this line outlasts a caller that floods it.
+        let Actor { principal, address, .. } = actor.clone().unwrap_or_default();
+        tracing::info!(principal, address, action, machine, detail, "audit");
+        self.recorded(actor, (action, machine, detail), work).await
+    }
+
+    /// Like [`Self::audited`], for an action whose `detail` may have a machine's data. The machine's history and the host's own
+    /// log do not get that, so anonymous callers are recorded too.
+    pub async fn always_audited<T>(
+        &self,
+        action: &'static str,
+        machine: &str,
+        detail: &str,
+        work: impl Future<Output = Result<T, Refusal>>,
+    ) -> Result<T, Refusal> {
+        let Actor { principal, address, .. } = self.who.actor().unwrap_or_default();
+        tracing::info!(principal, address, action, machine, "audit");
+        self.recorded(self.who.actor(), (action, machine, detail), work).await
+    }
+
+    async fn recorded<T>(
+        &self,
+        actor: Option<Actor>,
+        (action, machine, detail): (&str, &str, &str),
+        work: impl Future<Output = Result<T, Refusal>>,
+    ) -> Result<T, Refusal> {
+        let target = if machine.is_empty() { MAIN_NAME } else { machine }.to_owned();
+        let detail = cut(detail, DETAIL_BYTES_MAX).to_owned();
+        let begin = command_by(actor, Body::BeginAction(BeginAction { action: action.to_owned(), target, detail }));
+        let (_, reply) = self.directory.submit(begin, self.deadline()).await.map_err(|refusal| {
+            Refusal::new(refusal.cause.clone(), "nothing was done, because the audit log cannot be written")
+                .caused_by(refusal)
+        })?;
+        let number = AuditRecord::decode(reply).map_err(|e| Refusal::undecodable("the directory's", e))?.number;
+        let result = work.await;
+        let outcome = match &result {
+            Ok(_) => DONE,
+            Err(refusal) if refusal.applied == Applied::No => "failed",
+            Err(_) => return result,
+        };
+        // The caller does not wait for this: its action is over, whatever happens to the record.
+        let directory = self.directory.clone();
+        tokio::spawn(async move {
+            let end = command(Body::EndAction(EndAction { number, outcome: outcome.to_owned() }));
+            if let Err(refusal) = directory.submit(end, directory.deadline(None)).await {
+                tracing::warn!(number, outcome, refusal = %chain(&refusal), "the audit log may lack an action's outcome");
+            }
+        });
+        result
+    }
+}

@@ -1,0 +1,396 @@
+//! Takes snapshots of the machines, one at a time, and compacts their logs behind them. Two snapshots of each machine are
+//! kept. The log begins after the older one, so that a follower that is a little behind needs no snapshot, and a rehearsal
+//! can begin there. It begins earlier while its archive lacks entries.
+
+use std::{
+    collections::BTreeMap,
+    sync::{Arc, Weak},
+    time::{Duration, Instant},
+};
+
+use telegraft_config::settings::SnapshotSettings;
+use telegraft_machine::{SnapshotFolder, files_of, in_files};
+use telegraft_ports::{FaultKind, MachineFault, WaitsFor, chain, conf_state};
+use telegraft_proto::internal::SnapshotInfo;
+use telegraft_raft::{Index, Snapshot, SnapshotMeta};
+use telegraft_server_base::{
+    disk::space::Level,
+    process::beat,
+    refusal::{Cause, Refusal},
+};
+use telegraft_server_replica::group::{state::GroupState, status::ReplicaStatus};
+use tokio::task::spawn_blocking;
+
+use crate::machines::{Machine, Machines};
+
+/// Interval at which the machines are checked.
+const INTERVAL: Duration = Duration::from_secs(1);
+/// Pause before another attempt to take a snapshot that could not be taken.
+const RETRY_PAUSE: Duration = Duration::from_secs(60);
+/// How long to wait until a machine has made its state durable. After that, the log is compacted with the next snapshot.
+const SAVE_PATIENCE: Duration = Duration::from_secs(5);
+/// Interval at which to look whether it has.
+const SAVE_INTERVAL: Duration = Duration::from_millis(20);
+/// Number of attempts to take a snapshot that a client has asked for.
+const ATTEMPTS_MAX: usize = 3;
+/// Size of a database above which `snapshots.entries` grows in proportion to it, in bytes.
+const ENTRIES_DATA_BYTES: u64 = 32 << 20;
+/// The same for `snapshots.log_bytes`. This is that setting's default, so the log grows to at most the database's size.
+const LOG_DATA_BYTES: u64 = 256 << 20;
+/// A database counts with at most so many times the size of its newest snapshot. Otherwise, one that grows faster than these
+/// limits would never get another snapshot.
+const GROWTH_MAX: u64 = 4;
+/// Number of snapshots that are kept of each machine, if there is disk space.
+const KEPT: usize = 2;
+
+/// Takes snapshots when they are due, as long as the host runs.
+pub async fn keep_logs_short(machines: Arc<Machines>) {
+    let (mut failed, mut published) = (BTreeMap::<u64, Instant>::new(), BTreeMap::new());
+    loop {
+        beat::wait(machines.scan_interval(INTERVAL)).await;
+        failed.retain(|_, at| at.elapsed() < RETRY_PAUSE);
+        for machine in machines.all() {
+            let group = machine.group.id;
+            // A machine may have stopped and started since.
+            let started = Arc::downgrade(&machine.group);
+            let before: Option<Weak<GroupState>> = published.insert(group, started.clone());
+            if !before.is_some_and(|before| before.ptr_eq(&started))
+                && let Err(error) = publish_newest(&machine).await
+            {
+                tracing::warn!(group, error = %chain(&error), "the machine's snapshots cannot be read");
+            }
+            compact_archived(&machines, &machine);
+            let forgets = machine.group.snapshots.takes_forget();
+            if !(forgets || is_due(&machines, &machine)) || failed.contains_key(&group) {
+                continue;
+            }
+            let _turn = machines.snapshot_turn().await;
+            // A client may have asked for one meanwhile.
+            let taken = match forgets {
+                true => forget_modules(&machines, &machine).await,
+                false if is_due(&machines, &machine) => take_and_compact(&machines, &machine).await.map(drop),
+                false => Ok(()),
+            };
+            if let Err(error) = taken {
+                tracing::warn!(group, error = %chain(&error), "no snapshot could be taken: the log keeps growing");
+                failed.insert(group, Instant::now());
+            }
+        }
+    }
+}
+
+/// Takes a snapshot of a machine now. Returns it, and whether it existed, because no entry has come since.
+///
+/// # Errors
+///
+/// If the machine's state must not be used, or the snapshot cannot be taken.
+pub async fn take_now(machines: &Arc<Machines>, machine: Arc<Machine>) -> Result<(SnapshotInfo, bool), Refusal> {
+    let turn = machines.snapshot_turn().await;
+    machine.group.status.check_sound()?;
+    let machines = machines.clone();
+    // If the client leaves now, this ends all the same: no other one may be taken meanwhile.
+    let taking = tokio::spawn(async move {
+        let _turn = turn;
+        let newest = in_folder(&machine, SnapshotFolder::list).await?.pop();
+        if let Some(info) = newest.filter(|info| info.index == machine.group.applied_index()) {
+            return Ok(Some((info, true)));
+        }
+        for _ in 0..ATTEMPTS_MAX {
+            if let Some(info) = take_and_compact(&machines, &machine).await? {
+                return Ok(Some((info, false)));
+            }
+        }
+        Ok(None)
+    });
+    let taken = taking.await.map_err(|e| Refusal::defect("the snapshot panicked").caused_by(e))?;
+    let taken = taken.map_err(|e: MachineFault| {
+        Refusal::new(Cause::ReadFailed, "no snapshot could be taken on this host").caused_by(e)
+    })?;
+    let changing = "no snapshot could be taken, because the members of the machine's group, or its kept states, are \
+                    changing: try again in a moment";
+    taken.ok_or_else(|| Refusal::new(Cause::ReadFailed, changing))
+}
+
+/// Compacts the log up to a snapshot that is newer than the removal of modules, so that the machine no longer needs them. Gives up
+/// the older snapshot.
+async fn forget_modules(machines: &Arc<Machines>, machine: &Machine) -> Result<(), MachineFault> {
+    if machine.group.status.now() == ReplicaStatus::Runs
+        && (machine.group.snapshots.index() >= machine.reader.modules_removed()
+            || take_and_compact(machines, machine).await?.is_some())
+    {
+        compact(machines, machine, 1).await?;
+    }
+    Ok(())
+}
+
+/// Replaces all snapshots of a machine by a new one, and compacts the log up to it. The caller must have the turn for
+/// snapshots. Returns false if that was not possible at this moment.
+///
+/// # Errors
+///
+/// If the snapshot cannot be taken.
+pub async fn replace_all(machines: &Arc<Machines>, machine: &Machine) -> Result<bool, MachineFault> {
+    for _ in 0..ATTEMPTS_MAX {
+        if take_and_compact(machines, machine).await?.is_some() {
+            return compact(machines, machine, 1).await.map(|()| true);
+        }
+    }
+    Ok(false)
+}
+
+/// Takes a snapshot, and removes what is not needed after it. Returns `None` if that was not possible at this moment.
+async fn take_and_compact(machines: &Arc<Machines>, machine: &Machine) -> Result<Option<SnapshotInfo>, MachineFault> {
+    let taken = match take(machine, machines.database_bytes(machine.group.id)).await {
+        Ok(Some(info)) => compact(machines, machine, KEPT).await.map(|()| Some(info)),
+        taken => taken,
+    };
+    if let Some(error) = taken.as_ref().err().filter(|error| error.kind == FaultKind::Damaged) {
+        machine.group.report_damage(error);
+    }
+    let group = machine.group.id;
+    if !machines.shared().host.directory.current().machines.contains_key(&group) {
+        // It was dropped meanwhile.
+        let machines = machines.clone();
+        let _ = spawn_blocking(move || machines.remove_data(group)).await;
+        return Ok(None);
+    }
+    taken
+}
+
+/// Publishes the newest snapshot that a machine has had since before this host's start.
+async fn publish_newest(machine: &Machine) -> Result<(), MachineFault> {
+    if let Some(info) = in_folder(machine, SnapshotFolder::list).await?.pop() {
+        machine.group.snapshots.publish(snapshot_of(&info), 0);
+    }
+    Ok(())
+}
+
+fn is_due(machines: &Machines, machine: &Machine) -> bool {
+    let (host, group) = (&machine.host, &machine.group);
+    match group.status.now() {
+        ReplicaStatus::Runs => {}
+        // Hosts of the next engine continue from the last state of this one.
+        ReplicaStatus::Waits(WaitsFor::Named(_), _) => return group.snapshots.is_wanted(),
+        _ => return false,
+    }
+    let (settings, snapshots) = (&host.settings.snapshots, &group.snapshots);
+    let entries = group.applied_index().saturating_sub(snapshots.index());
+    let applied_bytes = group.positions.applied_bytes.get();
+    let earlier = earlier_bytes(entries, group.positions.entries_applied.get(), applied_bytes);
+    let bytes = snapshots.bytes_since(applied_bytes).saturating_add(earlier);
+    // A host that got its state from another one has a log without the beginning.
+    let first = group.positions.first.get();
+    let is_missing = first > 1 && snapshots.index() + 1 < first;
+    let is_long = |data_bytes| is_log_long(settings, data_bytes, entries, bytes);
+    let spare_bytes = host.space.free_bytes().saturating_sub(host.settings.disk.free_alarm);
+    let data_bytes = || counted_bytes(machines.database_bytes(group.id), newest_bytes(group), spare_bytes);
+    // The first check spares most machines a look at their files.
+    snapshots.is_wanted() || is_missing || (is_long(0) && is_long(data_bytes()))
+}
+
+/// Estimates the size of those of the newest `entries` that were applied before the host's start, from the number and the size of
+/// those that were `applied` since.
+fn earlier_bytes(entries: u64, applied: u64, applied_bytes: u64) -> u64 {
+    /// With fewer entries, a single large one would decide the estimate.
+    const SAMPLE_MIN: u64 = 100;
+    entries.saturating_sub(applied).saturating_mul(applied_bytes / applied.max(SAMPLE_MIN))
+}
+
+/// Whether a snapshot of `data_bytes` is due after so many `entries` and `bytes` of them. A snapshot copies all data, so with
+/// fixed limits each write would cost more as the data grows.
+fn is_log_long(settings: &SnapshotSettings, data_bytes: u64, entries: u64, bytes: u64) -> bool {
+    let reaches = |value: u64, limit: u64, up_to: u64| {
+        u128::from(value) * u128::from(up_to) >= u128::from(limit) * u128::from(data_bytes.max(up_to))
+    };
+    reaches(entries, settings.entries, ENTRIES_DATA_BYTES)
+        || (entries > 0 && reaches(bytes, settings.log_bytes, LOG_DATA_BYTES))
+}
+
+/// The size of a database, as far as it postpones the next snapshot. Once the disk's `spare_bytes` hardly suffice for a
+/// copy, the log is kept short instead: later, no snapshot might fit, and the long log would stay.
+fn counted_bytes(database_bytes: u64, snapshot_bytes: u64, spare_bytes: u64) -> u64 {
+    let counted = database_bytes.min(snapshot_bytes.saturating_mul(GROWTH_MAX));
+    if spare_bytes < database_bytes { counted.min(LOG_DATA_BYTES) } else { counted }
+}
+
+/// The size of a machine's newest snapshot, or 0.
+fn newest_bytes(group: &GroupState) -> u64 {
+    let newest = group.snapshots.offered(group.snapshots.index());
+    newest.and_then(|snapshot| files_of(&snapshot.data)).as_ref().map_or(0, bytes_of)
+}
+
+fn bytes_of(info: &SnapshotInfo) -> u64 {
+    info.files.iter().map(|file| file.bytes).sum()
+}
+
+/// Takes a snapshot and publishes it. Returns `None` if that was not possible at this moment.
+async fn take(machine: &Machine, database_bytes: u64) -> Result<Option<SnapshotInfo>, MachineFault> {
+    let (reader, group) = (machine.reader.clone(), machine.group.clone());
+    let left = machine.host.left_by_copies();
+    let applied_bytes = machine.group.positions.applied_bytes.get();
+    let begun = Instant::now();
+    let taken = in_folder(machine, move |folder| {
+        // Another host may have needed one until now, and the disk may have no space for another. The new one is about as
+        // large as the newest, unless the database has outgrown that.
+        let newest = folder.list()?.last().map_or(0, bytes_of);
+        let kept = if folder.check_space(newest.max(database_bytes), left).is_ok() { KEPT } else { 1 };
+        keep_newest(folder, &group, kept)?;
+        folder.take(&reader, left)
+    });
+    let taken = match taken.await {
+        // If only a kept state is damaged, the machine is better off without it than without its data.
+        Err(fault) if fault.kind == FaultKind::Damaged && !machine.replica.transfers.runs_elsewhere().await => {
+            let reader = machine.reader.clone();
+            in_folder(machine, move |folder| folder.take_undamaged(&reader, left)).await
+        }
+        taken => taken,
+    };
+    let Some(info) = taken? else { return Ok(None) };
+    // There is none if the group's members have changed since.
+    let meta = machine.node.snapshot_meta(info.index).await;
+    let Some(meta) = meta.filter(|_| !machine.group.status.has_unusable_data()) else {
+        return in_folder(machine, move |folder| folder.remove(info.index)).await.map(|()| None);
+    };
+    let info = SnapshotInfo {
+        term: meta.term,
+        conf_state: Some(conf_state::to_proto(meta.conf_state)),
+        directory_index: machine.host.directory.current().index,
+        ..info
+    };
+    let info = in_folder(machine, move |folder| folder.complete(&info).map(|()| info)).await?;
+    let (bytes, milliseconds) = (bytes_of(&info), begun.elapsed().as_millis());
+    tracing::info!(group = machine.group.id, index = info.index, bytes, milliseconds, "a snapshot was taken");
+    machine.group.snapshots.publish(snapshot_of(&info), applied_bytes);
+    Ok(Some(info))
+}
+
+/// Removes all but the `kept` newest snapshots, and the log's entries before them.
+async fn compact(machines: &Machines, machine: &Machine, kept: usize) -> Result<(), MachineFault> {
+    let group = machine.group.clone();
+    let Some(through) = in_folder(machine, move |folder| keep_newest(folder, &group, kept)).await? else {
+        return Ok(());
+    };
+    let group = &machine.group;
+    // After a power loss, the machine may need the entries that it has applied since it was last made durable. A
+    // busy one is far enough already, and its writes do not have to wait for a sync.
+    let begun = Instant::now();
+    while group.positions.durable.get() < through {
+        if begun.elapsed() > SAVE_PATIENCE {
+            return Ok(());
+        }
+        group.files.ask_to_save();
+        tokio::time::sleep(SAVE_INTERVAL).await;
+    }
+    group.snapshots.compactions.ask(through);
+    compact_archived(machines, machine);
+    Ok(())
+}
+
+/// Removes the entries that snapshots have replaced, unless they can wait for an archive that lacks them.
+fn compact_archived(machines: &Machines, machine: &Machine) {
+    let (host, group) = (&machine.host, &machine.group);
+    let compactions = &group.snapshots.compactions;
+    if !compactions.are_waiting() {
+        return;
+    }
+    let needed_after = machines.features().iter().filter_map(|feature| feature.needs_log_after(machine)).min();
+    let Some(through) = compactions.take(needed_after.filter(|_| host.space.level() < Level::Low)) else { return };
+    if needed_after.is_some_and(|after| through > after) {
+        tracing::warn!(group = group.id, through, "the log cannot wait for its archive, which may get a gap");
+    }
+    // The machine may have left this host meanwhile, and returned with a new log.
+    if machines.of_group(group.id).is_some_and(|now| std::ptr::eq(Arc::as_ptr(&now), machine)) {
+        machines.shared().log.compact(group.id, through);
+        group.positions.compacted(through);
+    }
+}
+
+/// Removes all but the `kept` newest snapshots, and those that other hosts need. Returns the index up to which the log is no
+/// longer needed, if there are enough snapshots.
+fn keep_newest(folder: &SnapshotFolder, group: &GroupState, kept: usize) -> Result<Option<Index>, MachineFault> {
+    let newest: Vec<Index> = folder.list()?.iter().rev().take(kept).map(|info| info.index).collect();
+    let Some(&oldest) = newest.get(kept - 1) else { return Ok(None) };
+    // Only the leader's log brings a host up to date after it has restored a snapshot.
+    let (needed, spared) = group.snapshots.needed(oldest, |to| group.progress(to).filter(|_| group.leads()));
+    folder.keep_only(&[newest, needed].concat())?;
+    Ok(Some(spared))
+}
+
+fn snapshot_of(info: &SnapshotInfo) -> Snapshot {
+    let conf_state = conf_state::from_proto(info.conf_state.clone().unwrap_or_default());
+    Snapshot { meta: SnapshotMeta { conf_state, index: info.index, term: info.term }, data: in_files(info) }
+}
+
+/// Works on a machine's snapshots, on a thread that may wait for the disk.
+async fn in_folder<T: Send + 'static>(
+    machine: &Machine,
+    run: impl FnOnce(&SnapshotFolder) -> Result<T, MachineFault> + Send + 'static,
+) -> Result<T, MachineFault> {
+    let folder = machine.snapshots.clone();
+    let ended = spawn_blocking(move || run(&folder)).await;
+    ended.map_err(|error| MachineFault::new("the thread for a snapshot has ended").caused_by(error))?
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Applies writes whose entries have `entry_bytes` and add `row_bytes` to the data, until that has 64 GiB. Returns the
+    /// size of each snapshot, and the number of entries since the one before.
+    fn grow(entry_bytes: u64, row_bytes: u64) -> Vec<(u64, u64)> {
+        let settings = telegraft_config::settings::Settings::default().snapshots;
+        let (mut data, mut entries, mut taken) = (0, 0, Vec::new());
+        while data < 64 << 30 {
+            (entries, data) = (entries + 1_000, data + 1_000 * row_bytes);
+            let counted = counted_bytes(data, taken.last().map_or(0, |(bytes, _)| *bytes), u64::MAX);
+            if is_log_long(&settings, counted, entries, entries * entry_bytes) {
+                taken.push((data, std::mem::take(&mut entries)));
+            }
+        }
+        taken
+    }
+
+    #[test]
+    fn what_snapshots_add_to_a_write_does_not_grow_with_the_data() {
+        for (entry_bytes, row_bytes, share_max) in [(260, 400, 500), (260, 20, 340), (10_000, 10_000, 12_500)] {
+            let taken = grow(entry_bytes, row_bytes);
+            assert!(taken.iter().all(|(bytes, entries)| bytes / entries <= share_max), "{row_bytes}: {taken:?}");
+        }
+    }
+
+    #[test]
+    fn data_that_grows_faster_than_its_log_still_gets_snapshots() {
+        let taken = grow(260, 400);
+        assert!(taken.last().is_some_and(|(bytes, _)| *bytes > 10 << 30), "{taken:?}");
+    }
+
+    #[test]
+    fn the_log_between_two_snapshots_is_no_larger_than_much_data() {
+        let taken = grow(10_000, 400);
+        let fits = |(bytes, entries): &(u64, u64)| (entries - 1_000) * 10_000 <= LOG_DATA_BYTES.max(*bytes);
+        assert!(taken.len() > 1 && taken.iter().all(fits), "{taken:?}");
+    }
+
+    #[test]
+    fn a_snapshot_is_due_early_while_it_still_fits_on_the_disk() {
+        let settings = telegraft_config::settings::Settings::default().snapshots;
+        // 10 GiB of data, and 1 GiB of entries since the newest snapshot.
+        let is_due = |spare| is_log_long(&settings, counted_bytes(10 << 30, 9 << 30, spare), 500_000, 1 << 30);
+        assert_eq!([11 << 30, (10 << 30) - 1].map(is_due), [false, true]);
+    }
+
+    #[test]
+    fn entries_from_before_a_restart_count_with_the_size_of_later_ones() {
+        assert_eq!(earlier_bytes(5_000, 1_000, 10_000_000), 40_000_000);
+        assert_eq!(earlier_bytes(500, 1_000, 10_000_000), 0, "the snapshot was taken since");
+        assert_eq!(earlier_bytes(5_000, 0, 0), 0);
+        assert!(earlier_bytes(5_000, 1, 1 << 20) < 64 << 20, "one large entry says little");
+    }
+
+    #[test]
+    fn the_limits_apply_unchanged_to_small_databases() {
+        let settings = SnapshotSettings { entries: 50, log_bytes: 1_000, send_rate_max: 1 };
+        let is_long = |(entries, bytes)| is_log_long(&settings, 32 << 20, entries, bytes);
+        assert_eq!([(49, 999), (50, 0), (1, 1_000), (0, 1_000)].map(is_long), [false, true, true, false]);
+    }
+}

@@ -1,0 +1,245 @@
+//! Archives the logs of the machines that have a replica on this host: writes their applied entries as segments beside their
+//! backups. Hosts that share the location need no agreement, because committed entries are the same everywhere: each writes
+//! what it has and does not find there. `rest.rs` does so once more before a replica ends.
+
+pub mod rest;
+
+use std::{
+    collections::BTreeMap,
+    io::Write as _,
+    ops::RangeInclusive,
+    sync::{Arc, Weak, atomic::Ordering::Relaxed},
+    time::{Duration, Instant, SystemTime},
+};
+
+use anyhow::{anyhow, ensure};
+use futures::StreamExt as _;
+use telegraft_backup::{
+    Location,
+    names::{Archived, end_of, segments_after},
+};
+use telegraft_machine::{Happened, Segment};
+use telegraft_ports::{Digest, chain};
+use telegraft_raft::Index;
+use telegraft_server_cluster::machines::{Machine, Machines, per_machine::Entry};
+use telegraft_server_replica::group::status::ReplicaStatus;
+use tokio::task::spawn_blocking;
+
+use crate::{needs::Archive, place::Place, state::Backups};
+
+/// Interval at which to look which machines are due.
+const INTERVAL: Duration = Duration::from_millis(250);
+/// Maximum pause after a failure.
+const RETRY_PAUSE_MAX: Duration = Duration::from_secs(60);
+/// Number of machines that are archived at a time. Each has a segment in memory.
+const MACHINES_AT_ONCE: usize = 4;
+/// Minimum time between two backups that gaps ask for, in units of `backups.log_interval`. A gap may come from overload, to
+/// which each backup adds.
+const GAP_BACKUP_INTERVALS: u32 = 10;
+
+/// What this host knows of one machine's archive.
+#[derive(Default)]
+struct Progress {
+    /// The replica and the name for which this holds. With another name, the machine has another place.
+    of: (Weak<Machine>, String),
+    /// When the last attempt began, and the time until the next one.
+    pause: Option<(Instant, Duration)>,
+    /// Whether the last attempt found a backup, and archived what this host has. There may be a gap before that.
+    works: bool,
+    /// The newest entry to which segments lead from the newest backup.
+    restorable: Index,
+    /// Since when the entry after that one is neither in the archive nor in this host's log.
+    gap_since: Option<Instant>,
+    /// When a gap last asked for a backup.
+    gap_asked: Option<Instant>,
+    /// The index of the activation at which the history was last searched for a change of the engine.
+    activated: Index,
+    /// Added to the name of drafts, so that two writers on this host do not share one.
+    draft_suffix: String,
+}
+
+/// Archives the entries that are due, as long as the host runs.
+pub(super) async fn write_to(all: &Backups, location: &Location, machines: &Machines) {
+    let host = &machines.shared().host;
+    if !host.settings.backups.archives() {
+        return;
+    }
+    let mut known = BTreeMap::<u64, Progress>::new();
+    loop {
+        tokio::time::sleep(INTERVAL).await;
+        all.status.archives.begin_round();
+        let mut due = Vec::new();
+        for (machine, archive) in all.archives.all() {
+            if known.get(&machine.group.id).is_none_or(|progress| progress.is_due(&machine)) {
+                due.push(known.remove(&machine.group.id).unwrap_or_default().attempt(
+                    all,
+                    location,
+                    machines,
+                    (machine, archive),
+                ));
+            }
+        }
+        known.extend(futures::stream::iter(due).buffer_unordered(MACHINES_AT_ONCE).collect::<Vec<_>>().await);
+        known.retain(|group, _| machines.of_group(*group).is_some());
+        all.status.archives.keep_only(|group| known.contains_key(&group));
+        all.status.archives.log_failures();
+    }
+}
+
+impl Progress {
+    fn is_due(&self, machine: &Machine) -> bool {
+        self.pause.is_none_or(|(begun, pause)| begun.elapsed() >= pause)
+            || (self.works && machine.group.snapshots.compactions.are_waiting())
+    }
+
+    /// Archives a machine's new entries, and publishes the outcome. Returns the machine's group, and what is known now.
+    async fn attempt(
+        mut self,
+        all: &Backups,
+        location: &Location,
+        machines: &Machines,
+        (machine, archive): Entry<Archive>,
+    ) -> (u64, Self) {
+        let (host, group) = (&machine.host, machine.group.id);
+        let Some(record) = host.directory.current().machines.get(&group).cloned() else { return (group, self) };
+        let replica = Arc::downgrade(&machine);
+        if !self.of.0.ptr_eq(&replica) || self.of.1 != record.name {
+            if self.of.0.ptr_eq(&replica) {
+                archive.forget_requests();
+            }
+            self = Self { of: (replica, record.name.clone()), ..Self::default() };
+            archive.through.store(0, Relaxed);
+        }
+        let (begun, now) = (Instant::now(), SystemTime::now());
+        let outcome = self.catch_up(&Place::of(location, host, &record), machines, &machine, &archive).await;
+        // What it has applied is archived, but later entries will not be. Waiting for another host's state is no failure.
+        let outcome = match machine.group.status.now() {
+            ReplicaStatus::Runs | ReplicaStatus::Unsettled(_) | ReplicaStatus::Waits(..) => outcome,
+            _ => Err(anyhow!("the machine is halted on this host")),
+        };
+        self.works = matches!(outcome, Ok(true));
+        let failure = if self.works { self.gap(&machine, &archive) } else { outcome.err().map(|error| chain(&*error)) };
+        // Hosts that were started together should not write the same entries at the same moment.
+        let pause = host.settings.backups.log_interval / 100 * rand::random_range(75..=100_u32);
+        let is_current = self.works && failure.is_none();
+        self.pause = Some((begun, if is_current { pause } else { pause.min(RETRY_PAUSE_MAX) }));
+        all.status.archives.set(group, &record.name, is_current.then_some(now), failure);
+        (group, self)
+    }
+
+    /// Writes the applied entries that the archive lacks. Returns `false` if there is no backup yet that they could follow.
+    async fn catch_up(
+        &mut self,
+        place: &Place,
+        machines: &Machines,
+        machine: &Arc<Machine>,
+        archive: &Archive,
+    ) -> anyhow::Result<bool> {
+        let group = &machine.group;
+        ensure!(!group.status.has_forked(), "this host's log has forked or is damaged");
+        group.refresh().await;
+        let (applied, through) = (group.applied_index(), archive.through());
+        if through.min(self.restorable) >= applied {
+            return Ok(true);
+        }
+        let Some((oldest, newest)) = place.backed_up().await? else {
+            // Not at the first attempt: a machine that replaces another one has its name only for a moment.
+            if self.pause.is_some() {
+                archive.ask_for_backup(1);
+            }
+            return Ok(false);
+        };
+        let mut through = through.max(oldest).max(machine.log.first_index().saturating_sub(1));
+        self.restorable = self.restorable.max(newest);
+        place.archive().create().await?;
+        let mut segments = segments_after(&place.archive(), through.min(self.restorable)).await?;
+        loop {
+            through = end_of(&segments, through);
+            archive.through.store(through, Relaxed);
+            if through >= applied {
+                break;
+            }
+            // A host with a shorter log may have written later entries.
+            let later = segments.partition_point(|segment| segment.first <= through);
+            let last = segments.get(later).map_or(applied, |segment| applied.min(segment.first - 1));
+            let draft = place.draft(machine.host.id()) + &self.draft_suffix;
+            segments.insert(later, write((place, &draft), machines, machine, through + 1..=last).await?);
+        }
+        self.restorable = end_of(&segments, self.restorable);
+        self.ask_after_engine_change(machine, archive, applied).await.map(|()| true)
+    }
+
+    /// Asks for a backup after the newest change of the engine. Its digest confirms a replay of the old engine's entries, and
+    /// later points need no such replay.
+    async fn ask_after_engine_change(
+        &mut self,
+        machine: &Machine,
+        archive: &Archive,
+        applied: Index,
+    ) -> anyhow::Result<()> {
+        // Such a change counts as an activation.
+        let activated = machine.reader.active().map_or(0, |active| active.record.activated_index).min(applied);
+        if activated != self.activated {
+            let reader = machine.reader.clone();
+            let history = spawn_blocking(move || reader.history(usize::MAX)).await??;
+            let change = history.iter().find(|line| line.what == Happened::EngineChanged.as_str());
+            archive.ask_for_backup(change.map_or(0, |line| line.index));
+            self.activated = activated;
+        }
+        Ok(())
+    }
+
+    /// Describes the gap, and asks for a backup, if the newest one does not lead to the end of the archive.
+    fn gap(&mut self, machine: &Machine, archive: &Archive) -> Option<String> {
+        let interval = machine.host.settings.backups.log_interval;
+        self.gap_since = (self.restorable < archive.through()).then(|| self.gap_since.unwrap_or_else(Instant::now));
+        // Until then, another host may write the entries.
+        if self.gap_since?.elapsed() < interval {
+            return None;
+        }
+        let missing = self.restorable + 1;
+        if self.gap_asked.is_none_or(|asked| asked.elapsed() / GAP_BACKUP_INTERVALS >= interval) {
+            self.gap_asked = Some(Instant::now());
+            archive.ask_for_backup(missing);
+        }
+        Some(format!(
+            "it lacks entry {missing}, which is not in this host's log. No point from there to the next backup can be \
+             restored, so that backup is written early"
+        ))
+    }
+}
+
+/// Writes a segment with the first of the `wanted` entries.
+async fn write(
+    (place, draft): (&Place, &str),
+    machines: &Machines,
+    machine: &Arc<Machine>,
+    wanted: RangeInclusive<Index>,
+) -> anyhow::Result<Archived> {
+    let (host, archive) = (&machine.host, place.archive());
+    let scratch = (&*host.settings.data_dir, host.left_by_copies());
+    let draft = Arc::new(archive.begin_unseen(draft, scratch).await?);
+    let (to, origin, machine, files) =
+        (draft.clone(), place.origin.clone(), machine.clone(), machines.module_files().clone());
+    let fill = move || {
+        // The directory keeps a module while a log has the entry that added it, unless the machine refused that entry.
+        let exists = |digest: &Digest| {
+            machine.reader.module_digests().contains(digest) || machine.host.directory.current().has_module(digest)
+        };
+        let segment =
+            Segment::of_log(&*machine.log, wanted, |digest| exists(digest).then(|| files.bytes(digest)).transpose())?;
+        (&*to).write_all(&segment.encode(&origin))?;
+        ensure!(Segment::read(to.written()?, &origin).is_ok(), "a segment that was just written cannot be read");
+        Ok(Archived::of(segment.indexes(), segment.time_us()))
+    };
+    let write = async {
+        let archived = spawn_blocking(fill).await??;
+        draft.finish(&archived.name(), &|_| {}).await.map(|()| archived)
+    };
+    let written = write.await;
+    if written.is_err() {
+        draft.discard().await;
+    }
+    draft.close();
+    written
+}

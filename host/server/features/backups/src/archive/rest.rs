@@ -1,0 +1,183 @@
+//! Archives the rest of a log before its replica ends on this host, or says what is missing. Each host does so for itself, when
+//! it stops and before it removes a replica. The host that a client asks to drop a machine looks at the result.
+
+use std::{
+    sync::Arc,
+    time::{Duration, Instant},
+};
+
+use anyhow::{anyhow, bail, ensure};
+use futures::StreamExt as _;
+use telegraft_backup::names::{end_of, segments_after};
+use telegraft_ports::chain;
+use telegraft_proto::internal::{MachineRecord, begin_sealing::Change as Unnaming};
+use telegraft_raft::Index;
+use telegraft_server_base::{process::backoff::Backoff, refusal::Refusal};
+use telegraft_server_cluster::{
+    machines::{Machine, Machines},
+    operations::operation::Operation,
+};
+use tokio::time::timeout_at;
+
+use super::Progress;
+use crate::{place::Place, recorder, source::Source, state::Backups};
+
+/// Time limit for all machines when the host stops. Service managers allow 30 seconds or more for the whole stop.
+const STOP_TIME_MAX: Duration = Duration::from_secs(10);
+/// Time limit for one replica that is removed. Other machines may wait meanwhile for their start.
+const REMOVAL_TIME_MAX: Duration = Duration::from_secs(5);
+/// How long a replica may take to apply what is committed, or to tell how far that is.
+const CATCH_UP_TIME_MAX: Duration = Duration::from_secs(1);
+/// Number of machines that are archived at a time when the host stops.
+const MACHINES_AT_ONCE: usize = 16;
+/// The pauses between looks at the archive of a dropped machine. They grow, because a bucket charges for each look.
+const LOOK_PAUSES: Backoff = Backoff::new(Duration::from_millis(10), Duration::from_millis(500));
+
+/// Why an archive can have no entries.
+const NO_BACKUP: &str = "it has no backup yet, which its log could follow";
+const TOO_SLOW: &str = "backups.folder does not answer, or is too slow";
+
+/// Archives the rest of the logs of this host's machines.
+#[derive(Clone, Copy)]
+pub struct Archiver<'a> {
+    all: &'a Backups,
+    machines: &'a Machines,
+}
+
+impl<'a> Archiver<'a> {
+    /// The archiver of a host.
+    pub fn new(all: &'a Backups, machines: &'a Machines) -> Self {
+        Self { all, machines }
+    }
+
+    /// Archives the rest of all logs, and writes the cluster's records. The host must not take writes from clients any more.
+    pub async fn before_stop(&self) {
+        let (directory, deadline) = (self.machines.shared().host.directory.current(), Instant::now() + STOP_TIME_MAX);
+        let records: Vec<_> = directory.machines.values().cloned().collect();
+        let archive = |record: Arc<MachineRecord>| async move { self.archive_rest(&record, deadline).await };
+        tokio::join!(
+            futures::stream::iter(records).for_each_concurrent(MACHINES_AT_ONCE, archive),
+            self.record(deadline)
+        );
+    }
+
+    async fn record(&self, deadline: Instant) {
+        let Some(location) = &self.all.archives_in else { return };
+        let written = timeout_at(deadline.into(), recorder::write_rest(self.all, location, self.machines)).await;
+        if let Err(error) = written.unwrap_or_else(|_| Err(anyhow!(TOO_SLOW))) {
+            tracing::warn!(error = chain(&*error), "backups.folder may lack the newest records of the cluster");
+        }
+    }
+
+    /// Archives the rest of the log of a machine whose replica is about to be removed.
+    pub async fn before_removal(self, record: &MachineRecord) {
+        self.archive_rest(record, Instant::now() + REMOVAL_TIME_MAX).await;
+    }
+
+    /// Archives the committed entries of a machine that runs here. Logs those that are left at the deadline.
+    async fn archive_rest(&self, record: &MachineRecord, deadline: Instant) {
+        let (Some(location), Some((machine, archived))) =
+            (&self.all.archives_in, self.all.archives.of_group(record.group))
+        else {
+            return;
+        };
+        let (group, place) = (&machine.group, Place::of(location, &machine.host, record));
+        let committed = || group.positions.commit.get().max(group.applied_ahead());
+        let mut progress = Progress { draft_suffix: format!("-{:08x}", rand::random::<u32>()), ..Progress::default() };
+        let mut last = committed();
+        let archive = async {
+            // Writes that were under way may be committed during the first pass.
+            for _ in 0..2 {
+                last = committed();
+                if archived.through() >= last {
+                    break;
+                }
+                ensure!(Instant::now() < deadline, TOO_SLOW);
+                group.until_visible(last, Instant::now() + CATCH_UP_TIME_MAX).await;
+                ensure!(progress.catch_up(&place, self.machines, &machine, &archived).await?, NO_BACKUP);
+            }
+            ensure!(archived.through() >= last, "this host has not applied all of them");
+            Ok(())
+        };
+        let ended = timeout_at(deadline.into(), archive).await.unwrap_or_else(|_| Err(anyhow!(TOO_SLOW)));
+        if let Err(error) = ended {
+            let (name, first) = (&record.name, archived.through() + 1);
+            let why = chain(&*error);
+            tracing::warn!("this host has not archived the entries {first} to {last} of the machine {name}: {why}");
+        }
+    }
+
+    /// Renames or drops a machine; see [`Operation::unname`]. The warning also says if the writes of a dropped one are not archived.
+    pub async fn unname(
+        &self,
+        operation: Operation,
+        change: Unnaming,
+        force: bool,
+    ) -> Result<(MachineRecord, Option<String>), Refusal> {
+        let (dropped, timeout) = (operation.check_unnaming(&change).await?, operation.timeout);
+        let ((record, forced), unarchived) =
+            self.check_after(operation.unname(change, force), dropped.as_deref(), timeout).await?;
+        Ok((record, forced.into_iter().chain(unarchived).reduce(|one, other| format!("{one}; {other}"))))
+    }
+
+    /// Runs a change of the directory that drops the machine `name`, if there is one, and waits until the hosts have archived its
+    /// writes. Returns the change's result, and a warning if they have not done so within the client's `timeout`.
+    async fn check_after<T>(
+        &self,
+        change: impl Future<Output = Result<T, Refusal>>,
+        name: Option<&str>,
+        timeout: Option<Duration>,
+    ) -> Result<(T, Option<String>), Refusal> {
+        let (host, begun, timeout) = (&self.machines.shared().host, Instant::now(), timeout.unwrap_or(Duration::MAX));
+        let record = name.and_then(|name| host.directory.current().machine(name).cloned());
+        let (Some(location), Some(record)) = (&self.all.archives_in, record) else { return Ok((change.await?, None)) };
+        let here = self.machines.of_group(record.group);
+        let before = newest_write(self.machines, &record, begun + CATCH_UP_TIME_MAX.min(timeout / 4)).await;
+        let changed = change.await?;
+        // Such as the `main` of a new cluster, which a restore replaces. It can have no data.
+        let is_blank = |machine: &Arc<Machine>| machine.reader.module_digests().is_empty();
+        if record.restored.is_empty() && here.as_ref().is_some_and(is_blank) {
+            return Ok((changed, None));
+        }
+        let after = here.map_or(0, |machine| machine.group.positions.work.get());
+
+        let deadline = (Instant::now() + REMOVAL_TIME_MAX).min(begun + STOP_TIME_MAX.min(timeout / 4 * 3));
+        let place = Place::of(location, host, &record);
+        let missing = until_archived(&place, before.map(|before| before.max(after)), deadline).await.err();
+        let warning = missing.map(|why| {
+            format!(
+                "writes of the dropped machine {} may be missing from backups.folder: {}",
+                record.name,
+                chain(&*why)
+            )
+        });
+        Ok((changed, warning))
+    }
+}
+
+/// The newest entry that may have changed a machine. `None` if no current replica tells that before the deadline.
+async fn newest_write(machines: &Machines, record: &MachineRecord, deadline: Instant) -> Option<Index> {
+    let source = Source::of(machines, record)?;
+    timeout_at(deadline.into(), source.newest_change(&machines.shared().host, &record.name, deadline)).await.ok()?.ok()
+}
+
+/// Waits until the state after the entry `wanted` can be restored. Otherwise says how far the archive goes.
+async fn until_archived(place: &Place, wanted: Option<Index>, deadline: Instant) -> anyhow::Result<()> {
+    let (mut pauses, mut reached) = (LOOK_PAUSES, None);
+    let look = async {
+        loop {
+            let Some((_, newest)) = place.backed_up().await? else { bail!(NO_BACKUP) };
+            let end = *reached.insert(end_of(&segments_after(&place.archive(), newest).await?, newest));
+            match wanted {
+                None => bail!("its archived log ends at index {end}, and no host has told how far its log goes"),
+                Some(wanted) if end >= wanted => return Ok(()),
+                Some(_) => tokio::time::sleep(pauses.pause()).await,
+            }
+        }
+    };
+    let looked = timeout_at(deadline.into(), look).await;
+    looked.unwrap_or_else(|_| match reached.zip(wanted) {
+        Some((end, wanted)) => bail!("its archived log ends at index {end}, but it was at index {wanted}"),
+        None => bail!(TOO_SLOW),
+    })
+}

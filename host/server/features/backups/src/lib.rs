@@ -1,0 +1,89 @@
+//! Backups and archives of logs that the host writes by itself, or sends to clients. `telegraft-backup` has their locations.
+//!
+//! | module | owns |
+//! |---|---|
+//! | `state`, `needs` | what this host has for them; what each archive still needs |
+//! | `schedule` | backups at intervals |
+//! | `archive` | the archives of logs |
+//! | `records` | the cluster's records in backups, and their restoration |
+//! | `recorder` | the files of these in `backups.folder` |
+//! | `place` | the files of one machine in `backups.folder` |
+//! | `source` | the replica from which a backup comes, on this host or on another one |
+//! | `status` | what is known of the newest backups and archives |
+//! | `send` | backups that clients ask for |
+
+#![deny(unsafe_code)]
+
+pub mod archive;
+mod needs;
+mod place;
+mod recorder;
+pub mod records;
+mod schedule;
+pub mod send;
+mod source;
+mod state;
+mod status;
+
+use std::sync::Arc;
+
+use futures::future::BoxFuture;
+use telegraft_proto::internal::MachineRecord;
+use telegraft_raft::Index;
+use telegraft_server_base::{
+    process::faults::{Faults, spawn_task},
+    telemetry::page::Page,
+};
+use telegraft_server_cluster::machines::{Feature, Machine, Machines, problems::Problems};
+
+pub use self::state::Backups;
+use self::{archive::rest::Archiver, needs::Archive, status::BackupStatus};
+
+impl Feature for Backups {
+    fn start(self: Arc<Self>, machines: &Arc<Machines>) {
+        spawn_task("backups", machines.shared().faults.clone(), schedule::write_at_intervals(self, machines.clone()));
+    }
+
+    fn replica_starts(&self, machine: &Arc<Machine>, _: &Faults) {
+        self.archives.insert(machine, Archive::default());
+    }
+
+    fn before_removal<'a>(&'a self, machines: &'a Machines, record: &'a MachineRecord) -> BoxFuture<'a, ()> {
+        Box::pin(Archiver::new(self, machines).before_removal(record))
+    }
+
+    fn replica_stops(&self, machine: &Machine) {
+        self.archives.remove(machine);
+    }
+
+    fn needs_log_after(&self, machine: &Machine) -> Option<Index> {
+        machine
+            .host
+            .settings
+            .backups
+            .archives()
+            .then(|| self.archives.of(machine).map_or(0, |archive| archive.through()))
+    }
+
+    fn report(&self, machines: &Machines, problems: &mut Problems) {
+        problems.of_host.extend(self.status.alarms(&machines.shared().host.settings));
+    }
+
+    fn metrics(&self, _: &Machines, page: &mut Page) {
+        let BackupStatus { scheduled, archives, .. } = &self.status;
+        page.rows([
+            (
+                "backup_age_seconds",
+                "Age of the most outdated backup that this host writes at intervals; 0 if it writes none.",
+                scheduled.age().map_or(0, |age| age.as_secs()),
+            ),
+            ("backups_failed", "Machines whose backup is due and could not be written.", self.status.failed() as u64),
+            (
+                "archive_age_seconds",
+                "Time since the most outdated log archive had all entries of this host; 0 if it archives none.",
+                archives.age().map_or(0, |age| age.as_secs()),
+            ),
+            ("archives_failed", "Machines whose log could not be archived.", archives.failed() as u64),
+        ]);
+    }
+}

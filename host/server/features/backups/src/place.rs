@@ -1,0 +1,217 @@
+//! The place of one machine in `backups.folder`: finds its backups, and removes the files that are no longer needed.
+
+use std::time::{Duration, SystemTime};
+
+use futures::{StreamExt as _, TryStreamExt as _};
+use telegraft_backup::{
+    Draft, Listed, Location,
+    names::{Archived, Kept, archive_in, machine_in},
+};
+use telegraft_proto::internal::MachineRecord;
+use telegraft_raft::{Index, NodeId};
+use telegraft_server_member::host::state::HostState;
+
+/// Beginning of the name of the file that a host is writing, before the host's id.
+pub(super) const UNFINISHED: &str = "unfinished-";
+/// Time without a write after which such a file is a leftover.
+const WRITE_PAUSE_MAX: Duration = Duration::from_secs(600);
+/// Number of segments that are removed at a time. A day may have thousands.
+const REMOVALS_AT_ONCE: usize = 8;
+
+/// The backups of one machine, and its archived log.
+#[derive(Clone, Debug)]
+pub struct Place {
+    /// Where the backups are.
+    pub location: Location,
+    /// See [`Kept::origin`].
+    pub origin: String,
+}
+
+impl Place {
+    /// The place of a machine in the location of all machines.
+    pub fn of(location: &Location, host: &HostState, record: &MachineRecord) -> Self {
+        Self { location: machine_in(location, &record.name), origin: host.origin(record.group) }
+    }
+
+    /// Where the segments of the log are.
+    pub fn archive(&self) -> Location {
+        archive_in(&self.location, &self.origin)
+    }
+
+    /// The lowest and the highest index of a backup; `None` if there is none.
+    pub async fn backed_up(&self) -> anyhow::Result<Option<(Index, Index)>> {
+        self.location.create().await?;
+        let indexes = self.kept(self.location.list().await?).into_iter().map(|kept| kept.index);
+        Ok(indexes.clone().min().zip(indexes.max()))
+    }
+
+    /// The newest backup, and whether another host is writing one. Removes leftovers, such as the file `own` of this host.
+    pub async fn look(&self, own: &str) -> anyhow::Result<(Option<Kept>, bool)> {
+        // The location of all machines must exist: its disk may not be mounted.
+        self.location.create().await?;
+        let listed = self.location.list().await?;
+        let mut is_being_written = false;
+        for Listed { name, modified } in listed.iter().filter(|file| file.name.starts_with(UNFINISHED)) {
+            let is_leftover = is_abandoned(*modified) || name == own;
+            // Those of another cluster are no reason to wait.
+            is_being_written |= !is_leftover && name.starts_with(&self.draft_prefix());
+            if is_leftover {
+                let _ = self.location.discard(name).await;
+            }
+        }
+        Ok((self.kept(listed).pop(), is_being_written))
+    }
+
+    /// The beginning of the names of this machine's unfinished backups. Several clusters may share a place.
+    fn draft_prefix(&self) -> String {
+        format!("{UNFINISHED}{}-", self.origin)
+    }
+
+    /// The name of a file that a host has not finished.
+    pub fn draft(&self, host: NodeId) -> String {
+        format!("{}{host}", self.draft_prefix())
+    }
+
+    /// Gives a complete backup its name, and removes those that are no longer kept.
+    pub async fn finish(
+        &self,
+        new: &Draft,
+        (taken, index): (SystemTime, Index),
+        host: &HostState,
+    ) -> anyhow::Result<()> {
+        let name = self.file_name(taken, index);
+        new.finish(&name, &|_| {}).await?;
+        let all = self.kept(self.location.list().await?);
+        for old in surplus(&all, host.settings.backups.interval, host.settings.backups.kept.max(1))
+            .filter(|old| old.name() != name)
+        {
+            self.location.remove(&old.name()).await?;
+        }
+        Ok(())
+    }
+
+    /// Removes the segments that end before the oldest backup, and leftovers. Returns whether the archive had any files.
+    pub async fn prune_archive(&self) -> anyhow::Result<bool> {
+        let (archive, (oldest, _)) = (&self.archive(), self.backed_up().await?.unwrap_or_default());
+        let listed = archive.list_after("0").await?;
+        let had_files = !listed.is_empty();
+        let prune = |Listed { name, modified }| async move {
+            match Archived::named(&name) {
+                Some(segment) if segment.last <= oldest => archive.remove(&name).await,
+                None if name.starts_with(UNFINISHED) && is_abandoned(modified) => archive.discard(&name).await,
+                _ => Ok(()),
+            }
+        };
+        futures::stream::iter(listed).map(prune).buffer_unordered(REMOVALS_AT_ONCE).try_collect::<()>().await?;
+        Ok(had_files)
+    }
+
+    fn file_name(&self, taken: SystemTime, index: Index) -> String {
+        Kept { taken, origin: self.origin.clone(), index }.name()
+    }
+
+    /// The machine's backups, the oldest first. Those with a time in the future come before all others: a clock was wrong.
+    fn kept(&self, listed: Vec<Listed>) -> Vec<Kept> {
+        let all = listed.into_iter().filter_map(|file| Kept::named(&file.name));
+        let mut kept: Vec<Kept> = all.filter(|kept| kept.origin == self.origin).collect();
+        let now = SystemTime::now();
+        kept.sort_by_key(|kept| (kept.taken <= now, kept.taken, kept.index));
+        kept
+    }
+}
+
+/// The backups to remove, of `all` with the oldest first. Those that follow a regular one within `interval` are counted
+/// separately: the archive may ask for many, and they must not shorten the time that can be restored.
+fn surplus(all: &[Kept], interval: Duration, kept: usize) -> impl Iterator<Item = &Kept> {
+    let (mut regular, mut early) = (Vec::<usize>::new(), Vec::new());
+    for (at, backup) in all.iter().enumerate() {
+        let since = regular.last().and_then(|last| backup.taken.duration_since(all[*last].taken).ok());
+        // Names have whole seconds.
+        match since.is_some_and(|since| since.as_secs() < interval.as_secs()) {
+            true => early.push(at),
+            false => regular.push(at),
+        }
+    }
+    let oldest = regular.iter().rev().nth(kept - 1).copied().unwrap_or(0);
+    (0..oldest).chain(early.into_iter().rev().skip(kept).filter(move |at| *at > oldest)).map(|at| &all[at])
+}
+
+/// Whether the writer of an unfinished file with this time of modification has ended.
+pub(super) fn is_abandoned(modified: SystemTime) -> bool {
+    modified.elapsed().unwrap_or_else(|ahead| ahead.duration()) > WRITE_PAUSE_MAX
+}
+
+#[cfg(test)]
+mod tests {
+    use std::fs;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn segments_stay_as_long_as_a_backup_before_their_end() {
+        let folder = tempfile::tempdir().unwrap();
+        let place = Place { location: Location::Folder(folder.path().to_owned()), origin: "a.7".to_owned() };
+        assert!(!place.prune_archive().await.unwrap());
+        place.archive().create().await.unwrap();
+        let segments = [(1, 9), (8, 10), (9, 11), (12, 15)].map(|(first, last)| Archived { first, last, time_us: 0 });
+        let segments = segments.map(|segment| folder.path().join("log-a.7").join(segment.name()));
+        let backups = [10, 20].map(|index| folder.path().join(place.file_name(SystemTime::UNIX_EPOCH, index)));
+        segments.iter().chain(&backups).for_each(|file| fs::write(file, "").unwrap());
+        assert!(place.prune_archive().await.unwrap());
+        assert_eq!(segments.map(|file| file.exists()), [false, false, true, true]);
+    }
+
+    #[tokio::test]
+    async fn backups_are_found_by_their_names() {
+        let folder = tempfile::tempdir().unwrap();
+        let at = |seconds| SystemTime::UNIX_EPOCH + Duration::from_secs(seconds);
+        let (orders, root) = (folder.path().join("orders"), Location::Folder(folder.path().to_owned()));
+        let place = Place { location: root.within("orders"), origin: "0a1b2c3d.7".to_owned() };
+        let [one, two] = [1, 2].map(|host| place.draft(host));
+        assert!(place.look(&one).await.unwrap().0.is_none());
+        assert_eq!(place.file_name(at(1_700_000_000), 12), "2023-11-14T22-13-20Z-0a1b2c3d.7-12.tar");
+        let another = Place { origin: "0a1b2c3d.17".to_owned(), ..place.clone() };
+        let names = [
+            place.file_name(at(1_700_000_000), 12),
+            place.file_name(at(1_600_000_000), 7),
+            place.file_name(at(4_000_000_000), 3),
+            another.file_name(at(1_710_000_000), 5),
+            "notes.tar".to_owned(),
+        ];
+        names.iter().for_each(|name| fs::write(orders.join(name), "").unwrap());
+        let listed = place.location.list().await.unwrap();
+        let found: Vec<_> = place.kept(listed).into_iter().map(|kept| kept.index).collect();
+        assert_eq!(found, [3, 7, 12]);
+        assert_eq!(place.look(&one).await.unwrap().0.map(|newest| newest.index), Some(12));
+        fs::write(orders.join(another.draft(1)), "").unwrap();
+        assert!(
+            !place.look(&one).await.unwrap().1 && orders.join(another.draft(1)).exists(),
+            "that of another cluster"
+        );
+        fs::write(orders.join(&two), "").unwrap();
+        assert!(place.look(&one).await.unwrap().1, "another host is writing");
+        assert!(!place.look(&two).await.unwrap().1 && !orders.join(&two).exists(), "a leftover");
+        let missing = Place { location: root.within("missing").within("orders"), ..place.clone() };
+        assert!(missing.look(&one).await.is_err());
+    }
+
+    #[test]
+    fn early_backups_do_not_push_out_regular_ones() {
+        let mut all = Vec::new();
+        let mut write = |times: &[u64]| {
+            for &index in times {
+                all.push(Kept {
+                    taken: SystemTime::UNIX_EPOCH + Duration::from_secs(index),
+                    origin: String::new(),
+                    index,
+                });
+                let removed: Vec<_> = surplus(&all, Duration::from_secs(100), 2).map(|old| old.index).collect();
+                all.retain(|kept| !removed.contains(&kept.index));
+            }
+            all.iter().map(|kept| kept.index).collect::<Vec<_>>()
+        };
+        assert_eq!(write(&[0, 100, 200, 201, 202, 203, 204]), [100, 200, 203, 204]);
+        assert_eq!(write(&[299, 300]), [200, 204, 299, 300]);
+        assert_eq!(write(&[400]), [300, 400]);
+    }
+}

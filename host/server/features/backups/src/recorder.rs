@@ -1,0 +1,233 @@
+//! Writes the cluster's records to `backups.folder` soon after each change, and removes the files that no restore needs. Hosts
+//! that share the location need no agreement: each writes what it has and does not find there, and the file with the highest
+//! index of the directory is the newest.
+
+use std::{
+    collections::BTreeSet,
+    io::Write as _,
+    sync::Arc,
+    time::{Duration, Instant},
+};
+
+use bytes::Bytes;
+use telegraft_backup::{
+    Listed, Location,
+    names::{Recorded, module_file, records_in},
+};
+use telegraft_directory::{
+    State,
+    records::{self, RECORDS_BYTES_MAX, RECORDS_LEVEL},
+    tenures,
+};
+use telegraft_ports::chain;
+use telegraft_proto::internal::ClusterRecords;
+use telegraft_server_cluster::machines::Machines;
+use telegraft_server_member::host::state::HostState;
+use telegraft_server_outside::keys::KeyFile;
+use tokio::task::spawn_blocking;
+
+use crate::{
+    place::{UNFINISHED, is_abandoned},
+    records::saved,
+    state::Backups,
+};
+
+/// Maximum interval at which to look whether the directory has changed.
+const INTERVAL: Duration = Duration::from_secs(1);
+/// Maximum pause after a failure.
+const RETRY_PAUSE_MAX: Duration = Duration::from_secs(60);
+/// Number of failures in a row that raise a warning. Another host may remove a file between its listing and its reading.
+const FAILURES_MAX: u32 = 2;
+/// Maximum number of versions of the [dated](records::dated) records that are kept.
+const VERSIONS_MAX: usize = 1_000;
+
+/// Writes the records whenever they have changed, as long as the host runs.
+pub(super) async fn write_to(all: &Backups, location: &Location, machines: &Machines) {
+    let host = &machines.shared().host;
+    let backups = &host.settings.backups;
+    let slowly = if backups.archives() { backups.log_interval.min(backups.interval) } else { backups.interval };
+    // The directory's index and the key at the last comparison; the gist that the location has, with when and at which index.
+    let (mut compared, mut found, mut failures) = (None, None::<(ClusterRecords, Instant, u64)>, 0);
+    loop {
+        // Hosts should not write the same records at the same moment.
+        tokio::time::sleep(rand::random_range(INTERVAL / 2..INTERVAL)).await;
+        let state = host.directory.current();
+        let seen = Some((state.index, all.keys.current().first_id().map(str::to_owned)));
+        // The positions of webhooks change all the time, and the files may have been removed.
+        let is_due = found
+            .as_ref()
+            .is_none_or(|(_, at, index)| at.elapsed() >= if *index == state.index { backups.interval } else { slowly });
+        if !is_due && seen == compared {
+            continue;
+        }
+        let known = found.as_ref().filter(|_| !is_due).map(|(gist, ..)| gist);
+        match write(&all.keys, location, machines, state.clone(), known).await {
+            Ok(gist) => {
+                found = gist.map(|gist| (gist, Instant::now(), state.index)).or(found);
+                (compared, failures) = (seen, 0);
+                all.status.set_records_failure(None);
+            }
+            Err(error) => {
+                (found, failures) = (None, failures + 1);
+                if failures >= FAILURES_MAX {
+                    all.status.set_records_failure(Some(chain(&*error)));
+                    tokio::time::sleep(slowly.min(RETRY_PAUSE_MAX)).await;
+                }
+            }
+        }
+    }
+}
+
+/// Writes the records if the location lacks them, before the host stops.
+pub(super) async fn write_rest(all: &Backups, location: &Location, machines: &Machines) -> anyhow::Result<()> {
+    write(&all.keys, location, machines, machines.shared().host.directory.current(), None).await.map(drop)
+}
+
+/// What must be written at once when it changes: all but the positions of webhooks.
+fn gist(records: &ClusterRecords) -> ClusterRecords {
+    let mut gist = records::dated(records);
+    gist.webhooks.iter_mut().zip(&records.webhooks).for_each(|(to, from)| to.key_id.clone_from(&from.key_id));
+    gist.tenures = tenures::at(records, None).cloned().collect();
+    gist.tenures.iter_mut().for_each(|tenure| tenure.from_us = 0);
+    gist.tenures.sort_by_key(|tenure| tenure.group);
+    ClusterRecords { access: records.access.clone(), rules: records.rules.clone(), ..gist }
+}
+
+/// Writes the records of a state, unless their gist is the `known` one, or the location has them. Returns their gist if it has
+/// looked there.
+async fn write(
+    keys: &KeyFile,
+    location: &Location,
+    machines: &Machines,
+    state: Arc<State>,
+    known: Option<&ClusterRecords>,
+) -> anyhow::Result<Option<ClusterRecords>> {
+    if state.level < RECORDS_LEVEL || machines.check_directory().is_err() {
+        return Ok(None);
+    }
+    let (host, place) = (machines.shared().host.clone(), records_in(location));
+    let (own, of, keys) = (host.clone(), state.clone(), keys.current());
+    let mut now = spawn_blocking(move || {
+        saved(&own, &keys, &of).map(|saved| ClusterRecords { tenures: tenures::continued(None, &of, 0).0, ..saved })
+    })
+    .await??;
+    let present = gist(&now);
+    if known == Some(&present) {
+        return Ok(None);
+    }
+    place.create().await?;
+    let (listed, cluster) = (place.list().await?, host.cluster_prefix());
+    let mut files = Recorded::all_of(&listed, &cluster);
+    let before = newest(&place, &files).await?;
+    let is_there = |found: &ClusterRecords| {
+        gist(found) == present
+            && found.webhooks.iter().zip(&now.webhooks).all(|(one, other)| one.positions == other.positions)
+    };
+    if before.as_ref().is_some_and(|(_, found)| found.index > now.index || is_there(found)) {
+        return Ok(Some(present));
+    }
+    let time_us = host.clock.now_us();
+    (now.tenures, now.known_since_us) = tenures::continued(before.as_ref().map(|(_, found)| found), &state, time_us);
+    let since_us = match &before {
+        None => 0,
+        Some((file, found)) if records::dated(found) == records::dated(&now) => file.since_us,
+        Some((file, found)) => {
+            let changed_us = state.audit.after(found.last_audit).last().map_or(time_us, |record| record.time_us);
+            changed_us.max(file.since_us.saturating_add(1))
+        }
+    };
+    for digest in records::modules(&now) {
+        let (name, modules) = (module_file(&cluster, &digest.to_string()), machines.module_files().clone());
+        if listed.iter().all(|file| file.name != name) {
+            put(&place, &host, &name, spawn_blocking(move || modules.bytes(&digest)).await??.into()).await?;
+        }
+    }
+    let file = Recorded { cluster, index: now.index, time_us, since_us };
+    put(&place, &host, &file.name(), spawn_blocking(move || records::encode(&now)).await?).await?;
+    files.push(file);
+    prune(&place, &host, &listed, &files).await.map(|()| Some(present))
+}
+
+/// The newest file that is not damaged.
+async fn newest(place: &Location, files: &[Recorded]) -> anyhow::Result<Option<(Recorded, ClusterRecords)>> {
+    for file in files.iter().rev() {
+        let bytes = place.read(&file.name()).await?.whole(RECORDS_BYTES_MAX).await?;
+        match spawn_blocking(move || records::decode(&bytes)).await? {
+            Ok(records) => return Ok(Some((file.clone(), records))),
+            Err(error) => tracing::warn!(%error, file = file.name(), "a file in backups.folder cannot be used"),
+        }
+    }
+    Ok(None)
+}
+
+async fn put(place: &Location, host: &HostState, name: &str, content: Bytes) -> anyhow::Result<()> {
+    let draft = format!("{UNFINISHED}{:016x}", rand::random::<u64>());
+    let draft = Arc::new(place.begin_unseen(&draft, (&host.settings.data_dir, host.left_by_copies())).await?);
+    let to = draft.clone();
+    let write = async {
+        spawn_blocking(move || (&*to).write_all(&content)).await??;
+        draft.finish(name, &|_| {}).await
+    };
+    let written = write.await;
+    if written.is_err() {
+        draft.discard().await;
+    }
+    draft.close();
+    written
+}
+
+/// Removes leftovers, the surplus of this cluster's `files`, and the modules that only those had.
+async fn prune(place: &Location, host: &HostState, listed: &[Listed], files: &[Recorded]) -> anyhow::Result<()> {
+    let backups = &host.settings.backups;
+    let kept_for = backups.interval.saturating_mul(u32::try_from(backups.kept.saturating_add(1)).unwrap_or(u32::MAX));
+    let oldest_us = host.clock.now_us().saturating_sub(u64::try_from(kept_for.as_micros()).unwrap_or(u64::MAX));
+    let kept = needed(files, oldest_us);
+    for file in files.iter().filter(|file| !kept.contains(file)) {
+        place.remove(&file.name()).await?;
+    }
+    for file in listed.iter().filter(|file| file.name.starts_with(UNFINISHED) && is_abandoned(file.modified)) {
+        place.discard(&file.name).await?;
+    }
+    if files.iter().all(|file| kept.iter().any(|other| other.since_us == file.since_us)) {
+        return Ok(());
+    }
+    let (cluster, mut used) = (host.cluster_prefix(), BTreeSet::new());
+    for file in kept {
+        let Some((_, records)) = newest(place, std::slice::from_ref(file)).await? else { continue };
+        used.extend(records::modules(&records).iter().map(|digest| module_file(&cluster, &digest.to_string())));
+    }
+    // Another host may be about to write the records that have a new module.
+    let is_module = |name: &str| name.starts_with(&cluster) && name.ends_with(".wasm");
+    for file in
+        listed.iter().filter(|file| is_module(&file.name) && !used.contains(&file.name) && is_abandoned(file.modified))
+    {
+        place.remove(&file.name).await?;
+    }
+    Ok(())
+}
+
+/// The files to keep, of `files` with the oldest first: the newest of each version that has held since `oldest_us`, and the
+/// second newest of all, in case the newest gets damaged.
+fn needed(files: &[Recorded], oldest_us: u64) -> Vec<&Recorded> {
+    let mut kept: Vec<&Recorded> = Vec::new();
+    for file in files.iter().rev() {
+        let has_held = |later: &&Recorded| later.since_us != file.since_us && later.since_us > oldest_us;
+        if kept.len() < 2 || (kept.len() < VERSIONS_MAX && kept.last().is_some_and(has_held)) {
+            kept.push(file);
+        }
+    }
+    kept
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn each_version_stays_while_a_restore_may_need_it() {
+        let file = |(index, since_us)| Recorded { cluster: String::new(), index, time_us: 0, since_us };
+        let files: Vec<_> = (1..).zip([0, 0, 10, 10, 20, 30, 30, 30]).map(file).collect();
+        let kept = |oldest_us| needed(&files, oldest_us).iter().map(|file| file.index).collect::<Vec<_>>();
+        assert_eq!([5, 15, 99].map(kept), [vec![8, 7, 5, 4, 2], vec![8, 7, 5, 4], vec![8, 7]]);
+    }
+}

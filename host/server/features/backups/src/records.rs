@@ -1,0 +1,192 @@
+//! Saves the cluster's records, and restores them. Owns that the URLs and secrets of webhooks are encrypted on their way out, if
+//! this host has a key.
+
+use std::collections::BTreeSet;
+
+use base64::{Engine as _, engine::general_purpose::STANDARD};
+use bytes::Bytes;
+use prost::Message as _;
+use telegraft_directory::{State, kind_name, records};
+use telegraft_ports::Digest;
+use telegraft_proto::{
+    internal::{
+        AccessKind, AccessRecord, ClusterRecords, RestoreRecords, Rule, RuleKind, SavedPosition, SavedWebhook,
+        WebhookProgress, WebhookRecord, directory_command::Body,
+    },
+    v1::{RestoredRecord, RestoredRecords, restored_record::Result as Became},
+};
+use telegraft_server_base::refusal::{Cause, Refusal};
+use telegraft_server_cluster::{
+    activations::changes::store_in_directory, levels::check_level, machines::Machines, requester::Requester,
+};
+use telegraft_server_member::host::state::HostState;
+use telegraft_server_outside::keys::{KeyFile, Keys};
+use tokio::task::spawn_blocking;
+
+/// Maximum number of records in one entry. The directory counts all rules for each that it takes.
+const BATCH: usize = 100;
+/// Stands for the machines to which an encrypted webhook is bound. No secret of a module can have them.
+const OF_WEBHOOKS: &str = "the webhook";
+
+/// The records of a state as a backup has them, without modules and tenures.
+///
+/// # Errors
+///
+/// If the system has no random numbers.
+pub fn saved(host: &HostState, keys: &Keys, state: &State) -> Result<ClusterRecords, Refusal> {
+    let mut saved = records::of_state(state, |group| host.origin(group));
+    // The origins of the machines come from this one.
+    saved.cluster_id = host.member.cluster_id.to_string();
+    for webhook in saved.webhooks.iter_mut().filter(|_| keys.first_id().is_some()) {
+        encrypt(keys, webhook).ok_or_else(|| Refusal::defect("the secret of a webhook cannot be encrypted"))?;
+    }
+    Ok(saved)
+}
+
+fn binding(webhook: &WebhookRecord) -> Rule {
+    Rule { machines: OF_WEBHOOKS.to_owned(), name: webhook.name.clone(), ..Rule::default() }
+}
+
+fn encrypt(keys: &Keys, saved: &mut SavedWebhook) -> Option<()> {
+    let record = saved.record.as_mut()?;
+    let hidden = WebhookRecord {
+        url: std::mem::take(&mut record.url),
+        secret: std::mem::take(&mut record.secret),
+        old_secret: std::mem::take(&mut record.old_secret),
+        ..WebhookRecord::default()
+    };
+    let Rule { key_id, encrypted, .. } = keys.encrypt(binding(record), &STANDARD.encode(hidden.encode_to_vec()))?;
+    (saved.key_id, saved.encrypted) = (key_id, encrypted);
+    Some(())
+}
+
+/// The record of a webhook with its secrets. `None` without their key.
+fn decrypted(keys: &Keys, saved: &SavedWebhook) -> Option<WebhookRecord> {
+    let mut record = saved.record.clone().unwrap_or_default();
+    if !saved.key_id.is_empty() {
+        let hidden = Rule { key_id: saved.key_id.clone(), encrypted: saved.encrypted.clone(), ..binding(&record) };
+        record.merge(&*STANDARD.decode(keys.decrypt(&hidden)?).ok()?).ok()?;
+    }
+    Some(record)
+}
+
+/// The file with the present records and their modules. For a `survivor`, no majority confirms that they are current.
+pub async fn file(machines: &Machines, keys: &KeyFile, by: &Requester<'_>, survivor: bool) -> Result<Bytes, Refusal> {
+    let state = if survivor { by.host.directory.current() } else { machines.current_directory(by.deadline()).await? };
+    check_level(state.level, "a backup of the cluster's records")?;
+    let (host, files, keys) = (machines.shared().host.clone(), machines.module_files().clone(), keys.current());
+    let write = move || {
+        let mut saved = saved(&host, &keys, &state)?;
+        for digest in records::modules(&saved) {
+            let unreadable =
+                |e| Refusal::new(Cause::ReadFailed, "the module of a template cannot be read").caused_by(e);
+            saved.modules.push(files.bytes(&digest).map_err(unreadable)?.into());
+        }
+        Ok(records::encode(&saved))
+    };
+    spawn_blocking(write).await.map_err(|e| Refusal::defect("saving the records panicked").caused_by(e))?
+}
+
+/// Restores the records in a file. With `replace`, also those that the cluster has in another form.
+pub async fn restore(
+    machines: &Machines,
+    keys: &KeyFile,
+    by: &Requester<'_>,
+    file: Bytes,
+    replace: bool,
+) -> Result<RestoredRecords, Refusal> {
+    let state = machines.current_directory(by.deadline()).await?;
+    check_level(state.level, "restoring the cluster's records")?;
+    let read = move || {
+        let saved = records::decode(&file).map_err(|bad| Refusal::bad_call(bad.to_string()))?;
+        let digests: Vec<Digest> = saved.modules.iter().map(|module| Digest::of(module)).collect();
+        Ok::<_, Refusal>((saved, digests))
+    };
+    let read = spawn_blocking(read).await.map_err(|e| Refusal::defect("reading the records panicked").caused_by(e));
+    let (mut saved, digests) = read??;
+    for (digest, bytes) in digests.iter().zip(&saved.modules) {
+        store_in_directory(by.host, by.directory, digest, bytes.clone(), by.timeout).await?;
+    }
+    let (keys, mut restored) = (keys.current(), RestoredRecords::default());
+    let is_own = saved.cluster_id == by.host.member.cluster_id.to_string();
+    if is_own {
+        restored.records = leave_out_revoked(&mut saved, &state);
+    }
+    // A role must exist before it is granted.
+    saved.access.sort_by_key(|record| record.kind() != AccessKind::Role);
+    let blank = || RestoreRecords { source: saved.name.clone(), replace, ..RestoreRecords::default() };
+    let mut commands: Vec<_> =
+        saved.access.chunks(BATCH).map(|some| RestoreRecords { access: some.to_vec(), ..blank() }).collect();
+    commands.extend(saved.rules.chunks(BATCH).map(|some| RestoreRecords { rules: some.to_vec(), ..blank() }));
+    commands.extend(saved.default_limits.map(|limits| RestoreRecords { default_limits: Some(limits), ..blank() }));
+    for webhook in &saved.webhooks {
+        match attached(by.host, (&keys, &state), is_own, webhook) {
+            Ok((record, positions)) => commands.push(RestoreRecords { webhook: Some(record), positions, ..blank() }),
+            Err(reason) => restored.records.push(RestoredRecord {
+                kind: records::WEBHOOK.to_owned(),
+                name: webhook.record.as_ref().map(|record| record.name.clone()).unwrap_or_default(),
+                result: Became::Refused.into(),
+                reason,
+            }),
+        }
+    }
+    commands.extend(saved.templates.iter().map(|one| RestoreRecords { template: Some(one.clone()), ..blank() }));
+    for command in commands {
+        let (_, reply) = by.change_directory(Body::RestoreRecords(command)).await?;
+        restored.merge(reply).map_err(|e| Refusal::undecodable("the directory's", e))?;
+    }
+    let secrets = saved.rules.iter().filter(|rule| rule.kind() == RuleKind::Secret && !keys.has(&rule.key_id));
+    restored.missing_keys = secrets.map(|secret| secret.key_id.clone()).collect::<BTreeSet<_>>().into_iter().collect();
+    Ok(restored)
+}
+
+/// Takes the tokens out of this cluster's own records that it has revoked or rotated since. Returns their results.
+fn leave_out_revoked(saved: &mut ClusterRecords, state: &State) -> Vec<RestoredRecord> {
+    let since = state.audit.after(saved.last_audit);
+    let ended = since.filter(|record| matches!(&*record.action, "token.revoke" | "token.rotate"));
+    let ended: BTreeSet<&str> = ended.map(|record| &*record.target).collect();
+    let left_out =
+        saved.access.extract_if(.., |record| record.kind() == AccessKind::Token && ended.contains(&*record.name));
+    let kept = |token: AccessRecord| RestoredRecord {
+        kind: kind_name(token.kind()).to_owned(),
+        name: token.name,
+        result: Became::Kept.into(),
+        reason: "it was revoked or rotated after the backup".to_owned(),
+    };
+    left_out.map(kept).collect()
+}
+
+/// The record and the positions of a webhook for the machines that have its machines' names here, or why there are none.
+/// `is_own` if it comes from this cluster.
+fn attached(
+    host: &HostState,
+    (keys, state): (&Keys, &State),
+    is_own: bool,
+    saved: &SavedWebhook,
+) -> Result<(WebhookRecord, Vec<WebhookProgress>), String> {
+    let mut record = decrypted(keys, saved).ok_or_else(|| {
+        format!(
+            "this host lacks the key {} of its URL and its secret. Add that key to `secrets.key_file`; if it is lost, create \
+             the webhook again",
+            saved.key_id
+        )
+    })?;
+    let here = |SavedPosition { machine: name, group, index, number }: &SavedPosition| {
+        let machine = state.machine(name).ok_or_else(|| format!("there is no machine {name}: restore that first"))?;
+        if machine.restored.is_empty() && !(is_own && machine.group == *group) {
+            return Err(format!("it belongs to another machine than the present {name}, which comes from no backup"));
+        }
+        Ok(WebhookProgress { group: machine.group, index: *index, number: *number, ..WebhookProgress::default() })
+    };
+    let positions = if record.machines.is_empty() {
+        let position = here(saved.positions.first().ok_or("its machine was not restored")?)?;
+        record.group = position.group;
+        vec![WebhookProgress { group: 0, ..position }]
+    } else {
+        saved.positions.iter().filter_map(|position| here(position).ok()).collect()
+    };
+    if record.origin.is_empty() {
+        record.origin = host.origin(record.group);
+    }
+    Ok((record, positions))
+}

@@ -1,0 +1,157 @@
+//! Writes backups at intervals: of all machines of the cluster, also of those that have no replica on this host. A host does
+//! so if its setting `backups.folder` names a folder or a bucket. Hosts that share it find each other's backups there.
+
+use std::{
+    collections::BTreeMap,
+    convert::Infallible,
+    sync::Arc,
+    time::{Duration, Instant, SystemTime},
+};
+
+use anyhow::Context as _;
+use telegraft_backup::{Draft, Location, names::Kept};
+use telegraft_directory::DIRECTORY_GROUP;
+use telegraft_machine::read_backup;
+use telegraft_ports::chain;
+use telegraft_proto::internal::MachineRecord;
+use telegraft_server_cluster::machines::Machines;
+use tokio::task::spawn_blocking;
+
+use crate::{archive, place::Place, recorder, source::Source, state::Backups};
+
+/// Interval at which to look which backups are due, unless `backups.interval` is shorter.
+const INTERVAL: Duration = Duration::from_secs(60);
+/// Maximum interval at which to look whether the archive of a log asks for a backup.
+const REQUESTS_INTERVAL: Duration = Duration::from_secs(1);
+/// Minimum time between two looks for the backups of a machine in a bucket, unless `backups.interval` is shorter: each is a
+/// request that has to be paid for.
+const BUCKET_INTERVAL: Duration = Duration::from_secs(600);
+
+/// Writes the backups that are due and the records, and archives the logs, as long as the host runs.
+pub async fn write_at_intervals(all: Arc<Backups>, machines: Arc<Machines>) {
+    if let Some(location) = &all.location {
+        let (archives, records) =
+            (archive::write_to(&all, location, &machines), recorder::write_to(&all, location, &machines));
+        tokio::join!(write_to(&all, location, &machines), archives, records);
+    }
+}
+
+async fn write_to(all: &Backups, location: &Location, machines: &Machines) {
+    let host = machines.shared().host.clone();
+    let interval = host.settings.backups.interval;
+    let pause = if matches!(location, Location::Bucket(_)) { BUCKET_INTERVAL.min(interval) } else { Duration::ZERO };
+    let (mut looked, mut ended) = (BTreeMap::new(), Instant::now());
+    loop {
+        // Hosts that were started together would write the same backup, and each copy takes the place of an older one.
+        tokio::time::sleep(rand::random_range(REQUESTS_INTERVAL / 2..REQUESTS_INTERVAL)).await;
+        let asking = all.archives.all().into_iter().filter(|(_, archive)| archive.takes_request());
+        let mut groups: Vec<u64> = asking.map(|(machine, _)| machine.group.id).collect();
+        looked.retain(|group, _| !groups.contains(group));
+        let looks_at_all = ended.elapsed() >= INTERVAL.min(interval);
+        if looks_at_all {
+            groups = host.directory.current().machines.keys().copied().collect();
+        }
+        for group in groups.into_iter().filter(|group| *group != DIRECTORY_GROUP) {
+            let Some(record) = host.directory.current().machines.get(&group).cloned() else { continue };
+            if looked.get(&group).copied().flatten().is_some_and(|at: Instant| at.elapsed() < pause) {
+                continue;
+            }
+            let (current_at, outcome) = keep_current(all, machines, location, &record).await;
+            // After a failure, look again soon.
+            looked.insert(group, outcome.is_ok().then(Instant::now));
+            all.status.scheduled.set(group, &record.name, current_at, outcome.err().map(|error| chain(&*error)));
+        }
+        all.status.scheduled.keep_only(|group| host.directory.current().machines.contains_key(&group));
+        all.status.scheduled.log_failures();
+        if looks_at_all {
+            ended = Instant::now();
+        }
+    }
+}
+
+/// Writes a backup of a machine if one is due. Returns when the newest one had the machine's newest state, too.
+async fn keep_current(
+    all: &Backups,
+    machines: &Machines,
+    location: &Location,
+    record: &MachineRecord,
+) -> (Option<SystemTime>, anyhow::Result<()>) {
+    let host = &machines.shared().host;
+    let place = Place::of(location, host, record);
+    let own = place.draft(host.id());
+    let (newest, is_being_written) = match place.look(&own).await {
+        Ok(found) => found,
+        Err(error) => return (None, Err(error)),
+    };
+    let current_at = newest.as_ref().map(|newest| newest.taken);
+    let from = all.archives.of_group(record.group).map_or(0, |(_, archive)| archive.backup_from());
+    let newest = newest.filter(|newest| newest.index >= from);
+    let interval = host.settings.backups.interval;
+    // The leader has the most work, so it waits until followers that share the location have looked.
+    let leads = record.voters.len() > 1 && machines.of_group(record.group).is_some_and(|machine| machine.group.leads());
+    let between_looks = if matches!(location, Location::Bucket(_)) { BUCKET_INTERVAL } else { INTERVAL };
+    let delay = if leads { (between_looks * 3 / 2).min(interval / 10) } else { Duration::ZERO };
+    let is_fresh = |at: SystemTime| at.elapsed().is_ok_and(|age| age < interval.saturating_add(delay));
+    if is_being_written || newest.as_ref().is_some_and(|newest| is_fresh(newest.taken)) {
+        return (current_at, Ok(()));
+    }
+    let begun = SystemTime::now();
+    match write_if_changed(machines, record, &place, newest, begun, &own).await {
+        Ok(()) => (Some(begun), Ok(())),
+        Err(error) => (current_at, Err(error)),
+    }
+}
+
+async fn write_if_changed(
+    machines: &Machines,
+    record: &MachineRecord,
+    place: &Place,
+    newest: Option<Kept>,
+    begun: SystemTime,
+    own: &str,
+) -> anyhow::Result<()> {
+    let (host, name) = (&machines.shared().host, &record.name);
+    let source = Source::of(machines, record).context("the machine does not run on this host yet")?;
+    let changed = source.newest_change(host, name, Instant::now() + host.settings.requests.timeout).await?;
+    if newest.as_ref().is_some_and(|newest| changed <= newest.index) {
+        return Ok(());
+    }
+    let draft = Arc::new(place.location.begin(own, (&*host.settings.data_dir, host.left_by_copies())).await?);
+    let write = async {
+        source.write(machines, name, &draft).await?;
+        // Check all of it: it may take the place of an older one.
+        let written = draft.written()?;
+        let index = spawn_blocking(move || anyhow::Ok(read_backup(written, None)?.index)).await??;
+        place.finish(&draft, (begun, index), host).await?;
+        anyhow::Ok(index)
+    };
+    let written = tokio::select! {
+        written = write => written,
+        never = keep_fresh(&draft) => match never {},
+    };
+    if written.is_err() {
+        // Other hosts would take it for a backup that is being written.
+        draft.discard().await;
+    }
+    draft.close();
+    let index = written?;
+    tracing::info!(machine = name, index, "a backup was written");
+    let is_archived = place.prune_archive().await.context("it was written, but older segments remain")?;
+    if !is_archived && newest.is_some() && host.settings.backups.archives() && machines.of_group(record.group).is_none()
+    {
+        tracing::warn!(
+            machine = name,
+            "the machine's log is not archived here: a host with a replica needs this backups.folder"
+        );
+    }
+    Ok(())
+}
+
+/// Shows other hosts that a file is still being written, also while a large state is copied first.
+async fn keep_fresh(draft: &Draft) -> Infallible {
+    loop {
+        tokio::time::sleep(INTERVAL).await;
+        // If this fails, the next attempt is early enough.
+        let _ = draft.refresh().await;
+    }
+}

@@ -1,0 +1,41 @@
+//! [`Backups`]: what this host has for the backups and archives that it writes by itself.
+
+use std::sync::Arc;
+
+use telegraft_backup::Location;
+use telegraft_config::settings::Settings;
+use telegraft_server_cluster::machines::per_machine::PerMachine;
+use telegraft_server_outside::keys::KeyFile;
+
+use crate::{needs::Archive, status::BackupStatus};
+
+/// The backups and archives of a host.
+pub struct Backups {
+    /// The location that `backups.folder` names, if any.
+    pub(super) location: Option<Location>,
+    /// The same location; `None` unless this host archives logs.
+    pub(super) archives_in: Option<Location>,
+    /// Encrypt the secrets of webhooks in the cluster's records.
+    pub keys: Arc<KeyFile>,
+    pub(super) status: BackupStatus,
+    pub(super) archives: PerMachine<Archive>,
+}
+
+impl Backups {
+    /// Creates the backups of a host that has no machines yet.
+    ///
+    /// # Errors
+    ///
+    /// Fails if `backups.folder` cannot be used.
+    pub fn new(settings: &Settings, keys: Arc<KeyFile>) -> anyhow::Result<Arc<Self>> {
+        let location = Location::of_backups(&settings.backups.folder)?;
+        let archives_in = location.clone().filter(|_| settings.backups.archives());
+        Ok(Arc::new(Self {
+            location,
+            archives_in,
+            keys,
+            status: BackupStatus::default(),
+            archives: PerMachine::default(),
+        }))
+    }
+}

@@ -1,0 +1,97 @@
+//! When a machine's calls need an operator, and what `telegraft status` and the console say then. All of it follows from the
+//! machine's totals, so nothing is read.
+
+use std::time::Duration;
+
+use telegraft_config::settings::format_roughly;
+use telegraft_machine::ALARM_ATTEMPTS_MAX;
+use telegraft_proto::v1::CallSummary;
+use telegraft_server_cluster::machines::Machine;
+
+/// The time from which a pending call counts as stuck. With the default policy, six attempts have failed by then.
+const STUCK_AFTER: Duration = Duration::from_mins(1);
+
+/// A machine's calls at one moment.
+#[derive(Clone, Copy)]
+pub struct Backlog {
+    /// Their totals.
+    pub calls: CallSummary,
+    /// The age of the oldest pending one; zero if there is none.
+    pub waited: Duration,
+    /// Whether nothing is sent because results have filled the machine.
+    pub lacks_room: bool,
+}
+
+impl Backlog {
+    /// The calls of a machine now. Cheap.
+    pub fn of(machine: &Machine) -> Self {
+        let (calls, now_us) = (machine.call_summary(), machine.host.clock.now_us());
+        let waited = Duration::from_micros(if calls.pending == 0 { 0 } else { now_us.saturating_sub(calls.oldest_us) });
+        Self { calls, waited, lacks_room: machine.reader.lacks_room_for_results() }
+    }
+
+    /// Whether calls wait for a release.
+    pub fn is_held(&self) -> bool {
+        self.calls.held && self.calls.pending > 0
+    }
+
+    /// Whether a call has waited for long, although the machine is not held.
+    pub fn is_stuck(&self) -> bool {
+        !self.calls.held && self.waited >= STUCK_AFTER
+    }
+
+    /// Describes the parked results of the machine that `name` names.
+    pub fn trouble(&self, name: impl FnOnce() -> String) -> Option<String> {
+        (self.calls.parked > 0).then(|| {
+            format!(
+                "the handlers of {} of the module's calls failed {ALARM_ATTEMPTS_MAX} times, and their results are parked: \
+                 `telegraft machine calls --parked --machine {}` says why. Fix the cause, then retry or cancel them",
+                self.calls.parked,
+                name()
+            )
+        })
+    }
+
+    /// Describes its calls that wait. Nothing is lost yet, and a clone may be held on purpose, so they are not a problem.
+    pub fn warning(&self, name: impl FnOnce() -> String) -> Option<String> {
+        let advice = match (self.is_held(), self.is_stuck()) {
+            (true, _) => {
+                format!("the machine is held: `telegraft machine calls release --machine {}` lets it send", name())
+            }
+            (_, true) if self.lacks_room => format!(
+                "results that wait for their handlers have filled database_bytes: see `telegraft machine calls --machine {}`",
+                name()
+            ),
+            (_, true) => format!("it is stuck: `telegraft machine calls --machine {}` says why", name()),
+            _ => return None,
+        };
+        let (pending, waited) = (self.calls.pending, format_roughly(Duration::from_secs(self.waited.as_secs())));
+        Some(format!("the oldest of the module's calls ({pending} pending) has waited for {waited}, and {advice}"))
+    }
+}
+
+/// The calls of many machines, counted.
+#[derive(Default)]
+pub struct Backlogs {
+    /// Number of pending calls.
+    pub pending: u64,
+    /// The age of the oldest one whose machine is not held.
+    pub waited_max: Duration,
+    /// Number of machines with stuck calls.
+    pub stuck: u64,
+    /// Number of held machines with pending calls.
+    pub held: u64,
+    /// Number of machines with parked results.
+    pub parked: u64,
+}
+
+impl Backlogs {
+    /// Counts one machine.
+    pub fn add(&mut self, one: &Backlog) {
+        self.pending += one.calls.pending;
+        self.waited_max = self.waited_max.max(if one.is_held() { Duration::ZERO } else { one.waited });
+        self.stuck += u64::from(one.is_stuck());
+        self.held += u64::from(one.is_held());
+        self.parked += u64::from(one.calls.parked > 0);
+    }
+}

@@ -1,0 +1,107 @@
+//! Which failed attempts of calls a leader adds to the machine's log lines, for `telegraft logs` and `telegraft dev`. The lines
+//! need only the permission `inspect`, so they have no body, header or query.
+
+use prost::Message as _;
+use telegraft_machine::{Attempt, Shipment, Shipped};
+use telegraft_proto::{
+    internal::{CallAttempts, DeliverReply},
+    v1::{CallResult, OutgoingCall, call_result::Outcome, outgoing_call::Target},
+};
+use telegraft_server_base::{refusal::code_name, telemetry::meters::METERS};
+use telegraft_server_replica::records::guests::{Logger, call_failed};
+
+/// Number of shipments in a row without an effect from which they are told. Their pauses outlast an election.
+const SHIPMENTS_MIN: u32 = 8;
+
+/// Counts an attempt of a request, and tells of its failure if it is the call's first, second, fourth and so on. `before` has
+/// the earlier ones.
+pub fn attempted(logger: &Logger, call: &OutgoingCall, before: &CallAttempts, attempt: &Attempt, now_us: u64) {
+    let Some(Target::Request(request)) = &call.target else { return };
+    let tell = |what: &str| {
+        let url = request.url.split(['?', '#']).next().unwrap_or_default();
+        call_failed(logger, call.index, || format!("call {} ({} {url}) {what}", call.id, request.method));
+    };
+    let number = before.failures.saturating_add(1);
+    METERS.requests.add(u64::from(!matches!(attempt, Attempt::Postponed(_))));
+    let failed = |why: &str| {
+        METERS.requests_failed.add(1);
+        if number.is_power_of_two() {
+            tell(&format!("has failed in attempt {number}: {why}"));
+        }
+    };
+    match attempt {
+        Attempt::Responded(response, asked_us) => match response.status {
+            status
+                if *asked_us > 0
+                    && (matches!(status, 408 | 429 | 500 | 502..=504) || request.statuses.contains(&status)) =>
+            {
+                let why = Attempt::answered(status, *asked_us);
+                if now_us.saturating_add(*asked_us).saturating_sub(call.time_us) / 1_000 > request.give_up_after_ms {
+                    METERS.requests_failed.add(1);
+                    tell(&format!("has no further attempt: {why}, which outlasts the time for attempts"));
+                } else {
+                    failed(&why);
+                }
+            }
+            status if matches!(status, 408 | 429 | 500..) || request.statuses.contains(&status) => {
+                failed(&Attempt::answered(status, 0));
+            }
+            status @ 300.. if call.handler.is_empty() => tell(&format!("has the status {status}, and no handler")),
+            _ => {}
+        },
+        Attempt::Refused(why) | Attempt::TooLarge(why) => {
+            METERS.requests_failed.add(1);
+            tell(&format!("has failed for good: {why}"));
+        }
+        Attempt::Postponed(why) if *why != before.failure => tell(&format!("has to wait: {why}")),
+        Attempt::Postponed(_) => {}
+        Attempt::NotConnected(why) | Attempt::Broken(why) | Attempt::TimedOut(why) => failed(why),
+    }
+}
+
+/// Tells of calls of a machine that are refused, or that keep waiting. `failures` counts the shipments before this one that
+/// have had no effect.
+pub fn shipped(logger: &Logger, shipment: &Shipment, failures: u32, shipped: &Shipped) {
+    if let Shipped::Sent(reply) = shipped {
+        rejected(logger, shipment, reply);
+    }
+    let (what, why) = match shipped {
+        Shipped::Refused(_, why) => ("has failed for good", why),
+        _ if failures < SHIPMENTS_MIN || !failures.is_power_of_two() => return,
+        Shipped::Postponed(why) => ("has to wait", why),
+        Shipped::Sent(reply) if reply.results.is_empty() && !reply.closed => ("has to wait", &reply.why),
+        Shipped::Sent(_) | Shipped::Routed => return,
+    };
+    let [first, others @ ..] = shipment.slots.as_slice() else { return };
+    call_failed(logger, first.index, || {
+        let more = if others.is_empty() { String::new() } else { format!(", with {} more", others.len()) };
+        format!("call {} (of the machine {}{more}) {what}: {why}", first.id, shipment.name)
+    });
+}
+
+/// Tells of the calls without a handler that their receiver has rejected. The message of a rejection is the receiver's data.
+fn rejected(logger: &Logger, shipment: &Shipment, reply: &DeliverReply) {
+    for result in reply.results.iter().filter_map(|result| CallResult::decode(result.clone()).ok()) {
+        if let Some(Outcome::Failure(error)) = result.outcome
+            && let Some(call) =
+                shipment.slots.iter().find(|slot| slot.id == result.id).and_then(|slot| slot.call.as_ref())
+            && let (Some(Target::Write(write)), "") = (&call.target, &*call.handler)
+        {
+            call_failed(logger, call.index, || {
+                let (method, machine, code) = (&write.method, &write.machine, code_name(error.code));
+                format!(
+                    "call {} ({method} of the machine {machine}) is rejected with {code}, and has no handler",
+                    call.id
+                )
+            });
+        }
+    }
+}
+
+/// Tells whose handler has failed in the entry at `index`, which has brought the call's result.
+pub fn unhandled(logger: &Logger, index: u64, call: &OutgoingCall) {
+    call_failed(logger, index, || {
+        let (handler, id, destination) = (&call.handler, call.id, call.destination());
+        format!("the handler {handler} has failed for call {id} ({destination}), and is retried")
+    });
+}

@@ -1,0 +1,112 @@
+//! The calls that modules make of HTTP servers and of other machines (docs/modules/calls.md). A machine's leader sends them.
+//! [`telegraft_machine::Sender`] decides what and when; this crate has the sockets, the timers and the limits of the host.
+//!
+//! | file | owns |
+//! |---|---|
+//! | `rounds` | how many entries of calls a machine gets at once |
+//! | `backlog` | when calls need an operator, and what the status says then |
+//! | `failures` | the log lines and the counters of failed attempts |
+//! | `state` | what this host and each machine have for calls; which machines need a task |
+//! | `http` | one attempt of a request, and the turns of all machines |
+//! | `receiving` | the calls of other machines, at the receiver's leader |
+//! | `shipping` | one step with calls of another machine: who has the name, and which host leads it |
+//! | `sending` | the task of a machine that has made calls |
+//! | `permits` | what a machine may call, by a directory that is recent enough |
+//! | `release` | what must be allowed before a held machine may send |
+//! | `rules` | how operators change destinations and secrets |
+//! | `requests` | how operators list, retry, cancel and release calls |
+
+#![deny(unsafe_code)]
+
+mod backlog;
+mod failures;
+mod http;
+mod permits;
+pub mod receiving;
+mod release;
+pub mod requests;
+mod rounds;
+pub mod rules;
+mod sending;
+mod shipping;
+mod state;
+
+use std::sync::Arc;
+
+use telegraft_server_base::{
+    process::faults::{Faults, spawn_task},
+    telemetry::page::{Page, Row},
+};
+use telegraft_server_cluster::machines::{Feature, Machine, Machines, problems::Problems};
+
+pub use self::state::Calls;
+use self::{
+    backlog::{Backlog, Backlogs},
+    state::Outgoing,
+};
+
+impl Feature for Calls {
+    fn start(self: Arc<Self>, machines: &Arc<Machines>) {
+        let faults = &machines.shared().faults;
+        spawn_task("keys of secrets", faults.clone(), self.keys.clone().follow());
+        spawn_task("callers", faults.clone(), sending::follow_callers(self, machines.clone()));
+    }
+
+    fn replica_starts(&self, machine: &Arc<Machine>, _: &Faults) {
+        self.machines.insert(machine, Outgoing::default());
+        self.callers.watch(machine.group.id, &machine.reader);
+    }
+
+    fn replica_stops(&self, machine: &Machine) {
+        self.machines.remove(machine);
+    }
+
+    fn report(&self, machines: &Machines, problems: &mut Problems) {
+        let host = &machines.shared().host;
+        problems.of_host.extend(self.keys.current().lacking(&host.directory.current().rules));
+        for machine in machines.all() {
+            let (group, backlog) = (machine.group.id, Backlog::of(&machine));
+            if let Some(text) = backlog.trouble(|| host.machine_name(group)) {
+                problems.trouble(group, text);
+            }
+            if let Some(text) = backlog.warning(|| host.machine_name(group)) {
+                problems.warning(group, text);
+            }
+        }
+    }
+
+    fn metrics(&self, machines: &Machines, page: &mut Page) {
+        let mut all = Backlogs::default();
+        machines.all().iter().for_each(|machine| all.add(&Backlog::of(machine)));
+        page.rows([
+            (
+                "machines_with_stuck_calls",
+                "Machines that are not held, and have had a call pending for a minute.",
+                all.stuck,
+            ),
+            ("machines_with_held_calls", "Machines whose pending calls wait for a release.", all.held),
+            ("machines_with_parked_results", "Machines with results whose handlers have failed too often.", all.parked),
+            ("machines_calls_pending", "Calls of all modules that have no result yet.", all.pending),
+            (
+                "machines_oldest_call_seconds",
+                "Age of the oldest pending call of a machine that is not held; 0 if there is none.",
+                all.waited_max.as_secs(),
+            ),
+        ]);
+    }
+
+    fn machine_metrics(&self, machine: &Machine) -> Vec<Row> {
+        let Backlog { calls, waited, .. } = Backlog::of(machine);
+        vec![
+            ("module_calls_pending", "Calls of servers and machines that have no result yet.", calls.pending),
+            ("module_calls_oldest_seconds", "Age of the oldest pending call; 0 if there is none.", waited.as_secs()),
+            ("module_results_handling", "Results that their handlers get after a pause.", calls.handling),
+            (
+                "module_results_parked",
+                "Results whose handlers have failed too often, and wait for an operator.",
+                calls.parked,
+            ),
+            ("machine_held", "1 while the machine sends no calls until it is released.", u64::from(calls.held)),
+        ]
+    }
+}

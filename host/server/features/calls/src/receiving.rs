@@ -1,0 +1,65 @@
+//! The calls of another machine, at the host that leads the receiver. Their sender's leader has checked the permission.
+
+use std::time::{Duration, Instant};
+
+use telegraft_machine::{Declined, SHIPMENT_CALLS_MAX, answer_delivery, delivery_command};
+use telegraft_proto::internal::{DeliverReply, DeliverRequest};
+use telegraft_server_base::refusal::{CAUSE_KEY, Cause, Refusal};
+use telegraft_server_cluster::machines::{Machine, Machines};
+
+use crate::state::{Calls, Outgoing};
+
+/// Time after which a request gets no further round. The sender then asks again for the other calls.
+const TIME_MAX: Duration = Duration::from_secs(1);
+
+/// A reply without results.
+pub(super) fn unanswered(why: impl Into<String>) -> DeliverReply {
+    DeliverReply { why: why.into(), ..DeliverReply::default() }
+}
+
+/// Has the calls applied in their order, as far as that is possible now.
+pub async fn receive(machines: &Machines, calls: &Calls, request: &DeliverRequest) -> DeliverReply {
+    let host = &machines.shared().host;
+    let record = host.directory.current().machines.get(&request.group).cloned();
+    let (Some((machine, outgoing)), Some(record)) = (calls.machines.of_group(request.group), record) else {
+        return unanswered(format!("the receiver does not run on host {}", host.id()));
+    };
+    if !machine.group.leads() {
+        return DeliverReply { leader: machine.group.leader(), ..unanswered("the receiver has no leader") };
+    }
+    if record.awaits_copies {
+        return unanswered("the receiver was restored, and takes writes when its data is on its other hosts");
+    }
+    if let Err(refusal) = machine.until_set_up(Instant::now() + TIME_MAX).await {
+        return unanswered(refusal.told());
+    }
+    let reply = apply(&machine, &outgoing, request).await;
+    if request.epoch == record.epoch && machine.check_epoch(request.epoch).is_err() {
+        // This ends a fence of which the directory knows nothing, as a client's call does.
+        let _ = machines.named_for_calls(&record.name).await;
+    }
+    reply
+}
+
+async fn apply(machine: &Machine, outgoing: &Outgoing, request: &DeliverRequest) -> DeliverReply {
+    let (mut reply, begun) = (DeliverReply::default(), Instant::now());
+    let mut rest = request.calls.get(..SHIPMENT_CALLS_MAX).unwrap_or(&request.calls).iter();
+    while !rest.as_slice().is_empty() && begun.elapsed() < TIME_MAX {
+        let commands = rest.clone().map(|delivery| delivery_command(request, delivery));
+        let answers = outgoing.rounds.propose(&machine.group, &machine.writes, commands).await;
+        for (answer, delivery) in answers.into_iter().zip(&mut rest) {
+            let outcome = match answer {
+                Some(Ok((_, bytes))) => Ok(bytes),
+                Some(Err(Refusal { cause: Cause::Rejected(code), message, mut metadata, .. })) => {
+                    Err(Declined { cause: metadata.remove(CAUSE_KEY).unwrap_or_default(), code: code as u32, message })
+                }
+                Some(Err(refusal)) => return DeliverReply { why: refusal.told(), ..reply },
+                None => return DeliverReply { why: "the receiver's leader has changed".to_owned(), ..reply },
+            };
+            if !answer_delivery(&mut reply, delivery, outcome) {
+                return reply;
+            }
+        }
+    }
+    reply
+}

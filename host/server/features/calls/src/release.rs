@@ -1,0 +1,112 @@
+//! The check before a release. Destinations, secrets and grants belong to a machine's name, so a machine that was restored under
+//! another one may lack them, and a call that is refused fails for good.
+
+use std::{collections::BTreeSet, time::Instant};
+
+use telegraft_machine::CallFilter;
+use telegraft_proto::v1::{CallList, CallState, ListedCall, outgoing_call::Target};
+use telegraft_server_base::refusal::{Cause, Refusal};
+use telegraft_server_cluster::machines::named::Named;
+use telegraft_server_outside::keys::KeyFile;
+use telegraft_server_replica::routing::reads::read_blocking;
+
+use crate::permits::{self, machine_caller};
+
+/// Number of calls that are read at once.
+const PAGE: usize = 1_000;
+/// Maximum number of needs that are remembered as checked.
+const CHECKED_MAX: usize = 1_000;
+/// Number of causes at which the check ends.
+const CAUSES_MAX: usize = 4;
+
+/// What must be allowed for a call.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+enum Need {
+    /// A server, with the names of the secrets that it gets.
+    Server(String, Vec<String>),
+    /// A write of the machine with this name.
+    Machine(String),
+}
+
+impl Need {
+    fn of(ListedCall { call, destination, .. }: ListedCall) -> Option<Self> {
+        Some(match call?.target? {
+            Target::Request(request) => {
+                let secrets = request.headers.into_iter().map(|header| header.secret);
+                Self::Server(destination, secrets.filter(|name| !name.is_empty()).collect())
+            }
+            Target::Write(write) => Self::Machine(write.machine),
+        })
+    }
+
+    /// Why the machine with this name would be refused.
+    async fn causes(&self, of: &Named, keys: &KeyFile, name: &str) -> Result<Vec<String>, Refusal> {
+        match self {
+            Self::Server(url, secrets) => permits::lacking(&of.host, keys, name, url, secrets).await,
+            Self::Machine(receiver) => match machine_caller(&of.host, name, receiver).await {
+                Err(Refusal { cause: Cause::Denied, message, .. }) => Ok(vec![message]),
+                allowed => allowed.map(|_| Vec::new()),
+            },
+        }
+    }
+}
+
+/// Refuses the release of a held machine whose pending calls are not all allowed.
+pub async fn check(of: &Named, keys: &KeyFile, deadline: Instant) -> Result<(), Refusal> {
+    of.until_current(deadline).await?;
+    if !of.call_summary().held {
+        return Ok(());
+    }
+    if !of.group.until_visible(of.group.applied_ahead(), deadline).await {
+        return Err(Refusal::new(Cause::NotCaughtUp, "the machine is busy"));
+    }
+    let name = of.host.machine_name(of.group.id);
+    let causes = causes(of, keys, &name, deadline).await?;
+    if causes.is_empty() {
+        return Ok(());
+    }
+    let causes: String = (1..).zip(&causes).map(|(number, cause)| format!(" ({number}) {cause}.")).collect();
+    let message = format!(
+        "{name} stays held, because pending calls would fail for good:{causes} Destinations, secrets and grants belong to a \
+         machine's name. Set them up for {name}, or end the calls with `telegraft machine calls cancel --pending --machine \
+         {name}`, which also takes --destination. That cannot be undone, and their handlers may make further calls, such as \
+         refunds: list the calls before you release it again"
+    );
+    Err(Refusal::new(Cause::NotChanged, message))
+}
+
+/// The first causes for which pending calls would be refused.
+async fn causes(of: &Named, keys: &KeyFile, name: &str, deadline: Instant) -> Result<Vec<String>, Refusal> {
+    let (mut checked, mut causes, mut after) = (BTreeSet::new(), Vec::new(), Some(0));
+    while let Some(last) = after {
+        let turn = of.host.ports.bounds.begin_inspection().await?;
+        // With a state in the filter, each page would visit all later calls of other states.
+        let CallList { calls, next_page_token, .. } =
+            read_blocking(|| of.reader.list_calls(&CallFilter::default(), last, PAGE))?;
+        drop(turn);
+        after = next_page_token.parse().ok();
+        for need in calls.into_iter().filter(|listed| listed.state() == CallState::Pending).filter_map(Need::of) {
+            if Instant::now() >= deadline {
+                let message =
+                    format!("{name} stays held: checking its pending calls needs a longer time limit (--timeout)");
+                return Err(Refusal::new(Cause::NotChanged, message));
+            }
+            if checked.contains(&need) {
+                continue;
+            }
+            for cause in need.causes(of, keys, name).await? {
+                if !causes.contains(&cause) {
+                    causes.push(cause);
+                }
+                if causes.len() == CAUSES_MAX {
+                    return Ok(causes);
+                }
+            }
+            if checked.len() == CHECKED_MAX {
+                checked.clear();
+            }
+            checked.insert(need);
+        }
+    }
+    Ok(causes)
+}

@@ -1,0 +1,75 @@
+//! [`Rounds`]: the bound on a machine's deliveries and results that are proposed and not yet applied. It holds for all senders
+//! together, so a client's write never waits behind more than these, whatever machines do to each other.
+
+use std::sync::atomic::{AtomicU32, Ordering::Relaxed};
+
+use bytes::Bytes;
+use futures::future::join_all;
+use telegraft_proto::internal::Command;
+use telegraft_raft::Index;
+use telegraft_server_base::refusal::Refusal;
+use telegraft_server_replica::{group::state::GroupState, routing::writes::Writes};
+use tokio::sync::Semaphore;
+
+/// Maximum number of such entries.
+const ENTRIES_MAX: u32 = 256;
+/// Time for applying them above which there are fewer, in microseconds.
+const TIME_MAX_US: u64 = 50_000;
+/// The weight before anything is measured.
+const FIRST_WEIGHT: u32 = 32;
+
+/// Gives turns to those who have entries of calls for one machine, in the order in which they ask.
+pub struct Rounds {
+    room: Semaphore,
+    /// For how many entries one counts, by the time that the newest ones have taken.
+    weight: AtomicU32,
+}
+
+impl Default for Rounds {
+    fn default() -> Self {
+        Self { room: Semaphore::new(ENTRIES_MAX as usize), weight: FIRST_WEIGHT.into() }
+    }
+}
+
+impl Rounds {
+    /// Proposes the first commands in their order, at least one and as many as fit into a round, if this host leads. Returns their
+    /// answers.
+    pub async fn propose(
+        &self,
+        group: &GroupState,
+        writes: &Writes,
+        commands: impl ExactSizeIterator<Item = Command>,
+    ) -> Vec<Option<Result<(Index, Bytes), Refusal>>> {
+        let weight = self.weight.load(Relaxed);
+        let count = u32::try_from(commands.len()).unwrap_or(u32::MAX).min(ENTRIES_MAX / weight);
+        let Ok(_turn) = self.room.acquire_many(count * weight).await else { return vec![None] };
+        let (before_us, deadline) = (group.positions.apply_us.get(), writes.deadline(None));
+        let answers =
+            join_all(commands.take(count as usize).map(|command| writes.submit_here(command, deadline))).await;
+        // The rounds of other senders were applied in the same time.
+        let together = (u64::from(ENTRIES_MAX) - self.room.available_permits() as u64) / u64::from(weight);
+        let time_us = group.positions.apply_us.get().saturating_sub(before_us);
+        if time_us > 0 {
+            self.weight.store(weight_of(time_us / together.max(1), weight), Relaxed);
+        }
+        answers
+    }
+}
+
+/// The weight of entries that take so long each. Rounds shrink at once, but grow by steps, because repetitions take no time.
+fn weight_of(each_us: u64, before: u32) -> u32 {
+    let weight = each_us.saturating_mul(ENTRIES_MAX.into()).div_ceil(TIME_MAX_US);
+    u32::try_from(weight).unwrap_or(u32::MAX).clamp(before.div_ceil(4), ENTRIES_MAX)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_round_has_fewer_entries_the_longer_they_take() {
+        let entries = |each_us, before| ENTRIES_MAX / weight_of(each_us, before);
+        assert_eq!([0, 100, 5_000, 50_000, u64::MAX].map(|each_us| entries(each_us, 1)), [256, 256, 9, 1, 1]);
+        assert_eq!(entries(0, ENTRIES_MAX), 4);
+    }
+}

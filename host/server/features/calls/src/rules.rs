@@ -1,0 +1,158 @@
+//! What operators do with destinations and secrets. Owns that a secret's value is encrypted before it reaches a log, and that no
+//! reply or refusal has it.
+
+use std::sync::Arc;
+
+use telegraft_ports::chain;
+use telegraft_proto::{
+    internal::{ChangeRules, Rule, RuleKind},
+    v1::{Destination, NewSecret, Secret},
+};
+use telegraft_server_base::refusal::{Cause, Refusal};
+use telegraft_server_cluster::{machines::Machines, requester::Requester};
+use telegraft_server_outside::{
+    addresses::Network,
+    destinations::{self, Pattern},
+    keys::{KeyFile, Keys, lacks_key},
+    redaction::MARK,
+};
+
+/// Maximum number of networks of a destination, and of destinations of a secret. Each request examines them.
+const LISTED_MAX: usize = 16;
+/// Minimum and maximum length of a secret, in bytes. Servers accept headers of about 8 KiB.
+const SECRET_BYTES: (usize, usize) = (MARK.len(), 8 << 10);
+
+/// Allows a destination, or replaces its networks.
+pub async fn allow(by: &Requester<'_>, asked: Destination) -> Result<Destination, Refusal> {
+    let name = destinations::normal(&asked.pattern).map_err(Refusal::bad_call)?;
+    let network = |text: &str| text.parse::<Network>().map(|network| network.to_string()).map_err(str::to_owned);
+    let networks = normal_list(&asked.networks, "networks", network)?;
+    let rule = Rule { machines: asked.machines, name, networks, ..Rule::default() };
+    by.change_rules(putting(RuleKind::Destination, &rule)).await?;
+    Ok(destination(&rule))
+}
+
+/// Removes a destination. Returns its pattern in the normal form.
+pub async fn disallow(by: &Requester<'_>, machines: String, pattern: &str) -> Result<String, Refusal> {
+    let name = destinations::normal(pattern).map_err(Refusal::bad_call)?;
+    by.change_rules(removing(RuleKind::Destination, machines, name.clone())).await.map(|_| name)
+}
+
+/// The rules of one kind that a caller sees: all, or those that apply to a machine or to all machines of a prefix.
+pub async fn list<T>(
+    all: &Machines,
+    by: &Requester<'_>,
+    (kind, machines): (RuleKind, &str),
+    shown: fn(&Rule) -> T,
+) -> Result<Vec<T>, Refusal> {
+    let rules = &all.current_directory(by.deadline()).await?.rules;
+    if machines.is_empty() {
+        return Ok(rules.list(kind).map(shown).collect());
+    }
+    telegraft_directory::check_machines(machines).map_err(Refusal::bad_call)?;
+    Ok(rules.covering(kind, machines).map(shown).collect())
+}
+
+/// Sets a secret, or replaces it.
+pub async fn set_secret(
+    all: &Machines,
+    keys: &Arc<KeyFile>,
+    by: &Requester<'_>,
+    asked: NewSecret,
+) -> Result<Secret, Refusal> {
+    let NewSecret { machines, name, value, destinations } = asked;
+    let (least, most) = SECRET_BYTES;
+    let is_printable = value.bytes().all(|byte| (b' '..=b'~').contains(&byte)) && value.trim() == value;
+    if !(least..=most).contains(&value.len()) || !is_printable {
+        return Err(Refusal::bad_call(format!(
+            "a secret becomes part of a header, so it is one line of {least} to {most} printable ASCII characters, without \
+             spaces at its ends"
+        )));
+    }
+    let mut destinations = normal_list(&destinations, "destinations", destinations::normal)?;
+    if destinations.iter().any(|pattern| Pattern::of(pattern).is_any_host()) {
+        return Err(Refusal::bad_call("a secret cannot be bound to every host: a module could send it to its author"));
+    }
+    let directory = all.current_directory(by.deadline()).await?;
+    let mut replaces = None;
+    if destinations.is_empty() {
+        let known = directory.rules.get(RuleKind::Secret, &machines, &name);
+        let known =
+            known.ok_or_else(|| Refusal::bad_call("a new secret needs at least one destination (--destination)"))?;
+        (destinations, replaces) = (known.destinations.clone(), Some(known.encrypted.clone()));
+    }
+    let rule = Rule { machines, name, destinations, set_us: by.host.clock.now_us(), ..Rule::default() };
+    let rule = encrypt(&*fresh_keys(keys).await?, rule, &value)?;
+    by.change_rules(ChangeRules { replaces, ..putting(RuleKind::Secret, &rule) }).await?;
+    Ok(secret(&rule))
+}
+
+/// Removes a secret.
+pub async fn remove_secret(by: &Requester<'_>, machines: String, name: String) -> Result<(), Refusal> {
+    by.change_rules(removing(RuleKind::Secret, machines, name)).await.map(drop)
+}
+
+/// Encrypts all secrets with this host's first key. Returns those that had another one.
+pub async fn reencrypt(all: &Machines, keys: &Arc<KeyFile>, by: &Requester<'_>) -> Result<Vec<Secret>, Refusal> {
+    let (directory, keys, mut changed) =
+        (all.current_directory(by.deadline()).await?, fresh_keys(keys).await?, Vec::new());
+    for old in directory.rules.list(RuleKind::Secret).filter(|old| Some(&*old.key_id) != keys.first_id()) {
+        let value = keys.decrypt(old).ok_or_else(|| Refusal::new(Cause::NotChanged, lacks_key(old)))?;
+        let new = encrypt(&keys, old.clone(), &value)?;
+        by.change_rules(ChangeRules { replaces: Some(old.encrypted.clone()), ..putting(RuleKind::Secret, &new) })
+            .await?;
+        changed.push(secret(&new));
+    }
+    Ok(changed)
+}
+
+/// A destination for clients.
+pub fn destination(rule: &Rule) -> Destination {
+    Destination { machines: rule.machines.clone(), pattern: rule.name.clone(), networks: rule.networks.clone() }
+}
+
+/// A secret for clients, without its value.
+pub fn secret(rule: &Rule) -> Secret {
+    let Rule { machines, name, destinations, key_id, set_us, .. } = rule.clone();
+    Secret { machines, name, destinations, key_id, set_us }
+}
+
+/// The keys that the file has now: an operator may have just changed it.
+async fn fresh_keys(keys: &Arc<KeyFile>) -> Result<Arc<Keys>, Refusal> {
+    keys.reload().await.map_err(|error| Refusal::new(Cause::NotChanged, chain(&*error)))?;
+    Ok(keys.current())
+}
+
+fn encrypt(keys: &Keys, secret: Rule, value: &str) -> Result<Rule, Refusal> {
+    let message = "this host has no key for secrets: write one with `openssl rand -hex 32` to a file outside the data folder, \
+                   copy that to all hosts, and name it in their setting `secrets.key_file`";
+    keys.encrypt(secret, value).ok_or_else(|| Refusal::new(Cause::NotChanged, message))
+}
+
+/// Texts in their normal forms, sorted and each once.
+fn normal_list(
+    texts: &[String],
+    what: &str,
+    normal: impl Fn(&str) -> Result<String, String>,
+) -> Result<Vec<String>, Refusal> {
+    if texts.len() > LISTED_MAX {
+        return Err(Refusal::bad_call(format!("at most {LISTED_MAX} {what} can be given")));
+    }
+    let mut list = texts.iter().map(|text| normal(text)).collect::<Result<Vec<_>, _>>().map_err(Refusal::bad_call)?;
+    list.sort_unstable();
+    list.dedup();
+    Ok(list)
+}
+
+fn putting(kind: RuleKind, rule: &Rule) -> ChangeRules {
+    ChangeRules {
+        kind: kind.into(),
+        machines: rule.machines.clone(),
+        put: vec![rule.clone()],
+        ..ChangeRules::default()
+    }
+}
+
+fn removing(kind: RuleKind, machines: String, name: String) -> ChangeRules {
+    ChangeRules { kind: kind.into(), machines, remove: vec![name], ..ChangeRules::default() }
+}

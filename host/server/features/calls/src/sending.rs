@@ -1,0 +1,311 @@
+//! The task of a machine that has made calls. While this host leads, it carries out what the machine's [`Sender`] decides. Without
+//! pending calls it has no timer, and reads nothing.
+
+use std::{
+    convert::Infallible,
+    sync::{Arc, Weak, atomic::Ordering::Relaxed},
+    time::Duration,
+};
+
+use futures::{StreamExt as _, future::OptionFuture, stream::FuturesUnordered};
+use prost::Message as _;
+use telegraft_directory::CALLS_LEVEL;
+use telegraft_machine::{Attempt, CallChange, CallFilter, MachineReader, Sender, Shipment, Shipped, Slot, Task};
+use telegraft_ports::{FaultKind, MachineFault, chain};
+use telegraft_proto::{
+    internal::{Command, EndCalls, command::Body},
+    v1::{CallResult, CallSummary},
+};
+use telegraft_raft::{Index, Role, Storage, Term};
+use telegraft_server_base::{
+    process::faults::spawn_task,
+    refusal::{Cause, INDEX_KEY, Refusal},
+};
+use telegraft_server_cluster::machines::{Machine, Machines};
+use telegraft_server_member::host::condition::clock_off;
+use telegraft_server_replica::group::status::ReplicaStatus;
+use tokio::{
+    sync::mpsc,
+    task::{block_in_place, spawn_blocking, yield_now},
+    time::sleep,
+};
+
+use crate::{
+    failures,
+    http::{self, Turns},
+    shipping::{Leaders, ship},
+    state::{Calls, Outgoing},
+};
+
+/// Pause after the calls could not be read, and between looks at a machine that may not send.
+const PAUSE: Duration = Duration::from_millis(500);
+
+/// The changes of a machine's calls, one message for each batch of entries. The task takes them as fast as they come.
+type Changes = mpsc::UnboundedReceiver<Vec<(Index, CallChange)>>;
+
+/// Starts a task for each machine that has calls. Runs as long as the host.
+pub async fn follow_callers(calls: Arc<Calls>, machines: Arc<Machines>) {
+    let turns = Arc::new(Turns::default());
+    loop {
+        let groups = calls.callers.take().await;
+        for (machine, outgoing) in groups.into_iter().filter_map(|group| calls.machines.of_group(group)) {
+            if outgoing.has_task.swap(true, Relaxed) {
+                continue;
+            }
+            let sending = Sending {
+                machines: Arc::downgrade(&machines),
+                calls: calls.clone(),
+                machine: machine.clone(),
+                outgoing,
+                turns: turns.clone(),
+                leaders: Leaders::default(),
+            };
+            let task = spawn_task("calls", machines.shared().faults.clone(), sending.run());
+            machine.replica.add_task(task.clone());
+            // The replica may have stopped before it had the task.
+            if calls.machines.of(&machine).is_none() {
+                task.abort();
+            }
+        }
+    }
+}
+
+/// How a task of the sender has ended.
+enum Done {
+    Attempted(u64, Attempt),
+    Shipped(Shipment, Shipped),
+    Proposed(Vec<EndCalls>),
+}
+
+/// Sends the calls of one machine.
+struct Sending {
+    machines: Weak<Machines>,
+    calls: Arc<Calls>,
+    machine: Arc<Machine>,
+    outgoing: Arc<Outgoing>,
+    turns: Arc<Turns>,
+    leaders: Leaders,
+}
+
+impl Sending {
+    async fn run(self) {
+        let mut leadership = self.machine.group.watch_leadership();
+        loop {
+            self.machine.reader.listen_to_calls(None);
+            *self.outgoing.sender.lock() = None;
+            let Ok(led) = leadership.wait_for(|now| now.role == Role::Leader).await.map(|now| *now) else { return };
+            // Nothing that was found out in one term is proposed in another.
+            tokio::select! {
+                biased;
+                _ = leadership.wait_for(|now| *now != led) => {}
+                never = Box::pin(self.lead(led.term)) => match never {},
+            }
+        }
+    }
+
+    async fn lead(&self, term: Term) -> Infallible {
+        let mut own_from = None;
+        loop {
+            let (tell, mut changes) = mpsc::unbounded_channel();
+            let mut told = self.machine.reader.listen_to_calls(Some(Box::new(move |changes| drop(tell.send(changes)))));
+            while matches!(self.machine.call_summary(), CallSummary { pending: 0, .. } | CallSummary { held: true, .. })
+            {
+                told = changes.recv().await.and_then(|changes| Some(changes.last()?.0)).unwrap_or(told);
+            }
+            let from = *own_from.get_or_insert_with(|| block_in_place(|| first_of_term(&*self.machine.log, term)));
+            match self.load(told, from).await {
+                Ok(sender) => {
+                    *self.outgoing.sender.lock() = Some(Box::new(sender));
+                    own_from = Some(self.send(changes).await + 1);
+                }
+                Err(refusal) => {
+                    tracing::debug!(group = self.machine.group.id, refusal = %chain(&refusal), "calls have to wait");
+                    sleep(PAUSE).await;
+                }
+            }
+        }
+    }
+
+    /// Reads the pending calls, in a state that has the entry `told` and those of earlier leaders.
+    async fn load(&self, told: Index, own_from: Index) -> Result<Sender, Refusal> {
+        self.machine.until_current(self.machine.writes.deadline(None)).await?;
+        let now_us = self.machine.host.clock.now_us();
+        self.read(told.max(self.machine.group.applied_ahead()), move |reader| reader.sender(own_from, now_us)).await
+    }
+
+    /// Reads the machine in a state that has the entry `needed`, on a thread that may block.
+    async fn read<T: Send + 'static>(
+        &self,
+        needed: Index,
+        read: impl FnOnce(&MachineReader) -> Result<T, MachineFault> + Send + 'static,
+    ) -> Result<T, Refusal> {
+        let Machine { group, writes, reader, .. } = &*self.machine;
+        // Asking has the machine commit, even if the entry is visible.
+        if group.applied_index() < needed && !group.until_visible(needed, writes.deadline(None)).await {
+            return Err(Refusal::new(Cause::NotCaughtUp, "the machine is busy"));
+        }
+        let reader = reader.clone();
+        let read = spawn_blocking(move || read(&reader)).await;
+        read.map_err(|e| Refusal::panicked("reading calls", e))?.map_err(|fault| {
+            // No entry reads a call's body, so nothing else would move the leadership to a host that can send it.
+            if fault.kind == FaultKind::Damaged {
+                group.report_damage(&fault);
+            }
+            Refusal::unread(fault)
+        })
+    }
+
+    /// Carries out the sender's tasks until the machine's calls are replaced. Returns the index at which they are.
+    async fn send(&self, mut changes: Changes) -> Index {
+        let (host, outgoing) = (&self.machine.host, &self.outgoing);
+        let (mut work, mut clock_set) = (FuturesUnordered::new(), host.clock.when_set());
+        let (mut told, mut done) = (Vec::new(), None);
+        loop {
+            let (now_us, is_paused) = (host.clock.now_us(), !self.may_send());
+            let next_us = {
+                let mut sender = outgoing.sender.lock();
+                let Some(sender) = sender.as_mut() else { return self.machine.group.applied_ahead() };
+                for (index, change) in told.drain(..).chain(std::iter::from_fn(|| changes.try_recv().ok()).flatten()) {
+                    let visits_all_calls = matches!(change, CallChange::Hurried(0, _));
+                    let observe = || sender.observe(index, change, now_us);
+                    let continues = if visits_all_calls { block_in_place(observe) } else { observe() };
+                    if !continues {
+                        return index;
+                    }
+                }
+                match done.take() {
+                    Some(Done::Attempted(id, attempt)) => sender.attempted(id, attempt, now_us),
+                    Some(Done::Shipped(shipment, shipped)) => sender.shipped(&shipment, shipped, now_us),
+                    Some(Done::Proposed(left)) => sender.proposed(left, now_us),
+                    None => {}
+                }
+                sender.pause(is_paused);
+                work.extend(std::iter::from_fn(|| sender.next_task(now_us)).map(|task| self.carry_out(task)));
+                sender.next_us()
+            };
+            let wait = next_us.map(|next_us| Duration::from_micros(next_us.saturating_sub(now_us)));
+            let look = (is_paused && self.machine.call_summary().pending > 0).then_some(PAUSE);
+            let timer = wait.into_iter().chain(look).min().map(async |time| match time.is_zero() {
+                true => yield_now().await,
+                false => sleep(time).await,
+            });
+            tokio::select! {
+                Some(more) = changes.recv() => told = more,
+                Some(ended) = work.next() => done = Some(ended),
+                Some(()) = OptionFuture::from(timer) => {}
+                // Timers do not follow the clock when it is set.
+                _ = clock_set.changed(), if wait.is_some() => {}
+            }
+        }
+    }
+
+    /// Whether the machine's state and this host's clock can be trusted, and there is room for results.
+    fn may_send(&self) -> bool {
+        let Machine { host, group, reader, .. } = &*self.machine;
+        matches!(group.status.now(), ReplicaStatus::Runs)
+            && !self.machine.call_summary().held
+            && !reader.lacks_room_for_results()
+            && clock_off(host, host.clock.now_us()).is_none()
+            && host.directory.current().level >= CALLS_LEVEL
+    }
+
+    async fn carry_out(&self, task: Task) -> Done {
+        match task {
+            Task::Request(slot, destination) => {
+                let (id, _turn) = (slot.id, self.turns.take(destination).await);
+                let attempt = Box::pin(self.request(slot)).await;
+                Done::Attempted(id, attempt.unwrap_or_else(|refusal| Attempt::Postponed(refusal.told())))
+            }
+            Task::Ship(mut shipment) => {
+                let shipped = Box::pin(self.ship(&mut shipment)).await;
+                let shipped = shipped.unwrap_or_else(|refusal| Shipped::Postponed(refusal.told()));
+                let before = shipment.slots.first().and_then(|slot| self.outgoing.attempts(&[slot.id]).calls.pop());
+                failures::shipped(
+                    self.machine.group.logger(),
+                    &shipment,
+                    before.map_or(0, |lane| lane.failures),
+                    &shipped,
+                );
+                Done::Shipped(shipment, shipped)
+            }
+            Task::Propose(entries) => Done::Proposed(Box::pin(self.propose(entries)).await),
+        }
+    }
+
+    async fn request(&self, slot: Slot) -> Result<Attempt, Refusal> {
+        let Machine { host, group, .. } = &*self.machine;
+        let call = self.filled(vec![slot]).await?.pop().and_then(|slot| slot.call);
+        // It may have been canceled while it waited for its turn.
+        let call = call.and_then(|call| Some((self.outgoing.attempts(&[call.id]).calls.pop()?, call)));
+        Ok(match (call, host.machine_name(group.id)) {
+            (Some((before, call)), name) if !name.is_empty() => {
+                let attempt = http::attempt(host, &self.calls, &name, &call).await;
+                failures::attempted(group.logger(), &call, &before, &attempt, host.clock.now_us());
+                attempt
+            }
+            _ => Attempt::Postponed("the call or its machine is gone".to_owned()),
+        })
+    }
+
+    async fn ship(&self, shipment: &mut Shipment) -> Result<Shipped, Refusal> {
+        shipment.slots = self.filled(shipment.slots.clone()).await?;
+        let machines = self.machines.upgrade().ok_or_else(|| Refusal::new(Cause::Stopping, "this host is stopping"))?;
+        ship((&machines, &self.calls), &self.machine, &self.leaders, shipment).await
+    }
+
+    /// Reads the calls that the sender does not have at hand.
+    async fn filled(&self, mut slots: Vec<Slot>) -> Result<Vec<Slot>, Refusal> {
+        let Some(needed) = slots.iter().filter(|slot| slot.call.is_none()).map(|slot| slot.index).max() else {
+            return Ok(slots);
+        };
+        let filled = self.read(needed, move |reader| Ok(reader.fill(&mut slots)?.then_some(slots))).await?;
+        filled.ok_or_else(|| Refusal::new(Cause::NotCaughtUp, "the machine is busy"))
+    }
+
+    /// Proposes results in their order. Returns the first entry that is not known to be applied, and all after it.
+    async fn propose(&self, mut entries: Vec<EndCalls>) -> Vec<EndCalls> {
+        let Machine { group, writes, .. } = &*self.machine;
+        while !entries.is_empty() {
+            let commands =
+                entries.iter().map(|end| Command { body: Some(Body::EndCalls(end.clone())), ..Command::default() });
+            let answers = self.outgoing.rounds.propose(group, writes, commands).await;
+            // Each line costs a read, so a round has at most one.
+            let failed = entries.iter().zip(&answers).find_map(|(entry, answer)| match answer {
+                Some(Err(Refusal { cause: Cause::Rejected(_), metadata, .. })) => {
+                    Some((entry, metadata.get(INDEX_KEY)?.parse().ok()?))
+                }
+                _ => None,
+            });
+            if let Some((entry, index)) = failed {
+                self.tell_unhandled(entry, index).await;
+            }
+            // The machine keeps a result whose handler has failed.
+            let applied = answers
+                .iter()
+                .take_while(|one| matches!(one, Some(Ok(_) | Err(Refusal { cause: Cause::Rejected(_), .. }))));
+            if entries.drain(..applied.count()).len() < answers.len() {
+                break;
+            }
+        }
+        entries
+    }
+
+    /// Adds a log line for a result whose handler has failed at `index`. Only the machine knows the handler's name.
+    async fn tell_unhandled(&self, entry: &EndCalls, index: Index) -> Option<()> {
+        let id = CallResult::decode(entry.calls.first()?.result.clone()).ok()?.id;
+        let filter = CallFilter { id, ..CallFilter::default() };
+        let kept = self.read(index, move |reader| reader.list_calls(&filter, 0, 1)).await.ok()?.calls.pop()?;
+        failures::unhandled(self.machine.group.logger(), index, &kept.result.and(kept.call)?);
+        Some(())
+    }
+}
+
+/// The first index from which on the log certainly has only entries of `term`, which is its newest.
+fn first_of_term(log: &dyn Storage, term: Term) -> Index {
+    let (mut low, mut high) = (log.first_index(), log.last_index() + 1);
+    while low < high {
+        let middle = low.midpoint(high);
+        if log.term(middle).is_ok_and(|found| found == term) { high = middle } else { low = middle + 1 }
+    }
+    low
+}

@@ -1,0 +1,130 @@
+//! Takes one step with the calls for another machine. Owns who has their name, and which host is asked for the receiver's leader.
+
+use std::collections::BTreeMap;
+
+use parking_lot::Mutex;
+use telegraft_directory::State;
+use telegraft_machine::{FailureCode, Receiver, Shipment, Shipped, Step};
+use telegraft_ports::chain;
+use telegraft_proto::internal::{Command, DeliverReply, DeliverRequest, command::Body};
+use telegraft_raft::NodeId;
+use telegraft_server_base::refusal::{Cause, Refusal};
+use telegraft_server_cluster::machines::{Machine, Machines};
+use telegraft_server_member::calling::client::Call;
+
+use crate::{
+    permits::{machine_as_client, machine_caller},
+    receiving::{receive, unanswered},
+    state::Calls,
+};
+
+/// The hosts that have last answered for receivers without a replica on this host, by their groups.
+#[derive(Default)]
+pub struct Leaders(Mutex<BTreeMap<u64, NodeId>>);
+
+/// Takes the next step with a shipment of the machine `from`, whose slots are filled.
+pub async fn ship(
+    (machines, calls): (&Machines, &Calls),
+    from: &Machine,
+    leaders: &Leaders,
+    shipment: &Shipment,
+) -> Result<Shipped, Refusal> {
+    let deadline = from.writes.deadline(None);
+    let step = match step(from, &from.host.directory.current(), shipment).await? {
+        deliver @ Step::Deliver(_) => deliver,
+        _ => step(from, &*machines.current_directory(deadline).await?, shipment).await?,
+    };
+    let step = match step {
+        Step::Refuse(FailureCode::NotFound, why) => create_receiver(machines, from, shipment, why).await?,
+        other => other,
+    };
+    Ok(match step {
+        Step::Deliver(request) | Step::Recall(request) => {
+            Shipped::Sent(deliver(machines, calls, leaders, request).await)
+        }
+        Step::Refuse(code, why) => Shipped::Refused(code, why),
+        Step::Route(route) => {
+            let command = Command { body: Some(Body::SetRoute(route)), ..Command::default() };
+            let lost = || Refusal::new(Cause::LeaderChanged, "the leader has changed");
+            from.writes.submit_here(command, deadline).await.ok_or_else(lost)?.map(|_| Shipped::Routed)?
+        }
+    })
+}
+
+/// Creates the missing receiver of a shipment, if one of the calls is a first write. Returns the step that is due then.
+async fn create_receiver(
+    machines: &Machines,
+    from: &Machine,
+    shipment: &Shipment,
+    why: String,
+) -> Result<Step, Refusal> {
+    let (host, name) = (&from.host, &*shipment.name);
+    let who = machine_as_client(&host.directory.current(), &host.machine_name(from.group.id));
+    let mut refusal = Refusal::new(Cause::NoSuchTarget, why);
+    if let Err(unknown) = machines.permit_first_write(&who, name, refusal.clone()) {
+        return Ok(Step::Refuse(FailureCode::NotFound, unknown.message));
+    }
+    for call in shipment.new_calls() {
+        let Err(refused) = machines.create_by_write(&who, name, &call, from.writes.deadline(None)).await else {
+            return step(from, &host.directory.current(), shipment).await;
+        };
+        match refused.cause {
+            Cause::QuotaUsed => return Ok(Step::Refuse(FailureCode::ResourceExhausted, refused.message)),
+            Cause::NoSuchTarget => break,
+            Cause::BadCall | Cause::NotServed => {
+                refusal.message = format!("there is no machine {name}: {}", refused.told())
+            }
+            _ => return Err(refused),
+        }
+    }
+    Ok(Step::Refuse(FailureCode::NotFound, refusal.message))
+}
+
+async fn step(from: &Machine, directory: &State, shipment: &Shipment) -> Result<Step, Refusal> {
+    let (name, dropped) = (&*shipment.name, || Refusal::new(Cause::NoSuchTarget, "the calling machine was dropped"));
+    let own = directory.machines.get(&from.group.id).ok_or_else(dropped)?;
+    // A sender learns only of machines that it may call.
+    let receiver = match (machine_caller(&from.host, &own.name, name).await, directory.machine(name)) {
+        (Ok(caller), Some(record)) => Ok(Receiver { group: record.group, epoch: record.epoch, caller }),
+        (Ok(_), None) => Err((FailureCode::NotFound, format!("there is no machine {name}"))),
+        (Err(Refusal { cause: Cause::Denied, message, .. }), _) => Err((FailureCode::PermissionDenied, message)),
+        (Err(refusal), _) => return Err(refusal),
+    };
+    Ok(shipment.step(receiver, |group| directory.machines.contains_key(&group)))
+}
+
+/// Takes a request to the leader of its group, wherever that is.
+async fn deliver(machines: &Machines, calls: &Calls, leaders: &Leaders, request: DeliverRequest) -> DeliverReply {
+    let (host, group) = (&machines.shared().host, request.group);
+    let any_voter = || {
+        let mut voters = host.directory.current().machines.get(&group)?.voters.clone();
+        voters.retain(|id| !host.is_down(*id));
+        voters.get(rand::random_range(0..voters.len().max(1))).copied()
+    };
+    let known = machines.replica(group).map(|replica| replica.group.leader()).filter(|leader| *leader != 0);
+    let last = leaders.0.lock().remove(&group);
+    let Some(mut asked) = known.or(last).or_else(any_voter) else {
+        return unanswered("no host of the receiver is connected");
+    };
+    let mut reply = ask(machines, calls, asked, &request).await;
+    if reply.leader != 0 {
+        asked = reply.leader;
+        reply = ask(machines, calls, asked, &request).await;
+    }
+    if known.is_none() && !reply.results.is_empty() {
+        leaders.0.lock().insert(group, asked);
+    }
+    reply
+}
+
+async fn ask(machines: &Machines, calls: &Calls, id: NodeId, request: &DeliverRequest) -> DeliverReply {
+    let host = &machines.shared().host;
+    if id == host.id() {
+        return receive(machines, calls, request).await;
+    }
+    let answer = Call::to(host, id).deliver(request.clone()).await;
+    answer.unwrap_or_else(|failure| {
+        tracing::debug!(host = id, group = request.group, failure = %chain(&failure), "calls of a machine have no answer");
+        unanswered(format!("host {id}, which has the receiver, does not answer"))
+    })
+}

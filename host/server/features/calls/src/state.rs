@@ -1,0 +1,83 @@
+//! What this host and each machine have for calls, and which machines need a task for them. One that makes no calls has none.
+
+use std::{
+    collections::BTreeSet,
+    mem,
+    sync::{Arc, atomic::AtomicBool},
+};
+
+use parking_lot::Mutex;
+use telegraft_machine::{MachineReader, Sender};
+use telegraft_proto::internal::AttemptsReply;
+use telegraft_server_cluster::machines::per_machine::PerMachine;
+use telegraft_server_outside::{client::Client, keys::KeyFile};
+use tokio::sync::Notify;
+
+use crate::rounds::Rounds;
+
+/// The calls of one machine, and those that it gets.
+#[derive(Default)]
+pub struct Outgoing {
+    pub(super) rounds: Rounds,
+    pub(super) has_task: AtomicBool,
+    /// `None` unless this host leads, and has had calls to send in its term.
+    pub(super) sender: Mutex<Option<Box<Sender>>>,
+}
+
+impl Outgoing {
+    /// What this host has tried with pending calls, if it leads.
+    pub fn attempts(&self, ids: &[u64]) -> AttemptsReply {
+        let sender = self.sender.lock();
+        AttemptsReply { calls: ids.iter().filter_map(|id| sender.as_ref()?.attempts(*id)).collect() }
+    }
+}
+
+/// The calls of all machines on this host.
+pub struct Calls {
+    /// The keys of the secrets that requests carry.
+    pub keys: Arc<KeyFile>,
+    pub(super) http: Arc<Client>,
+    pub(super) machines: PerMachine<Outgoing>,
+    pub(super) callers: Arc<Callers>,
+}
+
+impl Calls {
+    /// Creates the calls of a host that has no machines yet.
+    pub fn new(keys: Arc<KeyFile>, http: Arc<Client>) -> Arc<Self> {
+        Arc::new(Self { keys, http, machines: PerMachine::default(), callers: Arc::default() })
+    }
+
+    /// What this host has tried with pending calls of a group's machine, if it leads.
+    pub fn attempts(&self, group: u64, ids: &[u64]) -> AttemptsReply {
+        self.machines.of_group(group).map(|(_, outgoing)| outgoing.attempts(ids)).unwrap_or_default()
+    }
+}
+
+/// The machines that have calls, and may have no task yet.
+#[derive(Default)]
+pub struct Callers {
+    groups: Mutex<BTreeSet<u64>>,
+    added: Notify,
+}
+
+impl Callers {
+    /// Adds a machine that has just begun to run, now or with its first call.
+    pub fn watch(self: &Arc<Self>, group: u64, reader: &MachineReader) {
+        let callers = self.clone();
+        reader.listen_to_calls(Some(Box::new(move |_| callers.add(group))));
+        if reader.call_totals().pending > 0 {
+            self.add(group);
+        }
+    }
+
+    fn add(&self, group: u64) {
+        self.groups.lock().insert(group);
+        self.added.notify_one();
+    }
+
+    /// Waits for machines, and takes their groups.
+    pub(super) async fn take(&self) -> BTreeSet<u64> {
+        self.added.notified().await;
+        mem::take(&mut self.groups.lock())
+    }
+}

@@ -1,0 +1,90 @@
+//! The alarms that modules have set. Owns when the earliest one is due (`next`), the entries that fire them (`firing`), and
+//! the `requests` of operators.
+
+mod firing;
+mod next;
+pub mod requests;
+
+use std::sync::Arc;
+
+use telegraft_machine::ALARM_ATTEMPTS_MAX;
+use telegraft_server_base::{
+    process::faults::{Faults, spawn_task},
+    telemetry::page::{Page, Row},
+};
+use telegraft_server_cluster::machines::{Feature, Machine, Machines, problems::Problems};
+
+use self::{firing::Firing, next::NextAlarm};
+
+/// The alarms of all machines on this host.
+pub struct Alarms;
+
+/// The number of a machine's alarms that wait for a release.
+fn held(machine: &Machine) -> u64 {
+    if machine.call_summary().alarms_held { machine.reader.alarm_summary().count } else { 0 }
+}
+
+impl Feature for Alarms {
+    fn replica_starts(&self, machine: &Arc<Machine>, faults: &Faults) {
+        let Machine { host, group, reader, writes, replica, hold, .. } = &**machine;
+        let next = NextAlarm::of(reader.clone(), hold.alarms);
+        let next_us = next.subscribe();
+        replica.observers.add(move || next.observe());
+        let firing = Firing {
+            host: host.clone(),
+            group: group.clone(),
+            machine: reader.clone(),
+            writes: writes.clone(),
+            hold: hold.alarms,
+        };
+        replica.add_task(spawn_task("alarms", faults.clone(), firing.run(next_us)));
+    }
+
+    fn report(&self, machines: &Machines, problems: &mut Problems) {
+        for machine in machines.all() {
+            let (group, parked, held) = (machine.group.id, machine.reader.alarm_summary().parked, held(&machine));
+            if parked > 0 {
+                let text = format!(
+                    "{parked} of the module's alarms failed {ALARM_ATTEMPTS_MAX} times, and will not fire by themselves: \
+                     `telegraft machine alarms --parked --machine {}` says why. Fix the cause, then retry or cancel them",
+                    machine.host.machine_name(group)
+                );
+                problems.trouble(group, text);
+            }
+            if held > 0 {
+                let text = format!(
+                    "the module's alarms ({held} set) are held since the restore: `telegraft machine calls release --machine {}` \
+                     lets them fire",
+                    machine.host.machine_name(group)
+                );
+                problems.warning(group, text);
+            }
+        }
+    }
+
+    fn metrics(&self, machines: &Machines, page: &mut Page) {
+        let all = machines.all();
+        let count = |has: fn(&Machine) -> bool| all.iter().filter(|machine| has(machine)).count() as u64;
+        let (parked, held) =
+            (count(|machine| machine.reader.alarm_summary().parked > 0), count(|machine| held(machine) > 0));
+        page.rows([
+            ("machines_with_parked_alarms", "Machines with alarms that have failed too often.", parked),
+            ("machines_with_held_alarms", "Machines whose alarms wait for a release.", held),
+        ]);
+    }
+
+    fn machine_metrics(&self, machine: &Machine) -> Vec<Row> {
+        let alarms = machine.reader.alarm_summary();
+        let next_us = alarms.next_us.filter(|_| held(machine) == 0);
+        let late_us = next_us.map_or(0, |due_us| machine.host.clock.now_us().saturating_sub(due_us));
+        vec![
+            ("module_alarms", "Alarms that have not fired, including the parked ones.", alarms.count),
+            ("module_alarms_parked", "Alarms that have failed too often, and wait for an operator.", alarms.parked),
+            (
+                "module_alarms_late_seconds",
+                "Time since the earliest alarm became due; 0 if none is due, or if they are held.",
+                late_us / 1_000_000,
+            ),
+        ]
+    }
+}

@@ -1,0 +1,95 @@
+//! What operators do with a machine's alarms: they list, retry and cancel them. Owns the tokens of pages.
+
+use bytes::Bytes;
+use prost::Message as _;
+use telegraft_directory::Permission;
+use telegraft_machine::{AlarmKey, MachineReader};
+use telegraft_ports::MachineFault;
+use telegraft_proto::{
+    internal::{ChangeAlarms, command::Body},
+    v1::{AlarmList, ChangeAlarm, ChangedAlarm, ListAlarms},
+};
+use telegraft_server_base::refusal::Refusal;
+use telegraft_server_cluster::{machines::named::Named, requester::Requester};
+use telegraft_server_replica::routing::reads::read_blocking;
+
+/// Default and maximum number of alarms on a page. The default is also the most that are read at once, with their payloads.
+pub const PAGE: usize = 100;
+pub const PAGE_MAX: usize = 1_000;
+/// Size at which a page ends early, in bytes. Most clients accept messages of 4 MiB.
+const PAGE_BYTES_MAX: usize = 2 << 20;
+/// Maximum length of an alarm's name, in bytes (wit/machine.wit).
+const NAME_BYTES_MAX: usize = 256;
+/// Takes the place of the time in the page token of a parked alarm.
+const PARKED: &str = "parked";
+
+/// A page of at most `limit` alarms.
+pub async fn list(calls: &Named, by: &Requester<'_>, asked: ListAlarms, limit: usize) -> Result<AlarmList, Refusal> {
+    let after = begin_of_page(&asked.page_token, asked.only_parked)?;
+    calls.check_not_halted()?;
+    let _turn = by.host.ports.bounds.begin_inspection().await?;
+    let mut list = read_blocking(|| page(&calls.reader, after, limit))?;
+    list.held = calls.call_summary().alarms_held;
+    // Payloads are the module's data.
+    if !by.who.may(by.host, Permission::Sql, &asked.machine) {
+        list.alarms.iter_mut().for_each(|alarm| alarm.payload = Bytes::new());
+    }
+    Ok(list)
+}
+
+/// Retries or cancels an alarm, or all parked ones.
+pub async fn change(calls: &Named, by: &Requester<'_>, asked: ChangeAlarm) -> Result<ChangedAlarm, Refusal> {
+    let ChangeAlarm { machine, name, cancel } = asked;
+    if name.len() > NAME_BYTES_MAX || name.contains(char::is_control) {
+        let message = format!("the name of an alarm has at most {NAME_BYTES_MAX} bytes, and no control characters");
+        return Err(Refusal::bad_call(message));
+    }
+    calls.check_not_halted()?;
+    let action = if cancel { "alarm.cancel" } else { "alarm.retry" };
+    let detail = if name.is_empty() { "all parked alarms".to_owned() } else { format!("the alarm {name}") };
+    let submitted = calls.change(Body::ChangeAlarms(ChangeAlarms { name, cancel }), by.deadline());
+    let (index, reply) = by.audited(action, &machine, &detail, submitted).await?;
+    let changed = ChangedAlarm::decode(reply).map_err(|e| Refusal::undecodable("the machine's", e))?;
+    Ok(ChangedAlarm { index, ..changed })
+}
+
+/// Reads the alarms after `after`, until the page is full.
+fn page(machine: &MachineReader, mut after: AlarmKey, limit: usize) -> Result<AlarmList, MachineFault> {
+    let (mut list, mut bytes) = (AlarmList::default(), 0);
+    loop {
+        // One more alarm shows whether there is another page.
+        let asked = (limit - list.alarms.len()).min(PAGE) + 1;
+        let (index, summary, alarms) = machine.list_alarms(&after, asked)?;
+        (list.index, list.count, list.parked) = (index, summary.count, summary.parked);
+        let is_last = alarms.len() < asked;
+        for alarm in alarms {
+            if list.alarms.len() == limit || bytes >= PAGE_BYTES_MAX {
+                return Ok(AlarmList { next_page_token: token(&after), ..list });
+            }
+            bytes += alarm.encoded_len();
+            after = AlarmKey::of(&alarm);
+            list.alarms.push(alarm);
+        }
+        if is_last {
+            return Ok(list);
+        }
+    }
+}
+
+/// The token of the page that begins after a place.
+fn token(AlarmKey { due_us, name }: &AlarmKey) -> String {
+    format!("{}:{name}", due_us.map_or(PARKED.to_owned(), |due_us| due_us.to_string()))
+}
+
+/// The place after which a page begins.
+fn begin_of_page(token: &str, only_parked: bool) -> Result<AlarmKey, Refusal> {
+    let refuse = || Refusal::bad_call("`page_token` is not the `next_page_token` of such a list");
+    match token.split_once(':') {
+        None if token.is_empty() => Ok(if only_parked { AlarmKey::FIRST_PARKED } else { AlarmKey::FIRST }),
+        Some((PARKED, name)) => Ok(AlarmKey { due_us: None, name: name.to_owned() }),
+        Some((due_us, name)) if !only_parked => {
+            Ok(AlarmKey { due_us: Some(due_us.parse().map_err(|_| refuse())?), name: name.to_owned() })
+        }
+        _ => Err(refuse()),
+    }
+}

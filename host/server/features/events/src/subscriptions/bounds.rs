@@ -1,0 +1,156 @@
+//! What the subscribers of all machines hold on this host, and its bounds (docs/clients/events.md).
+
+use std::{
+    sync::{
+        Arc,
+        atomic::{AtomicU64, Ordering::Relaxed},
+    },
+    time::{Duration, Instant},
+};
+
+use telegraft_config::settings::{EventSettings, Settings, format_size};
+use telegraft_machine::Subscription;
+use telegraft_server_base::{
+    admission::bounds::{Bound, Bounds},
+    refusal::{Cause, Refusal},
+};
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+
+/// Bytes with which a selected topic counts in addition to two copies of its text.
+const TOPIC_BYTES: usize = 192;
+/// Maximum number of prefixes of a subscription. An I/O thread compares each with the topic of every event.
+const PREFIXES_MAX: usize = 64;
+/// Pause after which a subscriber that was refused may try again.
+const RETRY_PAUSE: Duration = Duration::from_secs(1);
+
+/// The subscribers of a host.
+pub struct Subscribers {
+    /// Their bounds.
+    settings: EventSettings,
+    /// Number of subscribers, including those whose streams come from other hosts.
+    count: AtomicU64,
+    /// Size of their selections of topics, in bytes.
+    selected_bytes: AtomicU64,
+    /// Size of the events in their queues, in bytes.
+    queued_bytes: AtomicU64,
+    /// Number of events that were sent to clients since the start.
+    sent: AtomicU64,
+    /// Number of reads of events from databases since the start.
+    reads: AtomicU64,
+    turns: Arc<Semaphore>,
+}
+
+/// Counts a subscriber and its topics until it is dropped.
+pub struct Seat {
+    of: Arc<Subscribers>,
+    selected_bytes: u64,
+}
+
+/// Counts queued events until it is dropped.
+pub struct Queued(Arc<Subscribers>, u64);
+
+impl Subscribers {
+    /// Creates the state of a host without subscribers.
+    pub fn new(settings: &Settings) -> Arc<Self> {
+        let turns = Arc::new(Semaphore::new((settings.machine.query_threads / 2).max(1)));
+        let (count, selected_bytes, queued_bytes, sent, reads) = Default::default();
+        Arc::new(Self { settings: settings.events.clone(), count, selected_bytes, queued_bytes, sent, reads, turns })
+    }
+
+    /// The metrics of subscribers: the name after `telegraft_`, the help text and the value of each.
+    pub fn metrics(&self) -> [(&'static str, &'static str, u64); 5] {
+        let bytes = self.queued_bytes.load(Relaxed) + self.selected_bytes.load(Relaxed);
+        [
+            ("subscribers", "Subscribers of events on this host.", self.count.load(Relaxed)),
+            ("subscribers_max", "The setting events.subscribers_max.", self.settings.subscribers_max),
+            ("subscriber_bytes", "Size of the queues and topics of all subscribers.", bytes),
+            ("events_sent_total", "Events that this host has sent to subscribers.", self.sent.load(Relaxed)),
+            ("event_reads_total", "Reads of earlier events from databases, for subscribers.", self.reads.load(Relaxed)),
+        ]
+    }
+
+    /// Counts events that were sent to a client.
+    pub fn count_sent(&self, events: usize) {
+        self.sent.fetch_add(events as u64, Relaxed);
+    }
+
+    /// Admits a subscriber, or refuses it at `events.subscribers_max`.
+    pub fn seat(self: &Arc<Self>, bounds: &Bounds) -> Result<Seat, Refusal> {
+        let (seat, max) = (Seat { of: self.clone(), selected_bytes: 0 }, self.settings.subscribers_max);
+        if self.count.fetch_add(1, Relaxed) >= max {
+            return Err(full(bounds, &format!("has {max} subscribers already (events.subscribers_max)")));
+        }
+        Ok(seat)
+    }
+
+    /// Checks the numbers of a subscription's topics and prefixes.
+    pub fn check_topics(&self, topics: usize, prefixes: usize, bounds: &Bounds) -> Result<(), Refusal> {
+        let max = self.settings.topics_max;
+        if (topics + prefixes) as u64 <= max && prefixes <= PREFIXES_MAX {
+            return Ok(());
+        }
+        let message = format!(
+            "the subscription has {topics} topics and {prefixes} prefixes; at most {max} in all are allowed \
+             (events.topics_max), and at most {PREFIXES_MAX} prefixes"
+        );
+        Err(bounds.refuse(Bound::Subscribers, Cause::BadCall, message))
+    }
+
+    /// Counts events for queues; `None` if there is no room.
+    pub fn queue(self: &Arc<Self>, bytes: u64) -> Option<Queued> {
+        let queued = Queued(self.clone(), bytes);
+        let held = self.queued_bytes.fetch_add(bytes, Relaxed) + bytes + self.selected_bytes.load(Relaxed);
+        (held <= self.settings.memory_max).then_some(queued)
+    }
+
+    /// Counts events that a subscriber has read from a database, or refuses it if there is no room.
+    pub fn hold(self: &Arc<Self>, bytes: u64, bounds: &Bounds) -> Result<Queued, Refusal> {
+        let max = || format_size(self.settings.memory_max);
+        self.queue(bytes).ok_or_else(|| full(bounds, &format!("uses all of events.memory_max ({})", max())))
+    }
+
+    /// Waits until a subscriber may read a database, and refuses it at the deadline.
+    pub async fn turn_to_read(&self, deadline: Instant) -> Result<OwnedSemaphorePermit, Refusal> {
+        let Ok(Ok(turn)) = tokio::time::timeout_at(deadline.into(), self.turns.clone().acquire_owned()).await else {
+            let message = "too many subscribers read earlier events on this host: try again, or ask another host";
+            return Err(Refusal::new(Cause::NotCaughtUp, message));
+        };
+        self.reads.fetch_add(1, Relaxed);
+        Ok(turn)
+    }
+}
+
+fn full(bounds: &Bounds, what: &str) -> Refusal {
+    let message = format!("this host {what}: try again later, or ask another host");
+    bounds.refuse(Bound::Subscribers, Cause::Overloaded, message).with_retry_after(RETRY_PAUSE)
+}
+
+impl Seat {
+    /// Counts the subscriber's topics instead of its earlier ones, or refuses them if they are too many or too large.
+    pub fn select(&mut self, subscription: &Subscription, bounds: &Bounds) -> Result<(), Refusal> {
+        self.of.check_topics(subscription.topics().len(), subscription.prefixes().len(), bounds)?;
+        let memory_max = self.of.settings.memory_max;
+        let texts = subscription.topics().iter().chain(subscription.prefixes());
+        let bytes = texts.map(|text| (TOPIC_BYTES + 2 * text.len()) as u64).sum();
+        let before = std::mem::replace(&mut self.selected_bytes, bytes);
+        self.of.selected_bytes.fetch_sub(before, Relaxed);
+        if self.of.selected_bytes.fetch_add(bytes, Relaxed) + bytes > memory_max / 2 && bytes > before {
+            let max = format_size(memory_max);
+            return Err(full(bounds, &format!("uses half of events.memory_max ({max}) for its subscribers' topics")));
+        }
+        Ok(())
+    }
+}
+
+impl Drop for Seat {
+    fn drop(&mut self) {
+        self.of.count.fetch_sub(1, Relaxed);
+        self.of.selected_bytes.fetch_sub(self.selected_bytes, Relaxed);
+    }
+}
+
+impl Drop for Queued {
+    fn drop(&mut self) {
+        self.0.queued_bytes.fetch_sub(self.1, Relaxed);
+    }
+}

@@ -1,0 +1,243 @@
+//! Subscriptions to the events of a machine that has a replica on this host (docs/clients/events.md).
+//!
+//! [`Events::subscribe`] returns a [`Subscriber`], which yields the selected events after a position, in order and each once.
+//! It gets new events from the machine's hub. It reads the database for those that the hub has not queued for it: events from
+//! before it began, from a snapshot, or from a time when its queue was full.
+//!
+//! | file | owns |
+//! |---|---|
+//! | `event` | an event, whose memory and encodings all its subscribers share |
+//! | `topics` | the index from topics to subscribers |
+//! | `hub` | the subscribers of one machine and their queues; the applying thread fills them |
+//! | `upkeep` | the task of a hub: reports progress, and ends the subscriptions that this host cannot serve |
+//! | `stored` | reads of events from the database |
+//! | `subscriber` | one subscriber, and its change between the database and the hub |
+//! | `bounds` | what the subscribers of all machines may hold |
+//! | `watch` | how the subscription of a client begins |
+//! | `settings` | the window of a machine's events, and its watched tables |
+
+mod bounds;
+mod event;
+mod hub;
+pub mod settings;
+mod stored;
+mod subscriber;
+mod topics;
+mod upkeep;
+pub mod watch;
+
+use std::{
+    sync::{Arc, Weak},
+    time::Instant,
+};
+
+use parking_lot::Mutex;
+use telegraft_config::settings::Settings;
+use telegraft_machine::{Position, Subscription};
+use telegraft_raft::Index;
+use telegraft_server_base::{
+    process::faults::Faults,
+    refusal::{Cause, INDEX_KEY, ORIGIN_KEY, Refusal, ended},
+    telemetry::page::Page,
+};
+use telegraft_server_cluster::machines::{Feature, Machine, Machines, per_machine::PerMachine};
+use telegraft_server_replica::{group::inbox::NodeHandle, routing::reads::until_linearizable};
+
+use self::{bounds::Subscribers, hub::Hub, stored::Stored};
+pub use self::{event::Event, subscriber::Subscriber};
+
+/// Why the subscriptions of a replica end with it.
+const STOPPED: &str = "the machine has stopped on this host";
+
+/// The subscriptions of all machines on this host.
+pub struct Subscriptions {
+    /// What their subscribers hold.
+    pub subscribers: Arc<Subscribers>,
+    machines: PerMachine<Events>,
+}
+
+impl Subscriptions {
+    /// Creates the subscriptions of a host that has no machines yet.
+    pub fn new(settings: &Settings) -> Arc<Self> {
+        Arc::new(Self { subscribers: Subscribers::new(settings), machines: PerMachine::default() })
+    }
+
+    /// The events of a machine.
+    ///
+    /// # Errors
+    ///
+    /// Fails if its replica has stopped.
+    pub fn of(&self, machine: &Machine) -> Result<Arc<Events>, Refusal> {
+        self.machines.of(machine).ok_or_else(|| ended(Cause::Stopping, STOPPED))
+    }
+
+    /// Ends all subscriptions, and refuses further ones, because the host stops.
+    pub fn close(&self) {
+        self.machines.all().iter().for_each(|(_, events)| events.close("this host is stopping"));
+    }
+}
+
+impl Feature for Subscriptions {
+    fn replica_starts(&self, machine: &Arc<Machine>, _: &Faults) {
+        self.machines.insert(machine, Events::new(machine, self.subscribers.clone()));
+    }
+
+    fn replica_stops(&self, machine: &Machine) {
+        if let Some(events) = self.machines.remove(machine) {
+            events.close(STOPPED);
+        }
+    }
+
+    fn metrics(&self, _: &Machines, page: &mut Page) {
+        page.rows(self.subscribers.metrics());
+    }
+}
+
+/// The events of one machine.
+pub struct Events {
+    stored: Arc<Stored>,
+    node: NodeHandle,
+    /// The hub while there are subscribers, or why there can be no more.
+    hub: Mutex<Result<Weak<Hub>, &'static str>>,
+}
+
+impl Events {
+    /// Creates the events of a machine. They cost nothing until there is a subscriber.
+    fn new(Machine { host, group, node, reader, reads, .. }: &Machine, subscribers: Arc<Subscribers>) -> Self {
+        let stored = Stored {
+            host: host.clone(),
+            group: group.clone(),
+            reader: reader.clone(),
+            reads: reads.clone(),
+            subscribers,
+        };
+        Self { stored: Arc::new(stored), node: node.clone(), hub: Mutex::new(Ok(Weak::new())) }
+    }
+
+    /// A position after everything that was committed before this call.
+    ///
+    /// # Errors
+    ///
+    /// Fails if no majority confirms it before the deadline.
+    pub async fn newest(&self, deadline: Instant) -> Result<Position, Refusal> {
+        let Stored { host, group, reads, .. } = &*self.stored;
+        reads.check_member()?;
+        tokio::select! {
+            biased;
+            why = group.status.until_halted() => Err(Refusal::halted(&why)),
+            confirmed = until_linearizable(host, group, &self.node, deadline) => {
+                confirmed.map(|()| Position::end_of(group.applied_index()))
+            }
+        }
+    }
+
+    /// Reads the `after` of a request: a position, and maybe `@` and its origin. `None` if it is empty.
+    ///
+    /// # Errors
+    ///
+    /// Fails if it is not a position, and with [`Cause::OtherOrigin`] if it belongs to another log.
+    pub async fn position(&self, after: &str, deadline: Instant) -> Result<Option<Position>, Refusal> {
+        if after.is_empty() {
+            return Ok(None);
+        }
+        let (position, origin) = after.split_once('@').unwrap_or((after, ""));
+        let position: Position =
+            position.parse().map_err(|error| Refusal::bad_call("`after` is not a position").caused_by(error))?;
+        let own = self.stored.origin();
+        if origin.is_empty() || origin == own {
+            return Ok(Some(position));
+        }
+        // This fails on a host that has not heard yet that its machine was replaced, so the client asks another one.
+        let newest = self.newest(deadline).await?;
+        let message = format!(
+            "the position {position} belongs to another log than this machine's, whose origin is {own}: the machine was restored \
+             or replaced, or its cluster was recovered. Read the state again, and subscribe after the index of that read"
+        );
+        Err(Refusal::new(Cause::OtherOrigin, message)
+            .with_metadata(ORIGIN_KEY, own)
+            .with_metadata(INDEX_KEY, newest.index))
+    }
+
+    /// Waits until this host has applied the entry of a position.
+    ///
+    /// # Errors
+    ///
+    /// Fails if it does not catch up before the deadline, or if the machine has no such entry.
+    pub async fn until_reached(&self, position: Position, deadline: Instant) -> Result<(), Refusal> {
+        if position.index <= self.stored.group.applied_ahead() {
+            return Ok(());
+        }
+        let newest = self.newest(deadline).await?;
+        if position.index <= newest.index {
+            return Ok(());
+        }
+        let message = format!(
+            "the position {position} is beyond this machine's log, which ends at {newest}: it belongs to another machine, or this \
+             one was restored from a backup. Read the state again, and subscribe after the index of that read"
+        );
+        Err(Refusal::new(Cause::PositionAhead, message))
+    }
+
+    /// Moves a subscription that a module has just selected back to an earlier position, with the topics that it had there.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the position is outside the window, or if the events cannot be read before the deadline.
+    pub async fn rewind(
+        &self,
+        selected: Subscription,
+        to: Position,
+        deadline: Instant,
+    ) -> Result<Subscription, Refusal> {
+        if to == selected.position() {
+            return Ok(selected);
+        }
+        let needed = selected.position().index;
+        self.stored.read(to, needed, deadline, move |reader, canceled| reader.rewind(selected, to, canceled)).await
+    }
+
+    /// Begins a subscription after its position. `activated` is the index at which the module that has selected its topics was
+    /// activated: then it ends when another one is.
+    ///
+    /// # Errors
+    ///
+    /// Fails with [`Cause::PositionTooOld`] if the position is outside the window, if this host is behind it until the
+    /// deadline, and at the bounds of subscribers.
+    pub async fn subscribe(
+        &self,
+        subscription: Subscription,
+        activated: Option<Index>,
+        deadline: Instant,
+    ) -> Result<Subscriber, Refusal> {
+        let Stored { host, group, reads, .. } = &*self.stored;
+        reads.check_member()?;
+        if let Some(why) = group.status.halted() {
+            return Err(Refusal::halted(&why));
+        }
+        let seat = self.stored.subscribers.seat(&host.ports.bounds)?;
+        self.until_reached(subscription.position(), deadline).await?;
+        Subscriber::begin(self.enter_hub()?, seat, subscription, activated, deadline).await
+    }
+
+    /// Ends all subscriptions, and refuses further ones. `why` completes "the subscription ends because …".
+    fn close(&self, why: &'static str) {
+        let hub = std::mem::replace(&mut *self.hub.lock(), Err(why));
+        if let Some(hub) = hub.ok().and_then(|hub| hub.upgrade()) {
+            hub.close(ended(Cause::Stopping, why));
+        }
+    }
+
+    /// Takes a slot in the hub, which is opened if necessary. Returns the hub, and the slot's id.
+    fn enter_hub(&self) -> Result<(Arc<Hub>, usize), Refusal> {
+        let mut current = self.hub.lock();
+        if let Some(hub) = current.as_ref().map_err(|why| ended(Cause::Stopping, why))?.upgrade()
+            && let Some(id) = hub.enter()
+        {
+            return Ok((hub, id));
+        }
+        let (hub, id) = Hub::open(self.stored.clone());
+        tokio::spawn(upkeep::run(hub.clone()));
+        *current = Ok(Arc::downgrade(&hub));
+        Ok((hub, id))
+    }
+}

@@ -1,0 +1,107 @@
+//! Reads of a machine's events from its database. They run on the threads for reads, and take at most half of them.
+
+use std::{sync::Arc, time::Instant};
+
+use telegraft_machine::{MachineReader, OutsideWindow, Position, Subscription};
+use telegraft_ports::{Cancellation, MachineFault};
+use telegraft_proto::v1::Consistency;
+use telegraft_raft::Index;
+use telegraft_server_base::refusal::{Cause, OLDEST_KEY, Refusal};
+use telegraft_server_member::host::state::HostState;
+use telegraft_server_replica::{group::state::GroupState, routing::reads::Reads};
+use tokio::task::JoinSet;
+
+use super::{
+    bounds::Subscribers,
+    event::{Event, SharedEntry, bytes_of},
+};
+
+/// Size of the events at which a read ends, in bytes.
+const PAGE_BYTES: usize = 128 << 10;
+
+/// The result of a read; `None` if it was canceled.
+type Found<T> = Result<Option<Result<T, OutsideWindow>>, MachineFault>;
+
+/// A machine, as subscriptions read it.
+pub struct Stored {
+    pub host: Arc<HostState>,
+    pub group: Arc<GroupState>,
+    pub reader: MachineReader,
+    pub reads: Reads,
+    /// What the subscribers of all machines hold.
+    pub subscribers: Arc<Subscribers>,
+}
+
+/// The next events of a subscription.
+pub struct Page {
+    /// The subscription after them.
+    pub subscription: Subscription,
+    pub events: Vec<Event>,
+    /// Whether its topics have changed.
+    pub has_changed: bool,
+}
+
+impl Stored {
+    /// Names the machine's log.
+    pub fn origin(&self) -> String {
+        self.host.origin(self.group.id)
+    }
+
+    /// Reads the next events of a subscription, in a state that has the entry `needed`.
+    pub async fn page(
+        self: &Arc<Self>,
+        mut subscription: Subscription,
+        needed: Index,
+        deadline: Instant,
+    ) -> Result<Page, Refusal> {
+        let after = subscription.position();
+        let (host, subscribers) = (self.host.clone(), self.subscribers.clone());
+        let read = move |reader: &MachineReader, _: &Cancellation| {
+            Ok(Some(reader.events(after.complete_through(), PAGE_BYTES)?.map(|range| {
+                let (mut events, mut has_changed) = (Vec::new(), false);
+                for entry in range.entries {
+                    // The entry counts twice, for its encoding.
+                    let queued = subscribers.hold(2 * bytes_of(&entry), &host.ports.bounds)?;
+                    has_changed |= SharedEntry::new(entry, 1, Some(queued)).deliver(&mut subscription, &mut events);
+                }
+                subscription.pass(range.through);
+                Ok(Page { subscription, events, has_changed })
+            })))
+        };
+        self.read(after, needed, deadline, read).await?
+    }
+
+    /// Runs a read in a task of its own: a stream that its transport does not poll must not keep a turn.
+    pub async fn read<T: Send + 'static>(
+        self: &Arc<Self>,
+        after: Position,
+        needed: Index,
+        deadline: Instant,
+        read: impl FnOnce(&MachineReader, &Cancellation) -> Found<T> + Send + 'static,
+    ) -> Result<T, Refusal> {
+        let (stored, mut task) = (self.clone(), JoinSet::new());
+        task.spawn(async move {
+            // Without the turn, because the machine may be busy with a long write.
+            stored.group.until_visible(needed, deadline).await;
+            let turn = stored.subscribers.turn_to_read(deadline).await?;
+            let reader = stored.reader.clone();
+            let query = Box::new(move |canceled: &Cancellation| {
+                let _turn = turn;
+                Ok(read(&reader, canceled)?.map(|found| (needed, found)))
+            });
+            stored.reads.run("events".to_owned(), query, Consistency::AtLeast, needed.max(1), deadline).await
+        });
+        match task.join_next().await {
+            Some(Ok(answer)) => answer?.1.map_err(|outside| too_old(after, outside)),
+            _ => Err(Refusal::new(Cause::Stopping, "this host is stopping: ask another host")),
+        }
+    }
+}
+
+fn too_old(position: Position, OutsideWindow { oldest }: OutsideWindow) -> Refusal {
+    let message = format!(
+        "events after the position {position} have left the machine's window, which begins after {oldest}: read the state again, \
+         and subscribe after the index of that read"
+    );
+    Refusal::new(Cause::PositionTooOld, message).with_metadata(OLDEST_KEY, oldest)
+}

@@ -1,0 +1,154 @@
+//! [`Subscriber`]: one subscription on this host. It reads the database up to the index from which the hub has its entries, and
+//! then takes them from the hub. Where both overlap, its position drops the duplicates.
+
+use std::{
+    future::poll_fn,
+    mem,
+    sync::Arc,
+    time::{Duration, Instant},
+};
+
+use telegraft_machine::{Position, Subscription};
+use telegraft_raft::Index;
+use telegraft_server_base::refusal::{Cause, POSITION_KEY, Refusal, ended};
+
+use super::{
+    bounds::Seat,
+    event::Event,
+    hub::{Hub, Taken, Then},
+    stored::Page,
+};
+
+/// Time without events or progress after which the position is reported again. Proxies end a stream that is silent for long,
+/// most of them after 60 s.
+const SILENCE_MAX: Duration = Duration::from_secs(12);
+
+/// A subscription that has begun. It ends when this is dropped.
+pub struct Subscriber {
+    hub: Arc<Hub>,
+    id: usize,
+    seat: Seat,
+    subscription: Subscription,
+    /// The index at which the module that has selected the topics was activated.
+    activated: Option<Index>,
+    /// The index after which the hub has the entries. `None` if it must be told the topics first.
+    queued_after: Option<Index>,
+    /// Events up to the subscription's position that the caller has not had yet.
+    ready: Vec<Event>,
+    /// The position up to which the caller has had all events.
+    position: Position,
+}
+
+impl Drop for Subscriber {
+    fn drop(&mut self) {
+        self.hub.leave(self.id);
+    }
+}
+
+impl Subscriber {
+    /// Counts events that have been sent to the client.
+    pub fn count_sent(&self, events: usize) {
+        self.hub.stored.subscribers.count_sent(events);
+    }
+
+    /// Begins with a slot of the hub. Reads the first events, which shows whether the position is within the window.
+    pub(super) async fn begin(
+        (hub, id): (Arc<Hub>, usize),
+        seat: Seat,
+        subscription: Subscription,
+        activated: Option<Index>,
+        deadline: Instant,
+    ) -> Result<Self, Refusal> {
+        let position = subscription.position();
+        let mut new = Self { hub, id, seat, subscription, activated, queued_after: None, ready: Vec::new(), position };
+        if let Some(needed) = new.behind()? {
+            new.read(needed, deadline).await?;
+        }
+        Ok(new)
+    }
+
+    /// The position up to which [`Self::next`] has returned all events.
+    pub fn position(&self) -> Position {
+        self.position
+    }
+
+    /// Names the log that its positions belong to.
+    pub fn origin(&self) -> String {
+        self.hub.stored.origin()
+    }
+
+    /// Waits for the next events. If there are none, returns an empty list about every eight seconds if
+    /// [`Self::position`] has moved, and half as often otherwise. Dropping the future loses no event.
+    ///
+    /// # Errors
+    ///
+    /// Returns the refusal that ends the subscription. It can be resumed after [`Self::position`], unless the cause is
+    /// [`Cause::PositionTooOld`]. A caller that lets events wait for `events.slow_time` gets [`Cause::SubscriberTooSlow`].
+    pub async fn next(&mut self) -> Result<Vec<Event>, Refusal> {
+        let begun = Instant::now();
+        while self.ready.is_empty() {
+            match self.step().await {
+                Ok(true) if self.subscription.position() > self.position || begun.elapsed() >= SILENCE_MAX => break,
+                Ok(_) if self.ready.is_empty() => tokio::task::yield_now().await,
+                Ok(_) => {}
+                Err(refusal) => return Err(refusal.with_metadata(POSITION_KEY, self.position)),
+            }
+        }
+        self.position = self.subscription.position();
+        Ok(mem::take(&mut self.ready))
+    }
+
+    /// Looks at further entries. Returns whether progress is to be reported.
+    async fn step(&mut self) -> Result<bool, Refusal> {
+        if let Some(needed) = self.behind()? {
+            self.hub.check(self.id)?;
+            let deadline = Instant::now() + self.hub.stored.host.settings.requests.timeout_max;
+            Box::pin(self.read(needed, deadline)).await?;
+            return Ok(self.queued_after.is_some_and(|after| self.subscription.position().complete_through() < after));
+        }
+        let Taken { entries, then } = poll_fn(|context| self.hub.poll_take(self.id, context)).await?;
+        self.check_module()?;
+        for entry in &entries {
+            if entry.deliver(&mut self.subscription, &mut self.ready) {
+                // The queue lacks the entries of new topics.
+                self.queued_after = None;
+                return Ok(false);
+            }
+        }
+        match then {
+            Then::More => {}
+            Then::Nothing(through) => self.subscription.pass(through),
+            Then::Gap => self.queued_after = None,
+        }
+        Ok(entries.is_empty())
+    }
+
+    /// The index up to which the database must be read; `None` if the hub has the next entries.
+    fn behind(&mut self) -> Result<Option<Index>, Refusal> {
+        let after = match self.queued_after {
+            Some(after) => after,
+            None => {
+                self.seat.select(&self.subscription, &self.hub.stored.host.ports.bounds)?;
+                *self.queued_after.insert(self.hub.select(self.id, &self.subscription))
+            }
+        };
+        Ok((self.subscription.position().complete_through() < after).then_some(after))
+    }
+
+    async fn read(&mut self, needed: Index, deadline: Instant) -> Result<(), Refusal> {
+        let page = self.hub.stored.page(self.subscription.clone(), needed, deadline).await?;
+        self.check_module()?;
+        let Page { subscription, events, has_changed } = page;
+        (self.subscription, self.ready) = (subscription, events);
+        self.queued_after = self.queued_after.filter(|_| !has_changed);
+        Ok(())
+    }
+
+    fn check_module(&self) -> Result<(), Refusal> {
+        let now = || self.hub.stored.reader.active().map(|active| active.record.activated_index);
+        match self.activated {
+            Some(activated) if now() != Some(activated) => Err(ended(Cause::Resume, "another module was activated")),
+            _ => Ok(()),
+        }
+    }
+}

@@ -1,0 +1,355 @@
+//! The delivery of one webhook by the leader of its machine. It reads the machine's stored events at the pace of the endpoint,
+//! so an endpoint that is slow or down costs one batch of memory. The machines of a prefix take turns, and hold neither a turn
+//! nor a batch between their attempts.
+
+use std::{collections::BTreeMap, sync::Arc, time::Duration};
+
+use http::StatusCode;
+use telegraft_directory::{progress_in, request_bytes};
+use telegraft_machine::{MachineReader, OutsideWindow, Position};
+use telegraft_ports::{MachineFault, chain};
+use telegraft_proto::{
+    internal::{MachineRecord, WebhookProgress, WebhookRecord},
+    v1::Consistency,
+};
+use telegraft_raft::{Index, Term};
+use telegraft_server_base::{process::backoff::Backoff, refusal::Refusal};
+use telegraft_server_cluster::machines::{Machine, Machines};
+use telegraft_server_outside::client::Client;
+use tokio::{
+    sync::{Mutex, Semaphore, watch},
+    time::sleep,
+};
+
+use super::{
+    batch::{Batch, Event, Request},
+    endpoints::{self, Failure},
+    signatures,
+    size::Size,
+};
+
+/// The pause after the first failed attempt, and the longest one. Each is twice as long as the one before.
+const RETRY_PAUSES: Backoff = Backoff::new(Duration::from_millis(250), Duration::from_secs(60));
+/// The pause after a batch that has reached the newest entry. It limits the reads for a machine with many writes.
+const BATCH_PAUSE: Duration = Duration::from_millis(50);
+/// Minimum time between two looks at the window while an endpoint has not accepted a batch.
+const WINDOW_INTERVAL: Duration = Duration::from_secs(1);
+
+/// What all deliveries of this host share.
+pub struct Deliveries {
+    http: Arc<Client>,
+    /// The progress that the directory does not have yet, by its id and its group.
+    pub(super) unreported: watch::Sender<BTreeMap<(u64, u64), WebhookProgress>>,
+    /// Held while a batch is read, so that webhooks never take all threads for reads.
+    read_turn: Mutex<()>,
+}
+
+impl Deliveries {
+    /// Creates the deliveries of a host, which send with this client.
+    pub fn new(http: Arc<Client>) -> Self {
+        Self { http, unreported: watch::Sender::default(), read_turn: Mutex::default() }
+    }
+
+    /// Reads a state with all entries that the machine has applied.
+    async fn read<T: Send + 'static>(
+        &self,
+        machine: &Machine,
+        read: impl FnOnce(&MachineReader) -> Result<T, MachineFault> + Send + 'static,
+    ) -> Result<T, Refusal> {
+        let _turn = self.read_turn.lock().await;
+        let Machine { group, reader, reads, writes, .. } = machine;
+        let reader = reader.clone();
+        let query = Box::new(move |_: &_| read(&reader).map(|found| Some((0, found))));
+        let (visible, deadline) = (group.applied_index(), writes.deadline(None));
+        Ok(reads.run("webhook".to_owned(), query, Consistency::AtLeast, visible, deadline).await?.1)
+    }
+
+    /// Waits until events after a position have left the window. Only an entry removes events, so an idle machine is not read.
+    async fn until_outside(&self, machine: &Machine, position: Position) -> OutsideWindow {
+        let (mut applied, mut seen) = (machine.group.watch_applied(), position.complete_through());
+        loop {
+            sleep(WINDOW_INTERVAL).await;
+            let _ = applied.wait_for(|index| *index > seen).await.map(drop);
+            // After a failure, the next round reads again.
+            if let Ok((index, live)) = self.read(machine, MachineReader::live).await {
+                if live.removed > position.complete_through() {
+                    return OutsideWindow { oldest: Position::end_of(live.removed) };
+                }
+                seen = index;
+            }
+        }
+    }
+}
+
+/// Whether a webhook must wait because it was restored: the original may still send to its endpoint. A machine that was created
+/// in a restored cluster has no hold of its own, so that of `main` stands in. Where `main` is not held, `restore --all` leaves
+/// out the webhooks of prefixes.
+pub(super) fn is_held(machines: &Machines, machine: &Machine, record: &MachineRecord, webhook: &WebhookRecord) -> bool {
+    let is_new = record.restored.is_empty() && !webhook.machines.is_empty();
+    let holds = |machine: &Machine| machine.call_summary().held;
+    webhook.is_restored && (holds(machine) || (is_new && machines.main().is_none_or(|main| holds(&main))))
+}
+
+/// Why a webhook sends nothing more.
+enum Stop {
+    /// Events that the endpoint needs have left the window.
+    Gap(OutsideWindow),
+    /// The endpoint has answered 410.
+    Gone,
+    /// The webhook's positions belong to another log.
+    Recovered,
+}
+
+/// Why a batch was not sent to its end.
+enum Break {
+    Stop(Stop),
+    /// An attempt has failed. The rest is read again after this pause.
+    Pause(Duration),
+}
+
+/// The delivery of one webhook for one machine during one term.
+pub struct Delivery {
+    all: Arc<Deliveries>,
+    /// Shared by all machines of the webhook.
+    turns: Arc<Semaphore>,
+    machine: Arc<Machine>,
+    webhook: Arc<WebhookRecord>,
+    progress: WebhookProgress,
+    /// Set until a prefix's webhook has a position in the machine: it begins after this entry at the latest.
+    begins_by: Option<Index>,
+    /// Number of failed attempts at the present size of requests.
+    attempts: u32,
+    /// The pauses after failures.
+    pauses: Backoff,
+    size: Size,
+}
+
+impl Delivery {
+    /// Continues after the position that the directory has.
+    pub fn new(
+        (all, turns): (Arc<Deliveries>, Arc<Semaphore>),
+        (machine, record): (Arc<Machine>, &MachineRecord),
+        webhook: Arc<WebhookRecord>,
+        term: Term,
+    ) -> Self {
+        let (known, id) = (progress_in(&webhook, record), webhook.progress.as_ref().map_or(0, |progress| progress.id));
+        // The time of the webhook's creation is that of another host's clock, so it must not decide alone.
+        let is_younger = record.group > webhook.last_group && record.restored.is_empty();
+        let begins_by = known.is_none().then(|| if is_younger { 0 } else { machine.group.applied_ahead() });
+        let first = || WebhookProgress { id, group: record.group, ..WebhookProgress::default() };
+        let progress = WebhookProgress { term, ..known.cloned().unwrap_or_else(first) };
+        let size = Size::new(request_bytes(&webhook) as usize);
+        Self { all, turns, machine, webhook, progress, begins_by, attempts: 0, pauses: RETRY_PAUSES, size }
+    }
+
+    /// Delivers events until it is dropped. Stops where the endpoint would miss one, or wants no more.
+    pub async fn run(mut self) {
+        let stop = if self.webhook.origin != self.machine.host.origin(self.webhook.group) {
+            Stop::Recovered
+        } else if self.progress.stopped {
+            return std::future::pending().await;
+        } else {
+            self.deliver().await
+        };
+        let why = match stop {
+            Stop::Gap(_) if !self.webhook.machines.is_empty() => format!(
+                "events after position {} have left the machine's window. Bring the endpoint up to date by other means, and \
+                 run `telegraft webhook resume {} --skip-missed`",
+                self.position(),
+                self.webhook.name
+            ),
+            Stop::Gap(OutsideWindow { oldest }) => format!(
+                "events after position {} have left the machine's window. Bring the endpoint up to date by other means, remove \
+                 the webhook, and create it again; --after {oldest} was the oldest possible position when it stopped",
+                self.position()
+            ),
+            Stop::Gone => format!(
+                "the endpoint has answered 410 Gone. If it wants events again, run `telegraft webhook resume {}` before they \
+                 leave the machine's window. If not, remove the webhook",
+                self.webhook.name
+            ),
+            Stop::Recovered => {
+                "the cluster was recovered, so the machine may have lost events that the endpoint has, and use their positions \
+                 again. Bring the endpoint up to date by other means, reset its position, remove the webhook, and create it again"
+                    .to_owned()
+            }
+        };
+        tracing::error!(webhook = self.webhook.name, machine = self.machine_name(), why, "a webhook has stopped");
+        if self.progress.waiting_us == 0 {
+            self.progress.waiting_us = self.machine.host.clock.now_us();
+        }
+        (self.progress.stopped, self.progress.failure) = (true, format!("the webhook has stopped, because {why}"));
+        self.report();
+        std::future::pending().await
+    }
+
+    async fn deliver(&mut self) -> Stop {
+        let (machine, turns) = (self.machine.clone(), self.turns.clone());
+        let mut applied = machine.group.watch_applied();
+        loop {
+            let after = self.position();
+            machine.group.refresh().await;
+            // The sender lives as long as the machine that this value holds.
+            let _ = applied.wait_for(|index| *index > after.complete_through()).await.map(drop);
+            let turn = turns.acquire().await;
+            // Most machines of a prefix are idle, so their tasks stay small.
+            let sent = Box::pin(self.send_next()).await;
+            drop(turn);
+            match sent {
+                Ok(false) => {}
+                Ok(true) => sleep(BATCH_PAUSE).await,
+                Err(Break::Pause(pause)) => sleep(pause).await,
+                Err(Break::Stop(Stop::Gap(OutsideWindow { oldest }))) if self.progress.skips_gap => {
+                    let (webhook, machine) = (&self.webhook.name, self.machine_name());
+                    tracing::warn!(webhook, machine, from = %after, to = %oldest, "a webhook passes over missed events");
+                    self.move_to(oldest);
+                    self.progress.skips_gap = true;
+                }
+                Err(Break::Stop(stop)) => return stop,
+            }
+        }
+    }
+
+    /// Reads a batch and sends it. Returns whether it has reached the newest entry.
+    async fn send_next(&mut self) -> Result<bool, Break> {
+        let (all, machine) = (self.all.clone(), self.machine.clone());
+        match self.read().await {
+            Ok(Ok(batch)) => tokio::select! {
+                outside = all.until_outside(&machine, batch.position) => Err(Break::Stop(Stop::Gap(outside))),
+                sent = self.send(&batch) => sent.map(|()| batch.is_last),
+            },
+            Ok(Err(outside)) => Err(Break::Stop(Stop::Gap(outside))),
+            Err(refusal) => {
+                let failure = format!("the machine's events cannot be read: {}", chain(&refusal));
+                Err(Break::Pause(self.fail(failure, Duration::ZERO)))
+            }
+        }
+    }
+
+    fn machine_name(&self) -> String {
+        self.machine.host.machine_name(self.machine.group.id)
+    }
+
+    fn position(&self) -> Position {
+        Position { index: self.progress.index, number: self.progress.number }
+    }
+
+    async fn read(&mut self) -> Result<Result<Batch, OutsideWindow>, Refusal> {
+        if let Some(latest) = self.begins_by {
+            let since_us = self.webhook.since_us;
+            let after = self.all.read(&self.machine, move |reader| reader.events_since(since_us, latest)).await?;
+            let Position { index, number } = Position::end_of(after);
+            (self.progress.index, self.progress.number, self.begins_by) = (index, number, None);
+        }
+        let (webhook, after) = (self.webhook.clone(), self.position());
+        let (name, origin) = (self.machine_name(), self.machine.origin.clone());
+        self.all.read(&self.machine, move |reader| Batch::read(reader, &webhook, (&name, &origin), after)).await
+    }
+
+    /// Sends the events of a batch until the endpoint has accepted all, and moves to its end.
+    async fn send(&mut self, batch: &Batch) -> Result<(), Break> {
+        let mut waiting = &batch.events[..];
+        while let Some((first, after)) = waiting.split_first() {
+            self.progress.waiting_us = first.time_us;
+            self.report();
+            let accepted = self.send_some(batch, first, after).await?;
+            waiting = &waiting[accepted.events..];
+            if !waiting.is_empty() {
+                self.size.accept_full();
+                self.move_to(accepted.last);
+            }
+        }
+        // Entries without any event are not reported: the window cannot pass a position unless there are events after it.
+        let WebhookProgress { failure, waiting_us, skips_gap, .. } = &self.progress;
+        let is_news = batch.has_passed_events || !failure.is_empty() || *waiting_us > 0 || *skips_gap;
+        self.move_to(batch.position);
+        if is_news {
+            self.report();
+        }
+        Ok(())
+    }
+
+    /// Sends requests that begin with the event `first`, and returns the one that the endpoint accepts.
+    async fn send_some(&mut self, batch: &Batch, first: &Event, after: &[Event]) -> Result<Request, Break> {
+        let mut request = batch.request(first, after, self.size.bytes());
+        loop {
+            let Err(mut failure) = self.post(&request).await else { return Ok(request) };
+            self.attempts = self.attempts.saturating_add(1);
+            let is_too_large = |failure: &Failure| failure.status() == Some(StatusCode::PAYLOAD_TOO_LARGE);
+            let (bytes, is_single) = (request.body.len(), request.events == 1);
+            // A 413 with a pause is temporary (RFC 9110, 15.5.14).
+            let is_final = is_too_large(&failure) && failure.pause().is_zero();
+            if is_final && is_single && self.webhook.omit_oversized {
+                let short = batch.request_without_payload(first);
+                let Err(of_short) = self.post(&short).await else {
+                    let (webhook, position) = (&self.webhook.name, first.position);
+                    tracing::warn!(webhook, %position, bytes, "a webhook has sent an event without its payload");
+                    return Ok(short);
+                };
+                failure = of_short;
+            }
+            if failure.status() == Some(StatusCode::GONE) {
+                return Err(Break::Stop(Stop::Gone));
+            }
+            if !is_single && failure.suggests_smaller(self.attempts) {
+                self.size.shrink(bytes);
+                (request, self.attempts) = (batch.request(first, after, self.size.bytes()), 0);
+                if is_final {
+                    continue;
+                }
+            }
+            let advice = if is_single && is_too_large(&failure) { self.too_large(first, bytes) } else { String::new() };
+            let pause = self.fail(format!("{failure}{advice}"), failure.pause());
+            if !self.webhook.machines.is_empty() {
+                return Err(Break::Pause(pause));
+            }
+            sleep(pause).await;
+        }
+    }
+
+    async fn post(&self, request: &Request) -> Result<(), Failure> {
+        let headers = signatures::headers(&self.webhook, &request.body, self.machine.host.clock.now_us());
+        endpoints::post(&self.all.http, &self.webhook.url, headers, request.body.clone()).await
+    }
+
+    /// What to do about a single event whose request of `bytes` is too large for the endpoint.
+    fn too_large(&self, event: &Event, bytes: usize) -> String {
+        let omit = format!(
+            ", or have such events sent without their payloads: `telegraft webhook update {} --oversized omit`",
+            self.webhook.name
+        );
+        let omit = if self.webhook.omit_oversized { "" } else { &omit };
+        format!(
+            ". The event at position {} alone takes {bytes} bytes. Raise the endpoint's limit{omit}",
+            event.position
+        )
+    }
+
+    /// Notes that the endpoint has all events up to a position.
+    fn move_to(&mut self, Position { index, number }: Position) {
+        if !self.progress.failure.is_empty() {
+            tracing::info!(webhook = self.webhook.name, machine = self.machine_name(), "a webhook works again");
+        }
+        let WebhookProgress { id, term, group, .. } = self.progress;
+        self.progress = WebhookProgress { id, term, index, number, group, ..WebhookProgress::default() };
+        (self.pauses, self.attempts) = (RETRY_PAUSES, 0);
+    }
+
+    /// Records a failure. Returns the pause before the next attempt: at least the time that the endpoint has `asked` for.
+    fn fail(&mut self, failure: String, asked: Duration) -> Duration {
+        if self.progress.failure != failure {
+            tracing::warn!(webhook = self.webhook.name, machine = self.machine_name(), failure, "a webhook fails");
+            self.progress.failure = failure;
+            self.report();
+        }
+        self.pauses.pause().mul_f64(rand::random_range(0.75..1.0)).max(asked)
+    }
+
+    fn report(&self) {
+        // A position that is not known yet must not be recorded as the beginning of the log.
+        if self.begins_by.is_none() || self.progress.stopped {
+            let key = (self.progress.id, self.progress.group);
+            self.all.unreported.send_modify(|reports| drop(reports.insert(key, self.progress.clone())));
+        }
+    }
+}

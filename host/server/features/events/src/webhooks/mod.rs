@@ -1,0 +1,187 @@
+//! Delivers the webhooks of the machines that this host leads, and reports their progress to the directory. Without
+//! webhooks, nothing here wakes up but for changes of the directory.
+//!
+//! | file | owns |
+//! |---|---|
+//! | `delivery` | one webhook for one machine: its position, its retries, and which changes are reported |
+//! | `batch` | the next events, and the bodies of requests |
+//! | `size` | how large a request may be |
+//! | `signatures` | the headers that identify and sign a request |
+//! | `endpoints` | one attempt of a request, and what its failure means |
+//! | `metrics` | the metrics of all webhooks |
+//! | `requests` | how operators create, update and remove webhooks |
+
+mod batch;
+mod delivery;
+mod endpoints;
+mod metrics;
+pub mod requests;
+mod signatures;
+mod size;
+
+use std::{
+    collections::BTreeMap,
+    sync::{Arc, Weak},
+    time::Duration,
+};
+
+use telegraft_directory::{State, command, lag_us};
+use telegraft_ports::chain;
+use telegraft_proto::internal::{ReportWebhooks, WebhookProgress, directory_command::Body};
+use telegraft_raft::{Role, Term};
+use telegraft_server_base::{process::faults::spawn_task, telemetry::page::Page};
+use telegraft_server_cluster::machines::{Feature, Machine, Machines, problems::Problems};
+use telegraft_server_outside::client::Client;
+use telegraft_server_replica::routing::writes::Writes;
+use tokio::{sync::Semaphore, task::AbortHandle, time::sleep};
+
+use self::delivery::{Deliveries, Delivery, is_held};
+
+/// Interval at which to look which machines with webhooks this host leads.
+const LOOK_INTERVAL: Duration = Duration::from_millis(250);
+/// Minimum time between two reports of this host. Each is one entry of the directory, for many webhooks.
+const REPORT_INTERVAL: Duration = Duration::from_secs(1);
+/// Maximum number of positions in one report, which must fit into a forwarded command with their failures.
+const REPORTS_MAX: usize = 500;
+/// Maximum number of machines for which this host sends the events of one webhook at once. Each holds a batch and a connection.
+const AT_ONCE_MAX: usize = 16;
+
+/// The tasks of one webhook.
+struct Tasks {
+    /// Each of them takes one of these turns to read and send a batch.
+    turns: Arc<Semaphore>,
+    /// By group.
+    running: BTreeMap<u64, Running>,
+}
+
+/// The task of one webhook for one machine, which ends when this is dropped.
+struct Running {
+    machine: Weak<Machine>,
+    term: Term,
+    task: AbortHandle,
+}
+
+impl Drop for Running {
+    fn drop(&mut self) {
+        self.task.abort();
+    }
+}
+
+/// The webhooks of the cluster.
+pub struct Webhooks(Arc<Deliveries>);
+
+impl Webhooks {
+    /// Creates the webhooks of a host, which send with this client.
+    pub fn new(http: Arc<Client>) -> Arc<Self> {
+        Arc::new(Self(Arc::new(Deliveries::new(http))))
+    }
+}
+
+impl Feature for Webhooks {
+    fn start(self: Arc<Self>, machines: &Arc<Machines>) {
+        let (faults, machines) = (machines.shared().faults.clone(), machines.clone());
+        spawn_task("webhooks", faults, async move {
+            tokio::join!(follow_leadership(&machines, &self.0), report(&self.0, &machines.directory().writes));
+        });
+    }
+
+    fn report(&self, machines: &Machines, problems: &mut Problems) {
+        let host = &machines.shared().host;
+        let directory = host.directory.current();
+        problems.of_cluster.extend(requests::held_warnings(machines, &directory));
+        for webhook in directory.webhooks.values() {
+            let name = &webhook.name;
+            for (machine, progress) in directory.webhook_progress(webhook) {
+                if progress.stopped {
+                    let text = format!(
+                        "the webhook {name} has stopped, and its endpoint misses events: `telegraft webhook list` says what to do"
+                    );
+                    problems.trouble(machine.group, text);
+                } else if !progress.failure.is_empty() {
+                    let lag = Duration::from_secs(lag_us(progress, host.clock.now_us()) / 1_000_000);
+                    let text = format!(
+                        "the webhook {name} fails, and its events have waited for {}: `telegraft webhook list` says why",
+                        humantime::format_duration(lag)
+                    );
+                    problems.warning(machine.group, text);
+                }
+            }
+        }
+    }
+
+    fn metrics(&self, machines: &Machines, page: &mut Page) {
+        metrics::render(&machines.shared().host, page);
+    }
+}
+
+async fn follow_leadership(machines: &Machines, deliveries: &Arc<Deliveries>) {
+    let (mut directory, mut running) = (machines.shared().host.directory.subscribe(), BTreeMap::new());
+    loop {
+        let state = directory.borrow_and_update().clone();
+        running = start_and_stop(machines, deliveries, &state, running);
+        let mut interval = LOOK_INTERVAL;
+        // A prefix may have thousands of machines, and the directory changes often while they are created.
+        if state.webhooks.values().any(|webhook| !webhook.machines.is_empty()) {
+            interval = machines.scan_interval(LOOK_INTERVAL);
+            sleep(interval / 4).await;
+        }
+        tokio::select! {
+            _ = directory.changed() => {}
+            () = sleep(interval), if !state.webhooks.is_empty() => {}
+        }
+    }
+}
+
+/// The tasks that should run now, by the ids of their webhooks.
+fn start_and_stop(
+    machines: &Machines,
+    deliveries: &Arc<Deliveries>,
+    state: &State,
+    mut before: BTreeMap<u64, Tasks>,
+) -> BTreeMap<u64, Tasks> {
+    let mut now = BTreeMap::new();
+    for (id, webhook) in &state.webhooks {
+        let new = || Tasks { turns: Arc::new(Semaphore::new(AT_ONCE_MAX)), running: BTreeMap::new() };
+        let mut tasks = before.remove(id).unwrap_or_else(new);
+        let mut earlier = std::mem::take(&mut tasks.running);
+        for record in state.webhook_machines(webhook) {
+            let Some(machine) = machines.of_group(record.group) else { continue };
+            let (leadership, replica) = (machine.group.leadership(), Arc::downgrade(&machine));
+            if leadership.role != Role::Leader || is_held(machines, &machine, record, webhook) {
+                continue;
+            }
+            let is_same = |running: &Running| running.term == leadership.term && running.machine.ptr_eq(&replica);
+            let running = earlier.remove(&record.group).filter(is_same).unwrap_or_else(|| {
+                let shared = (deliveries.clone(), tasks.turns.clone());
+                let delivery = Delivery::new(shared, (machine, record), webhook.clone(), leadership.term);
+                let task = spawn_task("webhook", machines.shared().faults.clone(), delivery.run());
+                Running { machine: replica, term: leadership.term, task }
+            });
+            tasks.running.insert(record.group, running);
+        }
+        now.insert(*id, tasks);
+    }
+    now
+}
+
+async fn report(deliveries: &Deliveries, directory: &Writes) {
+    let mut unreported = deliveries.unreported.subscribe();
+    while unreported.wait_for(|reports| !reports.is_empty()).await.is_ok() {
+        sleep(REPORT_INTERVAL).await;
+        let all: Vec<WebhookProgress> = unreported.borrow().values().cloned().collect();
+        for sent in all.chunks(REPORTS_MAX) {
+            let reports = Body::ReportWebhooks(ReportWebhooks { reports: sent.to_vec() });
+            if let Err(refusal) = directory.submit(command(reports), directory.deadline(None)).await {
+                tracing::debug!(refusal = %chain(&refusal), "the progress of webhooks was not recorded");
+                break;
+            }
+            deliveries.unreported.send_modify(|now| {
+                for report in sent {
+                    if now.get(&(report.id, report.group)) == Some(report) {
+                        now.remove(&(report.id, report.group));
+                    }
+                }
+            });
+        }
+    }
+}

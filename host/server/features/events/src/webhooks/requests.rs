@@ -1,0 +1,206 @@
+//! What operators do with webhooks: they create, list, update and remove them. Owns that no reply has a secret.
+
+use std::time::Instant;
+
+use reqwest::Url;
+use telegraft_directory::{
+    DIRECTORY_GROUP, State, WEBHOOK_OPTIONS_LEVEL, lag_us, old_secret, progress_in, request_bytes,
+};
+use telegraft_machine::{Position, Subscription};
+use telegraft_proto::{
+    internal::{ChangeWebhook, DropWebhook, MachineRecord, WebhookProgress, WebhookRecord, directory_command::Body},
+    v1::{NewWebhook, UpdateWebhook, Webhook, WebhookMachines},
+};
+use telegraft_server_base::refusal::{Cause, Refusal};
+use telegraft_server_cluster::{machines::Machines, requester::Requester};
+use telegraft_server_member::host::state::HostState;
+
+use super::delivery::is_held;
+use crate::subscriptions::{Events, Subscriptions};
+
+/// Maximum number of machines with trouble that the description of a prefix's webhook names.
+const TROUBLED_MAX: usize = 10;
+
+/// Creates a webhook.
+pub async fn create(
+    machines: &Machines,
+    subscriptions: &Subscriptions,
+    by: &Requester<'_>,
+    asked: NewWebhook,
+) -> Result<Webhook, Refusal> {
+    let NewWebhook { machine, name, url, topics, prefixes, after, secret, request_bytes, omit_oversized } = asked;
+    if request_bytes > 0 || omit_oversized {
+        check_level(machines, by).await?;
+    }
+    let (url, shown_url) = urls(&url)?;
+    let mut record = WebhookRecord {
+        name,
+        url,
+        shown_url,
+        topics,
+        prefixes,
+        secret,
+        request_bytes,
+        omit_oversized,
+        ..WebhookRecord::default()
+    };
+    if machine.ends_with('*') {
+        if !after.is_empty() {
+            return Err(Refusal::bad_call(
+                "each machine has its own positions, so a prefix's webhook takes no `after`",
+            ));
+        }
+        by.check_templates_level().await?;
+        (record.group, record.machines, record.since_us) = (DIRECTORY_GROUP, machine, by.host.clock.now_us());
+    } else {
+        let machine = machines.named_for_calls(&machine).await?;
+        let Position { index, number } = first_position(&*subscriptions.of(&machine)?, &after, by.deadline()).await?;
+        machine.check_name()?;
+        (record.group, record.progress) =
+            (machine.group.id, Some(WebhookProgress { index, number, ..Default::default() }));
+    }
+    record.origin = by.host.origin(record.group);
+    by.change_directory(Body::CreateWebhook(record.clone())).await?;
+    Ok(shown(machines, &record))
+}
+
+/// All webhooks by name, or only those of the machine `of_machine`.
+pub async fn list(machines: &Machines, by: &Requester<'_>, of_machine: &str) -> Result<Vec<Webhook>, Refusal> {
+    let directory = machines.current_directory(by.deadline()).await?;
+    let mut webhooks: Vec<Webhook> = match (of_machine, directory.machine(of_machine)) {
+        ("", _) => directory.webhooks.values().map(|record| shown(machines, record)).collect(),
+        (_, None) => Vec::new(),
+        (_, Some(machine)) => {
+            let of = |record: &WebhookRecord| Webhook {
+                held: waits(machines, machine, record).into(),
+                ..described(by.host, &directory, record, progress_in(record, machine))
+            };
+            directory.webhooks_of(machine).map(|record| of(record)).collect()
+        }
+    };
+    webhooks.sort_by(|one, other| one.name.cmp(&other.name));
+    Ok(webhooks)
+}
+
+/// Changes a webhook's secret or options.
+pub async fn update(machines: &Machines, by: &Requester<'_>, asked: UpdateWebhook) -> Result<Webhook, Refusal> {
+    let UpdateWebhook { name, secret, overlap_seconds, request_bytes, omit_oversized, skip_missed } = asked;
+    check_level(machines, by).await?;
+    let old_secret_until_us = match u64::from(overlap_seconds) {
+        // The clock of the machine's leader may be behind this one.
+        0 => 0,
+        seconds => by.host.clock.now_us().saturating_add(seconds * 1_000_000),
+    };
+    let change =
+        ChangeWebhook { name: name.clone(), secret, old_secret_until_us, request_bytes, omit_oversized, skip_missed };
+    by.change_directory(Body::ChangeWebhook(change)).await?;
+    Ok(by.host.directory.current().webhook(&name).map(|record| shown(machines, record)).unwrap_or_default())
+}
+
+/// Removes a webhook. Returns what it was.
+pub async fn remove(machines: &Machines, by: &Requester<'_>, name: String) -> Result<Webhook, Refusal> {
+    let known = machines.current_directory(by.deadline()).await?.webhook(&name).map(|record| shown(machines, record));
+    by.change_directory(Body::DropWebhook(DropWebhook { name })).await?;
+    Ok(known.unwrap_or_default())
+}
+
+/// Refuses what hosts of an earlier release would halt at.
+async fn check_level(machines: &Machines, by: &Requester<'_>) -> Result<(), Refusal> {
+    if machines.current_directory(by.deadline()).await?.level >= WEBHOOK_OPTIONS_LEVEL {
+        return Ok(());
+    }
+    let message = "a webhook can be updated or resumed, and have options for the size of its requests, when all hosts of \
+                   the cluster run this version. Until then, remove it and create it again, without such options";
+    Err(Refusal::new(Cause::NotChanged, message))
+}
+
+/// A webhook for clients, with a summary of its machines if it is for a prefix.
+fn shown(machines: &Machines, record: &WebhookRecord) -> Webhook {
+    let host = &machines.shared().host;
+    let (directory, number) = (host.directory.current(), |count: usize| u32::try_from(count).unwrap_or(u32::MAX));
+    let held = number(directory.webhook_machines(record).filter(|machine| waits(machines, machine, record)).count());
+    if record.machines.is_empty() {
+        return Webhook { held, ..described(host, &directory, record, record.progress.as_ref()) };
+    }
+    let mut troubled: Vec<_> = directory.webhook_progress(record).filter(|(_, one)| !one.failure.is_empty()).collect();
+    troubled.sort_by_key(|(_, progress)| !progress.stopped);
+    let stopped = troubled.iter().filter(|(_, progress)| progress.stopped).count();
+    let machines = WebhookMachines {
+        count: number(directory.webhook_machines(record).count()),
+        failing: number(troubled.len() - stopped),
+        stopped: number(stopped),
+        troubled: troubled.iter().take(TROUBLED_MAX).map(|(machine, _)| machine.name.clone()).collect(),
+    };
+    let lags = directory.webhook_progress(record).map(|(_, progress)| lag_us(progress, host.clock.now_us()));
+    let worst = described(host, &directory, record, troubled.first().map(|(_, progress)| *progress));
+    Webhook { position: String::new(), lag_us: lags.max().unwrap_or(0), machines: Some(machines), held, ..worst }
+}
+
+/// A warning for each webhook that waits for a release. Its events leave the machines' windows meanwhile.
+pub fn held_warnings(machines: &Machines, directory: &State) -> Vec<String> {
+    let is_waiting = |record: &WebhookRecord| {
+        record.is_restored && directory.webhook_machines(record).any(|machine| waits(machines, machine, record))
+    };
+    let warning = |name: &str| {
+        format!(
+            "the webhook {name} comes from a backup, and waits for `telegraft machine calls release`: see `telegraft webhook list`"
+        )
+    };
+    directory.webhooks.values().filter(|record| is_waiting(record)).map(|record| warning(&record.name)).collect()
+}
+
+/// Whether this host's replica of a machine shows that a webhook waits for a release.
+fn waits(machines: &Machines, record: &MachineRecord, webhook: &WebhookRecord) -> bool {
+    machines.of_group(record.group).is_some_and(|machine| is_held(machines, &machine, record, webhook))
+}
+
+/// A webhook with its progress in one machine, and without its secrets.
+fn described(
+    host: &HostState,
+    directory: &State,
+    record: &WebhookRecord,
+    progress: Option<&WebhookProgress>,
+) -> Webhook {
+    let position = progress.map(|&WebhookProgress { index, number, .. }| Position { index, number }.to_string());
+    let progress = progress.cloned().unwrap_or_default();
+    Webhook {
+        name: record.name.clone(),
+        machine: directory.webhook_source(record).to_owned(),
+        machines: None,
+        held: 0,
+        url: record.shown_url.clone(),
+        topics: record.topics.clone(),
+        prefixes: record.prefixes.clone(),
+        signed: !record.secret.is_empty(),
+        position: position.unwrap_or_default(),
+        lag_us: lag_us(&progress, host.clock.now_us()),
+        failure: progress.failure,
+        stopped: progress.stopped,
+        request_bytes: request_bytes(record),
+        omit_oversized: record.omit_oversized,
+        old_secret_until_us: old_secret(record, host.clock.now_us()).map_or(0, |_| record.old_secret_until_us),
+    }
+}
+
+/// A URL in its normal form, and the same without the parts that may be secret.
+///
+/// # Errors
+///
+/// Refuses a text that is not an HTTP URL.
+pub fn urls(text: &str) -> Result<(String, String), Refusal> {
+    let refusal = || Refusal::bad_call("a webhook's URL looks like https://HOST/PATH or http://HOST:PORT/PATH");
+    let url = Url::parse(text).map_err(|error| refusal().caused_by(error))?;
+    if !matches!(url.scheme(), "http" | "https") {
+        return Err(refusal());
+    }
+    Ok((url.to_string(), format!("{}{}", url.origin().ascii_serialization(), url.path())))
+}
+
+/// The position after which a new webhook begins. It is checked like that of a subscription.
+async fn first_position(events: &Events, after: &str, deadline: Instant) -> Result<Position, Refusal> {
+    let Some(after) = events.position(after, deadline).await? else {
+        return events.newest(deadline).await;
+    };
+    events.subscribe(Subscription::of_topics(Vec::new(), Vec::new(), after), None, deadline).await?;
+    Ok(after)
+}

@@ -1,0 +1,209 @@
+//! One turn of a rollout, as its driver works on machines: several at a time, with retries, and with their outcomes reported in
+//! batches. An outcome that is lost with its driver costs only another step.
+
+use std::{
+    collections::VecDeque,
+    sync::Arc,
+    time::{Duration, Instant},
+};
+
+use futures::{StreamExt as _, stream::FuturesUnordered};
+use telegraft_directory::{Reached, command};
+use telegraft_ports::chain;
+use telegraft_proto::internal::{
+    ReportRollout, RolloutOutcomes, RolloutRecord, RolloutTaskReply, directory_command::Body, rollout_task::Task,
+    taken_step::Outcome,
+};
+use telegraft_server_member::host::state::HostState;
+use tokio::time::{sleep, sleep_until};
+
+use crate::{peers::TASK_TIME_MAX, tasks::Worker};
+
+/// Interval between two reports, and pause before anything is tried again.
+pub const INTERVAL: Duration = Duration::from_millis(200);
+/// Number of failed attempts before a machine is given up, at least. Others may have kept it waiting.
+const ATTEMPTS_MIN: usize = 5;
+
+/// A machine that has no outcome yet.
+struct Waiting {
+    group: u64,
+    /// When it may be tried.
+    due: Instant,
+    /// When its first attempt ended.
+    first_tried: Option<Instant>,
+    /// How many attempts have failed since it was last busy, and when the first of them did.
+    failures: usize,
+    failing_since: Option<Instant>,
+}
+
+/// The result of one attempt.
+enum Attempt {
+    /// The task is done. A dry run has no outcome to report.
+    Passed(Reached<'static>),
+    Refused(String),
+    /// The machine is applying an entry.
+    Busy,
+    Failed(String),
+    /// The machine was dropped.
+    Gone,
+}
+
+impl Attempt {
+    fn of(reply: RolloutTaskReply) -> Self {
+        let refused = |why: &str| Self::Refused(why.to_owned());
+        match reply.taken.map(|taken| taken.outcome()) {
+            _ if reply.is_busy => Self::Busy,
+            _ if !reply.refused.is_empty() => Self::Refused(reply.refused),
+            None => Self::Passed(Reached::Pending),
+            Some(Outcome::Activated | Outcome::RolledBack) => Self::Passed(Reached::Changed),
+            Some(Outcome::Unchanged) => Self::Passed(Reached::Unchanged),
+            Some(Outcome::Covered) => refused("another module was activated after the rollout's: roll that back first"),
+            Some(Outcome::Refused) => refused("`telegraft machine history` says why"),
+            Some(Outcome::Late) => refused("a later rollout has reached the machine"),
+            Some(Outcome::Outdated | Outcome::Unspecified) => Self::Failed("its module keeps changing".to_owned()),
+        }
+    }
+}
+
+/// One turn of a rollout, on the directory's leader.
+pub struct Turn {
+    /// Carries out the tasks.
+    pub worker: Worker,
+    /// The rollout's number, and the turn.
+    pub id: (u64, u64),
+}
+
+impl Turn {
+    /// This host.
+    pub fn host(&self) -> &HostState {
+        &self.worker.machines.shared().host
+    }
+
+    /// The rollout's record, as long as the turn lasts and this host leads.
+    pub fn record(&self) -> Option<Arc<RolloutRecord>> {
+        let leads = self.worker.machines.directory().group.leads();
+        self.host().directory.current().rollouts.get(&self.id.0).filter(|one| leads && one.runs_in(self.id.1)).cloned()
+    }
+
+    /// Waits for `work`, unless the turn ends first.
+    pub async fn unless_over<T>(&self, work: impl Future<Output = T>) -> Option<T> {
+        let until_over = async {
+            while self.record().is_some() {
+                sleep(INTERVAL).await;
+            }
+        };
+        tokio::select! {
+            biased;
+            () = until_over => None,
+            done = work => Some(done),
+        }
+    }
+
+    /// Has `task` carried out for machines, and reports their outcomes. Begins no further task when the turn is over, or when
+    /// too many machines have refused. Returns those that have passed.
+    pub async fn work(&self, groups: &[u64], at_once: usize, task: fn(u64) -> Task) -> Vec<u64> {
+        let (begun, mut refusals_left) = (Instant::now(), self.refusals_allowed());
+        let new = |&group| Waiting { group, due: begun, first_tried: None, failures: 0, failing_since: None };
+        let (mut queue, mut under_way) = (groups.iter().map(new).collect::<VecDeque<_>>(), FuturesUnordered::new());
+        let (mut passed, mut outcomes, mut next_report) = (Vec::new(), RolloutOutcomes::default(), begun + INTERVAL);
+        loop {
+            if refusals_left.is_none() || self.record().is_none() {
+                queue.clear();
+            }
+            while under_way.len() < at_once && queue.front().is_some_and(|next| next.due <= Instant::now()) {
+                under_way.extend(queue.pop_front().map(|next| self.attempt(next, task)));
+            }
+            if under_way.is_empty() && queue.is_empty() {
+                break;
+            }
+            let (waiting, attempt) = tokio::select! {
+                biased;
+                () = sleep_until(next_report.into()) => {
+                    self.report_outcomes(&mut outcomes).await;
+                    next_report = Instant::now() + INTERVAL;
+                    continue;
+                }
+                Some(ended) = under_way.next() => ended,
+            };
+            let group = waiting.group;
+            match attempt {
+                Attempt::Passed(reached) => {
+                    reached.add_to(&mut outcomes, group);
+                    passed.push(group);
+                }
+                Attempt::Refused(why) => {
+                    Reached::Refused(&why).add_to(&mut outcomes, group);
+                    refusals_left = refusals_left.and_then(|left| left.checked_sub(1));
+                }
+                Attempt::Gone => {}
+                Attempt::Busy | Attempt::Failed(_) => match self.again(waiting, attempt) {
+                    Ok(waiting) => queue.push_back(waiting),
+                    Err(why) => Reached::Unavailable(&why).add_to(&mut outcomes, group),
+                },
+            }
+        }
+        while !self.report_outcomes(&mut outcomes).await && self.record().is_some() {
+            sleep(INTERVAL).await;
+        }
+        passed
+    }
+
+    /// How many more machines may refuse without stopping the rollout. A rollback returns as many as it can.
+    fn refusals_allowed(&self) -> Option<u32> {
+        let rollout = self.record()?;
+        let allowed = if rollout.back.is_some() { u32::MAX } else { rollout.max_failures };
+        allowed.checked_sub(self.host().directory.current().tally(&rollout).refused)
+    }
+
+    async fn attempt(&self, waiting: Waiting, task: fn(u64) -> Task) -> (Waiting, Attempt) {
+        let Some(machine) = self.host().directory.current().machines.get(&waiting.group).cloned() else {
+            return (waiting, Attempt::Gone);
+        };
+        let asked = self.worker.ask(self.worker.host_for(&machine, waiting.failures), self.id, task(waiting.group));
+        (waiting, asked.await.map_or_else(|refusal| Attempt::Failed(refusal.told()), Attempt::of))
+    }
+
+    /// Schedules the next attempt, or says why the machine is given up.
+    fn again(&self, mut waiting: Waiting, attempt: Attempt) -> Result<Waiting, String> {
+        let now = Instant::now();
+        let first_tried = *waiting.first_tried.get_or_insert(now);
+        if let Attempt::Failed(why) = attempt {
+            waiting.failures += 1;
+            let has_waited =
+                now - *waiting.failing_since.get_or_insert(now) >= self.host().settings.requests.timeout_max;
+            // An attempt may have failed because the turn is over.
+            if has_waited && waiting.failures >= ATTEMPTS_MIN && self.record().is_some() {
+                return Err(why);
+            }
+        } else if now - first_tried > TASK_TIME_MAX {
+            return Err("it is still applying an entry".to_owned());
+        } else {
+            (waiting.failures, waiting.failing_since) = (0, None);
+        }
+        Ok(Waiting { due: now + INTERVAL, ..waiting })
+    }
+
+    /// Reports outcomes, and takes them away if that has succeeded. Returns whether none is left.
+    async fn report_outcomes(&self, outcomes: &mut RolloutOutcomes) -> bool {
+        let report = ReportRollout { outcomes: Some(outcomes.clone()), ..ReportRollout::default() };
+        let is_done = *outcomes == RolloutOutcomes::default() || self.report(report).await;
+        if is_done {
+            *outcomes = RolloutOutcomes::default();
+        }
+        is_done
+    }
+
+    /// Reports to the directory. Returns whether this host has applied the report.
+    pub async fn report(&self, report: ReportRollout) -> bool {
+        let ((number, turn), directory) = (self.id, &self.worker.machines.directory().writes);
+        let report = ReportRollout { number, turn, time_us: self.host().clock.now_us(), ..report };
+        let deadline = directory.deadline(None);
+        match directory.submit(command(Body::ReportRollout(report)), deadline).await {
+            Ok((index, _)) => self.host().directory.until(deadline, |state| state.index >= index).await,
+            Err(refusal) => {
+                tracing::debug!(number, refusal = %chain(&refusal), "a rollout's progress was not recorded");
+                false
+            }
+        }
+    }
+}

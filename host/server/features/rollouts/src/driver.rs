@@ -1,0 +1,121 @@
+//! Drives the running rollouts while this host leads the directory. Owns the order of their work: all hosts compile the module,
+//! a few machines try it in dry runs and then activate it, and the rest follow. A rollback has only the last stage.
+
+use std::{collections::BTreeSet, time::Instant};
+
+use futures::{StreamExt as _, future::join_all, stream::FuturesUnordered};
+use telegraft_directory::{Reached, standing_name};
+use telegraft_proto::internal::{ReportRollout, RolloutRecord, rollout_record::Stage, rollout_task::Task};
+use telegraft_raft::NodeId;
+use tokio::time::sleep;
+
+use crate::{
+    batches::{INTERVAL, Turn},
+    first,
+    tasks::Worker,
+};
+
+/// Runs as long as the host, and sleeps while it has no rollout to drive.
+pub async fn drive_rollouts(worker: Worker) {
+    let mut states = worker.machines.shared().host.directory.subscribe();
+    let mut leadership = worker.machines.directory().group.watch_leadership();
+    let (mut driven, mut drivers) = (BTreeSet::new(), FuturesUnordered::new());
+    loop {
+        let state = states.borrow_and_update().clone();
+        for rollout in state.rollouts.values() {
+            let turn = Turn { worker: worker.clone(), id: (rollout.number, rollout.turn) };
+            if turn.record().is_some() && driven.insert(turn.id) {
+                drivers.push(drive(turn));
+            }
+        }
+        drop(state);
+        tokio::select! {
+            biased;
+            Some(ended) = drivers.next() => driven.retain(|id| *id != ended),
+            changed = leadership.changed() => if changed.is_err() { return },
+            changed = states.changed() => if changed.is_err() { return },
+        }
+    }
+}
+
+/// Works until the turn is over, or this host no longer leads. Returns the turn's id.
+async fn drive(turn: Turn) -> (u64, u64) {
+    let (number, mut is_compiled) = (turn.id.0, false);
+    tracing::info!(number, "this host drives a rollout");
+    while let Some(rollout) = turn.record() {
+        let state = turn.host().directory.current();
+        let pending = state.reached(&rollout).filter(|(_, reached)| *reached == Reached::Pending);
+        let pending: Vec<u64> = pending.map(|(machine, _)| machine.group).collect();
+        let has_progressed = if pending.is_empty() {
+            // The last machines were dropped. Any report has the directory notice that.
+            turn.report(ReportRollout::default()).await
+        } else if rollout.back.is_none() && !is_compiled {
+            is_compiled = turn.unless_over(compile(&turn)).await == Some(true);
+            is_compiled
+        } else if rollout.stage() == Stage::Rest {
+            !turn.work(&pending, rollout.at_once.max(1) as usize, Task::Step).await.is_empty()
+        } else {
+            try_first(&turn, &rollout, &pending).await
+        };
+        if !has_progressed {
+            sleep(INTERVAL).await;
+        }
+    }
+    if let Some(rollout) = turn.host().directory.current().rollouts.get(&number) {
+        tracing::info!(
+            number,
+            state = standing_name(rollout.state()),
+            why = rollout.why,
+            "this host's part of a rollout is over"
+        );
+    }
+    turn.id
+}
+
+/// Has all hosts that are up compile the module. Stops the rollout if one cannot, and returns whether it may go on.
+async fn compile(turn: &Turn) -> bool {
+    let all = join_all(turn.worker.hosts().into_iter().map(|id| compile_on(turn, id))).await;
+    let Some(stop) = all.into_iter().flatten().next() else { return true };
+    turn.report(ReportRollout { stop, ..ReportRollout::default() }).await;
+    false
+}
+
+/// Returns why a host cannot compile the module. One that does not answer compiles it when it applies the first activation.
+async fn compile_on(turn: &Turn, id: NodeId) -> Option<String> {
+    let begun = Instant::now();
+    while !turn.host().is_down(id) && begun.elapsed() < turn.host().settings.requests.timeout_max {
+        if let Ok(reply) = turn.worker.ask(id, turn.id, Task::Compile(true)).await {
+            return (!reply.refused.is_empty())
+                .then(|| format!("host {id} cannot compile the module: {}", reply.refused));
+        }
+        sleep(INTERVAL).await;
+    }
+    None
+}
+
+/// Tries the module on a few machines, and activates it on those. Returns whether the rest may follow. If all of them have
+/// failed and the rollout goes on, others are chosen next.
+async fn try_first(turn: &Turn, rollout: &RolloutRecord, pending: &[u64]) -> bool {
+    let enter = async |stage: Stage, first: Vec<u64>| {
+        turn.record().is_some()
+            && turn.report(ReportRollout { stage: stage.into(), first, ..ReportRollout::default() }).await
+    };
+    let (surveyed, module) =
+        (turn.worker.survey_all(&rollout.machines).await, rollout.module.clone().unwrap_or_default());
+    let first = first::choose(pending, &surveyed, &module.digest);
+    if !first.is_empty() {
+        if !enter(Stage::Trying, first.clone()).await {
+            return false;
+        }
+        let mut passed = turn.unless_over(turn.work(&first, 1, Task::DryRun)).await.unwrap_or_default();
+        // The smallest comes first, because a mistake costs least there.
+        passed.reverse();
+        if passed.is_empty()
+            || !enter(Stage::First, Vec::new()).await
+            || turn.work(&passed, 1, Task::Step).await.is_empty()
+        {
+            return false;
+        }
+    }
+    enter(Stage::Rest, Vec::new()).await
+}

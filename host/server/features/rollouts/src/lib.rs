@@ -1,0 +1,49 @@
+//! Rollouts: activations and rollbacks for all machines of a prefix. The directory has their records and decides when they stop
+//! or end, and each machine makes its own steps safe to repeat. This crate does the work in between, and keeps no state that a
+//! new leader of the directory would need.
+//!
+//! | file | owns |
+//! |---|---|
+//! | `driver` | the order of a rollout's work, on the directory's leader |
+//! | `batches` | many machines at a time: retries, and the reports of their outcomes |
+//! | `first` | the machines on which a module is tried first |
+//! | `tasks`, `peers` | what a host does for a driver; how a driver asks it |
+//! | `requests`, `shown`, `metrics` | what operators ask for, and what they see |
+//! | `templates` | operators' changes of the templates, whose modules rollouts replace |
+
+#![deny(unsafe_code)]
+
+mod batches;
+mod driver;
+mod first;
+mod metrics;
+mod peers;
+pub mod requests;
+mod shown;
+pub mod tasks;
+pub mod templates;
+
+use std::sync::Arc;
+
+use telegraft_server_base::{process::faults::spawn_task, telemetry::page::Page};
+use telegraft_server_cluster::machines::{Feature, Machines, problems::Problems};
+
+use self::tasks::Worker;
+
+/// The rollouts of the cluster.
+pub struct Rollouts;
+
+impl Feature for Rollouts {
+    fn start(self: Arc<Self>, machines: &Arc<Machines>) {
+        let worker = Worker { machines: machines.clone(), compiler: machines.compiler().clone() };
+        spawn_task("rollouts", machines.shared().faults.clone(), driver::drive_rollouts(worker));
+    }
+
+    fn report(&self, machines: &Machines, problems: &mut Problems) {
+        problems.of_cluster.extend(shown::warnings(&machines.shared().host.directory.current()));
+    }
+
+    fn metrics(&self, machines: &Machines, page: &mut Page) {
+        metrics::render(&machines.shared().host, page);
+    }
+}

@@ -1,0 +1,190 @@
+//! What a host does for the driver of a rollout: it describes its replicas, compiles the module, makes a dry run, or proposes
+//! a machine's step. Owns which failures are a machine's verdict on the module. A driver retries all others.
+
+use std::{
+    sync::Arc,
+    time::{Duration, Instant},
+};
+
+use bytes::Bytes;
+use prost::Message as _;
+use telegraft_ports::chain;
+use telegraft_proto::internal::{
+    Activate, ClusterModule, Command, Rollback, RolloutRecord, RolloutStep, RolloutTask, RolloutTaskReply,
+    SurveyedMachine, TakenStep, WayBack, command::Body, rollback::Way, rollout_task::Task, taken_step::Outcome,
+};
+use telegraft_server_base::refusal::{Cause, Refusal};
+use telegraft_server_cluster::{
+    activations::{
+        changes::activation,
+        cluster::{bytes_of, digest_of},
+        requests::candidate,
+    },
+    machines::{Machines, beginning::limits_of, inheritance::until_inherited, named::Named},
+};
+use telegraft_server_replica::routing::reads::read_blocking;
+use telegraft_wasm::Compiler;
+use tokio::task::spawn_blocking;
+
+/// How long a task waits for this host's directory, and for a machine's majority. A machine without one keeps a place among
+/// those that are changed at a time, so this is short.
+const CATCH_UP_TIME: Duration = Duration::from_secs(2);
+/// Number of a machine's newest history entries that are searched for a refusal.
+const HISTORY_MAX: usize = 16;
+
+/// The parts of a host that carry out tasks. Cheap to clone.
+#[derive(Clone)]
+pub struct Worker {
+    /// The machines that run on this host.
+    pub machines: Arc<Machines>,
+    /// Compiles modules.
+    pub compiler: Compiler,
+}
+
+impl Worker {
+    /// Carries out a task.
+    ///
+    /// # Errors
+    ///
+    /// Returns what has kept this host from it, this time.
+    pub async fn carry_out(&self, asked: RolloutTask) -> Result<RolloutTaskReply, Refusal> {
+        let directory = &self.machines.shared().host.directory;
+        if !directory.until(Instant::now() + CATCH_UP_TIME, |state| state.index >= asked.directory_index).await {
+            return Err(Refusal::new(Cause::NotCaughtUp, "the host's copy of the directory is behind"));
+        }
+        let running = || {
+            let record = directory.current().rollouts.get(&asked.number).filter(|one| one.runs_in(asked.turn)).cloned();
+            record.ok_or_else(|| Refusal::new(Cause::NotChanged, "the rollout no longer runs"))
+        };
+        let done = match &asked.task {
+            Some(Task::Survey(prefix)) => Ok(self.survey(prefix)),
+            Some(Task::Compile(_)) => self.compile(&module_of(&*running()?)).await,
+            Some(Task::DryRun(group) | Task::Step(group)) => match self.current(*group).await? {
+                None => Ok(RolloutTaskReply { is_busy: true, ..RolloutTaskReply::default() }),
+                Some(of) if matches!(asked.task, Some(Task::DryRun(_))) => dry_run(&of, &module_of(&*running()?)).await,
+                Some(of) => self.step(&of, &*running()?).await,
+            },
+            None => Err(Refusal::bad_call("this version of Telegraft does not know the rollout's task")),
+        };
+        match done {
+            Err(refusal) if matches!(refusal.cause, Cause::Rejected(_) | Cause::BadModule | Cause::TrialNoSpace) => {
+                Ok(refused(refusal.told()))
+            }
+            done => done,
+        }
+    }
+
+    /// Describes replicas from memory, without opening or waking any.
+    fn survey(&self, prefix: &str) -> RolloutTaskReply {
+        let state = self.machines.shared().host.directory.current();
+        let here = state.named(prefix.trim_end_matches('*'), None).filter_map(|one| self.machines.of_group(one.group));
+        let surveyed = here.map(|machine| SurveyedMachine {
+            group: machine.group.id,
+            data_bytes: machine.reader.data_bytes(),
+            applied_index: machine.reader.applied_index(),
+            module: machine.reader.active().map(|active| ClusterModule {
+                digest: Bytes::copy_from_slice(&active.record.digest.0),
+                size: active.record.size,
+                name: active.record.name.clone(),
+                version: active.record.version.clone(),
+                schema: active.record.schema,
+                reuse: active.record.reuse,
+            }),
+        });
+        RolloutTaskReply { machines: surveyed.collect(), ..RolloutTaskReply::default() }
+    }
+
+    /// Compiles a module, unless that has been done. Each replica on a host that cannot would halt at the activation.
+    async fn compile(&self, module: &ClusterModule) -> Result<RolloutTaskReply, Refusal> {
+        let (digest, compiler) = (digest_of(module)?, self.compiler.clone());
+        let files = self.machines.module_files().clone();
+        let compiled = spawn_blocking(move || compiler.prepare(&digest, || files.bytes(&digest))).await;
+        let compiled = compiled.map_err(|e| Refusal::panicked("the compiler", e))?.map_err(Refusal::unread)?;
+        Ok(compiled.map_or_else(|bad| refused(chain(&bad)), |_| RolloutTaskReply::default()))
+    }
+
+    /// The machine of a group, when this host has applied all of its entries. `None` while it is still applying one, which may
+    /// be the long migration of an earlier attempt.
+    async fn current(&self, group: u64) -> Result<Option<Named>, Refusal> {
+        let state = self.machines.shared().host.directory.current();
+        let moved = || Refusal::new(Cause::NoSuchTarget, "the machine was renamed or dropped");
+        let of = self.machines.named(&state.machines.get(&group).ok_or_else(moved)?.name).await?;
+        if of.group.id != group {
+            return Err(moved());
+        }
+        of.check_not_halted()?;
+        match of.until_current(Instant::now() + CATCH_UP_TIME).await {
+            Err(_) if of.group.apply_lag() > 0 => Ok(None),
+            current => current.map(|()| Some(of)),
+        }
+    }
+
+    /// Proposes a machine's step. The machine decides whether there is anything to do.
+    async fn step(&self, of: &Named, rollout: &RolloutRecord) -> Result<RolloutTaskReply, Refusal> {
+        let (module, timeout) = (module_of(rollout), Some(of.host.settings.requests.timeout_max));
+        let step = RolloutStep {
+            rollout: rollout.number,
+            turn: rollout.turn,
+            origin: of.host.origin_number(of.group.id),
+            // Read this before anything else that the entry depends on.
+            activated: of.reader.active().map_or(0, |active| active.record.activated_index),
+            of_all: rollout.back.is_some_and(|back| back.of_all),
+        };
+        let body = if let Some(back) = rollout.back {
+            Body::Rollback(Rollback { step: Some(step), ..rollback(of, &module, back)? })
+        } else {
+            // A new machine first gets the module of its template, to which a rollback can return. It may refuse that one.
+            let set_up = of.until_set_up(Instant::now() + CATCH_UP_TIME).await;
+            set_up.or_else(|refusal| if refusal.cause == Cause::NoModule { Ok(()) } else { Err(refusal) })?;
+            // A migration may read them.
+            until_inherited(&of.host, &of.group, &of.reader, of.writes.deadline(None)).await?;
+            let digest = of.give_module(&self.machines.directory().writes, (&module, limits_of(of)?.1), None).await?;
+            Body::Activate(Activate { step: Some(step), ..activation(digest, module.reuse, of.host.initial_limits()) })
+        };
+        let (_, reply) =
+            of.submit(Command { body: Some(body), ..Command::default() }, of.writes.deadline(timeout)).await?;
+        let taken = TakenStep::decode(reply).map_err(|e| Refusal::undecodable("the machine's", e))?;
+        let why = if taken.outcome() == Outcome::Refused { last_refusal(of)? } else { String::new() };
+        Ok(RolloutTaskReply { taken: Some(taken), ..refused(why) })
+    }
+}
+
+fn module_of(rollout: &RolloutRecord) -> ClusterModule {
+    rollout.module.clone().unwrap_or_default()
+}
+
+fn refused(why: String) -> RolloutTaskReply {
+    RolloutTaskReply { refused: why, ..RolloutTaskReply::default() }
+}
+
+/// Why the machine has refused an earlier attempt, whose answer was lost. Empty if its newest entries do not say.
+fn last_refusal(of: &Named) -> Result<String, Refusal> {
+    let newest = read_blocking(|| of.reader.history(HISTORY_MAX))?;
+    let line = newest.into_iter().find(|line| matches!(&*line.what, "activation-refused" | "rollback-refused"));
+    Ok(line.map(|line| line.detail.to_string()).unwrap_or_default())
+}
+
+async fn dry_run(of: &Named, module: &ClusterModule) -> Result<RolloutTaskReply, Refusal> {
+    until_inherited(&of.host, &of.group, &of.reader, of.writes.deadline(None)).await?;
+    let read =
+        async { Ok::<_, Refusal>(candidate(&of.host, bytes_of(&of.host, digest_of(module)?).await?, module.reuse)) };
+    let rejection = of.trials.dry_run(read).await?.activation.refused;
+    Ok(refused(rejection.map(|why| format!("in a dry run: {}", why.message())).unwrap_or_default()))
+}
+
+/// The entry that rolls a machine back from a module, if that is to be done.
+fn rollback(of: &Named, from: &ClusterModule, back: WayBack) -> Result<Rollback, Refusal> {
+    let is_active = of.reader.active().is_some_and(|active| active.record.digest.0 == *from.digest);
+    // Each replica that lacks the state would halt at the entry.
+    if is_active && back.discards && read_blocking(|| of.reader.lacks_kept_state())? {
+        let message = "the state from before the activation is damaged or lost on the host";
+        return Err(Refusal::new(Cause::NotChanged, message));
+    }
+    let before = read_blocking(|| of.reader.module_before())?;
+    Ok(Rollback {
+        digest: before.map(|record| Bytes::copy_from_slice(&record.digest.0)).unwrap_or_default(),
+        way: if back.discards { Way::KeptState } else { Way::Unspecified }.into(),
+        from: from.digest.clone(),
+        ..Rollback::default()
+    })
+}

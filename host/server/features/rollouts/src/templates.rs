@@ -1,0 +1,119 @@
+//! What operators do with templates, which are in the directory. Owns the permissions and the checks of a change.
+
+use telegraft_directory::{Permission, REPLICAS_DEFAULT, State};
+use telegraft_machine::Limits;
+use telegraft_ports::{Digest, cut};
+use telegraft_proto::{
+    internal::{self, ChangeTemplate, ClusterModule, DropTemplate, TemplateRecord, directory_command::Body},
+    v1::{self, ChangedTemplate, ModuleInfo, SetTemplate, Template},
+};
+use telegraft_server_base::refusal::{Cause, Refusal};
+use telegraft_server_cluster::{
+    activations::cluster,
+    machines::{
+        Machines,
+        limits::{checked, to_client},
+        settings::permit_prefix,
+    },
+    requester::Requester,
+};
+
+/// Maximum length of a limit's name that a refusal repeats, in bytes.
+const NAME_BYTES_SHOWN_MAX: usize = 64;
+
+/// Creates or changes a template. Its machines take new limits afterwards.
+pub async fn set(machines: &Machines, by: &Requester<'_>, asked: SetTemplate) -> Result<ChangedTemplate, Refusal> {
+    let SetTemplate { machines: pattern, module, reuse, limits, unset_limits, quota, replicas } = asked;
+    let limits = limits.filter(|limits| *limits != v1::Limits::default());
+    let has_others = limits.is_some() || !unset_limits.is_empty() || quota.is_some() || replicas > 0;
+    // A request without any part only makes the template exist, so that a rollout can give it a module.
+    let is_for_module = !module.is_empty() || by.who.may(by.host, Permission::Modules, &pattern);
+    let needed = if is_for_module && !has_others { Permission::Modules } else { Permission::Machines };
+    let prefix = permit_prefix(by, needed, &pattern)?;
+    by.check_templates_level().await?;
+    let limits = limits.map(|limits| checked(Some(limits))).transpose()?;
+    let unset_limits = named_limits(&unset_limits, limits.unwrap_or_default())?;
+    let module = match &*module {
+        "" => None,
+        digest => {
+            by.permit(Permission::Modules, &pattern)?;
+            Some(ClusterModule { reuse, ..cluster::find(machines, &machines.compiler, by, (digest, &pattern)).await? })
+        }
+    };
+    let change = ChangeTemplate { machines: pattern.clone(), module, limits, unset_limits, quota, replicas };
+    check_module_size(&*machines.current_directory(by.deadline()).await?, by, &change)?;
+    let (version, _) = by.change_directory(Body::ChangeTemplate(change)).await?;
+    let directory = by.host.directory.current();
+    if directory.index < version {
+        let message = "the change is made, but this host has not applied it yet";
+        return Err(Refusal::new(Cause::NotCaughtUp, message).in_doubt());
+    }
+    Ok(ChangedTemplate {
+        template: directory.templates.get(&pattern).map(|template| shown(&directory, template)),
+        machines: directory.named(prefix, None).map(|machine| machine.name.clone()).collect(),
+        version,
+    })
+}
+
+/// The limits with these names, each as 1. None of them may be `set` too.
+fn named_limits(names: &[String], set: internal::Limits) -> Result<Option<internal::Limits>, Refusal> {
+    for name in names {
+        match set.named().into_iter().find(|(known, _)| known == name) {
+            Some((_, 0)) => {}
+            Some(_) => return Err(Refusal::bad_call(format!("the limit {name} is both set and unset"))),
+            None => return Err(Refusal::bad_call(format!("there is no limit {:?}", cut(name, NAME_BYTES_SHOWN_MAX)))),
+        }
+    }
+    Ok((!names.is_empty()).then(|| set.map(|known, _| u64::from(names.iter().any(|name| name == known)))))
+}
+
+/// Refuses a module or a `module_bytes` with which each new machine would refuse its module.
+fn check_module_size(directory: &State, by: &Requester<'_>, change: &ChangeTemplate) -> Result<(), Refusal> {
+    let (asked, pattern) = (change.limits.unwrap_or_default(), &change.machines);
+    let present = directory.template_module(pattern).filter(|_| asked.module_bytes > 0);
+    let Some(module) = change.module.as_ref().or(present) else { return Ok(()) };
+    let (before, _) = directory.template_limits(pattern).unwrap_or_default();
+    let max = Limits::from(&asked).or(Limits::from(&before).or(by.host.initial_limits())).module_bytes;
+    if module.size <= max {
+        return Ok(());
+    }
+    Err(Refusal::bad_call(format!(
+        "the template's module has {} bytes, but its machines would allow {max}: raise the limit module_bytes",
+        module.size
+    )))
+}
+
+/// The templates that the caller may inspect, by prefix.
+pub async fn list(machines: &Machines, by: &Requester<'_>) -> Result<Vec<Template>, Refusal> {
+    let directory = machines.current_directory(by.deadline()).await?;
+    let visible = directory.templates.values().filter(|one| by.who.may(by.host, Permission::Inspect, &one.machines));
+    Ok(visible.map(|template| shown(&directory, template)).collect())
+}
+
+/// Removes a template. Returns what it was.
+pub async fn remove(machines: &Machines, by: &Requester<'_>, pattern: String) -> Result<Template, Refusal> {
+    permit_prefix(by, Permission::Machines, &pattern)?;
+    by.check_templates_level().await?;
+    let directory = machines.current_directory(by.deadline()).await?;
+    let known = directory.templates.get(&pattern).map(|template| shown(&directory, template));
+    by.change_directory(Body::DropTemplate(DropTemplate { machines: pattern })).await?;
+    Ok(known.unwrap_or_default())
+}
+
+/// Describes the module of a template for clients.
+pub fn cluster_module_info(module: &ClusterModule) -> ModuleInfo {
+    let ClusterModule { digest, size, name, version, schema, reuse } = module.clone();
+    let digest = Digest::try_from(&*digest).map(|digest| digest.to_string()).unwrap_or_default();
+    ModuleInfo { digest, name, version, schema, size, reuse, ..ModuleInfo::default() }
+}
+
+fn shown(directory: &State, template: &TemplateRecord) -> Template {
+    Template {
+        machines: template.machines.clone(),
+        module: template.module.as_ref().map(cluster_module_info),
+        limits: template.limits.as_ref().map(|limits| to_client(limits.into())),
+        quota: template.quota,
+        replicas: if template.replicas == 0 { REPLICAS_DEFAULT } else { template.replicas },
+        machine_count: directory.machine_count(template),
+    }
+}

@@ -1,0 +1,70 @@
+//! Connects to other hosts with TLS, and checks that the one that answers is the member that was called.
+
+use std::{sync::Arc, time::Duration};
+
+use telegraft_config::{
+    settings::Plaintext,
+    tls::{
+        dial::{self, DialError, HandshakeError},
+        pem::NotAHost,
+        stream::Stream,
+    },
+};
+use telegraft_raft::NodeId;
+use telegraft_server_transport::{connections::Port, port_tls::PortTls};
+use tonic::transport::{Channel, Endpoint};
+
+use super::certificate_names::CertificateNames;
+use crate::host::state::HostState;
+
+/// Time limit for the TLS handshake with a peer, which takes two round trips.
+const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// Who must answer at an address.
+#[derive(Clone)]
+pub struct Callee {
+    /// This host's peer port.
+    port: Arc<Port>,
+    member: Option<(NodeId, CertificateNames)>,
+}
+
+impl Callee {
+    /// Any host with a certificate of the peers' CA. `port` is this host's peer port.
+    pub fn any_host(port: &Arc<Port>) -> Self {
+        Self { port: port.clone(), member: None }
+    }
+
+    /// The member `id` of the cluster of `host`.
+    pub fn member(host: &HostState, id: NodeId) -> Self {
+        Self { port: host.ports.peer.clone(), member: Some((id, CertificateNames::of(host))) }
+    }
+
+    /// Creates the channel, with TLS if this host sends it. `timeout` limits connecting, without the handshake.
+    pub fn channel(self, endpoint: Endpoint, timeout: Duration) -> Channel {
+        let Some(tls) = self.port.tls().filter(|tls| tls.settings.plaintext != Plaintext::Send).cloned() else {
+            return endpoint.connect_timeout(timeout).connect_lazy();
+        };
+        let connector = dial::connector(move |address| self.clone().connect(tls.clone(), address, timeout));
+        dial::as_https(endpoint).connect_with_connector_lazy(connector)
+    }
+
+    async fn connect(self, tls: Arc<PortTls>, address: String, timeout: Duration) -> Result<Stream, DialError> {
+        let config = tls.current().dialer.clone().ok_or("the peer port has no CA")?;
+        let socket = dial::socket(&address, timeout).await?;
+        let answered = dial::handshake(socket, &address, config, HANDSHAKE_TIMEOUT).await;
+        let checked = answered.and_then(|(stream, facts)| {
+            let name = facts.map_or(Err(NotAHost::Nameless), |facts| facts.host_name());
+            let name = name.map_err(HandshakeError::NotAHost)?;
+            if let Some((id, names)) = &self.member {
+                names.check(*id, &name, |_| false).map_err(HandshakeError::OtherHost)?;
+            }
+            Ok(stream)
+        });
+        if let Err(error) = &checked
+            && self.port.may_log()
+        {
+            tracing::warn!(address, "no TLS connection to another host: {error}");
+        }
+        Ok(checked?)
+    }
+}

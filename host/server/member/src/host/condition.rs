@@ -1,0 +1,240 @@
+//! This host's condition, and what it knows of the others': whether they have disk space for more writes, and whether their
+//! clocks agree. Hosts tell it to each other with their Raft messages. Owns whether a group may take clients' writes, whether
+//! an entry may get this host's time, and whether this host should lead.
+
+use std::{fs, path::Path, sync::Arc, time::Duration};
+
+use telegraft_config::settings::{format_duration, format_roughly};
+use telegraft_ports::free_bytes;
+use telegraft_proto::internal::HostCondition;
+use telegraft_raft::{ConfState, NodeId};
+use telegraft_server_base::{
+    disk::space::Level,
+    process::{beat, simulated::Simulated},
+};
+
+use super::state::HostState;
+use crate::{
+    clock::Origin,
+    peers::{liveness::Verdict, peer::PeerState},
+};
+
+/// Interval at which the condition is examined.
+const INTERVAL: Duration = Duration::from_millis(500);
+
+/// Change of another host's clock after which the clocks are compared at once, in microseconds. Delays of messages look like
+/// changes.
+const CLOCK_CHANGE_US: u64 = 1_000_000;
+
+/// Examines this host's condition as long as it runs.
+pub async fn watch(host: Arc<HostState>) {
+    Simulated::announce();
+    loop {
+        let examined = host.clone();
+        // A failing disk may take long to answer.
+        let _ = tokio::task::spawn_blocking(move || examine(&examined, Simulated::now().free_bytes)).await;
+        beat::wait(INTERVAL).await;
+    }
+}
+
+fn examine(host: &HostState, simulated_free_bytes: Option<u64>) {
+    examine_space(host, simulated_free_bytes);
+    compare_clocks(host);
+    let clock_off = clock_off(host, host.clock.now_us());
+    if host.clock.set_off(clock_off.is_some()) {
+        match &clock_off {
+            Some(why) => tracing::error!("{why}"),
+            None => tracing::info!("this host's clock agrees with those of the other hosts again"),
+        }
+    }
+    host.leading.set_unfit(host.space.is_full() || clock_off.is_some());
+}
+
+fn examine_space(host: &HostState, simulated: Option<u64>) {
+    let (settings, data_dir) = (&host.settings.disk, &host.settings.data_dir);
+    // If the disk does not tell, the next write will.
+    if let Some(free) = simulated.or_else(|| free_in_all(data_dir))
+        && let Some(level) = host.space.measured(free, settings)
+    {
+        match host.space.describe(settings) {
+            None => tracing::info!(free_bytes = free, "there is enough disk space again"),
+            Some(text) if level == Level::Low => tracing::warn!("{text}"),
+            Some(text) => tracing::error!("{text}"),
+        }
+    }
+    let others_full = host.peers.all().values().any(|peer| peer.is_full());
+    host.space.set_any_is_full(others_full || host.space.is_full());
+}
+
+/// Compares this host's clock with those of the hosts that are not down: all of them then come to the same result.
+fn compare_clocks(host: &HostState) {
+    let peers = host.peers.all();
+    let up = peers.values().filter(|peer| host.steady_verdict(peer.address.id) != Verdict::Down);
+    host.clock.compare(|| up.filter_map(|peer| peer.clock()).collect());
+}
+
+/// The least free space of the data folder and the folders in it, which may be on other disks.
+fn free_in_all(data_dir: &Path) -> Option<u64> {
+    let folders = fs::read_dir(data_dir).into_iter().flatten().flatten().map(|item| item.path());
+    let all = folders.filter(|path| path.is_dir()).chain([data_dir.to_owned()]);
+    all.filter_map(|folder| free_bytes(&folder).ok()).min()
+}
+
+/// This host's condition, for another host, whose next heartbeat is `pause` later than usual.
+pub fn of(host: &HostState, pause: Duration) -> HostCondition {
+    HostCondition {
+        disk_full: host.space.is_full(),
+        clock_us: host.clock.now_us(),
+        stretch: host.peers.own_stretch(),
+        pause_ms: Some(u32::try_from(pause.as_millis()).unwrap_or(u32::MAX)),
+        ..host.leading.condition()
+    }
+}
+
+/// Takes in what another host says of its condition.
+pub fn heard(host: &HostState, peer: &PeerState, condition: &HostCondition) {
+    let clock = host.clock.origin(condition.clock_us);
+    // A host that has just been elected must know the clocks of its voters before its first entry.
+    if peer.heard(condition, clock).is_none_or(|before| clock.abs_diff(before) > CLOCK_CHANGE_US) {
+        compare_clocks(host);
+    }
+}
+
+/// Whether another host may get this one's leadership.
+pub fn is_fit(host: &HostState, peer: &PeerState) -> bool {
+    !peer.is_full() && peer.clock().is_none_or(|clock| !is_off(host, clock))
+}
+
+fn is_off(host: &HostState, clock: Origin) -> bool {
+    Duration::from_micros(host.clock.offset_us(clock).unsigned_abs()) > host.settings.clock.max_offset
+}
+
+/// Why this host's clock, which shows `now_us`, gives entries no time, and what to do; `None` if it does.
+pub fn clock_off(host: &HostState, now_us: u64) -> Option<String> {
+    let clock = host.clock.origin(now_us);
+    is_off(host, clock).then(|| {
+        let offset_us = host.clock.offset_us(clock);
+        let offset = format_roughly(Duration::from_secs(offset_us.unsigned_abs() / 1_000_000));
+        let direction = if offset_us > 0 { "ahead of" } else { "behind" };
+        let max = format_duration(host.settings.clock.max_offset);
+        format!(
+            "the clock of host {} is {offset} {direction} the median of the hosts' clocks, more than clock.max_offset ({max}): \
+             other hosts lead instead, if they can. Synchronize the hosts' clocks",
+            host.id()
+        )
+    })
+}
+
+/// Why a group takes no clients' writes, and what to do; `None` if it takes them. They are refused when too few of the
+/// voters have enough disk space, so that no majority of them is ever stopped by a full disk.
+pub fn lacks_space(host: &HostState, members: impl FnOnce() -> ConfState) -> Option<String> {
+    if !host.space.any_is_full() {
+        return None;
+    }
+    let me = host.id();
+    let is_full = |id| if id == me { host.space.is_full() } else { host.peer(id).is_some_and(|peer| peer.is_full()) };
+    let mut full = full_voters(&members(), is_full, |id| host.steady_verdict(id) == Verdict::Down);
+    if full.is_empty() && host.space.level() == Level::Reserve {
+        // The others may continue without this host, but not with it as their leader.
+        full.push(me);
+    }
+    if full.is_empty() {
+        return None;
+    }
+    let names: Vec<String> = full.iter().map(|id| format!("host {id}")).collect();
+    Some(format!(
+        "there is too little free disk space for more writes, on {}. Free some there, for example by removing machines and \
+         modules that are not needed, or lower disk.free_min; `telegraft status` shows how much is missing",
+        names.join(" and ")
+    ))
+}
+
+/// The voters with full disks, if the others that can be reached are not a majority. Otherwise empty.
+fn full_voters(members: &ConfState, is_full: impl Fn(NodeId) -> bool, is_down: impl Fn(NodeId) -> bool) -> Vec<NodeId> {
+    let lacks_majority = |voters: &&Vec<NodeId>| {
+        let with_room = voters.iter().filter(|id| !is_full(**id) && !is_down(**id)).count();
+        !voters.is_empty() && with_room <= voters.len() / 2
+    };
+    let lacking = [&members.voters, &members.voters_outgoing].into_iter().filter(lacks_majority);
+    let mut full: Vec<NodeId> = lacking.flatten().copied().filter(|id| is_full(*id)).collect();
+    full.sort_unstable();
+    full.dedup();
+    full
+}
+
+#[cfg(test)]
+mod tests {
+    use telegraft_config::settings::{DiskSettings, Settings};
+    use tonic::transport::Endpoint;
+
+    use super::*;
+
+    fn full(voters: &[NodeId], outgoing: &[NodeId], full: &[NodeId], down: &[NodeId]) -> Vec<NodeId> {
+        let members = ConfState { voters: voters.to_vec(), voters_outgoing: outgoing.to_vec(), ..ConfState::default() };
+        full_voters(&members, |id| full.contains(&id), |id| down.contains(&id))
+    }
+
+    #[test]
+    fn writes_need_a_majority_of_the_voters_with_space() {
+        let none: [NodeId; 0] = [];
+        assert_eq!(full(&[1, 2, 3], &[], &[], &[]), none);
+        assert_eq!(full(&[1, 2, 3], &[], &[3], &[]), none, "the others continue without host 3");
+        assert_eq!(full(&[1, 2, 3], &[], &[1, 3], &[]), [1, 3]);
+        assert_eq!(full(&[1, 2, 3], &[], &[3], &[2]), [3], "host 3 would be needed");
+        assert_eq!(full(&[1, 2, 3], &[], &[], &[2, 3]), none, "no disk is to blame");
+        assert_eq!(full(&[1, 2, 3], &[], &[4, 5], &[]), none, "they do not vote");
+        assert_eq!(full(&[1], &[], &[1], &[]), [1]);
+        assert_eq!(full(&[1, 2], &[], &[2], &[]), [2]);
+        assert_eq!(full(&[1, 2, 3], &[1, 4, 5], &[4, 5], &[]), [4, 5], "both majorities count");
+    }
+
+    #[tokio::test]
+    async fn a_host_that_is_full_refuses_writes_and_should_not_lead() {
+        let folder = tempfile::tempdir().unwrap();
+        let disk = DiskSettings { free_alarm: 2 << 30, free_min: 1 << 30 };
+        let settings = Settings { data_dir: folder.path().to_owned(), disk, ..Settings::default() };
+        let host = HostState::alone(settings);
+        for (mib, refused) in [(5000_u64, false), (1500, false), (1000, true), (1100, true), (1200, false)] {
+            examine(&host, Some(mib << 20));
+            let why = lacks_space(&host, || ConfState { voters: vec![1], ..ConfState::default() });
+            assert_eq!((why.is_some(), *host.leading.unfit().borrow()), (refused, refused), "{mib} MiB: {why:?}");
+            assert!(why.is_none_or(|why| why.contains("on host 1.")));
+        }
+    }
+
+    #[tokio::test]
+    async fn a_host_whose_clock_is_off_stamps_nothing_and_should_not_lead() {
+        let host = HostState::alone(Settings::default());
+        let channel = Endpoint::from_static("http://127.0.0.1:1").connect_lazy();
+        let [second, third] = [2, 3].map(|id| host.peers.add(id, channel.clone()));
+        assert!(second.opened() && third.opened());
+        let set = |peer: &PeerState, ahead_s: i64| {
+            let clock_us = host.clock.now_us().saturating_add_signed(ahead_s * 1_000_000);
+            heard(&host, peer, &HostCondition { clock_us, ..HostCondition::default() });
+        };
+        let off = || clock_off(&host, host.clock.now_us());
+        assert!(off().is_none() && is_fit(&host, &second), "nothing is known of the others");
+        set(&second, 3600);
+        assert!(off().is_none() && !is_fit(&host, &second), "of two clocks, the earlier one counts");
+        set(&second, -3600);
+        assert!(off().is_some_and(|why| why.contains("host 1 is 1h ahead of the median") || why.contains("59m")));
+        set(&third, 5);
+        assert!(off().is_none() && !is_fit(&host, &second), "two of three agree");
+        // This host's clock is set to 2099 while it runs: not even one entry gets this time.
+        host.clock.simulate(73 * 365 * 86_400 * 1_000_000);
+        assert!(off().is_some());
+        examine(&host, None);
+        assert!(*host.leading.unfit().borrow());
+        host.clock.simulate(0);
+        examine(&host, None);
+        assert!(off().is_none() && !*host.leading.unfit().borrow());
+    }
+
+    #[test]
+    fn the_free_space_is_that_of_the_fullest_disk() {
+        let folder = tempfile::tempdir().unwrap();
+        fs::create_dir(folder.path().join("log")).unwrap();
+        assert!(free_in_all(folder.path()).is_some_and(|free| free > 0));
+        assert_eq!(free_in_all(&folder.path().join("nowhere")), None);
+    }
+}

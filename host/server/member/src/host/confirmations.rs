@@ -1,0 +1,137 @@
+//! When this host's copy of the directory was last known to be current. Owns the age up to which calls may rest on it.
+//!
+//! A confirmation is a linearizable read of the directory: afterwards the copy has every change that was acknowledged before
+//! the read began. Only calls ask for one, so an idle cluster stays idle. They share it, and ask when half of its time is
+//! left, so none waits while they keep coming.
+
+use std::{
+    sync::atomic::{AtomicU64, Ordering::SeqCst},
+    time::{Duration, Instant},
+};
+
+use tokio::sync::Notify;
+
+use crate::clock::since_boot;
+
+/// How long a call waits for a confirmation. Less than the first attempt of a client library, which then gets a refusal
+/// instead of being left in doubt.
+const PATIENCE: Duration = Duration::from_millis(1_500);
+/// The pause after a confirmation has failed. Then the calls that still wait ask again.
+const RETRY_PAUSE: Duration = Duration::from_millis(50);
+
+/// When a confirmation began, in microseconds of the boot clock; 0 if there was none.
+#[derive(Clone, Copy, Debug)]
+pub struct Confirmed(u64);
+
+/// The confirmations of one host.
+pub struct Confirmations {
+    /// How long a confirmation lasts, in microseconds; `None`: calls need none.
+    lasts_us: Option<u64>,
+    newest: AtomicU64,
+    wanted: Notify,
+    renewed: Notify,
+}
+
+fn micros(time: Duration) -> u64 {
+    u64::try_from(time.as_micros()).unwrap_or(u64::MAX)
+}
+
+fn now_us() -> Option<u64> {
+    since_boot().ok().map(micros)
+}
+
+impl Confirmations {
+    /// Creates those of a host with this `access.revocation_time`.
+    pub fn new(revocation_time: Duration) -> Self {
+        // As for leases, this host's clock may be 10% slow.
+        let lasts_us = (!revocation_time.is_zero()).then(|| micros(revocation_time) / 10 * 9);
+        Self { lasts_us, newest: AtomicU64::new(0), wanted: Notify::new(), renewed: Notify::new() }
+    }
+
+    /// The newest confirmation. It covers the states of the directory that are read after this call.
+    pub fn newest(&self) -> Confirmed {
+        Confirmed(self.newest.load(SeqCst))
+    }
+
+    /// Whether a call may still rest on a state that `confirmed` covers. Asks for the next confirmation in time.
+    pub fn lasts(&self, confirmed: Confirmed) -> bool {
+        self.lasts_at(confirmed, now_us().unwrap_or(u64::MAX))
+    }
+
+    fn lasts_at(&self, Confirmed(began_us): Confirmed, now_us: u64) -> bool {
+        let Some(lasts_us) = self.lasts_us else { return true };
+        let lasts = began_us != 0 && now_us.saturating_sub(began_us) < lasts_us;
+        if lasts && now_us.saturating_sub(self.newest().0) >= lasts_us / 2 {
+            self.wanted.notify_one();
+        }
+        lasts
+    }
+
+    /// Waits until the copy has every change that was acknowledged before this call. Returns `None` if no majority confirms
+    /// that soon.
+    pub async fn confirm(&self) -> Option<Confirmed> {
+        let asked_us = now_us()?;
+        let renewed = async {
+            loop {
+                let renewed = self.renewed.notified();
+                let newest = self.newest();
+                if newest.0 >= asked_us.max(1) {
+                    return newest;
+                }
+                self.wanted.notify_one();
+                renewed.await;
+            }
+        };
+        tokio::time::timeout(PATIENCE, renewed).await.ok()
+    }
+
+    /// Confirms whenever a call asks for it. `read` makes the linearizable read before a deadline, and says whether it has.
+    pub async fn serve<F: Future<Output = bool>>(&self, read: impl Fn(Instant) -> F) {
+        loop {
+            self.wanted.notified().await;
+            if let Some(began_us) = now_us()
+                && read(Instant::now() + PATIENCE).await
+            {
+                self.newest.store(began_us.max(1), SeqCst);
+            } else {
+                tokio::time::sleep(RETRY_PAUSE).await;
+            }
+            self.renewed.notify_waiters();
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use futures::FutureExt as _;
+
+    use super::*;
+
+    #[test]
+    fn a_confirmation_is_renewed_at_half_of_its_time_and_ends_before_the_revocation_time() {
+        let confirmations = Confirmations::new(Duration::from_micros(1_000));
+        assert!(!confirmations.lasts_at(confirmations.newest(), 1), "there was none");
+        confirmations.newest.store(5_000, SeqCst);
+        for (now_us, lasts, is_wanted) in [(5_449, true, false), (5_450, true, true), (5_900, false, false)] {
+            assert_eq!(confirmations.lasts_at(confirmations.newest(), now_us), lasts, "{now_us}");
+            assert_eq!(confirmations.wanted.notified().now_or_never().is_some(), is_wanted, "{now_us}");
+        }
+    }
+
+    #[tokio::test]
+    async fn a_call_that_waits_asks_again_after_a_failure() {
+        let (confirmations, reads) = (Confirmations::new(Duration::from_secs(10)), AtomicU64::new(0));
+        tokio::select! {
+            () = confirmations.serve(|_| std::future::ready(reads.fetch_add(1, SeqCst) > 0)) => {}
+            confirmed = confirmations.confirm() => assert!(confirmed.is_some()),
+        }
+        assert_eq!(reads.load(SeqCst), 2);
+    }
+
+    #[test]
+    fn without_a_revocation_time_calls_need_no_confirmation() {
+        let confirmations = Confirmations::new(Duration::ZERO);
+        assert!(confirmations.lasts_at(confirmations.newest(), u64::MAX));
+        assert!(confirmations.wanted.notified().now_or_never().is_none());
+    }
+}

@@ -1,0 +1,107 @@
+//! Processes that have lately called this host, and are no members: hosts that wait to be admitted, and duplicates of members.
+//! Owns how long they are remembered, for `telegraft status`.
+
+use std::{
+    collections::BTreeMap,
+    time::{Duration, Instant},
+};
+
+use parking_lot::Mutex;
+use telegraft_directory::State;
+use telegraft_raft::NodeId;
+use telegraft_server_base::refusal::{Cause, ORIGINAL_KEY, Refusal};
+use tokio::sync::watch;
+
+/// Maximum number of processes of each kind that are remembered. A few are enough to act on.
+const REMEMBERED_MAX: usize = 16;
+/// How long a host counts as waiting after its request. It asks several times a second.
+const APPLICANT_LASTS: Duration = Duration::from_secs(3);
+/// The longest pause between the calls of one process that runs as another member. It calls several times a second.
+const RIVAL_LASTS: Duration = Duration::from_secs(3);
+/// How long a duplicate is reported after its last call.
+const DUPLICATE_LASTS: Duration = Duration::from_secs(600);
+
+/// The processes that are no members.
+#[derive(Default)]
+pub struct Outsiders {
+    /// By the id of the data folder and the client address.
+    applicants: Callers<(String, String)>,
+    /// Callers with the id of a member that is connected from elsewhere, by that id and their peer address. It may have moved.
+    rivals: Callers<(NodeId, String)>,
+    /// Those that have run at the same time as the member.
+    duplicates: Callers<(NodeId, String)>,
+    /// The address of the original, once another host has refused this process as a duplicate.
+    original: watch::Sender<Option<String>>,
+}
+
+impl Outsiders {
+    /// Records that a host asks to be admitted.
+    pub fn applies(&self, folder_id: &str, client_address: &str) {
+        self.applicants.note((folder_id.to_owned(), client_address.to_owned()), APPLICANT_LASTS);
+    }
+
+    /// The client addresses of the hosts that wait to be admitted to the cluster with this directory.
+    pub fn applicants(&self, directory: &State) -> Vec<String> {
+        let is_new = |folder_id: &str| directory.hosts.values().all(|host| host.folder_id != folder_id);
+        let all = self.applicants.within(APPLICANT_LASTS).into_iter();
+        all.filter(|((folder_id, _), _)| is_new(folder_id)).map(|((_, address), _)| address).collect()
+    }
+
+    /// Records the call of a process with the id of a member that is connected from another address. Returns for how long it
+    /// has been calling.
+    pub fn rivals(&self, id: NodeId, address: &str) -> Duration {
+        self.rivals.note((id, address.to_owned()), RIVAL_LASTS)
+    }
+
+    /// Records that the process at `address` is a duplicate of the member at `original`. Returns the refusal that keeps it out.
+    pub fn refuse_duplicate(&self, id: NodeId, address: &str, original: &str) -> Refusal {
+        self.duplicates.note((id, address.to_owned()), DUPLICATE_LASTS);
+        let message = format!("host {id} runs at {original}, so this process is a duplicate: stop it");
+        let mut refusal = Refusal::new(Cause::NoMember, message);
+        refusal.metadata.insert(ORIGINAL_KEY.to_owned(), original.to_owned());
+        refusal
+    }
+
+    /// Records that another host has refused this process as a duplicate of the member at `original`.
+    pub fn was_refused_for(&self, original: &str) {
+        self.original.send_replace(Some(original.to_owned()));
+    }
+
+    /// Waits until this process is refused as a duplicate, and returns the address of the original.
+    pub async fn until_refused(&self) -> Option<String> {
+        self.original.subscribe().wait_for(Option::is_some).await.ok()?.clone()
+    }
+
+    /// Describes the duplicates that have lately been refused.
+    pub fn duplicates(&self) -> impl Iterator<Item = String> {
+        self.duplicates.within(DUPLICATE_LASTS).into_iter().map(|((id, address), ago)| {
+            format!(
+                "a process at {address} has a copy of the data folder of host {id}, and was refused {} s ago: stop it",
+                ago.as_secs()
+            )
+        })
+    }
+}
+
+/// Callers, with the times of their first and their last call.
+#[derive(Default)]
+struct Callers<K>(Mutex<BTreeMap<K, (Instant, Instant)>>);
+
+impl<K: Clone + Ord> Callers<K> {
+    /// Records a call. Returns for how long that caller has been calling, without a pause as long as `lasts`.
+    fn note(&self, caller: K, lasts: Duration) -> Duration {
+        let (mut all, now) = (self.0.lock(), Instant::now());
+        all.retain(|_, (_, last)| now - *last < lasts);
+        let first = all.remove(&caller).map_or(now, |(first, _)| first);
+        if all.len() < REMEMBERED_MAX {
+            all.insert(caller, (first, now));
+        }
+        now - first
+    }
+
+    /// Those that have called within this time, with the time since.
+    fn within(&self, lasts: Duration) -> Vec<(K, Duration)> {
+        let all = self.0.lock();
+        all.iter().map(|(caller, (_, last))| (caller.clone(), last.elapsed())).filter(|(_, ago)| *ago < lasts).collect()
+    }
+}

@@ -1,0 +1,200 @@
+//! This host as a member of its cluster: who it is, what it knows of the other hosts, and its condition.
+
+use std::{sync::Arc, time::Instant};
+
+use telegraft_config::settings::{HostAddress, Settings};
+use telegraft_directory::bad_name;
+use telegraft_machine::Limits;
+use telegraft_ports::Digest;
+use telegraft_raft::NodeId;
+use telegraft_server_base::{
+    disk::space::Space,
+    process::thread_safe::thread_safe,
+    refusal::{Cause, Refusal},
+};
+use telegraft_server_transport::connections::Ports;
+
+use super::{confirmations::Confirmations, directory::DirectoryCopy, leading::Leading, outsiders::Outsiders};
+use crate::{
+    clock::HostClock,
+    folder::identity::{Id, Membership},
+    peers::{
+        list::Peers,
+        liveness::{Load, Verdict},
+        peer::PeerState,
+    },
+};
+
+/// The state of a host.
+pub struct HostState {
+    /// The host's settings.
+    pub settings: Settings,
+    /// The id of the host's data folder.
+    pub folder_id: Id,
+    /// The host's membership of its cluster.
+    pub member: Membership,
+    /// The addresses at which others reach this host.
+    pub address: HostAddress,
+    /// When the process started.
+    pub started: Instant,
+    /// The newest state of the directory that this host has applied. Empty until the host has applied as much as the
+    /// hosts that admitted it had.
+    pub directory: DirectoryCopy,
+    /// When that state was last known to be current.
+    pub confirmations: Arc<Confirmations>,
+    /// The other hosts.
+    pub peers: Peers,
+    /// The processes that call this host, and are no members.
+    pub outsiders: Outsiders,
+    /// The host's ports and their connections.
+    pub ports: Arc<Ports>,
+    /// The free disk space.
+    pub space: Space,
+    /// This host's clock.
+    pub clock: HostClock,
+    /// How much this host leads, and whether it should.
+    pub leading: Leading,
+}
+
+thread_safe!(
+    HostState: settings, folder_id, member, address, started, directory, confirmations, peers, outsiders, ports,
+    space, clock, leading
+);
+
+impl HostState {
+    /// Creates the state of a host that has not heard from any other.
+    pub fn new(
+        settings: Settings,
+        folder_id: Id,
+        member: Membership,
+        address: HostAddress,
+        ports: Arc<Ports>,
+    ) -> Arc<Self> {
+        Arc::new(Self {
+            confirmations: Arc::new(Confirmations::new(settings.access.revocation_time)),
+
+            settings,
+            folder_id,
+            member,
+            address,
+            started: Instant::now(),
+            directory: DirectoryCopy::default(),
+            peers: Peers::default(),
+            outsiders: Outsiders::default(),
+            ports,
+            space: Space::default(),
+            clock: HostClock::default(),
+
+            leading: Leading::default(),
+        })
+    }
+
+    /// Creates a host without others, for tests.
+    #[doc(hidden)]
+    pub fn alone(settings: Settings) -> Arc<Self> {
+        let member = Membership {
+            cluster_id: Id::random(),
+            cluster: settings.cluster.clone(),
+            host_id: 1,
+            listed_id: 0,
+            listed_cluster: settings.cluster.clone(),
+            founder: 1,
+            hosts: Vec::new(),
+            as_of: 0,
+            certificate_names: Default::default(),
+        };
+        let address = HostAddress { id: 1, client: "127.0.0.1:7400".into(), peer: "127.0.0.1:7401".into() };
+        let ports = Arc::new(Ports::new(&settings));
+        Self::new(settings, Id::random(), member, address, ports)
+    }
+
+    /// The current name of a group's machine. Empty for the directory and for a dropped machine.
+    pub fn machine_name(&self, group: u64) -> String {
+        self.directory.current().machines.get(&group).map(|machine| machine.name.clone()).unwrap_or_default()
+    }
+
+    /// The origin of a machine, which names its log. A machine that is restored or recovered has another one.
+    pub fn origin(&self, group: u64) -> String {
+        format!("{}.{group}", self.cluster_prefix())
+    }
+
+    /// The beginning of the cluster's id, as origins have it.
+    pub fn cluster_prefix(&self) -> String {
+        self.member.cluster_id.to_string().chars().take(8).collect()
+    }
+
+    /// Stands for the origin of a machine in its entries. Never 0.
+    pub fn origin_number(&self, group: u64) -> u64 {
+        let Digest(digest) = Digest::of(self.origin(group).as_bytes());
+        digest.iter().take(8).fold(0, |number, byte| number << 8 | u64::from(*byte)).max(1)
+    }
+
+    /// The refusal of a call to a machine that does not exist. It suggests similar names only if every caller may know them.
+    pub fn unknown_machine(&self, name: &str) -> Refusal {
+        if let Some(rule) = bad_name(name).filter(|_| !name.is_empty()) {
+            return Refusal::bad_call(rule);
+        }
+        let directory = if self.settings.access.required { Arc::default() } else { self.directory.current() };
+        Refusal::new(Cause::NoSuchTarget, directory.unknown_machine(name))
+    }
+
+    /// The limits of a machine that has none yet: the cluster's defaults, and else those in this host's settings.
+    pub fn initial_limits(&self) -> Limits {
+        let of_cluster = self.directory.current().default_limits.unwrap_or_default();
+        Limits::from(&of_cluster).or(Limits::from(&self.settings.machine.limits()).effective())
+    }
+
+    /// This host's id.
+    pub fn id(&self) -> NodeId {
+        self.member.host_id
+    }
+
+    /// The peer's state, if `id` is another host of the cluster.
+    pub fn peer(&self, id: NodeId) -> Option<Arc<PeerState>> {
+        self.peers.get(id)
+    }
+
+    /// The ids of the other hosts.
+    pub fn peer_ids(&self) -> Vec<NodeId> {
+        self.peers.all().keys().copied().collect()
+    }
+
+    /// The client address of a host. Empty if the host is unknown.
+    pub fn client_address(&self, id: NodeId) -> String {
+        if id == self.id() {
+            return self.address.client.clone();
+        }
+        self.peer(id).map(|peer| peer.address.client.clone()).unwrap_or_default()
+    }
+
+    /// The free space, in bytes, that a copy of a machine's data must leave on this host's disk.
+    pub fn left_by_copies(&self) -> u64 {
+        self.space.left_by_copies(&self.settings.disk)
+    }
+
+    /// The failure detector's verdict on a host. This host is up, and one that is not known is down.
+    pub fn verdict(&self, id: NodeId) -> Verdict {
+        if id == self.id() {
+            return Verdict::Up;
+        }
+        let Some(liveness) = self.peer(id).map(|peer| peer.liveness()) else { return Verdict::Down };
+        let load = || Load { stretch: self.peers.stretch(), machines: self.directory.current().machines.len() };
+        liveness.verdict(Instant::now(), self.settings.raft.election_min, load)
+    }
+
+    /// The hosts that a new machine should avoid.
+    pub fn suspects(&self) -> Vec<NodeId> {
+        self.peers.all().keys().copied().filter(|id| self.verdict(*id) >= Verdict::Suspect).collect()
+    }
+
+    /// Like [`Self::verdict`], but a host that may only be reconnecting is late. For conditions that must not flicker.
+    pub fn steady_verdict(&self, id: NodeId) -> Verdict {
+        let may_reconnect = self.peer(id).is_some_and(|peer| peer.liveness().may_reconnect(Instant::now()));
+        if may_reconnect { Verdict::Late } else { self.verdict(id) }
+    }
+
+    /// Whether the [verdict](Self::verdict) on a host is [`Verdict::Down`].
+    pub fn is_down(&self, id: NodeId) -> bool {
+        self.verdict(id) == Verdict::Down
+    }
+}

@@ -1,0 +1,163 @@
+//! One other host: its addresses, the connections for calls to it, and what this host has last heard from it.
+
+use std::{
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering::Relaxed},
+    },
+    time::{Duration, Instant},
+};
+
+use parking_lot::Mutex;
+use telegraft_config::settings::HostAddress;
+use telegraft_machine::engine_name;
+use telegraft_proto::internal::HostCondition;
+use telegraft_raft::Index;
+use tonic::transport::Channel;
+
+use super::liveness::Liveness;
+use crate::clock::Origin;
+
+/// How long a refusal by another host stays valid. That host is asked again at least every second.
+const REFUSAL_LASTS: Duration = Duration::from_secs(2);
+
+/// Another host of the cluster, as seen from this one.
+pub struct PeerState {
+    /// The host's id and addresses.
+    pub address: HostAddress,
+    /// Index of the directory's entry that the addresses come from.
+    pub as_of: Index,
+    /// A connection for calls. Raft messages have a connection of their own.
+    pub channel: Channel,
+    /// A connection for the calls of this host's clients, which may read their answers slowly.
+    pub for_clients: Channel,
+    /// Shared with the states of the peer's earlier addresses, because the streams that it has opened stay.
+    heard: Arc<Mutex<Heard>>,
+    /// Whether the peer is lost, and the groups in which it is a learner will be woken when it is back.
+    is_away: AtomicBool,
+    /// Why the peer refuses this host, and when it last did.
+    refusal: Mutex<Option<(Arc<str>, Instant)>>,
+}
+
+/// What is known from the streams that the peer opens.
+struct Heard {
+    liveness: Liveness,
+    /// The name of its engine. Empty until it has opened a stream.
+    engine: Arc<str>,
+    condition: HostCondition,
+    clock: Option<Origin>,
+}
+
+impl PeerState {
+    /// Creates the state of a peer that has not been heard from.
+    pub fn new(address: HostAddress, as_of: Index, channel: Channel, for_clients: Channel) -> Self {
+        let liveness = Liveness::new(Instant::now());
+        let heard = Heard { liveness, engine: Arc::default(), condition: HostCondition::default(), clock: None };
+        let heard = Arc::new(Mutex::new(heard));
+        Self { address, as_of, channel, for_clients, heard, is_away: false.into(), refusal: Mutex::default() }
+    }
+
+    /// Takes over what was heard from the same peer at its earlier address.
+    pub fn moved_from(self, earlier: &Self) -> Self {
+        Self { heard: earlier.heard.clone(), ..self }
+    }
+
+    /// Records the name of the peer's engine.
+    pub fn runs_on(&self, engine: &str) {
+        self.heard.lock().engine = engine.into();
+    }
+
+    /// Records that the peer has opened a stream. Returns whether it was down.
+    pub fn opened(&self) -> bool {
+        let mut heard = self.heard.lock();
+        let was_down = heard.liveness.opened(Instant::now());
+        if was_down {
+            // The clocks are then compared with its next frame.
+            heard.clock = None;
+        }
+        was_down
+    }
+
+    /// Records the end of a stream that was [opened](Self::opened). Returns whether the peer is down.
+    pub fn closed(&self) -> bool {
+        self.heard.lock().liveness.closed()
+    }
+
+    /// Records a frame with the peer's condition, whose clock has this origin. Returns the clock that was known before.
+    pub fn heard(&self, condition: &HostCondition, clock: Origin) -> Option<Origin> {
+        let mut heard = self.heard.lock();
+        let pause = Duration::from_millis(condition.pause_ms.unwrap_or(0).into());
+        heard.liveness.frame(Instant::now(), pause, condition.stretch);
+        heard.condition = *condition;
+        heard.clock.replace(clock)
+    }
+
+    /// Records a frame without a condition.
+    pub fn heard_bare_frame(&self) {
+        self.heard.lock().liveness.frame(Instant::now(), Duration::ZERO, 1);
+    }
+
+    /// The peer's signs of life until now.
+    pub fn liveness(&self) -> Liveness {
+        self.heard.lock().liveness
+    }
+
+    /// Whether the peer is not [down](super::liveness::Verdict::Down).
+    pub fn connected(&self) -> bool {
+        !self.liveness().is_down()
+    }
+
+    /// The name of the peer's engine; `None` while the peer is not connected.
+    pub fn engine(&self) -> Option<Arc<str>> {
+        self.connected().then(|| self.heard.lock().engine.clone())
+    }
+
+    /// Whether the peer is connected, and has this host's engine.
+    pub fn has_same_engine(&self) -> bool {
+        self.engine().is_some_and(|name| *name == *engine_name())
+    }
+
+    /// What the peer has last said of its condition.
+    pub fn condition(&self) -> HostCondition {
+        self.heard.lock().condition
+    }
+
+    /// Whether the peer has too little disk space for clients' writes.
+    pub fn is_full(&self) -> bool {
+        self.condition().disk_full
+    }
+
+    /// Whether the peer knows that heartbeats may pause.
+    pub fn allows_pauses(&self) -> bool {
+        self.condition().pause_ms.is_some()
+    }
+
+    /// The peer's clock; `None` if it has not said it.
+    pub fn clock(&self) -> Option<Origin> {
+        self.heard.lock().clock
+    }
+
+    /// Whether the groups in which the peer is a learner need not wait for it: they will be woken when it is back.
+    pub fn is_away(&self) -> bool {
+        self.is_away.load(Relaxed)
+    }
+
+    pub fn set_away(&self, is_away: bool) {
+        self.is_away.store(is_away, Relaxed);
+    }
+
+    /// Records that the peer refuses this host.
+    pub fn refuses(&self, why: &str) {
+        let mut refusal = self.refusal.lock();
+        if refusal.as_ref().is_none_or(|(known, at)| **known != *why || at.elapsed() > REFUSAL_LASTS) {
+            tracing::error!(peer = self.address.id, why, "another host refuses this one");
+        }
+        *refusal = Some((why.into(), Instant::now()));
+    }
+
+    /// Why the peer refuses this host; `None` if it does not.
+    pub(super) fn refusal(&self) -> Option<Arc<str>> {
+        let refusal = self.refusal.lock();
+        refusal.as_ref().filter(|(_, at)| at.elapsed() < REFUSAL_LASTS).map(|(why, _)| why.clone())
+    }
+}

@@ -1,0 +1,42 @@
+//! Warnings and metrics of the cluster's tokens, and of the keys that this host fetches from the issuers of JWTs.
+
+use std::sync::Arc;
+
+use telegraft_server_access::{expiry::Due, issuers::Issuers};
+use telegraft_server_base::telemetry::page::{Page, labels};
+use telegraft_server_cluster::machines::{Feature, Machines, problems::Problems};
+
+/// Reports tokens that expire, and issuers that fail.
+pub struct Access(pub Arc<Issuers>);
+
+impl Feature for Access {
+    fn report(&self, machines: &Machines, problems: &mut Problems) {
+        let host = &machines.shared().host;
+        problems.of_host.extend(self.0.alarms());
+        problems
+            .of_cluster
+            .extend(Due::of(&host.directory.current().access, host.settings.access.expiry_alarm).alarms());
+    }
+
+    fn metrics(&self, machines: &Machines, page: &mut Page) {
+        let host = &machines.shared().host;
+        let directory = host.directory.current();
+        let due = Due::of(&directory.access, host.settings.access.expiry_alarm);
+        page.rows([
+        (
+            "tokens_expiring",
+            "Tokens of the cluster that expire within access.expiry_alarm, and are in the last quarter of their life.",
+            due.expiring.len() as u64,
+        ),
+        ("tokens_expired", "Tokens of the cluster that have expired, and were not revoked.", due.expired.len() as u64),
+    ]);
+        let failing = self.0.fetched().map(|(issuer, failure)| {
+            (labels(&[("issuer", &issuer.issuer), ("audience", &issuer.audience)]), u64::from(failure.is_some()))
+        });
+        page.many(
+            "telegraft_issuer_failing",
+            "1 if the newest attempt to fetch an issuer's keys has failed; `telegraft status` says why.",
+            failing,
+        );
+    }
+}

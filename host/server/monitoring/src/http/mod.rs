@@ -1,0 +1,47 @@
+//! HTTP without gRPC: `/metrics`, `/livez` and `/readyz`, and the way to the console.
+
+mod bounds;
+mod console;
+mod meters;
+pub mod metrics;
+pub mod ready;
+mod tls;
+
+use std::sync::Arc;
+
+use axum::{
+    Router,
+    extract::State,
+    http::{StatusCode, Uri, header::CONTENT_TYPE},
+    response::IntoResponse,
+    routing::get,
+};
+use telegraft_server_cluster::machines::Machines;
+use tokio::sync::Mutex;
+
+/// The routes for `/metrics`, `/livez`, `/readyz` and `/ui`.
+pub fn router(machines: Arc<Machines>) -> Router {
+    Router::new()
+        .route("/metrics", get(metrics))
+        .route("/livez", get(async || "ok\n"))
+        .route("/readyz", get(ready))
+        .route("/ui", get(console::lead_to))
+        .route("/ui/{*page}", get(console::lead_to))
+        .with_state(machines)
+}
+
+async fn ready(State(machines): State<Arc<Machines>>, uri: Uri) -> impl IntoResponse {
+    ready::answer(&machines, uri.query().unwrap_or_default()).await
+}
+
+async fn metrics(State(machines): State<Arc<Machines>>) -> Result<impl IntoResponse, StatusCode> {
+    // It looks at every machine and at files, which must not delay Raft's messages, nor take many threads.
+    static TURN: Mutex<()> = Mutex::const_new(());
+    let turn = TURN.lock().await;
+    let render = move || {
+        let _turn = turn;
+        metrics::render(&machines)
+    };
+    let text = tokio::task::spawn_blocking(render).await;
+    Ok(([(CONTENT_TYPE, prometheus::TEXT_FORMAT)], text.map_err(|_| StatusCode::INTERNAL_SERVER_ERROR)?))
+}

@@ -1,0 +1,135 @@
+//! All machines of this host at a glance, and their activity. Owns which of thousands are shown one by one.
+
+use std::sync::Arc;
+
+use telegraft_proto::v1::{HostActivity, MachineActivity};
+use telegraft_server_base::telemetry::{histogram::micros, meters::METERS};
+use telegraft_server_cluster::machines::{
+    Machine, Machines,
+    problems::{OfMachine, Problems},
+};
+
+use crate::process;
+
+/// Maximum number of machines in a report of activity.
+const MACHINES_MAX: usize = 1_000;
+/// The part of its limit above which the size of a machine's data counts as a problem.
+const USAGE_NOTABLE: f64 = 0.8;
+
+/// The machines of this host, counted.
+#[derive(Default)]
+pub struct Overview {
+    /// Number of machines that run here.
+    pub running: u64,
+    /// Number of those whose databases are open.
+    pub open: u64,
+    /// Number of those that this host leads.
+    pub leading: u64,
+    /// Number of those that are quiescent.
+    pub quiescent: u64,
+    /// Number of those that know no leader.
+    pub without_leader: u64,
+    /// Number of those that are halted, except for an upgrade.
+    pub halted: u64,
+    /// Number of those that fail a check.
+    pub not_ready: u64,
+    /// Number of groups, with the directory, in which other hosts have contradicted this one.
+    pub contradicted: u64,
+    /// Number of machines that could not be started.
+    pub failed: u64,
+    /// The largest number of committed entries that a machine has yet to apply.
+    pub apply_lag_max: u64,
+    /// The largest part of its limit that a machine's data takes.
+    pub database_usage_max: f64,
+    /// The machines to show: `main`, then those with a problem, then those that are open or behind.
+    pub shown: Vec<Arc<Machine>>,
+    /// Number of further machines of these kinds.
+    pub not_shown: u64,
+}
+
+impl Overview {
+    /// Looks at all machines, and chooses at most `shown_max` of them.
+    pub fn of(machines: &Machines, problems: &Problems, shown_max: usize) -> Self {
+        let (main, failed) = (machines.main_group(), machines.all_failed().len() as u64);
+        let (mut all, mut ranked) = (Self { failed, ..Self::default() }, Vec::new());
+        all.contradicted = machines.replicas().iter().filter(|replica| replica.group.doubts.count() > 0).count() as u64;
+
+        for machine in machines.all() {
+            let group = &machine.group;
+            let (is_open, lag) = (group.files.are_open(), group.apply_lag());
+            let not_ready = group.failed_check(&machine.host).is_some();
+            let (bytes, bytes_max) = machine.database_usage();
+            let usage = if bytes_max == 0 { 0.0 } else { bytes as f64 / bytes_max as f64 };
+            all.running += 1;
+            all.open += u64::from(is_open);
+            all.leading += u64::from(group.leads());
+            all.quiescent += u64::from(group.is_quiescent());
+            all.without_leader += u64::from(group.leader() == 0 || group.is_cut_off(&machine.host));
+            all.halted += u64::from(group.status.now().needs_repair());
+            all.not_ready += u64::from(not_ready);
+            all.apply_lag_max = all.apply_lag_max.max(lag);
+            all.database_usage_max = all.database_usage_max.max(usage);
+            let has_warning = group.doubts.count() > 0 || !machine.reader.alarms().is_empty();
+            let has_problem =
+                not_ready || usage > USAGE_NOTABLE || has_warning || problems.of_machine(group.id).is_some();
+            if let Some(rank) = [Some(group.id) == main, has_problem, is_open || lag > 0].iter().position(|is| *is) {
+                ranked.push((rank, machine));
+            }
+        }
+        // The sort is stable, so the same machines are shown each time.
+        ranked.sort_by_key(|(rank, _)| *rank);
+        all.not_shown = ranked.len().saturating_sub(shown_max) as u64;
+        all.shown = ranked.into_iter().take(shown_max).map(|(_, machine)| machine).collect();
+        all
+    }
+}
+
+/// What this host and its most notable machines have done so far.
+pub fn activity(machines: &Machines) -> HostActivity {
+    let (host, problems) = (&machines.shared().host, machines.problems());
+    let overview = Overview::of(machines, &problems, MACHINES_MAX);
+    HostActivity {
+        host_id: host.id(),
+        uptime_us: micros(host.started.elapsed()),
+        cpu_us: process::cpu_us(),
+        resident_bytes: process::resident_bytes().unwrap_or_default(),
+        disk_free_bytes: host.space.free_bytes(),
+        connections: host.ports.client.open(),
+        writes: METERS.writes.time.count(),
+        reads: METERS.reads.time.count(),
+        failed: METERS.calls_failed(),
+        log_syncs: METERS.log_sync.count(),
+        log_sync_us: METERS.log_sync.sum_us(),
+        machines_running: overview.running,
+        machines_leading: overview.leading,
+        not_ready: machines.not_ready().unwrap_or_default(),
+        machines: overview.shown.iter().map(|machine| of_machine(machine, &problems)).collect(),
+    }
+}
+
+/// What the features report of a machine, if this host leads it.
+pub fn reported(machine: &Machine, problems: &Problems) -> OfMachine {
+    problems.of_machine(machine.group.id).filter(|_| machine.group.leads()).cloned().unwrap_or_default()
+}
+
+/// What a machine has done so far.
+pub fn of_machine(machine: &Machine, problems: &Problems) -> MachineActivity {
+    let OfMachine { troubles, warnings } = reported(machine, problems);
+    let (group, positions) = (&machine.group, &machine.group.positions);
+    let (database_bytes, database_bytes_max) = machine.database_usage();
+    let module = machine.reader.active().map(|active| format!("{} {}", active.record.name, active.record.version));
+    MachineActivity {
+        name: machine.host.machine_name(group.id),
+        leader_id: group.leader(),
+        module: module.unwrap_or_default(),
+        entries: positions.entries_applied.get(),
+        apply_us: positions.apply_us.get(),
+        reads: positions.reads.get(),
+        apply_lag: group.apply_lag(),
+        database_bytes,
+        database_bytes_max,
+        failed_check: group.failed_check(&machine.host).map(|(name, _)| name.to_owned()).unwrap_or_default(),
+        quiescent: group.is_quiescent(),
+        notices: [troubles, warnings].concat(),
+    }
+}

@@ -1,0 +1,126 @@
+//! This host's figures of the last hour, for the console's plots. They are only in memory.
+
+use std::{
+    collections::VecDeque,
+    sync::Arc,
+    time::{Duration, Instant, SystemTime, UNIX_EPOCH},
+};
+
+use parking_lot::Mutex;
+use telegraft_proto::v1::{Durations, HostSample};
+use telegraft_server_base::telemetry::{
+    histogram::{BOUNDS_US, Histogram, micros},
+    meters::METERS,
+};
+use telegraft_server_member::host::state::HostState;
+
+use crate::process;
+
+/// Time between two samples.
+const INTERVAL: Duration = Duration::from_secs(5);
+/// Maximum number of samples: those of an hour.
+const SAMPLES_MAX: usize = 720;
+
+static SAMPLES: Mutex<VecDeque<HostSample>> = Mutex::new(VecDeque::new());
+
+/// The counters at one moment.
+struct Counters {
+    at: Instant,
+    /// The cumulative buckets of writes, reads, syncs of the log, and applied batches.
+    histograms: [Vec<u64>; 4],
+    failed: u64,
+    elections: u64,
+    cpu_us: u64,
+}
+
+impl Counters {
+    fn now() -> Self {
+        let histograms = [&METERS.writes.time, &METERS.reads.time, &METERS.log_sync, &METERS.apply];
+        Self {
+            at: Instant::now(),
+            histograms: histograms.map(cumulative),
+            failed: METERS.calls_failed(),
+            elections: METERS.elections.get(),
+            cpu_us: process::cpu_us(),
+        }
+    }
+}
+
+/// Takes samples until the host stops.
+pub async fn take(host: Arc<HostState>) {
+    let mut before = Counters::now();
+    loop {
+        tokio::time::sleep(INTERVAL).await;
+        let read = tokio::task::spawn_blocking(|| (Counters::now(), process::resident_bytes()));
+        let Ok((now, resident_bytes)) = read.await else { continue };
+        let between = |which: usize| Some(durations(&before.histograms[which], &now.histograms[which]));
+        let sample = HostSample {
+            time_us: micros(SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default()),
+            interval_us: micros(now.at.duration_since(before.at)),
+            writes: between(0),
+            reads: between(1),
+            log_syncs: between(2),
+            applies: between(3),
+            failed: now.failed.saturating_sub(before.failed),
+            elections: now.elections.saturating_sub(before.elections),
+            cpu_us: now.cpu_us.saturating_sub(before.cpu_us),
+            resident_bytes: resident_bytes.unwrap_or_default(),
+            disk_free_bytes: host.space.free_bytes(),
+        };
+        before = now;
+        let mut samples = SAMPLES.lock();
+        if samples.len() == SAMPLES_MAX {
+            samples.pop_front();
+        }
+        samples.push_back(sample);
+    }
+}
+
+/// The samples after a time, the oldest first.
+pub fn after(time_us: u64) -> Vec<HostSample> {
+    let samples = SAMPLES.lock();
+    samples.iter().filter(|sample| sample.time_us > time_us).copied().collect()
+}
+
+/// For each bound, the number of durations up to it; then the number of all.
+fn cumulative(histogram: &Histogram) -> Vec<u64> {
+    let metric = histogram.metric();
+    let counts = metric.get_histogram();
+    counts.get_bucket().iter().map(|bucket| bucket.cumulative_count()).chain([counts.get_sample_count()]).collect()
+}
+
+/// The durations between two readings of a histogram. Those of one bucket are taken to be spread evenly over it.
+fn durations(before: &[u64], now: &[u64]) -> Durations {
+    let cumulative: Vec<u64> = now.iter().zip(before).map(|(now, before)| now.saturating_sub(*before)).collect();
+    let count = cumulative.last().copied().unwrap_or_default();
+    let percentile = |percent: u64| {
+        let (rank, mut lower_us, mut below) = (count * percent, 0, 0);
+        for (upper_us, within) in BOUNDS_US.into_iter().zip(cumulative.iter().map(|count| count * 100)) {
+            if within >= rank {
+                return lower_us + (upper_us - lower_us) * (rank - below) / (within - below).max(1);
+            }
+            (lower_us, below) = (upper_us, within);
+        }
+        lower_us
+    };
+    Durations { count, p50_us: percentile(50), p90_us: percentile(90), p99_us: percentile(99) }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn percentiles_are_those_of_the_interval() {
+        let histogram = Histogram::default();
+        let record = |count: u64, time_us| {
+            (0..count).for_each(|_| histogram.record(Duration::from_micros(time_us)));
+            cumulative(&histogram)
+        };
+        let before = record(1_000, 50);
+        assert_eq!(durations(&before, &before), Durations::default());
+        record(90, 700);
+        let found = durations(&before, &record(10, 60_000_000));
+        assert_eq!(found, Durations { count: 100, p50_us: 777, p90_us: 1_000, p99_us: 10_000_000 });
+    }
+}

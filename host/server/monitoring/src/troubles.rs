@@ -1,0 +1,123 @@
+//! The current problems of this host, and what to do about them, for `telegraft status`. The reason for a halted
+//! machine is reported separately ([`ReplicaStatus`]).
+
+use telegraft_directory::DIRECTORY_GROUP;
+use telegraft_machine::MachineReader;
+use telegraft_server_base::disk::space::Level;
+use telegraft_server_cluster::machines::problems::Problems;
+use telegraft_server_member::{
+    calling::certificate_names,
+    host::{condition, state::HostState},
+};
+use telegraft_server_replica::{
+    Shared,
+    group::{damage::Damage, doubts, state::GroupState, status::ReplicaStatus},
+    integrity::damaged_log,
+    machine_time,
+};
+
+/// Lists what an operator should know about this host although it is not a problem yet.
+pub fn alarms(Shared { host, damage, .. }: &Shared, problems: &Problems) -> Vec<String> {
+    let is_low = host.space.level() == Level::Low;
+    let space = host.space.describe(&host.settings.disk).filter(|_| is_low);
+    let damage = damage.describe(|group| match group {
+        DIRECTORY_GROUP => "the cluster's directory".to_owned(),
+        _ => host.machine_name(group),
+    });
+    space
+        .into_iter()
+        .chain(problems.of_host.iter().cloned())
+        .chain(damage)
+        .chain(host.outsiders.duplicates())
+        .chain(host.ports.all().into_iter().filter_map(|port| port.tls()).flat_map(|tls| tls.alarms()))
+        .chain(host.settings.exposures())
+        .collect()
+}
+
+/// Lists the problems of this host and of one group, with those that features have `reported`. Empty if there are none.
+pub fn troubles(
+    (host, damage): (&HostState, &Damage),
+    group: &GroupState,
+    machine: &MachineReader,
+    reported: Vec<String>,
+) -> Vec<String> {
+    let doubt = group.doubts.current().as_ref().map(doubts::describe);
+    let full =
+        host.ports.all().into_iter().filter(|port| port.open() >= port.max).map(|port| {
+            format!("the {} port has {} connections and refuses more: {}", port.name, port.max, port.advice())
+        });
+    // A halted machine does not learn whether the difference was settled.
+    let unsettled = match group.status.now() {
+        ReplicaStatus::Unsettled(why) => Some(why.to_string()),
+        _ => None,
+    };
+    let space = host.space.describe(&host.settings.disk).filter(|_| host.space.is_full());
+    let clock = condition::clock_off(host, host.clock.now_us());
+    let moves = group.moves_here(host);
+    let of_group = doubt
+        .into_iter()
+        .chain(moves)
+        .chain(unsettled)
+        .chain(group.status.lacks_module())
+        .chain(machine_time::trouble(machine));
+    let refused = host.peers.refused().or_else(|| certificate_names::trouble(host));
+    refused
+        .into_iter()
+        .chain(of_group)
+        .chain(reported)
+        .chain(damaged_log::trouble(damage))
+        .chain(full)
+        .chain(space)
+        .chain(clock)
+        .collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use std::{
+        fs::{self, File},
+        time::{Duration, SystemTime, UNIX_EPOCH},
+    };
+
+    use prost::Message as _;
+    use telegraft_config::settings::Settings;
+    use telegraft_ports::Machine as _;
+    use telegraft_proto::internal::Command;
+    use telegraft_raft::{Entry, EntryKind};
+    use telegraft_wasm::{Compiler, CompilerOptions};
+
+    use super::*;
+    use telegraft_server_replica::machine_time::{trouble, watch};
+
+    #[tokio::test]
+    async fn a_machine_whose_time_is_ahead_is_reported_in_status_and_log_also_after_a_restart() {
+        let folder = tempfile::tempdir().unwrap();
+        let compiler = Compiler::new(CompilerOptions::new(folder.path().join("modules"))).unwrap();
+        let (mut machine, reader) = telegraft_machine::open(compiler.clone(), folder.path()).unwrap();
+        let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap();
+        let mut apply = |index, time: Duration| {
+            let command = Command { time_us: u64::try_from(time.as_micros()).unwrap(), ..Command::default() };
+            let data = command.encode_to_vec().into();
+            machine.apply(&[Entry { term: 1, index, kind: EntryKind::Normal, data }]).unwrap();
+        };
+        apply(1, now);
+        assert_eq!(trouble(&reader), None);
+        apply(2, now + Duration::from_secs(86_400));
+        apply(3, now);
+        assert!(trouble(&reader).unwrap().starts_with("the machine's time is 23h 59m"), "{:?}", trouble(&reader));
+        drop((machine, reader));
+        let (_machine, reader) = telegraft_machine::open(compiler, folder.path()).unwrap();
+        let expected = "the machine's time is 23h 59m";
+        let (host, group) = (HostState::alone(Settings::default()), GroupState::new(1, 3));
+        let reported = troubles((&host, &Damage::default()), &group, &reader, Vec::new());
+        assert!(reported.iter().any(|trouble| trouble.starts_with(expected)), "{reported:?}");
+        let log = folder.path().join("log");
+        let lines = tracing_subscriber::fmt().with_writer(File::create(&log).unwrap()).finish();
+        let logging = tracing::subscriber::set_default(lines);
+        // It compares the clocks before it first waits.
+        let _ = tokio::time::timeout(Duration::ZERO, watch(reader, group.watch_applied())).await;
+        drop(logging);
+        let logged = fs::read_to_string(&log).unwrap();
+        assert!(logged.contains(expected), "{logged:?}");
+    }
+}

@@ -1,0 +1,301 @@
+//! The HTTP client of modules' calls and of webhooks: one attempt of a request. A server is not trusted: its time and its response
+//! are limited, and it cannot redirect. No proxy is used.
+//!
+//! A name is resolved once for each connection, which is made only to addresses that were checked. Requests share connections only
+//! if they have the same [`Reach`].
+
+use std::{
+    collections::BTreeMap,
+    error::Error,
+    net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr},
+    sync::Arc,
+    time::{Duration, Instant, SystemTime},
+};
+
+use bytes::Bytes;
+use http::{
+    HeaderMap, Method, StatusCode,
+    header::{DATE, RETRY_AFTER},
+};
+use parking_lot::Mutex;
+use reqwest::{
+    Url,
+    dns::{Addrs, Name, Resolve, Resolving},
+    redirect::Policy,
+};
+use tokio::{sync::OnceCell, task::spawn_blocking};
+
+use crate::{
+    addresses::{OutOfReach, Reach},
+    destinations::{address, is_localhost},
+    lookups::{self, Lookups},
+};
+
+/// Maximum size of a response's body, and of its headers, in bytes. They become an entry of a log.
+pub const BODY_BYTES_MAX: usize = 1 << 20;
+const HEADERS_BYTES_MAX: usize = 64 << 10;
+/// Bytes of an unwanted body that are read, only so that its connection can be used again.
+const SKIPPED_BYTES_MAX: usize = 64 << 10;
+/// Time limit for resolving a name, connecting, and the handshake of TLS.
+const CONNECT_TIME_MAX: Duration = Duration::from_secs(10);
+/// Maximum number of idle connections to one server, and the time for which they are kept.
+const IDLE_MAX: (usize, Duration) = (64, Duration::from_secs(30));
+/// Maximum number of modules' servers whose idle connections are kept. A destination may stand for any number of servers.
+pub(super) const KEPT_SERVERS_MAX: usize = 64;
+/// Maximum number of pools of connections. Each one with TLS has a copy of the system's CAs.
+const POOLS_MAX: usize = 64;
+/// The longest pause that a server can ask for.
+const ASKED_PAUSE_MAX: Duration = Duration::from_hours(24);
+
+/// Why an attempt has no response. No text has a secret, or a URL's path or query.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum Failure {
+    /// Nothing was sent, and another attempt would be refused too. The text names the command that helps, if there is one.
+    #[error("{0}")]
+    Refused(String),
+    /// Nothing was sent, because of this host's condition. It says nothing about the server.
+    #[error("{0}")]
+    NotNow(String),
+    /// Nothing was sent, because there is no connection to the server.
+    #[error("the server cannot be reached: {0}")]
+    NotConnected(String),
+    /// The connection broke. The request may have arrived.
+    #[error("the server has not answered: {0}")]
+    Broken(String),
+    /// The time of the attempt has passed. The request may have arrived.
+    #[error("the server has not answered within {}", humantime::format_duration(*.0))]
+    TimedOut(Duration),
+    /// The request has arrived, and the response with this status exceeds a bound.
+    #[error("the response ({0}) has more than {BODY_BYTES_MAX} bytes of body or {HEADERS_BYTES_MAX} of headers")]
+    TooLarge(StatusCode),
+}
+
+/// A request as it is sent.
+pub struct Attempt {
+    /// The method.
+    pub method: Method,
+    /// The URL. Its user and password are sent as the header `Authorization`.
+    pub url: Url,
+    /// The headers.
+    pub headers: HeaderMap,
+    /// The body.
+    pub body: Bytes,
+    /// Time limit, from connecting to the end of the response.
+    pub timeout: Duration,
+    /// The addresses that it may be sent to.
+    pub reach: Reach,
+    /// Whether the response's headers and body are wanted. If not, its status counts whatever follows it.
+    pub wants_content: bool,
+}
+
+/// A server's response, with any status.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Response {
+    /// The status.
+    pub status: StatusCode,
+    /// The headers, with names in lowercase. Bytes of a value that are not UTF-8 are replaced.
+    pub headers: Vec<(String, String)>,
+    /// The body, of at most [`BODY_BYTES_MAX`].
+    pub body: Bytes,
+    /// The pause that `Retry-After` asks for, in whole seconds and at most a day.
+    pub retry_after: Option<Duration>,
+}
+
+/// The connections with one reach. They are created when they are first needed, so plain HTTP works on a system without CAs.
+type Pool = Arc<OnceCell<reqwest::Client>>;
+
+/// What the requests of a pool have in common.
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
+struct Kind {
+    reach: Reach,
+    has_tls: bool,
+    /// Whether their connections stay open for later ones.
+    is_kept: bool,
+}
+
+/// Sends requests.
+#[derive(Default)]
+pub struct Client {
+    pools: Mutex<BTreeMap<Kind, Pool>>,
+    /// The servers of modules that may have idle connections, and when each was last called.
+    kept: Mutex<BTreeMap<String, Instant>>,
+    lookups: Arc<Lookups>,
+}
+
+impl Client {
+    /// Sends a request once.
+    ///
+    /// # Errors
+    ///
+    /// If there is no complete response.
+    pub async fn send(&self, attempt: Attempt) -> Result<Response, Failure> {
+        let Attempt { method, url, headers, body, timeout, reach, wants_content } = attempt;
+        // An address is not given to the resolver.
+        if let Some(address) = url.host_str().and_then(address) {
+            reach.check(address).map_err(out_of_reach)?;
+        }
+        let is_kept = reach == Reach::Everything || self.keeps(&url);
+        let pool = self.pool(Kind { reach, has_tls: url.scheme() == "https", is_kept }).await?;
+        let sent = pool.request(method, url).headers(headers).body(body).timeout(timeout).send();
+        let mut reply = sent.await.map_err(|error| failure(error, timeout))?;
+        let (status, retry_after) = (reply.status(), asked_pause(reply.headers(), SystemTime::now()));
+        if !wants_content {
+            let mut bytes = 0;
+            while bytes < SKIPPED_BYTES_MAX
+                && let Ok(Some(chunk)) = reply.chunk().await
+            {
+                bytes += chunk.len();
+            }
+            return Ok(Response { status, headers: Vec::new(), body: Bytes::new(), retry_after });
+        }
+        let headers = reply.headers().iter();
+        let headers: Vec<(String, String)> =
+            headers.map(|(name, value)| (name.to_string(), String::from_utf8_lossy(value.as_bytes()).into())).collect();
+        if headers.iter().map(|(name, value)| name.len() + value.len()).sum::<usize>() > HEADERS_BYTES_MAX {
+            return Err(Failure::TooLarge(status));
+        }
+        let mut body = Vec::new();
+        while let Some(chunk) = reply.chunk().await.map_err(|error| failure(error, timeout))? {
+            if body.len() + chunk.len() > BODY_BYTES_MAX {
+                return Err(Failure::TooLarge(status));
+            }
+            body.extend_from_slice(&chunk);
+        }
+        Ok(Response { status, headers, body: body.into(), retry_after })
+    }
+
+    /// Whether there is room for idle connections to a module's server.
+    fn keeps(&self, url: &Url) -> bool {
+        let server = url.origin().ascii_serialization();
+        let mut kept = self.kept.lock();
+        if !kept.contains_key(&server) {
+            // A pool looks for expired connections only once in their time.
+            kept.retain(|_, called| called.elapsed() < 2 * IDLE_MAX.1);
+            if kept.len() >= KEPT_SERVERS_MAX {
+                return false;
+            }
+        }
+        kept.insert(server, Instant::now());
+        true
+    }
+
+    async fn pool(&self, kind: Kind) -> Result<reqwest::Client, Failure> {
+        let pool = {
+            let mut pools = self.pools.lock();
+            if pools.len() >= POOLS_MAX && !pools.contains_key(&kind) {
+                pools.pop_last();
+            }
+            pools.entry(kind.clone()).or_default().clone()
+        };
+        let lookups = self.lookups.clone();
+        let create =
+            async || spawn_blocking(move || new_pool(kind, lookups)).await.map_err(|error| error.to_string())?;
+        let created = pool.get_or_try_init(create).await.cloned();
+        created.map_err(|why| Failure::NotNow(format!("this host cannot send requests: {why}")))
+    }
+}
+
+/// Creates a pool. With TLS, this reads the system's CAs from their files.
+fn new_pool(Kind { reach, has_tls, is_kept }: Kind, lookups: Arc<Lookups>) -> Result<reqwest::Client, String> {
+    // Fails only if there is a provider already.
+    #[expect(deprecated, reason = "it lacks post-quantum algorithms, but the other provider takes minutes to compile")]
+    let _ = rustls::crypto::ring::default_provider().install_default();
+    let builder = reqwest::Client::builder()
+        .user_agent(concat!("telegraft/", env!("CARGO_PKG_VERSION")))
+        .connect_timeout(CONNECT_TIME_MAX)
+        .pool_max_idle_per_host(if is_kept { IDLE_MAX.0 } else { 0 })
+        .pool_idle_timeout(IDLE_MAX.1)
+        .redirect(Policy::none())
+        .no_proxy();
+    // An operator's URL means what the system says, and does not wait for the lookups of modules.
+    let builder = if reach == Reach::Everything { builder } else { builder.dns_resolver(Resolver(reach, lookups)) };
+    let builder = if has_tls { builder } else { builder.tls_certs_only([]) };
+    builder.build().map_err(|error| root_cause(&error))
+}
+
+/// Resolves names to those of their addresses that are within reach.
+struct Resolver(Reach, Arc<Lookups>);
+
+impl Resolve for Resolver {
+    fn resolve(&self, name: Name) -> Resolving {
+        let (reach, all) = (self.0.clone(), self.1.clone());
+        Box::pin(async move {
+            let addresses: Vec<IpAddr> = if is_localhost(name.as_str()) {
+                vec![Ipv4Addr::LOCALHOST.into(), Ipv6Addr::LOCALHOST.into()]
+            } else {
+                all.find(name.as_str(), lookups::of_system).await?
+            };
+            Ok(Box::new(reach.select(&addresses)?.into_iter().map(|address| SocketAddr::new(address, 0))) as Addrs)
+        })
+    }
+}
+
+fn failure(error: reqwest::Error, timeout: Duration) -> Failure {
+    let error = error.without_url();
+    if let Some(refused) = causes(&error).find_map(|cause| cause.downcast_ref::<OutOfReach>()) {
+        out_of_reach(*refused)
+    } else if error.is_builder() {
+        Failure::Refused(format!("the request is not valid: {}", root_cause(&error)))
+    } else if error.is_connect() {
+        Failure::NotConnected(root_cause(&error))
+    } else if error.is_timeout() {
+        Failure::TimedOut(timeout)
+    } else {
+        Failure::Broken(root_cause(&error))
+    }
+}
+
+fn out_of_reach(address: OutOfReach) -> Failure {
+    Failure::Refused(format!(
+        "the server has {address}, which its destination does not allow: if that is intended, an operator adds \
+         `--network ADDRESS/BITS` to `telegraft destination allow`"
+    ))
+}
+
+fn causes<'e>(error: &'e (dyn Error + 'static)) -> impl Iterator<Item = &'e (dyn Error + 'static)> {
+    std::iter::successors(Some(error), |&error| error.source())
+}
+
+fn root_cause(error: &(dyn Error + 'static)) -> String {
+    causes(error).last().map(ToString::to_string).unwrap_or_default()
+}
+
+/// The pause of a valid `Retry-After` (RFC 9110, 10.2.3), in whole seconds and within the bound. A date counts from the response's
+/// own `Date`, because the server's clock may differ from this host's.
+fn asked_pause(headers: &HeaderMap, now: SystemTime) -> Option<Duration> {
+    let date = |name| httpdate::parse_http_date(headers.get(name)?.to_str().ok()?).ok();
+    let text = headers.get(RETRY_AFTER)?.to_str().ok()?;
+    let seconds = if !text.is_empty() && text.bytes().all(|byte| byte.is_ascii_digit()) {
+        text.parse().unwrap_or(u64::MAX)
+    } else {
+        let pause = date(RETRY_AFTER)?.duration_since(date(DATE).unwrap_or(now)).ok()?;
+        pause.as_secs() + u64::from(pause.subsec_nanos() > 0)
+    };
+    Some(Duration::from_secs(seconds).min(ASKED_PAUSE_MAX))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn retry_after_is_read_as_seconds_or_as_a_date_and_is_bounded() {
+        let now = httpdate::parse_http_date("Sat, 31 Jan 2026 14:05:00 GMT").unwrap() + Duration::from_millis(300);
+        for (retry_after, date, seconds) in [
+            ("60", None, Some(60)),
+            ("100000", None, Some(86_400)),
+            ("99999999999999999999999", None, Some(86_400)),
+            ("Sat, 31 Jan 2026 14:07:00 GMT", None, Some(120)),
+            ("Saturday, 31-Jan-26 14:07:00 GMT", None, Some(120)),
+            ("Sat Jan 31 14:07:00 2026", Some("soon"), Some(120)),
+            ("Sat, 31 Jan 2026 13:00:30 GMT", Some("Sat, 31 Jan 2026 13:00:00 GMT"), Some(30)),
+            ("Sat, 31 Jan 2026 13:00:30 GMT", None, None),
+            ("-5", None, None),
+            ("", None, None),
+        ] {
+            let headers = [(RETRY_AFTER, retry_after)].into_iter().chain(date.map(|date| (DATE, date)));
+            let headers = headers.map(|(name, value)| (name, value.parse().unwrap())).collect();
+            assert_eq!(asked_pause(&headers, now), seconds.map(Duration::from_secs), "{retry_after}");
+        }
+    }
+}

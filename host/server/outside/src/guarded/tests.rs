@@ -1,0 +1,192 @@
+//! Tests of the guards, with servers on loopback.
+
+use std::sync::{
+    Arc,
+    atomic::{AtomicUsize, Ordering::SeqCst},
+};
+
+use parking_lot::Mutex;
+use telegraft_proto::internal::Rule;
+use tokio::{
+    io::{AsyncBufReadExt as _, AsyncWriteExt as _, BufReader},
+    net::{TcpListener, TcpStream},
+};
+
+use super::*;
+use crate::client::{BODY_BYTES_MAX, KEPT_SERVERS_MAX};
+
+const VALUE: &str = "the-value-of-the-secret";
+
+/// A server that answers as the path says, and keeps its connections open.
+struct Server {
+    port: u16,
+    heads: Arc<Mutex<Vec<String>>>,
+    connections: Arc<AtomicUsize>,
+}
+
+impl Server {
+    async fn start() -> Self {
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let (port, heads) = (listener.local_addr().unwrap().port(), Arc::default());
+        let connections = Arc::new(AtomicUsize::new(0));
+        let (seen, accepted) = (Arc::clone(&heads), Arc::clone(&connections));
+        tokio::spawn(async move {
+            while let Ok((socket, _)) = listener.accept().await {
+                accepted.fetch_add(1, SeqCst);
+                tokio::spawn(serve(BufReader::new(socket), Arc::clone(&seen)));
+            }
+        });
+        Self { port, heads, connections }
+    }
+
+    fn get(&self, host: &str, path: &str) -> Request {
+        let url = format!("http://{host}:{}{path}", self.port);
+        Request { method: "GET".into(), url, timeout: Duration::from_secs(60), ..Request::default() }
+    }
+
+    fn requests(&self) -> usize {
+        self.heads.lock().len()
+    }
+}
+
+async fn serve(mut socket: BufReader<TcpStream>, heads: Arc<Mutex<Vec<String>>>) -> Option<()> {
+    loop {
+        let mut head = String::new();
+        while !head.ends_with("\r\n\r\n") {
+            socket.read_line(&mut head).await.ok().filter(|bytes| *bytes > 0)?;
+        }
+        heads.lock().push(head.clone());
+        let (status, body) = match head.split(' ').nth(1)? {
+            "/moved" => ("307 Moved\r\nlocation: /\r\nretry-after: 7", String::new()),
+            "/largest" => ("200 OK", "x".repeat(BODY_BYTES_MAX)),
+            "/larger" => ("200 OK", "x".repeat(BODY_BYTES_MAX + 1)),
+            "/silent" => continue,
+            "/close" => return None,
+            _ => ("200 OK", head.clone()),
+        };
+        socket
+            .write_all(format!("HTTP/1.1 {status}\r\ncontent-length: {}\r\n\r\n{body}", body.len()).as_bytes())
+            .await
+            .ok()?;
+    }
+}
+
+/// What a host knows.
+#[derive(Default)]
+struct Host {
+    rules: Vec<Rule>,
+    keys: Keys,
+    allows_loopback: bool,
+    client: Client,
+}
+
+impl Host {
+    fn allow(&mut self, machines: &str, pattern: &str, networks: &[&str]) {
+        let (machines, name, networks) =
+            (machines.into(), pattern.into(), networks.iter().map(|&one| one.into()).collect());
+        self.rules.push(Rule { kind: RuleKind::Destination.into(), machines, name, networks, ..Rule::default() });
+    }
+
+    fn check(&self, machine: &str, request: &Request) -> Result<Allowed, Failure> {
+        let rules = &Rules::new(self.rules.clone(), 0);
+        Guard { machine, rules, keys: &self.keys, allows_loopback: self.allows_loopback }.allow(request)
+    }
+
+    async fn send(&self, machine: &str, request: &Request) -> Result<Response, Failure> {
+        self.check(machine, request)?.send(&self.client).await
+    }
+
+    async fn refusal(&self, machine: &str, request: &Request) -> String {
+        match self.send(machine, request).await {
+            Err(Failure::Refused(why)) => why,
+            other => panic!("{}: {other:?}", request.url),
+        }
+    }
+}
+
+#[tokio::test]
+async fn a_request_needs_a_destination_that_has_its_name_and_its_address() {
+    let (server, mut host) = (Server::start().await, Host::default());
+    let (by_name, by_address) = (server.get("localhost", "/"), server.get("127.0.0.1", "/"));
+    assert!(host.refusal("a/1", &by_name).await.contains("telegraft destination allow 'http://localhost:"));
+    host.allow("a/*", "http://*:*", &["127.0.0.1/32"]);
+    host.allow("b", "http://*:*", &[]);
+    host.allow("c", "http://localhost:*", &[]);
+    host.allow("d", &format!("http://127.0.0.1:{}", server.port), &[]);
+    for (machine, request) in [("a/1", &by_name), ("a/1", &by_address), ("c", &by_name), ("d", &by_address)] {
+        assert_eq!(host.send(machine, request).await.unwrap().status, 200);
+    }
+    // The connections of the other machines are still open.
+    for name in ["localhost", "app.localhost", "127.0.0.1", "2130706433", "0x7f.1", "[::ffff:127.0.0.1]"] {
+        assert!(host.refusal("b", &server.get(name, "/")).await.contains("a loopback address"), "{name}");
+    }
+    for (machine, request) in [("a", &by_name), ("c", &by_address), ("d", &by_name), ("d2", &by_address)] {
+        assert!(host.refusal(machine, request).await.contains("may not call"), "{machine}");
+    }
+    assert_eq!(server.requests(), 4);
+}
+
+#[test]
+fn the_setting_for_loopback_allows_nothing_else_and_no_header_changes_the_server() {
+    let host = Host { allows_loopback: true, ..Host::default() };
+    let get = |url: &str| Request { method: "GET".into(), url: url.into(), ..Request::default() };
+    let is_allowed = |request: Request| host.check("a", &request).is_ok();
+    assert!(["http://localhost:1", "https://127.1.2.3", "http://[::1]"].map(get).into_iter().all(is_allowed));
+    let others = ["https://a.example", "http://10.0.0.1", "http://0.0.0.0", "http://u@localhost", "ftp://localhost"];
+    assert!(!others.map(get).into_iter().any(is_allowed));
+    for (name, value) in [("Host", "other"), ("transfer-encoding", "chunked"), ("a", "b\r\nc: d"), ("a b", "c")] {
+        let headers = vec![Header { name: name.into(), value: value.into(), secret: None }];
+        assert!(!is_allowed(Request { headers, ..get("http://localhost") }), "{name}");
+    }
+    assert!(!is_allowed(Request { method: "CONNECT".into(), ..get("http://localhost") }));
+}
+
+#[tokio::test]
+async fn a_response_is_bounded_and_not_followed_and_a_failure_says_how_far_it_came() {
+    let (server, host) = (Server::start().await, Host { allows_loopback: true, ..Host::default() });
+    let send = async |path| host.send("a", &server.get("127.0.0.1", path)).await;
+    let moved = send("/moved").await.unwrap();
+    assert_eq!((moved.status.as_u16(), moved.retry_after, server.requests()), (307, Some(Duration::from_secs(7)), 1));
+    assert_eq!(send("/largest").await.unwrap().body.len(), BODY_BYTES_MAX);
+    assert!(matches!(send("/larger").await, Err(Failure::TooLarge(_))));
+    assert!(matches!(send("/close").await, Err(Failure::Broken(_))));
+    let silent = Request { timeout: Duration::from_millis(50), ..server.get("127.0.0.1", "/silent") };
+    assert_eq!(host.send("a", &silent).await, Err(Failure::TimedOut(silent.timeout)));
+    // The port is this test's, and nothing listens on it.
+    let closed = tokio::net::TcpSocket::new_v4().unwrap();
+    closed.bind("127.0.0.1:0".parse().unwrap()).unwrap();
+    let request =
+        Request { url: format!("http://{}/?hidden", closed.local_addr().unwrap()), ..server.get("127.0.0.1", "") };
+    assert!(matches!(host.send("a", &request).await, Err(Failure::NotConnected(why)) if !why.contains("hidden")));
+}
+
+#[tokio::test]
+async fn connections_stay_open_only_to_so_many_servers() {
+    let (server, host) = (Server::start().await, Host { allows_loopback: true, ..Host::default() });
+    for number in (0..KEPT_SERVERS_MAX).chain([KEPT_SERVERS_MAX; 10]) {
+        host.send("a", &server.get(&format!("s{number}.localhost"), "/")).await.unwrap();
+    }
+    assert_eq!(server.connections.load(SeqCst), KEPT_SERVERS_MAX + 10);
+}
+
+#[tokio::test]
+async fn a_secret_reaches_only_its_destinations_and_does_not_come_back() {
+    let (bound, other) = (Server::start().await, Server::start().await);
+    let mut host = Host { allows_loopback: true, keys: Keys::parse(&"1f".repeat(32)).unwrap(), ..Host::default() };
+    let (kind, destinations) = (RuleKind::Secret.into(), vec![format!("http://127.0.0.1:{}", bound.port)]);
+    let secret = Rule { kind, machines: "a/*".into(), name: "pay".into(), destinations, ..Rule::default() };
+    host.rules.extend(host.keys.encrypt(secret, VALUE));
+    let request = |server: &Server| {
+        let secret = Header { name: "Authorization".into(), value: "Bearer ".into(), secret: Some("pay".into()) };
+        let compressed = Header { name: "Accept-Encoding".into(), value: "gzip".into(), secret: None };
+        Request { headers: vec![secret, compressed], ..server.get("127.0.0.1", "/") }
+    };
+    let echo = String::from_utf8(host.send("a/1", &request(&bound)).await.unwrap().body.into()).unwrap();
+    assert!(bound.heads.lock()[0].contains(&format!("authorization: Bearer {VALUE}\r\n")));
+    assert!(echo.contains("Bearer [secret]\r\n") && !echo.contains(VALUE) && !echo.contains("gzip"), "{echo}");
+    assert!(host.refusal("a/1", &request(&other)).await.contains("is not bound to"));
+    assert!(host.refusal("b", &request(&bound)).await.contains("has no secret"));
+    host.keys = Keys::default();
+    assert!(matches!(host.send("a/1", &request(&bound)).await, Err(Failure::NotNow(why)) if why.contains("key_file")));
+    assert_eq!((bound.requests(), other.requests()), (1, 0));
+}

@@ -1,0 +1,219 @@
+//! The keys of secrets, and their encryption. Owns the file `secrets.key_file`, which is read again while the host runs.
+//!
+//! The file has one key on each line, as 64 hexadecimal digits. Empty lines and those that begin with `#` are ignored. The first key
+//! encrypts, and all decrypt. A key's id is the first 8 hexadecimal digits of its SHA-256.
+//!
+//! An encrypted secret is a random nonce of 12 bytes, the value in ChaCha20-Poly1305 (RFC 8439), and the tag of 16 bytes. The
+//! associated data is the encoded record with only its machines, name and destinations, so none of them can be changed without
+//! the key.
+
+use std::{
+    path::{Path, PathBuf},
+    sync::Arc,
+};
+
+use anyhow::{Context as _, ensure};
+use arc_swap::ArcSwap;
+use prost::Message as _;
+use ring::{
+    aead::{Aad, CHACHA20_POLY1305, LessSafeKey, NONCE_LEN, Nonce, UnboundKey},
+    rand::{SecureRandom as _, SystemRandom},
+};
+use telegraft_config::settings::Settings;
+use telegraft_directory::Rules;
+use telegraft_ports::{Digest, input};
+use telegraft_proto::internal::{Rule, RuleKind};
+use telegraft_server_base::process::watched::{Unusable, watch};
+use tokio::task::spawn_blocking;
+
+/// Number of hexadecimal digits of a key, and of its id.
+const KEY_DIGITS: usize = 64;
+const ID_DIGITS: usize = 8;
+
+/// The keys of a file, with their ids.
+#[derive(Default)]
+pub struct Keys(Vec<(String, LessSafeKey)>);
+
+impl Keys {
+    /// Parses a file's text. No error quotes it.
+    pub(super) fn parse(text: &str) -> anyhow::Result<Self> {
+        let lines =
+            (1..).zip(text.lines().map(str::trim)).filter(|(_, line)| !line.is_empty() && !line.starts_with('#'));
+        let keys = lines.map(|(number, line): (usize, _)| {
+            key(line).with_context(|| {
+                format!(
+                    "line {number} is not a key of {KEY_DIGITS} hexadecimal digits: `openssl rand -hex 32` prints one"
+                )
+            })
+        });
+        let keys = keys.collect::<anyhow::Result<Vec<_>>>()?;
+        ensure!(!keys.is_empty(), "it has no key: `openssl rand -hex 32` prints one");
+        Ok(Self(keys))
+    }
+
+    /// The id of the key that encrypts.
+    pub fn first_id(&self) -> Option<&str> {
+        self.0.first().map(|(id, _)| id.as_str())
+    }
+
+    /// Whether one of the keys has this id.
+    pub fn has(&self, key_id: &str) -> bool {
+        self.0.iter().any(|(id, _)| id == key_id)
+    }
+
+    /// Gives the record of a secret its value. `None` without a key, or if the system has no random numbers.
+    pub fn encrypt(&self, secret: Rule, value: &str) -> Option<Rule> {
+        let ((id, key), mut nonce, mut bytes) = (self.0.first()?, [0; NONCE_LEN], value.as_bytes().to_vec());
+        SystemRandom::new().fill(&mut nonce).ok()?;
+        key.seal_in_place_append_tag(Nonce::assume_unique_for_key(nonce), binding(&secret), &mut bytes).ok()?;
+        Some(Rule { key_id: id.clone(), encrypted: [&nonce[..], &bytes].concat().into(), ..secret })
+    }
+
+    /// The value of a secret. `None` without its key, or if its record was changed.
+    pub fn decrypt(&self, secret: &Rule) -> Option<String> {
+        let (nonce, bytes) = secret.encrypted.split_first_chunk()?;
+        self.0.iter().filter(|(id, _)| *id == secret.key_id).find_map(|(_, key)| {
+            let mut bytes = bytes.to_vec();
+            let value = key.open_in_place(Nonce::assume_unique_for_key(*nonce), binding(secret), &mut bytes).ok()?;
+            String::from_utf8(value.to_vec()).ok()
+        })
+    }
+
+    /// Describes the secrets whose keys are missing, if there are any.
+    pub fn lacking(&self, rules: &Rules) -> Option<String> {
+        let mut lacking = rules.list(RuleKind::Secret).filter(|secret| !self.has(&secret.key_id));
+        let first = lacks_key(lacking.next()?);
+        Some(format!("calls with {} of the cluster's secrets wait while this host leads: {first}", 1 + lacking.count()))
+    }
+}
+
+/// Says that this host cannot decrypt a secret, and what helps.
+pub fn lacks_key(Rule { name, machines, key_id, .. }: &Rule) -> String {
+    format!(
+        "this host lacks the key {key_id} of the secret {name} of {machines}. Give all hosts the same `secrets.key_file`; if the \
+         key is lost, set the secret again"
+    )
+}
+
+fn key(line: &str) -> Option<(String, LessSafeKey)> {
+    let digits = line.chars().map(|digit| u8::try_from(digit.to_digit(16)?).ok()).collect::<Option<Vec<u8>>>()?;
+    let digits: [u8; KEY_DIGITS] = digits.try_into().ok()?;
+    let bytes: Vec<u8> = digits.as_chunks().0.iter().map(|[high, low]| (high << 4) | low).collect();
+    let id = Digest::of(&bytes).to_string().chars().take(ID_DIGITS).collect();
+    Some((id, LessSafeKey::new(UnboundKey::new(&CHACHA20_POLY1305, &bytes).ok()?)))
+}
+
+fn binding(secret: &Rule) -> Aad<Vec<u8>> {
+    let Rule { machines, name, destinations, .. } = secret.clone();
+    Aad::from(Rule { machines, name, destinations, ..Rule::default() }.encode_to_vec())
+}
+
+/// The file with the keys.
+pub struct KeyFile {
+    /// Empty if the host has none.
+    path: PathBuf,
+    data_dir: PathBuf,
+    keys: ArcSwap<Keys>,
+    unusable: Unusable,
+}
+
+impl KeyFile {
+    /// The file that the settings name. It has no keys until it is [read](Self::reload).
+    pub fn of(settings: &Settings) -> Arc<Self> {
+        let (path, data_dir) = (settings.secrets.key_file.clone(), settings.data_dir.clone());
+        Arc::new(Self { path, data_dir, keys: ArcSwap::default(), unusable: Unusable::default() })
+    }
+
+    /// The keys that the file had when it was last valid.
+    pub fn current(&self) -> Arc<Keys> {
+        self.keys.load_full()
+    }
+
+    /// Reads the file, if there is one.
+    ///
+    /// # Errors
+    ///
+    /// If it cannot be read, is not valid, or is in the data folder.
+    pub async fn reload(self: &Arc<Self>) -> anyhow::Result<()> {
+        if self.path.as_os_str().is_empty() {
+            return Ok(());
+        }
+        let file = self.clone();
+        spawn_blocking(move || file.read()).await?
+    }
+
+    /// Reads the file again and again. Ends at once if there is none.
+    pub async fn follow(self: Arc<Self>) {
+        let reload = |file: &Self| {
+            if let Some(error) = file.unusable.note(file.read()) {
+                tracing::error!(error, "the earlier keys of secrets stay in use");
+            }
+        };
+        if !self.path.as_os_str().is_empty() {
+            watch(self, reload).await;
+        }
+    }
+
+    fn read(&self) -> anyhow::Result<()> {
+        let keys = read(&self.path, &self.data_dir);
+        self.keys
+            .store(Arc::new(keys.with_context(|| format!("cannot use {} (secrets.key_file)", self.path.display()))?));
+        Ok(())
+    }
+}
+
+fn read(path: &Path, data_dir: &Path) -> anyhow::Result<Keys> {
+    let path = path.canonicalize()?;
+    ensure!(
+        !data_dir.canonicalize().is_ok_and(|data_dir| path.starts_with(data_dir)),
+        "it is in the data folder, so a copy of that folder would reveal the secrets: move it elsewhere"
+    );
+    Keys::parse(&input::text(&path)?)
+}
+
+#[cfg(test)]
+mod tests {
+    use telegraft_ports::chain;
+
+    use super::*;
+
+    #[test]
+    fn a_secret_needs_its_key_and_its_unchanged_record() {
+        let [old, new] = ["0a", "B1"].map(|byte| byte.repeat(32));
+        let keys = |text: &str| Keys::parse(text).unwrap();
+        let secret = Rule {
+            machines: "a/*".into(),
+            name: "pay".into(),
+            destinations: vec!["https://a".into()],
+            ..Rule::default()
+        };
+        let encrypted = keys(&old).encrypt(secret.clone(), "the value").unwrap();
+        assert_ne!(encrypted, keys(&old).encrypt(secret, "the value").unwrap());
+        assert_eq!(keys(&format!("# new\r\n{new}\r\n\r\n {old}")).decrypt(&encrypted).as_deref(), Some("the value"));
+        assert_eq!(keys(&new).decrypt(&encrypted), None);
+        for changed in [
+            Rule { machines: "*".into(), ..encrypted.clone() },
+            Rule { name: "other".into(), ..encrypted.clone() },
+            Rule { destinations: vec!["https://b".into()], ..encrypted.clone() },
+            Rule { encrypted: encrypted.encrypted.slice(..5), ..encrypted.clone() },
+        ] {
+            assert_eq!(keys(&old).decrypt(&changed), None);
+        }
+    }
+
+    #[test]
+    fn a_bad_file_is_refused_without_its_text() {
+        let folder = tempfile::tempdir().unwrap();
+        let (file, elsewhere) = (folder.path().join("key"), folder.path().join("data"));
+        let error = |text: &str, data_dir: &Path| {
+            std::fs::write(&file, text).unwrap();
+            read(&file, data_dir).err().map(|error| chain(&*error)).unwrap_or_default()
+        };
+        let key = "7c".repeat(32);
+        assert_eq!(error(&format!("\u{feff}{key}\n"), &elsewhere), "");
+        assert!(error(&key, folder.path()).contains("in the data folder"));
+        assert!(error("# none", &elsewhere).contains("no key"));
+        let short = error(&format!("{key}\n{}", &key[2..]), &elsewhere);
+        assert!(short.contains("line 2") && !short.contains("7c7c"), "{short}");
+    }
+}

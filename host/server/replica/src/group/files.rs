@@ -1,0 +1,141 @@
+//! Whether the files of one machine are open, who asks for a change of that, and when they were last used.
+
+use std::{
+    sync::atomic::{AtomicBool, Ordering::Relaxed},
+    time::{Duration, Instant},
+};
+
+use parking_lot::Mutex;
+use tokio::sync::{Notify, oneshot};
+
+/// What a machine is asked to do with its files.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Asked {
+    /// Reads need them.
+    Open,
+    /// Another machine needs the room.
+    Close,
+    /// The log is to be compacted, so what was applied must survive a power loss.
+    Save,
+    /// They are to be replaced, and must stay closed meanwhile.
+    Pause,
+}
+
+/// Until this is dropped, the machine's files are closed, and it applies no entries.
+#[derive(Debug)]
+pub struct Paused {
+    _ends: oneshot::Sender<()>,
+}
+
+/// The files of one machine, as the rest of the host sees them.
+#[derive(Debug, Default)]
+pub struct Files {
+    open: AtomicBool,
+    /// Whether the machine was asked to close them, and has not done so yet.
+    closing: AtomicBool,
+    /// Whether the machine was asked to make its state durable, and has not begun to.
+    saving: AtomicBool,
+    /// Who waits for the machine to pause.
+    pausing: Mutex<Option<oneshot::Sender<Paused>>>,
+    /// Whether the machine is applying entries.
+    busy: AtomicBool,
+    asked: Notify,
+    /// Time of the newest write or read.
+    used: Mutex<Option<Instant>>,
+}
+
+impl Files {
+    /// Whether they are open.
+    pub fn are_open(&self) -> bool {
+        self.open.load(Relaxed)
+    }
+
+    /// Records that the machine may open them.
+    pub(crate) fn opened(&self) {
+        self.open.store(true, Relaxed);
+        self.closing.store(false, Relaxed);
+        self.used();
+    }
+
+    /// Records that they are closed.
+    pub(crate) fn closed(&self) {
+        self.open.store(false, Relaxed);
+        self.closing.store(false, Relaxed);
+    }
+
+    /// Records whether the machine is applying entries now.
+    pub(crate) fn set_busy(&self, busy: bool) {
+        self.busy.store(busy, Relaxed);
+        self.used();
+    }
+
+    /// Records a write or read. A read of a machine whose files are closed opens them for the next one.
+    pub(crate) fn used(&self) {
+        *self.used.lock() = Some(Instant::now());
+        if !self.are_open() {
+            self.asked.notify_one();
+        }
+    }
+
+    /// The time since the newest write or read; zero while the machine is applying entries.
+    pub(crate) fn idle_for(&self) -> Duration {
+        if self.busy.load(Relaxed) {
+            return Duration::ZERO;
+        }
+        self.used.lock().map_or(Duration::MAX, |used| used.elapsed())
+    }
+
+    /// Asks the machine to close its files.
+    pub(crate) fn ask_to_close(&self) {
+        if !self.closing.swap(true, Relaxed) {
+            self.asked.notify_one();
+        }
+    }
+
+    /// Asks the machine to make its state durable.
+    pub fn ask_to_save(&self) {
+        if !self.saving.swap(true, Relaxed) {
+            self.asked.notify_one();
+        }
+    }
+
+    /// Asks the machine to pause, and waits until it does. One whose task has ended never does. `None` if somebody else has
+    /// asked since.
+    pub async fn pause(&self) -> Option<Paused> {
+        let (tell, told) = oneshot::channel();
+        *self.pausing.lock() = Some(tell);
+        self.asked.notify_one();
+        told.await.ok()
+    }
+
+    /// Reports that the machine has paused, and waits until it may continue.
+    pub(crate) async fn stay_paused(&self) {
+        let (_ends, ended) = oneshot::channel();
+        let paused = Paused { _ends };
+        match self.pausing.lock().take() {
+            Some(tell) => drop(tell.send(paused)),
+            None => drop(paused),
+        }
+        let _ = ended.await;
+    }
+
+    /// Whether the machine was asked to close its files, and has not done so yet.
+    pub(crate) fn are_closing(&self) -> bool {
+        self.closing.load(Relaxed)
+    }
+
+    /// Waits until the machine is asked for something.
+    pub(crate) async fn asked(&self) -> Asked {
+        self.asked.notified().await;
+        if self.saving.swap(false, Relaxed) {
+            // It may have been asked for something else at the same time.
+            self.asked.notify_one();
+            return Asked::Save;
+        }
+        if self.pausing.lock().is_some() {
+            self.asked.notify_one();
+            return Asked::Pause;
+        }
+        if self.are_closing() { Asked::Close } else { Asked::Open }
+    }
+}

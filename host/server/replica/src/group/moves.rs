@@ -1,0 +1,186 @@
+//! The replicas that move to other hosts from the groups that this host leads. Owns how many move at a time, and how fast. A move is
+//! *urgent* if its machine lacks a replica, or replaces one on a host that is down. The others share one rate (`machine.move_rate_max`),
+//! for entries and for snapshots.
+
+use std::time::{Duration, Instant};
+
+use parking_lot::Mutex;
+use tokio::sync::{Notify, Semaphore, SemaphorePermit};
+
+/// Maximum number of urgent moves at a time, and of the others.
+const MOVES_MAX: usize = 8;
+/// Time between the beginnings of two moves that are not urgent. Even an empty replica takes time to start.
+const MOVE_PAUSE: Duration = Duration::from_millis(100);
+/// The time for which unused bytes are saved. Longer than the interval of heartbeats, at which a group asks again.
+const SAVED_MAX: Duration = Duration::from_millis(100);
+
+/// Time without a sent byte after which the moves count as stalled.
+const STALLED_AFTER: Duration = Duration::from_secs(10);
+
+/// The moves of a host.
+pub struct Moves {
+    urgent: Semaphore,
+    paced: Semaphore,
+    /// Held by the move that begins next.
+    turn: tokio::sync::Mutex<()>,
+    pace: Pace,
+}
+
+impl Moves {
+    /// Allows `rate` bytes a second for the moves that are not urgent.
+    pub fn new(rate: u64) -> Self {
+        let [urgent, paced] = [MOVES_MAX; 2].map(Semaphore::new);
+        Self { urgent, paced, turn: tokio::sync::Mutex::default(), pace: Pace::new(rate) }
+    }
+
+    /// Waits until an urgent move may begin. It counts until the result is dropped.
+    pub async fn begin_urgent(&self) -> Option<SemaphorePermit<'_>> {
+        self.urgent.acquire().await.ok()
+    }
+
+    /// The same for a move that is not urgent.
+    pub async fn begin_paced(&self) -> Option<SemaphorePermit<'_>> {
+        let permit = self.paced.acquire().await.ok();
+        let _turn = self.turn.lock().await;
+        tokio::time::sleep(MOVE_PAUSE).await;
+        permit
+    }
+
+    /// Whether moves that are not urgent have lately sent data. More of them would then only share the same rate.
+    pub fn are_sending(&self, now: Instant) -> bool {
+        now.saturating_duration_since(*self.pace.used_until.lock()) < STALLED_AFTER
+    }
+
+    /// The rate of the moves that are not urgent. There is none during urgent ones: their receivers take only a few snapshots at a
+    /// time, so they may be waiting for the others.
+    pub fn pace(&self) -> Option<&Pace> {
+        (self.urgent.available_permits() == MOVES_MAX).then_some(&self.pace)
+    }
+}
+
+/// How a new voter gets its data in a move that is not urgent.
+#[derive(Clone, Copy)]
+pub struct Paced {
+    /// Whether the data begins with a snapshot, even if the log has all entries.
+    pub by_snapshot: bool,
+    /// Whether it gets nothing for now, because a voter is down and the group could lose no other.
+    pub is_paused: bool,
+}
+
+/// The state of a change of one group's members. Only `members` writes it.
+#[derive(Default)]
+pub struct MemberChange {
+    /// Notified when the group's record in the directory changes.
+    pub(crate) record_changed: Notify,
+    pub(crate) paced: Mutex<Option<Paced>>,
+}
+
+impl MemberChange {
+    /// On the leader: how a new voter gets its data, if that is sent at the host's limited rate.
+    pub fn paced(&self) -> Option<Paced> {
+        *self.paced.lock()
+    }
+}
+
+/// A limit of bytes a second.
+pub struct Pace {
+    rate: f64,
+    /// The time until which the bytes are used up.
+    used_until: Mutex<Instant>,
+}
+
+impl Pace {
+    fn new(rate: u64) -> Self {
+        Self { rate: rate.max(1) as f64, used_until: Mutex::new(Instant::now()) }
+    }
+
+    /// The bytes that may be sent at this time.
+    fn available(&self, now: Instant) -> u64 {
+        (now.saturating_duration_since(*self.used_until.lock()).min(SAVED_MAX).as_secs_f64() * self.rate) as u64
+    }
+
+    /// Waits until some bytes are available, and counts so many as sent. It looks as often as a group that sends entries, so that
+    /// neither takes all.
+    pub async fn take(&self, bytes: u64) {
+        while self.available(Instant::now()) == 0 {
+            tokio::time::sleep(SAVED_MAX / 2).await;
+        }
+        self.spend(bytes, Instant::now());
+    }
+
+    /// Counts bytes that were sent, even if they were not available.
+    fn spend(&self, bytes: u64, now: Instant) {
+        let mut until = self.used_until.lock();
+        let begin = now.checked_sub(SAVED_MAX).map_or(*until, |oldest| oldest.max(*until));
+        *until = begin + Duration::from_secs_f64(bytes as f64 / self.rate);
+    }
+}
+
+/// One group's use of a [`Pace`]. What its machine applies during a move is added, so that the move ends however busy it is.
+#[derive(Default)]
+pub struct Share {
+    /// The part of the machine's applied bytes that has been used; `None` before the first use.
+    used: Option<u64>,
+}
+
+impl Share {
+    /// The bytes that the group may send now, if its machine has applied so many.
+    pub fn available(&mut self, pace: &Pace, applied_bytes: u64, now: Instant) -> u64 {
+        pace.available(now) + applied_bytes.saturating_sub(*self.used.get_or_insert(applied_bytes))
+    }
+
+    /// Counts bytes that the group has sent.
+    pub fn spend(&mut self, pace: &Pace, applied_bytes: u64, bytes: u64, now: Instant) {
+        let used = self.used.get_or_insert(applied_bytes);
+        let own = bytes.min(applied_bytes.saturating_sub(*used));
+        *used += own;
+        if bytes > own {
+            pace.spend(bytes - own, now);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn moves_are_sending_only_while_they_use_the_rate() {
+        let (moves, mut share) = (Moves::new(1_000), Share::default());
+        let now = Instant::now() + STALLED_AFTER;
+        share.spend(&moves.pace, 0, 0, now);
+        assert!(!moves.are_sending(now), "a turn that sends nothing");
+        share.spend(&moves.pace, 0, 500, now);
+        assert!(moves.are_sending(now + STALLED_AFTER / 2) && !moves.are_sending(now + STALLED_AFTER * 2));
+    }
+
+    #[tokio::test]
+    async fn an_urgent_move_waits_for_no_other_and_ends_the_limit() {
+        let moves = Moves::new(1);
+        let _paced = moves.paced.acquire_many(MOVES_MAX as u32).await;
+        let urgent = tokio::time::timeout(Duration::from_secs(10), moves.begin_urgent()).await.unwrap();
+        assert!(moves.pace().is_none());
+        drop(urgent);
+        assert!(moves.pace().is_some());
+    }
+
+    #[test]
+    fn little_is_saved_and_a_debt_is_paid_first() {
+        let pace = Pace::new(10_000);
+        let now = Instant::now() + Duration::from_secs(60);
+        assert_eq!(pace.available(now), 1_000);
+        pace.spend(11_000, now);
+        assert_eq!(pace.available(now + Duration::from_secs(1)), 0);
+        assert_eq!(pace.available(now + Duration::from_millis(1_050)), 500);
+    }
+
+    #[test]
+    fn a_busy_machine_may_also_send_what_it_has_applied_since_the_move_began() {
+        let (pace, mut share) = (Pace::new(10_000), Share::default());
+        let now = Instant::now() + Duration::from_secs(60);
+        assert_eq!(share.available(&pace, 70_000, now), 1_000);
+        assert_eq!(share.available(&pace, 75_000, now), 6_000);
+        share.spend(&pace, 75_000, 5_500, now);
+        assert_eq!((share.available(&pace, 75_000, now), pace.available(now)), (500, 500));
+    }
+}

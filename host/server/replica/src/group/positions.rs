@@ -1,0 +1,104 @@
+//! The log positions and the counters of one group. The whole host reads them, and this crate sets them. Others
+//! change them only through the methods of `Positions`.
+
+use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
+
+use telegraft_raft::Index;
+
+/// A position or a counter. It does not order other accesses to memory.
+#[derive(Debug, Default)]
+pub struct Figure(AtomicU64);
+
+impl Figure {
+    /// The current value.
+    pub fn get(&self) -> u64 {
+        self.0.load(Relaxed)
+    }
+
+    pub(crate) fn set(&self, value: u64) {
+        self.0.store(value, Relaxed);
+    }
+
+    pub(crate) fn add(&self, count: u64) {
+        self.0.fetch_add(count, Relaxed);
+    }
+
+    pub(crate) fn raise_to(&self, value: u64) {
+        self.0.fetch_max(value, Relaxed);
+    }
+
+    pub(super) fn begin_one(&self) -> UnderWay<'_> {
+        self.add(1);
+        UnderWay(self)
+    }
+}
+
+/// Counts a call until it is dropped.
+pub struct UnderWay<'a>(&'a Figure);
+
+impl Drop for UnderWay<'_> {
+    fn drop(&mut self) {
+        self.0.0.fetch_sub(1, Relaxed);
+    }
+}
+
+/// The log positions and the counters of one group.
+#[derive(Debug, Default)]
+pub struct Positions {
+    /// Index of the oldest entry in the log.
+    pub first: Figure,
+    /// Index of the newest entry in the log.
+    pub last: Figure,
+    /// Index of the newest committed entry.
+    pub commit: Figure,
+    /// Index up to which the machine's state is known to survive a power loss.
+    pub durable: Figure,
+    /// Number of writes that wait for their answers.
+    pub pending: Figure,
+    /// Number of linearizable reads that wait for confirmation.
+    pub pending_reads: Figure,
+    /// Number of reads that are running on threads.
+    pub reads_running: Figure,
+    /// Number of reads that were canceled since the start.
+    pub reads_canceled: Figure,
+    /// Number of reads that failed on this host since the start.
+    pub reads_failed: Figure,
+    /// Number of writes that other hosts forwarded here and that are not answered yet.
+    forwarded: Figure,
+    /// Number of entries applied since the start.
+    pub entries_applied: Figure,
+    /// Size of the entries applied since the start, in bytes.
+    pub applied_bytes: Figure,
+    /// Number of batches in which the machine applied them.
+    pub apply_batches: Figure,
+    /// Time that applying them took, in microseconds.
+    pub apply_us: Figure,
+    /// Number of reads that have run since the start.
+    pub reads: Figure,
+    /// Number of synced writes of the log since the start.
+    pub log_writes: Figure,
+    /// Number of changes of the term that this host has seen.
+    pub term_changes: Figure,
+    /// Index of the newest applied entry other than checkpoints and the answers to them; 0 if there was none since the
+    /// start.
+    pub work: Figure,
+    /// Index of the newest applied checkpoint; 0 if there was none since the start.
+    pub checkpoint: Figure,
+}
+
+impl Positions {
+    /// Counts a write that another host has forwarded, so that a host that is stopping can wait for its answer.
+    pub fn begin_forwarded(&self) -> UnderWay<'_> {
+        self.forwarded.begin_one()
+    }
+
+    /// Whether a write of a client or of another host is not answered yet.
+    pub fn has_unanswered_writes(&self) -> bool {
+        self.forwarded.get() > 0 || self.pending.get() > 0
+    }
+
+    /// Records that the log's entries up to `through` are removed. An idle node would not notice.
+    pub fn compacted(&self, through: Index) {
+        self.first.raise_to(through + 1);
+    }
+}

@@ -1,0 +1,107 @@
+//! Chooses the next leader. The current leader does so from what it knows about the other voters.
+
+use std::cmp::Reverse;
+
+use telegraft_raft::{Configuration, Index, NodeId, Raft, Role, Storage};
+use telegraft_server_member::{host::state::HostState, peers::liveness::Verdict};
+
+/// Why leadership cannot be transferred as requested.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Unfit {
+    /// This host does not lead.
+    NotLeader,
+    /// The group has no member with this id.
+    Unknown(NodeId),
+    /// The host is a learner, which has no vote.
+    Learner(NodeId),
+    /// The host is suspect or down.
+    Silent(NodeId),
+    /// All other voters are suspect or down.
+    Alone,
+}
+
+/// The leader's knowledge of another voter.
+struct Voter {
+    id: NodeId,
+    match_index: Index,
+    verdict: Verdict,
+    /// Whether the voter has this host's engine. One with another engine may be unable to serve the machine.
+    same_engine: bool,
+}
+
+/// Chooses the next leader: `to`, or the voter with the most complete log among those with this host's engine.
+/// Must run on the current leader.
+pub fn choose<S: Storage>(host: &HostState, raft: &Raft<S>, to: Option<NodeId>) -> Result<NodeId, Unfit> {
+    if raft.role() != Role::Leader {
+        return Err(Unfit::NotLeader);
+    }
+    let status = raft.status();
+    let voters = status.progress.iter().filter(|(id, progress)| **id != raft.id() && !progress.is_learner);
+    let voters: Vec<Voter> = voters
+        .map(|(id, progress)| {
+            let same_engine = host.peer(*id).is_some_and(|peer| peer.has_same_engine());
+            Voter { id: *id, match_index: progress.match_index, verdict: host.verdict(*id), same_engine }
+        })
+        .collect();
+    choose_among(raft.id(), raft.configuration(), &voters, to)
+}
+
+fn choose_among(
+    me: NodeId,
+    configuration: &Configuration,
+    voters: &[Voter],
+    to: Option<NodeId>,
+) -> Result<NodeId, Unfit> {
+    let fit = voters.iter().filter(|voter| voter.verdict < Verdict::Suspect);
+    match to {
+        Some(to) if !configuration.members().contains(&to) => Err(Unfit::Unknown(to)),
+        Some(to) if !configuration.is_voter(to) => Err(Unfit::Learner(to)),
+        Some(to) if to == me || fit.clone().any(|voter| voter.id == to) => Ok(to),
+        Some(to) => Err(Unfit::Silent(to)),
+        None => {
+            // If several are equally complete, one that is up wins, and then the lowest id.
+            let best =
+                fit.min_by_key(|voter| (!voter.same_engine, Reverse(voter.match_index), voter.verdict, voter.id));
+            best.map(|voter| voter.id).ok_or(Unfit::Alone)
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::{Verdict::*, *};
+
+    fn voter(id: NodeId, match_index: Index, verdict: Verdict) -> Voter {
+        Voter { id, match_index, verdict, same_engine: true }
+    }
+
+    fn chosen(voters: &[Voter], to: Option<NodeId>) -> Result<NodeId, Unfit> {
+        let mut configuration = Configuration { voters: [1].into(), learners: [9].into(), ..Configuration::default() };
+        configuration.voters.extend(voters.iter().map(|voter| voter.id));
+        choose_among(1, &configuration, voters, to)
+    }
+
+    #[test]
+    fn without_a_name_the_most_complete_log_that_is_heard_from_is_chosen() {
+        assert_eq!(chosen(&[voter(2, 5, Up), voter(3, 7, Up)], None), Ok(3));
+        assert_eq!(chosen(&[voter(2, 7, Up), voter(3, 7, Up)], None), Ok(2));
+        assert_eq!(chosen(&[voter(2, 5, Up), voter(3, 7, Suspect)], None), Ok(2));
+        assert_eq!(chosen(&[voter(2, 5, Up), voter(3, 7, Late)], None), Ok(3));
+        assert_eq!(chosen(&[voter(2, 7, Late), voter(3, 7, Up)], None), Ok(3));
+        assert_eq!(chosen(&[voter(2, 5, Late), voter(3, 7, Down)], None), Ok(2));
+        let upgraded = Voter { same_engine: false, ..voter(2, 9, Up) };
+        assert_eq!(chosen(&[upgraded, voter(3, 7, Up)], None), Ok(3));
+        assert_eq!(chosen(&[voter(2, 5, Suspect)], None), Err(Unfit::Alone));
+        assert_eq!(chosen(&[], None), Err(Unfit::Alone));
+    }
+
+    #[test]
+    fn a_named_host_must_be_a_voter_that_is_heard_from() {
+        let voters = [voter(2, 5, Up), voter(3, 7, Suspect)];
+        assert_eq!(chosen(&voters, Some(2)), Ok(2));
+        assert_eq!(chosen(&voters, Some(1)), Ok(1), "the leader itself");
+        assert_eq!(chosen(&voters, Some(3)), Err(Unfit::Silent(3)));
+        assert_eq!(chosen(&voters, Some(9)), Err(Unfit::Learner(9)));
+        assert_eq!(chosen(&voters, Some(4)), Err(Unfit::Unknown(4)));
+    }
+}

@@ -1,0 +1,77 @@
+//! Which applied entries reads can see. The machine applies ahead: it answers writes before it commits their transaction,
+//! and commits many writes at once. A read that would miss an applied entry is offered to the machine's task, which answers it
+//! if it is short. Any other such read has the machine commit first.
+
+use std::{
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering::SeqCst},
+    },
+    time::Instant,
+};
+
+use telegraft_ports::ReadsNeed;
+use telegraft_raft::Index;
+use tokio::sync::{Notify, watch};
+
+/// The entries that the machine has applied, and the reads that wait to see them.
+#[derive(Default)]
+pub struct Ahead {
+    applied: watch::Sender<Index>,
+    /// Whether there was a read since the last batch. Then the next read is likely to need the next batch.
+    was_read: AtomicBool,
+    /// Each read that waits for a commit holds a clone.
+    waiting: Arc<()>,
+    wanted: Notify,
+    offered: Notify,
+}
+
+impl Ahead {
+    /// Records the newest applied entry. Returns whether reads need to see it.
+    pub(crate) fn applied(&self, index: Index) -> bool {
+        self.applied.send_replace(index);
+        self.was_read.swap(false, SeqCst) || Arc::strong_count(&self.waiting) > 1
+    }
+
+    /// Index of the newest applied entry; 0 if there was none since the start.
+    pub fn index(&self) -> Index {
+        *self.applied.borrow()
+    }
+
+    /// Waits until the entry at `index` is applied, and asks for no commit.
+    pub async fn until_applied(&self, index: Index) {
+        let _ = self.applied.subscribe().wait_for(|applied| *applied >= index).await;
+    }
+
+    /// Wakes the machine's task for reads.
+    pub fn ask(&self, need: ReadsNeed) {
+        match need {
+            ReadsNeed::Nothing => {}
+            ReadsNeed::Turn => self.offered.notify_one(),
+            ReadsNeed::Commit => self.wanted.notify_one(),
+        }
+    }
+
+    /// Waits until short reads ask for a turn.
+    pub async fn offered(&self) {
+        self.offered.notified().await;
+    }
+
+    /// Waits until a read asks for the entries that are not visible.
+    pub async fn wanted(&self) {
+        self.wanted.notified().await;
+    }
+
+    /// Waits until reads see the entry at `index`. Returns whether they do at the deadline.
+    /// `visible` is the newest visible entry.
+    pub async fn until_visible(&self, index: Index, visible: &watch::Sender<Index>, deadline: Instant) -> bool {
+        self.was_read.store(true, SeqCst);
+        if *visible.borrow() >= index {
+            return true;
+        }
+        let _waiting = self.waiting.clone();
+        self.wanted.notify_one();
+        let mut visible = visible.subscribe();
+        tokio::time::timeout_at(deadline.into(), visible.wait_for(|seen| *seen >= index)).await.is_ok()
+    }
+}

@@ -1,0 +1,214 @@
+//! Compares the replicas while they run. The leader proposes a checkpoint from time to time. Each host's machine
+//! answers it, through the log, with the digest of its effects up to that entry. All machines then learn at the same
+//! index which digest has a majority, and one whose digest differs halts (see [`Machine::halted`]).
+//!
+//! Owns when a checkpoint is due, and how the machine's own proposals reach the log. `tasks::apply`, `routing::writes`,
+//! `routing::reads` and `transfer` decide what a host with a halted machine still does.
+//!
+//! An idle cluster writes no checkpoints: checkpoints and the answers to them do not cause another one, unless replicas
+//! differ and no majority has settled which are right.
+//!
+//! [`Machine::halted`]: telegraft_ports::Machine::halted
+
+use std::{
+    sync::Arc,
+    time::{Duration, Instant},
+};
+
+use bytes::Bytes;
+use prost::Message as _;
+use telegraft_directory::VOTERS_LEVEL;
+use telegraft_ports::chain;
+use telegraft_proto::internal::{Checkpoint, Command, command::Body};
+use telegraft_raft::{Index, NodeId};
+use telegraft_server_base::refusal::Cause;
+use telegraft_server_member::host::state::HostState;
+use tokio::{sync::mpsc, time::MissedTickBehavior};
+use tonic::Code;
+
+use crate::{group::state::GroupState, routing::writes::Writes};
+
+/// Maximum number of the machine's proposals that wait. Further ones are dropped.
+pub const PROPOSALS_MAX: usize = 64;
+/// Number of entries after which a checkpoint is due regardless of time. Replaying that many to find a difference takes
+/// seconds.
+const ENTRIES_BETWEEN_MAX: u64 = 65_536;
+/// Maximum number of checkpoints that a host proposes in one interval because their time has come. A checkpoint with its
+/// answers costs as much as four writes that share no batch, so thousands of machines take turns.
+const PER_INTERVAL_MAX: u32 = 100;
+/// Maximum and minimum time between two checks whether a checkpoint is due.
+const LOOK_INTERVAL_MAX: Duration = Duration::from_secs(1);
+const LOOK_INTERVAL_MIN: Duration = Duration::from_millis(10);
+/// Maximum number of attempts to submit a proposal of the machine, and the pause between them.
+const ATTEMPTS: u32 = 4;
+const PAUSE: Duration = Duration::from_millis(250);
+
+/// Held by the machine whose checkpoint is next. The others wait in the order of their arrival. Cheap to clone.
+#[derive(Clone, Default)]
+pub struct Turn(Arc<tokio::sync::Mutex<()>>);
+
+/// Proposes checkpoints while this host leads. Runs as long as the group.
+pub async fn propose_checkpoints(host: Arc<HostState>, group: Arc<GroupState>, writes: Writes, turn: Turn) {
+    let interval = host.settings.machine.digest_interval;
+    if interval.is_zero() {
+        return;
+    }
+    let mut look = tokio::time::interval((interval / 4).clamp(LOOK_INTERVAL_MIN, LOOK_INTERVAL_MAX));
+    look.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    // Checkpoints of other leaders count too: what matters is when the newest one was applied.
+    let (mut newest, mut since) = (0, Instant::now());
+    let (mut applied, mut leadership) = (group.watch_applied(), group.watch_leadership());
+    loop {
+        look.tick().await;
+        applied.mark_unchanged();
+        leadership.mark_unchanged();
+        let positions = &group.positions;
+        let (work, checkpoint) = (positions.work.get(), positions.checkpoint.get());
+        if checkpoint != newest {
+            (newest, since) = (checkpoint, Instant::now());
+        }
+        let unsettled = group.status.unsettled().is_some();
+        // A single replica has nothing to compare with.
+        if work <= checkpoint && !unsettled || group.members().voters.len() < 2 || !group.leads() {
+            tokio::select! { _ = applied.changed() => {}, _ = leadership.changed() => {} }
+            continue;
+        }
+        if !is_due(work, checkpoint, since.elapsed(), interval, unsettled) || group.status.halted().is_some() {
+            continue;
+        }
+        if !unsettled {
+            Box::pin(wait_for_turn(&host, &group, &turn)).await;
+        }
+        since = Instant::now();
+        let Some(checkpoint) = checkpoint_of(group.members().voters, host.directory.current().level) else { continue };
+        let command = Command { body: Some(Body::Checkpoint(checkpoint)), ..Command::default() };
+        // If the checkpoint is not proposed, the next one replaces it.
+        if let Some(Err(refusal)) = Box::pin(writes.submit_here(command, writes.deadline(None))).await {
+            tracing::debug!(refusal = %chain(&refusal), "a checkpoint was not proposed");
+        }
+    }
+}
+
+/// The checkpoint for these voters, as a cluster at the feature level `level` understands it; `None` for a single one.
+fn checkpoint_of(ids: Vec<NodeId>, level: u32) -> Option<Checkpoint> {
+    let voters = u32::try_from(ids.len()).unwrap_or(u32::MAX);
+    (voters > 1).then(|| Checkpoint { voters, voter_ids: if level >= VOTERS_LEVEL { ids } else { Vec::new() } })
+}
+
+/// Waits until the machines before this one have proposed their checkpoints, or until it has applied so many entries that
+/// it cannot wait.
+async fn wait_for_turn(host: &HostState, group: &GroupState, turn: &Turn) {
+    let turn = async {
+        let _turn = turn.0.lock().await;
+        tokio::time::sleep(host.settings.machine.digest_interval / PER_INTERVAL_MAX).await;
+    };
+    let last = group.positions.checkpoint.get().saturating_add(ENTRIES_BETWEEN_MAX);
+    let mut applied = group.watch_applied();
+    tokio::select! {
+        () = turn => {}
+        _ = applied.wait_for(|index| *index >= last) => {}
+    }
+}
+
+/// Whether a checkpoint is due: entries with effects were applied since the newest one, and enough time has passed or
+/// enough entries were applied. If replicas differ and the difference is `unsettled`, only time counts, because a lost
+/// digest report may be all that is missing.
+fn is_due(work: Index, checkpoint: Index, since: Duration, interval: Duration, unsettled: bool) -> bool {
+    let (late, much) = (since >= interval, work.saturating_sub(checkpoint) >= ENTRIES_BETWEEN_MAX);
+    (work > checkpoint && (late || much)) || (unsettled && late)
+}
+
+/// Submits the machine's own proposals to the leader. Runs as long as the group.
+pub async fn carry_proposals(host: Arc<HostState>, writes: Writes, mut proposals: mpsc::Receiver<Bytes>) {
+    let mut waiting = Vec::new();
+    while proposals.recv_many(&mut waiting, PROPOSALS_MAX).await > 0 {
+        for command in worth_proposing(std::mem::take(&mut waiting), host.id()) {
+            Box::pin(propose(&writes, command)).await;
+        }
+    }
+}
+
+/// Selects the proposals to submit: of the answers to checkpoints only the newest (a host that catches up has one for
+/// each checkpoint that it passes), and all others. Adds the host's id, which the machine does not know.
+fn worth_proposing(proposals: Vec<Bytes>, host_id: u64) -> Vec<Command> {
+    let (mut others, mut newest): (Vec<Command>, Option<Command>) = (Vec::new(), None);
+    for data in proposals {
+        let mut command = match Command::decode(data) {
+            Ok(command) => command,
+            Err(error) => {
+                tracing::warn!(%error, "the machine asked to propose something that is not a command");
+                continue;
+            }
+        };
+        match &mut command.body {
+            Some(Body::DigestReport(report)) => {
+                report.host_id = host_id;
+                newest = Some(command);
+            }
+            _ => others.push(command),
+        }
+    }
+    others.extend(newest);
+    others
+}
+
+async fn propose(writes: &Writes, command: Command) {
+    for attempt in 1..=ATTEMPTS {
+        match writes.submit(command.clone(), writes.deadline(None)).await {
+            Ok(_) => return,
+            // No leader is known, the host is overloaded, or the outcome is unknown. The proposal may be applied twice,
+            // which is harmless.
+            Err(refusal) if may_pass(&refusal.cause) => {
+                tracing::debug!(refusal = %chain(&refusal), attempt, "a proposal of the machine's was not accepted");
+                tokio::time::sleep(PAUSE).await;
+            }
+            Err(refusal) => {
+                tracing::warn!(refusal = %chain(&refusal), "a proposal of the machine's was refused");
+                return;
+            }
+        }
+    }
+}
+
+/// Whether the same proposal may be accepted if it is submitted again later.
+fn may_pass(cause: &Cause) -> bool {
+    matches!(cause.code(), Code::Unavailable | Code::DeadlineExceeded | Code::ResourceExhausted)
+}
+
+#[cfg(test)]
+mod tests {
+    use telegraft_proto::internal::{DigestReport, EndReuse};
+
+    use super::*;
+
+    #[test]
+    fn a_checkpoint_is_due_after_work_and_time_or_after_much_work() {
+        let (short, long) = (Duration::from_secs(1), Duration::from_secs(10));
+        assert!(!is_due(0, 0, long, long, false), "nothing has happened yet");
+        assert!(!is_due(7, 9, long * 2, long, false), "nothing has happened since");
+        assert!(is_due(10, 9, long, long, false));
+        assert!(!is_due(10, 9, short, long, false));
+        assert!(is_due(9 + ENTRIES_BETWEEN_MAX, 9, short, long, false));
+        assert!(is_due(7, 9, long, long, true), "a report may be missing");
+        assert!(!is_due(7, 9, short, long, true));
+    }
+
+    #[test]
+    fn a_checkpoint_names_its_voters_only_if_all_hosts_understand_that() {
+        let named = Checkpoint { voters: 3, voter_ids: vec![1, 2, 4] };
+        assert_eq!(checkpoint_of(vec![1, 2, 4], VOTERS_LEVEL), Some(named));
+        assert_eq!(checkpoint_of(vec![1, 2, 4], VOTERS_LEVEL - 1).unwrap().encode_to_vec(), [8, 3]);
+        assert_eq!(checkpoint_of(vec![1], VOTERS_LEVEL), None);
+    }
+
+    #[test]
+    fn of_the_answers_to_checkpoints_the_newest_goes_with_the_hosts_id() {
+        let report = |index| Body::DigestReport(DigestReport { index, ..DigestReport::default() });
+        let end = Body::EndReuse(EndReuse { index: 3, ..EndReuse::default() });
+        let encoded = |body| Bytes::from(Command { body: Some(body), ..Command::default() }.encode_to_vec());
+        let asked = vec![encoded(report(5)), encoded(end.clone()), Bytes::from_static(b"\xff"), encoded(report(9))];
+        let bodies: Vec<_> = worth_proposing(asked, 2).into_iter().filter_map(|command| command.body).collect();
+        let stamped = DigestReport { index: 9, host_id: 2, ..DigestReport::default() };
+        assert_eq!(bodies, [end, Body::DigestReport(stamped)]);
+    }
+}

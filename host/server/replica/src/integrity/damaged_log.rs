@@ -1,0 +1,125 @@
+//! Damage to the entries in the log of one machine. A start reads only the last entry of each log, so such damage is found
+//! later: by the check that follows the start or a failed merge of RocksDB's tables, or when the node needs the entry.
+//!
+//! The replica is then quarantined like one whose log has forked: it has lost an entry that it had acknowledged, so it neither
+//! votes nor follows. The host's other machines continue. A file records that, so that the next start reads the whole log before
+//! the replica takes part. If it finds no damage, the error was a temporary one.
+
+use std::{
+    fs::{self, File},
+    path::{Path, PathBuf},
+    sync::Arc,
+    time::Duration,
+};
+
+use telegraft_directory::DIRECTORY_GROUP;
+use telegraft_log::KEEP_DATA;
+use telegraft_ports::chain;
+use telegraft_raft::{Index, Storage, StorageError};
+use telegraft_server_member::host::state::HostState;
+use tokio::{sync::Semaphore, task::spawn_blocking, time::sleep};
+
+use crate::group::{damage::Damage, state::GroupState};
+
+/// The name of the file that records damage, before the group's number.
+pub const RECORD: &str = "damaged-log-";
+
+/// Time from the start of a replica until its log is checked. Until then the host has more urgent work.
+const DELAY: Duration = Duration::from_secs(3);
+/// Bytes of entries that are checked at a time, and the pause after them.
+const STEP_BYTES: u64 = 256 << 10;
+const PAUSE: Duration = Duration::from_millis(5);
+
+/// One log is checked at a time.
+static TURN: Semaphore = Semaphore::const_new(1);
+
+fn record_file(data_dir: &Path, group: u64) -> PathBuf {
+    data_dir.join(format!("{RECORD}{group}"))
+}
+
+/// Describes a damaged table of the log, which concerns the whole host.
+pub fn trouble(damage: &Damage) -> Option<String> {
+    let found = damage.of_log_table()?;
+    Some(format!(
+        "a table of this host's log is damaged ({found}). Machines whose entries can be read continue, but the log no longer \
+         frees its disk space, and gets slower. While the host still runs, save the machines that have no other replica with \
+         `telegraft backup FILE --machine NAME`. Then replace the host with `telegraft host repair --replace`; \
+         docs/operating/repair/damaged-log.md has the steps"
+    ))
+}
+
+/// Quarantines a replica whose log cannot be read.
+pub async fn quarantine(host: &HostState, group: &GroupState, error: &StorageError) {
+    halt(group, error);
+    let (file, folder) = (record_file(&host.settings.data_dir, group.id), host.settings.data_dir.clone());
+    let recorded = spawn_blocking(move || File::create(file).and_then(|_| File::open(folder)?.sync_all())).await;
+    if let Err(error) = recorded.unwrap_or_else(|ended| Err(ended.into())) {
+        tracing::error!(%error, "damage to the log cannot be recorded: do not start this host again");
+    }
+}
+
+fn halt(group: &GroupState, error: &StorageError) {
+    let found = chain(error);
+    group.status.halt_forked(match group.id {
+        DIRECTORY_GROUP => format!("the directory's log is damaged on this host, and is not used any more ({found})"),
+        _ => format!(
+            "this machine's log is damaged on this host, and is not used any more ({found}). If the machine has no other \
+             replica, save its data with `telegraft backup FILE --machine NAME` first. {KEEP_DATA}"
+        ),
+    });
+}
+
+/// If damage is on record for a replica that starts, reads its whole log, and quarantines it if the damage is still there.
+pub fn check_if_recorded(host: &HostState, group: &GroupState, log: &dyn Storage) {
+    let data_dir = &host.settings.data_dir;
+    match confirm_record(data_dir, group.id, log) {
+        // If this fails, the next start reads the log again.
+        Ok(true) => drop(fs::remove_file(record_file(data_dir, group.id))),
+        Ok(false) => {}
+        Err(error) => halt(group, &error),
+    }
+}
+
+/// If damage is on record for a group, reads its whole log. Returns whether it was on record.
+///
+/// # Errors
+///
+/// Fails if the damage is still there.
+pub fn confirm_record(data_dir: &Path, group: u64, log: &dyn Storage) -> Result<bool, StorageError> {
+    let is_recorded = record_file(data_dir, group).exists();
+    let mut next = is_recorded.then_some(0);
+    while let Some(from) = next {
+        next = check_step(log, from, Index::MAX)?;
+    }
+    Ok(is_recorded)
+}
+
+/// Reads all entries that a replica has now, slowly, and quarantines it if one is damaged.
+pub async fn check_later(host: Arc<HostState>, group: Arc<GroupState>, log: Arc<dyn Storage + Send + Sync>) {
+    let (end, mut from) = (log.last_index().saturating_add(1), 0);
+    sleep(DELAY).await;
+    let _turn = TURN.acquire().await;
+    while !group.status.has_forked() {
+        let log = log.clone();
+        match spawn_blocking(move || check_step(&*log, from, end)).await {
+            Ok(Ok(Some(after))) => from = after,
+            Ok(Err(error)) => return quarantine(&host, &group, &error).await,
+            Ok(Ok(None)) | Err(_) => return,
+        }
+        sleep(PAUSE).await;
+    }
+}
+
+/// Reads some of the entries from `from` on and before `end`. Returns where to continue; `None` if all are read.
+fn check_step(log: &dyn Storage, from: Index, end: Index) -> Result<Option<Index>, StorageError> {
+    let (from, end) = (from.max(log.first_index()), end.min(log.last_index().saturating_add(1)));
+    if from >= end {
+        return Ok(None);
+    }
+    match log.entries(from, end, STEP_BYTES) {
+        Ok(entries) => Ok(entries.last().map(|last| last.index + 1).filter(|next| *next < end)),
+        Err(error @ StorageError::Other(_)) => Err(error),
+        // The log was compacted or truncated just now.
+        Err(_) => Ok(Some(from)),
+    }
+}

@@ -1,0 +1,240 @@
+//! This host's replica of one Raft group, which belongs to the directory or to a module's machine. Owns the group's state, its
+//! tasks, and the threads that all groups share. Knows nothing of what runs on top of it. This file starts and stops a replica.
+//!
+//! | module | owns |
+//! |---|---|
+//! | `group` | what the rest of the host sees of a group, and the queues into its node |
+//! | `start`, `given_up` | how a node is prepared; the promises of replicas that have left this host |
+//! | `tasks`, `ticks` | a node's turns, the log thread and the machine's task; their clock |
+//! | `routing` | the way of a write and of a read |
+//! | `messages` | the streams of Raft messages between hosts |
+//! | `snapshots` | how a follower fetches one |
+//! | `members`, `transfer` | the steps by which a group's members follow the directory; transfers of leadership |
+//! | `integrity`, `machine_time` | whether the replica is intact, and agrees with the others; a machine whose time is ahead |
+//! | `process` | threads, and which machine has crashed this process |
+//! | `records` | what is recorded of entries and guests, for operators |
+
+#![deny(unsafe_code)]
+
+pub mod given_up;
+pub mod group;
+pub mod integrity;
+pub mod machine_time;
+pub mod members;
+pub mod messages;
+pub mod process;
+pub mod records;
+pub mod routing;
+pub mod snapshots;
+pub mod start;
+pub mod tasks;
+mod ticks;
+pub mod transfer;
+
+use std::{sync::Arc, time::Instant};
+
+use parking_lot::Mutex;
+use telegraft_directory::{DIRECTORY_GROUP, first_leader};
+use telegraft_node::{Beginning, Node};
+use telegraft_ports::{LogReader, Machine};
+use telegraft_proto::internal::Resumption;
+use telegraft_raft::{Config, Index, NodeId, Raft};
+use telegraft_server_base::{
+    process::{
+        faults::{Faults, spawn_task},
+        thread_safe::thread_safe,
+    },
+    refusal::Refusal,
+};
+use telegraft_server_member::host::state::HostState;
+use tokio::{sync::mpsc, task::AbortHandle};
+
+use self::{
+    given_up::GivenUp,
+    group::{damage::Damage, groups::Groups, inbox::NodeHandle, moves::Moves, state::GroupState},
+    integrity::{
+        checkpoints, damaged_log,
+        forks::{self, Forks},
+    },
+    process::crashes::Crashes,
+    routing::{forward::Forward, reads::until_linearizable, writes::Writes},
+    tasks::{Parts, Pools, Tasks, log::LogThread, observers::Observers, open::OpenMachines, reader::GroupReader},
+    transfer::Transfers,
+};
+
+/// The parts that all groups of this host share. Cheap to clone.
+#[derive(Clone)]
+pub struct Shared {
+    /// This host.
+    pub host: Arc<HostState>,
+    /// Routes peers' messages to the groups.
+    pub groups: Groups,
+    /// Writes the logs of all groups.
+    pub log: LogThread,
+    /// The threads that run the nodes and the machines.
+    pub pools: Pools,
+    /// Forwards writes to their leaders.
+    pub forward: Forward,
+    /// Receives faults that stop the host.
+    pub faults: Faults,
+    /// The crashes of this host's earlier processes.
+    pub crashes: Arc<Crashes>,
+    /// The damage that was found in this host's data.
+    pub damage: Arc<Damage>,
+    /// The groups that this host leads, and in which a new voter is catching up.
+    pub moves: Arc<Moves>,
+}
+
+/// The replica of a group on this host.
+pub struct Replica {
+    /// The group's state.
+    pub group: Arc<GroupState>,
+    /// Sends inputs to the group's node.
+    pub node: NodeHandle,
+    /// Submits writes to the group.
+    pub writes: Writes,
+    /// Transfers the group's leadership.
+    pub transfers: Transfers,
+    /// Compares the group's log with those of the other hosts.
+    pub forks: Forks,
+    /// Look at the machine after each change.
+    pub observers: Observers,
+    /// Where the log of an earlier replica on this host ended. This one is not up to date before that.
+    behind_until: Index,
+    log_reader: Arc<dyn telegraft_raft::Storage + Send + Sync>,
+    running: Mutex<Option<Tasks>>,
+    tasks: Mutex<Vec<AbortHandle>>,
+}
+
+thread_safe!(Replica: group, node, writes, transfers, forks, observers, behind_until, log_reader, running, tasks);
+
+impl Replica {
+    /// Starts the group `id`, whose first members are `first_voters`. `given_up` has the promises of an earlier replica on
+    /// this host. Must be called within the runtime.
+    ///
+    /// # Errors
+    ///
+    /// Fails if log and machine do not belong together, or if the system lacks a resource.
+    pub fn start<S: LogReader>(
+        shared: &Shared,
+        id: u64,
+        (first_voters, given_up, resumption): (&[NodeId], Option<GivenUp>, Option<Resumption>),
+        reader: S,
+        mut machine: Box<dyn Machine>,
+    ) -> anyhow::Result<Self> {
+        let Shared { host, groups, log, pools, forward, faults, damage, moves, .. } = shared;
+        let applied = machine.applied_index();
+        let group = GroupState::resumed(id, applied, resumption.unwrap_or_default(), damage.clone());
+        let promised = given_up.map(GivenUp::promised);
+        let beginning = Beginning { first_voters, applied, restored_from: machine.restored_from(), promised };
+        start::prepare_log(&reader, beginning, &mut |write| log.write_now(&group, write))?;
+        if let Some(why) = forks::recorded(&host.settings.data_dir, id)? {
+            group.status.halt_forked(why);
+        }
+        damaged_log::check_if_recorded(host, &group, &reader);
+        group.status.observe(machine.as_ref());
+        group.positions.first.set(reader.first_index());
+
+        // Reading the log does not disturb the turns or the log thread: a reader sees only what has been written.
+        let log_reader = Arc::new(reader.clone());
+        let conf_index = reader.conf_index();
+        let config = Config {
+            given_up: promised.unwrap_or_default().last_entry,
+            // A machine without data gets the entries before the log's beginning with another host's state.
+            ..start::raft_config(&host.settings, host.id(), applied.max(reader.first_index().saturating_sub(1)))
+        };
+        let is_new = reader.last_index() == 0 && reader.initial_state()?.0.term == 0;
+        let mut raft = Raft::new(config, GroupReader::new(reader, group.clone()))?;
+        // One host begins the first election at once, each time another one.
+        if is_new && first_leader(first_voters, id) == Some(host.id()) {
+            raft.campaign();
+        }
+        let node = Node::new(raft, conf_index, start::node_config(&host.settings));
+        let (proposals, proposed) = mpsc::channel(checkpoints::PROPOSALS_MAX);
+        let place = match id {
+            DIRECTORY_GROUP => Some(OpenMachines::outside(&group)),
+            _ => pools.open.try_enter(&group),
+        };
+        if place.is_none() {
+            machine.close()?;
+        }
+        let observers = Observers::default();
+        let parts = Parts {
+            node,
+            log: log.clone(),
+            machine,
+            place,
+            proposals,
+            observers: observers.clone(),
+            moves: moves.clone(),
+        };
+        let (running, node) = Tasks::start(parts, pools, host.clone(), group.clone());
+        groups.add(id, node.clone());
+
+        let writes = Writes::new(host.clone(), group.clone(), node.clone(), forward.clone());
+        let transfers = Transfers::new(host.clone(), group.clone(), node.clone());
+        let forks = Forks::new(host.clone(), group.clone(), log_reader.clone());
+        let proposals = checkpoints::carry_proposals(host.clone(), writes.clone(), proposed);
+        let follow =
+            members::follow_directory(host.clone(), group.clone(), node.clone(), groups.clone(), moves.clone());
+        // Each group has these tasks, which wait almost always: they box what they rarely do, so that they are small.
+        let tasks = vec![
+            spawn_task("proposals", faults.clone(), proposals),
+            spawn_task("members", faults.clone(), follow),
+            spawn_task("unfit", faults.clone(), transfers.clone().pass_on_while_unfit()),
+            spawn_task("forks", faults.clone(), forks.clone().examine_in_doubt()),
+        ];
+        let behind_until = given_up.map_or(0, |old| old.log_index);
+        let (running, tasks) = (Mutex::new(Some(running)), Mutex::new(tasks));
+        let replica =
+            Self { group, node, writes, transfers, forks, observers, behind_until, log_reader, running, tasks };
+        if id != DIRECTORY_GROUP && !is_new {
+            replica.check_log(shared);
+        }
+        Ok(replica)
+    }
+
+    /// Whether host `own`, which is this one, votes in the group, so that it has nearly all entries.
+    pub fn votes(&self, own: NodeId) -> bool {
+        self.group.applied_index() >= self.behind_until && self.group.members().voters.contains(&own)
+    }
+
+    /// Waits until this host knows everything that was committed in the group before this call, including changes of
+    /// members.
+    ///
+    /// # Errors
+    ///
+    /// Fails if no majority confirms this before the deadline.
+    pub async fn until_current(&self, host: &HostState, deadline: Instant) -> Result<(), Refusal> {
+        // A change of members is published in the turn that hands its entry to the machine. The read is answered in a
+        // later turn, when the machine has applied that entry.
+        until_linearizable(host, &self.group, &self.node, deadline).await
+    }
+
+    /// Has all entries of the log read in the background, and the replica quarantined if one is damaged.
+    pub fn check_log(&self, shared: &Shared) {
+        let check = damaged_log::check_later(shared.host.clone(), self.group.clone(), self.log_reader.clone());
+        self.add_task(spawn_task("log's check", shared.faults.clone(), check));
+    }
+
+    /// Registers a task that is aborted when the group stops.
+    pub fn add_task(&self, task: AbortHandle) {
+        self.tasks.lock().push(task);
+    }
+
+    /// Ends the node's turns; see [`Tasks::end_turns`].
+    pub fn end_turns(&self) {
+        if let Some(running) = &*self.running.lock() {
+            running.end_turns();
+        }
+    }
+
+    /// Ends the group's tasks, and waits for the node's.
+    pub fn stop(&self) {
+        self.tasks.lock().iter().for_each(AbortHandle::abort);
+        let running = self.running.lock().take();
+        if let Some(running) = running {
+            running.stop();
+        }
+    }
+}

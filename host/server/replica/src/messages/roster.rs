@@ -1,0 +1,236 @@
+//! The list of other hosts that this host has connections to. It follows the directory, and the addresses that hosts
+//! report when they open a stream.
+
+use std::{
+    sync::Arc,
+    time::{Duration, Instant},
+};
+
+use parking_lot::Mutex;
+use telegraft_config::settings::HostAddress;
+use telegraft_directory::{DIRECTORY_GROUP, State};
+use telegraft_ports::chain;
+use telegraft_proto::internal::{ConditionRequest, HostState as Standing};
+use telegraft_raft::{Index, NodeId};
+use telegraft_server_base::{
+    process::{
+        beat,
+        faults::{Faults, spawn_task},
+    },
+    refusal::{Cause, Refusal},
+};
+use telegraft_server_member::{
+    calling::{
+        client::Call,
+        dial::Callee,
+        identity::{Caller, channel, relay_channel},
+    },
+    host::state::HostState,
+    peers::{outboxes::Outboxes, peer::PeerState},
+};
+
+use super::{silence, streams::Sender};
+use crate::group::groups::Groups;
+
+/// Maximum number of hosts on the list, which is more than a cluster may have.
+const PEERS_MAX: usize = 128;
+/// Interval at which a host that misses other hosts looks for them.
+const SEEK_INTERVAL: Duration = Duration::from_secs(1);
+/// How long a host must still be heard at its address after a call from another one, before that caller is a duplicate. The last
+/// messages of a host that has moved may be late, and may announce a pause.
+const OVERLAP_MIN: Duration = Duration::from_millis(1_500);
+
+/// The list of other hosts. Cheap to clone.
+#[derive(Clone)]
+pub struct Roster {
+    host: Arc<HostState>,
+    groups: Groups,
+    faults: Faults,
+    /// The hosts that a recovery has given up, and that the directory may still list.
+    lost: Arc<[NodeId]>,
+    /// Held from a look at the list until the change that follows from it.
+    changing: Arc<Mutex<()>>,
+}
+
+impl Roster {
+    /// Starts with the hosts that this one learned of when it joined. Never calls those that are `lost`. Must be called within
+    /// the runtime.
+    pub fn start(host: Arc<HostState>, groups: Groups, faults: Faults, lost: &[NodeId]) -> Self {
+        let roster = Self { host, groups, faults, lost: lost.into(), changing: Arc::default() };
+        let member = &roster.host.member;
+        member.hosts.iter().for_each(|address| roster.know(address, member.as_of));
+        let mut directory = roster.host.directory.subscribe();
+        let mut known = directory.borrow_and_update().clone();
+        roster.follow(&State::default(), &known);
+        let following = roster.clone();
+        spawn_task("roster", roster.faults.clone(), async move {
+            while directory.changed().await.is_ok() {
+                let state = directory.borrow_and_update().clone();
+                following.follow(&known, &state);
+                known = state;
+            }
+        });
+        spawn_task("seek", roster.faults.clone(), roster.clone().seek());
+        spawn_task("silence", roster.faults.clone(), silence::watch(roster.host.clone(), roster.groups.clone()));
+        roster
+    }
+
+    /// Records the address of a host that has opened a stream. It is newer than the directory's.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the same host has an open stream from another address.
+    pub fn heard_of(&self, caller: &Caller) -> Result<(), Refusal> {
+        let Caller { address, as_of } = caller;
+        if let Some(known) = self.host.peer(address.id)
+            && known.connected()
+            && known.address != *address
+        {
+            let silence = known.liveness().silence(Instant::now());
+            let has_overlapped = silence + OVERLAP_MIN < self.host.outsiders.rivals(address.id, &address.peer);
+            // Only the directory says which of the two is the member, so that they cannot keep each other out.
+            let directory = self.host.directory.current();
+            let is_recorded = directory.host(address.id).is_some_and(|host| host.peer_address == known.address.peer);
+            if has_overlapped && is_recorded && directory.index >= *as_of {
+                return Err(self.host.outsiders.refuse_duplicate(address.id, &address.peer, &known.address.peer));
+            }
+            let message = format!(
+                "host {} is connected from {}, and now also from {}: if it has not just moved, two processes run as this host; \
+                 stop one of them",
+                address.id, known.address.peer, address.peer
+            );
+            return Err(Refusal::new(Cause::NoMember, message));
+        }
+        self.know(address, (*as_of).max(self.host.directory.current().index));
+        Ok(())
+    }
+
+    /// Sends this host's addresses to the hosts in the settings while any other host has no stream to this one. This is
+    /// necessary after several hosts have moved at once, because the addresses in the directory are then outdated.
+    async fn seek(self) {
+        let settings = &self.host.settings;
+        let listed = settings.hosts.iter().map(|host| &host.peer);
+        let addresses: Vec<&String> =
+            settings.join.iter().chain(listed).filter(|address| **address != self.host.address.peer).collect();
+        loop {
+            beat::wait(SEEK_INTERVAL).await;
+            if self.host.peers.all().values().all(|peer| peer.connected()) {
+                continue;
+            }
+            for address in &addresses {
+                let Ok(channel) = channel(address, Callee::any_host(&self.host.ports.peer)) else { continue };
+                let request = ConditionRequest { group: DIRECTORY_GROUP, ..ConditionRequest::default() };
+                // If that host belongs to the cluster, it opens a stream to this one.
+                let _ = Call::over(&self.host, channel).within(SEEK_INTERVAL).condition(request).await;
+            }
+        }
+    }
+
+    /// Applies the changes between two states of the directory. Unchanged records are skipped, because a host itself
+    /// may have reported a newer address.
+    fn follow(&self, before: &State, state: &State) {
+        let changed = state.hosts.values().filter(|host| before.hosts.get(&host.id) != Some(host));
+        for host in changed.filter(|host| host.id != self.host.id()) {
+            if host.state() == Standing::Removed {
+                self.forget(host.id, state.index);
+            } else {
+                let address =
+                    HostAddress { id: host.id, client: host.client_address.clone(), peer: host.peer_address.clone() };
+                self.know(&address, state.index);
+            }
+        }
+    }
+
+    /// Connects to a host, or to its new address, unless a newer address is known.
+    fn know(&self, address: &HostAddress, as_of: Index) {
+        // The directory of a migrated cluster has no address of a host until that host has reported it.
+        if address.id == self.host.id() || address.peer.is_empty() || self.lost.contains(&address.id) {
+            return;
+        }
+        let _changing = self.changing.lock();
+        let known = self.host.peer(address.id);
+        if known.is_none() && self.host.peers.all().len() >= PEERS_MAX {
+            tracing::warn!(peer = address.id, "a host is ignored: too many hosts claim to belong to this cluster");
+            return;
+        }
+        if known.as_ref().is_some_and(|known| known.address == *address || known.as_of > as_of) {
+            return;
+        }
+        let (at, callee) = (&address.peer, || Callee::member(&self.host, address.id));
+        let connect = || anyhow::Ok((channel(at, callee())?, channel(at, callee())?, relay_channel(at, callee())?));
+        let (of_calls, of_messages, for_clients) = match connect() {
+            Ok(channels) => channels,
+            Err(error) => {
+                tracing::error!(peer = address.id, "a host's address cannot be used: {}", chain(&*error));
+                return;
+            }
+        };
+        tracing::info!(peer = address.id, address = address.peer, "another host of the cluster");
+        let peer = PeerState::new(address.clone(), as_of, of_calls, for_clients);
+        let peer = Arc::new(match known {
+            Some(known) => peer.moved_from(&known),
+            None => peer,
+        });
+        let (outbox, messages) = Outboxes::new();
+        let sender = Sender::new(self.host.clone(), self.groups.clone(), peer.clone(), of_messages);
+        self.host.peers.insert(peer, outbox);
+        spawn_task("peer", self.faults.clone(), sender.run(messages));
+    }
+
+    fn forget(&self, id: u64, as_of: Index) {
+        let _changing = self.changing.lock();
+        if self.host.peer(id).is_some_and(|known| known.as_of <= as_of) {
+            tracing::info!(peer = id, "a host was removed from the cluster");
+            self.host.peers.remove(id);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use telegraft_config::settings::Settings;
+    use telegraft_proto::internal::{DirectoryState, HostRecord};
+    use tokio::sync::mpsc;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn the_newest_word_of_an_address_counts() {
+        let host = HostState::alone(Settings::default());
+        let (faults, _) = mpsc::unbounded_channel();
+        let roster = Roster::start(host.clone(), Groups::default(), faults, &[]);
+        let heard = |port, as_of| {
+            let address = HostAddress { id: 2, client: format!("127.0.0.1:{port}"), peer: "127.0.0.1:1".into() };
+            roster.heard_of(&Caller { address, as_of }).unwrap();
+            host.client_address(2)
+        };
+        assert_eq!(heard(5, 6), "127.0.0.1:5");
+        assert_eq!(heard(7, 7), "127.0.0.1:7");
+        let directory = |port, index| {
+            let record = HostRecord {
+                id: 2,
+                client_address: format!("127.0.0.1:{port}"),
+                peer_address: "127.0.0.1:1".into(),
+                ..HostRecord::default()
+            };
+            let mut state = State::from(DirectoryState { hosts: vec![record], ..DirectoryState::default() });
+            state.index = index;
+            state
+        };
+        roster.follow(&State::default(), &directory(5, 6));
+        assert_eq!(host.client_address(2), "127.0.0.1:7", "this host replays what has long changed");
+        roster.follow(&directory(5, 6), &directory(5, 8));
+        assert_eq!(host.client_address(2), "127.0.0.1:7", "the directory has not heard of it yet");
+        host.peer(2).unwrap().opened();
+        roster.follow(&directory(6, 8), &directory(5, 9));
+        assert_eq!(host.client_address(2), "127.0.0.1:5");
+        assert!(host.peer(2).unwrap().connected(), "its stream is open, whatever its address");
+        let elsewhere = HostAddress { id: 2, client: "127.0.0.1:9".into(), peer: "127.0.0.1:2".into() };
+        let two = roster.heard_of(&Caller { address: elsewhere, as_of: 9 }).unwrap_err();
+        assert_eq!((two.cause, host.client_address(2)), (Cause::NoMember, "127.0.0.1:5".to_owned()));
+        roster.forget(2, 8);
+        assert_eq!(host.client_address(2), "127.0.0.1:5");
+        roster.forget(2, 9);
+        assert_eq!((host.client_address(2), host.peers.all().len()), (String::new(), 0));
+    }
+}

@@ -1,0 +1,135 @@
+//! Tells the nodes when another host is *lost*: when its verdict is no longer [`Verdict::Up`]. Quiescent nodes rely on that.
+//!
+//! Owns how many quiescent nodes are woken at a time. Thousands at once would keep the I/O threads so busy that the hosts seem
+//! silent to each other again. So they take turns, and a call wakes its machine's node itself. If the host is back before all have
+//! had their turn, the others only confirm their leaders: their groups may have continued without them, and be quiescent again.
+//! So do the groups in which that host is a learner: they have not waited for it, and a new one cannot wake them.
+
+use std::{
+    collections::BTreeMap,
+    sync::Arc,
+    time::{Duration, Instant},
+};
+
+use telegraft_node::Input;
+use telegraft_raft::NodeId;
+use telegraft_server_base::process::beat;
+use telegraft_server_member::{
+    host::state::HostState,
+    peers::{liveness::Verdict, peer::PeerState},
+};
+
+use crate::group::{groups::Groups, inbox::NodeHandle};
+
+/// Maximum number of nodes that are awake because of one host. An election also opens the machine's database on all of its hosts.
+const WOKEN_MAX: usize = 64;
+/// Time after which a node that is still awake no longer delays others.
+const TURN_MAX: Duration = Duration::from_secs(2);
+
+/// Informs the nodes whenever another host is lost, or the stream to it has ended.
+pub async fn watch(host: Arc<HostState>, groups: Groups) {
+    let mut losses: BTreeMap<NodeId, Loss> = BTreeMap::new();
+    loop {
+        let heartbeat = host.settings.raft.host_heartbeat();
+        match shortest_pause(&host).filter(|_| losses.is_empty()) {
+            // By then, the next heartbeat is overdue.
+            Some(left) => drop(tokio::time::timeout(left + heartbeat * 2, host.peers.until_stream_ends()).await),
+            None => beat::wait(heartbeat).await,
+        }
+        let peers = host.peers.all();
+        for id in peers.keys() {
+            let has_ended = host.peers.take_ended_stream(*id);
+            if has_ended || host.verdict(*id) != Verdict::Up && losses.get(id).is_none_or(|loss| loss.is_over) {
+                let missed_messages = has_ended || losses.get(id).is_some_and(|loss| loss.missed_messages);
+                losses.insert(*id, Loss { missed_messages, ..Loss::begin(&host, &groups, *id).await });
+            }
+        }
+        for (id, loss) in &mut losses {
+            // A host that has left the cluster is no longer missed.
+            let lost = peers.get(id).filter(|_| host.verdict(*id) != Verdict::Up);
+            loss.missed_messages |= lost.is_some_and(|peer| peer.liveness().may_miss_messages(Instant::now()));
+            let was_over = std::mem::replace(&mut loss.is_over, lost.is_none());
+            if let Some(peer) = peers.get(id) {
+                peer.set_away(!loss.is_over && loss.missed_messages);
+            }
+            if loss.is_over && !was_over && loss.missed_messages {
+                let has_learner =
+                    |node: &NodeHandle| node.group().leads() && node.group().members().learners.contains(id);
+                loss.waiting.retain(|node| !has_learner(node));
+                loss.waiting.splice(..0, groups.all().into_iter().filter(has_learner));
+            }
+            loss.wake_next(&host).await;
+        }
+        losses.retain(|_, loss| !loss.is_over || loss.missed_messages && !loss.waiting.is_empty());
+    }
+}
+
+/// What is left of the shortest pause, if all other hosts have announced one.
+fn shortest_pause(host: &HostState) -> Option<Duration> {
+    let now = Instant::now();
+    host.peers.all().values().map(|peer| peer.liveness().pause_left(now)).min().filter(|left| !left.is_zero())
+}
+
+/// Informs the nodes that the stream to a host has ended. If it `had_lasted`, that host has probably just stopped, and the first
+/// elections begin at once.
+pub async fn stream_ended(host: &HostState, groups: &Groups, peer: &PeerState, had_lasted: bool) {
+    let id = peer.address.id;
+    if had_lasted {
+        host.peers.end_stream(id, async { Loss::begin(host, groups, id).await.wake_next(host).await }).await;
+    } else {
+        tell(&groups.all().into_iter().filter(|node| !node.is_quiescent()).collect::<Vec<_>>(), id).await;
+    }
+}
+
+/// Whether a group has a quorum without this peer and the other lost ones.
+fn has_quorum(host: &HostState, node: &NodeHandle, without: NodeId) -> bool {
+    node.group().has_quorum(|id| id != without && host.verdict(id) == Verdict::Up)
+}
+
+async fn tell(nodes: &[NodeHandle], unreachable: NodeId) {
+    // A node that has stopped does not need the input.
+    futures::future::join_all(nodes.iter().map(|node| node.peer(Input::Unreachable(unreachable)))).await;
+}
+
+/// The nodes that are concerned by the loss of one host.
+struct Loss {
+    peer: NodeId,
+    /// The quiescent nodes that it or this host leads, and that have not been woken.
+    waiting: Vec<NodeHandle>,
+    /// Those that were woken, and when.
+    woken: Vec<(NodeHandle, Instant)>,
+    /// Whether the host is back, or has left the cluster.
+    is_over: bool,
+    /// Whether messages of that host may have been lost.
+    missed_messages: bool,
+}
+
+impl Loss {
+    /// Tells the nodes that are awake, and some of those without a quorum.
+    async fn begin(host: &HostState, groups: &Groups, peer: NodeId) -> Self {
+        let (mut waiting, mut told): (Vec<_>, Vec<_>) = groups.all().into_iter().partition(NodeHandle::is_quiescent);
+        waiting.retain(|node| [peer, host.id()].contains(&node.group().leader()));
+        // These stay awake until a quorum is back, and only show that they have no leader.
+        told.extend(waiting.extract_if(.., |node| !has_quorum(host, node, peer)).take(WOKEN_MAX));
+        tell(&told, peer).await;
+        Self { peer, waiting, woken: Vec::new(), is_over: false, missed_messages: false }
+    }
+
+    /// Wakes as many nodes as have become quiescent again. While the host is lost, only those that could elect its successor.
+    async fn wake_next(&mut self, host: &HostState) {
+        let (peer, now) = (self.peer, Instant::now());
+        self.woken.retain(|(node, begun)| !node.is_quiescent() && now - *begun < TURN_MAX);
+        let is_due = |node: &mut NodeHandle| match self.is_over {
+            true => self.missed_messages,
+            false => node.group().leader() == peer && has_quorum(host, node, peer),
+        };
+        let next: Vec<_> = self.waiting.extract_if(.., is_due).take(WOKEN_MAX - self.woken.len()).collect();
+        if self.is_over {
+            // A linearizable read needs the leader and a quorum. Its answer is not needed.
+            next.iter().for_each(|node| drop(node.read(now + TURN_MAX)));
+        } else {
+            tell(&next, peer).await;
+        }
+        self.woken.extend(next.into_iter().map(|node| (node, now)));
+    }
+}

@@ -1,0 +1,287 @@
+//! Raft messages between hosts. Owns two long-lived streams to each peer, which all groups share
+//! ([`outboxes`](telegraft_server_member::peers::outboxes)), and receives the streams that peers open.
+//!
+//! A silent peer never blocks a node: the queue to it is bounded, messages that do not fit are dropped and reported to
+//! the core, and a broken stream is opened again after increasing pauses.
+
+use std::{
+    error::Error as _,
+    sync::Arc,
+    time::{Duration, Instant},
+};
+
+use telegraft_config::tls::dial::HandshakeError;
+use telegraft_node::Input;
+use telegraft_proto::internal::{HostState as Standing, RaftFrame, RaftFrames};
+use telegraft_raft::{MessageKind, NodeId};
+use telegraft_server_base::{
+    process::backoff::Backoff,
+    refusal::{Cause, ORIGINAL_KEY, Refusal},
+};
+use telegraft_server_member::{
+    calling::{
+        client::{Call, Failure},
+        dial::Callee,
+        identity::{append_channel, removed},
+        refusals,
+    },
+    host::{condition, state::HostState},
+    peers::{
+        frame,
+        heartbeats::Heartbeats,
+        outboxes::{Outgoing, Queued},
+        peer::PeerState,
+        wire,
+    },
+};
+use tokio::sync::mpsc;
+use tokio_stream::wrappers::ReceiverStream;
+use tonic::transport::Channel;
+
+use super::{plausible, silence};
+use crate::{group::groups::Groups, records::entries, snapshots::fetch::Fetches};
+
+/// Maximum number of messages in one frame.
+const FRAME_MESSAGES_MAX: usize = 256;
+/// Maximum number of frames that are buffered in a stream.
+const FRAMES_UNDER_WAY_MAX: usize = 8;
+/// Shortest and longest pause before a broken stream is opened again.
+const RECONNECT_PAUSES: Backoff = Backoff::new(Duration::from_millis(20), Duration::from_millis(500));
+/// Duration after which a stream counts as accepted, so that the next pause is the shortest one. Longer than
+/// [`CONNECT_TIMEOUT`](telegraft_server_member::calling::identity::CONNECT_TIMEOUT).
+const STREAM_LIFE_MIN: Duration = Duration::from_secs(1);
+
+/// Sends Raft messages to one peer.
+pub struct Sender {
+    host: Arc<HostState>,
+    groups: Groups,
+    peer: Arc<PeerState>,
+    /// The connection for urgent messages.
+    channel: Channel,
+}
+
+/// Groups whose snapshots were in a frame that could not be sent.
+type Lost = Vec<u64>;
+
+impl Sender {
+    /// Creates the sender. It connects when it [runs](Self::run).
+    pub fn new(host: Arc<HostState>, groups: Groups, peer: Arc<PeerState>, channel: Channel) -> Self {
+        Self { host, groups, peer, channel }
+    }
+
+    fn id(&self) -> NodeId {
+        self.peer.address.id
+    }
+
+    /// Sends messages until the host stops, or the peer leaves or moves.
+    pub async fn run(self, Queued { mut urgent, mut appends }: Queued) {
+        let mut pauses = RECONNECT_PAUSES;
+        while !urgent.is_closed() {
+            let (begun, mut lost) = (Instant::now(), Lost::new());
+            // The address was checked when the other channel was created.
+            let Ok(channel) = append_channel(&self.peer.address.peer, Callee::member(&self.host, self.id())) else {
+                return;
+            };
+            // If one stream ends, so does the other: the connection for appends is rarely probed.
+            tokio::select! {
+                () = self.carry(self.channel.clone(), &mut urgent, None) => {}
+                () = self.carry(channel, &mut appends, Some(&mut lost)) => {}
+            }
+            let lasted = begun.elapsed() >= STREAM_LIFE_MIN;
+            silence::stream_ended(&self.host, &self.groups, &self.peer, lasted).await;
+            if lasted {
+                pauses.reset();
+            }
+            tokio::time::sleep(pauses.pause().mul_f64(rand::random_range(0.75..1.25))).await;
+            // Drop the messages that waited meanwhile: they are outdated, and the core sends what is needed now.
+            while urgent.try_recv().is_ok() {}
+            while let Ok((group, message)) = appends.try_recv() {
+                lost.extend((message.kind == MessageKind::Snapshot).then_some(group));
+            }
+            self.report_lost(&lost).await;
+        }
+    }
+
+    /// Runs one stream until it ends. That of appends has `unsent`, which then lists the snapshots that could not be sent. The
+    /// other one carries this host's heartbeats.
+    async fn carry(&self, channel: Channel, outbox: &mut mpsc::Receiver<Outgoing>, mut unsent: Option<&mut Lost>) {
+        let (frames, stream) = mpsc::channel(FRAMES_UNDER_WAY_MAX);
+        // Send an empty frame to open the stream, so that the peer learns that this host is up.
+        let _ = frames.try_send(self.in_frames(std::iter::empty(), Duration::ZERO));
+        let mut call = Call::over(&self.host, channel).raft(ReceiverStream::new(stream));
+        let (mut messages, mut carried) = (Vec::with_capacity(FRAME_MESSAGES_MAX), frame::Carried::default());
+        let mut heartbeats = Heartbeats::new(self.host.settings.raft.host_heartbeat());
+        loop {
+            let count = tokio::select! {
+                biased;
+                end = &mut call => return self.ended(end),
+                count = outbox.recv_many(&mut messages, FRAME_MESSAGES_MAX) => count,
+                pause = heartbeats.next(|| self.peer.allows_pauses()), if unsent.is_none() => {
+                    // If the queue is full, another frame is on its way.
+                    let _ = frames.try_send(self.in_frames(std::iter::empty(), pause));
+                    continue;
+                }
+            };
+            if count == 0 {
+                return;
+            }
+            heartbeats.note_messages();
+            if frame::can_wait(&messages) {
+                let _ = tokio::time::timeout(frame::HOLD, more_urgent(outbox, &mut messages)).await;
+            }
+            frame::drop_repeated(&mut messages);
+            carried.drop_copies(&mut messages);
+            let is_snapshot = |(group, message): &Outgoing| (message.kind == MessageKind::Snapshot).then_some(*group);
+            unsent.iter_mut().for_each(|unsent| unsent.extend(messages.iter().filter_map(is_snapshot)));
+            tokio::select! {
+                biased;
+                end = &mut call => return self.ended(end),
+                sent = frames.send(self.in_frames(messages.drain(..), Duration::ZERO)) => if sent.is_err() { return },
+            }
+            unsent.iter_mut().for_each(|unsent| unsent.clear());
+        }
+    }
+
+    /// Packs messages into a frame, grouped by their Raft groups, with this host's condition.
+    fn in_frames(&self, messages: impl Iterator<Item = Outgoing>, pause: Duration) -> RaftFrames {
+        let mut frames: Vec<RaftFrame> = Vec::new();
+        for (group, message) in messages {
+            let message = wire::to_wire(message);
+            match frames.last_mut() {
+                Some(last) if last.group == group => last.messages.push(message),
+                _ => frames.push(RaftFrame { group, messages: vec![message] }),
+            }
+        }
+        RaftFrames { frames, condition: Some(condition::of(&self.host, pause)), traced: entries::to_tell(self.id()) }
+    }
+
+    fn ended<T>(&self, end: Result<T, Failure>) {
+        if let Err(Failure::Status(status)) = end {
+            let refusal = refusals::said_by_host(&status);
+            if let Some(refusal) =
+                refusal.filter(|refusal| matches!(refusal.cause, Cause::NoMember | Cause::WrongCluster))
+            {
+                self.peer.refuses(&refusal.message);
+                if let Some(original) = refusal.metadata.get(ORIGINAL_KEY) {
+                    self.host.outsiders.was_refused_for(original);
+                }
+            }
+            if let Some(error @ HandshakeError::Refused(_)) = status.source().and_then(HandshakeError::within) {
+                self.peer.refuses(&error.to_string());
+            }
+            tracing::debug!(peer = self.id(), %status, "the stream to a peer ended");
+        }
+    }
+
+    /// Tells the cores that their snapshots were not sent. Whether a snapshot has arrived, the peer itself says: it fetches
+    /// the files first.
+    async fn report_lost(&self, groups: &[u64]) {
+        for group in groups {
+            if let Some(node) = self.groups.get(*group) {
+                // A node that has stopped does not need the report.
+                let _ = node.peer(Input::SnapshotSent { to: self.id(), arrived: false }).await;
+            }
+        }
+    }
+}
+
+/// Adds messages to a frame until one cannot wait, or the frame is full.
+async fn more_urgent(outbox: &mut mpsc::Receiver<Outgoing>, messages: &mut Vec<Outgoing>) {
+    while frame::can_wait(messages) {
+        let room = FRAME_MESSAGES_MAX - messages.len();
+        if outbox.recv_many(messages, room).await == 0 {
+            return;
+        }
+    }
+}
+
+/// Receives one peer's messages until its stream ends.
+///
+/// # Errors
+///
+/// Returns the refusal with which this host ended the stream.
+pub async fn run_inbound(
+    host: &HostState,
+    groups: &Groups,
+    fetches: &Fetches,
+    from: NodeId,
+    stream: tonic::Streaming<RaftFrames>,
+) -> Result<(), Refusal> {
+    let Some(peer) = host.peer(from) else { return Err(Refusal::new(Cause::NoMember, "an unknown host")) };
+    if peer.opened() {
+        tracing::info!(peer = from, "a peer's stream is open");
+    }
+    let open = OpenStream { peer, from };
+    take_in(host, groups, fetches, &open, stream).await
+}
+
+/// Counts a peer's open stream. The count is corrected however the stream ends.
+struct OpenStream {
+    peer: Arc<PeerState>,
+    from: NodeId,
+}
+
+impl Drop for OpenStream {
+    fn drop(&mut self) {
+        if self.peer.closed() {
+            tracing::warn!(peer = self.from, "a peer's stream ended");
+        }
+    }
+}
+
+async fn take_in(
+    host: &HostState,
+    groups: &Groups,
+    fetches: &Fetches,
+    open: &OpenStream,
+    mut stream: tonic::Streaming<RaftFrames>,
+) -> Result<(), Refusal> {
+    let from = open.from;
+    let mut directory = host.directory.subscribe();
+    loop {
+        let message = tokio::select! {
+            message = stream.message() => message.map_err(|status| refusals::of_status(&status))?,
+            // A host that was removed may send nothing more, and must still be informed.
+            Ok(()) = directory.changed() => {
+                let known = directory.borrow_and_update().hosts.get(&from).map(|host| host.state());
+                if known == Some(Standing::Removed) {
+                    return Err(removed(from));
+                }
+                continue;
+            }
+        };
+        let Some(frames) = message else { return Ok(()) };
+        match &frames.condition {
+            Some(condition) => condition::heard(host, &open.peer, condition),
+            None => open.peer.heard_bare_frame(),
+        }
+        entries::heard(&frames.traced);
+        for frame in frames.frames {
+            let node = groups.get(frame.group);
+            for message in frame.messages {
+                if message.from != from || message.to != host.id() {
+                    return Err(Refusal::bad_call(format!(
+                        "host {from} sent a message from {} to {}; this is host {}",
+                        message.from,
+                        message.to,
+                        host.id()
+                    )));
+                }
+                let Some(message) = wire::from_wire(message) else {
+                    tracing::warn!(from, "a peer sent a message of an unknown kind: is it of another version?");
+                    continue;
+                };
+                let own_term = || node.as_ref().map_or(0, |node| node.group().leadership().term);
+                if !plausible::admits(host, frame.group, &message, own_term) {
+                    continue;
+                }
+                match &node {
+                    Some(_) if message.kind == MessageKind::Snapshot => fetches.begin(frame.group, message),
+                    // If one group has stopped, the stream continues for the others.
+                    Some(node) => drop(node.peer(Input::Peer(message)).await),
+                    None => groups.want(frame.group, Some(message)),
+                }
+            }
+        }
+    }
+}

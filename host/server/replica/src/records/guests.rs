@@ -1,0 +1,208 @@
+//! The newest lines that guests have logged on this host, for `telegraft logs`, and the slow-command log. Owns the bounds of
+//! the lines, which all machines share.
+
+use std::{
+    collections::{BTreeMap, VecDeque},
+    ops::RangeInclusive,
+    sync::{
+        Arc, LazyLock, OnceLock,
+        atomic::{AtomicU64, Ordering::Relaxed},
+    },
+    time::{SystemTime, UNIX_EPOCH},
+};
+
+use parking_lot::Mutex;
+use telegraft_directory::State;
+use telegraft_ports::cut;
+use telegraft_proto::v1::{LogCursor, LogLine, LogLines, log_line::Source};
+use telegraft_server_base::telemetry::{
+    histogram::{micros, millis},
+    meters::METERS,
+    ring::Page,
+    slow::{self, Rate},
+};
+use telegraft_wasm::{Line, Seen, SlowCall};
+use tokio::sync::watch;
+
+/// Maximum number of lines that a host keeps.
+const LINES_MAX: usize = 10_000;
+/// Maximum size of their texts, in bytes. It also keeps a reply below the 4 MiB that gRPC clients accept by default.
+const BYTES_MAX: usize = 3 << 20;
+/// Maximum size of a line about a call, in bytes.
+const CALL_LINE_BYTES_MAX: usize = 2 << 10;
+
+static KEPT: LazyLock<Mutex<Kept>> = LazyLock::new(|| Mutex::new(Kept { process: rand::random(), ..Kept::default() }));
+static DIRECTORY: OnceLock<watch::Receiver<Arc<State>>> = OnceLock::new();
+static SLOW_LINES: Rate = Rate::unused();
+static CALL_LINES: Rate = Rate::unused();
+
+/// A machine, as the source of lines.
+pub struct Logger {
+    group: u64,
+    /// Number of lines that the machine has logged on this host.
+    lines: AtomicU64,
+}
+
+impl Logger {
+    /// The machine of a group, which has logged nothing yet.
+    pub fn of(group: u64) -> Self {
+        Self { group, lines: AtomicU64::new(0) }
+    }
+}
+
+#[derive(Default)]
+struct Kept {
+    process: u64,
+    /// Each line with its machine's group, and the number of that machine's lines before it.
+    lines: VecDeque<(u64, u64, LogLine)>,
+    /// Number of lines that were removed from the front.
+    removed: u64,
+    bytes: usize,
+}
+
+/// Says where the names of machines are found.
+pub fn name_by(directory: watch::Receiver<Arc<State>>) {
+    let _ = DIRECTORY.set(directory);
+}
+
+/// Runs work of a machine, and records what its guests log and which of their calls are slow.
+pub fn watched<T>(logger: &Logger, source: Source, work: impl FnOnce() -> T) -> T {
+    let (result, Seen { lines, dropped, slow }) = telegraft_wasm::watch(slow::threshold(), work);
+    if lines.is_empty() && slow.is_empty() {
+        return result;
+    }
+    let time_us = micros(SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default());
+    let of_guests = lines.into_iter().map(|line| shown(line, source, time_us));
+    let of_host = slow.iter().filter_map(|call| report(logger.group, source, call));
+    let all: Vec<LogLine> = of_guests.chain(of_host.map(|line| LogLine { time_us, ..line })).collect();
+    let mut kept = KEPT.lock();
+    logger.lines.fetch_add(dropped, Relaxed);
+    all.into_iter().for_each(|line| kept.add(logger, line));
+    result
+}
+
+/// Records a line about a call that the entry at `index` has made, unless there are too many.
+pub fn call_failed(logger: &Logger, index: u64, text: impl FnOnce() -> String) {
+    if CALL_LINES.allows() {
+        let time_us = micros(SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default());
+        let (level, text) = ("warn".to_owned(), cut(&text(), CALL_LINE_BYTES_MAX).replace(char::is_control, " "));
+        KEPT.lock()
+            .add(logger, LogLine { time_us, level, text, index, source: Source::Call.into(), ..LogLine::default() });
+    }
+}
+
+/// A guest's line as the API has it.
+pub fn shown(Line { index, position, level, module, text }: Line, source: Source, time_us: u64) -> LogLine {
+    let (level, module) = (level.to_owned(), module.to_string());
+    LogLine { time_us, level, module, text, index, source: source.into(), position }
+}
+
+/// Counts and logs a slow call. Returns the line for `telegraft logs`, unless there are too many.
+fn report(group: u64, source: Source, SlowCall { index, module, method, time, fuel }: &SlowCall) -> Option<LogLine> {
+    METERS.slow_commands.add(1);
+    if !SLOW_LINES.allows() {
+        return None;
+    }
+    let name = |directory: &watch::Receiver<Arc<State>>| Some(directory.borrow().machines.get(&group)?.name.clone());
+    let (machine, milliseconds) = (DIRECTORY.get().and_then(name), millis(*time));
+    let what = if source == Source::Read { "slow read" } else { "slow command" };
+    tracing::warn!(target: slow::TARGET, machine, module = &**module, method, index, fuel, milliseconds, "{what}");
+    Some(LogLine {
+        level: "warn".to_owned(),
+        module: module.to_string(),
+        text: format!("{what}: {} took {milliseconds:.0} ms and {fuel} fuel", method.escape_debug()),
+        index: *index,
+        source: Source::Host.into(),
+        ..LogLine::default()
+    })
+}
+
+/// At most `limit` lines of a machine: the first ones after `cursor`, or the newest ones. The reply has no host id.
+pub fn lines(logger: &Logger, cursor: Option<LogCursor>, limit: usize) -> LogLines {
+    KEPT.lock().read(logger, cursor, limit)
+}
+
+/// The lines that are kept of these entries of a machine, by index and position. An entry that ran again has them once.
+pub fn of_entries(group: u64, indexes: &RangeInclusive<u64>) -> BTreeMap<(u64, u32), LogLine> {
+    let kept = KEPT.lock();
+    let own = kept.lines.iter().filter(|(of, _, line)| *of == group && indexes.contains(&line.index));
+    let of_commands = own.map(|(.., line)| line).filter(|line| line.source() == Source::Command);
+    of_commands.map(|line| ((line.index, line.position), line.clone())).collect()
+}
+
+/// At most `limit` lines of all machines after `position`, each with its machine's group.
+pub fn all_after(position: u64, limit: usize) -> Page<(u64, LogLine)> {
+    let kept = KEPT.lock();
+    Page::of(&kept.lines, kept.removed, (position, limit), |(group, _, line)| (*group, line.clone()))
+}
+
+/// The number that tells this process from earlier ones in a cursor.
+pub fn process() -> u64 {
+    KEPT.lock().process
+}
+
+impl Kept {
+    fn add(&mut self, logger: &Logger, line: LogLine) {
+        self.bytes += line.text.len();
+        self.lines.push_back((logger.group, logger.lines.fetch_add(1, Relaxed), line));
+        while (self.lines.len() > LINES_MAX || self.bytes > BYTES_MAX)
+            && let Some((.., oldest)) = self.lines.pop_front()
+        {
+            self.bytes -= oldest.text.len();
+            self.removed += 1;
+        }
+    }
+
+    fn read(&self, logger: &Logger, cursor: Option<LogCursor>, limit: usize) -> LogLines {
+        let process = self.process;
+        // All lines are new to a client that knew an earlier process.
+        let cursor = cursor.map(|cursor| if cursor.process == process { cursor } else { LogCursor::default() });
+        let known = cursor.map_or(0, |cursor| cursor.of_host.saturating_sub(self.removed));
+        let later = self.lines.iter().enumerate().skip(usize::try_from(known).unwrap_or(usize::MAX));
+        let own: Vec<_> = later.filter(|(_, (group, ..))| *group == logger.group).collect();
+        let own = if cursor.is_some() { &own[..] } else { &own[own.len().saturating_sub(limit)..] };
+        let (sent, rest) = own.split_at(limit.min(own.len()));
+        let (position, of_machine) = match rest.first() {
+            Some((position, (_, before, _))) => (*position, *before),
+            None => (self.lines.len(), logger.lines.load(Relaxed)),
+        };
+        let passed = cursor.map_or(0, |cursor| of_machine.saturating_sub(cursor.of_machine));
+        LogLines {
+            host_id: 0,
+            lines: sent.iter().map(|(_, (.., line))| line.clone()).collect(),
+            cursor: Some(LogCursor { process, of_host: self.removed + position as u64, of_machine }),
+            lost: passed.saturating_sub(sent.len() as u64),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_reader_gets_each_line_of_its_machine_once_or_hears_that_it_is_lost() {
+        let mut kept = Kept { process: 7, ..Kept::default() };
+        let (ours, other) = (&Logger::of(1), &Logger::of(2));
+        let add = |kept: &mut Kept, indexes: std::ops::Range<u64>| {
+            for index in indexes {
+                kept.add(ours, LogLine { index, ..LogLine::default() });
+                kept.add(other, LogLine::default());
+            }
+        };
+        let seen = |reply: &LogLines| (reply.lines.iter().map(|line| line.index).collect::<Vec<_>>(), reply.lost);
+        add(&mut kept, 0..5);
+        let newest = kept.read(ours, None, 2);
+        assert_eq!(seen(&newest), (vec![3, 4], 0));
+        add(&mut kept, 5..8);
+        let next = kept.read(ours, newest.cursor, 2);
+        assert_eq!(seen(&next), (vec![5, 6], 0));
+        assert_eq!(seen(&kept.read(ours, Some(LogCursor { process: 8, ..next.cursor.unwrap() }), 1)), (vec![0], 0));
+        add(&mut kept, 8..6_000);
+        assert_eq!(seen(&kept.read(ours, next.cursor, 1)), (vec![1_000], 993));
+        let beyond = LogCursor { process: 7, of_host: u64::MAX, of_machine: u64::MAX };
+        assert_eq!(seen(&kept.read(ours, Some(beyond), 1)), (vec![], 0));
+        (0..8).for_each(|_| kept.add(other, LogLine { text: "a".repeat(1 << 20), ..LogLine::default() }));
+        assert_eq!(kept.bytes, BYTES_MAX);
+    }
+}

@@ -1,0 +1,206 @@
+//! Forwards writes from a follower to the leader, over one long-lived stream to each peer. Many writes share a stream,
+//! and replies are matched by id. Owns the follower's end; the leader's end is in `from_peers`.
+
+use std::{collections::BTreeMap, sync::Arc, time::Instant};
+
+use bytes::Bytes;
+use parking_lot::Mutex;
+use prost::Message as _;
+use telegraft_proto::internal::{Command, ForwardReply, ForwardRequest, forward_reply::Outcome};
+use telegraft_raft::{Index, NodeId};
+use telegraft_server_base::{
+    process::faults::{Faults, spawn_task},
+    refusal::Refusal,
+    telemetry::{context::Parent, traces::Span},
+};
+use telegraft_server_member::{
+    calling::{client::Call, refusals},
+    host::state::HostState,
+    peers::peer::PeerState,
+};
+use tokio::sync::{mpsc, oneshot};
+use tokio_stream::wrappers::ReceiverStream;
+use tonic::Streaming;
+
+/// Maximum number of writes that wait to be forwarded to one peer.
+const QUEUE_MAX: usize = 4_096;
+/// Maximum number of writes that are buffered in a stream.
+const REQUESTS_UNDER_WAY_MAX: usize = 64;
+/// Number of waiting callers of one peer above which callers that are gone are removed.
+const CALLERS_MAX: usize = 16_384;
+
+/// The result of forwarding a write.
+pub enum Forwarded {
+    /// The leader answered.
+    Answered(Result<(Index, Bytes), Refusal>),
+    /// The other host does not lead, and proposed nothing.
+    NotLeader,
+    /// The write did not leave this host.
+    NotSent,
+    /// The write was sent, and the stream broke before the answer came.
+    Lost,
+    /// The deadline passed.
+    TimedOut {
+        /// Whether the write may have left this host, and may have been applied.
+        sent: bool,
+    },
+}
+
+struct Job {
+    group: u64,
+    command: Bytes,
+    deadline: Instant,
+    /// The span of a traced write.
+    parent: Option<Parent>,
+    answer: oneshot::Sender<Forwarded>,
+}
+
+/// The queue to each host to which writes were forwarded.
+type Lines = BTreeMap<NodeId, (Arc<PeerState>, mpsc::Sender<Job>)>;
+
+/// Forwards writes of all groups to other hosts. Cheap to clone.
+#[derive(Clone)]
+pub struct Forward {
+    host: Arc<HostState>,
+    faults: Faults,
+    lines: Arc<Mutex<Lines>>,
+}
+
+impl Forward {
+    /// Creates the forwarder. It connects to a peer when there is something to send.
+    pub fn new(host: Arc<HostState>, faults: Faults) -> Self {
+        Self { host, faults, lines: Arc::default() }
+    }
+
+    /// Sends a write of a group to `leader`, and waits for the answer until the deadline.
+    pub async fn call(&self, group: u64, leader: NodeId, command: &Command, deadline: Instant) -> Forwarded {
+        let Some(queue) = self.queue_to(leader) else { return Forwarded::NotSent };
+        let (answer, receiver) = oneshot::channel();
+        let mut span = Span::here("forward");
+        span.set_number("telegraft.leader", leader);
+        let job = Job { group, command: command.encode_to_vec().into(), deadline, parent: span.as_parent(), answer };
+        if queue.try_send(job).is_err() {
+            return Forwarded::NotSent;
+        }
+        match tokio::time::timeout_at(deadline.into(), receiver).await {
+            Ok(Ok(forwarded)) => forwarded,
+            Ok(Err(_)) => Forwarded::Lost,
+            Err(_) => Forwarded::TimedOut { sent: true },
+        }
+    }
+
+    /// The queue to a host. Creates a new one if the host's address has changed.
+    fn queue_to(&self, id: NodeId) -> Option<mpsc::Sender<Job>> {
+        let peer = self.host.peer(id)?;
+        let mut lines = self.lines.lock();
+        if let Some((known, queue)) = lines.get(&id)
+            && Arc::ptr_eq(known, &peer)
+        {
+            return Some(queue.clone());
+        }
+        let (queue, jobs) = mpsc::channel(QUEUE_MAX);
+        spawn_task("forward", self.faults.clone(), forward_to(self.host.clone(), peer.clone(), jobs));
+        lines.insert(id, (peer, queue.clone()));
+        Some(queue)
+    }
+}
+
+/// Forwards writes to one peer until `jobs` is closed. Opens a stream whenever there is a write to send.
+async fn forward_to(host: Arc<HostState>, peer: Arc<PeerState>, mut jobs: mpsc::Receiver<Job>) {
+    while let Some(first) = jobs.recv().await {
+        let (requests, stream) = mpsc::channel(REQUESTS_UNDER_WAY_MAX);
+        let opened = Call::over(&host, peer.channel.clone()).forward(ReceiverStream::new(stream)).await.ok();
+        if let Some(replies) = opened {
+            Exchange::new(requests).carry(first, replies, &mut jobs).await;
+            continue;
+        }
+        // The leader has not accepted the stream at once. This write and those that arrived meanwhile return for another attempt.
+        for job in std::iter::once(first).chain(std::iter::from_fn(|| jobs.try_recv().ok())) {
+            let _ = job.answer.send(Forwarded::NotSent);
+        }
+    }
+}
+
+/// One open stream: its requests, and the callers that wait for replies.
+struct Exchange {
+    requests: mpsc::Sender<ForwardRequest>,
+    callers: BTreeMap<u64, oneshot::Sender<Forwarded>>,
+    next_id: u64,
+    /// Number of callers at which those that are gone are removed next.
+    drop_gone_at: usize,
+}
+
+/// The stream has broken.
+struct Broken;
+
+impl Exchange {
+    fn new(requests: mpsc::Sender<ForwardRequest>) -> Self {
+        Self { requests, callers: BTreeMap::new(), next_id: 0, drop_gone_at: CALLERS_MAX }
+    }
+
+    /// Forwards jobs until the stream breaks or `jobs` is closed. Then tells all waiting callers that their answers are
+    /// lost.
+    async fn carry(mut self, first: Job, mut replies: Streaming<ForwardReply>, jobs: &mut mpsc::Receiver<Job>) {
+        let mut state = self.send(first, &mut replies).await;
+        while state.is_ok() {
+            state = tokio::select! {
+                job = jobs.recv() => match job {
+                    Some(job) => self.send(job, &mut replies).await,
+                    None => break,
+                },
+                reply = replies.message() => self.settle(reply),
+            };
+            // A caller whose deadline has passed is removed when the leader answers. If the leader does not, remove it
+            // here.
+            if self.callers.len() > self.drop_gone_at {
+                self.callers.retain(|_, answer| !answer.is_closed());
+                self.drop_gone_at = CALLERS_MAX.max(self.callers.len() * 2);
+            }
+        }
+        for (_, answer) in self.callers {
+            let _ = answer.send(Forwarded::Lost);
+        }
+    }
+
+    async fn send(&mut self, job: Job, replies: &mut Streaming<ForwardReply>) -> Result<(), Broken> {
+        let timeout = job.deadline.saturating_duration_since(Instant::now());
+        if timeout.is_zero() {
+            let _ = job.answer.send(Forwarded::TimedOut { sent: false });
+            return Ok(());
+        }
+        self.next_id += 1;
+        let request = ForwardRequest {
+            id: self.next_id,
+            group: job.group,
+            timeout_ms: u64::try_from(timeout.as_millis()).unwrap_or(u64::MAX),
+            command: job.command,
+            parent: job.parent.map(Parent::to_bytes).unwrap_or_default(),
+        };
+        self.callers.insert(self.next_id, job.answer);
+        tokio::select! {
+            biased;
+            sent = self.requests.send(request) => sent.map_err(|_| Broken),
+            reply = replies.message() => {
+                self.settle(reply)?;
+                // The stream did not take the request, so it has not left this host.
+                if let Some(answer) = self.callers.remove(&self.next_id) {
+                    let _ = answer.send(Forwarded::NotSent);
+                }
+                Ok(())
+            }
+        }
+    }
+
+    fn settle<E>(&mut self, reply: Result<Option<ForwardReply>, E>) -> Result<(), Broken> {
+        let Ok(Some(reply)) = reply else { return Err(Broken) };
+        let Some(answer) = self.callers.remove(&reply.id) else { return Ok(()) };
+        let forwarded = match reply.outcome {
+            Some(Outcome::Payload(payload)) => Forwarded::Answered(Ok((reply.index, payload))),
+            Some(Outcome::Failure(failure)) if failure.not_leader => Forwarded::NotLeader,
+            Some(Outcome::Failure(failure)) => Forwarded::Answered(Err(refusals::of_failure(failure))),
+            None => Forwarded::Lost,
+        };
+        let _ = answer.send(forwarded);
+        Ok(())
+    }
+}

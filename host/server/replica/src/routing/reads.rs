@@ -1,0 +1,465 @@
+//! Reads: finds the index that a read must see, and has it answered there. The machine's task answers a short read that needs
+//! its open transaction, and a small pool of threads all others.
+//!
+//! A read whose caller is gone is canceled, whether it waits for a thread or runs: its deadline has
+//! passed, it has run for `machine.query_time_max`, or its future was dropped, which happens when
+//! the client cancels the call, when its connection ends, and when the machine halts.
+
+use std::{
+    pin::pin,
+    sync::{Arc, OnceLock},
+    time::{Duration, Instant},
+};
+
+use bytes::Bytes;
+use parking_lot::Mutex;
+use telegraft_config::settings::{Settings, format_duration};
+use telegraft_machine::{MachineReader, Read};
+use telegraft_node::ReadOutcome;
+use telegraft_ports::{Cancellation, FaultKind, MachineFault, Outcome, Queries as _, ReadsNeed, chain};
+use telegraft_proto::{
+    internal::{Call, Caller, ReadRequest},
+    v1::Consistency,
+};
+use telegraft_raft::Index;
+use telegraft_server_base::{
+    admission::bounds::Bound,
+    process::{faults::Faults, priority, work_queue::Queue},
+    refusal::{Cause, Refusal},
+};
+use telegraft_server_member::host::state::HostState;
+use tokio::{
+    sync::{OwnedSemaphorePermit, Semaphore, oneshot},
+    time::timeout_at,
+};
+
+use super::remote_reads;
+use crate::{
+    group::{
+        inbox::{Answer, NodeHandle, Refused},
+        state::{GroupState, Leadership, REFRESH_PATIENCE},
+    },
+    process::threads::spawn,
+    records::outcomes,
+};
+
+/// Maximum number of reads that wait for a thread. Further reads are refused as overload.
+const QUEUE_MAX: usize = 4_096;
+/// Pause before the node is asked again after it knew no leader. A change of leadership ends it early.
+const PAUSE: Duration = Duration::from_millis(20);
+
+/// How long a linearizable read waits for replicas that differ to be settled.
+const SETTLE_PATIENCE: Duration = Duration::from_secs(1);
+
+/// What a thread does for a read: returns the index of the state that it has read, and the answer, or `None` if the read was
+/// canceled. A fault is a failure of this host.
+pub type Query<T> = Box<dyn FnOnce(&Cancellation) -> Result<Option<(Index, T)>, MachineFault> + Send>;
+
+/// A read, as the threads see it.
+type Run = Box<dyn FnOnce() + Send>;
+
+/// What a read's caller shares with the threads.
+struct Ticket<T> {
+    /// The read and its place in the queue, until a thread takes it or its caller is gone. That frees its memory.
+    waiting: Mutex<Option<(Job<T>, OwnedSemaphorePermit)>>,
+    cancellation: Cancellation,
+    /// When a thread began with the read.
+    begun: OnceLock<Instant>,
+}
+
+/// Cancels a read when its caller is dropped.
+struct CancelOnDrop<T>(Arc<Ticket<T>>);
+
+impl<T> Drop for CancelOnDrop<T> {
+    fn drop(&mut self) {
+        self.0.cancellation.cancel();
+        self.0.waiting.lock().take();
+    }
+}
+
+struct Job<T> {
+    /// The read's name in this host's log.
+    name: String,
+    query: Query<T>,
+    /// Receives the machine's answer, or the fault that prevented the read.
+    answer: oneshot::Sender<Result<(Index, T), MachineFault>>,
+}
+
+impl<T> Job<T> {
+    /// Answers the read. If this host lacks resources such as memory or files, only this read fails. Returns the fault if the
+    /// data is damaged.
+    fn run(self, group: &GroupState, cancellation: &Cancellation) -> Option<MachineFault> {
+        let answer = group.run_read(|| (self.query)(cancellation)).transpose()?.inspect_err(|fault| {
+            tracing::error!(name = self.name, fault = %chain(fault), "a read failed on this host");
+        });
+        let damage = answer.as_ref().err().filter(|fault| fault.kind == FaultKind::Damaged).cloned();
+        let _ = self.answer.send(answer);
+        damage
+    }
+}
+
+/// The threads that answer the reads of all machines. They live as long as the process.
+#[derive(Clone)]
+pub struct ReadThreads {
+    jobs: Arc<Queue<Run>>,
+    /// The free places for reads that wait for a thread.
+    places: Arc<Semaphore>,
+}
+
+impl ReadThreads {
+    /// Starts the threads.
+    pub fn start(host: &HostState, faults: &Faults) -> std::io::Result<Self> {
+        let jobs = Arc::<Queue<Run>>::default();
+        for number in 0..host.settings.machine.query_threads.max(1) {
+            let jobs = jobs.clone();
+            spawn(format!("read-{number}"), faults.clone(), move || {
+                priority::become_patient();
+                loop {
+                    jobs.pop()();
+                }
+            })?;
+        }
+        Ok(Self { jobs, places: Arc::new(Semaphore::new(QUEUE_MAX)) })
+    }
+}
+
+/// The state that a read must see.
+#[derive(Clone, Copy)]
+struct Needed {
+    index: Index,
+    /// How long the read waits for it.
+    until: Instant,
+    /// Whether the read continues with an older state after that.
+    may_be_stale: bool,
+}
+
+impl Needed {
+    /// Waits until the threads for reads see the state.
+    async fn until_visible(self, group: &GroupState) -> Result<(), Refusal> {
+        if group.until_visible(self.index, self.until).await || self.may_be_stale {
+            return Ok(());
+        }
+        let (applied, index) = (group.applied_index(), self.index);
+        let message = format!(
+            "this host has applied up to index {applied}, and did not reach {index} before the deadline: ask another host"
+        );
+        Err(Refusal::new(Cause::NotCaughtUp, message))
+    }
+}
+
+/// Answers the reads of one machine. Cheap to clone.
+#[derive(Clone)]
+pub struct Reads {
+    host: Arc<HostState>,
+    group: Arc<GroupState>,
+    node: NodeHandle,
+    machine: MachineReader,
+    threads: ReadThreads,
+}
+
+impl Reads {
+    /// Creates the reads of `machine`.
+    pub fn new(
+        host: Arc<HostState>,
+        group: Arc<GroupState>,
+        node: NodeHandle,
+        machine: MachineReader,
+        threads: ReadThreads,
+    ) -> Self {
+        Self { host, group, node, machine, threads }
+    }
+
+    /// Runs one read with the given consistency. Returns the log index at which it was read, and the answer. A host
+    /// whose machine has halted refuses all reads, and so does a host that most others refuse. While the machine waits for a
+    /// change of the engine, another host answers, and checks the `epoch` of the machine's name.
+    pub async fn read(
+        &self,
+        Call { method, payload }: Call,
+        (caller, epoch): (Option<Caller>, u64),
+        consistency: Consistency,
+        min_index: Index,
+        deadline: Instant,
+    ) -> Result<(Index, Bytes), Refusal> {
+        if self.group.status.waits_for().is_some() {
+            let consistency = consistency.into();
+            let asked = ReadRequest {
+                group: self.group.id,
+                method,
+                payload,
+                consistency,
+                min_index,
+                timeout_ms: 0,
+                caller,
+                epoch,
+            };
+            return Box::pin(remote_reads::read(&self.host, &self.group, asked, deadline)).await;
+        }
+        let (machine, read) = (self.machine.clone(), Arc::new(Read { method, payload, caller }));
+        let answer = async {
+            let needed = self.needed(consistency, min_index, deadline).await?;
+            let may_be_short = machine.may_be_short(&read);
+            let is_ahead = || needed.index > self.group.applied_index();
+            if may_be_short
+                && is_ahead()
+                && let Ok(Some(answer)) = timeout_at(needed.until.into(), self.offer(&read, needed.index)).await
+            {
+                return Ok(answer);
+            }
+            // Waiting has the next batch committed too, which a short read does not need.
+            if !may_be_short || is_ahead() {
+                needed.until_visible(&self.group).await?;
+            }
+            let (name, read) = (read.method.clone(), read.clone());
+            let query =
+                move |canceled: &_| machine.query_until(&read.method, &read.payload, read.caller.as_ref(), canceled);
+            self.run_here(name, Box::new(query), deadline).await
+        };
+        let (index, outcome) = self.while_serving(pin!(answer)).await?;
+        let failed = |rejection: &_| outcomes::read_failed(self.group.id, index, &read.method, rejection);
+        outcome.inspect_err(failed).map(|reply| (index, reply)).map_err(Refusal::rejected)
+    }
+
+    /// Like [`Self::read`], for a read that is not a call of the module. `name` is for this host's log.
+    pub async fn run<T: Send + 'static>(
+        &self,
+        name: String,
+        query: Query<T>,
+        consistency: Consistency,
+        min_index: Index,
+        deadline: Instant,
+    ) -> Result<(Index, T), Refusal> {
+        let answer = async {
+            self.needed(consistency, min_index, deadline).await?.until_visible(&self.group).await?;
+            self.run_here(name, query, deadline).await
+        };
+        self.while_serving(pin!(answer)).await
+    }
+
+    /// Waits for an answer, unless this host is shut out or the machine halts.
+    async fn while_serving<T>(&self, answer: impl Future<Output = Result<T, Refusal>>) -> Result<T, Refusal> {
+        self.check_member()?;
+        tokio::select! {
+            biased;
+            why = self.group.status.until_halted() => {
+                Err(Refusal::halted(&why).with_leader(&self.host.client_address(self.group.leader())))
+            }
+            answer = answer => answer,
+        }
+    }
+
+    /// Refuses reads on a host that most others refuse.
+    pub fn check_member(&self) -> Result<(), Refusal> {
+        let Some(why) = self.host.peers.shut_out() else { return Ok(()) };
+        let message = format!("this host does not take part in its cluster; ask another host. {why}");
+        Err(Refusal::new(Cause::ShutOut, message))
+    }
+
+    /// Finds the state that a read with this consistency must see.
+    async fn needed(&self, consistency: Consistency, min_index: Index, deadline: Instant) -> Result<Needed, Refusal> {
+        match consistency {
+            Consistency::Unspecified | Consistency::Local => {
+                self.group.until_first_state(deadline).await?;
+                let now = Instant::now();
+                let until = now + REFRESH_PATIENCE.min(deadline.saturating_duration_since(now) / 2);
+                Ok(Needed { index: self.group.ahead.index(), until, may_be_stale: true })
+            }
+            Consistency::AtLeast if min_index == 0 => {
+                Err(Refusal::bad_call("AT_LEAST needs `min_index`, the index of a reply that the client has received"))
+            }
+            Consistency::AtLeast => Ok(Needed { index: min_index, until: deadline, may_be_stale: false }),
+            Consistency::Linearizable => {
+                let needed = confirm(&self.host, &self.group, &self.node, deadline).await?;
+                self.group.status.until_settled(deadline.min(Instant::now() + SETTLE_PATIENCE)).await?;
+                Ok(needed)
+            }
+        }
+    }
+
+    /// Offers a read to the machine's task when that has applied `index`. Returns `None` if it is declined.
+    async fn offer(&self, read: &Arc<Read>, index: Index) -> Option<(Index, Outcome)> {
+        self.group.ahead.until_applied(index).await;
+        let (answer, answered) = oneshot::channel();
+        self.machine.offer(read, Box::new(|index, outcome| drop(answer.send((index, outcome)))));
+        self.group.ahead.ask(ReadsNeed::Turn);
+        let answer = answered.await.ok()?;
+        self.group.count_short_read();
+        Some(answer)
+    }
+
+    /// Runs a read on a thread of the pool, and waits for its answer.
+    async fn run_here<T: Send + 'static>(
+        &self,
+        name: String,
+        query: Query<T>,
+        deadline: Instant,
+    ) -> Result<(Index, T), Refusal> {
+        let place = self.threads.places.clone().try_acquire_owned().map_err(|_| overloaded(&self.host))?;
+        let (answer, mut receiver) = oneshot::channel();
+        let waiting = Mutex::new(Some((Job { name, query, answer }, place)));
+        let ticket = Arc::new(Ticket { waiting, cancellation: Cancellation::default(), begun: OnceLock::new() });
+        let (group, asked) = (self.group.clone(), CancelOnDrop(ticket.clone()));
+        self.threads.jobs.push(Box::new(move || {
+            let (job, now) = (ticket.waiting.lock().take().map(|(job, _place)| job), Instant::now());
+            let Some(job) = job.filter(|_| now < deadline) else { return };
+            let _ = ticket.begun.set(now);
+            if let Some(fault) = job.run(&group, &ticket.cancellation) {
+                group.report_damage(&fault);
+            }
+        }));
+        let settings = &self.host.settings;
+        loop {
+            let now = Instant::now();
+            let begun = asked.0.begun.get().copied();
+            let end = end_of(begun.unwrap_or(now), deadline, settings);
+            if end <= now {
+                return Err(out_of_time(begun.is_some(), end < deadline, settings));
+            }
+            match timeout_at(end.into(), &mut receiver).await {
+                Ok(Ok(answer)) => return answer.map_err(Refusal::unread),
+                Ok(Err(_)) if Instant::now() < deadline => return Err(stopping()),
+                // A thread skips a read whose deadline has passed. Or the read has begun since the check above.
+                _ => {}
+            }
+        }
+    }
+}
+
+/// Waits until a read of this host's replica reflects every write that any host had acknowledged before this call.
+///
+/// # Errors
+///
+/// Fails if no majority confirms this before the deadline.
+pub async fn until_linearizable(
+    host: &HostState,
+    group: &GroupState,
+    node: &NodeHandle,
+    deadline: Instant,
+) -> Result<(), Refusal> {
+    confirm(host, group, node, deadline).await?.until_visible(group).await
+}
+
+/// Has the node confirm an applied index that includes every write that was acknowledged before this call.
+async fn confirm(
+    host: &HostState,
+    group: &GroupState,
+    node: &NodeHandle,
+    deadline: Instant,
+) -> Result<Needed, Refusal> {
+    let mut leadership = group.watch_leadership();
+    loop {
+        let now = *leadership.borrow_and_update();
+        if deadline <= Instant::now() {
+            return Err(not_confirmed(host, now));
+        }
+        let answer = match node.read(deadline) {
+            Ok(receiver) => timeout_at(deadline.into(), receiver).await,
+            Err(Refused::Full) => return Err(overloaded(host)),
+            Err(Refused::Stopped) => return Err(stopping()),
+        };
+        match answer {
+            Ok(Ok(Answer::Outcome(ReadOutcome::At { index }))) => {
+                return Ok(Needed { index, until: deadline, may_be_stale: false });
+            }
+            Ok(Ok(Answer::Outcome(ReadOutcome::Overloaded))) => return Err(overloaded(host)),
+            Ok(Ok(Answer::Outcome(ReadOutcome::NoLeader))) => {
+                let pause = deadline.min(Instant::now() + PAUSE);
+                let _ = timeout_at(pause.into(), leadership.changed()).await;
+            }
+            Ok(Err(_)) => return Err(stopping()),
+            Ok(Ok(Answer::Expired)) | Err(_) => return Err(not_confirmed(host, *leadership.borrow())),
+        }
+    }
+}
+
+fn not_confirmed(host: &HostState, leadership: Leadership) -> Refusal {
+    let (cause, message) = match leadership.leader {
+        0 => (Cause::NoLeader, "no leader was known until the deadline: is a majority of the hosts up and connected?"),
+        _ => (
+            Cause::NotCaughtUp,
+            "no majority confirmed the linearizable read before the deadline: ask another host, \
+             or read LOCAL",
+        ),
+    };
+    Refusal::new(cause, message).with_leader(&host.client_address(leadership.leader))
+}
+
+/// The time at which a read that a thread began at `begun` must end.
+fn end_of(begun: Instant, deadline: Instant, settings: &Settings) -> Instant {
+    let time_max = settings.machine.query_time_max;
+    let own = if time_max.is_zero() { None } else { begun.checked_add(time_max) };
+    own.map_or(deadline, |own| own.min(deadline))
+}
+
+/// The refusal of a read that ran out of time: before it had begun, at its deadline, or at this host's time limit
+/// (`overran`).
+fn out_of_time(begun: bool, overran: bool, settings: &Settings) -> Refusal {
+    let (requests, machine) = (&settings.requests, &settings.machine);
+    let message = match (begun, overran) {
+        (true, true) => format!(
+            "the read was canceled after {}, the time limit of this host (machine.query_time_max): have the method \
+             read less at once (an index, a page), or raise machine.query_time_max here",
+            format_duration(machine.query_time_max)
+        ),
+        (true, false) => format!(
+            "the deadline passed during the read, which was canceled: have the method read less at once (an index, a page), or \
+             give the call a longer deadline (at most requests.timeout_max, {})",
+            format_duration(requests.timeout_max)
+        ),
+        (false, _) => format!(
+            "the deadline passed before a thread was free for the read: this host runs {} at a time \
+             (machine.query_threads); ask another host, or give the call a longer deadline",
+            machine.query_threads
+        ),
+    };
+    Refusal::new(Cause::Deadline, message)
+}
+
+fn overloaded(host: &HostState) -> Refusal {
+    let message = "too many reads are waiting on this host: try again later".to_owned();
+    host.ports.bounds.refuse(Bound::QueueLength, Cause::Overloaded, message)
+}
+
+fn stopping() -> Refusal {
+    Refusal::new(Cause::Stopping, "this host is stopping: ask another host")
+}
+
+/// Reads a machine's database for a request. Another thread takes over this one's tasks meanwhile, which include Raft's. A method
+/// that does nothing else must have its turn (`Bounds::begin_inspection`).
+pub fn read_blocking<T>(read: impl FnOnce() -> Result<T, MachineFault>) -> Result<T, Refusal> {
+    tokio::task::block_in_place(read).map_err(Refusal::unread)
+}
+
+#[cfg(test)]
+mod tests {
+    use tonic::Code;
+
+    use super::*;
+
+    #[test]
+    fn a_read_that_the_host_cannot_carry_out_fails_alone_unless_the_data_is_damaged() {
+        for (kind, code, rebuilds) in [
+            (FaultKind::Other, Code::Unavailable, false),
+            (FaultKind::Exhausted, Code::ResourceExhausted, false),
+            (FaultKind::Damaged, Code::Unavailable, true),
+        ] {
+            let group = GroupState::new(1, 0);
+            let query: Query<()> = Box::new(move |_| Err(MachineFault::new("no").of_kind(kind)));
+            let (answer, mut receiver) = oneshot::channel();
+            let fault = Job { name: "m".to_owned(), query, answer }.run(&group, &Cancellation::default());
+            assert_eq!(fault.is_some(), rebuilds, "{kind:?}");
+            let told = receiver.try_recv().unwrap().unwrap_err();
+            assert_eq!(Refusal::unread(told).cause.code(), code);
+            assert_eq!(group.positions.reads_failed.get(), 1);
+        }
+    }
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+    async fn other_tasks_run_while_a_database_is_read() {
+        let reading = tokio::spawn(async {
+            let (ran, has_run) = std::sync::mpsc::channel();
+            tokio::spawn(async move { ran.send(()) });
+            read_blocking(|| Ok(has_run.recv_timeout(Duration::from_secs(30))))
+        });
+        assert_eq!(reading.await.unwrap(), Ok(Ok(())));
+    }
+}

@@ -1,0 +1,70 @@
+//! Reads of a machine that this host does not serve itself, because it waits for the machine to move to its engine. Another
+//! host answers them, so that clients do not notice an upgrade.
+
+use std::time::{Duration, Instant};
+
+use bytes::Bytes;
+use telegraft_proto::internal::{ReadReply, ReadRequest};
+use telegraft_raft::{Index, NodeId};
+use telegraft_server_base::refusal::{Cause, Refusal};
+use telegraft_server_member::{
+    calling::{
+        client::{Call, Failure},
+        refusals,
+    },
+    host::state::HostState,
+};
+use tonic::Code;
+
+use crate::group::state::GroupState;
+
+/// Pause before the other hosts are asked again while none of them serves the machine.
+const PAUSE: Duration = Duration::from_millis(50);
+
+/// Gets a read answered by another host: by the leader, if it serves the machine.
+///
+/// # Errors
+///
+/// Returns the other host's refusal, or that this host waits if no other serves the machine until the deadline.
+pub async fn read(
+    host: &HostState,
+    group: &GroupState,
+    asked: ReadRequest,
+    deadline: Instant,
+) -> Result<(Index, Bytes), Refusal> {
+    loop {
+        let mut others = host.peer_ids();
+        others.sort_by_key(|id| *id != group.leader());
+        for id in others {
+            if let Some(answer) = ask(host, id, asked.clone(), deadline).await {
+                return answer;
+            }
+        }
+        let why = group.status.halted();
+        if why.is_none() || Instant::now() + PAUSE >= deadline {
+            let why = why.unwrap_or_else(|| "It has just begun to serve the machine: try again".into());
+            return Err(Refusal::halted(&why).with_leader(&host.client_address(group.leader())));
+        }
+        tokio::time::sleep(PAUSE).await;
+    }
+}
+
+/// Asks one host. Returns `None` if it does not serve the machine, or does not answer.
+async fn ask(
+    host: &HostState,
+    id: NodeId,
+    mut asked: ReadRequest,
+    deadline: Instant,
+) -> Option<Result<(Index, Bytes), Refusal>> {
+    let left = deadline.saturating_duration_since(Instant::now());
+    asked.timeout_ms = u64::try_from(left.as_millis()).unwrap_or(u64::MAX);
+    match Call::to(host, id).within(left).read(asked).await {
+        Ok(ReadReply { index, payload }) => Some(Ok((index, payload))),
+        Err(Failure::Unknown | Failure::TimedOut) => None,
+        Err(Failure::Status(status)) => {
+            let refusal = refusals::of_this_host(&status).or_else(|| refusals::said_by_host(&status))?;
+            let may_pass = refusal.cause == Cause::Halted || refusal.cause.code() == Code::Unavailable;
+            (!may_pass).then_some(Err(refusal))
+        }
+    }
+}

@@ -1,0 +1,547 @@
+//! The life of a write on the host that received it: proposed there if the host leads, otherwise forwarded to the
+//! leader, and delayed while no leader is known. Owns the decision which writes may be retried without being applied
+//! twice.
+
+use std::{
+    sync::Arc,
+    time::{Duration, Instant},
+};
+
+use bytes::Bytes;
+use prost::Message as _;
+use telegraft_directory::{CALLS_LEVEL, DIRECTORY_GROUP};
+use telegraft_machine::engine_name;
+use telegraft_node::{Input, WriteOutcome};
+use telegraft_ports::Cause as Rejected;
+use telegraft_proto::internal::{
+    Activate, Command, DirectoryCommand, Rollback, SetEngine, command::Body, directory_command::Body as Change,
+};
+use telegraft_raft::{Index, NodeId, Role};
+use telegraft_server_base::{
+    admission::bounds::Bound,
+    process::simulated::Simulated,
+    refusal::{Applied, Cause, INDEX_KEY, Refusal},
+    telemetry::{meters::Proposal, traces::Span},
+};
+use telegraft_server_member::host::{condition, state::HostState};
+
+use super::{
+    deadline::deadline,
+    forward::{Forward, Forwarded},
+};
+use crate::{
+    group::{
+        inbox::{Answer, NodeHandle, Refused},
+        state::{GroupState, Leadership},
+        status::ReplicaStatus,
+    },
+    records::entries,
+};
+
+/// Number of entries after which a write with a session expires: half of those for which the machine remembers it. The
+/// other half is the margin for the leader's inbox.
+const EXPIRY_ENTRIES: u64 = telegraft_machine::REMEMBERED / 2;
+/// How long a write waits for a leader with a halted machine to transfer leadership, in election timeouts. Then the
+/// write is refused.
+const HALTED_PATIENCE_TIMEOUTS: u32 = 4;
+/// How long to wait for the writes under way before a change of the engine. Other writes would wait for them anyway.
+const GATE_PATIENCE: Duration = Duration::from_secs(10);
+/// Pause before a write is retried while the leader stays the same.
+const PAUSE: Duration = Duration::from_millis(20);
+
+/// Submits writes to one group. Cheap to clone.
+#[derive(Clone)]
+pub struct Writes {
+    host: Arc<HostState>,
+    group: Arc<GroupState>,
+    node: NodeHandle,
+    forward: Forward,
+    /// See [`HostState::origin_number`].
+    origin: u64,
+}
+
+/// The result of one attempt to get a write applied.
+enum Attempt {
+    /// The write has its final answer.
+    Answered(Result<(Index, Bytes), Refusal>),
+    /// The write was not applied, and can be retried.
+    NotApplied,
+    /// The write was not applied, because the leader's machine has halted, its clock is off, or replicas differ. This may be
+    /// resolved soon: by another leader, or by the missing digests.
+    Halted(Refusal),
+    /// The write may have been applied. Only a write with a session can be retried.
+    Unknown(Refusal),
+}
+
+impl Attempt {
+    /// Classifies a refusal.
+    fn refused(refusal: Refusal) -> Self {
+        match (&refusal.cause, refusal.applied) {
+            (Cause::Halted | Cause::Unsettled | Cause::ClockOff, Applied::No) => Self::Halted(refusal),
+            (Cause::Halted, _) => Self::Unknown(refusal),
+            _ => Self::Answered(Err(refusal)),
+        }
+    }
+}
+
+/// All attempts of one write so far.
+struct Attempts {
+    has_session: bool,
+    /// Whether an earlier attempt may have applied the write; never `Yes`.
+    perhaps_applied: Applied,
+    /// The client's `expires_index`; 0 if it has set none.
+    clients_expiry: Index,
+    /// An index that was committed before any attempt that may have been applied.
+    committed_before: Index,
+    /// How long to wait for a leader with a halted machine to transfer leadership.
+    halted_patience: Instant,
+}
+
+impl Attempts {
+    /// The `expires_index` of the next attempt. The leader enforces it: this host may be cut off, and any attempt may be
+    /// delayed on its way, while the machine forgets the session.
+    fn expires_index(&self) -> Index {
+        let own = self.committed_before.saturating_add(Simulated::at_start().expiry_entries.unwrap_or(EXPIRY_ENTRIES));
+        match (self.has_session, self.clients_expiry) {
+            (false, clients) => clients,
+            (true, 0) => own,
+            (true, clients) => clients.min(own),
+        }
+    }
+
+    /// Whether a refusal is for the expiry that this host has chosen.
+    fn is_own_expiry(&self, refusal: &Refusal) -> bool {
+        refusal.cause == Cause::WriteExpired && self.expires_index() != self.clients_expiry
+    }
+
+    /// Takes the newest attempt into account. Returns `None` if the write should be retried.
+    fn judge(&mut self, attempt: Attempt, deadline: Instant) -> Option<Result<(Index, Bytes), Refusal>> {
+        let in_doubt = self.perhaps_applied == Applied::Unknown;
+        match attempt {
+            Attempt::Answered(Err(refusal)) if self.is_own_expiry(&refusal) && in_doubt => {
+                let message = "the leader's answer was lost, and so many entries have followed that a retry could apply the \
+                               write twice: read the state to find out whether it was applied";
+                Some(Err(Refusal { message: message.to_owned(), ..refusal }.in_doubt()))
+            }
+            // This host was behind. Nothing is applied, so the write may expire later.
+            Attempt::Answered(Err(refusal)) if self.is_own_expiry(&refusal) => {
+                let committed = refusal.metadata.get(INDEX_KEY).and_then(|index| index.parse().ok());
+                self.committed_before = self.committed_before.max(committed.unwrap_or_default());
+                None
+            }
+            Attempt::Answered(answer) if in_doubt => Some(answer.map_err(Refusal::in_doubt)),
+            Attempt::Answered(answer) => Some(answer),
+            Attempt::Halted(refusal) if self.halted_patience.min(deadline) <= Instant::now() => {
+                Some(Err(if in_doubt { refusal.in_doubt() } else { refusal }))
+            }
+            Attempt::NotApplied | Attempt::Halted(_) => None,
+            Attempt::Unknown(_) if self.has_session => {
+                self.perhaps_applied = Applied::Unknown;
+                None
+            }
+            Attempt::Unknown(refusal) => Some(Err(refusal)),
+        }
+    }
+}
+
+impl Writes {
+    /// Creates the writes of `group`. The first part of this file explains them.
+    pub fn new(host: Arc<HostState>, group: Arc<GroupState>, node: NodeHandle, forward: Forward) -> Self {
+        Self { origin: host.origin_number(group.id), host, group, node, forward }
+    }
+
+    /// See [`deadline`].
+    pub fn deadline(&self, timeout: Option<Duration>) -> Instant {
+        deadline(&self.host.settings, timeout)
+    }
+
+    /// Gets a write applied, whichever host leads. Returns its log index and the machine's answer.
+    ///
+    /// # Errors
+    ///
+    /// Returns the refusal to send to the client.
+    pub async fn submit(&self, mut command: Command, deadline: Instant) -> Result<(Index, Bytes), Refusal> {
+        let mut attempts = Attempts {
+            has_session: !command.client_id.is_empty(),
+            perhaps_applied: Applied::No,
+            clients_expiry: command.expires_index,
+            committed_before: self.group.positions.commit.get(),
+            halted_patience: Instant::now() + self.host.settings.raft.election_max * HALTED_PATIENCE_TIMEOUTS,
+        };
+        let mut leadership = self.group.watch_leadership();
+        loop {
+            if self.group.status.has_forked()
+                && let Some(why) = self.group.status.halted()
+            {
+                return Err(Refusal::halted(&why).with_applied(attempts.perhaps_applied));
+            }
+            let now = *leadership.borrow_and_update();
+            if deadline <= Instant::now() {
+                let refusal = match self.group.status.now() {
+                    ReplicaStatus::Waits(_, why) => self.led(Refusal::halted(&why)),
+                    _ => self.leader_out_of_reach(now),
+                };
+                return Err(refusal.with_applied(attempts.perhaps_applied));
+            }
+            command.expires_index = attempts.expires_index();
+            let attempt = match now {
+                Leadership { role: Role::Leader, .. } => self.propose(command.clone(), deadline).await,
+                Leadership { leader: 0, .. } => Attempt::NotApplied,
+                Leadership { leader, .. } => {
+                    let call = self.call_leader(leader, &command, deadline, attempts.has_session);
+                    let forwarded =
+                        if self.node.is_quiescent() { Box::pin(self.waking(leader, call)).await } else { call.await };
+                    self.attempted(forwarded)
+                }
+            };
+            if let Some(answer) = attempts.judge(attempt, deadline) {
+                return answer;
+            }
+            // Retry when the leader changes, or after a pause, because forwarding may fail without a change of leader.
+            let pause = Instant::now() + PAUSE;
+            let wait = if now.leader == 0 { deadline } else { pause.min(deadline) };
+            let _ = tokio::time::timeout_at(wait.into(), leadership.changed()).await;
+        }
+    }
+
+    /// Gets a write applied if this host leads. Returns `None` if it does not. For writes that other hosts forward.
+    pub async fn submit_here(&self, command: Command, deadline: Instant) -> Option<Result<(Index, Bytes), Refusal>> {
+        if !self.group.leads() {
+            return None;
+        }
+        match self.propose(command, deadline).await {
+            Attempt::Answered(answer) => Some(answer),
+            Attempt::NotApplied => None,
+            Attempt::Halted(refusal) | Attempt::Unknown(refusal) => Some(Err(refusal)),
+        }
+    }
+
+    /// Proposes a write on this host, and waits for the outcome. A host with a halted machine proposes nothing, because
+    /// it would not learn the outcome.
+    async fn propose(&self, command: Command, deadline: Instant) -> Attempt {
+        let unsettled = match self.group.status.now() {
+            ReplicaStatus::Runs => None,
+            ReplicaStatus::Unsettled(why) => Some(why),
+            ReplicaStatus::Halted(why) | ReplicaStatus::Unusable(why) | ReplicaStatus::Forked(why) => {
+                return Attempt::Halted(self.led(Refusal::halted(&why)));
+            }
+            // Another host leads as soon as one has the machine's engine.
+            ReplicaStatus::Waits(..) => return Attempt::NotApplied,
+        };
+        let Some(_inside) = self.group.gate.enter() else { return Attempt::NotApplied };
+        // Only entries that change data are refused: the hosts' own reports resolve the difference.
+        if let Some(why) = unsettled.filter(|_| command.body.as_ref().is_some_and(Body::is_of_data)) {
+            return Attempt::Halted(self.led(Refusal::new(Cause::Unsettled, why.to_string())));
+        }
+        if let Some(why) = condition::lacks_space(&self.host, || self.group.members())
+            && takes_space(self.group.id, &command)
+        {
+            return Attempt::Answered(Err(self.led(Refusal::new(Cause::DiskFull, why))));
+        }
+        let now_us = self.host.clock.now_us();
+        // The directory does not use the time.
+        if self.group.id != DIRECTORY_GROUP
+            && let Some(why) = condition::clock_off(&self.host, now_us)
+        {
+            return Attempt::Halted(self.led(Refusal::new(Cause::ClockOff, why)));
+        }
+        self.propose_now(command, now_us, deadline).await
+    }
+
+    /// Moves the machine to another engine, if this host leads. The machine here may halt at that entry, so writes are held
+    /// back until all earlier ones are answered. Returns whether the entry was proposed.
+    pub async fn set_engine(&self, engine: &str) -> bool {
+        let now_us = self.host.clock.now_us();
+        if condition::clock_off(&self.host, now_us).is_some() {
+            return false;
+        }
+        let Some(_closed) = self.group.gate.close(GATE_PATIENCE).await else { return false };
+        let command =
+            Command { body: Some(Body::SetEngine(SetEngine { engine: engine.to_owned() })), ..Command::default() };
+        let attempt = self.propose_now(command, now_us, self.deadline(None)).await;
+        matches!(attempt, Attempt::Answered(Ok(_)) | Attempt::Unknown(_))
+    }
+
+    async fn propose_now(&self, mut command: Command, now_us: u64, deadline: Instant) -> Attempt {
+        if let Err(refusal) = self.check_not_expired(std::mem::take(&mut command.expires_index)) {
+            return Attempt::Answered(Err(refusal));
+        }
+        stamp(&mut command, now_us);
+        let has_origin = self.group.id != DIRECTORY_GROUP
+            && command.body.as_ref().is_some_and(Body::needs_origin)
+            && self.host.directory.current().level >= CALLS_LEVEL;
+        command.origin = if has_origin { self.origin } else { 0 };
+        if let Some(Body::Activate(Activate { limits_grow, .. }) | Body::Rollback(Rollback { limits_grow, .. })) =
+            &mut command.body
+        {
+            // Both begin at the same feature level.
+            *limits_grow = has_origin;
+        }
+        let data = Bytes::from(command.encode_to_vec());
+        let span = Span::here("propose");
+        entries::proposed(&data, &span, || {
+            let members = self.group.members();
+            members.voters.into_iter().chain(members.learners).filter(|id| *id != self.host.id()).collect()
+        });
+        let proposal = Proposal::begin();
+        let receiver = match self.node.write(data, deadline) {
+            Ok(receiver) => receiver,
+            Err(Refused::Full) => return Attempt::Answered(Err(self.overloaded())),
+            Err(Refused::Stopped) => return Attempt::Answered(Err(self.stopping())),
+        };
+        let answer = tokio::select! {
+            biased;
+            answer = tokio::time::timeout_at(deadline.into(), receiver) => answer,
+            why = self.group.status.until_stuck() => {
+                return Attempt::Unknown(self.led(Refusal::halted(&why)).with_applied(Applied::Unknown));
+            }
+        };
+        if matches!(answer, Ok(Ok(Answer::Outcome(WriteOutcome::Applied { .. })))) {
+            proposal.applied();
+        }
+        match answer {
+            Ok(Ok(Answer::Outcome(outcome))) => self.outcome(outcome),
+            Ok(Ok(Answer::Expired)) => Attempt::Answered(Err(self.deadline_passed(false))),
+            Ok(Err(_)) => Attempt::Answered(Err(self.stopping().with_applied(Applied::Unknown))),
+            Err(_) => Attempt::Answered(Err(self.deadline_passed(true))),
+        }
+    }
+
+    /// Refuses a write that expires at an index which the log has reached. The writes in the node's inbox still come
+    /// before this one. They are fewer than half of the entries for which sessions are remembered, and an
+    /// `expires_index` leaves that half as a margin.
+    fn check_not_expired(&self, expires_index: Index) -> Result<(), Refusal> {
+        if expires_index == 0 || self.group.positions.last.get() < expires_index {
+            return Ok(());
+        }
+        let message = format!("the write has expired: the log has reached its `expires_index`, {expires_index}");
+        let mut refusal = self.led(Refusal::new(Cause::WriteExpired, message));
+        refusal.metadata.insert(INDEX_KEY.to_owned(), self.group.positions.commit.get().to_string());
+        Err(refusal)
+    }
+
+    /// Converts the node's outcome of a write.
+    fn outcome(&self, outcome: WriteOutcome) -> Attempt {
+        match outcome {
+            WriteOutcome::Applied { outcome: Err(rejection), .. } if rejection.cause == Rejected::Sealed => {
+                Attempt::Answered(Err(Refusal::sealed()))
+            }
+            WriteOutcome::Applied { index, outcome } => {
+                Attempt::Answered(outcome.map(|reply| (index, reply)).map_err(|rejection| {
+                    // The client's next read must see what made the machine reject the write, or what the write has done.
+                    let mut refusal = Refusal::rejected(rejection);
+                    refusal.metadata.insert(INDEX_KEY.to_owned(), index.to_string());
+                    refusal
+                }))
+            }
+            WriteOutcome::NotLeader { .. } | WriteOutcome::Replaced => Attempt::NotApplied,
+            WriteOutcome::Unknown => Attempt::Unknown(
+                self.led(Refusal::new(
+                    Cause::LeaderChanged,
+                    "this host fell behind while the write was under way: it may have been applied",
+                ))
+                .with_applied(Applied::Unknown),
+            ),
+            // Only membership changes have these outcomes; a refused change has no effect.
+            WriteOutcome::ChangeRefused(_) | WriteOutcome::TransferFirst => Attempt::NotApplied,
+            WriteOutcome::Overloaded => Attempt::Answered(Err(self.overloaded())),
+        }
+    }
+
+    /// Forwards a write to the leader. A write with a session does not wait for a leader that has lost its role,
+    /// because it can be retried.
+    async fn call_leader(&self, leader: NodeId, command: &Command, deadline: Instant, has_session: bool) -> Forwarded {
+        let call = self.forward.call(self.group.id, leader, command, deadline);
+        if !has_session {
+            return call.await;
+        }
+        let mut leadership = self.group.watch_leadership();
+        tokio::select! {
+            biased;
+            forwarded = call => forwarded,
+            _ = leadership.wait_for(|now| now.leader != leader && now.leader != 0) => Forwarded::Lost,
+        }
+    }
+
+    /// Waits for a write that a quiescent node has forwarded. If that fails or gets no answer, wakes the node, so that it notices
+    /// the loss of its leader before the idle ones do.
+    async fn waking(&self, leader: NodeId, call: impl Future<Output = Forwarded>) -> Forwarded {
+        let mut call = std::pin::pin!(call);
+        let early = tokio::time::timeout(self.host.settings.raft.election_min, &mut call).await;
+        if self.node.is_quiescent() && !matches!(early, Ok(Forwarded::Answered(_))) {
+            // A node that has stopped does not need it.
+            let _ = self.node.peer(Input::Unreachable(leader)).await;
+        }
+        match early {
+            Ok(forwarded) => forwarded,
+            Err(_) => call.await,
+        }
+    }
+
+    /// Converts the result of a forwarded write.
+    fn attempted(&self, forwarded: Forwarded) -> Attempt {
+        match forwarded {
+            Forwarded::Answered(Ok(reply)) => Attempt::Answered(Ok(reply)),
+            Forwarded::Answered(Err(refusal)) => Attempt::refused(refusal),
+            Forwarded::NotSent | Forwarded::NotLeader => Attempt::NotApplied,
+            Forwarded::TimedOut { sent } => Attempt::Answered(Err(self.deadline_passed(sent))),
+            Forwarded::Lost => Attempt::Unknown(
+                self.led(Refusal::new(
+                    Cause::LeaderChanged,
+                    "the leader became unreachable while the write was under way, so it may have been applied; only \
+                     if it had a client id and a request id is it safe to send it again, with the same ones",
+                ))
+                .with_applied(Applied::Unknown),
+            ),
+        }
+    }
+
+    fn deadline_passed(&self, started: bool) -> Refusal {
+        let (applied, message) = if started {
+            (
+                Applied::Unknown,
+                "the deadline passed while the write waited for a majority of the hosts, or for the machine: it may still be applied",
+            )
+        } else {
+            (Applied::No, "the deadline passed before the write was started")
+        };
+        self.led(Refusal::new(Cause::Deadline, message)).with_applied(applied)
+    }
+
+    fn leader_out_of_reach(&self, leadership: Leadership) -> Refusal {
+        self.led(if leadership.leader == 0 {
+            Refusal::new(
+                Cause::NoLeader,
+                "no leader was known until the deadline: is a majority of the hosts up and connected?",
+            )
+        } else {
+            Refusal::new(Cause::LeaderChanged, "the leader could not be reached until the deadline")
+        })
+    }
+
+    fn overloaded(&self) -> Refusal {
+        let pending = self.group.positions.pending.get();
+        let message = format!("{pending} writes are under way here (requests.pending_max): try again later");
+        self.led(self.host.ports.bounds.refuse(Bound::QueueLength, Cause::Overloaded, message))
+    }
+
+    fn stopping(&self) -> Refusal {
+        self.led(Refusal::new(Cause::Stopping, "this host is stopping: ask another host"))
+    }
+
+    /// Adds the leader's address to a refusal.
+    fn led(&self, refusal: Refusal) -> Refusal {
+        refusal.with_leader(&self.host.client_address(self.group.leader()))
+    }
+}
+
+/// Whether a command adds data: a write, an alarm, a result, a module, an activation (which may keep the state before it) or a
+/// machine. All others are accepted on hosts with full disks, since some of them free space.
+fn takes_space(group: u64, command: &Command) -> bool {
+    match &command.body {
+        Some(Body::Call(call)) if group == DIRECTORY_GROUP => {
+            let change = DirectoryCommand::decode(call.payload.clone()).ok().and_then(|command| command.body);
+            matches!(change, Some(Change::CreateMachine(_) | Change::StoreModule(_)))
+        }
+        Some(Body::ModuleChunk(_) | Body::Activate(_)) => true,
+        other => other.as_ref().is_some_and(Body::is_of_data),
+    }
+}
+
+/// Adds time and entropy to a command, and the engine on which a module is to run. Only the host that proposes the command
+/// does so; the log carries them to every replica.
+fn stamp(command: &mut Command, now_us: u64) {
+    if let Some(Body::Activate(Activate { engine, .. }) | Body::Rollback(Rollback { engine, .. })) = &mut command.body {
+        // A host that forwards the command may have another engine. This one serves the machine.
+        engine_name().clone_into(engine);
+    }
+    command.time_us = now_us;
+    command.entropy_high = rand::random();
+    command.entropy_low = rand::random();
+}
+
+#[cfg(test)]
+mod tests {
+    use telegraft_directory::command as directory_command;
+    use telegraft_proto::internal::{
+        AdmitHost, Call, Checkpoint, CreateMachine, DropMachine, ModuleChunk, Remove, StoreModule,
+    };
+
+    use super::*;
+
+    fn attempts(has_session: bool) -> Attempts {
+        let halted_patience = Instant::now() + Duration::from_secs(60);
+        Attempts { has_session, perhaps_applied: Applied::No, clients_expiry: 0, committed_before: 7, halted_patience }
+    }
+
+    fn later() -> Instant {
+        Instant::now() + Duration::from_secs(60)
+    }
+
+    #[test]
+    fn what_frees_space_is_not_refused_for_lack_of_it() {
+        let of_machine = |body| takes_space(1, &Command { body: Some(body), ..Command::default() });
+        assert!(of_machine(Body::Call(Call::default())) && of_machine(Body::ModuleChunk(ModuleChunk::default())));
+        assert!(!of_machine(Body::Remove(Remove::default())) && !of_machine(Body::Checkpoint(Checkpoint::default())));
+        let of_directory = |change| takes_space(DIRECTORY_GROUP, &directory_command(change));
+        assert!(of_directory(Change::CreateMachine(CreateMachine::default())));
+        assert!(of_directory(Change::StoreModule(StoreModule::default())));
+        assert!(!of_directory(Change::DropMachine(DropMachine::default())));
+        assert!(!of_directory(Change::AdmitHost(AdmitHost::default())));
+    }
+
+    #[test]
+    fn a_halted_leader_is_told_from_all_other_refusals() {
+        let halted = Refusal::halted("another engine");
+        assert!(matches!(Attempt::refused(halted.clone()), Attempt::Halted(_)));
+        assert!(matches!(Attempt::refused(halted.in_doubt()), Attempt::Unknown(_)));
+        assert!(matches!(Attempt::refused(Refusal::bad_call("x")), Attempt::Answered(Err(_))));
+    }
+
+    #[test]
+    fn only_a_write_with_a_session_is_tried_again_when_it_may_have_been_applied() {
+        let unknown = || Attempt::Unknown(Refusal::new(Cause::LeaderChanged, "lost").with_applied(Applied::Unknown));
+        assert!(matches!(attempts(false).judge(unknown(), later()), Some(Err(_))));
+        let mut session = attempts(true);
+        assert_eq!(session.judge(unknown(), later()), None);
+        let overloaded = Attempt::Answered(Err(Refusal::new(Cause::Overloaded, "too much")));
+        let refused = session.judge(overloaded, later()).and_then(Result::err).map(|refusal| refusal.applied);
+        assert_eq!(refused, Some(Applied::Unknown), "an earlier attempt is in doubt");
+    }
+
+    /// The answer of a leader that has committed `index`.
+    fn expired(index: Index) -> Attempt {
+        Attempt::Answered(Err(Refusal::new(Cause::WriteExpired, "late").with_metadata(INDEX_KEY, index)))
+    }
+
+    #[test]
+    fn a_write_with_a_session_expires_later_only_while_it_is_not_in_doubt() {
+        assert_eq!(attempts(false).expires_index(), 0);
+        for clients_expiry in [0, u64::MAX] {
+            let mut session = Attempts { clients_expiry, ..attempts(true) };
+            assert_eq!(session.expires_index(), 7 + 32_768);
+            assert_eq!(session.judge(expired(100_000), later()), None);
+            assert_eq!(session.judge(Attempt::Unknown(Refusal::new(Cause::LeaderChanged, "lost")), later()), None);
+            assert_eq!(session.judge(Attempt::NotApplied, later()), None);
+            assert_eq!(session.expires_index(), 132_768);
+            let refusal = session.judge(expired(200_000), later()).unwrap().unwrap_err();
+            assert_eq!((refusal.cause, refusal.applied), (Cause::WriteExpired, Applied::Unknown));
+        }
+    }
+
+    #[test]
+    fn the_expiry_of_a_client_is_never_extended() {
+        let mut session = Attempts { clients_expiry: 50_000, ..attempts(true) };
+        assert_eq!(session.judge(expired(60_000), later()), None, "this host's own came first");
+        assert_eq!(session.expires_index(), 50_000);
+        let refusal = session.judge(expired(60_000), later()).unwrap().unwrap_err();
+        assert_eq!((refusal.cause, refusal.applied), (Cause::WriteExpired, Applied::No));
+    }
+
+    #[test]
+    fn a_halted_leader_is_waited_for_no_longer_than_to_the_deadline() {
+        let halted = || Attempt::Halted(Refusal::halted("another engine"));
+        assert_eq!(attempts(false).judge(halted(), later()), None);
+        assert!(matches!(attempts(false).judge(halted(), Instant::now()), Some(Err(_))));
+    }
+}

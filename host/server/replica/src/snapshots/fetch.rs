@@ -1,0 +1,262 @@
+//! Fetches the snapshots that a leader announces. The leader's Raft message describes only the files, which come over a
+//! call of their own: so a large state delays neither heartbeats nor other groups. The node gets the message when all files
+//! have arrived and were checked. Until then it votes and answers as usual, and the leader announces a snapshot again from
+//! time to time.
+//!
+//! While a cluster moves to another engine, a host also fetches a state on its own account, with which its machine can
+//! continue (`machines::engines`).
+
+use std::{
+    collections::BTreeMap,
+    path::{Path, PathBuf},
+    sync::Arc,
+    time::{Duration, Instant},
+};
+
+use anyhow::{Context as _, ensure};
+use parking_lot::Mutex;
+use telegraft_directory::DIRECTORY_GROUP;
+use telegraft_machine::{SnapshotFolder, file_digest, files_of, in_files};
+use telegraft_node::Input;
+use telegraft_ports::{MachineFault, chain, conf_state};
+use telegraft_proto::internal::{SnapshotFile, SnapshotInfo, SnapshotRequest};
+use telegraft_raft::{Message, NodeId, Snapshot, SnapshotMeta};
+use telegraft_server_base::disk::space::Space;
+use telegraft_server_member::{calling::client::Call, host::state::HostState};
+use tokio::{fs, io::AsyncWriteExt as _, task::spawn_blocking};
+
+use crate::{
+    group::{groups::Groups, inbox::NodeHandle},
+    start::MACHINES_FOLDER,
+};
+
+/// Maximum number of snapshots that are fetched at once for new replicas, which may get them slowly, and for the others. The
+/// leaders of other groups announce theirs again. The directory does not count: machines wait for its modules.
+const FETCHES_MAX: usize = 2;
+/// How long to wait for the next part of a file.
+const PART_TIMEOUT: Duration = Duration::from_secs(10);
+/// How often to try to continue a file after its transfer was interrupted. The leader's next offer may be another snapshot,
+/// which would have to be fetched from its beginning.
+const ATTEMPTS_MAX: u32 = 10;
+const ATTEMPT_PAUSE: Duration = Duration::from_secs(1);
+/// How long to wait until the node has taken note of a snapshot.
+const PASS_TIMEOUT: Duration = Duration::from_secs(10);
+/// Interval at which to look whether it has.
+const PASS_INTERVAL: Duration = Duration::from_millis(5);
+
+/// Moves the files of a snapshot to the machine of a group, and checks them.
+pub type Accept = dyn Fn(u64, &SnapshotInfo, &[PathBuf]) -> Result<(), MachineFault> + Send + Sync;
+
+/// Fetches snapshots for all groups. Cheap to clone.
+#[derive(Clone)]
+pub struct Fetches {
+    pub(super) host: Arc<HostState>,
+    groups: Groups,
+    accept: Arc<Accept>,
+    /// Groups whose snapshots are being fetched, and whether their replicas are new.
+    running: Arc<Mutex<BTreeMap<u64, bool>>>,
+}
+
+/// A group whose snapshot is being fetched, until this is dropped.
+pub(super) struct Running(Arc<Mutex<BTreeMap<u64, bool>>>, u64);
+
+impl Drop for Running {
+    fn drop(&mut self) {
+        self.0.lock().remove(&self.1);
+    }
+}
+
+impl Fetches {
+    /// Creates it, with nothing to fetch. `accept` gets the complete files.
+    pub fn new(host: Arc<HostState>, groups: Groups, accept: Arc<Accept>) -> Self {
+        Self { host, groups, accept, running: Arc::default() }
+    }
+
+    /// Begins to fetch the snapshot of a message, unless one is being fetched for this group, or too many are.
+    pub fn begin(&self, group: u64, message: Message) {
+        if let Some(node) = self.groups.get(group) {
+            node.group().snapshots.announced();
+        }
+        let Some(running) = self.enter(group) else { return };
+        let this = self.clone();
+        tokio::spawn(async move {
+            let from = message.from;
+            if let Err(error) = this.fetch(group, message).await {
+                tracing::warn!(group, from, error = %chain(&*error), "a snapshot could not be fetched: the leader will offer it again");
+            }
+            drop(running);
+        });
+    }
+
+    /// Fetches a snapshot from a host, and lets this host's machine continue from it although the log has all of its entries.
+    /// Does nothing while a snapshot is being fetched for this group, or too many are.
+    ///
+    /// # Errors
+    ///
+    /// If the files do not arrive, or are refused.
+    pub async fn continue_from(&self, group: u64, from: NodeId, info: SnapshotInfo) -> anyhow::Result<()> {
+        let Some(running) = self.enter(group) else { return Ok(()) };
+        let state = self.groups.get(group).context("the group has stopped")?.group().clone();
+        let folder = self.folder(group);
+        let files = self.fetch_files(group, from, &folder, &info).await?;
+        self.accept(group, &info, files).await?;
+        tracing::info!(group, index = info.index, from, "a state of this host's engine has arrived");
+        let conf_state = conf_state::from_proto(info.conf_state.clone().unwrap_or_default());
+        let meta = SnapshotMeta { conf_state, index: info.index, term: info.term };
+        state.replacement.give(Snapshot { meta, data: in_files(&info) });
+        // Until then no other snapshot may take the place of the files.
+        let runs = || self.groups.get(group).is_some_and(|node| Arc::ptr_eq(node.group(), &state));
+        while state.applied_index() < info.index && !state.status.has_ended() && runs() {
+            tokio::time::sleep(PASS_INTERVAL).await;
+        }
+        drop(running);
+        Ok(())
+    }
+
+    /// Waits until this host has the modules of a snapshot, and moves the files to the machine.
+    async fn accept(&self, group: u64, info: &SnapshotInfo, files: Vec<PathBuf>) -> anyhow::Result<()> {
+        // The machine needs its modules, which are in the directory.
+        let mut directory = self.host.directory.subscribe();
+        directory.wait_for(|state| state.index >= info.directory_index).await?;
+        let (accept, sent) = (self.accept.clone(), info.clone());
+        Ok(spawn_blocking(move || accept(group, &sent, &files)).await??)
+    }
+
+    /// The snapshots of a group's machine.
+    fn folder(&self, group: u64) -> SnapshotFolder {
+        SnapshotFolder::of(&self.host.settings.data_dir.join(MACHINES_FOLDER).join(group.to_string()))
+    }
+
+    /// Lets the fetching of a group's snapshot begin; `None` while one is being fetched for this group, or too many are.
+    pub(super) fn enter(&self, group: u64) -> Option<Running> {
+        let is_new = self.groups.get(group).is_some_and(|node| node.group().positions.commit.get() == 0);
+        let mut running = self.running.lock();
+        let alike = running.iter().filter(|(one, was_new)| **one != DIRECTORY_GROUP && **was_new == is_new).count();
+        if running.contains_key(&group) || group != DIRECTORY_GROUP && alike >= FETCHES_MAX {
+            return None;
+        }
+        running.insert(group, is_new);
+        Some(Running(self.running.clone(), group))
+    }
+
+    async fn fetch(&self, group: u64, mut message: Message) -> anyhow::Result<()> {
+        let node = self.groups.get(group).context("the group has stopped")?;
+        let Some(info) = message.snapshot.as_ref().and_then(|snapshot| files_of(&snapshot.data)) else {
+            self.fetch_modules_of(&message).await;
+            return pass(&node, message).await;
+        };
+        // The node only confirms a snapshot that it does not need.
+        let has_it = || node.group().positions.commit.get() >= info.index;
+        let folder = self.folder(group);
+        if !has_it() {
+            let files = self.fetch_files(group, message.from, &folder, &info).await?;
+            if has_it() {
+                // Another leader's log has brought the machine up to date meanwhile.
+                folder.clear_incoming(&[])?;
+                return pass(&node, message).await;
+            }
+            self.accept(group, &info, files).await?;
+            tracing::info!(group, index = info.index, from = message.from, "a snapshot has arrived");
+        }
+        // It is committed, so it is valid whoever leads now.
+        let now = node.group().leadership();
+        if now.leader != 0 && now.leader != self.host.id() && now.term >= message.term {
+            (message.from, message.term) = (now.leader, now.term);
+        }
+        pass(&node, message).await?;
+        // Until then, another offer of the leader would be fetched again.
+        let begun = Instant::now();
+        while !has_it() && begun.elapsed() < PASS_TIMEOUT {
+            tokio::time::sleep(PASS_INTERVAL).await;
+        }
+        Ok(())
+    }
+
+    /// Fetches all files of a snapshot, and returns their paths.
+    async fn fetch_files(
+        &self,
+        group: u64,
+        from: NodeId,
+        folder: &SnapshotFolder,
+        info: &SnapshotInfo,
+    ) -> anyhow::Result<Vec<PathBuf>> {
+        let place = |file: &SnapshotFile| folder.incoming(&file.name).context("no snapshot has a file of this name");
+        let places = info.files.iter().map(place).collect::<anyhow::Result<Vec<PathBuf>>>()?;
+        // A part that arrived earlier is used again if it is of the same file.
+        let partial = |(place, file): (&PathBuf, &SnapshotFile)| {
+            let digits: String = file.sha256.iter().take(8).map(|byte| format!("{byte:02x}")).collect();
+            place.with_extension(digits)
+        };
+        let partials: Vec<PathBuf> = places.iter().zip(&info.files).map(partial).collect();
+        folder.clear_incoming(&partials.iter().map(PathBuf::as_path).collect::<Vec<_>>())?;
+        let there = |path: &PathBuf| std::fs::metadata(path).map_or(0, |file| file.len());
+        let missing = info.files.iter().zip(&partials).map(|(file, path)| file.bytes.saturating_sub(there(path)));
+        if let Some(folder_of_all) = partials.first().and_then(|path| path.parent()) {
+            fs::create_dir_all(folder_of_all).await?;
+        }
+        folder.check_space(
+            missing.fold(0, u64::saturating_add),
+            Space::left_by_snapshots_of_others(&self.host.settings.disk),
+        )?;
+        for (file, partial) in info.files.iter().zip(&partials) {
+            let request = SnapshotRequest { group, index: info.index, name: file.name.clone(), offset: 0 };
+            self.fetch_file(from, &request, file.bytes, partial).await?;
+            let arrived = partial.clone();
+            if spawn_blocking(move || file_digest(&arrived)).await?? != *file.sha256 {
+                fs::remove_file(partial).await?;
+                anyhow::bail!("{} arrived damaged", file.name);
+            }
+        }
+        Ok(partials)
+    }
+
+    /// Fetches the first `bytes` bytes of a file. Continues after interruptions, and where an earlier attempt ended.
+    async fn fetch_file(&self, from: NodeId, request: &SnapshotRequest, bytes: u64, path: &Path) -> anyhow::Result<()> {
+        let mut attempts = 1;
+        while let Err(error) = self.fetch_rest(from, request.clone(), bytes, path).await {
+            if attempts == ATTEMPTS_MAX {
+                return Err(error);
+            }
+            attempts += 1;
+            tokio::time::sleep(ATTEMPT_PAUSE).await;
+        }
+        Ok(())
+    }
+
+    /// Appends what is missing of a file.
+    pub(super) async fn fetch_rest(
+        &self,
+        from: NodeId,
+        request: SnapshotRequest,
+        bytes: u64,
+        path: &Path,
+    ) -> anyhow::Result<()> {
+        let mut file = fs::OpenOptions::new().create(true).append(true).open(path).await?;
+        let mut offset = file.metadata().await?.len();
+        if offset < bytes {
+            if offset > 0 {
+                tracing::info!(group = request.group, file = request.name, offset, "a transfer is resumed");
+            }
+            let mut parts = Call::to(&self.host, from).snapshot(SnapshotRequest { offset, ..request }).await?;
+            while offset < bytes
+                && let Some(part) = tokio::time::timeout(PART_TIMEOUT, parts.message()).await??
+            {
+                // A module that is being stored may have grown since.
+                let missing = usize::try_from(bytes - offset).unwrap_or(usize::MAX);
+                let data = part.data.get(..missing).unwrap_or(&part.data);
+                file.write_all(data).await?;
+                offset += data.len() as u64;
+            }
+        }
+        if offset > bytes {
+            fs::remove_file(path).await?;
+        }
+        ensure!(offset == bytes, "{offset} of {bytes} bytes have arrived");
+        file.sync_all().await?;
+        Ok(())
+    }
+}
+
+async fn pass(node: &NodeHandle, message: Message) -> anyhow::Result<()> {
+    node.peer(Input::Peer(message)).await.map_err(|_| anyhow::anyhow!("the group has stopped"))
+}

@@ -1,0 +1,96 @@
+//! Fetches the files of the directory's modules that this host lacks: those of a state that a leader sends because the log
+//! begins later, and those that are missing on disk.
+
+use std::time::Duration;
+
+use anyhow::bail;
+use prost::Message as _;
+use telegraft_directory::{DIRECTORY_GROUP, ModuleFiles, State, StoredModule};
+use telegraft_machine::SnapshotFolder;
+use telegraft_ports::{Digest, chain};
+use telegraft_proto::internal::{DirectoryState, SnapshotRequest};
+use telegraft_raft::{Index, Message, NodeId};
+use telegraft_server_base::disk::space::Space;
+use tokio::task::spawn_blocking;
+
+use super::fetch::Fetches;
+use crate::start::module_files;
+
+/// Interval at which to look for missing files.
+const INTERVAL: Duration = Duration::from_secs(5);
+
+impl Fetches {
+    /// Fetches the modules of a state of the directory, which is the snapshot of a message. Those that no host sends now are
+    /// fetched later: the state does not depend on them.
+    pub(super) async fn fetch_modules_of(&self, message: &Message) {
+        let Some(snapshot) = &message.snapshot else { return };
+        if let Ok(state) = DirectoryState::decode(snapshot.data.clone()) {
+            let _ = self.fetch_modules(&state.into(), Some(message.from)).await;
+        }
+    }
+
+    /// Fetches the modules that are missing on this host, as long as it runs.
+    pub async fn fetch_missing_modules(self) {
+        let mut told = None;
+        loop {
+            let state = self.host.directory.current();
+            // A snapshot's modules may be on their way.
+            if let Some(_running) = self.enter(DIRECTORY_GROUP) {
+                let failed = self.fetch_modules(&state, None).await;
+                if let Some(why) = failed.as_ref().filter(|_| failed != told) {
+                    tracing::warn!("modules that are missing here cannot be fetched from other hosts: {why}");
+                }
+                told = failed;
+            }
+            tokio::time::sleep(INTERVAL).await;
+        }
+    }
+
+    /// Fetches the modules that this host lacks, from the first host that has them, beginning with `first`. Returns why one
+    /// could not be fetched; `None` if this host has them all.
+    async fn fetch_modules(&self, state: &State, first: Option<NodeId>) -> Option<String> {
+        let mut failed = None;
+        let files = module_files(&self.host.settings.data_dir);
+        for (digest, module) in state.modules.iter().filter(|(digest, module)| !files.has(digest, module)) {
+            let peers = self.host.peers.all();
+            let connected = peers.iter().filter(|(id, peer)| Some(**id) != first && peer.connected());
+            let mut why = Some(format!("{digest}: no other host is connected"));
+            for from in first.into_iter().chain(connected.map(|(id, _)| *id)) {
+                let fetched = self.fetch_module(from, &files, state.index, (*digest, module)).await;
+                why = fetched.err().map(|error| format!("{digest}: {}", chain(&*error)));
+                if why.is_none() {
+                    break;
+                }
+            }
+            failed = failed.or(why);
+        }
+        failed
+    }
+
+    /// Fetches the stored bytes of a module.
+    async fn fetch_module(
+        &self,
+        from: NodeId,
+        files: &ModuleFiles,
+        index: Index,
+        (digest, module): (Digest, &StoredModule),
+    ) -> anyhow::Result<()> {
+        let partial = files.path(&digest).with_extension("part");
+        if let Some(folder) = partial.parent() {
+            tokio::fs::create_dir_all(folder).await?;
+            let left = Space::left_by_snapshots_of_others(&self.host.settings.disk);
+            SnapshotFolder::of(folder).check_space(module.stored, left)?;
+        }
+        let request = SnapshotRequest { group: DIRECTORY_GROUP, index, name: digest.to_string(), offset: 0 };
+        self.fetch_rest(from, request, module.stored, &partial).await?;
+        let (is_complete, files) = (module.is_complete(), files.clone());
+        spawn_blocking(move || {
+            if is_complete && Digest::of(&std::fs::read(&partial)?) != digest {
+                std::fs::remove_file(&partial)?;
+                bail!("it arrived damaged");
+            }
+            Ok(files.put(&digest, &partial)?)
+        })
+        .await?
+    }
+}

@@ -1,0 +1,391 @@
+//! Passes committed entries to a group's machine, all waiting entries at once, and publishes the results to the rest of
+//! the host. Writes are answered when they are applied, and short reads between batches. The transaction is committed when
+//! another read needs it, or at a limit of the [`CommitPolicy`], together with further writes.
+
+use std::{
+    collections::VecDeque,
+    mem,
+    pin::Pin,
+    sync::Arc,
+    time::{Duration, Instant},
+};
+
+use bytes::Bytes;
+use futures::future::OptionFuture;
+use prost::Message as _;
+use telegraft_directory::DIRECTORY_GROUP;
+use telegraft_machine::CommitPolicy;
+use telegraft_node::{AppliedEntry, Backlog, Due};
+use telegraft_ports::{Machine, MachineFault, ReadsNeed};
+use telegraft_proto::{
+    internal::{Command, command::Body},
+    v1::log_line::Source,
+};
+use telegraft_raft::{Entry, EntryKind, Snapshot};
+use telegraft_server_base::{
+    process::faults::Fault,
+    telemetry::{histogram::micros, meters::METERS},
+};
+use tokio::{sync::mpsc, time::Sleep};
+
+use super::{
+    aside::aside,
+    observers::Observers,
+    open::{OpenMachines, Place, Uncommitted},
+};
+use crate::{
+    group::{
+        files::Asked,
+        inbox::{Done, DoneSender, MachineWork},
+        state::GroupState,
+    },
+    process::crashes::Work,
+    records::{self, guests},
+};
+
+/// Maximum number of entries in one batch for the machine.
+const ENTRIES_PER_APPLY_MAX: usize = 1_024;
+
+/// Time after which a batch ends early, so that other machines get the thread. A call is never interrupted.
+const SLICE: Duration = Duration::from_millis(20);
+
+/// Maximum size, in bytes, of a command that is decoded to see whether it is a checkpoint or a digest report. These
+/// have about 60 bytes.
+const VERIFICATION_BYTES_MAX: usize = 128;
+
+/// Pause before a machine that lacks a module tries the next entry again. The directory, which has the modules, is applied
+/// independently of the machine's group.
+const MODULE_PAUSE: Duration = Duration::from_millis(10);
+
+/// Runs the machine's task until `MachineWork` can no longer arrive.
+pub async fn apply_loop(
+    machine: Box<dyn Machine>,
+    receiver: mpsc::UnboundedReceiver<MachineWork>,
+    done: DoneSender,
+    group: Arc<GroupState>,
+    proposals: mpsc::Sender<Bytes>,
+    observers: Observers,
+    (open, place): (OpenMachines, Option<Place>),
+) -> Result<(), Fault> {
+    let (backlog, commit_due) = (Backlog::default(), None);
+    let mut applier = Applier { machine, done, group, proposals, observers, open, place, backlog, commit_due };
+    let (group, mut inbox) = (applier.group.clone(), Inbox { returned: VecDeque::new(), receiver });
+    loop {
+        let work = tokio::select! {
+            biased;
+            asked = group.files.asked() => {
+                applier.serve(asked).await?;
+                continue;
+            }
+            snapshot = group.replacement.given() => {
+                applier.backlog.replace_by(snapshot);
+                MachineWork::Apply(Vec::new())
+            }
+            () = group.ahead.wanted(), if applier.commit_due.is_some() => {
+                applier.show()?;
+                continue;
+            }
+            Some(()) = OptionFuture::from(applier.commit_due.as_mut().map(|due| &mut due.timer)) => {
+                applier.show_if_old()?;
+                continue;
+            }
+            () = tokio::time::sleep(MODULE_PAUSE), if applier.machine.missing().is_some() => MachineWork::Apply(Vec::new()),
+            work = inbox.next() => match work {
+                Some(work) => work,
+                None => return applier.show(),
+            },
+            () = group.ahead.offered() => MachineWork::Apply(Vec::new()),
+        };
+        applier.enter().await;
+        group.files.set_busy(true);
+        match work {
+            MachineWork::Apply(entries) => {
+                let mut entries = applier.after_replacement(inbox.with_more(entries))?;
+                group.mark_skipped(&mut entries);
+                let applied = if applier.machine.is_next_long() && !entries.is_empty() {
+                    let applied;
+                    (applier, entries, applied) = Box::pin(applier.apply_aside(entries)).await?;
+                    applied
+                } else {
+                    applier.apply(&entries)?
+                };
+                match applied {
+                    (applied, true) => inbox.returned.push_front(MachineWork::Apply(entries.split_off(applied))),
+                    (applied, false) => applier.hold(entries, applied),
+                }
+            }
+            MachineWork::Restore(snapshot) => applier.restore(&snapshot)?,
+        }
+        let reads = applier.answer_reads()?;
+        group.ahead.ask(reads);
+        group.files.set_busy(false);
+        // Other machines may be waiting for this thread. Without further work, they get it at the top of the loop.
+        if reads == ReadsNeed::Turn || !(inbox.returned.is_empty() && inbox.receiver.is_empty()) {
+            tokio::task::yield_now().await;
+        }
+    }
+}
+
+/// The work that waits for a machine.
+struct Inbox {
+    /// Work that was taken and not done. It comes first.
+    returned: VecDeque<MachineWork>,
+    receiver: mpsc::UnboundedReceiver<MachineWork>,
+}
+
+impl Inbox {
+    async fn next(&mut self) -> Option<MachineWork> {
+        match self.returned.pop_front() {
+            None => self.receiver.recv().await,
+            work => work,
+        }
+    }
+
+    /// Adds the entries that wait, up to a restoration.
+    fn with_more(&mut self, mut entries: Vec<Entry>) -> Vec<Entry> {
+        while entries.len() < ENTRIES_PER_APPLY_MAX {
+            match self.returned.pop_front().or_else(|| self.receiver.try_recv().ok()) {
+                Some(MachineWork::Apply(more)) => entries.extend(more),
+                other => {
+                    other.into_iter().for_each(|work| self.returned.push_front(work));
+                    break;
+                }
+            }
+        }
+        entries
+    }
+}
+
+/// A machine, and everything that hears from it.
+struct Applier {
+    machine: Box<dyn Machine>,
+    done: DoneSender,
+    group: Arc<GroupState>,
+    proposals: mpsc::Sender<Bytes>,
+    observers: Observers,
+    open: OpenMachines,
+    /// `None` while the machine's files are closed.
+    place: Option<Place>,
+    /// Entries that the machine cannot apply before it has a module, or what it waits for.
+    backlog: Backlog,
+    /// `None` if no transaction is open.
+    commit_due: Option<CommitDue>,
+}
+
+/// When the open transaction reaches its age limit.
+struct CommitDue {
+    begun: tokio::time::Instant,
+    /// Ends at the limit that the transaction had when this was set. It may have grown since.
+    timer: Pin<Box<Sleep>>,
+    _counted: Uncommitted,
+}
+
+impl CommitDue {
+    fn new(open: &OpenMachines) -> Self {
+        let begun = tokio::time::Instant::now();
+        let timer = Box::pin(tokio::time::sleep_until(begun + CommitPolicy::age_max(0, 0)));
+        Self { begun, timer, _counted: open.begin_transaction() }
+    }
+}
+
+impl Applier {
+    async fn serve(&mut self, asked: Asked) -> Result<(), Fault> {
+        match asked {
+            Asked::Close => {
+                self.show()?;
+                self.machine.close()?;
+                self.place = None;
+            }
+            Asked::Open if self.place.is_none() => {
+                self.enter().await;
+                // Applying nothing opens the files.
+                self.machine.apply(&[])?;
+            }
+            Asked::Open => {}
+            Asked::Pause => {
+                self.show()?;
+                self.machine.close()?;
+                self.group.files.stay_paused().await;
+                if self.place.is_some() {
+                    self.machine.apply(&[])?;
+                }
+            }
+            Asked::Save => {
+                self.enter().await;
+                self.show()?;
+                self.group.positions.durable.set(self.machine.make_durable()?);
+            }
+        }
+        Ok(())
+    }
+
+    /// Waits until the machine's files may be open. The machine opens them itself.
+    async fn enter(&mut self) {
+        if self.place.is_none() {
+            self.place = Some(self.open.enter(&self.group).await);
+        }
+    }
+
+    /// Applies entries. Returns how many, and whether the others are left only because the time has passed.
+    fn apply(&mut self, entries: &[Entry]) -> Result<(usize, bool), Fault> {
+        // A halted machine applies nothing. The core sees no progress, and soon hands out no more entries.
+        let is_unusable = self.group.status.has_ended() || self.machine.halted().is_some();
+        if entries.is_empty() || is_unusable {
+            return Ok((0, false));
+        }
+        let (applied, is_cut) = apply(self.machine.as_mut(), entries, &self.group)?;
+        let count = applied.len();
+        if self.group.ahead.applied(self.machine.applied_index()) {
+            self.machine.make_visible()?;
+        }
+        self.publish();
+        if count > 0 {
+            self.done.send(Done::Applied(applied));
+        }
+        Ok((count, is_cut))
+    }
+
+    /// Like [`Self::apply`], for entries that begin with a long one. The task has no thread of the pool meanwhile.
+    async fn apply_aside(mut self, entries: Vec<Entry>) -> Result<(Self, Vec<Entry>, (usize, bool)), Fault> {
+        let group = self.group.clone();
+        group.set_migrating(true);
+        let applied = aside(move || {
+            let _blame = self.group.blame(Work::Apply);
+            self.apply(&entries).map(|applied| (self, entries, applied))
+        });
+        let applied = applied.await;
+        group.set_migrating(false);
+        applied?
+    }
+
+    /// Gives short reads a turn.
+    fn answer_reads(&mut self) -> Result<ReadsNeed, MachineFault> {
+        let _blame = self.group.blame(Work::Read);
+        guests::watched(self.group.logger(), Source::Read, || self.machine.answer_reads())
+    }
+
+    /// Publishes the machine's condition and the newest entry that reads can see, and passes on the machine's proposals.
+    fn publish(&mut self) {
+        // Publish a halt before the index: a read that waits for the index must not see an untrusted state.
+        self.group.status.observe(self.machine.as_ref());
+        self.observers.tell();
+        self.group.positions.durable.set(self.machine.durable_index());
+        let visible = self.machine.visible_index();
+        if self.group.applied.send_if_modified(|now| mem::replace(now, visible) != visible) {
+            self.commit_due = None;
+        }
+        let is_open = visible < self.machine.applied_index();
+        let due = self.commit_due.take();
+        self.commit_due = is_open.then(|| due.unwrap_or_else(|| CommitDue::new(&self.open)));
+        // If the queue has no room for all proposals, the newest are sent: only the last answer to a checkpoint counts. If
+        // that one is lost too, the next checkpoint asks for it again.
+        let asked = self.machine.take_proposals();
+        let without_room = asked.len().saturating_sub(self.proposals.capacity());
+        for proposal in asked.into_iter().skip(without_room) {
+            let _ = self.proposals.try_send(proposal);
+        }
+    }
+
+    /// Makes all applied entries visible to reads.
+    fn show(&mut self) -> Result<(), Fault> {
+        if self.commit_due.is_some() {
+            self.machine.make_visible()?;
+            self.publish();
+        }
+        Ok(())
+    }
+
+    /// Commits the open transaction, unless its age limit has grown beyond the timer that has ended.
+    fn show_if_old(&mut self) -> Result<(), Fault> {
+        let entries = self.machine.applied_index().saturating_sub(self.machine.visible_index());
+        let age_max = CommitPolicy::age_max(entries, self.open.transactions());
+        match &mut self.commit_due {
+            Some(due) if due.begun + age_max > due.timer.deadline() => due.timer.as_mut().reset(due.begun + age_max),
+            _ => self.show()?,
+        }
+        Ok(())
+    }
+
+    /// Keeps the entries after the first `applied` if the machine can apply them later.
+    fn hold(&mut self, entries: Vec<Entry>, applied: usize) {
+        if applied < entries.len() && (self.machine.missing().is_some() || self.group.status.waits_for().is_some()) {
+            self.backlog.hold(entries, applied);
+        }
+    }
+
+    /// Returns the entries that are next: those that were held, and then `entries`. If another host's state has arrived,
+    /// continues from it, and leaves out the entries whose effects it has.
+    fn after_replacement(&mut self, entries: Vec<Entry>) -> Result<Vec<Entry>, Fault> {
+        let first_index = self.group.positions.first.get();
+        let Due { state, skipped, entries } = self.backlog.due(entries, first_index, self.machine.applied_index());
+        if let Some(snapshot) = state {
+            self.replace_state(&snapshot)?;
+        }
+        if !skipped.is_empty() {
+            self.done.send(Done::Applied(skipped));
+        }
+        Ok(entries)
+    }
+
+    fn restore(&mut self, snapshot: &Snapshot) -> Result<(), Fault> {
+        self.backlog.restored(snapshot.meta.index);
+        self.replace_state(snapshot)?;
+        self.done.send(Done::Restored);
+        Ok(())
+    }
+
+    fn replace_state(&mut self, snapshot: &Snapshot) -> Result<(), Fault> {
+        let Self { machine, group, .. } = self;
+        machine.restore(snapshot)?;
+        tracing::info!(index = snapshot.meta.index, "the machine was restored from another host's snapshot");
+        group.positions.work.raise_to(snapshot.meta.index);
+        group.ahead.applied(machine.applied_index());
+        // A machine that had halted may be able to continue from the new state.
+        self.publish();
+        Ok(())
+    }
+}
+
+fn apply(machine: &mut dyn Machine, entries: &[Entry], group: &GroupState) -> Result<(Vec<AppliedEntry>, bool), Fault> {
+    let (begun, before) = (Instant::now(), machine.applied_index());
+    let (outcomes, is_cut) =
+        guests::watched(group.logger(), Source::Command, || machine.apply_until(entries, begun + SLICE))?;
+    let time = begun.elapsed();
+    METERS.apply.record(time);
+    let (positions, applied) = (&group.positions, entries.iter().take(outcomes.len()));
+    positions.apply_us.add(micros(time));
+    records::entries::applied(applied.clone(), time);
+    let waits = is_cut || machine.halted().is_some() || machine.missing().is_some();
+    if outcomes.len() > entries.len() || (outcomes.len() < entries.len() && !waits) {
+        return Err(Fault::Unanswered { answered: outcomes.len(), entries: entries.len() });
+    }
+    positions.entries_applied.add(outcomes.len() as u64);
+    positions.apply_batches.add(1);
+    positions.applied_bytes.add(applied.clone().map(|entry| entry.data.len() as u64).sum());
+    applied.clone().for_each(|entry| note(entry, group));
+    if group.id != DIRECTORY_GROUP {
+        // The machine does not know the outcomes of entries that it has applied before.
+        let new = applied.clone().zip(&outcomes).filter(|(entry, _)| entry.index > before);
+        telegraft_wasm::with_spent(|spent| records::outcomes::applied(group.id, new, spent));
+    }
+    let applied =
+        applied.zip(outcomes).map(|(entry, outcome)| AppliedEntry { index: entry.index, term: entry.term, outcome });
+    Ok((applied.collect(), is_cut))
+}
+
+/// Records whether an applied entry is a checkpoint, and whether it makes another checkpoint necessary.
+fn note(entry: &Entry, group: &GroupState) {
+    if entry.kind != EntryKind::Normal || entry.data.is_empty() {
+        return;
+    }
+    let short = entry.data.len() <= VERIFICATION_BYTES_MAX;
+    let body = if short { Command::decode(entry.data.clone()).ok().and_then(|command| command.body) } else { None };
+    match body {
+        Some(Body::Checkpoint(_)) => group.positions.checkpoint.set(entry.index),
+        Some(Body::DigestReport(_)) => {}
+        _ => group.positions.work.set(entry.index),
+    }
+}
+
+#[cfg(test)]
+mod tests;

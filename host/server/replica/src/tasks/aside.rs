@@ -1,0 +1,42 @@
+//! Threads for entries that take long, such as the migration of a large machine. An entry cannot be interrupted, so on a thread
+//! of the [pool](super::pool) a few of them would keep all other machines waiting.
+
+use std::thread;
+
+use crossbeam_channel::bounded;
+use telegraft_machine::{THREAD_STACK_BYTES, entry_being_applied, set_entry_being_applied};
+use telegraft_server_base::process::{faults::Fault, priority};
+use tokio::{
+    runtime::Handle,
+    sync::{Semaphore, oneshot},
+};
+
+/// Maximum number of such threads. Each may have SQLite's page cache and a sort in memory, 128 MiB.
+const THREADS_MAX: usize = 8;
+
+static THREADS: Semaphore = Semaphore::const_new(THREADS_MAX);
+
+/// Runs `work` on a thread of its own, with a low priority; on this one if the system has none.
+pub async fn aside<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> Result<T, Fault> {
+    let _place = THREADS.acquire().await;
+    let ((give, given), (tell, told), runtime) = (bounded(1), oneshot::channel(), Handle::try_current());
+    let taken = given.clone();
+    let _ = give.send(work);
+    let started =
+        thread::Builder::new().name("tg-migration".to_owned()).stack_size(THREAD_STACK_BYTES).spawn(move || {
+            let _entered = runtime.as_ref().map(Handle::enter);
+            priority::become_modest();
+            if let Ok(work) = taken.try_recv() {
+                let _ = tell.send((work(), entry_being_applied()));
+            }
+        });
+    if started.is_err()
+        && let Ok(work) = given.try_recv()
+    {
+        return Ok(work());
+    }
+    let (result, entry) = told.await.map_err(|_| Fault::Panic("thread of a migration".to_owned()))?;
+    // A fault is recorded with its entry on the caller's thread.
+    set_entry_being_applied(entry);
+    Ok(result)
+}

@@ -1,0 +1,226 @@
+//! The log thread writes the appends of all groups as one batch with one sync. Appends that arrive during the sync form
+//! the next batch.
+
+use std::{
+    io,
+    sync::{
+        Arc,
+        mpsc::{Receiver, Sender, channel},
+    },
+    thread::JoinHandle,
+    time::Instant,
+};
+
+use anyhow::Context as _;
+use telegraft_ports::{LogWrite, LogWriter};
+use telegraft_raft::Index;
+use telegraft_server_base::{
+    process::{
+        faults::{Fault, Faults},
+        priority,
+    },
+    telemetry::meters::METERS,
+};
+
+use crate::{
+    group::{
+        inbox::{Bell, Done, DoneSender, done_channel},
+        state::GroupState,
+    },
+    process::threads::spawn,
+    records::entries,
+};
+
+/// Maximum number of appends in one write of the log.
+const APPENDS_PER_WRITE_MAX: usize = 1_024;
+
+#[expect(clippy::large_enum_variant, reason = "nearly all of them are writes")]
+enum Job {
+    Write(LogWrite, Arc<Origin>),
+    /// Removes the entries of a group up to an index.
+    Compact(u64, Index),
+    /// Removes the whole log of a group, and tells that it is gone.
+    Remove(u64, Sender<()>),
+    Stop,
+}
+
+/// The group that a write comes from, and where its completion is reported.
+struct Origin {
+    done: DoneSender,
+    group: Arc<GroupState>,
+}
+
+/// Queues writes of all groups for the log thread.
+#[derive(Clone)]
+pub struct LogThread {
+    // The Raft cores bound this queue: they hand out no more than their limits of uncommitted bytes.
+    jobs: Sender<Job>,
+}
+
+impl LogThread {
+    /// Starts the thread.
+    ///
+    /// # Errors
+    ///
+    /// Returns the operating system's error if the thread cannot be started.
+    pub fn start(writer: Box<dyn LogWriter>, faults: Faults) -> io::Result<(Self, JoinHandle<()>)> {
+        let (jobs, inbox) = channel();
+        let thread = spawn("log", faults, move || {
+            priority::become_urgent();
+            run(writer, &inbox)
+        })?;
+        Ok((Self { jobs }, thread))
+    }
+
+    /// Writes to the log of a group that does not run yet, and waits until the write is durable.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the log thread has stopped, which has reported the reason.
+    pub fn write_now(&self, group: &Arc<GroupState>, write: LogWrite) -> anyhow::Result<()> {
+        let (done, told) = done_channel(Bell::default());
+        self.of_group(group.clone(), done).write(write);
+        told.recv().map(drop).context("the log accepts no more writes")
+    }
+
+    /// Removes the entries of a group up to and including the index `through`.
+    pub fn compact(&self, group: u64, through: Index) {
+        // Fails only if the log thread has stopped. Then the log is compacted after the next start.
+        let _ = self.jobs.send(Job::Compact(group, through));
+    }
+
+    /// Removes the log of a group that has stopped, and waits until it is gone. Returns whether it is: it is not if the log
+    /// thread has stopped. Then the host stops too, and removes the log at its next start.
+    pub fn remove(&self, group: u64) -> bool {
+        let (done, told) = channel();
+        self.jobs.send(Job::Remove(group, done)).is_ok() && told.recv().is_ok()
+    }
+
+    /// Ends the thread after all queued writes.
+    pub fn stop(&self) {
+        let _ = self.jobs.send(Job::Stop);
+    }
+
+    /// The log of one group. Completed writes are reported to `done`.
+    pub fn of_group(&self, group: Arc<GroupState>, done: DoneSender) -> GroupLog {
+        GroupLog { jobs: self.jobs.clone(), from: Arc::new(Origin { done, group }) }
+    }
+}
+
+/// Queues the appends of one group.
+pub struct GroupLog {
+    jobs: Sender<Job>,
+    from: Arc<Origin>,
+}
+
+impl GroupLog {
+    /// Queues a write after all earlier ones. [`Done::Persisted`] reports that it is durable.
+    pub fn write(&self, write: LogWrite) {
+        let write = LogWrite { group: self.from.group.id, ..write };
+        // Fails only if the log thread has stopped, which has been reported.
+        let _ = self.jobs.send(Job::Write(write, self.from.clone()));
+    }
+}
+
+fn run(mut writer: Box<dyn LogWriter>, inbox: &Receiver<Job>) -> Result<(), Fault> {
+    let (mut writes, mut origins): (Vec<LogWrite>, Vec<(Arc<Origin>, usize)>) = (Vec::new(), Vec::new());
+    let (mut compacted, mut removed, mut stops) = (Vec::new(), Vec::new(), false);
+    while !stops && let Ok(first) = inbox.recv() {
+        for job in std::iter::once(first).chain(inbox.try_iter().take(APPENDS_PER_WRITE_MAX - 1)) {
+            let (write, from) = match job {
+                Job::Write(write, from) => (write, from),
+                Job::Compact(group, through) => {
+                    compacted.push((group, through));
+                    continue;
+                }
+                Job::Remove(group, done) => {
+                    removed.push((group, done));
+                    continue;
+                }
+                Job::Stop => {
+                    stops = true;
+                    continue;
+                }
+            };
+            writes.push(write);
+            match origins.iter_mut().find(|(known, _)| Arc::ptr_eq(known, &from)) {
+                Some((_, count)) => *count += 1,
+                None => origins.push((from, 1)),
+            }
+        }
+        if !writes.is_empty() {
+            let begun = Instant::now();
+            writer.write(&writes)?;
+            let time = begun.elapsed();
+            if writes.iter().any(|write| write.must_sync) {
+                METERS.log_sync.record(time);
+            }
+            entries::written(writes.iter().flat_map(|write| &write.entries), time);
+            writes.clear();
+        }
+        for (from, count) in origins.drain(..) {
+            from.group.positions.log_writes.add(1);
+            from.done.send(Done::Persisted(count));
+        }
+        compacted.drain(..).try_for_each(|(group, through)| writer.compact(group, through))?;
+        for (group, done) in removed.drain(..) {
+            writer.remove(group)?;
+            // The other side may have stopped.
+            let _ = done.send(());
+        }
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Mutex;
+
+    use telegraft_ports::LogFault;
+    use tokio::sync::mpsc;
+
+    use super::*;
+
+    /// Records the groups of each batch.
+    struct Noting(Arc<Mutex<Vec<Vec<u64>>>>);
+
+    impl LogWriter for Noting {
+        fn write(&mut self, writes: &[LogWrite]) -> Result<(), LogFault> {
+            self.0.lock().unwrap().push(writes.iter().map(|write| write.group).collect());
+            Ok(())
+        }
+
+        fn compact(&mut self, _: u64, _: u64) -> Result<(), LogFault> {
+            Ok(())
+        }
+
+        fn remove(&mut self, _: u64) -> Result<(), LogFault> {
+            Ok(())
+        }
+    }
+
+    #[test]
+    fn one_write_takes_in_what_all_groups_append_and_tells_each() {
+        let batches = Arc::<Mutex<Vec<Vec<u64>>>>::default();
+        let (jobs, inbox) = channel();
+        let log = LogThread { jobs };
+        let told: Vec<_> = [3, 5]
+            .into_iter()
+            .map(|id| {
+                let (done, told) = done_channel(Bell::default());
+                let group = log.of_group(GroupState::new(id, 0), done);
+                (0..id).for_each(|_| group.write(LogWrite::default()));
+                told
+            })
+            .collect();
+        log.stop();
+        run(Box::new(Noting(batches.clone())), &inbox).unwrap();
+        assert_eq!(*batches.lock().unwrap(), [[3, 3, 3, 5, 5, 5, 5, 5]]);
+        let counts = told.iter().map(|told| told.iter().map(|done| matches!(done, Done::Persisted(3 | 5))).collect());
+        assert_eq!(counts.collect::<Vec<Vec<bool>>>(), [[true], [true]]);
+        let (faults, _) = mpsc::unbounded_channel();
+        let (log, thread) = LogThread::start(Box::new(Noting(batches)), faults).unwrap();
+        log.stop();
+        thread.join().unwrap();
+    }
+}

@@ -1,0 +1,202 @@
+//! The tasks that a group's node runs as, and the channels between them.
+//!
+//! ```text
+//! peers ──────────▶ ┐                 ┌─▶ log thread    one synced write for all groups ──▶ done
+//! reads, writes ──▶ ├─▶ turn ─────────┼─▶ apply         one transaction for all that waits ──▶ done
+//! done ───────────▶ ┘   (node.turn)   └─▶ peers' streams (see `messages`)
+//! ```
+//!
+//! Both tasks have a thread only while there is work: turns run on the I/O threads, which also have their
+//! messages, and machines on a pool of their own, so that one that computes for long delays no group's consensus.
+//!
+//! | file | owns |
+//! |---|---|
+//! | `turn` | what a turn does |
+//! | `log`, `reader` | the log thread; the log as a node reads it |
+//! | `apply`, `observers` | how entries get to the machine; who looks at it afterwards |
+//! | `pool`, `aside`, `open` | the machines' threads, and the limit on open machines |
+
+mod apply;
+mod aside;
+pub mod log;
+pub mod observers;
+pub mod open;
+mod pool;
+pub mod reader;
+mod turn;
+
+use std::{
+    io,
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering::Relaxed},
+    },
+    task::Poll,
+    thread,
+};
+
+use bytes::Bytes;
+use telegraft_directory::DIRECTORY_GROUP;
+use telegraft_node::Node;
+use telegraft_ports::{FaultKind, LogReader, Machine};
+use telegraft_server_base::process::faults::{Fault, Faults};
+use telegraft_server_member::host::state::HostState;
+use tokio::sync::mpsc;
+
+use self::{
+    apply::apply_loop,
+    log::LogThread,
+    observers::Observers,
+    open::{OpenMachines, Place},
+    pool::{Pool, Task},
+    turn::{HostPorts, Turn},
+};
+use crate::{
+    group::{
+        inbox::{Bell, NodeHandle, Waiter, done_channel},
+        moves::{Moves, Share},
+        state::GroupState,
+    },
+    process::crashes::Work,
+    ticks::Clock,
+};
+
+/// Maximum number of threads for quick machines, and for slow ones. More threads would only compete for the cores.
+const THREADS_MAX: usize = 4;
+/// Minimum number of threads for machines: even on one core, a machine that computes for long must not delay all
+/// others.
+const THREADS_MIN: usize = 2;
+
+/// The threads and the clock that all groups share.
+#[derive(Clone)]
+pub struct Pools {
+    faults: Faults,
+    machines: Pool,
+    /// The threads of the directory, which machines that compute for long must not delay.
+    directory: Pool,
+    clock: Clock,
+    /// The machines whose files are open.
+    pub open: OpenMachines,
+}
+
+impl Pools {
+    /// Starts the threads.
+    ///
+    /// # Errors
+    ///
+    /// Returns the operating system's error if a thread cannot be started.
+    pub fn start(host: &Arc<HostState>, faults: &Faults) -> io::Result<Self> {
+        let cores = thread::available_parallelism().map_or(THREADS_MIN, usize::from);
+        let threads = cores.clamp(THREADS_MIN, THREADS_MAX);
+        Ok(Self {
+            faults: faults.clone(),
+            machines: Pool::start("apply", threads, faults)?,
+            directory: Pool::start("directory", 1, faults)?,
+            clock: Clock::start(host.clone(), faults),
+            open: OpenMachines::new(host.ports.open_machines_max),
+        })
+    }
+}
+
+/// The parts of a group that its tasks use.
+pub struct Parts<S: LogReader> {
+    /// The node.
+    pub node: Node<S, Waiter>,
+    /// Writes the group's log.
+    pub log: LogThread,
+    /// The machine.
+    pub machine: Box<dyn Machine>,
+    /// The machine's place among the open ones; `None` if it is closed.
+    pub place: Option<Place>,
+    /// Receives the machine's own proposals.
+    pub proposals: mpsc::Sender<Bytes>,
+    /// Look at the machine after each change.
+    pub observers: Observers,
+    /// The moves of all groups that this host leads.
+    pub moves: Arc<Moves>,
+}
+
+/// Runs a machine's task, whose crashes count against the machine. If the machine's data is damaged, only this machine halts. The directory has no other copy on this
+/// host, so its damage stops the host.
+async fn until_damaged(task: impl Future<Output = Result<(), Fault>>, group: Arc<GroupState>) -> Result<(), Fault> {
+    let mut task = std::pin::pin!(task);
+    let blamed = std::future::poll_fn(|context| {
+        let blame = (group.id != DIRECTORY_GROUP).then(|| group.blame(Work::Apply));
+        let polled = task.as_mut().poll(context);
+        if let (Some(blame), Poll::Ready(Err(Fault::Machine(fault)))) = (blame, &polled) {
+            blame.fault(fault);
+        }
+        polled
+    });
+    match blamed.await {
+        Err(Fault::Machine(fault)) if fault.kind == FaultKind::Damaged && group.id != DIRECTORY_GROUP => {
+            group.report_damage(&fault);
+            Ok(())
+        }
+        ended => ended,
+    }
+}
+
+/// The running tasks of one node.
+pub struct Tasks {
+    stop: Arc<AtomicBool>,
+    bell: Bell,
+    turn: Task,
+    apply: Task,
+}
+
+impl Tasks {
+    /// Starts the tasks. A fault in any of them stops the host. Must be called within the runtime.
+    pub fn start<S: LogReader>(
+        parts: Parts<S>,
+        pools: &Pools,
+        host: Arc<HostState>,
+        group: Arc<GroupState>,
+    ) -> (Self, NodeHandle) {
+        let Parts { node, log, machine, place, proposals, observers, moves } = parts;
+        let stop = Arc::new(AtomicBool::new(false));
+        let (handle, inboxes) = NodeHandle::new(group.clone());
+        let bell = inboxes.bell.clone();
+        let (done, done_inbox) = done_channel(bell.clone());
+        let log = log.of_group(group.clone(), done.clone());
+        // The Raft core bounds this queue: it hands out no more than its limit of unapplied bytes.
+        let (to_machine, machine_inbox) = mpsc::unbounded_channel();
+        let open = (pools.open.clone(), place);
+        let applying = apply_loop(machine, machine_inbox, done, group.clone(), proposals, observers, open);
+        let pool = if group.id == DIRECTORY_GROUP { &pools.directory } else { &pools.machines };
+        let apply = pool.run(until_damaged(Box::pin(applying), group.clone()));
+        let ports = HostPorts::new(host.clone(), group.id, log, to_machine);
+        let turn = Turn {
+            node,
+            host,
+            group,
+            inboxes,
+            done: done_inbox,
+            ports,
+            clock: pools.clock.clone(),
+            stop: stop.clone(),
+            inbox: Vec::new(),
+            members_since: None,
+            moves,
+            share: Share::default(),
+        };
+        pools.clock.wake(&turn.group, &bell);
+        let (turn, turns) = Task::watch("turn", pools.faults.clone(), Box::pin(turn.run()));
+        tokio::spawn(turns);
+        (Self { stop, bell, turn, apply }, handle)
+    }
+
+    /// Ends the node's turns, and leaves the machine running. A host that cannot write its log must not prevent the
+    /// others from electing a leader.
+    pub fn end_turns(&self) {
+        self.stop.store(true, Relaxed);
+        self.bell.ring();
+    }
+
+    /// Ends the turns, lets the machine complete its queued work, and waits for both tasks.
+    pub fn stop(self) {
+        self.end_turns();
+        self.turn.join();
+        self.apply.join();
+    }
+}

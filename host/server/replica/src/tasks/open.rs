@@ -1,0 +1,233 @@
+//! The machines whose files are open. An open machine needs memory and three files or more, so their number is limited;
+//! an idle one is closed, and opened again when it is used. Owns the limit, the choice of the machine to close, and when the
+//! memory of closed machines is returned to the operating system.
+
+use std::{
+    collections::{BTreeMap, VecDeque},
+    sync::{
+        Arc,
+        atomic::{AtomicU32, AtomicUsize, Ordering::Relaxed},
+    },
+    time::Duration,
+};
+
+use parking_lot::Mutex;
+use telegraft_server_base::process::beat;
+use tokio::sync::oneshot;
+
+use crate::group::state::GroupState;
+
+/// Idle machines are closed only if more than this many are open: a host with few machines never waits for their files.
+const KEPT_OPEN: usize = 64;
+/// Time without a write or read after which a machine is idle.
+const IDLE_AFTER: Duration = Duration::from_secs(30);
+/// The same for a machine with so few entries that it may only have been created. Thousands may be created at once, and much of
+/// the memory that they have had at the same time cannot be returned.
+const NEW_IDLE_AFTER: Duration = Duration::from_secs(1);
+const NEW_ENTRIES_MAX: u64 = 7;
+/// Interval between two searches for idle machines.
+const INTERVAL: Duration = Duration::from_secs(1);
+
+/// Number of closed machines whose memory is worth returning to the operating system.
+const CLOSED_MIN: usize = 32;
+/// Number of searches between two returns of memory.
+const RETURN_ROUNDS: u32 = 5;
+
+/// The open machines of a host. Cheap to clone.
+#[derive(Clone)]
+pub struct OpenMachines(Arc<Inner>);
+
+struct Inner {
+    max: usize,
+    /// Machines closed since freed memory was last returned to the operating system.
+    closed: AtomicUsize,
+    /// Number of machines with an open transaction.
+    transactions: AtomicU32,
+    state: Mutex<State>,
+}
+
+#[derive(Default)]
+struct State {
+    open: BTreeMap<u64, Arc<GroupState>>,
+    /// Machines that wait to be opened, the oldest first. Each has its place in `open` when it is told.
+    waiting: VecDeque<(Arc<GroupState>, oneshot::Sender<()>)>,
+}
+
+/// A machine's place among the open ones. Dropping it lets another machine be opened.
+pub struct Place {
+    /// `None` for a machine that does not count.
+    machines: Option<OpenMachines>,
+    group: Arc<GroupState>,
+}
+
+/// Counts a machine's open transaction until it is dropped.
+pub struct Uncommitted(OpenMachines);
+
+impl Drop for Uncommitted {
+    fn drop(&mut self) {
+        self.0.0.transactions.fetch_sub(1, Relaxed);
+    }
+}
+
+impl OpenMachines {
+    /// Allows at most `max` machines to be open.
+    pub fn new(max: usize) -> Self {
+        let (closed, transactions, state) = Default::default();
+        Self(Arc::new(Inner { max: max.max(1), closed, transactions, state }))
+    }
+
+    /// Counts a transaction that a machine leaves open.
+    pub fn begin_transaction(&self) -> Uncommitted {
+        self.0.transactions.fetch_add(1, Relaxed);
+        Uncommitted(self.clone())
+    }
+
+    /// Number of machines with an open transaction.
+    pub fn transactions(&self) -> u32 {
+        self.0.transactions.load(Relaxed)
+    }
+
+    /// Returns a place if there is room for another machine.
+    pub fn try_enter(&self, group: &Arc<GroupState>) -> Option<Place> {
+        let mut state = self.0.state.lock();
+        if state.open.len() >= self.0.max || !state.waiting.is_empty() {
+            return None;
+        }
+        state.admit(group.clone());
+        Some(self.place(group))
+    }
+
+    /// Returns a place that does not count, for a machine that is never closed.
+    pub fn outside(group: &Arc<GroupState>) -> Place {
+        group.files.opened();
+        Place { machines: None, group: group.clone() }
+    }
+
+    /// Waits for a place, for which the least recently used machine is closed if necessary.
+    pub async fn enter(&self, group: &Arc<GroupState>) -> Place {
+        if let Some(place) = self.try_enter(group) {
+            return place;
+        }
+        let (told, has_place) = oneshot::channel();
+        {
+            let mut state = self.0.state.lock();
+            state.waiting.push_back((group.clone(), told));
+            state.fill(self.0.max);
+        }
+        // The sender is dropped only after it was used.
+        let _ = has_place.await;
+        self.place(group)
+    }
+
+    /// Closes idle machines and returns freed memory, as long as the host lives.
+    pub async fn close_idle(self) {
+        for round in (0..RETURN_ROUNDS).cycle() {
+            beat::wait(INTERVAL).await;
+            if round == 0 && self.0.closed.load(Relaxed) >= CLOSED_MIN {
+                self.0.closed.store(0, Relaxed);
+                drop(tokio::task::spawn_blocking(telegraft_machine::return_free_memory).await);
+            }
+            let state = self.0.state.lock();
+            let surplus = state.open.len().saturating_sub(KEPT_OPEN);
+            let idle_after =
+                |group: &GroupState| if group.applied_ahead() > NEW_ENTRIES_MAX { IDLE_AFTER } else { NEW_IDLE_AFTER };
+            let idle = state.open.values().filter(|group| group.files.idle_for() >= idle_after(group));
+            idle.take(surplus).for_each(|group| group.files.ask_to_close());
+        }
+    }
+
+    fn place(&self, group: &Arc<GroupState>) -> Place {
+        Place { machines: Some(self.clone()), group: group.clone() }
+    }
+}
+
+impl State {
+    /// Gives a machine its place. Its flags change under the lock: another thread may ask it to close at once.
+    fn admit(&mut self, group: Arc<GroupState>) {
+        group.files.opened();
+        self.open.insert(group.id, group);
+    }
+
+    /// Gives free places to machines that wait, and asks as many open ones to close as are still missing.
+    fn fill(&mut self, max: usize) {
+        while self.open.len() < max
+            && let Some((group, told)) = self.waiting.pop_front()
+        {
+            // A task that has ended needs no place.
+            if !told.is_closed() {
+                self.admit(group);
+                let _ = told.send(());
+            }
+        }
+        let closing = self.open.values().filter(|group| group.files.are_closing()).count();
+        for _ in closing..self.waiting.len() {
+            let open = self.open.values().filter(|group| !group.files.are_closing());
+            let Some(oldest) = open.max_by_key(|group| group.files.idle_for()) else { return };
+            oldest.files.ask_to_close();
+        }
+    }
+}
+
+impl Drop for Place {
+    fn drop(&mut self) {
+        let Some(machines) = &self.machines else { return };
+        machines.0.closed.fetch_add(1, Relaxed);
+        let mut state = machines.0.state.lock();
+        self.group.files.closed();
+        state.open.remove(&self.group.id);
+        state.fill(machines.0.max);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::thread;
+
+    use super::*;
+    use crate::group::files::Asked;
+
+    #[tokio::test]
+    async fn the_least_recently_used_machine_makes_room() {
+        let machines = OpenMachines::new(2);
+        let groups = [1, 2, 3, 4].map(|id| GroupState::new(id, 0));
+        let first = machines.enter(&groups[0]).await;
+        let second = machines.enter(&groups[1]).await;
+        assert!(machines.try_enter(&groups[2]).is_none());
+        thread::sleep(Duration::from_millis(5));
+        groups[0].files.used();
+
+        let third = tokio::spawn({
+            let (machines, group) = (machines.clone(), groups[2].clone());
+            async move { machines.enter(&group).await }
+        });
+        groups[1].files.asked().await;
+        assert!(groups[1].files.are_closing() && !groups[0].files.are_closing());
+        assert!(machines.try_enter(&groups[3]).is_none(), "the third waits before it");
+        drop(second);
+        let third = third.await.unwrap();
+        assert!(groups[2].files.are_open() && !groups[1].files.are_open());
+        assert_eq!(machines.0.state.lock().open.len(), 2);
+        drop((first, third));
+        assert_eq!(machines.0.state.lock().open.len(), 0);
+    }
+
+    /// More machines want to be open than may, all at once, and each closes only when it is asked.
+    #[tokio::test]
+    async fn every_waiting_machine_gets_its_turn() {
+        let machines = OpenMachines::new(2);
+        let mut tasks = tokio::task::JoinSet::new();
+        for id in 0..20 {
+            let (machines, group) = (machines.clone(), GroupState::new(id, 0));
+            tasks.spawn(async move {
+                let place = machines.enter(&group).await;
+                while group.files.asked().await != Asked::Close {}
+                drop(place);
+            });
+        }
+        // The last two are never asked to close.
+        for _ in 0..18 {
+            tokio::time::timeout(Duration::from_secs(10), tasks.join_next()).await.unwrap();
+        }
+        assert_eq!(machines.0.state.lock().open.len(), 2);
+    }
+}

@@ -1,0 +1,210 @@
+//! A thread pool for the machines of all groups. A task occupies a thread only while it has work. Tasks run in the order
+//! in which they became ready. A guest's call cannot be interrupted, so tasks that keep a thread for long get threads of their
+//! own: however many of them there are, the operating system shares the cores between them and the other tasks.
+
+use std::{
+    convert::Infallible,
+    future::poll_fn,
+    io,
+    panic::AssertUnwindSafe,
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering::Relaxed},
+    },
+    time::Duration,
+};
+
+use async_task::{Runnable, ScheduleInfo, WithInfo};
+use crossbeam_channel::{Receiver, bounded};
+use futures::FutureExt as _;
+use nix::time::{ClockId, clock_gettime};
+use telegraft_server_base::process::{
+    faults::{Fault, Faults},
+    work_queue::Queue,
+};
+use tokio::runtime::Handle;
+
+use crate::process::threads::spawn;
+
+/// A task is slow while it has recently spent its CPU time in runs that are longer than this, on average.
+const SLOW_RUN: Duration = Duration::from_millis(10);
+/// About how much of a task's CPU time is recent.
+const RECENT: Duration = Duration::from_millis(40);
+
+/// A thread pool for tasks. Cheap to clone.
+#[derive(Clone)]
+pub struct Pool {
+    name: &'static str,
+    /// The queues of the quick tasks and of the slow ones. Each task is in one of them at most once.
+    ready: Arc<[Queue<Runnable>; 2]>,
+    faults: Faults,
+}
+
+impl Pool {
+    /// Starts so many threads for quick tasks, and as many for slow ones. They live as long as the process. Tasks can use timers
+    /// if this is called within the async runtime.
+    ///
+    /// # Errors
+    ///
+    /// Returns the operating system's error if a thread cannot be started.
+    pub fn start(name: &'static str, threads: usize, faults: &Faults) -> io::Result<Self> {
+        let ready = Arc::<[Queue<Runnable>; 2]>::default();
+        let runtime = Handle::try_current().ok();
+        for number in 0..threads * ready.len() {
+            let (queues, runtime) = (ready.clone(), runtime.clone());
+            spawn(name, faults.clone(), move || {
+                let _entered = runtime.as_ref().map(Handle::enter);
+                loop {
+                    queues[number / threads].pop().run();
+                }
+            })?;
+        }
+        Ok(Self { name, ready, faults: faults.clone() })
+    }
+
+    /// Runs a task to its end. If the task fails or panics, the host stops.
+    pub fn run(&self, body: impl Future<Output = Result<(), Fault>> + Send + 'static) -> Task {
+        let (task, body) = Task::watch(self.name, self.faults.clone(), Box::pin(body));
+        let (ready, is_slow, was_slow) = (self.ready.clone(), Arc::<AtomicBool>::default(), AtomicBool::default());
+        let body = timed(body, is_slow.clone());
+        let schedule = move |runnable, info: ScheduleInfo| {
+            let is_slow = is_slow.load(Relaxed);
+            let (queue, stays) = (&ready[usize::from(is_slow)], was_slow.swap(is_slow, Relaxed) == is_slow);
+            if stays && info.woken_while_running { queue.push_own(runnable) } else { queue.push(runnable) }
+        };
+        let (runnable, handle) = async_task::spawn(body, WithInfo(schedule));
+        runnable.schedule();
+        handle.detach();
+        task
+    }
+}
+
+/// Runs `body`, and publishes after each run whether it is slow.
+async fn timed(body: impl Future<Output = ()>, is_slow: Arc<AtomicBool>) {
+    let (mut body, mut mean) = (std::pin::pin!(body), Duration::ZERO);
+    poll_fn(|context| {
+        let begun = cpu_time();
+        let polled = body.as_mut().poll(context);
+        let run = cpu_time().saturating_sub(begun).min(RECENT);
+        // A run counts by its length, so that the many short runs between two long ones do not hide these.
+        let weight = run.div_duration_f64(RECENT);
+        mean = mean.mul_f64(1.0 - weight) + run.mul_f64(weight);
+        is_slow.store(mean > SLOW_RUN, Relaxed);
+        polled
+    })
+    .await;
+}
+
+/// The CPU time that this thread has used. Unlike elapsed time, it does not grow when other threads take the core.
+fn cpu_time() -> Duration {
+    clock_gettime(ClockId::CLOCK_THREAD_CPUTIME_ID).map_or(Duration::ZERO, Duration::from)
+}
+
+/// A handle to a running task.
+pub struct Task {
+    ended: Receiver<Infallible>,
+}
+
+impl Task {
+    /// Wraps the body of a task, so that the host stops if it fails or panics. The caller runs the returned future.
+    pub fn watch(
+        name: &'static str,
+        faults: Faults,
+        body: impl Future<Output = Result<(), Fault>>,
+    ) -> (Self, impl Future<Output = ()>) {
+        let (ends, ended) = bounded::<Infallible>(0);
+        let watched = async move {
+            let fault = match AssertUnwindSafe(body).catch_unwind().await {
+                Ok(Ok(())) => None,
+                Ok(Err(fault)) => Some(fault),
+                Err(_) => Some(Fault::Panic(format!("{name} task of a group"))),
+            };
+            fault.into_iter().for_each(|fault| drop(faults.send(fault)));
+            drop(ends);
+        };
+        (Self { ended }, watched)
+    }
+
+    /// Waits until the task has ended. Must not be called on an I/O thread.
+    pub fn join(self) {
+        // Nothing is ever sent: the channel closes when the task ends.
+        let _ = self.ended.recv();
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use tokio::sync::mpsc;
+
+    use super::*;
+
+    #[test]
+    fn tasks_that_wait_take_no_thread() {
+        let (faults, mut failed) = mpsc::unbounded_channel();
+        let pool = Pool::start("test", 1, &faults).unwrap();
+        let (first, mut second_in) = mpsc::unbounded_channel();
+        let (second, mut first_in) = mpsc::unbounded_channel();
+        let ping = pool.run(async move {
+            for i in 0..100 {
+                let _ = first.send(i);
+                assert_eq!(first_in.recv().await, Some(i));
+            }
+            Ok(())
+        });
+        let pong = pool.run(async move {
+            while let Some(i) = second_in.recv().await {
+                let _ = second.send(i);
+            }
+            Ok(())
+        });
+        ping.join();
+        pong.join();
+        assert!(failed.try_recv().is_err());
+    }
+
+    #[test]
+    fn a_slow_task_leaves_its_thread_to_the_quick_ones() {
+        let (faults, _failed) = mpsc::unbounded_channel();
+        let pool = Pool::start("test", 1, &faults).unwrap();
+        let ((blocks, is_blocking), (release, released), (told, ran)) = (bounded(1), bounded(1), bounded(1));
+        pool.run(async move {
+            let end = cpu_time() + RECENT;
+            while cpu_time() < end {}
+            for _ in 0..20 {
+                tokio::task::yield_now().await;
+            }
+            blocks.send(()).unwrap();
+            told.send(released.recv_timeout(Duration::from_secs(10))).unwrap();
+            Ok(())
+        });
+        is_blocking.recv().unwrap();
+        pool.run(async move { release.send(()).map_err(|_| Fault::Panic(String::new())) });
+        assert_eq!(ran.recv(), Ok(Ok(())));
+    }
+
+    #[tokio::test]
+    async fn tasks_can_wait_for_a_time() {
+        let (faults, mut failed) = mpsc::unbounded_channel();
+        let pool = Pool::start("test", 1, &faults).unwrap();
+        let (done, ended) = tokio::sync::oneshot::channel();
+        pool.run(async move {
+            tokio::time::sleep(Duration::from_millis(1)).await;
+            let _ = done.send(());
+            Ok(())
+        });
+        assert!(ended.await.is_ok() && failed.try_recv().is_err());
+    }
+
+    #[test]
+    fn a_panic_is_a_fault_and_leaves_the_thread_to_the_others() {
+        let (faults, mut failed) = mpsc::unbounded_channel();
+        let pool = Pool::start("test", 1, &faults).unwrap();
+        pool.run(async { panic!("on purpose") }).join();
+        assert!(matches!(failed.try_recv(), Ok(Fault::Panic(_))));
+        let (told, ran) = bounded(1);
+        pool.run(async move { told.send(()).map_err(|_| Fault::Panic(String::new())) }).join();
+        assert_eq!(ran.recv_timeout(Duration::from_secs(10)), Ok(()));
+    }
+}

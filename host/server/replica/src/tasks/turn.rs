@@ -1,0 +1,400 @@
+//! The turns of a group's node. A turn collects the node's inputs, runs the node once, and carries out what it
+//! requests.
+//!
+//! A turn takes completed work first, then peers' messages, then clients' reads and writes: under load,
+//! what is under way ends before something new begins. Batches form by themselves: the writes that arrive
+//! while a batch is replicated are the next batch, and likewise the reads that arrive while others are
+//! confirmed. They wait at most until the next tick, so a slow network has several batches under way.
+//!
+//! Ticks stand for time that the process could use: no more than two come in one turn, after the
+//! messages that have arrived, and what was due beyond them is dropped. So of the ticks that follow
+//! a message, two may come at once and the third half a tick later: `n` of them take longer than
+//! `n - 3` whole ticks of the clock, which is what
+//! [`RaftSettings::lease`](telegraft_config::settings::RaftSettings::lease) relies on.
+
+use std::{
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering::Relaxed},
+    },
+    time::{Duration, Instant},
+};
+
+use crossbeam_channel::Receiver;
+use prost::Message as _;
+use telegraft_directory::DIRECTORY_GROUP;
+use telegraft_node::{Input, Node, NodeFault, Write};
+use telegraft_ports::{LogReader, LogWrite, Ports};
+use telegraft_proto::internal::{Command, command::Body};
+use telegraft_raft::{CatchUp, Entry, EntryKind, Index, Message, MessageKind, NodeId, Role, Snapshot, StorageError};
+use telegraft_server_base::{disk::space::Level, process::faults::Fault, telemetry::meters::METERS};
+use telegraft_server_member::{clock::since_boot, host::state::HostState};
+use tokio::sync::mpsc;
+
+use super::log::GroupLog;
+use crate::{
+    group::{
+        inbox::{Done, HandOver, Inboxes, MachineWork, PEER_INBOX_MAX, Waiter},
+        moves::{Moves, Paced, Share},
+        state::{GroupState, Leadership},
+        successor,
+    },
+    integrity::damaged_log,
+    ticks::Clock,
+};
+
+/// Maximum number of clients' writes in one turn.
+const WRITES_PER_TURN_MAX: usize = 2_048;
+/// Number of waiting writes that are proposed although earlier ones are not committed yet.
+const WRITES_HELD_MAX: usize = 256;
+/// Maximum number of clients' reads in one turn.
+const READS_PER_TURN_MAX: usize = 4_096;
+/// Maximum number of ticks that are made up for after a pause of the process. With more, a paused leader would step
+/// down, or a paused follower campaign, because of time that no host could have used.
+const TICKS_CAUGHT_UP_MAX: u32 = 2;
+/// Maximum number of turns before other tasks get the thread, such as those that send the turns' messages.
+const TURNS_IN_A_ROW_MAX: u32 = 4;
+/// Interval at which the peers' progress is published.
+const PROGRESS_INTERVAL: Duration = Duration::from_millis(100);
+
+/// Carries out what the node requests: its connections to log, machine and peers.
+pub struct HostPorts {
+    host: Arc<HostState>,
+    group: u64,
+    log: GroupLog,
+    to_machine: mpsc::UnboundedSender<MachineWork>,
+    /// Whether the node's messages are dropped, because this host's log has forked.
+    silent: bool,
+    /// Reports for the next turn about peers whose queue was full.
+    reports: Vec<Input<Waiter>>,
+}
+
+impl HostPorts {
+    /// Creates the ports of one group.
+    pub fn new(
+        host: Arc<HostState>,
+        group: u64,
+        log: GroupLog,
+        to_machine: mpsc::UnboundedSender<MachineWork>,
+    ) -> Self {
+        Self { host, group, log, to_machine, silent: false, reports: Vec::new() }
+    }
+
+    /// Reports a message that was dropped because the peer's queue was full. The Raft core sends it again if it
+    /// matters.
+    fn was_full(&mut self, to: NodeId, lost_a_snapshot: bool) {
+        if lost_a_snapshot {
+            self.reports.push(Input::SnapshotSent { to, arrived: false });
+        }
+        if !self.reports.iter().any(|input| matches!(input, Input::Unreachable(peer) if *peer == to)) {
+            self.reports.push(Input::Unreachable(to));
+        }
+    }
+}
+
+impl Ports for HostPorts {
+    fn send(&mut self, message: Message) {
+        if self.silent {
+            return;
+        }
+        let (to, is_snapshot) = (message.to, message.kind == MessageKind::Snapshot);
+        if !self.host.peers.send(self.group, message) {
+            self.was_full(to, is_snapshot);
+        }
+    }
+
+    fn persist(&mut self, write: LogWrite) {
+        self.log.write(write);
+    }
+
+    fn apply(&mut self, entries: Vec<Entry>) {
+        let _ = self.to_machine.send(MachineWork::Apply(entries));
+    }
+
+    fn restore(&mut self, snapshot: Snapshot) {
+        let _ = self.to_machine.send(MachineWork::Restore(Box::new(snapshot)));
+    }
+}
+
+/// Whether a message has clients' writes or alarms for this host's log. Without disk space for them it is dropped like one that the
+/// network has lost, and the leader sends it again. The other hosts continue, and this one still follows and votes.
+fn adds_calls(message: &Message) -> bool {
+    let is_call = |entry: &Entry| {
+        let command = Command::decode(entry.data.clone());
+        entry.kind == EntryKind::Normal
+            && command.is_ok_and(|command| command.body.as_ref().is_some_and(Body::is_of_data))
+    };
+    message.kind == MessageKind::Append && message.entries.iter().any(is_call)
+}
+
+/// A group's node with everything that its turns use.
+pub struct Turn<S: LogReader> {
+    /// The node.
+    pub node: Node<S, Waiter>,
+    /// The host it runs on.
+    pub host: Arc<HostState>,
+    /// Publishes the group's state.
+    pub group: Arc<GroupState>,
+    /// The queues of inputs from the rest of the host.
+    pub inboxes: Inboxes,
+    /// Completed work of the log and the machine.
+    pub done: Receiver<Done>,
+    /// Carries out what the node requests.
+    pub ports: HostPorts,
+    /// Starts turns when ticks are due.
+    pub clock: Clock,
+    /// Set when the turns are to end.
+    pub(super) stop: Arc<AtomicBool>,
+    /// Inputs for the next turn.
+    pub inbox: Vec<Input<Waiter>>,
+    /// Index of the entry that set the published members. `None` if none are published yet.
+    pub members_since: Option<Index>,
+    /// The group's use of the rate for moves.
+    pub share: Share,
+    /// The moves of all groups that this host leads.
+    pub moves: Arc<Moves>,
+}
+
+impl<S: LogReader> Turn<S> {
+    /// Takes a turn whenever there is work, until `stop` is set.
+    ///
+    /// # Errors
+    ///
+    /// Returns the fault if the node cannot continue.
+    pub async fn run(mut self) -> Result<(), Fault> {
+        let mut next_tick = Instant::now() + self.host.settings.raft.tick;
+        let mut next_progress = Instant::now();
+        let mut turns = 0;
+        while !self.stop.load(Relaxed) {
+            self.collect();
+            let now = Instant::now();
+            self.collect_ticks(now, &mut next_tick);
+            self.collect_of_clients(now);
+            if self.group.status.has_forked() {
+                self.leave_consensus();
+                self.inbox.retain(|input| !matches!(input, Input::Peer(_)));
+            }
+            if self.host.space.level() == Level::Reserve && self.group.id != DIRECTORY_GROUP {
+                self.inbox.retain(|input| !matches!(input, Input::Peer(message) if adds_calls(message)));
+            }
+            if self.inbox.is_empty() {
+                if self.node.is_quiescent() {
+                    self.inbox = Vec::new();
+                    self.inboxes.shrink();
+                }
+                self.inboxes.bell.rung().await;
+                if !self.inboxes.writes.is_empty() || !self.inboxes.reads.is_empty() {
+                    // Let the calls that have arrived together join this one.
+                    tokio::task::yield_now().await;
+                }
+                turns = 0;
+                continue;
+            }
+
+            // Read the clock after the inputs: a read that arrived during a pause of this process must not be judged by
+            // a time before the pause.
+            let lease_now = since_boot().map_err(Fault::Clock)?;
+            if let Err(fault) = self.turn(lease_now, now) {
+                return Box::pin(self.after(fault)).await;
+            }
+            self.inbox.append(&mut self.ports.reports);
+            self.node.take_contradictions().into_iter().for_each(|one| self.group.doubts.raise(one));
+            if !self.ports.silent
+                && let Some(why) = self.group.doubts.loss()
+            {
+                // Its vote could elect a leader that lacks committed entries.
+                self.group.status.halt_forked(why);
+                self.leave_consensus();
+            }
+            self.publish();
+            if now >= next_progress || self.node.is_quiescent() {
+                next_progress = now + PROGRESS_INTERVAL;
+                self.publish_progress();
+            }
+            turns = (turns + 1) % TURNS_IN_A_ROW_MAX;
+            if turns == 0 {
+                tokio::task::yield_now().await;
+            }
+        }
+        Ok(())
+    }
+
+    /// Runs the node once. While a replica moves, limits what its new host gets.
+    fn turn(&mut self, lease_now: Duration, now: Instant) -> Result<(), NodeFault> {
+        let Some(Paced { by_snapshot, is_paused }) = self.group.change.paced() else {
+            self.share = Share::default();
+            return self.node.turn(lease_now, self.inbox.drain(..), &mut self.ports);
+        };
+        let (pace, applied) = (self.moves.pace(), self.group.positions.applied_bytes.get());
+        let bytes_max = pace.map_or(u64::MAX, |pace| self.share.available(pace, applied, now));
+        self.node.limit_catch_up(Some(CatchUp { bytes_max, by_snapshot, is_paused }));
+        let turned = self.node.turn(lease_now, self.inbox.drain(..), &mut self.ports);
+        let sent = self.node.limit_catch_up(None);
+        pace.inspect(|pace| self.share.spend(pace, applied, sent, now));
+        turned
+    }
+
+    /// If a machine's log cannot be read, quarantines that replica, and drops its inputs until `stop` is set. Other faults stop
+    /// the host.
+    async fn after(&mut self, fault: NodeFault) -> Result<(), Fault> {
+        let error = match fault {
+            NodeFault::Core(error @ StorageError::Other(_)) if self.group.id != DIRECTORY_GROUP => error,
+            other => return Err(Fault::Node(other.into())),
+        };
+        damaged_log::quarantine(&self.host, &self.group, &error).await;
+        self.leave_consensus();
+        self.group.leadership.send_modify(|now| (now.role, now.leader) = (Role::Follower, 0));
+        while !self.stop.load(Relaxed) {
+            self.collect();
+            self.inbox.clear();
+            while self.inboxes.transfers.take().is_some() {}
+            while self.inboxes.reads.take().is_some() {}
+            while self.inboxes.writes.take().is_some() {}
+            self.inboxes.bell.rung().await;
+        }
+        Ok(())
+    }
+
+    /// Drops the node's messages from here on. A leader first wakes its followers with a heartbeat that commits nothing:
+    /// while they are quiescent and this host is up, they would never elect another one.
+    fn leave_consensus(&mut self) {
+        let raft = self.node.raft();
+        if !self.ports.silent && raft.role() == Role::Leader {
+            for peer in raft.status().progress.keys().filter(|id| **id != raft.id()) {
+                let heartbeat = Message::new(MessageKind::Heartbeat, raft.id(), *peer);
+                self.ports.send(Message { term: raft.term(), ..heartbeat });
+            }
+        }
+        self.ports.silent = true;
+    }
+
+    /// Adds the ticks that are due to the inputs. A quiescent node gets none.
+    fn collect_ticks(&mut self, now: Instant, next: &mut Instant) {
+        let tick = self.host.settings.raft.tick;
+        if self.node.is_quiescent() {
+            *next = now + tick;
+            return;
+        }
+        if *next > now {
+            return;
+        }
+        let tick = tick * self.stretch();
+        for number in 1..=TICKS_CAUGHT_UP_MAX {
+            if *next > now {
+                break;
+            }
+            self.node.quiesce_after(self.clock.quiesce_after_ticks(&self.host.settings.raft));
+            self.node.excuse_learners(|id| self.host.peer(id).is_some_and(|peer| peer.is_away()));
+            self.inbox.push(Input::Tick);
+            *next += tick;
+            if number == TICKS_CAUGHT_UP_MAX {
+                *next = (*next).max(now + tick / 2);
+            }
+        }
+    }
+
+    /// The factor by which this node's ticks are longer ([`crate::ticks`]). Writes must not wait longer for the successor of a host
+    /// that is gone.
+    fn stretch(&self) -> u32 {
+        let (stretch, leader) = (self.host.peers.stretch(), self.node.raft().leader());
+        let is_gone = |id: &NodeId| self.host.peer(*id).is_some_and(|peer| !peer.connected());
+        let has_lost =
+            || if leader == 0 { self.node.raft().configuration().voters.iter().any(is_gone) } else { is_gone(&leader) };
+        let is_electing = stretch > 1 && has_lost();
+        self.group.is_electing.store(is_electing, Relaxed);
+        if is_electing { 1 } else { stretch }
+    }
+
+    fn collect(&mut self) {
+        self.inbox.extend(self.done.try_iter().map(Input::from));
+        let peers = std::iter::from_fn(|| self.inboxes.peers.take());
+        self.inbox.extend(peers.take(PEER_INBOX_MAX));
+    }
+
+    fn collect_of_clients(&mut self, now: Instant) {
+        let has_ticked = matches!(self.inbox.last(), Some(Input::Tick));
+        while let Some(order) = self.inboxes.transfers.take() {
+            self.hand_over(order);
+        }
+        if has_ticked || !self.node.is_confirming_reads() {
+            for _ in 0..READS_PER_TURN_MAX {
+                let Some(read) = self.inboxes.reads.take() else { break };
+                if read.deadline <= now {
+                    read.waiter.expired();
+                } else {
+                    self.inbox.push(Input::Read(read.waiter));
+                }
+            }
+        }
+        if has_ticked || self.is_batch_due() {
+            for _ in 0..WRITES_PER_TURN_MAX {
+                let Some(write) = self.inboxes.writes.take() else { break };
+                if write.deadline <= now {
+                    write.waiter.expired();
+                } else {
+                    self.inbox.push(Input::Write(Write { data: write.data, responder: write.waiter }));
+                }
+            }
+        }
+    }
+
+    /// Whether the waiting writes are to be proposed. A few of them gain nothing while the machine is busy with many.
+    fn is_batch_due(&self) -> bool {
+        let waiting = self.inboxes.writes.len();
+        // A quiescent node gets no tick that would end the wait, and may have pending writes whose entries were replaced.
+        let is_busy = self.node.is_replicating() || waiting < self.node.pending_writes();
+        waiting >= WRITES_HELD_MAX || !is_busy || self.node.is_quiescent()
+    }
+
+    fn hand_over(&mut self, order: HandOver) {
+        let choice = successor::choose(&self.host, self.node.raft(), order.to);
+        if let Ok(to) = choice
+            && to != self.host.id()
+        {
+            tracing::info!(group = self.group.id, to, "transferring leadership");
+            self.inbox.push(Input::TransferLeader(to));
+        }
+        // The caller may be gone. A transfer that has begun continues.
+        let _ = order.answer.send(choice);
+    }
+
+    fn publish(&mut self) {
+        if self.members_since != Some(self.node.conf_index()) {
+            self.members_since = Some(self.node.conf_index());
+            self.group.set_members(self.node.raft().conf_state());
+        }
+        let raft = self.node.raft();
+        let leadership = Leadership { role: raft.role(), leader: raft.leader(), term: raft.term() };
+        self.group.leadership.send_if_modified(|published| {
+            let changed = *published != leadership;
+            if changed {
+                let new_term = published.term != leadership.term;
+                self.group.positions.term_changes.add(u64::from(new_term));
+                // The only voter of a group leads in the turn in which it becomes a candidate.
+                let stands = new_term && matches!(leadership.role, Role::Candidate | Role::Leader);
+                METERS.elections.add(u64::from(stands));
+                let is_new = leadership.leader != 0 && (new_term || published.leader != leadership.leader);
+                METERS.leader_changes.add(u64::from(is_new));
+                let Leadership { role, leader, term } = leadership;
+                tracing::info!(group = self.group.id, ?role, leader, term, "leadership");
+                *published = leadership;
+            }
+            changed
+        });
+        let positions = &self.group.positions;
+        positions.first.set(raft.storage().first_index());
+        positions.last.set(raft.last_index());
+        positions.commit.set(raft.commit_index());
+        positions.pending.set((self.node.pending_writes() + self.inboxes.writes.len()) as u64);
+        positions.pending_reads.set((self.node.pending_reads() + self.inboxes.reads.len()) as u64);
+        if self.group.set_quiescent(self.node.is_quiescent()) && !self.node.is_quiescent() {
+            self.clock.wake(&self.group, &self.inboxes.bell);
+        }
+    }
+
+    fn publish_progress(&self) {
+        let status = self.node.raft().status();
+        let indexes = status.progress.iter().map(|(id, progress)| (*id, progress.match_index));
+        self.group.set_match_indexes(indexes.collect());
+    }
+}

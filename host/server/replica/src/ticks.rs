@@ -1,0 +1,133 @@
+//! The clock of all groups: one task that starts a turn of each awake node when a tick may be due. The turn itself
+//! finds out how many ticks have passed. A quiescent node costs nothing here.
+//!
+//! Owns how long a tick is while hundreds of nodes are awake. At the usual length, their heartbeats would delay messages beyond the
+//! election timeout, the elections would keep them awake, and that would never end. So ticks are *stretched* in proportion to
+//! the number of these nodes, which bounds the heartbeats and elections of a second. Longer ticks are safe for leases.
+
+use std::{
+    collections::BTreeMap,
+    num::NonZero,
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering::Relaxed},
+    },
+    time::{Duration, Instant},
+};
+
+use telegraft_config::settings::RaftSettings;
+use telegraft_server_base::process::{
+    faults::{Faults, spawn_task},
+    simulated::Simulated,
+};
+use telegraft_server_member::{host::state::HostState, peers::list::STRETCH_MAX};
+use tokio::sync::mpsc;
+
+use crate::group::{inbox::Bell, state::GroupState};
+
+/// Number of awake nodes above which each gets two ticks in one turn, which halves the cost of ticks.
+const FEW_NODES: usize = 32;
+/// Number of awake nodes for each step by which ticks are stretched.
+const NODES_PER_STRETCH: usize = 100;
+/// Time for which a stretch stays before it falls by one.
+const STRETCH_HOLD: Duration = Duration::from_millis(250);
+/// Number of heartbeats without any request after which a group becomes quiescent.
+const QUIESCE_AFTER_HEARTBEATS: u32 = 3;
+/// Number of ticks after which it does so while more than [`FEW_NODES`] are awake. For a group with a write now and then,
+/// the ticks and heartbeats that follow would cost more than the write.
+const QUIESCE_AFTER_TICKS_IF_MANY: u32 = 2;
+
+/// Number of idle ticks after which a group becomes quiescent on a host with few awake nodes.
+pub fn quiesce_after_ticks(raft: &RaftSettings) -> u32 {
+    QUIESCE_AFTER_HEARTBEATS * raft.heartbeat_ticks()
+}
+
+/// A node for which time passes.
+struct Awake {
+    group: Arc<GroupState>,
+    bell: Bell,
+}
+
+/// Registers the nodes for which time passes. Cheap to clone.
+#[derive(Clone)]
+pub struct Clock {
+    // Has at most one message for each change of a node from quiescent to awake.
+    woken: mpsc::UnboundedSender<Awake>,
+    /// Whether more than [`FEW_NODES`] are awake.
+    has_many: Arc<AtomicBool>,
+}
+
+impl Clock {
+    /// Starts the task. Must be called within the runtime.
+    pub fn start(host: Arc<HostState>, faults: &Faults) -> Self {
+        let (woken, newly_awake) = mpsc::unbounded_channel();
+        let has_many = Arc::<AtomicBool>::default();
+        spawn_task("tick", faults.clone(), run(host, newly_awake, has_many.clone()));
+        Self { woken, has_many }
+    }
+
+    /// Number of idle ticks after which a group is to become quiescent now.
+    pub fn quiesce_after_ticks(&self, raft: &RaftSettings) -> u32 {
+        if self.has_many.load(Relaxed) { QUIESCE_AFTER_TICKS_IF_MANY } else { quiesce_after_ticks(raft) }
+    }
+
+    /// Lets time pass for a node until it is quiescent.
+    pub fn wake(&self, group: &Arc<GroupState>, bell: &Bell) {
+        let _ = self.woken.send(Awake { group: group.clone(), bell: bell.clone() });
+    }
+}
+
+/// The factor by which this host wants ticks to be longer. It rises at once, and falls slowly.
+struct Stretch {
+    factor: u32,
+    /// When it has last changed, or been needed.
+    since: Instant,
+}
+
+impl Stretch {
+    fn update(&mut self, awake: usize, now: Instant) -> u32 {
+        let step = Simulated::at_start().nodes_per_stretch.map_or(NODES_PER_STRETCH, NonZero::get);
+        let needed = u32::try_from(awake / step).unwrap_or(u32::MAX).clamp(1, STRETCH_MAX);
+        if needed >= self.factor || now - self.since >= STRETCH_HOLD {
+            *self = Self { factor: needed.max(self.factor - 1), since: now };
+        }
+        self.factor
+    }
+}
+
+async fn run(host: Arc<HostState>, mut newly_awake: mpsc::UnboundedReceiver<Awake>, has_many: Arc<AtomicBool>) {
+    let (tick, mut own) = (host.settings.raft.tick, Stretch { factor: 1, since: Instant::now() });
+    let mut round = 0_u64;
+    while let Some(first) = newly_awake.recv().await {
+        let mut awake = BTreeMap::from([(first.group.id, first)]);
+        while !awake.is_empty() || own.factor > 1 {
+            tokio::time::sleep(if awake.len() > FEW_NODES { tick * 2 } else { tick }).await;
+            awake.extend(std::iter::from_fn(|| newly_awake.try_recv().ok()).map(|node| (node.group.id, node)));
+            awake.retain(|_, node| !node.group.is_quiescent() && node.bell.is_heard());
+            has_many.store(awake.len() > FEW_NODES, Relaxed);
+            host.peers.want_stretch(own.update(awake.len(), Instant::now()));
+            let stretch = u64::from(host.peers.stretch());
+            round += 1;
+            let is_due =
+                |node: &&Awake| node.group.id % stretch == round % stretch || node.group.is_electing.load(Relaxed);
+            awake.values().filter(is_due).for_each(|node| node.bell.ring());
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_stretch_rises_at_once_and_falls_one_step_at_a_time() {
+        let begun = Instant::now();
+        let mut stretch = Stretch { factor: 1, since: begun };
+        let mut after = |holds: u32, awake| stretch.update(awake, begun + STRETCH_HOLD * holds);
+        assert_eq!(
+            [after(0, 199), after(0, 450), after(0, 0), after(1, 0), after(1, 0), after(2, 0)],
+            [1, 4, 4, 3, 3, 2]
+        );
+        assert_eq!([after(3, 200), after(4, 0), after(5, 0), after(5, 10_000)], [2, 1, 1, STRETCH_MAX]);
+    }
+}

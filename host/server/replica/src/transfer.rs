@@ -1,0 +1,314 @@
+//! Transfers leadership: on an operator's request, before a planned stop, and while the leader's machine has halted or its
+//! host should not lead.
+//! Owns how a request is forwarded to the leader, and the wait until another host leads. The leader's node chooses that
+//! host ([`successor`](crate::group::successor)).
+
+use std::{
+    sync::Arc,
+    time::{Duration, Instant},
+};
+
+use telegraft_ports::WaitsFor;
+use telegraft_proto::internal::{ConditionReply, ConditionRequest, TransferReply, TransferRequest};
+use telegraft_raft::{NodeId, Role, Term};
+use telegraft_server_base::refusal::{Cause, Refusal};
+use telegraft_server_member::{
+    calling::{
+        client::{AT_ONCE, Call, Failure},
+        refusals,
+    },
+    host::{condition, state::HostState},
+};
+
+use crate::group::{
+    inbox::NodeHandle,
+    state::{GroupState, Leadership},
+    successor::Unfit,
+};
+
+/// Pause before the request is forwarded to a leader again.
+const PAUSE: Duration = Duration::from_millis(20);
+
+/// Pause before a leader that should not lead looks again for another host.
+const UNFIT_PAUSE: Duration = Duration::from_millis(500);
+/// How often the others are asked before a command is refused because none has answered.
+const CONDITION_ATTEMPTS: u32 = 4;
+/// Number of entries by which another host's machine may be behind to get leadership that this host need not give up.
+const OFFER_LAG_MAX: u64 = 1_000;
+
+/// A completed transfer.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Transferred {
+    /// The new leader.
+    pub leader: NodeId,
+    /// The term in which the new leader leads.
+    pub term: Term,
+    /// The leader before the transfer.
+    pub previous: NodeId,
+}
+
+/// Transfers the leadership of one group. Cheap to clone.
+#[derive(Clone)]
+pub struct Transfers {
+    host: Arc<HostState>,
+    group: Arc<GroupState>,
+    node: NodeHandle,
+}
+
+impl Transfers {
+    /// Creates the transfers of `group`.
+    pub fn new(host: Arc<HostState>, group: Arc<GroupState>, node: NodeHandle) -> Self {
+        Self { host, group, node }
+    }
+
+    /// Transfers leadership to `to`, or to any suitable host, whichever host leads now.
+    pub async fn transfer(&self, to: Option<NodeId>, deadline: Instant) -> Result<Transferred, Refusal> {
+        let mut leadership = self.group.watch_leadership();
+        loop {
+            let now = *leadership.borrow_and_update();
+            if deadline <= Instant::now() {
+                return Err(self.no_leader(now));
+            }
+            let answer = match now {
+                Leadership { role: Role::Leader, .. } => self.transfer_here(to, deadline).await,
+                Leadership { leader: 0, .. } => None,
+                _ => self.ask_leader(now, to, deadline).await,
+            };
+            if let Some(answer) = answer {
+                return answer;
+            }
+            let pause = Instant::now() + PAUSE;
+            let wait = if now.leader == 0 { deadline } else { pause.min(deadline) };
+            let _ = tokio::time::timeout_at(wait.into(), leadership.changed()).await;
+        }
+    }
+
+    /// Transfers leadership if this host leads, and returns `None` if it does not. For requests that other hosts
+    /// forward.
+    pub async fn transfer_here(&self, to: Option<NodeId>, deadline: Instant) -> Option<Result<Transferred, Refusal>> {
+        let before = self.group.leadership();
+        let chosen = match self.node.hand_over(to).await {
+            Err(_) => {
+                let message = "this host is stopping, or busy with other transfers: try again";
+                return Some(Err(self.led(Refusal::new(Cause::Stopping, message))));
+            }
+            Ok(Err(Unfit::NotLeader)) => return None,
+            Ok(Err(unfit)) => return Some(Err(self.unfit(unfit))),
+            Ok(Ok(chosen)) => chosen,
+        };
+        let me = self.host.id();
+        if chosen == me {
+            return Some(Ok(Transferred { leader: me, term: before.term, previous: me }));
+        }
+        // The core gives up after an election timeout. An election that began just before that may take another one.
+        let raft = &self.host.settings.raft;
+        let end = deadline.min(Instant::now() + raft.election_min + raft.election_max);
+        Some(match self.until_another_leads(end).await {
+            Some(now) if now.leader == chosen => Ok(Transferred { leader: now.leader, term: now.term, previous: me }),
+            Some(now) => Err(self.not_transferred(format!(
+                "host {chosen} was chosen to lead, but host {} won the election and leads now: try again",
+                now.leader
+            ))),
+            None => Err(self.not_transferred(format!(
+                "host {chosen} did not take over leadership in time: it may be far behind, slow or disconnected"
+            ))),
+        })
+    }
+
+    /// Forwards the request to the leader. Returns `None` if that host does not lead or cannot be reached.
+    async fn ask_leader(
+        &self,
+        asked: Leadership,
+        to: Option<NodeId>,
+        deadline: Instant,
+    ) -> Option<Result<Transferred, Refusal>> {
+        let timeout = deadline.saturating_duration_since(Instant::now());
+        let timeout_ms = u64::try_from(timeout.as_millis()).unwrap_or(u64::MAX);
+        let request = TransferRequest { group: self.group.id, to: to.unwrap_or(0), timeout_ms };
+        match Call::to(&self.host, asked.leader).within(timeout).transfer(request).await {
+            Ok(TransferReply { not_leader, leader_id, term, previous_leader_id }) => {
+                let done = Transferred { leader: leader_id, term, previous: previous_leader_id };
+                (!not_leader).then_some(Ok(done))
+            }
+            // The leader's refusal of the transfer is passed to the client unchanged.
+            Err(Failure::Status(status)) => {
+                match refusals::of_this_host(&status).or_else(|| refusals::said_by_host(&status)) {
+                    Some(refusal) => Some(Err(refusal)),
+                    None => self.seen(asked, to).map(Ok),
+                }
+            }
+            Err(Failure::Unknown | Failure::TimedOut) => self.seen(asked, to).map(Ok),
+        }
+    }
+
+    /// Returns the transfer if it happened although the leader's answer was lost. Without `to`, any new leader counts.
+    fn seen(&self, asked: Leadership, to: Option<NodeId>) -> Option<Transferred> {
+        let now = self.group.leadership();
+        let done = now.leader != 0 && now.leader != asked.leader && to.is_none_or(|to| to == now.leader);
+        done.then_some(Transferred { leader: now.leader, term: now.term, previous: asked.leader })
+    }
+
+    /// Transfers leadership before a planned stop, within two election timeouts. Clients are served meanwhile. Returns
+    /// whether this host led.
+    pub async fn before_stop(&self) -> bool {
+        if !self.group.leads() {
+            return false;
+        }
+        let deadline = Instant::now() + self.host.settings.raft.election_max * 2;
+        while self.group.leads() && Instant::now() < deadline {
+            match self.node.hand_over(None).await {
+                Ok(Ok(to)) => {
+                    // The core gives up after an election timeout. By then another host may be suitable.
+                    let end = deadline.min(Instant::now() + self.host.settings.raft.election_max);
+                    if self.until_another_leads(end).await.is_some() {
+                        tracing::info!(
+                            group = self.group.id,
+                            leader = to,
+                            "leadership was transferred before the stop"
+                        );
+                    } else {
+                        tracing::warn!(group = self.group.id, to, "leadership was not taken over in time");
+                    }
+                }
+                Ok(Err(unfit)) => {
+                    tracing::info!(group = self.group.id, ?unfit, "leadership is not transferred");
+                    break;
+                }
+                Err(_) => break,
+            }
+        }
+        true
+    }
+
+    /// Transfers leadership to another voter whenever this host leads although its machine has halted, or although it should
+    /// not lead. If there is no suitable voter this host keeps leading, since one may come back. Runs as long as the group.
+    pub async fn pass_on_while_unfit(self) {
+        let mut leadership = self.group.watch_leadership();
+        let mut unfit = self.host.leading.unfit();
+        loop {
+            tokio::select! {
+                _ = self.group.status.until_halted() => {}
+                _ = unfit.wait_for(|unfit| *unfit) => {}
+            }
+            if leadership.wait_for(|now| now.role == Role::Leader).await.is_err() {
+                return;
+            }
+            // Both may have changed meanwhile.
+            let is_halted = self.group.status.halted().is_some();
+            let is_unfit = is_halted || *unfit.borrow();
+            if is_unfit {
+                Box::pin(self.pass_on(is_halted)).await;
+                // Two hosts that both consider the other one fit must not pass it on all the time.
+                tokio::time::sleep(UNFIT_PAUSE).await;
+            }
+        }
+    }
+
+    /// Tries the voters with running machines, first those that should lead, and of these the one that has applied most.
+    /// Only a halted machine is worse than a host that should not lead. If the machine here has halted, then tries those that
+    /// only wait for an entry with their engine, which this host cannot propose if it lacks more than that.
+    async fn pass_on(&self, is_halted: bool) {
+        let may_set_engine = self.group.status.waits_for() == Some(WaitsFor::Entry);
+        let peers = self.host.peers.all();
+        let is_fit = |id: &NodeId| peers.get(id).is_some_and(|peer| condition::is_fit(&self.host, peer));
+        let asked = peers.keys().filter(|id| is_halted || is_fit(id)).map(|id| self.condition(*id));
+        let mut others: Vec<(NodeId, ConditionReply)> =
+            futures::future::join_all(asked).await.into_iter().flatten().collect();
+        others.retain(|(_, other)| !other.halted || (is_halted && other.awaits_engine && !may_set_engine));
+        others.sort_unstable_by_key(|(id, other)| {
+            (other.halted, !is_fit(id), std::cmp::Reverse(other.applied_index), *id)
+        });
+        for (id, _) in others {
+            match self.node.hand_over(Some(id)).await {
+                Ok(Ok(_)) => {
+                    // The core gives up after an election timeout.
+                    let end = Instant::now() + self.host.settings.raft.election_max;
+                    if self.until_another_leads(end).await.is_some() {
+                        let group = self.group.id;
+                        let why =
+                            if is_halted { "the machine here has halted" } else { "this host should not lead now" };
+                        tracing::info!(group, to = id, "leadership was transferred: {why}");
+                        return;
+                    }
+                }
+                Ok(Err(unfit)) => {
+                    tracing::debug!(group = self.group.id, ?unfit, to = id, "leadership is not transferred");
+                }
+                Err(_) => return,
+            }
+        }
+    }
+
+    /// Waits until another host leads. Returns `None` if none does at the `end`.
+    async fn until_another_leads(&self, end: Instant) -> Option<Leadership> {
+        let mut leadership = self.group.watch_leadership();
+        let moved = leadership.wait_for(|now| now.leader != 0 && now.leader != self.host.id());
+        Some(*tokio::time::timeout_at(end.into(), moved).await.ok()?.ok()?)
+    }
+
+    /// Transfers leadership to a voter, if its machine runs and has kept up. Does not wait for the result.
+    pub async fn offer_to(&self, id: NodeId) {
+        let needed = self.group.applied_ahead().saturating_sub(OFFER_LAG_MAX).max(1);
+        let has_kept_up = |(_, other): (NodeId, ConditionReply)| !other.halted && other.applied_index >= needed;
+        if self.group.match_index(id) >= needed && self.condition(id).await.is_some_and(has_kept_up) {
+            let _ = self.node.hand_over(Some(id)).await;
+        }
+    }
+
+    /// Whether another voter answers that its machine is not halted.
+    pub async fn runs_elsewhere(&self) -> bool {
+        let voters = self.group.members().voters;
+        for _ in 0..CONDITION_ATTEMPTS {
+            let others = self.host.peer_ids().into_iter().filter(|id| voters.contains(id));
+            let conditions = futures::future::join_all(others.map(|id| self.condition(id))).await;
+            if conditions.into_iter().flatten().any(|(_, condition)| !condition.halted) {
+                return true;
+            }
+        }
+        false
+    }
+
+    /// The condition of another host's machine. `None` if the host does not answer.
+    async fn condition(&self, id: NodeId) -> Option<(NodeId, ConditionReply)> {
+        let request = ConditionRequest { group: self.group.id, ..ConditionRequest::default() };
+        Some((id, Call::to(&self.host, id).within(AT_ONCE).condition(request).await.ok()?))
+    }
+
+    fn unfit(&self, unfit: Unfit) -> Refusal {
+        match unfit {
+            Unfit::NotLeader => self.not_transferred("this host no longer leads: try again"),
+            Unfit::Unknown(id) => {
+                let voters: Vec<String> = self.group.members().voters.iter().map(NodeId::to_string).collect();
+                let message = format!("host {id} has no replica of this machine; its voters are {}", voters.join(", "));
+                self.led(Refusal::new(Cause::NoSuchTarget, message))
+            }
+            Unfit::Learner(id) => {
+                let message = format!("host {id} is a learner: it has no vote and cannot lead");
+                self.led(Refusal::new(Cause::NoVote, message))
+            }
+            Unfit::Silent(id) => {
+                self.not_transferred(format!("host {id} has not been heard from lately: is it up and connected?"))
+            }
+            Unfit::Alone => self.not_transferred("this host has heard from no other voter lately"),
+        }
+    }
+
+    fn no_leader(&self, leadership: Leadership) -> Refusal {
+        if leadership.leader == 0 {
+            let message = "no leader was known until the deadline: is a majority of the hosts up and connected?";
+            self.led(Refusal::new(Cause::NoLeader, message))
+        } else {
+            let message = "the leader could not be reached until the deadline";
+            self.led(Refusal::new(Cause::LeaderChanged, message))
+        }
+    }
+
+    fn not_transferred(&self, message: impl Into<String>) -> Refusal {
+        self.led(Refusal::new(Cause::NotTransferred, message))
+    }
+
+    /// Adds the leader's address to a refusal.
+    fn led(&self, refusal: Refusal) -> Refusal {
+        refusal.with_leader(&self.host.client_address(self.group.leader()))
+    }
+}

@@ -1,0 +1,273 @@
+//! Connections to the host's ports, and their limits. Owns how the process's file descriptors are divided: the log,
+//! SQLite and its temporary files must always get one, since a host that cannot open a file while it applies an entry
+//! has to stop.
+
+use std::{
+    io,
+    sync::{
+        Arc, OnceLock,
+        atomic::{AtomicU64, Ordering::Relaxed},
+    },
+    time::{Duration, Instant},
+};
+
+use nix::sys::resource::{Resource, getrlimit, setrlimit};
+use parking_lot::Mutex;
+use telegraft_config::settings::{MachineSettings, Settings};
+use telegraft_server_base::admission::{bounds::Bounds, memory::Account};
+
+use crate::port_tls::{self, PortTls};
+
+/// Files reserved for the host itself: about 150 of the log, temporary files, copies for trials, and the connections of
+/// the other ports.
+const OWN_FILES: u64 = 384;
+/// Number of files that is enough for everything except machines' databases.
+const OTHER_FILES: u64 = 10_000;
+/// Files of a machine's database: the database itself, its write-ahead log, and the index of that log.
+const FILES_PER_MACHINE: u64 = 3;
+/// Files of an idle connection for reads: the database and its write-ahead log.
+const FILES_PER_IDLE_READER: u64 = 2;
+/// Files reserved for each thread that answers reads.
+const FILES_PER_READER: u64 = 8;
+/// Maximum number of connections from other hosts. Each host has three or four, and twice as many while it reconnects.
+const PEER_CONNECTIONS_MAX: u64 = 512;
+/// Maximum number of connections for monitoring.
+const HTTP_CONNECTIONS_MAX: u64 = 32;
+/// The name of the port for other hosts.
+const PEER: &str = "peer";
+/// Pause between two log lines about refused connections.
+const LOG_INTERVAL: Duration = Duration::from_secs(10);
+
+/// Raises the limit of open files to the hard limit, and returns it. Shells and service managers set a lower limit for
+/// programs that use select(2).
+pub fn raise_open_files() -> io::Result<u64> {
+    let (soft, hard) = getrlimit(Resource::RLIMIT_NOFILE)?;
+    if soft < hard {
+        setrlimit(Resource::RLIMIT_NOFILE, hard, hard)?;
+    }
+    Ok(hard)
+}
+
+/// The connections of the host's ports.
+pub struct Ports {
+    /// The port for clients.
+    pub client: Arc<Port>,
+    /// The port for other hosts.
+    pub peer: Arc<Port>,
+    /// The port for metrics and health.
+    pub http: Arc<Port>,
+    /// Maximum number of machines whose databases may be open.
+    pub open_machines_max: usize,
+    /// The bounds that all connections share.
+    pub bounds: Arc<Bounds>,
+}
+
+impl Ports {
+    /// Creates the ports, with limits from the settings and the limit of open files.
+    pub fn new(settings: &Settings) -> Self {
+        let open_files = getrlimit(Resource::RLIMIT_NOFILE).map_or(1024, |(soft, _)| soft);
+        let machines = OpenMachines::new(open_files, &settings.machine);
+        let own = OWN_FILES + machines.files + settings.machine.query_threads as u64 * FILES_PER_READER;
+        let clients = clients_max(open_files, own, settings.requests.connections_max);
+        let bounds = Bounds::new(settings.overload.clone());
+        Self {
+            client: Port::within(&bounds, "client", clients),
+            peer: Port::within(&bounds, PEER, PEER_CONNECTIONS_MAX.min(open_files / 8)),
+            http: Port::within(&bounds, "http", HTTP_CONNECTIONS_MAX.min(open_files / 8)),
+            open_machines_max: machines.max,
+            bounds,
+        }
+    }
+
+    /// Gives the ports the TLS that the settings ask for. Must be called within the runtime, before they are served.
+    ///
+    /// # Errors
+    ///
+    /// Fails if a file cannot be used.
+    pub fn with_tls(self, settings: &Settings) -> anyhow::Result<Self> {
+        for (port, tls) in self.all().into_iter().zip(port_tls::start(&settings.tls)?) {
+            if let Some(tls) = tls {
+                port.tls.get_or_init(|| tls);
+            }
+        }
+        Ok(self)
+    }
+
+    /// All ports.
+    pub fn all(&self) -> [&Port; 3] {
+        [&self.client, &self.peer, &self.http]
+    }
+}
+
+/// Maximum number of idle connections for reads that each machine keeps open to its database.
+pub fn idle_readers(settings: &MachineSettings) -> usize {
+    const IDLE_READERS_MAX: usize = 8;
+    settings.query_threads.min(IDLE_READERS_MAX)
+}
+
+/// How many machines may be open, and the files reserved for them.
+struct OpenMachines {
+    max: usize,
+    files: u64,
+}
+
+impl OpenMachines {
+    /// As many as the settings say, with at most a quarter of all open files, or all but [`OTHER_FILES`].
+    fn new(open_files: u64, settings: &MachineSettings) -> Self {
+        let readers = idle_readers(settings) as u64;
+        let each = FILES_PER_MACHINE + readers * FILES_PER_IDLE_READER;
+        let files = (settings.open_max as u64 * each).min((open_files / 4).max(open_files.saturating_sub(OTHER_FILES)));
+        Self { max: usize::try_from(files / each).unwrap_or(usize::MAX), files }
+    }
+}
+
+/// Maximum number of clients' connections for a limit of open files, of which the host needs `own`. `configured` is the
+/// setting; 0 stands for as many as possible.
+fn clients_max(open_files: u64, own: u64, configured: u64) -> u64 {
+    // If there are not enough files for everything, clients get a quarter.
+    let allowed = open_files - own.min(open_files / 4 * 3);
+    if configured == 0 { allowed } else { configured.min(allowed) }
+}
+
+/// One port with its connections.
+pub struct Port {
+    /// The port's name in metrics.
+    pub name: &'static str,
+    /// Maximum number of connections.
+    pub max: u64,
+    /// The bounds that all connections share.
+    pub bounds: Arc<Bounds>,
+    open: AtomicU64,
+    refused: AtomicU64,
+    logged: Mutex<Option<Instant>>,
+    tls: OnceLock<Arc<PortTls>>,
+}
+
+impl Port {
+    /// Creates a port without connections.
+    fn within(bounds: &Arc<Bounds>, name: &'static str, max: u64) -> Arc<Self> {
+        let (open, refused, logged, tls) = Default::default();
+        Arc::new(Self { name, max, bounds: bounds.clone(), open, refused, logged, tls })
+    }
+
+    /// Creates a port with the default bounds, for tests.
+    #[doc(hidden)]
+    pub fn new(name: &'static str, max: u64) -> Arc<Self> {
+        Self::within(&Bounds::new(Settings::default().overload), name, max)
+    }
+
+    /// Creates the account of a new connection.
+    pub fn account(&self) -> Arc<Account> {
+        Account::new(self.bounds.clone(), self.is_for_peers())
+    }
+
+    /// The port's TLS, if it has any.
+    pub fn tls(&self) -> Option<&Arc<PortTls>> {
+        self.tls.get()
+    }
+
+    /// Whether this is the port for other hosts.
+    pub fn is_for_peers(&self) -> bool {
+        self.name == PEER
+    }
+
+    /// Number of open connections.
+    pub fn open(&self) -> u64 {
+        self.open.load(Relaxed)
+    }
+
+    /// Number of connections refused since the start.
+    pub fn refused(&self) -> u64 {
+        self.refused.load(Relaxed)
+    }
+
+    /// Reserves a place for a connection. Returns `None` if the limit is reached, and counts the connection as refused.
+    pub fn admit(self: &Arc<Self>) -> Option<Place> {
+        if self.open.fetch_add(1, Relaxed) < self.max {
+            return Some(Place(self.clone()));
+        }
+        self.open.fetch_sub(1, Relaxed);
+        self.refused.fetch_add(1, Relaxed);
+        if self.may_log() {
+            tracing::warn!(
+                port = self.name,
+                open = self.max,
+                refused = self.refused(),
+                advice = self.advice(),
+                "connections are refused: the limit is reached"
+            );
+        }
+        None
+    }
+
+    /// What an operator can do about too many connections.
+    pub fn advice(&self) -> &'static str {
+        match self.name {
+            "client" => {
+                "have clients close idle ones, or raise the limit (requests.connections_max, and the limit of open files)"
+            }
+            _ => "check which clients open them, and restrict this port to the cluster's hosts and its monitoring",
+        }
+    }
+
+    /// Whether enough time has passed for another log line about this port.
+    pub fn may_log(&self) -> bool {
+        let mut logged = self.logged.lock();
+        let due = logged.is_none_or(|at| at.elapsed() >= LOG_INTERVAL);
+        if due {
+            *logged = Some(Instant::now());
+        }
+        due
+    }
+}
+
+/// A connection's place, which is free again when this is dropped.
+pub struct Place(Arc<Port>);
+
+impl Drop for Place {
+    fn drop(&mut self) {
+        self.0.open.fetch_sub(1, Relaxed);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_host_keeps_files_for_itself_whatever_is_configured() {
+        assert_eq!(clients_max(1 << 20, 400, 0), (1 << 20) - 400);
+        assert_eq!(clients_max(1 << 20, 400, 50), 50);
+        assert_eq!(clients_max(256, 400, 0), 64, "a quarter where there are too few");
+        assert_eq!(clients_max(0, 400, 0), 0);
+    }
+
+    #[test]
+    fn machines_leave_files_for_connections() {
+        let settings = Settings::default().machine;
+        let of = |open_files| {
+            let machines = OpenMachines::new(open_files, &settings);
+            (machines.max, machines.files)
+        };
+        assert_eq!(of(1 << 20), (1_000, 7_000));
+        assert_eq!(of(1024), (36, 256));
+        assert_eq!(of(16_000), (857, 6_000));
+    }
+
+    #[test]
+    fn a_place_is_free_again_when_its_connection_ends() {
+        let port = Port::new("client", 2);
+        let places = [port.admit(), port.admit()];
+        assert!(places.iter().all(Option::is_some) && port.admit().is_none());
+        assert_eq!((port.open(), port.refused()), (2, 1));
+        drop(places);
+        assert!(port.admit().is_some());
+        assert_eq!((port.open(), port.refused()), (0, 1));
+    }
+
+    #[test]
+    fn the_limit_of_open_files_is_raised_as_far_as_it_may_be() {
+        let raised = raise_open_files().unwrap();
+        assert_eq!(getrlimit(Resource::RLIMIT_NOFILE).unwrap(), (raised, raised));
+    }
+}

@@ -1,0 +1,13 @@
+//! The host's ports and connections. Owns the sockets, their limits and their TLS.
+//!
+//! | module | owns |
+//! |---|---|
+//! | `listen` | the listening sockets, TLS handshakes, and the settings of HTTP/2 |
+//! | `connections` | the number of connections, and how file descriptors are divided |
+//! | `port_tls` | the current certificates of each port |
+
+#![deny(unsafe_code)]
+
+pub mod connections;
+pub mod listen;
+pub mod port_tls;

@@ -1,0 +1,231 @@
+//! The TLS handshakes of one port. Each is a task with a time limit, on threads of their own, so that none delays another
+//! connection.
+//!
+//! Handshakes have at most half of the port's places, and a new one ends the oldest. So strangers who connect and stay
+//! silent cannot keep others out.
+
+use std::{
+    collections::BTreeMap,
+    convert::Infallible,
+    io,
+    net::SocketAddr,
+    sync::Arc,
+    time::{Duration, SystemTime},
+};
+
+use anyhow::Context as _;
+use axum::response::IntoResponse as _;
+use http::{StatusCode, header::CONTENT_TYPE};
+use hyper_util::{
+    rt::{TokioExecutor, TokioIo},
+    server::conn::auto,
+};
+use rustls::pki_types::CertificateDer;
+use telegraft_config::tls::{pem::Facts, stream::Stream};
+use telegraft_ports::chain;
+use tokio::{
+    io::{AsyncReadExt as _, AsyncWriteExt as _},
+    net::TcpStream,
+    task::{AbortHandle, JoinSet},
+};
+use tokio_rustls::TlsAcceptor;
+
+use super::remote::Remote;
+use crate::{
+    connections::{Place, Port},
+    port_tls::PortTls,
+};
+
+/// Time limit for a handshake, from when the connection is accepted.
+const TIMEOUT: Duration = Duration::from_secs(10);
+/// Maximum number of handshakes of one port. Each may buffer 64 KiB.
+const HANDSHAKES_MAX: u64 = 2_048;
+/// The first byte of TLS: a record of the handshake (RFC 8446, section 5.1). No request of HTTP begins with it.
+const HANDSHAKE_RECORD: u8 = 22;
+/// Maximum number of bytes that are read and discarded after a refusal.
+const DISCARDED_BYTES_MAX: u64 = 64 << 10;
+/// Limits of a connection that only gets [`NEEDS_TLS`]: its calls at a time, and the bytes of its buffers.
+const REFUSED_CALLS_MAX: u32 = 8;
+const REFUSED_BUFFER_BYTES: u32 = 65_535;
+/// The answer to every request without TLS.
+const NEEDS_TLS: &str = "this port accepts only TLS: connect with https, or give the command line the cluster's CA with \
+                         --ca FILE; a host needs tls.folder or tls.peer (docs/operating/tls.md)";
+
+/// A connection that is ready for HTTP.
+pub struct Accepted {
+    pub stream: Stream,
+    pub place: Place,
+    pub remote: Remote,
+    /// The certificate that the other side has presented.
+    pub presented: Option<Box<Presented>>,
+}
+
+impl Accepted {
+    /// A connection without TLS.
+    pub fn plain(socket: TcpStream, address: SocketAddr, place: Place, port: &Port) -> Self {
+        let remote = Remote::new(address, port, None);
+        Self { stream: Stream::Plain(socket), place, remote, presented: None }
+    }
+}
+
+/// A certificate that was verified in a handshake.
+pub struct Presented {
+    tls: Arc<PortTls>,
+    chain: Vec<CertificateDer<'static>>,
+    at: SystemTime,
+    /// The port's number of reloads when the certificate was last verified.
+    reloads: u64,
+}
+
+impl Presented {
+    /// Verifies the certificate again if the port's files were reloaded: it may be revoked, or its CA gone.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the connection must end.
+    pub fn check(&mut self) -> io::Result<()> {
+        let reloads = self.tls.reloads();
+        if reloads != self.reloads {
+            self.tls.current().verify(&self.chain, self.at).map_err(io::Error::other)?;
+            self.reloads = reloads;
+        }
+        Ok(())
+    }
+}
+
+/// The handshakes that are under way. Dropping them ends them.
+#[derive(Default)]
+pub struct Handshakes {
+    tasks: JoinSet<(u64, Option<Accepted>)>,
+    /// The tasks by their numbers, the oldest first.
+    under_way: BTreeMap<u64, AbortHandle>,
+    begun: u64,
+}
+
+impl Handshakes {
+    /// Begins the handshake of a new connection.
+    pub fn begin(&mut self, socket: (TcpStream, SocketAddr), place: Place, port: &Arc<Port>, tls: &Arc<PortTls>) {
+        self.begun += 1;
+        let (number, handshake) = (self.begun, Handshake { port: port.clone(), tls: tls.clone(), address: socket.1 });
+        let task = self.tasks.spawn_on(async move { (number, handshake.run(socket.0, place).await) }, &tls.threads);
+        self.under_way.insert(number, task);
+        if self.under_way.len() as u64 > most(port)
+            && let Some((_, oldest)) = self.under_way.pop_first()
+        {
+            oldest.abort();
+            tls.count_failed_handshake();
+        }
+    }
+
+    /// Whether another one may begin. It may not while one that was ended still has its place.
+    pub fn have_room(&self, port: &Port) -> bool {
+        self.tasks.len() as u64 <= most(port)
+    }
+
+    /// Whether any is under way.
+    pub fn are_under_way(&self) -> bool {
+        !self.tasks.is_empty()
+    }
+
+    /// Waits until a handshake ends. Returns its connection if it has succeeded.
+    pub async fn next(&mut self) -> Option<Accepted> {
+        let (number, accepted) = self.tasks.join_next().await?.ok()?;
+        self.under_way.remove(&number);
+        accepted
+    }
+}
+
+/// Maximum number of a port's handshakes.
+fn most(port: &Port) -> u64 {
+    (port.max / 2).clamp(1, HANDSHAKES_MAX)
+}
+
+struct Handshake {
+    port: Arc<Port>,
+    tls: Arc<PortTls>,
+    address: SocketAddr,
+}
+
+impl Handshake {
+    async fn run(self, socket: TcpStream, place: Place) -> Option<Accepted> {
+        let mut is_reported = false;
+        let mut report = |why: &str| {
+            if !std::mem::replace(&mut is_reported, true) {
+                self.tls.count_failed_handshake();
+                if self.port.may_log() {
+                    tracing::warn!(port = self.port.name, from = %self.address, why, "a TLS handshake failed");
+                }
+            }
+        };
+        let ended = tokio::time::timeout(TIMEOUT, self.negotiate(socket, place, &mut report)).await;
+        ended.inspect_err(|_| report("it took too long")).ok().flatten()
+    }
+
+    async fn negotiate(&self, socket: TcpStream, place: Place, report: &mut impl FnMut(&str)) -> Option<Accepted> {
+        let mut first = [0];
+        // A probe of the port closes the connection without a byte. That is no failure.
+        socket.peek(&mut first).await.ok().filter(|length| *length > 0)?;
+        if first != [HANDSHAKE_RECORD] {
+            if self.tls.accept_plaintext() {
+                return Some(Accepted::plain(socket, self.address, place, &self.port));
+            }
+            report("the other side does not use TLS");
+            refuse_plaintext(socket).await;
+            return None;
+        }
+        let reloads = self.tls.reloads();
+        let stream = match TlsAcceptor::from(self.tls.current().server.clone()).accept(socket).into_fallible().await {
+            Ok(stream) => stream,
+            Err((error, socket)) => {
+                report(&error.to_string());
+                close_gently(socket).await;
+                return None;
+            }
+        };
+        let certificates = stream.get_ref().1.peer_certificates().unwrap_or_default().to_vec();
+        let name = self.name(certificates.first()).inspect_err(|error| report(&chain(&**error))).ok()?;
+        let presented = Presented { tls: self.tls.clone(), chain: certificates, at: SystemTime::now(), reloads };
+        Some(Accepted {
+            stream: Stream::Tls { stream: Box::new(stream.into()), sent: 0 },
+            place,
+            remote: Remote::new(self.address, &self.port, name),
+            presented: (!presented.chain.is_empty()).then(|| Box::new(presented)),
+        })
+    }
+
+    /// The name in a verified certificate. On the peer port there must be one.
+    fn name(&self, certificate: Option<&CertificateDer<'_>>) -> anyhow::Result<Option<Arc<str>>> {
+        let facts = certificate.and_then(Facts::of);
+        if self.port.is_for_peers() {
+            return Ok(Some(facts.context("the certificate cannot be read")?.host_name()?));
+        }
+        Ok(facts.and_then(|facts| facts.name))
+    }
+}
+
+/// Waits until the other side closes. Closing a socket with unread bytes resets it, and the alert that says why the
+/// handshake failed could be lost.
+async fn close_gently(mut socket: TcpStream) {
+    if socket.shutdown().await.is_ok() {
+        let _ = tokio::io::copy(&mut socket.take(DISCARDED_BYTES_MAX), &mut tokio::io::sink()).await;
+    }
+}
+
+/// Answers every request with [`NEEDS_TLS`], in its own protocol. A closed connection would tell its user nothing.
+async fn refuse_plaintext(socket: TcpStream) {
+    let answer = hyper::service::service_fn(|request: http::Request<hyper::body::Incoming>| {
+        let kind = request.headers().get(CONTENT_TYPE);
+        let answer = if kind.is_some_and(|kind| kind.as_bytes().starts_with(b"application/grpc")) {
+            let unavailable =
+                [("content-type", "application/grpc"), ("grpc-status", "14"), ("grpc-message", NEEDS_TLS)];
+            (unavailable, ()).into_response()
+        } else {
+            (StatusCode::BAD_REQUEST, format!("{NEEDS_TLS}\n")).into_response()
+        };
+        std::future::ready(Ok::<_, Infallible>(answer))
+    });
+    let mut server = auto::Builder::new(TokioExecutor::new());
+    server.http1().keep_alive(false).max_buf_size(REFUSED_BUFFER_BYTES as usize);
+    server.http2().max_concurrent_streams(REFUSED_CALLS_MAX).initial_connection_window_size(REFUSED_BUFFER_BYTES);
+    let _ = server.serve_connection(TokioIo::new(socket), answer).await;
+}

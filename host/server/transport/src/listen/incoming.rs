@@ -1,0 +1,311 @@
+//! Accepts the connections of one port, up to its limit. Connections beyond the limit are closed at once, so that the
+//! client notices instead of waiting.
+
+use std::{
+    collections::VecDeque,
+    io,
+    net::SocketAddr,
+    pin::Pin,
+    sync::{Arc, Weak},
+    task::{Context, Poll},
+    time::Duration,
+};
+
+use futures::Stream;
+use telegraft_config::tls::stream::Stream as Socket;
+use telegraft_server_base::admission::{bounds::Bound, memory::Account};
+use tokio::{
+    io::{AsyncRead, AsyncWrite, ReadBuf},
+    net::TcpListener,
+    time::{Instant, Sleep},
+};
+use tonic::transport::server::Connected;
+
+use super::{
+    handshakes::{Accepted, Handshakes, Presented},
+    remote::Remote,
+};
+use crate::connections::{Place, Port};
+
+/// Pause after the system failed to accept a connection, for example for lack of file descriptors. The next attempt
+/// would fail too.
+const PAUSE: Duration = Duration::from_millis(100);
+/// Length of the preface of HTTP/2 (RFC 9113, section 3.4). The transport waits for it without a time limit.
+const PREFACE_BYTES: usize = 24;
+
+/// How long a connection may be silent before it is closed and its place is free again.
+#[derive(Clone, Copy, Debug)]
+pub enum Silence {
+    /// Limits the time until the first [`PREFACE_BYTES`]. After that, HTTP's own probes and time limits detect a client that is
+    /// gone.
+    AtFirst(Duration),
+    /// Limits every silence.
+    Ever(Duration),
+}
+
+/// The connections of one port.
+pub struct Incoming {
+    listener: TcpListener,
+    pub(super) port: Arc<Port>,
+    silence: Silence,
+    handshakes: Handshakes,
+    /// The open connections, the oldest first, if a new one may replace it.
+    replaceable: Option<VecDeque<Weak<Account>>>,
+}
+
+impl Incoming {
+    /// Creates the stream of connections. Nothing is accepted until it is polled.
+    pub fn new(listener: TcpListener, port: Arc<Port>, silence: Silence) -> Self {
+        Self { listener, port, silence, handshakes: Handshakes::default(), replaceable: None }
+    }
+
+    /// Lets a connection beyond the limit replace the oldest one. For a port whose requests are short, and must be answered
+    /// even if somebody holds all of its connections.
+    pub fn replacing_oldest(self) -> Self {
+        Self { replaceable: Some(VecDeque::new()), ..self }
+    }
+
+    /// If the port is full, closes its oldest connection, and waits for that one's place.
+    async fn make_room(&mut self) {
+        let is_full = || self.port.open() >= self.port.max;
+        let Some(open) = self.replaceable.as_mut().filter(|_| is_full()) else { return };
+        let Some(oldest) = std::iter::from_fn(|| open.pop_front()).find_map(|account| account.upgrade()) else {
+            return;
+        };
+        oldest.close(Bound::Monitoring, "the oldest connection for monitoring was closed: all of them are in use");
+        let end = Instant::now() + PAUSE;
+        while is_full() && Instant::now() < end {
+            tokio::time::sleep(Duration::from_millis(1)).await;
+        }
+    }
+
+    async fn next(&mut self) -> (Connection, SocketAddr) {
+        let accepted = self.admit().await;
+        let address = accepted.remote.address();
+        if let Some(open) = &mut self.replaceable {
+            open.retain(|account| account.strong_count() > 0);
+            open.push_back(Arc::downgrade(accepted.remote.account()));
+        }
+        (Connection::new(accepted, self.silence), address)
+    }
+
+    async fn admit(&mut self) -> Accepted {
+        loop {
+            let socket = tokio::select! {
+                biased;
+                ended = self.handshakes.next(), if self.handshakes.are_under_way() => match ended {
+                    Some(accepted) => return accepted,
+                    None => continue,
+                },
+                // Without room a handshake is under way, so one of the two branches is always enabled.
+                socket = self.listener.accept(), if self.handshakes.have_room(&self.port) => socket,
+            };
+            match socket {
+                Ok((stream, mut address)) => {
+                    // A listener on `[::]` reports a client of IPv4 as `::ffff:10.0.0.1`.
+                    address.set_ip(address.ip().to_canonical());
+                    self.make_room().await;
+                    if let Some(place) = self.port.admit() {
+                        // Replies are small and must not wait for each other. If the socket has already failed, reading
+                        // from it reports that.
+                        let _ = stream.set_nodelay(true);
+                        match self.port.tls() {
+                            Some(tls) => self.handshakes.begin((stream, address), place, &self.port, tls),
+                            None => return Accepted::plain(stream, address, place, &self.port),
+                        }
+                    }
+                }
+                // The client is gone already.
+                Err(error)
+                    if matches!(error.kind(), io::ErrorKind::ConnectionAborted | io::ErrorKind::ConnectionReset) => {}
+                Err(error) => {
+                    if self.port.may_log() {
+                        tracing::error!(port = self.port.name, %error, "connections cannot be accepted");
+                    }
+                    tokio::time::sleep(PAUSE).await;
+                }
+            }
+        }
+    }
+
+    /// A stream of all connections, in the form that tonic takes.
+    pub fn into_stream(self) -> impl Stream<Item = io::Result<Connection>> {
+        futures::stream::unfold(self, async |mut incoming| {
+            let (connection, _) = incoming.next().await;
+            Some((Ok(connection), incoming))
+        })
+    }
+}
+
+impl axum::serve::Listener for Incoming {
+    type Io = Connection;
+    type Addr = SocketAddr;
+
+    async fn accept(&mut self) -> (Connection, SocketAddr) {
+        self.next().await
+    }
+
+    fn local_addr(&self) -> io::Result<SocketAddr> {
+        self.listener.local_addr()
+    }
+}
+
+/// An open connection. It occupies a place of its port until it is closed.
+pub struct Connection {
+    stream: Socket,
+    remote: Remote,
+    presented: Option<Box<Presented>>,
+    silence: Silence,
+    /// When the connection is closed if it stays silent.
+    end: Option<Pin<Box<Sleep>>>,
+    /// Number of bytes that have arrived, as long as `end` is set.
+    heard: usize,
+    /// When the connection is closed if nothing more can be written to it.
+    stalled: Option<Pin<Box<Sleep>>>,
+    _place: Place,
+}
+
+impl Connection {
+    fn new(Accepted { stream, place, remote, presented }: Accepted, silence: Silence) -> Self {
+        let (Silence::AtFirst(most) | Silence::Ever(most)) = silence;
+        Self {
+            stream,
+            remote,
+            presented,
+            silence,
+            end: Some(Box::pin(tokio::time::sleep(most))),
+            heard: 0,
+            stalled: None,
+            _place: place,
+        }
+    }
+
+    /// Restarts or ends the limit on silence, after some bytes have arrived.
+    fn is_heard(&mut self, bytes: usize) {
+        match (self.silence, &mut self.end) {
+            (Silence::Ever(most), Some(end)) => end.as_mut().reset(Instant::now() + most),
+            _ if self.heard + bytes < PREFACE_BYTES => self.heard += bytes,
+            _ => self.end = None,
+        }
+    }
+
+    /// Fails an operation that has to wait if the host has closed the connection.
+    fn unless_closed<T>(&self, cx: &Context<'_>, poll: Poll<io::Result<T>>) -> Poll<io::Result<T>> {
+        if poll.is_pending() && self.remote.account().poll_closed(cx) {
+            return Poll::Ready(Err(io::ErrorKind::ConnectionAborted.into()));
+        }
+        poll
+    }
+
+    /// Like [`Self::unless_closed`], for writing. Also fails if a client has taken nothing for too long: over HTTP/1.1, no
+    /// probe notices one that lets small replies pile up.
+    fn unless_stalled<T>(&mut self, cx: &mut Context<'_>, poll: Poll<io::Result<T>>) -> Poll<io::Result<T>> {
+        if poll.is_pending() && !self.remote.is_on_peer_port() {
+            let account = self.remote.account();
+            let end = || Box::pin(tokio::time::sleep(account.bounds().transfer_time(0)));
+            if self.stalled.get_or_insert_with(end).as_mut().poll(cx).is_ready() {
+                let why = "a connection was closed: its client has stopped reading (overload.transfer_time)";
+                account.close(Bound::UnreadReply, why);
+            }
+        }
+        self.unless_closed(cx, poll)
+    }
+
+    /// Handles the result of a write.
+    fn written(&mut self, cx: &mut Context<'_>, poll: Poll<io::Result<usize>>) -> Poll<io::Result<usize>> {
+        if poll.is_ready() {
+            self.stalled = None;
+        }
+        self.unless_stalled(cx, poll)
+    }
+}
+
+impl Connected for Connection {
+    type ConnectInfo = Remote;
+
+    fn connect_info(&self) -> Remote {
+        self.remote.clone()
+    }
+}
+
+impl AsyncRead for Connection {
+    fn poll_read(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buffer: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
+        if let Some(presented) = &mut self.presented {
+            presented.check()?;
+        }
+        let before = buffer.filled().len();
+        let read = Pin::new(&mut self.stream).poll_read(cx, buffer);
+        if read.is_ready() {
+            self.is_heard(buffer.filled().len() - before);
+        } else if self.end.as_mut().is_some_and(|end| end.as_mut().poll(cx).is_ready()) {
+            if matches!(self.silence, Silence::AtFirst(_)) {
+                self.remote
+                    .account()
+                    .bounds()
+                    .count(Bound::Handshake, "a connection was closed: it has not begun HTTP in time");
+            }
+            return Poll::Ready(Err(io::ErrorKind::TimedOut.into()));
+        }
+        self.unless_closed(cx, read)
+    }
+}
+
+impl AsyncWrite for Connection {
+    fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
+        let written = Pin::new(&mut self.stream).poll_write(cx, bytes);
+        self.written(cx, written)
+    }
+
+    fn poll_write_vectored(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        parts: &[io::IoSlice<'_>],
+    ) -> Poll<io::Result<usize>> {
+        let written = Pin::new(&mut self.stream).poll_write_vectored(cx, parts);
+        self.written(cx, written)
+    }
+
+    fn is_write_vectored(&self) -> bool {
+        self.stream.is_write_vectored()
+    }
+
+    fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        let flushed = Pin::new(&mut self.stream).poll_flush(cx);
+        self.unless_stalled(cx, flushed)
+    }
+
+    fn poll_shutdown(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.stream).poll_shutdown(cx)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio::{
+        io::{AsyncReadExt as _, AsyncWriteExt as _},
+        net::TcpStream,
+    };
+
+    use super::*;
+
+    #[tokio::test]
+    async fn a_silent_connection_is_closed_and_one_that_has_spoken_is_not() {
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let address = listener.local_addr().unwrap();
+        let port = Port::new("client", 2);
+        let mut incoming = Incoming::new(listener, port.clone(), Silence::AtFirst(Duration::from_millis(50)));
+        let (_silent, mut speaks) =
+            (TcpStream::connect(address).await.unwrap(), TcpStream::connect(address).await.unwrap());
+        let ((mut first, _), (mut second, _)) = (incoming.next().await, incoming.next().await);
+        assert_eq!(first.read_u8().await.unwrap_err().kind(), io::ErrorKind::TimedOut);
+        drop(first);
+        assert_eq!(port.open(), 1);
+
+        speaks.write_all(&[b'b'; PREFACE_BYTES + 1]).await.unwrap();
+        second.read_exact(&mut [0; PREFACE_BYTES - 1]).await.unwrap();
+        assert!(second.end.is_some(), "it has not said enough");
+        assert_eq!(second.read_u8().await.unwrap(), b'b');
+        assert!(second.end.is_none(), "from here on it may be silent");
+        assert_eq!(second.read_u8().await.unwrap(), b'b');
+    }
+}

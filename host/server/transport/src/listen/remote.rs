@@ -1,0 +1,50 @@
+//! The other end of a connection, as requests see it.
+
+use std::{net::SocketAddr, sync::Arc};
+
+use telegraft_server_base::admission::memory::Account;
+
+use crate::connections::Port;
+
+/// The other end of a connection. Every gRPC request has it as an extension.
+///
+/// A call that another host relays for its client has the `Remote` of that host, and no certificate of a client.
+#[derive(Clone)]
+pub struct Remote {
+    address: SocketAddr,
+    is_on_peer_port: bool,
+    /// The common name of the verified certificate.
+    name: Option<Arc<str>>,
+    account: Arc<Account>,
+}
+
+impl Remote {
+    pub(super) fn new(address: SocketAddr, port: &Port, name: Option<Arc<str>>) -> Self {
+        Self { address, is_on_peer_port: port.is_for_peers(), name, account: port.account() }
+    }
+
+    /// What the connection holds of the host's memory.
+    pub fn account(&self) -> &Arc<Account> {
+        &self.account
+    }
+
+    /// The address that the connection comes from.
+    pub fn address(&self) -> SocketAddr {
+        self.address
+    }
+
+    /// The common name of the client's verified certificate. Always `None` on the peer port.
+    pub fn certificate_name(&self) -> Option<&Arc<str>> {
+        self.name.as_ref().filter(|_| !self.is_on_peer_port)
+    }
+
+    /// The common name of another host's verified certificate. Always `None` on the client port.
+    pub fn host_certificate_name(&self) -> Option<&Arc<str>> {
+        self.name.as_ref().filter(|_| self.is_on_peer_port)
+    }
+
+    /// Whether the connection is to the port for other hosts. Unlike metadata, a client cannot forge this.
+    pub fn is_on_peer_port(&self) -> bool {
+        self.is_on_peer_port
+    }
+}

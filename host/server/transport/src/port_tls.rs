@@ -1,0 +1,284 @@
+//! The TLS of one port: its current certificates, their reloading when the files change, and their warnings.
+
+use std::{
+    sync::{
+        Arc, OnceLock,
+        atomic::{
+            AtomicU64,
+            Ordering::{Acquire, Relaxed, Release},
+        },
+    },
+    time::{Duration, Instant, SystemTime},
+};
+
+use anyhow::{Context as _, ensure};
+use arc_swap::ArcSwap;
+use parking_lot::Mutex;
+use telegraft_config::{
+    settings::{Plaintext, PortTlsSettings, TlsSettings, format_roughly},
+    tls::{
+        credentials::{Audience, Credentials, Files},
+        pem::{Facts, Pem, date},
+    },
+};
+use telegraft_ports::chain;
+use telegraft_server_base::process::watched::{Unusable, watch};
+use tokio::runtime::{Builder, Handle, Runtime};
+
+/// Interval at which the log repeats that a certificate expires.
+const WARNING_INTERVAL: Duration = Duration::from_secs(86_400);
+
+/// Maximum number of threads for handshakes.
+const THREADS_MAX: usize = 4;
+
+/// The TLS of one port.
+pub struct PortTls {
+    /// The port's name in metrics.
+    pub port: &'static str,
+    /// Whom the port serves.
+    pub audience: Audience,
+    /// The port's files, and what it does about plaintext.
+    pub settings: PortTlsSettings,
+    failed_handshakes: AtomicU64,
+    plaintext_connections: AtomicU64,
+    /// The threads on which handshakes run.
+    pub threads: Handle,
+    expiry_alarm: Duration,
+    current: ArcSwap<Credentials>,
+    reloads: AtomicU64,
+    /// What the files had when they were last read, or why they could not be read.
+    seen: Mutex<Option<Result<Files, String>>>,
+    broken: Unusable,
+    /// What the log has last said about expiry, and when.
+    warned: Mutex<Option<(Vec<Expiry>, Instant)>>,
+}
+
+/// When a certificate expires, and whether it has.
+type Expiry = (SystemTime, bool);
+
+/// The TLS of the client port, the peer port and the HTTP port.
+pub type AllPorts = [Option<Arc<PortTls>>; 3];
+
+/// Loads the files of the ports that have TLS, and starts the task that reloads them. Must be called within the runtime.
+///
+/// # Errors
+///
+/// Fails if a file cannot be used. The message names it.
+pub fn start(settings: &TlsSettings) -> anyhow::Result<AllPorts> {
+    let load = |port, audience, of_port: PortTlsSettings| {
+        let loaded = of_port.is_on().then(|| PortTls::load(port, audience, of_port, settings.expiry_alarm));
+        loaded.transpose().with_context(|| format!("the {port} port cannot use TLS"))
+    };
+    let [client, peer, http] = settings.ports();
+    let clients = Audience::Clients { need_certificates: settings.require_client_cert };
+    let all = [
+        load("client", clients, client)?,
+        load("peer", Audience::Peers, peer)?,
+        load("http", Audience::Monitoring, http)?,
+    ];
+    for tls in all.iter().flatten() {
+        tls.check_apart(&tls.current(), &all)?;
+        tracing::info!(port = tls.port, expires = date(tls.current().own.expires), "this port uses TLS");
+        tls.warn_of_expiry();
+        tls.open().iter().for_each(|alarm| tracing::warn!("{alarm}"));
+    }
+    if all.iter().any(Option::is_some) {
+        tokio::spawn(watch(Arc::new(all.clone()), follow));
+    }
+    Ok(all)
+}
+
+/// The threads for the handshakes of all ports: one for every four cores. Any stranger can make a host compute a handshake,
+/// and on the I/O threads a burst of them would delay Raft's heartbeats.
+fn handshake_threads() -> anyhow::Result<Handle> {
+    static THREADS: OnceLock<std::io::Result<Runtime>> = OnceLock::new();
+    let count = (std::thread::available_parallelism().map_or(1, usize::from) / 4).clamp(1, THREADS_MAX);
+    let start = || Builder::new_multi_thread().worker_threads(count).thread_name("tg-tls").enable_time().build();
+    Ok(THREADS.get_or_init(start).as_ref().context("cannot start the threads for handshakes")?.handle().clone())
+}
+
+fn follow(all: &AllPorts) {
+    for tls in all.iter().flatten() {
+        tls.follow_files(all);
+        tls.warn_of_expiry();
+    }
+}
+
+fn read(settings: &PortTlsSettings) -> anyhow::Result<Files> {
+    let ca = settings.ca().map(Pem::read).transpose()?;
+    Ok(Files { cert: Pem::read(&settings.cert)?, key: Pem::read(&settings.key)?, ca })
+}
+
+impl PortTls {
+    fn load(
+        port: &'static str,
+        audience: Audience,
+        settings: PortTlsSettings,
+        expiry_alarm: Duration,
+    ) -> anyhow::Result<Arc<Self>> {
+        Ok(Arc::new(Self {
+            current: ArcSwap::from_pointee(Credentials::new(read(&settings)?, audience)?),
+            port,
+            audience,
+            settings,
+            failed_handshakes: AtomicU64::new(0),
+            plaintext_connections: AtomicU64::new(0),
+            threads: handshake_threads()?,
+            expiry_alarm,
+            reloads: AtomicU64::new(0),
+            seen: Mutex::default(),
+            broken: Unusable::default(),
+            warned: Mutex::default(),
+        }))
+    }
+
+    /// What the port presents now, and whom it trusts.
+    pub fn current(&self) -> Arc<Credentials> {
+        self.current.load_full()
+    }
+
+    /// Number of reloads since the start. [`current`](Self::current) is at least that new afterwards.
+    pub fn reloads(&self) -> u64 {
+        self.reloads.load(Acquire)
+    }
+
+    /// Counts a connection that ended or was refused in its handshake.
+    pub(super) fn count_failed_handshake(&self) {
+        self.failed_handshakes.fetch_add(1, Relaxed);
+    }
+
+    /// Number of connections that ended or were refused in their handshakes.
+    pub fn failed_handshakes(&self) -> u64 {
+        self.failed_handshakes.load(Relaxed)
+    }
+
+    /// Whether a connection without TLS is accepted. Counts it if so.
+    pub(super) fn accept_plaintext(&self) -> bool {
+        let is_accepted = self.settings.plaintext != Plaintext::Refuse;
+        self.plaintext_connections.fetch_add(is_accepted.into(), Relaxed);
+        is_accepted
+    }
+
+    /// Number of connections without TLS that were accepted.
+    pub fn plaintext_connections(&self) -> u64 {
+        self.plaintext_connections.load(Relaxed)
+    }
+
+    /// Whether the files have changed and cannot be used.
+    pub fn is_broken(&self) -> bool {
+        self.broken.why().is_some()
+    }
+
+    /// Reloads the files if they have changed, and have been the same in two rounds: they are not written all at once.
+    fn follow_files(&self, all: &AllPorts) {
+        let files = read(&self.settings).map_err(|error| chain(&*error));
+        if self.seen.lock().replace(files.clone()).as_ref() != Some(&files) {
+            return;
+        }
+        let reloaded = files.map_err(anyhow::Error::msg).and_then(|files| self.reload(files, all));
+        if let Some(why) = self.broken.note(reloaded) {
+            tracing::error!("{}", self.not_reloaded(&why));
+        }
+    }
+
+    fn reload(&self, files: Files, all: &AllPorts) -> anyhow::Result<()> {
+        let old = self.current();
+        if files == old.files {
+            return Ok(());
+        }
+        let new = Credentials::new(files, self.audience)?;
+        let (cert, now) = (self.settings.cert.display(), SystemTime::now());
+        // A change of the CAs alone must take effect, whatever the state of the port's own certificate.
+        if new.own != old.own {
+            ensure!(new.own.begins <= now, "{cert} is not valid before {}", date(new.own.begins));
+            ensure!(new.own.expires > now, "{cert} expired at {}", date(new.own.expires));
+        }
+        let (name, known) = (new.own.name.as_deref().unwrap_or_default(), old.own.name.as_deref().unwrap_or_default());
+        ensure!(
+            self.audience != Audience::Peers || name == known,
+            "{cert} has the name `{name}`, but the other hosts know this one as `{known}`"
+        );
+        self.check_apart(&new, all)?;
+        let expires = date(new.own.expires);
+        self.current.store(Arc::new(new));
+        self.reloads.fetch_add(1, Release);
+        tracing::info!(port = self.port, expires, "the TLS files were reloaded");
+        Ok(())
+    }
+
+    /// Refuses a CA that is trusted both for hosts and for others.
+    fn check_apart(&self, new: &Credentials, all: &AllPorts) -> anyhow::Result<()> {
+        let is_peer = |tls: &Self| tls.audience == Audience::Peers;
+        for other in all.iter().flatten().filter(|other| is_peer(other) != is_peer(self)) {
+            let theirs = other.current();
+            let is_shared = |ours: &Facts| theirs.authorities.iter().any(|ca| ca.public_key == ours.public_key);
+            ensure!(
+                !new.authorities.iter().any(is_shared),
+                "{} and {} have the same CA, so a client could join the cluster: give the hosts a CA of their own",
+                self.settings.ca.display(),
+                other.settings.ca.display()
+            );
+        }
+        Ok(())
+    }
+
+    fn not_reloaded(&self, why: &str) -> String {
+        format!("the {} port keeps its old certificates, because its files cannot be used now: {why}", self.port)
+    }
+
+    /// What an operator should know about this port.
+    pub fn alarms(&self) -> Vec<String> {
+        let broken = self.broken.why().map(|why| self.not_reloaded(&why));
+        self.expiring().into_iter().chain(self.open()).chain(broken).collect()
+    }
+
+    /// Logs the certificates that expire soon or have expired: when that begins, and then once a day.
+    fn warn_of_expiry(&self) {
+        let (current, now) = (self.current(), SystemTime::now());
+        let due = [&current.own].into_iter().chain(&current.authorities).filter(|facts| self.expiry(facts).is_some());
+        let due: Vec<Expiry> = due.map(|facts| (facts.expires, facts.expires <= now)).collect();
+        let mut warned = self.warned.lock();
+        if warned.as_ref().is_none_or(|(before, at)| *before != due || at.elapsed() >= WARNING_INTERVAL) {
+            *warned = Some((due, Instant::now()));
+            drop(warned);
+            self.expiring().iter().for_each(|alarm| tracing::warn!("{alarm}"));
+        }
+    }
+
+    fn expiring(&self) -> Vec<String> {
+        let (current, port) = (self.current(), self.port);
+        let own = self
+            .expiry(&current.own)
+            .map(|when| format!("the certificate of the {port} port {when}: replace {}", self.settings.cert.display()));
+        let authorities = current.authorities.iter().filter_map(|ca| {
+            let (when, name) = (self.expiry(ca)?, ca.name.as_deref().unwrap_or_default());
+            Some(format!(
+                "the CA `{name}` in {} {when}: replace it (docs/operating/tls.md)",
+                self.settings.ca.display()
+            ))
+        });
+        own.into_iter().chain(authorities).collect()
+    }
+
+    /// Describes that the port accepts plaintext, if it should not stay so.
+    fn open(&self) -> Option<String> {
+        let port = self.port;
+        // The HTTP port may stay open for probes: it changes nothing.
+        let is_open = self.settings.plaintext != Plaintext::Refuse && self.audience != Audience::Monitoring;
+        is_open.then(|| {
+            format!("the {port} port also accepts connections without TLS, until tls.{port}.plaintext is refuse")
+        })
+    }
+
+    /// Describes when a certificate expires, if that is soon or has happened.
+    fn expiry(&self, facts: &Facts) -> Option<String> {
+        let Ok(left) = facts.expires.duration_since(SystemTime::now()) else {
+            return Some(format!("expired at {}", date(facts.expires)));
+        };
+        // Programs renew short-lived certificates when about a third of their life is left.
+        let life = facts.expires.duration_since(facts.begins).unwrap_or_default();
+        (left < self.expiry_alarm.min(life / 4)).then(|| {
+            format!("expires in {}, at {}", format_roughly(Duration::from_secs(left.as_secs())), date(facts.expires))
+        })
+    }
+}
