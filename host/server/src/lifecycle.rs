@@ -130,15 +130,9 @@ async fn bind_ports(settings: &Settings) -> anyhow::Result<[[TcpListener; 3]; 2]
 }
 
 async fn run(settings: Settings) -> anyhow::Result<()> {
-    match connections::raise_open_files() {
-        Ok(limit) => tracing::debug!(limit, "files that this process may open"),
-        Err(error) => tracing::warn!(%error, "the limit of open files cannot be raised"),
-    }
+    raise_open_files();
     let mut stop = Stop::listen().context("cannot listen for signals")?;
-    // A host that cannot use its files of keys and tokens must end before it joins or founds a cluster.
-    let keys = KeyFile::of(&settings);
-    keys.reload().await?;
-    let authenticator = Authenticator::start(&settings)?;
+    let (authenticator, keys) = read_credentials(&settings).await?;
     settings.exposures().iter().for_each(|exposure| tracing::warn!("{exposure}"));
     // Bind the sockets first: a host that cannot be reached should not touch its data.
     let [[client, peer, http], listeners] = bind_ports(&settings).await?;
@@ -174,6 +168,7 @@ async fn run(settings: Settings) -> anyhow::Result<()> {
     let (faults, mut fault_inbox) = mpsc::unbounded_channel();
     let address = own_address(&settings, member.host_id)?;
     let host = HostState::new(settings, identity.folder_id, member, address, ports);
+    // Only now is it certain that the data folder exists, in which the file must not be.
     keys.reload().await?;
     if let Some(original) = duplicates::find_original(&host, &identity).await? {
         tokio::select! {
@@ -202,6 +197,20 @@ async fn run(settings: Settings) -> anyhow::Result<()> {
     }
     waiting.stop().await;
     host.serve((client, http), fault_inbox, (stop, peer_server)).await
+}
+
+fn raise_open_files() {
+    match connections::raise_open_files() {
+        Ok(limit) => tracing::debug!(limit, "files that this process may open"),
+        Err(error) => tracing::warn!(%error, "the limit of open files cannot be raised"),
+    }
+}
+
+/// Reads the files with tokens and keys. A host that cannot use them must end before it joins or founds a cluster.
+async fn read_credentials(settings: &Settings) -> anyhow::Result<(Arc<Authenticator>, Arc<KeyFile>)> {
+    let keys = KeyFile::of(settings);
+    keys.reload().await?;
+    Ok((Authenticator::start(settings)?, keys))
 }
 
 /// A host whose threads and tasks run.

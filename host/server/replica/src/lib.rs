@@ -51,7 +51,13 @@ use tokio::{sync::mpsc, task::AbortHandle};
 
 use self::{
     given_up::GivenUp,
-    group::{damage::Damage, groups::Groups, inbox::NodeHandle, moves::Moves, state::GroupState},
+    group::{
+        damage::Damage,
+        groups::Groups,
+        inbox::{NodeHandle, Waiter},
+        moves::Moves,
+        state::GroupState,
+    },
     integrity::{
         checkpoints, damaged_log,
         forks::{self, Forks},
@@ -127,7 +133,7 @@ impl Replica {
         let group = GroupState::resumed(id, applied, resumption.unwrap_or_default(), damage.clone());
         let promised = given_up.map(GivenUp::promised);
         let beginning = Beginning { first_voters, applied, restored_from: machine.restored_from(), promised };
-        start::prepare_log(&reader, beginning, &mut |write| log.write_now(&group, write))?;
+        start::prepare_log(&reader, beginning.clone(), &mut |write| log.write_now(&group, write))?;
         if let Some(why) = forks::recorded(&host.settings.data_dir, id)? {
             group.status.halt_forked(why);
         }
@@ -137,19 +143,8 @@ impl Replica {
 
         // Reading the log does not disturb the turns or the log thread: a reader sees only what has been written.
         let log_reader = Arc::new(reader.clone());
-        let conf_index = reader.conf_index();
-        let config = Config {
-            given_up: promised.unwrap_or_default().last_entry,
-            // A machine without data gets the entries before the log's beginning with another host's state.
-            ..start::raft_config(&host.settings, host.id(), applied.max(reader.first_index().saturating_sub(1)))
-        };
         let is_new = reader.last_index() == 0 && reader.initial_state()?.0.term == 0;
-        let mut raft = Raft::new(config, GroupReader::new(reader, group.clone()))?;
-        // One host begins the first election at once, each time another one.
-        if is_new && first_leader(first_voters, id) == Some(host.id()) {
-            raft.campaign();
-        }
-        let node = Node::new(raft, conf_index, start::node_config(&host.settings));
+        let node = new_node(host, &group, reader, beginning, is_new)?;
         let (proposals, proposed) = mpsc::channel(checkpoints::PROPOSALS_MAX);
         let place = match id {
             DIRECTORY_GROUP => Some(OpenMachines::outside(&group)),
@@ -237,4 +232,26 @@ impl Replica {
             running.stop();
         }
     }
+}
+
+/// Creates the node of a group whose log is prepared.
+fn new_node<S: LogReader>(
+    host: &HostState,
+    group: &Arc<GroupState>,
+    reader: S,
+    Beginning { first_voters, applied, promised, .. }: Beginning<'_>,
+    is_new: bool,
+) -> anyhow::Result<Node<GroupReader<S>, Waiter>> {
+    let conf_index = reader.conf_index();
+    let config = Config {
+        given_up: promised.unwrap_or_default().last_entry,
+        // A machine without data gets the entries before the log's beginning with another host's state.
+        ..start::raft_config(&host.settings, host.id(), applied.max(reader.first_index().saturating_sub(1)))
+    };
+    let mut raft = Raft::new(config, GroupReader::new(reader, group.clone()))?;
+    // One host begins the first election at once, each time another one.
+    if is_new && first_leader(first_voters, group.id) == Some(host.id()) {
+        raft.campaign();
+    }
+    Ok(Node::new(raft, conf_index, start::node_config(&host.settings)))
 }
