@@ -8,6 +8,7 @@
 
 mod features;
 mod lifecycle;
+mod log_filter;
 
 pub use telegraft_server_access::jwt::{Claimed as ClaimedByJwt, Keys as JwtKeys};
 pub use telegraft_server_base::telemetry::{recent::RecentLines, stderr::stderr_for_log};
@@ -16,4 +17,4 @@ pub use telegraft_server_events::webhooks::requests::urls as webhook_urls;
 pub use telegraft_server_member::peers::wire;
 pub use telegraft_server_transport::listen::Remote;
 
-pub use self::lifecycle::serve;
+pub use self::{lifecycle::serve, log_filter::with_present_targets};

@@ -8,7 +8,7 @@ use serde_json::json;
 use telegraft_cli_base::{failure::Failure, output::Output, streams::stderr_line};
 use telegraft_config::settings::{KEYS, Key, Loaded, LogFormat, Settings, Sources, TelemetrySettings, load};
 use telegraft_ports::chain;
-use telegraft_server::{RecentLines, stderr_for_log};
+use telegraft_server::{RecentLines, stderr_for_log, with_present_targets};
 use tracing_appender::non_blocking::WorkerGuard;
 use tracing_subscriber::{EnvFilter, fmt::writer::MakeWriterExt as _};
 
@@ -118,7 +118,7 @@ pub fn serve(args: &ServeArgs) -> Result<(), Failure> {
 /// Starts the host's log, on stderr. Dropping the result writes the lines that are still queued.
 fn start_log(telemetry: &TelemetrySettings) -> Result<Option<WorkerGuard>, Failure> {
     // The check of the settings has already parsed the level.
-    let filter = EnvFilter::try_new(&telemetry.log_level)
+    let filter = EnvFilter::try_new(with_present_targets(&telemetry.log_level))
         .map_err(|error| Failure::usage(format!("telemetry.log_level: {error}")))?;
     let (stderr, queue) = stderr_for_log();
     let lines = tracing_subscriber::fmt()

@@ -1,0 +1,123 @@
+//! Keeps the filters of `telemetry.log_level` working that name a module of the release 9eb2c300, whose server was one crate. A
+//! filter selects the targets that begin with it, so `telegraft_server` alone still selects all of the server's crates.
+
+/// What the targets of that release begin with, and those of the crates that it has become.
+const RELEASED: &str = "telegraft_server::";
+const PRESENT: &str = "telegraft_server_";
+
+/// The modules of that release that log, and their present paths.
+const MOVED: &[(&str, &str)] = &[
+    ("access", "access"),
+    ("access::requester", "cluster::requester"),
+    ("admission", "base::admission"),
+    ("api", "api"),
+    ("backup", "backups"),
+    ("backup::restores", "cluster::machines::restores"),
+    ("events", "events"),
+    ("host::clock", "replica::machine_time"),
+    ("host::condition", "member::host::condition"),
+    ("host::folder_lock", "member::folder::folder_lock"),
+    ("host::migration", "cluster::membership::migration"),
+    ("leadership::transfer", "replica::transfer"),
+    ("machines", "cluster::machines"),
+    ("machines::shrink", "cluster::operations::shrink"),
+    ("membership", "cluster::membership"),
+    ("membership::members", "replica::members"),
+    ("modules", "cluster::modules"),
+    ("modules::unneeded", "cluster::activations::unneeded"),
+    ("outgoing", "calls"),
+    ("outside", "outside"),
+    ("process", "base::process"),
+    ("replica::apply", "replica::tasks::apply"),
+    ("replica::integrity", "replica::integrity"),
+    ("replica::integrity::doubts", "replica::group::doubts"),
+    ("replica::start", "replica::start"),
+    ("replica::status", "replica::group::status"),
+    ("replica::turn", "replica::tasks::turn"),
+    ("rollouts", "rollouts"),
+    ("routing", "replica::routing"),
+    ("snapshots::fetch", "replica::snapshots::fetch"),
+    ("snapshots::fetch_modules", "replica::snapshots::fetch_modules"),
+    ("snapshots::send", "cluster::snapshots::send"),
+    ("snapshots::take", "cluster::snapshots::take"),
+    ("telemetry::traces", "base::telemetry::traces"),
+    ("transport", "transport"),
+    ("transport::peers::dial", "member::calling::dial"),
+    ("transport::peers::identity", "member::calling::identity"),
+    ("transport::peers::peer", "member::peers::peer"),
+    ("transport::peers::roster", "replica::messages::roster"),
+    ("transport::peers::streams", "replica::messages::streams"),
+];
+
+/// Adds directives to a filter, so that each module that it names by its released path gets the same level at its present one.
+pub fn with_present_targets(filter: &str) -> String {
+    let given: Vec<(&str, &str)> = filter
+        .split(',')
+        .map(|part| part.split_once('=').unwrap_or(("", part)))
+        .map(|(target, level)| (target.trim(), level.trim()))
+        .collect();
+    let mut all = filter.to_owned();
+    if !given.iter().any(|(target, _)| target.starts_with(RELEASED)) {
+        return all;
+    }
+    for (released, present) in MOVED {
+        let (released, present) = (format!("{RELEASED}{released}"), format!("{PRESENT}{present}"));
+        let covering = given.iter().filter(|(target, _)| released.starts_with(target) || present.starts_with(target));
+        // Each row gets a level, or it would have that of the folder into which it has moved.
+        let level = covering.max_by_key(|(target, _)| target.len()).map_or("off", |(_, level)| level);
+        all += &format!(",{present}={level}");
+        for (target, level) in &given {
+            if let Some(within) = target.strip_prefix(&released).filter(|within| !within.is_empty()) {
+                all += &format!(",{present}{within}={level}");
+            }
+        }
+    }
+    all
+}
+
+#[cfg(test)]
+mod tests {
+    use std::path::Path;
+
+    use tracing::Level;
+    use tracing_subscriber::filter::Targets;
+
+    use super::*;
+
+    fn has_debug(filter: &str, present: &str) -> bool {
+        let targets: Targets = with_present_targets(filter).parse().unwrap();
+        targets.would_enable(&format!("{PRESENT}{present}"), &Level::DEBUG)
+    }
+
+    #[test]
+    fn a_released_filter_selects_the_same_files() {
+        let (streams, follow, restores) =
+            ("replica::messages::streams", "cluster::machines::follow", "cluster::machines::restores");
+        for (filter, expected) in [
+            ("info", [false, false, false]),
+            ("info,telegraft_server=debug", [true, true, true]),
+            ("info,telegraft_server::transport=debug", [true, false, false]),
+            ("telegraft_server::transport::peers::str=debug", [true, false, false]),
+            ("info,telegraft_server::machines=debug", [false, true, false]),
+            ("info,telegraft_server::machines::follow=debug", [false, true, false]),
+            ("debug,telegraft_server::machines=off", [true, false, true]),
+            ("telegraft_server=debug,telegraft_server::backup=warn", [true, true, false]),
+            ("info,telegraft_server_cluster=debug,telegraft_server::api=warn", [false, true, true]),
+        ] {
+            assert_eq!([streams, follow, restores].map(|present| has_debug(filter, present)), expected, "{filter}");
+        }
+    }
+
+    #[test]
+    fn every_present_path_exists() {
+        let server = Path::new(env!("CARGO_MANIFEST_DIR"));
+        for (_, present) in MOVED {
+            let (package, module) = present.split_once("::").unwrap_or((present, "lib"));
+            let exists = |layer: &str| {
+                let path = server.join(layer).join(package).join("src").join(module.replace("::", "/"));
+                path.is_dir() || path.with_extension("rs").is_file()
+            };
+            assert!(exists("") || exists("features"), "{present}");
+        }
+    }
+}
