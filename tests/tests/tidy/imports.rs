@@ -69,6 +69,32 @@ impl Crate {
         cycles
     }
 
+    /// The uses between the items of each folder, where a folder, which ends with `/`, stands for all files in it.
+    fn by_folders(&self) -> Self {
+        let mut uses: BTreeMap<String, BTreeSet<String>> = BTreeMap::new();
+        for (file, used) in self.uses.iter().flat_map(|(file, all)| all.iter().map(move |used| (file, used))) {
+            let shared = file.split('/').zip(used.split('/')).take_while(|(one, other)| one == other).count();
+            let item = |path: &str| path.split_inclusive('/').take(shared + 1).collect::<String>();
+            uses.entry(item(file)).or_default().insert(item(used));
+        }
+        Self { uses }
+    }
+
+    /// The cycles that have several folders, each with the uses that tie it.
+    fn folder_cycles(&self) -> Vec<String> {
+        let folders = self.by_folders();
+        let has_folders = |cycle: &Vec<String>| cycle.iter().filter(|item| item.ends_with('/')).count() > 1;
+        folders.cycles().into_iter().filter(has_folders).map(|cycle| folders.ties(&cycle)).collect()
+    }
+
+    /// Describes the uses within a cycle.
+    fn ties(&self, cycle: &[String]) -> String {
+        let ties = cycle.iter().flat_map(|file| {
+            self.uses[file].iter().filter(|used| cycle.contains(used)).map(move |used| format!("{file} -> {used}"))
+        });
+        ties.collect::<Vec<_>>().join("\n    ")
+    }
+
     fn reached_from<'a>(&'a self, file: &'a String) -> BTreeSet<&'a String> {
         let (mut reached, mut next) = (BTreeSet::new(), vec![file]);
         while let Some(file) = next.pop() {
@@ -270,18 +296,15 @@ impl<'ast> Visit<'ast> for Reader {
 }
 
 #[test]
-fn files_do_not_use_each_other_in_cycles() -> Result<()> {
-    let mut wrong = Vec::new();
+fn files_and_folders_do_not_use_each_other_in_cycles() -> Result<()> {
+    let (mut files, mut folders) = (Vec::new(), Vec::new());
     for package in packages()? {
         let found = Crate::read(package.folder.strip_prefix(root())?)?;
-        for cycle in found.cycles() {
-            let ties = cycle.iter().flat_map(|file| {
-                found.uses[file].iter().filter(|used| cycle.contains(used)).map(move |used| format!("{file} -> {used}"))
-            });
-            wrong.push(ties.collect::<Vec<_>>().join("\n    "));
-        }
+        files.extend(found.cycles().iter().map(|cycle| found.ties(cycle)));
+        folders.extend(found.folder_cycles());
     }
-    ensure_none("files that use each other in a cycle", &wrong)
+    ensure_none("files that use each other in a cycle", &files)?;
+    ensure_none("folders that use each other in a cycle", &folders)
 }
 
 #[test]
@@ -311,4 +334,10 @@ fn a_cycle_is_found() {
     assert!(uses(&[("x/a", "x/b"), ("x/b", "x/c"), ("x/a", "x/c")]).cycles().is_empty());
     let cycles = uses(&[("x/a", "x/b"), ("x/b", "x/c"), ("x/c", "x/b")]).cycles();
     assert_eq!(cycles, [["x/b", "x/c"]]);
+
+    let mutual = uses(&[("x/a/1", "x/b/deep/1"), ("x/b/2", "x/a/2")]);
+    assert!(mutual.cycles().is_empty());
+    assert_eq!(mutual.folder_cycles(), ["x/a/ -> x/b/\n    x/b/ -> x/a/"]);
+    assert_eq!(uses(&[("x/a/1", "x/b/1"), ("x/b/2", "x/file"), ("x/file", "x/a/2")]).folder_cycles().len(), 1);
+    assert!(uses(&[("x/a/1", "x/b/1"), ("x/a/2", "x/b/2"), ("x/b/1", "x/file")]).folder_cycles().is_empty());
 }

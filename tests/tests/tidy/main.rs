@@ -1,9 +1,10 @@
-//! Checks of the code's structure that the compiler does not make: each file says what it owns, files do not import each
-//! other in cycles, functions have bounded length, and only the host knows the async runtime. Needs no cluster.
+//! Checks of the code's structure that the compiler does not make: each file says what it owns, files and folders do not
+//! import each other in cycles, functions have bounded length, and only the host knows the async runtime. Needs no cluster.
 
 mod build;
 mod functions;
 mod imports;
+mod layers;
 mod links;
 mod tree;
 
@@ -16,10 +17,9 @@ use self::tree::{bare, ensure_none, files, packages, rust_files};
 /// The only dependencies that the consensus core may have: small crates with data types.
 const RAFT_MAY_USE: &[&str] = &["bytes", "fastrand", "thiserror", "(proptest)"];
 
-/// Crates that may use gRPC and the async runtime. `telegraft-proto` has only types, unless its feature with tonic is
+/// Crates that may use gRPC and the async runtime, besides the server's. `telegraft-proto` has only types, unless its feature with tonic is
 /// enabled.
 const ASYNC_CRATES: &[&str] = &[
-    "telegraft-server",
     "telegraft-config",
     "telegraft-backup",
     "telegraft-program",
@@ -47,7 +47,11 @@ fn only_the_api_makes_statuses() -> Result<()> {
             ["new(", "with_details(", "from(", "internal(", "unavailable(", "invalid_argument(", "unimplemented("];
         makers.iter().any(|maker| code.contains(&format!("Status::{maker}")))
     };
-    let is_outside = |name: &str| name.starts_with("host/server/src/") && !name.starts_with("host/server/src/api/");
+    let is_outside = |name: &str| {
+        name.starts_with("host/server/")
+            && !name.starts_with("host/server/api/")
+            && name != "host/server/base/src/status.rs"
+    };
     let outside = rust_files()?.into_iter().filter(|(name, text)| is_outside(name) && makes_one(text));
     ensure_none("files outside `api` that make a gRPC status", &outside.map(|(name, _)| name).collect::<Vec<_>>())
 }
@@ -67,7 +71,7 @@ fn only_the_host_knows_grpc_and_the_async_runtime() -> Result<()> {
         |name: &str| ["tokio", "tonic", "axum", "tower", "hyper"].iter().any(|start| name.starts_with(start));
     let mut wrong = Vec::new();
     for package in packages()? {
-        let may = ASYNC_CRATES.contains(&package.name.as_str());
+        let may = package.name.starts_with("telegraft-server") || ASYNC_CRATES.contains(&package.name.as_str());
         for dependency in package.dependencies.iter().filter(|name| !may && asynchronous(bare(name))) {
             let for_types = package.name == "telegraft-proto" && bare(dependency).starts_with("tonic");
             if !for_types {
