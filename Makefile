@@ -58,7 +58,7 @@ test-slow: setup-tests setup-node setup-venv announce ## The tests that `make te
 	$(CARGO) test --workspace --doc --quiet
 
 # The checks that .ci/run leaves out, the quick ones first.
-RELEASE_CHECKS := docs audit test-web test-console sim-defects call-defects upgrade-check install-check test-steps fuzz \
+RELEASE_CHECKS := docs lint-docs audit test-web test-console sim-defects call-defects upgrade-check install-check test-steps fuzz \
   sim-hosts-defects optimized-check package-check image-check chart-check
 
 .PHONY: release-check
@@ -209,14 +209,16 @@ raft-scripts: announce ## Run interaction scripts against the consensus core: ma
 SEEDS ?= 200
 MACHINE ?= wasm
 SIM = $(BIN)/telegraft-sim
+# Optimizes the crates in which long campaigns of this simulator spend their time.
+FAST_SIM := $(foreach name,linearizability node ports raft sim,--config profile.dev.package.telegraft-$(name).opt-level=2)
 
 .PHONY: test-steps
 test-steps: ## Kill a host before and after each durable step of each command that changes a cluster
 	TELEGRAFT_TEST_ALL_STEPS=1 $(MAKE) test IN=cluster ONLY=steps:: ARGS=--profile=campaign
 
 .PHONY: sim
-sim: announce ## Run whole nodes through simulated faults: make sim SEEDS=200 [FIRST=SEED] [MACHINE=plain]
-	@$(CARGO) build --workspace --bin telegraft-sim $(AS_FOR_TESTS)
+sim: announce ## Run whole nodes through simulated faults: make sim SEEDS=200 [FIRST=SEED] [MACHINE=plain] [FAST=1]
+	@$(CARGO) build --workspace --bin telegraft-sim $(AS_FOR_TESTS) $(if $(filter 1,$(FAST)),$(FAST_SIM))
 	@$(SIM) run --seeds $(SEEDS) $(if $(FIRST),--first $(FIRST)) --machine $(MACHINE)
 
 # With FAST=1, a campaign's hosts are the optimized program.
@@ -250,7 +252,7 @@ sim-speed: announce ## Simulated seconds per second on one core, with and withou
 # Only this program, which is never shipped, is built with the switches that reintroduce known bugs.
 .PHONY: sim-defects
 sim-defects: announce ## Reintroduce known bugs, one at a time; show which checker finds each, after how many seeds
-	@$(CARGO) build --workspace --bin telegraft-sim $(AS_FOR_TESTS) --features telegraft-sim/defects
+	@$(CARGO) build --workspace --bin telegraft-sim $(AS_FOR_TESTS) --features telegraft-sim/defects $(FAST_SIM)
 	@$(SIM) defects $(if $(ONLY),--only $(ONLY))
 
 # Without SEED, a seed is drawn and printed. JSON=1 prints one line for programs. ONLY: a part of the names of the faults
@@ -287,13 +289,9 @@ proto-check: setup-node ## Fail on a change of the protobuf files that breaks a 
 # Seconds for each target. TARGET: one of fuzz/src/bin; without it, all run.
 SECONDS ?= 60
 
-.PHONY: fuzz-check
-fuzz-check: announce ## Check that the fuzz targets compile
-	$(CARGO) check --locked --manifest-path fuzz/Cargo.toml --target-dir $(TARGET_DIR)
-
 .PHONY: fuzz
-fuzz: setup setup-fuzz ## Feed each decoder of bytes from outside with damaged input: make fuzz SECONDS=60 [TARGET=name]
-	@CARGO_TARGET_DIR=$(TARGET_DIR) fuzz/run $(SECONDS) $(TARGET)
+fuzz: setup ## Feed each decoder of bytes from outside with damaged input: make fuzz SECONDS=60 [TARGET=name]
+	@CARGO=$(CARGO) CARGO_TARGET_DIR=$(TARGET_DIR) fuzz/run $(SECONDS) $(TARGET)
 
 PROMETHEUS_DIR ?= $(abspath $(TARGET_DIR))/prometheus
 
@@ -306,11 +304,16 @@ audit: setup-advisories setup-audit ## Check Cargo.lock against RustSec's adviso
 	$(CARGO) audit --deny warnings $(if $(DB),--db "$(DB)" --no-fetch)
 	$(CARGO) deny --locked check licenses
 
+WITH_FUZZ := --features telegraft-fuzz/targets
+
 .PHONY: lint
-lint: fmt-check announce ## Formatting, clippy, and the links in the code's documentation; every warning is an error
-	$(CARGO) clippy --workspace --all-targets -- -D warnings
+lint: fmt-check announce ## Formatting and clippy, also of the fuzz targets; every warning is an error
+	$(CARGO) clippy --workspace --all-targets $(WITH_FUZZ) -- -D warnings
+
+.PHONY: lint-docs
+lint-docs: announce ## The links in the code's documentation
 	RUSTDOCFLAGS="-D warnings" $(CARGO) doc --workspace --lib --bin demo --bin faults --bin large --bin sim-hosts \
-	  $(AS_FOR_TESTS) --no-deps --document-private-items --keep-going
+	  $(AS_FOR_TESTS) $(WITH_FUZZ) --no-deps --document-private-items --keep-going
 
 LINTERS := $(TARGET_DIR)/linters
 
@@ -332,12 +335,10 @@ reference: ## Write docs/reference from the program's commands, settings and met
 .PHONY: fmt-check
 fmt-check: setup
 	$(CARGO) fmt --all --check
-	$(CARGO) fmt --manifest-path fuzz/Cargo.toml --check
 
 .PHONY: fmt
 fmt: setup ## Format the code (the only task here that changes it)
 	$(CARGO) fmt --all
-	$(CARGO) fmt --manifest-path fuzz/Cargo.toml
 
 # Cargo tells two clones' crates apart only by the times of their files, so it could take another clone's program for this one's.
 .PHONY: announce
@@ -571,10 +572,3 @@ setup-audit: setup-rust
 	    $(CARGO) install cargo-$$tool --locked --debug --root $(CACHE)/tools; \
 	  fi; \
 	done
-
-.PHONY: setup-fuzz
-setup-fuzz: setup-rust
-	@if ! command -v cargo-fuzz >/dev/null; then \
-	  echo "Installing cargo-fuzz, which builds the fuzz targets."; \
-	  $(CARGO) install cargo-fuzz --locked --debug --root $(CACHE)/tools; \
-	fi

@@ -1,6 +1,7 @@
 //! What several fuzz targets need: modules and databases that the tests of other crates make, and copies of a machine
 //! that is ready to apply entries. Each target is a file in `src/bin`, named after what it reads.
 
+#![cfg(feature = "targets")]
 #![forbid(unsafe_code)]
 
 #[path = "../../host/scenario/tests/scenarios/fixture.rs"]
