@@ -241,7 +241,6 @@ impl Host {
         let pools = Pools::start(&host, &faults)?;
         spawn_task("idle machines", faults.clone(), pools.open.clone().close_idle());
         spawn_task("records", faults.clone(), members::watch_directory(host.clone(), groups.clone()));
-
         spawn_task("condition", faults.clone(), condition::watch(host.clone()));
         spawn_task("duplicate", faults.clone(), duplicates::stop_when_refused(host.clone(), faults.clone()));
         let lost = identity.recovery.as_ref().map_or(&[][..], |recovery| &recovery.lost_hosts);
@@ -253,7 +252,6 @@ impl Host {
         let (all, features) = features::create(settings, authenticator.issuers.clone(), keys)?;
         let machines = Machines::start(shared, logs, compiler.clone(), all)?;
         let directory = machines.directory();
-
         spawn_task("restores", faults.clone(), restores::remove_unused(host.clone(), directory.clone()));
         spawn_task("directory's data", faults.clone(), directory_data::catch_up(machines.clone()));
         let directory = directory.writes.clone();
@@ -265,11 +263,8 @@ impl Host {
         spawn_task("leaders", faults.clone(), balance::spread(machines.clone()));
         spawn_task("snapshots", faults.clone(), take::keep_logs_short(machines.clone()));
         spawn_task("damaged table", faults.clone(), machines.clone().check_logs_after_damage());
-
         spawn_task("directory's log", faults.clone(), directory_log::keep_short(machines.clone()));
-
         spawn_task("unneeded modules", faults.clone(), unneeded::remove_from_directory(machines.clone()));
-
         let accepting = machines.clone();
         let accept = move |group, info: &SnapshotInfo, files: &[PathBuf]| accepting.accept(group, info, files);
         let fetches = Fetches::new(host.clone(), machines.shared().groups.clone(), Arc::new(accept));
@@ -445,7 +440,6 @@ fn open_log(settings: &Settings, damage: Arc<Damage>, has_log: bool) -> anyhow::
         );
     }
     let (store, mut writer) = telegraft_log::open(&path, telegraft_log::Options::default())?;
-
     writer.on_damaged_table(move |found| damage.report_log_table(found));
     if !has_log {
         change_identity(settings, |known| known.has_log = true)?;

@@ -56,7 +56,8 @@ pub fn with_present_targets(filter: &str) -> String {
         .map(|part| part.split_once('=').unwrap_or(("", part)))
         .map(|(target, level)| (target.trim(), level.trim()))
         .collect();
-    let mut all = filter.to_owned();
+    // The filter's parser takes a space for a part of a target.
+    let mut all: String = filter.split_whitespace().collect();
     if !given.iter().any(|(target, _)| target.starts_with(RELEASED)) {
         return all;
     }
@@ -95,6 +96,7 @@ mod tests {
             ("replica::messages::streams", "cluster::machines::follow", "cluster::machines::restores");
         for (filter, expected) in [
             ("info", [false, false, false]),
+            ("h2=error, debug", [true, true, true]),
             ("info,telegraft_server=debug", [true, true, true]),
             ("info,telegraft_server::transport=debug", [true, false, false]),
             ("telegraft_server::transport::peers::str=debug", [true, false, false]),

@@ -1,6 +1,6 @@
 //! Compares clocks. Entries carry the time of the leader that proposed them, and the machine's time never decreases: a leader
 //! with a clock that is ahead would stop time for all modules until the other clocks have reached it. So this host's clock is
-//! compared with those of the other hosts before an entry gets its time (`condition.rs`).
+//! compared with those of the other hosts before an entry gets its time (`host::condition`).
 
 use std::{
     sync::atomic::{AtomicBool, AtomicI64, Ordering::Relaxed},

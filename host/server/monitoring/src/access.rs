@@ -4,32 +4,40 @@ use std::sync::Arc;
 
 use telegraft_server_access::{expiry::Due, issuers::Issuers};
 use telegraft_server_base::telemetry::page::{Page, labels};
-use telegraft_server_cluster::machines::{Feature, Machines, problems::Problems};
+use telegraft_server_cluster::machines::{
+    Feature, Machines,
+    problems::{Problems, Subject},
+};
 
 /// Reports tokens that expire, and issuers that fail.
 pub struct Access(pub Arc<Issuers>);
 
 impl Feature for Access {
-    fn report(&self, machines: &Machines, problems: &mut Problems) {
+    fn report(&self, machines: &Machines, subject: Subject<'_>, problems: &mut Problems) {
         let host = &machines.shared().host;
-        problems.of_host.extend(self.0.alarms());
-        problems
-            .of_cluster
-            .extend(Due::of(&host.directory.current().access, host.settings.access.expiry_alarm).alarms());
+        match subject {
+            Subject::Host => problems.warnings.extend(self.0.alarms()),
+            Subject::Cluster => problems
+                .warnings
+                .extend(Due::of(&host.directory.current().access, host.settings.access.expiry_alarm).alarms()),
+            Subject::Machine(_) => {}
+        }
     }
 
     fn metrics(&self, machines: &Machines, page: &mut Page) {
         let host = &machines.shared().host;
         let directory = host.directory.current();
         let due = Due::of(&directory.access, host.settings.access.expiry_alarm);
+        let help =
+            "Tokens of the cluster that expire within access.expiry_alarm, and are in the last quarter of their life.";
         page.rows([
-        (
-            "tokens_expiring",
-            "Tokens of the cluster that expire within access.expiry_alarm, and are in the last quarter of their life.",
-            due.expiring.len() as u64,
-        ),
-        ("tokens_expired", "Tokens of the cluster that have expired, and were not revoked.", due.expired.len() as u64),
-    ]);
+            ("tokens_expiring", help, due.expiring.len() as u64),
+            (
+                "tokens_expired",
+                "Tokens of the cluster that have expired, and were not revoked.",
+                due.expired.len() as u64,
+            ),
+        ]);
         let failing = self.0.fetched().map(|(issuer, failure)| {
             (labels(&[("issuer", &issuer.issuer), ("audience", &issuer.audience)]), u64::from(failure.is_some()))
         });

@@ -6,7 +6,7 @@ use telegraft_proto::v1::{HostActivity, MachineActivity};
 use telegraft_server_base::telemetry::{histogram::micros, meters::METERS};
 use telegraft_server_cluster::machines::{
     Machine, Machines,
-    problems::{OfMachine, Problems},
+    problems::{Problems, Subject},
 };
 
 use crate::process;
@@ -49,11 +49,10 @@ pub struct Overview {
 
 impl Overview {
     /// Looks at all machines, and chooses at most `shown_max` of them.
-    pub fn of(machines: &Machines, problems: &Problems, shown_max: usize) -> Self {
+    pub fn of(machines: &Machines, shown_max: usize) -> Self {
         let (main, failed) = (machines.main_group(), machines.all_failed().len() as u64);
         let (mut all, mut ranked) = (Self { failed, ..Self::default() }, Vec::new());
         all.contradicted = machines.replicas().iter().filter(|replica| replica.group.doubts.count() > 0).count() as u64;
-
         for machine in machines.all() {
             let group = &machine.group;
             let (is_open, lag) = (group.files.are_open(), group.apply_lag());
@@ -70,8 +69,10 @@ impl Overview {
             all.apply_lag_max = all.apply_lag_max.max(lag);
             all.database_usage_max = all.database_usage_max.max(usage);
             let has_warning = group.doubts.count() > 0 || !machine.reader.alarms().is_empty();
-            let has_problem =
-                not_ready || usage > USAGE_NOTABLE || has_warning || problems.of_machine(group.id).is_some();
+            let has_problem = not_ready
+                || usage > USAGE_NOTABLE
+                || has_warning
+                || !machines.problems(Subject::Machine(&machine)).all().is_empty();
             if let Some(rank) = [Some(group.id) == main, has_problem, is_open || lag > 0].iter().position(|is| *is) {
                 ranked.push((rank, machine));
             }
@@ -86,8 +87,7 @@ impl Overview {
 
 /// What this host and its most notable machines have done so far.
 pub fn activity(machines: &Machines) -> HostActivity {
-    let (host, problems) = (&machines.shared().host, machines.problems());
-    let overview = Overview::of(machines, &problems, MACHINES_MAX);
+    let (host, overview) = (&machines.shared().host, Overview::of(machines, MACHINES_MAX));
     HostActivity {
         host_id: host.id(),
         uptime_us: micros(host.started.elapsed()),
@@ -103,18 +103,17 @@ pub fn activity(machines: &Machines) -> HostActivity {
         machines_running: overview.running,
         machines_leading: overview.leading,
         not_ready: machines.not_ready().unwrap_or_default(),
-        machines: overview.shown.iter().map(|machine| of_machine(machine, &problems)).collect(),
+        machines: overview.shown.iter().map(|machine| of_machine(machines, machine)).collect(),
     }
 }
 
 /// What the features report of a machine, if this host leads it.
-pub fn reported(machine: &Machine, problems: &Problems) -> OfMachine {
-    problems.of_machine(machine.group.id).filter(|_| machine.group.leads()).cloned().unwrap_or_default()
+pub fn reported(machines: &Machines, machine: &Machine) -> Problems {
+    if machine.group.leads() { machines.problems(Subject::Machine(machine)) } else { Problems::default() }
 }
 
 /// What a machine has done so far.
-pub fn of_machine(machine: &Machine, problems: &Problems) -> MachineActivity {
-    let OfMachine { troubles, warnings } = reported(machine, problems);
+pub fn of_machine(machines: &Machines, machine: &Machine) -> MachineActivity {
     let (group, positions) = (&machine.group, &machine.group.positions);
     let (database_bytes, database_bytes_max) = machine.database_usage();
     let module = machine.reader.active().map(|active| format!("{} {}", active.record.name, active.record.version));
@@ -130,6 +129,6 @@ pub fn of_machine(machine: &Machine, problems: &Problems) -> MachineActivity {
         database_bytes_max,
         failed_check: group.failed_check(&machine.host).map(|(name, _)| name.to_owned()).unwrap_or_default(),
         quiescent: group.is_quiescent(),
-        notices: [troubles, warnings].concat(),
+        notices: reported(machines, machine).all(),
     }
 }

@@ -13,7 +13,7 @@ use telegraft_server_access::who::Who;
 use telegraft_server_base::refusal::Refusal;
 use telegraft_server_cluster::{
     activations::requests::module_info,
-    machines::{Machine, Machines, group_members::is_joining, problems::Problems},
+    machines::{Machine, Machines, group_members::is_joining, problems::Subject},
 };
 
 use crate::{
@@ -21,16 +21,15 @@ use crate::{
     troubles::{alarms, troubles},
 };
 
-/// Describes a host and its machines for `telegraft status`, with what the features report at one moment.
+/// Describes a host and its machines for `telegraft status`.
 pub struct Report<'m> {
     machines: &'m Machines,
-    problems: Problems,
 }
 
 impl<'m> Report<'m> {
-    /// Asks the features for their problems.
+    /// The report of a host.
     pub fn of(machines: &'m Machines) -> Self {
-        Self { machines, problems: machines.problems() }
+        Self { machines }
     }
 
     /// The status of this host, of the cluster, and of the machines that `who` may see.
@@ -40,7 +39,6 @@ impl<'m> Report<'m> {
         let mut all = self.machines.all();
         all.retain(|machine| who.may(host, Permission::Inspect, &host.machine_name(machine.group.id)));
         futures::future::join_all(all.iter().map(|machine| machine.group.refresh())).await;
-
         for machine in all {
             let digest = if with_digests { Some(state_digest(&machine).await?) } else { None };
             machines.push(self.machine_status(&machine, digest));
@@ -65,11 +63,10 @@ impl<'m> Report<'m> {
         let permitted = names.iter().filter(|name| who.may(&self.machines.shared().host, Permission::Inspect, name));
         let machines: Vec<_> = permitted.filter_map(|name| self.machines.running_as(name)).collect();
         futures::future::join_all(machines.iter().map(|machine| machine.group.refresh())).await;
-
         let status = machines.iter().map(|machine| self.machine_status(machine, None)).collect();
         ReplicaList {
             status: Some(self.host_status(who, status)),
-            activity: machines.iter().map(|machine| of_machine(machine, &self.problems)).collect(),
+            activity: machines.iter().map(|machine| of_machine(self.machines, machine)).collect(),
         }
     }
 
@@ -77,7 +74,7 @@ impl<'m> Report<'m> {
     fn host_status(&self, who: &Who, machines: Vec<MachineStatus>) -> HostStatus {
         let host = &self.machines.shared().host;
         let lists_failed = machines.iter().any(|machine| machine.role() == WireRole::Unspecified);
-        let of_cluster = self.problems.of_cluster.iter().filter(|_| self.machines.directory().group.leads()).cloned();
+        let of_cluster = self.machines.directory().group.leads().then_some(Subject::Cluster).into_iter();
         let not_started = self.machines.not_started().filter(|_| !lists_failed);
         HostStatus {
             cluster: host.member.cluster.clone(),
@@ -92,11 +89,11 @@ impl<'m> Report<'m> {
             disk_free_bytes: host.space.free_bytes(),
             // They may name any machine.
             alarms: match who.may_everywhere(host, Permission::Inspect) {
-                true => alarms(self.machines.shared(), &self.problems)
+                true => alarms(self.machines.shared(), self.machines.problems(Subject::Host).all())
                     .into_iter()
                     .chain(not_started)
                     .chain(self.machines.out_of_reach())
-                    .chain(of_cluster)
+                    .chain(of_cluster.flat_map(|cluster| self.machines.problems(cluster).all()))
                     .collect(),
                 false => Vec::new(),
             },
@@ -107,7 +104,7 @@ impl<'m> Report<'m> {
     /// The status of a machine. `digest` is its state digest with the index at which it holds, if it was asked for.
     fn machine_status(&self, machine: &Machine, digest: Option<(Index, String)>) -> MachineStatus {
         let (group, reader) = (&machine.group, &machine.reader);
-        let (leadership, reported) = (group.leadership(), reported(machine, &self.problems));
+        let (leadership, reported) = (group.leadership(), reported(self.machines, machine));
         // The two indexes are equal unless entries were applied between the two reads. A digest means nothing without
         // its index.
         let (effects_index, effects) = reader.effect_digest();

@@ -4,7 +4,6 @@
 use telegraft_directory::DIRECTORY_GROUP;
 use telegraft_machine::MachineReader;
 use telegraft_server_base::disk::space::Level;
-use telegraft_server_cluster::machines::problems::Problems;
 use telegraft_server_member::{
     calling::certificate_names,
     host::{condition, state::HostState},
@@ -16,8 +15,8 @@ use telegraft_server_replica::{
     machine_time,
 };
 
-/// Lists what an operator should know about this host although it is not a problem yet.
-pub fn alarms(Shared { host, damage, .. }: &Shared, problems: &Problems) -> Vec<String> {
+/// Lists what an operator should know about this host although it is not a problem yet, with what features have `reported`.
+pub fn alarms(Shared { host, damage, .. }: &Shared, reported: Vec<String>) -> Vec<String> {
     let is_low = host.space.level() == Level::Low;
     let space = host.space.describe(&host.settings.disk).filter(|_| is_low);
     let damage = damage.describe(|group| match group {
@@ -26,7 +25,7 @@ pub fn alarms(Shared { host, damage, .. }: &Shared, problems: &Problems) -> Vec<
     });
     space
         .into_iter()
-        .chain(problems.of_host.iter().cloned())
+        .chain(reported)
         .chain(damage)
         .chain(host.outsiders.duplicates())
         .chain(host.ports.all().into_iter().filter_map(|port| port.tls()).flat_map(|tls| tls.alarms()))

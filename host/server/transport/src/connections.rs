@@ -99,9 +99,11 @@ impl Ports {
     }
 }
 
-/// Maximum number of idle connections for reads that each machine keeps open to its database.
+/// Bounds the files of a machine on a host with many threads for reads.
+const IDLE_READERS_MAX: usize = 8;
+
+/// Maximum number of idle connections for reads that each machine keeps open to its database. It replaces the machine's default.
 pub fn idle_readers(settings: &MachineSettings) -> usize {
-    const IDLE_READERS_MAX: usize = 8;
     settings.query_threads.min(IDLE_READERS_MAX)
 }
 

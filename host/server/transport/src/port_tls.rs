@@ -25,6 +25,9 @@ use telegraft_ports::chain;
 use telegraft_server_base::process::watched::{Unusable, watch};
 use tokio::runtime::{Builder, Handle, Runtime};
 
+/// How long the files must have been the same before they are used.
+const SETTLING: Duration = Duration::from_millis(500);
+
 /// Interval at which the log repeats that a certificate expires.
 const WARNING_INTERVAL: Duration = Duration::from_secs(86_400);
 
@@ -46,8 +49,8 @@ pub struct PortTls {
     expiry_alarm: Duration,
     current: ArcSwap<Credentials>,
     reloads: AtomicU64,
-    /// What the files had when they were last read, or why they could not be read.
-    seen: Mutex<Option<Result<Files, String>>>,
+    /// What the files had when they were last read, or why they could not be read, and since when.
+    seen: Mutex<Option<(Result<Files, String>, Instant)>>,
     broken: Unusable,
     /// What the log has last said about expiry, and when.
     warned: Mutex<Option<(Vec<Expiry>, Instant)>>,
@@ -169,10 +172,12 @@ impl PortTls {
         self.broken.why().is_some()
     }
 
-    /// Reloads the files if they have changed, and have been the same in two rounds: they are not written all at once.
+    /// Reloads the files if they have changed, and have stayed the same for a moment: they are not written all at once.
     fn follow_files(&self, all: &AllPorts) {
         let files = read(&self.settings).map_err(|error| chain(&*error));
-        if self.seen.lock().replace(files.clone()).as_ref() != Some(&files) {
+        let mut seen = self.seen.lock();
+        seen.take_if(|(before, _)| *before != files);
+        if seen.get_or_insert_with(|| (files.clone(), Instant::now())).1.elapsed() < SETTLING {
             return;
         }
         let reloaded = files.map_err(anyhow::Error::msg).and_then(|files| self.reload(files, all));

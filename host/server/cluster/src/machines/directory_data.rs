@@ -203,7 +203,7 @@ async fn fetch_state(host: &HostState, id: NodeId, first: Index) -> anyhow::Resu
     Ok(Snapshot { meta: SnapshotMeta { conf_state, index, term }, data })
 }
 
-/// The directory's state for a host whose log begins at `first`, as [`fetch_state`] reads it. If there is none, one is prepared soon.
+/// The directory's state for a host whose log begins at `first`, as `fetch_state` reads it. If there is none, one is prepared soon.
 pub fn state_for(group: &GroupState, first: Index) -> Option<Vec<u8>> {
     let Snapshot { meta: SnapshotMeta { conf_state, index, term }, data } = group.snapshots.before(first)?;
     Some(RaftSnapshot { index, term, conf_state: Some(conf_state::to_proto(conf_state)), data }.encode_to_vec())

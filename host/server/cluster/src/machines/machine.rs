@@ -90,7 +90,7 @@ impl Machine {
         self.replica.until_current(&self.host, deadline).await
     }
 
-    /// See [`setup::until_set_up`].
+    /// Waits until a new machine has the module of its template, if one is owed.
     pub async fn until_set_up(&self, deadline: Instant) -> Result<(), Refusal> {
         if self.reader.active().is_some() {
             return Ok(());

@@ -90,7 +90,11 @@ use tokio::{sync::OwnedMutexGuard, task::spawn_blocking};
 
 pub use self::machine::Machine;
 use self::{
-    inheritance::Heir, machine::Hold, problems::Problems, template_services::TemplateServices, withheld::Withheld,
+    inheritance::Heir,
+    machine::Hold,
+    problems::{Problems, Subject},
+    template_services::TemplateServices,
+    withheld::Withheld,
 };
 use crate::modules::{
     readiness::Readiness,
@@ -120,7 +124,7 @@ pub trait Feature: Send + Sync {
     fn start(self: Arc<Self>, _machines: &Arc<Machines>) {}
 
     /// A machine's replica has started, and calls cannot find it yet. Tasks that end with it go to [`Replica::add_task`], and
-    /// [`GroupState::watch_leadership`] tells them when it leads.
+    /// its group's `watch_leadership` tells them when it leads.
     fn replica_starts(&self, _machine: &Arc<Machine>, _faults: &Faults) {}
 
     /// A machine's replica is about to be removed from this host, with its data. That waits for the result.
@@ -136,8 +140,8 @@ pub trait Feature: Send + Sync {
         None
     }
 
-    /// Adds what an operator should know now. `telegraft status` and the console show it. Must not read a file.
-    fn report(&self, _machines: &Machines, _problems: &mut Problems) {}
+    /// Adds what an operator should know of a subject now. Runs on an I/O thread, and for each machine that is shown, so it must be cheap.
+    fn report(&self, _machines: &Machines, _subject: Subject<'_>, _problems: &mut Problems) {}
 
     /// Adds the feature's metrics of the whole host.
     fn metrics(&self, _machines: &Machines, _page: &mut Page) {}
@@ -152,7 +156,7 @@ pub trait Feature: Send + Sync {
 pub struct Machines {
     pub(crate) shared: Shared,
     logs: Logs,
-    pub compiler: Compiler,
+    compiler: Compiler,
     pub(crate) modules: Arc<DirectoryModules>,
     read_threads: ReadThreads,
     /// The room for trials, in which backups are prepared too.
@@ -203,9 +207,7 @@ impl Machines {
             modules: Arc::new(modules),
             read_threads,
             trial_room,
-
             snapshot_turn: Arc::default(),
-
             checkpoint_turn: checkpoints::Turn::default(),
             directory,
             running: RwLock::default(),
@@ -292,7 +294,6 @@ impl Machines {
         let (machine, reader) = self.open_or_rebuild(record.group, &folder, &log, &options)?;
         drop(blame);
         let begins = (&*record.first_voters, given_up, record.resumption.clone());
-
         let replica = Replica::start(&self.shared, record.group, begins, log.clone(), Box::new(machine))?;
         let replica = Arc::new(replica);
         let (group, node, writes) = (replica.group.clone(), replica.node.clone(), replica.writes.clone());
@@ -312,7 +313,6 @@ impl Machines {
             host: host.clone(),
             group: group.clone(),
             origin: host.origin(record.group),
-
             reads,
             hold: Hold::of(host, record),
             snapshots: SnapshotFolder::of(&folder),
@@ -596,10 +596,10 @@ impl Machines {
         &self.features
     }
 
-    /// What the features report now.
-    pub fn problems(&self) -> Problems {
+    /// What the features report of a subject now.
+    pub fn problems(&self, subject: Subject<'_>) -> Problems {
         let mut problems = Problems::default();
-        self.features.iter().for_each(|feature| feature.report(self, &mut problems));
+        self.features.iter().for_each(|feature| feature.report(self, subject, &mut problems));
         problems
     }
 

@@ -1,39 +1,31 @@
-//! [`Problems`]: what features tell operators, through `telegraft status` and the console. Each text says what to do.
+//! What features tell operators, through `telegraft status` and the console.
 
-use std::collections::BTreeMap;
+use super::Machine;
 
-/// What the features of a host report at one moment.
-#[derive(Default)]
-pub struct Problems {
-    /// Warnings about this host.
-    pub of_host: Vec<String>,
-    /// Warnings about the cluster. All hosts know them, so only the directory's leader shows them.
-    pub of_cluster: Vec<String>,
-    of_machines: BTreeMap<u64, OfMachine>,
+/// What a feature is asked about.
+#[derive(Clone, Copy)]
+pub enum Subject<'m> {
+    /// This host.
+    Host,
+    /// The cluster. All hosts know its problems, so only the directory's leader asks.
+    Cluster,
+    /// A machine. All of its replicas know its problems, so only the leader shows them.
+    Machine(&'m Machine),
 }
 
-/// What they report of one machine. All of its replicas know that, so only the leader shows it.
-#[derive(Clone, Default)]
-pub struct OfMachine {
-    /// What does not continue by itself.
+/// The problems of a [`Subject`]. Each text says what to do.
+#[derive(Default)]
+pub struct Problems {
+    /// What does not continue by itself. For a machine, `telegraft status` then fails.
     pub troubles: Vec<String>,
     /// What waits or is retried. Nothing is lost yet.
     pub warnings: Vec<String>,
 }
 
 impl Problems {
-    /// Adds something of a group's machine that does not continue by itself.
-    pub fn trouble(&mut self, group: u64, text: String) {
-        self.of_machines.entry(group).or_default().troubles.push(text);
-    }
-
-    /// Adds something of a group's machine that waits or is retried.
-    pub fn warning(&mut self, group: u64, text: String) {
-        self.of_machines.entry(group).or_default().warnings.push(text);
-    }
-
-    /// What was added for a group's machine, if anything.
-    pub fn of_machine(&self, group: u64) -> Option<&OfMachine> {
-        self.of_machines.get(&group)
+    /// All texts, with the troubles first.
+    pub fn all(mut self) -> Vec<String> {
+        self.troubles.append(&mut self.warnings);
+        self.troubles
     }
 }

@@ -3,7 +3,7 @@
 //!
 //! A replica that was halted like this stays halted until the directory has a new order, also across restarts, and the directory
 //! takes an order only if it has got no other since the check. So no replica can apply an entry between the check and the order
-//! that skips it. Each replica follows an order by starting again ([`orders`](super::orders)).
+//! that skips it. Each replica follows an order by starting again (`orders`).
 
 use std::{
     collections::{BTreeMap, BTreeSet},

@@ -5,11 +5,11 @@
 //! and votes, so each host migrates by itself, and the group continues as after any restart.
 //!
 //! 1. Log, database and active module are checked, without a change of their files.
-//! 2. The host's identity is written to [`PENDING`]. The release can still run on the folder.
+//! 2. The host's identity is written to `PENDING`. The release can still run on the folder.
 //! 3. The log gets the current format. From here on the release refuses the folder.
 //! 4. The directory gets its first state, as a snapshot.
 //! 5. `machine/` is renamed to `machines/1/`.
-//! 6. [`PENDING`] is renamed to `identity`.
+//! 6. `PENDING` is renamed to `identity`.
 //!
 //! Each step is durable before the next one, and may be repeated.
 //!

@@ -21,7 +21,7 @@ const SETS: [&[u8]; 5] = [
     tonic_types::pb::FILE_DESCRIPTOR_SET,
 ];
 
-/// The definitions in all [`SETS`]. A test checks that they are complete.
+/// The definitions in all `SETS`. A test checks that they are complete.
 pub static POOL: LazyLock<DescriptorPool> =
     LazyLock::new(|| DescriptorPool::from_file_descriptor_set(FileDescriptorSet { file: files() }).unwrap_or_default());
 
@@ -53,7 +53,7 @@ pub fn is_reflection(path: &str) -> bool {
 /// Prefix for a file of the host whose name a module's file already has.
 const RENAMED: &str = "telegraft-host/";
 
-/// The files of all [`SETS`], without duplicates.
+/// The files of all `SETS`, without duplicates.
 fn files() -> Vec<FileDescriptorProto> {
     let mut names = BTreeSet::new();
     let all = SETS.iter().filter_map(|set| FileDescriptorSet::decode(*set).ok()).flat_map(|set| set.file);

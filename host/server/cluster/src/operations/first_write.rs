@@ -82,7 +82,7 @@ impl Machines {
     /// Fails if this host cannot describe the module.
     pub async fn of_template(&self, name: &str) -> Result<Option<Awaited>, Refusal> {
         let Some(module) = self.shared.host.directory.current().template_module(name).cloned() else { return Ok(None) };
-        let service = self.template_services.of(digest_of(&module)?, &self.compiler, self.module_files()).await?;
+        let service = self.template_services.of(digest_of(&module)?, self.compiler(), self.module_files()).await?;
         Ok(Some(Awaited { module, service }))
     }
 

@@ -143,13 +143,13 @@ impl Operation {
         for (digest, file) in &restored.modules {
             let bytes = tokio::fs::read(file).await.map_err(unreadable)?;
             let bytes = bytes::Bytes::from(bytes);
-            check_restored_module(host, &self.machines.compiler, &bytes).await?;
+            check_restored_module(host, self.machines.compiler(), &bytes).await?;
             store_in_directory(host, &self.machines.directory.writes, digest, bytes, timeout).await?;
             let _ = host.directory.subscribe().wait_for(|state| state.offers_module(digest)).await;
             tokio::fs::remove_file(file).await.map_err(unreadable)?;
         }
         let (machines, folder) = (self.machines.clone(), restored.folder().to_owned());
-        let check = move || telegraft_machine::check_folder(&machines.compiler, &*machines.modules, &folder);
+        let check = move || telegraft_machine::check_folder(machines.compiler(), &*machines.modules, &folder);
         let checked = tokio::task::spawn_blocking(check).await;
         let checked = checked.map_err(|e| Refusal::defect("the check of the backup panicked").caused_by(e))?;
         if checked.map_err(|e| Refusal::bad_call("this host cannot run the machine in the backup").caused_by(e))? {

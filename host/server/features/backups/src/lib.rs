@@ -34,7 +34,10 @@ use telegraft_server_base::{
     process::faults::{Faults, spawn_task},
     telemetry::page::Page,
 };
-use telegraft_server_cluster::machines::{Feature, Machine, Machines, problems::Problems};
+use telegraft_server_cluster::machines::{
+    Feature, Machine, Machines,
+    problems::{Problems, Subject},
+};
 
 pub use self::state::Backups;
 use self::{archive::rest::Archiver, needs::Archive, status::BackupStatus};
@@ -65,8 +68,10 @@ impl Feature for Backups {
             .then(|| self.archives.of(machine).map_or(0, |archive| archive.through()))
     }
 
-    fn report(&self, machines: &Machines, problems: &mut Problems) {
-        problems.of_host.extend(self.status.alarms(&machines.shared().host.settings));
+    fn report(&self, machines: &Machines, subject: Subject<'_>, problems: &mut Problems) {
+        if let Subject::Host = subject {
+            problems.warnings.extend(self.status.alarms(&machines.shared().host.settings));
+        }
     }
 
     fn metrics(&self, _: &Machines, page: &mut Page) {

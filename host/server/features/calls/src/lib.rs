@@ -37,7 +37,10 @@ use telegraft_server_base::{
     process::faults::{Faults, spawn_task},
     telemetry::page::{Page, Row},
 };
-use telegraft_server_cluster::machines::{Feature, Machine, Machines, problems::Problems};
+use telegraft_server_cluster::machines::{
+    Feature, Machine, Machines,
+    problems::{Problems, Subject},
+};
 
 pub use self::state::Calls;
 use self::{
@@ -61,16 +64,15 @@ impl Feature for Calls {
         self.machines.remove(machine);
     }
 
-    fn report(&self, machines: &Machines, problems: &mut Problems) {
+    fn report(&self, machines: &Machines, subject: Subject<'_>, problems: &mut Problems) {
         let host = &machines.shared().host;
-        problems.of_host.extend(self.keys.current().lacking(&host.directory.current().rules));
-        for machine in machines.all() {
-            let (group, backlog) = (machine.group.id, Backlog::of(&machine));
-            if let Some(text) = backlog.trouble(|| host.machine_name(group)) {
-                problems.trouble(group, text);
-            }
-            if let Some(text) = backlog.warning(|| host.machine_name(group)) {
-                problems.warning(group, text);
+        match subject {
+            Subject::Host => problems.warnings.extend(self.keys.current().lacking(&host.directory.current().rules)),
+            Subject::Cluster => {}
+            Subject::Machine(machine) => {
+                let (backlog, name) = (Backlog::of(machine), || host.machine_name(machine.group.id));
+                problems.troubles.extend(backlog.trouble(name));
+                problems.warnings.extend(backlog.warning(name));
             }
         }
     }

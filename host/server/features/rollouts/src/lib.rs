@@ -26,7 +26,10 @@ pub mod templates;
 use std::sync::Arc;
 
 use telegraft_server_base::{process::faults::spawn_task, telemetry::page::Page};
-use telegraft_server_cluster::machines::{Feature, Machines, problems::Problems};
+use telegraft_server_cluster::machines::{
+    Feature, Machines,
+    problems::{Problems, Subject},
+};
 
 use self::tasks::Worker;
 
@@ -39,8 +42,10 @@ impl Feature for Rollouts {
         spawn_task("rollouts", machines.shared().faults.clone(), driver::drive_rollouts(worker));
     }
 
-    fn report(&self, machines: &Machines, problems: &mut Problems) {
-        problems.of_cluster.extend(shown::warnings(&machines.shared().host.directory.current()));
+    fn report(&self, machines: &Machines, subject: Subject<'_>, problems: &mut Problems) {
+        if let Subject::Cluster = subject {
+            problems.warnings.extend(shown::warnings(&machines.shared().host.directory.current()));
+        }
     }
 
     fn metrics(&self, machines: &Machines, page: &mut Page) {

@@ -37,7 +37,7 @@ pub async fn set(machines: &Machines, by: &Requester<'_>, asked: SetTemplate) ->
         "" => None,
         digest => {
             by.permit(Permission::Modules, &pattern)?;
-            Some(ClusterModule { reuse, ..cluster::find(machines, &machines.compiler, by, (digest, &pattern)).await? })
+            Some(ClusterModule { reuse, ..cluster::find(machines, machines.compiler(), by, (digest, &pattern)).await? })
         }
     };
     let change = ChangeTemplate { machines: pattern.clone(), module, limits, unset_limits, quota, replicas };

@@ -72,7 +72,6 @@ impl HostState {
     ) -> Arc<Self> {
         Arc::new(Self {
             confirmations: Arc::new(Confirmations::new(settings.access.revocation_time)),
-
             settings,
             folder_id,
             member,
@@ -84,7 +83,6 @@ impl HostState {
             ports,
             space: Space::default(),
             clock: HostClock::default(),
-
             leading: Leading::default(),
         })
     }

@@ -18,7 +18,7 @@ use crate::{overview::Overview, process};
 pub fn render(all: &Machines) -> String {
     let (host, directory) = (&*all.shared().host, all.replica(DIRECTORY_GROUP));
     let directory = directory.as_ref().map(|replica| &*replica.group);
-    let overview = Overview::of(all, &all.problems(), host.settings.telemetry.metrics_machines_max);
+    let overview = Overview::of(all, host.settings.telemetry.metrics_machines_max);
     let rows = |machine: &Arc<Machine>| {
         let (group, reader) = (&machine.group, &machine.reader);
         let rows = consensus(group).into_iter().chain(work(group)).chain(verification(group, reader));
@@ -49,7 +49,6 @@ pub fn render(all: &Machines) -> String {
         page.many(&format!("telegraft_{name}"), help, values);
     }
     render_connections(host, &mut page);
-
     tls::render(&host.ports, &mut page);
     bounds::render(&host.ports.bounds, &mut page);
     all.features().iter().for_each(|feature| feature.metrics(all, &mut page));
@@ -66,7 +65,7 @@ fn in_directory(host: &HostState, group: Option<&GroupState>) -> [Row; 2] {
     ]
 }
 
-/// Metrics of the free disk space, the clock, the backups and damaged data.
+/// Metrics of the free disk space, the clock and damaged data.
 fn condition(Shared { host, damage, .. }: &Shared) -> [Row; 5] {
     let help = "How little disk space is free. 1: less than disk.free_alarm; 2: less than disk.free_min; 3: less than a \
                 quarter of that.";

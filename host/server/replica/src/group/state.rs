@@ -107,7 +107,7 @@ impl GroupState {
         Self::resumed(id, applied, Resumption::default(), Arc::default())
     }
 
-    /// The same for a machine with orders to resume, whose damage is reported to `damage`.
+    /// Creates the state of a group whose machine has applied `applied`, and may have orders to resume. Its damage is reported to `damage`.
     pub fn resumed(id: u64, applied: Index, resumption: Resumption, damage: Arc<Damage>) -> Arc<Self> {
         Arc::new(Self {
             id,
@@ -126,7 +126,6 @@ impl GroupState {
             positions: Positions::default(),
             files: Files::default(),
             snapshots: Snapshots::default(),
-
             change: MemberChange::default(),
             is_electing: AtomicBool::new(false),
             match_indexes: Mutex::default(),

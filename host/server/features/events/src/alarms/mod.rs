@@ -12,7 +12,10 @@ use telegraft_server_base::{
     process::faults::{Faults, spawn_task},
     telemetry::page::{Page, Row},
 };
-use telegraft_server_cluster::machines::{Feature, Machine, Machines, problems::Problems};
+use telegraft_server_cluster::machines::{
+    Feature, Machine, Machines,
+    problems::{Problems, Subject},
+};
 
 use self::{firing::Firing, next::NextAlarm};
 
@@ -40,25 +43,23 @@ impl Feature for Alarms {
         replica.add_task(spawn_task("alarms", faults.clone(), firing.run(next_us)));
     }
 
-    fn report(&self, machines: &Machines, problems: &mut Problems) {
-        for machine in machines.all() {
-            let (group, parked, held) = (machine.group.id, machine.reader.alarm_summary().parked, held(&machine));
-            if parked > 0 {
-                let text = format!(
-                    "{parked} of the module's alarms failed {ALARM_ATTEMPTS_MAX} times, and will not fire by themselves: \
-                     `telegraft machine alarms --parked --machine {}` says why. Fix the cause, then retry or cancel them",
-                    machine.host.machine_name(group)
-                );
-                problems.trouble(group, text);
-            }
-            if held > 0 {
-                let text = format!(
-                    "the module's alarms ({held} set) are held since the restore: `telegraft machine calls release --machine {}` \
-                     lets them fire",
-                    machine.host.machine_name(group)
-                );
-                problems.warning(group, text);
-            }
+    fn report(&self, _: &Machines, subject: Subject<'_>, problems: &mut Problems) {
+        let Subject::Machine(machine) = subject else { return };
+        let (parked, held) = (machine.reader.alarm_summary().parked, held(machine));
+        let name = || machine.host.machine_name(machine.group.id);
+        if parked > 0 {
+            problems.troubles.push(format!(
+                "{parked} of the module's alarms failed {ALARM_ATTEMPTS_MAX} times, and will not fire by themselves: \
+                 `telegraft machine alarms --parked --machine {}` says why. Fix the cause, then retry or cancel them",
+                name()
+            ));
+        }
+        if held > 0 {
+            problems.warnings.push(format!(
+                "the module's alarms ({held} set) are held since the restore: `telegraft machine calls release --machine {}` \
+                 lets them fire",
+                name()
+            ));
         }
     }
 

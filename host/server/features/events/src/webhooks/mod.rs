@@ -25,12 +25,15 @@ use std::{
     time::Duration,
 };
 
-use telegraft_directory::{State, command, lag_us};
+use telegraft_directory::{State, command, lag_us, progress_in};
 use telegraft_ports::chain;
 use telegraft_proto::internal::{ReportWebhooks, WebhookProgress, directory_command::Body};
 use telegraft_raft::{Role, Term};
 use telegraft_server_base::{process::faults::spawn_task, telemetry::page::Page};
-use telegraft_server_cluster::machines::{Feature, Machine, Machines, problems::Problems};
+use telegraft_server_cluster::machines::{
+    Feature, Machine, Machines,
+    problems::{Problems, Subject},
+};
 use telegraft_server_outside::client::Client;
 use telegraft_server_replica::routing::writes::Writes;
 use tokio::{sync::Semaphore, task::AbortHandle, time::sleep};
@@ -67,6 +70,26 @@ impl Drop for Running {
     }
 }
 
+/// Describes a machine's webhooks that send nothing more, or are being retried.
+fn report_failing(Machine { host, group, .. }: &Machine, problems: &mut Problems) {
+    let directory = host.directory.current();
+    let Some(record) = directory.machines.get(&group.id) else { return };
+    for webhook in directory.webhooks_of(record) {
+        let (name, Some(progress)) = (&webhook.name, progress_in(webhook, record)) else { continue };
+        if progress.stopped {
+            problems.troubles.push(format!(
+                "the webhook {name} has stopped, and its endpoint misses events: `telegraft webhook list` says what to do"
+            ));
+        } else if !progress.failure.is_empty() {
+            let lag = Duration::from_secs(lag_us(progress, host.clock.now_us()) / 1_000_000);
+            problems.warnings.push(format!(
+                "the webhook {name} fails, and its events have waited for {}: `telegraft webhook list` says why",
+                humantime::format_duration(lag)
+            ));
+        }
+    }
+}
+
 /// The webhooks of the cluster.
 pub struct Webhooks(Arc<Deliveries>);
 
@@ -85,27 +108,12 @@ impl Feature for Webhooks {
         });
     }
 
-    fn report(&self, machines: &Machines, problems: &mut Problems) {
+    fn report(&self, machines: &Machines, subject: Subject<'_>, problems: &mut Problems) {
         let host = &machines.shared().host;
-        let directory = host.directory.current();
-        problems.of_cluster.extend(requests::held_warnings(machines, &directory));
-        for webhook in directory.webhooks.values() {
-            let name = &webhook.name;
-            for (machine, progress) in directory.webhook_progress(webhook) {
-                if progress.stopped {
-                    let text = format!(
-                        "the webhook {name} has stopped, and its endpoint misses events: `telegraft webhook list` says what to do"
-                    );
-                    problems.trouble(machine.group, text);
-                } else if !progress.failure.is_empty() {
-                    let lag = Duration::from_secs(lag_us(progress, host.clock.now_us()) / 1_000_000);
-                    let text = format!(
-                        "the webhook {name} fails, and its events have waited for {}: `telegraft webhook list` says why",
-                        humantime::format_duration(lag)
-                    );
-                    problems.warning(machine.group, text);
-                }
-            }
+        match subject {
+            Subject::Host => {}
+            Subject::Cluster => problems.warnings.extend(requests::held_warnings(machines, &host.directory.current())),
+            Subject::Machine(machine) => report_failing(machine, problems),
         }
     }
 
