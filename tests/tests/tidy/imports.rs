@@ -80,19 +80,23 @@ impl Crate {
         Self { uses }
     }
 
-    /// The cycles that have several folders, each with the uses that tie it.
+    /// The cycles that have several folders, each with examples of the files that tie it.
     fn folder_cycles(&self) -> Vec<String> {
         let folders = self.by_folders();
         let has_folders = |cycle: &Vec<String>| cycle.iter().filter(|item| item.ends_with('/')).count() > 1;
-        folders.cycles().into_iter().filter(has_folders).map(|cycle| folders.ties(&cycle)).collect()
+        let example = |(item, used): (&String, &String)| {
+            let mut within = self.uses.iter().filter(|(file, _)| file.starts_with(item));
+            within.find_map(|(file, all)| Some(format!("{file} -> {}", all.iter().find(|one| one.starts_with(used))?)))
+        };
+        let describe = |cycle: Vec<String>| folders.ties(&cycle).filter_map(example).collect::<Vec<_>>().join(", ");
+        folders.cycles().into_iter().filter(has_folders).map(describe).collect()
     }
 
-    /// Describes the uses within a cycle.
-    fn ties(&self, cycle: &[String]) -> String {
-        let ties = cycle.iter().flat_map(|file| {
-            self.uses[file].iter().filter(|used| cycle.contains(used)).map(move |used| format!("{file} -> {used}"))
-        });
-        ties.collect::<Vec<_>>().join("\n    ")
+    /// The uses within a cycle.
+    fn ties<'a>(&'a self, cycle: &'a [String]) -> impl Iterator<Item = (&'a String, &'a String)> {
+        cycle
+            .iter()
+            .flat_map(|file| self.uses[file].iter().filter(|used| cycle.contains(used)).map(move |used| (file, used)))
     }
 
     fn reached_from<'a>(&'a self, file: &'a String) -> BTreeSet<&'a String> {
@@ -300,11 +304,15 @@ fn files_and_folders_do_not_use_each_other_in_cycles() -> Result<()> {
     let (mut files, mut folders) = (Vec::new(), Vec::new());
     for package in packages()? {
         let found = Crate::read(package.folder.strip_prefix(root())?)?;
-        files.extend(found.cycles().iter().map(|cycle| found.ties(cycle)));
+        for cycle in found.cycles() {
+            files.push(
+                found.ties(&cycle).map(|(file, used)| format!("{file} -> {used}")).collect::<Vec<_>>().join(", "),
+            );
+        }
         folders.extend(found.folder_cycles());
     }
     ensure_none("files that use each other in a cycle", &files)?;
-    ensure_none("folders that use each other in a cycle", &folders)
+    ensure_none("folders that use each other in a cycle; move what they share into one below both", &folders)
 }
 
 #[test]
@@ -337,7 +345,7 @@ fn a_cycle_is_found() {
 
     let mutual = uses(&[("x/a/1", "x/b/deep/1"), ("x/b/2", "x/a/2")]);
     assert!(mutual.cycles().is_empty());
-    assert_eq!(mutual.folder_cycles(), ["x/a/ -> x/b/\n    x/b/ -> x/a/"]);
+    assert_eq!(mutual.folder_cycles(), ["x/a/1 -> x/b/deep/1, x/b/2 -> x/a/2"]);
     assert_eq!(uses(&[("x/a/1", "x/b/1"), ("x/b/2", "x/file"), ("x/file", "x/a/2")]).folder_cycles().len(), 1);
     assert!(uses(&[("x/a/1", "x/b/1"), ("x/a/2", "x/b/2"), ("x/b/1", "x/file")]).folder_cycles().is_empty());
 }

@@ -31,12 +31,12 @@ pub fn labels(pairs: &[(&str, &str)]) -> Labels {
 }
 
 impl Page {
-    /// Adds a metric without labels. It is a counter if its name ends with `_total`, otherwise a gauge.
+    /// Adds a metric without labels, by its whole name. It is a counter if its name ends with `_total`, otherwise a gauge.
     pub fn one(&mut self, name: &str, help: &str, value: impl Number) {
         self.many(name, help, [(Labels::new(), value)]);
     }
 
-    /// Adds [one](Self::one) metric for each row.
+    /// Adds [one](Self::one) metric for each row, with `telegraft_` before its name.
     pub fn rows(&mut self, rows: impl IntoIterator<Item = Row>) {
         for (name, help, value) in rows {
             self.one(&format!("telegraft_{name}"), help, value);

@@ -18,7 +18,7 @@ pub enum Subject<'m> {
 pub struct Problems {
     /// What does not continue by itself. For a machine, `telegraft status` then fails.
     pub troubles: Vec<String>,
-    /// What waits or is retried. Nothing is lost yet.
+    /// What waits or is retried. Nothing is lost yet, so `telegraft status` prints it as a note.
     pub warnings: Vec<String>,
 }
 
