@@ -25,7 +25,7 @@ pub enum Verdict {
     Up,
     /// It has been silent for an election timeout, as a busy host sometimes is. Only elections cannot wait for more.
     Late,
-    /// It is late, and silent for longer than both [`DELAY_MAX`] and [`SUSPECT_TIMEOUTS`] election timeouts. It is avoided.
+    /// It is late, and silent for longer than both `DELAY_MAX` and `SUSPECT_TIMEOUTS` election timeouts. It is avoided.
     Suspect,
     /// It has no stream to this host: it has stopped, or has not answered the probes of its connections. Silence alone never
     /// means this, because replicas move and members change on it.

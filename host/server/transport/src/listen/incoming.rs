@@ -36,7 +36,7 @@ const PREFACE_BYTES: usize = 24;
 /// How long a connection may be silent before it is closed and its place is free again.
 #[derive(Clone, Copy, Debug)]
 pub enum Silence {
-    /// Limits the time until the first [`PREFACE_BYTES`]. After that, HTTP's own probes and time limits detect a client that is
+    /// Limits the time until the first `PREFACE_BYTES`. After that, HTTP's own probes and time limits detect a client that is
     /// gone.
     AtFirst(Duration),
     /// Limits every silence.
