@@ -4,7 +4,7 @@
 use std::sync::{Arc, LazyLock, Mutex};
 
 use libfuzzer_sys::fuzz_target;
-use telegraft_directory::{Directory, State, command};
+use telegraft_directory::{Directory, FEATURE_LEVEL, State, command};
 use telegraft_fuzz::{folder, probe::entry};
 use telegraft_guest::Page;
 use telegraft_ports::Machine;
@@ -16,7 +16,7 @@ static DIRECTORY: LazyLock<State> = LazyLock::new(|| {
     let seen = Arc::clone(&state);
     let mut directory =
         Directory::open(folder.path(), move |state| *seen.lock().unwrap() = state.clone()).expect("a new directory");
-    let host = HostRecord { id: 1, folder_id: "f".repeat(32), level: 5, ..HostRecord::default() };
+    let host = HostRecord { id: 1, folder_id: "f".repeat(32), level: FEATURE_LEVEL, ..HostRecord::default() };
     let cluster_id = "c".repeat(32);
     let found = FoundCluster { cluster_id, name: "fuzz".to_owned(), hosts: vec![host], founder: 1 };
     let create = |name: &str| Body::CreateMachine(CreateMachine { name: name.to_owned(), ..CreateMachine::default() });
