@@ -95,6 +95,7 @@ async fn attacks_have_their_documented_outcomes_and_replicas_stay_equal_even_aft
 
     let before = cluster.wait_for_agreement().await?;
     println!("index {}, state {}, {} rows kept", before.index, before.digest, honest.kept());
+    separate_compiled_modules(&cluster)?;
     replay(&mut cluster, &before, false).await.context("a replay of everything")?;
     replay(&mut cluster, &before, true).await.context("a replay that is killed halfway")?;
     honest.serve_once(cluster.clients()).await.context("after the replays")?;
@@ -107,6 +108,16 @@ fn share_compiled_modules(cluster: &Cluster) -> Result<()> {
     for id in [2, 3] {
         fs::remove_dir(cache(id)?)?;
         std::os::unix::fs::symlink(cache(1)?, cache(id)?)?;
+    }
+    Ok(())
+}
+
+/// Gives each host its own cache again. A host that starts removes the unfinished files in it, which could be another host's.
+fn separate_compiled_modules(cluster: &Cluster) -> Result<()> {
+    for id in [2, 3] {
+        let cache = cluster.host(id)?.data_dir().join(CACHE);
+        fs::remove_file(&cache)?;
+        fs::create_dir(&cache)?;
     }
     Ok(())
 }
