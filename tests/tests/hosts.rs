@@ -456,3 +456,30 @@ async fn a_second_host_on_the_folder_of_one_that_waits_is_refused() -> Result<()
     ensure!(fs::read(folder.join("identity"))? == identity);
     cluster.passed()
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn status_fails_while_a_host_announces_a_wrong_address() -> Result<()> {
+    let mut cluster = Cluster::start_with(Plan { hosts: 1, ..Plan::default() }).await?;
+    let (_, last) = (cluster.join(1)?, cluster.join(1)?);
+    cluster.wait_for_members(3).await?;
+    let status = async |cluster: &Cluster, code, words| {
+        until("the status", PATIENCE, async || {
+            let ran = at(cluster.client(1)?, &["status"]).await?;
+            ensure!(ran.code == code && ran.stdout.contains(words), "{ran:?}");
+            Ok(())
+        })
+        .await
+    };
+    status(&cluster, 0, "").await?;
+    // Nothing answers at this address, and no other process can take it.
+    let silent = std::net::TcpListener::bind("127.0.0.1:0")?;
+    let host = cluster.host_mut(last)?;
+    host.kill()?;
+    fs::write(
+        host.config(),
+        format!("peer_address = \"{}\"\n{}", silent.local_addr()?, fs::read_to_string(host.config())?),
+    )?;
+    host.start()?;
+    status(&cluster, 1, "check that the other hosts can reach its peer address").await?;
+    cluster.passed()
+}

@@ -208,7 +208,8 @@ async fn the_rollout_pauses_and_follows_its_machines(operator: &Operator) -> Res
 }
 
 async fn only_what_it_has_changed_is_rolled_back(operator: &Operator) -> Result<()> {
-    let back = operator.json("rollout rollback 1").await?;
+    let back = operator.failed("rollout rollback 1").await?;
+    ensure!(back["left"]["machines"] == json!(["t/1"]), "{back}");
     ensure!(back["state"] == "rolled-back" && outcomes(&back)["unchanged"] == ["t/1"], "{back}");
     operator.until_all_have("1", &["t/1"]).await?;
     let rest = operator.json("module rollback --machine t/*").await?;
@@ -300,5 +301,30 @@ async fn a_machine_that_does_not_answer_is_reported_and_holds_up_no_other() -> R
     cluster.start_host(3).await?;
     let done = until("the rest", PATIENCE, async || operator.json(activate).await).await?;
     ensure!(done["rollout"] == 1 && done["changed"] == 4, "{done}");
+    cluster.passed()
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_rollback_returns_the_template_or_names_what_keeps_the_module() -> Result<()> {
+    let cluster = Cluster::start_with(Plan { hosts: 1, ..Plan::default() }).await?;
+    let operator = Operator::with_machines(&cluster, 3).await?;
+    for version in ["4", "5"] {
+        fs::write(operator.folder.join(format!("{version}.wasm")), Probe { version, ..PROBE }.build()?)?;
+    }
+    let of_template = async || anyhow::Ok(operator.json("template show t/*").await?["module"]["version"].take());
+    operator.json("template set t/* --module FOLDER/1.wasm").await?;
+    let first = operator.json("module activate FOLDER/4.wasm --machine t/*").await?["rollout"].take();
+    let second =
+        operator.json("module activate FOLDER/5.wasm --machine t/* --pause-after-first").await?["rollout"].take();
+    ensure!(of_template().await? == "4", "new machines get the module during the pause");
+    operator.json(&format!("rollout resume {second}")).await?;
+    operator.json("machine create t/new").await?;
+
+    operator.failed(&format!("rollout rollback {first}")).await?;
+    let report = operator.failed(&format!("rollout rollback {second}")).await?;
+    ensure!(report["left"] == json!({ "machines": ["t/new"], "templates": [] }), "{report}");
+    operator.json(&format!("rollout rollback {first}")).await?;
+    ensure!(of_template().await? == "1");
+    operator.until_all_have("1", &["t/new"]).await?;
     cluster.passed()
 }

@@ -78,6 +78,8 @@ fn archive(index: Option<u64>, files: &[File<'_>]) -> Vec<u8> {
         files: described,
         state: None,
         possibly_old: false,
+        origin: String::new(),
+        exchanges_calls: None,
     };
     let mut archive = tar::Builder::new(Vec::new());
     let info = ("backup.json".to_owned(), serde_json::to_vec(&info).expect("JSON"), None);
@@ -98,7 +100,8 @@ fn archive(index: Option<u64>, files: &[File<'_>]) -> Vec<u8> {
 /// A cluster's backup that has a machine's twice. Its contents may name a wrong `entry` for the second.
 fn in_a_cluster(backup: &[u8], entry: Option<u64>) -> std::io::Result<Vec<u8>> {
     let (mut file, mut machines) = (Vec::new(), Vec::new());
-    let mut writer = ClusterWriter::begin(&mut file, entry.map(|_| &b"records"[..]))?;
+    let mut writer =
+        ClusterWriter::begin(&mut file, entry.map(|_| &b"records"[..]), entry.is_some_and(|entry| entry % 2 == 1))?;
     for (name, entry) in [("a", None), ("b", entry)] {
         backup.chunks(700).try_for_each(|part| writer.write_part(part))?;
         let (_, saved) = writer.end_machine(3)?;

@@ -16,8 +16,8 @@ use telegraft_fuzz::folder;
 use telegraft_ports::{Digest, Machine as _};
 use telegraft_proto::internal::{
     AccessRecord, AdmitHost, BalanceReplicas, CreateMachine, DirectoryState, DropMachine, DropWebhook, FoundCluster,
-    HostRecord, RemoveAccess, RemoveModule, RenameMachine, ReportWebhooks, SetHostState, StoreModule, WebhookProgress,
-    WebhookRecord, directory_command::Body,
+    HostRecord, RemoveAccess, RemoveModule, RenameMachine, ReportWebhooks, SetHold, SetHostState, Source, StoreModule,
+    WebhookProgress, WebhookRecord, directory_command::Body,
 };
 use telegraft_raft::{Entry, EntryKind, Snapshot, SnapshotMeta};
 
@@ -82,31 +82,49 @@ fn body(u: &mut Unstructured<'_>) -> Result<Body> {
         }),
         13 => Body::RemoveAccess(RemoveAccess { kind: u.int_in_range(0..=5)?, name: name(u)? }),
         14 => Body::CreateWebhook(webhook(u)?),
-        15 if u.arbitrary()? => {
-            let mut records =
-                telegraft_proto::internal::RestoreRecords { replace: u.arbitrary()?, ..Default::default() };
-            match body(u)? {
-                Body::PutAccess(record) => records.access.push(AccessRecord { old_key: digest(u)?, ..record }),
-                Body::CreateWebhook(webhook) => {
-                    (records.webhook, records.positions) = (Some(webhook), vec![progress(u)?])
-                }
-                _ => {}
-            }
-            Body::RestoreRecords(records)
-        }
+        15 if u.arbitrary()? => restoration(u)?,
         15 if u.arbitrary()? => template(u)?,
         15 if u.arbitrary()? => rollout(u)?,
         15 => Body::DropWebhook(DropWebhook { name: name(u)? }),
         16 => Body::ReportWebhooks(ReportWebhooks { reports: vec![progress(u)?] }),
+        _ if u.arbitrary()? => Body::SetHold(SetHold { holds_new_machines: u.arbitrary()?, holds_all: u.arbitrary()? }),
         _ => Body::BalanceReplicas(BalanceReplicas {}),
     })
+}
+
+fn restoration(u: &mut Unstructured<'_>) -> Result<Body> {
+    let mut records = telegraft_proto::internal::RestoreRecords {
+        replace: u.arbitrary()?,
+        is_foreign: u.arbitrary()?,
+        ..Default::default()
+    };
+    match body(u)? {
+        Body::PutAccess(record) => records.access.push(AccessRecord { old_key: digest(u)?, ..record }),
+        Body::CreateWebhook(webhook) => (records.webhook, records.positions) = (Some(webhook), vec![progress(u)?]),
+        _ => {}
+    }
+    Ok(Body::RestoreRecords(records))
 }
 
 fn creation(u: &mut Unstructured<'_>) -> Result<Body> {
     let (name, replicas, founder) = (name(u)?, u.int_in_range(0..=6)?, id(u)?);
     let restored = if founder == 0 { String::new() } else { u.arbitrary()? };
     let (down, by_write, own_module, alarm_hold) = u.arbitrary()?;
-    Ok(Body::CreateMachine(CreateMachine { name, replicas, founder, restored, down, by_write, own_module, alarm_hold }))
+    let source =
+        u.arbitrary::<Option<_>>()?.map(|(origin, index, holds_incoming)| Source { origin, index, holds_incoming });
+    let former_names = vec![self::name(u)?];
+    Ok(Body::CreateMachine(CreateMachine {
+        name,
+        replicas,
+        founder,
+        restored,
+        down,
+        by_write,
+        own_module,
+        alarm_hold,
+        source,
+        former_names,
+    }))
 }
 
 fn webhook(u: &mut Unstructured<'_>) -> Result<WebhookRecord> {

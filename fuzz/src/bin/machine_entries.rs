@@ -128,7 +128,11 @@ fn of_calls(u: &mut Unstructured<'_>) -> Result<Body> {
     let (stream, generation, id) = (number(u)?, number(u)?, number(u)?);
     Ok(match u.int_in_range(0..=8)? {
         0 => {
-            let ended = EndedCall { result: u.arbitrary::<Vec<u8>>()?.into(), lacks_route: u.arbitrary()? };
+            let ended = EndedCall {
+                result: u.arbitrary::<Vec<u8>>()?.into(),
+                lacks_route: u.arbitrary()?,
+                receiver: u.int_in_range(0..=2)?,
+            };
             Body::EndCalls(EndCalls { calls: vec![ended] })
         }
         1 => Body::HandleResult(HandleResult {}),
@@ -142,6 +146,7 @@ fn of_calls(u: &mut Unstructured<'_>) -> Result<Body> {
         }
         4 => Body::Release(Release {}),
         _ => Body::Delivery(Delivery {
+            sender: u.int_in_range(0..=2)?,
             stream,
             generation,
             id,

@@ -435,15 +435,15 @@ impl Write for &Draft {
     }
 }
 
-/// The content of a file, from its beginning to its end.
-#[derive(Debug)]
+/// The content of a file, from its beginning to its end. A clone is read by itself.
+#[derive(Clone, Debug)]
 pub struct Content {
     /// Size of the file.
     pub bytes: u64,
     source: Source,
 }
 
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 enum Source {
     /// A file, and the offsets that are left to read.
     File(Arc<File>, Range<u64>),

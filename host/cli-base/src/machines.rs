@@ -1,6 +1,6 @@
 //! Lists the machines of a cluster, page by page.
 
-use telegraft_proto::v1::{ListMachines, MachineInfo};
+use telegraft_proto::v1::{ListMachines, MachineInfo, MachineList};
 use tonic::metadata::MetadataValue;
 
 use crate::{connect::Connection, failure::Failure};
@@ -24,6 +24,13 @@ pub async fn selected(connection: &Connection, prefix: &str) -> Result<Vec<Machi
         Err(failure) if failure.details["reason"] == "DENIED" => all(connection, prefix).await,
         listed => listed,
     }
+}
+
+/// What the list says of the cluster itself: its feature level, and whether it holds new machines.
+pub async fn standing(connection: &Connection) -> Result<MachineList, Failure> {
+    let page =
+        connection.machines().list(connection.request(ListMachines { limit: 1, ..ListMachines::default() })).await;
+    Ok(page.map_err(|status| Failure::of_read("listing the machines", &status))?.into_inner())
 }
 
 async fn pages(connection: &Connection, prefix: &str, consistency: &'static str) -> Result<Vec<MachineInfo>, Failure> {

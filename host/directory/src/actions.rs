@@ -5,14 +5,14 @@ use bytes::Bytes;
 use prost::Message as _;
 use telegraft_proto::internal::{
     AccessKind, AccessRecord, AuditRecord, BeginAction, ChangeWebhook, DirectoryCommand, HostRecord, HostState, Limits,
-    RolloutRecord, directory_command::Body,
+    RolloutRecord, SetHold, directory_command::Body,
 };
 
 use crate::{
     access::kind_name,
     audit::{DONE, actor_name},
     restoration, resumption, rollouts, rotation, rules,
-    state::State,
+    state::{RESTORES_LEVEL, State},
     templates,
 };
 
@@ -28,7 +28,14 @@ pub(crate) fn record(before: &State, state: &mut State, command: DirectoryComman
         Some(Body::EndAction(end)) => state.audit.end(end.number, &end.outcome),
         Some(body) => {
             if let Some((action, target, detail)) = describe(before, state, body, reply) {
-                state.audit.append(AuditRecord { action, target, detail, outcome: DONE.to_owned(), ..blank });
+                let record = AuditRecord { action, target, detail, outcome: DONE.to_owned(), ..blank };
+                if state.level >= RESTORES_LEVEL {
+                    let count =
+                        |state: &State| state.access.records.len() + state.rules.records.len() + state.webhooks.len();
+                    let has_overwritten = count(state) == count(before);
+                    state.note_endings(&record, |_| has_overwritten);
+                }
+                state.audit.append(record);
             }
         }
         None => {}
@@ -65,9 +72,8 @@ fn describe(before: &State, after: &State, body: Body, reply: &Bytes) -> Option<
         Body::SetHostState(_) if before.hosts == after.hosts => return None,
         Body::SetHostState(set) => (host_action(set.state()), set.host_id.to_string(), String::new()),
         // The reply is empty if no replica moves.
-        Body::BalanceReplicas(_) => {
-            (!reply.is_empty()).then(|| ("cluster.balance", after.name.clone(), String::new()))?
-        }
+        Body::BalanceReplicas(_) if reply.is_empty() => return None,
+        Body::BalanceReplicas(_) => ("cluster.balance", after.name.clone(), String::new()),
         Body::SetDefaultLimits(set) => ("cluster.limits", after.name.clone(), limits_detail(&set)),
         Body::CreateMachine(create) if create.by_write => {
             before.machine(&create.name).is_none().then(|| ("machine.create", create.name, "by a write".to_owned()))?
@@ -105,6 +111,7 @@ fn describe(before: &State, after: &State, body: Body, reply: &Bytes) -> Option<
             ("webhook.create", webhook.name, format!("from {machine} to {}", webhook.shown_url))
         }
         Body::RestoreRecords(records) => ("records.restore", records.source, restoration::detail(reply)?),
+        Body::SetHold(set) => (hold_action(before, set)?, after.name.clone(), String::new()),
         Body::ChangeWebhook(change) => ("webhook.update", change.name.clone(), webhook_detail(&change)),
         Body::DropWebhook(dropped) => ("webhook.remove", dropped.name, String::new()),
         Body::StartRollout(_) => {
@@ -123,6 +130,11 @@ fn describe(before: &State, after: &State, body: Body, reply: &Bytes) -> Option<
         | Body::EndAction(_) => return None,
     };
     Some((action.to_owned(), target, detail))
+}
+
+fn hold_action(before: &State, set: SetHold) -> Option<&'static str> {
+    let has_effect = before.holds_new_machines != set.holds_new_machines || set.holds_all;
+    has_effect.then_some(if set.holds_new_machines { "cluster.hold" } else { "cluster.release" })
 }
 
 fn host_action(to: HostState) -> &'static str {

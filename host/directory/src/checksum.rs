@@ -6,7 +6,7 @@
 //!
 //! A new file has the checksum NULL, and the next start computes it. The trigger's definition counts in the sum of every file.
 //!
-//! The rows of the tables that feature level 10 adds have a sum of their own in `rules_checksum`, which has no row before
+//! The rows of the tables that later feature levels add have a sum of their own in `rules_checksum`, which has no row before
 //! the first of them.
 
 use rusqlite::{Connection, OptionalExtension as _, Params, ToSql, types::ValueRef};
@@ -23,7 +23,7 @@ const SCHEMA: &str = "
 const TABLES: [&str; 9] = ["head", "writer", "hosts", "machines", "modules", "retired", "access", "audit", "webhooks"];
 
 /// The tables that count in `rules_checksum`.
-const LATER_TABLES: &[&str] = &["rules", "templates", "rollouts"];
+const LATER_TABLES: &[&str] = &["rules", "templates", "rollouts", "endings"];
 
 /// The checksum of a file's content.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

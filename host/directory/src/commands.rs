@@ -12,19 +12,19 @@ use telegraft_raft::NodeId;
 
 use crate::{
     certificates::name_to_record,
-    cluster_modules, copies,
+    cluster_modules, copies, former_names, holds,
     placement::{balance, place_all, place_new, place_one, voters_of},
     restoration, resumption,
     roles::Permission,
     rollouts, sealing,
-    state::{DIRECTORY_GROUP, MAIN_GROUP, MAIN_NAME, State, StoredModule},
+    state::{DIRECTORY_GROUP, MAIN_GROUP, MAIN_NAME, RESTORES_LEVEL, State, StoredModule},
     templates, webhooks,
 };
 
 /// The level of the directory's commands and of log entries that this version understands. A cluster uses only what all
 /// of its hosts understand, so that hosts of two versions keep equal replicas. Raise it with each new command or field
 /// that older versions do not know.
-pub const FEATURE_LEVEL: u32 = 10;
+pub const FEATURE_LEVEL: u32 = 11;
 /// The feature level from which on a checkpoint names the voters, so that the reports of learners do not count.
 pub const VOTERS_LEVEL: u32 = 10;
 /// The feature level from which on a replaced host leaves a vacancy.
@@ -98,6 +98,7 @@ pub(crate) fn apply(state: &mut State, command: DirectoryCommand) -> Option<Outc
         Body::ChangeTemplate(change) => templates::change(state, change),
         Body::DropTemplate(dropped) => templates::remove(state, &dropped.machines),
         Body::RestoreRecords(records) => Ok(restoration::restore(state, records)),
+        Body::SetHold(set) => Ok(holds::set(state, set)),
         Body::CreateWebhook(webhook) => webhooks::create(state, webhook),
         Body::ChangeWebhook(change) => webhooks::change(state, change),
         Body::DropWebhook(dropped) => webhooks::remove(state, &dropped.name),
@@ -195,7 +196,7 @@ fn admit(state: &mut State, host: HostRecord) -> Outcome {
         filled.into_iter().for_each(|id| end_vacancy(state, id));
         place_all(state);
     }
-    state.level = state.level.max(state.lowest_level());
+    state.raise_level(state.lowest_level());
     Ok(reply.into())
 }
 
@@ -283,7 +284,18 @@ fn end_vacancy(state: &mut State, id: NodeId) {
 }
 
 fn create_machine(state: &mut State, create: CreateMachine) -> Outcome {
-    let CreateMachine { name, mut replicas, founder, restored, down, by_write, own_module, alarm_hold } = create;
+    let CreateMachine {
+        name,
+        mut replicas,
+        founder,
+        restored,
+        down,
+        by_write,
+        own_module,
+        alarm_hold,
+        source,
+        former_names,
+    } = create;
     check_name(&name)?;
     if by_write {
         if let Some(machine) = state.machine(&name) {
@@ -320,8 +332,11 @@ fn create_machine(state: &mut State, create: CreateMachine) -> Outcome {
     let voters = if founder == 0 { Vec::new() } else { vec![founder] };
     let takes_module = founder == 0 && !own_module && state.template_module(&name).is_some();
     let limits_after = if founder == 0 || state.templates.is_empty() { 0 } else { state.index };
-    let machine = MachineRecord { group, name, replicas, restored, voters, ..MachineRecord::default() };
-    state.put_machine(MachineRecord { takes_module, limits_after, alarm_hold, ..machine });
+    let needs_release = state.level >= RESTORES_LEVEL && (founder != 0 || state.holds_new_machines);
+    let former_names = former_names::newest(former_names, &name);
+    let machine =
+        MachineRecord { group, name, replicas, restored, voters, source, former_names, ..MachineRecord::default() };
+    state.put_machine(MachineRecord { takes_module, limits_after, alarm_hold, needs_release, ..machine });
     place_new(state, group, &down);
     let Some(placed) = state.machines.get(&group) else { return Ok(Bytes::new()) };
     let first_voters = if founder == 0 { placed.voters.clone() } else { vec![founder] };
@@ -372,10 +387,13 @@ fn rename_machine(state: &mut State, rename: RenameMachine) -> Outcome {
     let (group, needed) = check_rename(state, &rename)?;
     let RenameMachine { to, sealed, .. } = rename;
     sealing::finish(state, sealed.as_ref(), &needed)?;
+    let mut machine = state.machines.get(&group).map(|machine| MachineRecord::clone(machine)).unwrap_or_default();
+    if state.level >= RESTORES_LEVEL {
+        former_names::note_rename(state, &mut machine, &to);
+    }
     if let Some(old) = state.machine(&to).map(|machine| machine.group) {
         state.drop_machine(old);
     }
-    let machine = state.machines.get(&group).map(|machine| MachineRecord::clone(machine)).unwrap_or_default();
     state.follow_rename(&machine, &to);
     let replicas = if to == MAIN_NAME { DIRECTORY_REPLICAS } else { machine.replicas };
     let limits_after = if state.templates.is_empty() { machine.limits_after } else { state.index };

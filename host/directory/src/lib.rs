@@ -23,6 +23,9 @@
 //! | `resumption` | the orders by which a halted machine continues |
 //! | `sealing` | the intent to take a name away from a machine, and the epochs of names |
 //! | `copies` | the voters that a restored machine has so far |
+//! | `holds` | which machines belong to a copy, and need a release |
+//! | `former_names` | what a record keeps of its renames |
+//! | `endings` | the records that were removed or rotated, and stay so |
 //! | `records`, `tenures`, `restoration` | what backups have of the directory; which machine had which name; how records come back |
 //! | `audit`, `actions` | the audit log, and what it records of each command |
 //! | `modules` | the files with the modules' bytes |
@@ -44,6 +47,9 @@ mod checksum;
 mod cluster_modules;
 mod commands;
 mod copies;
+mod endings;
+mod former_names;
+mod holds;
 mod hosts;
 mod machine;
 mod members;
@@ -70,6 +76,7 @@ pub use audit::{AUDIT_RECORDS_MAX, AuditLog, DONE};
 pub use cluster_modules::{check_prefix, prefix_covers};
 pub use commands::{CALLS_LEVEL, FEATURE_LEVEL, MACHINES_MAX, REPLICAS_DEFAULT, VACANCY_LEVEL, VOTERS_LEVEL, bad_name};
 pub use copies::after_report;
+pub use former_names::FORMER_NAMES_MAX;
 pub use hosts::{Duty, GroupMembers, NotMember, RefusedChange, Stored};
 pub use machine::{Directory, command, command_by};
 pub use members::{Leader, Members, Step, first_leader};
@@ -81,6 +88,8 @@ pub use rollouts::{ROLLOUTS_LEVEL, does_the_same, prefixes_overlap, standing_nam
 pub use rotation::{ROTATION_LEVEL, token_life_us};
 pub use rules::{RULES_LEVEL, Rules};
 pub use sealing::SEALING_LEVEL;
-pub use state::{DIRECTORY_GROUP, MAIN_GROUP, MAIN_NAME, State, StoredModule, has_replica, is_everywhere};
+pub use state::{
+    DIRECTORY_GROUP, MAIN_GROUP, MAIN_NAME, RESTORES_LEVEL, State, StoredModule, has_replica, is_everywhere,
+};
 pub use templates::TEMPLATES_LEVEL;
 pub use webhooks::{WEBHOOK_OPTIONS_LEVEL, lag_us, old_secret, progress_in, request_bytes};

@@ -32,7 +32,7 @@ const FILE: &str = "directory.db";
 /// The folder of a damaged file, in the directory's folder.
 const DAMAGED_FOLDER: &str = "damaged";
 /// Number of prepared statements that are kept: all that a commit may need.
-const STATEMENTS_MAX: usize = 48;
+const STATEMENTS_MAX: usize = 52;
 
 const SCHEMA: &str = "
     CREATE TABLE IF NOT EXISTS head (
@@ -51,6 +51,7 @@ const SCHEMA: &str = "
     CREATE TABLE IF NOT EXISTS webhooks (id INTEGER PRIMARY KEY, record BLOB NOT NULL) STRICT;
     CREATE TABLE IF NOT EXISTS rules (id TEXT PRIMARY KEY, record BLOB NOT NULL) STRICT, WITHOUT ROWID;
     CREATE TABLE IF NOT EXISTS templates (id TEXT PRIMARY KEY, record BLOB NOT NULL) STRICT, WITHOUT ROWID;
+    CREATE TABLE IF NOT EXISTS endings (id TEXT PRIMARY KEY, record BLOB NOT NULL) STRICT, WITHOUT ROWID;
     CREATE TABLE IF NOT EXISTS rules_checksum (id INTEGER PRIMARY KEY CHECK (id = 0), sum BLOB NOT NULL) STRICT;
 ";
 
@@ -193,6 +194,7 @@ impl Directory {
             save_records(&mut rows, "webhooks", [&old.webhooks, &next.webhooks], by_number)?;
             save_records(&mut rows, "rules", [&old.rules.records, &next.rules.records], String::clone)?;
             save_records(&mut rows, "templates", [&old.templates, &next.templates], String::clone)?;
+            save_records(&mut rows, "endings", [&old.endings, &next.endings], String::clone)?;
             save_modules(&mut rows, old, &next)?;
             let head = DirectoryState {
                 cluster_id: next.cluster_id.clone(),
@@ -202,6 +204,7 @@ impl Directory {
                 uploads: next.uploads.iter().cloned().collect(),
                 default_limits: next.default_limits,
                 settings_version: next.rules.settings_version,
+                holds_new_machines: next.holds_new_machines,
                 ..DirectoryState::default()
             };
             let meta = restored_from.as_ref().map(encode_meta);
@@ -500,6 +503,7 @@ fn load(file: &Connection) -> rusqlite::Result<(Index, State, Option<SnapshotMet
     state.rules = records(file, "rules")?;
     state.templates = records(file, "templates")?;
     state.webhooks = records(file, "webhooks")?;
+    state.endings = records(file, "endings")?;
     let state = State { index: applied.cast_unsigned(), modules: modules(file)?, ..state.into() };
     Ok((state.index, state, restored_from.and_then(|bytes| decode_meta(&bytes))))
 }

@@ -13,11 +13,11 @@ use bytes::Bytes;
 use prost::Message as _;
 use telegraft_ports::Digest;
 use telegraft_proto::internal::{
-    AccessKind, AccessRecord, ClusterRecords, Rule, RuleKind, SavedPosition, SavedWebhook, TemplateRecord,
-    WebhookProgress, WebhookRecord,
+    AccessRecord, ClusterRecords, Ending, Rule, RuleKind, SavedPosition, SavedWebhook, TemplateRecord, WebhookProgress,
+    WebhookRecord,
 };
 
-use crate::{access, rules, state::State, webhooks::progress_in};
+use crate::{access, endings, rules, state::State, webhooks::progress_in};
 
 /// The feature level from which on backups have records, and they can be restored.
 pub const RECORDS_LEVEL: u32 = 10;
@@ -95,6 +95,7 @@ pub fn of_state(state: &State, origin: impl Fn(u64) -> String) -> ClusterRecords
         default_limits: state.default_limits,
         webhooks: state.webhooks.values().map(|webhook| saved(webhook)).collect(),
         templates: state.templates.values().map(|template| TemplateRecord::clone(template)).collect(),
+        endings: state.endings.values().map(|ending| Ending::clone(ending)).collect(),
         ..ClusterRecords::default()
     }
 }
@@ -109,7 +110,7 @@ pub fn modules(records: &ClusterRecords) -> BTreeSet<Digest> {
 /// The number of records of each kind that has any.
 #[must_use]
 pub fn counts(records: &ClusterRecords) -> BTreeMap<String, u64> {
-    let kinds = records.access.iter().map(|record| access_kind(record.kind()));
+    let kinds = records.access.iter().map(|record| shown_kind(access::kind_name(record.kind())));
     let kinds = kinds
         .chain(records.rules.iter().map(|rule| rules::kind_name(rule.kind())))
         .chain(
@@ -127,11 +128,15 @@ pub fn counts(records: &ClusterRecords) -> BTreeMap<String, u64> {
     counts
 }
 
-pub(crate) fn access_kind(kind: AccessKind) -> &'static str {
-    match kind {
-        AccessKind::Certificate | AccessKind::Machine => "grant",
-        other => access::kind_name(other),
-    }
+/// The word for a kind of record in counts and results.
+pub(crate) fn shown_kind(kind: &str) -> &str {
+    if matches!(kind, "certificate" | "machine-grant") { "grant" } else { kind }
+}
+
+/// Whether an ending is that of a template or a webhook, which are restored after the machines.
+#[must_use]
+pub fn needs_machines(ending: &Ending) -> bool {
+    ending.record.split_once(' ').is_some_and(|(kind, _)| kind == TEMPLATE || kind == WEBHOOK)
 }
 
 /// What a restore to an earlier time takes from that time, in a form that can be compared: without the positions of webhooks,
@@ -173,12 +178,17 @@ pub fn as_of(mut newest: ClusterRecords, earlier: ClusterRecords) -> ClusterReco
         now.positions.extend(then.positions.into_iter().filter(|position| !known.contains(&position.group)));
         now
     };
-    let webhooks = earlier.webhooks.into_iter().map(present).collect();
+    let removed: BTreeSet<&str> = newest.endings.iter().filter(|one| one.is_removed).map(|one| &*one.record).collect();
+    let is_removed = |record: &WebhookRecord| removed.contains(&*endings::key(WEBHOOK, &record.name));
+    let webhooks = earlier.webhooks.into_iter().filter(|then| !then.record.as_ref().is_some_and(is_removed));
+    let webhooks = webhooks.map(present).collect();
     ClusterRecords { default_limits: earlier.default_limits, webhooks, templates: earlier.templates, ..newest }
 }
 
 #[cfg(test)]
 mod tests {
+    use telegraft_proto::internal::AccessKind;
+
     use super::*;
 
     fn records(token: &str, value: &str) -> ClusterRecords {

@@ -1,5 +1,6 @@
 //! Restores records from a backup. Each passes the checks of the command that creates such a record, and has a result of its
-//! own. Owns that none is overwritten unless the command asks for that.
+//! own. Owns that none is overwritten unless the command asks for that, and that none comes back which has
+//! [ended](crate::endings).
 
 use std::collections::BTreeMap;
 
@@ -14,7 +15,8 @@ use telegraft_proto::{
 };
 
 use crate::{
-    records::{LIMIT, TEMPLATE, WEBHOOK, access_kind},
+    access, endings,
+    records::{LIMIT, TEMPLATE, WEBHOOK, shown_kind},
     rules,
     state::State,
     templates, webhooks,
@@ -35,9 +37,11 @@ impl Restoration<'_> {
         is_same: Option<bool>,
         put: impl FnOnce(&mut State) -> Result<T, Rejection>,
     ) {
-        let (result, reason) = match is_same {
-            Some(true) => (Became::Same, String::new()),
-            Some(false) if !self.replace => (Became::Kept, String::new()),
+        let ended = self.state.why_ended(&endings::key(kind, &name), is_same.is_some());
+        let (result, reason) = match (is_same, ended) {
+            (Some(true), _) => (Became::Same, String::new()),
+            (_, Some(why)) => (Became::Kept, why.to_owned()),
+            (Some(false), _) if !self.replace => (Became::Kept, String::new()),
             _ => {
                 let mut next = self.state.clone();
                 match put(&mut next) {
@@ -49,7 +53,7 @@ impl Restoration<'_> {
                 }
             }
         };
-        self.results.push(RestoredRecord { kind: kind.to_owned(), name, result: result.into(), reason });
+        self.results.push(RestoredRecord { kind: shown_kind(kind).to_owned(), name, result: result.into(), reason });
     }
 
     fn rule(&mut self, rule: Rule) {
@@ -102,14 +106,33 @@ impl Restoration<'_> {
     }
 }
 
+/// Whether a record was restored with which a new machine would reach the servers of its cluster, which may still run.
+fn lets_send(record: &RestoredRecord) -> bool {
+    matches!(record.result(), Became::Added | Became::Replaced)
+        && matches!(&*record.kind, "destination" | "secret" | WEBHOOK)
+}
+
 /// Applies the command. The reply is a [`RestoredRecords`].
 pub(crate) fn restore(state: &mut State, command: RestoreRecords) -> Bytes {
-    let RestoreRecords { replace, access, rules, default_limits, webhook, positions, template, .. } = command;
+    let RestoreRecords {
+        replace,
+        access,
+        rules,
+        default_limits,
+        webhook,
+        positions,
+        template,
+        endings,
+        is_foreign,
+        ..
+    } = command;
+
     let mut restoration = Restoration { state, replace, results: Vec::new() };
     for record in access {
         let is_same = restoration.state.access.get(record.kind(), &record.name).map(|known| *known == record);
-        restoration
-            .one((access_kind(record.kind()), record.name.clone()), is_same, |state| state.access.restore(record));
+        restoration.one((access::kind_name(record.kind()), record.name.clone()), is_same, |state| {
+            state.access.restore(record)
+        });
     }
     rules.into_iter().for_each(|rule| restoration.rule(rule));
     default_limits.into_iter().for_each(|limits| restoration.limits(limits));
@@ -117,7 +140,10 @@ pub(crate) fn restore(state: &mut State, command: RestoreRecords) -> Bytes {
         restoration.webhook(webhook, positions);
     }
     template.into_iter().for_each(|template| restoration.template(template));
-    RestoredRecords { records: restoration.results, ..RestoredRecords::default() }.encode_to_vec().into()
+    let records = restoration.results;
+    state.inherit_endings(endings);
+    state.holds_new_machines |= is_foreign && records.iter().any(lets_send);
+    RestoredRecords { records, ..RestoredRecords::default() }.encode_to_vec().into()
 }
 
 /// What a command with this reply has changed, for the audit log: the names of a few records, or the numbers of many. `None`

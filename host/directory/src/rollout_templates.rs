@@ -3,7 +3,10 @@
 
 use telegraft_proto::internal::{ClusterModule, ReplacedModule, RolloutRecord, TemplateRecord};
 
-use crate::{cluster_modules::prefix_covers, state::State};
+use crate::{
+    cluster_modules::prefix_covers,
+    state::{RESTORES_LEVEL, State},
+};
 
 /// The templates that follow a rollout: that of its prefix, and those of longer ones that have a module of their own.
 pub(crate) fn following<'s>(state: &'s State, rollout: &'s RolloutRecord) -> impl Iterator<Item = &'s TemplateRecord> {
@@ -29,11 +32,27 @@ pub(crate) fn take_back(state: &mut State, rollout: &mut RolloutRecord) {
     let (own, of_all) = (digest(&rollout.module), rollout.back.is_some_and(|back| back.of_all));
     let others = state.rollouts.values().rev().filter(|other| of_all && digest(&other.module) == own);
     let mut replaced = std::mem::take(&mut rollout.templates);
+    let mut left = replaced.clone();
     replaced.extend(others.flat_map(|other| other.templates.iter().cloned()));
     for ReplacedModule { machines, module } in replaced {
         let has_own = state.templates.get(&machines).is_some_and(|template| digest(&template.module) == own);
         if has_own && prefix_covers(&rollout.machines, &machines) {
             state.set_template_module(&machines, module);
+            left.retain(|one| one.machines != machines);
         }
+    }
+    // The rollback of a later rollout may give these the module again.
+    if state.level >= RESTORES_LEVEL {
+        rollout.templates = left;
+    }
+}
+
+impl State {
+    /// The templates of a rollout's prefix that give its module to new machines.
+    pub fn templates_with<'s>(&'s self, rollout: &'s RolloutRecord) -> impl Iterator<Item = &'s str> {
+        let digest = |module: &'s Option<ClusterModule>| module.as_ref().map(|module| &module.digest);
+        following(self, rollout)
+            .filter(move |one| digest(&one.module) == digest(&rollout.module))
+            .map(|one| &*one.machines)
     }
 }

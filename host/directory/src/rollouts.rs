@@ -3,7 +3,7 @@
 //! Each command that sets a rollout running begins a new *turn*, which is the command's index. So turns rise across all
 //! rollouts, and machines and the directory ignore what a driver does for an earlier one.
 
-use std::sync::Arc;
+use std::{collections::BTreeSet, sync::Arc};
 
 use bytes::Bytes;
 use prost::Message as _;
@@ -15,9 +15,9 @@ use telegraft_proto::internal::{
 
 use crate::{
     cluster_modules::{check_prefix, prefix_covers},
-    rollout_outcomes::{REASON_BYTES_MAX, Tally},
+    rollout_outcomes::{REASON_BYTES_MAX, Reached, Tally},
     rollout_templates,
-    state::State,
+    state::{RESTORES_LEVEL, State},
 };
 
 /// The feature level from which on there are rollouts, and uploads for prefixes.
@@ -72,7 +72,14 @@ pub(crate) fn start(state: &mut State, asked: RolloutRecord) -> Outcome {
         return Ok(put(state, same));
     }
     let number = state.rollouts.get_max().map_or(0, |(number, _)| *number).saturating_add(1);
-    let mut rollout = RolloutRecord { number, outcomes: None, renamed: Vec::new(), templates: Vec::new(), ..asked };
+    let mut rollout = RolloutRecord {
+        number,
+        outcomes: None,
+        renamed: Vec::new(),
+        templates: Vec::new(),
+        spared: Vec::new(),
+        ..asked
+    };
     if state.reached(&rollout).next().is_none() && rollout_templates::following(state, &rollout).next().is_none() {
         return refuse(
             Code::NotFound,
@@ -153,7 +160,7 @@ pub fn unknown_rollout(number: u64) -> String {
 fn roll_back(state: &mut State, rollout: &mut RolloutRecord, back: WayBack, time_us: u64) -> Result<(), Rejection> {
     let is_needless = match rollout.state() {
         Standing::Running => rollout.back == Some(back),
-        Standing::RolledBack => !back.of_all,
+        Standing::RolledBack => !back.of_all && !can_return_templates(state, rollout),
         _ => false,
     };
     if is_needless {
@@ -164,10 +171,23 @@ fn roll_back(state: &mut State, rollout: &mut RolloutRecord, back: WayBack, time
         replace(state, replaced, rollout.number, time_us);
     }
     let of_all = back.of_all || rollout.back.is_some_and(|before| before.of_all);
+    if state.level >= RESTORES_LEVEL
+        && let Some(before) = rollout.back
+    {
+        let stays = |group: &u64| !before.discards || rollout.spared.binary_search(group).is_ok();
+        let others = state.reached(rollout).filter(|(_, reached)| !matches!(reached, Reached::Refused(_)));
+        let spared: BTreeSet<u64> = others.map(|(machine, _)| machine.group).filter(stays).collect();
+        rollout.spared = spared.into_iter().collect();
+    }
     // Each machine says again what has become of it.
     (rollout.back, rollout.outcomes) = (Some(WayBack { of_all, ..back }), None);
     resume(state, rollout, time_us);
     Ok(())
+}
+
+/// Whether a template has got the module of a rollout again that was rolled back, and could return to its earlier one.
+fn can_return_templates(state: &State, rollout: &RolloutRecord) -> bool {
+    state.templates_with(rollout).any(|machines| rollout.templates.iter().any(|one| one.machines == machines))
 }
 
 /// Begins a turn, in which the machines that have failed are tried again.
@@ -178,6 +198,8 @@ fn resume(state: &mut State, rollout: &mut RolloutRecord, time_us: u64) {
         rollout.set_stage(Stage::Rest);
     } else if !failed.is_empty() || rollout.stage() != Stage::Rest {
         rollout.set_stage(Stage::Compiling);
+    } else if state.level >= RESTORES_LEVEL && rollout.state() == Standing::Paused && rollout.templates.is_empty() {
+        rollout_templates::hand_over(state, rollout);
     }
     rollout.turn = state.index;
     enter(rollout, Standing::Running, String::new(), time_us);
@@ -210,7 +232,9 @@ pub(crate) fn report(state: &mut State, report: &ReportRollout) -> Bytes {
             rollout.pause_after_first &= standing != Standing::Paused;
             enter(&mut rollout, standing, why, report.time_us);
         }
-        if was_on_trial && (rollout.stage() == Stage::Rest || rollout.state() == Standing::Done) {
+        // While the operator judges the first machines, new ones get the old module.
+        let is_judged = state.level >= RESTORES_LEVEL && rollout.state() == Standing::Paused;
+        if was_on_trial && !is_judged && (rollout.stage() == Stage::Rest || rollout.state() == Standing::Done) {
             rollout_templates::hand_over(state, &mut rollout);
         }
     }

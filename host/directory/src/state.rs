@@ -19,6 +19,10 @@ pub const MAIN_GROUP: u64 = 1;
 /// The name of the machine that every cluster has. In calls, an empty name stands for it.
 pub const MAIN_NAME: &str = "main";
 
+/// The feature level from which on copies are held as a whole, records have endings, and machines know their former names and with
+/// whom they exchange calls.
+pub const RESTORES_LEVEL: u32 = 11;
+
 /// The records of the directory. Clones share their memory, and what differs between two of them is found in the time
 /// that the differences take, however many machines there are.
 #[derive(Clone, Debug, Default, PartialEq)]
@@ -55,6 +59,10 @@ pub struct State {
     pub webhooks: OrdMap<u64, Arc<WebhookRecord>>,
     /// The limits of new machines, as far as they have been set: the other fields are 0.
     pub default_limits: Option<internal::Limits>,
+    /// Whether the cluster is a copy in which new machines need a release.
+    pub holds_new_machines: bool,
+    /// The records that were removed or replaced, by their keys.
+    pub(crate) endings: OrdMap<String, Arc<internal::Ending>>,
     /// Groups by the name of their machine.
     pub(crate) names: OrdMap<String, u64>,
     /// Number of votes that each host should have.
@@ -166,6 +174,14 @@ impl State {
             .collect()
     }
 
+    /// Raises the feature level, unless it is that high.
+    pub(crate) fn raise_level(&mut self, level: u32) {
+        if self.level < RESTORES_LEVEL && level >= RESTORES_LEVEL {
+            self.recall_endings();
+        }
+        self.level = self.level.max(level);
+    }
+
     pub(crate) fn put_host(&mut self, host: HostRecord) {
         self.hosts.insert(host.id, Arc::new(host));
     }
@@ -215,8 +231,12 @@ impl From<DirectoryState> for State {
             rules,
             settings_version,
             templates,
+            holds_new_machines,
+            endings,
         } = from;
-        let mut state = Self { cluster_id, name, level, last_group, default_limits, ..Self::default() };
+        let mut state =
+            Self { cluster_id, name, level, last_group, default_limits, holds_new_machines, ..Self::default() };
+        state.endings = endings.into_iter().map(|ending| (ending.record.clone(), Arc::new(ending))).collect();
         hosts.into_iter().for_each(|host| state.put_host(host));
         machines.into_iter().for_each(|machine| state.put_machine(machine));
         state.modules = modules.iter().filter_map(stored_module).collect();
@@ -247,6 +267,8 @@ impl From<&State> for DirectoryState {
             access: state.access.records.values().map(|record| AccessRecord::clone(record)).collect(),
             rules: state.rules.records.values().map(|rule| Rule::clone(rule)).collect(),
             settings_version: state.rules.settings_version,
+            holds_new_machines: state.holds_new_machines,
+            endings: state.endings.values().map(|ending| internal::Ending::clone(ending)).collect(),
             templates: state.templates.values().map(|template| TemplateRecord::clone(template)).collect(),
             audit: state.audit.after(0).cloned().collect(),
             webhooks: state.webhooks.values().map(|webhook| WebhookRecord::clone(webhook)).collect(),

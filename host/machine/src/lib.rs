@@ -134,6 +134,7 @@ pub use self::{
         subscription::{BadPosition, Position, Subscription},
     },
     sending::{
+        pauses::Pauses,
         requests::Attempt,
         results::FailureCode,
         sender::{Sender, Task},
@@ -145,7 +146,7 @@ pub use self::{
     },
     snapshots::{
         backup::{
-            BackupFile, BackupInfo, BackupLine, BackupState, BadBackup, back_up, back_up_marked, found,
+            BackupFile, BackupInfo, BackupLine, BackupState, BadBackup, Label, back_up, back_up_marked, found,
             inspect as inspect_backup, read_backup,
         },
         cluster_backup::{
@@ -157,7 +158,14 @@ pub use self::{
     state::{
         active::ActiveModule,
         attempts::ALARM_ATTEMPTS_MAX,
-        calls::{CALLS_MAX, CallTotals, list::CallFilter, pending::IDEMPOTENCY_KEY, routes::Route},
+        calls::{
+            CALLS_MAX, CallTotals,
+            ledger::{Exchanges, Ledger},
+            list::CallFilter,
+            peers::{origin_beside, origin_id},
+            pending::IDEMPOTENCY_KEY,
+            routes::Route,
+        },
         detail::{Detail as HistoryDetail, Part as HistoryPart},
         history::{Happened, HistoryRecord, KEPT as HISTORY_KEPT},
         live::{

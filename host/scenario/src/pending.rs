@@ -74,7 +74,7 @@ impl Pending {
             }
         };
         let result = CallResult { id: self.id, outcome: Some(outcome), ..CallResult::default() }.encode_to_vec().into();
-        let end = EndCalls { calls: vec![EndedCall { result, lacks_route: false }] };
+        let end = EndCalls { calls: vec![EndedCall { result, ..EndedCall::default() }] };
         Ok(Ask::Write(format!("answers call {}", self.id), Body::EndCalls(end), None))
     }
 

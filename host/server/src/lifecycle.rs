@@ -271,7 +271,8 @@ impl Host {
         spawn_task("missing modules", faults.clone(), fetches.clone().fetch_missing_modules());
         spawn_task("engines", faults.clone(), engines::follow_versions(machines.clone(), fetches.clone()));
         let own = record(settings, &host.address, host.folder_id);
-        let creation = (host.id() == host.member.founder).then(|| create_cluster(&host, own.clone()));
+        let creation = (host.id() == host.member.founder && identity.recovery.is_none())
+            .then(|| create_cluster(&host, own.clone()));
         let (started, known) = (machines.clone(), hosts.clone().keep_known(own, creation));
         spawn_task("known", faults.clone(), async move {
             // The founder would take a withheld directory for one that it has yet to create.

@@ -1,18 +1,9 @@
 //! Disasters: a cluster is lost and comes back from its scheduled backups, or a single host is left.
 
-use std::{
-    fs,
-    path::PathBuf,
-    process::Stdio,
-    sync::{Arc, Mutex, PoisonError},
-    time::Duration,
-};
+use std::fs;
 
 use anyhow::{Context, Result, ensure};
 use bytes::Bytes;
-use http_body_util::{BodyExt as _, Full};
-use hyper::{Request, Response, body::Incoming, server::conn::http1, service::service_fn};
-use hyper_util::rt::TokioIo;
 use serde_json::{Value, json};
 use telegraft_proto::{
     MACHINE_METADATA,
@@ -20,19 +11,15 @@ use telegraft_proto::{
 };
 use telegraft_tests::{
     cluster::{Cluster, Plan},
-    command::{Ran, at, until_end_within},
-    host,
+    command::at,
     polling::{PATIENCE, until},
     repository::in_repository,
 };
-use tempfile::TempDir;
-use tokio::{net::TcpListener, process::Command};
+
+use super::site::{LONG, Site, WEBHOOK_SECRET, emit};
 
 /// Number of machines that clients' first writes create.
 const VENUES: usize = 100;
-/// Time limit of a step that concerns all machines.
-const LONG: Duration = Duration::from_secs(300);
-const WEBHOOK_SECRET: &str = "the-secret-of-the-webhook";
 /// Gives a cluster records of each kind, and some machines. `URL` is that of the endpoint.
 const SETUP: &str = "telegraft module activate beacon.wasm
     telegraft machine create gone --from main; telegraft machine create old --from main --replicas 1
@@ -48,155 +35,6 @@ const SETUP: &str = "telegraft module activate beacon.wasm
     telegraft webhook create own \"$URL/?key=in-the-url\" --secret-file webhook.key
     telegraft webhook create all $URL --machine 'ma*' --secret-file webhook.key
     telegraft signer add release signer.pem";
-
-/// What outlasts a cluster: its backups, the files that its settings name, and an endpoint of webhooks.
-struct Site {
-    folder: TempDir,
-    url: String,
-    /// The topics of the events that the endpoint has had.
-    topics: Arc<Mutex<Vec<String>>>,
-}
-
-impl Site {
-    async fn new() -> Result<Self> {
-        let folder = tempfile::tempdir()?;
-        fs::create_dir(folder.path().join("backups"))?;
-        let key = "5a".repeat(32);
-        let signer =
-            format!("-----BEGIN PUBLIC KEY-----\nMCowBQYDK2VwAyEA{}=\n-----END PUBLIC KEY-----\n", "Q".repeat(43));
-        for (name, content) in [
-            ("admin.token", &b"the-admin-token-of-the-tests"[..]),
-            ("secrets.key", key.as_bytes()),
-            ("webhook.key", WEBHOOK_SECRET.as_bytes()),
-            ("signer.pem", signer.as_bytes()),
-            ("kv.wasm", telegraft_modules::KV),
-            ("beacon.wasm", telegraft_modules::BEACON),
-        ] {
-            fs::write(folder.path().join(name), content)?;
-        }
-        let (listener, topics) = (TcpListener::bind("127.0.0.1:0").await?, Arc::<Mutex<Vec<String>>>::default());
-        let (url, seen) = (format!("http://{}", listener.local_addr()?), topics.clone());
-        tokio::spawn(async move {
-            while let Ok((socket, _)) = listener.accept().await {
-                let seen = seen.clone();
-                let service = service_fn(move |request| receive(request, seen.clone()));
-                tokio::spawn(http1::Builder::new().serve_connection(TokioIo::new(socket), service));
-            }
-        });
-        Ok(Self { folder, url, topics })
-    }
-
-    fn file(&self, name: &str) -> PathBuf {
-        self.folder.path().join(name)
-    }
-
-    fn has_had(&self, topic: &str) -> bool {
-        self.topics.lock().unwrap_or_else(PoisonError::into_inner).iter().any(|seen| seen == topic)
-    }
-
-    async fn until_had(&self, events: &[&str]) -> Result<()> {
-        until("the events", PATIENCE, async || {
-            ensure!(events.iter().all(|event| self.has_had(event)), "{events:?}");
-            Ok(())
-        })
-        .await
-    }
-
-    /// Starts the first host of a cluster that does not exist yet.
-    async fn first_host(&self, hosts: u64, has_key: bool) -> Result<Cluster> {
-        let [admin, backups, key] = ["admin.token", "backups", "secrets.key"].map(|name| self.file(name));
-        let secrets = if has_key { format!("[secrets]\nkey_file = {key:?}\n") } else { String::new() };
-        let tables = format!(
-            "[access]\nrequired = true\nadmin_token_file = {admin:?}\n[backups]\nfolder = {backups:?}\nlog_interval = \"1s\"\n{secrets}"
-        );
-        let mut cluster = Cluster::prepare(Plan { hosts, tables, ..Plan::default() }).await?;
-        cluster.host_mut(1)?.start()?;
-        until("the host to answer", PATIENCE, async || {
-            let asked = self.try_sh(&cluster, "telegraft status").await?;
-            ensure!(asked.code != 3, "{asked:?}");
-            Ok(())
-        })
-        .await?;
-        Ok(cluster)
-    }
-
-    /// Runs lines of `sh` in the site's folder, without a token.
-    async fn script(&self, cluster: &Cluster, lines: &str) -> Result<Ran> {
-        let script = format!(
-            "telegraft() {{ \"$0\" \"$@\" --timeout 60s; }}\nexport TELEGRAFT_HOST={}\n{lines}",
-            cluster.client(1)?.address()
-        );
-        let mut command = Command::new("sh");
-        command.args(["-ec", &script]).arg(host::binary()?).current_dir(self.folder.path());
-        command.stdout(Stdio::piped()).stderr(Stdio::piped());
-        until_end_within(command, lines, LONG).await
-    }
-
-    /// Runs lines as the admin.
-    async fn try_sh(&self, cluster: &Cluster, lines: &str) -> Result<Ran> {
-        self.script(cluster, &format!("export TELEGRAFT_TOKEN=$(cat admin.token)\n{lines}")).await
-    }
-
-    /// Runs lines that must succeed, and returns their output.
-    async fn sh(&self, cluster: &Cluster, lines: &str) -> Result<String> {
-        let ran = self.try_sh(cluster, lines).await?;
-        ensure!(ran.code == 0, "{lines}: {ran:?}");
-        Ok(ran.stdout)
-    }
-
-    async fn json(&self, cluster: &Cluster, line: &str) -> Result<Value> {
-        self.try_sh(cluster, &format!("{line} --json")).await?.json()
-    }
-
-    /// Starts the other hosts, and waits until they vote for every machine.
-    async fn add_hosts(&self, cluster: &mut Cluster) -> Result<()> {
-        for id in cluster.ids().into_iter().skip(1) {
-            cluster.host_mut(id)?.start()?;
-        }
-        until("all hosts to vote", LONG, async || {
-            let listed = self.json(cluster, "telegraft cluster hosts").await?;
-            let hosts = listed["hosts"].as_array().context("no hosts")?;
-            ensure!(
-                hosts.iter().all(|host| host["state"] == "active" && host["votes"] == host["replicas"]),
-                "{listed}"
-            );
-            Ok(())
-        })
-        .await
-    }
-
-    /// Waits until the backups have all that the cluster has now, which changes nothing more.
-    async fn until_saved(&self, cluster: &Cluster, tokens: u64) -> Result<()> {
-        let live = self.json(cluster, "telegraft sql --machine '*' --consistency linearizable 'SELECT 1'").await?;
-        let live = live["machines"].as_array().context("no machines")?;
-        until("the backups", LONG, async || {
-            let listed = self.json(cluster, "telegraft backup list backups").await?;
-            ensure!(listed["clusters"][0]["records"]["token"] == tokens, "{listed}");
-            let mut saved = listed["clusters"][0]["machines"].as_array().context("no machines")?.clone();
-            saved.retain(|machine| machine["until"].is_null());
-            ensure!(saved.len() == live.len(), "{} machines", saved.len());
-            for (saved, live) in saved.iter().zip(live) {
-                let end = saved["ranges"].as_array().and_then(|ranges| ranges.last()?["to"]["index"].as_u64());
-                ensure!(end.is_some() && end >= live["index"].as_u64(), "{saved} {live}");
-            }
-            Ok(())
-        })
-        .await
-    }
-}
-
-async fn receive(request: Request<Incoming>, topics: Arc<Mutex<Vec<String>>>) -> Result<Response<Full<Bytes>>> {
-    let is_signed = request.headers().contains_key("webhook-signature");
-    let body: Value = serde_json::from_slice(&request.into_body().collect().await?.to_bytes())?;
-    let events = body["events"].as_array().into_iter().flatten().filter(|_| is_signed);
-    let new = events.filter_map(|event| Some(format!("{} {}", body["webhook"].as_str()?, event["topic"].as_str()?)));
-    topics.lock().unwrap_or_else(PoisonError::into_inner).extend(new);
-    Ok(Response::default())
-}
-
-fn emit(topic: &str) -> String {
-    format!(r#"telegraft call beacon.v1.Beacon/Run '{{"steps":[{{"emit":{{"topic":"{topic}"}}}}]}}'"#)
-}
 
 fn by<T>(token: &str, machine: &str, message: T) -> Result<tonic::Request<T>> {
     let mut request = tonic::Request::new(message);
@@ -240,11 +78,11 @@ fn runbook() -> Result<Vec<String>> {
 /// Checks that the list of webhooks and the status say which webhooks wait for a release.
 async fn check_reports_of_holds(site: &Site, cluster: &Cluster) -> Result<()> {
     let listed = site.sh(cluster, "telegraft webhook list").await?;
-    let waits = |name: &str| listed.contains(&format!("{name}: it comes from a backup"));
-    ensure!(waits("own") && waits("all") && !waits("probe"), "{listed}");
+    let waits = |name: &str| listed.contains(&format!("{name}: it sends nothing of"));
+    ensure!(waits("own") && waits("all"), "{listed}");
     until("the warning", PATIENCE, async || {
         let status = site.try_sh(cluster, "telegraft status").await?;
-        ensure!(status.stdout.contains("the webhook own comes from a backup"), "{status:?}");
+        ensure!(status.stdout.contains("the webhook own waits for the release"), "{status:?}");
         Ok(())
     })
     .await
@@ -286,13 +124,8 @@ async fn a_cluster_with_a_hundred_machines_comes_back_by_the_runbook() -> Result
     let (mut cluster, mut exported) = (site.first_host(3, true).await?, String::new());
     for block in runbook()? {
         if block.contains("release") {
-            site.sh(
-                &cluster,
-                &format!("{}; telegraft webhook create probe {url} --secret-file webhook.key", emit("held")),
-            )
-            .await?;
-            site.sh(&cluster, &emit("probed")).await?;
-            site.until_had(&["probe probed"]).await?;
+            site.sh(&cluster, &emit("held")).await?;
+            site.probe(&cluster).await?;
             ensure!(!site.has_had("own held") && !site.has_had("all held"), "a restored webhook has not waited");
             check_reports_of_holds(&site, &cluster).await?;
         }
@@ -337,17 +170,21 @@ async fn check_files(site: &Site, cluster: &Cluster) -> Result<()> {
     let prefix = site.json(cluster, "telegraft backup --machine 'venue/*' venues.tar").await?;
     ensure!(names(&prefix["machines"]) == ["venue/0"] && prefix["records"].is_null(), "{prefix}");
     ensure!(site.json(cluster, "telegraft backup all.tar").await?["records"]["token"] == 3);
-    let part = site.sh(cluster, "telegraft restore all.tar --all --machine 'venue/*' --records").await?;
-    ensure!(part.contains("not restored: the webhook all, because main is not known to be held"), "{part}");
+
     site.sh(cluster, "telegraft token revoke saver; telegraft role set customer --permissions read").await?;
     let kept = site.sh(cluster, "telegraft restore all.tar --records").await?;
     ensure!(
-        kept.contains("has its own: the role customer") && kept.contains("saver, because it was revoked"),
+        kept.contains("the role customer, because it was rotated or changed")
+            && kept.contains("saver, because it was revoked"),
         "{kept}"
     );
     let replaced =
         site.sh(cluster, "telegraft restore all.tar --records --replace --yes; telegraft token list").await?;
-    ensure!(replaced.contains("replaced 1 role") && replaced.matches("saver").count() == 1, "{replaced}");
+    ensure!(
+        replaced.contains("not restored: the role customer") && replaced.matches("saver").count() == 1,
+        "{replaced}"
+    );
+    site.sh(cluster, "telegraft role set customer --permissions read,write,create").await?;
     let unclear = site.try_sh(cluster, "telegraft restore all.tar").await?;
     ensure!(unclear.code == 2 && unclear.stderr.contains("--into NAME for one machine, --all"), "{unclear:?}");
     Ok(())

@@ -4,6 +4,8 @@ mod disaster;
 mod ends;
 mod pipes;
 mod points;
+mod safety;
+mod site;
 mod whole;
 
 use std::path::{Path, PathBuf};

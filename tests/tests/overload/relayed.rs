@@ -51,7 +51,7 @@ async fn replies_that_are_not_read_count_for_their_client_and_stall_no_other_rel
     let get = ReadCall { machine: MACHINE.into(), method: "kv.v1.Kv/Get".into(), payload, ..ReadCall::default() };
 
     // Each kind has more than the 16 MiB that are the window of other connections between hosts.
-    let backup = framed(&BackupMachine { machine: MACHINE.into(), survivor: false })?;
+    let backup = framed(&BackupMachine { machine: MACHINE.into(), ..BackupMachine::default() })?;
     let (deaf, mut unread) = (Deaf::connect(host.address()).await?, Vec::new());
     for (path, body, calls) in
         [("/telegraft.v1.Telegraft/ClientQuery", framed(&get)?, 300), ("/telegraft.v1.Machines/Backup", backup, 22)]

@@ -22,7 +22,9 @@ use telegraft_ports::MachineFault;
 use telegraft_sqlite::{fault, has_settings, is_without_rowid, quote};
 
 use crate::state::{
-    schema::{Meta, has_call_tables, has_fence_table, has_live_tables, has_marks_table, has_rollouts_table},
+    schema::{
+        Meta, has_call_tables, has_fence_table, has_live_tables, has_marks_table, has_peer_tables, has_rollouts_table,
+    },
     sessions::REMEMBERED,
 };
 
@@ -96,6 +98,10 @@ fn optional_tables(conn: &Connection, hasher: &mut Sha256) -> rusqlite::Result<(
         ] {
             rows(conn, hasher, calls)?;
         }
+    }
+    if has_peer_tables(conn)? {
+        rows(conn, hasher, "SELECT * FROM _telegraft_senders ORDER BY stream")?;
+        rows(conn, hasher, "SELECT * FROM _telegraft_answers ORDER BY stream, origin")?;
     }
     if has_rollouts_table(conn)? {
         rows(conn, hasher, "SELECT * FROM _telegraft_rollouts ORDER BY rollout")?;

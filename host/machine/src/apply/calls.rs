@@ -39,6 +39,21 @@ impl Core {
         Ok(())
     }
 
+    pub(super) fn create_peer_tables(&mut self, batch: &mut Batch) -> Result<(), MachineFault> {
+        if !batch.now().calls.has_peer_tables {
+            batch.calls_mut().create_peer_tables(self.conn()?)?;
+            self.database_mut()?.host_schema_changed();
+        }
+        Ok(())
+    }
+
+    /// Notes which machine has answered a call, if the entry says so.
+    fn note_answer(&mut self, batch: &mut Batch, call: &OutgoingCall, ended: &EndedCall) -> Result<(), MachineFault> {
+        let Some(stream) = stream_of(call).filter(|_| ended.receiver != 0) else { return Ok(()) };
+        self.create_peer_tables(batch)?;
+        Calls::note_answer(self.conn()?, stream, ended.receiver, call.id)
+    }
+
     /// Stores the calls of an entry that has succeeded.
     pub(super) fn store_calls(&mut self, batch: &mut Batch, calls: Vec<OutgoingCall>) -> Result<(), MachineFault> {
         for mut call in calls {
@@ -69,11 +84,12 @@ impl Core {
     /// Removes the call or the kept result of the open entry, before its handler runs. That may use the room which this frees.
     pub(super) fn begin_result(&mut self, batch: &mut Batch, body: &Body) -> Result<Option<Unhandled>, MachineFault> {
         let Some(ended) = self.result_for(batch.now(), body, batch.meta().time_us)? else { return Ok(None) };
-        if let Body::HandleResult(_) = body {
+        if let Body::EndCalls(EndCalls { calls }) = body {
+            calls.iter().try_for_each(|only| self.note_answer(batch, &ended.call, only))?;
+            self.remove_call(batch, &ended.call)?;
+        } else {
             let grown = batch.calls_mut().remove_result(self.conn()?, ended.call.id)?;
             batch.grow_data(grown);
-        } else {
-            self.remove_call(batch, &ended.call)?;
         }
         Ok(Some(ended))
     }
@@ -112,6 +128,7 @@ impl Core {
                 }
                 _ => {}
             }
+            self.note_answer(batch, &ended.call, one)?;
             self.end_call(batch, ended)?;
         }
         if let Some((destination, why)) = failures.first() {

@@ -9,11 +9,16 @@ use telegraft_proto::internal::Delivery;
 
 use crate::{
     core::{Core, batch::Batch},
-    state::calls::received::Mark,
+    state::calls::{Calls, received::Mark},
 };
 
 /// Size of a stream's kept outcomes above which its next call waits until the sender has them, in logical bytes.
 const KEPT_BYTES_MAX: u64 = 2 << 20;
+
+/// Whether the outcome of a delivery is kept until its sender has it.
+fn is_kept(delivery: &Delivery) -> bool {
+    delivery.has_handler || delivery.sender != 0
+}
 
 impl Core {
     /// Continues with the stream's mark if the module is to run, and otherwise breaks with the entry's outcome. `epoch` is that
@@ -32,8 +37,9 @@ impl Core {
             mark.write(self.conn()?)?;
         }
         if delivery.id <= mark.last_id {
+            // A lower number alone does not show that a call was applied: this machine may have been restored, and passed it over.
             let kept =
-                if delivery.has_handler { mark.outcome(self.conn()?, delivery.id)? } else { Some(Ok(Bytes::new())) };
+                if is_kept(delivery) { mark.outcome(self.conn()?, delivery.id)? } else { Some(Ok(Bytes::new())) };
             return kept.map_or_else(|| refuse(Cause::OutcomeNotKept), |outcome| Ok(Break(outcome)));
         }
         if delivery.generation <= mark.closed {
@@ -69,9 +75,15 @@ impl Core {
     ) -> Result<(), MachineFault> {
         self.create_call_tables(batch)?;
         let mut mark = Mark { last_id: delivery.id, ..mark };
-        if delivery.has_handler {
+        if is_kept(delivery) {
+            let bare = Ok(Bytes::new());
+            let outcome = if delivery.has_handler || outcome.is_err() { outcome } else { &bare };
             let grown = batch.calls_mut().keep_outcome(self.conn()?, &mut mark, outcome)?;
             batch.grow_data(grown);
+        }
+        if delivery.sender != 0 {
+            self.create_peer_tables(batch)?;
+            Calls::note_sender(self.conn()?, delivery.stream, delivery.sender)?;
         }
         mark.write(self.conn()?)
     }

@@ -11,7 +11,11 @@ use super::reader::MachineReader;
 use crate::{
     sending::{sender::Sender, slot::Slot},
     state::{
-        calls::{CallTotals, Calls, list::CallFilter},
+        calls::{
+            CallTotals, Calls,
+            ledger::{Ledger, exchanges_calls},
+            list::CallFilter,
+        },
         published::CallListener,
     },
 };
@@ -49,10 +53,29 @@ impl MachineReader {
     pub fn sender(&self, own_from: Index, now_us: u64) -> Result<Sender, MachineFault> {
         self.read(|database, meta| {
             let calls = Calls::read(database.host())?;
-            let mut sender = Sender::new(meta.applied, own_from, calls.routes(database.host())?);
+            let mut sender =
+                Sender::new(meta.applied, own_from, calls.routes(database.host())?, calls.inherited_through);
             calls.each_head(database.host(), |call| sender.add(call, now_us))?;
             Ok(sender)
         })
+    }
+
+    /// How far the machine's streams have come.
+    ///
+    /// # Errors
+    ///
+    /// Only for failures of the host.
+    pub fn ledger(&self) -> Result<Ledger, MachineFault> {
+        self.read(|database, _| Ledger::read(database.host()))
+    }
+
+    /// Whether the machine has ever sent a call to another one, or got one.
+    ///
+    /// # Errors
+    ///
+    /// Only for failures of the host.
+    pub fn exchanges_calls(&self) -> Result<bool, MachineFault> {
+        self.read(|database, _| exchanges_calls(database.host()))
     }
 
     /// Reads the calls that a sender does not have at hand. Those that are no longer pending stay empty. Returns false if readers

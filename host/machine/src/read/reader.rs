@@ -290,19 +290,27 @@ impl MachineReader {
 }
 
 /// Checks that a machine with this compiler and these modules could continue with the state in the folder of a backup. Compiles
-/// its active module. Returns whether the state has settings, calls or imports, which hosts below feature level 10 do not know.
+/// its active module. Returns the feature level from which on hosts know all of its tables.
 ///
 /// # Errors
 ///
 /// If it could not.
-pub fn check_folder(compiler: &Compiler, modules: &dyn ModuleStore, folder: &Path) -> Result<bool, MachineFault> {
+pub fn check_folder(compiler: &Compiler, modules: &dyn ModuleStore, folder: &Path) -> Result<u32, MachineFault> {
     let database = Database::open_reader(&folder.join(DATABASE_FILE))?;
     load(compiler, Some(modules), &database)?;
     let conn = database.host();
-    let is_newer = schema::sql("the tables", || {
-        Ok(telegraft_sqlite::has_settings(conn)? || schema::has_call_tables(conn)? || schema::has_marks_table(conn)?)
+    let level = schema::sql("the tables", || {
+        let is_newer =
+            telegraft_sqlite::has_settings(conn)? || schema::has_call_tables(conn)? || schema::has_marks_table(conn)?;
+        Ok(if schema::has_peer_tables(conn)? {
+            11
+        } else if is_newer {
+            10
+        } else {
+            0
+        })
     })?;
-    database.close().map(|()| is_newer)
+    database.close().map(|()| level)
 }
 
 /// The calls of the state in the folder of a backup.

@@ -11,6 +11,7 @@ use telegraft_proto::{
 use telegraft_raft::Index;
 
 use super::{
+    pauses::Pauses,
     results::{Results, encoded},
     shipment::{SHIPMENT_CALLS_MAX, Shipment, Shipped},
     slot::Slot,
@@ -22,9 +23,8 @@ use crate::state::calls::routes::Route;
 const IN_FLIGHT_MAX: usize = 64;
 /// Size of the requests above which a shipment gets no more calls, in bytes.
 const SHIPMENT_BYTES_MAX: u64 = 1 << 20;
-/// The first and the longest pause after a shipment that has had no effect, in microseconds.
-const FIRST_PAUSE_US: u64 = 10_000;
-const PAUSE_MAX_US: u64 = 1_000_000;
+/// The pauses after shipments that have had no effect.
+const PAUSES: Pauses = Pauses { first_ms: 10, max_ms: 1_000 };
 
 /// A pending call.
 #[derive(Clone, Copy, Debug)]
@@ -74,7 +74,7 @@ impl Lane {
         self.sent_through = self.sent_through.max(shipment.slots.last().map_or(0, |slot| slot.id));
         for result in reply.results {
             let id = CallResult::decode(result.clone()).map_or(0, |result| result.id);
-            self.answer(id, EndedCall { result, lacks_route: false }, results);
+            self.answer(id, EndedCall { result, lacks_route: false, receiver: reply.receiver }, results);
         }
         if reply.closed {
             self.closed = Some((shipment.stream, shipment.route.generation));
@@ -90,13 +90,22 @@ pub(super) struct Lanes {
     /// The lane of each call.
     names: BTreeMap<u64, Arc<str>>,
     routes: BTreeMap<u64, Route>,
+    /// The calls up to this one may have been sent in a history that this machine does not have.
+    inherited_through: u64,
     in_flight: usize,
     turns: Turns,
 }
 
 impl Lanes {
-    pub fn new(routes: BTreeMap<u64, Route>) -> Self {
-        Self { lanes: BTreeMap::new(), names: BTreeMap::new(), routes, in_flight: 0, turns: Turns::default() }
+    pub fn new(routes: BTreeMap<u64, Route>, inherited_through: u64) -> Self {
+        Self {
+            lanes: BTreeMap::new(),
+            names: BTreeMap::new(),
+            routes,
+            inherited_through,
+            in_flight: 0,
+            turns: Turns::default(),
+        }
     }
 
     /// Adds the newest call. With `is_foreign`, another leader may have sent it.
@@ -177,6 +186,8 @@ impl Lanes {
             previous: lane.answered.last_key_value().map_or(0, |(id, _)| *id),
             settled_below: lane.answered.first_key_value().map_or(first, |(id, _)| *id),
             sent_through: lane.sent_through,
+            doubted_through: route.doubted_through.max(self.inherited_through),
+            sender: 0,
         })
     }
 
@@ -194,7 +205,7 @@ impl Lanes {
                 for &Slot { id, .. } in &shipment.slots {
                     lane.answer(
                         id,
-                        EndedCall { result: encoded(id, code.failure(&why, false)), lacks_route: true },
+                        EndedCall { result: encoded(id, code.failure(&why, false)), lacks_route: true, receiver: 0 },
                         results,
                     );
                 }
@@ -204,7 +215,7 @@ impl Lanes {
         (lane.not_before_us, lane.failures, lane.failure) = match failure {
             None => (0, 0, String::new()),
             Some(why) => {
-                let pause_us = (FIRST_PAUSE_US << lane.failures.min(16)).min(PAUSE_MAX_US);
+                let pause_us = PAUSES.after_us(lane.failures, 0);
                 (now_us.saturating_add(pause_us), lane.failures.saturating_add(1), why)
             }
         };

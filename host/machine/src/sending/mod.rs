@@ -8,6 +8,7 @@
 //! | file | owns |
 //! |---|---|
 //! | `slot`, `turns` | a call that may have to be read; whose turn it is |
+//! | `pauses` | how long to wait after a failure |
 //! | `results` | the results that wait for their entries |
 //! | `requests` | HTTP calls: their pauses, their limits, and servers that are down |
 //! | `shipment` | one batch for another machine: what is done with it, its entries there, and what their outcomes mean |
@@ -15,6 +16,7 @@
 //! | `sender` | all of these together |
 
 pub(crate) mod lanes;
+pub(crate) mod pauses;
 pub(crate) mod requests;
 pub(crate) mod results;
 pub(crate) mod sender;

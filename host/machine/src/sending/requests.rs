@@ -16,6 +16,7 @@ use telegraft_proto::{
 use telegraft_raft::Index;
 
 use super::{
+    pauses::Pauses,
     results::{FailureCode, Results, encoded},
     slot::Slot,
     turns::Turns,
@@ -72,8 +73,7 @@ struct Waiting {
     index: Index,
     has_handler: bool,
     attempts_max: u32,
-    first_pause_ms: u32,
-    pause_max_ms: u32,
+    pauses: Pauses,
     give_up_us: u64,
     statuses: Box<[u32]>,
     failures: u32,
@@ -85,8 +85,7 @@ struct Waiting {
 impl Waiting {
     /// Counts a failed attempt. Returns whether there is another one, after a pause of at least `asked_us`.
     fn retries(&mut self, why: Arc<str>, asked_us: u64, now_us: u64) -> bool {
-        let pause_ms = (u64::from(self.first_pause_ms) << self.failures.min(31)).min(self.pause_max_ms.into());
-        self.due_us = now_us.saturating_add((pause_ms * 1_000).max(asked_us));
+        self.due_us = now_us.saturating_add(self.pauses.after_us(self.failures, asked_us));
         (self.failures, self.failure) = (self.failures.saturating_add(1), Some(why));
         self.failures != self.attempts_max && self.due_us <= self.give_up_us
     }
@@ -190,8 +189,7 @@ impl Requests {
             index: call.index,
             has_handler: !call.handler.is_empty(),
             attempts_max: request.attempts,
-            first_pause_ms: request.first_pause_ms,
-            pause_max_ms: request.pause_max_ms,
+            pauses: Pauses { first_ms: request.first_pause_ms, max_ms: request.pause_max_ms },
             give_up_us: call.time_us.saturating_add(request.give_up_after_ms.saturating_mul(1_000)),
             statuses: request.statuses.as_slice().into(),
             failures: 0,
@@ -279,7 +277,7 @@ impl Requests {
     fn conclude(&mut self, id: u64, outcome: Option<Outcome>, results: &mut Results) {
         let Some(waiting) = self.calls.get(&id) else { return };
         if let Some(outcome) = outcome {
-            results.push(EndedCall { result: encoded(id, outcome), lacks_route: false }, waiting.has_handler);
+            results.push(EndedCall { result: encoded(id, outcome), ..EndedCall::default() }, waiting.has_handler);
             self.calls.remove(&id);
         } else if let Some(destination) = self.destinations.get_mut(&waiting.destination) {
             destination.due.insert((waiting.due_us, id));

@@ -54,13 +54,13 @@ pub struct Sender {
 }
 
 impl Sender {
-    pub(crate) fn new(begun: Index, own_from: Index, routes: BTreeMap<u64, Route>) -> Self {
+    pub(crate) fn new(begun: Index, own_from: Index, routes: BTreeMap<u64, Route>, inherited_through: u64) -> Self {
         let (requests, results, at_hand) = Default::default();
         Self {
             begun,
             own_from,
             requests,
-            lanes: Lanes::new(routes),
+            lanes: Lanes::new(routes, inherited_through),
             results,
             at_hand,
             at_hand_bytes: 0,

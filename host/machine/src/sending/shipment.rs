@@ -4,6 +4,8 @@
 //! Calls are sent only along their route, which is in the sender's log. When the name has got another machine, or the sender has
 //! lost its permission, the calls are first *recalled*: the old receiver answers those that it has applied, and closes the route
 //! for the others. Only then do they get another route, or fail.
+//!
+//! After a restore of either side, the route may not name the machine that has applied a call. Such calls are *doubted*.
 
 use std::sync::Arc;
 
@@ -39,6 +41,10 @@ pub struct Shipment {
     pub(super) settled_below: u64,
     /// The newest call that any leader may have sent.
     pub(super) sent_through: u64,
+    /// The newest call that another machine than the route's receiver may have applied.
+    pub(super) doubted_through: u64,
+    /// For [`Delivery::sender`]. The driver sets it, if all hosts know that field.
+    pub sender: u64,
 }
 
 /// The machine that has a name.
@@ -100,6 +106,22 @@ impl Shipment {
         }
     }
 
+    /// Whether the first call may have been applied by a machine that had the name before. Before it is delivered, each such machine
+    /// must be [asked](Self::inquiry).
+    #[must_use]
+    pub fn is_doubted(&self) -> bool {
+        self.slots.first().is_some_and(|slot| slot.id <= self.doubted_through)
+    }
+
+    /// A request that asks a group for the outcomes of the doubted calls that it has applied, and changes nothing there.
+    #[must_use]
+    pub fn inquiry(&self, group: u64) -> DeliverRequest {
+        let doubted = self.deliveries(false).into_iter().filter(|one| one.id <= self.doubted_through);
+        // The generation 0 is closed from the beginning.
+        let calls = doubted.map(|one| Delivery { generation: 0, settled_below: 0, ..one }).collect();
+        DeliverRequest { group, epoch: 0, caller: None, calls }
+    }
+
     /// The calls that no former receiver may have applied. Only these may create a machine.
     pub fn new_calls(&self) -> impl Iterator<Item = Call> + use<> {
         let doubted_through = self.route.doubted_through;
@@ -118,6 +140,7 @@ impl Shipment {
                 previous: std::mem::replace(&mut previous, call.id),
                 settled_below: std::mem::take(&mut settled_below),
                 has_handler: !call.handler.is_empty(),
+                sender: self.sender,
                 call: with_calls.then(|| Call { method: write.method.clone(), payload: call.body.clone() }),
             })
         });

@@ -38,6 +38,7 @@ use crate::{
     options::engine_name,
     read::reader::MachineReader,
     state::{
+        calls::ledger::exchanges_calls,
         detail::Part,
         fence, history, limits,
         live::Live,
@@ -81,6 +82,22 @@ pub struct BackupInfo {
     pub state: Option<BackupState>,
     /// Whether no majority has confirmed the state, so that it may lack writes that were acknowledged before.
     #[serde(default)]
+    pub possibly_old: bool,
+    /// The machine's origin; empty if it is unknown.
+    #[serde(default)]
+    pub origin: String,
+    /// Whether the machine has ever sent a call to another one, or got one. Backups of earlier versions do not say.
+    #[serde(default)]
+    pub exchanges_calls: Option<bool>,
+}
+
+/// What a backup says about where it comes from. The fields are those of [`BackupInfo`].
+#[derive(Clone, Copy, Debug, Default)]
+#[allow(missing_docs, reason = "`BackupInfo` has them")]
+pub struct Label<'a> {
+    pub cluster: &'a str,
+    pub machine: &'a str,
+    pub origin: &'a str,
     pub possibly_old: bool,
 }
 
@@ -181,10 +198,10 @@ pub fn back_up(
     to: impl Write,
     stop: &dyn Fn() -> bool,
 ) -> Result<BackupInfo, MachineFault> {
-    back_up_marked(live, room, (cluster, machine, false), to, stop)
+    back_up_marked(live, room, Label { cluster, machine, ..Label::default() }, to, stop)
 }
 
-/// Like [`back_up`], with a value for [`BackupInfo::possibly_old`].
+/// Like [`back_up`], with a whole label.
 ///
 /// # Errors
 ///
@@ -192,7 +209,7 @@ pub fn back_up(
 pub fn back_up_marked(
     live: &MachineReader,
     (folder, left): (&Path, u64),
-    (cluster, machine, possibly_old): (&str, &str, bool),
+    Label { cluster, machine, origin, possibly_old }: Label<'_>,
     to: impl Write,
     stop: &dyn Fn() -> bool,
 ) -> Result<BackupInfo, MachineFault> {
@@ -224,6 +241,8 @@ pub fn back_up_marked(
         // The data is worth saving without it.
         state: describe(copy.host(), &meta, active).ok(),
         possibly_old,
+        origin: origin.to_owned(),
+        exchanges_calls: exchanges_calls(copy.host()).ok(),
     };
     let text = serde_json::to_vec_pretty(&info).map_err(|e| MachineFault::new("no backup can be made").caused_by(e))?;
     let not_written = |e: io::Error| MachineFault::new("the backup cannot be written").caused_by(e);
@@ -461,6 +480,8 @@ mod tests {
             files: files.collect(),
             state: None,
             possibly_old: false,
+            origin: String::new(),
+            exchanges_calls: None,
         };
         let mut archive = tar::Builder::new(Vec::new());
         let text = serde_json::to_vec(&info).unwrap();

@@ -5,8 +5,9 @@
 //! | entry | what |
 //! |---|---|
 //! | `cluster.json` | `format`: the version of this format |
-//! | `records.bin` | only in format 2: the cluster's records, which `telegraft-directory` reads |
+//! | `records.bin` | always in format 2, and maybe in format 3: the cluster's records, which `telegraft-directory` reads |
 //! | `machines/N.tar` | the backup of a machine ([`super::backup`]), as a host has sent it; N counts from 1 |
+//! | `logs/N.seg` | only in format 3, among the machines: a [segment](super::segment) that continues a machine's backup |
 //! | `contents.json` | a [`ClusterInfo`]: which machine is in which entry |
 //! | `SHA256SUMS` | for each entry above a line: its SHA-256 in hexadecimal, two spaces, its name |
 //!
@@ -27,12 +28,16 @@ use super::backup::{BackupInfo, BadBackup, INFO_BYTES_MAX, inspect, read_backup}
 /// The versions of this format. Earlier releases can read a backup without records.
 const FORMAT: u32 = 1;
 const FORMAT_WITH_RECORDS: u32 = 2;
+const FORMAT_WITH_LOGS: u32 = 3;
 const FIRST_ENTRY: &str = "cluster.json";
 const RECORDS_ENTRY: &str = "records.bin";
 const CONTENTS_ENTRY: &str = "contents.json";
 const SUMS_ENTRY: &str = "SHA256SUMS";
 /// Maximum number of machines' entries: a few times the machines of a cluster, since some may be replaced meanwhile.
 const ENTRIES_MAX: usize = 50_000;
+
+/// Maximum number of segments. Their sums must fit into one small entry.
+const LOGS_MAX: usize = 100_000;
 /// The unit of a tar archive, in bytes. Two blocks of zeros end it.
 const BLOCK: usize = 512;
 
@@ -51,6 +56,9 @@ pub struct ClusterInfo {
     /// See [`BackupInfo::possibly_old`].
     #[serde(default)]
     pub possibly_old: bool,
+    /// Whether the machines' backups and segments lead to one moment of all calls between them.
+    #[serde(default)]
+    pub has_one_moment: bool,
     /// The number of the cluster's records of each kind. `None` if it lacks the records.
     #[serde(default)]
     pub records: Option<BTreeMap<String, u64>>,
@@ -60,7 +68,7 @@ pub struct ClusterInfo {
 }
 
 /// A machine in a cluster's backup.
-#[derive(Clone, Debug, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub struct SavedMachine {
     /// Its name.
     pub name: String,
@@ -80,6 +88,19 @@ pub struct SavedMachine {
     /// Where the content of that entry begins in the file. A reader finds this out.
     #[serde(skip)]
     pub start: u64,
+    /// Its origin; empty in backups of earlier versions.
+    #[serde(default)]
+    pub origin: String,
+    /// The N of its entries `logs/N.seg`, in their order.
+    #[serde(default)]
+    pub logs: Vec<usize>,
+    /// Where these begin in the file, and their sizes. A reader finds this out.
+    #[serde(skip)]
+    pub logs_at: Vec<(u64, u64)>,
+}
+
+fn log_entry(number: usize) -> String {
+    format!("logs/{number}.seg")
 }
 
 fn machine_entry(number: usize) -> String {
@@ -93,6 +114,7 @@ pub struct ClusterWriter<W> {
     /// The lines of `SHA256SUMS` so far.
     sums: String,
     entries: usize,
+    logs: usize,
     /// The beginning of a machine's backup, until its description is complete, which tells its size.
     head: Vec<u8>,
     current: Option<Current>,
@@ -113,9 +135,13 @@ impl<W: Write> ClusterWriter<W> {
     /// # Errors
     ///
     /// If it cannot be written.
-    pub fn begin(to: W, records: Option<&[u8]>) -> io::Result<Self> {
-        let mut writer = Self { to, sums: String::new(), entries: 0, head: Vec::new(), current: None };
-        let format = if records.is_some() { FORMAT_WITH_RECORDS } else { FORMAT };
+    pub fn begin(to: W, records: Option<&[u8]>, may_have_logs: bool) -> io::Result<Self> {
+        let mut writer = Self { to, sums: String::new(), entries: 0, logs: 0, head: Vec::new(), current: None };
+        let format = match (may_have_logs, records) {
+            (true, _) => FORMAT_WITH_LOGS,
+            (false, Some(_)) => FORMAT_WITH_RECORDS,
+            (false, None) => FORMAT,
+        };
         writer.append(FIRST_ENTRY, format!("{{\"format\": {format}}}\n").as_bytes())?;
         records.map_or(Ok(()), |records| writer.append(RECORDS_ENTRY, records))?;
         Ok(writer)
@@ -159,10 +185,22 @@ impl<W: Write> ClusterWriter<W> {
             return Err(io::Error::other("the host's answer has another size than it describes"));
         };
         self.sums += &sum_line(Digest(hasher.finalize().into()), &machine_entry(self.entries));
-        let (name, module) = (info.machine.clone(), info.module.clone());
-        let saved =
-            SavedMachine { name, group: 0, replicas, index: info.index, module, entry: self.entries, bytes, start: 0 };
-        Ok((info, saved))
+        let (name, module, origin) = (info.machine.clone(), info.module.clone(), info.origin.clone());
+        let (index, entry) = (info.index, self.entries);
+        Ok((info, SavedMachine { name, replicas, index, module, entry, bytes, origin, ..SavedMachine::default() }))
+    }
+
+    /// Writes the file of a segment, between two machines. Returns its number.
+    ///
+    /// # Errors
+    ///
+    /// If it cannot be written.
+    pub fn write_log(&mut self, segment: &[u8]) -> io::Result<usize> {
+        if self.logs == LOGS_MAX {
+            return Err(io::Error::other("the machines have applied too many entries during the backup"));
+        }
+        self.logs += 1;
+        self.append(&log_entry(self.logs), segment).map(|()| self.logs)
     }
 
     /// Completes the file.
@@ -252,25 +290,30 @@ fn walk<R: Read>(entries: tar::Entries<'_, R>, verify: bool) -> Result<ClusterIn
     let first = text_of(next()?, FIRST_ENTRY)?;
     let format =
         serde_json::from_slice::<Version>(&first).map_err(|error| BadBackup::Malformed(FIRST_ENTRY, error))?.format;
-    if ![FORMAT, FORMAT_WITH_RECORDS].contains(&format) {
+    if !(FORMAT..=FORMAT_WITH_LOGS).contains(&format) {
         return Err(BadBackup::Later(format));
     }
     // The name of each entry, and its SHA-256 if it was read.
     let mut sums = vec![(FIRST_ENTRY.to_owned(), Some(Digest::of(&first)))];
-    let mut records_at = None;
-    if format == FORMAT_WITH_RECORDS {
-        let entry = next()?;
-        records_at = Some((entry.raw_file_position(), entry.size()));
-        sums.push((RECORDS_ENTRY.to_owned(), digest_of_records(entry, verify)?));
-    }
-    let mut places: Vec<Option<(u64, u64)>> = Vec::new();
+    let (mut records_at, mut places, mut logs) = (None, Vec::new(), Vec::new());
     let contents = loop {
-        let (entry, name) = (next()?, machine_entry(places.len() + 1));
-        if &*entry.path_bytes() != name.as_bytes() || places.len() == ENTRIES_MAX {
+        let entry = next()?;
+        let (name, place) =
+            (String::from_utf8_lossy(&entry.path_bytes()).into_owned(), (entry.raw_file_position(), entry.size()));
+        let digest = if name == RECORDS_ENTRY && format != FORMAT && sums.len() == 1 {
+            records_at = Some(place);
+            verify.then(|| digest_of(entry)).transpose()?
+        } else if format == FORMAT_WITH_RECORDS && records_at.is_none() {
+            return Err(damaged(format!("{RECORDS_ENTRY} is missing")));
+        } else if name == machine_entry(places.len() + 1) && places.len() < ENTRIES_MAX {
+            places.push(Some(place));
+            verify.then(|| verify_machine(entry, &name)).transpose()?
+        } else if name == log_entry(logs.len() + 1) && logs.len() < LOGS_MAX && format == FORMAT_WITH_LOGS {
+            logs.push(Some(place));
+            verify.then(|| digest_of(entry)).transpose()?
+        } else {
             break text_of(entry, CONTENTS_ENTRY)?;
-        }
-        places.push(Some((entry.raw_file_position(), entry.size())));
-        let digest = verify.then(|| verify_machine(entry, &name)).transpose()?;
+        };
         sums.push((name, digest));
     };
     sums.push((CONTENTS_ENTRY.to_owned(), Some(Digest::of(&contents))));
@@ -282,6 +325,9 @@ fn walk<R: Read>(entries: tar::Entries<'_, R>, verify: bool) -> Result<ClusterIn
         serde_json::from_slice(&contents).map_err(|error| BadBackup::Malformed(CONTENTS_ENTRY, error))?;
     let mut names = BTreeSet::new();
     for machine in &mut info.machines {
+        let logs_at = machine.logs.iter().map(|number| logs.get_mut(number.wrapping_sub(1))?.take());
+        let lacking = || damaged(format!("the log of the machine {:?} is missing", machine.name));
+        machine.logs_at = logs_at.collect::<Option<_>>().ok_or_else(lacking)?;
         match places.get_mut(machine.entry.wrapping_sub(1)).and_then(Option::take) {
             Some((start, bytes)) if bytes == machine.bytes && names.insert(machine.name.clone()) => {
                 machine.start = start
@@ -292,16 +338,11 @@ fn walk<R: Read>(entries: tar::Entries<'_, R>, verify: bool) -> Result<ClusterIn
     if names.is_empty() { Err(damaged("it has no machine")) } else { Ok(ClusterInfo { records_at, ..info }) }
 }
 
-/// Checks that an entry is that of the records. With `verify`, returns its SHA-256.
-fn digest_of_records<R: Read>(entry: tar::Entry<'_, R>, verify: bool) -> Result<Option<Digest>, BadBackup> {
-    if &*entry.path_bytes() != RECORDS_ENTRY.as_bytes() {
-        return Err(damaged(format!("{RECORDS_ENTRY} is missing")));
-    }
+/// The SHA-256 of an entry.
+fn digest_of<R: Read>(entry: tar::Entry<'_, R>) -> Result<Digest, BadBackup> {
     let mut hashed = Hashed { from: entry, hasher: Sha256::new(), bytes: 0, has_ended: false };
-    if verify {
-        io::copy(&mut hashed, &mut io::sink())?;
-    }
-    Ok(verify.then(|| Digest(hashed.hasher.finalize().into())))
+    io::copy(&mut hashed, &mut io::sink())?;
+    Ok(Digest(hashed.hasher.finalize().into()))
 }
 
 /// The content of `cluster.json`. A later format may have other fields.

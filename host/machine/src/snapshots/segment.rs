@@ -166,6 +166,12 @@ impl Segment {
         self.commands().find(|(_, command)| command.time_us > time_us).map(|(index, _)| index)
     }
 
+    /// Whether it shows that the machine has sent a call to another one, or got one.
+    #[must_use]
+    pub fn exchanges_calls(&self) -> bool {
+        self.commands().any(|(_, command)| matches!(command.body, Some(Body::SetRoute(_) | Body::Delivery(_))))
+    }
+
     /// The digest of the command of an entry, or of the one before the first. Commands have a time and random bytes, so it
     /// tells apart two logs that continue from the same state.
     pub(crate) fn digest_at(&self, index: Index) -> Option<Digest> {

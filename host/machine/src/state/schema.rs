@@ -31,6 +31,8 @@
 //! | `_telegraft_routes` | the machine to which a stream of this machine's calls is sent |
 //! | `_telegraft_streams` | how far a stream of another machine's calls was applied |
 //! | `_telegraft_replies` | the outcome of such a call, until its sender has it |
+//! | `_telegraft_senders` | the machine that sends a stream; like the next one, created by the first entry that names one ([`super::calls::peers`]) |
+//! | `_telegraft_answers` | the newest call of a stream that a machine has answered |
 //!
 //! Unsigned 64-bit values are kept as SQLite's signed ones with the same bits. `application_id` is `TGRF`,
 //! `user_version` the version of this format.
@@ -299,6 +301,23 @@ pub(crate) fn has_call_tables(conn: &Connection) -> rusqlite::Result<bool> {
     conn.prepare_cached(sql)?.query_row([], |row| row.get(0))
 }
 
+/// The tables for the machines with which calls are exchanged.
+pub(crate) const PEER_TABLES: &str = "
+CREATE TABLE _telegraft_senders(stream INTEGER PRIMARY KEY, origin INTEGER NOT NULL) STRICT;
+CREATE TABLE _telegraft_answers(
+    stream INTEGER NOT NULL,
+    origin INTEGER NOT NULL,
+    last_id INTEGER NOT NULL,
+    PRIMARY KEY (stream, origin)
+) STRICT, WITHOUT ROWID;
+";
+
+/// Whether the database has the [`PEER_TABLES`].
+pub(crate) fn has_peer_tables(conn: &Connection) -> rusqlite::Result<bool> {
+    let sql = "SELECT EXISTS (SELECT 1 FROM sqlite_schema WHERE name = '_telegraft_senders')";
+    conn.prepare_cached(sql)?.query_row([], |row| row.get(0))
+}
+
 /// The table for the steps of rollouts.
 pub(crate) const ROLLOUTS_TABLE: &str = "
 CREATE TABLE _telegraft_rollouts(
@@ -529,6 +548,9 @@ pub(crate) fn has_own_tables(conn: &Connection) -> rusqlite::Result<bool> {
     }
     if has_call_tables(conn)? {
         new.execute_batch(CALL_TABLES)?;
+    }
+    if has_peer_tables(conn)? {
+        new.execute_batch(PEER_TABLES)?;
     }
     if has_marks_table(conn)? {
         new.execute_batch(MARKS_TABLE)?;

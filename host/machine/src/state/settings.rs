@@ -54,6 +54,12 @@ impl Inherited {
         Self { origin: entry.origin.clone(), version: entry.version, digest: digest(entry) }
     }
 
+    /// Whether it is from this origin, and at least of this version.
+    #[must_use]
+    pub fn has_version(&self, origin: &str, version: Index) -> bool {
+        self.origin == origin && self.version >= version
+    }
+
     /// Whether a machine that has last taken `known` has the settings of this entry, or newer ones.
     #[must_use]
     pub fn covers(known: Option<&Self>, entry: &InheritSettings) -> bool {

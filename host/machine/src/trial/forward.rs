@@ -9,7 +9,7 @@ use std::{
     fs,
     io::Write,
     path::{Path, PathBuf},
-    sync::Arc,
+    sync::{Arc, mpsc},
 };
 
 use telegraft_ports::{Digest, Machine as _, MachineFault, ModuleStore, WaitsFor};
@@ -17,14 +17,14 @@ use telegraft_raft::{Entry, Index};
 use telegraft_sqlite::{fault, files::file_fault};
 use telegraft_wasm::Compiler;
 
-use super::{candidate::why_halted, copy::open_unsynced, past::ENTRIES_PER_TRANSACTION};
+use super::{candidate::why_halted, copy::open_unsynced, past::ENTRIES_PER_TRANSACTION, timeline::Timeline};
 use crate::{
     agree::checkpoints,
     apply::machine::SqliteMachine,
     options::{MachineOptions, engine_name},
     read::reader::MachineReader,
     snapshots::{
-        backup::{BackupInfo, back_up, module_entry},
+        backup::{BackupInfo, Label, back_up_marked, module_entry},
         files::{DamagedKept, copy_state},
         segment::Segment,
     },
@@ -37,6 +37,8 @@ pub struct RollForward {
     /// The folder of the machine's database.
     folder: PathBuf,
     progress: Progress,
+    /// Set if it [follows the calls](Self::follow_calls).
+    timeline: Option<Timeline>,
 }
 
 /// What outlasts the machine when that is opened again, or copied.
@@ -105,7 +107,22 @@ impl RollForward {
         let modules = Arc::new(Unpacked(progress.unpacked.clone()));
         let options = MachineOptions { engine, modules: Some(modules), ..MachineOptions::default() };
         let (machine, reader) = open_unsynced(&progress.compiler, &folder, options)?;
-        Ok(Self { machine, reader, folder, progress })
+        Ok(Self { machine, reader, folder, progress, timeline: None })
+    }
+
+    /// Notes from now on what each entry does to the calls between machines. `origin` is the machine's [id](crate::origin_id).
+    ///
+    /// # Errors
+    ///
+    /// If the state cannot be read.
+    pub fn follow_calls(&mut self, origin: u64) -> Result<(), MachineFault> {
+        self.timeline = Some(Timeline::of_state(self.machine.core().conn()?, origin)?);
+        Ok(())
+    }
+
+    /// What [`Self::follow_calls`] has found.
+    pub fn take_timeline(&mut self) -> Timeline {
+        self.timeline.take().unwrap_or_default()
     }
 
     /// A copy in the empty `folder`, which can apply later entries to reach the next recorded digest.
@@ -159,9 +176,12 @@ impl RollForward {
         for entries in entries.chunks(ENTRIES_PER_TRANSACTION as usize) {
             while !self.apply_some(segment, entries).map_err(|why| self.progress.failed(why))? {
                 let engine = self.needed_engine().ok_or_else(|| self.halted())?;
-                let Self { machine, reader, folder, progress } = self;
+                let Self { machine, reader, folder, progress, timeline } = self;
                 drop((machine, reader));
-                self = Self::open_as(engine, folder, progress.clone()).map_err(|why| progress.failed(why))?;
+                self = Self {
+                    timeline,
+                    ..Self::open_as(engine, folder, progress.clone()).map_err(|why| progress.failed(why))?
+                };
             }
             on(self.index());
         }
@@ -188,7 +208,15 @@ impl RollForward {
     /// Applies entries of the segment until the machine halts. Returns whether it has applied all, and still runs.
     fn apply_some(&mut self, segment: &Segment, entries: &[Entry]) -> Result<bool, MachineFault> {
         let first = self.index() + 1;
+        let (tell, told) = mpsc::channel();
+        if self.timeline.is_some() {
+            self.reader.listen_to_calls(Some(Box::new(move |changes| drop(tell.send(changes)))));
+        }
         let outcomes = self.machine.apply(entries)?;
+        if let Some(timeline) = &mut self.timeline {
+            let applied = entries.iter().zip(&outcomes).filter(|(entry, _)| entry.index >= first);
+            timeline.observe(applied, told.try_iter().flatten());
+        }
         self.machine.take_proposals();
         if self.engine() != engine_name()
             && let Some(last) = segment.last_with_effects(first..=self.index())
@@ -247,8 +275,8 @@ impl RollForward {
         self.machine.core().conn()?.execute(raise, [index as i64]).map_err(|e| fault("cannot raise the index", e))?;
         let copy = self.folder.join("copy");
         fs::create_dir(&copy).map_err(|e| file_fault("make the folder", &copy, e))?;
-        let BackupInfo { cluster, machine, .. } = &self.progress.backup;
-        back_up(&self.reader, (&copy, 0), (cluster, machine), to, &|| false)
+        let BackupInfo { cluster, machine, origin, .. } = &self.progress.backup;
+        back_up_marked(&self.reader, (&copy, 0), Label { cluster, machine, origin, possibly_old: false }, to, &|| false)
     }
 }
 

@@ -11,6 +11,7 @@
 //! - [`Trial::salvage`]: a backup with the whole log, also the entries that are not known to be committed.
 //! - [`Trial::shrink`]: a copy without free space, which follows the log and then replaces the live database.
 //! - [`RollForward`]: an older state from a backup and the archived log, without a live machine.
+//! - [`Moment`]: the states of several such machines that belong together.
 //! - [`SqliteImport`]: a new machine from an ordinary SQLite file, also without one.
 //!
 //! Apart from that replacement, the live machine is only read. It is copied in one read transaction ([`copy`]), while apply continues. During that
@@ -27,12 +28,14 @@ mod dry_run;
 mod explain;
 mod forward;
 mod import;
+mod moment;
 mod past;
 mod rehearse;
 mod replay;
 mod schema_changes;
 mod setup;
 mod shrink;
+mod timeline;
 mod window;
 
 pub use self::{
@@ -41,9 +44,11 @@ pub use self::{
     explain::Explained,
     forward::{RollForward, Stopped, Unconfirmed},
     import::{ImportError, ImportProblem, ImportReport, Remedy, SqliteImport, TakenSchema},
+    moment::{Disagreement, Discord, Moment, Party},
     rehearse::{Rehearsal, RehearsalEvent, RehearsalStage},
     replay::{Answer, Difference, ReplayCost},
     schema_changes::{Change, SchemaChange},
     setup::{Stop, Trial, TrialError, TrialFolder},
     shrink::{Replaced, Shrunk, file_bytes},
+    timeline::Timeline,
 };

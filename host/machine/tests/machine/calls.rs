@@ -34,7 +34,9 @@ fn response(status: u32) -> HttpResponse {
 fn end(id: u64) -> Body {
     let result =
         CallResult { id, outcome: Some(call_result::Outcome::Response(response(200))), ..CallResult::default() };
-    Body::EndCalls(EndCalls { calls: vec![EndedCall { result: result.encode_to_vec().into(), lacks_route: false }] })
+    Body::EndCalls(EndCalls {
+        calls: vec![EndedCall { result: result.encode_to_vec().into(), ..EndedCall::default() }],
+    })
 }
 
 impl Rig {

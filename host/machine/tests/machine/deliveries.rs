@@ -166,6 +166,7 @@ impl World {
     fn ship(&mut self, shipment: &mut Shipment) -> Shipped {
         self.sender.machine.make_visible().unwrap();
         assert!(self.sender.reader.fill(&mut shipment.slots).unwrap());
+        shipment.sender = self.origin;
         let caller = Caller { principal: "machine:s".to_owned(), ..Caller::default() };
         let receiver = match self.groups.get(&*shipment.name) {
             _ if !self.is_granted => Err((FailureCode::PermissionDenied, String::new())),
@@ -244,9 +245,9 @@ impl World {
                 self.leader = Leader::new(&mut self.sender, self.now_us);
                 // It gets a number that the original may have used.
                 self.transfer();
-                assert!(self.sender.reader.call_totals().is_held(self.origin, true));
+                assert_ne!(self.sender.reader.call_totals().released_origin, self.origin);
                 self.apply(Body::Release(Release {}));
-                assert!(!self.sender.reader.call_totals().is_held(self.origin, true));
+                assert_eq!(self.sender.reader.call_totals().released_origin, self.origin);
             }
         }
     }

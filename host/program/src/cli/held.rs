@@ -1,4 +1,6 @@
-//! What the commands that restore, clone or recover machines say about their calls and alarms, which wait for a release.
+//! What the commands that restore, clone or recover machines say about their calls, webhooks and alarms, which wait for a release.
+
+use std::{collections::BTreeSet, fmt, ops::RangeInclusive, str::FromStr};
 
 use clap::Args;
 use serde_json::{Value, json};
@@ -56,15 +58,19 @@ impl AlarmHold {
 pub enum Held<'a> {
     /// The machine with this name.
     One(&'a str),
-    /// All that it has restored.
-    Restored,
-    /// All of a recovered cluster that have ever made a call.
-    Recovered,
+    /// Those with these groups, in a cluster that has others. These may be copies that must stay held.
+    Some(&'a str, &'a Groups),
+    /// All of a cluster that it has restored or recovered.
+    All,
 }
 
 impl Held<'_> {
     fn command(self) -> String {
-        let machines = if let Self::One(name) = self { name } else { "'*'" };
+        let machines = match self {
+            Self::One(name) => name.to_owned(),
+            Self::Some(pattern, groups) => format!("'{pattern}' --groups {groups}"),
+            Self::All => "'*'".to_owned(),
+        };
         format!("telegraft machine calls release --machine {machines}")
     }
 
@@ -72,11 +78,11 @@ impl Held<'_> {
     pub fn print(self, output: Output) {
         let held = match self {
             Self::One(name) => format!("{name} is held: it sends"),
-            Self::Restored => "the restored machines are held: they send".to_owned(),
-            Self::Recovered => "machines that have made calls are held: they send".to_owned(),
+            Self::Some(..) => "the restored machines are held: they send".to_owned(),
+            Self::All => "all machines are held, also new ones: they send".to_owned(),
         };
         output.line(&format!(
-            "note: {held} no calls to servers or other machines until you run\n  {}\n  First {BEFORE_RELEASE}.",
+            "note: {held} no calls to servers or other machines, and no webhooks, until you run\n  {}\n  First {BEFORE_RELEASE}.",
             self.command()
         ));
     }
@@ -85,5 +91,54 @@ impl Held<'_> {
     pub fn added_to(self, mut result: Value) -> Value {
         (result["held"], result["release"]) = (json!(true), json!(self.command()));
         result
+    }
+}
+
+/// Prints the notice of a cluster that has got records of another one, for people.
+pub fn print_new_machines(output: Output) {
+    output.line(
+        "note: the cluster has records of another one, so each new machine is held, and restored webhooks wait. If the original no \
+         longer runs, end that with\n  telegraft machine calls release --machine main",
+    );
+}
+
+/// The numbers of some machines' Raft groups. Unlike a name, a group never stands for another machine. As text: `4-9,12`.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Groups(Vec<RangeInclusive<u64>>);
+
+impl Groups {
+    /// Whether a group is among them.
+    pub fn contains(&self, group: u64) -> bool {
+        self.0.iter().any(|range| range.contains(&group))
+    }
+}
+
+impl From<BTreeSet<u64>> for Groups {
+    fn from(groups: BTreeSet<u64>) -> Self {
+        let groups: Vec<u64> = groups.into_iter().collect();
+        let runs = groups.chunk_by(|one, next| one + 1 == *next);
+        Self(runs.filter_map(|run| Some(*run.first()?..=*run.last()?)).collect())
+    }
+}
+
+impl FromStr for Groups {
+    type Err = &'static str;
+
+    fn from_str(text: &str) -> Result<Self, Self::Err> {
+        let range = |part: &str| {
+            let (first, last) = part.split_once('-').unwrap_or((part, part));
+            Some(first.parse().ok()?..=last.parse().ok()?).filter(|range| !range.is_empty())
+        };
+        text.split(',').map(range).collect::<Option<_>>().map(Self).ok_or("write numbers and ranges, such as 4-9,12")
+    }
+}
+
+impl fmt::Display for Groups {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let shown = |range: &RangeInclusive<u64>| match range.start() == range.end() {
+            true => range.start().to_string(),
+            false => format!("{}-{}", range.start(), range.end()),
+        };
+        f.write_str(&self.0.iter().map(shown).collect::<Vec<_>>().join(","))
     }
 }

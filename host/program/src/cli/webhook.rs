@@ -141,7 +141,9 @@ pub async fn run(target: &Target, command: &WebhookCommand, output: Output) -> R
             let Webhook { name, machine, url, position, .. } = created.get_ref();
             let begin =
                 if position.is_empty() { "from now on".to_owned() } else { format!("after position {position}") };
-            let told = format!("the webhook {name} sends the events of {machine} {begin} to {url}");
+            let waits =
+                if created.get_ref().held > 0 { ", but those of a held machine only after its release" } else { "" };
+            let told = format!("the webhook {name} sends the events of {machine} {begin} to {url}{waits}");
             if has_options && created.get_ref().request_bytes == 0 {
                 return Err(Failure::refused(format!(
                     "{told}, but without --request-size and --oversized, which the host's version does not have. Upgrade all \
@@ -314,12 +316,9 @@ pub fn print(webhooks: &[Webhook], output: Output) {
             output.line(&format!("\n{}: {overlap}", webhook.name));
         }
     }
-    for Webhook { name, held, machines, .. } in webhooks.iter().filter(|webhook| webhook.held > 0) {
-        let (count, of_new) = (counted((*held).into(), "machine"), "; machines that were created since wait for main");
-        output.line(&format!(
-            "\n{name}: it comes from a backup, and sends nothing of {count} until `telegraft machine calls release`{}",
-            if machines.is_some() { of_new } else { "" }
-        ));
+    for Webhook { name, held, .. } in webhooks.iter().filter(|webhook| webhook.held > 0) {
+        let count = counted((*held).into(), "held machine");
+        output.line(&format!("\n{name}: it sends nothing of {count} until a release: `telegraft status` says which"));
     }
     for Webhook { name, failure, machines, .. } in webhooks.iter().filter(|webhook| !webhook.failure.is_empty()) {
         output.line(&format!("\n{name}: {}{failure}", machines.as_ref().map(troubles).unwrap_or_default()));

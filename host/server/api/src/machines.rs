@@ -4,7 +4,7 @@
 use std::time::Instant;
 
 use futures::{TryStreamExt as _, stream::ErrInto};
-use telegraft_directory::Permission;
+use telegraft_directory::{Permission, State};
 use telegraft_machine::{HistoryPart, HistoryRecord, Limits};
 use telegraft_proto::{
     WARNING_METADATA,
@@ -95,7 +95,8 @@ impl MachinesApi for Service {
         }
         let (page, next_page_token) = requests::page(&by, &prefix, &page_token, page_size(limit, PAGE, PAGE_MAX)?);
         let machines = page.iter().map(|one| info(one)).collect();
-        Ok(Response::new(MachineList { machines, next_page_token }))
+        let State { level: feature_level, holds_new_machines, .. } = *host.directory.current();
+        Ok(Response::new(MachineList { machines, next_page_token, feature_level, holds_new_machines }))
     }
 
     async fn drop(&self, request: Request<v1::DropMachine>) -> Result<Response<DroppedMachine>, Status> {
@@ -156,7 +157,7 @@ impl MachinesApi for Service {
         by.permit(Permission::Backup, &asked.machine)?;
         let parts = match asked.survivor {
             true => send::of_survivor(&self.machines, &asked.machine).await?,
-            false => send::current(&self.machines, &asked.machine, by.timeout).await?,
+            false => send::current((&self.machines, &self.features.backups), &asked, by.timeout).await?,
         };
         Ok(Response::new(parts.err_into()))
     }

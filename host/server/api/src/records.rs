@@ -24,7 +24,10 @@ impl Records for Service {
     async fn restore(&self, request: Request<Streaming<RecordsPart>>) -> Result<Response<RestoredRecords>, Status> {
         let _upload = self.host.ports.bounds.begin_upload()?;
         let (by, mut stream) = self.open(request);
-        let RecordsPart { data, replace } = stream.message().await?.unwrap_or_default();
+        let RecordsPart { data, replace, is_copy } = stream.message().await?.unwrap_or_default();
+        if is_copy {
+            records::hold_new_machines(&by).await?;
+        }
         let mut file = BytesMut::from(data);
         while let Some(part) = stream.message().await? {
             if (file.len() + part.data.len()) as u64 > RECORDS_BYTES_MAX {

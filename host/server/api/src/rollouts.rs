@@ -35,7 +35,7 @@ impl Rollouts for Service {
     async fn get(&self, request: Request<GetRollout>) -> Result<Response<Rollout>, Status> {
         let (by, asked) = self.open(request);
         let _turn = self.host.ports.bounds.begin_inspection().await?;
-        Ok(Response::new(requests::get(&by, asked).await?))
+        Ok(Response::new(requests::get(&self.worker(), &by, asked).await?))
     }
 
     async fn list(&self, request: Request<ListRollouts>) -> Result<Response<RolloutList>, Status> {

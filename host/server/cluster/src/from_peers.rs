@@ -100,6 +100,7 @@ fn command_of(host: &HostState, from: NodeId, request: ForwardRequest) -> Result
             | Body::Activate(_)
             | Body::SetLimits(_)
             | Body::ChangeSettings(_)
+            | Body::InheritSettings(_)
             | Body::RunSql(_)
             | Body::Rollback(_)
             | Body::EndReuse(_)
@@ -113,7 +114,6 @@ fn command_of(host: &HostState, from: NodeId, request: ForwardRequest) -> Result
         // Only a leader proposes these.
         Some(
             Body::Checkpoint(_)
-            | Body::InheritSettings(_)
             | Body::SetEngine(_)
             | Body::FireAlarm(_)
             | Body::Delivery(_)

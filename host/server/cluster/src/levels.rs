@@ -5,11 +5,16 @@ use telegraft_server_base::refusal::{Cause, Refusal};
 
 /// Refuses what needs calls or settings in a cluster of this feature level, if not all of its hosts know them. `what` names it.
 pub fn check_level(level: u32, what: &str) -> Result<(), Refusal> {
-    if level >= CALLS_LEVEL {
+    check_at_least(CALLS_LEVEL, level, what)
+}
+
+/// The same for what needs another level.
+pub fn check_at_least(needed: u32, level: u32, what: &str) -> Result<(), Refusal> {
+    if level >= needed {
         return Ok(());
     }
     let message = format!(
-        "{what} needs the feature level {CALLS_LEVEL}, and the cluster has {level}: upgrade all hosts first (docs/operating/upgrade.md)"
+        "{what} needs the feature level {needed}, and the cluster has {level}: upgrade all hosts first (docs/operating/upgrade.md)"
     );
     Err(Refusal::new(Cause::NotChanged, message))
 }

@@ -7,11 +7,15 @@
 //! | `results` | the results that their handlers have not taken yet |
 //! | `routes` | to which machine each stream is sent |
 //! | `received` | the streams of other machines, and the outcomes that are kept for them |
+//! | `peers` | which machines send these streams, and which have answered its own |
+//! | `ledger` | how far all streams have come, for a restore |
 //! | `list` | the calls that an operator selects |
 //!
 //! The methods that add or remove rows return by how many logical bytes the machine's data has grown.
 
+pub(crate) mod ledger;
 pub(crate) mod list;
+pub(crate) mod peers;
 pub(crate) mod pending;
 pub(crate) mod received;
 pub(crate) mod results;
@@ -23,7 +27,7 @@ use telegraft_ports::MachineFault;
 
 use super::{
     attempts::PARKED,
-    schema::{CALL_TABLES, Meta, has_call_tables, sql},
+    schema::{CALL_TABLES, Meta, has_call_tables, has_peer_tables, sql},
 };
 
 /// Maximum number of a machine's calls that are pending, or whose results wait. Its leader keeps a few hundred bytes for each.
@@ -46,30 +50,16 @@ pub struct CallTotals {
     /// When the earliest result is due, in microseconds since the Unix epoch.
     pub next_us: Option<u64>,
     /// The origin of the machine's first call, or 0.
-    first_origin: u64,
+    pub first_origin: u64,
     /// The origin of the newest release, or 0.
     pub released_origin: u64,
-}
-
-impl CallTotals {
-    /// Whether a machine that has this origin now must send nothing until it is released.
-    #[must_use]
-    pub fn is_held(&self, origin: u64, is_restored: bool) -> bool {
-        self.released_origin != origin && (is_restored || ![0, origin].contains(&self.first_origin))
-    }
-
-    /// Whether no alarm may fire. `hold` is the `released_origin` with which the machine was restored, if it was told to hold
-    /// its alarms. So the first release ends the hold for good, whichever origins the machine has later.
-    #[must_use]
-    pub fn holds_alarms(&self, hold: Option<u64>) -> bool {
-        hold == Some(self.released_origin)
-    }
 }
 
 /// The totals and the origins of a machine's calls.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Calls {
     pub has_tables: bool,
+    pub has_peer_tables: bool,
     pub totals: CallTotals,
     /// The number of the newest call, or 0.
     last_id: u64,
@@ -79,7 +69,7 @@ pub(crate) struct Calls {
     /// restored may have used the same numbers for other calls.
     seed: u64,
     /// The calls up to this one may have been sent in a history that this machine does not have.
-    inherited_through: u64,
+    pub inherited_through: u64,
     /// Logical bytes of the outcomes that are kept for other machines.
     reply_bytes: u64,
 }
@@ -97,13 +87,14 @@ impl Calls {
             if !has_call_tables(conn)? {
                 return Ok(Self::default());
             }
-            let (oldest_us, next_us) = (oldest_us(conn)?, next_us(conn)?);
+            let (oldest_us, next_us, has_peer_tables) = (oldest_us(conn)?, next_us(conn)?, has_peer_tables(conn)?);
             conn.prepare_cached("SELECT * FROM _telegraft_outbox")?.query_row([], |row| {
                 let at = |column| number(row, column);
                 let (first_origin, released_origin, pending, results, parked) =
                     (at(3)?, at(4)?, at(7)?, at(8)?, at(9)?);
                 Ok(Self {
                     has_tables: true,
+                    has_peer_tables,
                     totals: CallTotals { pending, oldest_us, results, parked, next_us, first_origin, released_origin },
                     last_id: at(1)?,
                     origin: at(2)?,

@@ -6,6 +6,7 @@ use std::{
     time::{Duration, Instant, SystemTime},
 };
 
+use bytes::BytesMut;
 use indicatif::{HumanBytes, ProgressBar, ProgressStyle};
 use telegraft_cli_base::{
     connect::Connection,
@@ -13,8 +14,8 @@ use telegraft_cli_base::{
     machines,
     streams::stderr_line,
 };
-use telegraft_directory::{MAIN_NAME, records::counts};
-use telegraft_machine::{BackupInfo, ClusterInfo, ClusterWriter, SavedMachine};
+use telegraft_directory::{MAIN_NAME, RESTORES_LEVEL, records::counts};
+use telegraft_machine::{BackupInfo, ClusterInfo, ClusterWriter, SavedMachine, Segment};
 use telegraft_proto::v1::{BackupMachine, BackupPart, GetDefaultLimits, MachineInfo};
 use tonic::{Code, Streaming};
 use tonic_types::StatusExt as _;
@@ -83,31 +84,25 @@ pub async fn receive(
     let (began, prefix) = (SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default(), selector.trim_end_matches('*'));
     let first = first_list(connection, prefix, survivor).await?;
     let (file, records) = if prefix.is_empty() { records::fetch(connection, survivor).await? } else { None }.unzip();
-    let writer = ClusterWriter::begin(to, file.as_deref()).map_err(not_written)?;
+    let adds_logs = !survivor && machines::standing(connection).await?.feature_level >= RESTORES_LEVEL;
+    let writer = ClusterWriter::begin(to, file.as_deref(), adds_logs).map_err(not_written)?;
     let bar = ProgressBar::new(0);
     if let Ok(style) = ProgressStyle::with_template("backing up {wide_bar} {pos}/{len} machines, {msg}") {
         bar.set_style(style);
     }
-    let (cluster, saved, unreached) = Default::default();
-    let mut saving = Saving { connection, survivor, writer, bar, bytes: 0, cluster, saved, unreached };
-    let mut listed = first.clone();
-    for _ in 0..ROUNDS_MAX {
-        let missing: Vec<_> = listed.iter().filter(|machine| !saving.has_tried(machine)).collect();
-        if missing.is_empty() {
-            break;
-        }
-        saving.bar.inc_length(missing.len() as u64);
-        for machine in missing {
-            saving.save(machine).await.map_err(|failure| failure.after(INCOMPLETE))?;
-            saving.bar.inc(1);
-        }
-        listed = list(connection, prefix, survivor).await.map_err(|failure| failure.after(INCOMPLETE))?;
-    }
+    let (cluster, saved, logged, unreached) = Default::default();
+    let mut saving =
+        Saving { connection, prefix, survivor, adds_logs, writer, bar, bytes: 0, cluster, saved, logged, unreached };
+    let (listed, behind) = saving.save_moment(first.clone()).await.map_err(|failure| failure.after(INCOMPLETE))?;
     let Saving { writer, bar, cluster, mut saved, unreached, .. } = saving;
     bar.finish_and_clear();
     let with_kept_states = saved.values().filter(|(_, info)| info.has_kept_state());
     note_kept_states(&with_kept_states.map(|(_, info)| &*info.machine).collect::<Vec<_>>());
-    let (mut machines, mut lacking) = (Vec::new(), Vec::new());
+    let has_one_moment = adds_logs && behind.is_empty();
+    let lacks_log = |(name, why)| {
+        format!("the log of {name} is missing, so a restore may not reach one moment. Repeat the backup: {why}")
+    };
+    let (mut machines, mut lacking) = (Vec::new(), behind.into_values().map(lacks_log).collect::<Vec<_>>());
     for MachineInfo { name, group, replicas, .. } in listed {
         match saved.remove(&group) {
             Some((machine, info)) => {
@@ -136,27 +131,120 @@ pub async fn receive(
         machines,
         selector: (!prefix.is_empty()).then(|| selector.to_owned()),
         possibly_old: survivor,
+        has_one_moment,
         records: records.as_ref().map(counts),
         records_at: None,
     };
     writer.finish(&info).map(|()| lacking).map_err(not_written)
 }
 
+/// The machines whose logs could not be saved, by their groups, each with its name and the reason.
+type Behind = BTreeMap<u64, (String, String)>;
+
+/// Takes the file of a segment from the beginning of what a host has sent, if it is complete.
+fn next_segment(received: &mut BytesMut) -> Option<BytesMut> {
+    let (size, rest) = received.split_first_chunk::<4>()?;
+    let bytes = u32::from_be_bytes(*size) as usize;
+    (rest.len() >= bytes).then(|| received.split_to(4 + bytes).split_off(4))
+}
+
 /// A backup that is being written.
 struct Saving<'a, W> {
     connection: &'a Connection,
+    prefix: &'a str,
     survivor: bool,
+    /// Whether the hosts can send logs, with which the machines reach one moment.
+    adds_logs: bool,
     writer: ClusterWriter<W>,
     bar: ProgressBar,
     bytes: u64,
     cluster: String,
     /// The machines in the file, by their groups, each with the description of its backup.
     saved: BTreeMap<u64, (SavedMachine, BackupInfo)>,
+    /// The newest entry in the segments of a machine, by its group.
+    logged: BTreeMap<u64, u64>,
     /// Why a survivor has no backup of the others, by their groups.
     unreached: BTreeMap<u64, String>,
 }
 
 impl<W: Write> Saving<'_, W> {
+    /// Saves the machines, and then the logs since. Each log reaches the moment at which the last machine was saved, so a restore
+    /// can take all of them there. Returns the machines that exist at the end, and those whose logs are missing.
+    async fn save_moment(&mut self, mut listed: Vec<MachineInfo>) -> Result<(Vec<MachineInfo>, Behind), Failure> {
+        let mut behind = Behind::new();
+        for _ in 0..ROUNDS_MAX {
+            for group in std::mem::take(&mut behind).keys() {
+                self.saved.remove(group);
+                self.logged.remove(group);
+            }
+            listed = self.save_all(listed).await?;
+            // Unless one of them had exchanged calls when it was saved, none depends on another.
+            if !self.adds_logs || self.saved.values().all(|(_, info)| info.exchanges_calls == Some(false)) {
+                break;
+            }
+            for machine in &listed {
+                if let Err(why) = self.save_log(machine).await? {
+                    behind.insert(machine.group, (machine.name.clone(), why));
+                }
+            }
+            // Otherwise, the answer may have come from another machine that has got the name.
+            let now = list(self.connection, self.prefix, false).await?;
+            let names: BTreeMap<u64, &String> = now.iter().map(|machine| (machine.group, &machine.name)).collect();
+            for MachineInfo { name, group, .. } in listed.iter().filter(|one| names.get(&one.group) != Some(&&one.name))
+            {
+                behind.insert(*group, (name.clone(), "it was renamed or dropped".to_owned()));
+            }
+            if behind.is_empty() {
+                break;
+            }
+            listed = now;
+        }
+        Ok((listed, behind))
+    }
+
+    /// Saves the machines that are missing, and those that appear meanwhile. Returns the newest list.
+    async fn save_all(&mut self, mut listed: Vec<MachineInfo>) -> Result<Vec<MachineInfo>, Failure> {
+        for _ in 0..ROUNDS_MAX {
+            let missing: Vec<_> = listed.iter().filter(|machine| !self.has_tried(machine)).collect();
+            if missing.is_empty() {
+                break;
+            }
+            self.bar.inc_length(missing.len() as u64);
+            for machine in missing {
+                self.save(machine).await?;
+                self.bar.inc(1);
+            }
+            listed = list(self.connection, self.prefix, self.survivor).await?;
+        }
+        Ok(listed)
+    }
+
+    /// Adds a machine's log since its backup. The inner error says why the host has not sent it.
+    async fn save_log(&mut self, machine: &MachineInfo) -> Result<Result<(), String>, Failure> {
+        let Some((saved, _)) = self.saved.get(&machine.group) else { return Ok(Ok(())) };
+        let mut after = self.logged.get(&machine.group).copied().unwrap_or(saved.index);
+        let (origin, doing) = (saved.origin.clone(), format!("the log of {}", machine.name));
+        let Some(mut parts) = self.begin(machine, Some(after), &doing).await? else { return Ok(Ok(())) };
+        let mut received = BytesMut::new();
+        loop {
+            match parts.message().await {
+                Ok(Some(part)) => received.extend_from_slice(&part.data),
+                Ok(None) => return Ok(Ok(())),
+                Err(status) => return Ok(Err(in_one_line(&status))),
+            }
+            while let Some(file) = next_segment(&mut received) {
+                let read = Segment::read(&*file, &origin).map(|segment| segment.indexes());
+                let Some(indexes) = read.ok().filter(|indexes| *indexes.start() == after + 1) else {
+                    return Ok(Err("the host has sent another log".to_owned()));
+                };
+                let number = self.writer.write_log(&file).map_err(not_written)?;
+                self.saved.entry(machine.group).and_modify(|(saved, _)| saved.logs.push(number));
+                after = *indexes.end();
+                self.logged.insert(machine.group, after);
+            }
+        }
+    }
+
     fn has_tried(&self, machine: &MachineInfo) -> bool {
         self.saved.contains_key(&machine.group) || self.unreached.contains_key(&machine.group)
     }
@@ -164,7 +252,7 @@ impl<W: Write> Saving<'_, W> {
     /// Adds a machine to the file, unless it no longer has this name, or a survivor has no usable replica of it.
     async fn save(&mut self, machine: &MachineInfo) -> Result<(), Failure> {
         let doing = format!("the backup of {}", machine.name);
-        let mut parts = match self.begin(machine, &doing).await {
+        let mut parts = match self.begin(machine, None, &doing).await {
             Ok(Some(parts)) => parts,
             Ok(None) => return Ok(()),
             Err(failure) if self.survivor => {
@@ -197,14 +285,22 @@ impl<W: Write> Saving<'_, W> {
         Ok(())
     }
 
-    /// Asks for a machine's backup. `None` if the machine no longer has this name.
-    async fn begin(&self, machine: &MachineInfo, doing: &str) -> Result<Option<Streaming<BackupPart>>, Failure> {
+    /// Asks for a machine's backup, or for its log after an index. `None` if the machine no longer has this name.
+    async fn begin(
+        &self,
+        machine: &MachineInfo,
+        log_after: Option<u64>,
+        doing: &str,
+    ) -> Result<Option<Streaming<BackupPart>>, Failure> {
         // With the machine's name in the metadata, a host without a replica forwards the call.
         let own = self.connection.to_machine(&machine.name);
         let (begun, mut is_reported) = (Instant::now(), false);
         loop {
-            let request =
-                own.request_within(BackupMachine { machine: machine.name.clone(), survivor: self.survivor }, TIMEOUT);
+            let (survivor, keeps_log) = (self.survivor, self.adds_logs);
+            let request = own.request_within(
+                BackupMachine { machine: machine.name.clone(), survivor, keeps_log, log_after },
+                TIMEOUT,
+            );
             let status = match own.machines().backup(request).await {
                 Ok(parts) => return Ok(Some(parts.into_inner())),
                 Err(status) => status,

@@ -95,6 +95,11 @@ impl Backup {
         self.content.section(start, bytes)
     }
 
+    /// The segments that continue the backup of a machine.
+    pub fn logs_of(&self, machine: &SavedMachine) -> impl Iterator<Item = Content> {
+        machine.logs_at.iter().map(|(start, bytes)| self.content.section(*start, *bytes))
+    }
+
     /// The cluster's records, if the backup has them.
     ///
     /// # Errors
@@ -270,7 +275,7 @@ pub fn show(contents: &Contents, verdict: &str, output: Output) -> Result<(), Fa
         Contents::Machine(info) if output.json => return output.json(&json!(info)),
         Contents::Cluster(info) if output.json => return output.json(&json!(info)),
         Contents::Machine(info) => output.line(&format!("{verdict}{}", summary(info))),
-        Contents::Cluster(ClusterInfo { cluster, time_us, machines, selector, records, .. }) => {
+        Contents::Cluster(ClusterInfo { cluster, time_us, machines, selector, records, has_one_moment, .. }) => {
             let bytes = HumanBytes(machines.iter().fold(0, |sum, machine| machine.bytes.saturating_add(sum)));
             let (count, cluster, began) = (counted(machines.len() as u64, "machine"), plain(cluster), time(*time_us));
             let which = selector.as_ref().map(|selector| format!(" ({})", plain(selector))).unwrap_or_default();
@@ -288,7 +293,8 @@ pub fn show(contents: &Contents, verdict: &str, output: Output) -> Result<(), Fa
             output.print_table(&table);
             let records = records.as_ref().map(|counts| format!("the cluster's records have {}", listed(counts)));
             output.line(&format!(
-                "\neach machine is consistent at its own index\n{}",
+                "\neach machine is consistent at its own index{}\n{}",
+                if *has_one_moment { ", and `restore --all` takes them to one moment" } else { "" },
                 records.as_deref().unwrap_or(NOT_SAVED)
             ));
         }

@@ -9,16 +9,22 @@ use telegraft_cli_base::{
     failure::Failure,
     output::{Output, quoted},
 };
-use telegraft_directory::MAIN_NAME;
+use telegraft_directory::{MAIN_GROUP, MAIN_NAME};
+use telegraft_wasm::Compiler;
+use tempfile::TempDir;
 
 use super::{
     file::Backup,
+    moment,
     plan::{Choice, Found, Plan},
     put::{Continues, REPLICAS, Wanted, put},
-    records::NOT_SAVED,
+    records::{NOT_SAVED, mark_as_copy},
     whole::{self, Options},
 };
-use crate::cli::held::{AlarmHold, Held};
+use crate::cli::{
+    held::{AlarmHold, Held},
+    module::compiler::temporary_compiler,
+};
 
 /// The note of a restore that fails in a new cluster.
 const LACKS_DATA: &str = "the cluster was created, but lacks data";
@@ -39,6 +45,8 @@ pub struct FromArgs {
 /// What a cluster that does not exist yet is to begin with.
 pub struct Beginning<'a> {
     found: Found,
+    /// The folder of compiled modules, and their compiler.
+    compiler: (TempDir, Compiler),
     args: &'a FromArgs,
 }
 
@@ -49,7 +57,11 @@ impl<'a> Beginning<'a> {
     ///
     /// If they cannot be restored.
     pub async fn of(place: &Path, args: &'a FromArgs) -> Result<Self, Failure> {
-        Ok(Self { found: Plan::find(place, &args.choice, "").await?, args })
+        let (mut found, compiler) = (Plan::find(place, &args.choice, "").await?, temporary_compiler()?);
+        if let Found::Cluster(plan) = &mut found {
+            moment::align(plan, &compiler.1).await;
+        }
+        Ok(Self { found, compiler, args })
     }
 
     /// Restores it in the cluster that was just created, and prints the report. `result` has the other keys of its JSON.
@@ -63,8 +75,12 @@ impl<'a> Beginning<'a> {
         result: Value,
         output: Output,
     ) -> Result<(), Failure> {
-        let (connection, FromArgs { without_records, hold, .. }) =
-            (connection.map(|any| any.to_machine("")), self.args);
+        let FromArgs { without_records, hold, .. } = self.args;
+        let connection = async {
+            let connection = connection?.to_machine("");
+            mark_as_copy(&connection).await.map(|()| connection)
+        };
+        let connection = connection.await;
         let plan = match self.found {
             Found::Machine(backup) => return fill_main(connection, (&backup, *hold), result, output).await,
             Found::Cluster(plan) => plan,
@@ -72,7 +88,7 @@ impl<'a> Beginning<'a> {
         let options = Options { machines: true, records: !without_records, hold: *hold, ..Options::default() };
         let connection = connection
             .map_err(|failure| failure.after(&format!("{LACKS_DATA}. {}", options.how_to_continue(&plan))))?;
-        whole::run(&connection, &plan, options).await?.report(result, false, output)
+        whole::run(&connection, (&plan, &self.compiler.1), options).await?.report(result, false, output)
     }
 }
 
@@ -83,19 +99,19 @@ async fn fill_main(
     mut result: Value,
     output: Output,
 ) -> Result<(), Failure> {
-    let wanted = Wanted { name: MAIN_NAME, replicas: REPLICAS, hold, shows_progress: true };
+    let wanted = Wanted::new(MAIN_NAME, REPLICAS, hold);
     let restored =
         async { put(&connection?, backup.content_of(None), wanted, Some(Continues::AfterReplaced), false).await };
     restored.await.map_err(|failure| {
         let (file, flag) = (quoted(&backup.file), hold.flag());
-        failure.after(&format!("{LACKS_DATA}. To continue, run `telegraft restore {file} --into main --replace{flag}`"))
+        failure.after(&format!("{LACKS_DATA}. To continue, run `telegraft restore {file} --into main --replace --continue {MAIN_GROUP}{flag}`"))
     })?;
     if output.json {
         result["possibly_old"] = backup.contents.is_possibly_old().into();
-        return output.json(&hold.added_to(Held::Restored.added_to(result)));
+        return output.json(&hold.added_to(Held::All.added_to(result)));
     }
     output.line(&format!("restored 1 machine; hosts that join get the missing replicas\n{NOT_SAVED}"));
-    Held::Restored.print(output);
+    Held::All.print(output);
     hold.print(output);
     Ok(())
 }

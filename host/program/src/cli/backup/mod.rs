@@ -9,6 +9,7 @@
 //! | `records` | the cluster's records |
 //! | `put` | the restore of one machine |
 //! | `plan`, `whole`, `init` | that of a whole cluster: what it begins with, its steps, and a new cluster for it |
+//! | `moment` | the state at which machines agree about the calls between them |
 //! | `salvage` | the recovery of a machine that has lost its majority |
 
 mod cluster;
@@ -17,6 +18,7 @@ pub mod contents;
 pub mod file;
 pub mod init;
 mod list;
+mod moment;
 mod plan;
 mod points;
 mod put;
@@ -32,21 +34,25 @@ use std::path::PathBuf;
 
 use clap::{Args, Subcommand};
 use serde_json::{Value, json};
+use telegraft_backup::names::machine_of;
 use telegraft_cli_base::{
     connect::{Connection, Target},
     failure::Failure,
+    machines,
     output::Output,
     streams::stderr_line,
 };
-use telegraft_ports::input;
+use telegraft_machine::origin_id;
+use telegraft_ports::{chain, input};
 use telegraft_proto::v1::MachineInfo;
 
 use self::{
     compression::Compression,
     file::{Backup, show, verify_file},
-    plan::{Choice, Found, Plan, replicas_for},
+    moment::Arriving,
+    plan::{Choice, Found, Plan, origin_in, replicas_for},
     points::{Point, folder_of},
-    put::{Continues, REPLICAS, Wanted, live_index, put, put_replayed},
+    put::{Continues, REPLICAS, Wanted, drop_leftover, live_index, put, put_replayed, scratch},
     replay::Replay,
     whole::Options,
 };
@@ -121,6 +127,9 @@ pub struct RestoreArgs {
     /// Do not ask for confirmation
     #[arg(long, requires = "replace")]
     yes: bool,
+    /// Continue an interrupted restore, which prints this number: leave alone the machines that were restored or created since it began
+    #[arg(long = "continue", value_name = "N", requires = "replace")]
+    continues: Option<u64>,
     /// Replace the machine even if it has no majority or is halted. Hosts that are cut off may then still acknowledge writes to
     /// it, which are lost
     #[arg(long, requires = "replace")]
@@ -160,9 +169,30 @@ pub async fn restore(target: &Target, args: &RestoreArgs, output: Output) -> Res
         )),
         (None, _) => restore_all(target, args, output).await,
         _ if is_prefix(&target.machine) => Err(Failure::usage("--into restores one machine: for a prefix, use --all")),
+        (Some(into), _) if was_restored(target, into, args.continues).await? => {
+            if output.json {
+                return output.json(&json!({ "machines": [], "kept": [into] }));
+            }
+            output.line(&format!("{into} was restored before"));
+            Ok(())
+        }
         (Some(into), Some(point)) => restore_point(target, (into, point), args, output).await,
         (Some(into), None) => restore_file(target, into, args, output).await,
     }
+}
+
+/// Whether the restore that is continued has replaced a machine. If not, removes what it has left of that.
+async fn was_restored(target: &Target, name: &str, continues: Option<u64>) -> Result<bool, Failure> {
+    let Some(last_group) = continues else { return Ok(false) };
+    let connection = target.connect().await?.to_machine("");
+    if machines::selected(&connection, name)
+        .await?
+        .iter()
+        .any(|machine| machine.name == name && machine.group > last_group)
+    {
+        return Ok(true);
+    }
+    drop_leftover(&connection, name, last_group).await.map(|()| false)
 }
 
 /// Restores one machine of a file.
@@ -178,14 +208,19 @@ async fn restore_file(target: &Target, into: &str, args: &RestoreArgs, output: O
     let saved = backup.choose(&target.machine, into)?;
     backup.warn_if_old();
     let connection = target.connect().await?.to_machine("");
+    let records = backup.records().await.ok().flatten();
+    let origin = &saved.map(|saved| origin_in(saved, records.as_ref())).unwrap_or_default();
+    let replaces = if args.replace { Some(into) } else { saved.map(|saved| &*saved.name) };
+    let disagreements = moment::compare_backup(&connection, backup.content_of(saved), (into, replaces), origin).await;
     if args.replace && !args.yes {
         lifecycle::confirm_replacement(into)?;
     }
     let replicas = args.replicas.or(saved.map(|saved| replicas_for(&saved.name, saved.replicas))).unwrap_or(REPLICAS);
-    let wanted = Wanted { name: into, replicas, hold: args.hold, shows_progress: true };
+    let wanted = Wanted { origin, ..Wanted::new(into, replicas, args.hold) };
     let replace = args.replace.then_some(Continues::AfterReplaced);
     let restored = put(&connection, backup.content_of(saved), wanted, replace, args.force).await?;
-    print(restored, json!({ "possibly_old": backup.contents.is_possibly_old() }), args.hold, output)
+    let result = json!({ "possibly_old": backup.contents.is_possibly_old(), "disagreements": disagreements });
+    print(restored, result, args.hold, output)
 }
 
 /// Restores the state of one machine at a point.
@@ -209,11 +244,26 @@ async fn restore_point(
     if !args.replace && lifecycle::find(&connection, into).await?.is_some() {
         return Err(Failure::refused(format!("the machine {into:?} already exists: name another one")));
     }
-    let (_cache, compiler) = temporary_compiler()?;
-    let wanted =
-        Wanted { name: into, replicas: args.replicas.unwrap_or(REPLICAS), hold: args.hold, shows_progress: true };
-    let (restored, at, index) = tokio::select! {
-        restored = put_replayed(&connection, (replay, compiler, newest), wanted, args.replace, args.force) => restored?,
+    let ((_cache, compiler), scratch, origin) = (temporary_compiler()?, scratch()?, &replay.origin().to_owned());
+    let wanted = Wanted { origin, ..Wanted::new(into, args.replicas.unwrap_or(REPLICAS), args.hold) };
+    let original = folder.file_name().map(|name| machine_of(&name.to_string_lossy())).unwrap_or_default();
+    let restore = async {
+        let mut state = replay.run(compiler, scratch.path(), true).await?;
+        state.follow_calls(0).map_err(|why| Failure::refused(chain(&why)))?;
+        let (replaces, timeline) = (if args.replace { into } else { &original }, &state.take_timeline());
+        let disagreements =
+            moment::compare(&connection, &[Arriving { name: into, replaces, origin: origin_id(origin), timeline }])
+                .await;
+        if !disagreements.is_empty() && args.replace && !args.yes {
+            lifecycle::confirm_replacement(into)?;
+        }
+        Ok::<_, Failure>((
+            put_replayed(&connection, (state, &scratch, newest), wanted, args.replace, args.force).await?,
+            disagreements,
+        ))
+    };
+    let ((restored, at, index), disagreements) = tokio::select! {
+        restored = restore => restored?,
         // So that the temporary copies of the data are removed.
         Ok(()) = tokio::signal::ctrl_c() => {
             return Err(Failure::refused("interrupted: `telegraft machine list` shows whether the machine was restored"));
@@ -222,7 +272,7 @@ async fn restore_point(
     if !output.json {
         output.line(&format!("restored the state at {at}; the log continues after index {index}"));
     }
-    print(restored, json!({ "at": at.json(), "index": index }), args.hold, output)
+    print(restored, json!({ "at": at.json(), "index": index, "disagreements": disagreements }), args.hold, output)
 }
 
 /// Prints a restored machine. `result` has the other keys of its JSON.
@@ -250,15 +300,20 @@ async fn restore_all(target: &Target, args: &RestoreArgs, output: Output) -> Res
             "--all restores all machines, or those of a prefix: to restore one, use --machine with --into",
         ));
     }
-    let Found::Cluster(plan) = Plan::find(&args.file, &args.choice, selector.trim_end_matches('*')).await? else {
+    let Found::Cluster(mut plan) = Plan::find(&args.file, &args.choice, selector.trim_end_matches('*')).await? else {
         return Err(Failure::usage(format!("{place} is the backup of one machine: use --into NAME")));
     };
     if !args.all && plan.records.is_none() {
         return Err(Failure::usage(format!("{place} has no records of the cluster")));
     }
-    let RestoreArgs { all: machines, records, replace, yes, force, hold, .. } = *args;
-    let options = Options { selector, machines, records, replace, yes, force, hold };
-    whole::run(&target.connect().await?.to_machine(""), &plan, options).await?.report(json!({}), true, output)
+    let RestoreArgs { all: machines, records, replace, yes, force, hold, continues, .. } = *args;
+    let options = Options { selector, machines, records, replace, yes, force, hold, continues };
+    // All replays share it, so that each module is compiled once.
+    let ((_cache, compiler), connection) = (temporary_compiler()?, target.connect().await?.to_machine(""));
+    if machines {
+        moment::align(&mut plan, &compiler).await;
+    }
+    whole::run(&connection, (&plan, &compiler), options).await?.report(json!({}), true, output)
 }
 
 /// Warns if the machine that is to be replaced may have entries after the index `archived`.
@@ -288,7 +343,6 @@ pub async fn restore_built(
     replaces: bool,
 ) -> Result<MachineInfo, Failure> {
     let content = Backup::open(file, false).await?.content_of(None);
-    let wanted =
-        Wanted { name, replicas: replicas.unwrap_or(REPLICAS), hold: AlarmHold::default(), shows_progress: true };
+    let wanted = Wanted::new(name, replicas.unwrap_or(REPLICAS), AlarmHold::default());
     put(connection, content, wanted, replaces.then_some(Continues::AfterReplaced), false).await
 }

@@ -5,13 +5,14 @@ use std::path::{Path, PathBuf};
 
 use clap::Args;
 use futures::{StreamExt as _, TryStreamExt as _, stream};
+use serde_json::Value;
 use telegraft_cli_base::{
     failure::Failure,
     output::{counted, quoted},
     streams::stderr_line,
 };
 use telegraft_directory::MAIN_NAME;
-use telegraft_machine::SavedMachine;
+use telegraft_machine::{SavedMachine, trial::Timeline};
 use telegraft_ports::input;
 use telegraft_proto::internal::{ClusterRecords, Tenure};
 
@@ -27,6 +28,9 @@ use crate::cli::many::some_of;
 
 /// Maximum number of machines whose reasons an error gives.
 const REASONS_MAX: usize = 5;
+
+/// How far the archive of a machine is taken to be behind at most, where its state does not tell, in microseconds.
+const ARCHIVE_LAG_US: u64 = 600_000_000;
 
 /// The flags that choose among scheduled backups.
 #[derive(Args, Debug)]
@@ -52,7 +56,7 @@ impl Choice {
 
 /// Where the state of one machine comes from.
 pub enum Source {
-    /// The plan's file.
+    /// The plan's file, with its log there up to the planned index.
     File(SavedMachine),
     /// A scheduled backup and the archived log.
     Archive(Replay),
@@ -70,6 +74,32 @@ pub struct Planned {
     pub index: u64,
     /// Where its state comes from.
     pub source: Source,
+    /// Its origin; empty if that is unknown.
+    pub origin: String,
+    /// What it knows of its calls to and from other machines, once the plan is [aligned](super::moment::align).
+    pub timeline: Timeline,
+    /// The other names by which it has applied calls that are still pending.
+    pub former_names: Vec<String>,
+}
+
+impl Planned {
+    fn new(name: String, (group, origin): (u64, String), replicas: u32, index: u64, source: Source) -> Self {
+        let (replicas, timeline, former_names) = (replicas_for(&name, replicas), Timeline::default(), Vec::new());
+        Self { name, group, replicas, index, source, origin, timeline, former_names }
+    }
+}
+
+/// Where the backups of a cluster end. Times are in microseconds since the Unix epoch.
+#[derive(Default)]
+pub struct Horizon {
+    /// The time of their end.
+    pub time_us: u64,
+    /// A time up to which no machine lacks anything.
+    pub complete_us: u64,
+    /// The newest group of which they know.
+    pub last_group: u64,
+    /// The earlier groups that have no backup.
+    pub unsaved: Vec<u64>,
 }
 
 /// What is to be restored.
@@ -87,6 +117,10 @@ pub struct Plan {
     pub others: Vec<String>,
     /// The cluster's records, if the backup has them.
     pub records: Option<ClusterRecords>,
+    /// Where the backups end.
+    pub horizon: Horizon,
+    /// What the planned machines disagree about, for programs.
+    pub disagreements: Vec<Value>,
 }
 
 /// What is at a place from which a cluster is to be restored.
@@ -100,6 +134,14 @@ pub enum Found {
 /// The number of replicas with which a machine is restored that had this many; 0 if that is unknown.
 pub fn replicas_for(name: &str, replicas: u32) -> u32 {
     if name == MAIN_NAME || replicas == 0 { REPLICAS } else { replicas }
+}
+
+/// The origin of a machine in a cluster's backup; empty if that is unknown. For older backups it follows from their records.
+pub fn origin_in(saved: &SavedMachine, records: Option<&ClusterRecords>) -> String {
+    match records.and_then(|records| records.cluster_id.get(..8)) {
+        Some(cluster) if saved.origin.is_empty() => format!("{cluster}.{}", saved.group),
+        _ => saved.origin.clone(),
+    }
 }
 
 impl Plan {
@@ -135,19 +177,21 @@ impl Plan {
     async fn of_file(backup: Backup, prefix: &str) -> Result<Found, Failure> {
         backup.warn_if_old();
         let Contents::Cluster(info) = &backup.contents else { return Ok(Found::Machine(Box::new(backup))) };
-        let planned = |saved: &SavedMachine| Planned {
-            name: saved.name.clone(),
-            group: saved.group,
-            replicas: replicas_for(&saved.name, saved.replicas),
-            index: saved.index,
-            source: Source::File(saved.clone()),
+        let (place, records) = (backup.file.clone(), backup.records().await?);
+        let planned = |saved: &SavedMachine| {
+            let origin = (saved.group, origin_in(saved, records.as_ref()));
+            Planned::new(saved.name.clone(), origin, saved.replicas, saved.index, Source::File(saved.clone()))
         };
+        let groups =
+            info.machines.iter().map(|saved| saved.group).chain(records.as_ref().map(|records| records.last_group));
+        let (time_us, last_group) = (info.time_us, groups.max().unwrap_or(0));
+        let complete_us = if info.has_one_moment { u64::MAX } else { time_us };
+        let horizon = Horizon { time_us, complete_us, last_group, unsaved: Vec::new() };
         let (chosen, others): (Vec<_>, Vec<_>) = info.machines.iter().partition(|saved| saved.name.starts_with(prefix));
         let machines = chosen.into_iter().map(planned).collect();
         let others = others.into_iter().map(|saved| saved.name.clone()).collect();
-        let (place, records) = (backup.file.clone(), backup.records().await?);
-        let plan =
-            Self { place, flags: String::new(), file: Some(backup), machines, lost: Vec::new(), others, records };
+        let (flags, lost, disagreements) = Default::default();
+        let plan = Self { place, flags, file: Some(backup), machines, lost, others, records, horizon, disagreements };
         Ok(Found::Cluster(Box::new(plan.unless_empty(prefix)?)))
     }
 
@@ -188,6 +232,10 @@ impl Plan {
         if !lost.is_empty() && !choice.partial {
             return Err(unreachable(&lost));
         }
+        let (end_us, groups) = (time_us.unwrap_or(newest_us), unsaved.iter().map(|(tenure, _)| tenure.group).collect());
+        let complete_us = end_us.saturating_sub(ARCHIVE_LAG_US);
+        let horizon =
+            Horizon { time_us: end_us, complete_us, last_group: written.last_group(time_us), unsaved: groups };
         let no_backup = || Failure::refused("it has no backup: it may have been created just before the backups ended");
         lost.extend(unsaved.into_iter().map(|(tenure, _)| (tenure.name, no_backup())));
         let records = written.records_at(point).await.map_err(|why| unusable(&why))?;
@@ -195,7 +243,8 @@ impl Plan {
         // The new cluster may write to this place too.
         let flags =
             format!("{at} --origin {}{}", plain(written.cluster), if choice.partial { " --partial" } else { "" });
-        Self { place: folder.name.clone(), flags, file: None, machines, lost, others, records }.unless_empty(prefix)
+        let (place, disagreements) = (folder.name.clone(), Vec::new());
+        Self { place, flags, file: None, machines, lost, others, records, horizon, disagreements }.unless_empty(prefix)
     }
 
     fn unless_empty(self, prefix: &str) -> Result<Self, Failure> {
@@ -243,8 +292,8 @@ async fn plan_one(tenure: Tenure, pasts: Vec<(&str, Past)>, point: Point) -> Res
             break;
         }
     }
-    let Tenure { name, group, replicas, .. } = tenure;
-    Ok(Planned { replicas: replicas_for(&name, replicas), name, group, index, source: Source::Archive(found?) })
+    let (Tenure { name, group, replicas, .. }, replay) = (tenure, found?);
+    Ok(Planned::new(name, (group, replay.origin().to_owned()), replicas, index, Source::Archive(replay)))
 }
 
 /// The failure of a plan in which the backups of these machines do not lead to the point.

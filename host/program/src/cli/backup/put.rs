@@ -13,16 +13,16 @@ use futures::{FutureExt as _, StreamExt as _, future::BoxFuture};
 use indicatif::{ProgressBar, ProgressStyle};
 use telegraft_backup::Content;
 use telegraft_cli_base::{connect::Connection, failure::Failure, operation::Operation};
+use telegraft_machine::trial::RollForward;
 use telegraft_ports::chain;
-use telegraft_proto::v1::{GetLimits, MachineInfo, RestoreMachine};
-use telegraft_wasm::Compiler;
+use telegraft_proto::v1::{DropMachine, GetLimits, MachineInfo, RestoreMachine};
+use tempfile::TempDir;
 use tokio::{task::spawn_blocking, time::timeout};
 
 use super::{
     cluster::TIMEOUT,
     file::{Backup, plain, unusable},
     points::Moment,
-    replay::Replay,
 };
 use crate::cli::{held::AlarmHold, lifecycle};
 
@@ -53,6 +53,19 @@ pub struct Wanted<'a> {
     pub hold: AlarmHold,
     /// Whether it has progress bars of its own. One of many has none.
     pub shows_progress: bool,
+    /// The origin of the machine in the backup, if it is known.
+    pub origin: &'a str,
+    /// The other names by which that has applied calls which are still pending.
+    pub former_names: &'a [String],
+    /// Whether the calls of other machines wait for its release.
+    pub holds_incoming: bool,
+}
+
+impl<'a> Wanted<'a> {
+    /// A single machine, of which the backup says all that is known.
+    pub fn new(name: &'a str, replicas: u32, hold: AlarmHold) -> Self {
+        Self { name, replicas, hold, shows_progress: true, origin: "", former_names: &[], holds_incoming: false }
+    }
 }
 
 /// The applied index of a machine.
@@ -61,30 +74,40 @@ pub fn live_index(connection: &Connection, name: &str) -> impl Future<Output = R
     async move { Ok(machines.limits(request).await?.get_ref().index) }
 }
 
-/// Replays a state, and creates a machine with it whose log continues after the index `newest`. Also returns where that state
-/// is, and after which index the log continues.
+/// The failure of a replay for lack of space or permissions.
+fn not_written(why: &(dyn std::error::Error + 'static)) -> Failure {
+    Failure::refused(format!("cannot write the state in {}: {}", env::temp_dir().display(), chain(why)))
+}
+
+/// A private folder for a machine's data, which is removed on drop.
+pub fn scratch() -> Result<TempDir, Failure> {
+    tempfile::Builder::new().permissions(Permissions::from_mode(0o700)).tempdir().map_err(|e| not_written(&e))
+}
+
+/// Makes a backup of a replayed state in its folder, with an index of at least `newest`. Also returns that index.
+pub async fn written(state: RollForward, folder: &TempDir, newest: u64) -> Result<(Content, u64), Failure> {
+    let file = folder.path().join("point.tar");
+    let to = BufWriter::with_capacity(PART_BYTES, File::create(&file).map_err(|e| not_written(&e))?);
+    let written = spawn_blocking(move || state.finish(newest, to)).await.map_err(|e| not_written(&e))?;
+    let index = written.map_err(|e| not_written(&e))?.index;
+    Ok((Backup::open(&file, false).await?.content_of(None), index))
+}
+
+/// Creates a machine with a replayed state, whose log continues after the index `newest`. Also returns where that state is, and
+/// after which index the log continues.
 pub async fn put_replayed(
     connection: &Connection,
-    (replay, compiler, mut newest): (Replay, Compiler, u64),
+    (state, folder, mut newest): (RollForward, &TempDir, u64),
     wanted: Wanted<'_>,
     replace: bool,
     force: bool,
 ) -> Result<(MachineInfo, Moment, u64), Failure> {
-    let failed = |why: &(dyn std::error::Error + 'static)| {
-        Failure::refused(format!("cannot write the state in {}: {}", env::temp_dir().display(), chain(why)))
-    };
-    let folder =
-        tempfile::Builder::new().permissions(Permissions::from_mode(0o700)).tempdir().map_err(|e| failed(&e))?;
-    let state = replay.run(compiler, folder.path(), wanted.shows_progress).await?;
     if replace {
         // A machine may be replaced because it no longer answers.
         newest = newest.max(live_index(connection, wanted.name).await.unwrap_or(0));
     }
-    let (at, file) = (Moment { index: state.index(), time_us: state.time_us() }, folder.path().join("point.tar"));
-    let to = BufWriter::with_capacity(PART_BYTES, File::create(&file).map_err(|e| failed(&e))?);
-    let written = spawn_blocking(move || state.finish(newest, to)).await.map_err(|e| failed(&e))?;
-    let index = written.map_err(|e| failed(&e))?.index;
-    let content = Backup::open(&file, false).await?.content_of(None);
+    let at = Moment { index: state.index(), time_us: state.time_us() };
+    let (content, index) = written(state, folder, newest).await?;
     Ok((put(connection, content, wanted, replace.then_some(Continues::AfterBackup), force).await?, at, index))
 }
 
@@ -108,6 +131,17 @@ pub async fn put(
     })
 }
 
+/// Drops the machine that an interrupted command has left in the course of replacing `name`, if it has a later group than `after`.
+pub async fn drop_leftover(connection: &Connection, name: &str, after: u64) -> Result<(), Failure> {
+    let left = lifecycle::find(connection, &format!("{name}.restored")).await?;
+    let Some(MachineInfo { name, .. }) = left.filter(|left| left.group > after) else { return Ok(()) };
+    let request = connection.request(DropMachine { name, force: false });
+    Operation::new("dropping the earlier attempt", "machine list")
+        .run(connection.machines().drop(request))
+        .await
+        .map(drop)
+}
+
 /// The name that a machine has until it replaces the machine `name`. Fails if it is taken.
 pub async fn free_name(connection: &Connection, name: &str) -> Result<String, Failure> {
     let new = format!("{name}.restored");
@@ -124,7 +158,7 @@ pub async fn free_name(connection: &Connection, name: &str) -> Result<String, Fa
 pub async fn send(
     connection: &Connection,
     content: Content,
-    Wanted { name, replicas, hold, shows_progress }: Wanted<'_>,
+    Wanted { name, replicas, hold, shows_progress, origin, former_names, holds_incoming }: Wanted<'_>,
     replaced: Option<BoxFuture<'static, Result<u64, tonic::Status>>>,
 ) -> Result<MachineInfo, Failure> {
     hold.check(connection).await?;
@@ -134,7 +168,19 @@ pub async fn send(
         bar.set_style(style);
     }
     let operation = Operation::new("restoring the machine", &format!("machine list {name}")).with_bar(bar.clone());
-    let (seen, name) = (bar, name.to_owned());
+    let (name, origin, former_names) = (name.to_owned(), origin.to_owned(), former_names.to_vec());
+    let (seen, head) = (
+        bar,
+        RestoreMachine {
+            name,
+            replicas,
+            hold_alarms: hold.hold_alarms,
+            origin,
+            former_names,
+            holds_incoming,
+            ..RestoreMachine::default()
+        },
+    );
     // If the file cannot be read to its end, the host finds that the backup is incomplete, and this is why.
     let not_read = Arc::new(OnceLock::new());
     let parts = futures::stream::unfold((content, not_read.clone()), |(mut content, not_read)| async move {
@@ -143,7 +189,7 @@ pub async fn send(
     });
     let parts = parts.map(move |data| {
         seen.inc(data.len() as u64);
-        RestoreMachine { name: name.clone(), replicas, data, replaced_index: 0, hold_alarms: hold.hold_alarms }
+        RestoreMachine { data, ..head.clone() }
     });
     // Asked after the upload, during which clients may write. The wait counts against the upload's deadline.
     let patience = LOOKUP_TIME_MAX.min(connection.timeout.or(TIMEOUT) / 4);

@@ -7,12 +7,13 @@ use serde_json::{Value, json};
 use telegraft_cli_base::{
     connect::Connection,
     failure::Failure,
+    machines,
     operation::Operation,
     output::{Output, counted},
     shown::one_line,
     streams::stderr_line,
 };
-use telegraft_directory::records;
+use telegraft_directory::{RESTORES_LEVEL, records};
 use telegraft_proto::{
     internal::{ClusterRecords, SavedWebhook},
     v1::{RecordsPart, RestoredRecord, RestoredRecords, SaveRecords, records_client::RecordsClient, restored_record},
@@ -67,6 +68,20 @@ pub async fn fetch(connection: &Connection, survivor: bool) -> Result<Option<(By
     Ok(Some((file, saved)))
 }
 
+/// Has a new cluster hold the machines that are created in it. Hosts of an earlier release cannot.
+///
+/// # Errors
+///
+/// Returns the cluster's refusal.
+pub async fn mark_as_copy(connection: &Connection) -> Result<(), Failure> {
+    if machines::standing(connection).await?.feature_level < RESTORES_LEVEL {
+        return Ok(());
+    }
+    let part = RecordsPart { data: records::encode(&ClusterRecords::default()), replace: false, is_copy: true };
+    let request = connection.request(futures::stream::iter([part]));
+    Operation::repeatable("holding new machines").run(client(connection).restore(request)).await.map(drop)
+}
+
 /// The numbers of records, for people.
 pub fn listed(counts: &BTreeMap<String, u64>) -> String {
     let all: Vec<String> = counts.iter().map(|(kind, count)| counted(*count, &one_line(kind))).collect();
@@ -78,6 +93,7 @@ pub fn listed(counts: &BTreeMap<String, u64>) -> String {
 pub fn in_two_steps(mut saved: ClusterRecords) -> [ClusterRecords; 2] {
     saved.tenures.clear();
     let last = ClusterRecords {
+        endings: saved.endings.extract_if(.., |ending| records::needs_machines(ending)).collect(),
         cluster_id: saved.cluster_id.clone(),
         name: saved.name.clone(),
         webhooks: std::mem::take(&mut saved.webhooks),
@@ -128,12 +144,14 @@ impl Report {
         saved: &ClusterRecords,
         replace: bool,
     ) -> Result<(), Failure> {
-        if records::counts(saved).is_empty() {
+        if records::counts(saved).is_empty() && saved.endings.is_empty() {
             return Ok(());
         }
         let file = records::encode(saved);
-        let parts: Vec<_> =
-            file.chunks(PART_BYTES).map(|part| RecordsPart { data: file.slice_ref(part), replace }).collect();
+        let parts: Vec<_> = file
+            .chunks(PART_BYTES)
+            .map(|part| RecordsPart { data: file.slice_ref(part), replace, is_copy: false })
+            .collect();
         let request = connection.request_within(futures::stream::iter(parts), TIMEOUT);
         let done =
             Operation::repeatable("restoring the cluster's records").run(client(connection).restore(request)).await?;
@@ -175,6 +193,11 @@ impl Report {
             self.with(result).for_each(|record| *counts.entry(record.kind.clone()).or_default() += 1);
             if !counts.is_empty() {
                 output.line(&format!("{words} {}", listed(&counts)));
+            }
+            for kind in counts.keys().filter(|_| result != Same) {
+                let names: Vec<&str> =
+                    self.with(result).filter(|record| record.kind == *kind).map(|record| &*record.name).collect();
+                output.line(&format!("  {}", one_line(&format!("{kind}: {}", some_of(names.into_iter())))));
             }
         }
         if self.with(Added).chain(self.with(Replaced)).any(|record| record.kind == records::WEBHOOK) {

@@ -1,4 +1,4 @@
-//! Computes the state for `telegraft restore --at` on this computer, from a backup and the archived log.
+//! Computes a state to restore on this computer, from a backup and the log after it.
 
 use std::path::Path;
 
@@ -6,18 +6,21 @@ use anyhow::{Context as _, anyhow, ensure};
 use indicatif::{ProgressBar, ProgressStyle};
 use telegraft_backup::{
     Content,
-    names::{Archived, Kept, archive_in},
+    names::{Archived, Kept, archive_in, end_of},
 };
 use telegraft_cli_base::{failure::Failure, streams::stderr_line};
 use telegraft_machine::{
-    BadBackup, Segment, engine_name, inspect_backup, read_backup,
+    BadBackup, SavedMachine, Segment, engine_name, inspect_backup, origin_id, read_backup,
     trial::{RollForward, Unconfirmed},
 };
 use telegraft_raft::Index;
 use telegraft_wasm::Compiler;
 use tokio::task::spawn_blocking;
 
-use super::points::{Past, Point};
+use super::{
+    file::Backup,
+    points::{Past, Point},
+};
 
 /// The files from which a point is restored.
 #[derive(Clone)]
@@ -27,6 +30,8 @@ pub struct Replay {
     backup: Kept,
     /// No later entry is needed.
     through: Index,
+    /// The id of the machine's origin, if the replay is to follow its calls.
+    followed: Option<u64>,
 }
 
 /// Whether `--origin` names this origin of a machine, or its cluster.
@@ -62,7 +67,7 @@ impl Replay {
     /// If there are none. Says what can be restored.
     pub async fn of(past: Past, point: Point) -> Result<Self, Failure> {
         match past.way_to(point).await {
-            Ok((backup, through)) => Ok(Self { past, point, backup, through }),
+            Ok((backup, through)) => Ok(Self { past, point, backup, through, followed: None }),
             Err(why) => Err(refused(&past, point, &why).await),
         }
     }
@@ -70,6 +75,54 @@ impl Replay {
     /// The newest index that the machine is known to have had.
     pub fn newest_index(&self) -> Index {
         self.past.newest_index()
+    }
+
+    /// The machine's origin.
+    pub fn origin(&self) -> &str {
+        &self.past.origin
+    }
+
+    /// Has the replay [follow the calls](RollForward::follow_calls) between machines.
+    pub fn following(&self) -> Self {
+        Self { followed: Some(origin_id(self.origin())), ..self.clone() }
+    }
+
+    /// Lets it end at an earlier entry.
+    pub fn end_at(&mut self, index: Index) {
+        (self.point, self.through) = (Point::Index(index), index);
+    }
+
+    /// Lets it begin with the backup before its own, if the archive leads from there. Returns whether it does.
+    pub fn begin_earlier(&mut self) -> bool {
+        let leads_here =
+            |kept: &&Kept| kept.index < self.backup.index && end_of(&self.past.segments, kept.index) >= self.through;
+        self.past.backups.iter().rev().find(leads_here).cloned().map(|earlier| self.backup = earlier).is_some()
+    }
+
+    /// The backup with which it begins.
+    ///
+    /// # Errors
+    ///
+    /// If it cannot be opened.
+    pub async fn beginning(&self) -> anyhow::Result<Content> {
+        self.past.location.read(&self.backup.name()).await
+    }
+
+    /// Whether the entries after that backup show calls between machines; `None` if there are no such entries.
+    ///
+    /// # Errors
+    ///
+    /// If a segment cannot be used.
+    pub async fn log_exchanges_calls(&self) -> anyhow::Result<Option<bool>> {
+        let (mut files, mut index) = (self.clone(), self.backup.index);
+        while index < self.through {
+            let segment = files.segment_with(index + 1).await?;
+            if segment.exchanges_calls() {
+                return Ok(Some(true));
+            }
+            index = *segment.indexes().end();
+        }
+        Ok((index > self.backup.index).then_some(false))
     }
 
     /// The backup, if it is at the index `newest`, so that there is nothing to replay or to skip.
@@ -81,7 +134,7 @@ impl Replay {
         if self.backup.index < newest {
             return Ok(None);
         }
-        Ok(Some(self.past.location.read(&self.backup.name()).await?))
+        Ok(Some(self.beginning().await?))
     }
 
     /// Computes the state in `folder`, which must be empty. Warns if it has results that no recorded digest confirms, of entries
@@ -112,7 +165,7 @@ impl Replay {
     async fn apply_all(&mut self, compiler: Compiler, folder: &Path, bar: &ProgressBar) -> anyhow::Result<RollForward> {
         bar.set_message("reading the backup");
         let (to, unpacked, from) = (folder.to_owned(), folder.to_owned(), self.backup.index);
-        let content = self.past.location.read(&self.backup.name()).await?;
+        let content = self.beginning().await?;
         let info = content.read(move |backup| read_backup(backup, Some((&to, 0)))).await?;
         let info = info.map_err(|bad| self.past.unusable(&self.backup, bad))?;
         let mut state = spawn_blocking(move || RollForward::open(&compiler, &unpacked, info)).await??;
@@ -120,6 +173,7 @@ impl Replay {
             let bad = BadBackup::Damaged("it has another index than its name says".to_owned());
             return Err(self.past.unusable(&self.backup, bad));
         }
+        self.followed.map_or(Ok(()), |origin| state.follow_calls(origin))?;
         bar.set_message("replaying");
         while state.index() < self.through {
             let segment = self.segment_with(state.index() + 1).await?;
@@ -132,7 +186,8 @@ impl Replay {
             let apply = move || state.apply(&segment, through, &|index| bar.set_position(index - from));
             state = spawn_blocking(apply).await?.map_err(|stopped| stopped.why)?;
         }
-        let Some(Unconfirmed { engine, last }) = state.unconfirmed().cloned() else { return Ok(state) };
+        let unconfirmed = state.unconfirmed().cloned().filter(|_| self.followed.is_none());
+        let Some(Unconfirmed { engine, last }) = unconfirmed else { return Ok(state) };
         bar.set_message("comparing with the recorded results");
         let ahead = tempfile::tempdir_in(folder).context("cannot make a folder for a copy of the state")?;
         let to = ahead.path().to_owned();
@@ -202,4 +257,35 @@ impl Replay {
 async fn refused(past: &Past, point: Point, why: &anyhow::Error) -> Failure {
     let ranges = past.describe().await;
     Failure::refused(format!("the state at {point} cannot be restored, and nothing was changed: {why:#}{ranges}"))
+}
+
+/// Computes the state of a machine in a cluster's backup after the entry `through`, or at the end of its log there. `folder` must be
+/// empty. With `follows`, the replay [follows the calls](RollForward::follow_calls).
+///
+/// # Errors
+///
+/// If the file cannot be used, or an entry cannot be applied.
+pub async fn of_file(
+    (file, saved): (&Backup, &SavedMachine),
+    through: Index,
+    (compiler, folder): (Compiler, &Path),
+    follows: bool,
+) -> anyhow::Result<RollForward> {
+    let (to, unpacked) = (folder.to_owned(), folder.to_owned());
+    let info = file.content_of(Some(saved)).read(move |backup| read_backup(backup, Some((&to, 0)))).await??;
+    let mut state = spawn_blocking(move || RollForward::open(&compiler, &unpacked, info)).await??;
+    if follows {
+        state.follow_calls(origin_id(&saved.origin))?;
+    }
+    for content in file.logs_of(saved) {
+        if state.index() < through {
+            let origin = saved.origin.clone();
+            let segment = content.read(move |file| Segment::read(file, &origin)).await??;
+            ensure!(segment.indexes().contains(&(state.index() + 1)), "the log in the backup has a gap");
+            state = spawn_blocking(move || state.apply(&segment, through, &|_| {}))
+                .await?
+                .map_err(|stopped| stopped.why)?;
+        }
+    }
+    Ok(state)
 }

@@ -27,6 +27,7 @@ use tonic::Code;
 use super::{
     cluster::TIMEOUT,
     file::Backup,
+    moment::compare_backup,
     put::{Wanted, free_name, send},
 };
 use crate::cli::{
@@ -182,7 +183,8 @@ async fn continue_from(
 ) -> Result<MachineInfo, Failure> {
     let (name, new) = (&old.name, free_name(connection, &old.name).await?);
     let backup = salvage(connection, &best.0, SalvageMachine { name: name.clone(), through_index: index }).await?;
-    let wanted = Wanted { name: &new, replicas: old.replicas, hold, shows_progress: true };
+    compare_backup(connection, backup.content_of(None), (name, Some(name)), "").await;
+    let wanted = Wanted::new(&new, old.replicas, hold);
     send(connection, backup.content_of(None), wanted, Some(ready(Ok(replaced_index)).boxed())).await?;
     let replace = async {
         // The copy may have taken long, and a lost host may have come back meanwhile.

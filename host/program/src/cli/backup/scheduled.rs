@@ -173,6 +173,17 @@ impl Written<'_> {
         machines.into_values().collect()
     }
 
+    /// The newest group that is known to have existed at a time; without a time, at the end.
+    pub fn last_group(&self, time_us: Option<u64>) -> u64 {
+        let of_records = self.records.as_ref().filter(|_| self.knows_names(time_us)).map(|records| match time_us {
+            Some(time_us) => {
+                records.tenures.iter().filter(|one| one.from_us <= time_us).map(|one| one.group).max().unwrap_or(0)
+            }
+            None => records.last_group,
+        });
+        self.machines(time_us).iter().map(|tenure| tenure.group).chain(of_records).max().unwrap_or(0)
+    }
+
     /// The files of a machine under each name that it has had, those that lead furthest first. Each comes with that name.
     ///
     /// # Errors

@@ -1,5 +1,5 @@
 //! Carries out the restore of a whole cluster: first the records that machines need, then the machines, several at a time, and
-//! then the other records. Each step is safe to repeat, so the same command continues an interrupted one.
+//! then the other records. The command that continues an interrupted one leaves alone what that has restored.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -15,7 +15,7 @@ use telegraft_cli_base::{
     output::{Output, counted, grouped},
     streams::stderr_line,
 };
-use telegraft_directory::{MAIN_GROUP, MAIN_NAME, records::counts};
+use telegraft_directory::{MAIN_GROUP, MAIN_NAME, RESTORES_LEVEL, records::counts};
 use telegraft_proto::{
     internal::ClusterRecords,
     v1::{ListCalls, ListModules, MachineInfo, calls_client::CallsClient},
@@ -23,16 +23,17 @@ use telegraft_proto::{
 use telegraft_wasm::Compiler;
 
 use super::{
-    file::plain,
+    file::{plain, unusable},
+    moment::{self, Arriving, id_of},
     plan::{Plan, Planned, Source},
-    put::{Continues, Wanted, put, put_replayed},
+    put::{Continues, Wanted, drop_leftover, put, put_replayed, scratch, written},
     records::{self, NOT_SAVED, Report},
+    replay,
 };
 use crate::cli::{
-    held::{AlarmHold, Held},
+    held::{AlarmHold, Groups, Held, print_new_machines},
     lifecycle,
     many::{Outcomes, Selection, some_of},
-    module::compiler::temporary_compiler,
 };
 
 /// Number of machines that are restored at a time. Each replay needs space for three copies of its data.
@@ -58,17 +59,21 @@ pub struct Options<'a> {
     pub force: bool,
     /// Whether alarms wait for the release.
     pub hold: AlarmHold,
+    /// Set once a restore that replaces has begun with the machines: the newest group before that. Machines with later ones stay.
+    pub continues: Option<u64>,
 }
 
 impl Options<'_> {
     /// The advice for a restore that has not ended.
     pub fn how_to_continue(&self, plan: &Plan) -> String {
-        let selector = format!(" --machine '{}'", self.selector);
+        let (selector, continues) =
+            (format!(" --machine '{}'", self.selector), format!(" --continue {}", self.continues.unwrap_or(0)));
         let flags = [
             (self.machines, " --all"),
             (!self.selector.is_empty(), &selector),
             (self.records && plan.records.is_some(), " --records"),
             (self.replace, " --replace"),
+            (self.continues.is_some(), &continues),
             (self.force, " --force"),
             (true, self.hold.flag()),
         ];
@@ -83,53 +88,136 @@ pub struct Restored<'p> {
     options: Options<'p>,
     /// The machines that were restored, each with the index of its state, and those that have failed.
     outcomes: Outcomes<(MachineInfo, u64)>,
-    /// The planned machines that the cluster had, with data of their own.
-    existing: BTreeSet<String>,
+    /// What the cluster had before.
+    before: Before,
+    /// What the restored machines disagree about with those that stay, for programs.
+    disagreements: Vec<Value>,
+    /// Whether the cluster holds new machines afterwards.
+    holds_new_machines: bool,
     /// `None` unless records were restored.
     records: Option<Report>,
     /// Why the records that need the machines were not.
     rest: Option<Failure>,
 }
 
-/// Restores what the plan has.
+/// What a cluster has before a restore.
+struct Before {
+    /// The planned machines that it has, with data of their own, and their groups.
+    existing: BTreeMap<String, u64>,
+    /// Whether it has the `main` of a new cluster. That one does not count, because it can have no data before its first module.
+    has_empty_main: bool,
+    /// Whether it has machines that are not in the plan.
+    has_others: bool,
+    /// Its newest group.
+    last_group: u64,
+}
+
+impl Before {
+    async fn of(connection: &Connection, plan: &Plan) -> Result<Self, Failure> {
+        // A host that is behind may list a machine that was just replaced.
+        let mut all = machines::selected(connection, "").await?;
+        let last_group = all.iter().map(|machine| machine.group).max().unwrap_or(0);
+        let mut has_empty_main = all.iter().any(|machine| machine.name == MAIN_NAME && machine.group == MAIN_GROUP);
+        if has_empty_main {
+            let machine = MAIN_NAME.to_owned();
+            let listed = connection.modules().list(connection.request(ListModules { machine })).await;
+            has_empty_main = listed.is_ok_and(|listed| listed.get_ref().modules.is_empty());
+        }
+        all.retain(|machine| !(has_empty_main && machine.name == MAIN_NAME));
+        let planned: BTreeSet<&str> = plan.machines.iter().map(|machine| &*machine.name).collect();
+        let (existing, others): (Vec<_>, Vec<_>) =
+            all.into_iter().partition(|machine| planned.contains(&*machine.name));
+        let existing = existing.into_iter().map(|machine| (machine.name, machine.group)).collect();
+        Ok(Self { existing, has_empty_main, has_others: !others.is_empty(), last_group })
+    }
+
+    /// Whether the cluster keeps the machine that it has under a planned name.
+    fn keeps(&self, name: &str, options: &Options<'_>) -> bool {
+        self.existing
+            .get(name)
+            .is_some_and(|group| !options.replace || options.continues.is_some_and(|last| *group > last))
+    }
+}
+
+/// Restores what the plan has. It must be [aligned](moment::align) if that includes the machines.
 ///
 /// # Errors
 ///
 /// If no machine was tried, or the command was interrupted. Says how to continue.
-pub async fn run<'p>(connection: &Connection, plan: &'p Plan, options: Options<'p>) -> Result<Restored<'p>, Failure> {
-    let advised = |failure: Failure| match failure.details["reason"] == "NO_CLUSTER" {
+pub async fn run<'p>(
+    connection: &Connection,
+    (plan, compiler): (&'p Plan, &Compiler),
+    mut options: Options<'p>,
+) -> Result<Restored<'p>, Failure> {
+    let advised = |failure: Failure, options: &Options<'_>| match failure.details["reason"] == "NO_CLUSTER" {
         true => failure
             .after(&format!("To create a cluster from the backup, run `{}`", plan.init_command(options.hold.flag()))),
         false => failure.after(&options.how_to_continue(plan)),
     };
-    let (existing, has_empty_main) = existing(connection, plan).await.map_err(advised)?;
-    confirm(&existing, options)?;
-    let restored = tokio::select! {
-        restored = restore(connection, plan, options, (existing, has_empty_main)) => restored,
-        // So that the temporary copies of the data are removed.
-        Ok(()) = tokio::signal::ctrl_c() => Err(Failure::refused("interrupted")),
+    let before = Before::of(connection, plan).await.map_err(|failure| advised(failure, &options))?;
+    let wanted: Vec<&Planned> =
+        plan.machines.iter().filter(|one| options.machines && !before.keeps(&one.name, &options)).collect();
+    let arriving = |one: &&'p Planned| Arriving {
+        name: &one.name,
+        replaces: &one.name,
+        origin: id_of(one),
+        timeline: &one.timeline,
     };
-    restored.map_err(|failure| failure.after(&options.how_to_continue(plan)))
-}
+    let disagreements = moment::compare(connection, &wanted.iter().map(arriving).collect::<Vec<_>>()).await;
+    confirm(wanted.iter().map(|one| &*one.name).filter(|name| before.existing.contains_key(*name)).collect(), options)?;
 
-/// The planned machines that the cluster has, and whether it has the `main` of a new cluster. That one does not count, because
-/// it can have no data before its first module.
-async fn existing(connection: &Connection, plan: &Plan) -> Result<(BTreeSet<String>, bool), Failure> {
-    let all = machines::all(connection, "").await?;
-    let mut has_empty_main = all.iter().any(|machine| machine.name == MAIN_NAME && machine.group == MAIN_GROUP);
-    if has_empty_main {
-        let machine = MAIN_NAME.to_owned();
-        let listed = connection.modules().list(connection.request(ListModules { machine })).await;
-        has_empty_main = listed.is_ok_and(|listed| listed.get_ref().modules.is_empty());
+    let steps = plan.records.clone().filter(|_| options.records).map(|mut saved| {
+        records::fit_webhooks(
+            &mut saved,
+            &plan.machines.iter().map(|one| (one.group, (&*one.name, one.index))).collect(),
+        );
+        records::in_two_steps(saved)
+    });
+    let mut report = Report::default();
+    if let Some([first, _]) = &steps {
+        let replace = options.replace && options.continues.is_none();
+        report.send(connection, first, replace).await.map_err(|failure| advised(failure, &options))?;
     }
-    let planned: BTreeSet<&str> = plan.machines.iter().map(|machine| &*machine.name).collect();
-    let counts = |name: &String| planned.contains(&**name) && !(has_empty_main && name == MAIN_NAME);
-    Ok((all.into_iter().map(|machine| machine.name).filter(counts).collect(), has_empty_main))
+    let leftovers_after = options.continues;
+    if options.replace && options.machines {
+        options.continues = options.continues.or(Some(before.last_group));
+        stderr_line(format_args!("note: if this is interrupted, do not repeat it. {}", options.how_to_continue(plan)));
+    }
+    let restore = async {
+        let outcomes =
+            restore_machines(connection, (plan, wanted), (options, &before, leftovers_after), compiler).await;
+        let rest = match &steps {
+            Some([_, last]) => {
+                send_last(connection, (plan, options), (last.clone(), &outcomes), &mut report).await.err()
+            }
+            None => None,
+        };
+        (outcomes, rest)
+    };
+    let (mut outcomes, rest) = tokio::select! {
+        restored = restore => restored,
+        // So that the temporary copies of the data are removed.
+        Ok(()) = tokio::signal::ctrl_c() => return Err(advised(Failure::refused("interrupted"), &options)),
+    };
+    let lost = plan.lost.iter().filter(|_| options.machines);
+    outcomes.failed.extend(lost.map(|(name, why)| (name.clone(), Failure::refused(&*why.message))));
+    let holds_new_machines = machines::standing(connection).await.is_ok_and(|cluster| cluster.holds_new_machines);
+    Ok(Restored {
+        plan,
+        options,
+        outcomes,
+        before,
+        disagreements,
+        holds_new_machines,
+        records: steps.map(|_| report),
+        rest,
+    })
 }
 
-fn confirm(existing: &BTreeSet<String>, options: Options<'_>) -> Result<(), Failure> {
-    let machines = (options.machines && !existing.is_empty()).then(|| {
-        let (count, names) = (counted(existing.len() as u64, "machine"), some_of(existing.iter().map(String::as_str)));
+/// Asks before these machines are replaced, and before records are.
+fn confirm(replaced: Vec<&str>, options: Options<'_>) -> Result<(), Failure> {
+    let machines = (!replaced.is_empty()).then(|| {
+        let (count, names) = (counted(replaced.len() as u64, "machine"), some_of(replaced.into_iter()));
         format!("This permanently removes the present data of {count}: {names}.\n")
     });
     let records =
@@ -145,67 +233,48 @@ fn confirm(existing: &BTreeSet<String>, options: Options<'_>) -> Result<(), Fail
     Err(Failure::refused("nothing was replaced: type `all`, or give --yes"))
 }
 
-async fn restore<'p>(
+/// Restores machines, `main` first. With `leftovers_after`, an earlier attempt may have left machines with later groups.
+async fn restore_machines(
     connection: &Connection,
-    plan: &'p Plan,
-    options: Options<'p>,
-    (existing, has_empty_main): (BTreeSet<String>, bool),
-) -> Result<Restored<'p>, Failure> {
-    let steps = plan.records.clone().filter(|_| options.records).map(|mut saved| {
-        records::fit_webhooks(
-            &mut saved,
-            &plan.machines.iter().map(|one| (one.group, (&*one.name, one.index))).collect(),
-        );
-        records::in_two_steps(saved)
-    });
-    let mut report = Report::default();
-    if let Some([first, _]) = &steps {
-        report.send(connection, first, options.replace).await?;
-    }
-    let is_wanted = |machine: &&Planned| options.machines && (options.replace || !existing.contains(&machine.name));
-    let wanted: BTreeMap<&str, &Planned> =
-        plan.machines.iter().filter(is_wanted).map(|one| (&*one.name, one)).collect();
+    (plan, wanted): (&Plan, Vec<&Planned>),
+    (options, before, leftovers_after): (Options<'_>, &Before, Option<u64>),
+    compiler: &Compiler,
+) -> Outcomes<(MachineInfo, u64)> {
+    let wanted: BTreeMap<&str, &Planned> = wanted.into_iter().map(|one| (&*one.name, one)).collect();
     let mut names: Vec<String> = wanted.keys().map(|name| (*name).to_owned()).collect();
     names.sort_by_key(|name| name != MAIN_NAME);
-    // All replays share it, so that each module is compiled once.
-    let (_cache, compiler) = temporary_compiler()?;
     let one = async |own: Connection| {
-        let replace = match existing.contains(&own.machine) {
+        let replace = match before.existing.contains_key(&own.machine) {
             true => Some(Continues::AfterReplaced),
-            false => (has_empty_main && own.machine == MAIN_NAME).then_some(Continues::AfterBackup),
+            false => (before.has_empty_main && own.machine == MAIN_NAME).then_some(Continues::AfterBackup),
         };
-        restore_one(connection, (plan, wanted[&*own.machine]), (options, replace), &compiler).await
+        if let Some(after) = leftovers_after.filter(|_| replace.is_some()) {
+            drop_leftover(connection, &own.machine, after).await?;
+        }
+        restore_one(connection, (plan, wanted[&*own.machine]), (options, replace), compiler).await
     };
-    let selection = Selection::named(connection.to_machine(""), "*", names).at_once(AT_ONCE);
-    let (mut outcomes, mut rest) = (selection.each("restoring", one).await, None);
-    match &steps {
-        Some([_, last]) if outcomes.failed.is_empty() => {
-            let has_new_main = outcomes.done.iter().any(|(name, _)| name == MAIN_NAME);
-            rest = send_last(connection, (plan, options), (last.clone(), has_new_main), &mut report).await.err();
-        }
-        Some([_, last]) if !counts(last).is_empty() => {
-            rest = Some(Failure::refused(format!(
-                "templates and webhooks wait for the machines that have failed. To do without these machines, run `{}`",
-                plan.command(" --records")
-            )));
-        }
-        _ => {}
-    }
-    let lost = plan.lost.iter().filter(|_| options.machines);
-    outcomes.failed.extend(lost.map(|(name, why)| (name.clone(), Failure::refused(&*why.message))));
-    Ok(Restored { plan, options, outcomes, existing, records: steps.map(|_| report), rest })
+    Selection::named(connection.to_machine(""), "*", names).at_once(AT_ONCE).each("restoring", one).await
 }
 
-/// Restores the records that need the machines. `has_new_main` is set if this command has restored `main`.
+/// Restores the records that need the machines. They wait if some of these have failed.
 async fn send_last(
     connection: &Connection,
     (plan, options): (&Plan, Options<'_>),
-    (mut last, has_new_main): (ClusterRecords, bool),
+    (mut last, outcomes): (ClusterRecords, &Outcomes<(MachineInfo, u64)>),
     report: &mut Report,
 ) -> Result<(), Failure> {
-    // For the machines that were not restored, only a held `main` keeps a prefix's webhook from the original's endpoint.
-    let is_unguarded =
-        last.webhooks.iter().any(records::is_of_prefix) && !has_new_main && !main_is_held(connection).await;
+    if !outcomes.failed.is_empty() && !counts(&last).is_empty() {
+        return Err(Failure::refused(format!(
+            "templates and webhooks wait for the machines that have failed. To do without these machines, run `{}`",
+            plan.command(" --records")
+        )));
+    }
+    // Below feature level 11, only a held `main` keeps a prefix's webhook from the original's endpoint.
+    let has_new_main = outcomes.done.iter().any(|(name, _)| name == MAIN_NAME);
+    let is_unguarded = last.webhooks.iter().any(records::is_of_prefix)
+        && !has_new_main
+        && machines::standing(connection).await?.feature_level < RESTORES_LEVEL
+        && !main_is_held(connection).await;
     if is_unguarded && options.machines {
         let reason = format!(
             "main is not known to be held, so new machines would send to its endpoint at once. If the original no longer runs, \
@@ -247,22 +316,32 @@ async fn main_is_held(connection: &Connection) -> bool {
 async fn restore_one(
     connection: &Connection,
     (plan, machine): (&Plan, &Planned),
-    (Options { force, hold, .. }, replace): (Options<'_>, Option<Continues>),
+    (Options { force, hold, replace: replaces_all, .. }, replace): (Options<'_>, Option<Continues>),
     compiler: &Compiler,
 ) -> Result<(MachineInfo, u64), Failure> {
-    let wanted = Wanted { name: &machine.name, replicas: machine.replicas, hold, shows_progress: false };
+    let Planned { name, replicas, origin, former_names, .. } = machine;
+    let holds_incoming = replaces_all && plan.machines.len() > 1;
+    let wanted =
+        Wanted { name, replicas: *replicas, hold, shows_progress: false, origin, former_names, holds_incoming };
     let begun = Instant::now();
     loop {
+        let folder = scratch()?;
         let restored = match (&machine.source, &plan.file) {
-            (Source::File(saved), Some(file)) => put(connection, file.content_of(Some(saved)), wanted, replace, force)
-                .await
-                .map(|new| (new, saved.index)),
+            (Source::File(saved), Some(file)) => {
+                let mut content = file.content_of(Some(saved));
+                if machine.index > saved.index {
+                    let state =
+                        replay::of_file((file, saved), machine.index, (compiler.clone(), folder.path()), false).await;
+                    (content, _) = written(state.map_err(|why| unusable(&why))?, &folder, 0).await?;
+                }
+                put(connection, content, wanted, replace, force).await.map(|new| (new, machine.index))
+            }
             (Source::File(_), None) => Err(Failure::refused("the backup is not open")),
             (Source::Archive(replay), _) => match replay.backup_alone(machine.index).await? {
                 Some(content) => put(connection, content, wanted, replace, force).await.map(|new| (new, machine.index)),
                 None => {
-                    let from = (replay.clone(), compiler.clone(), machine.index);
-                    put_replayed(connection, from, wanted, replace.is_some(), force)
+                    let state = replay.clone().run(compiler.clone(), folder.path(), false).await?;
+                    put_replayed(connection, (state, &folder, machine.index), wanted, replace.is_some(), force)
                         .await
                         .map(|(new, at, _)| (new, at.index))
                 }
@@ -303,25 +382,54 @@ impl Restored<'_> {
 
     fn added_to(&self, mut result: Value) -> Value {
         let Outcomes { done, failed, .. } = &self.outcomes;
-        let replaced: Vec<_> = done.iter().map(|(name, _)| name).filter(|name| self.existing.contains(*name)).collect();
-        let kept = self.existing.iter().filter(|_| self.options.machines && !self.options.replace);
+        let replaced: Vec<_> =
+            done.iter().map(|(name, _)| name).filter(|name| self.before.existing.contains_key(*name)).collect();
+        let kept =
+            self.before.existing.keys().filter(|name| self.options.machines && self.before.keeps(name, &self.options));
         result["machines"] = done.iter().map(|(_, (machine, _))| lifecycle::json_of(machine)).collect();
         (result["replaced"], result["kept"]) = (json!(replaced), kept.map(String::as_str).collect());
         result["failed"] = failed.iter().map(|(name, why)| json!({ "machine": name, "error": why.details })).collect();
         result["records"] = self.records.as_ref().map(Report::json).into();
         result["possibly_old"] = self.plan.file.as_ref().is_some_and(|file| file.contents.is_possibly_old()).into();
-        result["held"] = false.into();
-        if done.is_empty() { result } else { self.options.hold.added_to(Held::Restored.added_to(result)) }
+        result["disagreements"] = self.plan.disagreements.iter().chain(&self.disagreements).cloned().collect();
+        (result["held"], result["holds_new_machines"]) = (false.into(), self.holds_new_machines.into());
+        match self.groups() {
+            Some(groups) => self.options.hold.added_to(self.held(&groups).added_to(result)),
+            None => result,
+        }
+    }
+
+    /// The groups of the machines that this command has restored, or the one that it continues. `None` if there are none.
+    fn groups(&self) -> Option<Groups> {
+        let is_earlier = |group: &u64| self.options.continues.is_some_and(|last| *group > last);
+        let earlier = self.before.existing.values().copied().filter(is_earlier);
+        let all: BTreeSet<u64> =
+            self.outcomes.done.iter().map(|(_, (machine, _))| machine.group).chain(earlier).collect();
+        (!all.is_empty()).then(|| all.into())
+    }
+
+    /// Which machines to release. Only a cluster that is nothing but this copy can be released as a whole.
+    fn held<'s>(&'s self, groups: &'s Groups) -> Held<'s> {
+        match self.options.selector {
+            "" if !self.options.replace
+                && (self.holds_new_machines || self.before.existing.is_empty())
+                && !self.before.has_others =>
+            {
+                Held::All
+            }
+            "" => Held::Some("*", groups),
+            prefix => Held::Some(prefix, groups),
+        }
     }
 
     fn print(&self, in_detail: bool, output: Output) {
-        let Self { plan, options, outcomes, existing, .. } = self;
+        let Self { plan, options, outcomes, before, .. } = self;
         if !in_detail {
             let machines = counted(outcomes.done.len() as u64, "machine");
             output.line(&format!("restored {machines}; hosts that join get the missing replicas"));
         } else if options.machines {
             self.print_machines(output);
-            if !options.replace && !existing.is_empty() {
+            if !options.replace && !before.existing.is_empty() {
                 output.line(
                     "to replace a machine that exists, use --into NAME --replace; for all of them, --all --replace",
                 );
@@ -337,9 +445,14 @@ impl Restored<'_> {
                 plan.command(" --records")
             )),
         }
-        if !outcomes.done.is_empty() {
-            Held::Restored.print(output);
+        let groups = self.groups();
+        let held = groups.as_ref().map(|groups| self.held(groups));
+        if let Some(held) = held {
+            held.print(output);
             options.hold.print(output);
+        }
+        if self.holds_new_machines && !matches!(held, Some(Held::All)) {
+            print_new_machines(output);
         }
     }
 
@@ -347,10 +460,11 @@ impl Restored<'_> {
         let done: BTreeMap<&str, u64> = self.outcomes.done.iter().map(|(name, (_, index))| (&**name, *index)).collect();
         let mut table = output.table(&["machine", "replicas", "result"]);
         for Planned { name, replicas, .. } in &self.plan.machines {
-            let result = match (done.get(&**name).copied().map(grouped), self.existing.contains(name)) {
+            let result = match (done.get(&**name).copied().map(grouped), self.before.existing.contains_key(name)) {
                 (Some(index), true) => output.good(format!("replaced, at index {index}")),
                 (Some(index), false) => output.good(format!("restored at index {index}")),
                 (None, true) if !self.options.replace => output.bad("not restored: it exists"),
+                (None, true) if self.before.keeps(name, &self.options) => output.good("restored before"),
                 (None, _) => output.bad("failed"),
             };
             let replicas = if name == MAIN_NAME { "all hosts".to_owned() } else { replicas.to_string() };

@@ -141,7 +141,10 @@ async fn receive(
 }
 
 async fn receive_machine(connection: &Connection, survivor: bool, to: &mut dyn Write) -> Result<Vec<String>, Failure> {
-    let request = connection.request_within(BackupMachine { machine: connection.machine.clone(), survivor }, TIMEOUT);
+    let request = connection.request_within(
+        BackupMachine { machine: connection.machine.clone(), survivor, ..BackupMachine::default() },
+        TIMEOUT,
+    );
     let failed = |status| Failure::of_read("the backup", &status);
     let mut parts = connection.machines().backup(request).await.map_err(failed)?.into_inner();
     let bar = ProgressBar::new_spinner();

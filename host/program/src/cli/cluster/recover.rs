@@ -52,7 +52,7 @@ pub fn recover(args: &RecoverArgs, output: Output) -> Result<(), Failure> {
     }
     if output.json {
         let result = as_json(&survivor, !args.dry_run);
-        return output.json(&if args.dry_run { result } else { Held::Recovered.added_to(result) });
+        return output.json(&if args.dry_run { result } else { Held::All.added_to(result) });
     }
     if !args.dry_run && args.copy {
         output.line("Done. Start this host with addresses of its own, and without `join` and `hosts`. Start no other copied folder.");
@@ -60,8 +60,10 @@ pub fn recover(args: &RecoverArgs, output: Output) -> Result<(), Failure> {
         output.line("Done. Start this host. On each other host, move the data folder away and keep it, and start the host with an \
                      empty one and --join: it joins as a new host.");
     }
-    if !args.dry_run {
-        Held::Recovered.print(output);
+    if !args.dry_run && args.copy {
+        output.line("note: all machines are held, also new ones: they send no calls and no webhooks. Leave them so while the original runs.");
+    } else if !args.dry_run {
+        Held::All.print(output);
     }
     Ok(())
 }

@@ -13,6 +13,7 @@ use indicatif::{ProgressBar, ProgressStyle};
 use telegraft_cli_base::{
     connect::{Connection, Target},
     failure::{Failure, in_one_line},
+    machines,
     operation::Operation,
     output::{Output, grouped},
     signals::StopSignals,
@@ -229,7 +230,8 @@ async fn build(
     copied.map_err(|error| findings::not_written(&error))?.map_err(|error| findings::failure(file, &error))
 }
 
-/// Sends the backup. Unlike a restored machine, this one has no original whose calls it could repeat, so it is released at once.
+/// Sends the backup. Unlike a restored machine, this one has no original whose calls it could repeat, so it is released at once,
+/// unless the whole cluster is a copy.
 async fn create(
     connection: &Connection,
     saved: &Path,
@@ -237,10 +239,16 @@ async fn create(
     (replicas, replaces): (Option<u32>, bool),
 ) -> Result<MachineInfo, Failure> {
     let created = backup::restore_built(connection, saved, name, replicas, replaces).await?;
+    if !machines::standing(connection).await.is_ok_and(|cluster| !cluster.holds_new_machines) {
+        stderr_line(format_args!(
+            "note: {name} is held, since the cluster may be a copy: see `telegraft status --machine {name}`"
+        ));
+        return Ok(created);
+    }
     let request = connection.request(ReleaseCalls { machine: name.to_owned() });
     if let Err(status) = CallsClient::new(connection.channel.clone()).release(request).await {
         stderr_line(format_args!(
-            "warning: the machine sends none of its module's calls until `telegraft machine calls release --machine {name}`: {}",
+            "warning: the machine sends no calls and no webhooks until `telegraft machine calls release --machine {name}`: {}",
             in_one_line(&status)
         ));
     }

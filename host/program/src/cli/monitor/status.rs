@@ -257,6 +257,9 @@ impl Verdict {
         self.compare_digests(&machines);
         self.compare_effects(&machines);
         self.add_passing(members::missing_votes(&answers(seen), &machines));
+        if let Some(leader) = self.leader {
+            self.add_passing(members::without_leader(&answers(seen), &machines, leader));
+        }
         if machines.iter().all(|(_, machine)| machine.voters.len() == 2) {
             self.notes.push(format!("{name} has only two voters: it stops if one of them does"));
         }

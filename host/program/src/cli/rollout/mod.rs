@@ -17,12 +17,10 @@ use telegraft_cli_base::{
     operation::Operation,
     output::Output,
     shown::Shown,
-    streams::stderr_line,
 };
 use telegraft_directory::{prefix_covers, prefixes_overlap};
 use telegraft_proto::v1::{
-    ChangeRollout, ListRollouts, ListTemplates, RevertMachines, Rollout, StartRollout, change_rollout::Change,
-    rollout::State,
+    ChangeRollout, ListRollouts, RevertMachines, Rollout, StartRollout, change_rollout::Change, rollout::State,
 };
 
 /// Default time limit for starting a rollout. The host may have to compile the module first.
@@ -233,33 +231,16 @@ async fn follow(
     output: Output,
 ) -> Result<(), Failure> {
     let rollout = if detaches { rollout } else { watch::until_over(target, rollout).await? };
-    let ended = if detaches { shown::print(&rollout, output) } else { conclude(&rollout, aims, output) };
-    if rollout.rolls_back {
-        warn_of_templates(target, &rollout).await;
-    }
-    ended
-}
-
-/// Warns of templates that keep the module from which machines are rolled back. The cluster knows their earlier modules only from
-/// the rollouts that it keeps, and a restored one has none. Says nothing to a caller who may not inspect templates.
-async fn warn_of_templates(target: &Target, rollout: &Rollout) {
-    let Ok(connection) = target.connect().await else { return };
-    let Ok(listed) = connection.templates().list(connection.request(ListTemplates {})).await else { return };
-    for template in listed.into_inner().templates {
-        let (machines, has_it) =
-            (template.machines, template.module.is_some_and(|module| module.digest == rollout.digest));
-        if has_it && prefix_covers(&rollout.machines, &machines) {
-            stderr_line(format_args!(
-                "warning: the template of {machines} still gives this module to new machines. To change that, run `telegraft module \
-                 activate FILE --machine '{machines}'` with the earlier module, and with --max-failures if machines refuse it"
-            ));
-        }
-    }
+    if detaches { shown::print(&rollout, output) } else { conclude(&rollout, aims, output) }
 }
 
 fn conclude(rollout: &Rollout, aims: &[State], output: Output) -> Result<(), Failure> {
     shown::print(rollout, output)?;
-    if aims.contains(&rollout.state()) { Ok(()) } else { Err(shown::failure(rollout)) }
+    if aims.contains(&rollout.state()) && !shown::has_left_some(rollout) {
+        Ok(())
+    } else {
+        Err(shown::failure(rollout))
+    }
 }
 
 /// The rollouts for the connection's machine or prefix, or all if it has none. The newest comes first.

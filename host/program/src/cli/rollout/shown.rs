@@ -87,6 +87,9 @@ pub fn print(rollout: &Rollout, output: Output) -> Result<(), Failure> {
         if !rollout.outcomes.is_empty() {
             report["machines"] = machines_json(&rollout.outcomes).into();
         }
+        if has_left_some(rollout) {
+            report["left"] = json!({ "machines": rollout.left_machines, "templates": rollout.left_templates });
+        }
         return output.json(&report);
     }
     let why = if rollout.why.is_empty() { String::new() } else { format!(": {}", one_line(&rollout.why)) };
@@ -116,10 +119,34 @@ pub fn print(rollout: &Rollout, output: Output) -> Result<(), Failure> {
         };
         output.line(&format!("{} {what}: {machines}", counted(outcome.machines.len() as u64, "machine")));
     }
+    print_left(rollout, output);
     if let Some(advice) = advice(rollout) {
         output.line(&advice);
     }
     Ok(())
+}
+
+/// Whether machines or templates still have the module after a rollback.
+pub fn has_left_some(rollout: &Rollout) -> bool {
+    !rollout.left_machines.is_empty() || !rollout.left_templates.is_empty()
+}
+
+/// Names them. The advice is for one at a time: a command for the prefix would also change those that are right.
+fn print_left(rollout: &Rollout, output: Output) {
+    if !rollout.left_machines.is_empty() && rollout.state() == State::RolledBack {
+        output.line(&format!(
+            "still on this module: {}\n  They had it before, or were created or restored with it. For each, run `telegraft module \
+             rollback --machine NAME --from {}`. If it has no earlier module, run `telegraft module activate FILE --machine NAME`",
+            rollout.left_machines.join(", "),
+            short_digest(&rollout.digest)
+        ));
+    }
+    for machines in &rollout.left_templates {
+        output.line(&format!(
+            "the template of {machines} still gives this module to new machines\n  To change only that, run `telegraft template set \
+             '{machines}' --module FILE` with the earlier module"
+        ));
+    }
 }
 
 fn advice(rollout: &Rollout) -> Option<String> {
@@ -136,18 +163,16 @@ fn advice(rollout: &Rollout) -> Option<String> {
             "what to do: remove the cause and run {resume}, or activate a corrected module. {rollback} undoes it, and {cancel} \
              leaves the machines as they are"
         ),
-        // For example, an activation was repeated, and an earlier rollout has changed the machines.
-        State::RolledBack if rollout.changed == 0 && rollout.unchanged > 0 => format!(
-            "no machine was changed. If some have this module from elsewhere, `telegraft module rollback --machine '{}'` returns them",
-            rollout.machines
-        ),
+
         State::Unspecified | State::Done | State::RolledBack | State::Canceled => return None,
     })
 }
 
 /// The failure of a command whose rollout has not come to its aim.
 pub fn failure(rollout: &Rollout) -> Failure {
-    let mut failure = Failure::refused(format!("rollout {} is {}", rollout.number, state(rollout)));
+    let left =
+        if rollout.state() == State::RolledBack { ", but machines or templates still have its module" } else { "" };
+    let mut failure = Failure::refused(format!("rollout {} is {}{left}", rollout.number, state(rollout)));
     let failed = rollout.outcomes.iter().filter(|outcome| has_failed(outcome)).flat_map(|outcome| &outcome.machines);
     failure.details["failed"] = failed.map(String::as_str).collect();
     failure.details["rollout"] = rollout.number.into();

@@ -1,6 +1,6 @@
 //! Copies the settings of prefixes and the limits of templates from the directory into the log of a machine that this host
-//! leads, and then has `setup` give a new one its module. Only a leader proposes that entry; whoever needs the settings waits
-//! for it. While the machine has them, nothing here has a timer or opens a file.
+//! leads, and then has `setup` give a new one its module. The leader proposes that entry, and after a rename also a host that
+//! gets a call by the new name. While the machine has them, nothing here has a timer or opens a file.
 
 use std::{
     sync::Arc,
@@ -43,7 +43,26 @@ fn lacking(host: &HostState, directory: &State, group: u64, machine: &MachineRea
     });
     let (origin, version) = (host.origin(group), directory.rules.settings_version);
     let entry = InheritSettings { origin, version, settings, limits: limits.map(Box::new) };
-    (!Inherited::covers(machine.inherited().as_deref(), &entry)).then_some(entry)
+    // Calls by a new name wait for the version, even if the values turn out to be the same.
+    let known = machine.inherited();
+    let is_named =
+        record.named_at == 0 || known.as_ref().is_some_and(|known| known.has_version(&entry.origin, record.named_at));
+    (!is_named || !Inherited::covers(known.as_deref(), &entry)).then_some(entry)
+}
+
+/// Has the entry that a machine lacks applied and made visible, whichever host leads. `None` if that has failed.
+pub(super) async fn propose(
+    host: &HostState,
+    group: &GroupState,
+    machine: &MachineReader,
+    writes: &Writes,
+    deadline: Instant,
+) -> Option<()> {
+    host.confirmations.confirm().await?;
+    let Some(entry) = lacking(host, &host.directory.current(), group.id, machine) else { return Some(()) };
+    let command = Command { body: Some(Body::InheritSettings(entry)), ..Command::default() };
+    let (index, _) = writes.submit(command, deadline).await.ok()?;
+    group.until_visible(index, deadline).await.then_some(())
 }
 
 /// Whether this host's replica has what prefixes give it in this host's directory.

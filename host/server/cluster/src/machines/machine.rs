@@ -2,10 +2,14 @@
 
 use std::{sync::Arc, time::Instant};
 
+use telegraft_directory::State;
 use telegraft_machine::{CallTotals, MachineReader, SnapshotFolder};
 use telegraft_proto::{internal::MachineRecord, v1::CallSummary};
 use telegraft_raft::Storage;
-use telegraft_server_base::{process::thread_safe::thread_safe, refusal::Refusal};
+use telegraft_server_base::{
+    process::thread_safe::thread_safe,
+    refusal::{Cause, Refusal},
+};
 use telegraft_server_member::host::state::HostState;
 use telegraft_server_replica::{
     Replica,
@@ -13,7 +17,10 @@ use telegraft_server_replica::{
     routing::{reads::Reads, writes::Writes},
 };
 
-use super::{inheritance, setup};
+use super::{
+    hold::{Activity, Hold},
+    inheritance, setup,
+};
 use crate::modules::{readiness::Readiness, trials::Trials};
 
 /// A machine with everything that its calls need.
@@ -42,42 +49,56 @@ pub struct Machine {
     pub trials: Arc<Trials>,
     /// Checks whether all hosts have compiled a module.
     pub readiness: Readiness,
-    /// Whether its calls and alarms wait for a release.
+    /// Says what waits for a release.
     pub hold: Hold,
+    /// Held by the one call that has the machine take the settings of a new name.
+    pub(super) renaming: tokio::sync::Mutex<()>,
 }
 
 thread_safe!(
-    Machine: host, group, origin, reader, log, writes, reads, snapshots, node, replica, trials, readiness, hold
+    Machine: host, group, origin, reader, log, writes, reads, snapshots, node, replica, trials, readiness, hold, renaming
 );
-
-/// What decides whether a machine that was restored or recovered waits for an operator's release.
-#[derive(Clone, Copy)]
-pub struct Hold {
-    /// See [`HostState::origin_number`].
-    origin: u64,
-    is_restored: bool,
-    /// The `alarm_hold` of the machine's record.
-    pub alarms: Option<u64>,
-}
-
-impl Hold {
-    pub(super) fn of(host: &HostState, record: &MachineRecord) -> Self {
-        Self {
-            origin: host.origin_number(record.group),
-            is_restored: !record.restored.is_empty(),
-            alarms: record.alarm_hold,
-        }
-    }
-}
 
 impl Machine {
     /// The machine's calls as of its newest applied entry, and what is held. Cheap.
     pub fn call_summary(&self) -> CallSummary {
         let totals @ CallTotals { pending, oldest_us, results, parked, .. } = self.reader.call_totals();
-        let (handling, held) =
-            (results.saturating_sub(parked), totals.is_held(self.hold.origin, self.hold.is_restored));
-        let alarms_held = totals.holds_alarms(self.hold.alarms);
+        let [held, alarms_held] =
+            [Activity::Calls, Activity::Alarms].map(|activity| self.hold.stops(activity, &totals));
+        let handling = results.saturating_sub(parked);
         CallSummary { pending, oldest_us: oldest_us.unwrap_or(0), handling, parked, held, alarms_held }
+    }
+
+    /// The machine's record in a state of the directory, if its name there is the one that the machine has at its newest applied entry.
+    /// Whatever the machine sends must take its name, and what belongs to that, from one such state. `None` between two names.
+    pub fn record_in<'s>(&self, state: &'s State) -> Option<&'s MachineRecord> {
+        let record = state.machines.get(&self.group.id)?;
+        (!record.sealing && record.epoch >= self.reader.fence() && self.has_settings_since(record.named_at))
+            .then_some(record)
+    }
+
+    /// Whether the machine has the settings that the rename at this index of the directory has given it; 0 stands for none.
+    pub fn has_settings_since(&self, named_at: u64) -> bool {
+        named_at == 0 || self.reader.inherited().is_some_and(|known| known.has_version(&self.origin, named_at))
+    }
+
+    /// Has the machine take the settings of a new name, without waiting for its leader, whose directory may be behind.
+    pub(super) async fn take_settings_since(&self, named_at: u64, deadline: Instant) -> Result<(), Refusal> {
+        let take = async {
+            let _turn = self.renaming.lock().await;
+            self.group.refresh().await;
+            if self.has_settings_since(named_at) {
+                return Some(());
+            }
+            inheritance::propose(&self.host, &self.group, &self.reader, &self.writes, deadline).await
+        };
+        let late = || {
+            Refusal::new(
+                Cause::NotCaughtUp,
+                "the machine was renamed, and has yet to take its new settings: try again soon",
+            )
+        };
+        tokio::time::timeout_at(deadline.into(), take).await.ok().flatten().ok_or_else(late)
     }
 
     /// The logical size of the machine's data and its limit, in bytes. The limit is 0 while no module is active.

@@ -4,6 +4,7 @@
 //! | file | owns |
 //! |---|---|
 //! | `machine` | one machine, with what its calls need |
+//! | `hold` | what a copy of a machine may do before its release |
 //! | `per_machine`, `problems` | a feature's state of each machine; what it reports to operators |
 //! | `follow`, `elsewhere`, `group_members` | starts and stops as the directory changes; machines that have no replica here, and their members |
 //! | `named`, `sealing` | a machine that a call has found by its name; how a machine loses its name |
@@ -33,6 +34,7 @@ pub mod follow;
 pub mod for_peers;
 mod frozen;
 pub mod group_members;
+pub mod hold;
 pub mod inheritance;
 pub mod limits;
 mod machine;
@@ -90,8 +92,8 @@ use tokio::{sync::OwnedMutexGuard, task::spawn_blocking};
 
 pub use self::machine::Machine;
 use self::{
+    hold::Hold,
     inheritance::Heir,
-    machine::Hold,
     problems::{Problems, Subject},
     template_services::TemplateServices,
     withheld::Withheld,
@@ -315,6 +317,7 @@ impl Machines {
             origin: host.origin(record.group),
             reads,
             hold: Hold::of(host, record),
+            renaming: tokio::sync::Mutex::default(),
             snapshots: SnapshotFolder::of(&folder),
             node,
             log: log.clone(),

@@ -20,6 +20,9 @@ use super::{Machine, Machines, sealing};
 /// How long a call waits for a change of its machine's record that is under way. Usually that takes a few commits.
 const CHANGE_PATIENCE: Duration = Duration::from_millis(500);
 
+/// How long a call waits until a renamed machine has the settings of its new name.
+const SETTINGS_PATIENCE: Duration = Duration::from_millis(1_500);
+
 /// A machine, and what the directory said when its name was resolved.
 #[derive(Clone)]
 pub struct Named {
@@ -28,6 +31,7 @@ pub struct Named {
     /// The epoch of its name.
     pub epoch: u64,
     awaits_copies: bool,
+    named_at: u64,
 }
 
 impl Deref for Named {
@@ -94,7 +98,16 @@ impl Machines {
     /// Fails if no machine has this name, if it is sealed, or if it cannot be started on this host.
     pub async fn named_for_calls(&self, name: &str) -> Result<Named, Refusal> {
         let (named, is_sealing) = self.resolve(name).await?;
-        if is_sealing || named.check_name().is_err() { Box::pin(self.after_seal(name, named)).await } else { Ok(named) }
+        let named = if is_sealing || named.check_name().is_err() {
+            Box::pin(self.after_seal(name, named)).await?
+        } else {
+            named
+        };
+        // A halted replica takes no entry, and its callers must learn why.
+        if !named.has_settings_since(named.named_at) && named.group.status.halted().is_none() {
+            Box::pin(named.take_settings_since(named.named_at, Instant::now() + SETTINGS_PATIENCE)).await?;
+        }
+        Ok(named)
     }
 
     /// The machine with this name, when a backup of it would have every write that was acknowledged before.
@@ -157,7 +170,10 @@ impl Machines {
             return Err(Box::pin(self.refuse_unknown(name)).await);
         };
         let machine = self.of_record(record).await?;
-        Ok((Named { machine, epoch: record.epoch, awaits_copies: record.awaits_copies }, record.sealing))
+        Ok((
+            Named { machine, epoch: record.epoch, awaits_copies: record.awaits_copies, named_at: record.named_at },
+            record.sealing,
+        ))
     }
 }
 

@@ -13,7 +13,10 @@ use bytes::Bytes;
 use futures::{Stream, TryStreamExt as _};
 use telegraft_machine::{SnapshotFolder, calls_in_folder, found, read_backup};
 use telegraft_ports::Digest;
-use telegraft_proto::{internal::MachineRecord, v1::RestoreMachine};
+use telegraft_proto::{
+    internal::{MachineRecord, Source},
+    v1::RestoreMachine,
+};
 use telegraft_server_base::refusal::{Cause, Refusal};
 use telegraft_server_member::host::state::HostState;
 use telegraft_server_replica::Replica;
@@ -93,6 +96,10 @@ pub struct Restored {
     folder: PathBuf,
     /// The modules that the cluster must get first, with their files.
     pub modules: Vec<(Digest, PathBuf)>,
+    /// The machine in the backup, and the index at which the new log begins.
+    pub source: Source,
+    /// That machine's name.
+    pub former_name: String,
 }
 
 impl Restored {
@@ -107,7 +114,9 @@ impl Restored {
         mut stream: impl Stream<Item = Result<RestoreMachine, E>> + Unpin,
     ) -> Result<Self, E> {
         let name = format!("{:032x}", rand::random::<u128>());
-        let restored = Self { folder: host.settings.data_dir.join(RESTORES_FOLDER).join(name), modules: Vec::new() };
+        let (folder, (modules, source, former_name)) =
+            (host.settings.data_dir.join(RESTORES_FOLDER).join(name), Default::default());
+        let restored = Self { folder, modules, source, former_name };
         tokio::fs::create_dir_all(&restored.folder).await.map_err(not_stored)?;
         let path = restored.folder.join("backup.tar");
         let mut file = tokio::fs::File::create(&path).await.map_err(not_stored)?;
@@ -190,5 +199,7 @@ fn unpack(
     fs::remove_file(backup).map_err(|e| bad().caused_by(e))?;
     let after = if replaced_index > info.index { replaced_index + SKIPPED_ENTRIES } else { 0 };
     restored.modules = found(&restored.folder, &info, founder, after).map_err(|e| bad().caused_by(e))?;
+    (restored.source, restored.former_name) =
+        (Source { origin: info.origin, index: after.max(info.index), ..Source::default() }, info.machine);
     Ok(restored)
 }

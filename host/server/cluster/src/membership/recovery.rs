@@ -2,7 +2,8 @@
 //!
 //! All of the host's logs get an entry that removes the other members. The host then elects itself, and commits everything
 //! that it has: the cluster may have acknowledged any of its entries. Entries that only the lost hosts had are gone. The
-//! cluster gets a new id, so hosts with data of the old one are refused. A log that had forked or lost entries is then the only
+//! cluster gets a new id, so hosts with data of the old one are refused, and all machines are [held](crate::machines::hold).
+//! A log that had forked or lost entries is then the only
 //! one of its group, so its quarantine ends. That of a damaged log does not.
 //!
 //! Also sets aside the data of a host whose log is damaged, so that it can join its cluster as a new host.
@@ -18,17 +19,19 @@ use std::{
 
 use anyhow::{Context as _, bail, ensure};
 use parking_lot::Mutex;
+use prost::Message as _;
 use telegraft_config::settings::{LogKind, Settings};
-use telegraft_directory::{DIRECTORY_GROUP, Directory, State};
+use telegraft_directory::{DIRECTORY_GROUP, Directory, State, command};
 use telegraft_log::{KEEP_DATA, OpenError, RocksReader, RocksWriter, Store};
 use telegraft_machine::MachineOptions;
 use telegraft_node::Beginning;
 use telegraft_ports::{ConfAt, LogReader as _, LogWrite, LogWriter as _, Machine, chain};
-use telegraft_proto::internal::MachineRecord;
+use telegraft_proto::internal::{Command, MachineRecord, SetHold, directory_command::Body};
 use telegraft_raft::{
     ConfChangeKind, ConfChangeSingle, ConfChangeV2, ConfState, Entry, EntryKind, HardState, Index, NodeId,
     SnapshotMeta, Storage as _, Term,
 };
+use telegraft_server_access::credentials::now_us;
 use telegraft_server_member::folder::identity::{self, Id, Identity, Membership, Recovery};
 use telegraft_server_replica::{
     given_up,
@@ -151,7 +154,13 @@ impl Survivor {
             // The host may have begun to give it up.
             given_up::forget(&self.settings.data_dir, group);
             let others = others_in(&log, found.has_damaged_log, &self.state, self.host_id)?;
-            writes.push(LogWrite { group, ..leave_alone(&log, self.host_id, &others)? });
+            let mut write = LogWrite { group, ..leave_alone(&log, self.host_id, &others)? };
+            if group == DIRECTORY_GROUP {
+                // The host starts no machine before its directory has applied this entry.
+                let as_of = hold_all(&mut write);
+                self.identity.member.iter_mut().for_each(|member| member.as_of = as_of);
+            }
+            writes.push(write);
         }
         self.writer.write(&writes)?;
         writes.iter().try_for_each(|write| forks::forget(&self.settings.data_dir, write.group))?;
@@ -335,6 +344,15 @@ fn others_in(log: &RocksReader, is_damaged: bool, state: &State, own: NodeId) ->
     }
     ids.remove(&own);
     Ok(ids)
+}
+
+/// Adds an entry to a write of the directory's log, after which all machines are held. Returns its index.
+fn hold_all(write: &mut LogWrite) -> Index {
+    let (term, index) = write.entries.last().map_or((0, 0), |last| (last.term, last.index + 1));
+    let hold = command(Body::SetHold(SetHold { holds_new_machines: true, holds_all: true }));
+    let data = Command { time_us: now_us(), ..hold }.encode_to_vec().into();
+    write.entries.push(Entry { term, index, kind: EntryKind::Normal, data });
+    index
 }
 
 /// The write after which `own` is the only member of a group. The change is in the log, too, because hosts that join later

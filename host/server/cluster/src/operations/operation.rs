@@ -7,10 +7,11 @@ use std::{
 };
 
 use futures::Stream;
-use telegraft_directory::{Permission, TEMPLATES_LEVEL, has_replica};
+use telegraft_directory::{FORMER_NAMES_MAX, Permission, RESTORES_LEVEL, TEMPLATES_LEVEL, bad_name, has_replica};
+use telegraft_machine::origin_id;
 use telegraft_proto::{
     internal::{
-        CreateMachine, DropMachine, MachineRecord, RenameMachine, begin_sealing::Change as Unnaming,
+        CreateMachine, DropMachine, MachineRecord, RenameMachine, Source, begin_sealing::Change as Unnaming,
         directory_command::Body as Change,
     },
     v1::{
@@ -30,7 +31,7 @@ use tonic::Code;
 use super::replacing;
 use crate::{
     activations::changes::{check_restored_module, store_in_directory},
-    levels::check_level,
+    levels::{check_at_least, check_level},
     machines::{
         Machines, beginning::Beginning, inheritance::until_inherited, named::until_record, rebuild::COPY_TIME_MAX,
         restores::Restored, sealing,
@@ -43,6 +44,9 @@ const PAUSE: Duration = Duration::from_millis(10);
 const ELECTION_PATIENCE: Duration = Duration::from_secs(2);
 /// How long a restoration waits until the machine takes writes, if the client can follow that in the list.
 const COPIES_PATIENCE: Duration = Duration::from_secs(5);
+
+/// Maximum length of an origin, in bytes.
+const ORIGIN_BYTES_MAX: usize = 20;
 
 /// One request that changes the cluster's machines. Its caller has the permissions for it.
 pub struct Operation {
@@ -117,27 +121,38 @@ impl Operation {
         first: RestoreMachine,
         rest: impl Stream<Item = Result<RestoreMachine, E>> + Unpin,
     ) -> Result<MachineRecord, E> {
-        let (host, RestoreMachine { name, replicas, data, replaced_index, hold_alarms }) =
-            (&self.machines.shared.host, first);
+        let RestoreMachine { name, replicas, data, replaced_index, hold_alarms, origin, former_names, holds_incoming } =
+            first;
+        let host = &self.machines.shared.host;
         check_restore(host, &name)?;
         if hold_alarms {
             // A leader of an earlier release would fire them.
             check_level(self.machines.current_directory(self.deadline()).await?.level, "a restore that holds alarms")?;
         }
         let restored = Restored::receive(host, (data, replaced_index), rest).await?;
+        // Whoever has made the backup or the request chooses these texts.
+        let origin = [&restored.source.origin, &origin]
+            .into_iter()
+            .find(|one| origin_id(one) != 0 && one.len() <= ORIGIN_BYTES_MAX);
+        let source =
+            Source { origin: origin.cloned().unwrap_or_default(), index: restored.source.index, holds_incoming };
+        let former_names = former_names.into_iter().take(FORMER_NAMES_MAX).chain([restored.former_name.clone()]);
+        let former_names = former_names.filter(|name| bad_name(name).is_none()).collect();
         let alarm_hold = if hold_alarms { Some(restored.released_origin().await?) } else { None };
+        let asked = CreateMachine {
+            name,
+            replicas,
+            alarm_hold,
+            source: Some(source),
+            former_names,
+            ..CreateMachine::default()
+        };
         // If the client leaves now, this ends all the same: a machine may have been created, and need the files.
-        let created = tokio::spawn(async move { self.create_restored(restored, name, replicas, alarm_hold).await });
+        let created = tokio::spawn(async move { self.create_restored(restored, asked).await });
         Ok(created.await.map_err(|e| Refusal::defect("the restoration panicked").caused_by(e))??)
     }
 
-    async fn create_restored(
-        &self,
-        restored: Restored,
-        name: String,
-        replicas: u32,
-        alarm_hold: Option<u64>,
-    ) -> Result<MachineRecord, Refusal> {
+    async fn create_restored(&self, restored: Restored, asked: CreateMachine) -> Result<MachineRecord, Refusal> {
         let (host, timeout) = (&self.machines.shared.host, self.timeout);
         let unreadable = |e: std::io::Error| Refusal::defect("a module of the backup cannot be read").caused_by(e);
         for (digest, file) in &restored.modules {
@@ -152,21 +167,20 @@ impl Operation {
         let check = move || telegraft_machine::check_folder(machines.compiler(), &*machines.modules, &folder);
         let checked = tokio::task::spawn_blocking(check).await;
         let checked = checked.map_err(|e| Refusal::defect("the check of the backup panicked").caused_by(e))?;
-        if checked.map_err(|e| Refusal::bad_call("this host cannot run the machine in the backup").caused_by(e))? {
-            // Hosts of an earlier release would have other digests, and halt at a change of these tables.
-            let level = self.machines.current_directory(self.deadline()).await?.level;
-            check_level(level, "a backup of a machine with settings, calls or imports")?;
+        let needed =
+            checked.map_err(|e| Refusal::bad_call("this host cannot run the machine in the backup").caused_by(e))?;
+        let mut level = host.directory.current().level;
+        if level < RESTORES_LEVEL {
+            level = self.machines.current_directory(self.deadline()).await?.level;
         }
-        let (founder, down) = (host.id(), host.suspects());
-        let create = CreateMachine {
-            name,
-            replicas,
-            founder,
-            restored: restored.name(),
-            down,
-            alarm_hold,
-            ..CreateMachine::default()
+        // Hosts of an earlier release would have other digests, and halt at a change of these tables.
+        check_at_least(needed, level, "a backup of a machine with settings, calls or imports")?;
+        let asked = if level < RESTORES_LEVEL {
+            CreateMachine { source: None, former_names: Vec::new(), ..asked }
+        } else {
+            asked
         };
+        let create = CreateMachine { founder: host.id(), restored: restored.name(), down: host.suspects(), ..asked };
         // Even if this host stops now, the machine may be created, and need the files.
         let folder = restored.keep();
         let created = self.change(Change::CreateMachine(create)).await;
@@ -198,9 +212,21 @@ impl Operation {
             };
             let changed = self.change(command(change, sealed.fences.clone())).await;
             if let Some(sealed) = sealed.fences.filter(|_| changed.as_ref().is_err_and(|e| e.applied == Applied::No)) {
-                tokio::spawn(async move { sealing::undo(&self.machines.directory.writes, sealed.fences).await });
+                let machines = self.machines.clone();
+                tokio::spawn(async move { sealing::undo(&machines.directory.writes, sealed.fences).await });
             }
-            Ok((changed?, sealed.warning))
+            let changed = changed?;
+            if changed.named_at > 0 && sealed.warning.is_none() {
+                // Its alarms get the settings of the new name at once. If this fails, the first call by that name sees to it.
+                self.machines
+                    .shared
+                    .host
+                    .directory
+                    .until(self.deadline(), |state| state.index >= changed.named_at)
+                    .await;
+                let _ = until_followed(&self.machines, &changed, Some(ELECTION_PATIENCE)).await;
+            }
+            Ok((changed, sealed.warning))
         };
         tokio::spawn(work).await.map_err(|e| Refusal::defect("the change panicked").caused_by(e))?
     }

@@ -60,12 +60,10 @@ impl Feature for Backups {
     }
 
     fn needs_log_after(&self, machine: &Machine) -> Option<Index> {
-        machine
-            .host
-            .settings
-            .backups
-            .archives()
-            .then(|| self.archives.of(machine).map_or(0, |archive| archive.through()))
+        let archive = self.archives.of(machine);
+        let archived =
+            machine.host.settings.backups.archives().then(|| archive.as_ref().map_or(0, |archive| archive.through()));
+        archived.into_iter().chain(archive.and_then(|archive| archive.lent_after())).min()
     }
 
     fn report(&self, machines: &Machines, subject: Subject<'_>, problems: &mut Problems) {

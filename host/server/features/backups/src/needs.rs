@@ -1,8 +1,15 @@
 //! What the archive of one machine's log needs: the entries that it lacks, and sometimes a backup.
 
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
+use std::{
+    sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed},
+    time::{Duration, Instant},
+};
 
+use parking_lot::Mutex;
 use telegraft_raft::Index;
+
+/// How long the log is kept for a client's backup. It asks for it when it has all other machines.
+const LENT_TIME_MAX: Duration = Duration::from_hours(6);
 
 /// The archive of a machine's log, as this host knows it.
 #[derive(Debug, Default)]
@@ -13,12 +20,25 @@ pub struct Archive {
     backup_from: AtomicU64,
     /// Whether that index has risen since the backups were last looked at.
     asks: AtomicBool,
+    /// The index after which a client's backup will ask for the log, and until when at most.
+    lent: Mutex<Option<(Index, Instant)>>,
 }
 
 impl Archive {
     /// The index up to which the archive needs no entries from this host.
     pub fn through(&self) -> Index {
         self.through.load(Relaxed)
+    }
+
+    /// Keeps the log after an index for a client's backup. With `None`, ends that.
+    pub fn lend(&self, after: Option<Index>) {
+        let earliest = after.map(|after| self.lent_after().map_or(after, |other| other.min(after)));
+        *self.lent.lock() = earliest.map(|after| (after, Instant::now() + LENT_TIME_MAX));
+    }
+
+    /// The index after which the log is kept for a client.
+    pub fn lent_after(&self) -> Option<Index> {
+        self.lent.lock().filter(|(_, until)| Instant::now() < *until).map(|(after, _)| after)
     }
 
     /// Asks for a backup now, unless there is one at this index or later.

@@ -90,7 +90,12 @@ fn gist(records: &ClusterRecords) -> ClusterRecords {
     gist.tenures = tenures::at(records, None).cloned().collect();
     gist.tenures.iter_mut().for_each(|tenure| tenure.from_us = 0);
     gist.tenures.sort_by_key(|tenure| tenure.group);
-    ClusterRecords { access: records.access.clone(), rules: records.rules.clone(), ..gist }
+    ClusterRecords {
+        access: records.access.clone(),
+        rules: records.rules.clone(),
+        endings: records.endings.clone(),
+        ..gist
+    }
 }
 
 /// Writes the records of a state, unless their gist is the `known` one, or the location has them. Returns their gist if it has

@@ -6,11 +6,11 @@ use std::collections::BTreeSet;
 use base64::{Engine as _, engine::general_purpose::STANDARD};
 use bytes::Bytes;
 use prost::Message as _;
-use telegraft_directory::{State, kind_name, records};
+use telegraft_directory::{RESTORES_LEVEL, State, kind_name, records};
 use telegraft_ports::Digest;
 use telegraft_proto::{
     internal::{
-        AccessKind, AccessRecord, ClusterRecords, RestoreRecords, Rule, RuleKind, SavedPosition, SavedWebhook,
+        AccessKind, AccessRecord, ClusterRecords, RestoreRecords, Rule, RuleKind, SavedPosition, SavedWebhook, SetHold,
         WebhookProgress, WebhookRecord, directory_command::Body,
     },
     v1::{RestoredRecord, RestoredRecords, restored_record::Result as Became},
@@ -25,6 +25,7 @@ use tokio::task::spawn_blocking;
 
 /// Maximum number of records in one entry. The directory counts all rules for each that it takes.
 const BATCH: usize = 100;
+const ENDINGS_BATCH: usize = 500;
 /// Stands for the machines to which an encrypted webhook is bound. No secret of a module can have them.
 const OF_WEBHOOKS: &str = "the webhook";
 
@@ -109,12 +110,14 @@ pub async fn restore(
     }
     let (keys, mut restored) = (keys.current(), RestoredRecords::default());
     let is_own = saved.cluster_id == by.host.member.cluster_id.to_string();
-    if is_own {
-        restored.records = leave_out_revoked(&mut saved, &state);
+    let knows_endings = state.level >= RESTORES_LEVEL;
+    if !knows_endings {
+        restored.records = leave_out_revoked(&mut saved, &state, is_own);
     }
     // A role must exist before it is granted.
     saved.access.sort_by_key(|record| record.kind() != AccessKind::Role);
-    let blank = || RestoreRecords { source: saved.name.clone(), replace, ..RestoreRecords::default() };
+    let is_foreign = knows_endings && !is_own;
+    let blank = || RestoreRecords { source: saved.name.clone(), replace, is_foreign, ..RestoreRecords::default() };
     let mut commands: Vec<_> =
         saved.access.chunks(BATCH).map(|some| RestoreRecords { access: some.to_vec(), ..blank() }).collect();
     commands.extend(saved.rules.chunks(BATCH).map(|some| RestoreRecords { rules: some.to_vec(), ..blank() }));
@@ -131,6 +134,9 @@ pub async fn restore(
         }
     }
     commands.extend(saved.templates.iter().map(|one| RestoreRecords { template: Some(one.clone()), ..blank() }));
+    // Last, because the backup may have a later version of what has ended.
+    let endings = saved.endings.chunks(ENDINGS_BATCH).filter(|_| is_foreign);
+    commands.extend(endings.map(|some| RestoreRecords { endings: some.to_vec(), ..blank() }));
     for command in commands {
         let (_, reply) = by.change_directory(Body::RestoreRecords(command)).await?;
         restored.merge(reply).map_err(|e| Refusal::undecodable("the directory's", e))?;
@@ -140,9 +146,16 @@ pub async fn restore(
     Ok(restored)
 }
 
-/// Takes the tokens out of this cluster's own records that it has revoked or rotated since. Returns their results.
-fn leave_out_revoked(saved: &mut ClusterRecords, state: &State) -> Vec<RestoredRecord> {
-    let since = state.audit.after(saved.last_audit);
+/// Has the cluster hold each machine that is created from now on.
+pub async fn hold_new_machines(by: &Requester<'_>) -> Result<(), Refusal> {
+    by.check_level(RESTORES_LEVEL, "copies that hold their new machines").await?;
+    by.change_directory(Body::SetHold(SetHold { holds_new_machines: true, holds_all: false })).await.map(drop)
+}
+
+/// Takes the tokens out of records that this cluster has revoked or rotated since, while its directory does not see to that itself.
+/// Returns their results.
+fn leave_out_revoked(saved: &mut ClusterRecords, state: &State, is_own: bool) -> Vec<RestoredRecord> {
+    let since = state.audit.after(if is_own { saved.last_audit } else { 0 });
     let ended = since.filter(|record| matches!(&*record.action, "token.revoke" | "token.rotate"));
     let ended: BTreeSet<&str> = ended.map(|record| &*record.target).collect();
     let left_out =

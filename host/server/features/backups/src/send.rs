@@ -7,14 +7,17 @@ use std::{
 };
 
 use bytes::Bytes;
-use telegraft_machine::{BackupInfo, back_up_marked, trial::TrialFolder};
-use telegraft_proto::v1::BackupPart;
+use telegraft_directory::ModuleFiles;
+use telegraft_machine::{BackupInfo, Label, back_up_marked, trial::TrialFolder};
+use telegraft_proto::v1::{BackupMachine, BackupPart};
+use telegraft_raft::Index;
 use telegraft_server_base::refusal::{Cause, Refusal};
 use telegraft_server_cluster::{
     machines::{Machine, Machines},
     modules::trials::READ_TIME_MAX,
     operations::survivor,
 };
+use telegraft_server_replica::routing::reads::read_blocking;
 use tokio::{
     runtime::Handle,
     sync::{
@@ -25,6 +28,8 @@ use tokio::{
 };
 use tokio_stream::wrappers::ReceiverStream;
 
+use crate::{needs::Archive, source::segment_of, state::Backups};
+
 /// Bytes of a backup in one message.
 pub const PART_BYTES: usize = 256 << 10;
 /// Maximum number of messages that wait for the client.
@@ -33,13 +38,59 @@ const PARTS_WAITING_MAX: usize = 4;
 /// The stream of a backup's parts.
 pub type Parts = ReceiverStream<Result<BackupPart, Refusal>>;
 
-/// Sends a backup of a machine. The copy of its state is made in a folder of the host's slot for trials, which is occupied
+/// Sends a backup of a machine, or the log after one. The copy of its state is made in a folder of the host's slot for trials, which is occupied
 /// meanwhile.
-pub async fn current(machines: &Machines, name: &str, timeout: Option<Duration>) -> Result<Parts, Refusal> {
-    let machine = machines.ready_for_backup(name, timeout).await?;
+pub async fn current(
+    (machines, all): (&Machines, &Backups),
+    asked: &BackupMachine,
+    timeout: Option<Duration>,
+) -> Result<Parts, Refusal> {
+    let machine = machines.ready_for_backup(&asked.machine, timeout).await?;
+    let exchanges_calls = || read_blocking(|| machine.reader.exchanges_calls());
+    let archive = all.archives.of(&machine);
+    if let Some(after) = asked.log_after {
+        let through = if exchanges_calls()? { machine.group.applied_index() } else { after };
+        return Ok(log(machine.machine, machines.module_files().clone(), (after, through), archive));
+    }
     let room = machines.trial_room.enter().await?;
     machine.check_name()?;
+    if let Some(archive) = archive
+        && asked.keeps_log
+        && exchanges_calls()?
+    {
+        archive.lend(Some(machine.group.applied_index()));
+    }
     Ok(begin(machine.machine, room, false))
+}
+
+/// Sends the entries after one index and up to another one, as [`BackupMachine::log_after`] describes.
+fn log(
+    machine: Arc<Machine>,
+    files: ModuleFiles,
+    (mut after, through): (Index, Index),
+    archive: Option<Arc<Archive>>,
+) -> Parts {
+    let (parts, queue) = mpsc::channel(PARTS_WAITING_MAX);
+    spawn_blocking(move || {
+        let mut to = ToClient(parts.clone(), Handle::current());
+        let mut send = || {
+            while after < through {
+                let segment = segment_of(&machine, &files, after + 1..=through).map_err(io::Error::other)?;
+                let file = segment.encode(&machine.origin);
+                to.write_all(&u32::try_from(file.len()).map_err(io::Error::other)?.to_be_bytes())?;
+                file.chunks(PART_BYTES).try_for_each(|part| to.write_all(part))?;
+                after = *segment.indexes().end();
+            }
+            io::Result::Ok(())
+        };
+        let sent = send();
+        archive.inspect(|archive| archive.lend(None));
+        if let Err(error) = sent {
+            let refusal = Refusal::new(Cause::ReadFailed, "the log cannot be sent").caused_by(error);
+            tokio::spawn(async move { parts.send(Err(refusal)).await });
+        }
+    });
+    ReceiverStream::new(queue)
 }
 
 /// Like [`current`], with what this host's replica has applied. It needs no majority, and is marked as possibly old.
@@ -64,9 +115,8 @@ fn begin(machine: Arc<Machine>, (folder, slot): (TrialFolder, OwnedSemaphorePerm
     spawn_blocking(move || {
         let (cluster, left) = (&machine.host.member.cluster, machine.host.left_by_copies());
         let to = BufWriter::with_capacity(PART_BYTES, ToClient(parts.clone(), Handle::current()));
-        let made = back_up_marked(&machine.reader, (folder.path(), left), (cluster, &name, possibly_old), to, &|| {
-            parts.is_closed()
-        });
+        let label = Label { cluster, machine: &name, origin: &machine.origin, possibly_old };
+        let made = back_up_marked(&machine.reader, (folder.path(), left), label, to, &|| parts.is_closed());
         drop((folder, slot));
         match made {
             Ok(BackupInfo { index, .. }) => tracing::info!(machine = name, index, "a backup was sent"),

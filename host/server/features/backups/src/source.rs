@@ -2,13 +2,16 @@
 
 use std::{
     io::{BufWriter, Write as _},
+    ops::RangeInclusive,
     sync::Arc,
     time::{Duration, Instant},
 };
 
 use anyhow::{Context as _, bail};
 use telegraft_backup::Draft;
-use telegraft_machine::back_up;
+use telegraft_directory::ModuleFiles;
+use telegraft_machine::{Label, Segment, back_up_marked};
+use telegraft_ports::{Digest, MachineFault};
 use telegraft_proto::{
     internal::MachineRecord,
     v1::{BackupMachine, GetLimits, machines_client::MachinesClient},
@@ -89,18 +92,32 @@ async fn copy(room: &TrialRoom, machine: Arc<Machine>, name: &str, to: Arc<Draft
     let (folder, slot) = room.enter_soon().await?;
     let name = name.to_owned();
     spawn_blocking(move || {
-        let (names, left) = ((&*machine.host.member.cluster, &*name), machine.host.left_by_copies());
+        let (cluster, left) = (&machine.host.member.cluster, machine.host.left_by_copies());
+        let label = Label { cluster, machine: &name, origin: &machine.origin, possibly_old: false };
         let to = BufWriter::with_capacity(WRITE_BYTES, &*to);
-        back_up(&machine.reader, (folder.path(), left), names, to, &|| false)?;
+        back_up_marked(&machine.reader, (folder.path(), left), label, to, &|| false)?;
         drop(slot);
         Ok(())
     })
     .await?
 }
 
+/// The first of the `wanted` entries of a machine's log, as a segment. Blocks.
+pub fn segment_of(
+    machine: &Machine,
+    files: &ModuleFiles,
+    wanted: RangeInclusive<Index>,
+) -> Result<Segment, MachineFault> {
+    // The directory keeps a module while a log has the entry that added it, unless the machine refused that entry.
+    let exists = |digest: &Digest| {
+        machine.reader.module_digests().contains(digest) || machine.host.directory.current().has_module(digest)
+    };
+    Segment::of_log(&*machine.log, wanted, |digest| exists(digest).then(|| files.bytes(digest)).transpose())
+}
+
 /// Gets a backup of a machine from another host.
 async fn fetch(host: &HostState, channel: Channel, name: &str, to: &Arc<Draft>) -> anyhow::Result<()> {
-    let request = || introduced(host, BackupMachine { machine: name.to_owned(), survivor: false }, None);
+    let request = || introduced(host, BackupMachine { machine: name.to_owned(), ..BackupMachine::default() }, None);
     let mut machines = MachinesClient::new(channel).max_decoding_message_size(usize::MAX);
     let mut begun = machines.backup(request()).await;
     for _ in 0..BUSY_ATTEMPTS_MAX {

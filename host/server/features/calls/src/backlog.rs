@@ -20,6 +20,8 @@ pub struct Backlog {
     pub waited: Duration,
     /// Whether nothing is sent because results have filled the machine.
     pub lacks_room: bool,
+    /// Whether its hold is worth a warning even without pending calls.
+    is_marked: bool,
 }
 
 impl Backlog {
@@ -27,7 +29,7 @@ impl Backlog {
     pub fn of(machine: &Machine) -> Self {
         let (calls, now_us) = (machine.call_summary(), machine.host.clock.now_us());
         let waited = Duration::from_micros(if calls.pending == 0 { 0 } else { now_us.saturating_sub(calls.oldest_us) });
-        Self { calls, waited, lacks_room: machine.reader.lacks_room_for_results() }
+        Self { calls, waited, lacks_room: machine.reader.lacks_room_for_results(), is_marked: machine.hold.is_marked() }
     }
 
     /// Whether calls wait for a release.
@@ -54,10 +56,14 @@ impl Backlog {
 
     /// Describes its calls that wait. Nothing is lost yet, and a clone may be held on purpose, so they are not a problem.
     pub fn warning(&self, name: impl FnOnce() -> String) -> Option<String> {
+        let held = |name| {
+            format!(
+                "the machine is held: if its original no longer runs, `telegraft machine calls release --machine {name}` lets it send"
+            )
+        };
         let advice = match (self.is_held(), self.is_stuck()) {
-            (true, _) => {
-                format!("the machine is held: `telegraft machine calls release --machine {}` lets it send", name())
-            }
+            (false, _) if self.calls.held && self.is_marked => return Some(held(name())),
+            (true, _) => held(name()),
             (_, true) if self.lacks_room => format!(
                 "results that wait for their handlers have filled database_bytes: see `telegraft machine calls --machine {}`",
                 name()

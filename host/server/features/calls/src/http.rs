@@ -11,7 +11,7 @@ use parking_lot::Mutex;
 use telegraft_machine::{Attempt, IDEMPOTENCY_KEY};
 use telegraft_proto::v1::{HttpHeader, HttpResponse, OutgoingCall, OutgoingHeader, outgoing_call::Target};
 use telegraft_server_base::telemetry::histogram::micros;
-use telegraft_server_member::host::state::HostState;
+use telegraft_server_cluster::machines::Machine;
 use telegraft_server_outside::{
     client::{Failure, Response},
     guarded::{Header, Request},
@@ -58,12 +58,12 @@ impl Turns {
     }
 }
 
-/// Sends a call of the machine with this name once.
-pub async fn attempt(host: &HostState, calls: &Calls, machine: &str, call: &OutgoingCall) -> Attempt {
+/// Sends a call of a machine once.
+pub async fn attempt(of: &Machine, calls: &Calls, call: &OutgoingCall) -> Attempt {
     let Some(Target::Request(asked)) = &call.target else {
         return Attempt::Refused("the call is no request".to_owned());
     };
-    if host.clock.now_us().saturating_sub(call.time_us) / 1_000 > asked.give_up_after_ms {
+    if of.host.clock.now_us().saturating_sub(call.time_us) / 1_000 > asked.give_up_after_ms {
         return Attempt::Postponed("the call has waited for its turn".to_owned());
     }
     let header = |OutgoingHeader { name, value, secret }| Header {
@@ -85,7 +85,7 @@ pub async fn attempt(host: &HostState, calls: &Calls, machine: &str, call: &Outg
         body: call.body.clone(),
         timeout: Duration::from_millis(asked.timeout_ms.into()),
     };
-    let failure = match permits::send(host, (&calls.keys, &calls.http), machine, &request).await {
+    let failure = match permits::send(of, (&calls.keys, &calls.http), &request).await {
         Ok(Response { status, headers, body, retry_after }) => {
             let headers = headers.into_iter().map(|(name, value)| HttpHeader { name, value }).collect();
             return Attempt::Responded(

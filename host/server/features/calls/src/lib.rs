@@ -38,7 +38,7 @@ use telegraft_server_base::{
     telemetry::page::{Page, Row},
 };
 use telegraft_server_cluster::machines::{
-    Feature, Machine, Machines,
+    Feature, Machine, Machines, hold,
     problems::{Problems, Subject},
 };
 
@@ -68,7 +68,7 @@ impl Feature for Calls {
         let host = &machines.shared().host;
         match subject {
             Subject::Host => problems.warnings.extend(self.keys.current().lacking(&host.directory.current().rules)),
-            Subject::Cluster => {}
+            Subject::Cluster => problems.warnings.extend(hold::warning(&host.directory.current())),
             Subject::Machine(machine) => {
                 let (backlog, name) = (Backlog::of(machine), || host.machine_name(machine.group.id));
                 problems.troubles.extend(backlog.trouble(name));

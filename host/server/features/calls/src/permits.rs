@@ -1,5 +1,6 @@
 //! What a machine may call, by this host's copy of the directory. Owns how recent that copy must be: a permission rests on a
-//! confirmation within `access.revocation_time`, as a token does, and a refusal is final only after a new one.
+//! confirmation within `access.revocation_time`, as a token does, and a refusal is final only after a new one. The
+//! machine's name comes from the same copy as its destinations, secrets and grants.
 
 use std::sync::Arc;
 
@@ -7,7 +8,7 @@ use telegraft_directory::{Permission, State};
 use telegraft_proto::internal::{Actor, Caller, Identity, caller::Kind};
 use telegraft_server_access::who::Who;
 use telegraft_server_base::refusal::{Cause, Refusal};
-use telegraft_server_member::host::state::HostState;
+use telegraft_server_cluster::machines::Machine;
 use telegraft_server_outside::{
     client::{Client, Failure, Response},
     guarded::{Guard, Request},
@@ -20,53 +21,44 @@ const PROOF: &str = "machine";
 /// Why nothing is decided now.
 const UNCONFIRMED: &str = "no majority of hosts confirms this host's destinations, secrets and grants";
 
-/// Makes one attempt of an HTTP request of the machine with this name.
+const UNNAMED: &str = "the machine is getting another name";
+
+/// Makes one attempt of an HTTP request of a machine.
 ///
 /// # Errors
 ///
 /// If it is not allowed, or has no complete response.
-pub async fn send(
-    host: &HostState,
-    (keys, http): (&KeyFile, &Client),
-    machine: &str,
-    request: &Request,
-) -> Result<Response, Failure> {
-    let allow = |directory: &State| {
-        let (keys, allows_loopback) = (keys.current(), host.settings.destinations.loopback);
+pub async fn send(of: &Machine, (keys, http): (&KeyFile, &Client), request: &Request) -> Result<Response, Failure> {
+    let allow = |directory: &State, machine: &str| {
+        let (keys, allows_loopback) = (keys.current(), of.host.settings.destinations.loopback);
         Guard { machine, rules: &directory.rules, keys: &keys, allows_loopback }.allow(request)
     };
-    let allowed = decide(host, allow).await.ok_or_else(|| Failure::NotNow(UNCONFIRMED.to_owned()))??;
+    let allowed = decide(of, allow).await.map_err(|why| Failure::NotNow(why.message))??;
     allowed.send(http).await
 }
 
-/// Why requests of the machine with this name would be refused, if they have this URL and these secrets. Sends nothing.
+/// Why requests of a machine would be refused, if they have this URL and these secrets. Sends nothing.
 ///
 /// # Errors
 ///
 /// If that cannot be decided now.
-pub async fn lacking(
-    host: &HostState,
-    keys: &KeyFile,
-    machine: &str,
-    url: &str,
-    secrets: &[String],
-) -> Result<Vec<String>, Refusal> {
-    let check = |directory: &State| {
-        let (keys, allows_loopback) = (keys.current(), host.settings.destinations.loopback);
+pub async fn lacking(of: &Machine, keys: &KeyFile, url: &str, secrets: &[String]) -> Result<Vec<String>, Refusal> {
+    let check = |directory: &State, machine: &str| {
+        let (keys, allows_loopback) = (keys.current(), of.host.settings.destinations.loopback);
         let causes = Guard { machine, rules: &directory.rules, keys: &keys, allows_loopback }.lacking(url, secrets);
         if causes.is_empty() { Ok(()) } else { Err(causes) }
     };
-    let checked = decide(host, check).await.ok_or_else(|| Refusal::new(Cause::NotCaughtUp, UNCONFIRMED))?;
-    Ok(checked.err().unwrap_or_default())
+    Ok(decide(of, check).await?.err().unwrap_or_default())
 }
 
-/// The machine `sender` as the module of `receiver` sees it, if it may write there. Does not tell whether `receiver` exists.
+/// A machine as the module of `receiver` sees it, if it may write there. Does not tell whether `receiver` exists.
 ///
 /// # Errors
 ///
 /// [`Cause::Denied`] is final. After [`Cause::NotCaughtUp`], ask again.
-pub async fn machine_caller(host: &HostState, sender: &str, receiver: &str) -> Result<Caller, Refusal> {
-    let caller = |directory: &State| {
+pub async fn machine_caller(of: &Machine, receiver: &str) -> Result<Caller, Refusal> {
+    let host = &*of.host;
+    let caller = |directory: &State, sender: &str| {
         let caller = machine_as_client(directory, sender).calling(host, Permission::Write, receiver).map_err(|_| {
             let message = format!(
                 "the machine {sender} may not write to {receiver}: if it should, an operator runs `telegraft grant set \
@@ -77,10 +69,13 @@ pub async fn machine_caller(host: &HostState, sender: &str, receiver: &str) -> R
         Ok(Caller { kind: Kind::Anonymous.into(), ..caller.unwrap_or_default() })
     };
     let directory = host.directory.current();
-    if !host.settings.access.required && directory.access.of_machine(sender).is_empty() {
-        return caller(&directory);
+    if let Ok(sender) = name_in(of, &directory)
+        && !host.settings.access.required
+        && directory.access.of_machine(sender).is_empty()
+    {
+        return caller(&directory, sender);
     }
-    decide(host, caller).await.unwrap_or_else(|| Err(Refusal::new(Cause::NotCaughtUp, UNCONFIRMED)))
+    decide(of, caller).await?
 }
 
 /// A machine with its grants.
@@ -91,13 +86,27 @@ pub fn machine_as_client(directory: &State, name: &str) -> Who {
     Who::Client { identity: Some(Arc::new(identity)), address: None }
 }
 
-/// Decides by a directory that is recent enough. `None` if there is no such one.
-async fn decide<T, E>(host: &HostState, by: impl Fn(&State) -> Result<T, E>) -> Option<Result<T, E>> {
+/// The name of a machine in a state of the directory.
+///
+/// # Errors
+///
+/// If the machine is between two names, by that state.
+pub fn name_in<'s>(of: &Machine, directory: &'s State) -> Result<&'s str, Refusal> {
+    of.record_in(directory).map(|record| &*record.name).ok_or_else(|| Refusal::new(Cause::NotCaughtUp, UNNAMED))
+}
+
+/// Decides by a directory that is recent enough, and by the machine's name there. The outer error says why there is no such one.
+async fn decide<T, E>(of: &Machine, by: impl Fn(&State, &str) -> Result<T, E>) -> Result<Result<T, E>, Refusal> {
+    let Machine { host, .. } = of;
+    let now = || {
+        let directory = host.directory.current();
+        name_in(of, &directory).map(|name| by(&directory, name))
+    };
     if host.confirmations.lasts(host.confirmations.newest())
-        && let Ok(permitted) = by(&host.directory.current())
+        && let Ok(Ok(permitted)) = now()
     {
-        return Some(Ok(permitted));
+        return Ok(Ok(permitted));
     }
-    Box::pin(host.confirmations.confirm()).await?;
-    Some(by(&host.directory.current()))
+    Box::pin(host.confirmations.confirm()).await.ok_or_else(|| Refusal::new(Cause::NotCaughtUp, UNCONFIRMED))?;
+    now()
 }

@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 use telegraft_machine::{Declined, SHIPMENT_CALLS_MAX, answer_delivery, delivery_command};
 use telegraft_proto::internal::{DeliverReply, DeliverRequest};
 use telegraft_server_base::refusal::{CAUSE_KEY, Cause, Refusal};
-use telegraft_server_cluster::machines::{Machine, Machines};
+use telegraft_server_cluster::machines::{Machine, Machines, hold::Activity};
 
 use crate::state::{Calls, Outgoing};
 
@@ -29,6 +29,13 @@ pub async fn receive(machines: &Machines, calls: &Calls, request: &DeliverReques
     }
     if record.awaits_copies {
         return unanswered("the receiver was restored, and takes writes when its data is on its other hosts");
+    }
+    if request.caller.is_some() && machine.hold.stops(Activity::Receiving, &machine.reader.call_totals()) {
+        return unanswered("the receiver was restored with other machines, and takes calls when it is released");
+    }
+    // This host's directory may not know yet that the new name has other settings. A recall has no epoch, and runs no module.
+    if request.epoch > record.epoch || (request.caller.is_some() && !machine.has_settings_since(record.named_at)) {
+        return unanswered("the receiver is getting another name");
     }
     if let Err(refusal) = machine.until_set_up(Instant::now() + TIME_MAX).await {
         return unanswered(refusal.told());

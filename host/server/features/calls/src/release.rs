@@ -39,11 +39,11 @@ impl Need {
         })
     }
 
-    /// Why the machine with this name would be refused.
-    async fn causes(&self, of: &Named, keys: &KeyFile, name: &str) -> Result<Vec<String>, Refusal> {
+    /// Why the machine would be refused.
+    async fn causes(&self, of: &Named, keys: &KeyFile) -> Result<Vec<String>, Refusal> {
         match self {
-            Self::Server(url, secrets) => permits::lacking(&of.host, keys, name, url, secrets).await,
-            Self::Machine(receiver) => match machine_caller(&of.host, name, receiver).await {
+            Self::Server(url, secrets) => permits::lacking(of, keys, url, secrets).await,
+            Self::Machine(receiver) => match machine_caller(of, receiver).await {
                 Err(Refusal { cause: Cause::Denied, message, .. }) => Ok(vec![message]),
                 allowed => allowed.map(|_| Vec::new()),
             },
@@ -94,7 +94,7 @@ async fn causes(of: &Named, keys: &KeyFile, name: &str, deadline: Instant) -> Re
             if checked.contains(&need) {
                 continue;
             }
-            for cause in need.causes(of, keys, name).await? {
+            for cause in need.causes(of, keys).await? {
                 if !causes.contains(&cause) {
                     causes.push(cause);
                 }

@@ -2,10 +2,10 @@
 
 use bytes::Bytes;
 use prost::Message as _;
-use telegraft_directory::Permission;
-use telegraft_machine::CallFilter;
+use telegraft_directory::{MAIN_NAME, Permission};
+use telegraft_machine::{CallFilter, Exchanges};
 use telegraft_proto::{
-    internal::{AmendCalls, AttemptsRequest, CallAttempts, Release, command::Body},
+    internal::{AmendCalls, AttemptsRequest, CallAttempts, Release, SetHold, command::Body, directory_command},
     v1::{
         CallList, CallState, CallSummary, ChangeCalls, ChangedCalls, ListCalls, ListedCall, call_result::Outcome,
         outgoing_call::Target,
@@ -47,6 +47,11 @@ pub async fn list(
     let turn = by.host.ports.bounds.begin_inspection().await?;
     let CallSummary { held, alarms_held, .. } = of.call_summary();
     let mut list = CallList { held, alarms_held, ..read_blocking(|| of.reader.list_calls(&filter, after, limit))? };
+    if asked.with_exchanges {
+        let source = by.host.directory.current().machines.get(&of.group.id).and_then(|record| record.source.clone());
+        let (origin, source) = (of.origin.clone(), source.unwrap_or_default().origin);
+        list.exchanges = Exchanges { origin, source, ledger: read_blocking(|| of.reader.ledger())? }.encode().into();
+    }
     drop(turn);
     list.lacks_attempts = add_attempts(all, of, &mut list.calls).await.is_none();
     if !by.who.may(by.host, Permission::Sql, &asked.machine) {
@@ -114,7 +119,7 @@ pub async fn amend(
     change(machines, of, by, (if cancel { "call.cancel" } else { "call.retry" }, &asked.machine, &detail), body).await
 }
 
-/// Lets a machine send its calls, and fire its alarms.
+/// Ends the hold of a machine, and with that of `main` the hold of new machines.
 pub async fn release(
     (machines, all): (&Machines, &Calls),
     of: &Named,
@@ -124,7 +129,12 @@ pub async fn release(
     of.check_not_halted()?;
     Box::pin(crate::release::check(of, &all.keys, by.deadline())).await?;
     let detail = format!("for the origin {}", of.origin);
-    change(machines, of, by, ("call.release", machine, &detail), Body::Release(Release {})).await
+    let changed = change(machines, of, by, ("call.release", machine, &detail), Body::Release(Release {})).await?;
+    let directory = by.host.directory.current();
+    if directory.holds_new_machines && directory.machine(MAIN_NAME).is_some_and(|main| main.group == of.group.id) {
+        by.change_directory(directory_command::Body::SetHold(SetHold::default())).await.map_err(Refusal::in_doubt)?;
+    }
+    Ok(changed)
 }
 
 async fn change(

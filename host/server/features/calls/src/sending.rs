@@ -9,8 +9,10 @@ use std::{
 
 use futures::{StreamExt as _, future::OptionFuture, stream::FuturesUnordered};
 use prost::Message as _;
-use telegraft_directory::CALLS_LEVEL;
-use telegraft_machine::{Attempt, CallChange, CallFilter, MachineReader, Sender, Shipment, Shipped, Slot, Task};
+use telegraft_directory::{CALLS_LEVEL, RESTORES_LEVEL};
+use telegraft_machine::{
+    Attempt, CallChange, CallFilter, MachineReader, Sender, Shipment, Shipped, Slot, Task, origin_id,
+};
 use telegraft_ports::{FaultKind, MachineFault, chain};
 use telegraft_proto::{
     internal::{Command, EndCalls, command::Body},
@@ -237,18 +239,17 @@ impl Sending {
         let call = self.filled(vec![slot]).await?.pop().and_then(|slot| slot.call);
         // It may have been canceled while it waited for its turn.
         let call = call.and_then(|call| Some((self.outgoing.attempts(&[call.id]).calls.pop()?, call)));
-        Ok(match (call, host.machine_name(group.id)) {
-            (Some((before, call)), name) if !name.is_empty() => {
-                let attempt = http::attempt(host, &self.calls, &name, &call).await;
-                failures::attempted(group.logger(), &call, &before, &attempt, host.clock.now_us());
-                attempt
-            }
-            _ => Attempt::Postponed("the call or its machine is gone".to_owned()),
-        })
+        let Some((before, call)) = call else { return Ok(Attempt::Postponed("the call is gone".to_owned())) };
+        let attempt = http::attempt(&self.machine, &self.calls, &call).await;
+        failures::attempted(group.logger(), &call, &before, &attempt, host.clock.now_us());
+        Ok(attempt)
     }
 
     async fn ship(&self, shipment: &mut Shipment) -> Result<Shipped, Refusal> {
         shipment.slots = self.filled(shipment.slots.clone()).await?;
+        if self.machine.host.directory.current().level >= RESTORES_LEVEL {
+            shipment.sender = origin_id(&self.machine.origin);
+        }
         let machines = self.machines.upgrade().ok_or_else(|| Refusal::new(Cause::Stopping, "this host is stopping"))?;
         ship((&machines, &self.calls), &self.machine, &self.leaders, shipment).await
     }

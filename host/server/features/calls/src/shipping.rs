@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use parking_lot::Mutex;
 use telegraft_directory::State;
-use telegraft_machine::{FailureCode, Receiver, Shipment, Shipped, Step};
+use telegraft_machine::{FailureCode, Receiver, Shipment, Shipped, Step, origin_beside};
 use telegraft_ports::chain;
 use telegraft_proto::internal::{Command, DeliverReply, DeliverRequest, command::Body};
 use telegraft_raft::NodeId;
@@ -13,7 +13,7 @@ use telegraft_server_cluster::machines::{Machine, Machines};
 use telegraft_server_member::calling::client::Call;
 
 use crate::{
-    permits::{machine_as_client, machine_caller},
+    permits::{machine_as_client, machine_caller, name_in},
     receiving::{receive, unanswered},
     state::Calls,
 };
@@ -31,17 +31,28 @@ pub async fn ship(
 ) -> Result<Shipped, Refusal> {
     let deadline = from.writes.deadline(None);
     let step = match step(from, &from.host.directory.current(), shipment).await? {
-        deliver @ Step::Deliver(_) => deliver,
+        deliver @ Step::Deliver(_) if !shipment.is_doubted() => deliver,
         _ => step(from, &*machines.current_directory(deadline).await?, shipment).await?,
     };
     let step = match step {
         Step::Refuse(FailureCode::NotFound, why) => create_receiver(machines, from, shipment, why).await?,
         other => other,
     };
-    Ok(match step {
-        Step::Deliver(request) | Step::Recall(request) => {
-            Shipped::Sent(deliver(machines, calls, leaders, request).await)
+    let send = async |request: DeliverRequest| {
+        let receiver = if shipment.sender == 0 { 0 } else { origin_beside(shipment.sender, request.group) };
+        DeliverReply { receiver, ..deliver(machines, calls, leaders, request).await }
+    };
+    if let (Step::Deliver(request), true) = (&step, shipment.is_doubted()) {
+        for (group, name) in possible_receivers(&from.host.directory.current(), request.group) {
+            let reply = send(shipment.inquiry(group)).await;
+            if !reply.closed || !reply.results.is_empty() {
+                let why = format!("{name} may have applied the call, and is asked: {}", reply.why);
+                return Ok(Shipped::Sent(DeliverReply { closed: false, why, ..reply }));
+            }
         }
+    }
+    Ok(match step {
+        Step::Deliver(request) | Step::Recall(request) => Shipped::Sent(send(request).await),
         Step::Refuse(code, why) => Shipped::Refused(code, why),
         Step::Route(route) => {
             let command = Command { body: Some(Body::SetRoute(route)), ..Command::default() };
@@ -49,6 +60,14 @@ pub async fn ship(
             from.writes.submit_here(command, deadline).await.ok_or_else(lost)?.map(|_| Shipped::Routed)?
         }
     })
+}
+
+/// The machines to ask before a doubted call goes to the machine of this group: that one, and all that have had its name. Empty if
+/// there is no other one.
+fn possible_receivers(directory: &State, group: u64) -> Vec<(u64, String)> {
+    let Some(holder) = directory.machines.get(&group) else { return Vec::new() };
+    let all: Vec<_> = [&**holder].into_iter().chain(directory.former_holders(holder)).collect();
+    all.iter().filter(|_| all.len() > 1).map(|machine| (machine.group, machine.name.clone())).collect()
 }
 
 /// Creates the missing receiver of a shipment, if one of the calls is a first write. Returns the step that is due then.
@@ -59,7 +78,8 @@ async fn create_receiver(
     why: String,
 ) -> Result<Step, Refusal> {
     let (host, name) = (&from.host, &*shipment.name);
-    let who = machine_as_client(&host.directory.current(), &host.machine_name(from.group.id));
+    let directory = host.directory.current();
+    let who = machine_as_client(&directory, name_in(from, &directory)?);
     let mut refusal = Refusal::new(Cause::NoSuchTarget, why);
     if let Err(unknown) = machines.permit_first_write(&who, name, refusal.clone()) {
         return Ok(Step::Refuse(FailureCode::NotFound, unknown.message));
@@ -81,10 +101,9 @@ async fn create_receiver(
 }
 
 async fn step(from: &Machine, directory: &State, shipment: &Shipment) -> Result<Step, Refusal> {
-    let (name, dropped) = (&*shipment.name, || Refusal::new(Cause::NoSuchTarget, "the calling machine was dropped"));
-    let own = directory.machines.get(&from.group.id).ok_or_else(dropped)?;
+    let name = &*shipment.name;
     // A sender learns only of machines that it may call.
-    let receiver = match (machine_caller(&from.host, &own.name, name).await, directory.machine(name)) {
+    let receiver = match (machine_caller(from, name).await, directory.machine(name)) {
         (Ok(caller), Some(record)) => Ok(Receiver { group: record.group, epoch: record.epoch, caller }),
         (Ok(_), None) => Err((FailureCode::NotFound, format!("there is no machine {name}"))),
         (Err(Refusal { cause: Cause::Denied, message, .. }), _) => Err((FailureCode::PermissionDenied, message)),

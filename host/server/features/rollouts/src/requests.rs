@@ -177,12 +177,27 @@ async fn find(by: &Requester<'_>, number: u64) -> Result<(Arc<State>, Arc<Rollou
 }
 
 /// Describes a rollout.
-pub async fn get(by: &Requester<'_>, asked: GetRollout) -> Result<Rollout, Refusal> {
+pub async fn get(worker: &Worker, by: &Requester<'_>, asked: GetRollout) -> Result<Rollout, Refusal> {
     let (state, rollout) = find(by, asked.number).await?;
     let outcomes = asked.with_outcomes.then(|| shown::outcomes(&state, &rollout, |name| may_see(by, name)));
     let mut summary = shown::summary(&state, &rollout);
     summary.first.retain(|name| may_see(by, name));
+    if asked.with_outcomes && rollout.back.is_some() && rollout.state() != Standing::Running {
+        summary.left_machines = left_with_module(worker, &state, &rollout).await;
+        summary.left_machines.retain(|name| may_see(by, name));
+        summary.left_templates = state.templates_with(&rollout).map(str::to_owned).collect();
+    }
     Ok(Rollout { outcomes: outcomes.unwrap_or_default(), ..summary })
+}
+
+/// The machines of a rollout's prefix on which its module is active, however it has got there.
+async fn left_with_module(worker: &Worker, state: &State, rollout: &RolloutRecord) -> Vec<String> {
+    let surveyed = worker.survey_all(&rollout.machines).await;
+    let digest = rollout.module.as_ref().map(|module| &module.digest);
+    let has_it =
+        |group| surveyed.get(group).and_then(|machine| machine.module.as_ref()).map(|module| &module.digest) == digest;
+    let all = state.named(rollout.machines.trim_end_matches('*'), None);
+    all.filter(|machine| has_it(&machine.group)).map(|machine| machine.name.clone()).collect()
 }
 
 /// Describes the rollouts that the caller may see, the newest first.

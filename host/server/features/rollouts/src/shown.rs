@@ -34,8 +34,8 @@ pub fn summary(state: &State, rollout: &RolloutRecord) -> Rollout {
         refused: tally.refused,
         unavailable: tally.unavailable,
         first: rollout.first.iter().filter_map(|group| Some(state.machines.get(group)?.name.clone())).collect(),
-        outcomes: Vec::new(),
         turn: rollout.turn,
+        ..Rollout::default()
     }
 }
 

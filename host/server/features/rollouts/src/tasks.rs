@@ -131,6 +131,8 @@ impl Worker {
             of_all: rollout.back.is_some_and(|back| back.of_all),
         };
         let body = if let Some(back) = rollout.back {
+            let back =
+                WayBack { discards: back.discards && rollout.spared.binary_search(&of.group.id).is_err(), ..back };
             Body::Rollback(Rollback { step: Some(step), ..rollback(of, &module, back)? })
         } else {
             // A new machine first gets the module of its template, to which a rollback can return. It may refuse that one.

@@ -53,6 +53,11 @@ impl Confirmations {
         Confirmed(self.newest.load(SeqCst))
     }
 
+    /// Whether there has been any since this host's start.
+    pub fn has_any(&self) -> bool {
+        self.newest().0 != 0
+    }
+
     /// Whether a call may still rest on a state that `confirmed` covers. Asks for the next confirmation in time.
     pub fn lasts(&self, confirmed: Confirmed) -> bool {
         self.lasts_at(confirmed, now_us().unwrap_or(u64::MAX))

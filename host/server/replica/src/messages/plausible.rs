@@ -45,8 +45,11 @@ fn term_max(now_us: u64, own_term: Term) -> Term {
 /// core has already given up its log. The files of a snapshot are checked when they have arrived.
 fn flaw_of(host: &HostState, group: u64, snapshot: &Snapshot) -> Option<&'static str> {
     if group == DIRECTORY_GROUP {
+        // The directory keeps the id with which it was founded, while a recovery gives the hosts another one. A host that has joined
+        // since cannot know the first.
+        let own = &host.directory.current().cluster_id;
         return match DirectoryState::decode(snapshot.data.clone()) {
-            Ok(state) if state.cluster_id == host.member.cluster_id.to_string() => None,
+            Ok(state) if !state.cluster_id.is_empty() && (own.is_empty() || state.cluster_id == *own) => None,
             _ => Some("is not a directory of this cluster"),
         };
     }

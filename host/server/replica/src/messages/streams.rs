@@ -51,6 +51,9 @@ const RECONNECT_PAUSES: Backoff = Backoff::new(Duration::from_millis(20), Durati
 /// [`CONNECT_TIMEOUT`](telegraft_server_member::calling::identity::CONNECT_TIMEOUT).
 const STREAM_LIFE_MIN: Duration = Duration::from_secs(1);
 
+/// Number of failed attempts to open a stream to a peer that has opened its own, at which that is logged.
+const ONE_WAY_ATTEMPTS: u32 = 8;
+
 /// Sends Raft messages to one peer.
 pub struct Sender {
     host: Arc<HostState>,
@@ -75,7 +78,7 @@ impl Sender {
 
     /// Sends messages until the host stops, or the peer leaves or moves.
     pub async fn run(self, Queued { mut urgent, mut appends }: Queued) {
-        let mut pauses = RECONNECT_PAUSES;
+        let (mut pauses, mut unanswered) = (RECONNECT_PAUSES, 0_u32);
         while !urgent.is_closed() {
             let (begun, mut lost) = (Instant::now(), Lost::new());
             // The address was checked when the other channel was created.
@@ -91,6 +94,15 @@ impl Sender {
             silence::stream_ended(&self.host, &self.groups, &self.peer, lasted).await;
             if lasted {
                 pauses.reset();
+            }
+            unanswered = if lasted || !self.peer.connected() { 0 } else { unanswered.saturating_add(1) };
+            if unanswered == ONE_WAY_ATTEMPTS {
+                let (peer, address) = (self.id(), &self.peer.address.peer);
+                tracing::warn!(
+                    peer,
+                    address,
+                    "this host cannot reach a host that reaches it: check that one's `peer_address`"
+                );
             }
             tokio::time::sleep(pauses.pause().mul_f64(rand::random_range(0.75..1.25))).await;
             // Drop the messages that waited meanwhile: they are outdated, and the core sends what is needed now.

@@ -1,20 +1,22 @@
 //! The calls of one machine or of all machines of a prefix: their totals, and their release.
 
-use std::time::Duration;
+use std::{collections::BTreeSet, time::Duration};
 
 use comfy_table::Cell;
 use serde_json::{Value, json};
 use telegraft_cli_base::{
     connect::{Connection, Target},
     failure::Failure,
+    machines,
     operation::Operation,
     output::{Output, counted, grouped, number, time},
 };
+use telegraft_directory::MAIN_NAME;
 use telegraft_proto::v1::{CallList, ListCalls, ReleaseCalls, calls_client::CallsClient};
 
 use super::shown::totals_json;
 use crate::cli::{
-    held::BEFORE_RELEASE,
+    held::{BEFORE_RELEASE, Groups},
     lifecycle::confirmed,
     many::{Done, Outcomes, Selection, is_prefix, some_of},
 };
@@ -60,10 +62,23 @@ pub async fn list(target: &Target, pattern: &str, output: Output) -> Result<(), 
 }
 
 /// Releases the machine with this name, or those of a prefix, if they are held. One that fails does not stop the others.
-pub async fn release(target: &Target, pattern: &str, yes: bool, output: Output) -> Result<(), Failure> {
+pub async fn release(
+    target: &Target,
+    (pattern, groups): (&str, Option<&Groups>),
+    yes: bool,
+    output: Output,
+) -> Result<(), Failure> {
     let mut selection = Selection::of(target, pattern).await?;
-    let surveyed = survey(&selection).await;
-    let held: Vec<_> = surveyed.done.iter().filter(|(_, list)| list.held).collect();
+    if let Some(groups) = groups {
+        let all = machines::selected(&selection.connection, pattern.trim_end_matches('*')).await?;
+        let names: BTreeSet<_> = all.into_iter().filter(|one| groups.contains(one.group)).map(|one| one.name).collect();
+        selection.names.retain(|name| names.contains(name));
+    }
+    let ends_hold = selection.names.iter().any(|name| name == MAIN_NAME)
+        && machines::standing(&selection.connection).await?.holds_new_machines;
+    let mut surveyed = survey(&selection).await;
+    let held: Vec<_> =
+        surveyed.done.iter().filter(|(name, list)| list.held || (ends_hold && name == MAIN_NAME)).collect();
     selection.names = held.iter().map(|(name, _)| name.clone()).collect();
     if is_prefix(pattern) && !yes && !held.is_empty() {
         confirm(&selection.names, held.iter().map(|(_, list)| list.pending).sum())?;
@@ -72,7 +87,14 @@ pub async fn release(target: &Target, pattern: &str, yes: bool, output: Output) 
         let request = own.request_within(ReleaseCalls { machine: own.machine.clone() }, RELEASE_TIMEOUT);
         Operation::repeatable("releasing the machine").run(CallsClient::new(own.channel.clone()).release(request)).await
     };
-    let mut answers = selection.each("releasing", release).await.by_name();
+    let mut answers = selection.each("releasing", &release).await.by_name();
+    if ends_hold && is_prefix(pattern) && groups.is_none() {
+        let late = created_since(target, pattern, &surveyed).await?;
+        selection.names = late.done.iter().filter(|(_, list)| list.held).map(|(name, _)| name.clone()).collect();
+        answers.extend(selection.each("releasing", &release).await.by_name());
+        surveyed.done.extend(late.done);
+        surveyed.failed.extend(late.failed);
+    }
     let mut all = surveyed.and_then(|name, _| answers.remove(name).transpose());
     let released = all.done.iter().filter_map(|(name, done)| Some((name, done.as_ref()?)));
     let released: Vec<Value> =
@@ -97,11 +119,23 @@ pub async fn release(target: &Target, pattern: &str, yes: bool, output: Output) 
     Ok(())
 }
 
+/// The totals of the machines that were created after a survey. The cluster has held them until `main` was released.
+async fn created_since(
+    target: &Target,
+    pattern: &str,
+    surveyed: &Outcomes<CallList>,
+) -> Result<Outcomes<CallList>, Failure> {
+    let known = surveyed.done.iter().map(|(name, _)| name).chain(surveyed.failed.iter().map(|(name, _)| name));
+    let (known, mut selection) = (known.collect::<BTreeSet<_>>(), Selection::of(target, pattern).await?);
+    selection.names.retain(|name| !known.contains(name));
+    Ok(survey(&selection).await)
+}
+
 /// Has the user confirm the release of these machines, which have this many pending calls.
 fn confirm(held: &[String], pending: u64) -> Result<(), Failure> {
     let (names, pending) = (some_of(held.iter().map(String::as_str)), counted(pending, "pending call"));
     let question = format!(
-        "This lets these machines fire their held alarms, and send their {pending}: {names}.\nFirst {BEFORE_RELEASE}.\nType `release`"
+        "This lets these machines fire their held alarms, and send their webhooks and their {pending}: {names}.\nFirst {BEFORE_RELEASE}.\nType `release`"
     );
     match confirmed(&question, "release") {
         true => Ok(()),

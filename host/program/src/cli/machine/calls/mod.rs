@@ -16,7 +16,7 @@ use telegraft_directory::MAIN_NAME;
 use telegraft_proto::v1::{CallList, CallState, ChangeCalls, ListCalls, calls_client::CallsClient};
 
 use crate::cli::{
-    held::Held,
+    held::{Groups, Held},
     lifecycle::confirmed,
     many::{self, Done, is_prefix},
 };
@@ -65,11 +65,15 @@ enum Action {
         #[arg(long)]
         yes: bool,
     },
-    /// Let a restored, cloned or recovered machine send its calls and fire its held alarms; many with --machine 'PREFIX*' or '*'
+    /// Let a restored, cloned or recovered machine send its calls and webhooks, and fire its held alarms; many with --machine
+    /// 'PREFIX*' or '*'. Releasing `main` also lets a copy of a cluster stop holding new machines
     Release {
         /// Do not ask for confirmation of a prefix
         #[arg(long)]
         yes: bool,
+        /// Only the machines with these Raft groups, such as 4-9,12. A restore prints those that it has created
+        #[arg(long, value_name = "N-N,…")]
+        groups: Option<Groups>,
     },
 }
 
@@ -113,7 +117,7 @@ pub async fn run(target: &Target, args: &CallsArgs, output: Output) -> Result<()
         Some(_) if is_filtered => {
             Err(Failure::usage("write --pending, --parked and --destination after the subcommand"))
         }
-        Some(Action::Release { yes }) => machines::release(target, name, *yes, output).await,
+        Some(Action::Release { yes, groups }) => machines::release(target, (name, groups.as_ref()), *yes, output).await,
         None if is_prefix(name) && !is_filtered => machines::list(target, name, output).await,
         Some(Action::Retry(selection)) if is_prefix(name) && selection.which.id.is_none() => {
             many::run(target, "retrying calls", output, async |own| retry_among_many(&own, selection).await).await

@@ -73,3 +73,21 @@ pub fn missing_votes(answers: &[&HostStatus], replicas: &[(u64, &MachineStatus)]
     let leaving = leaving.map(|id| format!("host {id} has yet to give up its vote for {name}"));
     best.wanted_voters.iter().filter_map(of_wanted).chain(leaving).collect()
 }
+
+/// Describes the replicas that know no leader, although the host `leader` leads. They serve no write and no linearizable read.
+pub fn without_leader(answers: &[&HostStatus], replicas: &[(u64, &MachineStatus)], leader: u64) -> Vec<String> {
+    let hosts = best_informed(answers).map_or(&[][..], |status| &status.hosts);
+    let of_replica = |(id, replica): &(u64, &MachineStatus)| {
+        let host = hosts.iter().find(|host| host.host_id == *id && !is_drained(host))?;
+        // A replica that was removed from its group waits only for its end.
+        let (_, leading) = replicas.iter().find(|(other, _)| *other == leader)?;
+        let is_member = leading.peers.iter().any(|peer| peer.host_id == *id);
+        (is_member && replica.leader_id == 0 && replica.role() != Role::Unspecified).then(|| {
+            format!(
+                "host {id} does not hear from host {leader}, which leads: check that the other hosts can reach its peer address, {}",
+                host.peer_address
+            )
+        })
+    };
+    replicas.iter().filter_map(of_replica).collect()
+}

@@ -19,13 +19,13 @@ use telegraft_backup::{
     names::{Archived, end_of, segments_after},
 };
 use telegraft_machine::{Happened, Segment};
-use telegraft_ports::{Digest, chain};
+use telegraft_ports::chain;
 use telegraft_raft::Index;
 use telegraft_server_cluster::machines::{Machine, Machines, per_machine::Entry};
 use telegraft_server_replica::group::status::ReplicaStatus;
 use tokio::task::spawn_blocking;
 
-use crate::{needs::Archive, place::Place, state::Backups};
+use crate::{needs::Archive, place::Place, source::segment_of, state::Backups};
 
 /// Interval at which to look which machines are due.
 const INTERVAL: Duration = Duration::from_millis(250);
@@ -222,12 +222,7 @@ async fn write(
     let (to, origin, machine, files) =
         (draft.clone(), place.origin.clone(), machine.clone(), machines.module_files().clone());
     let fill = move || {
-        // The directory keeps a module while a log has the entry that added it, unless the machine refused that entry.
-        let exists = |digest: &Digest| {
-            machine.reader.module_digests().contains(digest) || machine.host.directory.current().has_module(digest)
-        };
-        let segment =
-            Segment::of_log(&*machine.log, wanted, |digest| exists(digest).then(|| files.bytes(digest)).transpose())?;
+        let segment = segment_of(&machine, &files, wanted)?;
         (&*to).write_all(&segment.encode(&origin))?;
         ensure!(Segment::read(to.written()?, &origin).is_ok(), "a segment that was just written cannot be read");
         Ok(Archived::of(segment.indexes(), segment.time_us()))

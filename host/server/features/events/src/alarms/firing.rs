@@ -14,6 +14,7 @@ use telegraft_server_base::{
     refusal::{Cause, Refusal},
     telemetry::meters::METERS,
 };
+use telegraft_server_cluster::machines::hold::Hold;
 use telegraft_server_member::host::state::HostState;
 use telegraft_server_replica::{group::state::GroupState, routing::writes::Writes};
 use tokio::sync::watch;
@@ -40,8 +41,8 @@ pub struct Firing {
     pub machine: MachineReader,
     /// Proposes the entries.
     pub writes: Writes,
-    /// See [`Due::of`].
-    pub hold: Option<u64>,
+    /// Says whether the alarms wait for a release.
+    pub hold: Hold,
 }
 
 impl Firing {

@@ -30,7 +30,7 @@ fn held(machine: &Machine) -> u64 {
 impl Feature for Alarms {
     fn replica_starts(&self, machine: &Arc<Machine>, faults: &Faults) {
         let Machine { host, group, reader, writes, replica, hold, .. } = &**machine;
-        let next = NextAlarm::of(reader.clone(), hold.alarms);
+        let next = NextAlarm::of(reader.clone(), *hold);
         let next_us = next.subscribe();
         replica.observers.add(move || next.observe());
         let firing = Firing {
@@ -38,7 +38,7 @@ impl Feature for Alarms {
             group: group.clone(),
             machine: reader.clone(),
             writes: writes.clone(),
-            hold: hold.alarms,
+            hold: *hold,
         };
         replica.add_task(spawn_task("alarms", faults.clone(), firing.run(next_us)));
     }
@@ -56,7 +56,8 @@ impl Feature for Alarms {
         }
         if held > 0 {
             problems.warnings.push(format!(
-                "the module's alarms ({held} set) are held since the restore: `telegraft machine calls release --machine {}` \
+                "the module's alarms ({held} set) are held since the restore: if the original no longer runs, \
+                 `telegraft machine calls release --machine {}` \
                  lets them fire",
                 name()
             ));

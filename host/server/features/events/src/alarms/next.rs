@@ -2,6 +2,7 @@
 //! it, and `firing` waits for it.
 
 use telegraft_machine::MachineReader;
+use telegraft_server_cluster::machines::hold::{Activity, Hold};
 use tokio::sync::watch;
 
 /// What a machine's module is to get next, without a client.
@@ -16,10 +17,10 @@ pub struct Due {
 }
 
 impl Due {
-    /// The earliest one; `None` if there is none. Held alarms are not due: `hold` is the `alarm_hold` of the machine's record.
-    pub fn of(machine: &MachineReader, hold: Option<u64>) -> Option<Self> {
+    /// The earliest one; `None` if there is none. Held alarms are not due.
+    pub fn of(machine: &MachineReader, hold: Hold) -> Option<Self> {
         let (alarms, calls) = (machine.alarm_summary(), machine.call_totals());
-        let alarm = alarms.next_us.filter(|_| !calls.holds_alarms(hold)).map(|at_us| Self {
+        let alarm = alarms.next_us.filter(|_| !hold.stops(Activity::Alarms, &calls)).map(|at_us| Self {
             at_us,
             is_result: false,
             count: alarms.count.saturating_sub(alarms.parked),
@@ -36,13 +37,13 @@ impl Due {
 /// Publishes when a machine's earliest alarm is due.
 pub struct NextAlarm {
     machine: MachineReader,
-    hold: Option<u64>,
+    hold: Hold,
     due_us: watch::Sender<Option<u64>>,
 }
 
 impl NextAlarm {
-    /// Begins with the alarms that the machine has now. For `hold`, see [`Due::of`].
-    pub fn of(machine: MachineReader, hold: Option<u64>) -> Self {
+    /// Begins with the alarms that the machine has now.
+    pub fn of(machine: MachineReader, hold: Hold) -> Self {
         Self { due_us: watch::Sender::new(Due::of(&machine, hold).map(|due| due.at_us)), machine, hold }
     }
 

@@ -10,6 +10,7 @@ use telegraft_directory::request_bytes;
 use telegraft_machine::{CHANGES_PREFIX, MachineReader, OutsideWindow, Position, Subscription};
 use telegraft_ports::MachineFault;
 use telegraft_proto::internal::{StoredEvent, WebhookRecord};
+use telegraft_raft::Index;
 use telegraft_server_cluster::modules::{descriptors, json};
 use telegraft_wasm::Service;
 
@@ -54,7 +55,7 @@ pub struct Request {
 }
 
 impl Batch {
-    /// Reads the events after a position. `machine` is the machine's name, and `origin` its origin.
+    /// Reads the events after a position, up to an entry. `machine` is the machine's name, and `origin` its origin.
     ///
     /// # Errors
     ///
@@ -64,18 +65,20 @@ impl Batch {
         webhook: &WebhookRecord,
         (machine, origin): (&str, &str),
         after: Position,
+        through: Index,
     ) -> Result<Result<Self, OutsideWindow>, MachineFault> {
         let bytes_max = BATCH_BYTES.max(request_bytes(webhook) as usize);
-        let range = match reader.events(after.complete_through(), bytes_max)? {
+        let mut range = match reader.events(after.complete_through(), bytes_max)? {
             Ok(range) => range,
             Err(outside) => return Ok(Err(outside)),
         };
+        range.entries.retain(|entry| entry.index <= through);
         let mut subscription = Subscription::of_topics(webhook.topics.clone(), webhook.prefixes.clone(), after);
         let mut selected = Vec::new();
         for entry in &range.entries {
             subscription.take(entry, |position, event| selected.push((position, entry.time_us, event)));
         }
-        subscription.pass(range.through);
+        subscription.pass(range.through.min(through));
 
         let active = reader.active().filter(|_| !selected.is_empty());
         let service = active.as_ref().map(|active| &*active.service);

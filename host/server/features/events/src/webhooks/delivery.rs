@@ -6,15 +6,15 @@ use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use http::StatusCode;
 use telegraft_directory::{progress_in, request_bytes};
-use telegraft_machine::{MachineReader, OutsideWindow, Position};
+use telegraft_machine::{MachineReader, OutsideWindow, Pauses, Position};
 use telegraft_ports::{MachineFault, chain};
 use telegraft_proto::{
-    internal::{MachineRecord, WebhookProgress, WebhookRecord},
+    internal::{MachineRecord, Source, WebhookProgress, WebhookRecord},
     v1::Consistency,
 };
 use telegraft_raft::{Index, Term};
-use telegraft_server_base::{process::backoff::Backoff, refusal::Refusal};
-use telegraft_server_cluster::machines::{Machine, Machines};
+use telegraft_server_base::refusal::Refusal;
+use telegraft_server_cluster::machines::{Machine, Machines, hold::Activity};
 use telegraft_server_outside::client::Client;
 use tokio::{
     sync::{Mutex, Semaphore, watch},
@@ -28,8 +28,11 @@ use super::{
     size::Size,
 };
 
-/// The pause after the first failed attempt, and the longest one. Each is twice as long as the one before.
-const RETRY_PAUSES: Backoff = Backoff::new(Duration::from_millis(250), Duration::from_secs(60));
+/// The pauses after failed attempts.
+const PAUSES: Pauses = Pauses { first_ms: 250, max_ms: 60_000 };
+
+/// The pause of a machine that is getting another name.
+const NAME_PAUSE: Duration = Duration::from_millis(250);
 /// The pause after a batch that has reached the newest entry. It limits the reads for a machine with many writes.
 const BATCH_PAUSE: Duration = Duration::from_millis(50);
 /// Minimum time between two looks at the window while an endpoint has not accepted a batch.
@@ -81,13 +84,13 @@ impl Deliveries {
     }
 }
 
-/// Whether a webhook must wait because it was restored: the original may still send to its endpoint. A machine that was created
-/// in a restored cluster has no hold of its own, so that of `main` stands in. Where `main` is not held, `restore --all` leaves
-/// out the webhooks of prefixes.
-pub(super) fn is_held(machines: &Machines, machine: &Machine, record: &MachineRecord, webhook: &WebhookRecord) -> bool {
-    let is_new = record.restored.is_empty() && !webhook.machines.is_empty();
-    let holds = |machine: &Machine| machine.call_summary().held;
-    webhook.is_restored && (holds(machine) || (is_new && machines.main().is_none_or(|main| holds(&main))))
+/// Whether a webhook waits for the release of a machine. One that a recovery has stopped does not, so that it says so.
+pub(super) fn is_held(machines: &Machines, machine: &Machine, webhook: &WebhookRecord) -> bool {
+    let host = &machine.host;
+    let is_in_copy = webhook.is_restored
+        && (host.directory.current().holds_new_machines || machines.main().is_none_or(|main| main.call_summary().held));
+    machine.hold.stops(Activity::Webhook(webhook, is_in_copy), &machine.reader.call_totals())
+        && webhook.origin == host.origin(webhook.group)
 }
 
 /// Why a webhook sends nothing more.
@@ -119,8 +122,12 @@ pub struct Delivery {
     begins_by: Option<Index>,
     /// Number of failed attempts at the present size of requests.
     attempts: u32,
-    /// The pauses after failures.
-    pauses: Backoff,
+    /// Number of failures since the endpoint has last accepted a request.
+    failures: u32,
+    /// What the machine was restored from; empty if it was not.
+    source: Source,
+    /// The entry after which it begins at the earliest.
+    begins_after: Index,
     size: Size,
 }
 
@@ -135,11 +142,14 @@ impl Delivery {
         let (known, id) = (progress_in(&webhook, record), webhook.progress.as_ref().map_or(0, |progress| progress.id));
         // The time of the webhook's creation is that of another host's clock, so it must not decide alone.
         let is_younger = record.group > webhook.last_group && record.restored.is_empty();
+        // The events in the backup of a machine that is restored beside this webhook were the original's to send.
+        let source = record.source.clone().unwrap_or_default();
+        let begins_after = if record.group > webhook.last_group { source.index } else { 0 };
         let begins_by = known.is_none().then(|| if is_younger { 0 } else { machine.group.applied_ahead() });
         let first = || WebhookProgress { id, group: record.group, ..WebhookProgress::default() };
         let progress = WebhookProgress { term, ..known.cloned().unwrap_or_else(first) };
         let size = Size::new(request_bytes(&webhook) as usize);
-        Self { all, turns, machine, webhook, progress, begins_by, attempts: 0, pauses: RETRY_PAUSES, size }
+        Self { all, turns, machine, webhook, progress, begins_by, attempts: 0, failures: 0, source, begins_after, size }
     }
 
     /// Delivers events until it is dropped. Stops where the endpoint would miss one, or wants no more.
@@ -213,7 +223,10 @@ impl Delivery {
     /// Reads a batch and sends it. Returns whether it has reached the newest entry.
     async fn send_next(&mut self) -> Result<bool, Break> {
         let (all, machine) = (self.all.clone(), self.machine.clone());
-        match self.read().await {
+        let name = self.settled_name().ok_or(Break::Pause(NAME_PAUSE))?;
+        match self.read(name.clone()).await {
+            // The batch may have events of the next name, which may belong to another webhook.
+            Ok(_) if self.settled_name() != Some(name) => Err(Break::Pause(NAME_PAUSE)),
             Ok(Ok(batch)) => tokio::select! {
                 outside = all.until_outside(&machine, batch.position) => Err(Break::Stop(Stop::Gap(outside))),
                 sent = self.send(&batch) => sent.map(|()| batch.is_last),
@@ -230,20 +243,33 @@ impl Delivery {
         self.machine.host.machine_name(self.machine.group.id)
     }
 
+    /// The machine's name, unless it is between two, or has left the webhook's prefix.
+    fn settled_name(&self) -> Option<String> {
+        let directory = self.machine.host.directory.current();
+        let record = self.machine.record_in(&directory)?;
+        directory.webhooks_of(record).any(|one| one.name == self.webhook.name).then(|| record.name.clone())
+    }
+
     fn position(&self) -> Position {
         Position { index: self.progress.index, number: self.progress.number }
     }
 
-    async fn read(&mut self) -> Result<Result<Batch, OutsideWindow>, Refusal> {
+    async fn read(&mut self, name: String) -> Result<Result<Batch, OutsideWindow>, Refusal> {
         if let Some(latest) = self.begins_by {
             let since_us = self.webhook.since_us;
             let after = self.all.read(&self.machine, move |reader| reader.events_since(since_us, latest)).await?;
-            let Position { index, number } = Position::end_of(after);
+            let Position { index, number } = Position::end_of(after.max(self.begins_after));
             (self.progress.index, self.progress.number, self.begins_by) = (index, number, None);
         }
         let (webhook, after) = (self.webhook.clone(), self.position());
-        let (name, origin) = (self.machine_name(), self.machine.origin.clone());
-        self.all.read(&self.machine, move |reader| Batch::read(reader, &webhook, (&name, &origin), after)).await
+        // The original may have sent the events of the backup. With its origin, the endpoint recognizes them.
+        let (origin, through) = match after.complete_through() < self.source.index && !self.source.origin.is_empty() {
+            true => (self.source.origin.clone(), self.source.index),
+            false => (self.machine.origin.clone(), Index::MAX),
+        };
+        self.all
+            .read(&self.machine, move |reader| Batch::read(reader, &webhook, (&name, &origin), after, through))
+            .await
     }
 
     /// Sends the events of a batch until the endpoint has accepted all, and moves to its end.
@@ -332,7 +358,7 @@ impl Delivery {
         }
         let WebhookProgress { id, term, group, .. } = self.progress;
         self.progress = WebhookProgress { id, term, index, number, group, ..WebhookProgress::default() };
-        (self.pauses, self.attempts) = (RETRY_PAUSES, 0);
+        (self.failures, self.attempts) = (0, 0);
     }
 
     /// Records a failure. Returns the pause before the next attempt: at least the time that the endpoint has `asked` for.
@@ -342,7 +368,10 @@ impl Delivery {
             self.progress.failure = failure;
             self.report();
         }
-        self.pauses.pause().mul_f64(rand::random_range(0.75..1.0)).max(asked)
+        let pause = Duration::from_micros(PAUSES.after_us(self.failures, 0));
+        self.failures = self.failures.saturating_add(1);
+        // The machines of a prefix must not all come back at once.
+        pause.mul_f64(rand::random_range(0.75..1.0)).max(asked)
     }
 
     fn report(&self) {

@@ -125,7 +125,13 @@ impl Feature for Webhooks {
 async fn follow_leadership(machines: &Machines, deliveries: &Arc<Deliveries>) {
     let (mut directory, mut running) = (machines.shared().host.directory.subscribe(), BTreeMap::new());
     loop {
-        let state = directory.borrow_and_update().clone();
+        let (state, confirmations) = (directory.borrow_and_update().clone(), &machines.shared().host.confirmations);
+        // A copy of a disk that reaches no other host leads the machines of which it has the only replica.
+        let needs_majority =
+            !state.webhooks.is_empty() && !confirmations.has_any() && machines.check_directory().is_ok();
+        if needs_majority && confirmations.confirm().await.is_none() {
+            continue;
+        }
         running = start_and_stop(machines, deliveries, &state, running);
         let mut interval = LOOK_INTERVAL;
         // A prefix may have thousands of machines, and the directory changes often while they are created.
@@ -155,7 +161,7 @@ fn start_and_stop(
         for record in state.webhook_machines(webhook) {
             let Some(machine) = machines.of_group(record.group) else { continue };
             let (leadership, replica) = (machine.group.leadership(), Arc::downgrade(&machine));
-            if leadership.role != Role::Leader || is_held(machines, &machine, record, webhook) {
+            if leadership.role != Role::Leader || is_held(machines, &machine, webhook) {
                 continue;
             }
             let is_same = |running: &Running| running.term == leadership.term && running.machine.ptr_eq(&replica);

@@ -138,20 +138,18 @@ fn shown(machines: &Machines, record: &WebhookRecord) -> Webhook {
 
 /// A warning for each webhook that waits for a release. Its events leave the machines' windows meanwhile.
 pub fn held_warnings(machines: &Machines, directory: &State) -> Vec<String> {
-    let is_waiting = |record: &WebhookRecord| {
-        record.is_restored && directory.webhook_machines(record).any(|machine| waits(machines, machine, record))
-    };
+    let is_waiting =
+        |record: &WebhookRecord| directory.webhook_machines(record).any(|machine| waits(machines, machine, record));
     let warning = |name: &str| {
-        format!(
-            "the webhook {name} comes from a backup, and waits for `telegraft machine calls release`: see `telegraft webhook list`"
-        )
+        format!("the webhook {name} waits for the release of a held machine: see `telegraft webhook list`")
     };
     directory.webhooks.values().filter(|record| is_waiting(record)).map(|record| warning(&record.name)).collect()
 }
 
 /// Whether this host's replica of a machine shows that a webhook waits for a release.
 fn waits(machines: &Machines, record: &MachineRecord, webhook: &WebhookRecord) -> bool {
-    machines.of_group(record.group).is_some_and(|machine| is_held(machines, &machine, record, webhook))
+    (record.needs_release || webhook.is_restored)
+        && machines.of_group(record.group).is_some_and(|machine| is_held(machines, &machine, webhook))
 }
 
 /// A webhook with its progress in one machine, and without its secrets.

@@ -1,0 +1,44 @@
+//! What a machine's record keeps of its renames: the names by which it may have got calls, and since when it has the settings of
+//! its present name.
+
+use telegraft_proto::internal::MachineRecord;
+
+use crate::state::State;
+
+/// Maximum number of former names in a record.
+pub const FORMER_NAMES_MAX: usize = 8;
+
+/// The newest of these names, each once and without the `present` one. The newest is the last.
+pub(crate) fn newest(names: Vec<String>, present: &str) -> Vec<String> {
+    let mut kept: Vec<String> = Vec::new();
+    for name in names.into_iter().rev() {
+        if name != present && kept.len() < FORMER_NAMES_MAX && !kept.contains(&name) {
+            kept.insert(0, name);
+        }
+    }
+    kept
+}
+
+/// Changes the record of a machine that is about to get the name `to`. If it replaces one, it may be that one's backup, and so
+/// takes over its names too.
+pub(crate) fn note_rename(state: &State, machine: &mut MachineRecord, to: &str) {
+    let replaced = state.machine(to).into_iter().flat_map(|old| &old.former_names);
+    let names = replaced.chain(&machine.former_names).chain([&machine.name]).cloned().collect();
+    machine.former_names = newest(names, to);
+    let settings = |name| state.rules.settings(name).into_iter().map(|rule| (&rule.name, &rule.value));
+    if !settings(&machine.name).eq(settings(to)) {
+        machine.named_at = state.index;
+    }
+}
+
+impl State {
+    /// The other machines that have had the name of this one, so that they may have applied calls of it. Copies of the same machine
+    /// do not count. Visits all machines.
+    pub fn former_holders<'s>(&'s self, holder: &'s MachineRecord) -> impl Iterator<Item = &'s MachineRecord> {
+        let source = |machine: &'s MachineRecord| machine.source.as_ref().map(|source| &*source.origin);
+        let is_twin =
+            move |other| source(holder).is_some_and(|origin| !origin.is_empty() && source(other) == Some(origin));
+        let all = self.machines.values().map(|machine| &**machine);
+        all.filter(move |other| other.former_names.contains(&holder.name) && !is_twin(other))
+    }
+}

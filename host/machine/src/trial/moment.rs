@@ -1,0 +1,257 @@
+//! One moment of several machines: the newest states at which no machine has a call that its sender has not made, or a result that
+//! its receiver has not given. The numbers of the streams decide that, because the clocks of the leaders differ.
+//!
+//! A machine that is ahead of another one goes back to just before the entry that depends on what the other one lacks. That may put a
+//! third one ahead, so this is repeated. No step undoes more than it must, so the result is the newest moment that exists.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    ops::RangeInclusive,
+};
+
+use super::timeline::Timeline;
+use crate::state::calls::{
+    ledger::{Fact, Ledger},
+    peers::origin_beside,
+};
+
+/// How much older than the end of a machine's timeline an entry may be that is only guessed to depend on that machine, in
+/// microseconds. An older one concerns a predecessor, and the cluster has run with it.
+const GUESSED_AGE_MAX_US: u64 = 60_000_000;
+
+/// One of the machines.
+#[derive(Debug, Default)]
+pub struct Party {
+    /// Its name.
+    pub name: String,
+    /// The [origins](crate::origin_id) by which other machines may know it; its own first. An earlier party has precedence.
+    pub origins: Vec<u64>,
+    /// Its calls.
+    pub timeline: Timeline,
+    /// The time up to which it is known to lack nothing, in microseconds since the Unix epoch. Only matters for calls from before
+    /// feature level 11.
+    pub complete_us: u64,
+    /// Whether it stands for a machine of which nothing was saved.
+    pub is_missing: bool,
+}
+
+/// How two machines disagree.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Discord {
+    /// The receiver has applied calls that the sender has not made.
+    NotMade,
+    /// The sender has results that the receiver has not given.
+    NotGiven,
+    /// It may have such results. Its state is from a version that does not say.
+    MaybeNotGiven,
+    /// The sender waits for results that the receiver no longer has.
+    NotKept,
+}
+
+/// Two machines whose states do not belong to one moment.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Disagreement {
+    /// The place of the sender among the parties.
+    pub sender: usize,
+    /// That of the receiver.
+    pub receiver: usize,
+    /// What is wrong.
+    pub discord: Discord,
+    /// The calls are among those with these numbers in the sender, which also counts its calls of others.
+    pub calls: RangeInclusive<u64>,
+    /// The fact that is too high, and the most that it may be.
+    excess: (Fact, u64),
+    is_guessed: bool,
+}
+
+impl Disagreement {
+    /// The place of the party that is ahead, and that of the other one.
+    #[must_use]
+    pub fn ahead_and_behind(&self) -> (usize, usize) {
+        match self.discord {
+            Discord::NotMade | Discord::NotKept => (self.receiver, self.sender),
+            Discord::NotGiven | Discord::MaybeNotGiven => (self.sender, self.receiver),
+        }
+    }
+}
+
+/// Several machines.
+#[derive(Debug, Default)]
+pub struct Moment {
+    /// The machines.
+    pub parties: Vec<Party>,
+}
+
+/// Finds parties.
+struct Places<'m> {
+    by_origin: BTreeMap<u64, usize>,
+    by_stream: BTreeMap<u64, usize>,
+    by_name: BTreeMap<&'m str, usize>,
+}
+
+impl Moment {
+    /// Takes the parties back until they agree, as far as their timelines allow. Returns what remains.
+    pub fn settle(&mut self) -> Vec<Disagreement> {
+        let mut hopeless = BTreeSet::new();
+        loop {
+            let (found, mut has_changed) = (self.disagreements(), false);
+            for one in found.iter().filter(|one| one.discord != Discord::MaybeNotGiven) {
+                let ((ahead, behind), (fact, allowed)) = (one.ahead_and_behind(), one.excess);
+                let Party { timeline, complete_us, .. } = &self.parties[behind];
+                let since_us = timeline.time_us.max(*complete_us).saturating_sub(GUESSED_AGE_MAX_US);
+                let timeline = &mut self.parties[ahead].timeline;
+                if timeline.ledger.get(fact) <= allowed || hopeless.contains(&(ahead, fact, allowed)) {
+                    continue;
+                }
+                if timeline.go_back(fact, allowed, if one.is_guessed { since_us } else { 0 }) {
+                    has_changed = true;
+                } else {
+                    hopeless.insert((ahead, fact, allowed));
+                }
+            }
+            if !has_changed {
+                return found;
+            }
+        }
+    }
+
+    /// All disagreements of the parties as they stand.
+    #[must_use]
+    pub fn disagreements(&self) -> Vec<Disagreement> {
+        let places = self.places();
+        let of_party = |(at, party): (usize, &Party)| {
+            let of_fact = |(fact, value)| match fact {
+                Fact::Received(stream) => self.of_received(&places, at, stream, value),
+                Fact::Answered(stream, origin) => self.of_answered(at, *places.by_origin.get(&origin)?, fact, stream),
+                Fact::Route(stream) => self.of_route(&places, at, stream, value - 1),
+                _ => None,
+            };
+            party.timeline.ledger.facts().filter_map(of_fact).collect::<Vec<_>>()
+        };
+        self.parties.iter().enumerate().flat_map(of_party).collect()
+    }
+
+    fn places(&self) -> Places<'_> {
+        let (by_origin, by_stream, by_name) = Default::default();
+        let mut places = Places { by_origin, by_stream, by_name };
+        for (at, party) in self.parties.iter().enumerate().rev() {
+            places.by_origin.extend(party.origins.iter().filter(|origin| **origin != 0).map(|origin| (*origin, at)));
+            places.by_name.insert(&party.name, at);
+            // A clone has the streams of its original, and is behind it.
+            let rank = |at: usize| (self.parties[at].timeline.index() > 0, self.ledger(at).get(Fact::Made));
+            for (fact, _) in party.timeline.ledger.facts() {
+                if let Fact::Route(stream) | Fact::Pending(stream) = fact {
+                    let known = places.by_stream.entry(stream).or_insert(at);
+                    *known = if rank(at) >= rank(*known) { at } else { *known };
+                }
+            }
+        }
+        places
+    }
+
+    fn ledger(&self, at: usize) -> &Ledger {
+        &self.parties[at].timeline.ledger
+    }
+
+    /// Compares a stream that a party has received up to the call `last` with its sender.
+    fn of_received(&self, places: &Places<'_>, receiver: usize, stream: u64, last: u64) -> Option<Disagreement> {
+        let timeline = &self.parties[receiver].timeline;
+        let (sender, is_guessed) = match timeline.ledger.get(Fact::Sender(stream)) {
+            0 => {
+                let by_name = || places.by_name.get(timeline.callers.get(&stream)?.as_str());
+                (*places.by_stream.get(&stream).or_else(by_name)?, true)
+            }
+            origin => places.by_origin.get(&origin).map(|at| (*at, self.parties[*at].is_missing))?,
+        };
+        let of_sender = self.ledger(sender);
+        let pending = of_sender.get(Fact::Pending(stream));
+        let made = if pending == 0 && of_sender.get(Fact::Route(stream)) == 0 { 0 } else { of_sender.get(Fact::Made) };
+        let settled = timeline.ledger.get(Fact::Settled(stream));
+        let (discord, calls, excess) = if last > made {
+            let first = if of_sender.get(Fact::Made) < last { of_sender.get(Fact::Made) + 1 } else { 1 };
+            (Discord::NotMade, first..=last, (Fact::Received(stream), made))
+        } else if (1..settled).contains(&pending) {
+            (Discord::NotKept, pending..=settled - 1, (Fact::Settled(stream), pending))
+        } else {
+            return None;
+        };
+        Some(Disagreement { sender, receiver, discord, calls, excess, is_guessed })
+    }
+
+    /// Compares the results that a sender has of a stream with the machine that gave them.
+    fn of_answered(&self, sender: usize, receiver: usize, fact: Fact, stream: u64) -> Option<Disagreement> {
+        let (answered, given) = (self.ledger(sender).get(fact), self.ledger(receiver).get(Fact::Received(stream)));
+        let (discord, is_guessed) = (Discord::NotGiven, self.parties[receiver].is_missing);
+        let calls = given.saturating_add(1)..=answered;
+        (answered > given).then_some(Disagreement {
+            sender,
+            receiver,
+            discord,
+            calls,
+            excess: (fact, given),
+            is_guessed,
+        })
+    }
+
+    /// Compares a stream of which the sender has noted no results with the group to which it goes.
+    fn of_route(&self, places: &Places<'_>, sender: usize, stream: u64, group: u64) -> Option<Disagreement> {
+        let (party, ledger) = (&self.parties[sender], self.ledger(sender));
+        let receiver = *places.by_origin.get(&origin_beside(*party.origins.first()?, group))?;
+        let given = self.ledger(receiver).get(Fact::Received(stream));
+        let ended = ledger.get(Fact::Pending(stream)).checked_sub(1).unwrap_or(ledger.get(Fact::Made));
+        let is_unknown = ledger.get(Fact::NotesPeers) == 0 && !ledger.has_answers(stream) && sender != receiver;
+        (is_unknown && ended > given && party.timeline.began_us > self.parties[receiver].complete_us).then_some(
+            Disagreement {
+                sender,
+                receiver,
+                discord: Discord::MaybeNotGiven,
+                calls: given.saturating_add(1)..=ended,
+                excess: (Fact::Made, given),
+                is_guessed: true,
+            },
+        )
+    }
+
+    /// The origins of the machines with which the parties have exchanged calls.
+    #[must_use]
+    pub fn peers(&self) -> BTreeSet<u64> {
+        let facts = self.parties.iter().flat_map(|party| party.timeline.ledger.facts());
+        let peer = |(fact, value)| match fact {
+            Fact::Answered(_, origin) => Some(origin),
+            Fact::Sender(_) => Some(value),
+            _ => None,
+        };
+        facts.filter_map(peer).collect()
+    }
+
+    /// Notes that the party at `receiver` takes the place of a machine with this ledger, which says exactly what that has answered.
+    pub fn replaces(&mut self, receiver: usize, replaced: &Ledger) {
+        let by_stream = self.places().by_stream;
+        let Some(&origin) = self.parties[receiver].origins.iter().find(|origin| **origin != 0) else { return };
+        for (fact, last) in replaced.facts() {
+            let Fact::Received(stream) = fact else { continue };
+            // A sender that is restored too has what its own state says.
+            let running = by_stream.get(&stream).filter(|at| self.parties[**at].timeline.index() == 0);
+            if let Some(ledger) = running.map(|at| &mut self.parties[*at].timeline.ledger) {
+                let ended = ledger.get(Fact::Pending(stream)).checked_sub(1).map_or(last, |ended| ended.min(last));
+                ledger.set(Fact::Answered(stream, origin), ended.max(ledger.get(Fact::Answered(stream, origin))));
+            }
+        }
+    }
+
+    /// For each party, the other names by which it has applied calls that are still pending.
+    #[must_use]
+    pub fn former_names(&self) -> Vec<Vec<String>> {
+        let by_stream = self.places().by_stream;
+        let of_party = |party: &Party| {
+            let name = |(fact, last)| {
+                let Fact::Received(stream) = fact else { return None };
+                let sender = &self.parties[*by_stream.get(&stream)?].timeline;
+                let is_pending = (1..=last).contains(&sender.ledger.get(Fact::Pending(stream)));
+                sender.called.get(&stream).filter(|name| is_pending && **name != party.name).cloned()
+            };
+            party.timeline.ledger.facts().filter_map(name).collect::<BTreeSet<_>>().into_iter().collect()
+        };
+        self.parties.iter().map(of_party).collect()
+    }
+}

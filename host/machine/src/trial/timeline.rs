@@ -1,0 +1,220 @@
+//! [`Timeline`]: a machine's [`Ledger`] at the end of a replay, and the way back to what it was at earlier entries.
+
+use std::{
+    collections::{BTreeMap, BTreeSet, VecDeque},
+    path::Path,
+};
+
+use prost::Message as _;
+use rusqlite::Connection;
+use telegraft_ports::{Cause, MachineFault, Outcome};
+use telegraft_proto::{
+    internal::{Command, Delivery, EndedCall, command::Body},
+    v1::{CallResult, OutgoingCall},
+};
+use telegraft_raft::{Entry, Index};
+use telegraft_sqlite::Database;
+
+use crate::state::{
+    calls::{
+        Calls,
+        ledger::{Fact, Ledger},
+        peers::origin_beside,
+        pending::stream_of,
+    },
+    published::CallChange,
+    schema::{DATABASE_FILE, read_meta},
+};
+
+/// Maximum number of changes that can be undone. They take about 100 MB, and a call makes up to five.
+const CHANGES_MAX: usize = 2_000_000;
+
+/// What a fact was before an entry.
+#[derive(Clone, Copy, Debug)]
+struct Change {
+    index: Index,
+    time_us: u64,
+    fact: Fact,
+    before: u64,
+}
+
+/// The calls between one machine and others, over a range of its log.
+#[derive(Debug, Default)]
+pub struct Timeline {
+    pub(super) ledger: Ledger,
+    /// The entry after which the ledger holds.
+    index: Index,
+    /// No entry after that one is older than this, in microseconds since the Unix epoch.
+    pub(super) time_us: u64,
+    /// The machine's time in the state with which the range begins.
+    pub(super) began_us: u64,
+    origin: u64,
+    /// The changes after the entry `first`, the oldest first.
+    changes: VecDeque<Change>,
+    first: Index,
+    /// The pending calls of machines at the end of the replay: their streams by their numbers, and the same in the order of streams.
+    streams: BTreeMap<u64, u64>,
+    pending: BTreeSet<(u64, u64)>,
+    /// The name that each of its streams calls, as far as it had pending calls.
+    pub(super) called: BTreeMap<u64, String>,
+    /// The name of the machine that sends a stream to it, where the entries have no origin.
+    pub(super) callers: BTreeMap<u64, String>,
+}
+
+impl Timeline {
+    /// The timeline of a running machine, which cannot go back. `now_us` is the present time.
+    #[must_use]
+    pub fn of_ledger(ledger: Ledger, now_us: u64) -> Self {
+        Self { ledger, time_us: now_us, began_us: now_us, ..Self::default() }
+    }
+
+    /// The timeline of the state in the folder of an unpacked backup.
+    ///
+    /// # Errors
+    ///
+    /// If the state cannot be read.
+    pub fn of_folder(folder: &Path) -> Result<Self, MachineFault> {
+        let database = Database::open_reader(&folder.join(DATABASE_FILE))?;
+        let timeline = Self::of_state(database.host(), 0)?;
+        database.close().map(|()| timeline)
+    }
+
+    pub(super) fn of_state(conn: &Connection, origin: u64) -> Result<Self, MachineFault> {
+        let meta = read_meta(conn)?;
+        let (index, first) = (meta.applied, meta.applied);
+        let mut timeline = Self { index, first, origin, ..Self::of_ledger(Ledger::read(conn)?, meta.time_us) };
+        Calls::read(conn)?.each_head(conn, |call| timeline.add(call))?;
+        Ok(timeline)
+    }
+
+    /// A copy that stands where this one does, and cannot go back.
+    #[must_use]
+    pub fn without_past(&self) -> Self {
+        Self { index: self.index, began_us: self.began_us, ..Self::of_ledger(self.ledger.clone(), self.time_us) }
+    }
+
+    /// The entry at which it stands; 0 for a running machine.
+    #[must_use]
+    pub fn index(&self) -> Index {
+        self.index
+    }
+
+    /// The machine's time there, in microseconds since the Unix epoch.
+    #[must_use]
+    pub fn time_us(&self) -> u64 {
+        self.time_us
+    }
+
+    /// The ledger there.
+    #[must_use]
+    pub fn ledger(&self) -> &Ledger {
+        &self.ledger
+    }
+
+    /// Takes the next entries with their outcomes, and what the machine has told of them.
+    pub(super) fn observe<'e>(
+        &mut self,
+        entries: impl Iterator<Item = (&'e Entry, &'e Outcome)>,
+        told: impl Iterator<Item = (Index, CallChange)>,
+    ) {
+        let mut told = told.peekable();
+        for (entry, outcome) in entries {
+            let command = Command::decode(entry.data.clone()).unwrap_or_default();
+            (self.index, self.time_us) = (entry.index, self.time_us.max(command.time_us));
+            match &command.body {
+                Some(Body::Delivery(delivery)) => self.see_delivery(&command, delivery, outcome),
+                Some(Body::EndCalls(end)) => end.calls.iter().for_each(|ended| self.see_result(ended)),
+                _ => {}
+            }
+            while let Some((_, change)) = told.next_if(|(index, _)| *index <= entry.index) {
+                self.see(&change);
+            }
+        }
+    }
+
+    fn see(&mut self, change: &CallChange) {
+        match change {
+            CallChange::Made(call) => {
+                self.set(Fact::Made, call.id);
+                self.add(call);
+            }
+            CallChange::Ended(id) => self.remove(*id),
+            CallChange::Routed(stream, route) => self.set(Fact::Route(*stream), route.receiver.saturating_add(1)),
+            // The calls that are pending again were so in the cluster too, whatever their receivers have settled.
+            CallChange::Replaced => self.streams.clone().into_keys().for_each(|id| self.remove(id)),
+            CallChange::Hurried(..) | CallChange::Released => {}
+        }
+    }
+
+    fn see_delivery(&mut self, command: &Command, delivery: &Delivery, outcome: &Outcome) {
+        let stream = delivery.stream;
+        self.raise(Fact::Settled(stream), delivery.settled_below);
+        let is_early = |cause: &Cause| matches!(cause, Cause::RouteClosed | Cause::OutOfTurn | Cause::Sealed);
+        if delivery.id <= self.ledger.get(Fact::Received(stream))
+            || outcome.as_ref().is_err_and(|rejection| is_early(&rejection.cause))
+        {
+            return;
+        }
+        self.set(Fact::Received(stream), delivery.id);
+        if delivery.sender != 0 {
+            self.set(Fact::Sender(stream), delivery.sender);
+        } else if let Some(name) = command.caller.as_ref().and_then(|caller| caller.principal.strip_prefix("machine:"))
+        {
+            self.callers.entry(stream).or_insert_with(|| name.to_owned());
+        }
+    }
+
+    fn see_result(&mut self, ended: &EndedCall) {
+        let id = CallResult::decode(ended.result.clone()).map_or(0, |result| result.id);
+        let Some(&stream) = self.streams.get(&id).filter(|_| !ended.lacks_route) else { return };
+        let by_route = origin_beside(self.origin, self.ledger.get(Fact::Route(stream)).saturating_sub(1));
+        self.raise(Fact::Answered(stream, if ended.receiver == 0 { by_route } else { ended.receiver }), id);
+    }
+
+    fn add(&mut self, call: &OutgoingCall) {
+        let Some(stream) = stream_of(call) else { return };
+        self.called.entry(stream).or_insert_with(|| call.destination());
+        self.streams.insert(call.id, stream);
+        self.pending.insert((stream, call.id));
+        if self.ledger.get(Fact::Pending(stream)) == 0 {
+            self.set(Fact::Pending(stream), call.id);
+        }
+    }
+
+    fn remove(&mut self, id: u64) {
+        let Some(stream) = self.streams.remove(&id) else { return };
+        self.pending.remove(&(stream, id));
+        let oldest = self.pending.range((stream, 0)..=(stream, u64::MAX)).next().map_or(0, |(_, id)| *id);
+        self.set(Fact::Pending(stream), oldest);
+    }
+
+    fn raise(&mut self, fact: Fact, value: u64) {
+        self.set(fact, value.max(self.ledger.get(fact)));
+    }
+
+    fn set(&mut self, fact: Fact, value: u64) {
+        let before = self.ledger.set(fact, value);
+        if before != value {
+            self.changes.push_back(Change { index: self.index, time_us: self.time_us, fact, before });
+        }
+        if self.changes.len() > CHANGES_MAX {
+            self.first = self.changes.pop_front().map_or(self.first, |dropped| dropped.index);
+        }
+    }
+
+    /// Goes back to the newest state in which a fact is at most `allowed`, unless that is outside of the range, or would undo an entry
+    /// from before `since_us`. Returns whether it has.
+    pub(super) fn go_back(&mut self, fact: Fact, allowed: u64, since_us: u64) -> bool {
+        let found = self.changes.iter().rev().find(|change| change.fact == fact && change.before <= allowed);
+        let Some(&Change { index, time_us, .. }) =
+            found.filter(|one| one.index > self.first && one.time_us >= since_us)
+        else {
+            return false;
+        };
+        while let Some(change) = self.changes.pop_back_if(|change| change.index >= index) {
+            self.ledger.set(change.fact, change.before);
+        }
+        (self.index, self.time_us) = (index - 1, time_us);
+        true
+    }
+}

@@ -1,0 +1,75 @@
+//! The one rule for what a copy may do. A machine that comes from a backup or a copied disk, or that such a copy of a cluster has
+//! created, is *held*: it serves clients, and sends nothing until an operator releases it. A release is an entry in the machine's log
+//! that names its origin, so it does not count for the next copy.
+
+use telegraft_directory::State;
+use telegraft_machine::CallTotals;
+use telegraft_proto::internal::{MachineRecord, WebhookRecord};
+use telegraft_server_member::host::state::HostState;
+
+/// What a machine does without a client's call.
+#[derive(Clone, Copy)]
+pub enum Activity<'a> {
+    /// It sends its module's calls.
+    Calls,
+    /// It applies the calls of other machines. These wait only if the restore replaces their senders too, whose calls would
+    /// otherwise reach it in the meantime.
+    Receiving,
+    /// It fires alarms. They reach nothing outside by themselves, so they wait only if the restore has asked for that.
+    Alarms,
+    /// It sends events to a webhook. The flag is set while the cluster is a copy that was not released.
+    Webhook(&'a WebhookRecord, bool),
+}
+
+/// What a machine's record says about its hold. None of it changes while the machine runs.
+#[derive(Clone, Copy)]
+pub struct Hold {
+    /// See [`HostState::origin_number`].
+    origin: u64,
+    needs_release: bool,
+    is_restored: bool,
+    holds_incoming: bool,
+    /// The `alarm_hold` of the record.
+    alarms: Option<u64>,
+}
+
+impl Hold {
+    pub(super) fn of(host: &HostState, record: &MachineRecord) -> Self {
+        Self {
+            origin: host.origin_number(record.group),
+            needs_release: record.needs_release,
+            is_restored: !record.restored.is_empty(),
+            holds_incoming: record.source.as_ref().is_some_and(|source| source.holds_incoming),
+            alarms: record.alarm_hold,
+        }
+    }
+
+    /// Whether an activity waits for a release, in a machine whose calls have these totals.
+    pub fn stops(&self, activity: Activity<'_>, totals: &CallTotals) -> bool {
+        // Below feature level 11, the directory has marked no copies. Those of that time keep sending what they have sent so far.
+        let is_earlier_copy = self.is_restored || ![0, self.origin].contains(&totals.first_origin);
+        totals.released_origin != self.origin
+            && match activity {
+                Activity::Calls => self.needs_release || is_earlier_copy,
+                Activity::Receiving => self.holds_incoming,
+                // Any release since the restore ends this for good, whichever origins the machine has later.
+                Activity::Alarms => self.alarms == Some(totals.released_origin),
+                Activity::Webhook(webhook, is_in_copy) => {
+                    let is_of_copy = is_earlier_copy || (is_in_copy && !webhook.machines.is_empty());
+                    self.needs_release || (webhook.is_restored && is_of_copy)
+                }
+            }
+    }
+
+    /// Whether the directory has marked the machine, so that an operator was told of its hold.
+    pub fn is_marked(&self) -> bool {
+        self.needs_release
+    }
+}
+
+/// The warning of a cluster that holds its new machines.
+pub fn warning(state: &State) -> Option<String> {
+    let text = "this cluster is a copy, so each new machine is held. If the original no longer runs, end that with `telegraft \
+                machine calls release --machine main`";
+    state.holds_new_machines.then(|| text.to_owned())
+}

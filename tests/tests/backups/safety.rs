@@ -1,0 +1,180 @@
+//! A copy disturbs nobody, a restore is one moment, and it takes nothing back. The simulator of whole hosts checks the same under faults.
+
+use std::{
+    fs,
+    sync::atomic::{AtomicBool, Ordering::Relaxed},
+};
+
+use anyhow::{Context as _, Result, ensure};
+use serde_json::{Value, json};
+use telegraft_tests::{
+    cluster::Cluster,
+    polling::{PATIENCE, until},
+};
+
+use super::site::{Site, emit};
+
+const BANKS: &str =
+    "telegraft cluster init; telegraft grant set --from-machine 'bank/*' --role write --machine 'bank/*'
+    for name in a b c; do telegraft machine create bank/$name --module teller.wasm; done";
+
+fn charge(site: &Site, machine: &str) -> String {
+    format!(
+        r#"telegraft call teller.v1.Teller/Request '{{"url":"{}/charge/{machine}"}}' --machine {machine}"#,
+        site.url
+    )
+}
+
+fn transfer(from: &str, to: &str, count: u32) -> String {
+    let request = json!({ "to": format!("bank/{to}"), "amount": 7, "repeats": count - 1 });
+    format!("telegraft call teller.v1.Teller/Transfer '{request}' --machine bank/{from}")
+}
+
+/// Waits until all transfers have ended, and returns the sum of the balances.
+async fn money(site: &Site, cluster: &Cluster) -> Result<i64> {
+    let select = "telegraft sql --machine 'bank/*' --consistency linearizable 'SELECT balance, (SELECT count(*) FROM awaited) AS n FROM totals'";
+    until("the results", PATIENCE, async || {
+        let (first, rows) =
+            (site.json(cluster, select).await?["rows"].take(), site.json(cluster, select).await?["rows"].take());
+        let all = rows.as_array().context("no rows")?;
+        ensure!(first == rows && all.iter().all(|row| row["n"] == 0), "{rows}");
+        Ok(all.iter().filter_map(|row| row["balance"].as_i64()).sum())
+    })
+    .await
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn copies_send_nothing_until_their_release_and_then_repeat_nothing() -> Result<()> {
+    let site = Site::new().await?;
+    let (original, url) = (site.first_host(1, true).await?, &site.url);
+    let sell = |topic, machine| format!("{} --machine {machine}", emit(topic));
+    let setup = format!(
+        "telegraft cluster init; telegraft destination allow {url} --machine 'shop/*'; telegraft machine create shop/quiet --module teller.wasm
+        telegraft machine create venue/7 --module beacon.wasm; telegraft webhook create mail {url} --machine 'venue/*' --secret-file webhook.key
+        {}; telegraft backup all.tar",
+        sell("first", "venue/7")
+    );
+    site.sh(&original, &setup).await?;
+    site.until_had(&["mail first"]).await?;
+    site.sh(
+        &original,
+        &format!("telegraft restore all.tar --machine venue/7 --into venue/copy; {}", sell("second", "venue/copy")),
+    )
+    .await?;
+    site.probe(&original).await?;
+    ensure!(!site.has_had("mail second"), "a copy of a machine has sent its events");
+    site.sh(&original, "telegraft machine calls release --machine venue/copy").await?;
+    site.until_had(&["mail second"]).await?;
+    ensure!(site.had().iter().filter(|one| *one == "mail first").count() == 1, "{:?}", site.had());
+
+    let copy = site.first_host(1, true).await?;
+    let used = format!(
+        "telegraft cluster init --from all.tar; telegraft machine create shop/new --module teller.wasm; {}; {}",
+        charge(&site, "shop/quiet"),
+        charge(&site, "shop/new")
+    );
+    site.sh(&copy, &used).await?;
+    site.probe(&copy).await?;
+    ensure!(!site.had().iter().any(|one| one.starts_with("charge")), "{:?}", site.had());
+    let status = site.try_sh(&copy, "telegraft status").await?.stdout;
+    ensure!(status.contains("this cluster is a copy") && status.contains("shop/new"), "{status}");
+    let released =
+        "telegraft machine calls release --machine '*' --yes; telegraft machine create shop/last --module teller.wasm";
+    site.sh(&copy, &format!("{released}; {}", charge(&site, "shop/last"))).await?;
+    site.until_had(&["charge shop/quiet", "charge shop/new", "charge shop/last"]).await?;
+    copy.passed().and(original.passed())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_file_and_archives_that_are_written_during_transfers_restore_all_money() -> Result<()> {
+    let site = Site::new().await?;
+    let mut lost = site.first_host(1, true).await?;
+    site.sh(&lost, &format!("{BANKS}; telegraft module activate kv.wasm; telegraft token create shop --role read"))
+        .await?;
+    site.until_saved(&lost, 1).await?;
+    let (is_saved, round) = (
+        AtomicBool::new(false),
+        [("a", "b"), ("b", "c"), ("c", "a")].map(|(from, to)| transfer(from, to, 40)).join(" &\n") + " & wait",
+    );
+    let pay = async {
+        while !is_saved.load(Relaxed) {
+            site.sh(&lost, &round).await?;
+        }
+        Ok(())
+    };
+    let save = async {
+        site.sh(&lost, &format!("{round}; {round}; telegraft backup all.tar")).await?;
+        is_saved.store(true, Relaxed);
+        anyhow::Ok(())
+    };
+    tokio::try_join!(pay, save)?;
+    lost.kill(1)?;
+    lost.passed()?;
+    // The restored clusters write their own backups.
+    fs::rename(site.file("backups"), site.file("archives")).and_then(|()| fs::create_dir(site.file("backups")))?;
+    for place in ["all.tar", "archives"] {
+        let cluster = site.first_host(1, true).await?;
+        let restored = site.json(&cluster, &format!("telegraft cluster init --from {place}")).await?;
+        ensure!(restored["disagreements"] == json!([]), "{place}: {restored}");
+        site.sh(&cluster, "telegraft machine calls release --machine '*' --yes").await?;
+        ensure!(money(&site, &cluster).await? == 0, "{place} has lost money");
+        cluster.passed()?;
+    }
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_restore_names_the_calls_that_do_not_fit_and_continues_without_replacing_again() -> Result<()> {
+    let site = Site::new().await?;
+    let cluster = site.first_host(1, true).await?;
+    site.sh(&cluster, &format!("{BANKS}; telegraft backup --machine 'bank/*' banks.tar; {}", transfer("a", "b", 3)))
+        .await?;
+    money(&site, &cluster).await?;
+    let unconfirmed = site
+        .try_sh(&cluster, "telegraft restore banks.tar --machine bank/b --into bank/b --replace </dev/null")
+        .await?;
+    let named = "bank/a has results that bank/b has not given, among the calls 1 to 3 of bank/a";
+    ensure!(unconfirmed.code == 1 && unconfirmed.stderr.contains(named), "{unconfirmed:?}");
+
+    // A name that the restore needs is taken, so it fails for one machine.
+    let failed = site
+        .try_sh(&cluster, "telegraft machine create bank/c.restored; telegraft restore banks.tar --all --replace --yes")
+        .await?;
+    let advice = failed.stderr.rsplit("To continue, run `").next().and_then(|rest| rest.split('`').next());
+    let advice = advice.filter(|_| failed.code == 1).with_context(|| format!("{failed:?}"))?;
+    let deposit = r#"telegraft call teller.v1.Teller/Deposit '{"amount":100}' --machine bank/a"#;
+    // The call of a machine that is still to be replaced must not reach one that was restored.
+    site.sh(&cluster, &format!("{deposit}; {}; telegraft machine drop bank/c.restored --yes", transfer("c", "a", 1)))
+        .await?;
+    let ended: Value = site.json(&cluster, &format!("{advice} --yes")).await?;
+    site.sh(&cluster, &format!("{} --yes", ended["release"].as_str().context("no release")?)).await?;
+    let total = money(&site, &cluster).await?;
+    ensure!(total == 100, "the banks have {total}");
+    cluster.passed()
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn no_restore_brings_back_what_a_cluster_or_its_predecessor_has_removed() -> Result<()> {
+    const LISTS: &str = "for kind in token grant signer destination secret webhook; do telegraft $kind list; done";
+    let site = Site::new().await?;
+    let (lost, url) = (site.first_host(1, true).await?, &site.url);
+    let lines = format!(
+        "telegraft cluster init; telegraft module activate beacon.wasm; telegraft token create leaked --role admin
+        telegraft grant set leaked --role admin; telegraft signer add leaked signer.pem; telegraft webhook create leaked {url}
+        telegraft destination allow https://leaked.example.com
+        telegraft secret set leaked --file webhook.key --destination https://leaked.example.com
+        telegraft backup old.tar
+        telegraft token revoke leaked; telegraft grant remove leaked; telegraft signer remove leaked; telegraft webhook remove leaked
+        telegraft secret remove leaked; telegraft destination remove https://leaked.example.com
+        telegraft backup new.tar"
+    );
+    site.sh(&lost, &lines).await?;
+    let restored = site.first_host(1, true).await?;
+    site.sh(&restored, "telegraft cluster init --from new.tar").await?;
+    for cluster in [&lost, &restored] {
+        let told = site.sh(cluster, "telegraft restore old.tar --records --replace --yes").await?;
+        let listed = site.sh(cluster, LISTS).await?;
+        ensure!(told.matches("no restore takes back").count() == 6 && !listed.contains("leaked"), "{told}{listed}");
+    }
+    restored.passed().and(lost.passed())
+}
