@@ -233,10 +233,11 @@ sim-hosts: announce $(HOSTS) ## Run clusters of the real program in simulated ti
 	@$(WITH_HOSTS) $(BIN)/sim-hosts --seeds $(SEEDS) $(if $(FIRST),--first $(FIRST)) $(ARGS)
 
 .PHONY: sim-hosts-defects
-sim-hosts-defects: announce ## Show that sim-hosts finds the known bugs of the release 021b4586, which is built from git once
+sim-hosts-defects: announce ## Show that sim-hosts finds the known bugs of the releases 021b4586 and 9eb2c300, which are built from git once
 	@$(CARGO) build --workspace $(SIM_HOSTS)
 	CARGO=$(CARGO) tests/releases/build 021b4586 $(BUILT_RELEASES)/021b4586 $(TARGET_DIR)
-	tests/worlds/defects $(BIN)/sim-hosts $(BUILT_RELEASES)/021b4586/telegraft
+	CARGO=$(CARGO) tests/releases/build 9eb2c300 $(BUILT_RELEASES)/9eb2c300 $(TARGET_DIR)
+	tests/worlds/defects $(BIN)/sim-hosts $(BUILT_RELEASES)
 
 .PHONY: sim-replay
 sim-replay: announce ## Replay one simulated world and show every event: make sim-replay SEED=7 [KEEP=1,4] [MACHINE=plain]

@@ -33,10 +33,13 @@ use tokio::{
     time::{sleep, timeout},
 };
 
-pub use self::books::{Books, Checked};
 use self::{
     books::{Account, Kind, NAMES, Order, TELLERS, opening},
     server::{CALL_HEADER, Server},
+};
+pub use self::{
+    books::{Books, Checked},
+    server::Request,
 };
 
 /// Matches all names of tellers.

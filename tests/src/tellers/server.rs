@@ -66,7 +66,11 @@ impl Server {
 async fn serve(socket: TcpStream, keys: Arc<Mutex<Keys>>, mut rng: Rng) -> Result<()> {
     let mut socket = BufReader::new(socket);
     loop {
-        let (name, key) = request(&mut socket).await?;
+        let request = Request::read(&mut socket).await?;
+        let (name, key) = (
+            call_name(&request.body, request.header(CALL_HEADER).parse()?),
+            request.header("idempotency-key").to_owned(),
+        );
         keys.lock().unwrap_or_else(PoisonError::into_inner).entry(name.clone()).or_default().insert(key);
         let (status, delay_ms) = match rng.u8(..32) {
             0..2 => return Ok(()),
@@ -80,15 +84,36 @@ async fn serve(socket: TcpStream, keys: Arc<Mutex<Keys>>, mut rng: Rng) -> Resul
     }
 }
 
-/// Reads a whole request. Returns the name of its call, and its key, which is empty if it has none.
-async fn request(socket: &mut BufReader<TcpStream>) -> Result<(String, String)> {
-    let (mut headers, mut line) = (BTreeMap::new(), String::new());
-    while socket.read_line(&mut line).await? > "\r\n".len() {
-        headers.extend(line.split_once(':').map(|(name, value)| (name.to_lowercase(), value.trim().to_owned())));
-        line.clear();
+/// An HTTP request with a text as its body.
+pub struct Request {
+    /// The path in its first line.
+    pub path: String,
+    /// The body.
+    pub body: String,
+    headers: BTreeMap<String, String>,
+}
+
+impl Request {
+    /// Reads a whole request.
+    ///
+    /// # Errors
+    ///
+    /// If the connection ends before that.
+    pub async fn read(socket: &mut BufReader<TcpStream>) -> Result<Self> {
+        let (mut headers, mut line) = (BTreeMap::new(), String::new());
+        socket.read_line(&mut line).await?;
+        let path = std::mem::take(&mut line).split(' ').nth(1).context("no request")?.to_owned();
+        while socket.read_line(&mut line).await? > "\r\n".len() {
+            headers.extend(line.split_once(':').map(|(name, value)| (name.to_lowercase(), value.trim().to_owned())));
+            line.clear();
+        }
+        let mut body = vec![0; headers.get("content-length").context("no length")?.parse()?];
+        socket.read_exact(&mut body).await?;
+        Ok(Self { path, body: String::from_utf8(body)?, headers })
     }
-    let mut header = |name: &str| headers.remove(name).unwrap_or_default();
-    let mut body = vec![0; header("content-length").parse()?];
-    socket.read_exact(&mut body).await?;
-    Ok((call_name(&String::from_utf8(body)?, header(CALL_HEADER).parse()?), header("idempotency-key")))
+
+    /// The value of a header with a name in lower case; empty if there is none.
+    pub fn header(&self, name: &str) -> &str {
+        self.headers.get(name).map_or("", String::as_str)
+    }
 }

@@ -4,7 +4,10 @@ use std::{
     fs::{self, File},
     path::{Path, PathBuf},
     process::{Command, Stdio},
-    sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed},
+    sync::{
+        Mutex, PoisonError,
+        atomic::{AtomicBool, AtomicU64, Ordering::Relaxed},
+    },
     thread,
     time::{Duration, Instant},
 };
@@ -20,7 +23,8 @@ use telegraft_tests::tellers::has_calls;
 
 use crate::{
     plan::Plan,
-    world::{COMPILED, CREATED, ENDED, JOURNAL},
+    tally::Tally,
+    world::{COMPILED, JOURNAL},
 };
 
 /// A folder in memory, which is used if it has this many free bytes.
@@ -31,6 +35,8 @@ const STUCK: Duration = Duration::from_secs(120);
 const INTERVAL: Duration = Duration::from_millis(10);
 /// A campaign ends after so many failures, whose files are kept.
 const FAILURES_MAX: u64 = 10;
+/// So many worlds have each operation, fault and feature, unless something keeps them from it.
+const WORLDS_FOR_ALL: u64 = 300;
 
 struct Campaign<'a> {
     plan: &'a Plan,
@@ -40,9 +46,7 @@ struct Campaign<'a> {
     begun: AtomicU64,
     passed: AtomicU64,
     failed: AtomicU64,
-    /// Numbers of rollouts that have ended, and of machines that first writes have created, in all worlds.
-    rollouts: AtomicU64,
-    created: AtomicU64,
+    tally: Mutex<Tally>,
     has_expected: AtomicBool,
 }
 
@@ -57,20 +61,9 @@ pub fn run(plan: &Plan) -> Result<()> {
     let parent = if has_memory { MEMORY.0.into() } else { std::env::temp_dir() };
     let folder = tempfile::Builder::new().prefix("sim-hosts-").tempdir_in(parent)?;
     let first = plan.first.unwrap_or_else(|| fastrand::u64(..1_000_000_000));
-    let [begun, passed, failed, rollouts, created] = [0; 5].map(AtomicU64::new);
-    let (began, has_expected) = (Instant::now(), AtomicBool::new(false));
-    let campaign = Campaign {
-        plan,
-        folder: folder.path().to_owned(),
-        began,
-        first,
-        begun,
-        passed,
-        failed,
-        rollouts,
-        created,
-        has_expected,
-    };
+    let (began, (begun, passed, failed, tally, has_expected)) = (Instant::now(), Default::default());
+    let campaign =
+        Campaign { plan, folder: folder.path().to_owned(), began, first, begun, passed, failed, tally, has_expected };
 
     let allowed = sched_getaffinity(Pid::from_raw(0))?;
     let cores: Vec<usize> = (0..CpuSet::count()).filter(|core| allowed.is_set(*core) == Ok(true)).collect();
@@ -83,10 +76,10 @@ pub fn run(plan: &Plan) -> Result<()> {
         })
     });
     let (passed, failed) = (campaign.passed.into_inner(), campaign.failed.into_inner());
-    let (rollouts, created) = (campaign.rollouts.into_inner(), campaign.created.into_inner());
+    let tally = campaign.tally.into_inner().unwrap_or_else(PoisonError::into_inner);
     println!(
-        "{passed} passed and {failed} failed from the seed {first} on, in {:.0?}; {rollouts} rollouts have ended, and first \
-         writes have created {created} machines",
+        "{}\n{passed} passed and {failed} failed from the seed {first} on, in {:.0?}",
+        tally.table(),
         began.elapsed()
     );
     if plan.keep || result.is_err() || (failed > 0 && plan.expect.is_none()) {
@@ -97,6 +90,12 @@ pub fn run(plan: &Plan) -> Result<()> {
         Some(text) => ensure!(campaign.has_expected.into_inner(), "no world has failed with {text:?}"),
         None => ensure!(failed == 0, "{failed} of the worlds have failed"),
     }
+    let missing = tally.missing();
+    ensure!(
+        missing.is_empty() || passed < WORLDS_FOR_ALL || !plan.is_unlimited(),
+        "no world has had {}",
+        missing.join(", ")
+    );
     Ok(())
 }
 
@@ -123,8 +122,7 @@ impl Campaign<'_> {
             let folder = self.folder.join(seed.to_string());
             let (Progress { turns, digest, now_ns }, failure) = self.world(self.plan, seed, &folder)?;
             let journal = fs::read_to_string(folder.join(JOURNAL))?;
-            self.rollouts.fetch_add(journal.matches(ENDED).count() as u64, Relaxed);
-            self.created.fetch_add(journal.matches(CREATED).count() as u64, Relaxed);
+            self.tally.lock().unwrap_or_else(PoisonError::into_inner).add(&journal);
             let seconds = now_ns / 1_000_000_000;
             let head = format!("seed {seed}: digest {digest:016x} of {turns} turns in {seconds} simulated seconds");
             let Some(failure) = failure else {

@@ -5,12 +5,14 @@
 //! |---|---|
 //! | `plan.rs` | the command line, and the kinds of faults and operations |
 //! | `campaign.rs` | outside of the simulation: starts each world's process, and reports |
+//! | `tally.rs` | what the worlds have met |
 //! | `world/` | inside of it: one world |
 
 #![forbid(unsafe_code)]
 
 mod campaign;
 mod plan;
+mod tally;
 mod world;
 
 use std::process::ExitCode;

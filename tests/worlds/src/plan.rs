@@ -64,6 +64,8 @@ pub enum Fault {
     Afterward,
     /// The hosts are in two groups that cannot reach each other
     Split,
+    /// Two hosts cannot reach each other, but both reach the others
+    Link,
     /// Nothing that one host sends arrives
     Mute,
     /// A host forwards writes and misses the answers, and is cut off until the machines have forgotten their sessions
@@ -80,6 +82,8 @@ pub enum Fault {
     Power,
     /// All hosts do
     Blackout,
+    /// The disk of one host is full, or those of all
+    Full,
 }
 
 /// What the operator does.
@@ -117,6 +121,99 @@ pub enum Operation {
     Import,
     /// Shrinks the replicas of a machine
     Shrink,
+    /// Changes a row with `sql --write`
+    SqlWrite,
+    /// Activates a module whose migration fails, and then one whose migration works
+    Migrate,
+    /// Replaces or drops a machine that has lost its majority, with --force
+    Force,
+    /// Recovers such a machine from the replica that is left
+    RecoverMachine,
+    /// Renames a machine to a prefix with another secret and other settings, while it charges cards
+    HandOver,
+    /// Replaces all machines that pay each other, from a file or from scheduled backups
+    RestoreShops,
+    /// Replaces one of them by its backup
+    RestoreShop,
+    /// Drops one of them
+    DropShop,
+    /// Restores the records of a backup from before some were removed
+    RestoreRecords,
+    /// Restores a machine under another name of a webhook's prefix
+    CopyMachine,
+    /// Creates a second cluster from a backup, and uses it
+    CopyCluster,
+    /// Does that with a copy of a disk
+    CopyDisk,
+    /// Loses all hosts, and restores the cluster from a file or from scheduled backups
+    LoseCluster,
+    /// Loses all hosts but one, and continues with that
+    RecoverCluster,
+}
+
+/// Machines with their clients, which run through all episodes of a world that has them.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Load {
+    /// Machines that clients call by name, with a history that must be linearizable.
+    Names,
+    /// Alarms, a subscriber and a webhook.
+    Signals,
+    /// Machines whose calls are checked one by one.
+    Tellers,
+    /// Machines whose calls are checked through restores.
+    Shops,
+}
+
+/// What an operation only sometimes reaches. A long campaign must have each.
+#[derive(ValueEnum, Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Feature {
+    CreatedByWrite,
+    EndedRollout,
+    RestoredFile,
+    RestoredArchive,
+    LeftOutEntries,
+    NamedDisagreement,
+    FollowedAdvice,
+    KeptRevocation,
+    UsedCopy,
+    RecoveredMachine,
+    Forced,
+    RefusedForSpace,
+    WroteSql,
+    RefusedMigration,
+}
+
+impl Load {
+    pub fn has_calls(self) -> bool {
+        matches!(self, Self::Tellers | Self::Shops)
+    }
+
+    /// One in so many worlds has it though no operation needs it.
+    pub fn rarity(self) -> u32 {
+        if self == Self::Shops { 10 } else { 4 }
+    }
+}
+
+impl Operation {
+    /// The load that it works on.
+    pub fn load(self) -> Option<Load> {
+        use Operation as O;
+        match self {
+            O::CreateOrDrop | O::Rename | O::Restore | O::Revoke | O::Snapshot | O::Shrink | O::Import => {
+                Some(Load::Names)
+            }
+            O::Drain | O::Resize | O::Move | O::Replace | O::Clone | O::Upgrade => Some(Load::Names),
+            O::RenameTellers => Some(Load::Tellers),
+            O::RestoreShops | O::RestoreShop | O::DropShop | O::RestoreRecords => Some(Load::Shops),
+            O::CopyMachine | O::CopyCluster | O::CopyDisk | O::LoseCluster | O::RecoverCluster => Some(Load::Shops),
+            O::FirstWrites | O::Rollout | O::SqlWrite | O::Migrate | O::Force | O::RecoverMachine | O::HandOver => None,
+        }
+    }
+
+    /// Whether any machine may lose acknowledged writes in it.
+    pub fn loses_writes(self) -> bool {
+        matches!(self, Self::LoseCluster | Self::RecoverCluster)
+    }
 }
 
 impl Plan {
@@ -128,17 +225,29 @@ impl Plan {
 
     /// The operations from which a world draws.
     pub fn operations(&self) -> Vec<Operation> {
-        use Operation::{FirstWrites, Import, Rollout, Shrink};
+        use Operation::{FirstWrites, HandOver, Import, Rollout, Shrink};
         if !self.operations.is_empty() {
             return self.operations.clone();
         }
-        let is_missing = |operation| self.no_rollouts && matches!(operation, FirstWrites | Rollout | Import | Shrink);
+        let is_missing = |one: Operation| {
+            (self.no_rollouts && matches!(one, FirstWrites | Rollout | Import | Shrink))
+                || (self.no_calls && (one == HandOver || one.load().is_some_and(Load::has_calls)))
+        };
         Operation::value_variants().iter().copied().filter(|operation| !is_missing(*operation)).collect()
     }
 
     /// The faults from which a world draws.
     pub fn faults(&self) -> &[Fault] {
         if self.faults.is_empty() { Fault::value_variants() } else { &self.faults }
+    }
+
+    /// Whether worlds draw from all that there is.
+    pub fn is_unlimited(&self) -> bool {
+        self.operations.is_empty()
+            && self.faults.is_empty()
+            && self.hosts.is_none()
+            && !self.no_calls
+            && !self.no_rollouts
     }
 
     /// The arguments that, with a seed and a program, decide what happens in a world.

@@ -19,12 +19,14 @@ use telegraft_proto::{
     kv::{GetReply, GetRequest, PutReply, PutRequest, ScanReply, ScanRequest},
     v1::{WriteCall, telegraft_client::TelegraftClient},
 };
+use tokio::sync::watch;
 use tonic::{Request, metadata::MetadataValue, transport::Channel};
 
 use super::{
     hosts::{ADMIN_TOKEN, Hosts, REVOCATION_TIME, SESSION_ENTRIES, address},
     stage::Stage,
 };
+use crate::plan::Feature;
 
 /// The key that all clients write and read.
 const KEY: &str = "key";
@@ -56,6 +58,8 @@ pub struct Clients {
     /// The clients of each name that have the admin's token, by number.
     lasting: RefCell<BTreeMap<u8, [Client; NAMES.len()]>>,
     is_over: Cell<bool>,
+    /// Until when they call often. Between faults they do not, because most of a world's time would go there.
+    busy_until: watch::Sender<Duration>,
 }
 
 /// Creates a client with short time limits, so that it calls often during a fault.
@@ -104,8 +108,17 @@ pub fn is_final(code: Code) -> bool {
 
 impl Clients {
     pub fn new(stage: &Rc<Stage>, hosts: &Rc<Hosts>) -> Rc<Self> {
-        let (history, last_value, guest, lasting, is_over) = Default::default();
-        Rc::new(Self { stage: stage.clone(), hosts: hosts.clone(), history, last_value, guest, lasting, is_over })
+        let (history, last_value, guest, lasting, is_over, busy_until) = Default::default();
+        Rc::new(Self {
+            stage: stage.clone(),
+            hosts: hosts.clone(),
+            history,
+            last_value,
+            guest,
+            lasting,
+            is_over,
+            busy_until,
+        })
     }
 
     /// Starts the client of a host, or with `None` the one that knows all.
@@ -114,7 +127,7 @@ impl Clients {
         let admin = connect(&self.stage, &hosts, ADMIN_TOKEN)?;
         let lasting = NAMES.map(|name| admin.machine(name));
         self.lasting.borrow_mut().insert(number, lasting.clone());
-        let this = self.clone();
+        let (this, mut busy_until) = (self.clone(), self.busy_until.subscribe());
         self.stage.spawn(async move {
             while !this.is_over.get() {
                 let name = this.stage.draw(|rng| rng.usize(..NAMES.len()));
@@ -124,11 +137,21 @@ impl Clients {
                     None => drop(this.call(number, &lasting[name], name, this.stage.one_in(2), None).await?),
                 }
                 // Long pauses let groups become quiescent.
-                this.stage.pause(if this.stage.one_in(30) { 1_000..5_000 } else { 0..150 }).await;
+                let is_calm = this.stage.now() > *busy_until.borrow_and_update() || this.stage.one_in(30);
+                tokio::select! {
+                    biased;
+                    _ = busy_until.changed() => {}
+                    () = this.stage.pause(if is_calm { 1_000..5_000 } else { 0..200 }) => {}
+                }
             }
             Ok(())
         });
         Ok(())
+    }
+
+    /// Has the clients call often for some time from now.
+    pub fn hurry(&self, time: Duration) {
+        self.busy_until.send_replace(self.stage.now() + time);
     }
 
     /// Has every client call a name at once, while some hosts may not know yet that it has changed.
@@ -235,6 +258,9 @@ impl Clients {
             }
             Err(error) => {
                 self.stage.note(format_args!("{what}: {value}, {}, {error}", error.reason));
+                if error.reason == "DISK_FULL" {
+                    self.stage.occurs(Feature::RefusedForSpace);
+                }
                 if error.applied == Applied::No {
                     self.end(call, None);
                 }

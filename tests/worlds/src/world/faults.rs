@@ -1,12 +1,16 @@
 //! Begins and ends the fault of an episode.
 
-use std::rc::Rc;
+use std::{rc::Rc, time::Duration};
 
 use anyhow::Result;
 use nix::sys::signal::Signal;
 
 use super::{clients::Clients, hosts::Hosts, money::Money, stage::Stage, wires::Weather};
 use crate::plan::Fault;
+
+/// How long the clients call often after the beginning of a fault, and after its end.
+const BUSY_IN_FAULT: Duration = Duration::from_secs(8);
+const BUSY_AFTERWARD: Duration = Duration::from_millis(600);
 
 pub struct Faults {
     stage: Rc<Stage>,
@@ -22,6 +26,7 @@ impl Faults {
 
     /// Begins a fault, at once or at some moment of the operation. It takes the first of the members.
     pub async fn begin(&self, fault: Fault, members: &[u8]) -> Result<()> {
+        self.clients.hurry(BUSY_IN_FAULT);
         if self.stage.one_in(2) {
             self.stage.pause(900..1_200).await;
         }
@@ -36,6 +41,7 @@ impl Faults {
         match fault {
             Fault::Afterward => {}
             Fault::Split => change(Weather { cut: both_ways, delay_ms: 2 }),
+            Fault::Link => change(Weather { cut: [(victim, members[1]), (members[1], victim)].into(), delay_ms: 2 }),
             Fault::Mute => change(Weather { cut: outward.collect(), delay_ms: 2 }),
             Fault::Forget => {
                 let connection = self.clients.connect_plainly(victim).await;
@@ -52,15 +58,23 @@ impl Faults {
             Fault::Kill => hosts.kill(victim)?,
             Fault::Power => hosts.cut_power(victim)?,
             Fault::Blackout => members.iter().try_for_each(|host| hosts.cut_power(*host))?,
+            Fault::Full => {
+                let full = if self.stage.one_in(2) { few } else { members };
+                full.iter().try_for_each(|host| hosts.set_full(*host, true))?;
+                // A host looks at its disk now and then.
+                self.stage.pause(1_000..2_000).await;
+            }
         }
         Ok(())
     }
 
-    /// Heals the network, and lets all members run.
+    /// Heals the network, frees the disks, and lets all members run.
     pub fn end(&self) -> Result<()> {
         self.stage.note("the fault ends");
+        self.clients.hurry(BUSY_AFTERWARD);
         self.hosts.wires.weather.send_replace(Weather::default());
         for host in self.hosts.members() {
+            self.hosts.set_full(host, false)?;
             self.hosts.signal(host, Signal::SIGCONT)?;
             self.hosts.run(host)?;
         }

@@ -21,6 +21,7 @@ use telegraft_disk::{DATA_VARIABLE, Disk, Loss};
 use telegraft_lockstep::{ADDRESS_VARIABLE, CLOCK_VARIABLE};
 
 use super::{
+    script::Script,
     stage::Stage,
     wires::{Wires, announced, listening},
 };
@@ -41,6 +42,10 @@ struct Host {
     /// Whether it was told to end, or may do so because it is no member.
     may_end: bool,
     engine: u32,
+    /// The text of its test conditions.
+    conditions: String,
+    /// Whether it is a cluster of its own, which joins nobody and writes no backups.
+    is_apart: bool,
 }
 
 pub struct Hosts {
@@ -50,11 +55,17 @@ pub struct Hosts {
     settings: Vec<(&'static str, String)>,
     /// Number of entries after which hosts let a write expire.
     expiry_entries: u64,
+    /// Whether the hosts' disks can lose what was not synced.
+    loses_power: bool,
+    /// The number in the name of the folder of scheduled backups, if there are any. Each new cluster gets another.
+    backups: Cell<Option<u32>>,
     all: RefCell<BTreeMap<u8, Host>>,
     /// The hosts that belong to the cluster, as far as the operator knows.
     pub members: RefCell<Vec<u8>>,
     /// The engine with which hosts are added.
     pub engine: Cell<u32>,
+    /// After a loss of the cluster, the host that begins the next one, and so joins nobody.
+    pub founder: Cell<Option<u8>>,
 }
 
 /// The address at which clients call a host.
@@ -73,12 +84,17 @@ fn conditions_file(host: u8) -> String {
 /// Settings under which a world of seconds has snapshots, slow transfers, closed machines and compared replicas.
 fn settings(stage: &Stage) -> Vec<(&'static str, String)> {
     let one_of = |values: &[&'static str]| stage.pick(values).to_owned();
+    // Most turns of a world are ticks and heartbeats.
+    let paces = [(10, 50), (25, 50), (25, 50), (50, 100), (50, 100), (50, 100)];
+    let (tick_ms, heartbeat_ms) = stage.pick(&paces);
     vec![
         ("TELEGRAFT_ACCESS_REQUIRED", one_of(&["true", "true", "false"])),
         ("TELEGRAFT_ACCESS_ADMIN_TOKEN_FILE", "admin.token".to_owned()),
         ("TELEGRAFT_ACCESS_REVOCATION_TIME", format!("{}ms", REVOCATION_TIME.as_millis())),
-        // Most turns of a world are ticks.
-        ("TELEGRAFT_RAFT_TICK", one_of(&["10ms", "25ms", "25ms", "25ms"])),
+        ("TELEGRAFT_RAFT_TICK", format!("{tick_ms}ms")),
+        ("TELEGRAFT_RAFT_HEARTBEAT", format!("{heartbeat_ms}ms")),
+        ("TELEGRAFT_RAFT_ELECTION_MIN", format!("{}ms", 3 * heartbeat_ms)),
+        ("TELEGRAFT_RAFT_ELECTION_MAX", format!("{}ms", 6 * heartbeat_ms)),
         ("TELEGRAFT_RAFT_READ", one_of(&["read-index", "lease"])),
         ("TELEGRAFT_SNAPSHOTS_ENTRIES", one_of(&["30", "100", "100000"])),
         ("TELEGRAFT_SNAPSHOTS_SEND_RATE_MAX", one_of(&["1MiB", "100MiB"])),
@@ -105,20 +121,43 @@ fn copy(from: &Path, to: &Path) -> Result<()> {
 
 impl Hosts {
     /// Starts the first hosts, which belong to no cluster yet.
-    pub async fn start(stage: &Rc<Stage>, plan: &Plan) -> Result<Rc<Self>> {
+    pub async fn start(stage: &Rc<Stage>, plan: &Plan, script: &Script) -> Result<Rc<Self>> {
         fs::write("admin.token", ADMIN_TOKEN)?;
-        let (wires, settings, size) = (Wires::new(stage), settings(stage), plan.hosts.unwrap_or(stage.pick(&[3, 5])));
+        let (wires, mut settings, size) = (Wires::new(stage), settings(stage), script.hosts);
+        if !plan.no_calls {
+            fs::write("secrets.key", "ab".repeat(32))?;
+            settings.push(("TELEGRAFT_SECRETS_KEY_FILE", "secrets.key".to_owned()));
+        }
+        let (loses_power, has_backups) =
+            (script.loses_power(), stage.one_in(if script.restores_archives() { 2 } else { 10 }));
+        if has_backups {
+            settings.push(("TELEGRAFT_BACKUPS_INTERVAL", stage.pick(&["5s", "20s"]).to_owned()));
+            settings.push(("TELEGRAFT_BACKUPS_LOG_INTERVAL", stage.pick(&["500ms", "1s"]).to_owned()));
+        }
         let (program, expiry_entries) = (plan.program()?, if plan.no_expiry { 1 << 20 } else { SESSION_ENTRIES / 2 });
         stage.note(format_args!("{size} hosts with {settings:?}"));
-        let (all, members, engine) = Default::default();
-        let hosts =
-            Rc::new(Self { stage: stage.clone(), wires, program, settings, expiry_entries, all, members, engine });
+        let (stage, backups, (all, members, engine, founder)) =
+            (stage.clone(), Cell::new(has_backups.then_some(0)), Default::default());
+        let hosts = Rc::new(Self {
+            stage,
+            wires,
+            program,
+            settings,
+            expiry_entries,
+            loses_power,
+            backups,
+            all,
+            members,
+            engine,
+            founder,
+        });
+        hosts.begin_new_backups()?;
         for _ in 0..size {
             let host = hosts.add().await?;
             hosts.members.borrow_mut().push(host);
             hosts.run(host)?;
         }
-        stage.spawn(hosts.clone().watch());
+        hosts.stage.spawn(hosts.clone().watch());
         Ok(hosts)
     }
 
@@ -130,12 +169,25 @@ impl Hosts {
         self.members.borrow().clone()
     }
 
+    /// The folder of the scheduled backups, if the world has them.
+    pub fn backups(&self) -> Option<String> {
+        self.backups.get().map(|number| format!("backups-{number}"))
+    }
+
+    /// Gives the hosts that start from now on an empty folder for them.
+    pub fn begin_new_backups(&self) -> Result<()> {
+        self.backups.set(self.backups.get().map(|number| number + 1));
+        Ok(self.backups().map_or(Ok(()), fs::create_dir)?)
+    }
+
     /// Adds a computer with an empty disk.
     pub async fn add(&self) -> Result<u8> {
         let host = u8::try_from(self.all.borrow().len() + 1)?;
-        self.all.borrow_mut().insert(host, Host { engine: self.engine.get(), ..Host::default() });
+        self.all
+            .borrow_mut()
+            .insert(host, Host { engine: self.engine.get(), conditions: self.conditions(), ..Host::default() });
         self.wipe(host)?;
-        fs::write(conditions_file(host), self.conditions())?;
+        self.set_full(host, false)?;
         self.wires.lay(host).await?;
         Ok(host)
     }
@@ -153,6 +205,12 @@ impl Hosts {
         conditions.join("\n")
     }
 
+    /// Says whether a host finds its disk full.
+    pub fn set_full(&self, host: u8, is_full: bool) -> Result<()> {
+        let free = if is_full { "\nfree_bytes = 0" } else { "" };
+        Ok(fs::write(conditions_file(host), self.with(host, |host| host.conditions.clone()) + free)?)
+    }
+
     /// Gives a host that does not run a new disk.
     pub fn wipe(&self, host: u8) -> Result<()> {
         if data(host).exists() {
@@ -168,19 +226,42 @@ impl Hosts {
             let file = file?;
             for cache in self.all.borrow().keys().map(|host| data(*host).join(COMPILED)) {
                 if cache.exists() && !cache.join(file.file_name()).exists() {
-                    fs::copy(file.path(), cache.join(file.file_name()))?;
+                    fs::hard_link(file.path(), cache.join(file.file_name()))?;
                 }
             }
         }
         Ok(())
     }
 
-    /// Starts a copy of a host's disk on another computer.
-    pub async fn run_copy_of(&self, host: u8) -> Result<u8> {
+    /// Copies a host's disk to another computer.
+    pub async fn copy_of(&self, host: u8) -> Result<u8> {
         let other = self.add().await?;
-        copy(&data(host), &data(other))?;
-        self.run(other)?;
-        Ok(other)
+        copy(&data(host), &data(other)).map(|()| other)
+    }
+
+    /// Starts such a copy.
+    pub async fn run_copy_of(&self, host: u8) -> Result<u8> {
+        let other = self.copy_of(host).await?;
+        self.run(other).map(|()| other)
+    }
+
+    /// Starts a host that is no part of the cluster.
+    pub fn run_apart(&self, host: u8) -> Result<()> {
+        self.with(host, |host| host.is_apart = true);
+        self.run(host)
+    }
+
+    /// A command on a host's computer, with the host's settings and its disk. `arguments` must be those of one that takes them.
+    pub fn command(&self, host: u8, arguments: &[String]) -> Result<Command> {
+        let mut command = Command::new(&self.program);
+        command.args(arguments).arg("--data-dir").arg(data(host)).envs(self.settings.iter().cloned());
+        if self.loses_power {
+            let disk = telegraft_tests::built::find("examples/libdisk_preload.so")?;
+            command
+                .env("LD_PRELOAD", env::join_paths([env::var("LD_PRELOAD")?.into(), disk])?)
+                .env(DATA_VARIABLE, data(host));
+        }
+        Ok(command)
     }
 
     fn with<T>(&self, host: u8, work: impl FnOnce(&mut Host) -> T) -> T {
@@ -193,19 +274,19 @@ impl Hosts {
             return Ok(());
         }
         let output = File::options().create(true).append(true).open(format!("host-{host}/host.log"))?;
-        let others: Vec<String> = self.members().into_iter().filter(|other| *other != host).map(announced).collect();
-        let mut command = Command::new(&self.program);
-        command.arg("serve").arg("--data-dir").arg(data(host)).args(["--join", &others.join(",")]);
+        let is_joined = |other: &u8| *other != host && self.founder.get() != Some(host);
+        let others: Vec<String> = self.members().into_iter().filter(is_joined).map(announced).collect();
+        let mut command = self.command(host, &["serve".to_owned()])?;
+        if !self.with(host, |host| host.is_apart) {
+            command
+                .args(["--join", &others.join(",")])
+                .envs(self.backups().map(|folder| ("TELEGRAFT_BACKUPS_FOLDER", folder)));
+        }
         command.args(["--client-listen", &address(host), "--http-listen", &format!("127.0.0.{host}:7402")]);
         command.args(["--peer-listen", &listening(host), "--peer-address", &announced(host)]);
         if let engine @ 1.. = self.with(host, |host| host.engine) {
             command.args(["--test-engine", &format!("version {engine}")]);
         }
-        let libraries = env::join_paths([
-            env::var("LD_PRELOAD")?.into(),
-            telegraft_tests::built::find("examples/libdisk_preload.so")?,
-        ])?;
-        command.envs(self.settings.iter().cloned()).env("LD_PRELOAD", libraries).env(DATA_VARIABLE, data(host));
         command.env("TELEGRAFT_TEST_CONDITIONS", conditions_file(host));
         let ahead_ms = if self.stage.one_in(4) { self.stage.draw(|rng| rng.i64(-2_000..2_000)) } else { 0 };
         command.env(ADDRESS_VARIABLE, format!("127.0.0.{host}")).env(CLOCK_VARIABLE, ahead_ms.to_string());

@@ -4,30 +4,48 @@
 //! | file | owns |
 //! |---|---|
 //! | `stage.rs` | what all parts share: random numbers, the journal, waiting |
+//! | `script.rs` | the world's operations, faults and loads |
 //! | `wires.rs` | the links between hosts |
 //! | `hosts.rs` | their processes and disks |
 //! | `operator.rs` | the commands that are run |
+//! | `advice.rs` | what follows one that has failed |
 //! | `clients.rs` | the calls, and their history |
 //! | `signals.rs` | alarms, a subscription and a webhook |
 //! | `money.rs` | machines that call each other and an HTTP server |
 //! | `tenants.rs` | machines that first writes create |
 //! | `rollouts.rs` | the changes of their modules |
 //! | `imports.rs` | rows that the operator imports |
+//! | `shops.rs`, `till.rs` | machines that charge cards and sell tickets |
+//! | `outside.rs` | what these reach outside of the cluster |
 //! | `cast.rs` | the hosts and the machine of an episode |
-//! | `faults.rs`, `operations.rs` | the two halves of an episode |
+//! | `faults.rs`, `episode.rs` | its fault, and when that begins and ends |
+//! | `operations.rs` | the operations on names, hosts and tenants |
+//! | `trade.rs`, `restores.rs`, `copies.rs`, `disasters.rs` | those on the shops |
+//! | `repairs.rs` | those on machines of their own |
 
+mod advice;
 mod cast;
 mod clients;
+mod copies;
+mod disasters;
+mod episode;
 mod faults;
 mod hosts;
 mod imports;
 mod money;
 mod operations;
 mod operator;
+mod outside;
+mod repairs;
+mod restores;
 mod rollouts;
+mod script;
+mod shops;
 mod signals;
 mod stage;
 mod tenants;
+mod till;
+mod trade;
 mod wires;
 
 use std::{fs, rc::Rc, time::Duration};
@@ -36,11 +54,27 @@ use anyhow::{Context as _, Result, anyhow};
 use tokio::task::LocalSet;
 
 use self::{
-    clients::Clients, faults::Faults, hosts::Hosts, money::Money, operations::Operations, operator::Operator,
-    rollouts::Rollouts, signals::Signals, stage::Stage,
+    clients::Clients,
+    episode::Episode,
+    faults::Faults,
+    hosts::Hosts,
+    money::Money,
+    operations::Operations,
+    operator::Operator,
+    outside::Outside,
+    rollouts::Rollouts,
+    script::Script,
+    shops::{Expected, Pace, Shops},
+    signals::Signals,
+    stage::Stage,
+    till::Till,
+    trade::Trade,
 };
-pub use self::{hosts::COMPILED, rollouts::ENDED, stage::JOURNAL, tenants::CREATED};
-use crate::plan::{Fault, Plan, name};
+pub use self::{hosts::COMPILED, stage::JOURNAL};
+use crate::{
+    plan::{Fault, Load, Operation, Plan, name},
+    tally::{EPISODE, WITH},
+};
 
 /// More simulated time than any episode needs.
 const EPISODE_TIME_MAX: Duration = Duration::from_secs(300);
@@ -60,42 +94,116 @@ pub fn run(plan: &Plan) -> Result<()> {
 }
 
 async fn play(plan: &Plan, stage: Rc<Stage>) -> Result<()> {
-    fs::write("kv.wasm", telegraft_modules::KV)?;
-    fs::write("beacon.wasm", telegraft_modules::BEACON)?;
-    let hosts = Hosts::start(&stage, plan).await?;
-    let operator = Operator::new(&stage, &hosts, plan.program()?);
-    operator.create_cluster().await.context("creating the cluster")?;
-    let clients = Clients::new(&stage, &hosts);
-    let money = Money::start(&stage, &hosts, &operator, !plan.no_calls).await.context("creating the tellers")?;
-    let operations = Operations::prepare(&stage, &hosts, &operator, &clients, &money).await;
-    let operations = operations.context("creating the machines")?;
-    let signals = Signals::start(&stage, &hosts, &operator).await?;
-    let faults = Faults::new(&stage, &hosts, &clients, &money);
-    for _ in 0..plan.episodes {
-        let (operation, fault) = (stage.pick(&plan.operations()), stage.pick(plan.faults()));
-        let episode = format!("{} with the fault {}", name(&operation), name(&fault));
-        stage.note(format_args!("EPISODE: {episode}"));
-        let played = async {
-            let cast = operations.cast();
-            let copy = operations.set_up(operation, &cast).await?;
-            let (began, rest) = tokio::join!(faults.begin(fault, &cast.victims), operations.begin(operation, &cast));
-            let rest = began.and(rest)?.or(copy);
-            if fault == Fault::Afterward && rest.is_none() {
-                operations.survive_a_loss(cast.terminal).await?;
-            }
-            stage.pause(500..2_000).await;
-            faults.end()?;
-            operations.end(rest).await
+    let script = Script::draw(&stage, plan);
+    stage.note(format_args!("{script:?}"));
+    let world = World::create(plan, &script, stage).await?;
+    if plan.episodes == 0 {
+        return world.compile(plan).await;
+    }
+    let (keeping, losing) = script.episodes.split_at(script.episodes.partition_point(|(one, _)| !one.loses_writes()));
+    world.play(keeping).await?;
+    world.operations.rollouts.check(None).await?;
+    world.clients.finish(&world.operations.existing()).await?;
+    if let Some(signals) = &world.signals {
+        signals.finish().await?;
+    }
+    world.money.finish().await?;
+    world.play(losing).await?;
+    if let Some(shops) = &world.shops {
+        shops.check(Expected::Exact).await?;
+    }
+    world.operator.until_healthy().await?;
+    world.hosts.check_output()
+}
+
+struct World {
+    stage: Rc<Stage>,
+    hosts: Rc<Hosts>,
+    operator: Operator,
+    outside: Rc<Outside>,
+    clients: Rc<Clients>,
+    money: Money,
+    signals: Option<Rc<Signals>>,
+    shops: Option<Rc<Shops>>,
+    till: Till,
+    operations: Operations,
+    faults: Faults,
+}
+
+impl World {
+    /// Creates the cluster, and starts the script's loads.
+    async fn create(plan: &Plan, script: &Script, stage: Rc<Stage>) -> Result<Self> {
+        fs::write("kv.wasm", telegraft_modules::KV)?;
+        fs::write("beacon.wasm", telegraft_modules::BEACON)?;
+        fs::write("teller.wasm", telegraft_modules::TELLER)?;
+        let hosts = Hosts::start(&stage, plan, script).await?;
+        let operator = Operator::new(&stage, &hosts, plan.program()?);
+        operator.create_cluster().await.context("creating the cluster")?;
+        let (clients, outside) = (Clients::new(&stage, &hosts), Outside::start(&stage).await?);
+        let money =
+            Money::start(&stage, &hosts, &operator, script.has(Load::Tellers)).await.context("creating the tellers")?;
+        let shops = match script.has(Load::Shops) {
+            true => Some(Shops::start(&stage, &hosts, &operator, &outside).await.context("creating the shops")?),
+            false => None,
         };
-        played.await.context(episode)?;
+        let operations =
+            Operations::prepare(&stage, &hosts, &operator, &clients, &money, script.has(Load::Names)).await;
+        let operations = operations.context("creating the machines")?;
+        let signals =
+            if script.has(Load::Signals) { Some(Signals::start(&stage, &hosts, &operator).await?) } else { None };
+        let (faults, till) = (Faults::new(&stage, &hosts, &clients, &money), Till::default());
+        Ok(Self { stage, hosts, operator, outside, clients, money, signals, shops, till, operations, faults })
     }
-    if plan.episodes == 0 && !plan.no_rollouts {
-        Rollouts::compile(&operator).await?;
+
+    /// Has the hosts compile the modules that the plan's other worlds may need.
+    async fn compile(&self, plan: &Plan) -> Result<()> {
+        for module in ["beacon", "teller"].into_iter().filter(|module| *module != "teller" || !plan.no_calls) {
+            self.operator.at(1, &format!("machine create {module} --module {module}.wasm")).await?;
+        }
+        if plan.operations().contains(&Operation::Rollout) {
+            Rollouts::compile(&self.operator).await?;
+        }
+        if plan.operations().contains(&Operation::Migrate) {
+            repairs::create_legacy(&self.operator).await?;
+        }
+        Ok(())
     }
-    operations.rollouts.check(None).await?;
-    clients.finish(&operations.existing()).await?;
-    signals.finish().await?;
-    money.finish().await?;
-    operator.until_healthy().await?;
-    hosts.check_output()
+
+    async fn play(&self, episodes: &[(Operation, Fault)]) -> Result<()> {
+        let Self { stage, hosts, faults, operations, .. } = self;
+        for (operation, fault) in episodes.iter().copied() {
+            let title = format!("{}{WITH}{}", name(&operation), name(&fault));
+            stage.note(format_args!("{EPISODE}{title}"));
+            let episode = Episode { stage, hosts, faults, fault, cast: operations.cast() };
+            self.play_one(operation, &episode).await.context(title)?;
+        }
+        Ok(())
+    }
+
+    /// Plays an episode, and waits until the cluster is healthy.
+    async fn play_one(&self, operation: Operation, episode: &Episode<'_>) -> Result<()> {
+        let Self { operator, outside, operations, .. } = self;
+        let trade = || {
+            self.shops.as_deref().map(|shops| Trade { episode, operator, outside, shops }).context("there are no shops")
+        };
+        match operation {
+            Operation::SqlWrite => repairs::write_sql(episode, operator).await?,
+            Operation::Migrate => repairs::migrate(episode, operator).await?,
+            Operation::Force => repairs::lose_majority(episode, operator, false).await?,
+            Operation::RecoverMachine => repairs::lose_majority(episode, operator, true).await?,
+            Operation::HandOver => self.till.hand_over(episode, operator, outside).await?,
+            Operation::RestoreShops => trade()?.restore_shops().await?,
+            Operation::RestoreShop => trade()?.restore_shop().await?,
+            Operation::DropShop => trade()?.drop_shop().await?,
+            Operation::RestoreRecords => trade()?.restore_records().await?,
+            Operation::CopyMachine => trade()?.copy_machine().await?,
+            Operation::CopyCluster => trade()?.copy_cluster().await?,
+            Operation::CopyDisk => trade()?.copy_disk().await?,
+            Operation::LoseCluster => trade()?.lose_cluster().await?,
+            Operation::RecoverCluster => trade()?.recover_cluster().await?,
+            _ => return operations.end(operations.play(operation, episode).await?).await,
+        }
+        self.shops.iter().for_each(|shops| shops.set_pace(Pace::Calm));
+        operations.end(None).await
+    }
 }

@@ -1,6 +1,6 @@
-//! Calls in a world: runs the [tellers](telegraft_tests::tellers), unless the program has no calls.
+//! Calls in a world: runs the [tellers](telegraft_tests::tellers), if it has that load.
 
-use std::{fs, rc::Rc, sync::Arc, time::Duration};
+use std::{rc::Rc, sync::Arc, time::Duration};
 
 use anyhow::Result;
 use fastrand::Rng;
@@ -28,11 +28,11 @@ pub struct Money {
 
 impl Money {
     /// Creates the machines, and starts their clients and their server.
-    pub async fn start(stage: &Rc<Stage>, hosts: &Hosts, operator: &Operator, has_calls: bool) -> Result<Self> {
-        if !has_calls {
+    pub async fn start(stage: &Rc<Stage>, hosts: &Hosts, operator: &Operator, is_wanted: bool) -> Result<Self> {
+        if !is_wanted {
             return Ok(Self { stage: stage.clone(), tellers: None });
         }
-        fs::write(MODULE_FILE, telegraft_modules::TELLER)?;
+
         let client = connect(stage, &hosts.members(), ADMIN_TOKEN)?;
         let mut tellers = Tellers::listen(SERVER.parse()?, &client, stage.draw(Rng::fork)).await?;
         for command in tellers.commands(MODULE_FILE) {

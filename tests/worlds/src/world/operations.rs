@@ -1,4 +1,4 @@
-//! The operation of an episode. It begins around a fault, so its command may fail. When the fault is over, the operator finds out
+//! The operations on names, hosts and tenants. Each begins around a fault, so its command may fail. When the fault is over, the operator finds out
 //! what has happened, or completes it.
 
 use std::{
@@ -7,7 +7,7 @@ use std::{
     rc::Rc,
 };
 
-use anyhow::{Context as _, Result};
+use anyhow::{Context as _, Result, bail};
 use serde_json::Value;
 use telegraft_linearizability::{
     Call,
@@ -19,6 +19,7 @@ use telegraft_tests::tellers;
 use super::{
     cast::Cast,
     clients::{Clients, Guest, OPERATOR, connect},
+    episode::Episode,
     hosts::{ADMIN_TOKEN, Hosts, REVOCATION_TIME},
     imports::Import,
     money::Money,
@@ -28,7 +29,7 @@ use super::{
     tenants::Tenants,
     wires::Weather,
 };
-use crate::plan::{self, Operation};
+use crate::plan::{self, Fault, Operation};
 
 /// The backup has so many values of 64 KiB, so that it takes time to copy a machine.
 const BALLAST: usize = 12;
@@ -66,18 +67,32 @@ pub struct Operations {
     ids: RefCell<BTreeMap<u8, u64>>,
     /// The host at which the episode's command runs.
     terminal: Cell<u8>,
-    backup: Content,
+    /// The content of the backup, if the world has the machines that clients call by name.
+    backup: Option<Content>,
 }
 
 impl Operations {
-    /// Creates two machines and a backup, and starts the clients.
     pub async fn prepare(
         stage: &Rc<Stage>,
         hosts: &Rc<Hosts>,
         operator: &Operator,
         clients: &Rc<Clients>,
         money: &Money,
+        has_names: bool,
     ) -> Result<Self> {
+        let backup = if has_names { Some(Self::create_names(stage, hosts, operator, clients).await?) } else { None };
+        let (machines, ids, terminal) = Default::default();
+        let (stage, hosts, operator, clients) = (stage.clone(), hosts.clone(), operator.clone(), clients.clone());
+        let (money, tenants) = (money.clone(), Tenants::new(&stage, &hosts, &operator));
+        let rollouts = Rollouts::new(&stage, &operator, &tenants)?;
+        let operations =
+            Self { stage, hosts, operator, clients, money, tenants, rollouts, machines, ids, terminal, backup };
+        operations.end(None).await?;
+        Ok(operations)
+    }
+
+    /// Creates two machines and a backup, and starts the clients. Returns the content of the backup.
+    async fn create_names(stage: &Stage, hosts: &Hosts, operator: &Operator, clients: &Rc<Clients>) -> Result<Content> {
         for name in [0, 1] {
             let call = clients.begin(OPERATOR, Op::Bind(name, Some(Content::default())));
             operator.at(1, &format!("machine create {} --module kv.wasm", NAMES[name])).await?;
@@ -96,14 +111,7 @@ impl Operations {
         stage.pause(500..501).await;
         operator.run(&format!("backup --machine {} backup.tar", NAMES[0])).await?;
         hosts.members().into_iter().map(Some).chain([None]).try_for_each(|host| clients.start(host))?;
-        let (machines, ids, terminal) = Default::default();
-        let (stage, hosts, operator, clients) = (stage.clone(), hosts.clone(), operator.clone(), clients.clone());
-        let (money, tenants) = (money.clone(), Tenants::new(&stage, &hosts, &operator));
-        let rollouts = Rollouts::new(&stage, &operator, &tenants)?;
-        let operations =
-            Self { stage, hosts, operator, clients, money, tenants, rollouts, machines, ids, terminal, backup };
-        operations.end(None).await?;
-        Ok(operations)
+        Ok(backup)
     }
 
     async fn run(&self, line: &str) -> bool {
@@ -135,9 +143,20 @@ impl Operations {
         Cast::draw(&self.stage, self.hosts.members(), votes)
     }
 
-    /// Begins an operation, after the second in which a fault may begin.
-    pub async fn begin(&self, operation: Operation, cast: &Cast) -> Result<Option<Rest>> {
-        self.stage.pause(1_000..1_001).await;
+    /// Plays an operation with its fault. Returns what is left to do.
+    pub async fn play(&self, operation: Operation, episode: &Episode<'_>) -> Result<Option<Rest>> {
+        let copy = self.set_up(operation, &episode.cast).await?;
+        let begun = async {
+            let rest = self.begin(operation, &episode.cast).await?.or(copy);
+            if episode.fault == Fault::Afterward && rest.is_none() {
+                self.survive_a_loss(episode.cast.terminal).await?;
+            }
+            Ok(rest)
+        };
+        episode.during_fault(begun).await?
+    }
+
+    async fn begin(&self, operation: Operation, cast: &Cast) -> Result<Option<Rest>> {
         let (name, other, id) = (cast.name, cast.subject, self.ids.borrow()[&cast.subject]);
         self.terminal.set(cast.terminal);
         let replace = |name| if self.exists(name) { " --replace --yes" } else { "" };
@@ -150,10 +169,9 @@ impl Operations {
                 let to = (name + self.stage.draw(|rng| rng.usize(1..NAMES.len()))) % NAMES.len();
                 (Op::Rename(name, to), format!("machine rename {} {}{}", NAMES[name], NAMES[to], replace(to)))
             }
-            Operation::Restore => (
-                Op::Bind(name, Some(self.backup)),
-                format!("restore backup.tar --into {}{}", NAMES[name], replace(name)),
-            ),
+            Operation::Restore => {
+                (Op::Bind(name, self.backup), format!("restore backup.tar --into {}{}", NAMES[name], replace(name)))
+            }
             Operation::RenameTellers => {
                 self.rename_tellers().await;
                 return Ok(None);
@@ -182,6 +200,7 @@ impl Operations {
                 self.run(&import.line()).await;
                 return Ok(Some(Rest::Import(import)));
             }
+            _ => bail!("another part plays {operation:?}"),
         };
         let call = self.clients.begin(OPERATOR, op);
         if !self.run(&line).await {
@@ -245,7 +264,7 @@ impl Operations {
     }
 
     /// Does the part of an operation that comes before any fault.
-    pub async fn set_up(&self, operation: Operation, cast: &Cast) -> Result<Option<Rest>> {
+    async fn set_up(&self, operation: Operation, cast: &Cast) -> Result<Option<Rest>> {
         match operation {
             Operation::Clone => return self.start_copy(cast).await,
             Operation::FirstWrites | Operation::Rollout => {
@@ -279,7 +298,7 @@ impl Operations {
     }
 
     /// Checks that the machines that take writes still do when a host is lost.
-    pub async fn survive_a_loss(&self, lost: u8) -> Result<()> {
+    async fn survive_a_loss(&self, lost: u8) -> Result<()> {
         self.machines.replace(self.operator.machines().await?);
         let names = self.existing();
         for name in &names {
@@ -323,7 +342,7 @@ impl Operations {
         operator.until_healthy().await?;
         self.machines.replace(operator.machines().await?);
         self.ids.replace(self.stage.until("a host is no member", async || operator.ids().await).await?);
-        if self.hosts.requires_access() && self.clients.guest.borrow().is_none() {
+        if self.backup.is_some() && self.hosts.requires_access() && self.clients.guest.borrow().is_none() {
             let name = format!("guest-{}", self.stage.now().as_millis());
             let created = operator.run(&format!("token create {name} --role write")).await?;
             let token = created["token"].as_str().context("no token")?.to_owned();

@@ -2,7 +2,7 @@
 
 use std::{
     collections::BTreeMap,
-    fs::File,
+    fs::{self, File},
     io::{Read as _, Seek as _},
     path::PathBuf,
     process::{Command, Stdio},
@@ -12,21 +12,58 @@ use std::{
 
 use anyhow::{Context as _, Result, ensure};
 use serde_json::Value;
-use tokio::time::{Instant, sleep};
+use telegraft_proto::v1::{ListMachines, machines_client::MachinesClient};
+use tokio::time::{Instant, sleep, timeout};
+use tonic::{Request, transport::Channel};
 
 use super::{
     hosts::{ADMIN_TOKEN, Hosts, address},
+    outside::{SECRET, SECRET_PREFIX, URL},
     stage::Stage,
 };
+use crate::plan::Feature;
 
 /// After so long, the operator ends a command as with Ctrl-C.
 const COMMAND_TIME_MAX: Duration = Duration::from_secs(20);
+/// Time limit of a host's list of machines.
+const LIST_TIME_MAX: Duration = Duration::from_secs(5);
 
 #[derive(Clone)]
 pub struct Operator {
-    stage: Rc<Stage>,
+    pub stage: Rc<Stage>,
     hosts: Rc<Hosts>,
     program: PathBuf,
+}
+
+/// A command that has ended.
+#[derive(Clone)]
+pub struct Ran {
+    pub line: String,
+    pub is_done: bool,
+    /// The last document that it has printed, and its messages.
+    pub document: Value,
+    pub errors: String,
+}
+
+impl Ran {
+    pub fn result(self) -> Result<Value> {
+        ensure!(self.is_done, "telegraft {}: {} {}", self.line, self.errors.trim_end(), self.document["problems"]);
+        Ok(self.document)
+    }
+}
+
+/// The items of a list; none if it is something else.
+pub fn objects(list: &Value) -> impl DoubleEndedIterator<Item = &Value> {
+    list.as_array().into_iter().flatten()
+}
+
+/// The arguments in a line. Double quotes keep spaces, and single ones around an argument are dropped.
+fn arguments(line: &str) -> Vec<String> {
+    let words = |text: &str| text.split_whitespace().map(|word| word.trim_matches('\'').to_owned()).collect();
+    line.split('"')
+        .enumerate()
+        .flat_map(|(at, part)| if at % 2 == 0 { words(part) } else { vec![part.to_owned()] })
+        .collect()
 }
 
 fn text(mut file: File) -> Result<String> {
@@ -41,6 +78,13 @@ fn by_name(list: &Value, text: &str, number: &str) -> Result<BTreeMap<String, u6
     list.as_array().and_then(|all| all.iter().map(pair).collect()).with_context(|| format!("no {number} in {list}"))
 }
 
+async fn groups_at(host: u8) -> Result<BTreeMap<String, u64>> {
+    let mut machines = MachinesClient::new(Channel::from_shared(format!("http://{}", address(host)))?.connect().await?);
+    let mut request = Request::new(ListMachines::default());
+    request.metadata_mut().insert("authorization", format!("Bearer {ADMIN_TOKEN}").parse()?);
+    Ok(machines.list(request).await?.into_inner().machines.into_iter().map(|one| (one.name, one.group)).collect())
+}
+
 impl Operator {
     pub fn new(stage: &Rc<Stage>, hosts: &Rc<Hosts>, program: PathBuf) -> Self {
         Self { stage: stage.clone(), hosts: hosts.clone(), program }
@@ -48,11 +92,26 @@ impl Operator {
 
     /// Runs `telegraft --json` with a line of arguments at one host, and returns the last document that it prints.
     pub async fn at(&self, host: u8, line: &str) -> Result<Value> {
+        self.attempt(host, line).await?.result()
+    }
+
+    /// Does that, and also returns a command that has failed.
+    pub async fn attempt(&self, host: u8, line: &str) -> Result<Ran> {
+        let mut command = Command::new(&self.program);
+        command.args(["--host", &address(host)]).args(arguments(line)).env("TELEGRAFT_TOKEN", ADMIN_TOKEN);
+        self.execute(command, host, line).await
+    }
+
+    /// Runs a command that works on the data folder of a host that is stopped.
+    pub async fn beside(&self, host: u8, line: &str) -> Result<Value> {
+        self.execute(self.hosts.command(host, &arguments(line))?, host, line).await?.result()
+    }
+
+    async fn execute(&self, mut command: Command, host: u8, line: &str) -> Result<Ran> {
         self.stage.note(format_args!("$ telegraft {line} --host {}", address(host)));
         self.hosts.supply_modules()?;
         let (output, errors) = (tempfile::tempfile_in(".")?, tempfile::tempfile_in(".")?);
-        let mut command = Command::new(&self.program);
-        command.args(["--json", "--host", &address(host)]).args(line.split(' ')).env("TELEGRAFT_TOKEN", ADMIN_TOKEN);
+        command.arg("--json").env("TMPDIR", ".");
         let mut process =
             command.stdin(Stdio::null()).stdout(output.try_clone()?).stderr(errors.try_clone()?).spawn()?;
         let (began, mut pause) = (Instant::now(), Duration::from_millis(1));
@@ -64,8 +123,10 @@ impl Operator {
         let (output, errors) = (text(output)?, text(errors)?);
         self.stage.note(format_args!("telegraft {line}: {status} {}", errors.trim_end()));
         let document = serde_json::Deserializer::from_str(&output).into_iter().flatten().last().unwrap_or(Value::Null);
-        ensure!(status.success(), "telegraft {line}: {status} {} {}", errors.trim_end(), document["problems"]);
-        Ok(document)
+        if errors.contains("leave out their last entries") {
+            self.stage.occurs(Feature::LeftOutEntries);
+        }
+        Ok(Ran { line: line.to_owned(), is_done: status.success(), document, errors })
     }
 
     /// Runs a command at any member.
@@ -82,6 +143,15 @@ impl Operator {
         self.stage.until("there is no cluster", async || self.at(1, "cluster init").await).await?;
         self.until_healthy().await?;
         self.at(1, "module activate kv.wasm").await.map(drop)
+    }
+
+    /// Lets the machines of a prefix charge cards, with a secret of their own.
+    pub async fn let_charge(&self, owner: &str) -> Result<()> {
+        fs::write("secret", format!("{SECRET_PREFIX}{owner}"))?;
+        self.run(&format!("destination allow {URL} --machine {owner}/*")).await?;
+        self.insist(&format!("secret set {SECRET} --destination {URL} --machine {owner}/* --file secret"))
+            .await
+            .map(drop)
     }
 
     /// Waits until all members have joined, and `status` finds no problem.
@@ -108,17 +178,26 @@ impl Operator {
         self.hosts.members().into_iter().map(with_id).collect()
     }
 
+    /// The Raft group of each machine, once all members agree on them. Starting a command for each would take much of a world's time.
+    pub async fn groups(&self) -> Result<BTreeMap<String, u64>> {
+        let agreed = async || {
+            let mut lists = Vec::new();
+            for host in self.hosts.members() {
+                lists.push(timeout(LIST_TIME_MAX, groups_at(host)).await??);
+            }
+            ensure!(lists.windows(2).all(|pair| pair[0] == pair[1]), "{lists:?}");
+            lists.pop().context("there are no hosts")
+        };
+        self.stage.until("the hosts list different machines", agreed).await
+    }
+
     /// The list of machines, once all members have the same names for the same Raft groups.
     pub async fn machines(&self) -> Result<Vec<Value>> {
         let agreed = async || {
-            let (mut lists, mut last) = (Vec::new(), Value::Null);
-            for host in self.hosts.members() {
-                last = self.at(host, "machine list").await?["machines"].take();
-                lists.push(by_name(&last, "name", "group")?);
-            }
-            ensure!(lists.windows(2).all(|pair| pair[0] == pair[1]), "{lists:?}");
-            last.as_array().cloned().context("there are no hosts")
+            let (groups, listed) = (self.groups().await?, self.run("machine list").await?["machines"].take());
+            ensure!(by_name(&listed, "name", "group")? == groups, "the machines still change");
+            Ok(objects(&listed).cloned().collect())
         };
-        self.stage.until("the hosts list different machines", agreed).await
+        self.stage.until("the machines cannot be listed", agreed).await
     }
 }

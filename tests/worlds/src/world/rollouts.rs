@@ -11,13 +11,12 @@ use anyhow::{Context as _, Result, bail, ensure};
 use serde_json::Value;
 
 use super::{
-    operator::Operator,
+    operator::{Operator, objects},
     stage::Stage,
     tenants::{TENANTS, Tenants},
 };
+use crate::plan::Feature;
 
-/// The words with which the journal names each rollout that has ended.
-pub const ENDED: &str = "a rollout has ended";
 /// The files of the two modules between which the tenants change. The template begins with the first.
 const MODULES: [&str; 2] = ["kv.wasm", "kv-next.wasm"];
 /// An empty custom section with the name `next`. It gives a component another digest, and changes nothing else.
@@ -57,10 +56,6 @@ pub struct Rollouts {
 
 fn text(value: &Value) -> String {
     value.as_str().unwrap_or_default().to_owned()
-}
-
-fn objects(list: &Value) -> impl DoubleEndedIterator<Item = &Value> {
-    list.as_array().into_iter().flatten()
 }
 
 impl Rollouts {
@@ -116,7 +111,7 @@ impl Rollouts {
         let mut newest = intent.number;
         if newest.is_none() {
             // `status` would name a rollout that has stopped, so only the hosts' agreement is waited for.
-            self.operator.machines().await?;
+            self.operator.groups().await?;
             // A start that has failed has some seconds to take effect.
             self.stage.pause(10_000..10_001).await;
             let listed = self.operator.insist("rollout list").await?;
@@ -161,7 +156,8 @@ impl Rollouts {
         ensure!(shown["state"] == aim, "a tenant refuses a rollout's step: {shown}");
         let changed = objects(&shown["machines"]).filter(|one| goes_back && one["outcome"] == "changed");
         self.returned.borrow_mut().extend(changed.map(|one| text(&one["machine"])));
-        self.stage.note(format_args!("{ENDED}: {shown}"));
+        self.stage.note(format_args!("a rollout has ended: {shown}"));
+        self.stage.occurs(Feature::EndedRollout);
         Ok(())
     }
 

@@ -12,9 +12,11 @@ use anyhow::{Context as _, Result, ensure};
 use serde_json::Value;
 use telegraft_client::{Client, Topics};
 use telegraft_proto::beacon::{Done, Emit, Script, SetAlarm, Step, step::Action};
+use telegraft_tests::tellers::Request;
 use tokio::{
-    io::{AsyncBufReadExt as _, AsyncReadExt as _, AsyncWriteExt as _, BufReader},
+    io::{AsyncWriteExt as _, BufReader},
     net::{TcpListener, TcpStream},
+    sync::Notify,
     task::spawn_local,
 };
 
@@ -38,9 +40,12 @@ pub struct Signals {
     /// The same for the endpoint, which may get an event again.
     posted: RefCell<BTreeSet<(String, String)>>,
     is_over: Cell<bool>,
+    /// Ends the subscription, whose machine may be lost afterward.
+    is_checked: Notify,
 }
 
-fn script(action: Action) -> Script {
+/// A script with one step.
+pub fn script(action: Action) -> Script {
     Script { steps: vec![Step { action: Some(action), repeats: 0 }] }
 }
 
@@ -49,8 +54,8 @@ impl Signals {
     pub async fn start(stage: &Rc<Stage>, hosts: &Hosts, operator: &Operator) -> Result<Rc<Self>> {
         operator.at(1, &format!("machine create {MACHINE} --module beacon.wasm")).await?;
         operator.at(1, &format!("webhook create hook http://{ENDPOINT} --machine {MACHINE} --prefix {PREFIX}")).await?;
-        let (acknowledged, subscribed, posted, is_over) = Default::default();
-        let signals = Rc::new(Self { stage: stage.clone(), acknowledged, subscribed, posted, is_over });
+        let (acknowledged, subscribed, posted, is_over, is_checked) = Default::default();
+        let signals = Rc::new(Self { stage: stage.clone(), acknowledged, subscribed, posted, is_over, is_checked });
         let client = connect(stage, &hosts.members(), ADMIN_TOKEN)?.machine(MACHINE);
         stage.spawn(signals.clone().subscribe(client.with_timeout(Duration::from_secs(600))));
         stage.spawn(signals.clone().set_alarms(client));
@@ -80,7 +85,11 @@ impl Signals {
         let topics = Topics { prefixes: vec![PREFIX.to_owned()], ..Topics::default() };
         let mut events = client.watch(topics, "0").await.context("no subscription begins")?;
         loop {
-            let event = events.next().await.context("a subscription has ended")?;
+            let event = tokio::select! {
+                biased;
+                () = self.is_checked.notified() => return Ok(()),
+                event = events.next() => event.context("a subscription has ended")?,
+            };
             let mut subscribed = self.subscribed.borrow_mut();
             ensure!(subscribed.iter().all(|(_, topic)| *topic != event.topic), "{} has come twice", event.topic);
             subscribed.push((event.position, event.topic));
@@ -89,14 +98,9 @@ impl Signals {
 
     /// Answers one request of the webhook. Sometimes the answer is lost.
     async fn answer(self: Rc<Self>, socket: TcpStream) -> Result<()> {
-        let (mut socket, mut line, mut body) = (BufReader::new(socket), String::new(), Vec::new());
-        while socket.read_line(&mut line).await? > "\r\n".len() {
-            if let Some(bytes) = std::mem::take(&mut line).to_lowercase().strip_prefix("content-length:") {
-                body.resize(bytes.trim().parse()?, 0);
-            }
-        }
-        socket.read_exact(&mut body).await?;
-        for event in serde_json::from_slice::<Value>(&body)?["events"].as_array().context("no events")? {
+        let mut socket = BufReader::new(socket);
+        let body = Request::read(&mut socket).await?.body;
+        for event in serde_json::from_str::<Value>(&body)?["events"].as_array().context("no events")? {
             let text = |key: &str| event[key].as_str().unwrap_or_default().to_owned();
             self.posted.borrow_mut().insert((text("position"), text("topic")));
         }
@@ -119,6 +123,8 @@ impl Signals {
             ensure!(different.is_empty(), "only the subscriber or only the endpoint has {different:?}");
             Ok(())
         };
-        self.stage.until("events are missing", has_all).await
+        self.stage.until("events are missing", has_all).await?;
+        self.is_checked.notify_one();
+        Ok(())
     }
 }

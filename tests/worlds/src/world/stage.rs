@@ -10,6 +10,11 @@ use tokio::{
     time::{Instant, sleep},
 };
 
+use crate::{
+    plan::{Feature, name},
+    tally::OCCURS,
+};
+
 /// The file that gets the world's output. Its times are those in the hosts' logs, unless their clocks are wrong.
 pub const JOURNAL: &str = "journal";
 /// How long the cluster may take to do what it should, in simulated time.
@@ -49,7 +54,12 @@ impl Stage {
         self.journal()(&what.to_string());
     }
 
-    /// A function that does so, for tasks that cannot have the stage.
+    /// Notes that the world has reached a feature.
+    pub fn occurs(&self, feature: Feature) {
+        self.note(format_args!("{OCCURS}{}", name(&feature)));
+    }
+
+    /// A function that adds lines, for tasks that cannot have the stage.
     pub fn journal(&self) -> impl Fn(&str) + Send + Sync + use<> {
         let began = self.began;
         move |what| println!("{:10.6} {what}", began.elapsed().as_secs_f64())

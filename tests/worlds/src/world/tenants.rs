@@ -18,11 +18,11 @@ use super::{
     operator::Operator,
     stage::Stage,
 };
+use crate::plan::Feature;
 
 /// The selector of all tenants.
 pub const TENANTS: &str = "t/*";
-/// The words with which the journal names each machine that a first write has created.
-pub const CREATED: &str = "a first write has created";
+
 /// A name that is only ever read.
 const UNWRITTEN: &str = "t/unwritten";
 /// Number of tenants before their first episode. A rollout tries its module on so many, so later ones are its rest.
@@ -168,7 +168,8 @@ impl Tenants {
             ensure!(groups.get(name) == Some(group), "the tenant {name} is no longer the same machine");
         }
         for name in groups.keys().filter(|name| !before.contains_key(*name)) {
-            self.stage.note(format_args!("{CREATED} {name}"));
+            self.stage.note(format_args!("a first write has created {name}"));
+            self.stage.occurs(Feature::CreatedByWrite);
         }
         self.check_writes(&client, groups.keys()).await.map(|()| true)
     }

@@ -1,7 +1,7 @@
 //! The links between hosts. Each host announces an address here, and its peers' bytes are passed on late, or held. Clients reach
 //! every host directly, so they can call both sides of a split.
 
-use std::{collections::BTreeSet, net::IpAddr, rc::Rc};
+use std::{collections::BTreeSet, net::SocketAddr, rc::Rc};
 
 use anyhow::Result;
 use tokio::{
@@ -30,6 +30,8 @@ pub struct Wires {
     pub weather: watch::Sender<Weather>,
     /// Breaks all connections.
     pub reset: Notify,
+    /// While this is set, the announced addresses refuse connections, as those of hosts that do not run would.
+    pub is_unplugged: watch::Sender<bool>,
 }
 
 /// The address on which a host listens for its peers.
@@ -44,17 +46,32 @@ pub fn announced(host: u8) -> String {
 
 impl Wires {
     pub fn new(stage: &Rc<Stage>) -> Rc<Self> {
-        Rc::new(Self { stage: stage.clone(), weather: watch::Sender::default(), reset: Notify::new() })
+        Rc::new(Self {
+            stage: stage.clone(),
+            weather: watch::Sender::default(),
+            reset: Notify::new(),
+            is_unplugged: watch::Sender::default(),
+        })
     }
 
     /// Lays the links to a host.
     pub async fn lay(self: &Rc<Self>, to: u8) -> Result<()> {
-        let (wires, listener) = (self.clone(), TcpListener::bind(announced(to)).await?);
+        let (wires, mut listener) = (self.clone(), TcpListener::bind(announced(to)).await?);
         self.stage.spawn(async move {
+            let mut is_unplugged = wires.is_unplugged.subscribe();
             loop {
-                let (socket, from) = listener.accept().await?;
-                let IpAddr::V4(from) = from.ip() else { continue };
-                spawn_local(wires.clone().carry(socket, from.octets()[3], to));
+                let accepted = tokio::select! {
+                    biased;
+                    _ = is_unplugged.wait_for(|is| *is) => None,
+                    accepted = listener.accept() => Some(accepted?),
+                };
+                if let Some((socket, SocketAddr::V4(from))) = accepted {
+                    spawn_local(wires.clone().carry(socket, from.ip().octets()[3], to));
+                } else {
+                    drop(listener);
+                    is_unplugged.wait_for(|is| !is).await?;
+                    listener = TcpListener::bind(announced(to)).await?;
+                }
             }
         });
         Ok(())

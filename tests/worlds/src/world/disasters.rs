@@ -1,0 +1,86 @@
+//! Losses of the whole cluster, and of most of its hosts. The operator follows the runbooks in docs/operating/repair.
+
+use anyhow::{Context as _, Result};
+use serde_json::Value;
+
+use super::{
+    operator::objects,
+    restores::Permissions,
+    shops::{Expected, Pace, VENUE},
+    trade::{CLUSTER_FILE, Trade},
+};
+use crate::plan::Feature;
+
+impl Trade<'_> {
+    /// Loses all hosts with their disks, and restores the cluster during the fault.
+    pub async fn lose_cluster(&self) -> Result<()> {
+        let (Self { episode, operator, shops, .. }, stage) = (self, self.episode.stage);
+        let permissions = Permissions::give(stage, operator).await?;
+        shops.sell_and_mail(VENUE).await?;
+        let place = self.save("").await?;
+        shops.sell(&shops.client(VENUE)?).await?;
+        self.lose_all_but(None).await?;
+
+        let first_host = episode.cast.terminal;
+        episode.hosts.founder.set(Some(first_host));
+        episode.hosts.run(first_host)?;
+        let line = format!("cluster init --from {place}");
+        let first = episode.during_fault(operator.attempt(first_host, &line)).await??;
+        let restored = operator.follow(first_host, first).await?;
+        stage.occurs(if place == CLUSTER_FILE { Feature::RestoredFile } else { Feature::RestoredArchive });
+        operator.until_healthy().await?;
+        operator.insist("cluster balance").await?;
+
+        permissions.take_back(operator).await?;
+        operator.insist(&format!("restore {place} --records")).await?;
+        permissions.check(stage, operator).await?;
+        // A command that has only continued with the records has no machines to name.
+        let all = serde_json::json!({ "release": "telegraft machine calls release --machine '*'" });
+        self.release(if restored["release"].is_null() { &all } else { &restored }).await?;
+        shops.check(Expected::Exact).await?;
+        shops.sell_and_mail(VENUE).await
+    }
+
+    /// Loses all hosts but one during the fault, and continues with that one's data.
+    pub async fn recover_cluster(&self) -> Result<()> {
+        let (Self { episode, operator, shops, .. }, stage) = (self, self.episode.stage);
+        let survivor = episode.cast.subject;
+        episode.into_fault(shops.in_a_rush(stage.pause(200..1_000), Pace::Busy)).await?;
+        self.lose_all_but(Some(survivor)).await?;
+        episode.hosts.founder.set(Some(survivor));
+        episode.hosts.wires.is_unplugged.send_replace(true);
+        let recovered = operator.beside(survivor, "cluster recover --from-survivors --yes").await?;
+        episode.hosts.wires.is_unplugged.send_replace(false);
+        episode.faults.end()?;
+        stage.until("a recovered host does not start", async || operator.listed().await).await?;
+        let name = |one: &Value, key: &str| one[key].as_str().map(str::to_owned).context("no name");
+        for missing in objects(&recovered["machines"]).filter(|one| one["last_index"].is_null()) {
+            let name = name(missing, "machine")?;
+            operator.until_gone(&name, &format!("machine drop {name} --force --yes")).await?;
+        }
+        for webhook in objects(&operator.insist("webhook list").await?["webhooks"]) {
+            operator.insist(&format!("webhook remove {}", name(webhook, "name")?)).await?;
+        }
+        operator.until_healthy().await?;
+        operator.insist("cluster balance").await?;
+        shops.create_missing().await?;
+        shops.create_webhook().await?;
+        self.release(&recovered).await?;
+        // The survivor's replicas need not be from one moment.
+        shops.check(Expected::Anything).await?;
+        shops.sell_and_mail(VENUE).await
+    }
+
+    /// Kills all hosts while calls are on their way, and wipes their disks, except for one.
+    async fn lose_all_but(&self, survivor: Option<u8>) -> Result<()> {
+        let hosts = self.episode.hosts;
+        let kill = async { hosts.members().into_iter().try_for_each(|host| hosts.kill(host)) };
+        self.shops.in_a_rush(kill, Pace::Calm).await?;
+        hosts.members().into_iter().filter(|host| Some(*host) != survivor).try_for_each(|host| hosts.wipe(host))?;
+        hosts.begin_new_backups()?;
+        // What the hosts have sent arrives.
+        self.episode.stage.pause(150..151).await;
+        self.outside.is_all_held.set(true);
+        Ok(())
+    }
+}

@@ -1,0 +1,35 @@
+//! What an operation is given: its cast, and a fault that it lets begin and end.
+
+use anyhow::Result;
+
+use super::{cast::Cast, faults::Faults, hosts::Hosts, stage::Stage};
+use crate::plan::Fault;
+
+pub struct Episode<'a> {
+    pub stage: &'a Stage,
+    pub hosts: &'a Hosts,
+    pub faults: &'a Faults,
+    pub fault: Fault,
+    pub cast: Cast,
+}
+
+impl Episode<'_> {
+    /// Does some work. The fault begins a second earlier, or at about the same time, and lasts.
+    pub async fn into_fault<T>(&self, work: impl Future<Output = T>) -> Result<T> {
+        let members = self.hosts.members();
+        let victims: Vec<u8> = self.cast.victims.iter().copied().filter(|host| members.contains(host)).collect();
+        let work = async {
+            self.stage.pause(1_000..1_001).await;
+            work.await
+        };
+        let (begun, done) = tokio::join!(self.faults.begin(self.fault, &victims), work);
+        begun.map(|()| done)
+    }
+
+    /// Like [`Self::into_fault`], and ends the fault a little later.
+    pub async fn during_fault<T>(&self, work: impl Future<Output = T>) -> Result<T> {
+        let done = self.into_fault(work).await?;
+        self.stage.pause(500..2_000).await;
+        self.faults.end().map(|()| done)
+    }
+}

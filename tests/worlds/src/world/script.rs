@@ -1,0 +1,65 @@
+//! What one world is about. It draws a few of the operations and faults, and only the loads that these need and sometimes others.
+//! So it is cheap, and repeats and combines its few operations, which a world with all of them seldom would.
+
+use super::stage::Stage;
+use crate::plan::{Fault, Load, Operation, Plan};
+
+/// Maximum numbers of the kinds of operations and faults in one world.
+const OPERATIONS_MAX: usize = 3;
+const FAULTS_MAX: usize = 4;
+
+#[derive(Debug)]
+pub struct Script {
+    /// Number of hosts at the beginning.
+    pub hosts: u8,
+    /// Those that lose acknowledged writes come last, because only the shops' checks allow for that.
+    pub episodes: Vec<(Operation, Fault)>,
+    loads: Vec<Load>,
+}
+
+/// Between one and `most` of these.
+fn some_of<T>(stage: &Stage, mut all: Vec<T>, most: usize) -> Vec<T> {
+    stage.draw(|rng| rng.shuffle(&mut all));
+    all.truncate(stage.draw(|rng| rng.usize(1..=most)));
+    all
+}
+
+impl Script {
+    pub fn draw(stage: &Stage, plan: &Plan) -> Self {
+        let operations = some_of(stage, plan.operations(), OPERATIONS_MAX);
+        let faults = some_of(stage, plan.faults().to_vec(), FAULTS_MAX);
+        let episode = |_| match (stage.pick(&operations), stage.pick(&faults)) {
+            // It needs the clients that have finished by then.
+            (operation, Fault::Forget) if operation.loses_writes() => (operation, Fault::Mute),
+            drawn => drawn,
+        };
+        let mut episodes: Vec<_> = (0..plan.episodes).map(episode).collect();
+        episodes.sort_by_key(|(operation, _)| operation.loses_writes());
+
+        let is_needed = |load| {
+            episodes
+                .iter()
+                .any(|(one, fault)| one.load() == Some(load) || (load, *fault) == (Load::Names, Fault::Forget))
+        };
+        let possible = [Load::Names, Load::Signals, Load::Tellers, Load::Shops].into_iter();
+        let possible = possible.filter(|load| !(plan.no_calls && load.has_calls()));
+        let loads = possible.filter(|load| is_needed(*load) || stage.one_in(load.rarity())).collect();
+        let needs_five = episodes.iter().any(|(operation, _)| *operation == Operation::RecoverMachine);
+        let hosts = plan.hosts.unwrap_or(if needs_five || stage.one_in(3) { 5 } else { 3 });
+        Self { hosts, episodes, loads }
+    }
+
+    pub fn has(&self, load: Load) -> bool {
+        self.loads.contains(&load)
+    }
+
+    /// Whether a disk may lose what was not synced. Keeping track of that takes time.
+    pub fn loses_power(&self) -> bool {
+        self.episodes.iter().any(|(_, fault)| matches!(fault, Fault::Power | Fault::Blackout))
+    }
+
+    /// Whether an operation can use scheduled backups.
+    pub fn restores_archives(&self) -> bool {
+        self.episodes.iter().any(|(one, _)| matches!(one, Operation::RestoreShops | Operation::LoseCluster))
+    }
+}
