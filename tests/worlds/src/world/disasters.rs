@@ -31,13 +31,14 @@ impl Trade<'_> {
         operator.until_healthy().await?;
         operator.insist("cluster balance").await?;
 
-        permissions.take_back(operator).await?;
-        operator.insist(&format!("restore {place} --records")).await?;
-        permissions.check(stage, operator).await?;
         // A command that has only continued with the records has no machines to name.
         let all = serde_json::json!({ "release": "telegraft machine calls release --machine '*'" });
         self.release(if restored["release"].is_null() { &all } else { &restored }).await?;
         shops.check(Expected::Exact).await?;
+
+        permissions.take_back(operator).await?;
+        operator.insist(&format!("restore {place} --records")).await?;
+        permissions.check(stage, operator).await?;
         shops.sell_and_mail(VENUE).await
     }
 
