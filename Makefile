@@ -221,16 +221,20 @@ sim: announce ## Run whole nodes through simulated faults: make sim SEEDS=200 [F
 	@$(CARGO) build --workspace --bin telegraft-sim $(AS_FOR_TESTS) $(if $(filter 1,$(FAST)),$(FAST_SIM))
 	@$(SIM) run --seeds $(SEEDS) $(if $(FIRST),--first $(FIRST)) --machine $(MACHINE)
 
-# With FAST=1, a campaign's hosts are the optimized program.
+# With FAST=1, the hosts of the campaign of faults are the optimized program.
 HOSTS = $(if $(filter 1,$(FAST)),optimized)
 WITH_HOSTS = $(if $(filter 1,$(FAST)),TELEGRAFT_BIN=$(abspath $(OPTIMIZED)))
 SIM_HOSTS = --bin telegraft --bin sim-hosts --example lockstep_preload --example disk_preload
+# Optimizes the crates in which worlds spend their time. The libraries stay those of the usual build.
+FAST_HOSTS := $(foreach name,client directory log machine node ports program proto server worlds \
+  $(addprefix server-,access api backups base calls cluster data events member replica transport),\
+  --config profile.dev.package.telegraft-$(name).opt-level=1)
 
 .PHONY: sim-hosts
 sim-hosts: SEEDS = 20
-sim-hosts: announce $(HOSTS) ## Run clusters of the real program in simulated time: make sim-hosts SEEDS=20 [FIRST=SEED] [FAST=1] [ARGS=--help]
-	@$(CARGO) build --workspace $(SIM_HOSTS)
-	@$(WITH_HOSTS) $(BIN)/sim-hosts --seeds $(SEEDS) $(if $(FIRST),--first $(FIRST)) $(ARGS)
+sim-hosts: announce ## Run clusters of the real program in simulated time: make sim-hosts SEEDS=20 [FIRST=SEED] [FAST=1] [ARGS=--help]
+	@$(CARGO) build --workspace $(SIM_HOSTS) $(if $(filter 1,$(FAST)),$(FAST_HOSTS))
+	@$(BIN)/sim-hosts --seeds $(SEEDS) $(if $(FIRST),--first $(FIRST)) $(ARGS)
 
 .PHONY: sim-hosts-defects
 sim-hosts-defects: announce ## Show that sim-hosts finds the known bugs of the releases 021b4586 and 9eb2c300, which are built from git once

@@ -325,6 +325,8 @@ async fn a_rollback_returns_the_template_or_names_what_keeps_the_module() -> Res
     ensure!(report["left"] == json!({ "machines": ["t/new"], "templates": [] }), "{report}");
     operator.json(&format!("rollout rollback {first}")).await?;
     ensure!(of_template().await? == "1");
+    operator.json("template set t/* --module FOLDER/4.wasm --only-new").await?;
+    ensure!(of_template().await? == "4");
     operator.until_all_have("1", &["t/new"]).await?;
     cluster.passed()
 }

@@ -34,6 +34,7 @@ pub(crate) fn record(before: &State, state: &mut State, command: DirectoryComman
                         |state: &State| state.access.records.len() + state.rules.records.len() + state.webhooks.len();
                     let has_overwritten = count(state) == count(before);
                     state.note_endings(&record, |_| has_overwritten);
+                    state.note_dropped_webhooks(before);
                 }
                 state.audit.append(record);
             }

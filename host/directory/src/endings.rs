@@ -72,6 +72,18 @@ impl State {
         }
     }
 
+    /// Notes the webhooks that have gone with their machine. A backup may have a URL or a secret that they no longer had.
+    pub(crate) fn note_dropped_webhooks(&mut self, before: &Self) {
+        if self.webhooks.len() >= before.webhooks.len() {
+            return;
+        }
+        for (_, webhook) in
+            before.webhooks.iter().filter(|(id, _)| !self.webhooks.contains_key(*id)).collect::<Vec<_>>()
+        {
+            self.put_ending(Ending { record: key("webhook", &webhook.name), is_removed: true, index: self.index });
+        }
+    }
+
     /// Notes the endings in the audit log.
     pub(crate) fn recall_endings(&mut self) {
         let mut seen = BTreeSet::new();

@@ -127,13 +127,15 @@ async fn a_file_and_archives_that_are_written_during_transfers_restore_all_money
 async fn a_restore_names_the_calls_that_do_not_fit_and_continues_without_replacing_again() -> Result<()> {
     let site = Site::new().await?;
     let cluster = site.first_host(1, true).await?;
-    site.sh(&cluster, &format!("{BANKS}; telegraft backup --machine 'bank/*' banks.tar; {}", transfer("a", "b", 3)))
-        .await?;
+    site.sh(&cluster, &format!("{BANKS}; {}", transfer("a", "c", 1))).await?;
+    money(&site, &cluster).await?;
+    let later = [transfer("a", "b", 3), transfer("a", "c", 1)].join("; ");
+    site.sh(&cluster, &format!("telegraft backup --machine 'bank/*' banks.tar; {later}")).await?;
     money(&site, &cluster).await?;
     let unconfirmed = site
         .try_sh(&cluster, "telegraft restore banks.tar --machine bank/b --into bank/b --replace </dev/null")
         .await?;
-    let named = "bank/a has results that bank/b has not given, among the calls 1 to 3 of bank/a";
+    let named = "bank/a has results that bank/b has not given, among the calls 1 to 4 of bank/a";
     ensure!(unconfirmed.code == 1 && unconfirmed.stderr.contains(named), "{unconfirmed:?}");
 
     // A name that the restore needs is taken, so it fails for one machine.
@@ -147,6 +149,7 @@ async fn a_restore_names_the_calls_that_do_not_fit_and_continues_without_replaci
     site.sh(&cluster, &format!("{deposit}; {}; telegraft machine drop bank/c.restored --yes", transfer("c", "a", 1)))
         .await?;
     let ended: Value = site.json(&cluster, &format!("{advice} --yes")).await?;
+    ensure!(ended["disagreements"] == json!([]), "{ended}");
     site.sh(&cluster, &format!("{} --yes", ended["release"].as_str().context("no release")?)).await?;
     let total = money(&site, &cluster).await?;
     ensure!(total == 100, "the banks have {total}");
@@ -176,5 +179,33 @@ async fn no_restore_brings_back_what_a_cluster_or_its_predecessor_has_removed() 
         let listed = site.sh(cluster, LISTS).await?;
         ensure!(told.matches("no restore takes back").count() == 6 && !listed.contains("leaked"), "{told}{listed}");
     }
+    // A webhook goes with the machine that is replaced, and must not come back with its old secret.
+    let lines = format!(
+"telegraft webhook create own {url} --secret-file admin.token; telegraft backup own.tar
+        telegraft webhook update own --secret-file webhook.key; telegraft restore own.tar --all --records --replace --yes"
+);
+    let told = site.sh(&lost, &lines).await?;
+    ensure!(told.contains("not restored: the webhook own"), "{told}");
     restored.passed().and(lost.passed())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_advice_of_an_interrupted_init_completes_the_cluster() -> Result<()> {
+    let site = Site::new().await?;
+    let lost = site.first_host(1, true).await?;
+    site.sh(&lost, &format!("{BANKS}; telegraft module activate kv.wasm; telegraft backup all.tar; telegraft backup --machine 'bank/a*' a.tar")).await?;
+    // This is how an interruption leaves the cluster: with some machines, and with `main` under another name.
+    let cluster = site.first_host(1, true).await?;
+    site.sh(
+        &cluster,
+        "telegraft cluster init --from a.tar; telegraft restore all.tar --machine main --into main.restored",
+    )
+    .await?;
+    let told = site.sh(&cluster, "telegraft restore all.tar --all --records").await?;
+    ensure!(told.contains("all machines are held") && !told.contains("--replace"), "{told}");
+
+    let running = site.first_host(1, true).await?;
+    let told = site.sh(&running, "telegraft cluster init; telegraft restore all.tar --all").await?;
+    ensure!(told.contains("the restored machines are held") && told.contains("--groups 2-5"), "{told}");
+    running.passed().and(cluster.passed()).and(lost.passed())
 }

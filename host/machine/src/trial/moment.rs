@@ -230,8 +230,11 @@ impl Moment {
         let Some(&origin) = self.parties[receiver].origins.iter().find(|origin| **origin != 0) else { return };
         for (fact, last) in replaced.facts() {
             let Fact::Received(stream) = fact else { continue };
-            // A sender that is restored too has what its own state says.
-            let running = by_stream.get(&stream).filter(|at| self.parties[**at].timeline.index() == 0);
+            // A sender that is restored, now or earlier, or that has noted its answers, has what its own state says.
+            let is_unsure = |Party { timeline, origins, .. }: &Party| {
+                timeline.index() == 0 && origins.len() == 1 && !timeline.ledger.has_answers(stream)
+            };
+            let running = by_stream.get(&stream).filter(|at| is_unsure(&self.parties[**at]));
             if let Some(ledger) = running.map(|at| &mut self.parties[*at].timeline.ledger) {
                 let ended = ledger.get(Fact::Pending(stream)).checked_sub(1).map_or(last, |ended| ended.min(last));
                 ledger.set(Fact::Answered(stream, origin), ended.max(ledger.get(Fact::Answered(stream, origin))));

@@ -167,7 +167,7 @@ Examples:
   ssh backups cat orders.tar.gz | telegraft restore - --into orders-copy
   telegraft restore /mnt/backups/telegraft/main --at 2026-01-31T14:05:00Z --into main-copy
 
-A restored machine sends none of its module's calls until `telegraft machine calls release`. With --hold-alarms, its \
+A restored machine sends no calls and no webhooks until `telegraft machine calls release`. With --hold-alarms, its \
 alarms wait for that too.")]
     Restore(backup::RestoreArgs),
     /// Write a machine as a SQLite file, or a table or a query as CSV or JSON Lines

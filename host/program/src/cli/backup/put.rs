@@ -133,7 +133,7 @@ pub async fn put(
 
 /// Drops the machine that an interrupted command has left in the course of replacing `name`, if it has a later group than `after`.
 pub async fn drop_leftover(connection: &Connection, name: &str, after: u64) -> Result<(), Failure> {
-    let left = lifecycle::find(connection, &format!("{name}.restored")).await?;
+    let left = lifecycle::find(connection, &interim_name(name)).await?;
     let Some(MachineInfo { name, .. }) = left.filter(|left| left.group > after) else { return Ok(()) };
     let request = connection.request(DropMachine { name, force: false });
     Operation::new("dropping the earlier attempt", "machine list")
@@ -142,9 +142,14 @@ pub async fn drop_leftover(connection: &Connection, name: &str, after: u64) -> R
         .map(drop)
 }
 
-/// The name that a machine has until it replaces the machine `name`. Fails if it is taken.
+/// The name that a machine has until it replaces the machine `name`.
+pub fn interim_name(name: &str) -> String {
+    format!("{name}.restored")
+}
+
+/// That name. Fails if it is taken.
 pub async fn free_name(connection: &Connection, name: &str) -> Result<String, Failure> {
-    let new = format!("{name}.restored");
+    let new = interim_name(name);
     if matches!(lifecycle::find(connection, &new).await, Ok(Some(_))) {
         return Err(Failure::refused(format!(
             "the machine {new} already exists, and its name is needed\n  what to do: if an interrupted command has left it, \

@@ -26,7 +26,7 @@ use super::{
     file::{plain, unusable},
     moment::{self, Arriving, id_of},
     plan::{Plan, Planned, Source},
-    put::{Continues, Wanted, drop_leftover, put, put_replayed, scratch, written},
+    put::{Continues, Wanted, drop_leftover, interim_name, put, put_replayed, scratch, written},
     records::{self, NOT_SAVED, Report},
     replay,
 };
@@ -110,6 +110,8 @@ struct Before {
     has_others: bool,
     /// Its newest group.
     last_group: u64,
+    /// Whether `cluster init --from` has created it, and has not restored `main` yet.
+    is_being_filled: bool,
 }
 
 impl Before {
@@ -123,12 +125,14 @@ impl Before {
             let listed = connection.modules().list(connection.request(ListModules { machine })).await;
             has_empty_main = listed.is_ok_and(|listed| listed.get_ref().modules.is_empty());
         }
-        all.retain(|machine| !(has_empty_main && machine.name == MAIN_NAME));
+        let is_being_filled = has_empty_main && machines::standing(connection).await?.holds_new_machines;
+        let is_leftover = |name: &str| is_being_filled && name == interim_name(MAIN_NAME);
+        all.retain(|machine| !(is_leftover(&machine.name) || (has_empty_main && machine.name == MAIN_NAME)));
         let planned: BTreeSet<&str> = plan.machines.iter().map(|machine| &*machine.name).collect();
         let (existing, others): (Vec<_>, Vec<_>) =
             all.into_iter().partition(|machine| planned.contains(&*machine.name));
         let existing = existing.into_iter().map(|machine| (machine.name, machine.group)).collect();
-        Ok(Self { existing, has_empty_main, has_others: !others.is_empty(), last_group })
+        Ok(Self { existing, has_empty_main, has_others: !others.is_empty(), last_group, is_being_filled })
     }
 
     /// Whether the cluster keeps the machine that it has under a planned name.
@@ -178,7 +182,7 @@ pub async fn run<'p>(
         let replace = options.replace && options.continues.is_none();
         report.send(connection, first, replace).await.map_err(|failure| advised(failure, &options))?;
     }
-    let leftovers_after = options.continues;
+    let leftovers_after = options.continues.or((before.is_being_filled && !options.replace).then_some(MAIN_GROUP));
     if options.replace && options.machines {
         options.continues = options.continues.or(Some(before.last_group));
         stderr_line(format_args!("note: if this is interrupted, do not repeat it. {}", options.how_to_continue(plan)));
@@ -411,12 +415,7 @@ impl Restored<'_> {
     /// Which machines to release. Only a cluster that is nothing but this copy can be released as a whole.
     fn held<'s>(&'s self, groups: &'s Groups) -> Held<'s> {
         match self.options.selector {
-            "" if !self.options.replace
-                && (self.holds_new_machines || self.before.existing.is_empty())
-                && !self.before.has_others =>
-            {
-                Held::All
-            }
+            "" if !self.options.replace && self.holds_new_machines && !self.before.has_others => Held::All,
             "" => Held::Some("*", groups),
             prefix => Held::Some(prefix, groups),
         }
@@ -429,7 +428,8 @@ impl Restored<'_> {
             output.line(&format!("restored {machines}; hosts that join get the missing replicas"));
         } else if options.machines {
             self.print_machines(output);
-            if !options.replace && !before.existing.is_empty() {
+            // In a copy of a cluster, these are the machines of an earlier attempt.
+            if !options.replace && !before.existing.is_empty() && !self.holds_new_machines {
                 output.line(
                     "to replace a machine that exists, use --into NAME --replace; for all of them, --all --replace",
                 );

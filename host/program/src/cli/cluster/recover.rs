@@ -90,11 +90,8 @@ fn print(survivor: &Survivor, output: Output) {
         );
         output.line("");
     }
-    output.line(&format!(
-        "Host {} would continue alone. These would be removed: {}.",
-        survivor.host_id,
-        ids.join(", ")
-    ));
+    let removed = if ids.is_empty() { String::new() } else { format!(" These would be removed: {}.", ids.join(", ")) };
+    output.line(&format!("Host {} would continue alone.{removed}", survivor.host_id));
     output.line(
         "Writes that only they have would be lost. If another host is left, compare: the higher last term is newer, and with \
          equal terms the higher last entry.",

@@ -78,6 +78,9 @@ pub struct SetArgs {
     /// Start the module's rollout, and do not wait for its end
     #[arg(long, requires = "module")]
     detach: bool,
+    /// Give the module only to machines that are created from now on, and start no rollout
+    #[arg(long, requires = "module", conflicts_with = "detach")]
+    only_new: bool,
     /// Set a limit, as with `machine limits --set`; may be given several times
     #[arg(long = "limit", value_name = "NAME=VALUE")]
     limits: Vec<LimitValue>,
@@ -209,7 +212,7 @@ async fn set(target: &Target, args: &SetArgs, output: Output) -> Result<(), Fail
     };
     // Otherwise the rollout changes the template, when the module has passed the first machines.
     if let Some(digest) = &digest
-        && is_known_to_be_empty(&connection, &machines).await?
+        && (args.only_new || is_known_to_be_empty(&connection, &machines).await?)
     {
         asked.module.clone_from(digest);
     }
@@ -225,7 +228,7 @@ async fn set(target: &Target, args: &SetArgs, output: Output) -> Result<(), Fail
     let ChangedTemplate { template, machines: names, version } = changed
         .map_err(|failure| if has_settings { failure.after("the prefix's settings were changed") } else { failure })?;
     // The first machine may have come meanwhile, or the last one may have gone.
-    match digest.filter(|_| !sets_module || !names.is_empty()) {
+    match digest.filter(|_| !args.only_new && (!sets_module || !names.is_empty())) {
         Some(digest) => {
             let start = StartRollout { machines, digest, reuse: args.reuse, ..StartRollout::default() };
             roll_out(target, &connection, start, args.detach, output).await

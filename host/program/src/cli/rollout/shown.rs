@@ -144,7 +144,7 @@ fn print_left(rollout: &Rollout, output: Output) {
     for machines in &rollout.left_templates {
         output.line(&format!(
             "the template of {machines} still gives this module to new machines\n  To change only that, run `telegraft template set \
-             '{machines}' --module FILE` with the earlier module"
+             '{machines}' --module FILE --only-new` with the earlier module"
         ));
     }
 }

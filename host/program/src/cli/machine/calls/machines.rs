@@ -69,8 +69,9 @@ pub async fn release(
     output: Output,
 ) -> Result<(), Failure> {
     let mut selection = Selection::of(target, pattern).await?;
+    // This also has the host catch up. Otherwise it may look at the machine that a restore has just replaced, which is not held.
+    let all = machines::selected(&selection.connection, pattern.trim_end_matches('*')).await?;
     if let Some(groups) = groups {
-        let all = machines::selected(&selection.connection, pattern.trim_end_matches('*')).await?;
         let names: BTreeSet<_> = all.into_iter().filter(|one| groups.contains(one.group)).map(|one| one.name).collect();
         selection.names.retain(|name| names.contains(name));
     }
