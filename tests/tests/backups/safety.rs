@@ -205,7 +205,9 @@ async fn the_advice_of_an_interrupted_init_completes_the_cluster() -> Result<()>
     ensure!(told.contains("all machines are held") && !told.contains("--replace"), "{told}");
 
     let running = site.first_host(1, true).await?;
-    let told = site.sh(&running, "telegraft cluster init; telegraft restore all.tar --all").await?;
+    let again = site.try_sh(&running, "telegraft cluster init; telegraft cluster init --from all.tar").await?;
+    ensure!(again.stderr.contains("To continue, run `telegraft restore all.tar --all --records`"), "{again:?}");
+    let told = site.sh(&running, "telegraft restore all.tar --all").await?;
     ensure!(told.contains("the restored machines are held") && told.contains("--groups 2-5"), "{told}");
     running.passed().and(cluster.passed()).and(lost.passed())
 }

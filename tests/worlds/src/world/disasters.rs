@@ -46,7 +46,7 @@ impl Trade<'_> {
     pub async fn recover_cluster(&self) -> Result<()> {
         let (Self { episode, operator, shops, .. }, stage) = (self, self.episode.stage);
         let survivor = episode.cast.subject;
-        episode.into_fault(shops.in_a_rush(stage.pause(200..1_000), Pace::Busy)).await?;
+        episode.with_fault(shops.in_a_rush(stage.pause(200..1_000), Pace::Busy)).await?;
         self.lose_all_but(Some(survivor)).await?;
         episode.hosts.founder.set(Some(survivor));
         episode.hosts.wires.is_unplugged.send_replace(true);

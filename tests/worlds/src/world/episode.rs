@@ -15,7 +15,7 @@ pub struct Episode<'a> {
 
 impl Episode<'_> {
     /// Does some work. The fault begins a second earlier, or at about the same time, and lasts.
-    pub async fn into_fault<T>(&self, work: impl Future<Output = T>) -> Result<T> {
+    pub async fn with_fault<T>(&self, work: impl Future<Output = T>) -> Result<T> {
         let members = self.hosts.members();
         let victims: Vec<u8> = self.cast.victims.iter().copied().filter(|host| members.contains(host)).collect();
         let work = async {
@@ -26,9 +26,9 @@ impl Episode<'_> {
         begun.map(|()| done)
     }
 
-    /// Like [`Self::into_fault`], and ends the fault a little later.
+    /// Like [`Self::with_fault`], and ends the fault a little later.
     pub async fn during_fault<T>(&self, work: impl Future<Output = T>) -> Result<T> {
-        let done = self.into_fault(work).await?;
+        let done = self.with_fault(work).await?;
         self.stage.pause(500..2_000).await;
         self.faults.end().map(|()| done)
     }

@@ -7,6 +7,7 @@ use serde_json::Value;
 use telegraft_cli_base::{
     connect::Connection,
     failure::Failure,
+    machines,
     output::{Output, quoted},
 };
 use telegraft_directory::{MAIN_GROUP, MAIN_NAME};
@@ -19,7 +20,7 @@ use super::{
     plan::{Choice, Found, Plan},
     put::{Continues, REPLICAS, Wanted, put},
     records::{NOT_SAVED, mark_as_copy},
-    whole::{self, Options},
+    whole::{self, Options, has_empty_main},
 };
 use crate::cli::{
     held::{AlarmHold, Held},
@@ -64,6 +65,33 @@ impl<'a> Beginning<'a> {
         Ok(Self { found, compiler, args })
     }
 
+    /// Adds the command that continues to the refusal of a host whose cluster an interrupted `init --from` may have left.
+    pub async fn advise(&self, failure: Failure, connection: &Connection) -> Failure {
+        let connection = connection.to_machine("");
+        let Ok(standing) = machines::standing(&connection).await else { return failure };
+        let all = machines::all(&connection, "").await.unwrap_or_default();
+        let is_empty = all.len() == 1 && has_empty_main(&connection, &all).await;
+        if is_empty || (standing.holds_new_machines && matches!(self.found, Found::Cluster(_))) {
+            return failure.after(&format!("an interrupted command may have created it. {}", self.how_to_continue()));
+        }
+        failure
+    }
+
+    fn options(&self) -> Options<'static> {
+        Options { machines: true, records: !self.args.without_records, hold: self.args.hold, ..Options::default() }
+    }
+
+    fn how_to_continue(&self) -> String {
+        match &self.found {
+            Found::Cluster(plan) => self.options().how_to_continue(plan),
+            Found::Machine(backup) => format!(
+                "To continue, run `telegraft restore {} --into main --replace --continue {MAIN_GROUP}{}`",
+                quoted(&backup.file),
+                self.args.hold.flag()
+            ),
+        }
+    }
+
     /// Restores it in the cluster that was just created, and prints the report. `result` has the other keys of its JSON.
     ///
     /// # Errors
@@ -75,37 +103,29 @@ impl<'a> Beginning<'a> {
         result: Value,
         output: Output,
     ) -> Result<(), Failure> {
-        let FromArgs { without_records, hold, .. } = self.args;
+        let advised = |failure: Failure| failure.after(&format!("{LACKS_DATA}. {}", self.how_to_continue()));
         let connection = async {
             let connection = connection?.to_machine("");
             mark_as_copy(&connection).await.map(|()| connection)
         };
-        let connection = connection.await;
-        let plan = match self.found {
-            Found::Machine(backup) => return fill_main(connection, (&backup, *hold), result, output).await,
-            Found::Cluster(plan) => plan,
-        };
-        let options = Options { machines: true, records: !without_records, hold: *hold, ..Options::default() };
-        let connection = connection
-            .map_err(|failure| failure.after(&format!("{LACKS_DATA}. {}", options.how_to_continue(&plan))))?;
-        whole::run(&connection, (&plan, &self.compiler.1), options).await?.report(result, false, output)
+        let connection = connection.await.map_err(advised)?;
+        match &self.found {
+            Found::Cluster(plan) => {
+                whole::run(&connection, (plan, &self.compiler.1), self.options()).await?.report(result, false, output)
+            }
+            Found::Machine(backup) => {
+                let wanted = Wanted::new(MAIN_NAME, REPLICAS, self.args.hold);
+                put(&connection, backup.content_of(None), wanted, Some(Continues::AfterReplaced), false)
+                    .await
+                    .map_err(advised)?;
+                print_main(backup, self.args.hold, result, output)
+            }
+        }
     }
 }
 
-/// Restores a machine's backup as `main`.
-async fn fill_main(
-    connection: Result<Connection, Failure>,
-    (backup, hold): (&Backup, AlarmHold),
-    mut result: Value,
-    output: Output,
-) -> Result<(), Failure> {
-    let wanted = Wanted::new(MAIN_NAME, REPLICAS, hold);
-    let restored =
-        async { put(&connection?, backup.content_of(None), wanted, Some(Continues::AfterReplaced), false).await };
-    restored.await.map_err(|failure| {
-        let (file, flag) = (quoted(&backup.file), hold.flag());
-        failure.after(&format!("{LACKS_DATA}. To continue, run `telegraft restore {file} --into main --replace --continue {MAIN_GROUP}{flag}`"))
-    })?;
+/// Reports that a machine's backup has become `main`.
+fn print_main(backup: &Backup, hold: AlarmHold, mut result: Value, output: Output) -> Result<(), Failure> {
     if output.json {
         result["possibly_old"] = backup.contents.is_possibly_old().into();
         return output.json(&hold.added_to(Held::All.added_to(result)));

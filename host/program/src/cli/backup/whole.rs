@@ -114,17 +114,19 @@ struct Before {
     is_being_filled: bool,
 }
 
+/// Whether a cluster's machines include the `main` with which it began, and that has never had a module.
+pub async fn has_empty_main(connection: &Connection, all: &[MachineInfo]) -> bool {
+    let request = connection.request(ListModules { machine: MAIN_NAME.to_owned() });
+    all.iter().any(|machine| machine.name == MAIN_NAME && machine.group == MAIN_GROUP)
+        && connection.modules().list(request).await.is_ok_and(|listed| listed.get_ref().modules.is_empty())
+}
+
 impl Before {
     async fn of(connection: &Connection, plan: &Plan) -> Result<Self, Failure> {
         // A host that is behind may list a machine that was just replaced.
         let mut all = machines::selected(connection, "").await?;
         let last_group = all.iter().map(|machine| machine.group).max().unwrap_or(0);
-        let mut has_empty_main = all.iter().any(|machine| machine.name == MAIN_NAME && machine.group == MAIN_GROUP);
-        if has_empty_main {
-            let machine = MAIN_NAME.to_owned();
-            let listed = connection.modules().list(connection.request(ListModules { machine })).await;
-            has_empty_main = listed.is_ok_and(|listed| listed.get_ref().modules.is_empty());
-        }
+        let has_empty_main = has_empty_main(connection, &all).await;
         let is_being_filled = has_empty_main && machines::standing(connection).await?.holds_new_machines;
         let is_leftover = |name: &str| is_being_filled && name == interim_name(MAIN_NAME);
         all.retain(|machine| !(is_leftover(&machine.name) || (has_empty_main && machine.name == MAIN_NAME)));

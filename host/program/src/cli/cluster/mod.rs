@@ -160,7 +160,10 @@ pub async fn run(target: &Target, command: &ClusterCommand, output: Output) -> R
         }
         ClusterCommand::Init(InitArgs { name, from: Some(place), restored, .. }) => {
             let beginning = Beginning::of(place, restored).await?;
-            let created = init(&connection, name.clone()).await?;
+            let created = match init(&connection, name.clone()).await {
+                Ok(created) => created,
+                Err(failure) => return Err(beginning.advise(failure, &connection).await),
+            };
             if !output.json {
                 print_init(&created, output)?;
             }
