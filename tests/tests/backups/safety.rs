@@ -49,7 +49,8 @@ async fn copies_send_nothing_until_their_release_and_then_repeat_nothing() -> Re
     let (original, url) = (site.first_host(1, true).await?, &site.url);
     let sell = |topic, machine| format!("{} --machine {machine}", emit(topic));
     let setup = format!(
-        "telegraft cluster init; telegraft destination allow {url} --machine 'shop/*'; telegraft machine create shop/quiet --module teller.wasm
+                "telegraft cluster init; telegraft module activate beacon.wasm
+        telegraft destination allow {url} --machine 'shop/*'; telegraft machine create shop/quiet --module teller.wasm
         telegraft machine create venue/7 --module beacon.wasm; telegraft webhook create mail {url} --machine 'venue/*' --secret-file webhook.key
         {}; telegraft backup all.tar",
         sell("first", "venue/7")

@@ -133,10 +133,11 @@ impl Site {
     }
 
     /// Returns when a webhook of a released machine has sent an event. What is not held has had the time to send, too.
+    /// `main` must have the module `beacon`.
     pub async fn probe(&self, cluster: &Cluster) -> Result<()> {
         let topic = format!("probed-{}", self.had().len());
         let lines = format!(
-            "telegraft machine create probe --module beacon.wasm; telegraft machine calls release --machine probe
+            "telegraft machine create probe --from main; telegraft machine calls release --machine probe
             telegraft webhook create probe {} --secret-file webhook.key --machine probe; {} --machine probe",
             self.url,
             emit(&topic)

@@ -163,7 +163,6 @@ fn advice(rollout: &Rollout) -> Option<String> {
             "what to do: remove the cause and run {resume}, or activate a corrected module. {rollback} undoes it, and {cancel} \
              leaves the machines as they are"
         ),
-
         State::Unspecified | State::Done | State::RolledBack | State::Canceled => return None,
     })
 }
