@@ -60,13 +60,16 @@ impl MachineReader {
         })
     }
 
-    /// How far the machine's streams have come.
+    /// How far the machine's streams have come. `held` is its origin, if it is held.
     ///
     /// # Errors
     ///
     /// Only for failures of the host.
-    pub fn ledger(&self) -> Result<Ledger, MachineFault> {
-        self.read(|database, _| Ledger::read(database.host()))
+    pub fn ledger(&self, held: Option<u64>) -> Result<Ledger, MachineFault> {
+        self.read(|database, _| match held {
+            Some(origin) => Ledger::read_held(database.host(), origin),
+            None => Ledger::read(database.host()),
+        })
     }
 
     /// Whether the machine has ever sent a call to another one, or got one.

@@ -61,7 +61,8 @@ pub struct Disagreement {
     pub calls: RangeInclusive<u64>,
     /// The fact that is too high, and the most that it may be.
     excess: (Fact, u64),
-    is_guessed: bool,
+    /// Whether the other end of the stream is not known for sure.
+    pub is_guessed: bool,
 }
 
 impl Disagreement {

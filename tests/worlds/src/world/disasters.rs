@@ -67,6 +67,8 @@ impl Trade<'_> {
         shops.create_missing().await?;
         shops.create_webhook().await?;
         self.release(&recovered).await?;
+        // Until a webhook of a prefix has a position in a machine, clocks decide which events are older than it.
+        stage.pause(1_000..1_001).await;
         // The survivor's replicas need not be from one moment.
         shops.check(Expected::Anything).await?;
         shops.sell_and_mail(VENUE).await

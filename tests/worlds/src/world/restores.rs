@@ -49,7 +49,9 @@ impl Trade<'_> {
         let first = episode.during_fault(restore).await??;
 
         let mut replaced = operator.groups().await?;
-        replaced.retain(|name, group| before.get(name).is_some_and(|earlier| earlier != group));
+        replaced.retain(|name, group| {
+            !name.ends_with(".restored") && before.get(name).is_some_and(|earlier| earlier != group)
+        });
         let restored = operator.follow(episode.cast.terminal, first).await;
         let after = operator.groups().await?;
         let again: Vec<_> = replaced.iter().filter(|(name, group)| after.get(*name) != Some(group)).collect();
@@ -58,6 +60,7 @@ impl Trade<'_> {
             "the advice has dropped the writes of machines that were restored already: {again:?}"
         );
         let restored = restored?;
+        ensure!(after.keys().eq(before.keys()), "a restore has changed the machines {before:?} to {after:?}");
         stage.occurs(if place == CLUSTER_FILE { Feature::RestoredFile } else { Feature::RestoredArchive });
         self.release(&restored).await?;
         shops.check(Expected::Exact).await?;

@@ -80,8 +80,8 @@ impl Shops {
         let shops = Rc::new(Self { stage, hosts, operator, outside, pace, writing, known });
         shops.operator.let_charge("shop").await?;
         shops.operator.at(1, "grant set --from-machine shop/* --role write --machine shop/*").await?;
-        shops.create_missing().await?;
         shops.create_webhook().await?;
+        shops.create_missing().await?;
         for shop in SHOPS {
             shops.stage.spawn(shops.clone().write(shop));
         }

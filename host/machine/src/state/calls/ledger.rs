@@ -94,6 +94,16 @@ impl Ledger {
         Ok(ledger)
     }
 
+    /// Like [`Self::read`], for a machine that has been held ever since it got this origin. The calls that it has made meanwhile do not
+    /// count: they have the numbers of its original's later calls, and nobody has got them.
+    pub(crate) fn read_held(conn: &Connection, origin: u64) -> Result<Self, MachineFault> {
+        let (calls, mut ledger) = (Calls::read(conn)?, Self::read(conn)?);
+        if calls.origin == origin {
+            ledger.set(Fact::Made, calls.inherited_through);
+        }
+        Ok(ledger)
+    }
+
     pub(crate) fn get(&self, fact: Fact) -> u64 {
         self.0.get(&fact).copied().unwrap_or(0)
     }

@@ -1,6 +1,6 @@
 //! `telegraft cluster init --from`: what a new cluster begins with.
 
-use std::path::Path;
+use std::{collections::BTreeMap, path::Path};
 
 use clap::Args;
 use serde_json::Value;
@@ -60,7 +60,7 @@ impl<'a> Beginning<'a> {
     pub async fn of(place: &Path, args: &'a FromArgs) -> Result<Self, Failure> {
         let (mut found, compiler) = (Plan::find(place, &args.choice, "").await?, temporary_compiler()?);
         if let Found::Cluster(plan) = &mut found {
-            moment::align(plan, &compiler.1).await;
+            moment::align(plan, &compiler.1, BTreeMap::new()).await;
         }
         Ok(Self { found, compiler, args })
     }

@@ -300,7 +300,11 @@ async fn restore_all(target: &Target, args: &RestoreArgs, output: Output) -> Res
             "--all restores all machines, or those of a prefix: to restore one, use --machine with --into",
         ));
     }
-    let Found::Cluster(mut plan) = Plan::find(&args.file, &args.choice, selector.trim_end_matches('*')).await? else {
+    let mut choice = args.choice.clone();
+    if let Some(last_group) = args.continues {
+        choice.continued = Some((moment::origin_of_main(&target.connect().await?.to_machine("")).await?, last_group));
+    }
+    let Found::Cluster(mut plan) = Plan::find(&args.file, &choice, selector.trim_end_matches('*')).await? else {
         return Err(Failure::usage(format!("{place} is the backup of one machine: use --into NAME")));
     };
     if !args.all && plan.records.is_none() {
@@ -311,7 +315,8 @@ async fn restore_all(target: &Target, args: &RestoreArgs, output: Output) -> Res
     // All replays share it, so that each module is compiled once.
     let ((_cache, compiler), connection) = (temporary_compiler()?, target.connect().await?.to_machine(""));
     if machines {
-        moment::align(&mut plan, &compiler).await;
+        let restored = moment::restored_before(&connection, &plan, if replace { continues } else { Some(0) }).await;
+        moment::align(&mut plan, &compiler, restored).await;
     }
     whole::run(&connection, (&plan, &compiler), options).await?.report(json!({}), true, output)
 }

@@ -16,8 +16,9 @@ use telegraft_cli_base::{
     output::{counted, grouped},
     streams::stderr_line,
 };
+use telegraft_directory::MAIN_NAME;
 use telegraft_machine::{
-    Exchanges, inspect_backup, origin_beside, origin_id, read_backup,
+    Exchanges, Ledger, inspect_backup, origin_beside, origin_id, read_backup,
     trial::{Disagreement, Discord, Moment, Party, Timeline},
 };
 use telegraft_proto::v1::{ListCalls, calls_client::CallsClient};
@@ -26,7 +27,7 @@ use telegraft_wasm::Compiler;
 use super::{
     file::{Backup, plain, unusable},
     plan::{Plan, Planned, Source},
-    points::time,
+    points::{micros, time},
     put::scratch,
     replay,
 };
@@ -41,12 +42,47 @@ const LINES_MAX: usize = 20;
 /// How long to wait for a running machine's ledger. It may be replaced because it no longer answers.
 const PATIENCE: Duration = Duration::from_secs(3);
 
-/// Lets the planned machines end at the newest moment that they have in common. Says what that leaves out, and what it cannot mend.
-pub async fn align(plan: &mut Plan, compiler: &Compiler) {
+/// Maximum number of times that a machine's replay begins with an earlier backup.
+const EARLIER_BACKUPS_MAX: usize = 2;
+
+/// The origin of the cluster's `main`.
+///
+/// # Errors
+///
+/// If it does not answer.
+pub async fn origin_of_main(connection: &Connection) -> Result<String, Failure> {
+    let told = ask(connection, vec![MAIN_NAME.to_owned()]).await.0.pop();
+    told.map(|(.., told)| told.origin)
+        .ok_or_else(|| Failure::refused("main does not answer: see `telegraft status`, and repeat this command"))
+}
+
+/// The ledgers of the machines with groups after `last_group` that an earlier attempt has restored from the plan's archives, and that are
+/// still held. The archives may have grown since, but the other machines must fit these.
+pub async fn restored_before(
+    connection: &Connection,
+    plan: &Plan,
+    last_group: Option<u64>,
+) -> BTreeMap<String, Ledger> {
+    let Some(last_group) = last_group.filter(|_| plan.file.is_none()) else { return BTreeMap::new() };
+    let origins: BTreeMap<&str, &str> = plan.machines.iter().map(|one| (&*one.name, &*one.origin)).collect();
+    let running = machines::selected(connection, "").await.unwrap_or_default().into_iter();
+    let names = running.filter(|one| one.group > last_group && origins.contains_key(&*one.name)).map(|one| one.name);
+    let told = ask(connection, names.collect()).await.0.into_iter();
+    told.filter(|(name, is_held, told)| *is_held && told.source == origins[&**name])
+        .map(|(name, _, told)| (name, told.ledger))
+        .collect()
+}
+
+/// Lets the planned machines end at the newest moment that they have in common, and with those that were `restored` before. Says what
+/// that leaves out, and what it cannot mend.
+pub async fn align(plan: &mut Plan, compiler: &Compiler, restored: BTreeMap<String, Ledger>) {
     let bar = many::bar("comparing the calls between machines", plan.machines.len() as u64);
     let (file, horizon) = (plan.file.as_ref(), &plan.horizon);
     let parties = stream::iter(&plan.machines).map(async |machine| {
-        let party = party_of(machine, file, compiler, horizon.complete_us).await;
+        let party = match restored.get(&machine.name) {
+            Some(ledger) => running(machine.name.clone(), vec![id_of(machine)], ledger.clone()),
+            None => party_of(machine, file, compiler, horizon.complete_us).await,
+        };
         bar.inc(1);
         party
     });
@@ -55,15 +91,8 @@ pub async fn align(plan: &mut Plan, compiler: &Compiler) {
     let ends: Vec<u64> = moment.parties.iter().map(|party| party.timeline.index()).collect();
     add_missing(&mut moment, plan);
 
-    // The newest backup of a machine may be ahead of the archives of others.
-    let ahead = moment.settle().into_iter().filter(|one| one.discord != Discord::MaybeNotGiven);
-    for at in ahead.map(|one| one.ahead_and_behind().0).collect::<BTreeSet<_>>() {
-        if let Some(machine) = plan.machines.get_mut(at)
-            && let Source::Archive(replay) = &mut machine.source
-            && replay.begin_earlier()
-        {
-            moment.parties[at] = party_of(machine, None, compiler, plan.horizon.complete_us).await;
-        }
+    for _ in 0..EARLIER_BACKUPS_MAX {
+        begin_earlier(plan, &mut moment, compiler).await;
     }
     let (left, former_names) = (moment.settle(), moment.former_names());
 
@@ -90,6 +119,29 @@ pub async fn align(plan: &mut Plan, compiler: &Compiler) {
         ));
     }
     plan.disagreements = report(&moment, &left, "no moment in the backups fits all machines");
+}
+
+/// Replays those machines from an earlier backup whose newest one is ahead of the archives of others.
+async fn begin_earlier(plan: &mut Plan, moment: &mut Moment, compiler: &Compiler) {
+    let mut ahead = BTreeMap::<usize, bool>::new();
+    for one in moment.settle().into_iter().filter(|one| one.discord != Discord::MaybeNotGiven) {
+        *ahead.entry(one.ahead_and_behind().0).or_default() |= !one.is_guessed;
+    }
+    for (at, is_sure) in ahead {
+        if let Some(machine) = plan.machines.get_mut(at).filter(|_| moment.parties[at].timeline.index() > 0)
+&& let Source::Archive(replay) = &mut machine.source
+// The backup may be ahead of the machine's own archive too.
+&& (replay.begin_earlier() || (is_sure && replay.end_before_backup()))
+        {
+            moment.parties[at] = party_of(machine, None, compiler, plan.horizon.complete_us).await;
+        }
+    }
+}
+
+/// A running machine as a party.
+fn running(name: String, origins: Vec<u64>, ledger: Ledger) -> Party {
+    let timeline = Timeline::of_ledger(ledger, micros(SystemTime::now()));
+    Party { name, origins, timeline, complete_us: u64::MAX, is_missing: false }
 }
 
 /// A planned machine as a party. One that cannot be read takes no part, and fails when it is restored.
@@ -229,20 +281,18 @@ pub async fn compare(connection: &Connection, arriving: &[Arriving<'_>]) -> Vec<
 }
 
 /// Adds running machines. Of those that continue the same machine, only one counts: the others are copies to look at.
-fn add_running(moment: &mut Moment, mut running: Vec<(String, bool, Exchanges)>) {
-    let now_us = SystemTime::UNIX_EPOCH.elapsed().map_or(0, |now| u64::try_from(now.as_micros()).unwrap_or(u64::MAX));
+fn add_running(moment: &mut Moment, mut all: Vec<(String, bool, Exchanges)>) {
     let known = moment.parties.iter().flat_map(|party| party.origins.iter().copied());
-    let mut known: BTreeSet<u64> = known.chain(running.iter().map(|(.., told)| origin_id(&told.origin))).collect();
-    running.sort_by_key(|(_, is_held, _)| *is_held);
-    for (name, is_held, Exchanges { origin, source, ledger }) in running {
+    let mut known: BTreeSet<u64> = known.chain(all.iter().map(|(.., told)| origin_id(&told.origin))).collect();
+    all.sort_by_key(|(_, is_held, _)| *is_held);
+    for (name, is_held, Exchanges { origin, source, ledger }) in all {
         let mut origins = vec![origin_id(&origin)];
         match origin_id(&source) {
             source @ 1.. if known.insert(source) => origins.push(source),
             1.. if is_held => continue,
             _ => {}
         }
-        let timeline = Timeline::of_ledger(ledger, now_us);
-        moment.parties.push(Party { name, origins, timeline, complete_us: u64::MAX, is_missing: false });
+        moment.parties.push(running(name, origins, ledger));
     }
 }
 

@@ -19,7 +19,7 @@ use telegraft_proto::internal::{ClusterRecords, Tenure};
 use super::{
     contents::Contents,
     file::{Backup, plain, unusable},
-    points::{Past, Point, time},
+    points::{ARCHIVE_LAG_US, Past, Point, time},
     put::REPLICAS,
     replay::Replay,
     scheduled::{Folder, LISTED_AT_ONCE},
@@ -29,11 +29,8 @@ use crate::cli::many::some_of;
 /// Maximum number of machines whose reasons an error gives.
 const REASONS_MAX: usize = 5;
 
-/// How far the archive of a machine is taken to be behind at most, where its state does not tell, in microseconds.
-const ARCHIVE_LAG_US: u64 = 600_000_000;
-
 /// The flags that choose among scheduled backups.
-#[derive(Args, Debug)]
+#[derive(Args, Clone, Debug)]
 pub struct Choice {
     /// From scheduled backups: the state at a time in UTC (2026-01-31T14:05:00Z), or the `latest` that is archived, which is the
     /// default for a whole cluster. For one machine, also a log index
@@ -45,6 +42,9 @@ pub struct Choice {
     /// Restore the other machines of a cluster, even if the backups of some do not lead to that point
     #[arg(long)]
     pub partial: bool,
+    /// For a restore that is continued: an origin of the running cluster, and its newest group before the restore.
+    #[arg(skip)]
+    pub continued: Option<(String, u64)>,
 }
 
 impl Choice {
@@ -205,8 +205,14 @@ impl Plan {
                  `telegraft machine list`",
             );
         }
-        let (tenures, others): (Vec<_>, Vec<_>) =
-            written.machines(time_us).into_iter().partition(|tenure| tenure.name.starts_with(prefix));
+        let mut all = written.machines(time_us);
+        if let Some((_, last_group)) =
+            choice.continued.as_ref().filter(|(origin, _)| origin.starts_with(written.cluster))
+        {
+            // The cluster has written here what the restore has done so far.
+            all = all.into_iter().filter_map(|tenure| written.holder_through(tenure, *last_group)).collect();
+        }
+        let (tenures, others): (Vec<_>, Vec<_>) = all.into_iter().partition(|tenure| tenure.name.starts_with(prefix));
         let others = others.into_iter().map(|tenure| tenure.name).collect();
         let listed =
             stream::iter(tenures).map(async |tenure| written.pasts(tenure.group).await.map(|pasts| (tenure, pasts)));

@@ -20,6 +20,9 @@ use telegraft_raft::Index;
 /// The last time that can be printed, at the end of the year 9999, in microseconds since the Unix epoch.
 const TIME_US_MAX: u64 = 253_402_300_799_999_999;
 
+/// How far the archive of a machine is taken to be behind at most, where its state does not tell, in microseconds.
+pub const ARCHIVE_LAG_US: u64 = 600_000_000;
+
 /// The state that a user asks for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Point {
@@ -55,6 +58,11 @@ impl fmt::Display for Point {
             Self::Latest => f.write_str("the newest archived entry"),
         }
     }
+}
+
+/// A time in microseconds since the Unix epoch.
+pub fn micros(at: SystemTime) -> u64 {
+    at.duration_since(SystemTime::UNIX_EPOCH).map_or(0, |since| u64::try_from(since.as_micros()).unwrap_or(u64::MAX))
 }
 
 /// A time as `--at` accepts it.

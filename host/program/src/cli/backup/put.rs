@@ -28,6 +28,8 @@ use crate::cli::{held::AlarmHold, lifecycle};
 
 /// Number of replicas of a restored machine, unless the backup or the user names one. `main` gets more by itself.
 pub const REPLICAS: u32 = 3;
+/// The end of the name that a machine has until it replaces another one.
+pub const INTERIM_SUFFIX: &str = ".restored";
 /// Bytes of a backup in one message.
 const PART_BYTES: usize = 256 << 10;
 /// Maximum time that an upload waits for the index of the machine that it replaces.
@@ -144,7 +146,7 @@ pub async fn drop_leftover(connection: &Connection, name: &str, after: u64) -> R
 
 /// The name that a machine has until it replaces the machine `name`.
 pub fn interim_name(name: &str) -> String {
-    format!("{name}.restored")
+    format!("{name}{INTERIM_SUFFIX}")
 }
 
 /// That name. Fails if it is taken.

@@ -19,7 +19,7 @@ use tokio::task::spawn_blocking;
 
 use super::{
     file::Backup,
-    points::{Past, Point},
+    points::{ARCHIVE_LAG_US, Past, Point, micros},
 };
 
 /// The files from which a point is restored.
@@ -97,6 +97,23 @@ impl Replay {
         let leads_here =
             |kept: &&Kept| kept.index < self.backup.index && end_of(&self.past.segments, kept.index) >= self.through;
         self.past.backups.iter().rev().find(leads_here).cloned().map(|earlier| self.backup = earlier).is_some()
+    }
+
+    /// Lets it begin with the backup before its own, and end where the archive ends after that one. Returns whether it does: not if
+    /// that would leave out more than a while.
+    pub fn end_before_backup(&mut self) -> bool {
+        let Some(earlier) = self.past.backups.iter().rev().find(|kept| kept.index < self.backup.index).cloned() else {
+            return false;
+        };
+        let end = end_of(&self.past.segments, earlier.index);
+        let times = self.past.segments.iter().filter(|segment| segment.last == end).map(|segment| segment.time_us);
+        let end_us = times.fold(micros(earlier.taken), u64::max);
+        let is_near = end < self.backup.index && end_us.saturating_add(ARCHIVE_LAG_US) >= micros(self.backup.taken);
+        if is_near {
+            self.backup = earlier;
+            self.end_at(end);
+        }
+        is_near
     }
 
     /// The backup with which it begins.

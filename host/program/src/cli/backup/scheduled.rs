@@ -5,7 +5,6 @@ use std::{
     cmp::Reverse,
     collections::BTreeMap,
     path::{Path, PathBuf},
-    time::SystemTime,
 };
 
 use anyhow::{Context as _, bail, ensure};
@@ -25,7 +24,10 @@ use telegraft_directory::{
 };
 use telegraft_proto::internal::{ClusterRecords, Tenure};
 
-use super::points::{Past, Point, time};
+use super::{
+    points::{Past, Point, micros, time},
+    put::INTERIM_SUFFIX,
+};
 
 /// Number of folders that are listed at a time.
 pub const LISTED_AT_ONCE: usize = 16;
@@ -54,10 +56,6 @@ pub struct Written<'f> {
     pub files: Vec<Recorded>,
     /// The content of the newest one. Hosts of earlier releases write none.
     pub records: Option<ClusterRecords>,
-}
-
-fn micros(at: SystemTime) -> u64 {
-    at.duration_since(SystemTime::UNIX_EPOCH).map_or(0, |since| u64::try_from(since.as_micros()).unwrap_or(u64::MAX))
 }
 
 impl Folder {
@@ -173,6 +171,18 @@ impl Written<'_> {
         machines.into_values().collect()
     }
 
+    /// The tenure itself if its group is at most `last_group`. Otherwise that of the machine which had the name last among those, and
+    /// got no other one.
+    pub fn holder_through(&self, tenure: Tenure, last_group: u64) -> Option<Tenure> {
+        if tenure.group <= last_group {
+            return Some(tenure);
+        }
+        let all = &self.records.as_ref()?.tenures;
+        let earlier = all.iter().rev().find(|one| one.name == tenure.name && one.group <= last_group)?;
+        let last = all.iter().rev().find(|one| one.group == earlier.group)?;
+        (last.name == tenure.name && !tenure.name.ends_with(INTERIM_SUFFIX)).then(|| earlier.clone())
+    }
+
     /// The newest group that is known to have existed at a time; without a time, at the end.
     pub fn last_group(&self, time_us: Option<u64>) -> u64 {
         let of_records = self.records.as_ref().filter(|_| self.knows_names(time_us)).map(|records| match time_us {
@@ -248,7 +258,10 @@ impl Written<'_> {
 
 #[cfg(test)]
 mod tests {
-    use std::{fs, time::Duration};
+    use std::{
+        fs,
+        time::{Duration, SystemTime},
+    };
 
     use super::*;
 

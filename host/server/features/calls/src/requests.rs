@@ -50,7 +50,8 @@ pub async fn list(
     if asked.with_exchanges {
         let source = by.host.directory.current().machines.get(&of.group.id).and_then(|record| record.source.clone());
         let (origin, source) = (of.origin.clone(), source.unwrap_or_default().origin);
-        list.exchanges = Exchanges { origin, source, ledger: read_blocking(|| of.reader.ledger())? }.encode().into();
+        let ledger = read_blocking(|| of.reader.ledger(held.then(|| by.host.origin_number(of.group.id))))?;
+        list.exchanges = Exchanges { origin, source, ledger }.encode().into();
     }
     drop(turn);
     list.lacks_attempts = add_attempts(all, of, &mut list.calls).await.is_none();
