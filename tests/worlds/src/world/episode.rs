@@ -30,6 +30,11 @@ impl Episode<'_> {
     pub async fn during_fault<T>(&self, work: impl Future<Output = T>) -> Result<T> {
         let done = self.with_fault(work).await?;
         self.stage.pause(500..2_000).await;
-        self.faults.end().map(|()| done)
+        self.faults.end()?;
+        if self.fault == Fault::Full {
+            // The hosts learn of each other's free space.
+            self.stage.pause(3_000..3_001).await;
+        }
+        Ok(done)
     }
 }
