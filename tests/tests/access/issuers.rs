@@ -116,6 +116,14 @@ async fn a_host_follows_the_keys_of_its_issuers_and_outlasts_their_failures() ->
 
     logins.site.serve("/users/keys", "<html>").await;
     let host = logins.closed.cluster.host_mut(1)?;
+    // The host uses a new key before it has stored it.
+    until("the stored key", PATIENCE, async || {
+        let mut texts =
+            fs::read_dir(host.data_dir())?.flatten().filter_map(|file| fs::read_to_string(file.path()).ok());
+        ensure!(texts.any(|text| text.contains(&BASE64.encode(pair(2).public_key()))), "no file has it");
+        Ok(())
+    })
+    .await?;
     host.kill()?;
     fs::write(host.config(), fs::read_to_string(host.config())?.replace("'1h'", "'1s'"))?;
     host.start()?;
