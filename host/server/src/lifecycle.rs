@@ -495,9 +495,12 @@ async fn explained(fault: Fault, data_dir: &Path) -> anyhow::Error {
 /// those hosts need to learn of the new leader.
 async fn answer_forwarded(host: &HostState, machines: &Machines) {
     let is_busy = || machines.replicas().iter().any(|replica| replica.group.positions.has_unanswered_writes());
-    let mut quiet_since = Instant::now();
+    let arrived = || machines.replicas().iter().map(|replica| replica.group.positions.all_forwarded.get()).sum::<u64>();
+    let (mut quiet_since, mut seen) = (Instant::now(), arrived());
     while quiet_since.elapsed() < host.settings.raft.heartbeat {
-        if is_busy() {
+        // A host that does not lead answers at once, so such a write is hardly ever seen under way.
+        let before = std::mem::replace(&mut seen, arrived());
+        if is_busy() || seen != before {
             quiet_since = Instant::now();
         }
         tokio::time::sleep(INTERVAL).await;

@@ -14,6 +14,7 @@ use telegraft_machine::engine_name;
 use telegraft_proto::internal::HostCondition;
 use telegraft_raft::Index;
 use tonic::transport::Channel;
+use tokio::sync::{Notify, futures::Notified};
 
 use super::liveness::Liveness;
 use crate::clock::Origin;
@@ -33,6 +34,8 @@ pub struct PeerState {
     pub for_clients: Channel,
     /// Shared with the states of the peer's earlier addresses, because the streams that it has opened stay.
     heard: Arc<Mutex<Heard>>,
+    /// Told when the peer opens a stream after it was down. Shared like `heard`.
+    returns: Arc<Notify>,
     /// Whether the peer is lost, and the groups in which it is a learner will be woken when it is back.
     is_away: AtomicBool,
     /// Why the peer refuses this host, and when it last did.
@@ -54,12 +57,13 @@ impl PeerState {
         let liveness = Liveness::new(Instant::now());
         let heard = Heard { liveness, engine: Arc::default(), condition: HostCondition::default(), clock: None };
         let heard = Arc::new(Mutex::new(heard));
-        Self { address, as_of, channel, for_clients, heard, is_away: false.into(), refusal: Mutex::default() }
+        let returns = Arc::default();
+Self { address, as_of, channel, for_clients, heard, returns, is_away: false.into(), refusal: Mutex::default() }
     }
 
     /// Takes over what was heard from the same peer at its earlier address.
     pub fn moved_from(self, earlier: &Self) -> Self {
-        Self { heard: earlier.heard.clone(), ..self }
+        Self { heard: earlier.heard.clone(), returns: earlier.returns.clone(), ..self }
     }
 
     /// Records the name of the peer's engine.
@@ -74,8 +78,14 @@ impl PeerState {
         if was_down {
             // The clocks are then compared with its next frame.
             heard.clock = None;
+self.returns.notify_waiters();
         }
         was_down
+    }
+
+    /// Ends when the peer opens a stream after it was down, counted from this call.
+    pub fn next_return(&self) -> Notified<'_> {
+        self.returns.notified()
     }
 
     /// Records the end of a stream that was [opened](Self::opened). Returns whether the peer is down.

@@ -65,6 +65,8 @@ pub struct Positions {
     pub reads_failed: Figure,
     /// Number of writes that other hosts forwarded here and that are not answered yet.
     forwarded: Figure,
+    /// Number of writes that other hosts have forwarded here since the start.
+    pub all_forwarded: Figure,
     /// Number of entries applied since the start.
     pub entries_applied: Figure,
     /// Size of the entries applied since the start, in bytes.
@@ -89,7 +91,8 @@ pub struct Positions {
 impl Positions {
     /// Counts a write that another host has forwarded, so that a host that is stopping can wait for its answer.
     pub fn begin_forwarded(&self) -> UnderWay<'_> {
-        self.forwarded.begin_one()
+        self.all_forwarded.add(1);
+self.forwarded.begin_one()
     }
 
     /// Whether a write of a client or of another host is not answered yet.

@@ -80,7 +80,7 @@ impl Sender {
     pub async fn run(self, Queued { mut urgent, mut appends }: Queued) {
         let (mut pauses, mut unanswered) = (RECONNECT_PAUSES, 0_u32);
         while !urgent.is_closed() {
-            let (begun, mut lost) = (Instant::now(), Lost::new());
+            let (begun, mut lost, returned) = (Instant::now(), Lost::new(), self.peer.next_return());
             // The address was checked when the other channel was created.
             let Ok(channel) = append_channel(&self.peer.address.peer, Callee::member(&self.host, self.id())) else {
                 return;
@@ -104,7 +104,8 @@ impl Sender {
                     "this host cannot reach a host that reaches it: check that one's `peer_address`"
                 );
             }
-            tokio::time::sleep(pauses.pause().mul_f64(rand::random_range(0.75..1.25))).await;
+            // A peer that is back must hear from this host at once: it may have to learn that this one leads.
+            let _ = tokio::time::timeout(pauses.pause().mul_f64(rand::random_range(0.75..1.25)), returned).await;
             // Drop the messages that waited meanwhile: they are outdated, and the core sends what is needed now.
             while urgent.try_recv().is_ok() {}
             while let Ok((group, message)) = appends.try_recv() {
