@@ -1,5 +1,7 @@
 //! Dates as spreadsheets write them, and their form in ISO 8601, which SQLite's functions read.
 
+use std::borrow::Cow;
+
 use crate::numbers::is_digits;
 
 /// How to read a date such as 01/02/2024.
@@ -42,16 +44,49 @@ pub(crate) struct Readings {
     pub lacks_century: bool,
 }
 
-/// Whether a text is a date in ISO 8601, with or without a time.
+/// Whether a text is a date in ISO 8601, with or without a time, that SQLite's functions read.
 pub(crate) fn is_iso(text: &str) -> bool {
-    let Some((date, time)) = text.split_at_checked(10) else { return false };
+    readable(text).is_some_and(|readable| readable == text)
+}
+
+/// A date in ISO 8601 as SQLite's functions read it, which know an offset only as `Z` or like `+01:00`.
+pub(crate) fn readable(text: &str) -> Option<Cow<'_, str>> {
+    let (date, time) = text.split_at_checked(10)?;
     let mut parts = date.split('-');
     let mut next = |digits| parts.next().filter(|part| part.len() == digits).and_then(number);
-    let (Some(year), Some(month), Some(day)) = (next(4), next(2), next(2)) else { return false };
-    let is_time = |time: &str| {
-        time.as_bytes().get(2) == Some(&b':') && time.bytes().all(|b| b.is_ascii_digit() || b":.+-Z ".contains(&b))
+    exists(next(4)?, next(2)?, next(2)?).then_some(())?;
+    if time.is_empty() {
+        return Some(text.into());
+    }
+    let time = time.strip_prefix(['T', ' '])?;
+    let (clock, zone) =
+        time.split_at(time.find(|letter| !matches!(letter, '0'..='9' | ':' | '.')).unwrap_or(time.len()));
+    let is_below = |part: &str, end| part.len() == 2 && number(part).is_some_and(|number| number < end);
+    let is_clock = match clock.split([':', '.']).collect::<Vec<_>>()[..] {
+        [hour, minute] => is_below(hour, 25) && is_below(minute, 60) && !clock.contains('.'),
+        [hour, minute, second, ref fraction @ ..] => {
+            let has_signs =
+                clock.bytes().filter(|byte| !byte.is_ascii_digit()).eq(b"::.".iter().copied().take(2 + fraction.len()));
+            has_signs
+                && is_below(hour, 25)
+                && is_below(minute, 60)
+                && is_below(second, 60)
+                && fraction.iter().all(|part| is_digits(part))
+        }
+        _ => false,
     };
-    exists(year, month, day) && (time.is_empty() || time.strip_prefix(['T', ' ']).is_some_and(is_time))
+    is_clock.then_some(())?;
+    let before = &text[..text.len() - zone.len()];
+    let (sign, offset) = match zone.trim() {
+        "" | "Z" => return Some(text.into()),
+        "UTC" | "GMT" => return Some(format!("{before}Z").into()),
+        zone => zone.split_at_checked(1).filter(|(sign, _)| matches!(*sign, "+" | "-"))?,
+    };
+    let (hours, rest) = offset.split_at_checked(2)?;
+    let minutes = if rest.is_empty() { "00" } else { rest.strip_prefix(':').unwrap_or(rest) };
+    let readable =
+        || if rest.starts_with(':') { text.into() } else { format!("{before}{sign}{hours}:{minutes}").into() };
+    (is_below(hours, 15) && is_below(minutes, 60)).then(readable)
 }
 
 fn number(text: &str) -> Option<u32> {

@@ -32,7 +32,7 @@ pub use self::{
         Reader,
         bad::{BadInput, ReadError},
         lines::Encoding,
-        options::Options,
+        options::{Options, Quoting},
         row::{Filled, Row},
     },
     value::{Column, Format, Kind, Value, ValueRef},

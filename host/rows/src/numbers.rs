@@ -71,3 +71,13 @@ pub(crate) fn is_rounded(text: &str) -> bool {
     let has_lost = |exponent: usize| exponent >= ROUNDED_EXPONENT_MIN && exponent > fraction.len();
     whole.len() == 1 && is_digits(whole) && is_digits(fraction) && exponent.parse().is_ok_and(has_lost)
 }
+
+/// How a text reads again after SQLite has stored it as a number; `None` if SQLite does not take it for one.
+pub(crate) fn as_stored(text: &str) -> Option<String> {
+    let text = text.trim_ascii();
+    if !text.bytes().all(|byte| byte.is_ascii_digit() || b"+-.eE".contains(&byte)) {
+        return None;
+    }
+    let real = |real: f64| if real.abs() < 1e15 { real.to_string() } else { format!("{real:e}") };
+    text.parse::<i64>().map(|integer| integer.to_string()).or_else(|_| text.parse().map(real)).ok()
+}

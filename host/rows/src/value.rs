@@ -101,10 +101,24 @@ pub struct Column {
     pub name: String,
     /// What it holds.
     pub kind: Kind,
+    /// Its declared type, in capitals.
+    pub declared: String,
     /// Whether NULL is refused. Not so for a row id, which SQLite then chooses.
     pub refuses_null: bool,
     /// Whether it has a default value.
     pub has_default: bool,
     /// Whether SQLite computes it. A file's values for it are left out.
     pub is_generated: bool,
+}
+
+impl Column {
+    /// Whether SQLite stores a text as a number if it looks like one. That includes types such as `STRING`, `UUID` and `JSON`.
+    pub(crate) fn converts_texts(&self) -> bool {
+        self.kind != Kind::Text && !self.declared.is_empty() && !self.declared.contains("BLOB")
+    }
+
+    /// Whether it is meant for blobs.
+    pub(crate) fn is_binary(&self) -> bool {
+        ["BLOB", "BYTEA", "BINARY"].iter().any(|part| self.declared.contains(part))
+    }
 }

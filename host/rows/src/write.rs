@@ -8,7 +8,7 @@
 //! | real in a column of integers | `1.5e0` | `1.5e0` |
 //! | text | in quotes, with a [guard] if it needs one | a string |
 //! | text in a column of numbers or dates | with a guard | `{"text":"…"}` |
-//! | blob | `x'0aff'` | `{"blob":"0aff"}` |
+//! | blob | `x'0aff'` | `{"blob":"0aff"}`, with the key `$blob` in a column of texts |
 
 use std::{
     collections::BTreeSet,
@@ -19,6 +19,9 @@ use crate::{
     guard,
     value::{Format, Kind, ValueRef},
 };
+
+/// The key of a blob in a column of texts. Other files have objects with the key `blob` there, and mean their text.
+pub(crate) const BLOB_IN_TEXTS: &str = "$blob";
 
 /// How rows are written.
 #[derive(Clone, Copy, Debug)]
@@ -141,6 +144,9 @@ impl<W: Write> Writer<W> {
                 self.to.write_all(b"}")
             }
             ValueRef::Text(text) => json_string(&mut self.to, text),
+            ValueRef::Blob(blob) if kind == Kind::Text => {
+                hex(&mut self.to, (&format!("{{\"{BLOB_IN_TEXTS}\":\""), "\"}"), blob)
+            }
             ValueRef::Blob(blob) => hex(&mut self.to, ("{\"blob\":\"", "\"}"), blob),
             ValueRef::Null | ValueRef::Integer(_) => self.to.write_all(b"null"),
         }

@@ -3,7 +3,8 @@
 use std::io::{self, Read};
 
 use telegraft_rows::{
-    Column, DateOrder, Decimal, Encoding, Format, Kind, Options, ReadError, Reader, Style, Value, ValueRef, Writer,
+    Column, DateOrder, Decimal, Encoding, Format, Kind, Options, Quoting, ReadError, Reader, Style, Value, ValueRef,
+    Writer,
 };
 
 /// Columns from `name TYPE, …`. A `!` after the type means NOT NULL, a `=` a default, and a `*` a generated column.
@@ -11,7 +12,14 @@ fn table(definition: &str) -> Vec<Column> {
     let column = |text: &str| {
         let (name, declared) = text.split_once(' ').unwrap_or((text, ""));
         let (name, kind, has) = (name.to_owned(), Kind::of(declared), |sign| declared.contains(sign));
-        Column { name, kind, refuses_null: has('!'), has_default: has('='), is_generated: has('*') }
+        Column {
+            name,
+            kind,
+            declared: declared.to_owned(),
+            refuses_null: has('!'),
+            has_default: has('='),
+            is_generated: has('*'),
+        }
     };
     definition.split(", ").map(column).collect()
 }
@@ -300,7 +308,7 @@ fn json_lines_keep_every_digit_and_name_their_mistakes() {
         (r#"{"m":1}"#, "column m: the table has no column…"),
         (r#"{"n":1,"N":2}"#, "two values…"),
         (r#"{"t":"é" "n":1}"#, "expected , or } at character 10…"),
-        (r#"{"t":"\ud83e"}"#, "a valid escape…"),
+        (r#"{"t":"\ud83e"}"#, "half of a surrogate pair…"),
         (r#"{"n":01}"#, "expected , or }…"),
         (r#"[{"n":1}]"#, "expected { at character 1…jq -c"),
         (&deep, "fewer levels…"),
@@ -308,6 +316,83 @@ fn json_lines_keep_every_digit_and_name_their_mistakes() {
     for (file, expected) in cases {
         check(Format::JsonLines, "n INTEGER, t TEXT, a", &Options::default(), &[(file, expected)]);
     }
+}
+
+/// The notes about a file of CSV that can be read.
+fn notes(file: &str, definition: &str, options: &Options) -> String {
+    let mut reader = Reader::new(file.as_bytes(), Format::Csv, &table(definition), options).unwrap();
+    while reader.next_row().unwrap().is_some() {}
+    reader.notes().join("\n")
+}
+
+#[test]
+fn what_postgresql_and_mysql_write_is_read() {
+    let (plain, columns) = (Options::default(), "n INTEGER, t TEXT");
+    let quoting =
+        |has_quotes, has_escapes| Options { quoting: Some(Quoting { has_quotes, has_escapes }), ..Options::default() };
+    let (escaped, inches) = ("n\tt\n\\N\ta\\tb\\\\N\n2\t\\\\N\n3\t\n", "t\tn\n\"a\t1\nb\t2\n12\"\t3\n");
+    check(
+        Format::Csv,
+        columns,
+        &plain,
+        &[
+            ("n\tt\n\\N\t\\N\n", "NULL NULL"),
+            (escaped, "is ambiguous…--quoting backslash"),
+            (inches, "a quote is ambiguous…--quoting none"),
+            ("n,t\nNULL,NULL\n", "is ambiguous…--null NULL"),
+        ],
+    );
+    check(Format::Csv, columns, &quoting(false, true), &[(escaped, "NULL <a\tb\\N> | 2 <\\N> | 3 <>")]);
+    check(Format::Csv, columns, &quoting(false, false), &[(inches, "<\"a> 1 | <b> 2 | <12\"> 3")]);
+    check(Format::Csv, columns, &quoting(true, true), &[("n,t\n1,\"a,\\\"b\"\n\\N,\\N\n", "1 <a,\"b> | NULL NULL")]);
+    check_values("BOOLEAN", &plain, &[("t|f|yes|No|y|N", "1 | 0 | 1 | 0 | 1 | 0")]);
+    check_values("BYTEA", &plain, &[("\\x00ff", "[0, 255]")]);
+    check_values("INTEGER", &plain, &[("1,200", "1200")]);
+    check_values(
+        "TIMESTAMP",
+        &plain,
+        &[
+            (
+                "2024-01-31 13:45:00+00|2024-01-31T14:45:00.5-0130",
+                "<2024-01-31 13:45:00+00:00> | <2024-01-31T14:45:00.5-01:30>",
+            ),
+            ("2024-01-31 25:61", "line 2…25:61"),
+        ],
+    );
+}
+
+#[test]
+fn no_value_changes_without_a_word() {
+    let day_first = Options { dates: vec![(None, DateOrder::DayFirst)], ..Options::default() };
+    check(
+        Format::Csv,
+        "day DATE, code TEXT",
+        &day_first,
+        &[("day,code\n01/02/2024,20-11-45\n", "(code)…is ambiguous…COLUMN=keep")],
+    );
+    check_values("UUID", &Options::default(), &[("\"0001\"", "would store…as 1…--exact")]);
+    for (file, definition, expected) in [
+        ("v\n\\N\n\\N\n", "v TEXT", "(and 1 more) became NULL"),
+        ("v\nNULL\n", "v TEXT", "stayed a text"),
+        ("v\nx'00'\n", "v TEXT", "became a blob"),
+        ("v\n2024-01-31 13:45+01\n", "v DATETIME", "got an offset"),
+        ("v\tw\n\"a\"\tb\n", "v TEXT, w TEXT", "lost its quotes"),
+        ("v\tw\na\\nb\tb\n", "v TEXT, w TEXT", "kept its backslashes"),
+    ] {
+        let notes = notes(file, definition, &Options::default());
+        assert!(notes.contains(expected), "{file:?}: {notes}");
+    }
+    assert_eq!(notes(CLEAN, GUESTS, &Options::default()), "");
+    check(
+        Format::JsonLines,
+        "v TEXT",
+        &Options { is_exact: true, ..Options::default() },
+        &[
+            (r#"{"v":{"blob":"cafe"}}"#, r#"<{"blob":"cafe"}>"#),
+            (r#"{"v":NaN}"#, "JSON has no NaN…null"),
+            (r#"{"v":"\ud83d"}"#, "half of a surrogate pair…emoji"),
+        ],
+    );
 }
 
 fn written(columns: &[Column], rows: &[Vec<Value>], style: Style) -> Vec<u8> {
@@ -335,7 +420,7 @@ fn the_written_forms_are_the_documented_ones() {
     let lines = r#"{"n":-7,"=t":"=1+\"1\""}
 {"n":1.5e0,"=t":"'@a"}
 {"n":{"text":"n/a"},"=t":""}
-{"n":{"real":"-inf"},"=t":{"blob":"0aff"}}
+{"n":{"real":"-inf"},"=t":{"$blob":"0aff"}}
 {"n":null,"=t":null}
 "#;
     assert_eq!(String::from_utf8(file(Format::JsonLines, false)).unwrap(), lines);

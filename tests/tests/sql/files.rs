@@ -17,18 +17,18 @@ use telegraft_tests::{
     command::{Ran, shell},
     host::binary,
     polling::{PATIENCE, until},
-    probe::{PROBE, RUN, write},
+    probe::{PROBE, Probe, RUN, write},
 };
 
 /// Runs commands in a folder.
-struct Desk {
-    host: HostClient,
-    folder: PathBuf,
+pub struct Desk {
+    pub host: HostClient,
+    pub folder: PathBuf,
 }
 
 impl Desk {
     /// Gives `main` a module, and runs these statements in it.
-    async fn with(cluster: &mut Cluster, statements: &[&str]) -> Result<Self> {
+    pub async fn with(cluster: &mut Cluster, statements: &[&str]) -> Result<Self> {
         cluster.install(&PROBE.build()?).await?;
         let desk = Self { host: cluster.client(1)?.clone(), folder: cluster.folder()?.join("desk") };
         fs::create_dir(&desk.folder)?;
@@ -39,7 +39,7 @@ impl Desk {
     }
 
     /// Runs `telegraft`, and checks its exit code and parts of what it says.
-    async fn expect(&self, line: &str, code: i32, parts: &[&str]) -> Result<Ran> {
+    pub async fn expect(&self, line: &str, code: i32, parts: &[&str]) -> Result<Ran> {
         let ran = shell(&self.host, &self.folder, &format!("telegraft {line}")).await?;
         let says = |part: &&str| ran.stdout.contains(part) || ran.stderr.contains(part);
         ensure!(ran.code == code && parts.iter().all(says), "{line}: expected {code} and {parts:?}: {ran:?}");
@@ -47,13 +47,13 @@ impl Desk {
     }
 
     /// The rows of a statement, as CSV without its header.
-    async fn rows(&self, sql: &str) -> Result<String> {
+    pub async fn rows(&self, sql: &str) -> Result<String> {
         let ran = self.expect(&format!("sql --csv --exact --consistency linearizable \"{sql}\""), 0, &[]).await?;
         Ok(ran.stdout.lines().skip(1).collect::<Vec<_>>().join("|"))
     }
 
     /// The values of a statement in a SQLite file.
-    fn values(&self, file: &str, sql: &str) -> Result<Vec<Vec<Sql>>> {
+    pub fn values(&self, file: &str, sql: &str) -> Result<Vec<Vec<Sql>>> {
         let conn = Connection::open(self.folder.join(file))?;
         let mut statement = conn.prepare(sql)?;
         let columns = statement.column_count();
@@ -64,7 +64,7 @@ impl Desk {
 const ENDLESS: &str = "WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n)";
 const COLUMNS: &str = "(i INTEGER, r REAL, t TEXT, d DATETIME, a, g AS (length(t) + sqrt(4)))";
 /// Each goes into every column.
-const VALUES: &str = "(NULL), (''), (' '), (x''), (x'00ff'), (0), (9223372036854775807), (-9223372036854775808), (1.0), (1.234), \
+pub const VALUES: &str = "(NULL), (''), (' '), (x''), (x'00ff'), (0), (9223372036854775807), (-9223372036854775808), (1.0), (1.234), \
     (0.1 + 0.2), (1e300), (-9e999), ('007'), ('1,5'), ('NULL'), ('=1+1'), ('+a'), ('-'), ('@b'), (''''), ('''=1'), ('x''00'''), \
     ('1.23E+15'), ('01/02/2024'), ('2024-02-01'), ('a' || char(13, 10, 0, 34) || '🦀')";
 
@@ -298,4 +298,68 @@ async fn bad_rows_of_a_spreadsheet(desk: &Desk) -> Result<()> {
     ensure!(desk.rows("SELECT id, age FROM members").await? == "1,3|2,2", "an update keeps the row's id");
     desk.expect("import more.jsonl", 1, &["no table \"more\"", "--table"]).await?;
     Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn rows_may_have_gaps_and_come_in_any_order() -> Result<()> {
+    let mut cluster = Cluster::start_with(Plan { hosts: 1, ..Plan::default() }).await?;
+    let staff = "CREATE TABLE staff (id INTEGER PRIMARY KEY, boss INTEGER REFERENCES staff, admin BOOLEAN NOT NULL DEFAULT false, \
+        note TEXT NOT NULL DEFAULT (upper('none')), nick TEXT)";
+    let desk = Desk::with(&mut cluster, &[staff]).await?;
+    let save = |name: &str, text: &str| fs::write(desk.folder.join(name), text);
+    save("staff.csv", "id,boss,admin,note,nick\n1,2,t,first,Jo\n2,3,t,second,Al\n")?;
+    desk.expect("import staff.csv", 2, &["FOREIGN KEY", "--allow-orphans"]).await?;
+    desk.expect("import staff.csv --allow-orphans", 0, &["imported 2 rows", "do not exist (rows: 1)"]).await?;
+
+    let row = |id: u32| {
+        [format!("{{\"id\":{id},\"admin\":true}}\n"), format!("{{\"note\":\"odd\",\"id\":{id}}}\n")][id as usize % 2]
+            .clone()
+    };
+    save("staff.jsonl", &(3..1_003).map(row).collect::<String>())?;
+    let before = cluster.wait_until_applied().await?;
+    let ran = desk.expect("import staff.jsonl --allow-orphans", 0, &["imported 1,000 rows"]).await?;
+    ensure!(
+        cluster.wait_until_applied().await? < before + 20 && !format!("{ran:?}").contains("do not exist"),
+        "{ran:?}"
+    );
+
+    save("cleared.csv", "id,admin,note,nick\n1,,,\n")?;
+    save("partly.jsonl", "{\"id\":2,\"nick\":\"Bo\"}\n{\"id\":3,\"admin\":true}\n")?;
+    for file in ["cleared.csv", "partly.jsonl"] {
+        desk.expect(&format!("import {file} --table staff --on-conflict update"), 0, &[]).await?;
+    }
+    let rows = desk.rows("SELECT concat_ws(' ', id, boss, admin, note, nick) FROM staff WHERE id < 6").await?;
+    ensure!(rows.replace('"', "") == "1 2 0 NONE|2 3 1 second Bo|3 1 odd|4 1 NONE|5 0 odd", "{rows}");
+    desk.expect("sql --write 'INSERT INTO staff (boss) VALUES (-1)'", 1, &["FOREIGN KEY"]).await?;
+    cluster.passed()
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_sqlite_file_keeps_its_own_tables_its_dates_and_its_schema_version() -> Result<()> {
+    let mut cluster = Cluster::start_with(Plan { hosts: 1, ..Plan::default() }).await?;
+    let desk = Desk::with(&mut cluster, &["INSERT INTO t VALUES (1, 'old')"]).await?;
+    Connection::open(desk.folder.join("notes.db"))?.execute_batch(
+        "CREATE TABLE notes_content (id INTEGER PRIMARY KEY, body, made, day AS (julianday(made)));
+        CREATE INDEX by_month ON notes_content (strftime('%Y-%m', made));
+        CREATE VIRTUAL TABLE notes USING fts5(body, content='notes_content', content_rowid='id');
+        INSERT INTO notes_content VALUES (1, 'kept', '2024-01-31');",
+    )?;
+    desk.expect("import notes.db --machine notes --leave-out notes --replicas 1", 0, &[]).await?;
+    desk.expect("sql --machine notes 'SELECT body || day FROM notes_content'", 0, &["kept2460340.5"]).await?;
+
+    let next = Probe { schema: 2, init: "CREATE TABLE IF NOT EXISTS t(k INTEGER PRIMARY KEY, v TEXT)", ..PROBE };
+    fs::write(desk.folder.join("next.wasm"), next.build()?)?;
+    desk.expect("export old.db", 0, &[]).await?;
+    let import = "import old.db --module next.wasm --dry-run";
+    let recorded = desk.expect(&format!("{import} --json"), 0, &[]).await?.json()?;
+    ensure!(
+        recorded == desk.expect(&format!("{import} --json --schema-version 1"), 0, &[]).await?.json()?,
+        "{recorded}"
+    );
+    Connection::open(desk.folder.join("old.db"))?.execute_batch("PRAGMA application_id = 0")?;
+    desk.expect(import, 0, &["is taken to have 2", "--schema-version"]).await?;
+
+    fs::write(desk.folder.join("app.db.gz"), b"\x1f\x8b\x08\0\0\0\0\0\0\x03")?;
+    desk.expect("import app.db.gz", 2, &["is compressed"]).await?;
+    cluster.passed()
 }

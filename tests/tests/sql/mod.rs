@@ -4,6 +4,7 @@
 mod explain;
 mod files;
 mod import;
+mod round_trip;
 mod write;
 
 use std::{

@@ -10,7 +10,7 @@ use telegraft_proto::{
     internal::{MoveMark, RunSql},
     v1::{ImportMark, ImportedRows, SqlValue, SqlValues, sql_value},
 };
-use telegraft_sqlite::Value;
+use telegraft_sqlite::{Database, Value};
 use telegraft_wasm::Cost;
 
 use crate::{
@@ -56,7 +56,10 @@ impl Core {
         }
         let (begun, statement) =
             (self.costs().begin(), Statement { sql: &entry.sql, rows: entry.rows, values: &values });
-        let Ran { changed, sql_steps } = statement.run(self.database_mut()?, batch.meta(), &batch.limits())?;
+        let run = |database: &mut Database| statement.run(database, batch.meta(), &batch.limits());
+        let database = self.database_mut()?;
+        let Ran { changed, sql_steps } =
+            if entry.allows_orphans { database.without_foreign_keys(run)? } else { run(database) }?;
         if let Some(begun) = begun {
             self.costs().add(batch.meta().applied, Cost { fuel: 0, sql_steps, time: begun.elapsed() });
         }

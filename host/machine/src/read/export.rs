@@ -8,19 +8,19 @@ use std::{
 };
 
 use rusqlite::{Connection, Row, Statement, limits::Limit, types::ValueRef as Sql};
-use telegraft_ports::{Cancellation, MachineFault};
+use telegraft_ports::{Cancellation, Digest, MachineFault};
 use telegraft_proto::v1::ExportedFile;
 use telegraft_rows::{Kind, Style, ValueRef, Writer};
 use telegraft_sqlite::{
     Background, Database, Sink, SqlEnd, SqlLimits, StoreError, fault, files::file_fault, on_large_stack, quote,
 };
 
-use super::{
-    reader::MachineReader,
-    select::{MEMORY_MIB, SelectError},
-};
+use super::{reader::MachineReader, select::SelectError};
 use crate::{
-    modules::kept::{self, Object},
+    modules::{
+        catalog,
+        kept::{self, Object},
+    },
     state::{
         limits::Limits,
         schema::{self, context},
@@ -95,7 +95,7 @@ impl MachineReader {
             let kinds = schema::sql("a table's columns", || kinds(database.host(), table))?;
             let mut sink = ToFile { file, path, style, kinds, writer: Err(io::ErrorKind::NotFound.into()), rows: 0 };
             database.enter_query(&LIMITS, &context(&meta).stamp(), cancellation);
-            let ended = database.within_memory(MEMORY_MIB, |database| database.stream(sql, &mut sink));
+            let ended = database.stream(sql, &mut sink);
             database.leave_guest();
             if let Err(end) = ended {
                 return SelectError::of(end).map(Err);
@@ -114,8 +114,16 @@ impl MachineReader {
         let failed = |error| fault("cannot export the database", error);
         let copy = open_copy(path, cancellation.clone()).map_err(failed)?;
         let to = copy.host();
-        let (index, (objects, rows)) =
-            self.read(|database, meta| Ok((meta.applied, copy_tables(database.host(), to).map_err(failed)?)))?;
+        let (index, (objects, rows)) = self.read(|database, meta| {
+            let from = database.host();
+            if let Some(active) = self.active()
+                && let Some(version) = catalog::schema_version(from, &active.record.name)?
+            {
+                to.pragma_update(None, "application_id", application_id(&active.record.name)).map_err(failed)?;
+                to.pragma_update(None, "user_version", version.cast_signed()).map_err(failed)?;
+            }
+            Ok((meta.applied, copy_tables(from, to).map_err(failed)?))
+        })?;
         // After the rows, this is faster, and no trigger fires.
         for kind in ["index", "view", "trigger"] {
             let mut of_kind = objects.iter().filter(|object| object.kind == kind);
@@ -125,6 +133,13 @@ impl MachineReader {
         copy.close()?;
         Ok(ExportedFile { index, rows, ..ExportedFile::default() })
     }
+}
+
+/// The `application_id` of an export whose `user_version` is the schema version of the module with this name: a `T`, and three
+/// bytes of the name's SHA-256.
+pub(crate) fn application_id(module: &str) -> i32 {
+    let [first, second, third, ..] = Digest::of(module.as_bytes()).0;
+    i32::from_be_bytes([b'T', first, second, third])
 }
 
 /// The kinds of a table's columns. None for a view, whose columns are known only by compiling it.

@@ -1,8 +1,8 @@
 //! Reads what an import needs to know: the columns of its table, and its mark.
 
-use rusqlite::{Connection, OptionalExtension as _};
+use rusqlite::{Connection, OptionalExtension as _, Row};
 use telegraft_ports::MachineFault;
-use telegraft_proto::v1::{ImportProgress, TableColumn};
+use telegraft_proto::v1::{ImportProgress, Orphans, TableColumn};
 
 use super::reader::MachineReader;
 use crate::state::{
@@ -22,7 +22,28 @@ SELECT c.name, c.type, c.\"notnull\", coalesce(c.dflt_value, ''), c.pk > 0,
     coalesce((SELECT k.\"table\" FROM pragma_foreign_key_list(?1) AS k WHERE k.\"from\" = c.name COLLATE NOCASE), '')
 FROM pragma_table_xinfo(?1) AS c -- _telegraft_";
 
+/// The violated foreign keys of a table, and of those that refer to it.
+const ORPHANS: &str = "
+    SELECT t.name, c.parent, count(*) FROM (
+        SELECT name FROM sqlite_schema AS s WHERE type = 'table'
+        AND (name = ?1 OR EXISTS (SELECT 1 FROM pragma_foreign_key_list(s.name) WHERE \"table\" = ?1 COLLATE NOCASE))
+    ) AS t CROSS JOIN pragma_foreign_key_check(t.name) AS c GROUP BY 1, 2 -- _telegraft_";
+
 impl MachineReader {
+    /// Counts the rows that refer to none: those of a table, and of the tables that refer to it. Reads all of them.
+    ///
+    /// # Errors
+    ///
+    /// Only for failures of the host.
+    pub fn orphans(&self, table: &str) -> Result<Vec<Orphans>, MachineFault> {
+        let one = |row: &Row<'_>| {
+            Ok(Orphans { table: row.get(0)?, parent: row.get(1)?, rows: row.get::<_, i64>(2)?.unsigned_abs() })
+        };
+        self.read(|database, _| {
+            sql("the foreign keys", || database.host().prepare(ORPHANS)?.query_map([table], one)?.collect())
+        })
+    }
+
     /// Describes a table, with the mark of the import `id` into it. `None` if the module has no such table.
     ///
     /// # Errors

@@ -3,6 +3,7 @@
 use super::{
     bad::{BadInput, Checked, shown},
     names,
+    notes::{Note, Notes},
     options::Options,
 };
 use crate::{
@@ -38,6 +39,19 @@ pub(super) struct Cells {
     seen_order: Option<DateOrder>,
     /// Whether all of its first values are dates; `None` before the first.
     has_dates: Option<bool>,
+    /// Whether one of its first values was the word NULL, and has meant that.
+    has_null_word: bool,
+    /// The same for the other columns of the file.
+    others: Shown,
+    pub notes: Notes,
+}
+
+/// What the first values of columns have shown.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct Shown {
+    /// Number of the columns that have dates.
+    dates: usize,
+    has_null_word: bool,
 }
 
 impl Cells {
@@ -55,14 +69,18 @@ impl Cells {
             seen_decimal: None,
             seen_order: None,
             has_dates: None,
+            has_null_word: false,
+            others: Shown::default(),
+            notes: Notes::default(),
         }
     }
 
     /// Learns from one of the first values, before any is read.
     pub(super) fn preview(&mut self, cell: Cell<'_>) {
         let text = cell.text.trim();
+        self.has_null_word |= text.eq_ignore_ascii_case("NULL") && self.is_null(cell);
         if !text.is_empty() && !self.is_null(cell) {
-            let is_date = || dates::is_iso(text) || dates::read(text).is_some();
+            let is_date = || dates::readable(text).is_some() || dates::read(text).is_some();
             self.has_dates = Some(self.has_dates != Some(false) && is_date());
             // A bad value is reported when it is read.
             let _ = self.read(cell);
@@ -70,11 +88,47 @@ impl Cells {
         }
     }
 
+    /// Tells each column what all have shown, when their first values have been seen.
+    pub(super) fn compare<'c>(all: impl Iterator<Item = &'c mut Self>) {
+        let mut all: Vec<_> = all.collect();
+        let dates = all.iter().filter(|one| one.has_dates == Some(true) || one.column.kind == Kind::Date).count();
+        let others = Shown { dates, has_null_word: all.iter().any(|one| one.has_null_word) };
+        for one in &mut all {
+            (one.others, one.notes) = (others, Notes::default());
+        }
+    }
+
     /// The value of a cell; `None` for the column's default.
     pub(super) fn read(&mut self, cell: Cell<'_>) -> Checked<Option<Value>> {
+        let value = self.convert(cell)?;
+        if let Some(Value::Text(text)) = &value
+            && self.column.converts_texts()
+            && let Some(number) = numbers::as_stored(text).filter(|number| number != text)
+        {
+            if !self.options.is_exact {
+                return Err(BadInput::new(
+                    format!(
+                        "SQLite would store {} as {number}, because the column's type is not one for texts",
+                        shown(text)
+                    ),
+                    "declare the column as TEXT; --exact takes such values all the same",
+                ));
+            }
+            self.notes.add(Note::Number, text);
+        }
+        Ok(value)
+    }
+
+    fn convert(&mut self, cell: Cell<'_>) -> Checked<Option<Value>> {
         let (kind, text) = (self.column.kind, cell.text);
         if self.is_null(cell) {
+            if kind.takes_texts() && !cell.is_typed && !text.is_empty() {
+                self.notes.add(Note::Null, text);
+            }
             return self.null().map(Some);
+        }
+        if !cell.is_text && !self.options.is_exact && text == "NULL" {
+            self.keep_null_word()?;
         }
         let is_literal = kind.takes_texts() || self.options.is_exact;
         let is_empty = if is_literal { text.is_empty() && !cell.is_text } else { text.trim().is_empty() };
@@ -87,6 +141,15 @@ impl Cells {
         }
         if let Some(blob) = text.strip_prefix("x'").or_else(|| text.strip_prefix("X'")).filter(|_| !cell.is_text)
             && let Some(blob) = blob.strip_suffix('\'').and_then(from_hex)
+        {
+            if kind == Kind::Text && !cell.is_typed {
+                self.notes.add(Note::Blob, text);
+            }
+            return Ok(Some(Value::Blob(blob)));
+        }
+        // As PostgreSQL writes it.
+        if let Some(blob) =
+            text.strip_prefix("\\x").filter(|_| !cell.is_typed && self.column.is_binary()).and_then(from_hex)
         {
             return Ok(Some(Value::Blob(blob)));
         }
@@ -106,9 +169,22 @@ impl Cells {
     }
 
     fn is_null(&self, Cell { text, is_text, is_typed }: Cell<'_>) -> bool {
+        let is_mark = text == "\\N" && !self.options.is_exact;
         let is_word = || text.eq_ignore_ascii_case("NULL") || text == "\\N";
-        (!is_text && (is_typed || !self.column.kind.takes_texts()) && is_word())
+        (!is_text && (is_mark || (is_typed || !self.column.kind.takes_texts()) && is_word()))
             || self.options.nulls.iter().any(|null| null == text)
+    }
+
+    /// Takes the word NULL for a text, unless the file uses it for NULL in other columns.
+    fn keep_null_word(&mut self) -> Checked<()> {
+        if self.others.has_null_word {
+            return Err(BadInput::new(
+                "\"NULL\" is ambiguous: it may be a text, or mean NULL as it does in other columns",
+                "read it as NULL with --null NULL; quotes around it, or --exact, keep the text",
+            ));
+        }
+        self.notes.add(Note::NullWord, "NULL");
+        Ok(())
     }
 
     pub(super) fn null(&self) -> Checked<Value> {
@@ -125,6 +201,15 @@ impl Cells {
             None => self.has_dates == Some(true) && !(is_text && is_typed),
         };
         if may_be_date && let Some(date) = self.date(text.trim())? {
+            // An account's number or a version looks like that too, and the flag may be meant for another column.
+            let is_unnamed = matches!(self.order, Some((_, false))) && self.others.dates > 1;
+            if is_unnamed && dates::read(text.trim()).is_some_and(|readings| readings.lacks_century) {
+                return Err(BadInput::new(
+                    format!("{} is ambiguous: it may be {date}, or a text that stays as it is", shown(text)),
+                    "decide for this column too, with --dates COLUMN=keep or --dates COLUMN=ORDER",
+                ));
+            }
+            self.notes.add(Note::Date, text);
             return Ok(Value::Text(date));
         }
         if !is_text {
@@ -166,6 +251,10 @@ impl Cells {
         if dates::is_iso(trimmed) {
             return Ok(Value::Text(trimmed.to_owned()));
         }
+        if let Some(date) = dates::readable(trimmed).filter(|_| !matches!(self.order, Some((DateOrder::Keep, _)))) {
+            self.notes.add(Note::Offset, text);
+            return Ok(Value::Text(date.into_owned()));
+        }
         let is_decided = is_typed || matches!(self.order, Some((DateOrder::Serial | DateOrder::Keep, _)));
         if !is_decided && let Some(date) = dates::of_serial(trimmed) {
             let problem =
@@ -187,7 +276,7 @@ impl Cells {
         const ADVICE: &str = "decide with --dates day-first or --dates month-first, which store dates like 2024-01-31, or \
                               with --dates keep; --dates COLUMN=ORDER decides for one column";
         let given = self.order.map(|(order, _)| order);
-        if given == Some(DateOrder::Keep) || dates::is_iso(text) {
+        if given == Some(DateOrder::Keep) || dates::readable(text).is_some() {
             return Ok(None);
         }
         if let Some(date) = given.filter(|order| *order == DateOrder::Serial).and_then(|_| dates::of_serial(text)) {
@@ -227,10 +316,13 @@ impl Cells {
             return Ok(Value::Integer(integer));
         }
         match &*text.to_ascii_lowercase() {
-            "true" => return Ok(Value::Integer(1)),
-            "false" => return Ok(Value::Integer(0)),
-            "inf" => return Ok(Value::Real(f64::INFINITY)),
-            "-inf" => return Ok(Value::Real(f64::NEG_INFINITY)),
+            "true" | "t" | "yes" => return Ok(Value::Integer(1)),
+            "false" | "f" | "no" => return Ok(Value::Integer(0)),
+            letter @ ("y" | "n") if self.column.declared.contains("BOOL") => {
+                return Ok(Value::Integer((letter == "y").into()));
+            }
+            "inf" | "infinity" => return Ok(Value::Real(f64::INFINITY)),
+            "-inf" | "-infinity" => return Ok(Value::Real(f64::NEG_INFINITY)),
             _ => {}
         }
         let plain = self.plain(text)?;
@@ -276,7 +368,14 @@ impl Cells {
         let is_usual = self.expects_point && self.column.kind != Kind::Integer && !text.contains(',');
         let known = self.options.decimal.or(self.seen_decimal);
         self.has_assumed_point |= known.is_none() && is_usual && point != comma;
-        let decimal = known.or(is_usual.then_some(Decimal::Point));
+        // Of two readings, one with a fraction would be a bad row among integers.
+        let is_bad = |plain: &Option<String>| {
+            let fraction = plain.as_ref().and_then(|plain| Some(plain.split_once('.')?.1));
+            self.column.kind == Kind::Integer
+                && fraction.is_some_and(|fraction| fraction.bytes().any(|digit| digit != b'0'))
+        };
+        let whole = (is_bad(&comma) && point.is_some() && !is_bad(&point)).then_some(Decimal::Point);
+        let decimal = known.or(is_usual.then_some(Decimal::Point)).or(whole);
         let (problem, advice) = match (decimal, point, comma) {
             (None, Some(one), Some(other)) if one != other => {
                 (format!("is ambiguous: it may be {one} or {other}"), ADVICE)

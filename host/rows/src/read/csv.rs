@@ -11,6 +11,7 @@ use super::{
     header::{self, Header},
     lines::{Line, Lines},
     names::Meaning,
+    notes::Note,
     options::Options,
     records::{Field, Record},
     row::{Filled, Row},
@@ -41,6 +42,8 @@ pub(super) struct CsvReader<R> {
     options: Options,
     /// Number of guards that were removed.
     unguarded: u64,
+    /// Whether one of the first values is `\N`, as in a file with escapes.
+    has_null_mark: bool,
 }
 
 impl<R: Read> CsvReader<R> {
@@ -65,8 +68,17 @@ impl<R: Read> CsvReader<R> {
         }
         let lines_ahead = head.into_iter().filter(|line| line.number > header.last_line).collect();
         let (records_ahead, options) = (VecDeque::new(), options.clone());
-        let mut reader =
-            Self { lines, lines_ahead, records_ahead, header, cells, quotes_all: false, options, unguarded: 0 };
+        let mut reader = Self {
+            lines,
+            lines_ahead,
+            records_ahead,
+            header,
+            cells,
+            quotes_all: false,
+            options,
+            unguarded: 0,
+            has_null_mark: false,
+        };
         reader.preview()?;
         Ok((reader, filled))
     }
@@ -90,10 +102,12 @@ impl<R: Read> CsvReader<R> {
         for record in records.iter().filter(|record| record.bad.is_none()) {
             for (index, cells) in &mut self.cells {
                 if let Some(field) = record.field(*index) {
-                    cells.preview(cell(field, &self.header, self.quotes_all));
+                    cells.preview(cell((record, *index), field, &self.header, self.quotes_all));
+                    self.has_null_mark |= field.text == "\\N" && !field.is_quoted;
                 }
             }
         }
+        Cells::compare(self.cells.iter_mut().map(|(_, cells)| cells));
         self.records_ahead = records;
         Ok(())
     }
@@ -112,7 +126,11 @@ impl<R: Read> CsvReader<R> {
                 bad.column = bad.place.and_then(|place| self.name_at(place - 1)).map(str::to_owned);
                 return Err(bad.into());
             }
-            let has_text = || record.fields().any(|field| cell(field, &self.header, self.quotes_all).is_text);
+            let has_text = || {
+                record
+                    .fields()
+                    .any(|field| field.is_quoted && cell((&record, 0), field, &self.header, self.quotes_all).is_text)
+            };
             if !record.is_blank() || has_text() {
                 return Ok(Some(self.row(&record)?));
             }
@@ -125,16 +143,56 @@ impl<R: Read> CsvReader<R> {
     }
 
     fn row(&mut self, record: &Record) -> Checked<Row> {
+        self.check_quoting(record)?;
         self.check_shape(record)?;
         let mut values = Vec::with_capacity(self.cells.len());
         for (index, cells) in &mut self.cells {
             let field = record.field(*index).unwrap_or(Field { text: "", is_quoted: false, line: record.lines.1 });
-            let value = cells.read(cell(field, &self.header, self.quotes_all));
+            let value = cells.read(cell((record, *index), field, &self.header, self.quotes_all));
             values.push(value.map_err(|bad| bad.at(field.line, Some(*index + 1), Some(&cells.column.name)))?);
             self.unguarded +=
                 u64::from(!self.options.is_exact && guard::behind(cells.column.kind, field.text).is_some());
         }
-        Ok(Row { line: record.lines.0, values })
+        let cleared = (0..values.len()).filter(|place| values[*place].is_none()).collect();
+        Ok(Row { line: record.lines.0, values, cleared })
+    }
+
+    /// Databases write values between tabs without quotes, and some with escapes. Refuses or notes a record that would mean something
+    /// else then, unless the user has decided.
+    fn check_quoting(&mut self, record: &Record) -> Checked<()> {
+        if self.options.quoting.is_some() || self.header.dialect.delimiter != '\t' || self.header.is_quoted {
+            return Ok(());
+        }
+        if record.joins_records(self.header.fields.len()) {
+            let problem = format!(
+                "a quote is ambiguous: it may open a value that goes on to line {}, or be a character",
+                record.lines.1
+            );
+            return Err(BadInput::new(problem, "decide with --quoting csv or --quoting none").at(
+                record.lines.0,
+                None,
+                None,
+            ));
+        }
+        for (index, cells) in &mut self.cells {
+            let Some(Field { text, is_quoted, line }) = record.field(*index) else { continue };
+            let has_escape = !is_quoted
+                && (["\\t", "\\n", "\\r", "\\\\"].iter().any(|escape| text.contains(escape)) || text.ends_with('\\'));
+            if has_escape && self.has_null_mark && !self.options.is_exact {
+                let problem =
+                    format!("{} is ambiguous: the file has \\N, so a backslash may begin an escape", shown(text));
+                let bad = BadInput::new(
+                    problem,
+                    "decide with --quoting backslash, for PostgreSQL and MySQL, or with --quoting none",
+                );
+                return Err(bad.at(line, Some(*index + 1), Some(&cells.column.name)));
+            } else if has_escape {
+                cells.notes.add(Note::Escape, text);
+            } else if is_quoted && !text.contains(['\t', '\n', '"', ',']) {
+                cells.notes.add(Note::Quotes, text);
+            }
+        }
+        Ok(())
     }
 
     /// Checks that a record has a field for each name of the header, and no other value.
@@ -183,12 +241,19 @@ impl<R: Read> CsvReader<R> {
                 self.unguarded
             ));
         }
+        notes.extend(self.cells.iter().flat_map(|(_, cells)| cells.notes.texts(&cells.column.name)));
         notes
     }
 }
 
 /// What a field's quotes say: nothing if all fields have them, or if it would be split without them.
-fn cell<'a>(field: Field<'a>, header: &Header, quotes_all: bool) -> Cell<'a> {
+fn cell<'a>((record, index): (&Record, usize), field: Field<'a>, header: &Header, quotes_all: bool) -> Cell<'a> {
+    // Such a file has one mark for NULL, so whatever else could be taken for that is a text.
+    if header.dialect.quoting.has_escapes && !field.is_quoted {
+        let is_null = record.is_null(index);
+        let is_text = !is_null && (matches!(field.text, "" | "\\N") || field.text.eq_ignore_ascii_case("NULL"));
+        return Cell { text: field.text, is_text, is_typed: is_null };
+    }
     let is_typed = header.is_quoted && !quotes_all;
     let is_text = field.is_quoted && !quotes_all && (is_typed || !field.text.contains(header.dialect.delimiter));
     Cell { text: field.text, is_text, is_typed }

@@ -6,7 +6,7 @@ use super::{
     bad::{BadInput, Checked, shown},
     lines::{Line, not_valid},
     names::{self, Meaning},
-    options::Options,
+    options::{Options, Quoting},
     records::{Dialect, Field, Record},
 };
 use crate::{
@@ -37,12 +37,13 @@ pub(super) fn find(lines: &[Line], columns: &[Column], options: &Options) -> Che
     let lines = &lines[usize::from(declared.is_some())..];
     let given = options.delimiter.or(declared);
     let delimiters = given.as_ref().map_or(&DELIMITERS[..], std::slice::from_ref);
+    let quoting = options.quoting.unwrap_or_default();
     if options.lacks_header {
-        return Ok(Header { last_line: declared.is_some().into(), ..by_position(lines, columns, delimiters) });
+        return Ok(Header { last_line: declared.is_some().into(), ..by_position(lines, columns, delimiters, quoting) });
     }
     let mut best: Option<(usize, Header, Record)> = None;
     for (delimiter, skips_spaces) in delimiters.iter().flat_map(|delimiter| [(*delimiter, false), (*delimiter, true)]) {
-        let dialect = Dialect { delimiter, skips_spaces, line_end: "\n" };
+        let dialect = Dialect { delimiter, skips_spaces, line_end: "\n", quoting };
         for (titles, record) in records(lines, dialect).enumerate() {
             let header = read(&record, Header::new(dialect, titles), columns, options);
             let known = header.fields.iter().filter(|(name, meaning)| !name.is_empty() && *meaning != Meaning::Unknown);
@@ -90,11 +91,11 @@ fn read(record: &Record, mut header: Header, columns: &[Column], options: &Optio
 }
 
 /// The header of a file that has none, and the table's columns in their order.
-fn by_position(lines: &[Line], columns: &[Column], delimiters: &[char]) -> Header {
+fn by_position(lines: &[Line], columns: &[Column], delimiters: &[char], quoting: Quoting) -> Header {
     let filled = columns.iter().enumerate().filter(|(_, column)| !column.is_generated);
     let fields: Vec<_> = filled.map(|(index, column)| (column.name.clone(), Meaning::Column(index))).collect();
     let line_end = lines.first().map_or("\n", |line| line.end);
-    let dialect = |delimiter: &char| Dialect { delimiter: *delimiter, skips_spaces: false, line_end };
+    let dialect = |delimiter: &char| Dialect { delimiter: *delimiter, skips_spaces: false, line_end, quoting };
     // A comma may also be part of a number, so it comes last.
     let fits = |dialect: &Dialect| {
         fields.len() > 1 && records(lines, *dialect).next().is_some_and(|first| first.fields().len() >= fields.len())

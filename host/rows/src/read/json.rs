@@ -5,6 +5,9 @@ use std::borrow::Cow;
 /// Maximum depth of nested values. It bounds the recursion.
 const DEPTH_MAX: usize = 200;
 
+/// What is expected after half of a surrogate pair.
+pub(super) const OTHER_HALF: &str = "the other half of a character";
+
 /// The value of a member.
 #[derive(Debug)]
 pub(super) enum Json<'a> {
@@ -140,7 +143,9 @@ impl<'a> Parser<'a> {
                 return Ok(text);
             }
             self.take_here("\\").then_some(()).ok_or("a closing quote")?;
-            text.to_mut().push(self.escaped().ok_or("a valid escape")?);
+            let is_half =
+                self.rest.get(..5).and_then(|escape| u16::from_str_radix(escape.strip_prefix('u')?, 16).ok()).is_some();
+            text.to_mut().push(self.escaped().ok_or(if is_half { OTHER_HALF } else { "a valid escape" })?);
         }
     }
 

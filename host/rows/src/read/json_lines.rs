@@ -1,6 +1,9 @@
 //! Reads the rows of JSON Lines. Each object may have other keys, so the rows have values for all columns.
 
-use std::{collections::HashMap, io::Read};
+use std::{
+    collections::{BTreeSet, HashMap},
+    io::Read,
+};
 
 use super::{
     bad::{BadInput, Checked, ReadError, shown},
@@ -8,10 +11,14 @@ use super::{
     json::{self, Json, Unexpected},
     lines::{Line, Lines, not_valid},
     names::{self, Meaning},
+    notes::Note,
     options::Options,
     row::{Filled, Row},
 };
-use crate::value::{Column, Kind, Value};
+use crate::{
+    value::{Column, Kind, Value},
+    write::BLOB_IN_TEXTS,
+};
 
 pub(super) struct JsonReader<R> {
     lines: Lines<R>,
@@ -21,6 +28,8 @@ pub(super) struct JsonReader<R> {
     cells: Vec<Cells>,
     /// The meanings of some keys that were seen.
     keys: HashMap<String, Meaning>,
+    /// The keys whose values were left out.
+    left_out: BTreeSet<String>,
 }
 
 impl<R: Read> JsonReader<R> {
@@ -28,7 +37,14 @@ impl<R: Read> JsonReader<R> {
         let filled = columns.iter().enumerate().filter(|(_, column)| !column.is_generated);
         let filled = filled.map(|(column, _)| Filled { column, place: None });
         let cells = (0..columns.len()).map(|index| Cells::new(columns, index, options, true)).collect();
-        let reader = Self { lines, columns: columns.to_vec(), options: options.clone(), cells, keys: HashMap::new() };
+        let reader = Self {
+            lines,
+            columns: columns.to_vec(),
+            options: options.clone(),
+            cells,
+            keys: HashMap::new(),
+            left_out: BTreeSet::new(),
+        };
         (reader, filled.collect())
     }
 
@@ -46,15 +62,16 @@ impl<R: Read> JsonReader<R> {
     }
 
     fn row(&mut self, line: u64, text: &str) -> Checked<Row> {
-        let members = json::object(text).map_err(|Unexpected { expected, at }| {
-            let problem = format!("this is not a JSON object: expected {expected} at character {at}");
-            let advice = "write one object in each line; `jq -c '.[]'` converts an array of objects, and `jq -c .` indented ones";
-            BadInput::new(problem, advice).at(line, None, None)
-        })?;
+        let members = json::object(text).map_err(|unexpected| not_json(text, unexpected).at(line, None, None))?;
         let mut given: Vec<Option<Json<'_>>> = self.columns.iter().map(|_| None).collect();
         for (key, value) in members {
             let bad = match self.meaning(&key) {
-                Meaning::LeftOut => continue,
+                Meaning::LeftOut => {
+                    if self.keys.contains_key(&*key) && !self.left_out.contains(&*key) {
+                        self.left_out.insert(key.into_owned());
+                    }
+                    continue;
+                }
                 Meaning::Unknown => names::unknown(&self.columns, &key),
                 Meaning::Column(index) if given[index].replace(value).is_none() => continue,
                 Meaning::Column(_) => BadInput::new("the object has two values for this column", "remove one"),
@@ -62,10 +79,21 @@ impl<R: Read> JsonReader<R> {
             return Err(bad.at(line, None, Some(&key)));
         }
         let filled = self.cells.iter_mut().zip(given).filter(|(cells, _)| !cells.column.is_generated);
-        let values = filled.map(|(cells, given)| {
-            value(cells, given, &self.options).map_err(|bad| bad.at(line, None, Some(&cells.column.name)))
-        });
-        Ok(Row { line, values: values.collect::<Checked<_>>()? })
+        let (mut values, mut cleared) = (Vec::new(), Vec::new());
+        for (cells, given) in filled {
+            let is_given = given.is_some();
+            let value =
+                value(cells, given, &self.options).map_err(|bad| bad.at(line, None, Some(&cells.column.name)))?;
+            cleared.extend((is_given && value.is_none()).then_some(values.len()));
+            values.push(value);
+        }
+        Ok(Row { line, values, cleared })
+    }
+
+    /// What was left out or changed so far.
+    pub(super) fn notes(&self) -> Vec<String> {
+        let left_out = self.left_out.iter().map(|key| format!("the key {} is left out", shown(key)));
+        left_out.chain(self.cells.iter().flat_map(|cells| cells.notes.texts(&cells.column.name))).collect()
     }
 
     fn meaning(&mut self, key: &str) -> Meaning {
@@ -78,6 +106,26 @@ impl<R: Read> JsonReader<R> {
         }
         meaning
     }
+}
+
+/// The problem of a line that cannot be parsed.
+fn not_json(text: &str, Unexpected { expected, at }: Unexpected) -> Box<BadInput> {
+    let rest: String = text.chars().skip(at - 1).take(8).collect();
+    if let Some(word) = ["NaN", "Infinity"].into_iter().find(|word| rest.starts_with(word)) {
+        let advice =
+            r#"write null instead, or {"real":"inf"} for infinity; Python writes neither with allow_nan=False"#;
+        return BadInput::new(format!("JSON has no {word}, which is at character {at}"), advice);
+    }
+    if expected == json::OTHER_HALF {
+        let problem =
+            format!("a text has only half of a surrogate pair before character {at}, which is not valid Unicode");
+        return BadInput::new(problem, "remove that \\u escape; a text was probably cut in the middle of an emoji");
+    }
+    let problem = format!("this is not a JSON object: expected {expected} at character {at}");
+    BadInput::new(
+        problem,
+        "write one object in each line; `jq -c '.[]'` converts an array of objects, and `jq -c .` indented ones",
+    )
 }
 
 /// The value of a member; `None` for the column's default.
@@ -93,8 +141,13 @@ fn value(cells: &mut Cells, given: Option<Json<'_>>, options: &Options) -> Check
         // JSON has no guards.
         Some(Json::String(text)) if kind.takes_texts() && text.starts_with('\'') => Value::Text(text.into_owned()),
         Some(Json::String(text)) => return cells.read(Cell { text: &text, is_text: true, is_typed: true }),
-        Some(Json::Nested(text)) => match marked(text, kind) {
-            Some(value) => value,
+        Some(Json::Nested(text)) => match marked(text, kind, options.is_exact) {
+            Some(value) => {
+                if kind == Kind::Text && !text.contains(BLOB_IN_TEXTS) {
+                    cells.notes.add(Note::Blob, text);
+                }
+                value
+            }
             None if kind.takes_texts() || options.is_exact => Value::Text(text.to_owned()),
             None => {
                 let problem = format!("{} is not a number or a date", shown(text));
@@ -105,11 +158,13 @@ fn value(cells: &mut Cells, given: Option<Json<'_>>, options: &Options) -> Check
 }
 
 /// The value of an object that stands for what JSON does not have.
-fn marked(text: &str, kind: Kind) -> Option<Value> {
+fn marked(text: &str, kind: Kind, is_exact: bool) -> Option<Value> {
     let members = json::object(text).ok()?;
     let [(key, Json::String(text))] = &members[..] else { return None };
     match (&**key, &**text) {
-        ("blob", hex) => from_hex(hex).map(Value::Blob),
+        (BLOB_IN_TEXTS, hex) => from_hex(hex).map(Value::Blob),
+        ("blob", hex) if kind != Kind::Text || !is_exact => from_hex(hex).map(Value::Blob),
+        _ if kind == Kind::Text => None,
         ("real", "inf") => Some(Value::Real(f64::INFINITY)),
         ("real", "-inf") => Some(Value::Real(f64::NEG_INFINITY)),
         ("text", text) if !kind.takes_texts() => Some(Value::Text(text.to_owned())),

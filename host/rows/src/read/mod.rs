@@ -2,7 +2,7 @@
 //!
 //! | module | owns |
 //! |---|---|
-//! | `bad`, `options`, `row` | what is wrong, what the user says, and what is read |
+//! | `bad`, `notes`, `options`, `row` | what is wrong, what was changed, what the user says, and what is read |
 //! | `lines` | encodings and line ends |
 //! | `names`, `cells` | the column of a name, and the value of a text |
 //! | `records`, `header`, `csv` | CSV: its syntax, its header, its rows |
@@ -16,6 +16,7 @@ mod json;
 mod json_lines;
 pub mod lines;
 mod names;
+mod notes;
 pub mod options;
 mod records;
 pub mod row;
@@ -96,7 +97,7 @@ impl<R: Read> Reader<R> {
     pub fn notes(&self) -> Vec<String> {
         match &self.format {
             OfFormat::Csv(reader) => reader.notes(),
-            OfFormat::JsonLines(_) => Vec::new(),
+            OfFormat::JsonLines(reader) => reader.notes(),
         }
     }
 }

@@ -10,6 +10,8 @@ pub struct Options {
     pub encoding: Encoding,
     /// The character between the values of CSV. Otherwise the header shows it.
     pub delimiter: Option<char>,
+    /// How its values have delimiters and line ends in them. Otherwise in quotes, unless the file may mean something else.
+    pub quoting: Option<Quoting>,
     /// Whether CSV has no header, and the table's columns in their order.
     pub lacks_header: bool,
     /// Names in the file, each with its column, or with an empty name if its values are left out.
@@ -26,4 +28,20 @@ pub struct Options {
     pub allows_short_rows: bool,
     /// Whether values are taken as they are written, whatever their columns are meant to hold.
     pub is_exact: bool,
+}
+
+/// How the values of CSV have delimiters and line ends in them.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Quoting {
+    /// Whether a value may be in quotes.
+    pub has_quotes: bool,
+    /// Whether a backslash begins an escape, as in what PostgreSQL and MySQL write.
+    pub has_escapes: bool,
+}
+
+impl Default for Quoting {
+    /// That of RFC 4180.
+    fn default() -> Self {
+        Self { has_quotes: true, has_escapes: false }
+    }
 }

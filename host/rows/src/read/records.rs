@@ -5,12 +5,13 @@ use std::{io, ops::Range};
 use super::{
     bad::BadInput,
     lines::{Line, RECORD_BYTES_MAX, not_valid},
+    options::Quoting,
 };
 
 /// Maximum number of fields of a record. A sheet of Excel has so many columns.
 const FIELDS_MAX: usize = 16_384;
 
-const QUOTES_ADVICE: &str = "put the whole value in quotes, and write each quote within it twice";
+const QUOTES_ADVICE: &str = "put the whole value in quotes, and write each quote within it twice; if the file has no such quotes, give --quoting";
 
 /// How a file is split.
 #[derive(Clone, Copy, Debug)]
@@ -20,6 +21,7 @@ pub(super) struct Dialect {
     pub skips_spaces: bool,
     /// The file's line end. Within quotes it is read as a line feed.
     pub line_end: &'static str,
+    pub quoting: Quoting,
 }
 
 #[derive(Clone, Debug)]
@@ -49,6 +51,10 @@ pub(super) struct Record {
     pub bad: Option<Box<BadInput>>,
     text: String,
     spans: Vec<Span>,
+    /// The indexes of the fields that are the mark for NULL of a file with escapes.
+    marks: Vec<usize>,
+    /// If tabs are its delimiters: their number in its first line, and whether each line has as many.
+    has_even_lines: Option<(usize, bool)>,
     /// The field whose closing quote has not come yet.
     open: Option<Span>,
 }
@@ -78,15 +84,24 @@ impl Record {
     /// Adds `rest`, the text of a line.
     fn add(&mut self, dialect: Dialect, line: &Line, mut rest: &str) {
         (self.lines.1, self.end) = (line.number, line.end);
+        let tabs = || line.text.matches('\t').count();
+        self.has_even_lines = (dialect.delimiter == '\t').then(|| match self.has_even_lines {
+            Some((first, is_even)) => (first, is_even && tabs() == first),
+            None => (tabs(), true),
+        });
         while self.spans.len() < FIELDS_MAX {
             let start = self.text.len();
             let span = self.open.take().unwrap_or_else(|| {
                 rest = if dialect.skips_spaces { rest.trim_start_matches(' ') } else { rest };
-                let inside = rest.strip_prefix('"');
+                let inside = rest.strip_prefix('"').filter(|_| dialect.quoting.has_quotes);
                 rest = inside.unwrap_or(rest);
                 Span { range: start..start, is_quoted: inside.is_some(), line: line.number }
             });
-            let after = if span.is_quoted { self.add_quoted(rest) } else { Some(rest) };
+            let after = match (dialect.quoting.has_escapes, span.is_quoted) {
+                (true, _) => self.add_escaped(rest, &span, dialect.delimiter),
+                (false, true) => self.add_quoted(rest),
+                (false, false) => Some(rest),
+            };
             let (own, others) = match after.and_then(|after| after.split_once(dialect.delimiter)) {
                 Some((own, others)) => (own, Some(others)),
                 None => (after.unwrap_or_default(), None),
@@ -123,6 +138,35 @@ impl Record {
         None
     }
 
+    /// Like [`Self::add_quoted`], for a field with escapes. One without quotes ends before its delimiter, and goes on in the next line
+    /// after a backslash. Only the mark for NULL keeps its backslash.
+    fn add_escaped<'a>(&mut self, mut rest: &'a str, span: &Span, delimiter: char) -> Option<&'a str> {
+        let is_last = |after: &&str| after.is_empty() || after.starts_with(delimiter);
+        if let Some(after) = rest
+            .strip_prefix("\\N")
+            .filter(|after| is_last(after) && !span.is_quoted && span.range.start == self.text.len())
+        {
+            self.text.push_str("\\N");
+            self.marks.push(self.spans.len());
+            return Some(after);
+        }
+        loop {
+            let Some(at) = rest.find(['\\', if span.is_quoted { '"' } else { delimiter }]) else {
+                self.text.push_str(rest);
+                return (!span.is_quoted).then_some("");
+            };
+            self.text.push_str(&rest[..at]);
+            let mut letters = rest[at..].chars();
+            self.text.push(match (letters.next()?, letters.clone().next()) {
+                ('\\', letter) => unescaped(letter?),
+                ('"', Some('"')) if span.is_quoted => '"',
+                _ => return Some(if span.is_quoted { letters.as_str() } else { &rest[at..] }),
+            });
+            letters.next();
+            rest = letters.as_str();
+        }
+    }
+
     /// Notes a problem of the field that is being read, if it is the record's first.
     fn fail(&mut self, line: u64, bad: Box<BadInput>) {
         self.bad.get_or_insert(bad.at(line, Some(self.spans.len() + 1), None));
@@ -140,6 +184,16 @@ impl Record {
         Field { text: &self.text[span.range.clone()], is_quoted: span.is_quoted, line: span.line }
     }
 
+    /// Whether the field at an index is the mark for NULL of a file with escapes.
+    pub(super) fn is_null(&self, index: usize) -> bool {
+        self.marks.contains(&index)
+    }
+
+    /// Whether quotes join lines that would each be a record with so many fields between tabs.
+    pub(super) fn joins_records(&self, fields: usize) -> bool {
+        self.lines.0 < self.lines.1 && fields > 1 && self.has_even_lines == Some((fields - 1, true))
+    }
+
     /// The memory that it takes, roughly.
     pub(super) fn bytes(&self) -> usize {
         self.text.len() + self.spans.len() * size_of::<Span>()
@@ -148,5 +202,20 @@ impl Record {
     /// Whether no field has more than spaces, or the character with which DOS ends a file.
     pub(super) fn is_blank(&self) -> bool {
         self.bad.is_none() && self.text.chars().all(|letter| letter.is_whitespace() || letter == '\u{1a}')
+    }
+}
+
+/// The character that follows from a letter after a backslash, in what PostgreSQL and MySQL write.
+fn unescaped(letter: char) -> char {
+    match letter {
+        '0' => '\0',
+        'b' => '\u{8}',
+        't' => '\t',
+        'n' => '\n',
+        'v' => '\u{b}',
+        'f' => '\u{c}',
+        'r' => '\r',
+        'Z' => '\u{1a}',
+        other => other,
     }
 }

@@ -9,6 +9,8 @@ pub struct Row {
     pub line: u64,
     /// A value for each of the [filled](Filled) columns. `None` if the row leaves it to the table.
     pub values: Vec<Option<Value>>,
+    /// The places among these at which the file has an empty value, and does not just lack one. In rising order.
+    pub cleared: Vec<usize>,
 }
 
 /// A column for which the rows have values.

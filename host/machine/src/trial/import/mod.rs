@@ -57,7 +57,8 @@ pub struct SqliteImport<'a> {
     pub limits: Limits,
     /// The component that is activated.
     pub module: Option<Bytes>,
-    /// The module's schema version that the file has, or 0 for none. Unless it is given, that is the newest one if the file has
+    /// The module's schema version that the file has, or 0 for none. Unless it is given or an export has recorded it,
+    /// that is the newest one if the file has
     /// one of the module's tables.
     pub schema_version: Option<u32>,
     /// Whether the schema may differ from the one that the module's migrations create.
@@ -94,7 +95,9 @@ impl SqliteImport<'_> {
             let source = Source::open(self.file, self.skipped)?;
             let probed = self.module.clone().map(|bytes| self.probe(bytes)).transpose()?;
             let (state, mut report) = (self.part("state")?, ImportReport::default());
-            report.notes = source.left_out()?;
+            let exported =
+                probed.as_ref().map(|probed| source.exported_version(&probed.inspection.name)).transpose()?.flatten();
+            report.notes = source.left_out(exported.is_some())?;
             self.fill(&source, &state.join(DATABASE_FILE), &mut report)?;
             drop(source);
             if !report.problems.is_empty() {
@@ -102,7 +105,7 @@ impl SqliteImport<'_> {
             }
             let (mut machine, reader) = open_unsynced(self.compiler, &state, MachineOptions::default())?;
             if let Some(probed) = probed {
-                self.take_schema(&mut machine, &probed, &mut report)?;
+                self.take_schema(&mut machine, &probed, self.schema_version.or(exported), &mut report)?;
             }
             if let Some(to) = backup.filter(|_| report.problems.is_empty()) {
                 back_up(&reader, (&self.part("copy")?, 0), ("", name), to, &|| false)?;
@@ -158,14 +161,22 @@ impl SqliteImport<'_> {
         &self,
         machine: &mut SqliteMachine,
         probed: &Probed,
+        known_version: Option<u32>,
         report: &mut ImportReport,
     ) -> Result<(), ImportError> {
         let Probed { candidate, inspection, shape, adds_data } = probed;
         let conn = machine.core().conn()?;
-        let from_schema = match self.schema_version {
+        let from_schema = match known_version {
             Some(given) => (given > 0).then_some(given),
             None => shape.shares_a_table(&Shape::read(conn)?).then_some(inspection.schema),
         };
+        if known_version.is_none() && from_schema > Some(1) {
+            report.notes.push(format!(
+                "the file does not say which schema version it has, and is taken to have {}. If it is older, a migration that \
+                 only changes rows is left out: import it again with --schema-version N",
+                inspection.schema
+            ));
+        }
         if let Some(version) = from_schema {
             catalog::set_schema_version(conn, &inspection.name, version)?;
         }

@@ -1,5 +1,7 @@
 //! What the import of a SQLite file has found.
 
+use std::path::PathBuf;
+
 use rusqlite::Error as SqlError;
 use telegraft_ports::{MachineFault, Rejection};
 
@@ -66,6 +68,9 @@ pub enum ImportError {
     /// SQLite's check has found this damage.
     #[error("it is damaged: {0}")]
     Damaged(String),
+    /// A program has ended in the middle of a transaction, which this file would undo.
+    #[error("a transaction in it is unfinished, as the journal {} shows", .0.display())]
+    HotJournal(PathBuf),
     /// The file has no object with a name that is to be left out.
     #[error("it has no table, index, view or trigger {0:?}")]
     NoSuchObject(String),

@@ -2,10 +2,11 @@
 
 use std::{fs::File, io::Read as _, path::Path, time::Duration};
 
-use rusqlite::{Connection, OpenFlags, config::DbConfig};
+use rusqlite::{Connection, OpenFlags, config::DbConfig, ffi::SQLITE_READONLY_ROLLBACK};
 use telegraft_sqlite::{files::with_suffix, is_guests, is_without_rowid, quote};
 
 use super::report::ImportError;
+use crate::read::export::application_id;
 
 /// How long to wait for a program that is writing to the file.
 const LOCK_PATIENCE: Duration = Duration::from_secs(10);
@@ -19,6 +20,10 @@ const SHADOWS: [(&[&str], &[&str]); 4] = [
     (&["fts5"], &["config", "content", "data", "docsize", "idx"]),
     (&["geopoly", "rtree", "rtree_i32"], &["node", "parent", "rowid"]),
 ];
+
+/// The options with which a module makes no table with an ending. A table of that name is then the application's.
+const NOT_MADE: [(&str, &str); 3] =
+    [("content=", "content"), ("columnsize=0", "docsize"), ("matchinfo=fts3", "docsize")];
 
 /// A table, index, view or trigger.
 pub(super) struct Object {
@@ -39,13 +44,17 @@ impl Object {
     }
 
     /// The endings of the tables behind this virtual one. Those of an unknown module count as ordinary tables.
-    fn shadow_endings(&self) -> &'static [&'static str] {
+    fn shadow_endings(&self) -> Vec<&'static str> {
         let sql = self.sql.to_ascii_lowercase();
         let words =
             || sql.split(|letter: char| !letter.is_alphanumeric() && letter != '_').filter(|word| !word.is_empty());
         let mut modules = words().zip(words().skip(1)).filter_map(|(word, next)| (word == "using").then_some(next));
         let known = modules.find_map(|module| SHADOWS.into_iter().find(|(modules, _)| modules.contains(&module)));
-        known.map(|(_, endings)| endings).unwrap_or_default()
+        let options: String =
+            sql.chars().filter(|letter| !letter.is_whitespace() && !"'\"`".contains(*letter)).collect();
+        let has = |option: &str| ["(", ","].iter().any(|before| options.contains(&format!("{before}{option}")));
+        let is_made = |ending: &&str| !NOT_MADE.iter().any(|(option, lacking)| lacking == ending && has(option));
+        known.into_iter().flat_map(|(_, endings)| endings.iter().copied()).filter(is_made).collect()
     }
 
     fn is_shadow_of(&self, other: &Object) -> bool {
@@ -81,7 +90,10 @@ impl Source {
     /// Opens a file. The objects that are `skipped` are left out, with their indexes and triggers.
     pub(super) fn open(path: &Path, skipped: &[String]) -> Result<Self, ImportError> {
         let conn = connect(path)?;
-        let all = objects(&conn)?;
+        let all = objects(&conn).map_err(|error| match error.sqlite_extended_error_code() {
+            Some(SQLITE_READONLY_ROLLBACK) => ImportError::HotJournal(with_suffix(path, "-journal")),
+            _ => error.into(),
+        })?;
         let is_skipped = |name: &String| skipped.iter().any(|skipped| skipped.eq_ignore_ascii_case(name));
         if let Some(unknown) = skipped.iter().find(|name| !all.iter().any(|one| one.name.eq_ignore_ascii_case(name))) {
             return Err(ImportError::NoSuchObject(unknown.clone()));
@@ -135,11 +147,19 @@ impl Source {
         self.conn.query_row(select, [table], |row| row.get(0))
     }
 
-    /// What the file has besides its objects, and a machine has not.
-    pub(super) fn left_out(&self) -> rusqlite::Result<Vec<String>> {
+    /// The schema version that an export has recorded for the module with this name.
+    pub(super) fn exported_version(&self, module: &str) -> rusqlite::Result<Option<u32>> {
+        let read = |name| self.conn.pragma_query_value(None, name, |row| row.get::<_, i32>(0));
+        let is_exported = read("application_id")? == application_id(module);
+        Ok(Some(read("user_version")?.cast_unsigned()).filter(|_| is_exported))
+    }
+
+    /// What the file has besides its objects, and a machine has not. With `uses_version`, its user_version is not among that.
+    pub(super) fn left_out(&self, uses_version: bool) -> rusqlite::Result<Vec<String>> {
         let version: i64 = self.conn.pragma_query_value(None, "user_version", |row| row.get(0))?;
         let statistics = "the statistics of ANALYZE are left out: a machine plans its queries without them";
-        let version = (version != 0).then(|| format!("the file's user_version, {version}, is left out"));
+        let version =
+            (version != 0 && !uses_version).then(|| format!("the file's user_version, {version}, is left out"));
         let shadows = (!self.shadows.is_empty())
             .then(|| format!("the data of virtual tables is left out: {}", self.shadows.join(", ")));
         Ok(self.has("sqlite_stat1")?.then(|| statistics.to_owned()).into_iter().chain(version).chain(shadows).collect())

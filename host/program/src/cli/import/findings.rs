@@ -33,6 +33,10 @@ pub fn failure(file: &Path, error: &ImportError) -> Failure {
             "nothing was imported from {name}: {why}\n  what to do: copy it again with SQLite's `.backup`, to a folder that you may \
              write to. SQLite's `.recover` saves what is left of a damaged file"
         )),
+        ImportError::HotJournal(_) => Failure::usage(format!(
+            "nothing was imported from {name}: {why}\n  what to do: keep both files, and open the database once with its own \
+             program or with `sqlite3 FILE .tables`, which undoes that transaction"
+        )),
         ImportError::NoSuchObject(_) => {
             Failure::usage(format!("nothing was imported from {name}: {why} (--leave-out)"))
         }

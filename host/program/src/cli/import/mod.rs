@@ -4,7 +4,11 @@ mod findings;
 mod rows;
 mod sqlite;
 
-use std::path::{Path, PathBuf};
+use std::{
+    fs::File,
+    io::Read as _,
+    path::{Path, PathBuf},
+};
 
 use clap::Args;
 use telegraft_cli_base::{
@@ -28,6 +32,9 @@ pub struct ImportArgs {
     /// Check the whole file, and change nothing
     #[arg(long)]
     dry_run: bool,
+    /// Accept rows whose foreign keys refer to rows that do not exist, or that come later; says how many are left
+    #[arg(long)]
+    allow_orphans: bool,
     #[command(flatten)]
     sqlite: SqliteArgs,
     #[command(flatten)]
@@ -40,16 +47,18 @@ pub struct ImportArgs {
 ///
 /// Says what is wrong with the file, or returns the cluster's refusal.
 pub async fn run(target: &Target, args: &ImportArgs, output: Output) -> Result<(), Failure> {
+    let (mut of_file, mut of_rows) = (args.sqlite.clone(), args.rows.clone());
+    (of_file.allow_orphans, of_rows.allow_orphans) = (args.allow_orphans, args.allow_orphans);
     let name = input::name(&args.file);
     match is_sqlite(&args.file)? {
         true if args.rows.are_given() => Err(Failure::usage(format!(
             "{name} is a SQLite file, which becomes a machine as a whole: leave out the options for CSV and JSON Lines"
         ))),
-        true => sqlite::run(target, &args.file, &args.sqlite, args.dry_run, output).await,
+        true => sqlite::run(target, &args.file, &of_file, args.dry_run, output).await,
         false if args.sqlite.are_given() => Err(Failure::usage(format!(
             "{name} is not a SQLite file, so its rows are added to a table: leave out the options for a SQLite file"
         ))),
-        false => rows::run(target, &args.file, &args.rows, args.dry_run, output).await,
+        false => rows::run(target, &args.file, &of_rows, args.dry_run, output).await,
     }
 }
 
@@ -66,6 +75,9 @@ fn is_sqlite(file: &Path) -> Result<bool, Failure> {
         Content::Archive => {
             "is a tar archive\n  what to do: `telegraft restore` reads a backup; unpack any other archive"
         }
+        Content::Other if is_compressed(file) => {
+            "is compressed\n  what to do: unpack it first. Rows may also come through a pipe, with - as the file and --table"
+        }
         Content::Empty if SQLITE_EXTENSIONS.into_iter().any(is_named) => {
             "does not begin like a SQLite file: it is empty"
         }
@@ -78,4 +90,13 @@ fn is_sqlite(file: &Path) -> Result<bool, Failure> {
         Content::Empty | Content::Other => return Ok(false),
     };
     Err(Failure::usage(format!("{name} {mistake}")))
+}
+
+/// Whether a file begins like one of gzip, zstd, xz or bzip2.
+fn is_compressed(file: &Path) -> bool {
+    let mut start = [0; 10];
+    let is_read = File::open(file).and_then(|mut file| file.read_exact(&mut start)).is_ok();
+    let is_bzip = start.starts_with(b"BZh") && start.ends_with(b"1AY&SY");
+    is_read
+        && (is_bzip || [&b"\x1f\x8b"[..], b"\x28\xb5\x2f\xfd", b"\xfd7zXZ"].iter().any(|mark| start.starts_with(mark)))
 }

@@ -58,9 +58,9 @@ pub struct SqliteArgs {
     /// Leave out this table, index, view or trigger. May be given several times
     #[arg(long, value_name = "NAME")]
     leave_out: Vec<String>,
-    /// Accept rows whose foreign keys refer to rows that do not exist
-    #[arg(long)]
-    allow_orphans: bool,
+    /// Set from the option that all kinds of files have.
+    #[arg(skip)]
+    pub(super) allow_orphans: bool,
     /// Give the machine another limit than the cluster's default, such as value_bytes=4MiB. May be given several times
     #[arg(long, value_name = "NAME=VALUE")]
     limit: Vec<Setting>,
@@ -79,7 +79,7 @@ impl SqliteArgs {
     /// Whether any of these options is given. The others require one of those below.
     pub fn are_given(&self) -> bool {
         let has_list = !self.leave_out.is_empty() || !self.limit.is_empty();
-        self.module.is_some() || self.replicas.is_some() || self.allow_orphans || self.replace || has_list
+        self.module.is_some() || self.replicas.is_some() || self.replace || has_list
     }
 }
 

@@ -11,5 +11,6 @@
 pub mod entries;
 pub mod explain;
 pub mod export;
+mod insertion;
 pub mod rows;
 pub mod select;

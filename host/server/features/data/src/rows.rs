@@ -1,17 +1,17 @@
-//! Changes of rows that need no module: an operator's statement, and the batches of imports. Owns their checks, the statement of a
-//! batch, and what the audit log records.
+//! Changes of rows that need no module: an operator's statement, and the batches of imports. Owns their checks, and what
+//! the audit log records.
 
 use std::time::Instant;
 
 use prost::Message as _;
-use telegraft_directory::{Permission, REPAIR_LEVEL};
-use telegraft_machine::{SQL_BYTES_MAX, quote};
+use telegraft_directory::{Permission, REPAIR_LEVEL, RESTORES_LEVEL};
+use telegraft_machine::SQL_BYTES_MAX;
 use telegraft_ports::{Digest, cut};
 use telegraft_proto::{
     internal::{Command, MoveMark, RunSql, command::Body},
     v1::{
-        BadRow, ChangeRows, ChangedRows, GetImport, ImportProgress, ImportRows, ImportedRows, SqlValues, TriedRows,
-        import_rows::OnConflict,
+        BadRow, ChangeRows, ChangedRows, GetImport, ImportProgress, ImportRows, ImportedRows, SqlValues, TableColumn,
+        TriedRows,
     },
 };
 use telegraft_server_base::refusal::{Cause, INDEX_KEY, ROW_KEY, Refusal};
@@ -22,6 +22,8 @@ use telegraft_server_cluster::{
 };
 use telegraft_server_replica::routing::reads::read_blocking;
 use tonic::Code;
+
+use crate::insertion::Insertion;
 
 /// Maximum length of an import's id, and of the part of its source that is recorded, in bytes.
 const ID_BYTES_MAX: usize = 256;
@@ -76,14 +78,23 @@ pub async fn progress(machine: &Named, by: &Requester<'_>, asked: GetImport) -> 
         Refusal::new(Cause::NoSuchTarget, message)
     })?;
     let request_bytes_max = by.host.settings.requests.payload_bytes_max.min((MESSAGE_BYTES_MAX - NAMES_BYTES) as u64);
-    Ok(ImportProgress { request_bytes_max, origin: machine.origin.clone(), ..progress })
+    let orphans =
+        if asked.with_orphans { read_blocking(|| machine.reader.orphans(&progress.table))? } else { Vec::new() };
+    Ok(ImportProgress { request_bytes_max, origin: machine.origin.clone(), takes_gaps: true, orphans, ..progress })
 }
 
 /// Adds a batch of rows through the log.
-pub async fn import(machine: &Named, by: &Requester<'_>, asked: ImportRows) -> Result<ImportedRows, Refusal> {
-    let (rows, sql) = (check_batch(&asked)?, insertion(&asked)?);
+pub async fn import(machine: &Named, by: &Requester<'_>, mut asked: ImportRows) -> Result<ImportedRows, Refusal> {
+    let rows = check_batch(&asked)?;
     machine.check_origin(&asked.machine, &asked.origin, by.deadline()).await?;
-    let ImportRows { machine: name, table, id, from, to, columns, values, source, .. } = asked;
+    let has_gaps = !asked.missing.is_empty() || !asked.defaults.is_empty();
+    let table = if has_gaps { columns_of(machine, by, &asked.table).await? } else { Vec::new() };
+    let Insertion { sql, values } = Insertion::of(&mut asked, &table)?;
+    check_length(&sql)?;
+    let ImportRows { machine: name, table, id, from, to, columns, source, allow_orphans, .. } = asked;
+    if allow_orphans {
+        by.check_level(RESTORES_LEVEL, "imports of rows with --allow-orphans").await?;
+    }
     let (values, bytes_max) = (SqlValues { values }.encode_to_vec(), by.host.settings.requests.payload_bytes_max);
     if values.len() as u64 > bytes_max {
         return Err(Refusal::bad_call(format!(
@@ -95,7 +106,13 @@ pub async fn import(machine: &Named, by: &Requester<'_>, asked: ImportRows) -> R
     let (to, source) = (to.unwrap_or_default(), cut(&source, ID_BYTES_MAX).to_owned());
     let detail = format!("into {table} from {source}");
     let mark = MoveMark { table: table.to_ascii_lowercase(), id, from, to: to.position, state: to.state, source };
-    let body = Some(Body::RunSql(RunSql { sql, rows, values: values.into(), mark: Some(mark) }));
+    let body = Some(Body::RunSql(RunSql {
+        sql,
+        rows,
+        values: values.into(),
+        mark: Some(mark),
+        allows_orphans: allow_orphans,
+    }));
     let command = Command { caller: by.who.calling(by.host, Permission::Repair, &name)?, body, ..Command::default() };
     let batch = submit(machine, command, by.deadline());
     // Every other batch needs a mark that such a one has left.
@@ -106,6 +123,14 @@ pub async fn import(machine: &Named, by: &Requester<'_>, asked: ImportRows) -> R
         let bad_row = BadRow { row, columns: named_in(&refusal.message, &table, columns), message: refusal.message };
         Ok(ImportedRows { bad_row: Some(bad_row), index, ..ImportedRows::default() })
     })
+}
+
+/// The columns of a table, in a state that has all acknowledged writes; none if there is no such table.
+async fn columns_of(machine: &Named, by: &Requester<'_>, table: &str) -> Result<Vec<TableColumn>, Refusal> {
+    check_possible(machine, by).await?;
+    machine.until_current(by.deadline()).await?;
+    let _turn = by.host.ports.bounds.begin_inspection().await?;
+    Ok(read_blocking(|| machine.reader.import_progress(table, ""))?.unwrap_or_default().columns)
 }
 
 async fn check_possible(machine: &Named, by: &Requester<'_>) -> Result<(), Refusal> {
@@ -142,23 +167,6 @@ fn check_batch(asked: &ImportRows) -> Result<u64, Refusal> {
         return Ok(asked.values.len().checked_div(asked.columns.len()).unwrap_or_default() as u64);
     };
     Err(Refusal::bad_call(mistake))
-}
-
-/// The statement for each row of a batch. Callers cannot choose it, because most batches are not audited.
-fn insertion(asked: &ImportRows) -> Result<String, Refusal> {
-    let names = || asked.columns.iter().map(|name| quote(name));
-    let on_conflict = match OnConflict::try_from(asked.on_conflict) {
-        Ok(OnConflict::Unspecified) => String::new(),
-        Ok(OnConflict::Skip) => " ON CONFLICT DO NOTHING".to_owned(),
-        Ok(OnConflict::Update) => {
-            let set: Vec<String> = names().map(|name| format!("{name} = excluded.{name}")).collect();
-            format!(" ON CONFLICT DO UPDATE SET {}", set.join(", "))
-        }
-        Err(error) => return Err(Refusal::bad_call("`on_conflict` cannot be read").caused_by(error)),
-    };
-    let (names, places) = (names().collect::<Vec<_>>().join(","), vec!["?"; asked.columns.len()].join(","));
-    let sql = format!("INSERT INTO {}({names}) VALUES ({places}){on_conflict}", quote(&asked.table));
-    check_length(&sql).map(|()| sql)
 }
 
 /// The columns that a message of SQLite names: as `table.column`, or in the expression of a CHECK constraint. SQLite has them

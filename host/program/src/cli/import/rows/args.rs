@@ -2,7 +2,7 @@
 
 use clap::{Args, ValueEnum};
 use telegraft_proto::v1::import_rows::OnConflict;
-use telegraft_rows::{DateOrder, Decimal, Encoding, Format, Options};
+use telegraft_rows::{DateOrder, Decimal, Encoding, Format, Options, Quoting};
 
 /// The options for CSV and JSON Lines.
 #[derive(Args, Clone, Debug, Default, PartialEq)]
@@ -27,6 +27,9 @@ pub struct RowsArgs {
     /// The character between values, or `tab` [default: a comma, semicolon, tab or bar, as the header shows]
     #[arg(long, value_name = "CHAR", value_parser = delimiter)]
     delimiter: Option<char>,
+    /// How a value has delimiters and line ends in it [default: csv]
+    #[arg(long, value_name = "HOW")]
+    quoting: Option<QuotingName>,
     /// The file has no header, and the table's columns in their order
     #[arg(long, conflicts_with = "columns")]
     no_header: bool,
@@ -51,6 +54,9 @@ pub struct RowsArgs {
     /// Take values as they are written, whatever their columns' types are, and keep a ' in front of a text
     #[arg(long, conflicts_with_all = ["decimal", "dates"])]
     exact: bool,
+    /// Set from the option that all kinds of files have.
+    #[arg(skip)]
+    pub allow_orphans: bool,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, ValueEnum)]
@@ -78,6 +84,18 @@ enum EncodingName {
 enum Sign {
     Point,
     Comma,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, ValueEnum)]
+enum QuotingName {
+    /// It is in quotes, and its own quotes are doubled
+    Csv,
+    /// It has none, and a quote is a character like any other
+    None,
+    /// They follow a backslash, as PostgreSQL's COPY and MySQL's INTO OUTFILE write them by default
+    Backslash,
+    /// It may be in quotes, and has backslashes too, as with MySQL's ENCLOSED BY
+    Both,
 }
 
 fn delimiter(text: &str) -> Result<char, &'static str> {
@@ -130,6 +148,10 @@ impl RowsArgs {
                 Some(EncodingName::MacRoman) => Encoding::MacRoman,
             },
             delimiter: self.delimiter,
+            quoting: self.quoting.map(|name| Quoting {
+                has_quotes: matches!(name, QuotingName::Csv | QuotingName::Both),
+                has_escapes: matches!(name, QuotingName::Backslash | QuotingName::Both),
+            }),
             lacks_header: self.no_header,
             renames: self.columns.clone(),
             decimal: self.decimal.map(|sign| if sign == Sign::Point { Decimal::Point } else { Decimal::Comma }),

@@ -18,13 +18,14 @@ use std::{cell::Cell, path::Path, time::Duration};
 use indicatif::{ProgressBar, ProgressStyle};
 use telegraft_cli_base::{
     connect::{Connection, Target},
-    failure::Failure,
+    failure::{Failure, in_one_line},
     files,
     output::{Output, counted},
+    shown::one_line,
     signals::StopSignals,
 };
 use telegraft_ports::{cut, input};
-use telegraft_proto::v1::{GetImport, ImportProgress, ImportRows};
+use telegraft_proto::v1::{GetImport, ImportProgress, ImportRows, Orphans};
 use telegraft_rows::ReadError;
 use tokio::{sync::mpsc, task::spawn_blocking};
 
@@ -40,6 +41,9 @@ use crate::cli::call::to_hex;
 const ID_BYTES_MAX: usize = 256;
 /// How long an interrupted import waits for the answer to its last batch.
 const LAST_ANSWER_TIME: Duration = Duration::from_secs(2);
+
+/// Time limit for checking the foreign keys at the end, unless `--timeout` sets another.
+const CHECK_TIME: Duration = Duration::from_secs(60);
 
 /// Imports the rows of a file, or only checks them.
 ///
@@ -90,12 +94,39 @@ async fn import(
         on_conflict: args.on_conflict().into(),
         source: input::name(file),
         origin: table.origin.clone(),
+        allow_orphans: args.allow_orphans,
         ..ImportRows::default()
     };
     let mut sender = Sender { target, connection, table, places, request, reached };
     let sent = send_all(source, &mut sender, bar).await;
     bar.finish_and_clear();
-    report.done(&sender.reached, &sent.map_err(|stop| report.stopped(stop, &sender.reached))?)
+    let mut notes = sent.map_err(|stop| report.stopped(stop, &sender.reached))?;
+    if args.allow_orphans {
+        notes.extend(orphans(&sender.connection, &sender.table.table).await);
+    }
+    report.done(&sender.reached, &notes)
+}
+
+/// Says which rows refer to none, in a table and in those that refer to it.
+async fn orphans(connection: &Connection, table: &str) -> Vec<String> {
+    let asked = GetImport {
+        machine: connection.machine.clone(),
+        table: table.to_owned(),
+        with_orphans: true,
+        ..GetImport::default()
+    };
+    let told = |Orphans { table, parent, rows }| {
+        let (table, parent) = (one_line(&table), one_line(&parent));
+        format!(
+            "in {table}, a foreign key refers to rows of {parent} that do not exist (rows: {rows}): import or repair them"
+        )
+    };
+    match connection.data().progress(connection.request_within(asked, CHECK_TIME)).await {
+        Ok(answer) => answer.into_inner().orphans.into_iter().map(told).collect(),
+        Err(status) => {
+            vec![format!("the foreign keys could not be checked, so repeat this command: {}", in_one_line(&status))]
+        }
+    }
 }
 
 /// Opens the file for its table. Also returns the import's id, and the table with the import's mark.
@@ -148,7 +179,12 @@ async fn open(
 }
 
 async fn progress(connection: &Connection, table: &str, id: &str) -> Result<ImportProgress, Failure> {
-    let asked = GetImport { machine: connection.machine.clone(), table: table.to_owned(), id: id.to_owned() };
+    let asked = GetImport {
+        machine: connection.machine.clone(),
+        table: table.to_owned(),
+        id: id.to_owned(),
+        with_orphans: false,
+    };
     let answer = connection.data().progress(connection.request(asked)).await;
     Ok(answer.map_err(|status| Failure::of_read("the import", &status))?.into_inner())
 }

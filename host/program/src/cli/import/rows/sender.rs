@@ -1,6 +1,9 @@
 //! Sends the batches of an import, one at a time. Owns the retries, and what is known to be imported.
 
-use std::time::{Duration, Instant};
+use std::{
+    collections::BTreeSet,
+    time::{Duration, Instant},
+};
 
 use bytes::Bytes;
 use telegraft_cli_base::{
@@ -48,12 +51,12 @@ pub struct Sender<'a> {
 }
 
 impl Sender<'_> {
-    /// Imports rows that have the same columns, up to the first that the machine refuses.
+    /// Imports rows, up to the first that the machine refuses.
     pub async fn send(&mut self, mut rows: &[Numbered]) -> Result<(), Stop> {
         let mut count = rows.len();
         while let Some(last) = rows.get(..count.min(rows.len())).and_then(<[_]>::last) {
             count = count.min(rows.len());
-            let request = self.request(&rows[..count], last);
+            let request = self.request(&rows[..count], last).map_err(Stop::Other)?;
             match self.insist(&request, count as u64).await {
                 Ok(ImportedRows { bad_row: Some(bad), .. }) if bad.row == 0 || count == 1 => {
                     return Err(Stop::Input(ReadError::Bad(self.refused(&rows[0], bad))));
@@ -83,18 +86,40 @@ impl Sender<'_> {
         Ok(())
     }
 
-    fn request(&self, rows: &[Numbered], last: &Numbered) -> ImportRows {
-        ImportRows {
+    fn request(&self, rows: &[Numbered], last: &Numbered) -> Result<ImportRows, Failure> {
+        let named: BTreeSet<usize> =
+            rows.iter().flat_map(|row| row.columns.iter().chain(&row.cleared)).copied().collect();
+        // A statement needs a column, even for rows that have only defaults.
+        let any = self.table.columns.iter().position(|column| !column.generated).filter(|_| named.is_empty());
+        let columns: Vec<usize> = named.into_iter().chain(any).collect();
+        let (mut values, mut missing, mut defaults) = (Vec::new(), Vec::new(), Vec::new());
+        for row in rows {
+            let mut given = vec![None; self.table.columns.len()];
+            row.columns.iter().zip(&row.values).for_each(|(column, value)| given[*column] = Some(value));
+            for column in &columns {
+                let gaps = if row.cleared.contains(column) { &mut defaults } else { &mut missing };
+                gaps.extend(u32::try_from(values.len()).ok().filter(|_| given[*column].is_none()));
+                values.push(given[*column].cloned().unwrap_or_default());
+            }
+        }
+        if !self.table.takes_gaps && (self.request.allow_orphans || missing.len() + defaults.len() > 0) {
+            return Err(Failure::refused(
+                "the host runs an earlier release, which cannot take these rows: finish the upgrade first",
+            ));
+        }
+        Ok(ImportRows {
             from: self.reached.mark.position,
             to: Some(ImportMark {
                 position: last.number,
                 state: Bytes::copy_from_slice(&last.chain),
                 ..ImportMark::default()
             }),
-            columns: last.columns.iter().map(|index| self.table.columns[*index].name.clone()).collect(),
-            values: rows.iter().flat_map(|row| row.values.iter().cloned()).collect(),
+            columns: columns.iter().map(|index| self.table.columns[*index].name.clone()).collect(),
+            values,
+            missing,
+            defaults,
             ..self.request.clone()
-        }
+        })
     }
 
     /// Sends a batch until a host answers it. Its mark keeps it from being applied twice.
@@ -140,7 +165,10 @@ impl Sender<'_> {
         let (indexes, names): (Vec<_>, Vec<_>) = named.map(|(index, column)| (index, &*column.name)).unzip();
         let advice = match (is_key, is_reference) {
             (true, _) => "correct or remove the row, or give --on-conflict skip or --on-conflict update",
-            (_, true) => "correct the row, or first import the one that it refers to",
+            (_, true) => {
+                "correct the row, or first import the one that it refers to. If that comes later in this file, or if two tables \
+                 refer to each other, add --allow-orphans, which checks the keys at the end"
+            }
             _ => "correct or remove the row",
         };
         Box::new(BadInput {

@@ -9,15 +9,16 @@ use std::{
 use prost::{Message as _, length_delimiter_len};
 use ring::digest::{Context, SHA256};
 use telegraft_cli_base::output::grouped;
-use telegraft_proto::v1::{
-    ImportMark, ImportProgress, SqlValue, TableColumn, import_rows::OnConflict, sql_value::Value as Sql,
-};
+use telegraft_proto::v1::{ImportMark, ImportProgress, SqlValue, TableColumn, sql_value::Value as Sql};
 use telegraft_rows::{BadInput, Column, Format, Kind, ReadError, Reader, Value};
 
 use super::args::RowsArgs;
 
 /// Maximum number of rows and bytes of a batch, unless one row is larger. Clients' writes wait while a batch is applied.
 const BATCH_MAX: (usize, usize) = (2_000, 256 << 10);
+
+/// Size of a gap among the values of a batch, with its place, and of what a host adds to a value of a column with gaps, in bytes.
+const GAP_BYTES: usize = 6;
 
 /// A row with its place in the file.
 #[derive(Debug)]
@@ -30,7 +31,9 @@ pub struct Numbered {
     /// The indexes of the table's columns for which it has values.
     pub columns: Vec<usize>,
     pub values: Vec<SqlValue>,
-    /// The encoded size of the values.
+    /// Those that it clears, so that they get their defaults. In all others, an existing row keeps its values.
+    pub cleared: Vec<usize>,
+    /// The encoded size of the values, and of a gap for each other column.
     bytes: usize,
 }
 
@@ -39,6 +42,12 @@ pub fn columns(table: &ImportProgress) -> Vec<Column> {
     let column = |column: &TableColumn| Column {
         name: column.name.clone(),
         kind: Kind::of(&column.r#type),
+        // In a STRICT table, ANY converts nothing.
+        declared: if table.strict && column.r#type.eq_ignore_ascii_case("ANY") {
+            String::new()
+        } else {
+            column.r#type.to_ascii_uppercase()
+        },
         refuses_null: column.not_null && !column.rowid,
         has_default: !column.default.is_empty(),
         is_generated: column.generated,
@@ -50,9 +59,7 @@ pub fn columns(table: &ImportProgress) -> Vec<Column> {
 pub struct Source {
     reader: Reader<Box<dyn Read + Send>>,
     table: ImportProgress,
-    /// For each column: the value that SQLite would give it in a row that has none, if that may be sent instead. Rows with the
-    /// same columns share a batch.
-    defaults: Vec<Option<SqlValue>>,
+
     /// The number and the chain of the last row that was read.
     last: (u64, [u8; 32]),
     /// What was read and not given out yet.
@@ -71,12 +78,7 @@ impl Source {
         let format = format(path, from.fill_buf()?)?;
         let from: Box<dyn Read + Send> = Box::new(from);
         let reader = Reader::new(from, args.format().unwrap_or(format), &columns(&table), &args.options())?;
-        // An existing row keeps the values that the file does not have.
-        let inserts = args.on_conflict() != OnConflict::Update;
-        // SQLite ignores the default of a row id.
-        let default = |column: &TableColumn| constant(if column.rowid { "" } else { &column.default });
-        let defaults = table.columns.iter().map(|column| default(column).filter(|_| inserts)).collect();
-        Ok(Self { reader, table, defaults, last: (0, [0; 32]), ahead: None })
+        Ok(Self { reader, table, last: (0, [0; 32]), ahead: None })
     }
 
     /// For each of the table's columns, its place in a record of CSV.
@@ -106,14 +108,14 @@ impl Source {
         Ok(None)
     }
 
-    /// The next rows that have the same columns; none at the end. An error comes after all rows before it.
+    /// The next rows; none at the end. An error comes after all rows before it.
     pub fn batch(&mut self) -> Result<Vec<Numbered>, ReadError> {
         let (rows_max, bytes_max) = (BATCH_MAX.0, BATCH_MAX.1.min(self.table.request_bytes_max as usize));
         let Some(first) = self.next()? else { return Ok(Vec::new()) };
         let (mut bytes, mut rows) = (first.bytes, vec![first]);
         while rows.len() < rows_max {
             match self.next().transpose() {
-                Some(Ok(row)) if row.columns == rows[0].columns && bytes + row.bytes <= bytes_max => {
+                Some(Ok(row)) if bytes + row.bytes <= bytes_max => {
                     bytes += row.bytes;
                     rows.push(row);
                 }
@@ -132,8 +134,10 @@ impl Source {
         }
         let Some(row) = self.reader.next_row()? else { return Ok(None) };
         let (mut digested, count) = (self.last.1.to_vec(), row.values.len());
-        let (mut columns, mut values, mut bytes) = (Vec::with_capacity(count), Vec::with_capacity(count), 0);
-        for (filled, value) in self.reader.filled().iter().zip(row.values) {
+        let (mut columns, mut values, mut cleared) = (Vec::with_capacity(count), Vec::with_capacity(count), Vec::new());
+        let mut bytes = count * GAP_BYTES;
+        for (place, (filled, value)) in self.reader.filled().iter().zip(row.values).enumerate() {
+            cleared.extend(row.cleared.binary_search(&place).is_ok().then_some(filled.column));
             let value = value.map(message);
             if let Some(value) = &value {
                 prost::encoding::string::encode(1, &self.table.columns[filled.column].name, &mut digested);
@@ -141,7 +145,7 @@ impl Source {
             }
             // NULL asks for a new row id, which an update would give to the existing row.
             let value = value.filter(|value| value.value.is_some() || !self.table.columns[filled.column].rowid);
-            let Some(value) = value.or_else(|| self.defaults[filled.column].clone()) else { continue };
+            let Some(value) = value else { continue };
             bytes += 1 + length_delimiter_len(value.encoded_len()) + value.encoded_len();
             columns.push(filled.column);
             values.push(value);
@@ -150,7 +154,7 @@ impl Source {
         digest.update(&digested);
         self.last.0 += 1;
         self.last.1.copy_from_slice(digest.finish().as_ref());
-        let row = Numbered { number: self.last.0, line: row.line, chain: self.last.1, columns, values, bytes };
+        let row = Numbered { number: self.last.0, line: row.line, chain: self.last.1, columns, values, cleared, bytes };
         self.check(&row).map(|()| Some(row))
     }
 
@@ -161,7 +165,7 @@ impl Source {
         let too_long =
             |max| format!("the row has {} bytes, and at most {} fit", grouped(row.bytes as u64), grouped(max));
         let (problem, advice) = match longest.map(|(value, _)| value.encoded_len() as u64) {
-            None => ("the row has no values".to_owned(), "remove it"),
+            None => return Ok(()),
             Some(bytes) if bytes > value_bytes_max => (
                 too_long(value_bytes_max),
                 "raise the limit with `telegraft machine limits --machine NAME --set value_bytes=SIZE`",
@@ -191,16 +195,6 @@ fn format(path: &Path, head: &[u8]) -> io::Result<Format> {
         _ if first == Some(&b'{') => Format::JsonLines,
         _ => Format::Csv,
     })
-}
-
-/// The value of a column's default, if it has none, or a plain integer or text.
-fn constant(default: &str) -> Option<SqlValue> {
-    let text = default.strip_prefix('\'').and_then(|rest| rest.strip_suffix('\''));
-    Some(message(match text {
-        _ if default.is_empty() || default.eq_ignore_ascii_case("NULL") => Value::Null,
-        Some(text) if !text.contains('\'') => Value::Text(text.to_owned()),
-        _ => Value::Integer(default.parse().ok()?),
-    }))
 }
 
 fn message(value: Value) -> SqlValue {

@@ -1,0 +1,56 @@
+//! What a reader has taken for something else than the file has written, or may have. It is said once for each column.
+
+use std::collections::BTreeMap;
+
+use super::bad::shown;
+
+/// What has happened to a value.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Note {
+    /// A text has become a date.
+    Date,
+    /// A time's offset has got another form.
+    Offset,
+    /// A text has become NULL.
+    Null,
+    /// The word NULL has stayed a text.
+    NullWord,
+    /// A text or an object has become a blob.
+    Blob,
+    /// SQLite stores a text as a number.
+    Number,
+    /// A value between tabs has lost its quotes.
+    Quotes,
+    /// A value between tabs has kept what may be an escape.
+    Escape,
+}
+
+/// The notes of one column: how often each applies, and the first value.
+#[derive(Debug, Default)]
+pub(super) struct Notes(BTreeMap<Note, (u64, String)>);
+
+impl Notes {
+    pub(super) fn add(&mut self, note: Note, value: &str) {
+        self.0.entry(note).or_insert_with(|| (0, shown(value))).0 += 1;
+    }
+
+    /// The notes for people.
+    pub(super) fn texts(&self, column: &str) -> impl Iterator<Item = String> {
+        self.0.iter().map(move |(note, (count, first))| {
+            let what = match note {
+                Note::Date => "became a date like 2024-01-31; --dates COLUMN=keep keeps such texts",
+                Note::Offset => "got an offset like +01:00, the only form that SQLite's functions read",
+                Note::Null => "became NULL",
+                Note::NullWord => "stayed a text; --null reads it as NULL",
+                Note::Blob => "became a blob; in JSON Lines --exact keeps such texts, and in CSV quotes do",
+                Note::Number => "became a number, as the column's type has SQLite store it",
+                Note::Quotes => "lost its quotes; --quoting none keeps them",
+                Note::Escape => {
+                    "kept its backslashes; --quoting backslash reads them as PostgreSQL and MySQL mean them"
+                }
+            };
+            let more = if *count > 1 { format!(" (and {} more)", count - 1) } else { String::new() };
+            format!("in the column {}, {first}{more} {what}", shown(column))
+        })
+    }
+}
