@@ -72,6 +72,8 @@ impl Rules {
             let shared = Arc::clone(&rules);
             // The original function cannot be called after it is replaced, so another connection computes it.
             let calendar = Connection::open_in_memory()?;
+            // As on a host, indexes and generated columns may use those that take a time.
+            let flags = if name == original { flags | FunctionFlags::SQLITE_DETERMINISTIC } else { flags };
             connection.create_scalar_function(name, -1, flags, move |call| {
                 let time_us = shared.entry().time_us;
                 date(&calendar, original, before, times, time_us, call)

@@ -372,6 +372,11 @@ pub enum Cause {
     /// An operator's statement has failed for this row of its parameters, counted from 0. `why` is not a result.
     #[error("{why}")]
     RowRefused { row: u64, why: String },
+    #[error(
+        "a statement needs more than {} MiB of memory: have it use fewer long values at once, and not sort rows that have them",
+        max >> 20
+    )]
+    StatementMemory { max: u64 },
 }
 
 fn activations(number: u64) -> &'static str {
@@ -422,6 +427,7 @@ impl Cause {
             Self::LimitReached { .. }
             | Self::HandedOver { .. }
             | Self::SchemaTooLarge { .. }
+            | Self::StatementMemory { .. }
             | Self::TooManyModules { .. }
             | Self::TooManyNames { .. }
             | Self::BadOutgoing(
@@ -528,6 +534,7 @@ impl Cause {
             Self::OutcomeNotKept => "OUTCOME_NOT_KEPT",
             Self::BadStatement { .. } => "BAD_STATEMENT",
             Self::RowRefused { .. } => "ROW_REFUSED",
+            Self::StatementMemory { .. } => "STATEMENT_MEMORY",
         }
     }
 

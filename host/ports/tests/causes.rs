@@ -184,7 +184,8 @@ fn examples_after(cause: &Cause) -> Vec<Cause> {
         Cause::RouteClosed => vec![Cause::OutcomeNotKept],
         Cause::OutcomeNotKept => vec![Cause::BadStatement { why: text("no such table: t") }],
         Cause::BadStatement { .. } => vec![Cause::RowRefused { row: 7, why: text("UNIQUE constraint failed: t.k") }],
-        Cause::RowRefused { .. } => Vec::new(),
+        Cause::RowRefused { .. } => vec![Cause::StatementMemory { max: 256 << 20 }],
+Cause::StatementMemory { .. } => Vec::new(),
     }
 }
 

@@ -1,6 +1,11 @@
-//! A bound on the memory of a statement that decides nothing replicated. Steps do not bound it: one step can copy a long value
-//! into each column, or load a row of each part of a sort. So SQLite allocates through a layer over its own allocator
-//! (<https://www.sqlite.org/c3ref/mem_methods.html>), which counts only on a thread that has a budget.
+//! The bounds on the memory of a statement. Steps do not bound it: one step can copy a long value into each column, or load a row
+//! of each part of a sort. So SQLite allocates through a layer over its own allocator
+//! (<https://www.sqlite.org/c3ref/mem_methods.html>), which counts only on a thread that runs a statement.
+//!
+//! A write's bound decides results, so it counts only *long* blocks. These hold values and sorts, and are the same on every
+//! replica. Everything that depends on the layout of pages or on the state of caches is shorter: the pages, their hash table, the
+//! space for balancing a tree, and the part of a journal that is in memory. Short values are bounded by their number instead
+//! ([`Bound::admits`]). All blocks draw on the host's [budget](telegraft_ports::memory).
 
 use std::{
     cell::Cell,
@@ -11,17 +16,80 @@ use std::{
 };
 
 use rusqlite::ffi::{self, sqlite3_mem_methods};
+use telegraft_ports::memory::{self, HOST, Task};
 
 use crate::answer::sqlite_error;
 
-/// What a thread may still allocate.
+/// The memory of one statement, in bytes. Decides results.
+pub const STATEMENT_BYTES_MAX: u32 = 256 << 20;
+/// The largest block that is not long, in bytes: the hash table of a writer's full page cache. Decides results.
+const SHORT_BYTES_MAX: i64 = 128 << 10;
+/// Bytes that are drawn on the host's budget at once. The first ones are free.
+const DRAWN_BYTES: i64 = 1 << 20;
+
+/// The bound of a statement.
+#[derive(Clone, Copy)]
+pub(crate) struct Bound {
+    /// `None` if it has only the host's budget.
+    pub bytes: Option<u32>,
+    pub task: Task,
+}
+
+impl Bound {
+    /// Whether a statement may run that has so many values at once, each within this reach.
+    pub(crate) fn admits(self, values: u64, reach: i32) -> bool {
+        let short = values.saturating_mul(i64::from(reach).min(SHORT_BYTES_MAX).unsigned_abs());
+        self.task == Task::Read || self.bytes.is_none_or(|bytes| short <= bytes.into())
+    }
+
+    /// What a block of this size counts.
+    fn of(self, block: i64) -> i64 {
+        if self.task == Task::Read || block > SHORT_BYTES_MAX { block } else { 0 }
+    }
+}
+
+/// What a statement has exceeded.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Exceeded {
+    /// Its own bound.
+    Bound,
+    /// What this host has for it.
+    Host,
+}
+
+/// What a thread's statement has allocated.
 #[derive(Clone, Copy)]
 struct Budget {
-    /// Negative only by what was not refused.
-    bytes_left: i64,
+    bound: Bound,
+    /// Bytes that count toward the bound, and those of all blocks.
+    counted: i64,
+    all: i64,
+    /// Bytes that are drawn on the host's budget.
+    drawn: i64,
     /// Whether an allocation that does not fit fails.
     refuses: bool,
-    was_exceeded: bool,
+    exceeded: Option<Exceeded>,
+}
+
+impl Budget {
+    /// Whether a block may be replaced by one of another size. If not, it notes why.
+    fn admits(&mut self, old: i64, new: i64) -> bool {
+        let more = self.bound.of(new) - self.bound.of(old);
+        let lacking = self.all + new - old - self.drawn - DRAWN_BYTES;
+        let exceeded = if more > 0 && self.bound.bytes.is_some_and(|bytes| self.counted + more > bytes.into()) {
+            Exceeded::Bound
+        } else if lacking <= 0 || new <= old {
+            return true;
+        } else if memory::grow((lacking + DRAWN_BYTES).unsigned_abs()) {
+            self.drawn += lacking + DRAWN_BYTES;
+            return true;
+        } else {
+            Exceeded::Host
+        };
+        // A host that has refused must halt, whatever else happens to the statement.
+        self.exceeded = self.exceeded.filter(|earlier| *earlier == Exceeded::Host).or(Some(exceeded));
+        false
+    }
 }
 
 thread_local! {
@@ -39,7 +107,7 @@ struct System {
 
 static SYSTEM: OnceLock<System> = OnceLock::new();
 
-/// Installs the layer, without which [`Database::within_memory`](crate::Database::within_memory) does not see SQLite's memory.
+/// Installs the layer, without which statements have no bound on their memory.
 /// Must be called before anything else of this process uses SQLite.
 #[allow(
     unsafe_code,
@@ -66,19 +134,20 @@ pub fn enable_memory_budgets() {
     }
 }
 
-/// Calls `run` with a budget. Also returns whether it has wanted more.
-pub(crate) fn within<T>(bytes: u32, run: impl FnOnce() -> T) -> (T, bool) {
+/// Calls `run`, which steps through a statement. Also returns what it has exceeded; then its result does not count.
+pub(crate) fn within<T>(bound: Bound, run: impl FnOnce() -> T) -> (T, Option<Exceeded>) {
     /// Ends the budget, also in a panic.
     struct End;
     impl Drop for End {
         fn drop(&mut self) {
-            BUDGET.set(None);
+            BUDGET.take().inspect(|budget| memory::shrink(budget.drawn.unsigned_abs()));
         }
     }
-    BUDGET.set(Some(Budget { bytes_left: bytes.into(), refuses: true, was_exceeded: false }));
+    let _running = HOST.run(bound.task);
+    BUDGET.set(Some(Budget { bound, counted: 0, all: 0, drawn: 0, refuses: true, exceeded: None }));
     let _end = End;
     let result = run();
-    (result, BUDGET.get().is_some_and(|budget| budget.was_exceeded))
+    (result, BUDGET.get().and_then(|budget| budget.exceeded))
 }
 
 /// Calls `run`, which reads a few of SQLite's values, and fails afterwards if the budget is exceeded. Reading may allocate, and
@@ -88,9 +157,8 @@ pub(crate) fn unrefused<T>(run: impl FnOnce() -> rusqlite::Result<T>) -> rusqlit
     BUDGET.set(Some(Budget { refuses: false, ..before }));
     let result = run();
     let after = BUDGET.get().unwrap_or(before);
-    let is_over = after.bytes_left < 0;
-    BUDGET.set(Some(Budget { refuses: before.refuses, was_exceeded: after.was_exceeded || is_over, ..after }));
-    if is_over { Err(sqlite_error(ffi::SQLITE_NOMEM)) } else { result }
+    BUDGET.set(Some(Budget { refuses: before.refuses, ..after }));
+    if after.exceeded.is_some() { Err(sqlite_error(ffi::SQLITE_NOMEM)) } else { result }
 }
 
 /// Memory that a function keeps between its calls. It counts until this is dropped.
@@ -100,18 +168,32 @@ pub(crate) struct Held(i64);
 impl Held {
     pub(crate) fn set(&mut self, bytes: usize) {
         let bytes = i64::try_from(bytes).unwrap_or(i64::MAX);
-        count(bytes - std::mem::replace(&mut self.0, bytes));
+        let old = std::mem::replace(&mut self.0, bytes);
+        admits(old, bytes);
+        count(old, bytes);
     }
 }
 
 impl Drop for Held {
     fn drop(&mut self) {
-        count(-self.0);
+        count(self.0, 0);
     }
 }
 
-fn count(bytes: i64) {
-    BUDGET.set(BUDGET.get().map(|budget| Budget { bytes_left: budget.bytes_left.saturating_sub(bytes), ..budget }));
+/// Whether this thread may replace a block by one of another size. Notes it if that exceeds its budget.
+fn admits(old: i64, new: i64) -> bool {
+    let Some(mut budget) = BUDGET.get() else { return true };
+    let fits = budget.admits(old, new);
+    BUDGET.set(Some(budget));
+    fits || !budget.refuses
+}
+
+fn count(old: i64, new: i64) {
+    if let Some(mut budget) = BUDGET.get() {
+        budget.counted += budget.bound.of(new) - budget.bound.of(old);
+        budget.all += new - old;
+        BUDGET.set(Some(budget));
+    }
 }
 
 /// Has `allocate` replace a block, which may be null, by one of `bytes`, unless that exceeds the budget.
@@ -122,17 +204,18 @@ fn count(bytes: i64) {
 #[allow(unsafe_code, reason = "see `enable_memory_budgets`")]
 unsafe fn replace(old: *mut c_void, bytes: c_int, allocate: impl FnOnce(&System) -> *mut c_void) -> *mut c_void {
     let Some(system) = SYSTEM.get() else { return ptr::null_mut() };
-    let Some(budget) = BUDGET.get() else { return allocate(system) };
+    if BUDGET.get().is_none() {
+        return allocate(system);
+    }
     // SAFETY: the caller ensures that it is such a block. It is measured before it is freed.
     let size = |block: *mut c_void| if block.is_null() { 0 } else { i64::from(unsafe { (system.size)(block) }) };
     let old_bytes = size(old);
-    if budget.refuses && i64::from(bytes) - old_bytes > budget.bytes_left.max(0) {
-        BUDGET.set(Some(Budget { was_exceeded: true, ..budget }));
+    if !admits(old_bytes, bytes.into()) {
         return ptr::null_mut();
     }
     let new = allocate(system);
     if !new.is_null() {
-        count(size(new) - old_bytes);
+        count(old_bytes, size(new));
     }
     new
 }
@@ -155,7 +238,7 @@ unsafe extern "C" fn free(block: *mut c_void) {
     // SAFETY: SQLite passes a block of the system's allocator, and never null.
     unsafe {
         if BUDGET.get().is_some() {
-            count(-i64::from((system.size)(block)));
+            count((system.size)(block).into(), 0);
         }
         (system.free)(block);
     }

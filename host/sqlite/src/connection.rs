@@ -12,10 +12,15 @@
 use std::{cell::RefCell, fs::File, path::Path, sync::Arc};
 
 use rusqlite::{Connection, Error as SqlError, ErrorCode, OpenFlags, config::DbConfig, ffi, limits::Limit};
-use telegraft_ports::{Cancellation, MachineFault, cause::BadOutput};
+use telegraft_ports::{
+    Cancellation, MachineFault,
+    cause::BadOutput,
+    memory::{HOST, Held, Holder},
+};
 
 use crate::{
     bounds::{FUNCTION_ARGUMENTS_MAX, SCHEMA_BYTES_PER_STEP, SQL_BYTES_MAX, VALUE_BYTES_HOST},
+    budget::STATEMENT_BYTES_MAX,
     checkpointer::Checkpointer,
     checksums,
     cost::{compiling::Definitions, keys::Keys, offsets::Offsets, reach::REACH_MIN, temporary},
@@ -41,6 +46,9 @@ const CACHE_KIB_WRITER: i32 = 64 << 10;
 /// too, and a host may have many machines.
 const CACHE_BYTES_KEPT: i32 = 4 << 20;
 
+/// What a connection needs besides its caches, in bytes. Its caches may always have as much.
+const CONNECTION_BYTES: u64 = 128 << 10;
+
 /// Page cache of each reading connection, in KiB.
 const CACHE_KIB_READER: i32 = 8 << 10;
 
@@ -59,6 +67,10 @@ pub struct Database {
     pub(crate) call: Option<Call>,
     /// The trace of the newest call; `None` unless one was asked for.
     pub(crate) trace: Option<RefCell<Trace>>,
+    /// The bound on the memory of a guest's statement, in bytes.
+    pub(crate) statement_bytes_max: Option<u32>,
+    /// What it keeps between calls.
+    caches: Held,
     /// Set if a thread keeps the WAL short. Dropped after the connection.
     checkpointer: Option<Checkpointer>,
 }
@@ -122,6 +134,8 @@ pub(crate) struct Schema {
     pub(crate) offsets: Option<Offsets>,
     /// Whether it has the table of settings.
     pub(crate) has_settings: Option<bool>,
+    /// Bytes of the compiled statements that were added to the cache.
+    pub(crate) compiled_bytes: u64,
 }
 
 impl Schema {
@@ -225,6 +239,8 @@ impl Database {
             transaction: Transaction::default(),
             call: None,
             trace: None,
+            statement_bytes_max: Some(STATEMENT_BYTES_MAX),
+            caches: HOST.part(if writable { Holder::Writers } else { Holder::Readers }),
             checkpointer: None,
         })
     }
@@ -340,9 +356,47 @@ impl Database {
     pub fn commit(&mut self) -> Result<(), MachineFault> {
         self.transact("COMMIT -- _telegraft_")?;
         if self.status(ffi::SQLITE_DBSTATUS_CACHE_USED).is_some_and(|bytes| bytes > CACHE_BYTES_KEPT) {
-            self.conn.release_memory().map_err(|e| fault("cannot empty the page cache", e))?;
+            self.empty_page_cache()?;
+        }
+        self.keep_within_budget()
+    }
+
+    fn empty_page_cache(&self) -> Result<(), MachineFault> {
+        self.conn.release_memory().map_err(|e| fault("cannot empty the page cache", e))
+    }
+
+    /// Counts what the connection keeps between calls. Returns whether the host's budget has room for it.
+    pub fn fits_budget(&mut self) -> bool {
+        let pages = self.status(ffi::SQLITE_DBSTATUS_CACHE_USED).unwrap_or(0).unsigned_abs();
+        let cached = u64::from(pages) + self.schema.compiled_bytes;
+        let fits = self.caches.try_set(CONNECTION_BYTES + cached);
+        if !fits {
+            self.caches.set(CONNECTION_BYTES + cached);
+        }
+        fits || (self.writable && cached <= CONNECTION_BYTES)
+    }
+
+    /// Empties the caches if the host's budget has no room for them. The pages that an open transaction has changed stay.
+    fn keep_within_budget(&mut self) -> Result<(), MachineFault> {
+        if !self.fits_budget() {
+            self.empty_page_cache()?;
+            if self.schema.compiled_bytes > CONNECTION_BYTES {
+                self.conn.flush_prepared_statement_cache();
+                self.schema.compiled_bytes = 0;
+            }
+            self.fits_budget();
         }
         Ok(())
+    }
+
+    /// Makes a reading connection ready to be idle. Returns whether the host's budget has room for it, if only without caches.
+    pub fn may_idle(&mut self) -> bool {
+        self.fits_budget() || (self.keep_within_budget().is_ok() && self.fits_budget())
+    }
+
+    /// Sets the bound on the memory of a guest's statement, in bytes. It is [`STATEMENT_BYTES_MAX`] at first, and decides results.
+    pub fn bound_statements(&mut self, bytes: Option<u32>) {
+        self.statement_bytes_max = bytes;
     }
 
     /// Rolls back the open transaction, if an error has not done so already.
@@ -447,6 +501,20 @@ impl Database {
     /// only at the end of the transaction, which is the host's, and fail the whole batch.
     pub fn violates_foreign_keys(&self) -> bool {
         self.status(ffi::SQLITE_DBSTATUS_DEFERRED_FKS) != Some(0)
+    }
+
+    /// Calls `run` while foreign keys are neither checked nor followed.
+    pub fn without_foreign_keys<T>(&mut self, run: impl FnOnce(&mut Database) -> T) -> Result<T, MachineFault> {
+        self.set_foreign_keys(false)?;
+        let result = run(self);
+        self.set_foreign_keys(true).map(|()| result)
+    }
+
+    fn set_foreign_keys(&mut self, on: bool) -> Result<(), MachineFault> {
+        // Otherwise SQLite would compile the cached statements again while they are counted.
+        self.conn.flush_prepared_statement_cache();
+        let set = self.conn.set_db_config(DbConfig::SQLITE_DBCONFIG_ENABLE_FKEY, on);
+        set.map(drop).map_err(|e| fault("cannot switch the foreign keys", e))
     }
 
     /// The current value of one of the connection's counters.

@@ -24,7 +24,7 @@
 //! | `value`, `limits`, `bounds`, `names` | values and errors, the limits of a call, constant bounds, names in SQL |
 //! | `stack`, `heap` | the stack that a guest's SQL needs; the memory that SQLite has freed |
 //! | [`files`], `answer`, `tables` | database files on disk; the results of SQL functions; the kind of a table |
-//! | `budget` | a bound on the memory of a statement that is not replicated |
+//! | `budget` | the bounds on the memory of a statement |
 //! | `background`, `pace` | work that leaves the disk to others: long copies; WAL checkpoints |
 //! | [`checksums`] | a checksum in each page of a file |
 //! | `cost` | the cost of a statement: its compilation, steps by the length of values, temporary files, keys |
@@ -80,7 +80,7 @@ mod wal;
 
 pub use background::{Background, sync_in_steps};
 pub use bounds::SQL_BYTES_MAX;
-pub use budget::enable_memory_budgets;
+pub use budget::{STATEMENT_BYTES_MAX, enable_memory_budgets};
 pub use compact::{Compacted, compact};
 pub use connection::{CallEnd, Database};
 pub use copy::{CopyOptions, copy};
@@ -101,7 +101,7 @@ pub use value::{Rows, StoreError, Value};
 pub use wal::CHECKPOINT_BYTES;
 
 /// Version of this crate's results. Raised with every change that could change a result; a part of the engine's name.
-pub const SETTINGS: u32 = 7;
+pub const SETTINGS: u32 = 8;
 
 /// The version of the compiled-in SQLite; a part of the engine's name.
 #[must_use]

@@ -4,8 +4,8 @@
 use std::sync::Once;
 
 use rusqlite::{Row, Statement};
-use telegraft_ports::Cancellation;
-use telegraft_sqlite::{Database, Sink, SqlEnd, SqlLimits, Stamp, StoreError, column, enable_memory_budgets};
+use telegraft_ports::{Cancellation, Cause, Ended, Rejection};
+use telegraft_sqlite::{Database, Sink, SqlEnd, SqlLimits, Stamp, column, enable_memory_budgets};
 
 const LIMITS: SqlLimits = SqlLimits {
     sql_steps: 1 << 62,
@@ -37,6 +37,10 @@ fn created(schema: &str) -> (tempfile::TempDir, Database) {
     (folder, writer)
 }
 
+fn is_over<T>(ended: &Result<T, SqlEnd>) -> bool {
+    matches!(ended, Err(SqlEnd::Ended(Ended::Rejected(Rejection { cause: Cause::StatementMemory { .. } }))))
+}
+
 /// The numbers from 1 to `count`, as the table `n(i)`.
 fn numbers(count: u32) -> String {
     format!("WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n LIMIT {count})")
@@ -46,12 +50,13 @@ fn numbers(count: u32) -> String {
 fn a_read_ends_at_its_budget_however_it_gets_there_and_a_long_one_does_not() {
     let (folder, _writer) = created("CREATE TABLE t(x); INSERT INTO t VALUES (hex(zeroblob(500000)))");
     let mut reader = Database::open_reader(&folder.path().join("a.db")).unwrap();
+    reader.bound_statements(Some(32 << 20));
     let mut rows = |sql: &str| {
         let mut counted = Counted(0);
         reader.begin_read().unwrap();
         reader.see_schema().unwrap();
         reader.enter_query(&LIMITS, &Stamp::default(), &Cancellation::default());
-        let ended = reader.within_memory(32, |reader| reader.stream(sql, &mut counted));
+        let ended = reader.stream(sql, &mut counted);
         reader.leave_guest();
         reader.end_read().unwrap();
         ended.map(|()| counted.0)
@@ -69,10 +74,7 @@ fn a_read_ends_at_its_budget_however_it_gets_there_and_a_long_one_does_not() {
         format!("{} SELECT zeroblob(4000000) || i FROM n ORDER BY -i", numbers(30)),
     ] {
         let ended = rows(&sql);
-        assert!(
-            matches!(&ended, Err(SqlEnd::Guest(StoreError::TooLarge(why))) if why.contains("32 MiB of memory")),
-            "{sql:.80}: {ended:?}"
-        );
+        assert!(is_over(&ended), "{sql:.80}: {ended:?}");
     }
     assert_eq!(rows(&format!("{} SELECT x || i FROM n, t", numbers(100))).unwrap(), 100);
     assert_eq!(rows(&format!("{} SELECT zeroblob(2000) || i FROM n ORDER BY -i", numbers(40_000))).unwrap(), 40_000);
@@ -92,4 +94,57 @@ fn a_sample_has_the_first_changes_of_a_table_that_is_changed_last() {
     }
     let rows = writer.effects().take_outputs().unwrap().rows;
     assert_eq!(rows.iter().map(|row| &*row.table).collect::<Vec<_>>(), ["a", "a", "b", "b"]);
+}
+
+/// Runs a write in a transaction that is then rolled back.
+fn tried(writer: &mut Database, bound: u32, sql: &str) -> Result<u64, SqlEnd> {
+    writer.bound_statements(Some(bound));
+    writer.begin().expect("a transaction");
+    writer.effects().begin(i64::MAX);
+    writer.enter_guest(&LIMITS, &Stamp::default(), Some(0));
+    let ended = writer.execute(sql, &[]);
+    writer.leave_guest();
+    writer.roll_back().expect("a rollback");
+    ended
+}
+
+const TABLES: &str =
+    "CREATE TABLE _telegraft_meta(x); CREATE TABLE t(x); CREATE TABLE u(k, v); CREATE INDEX by_k ON u(k);
+    INSERT INTO t VALUES (hex(zeroblob(100000)))";
+
+/// Passes a value through `columns` columns of each of `levels` subqueries.
+fn copies(value: &str, columns: usize, levels: usize) -> String {
+    let columns: Vec<_> = (0..columns).map(|number| format!("x AS c{number}")).collect();
+    let inner = format!("SELECT {} FROM (SELECT {value} AS x FROM t LIMIT 1 OFFSET 0)", columns.join(", "));
+    let outer = (0..levels).fold(inner, |inner, _| format!("SELECT * FROM ({inner} LIMIT 1 OFFSET 0)"));
+    format!("INSERT INTO u SELECT 1, length(c0) FROM ({outer} LIMIT 1 OFFSET 0)")
+}
+
+#[test]
+fn a_write_ends_at_its_bound_with_long_values_and_with_many_short_ones() {
+    let (_folder, mut writer) = created(TABLES);
+    for sql in [copies("x || x || x || x || x", 20, 3), copies("substr(x, 1, 30000)", 200, 10)] {
+        let ended = tried(&mut writer, 32 << 20, &sql);
+        assert!(is_over(&ended), "{sql:.80}: {ended:?}");
+        assert_eq!(tried(&mut writer, 512 << 20, &sql).unwrap(), 1);
+    }
+}
+
+#[test]
+fn a_write_needs_the_same_bytes_whatever_the_pages_and_the_caches_are_like() {
+    let sql = format!("{} INSERT INTO u SELECT i * 7919 % 1000, quote(x) || i FROM n, t ORDER BY -i", numbers(40));
+    let least = |writer: &mut Database| {
+        let (mut over, mut fits) = (0_u32, 64 << 20);
+        while over + 1 < fits {
+            let bound = over.midpoint(fits);
+            if is_over(&tried(writer, bound, &sql)) { over = bound } else { fits = bound }
+        }
+        fits
+    };
+    let (_folder, mut fresh) = created(TABLES);
+    let filled = format!("{} INSERT INTO u SELECT i % 1000, zeroblob(i % 3000) FROM n", numbers(20_000));
+    let (_other, mut used) = created(&format!("{TABLES}; {filled}; DELETE FROM u WHERE rowid % 3 = 0"));
+    let needed = least(&mut fresh);
+    assert!((8 << 20..32 << 20).contains(&needed), "{needed}");
+    assert_eq!(least(&mut used), needed);
 }

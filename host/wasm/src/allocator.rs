@@ -4,18 +4,23 @@
 //! guest's stack, less the host's frames in between, whose size depends on how the host was compiled. Near the limit, one build
 //! would trap and another would not. So the allocator gets a stack limit of its own. It cannot call imports, so a guest needs at
 //! most twice its stack.
+//!
+//! [`Imports`] is the only way to offer a function, and it does this for every result. clippy.toml forbids the others.
 
 use std::{mem::MaybeUninit, ptr::NonNull, sync::LazyLock};
 
-use wasmtime::component::{
-    __internal::{
-        CanonicalAbiInfo, InstanceType, InterfaceType, LowerContext,
-        wasmtime_environ::{
-            HostPtr, PtrSize as _,
-            component::{Component, VMComponentOffsets},
+use wasmtime::{
+    Engine, StoreContextMut,
+    component::{
+        __internal::{
+            CanonicalAbiInfo, InstanceType, InterfaceType, LowerContext,
+            wasmtime_environ::{
+                HostPtr, PtrSize as _,
+                component::{Component, VMComponentOffsets},
+            },
         },
+        ComponentNamedList, ComponentType, Lift, Linker, LinkerInstance, Lower,
     },
-    ComponentType, Lower,
 };
 
 /// The limit while no guest runs. Wasmtime sets a new one at the next call of a guest.
@@ -25,8 +30,49 @@ const NO_LIMIT: usize = usize::MAX;
 static STORE_OFFSET: LazyLock<u32> =
     LazyLock::new(|| VMComponentOffsets::new(HostPtr, &Component::default()).vm_store_context());
 
+/// The functions that guests may import. `T` is the data of an instance.
+pub(crate) struct Imports<T: 'static>(Linker<T>);
+
+/// The functions of one interface.
+pub(crate) struct Interface<'l, T: 'static>(LinkerInstance<'l, T>);
+
+#[allow(clippy::disallowed_methods, reason = "this is the one place")]
+impl<T> Imports<T> {
+    pub(crate) fn new(engine: &Engine) -> Self {
+        Self(Linker::new(engine))
+    }
+
+    pub(crate) fn interface(&mut self, name: &str) -> wasmtime::Result<Interface<'_, T>> {
+        self.0.instance(name).map(Interface)
+    }
+
+    pub(crate) fn finish(self) -> Linker<T> {
+        self.0
+    }
+}
+
+impl<T> Interface<'_, T> {
+    /// Offers a function with a result.
+    pub(crate) fn function<P: ComponentNamedList + Lift + 'static, R: Lower + 'static>(
+        &mut self,
+        name: &str,
+        answer: impl Fn(StoreContextMut<'_, T>, P) -> wasmtime::Result<R> + Send + Sync + 'static,
+    ) -> wasmtime::Result<()> {
+        self.0.func_wrap(name, move |store, params| Ok((OnOwnStack(answer(store, params)?),)))
+    }
+
+    /// Offers a function without one.
+    pub(crate) fn procedure<P: ComponentNamedList + Lift + 'static>(
+        &mut self,
+        name: &str,
+        run: impl Fn(StoreContextMut<'_, T>, P) -> wasmtime::Result<()> + Send + Sync + 'static,
+    ) -> wasmtime::Result<()> {
+        self.0.func_wrap(name, run)
+    }
+}
+
 /// The result of an import. To the guest it is a `T`.
-pub(crate) struct OnOwnStack<T>(pub T);
+struct OnOwnStack<T>(T);
 
 /// Runs `lower`, in which each call of the guest has a whole stack.
 #[allow(unsafe_code, reason = "Wasmtime has no other way to its stack limit")]

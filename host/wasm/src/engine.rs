@@ -33,7 +33,7 @@ pub const PROCESSOR: &str = "x86-64-v2";
 pub const PROCESSOR: &str = std::env::consts::ARCH;
 
 /// Version of this crate's results. Raised with every change that could change a result; a part of the engine's name.
-pub const SETTINGS: u32 = 3;
+pub const SETTINGS: u32 = 4;
 
 /// The Wasm proposals that modules may use, for the engine and the validator. All others are off, also those that a later
 /// Wasmtime turns on by default. A proposal that a release has allowed must stay, because stored modules may use it.

@@ -3,13 +3,10 @@
 
 use telegraft_ports::Cause;
 use telegraft_sqlite::{Database, Rows, SqlEnd, StoreError, Value};
-use wasmtime::{
-    Engine, WasmBacktrace,
-    component::{HasSelf, Linker},
-};
+use wasmtime::{Engine, WasmBacktrace, component::Linker};
 
 use crate::{
-    allocator::OnOwnStack,
+    allocator::Imports,
     bindings::{
         Contract,
         telegraft::machine::{alarms, calls, events, log, settings, store},
@@ -36,52 +33,53 @@ type Statement = (String, Vec<store::Value>);
 /// Creates the linker, which offers only the contract's imports to guests. The store and the log are the same in all its
 /// versions.
 pub(crate) fn linker(engine: &Engine) -> Result<Linker<GuestState>, CompilerError> {
-    let mut linker = Linker::new(engine);
+    let mut linker = Imports::new(engine);
     let mut offer = |contract: Contract| {
-        linker.instance(&contract.name("types"))?;
-        let mut instance = linker.instance(&contract.name("store"))?;
-        instance.func_wrap("execute", |store, statement| run(store, statement, Database::execute, |count| count))?;
-        instance.func_wrap("query", |store, statement| run(store, statement, Database::query, rows))?;
-        instance.func_wrap("select", |store, statement| run(store, statement, Database::select, rows))?;
-        let mut instance = linker.instance(&contract.name("log"))?;
-        instance.func_wrap("write", |mut store: Calling<'_>, (level, message)| {
+        linker.interface(&contract.name("types"))?;
+        let mut instance = linker.interface(&contract.name("store"))?;
+        instance.function("execute", |store, statement| run(store, statement, Database::execute, |count| count))?;
+        instance.function("query", |store, statement| run(store, statement, Database::query, rows))?;
+        instance.function("select", |store, statement| run(store, statement, Database::select, rows))?;
+        linker.interface(&contract.name("log"))?.procedure("write", |mut store, (level, message)| {
             grace::bound(&mut store)?;
             log::Host::write(store.data_mut(), level, message)
         })
     };
     Contract::ALL.into_iter().try_for_each(&mut offer).map_err(CompilerError::engine)?;
     offer_outputs(&mut linker).map_err(CompilerError::engine)?;
-    settings::add_to_linker::<_, HasSelf<GuestState>>(&mut linker, |state| state).map_err(CompilerError::engine)?;
-    Ok(linker)
+    let get = |mut store: Calling<'_>, (name,)| settings::Host::get(store.data_mut(), name);
+    let mut settings = linker.interface(&Contract::V0_2.name("settings")).map_err(CompilerError::engine)?;
+    settings.function("get", get).map_err(CompilerError::engine)?;
+    Ok(linker.finish())
 }
 
 /// Offers `events`, `alarms` and `calls`. Unlike the generated functions, these have the store, with the guest's stack and fuel.
-fn offer_outputs(linker: &mut Linker<GuestState>) -> wasmtime::Result<()> {
+fn offer_outputs(linker: &mut Imports<GuestState>) -> wasmtime::Result<()> {
     use self::{alarms::Host as _, calls::Host as _, events::Host as _};
     type Callback = Option<calls::Callback>;
     let kept = |callback: &Callback| callback.as_ref().map_or(0, |it| it.handler.len() + it.value.len());
 
-    let mut instance = linker.instance(&Contract::V0_2.name("events"))?;
-    instance.func_wrap("emit", |store, (topic, payload)| output(store, None, |state| state.emit(topic, payload)))?;
-    instance.func_wrap("follow", |store, (topic, other)| output(store, None, |state| state.follow(topic, other)))?;
+    let mut instance = linker.interface(&Contract::V0_2.name("events"))?;
+    instance.procedure("emit", |store, (topic, payload)| output(store, None, |state| state.emit(topic, payload)))?;
+    instance.procedure("follow", |store, (topic, other)| output(store, None, |state| state.follow(topic, other)))?;
     instance
-        .func_wrap("unfollow", |store, (topic, other)| output(store, None, |state| state.unfollow(topic, other)))?;
+        .procedure("unfollow", |store, (topic, other)| output(store, None, |state| state.unfollow(topic, other)))?;
 
-    let mut instance = linker.instance(&Contract::V0_2.name("alarms"))?;
-    instance.func_wrap("set", |store, (name, at_us, payload): (String, u64, Vec<u8>)| {
+    let mut instance = linker.interface(&Contract::V0_2.name("alarms"))?;
+    instance.procedure("set", |store, (name, at_us, payload): (String, u64, Vec<u8>)| {
         output(store, Some(name.len() + payload.len()), |state| state.set(name, at_us, payload))
     })?;
-    instance.func_wrap("cancel", |store, (name,)| output(store, None, |state| state.cancel(name)))?;
+    instance.procedure("cancel", |store, (name,)| output(store, None, |state| state.cancel(name)))?;
 
-    let mut instance = linker.instance(&Contract::V0_2.name("calls"))?;
-    instance.func_wrap("http", move |store, (request, callback): (calls::HttpRequest, Callback)| {
+    let mut instance = linker.interface(&Contract::V0_2.name("calls"))?;
+    instance.procedure("http", move |store, (request, callback): (calls::HttpRequest, Callback)| {
         let header = |it: &calls::Header| {
             VALUE_BYTES + it.name.len() + it.value.len() + it.secret.as_ref().map_or(0, String::len)
         };
         let bytes = request.url.len() + request.body.len() + request.headers.iter().map(header).sum::<usize>();
         output(store, Some(bytes + kept(&callback)), |state| state.http(request, callback))
     })?;
-    instance.func_wrap(
+    instance.procedure(
         "write",
         move |store, (machine, method, request, callback): (String, String, Vec<u8>, Callback)| {
             let bytes = machine.len() + method.len() + request.len() + kept(&callback);
@@ -96,16 +94,16 @@ fn run<T, U>(
     (sql, params): Statement,
     way: impl FnOnce(&mut Database, &str, &[Value]) -> Result<T, SqlEnd>,
     convert: impl FnOnce(T) -> U,
-) -> wasmtime::Result<(OnOwnStack<Result<U, store::Error>>,)> {
+) -> wasmtime::Result<Result<U, store::Error>> {
     store.data_mut().take_over(sql.len() + params.iter().map(bytes).sum::<usize>())?;
     if let Some(why) = grace::refusal(&mut store)? {
-        return Ok((OnOwnStack(Err(store::Error::Denied(why))),));
+        return Ok(Err(store::Error::Denied(why)));
     }
     let answer = match store.data_mut().call.database.as_deref_mut() {
         Some(database) => way(database, &sql, &values(params)),
         None => Err(no_store()),
     };
-    Ok((OnOwnStack(match answer {
+    Ok(match answer {
         Ok(value) => {
             watch_room(store);
             Ok(convert(value))
@@ -115,7 +113,7 @@ fn run<T, U>(
             let unwind = store.data_mut().end(ended);
             Err(store::Error::Denied(grace::begin(store, unwind)?))
         }
-    }),))
+    })
 }
 
 /// Adds an output of the guest with the given function of [`outputs`](crate::outputs). `stored` is the size of what it adds to

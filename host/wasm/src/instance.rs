@@ -3,7 +3,11 @@
 use std::{mem, sync::Arc, time::Duration};
 
 use bytes::Bytes;
-use telegraft_ports::{Cause, Digest, Ended, MachineFault, cause::Limit};
+use telegraft_ports::{
+    Cause, Digest, Ended, MachineFault,
+    cause::Limit,
+    memory::{self, HOST, Held, Holder, Task},
+};
 use telegraft_proto::internal::{Caller, caller::Kind};
 use telegraft_sqlite::{Database, Stamp};
 use wasmtime::{
@@ -66,7 +70,7 @@ pub struct Guest {
     origin: Option<Origin>,
     restored: bool,
     /// Set if the instance may be kept between calls. Dropped after the store.
-    kept: Option<Share>,
+    kept: Option<(Share, Held)>,
 }
 
 /// What `apply` and `query` return.
@@ -230,9 +234,13 @@ impl Guest {
         }
     }
 
-    /// Takes one of `slots`, unless the instance has one, or at most `spared` are free. Returns whether it has one now.
+    /// Takes one of `slots`, unless the instance has one, or at most `spared` are free. Returns whether it has one now, and
+    /// the host's budget has room for it.
     pub(crate) fn take_slot(&mut self, slots: &Room, spared: usize) -> bool {
-        self.kept = self.kept.take().or_else(|| slots.take(1, spared));
+        let new = || Some((slots.take(1, spared)?, HOST.part(Holder::Instances)));
+        let bytes = self.memory_bytes() as u64;
+        self.kept =
+            self.kept.take().or_else(new).and_then(|(slot, mut held)| held.try_set(bytes).then_some((slot, held)));
         if self.kept.is_some() {
             // It is never restored, and must not keep the module's image alive.
             self.origin = None;
@@ -272,6 +280,10 @@ impl Guest {
     ) -> (Option<Box<Database>>, Result<Bytes, Ended>) {
         let begun = watch::begin(ctx.index, matches!(ask, Ask::Apply { .. }));
         let reply_bytes_max = self.store.data().limits.reply_bytes;
+        let _running = HOST.run(if matches!(ask, Ask::Query { .. }) { Task::Read } else { Task::Entry });
+        if !memory::grow(self.memory_bytes() as u64) {
+            return (Some(database), Err(MachineFault::oversized().into()));
+        }
         let (call, answer) = self.call(Some(database), |store, exports| exports.ask(store, ctx, ask));
         let answer = match answer {
             Ok(Ok(reply)) if reply.len() as u64 > reply_bytes_max => {

@@ -14,6 +14,9 @@ use crate::{
     state::GuestState,
 };
 
+/// The times from 2017 to 2286, in milliseconds since the Unix epoch.
+const MILLISECONDS: std::ops::Range<u64> = 1_500_000_000_000..10_000_000_000_000;
+
 impl GuestState {
     /// Adds an output to the entry's effects, or ends the call.
     fn output(&mut self, output: Output) -> wasmtime::Result<()> {
@@ -50,6 +53,12 @@ impl events::Host for GuestState {
 
 impl alarms::Host for GuestState {
     fn set(&mut self, name: String, at_us: u64, payload: Vec<u8>) -> wasmtime::Result<()> {
+        if MILLISECONDS.contains(&at_us) && self.call.grace.is_none() {
+            let line = format!(
+                "an alarm is set for {at_us}, which is in 1970 and fires at once: its time is in microseconds, not milliseconds"
+            );
+            self.call.lines.write(&self.module, Level::Warn, &line);
+        }
         self.output(Output::SetAlarm { name, at_us, payload })
     }
 

@@ -20,7 +20,10 @@
 use std::{mem::MaybeUninit, sync::Arc};
 
 use parking_lot::Mutex;
-use telegraft_ports::Digest;
+use telegraft_ports::{
+    Digest,
+    memory::{HOST, Held, Holder},
+};
 use wasmtime::component::{
     __internal::{CanonicalAbiInfo, InstanceType, InterfaceType, LowerContext},
     ComponentExportIndex, ComponentType, Func, Instance, Lower,
@@ -55,7 +58,7 @@ pub(crate) fn part_prefix(digest: &Digest) -> String {
 pub(crate) struct Image {
     /// For each part; empty if it has no memory.
     memories: Vec<Vec<u8>>,
-    _share: Share,
+    _share: (Share, Held),
 }
 
 impl Image {
@@ -67,7 +70,8 @@ impl Image {
         room: &Room,
         spared: usize,
     ) -> Option<Image> {
-        let share = room.take(store.data().memory_bytes(), spared)?;
+        let bytes = store.data().memory_bytes();
+        let share = (room.take(bytes, spared)?, HOST.cache(Holder::Instances, bytes as u64)?);
         let copy = |part| {
             let func = instance.get_func(&mut *store, part)?;
             visit(store, func, true, |memory| {

@@ -4,7 +4,10 @@
 use std::{collections::BTreeMap, mem, sync::Arc};
 
 use parking_lot::Mutex;
-use telegraft_ports::{Digest, Ended};
+use telegraft_ports::{
+    Digest, Ended,
+    memory::{HOST, Held, Holder},
+};
 
 use crate::{
     engine::SPARE_INSTANCES_MAX,
@@ -22,6 +25,9 @@ const BYTES_MAX: usize = 256 << 20;
 /// Bytes that an instance counts in addition to the pages that it has written. They cover its tables and Wasmtime's data, and
 /// bound the number of instances.
 const INSTANCE_BYTES: usize = BYTES_MAX / SPARE_INSTANCES_MAX as usize;
+
+/// What they take of the host's budget.
+const TABLES_BYTES: usize = 256 << 10;
 
 /// Bytes that images leave to instances, without which they are useless.
 const SPARED_BYTES: usize = BYTES_MAX / 4;
@@ -57,7 +63,7 @@ struct Spare {
     guest: Guest,
     /// Whether it has had no call since the last [`Spares::drop_idle`].
     idle: bool,
-    _share: Share,
+    _share: (Share, Held),
 }
 
 impl Spares {
@@ -106,7 +112,8 @@ impl Spares {
             return;
         }
         let Some((digest, own_bytes)) = guest.restore(&self.pages) else { return };
-        let Some(share) = self.room.take(INSTANCE_BYTES + own_bytes, 0) else { return };
+        let held = HOST.cache(Holder::Instances, (TABLES_BYTES + own_bytes) as u64);
+        let Some(share) = self.room.take(INSTANCE_BYTES + own_bytes, 0).zip(held) else { return };
         if let Some(module) = self.modules.lock().get_mut(&digest) {
             module.made = 0;
             module.spares.push(Spare { guest, idle: false, _share: share });

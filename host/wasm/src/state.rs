@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use telegraft_ports::{Cause, Ended, FaultKind, MachineFault, cause::Limit};
+use telegraft_ports::{Cause, Ended, FaultKind, MachineFault, cause::Limit, memory};
 use telegraft_sqlite::Database;
 use wasmtime::ResourceLimiter;
 
@@ -78,6 +78,10 @@ impl GuestState {
 
     /// Ends the guest's call for `reason`. The returned error only unwinds the guest.
     pub(crate) fn end(&mut self, reason: Ended) -> wasmtime::Error {
+        // A host that lacks memory must halt, also in the grace of a call.
+        if matches!(&reason, Ended::Fault(fault) if fault.kind == FaultKind::Oversized) {
+            self.call.ended = None;
+        }
         self.call.ended.get_or_insert(reason);
         wasmtime::Error::msg("the host ended the call")
     }
@@ -113,6 +117,9 @@ impl ResourceLimiter for GuestState {
         let used = self.memory_used.saturating_add((desired.saturating_sub(current)) as u64);
         if used > self.limits.memory_bytes && !self.exceed_memory(used)? {
             return Ok(false);
+        }
+        if !memory::grow(used - self.memory_used) {
+            return Err(self.end(MachineFault::oversized().into()));
         }
         self.memory_used = used;
         Ok(true)

@@ -11,13 +11,13 @@ use telegraft_tests::{
 
 use super::components::component_of;
 
-/// The greatest depth at which a call succeeds.
-async fn deepest(host: &HostClient, writes: bool, selects: bool) -> Result<u32> {
+/// The greatest depth at which a call succeeds. There it calls no import (0), selects (1), or reads a setting (2).
+async fn deepest(host: &HostClient, writes: bool, import: u8) -> Result<u32> {
     let (mut fits, mut too_deep) = (0_u32, 1 << 16);
     while fits + 1 < too_deep {
         let depth = fits.midpoint(too_deep);
         let method = "depth.v1.Depth/Down".to_owned();
-        let payload = [&depth.to_le_bytes()[..], &[u8::from(selects)]].concat().into();
+        let payload = [&depth.to_le_bytes()[..], &[import]].concat().into();
         let answer = if writes {
             host.write(WriteCall { method, payload, ..Default::default() }, PATIENCE).await
         } else {
@@ -37,12 +37,19 @@ async fn a_recursion_ends_at_the_recorded_depth_also_if_it_runs_sql_there() -> R
     let mut cluster = Cluster::start_with(Plan { hosts: 1, ..Default::default() }).await?;
     cluster.install(&component_of(include_str!("depth.wat"))).await?;
     let mut depths = Vec::new();
-    for (writes, selects) in [(true, false), (false, false), (true, true), (false, true)] {
-        depths.push(deepest(cluster.client(1)?, writes, selects).await?);
+    for (writes, import) in [(true, 0), (false, 0), (true, 1), (false, 1)] {
+        depths.push(deepest(cluster.client(1)?, writes, import).await?);
     }
     // With SQL, only the frames on the guest's way to the import are added, and none of the host.
     assert!(depths[0] == depths[1] && depths[2] == depths[3] && depths[0] - depths[2] < 8, "{depths:?}");
     #[cfg(target_arch = "x86_64")]
     assert_eq!(depths, [8188, 8188, 8186, 8186]);
+
+    cluster.install(&wat::parse_str(include_str!("depth-0.2.wat"))?).await?;
+    let host = cluster.client(1)?;
+    let depths = [deepest(host, true, 0).await?, deepest(host, true, 1).await?, deepest(host, true, 2).await?];
+    assert!(depths[0] - depths[1] < 8 && depths[0] - depths[2] < 8, "{depths:?}");
+    #[cfg(target_arch = "x86_64")]
+    assert_eq!(depths, [8186; 3]);
     cluster.passed()
 }

@@ -15,7 +15,7 @@ use rusqlite::{
     types::ValueRef,
 };
 
-use super::scalar::scalar;
+use super::{scalar::scalar, stored};
 use crate::{
     answer::{Answer, too_big},
     call::GuestCall,
@@ -44,20 +44,27 @@ pub(super) fn register(conn: &Connection, call: &Arc<GuestCall>, name: &str, arg
             Ok(Answer::Integer(i64::from_le_bytes(bytes).max(-i64::MAX)))
         }),
         "randomblob" => scalar(conn, name, arguments, flags, move |ctx| random_blob(&call, ctx)),
+        "current_date" | "current_time" | "current_timestamp" => {
+            let function = DateFunction::named(name);
+            scalar(conn, name, arguments, flags, move |_| function.answer(&call, &[], false))
+        }
         _ => {
             let function = DateFunction::named(name);
-            scalar(conn, name, arguments, flags, move |ctx| {
-                let arguments: Vec<ValueRef<'_>> = (0..ctx.len()).map(|i| ctx.get_raw(i)).collect();
-                function.answer(&call, &arguments)
-            })
+            let answer = move |arguments: &[ValueRef<'_>], is_stored| function.answer(&call, arguments, is_stored);
+            stored::register(conn, name, arguments, Box::new(answer))
         }
     }
 }
 
-/// Why every call of the function `name` (in lower case) with these arguments is refused; `None` if it is not.
-pub(crate) fn refusal_of_arguments(name: &str, arguments: &[ValueRef<'_>]) -> Option<String> {
-    let has_modifiers = matches!(name, "date" | "time" | "datetime" | "julianday" | "unixepoch" | "strftime");
-    has_modifiers.then(|| DateFunction::named(name))?.refusal(arguments)
+/// Why every call of the function `name` (in lower case) with these arguments is refused; `None` if it is not. With `is_stored`,
+/// the call is in an index or a generated column.
+pub(crate) fn refusal_of_arguments(name: &str, arguments: &[ValueRef<'_>], is_stored: bool) -> Option<String> {
+    match name {
+        "date" | "time" | "datetime" | "julianday" | "unixepoch" | "strftime" | "timediff" => {
+            DateFunction::named(name).refusal(arguments, is_stored)
+        }
+        _ => None,
+    }
 }
 
 fn random_blob(call: &GuestCall, ctx: &Context<'_>) -> rusqlite::Result<Answer> {
@@ -104,7 +111,17 @@ impl DateFunction {
     }
 
     /// Why a call with these arguments is refused; `None` if it is not.
-    fn refusal(self, arguments: &[ValueRef<'_>]) -> Option<String> {
+    fn refusal(self, arguments: &[ValueRef<'_>], is_stored: bool) -> Option<String> {
+        let is_now = |time: &ValueRef<'_>| ["now", "subsec", "subsecond"].iter().any(|word| is_word(*time, word));
+        if is_stored
+            && (arguments.len() == self.before || arguments.iter().skip(self.before).take(self.times).any(is_now))
+        {
+            return Some(format!(
+                "{}() cannot read the clock in an index or a generated column, whose values must stay the same: give it a \
+                 time, and not 'now'",
+                self.original
+            ));
+        }
         let modifiers = arguments.get(self.before + self.times..)?;
         let zone = ["localtime", "utc"].into_iter().find(|zone| modifiers.iter().any(|m| is_word(*m, zone)))?;
         Some(format!(
@@ -114,7 +131,7 @@ impl DateFunction {
         ))
     }
 
-    fn answer(self, call: &GuestCall, arguments: &[ValueRef<'_>]) -> rusqlite::Result<Answer> {
+    fn answer(self, call: &GuestCall, arguments: &[ValueRef<'_>], is_stored: bool) -> rusqlite::Result<Answer> {
         if arguments.len() > ARGUMENTS_MAX {
             let why = format!("{}() takes at most {ARGUMENTS_MAX} arguments here", self.original);
             return Err(rusqlite::Error::UserFunctionError(why.into()));
@@ -124,7 +141,7 @@ impl DateFunction {
         if arguments.len() < self.before {
             return Ok(Answer::Null);
         }
-        if let Some(why) = self.refusal(arguments) {
+        if let Some(why) = self.refusal(arguments, is_stored) {
             return Err(call.refuse(why));
         }
         let mut inner = call.entry.lock();

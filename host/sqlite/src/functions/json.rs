@@ -280,7 +280,8 @@ impl Aggregate<Group, (Answer, SubType)> for Collection {
         let before = group.text.len();
         budget::unrefused(|| {
             self.member(ctx, &mut group.text)?;
-            group.held.set(group.text.capacity() + group.sizes.capacity() * size_of::<usize>());
+            // Capacities would depend on the version of Rust.
+            group.held.set(group.text.len() + group.sizes.len() * size_of::<u64>());
             Ok(())
         })?;
         let size = group.text.len() - before;

@@ -13,9 +13,9 @@
 //! offers nothing by accident.
 //!
 //! All replacements are registered as innocuous, so that expressions in the schema (DEFAULT, views,
-//! triggers) may use them. Those of [`FROM_ENTRY`] are not deterministic in SQLite's sense, so
-//! SQLite does not allow them in indexes and generated columns, which are recomputed when there is
-//! no entry. CHECK constraints may use them: they are evaluated only by the statement that writes a
+//! triggers) may use them. Indexes and generated columns are recomputed when there is no
+//! entry, so of [`FROM_ENTRY`] they may use only the date functions, and these must not read the clock
+//! there ([`stored`]). CHECK constraints may use them: they are evaluated only by the statement that writes a
 //! row (the check of the whole file, when it is opened, leaves them out).
 
 mod clock;
@@ -26,6 +26,7 @@ mod json;
 mod math;
 mod pattern;
 mod scalar;
+mod stored;
 mod text;
 
 use std::{
@@ -156,6 +157,7 @@ pub(crate) const FROM_ENTRY: &[&str] = &[
 /// Functions that are refused by name, with an alternative.
 pub(crate) const REFUSED: &[(&[&str], &str)] = &[
     (&["changes"], "use the count that `execute` returns, or RETURNING"),
+    (&["regexp"], "SQLite has none of its own; use GLOB or LIKE, or check the value in the module"),
     (&["total_changes"], "add up the counts that `execute` returns"),
     (&["last_insert_rowid"], "use INSERT … RETURNING with `query`"),
     (
@@ -184,7 +186,6 @@ pub(crate) const REFUSED: &[(&[&str], &str)] = &[
             "matchinfo",
             "offsets",
             "optimize",
-            "regexp",
             "rtreecheck",
             "rtreedepth",
             "rtreenode",

@@ -4,10 +4,11 @@
 use std::sync::Arc;
 
 use rusqlite::{Connection, limits::Limit as SqliteLimit};
-use telegraft_ports::{Cause, MachineFault, cause::Limit};
+use telegraft_ports::{Cause, MachineFault, cause::Limit, memory::Task};
 
 use crate::{
     bounds::{DEFINITION_BYTES, SCHEMA_BYTES_MAX, VALUE_BYTES_HOST},
+    budget::{Bound, Exceeded},
     connection::{Call, Database, Schema, SchemaSize, Transaction},
     cost::{
         compiling::{Definitions, names},
@@ -23,6 +24,7 @@ pub(super) struct Context<'d> {
     pub(super) conn: &'d Connection,
     pub(super) policy: &'d Policy,
     pub(super) writable: bool,
+    pub(super) bound: Bound,
     schema: &'d mut Schema,
     pub(super) transaction: &'d mut Transaction,
     pub(super) call: &'d mut Call,
@@ -34,10 +36,12 @@ impl<'d> Context<'d> {
         let Some(call) = &mut database.call else {
             return Err(SqlEnd::Ended(MachineFault::new("a guest's statement was run outside of its call").into()));
         };
+        let task = if database.policy.mode() == Mode::Read { Task::Read } else { Task::Entry };
         Ok(Context {
             conn: &database.conn,
             policy: &database.policy,
             writable: database.writable,
+            bound: Bound { bytes: database.statement_bytes_max, task },
             schema: &mut database.schema,
             transaction: &mut database.transaction,
             call,
@@ -74,6 +78,18 @@ impl<'d> Context<'d> {
 
     pub(super) fn over_data(&self) -> SqlEnd {
         over(Limit::DatabaseBytes, self.call.limits.database_bytes)
+    }
+
+    pub(super) fn over_memory(&self, exceeded: Exceeded) -> SqlEnd {
+        match exceeded {
+            Exceeded::Bound => ends(Cause::StatementMemory { max: self.bound.bytes.unwrap_or_default().into() }),
+            Exceeded::Host => SqlEnd::Ended(MachineFault::oversized().into()),
+        }
+    }
+
+    /// Notes that a compiled statement of so many bytes stays in the cache.
+    pub(super) fn cached(&mut self, bytes: i32) {
+        self.schema.compiled_bytes += u64::from(bytes.unsigned_abs());
     }
 
     /// Why a value or a row is too long.

@@ -1,5 +1,5 @@
-//! Refuses a definition that SQLite accepts although it can never run: one that shifts a time by the host's time zone, or a
-//! default that cannot be compiled. (The authorizer sees only the names of its functions.)
+//! Refuses a definition that SQLite accepts although it can never run: one that shifts a time by the host's time zone, an
+//! index or a generated column that reads the clock, or a default that cannot be compiled. (The authorizer sees only the names of its functions.)
 //!
 //! Only the statement's own text is checked, before it runs. So nothing has to be undone, and a table that has such a
 //! definition from an earlier version can still be altered. The work is paid for by the charge for the text.
@@ -25,7 +25,7 @@ pub(super) fn check(context: &Context<'_>, sql: &str) -> Result<(), SqlEnd> {
     let is_copy = parts.get(1).is_some_and(|kind| kind.is("table"))
         && !context.policy.alters()
         && parts.iter().any(|part| part.is("as"));
-    let (refusal, defaults) = (refused_call(&parts), defaults(sql));
+    let (refusal, defaults) = (refused_call(&parts, context.policy.makes_index()), defaults(sql));
     if is_copy || (refusal.is_none() && defaults.is_empty()) || exists(context)? {
         return Ok(());
     }
@@ -36,20 +36,23 @@ pub(super) fn check(context: &Context<'_>, sql: &str) -> Result<(), SqlEnd> {
 }
 
 /// Why a call in the text is refused for its literal arguments; `None` if none is.
-fn refused_call(parts: &[Part<'_>]) -> Option<String> {
-    let mut levels = vec![parts];
-    while let Some(level) = levels.pop() {
+fn refused_call(parts: &[Part<'_>], is_index: bool) -> Option<String> {
+    let is_table = parts.get(1).is_some_and(|kind| kind.is("table"));
+    let mut levels = vec![(parts, is_index)];
+    while let Some((level, is_stored)) = levels.pop() {
         for (at, part) in level.iter().enumerate() {
             let Part::Group(inside) = part else { continue };
-            levels.push(inside);
             let before = |distance| level.get(at.checked_sub(distance)?);
+            levels.push((inside, is_stored || (is_table && before(1).is_some_and(|word| word.is("as")))));
             let is_common_table = matches!(level.get(at + 1..at + 3), Some([word, Part::Group(_)]) if word.is("as"));
-            if is_common_table || before(2).is_some_and(|word| word.is_any(&BEFORE_TABLES)) {
+            let is_indexed_table = is_index && before(2).is_some_and(|word| word.is("on"));
+            if is_common_table || is_indexed_table || before(2).is_some_and(|word| word.is_any(&BEFORE_TABLES)) {
                 continue;
             }
             let Some(name) = before(1).and_then(Part::name) else { continue };
-            let arguments: Vec<_> = inside.split(|part| part.is_sign(b',')).map(literal).collect();
-            if let Some(why) = refusal_of_arguments(&name, &arguments) {
+            let arguments: Vec<_> =
+                inside.split(|part| part.is_sign(b',')).filter(|one| !one.is_empty()).map(literal).collect();
+            if let Some(why) = refusal_of_arguments(&name, &arguments, is_stored) {
                 return Some(why);
             }
         }

@@ -25,6 +25,12 @@ pub(super) fn judge(
     before: &Before,
     resized: Option<Resized>,
 ) -> Result<u64, SqlEnd> {
+    if let Some(exceeded) = stepped.exceeded {
+        // They depend on where the statement has ended, and must not be left for the next one.
+        let _ =
+            (context.policy.took_rowid_max(), context.policy.effects().take_long_key(), context.policy.take_denied());
+        return Err(context.over_memory(exceeded));
+    }
     if context.policy.took_rowid_max() {
         return Err(ends(Cause::RowIdMax));
     }

@@ -1,7 +1,7 @@
 //! Compiles a guest's statement: charges for its text, refuses some statements before they run, and decides which ones
 //! stay in the connection's cache.
 
-use rusqlite::{CachedStatement, ErrorCode, Statement};
+use rusqlite::{CachedStatement, ErrorCode, Statement, StatementStatus};
 use telegraft_ports::Cause;
 
 use super::{classify::classify, context::Context};
@@ -38,6 +38,8 @@ pub(super) struct Prepared<'d> {
     pub(super) kind: Kind,
     /// The longest offset of the tables that it may use.
     pub(super) offset: i64,
+    /// Number of the columns of all its SELECTs, each of which can hold a value.
+    pub(super) values: u64,
 }
 
 impl<'d> Prepared<'d> {
@@ -52,7 +54,7 @@ impl<'d> Prepared<'d> {
         context.check_steps()?;
         // Charge before SQLite sees the statement, so that the cost is the same if it fails to compile or comes from
         // the cache.
-        let Some(reached) = context.definitions()?.steps(sql) else {
+        let Some((reached, values)) = context.definitions()?.steps(sql) else {
             return Err(SqlEnd::Guest(StoreError::Denied(policy::TOO_COMPLEX.to_owned())));
         };
         context.charge_compiling(reached);
@@ -72,7 +74,7 @@ impl<'d> Prepared<'d> {
         let read_only = statement.readonly() && !is_idle;
         let kind = Kind { read_only, ddl, makes_index: ddl && context.policy.makes_index() };
         let offset = context.offset(sql)?;
-        let mut prepared = Prepared { statement: Some(statement), keep: false, kind, offset };
+        let mut prepared = Prepared { statement: Some(statement), keep: false, kind, offset, values };
         // The authorizer does not see a statement that a write has left in the cache.
         if !kind.read_only && context.is_in_short_read() {
             return Err(ends(Cause::QueryCanceled));
@@ -95,6 +97,9 @@ impl<'d> Prepared<'d> {
             && !context.policy.checks_keys()
             && text + reached <= COMPILING_STEPS_CACHED_MAX
             && planning == 0;
+        if prepared.keep && prepared.statement().get_status(StatementStatus::Run) == 0 {
+            context.cached(prepared.statement().get_status(StatementStatus::MemUsed));
+        }
         Ok(prepared)
     }
 

@@ -11,6 +11,7 @@ use super::{
     rows::Sink,
 };
 use crate::{
+    budget::{self, Exceeded},
     cost::{
         keys::KEY_BYTES_MAX,
         meter::STEPS_PER_TICK,
@@ -49,6 +50,8 @@ pub(super) struct Stepped {
     pub(super) taken: Result<(), SqlEnd>,
     /// SQLite's error, if there was one.
     pub(super) failed: Option<SqlError>,
+    /// Set if it has needed too much memory. Then nothing else counts.
+    pub(super) exceeded: Option<Exceeded>,
 }
 
 /// The state when the statement began.
@@ -112,6 +115,9 @@ fn step(
     reach: i32,
 ) -> Result<Stepped, SqlEnd> {
     let kind = prepared.kind;
+    if !context.bound.admits(prepared.values, reach) {
+        return Ok(Stepped { taken: Ok(()), failed: None, exceeded: Some(Exceeded::Bound) });
+    }
     // DDL writes no row into an existing index: a table that it creates from a query has none.
     if !kind.read_only && !kind.ddl {
         let keys = context.keys()?;
@@ -123,7 +129,7 @@ fn step(
     // Steps are counted from here to `end_steps`. The counter is at zero, because it was reset when it was last read.
     let limit = context.limit_values(reach);
     context.policy.begin_steps(context.steps_left(), reach, offset);
-    let stepped = take_rows(statement, sink);
+    let (stepped, exceeded) = budget::within(context.bound, || take_rows(statement, sink));
     let charged = context.policy.end_steps();
     drop(limit);
     context.policy.effects().keep_to(None);
@@ -135,7 +141,7 @@ fn step(
         steps = steps.max(ticked);
     }
     context.charge(steps.saturating_add(charged));
-    Ok(stepped)
+    Ok(Stepped { exceeded, ..stepped })
 }
 
 fn take_rows(statement: &mut Statement<'_>, sink: &mut impl Sink) -> Stepped {
@@ -149,7 +155,7 @@ fn take_rows(statement: &mut Statement<'_>, sink: &mut impl Sink) -> Stepped {
             Ok(None) => (Ok(()), None),
             Err(e) => (Ok(()), Some(e)),
         };
-        return Stepped { taken, failed };
+        return Stepped { taken, failed, exceeded: None };
     }
 }
 
@@ -162,6 +168,9 @@ fn after(
     before: &Before,
     stepped: &Stepped,
 ) -> ControlFlow<Then, i32> {
+    if stepped.exceeded.is_some() {
+        return ControlFlow::Break(Then::Done);
+    }
     if !kind.read_only && matches!(stepped.taken, Err(SqlEnd::Guest(_))) {
         // SQLite had made all changes before it returned the first row.
         return ControlFlow::Break(if guarded { Then::Undone } else { Then::CallAgain(REACH_MIN) });

@@ -1,0 +1,149 @@
+//! Registers a function that must know whether its value is stored: in an index, or as a generated column. SQLite's own date
+//! functions ask the running instruction, so that they can refuse to read the clock there. No public interface tells that, so
+//! this file reads the same fields. Cargo.toml pins the version of SQLite that has them at these places, and a script checks it.
+
+#![allow(unsafe_code, reason = "rusqlite does not pass on the context of a call")]
+
+use std::{
+    ffi::{CString, c_int, c_void},
+    panic::{AssertUnwindSafe, catch_unwind},
+    slice,
+};
+
+use rusqlite::{Connection, Error as SqlError, ffi, types::ValueRef};
+
+use crate::{
+    answer::{Answer, sqlite_error},
+    budget,
+};
+
+/// The bits of an instruction's `p5` for the condition of a partial index, a generated column, and the expression of an index.
+const STORED: u16 = 0x02 | 0x08 | 0x20;
+
+/// The beginning of `sqlite3_context`, in `vdbeInt.h`.
+#[repr(C)]
+struct Call {
+    before: [*const c_void; 3],
+    program: *const Program,
+    instruction: c_int,
+}
+
+/// The beginning of `Vdbe`.
+#[repr(C)]
+struct Program {
+    links: [*const c_void; 4],
+    counts: [c_int; 6],
+    totals: [i64; 6],
+    arrays: [*const c_void; 4],
+    instructions: *const Instruction,
+}
+
+/// `VdbeOp`, in `vdbe.h`.
+#[repr(C)]
+struct Instruction {
+    codes: [u8; 2],
+    p5: u16,
+    operands: [c_int; 3],
+    p4: *const c_void,
+}
+
+/// Answers a call from its arguments, and from whether its value is stored.
+type Function = Box<dyn Fn(&[ValueRef<'_>], bool) -> rusqlite::Result<Answer> + Send>;
+
+/// Registers a function that SQLite allows in indexes and generated columns.
+pub(super) fn register(conn: &Connection, name: &str, arguments: i32, function: Function) -> rusqlite::Result<()> {
+    let (name, flags) = (CString::new(name)?, ffi::SQLITE_UTF8 | ffi::SQLITE_INNOCUOUS | ffi::SQLITE_DETERMINISTIC);
+    let data = Box::into_raw(Box::new(function)).cast();
+    // SAFETY: the connection is open. SQLite owns `data` from here on, also if this fails, and passes it to `forget` once.
+    let code = unsafe {
+        ffi::sqlite3_create_function_v2(
+            conn.handle(),
+            name.as_ptr(),
+            arguments,
+            flags,
+            data,
+            Some(call),
+            None,
+            None,
+            Some(forget),
+        )
+    };
+    if code == ffi::SQLITE_OK { Ok(()) } else { Err(sqlite_error(code)) }
+}
+
+unsafe extern "C" fn forget(data: *mut c_void) {
+    // SAFETY: it is the pointer from `register`.
+    drop(unsafe { Box::from_raw(data.cast::<Function>()) });
+}
+
+unsafe extern "C" fn call(context: *mut ffi::sqlite3_context, count: c_int, values: *mut *mut ffi::sqlite3_value) {
+    // SAFETY: SQLite passes the context of a function from `register`, and so many values, which live during this call.
+    unsafe {
+        let function = &*ffi::sqlite3_user_data(context).cast::<Function>();
+        let answer = || {
+            let values = (0..count.unsigned_abs() as usize).map(|at| value(*values.add(at)));
+            function(&values.collect::<Vec<_>>(), is_stored(context))
+        };
+        let answer = catch_unwind(AssertUnwindSafe(|| budget::unrefused(answer)));
+        give(context, answer.unwrap_or(Err(SqlError::UnwindingPanic)));
+    }
+}
+
+/// # Safety
+///
+/// `context` is that of a running call.
+unsafe fn is_stored(context: *const ffi::sqlite3_context) -> bool {
+    // SAFETY: the structures begin with these fields. A call has no program only while the planner estimates its value.
+    unsafe {
+        let Call { program, instruction, .. } = *context.cast::<Call>();
+        program.as_ref().is_none_or(|program| (*program.instructions.offset(instruction as isize)).p5 & STORED != 0)
+    }
+}
+
+/// # Safety
+///
+/// `value` is an argument of a running call, which outlives the result.
+unsafe fn value<'v>(value: *mut ffi::sqlite3_value) -> ValueRef<'v> {
+    // SAFETY: the length is asked for after the bytes, as <https://www.sqlite.org/c3ref/value_blob.html> requires.
+    unsafe {
+        let bytes = |first: *const u8| match first.is_null() {
+            true => &[][..],
+            false => slice::from_raw_parts(first, ffi::sqlite3_value_bytes(value).unsigned_abs() as usize),
+        };
+        match ffi::sqlite3_value_type(value) {
+            ffi::SQLITE_INTEGER => ValueRef::Integer(ffi::sqlite3_value_int64(value)),
+            ffi::SQLITE_FLOAT => ValueRef::Real(ffi::sqlite3_value_double(value)),
+            ffi::SQLITE_TEXT => ValueRef::Text(bytes(ffi::sqlite3_value_text(value))),
+            ffi::SQLITE_BLOB => ValueRef::Blob(bytes(ffi::sqlite3_value_blob(value).cast())),
+            _ => ValueRef::Null,
+        }
+    }
+}
+
+/// Sets the result of a call, which is a number, a text or NULL.
+///
+/// # Safety
+///
+/// `context` is that of a running call.
+unsafe fn give(context: *mut ffi::sqlite3_context, answer: rusqlite::Result<Answer>) {
+    // SAFETY: SQLite copies each text.
+    unsafe {
+        match answer {
+            Ok(Answer::Integer(integer)) => ffi::sqlite3_result_int64(context, integer),
+            Ok(Answer::Real(real)) => ffi::sqlite3_result_double(context, real),
+            Ok(Answer::Text(text)) => {
+                let (length, encoding) = (text.len() as u64, ffi::SQLITE_UTF8 as u8);
+                ffi::sqlite3_result_text64(context, text.as_ptr().cast(), length, ffi::SQLITE_TRANSIENT(), encoding);
+            }
+            Ok(_) => ffi::sqlite3_result_null(context),
+            Err(SqlError::SqliteFailure(error, None)) => ffi::sqlite3_result_error_code(context, error.extended_code),
+            Err(error) => {
+                let message = CString::new(error.to_string()).unwrap_or_default();
+                ffi::sqlite3_result_error(context, message.as_ptr(), -1);
+                if let Some(error) = error.sqlite_error() {
+                    ffi::sqlite3_result_error_code(context, error.extended_code);
+                }
+            }
+        }
+    }
+}
