@@ -124,6 +124,9 @@ impl HttpRequest {
     }
 }
 
+/// The header that the host adds to the response of a repeated request.
+pub(crate) const REPEATED: &str = "telegraft-repeated";
+
 /// A server's response, with any status. Redirects are not followed.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[must_use]
@@ -141,6 +144,12 @@ impl HttpResponse {
     #[must_use]
     pub fn is_success(&self) -> bool {
         (200..300).contains(&self.status)
+    }
+
+    /// Whether an earlier attempt of the request may have arrived. Then a failure here does not mean that it has had no effect.
+    #[must_use]
+    pub fn is_repeated(&self) -> bool {
+        self.header(REPEATED).is_some()
     }
 
     /// The value of the first header with this name, in any case.

@@ -5,6 +5,7 @@ use std::{any::Any, collections::BTreeMap, time::Duration};
 use crate::{
     CallError, Callee, Caller, Code, Context, HttpRequest, HttpResponse, Module, Random, TestMachine,
     calls::Outcome,
+    http::REPEATED,
     random::mix,
     testing::{Node, START_US, micros},
 };
@@ -21,6 +22,7 @@ const STEPS_MAX: usize = 1_000_000;
 
 /// As on a host: the statuses that are retried, and the defaults of a request.
 const RETRIED: [u16; 6] = [408, 429, 500, 502, 503, 504];
+const CONFLICT_TIME: Duration = Duration::from_secs(600);
 const TIMEOUT: Duration = Duration::from_secs(30);
 const FIRST_PAUSE: Duration = Duration::from_secs(1);
 const PAUSE_MAX: Duration = Duration::from_secs(300);
@@ -62,6 +64,8 @@ struct Flight {
     id: u64,
     attempts: u32,
     has_arrived: bool,
+    /// When a repetition first got the status 409.
+    conflict_us: Option<u64>,
     /// Set when the result is on its way back.
     outcome: Option<Outcome>,
 }
@@ -191,7 +195,14 @@ impl TestNetwork {
                 };
                 new.push((
                     due_us,
-                    Flight { sender: name.clone(), id: call.id, attempts: 0, has_arrived: false, outcome: None },
+                    Flight {
+                        sender: name.clone(),
+                        id: call.id,
+                        attempts: 0,
+                        has_arrived: false,
+                        conflict_us: None,
+                        outcome: None,
+                    },
                 ));
             }
         }
@@ -245,12 +256,15 @@ impl TestNetwork {
             [(); 3].map(|()| self.faults.as_mut().is_some_and(|random| random.below(FAULT_ONE_IN) == 0));
         let server = self.server.as_mut().filter(|_| !is_lost);
         let response = server.and_then(|server| server(&request)).filter(|_| !is_answer_lost);
+        let response = response.map(|it| if flight.has_arrived { it.with_header(REPEATED, "true") } else { it });
         flight.has_arrived |= !is_lost;
         if is_repeated {
             // A new leader knows nothing of this attempt.
             return 0;
         }
         flight.attempts += 1;
+        let is_conflict = response.as_ref().is_some_and(|it| it.status == 409 && it.is_repeated())
+            && self.now_us - *flight.conflict_us.get_or_insert(self.now_us) < micros(CONFLICT_TIME);
         let (retry, or) =
             (&request.retry, |time: Duration, default| micros(if time.is_zero() { default } else { time }));
         let taken_us = if is_lost || response.is_some() { 0 } else { or(request.timeout, TIMEOUT) };
@@ -261,8 +275,8 @@ impl TestNetwork {
             .max(micros(Duration::from_secs(asked.unwrap_or(0))));
         let wait_us = taken_us.saturating_add(pause_us);
         let is_retried = |status| RETRIED.contains(status) || retry.statuses.contains(status);
-        if response.as_ref().is_none_or(|response| is_retried(&response.status))
-            && flight.attempts != retry.attempts
+        let has_attempts = retry.attempts == 0 || flight.attempts < retry.attempts;
+        if (is_conflict || (has_attempts && response.as_ref().is_none_or(|response| is_retried(&response.status))))
             && self.now_us.saturating_add(wait_us) < made_us.saturating_add(or(retry.give_up_after, GIVE_UP_AFTER))
         {
             return wait_us;

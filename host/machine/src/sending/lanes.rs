@@ -11,8 +11,8 @@ use telegraft_proto::{
 use telegraft_raft::Index;
 
 use super::{
-    pauses::Pauses,
     results::{Results, encoded},
+    retries::Pauses,
     shipment::{SHIPMENT_CALLS_MAX, Shipment, Shipped},
     slot::Slot,
     turns::Turns,

@@ -8,17 +8,18 @@
 //! | file | owns |
 //! |---|---|
 //! | `slot`, `turns` | a call that may have to be read; whose turn it is |
-//! | `pauses` | how long to wait after a failure |
+//! | `attempt`, `retries` | how an attempt has ended; whether and when another one follows, also for webhooks |
 //! | `results` | the results that wait for their entries |
-//! | `requests` | HTTP calls: their pauses, their limits, and servers that are down |
+//! | `requests` | HTTP calls: their outcomes, their limits, and servers that are down |
 //! | `shipment` | one batch for another machine: what is done with it, its entries there, and what their outcomes mean |
 //! | `lanes` | the calls of each machine's name, in their order |
 //! | `sender` | all of these together |
 
+pub(crate) mod attempt;
 pub(crate) mod lanes;
-pub(crate) mod pauses;
 pub(crate) mod requests;
 pub(crate) mod results;
+pub(crate) mod retries;
 pub(crate) mod sender;
 pub(crate) mod shipment;
 pub(crate) mod slot;

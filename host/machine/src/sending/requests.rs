@@ -11,13 +11,14 @@ use std::{
 
 use telegraft_proto::{
     internal::{CallAttempts, EndedCall},
-    v1::{HttpResponse, OutgoingCall, OutgoingRequest, call_result::Outcome},
+    v1::{HttpHeader, HttpResponse, OutgoingCall, OutgoingRequest, call_result::Outcome},
 };
 use telegraft_raft::Index;
 
 use super::{
-    pauses::Pauses,
+    attempt::Attempt,
     results::{FailureCode, Results, encoded},
+    retries::Retries,
     slot::Slot,
     turns::Turns,
 };
@@ -29,42 +30,14 @@ const DESTINATION_IN_FLIGHT_MAX: usize = 64;
 const DOWN_AFTER: u32 = 4;
 /// Minimum time between two attempts with a server that is down, in microseconds.
 const PROBE_INTERVAL_US: u64 = 250_000;
-/// The pause after this host could not make an attempt, in microseconds.
-const POSTPONED_US: u64 = 1_000_000;
+/// Size of the responses that are expected from one destination at once, and of the largest one, in bytes.
+const EXPECTED_BYTES_MAX: usize = 8 << 20;
+const RESPONSE_BYTES_MAX: usize = 1 << 20;
 /// Maximum number of calls that fail without an attempt before the driver gets its thread back.
 const STEPS_MAX: usize = 256;
-/// The statuses that are always retried.
-const RETRIED: [u32; 6] = [408, 429, 500, 502, 503, 504];
 
-/// How an attempt of a request has ended. The texts are for people.
-#[derive(Clone, Debug)]
-pub enum Attempt {
-    /// The server has responded, and asks for a pause of so many microseconds, or 0.
-    Responded(HttpResponse, u64),
-    /// Nothing was sent, and another attempt would be refused too.
-    Refused(String),
-    /// Nothing was sent, because of this host's condition. The attempt does not count.
-    Postponed(String),
-    /// Nothing was sent, because there is no connection.
-    NotConnected(String),
-    /// The connection broke.
-    Broken(String),
-    /// The time of the attempt has passed.
-    TimedOut(String),
-    /// The response exceeds a bound.
-    TooLarge(String),
-}
-
-impl Attempt {
-    /// The failure of an attempt that has got this status, and was asked for a pause of so many microseconds, or 0.
-    #[must_use]
-    pub fn answered(status: u32, asked_us: u64) -> String {
-        match asked_us / 1_000_000 {
-            0 => format!("the server has answered with the status {status}"),
-            seconds => format!("the server has answered with the status {status}, and a Retry-After of {seconds} s"),
-        }
-    }
-}
+/// The header that the host adds to a response if an earlier attempt of its request may have arrived.
+pub const REPEATED: &str = "telegraft-repeated";
 
 /// A pending call.
 #[derive(Debug)]
@@ -72,57 +45,49 @@ struct Waiting {
     destination: Arc<str>,
     index: Index,
     has_handler: bool,
-    attempts_max: u32,
-    pauses: Pauses,
-    give_up_us: u64,
-    statuses: Box<[u32]>,
-    failures: u32,
+    body_bytes: u64,
+    retries: Retries,
     failure: Option<Arc<str>>,
     due_us: u64,
-    may_have_arrived: bool,
 }
 
 impl Waiting {
-    /// Counts a failed attempt. Returns whether there is another one, after a pause of at least `asked_us`.
-    fn retries(&mut self, why: Arc<str>, asked_us: u64, now_us: u64) -> bool {
-        self.due_us = now_us.saturating_add(self.pauses.after_us(self.failures, asked_us));
-        (self.failures, self.failure) = (self.failures.saturating_add(1), Some(why));
-        self.failures != self.attempts_max && self.due_us <= self.give_up_us
-    }
-
-    /// The call's outcome after a failed attempt; `None` if it is retried.
-    fn fail(&mut self, code: FailureCode, why: Arc<str>, now_us: u64) -> Option<Outcome> {
-        (!self.retries(why.clone(), 0, now_us)).then(|| code.failure(&*why, self.may_have_arrived))
-    }
-
     /// The call's outcome after an attempt; `None` if it is retried.
     fn judge(&mut self, attempt: Attempt, now_us: u64) -> Option<Outcome> {
-        self.may_have_arrived |=
-            !matches!(attempt, Attempt::Refused(_) | Attempt::Postponed(_) | Attempt::NotConnected(_));
-        match attempt {
+        let is_repeated = self.retries.may_have_arrived;
+        let due_us = self.retries.next_us(&attempt, now_us);
+        let (code, why) = match attempt {
+            Attempt::Responded(response, _) if due_us.is_none() => return Some(self.responded(response, is_repeated)),
             Attempt::Responded(response, asked_us) => {
-                let status = response.status;
-                let is_retried = (RETRIED.contains(&status) || self.statuses.contains(&status))
-                    && self.retries(Attempt::answered(status, asked_us).into(), asked_us, now_us);
-                let bare = HttpResponse { status, ..HttpResponse::default() };
-                (!is_retried).then_some(Outcome::Response(if self.has_handler { response } else { bare }))
+                (FailureCode::Unavailable, Attempt::answered(response.status, asked_us))
             }
-            Attempt::Refused(why) => Some(FailureCode::PermissionDenied.failure(why, self.may_have_arrived)),
-            Attempt::Postponed(why) => {
-                (self.due_us, self.failure) = (now_us.saturating_add(POSTPONED_US), Some(why.into()));
-                None
+            Attempt::Refused(why) => (FailureCode::PermissionDenied, why),
+            Attempt::Postponed(why) | Attempt::NotConnected(why) | Attempt::Broken(why) => {
+                (FailureCode::Unavailable, why)
             }
-            Attempt::NotConnected(why) | Attempt::Broken(why) => {
-                self.fail(FailureCode::Unavailable, why.into(), now_us)
-            }
-            Attempt::TimedOut(why) => self.fail(FailureCode::DeadlineExceeded, why.into(), now_us),
-            Attempt::TooLarge(why) => Some(FailureCode::ResourceExhausted.failure(why, true)),
+            Attempt::TimedOut(why) => (FailureCode::DeadlineExceeded, why),
+            Attempt::TooLarge(why) => (FailureCode::ResourceExhausted, why),
+        };
+        let Some(due_us) = due_us else { return Some(code.failure(why, self.retries.may_have_arrived)) };
+        (self.due_us, self.failure) = (due_us, Some(why.into()));
+        None
+    }
+
+    fn responded(&self, mut response: HttpResponse, is_repeated: bool) -> Outcome {
+        if !self.has_handler {
+            return Outcome::Response(HttpResponse { status: response.status, ..HttpResponse::default() });
         }
+        response.headers.retain(|header| header.name != REPEATED);
+        response
+            .headers
+            .extend(is_repeated.then(|| HttpHeader { name: REPEATED.to_owned(), value: "true".to_owned() }));
+        Outcome::Response(response)
     }
 
     fn expired(&self) -> Outcome {
         let last = self.failure.as_ref().map(|why| format!("; before that, {why}")).unwrap_or_default();
-        FailureCode::DeadlineExceeded.failure(format!("the time for attempts has passed{last}"), self.may_have_arrived)
+        FailureCode::DeadlineExceeded
+            .failure(format!("the time for attempts has passed{last}"), self.retries.may_have_arrived)
     }
 }
 
@@ -138,6 +103,8 @@ struct Destination {
     down: Option<(u64, Arc<str>)>,
     /// When the newest attempt has begun.
     tried_us: u64,
+    /// The size of its recent responses, in bytes. It rises at once, and falls by half with each attempt.
+    response_bytes: usize,
 }
 
 impl Destination {
@@ -152,11 +119,14 @@ impl Destination {
             return Some(due_us);
         }
         let probe_us = if self.down.is_some() { self.tried_us.saturating_add(PROBE_INTERVAL_US) } else { 0 };
-        (self.in_flight < DESTINATION_IN_FLIGHT_MAX).then_some(due_us.max(probe_us))
+        let in_flight_max = (EXPECTED_BYTES_MAX / self.response_bytes.max(1)).clamp(1, DESTINATION_IN_FLIGHT_MAX);
+        (self.in_flight < in_flight_max).then_some(due_us.max(probe_us))
     }
 
     fn observe(&mut self, attempt: &Attempt, now_us: u64) {
         self.in_flight -= 1;
+        let bytes = if let Attempt::Responded(response, _) = attempt { response.body.len() } else { 0 };
+        self.response_bytes = bytes.max(self.response_bytes / 2);
         match attempt {
             Attempt::NotConnected(why) => {
                 self.unconnected = self.unconnected.saturating_add(1);
@@ -188,17 +158,16 @@ impl Requests {
             destination: name.clone(),
             index: call.index,
             has_handler: !call.handler.is_empty(),
-            attempts_max: request.attempts,
-            pauses: Pauses { first_ms: request.first_pause_ms, max_ms: request.pause_max_ms },
-            give_up_us: call.time_us.saturating_add(request.give_up_after_ms.saturating_mul(1_000)),
-            statuses: request.statuses.as_slice().into(),
-            failures: 0,
+            body_bytes: call.body_bytes,
+            retries: Retries::of_call(request, call.time_us, is_foreign),
             failure: None,
             due_us: now_us,
-            may_have_arrived: is_foreign,
         };
         self.calls.insert(call.id, waiting);
-        self.destinations.entry(name.clone()).or_default().due.insert((now_us, call.id));
+        // A new leader has all pending calls at once, and does not know how large their responses are.
+        let response_bytes = if is_foreign { RESPONSE_BYTES_MAX } else { 0 };
+        let new = || Destination { response_bytes, ..Destination::default() };
+        self.destinations.entry(name.clone()).or_insert_with(new).due.insert((now_us, call.id));
         self.plan(&name, now_us);
     }
 
@@ -249,10 +218,10 @@ impl Requests {
         let destination = self.destinations.get_mut(name)?;
         let (due_us, id) = destination.due.pop_first()?;
         let waiting = self.calls.get_mut(&id)?;
-        let outcome = if now_us > waiting.give_up_us {
+        let outcome = if now_us > waiting.retries.give_up_us {
             Some(waiting.expired())
         } else if let Some(why) = destination.shared_failure(due_us) {
-            waiting.fail(FailureCode::Unavailable, why, now_us)
+            waiting.judge(Attempt::NotConnected(why.as_ref().to_owned()), now_us)
         } else {
             destination.in_flight += 1;
             destination.tried_us = now_us;
@@ -293,10 +262,14 @@ impl Requests {
         }
     }
 
+    pub fn body_bytes(&self, id: u64) -> u64 {
+        self.calls.get(&id).map_or(0, |waiting| waiting.body_bytes)
+    }
+
     pub fn attempts(&self, id: u64) -> Option<CallAttempts> {
         let (waiting, in_flight) = (self.calls.get(&id)?, self.in_flight.contains_key(&id));
         let (failure, due_us) =
             (waiting.failure.as_deref().unwrap_or_default().to_owned(), if in_flight { 0 } else { waiting.due_us });
-        Some(CallAttempts { id, failures: waiting.failures, failure, due_us, in_flight })
+        Some(CallAttempts { id, failures: waiting.retries.failures, failure, due_us, in_flight })
     }
 }

@@ -9,8 +9,10 @@ use telegraft_proto::{
     v1::{CallError, CallResult, call_result::Outcome},
 };
 
-/// Maximum number of entries that are proposed at once.
+/// Maximum number of entries that are proposed at once, and the size at which they get no more, in bytes. Heartbeats wait
+/// behind them.
 const ROUND_ENTRIES_MAX: usize = 256;
+const ROUND_BYTES_MAX: usize = 2 << 20;
 /// Maximum number of calls without a handler that one entry ends, and the size above which it gets no more, in bytes.
 const ENTRY_CALLS_MAX: usize = 256;
 const ENTRY_BYTES_MAX: usize = 256 << 10;
@@ -50,7 +52,8 @@ pub(super) struct Results {
     /// The size of the newest entry, if more calls without a handler may join it.
     open_bytes: Option<usize>,
     bytes: usize,
-    is_proposing: bool,
+    /// The size of the entries that are being proposed, if there are any.
+    proposed_bytes: Option<usize>,
     not_before_us: u64,
 }
 
@@ -76,21 +79,33 @@ impl Results {
     }
 
     pub fn is_full(&self) -> bool {
-        self.entries.len() >= ENTRIES_MAX || self.bytes >= BYTES_MAX
+        self.entries.len() >= ENTRIES_MAX || self.bytes() >= BYTES_MAX
+    }
+
+    /// The size of all results, also of those that are being proposed.
+    pub fn bytes(&self) -> usize {
+        self.bytes + self.proposed_bytes.unwrap_or(0)
     }
 
     /// When there are entries to propose.
     pub fn next_us(&self) -> Option<u64> {
-        (!self.is_proposing && !self.entries.is_empty()).then_some(self.not_before_us)
+        (self.proposed_bytes.is_none() && !self.entries.is_empty()).then_some(self.not_before_us)
     }
 
     /// Takes the next entries, unless others are being proposed.
     pub fn take(&mut self, now_us: u64) -> Option<Vec<EndCalls>> {
         self.next_us().filter(|next_us| *next_us <= now_us)?;
-        let round: Vec<_> = self.entries.drain(..self.entries.len().min(ROUND_ENTRIES_MAX)).collect();
-        self.bytes -= round.iter().map(bytes_of).sum::<usize>();
+        let (mut round, mut bytes) = (Vec::new(), 0);
+        while round.len() < ROUND_ENTRIES_MAX
+            && bytes < ROUND_BYTES_MAX
+            && let Some(entry) = self.entries.pop_front()
+        {
+            bytes += bytes_of(&entry);
+            round.push(entry);
+        }
+        self.bytes -= bytes;
         self.open_bytes = self.open_bytes.filter(|_| !self.entries.is_empty());
-        self.is_proposing = true;
+        self.proposed_bytes = Some(bytes);
         Some(round)
     }
 
@@ -101,7 +116,7 @@ impl Results {
 
     /// Takes back those entries that are not known to be applied.
     pub fn proposed(&mut self, left: Vec<EndCalls>, now_us: u64) {
-        self.is_proposing = false;
+        self.proposed_bytes = None;
         self.not_before_us = if left.is_empty() { 0 } else { now_us.saturating_add(PAUSE_US) };
         for entry in left.into_iter().rev() {
             self.bytes += bytes_of(&entry);

@@ -1,4 +1,18 @@
-//! The one policy for repeating what a machine sends: its HTTP calls, its calls of other machines, and its webhooks.
+//! The one policy for repeating what a machine sends. [`Retries`] decides after each attempt of a module's HTTP call or of a webhook's
+//! request. Calls of other machines never end by a failure, so they need only its [`Pauses`].
+
+use telegraft_proto::v1::OutgoingRequest;
+
+use super::attempt::Attempt;
+
+/// The statuses that are always retried.
+const RETRIED: [u32; 6] = [408, 429, 500, 502, 503, 504];
+/// The status of a repetition whose first request is still running (draft-ietf-httpapi-idempotency-key-header).
+const CONFLICT: u32 = 409;
+/// How long it is taken for that, in microseconds. Then it is a conflict of the application's.
+const CONFLICT_US: u64 = 600_000_000;
+/// The pause after this host could not make an attempt, in microseconds.
+const POSTPONED_US: u64 = 1_000_000;
 
 /// Each pause is twice as long as the one before, up to a maximum. A server may ask for a longer one.
 #[derive(Clone, Copy, Debug)]
@@ -15,5 +29,87 @@ impl Pauses {
     pub fn after_us(self, earlier: u32, asked_us: u64) -> u64 {
         let pause_ms = (u64::from(self.first_ms) << earlier.min(31)).min(self.max_ms.into());
         (pause_ms * 1_000).max(asked_us)
+    }
+}
+
+/// The attempts of one request so far, and the rules for further ones. Times are in microseconds since the Unix epoch.
+#[derive(Clone, Debug)]
+pub struct Retries {
+    pauses: Pauses,
+    /// 0 if there is no maximum.
+    attempts_max: u32,
+    /// The time from which no attempt begins.
+    pub(super) give_up_us: u64,
+    /// Further statuses that are retried; `None` if everything but a success is.
+    statuses: Option<Box<[u32]>>,
+    /// Number of failed attempts.
+    pub(super) failures: u32,
+    /// How many of them were conflicts with an earlier attempt, and the time of the first.
+    conflicts: (u32, u64),
+    /// Whether an attempt may have reached the server.
+    pub(super) may_have_arrived: bool,
+}
+
+impl Retries {
+    /// Those of a module's request that was made at `time_us`. With `is_foreign`, another leader may have sent it.
+    pub(super) fn of_call(request: &OutgoingRequest, time_us: u64, is_foreign: bool) -> Self {
+        Self {
+            attempts_max: request.attempts,
+            give_up_us: time_us.saturating_add(request.give_up_after_ms.saturating_mul(1_000)),
+            statuses: Some(request.statuses.as_slice().into()),
+            may_have_arrived: is_foreign,
+            ..Self::until_accepted(Pauses { first_ms: request.first_pause_ms, max_ms: request.pause_max_ms })
+        }
+    }
+
+    /// Those of a request that is repeated until it gets a status from 200 to 299.
+    #[must_use]
+    pub fn until_accepted(pauses: Pauses) -> Self {
+        let (statuses, conflicts) = (None, (0, 0));
+        Self {
+            pauses,
+            attempts_max: 0,
+            give_up_us: u64::MAX,
+            statuses,
+            failures: 0,
+            conflicts,
+            may_have_arrived: false,
+        }
+    }
+
+    /// Counts an attempt. Returns when the next one is due; `None` if this was the last.
+    pub fn next_us(&mut self, attempt: &Attempt, now_us: u64) -> Option<u64> {
+        let is_repeated = self.may_have_arrived;
+        self.may_have_arrived |=
+            !matches!(attempt, Attempt::Refused(_) | Attempt::Postponed(_) | Attempt::NotConnected(_));
+        let asked_us = match attempt {
+            Attempt::Postponed(_) => return Some(now_us.saturating_add(POSTPONED_US)),
+            Attempt::Refused(_) | Attempt::TooLarge(_) if self.statuses.is_some() => return None,
+            Attempt::Responded(response, asked_us) => {
+                let is_retried = self.retries(response.status)
+                    || (response.status == CONFLICT && is_repeated && self.count_conflict(now_us));
+                is_retried.then_some(*asked_us)?
+            }
+            _ => 0,
+        };
+        let due_us = now_us.saturating_add(self.pauses.after_us(self.failures, asked_us));
+        self.failures = self.failures.saturating_add(1);
+        // The host's own repetition has caused the conflicts, so they use up none of the module's attempts.
+        let has_attempts = self.attempts_max == 0 || self.failures - self.conflicts.0 < self.attempts_max;
+        (has_attempts && due_us <= self.give_up_us).then_some(due_us)
+    }
+
+    fn retries(&self, status: u32) -> bool {
+        match &self.statuses {
+            Some(further) => RETRIED.contains(&status) || further.contains(&status),
+            None => !(200..300).contains(&status),
+        }
+    }
+
+    /// Returns whether an earlier attempt may still be running.
+    fn count_conflict(&mut self, now_us: u64) -> bool {
+        let (count, since_us) = self.conflicts;
+        self.conflicts = (count.saturating_add(1), if count == 0 { now_us } else { since_us });
+        now_us.saturating_sub(self.conflicts.1) < CONFLICT_US
     }
 }

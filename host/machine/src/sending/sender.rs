@@ -10,8 +10,9 @@ use telegraft_proto::{
 use telegraft_raft::Index;
 
 use super::{
+    attempt::Attempt,
     lanes::Lanes,
-    requests::{Attempt, Requests},
+    requests::Requests,
     results::Results,
     shipment::{Shipment, Shipped},
     slot::Slot,
@@ -169,6 +170,24 @@ impl Sender {
     /// Reports the end of a [`Task::Propose`]. `left` has the entries that are not known to be applied.
     pub fn proposed(&mut self, left: Vec<EndCalls>, now_us: u64) {
         self.results.proposed(left, now_us);
+    }
+
+    /// The size of a pending request's body, in bytes.
+    #[must_use]
+    pub fn body_bytes(&self, id: u64) -> u64 {
+        self.requests.body_bytes(id)
+    }
+
+    /// The size of the results that the machine has yet to apply, in bytes.
+    #[must_use]
+    pub fn result_bytes(&self) -> u64 {
+        self.results.bytes() as u64
+    }
+
+    /// Drops its copies of the newest calls, which are then read when they are sent.
+    pub fn forget_bodies(&mut self) {
+        self.at_hand.clear();
+        self.at_hand_bytes = 0;
     }
 
     /// What it has tried with a pending call.

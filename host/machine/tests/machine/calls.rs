@@ -249,3 +249,40 @@ fn the_calls_of_a_dead_server_share_a_few_attempts_and_end_by_their_own_policy()
     assert_eq!(rig.reader.call_totals().pending, 0);
     assert!(rig.next() - first < 20, "many calls end in one entry");
 }
+
+#[test]
+fn a_conflict_with_an_earlier_attempt_is_retried_and_the_response_says_that_there_was_one() {
+    let (answered, late) = (|status| Attempt::Responded(response(status), 0), || Attempt::TimedOut("late".to_owned()));
+    let mut rig = Rig::teller(false);
+    for (attempts, script, expected) in [
+        (0, vec![answered(409)], (409, false)),
+        (0, vec![Attempt::NotConnected("down".to_owned()), answered(409)], (409, false)),
+        (2, vec![late(), answered(409), answered(409), answered(201)], (201, true)),
+        // After ten minutes, the conflict is the application's.
+        (0, [vec![late()], vec![answered(409); 10]].concat(), (409, true)),
+    ] {
+        let (mut leader, count, mut script) = (Leader::new(&mut rig, SECOND_US), script.len(), script.into_iter());
+        rig.ahead([request(HttpCall { attempts, ..HttpCall::default() })]);
+        assert_eq!(leader.run(&mut rig, |_| script.next().expect("no further attempt")).len(), count);
+        let last = rig.results().pop().unwrap();
+        assert_eq!((last.status, last.headers.iter().any(|header| header.name == "telegraft-repeated")), expected);
+    }
+}
+
+#[test]
+fn a_new_leader_has_few_requests_in_flight_while_responses_may_be_large() {
+    let mut rig = Rig::teller(false);
+    rig.one(request(HttpCall { repeats: 399, without_callback: true, ..HttpCall::default() })).unwrap();
+    let mut sender = Leader::new(&mut rig, SECOND_US).sender;
+    let mut wave = |body_bytes: usize| {
+        let tasks: Vec<_> = std::iter::from_fn(|| sender.next_task(SECOND_US)).collect();
+        let slots: Vec<_> =
+            tasks.iter().filter_map(|task| if let Task::Request(slot, _) = task { Some(slot) } else { None }).collect();
+        for slot in &slots {
+            let response = HttpResponse { body: vec![0; body_bytes].into(), ..response(200) };
+            sender.attempted(slot.id, Attempt::Responded(response, 0), SECOND_US);
+        }
+        slots.len()
+    };
+    assert_eq!([1_000_000, 1_000_000, 10, 10].map(&mut wave), [8, 8, 8, 64]);
+}

@@ -14,19 +14,20 @@ use std::{
 
 use bytes::Bytes;
 use http::{
-    HeaderMap, Method, StatusCode,
-    header::{DATE, RETRY_AFTER},
+    HeaderMap, HeaderValue, Method, StatusCode,
+    header::{CONTENT_ENCODING, CONTENT_LENGTH, DATE, RETRY_AFTER},
 };
 use parking_lot::Mutex;
+pub use reqwest::Url;
 use reqwest::{
-    Url,
     dns::{Addrs, Name, Resolve, Resolving},
     redirect::Policy,
 };
-use tokio::{sync::OnceCell, task::spawn_blocking};
+use tokio::{sync::OnceCell, task::spawn_blocking, time::timeout_at};
 
 use crate::{
     addresses::{OutOfReach, Reach},
+    codings::{self, Packed},
     destinations::{address, is_localhost},
     lookups::{self, Lookups},
 };
@@ -34,6 +35,14 @@ use crate::{
 /// Maximum size of a response's body, and of its headers, in bytes. They become an entry of a log.
 pub const BODY_BYTES_MAX: usize = 1 << 20;
 const HEADERS_BYTES_MAX: usize = 64 << 10;
+/// Maximum number of a response's headers.
+const HEADERS_MAX: usize = 1_000;
+/// Size of a body that needs no room in the host's budget, and no thread of its own, in bytes.
+pub const SMALL_BYTES: u64 = 16 << 10;
+/// Silence after which a connection with HTTP/2 is pinged, and then closed. The time limit of an attempt ends only its own stream.
+const PING_TIME: Duration = Duration::from_secs(10);
+/// Bytes that a server may send with HTTP/2 before the body is read.
+const WINDOW_BYTES: u32 = 128 << 10;
 /// Bytes of an unwanted body that are read, only so that its connection can be used again.
 const SKIPPED_BYTES_MAX: usize = 64 << 10;
 /// Time limit for resolving a name, connecting, and the handshake of TLS.
@@ -65,12 +74,17 @@ pub enum Failure {
     /// The time of the attempt has passed. The request may have arrived.
     #[error("the server has not answered within {}", humantime::format_duration(*.0))]
     TimedOut(Duration),
-    /// The request has arrived, and the response with this status exceeds a bound.
-    #[error("the response ({0}) has more than {BODY_BYTES_MAX} bytes of body or {HEADERS_BYTES_MAX} of headers")]
-    TooLarge(StatusCode),
+    /// The request has arrived, and its response exceeds a bound. It has this status, unless its headers could not be read.
+    #[error(
+        "the response{} has more than {BODY_BYTES_MAX} bytes of body, or more than {HEADERS_MAX} headers or \
+         {HEADERS_BYTES_MAX} bytes of them",
+        .0.map(|status| format!(" ({status})")).unwrap_or_default()
+    )]
+    TooLarge(Option<StatusCode>),
 }
 
 /// A request as it is sent.
+#[derive(Clone)]
 pub struct Attempt {
     /// The method.
     pub method: Method,
@@ -101,6 +115,32 @@ pub struct Response {
     pub retry_after: Option<Duration>,
 }
 
+impl Response {
+    fn codings(&self) -> Vec<String> {
+        codings::listed(
+            self.headers.iter().filter(|(name, _)| *name == CONTENT_ENCODING.as_str()).map(|(_, value)| &**value),
+        )
+    }
+
+    /// Whether its body is compressed.
+    pub fn is_packed(&self) -> bool {
+        !self.body.is_empty() && !self.codings().is_empty()
+    }
+
+    /// Unpacks the body, and removes the headers that describe its packed form. One that cannot be read stays as it is.
+    fn unpacked(mut self) -> Result<Self, Failure> {
+        match codings::unpack(&self.body, &self.codings(), BODY_BYTES_MAX) {
+            Ok(body) => {
+                self.headers
+                    .retain(|(name, _)| ![CONTENT_ENCODING.as_str(), CONTENT_LENGTH.as_str()].contains(&&**name));
+                Ok(Self { body: body.into(), ..self })
+            }
+            Err(Packed::TooLarge) => Err(Failure::TooLarge(Some(self.status))),
+            Err(Packed::Unreadable) => Ok(self),
+        }
+    }
+}
+
 /// The connections with one reach. They are created when they are first needed, so plain HTTP works on a system without CAs.
 type Pool = Arc<OnceCell<reqwest::Client>>;
 
@@ -129,39 +169,51 @@ impl Client {
     ///
     /// If there is no complete response.
     pub async fn send(&self, attempt: Attempt) -> Result<Response, Failure> {
-        let Attempt { method, url, headers, body, timeout, reach, wants_content } = attempt;
+        self.send_within(attempt, |_| async {}).await
+    }
+
+    /// Like [`Self::send`], but reads a large body only when `room` has ended for its bytes. That time does not count.
+    pub async fn send_within<F: Future<Output = ()>>(
+        &self,
+        attempt: Attempt,
+        room: impl Fn(u64) -> F,
+    ) -> Result<Response, Failure> {
+        let Attempt { method, url, mut headers, body, timeout, reach, wants_content } = attempt;
+        // RFC 9110, 8.6. The library sends no length for an empty body.
+        if body.is_empty() && ![Method::GET, Method::HEAD, Method::DELETE, Method::OPTIONS].contains(&method) {
+            headers.insert(CONTENT_LENGTH, 0.into());
+        }
         // An address is not given to the resolver.
         if let Some(address) = url.host_str().and_then(address) {
             reach.check(address).map_err(out_of_reach)?;
         }
         let is_kept = reach == Reach::Everything || self.keeps(&url);
         let pool = self.pool(Kind { reach, has_tls: url.scheme() == "https", is_kept }).await?;
-        let sent = pool.request(method, url).headers(headers).body(body).timeout(timeout).send();
-        let mut reply = sent.await.map_err(|error| failure(error, timeout))?;
+        let end = Instant::now() + timeout;
+        let sent = pool.request(method, url).headers(headers).body(body).send();
+        let mut reply = until((end, timeout), sent).await?;
         let (status, retry_after) = (reply.status(), asked_pause(reply.headers(), SystemTime::now()));
+        let mut response = Response { status, headers: Vec::new(), body: Bytes::new(), retry_after };
         if !wants_content {
             let mut bytes = 0;
             while bytes < SKIPPED_BYTES_MAX
-                && let Ok(Some(chunk)) = reply.chunk().await
+                && let Ok(Some(chunk)) = until((end, timeout), reply.chunk()).await
             {
                 bytes += chunk.len();
             }
-            return Ok(Response { status, headers: Vec::new(), body: Bytes::new(), retry_after });
+            return Ok(response);
         }
-        let headers = reply.headers().iter();
-        let headers: Vec<(String, String)> =
-            headers.map(|(name, value)| (name.to_string(), String::from_utf8_lossy(value.as_bytes()).into())).collect();
-        if headers.iter().map(|(name, value)| name.len() + value.len()).sum::<usize>() > HEADERS_BYTES_MAX {
-            return Err(Failure::TooLarge(status));
+        let text = |value: &HeaderValue| String::from_utf8_lossy(value.as_bytes()).into();
+        response.headers = reply.headers().iter().map(|(name, value)| (name.to_string(), text(value))).collect();
+        let header_bytes: usize = response.headers.iter().map(|(name, value)| name.len() + value.len()).sum();
+        if header_bytes > HEADERS_BYTES_MAX || response.headers.len() > HEADERS_MAX {
+            return Err(Failure::TooLarge(Some(status)));
         }
-        let mut body = Vec::new();
-        while let Some(chunk) = reply.chunk().await.map_err(|error| failure(error, timeout))? {
-            if body.len() + chunk.len() > BODY_BYTES_MAX {
-                return Err(Failure::TooLarge(status));
-            }
-            body.extend_from_slice(&chunk);
+        response.body = read_body(reply, !response.codings().is_empty(), (end, timeout), room).await?;
+        if !response.is_packed() {
+            return Ok(response);
         }
-        Ok(Response { status, headers, body: body.into(), retry_after })
+        spawn_blocking(move || response.unpacked()).await.map_err(|error| Failure::Broken(error.to_string()))?
     }
 
     /// Whether there is room for idle connections to a module's server.
@@ -195,6 +247,40 @@ impl Client {
     }
 }
 
+/// Waits for a step of an attempt, which ends at `end`, when its `timeout` has passed.
+async fn until<T>(
+    (end, timeout): (Instant, Duration),
+    step: impl Future<Output = reqwest::Result<T>>,
+) -> Result<T, Failure> {
+    timeout_at(end.into(), step).await.map_err(|_| Failure::TimedOut(timeout))?.map_err(failure)
+}
+
+async fn read_body<F: Future<Output = ()>>(
+    mut reply: reqwest::Response,
+    is_packed: bool,
+    (mut end, timeout): (Instant, Duration),
+    room: impl Fn(u64) -> F,
+) -> Result<Bytes, Failure> {
+    let too_large = Failure::TooLarge(Some(reply.status()));
+    let announced = reply.content_length();
+    if announced > Some(BODY_BYTES_MAX as u64) {
+        return Err(too_large);
+    }
+    let (mut body, mut has_room) = (Vec::new(), false);
+    loop {
+        if !has_room && (is_packed || announced.unwrap_or(body.len() as u64) > SMALL_BYTES) {
+            let begun = Instant::now();
+            room(announced.filter(|_| !is_packed).unwrap_or(BODY_BYTES_MAX as u64)).await;
+            (end, has_room) = (end + begun.elapsed(), true);
+        }
+        let Some(chunk) = until((end, timeout), reply.chunk()).await? else { return Ok(body.into()) };
+        if body.len() + chunk.len() > BODY_BYTES_MAX {
+            return Err(too_large);
+        }
+        body.extend_from_slice(&chunk);
+    }
+}
+
 /// Creates a pool. With TLS, this reads the system's CAs from their files.
 fn new_pool(Kind { reach, has_tls, is_kept }: Kind, lookups: Arc<Lookups>) -> Result<reqwest::Client, String> {
     // Fails only if there is a provider already.
@@ -205,6 +291,17 @@ fn new_pool(Kind { reach, has_tls, is_kept }: Kind, lookups: Arc<Lookups>) -> Re
         .connect_timeout(CONNECT_TIME_MAX)
         .pool_max_idle_per_host(if is_kept { IDLE_MAX.0 } else { 0 })
         .pool_idle_timeout(IDLE_MAX.1)
+        .http1_max_headers(HEADERS_MAX)
+        .http1_allow_obsolete_multiline_headers_in_responses(true)
+        .http1_allow_spaces_after_header_name_in_responses(true)
+        .http1_ignore_invalid_headers_in_responses(true)
+        // HTTP/2 counts 32 bytes more for each header. Far beyond the bound, the response looks like a broken stream.
+        .http2_max_header_list_size(4 * HEADERS_BYTES_MAX as u32)
+        .http2_initial_stream_window_size(WINDOW_BYTES)
+        .http2_initial_connection_window_size(256 * WINDOW_BYTES)
+        .http2_keep_alive_interval(PING_TIME)
+        .http2_keep_alive_timeout(PING_TIME)
+        .http2_keep_alive_while_idle(true)
         .redirect(Policy::none())
         .no_proxy();
     // An operator's URL means what the system says, and does not wait for the lookups of modules.
@@ -230,7 +327,7 @@ impl Resolve for Resolver {
     }
 }
 
-fn failure(error: reqwest::Error, timeout: Duration) -> Failure {
+fn failure(error: reqwest::Error) -> Failure {
     let error = error.without_url();
     if let Some(refused) = causes(&error).find_map(|cause| cause.downcast_ref::<OutOfReach>()) {
         out_of_reach(*refused)
@@ -238,8 +335,8 @@ fn failure(error: reqwest::Error, timeout: Duration) -> Failure {
         Failure::Refused(format!("the request is not valid: {}", root_cause(&error)))
     } else if error.is_connect() {
         Failure::NotConnected(root_cause(&error))
-    } else if error.is_timeout() {
-        Failure::TimedOut(timeout)
+    } else if causes(&error).filter_map(|cause| cause.downcast_ref()).any(hyper::Error::is_parse_too_large) {
+        Failure::TooLarge(None)
     } else {
         Failure::Broken(root_cause(&error))
     }

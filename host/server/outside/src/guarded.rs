@@ -3,21 +3,24 @@
 
 use std::time::Duration;
 
+use base64::{Engine as _, engine::general_purpose::STANDARD};
 use bytes::Bytes;
 use http::{
-    HeaderMap, HeaderName, HeaderValue, Method,
+    HeaderMap, HeaderName, HeaderValue, Method, StatusCode,
     header::{ACCEPT_ENCODING, CONTENT_LENGTH, HOST, TRANSFER_ENCODING, UPGRADE},
 };
 use reqwest::Url;
 use telegraft_directory::Rules;
 use telegraft_ports::cut;
 use telegraft_proto::internal::RuleKind;
+use tokio::task::spawn_blocking;
 
 use crate::{
     addresses::{LOOPBACK, Network, Reach},
-    client::{Attempt, Client, Failure, Response},
+    client::{Attempt, Client, Failure, Response, SMALL_BYTES},
     destinations::{Pattern, is_loopback},
     keys::{Keys, lacks_key},
+    oauth::{Login, Tokens},
     redaction::Redaction,
 };
 
@@ -25,6 +28,9 @@ use crate::{
 const NAME_BYTES_SHOWN_MAX: usize = 300;
 /// Headers with which a request could reach another server than its URL names, or pass for two requests.
 const HOSTS_OWN: [HeaderName; 4] = [HOST, CONTENT_LENGTH, TRANSFER_ENCODING, UPGRADE];
+
+/// The header that is not sent: its value, with its secret, is added to the URL's query.
+const QUERY: &str = "telegraft-query";
 
 /// A header of a module's request.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -65,19 +71,74 @@ pub struct Guard<'a> {
 pub struct Allowed {
     attempt: Attempt,
     redaction: Redaction,
+    /// The access tokens that it lacks so far.
+    logins: Vec<(Place, Login)>,
+}
+
+/// Where a secret goes: after this text, in a header or in the query.
+struct Place(HeaderName, String);
+
+impl Place {
+    fn fill(&self, attempt: &mut Attempt, secret: Option<&str>) -> Result<(), Failure> {
+        let Self(name, before) = self;
+        if name == QUERY
+            && let Some(secret) = secret
+        {
+            attempt.url.query_pairs_mut().append_pair(before.trim_end_matches('='), secret);
+            return Ok(());
+        }
+        let value = [before, secret.unwrap_or_default()].concat();
+        let mut value = HeaderValue::from_bytes(value.as_bytes()).map_err(|_| invalid_header(name.as_str()))?;
+        value.set_sensitive(secret.is_some());
+        attempt.headers.try_append(name, value).map(drop).map_err(|_| invalid_header(name.as_str()))
+    }
+}
+
+fn invalid(what: &str) -> Failure {
+    Failure::Refused(format!("the request's {what} is not valid"))
+}
+
+fn invalid_header(name: &str) -> Failure {
+    invalid(&format!("header {:?}", cut(name, NAME_BYTES_SHOWN_MAX)))
 }
 
 impl Allowed {
-    /// Sends the request once.
-    pub async fn send(self, client: &Client) -> Result<Response, Failure> {
-        self.redaction.apply(client.send(self.attempt).await)
+    /// A request whose URL an operator has given, so it needs no destination.
+    pub fn of_operator(attempt: Attempt) -> Self {
+        Self { attempt, redaction: Redaction::default(), logins: Vec::new() }
+    }
+
+    /// Sends the request once; see [`Client::send_within`]. If the server refuses an access token from an earlier call, it is sent
+    /// again with a new one.
+    pub(crate) async fn send<F: Future<Output = ()>>(
+        self,
+        (client, tokens): (&Client, &Tokens),
+        room: impl Fn(u64) -> F,
+    ) -> Result<Response, Failure> {
+        let (Self { attempt, mut redaction, logins }, mut refused) = (self, Vec::new());
+        let outcome = loop {
+            let (mut attempt, mut older) = (attempt.clone(), Vec::new());
+            for (place, login) in &logins {
+                let (token, is_new) = tokens.get(client, login, &refused).await?;
+                place.fill(&mut attempt, Some(&token))?;
+                redaction.add(&token);
+                older.extend(Some(token).filter(|_| !is_new && refused.is_empty()));
+            }
+            match client.send_within(attempt, &room).await {
+                Ok(response) if response.status == StatusCode::UNAUTHORIZED && !older.is_empty() => refused = older,
+                outcome => break outcome,
+            }
+        };
+        if redaction.is_empty() || !outcome.as_ref().is_ok_and(|response| response.body.len() as u64 > SMALL_BYTES) {
+            return redaction.apply(outcome);
+        }
+        spawn_blocking(move || redaction.apply(outcome)).await.map_err(|error| Failure::Broken(error.to_string()))?
     }
 }
 
 impl Guard<'_> {
     /// Checks a request, and fills in its secrets.
     pub fn allow(&self, request: &Request) -> Result<Allowed, Failure> {
-        let invalid = |what: &str| Failure::Refused(format!("the request's {what} is not valid"));
         let is_plain = |url: &Url| {
             matches!(url.scheme(), "http" | "https") && url.username().is_empty() && url.password().is_none()
         };
@@ -85,25 +146,28 @@ impl Guard<'_> {
         let method = request.method.parse().ok().filter(|method| ![Method::CONNECT, Method::TRACE].contains(method));
         let method = method.ok_or_else(|| invalid("method"))?;
         let reach = self.reach(&url)?;
-        let (mut headers, mut redaction) = (HeaderMap::new(), Redaction::default());
+        let (headers, body, timeout) = (HeaderMap::new(), request.body.clone(), request.timeout);
+        let mut allowed =
+            Allowed::of_operator(Attempt { method, url, headers, body, timeout, reach, wants_content: true });
+        let Allowed { attempt, redaction, logins } = &mut allowed;
         for Header { name, value, secret } in &request.headers {
-            let invalid = || invalid(&format!("header {:?}", cut(name, NAME_BYTES_SHOWN_MAX)));
-            let name: HeaderName = name.parse().ok().filter(|name| !HOSTS_OWN.contains(name)).ok_or_else(invalid)?;
-            let secret = secret.as_ref().map(|secret| self.secret(secret, &url)).transpose()?;
-            secret.iter().for_each(|secret| redaction.add(secret));
-            let value = [value, secret.as_deref().unwrap_or_default()].concat();
-            let mut value = HeaderValue::from_bytes(value.as_bytes()).map_err(|_| invalid())?;
-            value.set_sensitive(secret.is_some());
-            headers.try_append(name, value).map_err(|_| invalid())?;
+            let own = name.parse().ok().filter(|name| !HOSTS_OWN.contains(name));
+            let place = Place(own.ok_or_else(|| invalid_header(name))?, value.clone());
+            match secret.as_ref().map(|secret| self.secret(secret, &attempt.url)).transpose()? {
+                None => place.fill(attempt, None)?,
+                Some(Secret::Value(value)) => {
+                    redaction.add(&value);
+                    place.fill(attempt, Some(&value))?;
+                }
+                Some(Secret::Token(login)) => logins.push((place, *login)),
+            }
         }
-        if !redaction.is_empty() {
-            // A secret would not be found in a compressed response.
-            headers
-                .try_insert(ACCEPT_ENCODING, HeaderValue::from_static("identity"))
-                .map_err(|_| invalid("number of headers"))?;
+        if !redaction.is_empty() || !logins.is_empty() {
+            // A secret would not be found in a coding that this host cannot unpack.
+            let plain = HeaderValue::from_static("identity");
+            attempt.headers.try_insert(ACCEPT_ENCODING, plain).map_err(|_| invalid("number of headers"))?;
         }
-        let (body, timeout) = (request.body.clone(), request.timeout);
-        Ok(Allowed { attempt: Attempt { method, url, headers, body, timeout, reach, wants_content: true }, redaction })
+        Ok(allowed)
     }
 
     /// The final refusals of a request with this URL and these secrets that an operator can prevent.
@@ -136,8 +200,8 @@ impl Guard<'_> {
         Ok(Reach::PublicAnd(networks))
     }
 
-    /// The value of a secret, for a request to this URL.
-    fn secret(&self, name: &str, url: &Url) -> Result<String, Failure> {
+    /// A secret, for a request to this URL.
+    fn secret(&self, name: &str, url: &Url) -> Result<Secret, Failure> {
         let (machine, shown) = (self.machine, cut(name, NAME_BYTES_SHOWN_MAX));
         let Some(secret) = self.rules.nearest(RuleKind::Secret, machine, name) else {
             return Err(Failure::Refused(format!(
@@ -150,8 +214,23 @@ impl Guard<'_> {
                 origin(url)
             )));
         }
-        self.keys.decrypt(secret).ok_or_else(|| Failure::NotNow(lacks_key(secret)))
+        let value = self.keys.decrypt(secret).ok_or_else(|| Failure::NotNow(lacks_key(secret)))?;
+        Ok(match &secret.scheme {
+            None => Secret::Value(value),
+            Some(scheme) if scheme.basic => Secret::Value(STANDARD.encode(value)),
+            Some(scheme) => {
+                let server = Url::parse(&scheme.token_url).map_err(|_| invalid("token URL"))?;
+                let reach = self.reach(&server)?;
+                Secret::Token(Box::new(Login::new((name, secret.encrypted.clone()), scheme, &value, (server, reach))))
+            }
+        })
     }
+}
+
+/// What a request gets for a secret's name.
+enum Secret {
+    Value(String),
+    Token(Box<Login>),
 }
 
 /// A URL's server, for a message. A module chooses it, so it has nothing that a shell would run.

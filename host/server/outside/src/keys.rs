@@ -104,8 +104,8 @@ fn key(line: &str) -> Option<(String, LessSafeKey)> {
 }
 
 fn binding(secret: &Rule) -> Aad<Vec<u8>> {
-    let Rule { machines, name, destinations, .. } = secret.clone();
-    Aad::from(Rule { machines, name, destinations, ..Rule::default() }.encode_to_vec())
+    let Rule { machines, name, destinations, scheme, .. } = secret.clone();
+    Aad::from(Rule { machines, name, destinations, scheme, ..Rule::default() }.encode_to_vec())
 }
 
 /// The file with the keys.

@@ -9,14 +9,22 @@
 //! | `lookups` | how many names are resolved at a time |
 //! | `keys` | the file with the keys, and the encryption of secrets |
 //! | `redaction` | the removal of secrets from responses |
+//! | `codings` | the unpacking of compressed responses |
+//! | `oauth` | the access tokens of OAuth clients |
 //! | `guarded` | a module's request, checked and completed by the directory's rules |
+//! | `shares` | how machines share a bounded amount |
+//! | `sender` | the one way out for the requests of machines: their turns, their memory, and how an attempt has ended |
 
 #![deny(unsafe_code)]
 
 pub mod addresses;
 pub mod client;
+mod codings;
 pub mod destinations;
 pub mod guarded;
 pub mod keys;
 mod lookups;
+pub mod oauth;
 pub mod redaction;
+pub mod sender;
+pub mod shares;

@@ -1,25 +1,60 @@
 //! Removes the secrets of a request from its response, which becomes an entry of a log. Servers quote keys in their errors.
+//!
+//! JSON, URLs and HTML may each escape any character, so no list of spellings is complete. The response is unescaped instead, by each
+//! of them and by each pair, and what is found there is replaced in the original.
 
-use std::borrow::Cow;
+use std::ops::Range;
+
+use base64::{
+    Engine as _,
+    engine::general_purpose::{STANDARD, STANDARD_NO_PAD, URL_SAFE_NO_PAD},
+};
+use memchr::{memchr, memmem};
 
 use crate::client::{Failure, Response};
 
 /// Takes the place of a secret. No secret is shorter, so a response never grows.
 pub const MARK: &str = "[secret]";
 
-/// The secrets of one request, in the forms in which a server may repeat them: plain, in JSON, and in a URL.
-#[derive(Default)]
-pub struct Redaction(Vec<String>);
+/// How often a text may have been escaped.
+const DEPTH_MAX: u32 = 2;
+
+/// Reads the escape of an ASCII character, from what follows its first byte. Returns the character, and how many bytes it has read.
+type Escape = fn(&[u8]) -> Option<(u8, usize)>;
+
+const ESCAPES: [(u8, Escape); 3] = [(b'\\', in_json), (b'%', in_url), (b'&', in_html)];
+
+/// The secrets of one request, in lowercase, and in the encodings that leave no character as it is.
+#[derive(Clone, Default)]
+pub struct Redaction(Vec<Vec<u8>>);
 
 impl Redaction {
     /// Adds a secret.
     pub fn add(&mut self, secret: &str) {
-        let in_json = secret.replace('\\', "\\\\").replace('"', "\\\"");
-        let in_url = form_urlencoded::byte_serialize(secret.as_bytes()).collect();
-        self.0.extend([in_json.replace('/', "\\/"), in_json, in_url, secret.to_owned()]);
-        // A secret that is a part of another one must not leave the rest of that.
-        self.0.sort_unstable_by(|one, other| (other.len(), other).cmp(&(one.len(), one)));
+        self.add_forms(secret);
+        // Credentials for Basic authentication. Some services have the key as the user, and no password.
+        let decoded = STANDARD.decode(secret).ok().and_then(|bytes| String::from_utf8(bytes).ok()).unwrap_or_default();
+        if let Some((user, password)) = decoded.split_once(':') {
+            self.add_forms(&decoded);
+            self.add_forms(if password.len() < MARK.len() { user } else { password });
+        }
+        self.0.retain(|form| form.len() >= MARK.len());
+        self.0.sort_unstable();
         self.0.dedup();
+    }
+
+    fn add_forms(&mut self, secret: &str) {
+        if secret.len() < MARK.len() {
+            return;
+        }
+        let hexadecimal = secret.bytes().map(|byte| format!("{byte:02x}")).collect();
+        let mut forms = vec![secret.to_owned(), secret.replace(' ', "+"), hexadecimal];
+        // Within a longer text in base64, the characters at its ends also have bits of its neighbors.
+        for (before, engine) in (0..3).flat_map(|before| [(before, STANDARD_NO_PAD), (before, URL_SAFE_NO_PAD)]) {
+            let encoded = engine.encode(" ".repeat(before) + secret);
+            forms.extend(encoded.get((before * 4).div_ceil(3)..(before + secret.len()) * 4 / 3).map(str::to_owned));
+        }
+        self.0.extend(forms.into_iter().map(|form| form.to_ascii_lowercase().into_bytes()));
     }
 
     /// Whether the request has no secret.
@@ -27,33 +62,102 @@ impl Redaction {
         self.0.is_empty()
     }
 
-    /// Removes the secrets from the outcome of an attempt.
+    /// Removes the secrets from the outcome of an attempt. A large body takes milliseconds.
     pub fn apply(&self, outcome: Result<Response, Failure>) -> Result<Response, Failure> {
+        let text = |text: &str| String::from_utf8_lossy(&self.bytes(text.as_bytes())).into_owned();
         match outcome {
             Ok(response) if !self.is_empty() => {
-                let headers = response
-                    .headers
-                    .iter()
-                    .map(|(name, value)| (self.text(name).into(), self.text(value).into()))
-                    .collect();
-                let mut body = Vec::with_capacity(response.body.len());
-                // A secret is ASCII, so it lies within one valid part.
-                for part in response.body.utf8_chunks() {
-                    body.extend_from_slice(self.text(part.valid()).as_bytes());
-                    body.extend_from_slice(part.invalid());
-                }
+                let headers = response.headers.iter().map(|(name, value)| (text(name), text(value))).collect();
+                // Nothing can be found in a body that could not be unpacked.
+                let body = if response.is_packed() { MARK.into() } else { self.bytes(&response.body) };
                 Ok(Response { headers, body: body.into(), ..response })
             }
-            Err(Failure::Broken(why)) => Err(Failure::Broken(self.text(&why).into())),
+            Err(Failure::Broken(why)) => Err(Failure::Broken(text(&why))),
             other => other,
         }
     }
 
-    fn text<'t>(&self, text: &'t str) -> Cow<'t, str> {
-        // Each search begins by reading its whole secret, and a binary body has very many short texts.
-        let fitting = self.0.iter().filter(|secret| secret.len() <= text.len());
-        fitting.fold(text.into(), |text: Cow<'t, str>, secret| text.replace(secret, MARK).into())
+    fn bytes(&self, text: &[u8]) -> Vec<u8> {
+        let mut found = Vec::new();
+        self.find(&text.to_ascii_lowercase(), &|at| at, DEPTH_MAX, &mut found);
+        found.sort_unstable_by_key(|range| range.start);
+        let (mut redacted, mut done) = (Vec::with_capacity(text.len()), 0);
+        for Range { start, end } in found {
+            if let Some(before) = text.get(done..start) {
+                redacted.extend([before, MARK.as_bytes()].concat());
+            }
+            done = done.max(end);
+        }
+        redacted.extend(text.get(done..).unwrap_or_default());
+        redacted
     }
+
+    /// Finds the secrets in a text in lowercase. `origin` gives the place in the response for each place in it.
+    fn find(&self, text: &[u8], origin: &dyn Fn(usize) -> usize, depth: u32, found: &mut Vec<Range<usize>>) {
+        for form in self.0.iter().filter(|form| form.len() <= text.len()) {
+            found.extend(memmem::find_iter(text, form).map(|at| origin(at)..origin(at + form.len())));
+        }
+        for (first, escape) in ESCAPES.into_iter().filter(|_| depth > 0) {
+            let (plain, skipped) = unescape(text, first, escape);
+            let before = |at| skipped.partition_point(|(place, _)| *place < at);
+            let inner = |at| origin(at + before(at).checked_sub(1).map_or(0, |last| skipped[last].1));
+            if !skipped.is_empty() {
+                self.find(&plain, &inner, depth - 1, found);
+            }
+        }
+    }
+}
+
+/// Undoes the escapes of one kind. Also returns the place of each in the result, with the bytes that were saved up to and with it.
+fn unescape(mut rest: &[u8], first: u8, escape: Escape) -> (Vec<u8>, Vec<(usize, usize)>) {
+    let (mut plain, mut skipped, mut saved) = (Vec::new(), Vec::new(), 0);
+    while let Some(at) = memchr(first, rest) {
+        plain.extend_from_slice(&rest[..at]);
+        let (byte, length) = escape(&rest[at + 1..]).unwrap_or((first, 0));
+        if length > 0 {
+            saved += length;
+            skipped.push((plain.len(), saved));
+        }
+        plain.push(byte.to_ascii_lowercase());
+        rest = &rest[at + 1 + length..];
+    }
+    plain.extend_from_slice(rest);
+    (plain, skipped)
+}
+
+fn number(digits: &[u8], radix: u32) -> Option<u8> {
+    u8::from_str_radix(str::from_utf8(digits).ok().filter(|digits| !digits.starts_with('+'))?, radix).ok()
+}
+
+/// Those of JavaScript and Python too.
+fn in_json(rest: &[u8]) -> Option<(u8, usize)> {
+    match rest.split_first()? {
+        (b'u', digits) => Some((number(digits.get(..4)?, 16)?, 5)),
+        (b'x', digits) => Some((number(digits.get(..2)?, 16)?, 3)),
+        (byte, _) => byte.is_ascii_punctuation().then_some((*byte, 1)),
+    }
+}
+
+fn in_url(rest: &[u8]) -> Option<(u8, usize)> {
+    Some((number(rest.get(..2)?, 16)?, 2))
+}
+
+fn in_html(rest: &[u8]) -> Option<(u8, usize)> {
+    let end = rest.iter().take(10).position(|byte| *byte == b';')?;
+    let byte = match &rest[..end] {
+        [b'#', b'x', digits @ ..] => number(digits, 16)?,
+        [b'#', digits @ ..] => number(digits, 10)?,
+        b"amp" => b'&',
+        b"lt" => b'<',
+        b"gt" => b'>',
+        b"quot" => b'"',
+        b"apos" => b'\'',
+        b"plus" => b'+',
+        b"sol" => b'/',
+        b"equals" => b'=',
+        _ => return None,
+    };
+    Some((byte, end + 1))
 }
 
 #[cfg(test)]
@@ -73,5 +177,42 @@ mod tests {
         let Response { headers, body, .. } = redaction.apply(Ok(response)).unwrap();
         assert_eq!(body, &b"\xff[secret]\xfe [secret] [secret] [secret] [secret] key"[..]);
         assert_eq!(headers[0].1, "Bearer [secret]");
+    }
+
+    fn redacted(secret: &str, text: &str) -> String {
+        let mut redaction = Redaction::default();
+        redaction.add(secret);
+        String::from_utf8(redaction.bytes(text.as_bytes())).unwrap()
+    }
+
+    #[test]
+    fn any_character_may_be_escaped_in_any_way_and_twice() {
+        for echo in [
+            r"aB+c/d%41 e\u003d\u003D",
+            r"\u0061B\u002Bc\/d%41 e==",
+            r"aB+c\\\/d%41 e\\u003d=",
+            "aB%2Bc/d%2541%20e%3d%3D",
+            "aB%2Bc%2Fd%2541+e%3D%3D",
+            "aB%252Bc%252Fd%252541%2520e%253D%253D",
+            r"aB%2Bc\/d%2541%20e%3D%3D",
+            "aB&#43;c&#x2F;d%41 e&equals;=",
+            "61422b632f6425343120653d3d",
+        ] {
+            let text = format!(r"\u00e4 %20 &amp; <{echo}> \n 100%");
+            assert_eq!(redacted("aB+c/d%41 e==", &text), r"\u00e4 %20 &amp; <[secret]> \n 100%", "{echo}");
+        }
+    }
+
+    #[test]
+    fn base64_is_found_at_each_offset_and_so_is_the_password_of_basic_authentication() {
+        for before in ["", "a", "ab"] {
+            let left = redacted("sk_live_0123456789", &STANDARD.encode(format!("{before}sk_live_0123456789!")));
+            assert!(left.contains(MARK) && left.len() <= MARK.len() + 8, "{left}");
+        }
+        assert_eq!(
+            redacted(&STANDARD.encode("customer1:hunter2hunter2"), "customer1, hunter2hunter2"),
+            "customer1, [secret]"
+        );
+        assert_eq!(redacted(&STANDARD.encode("sk_live_01:"), "no key sk_live_01"), "no key [secret]");
     }
 }

@@ -89,11 +89,14 @@ export class HttpResponse extends HttpMessage {
   readonly status: number;
   /** Whether the status is 200 to 299. */
   readonly ok: boolean;
+  /** Whether an earlier attempt may have arrived. Then a failure here does not mean that the request has had no effect. */
+  readonly repeated: boolean;
 
   constructor(status: number, headers: { name: string; value: string }[], body: Uint8Array) {
     super(headers, body);
     this.status = status;
     this.ok = status >= 200 && status < 300;
+    this.repeated = this.headers.has("telegraft-repeated");
   }
 }
 

@@ -32,6 +32,8 @@ interface Flight {
   dueUs: bigint;
   attempts: number;
   mayHaveArrived: boolean;
+  /** When a repetition first got the status 409. */
+  conflictUs?: bigint;
   outcome?: Outcome;
 }
 
@@ -41,6 +43,7 @@ const DELAY_MS_MAX = 500;
 
 /** The host's defaults. */
 const RETRIED = [408, 429, 500, 502, 503, 504];
+const CONFLICT_US = 600_000_000n;
 const [TIMEOUT_MS, FIRST_PAUSE_MS, PAUSE_MAX_MS, GIVE_UP_MS] = [30_000, 1_000, 300_000, 86_400_000n];
 
 /** Maximum number of steps of `settle` and `advance`. It ends an endless loop of calls. */
@@ -178,6 +181,7 @@ export class Network {
     if (!answer || answer instanceof Promise) {
       throw new TypeError("the server of a network must return its response, and cannot be async");
     }
+    const isRepeated = flight.mayHaveArrived;
     flight.mayHaveArrived ||= answer !== "unreachable";
     flight.attempts += 1;
     let outcome;
@@ -189,13 +193,19 @@ export class Network {
       outcome = responded(answer);
     }
     const { response } = outcome;
+    if (isRepeated) {
+      response?.headers.push({ name: "telegraft-repeated", value: "true" });
+    }
+    const isConflict = isRepeated && response?.status === 409 && flight.dueUs - (flight.conflictUs ??= flight.dueUs) < CONFLICT_US;
     const tookMs = answer === "timeout" ? request.timeoutMs || TIMEOUT_MS : 0;
     const askedMs = 1000 * Number(response?.headers.find(({ name }) => /^retry-after$/i.test(name))?.value) || 0;
     const firstMs = retry.firstPauseMs || FIRST_PAUSE_MS;
     const pauseMs = Math.min(firstMs * 2 ** (flight.attempts - 1), retry.pauseMaxMs || Math.max(PAUSE_MAX_MS, firstMs));
     flight.dueUs = this.#afterDelay(tookMs + Math.max(pauseMs, askedMs));
-    const isLast = flight.attempts === retry.attempts || flight.dueUs >= flight.call.madeUs + 1000n * (retry.giveUpAfterMs || GIVE_UP_MS);
-    if (isLast || (response && ![...RETRIED, ...retry.statuses].includes(response.status))) {
+    const isLate = flight.dueUs >= flight.call.madeUs + 1000n * (retry.giveUpAfterMs || GIVE_UP_MS);
+    const isLast = retry.attempts > 0 && flight.attempts >= retry.attempts;
+    const isFinal = response && ![...RETRIED, ...retry.statuses].includes(response.status);
+    if (isLate || (!isConflict && (isLast || isFinal))) {
       flight.outcome = outcome;
       flight.dueUs = this.#afterDelay(tookMs);
     }

@@ -99,6 +99,8 @@ class HttpResponse(HttpMessage):
         self.status = status
         #: Whether the status is 200 to 299.
         self.ok = 200 <= status < 300
+        #: Whether an earlier attempt may have arrived. Then a failure here does not mean that the request has had no effect.
+        self.repeated = "telegraft-repeated" in self.headers
 
 
 def checked(what: str, value: object, kind: type[_T]) -> _T:

@@ -18,6 +18,7 @@ _DELAY_MS_MAX = 500
 
 # The host's defaults.
 _RETRIED = (408, 429, 500, 502, 503, 504)
+_CONFLICT_US = 600_000_000
 _TIMEOUT_MS, _FIRST_PAUSE_MS, _PAUSE_MAX_MS, _GIVE_UP_MS = 30_000, 1_000, 300_000, 86_400_000
 
 # Maximum number of steps of `settle` and `advance`. It ends an endless loop of calls.
@@ -32,6 +33,8 @@ class _Flight:
         #: The time of its next step: an attempt, or the arrival of its outcome.
         self.due_us = due_us
         self.attempts, self.may_have_arrived = 0, False
+        #: When a repetition first got the status 409.
+        self.conflict_us: int | None = None
         self.outcome: Outcome | None = None
 
 
@@ -137,6 +140,7 @@ class Network:
     def _attempt(self, flight: _Flight, request: PendingRequest) -> None:
         retry, took_ms, asked_ms, is_final = request.retry, 0, 0, False
         answer = "unreachable" if self._is_lost() else self.server(request)
+        is_repeated, is_conflict = flight.may_have_arrived, False
         flight.may_have_arrived |= answer != "unreachable"
         flight.attempts += 1
         if answer == "timeout":
@@ -144,7 +148,12 @@ class Network:
         elif answer == "unreachable" or self._is_lost():
             outcome = failed("UNAVAILABLE", "the connection failed", flight.may_have_arrived)
         else:
+            if is_repeated and isinstance(answer, HttpResponse):
+                answer = HttpResponse(answer.status, {**answer.headers, "telegraft-repeated": "true"}, answer.body)
             outcome = responded(answer)
+            if is_repeated and answer.status == 409:
+                flight.conflict_us = flight.conflict_us or flight.due_us
+                is_conflict = flight.due_us - flight.conflict_us < _CONFLICT_US
             is_final = answer.status not in (*_RETRIED, *retry.statuses)
             seconds = answer.headers.get("retry-after", "")
             asked_ms = int(seconds) * 1_000 if seconds.isdecimal() else 0
@@ -152,5 +161,5 @@ class Network:
         pause_ms = min(first_ms << flight.attempts - 1, retry.pause_max_ms or max(first_ms, _PAUSE_MAX_MS))
         flight.due_us = self._after_delay(took_ms + max(pause_ms, asked_ms))
         is_late = flight.due_us >= request.made_us + (retry.give_up_after_ms or _GIVE_UP_MS) * 1_000
-        if is_final or is_late or flight.attempts == retry.attempts:
+        if is_late or (not is_conflict and (is_final or 0 < retry.attempts <= flight.attempts)):
             flight.outcome, flight.due_us = outcome, self._after_delay(took_ms)

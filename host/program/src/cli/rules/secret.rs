@@ -6,7 +6,7 @@ use std::{
     time::Duration,
 };
 
-use clap::Subcommand;
+use clap::{Args, Subcommand};
 use serde_json::{Value, json};
 use telegraft_cli_base::{
     connect::Target,
@@ -16,7 +16,7 @@ use telegraft_cli_base::{
     output::{Output, counted},
 };
 use telegraft_ports::input;
-use telegraft_proto::v1::{ListSecrets, NewSecret, ReencryptSecrets, RemoveSecret, Secret};
+use telegraft_proto::v1::{ListSecrets, NewSecret, ReencryptSecrets, RemoveSecret, Secret, SecretScheme};
 
 use super::connect;
 use crate::cli::access::time_text;
@@ -34,6 +34,8 @@ pub enum SecretCommand {
 Examples:
   telegraft secret set pay-key --machine 'venue/*' --destination https://pay.example.com --file key.txt
   printenv NEW_KEY | telegraft secret set pay-key --machine 'venue/*'       replaces its value
+  telegraft secret set crm --destination https://api.example.com --file secret.txt \\
+    --token-url https://login.example.com/token --client-id shop --token-param scope=orders
 
 The value is never an argument, which other users could see. The machines also need `telegraft destination allow`.")]
     Set {
@@ -45,6 +47,8 @@ The value is never an argument, which other users could see. The machines also n
         /// File with the value, or - for standard input
         #[arg(long, value_name = "FILE", default_value = "-")]
         file: PathBuf,
+        #[command(flatten)]
+        scheme: SchemeArgs,
     },
     /// List all secrets, without their values; with --machine, those that apply to it
     List,
@@ -57,14 +61,47 @@ The value is never an argument, which other users could see. The machines also n
     Reencrypt,
 }
 
+/// What a request gets for a secret, if not its value. A secret that is replaced keeps this.
+#[derive(Args, Debug)]
+pub struct SchemeArgs {
+    /// The value is USER:PASSWORD, and requests get it in base64, for Basic authentication
+    #[arg(long, conflicts_with = "token_url")]
+    basic: bool,
+    /// The value is an OAuth client's secret, and requests get an access token from this URL
+    #[arg(long, value_name = "URL", requires = "client_id")]
+    token_url: Option<String>,
+    /// The id of that client
+    #[arg(long, value_name = "ID", requires = "token_url")]
+    client_id: Option<String>,
+    /// A parameter of the request for a token, such as scope or audience; may be given several times
+    #[arg(long, value_name = "NAME=VALUE", requires = "token_url")]
+    token_param: Vec<String>,
+}
+
+impl SchemeArgs {
+    fn scheme(&self) -> Option<SecretScheme> {
+        (self.basic || self.token_url.is_some()).then(|| SecretScheme {
+            basic: self.basic,
+            token_url: self.token_url.clone().unwrap_or_default(),
+            client_id: self.client_id.clone().unwrap_or_default(),
+            parameters: self.token_param.clone(),
+        })
+    }
+}
+
 /// Runs a `secret` command.
 pub async fn run(target: &Target, command: &SecretCommand, output: Output) -> Result<(), Failure> {
     let (machines, connection) = connect(target).await?;
     let mut secrets = connection.secrets();
     let (described, told) = match command {
-        SecretCommand::Set { name, destinations, file } => {
-            let new =
-                NewSecret { machines, name: name.clone(), value: value(file)?, destinations: destinations.clone() };
+        SecretCommand::Set { name, destinations, file, scheme } => {
+            let new = NewSecret {
+                machines,
+                name: name.clone(),
+                value: value(file)?,
+                destinations: destinations.clone(),
+                scheme: scheme.scheme(),
+            };
             let set = Operation::repeatable("setting the secret").run(secrets.set(connection.request(new))).await?;
             (
                 to_json(&set),
@@ -122,9 +159,14 @@ fn print_list(secrets: &[Secret], output: Output) -> Result<(), Failure> {
         output.line("there are no secrets");
         return Ok(());
     }
-    let mut table = output.table(&["machines", "secret", "destinations", "set", "key"]);
-    for Secret { machines, name, destinations, key_id, set_us } in secrets {
-        table.add_row([machines, name, &destinations.join(", "), &time_text(*set_us), key_id]);
+    let mut table = output.table(&["machines", "secret", "destinations", "set", "key", "sent as"]);
+    for Secret { machines, name, destinations, key_id, set_us, scheme } in secrets {
+        let sent = match scheme {
+            None => "its value".to_owned(),
+            Some(scheme) if scheme.basic => "Basic".to_owned(),
+            Some(scheme) => format!("token of {} from {}", scheme.client_id, scheme.token_url),
+        };
+        table.add_row([machines, name, &destinations.join(", "), &time_text(*set_us), key_id, &sent]);
     }
     output.print_table(&table);
     Ok(())
@@ -134,6 +176,12 @@ fn list_json(secrets: &[Secret]) -> Value {
     json!({ "secrets": secrets.iter().map(to_json).collect::<Vec<_>>() })
 }
 
-fn to_json(Secret { machines, name, destinations, key_id, set_us }: &Secret) -> Value {
-    json!({ "machines": machines, "name": name, "destinations": destinations, "key_id": key_id, "set": time_text(*set_us) })
+fn to_json(Secret { machines, name, destinations, key_id, set_us, scheme }: &Secret) -> Value {
+    let oauth = scheme.as_ref().filter(|scheme| !scheme.basic).map(|SecretScheme { token_url, client_id, parameters, .. }| {
+        json!({ "token_url": token_url, "client_id": client_id, "parameters": parameters })
+    });
+    json!({
+        "machines": machines, "name": name, "destinations": destinations, "key_id": key_id, "set": time_text(*set_us),
+        "basic": scheme.as_ref().is_some_and(|scheme| scheme.basic), "oauth": oauth,
+    })
 }

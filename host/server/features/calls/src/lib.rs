@@ -7,7 +7,7 @@
 //! | `backlog` | when calls need an operator, and what the status says then |
 //! | `failures` | the log lines and the counters of failed attempts |
 //! | `state` | what this host and each machine have for calls; which machines need a task |
-//! | `http` | one attempt of a request, and the turns of all machines |
+//! | `http` | one attempt of a request |
 //! | `receiving` | the calls of other machines, at the receiver's leader |
 //! | `shipping` | one step with calls of another machine: who has the name, and which host leads it |
 //! | `sending` | the task of a machine that has made calls |

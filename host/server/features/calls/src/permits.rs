@@ -10,8 +10,8 @@ use telegraft_server_access::who::Who;
 use telegraft_server_base::refusal::{Cause, Refusal};
 use telegraft_server_cluster::machines::Machine;
 use telegraft_server_outside::{
-    client::{Client, Failure, Response},
-    guarded::{Guard, Request},
+    client::Failure,
+    guarded::{Allowed, Guard, Request},
     keys::KeyFile,
 };
 
@@ -23,18 +23,17 @@ const UNCONFIRMED: &str = "no majority of hosts confirms this host's destination
 
 const UNNAMED: &str = "the machine is getting another name";
 
-/// Makes one attempt of an HTTP request of a machine.
+/// Checks an HTTP request of a machine, and fills in its secrets.
 ///
 /// # Errors
 ///
-/// If it is not allowed, or has no complete response.
-pub async fn send(of: &Machine, (keys, http): (&KeyFile, &Client), request: &Request) -> Result<Response, Failure> {
+/// If it is not allowed, or that cannot be decided now.
+pub async fn allow(of: &Machine, keys: &KeyFile, request: &Request) -> Result<Allowed, Failure> {
     let allow = |directory: &State, machine: &str| {
         let (keys, allows_loopback) = (keys.current(), of.host.settings.destinations.loopback);
         Guard { machine, rules: &directory.rules, keys: &keys, allows_loopback }.allow(request)
     };
-    let allowed = decide(of, allow).await.map_err(|why| Failure::NotNow(why.message))??;
-    allowed.send(http).await
+    decide(of, allow).await.map_err(|why| Failure::NotNow(why.message))?
 }
 
 /// Why requests of a machine would be refused, if they have this URL and these secrets. Sends nothing.

@@ -3,10 +3,12 @@
 
 use std::sync::Arc;
 
+use telegraft_config::settings::KeysRoute;
+use telegraft_directory::RESTORES_LEVEL;
 use telegraft_ports::chain;
 use telegraft_proto::{
-    internal::{ChangeRules, Rule, RuleKind},
-    v1::{Destination, NewSecret, Secret},
+    internal::{ChangeRules, Rule, RuleKind, SecretScheme},
+    v1::{self, Destination, NewSecret, Secret},
 };
 use telegraft_server_base::refusal::{Cause, Refusal};
 use telegraft_server_cluster::{machines::Machines, requester::Requester};
@@ -60,7 +62,7 @@ pub async fn set_secret(
     by: &Requester<'_>,
     asked: NewSecret,
 ) -> Result<Secret, Refusal> {
-    let NewSecret { machines, name, value, destinations } = asked;
+    let NewSecret { machines, name, value, destinations, scheme } = asked;
     let (least, most) = SECRET_BYTES;
     let is_printable = value.bytes().all(|byte| (b' '..=b'~').contains(&byte)) && value.trim() == value;
     if !(least..=most).contains(&value.len()) || !is_printable {
@@ -74,17 +76,55 @@ pub async fn set_secret(
         return Err(Refusal::bad_call("a secret cannot be bound to every host: a module could send it to its author"));
     }
     let directory = all.current_directory(by.deadline()).await?;
-    let mut replaces = None;
+    let (known, mut replaces) = (directory.rules.get(RuleKind::Secret, &machines, &name), None);
+    let asked = |v1::SecretScheme { basic, token_url, client_id, parameters }| SecretScheme {
+        basic,
+        token_url,
+        client_id,
+        parameters,
+    };
+    let scheme = scheme.map(asked).or_else(|| known?.scheme.clone());
+    if let Some(scheme) = &scheme {
+        check_scheme(scheme, &value).map_err(Refusal::bad_call)?;
+        by.check_level(RESTORES_LEVEL, "secrets for Basic authentication and OAuth").await?;
+    }
     if destinations.is_empty() {
-        let known = directory.rules.get(RuleKind::Secret, &machines, &name);
         let known =
             known.ok_or_else(|| Refusal::bad_call("a new secret needs at least one destination (--destination)"))?;
         (destinations, replaces) = (known.destinations.clone(), Some(known.encrypted.clone()));
     }
-    let rule = Rule { machines, name, destinations, set_us: by.host.clock.now_us(), ..Rule::default() };
+    let rule = Rule { machines, name, destinations, scheme, set_us: by.host.clock.now_us(), ..Rule::default() };
     let rule = encrypt(&*fresh_keys(keys).await?, rule, &value)?;
     by.change_rules(ChangeRules { replaces, ..putting(RuleKind::Secret, &rule) }).await?;
     Ok(secret(&rule))
+}
+
+fn check_scheme(
+    SecretScheme { basic, token_url, client_id, parameters }: &SecretScheme,
+    value: &str,
+) -> Result<(), String> {
+    let is_pair = |pair: &String| pair.split_once('=').is_some_and(|(name, _)| !name.is_empty());
+    let bytes = token_url.len() + client_id.len() + parameters.iter().map(String::len).sum::<usize>();
+    let why = match basic {
+        true if bytes > 0 => "a secret is for Basic authentication or for OAuth, not for both",
+        true if !value.contains(':') => {
+            "a secret for Basic authentication is USER:PASSWORD, or KEY: if the key is the user"
+        }
+        true => return Ok(()),
+        false if KeysRoute::of(token_url).is_none() => {
+            "the token URL must be an https URL without a password (http only on loopback)"
+        }
+        false if client_id.is_empty() => "an OAuth client needs its id",
+        false if !parameters.iter().all(is_pair) => "a parameter of the request for a token is NAME=VALUE",
+        false if parameters.len() > LISTED_MAX || bytes > SECRET_BYTES.1 => {
+            return Err(format!(
+                "an OAuth client has at most {LISTED_MAX} parameters, and {} bytes in all",
+                SECRET_BYTES.1
+            ));
+        }
+        false => return Ok(()),
+    };
+    Err(why.to_owned())
 }
 
 /// Removes a secret.
@@ -113,8 +153,14 @@ pub fn destination(rule: &Rule) -> Destination {
 
 /// A secret for clients, without its value.
 pub fn secret(rule: &Rule) -> Secret {
-    let Rule { machines, name, destinations, key_id, set_us, .. } = rule.clone();
-    Secret { machines, name, destinations, key_id, set_us }
+    let Rule { machines, name, destinations, key_id, set_us, scheme, .. } = rule.clone();
+    let shown = |SecretScheme { basic, token_url, client_id, parameters }| v1::SecretScheme {
+        basic,
+        token_url,
+        client_id,
+        parameters,
+    };
+    Secret { machines, name, destinations, key_id, set_us, scheme: scheme.map(shown) }
 }
 
 /// The keys that the file has now: an operator may have just changed it.

@@ -2,6 +2,7 @@
 //! pending calls it has no timer, and reads nothing.
 
 use std::{
+    collections::VecDeque,
     convert::Infallible,
     sync::{Arc, Weak, atomic::Ordering::Relaxed},
     time::Duration,
@@ -13,7 +14,10 @@ use telegraft_directory::{CALLS_LEVEL, RESTORES_LEVEL};
 use telegraft_machine::{
     Attempt, CallChange, CallFilter, MachineReader, Sender, Shipment, Shipped, Slot, Task, origin_id,
 };
-use telegraft_ports::{FaultKind, MachineFault, chain};
+use telegraft_ports::{
+    FaultKind, MachineFault, chain,
+    memory::{HOST, Pressure},
+};
 use telegraft_proto::{
     internal::{Command, EndCalls, command::Body},
     v1::{CallResult, CallSummary},
@@ -24,7 +28,8 @@ use telegraft_server_base::{
     refusal::{Cause, INDEX_KEY, Refusal},
 };
 use telegraft_server_cluster::machines::{Machine, Machines};
-use telegraft_server_member::host::condition::clock_off;
+use telegraft_server_member::host::condition::{clock_off, lacks_space};
+use telegraft_server_outside::{sender::Turn, shares::Share};
 use telegraft_server_replica::group::status::ReplicaStatus;
 use tokio::{
     sync::mpsc,
@@ -33,8 +38,7 @@ use tokio::{
 };
 
 use crate::{
-    failures,
-    http::{self, Turns},
+    failures, http,
     shipping::{Leaders, ship},
     state::{Calls, Outgoing},
 };
@@ -47,7 +51,6 @@ type Changes = mpsc::UnboundedReceiver<Vec<(Index, CallChange)>>;
 
 /// Starts a task for each machine that has calls. Runs as long as the host.
 pub async fn follow_callers(calls: Arc<Calls>, machines: Arc<Machines>) {
-    let turns = Arc::new(Turns::default());
     loop {
         let groups = calls.callers.take().await;
         for (machine, outgoing) in groups.into_iter().filter_map(|group| calls.machines.of_group(group)) {
@@ -59,7 +62,7 @@ pub async fn follow_callers(calls: Arc<Calls>, machines: Arc<Machines>) {
                 calls: calls.clone(),
                 machine: machine.clone(),
                 outgoing,
-                turns: turns.clone(),
+
                 leaders: Leaders::default(),
             };
             let task = spawn_task("calls", machines.shared().faults.clone(), sending.run());
@@ -74,9 +77,28 @@ pub async fn follow_callers(calls: Arc<Calls>, machines: Arc<Machines>) {
 
 /// How a task of the sender has ended.
 enum Done {
-    Attempted(u64, Attempt),
+    /// With the memory of a large response.
+    Attempted(u64, Attempt, Option<Share>),
     Shipped(Shipment, Shipped),
     Proposed(Vec<EndCalls>),
+}
+
+/// The memory of the large responses that wait for the log, the oldest first.
+#[derive(Default)]
+struct Responses(VecDeque<Share>);
+
+impl Responses {
+    fn add(&mut self, memory: Option<Share>) {
+        self.0.extend(memory);
+    }
+
+    /// Returns all memory that results of so many bytes do not need.
+    fn keep(&mut self, bytes: u64) {
+        let mut held: u64 = self.0.iter().map(Share::amount).sum();
+        while let Some(oldest) = self.0.pop_front_if(|oldest| held - oldest.amount() >= bytes) {
+            held -= oldest.amount();
+        }
+    }
 }
 
 /// Sends the calls of one machine.
@@ -85,7 +107,7 @@ struct Sending {
     calls: Arc<Calls>,
     machine: Arc<Machine>,
     outgoing: Arc<Outgoing>,
-    turns: Arc<Turns>,
+
     leaders: Leaders,
 }
 
@@ -161,7 +183,8 @@ impl Sending {
     async fn send(&self, mut changes: Changes) -> Index {
         let (host, outgoing) = (&self.machine.host, &self.outgoing);
         let (mut work, mut clock_set) = (FuturesUnordered::new(), host.clock.when_set());
-        let (mut told, mut done) = (Vec::new(), None);
+        let (mut told, mut done, mut responses) = (Vec::new(), None, Responses::default());
+        outgoing.queued.lock().clear();
         loop {
             let (now_us, is_paused) = (host.clock.now_us(), !self.may_send());
             let next_us = {
@@ -176,10 +199,17 @@ impl Sending {
                     }
                 }
                 match done.take() {
-                    Some(Done::Attempted(id, attempt)) => sender.attempted(id, attempt, now_us),
+                    Some(Done::Attempted(id, attempt, memory)) => {
+                        sender.attempted(id, attempt, now_us);
+                        responses.add(memory);
+                    }
                     Some(Done::Shipped(shipment, shipped)) => sender.shipped(&shipment, shipped, now_us),
                     Some(Done::Proposed(left)) => sender.proposed(left, now_us),
                     None => {}
+                }
+                responses.keep(sender.result_bytes());
+                if HOST.pressure() >= Pressure::Shrink {
+                    sender.forget_bodies();
                 }
                 sender.pause(is_paused);
                 work.extend(std::iter::from_fn(|| sender.next_task(now_us)).map(|task| self.carry_out(task)));
@@ -207,6 +237,7 @@ impl Sending {
         matches!(group.status.now(), ReplicaStatus::Runs)
             && !self.machine.call_summary().held
             && !reader.lacks_room_for_results()
+            && lacks_space(host, || group.members()).is_none()
             && clock_off(host, host.clock.now_us()).is_none()
             && host.directory.current().level >= CALLS_LEVEL
     }
@@ -214,9 +245,10 @@ impl Sending {
     async fn carry_out(&self, task: Task) -> Done {
         match task {
             Task::Request(slot, destination) => {
-                let (id, _turn) = (slot.id, self.turns.take(destination).await);
-                let attempt = Box::pin(self.request(slot)).await;
-                Done::Attempted(id, attempt.unwrap_or_else(|refusal| Attempt::Postponed(refusal.told())))
+                let (id, turn) = (slot.id, self.turn(slot.id, &destination).await);
+                let attempted = Box::pin(self.request(slot, turn)).await;
+                let (attempt, memory) = attempted.unwrap_or_else(|refusal| (Attempt::Postponed(refusal.told()), None));
+                Done::Attempted(id, attempt, memory)
             }
             Task::Ship(mut shipment) => {
                 let shipped = Box::pin(self.ship(&mut shipment)).await;
@@ -234,15 +266,27 @@ impl Sending {
         }
     }
 
-    async fn request(&self, slot: Slot) -> Result<Attempt, Refusal> {
+    async fn turn(&self, id: u64, destination: &str) -> Turn {
+        let bytes = self.outgoing.sender.lock().as_ref().map_or(0, |sender| sender.body_bytes(id));
+        self.outgoing.queued.lock().insert(id);
+        let turn = self
+            .calls
+            .http
+            .turn(self.machine.host.machine_name(self.machine.group.id).into(), destination, bytes)
+            .await;
+        self.outgoing.queued.lock().remove(&id);
+        turn
+    }
+
+    async fn request(&self, slot: Slot, turn: Turn) -> Result<(Attempt, Option<Share>), Refusal> {
         let Machine { host, group, .. } = &*self.machine;
         let call = self.filled(vec![slot]).await?.pop().and_then(|slot| slot.call);
         // It may have been canceled while it waited for its turn.
         let call = call.and_then(|call| Some((self.outgoing.attempts(&[call.id]).calls.pop()?, call)));
-        let Some((before, call)) = call else { return Ok(Attempt::Postponed("the call is gone".to_owned())) };
-        let attempt = http::attempt(&self.machine, &self.calls, &call).await;
+        let Some((before, call)) = call else { return Ok((Attempt::Postponed("the call is gone".to_owned()), None)) };
+        let (attempt, memory) = http::attempt(&self.machine, &self.calls, &call, turn).await;
         failures::attempted(group.logger(), &call, &before, &attempt, host.clock.now_us());
-        Ok(attempt)
+        Ok((attempt, memory))
     }
 
     async fn ship(&self, shipment: &mut Shipment) -> Result<Shipped, Refusal> {

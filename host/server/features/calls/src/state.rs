@@ -8,12 +8,15 @@ use std::{
 
 use parking_lot::Mutex;
 use telegraft_machine::{MachineReader, Sender};
-use telegraft_proto::internal::AttemptsReply;
+use telegraft_proto::internal::{AttemptsReply, CallAttempts};
 use telegraft_server_cluster::machines::per_machine::PerMachine;
-use telegraft_server_outside::{client::Client, keys::KeyFile};
+use telegraft_server_outside::{keys::KeyFile, sender};
 use tokio::sync::Notify;
 
 use crate::rounds::Rounds;
+
+/// What a list says of a call that waits for a turn.
+const QUEUED: &str = "it waits for its turn: this host has too many requests in flight";
 
 /// The calls of one machine, and those that it gets.
 #[derive(Default)]
@@ -22,13 +25,24 @@ pub struct Outgoing {
     pub(super) has_task: AtomicBool,
     /// `None` unless this host leads, and has had calls to send in its term.
     pub(super) sender: Mutex<Option<Box<Sender>>>,
+    /// The calls that the sender has begun, and that wait for the host's turns.
+    pub(super) queued: Mutex<BTreeSet<u64>>,
 }
 
 impl Outgoing {
     /// What this host has tried with pending calls, if it leads.
     pub fn attempts(&self, ids: &[u64]) -> AttemptsReply {
         let sender = self.sender.lock();
-        AttemptsReply { calls: ids.iter().filter_map(|id| sender.as_ref()?.attempts(*id)).collect() }
+        let of = |id: &u64| {
+            let attempts = sender.as_ref()?.attempts(*id)?;
+            let is_queued = self.queued.lock().contains(id);
+            Some(if is_queued {
+                CallAttempts { in_flight: false, failure: QUEUED.to_owned(), ..attempts }
+            } else {
+                attempts
+            })
+        };
+        AttemptsReply { calls: ids.iter().filter_map(of).collect() }
     }
 }
 
@@ -36,14 +50,14 @@ impl Outgoing {
 pub struct Calls {
     /// The keys of the secrets that requests carry.
     pub keys: Arc<KeyFile>,
-    pub(super) http: Arc<Client>,
+    pub(super) http: Arc<sender::Sender>,
     pub(super) machines: PerMachine<Outgoing>,
     pub(super) callers: Arc<Callers>,
 }
 
 impl Calls {
     /// Creates the calls of a host that has no machines yet.
-    pub fn new(keys: Arc<KeyFile>, http: Arc<Client>) -> Arc<Self> {
+    pub fn new(keys: Arc<KeyFile>, http: Arc<sender::Sender>) -> Arc<Self> {
         Arc::new(Self { keys, http, machines: PerMachine::default(), callers: Arc::default() })
     }
 

@@ -6,9 +6,9 @@ use std::sync::{
 };
 
 use parking_lot::Mutex;
-use telegraft_proto::internal::Rule;
+use telegraft_proto::internal::{Rule, SecretScheme};
 use tokio::{
-    io::{AsyncBufReadExt as _, AsyncWriteExt as _, BufReader},
+    io::{AsyncBufReadExt as _, AsyncReadExt as _, AsyncWriteExt as _, BufReader},
     net::{TcpListener, TcpStream},
 };
 
@@ -56,7 +56,22 @@ async fn serve(mut socket: BufReader<TcpStream>, heads: Arc<Mutex<Vec<String>>>)
             socket.read_line(&mut head).await.ok().filter(|bytes| *bytes > 0)?;
         }
         heads.lock().push(head.clone());
+        let count = |text: &str| heads.lock().iter().filter(|head| head.contains(text)).count();
+        let length = head.lines().find_map(|line| line.strip_prefix("content-length: ")?.parse().ok());
+        let mut sent = vec![0; length.unwrap_or(0)];
+        socket.read_exact(&mut sent).await.ok()?;
+        let headers = |count| format!("200 OK{}", "\r\nset-cookie: a=b".repeat(count));
+        let (many, too_many) = (headers(999), headers(1_000));
         let (status, body) = match head.split(' ').nth(1)? {
+            "/token" if sent == b"grant_type=client_credentials&scope=a+b" => {
+                ("200 OK", format!(r#"{{"access_token": "the-token-{}", "expires_in": 3600}}"#, count("POST /token")))
+            }
+            "/token" => ("400 Bad Request", r#"{"error": "invalid_scope"}"#.to_owned()),
+            "/revoked" if head.contains("the-token-1") => ("401 Unauthorized", String::new()),
+            "/headers" => (&*many, String::new()),
+            "/more-headers" => (&*too_many, String::new()),
+            "/folded" => ("200 OK\r\nwarning: one\r\n two\r\nlegacy : yes", String::new()),
+            "/brotli" => ("200 OK\r\ncontent-encoding: br", "unreadable".to_owned()),
             "/moved" => ("307 Moved\r\nlocation: /\r\nretry-after: 7", String::new()),
             "/largest" => ("200 OK", "x".repeat(BODY_BYTES_MAX)),
             "/larger" => ("200 OK", "x".repeat(BODY_BYTES_MAX + 1)),
@@ -78,6 +93,7 @@ struct Host {
     keys: Keys,
     allows_loopback: bool,
     client: Client,
+    tokens: Tokens,
 }
 
 impl Host {
@@ -93,7 +109,7 @@ impl Host {
     }
 
     async fn send(&self, machine: &str, request: &Request) -> Result<Response, Failure> {
-        self.check(machine, request)?.send(&self.client).await
+        self.check(machine, request)?.send((&self.client, &self.tokens), |_| async {}).await
     }
 
     async fn refusal(&self, machine: &str, request: &Request) -> String {
@@ -189,4 +205,73 @@ async fn a_secret_reaches_only_its_destinations_and_does_not_come_back() {
     host.keys = Keys::default();
     assert!(matches!(host.send("a/1", &request(&bound)).await, Err(Failure::NotNow(why)) if why.contains("key_file")));
     assert_eq!((bound.requests(), other.requests()), (1, 0));
+}
+
+#[tokio::test]
+async fn an_empty_post_has_a_length_and_a_response_that_has_arrived_is_no_broken_connection() {
+    let (server, host) = (Server::start().await, Host { allows_loopback: true, ..Host::default() });
+    let send = async |method: &str, path| {
+        host.send("a", &Request { method: method.into(), ..server.get("127.0.0.1", path) }).await
+    };
+    for (method, has_length) in [("POST", true), ("PUT", true), ("PATCH", true), ("GET", false), ("DELETE", false)] {
+        let head = String::from_utf8(send(method, "/").await.unwrap().body.into()).unwrap();
+        assert_eq!(head.contains("content-length: 0\r\n"), has_length, "{head}");
+    }
+    assert_eq!(send("GET", "/headers").await.unwrap().headers.len(), 1_000);
+    assert_eq!(send("GET", "/more-headers").await, Err(Failure::TooLarge(None)));
+    assert_eq!(send("GET", "/folded").await.unwrap().headers.len(), 3);
+    assert_eq!(send("GET", "/brotli").await.unwrap().body, "unreadable");
+}
+
+/// A host on which the machine `a` has these secrets for a server.
+fn with_secrets(server: &Server, secrets: &[(&str, &str, Option<SecretScheme>)]) -> Host {
+    let mut host = Host { allows_loopback: true, keys: Keys::parse(&"1f".repeat(32)).unwrap(), ..Host::default() };
+    for (name, value, scheme) in secrets.iter().cloned() {
+        let (kind, destinations) = (RuleKind::Secret.into(), vec![format!("http://127.0.0.1:{}", server.port)]);
+        let secret = Rule { kind, machines: "a".into(), name: name.into(), destinations, scheme, ..Rule::default() };
+        host.rules.extend(host.keys.encrypt(secret, value));
+    }
+    host
+}
+
+/// The body of the response to a request with a secret in a header.
+async fn echoed(host: &Host, request: Request, (name, value, secret): (&str, &str, &str)) -> Result<String, Failure> {
+    let headers = vec![Header { name: name.into(), value: value.into(), secret: Some(secret.into()) }];
+    Ok(String::from_utf8_lossy(&host.send("a", &Request { headers, ..request }).await?.body).into())
+}
+
+#[tokio::test]
+async fn a_secret_can_be_a_password_or_a_part_of_the_query() {
+    let (server, basic) = (Server::start().await, SecretScheme { basic: true, ..SecretScheme::default() });
+    let host = with_secrets(&server, &[("login", "ada:open sesame", Some(basic)), ("key", "a+b/c&d=e 1", None)]);
+    let get = |path| server.get("127.0.0.1", path);
+    let echo = echoed(&host, get("/"), ("authorization", "Basic ", "login")).await.unwrap();
+    assert!(server.heads.lock()[0].contains("Basic YWRhOm9wZW4gc2VzYW1l\r\n") && echo.contains("Basic [secret]\r\n"));
+    let echo = echoed(&host, get("/?q=1"), (QUERY, "api_key=", "key")).await.unwrap();
+    assert!(server.heads.lock()[1].starts_with("GET /?q=1&api_key=a%2Bb%2Fc%26d%3De+1 "));
+    assert!(echo.starts_with("GET /?q=1&api_key=[secret] ") && !echo.contains(QUERY), "{echo}");
+    assert_eq!(echoed(&host, get("/brotli"), ("x-key", "", "key")).await.unwrap(), "[secret]");
+}
+
+#[tokio::test]
+async fn an_oauth_client_shares_its_token_hides_it_and_replaces_one_that_is_refused() {
+    let server = Server::start().await;
+    let client = |scope: &str| SecretScheme {
+        token_url: server.get("127.0.0.1", "/token").url,
+        client_id: "shop".into(),
+        parameters: vec![format!("scope={scope}")],
+        basic: false,
+    };
+    let host = with_secrets(&server, &[("api", VALUE, Some(client("a b"))), ("wrong", VALUE, Some(client("c")))]);
+    let call = |path, secret| echoed(&host, server.get("127.0.0.1", path), ("authorization", "Bearer ", secret));
+    for echo in futures::future::join_all(["/"; 5].map(|path| call(path, "api"))).await {
+        assert!(echo.unwrap().contains("Bearer [secret]\r\n"));
+    }
+    assert!(server.heads.lock()[0].contains(&STANDARD.encode(format!("shop:{VALUE}"))));
+    assert!(server.requests() == 6 && server.heads.lock()[5].contains("Bearer the-token-1\r\n"));
+    assert!(call("/revoked", "api").await.unwrap().starts_with("GET /revoked"));
+    assert!(server.requests() == 9 && server.heads.lock()[8].contains("Bearer the-token-2\r\n"));
+    assert!(
+        matches!(call("/", "wrong").await, Err(Failure::Refused(why)) if why.contains("400 Bad Request (invalid_scope)"))
+    );
 }

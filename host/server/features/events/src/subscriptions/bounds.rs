@@ -10,6 +10,7 @@ use std::{
 
 use telegraft_config::settings::{EventSettings, Settings, format_size};
 use telegraft_machine::Subscription;
+use telegraft_ports::memory::{HOST, Holder, Pressure};
 use telegraft_server_base::{
     admission::bounds::{Bound, Bounds},
     refusal::{Cause, Refusal},
@@ -99,8 +100,11 @@ impl Subscribers {
     /// Counts events for queues; `None` if there is no room.
     pub fn queue(self: &Arc<Self>, bytes: u64) -> Option<Queued> {
         let queued = Queued(self.clone(), bytes);
+        HOST.count(Holder::Subscribers, bytes);
         let held = self.queued_bytes.fetch_add(bytes, Relaxed) + bytes + self.selected_bytes.load(Relaxed);
-        (held <= self.settings.memory_max).then_some(queued)
+        // Subscribers whose queues take nothing read their events from the database.
+        let max = self.settings.memory_max / if HOST.pressure() >= Pressure::Wait { 4 } else { 1 };
+        (held <= max).then_some(queued)
     }
 
     /// Counts events that a subscriber has read from a database, or refuses it if there is no room.
@@ -152,5 +156,6 @@ impl Drop for Seat {
 impl Drop for Queued {
     fn drop(&mut self) {
         self.0.queued_bytes.fetch_sub(self.1, Relaxed);
+        HOST.release(Holder::Subscribers, self.1);
     }
 }

@@ -6,7 +6,7 @@ use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use http::StatusCode;
 use telegraft_directory::{progress_in, request_bytes};
-use telegraft_machine::{MachineReader, OutsideWindow, Pauses, Position};
+use telegraft_machine::{Attempt, MachineReader, OutsideWindow, Pauses, Position, Retries};
 use telegraft_ports::{MachineFault, chain};
 use telegraft_proto::{
     internal::{MachineRecord, Source, WebhookProgress, WebhookRecord},
@@ -15,7 +15,7 @@ use telegraft_proto::{
 use telegraft_raft::{Index, Term};
 use telegraft_server_base::refusal::Refusal;
 use telegraft_server_cluster::machines::{Machine, Machines, hold::Activity};
-use telegraft_server_outside::client::Client;
+use telegraft_server_outside::sender::Sender;
 use tokio::{
     sync::{Mutex, Semaphore, watch},
     time::sleep,
@@ -24,7 +24,6 @@ use tokio::{
 use super::{
     batch::{Batch, Event, Request},
     endpoints::{self, Failure},
-    signatures,
     size::Size,
 };
 
@@ -40,7 +39,7 @@ const WINDOW_INTERVAL: Duration = Duration::from_secs(1);
 
 /// What all deliveries of this host share.
 pub struct Deliveries {
-    http: Arc<Client>,
+    http: Arc<Sender>,
     /// The progress that the directory does not have yet, by its id and its group.
     pub(super) unreported: watch::Sender<BTreeMap<(u64, u64), WebhookProgress>>,
     /// Held while a batch is read, so that webhooks never take all threads for reads.
@@ -48,8 +47,8 @@ pub struct Deliveries {
 }
 
 impl Deliveries {
-    /// Creates the deliveries of a host, which send with this client.
-    pub fn new(http: Arc<Client>) -> Self {
+    /// Creates the deliveries of a host, which use its sender.
+    pub fn new(http: Arc<Sender>) -> Self {
         Self { http, unreported: watch::Sender::default(), read_turn: Mutex::default() }
     }
 
@@ -93,6 +92,12 @@ pub(super) fn is_held(machines: &Machines, machine: &Machine, webhook: &WebhookR
         && webhook.origin == host.origin(webhook.group)
 }
 
+/// The policy for the next request. Each has pauses of its own, so that the machines of a prefix do not all come back at once.
+fn retries() -> Retries {
+    let percent = rand::random_range(75..=100);
+    Retries::until_accepted(Pauses { first_ms: PAUSES.first_ms * percent / 100, max_ms: PAUSES.max_ms * percent / 100 })
+}
+
 /// Why a webhook sends nothing more.
 enum Stop {
     /// Events that the endpoint needs have left the window.
@@ -122,8 +127,8 @@ pub struct Delivery {
     begins_by: Option<Index>,
     /// Number of failed attempts at the present size of requests.
     attempts: u32,
-    /// Number of failures since the endpoint has last accepted a request.
-    failures: u32,
+    /// The attempts since the endpoint has last accepted a request.
+    retries: Retries,
     /// What the machine was restored from; empty if it was not.
     source: Source,
     /// The entry after which it begins at the earliest.
@@ -149,7 +154,19 @@ impl Delivery {
         let first = || WebhookProgress { id, group: record.group, ..WebhookProgress::default() };
         let progress = WebhookProgress { term, ..known.cloned().unwrap_or_else(first) };
         let size = Size::new(request_bytes(&webhook) as usize);
-        Self { all, turns, machine, webhook, progress, begins_by, attempts: 0, failures: 0, source, begins_after, size }
+        Self {
+            all,
+            turns,
+            machine,
+            webhook,
+            progress,
+            begins_by,
+            attempts: 0,
+            retries: retries(),
+            source,
+            begins_after,
+            size,
+        }
     }
 
     /// Delivers events until it is dropped. Stops where the endpoint would miss one, or wants no more.
@@ -234,7 +251,7 @@ impl Delivery {
             Ok(Err(outside)) => Err(Break::Stop(Stop::Gap(outside))),
             Err(refusal) => {
                 let failure = format!("the machine's events cannot be read: {}", chain(&refusal));
-                Err(Break::Pause(self.fail(failure, Duration::ZERO)))
+                Err(Break::Pause(self.fail(&Failure(Attempt::Postponed(failure)), "")))
             }
         }
     }
@@ -325,7 +342,7 @@ impl Delivery {
                 }
             }
             let advice = if is_single && is_too_large(&failure) { self.too_large(first, bytes) } else { String::new() };
-            let pause = self.fail(format!("{failure}{advice}"), failure.pause());
+            let pause = self.fail(&failure, &advice);
             if !self.webhook.machines.is_empty() {
                 return Err(Break::Pause(pause));
             }
@@ -334,8 +351,8 @@ impl Delivery {
     }
 
     async fn post(&self, request: &Request) -> Result<(), Failure> {
-        let headers = signatures::headers(&self.webhook, &request.body, self.machine.host.clock.now_us());
-        endpoints::post(&self.all.http, &self.webhook.url, headers, request.body.clone()).await
+        let now_us = || self.machine.host.clock.now_us();
+        endpoints::post(&self.all.http, (&self.machine_name(), &self.webhook), request.body.clone(), now_us).await
     }
 
     /// What to do about a single event whose request of `bytes` is too large for the endpoint.
@@ -358,20 +375,18 @@ impl Delivery {
         }
         let WebhookProgress { id, term, group, .. } = self.progress;
         self.progress = WebhookProgress { id, term, index, number, group, ..WebhookProgress::default() };
-        (self.failures, self.attempts) = (0, 0);
+        (self.retries, self.attempts) = (retries(), 0);
     }
 
-    /// Records a failure. Returns the pause before the next attempt: at least the time that the endpoint has `asked` for.
-    fn fail(&mut self, failure: String, asked: Duration) -> Duration {
+    /// Records a failure, with `advice` for it. Returns the pause before the next attempt.
+    fn fail(&mut self, attempt: &Failure, advice: &str) -> Duration {
+        let failure = attempt.describe() + advice;
         if self.progress.failure != failure {
             tracing::warn!(webhook = self.webhook.name, machine = self.machine_name(), failure, "a webhook fails");
             self.progress.failure = failure;
             self.report();
         }
-        let pause = Duration::from_micros(PAUSES.after_us(self.failures, 0));
-        self.failures = self.failures.saturating_add(1);
-        // The machines of a prefix must not all come back at once.
-        pause.mul_f64(rand::random_range(0.75..1.0)).max(asked)
+        Duration::from_micros(self.retries.next_us(&attempt.0, 0).unwrap_or_default())
     }
 
     fn report(&self) {

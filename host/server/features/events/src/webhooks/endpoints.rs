@@ -1,65 +1,64 @@
-//! Requests to the endpoints of webhooks, by the host's HTTP client. Owns what their failures mean. No text of a reply is shown.
+//! Requests to the endpoints of webhooks, by the host's [`Sender`]. Owns what their failures mean for the size of requests, and how
+//! they are described. No text of a reply is shown.
 
 use std::time::Duration;
 
 use bytes::Bytes;
 use http::{HeaderMap, HeaderName, HeaderValue, Method, StatusCode};
-use telegraft_server_outside::{
-    addresses::Reach,
-    client::{self, Attempt, Client, Response},
-};
+use telegraft_machine::Attempt;
+use telegraft_proto::internal::WebhookRecord;
+use telegraft_server_outside::{addresses::Reach, client, guarded::Allowed, sender::Sender};
+
+use super::signatures;
 
 /// Time limit of one attempt, from connecting to the end of the reply.
 const ATTEMPT_TIME_MAX: Duration = Duration::from_secs(15);
 /// Number of attempts with one request after which its size is suspected, although the status does not point to it.
 const ATTEMPTS_BEFORE_SMALLER: u32 = 3;
-/// The longest pause that an endpoint can ask for. Events leave the window meanwhile, so a wrong value must not cost them.
-const ASKED_PAUSE_MAX: Duration = Duration::from_mins(15);
+/// The longest pause that an endpoint can ask for, in microseconds. Events leave the window meanwhile, so a wrong value must not
+/// cost them.
+const ASKED_US_MAX: u64 = 15 * 60_000_000;
 
-/// Why an endpoint has not accepted a request.
-#[derive(Debug, thiserror::Error)]
-pub enum Failure {
-    /// Nothing was sent. The text lacks the URL, which may have secrets.
-    #[error("{0}")]
-    NotSent(String),
-    /// The connection broke. Some servers close it when a body exceeds their limit.
-    #[error("the endpoint has not answered: {0}")]
-    Broken(String),
-    /// The time of the attempt has passed.
-    #[error("the endpoint has not answered within {} s", ATTEMPT_TIME_MAX.as_secs())]
-    TimedOut,
-    /// It has answered with another status than 2xx.
-    #[error("the endpoint answers {status}{}", remark(*.status, *.pause))]
-    Refused {
-        /// The reply's status.
-        status: StatusCode,
-        /// The pause that it asks for, within the bound; zero if it does not.
-        pause: Duration,
-    },
-}
+/// An attempt that the endpoint has not accepted.
+pub struct Failure(pub Attempt);
 
 impl Failure {
     /// The status, if the endpoint has answered.
     pub fn status(&self) -> Option<StatusCode> {
-        if let Self::Refused { status, .. } = self { Some(*status) } else { None }
+        let Attempt::Responded(response, _) = &self.0 else { return None };
+        StatusCode::from_u16(response.status.try_into().ok()?).ok()
     }
 
     /// The pause that the endpoint asks for; zero if it does not.
     pub fn pause(&self) -> Duration {
-        if let Self::Refused { pause, .. } = self { *pause } else { Duration::ZERO }
+        Duration::from_micros(if let Attempt::Responded(_, asked_us) = self.0 { asked_us } else { 0 })
     }
 
     /// Whether a smaller request should follow, after so many attempts with this one.
     pub fn suggests_smaller(&self, attempts: u32) -> bool {
-        match self {
-            Self::NotSent(_) => false,
-            Self::Broken(_) | Self::TimedOut => true,
-            Self::Refused { status, .. } => match *status {
-                StatusCode::PAYLOAD_TOO_LARGE | StatusCode::REQUEST_TIMEOUT | StatusCode::GATEWAY_TIMEOUT => true,
-                StatusCode::TOO_MANY_REQUESTS | StatusCode::SERVICE_UNAVAILABLE => false,
-                // Frameworks and firewalls also refuse a large body with 400, 403 or 500.
-                _ => attempts >= ATTEMPTS_BEFORE_SMALLER,
-            },
+        match self.status() {
+            // Some servers close the connection when a body exceeds their limit.
+            None => matches!(self.0, Attempt::Broken(_) | Attempt::TimedOut(_)),
+            Some(StatusCode::PAYLOAD_TOO_LARGE | StatusCode::REQUEST_TIMEOUT | StatusCode::GATEWAY_TIMEOUT) => true,
+            Some(StatusCode::TOO_MANY_REQUESTS | StatusCode::SERVICE_UNAVAILABLE) => false,
+            // Frameworks and firewalls also refuse a large body with 400, 403 or 500.
+            Some(_) => attempts >= ATTEMPTS_BEFORE_SMALLER,
+        }
+    }
+
+    /// What has happened, for operators. It lacks the URL, which may have secrets.
+    pub fn describe(&self) -> String {
+        match &self.0 {
+            Attempt::Responded(..) => {
+                let status = self.status().unwrap_or_default();
+                format!("the endpoint answers {status}{}", remark(status, self.pause()))
+            }
+            Attempt::Refused(why)
+            | Attempt::Postponed(why)
+            | Attempt::NotConnected(why)
+            | Attempt::Broken(why)
+            | Attempt::TimedOut(why)
+            | Attempt::TooLarge(why) => why.replacen("the server", "the endpoint", 1),
         }
     }
 }
@@ -72,33 +71,33 @@ fn remark(status: StatusCode, pause: Duration) -> String {
     }
 }
 
-/// Sends a request once. An operator has given the URL, so it needs no destination.
+/// Sends a body of a machine's webhook once. It is signed when its turn has come, at the time that `now_us` gives.
 ///
 /// # Errors
 ///
 /// If the endpoint has not accepted it.
 pub async fn post(
-    client: &Client,
-    url: &str,
-    headers: Vec<(&'static str, String)>,
+    sender: &Sender,
+    (machine, webhook): (&str, &WebhookRecord),
     body: Bytes,
+    now_us: impl FnOnce() -> u64,
 ) -> Result<(), Failure> {
-    let invalid = || Failure::NotSent("the webhook's URL or name is not valid".to_owned());
+    let invalid = || Failure(Attempt::Refused("the webhook's URL or name is not valid".to_owned()));
+    let url: client::Url = webhook.url.parse().map_err(|_| invalid())?;
+    // It has a share of its own, which the machine's calls do not use up.
+    let holder = format!("{machine} {}", webhook.name).into();
+    let turn = sender.turn(holder, &url.origin().ascii_serialization(), body.len() as u64).await;
+    let headers = signatures::headers(webhook, &body, now_us());
     let headers = headers.into_iter().chain([("content-type", "application/json".to_owned())]);
     let headers = headers.map(|(name, value)| name.parse::<HeaderName>().ok().zip(value.parse::<HeaderValue>().ok()));
-    let (url, headers) = url.parse().ok().zip(headers.collect::<Option<HeaderMap>>()).ok_or_else(invalid)?;
+    let headers = headers.collect::<Option<HeaderMap>>().ok_or_else(invalid)?;
     let (method, timeout, reach) = (Method::POST, ATTEMPT_TIME_MAX, Reach::Everything);
-    match client.send(Attempt { method, url, headers, body, timeout, reach, wants_content: false }).await {
-        Ok(response) if response.status.is_success() => Ok(()),
-        Ok(Response { status, retry_after, .. }) => {
-            Err(Failure::Refused { status, pause: retry_after.unwrap_or_default().min(ASKED_PAUSE_MAX) })
+    let request = client::Attempt { method, url, headers, body, timeout, reach, wants_content: false };
+    match sender.send(turn, Ok(Allowed::of_operator(request))).await.0 {
+        Attempt::Responded(response, _) if (200..300).contains(&response.status) => Ok(()),
+        Attempt::Responded(response, asked_us) => {
+            Err(Failure(Attempt::Responded(response, asked_us.min(ASKED_US_MAX))))
         }
-        Err(client::Failure::Refused(why) | client::Failure::NotNow(why)) => Err(Failure::NotSent(why)),
-        Err(client::Failure::NotConnected(why)) => {
-            Err(Failure::NotSent(format!("the endpoint cannot be reached: {why}")))
-        }
-        Err(client::Failure::Broken(why)) => Err(Failure::Broken(why)),
-        Err(client::Failure::TimedOut(_)) => Err(Failure::TimedOut),
-        Err(other @ client::Failure::TooLarge(_)) => Err(Failure::Broken(other.to_string())),
+        other => Err(Failure(other)),
     }
 }

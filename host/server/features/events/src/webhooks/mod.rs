@@ -3,7 +3,7 @@
 //!
 //! | file | owns |
 //! |---|---|
-//! | `delivery` | one webhook for one machine: its position, its retries, and which changes are reported |
+//! | `delivery` | one webhook for one machine: its position, the size of its requests, and which changes are reported |
 //! | `batch` | the next events, and the bodies of requests |
 //! | `size` | how large a request may be |
 //! | `signatures` | the headers that identify and sign a request |
@@ -34,7 +34,7 @@ use telegraft_server_cluster::machines::{
     Feature, Machine, Machines,
     problems::{Problems, Subject},
 };
-use telegraft_server_outside::client::Client;
+use telegraft_server_outside::sender::Sender;
 use telegraft_server_replica::routing::writes::Writes;
 use tokio::{sync::Semaphore, task::AbortHandle, time::sleep};
 
@@ -94,8 +94,8 @@ fn report_failing(Machine { host, group, .. }: &Machine, problems: &mut Problems
 pub struct Webhooks(Arc<Deliveries>);
 
 impl Webhooks {
-    /// Creates the webhooks of a host, which send with this client.
-    pub fn new(http: Arc<Client>) -> Arc<Self> {
+    /// Creates the webhooks of a host, which use its sender.
+    pub fn new(http: Arc<Sender>) -> Arc<Self> {
         Arc::new(Self(Arc::new(Deliveries::new(http))))
     }
 }

@@ -1,0 +1,137 @@
+//! The one sender of what machines send by HTTP: the calls of modules, and webhooks. Owns the limits on the requests of all
+//! machines of this host, and how an attempt has ended. [`Retries`](telegraft_machine::Retries) decides what follows.
+
+use std::{
+    collections::HashMap,
+    sync::{Arc, Weak},
+};
+
+use parking_lot::Mutex;
+use telegraft_machine::Attempt;
+use telegraft_ports::memory::{HOST, Holder};
+use telegraft_proto::v1::{HttpHeader, HttpResponse};
+use telegraft_server_base::telemetry::histogram::micros;
+
+use crate::{
+    client::{Client, Failure, Response, SMALL_BYTES},
+    guarded::Allowed,
+    oauth::Tokens,
+    shares::{Share, Shares},
+};
+
+/// Maximum number of this host's requests that are in flight, and of those with one destination. Each has a connection.
+const IN_FLIGHT_MAX: u64 = 512;
+const DESTINATION_IN_FLIGHT_MAX: u64 = 128;
+
+/// Sends the requests of all machines.
+pub struct Sender {
+    client: Client,
+    tokens: Tokens,
+    turns: Arc<Shares>,
+    destinations: Mutex<HashMap<String, Weak<Shares>>>,
+    /// The bytes of large bodies. A request that has its own must not wait for those of other requests, so they are apart.
+    requests: Arc<Shares>,
+    responses: Arc<Shares>,
+}
+
+/// The right to have one request in flight.
+pub struct Turn {
+    machine: Arc<str>,
+    _shares: [Option<Share>; 3],
+}
+
+impl Default for Sender {
+    /// A sender within the host's budget, which must be set by now.
+    fn default() -> Self {
+        let bytes = || Shares::of_bytes(HOST.share(Holder::Http) / 2);
+        let (client, tokens, destinations) = Default::default();
+        Self {
+            client,
+            tokens,
+            turns: Shares::of_turns(IN_FLIGHT_MAX),
+            destinations,
+            requests: bytes(),
+            responses: bytes(),
+        }
+    }
+}
+
+impl Sender {
+    /// Waits until a machine may send a body of so many bytes to a destination.
+    pub async fn turn(&self, machine: Arc<str>, destination: &str, body_bytes: u64) -> Turn {
+        // In this order, the requests that wait for a slow server take nothing from others.
+        let own = self.turns_of(destination).take(&machine, 1).await;
+        let body = if body_bytes > SMALL_BYTES { self.requests.take(&machine, body_bytes).await } else { None };
+        Turn { _shares: [own, body, self.turns.take(&machine, 1).await], machine }
+    }
+
+    fn turns_of(&self, destination: &str) -> Arc<Shares> {
+        let mut destinations = self.destinations.lock();
+        destinations.get(destination).and_then(Weak::upgrade).unwrap_or_else(|| {
+            if destinations.len() == destinations.capacity() {
+                destinations.retain(|_, turns| turns.strong_count() > 0);
+            }
+            let turns = Shares::of_turns(DESTINATION_IN_FLIGHT_MAX);
+            destinations.insert(destination.to_owned(), Arc::downgrade(&turns));
+            turns
+        })
+    }
+
+    /// Makes one attempt of a request, unless that was refused. A large response comes with its memory, which counts until it is
+    /// dropped.
+    pub async fn send(&self, turn: Turn, request: Result<Allowed, Failure>) -> (Attempt, Option<Share>) {
+        let memory = Mutex::new(None);
+        let room = |bytes| {
+            // That of an earlier response, which a new access token has made obsolete.
+            *memory.lock() = None;
+            let (responses, machine, memory) = (&self.responses, &turn.machine, &memory);
+            async move {
+                let share = responses.take(machine, bytes).await;
+                *memory.lock() = share;
+            }
+        };
+        let outcome = match request {
+            Ok(request) => request.send((&self.client, &self.tokens), room).await,
+            Err(failure) => Err(failure),
+        };
+        (attempt(outcome), memory.lock().take())
+    }
+}
+
+fn attempt(outcome: Result<Response, Failure>) -> Attempt {
+    let failure = match outcome {
+        Ok(Response { status, headers, body, retry_after }) => {
+            let headers = headers.into_iter().map(|(name, value)| HttpHeader { name, value }).collect();
+            let response = HttpResponse { status: status.as_u16().into(), headers, body };
+            return Attempt::Responded(response, retry_after.map_or(0, micros));
+        }
+        Err(failure) => failure,
+    };
+    let why = failure.to_string();
+    match failure {
+        Failure::Refused(_) => Attempt::Refused(why),
+        Failure::NotNow(_) => Attempt::Postponed(why),
+        Failure::NotConnected(_) => Attempt::NotConnected(why),
+        Failure::Broken(_) => Attempt::Broken(why),
+        Failure::TimedOut(_) => Attempt::TimedOut(why),
+        Failure::TooLarge(_) => Attempt::TooLarge(why),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use futures::FutureExt as _;
+
+    use super::*;
+
+    #[test]
+    fn slow_machines_leave_another_one_turns_with_their_servers_and_with_others() {
+        let sender = Sender::default();
+        let take = |machine: &str, server| sender.turn(machine.into(), &format!("http://{server}"), 0).now_or_never();
+        let all =
+            |machine| (0..8).flat_map(|server| std::iter::from_fn(move || take(machine, server))).collect::<Vec<_>>();
+        let slow = ["a", "b"].map(all);
+        assert_eq!(slow[0].len(), 384);
+        assert!([0, 0, 9, 9].map(|server| take("shop", server)).iter().all(Option::is_some));
+    }
+}
