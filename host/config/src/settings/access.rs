@@ -30,6 +30,8 @@ pub struct AccessSettings {
     pub jwt_audience: String,
     /// Name of the claim with the audience. Empty: `aud`.
     pub jwt_audience_claim: String,
+    /// The type that a JWT must have. Empty: that of any access token or ID token.
+    pub jwt_token_type: String,
     /// Grants of every valid JWT.
     pub jwt_grants: Vec<String>,
     /// Name of the claim with further grants. Empty: a JWT has no grants of its own.
@@ -59,6 +61,7 @@ impl Default for AccessSettings {
             jwt_issuer: String::new(),
             jwt_audience: String::new(),
             jwt_audience_claim: String::new(),
+            jwt_token_type: String::new(),
             jwt_grants: Vec::new(),
             jwt_grants_claim: String::new(),
             jwt_claims: Vec::new(),
@@ -85,6 +88,7 @@ impl AccessSettings {
             keys_url: self.jwt_keys_url.clone(),
             audience: self.jwt_audience.clone(),
             audience_claim: self.jwt_audience_claim.clone(),
+            token_type: self.jwt_token_type.clone(),
             grants: self.jwt_grants.clone(),
             grants_claim: self.jwt_grants_claim.clone(),
             claims: self.jwt_claims.clone(),

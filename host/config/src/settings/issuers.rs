@@ -27,6 +27,8 @@ pub struct IssuerSettings {
     pub audience: String,
     /// Name of the claim with the audience. Empty: `aud`.
     pub audience_claim: String,
+    /// The type that a JWT must have. Empty: that of any access token or ID token.
+    pub token_type: String,
     /// Grants of every valid JWT.
     pub grants: Vec<String>,
     /// Name of the claim with further grants. Empty: a JWT has no grants of its own.

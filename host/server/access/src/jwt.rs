@@ -7,7 +7,7 @@ use base64::{Engine as _, engine::general_purpose::URL_SAFE_NO_PAD};
 use jsonwebtoken::{
     Algorithm, AlgorithmFamily, DecodingKey, Header, Validation,
     errors::{Error, ErrorKind},
-    jwk::{Jwk, PublicKeyUse},
+    jwk::{Jwk, KeyOperations, PublicKeyUse},
 };
 use parking_lot::Mutex;
 use serde_json::{Map, Value};
@@ -29,6 +29,8 @@ const CLAIMS_BYTES_MAX: usize = 2 << 10;
 const VERIFIED_MAX: usize = 8_192;
 /// Why a text that is no JWT with a known algorithm is not accepted.
 const MALFORMED: &str = "it is malformed, or not signed with RSA, ECDSA or EdDSA";
+/// The event of a logout token, which need not have a type (OpenID Connect Back-Channel Logout, 2.4).
+const LOGOUT_EVENT: &str = "http://schemas.openid.net/event/backchannel-logout";
 /// What is wrong with a set that verifies nothing.
 pub const NO_KEY: &str = "it has no public key for signatures (RSA, P-256, P-384 or Ed25519)";
 
@@ -54,7 +56,8 @@ impl Key {
         let public = DecodingKey::from_jwk(&jwk).ok().filter(|key| key.family() != AlgorithmFamily::Hmac)?;
         let algorithm = jwk.common.key_algorithm.map(Algorithm::try_from).transpose().ok()?;
         let signs = jwk.common.public_key_use.is_none_or(|purpose| purpose == PublicKeyUse::Signature);
-        signs.then_some(Self { id: jwk.common.key_id, algorithm, public })
+        let verifies = jwk.common.key_operations.is_none_or(|all| all.contains(&KeyOperations::Verify));
+        (signs && verifies).then_some(Self { id: jwk.common.key_id, algorithm, public })
     }
 
     fn fits(&self, header: &Header) -> bool {
@@ -165,14 +168,41 @@ impl Keys {
         (validation.validate_aud, validation.validate_nbf, validation.leeway) = (false, true, LEEWAY_S);
         let verified = jsonwebtoken::decode(jwt, &key.public, &validation);
         let claims = verified.map_err(|error| explain(&error, settings))?.claims;
+        check_type(&header, &claims, settings)?;
         check_audience(&claims, settings).map(|()| claims)
     }
+}
+
+/// Finds a claim by its name, or else by a path into objects such as `realm_access.roles`. Names may have dots too.
+fn claim<'c>(claims: &'c Map<String, Value>, path: &str) -> Option<&'c Value> {
+    let inner = |(at, _)| claim(claims.get(&path[..at])?.as_object()?, &path[at + 1..]);
+    claims.get(path).or_else(|| path.match_indices('.').find_map(inner))
+}
+
+/// Checks that a JWT is meant as a credential. An issuer signs other kinds with the same keys (RFC 8725, 3.11).
+fn check_type(header: &Header, claims: &Map<String, Value>, settings: &IssuerSettings) -> Result<(), String> {
+    let normal = |name: &str| name.to_ascii_lowercase().trim_start_matches("application/").to_owned();
+    let (typ, key) = (normal(header.typ.as_deref().unwrap_or_default()), settings.key("token_type"));
+    if !settings.token_type.is_empty() {
+        // Keycloak and Cognito say it in a claim.
+        let mut named =
+            ["typ", "token_use"].into_iter().filter_map(|name| claims.get(name)?.as_str()).map(normal).chain([typ]);
+        let has_type = named.any(|name| name == normal(&settings.token_type));
+        return if has_type { Ok(()) } else { Err(format!("its type is not {:?} ({key})", settings.token_type)) };
+    }
+    let is_other = typ.ends_with("+jwt") && !(typ == "at+jwt" || typ.ends_with("-at+jwt"));
+    let is_logout = claims.get("events").is_some_and(|events| events.get(LOGOUT_EVENT).is_some());
+    let is_refresh = claims.get("typ").is_some_and(|typ| *typ == "Refresh" || *typ == "Offline");
+    if is_other || is_logout || is_refresh {
+        return Err(format!("its type is not that of an access token or an ID token ({key})"));
+    }
+    Ok(())
 }
 
 /// Checks that a JWT is meant for this cluster. The library could look only at `aud`.
 fn check_audience(claims: &Map<String, Value>, settings: &IssuerSettings) -> Result<(), String> {
     let name = if settings.audience_claim.is_empty() { "aud" } else { &settings.audience_claim };
-    let named = match claims.get(name) {
+    let named = match claim(claims, name) {
         Some(Value::Array(list)) if list.iter().all(Value::is_string) => list.as_slice(),
         Some(one @ Value::String(_)) => std::slice::from_ref(one),
         _ => return Err(format!("its `{name}` is missing or malformed ({})", settings.key("audience_claim"))),
@@ -201,7 +231,7 @@ fn identity_of(claims: &Map<String, Value>, settings: &IssuerSettings) -> Result
     if !(1..=SUBJECT_BYTES_MAX).contains(&subject.len()) || subject.chars().any(char::is_control) {
         return Err(format!("its `sub` must have 1 to {SUBJECT_BYTES_MAX} bytes, without control characters"));
     }
-    let own: Vec<&str> = match claims.get(&settings.grants_claim).filter(|_| !settings.grants_claim.is_empty()) {
+    let own: Vec<&str> = match claim(claims, &settings.grants_claim).filter(|_| !settings.grants_claim.is_empty()) {
         Some(Value::Array(list)) => list.iter().filter_map(Value::as_str).collect(),
         Some(Value::String(text)) => text.split_whitespace().collect(),
         _ => Vec::new(),
@@ -211,12 +241,12 @@ fn identity_of(claims: &Map<String, Value>, settings: &IssuerSettings) -> Result
     if own.len() > GRANTS_MAX {
         return Err(format!("it has {} grants, and at most {GRANTS_MAX} are allowed", own.len()));
     }
-    let passed = claims.iter().filter(|(name, _)| settings.claims.contains(name)).map(|(name, value)| Claim {
-        name: name.clone(),
-        value: value.as_str().map_or_else(|| value.to_string(), str::to_owned),
+    let passed = settings.claims.iter().filter_map(|name| Some((name, claim(claims, name)?))).map(|(name, value)| {
+        Claim { name: name.clone(), value: value.as_str().map_or_else(|| value.to_string(), str::to_owned) }
     });
     let mut passed: Vec<Claim> = passed.collect();
     passed.sort_by(|one, other| one.name.cmp(&other.name));
+    passed.dedup();
     if passed.iter().map(|claim| claim.name.len() + claim.value.len()).sum::<usize>() > CLAIMS_BYTES_MAX {
         let key = settings.key("claims");
         return Err(format!("its claims for modules ({key}) have more than {CLAIMS_BYTES_MAX} bytes"));
@@ -269,5 +299,44 @@ mod tests {
             let why = verify(claim, claims).unwrap_err();
             assert!(why.contains(words), "{why}");
         }
+    }
+
+    #[test]
+    fn claims_may_be_nested_and_a_name_with_dots_comes_first() {
+        let claims = json!({
+            "sub": "ada", "realm_access": {"roles": ["write@chat", "Not a grant"]}, "a.b": "whole", "a": {"b": "nested"},
+            "resource_access": {"shop.web": {"plan": {"seats": 3}}},
+        });
+        let names = ["a.b", "resource_access.shop.web.plan", "a.c", "sub.x"].map(str::to_owned).into();
+        let settings =
+            IssuerSettings { grants_claim: "realm_access.roles".into(), claims: names, ..IssuerSettings::default() };
+        let Identity { grants, claims, .. } = identity_of(claims.as_object().unwrap(), &settings).unwrap();
+        let claims: Vec<_> = claims.iter().map(|claim| (&*claim.name, &*claim.value)).collect();
+        assert_eq!(grants, ["write@chat"]);
+        assert_eq!(claims, [("a.b", "whole"), ("resource_access.shop.web.plan", r#"{"seats":3}"#)]);
+    }
+
+    #[test]
+    fn tokens_of_another_type_and_keys_for_another_use_are_refused() {
+        for (token_type, typ, claims, passes) in [
+            ("", None, json!({}), true),
+            ("", Some("JWT"), json!({"typ": "ID"}), true),
+            ("", Some("application/AT+JWT"), json!({}), true),
+            ("", Some("logout+jwt"), json!({}), false),
+            ("", Some("secevent+jwt"), json!({}), false),
+            ("", Some("JWT"), json!({"events": {LOGOUT_EVENT: {}}}), false),
+            ("", Some("JWT"), json!({"typ": "Refresh"}), false),
+            ("at+jwt", Some("JWT"), json!({}), false),
+            ("Bearer", Some("JWT"), json!({"typ": "ID"}), false),
+            ("Bearer", Some("JWT"), json!({"typ": "Bearer"}), true),
+            ("access", None, json!({"token_use": "access"}), true),
+        ] {
+            let header = Header { typ: typ.map(str::to_owned), ..Header::default() };
+            let settings = IssuerSettings { token_type: token_type.into(), ..IssuerSettings::default() };
+            assert_eq!(check_type(&header, claims.as_object().unwrap(), &settings).is_ok(), passes, "{typ:?} {claims}");
+        }
+        let key =
+            |operation| json!({"kty": "OKP", "crv": "Ed25519", "x": BASE64.encode([7; 32]), "key_ops": [operation]});
+        assert_eq!(["verify", "encrypt"].map(|operation| Key::of(key(operation)).is_some()), [true, false]);
     }
 }
