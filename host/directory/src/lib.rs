@@ -65,6 +65,7 @@ mod rollouts;
 mod rotation;
 mod rules;
 mod sealing;
+mod shares;
 mod state;
 mod templates;
 pub mod tenures;
@@ -78,7 +79,7 @@ pub use commands::{CALLS_LEVEL, FEATURE_LEVEL, MACHINES_MAX, REPLICAS_DEFAULT, V
 pub use copies::after_report;
 pub use former_names::FORMER_NAMES_MAX;
 pub use hosts::{Duty, GroupMembers, NotMember, RefusedChange, Stored};
-pub use machine::{Directory, command, command_by};
+pub use machine::{Directory, command, command_by, command_of};
 pub use members::{Leader, Members, Step, first_leader};
 pub use modules::ModuleFiles;
 pub use resumption::RESUMPTION_LEVEL;
@@ -88,6 +89,7 @@ pub use rollouts::{ROLLOUTS_LEVEL, does_the_same, prefixes_overlap, standing_nam
 pub use rotation::{ROTATION_LEVEL, token_life_us};
 pub use rules::{RULES_LEVEL, Rules};
 pub use sealing::SEALING_LEVEL;
+pub use shares::{first_prefix, takes_room};
 pub use state::{
     DIRECTORY_GROUP, MAIN_GROUP, MAIN_NAME, RESTORES_LEVEL, State, StoredModule, has_replica, is_everywhere,
 };

@@ -25,6 +25,7 @@ use crate::{
     checksum::Checksum,
     commands::{self, FEATURE_LEVEL},
     modules::ModuleFiles,
+    shares,
     state::{State, StoredModule},
 };
 
@@ -73,7 +74,13 @@ pub fn command(body: Body) -> Command {
 /// Like [`command()`], with the actor for the audit log.
 #[must_use]
 pub fn command_by(actor: Option<Actor>, body: Body) -> Command {
-    let payload = DirectoryCommand { body: Some(body), actor }.encode_to_vec().into();
+    command_of(actor, String::new(), body)
+}
+
+/// Like [`command_by`], for a caller who administers only the machines with the prefix `tenant`.
+#[must_use]
+pub fn command_of(actor: Option<Actor>, tenant: String, body: Body) -> Command {
+    let payload = DirectoryCommand { body: Some(body), actor, tenant }.encode_to_vec().into();
     Command { body: Some(command::Body::Call(Call { method: METHOD.to_owned(), payload })), ..Command::default() }
 }
 
@@ -350,6 +357,9 @@ fn apply(state: &mut State, entry: &Entry) -> Option<(Outcome, Option<StoreModul
     let chunk = if let Some(Body::StoreModule(chunk)) = &inner.body { Some(chunk.clone()) } else { None };
     let before = state.clone();
     let mut outcome = commands::apply(state, inner.clone())?;
+    if let Some(Err(refused)) = inner.body.as_ref().map(|body| shares::check(&before, state, body, &inner.tenant)) {
+        (*state, outcome) = (before.clone(), Err(refused));
+    }
     if let Ok(reply) = &mut outcome {
         actions::record(&before, state, inner, command.time_us, reply);
     }

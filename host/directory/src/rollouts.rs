@@ -23,7 +23,7 @@ use crate::{
 /// The feature level from which on there are rollouts, and uploads for prefixes.
 pub const ROLLOUTS_LEVEL: u32 = 10;
 /// Maximum number of open rollouts. Each one that runs puts load on all hosts.
-const OPEN_MAX: usize = 16;
+pub(crate) const OPEN_MAX: usize = 16;
 /// Number of closed rollouts that are kept.
 const CLOSED_MAX: usize = 16;
 /// Maximum number of machines that a record names as its first ones.

@@ -17,8 +17,8 @@ pub const RULES_LEVEL: u32 = 10;
 
 /// Maximum number of settings, and their size in bytes; the same for destinations and secrets together. Each host has them in
 /// memory, and they are one message.
-const RULES_MAX: usize = 25_000;
-const BYTES_MAX: usize = 4 << 20;
+pub(crate) const RULES_MAX: usize = 25_000;
+pub(crate) const BYTES_MAX: usize = 4 << 20;
 /// Maximum length of a name that a refusal repeats, in bytes.
 const NAME_BYTES_SHOWN_MAX: usize = 300;
 

@@ -16,7 +16,7 @@ use crate::{
 pub const TEMPLATES_LEVEL: u32 = 10;
 
 /// Maximum number of templates. Each host has them in memory, and they are listed in one message.
-const TEMPLATES_MAX: usize = 1_000;
+pub(crate) const TEMPLATES_MAX: usize = 1_000;
 
 fn refuse<T>(code: Code, message: impl Into<String>) -> Result<T, Rejection> {
     Err(Rejection::module(code, message))

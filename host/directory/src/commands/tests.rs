@@ -14,7 +14,7 @@ fn host(id: NodeId, folder: &str, port: u16) -> HostRecord {
 }
 
 fn run(state: &mut State, body: Body) -> Outcome {
-    apply(state, DirectoryCommand { body: Some(body), actor: None }).unwrap()
+    apply(state, DirectoryCommand { body: Some(body), ..DirectoryCommand::default() }).unwrap()
 }
 
 fn refused(outcome: Outcome) -> (Code, String) {
@@ -166,10 +166,10 @@ fn a_machine_can_take_the_place_of_another_one_and_of_main() {
 
 #[test]
 fn a_command_of_a_newer_version_is_not_carried_out() {
-    assert!(apply(&mut new_cluster(), DirectoryCommand { body: None, actor: None }).is_none());
+    assert!(apply(&mut new_cluster(), DirectoryCommand { body: None, ..DirectoryCommand::default() }).is_none());
     let early = apply(
         &mut State::default(),
-        DirectoryCommand { body: Some(Body::DropMachine(DropMachine::default())), actor: None },
+        DirectoryCommand { body: Some(Body::DropMachine(DropMachine::default())), ..DirectoryCommand::default() },
     );
     assert_eq!(refused(early.unwrap()).0, Code::FailedPrecondition);
 }

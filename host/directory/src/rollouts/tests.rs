@@ -10,7 +10,7 @@ use crate::{commands, rollout_outcomes::Reached};
 
 fn run(state: &mut State, body: Body) -> Outcome {
     state.index += 1;
-    commands::apply(state, DirectoryCommand { body: Some(body), actor: None }).unwrap()
+    commands::apply(state, DirectoryCommand { body: Some(body), ..DirectoryCommand::default() }).unwrap()
 }
 
 fn module(name: &'static str) -> ClusterModule {

@@ -11,7 +11,8 @@ use std::{
 use bytes::Bytes;
 use prost::Message as _;
 use telegraft_directory::{
-    DONE, MAIN_NAME, Permission, REPAIR_LEVEL, ROTATION_LEVEL, RULES_LEVEL, TEMPLATES_LEVEL, command, command_by,
+    DONE, MAIN_NAME, Permission, REPAIR_LEVEL, RESTORES_LEVEL, ROTATION_LEVEL, RULES_LEVEL, TEMPLATES_LEVEL, command,
+    command_by, command_of, takes_room,
 };
 use telegraft_ports::{chain, cut};
 use telegraft_proto::{
@@ -62,9 +63,22 @@ impl Requester<'_> {
     /// the log index and the directory's answer.
     pub async fn change_directory(&self, body: Body) -> Result<(Index, Bytes), Refusal> {
         let deadline = self.deadline();
-        let (index, reply) = self.directory.submit(command_by(self.who.actor(), body), deadline).await?;
+        let (index, reply) =
+            self.directory.submit(command_of(self.who.actor(), self.tenant(&body), body), deadline).await?;
         self.host.directory.until(deadline, |state| state.index >= index).await;
         Ok((index, reply))
+    }
+
+    /// The shortest prefix that the caller administers among the machines for which a command takes room. Empty if that is the whole
+    /// cluster, or if older hosts would not know the field.
+    fn tenant(&self, body: &Body) -> String {
+        let machines = takes_room(body).filter(|_| self.host.directory.current().level >= RESTORES_LEVEL);
+        let name = machines.unwrap_or_default().trim_end_matches('*');
+        let administers = |prefix: &&str| {
+            let may = |permission| self.who.may(self.host, permission, &format!("{prefix}*"));
+            may(Permission::Machines) || may(Permission::Modules) || may(Permission::Access)
+        };
+        (0..=name.len()).filter_map(|end| name.get(..end)).find(administers).unwrap_or_default().to_owned()
     }
 
     /// Changes destinations, secrets, or the settings of a prefix. Returns the directory's log index.
