@@ -187,6 +187,13 @@ async fn a_machine_that_is_down_stops_no_other(them: &mut Venues) -> Result<()> 
     .await
 }
 
+async fn a_restore_names_a_machine_that_lacks_the_module_of_its_template(them: &Venues) -> Result<()> {
+    them.json("machine create old --module FOLDER/1.wasm", 0).await?;
+    them.json("backup FOLDER/old.tar --machine old", 0).await?;
+    them.json("template set back/* --module FOLDER/2.wasm", 0).await?;
+    them.says("restore FOLDER/old.tar --into back/1", 0, &["back/1 has the module of its backup"]).await.map(drop)
+}
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn one_command_works_on_all_machines_of_a_prefix() -> Result<()> {
     let mut them = Venues::create().await?;
@@ -195,6 +202,7 @@ async fn one_command_works_on_all_machines_of_a_prefix() -> Result<()> {
     changes_reach_the_prefix_and_no_other_machine(&them).await?;
     a_dry_run_names_the_machine_that_would_refuse(&them).await?;
     sql_joins_the_rows_that_fit_together(&them).await?;
+    a_restore_names_a_machine_that_lacks_the_module_of_its_template(&them).await?;
     a_machine_that_is_down_stops_no_other(&mut them).await?;
     them.0.passed()
 }

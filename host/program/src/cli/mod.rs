@@ -4,6 +4,7 @@ mod access;
 mod backup;
 mod call;
 mod cluster;
+mod details;
 mod dev;
 mod events;
 mod export;

@@ -10,8 +10,10 @@
 //! | `put` | the restore of one machine |
 //! | `plan`, `whole`, `init` | that of a whole cluster: what it begins with, its steps, and a new cluster for it |
 //! | `moment` | the state at which machines agree about the calls between them |
+//! | `behind` | the note about restored machines that lack their templates' modules |
 //! | `salvage` | the recovery of a machine that has lost its majority |
 
+mod behind;
 mod cluster;
 mod compression;
 pub mod contents;
@@ -38,7 +40,7 @@ use telegraft_backup::names::machine_of;
 use telegraft_cli_base::{
     connect::{Connection, Target},
     failure::Failure,
-    machines,
+    files, machines,
     output::Output,
     streams::stderr_line,
 };
@@ -220,7 +222,7 @@ async fn restore_file(target: &Target, into: &str, args: &RestoreArgs, output: O
     let replace = args.replace.then_some(Continues::AfterReplaced);
     let restored = put(&connection, backup.content_of(saved), wanted, replace, args.force).await?;
     let result = json!({ "possibly_old": backup.contents.is_possibly_old(), "disagreements": disagreements });
-    print(restored, result, args.hold, output)
+    print(&connection, restored, result, args.hold, output).await
 }
 
 /// Restores the state of one machine at a point.
@@ -272,12 +274,20 @@ async fn restore_point(
     if !output.json {
         output.line(&format!("restored the state at {at}; the log continues after index {index}"));
     }
-    print(restored, json!({ "at": at.json(), "index": index, "disagreements": disagreements }), args.hold, output)
+    let result = json!({ "at": at.json(), "index": index, "disagreements": disagreements });
+    print(&connection, restored, result, args.hold, output).await
 }
 
 /// Prints a restored machine. `result` has the other keys of its JSON.
-fn print(restored: MachineInfo, mut result: Value, hold: AlarmHold, output: Output) -> Result<(), Failure> {
+async fn print(
+    connection: &Connection,
+    restored: MachineInfo,
+    mut result: Value,
+    hold: AlarmHold,
+    output: Output,
+) -> Result<(), Failure> {
     let machines = [restored];
+    behind::note(connection, &machines).await;
     let held = Held::One(&machines[0].name);
     if output.json {
         result["machines"] = machines.iter().map(lifecycle::json_of).collect();
@@ -301,7 +311,8 @@ async fn restore_all(target: &Target, args: &RestoreArgs, output: Output) -> Res
         ));
     }
     let mut choice = args.choice.clone();
-    if let Some(last_group) = args.continues {
+    // A file has no backups that the first attempt could have added to it.
+    if let Some(last_group) = args.continues.filter(|_| !args.file.is_file() && !files::is_stream(&args.file)) {
         choice.continued = Some((moment::origin_of_main(&target.connect().await?.to_machine("")).await?, last_group));
     }
     let Found::Cluster(mut plan) = Plan::find(&args.file, &choice, selector.trim_end_matches('*')).await? else {
@@ -318,7 +329,9 @@ async fn restore_all(target: &Target, args: &RestoreArgs, output: Output) -> Res
         let restored = moment::restored_before(&connection, &plan, if replace { continues } else { Some(0) }).await;
         moment::align(&mut plan, &compiler, restored).await;
     }
-    whole::run(&connection, (&plan, &compiler), options).await?.report(json!({}), true, output)
+    let restored = whole::run(&connection, (&plan, &compiler), options).await?;
+    behind::note(&connection, &restored.machines()).await;
+    restored.report(json!({}), true, output)
 }
 
 /// Warns if the machine that is to be replaced may have entries after the index `archived`.

@@ -386,6 +386,11 @@ impl Restored<'_> {
         Err(if can_continue { failure.after(&options.how_to_continue(plan)) } else { failure })
     }
 
+    /// The machines that were restored.
+    pub fn machines(&self) -> Vec<MachineInfo> {
+        self.outcomes.done.iter().map(|(_, (machine, _))| machine.clone()).collect()
+    }
+
     fn added_to(&self, mut result: Value) -> Value {
         let Outcomes { done, failed, .. } = &self.outcomes;
         let replaced: Vec<_> =

@@ -1,11 +1,7 @@
-//! `telegraft machine list`: the machines with their replicas, modules and sizes. Hosts tell the last two from memory, so no
-//! database is opened.
-
-use std::collections::{BTreeMap, HashMap};
+//! `telegraft machine list`: the machines with their replicas, modules and sizes.
 
 use clap::Args;
 use comfy_table::Cell;
-use futures::{StreamExt as _, stream};
 use indicatif::HumanBytes;
 use serde_json::{Value, json};
 use telegraft_cli_base::{
@@ -16,15 +12,12 @@ use telegraft_cli_base::{
     output::{Output, counted, number, short_digest},
     streams::stderr_line,
 };
-use telegraft_directory::MAIN_NAME;
-use telegraft_proto::v1::{GetReplicas, MachineInfo, ModuleInfo, ReplicaList, monitor_client::MonitorClient};
+use telegraft_proto::v1::ModuleInfo;
 
-use crate::cli::lifecycle::{HEADINGS, cells, json_of};
-
-/// Number of machines in one request for details: as many as a host allows.
-const BATCH: usize = 100;
-/// Number of such requests at once.
-const AT_ONCE: usize = 16;
+use crate::cli::{
+    details::{Details, details},
+    lifecycle::{HEADINGS, cells, json_of},
+};
 
 /// `telegraft machine list`
 #[derive(Args, Debug)]
@@ -32,13 +25,6 @@ pub struct ListArgs {
     /// List only machines whose names begin with this text, like --machine 'PREFIX*'
     #[arg(default_value = "", hide_default_value = true)]
     prefix: String,
-}
-
-/// What a replica says about its machine.
-struct Details {
-    module: Option<ModuleInfo>,
-    /// The logical size of the data, which counts for the limit `database_bytes`.
-    bytes: u64,
 }
 
 /// Lists the machines. One that does not answer is listed without its module and size.
@@ -69,30 +55,6 @@ pub async fn run(target: &Target, args: &ListArgs, output: Output) -> Result<(),
         stderr_line(format_args!("note: {machines} did not answer (?): see `telegraft status --machine NAME`"));
     }
     Ok(())
-}
-
-/// Asks for the details of machines. Those with the same voters are asked for together, and the host forwards each request to
-/// one of these voters unless it is one itself.
-async fn details(connection: &Connection, listed: &[MachineInfo]) -> HashMap<String, Details> {
-    let mut by_voters = BTreeMap::<_, Vec<String>>::new();
-    for MachineInfo { name, voters, .. } in listed {
-        // Every host answers for `main`, so it cannot lead a request to the voters of others.
-        by_voters.entry((name == MAIN_NAME, voters)).or_default().push(name.clone());
-    }
-    let ask = async |names: &[String]| {
-        let asked = GetReplicas { machine: names.first().cloned().unwrap_or_default(), machines: names.to_vec() };
-        let reply = MonitorClient::new(connection.channel.clone()).replicas(connection.request(asked)).await;
-        reply.map(tonic::Response::into_inner).unwrap_or_default()
-    };
-    let batches = by_voters.values().flat_map(|names| names.chunks(BATCH));
-    let replies: Vec<ReplicaList> = stream::iter(batches).map(ask).buffer_unordered(AT_ONCE).collect().await;
-    let replicas =
-        replies.into_iter().flat_map(|list| list.status.unwrap_or_default().machines.into_iter().zip(list.activity));
-    // The state of a halted replica may be old.
-    let running = replicas.filter(|(status, _)| status.halted.is_empty());
-    running
-        .map(|(status, load)| (status.machine, Details { module: status.module, bytes: load.database_bytes }))
-        .collect()
 }
 
 fn with_details(mut machine: Value, details: Option<&Details>) -> Value {
