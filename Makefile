@@ -146,6 +146,11 @@ bench-rollout: measured ## A migration of 1,000 machines under writes [ARGS="--m
 bench-data: measured ## A million and ten million rows in and out: time and peak memory [ARGS="--rows 1000000 --hosts 1"]
 	python3 benches/data.py $(MEASURED) --data $(TARGET_DIR)/bench $(ARGS)
 
+.PHONY: bench-soak
+bench-soak: announce $(HOSTS) ## Five minutes of hungry and hostile machines on three hosts of 512 MiB [ARGS=SECONDS] [FAST=1]
+	@$(CARGO) build --workspace --bin telegraft --example soak
+	@$(WITH_HOSTS) $(BIN)/examples/soak $(ARGS)
+
 ETCD ?= etcd
 
 .PHONY: bench-etcd

@@ -41,6 +41,19 @@ pub struct Stop {
     pub why: String,
 }
 
+impl Stop {
+    /// The halt of the machine `name` before an entry that needs more memory than this host has.
+    #[must_use]
+    pub fn oversized(entry: Index, name: &str) -> Self {
+        let why = format!(
+            "entry {entry} needs more memory than this host has for it. Give the host more (memory_max), and run `telegraft \
+             machine resume {name}`. If no host has applied the entry, `telegraft machine resume {name} --skip {entry}` records \
+             it as failed on all hosts, and continues after it"
+        );
+        Self { before: Some(entry), why }
+    }
+}
+
 /// Marks an entry, so that a machine records it as failed without running it. The mark is not in the Raft log, but it is in
 /// archives, so that they can be replayed without the cluster.
 pub fn mark_skipped(entry: &mut Entry) {

@@ -134,9 +134,10 @@ pub use self::{
         subscription::{BadPosition, Position, Subscription},
     },
     sending::{
-        pauses::Pauses,
-        requests::Attempt,
+        attempt::Attempt,
+        requests::REPEATED,
         results::FailureCode,
+        retries::{Pauses, Retries},
         sender::{Sender, Task},
         shipment::{
             Declined, Receiver, SHIPMENT_CALLS_MAX, Shipment, Shipped, Step, answer as answer_delivery,

@@ -113,6 +113,6 @@ mod tests {
     #[test]
     fn the_engine_s_name_has_all_of_its_parts() {
         let (sqlite, processor) = (rusqlite::version(), telegraft_wasm::PROCESSOR);
-        assert_eq!(engine_name(), format!("wasmtime 48.0.12, sqlite {sqlite}, {processor}, settings 16"));
+        assert_eq!(engine_name(), format!("wasmtime 48.0.12, sqlite {sqlite}, {processor}, settings 18"));
     }
 }

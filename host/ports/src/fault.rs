@@ -8,7 +8,7 @@ use crate::chain::Advised;
 /// The error that caused a fault.
 type Source = Arc<dyn Error + Send + Sync>;
 
-/// The consequence of a machine's fault. While entries are applied, every fault stops the host, except for damaged data.
+/// The consequence of a machine's fault. While entries are applied, every fault stops the host, except for the last two kinds.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum FaultKind {
     /// Only this read fails; others may succeed.
@@ -16,6 +16,8 @@ pub enum FaultKind {
     Other,
     /// The host has no disk space, memory or files left at the moment.
     Exhausted,
+    /// A call needs more memory than this host gives it. A read fails, and the machine halts before such an entry.
+    Oversized,
     /// The machine's data is damaged, so nothing that is read from it can be trusted. It is rebuilt.
     Damaged,
 }
@@ -36,6 +38,13 @@ impl MachineFault {
     /// A fault without a source.
     pub fn new(message: impl Into<String>) -> Self {
         Self { message: message.into(), kind: FaultKind::Other, source: None }
+    }
+
+    /// The fault of a call for which [`memory::grow`](crate::memory::grow) has no bytes.
+    #[must_use]
+    pub fn oversized() -> Self {
+        let message = "the call needs more memory than this host has for it (memory_max)";
+        Self::new(message).of_kind(FaultKind::Oversized)
     }
 
     /// Sets the fault's kind.

@@ -14,6 +14,7 @@
 //! - [`digest`]: the SHA-256 that names a module.
 //! - [`input`]: reads the files that people give to Telegraft.
 //! - [`disk`]: the free space of a disk.
+//! - [`memory`]: the host's one budget of memory.
 //! - [`limits`], [`settings`]: the limits of machines, and the rules for their settings.
 //! - [`opaque`]: a shared value that keeps builds short.
 //! - [`conf_state`]: the members of a group, to and from protobuf.
@@ -38,6 +39,7 @@ pub mod input;
 pub mod limits;
 pub mod log;
 pub mod machine;
+pub mod memory;
 pub mod node;
 pub mod opaque;
 pub mod outcome;

@@ -9,6 +9,9 @@ use nix::sys::signal::{SigHandler, Signal, signal};
 
 fn main() -> ExitCode {
     hear_of_children();
+    // The bound on a statement's memory decides results, so every command that applies entries needs it.
+    telegraft_machine::stop_counting_memory();
+    telegraft_machine::enable_memory_budgets();
     telegraft_program::cli::run()
 }
 

@@ -10,7 +10,7 @@ use telegraft_server_calls::Calls;
 use telegraft_server_cluster::machines::Feature;
 use telegraft_server_events::{alarms::Alarms, subscriptions::Subscriptions, webhooks::Webhooks};
 use telegraft_server_monitoring::access::Access;
-use telegraft_server_outside::{client::Client, keys::KeyFile};
+use telegraft_server_outside::{keys::KeyFile, sender::Sender};
 use telegraft_server_rollouts::Rollouts;
 
 /// Creates all features, in the order in which `telegraft status` shows their problems. Also returns those that the API needs.
@@ -19,7 +19,7 @@ pub fn create(
     issuers: Arc<Issuers>,
     keys: Arc<KeyFile>,
 ) -> anyhow::Result<(Vec<Arc<dyn Feature>>, Features)> {
-    let http = Arc::new(Client::default());
+    let http = Arc::new(Sender::default());
     let subscriptions = Subscriptions::new(settings);
     let calls = Calls::new(keys.clone(), http.clone());
     let backups = Backups::new(settings, keys)?;

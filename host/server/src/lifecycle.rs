@@ -10,12 +10,13 @@ use std::{
 use anyhow::{Context as _, bail};
 use telegraft_config::settings::{LogKind, Settings};
 use telegraft_log::KEEP_DATA;
-use telegraft_ports::{LogWriter, chain};
+use telegraft_ports::{LogWriter, chain, memory::HOST};
 use telegraft_proto::internal::{FoundCluster, HostRecord, SnapshotInfo, directory_command::Body};
 use telegraft_server_access::{credentials::Authenticator, guard::Guard};
 use telegraft_server_api::{ForOthers, Services, waiting::Waiting, web::Web};
 use telegraft_server_backups::archive::rest::Archiver;
 use telegraft_server_base::{
+    admission::pressure,
     disk::diagnosis,
     process::{
         faults::{Fault, Faults, spawn_task},
@@ -57,6 +58,7 @@ use telegraft_server_replica::{
     process::{
         blame,
         crashes::{self, Crashes},
+        large,
     },
     records::guests,
     routing::forward::Forward,
@@ -90,8 +92,7 @@ const INTERVAL: Duration = Duration::from_millis(5);
 ///
 /// Fails if the host cannot start, or if a fault (of the disk, of the machine) stops it.
 pub fn serve(settings: Settings) -> anyhow::Result<()> {
-    telegraft_machine::stop_counting_memory();
-    telegraft_machine::enable_memory_budgets();
+    HOST.set_total(settings.memory_budget());
     telegraft_machine::keep_less_memory();
     if settings.overload.urgent_threads {
         priority::allow();
@@ -239,6 +240,7 @@ impl Host {
         let (log, log_thread) = LogThread::start(writer, faults.clone())?;
         let groups = Groups::default();
         let pools = Pools::start(&host, &faults)?;
+        spawn_task("memory", faults.clone(), pressure::watch());
         spawn_task("idle machines", faults.clone(), pools.open.clone().close_idle());
         spawn_task("records", faults.clone(), members::watch_directory(host.clone(), groups.clone()));
         spawn_task("condition", faults.clone(), condition::watch(host.clone()));
@@ -400,6 +402,7 @@ impl Host {
             tracing::warn!(
                 "this host ends before its machines have applied all entries: they continue at the next start"
             );
+            large::forget();
             exit_at_once(i32::from(has_failed));
         };
         Ok(stopped?)
@@ -410,8 +413,10 @@ impl Host {
 fn watch_crashes(data_dir: &Path) -> anyhow::Result<Arc<Crashes>> {
     let opened = Crashes::open(data_dir);
     let (crashes, file) = opened.with_context(|| format!("cannot open {}", data_dir.join(crashes::FILE).display()))?;
+    let crashes = Arc::new(crashes);
     blame::record_crashes_in(file).context("cannot handle fatal signals")?;
-    Ok(Arc::new(crashes))
+    large::watch(data_dir, crashes.clone()).context("cannot record large entries")?;
+    Ok(crashes)
 }
 
 /// Starts what the host records about its own work.

@@ -4,6 +4,7 @@
 mod crashes;
 mod differing;
 mod large;
+mod memory;
 mod names;
 mod outcomes;
 mod prefixes;

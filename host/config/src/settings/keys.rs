@@ -60,6 +60,7 @@ keys! {
     "join", join, texts, "ADDR,…", "Peer addresses of members of the cluster that this host joins";
     "data_dir", data_dir, path, "DIR", "Folder for the log, the databases and the module cache";
     "log", log, log_kind, "KIND", "Where log entries are kept: rocksdb, or memory (for tests; lost at exit)";
+    "memory_max", memory_max, size, "SIZE", "Memory that this host may use; 0: the limit of its container, or else the memory of its computer";
     "client_listen", client_listen, socket, "ADDR", "Address on which the client API listens";
     "peer_listen", peer_listen, socket, "ADDR", "Address on which the host listens for other hosts";
     "http_listen", http_listen, socket, "ADDR", "Address on which metrics and health are served over HTTP";
@@ -91,6 +92,7 @@ keys! {
     "access.jwt_issuer", access.jwt_issuer, text, "TEXT", "The claim iss that a JWT must have; empty: only those of access.issuers are accepted";
     "access.jwt_audience", access.jwt_audience, text, "TEXT", "The audience that a JWT must have";
     "access.jwt_audience_claim", access.jwt_audience_claim, text, "NAME", "The claim of a JWT that has the audience, such as client_id; empty: aud";
+    "access.jwt_token_type", access.jwt_token_type, text, "TYPE", "The type that a JWT must have, such as at+jwt; empty: any access token or ID token";
     "access.jwt_grants", access.jwt_grants, texts, "GRANT,…", "Grants of every valid JWT";
     "access.jwt_grants_claim", access.jwt_grants_claim, text, "NAME", "The claim of a JWT that has further grants; empty: none";
     "access.jwt_claims", access.jwt_claims, texts, "NAME,…", "The claims of a JWT that modules see";
@@ -114,8 +116,8 @@ keys! {
     "requests.payload_bytes_max", requests.payload_bytes_max, size, "SIZE", "Bytes of one request's payload";
     "requests.connections_max", requests.connections_max, count, "N", "Clients that may be connected; 0: as many as the limit of open files allows";
     "requests.pending_max", requests.pending_max, small, "N", "Writes that may wait on this host, and as many linearizable reads";
-    "overload.memory_max", overload.memory_max, size, "SIZE", "Bytes of all requests and replies that may wait on this host";
-    "overload.connection_memory_max", overload.connection_memory_max, size, "SIZE", "Bytes of requests and replies that may wait for one client's connection";
+    "overload.memory_max", overload.memory_max, size, "SIZE", "Bytes of all requests and replies that may wait on this host; by default less if memory_max is below 4GiB";
+    "overload.connection_memory_max", overload.connection_memory_max, size, "SIZE", "Bytes of requests and replies that may wait for one client's connection; by default less if memory_max is below 4GiB";
     "overload.streams_max", overload.streams_max, count, "N", "Calls that one client's connection may have under way (HTTP/2 streams)";
     "overload.metadata_bytes_max", overload.metadata_bytes_max, size, "SIZE", "Bytes of one call's metadata";
     "overload.uploads_max", overload.uploads_max, small, "N", "Modules and backups that this host receives at a time";
@@ -127,7 +129,7 @@ keys! {
     "events.subscribers_max", events.subscribers_max, count, "N", "Subscribers of all machines on this host";
     "events.topics_max", events.topics_max, count, "N", "Topics and prefixes of one subscription";
     "events.subscriber_bytes_max", events.subscriber_bytes_max, size, "SIZE", "Bytes of events in one subscriber's queue, beyond which it reads them from the database";
-    "events.memory_max", events.memory_max, size, "SIZE", "Bytes of the queues and topics of all subscribers";
+    "events.memory_max", events.memory_max, size, "SIZE", "Bytes of the queues and topics of all subscribers; by default less if memory_max is below 4GiB";
     "events.slow_time", events.slow_time, duration, "TIME", "Time for which a subscriber may take no events while some wait; then it is disconnected";
     "destinations.loopback", destinations.loopback, boolean, "BOOL", "Every module may call every port on this computer's loopback addresses; for development";
     "secrets.key_file", secrets.key_file, path, "FILE", "File with the keys that encrypt secrets, outside the data folder and the same on all hosts; empty: no secrets";
@@ -143,7 +145,7 @@ keys! {
     "machine.compile_memory_max", machine.compile_memory_max, size, "SIZE", "Memory that compiling one module may use";
     "machine.compile_time_max", machine.compile_time_max, duration, "TIME", "CPU time that compiling one module may use, in whole seconds";
     "machine.digest_interval", machine.digest_interval, duration, "TIME", "Interval at which busy replicas compare their effects; 0s: never";
-    "machine.open_max", machine.open_max, small, "N", "Machines whose databases are open at a time";
+    "machine.open_max", machine.open_max, small, "N", "Machines whose databases are open at a time; by default fewer if memory_max is below 2GiB";
     "machine.move_rate_max", machine.move_rate_max, size, "SIZE", "Bytes per second that a host sends for replicas that move to other hosts";
     "machine.query_threads", machine.query_threads, small, "N", "Threads that run reads";
     "machine.query_time_max", machine.query_time_max, duration, "TIME", "How long a read may run, even with a longer deadline; 0s: until the deadline";

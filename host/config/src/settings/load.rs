@@ -7,8 +7,9 @@ use std::{
 };
 
 use super::{
-    Settings, check,
+    Settings, check, format_size,
     keys::{Input, KEYS, Key},
+    memory::BUDGET_MIN,
 };
 
 /// The sources of the settings.
@@ -132,6 +133,11 @@ pub fn load(sources: &Sources) -> Result<Loaded, Mistakes> {
         warnings
             .extend((settings.hosts.len() > 1).then(|| "host_id is not set, so this is host 1 of `hosts`".to_owned()));
     }
+    if (1..BUDGET_MIN).contains(&settings.memory_max) {
+        let message = format!("must be at least {}, or 0 for all that is available", format_size(BUDGET_MIN));
+        mistakes.push(Mistake { key: "memory_max".to_owned(), message });
+    }
+    settings.fit_to_memory(|key| origins.contains_key(key));
     // An invalid value leaves the default in place, so findings about that key would be misleading.
     mistakes.extend(
         check::check(&settings).into_iter().filter(|found| !found.keys.iter().any(|key| refused.contains(key))).map(

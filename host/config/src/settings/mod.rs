@@ -11,6 +11,7 @@ mod events;
 mod issuers;
 mod keys;
 mod load;
+mod memory;
 mod outside;
 mod overload;
 mod telemetry;
@@ -50,6 +51,9 @@ pub struct Settings {
     pub data_dir: PathBuf,
     /// The storage of the log.
     pub log: LogKind,
+    /// The memory that this host may use, in bytes. 0: the limit of its container, or else the memory of its computer.
+    #[serde(serialize_with = "units::serialize_size")]
+    pub memory_max: u64,
     /// Address on which the client API listens.
     pub client_listen: SocketAddr,
     /// Address on which the host listens for its peers' streams.
@@ -402,6 +406,7 @@ impl Default for Settings {
             join: Vec::new(),
             data_dir: "data".into(),
             log: LogKind::Rocksdb,
+            memory_max: 0,
             client_listen: loopback(7400),
             peer_listen: loopback(7401),
             http_listen: loopback(7402),

@@ -30,10 +30,10 @@ mod rows;
 mod run;
 mod settings;
 
-use std::time::Instant;
+use std::{ops::ControlFlow, time::Instant};
 
 use bytes::Bytes;
-use telegraft_ports::{Digest, Machine, MachineFault, Outcome, ReadsNeed, WaitsFor};
+use telegraft_ports::{Digest, FaultKind, Machine, MachineFault, Outcome, ReadsNeed, WaitsFor};
 use telegraft_proto::internal::command::Body;
 use telegraft_raft::{Entry, Index, Snapshot, SnapshotMeta};
 use telegraft_sqlite::on_large_stack;
@@ -46,7 +46,7 @@ use self::{
 };
 use crate::{
     core::{Committed, Halt, batch::Batch},
-    crashes::{Failpoint, entry_being_applied, set_entry_being_applied},
+    crashes::{Failpoint, Stop, entry_being_applied, set_entry_being_applied},
     modules::catalog,
 };
 
@@ -196,7 +196,8 @@ impl SqliteMachine {
         let ends = loop {
             let Some(entry) = run.next_entry(slice) else {
                 // The end of reuse is proposed at the commit.
-                break run.is_complete() || self.reuse.must_end() || self.core.wal_awaits_commit();
+                let is_large = run.batch.is_some() && !self.core.database_mut()?.fits_budget();
+                break run.is_complete() || self.reuse.must_end() || self.core.wal_awaits_commit() || is_large;
             };
             let decoded = Decoded::of(&entry);
             if decoded.body().is_some_and(|body| self.stops_before(run, slice, entry.index, body)) {
@@ -224,8 +225,8 @@ impl SqliteMachine {
                     self.core.begin()?
                 }
             };
-            let lost = match self.apply_entry(&mut batch, &entry, &decoded, None)? {
-                Applied::Done(outcome) => {
+            let lost = match self.apply_entry(&mut batch, &entry, &decoded, None) {
+                Ok(Applied::Done(outcome)) => {
                     // Commit where reused instances were not trusted with an entry. Commit also after a change of the
                     // schema: in such a transaction SQLite reads the whole schema again after each undone entry.
                     let settled = self.reuse.is_settled_by(entry.index) || batch.is_halting() || replaces;
@@ -235,22 +236,43 @@ impl SqliteMachine {
                     }
                     continue;
                 }
-                lost => lost,
+                Err(fault) if fault.kind == FaultKind::Oversized => None,
+                lost => Some(lost?),
             };
-            let (again, first) = run.since_begin();
-            if !self.replay(&mut batch, again, first, entry.index)? {
-                run.begin_again(batch);
-            } else if let Applied::Lost(rejection) = lost {
-                // The entry's instance is lost, as on a replica whose transaction began with this entry.
-                batch.discard_instance();
-                self.apply_entry(&mut batch, &entry, &decoded, Some(&rejection))?;
-                run.record(batch, &entry, decoded.body(), Err(rejection));
+            if let ControlFlow::Break(halt) = self.recover(run, batch, (&entry, &decoded), lost)? {
+                halting = halt;
                 break true;
-            } else {
-                run.batch = Some(batch);
             }
         };
         self.end_entries(run, ends, halting).map(|()| missing)
+    }
+
+    /// Applies the transaction's entries again after one has lost it, or was too large for this host (`None`). Breaks if the
+    /// transaction is to be committed, with the halt that follows.
+    fn recover(
+        &mut self,
+        run: &mut Run,
+        mut batch: Batch,
+        (entry, decoded): (&Entry, &Decoded),
+        lost: Option<Applied>,
+    ) -> Result<ControlFlow<Option<Halt>>, MachineFault> {
+        let (again, first) = run.since_begin();
+        if !self.replay(&mut batch, again, first, entry.index)? {
+            run.begin_again(batch);
+            return Ok(ControlFlow::Continue(()));
+        }
+        if let Some(Applied::Lost(rejection)) = lost {
+            // The entry's instance is lost, as on a replica whose transaction began with this entry.
+            batch.discard_instance();
+            self.apply_entry(&mut batch, entry, decoded, Some(&rejection))?;
+            run.record(batch, entry, decoded.body(), Err(rejection));
+            return Ok(ControlFlow::Break(None));
+        }
+        run.batch = Some(batch);
+        Ok(match lost {
+            Some(_) => ControlFlow::Continue(()),
+            None => ControlFlow::Break(Some(Stop::oversized(entry.index, "MACHINE").why.into())),
+        })
     }
 
     /// Commits if the transaction `ends`. A crash from here on is not that of an entry, unless that has the commit to itself.

@@ -10,7 +10,7 @@ use telegraft_proto::{
     internal::{Activate, Call, Command, Delivery, Rollback, command::Body},
 };
 use telegraft_raft::Entry;
-use telegraft_sqlite::fault;
+use telegraft_sqlite::{STATEMENT_BYTES_MAX, fault};
 use telegraft_wasm::{Ask, log_overflow};
 
 use super::{
@@ -21,6 +21,7 @@ use super::{
 use crate::{
     agree::chain::{self, hash_schema},
     core::{Core, batch::Batch},
+    options::engine_name,
     state::{
         calls::{received::Mark, results::Unhandled},
         history::{self, Happened},
@@ -103,6 +104,9 @@ impl SqliteMachine {
         }
         // Entries have an origin from feature level 10 on, and only then can replicas be shrunk.
         self.core.database_mut()?.ignore_pages(command.origin != 0);
+        // A copy that replays the archive of an earlier engine must allow what that has allowed.
+        let is_own = self.core.options().engine == engine_name();
+        self.core.database_mut()?.bound_statements(is_own.then_some(STATEMENT_BYTES_MAX));
         let work = self.core.begin_work(batch, command, body)?;
         let room = batch.limits().database_bytes.saturating_sub(batch.meta().data_bytes);
         self.core.database()?.effects().begin(i64::try_from(room).unwrap_or(i64::MAX));

@@ -433,7 +433,7 @@ impl Inner {
             } else {
                 self.compiler.give_back(guest);
             }
-            if is_sound || !was_kept || cancellation.is_canceled() {
+            if is_sound || !was_kept || cancellation.is_canceled() || database.host().is_autocommit() {
                 return Ok((database, outcome));
             }
         }

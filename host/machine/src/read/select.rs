@@ -18,9 +18,6 @@ const LIMITS: SqlLimits = SqlLimits {
     database_bytes: Limits::MAX.database_bytes,
 };
 
-/// The memory of one statement, also of an export's, in MiB.
-pub(super) const MEMORY_MIB: u16 = 256;
-
 /// The columns of all tables, in the order in which the tables were created, and then the views. An ordinary table's columns
 /// are known without compiling SQL, and a view's are not.
 const COLUMNS: &str = "
@@ -68,7 +65,7 @@ impl MachineReader {
             self.read(|database, meta| {
                 database.see_schema()?;
                 database.enter_query(&LIMITS, &context(&meta).stamp(), cancellation);
-                let selected = database.within_memory(MEMORY_MIB, |database| database.first_rows(sql));
+                let selected = database.first_rows(sql);
                 database.leave_guest();
                 let selected = match selected {
                     Ok((rows, complete)) => Ok(Selected { rows, complete }),

@@ -140,8 +140,14 @@ impl Connections {
         Ok(Taken { database, view, since })
     }
 
-    /// Returns a connection, for the next read. Ends its view, unless nothing was written since it was taken.
-    pub(crate) fn give_back(&self, Taken { database, mut view, since }: Taken) -> Result<(), MachineFault> {
+    /// Returns a connection, for the next read, if the host's budget has room for it.
+    /// Ends its view, unless nothing was written since it was taken.
+    pub(crate) fn give_back(&self, Taken { mut database, mut view, since }: Taken) -> Result<(), MachineFault> {
+        if !database.may_idle() {
+            return Ok(());
+        }
+        // A statement that runs out of memory ends the transaction.
+        view.take_if(|_| database.host().is_autocommit());
         let mut idle = self.idle();
         if view.is_some() && (since.0.is_none() || since.0 != idle.quiet().0) {
             drop(idle);

@@ -380,7 +380,7 @@ impl Refusal {
     pub fn unread(fault: MachineFault) -> Self {
         let cause = match fault.kind {
             FaultKind::Damaged => Cause::Halted,
-            FaultKind::Exhausted => Cause::ReadExhausted,
+            FaultKind::Exhausted | FaultKind::Oversized => Cause::ReadExhausted,
             FaultKind::Other => Cause::ReadFailed,
         };
         Self::new(cause, "this host cannot read its machine now (ask another host)").caused_by(fault)

@@ -3,7 +3,10 @@
 use std::sync::Arc;
 
 use telegraft_proto::v1::{HostActivity, MachineActivity};
-use telegraft_server_base::telemetry::{histogram::micros, meters::METERS};
+use telegraft_server_base::{
+    admission::pressure::resident_bytes,
+    telemetry::{histogram::micros, meters::METERS},
+};
 use telegraft_server_cluster::machines::{
     Machine, Machines,
     problems::{Problems, Subject},
@@ -92,7 +95,7 @@ pub fn activity(machines: &Machines) -> HostActivity {
         host_id: host.id(),
         uptime_us: micros(host.started.elapsed()),
         cpu_us: process::cpu_us(),
-        resident_bytes: process::resident_bytes().unwrap_or_default(),
+        resident_bytes: resident_bytes().unwrap_or_default(),
         disk_free_bytes: host.space.free_bytes(),
         connections: host.ports.client.open(),
         writes: METERS.writes.time.count(),

@@ -11,10 +11,15 @@ use nix::sys::{
     resource::{Resource, UsageWho, getrlimit, getrusage},
     time::TimeValLike as _,
 };
-use telegraft_server_base::telemetry::{
-    histogram::seconds,
-    page::{Page, labels},
-    stderr::dropped_lines,
+use telegraft_ports::memory::{HOST, Holder};
+use telegraft_proto::v1::{HeldMemory, MemoryStatus};
+use telegraft_server_base::{
+    admission::pressure::{of_process, resident_bytes},
+    telemetry::{
+        histogram::seconds,
+        page::{Page, labels},
+        stderr::dropped_lines,
+    },
 };
 use telegraft_server_member::host::state::HostState;
 
@@ -24,15 +29,10 @@ pub fn cpu_us() -> u64 {
     time.ok().and_then(|time| u64::try_from(time.num_microseconds()).ok()).unwrap_or_default()
 }
 
-/// The memory of this process that is in RAM, in bytes.
-pub fn resident_bytes() -> Option<u64> {
-    status("VmRSS:").map(|kibibytes| kibibytes << 10)
-}
-
-/// A number in `/proc/self/status` (proc_pid_status(5)).
-fn status(key: &str) -> Option<u64> {
-    let text = fs::read_to_string("/proc/self/status").ok()?;
-    text.lines().find_map(|line| line.strip_prefix(key))?.split_whitespace().next()?.parse().ok()
+/// The host's budget, and who holds what.
+pub fn memory() -> MemoryStatus {
+    let held = Holder::ALL.map(|(holder, name)| HeldMemory { holder: name.to_owned(), bytes: HOST.held(holder) });
+    MemoryStatus { budget_bytes: HOST.total(), used_bytes: HOST.used(), held: held.into() }
 }
 
 /// Writes the metrics of the process, and says which program and which host it is.
@@ -50,8 +50,12 @@ pub fn render(host: &HostState, page: &mut Page) {
     for (name, help, value) in [
         ("process_start_time_seconds", "When this host started, since the Unix epoch.", Some(started)),
         ("process_resident_memory_bytes", "Memory of this process that is in RAM.", resident_bytes()),
-        ("process_virtual_memory_bytes", "Address space of this process.", status("VmSize:").map(|size| size << 10)),
-        ("process_threads", "Threads of this process.", status("Threads:")),
+        (
+            "process_virtual_memory_bytes",
+            "Address space of this process.",
+            of_process("VmSize:").map(|size| size << 10),
+        ),
+        ("process_threads", "Threads of this process.", of_process("Threads:")),
         ("process_open_fds", "Open file descriptors.", open),
         (
             "process_max_fds",
@@ -61,6 +65,12 @@ pub fn render(host: &HostState, page: &mut Page) {
     ] {
         value.into_iter().for_each(|value| page.one(name, help, value));
     }
+    let MemoryStatus { budget_bytes, held, .. } = memory();
+    page.one("telegraft_memory_budget_bytes", "Memory that this host may use (memory_max).", budget_bytes);
+    let held = held.iter().map(|held| (labels(&[("holder", &held.holder)]), held.bytes));
+    page.many("telegraft_memory_held_bytes", "Memory that each holder draws on the budget.", held);
+    let help = "0 with enough memory; 1 while caches shrink, 2 while work waits, 3 while calls are refused.";
+    page.one("telegraft_memory_pressure", help, HOST.pressure() as u64);
     let build = labels(&[("version", env!("CARGO_PKG_VERSION")), ("engine", telegraft_machine::engine_name())]);
     page.many("telegraft_build_info", "Always 1; the labels describe this program.", [(build, 1_u64)]);
     let id = host.id().to_string();

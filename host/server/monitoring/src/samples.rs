@@ -8,9 +8,12 @@ use std::{
 
 use parking_lot::Mutex;
 use telegraft_proto::v1::{Durations, HostSample};
-use telegraft_server_base::telemetry::{
-    histogram::{BOUNDS_US, Histogram, micros},
-    meters::METERS,
+use telegraft_server_base::{
+    admission::pressure::resident_bytes,
+    telemetry::{
+        histogram::{BOUNDS_US, Histogram, micros},
+        meters::METERS,
+    },
 };
 use telegraft_server_member::host::state::HostState;
 
@@ -51,7 +54,7 @@ pub async fn take(host: Arc<HostState>) {
     let mut before = Counters::now();
     loop {
         tokio::time::sleep(INTERVAL).await;
-        let read = tokio::task::spawn_blocking(|| (Counters::now(), process::resident_bytes()));
+        let read = tokio::task::spawn_blocking(|| (Counters::now(), resident_bytes()));
         let Ok((now, resident_bytes)) = read.await else { continue };
         let between = |which: usize| Some(durations(&before.histograms[which], &now.histograms[which]));
         let sample = HostSample {

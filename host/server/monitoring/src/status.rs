@@ -87,6 +87,7 @@ impl<'m> Report<'m> {
             waiting: String::new(),
             draining: host.directory.current().host(host.id()).is_some_and(|own| own.state() == Standing::Draining),
             disk_free_bytes: host.space.free_bytes(),
+            memory: Some(crate::process::memory()),
             // They may name any machine.
             alarms: match who.may_everywhere(host, Permission::Inspect) {
                 true => alarms(self.machines.shared(), self.machines.problems(Subject::Host).all())

@@ -3,7 +3,7 @@
 
 use telegraft_directory::DIRECTORY_GROUP;
 use telegraft_machine::MachineReader;
-use telegraft_server_base::disk::space::Level;
+use telegraft_server_base::{admission::pressure, disk::space::Level};
 use telegraft_server_member::{
     calling::certificate_names,
     host::{condition, state::HostState},
@@ -25,6 +25,7 @@ pub fn alarms(Shared { host, damage, .. }: &Shared, reported: Vec<String>) -> Ve
     });
     space
         .into_iter()
+        .chain(pressure::warning())
         .chain(reported)
         .chain(damage)
         .chain(host.outsiders.duplicates())

@@ -14,7 +14,10 @@ use telegraft_raft::{Config, Index, NodeId, ReadOnly};
 use telegraft_server_member::folder::identity::Identity;
 use telegraft_wasm::Compiler;
 
-use crate::{given_up, process::crashes};
+use crate::{
+    given_up,
+    process::{crashes, large},
+};
 
 /// Folder of the log of all groups, in the data folder.
 pub const LOG_FOLDER: &str = "log";
@@ -53,6 +56,7 @@ pub fn forget(data_dir: &Path) -> anyhow::Result<()> {
     }
     // It may not exist.
     let _ = fs::remove_file(data_dir.join(crashes::FILE));
+    let _ = fs::remove_file(data_dir.join(large::FILE));
     for folder in [DIRECTORY_FOLDER, MACHINES_FOLDER, given_up::FOLDER] {
         let path = data_dir.join(folder);
         if path.exists() {

@@ -91,6 +91,7 @@ fn settings(stage: &Stage) -> Vec<(&'static str, String)> {
         ("TELEGRAFT_ACCESS_REQUIRED", one_of(&["true", "true", "false"])),
         ("TELEGRAFT_ACCESS_ADMIN_TOKEN_FILE", "admin.token".to_owned()),
         ("TELEGRAFT_ACCESS_REVOCATION_TIME", format!("{}ms", REVOCATION_TIME.as_millis())),
+        ("TELEGRAFT_MEMORY_MAX", "8GiB".to_owned()),
         ("TELEGRAFT_RAFT_TICK", format!("{tick_ms}ms")),
         ("TELEGRAFT_RAFT_HEARTBEAT", format!("{heartbeat_ms}ms")),
         ("TELEGRAFT_RAFT_ELECTION_MIN", format!("{}ms", 3 * heartbeat_ms)),
@@ -200,6 +201,8 @@ impl Hosts {
             format!("nodes_per_stretch = {}", self.stage.pick(&[2, 100, 100, 100, 100, 100])),
             format!("checkpoint_bytes = {}", self.stage.pick(&[100_000, 1_000_000, 100_000_000])),
             format!("fresh_instances = {}", self.stage.one_in(3)),
+            // Of the budget in `settings`: little, and so much that caches shrink, that work waits, and that calls are refused.
+            format!("used_bytes = {}", self.stage.pick(&[1_u64, 1, 1, 1, 1, 4, 6, 7]) << 30),
         ];
         self.stage.note(format_args!("a new host has {conditions:?}"));
         conditions.join("\n")

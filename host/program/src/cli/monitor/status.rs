@@ -1,6 +1,7 @@
 //! `telegraft status`: shows all hosts of the cluster, and whether the cluster is healthy.
 
 mod members;
+mod memory;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -50,6 +51,9 @@ pub struct StatusArgs {
     /// Also compute and compare the digest of each host's data (reads all of it)
     #[arg(long)]
     digest: bool,
+    /// Also show what holds each host's memory
+    #[arg(long)]
+    memory: bool,
 }
 
 /// The reply from one address, or why there is none.
@@ -94,7 +98,10 @@ pub async fn run(target: &Target, args: &StatusArgs, output: Output) -> Result<(
     if output.json {
         output.json(&as_json(&seen, &verdict))?
     } else {
-        print(&seen, &verdict, args.digest, output)
+        print(&seen, &verdict, args.digest, output);
+        if args.memory {
+            memory::print(&answers(&seen), output);
+        }
     }
     match verdict.exit {
         None => Ok(()),
@@ -541,6 +548,7 @@ fn as_json(seen: &[Seen], verdict: &Verdict) -> Value {
                 "address": one.address, "reachable": true, "cluster": status.cluster, "host_id": status.host_id,
                 "client_address": status.client_address, "version": status.version, "uptime_ms": status.uptime_ms,
                 "disk_free_bytes": status.disk_free_bytes, "alarms": status.alarms, "draining": status.draining,
+                "memory": status.memory.as_ref().map(memory::to_json),
                 "machines": status.machines.iter().map(machine_json).collect::<Vec<_>>(),
             }),
         })

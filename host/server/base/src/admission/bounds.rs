@@ -30,7 +30,7 @@ const INSPECTION_PATIENCE: Duration = Duration::from_secs(2);
 /// A reason to refuse a call, a connection or a peer's message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Bound {
-    /// `overload.memory_max`, or a connection's fair share of it.
+    /// `overload.memory_max`, a connection's fair share of it, or the host's `memory_max`.
     Memory,
     /// `overload.connection_memory_max`.
     ConnectionMemory,

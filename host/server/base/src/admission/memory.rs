@@ -18,6 +18,7 @@ use std::{
 
 use futures::task::AtomicWaker;
 use telegraft_config::settings::format_size;
+use telegraft_ports::memory::{HOST, Holder, Pressure};
 
 use super::bounds::{Bound, Bounds};
 use crate::refusal::{Cause, Refusal};
@@ -123,6 +124,7 @@ impl Account {
 
     /// Adds bytes. Returns what this connection holds with them, and what the host held without them.
     fn add(&self, bytes: u64) -> (u64, u64) {
+        HOST.count(Holder::Waiting, bytes);
         (self.held.fetch_add(bytes, Relaxed) + bytes, self.bounds.waiting.fetch_add(bytes, Relaxed))
     }
 
@@ -130,6 +132,7 @@ impl Account {
         if bytes > 0 {
             self.held.fetch_sub(bytes, Relaxed);
             self.bounds.waiting.fetch_sub(bytes, Relaxed);
+            HOST.release(Holder::Waiting, bytes);
         }
     }
 
@@ -139,10 +142,15 @@ impl Account {
         let is_over_own = held > own_max && !self.is_peer;
         let has_room =
             if held <= LIGHT_BYTES_MAX { before + bytes <= max } else { !is_over_own && before + held <= max / 4 * 3 };
-        if has_room {
+        let is_short = held > LIGHT_BYTES_MAX && HOST.pressure() == Pressure::Refuse;
+        if has_room && !is_short {
             return Ok(());
         }
         self.release(bytes);
+        if is_short {
+            let message = "this host is short of memory (memory_max): send fewer calls at once, and try again later";
+            return Err(self.bounds.refuse(Bound::Memory, Cause::Overloaded, message.to_owned()));
+        }
         let (bound, whose, key, max) = match is_over_own {
             true => (Bound::ConnectionMemory, "connection", "connection_memory_max", own_max),
             false => (Bound::Memory, "host", "memory_max", max),

@@ -5,8 +5,10 @@
 //! |---|---|
 //! | `bounds` | the names of the bounds, and what each has refused |
 //! | `memory` | the memory of waiting requests and replies, by connection |
+//! | `pressure` | how much of its budget the process uses |
 //! | `queue_time` | refusal of calls that would wait too long |
 
 pub mod bounds;
 pub mod memory;
+pub mod pressure;
 pub mod queue_time;

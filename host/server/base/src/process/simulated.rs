@@ -15,6 +15,8 @@ const VARIABLE: &str = "TELEGRAFT_TEST_CONDITIONS";
 pub struct Simulated {
     /// Free disk space, in bytes.
     pub free_bytes: Option<u64>,
+    /// The size of the process, in bytes.
+    pub used_bytes: Option<u64>,
     /// Calls whose payload contains this text crash the host. Read when a machine starts.
     pub crash_on: Option<String>,
     /// How they do; see `Failpoint` in `telegraft-machine`.

@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use anyhow::Context as _;
 use telegraft_config::settings::Settings;
+use telegraft_ports::memory::{HOST, Pressure};
 use telegraft_server_base::process::{
     beat,
     faults::{Faults, spawn_task},
@@ -11,7 +12,7 @@ use telegraft_server_base::process::{
 };
 use telegraft_wasm::{Compiler, CompilerOptions, CompilerProcess};
 
-/// An instance is dropped after one to two of these intervals without a call.
+/// An instance is dropped after one to two of these intervals without a call, or sooner if memory is short.
 const INTERVAL: Duration = Duration::from_secs(10);
 
 /// Creates the compiler. Must be called within the runtime.
@@ -30,7 +31,7 @@ pub fn start(settings: &Settings, faults: &Faults) -> anyhow::Result<Compiler> {
 
 async fn drop_idle(compiler: Compiler) {
     loop {
-        beat::wait(INTERVAL).await;
+        beat::wait(if HOST.pressure() == Pressure::None { INTERVAL } else { INTERVAL / 10 }).await;
         let compiler = compiler.clone();
         if compiler.restored_bytes() == 0 {
             // Only counts of calls are left, so this needs no thread.

@@ -13,8 +13,8 @@ use telegraft_config::settings::HostAddress;
 use telegraft_machine::engine_name;
 use telegraft_proto::internal::HostCondition;
 use telegraft_raft::Index;
-use tonic::transport::Channel;
 use tokio::sync::{Notify, futures::Notified};
+use tonic::transport::Channel;
 
 use super::liveness::Liveness;
 use crate::clock::Origin;
@@ -58,7 +58,7 @@ impl PeerState {
         let heard = Heard { liveness, engine: Arc::default(), condition: HostCondition::default(), clock: None };
         let heard = Arc::new(Mutex::new(heard));
         let returns = Arc::default();
-Self { address, as_of, channel, for_clients, heard, returns, is_away: false.into(), refusal: Mutex::default() }
+        Self { address, as_of, channel, for_clients, heard, returns, is_away: false.into(), refusal: Mutex::default() }
     }
 
     /// Takes over what was heard from the same peer at its earlier address.
@@ -78,7 +78,7 @@ Self { address, as_of, channel, for_clients, heard, returns, is_away: false.into
         if was_down {
             // The clocks are then compared with its next frame.
             heard.clock = None;
-self.returns.notify_waiters();
+            self.returns.notify_waiters();
         }
         was_down
     }

@@ -92,7 +92,7 @@ impl Positions {
     /// Counts a write that another host has forwarded, so that a host that is stopping can wait for its answer.
     pub fn begin_forwarded(&self) -> UnderWay<'_> {
         self.all_forwarded.add(1);
-self.forwarded.begin_one()
+        self.forwarded.begin_one()
     }
 
     /// Whether a write of a client or of another host is not answered yet.

@@ -1,6 +1,7 @@
 //! Notices on which machine a thread works when it ends the process, and appends that to the file of
 //! [crashes](super::crashes). A thread only notes its work in memory, so nothing is written until it aborts, gets a fatal
-//! signal, or panics. `kill -9`, a power loss and the signals of other processes leave no record.
+//! signal, or panics. `kill -9`, a power loss and the signals of other processes leave no record here; [`large`](super::large)
+//! notices those that an entry's memory has caused.
 
 #![allow(unsafe_code, reason = "signal handlers have no safe form")]
 
@@ -66,13 +67,25 @@ extern "C" fn on_signal(number: libc::c_int, info: *mut libc::siginfo_t, _: *mut
     }
 }
 
+/// What would be recorded if this thread ended the process now.
+pub(super) fn suspect() -> Option<Crash> {
+    let time_s = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_secs();
+    SUSPECT.get().map(|suspect| Crash { time_s, entry: entry_being_applied(), ..suspect })
+}
+
 /// Appends this thread's work to the file, once.
 fn record() {
-    let (Some(suspect), Some(mut file)) = (SUSPECT.take(), RECORDS.get()) else { return };
-    let time_s = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_secs();
+    let crash = suspect();
+    SUSPECT.set(None);
+    crash.into_iter().for_each(append);
+}
+
+/// Appends a line to the file. Neither allocates nor locks.
+pub(super) fn append(crash: Crash) {
+    let Some(mut file) = RECORDS.get() else { return };
     let mut line = Cursor::new([0; RECORD_BYTES_MAX]);
     // The first line feed ends what a full disk may have left of an earlier record.
-    let _ = writeln!(line, "\n{}", Crash { time_s, entry: entry_being_applied(), ..suspect });
+    let _ = writeln!(line, "\n{crash}");
     let length = usize::try_from(line.position()).unwrap_or(0);
     let _ = file.write_all(line.get_ref().get(..length).unwrap_or_default());
 }

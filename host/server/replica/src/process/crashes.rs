@@ -1,8 +1,8 @@
 //! The crashes of this host's earlier processes, and which machines they halt. [`blame`](super::blame) writes them.
 //!
 //! The file `crashes` in the data folder has a line for each, with five fields separated by spaces: the time in seconds since
-//! the Unix epoch, the machine's group, how often the machine had been resumed, the work (`apply`, `read` or `open`), and the
-//! index of the entry that was being applied, or 0. Other lines are ignored.
+//! the Unix epoch, the machine's group, how often the machine had been resumed, the work (`apply`, `read`, `open`,
+//! `large` or `oversized`), and the index of the entry that was being applied, or 0. Other lines are ignored.
 
 use std::{
     fmt,
@@ -11,6 +11,7 @@ use std::{
     path::Path,
 };
 
+use parking_lot::RwLock;
 use telegraft_machine::Stop;
 use telegraft_raft::Index;
 
@@ -19,6 +20,8 @@ pub const FILE: &str = "crashes";
 
 /// Two crashes for one machine halt it if they are at the same entry, or at most so many seconds apart.
 const REPEATED_WITHIN_S: u64 = 3_600;
+/// Number of kills in one large entry that halt its machine. An operator or a power loss may cause one or two.
+const KILLS_MAX: usize = 3;
 
 /// What a thread does for a machine.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -29,6 +32,10 @@ pub enum Work {
     Read,
     /// It opens the machine's database and loads its module.
     Open,
+    /// It applies an entry that has taken much memory, and the process is killed ([`large`](super::large)).
+    Large,
+    /// It applies an entry that needs more memory than the host has. The process goes on.
+    Oversized,
 }
 
 impl Work {
@@ -37,6 +44,8 @@ impl Work {
             Self::Apply => "apply",
             Self::Read => "read",
             Self::Open => "open",
+            Self::Large => "large",
+            Self::Oversized => "oversized",
         }
     }
 }
@@ -63,13 +72,15 @@ impl fmt::Display for Crash {
 }
 
 impl Crash {
-    fn parse(line: &str) -> Option<Self> {
+    pub(super) fn parse(line: &str) -> Option<Self> {
         let [time_s, group, resumed, work, entry] = line.split(' ').collect::<Vec<_>>().try_into().ok()?;
         Some(Self {
             time_s: time_s.parse().ok()?,
             group: group.parse().ok()?,
             resumed: resumed.parse().ok()?,
-            work: [Work::Apply, Work::Read, Work::Open].into_iter().find(|known| known.name() == work)?,
+            work: [Work::Apply, Work::Read, Work::Open, Work::Large, Work::Oversized]
+                .into_iter()
+                .find(|known| known.name() == work)?,
             entry: entry.parse().ok()?,
         })
     }
@@ -81,6 +92,15 @@ impl Crash {
     /// Where the machine with this name halts because of a repeated crash, and what to do.
     pub fn stop(&self, name: &str) -> Stop {
         let Self { entry, work, .. } = *self;
+        if work == Work::Oversized {
+            return Stop::oversized(entry, name);
+        } else if work == Work::Large {
+            let Stop { before, why } = Stop::oversized(entry, name);
+            return Stop {
+                before,
+                why: format!("this host was killed {KILLS_MAX} times in one entry, so it seems that {why}"),
+            };
+        }
         let report = "This is a bug in Telegraft: please report it";
         let why = if entry > 0 {
             format!(
@@ -90,7 +110,7 @@ impl Crash {
             )
         } else {
             let doing = match work {
-                Work::Apply => "wrote to",
+                Work::Apply | Work::Large | Work::Oversized => "wrote to",
                 Work::Read => "answered a read of",
                 Work::Open => "opened",
             };
@@ -103,9 +123,9 @@ impl Crash {
     }
 }
 
-/// The crashes before this process, the oldest first.
+/// The crashes before this process and its oversized entries, the oldest first.
 #[derive(Debug, Default)]
-pub struct Crashes(Vec<Crash>);
+pub struct Crashes(RwLock<Vec<Crash>>);
 
 impl Crashes {
     /// Reads the file, and creates it if it is missing. Also returns it, open for appending.
@@ -117,19 +137,32 @@ impl Crashes {
     }
 
     fn parse(text: &str) -> Self {
-        Self(text.lines().filter_map(Crash::parse).collect())
+        Self(RwLock::new(text.lines().filter_map(Crash::parse).collect()))
+    }
+
+    /// Adds a crash that the file has got since it was read.
+    pub(super) fn add(&self, crash: Crash) {
+        self.0.write().push(crash);
     }
 
     /// Whether the newest crash for the machine of a group, or the one before it, was in a commit, which has many entries.
     pub fn was_in_commit(&self, group: u64) -> bool {
-        self.0.iter().rev().filter(|crash| crash.group == group).take(2).any(Crash::is_in_commit)
+        self.0.read().iter().rev().filter(|crash| crash.group == group).take(2).any(Crash::is_in_commit)
     }
 
     /// The crash that halts the machine of a group, which has been `resumed` so many times. Crashes from before the newest
     /// resumption do not count. It names an entry only if the crash before it was at the same one, or in a commit.
     pub fn repeated(&self, group: u64, resumed: u64) -> Option<Crash> {
-        let mut own = self.0.iter().rev().filter(|crash| crash.group == group && crash.resumed >= resumed);
-        let (newest, before) = (*own.next()?, own.next()?);
+        let all = self.0.read();
+        let own = || all.iter().rev().filter(|crash| crash.group == group && crash.resumed >= resumed);
+        let newest = *own().next()?;
+        let kills = own().filter(|crash| (crash.work, crash.entry) == (Work::Large, newest.entry));
+        match newest.work {
+            Work::Oversized => return Some(newest),
+            Work::Large => return (kills.count() >= KILLS_MAX).then_some(newest),
+            Work::Apply | Work::Read | Work::Open => {}
+        }
+        let before = own().filter(|crash| crash.work != Work::Large).nth(1)?;
         if newest.entry > 0 && (newest.entry == before.entry || before.is_in_commit()) {
             return Some(newest);
         }
@@ -158,5 +191,15 @@ mod tests {
     fn a_crash_is_read_as_it_was_written() {
         let crash = Crash { time_s: u64::MAX, group: 3, resumed: 4, work: Work::Open, entry: 5 };
         assert_eq!(Crash::parse(&crash.to_string()), Some(crash));
+    }
+
+    #[test]
+    fn only_the_third_kill_in_one_large_entry_halts_its_machine() {
+        let halts_at = |text: &str| Crashes::parse(text).repeated(2, 0).map(|crash| crash.entry);
+        assert_eq!(halts_at("1 2 0 large 7\n2 2 0 large 7"), None);
+        assert_eq!(halts_at("1 2 0 large 7\n2 2 0 large 8\n3 2 0 large 9\n4 3 0 large 9\n5 2 0 large 9"), None);
+        assert_eq!(halts_at("1 2 0 large 7\n2 2 0 apply 7"), None);
+        assert_eq!(halts_at("1 2 0 large 7\n2 2 0 large 7\n9999 2 0 large 7"), Some(7));
+        assert_eq!(halts_at("1 2 0 oversized 7"), Some(7));
     }
 }

@@ -3,4 +3,5 @@
 
 pub mod blame;
 pub mod crashes;
+pub mod large;
 pub mod threads;

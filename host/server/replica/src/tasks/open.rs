@@ -12,17 +12,19 @@ use std::{
 };
 
 use parking_lot::Mutex;
+use telegraft_ports::memory::{HOST, Pressure};
 use telegraft_server_base::process::beat;
 use tokio::sync::oneshot;
 
 use crate::group::state::GroupState;
 
-/// Idle machines are closed only if more than this many are open: a host with few machines never waits for their files.
+/// Idle machines are closed only if more than this many are open, or if memory is short: a host with few machines does not wait
+/// for their files.
 const KEPT_OPEN: usize = 64;
 /// Time without a write or read after which a machine is idle.
 const IDLE_AFTER: Duration = Duration::from_secs(30);
 /// The same for a machine with so few entries that it may only have been created. Thousands may be created at once, and much of
-/// the memory that they have had at the same time cannot be returned.
+/// the memory that they have had at the same time cannot be returned. It applies to all machines while memory is short.
 const NEW_IDLE_AFTER: Duration = Duration::from_secs(1);
 const NEW_ENTRIES_MAX: u64 = 7;
 /// Interval between two searches for idle machines.
@@ -123,14 +125,15 @@ impl OpenMachines {
     pub async fn close_idle(self) {
         for round in (0..RETURN_ROUNDS).cycle() {
             beat::wait(INTERVAL).await;
-            if round == 0 && self.0.closed.load(Relaxed) >= CLOSED_MIN {
+            if (round == 0 && self.0.closed.load(Relaxed) >= CLOSED_MIN) || HOST.pressure() >= Pressure::Shrink {
                 self.0.closed.store(0, Relaxed);
                 drop(tokio::task::spawn_blocking(telegraft_machine::return_free_memory).await);
             }
             let state = self.0.state.lock();
-            let surplus = state.open.len().saturating_sub(KEPT_OPEN);
-            let idle_after =
-                |group: &GroupState| if group.applied_ahead() > NEW_ENTRIES_MAX { IDLE_AFTER } else { NEW_IDLE_AFTER };
+            let wants_room = HOST.wants_room();
+            let surplus = state.open.len().saturating_sub(if wants_room { 0 } else { KEPT_OPEN });
+            let is_new = |group: &GroupState| group.applied_ahead() <= NEW_ENTRIES_MAX;
+            let idle_after = |group: &GroupState| if wants_room || is_new(group) { NEW_IDLE_AFTER } else { IDLE_AFTER };
             let idle = state.open.values().filter(|group| group.files.idle_for() >= idle_after(group));
             idle.take(surplus).for_each(|group| group.files.ask_to_close());
         }

@@ -1,0 +1,241 @@
+//! The size of a budget, the shares of its holders, and what they hold.
+
+use std::sync::{
+    Mutex, OnceLock,
+    atomic::{AtomicBool, AtomicU64, Ordering::Relaxed},
+};
+
+/// The budget of this process. It is unlimited unless a host [sets](Budget::set_total) it.
+pub static HOST: Budget = Budget::new();
+
+pub(super) const MIB: u64 = 1 << 20;
+
+/// What holds memory.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Holder {
+    /// The pages and compiled statements of the connections that write.
+    Writers,
+    /// Those of the idle connections that read.
+    Readers,
+    /// The instances of modules that wait for a call.
+    Instances,
+    /// The calls of modules and the statements that are running.
+    Running,
+    /// The bodies of HTTP requests, and the responses that wait for the log.
+    Http,
+    /// Clients' requests and replies that wait.
+    Waiting,
+    /// The queues of subscribers.
+    Subscribers,
+}
+
+impl Holder {
+    /// All holders, each with its name in the status and in metrics.
+    pub const ALL: [(Self, &str); 7] = [
+        (Self::Writers, "writers"),
+        (Self::Readers, "readers"),
+        (Self::Instances, "instances"),
+        (Self::Running, "running"),
+        (Self::Http, "http"),
+        (Self::Waiting, "waiting"),
+        (Self::Subscribers, "subscribers"),
+    ];
+
+    /// Its share of a budget, in bytes. Some have a maximum, beyond which more memory gains nothing.
+    #[must_use]
+    pub fn share_of(self, total: u64) -> u64 {
+        match self {
+            Self::Writers | Self::Instances => total / 16,
+            Self::Readers => (total / 32).min(128 * MIB),
+            Self::Running => total / 8,
+            Self::Http => (total / 16).min(256 * MIB),
+            Self::Waiting => (total / 8).clamp(64 * MIB, 512 * MIB),
+            Self::Subscribers => (total / 16).min(256 * MIB),
+        }
+    }
+}
+
+/// How short of memory a host is. Each level includes those before it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Pressure {
+    /// Not at all.
+    None,
+    /// It uses half of its budget: caches shrink.
+    Shrink,
+    /// It uses three quarters: work that needs memory waits.
+    Wait,
+    /// It uses seven eighths: the calls of busy connections are refused.
+    Refuse,
+}
+
+/// What becomes of an entry that takes much memory.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Growth {
+    /// It has so much that the system may kill the process for it.
+    Large,
+    /// Such an entry's call has ended.
+    Ended,
+    /// It needs more than this host gives to one call.
+    Refused,
+}
+
+/// What the calls of a budget share.
+pub(super) struct Calls {
+    /// The bytes of the call that may grow beyond the share, if there is one.
+    pub(super) beyond: Mutex<Option<u64>>,
+    pub(super) watcher: OnceLock<fn(Growth)>,
+}
+
+impl Calls {
+    const fn new() -> Self {
+        Self { beyond: Mutex::new(None), watcher: OnceLock::new() }
+    }
+}
+
+/// A budget, and what is drawn on it.
+pub struct Budget {
+    total: AtomicU64,
+    /// The size of the process when it was last measured.
+    used: AtomicU64,
+    held: [AtomicU64; Holder::ALL.len()],
+    /// Whether a cache has found no room.
+    is_wanted: AtomicBool,
+    pub(super) calls: Calls,
+}
+
+impl Budget {
+    pub(super) const fn new() -> Self {
+        Self {
+            total: AtomicU64::new(1 << 50),
+            used: AtomicU64::new(0),
+            held: [const { AtomicU64::new(0) }; Holder::ALL.len()],
+            is_wanted: AtomicBool::new(false),
+            calls: Calls::new(),
+        }
+    }
+
+    /// Sets its size, in bytes.
+    pub fn set_total(&self, bytes: u64) {
+        self.total.store(bytes, Relaxed);
+    }
+
+    /// Its size, in bytes.
+    pub fn total(&self) -> u64 {
+        self.total.load(Relaxed)
+    }
+
+    /// Takes a measurement of the process, in bytes.
+    pub fn set_used(&self, bytes: u64) {
+        self.used.store(bytes, Relaxed);
+    }
+
+    /// The newest measurement of the process, in bytes.
+    pub fn used(&self) -> u64 {
+        self.used.load(Relaxed)
+    }
+
+    /// How short of memory the host was at that measurement.
+    pub fn pressure(&self) -> Pressure {
+        match self.used() / (self.total() / 8).max(1) {
+            ..4 => Pressure::None,
+            4..6 => Pressure::Shrink,
+            6 => Pressure::Wait,
+            7.. => Pressure::Refuse,
+        }
+    }
+
+    /// The share of a holder, in bytes.
+    pub fn share(&self, holder: Holder) -> u64 {
+        holder.share_of(self.total())
+    }
+
+    /// What a holder has now, in bytes.
+    pub fn held(&self, holder: Holder) -> u64 {
+        self.held[holder as usize].load(Relaxed)
+    }
+
+    /// Counts bytes of a holder that keeps to its share by itself, until it [releases](Self::release) them.
+    pub fn count(&self, holder: Holder, bytes: u64) {
+        self.held[holder as usize].fetch_add(bytes, Relaxed);
+    }
+
+    /// Stops counting bytes.
+    pub fn release(&self, holder: Holder, bytes: u64) {
+        self.held[holder as usize].fetch_sub(bytes, Relaxed);
+    }
+
+    /// A part of a holder's share, which is empty for now.
+    pub fn part(&'static self, holder: Holder) -> Held {
+        Held { budget: self, holder, bytes: 0 }
+    }
+
+    /// Takes bytes for a cache; `None` if it has no room.
+    pub fn cache(&'static self, holder: Holder, bytes: u64) -> Option<Held> {
+        let mut held = self.part(holder);
+        held.try_set(bytes).then_some(held)
+    }
+
+    /// Whether idle caches should make room: for others that have found none since the last call, or for the host.
+    pub fn wants_room(&self) -> bool {
+        self.is_wanted.swap(false, Relaxed) || self.pressure() >= Pressure::Shrink
+    }
+}
+
+/// Bytes that count for a holder until this is dropped.
+pub struct Held {
+    budget: &'static Budget,
+    holder: Holder,
+    bytes: u64,
+}
+
+impl Held {
+    /// Counts so many bytes instead, whether or not they fit.
+    pub fn set(&mut self, bytes: u64) {
+        self.budget.count(self.holder, bytes);
+        self.budget.release(self.holder, std::mem::replace(&mut self.bytes, bytes));
+    }
+
+    /// Counts so many bytes of a cache instead, if its holder has room for them.
+    #[must_use]
+    pub fn try_set(&mut self, bytes: u64) -> bool {
+        let Self { budget, holder, .. } = *self;
+        let room = match budget.pressure() {
+            Pressure::None => budget.share(holder),
+            Pressure::Shrink => budget.share(holder) / 4,
+            Pressure::Wait | Pressure::Refuse => 0,
+        };
+        let fits = budget.held(holder).saturating_sub(self.bytes) + bytes <= room;
+        if fits {
+            self.set(bytes)
+        } else {
+            budget.is_wanted.store(true, Relaxed)
+        }
+        fits
+    }
+}
+
+impl Drop for Held {
+    fn drop(&mut self) {
+        self.budget.release(self.holder, self.bytes);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_cache_keeps_to_its_share_and_shrinks_before_anything_waits() {
+        static BUDGET: Budget = Budget::new();
+        BUDGET.set_total(512 * MIB);
+        let mut first = BUDGET.cache(Holder::Writers, 30 * MIB).unwrap();
+        assert!(!BUDGET.wants_room() && BUDGET.cache(Holder::Writers, 3 * MIB).is_none() && BUDGET.wants_room());
+        assert!(first.try_set(32 * MIB) && BUDGET.cache(Holder::Readers, MIB).is_some());
+        BUDGET.set_used(256 * MIB);
+        assert!(BUDGET.pressure() == Pressure::Shrink && !first.try_set(32 * MIB) && first.try_set(8 * MIB));
+        BUDGET.set_used(384 * MIB);
+        assert!(BUDGET.pressure() == Pressure::Wait && !first.try_set(MIB));
+        drop(first);
+        assert_eq!(Holder::ALL.map(|(holder, _)| BUDGET.held(holder)), [0; 7]);
+    }
+}

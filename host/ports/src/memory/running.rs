@@ -1,0 +1,184 @@
+//! The memory of the call or statement that a thread is running. Such work cannot give memory back, so it waits before it
+//! takes more. Calls grow within the share of [`Holder::Running`]. One at a time may grow beyond it: that one never waits, so
+//! all get their turns.
+
+use std::{
+    cell::Cell,
+    marker::PhantomData,
+    sync::PoisonError,
+    time::{Duration, Instant},
+};
+
+use super::budget::{Budget, Growth, Holder, MIB, Pressure};
+
+/// Bytes up to which a call never waits.
+const SMALL_BYTES: u64 = 8 * MIB;
+/// Bytes from which an entry is suspected if the process is killed, unless the budget is small.
+const SUSPECT_BYTES: u64 = 128 * MIB;
+/// How long a read waits for memory. It keeps a thread from other reads meanwhile.
+const READ_PATIENCE: Duration = Duration::from_secs(2);
+/// Interval at which a call that waits looks for memory. Nothing tells it when the process shrinks.
+const INTERVAL: Duration = Duration::from_millis(5);
+
+/// What a thread runs.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Task {
+    /// An entry, which waits as long as it must.
+    Entry,
+    /// A read, which may fail.
+    Read,
+}
+
+#[derive(Clone, Copy)]
+struct Call {
+    budget: &'static Budget,
+    task: Task,
+    bytes: u64,
+    is_beyond: bool,
+    is_large: bool,
+}
+
+thread_local! {
+    static CALL: Cell<Option<Call>> = const { Cell::new(None) };
+}
+
+/// While it exists, [`grow`] on this thread counts for one call.
+pub struct Running {
+    /// False within another one, which then has all bytes.
+    is_outermost: bool,
+    of_thread: PhantomData<*const ()>,
+}
+
+impl Budget {
+    /// Begins a call on this thread, unless it is in one.
+    pub fn run(&'static self, task: Task) -> Running {
+        let is_outermost = CALL.get().is_none();
+        if is_outermost {
+            CALL.set(Some(Call { budget: self, task, bytes: 0, is_beyond: false, is_large: false }));
+        }
+        Running { is_outermost, of_thread: PhantomData }
+    }
+
+    /// The most that one call gets, in bytes.
+    pub fn call_bytes_max(&self) -> u64 {
+        self.total() / 8 * 5
+    }
+
+    /// Has `watcher` told of large entries, on their threads.
+    pub fn watch_entries(&self, watcher: fn(Growth)) {
+        self.calls.watcher.get_or_init(|| watcher);
+    }
+}
+
+impl Call {
+    fn tell(self, growth: Growth) {
+        if let (Task::Entry, Some(watcher)) = (self.task, self.budget.calls.watcher.get()) {
+            watcher(growth);
+        }
+    }
+
+    /// Takes more bytes if they fit into the share, or if no other call is beyond it.
+    fn try_take(&mut self, more: u64) -> bool {
+        let budget = self.budget;
+        let mut beyond = budget.calls.beyond.lock().unwrap_or_else(PoisonError::into_inner);
+        let shared = budget.held(Holder::Running).saturating_sub(beyond.unwrap_or(0));
+        let fits = shared + more <= budget.share(Holder::Running) && budget.pressure() < Pressure::Wait;
+        self.is_beyond |= !fits && beyond.is_none();
+        if self.is_beyond {
+            *beyond = Some(self.bytes + more);
+        } else if !fits {
+            return false;
+        }
+        budget.count(Holder::Running, more);
+        true
+    }
+
+    fn take(&mut self, more: u64) -> bool {
+        if self.bytes + more <= SMALL_BYTES {
+            self.budget.count(Holder::Running, more);
+            return true;
+        }
+        if self.bytes + more > self.budget.call_bytes_max() {
+            self.tell(Growth::Refused);
+            return false;
+        }
+        let begun = Instant::now();
+        while !self.try_take(more) {
+            if self.task == Task::Read && begun.elapsed() >= READ_PATIENCE {
+                return false;
+            }
+            std::thread::sleep(INTERVAL);
+        }
+        true
+    }
+}
+
+/// Takes more bytes for this thread's call, and waits for them if it must. Returns false if the host cannot give them: the call
+/// must then end with a fault. Outside of a call, nothing is counted.
+#[must_use]
+pub fn grow(more: u64) -> bool {
+    let Some(mut call) = CALL.get() else { return true };
+    if !call.take(more) {
+        return false;
+    }
+    call.bytes += more;
+    if !call.is_large && call.bytes >= SUSPECT_BYTES.min(call.budget.total() / 4) {
+        call.is_large = true;
+        call.tell(Growth::Large);
+    }
+    CALL.set(Some(call));
+    true
+}
+
+/// Returns bytes that [`grow`] has taken.
+pub fn shrink(less: u64) {
+    let Some(mut call) = CALL.get() else { return };
+    let less = less.min(call.bytes);
+    call.bytes -= less;
+    call.budget.release(Holder::Running, less);
+    if call.is_beyond {
+        call.is_beyond = call.bytes > SMALL_BYTES;
+        *call.budget.calls.beyond.lock().unwrap_or_else(PoisonError::into_inner) = call.is_beyond.then_some(call.bytes);
+    }
+    CALL.set(Some(call));
+}
+
+impl Drop for Running {
+    fn drop(&mut self) {
+        if self.is_outermost {
+            shrink(u64::MAX);
+            CALL.take().filter(|call| call.is_large).inspect(|call| call.tell(Growth::Ended));
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::{sync::mpsc, thread};
+
+    use super::*;
+
+    #[test]
+    fn one_call_at_a_time_grows_beyond_the_share_while_an_entry_waits_and_a_read_gives_up() {
+        static BUDGET: Budget = Budget::new();
+        BUDGET.set_total(512 * MIB);
+        let other = |task, bytes| {
+            let (tell, told) = mpsc::channel();
+            thread::spawn(move || {
+                let running = BUDGET.run(task);
+                let has_grown = grow(bytes);
+                drop(running);
+                tell.send(has_grown)
+            });
+            told
+        };
+        let first = BUDGET.run(Task::Entry);
+        assert!(grow(300 * MIB) && !grow(21 * MIB));
+        assert!(other(Task::Read, 64 * MIB).recv().unwrap());
+        let entry = other(Task::Entry, 65 * MIB);
+        assert!(!other(Task::Read, 65 * MIB).recv().unwrap() && entry.try_recv().is_err());
+        drop(first);
+        assert!(entry.recv().unwrap());
+        assert_eq!(BUDGET.held(Holder::Running), 0);
+    }
+}

@@ -1,0 +1,43 @@
+//! Measures the process for its [budget](telegraft_ports::memory), and says what a shortage of memory means.
+
+use std::{fs, time::Duration};
+
+use telegraft_config::settings::format_size;
+use telegraft_ports::memory::{HOST, Pressure};
+
+use crate::process::{beat, simulated::Simulated};
+
+/// Interval between two measurements while the host is far from its budget, and from a quarter of it on.
+const INTERVALS: (Duration, Duration) = (Duration::from_secs(1), Duration::from_millis(50));
+
+/// A number in `/proc/self/status` (proc_pid_status(5)).
+pub fn of_process(key: &str) -> Option<u64> {
+    let text = fs::read_to_string("/proc/self/status").ok()?;
+    text.lines().find_map(|line| line.strip_prefix(key))?.split_whitespace().next()?.parse().ok()
+}
+
+/// The memory of this process that is in RAM, in bytes.
+pub fn resident_bytes() -> Option<u64> {
+    of_process("VmRSS:").map(|kibibytes| kibibytes << 10)
+}
+
+/// Keeps the budget's measurement current. Runs as long as the host.
+pub async fn watch() {
+    loop {
+        HOST.set_used(Simulated::now().used_bytes.or_else(resident_bytes).unwrap_or(0));
+        beat::wait(if HOST.used() < HOST.total() / 4 { INTERVALS.0 } else { INTERVALS.1 }).await;
+    }
+}
+
+/// Describes a shortage of memory that delays or refuses work; `None` if there is none.
+pub fn warning() -> Option<String> {
+    let effect = match HOST.pressure() {
+        Pressure::None | Pressure::Shrink => return None,
+        Pressure::Wait => "large calls and outgoing requests wait",
+        Pressure::Refuse => "large calls and outgoing requests wait, and busy connections are refused",
+    };
+    let (used, total) = (HOST.used() >> 20, format_size(HOST.total() >> 20 << 20));
+    Some(format!(
+        "this host uses {used}MiB of its {total} (memory_max), so {effect}: if that lasts, give it more memory, or add hosts"
+    ))
+}
