@@ -43,16 +43,16 @@ use tokio::{
 const MACHINES: usize = 1_000;
 const LARGE: usize = 20;
 const FILL: &str = "WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n LIMIT 10000) INSERT INTO t(v) SELECT hex(zeroblob(500)) FROM n";
-/// Scans a large machine, and returns 0.9 MB.
-const SCAN: &str = "SELECT hex(zeroblob(450000)) || sum(length(v)) FROM t";
+/// A scan of a large machine, and a reply of 0.9 MB.
+const READS: [&str; 2] = ["SELECT sum(octet_length(v)) FROM t", "SELECT hex(zeroblob(450000))"];
 /// Number of machines that fetch large responses.
 const FETCHERS: usize = 4;
 /// Number of connections whose subscribers read nothing, and of subscribers on each.
 const SLOW: (usize, usize) = (12, 20);
 const ATTACK: &str = "hostile.v1.Hostile/Attack";
 const RESPONSE_BYTES: usize = 1_000_000;
-/// The pause after each step of a load.
-const PAUSE: Duration = Duration::from_millis(100);
+/// Pause between two questions about pending calls.
+const POLL: Duration = Duration::from_millis(100);
 /// Time limit for all responses that a machine has asked for.
 const FETCH_LIMIT: Duration = Duration::from_secs(240);
 
@@ -64,16 +64,19 @@ enum Load {
     Events,
     Subscribers,
     Attacks,
+    /// Writes whose SQL takes all the memory that it may.
+    Statements,
 }
 
-/// Each load, with the number of its clients.
-const LOADS: [(Load, usize); 6] = [
-    (Load::Writes, 4),
-    (Load::Reads, 4),
-    (Load::Responses, FETCHERS),
-    (Load::Events, 1),
-    (Load::Subscribers, SLOW.0),
-    (Load::Attacks, 2),
+/// Each load, with the number of its clients, and their pause after each step in milliseconds.
+const LOADS: [(Load, usize, u64); 7] = [
+    (Load::Writes, 2, 200),
+    (Load::Reads, 2, 200),
+    (Load::Responses, FETCHERS, 10_000),
+    (Load::Events, 1, 200),
+    (Load::Subscribers, SLOW.0, 1_000),
+    (Load::Attacks, 2, 1_000),
+    (Load::Statements, 1, 20_000),
 ];
 
 pub struct Loads {
@@ -156,7 +159,7 @@ impl Loads {
         let index = self.write(number, machine.clone(), "teller.v1.Teller/Request", asked.encode_to_vec()).await?;
         let begun = Instant::now();
         loop {
-            sleep(PAUSE).await;
+            sleep(POLL).await;
             let asked = ListCalls { machine: machine.clone(), limit: 1, ..ListCalls::default() };
             let list = CallsClient::new(self.hosts[0].channel()).list(asked).await.map(tonic::Response::into_inner);
             if list.is_ok_and(|list| list.index >= index && list.pending == 0) {
@@ -208,21 +211,29 @@ impl Loads {
     /// Runs all loads, until the result is dropped.
     pub fn start(self: &Arc<Self>) -> JoinSet<()> {
         let mut running = JoinSet::new();
-        for (load, client, clients) in
-            LOADS.into_iter().flat_map(|(load, clients)| (0..clients).map(move |client| (load, client, clients)))
+        for ((load, clients, pause_ms), client) in
+            LOADS.into_iter().flat_map(|load| std::iter::repeat(load).zip(0..load.1))
         {
             let this = self.clone();
             running.spawn(async move {
                 for turn in (client..).step_by(clients) {
-                    let has_failed = this.step(load, client, turn).await.is_err();
-                    let name = format!("{load:?}").to_lowercase();
-                    this.counts.lock().unwrap_or_else(PoisonError::into_inner).entry(name).or_default()
-                        [usize::from(has_failed)] += 1;
-                    sleep(PAUSE).await;
+                    let failure = this.step(load, client, turn).await.err();
+                    this.count(load, failure);
+                    sleep(Duration::from_millis(pause_ms)).await;
                 }
             });
         }
         running
+    }
+
+    /// Counts a step, and shows the first failure of each load.
+    fn count(&self, load: Load, failure: Option<anyhow::Error>) {
+        let mut all = self.counts.lock().unwrap_or_else(PoisonError::into_inner);
+        let counts = all.entry(format!("{load:?}").to_lowercase()).or_default();
+        counts[usize::from(failure.is_some())] += 1;
+        if let Some(failure) = failure.filter(|_| counts[1] == 1) {
+            eprintln!("{load:?}: {failure}");
+        }
     }
 
     async fn step(&self, load: Load, client: usize, turn: usize) -> Result<()> {
@@ -231,8 +242,8 @@ impl Loads {
                 .write(turn, format!("small/{}", turn % MACHINES), RUN, "INSERT INTO t(v) VALUES ('a')")
                 .await
                 .map(drop),
-            Load::Reads => self.read(turn, format!("small/{}", turn % LARGE), QUERY, SCAN).await,
-            Load::Responses => self.fetch(client, 50).await,
+            Load::Reads => self.read(turn, format!("small/{}", turn % LARGE), QUERY, READS[turn / LARGE % 2]).await,
+            Load::Responses => self.fetch(client, 20).await,
             Load::Events => {
                 let emit = Action::Emit(Emit { topic: "news".to_owned(), payload: vec![0; 100_000].into() });
                 let script = Script { steps: vec![Step { action: Some(emit), repeats: 0 }] };
@@ -251,6 +262,12 @@ impl Loads {
                 }
                 sleep(PATIENCE).await;
                 Ok(())
+            }
+            Load::Statements => {
+                let values: Vec<_> = (0..300).map(|at| format!("hex(zeroblob({}))", 500_000 + at)).collect();
+                self.write(turn, format!("small/{}", MACHINES - 1), RUN, format!("SELECT {}", values.join(", ")))
+                    .await
+                    .map(drop)
             }
             Load::Attacks => {
                 let (name, _) = attackers().cycle().nth(turn).context("no hostile module")?;

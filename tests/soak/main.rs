@@ -7,7 +7,11 @@ mod loads;
 
 use std::{
     fs,
-    sync::atomic::Ordering::Relaxed,
+    sync::{
+        Arc,
+        atomic::{AtomicU64, Ordering::Relaxed},
+    },
+    thread,
     time::{Duration, Instant},
 };
 
@@ -32,6 +36,8 @@ const TABLES: &str = "[destinations]\nloopback = true\n[machine]\ndatabase_bytes
 const CLIENTS: usize = 6;
 /// Duration of the phase in which nothing else happens.
 const QUIET: Duration = Duration::from_secs(10);
+/// Pause between two samples of the memory.
+const SAMPLE_INTERVAL: Duration = Duration::from_millis(10);
 
 #[tokio::main]
 async fn main() -> Result<()> {
@@ -44,34 +50,65 @@ async fn main() -> Result<()> {
     cluster.start_all().await?;
     cluster.wait_for_members(3).await?;
     cluster.install(&PROBE.build()?).await?;
-    let loads = Loads::new(&cluster).await?;
-    report("responses", &cluster, loads.fetch_at_once().await?)?;
+    let (peaks, loads) = (Peaks::watch(&cluster)?, Loads::new(&cluster).await?);
+    peaks.report("responses", loads.fetch_at_once().await?);
     loads.create_machines().await?;
-    report("quiet", &cluster, writes(cluster.clients(), QUIET).await?)?;
+    peaks.report("quiet", writes(cluster.clients(), QUIET).await?);
 
     eprintln!("all loads run for {seconds} s");
     let running = loads.start();
     let mut figures = writes(cluster.clients(), Duration::from_secs(seconds)).await?;
     drop(running);
     figures["loads"] = loads.counts();
-    let peak = report("soak", &cluster, figures)?;
+    let peak = peaks.report("soak", figures);
     ensure!(cluster.live().len() == 3, "a host has ended");
     ensure!(peak <= BUDGET_MIB, "a host has used {peak} MiB");
     cluster.discard_when_dropped();
     Ok(())
 }
 
-/// Prints the figures of a phase, with the most memory that each host has had so far. Returns the highest, in MiB.
-fn report(phase: &str, cluster: &Cluster, mut figures: Value) -> Result<u64> {
-    let peak = |id| {
-        let status = fs::read_to_string(format!("/proc/{}/status", cluster.host(id)?.process().load(Relaxed)))?;
-        let kibibytes = status.lines().find_map(|line| line.strip_prefix("VmHWM:")?.split_whitespace().next());
-        Ok(kibibytes.with_context(|| format!("host {id} has ended"))?.parse::<u64>()?.div_ceil(1_024))
-    };
-    let peaks = cluster.ids().into_iter().map(peak).collect::<Result<Vec<_>>>()?;
-    (figures["phase"], figures["peak_mib"]) = (json!(phase), json!(peaks));
-    println!("{figures}");
-    Ok(peaks.into_iter().max().unwrap_or(0))
+/// The most memory that each host has had so far.
+struct Peaks {
+    processes: Vec<u32>,
+    /// What the system cannot take back, in MiB: a container's limit ends a process for this. Only samples show its peak.
+    anonymous: Arc<[AtomicU64; 3]>,
+}
+
+/// A size in a process's status (proc_pid_status(5)), in MiB; 0 if it has ended.
+fn mebibytes(process: u32, key: &str) -> u64 {
+    let status = fs::read_to_string(format!("/proc/{process}/status")).unwrap_or_default();
+    let kibibytes =
+        status.lines().find_map(|line| line.strip_prefix(key)?.split_whitespace().next()?.parse::<u64>().ok());
+    kibibytes.unwrap_or(0).div_ceil(1_024)
+}
+
+impl Peaks {
+    fn watch(cluster: &Cluster) -> Result<Self> {
+        let process = |id| Ok(cluster.host(id)?.process().load(Relaxed));
+        let this = Self {
+            processes: cluster.ids().into_iter().map(process).collect::<Result<_>>()?,
+            anonymous: Arc::default(),
+        };
+        let (processes, peaks) = (this.processes.clone(), this.anonymous.clone());
+        thread::spawn(move || {
+            loop {
+                for (process, peak) in processes.iter().zip(&*peaks) {
+                    peak.fetch_max(mebibytes(*process, "RssAnon:"), Relaxed);
+                }
+                thread::sleep(SAMPLE_INTERVAL);
+            }
+        });
+        Ok(this)
+    }
+
+    /// Prints the figures of a phase with the peaks, also of all resident memory. Returns the highest anonymous one.
+    fn report(&self, phase: &str, mut figures: Value) -> u64 {
+        let anonymous = self.anonymous.each_ref().map(|peak| peak.load(Relaxed));
+        figures["resident_mib"] = self.processes.iter().map(|process| mebibytes(*process, "VmHWM:")).collect();
+        (figures["phase"], figures["anonymous_mib"]) = (json!(phase), json!(anonymous));
+        println!("{figures}");
+        anonymous.into_iter().max().unwrap_or(0)
+    }
 }
 
 /// Writes to `main` for this long. A latency includes the retries.

@@ -108,7 +108,13 @@ fn run_sql(u: &mut Unstructured<'_>) -> Result<RunSql> {
     // Mostly no value, one NULL, or two texts.
     let values = text(u, &["", "\n\0", "\n\x03\x1a\x01a\n\x03\x1a\x01b"])?.into();
     let mark = MoveMark { id: text(u, &["a", "b"])?, from: number(u)?, to: number(u)?, ..MoveMark::default() };
-    Ok(RunSql { sql, rows: number(u)?, values, mark: u.arbitrary::<bool>()?.then_some(mark) })
+    Ok(RunSql {
+        sql,
+        rows: number(u)?,
+        values,
+        mark: u.arbitrary::<bool>()?.then_some(mark),
+        allows_orphans: u.arbitrary()?,
+    })
 }
 
 fn call(u: &mut Unstructured<'_>, methods: &[&str]) -> Result<Call> {

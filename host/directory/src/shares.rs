@@ -31,8 +31,11 @@ pub fn takes_room(body: &Body) -> Option<&str> {
     }
 }
 
-/// Each room that a command may take from: what it has, its size, and how much of it each record takes, with its machines.
-fn rooms<'s>(state: &'s State, body: &Body) -> Vec<(&'static str, usize, Vec<(&'s str, usize)>)> {
+/// What a room has, its size, and how much of it each record takes, with its machines.
+type Room<'s> = (&'static str, usize, Vec<(&'s str, usize)>);
+
+/// The rooms that a command may take from.
+fn rooms<'s>(state: &'s State, body: &Body) -> Vec<Room<'s>> {
     match body {
         Body::ChangeRules(change) => {
             let of_settings = change.kind() == RuleKind::Setting;

@@ -5,7 +5,7 @@
 //! A write's bound decides results, so it counts only *long* blocks. These hold values and sorts, and are the same on every
 //! replica. Everything that depends on the layout of pages or on the state of caches is shorter: the pages, their hash table, the
 //! space for balancing a tree, and the part of a journal that is in memory. Short values are bounded by their number instead
-//! ([`Bound::admits`]). All blocks draw on the host's [budget](telegraft_ports::memory).
+//! ([`Bound::admits`]), and [temporary tables](crate::temporary) by their sizes. All blocks draw on the host's [budget](telegraft_ports::memory).
 
 use std::{
     cell::Cell,
@@ -18,7 +18,7 @@ use std::{
 use rusqlite::ffi::{self, sqlite3_mem_methods};
 use telegraft_ports::memory::{self, HOST, Task};
 
-use crate::answer::sqlite_error;
+use crate::{answer::sqlite_error, temporary};
 
 /// The memory of one statement, in bytes. Decides results.
 pub const STATEMENT_BYTES_MAX: u32 = 256 << 20;
@@ -114,6 +114,7 @@ static SYSTEM: OnceLock<System> = OnceLock::new();
     reason = "SQLite's interface to allocators is one of C functions; rusqlite has no safe form of it"
 )]
 pub fn enable_memory_budgets() {
+    temporary::install(count_table);
     let mut theirs = MaybeUninit::<sqlite3_mem_methods>::uninit();
     // SAFETY: no other thread uses SQLite yet, and once it is initialized, it refuses both calls. The first one fills the
     // structure if it succeeds, and the second one copies it. (<https://www.sqlite.org/c3ref/config.html>)
@@ -140,11 +141,13 @@ pub(crate) fn within<T>(bound: Bound, run: impl FnOnce() -> T) -> (T, Option<Exc
     struct End;
     impl Drop for End {
         fn drop(&mut self) {
+            temporary::set_counting(false);
             BUDGET.take().inspect(|budget| memory::shrink(budget.drawn.unsigned_abs()));
         }
     }
     let _running = HOST.run(bound.task);
     BUDGET.set(Some(Budget { bound, counted: 0, all: 0, drawn: 0, refuses: true, exceeded: None }));
+    temporary::set_counting(bound.task == Task::Entry);
     let _end = End;
     let result = run();
     (result, BUDGET.get().and_then(|budget| budget.exceeded))
@@ -186,6 +189,19 @@ fn admits(old: i64, new: i64) -> bool {
     let fits = budget.admits(old, new);
     BUDGET.set(Some(budget));
     fits || !budget.refuses
+}
+
+/// Counts more or fewer bytes of a temporary table toward the bound, unless that exceeds it.
+fn count_table(more: i64) -> bool {
+    let Some(mut budget) = BUDGET.get() else { return true };
+    let fits = more <= 0 || budget.bound.bytes.is_none_or(|bytes| budget.counted + more <= bytes.into());
+    if fits {
+        budget.counted += more
+    } else {
+        budget.exceeded = budget.exceeded.or(Some(Exceeded::Bound))
+    }
+    BUDGET.set(Some(budget));
+    fits
 }
 
 fn count(old: i64, new: i64) {

@@ -24,7 +24,7 @@
 //! | `value`, `limits`, `bounds`, `names` | values and errors, the limits of a call, constant bounds, names in SQL |
 //! | `stack`, `heap` | the stack that a guest's SQL needs; the memory that SQLite has freed |
 //! | [`files`], `answer`, `tables` | database files on disk; the results of SQL functions; the kind of a table |
-//! | `budget` | the bounds on the memory of a statement |
+//! | `budget`, `temporary` | the bounds on the memory of a statement |
 //! | `background`, `pace` | work that leaves the disk to others: long copies; WAL checkpoints |
 //! | [`checksums`] | a checksum in each page of a file |
 //! | `cost` | the cost of a statement: its compilation, steps by the length of values, temporary files, keys |
@@ -74,6 +74,7 @@ mod stack;
 mod stamp;
 mod statement;
 mod tables;
+mod temporary;
 mod trace;
 mod value;
 mod wal;

@@ -11,6 +11,7 @@ use crate::{
         Contract,
         telegraft::machine::{alarms, calls, events, log, settings, store},
     },
+    drawn::{self, Drawn, Item},
     engine::CompilerError,
     grace::{self, Calling},
     limits::HOSTCALL_BYTES_MAX,
@@ -28,7 +29,7 @@ const SETTING_BYTES: usize = 4 << 10;
 const STORED_BYTES: usize = 256;
 
 /// The text and the parameters of a statement.
-type Statement = (String, Vec<store::Value>);
+type Statement = (String, Vec<Drawn<store::Value>>);
 
 /// Creates the linker, which offers only the contract's imports to guests. The store and the log are the same in all its
 /// versions.
@@ -72,11 +73,9 @@ fn offer_outputs(linker: &mut Imports<GuestState>) -> wasmtime::Result<()> {
     instance.procedure("cancel", |store, (name,)| output(store, None, |state| state.cancel(name)))?;
 
     let mut instance = linker.interface(&Contract::V0_2.name("calls"))?;
-    instance.procedure("http", move |store, (request, callback): (calls::HttpRequest, Callback)| {
-        let header = |it: &calls::Header| {
-            VALUE_BYTES + it.name.len() + it.value.len() + it.secret.as_ref().map_or(0, String::len)
-        };
-        let bytes = request.url.len() + request.body.len() + request.headers.iter().map(header).sum::<usize>();
+    instance.procedure("http", move |store, (request, callback): (drawn::HttpRequest, Callback)| {
+        let (request, _taken) = request.into_parts();
+        let bytes = request.url.len() + request.body.len() + request.headers.iter().map(bytes).sum::<usize>();
         output(store, Some(bytes + kept(&callback)), |state| state.http(request, callback))
     })?;
     instance.procedure(
@@ -95,6 +94,7 @@ fn run<T, U>(
     way: impl FnOnce(&mut Database, &str, &[Value]) -> Result<T, SqlEnd>,
     convert: impl FnOnce(T) -> U,
 ) -> wasmtime::Result<Result<U, store::Error>> {
+    let (params, _taken) = drawn::items(params);
     store.data_mut().take_over(sql.len() + params.iter().map(bytes).sum::<usize>())?;
     if let Some(why) = grace::refusal(&mut store)? {
         return Ok(Err(store::Error::Denied(why)));
@@ -188,13 +188,9 @@ fn told(error: StoreError) -> store::Error {
     }
 }
 
-/// The size of a parameter in the guest's memory, in bytes.
-fn bytes(value: &store::Value) -> usize {
-    match value {
-        store::Value::Text(text) => text.len() + VALUE_BYTES,
-        store::Value::Blob(blob) => blob.len() + VALUE_BYTES,
-        _ => VALUE_BYTES,
-    }
+/// The size of a parameter or a header in the guest's memory, in bytes.
+fn bytes(item: &impl Item) -> usize {
+    item.bytes() + VALUE_BYTES
 }
 
 impl GuestState {

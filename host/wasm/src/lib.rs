@@ -27,6 +27,7 @@
 //! | `engine` | every setting of Wasmtime, each with its reason |
 //! | `inspect`, `traps` | the checks before a module runs; the ends of calls |
 //! | `watch`, `lines` | the lines and the slow calls of guests, for the host's monitoring; what one call logs |
+//! | `drawn` | the memory of the lists that a guest passes to an import |
 //! | `allocator` | the stack limit of a guest's allocator, within an import |
 //! | `outgoing` | which calls of HTTP servers and other machines a module may make |
 //! | `state`, `imports`, `outputs` | the data of an instance; the functions that it may call |
@@ -43,6 +44,7 @@
 mod allocator;
 mod bindings;
 mod compiler;
+mod drawn;
 mod engine;
 mod grace;
 mod imports;

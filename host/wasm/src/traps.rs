@@ -3,7 +3,7 @@
 use std::io;
 
 use telegraft_ports::{
-    Cause, Code, Ended, MachineFault, Rejection,
+    Cause, Code, Ended, FaultKind, MachineFault, Rejection,
     cause::{Limit, Trap},
     cut,
 };
@@ -39,6 +39,9 @@ pub(crate) fn ended(error: wasmtime::Error, fuel: u64) -> Ended {
     // Only this host lacks the resource, so another host would come to a result.
     if error.is::<OutOfMemory>() || error.is::<PoolConcurrencyLimitError>() || error.is::<io::Error>() {
         return engine_fault(error).into();
+    }
+    if error.downcast_ref::<MachineFault>().is_some_and(|fault| fault.kind == FaultKind::Oversized) {
+        return MachineFault::oversized().into();
     }
     if error.root_cause().to_string().contains(TOO_MANY_BYTES) {
         return Cause::HandedOver { max: HOSTCALL_BYTES_MAX as u64 }.into();

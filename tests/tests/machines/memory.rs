@@ -43,7 +43,17 @@ async fn a_host_that_is_too_small_for_an_entry_halts_its_replica_until_it_has_mo
     write(&large, RUN, "INSERT INTO t VALUES (1, 'before')").await?;
     let refused = write(&large, RUN, &holding(300, "0")).await.expect_err("it exceeds the bound");
     ensure!(refused.code() == Code::ResourceExhausted && refused.message().contains("memory"), "{refused}");
-    write(&large, RUN, "INSERT INTO t VALUES (2, 'after')").await?;
+    let rows = "WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n LIMIT 1000) SELECT hex(randomblob(900)) v FROM n";
+    let distinct: Vec<_> = (0..200).map(|at| format!("count(DISTINCT v || {at})")).collect();
+    let tables = write(&large, RUN, &format!("SELECT {} FROM ({rows})", distinct.join(", "))).await;
+    ensure!(tables.as_ref().is_err_and(|status| status.message() == refused.message()), "{tables:?}");
+    let terms = " UNION ALL SELECT 1, 2, 3, 4, 5, 6, 7, 8".repeat(300);
+    write(
+        &large,
+        RUN,
+        &format!("INSERT INTO t(v) SELECT a FROM (SELECT '{}' a, 2, 3, 4, 5, 6, 7, 8 {terms})", "x".repeat(40_000)),
+    )
+    .await?;
 
     until_halted(&cluster, small, "needs more memory than this host has").await?;
     let status = at(cluster.client(small)?, &["status", "--memory"]).await?;

@@ -271,7 +271,7 @@ impl SqliteMachine {
         run.batch = Some(batch);
         Ok(match lost {
             Some(_) => ControlFlow::Continue(()),
-            None => ControlFlow::Break(Some(Stop::oversized(entry.index, "MACHINE").why.into())),
+            None => ControlFlow::Break(Some(Stop::oversized(entry.index, "NAME").why.into())),
         })
     }
 

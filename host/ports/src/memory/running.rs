@@ -1,6 +1,6 @@
 //! The memory of the call or statement that a thread is running. Such work cannot give memory back, so it waits before it
-//! takes more. Calls grow within the share of [`Holder::Running`]. One at a time may grow beyond it: that one never waits, so
-//! all get their turns.
+//! takes more. Calls grow within the share of [`Holder::Running`]. One at a time may grow beyond it: that one waits only
+//! once, for the caches to shrink, so all get their turns.
 
 use std::{
     cell::Cell,
@@ -15,8 +15,8 @@ use super::budget::{Budget, Growth, Holder, MIB, Pressure};
 const SMALL_BYTES: u64 = 8 * MIB;
 /// Bytes from which an entry is suspected if the process is killed, unless the budget is small.
 const SUSPECT_BYTES: u64 = 128 * MIB;
-/// How long a read waits for memory. It keeps a thread from other reads meanwhile.
-const READ_PATIENCE: Duration = Duration::from_secs(2);
+/// How long a read waits for memory, which keeps a thread from other reads, and how long a call waits for caches to shrink.
+const PATIENCE: Duration = Duration::from_secs(2);
 /// Interval at which a call that waits looks for memory. Nothing tells it when the process shrinks.
 const INTERVAL: Duration = Duration::from_millis(5);
 
@@ -36,6 +36,8 @@ struct Call {
     bytes: u64,
     is_beyond: bool,
     is_large: bool,
+    /// Whether it has waited for the caches to shrink.
+    has_paused: bool,
 }
 
 thread_local! {
@@ -54,7 +56,7 @@ impl Budget {
     pub fn run(&'static self, task: Task) -> Running {
         let is_outermost = CALL.get().is_none();
         if is_outermost {
-            CALL.set(Some(Call { budget: self, task, bytes: 0, is_beyond: false, is_large: false }));
+            CALL.set(Some(Call { budget: self, task, bytes: 0, is_beyond: false, is_large: false, has_paused: false }));
         }
         Running { is_outermost, of_thread: PhantomData }
     }
@@ -103,8 +105,15 @@ impl Call {
             return false;
         }
         let begun = Instant::now();
+        while self.is_beyond && !self.has_paused && self.budget.pressure() == Pressure::Refuse {
+            self.has_paused = begun.elapsed() >= PATIENCE;
+            if self.has_paused && self.task == Task::Read {
+                return false;
+            }
+            std::thread::sleep(INTERVAL);
+        }
         while !self.try_take(more) {
-            if self.task == Task::Read && begun.elapsed() >= READ_PATIENCE {
+            if self.task == Task::Read && begun.elapsed() >= PATIENCE {
                 return false;
             }
             std::thread::sleep(INTERVAL);

@@ -361,7 +361,8 @@ impl Reader<'_> {
             self.column(item, &sources, &mut select);
         }
         select.outputs = outputs(&lists, &others, &tables);
-        self.work.add(Work { values: select.outputs, ..Work::default() });
+        // The terms of a UNION of literals share their places, which count for what reads them.
+        self.work.add(Work { values: if tables.is_empty() { 0 } else { select.outputs }, ..Work::default() });
         self.width = self.width.saturating_add(select.width).saturating_add(lists.len() as u64);
         // Names in the other clauses may also refer to the SELECT's own columns.
         self.scope.seen.add_all(&select.columns);

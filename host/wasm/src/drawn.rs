@@ -1,0 +1,108 @@
+//! Draws the items of a guest's lists on the host's [budget](telegraft_ports::memory) while Wasmtime copies them. They may all point
+//! to one long text, so the copies can be far larger than the guest's memory.
+
+use telegraft_ports::{MachineFault, memory};
+use wasmtime::component::{
+    __internal::{CanonicalAbiInfo, InstanceType, InterfaceType, LiftContext},
+    ComponentType, Lift,
+};
+
+use crate::bindings::telegraft::machine::{calls, store};
+
+/// Bytes of an item up to which it is not counted.
+const FREE_BYTES: usize = 64;
+
+/// An item of a list.
+pub(crate) trait Item: Lift {
+    /// The length of its texts and blobs.
+    fn bytes(&self) -> usize;
+}
+
+impl Item for store::Value {
+    fn bytes(&self) -> usize {
+        match self {
+            Self::Text(text) => text.len(),
+            Self::Blob(blob) => blob.len(),
+            _ => 0,
+        }
+    }
+}
+
+impl Item for calls::Header {
+    fn bytes(&self) -> usize {
+        self.name.len() + self.value.len() + self.secret.as_ref().map_or(0, String::len)
+    }
+}
+
+/// An item, and the bytes that it has drawn.
+pub(crate) struct Drawn<V>(V, u64);
+
+/// The bytes of a list. They are returned on drop.
+pub(crate) struct Taken(u64);
+
+impl Drop for Taken {
+    fn drop(&mut self) {
+        memory::shrink(self.0);
+    }
+}
+
+/// Takes a list apart. The bytes of one that never gets here are returned at the end of the call, which has failed.
+pub(crate) fn items<V>(list: Vec<Drawn<V>>) -> (Vec<V>, Taken) {
+    let taken = Taken(list.iter().map(|item| item.1).sum());
+    (list.into_iter().map(|item| item.0).collect(), taken)
+}
+
+fn draw<V: Item>(item: V) -> wasmtime::Result<Drawn<V>> {
+    let bytes = item.bytes().saturating_sub(FREE_BYTES) as u64;
+    if bytes == 0 || memory::grow(bytes) {
+        Ok(Drawn(item, bytes))
+    } else {
+        Err(wasmtime::Error::new(MachineFault::oversized()))
+    }
+}
+
+// SAFETY: the traits require that layout, check and lifting describe one type. All three are those of `V`.
+#[allow(unsafe_code, reason = "Wasmtime has no safe form of it")]
+unsafe impl<V: Item> ComponentType for Drawn<V> {
+    type Lower = V::Lower;
+
+    const ABI: CanonicalAbiInfo = V::ABI;
+
+    fn typecheck(ty: &InterfaceType, types: &InstanceType<'_>) -> wasmtime::Result<()> {
+        V::typecheck(ty, types)
+    }
+}
+
+// SAFETY: see above.
+#[allow(unsafe_code, reason = "Wasmtime has no safe form of it")]
+unsafe impl<V: Item> Lift for Drawn<V> {
+    fn linear_lift_from_flat(cx: &mut LiftContext<'_>, ty: InterfaceType, src: &Self::Lower) -> wasmtime::Result<Self> {
+        draw(V::linear_lift_from_flat(cx, ty, src)?)
+    }
+
+    fn linear_lift_from_memory(cx: &mut LiftContext<'_>, ty: InterfaceType, bytes: &[u8]) -> wasmtime::Result<Self> {
+        draw(V::linear_lift_from_memory(cx, ty, bytes)?)
+    }
+}
+
+/// A [`calls::HttpRequest`] whose headers are drawn.
+#[derive(ComponentType, Lift)]
+#[component(record)]
+pub(crate) struct HttpRequest {
+    method: String,
+    url: String,
+    headers: Vec<Drawn<calls::Header>>,
+    body: Vec<u8>,
+    #[component(name = "timeout-ms")]
+    timeout_ms: u32,
+    retry: calls::Retry,
+}
+
+impl HttpRequest {
+    /// The request, and the bytes of its headers.
+    pub(crate) fn into_parts(self) -> (calls::HttpRequest, Taken) {
+        let Self { method, url, headers, body, timeout_ms, retry } = self;
+        let (headers, taken) = items(headers);
+        (calls::HttpRequest { method, url, headers, body, timeout_ms, retry }, taken)
+    }
+}
