@@ -15,11 +15,13 @@ struct State<T> {
     items: VecDeque<T>,
     /// The threads that wait for an item, the one that has worked last at the end.
     idle: Vec<Thread>,
+    /// Number of the items that [`Queue::pop`] has returned.
+    taken: u64,
 }
 
 impl<T> Default for Queue<T> {
     fn default() -> Self {
-        Self(Mutex::new(State { items: VecDeque::new(), idle: Vec::new() }))
+        Self(Mutex::new(State { items: VecDeque::new(), idle: Vec::new(), taken: 0 }))
     }
 }
 
@@ -40,11 +42,30 @@ impl<T> Queue<T> {
         self.0.lock().items.push_back(item);
     }
 
+    /// If items wait although no thread is idle: the number of those that [`Self::pop`] has returned so far.
+    pub fn backlog(&self) -> Option<u64> {
+        let state = self.0.lock();
+        (!state.items.is_empty() && state.idle.is_empty()).then_some(state.taken)
+    }
+
+    /// The next item, if the queue's threads have taken none since this [backlog](Self::backlog). Otherwise it is left to them.
+    pub fn pop_if_stuck(&self, taken: u64) -> Option<T> {
+        let mut state = self.0.lock();
+        if state.taken == taken && state.idle.is_empty() {
+            return state.items.pop_front();
+        }
+        if !state.items.is_empty() {
+            state.idle.pop().inspect(Thread::unpark);
+        }
+        None
+    }
+
     /// Waits for the next item.
     pub fn pop(&self) -> T {
         let mut state = self.0.lock();
         loop {
             if let Some(item) = state.items.pop_front() {
+                state.taken += 1;
                 return item;
             }
             let me = thread::current();

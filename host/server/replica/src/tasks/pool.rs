@@ -1,6 +1,7 @@
 //! A thread pool for the machines of all groups. A task occupies a thread only while it has work. Tasks run in the order
 //! in which they became ready. A guest's call cannot be interrupted, so tasks that keep a thread for long get threads of their
-//! own: however many of them there are, the operating system shares the cores between them and the other tasks.
+//! own: however many of them there are, the operating system shares the cores between them and the other tasks. A task is only
+//! known to be slow afterward, so spare threads stand in while all threads of the quick tasks are stuck.
 
 use std::{
     convert::Infallible,
@@ -9,7 +10,10 @@ use std::{
     panic::AssertUnwindSafe,
     sync::{
         Arc,
-        atomic::{AtomicBool, Ordering::Relaxed},
+        atomic::{
+            AtomicBool, AtomicU64,
+            Ordering::{Relaxed, SeqCst},
+        },
     },
     time::Duration,
 };
@@ -31,12 +35,53 @@ const SLOW_RUN: Duration = Duration::from_millis(10);
 /// About how much of a task's CPU time is recent.
 const RECENT: Duration = Duration::from_millis(40);
 
+/// How long the threads of the quick tasks may take none of them before a spare one does.
+const STUCK: Duration = Duration::from_millis(50);
+/// Number of spare threads. A pool of one thread has none.
+const SPARES: usize = 4;
+
+/// The threads that stand in for those of the quick tasks. One at a time watches these.
+#[derive(Default)]
+struct Spares {
+    /// Has the backlog that is to be watched.
+    alarms: Queue<u64>,
+    is_watching: AtomicBool,
+    /// The newest backlog that was found to be stuck, plus one.
+    stuck: AtomicU64,
+}
+
+impl Spares {
+    fn alert(&self, quick: &Queue<Runnable>) {
+        if !self.is_watching.load(SeqCst)
+            && let Some(backlog) = quick.backlog()
+            && !self.is_watching.swap(true, SeqCst)
+        {
+            self.alarms.push(backlog);
+        }
+    }
+
+    fn stand_in(&self, quick: &Queue<Runnable>) {
+        let backlog = self.alarms.pop();
+        if self.stuck.load(Relaxed) != backlog + 1 {
+            std::thread::sleep(STUCK);
+        }
+        self.is_watching.store(false, SeqCst);
+        while let Some(task) = quick.pop_if_stuck(backlog) {
+            self.stuck.store(backlog + 1, Relaxed);
+            self.alert(quick);
+            task.run();
+        }
+        self.alert(quick);
+    }
+}
+
 /// A thread pool for tasks. Cheap to clone.
 #[derive(Clone)]
 pub struct Pool {
     name: &'static str,
     /// The queues of the quick tasks and of the slow ones. Each task is in one of them at most once.
     ready: Arc<[Queue<Runnable>; 2]>,
+    spares: Arc<Spares>,
     faults: Faults,
 }
 
@@ -50,27 +95,36 @@ impl Pool {
     pub fn start(name: &'static str, threads: usize, faults: &Faults) -> io::Result<Self> {
         let ready = Arc::<[Queue<Runnable>; 2]>::default();
         let runtime = Handle::try_current().ok();
-        for number in 0..threads * ready.len() {
-            let (queues, runtime) = (ready.clone(), runtime.clone());
+        let spares = Arc::<Spares>::default();
+        for number in 0..threads * ready.len() + (threads - 1).min(1) * SPARES {
+            let (queues, spares, runtime) = (ready.clone(), spares.clone(), runtime.clone());
             spawn(name, faults.clone(), move || {
                 let _entered = runtime.as_ref().map(Handle::enter);
                 loop {
-                    queues[number / threads].pop().run();
+                    match queues.get(number / threads) {
+                        Some(queue) => _ = queue.pop().run(),
+                        None => spares.stand_in(&queues[0]),
+                    }
                 }
             })?;
         }
-        Ok(Self { name, ready, faults: faults.clone() })
+        Ok(Self { name, ready, spares, faults: faults.clone() })
     }
 
     /// Runs a task to its end. If the task fails or panics, the host stops.
     pub fn run(&self, body: impl Future<Output = Result<(), Fault>> + Send + 'static) -> Task {
         let (task, body) = Task::watch(self.name, self.faults.clone(), Box::pin(body));
         let (ready, is_slow, was_slow) = (self.ready.clone(), Arc::<AtomicBool>::default(), AtomicBool::default());
-        let body = timed(body, is_slow.clone());
+        let (body, spares) = (timed(body, is_slow.clone()), self.spares.clone());
         let schedule = move |runnable, info: ScheduleInfo| {
             let is_slow = is_slow.load(Relaxed);
             let (queue, stays) = (&ready[usize::from(is_slow)], was_slow.swap(is_slow, Relaxed) == is_slow);
-            if stays && info.woken_while_running { queue.push_own(runnable) } else { queue.push(runnable) }
+            if stays && info.woken_while_running {
+                queue.push_own(runnable);
+            } else {
+                queue.push(runnable);
+                spares.alert(&ready[0]);
+            }
         };
         let (runnable, handle) = async_task::spawn(body, WithInfo(schedule));
         runnable.schedule();
@@ -206,5 +260,19 @@ mod tests {
         let (told, ran) = bounded(1);
         pool.run(async move { told.send(()).map_err(|_| Fault::Panic(String::new())) }).join();
         assert_eq!(ran.recv_timeout(Duration::from_secs(10)), Ok(()));
+    }
+
+    #[test]
+    fn tasks_that_are_stuck_in_their_first_run_delay_no_other() {
+        let (faults, _failed) = mpsc::unbounded_channel();
+        let pool = Pool::start("test", 2, &faults).unwrap();
+        let (release, released) = bounded::<()>(0);
+        let stuck = |released: Receiver<()>| pool.run(async move { released.recv().or(Ok(())) });
+        let stuck: Vec<_> = std::iter::repeat_n(released, 4).map(stuck).collect();
+        let (tell, told) = bounded(1);
+        pool.run(async move { tell.send(()).or(Ok(())) });
+        assert!(told.recv_timeout(Duration::from_secs(30)).is_ok());
+        drop(release);
+        stuck.into_iter().for_each(Task::join);
     }
 }
