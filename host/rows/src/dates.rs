@@ -63,12 +63,12 @@ pub(crate) fn readable(text: &str) -> Option<Cow<'_, str>> {
         time.split_at(time.find(|letter| !matches!(letter, '0'..='9' | ':' | '.')).unwrap_or(time.len()));
     let is_below = |part: &str, end| part.len() == 2 && number(part).is_some_and(|number| number < end);
     let is_clock = match clock.split([':', '.']).collect::<Vec<_>>()[..] {
-        [hour, minute] => is_below(hour, 25) && is_below(minute, 60) && !clock.contains('.'),
+        [hour, minute] => is_below(hour, 24) && is_below(minute, 60) && !clock.contains('.'),
         [hour, minute, second, ref fraction @ ..] => {
             let has_signs =
                 clock.bytes().filter(|byte| !byte.is_ascii_digit()).eq(b"::.".iter().copied().take(2 + fraction.len()));
             has_signs
-                && is_below(hour, 25)
+                && is_below(hour, 24)
                 && is_below(minute, 60)
                 && is_below(second, 60)
                 && fraction.iter().all(|part| is_digits(part))

@@ -81,3 +81,11 @@ pub(crate) fn as_stored(text: &str) -> Option<String> {
     let real = |real: f64| if real.abs() < 1e15 { real.to_string() } else { format!("{real:e}") };
     text.parse::<i64>().map(|integer| integer.to_string()).or_else(|_| text.parse().map(real)).ok()
 }
+
+/// Whether a real has the digits of its text. Programs write at most 17 for a real.
+pub(crate) fn has_digits_of(real: f64, text: &str) -> bool {
+    let digits: String =
+        text.chars().take_while(|letter| !matches!(letter, 'e' | 'E')).filter(char::is_ascii_digit).collect();
+    let count = digits.trim_matches('0').len();
+    count == 0 || (real != 0.0 && real.is_finite() && count <= 17)
+}

@@ -347,7 +347,32 @@ fn what_postgresql_and_mysql_write_is_read() {
     check(Format::Csv, columns, &quoting(true, true), &[("n,t\n1,\"a,\\\"b\"\n\\N,\\N\n", "1 <a,\"b> | NULL NULL")]);
     check_values("BOOLEAN", &plain, &[("t|f|yes|No|y|N", "1 | 0 | 1 | 0 | 1 | 0")]);
     check_values("BYTEA", &plain, &[("\\x00ff", "[0, 255]")]);
-    check_values("INTEGER", &plain, &[("1,200", "1200")]);
+    check(
+        Format::Csv,
+        columns,
+        &plain,
+        &[
+            ("n,t\n\"1,200\",a\n", "1200 <a>"),
+            ("n;t\n1,200;a\n", "is ambiguous…--decimal"),
+            ("n,t\n\\N,\"a\\\\b\"\n", "is ambiguous…--quoting both"),
+        ],
+    );
+    let dump = Options { lacks_header: true, ..quoting(true, true) };
+    check(
+        Format::Csv,
+        "a TEXT, b TEXT",
+        &dump,
+        &[
+            ("x\ty\n\t\n \tl1\r\\\nl2\r\n", "<x> <y> | <> <> | < > <l1\r\nl2\r>"),
+            ("x\ty\r\nz\t\r\n", "<x> <y> | <z> <>"),
+        ],
+    );
+    check(
+        Format::Csv,
+        "n INTEGER, g INTEGER*, t TEXT, b BLOB",
+        &dump,
+        &[("\"1\",\"2\",\"\",\"1.5\"\n", "1 <> [49, 46, 53]")],
+    );
     check_values(
         "TIMESTAMP",
         &plain,
@@ -374,6 +399,9 @@ fn no_value_changes_without_a_word() {
     for (file, definition, expected) in [
         ("v\n\\N\n\\N\n", "v TEXT", "(and 1 more) became NULL"),
         ("v\nNULL\n", "v TEXT", "stayed a text"),
+        ("v\n12345678901234567.89\n", "v DECIMAL", "has other digits"),
+        ("v\n1.10\n", "v UUID", "has other digits"),
+        ("v,w\n,\na,b\n", "v TEXT, w TEXT", "without any value are left out: 1"),
         ("v\nx'00'\n", "v TEXT", "became a blob"),
         ("v\n2024-01-31 13:45+01\n", "v DATETIME", "got an offset"),
         ("v\tw\n\"a\"\tb\n", "v TEXT, w TEXT", "lost its quotes"),

@@ -2,6 +2,7 @@
 
 use super::{
     bad::{BadInput, Checked, shown},
+    lines::Encoding,
     names,
     notes::{Note, Notes},
     options::Options,
@@ -101,6 +102,15 @@ impl Cells {
     /// The value of a cell; `None` for the column's default.
     pub(super) fn read(&mut self, cell: Cell<'_>) -> Checked<Option<Value>> {
         let value = self.convert(cell)?;
+        if let Some(Value::Real(real)) = value
+            && !cell.is_typed
+        {
+            let is_shortened =
+                || self.column.kind == Kind::Any && self.column.converts_texts() && real.to_string() != cell.text;
+            if !numbers::has_digits_of(real, cell.text) || is_shortened() {
+                self.notes.add(Note::Rounded, cell.text);
+            }
+        }
         if let Some(Value::Text(text)) = &value
             && self.column.converts_texts()
             && let Some(number) = numbers::as_stored(text).filter(|number| number != text)
@@ -127,8 +137,12 @@ impl Cells {
             }
             return self.null().map(Some);
         }
-        if !cell.is_text && !self.options.is_exact && text == "NULL" {
-            self.keep_null_word()?;
+        if !cell.is_text && !self.options.is_exact && text.eq_ignore_ascii_case("NULL") {
+            self.keep_null_word(text)?;
+        }
+        let has_escapes = self.options.quoting.is_some_and(|quoting| quoting.has_escapes);
+        if has_escapes && self.column.is_binary() {
+            return self.bytes(text).map(Some);
         }
         let is_literal = kind.takes_texts() || self.options.is_exact;
         let is_empty = if is_literal { text.is_empty() && !cell.is_text } else { text.trim().is_empty() };
@@ -139,7 +153,8 @@ impl Cells {
                 _ => self.null().map(Some),
             };
         }
-        if let Some(blob) = text.strip_prefix("x'").or_else(|| text.strip_prefix("X'")).filter(|_| !cell.is_text)
+        if let Some(blob) =
+            text.strip_prefix("x'").or_else(|| text.strip_prefix("X'")).filter(|_| !cell.is_text && !has_escapes)
             && let Some(blob) = blob.strip_suffix('\'').and_then(from_hex)
         {
             if kind == Kind::Text && !cell.is_typed {
@@ -168,6 +183,17 @@ impl Cells {
         .map(Some)
     }
 
+    /// A blob in a file with escapes: in hexadecimal digits from PostgreSQL, and as it is from MySQL.
+    fn bytes(&self, text: &str) -> Checked<Value> {
+        if self.options.encoding != Encoding::Utf8 && !text.is_ascii() {
+            return Err(BadInput::new(
+                "the bytes of a blob cannot be read with --encoding",
+                "have the database write them as \\x and hexadecimal digits",
+            ));
+        }
+        Ok(Value::Blob(text.strip_prefix("\\x").and_then(from_hex).unwrap_or_else(|| text.into())))
+    }
+
     fn is_null(&self, Cell { text, is_text, is_typed }: Cell<'_>) -> bool {
         let is_mark = text == "\\N" && !self.options.is_exact;
         let is_word = || text.eq_ignore_ascii_case("NULL") || text == "\\N";
@@ -176,14 +202,16 @@ impl Cells {
     }
 
     /// Takes the word NULL for a text, unless the file uses it for NULL in other columns.
-    fn keep_null_word(&mut self) -> Checked<()> {
+    fn keep_null_word(&mut self, text: &str) -> Checked<()> {
         if self.others.has_null_word {
             return Err(BadInput::new(
-                "\"NULL\" is ambiguous: it may be a text, or mean NULL as it does in other columns",
-                "read it as NULL with --null NULL; quotes around it, or --exact, keep the text",
+                format!("{text:?} is ambiguous: it may be a text, or mean NULL as it does in other columns"),
+                format!(
+                    "keep this text with quotes around it, or with --exact; --null {text} reads it as NULL, with or without quotes"
+                ),
             ));
         }
-        self.notes.add(Note::NullWord, "NULL");
+        self.notes.add(Note::NullWord, text);
         Ok(())
     }
 
@@ -374,7 +402,8 @@ impl Cells {
             self.column.kind == Kind::Integer
                 && fraction.is_some_and(|fraction| fraction.bytes().any(|digit| digit != b'0'))
         };
-        let whole = (is_bad(&comma) && point.is_some() && !is_bad(&point)).then_some(Decimal::Point);
+        let whole =
+            (self.expects_point && is_bad(&comma) && point.is_some() && !is_bad(&point)).then_some(Decimal::Point);
         let decimal = known.or(is_usual.then_some(Decimal::Point)).or(whole);
         let (problem, advice) = match (decimal, point, comma) {
             (None, Some(one), Some(other)) if one != other => {

@@ -19,7 +19,7 @@ use super::{
 use crate::{
     guard,
     numbers::{self, Decimal},
-    value::Column,
+    value::{Column, Kind},
 };
 
 /// Number of lines in which the header is looked for.
@@ -44,6 +44,8 @@ pub(super) struct CsvReader<R> {
     unguarded: u64,
     /// Whether one of the first values is `\N`, as in a file with escapes.
     has_null_mark: bool,
+    /// Number of the empty rows that were left out before the last row.
+    empty_rows: u64,
 }
 
 impl<R: Read> CsvReader<R> {
@@ -53,6 +55,7 @@ impl<R: Read> CsvReader<R> {
         columns: &[Column],
         options: &Options,
     ) -> Result<(Self, Vec<Filled>), ReadError> {
+        lines.keeps_returns = options.quoting.is_some_and(|quoting| quoting.has_escapes);
         let (mut head, mut bytes) = (Vec::new(), 0);
         while head.len() < HEAD_LINES_MAX && bytes < AHEAD_BYTES_MAX {
             let Some(line) = lines.next()? else { break };
@@ -78,6 +81,7 @@ impl<R: Read> CsvReader<R> {
             options,
             unguarded: 0,
             has_null_mark: false,
+            empty_rows: 0,
         };
         reader.preview()?;
         Ok((reader, filled))
@@ -98,7 +102,10 @@ impl<R: Read> CsvReader<R> {
             of_numbers.filter_map(|(index, _)| record.field(*index)).any(|field| is_number(field.text))
         };
         let is_quoted = |record: &Record| record.is_blank() || record.fields().all(|field| field.is_quoted);
-        self.quotes_all = !self.options.is_exact && records.iter().all(is_quoted) && records.iter().any(has_number);
+        self.quotes_all = !self.options.is_exact
+            && !self.header.dialect.quoting.has_escapes
+            && records.iter().all(is_quoted)
+            && records.iter().any(has_number);
         for record in records.iter().filter(|record| record.bad.is_none()) {
             for (index, cells) in &mut self.cells {
                 if let Some(field) = record.field(*index) {
@@ -121,6 +128,7 @@ impl<R: Read> CsvReader<R> {
     }
 
     pub(super) fn next(&mut self) -> Result<Option<Row>, ReadError> {
+        let mut empty_rows = 0;
         while let Some(mut record) = self.next_record()? {
             if let Some(mut bad) = record.bad.take() {
                 bad.column = bad.place.and_then(|place| self.name_at(place - 1)).map(str::to_owned);
@@ -131,9 +139,13 @@ impl<R: Read> CsvReader<R> {
                     .fields()
                     .any(|field| field.is_quoted && cell((&record, 0), field, &self.header, self.quotes_all).is_text)
             };
-            if !record.is_blank() || has_text() {
+            let is_whole = record.fields().len() == self.header.fields.len();
+            // A database writes no line that is not a row.
+            if !record.is_blank() || has_text() || (is_whole && self.header.dialect.quoting.has_escapes) {
+                self.empty_rows += empty_rows;
                 return Ok(Some(self.row(&record)?));
             }
+            empty_rows += u64::from(is_whole);
         }
         Ok(None)
     }
@@ -150,6 +162,10 @@ impl<R: Read> CsvReader<R> {
             let field = record.field(*index).unwrap_or(Field { text: "", is_quoted: false, line: record.lines.1 });
             let value = cells.read(cell((record, *index), field, &self.header, self.quotes_all));
             values.push(value.map_err(|bad| bad.at(field.line, Some(*index + 1), Some(&cells.column.name)))?);
+            if self.quotes_all && field.text.is_empty() && cells.column.kind == Kind::Text && !cells.column.refuses_null
+            {
+                cells.notes.add(Note::Null, "");
+            }
             self.unguarded +=
                 u64::from(!self.options.is_exact && guard::behind(cells.column.kind, field.text).is_some());
         }
@@ -160,7 +176,8 @@ impl<R: Read> CsvReader<R> {
     /// Databases write values between tabs without quotes, and some with escapes. Refuses or notes a record that would mean something
     /// else then, unless the user has decided.
     fn check_quoting(&mut self, record: &Record) -> Checked<()> {
-        if self.options.quoting.is_some() || self.header.dialect.delimiter != '\t' || self.header.is_quoted {
+        let has_tabs = self.header.dialect.delimiter == '\t';
+        if self.options.quoting.is_some() || !(has_tabs || self.has_null_mark) || self.header.is_quoted {
             return Ok(());
         }
         if record.joins_records(self.header.fields.len()) {
@@ -176,19 +193,23 @@ impl<R: Read> CsvReader<R> {
         }
         for (index, cells) in &mut self.cells {
             let Some(Field { text, is_quoted, line }) = record.field(*index) else { continue };
-            let has_escape = !is_quoted
+            let has_escape = !(is_quoted && has_tabs)
                 && (["\\t", "\\n", "\\r", "\\\\"].iter().any(|escape| text.contains(escape)) || text.ends_with('\\'));
             if has_escape && self.has_null_mark && !self.options.is_exact {
                 let problem =
                     format!("{} is ambiguous: the file has \\N, so a backslash may begin an escape", shown(text));
                 let bad = BadInput::new(
                     problem,
-                    "decide with --quoting backslash, for PostgreSQL and MySQL, or with --quoting none",
+                    if has_tabs {
+                        "decide with --quoting backslash, for PostgreSQL and MySQL, or with --quoting none"
+                    } else {
+                        "decide with --quoting both, for MySQL, or with --quoting csv"
+                    },
                 );
                 return Err(bad.at(line, Some(*index + 1), Some(&cells.column.name)));
             } else if has_escape {
                 cells.notes.add(Note::Escape, text);
-            } else if is_quoted && !text.contains(['\t', '\n', '"', ',']) {
+            } else if has_tabs && is_quoted && !text.contains(['\t', '\n', '"', ',']) {
                 cells.notes.add(Note::Quotes, text);
             }
         }
@@ -235,6 +256,9 @@ impl<R: Read> CsvReader<R> {
         let left_out =
             self.header.fields.iter().filter(|(name, meaning)| *meaning == Meaning::LeftOut && !name.is_empty());
         notes.extend(left_out.map(|(name, _)| format!("the column {} is left out", shown(name))));
+        if self.empty_rows > 0 {
+            notes.push(format!("rows without any value are left out: {}", self.empty_rows));
+        }
         if self.unguarded > 0 {
             notes.push(format!(
                 "the ' that marks a text was removed from {} of the values; --exact keeps it",

@@ -102,6 +102,12 @@ fn by_position(lines: &[Line], columns: &[Column], delimiters: &[char], quoting:
     };
     let found = delimiters.iter().rev().map(dialect).find(fits);
     let dialect = found.unwrap_or_else(|| dialect(delimiters.first().unwrap_or(&',')));
+    // A query's result has the generated columns too.
+    let has_all = records(lines, dialect).next().is_some_and(|first| first.fields().len() == columns.len());
+    let meaning = |(index, column): (usize, &Column)| {
+        (column.name.clone(), if column.is_generated { Meaning::LeftOut } else { Meaning::Column(index) })
+    };
+    let fields = if has_all { columns.iter().enumerate().map(meaning).collect() } else { fields };
     Header { fields, ..Header::new(dialect, 0) }
 }
 

@@ -143,8 +143,8 @@ fn value(cells: &mut Cells, given: Option<Json<'_>>, options: &Options) -> Check
         Some(Json::String(text)) => return cells.read(Cell { text: &text, is_text: true, is_typed: true }),
         Some(Json::Nested(text)) => match marked(text, kind, options.is_exact) {
             Some(value) => {
-                if kind == Kind::Text && !text.contains(BLOB_IN_TEXTS) {
-                    cells.notes.add(Note::Blob, text);
+                if (kind == Kind::Text || cells.column.declared.contains("JSON")) && !text.contains(BLOB_IN_TEXTS) {
+                    cells.notes.add(if matches!(value, Value::Blob(_)) { Note::Blob } else { Note::Number }, text);
                 }
                 value
             }

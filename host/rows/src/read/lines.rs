@@ -73,6 +73,10 @@ pub(super) struct Lines<R> {
     start: usize,
     has_ended: bool,
     number: u64,
+    /// Whether only a line feed ends a line. MySQL escapes no carriage return.
+    pub keeps_returns: bool,
+    /// Whether the first line of such a file has ended with CRLF.
+    has_crlf: bool,
 }
 
 impl<R: Read> Lines<R> {
@@ -99,15 +103,28 @@ impl<R: Read> Lines<R> {
             (_, Encoding::MacRoman) => Units::Bytes(MAC_ROMAN.chars().collect()),
         };
         let from = BufReader::with_capacity(CHUNK_BYTES, from);
-        Ok(Self { from, units, raw, decoded: Vec::new(), start: 0, has_ended: false, number: 0 })
+        Ok(Self {
+            from,
+            units,
+            raw,
+            decoded: Vec::new(),
+            start: 0,
+            has_ended: false,
+            number: 0,
+            keeps_returns: false,
+            has_crlf: false,
+        })
     }
 
     /// The next line; `None` at the end.
     pub(super) fn next(&mut self) -> io::Result<Option<Line>> {
         let mut length = 0;
-        let end = loop {
+        let mut end = loop {
             let rest = &self.decoded[self.start + length..];
-            let found = rest.iter().position(|byte| matches!(byte, b'\n' | b'\r')).unwrap_or(rest.len());
+            let found = rest
+                .iter()
+                .position(|byte| *byte == b'\n' || (*byte == b'\r' && !self.keeps_returns))
+                .unwrap_or(rest.len());
             length += found;
             match &rest[found..] {
                 [b'\n', ..] => break "\n",
@@ -123,6 +140,13 @@ impl<R: Read> Lines<R> {
                 _ => self.fill()?,
             }
         };
+        if self.keeps_returns
+            && end == "\n"
+            && (self.has_crlf || self.number == 0)
+            && self.decoded[self.start..self.start + length].ends_with(b"\r")
+        {
+            (end, length, self.has_crlf) = ("\r\n", length - 1, true);
+        }
         let bytes = &self.decoded[self.start..self.start + length];
         let (text, is_valid) = match str::from_utf8(bytes) {
             Ok(text) => (text.to_owned(), true),

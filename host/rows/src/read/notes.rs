@@ -19,6 +19,8 @@ pub(super) enum Note {
     Blob,
     /// SQLite stores a text as a number.
     Number,
+    /// A number has lost digits.
+    Rounded,
     /// A value between tabs has lost its quotes.
     Quotes,
     /// A value between tabs has kept what may be an escape.
@@ -39,11 +41,12 @@ impl Notes {
         self.0.iter().map(move |(note, (count, first))| {
             let what = match note {
                 Note::Date => "became a date like 2024-01-31; --dates COLUMN=keep keeps such texts",
-                Note::Offset => "got an offset like +01:00, the only form that SQLite's functions read",
+                Note::Offset => "got an offset like +01:00 or Z, the forms that SQLite's functions read",
                 Note::Null => "became NULL",
                 Note::NullWord => "stayed a text; --null reads it as NULL",
                 Note::Blob => "became a blob; in JSON Lines --exact keeps such texts, and in CSV quotes do",
                 Note::Number => "became a number, as the column's type has SQLite store it",
+                Note::Rounded => "became a real that has other digits; a column of texts would keep them",
                 Note::Quotes => "lost its quotes; --quoting none keeps them",
                 Note::Escape => {
                     "kept its backslashes; --quoting backslash reads them as PostgreSQL and MySQL mean them"
