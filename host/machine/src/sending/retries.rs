@@ -48,6 +48,8 @@ pub struct Retries {
     conflicts: (u32, u64),
     /// Whether an attempt may have reached the server.
     pub(super) may_have_arrived: bool,
+    /// Whether one may still be running there.
+    may_be_running: bool,
 }
 
 impl Retries {
@@ -58,6 +60,7 @@ impl Retries {
             give_up_us: time_us.saturating_add(request.give_up_after_ms.saturating_mul(1_000)),
             statuses: Some(request.statuses.as_slice().into()),
             may_have_arrived: is_foreign,
+            may_be_running: is_foreign,
             ..Self::until_accepted(Pauses { first_ms: request.first_pause_ms, max_ms: request.pause_max_ms })
         }
     }
@@ -74,6 +77,7 @@ impl Retries {
             failures: 0,
             conflicts,
             may_have_arrived: false,
+            may_be_running: false,
         }
     }
 
@@ -82,6 +86,11 @@ impl Retries {
         let is_repeated = self.may_have_arrived;
         self.may_have_arrived |=
             !matches!(attempt, Attempt::Refused(_) | Attempt::Postponed(_) | Attempt::NotConnected(_));
+        self.may_be_running |= match attempt {
+            // A gateway has given up.
+            Attempt::Responded(response, _) => matches!(response.status, 502 | 504),
+            other => matches!(other, Attempt::Broken(_) | Attempt::TimedOut(_)),
+        };
         let asked_us = match attempt {
             Attempt::Postponed(_) => return Some(now_us.saturating_add(POSTPONED_US)),
             Attempt::Refused(_) | Attempt::TooLarge(_) if self.statuses.is_some() => return None,
@@ -94,8 +103,9 @@ impl Retries {
         };
         let due_us = now_us.saturating_add(self.pauses.after_us(self.failures, asked_us));
         self.failures = self.failures.saturating_add(1);
-        // The host's own repetition has caused the conflicts, so they use up none of the module's attempts.
-        let has_attempts = self.attempts_max == 0 || self.failures - self.conflicts.0 < self.attempts_max;
+        // If the host's own repetition has caused the conflicts, they use up none of the module's attempts.
+        let free = if self.may_be_running { self.conflicts.0 } else { 0 };
+        let has_attempts = self.attempts_max == 0 || self.failures.saturating_sub(free) < self.attempts_max;
         (has_attempts && due_us <= self.give_up_us).then_some(due_us)
     }
 

@@ -258,6 +258,7 @@ fn a_conflict_with_an_earlier_attempt_is_retried_and_the_response_says_that_ther
         (0, vec![answered(409)], (409, false)),
         (0, vec![Attempt::NotConnected("down".to_owned()), answered(409)], (409, false)),
         (2, vec![late(), answered(409), answered(409), answered(201)], (201, true)),
+        (2, vec![answered(503), answered(409)], (409, true)),
         // After ten minutes, the conflict is the application's.
         (0, [vec![late()], vec![answered(409); 10]].concat(), (409, true)),
     ] {

@@ -183,16 +183,16 @@ fn claim<'c>(claims: &'c Map<String, Value>, path: &str) -> Option<&'c Value> {
 fn check_type(header: &Header, claims: &Map<String, Value>, settings: &IssuerSettings) -> Result<(), String> {
     let normal = |name: &str| name.to_ascii_lowercase().trim_start_matches("application/").to_owned();
     let (typ, key) = (normal(header.typ.as_deref().unwrap_or_default()), settings.key("token_type"));
+    // Keycloak and Cognito say it in a claim.
+    let mut named =
+        ["typ", "token_use"].into_iter().filter_map(|name| claims.get(name)?.as_str()).map(normal).chain([typ.clone()]);
     if !settings.token_type.is_empty() {
-        // Keycloak and Cognito say it in a claim.
-        let mut named =
-            ["typ", "token_use"].into_iter().filter_map(|name| claims.get(name)?.as_str()).map(normal).chain([typ]);
         let has_type = named.any(|name| name == normal(&settings.token_type));
         return if has_type { Ok(()) } else { Err(format!("its type is not {:?} ({key})", settings.token_type)) };
     }
     let is_other = typ.ends_with("+jwt") && !(typ == "at+jwt" || typ.ends_with("-at+jwt"));
     let is_logout = claims.get("events").is_some_and(|events| events.get(LOGOUT_EVENT).is_some());
-    let is_refresh = claims.get("typ").is_some_and(|typ| *typ == "Refresh" || *typ == "Offline");
+    let is_refresh = named.any(|name| name == "refresh" || name == "offline");
     if is_other || is_logout || is_refresh {
         return Err(format!("its type is not that of an access token or an ID token ({key})"));
     }
@@ -326,6 +326,7 @@ mod tests {
             ("", Some("secevent+jwt"), json!({}), false),
             ("", Some("JWT"), json!({"events": {LOGOUT_EVENT: {}}}), false),
             ("", Some("JWT"), json!({"typ": "Refresh"}), false),
+            ("", None, json!({"token_use": "refresh"}), false),
             ("at+jwt", Some("JWT"), json!({}), false),
             ("Bearer", Some("JWT"), json!({"typ": "ID"}), false),
             ("Bearer", Some("JWT"), json!({"typ": "Bearer"}), true),

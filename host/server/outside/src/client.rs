@@ -209,9 +209,15 @@ impl Client {
         if header_bytes > HEADERS_BYTES_MAX || response.headers.len() > HEADERS_MAX {
             return Err(Failure::TooLarge(Some(status)));
         }
-        response.body = read_body(reply, !response.codings().is_empty(), (end, timeout), room).await?;
+        let has_room;
+        (response.body, has_room) = read_body(reply, !response.codings().is_empty(), (end, timeout), &room).await?;
         if !response.is_packed() {
             return Ok(response);
+        }
+        if !has_room
+            && codings::unpack(&response.body, &response.codings(), SMALL_BYTES as usize) == Err(Packed::TooLarge)
+        {
+            room(BODY_BYTES_MAX as u64).await;
         }
         spawn_blocking(move || response.unpacked()).await.map_err(|error| Failure::Broken(error.to_string()))?
     }
@@ -255,12 +261,13 @@ async fn until<T>(
     timeout_at(end.into(), step).await.map_err(|_| Failure::TimedOut(timeout))?.map_err(failure)
 }
 
+/// Also returns whether it has asked for room.
 async fn read_body<F: Future<Output = ()>>(
     mut reply: reqwest::Response,
     is_packed: bool,
     (mut end, timeout): (Instant, Duration),
     room: impl Fn(u64) -> F,
-) -> Result<Bytes, Failure> {
+) -> Result<(Bytes, bool), Failure> {
     let too_large = Failure::TooLarge(Some(reply.status()));
     let announced = reply.content_length();
     if announced > Some(BODY_BYTES_MAX as u64) {
@@ -268,12 +275,12 @@ async fn read_body<F: Future<Output = ()>>(
     }
     let (mut body, mut has_room) = (Vec::new(), false);
     loop {
-        if !has_room && (is_packed || announced.unwrap_or(body.len() as u64) > SMALL_BYTES) {
+        if !has_room && announced.unwrap_or(body.len() as u64) > SMALL_BYTES {
             let begun = Instant::now();
             room(announced.filter(|_| !is_packed).unwrap_or(BODY_BYTES_MAX as u64)).await;
             (end, has_room) = (end + begun.elapsed(), true);
         }
-        let Some(chunk) = until((end, timeout), reply.chunk()).await? else { return Ok(body.into()) };
+        let Some(chunk) = until((end, timeout), reply.chunk()).await? else { return Ok((body.into(), has_room)) };
         if body.len() + chunk.len() > BODY_BYTES_MAX {
             return Err(too_large);
         }

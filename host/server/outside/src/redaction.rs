@@ -22,7 +22,11 @@ const DEPTH_MAX: u32 = 2;
 /// Reads the escape of an ASCII character, from what follows its first byte. Returns the character, and how many bytes it has read.
 type Escape = fn(&[u8]) -> Option<(u8, usize)>;
 
-const ESCAPES: [(u8, Escape); 3] = [(b'\\', in_json), (b'%', in_url), (b'&', in_html)];
+const ESCAPES: [(u8, Escape); 5] =
+    [(b'\\', in_json), (b'%', in_url), (b'&', in_html), (b'\n', line_break), (b'\r', line_break)];
+
+/// What services want as the password if the key is the user.
+const PLACEHOLDERS: [&str; 2] = ["api_token", "x-oauth-basic"];
 
 /// The secrets of one request, in lowercase, and in the encodings that leave no character as it is.
 #[derive(Clone, Default)]
@@ -32,11 +36,17 @@ impl Redaction {
     /// Adds a secret.
     pub fn add(&mut self, secret: &str) {
         self.add_forms(secret);
+        // As a query has it, for a server that encodes its URL once more.
+        self.add_forms(&form_urlencoded::byte_serialize(secret.as_bytes()).collect::<String>());
         // Credentials for Basic authentication. Some services have the key as the user, and no password.
         let decoded = STANDARD.decode(secret).ok().and_then(|bytes| String::from_utf8(bytes).ok()).unwrap_or_default();
         if let Some((user, password)) = decoded.split_once(':') {
             self.add_forms(&decoded);
-            self.add_forms(if password.len() < MARK.len() { user } else { password });
+            self.add_forms(if password.len() < MARK.len() || PLACEHOLDERS.contains(&password) {
+                user
+            } else {
+                password
+            });
         }
         self.0.retain(|form| form.len() >= MARK.len());
         self.0.sort_unstable();
@@ -48,7 +58,8 @@ impl Redaction {
             return;
         }
         let hexadecimal = secret.bytes().map(|byte| format!("{byte:02x}")).collect();
-        let mut forms = vec![secret.to_owned(), secret.replace(' ', "+"), hexadecimal];
+        let utf16 = secret.chars().map(String::from).collect::<Vec<_>>().join("\0");
+        let mut forms = vec![secret.to_owned(), secret.replace(' ', "+"), hexadecimal, utf16];
         // Within a longer text in base64, the characters at its ends also have bits of its neighbors.
         for (before, engine) in (0..3).flat_map(|before| [(before, STANDARD_NO_PAD), (before, URL_SAFE_NO_PAD)]) {
             let encoded = engine.encode(" ".repeat(before) + secret);
@@ -68,8 +79,12 @@ impl Redaction {
         match outcome {
             Ok(response) if !self.is_empty() => {
                 let headers = response.headers.iter().map(|(name, value)| (text(name), text(value))).collect();
-                // Nothing can be found in a body that could not be unpacked.
-                let body = if response.is_packed() { MARK.into() } else { self.bytes(&response.body) };
+                // Nothing can be found in a body that could not be unpacked. A text only has a wrong label.
+                let body = if response.is_packed() && str::from_utf8(&response.body).is_err() {
+                    MARK.into()
+                } else {
+                    self.bytes(&response.body)
+                };
                 Ok(Response { headers, body: body.into(), ..response })
             }
             Err(Failure::Broken(why)) => Err(Failure::Broken(text(&why))),
@@ -134,8 +149,15 @@ fn in_json(rest: &[u8]) -> Option<(u8, usize)> {
     match rest.split_first()? {
         (b'u', digits) => Some((number(digits.get(..4)?, 16)?, 5)),
         (b'x', digits) => Some((number(digits.get(..2)?, 16)?, 3)),
+        (b'n', [next, ..]) if next.is_ascii_alphanumeric() => Some((*next, 2)),
         (byte, _) => byte.is_ascii_punctuation().then_some((*byte, 1)),
     }
+}
+
+/// Base64 may be broken into lines.
+fn line_break(rest: &[u8]) -> Option<(u8, usize)> {
+    let at = usize::from(rest.first() == Some(&b'\n'));
+    Some((*rest.get(at)?, at + 1))
 }
 
 fn in_url(rest: &[u8]) -> Option<(u8, usize)> {
@@ -214,5 +236,25 @@ mod tests {
             "customer1, [secret]"
         );
         assert_eq!(redacted(&STANDARD.encode("sk_live_01:"), "no key sk_live_01"), "no key [secret]");
+    }
+
+    #[test]
+    fn a_secret_is_found_in_lines_of_base64_in_utf16_and_in_an_encoded_url_but_not_in_a_packed_body() {
+        let (secret, mut redaction) = ("a/long+key&0123456789", Redaction::default());
+        redaction.add(secret);
+        redaction.add(&STANDARD.encode("the-key-as-a-user:api_token"));
+        let mut lines = STANDARD.encode(secret);
+        lines.insert_str(9, "\r\n");
+        let utf16 = secret.bytes().flat_map(|byte| [byte, 0]).collect();
+        let url = STANDARD.encode("/?key=a%2Flong%2Bkey%260123456789");
+        for text in
+            [utf16, lines.replace("\r\n", "\\n").into(), lines.into(), url.into(), Vec::from("the-key-as-a-user")]
+        {
+            assert!(memmem::find(&redaction.bytes(&text), MARK.as_bytes()).is_some(), "{text:?}");
+        }
+        let headers = vec![("content-encoding".to_owned(), "br".to_owned())];
+        let packed =
+            Response { status: http::StatusCode::OK, headers, body: vec![0x8b, 0xff].into(), retry_after: None };
+        assert_eq!(redaction.apply(Ok(packed)).unwrap().body, MARK);
     }
 }

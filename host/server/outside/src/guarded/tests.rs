@@ -250,7 +250,7 @@ async fn a_secret_can_be_a_password_or_a_part_of_the_query() {
     let echo = echoed(&host, get("/?q=1"), (QUERY, "api_key=", "key")).await.unwrap();
     assert!(server.heads.lock()[1].starts_with("GET /?q=1&api_key=a%2Bb%2Fc%26d%3De+1 "));
     assert!(echo.starts_with("GET /?q=1&api_key=[secret] ") && !echo.contains(QUERY), "{echo}");
-    assert_eq!(echoed(&host, get("/brotli"), ("x-key", "", "key")).await.unwrap(), "[secret]");
+    assert_eq!(echoed(&host, get("/brotli"), ("x-key", "", "key")).await.unwrap(), "unreadable");
 }
 
 #[tokio::test]
