@@ -92,3 +92,25 @@ async fn the_third_kill_in_one_large_entry_halts_its_machine() -> Result<()> {
     until("a write", PATIENCE, async || Ok(write(&host, RUN, "INSERT INTO t(v) VALUES ('after')").await?)).await?;
     cluster.passed()
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_host_that_is_short_of_memory_says_so_and_refuses_only_large_calls() -> Result<()> {
+    let mut cluster = Cluster::prepare(Plan { hosts: 1, ..Plan::default() }).await?;
+    cluster.host(1)?.simulate("")?;
+    cluster.start_all().await?;
+    cluster.install(&PROBE.build()?).await?;
+    let (host, large) = (cluster.client(1)?.clone(), format!("INSERT INTO t(v) VALUES ('{}')", "x".repeat(200_000)));
+    cluster.host(1)?.simulate(&format!("used_bytes = {}", 1_u64 << 50))?;
+    until("a warning", PATIENCE, async || {
+        let status = at(&host, &["status"]).await?;
+        ensure!(status.stdout.contains("busy connections are refused"), "{status:?}");
+        Ok(())
+    })
+    .await?;
+    let refused = write(&host, RUN, &large).await.expect_err("it is large");
+    ensure!(refused.code() == Code::ResourceExhausted && refused.message().contains("memory_max"), "{refused}");
+    write(&host, RUN, "INSERT INTO t(v) VALUES ('small')").await?;
+    cluster.host(1)?.simulate("")?;
+    until("a large write", PATIENCE, async || Ok(write(&host, RUN, &large).await?)).await?;
+    cluster.passed()
+}

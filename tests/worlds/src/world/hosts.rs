@@ -201,8 +201,8 @@ impl Hosts {
             format!("nodes_per_stretch = {}", self.stage.pick(&[2, 100, 100, 100, 100, 100])),
             format!("checkpoint_bytes = {}", self.stage.pick(&[100_000, 1_000_000, 100_000_000])),
             format!("fresh_instances = {}", self.stage.one_in(3)),
-            // Of the budget in `settings`: little, and so much that caches shrink, that work waits, and that calls are refused.
-            format!("used_bytes = {}", self.stage.pick(&[1_u64, 1, 1, 1, 1, 4, 6, 7]) << 30),
+            // Of the budget in `settings`: little, and so much that caches shrink, or that work waits.
+            format!("used_bytes = {}", self.stage.pick(&[1_u64, 1, 1, 1, 4, 6]) << 30),
         ];
         self.stage.note(format_args!("a new host has {conditions:?}"));
         conditions.join("\n")
