@@ -48,12 +48,9 @@ async fn a_host_that_is_too_small_for_an_entry_halts_its_replica_until_it_has_mo
     let tables = write(&large, RUN, &format!("SELECT {} FROM ({rows})", distinct.join(", "))).await;
     ensure!(tables.as_ref().is_err_and(|status| status.message() == refused.message()), "{tables:?}");
     let terms = " UNION ALL SELECT 1, 2, 3, 4, 5, 6, 7, 8".repeat(300);
-    write(
-        &large,
-        RUN,
-        &format!("INSERT INTO t(v) SELECT a FROM (SELECT '{}' a, 2, 3, 4, 5, 6, 7, 8 {terms})", "x".repeat(40_000)),
-    )
-    .await?;
+    write(&large, RUN, "CREATE TABLE wide(a, b, c, d, e, f, g, h)").await?;
+    write(&large, RUN, &format!("INSERT INTO wide SELECT '{}', 2, 3, 4, 5, 6, 7, 8 {terms}", "x".repeat(40_000)))
+        .await?;
 
     until_halted(&cluster, small, "needs more memory than this host has").await?;
     let status = at(cluster.client(small)?, &["status", "--memory"]).await?;
