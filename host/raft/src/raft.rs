@@ -50,7 +50,7 @@ pub struct Raft<S: Storage> {
     pub(crate) heartbeat_elapsed: u32,
     pub(crate) randomized_election_ticks: u32,
     rng: fastrand::Rng,
-    messages: Vec<Message>,
+    pub(crate) messages: Vec<Message>,
     messages_after_append: Vec<Message>,
     ready_soft_state: SoftState,
     ready_hard_state: HardState,

@@ -179,9 +179,12 @@ impl<S: Storage> Raft<S> {
         let windowed = progress.state() == ProgressState::Replicate && defects::active(Defect::WindowNeverFreed);
         // Class 19: after a snapshot it waits for the member's response to it, which may have been lost.
         let installs = progress.state() == ProgressState::Probe && progress.match_index() + 1 < first_index;
+        // After a partition, hundreds of responses may come at once. A probe for each would read the same entries that often.
+        let is_probe = |queued: &Message| queued.to == m.from && !queued.entries.is_empty();
+        let is_probed = progress.state() == ProgressState::Probe && self.messages.iter().rev().any(is_probe);
         // One empty append may be sent even if the window is full. Its response shows whether the messages in the
         // window were lost.
-        if !(windowed || installs && defects::active(Defect::StuckInProbeAfterSnapshot)) {
+        if !(is_probed || windowed || installs && defects::active(Defect::StuckInProbeAfterSnapshot)) {
             progress.resume();
         }
         if progress.match_index() < last_index || progress.state() == ProgressState::Probe {

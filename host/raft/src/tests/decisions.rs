@@ -87,6 +87,16 @@ fn a_leader_commits_only_its_own_term_by_counting() {
 }
 
 #[test]
+fn a_burst_of_answers_to_heartbeats_gets_one_probe() {
+    let mut raft = leader(&[1, 1]);
+    let answer = from(2, MessageKind::HeartbeatResponse, raft.term());
+    for _ in 0..2 {
+        (0..100).for_each(|_| raft.step(answer.clone()).unwrap());
+        assert_eq!(settle(&mut raft).iter().filter(|message| message.kind == MessageKind::Append).count(), 1);
+    }
+}
+
+#[test]
 fn a_learner_that_is_behind_gets_no_more_than_the_limit() {
     let mut raft = leader(&[]);
     let last = raft.propose(vec![Bytes::from(vec![0; 1_000]); 10]).unwrap() + 9;
