@@ -1,11 +1,23 @@
-// A native test chooses the caller of writes and reads, subscribes, and fires alarms.
+// A native test chooses the caller of writes and reads, subscribes, and fires alarms. Its text indexes do nothing.
 
 import assert from "node:assert/strict";
 import { test } from "node:test";
 
 import module, { ones, tens } from "./module.js";
-import { Caller, Module } from "./telegraft/index.js";
+import { Backfill, Caller, Failure, Module } from "./telegraft/index.js";
 import { Machine } from "./telegraft/testing.js";
+
+const nothing = () => {};
+
+/** A module of the mirror's service, whose other functions do nothing. */
+function moduleWith(migrations, { ring = nothing, hear = nothing } = {}) {
+  const functions = (names) => Object.fromEntries(names.split(" ").map((name) => [name, nothing]));
+  return new Module({
+    migrations,
+    commands: { ...functions("extend name Users/Create Rooms/Create import enter"), ring },
+    queries: { ...functions("getURL look"), hear },
+  });
+}
 
 test("a test chooses the caller", () => {
   const machine = new Machine(module);
@@ -32,6 +44,58 @@ test("a test subscribes and fires alarms", () => {
   const [{ dueUs, failures, failure }] = machine.alarms();
   assert.deepEqual([dueUs, failures, failure.code], [undefined, 10, "ABORTED"]);
   assert.deepEqual(machine.events().map(({ topic }) => topic), ["Odd_Names.V1.Users/Hear/tower", "bell"]);
+});
+
+test("a recheck selects again as the subscriber, and may end the subscription", () => {
+  let keys = { ada: ["door"], bob: ["door"] };
+  const hear = (_store, context) => {
+    if (!keys[context.caller().principal]) {
+      throw new Failure("PERMISSION_DENIED", "not a member");
+    }
+    return { keys: keys[context.caller().principal] };
+  };
+  const ring = (store, _context, { key }) => {
+    const method = module.method("Hear");
+    method.emit(store, "door", { key: "before" });
+    method.recheck(store, key);
+    method.emit(store, "door", { key: "after" });
+    method.emit(store, "tower", { key: "tower" });
+  };
+  const heard = (subscriber) => subscriber.receive().map(({ key }) => key).join(" ");
+  const machine = new Machine(moduleWith([], { ring, hear }));
+  const [ada, bob] = Object.keys(keys).map((principal) => machine.callAs(new Caller({ principal })).subscribe("Hear"));
+  keys = { bob: ["door", "tower"] };
+  machine.apply("Ring", { key: "other" });
+  assert.deepEqual([heard(ada), heard(bob)], ["before after", "before after"]);
+  machine.apply("Ring", { key: "door" });
+  assert.deepEqual(machine.store.emitted[1], { topic: "Odd_Names.V1.Users/Hear/door", other: "telegraft/recheck", isFollowed: false });
+  assert.deepEqual([heard(ada), heard(bob)], ["before", "before after tower"]);
+  keys.ada = ["door"];
+  machine.apply("Ring", { key: "door" });
+  assert.throws(() => ada.receive(), { code: "PERMISSION_DENIED" });
+});
+
+test("migrations with text indexes run, and a search says how to test it", () => {
+  const up = (store) => {
+    store.execute("CREATE TABLE issues (id INTEGER PRIMARY KEY, title TEXT)");
+    store.execute("INSERT INTO issues VALUES (1, 'text_search(') -- text_snippet(");
+    store.execute('/* On titles. */ create text index "by title"\non issues(title)');
+    store.execute("CREATE TEXT INDEX issues_text ON issues (title) DEFERRED");
+  };
+  const down = (store) => {
+    for (const dropped of ['TEXT INDEX "by title"', "TEXT INDEX issues_text", "TEXT INDEX IF EXISTS gone", "TABLE issues"]) {
+      store.execute(`DROP ${dropped}`);
+    }
+  };
+  const backfill = new Backfill({ name: "search", table: "issues_text", key: "id", set: "indexed = 1" });
+  const machine = new Machine(moduleWith([nothing, { up, down, backfills: [backfill] }]));
+  machine.advance(1);
+  assert.deepEqual([backfill.isDone(machine.store), machine.alarms()], [true, []]);
+  for (const sql of ["SELECT id FROM text_search(issues_text, ?)", "SELECT TEXT_SNIPPET (title, ?) FROM issues"]) {
+    assert.throws(() => machine.store.query(sql, "tea"), { name: "StoreError", message: /scenario .`telegraft module test`/ });
+  }
+  machine.downgrade(1);
+  assert.deepEqual(machine.store.query("SELECT name FROM sqlite_schema"), []);
 });
 
 test("a name that every object has is given with or without its $, at every depth", () => {
@@ -62,13 +126,7 @@ test("backfills run in steps, stop at a bad row, end with a rollback, and are fi
 
   store.execute("UPDATE cells SET visits = 0");
   machine.upgrade(1);
-  const nothing = () => {};
-  const functions = (names) => Object.fromEntries(names.split(" ").map((name) => [name, nothing]));
-  const newer = new Module({
-    migrations: [nothing, { up: nothing, backfills: [ones, tens] }, () => assert.equal(count(11), 250n)],
-    commands: functions("extend name Users/Create Rooms/Create import enter ring"),
-    queries: functions("getURL look hear"),
-  });
+  const newer = moduleWith([nothing, { up: nothing, backfills: [ones, tens] }, () => assert.equal(count(11), 250n)]);
   new Machine(newer, store).upgrade(2);
   assert.deepEqual([tens.isDone(store), machine.alarms()], [true, []]);
 });

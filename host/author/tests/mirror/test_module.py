@@ -1,9 +1,9 @@
-"""A native test chooses the caller of writes and reads, subscribes, and fires alarms."""
+"""A native test chooses the caller of writes and reads, subscribes, and fires alarms. Its text indexes do nothing."""
 
 import unittest
 
-from module import ONES, TENS, module
-from telegraft import Caller, Failure, Migration, Module
+from module import HEAR, ONES, TENS, module
+from telegraft import Backfill, Caller, Failure, Migration, Module, StoreError
 from telegraft.testing import Machine
 
 
@@ -36,6 +36,62 @@ class Bells(unittest.TestCase):
         (parked,) = machine.alarms()
         self.assertEqual((parked.due_us, parked.failures, parked.failure.code), (None, 10, "ABORTED"))
         self.assertEqual([event.topic for event in machine.events()], ["Odd_Names.V1.Users/Hear/tower", "bell"])
+
+
+class Rechecks(unittest.TestCase):
+    def test_a_recheck_selects_again_as_the_subscriber_and_may_end_the_subscription(self):
+        keys = {"ada": ["door"], "bob": ["door"]}
+        guarded = Module([])
+
+        @guarded.query
+        def hear(_store, context, _bell):
+            if context.caller().principal not in keys:
+                raise Failure("PERMISSION_DENIED", "not a member")
+            return {"keys": keys[context.caller().principal]}
+
+        @guarded.command
+        def ring(store, _context, bell):
+            HEAR.emit(store, "door", {"key": "before"})
+            HEAR.recheck(store, bell.key)
+            HEAR.emit(store, "door", {"key": "after"})
+            HEAR.emit(store, "tower", {"key": "tower"})
+
+        def heard(subscriber):
+            return [peal.key for peal in subscriber.receive()]
+
+        machine = Machine(guarded)
+        ada, bob = (machine.call_as(Caller(name)).subscribe("Hear") for name in keys)
+        keys = {"bob": ["door", "tower"]}
+        machine.apply("Ring", key="other")
+        self.assertEqual([heard(ada), heard(bob)], [["before", "after"]] * 2)
+        machine.apply("Ring", key="door")
+        self.assertEqual(machine.store.emitted[1], ("unfollow", "Odd_Names.V1.Users/Hear/door", "telegraft/recheck"))
+        self.assertEqual([heard(ada), heard(bob)], [["before"], ["before", "after", "tower"]])
+        keys["ada"] = ["door"]
+        machine.apply("Ring", key="door")
+        self.assertRaisesRegex(Failure, "PERMISSION_DENIED", ada.receive)
+
+
+class TextIndexes(unittest.TestCase):
+    def test_their_migrations_run_and_a_search_says_how_to_test_it(self):
+        def up(store):
+            store.execute("CREATE TABLE issues (id INTEGER PRIMARY KEY, title TEXT)")
+            store.execute("INSERT INTO issues VALUES (1, 'text_search(') -- text_snippet(")
+            store.execute('/* On titles. */ create text index "by title"\non issues(title)')
+            store.execute("CREATE TEXT INDEX issues_text ON issues (title) DEFERRED")
+
+        def down(store):
+            for dropped in 'TEXT INDEX "by title"', "TEXT INDEX issues_text", "TEXT INDEX IF EXISTS gone", "TABLE issues":
+                store.execute(f"DROP {dropped}")
+
+        backfill = Backfill("search", table="issues_text", key="id", set="indexed = 1")
+        machine = Machine(Module([id, Migration(up, down, [backfill])]))
+        machine.advance(1)
+        self.assertEqual((backfill.is_done(machine.store), machine.alarms()), (True, []))
+        for sql in "SELECT id FROM text_search(issues_text, ?)", "SELECT TEXT_SNIPPET (title, ?) FROM issues":
+            self.assertRaisesRegex(StoreError, "scenario .`telegraft module test`", machine.store.query, sql, "tea")
+        machine.downgrade(1)
+        self.assertEqual(machine.store.query("SELECT name FROM sqlite_schema"), [])
 
 
 class Names(unittest.TestCase):

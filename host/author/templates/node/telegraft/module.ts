@@ -77,6 +77,14 @@ export class Method<Name extends MethodName = MethodName> {
     store.unfollow(this.topic(key), this.topic(other));
   }
 
+  /**
+   * Has the method select again for the subscribers that have selected `key`, before they get any later message. If it now throws,
+   * their subscriptions end with that failure.
+   */
+  recheck(store: Store, key: string): void {
+    store.recheck(this.topic(key));
+  }
+
   /** The topic of the messages with this key. */
   topic(key: string): string {
     if (!this.isStream) {

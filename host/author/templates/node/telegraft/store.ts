@@ -1,5 +1,8 @@
 // The store as a module sees it. The host has one behind it, and `testing.ts` another.
 
+/** An `unfollow` of this topic has hosts run the selections of subscribers again. */
+export const RECHECK = "telegraft/recheck";
+
 /** A value in a row. */
 export type Value = null | bigint | number | string | Uint8Array;
 
@@ -58,6 +61,11 @@ export abstract class Store {
 
   /** Like `Method.unfollow`, with full topics. */
   abstract unfollow(topic: string, other: string): void;
+
+  /** Like `Method.recheck`, with a full topic. */
+  recheck(topic: string): void {
+    this.unfollow(topic, RECHECK);
+  }
 
   /**
    * Sets an alarm for `atUs`, a BigInt of microseconds since the Unix epoch, or replaces the one with this name. The payload is

@@ -15,7 +15,8 @@ import type { AnyModule } from "./module.js";
 import type { Port } from "./network.js";
 import { ServerRequest, failed, flawOf, responded, type Made, type Outgoing, type Pending, type Retried, type ServerResponse } from "./pending.js";
 import { contentOfCallback, type Outcome } from "./results.js";
-import type { Callback, HostRequest } from "./store.js";
+import { withoutTextIndexes } from "./search.js";
+import { RECHECK, type Callback, type HostRequest } from "./store.js";
 
 export { Network, type Server } from "./network.js";
 export type { ServerRequest, ServerResponse };
@@ -47,6 +48,9 @@ interface Emitted {
 }
 
 type Positioned = Emitted & { position: string };
+
+/** What the function of a streaming method has returned. */
+type Selected = Record<"keys" | "prefixes", string[]>;
 
 /** An alarm that has not fired. */
 export interface PendingAlarm {
@@ -84,7 +88,7 @@ export class MemoryStore extends Store {
   #run<T>(sql: string, params: Param[], read: (statement: Statement) => T): T {
     let statement;
     try {
-      statement = this.database.prepare(sql);
+      statement = this.database.prepare(withoutTextIndexes(sql));
       // sql.js binds a bigint as text, so an integer that a double can represent exactly is passed
       // as a number.
       const isExact = (param: Param) => typeof param === "bigint" && BigInt(Number(param)) === param;
@@ -218,37 +222,64 @@ export class MemoryStore extends Store {
 /** A subscription to a streaming method; see `Machine.subscribe`. */
 export class Subscriber<Name extends MethodName> {
   #method;
-  #topics;
-  #prefixes;
+  #readSelection;
+  #topics = new Set<string>();
+  #prefixes: string[] = [];
   #emitted;
   #after;
+  #rejection: Failure | undefined;
 
-  constructor(method: Method<Name>, { keys, prefixes }: Record<"keys" | "prefixes", string[]>, emitted: Positioned[], after: string) {
+  constructor(method: Method<Name>, readSelection: () => Selected, emitted: Positioned[], after: string) {
     this.#method = method;
-    this.#topics = new Set(keys.map((key) => method.topic(key)));
-    this.#prefixes = prefixes.map((prefix) => method.topic(prefix));
+    this.#readSelection = readSelection;
     this.#emitted = emitted;
     this.#after = after;
+    this.#select();
+  }
+
+  /**
+   * The messages that the subscriber has not had yet, each with its `position`. If a `recheck` has ended the subscription, and no
+   * message from before that is left, throws the `Failure`.
+   */
+  receive(): Output<Name>[] {
+    const messages: Output<Name>[] = [];
+    for (const { position, topic, payload, other, isFollowed } of this.#ahead()) {
+      this.#after = position;
+      if (this.#rejection || !this.#selects(topic)) {
+        continue;
+      }
+      if (other === RECHECK && !isFollowed) {
+        this.#recheck();
+      } else if (other) {
+        this.#topics[isFollowed ? "add" : "delete"](other);
+      } else {
+        messages.push({ ...fromBinary(this.#method.output, payload!), position } as unknown as Output<Name>);
+      }
+    }
+    if (this.#rejection && messages.length === 0) {
+      throw this.#rejection;
+    }
+    return messages;
+  }
+
+  #select(): void {
+    const { keys, prefixes } = this.#readSelection();
+    this.#topics = new Set(keys.map((key) => this.#method.topic(key)));
+    this.#prefixes = prefixes.map((prefix) => this.#method.topic(prefix));
     // The selection is the newest one, so undo its changes since the position.
     for (const { topic, other, isFollowed } of this.#ahead().reverse()) {
-      if (other && this.#selects(topic)) {
+      if (other && other !== RECHECK && this.#selects(topic)) {
         this.#topics[isFollowed ? "delete" : "add"](other);
       }
     }
   }
 
-  /** The messages that the subscriber has not had yet, each with its `position`. */
-  receive(): Output<Name>[] {
-    const messages: Output<Name>[] = [];
-    for (const { position, topic, payload, other, isFollowed } of this.#ahead()) {
-      this.#after = position;
-      if (this.#selects(topic) && other) {
-        this.#topics[isFollowed ? "add" : "delete"](other);
-      } else if (this.#selects(topic)) {
-        messages.push({ ...fromBinary(this.#method.output, payload!), position } as unknown as Output<Name>);
-      }
+  #recheck(): void {
+    try {
+      this.#select();
+    } catch (failure) {
+      this.#rejection = failure as Failure;
     }
-    return messages;
   }
 
   #ahead(): Positioned[] {
@@ -331,7 +362,7 @@ export class Machine {
 
   /** Applies one command, named as in the .proto ("CreatePoll"), and returns the reply. Throws `Failure`. */
   apply<Name extends MethodName>(method: Name, fields?: Fields<Request<Name>>): Reply<Name> {
-    return this.#write(() => this.#call("apply", method, fields));
+    return this.#write(() => this.#call("apply", method, fields, this.caller));
   }
 
   /** Runs the next entry, at this time if that is later. */
@@ -343,9 +374,13 @@ export class Machine {
 
   /** Answers one query; otherwise as `apply`. */
   read<Name extends MethodName>(method: Name, fields?: Fields<Request<Name>>): Reply<Name> {
+    return this.#read(method, fields, this.caller);
+  }
+
+  #read<Name extends MethodName>(method: Name, fields: unknown, caller: Caller | undefined): Reply<Name> {
     this.store.database.exec("PRAGMA query_only = true");
     try {
-      return withEntrySources(() => this.#call("read", method, fields));
+      return withEntrySources(() => this.#call("read", method, fields, caller));
     } finally {
       this.store.database.exec("PRAGMA query_only = false");
     }
@@ -356,9 +391,10 @@ export class Machine {
    * the newest entry. Throws `Failure`.
    */
   subscribe<Name extends MethodName>(method: Name, fields?: Fields<Request<Name>>): Subscriber<Name> {
-    const selection = this.read(method, fields) as unknown as Record<"keys" | "prefixes", string[]>;
+    const { caller } = this;
+    const readSelection = () => this.#read(method, fields, caller) as unknown as Selected;
     const after = (fields as { after?: string } | undefined)?.after || `${this.index}`;
-    return new Subscriber(this.module.method(method), selection, this.#emitted, after);
+    return new Subscriber(this.module.method(method), readSelection, this.#emitted, after);
   }
 
   /** The events of the writes that have succeeded, in their order. */
@@ -475,10 +511,10 @@ export class Machine {
     return new Context(this.index, this.timeUs, entropy, caller);
   }
 
-  #call<Name extends MethodName>(answer: "apply" | "read", name: Name, fields: unknown): Reply<Name> {
+  #call<Name extends MethodName>(answer: "apply" | "read", name: Name, fields: unknown, caller: Caller | undefined): Reply<Name> {
     const { path, input, answer: output } = this.module.method(name);
     const request = encode(input, fields ?? {});
-    return fromBinary(output, this.module[answer](this.store, this.#context(this.caller), path, request)) as Reply<Name>;
+    return fromBinary(output, this.module[answer](this.store, this.#context(caller), path, request)) as Reply<Name>;
   }
 
   /** Rolls back what an entry wrote if it fails, like the host. */

@@ -36,6 +36,9 @@ __all__ = [
 ON_ALARM = "on-alarm"
 ON_RESULT = "on-result"
 
+#: An `unfollow` of this topic has hosts run the selections of subscribers again.
+RECHECK = "telegraft/recheck"
+
 # What the principal of a machine begins with.
 _MACHINE = "machine:"
 
@@ -71,7 +74,7 @@ class Failure(Exception):
 class StoreError(Exception):
     """The store rejected a statement. `kind` is "constraint", "invalid", "denied" or "too-large"."""
 
-    def __init__(self, kind, message):
+    def __init__(self, kind: str, message: str) -> None:
         super().__init__(f"{kind}: {message}")
         self.kind = kind
         self.message = message
@@ -210,6 +213,10 @@ class Store:
     def unfollow(self, topic, other):
         """Like `Method.unfollow`, with full topics."""
         raise NotImplementedError
+
+    def recheck(self, topic):
+        """Like `Method.recheck`, with a full topic."""
+        self.unfollow(topic, RECHECK)
 
     def set_alarm(self, name, at_us, payload=b""):
         """Sets an alarm for `at_us`, in microseconds since the Unix epoch, or replaces the one with this name. The payload has

@@ -64,6 +64,11 @@ class Method:
         """The opposite of `follow`: call it exactly when the selected keys lose `other`."""
         store.unfollow(self.topic(key), self.topic(other))
 
+    def recheck(self, store, key):
+        """Has the method select again for the subscribers that have selected `key`, before they get any later message. If it now
+        raises, their subscriptions end with that failure."""
+        store.recheck(self.topic(key))
+
     def topic(self, key):
         """The topic of the messages with this key."""
         if not self.is_stream:

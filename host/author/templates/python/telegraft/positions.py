@@ -32,8 +32,8 @@ _QUICK_FUNCTIONS = frozenset(
 )
 _QUICK_METHODS = frozenset(
     """
-    HasField WhichOneof add append decode emit encode endswith follow get has_role items join keys lower pop setdefault split
-    startswith strip unfollow upper values with_value
+    HasField WhichOneof add append decode emit encode endswith follow get has_role items join keys lower pop recheck setdefault
+    split startswith strip unfollow upper values with_value
     """.split()  # noqa: SIM905
 )
 

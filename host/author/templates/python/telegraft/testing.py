@@ -5,6 +5,7 @@ During a call, clocks and random sources give the entry's time and entropy, as o
 """
 
 import collections
+import functools
 import hashlib
 import importlib
 import math
@@ -16,9 +17,10 @@ import time
 import uuid
 import zlib
 
-from . import ON_ALARM, ON_RESULT, Caller, Context, Failure, Store, StoreError, calls, codec, entry, outputs
+from . import ON_ALARM, ON_RESULT, RECHECK, Caller, Context, Failure, Store, StoreError, calls, codec, entry, outputs
 from .network import Network
 from .pending import PendingRequest, PendingWrite, failed, responded
+from .search import without_text_indexes
 
 __all__ = ["Event", "Machine", "MemoryStore", "Network", "PendingAlarm", "PendingRequest", "PendingWrite", "Subscriber", "module_of"]
 
@@ -53,7 +55,7 @@ class MemoryStore(Store):
 
     def _run(self, sql, params):
         try:
-            cursor = self.connection.execute(sql, params)
+            cursor = self.connection.execute(without_text_indexes(sql), params)
             return cursor, cursor.fetchall()
         except sqlite3.IntegrityError as error:
             raise StoreError("constraint", str(error)) from None
@@ -119,28 +121,47 @@ class MemoryStore(Store):
 class Subscriber:
     """A subscription to a streaming method; see `Machine.subscribe`."""
 
-    def __init__(self, method, selection, emitted, position):
+    def __init__(self, method, read_selection, emitted, position):
         self._method = method
-        self._topics = {method.topic(key) for key in selection.keys}
-        self._prefixes = tuple(method.topic(prefix) for prefix in selection.prefixes)
+        self._read_selection = read_selection
         self._emitted = emitted
         self._position = position
-        # The selection is the newest one, so undo its changes since the position.
-        for _, kind, topic, other in reversed(self._ahead()):
-            if kind != "emit" and self._selects(topic):
-                self._link(other, kind == "unfollow")
+        self._rejection = None
+        self._select()
 
     def receive(self):
-        """The messages that the subscriber has not had yet, each with its `position`."""
+        """The messages that the subscriber has not had yet, each with its `position`. If a `recheck` has ended the subscription,
+        and no message from before that is left, raises the `Failure`."""
         messages = []
         for position, kind, topic, value in self._ahead():
             self._position = position
-            if self._selects(topic) and kind == "emit":
+            if self._rejection or not self._selects(topic):
+                continue
+            if kind == "emit":
                 messages.append(codec.decode(self._method.reply, value))
                 messages[-1].position = "%d.%d" % position
-            elif self._selects(topic):
+            elif (kind, value) == ("unfollow", RECHECK):
+                self._recheck()
+            else:
                 self._link(value, kind == "follow")
+        if self._rejection and not messages:
+            raise self._rejection
         return messages
+
+    def _select(self):
+        selection = self._read_selection()
+        self._topics = {self._method.topic(key) for key in selection.keys}
+        self._prefixes = tuple(self._method.topic(prefix) for prefix in selection.prefixes)
+        # The selection is the newest one, so undo its changes since the position.
+        for _, kind, topic, other in reversed(self._ahead()):
+            if kind != "emit" and other != RECHECK and self._selects(topic):
+                self._link(other, kind == "unfollow")
+
+    def _recheck(self):
+        try:
+            self._select()
+        except Failure as failure:
+            self._rejection = failure
 
     def _ahead(self):
         return [emitted for emitted in self._emitted if emitted[0] > self._position]
@@ -193,14 +214,17 @@ class Machine:
 
     def apply(self, method, /, **fields):
         """Applies one command, named as in the .proto ("CreatePoll"); the reply is a message. Raises `Failure`."""
-        return self._write(lambda: self._call(self.module.apply, method, fields))
+        return self._write(lambda: self._call(self.module.apply, method, fields, self.caller))
 
     def read(self, method, /, **fields):
         """Answers one query; otherwise as `apply`."""
+        return self._read(method, fields, self.caller)
+
+    def _read(self, method, fields, caller):
         self.store.connection.execute("PRAGMA query_only = true")
         self.store._begin_entry(self.time_us, is_read=True)
         try:
-            return self._call(self.module.read, method, fields)
+            return self._call(self.module.read, method, fields, caller)
         finally:
             self.store.connection.execute("PRAGMA query_only = false")
 
@@ -209,7 +233,8 @@ class Machine:
         one, after the newest entry. Raises `Failure`."""
         index, _, number = (fields.get("after") or str(self.index)).partition(".")
         position = int(index), int(number) if number else math.inf
-        return Subscriber(self.module.method(method), self.read(method, **fields), self._emitted, position)
+        read_selection = functools.partial(self._read, method, fields, self.caller)
+        return Subscriber(self.module.method(method), read_selection, self._emitted, position)
 
     def events(self):
         """Each `Event` of the writes that have succeeded, in their order."""
@@ -331,11 +356,11 @@ class Machine:
         finally:
             entry.end()
 
-    def _call(self, answer, name, fields):
+    def _call(self, answer, name, fields, caller):
         method = self.module.method(name)
         request = codec.encode(method.request, fields)
         reply = codec.Selection if method.is_stream else method.reply
-        return codec.decode(reply, self._run(answer, method.path, request, caller=self.caller, is_read=method.is_query))
+        return codec.decode(reply, self._run(answer, method.path, request, caller=caller, is_read=method.is_query))
 
     def _rolling_back(self, run):
         """Rolls back what an entry wrote if it fails, like the host."""
