@@ -12,15 +12,16 @@ import random
 import time
 import uuid
 from collections.abc import Callable, Iterable
-from typing import TypeVar
 
 import grpc
-from google.protobuf.message import DecodeError, Message
+from google.protobuf.message import Message
 
 from . import _wire as wire
 from ._error import Applied, Error, is_transient
 from ._forks import GATE
 from ._host import PAUSES, Host
+from ._live import LiveReads
+from ._reply import Reply, decoded
 from ._subscription import Event, Subscription
 from ._token import Token, Tokens
 
@@ -28,8 +29,6 @@ from ._token import Token, Tokens
 _EXPIRY_ENTRIES = 32_768
 # How many seconds the answer to `Locate` is used.
 _LOCATION_AGE_MAX = 5
-
-Reply = TypeVar("Reply", bound=Message)
 
 
 class Consistency(enum.Enum):
@@ -91,8 +90,8 @@ class Client:
             hosts: Client addresses, such as `127.0.0.1:7400`.
             token: A bearer token or JWT. Without `tls`, anyone on the network can read it. A function is called before
                 the first call, and whenever a host refuses the token; calls and subscriptions then continue with the new
-                one. They fail if the function does, or if the new token is refused too. It runs in the thread of a call,
-                so it needs its own time limit.
+                one. They fail if the function does, or if the new token is refused too. It cannot be interrupted, so it
+                needs its own time limit.
             tls: Connects with TLS; the result of `grpc.ssl_channel_credentials`.
             timeout: Time limit of a call with all its retries, in seconds.
             attempt_timeout: Time limit of a call's first attempt, in seconds. It doubles after each slow attempt.
@@ -147,7 +146,7 @@ class Client:
         call.client_id = f"{self._client_id}-{os.getpid()}"
         with GATE.lock:
             call.request_id = next(self._request_ids)
-        return _decoded(self._call(call), reply, Applied.YES)
+        return decoded(self._call(call), reply, Applied.YES)
 
     def read(self, method: str, request: Message, reply: type[Reply]) -> Reply:
         """Has a read answered. `method` is a full name, such as `kv.v1.Kv/Get`. Raises `Error`."""
@@ -155,7 +154,7 @@ class Client:
         answer = self._call(call)
         if self._read_indexes is not None:
             self._read_indexes.append(answer.index)
-        return _decoded(answer, reply, Applied.NO)
+        return decoded(answer, reply, Applied.NO)
 
     def watch(self, *topics: str, prefixes: Iterable[str] = (), after: str = "") -> Subscription[Event]:
         """Subscribes to the events with one of `topics`, or with a topic that begins with one of `prefixes`; without both,
@@ -172,11 +171,15 @@ class Client:
         asked.after = request.after
 
         def decode(event) -> Reply:
-            decoded = _decoded(event, message, Applied.NO)
-            decoded.position = event.position
-            return decoded
+            item = decoded(event, message, Applied.NO)
+            item.position = event.position
+            return item
 
         return Subscription(self, asked, decode)
+
+    def live(self) -> LiveReads:
+        """An empty set of live reads, whose results stay current and advance together. Close it after use."""
+        return LiveReads(self)
 
     def close(self) -> None:
         """Closes the connections, also those of the clients that were made from this one."""
@@ -294,10 +297,3 @@ class Client:
         for host in self._hosts:
             if host.address == leader and not host.has_failed_lately():
                 self._machine.host = host
-
-
-def _decoded(answer, reply: type[Reply], applied: Applied) -> Reply:
-    try:
-        return reply.FromString(answer.payload)
-    except DecodeError as error:
-        raise Error(grpc.StatusCode.INTERNAL, f"the reply: {error}", applied) from error

@@ -2,6 +2,7 @@
 
 import dataclasses
 import enum
+from typing import Any
 
 import grpc
 from google.protobuf.message import DecodeError
@@ -9,6 +10,7 @@ from grpc import StatusCode as Code
 
 from . import _wire as wire
 
+_CODES = {code.value[0]: code for code in Code}
 _OF_TRANSPORTS = {Code.ABORTED, Code.CANCELLED, Code.DEADLINE_EXCEEDED, Code.INTERNAL, Code.UNAVAILABLE, Code.UNKNOWN}
 
 
@@ -64,6 +66,11 @@ def of_status(code: Code, message: str, details: bytes) -> Error:
         pass
     error.applied = {"no": Applied.NO, "yes": Applied.YES}.get(error.metadata.get("applied", ""), Applied.UNKNOWN)
     return error
+
+
+def of_failure(failure: Any) -> Error:
+    """`failure` is a CallFailure."""
+    return of_status(_CODES.get(failure.code, Code.UNKNOWN), failure.message, failure.details)
 
 
 def of_rpc(failed: grpc.RpcError) -> Error:

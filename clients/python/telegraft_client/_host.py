@@ -7,6 +7,7 @@ import re
 import threading
 import time
 from collections.abc import Iterator
+from typing import Any
 
 import grpc
 
@@ -52,6 +53,7 @@ class _Connection:
         self.read = _method(self.channel.unary_unary, "ClientQuery", wire.CallReply)
         self.open = _method(self.channel.stream_stream, "ClientStream", wire.StreamReply)
         self.watch = _method(self.channel.unary_stream, "Watch", wire.Event, "Events")
+        self.live = _method(self.channel.unary_stream, "Live", wire.LiveResults, "Events")
         self.stream: Stream | None = None
         # The token that has opened the stream.
         self.stream_token: Token | None = None
@@ -97,7 +99,13 @@ class Host:
             connection.streaming_process = os.getpid()
             return connection.watch(asked, metadata=token.metadata)
 
-    def next_event(self, stream):
+    def live(self, asked, token: Token):
+        """Like `watch`, for the results of live reads."""
+        with self._attempt() as connection:
+            connection.streaming_process = os.getpid()
+            return connection.live(asked, metadata=token.metadata)
+
+    def next_message(self, stream: Any) -> Any:
         """Waits for the next message of such a stream. Pings end the wait if the host is gone."""
         with self._named():
             self._check_threads()
@@ -108,13 +116,13 @@ class Host:
             except grpc.RpcError as failed:
                 raise of_rpc(failed) from None
 
-    def first_event(self, stream, deadline: float):
-        """Like `next_event`, with a time limit. That of grpc would be for the whole stream."""
+    def first_message(self, stream, deadline: float):
+        """Like `next_message`, with a time limit. That of grpc would be for the whole stream."""
         timer = threading.Timer(deadline - time.monotonic(), stream.cancel)
         timer.daemon = True
         timer.start()
         try:
-            return self.next_event(stream)
+            return self.next_message(stream)
         except Error as error:
             if error.code is grpc.StatusCode.CANCELLED and time.monotonic() >= deadline:
                 error.code, error.message = grpc.StatusCode.DEADLINE_EXCEEDED, f"{self.address}: no answer in time"

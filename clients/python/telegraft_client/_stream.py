@@ -9,9 +9,7 @@ from concurrent import futures
 import grpc
 
 from . import _wire as wire
-from ._error import Applied, Error, of_rpc, of_status
-
-_CODES = {code.value[0]: code for code in grpc.StatusCode}
+from ._error import Applied, Error, of_failure, of_rpc
 
 
 class Stream:
@@ -76,8 +74,7 @@ class Stream:
                 if caller and reply.HasField("reply"):
                     caller.set_result(reply.reply)
                 elif caller:
-                    code = _CODES.get(reply.failure.code, grpc.StatusCode.UNKNOWN)
-                    caller.set_exception(of_status(code, reply.failure.message, reply.failure.details))
+                    caller.set_exception(of_failure(reply.failure))
         except grpc.RpcError as failed:
             # The status is about the stream. It does not tell what has become of a call without a reply.
             end = dataclasses.replace(of_rpc(failed), applied=Applied.UNKNOWN)

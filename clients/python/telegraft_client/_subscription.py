@@ -3,16 +3,14 @@
 from __future__ import annotations
 
 import dataclasses
-import random
-import threading
-import time
 from collections.abc import Callable, Iterator
 from typing import TYPE_CHECKING, Generic, TypeVar
 
 import grpc
 
-from ._error import Applied, Error, is_transient
-from ._host import PAUSES
+from ._error import Applied, Error
+from ._resuming import Resuming
+from ._token import Token
 
 if TYPE_CHECKING:
     from ._client import Client
@@ -39,7 +37,7 @@ class State(Generic[Value]):
     value: Value
 
 
-class Subscription(Generic[Item]):
+class Subscription(Resuming, Generic[Item]):
     """Iterates over the events of a subscription, in their order, each once, until it is closed.
 
     Raises `Error`: with the reason `POSITION_TOO_OLD` if events have left the machine's window (see `with_state`), for
@@ -48,10 +46,8 @@ class Subscription(Generic[Item]):
     """
 
     def __init__(self, client: Client, asked, decode: Callable[..., Item]) -> None:
-        self._client, self._asked, self._decode, self._origin = client, asked, decode, ""
-        self._host, self._stream, self._closed = client._machine.host, None, threading.Event()
-        # The token that has opened the stream.
-        self._token = None
+        super().__init__(client, client._machine.host)
+        self._asked, self._decode, self._origin = asked, decode, ""
         self._open()
 
     @property
@@ -74,11 +70,6 @@ class Subscription(Generic[Item]):
         self._asked.after = after
         return self._updates(read)
 
-    def close(self) -> None:
-        """Ends the subscription. Another thread may call this to end an iteration."""
-        self._closed.set()
-        self._drop_stream()
-
     def __enter__(self) -> Subscription[Item]:
         return self
 
@@ -89,23 +80,10 @@ class Subscription(Generic[Item]):
         return self
 
     def __next__(self) -> Item:
-        while not self._closed.is_set():
-            stream = self._stream
-            if stream is None:
-                self._open()
-                continue
-            try:
-                event = self._host.next_event(stream)
-            except Error as error:
-                self._drop_stream()
-                if not self._client._tokens.replaces(self._token, error):
-                    self._move_on(error)
-                self._closed.wait(PAUSES[0] * random.uniform(0.5, 1))
-                continue
+        while (event := self._receive()) is not None:
             self._pass(event.position)
             if event.topic:
                 return self._decode(event)
-        self._drop_stream()
         raise StopIteration
 
     def _updates(self, read: Callable[[Client], Value]) -> Iterator[State[Value] | Item]:
@@ -142,47 +120,12 @@ class Subscription(Generic[Item]):
         self._pass(str(min(indexes)))
         return State(state)
 
-    def _open(self) -> None:
-        deadline = time.monotonic() + self._client._timeout
-        limit, pause, was_refused = self._client._attempt_timeout, PAUSES[0], False
-        while not self._closed.is_set():
-            self._token = self._client._tokens.get(deadline)
-            begun = time.monotonic()
-            try:
-                stream = self._stream = self._host.watch(self._asked, self._token)
-                first = self._host.first_event(stream, min(deadline, begun + limit))
-                self._origin = first.origin
-                return self._pass(first.position)
-            except Error as error:
-                self._drop_stream()
-                # A new token gets one chance.
-                had_chance, was_refused = was_refused, self._client._tokens.replaces(self._token, error)
-                if was_refused and not had_chance:
-                    continue
-                self._move_on(error)
-                wait = pause * random.uniform(0.5, 1) + (error.retry_delay or 0)
-                if deadline - time.monotonic() <= wait:
-                    raise
-            if time.monotonic() - begun >= limit / 2:
-                limit *= 2
-            pause = min(pause * 2, PAUSES[1])
-            self._closed.wait(wait)
+    def _call(self, token: Token):
+        return self._host.watch(self._asked, token)
 
-    def _move_on(self, error: Error) -> None:
-        """Chooses the next host. Raises the error if no host would answer otherwise."""
-        error.applied = Applied.NO
-        if not is_transient(error):
-            raise error
-        hosts = self._client._hosts
-        self._host = hosts[(hosts.index(self._host) + 1) % len(hosts)]
-
-    def _drop_stream(self) -> None:
-        # Canceling the stream, as its destructor does too, could hang.
-        if self._host.has_lost_threads():
-            return
-        stream, self._stream = self._stream, None
-        if stream is not None:
-            stream.cancel()
+    def _begin(self, first) -> None:
+        self._origin = first.origin
+        self._pass(first.position)
 
     def _pass(self, position: str) -> None:
         self._client._machine.observe(_index_of(position), self._origin)

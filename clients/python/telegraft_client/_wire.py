@@ -1,6 +1,8 @@
 """The messages of telegraft.v1 and google.rpc that the library uses. They are in a pool of their own, so they neither
 conflict with a program's generated code nor tie it to one version of protobuf."""
 
+from typing import TYPE_CHECKING, Any
+
 from google.protobuf import descriptor_pb2, descriptor_pool, message_factory
 
 # The fields of each message, numbered from 1 unless `=` gives a number. `[]` marks a repeated field.
@@ -18,6 +20,10 @@ _MESSAGES = {
     "CallFailure": "code:int32 message:string details:bytes",
     "WatchEvents": "machine:string topics:string[] after:string prefixes:string[] method:string request:bytes",
     "Event": "position:string topic:string payload:bytes time_us:uint64 origin:string",
+    "LiveReads": "machine:string reads:LiveRead[] min_index:uint64 origin:string",
+    "LiveRead": "method:string payload:bytes digest:bytes",
+    "LiveResults": "index:uint64 results:LiveResult[] origin:string",
+    "LiveResult": "read:uint32 digest:bytes payload:bytes failure:CallFailure",
     "Status": "code:int32 message:string details:Any[]",
     "Any": "type_url:string value:bytes",
     "ErrorInfo": "reason:string domain:string metadata:Pair[]",
@@ -47,3 +53,7 @@ def _classes() -> dict[str, type]:
 
 
 globals().update(_classes())
+
+if TYPE_CHECKING:
+
+    def __getattr__(name: str) -> Any: ...
