@@ -15,6 +15,7 @@ use std::{
     fs,
     path::{Path, PathBuf},
     process::Stdio,
+    sync::atomic::Ordering,
 };
 
 use anyhow::{Context as _, Result, ensure};
@@ -170,6 +171,14 @@ async fn the_python_library_applies_each_write_once() -> Result<()> {
     project.run(host::binary()?, &create).await?;
     let forks = ["-c", include_str!("forks.py")].into_iter().chain(hosts.iter().map(String::as_str));
     project.run(&python, &forks.collect::<Vec<_>>()).await?;
+
+    // This kills host 3, because the next checks count their attempts at host 1.
+    let program = host::binary()?.display().to_string();
+    let killed = cluster.host(3)?.process().load(Ordering::Relaxed).to_string();
+    project.run(&python, &["-c", include_str!("live.py"), &program, &killed, &hosts[2], &hosts[1], &hosts[0]]).await?;
+    cluster.host_mut(3)?.end();
+    cluster.start_host(3).await?;
+    cluster.wait_until_applied().await?;
 
     fs::write(project.path("driver.py"), include_str!("driver.py"))?;
     let driver = Driver::process(&mut project.command(&python, &["driver.py"]))?;
