@@ -15,9 +15,12 @@ import { Code, type StreamResponse, type Transport, type UnaryResponse } from "@
 import { failed, isTransient, TelegraftError, told } from "./error.js";
 import { fetchTransport } from "./fetch.js";
 import { type Attempt, Host, PAUSES_MS, sleep } from "./host.js";
+import { LiveSet } from "./live.js";
+import type { LiveRead } from "./read.js";
 import { Seen } from "./seen.js";
 import { type Source, Subscription } from "./subscription.js";
 import { type FreshToken, type Token, Tokens } from "./token.js";
+import { Tunnel } from "./tunnel.js";
 import type { Call, CallReply, Event } from "./wire.js";
 
 /** Number of log entries after which a write expires: half of those for which a machine remembers sessions. */
@@ -27,6 +30,8 @@ const LOCATION_AGE_MAX_MS = 5_000;
 /** Longer time limits count as this one, which timers and gRPC's header can hold. */
 const TIMEOUT_MAX_MS = 99_999_999;
 const CONSISTENCIES = { local: 1, linearizable: 2, "at-least": 3 };
+/** Whether this is a page or one of its workers. */
+const IS_BROWSER = "document" in globalThis || "importScripts" in globalThis;
 
 /** What a read reflects (docs/clients/reads.md). */
 export type Consistency = keyof typeof CONSISTENCIES;
@@ -49,6 +54,11 @@ export interface Options {
   transport?: (baseUrl: string) => Transport;
   /** Sends calls in one stream for each host, which is cheaper for hosts. Needs gRPC as the `transport`, and so Node.js. */
   stream?: boolean;
+  /**
+   * Sends everything over one WebSocket for each host, which the clients of a page share; by default in browsers. If the
+   * upgrade is refused, or the runtime has no `WebSocket`, plain requests are used. It excludes `transport`.
+   */
+  socket?: boolean;
 }
 
 /** Selects the events with one of `topics`, or with a topic that begins with one of `prefixes`; without both, all. */
@@ -71,6 +81,7 @@ export interface SubscribeOptions {
 /** What the clients of all machines share. */
 interface Cluster {
   hosts: Host[];
+  tunnels: Tunnel[];
   options: Options;
   tokens: Tokens;
   clientId: string;
@@ -82,7 +93,7 @@ interface Cluster {
 /** A client of one machine, and a transport for the services of its module: `createClient(Service, client)`. */
 export class Client implements Transport {
   private readonly cluster: Cluster;
-  private readonly state: { machine: string; host: Host; seen: Seen; locatedAt: number };
+  private readonly state: { machine: string; host: Host; seen: Seen; locatedAt: number; live?: LiveSet };
   private readonly consistency: Consistency = "at-least";
   /** Gets the index of each reply to this view's reads. */
   private readonly onRead?: (index: bigint) => void;
@@ -96,15 +107,18 @@ export class Client implements Transport {
     const tokens = new Tokens(options.token);
     if (options.stream && !options.transport)
       throw new TypeError("`stream` needs gRPC as the `transport`: see the README");
-    const transport = options.transport ?? fetchTransport;
-    const scheme = options.tls ? "https" : "http";
-    const all = hosts.map((address) => new Host(address, transport(`${scheme}://${address}`)));
+    if (options.socket && options.transport) throw new TypeError("`socket` works only without a `transport`");
+    const urls = hosts.map((address) => `${options.tls ? "https" : "http"}://${address}`);
+    const hasSockets = (options.socket ?? IS_BROWSER) && !options.transport && "WebSocket" in globalThis;
+    const tunnels = hasSockets ? urls.map((url) => Tunnel.acquire(url)) : [];
+    const transports = urls.map((url, at) => options.transport?.(url) ?? fetchTransport(url, tunnels[at]?.fetch));
+    const all = hosts.map((address, at) => new Host(address, transports[at]));
     // `crypto.randomUUID` is missing in pages that were loaded without TLS.
     const clientId = Array.from(crypto.getRandomValues(new Uint32Array(4)), (part) => part.toString(16)).join("-");
     // Only `tokens` keeps the token, in a field that is not printed.
     options = { ...options, token: undefined };
     const subscriptions: Cluster["subscriptions"] = new Set();
-    this.cluster = { hosts: all, options, tokens, clientId, lastRequestId: 0n, isClosed: false, subscriptions };
+    this.cluster = { hosts: all, tunnels, options, tokens, clientId, lastRequestId: 0n, isClosed: false, subscriptions };
     this.state = { machine: "", host: all[0], seen: new Seen(), locatedAt: -Infinity };
   }
 
@@ -137,11 +151,15 @@ export class Client implements Transport {
     return this.state.host.address;
   }
 
-  /** Ends streams and subscriptions, which keep Node.js running, and refuses further calls; also of clients made from this one. */
+  /**
+   * Ends streams, subscriptions, live reads and sockets, which keep Node.js running, and refuses further calls; also of
+   * clients made from this one.
+   */
   close(): void {
     this.cluster.isClosed = true;
     for (const subscription of this.cluster.subscriptions) subscription.close();
     for (const host of this.cluster.hosts) host.close();
+    for (const tunnel of this.cluster.tunnels.splice(0)) tunnel.release();
   }
 
   /** Has a read answered, or a write applied once. Throws a `TelegraftError`. Connect's clients call it. */
@@ -175,6 +193,29 @@ export class Client implements Transport {
     } catch (error) {
       throw failed(`the reply: ${error}`, Code.Internal, call.write ? "yes" : "no");
     }
+  }
+
+  /**
+   * A store with the current result of a read method, such as `Chat.method.getChats`. All live reads of this client share
+   * one stream, and advance together. Throws a `TypeError` for a write, which generated types do not tell from a read.
+   */
+  live<I extends DescMessage, O extends DescMessage>(
+    method: DescMethodUnary<I, O>,
+    input: MessageInitShape<I>,
+  ): LiveRead<MessageShape<O>> {
+    const name = `${method.parent.typeName}/${method.name}`;
+    if (method.methodKind !== "unary" || method.idempotency !== Idempotency.NO_SIDE_EFFECTS)
+      throw new TypeError(`${name} is not a read, so it cannot be live`);
+    const payload = toBinary(method.input, create(method.input, input));
+    return this.liveSet().store({ method: name, payload, decode: (reply) => fromBinary(method.output, reply) });
+  }
+
+  /**
+   * Resolves when each live read that has a listener has a result that reflects `index`, and so every write of this client
+   * that has returned. Throws a `TelegraftError` if the reads fail, or after the time limit.
+   */
+  synced({ signal, timeoutMs }: { signal?: AbortSignal; timeoutMs?: number } = {}): Promise<void> {
+    return this.liveSet().synced(this.limitMs(timeoutMs), signal);
   }
 
   /** Subscribes to topics. Resolves when a host has accepted the subscription. */
@@ -216,6 +257,10 @@ export class Client implements Transport {
     const message = await this.subscribe(method, value, { signal, timeoutMs, headers });
     const header = new Headers({ "telegraft-position": message.position });
     return { stream: true, service: method.parent, method, message, header, trailer: new Headers() };
+  }
+
+  private liveSet(): LiveSet {
+    return (this.state.live ??= new LiveSet(this.state.machine, this.source({})));
   }
 
   private source({ signal, timeoutMs, headers }: SubscribeOptions): Source {

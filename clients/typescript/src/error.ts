@@ -1,7 +1,7 @@
 // Why a call failed, whether a write was applied, and whether a retry may succeed.
 
 import { Code, ConnectError } from "@connectrpc/connect";
-import { decode } from "./wire.js";
+import { type CallFailure, decode } from "./wire.js";
 
 /**
  * Whether a failed write has taken effect.
@@ -57,6 +57,14 @@ export function ofFailure(failure: unknown, address: string): TelegraftError {
   }
   const message = said.reason ? from.rawMessage : `${address}: ${from.rawMessage}`;
   return Object.assign(new TelegraftError(message, from.code, from.metadata, undefined, from.cause), said);
+}
+
+/** Like `ofFailure`, for a failure that is a part of a message. */
+export function ofCallFailure(failure: CallFailure, address: string): TelegraftError {
+  const error = new ConnectError(failure.message, failure.code);
+  const { details } = decode("Status", failure.details);
+  error.details = details.map(({ typeUrl, value }) => ({ type: typeUrl.slice(typeUrl.lastIndexOf("/") + 1), value }));
+  return ofFailure(error, address);
 }
 
 /** Whether another attempt may have another result. */

@@ -5,7 +5,8 @@ import { Code, ConnectError, type Transport } from "@connectrpc/connect";
 import { ofFailure, TelegraftError } from "./error.js";
 import { Stream } from "./stream.js";
 import type { Token } from "./token.js";
-import { type Call, type CallReply, type Event, type Messages, methods, type WatchEvents, watchMethod } from "./wire.js";
+import { eventMethods, methods } from "./wire.js";
+import type { Call, CallReply, Event, LiveReads, LiveResults, Messages, WatchEvents } from "./wire.js";
 
 /** The pause after the first failed attempt, and the longest one. Each is twice as long as the one before. */
 export const PAUSES_MS = [20, 1_000];
@@ -21,9 +22,9 @@ export interface Attempt {
   header: HeadersInit | undefined;
 }
 
-/** One stream of events. It cannot be used after an error. */
-export interface Watch {
-  next(deadline: number): Promise<Event>;
+/** One stream of events or of live results. It cannot be used after an error. */
+export interface Watch<Message = Event> {
+  next(deadline: number): Promise<Message>;
   close(): void;
 }
 
@@ -62,13 +63,11 @@ export class Host {
   }
 
   watch(asked: WatchEvents, token: Token, header: HeadersInit | undefined): Watch {
-    const canceler = new AbortController();
-    const events = this.#events(asked, token.header(header), canceler.signal);
-    const next = async () => (await events.next()).value;
-    return {
-      next: (deadline) => this.#until({ deadline, signal: canceler.signal, header }, next),
-      close: () => canceler.abort(),
-    };
+    return this.#open(eventMethods.watch, asked, token.header(header));
+  }
+
+  live(asked: LiveReads, token: Token): Watch<LiveResults> {
+    return this.#open(eventMethods.live, asked, token.header());
   }
 
   fail(): void {
@@ -83,10 +82,19 @@ export class Host {
     this.#stream?.close();
   }
 
-  async *#events(asked: WatchEvents, header: Headers, signal: AbortSignal): AsyncGenerator<Event, never> {
-    const method = watchMethod as DescMethodStreaming;
-    const stream = await this.#transport.stream(method, signal, 0, header, only(asked as {}));
-    for await (const message of stream.message) yield message as unknown as Event;
+  #open<Message>(method: DescMethod, asked: {}, header: Headers): Watch<Message> {
+    const canceler = new AbortController();
+    const messages = this.#messages(method as DescMethodStreaming, asked, header, canceler.signal);
+    const next = async () => (await messages.next()).value as Message;
+    return {
+      next: (deadline) => this.#until({ deadline, signal: canceler.signal, header }, next),
+      close: () => canceler.abort(),
+    };
+  }
+
+  async *#messages(method: DescMethodStreaming, asked: {}, header: Headers, signal: AbortSignal) {
+    const stream = await this.#transport.stream(method, signal, 0, header, only(asked));
+    for await (const message of stream.message) yield message;
     throw new ConnectError("the stream has ended", Code.Unavailable);
   }
 

@@ -2,8 +2,8 @@
 
 import type { DescMethodStreaming } from "@bufbuild/protobuf";
 import { Code, ConnectError, type Transport } from "@connectrpc/connect";
-import { ofFailure, type TelegraftError } from "./error.js";
-import { type Call, type CallReply, decode, type Messages, methods } from "./wire.js";
+import { ofCallFailure, ofFailure, type TelegraftError } from "./error.js";
+import { type Call, type CallReply, type Messages, methods } from "./wire.js";
 
 /** One stream to one host. It holds a call only while its caller waits. */
 export class Stream {
@@ -66,7 +66,7 @@ export class Stream {
       for await (const message of replies.message) {
         const { id, reply, failure } = message as unknown as Messages["StreamReply"];
         if (reply) this.#callers.get(id)?.resolve(reply);
-        else if (failure) this.#callers.get(id)?.reject(ofFailure(asError(failure), this.address));
+        else if (failure) this.#callers.get(id)?.reject(ofCallFailure(failure, this.address));
       }
     } catch (failure) {
       end = failure;
@@ -79,11 +79,4 @@ export class Stream {
       caller.reject(Object.assign(ofFailure(end, this.address), { applied: "unknown" }));
     }
   }
-}
-
-function asError(failure: NonNullable<Messages["StreamReply"]["failure"]>): ConnectError {
-  const error = new ConnectError(failure.message, failure.code);
-  const { details } = decode("Status", failure.details);
-  error.details = details.map(({ typeUrl, value }) => ({ type: typeUrl.slice(typeUrl.lastIndexOf("/") + 1), value }));
-  return error;
 }

@@ -1,6 +1,6 @@
 // The parts of telegraft.v1 and google.rpc that the library uses.
 
-import { create, createFileRegistry, type DescMessage, fromBinary } from "@bufbuild/protobuf";
+import { create, createFileRegistry, type DescMessage, fromBinary, toBinary } from "@bufbuild/protobuf";
 import {
   FieldDescriptorProto_Label as Label,
   FieldDescriptorProto_Type as Type,
@@ -20,6 +20,12 @@ const MESSAGES = {
   CallFailure: "code:int32 message:string details:bytes",
   WatchEvents: "machine:string topics:string[] after:string prefixes:string[] method:string request:bytes",
   Event: "position:string topic:string payload:bytes time_us:uint64 origin:string",
+  LiveReads: "machine:string reads:LiveRead[] min_index:uint64 origin:string",
+  LiveRead: "method:string payload:bytes digest:bytes",
+  LiveResults: "index:uint64 results:LiveResult[] origin:string",
+  LiveResult: "read:uint32 digest:bytes payload:bytes failure:CallFailure",
+  SocketRequest: "id:uint64 path:string headers:Pair[] body:bytes end:bool cancel:bool",
+  SocketResponse: "id:uint64 status:uint32 headers:Pair[] body:bytes end:bool",
   Status: "code:int32 message:string details:Any[]",
   Any: "type_url:string value:bytes",
   ErrorInfo: "reason:string domain:string metadata:Pair[]",
@@ -59,12 +65,45 @@ export interface Event {
   origin?: string;
 }
 
+export interface LiveReads {
+  machine: string;
+  reads: { method: string; payload: Uint8Array; digest?: Uint8Array }[];
+  minIndex: bigint;
+  origin: string;
+}
+
+export interface LiveResults {
+  index: bigint;
+  results: LiveResult[];
+  origin: string;
+}
+
+export interface LiveResult {
+  read: number;
+  digest: Uint8Array;
+  payload: Uint8Array;
+  failure?: CallFailure;
+}
+
+export interface CallFailure {
+  code: number;
+  message: string;
+  details: Uint8Array;
+}
+
+interface Pair {
+  key: string;
+  value: string;
+}
+
 export interface Messages {
   CallReply: { payload: Uint8Array; index: bigint; origin: string };
   MachineLocation: { index: bigint; leader: string; origin: string; principal: string };
-  StreamReply: { id: bigint; reply?: CallReply; failure?: { code: number; message: string; details: Uint8Array } };
+  StreamReply: { id: bigint; reply?: CallReply; failure?: CallFailure };
+  SocketRequest: { id: bigint; path?: string; headers?: Pair[]; body?: Uint8Array; end?: boolean; cancel?: boolean };
+  SocketResponse: { id: bigint; status: number; headers: Pair[]; body: Uint8Array; end: boolean };
   Status: { details: { typeUrl: string; value: Uint8Array }[] };
-  ErrorInfo: { reason: string; domain: string; metadata: { key: string; value: string }[] };
+  ErrorInfo: { reason: string; domain: string; metadata: Pair[] };
   RetryInfo: { retryDelay?: { seconds: bigint; nanos: number } };
 }
 
@@ -104,14 +143,25 @@ const file = {
         method("ClientStream", "StreamCall", "StreamReply", true),
       ],
     },
-    { name: "Events", method: [{ ...method("Watch", "WatchEvents", "Event"), serverStreaming: true }] },
+    {
+      name: "Events",
+      method: [
+        { ...method("Watch", "WatchEvents", "Event"), serverStreaming: true },
+        { ...method("Live", "LiveReads", "LiveResults"), serverStreaming: true },
+      ],
+    },
   ],
 };
 
 const registry = createFileRegistry(create(FileDescriptorSetSchema, { file: [file] }));
 
 export const methods = registry.getService("telegraft.v1.Telegraft")!.method;
-export const watchMethod = registry.getService("telegraft.v1.Events")!.method.watch;
+export const eventMethods = registry.getService("telegraft.v1.Events")!.method;
+
+export function encode<Name extends keyof Messages>(name: Name, message: Messages[Name]): Uint8Array<ArrayBuffer> {
+  const schema = registry.getMessage(`telegraft.v1.${name}`) as DescMessage;
+  return toBinary(schema, create(schema, message));
+}
 
 export function decode<Name extends keyof Messages>(name: Name, bytes: Uint8Array): Messages[Name] {
   return fromBinary(registry.getMessage(`telegraft.v1.${name}`) as DescMessage, bytes) as unknown as Messages[Name];
