@@ -6,7 +6,7 @@ import { copyFileSync, existsSync, readFileSync, writeFileSync } from "node:fs";
 import { build } from "esbuild";
 
 const COPIED = ["index.html", "icon.svg"];
-const PERMISSIVE = ["MIT", "(Apache-2.0 AND BSD-3-Clause)"];
+const PERMISSIVE = ["MIT", "Apache-2.0", "(Apache-2.0 AND BSD-3-Clause)"];
 const read = (path) => readFileSync(path, "utf8");
 
 const { metafile } = await build({
@@ -31,8 +31,8 @@ const libraries = new Set(inputs.flatMap((path) => path.match(/^node_modules\/(@
 const notices = [...libraries].sort().map((folder) => {
   const { name, version, license } = JSON.parse(read(`${folder}/package.json`));
   if (!PERMISSIVE.includes(license)) throw new Error(`${name} has the license ${license}, which was not reviewed`);
-  // A package without a file for its license has it in licenses/.
-  const file = [`${folder}/LICENSE`, `licenses/${name.split("/").pop()}.txt`].find(existsSync);
+  // A package without a file for its license has it in licenses/, under the first word of its name.
+  const file = [`${folder}/LICENSE`, `licenses/${name.split("/").pop().split("-")[0]}.txt`].find(existsSync);
   return `${name} ${version}: ${license}\n\n${read(file).trim()}\n`;
 });
 writeFileSync(
@@ -41,7 +41,10 @@ writeFileSync(
 );
 
 // A test of the host compares these digests, and so finds a bundle that is out of date.
-const own = inputs.filter((path) => path.startsWith("src/"));
+// `npm run generate` has copied the client library, so that it uses the packages of this folder.
+const own = inputs
+  .filter((path) => /^(src|generated\/client)\//.test(path))
+  .map((path) => path.replace("generated/client", "../clients/typescript/src"));
 const sources = [...own, ...COPIED.map((name) => `src/${name}`), "build.js", "package-lock.json"].sort();
 const digest = (path) => createHash("sha256").update(readFileSync(path)).digest("hex");
 writeFileSync("dist/sources.sha256", sources.map((path) => `${digest(path)}  ${path}\n`).join(""));

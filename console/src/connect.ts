@@ -1,7 +1,9 @@
-// Calls to one host, in the Connect protocol with binary messages (docs/clients/http.md).
+// Calls to one host, in the Connect protocol with binary messages (docs/clients/http.md), over its WebSocket.
 
 import { create, fromBinary, toBinary } from "@bufbuild/protobuf";
 import type { DescMessage, DescMethod, MessageInitShape, MessageShape } from "@bufbuild/protobuf";
+
+import { Tunnel } from "../generated/client/tunnel";
 
 export type Method<I extends DescMessage, O extends DescMessage> = DescMethod & { input: I; output: O };
 
@@ -68,11 +70,21 @@ async function reaching<T>(target: Target, step: Promise<T>): Promise<T> {
   }
 }
 
+const tunnels = new Map<string, Tunnel>();
+
+function tunnelTo(address: string) {
+  if (!tunnels.has(address)) tunnels.set(address, Tunnel.acquire(originOf(address)));
+  return tunnels.get(address)!;
+}
+
 async function post(target: Target, method: DescMethod, contentType: string, body: BodyInit) {
   const signals = [target.signal, target.timeoutMs && AbortSignal.timeout(target.timeoutMs + GRACE_MS)];
   const signal = AbortSignal.any(signals.filter((one) => one instanceof AbortSignal));
   const request = { method: "POST", headers: headers(target, contentType), body, signal };
-  const response = await reaching(target, fetch(`${originOf(target.address)}/${nameOf(method)}`, request));
+  const response = await reaching(
+    target,
+    tunnelTo(target.address).fetch(`${originOf(target.address)}/${nameOf(method)}`, request),
+  );
   if (!response.ok) throw refusal(await reaching(target, response.json()));
   return response;
 }
@@ -137,7 +149,7 @@ export async function* stream<I extends DescMessage, O extends DescMessage>(
   yield* replies<O>(target, method.output, response.body!);
 }
 
-/** Sends a stream that has one reply, and reports the part that has been sent, which `fetch` cannot. */
+/** Sends a stream that has one reply, and reports the part that has been sent, which needs a request of its own. */
 export async function upload<I extends DescMessage, O extends DescMessage>(
   target: Target,
   method: Method<I, O>,

@@ -24,7 +24,7 @@ const WRITE_LIFE = 32_768n;
 /** The members when the page was loaded. Its Content-Security-Policy allows calls only to these. */
 export const members = document.querySelector<HTMLMetaElement>("meta[name=telegraft-hosts]")!.content.split(" ");
 const isOwn = (address: string) => address === location.host.replace(/^localhost:/, "127.0.0.1:");
-const addresses = [
+export const addresses = [
   location.host,
   ...members.filter((address) => address && address !== location.host && !isOwn(address)),
 ];

@@ -25,8 +25,6 @@ after(() => stage.stop());
 
 test("one of 5,000 machines is found, and the host is asked only about those that are shown", async () => {
   const page = await stage.open(stage.hosts[0], "/ui/machines");
-  const called = new Set();
-  page.on("request", (request) => called.add(request.url().split("/").pop()));
   await seen(page, "5,001 machines");
   await seen(row(page, "tenant/0023"), "none");
   assert.equal(await page.locator("tbody tr").count(), 25);
@@ -39,5 +37,6 @@ test("one of 5,000 machines is found, and the host is asked only about those tha
   await row(page, "leader").waitFor();
   await visit(page, "Cluster");
   await row(page, "5,001 of 5,001").waitFor();
+  const called = new Set([...stage.called].map((call) => call.split("/").pop()));
   assert.ok(called.has("Replicas") && !called.has("Status"), [...called].join());
 });

@@ -105,7 +105,7 @@ test("a module is tried, uploaded, activated and rolled back", async () => {
 
 let indexOfCall;
 
-test("a form made from the descriptors calls a write, a read and a stream", async () => {
+test("a form made from the descriptors calls a write, a read, a live read and a stream", async () => {
   await visit(page, "Call");
   const choose = (name) => card(page, "Methods").getByRole("button", { name }).click();
   await choose("Subscribe");
@@ -134,6 +134,11 @@ test("a form made from the descriptors calls a write, a read and a stream", asyn
   await page.getByRole("textbox").fill(JSON.stringify({ userId }));
   await button(page, "Send the read").click();
   await seen(card(page, "Reply"), '"isPublic": true');
+  await page.getByLabel("Live").check();
+  await button(page, "Send the read").click();
+  await seen(card(page, "Reply"), "Live, since index");
+  await chat("SetRules", { userId, chatId, rules: { isPublic: true, rateMessages: 77, rateWindowUs: 1 } });
+  await seen(card(page, "Reply"), '"rateMessages": 77');
 });
 
 test("SQL reads the newest state and an earlier one, and its result is a CSV file", async () => {
@@ -328,10 +333,8 @@ test("plots show the figures of each host", async () => {
     assert.match(await card(page, "Latency of writes").textContent(), /p99 [\d.]+ [mµ]?s/);
   });
   await inspect(page, "metrics");
-  await Promise.all([
-    page.waitForResponse(`http://${stage.hosts[1].client}/telegraft.v1.Monitor/Samples`),
-    button(page, "Host 2").click(),
-  ]);
+  await button(page, "Host 2").click();
+  await until(() => assert.ok(stage.called.has(`${stage.hosts[1].client}/telegraft.v1.Monitor/Samples`)));
   await seen(card(page, "Disk"), "iB");
 });
 

@@ -39,6 +39,8 @@ export class Stage {
   folder = mkdtempSync(join(tmpdir(), "telegraft-console-"));
   /** What no page may do: throw, violate its policy, or request something outside the cluster. */
   offenses = [];
+  /** What pages have called on their sockets, as ADDRESS/SERVICE/METHOD. */
+  called = new Set();
 
   /** Starts hosts with the chat on `main`. */
   async start({ hosts, closed }) {
@@ -110,19 +112,25 @@ export class Stage {
     );
   }
 
-  /** Opens a page as a new person. */
-  async open(host, path) {
-    const page = await this.browser.newPage({ viewport: WIDE });
+  /** Opens a page as a new person, or as another tab of a context. */
+  async open(host, path, context = this.browser) {
+    const page = await context.newPage();
+    await page.setViewportSize(WIDE);
     page.setDefaultTimeout(PATIENCE_MS);
     page.on("pageerror", (error) => this.offenses.push(error.stack));
     page.on(
       "console",
       (message) => /Content.Security.Policy/.test(message.text()) && this.offenses.push(message.text()),
     );
-    page.on(
-      "request",
-      (request) =>
-        this.hosts.some(({ client }) => request.url().includes(`//${client}/`)) || this.offenses.push(request.url()),
+    for (const kind of ["request", "websocket"])
+      page.on(kind, (request) => {
+        if (!this.hosts.some(({ client }) => request.url().includes(`//${client}/`))) this.offenses.push(request.url());
+      });
+    page.on("websocket", (socket) =>
+      socket.on("framesent", ({ payload }) => {
+        const [path] = /\/[\w.]+\.v1\.\w+\/\w+/.exec(payload) ?? [];
+        if (path) this.called.add(new URL(socket.url()).host + path);
+      }),
     );
     const dist = (url) => fileURLToPath(new URL(`../dist/${url.split("/").pop()}`, import.meta.url));
     if (FROM_DIST) await page.route("**/ui/console.*", (route) => route.fulfill({ path: dist(route.request().url()) }));

@@ -1,13 +1,14 @@
 // Calls of the active module's methods, with forms made from its descriptors.
 
 import { fromJson, toBinary, toJson } from "@bufbuild/protobuf";
-import type { DescMethod, JsonObject } from "@bufbuild/protobuf";
+import type { DescMethod, JsonObject, Message } from "@bufbuild/protobuf";
 import { useState } from "preact/hooks";
 
 import { CallError, nameOf } from "../connect";
 import { kindOf, useActive, type Service } from "../descriptors";
 import { useFeed, type Watched } from "../feed";
 import { count, duration, named } from "../format";
+import { useLive } from "../live";
 import { Badge, Card, Choice, Empty, Failure, Field, Heading, Payload, Table, submitted } from "../parts";
 import { Link } from "../route";
 import { read, write } from "../session";
@@ -20,11 +21,17 @@ function Caller({ machine, service, method }: { machine: string; service: Servic
   const [value, setValue] = useState<JsonObject | undefined>({});
   // The request while it is edited as JSON.
   const [text, setText] = useState<string | undefined>(undefined);
-  const [answer, setAnswer] = useState<{ json: string; note: string } | undefined>(undefined);
+  const [once, setAnswer] = useState<{ json: string; note: string } | undefined>(undefined);
   const [watched, setWatched] = useState<Watched | undefined>(undefined);
+  const [isLive, setIsLive] = useState(false);
+  const [followed, setFollowed] = useState<Message | undefined>(undefined);
+  const live = useLive(machine, method, followed);
   const [feed, { busy, error, run }] = [useFeed(watched), useAction()];
   const [kind, options] = [kindOf(method), { registry: service.registry }];
   const request = () => fromJson(method.input, text === undefined ? (value ?? {}) : JSON.parse(text), options);
+  const asJson = (reply: Message) =>
+    JSON.stringify(toJson(method.output, reply, { ...options, alwaysEmitImplicit: true }), null, 2);
+  const answer = live.value ? { json: asJson(live.value), note: `Live, since index ${count(live.index ?? 0n)}` } : once;
 
   async function send() {
     setAnswer(undefined);
@@ -33,12 +40,10 @@ function Caller({ machine, service, method }: { machine: string; service: Servic
       const { after = "" } = message as { after?: string };
       return setWatched({ machine, method: nameOf(method), request: toBinary(method.input, message), after });
     }
+    if (isLive) return setFollowed(message);
     const { reply, index } = await (kind === "read" ? read : write)(machine, method, message);
     const note = `${kind === "read" ? "Read" : "Applied"} at index ${count(index)}, in ${duration((performance.now() - begun) * 1000)}`;
-    setAnswer({
-      json: JSON.stringify(toJson(method.output, reply, { ...options, alwaysEmitImplicit: true }), null, 2),
-      note,
-    });
+    setAnswer({ json: asJson(reply), note });
   }
   const editAs = (isJson: boolean) =>
     run(async () => {
@@ -77,6 +82,19 @@ function Caller({ machine, service, method }: { machine: string; service: Servic
             </Field>
           )}
           <div class="row end">
+            {kind === "read" && (
+              <label class="check">
+                <input
+                  type="checkbox"
+                  checked={isLive}
+                  onChange={(event) => {
+                    setIsLive(event.currentTarget.checked);
+                    setFollowed(undefined);
+                  }}
+                />{" "}
+                Live
+              </label>
+            )}
             {kind === "stream" && (
               <button type="button" disabled={!watched} onClick={() => setWatched(undefined)}>
                 Stop
@@ -88,7 +106,7 @@ function Caller({ machine, service, method }: { machine: string; service: Servic
           </div>
         </form>
       </Card>
-      <Failure error={error ?? feed.error} />
+      <Failure error={error ?? feed.error ?? live.error} />
       {error instanceof CallError && error.reason === "REJECTED" && error.metadata.index && (
         <Link page="log" entry={BigInt(error.metadata.index)}>
           Explain entry {error.metadata.index}

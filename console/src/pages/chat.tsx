@@ -1,20 +1,18 @@
-// The chat module as an application: choosing a name, the list of chats, and the user's one subscription.
+// The chat module as an application: choosing a name, the list of chats, and reminders. All that it shows is live reads.
 
-import { fromBinary } from "@bufbuild/protobuf";
-import { useState } from "preact/hooks";
+import { useEffect, useRef, useState } from "preact/hooks";
 
-import { Chat, ChatEventSchema, type ChatInfo } from "../../generated/chat/v1/chat_pb";
-import { CallError, encode, isFailure, nameOf } from "../connect";
+import { Chat, Role, type ChatInfo } from "../../generated/chat/v1/chat_pb";
+import { CallError, isFailure, nameOf } from "../connect";
 import { useActive } from "../descriptors";
 import { announce, confirm } from "../dialogs";
+import { shown, useLive } from "../live";
 import { Badge, Empty, Failure, Field, submitted } from "../parts";
 import { Link } from "../route";
-import { follow, identity, read, write } from "../session";
-import { useAction, useLoad, useTask } from "../store";
-import { Room, type Listener, type User } from "./room";
-
-/** Other people's new chats are not among the user's events. */
-const LIST_PAUSE_MS = 3000;
+import { identity, read, write } from "../session";
+import { useAction } from "../store";
+import { Room, type User } from "./room";
+import { Search } from "./search";
 
 /** The user with a name, who is created if there is none. */
 async function userNamed(machine: string, name: string): Promise<User> {
@@ -25,54 +23,44 @@ async function userNamed(machine: string, name: string): Promise<User> {
   return { userId: reply.userId, name };
 }
 
-function Chats({ machine, user, onExit }: { machine: string; user: User; onExit: () => void }) {
+/** Announces each reminder that becomes due while the page is open. */
+function useReminders(machine: string, userId: string) {
+  const { value } = useLive(machine, Chat.method.getReminders, { userId });
+  const known = useRef<string[] | undefined>(undefined);
+  useEffect(() => {
+    if (!value) return;
+    const due = value.reminders.filter(({ isDue }) => isDue);
+    const fresh = due.filter(({ reminderId }) => known.current && !known.current.includes(reminderId));
+    if (fresh.length) announce(`Reminder: ${fresh.map(({ content }) => content).join(" · ")}`);
+    known.current = due.map(({ reminderId }) => reminderId);
+  }, [value]);
+}
+
+function Chats(props: { machine: string; user: User; canIndex: boolean; onExit: () => void }) {
+  const { machine, user, canIndex, onExit } = props;
   const { userId } = user;
-  const [chosen, setChosen] = useState("");
-  // A room reads its state only after the subscription has begun, so that it misses nothing.
-  const [listeners, setListeners] = useState<Set<Listener> | undefined>(undefined);
-  const [round, setRound] = useState(0);
+  const joined = useLive(machine, Chat.method.getChats, { userId });
+  const listed = useLive(machine, Chat.method.findChats, { userId });
+  const [own, all] = [joined.value?.chats ?? [], listed.value?.chats ?? []];
+  const others = all.filter(({ role }) => !role);
+  // The open chat stays open when its user is removed, and then shows the rejection.
+  const [chosen, setChosen] = useState<Pick<ChatInfo, "chatId" | "title"> | undefined>(undefined);
+  useEffect(() => setChosen((chosen) => chosen ?? own.at(0)), [chosen, own.at(0)]);
+  const [text, setText] = useState("");
+  const sought = text.trim();
   const joining = useAction();
-  const lists = useLoad(
-    async () => {
-      const [own, all] = await Promise.all([
-        read(machine, Chat.method.getChats, { userId }),
-        read(machine, Chat.method.findChats, { userId }),
-      ]);
-      return { own: own.reply.chats, others: all.reply.chats.filter((chat) => !chat.role) };
-    },
-    [userId],
-    LIST_PAUSE_MS,
-  );
+  useReminders(machine, userId);
 
-  const error = useTask(
-    async (signal) => {
-      const own = new Set<Listener>();
-      const request = {
-        machine,
-        method: nameOf(Chat.method.subscribe),
-        request: encode(Chat.method.subscribe.input, { userId }),
-      };
-      await follow(request, signal, ({ topic, payload, position }) => {
-        setListeners(own);
-        if (!topic) return;
-        const event = { ...fromBinary(ChatEventSchema, payload), position };
-        own.forEach((listener) => listener(event));
-        if (event.what.case === "reminder") announce(`Reminder: ${event.what.value.content}`);
-        if (event.what.case === "joined" || event.what.case === "left") lists.reload();
-      }).catch((error) => {
-        if (!["POSITION_TOO_OLD", "POSITION_AHEAD", "OTHER_ORIGIN"].includes(error.reason)) throw error;
-        setRound(round + 1);
-      });
-    },
-    [round],
-  );
-
-  const show = (chatId: string) => {
-    setChosen(chatId);
-    lists.reload();
+  const show = (chat: typeof chosen) => {
+    setChosen(chat);
+    setText("");
   };
-  const join = ({ chatId }: ChatInfo) =>
-    joining.run(() => write(machine, Chat.method.joinChat, { userId, chatId }).then(() => show(chatId)));
+  const ownChat = (chatId?: string) => own.find((chat) => chat.chatId === chatId);
+  const join = (chat: ChatInfo) =>
+    joining.run(async () => {
+      await shown(machine, await write(machine, Chat.method.joinChat, { userId, chatId: chat.chatId }));
+      show(chat);
+    });
   const create = () =>
     confirm({
       title: "New chat",
@@ -82,13 +70,13 @@ function Chats({ machine, user, onExit }: { machine: string; user: User; onExit:
           <input name="title" required maxLength={128} autocomplete="off" />
         </Field>
       ),
-      action: ({ title }) =>
-        write(machine, Chat.method.createChat, { creatorId: userId, title: title.trim() }).then(({ reply }) =>
-          show(reply.chatId),
-        ),
+      action: async ({ title }) => {
+        const created = await write(machine, Chat.method.createChat, { creatorId: userId, title: title.trim() });
+        await shown(machine, created);
+        show({ chatId: created.reply.chatId, title: title.trim() });
+      },
     });
-  const { own = [], others = [] } = lists.value ?? {};
-  const chat = own.find(({ chatId }) => chatId === chosen) ?? own.at(0);
+  const chat = ownChat(chosen?.chatId);
 
   return (
     <div class="chat card">
@@ -99,12 +87,20 @@ function Chats({ machine, user, onExit }: { machine: string; user: User; onExit:
             Change name
           </button>
         </header>
+        <input
+          type="search"
+          aria-label="Search"
+          placeholder="Search your chats"
+          maxLength={256}
+          value={text}
+          onInput={(event) => setText(event.currentTarget.value)}
+        />
         <div class="menu">
           <button class="primary" onClick={create}>
             New chat
           </button>
           {own.map((one) => (
-            <button key={one.chatId} aria-pressed={one === chat} onClick={() => show(one.chatId)}>
+            <button key={one.chatId} aria-pressed={one === chat} onClick={() => show(one)}>
               <span>{one.title}</span> {one.unread > 0 && one !== chat && <Badge tone="accent">{one.unread} new</Badge>}
             </button>
           ))}
@@ -116,11 +112,26 @@ function Chats({ machine, user, onExit }: { machine: string; user: User; onExit:
         </div>
       </div>
       <div class="room">
-        <Failure error={error ?? joining.error ?? lists.error} />
-        {chat && listeners ? (
-          <Room key={chat.chatId} machine={machine} user={user} chat={chat} listeners={listeners} />
+        <Failure error={joining.error ?? joined.error ?? listed.error} />
+        {sought ? (
+          <Search
+            machine={machine}
+            userId={userId}
+            text={sought}
+            canIndex={canIndex}
+            chats={own}
+            onChoose={(chatId) => show(ownChat(chatId))}
+          />
+        ) : chosen ? (
+          <Room
+            key={chosen.chatId}
+            machine={machine}
+            user={user}
+            chat={{ ...chosen, role: chat?.role ?? Role.UNSPECIFIED }}
+            onLeft={() => show(undefined)}
+          />
         ) : (
-          <Empty>{lists.value && !chat ? "Join a chat, or create one." : "Loading…"}</Empty>
+          <Empty>{joined.value && !own.length ? "Join a chat, or create one." : "Loading…"}</Empty>
         )}
       </div>
     </div>
@@ -151,7 +162,8 @@ export function ChatPage({ machine }: { machine: string }) {
       </div>
     );
   }
-  if (user) return <Chats key={user} machine={machine} user={user} onExit={() => keep(null)} />;
+  const canIndex = !!active.service.method(nameOf(Chat.method.findMessages));
+  if (user) return <Chats key={user} machine={machine} user={user} canIndex={canIndex} onExit={() => keep(null)} />;
   const principal = identity.value instanceof CallError ? "" : identity.value?.principal;
   return (
     <div class="alone">

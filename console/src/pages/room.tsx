@@ -1,23 +1,15 @@
-// One chat. It reads its messages and members at some log index, and applies the events after that index.
+// One chat. Its messages and its members are live reads.
 
 import { useEffect, useState } from "preact/hooks";
 
-import {
-  Chat,
-  Role,
-  type ChatEvent,
-  type ChatInfo,
-  type ChatMessage,
-  type ChatUser,
-} from "../../generated/chat/v1/chat_pb";
+import { Chat, Role, type ChatInfo, type ChatMessage } from "../../generated/chat/v1/chat_pb";
 import { confirm } from "../dialogs";
 import { time } from "../format";
+import { shown, useLive } from "../live";
 import { Empty, Failure, Field, submitted } from "../parts";
-import { read, write } from "../session";
-import { useTask } from "../store";
+import { write } from "../session";
 
 export type User = { userId: string; name: string };
-export type Listener = (event: ChatEvent) => void;
 
 /** The page shows the newest messages. */
 const MESSAGES_MAX = 200;
@@ -26,66 +18,18 @@ const MEMBERS_MAX = 1000;
 /** Messages are sent one at a time, so that they keep their order through a failover. */
 let lastSent: Promise<unknown> = Promise.resolve();
 
-function messagesAfter(messages: ChatMessage[], { what }: ChatEvent) {
-  if (what.case === "sent") return [...messages, what.value].slice(-MESSAGES_MAX);
-  if (what.case === "deleted") return messages.filter(({ messageId }) => messageId !== what.value.messageId);
-  if (what.case !== "edited") return messages;
-  const { messageId, content, editedUs } = what.value;
-  return messages.map((one) => (one.messageId === messageId ? { ...one, content, editedUs } : one));
-}
-
-/** One who has left stays without a role, for the name. */
-function membersAfter(members: ChatUser[], { what }: ChatEvent) {
-  if (what.case !== "joined" && what.case !== "left" && what.case !== "roleChanged" && what.case !== "read")
-    return members;
-  const member = what.case === "left" ? { ...what.value, role: Role.UNSPECIFIED } : what.value;
-  const place = members.findIndex(({ userId }) => userId === member.userId);
-  return place < 0 ? [...members, member] : members.with(place, member);
-}
-
-function useRoom(machine: string, userId: string, chatId: string, listeners: Set<Listener>) {
-  const [room, setRoom] = useState<{ messages: ChatMessage[]; members: ChatUser[] } | undefined>(undefined);
-  const error = useTask(
-    async (signal) => {
-      const early: ChatEvent[] = [];
-      let apply: Listener = (event) => early.push(event);
-      const listener: Listener = (event) => event.chatId === chatId && apply(event);
-      listeners.add(listener);
-      signal.onabort = () => listeners.delete(listener);
-      const [said, joined] = await Promise.all([
-        read(machine, Chat.method.getChatMessages, { userId, chatId, limit: MESSAGES_MAX }),
-        read(machine, Chat.method.getChatUsers, { chatId, limit: MEMBERS_MAX }),
-      ]);
-      if (signal.aborted) return;
-      let [messages, members] = [said.reply.messages.toReversed(), joined.reply.users];
-      apply = (event) => {
-        const index = parseInt(event.position);
-        if (index > said.index) messages = messagesAfter(messages, event);
-        if (index > joined.index) members = membersAfter(members, event);
-        setRoom({ messages, members });
-      };
-      setRoom({ messages, members });
-      early.forEach(apply);
-    },
-    [listeners],
-  );
-  return { room, error };
-}
-
-export function Room({
-  machine,
-  user,
-  chat,
-  listeners,
-}: {
+interface Props {
   machine: string;
   user: User;
-  chat: ChatInfo;
-  listeners: Set<Listener>;
-}) {
+  chat: Pick<ChatInfo, "chatId" | "title" | "role">;
+  onLeft: () => void;
+}
+
+export function Room({ machine, user, chat, onLeft }: Props) {
   const ids = { userId: user.userId, chatId: chat.chatId };
-  const { room, error } = useRoom(machine, user.userId, chat.chatId, listeners);
-  const { messages = [], members = [] } = room ?? {};
+  const said = useLive(machine, Chat.method.getChatMessages, { ...ids, limit: MESSAGES_MAX });
+  const joined = useLive(machine, Chat.method.getChatUsers, { chatId: chat.chatId, limit: MEMBERS_MAX });
+  const [messages, members] = [said.value?.messages.toReversed() ?? [], joined.value?.users ?? []];
   const [outbox, setOutbox] = useState<string[]>([]);
   const [unsent, setUnsent] = useState<string | undefined>(undefined);
   const send = submitted(({ content }, form) => {
@@ -136,11 +80,13 @@ export function Room({
       title: `Leave ${chat.title}?`,
       verb: "Leave",
       body: <p>Your messages stay.</p>,
-      action: () => write(machine, Chat.method.leaveChat, ids),
+      action: () =>
+        write(machine, Chat.method.leaveChat, ids)
+          .then((left) => shown(machine, left))
+          .then(onLeft),
     });
   const readers = members.filter(
-    ({ userId, readUs, role }) =>
-      role && last && userId !== last.senderId && userId !== user.userId && readUs >= last.timeUs,
+    ({ userId, readUs }) => last && userId !== last.senderId && userId !== user.userId && readUs >= last.timeUs,
   );
   const status = outbox.length
     ? `Sending: ${outbox.join(" · ")}`
@@ -154,10 +100,7 @@ export function Room({
     return (
       <li key={message.messageId} class={isOwn ? "own" : ""}>
         <p class={continues ? "hidden" : "sender"}>
-          <strong>
-            {message.senderName || (members.find(({ userId }) => userId === message.senderId)?.name ?? "someone")}
-          </strong>{" "}
-          <time>{time(message.timeUs).slice(0, -3)}</time>
+          <strong>{message.senderName}</strong> <time>{time(message.timeUs).slice(0, -3)}</time>
         </p>
         <div class="line">
           <p class="bubble">{message.content}</p>
@@ -182,21 +125,20 @@ export function Room({
       <header>
         <div>
           <h2>{chat.title}</h2>
-          <p class="muted">
-            {members
-              .filter(({ role }) => role)
-              .map(({ name }) => name)
-              .join(", ") || "…"}
-          </p>
+          <p class="muted">{members.map(({ name }) => name).join(", ") || "…"}</p>
         </div>
         <button class="quiet" onClick={leave}>
           Leave
         </button>
       </header>
       <div class="messages" role="log" aria-label="Messages" tabIndex={0}>
-        {messages.length ? <ol>{messages.map(show)}</ol> : <Empty>{room ? "No messages yet." : "Loading…"}</Empty>}
+        {messages.length ? (
+          <ol>{messages.map(show)}</ol>
+        ) : (
+          !said.error && <Empty>{said.value ? "No messages yet." : "Loading…"}</Empty>
+        )}
       </div>
-      <Failure error={error ?? unsent} />
+      <Failure error={said.error ?? joined.error ?? unsent} />
       <p class="status">{status}</p>
       <form class="row" onSubmit={send}>
         <input
