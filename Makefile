@@ -70,7 +70,7 @@ CHROMIUM ?= chromium
 .PHONY: test-web
 test-web: setup-web modules ## Call a cluster with curl, Connect's clients and a page in Chromium (needs Node.js)
 	cd tests/browser && npm ci --ignore-scripts --no-audit --no-fund
-	TELEGRAFT_BIN=$(BIN)/telegraft MODULES=$(MODULES) CHROMIUM=$$(command -v $(CHROMIUM)) node --test tests/browser/web.test.js
+	TELEGRAFT_BIN=$(BIN)/telegraft MODULES=$(MODULES) CHROMIUM=$$(command -v $(CHROMIUM)) node --test --test-concurrency=1 tests/browser/*.test.js
 
 SHOP = cd examples/shop && export PATH="$(abspath $(BIN)):$$PATH" && npm ci --no-audit --no-fund --loglevel=error
 

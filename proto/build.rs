@@ -21,6 +21,7 @@ const PACKAGES: &[(&str, &[&str])] = &[
             "telegraft/v1/data.proto",
             "telegraft/v1/destinations.proto",
             "telegraft/v1/calls.proto",
+            "telegraft/v1/socket.proto",
         ],
     ),
     (

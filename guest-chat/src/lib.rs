@@ -16,6 +16,7 @@ mod queries;
 mod reminders;
 mod rules;
 mod schema;
+mod search;
 #[cfg(test)]
 mod tests;
 mod words;
@@ -119,6 +120,14 @@ impl proto::Chat for Chat {
         queries::search_messages(cx, request)
     }
 
+    fn set_search(cx: &Command<'_>, request: SetSearchRequest) -> Result<Done, Failure> {
+        search::set(cx, request.indexed).map(|changed| Done { changed })
+    }
+
+    fn find_messages(cx: &Query<'_>, request: FindMessagesRequest) -> Result<FindMessagesReply, Failure> {
+        search::find_messages(cx, request)
+    }
+
     fn get_chat_users(cx: &Query<'_>, request: GetChatUsersRequest) -> Result<GetChatUsersReply, Failure> {
         queries::get_chat_users(cx, request)
     }
@@ -146,6 +155,7 @@ fn fire(cx: &Command<'_>, alarm: Alarm) -> Result<(), Failure> {
     match (id(alarms::EXPIRE), id(alarms::REMIND), Uuid::from_slice(&alarm.payload)) {
         (Some(message), _, Ok(chat)) => messages::expire(cx, &chat, &message),
         (_, Some(reminder), Ok(user)) => reminders::remind(cx, &user, &reminder),
+        _ if alarm.name == search::ALARM => search::step(cx, &alarm),
         _ => Ok(()),
     }
 }

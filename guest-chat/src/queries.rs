@@ -18,8 +18,7 @@ use crate::{
 pub const PAGE_BYTES: usize = 1 << 20;
 /// Maximum number of rows per SQL query, so that no single result exceeds a megabyte.
 const ROWS_PER_QUERY: usize = 200;
-/// Maximum number of messages that one page of a search reads. There is no index of words, which would make every
-/// message more expensive, so this bounds the cost of a page.
+/// Maximum number of messages that one page of a search reads. It needs no text index, so this bounds the cost of a page.
 pub const SEARCHED_PER_PAGE: usize = 1_000;
 
 /// Finds the keys of the first ?4 messages of all the user's chats, and then reads only these messages. SQLite leaves a
@@ -54,7 +53,7 @@ pub const NEWEST_OF_CHAT: &str = "SELECT m.id, m.chat, m.sender, users.name, m.c
 
 telegraft_guest::row! {
     /// A row of [`OLDEST_OF_MY_CHATS`], [`NEWEST_OF_MY_CHATS`] and [`NEWEST_OF_CHAT`].
-    struct Message {
+    pub struct Message {
         id: Uuid,
         chat: Uuid,
         sender: Uuid,

@@ -88,6 +88,8 @@ pub fn downgrade(cx: &Command<'_>, to_schema: u32) -> Result<(), Failure> {
     if to_schema < 2 {
         mode::require_off(cx)?;
     }
+    // The next upgrade may replace the table of messages.
+    crate::search::remove(cx)?;
     if to_schema < 3 {
         alarms::cancel_all(cx)?;
     }

@@ -2,6 +2,7 @@
 
 mod live;
 mod plans;
+mod search;
 
 use prost::Message;
 use telegraft_guest::{Context, Failure, FailureCode, MemoryStore, Module, Store};

@@ -6,6 +6,9 @@ use prost::Message;
 
 use crate::{Command, output::Output};
 
+/// The topic whose `unfollow` has hosts check subscriptions again (wit/machine.wit).
+pub(crate) const RECHECK: &str = "telegraft/recheck";
+
 /// Events are effects of the write, like rows: subscribers get them only if it succeeds.
 ///
 /// A topic has 1 to 256 bytes, has no control characters, and does not begin with `changes/`. A payload has at most
@@ -93,6 +96,12 @@ impl<Request, Item: Message> Stream<Request, Item> {
     /// The opposite of [`Stream::follow`]: call it exactly when the selection loses `other`.
     pub fn unfollow(&self, command: &Command<'_>, key: &str, other: &str) {
         command.unfollow(&self.topic(key), &self.topic(other));
+    }
+
+    /// Has hosts call the method again for all subscribers that have selected `key`, before these get any later message. If it
+    /// fails, their subscriptions end with that failure. Call it when somebody loses the right to a stream.
+    pub fn recheck(&self, command: &Command<'_>, key: &str) {
+        command.unfollow(&self.topic(key), RECHECK);
     }
 
     pub(crate) fn topic(&self, key: &str) -> String {

@@ -137,8 +137,23 @@ impl MemoryStore {
         self.rules.as_host(|| self.connection.execute_batch(sql)).map_err(store_error)
     }
 
-    /// Compiles a statement, and runs it. A table that others refer to is dropped with foreign keys off.
+    /// Runs a statement, or those that stand for it if it concerns a text index.
     fn run<T>(
+        &self,
+        sql: &str,
+        nothing: T,
+        run: impl Fn(&mut Statement<'_>) -> Result<T, StoreError>,
+    ) -> Result<T, StoreError> {
+        match self.rules.as_host(|| telegraft_guest_text::rewrite(&self.connection, sql)) {
+            Ok(None) => self.run_plain(sql, run),
+            Ok(Some(statements)) => statements.iter().try_fold(nothing, |_, sql| self.run_plain(sql, &run)),
+            Err(telegraft_guest_text::Error::Invalid(why)) => Err(StoreError::Invalid(why)),
+            Err(telegraft_guest_text::Error::Sqlite(error)) => Err(store_error(error)),
+        }
+    }
+
+    /// Compiles a statement, and runs it. A table that others refer to is dropped with foreign keys off.
+    fn run_plain<T>(
         &self,
         sql: &str,
         run: impl FnOnce(&mut Statement<'_>) -> Result<T, StoreError>,
@@ -179,24 +194,28 @@ impl Store for MemoryStore {
     }
 
     fn execute(&self, sql: &str, params: &[Param<'_>]) -> Result<u64, StoreError> {
-        self.run(sql, |statement| {
+        self.run(sql, 0, |statement| {
             let changed = statement.execute(rusqlite::params_from_iter(params.iter().map(Bound)));
             Ok(changed.map_err(store_error)? as u64)
         })
     }
 
     fn query(&self, sql: &str, params: &[Param<'_>]) -> Result<Rows, StoreError> {
-        self.run(sql, |statement| rows(statement, params))
+        self.run(sql, no_rows(), |statement| rows(statement, params))
     }
 
     fn select(&self, sql: &str, params: &[Param<'_>]) -> Result<Rows, StoreError> {
-        self.run(sql, |statement| {
+        self.run(sql, no_rows(), |statement| {
             if !statement.readonly() {
                 return Err(StoreError::Denied(SELECT_WRITES.to_owned()));
             }
             rows(statement, params)
         })
     }
+}
+
+fn no_rows() -> Rows {
+    Rows { columns: Vec::new(), values: Vec::new() }
 }
 
 /// Runs a statement, and returns its rows.

@@ -312,7 +312,12 @@ impl<M: Module> TestMachine<M> {
         request: &Request,
     ) -> Result<Subscriber<Item>, Failure> {
         let selection = self.query(stream.method(), request)?;
-        self.live.subscribe(stream, &request.encode_to_vec(), &selection, self.context.index)
+        let asked = live::Asked {
+            method: stream.method(),
+            request: request.encode_to_vec(),
+            caller: self.context.caller.clone(),
+        };
+        self.live.subscribe(stream, asked, &selection, self.context.index)
     }
 
     /// Returns the messages that a subscriber has not had yet, each with its `position`.
@@ -322,7 +327,13 @@ impl<M: Module> TestMachine<M> {
     /// If the payload of a selected event is not a message of the stream.
     #[track_caller]
     pub fn receive<Item: Message + Default>(&self, subscriber: &mut Subscriber<Item>) -> Vec<Item> {
-        match self.live.receive(subscriber) {
+        let ask = |live::Asked { method, request, caller }: &live::Asked| {
+            let context = Context { caller: caller.clone(), ..self.context.clone() };
+            self.store.begin(&context);
+            let reply = self.store.read(|store| M::query(store, &context, method, request))?;
+            crate::Selection::decode(reply.as_slice()).map_err(|error| Failure::internal(error.to_string()))
+        };
+        match self.live.receive(subscriber, (self.context.index, ask)) {
             Ok(items) => items,
             Err(error) => panic!("the payload of an event is not a message of its stream: {error}"),
         }

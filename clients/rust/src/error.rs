@@ -2,6 +2,7 @@
 
 use std::{collections::HashMap, error::Error as _, fmt, sync::Arc, time::Duration};
 
+use telegraft_proto::v1::CallFailure;
 use tonic::{Code, ConnectError, Status};
 use tonic_types::{ErrorDetails, StatusExt as _};
 
@@ -53,6 +54,10 @@ impl Error {
 
     pub(crate) fn caused_by(self, source: impl std::error::Error + Send + Sync + 'static) -> Self {
         Self { source: Some(Arc::new(source)), ..self }
+    }
+
+    pub(crate) fn of_failure(CallFailure { code, message, details }: CallFailure) -> Self {
+        Self::of_status(&Status::with_details(code.into(), message, details))
     }
 
     pub(crate) fn of_status(status: &Status) -> Self {

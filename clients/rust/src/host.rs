@@ -7,8 +7,8 @@ use std::{
 
 use prost::Message as _;
 use telegraft_proto::v1::{
-    CallReply, Event, LocateMachine, MachineLocation, WatchEvents, events_client::EventsClient, stream_call::Call,
-    telegraft_client::TelegraftClient,
+    CallReply, Event, LiveReads, LiveResults, LocateMachine, MachineLocation, WatchEvents, events_client::EventsClient,
+    stream_call::Call, telegraft_client::TelegraftClient,
 };
 use tokio::time::{Instant, timeout_at};
 use tonic::{
@@ -101,17 +101,17 @@ impl Host {
         self.until(deadline, reply).await
     }
 
-    /// Opens a stream of events, and waits for its first message, which has only a position.
-    pub async fn watch(
+    /// Opens a stream, and waits for its first message.
+    pub async fn open<A: Opening>(
         &self,
-        asked: WatchEvents,
+        asked: A,
         token: &Token,
         deadline: Instant,
-    ) -> Result<(Event, Streaming<Event>), Error> {
+    ) -> Result<(A::Message, Streaming<A::Message>), Error> {
         let request = request(asked, token, None);
         let open = async {
-            let mut stream = message(self.events.clone().watch(request).await)?;
-            Ok((next_event(&mut stream).await?, stream))
+            let mut stream = message(A::call(self.events.clone(), request).await)?;
+            Ok((next_message(&mut stream).await?, stream))
         };
         self.until(deadline, open).await
     }
@@ -147,8 +147,36 @@ impl Host {
     }
 }
 
-/// Waits for the next message of a stream of events. Pings end the wait if the host is gone.
-pub(crate) async fn next_event(stream: &mut Streaming<Event>) -> Result<Event, Error> {
+/// The request that opens a stream.
+pub(crate) trait Opening: Clone + Send + Sync {
+    type Message: Send;
+
+    fn call(
+        events: EventsClient<Channel>,
+        request: Request<Self>,
+    ) -> impl Future<Output = Opened<Self::Message>> + Send;
+}
+
+type Opened<M> = Result<Response<Streaming<M>>, Status>;
+
+impl Opening for WatchEvents {
+    type Message = Event;
+
+    async fn call(mut events: EventsClient<Channel>, request: Request<Self>) -> Opened<Event> {
+        events.watch(request).await
+    }
+}
+
+impl Opening for LiveReads {
+    type Message = LiveResults;
+
+    async fn call(mut events: EventsClient<Channel>, request: Request<Self>) -> Opened<LiveResults> {
+        events.live(request).await
+    }
+}
+
+/// Waits for the next message of a stream. Pings end the wait if the host is gone.
+pub(crate) async fn next_message<M>(stream: &mut Streaming<M>) -> Result<M, Error> {
     stream.message().await.map_err(|status| Error::of_status(&status))?.ok_or_else(ended)
 }
 

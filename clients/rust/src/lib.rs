@@ -1,5 +1,5 @@
 //! Calls the modules of a Telegraft cluster. A [`Client`] retries on other hosts until a call is answered, has each
-//! write applied once, sends writes to the leader, and reads its own writes. Its subscriptions resume at another host.
+//! write applied once, sends writes to the leader, and reads its own writes. Its subscriptions and live reads resume at another host.
 //!
 //! `telegraft module client --language rust` generates typed stubs on top of it. The README has an example, and
 //! `docs/clients/libraries.md` has the rules, which the libraries for Python and TypeScript follow too.
@@ -11,7 +11,9 @@
 mod client;
 mod error;
 mod host;
+mod live;
 mod lock;
+mod route;
 mod seen;
 mod stream;
 mod subscription;
@@ -19,6 +21,7 @@ mod token;
 
 pub use client::{Client, Options, WriteId};
 pub use error::{Applied, Error, OptionsError};
+pub use live::{Live, LiveReads};
 // Generated stubs use these, so that a program needs no other dependency for them.
 pub use prost;
 pub use prost_types;

@@ -114,9 +114,7 @@ impl Callers {
         while let Some(reply) = replies.message().await? {
             let outcome = match reply.outcome {
                 Some(Outcome::Reply(reply)) => Ok(reply),
-                Some(Outcome::Failure(failure)) => {
-                    Err(Error::of_status(&Status::with_details(failure.code.into(), failure.message, failure.details)))
-                }
+                Some(Outcome::Failure(failure)) => Err(Error::of_failure(failure)),
                 None => return Err(Status::internal("a reply of the stream has no outcome")),
             };
             if let Some(caller) = self.lock().by_id.remove(&reply.id) {

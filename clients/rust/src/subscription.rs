@@ -10,13 +10,13 @@ use std::{
 
 use prost::{DecodeError, Message};
 use telegraft_proto::v1::{Event, WatchEvents};
-use tokio::time::{Instant, sleep};
 use tonic::{Code, Streaming};
 
 use crate::{
-    client::{Client, PAUSES, TIMEOUT_MAX},
+    client::Client,
     error::{Applied, Error},
-    host::next_event,
+    host::next_message,
+    route::Route,
     token::Token,
 };
 
@@ -78,18 +78,15 @@ type Decode<M> = Box<dyn Fn(Event) -> Result<M, DecodeError> + Send + Sync>;
 
 /// The events of a subscription, in their order, each once. It ends when it is dropped.
 pub struct Subscription<M> {
-    client: Client,
+    route: Route,
     /// Its `after` is the position, with its origin.
     asked: WatchEvents,
     /// Names the machine's log, as a host has last said.
     origin: String,
     decode: Decode<M>,
-    /// The host that has the stream, or is asked next.
-    host: usize,
+
     /// With the token that has opened it.
     stream: Option<(Streaming<Event>, Arc<Token>)>,
-    /// The end of the pause after a stream. A step that is dropped does not begin it again.
-    resume_at: Instant,
 }
 
 /// What [`Subscription::step`] returns.
@@ -106,15 +103,7 @@ pub enum Step<M> {
 impl<M> Subscription<M> {
     async fn begin(client: &Client, asked: WatchEvents, decode: Decode<M>) -> Result<Self, Error> {
         let asked = WatchEvents { machine: client.machine.name.clone(), ..asked };
-        let mut subscription = Self {
-            client: client.clone(),
-            asked,
-            origin: String::new(),
-            decode,
-            host: client.current().0,
-            stream: None,
-            resume_at: Instant::now(),
-        };
+        let mut subscription = Self { route: Route::new(client), asked, origin: String::new(), decode, stream: None };
         subscription.open().await?;
         Ok(subscription)
     }
@@ -127,7 +116,7 @@ impl<M> Subscription<M> {
 
     /// The address of the host that has the stream, or is asked next.
     pub fn host(&self) -> &str {
-        &self.client.cluster.hosts[self.host].address
+        self.route.address()
     }
 
     /// Waits for the next event. If the future is dropped, no event is lost. After an error, a further call tries again.
@@ -152,12 +141,9 @@ impl<M> Subscription<M> {
     pub async fn step(&mut self) -> Result<Step<M>, Error> {
         loop {
             let Some((stream, token)) = &mut self.stream else {
-                if let Some(left) = self.resume_at.checked_duration_since(Instant::now()) {
-                    sleep(left).await;
-                }
                 return self.open().await.map(|()| Step::Resumed);
             };
-            match next_event(stream).await {
+            match next_message(stream).await {
                 Ok(event) => {
                     let position = event.position.clone();
                     let message = (!event.topic.is_empty()).then(|| (self.decode)(event)).transpose();
@@ -169,11 +155,9 @@ impl<M> Subscription<M> {
                     }
                 }
                 Err(error) => {
-                    let is_refused = self.client.cluster.tokens.replaces(token, &error);
+                    let (host, token) = (self.route.address().to_owned(), token.clone());
                     self.stream = None;
-                    self.resume_at = Instant::now() + PAUSES.0.mul_f64(rand::random_range(0.5..1.0));
-                    let host = self.host().to_owned();
-                    return Ok(Step::Ended(host, if is_refused { error } else { self.move_on(error)? }));
+                    return Ok(Step::Ended(host, self.route.ended(&token, error)?));
                 }
             }
         }
@@ -204,56 +188,15 @@ impl<M> Subscription<M> {
     }
 
     async fn open(&mut self) -> Result<(), Error> {
-        let cluster = self.client.cluster.clone();
-        let deadline = Instant::now() + self.client.time_limit();
-        let (mut limit, mut pause) = (cluster.options.attempt_timeout.min(TIMEOUT_MAX), PAUSES.0);
-        let (first_host, mut was_slow, mut was_refused) = (self.host, false, false);
-        loop {
-            let token = cluster.tokens.get(deadline).await?;
-            let begun = Instant::now();
-            let error =
-                match cluster.hosts[self.host].watch(self.asked.clone(), &token, deadline.min(begun + limit)).await {
-                    Ok((first, stream)) => {
-                        self.origin = first.origin;
-                        self.pass(&first.position);
-                        self.stream = Some((stream, token));
-                        return Ok(());
-                    }
-                    Err(error) => error,
-                };
-            // A new token gets one chance.
-            let is_refused = cluster.tokens.replaces(&token, &error);
-            if !std::mem::replace(&mut was_refused, is_refused) && is_refused {
-                continue;
-            }
-            let error = self.move_on(error)?;
-            let wait =
-                pause.mul_f64(rand::random_range(0.5..1.0)).saturating_add(error.retry_delay.unwrap_or_default());
-            if deadline.saturating_duration_since(Instant::now()) <= wait {
-                return Err(error);
-            }
-            was_slow |= begun.elapsed() >= limit / 2;
-            // Only after all hosts were asked, so that a few frozen ones do not use up the time.
-            if self.host == first_host && std::mem::take(&mut was_slow) {
-                limit = (limit * 2).min(TIMEOUT_MAX);
-            }
-            pause = (pause * 2).min(PAUSES.1);
-            sleep(wait).await;
-        }
-    }
-
-    /// Chooses the next host. Fails if no host would answer otherwise.
-    fn move_on(&mut self, error: Error) -> Result<Error, Error> {
-        let error = Error { applied: Applied::No, ..error };
-        if !error.is_transient() {
-            return Err(error);
-        }
-        self.host = (self.host + 1) % self.client.cluster.hosts.len();
-        Ok(error)
+        let (first, stream, token) = self.route.open(&self.asked).await?;
+        self.origin = first.origin;
+        self.pass(&first.position);
+        self.stream = Some((stream, token));
+        Ok(())
     }
 
     fn pass(&mut self, position: &str) {
-        self.client.observe_in(&self.origin, index_of(position));
+        self.route.client.observe_in(&self.origin, index_of(position));
         self.asked.after = format!("{position}@{}", self.origin);
     }
 }
@@ -308,11 +251,11 @@ where
                 Err(error) if matches!(error.reason.as_str(), "POSITION_TOO_OLD" | "POSITION_AHEAD") => {
                     // Otherwise a host that is behind could answer with a state that is too old as well.
                     let oldest = error.metadata.get("oldest").map_or(0, |oldest| index_of(oldest));
-                    self.events.client.observe_in(&self.events.origin, oldest);
+                    self.events.route.client.observe_in(&self.events.origin, oldest);
                     self.needs_state = true;
                 }
                 Err(error) if error.reason == "OTHER_ORIGIN" => {
-                    self.events.client.learn(&self.events.origin, &error);
+                    self.events.route.client.learn(&self.events.origin, &error);
                     self.needs_state = true;
                 }
                 other => return other.map(Update::Event),
@@ -320,10 +263,11 @@ where
         }
         let (state, index, origin) = loop {
             // The client's own index is not that of the reply if it has other calls.
-            let (oldest, origin) = (Arc::new(AtomicU64::new(u64::MAX)), self.events.client.seen().origin);
-            let state = (self.read)(Client { oldest_read: Some(oldest.clone()), ..self.events.client.clone() }).await?;
+            let (oldest, origin) = (Arc::new(AtomicU64::new(u64::MAX)), self.events.route.client.seen().origin);
+            let state =
+                (self.read)(Client { oldest_read: Some(oldest.clone()), ..self.events.route.client.clone() }).await?;
             // Otherwise the replies may come from two machines.
-            if self.events.client.seen().origin == origin {
+            if self.events.route.client.seen().origin == origin {
                 break (state, oldest.load(Relaxed), origin);
             }
         };

@@ -486,3 +486,24 @@ fn a_downgrade_to_schema_3_keeps_messages_roles_and_alarms() {
     world.machine = world.machine.downgrade::<Older<3>>().unwrap().upgrade().unwrap();
     assert_eq!((world.contents(), world.roles(), world.machine.alarms().len()), (vec!["kept".into()], roles, 1));
 }
+
+#[test]
+fn a_subscription_that_is_checked_again_has_its_own_caller() {
+    let mut world = World::new();
+    let subscribers = ["ada", "bob"].map(|name| {
+        world.machine.call_as(Caller::token("ada"));
+        world.subscribe(name, "").unwrap()
+    });
+    world.machine.call_as(Caller::token("root").with_role("admin"));
+    world.write::<SetModeReply>("SetMode", &SetModeRequest { self_only: true }).unwrap();
+    let chat = world.chat.clone();
+    let recheck = |cx: &telegraft_guest::Command<'_>| {
+        ChatService::SUBSCRIBE.recheck(cx, &chat);
+        Ok(())
+    };
+    world.machine.command(recheck).unwrap();
+    world.machine.call_as(Caller::token("ada"));
+    world.send("ada", "hello").unwrap();
+    let told = subscribers.map(|mut one| (world.heard(&mut one).len(), one.failure().map(|failure| failure.code)));
+    assert_eq!(told, [(1, None), (0, Some(PermissionDenied))]);
+}

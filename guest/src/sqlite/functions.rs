@@ -68,6 +68,10 @@ impl Rules {
             shared.entry().random.fill(&mut bytes);
             Ok(bytes)
         })?;
+        for function in &telegraft_guest_text::FUNCTIONS {
+            let flags = flags | FunctionFlags::SQLITE_DETERMINISTIC;
+            connection.create_scalar_function(function.name, -1, flags, function.answer)?;
+        }
         for &(name, original, before, times) in DATES {
             let shared = Arc::clone(&rules);
             // The original function cannot be called after it is replaced, so another connection computes it.

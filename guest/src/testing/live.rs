@@ -11,7 +11,8 @@ use prost::{
 };
 
 use crate::{
-    Alarm, Failure, Selection, Stream,
+    Alarm, Caller, Failure, Selection, Stream,
+    events::RECHECK,
     sqlite::outputs::{Emitted, Outputs},
 };
 
@@ -58,10 +59,28 @@ pub struct Subscriber<Item> {
     position_field: u32,
     topics: BTreeSet<String>,
     prefixes: Vec<String>,
+    /// The call that has begun it, and the entry after which that was last answered.
+    pub(super) asked: Asked,
+    checked: u64,
+    pub(super) failure: Option<Failure>,
     item: PhantomData<Item>,
 }
 
+/// A call of a streaming method.
+#[derive(Debug)]
+pub(super) struct Asked {
+    pub method: &'static str,
+    pub request: Vec<u8>,
+    pub caller: Option<Caller>,
+}
+
 impl<Item> Subscriber<Item> {
+    /// Why the subscription has ended, if its method has failed after a [`Stream::recheck`].
+    #[must_use]
+    pub fn failure(&self) -> Option<&Failure> {
+        self.failure.as_ref()
+    }
+
     fn selects(&self, topic: &str) -> bool {
         self.topics.contains(topic) || self.prefixes.iter().any(|prefix| topic.starts_with(prefix))
     }
@@ -109,20 +128,34 @@ impl Live {
     pub(super) fn subscribe<Request, Item: Message>(
         &self,
         stream: &Stream<Request, Item>,
-        request: &[u8],
+        asked: Asked,
         selection: &Selection,
         index: u64,
     ) -> Result<Subscriber<Item>, Failure> {
         let (after_field, position_field) = stream.fields;
-        let after = text_field(request, after_field).unwrap_or_default();
+        let after = text_field(&asked.request, after_field).unwrap_or_default();
         let position = if after.is_empty() { Some((index, u32::MAX)) } else { parse(&after) };
         let mut subscriber = Subscriber {
             position: position.ok_or_else(|| Failure::invalid_argument(format!("{after:?} is not a position")))?,
             position_field,
-            topics: selection.keys.iter().map(|key| stream.topic(key)).collect(),
-            prefixes: selection.prefixes.iter().map(|prefix| stream.topic(prefix)).collect(),
+            topics: BTreeSet::new(),
+            prefixes: Vec::new(),
+            asked,
+            checked: 0,
+            failure: None,
             item: PhantomData,
         };
+        self.select(&mut subscriber, selection, index);
+        Ok(subscriber)
+    }
+
+    /// Gives a subscriber the topics that it had at its position, from the selection after the entry `index`.
+    fn select<Item>(&self, subscriber: &mut Subscriber<Item>, selection: &Selection, index: u64) {
+        let method = subscriber.asked.method;
+        let topic = |key: &String| format!("{method}/{key}");
+        subscriber.topics = selection.keys.iter().map(topic).collect();
+        subscriber.prefixes = selection.prefixes.iter().map(topic).collect();
+        subscriber.checked = index;
         for (_, emitted) in self.after(subscriber.position).iter().rev() {
             if let Emitted::Link { topic, other, is_followed } = emitted
                 && subscriber.selects(topic)
@@ -130,17 +163,28 @@ impl Live {
                 subscriber.link(other, !is_followed);
             }
         }
-        Ok(subscriber)
     }
 
     pub(super) fn receive<Item: Message + Default>(
         &self,
         subscriber: &mut Subscriber<Item>,
+        (index, ask): (u64, impl Fn(&Asked) -> Result<Selection, Failure>),
     ) -> Result<Vec<Item>, prost::DecodeError> {
         let mut items = Vec::new();
         for (position, emitted) in self.after(subscriber.position) {
+            if subscriber.failure.is_some() {
+                break;
+            }
             subscriber.position = *position;
             match emitted {
+                Emitted::Link { topic, other, .. }
+                    if other == RECHECK && subscriber.selects(topic) && subscriber.checked < position.0 =>
+                {
+                    match ask(&subscriber.asked) {
+                        Ok(selection) => self.select(subscriber, &selection, index),
+                        Err(failure) => subscriber.failure = Some(failure),
+                    }
+                }
                 Emitted::Message { topic, payload } if subscriber.selects(topic) => {
                     let mut encoded = payload.clone();
                     string::encode(subscriber.position_field, &text(*position), &mut encoded);

@@ -48,6 +48,8 @@ pub enum Scenario {
     Starved,
     /// Subscribers of events: their memory, the time from a write to many, and their cost for other writes
     Subscribers,
+    /// Live reads: their memory, the time from a write to its last reader beside that of events, and their cost for writes
+    Live,
     /// Writes at a fixed rate while a large database is snapshotted, and while it is not
     Snapshot,
     /// The time until a killed host with long logs serves again
@@ -120,10 +122,10 @@ pub struct BenchArgs {
     /// Number of chats [default: one per client, at most 256; 200 if preloaded]
     #[arg(long, value_name = "N", value_parser = value_parser!(u32).range(1..))]
     chats: Option<u32>,
-    /// Duration of a run [default: 10; ramp: 20; many, calls, rollout: 4; starved: 120; subscribers: 5]
+    /// Duration of a run [default: 10; ramp: 20; many, calls, rollout: 4; starved: 120; subscribers, live: 5]
     #[arg(long, value_name = "SECONDS", value_parser = value_parser!(u64).range(1..=86_400))]
     seconds: Option<u64>,
-    /// Duration of the load before a run [default: 2; ramp, many, join, rollout and starved: 0; subscribers, calls: 1]
+    /// Duration of the load before a run [default: 2; ramp, many, join, rollout and starved: 0; subscribers, live, calls: 1]
     #[arg(long, value_name = "SECONDS", value_parser = value_parser!(u64).range(0..=3_600))]
     warmup: Option<u64>,
     /// Bytes of a message's content, or of a value
@@ -169,7 +171,8 @@ pub struct BenchArgs {
     /// Let the clients of the scenario overload run on the hosts' cores, as those of the other scenarios do
     #[arg(long, requires = "own_cluster")]
     share_cores: bool,
-    /// Number of idle subscribers of the scenario subscribers. A tenth get messages, a hundredth are quiet [default: 10000]
+    /// Number of idle subscribers of the scenario subscribers. A tenth get messages, a hundredth are quiet. For
+    /// live, the number of readers [default: 10000; live: 1000]
     #[arg(long, value_name = "N", value_parser = value_parser!(u32).range(1..=15_000))]
     pub(crate) subscribers: Option<u32>,
     /// Number of calls of a dead server in the scenario calls [default: 100000]
@@ -229,13 +232,17 @@ impl BenchArgs {
 
     /// The data that all these runs need.
     pub(crate) fn data(&self, plans: &[Plan]) -> Data {
-        let preload = self.preload.unwrap_or(match self.scenario.filter(|_| self.own_cluster) {
-            // Memory that a host has freed after preloading would hide that of subscribers.
-            None | Some(Scenario::Subscribers | Scenario::Starved | Scenario::Snapshot | Scenario::Join) => 0,
-            Some(Scenario::Calls | Scenario::Rollout) => 0,
-            Some(Scenario::Restart) => 1_000_000,
-            Some(_) => 100_000,
-        });
+        let preload =
+            self.preload.unwrap_or(match self.scenario.filter(|_| self.own_cluster) {
+                // Memory that a host has freed after preloading would hide that of subscribers.
+                None
+                | Some(
+                    Scenario::Subscribers | Scenario::Live | Scenario::Starved | Scenario::Snapshot | Scenario::Join,
+                ) => 0,
+                Some(Scenario::Calls | Scenario::Rollout) => 0,
+                Some(Scenario::Restart) => 1_000_000,
+                Some(_) => 100_000,
+            });
         let clients = plans.iter().map(|plan| plan.clients).max().unwrap_or(1);
         let data = Data::new(clients, preload as usize, self.payload.into());
         // These scenarios measure entries, and few of them are to be users.
@@ -257,6 +264,7 @@ impl BenchArgs {
             Calls, CatchUp, Join, Many, Neighbors, Overload, Ramp, Restart, Rollout, Snapshot, Subscribers, Throttle,
         };
         let (scenario, loses) = (self.scenario(), self.loss().is_some());
+        let has_subscribers = matches!(scenario, Subscribers | Scenario::Live);
         let has_lists = self.clients.len() > 1 || self.cluster_size.len() > 1;
         let mistakes = [
             (
@@ -284,12 +292,12 @@ impl BenchArgs {
                 "the scenario many takes no --kill-leader, --stop-leader, --restart, --preload, or lists of values",
             ),
             (
-                scenario != Subscribers && self.subscribers.is_some(),
-                "--subscribers is only for the scenario subscribers",
+                !has_subscribers && self.subscribers.is_some(),
+                "--subscribers is only for the scenarios subscribers and live",
             ),
             (
-                scenario == Subscribers && (!self.own_cluster || loses || self.restart || has_lists),
-                "the scenario subscribers needs --own-cluster, and takes no --kill-leader, --stop-leader, --restart, or lists",
+                has_subscribers && (!self.own_cluster || loses || self.restart || has_lists),
+                "the scenarios subscribers and live need --own-cluster, and take no --kill-leader, --stop-leader, --restart, or lists",
             ),
             (
                 scenario != Scenario::Starved && (self.busy.is_some() || self.nice.is_some()),
@@ -338,7 +346,7 @@ impl BenchArgs {
             Scenario::Many | Scenario::Rollout => cold(4),
             Scenario::Calls => Plan { warmup: Duration::from_secs(1), ..cold(4) },
             Scenario::Starved => cold(120),
-            Scenario::Subscribers => Plan { warmup: Duration::from_secs(1), ..cold(5) },
+            Scenario::Subscribers | Scenario::Live => Plan { warmup: Duration::from_secs(1), ..cold(5) },
         };
         let plan = Plan {
             to: self.to,

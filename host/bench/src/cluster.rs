@@ -18,6 +18,10 @@ use telegraft_cli_base::{
 use telegraft_directory::MAIN_NAME;
 use telegraft_proto::v1::Role;
 use tempfile::TempDir;
+use tokio::{
+    io::{AsyncReadExt as _, AsyncWriteExt as _},
+    net::TcpStream,
+};
 
 use crate::{
     etcd::{self, EtcdHost},
@@ -30,6 +34,8 @@ use crate::{
 pub const LEADER_LIMIT: Duration = Duration::from_secs(60);
 /// Pause between two questions about the leader.
 const POLL: Duration = Duration::from_millis(20);
+/// Time limit for a host's metrics.
+const METRICS_TIME_MAX: Duration = Duration::from_secs(60);
 /// How long a host may take to stop.
 const STOP_GRACE: Duration = Duration::from_secs(5);
 
@@ -171,10 +177,18 @@ impl Cluster {
         }
     }
 
-    /// The addresses of the hosts' metrics. Empty unless the benchmark has started hosts of Telegraft.
-    pub fn monitored(&self) -> Vec<SocketAddr> {
-        let Hosts::Telegraft(local) = &self.hosts else { return Vec::new() };
-        local.hosts.iter().map(|host| host.settings.http_listen).collect()
+    /// The sum of a metric without labels. It is 0 unless the benchmark has started hosts of Telegraft.
+    pub async fn counted(&self, name: &str) -> Result<u64, Failure> {
+        let Hosts::Telegraft(local) = &self.hosts else { return Ok(0) };
+        let mut sum = 0;
+        for address in local.hosts.iter().map(|host| host.settings.http_listen) {
+            let page = tokio::time::timeout(METRICS_TIME_MAX, metrics(address)).await.ok().and_then(Result::ok);
+            let count = page.and_then(|page| {
+                page.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(' ')?.parse::<u64>().ok())
+            });
+            sum += count.ok_or_else(|| Failure::refused(format!("cannot read {name} in http://{address}/metrics")))?;
+        }
+        Ok(sum)
     }
 
     /// The addresses that get the calls.
@@ -217,4 +231,11 @@ pub async fn led_by(address: &str) -> Option<Vec<String>> {
     let status = Connection::to(address, Timeout::default()).await.ok()?.status(false).await.ok()?;
     let led = status.machines.into_iter().filter(|machine| machine.role() == Role::Leader);
     status.waiting.is_empty().then(|| led.map(|machine| machine.machine).collect())
+}
+
+async fn metrics(address: SocketAddr) -> std::io::Result<String> {
+    let (mut socket, mut page) = (TcpStream::connect(address).await?, String::new());
+    socket.write_all(b"GET /metrics HTTP/1.0\r\n\r\n").await?;
+    socket.read_to_string(&mut page).await?;
+    Ok(page)
 }

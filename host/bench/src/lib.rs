@@ -11,7 +11,7 @@
 //! | `aging` | the scenarios with much data: a snapshot, a restart, catching up |
 //! | `overload` | the scenario with more calls than the cluster can take |
 //! | `starved` | the scenario with a busy computer |
-//! | `subscribers` | the scenario with subscribers of events |
+//! | `subscribers`, `live` | the scenarios with subscribers of events, and with live reads |
 //! | `calls` | the scenario with calls of other machines and of HTTP servers |
 //! | `rollout` | the scenario with a new module for many machines |
 //! | `compare` | the comparisons: with etcd, with PostgreSQL, and of the poll's languages |
@@ -31,6 +31,7 @@ mod etcd;
 mod install;
 mod join;
 mod link;
+mod live;
 mod load;
 mod many;
 mod measure;
@@ -201,9 +202,12 @@ impl Bench<'_> {
             self.print(measure::idle(cluster, SETTLE_TIME, Duration::from_secs(seconds)).await?);
             return Ok(());
         }
-        if args.scenario() == Scenario::Subscribers {
-            let count = args.subscribers.unwrap_or(10_000) as usize;
-            let (facts, runs) = subscribers::run(cluster, &workload, count, self.plans[0], self.timeout).await?;
+        if matches!(args.scenario(), Scenario::Subscribers | Scenario::Live) {
+            let (count, plan) = (|usual| args.subscribers.unwrap_or(usual) as usize, self.plans[0]);
+            let (facts, runs) = match args.scenario() {
+                Scenario::Live => live::run(cluster, &workload, count(1_000), plan, self.timeout).await?,
+                _ => subscribers::run(cluster, &workload, count(10_000), plan, self.timeout).await?,
+            };
             self.print(facts.clone());
             merge(&mut self.facts, facts);
             self.runs = runs;

@@ -1,20 +1,10 @@
 //! The scenario `starved`: hosts at a low priority get few writes, while other threads keep all cores busy. Owns these threads,
 //! and counts the elections.
 
-use std::{
-    fs,
-    net::SocketAddr,
-    sync::Arc,
-    thread,
-    time::{Duration, Instant},
-};
+use std::{fs, sync::Arc, thread, time::Instant};
 
 use serde_json::json;
 use telegraft_cli_base::{failure::Failure, output::counted};
-use tokio::{
-    io::{AsyncReadExt as _, AsyncWriteExt as _},
-    net::TcpStream,
-};
 
 use crate::{
     cluster::Cluster,
@@ -27,9 +17,7 @@ use crate::{
 /// Number of busy threads for each core, unless it is given.
 const BUSY_PER_CORE: usize = 6;
 /// The metric that counts how often a host has stood for election, in any group.
-const ELECTIONS: &str = "telegraft_elections_total ";
-/// Time limit for a host's metrics.
-const METRICS_TIME_MAX: Duration = Duration::from_secs(60);
+const ELECTIONS: &str = "telegraft_elections_total";
 
 /// Runs the load while `busy` threads compute.
 pub async fn run(
@@ -40,7 +28,7 @@ pub async fn run(
 ) -> Result<Run, Failure> {
     let cores = thread::available_parallelism().map_or(1, usize::from);
     let busy = busy.map_or(BUSY_PER_CORE * cores, usize::from);
-    let (before, begun, running) = (elections(cluster).await?, Instant::now(), Arc::new(()));
+    let (before, begun, running) = (cluster.counted(ELECTIONS).await?, Instant::now(), Arc::new(()));
     for _ in 0..busy {
         let running = Arc::downgrade(&running);
         // Without the hint for spinning, with which a virtual machine would give its core away.
@@ -53,7 +41,7 @@ pub async fn run(
     let load = fs::read_to_string("/proc/loadavg").ok().and_then(|text| text.split(' ').next()?.parse::<f64>().ok());
     drop(running);
     let hours = begun.elapsed().as_secs_f64() / 3_600.0;
-    let elections = elections(cluster).await?.saturating_sub(before);
+    let elections = cluster.counted(ELECTIONS).await?.saturating_sub(before);
     let name = format!("{}, {}", run.figures["run"].as_str().unwrap_or_default(), counted(busy as u64, "busy thread"));
     let more = json!({
         "run": name, "busy_threads": busy, "cores": cores, "load_average": load,
@@ -61,24 +49,4 @@ pub async fn run(
     });
     merge(&mut run.figures, more);
     Ok(run)
-}
-
-/// The elections that all hosts have begun since their starts.
-async fn elections(cluster: &Cluster) -> Result<u64, Failure> {
-    let mut sum = 0;
-    for address in cluster.monitored() {
-        let page = tokio::time::timeout(METRICS_TIME_MAX, metrics(address)).await.ok().and_then(Result::ok);
-        let count =
-            page.and_then(|page| page.lines().find_map(|line| line.strip_prefix(ELECTIONS)?.parse::<u64>().ok()));
-        sum +=
-            count.ok_or_else(|| Failure::refused(format!("cannot read the elections in http://{address}/metrics")))?;
-    }
-    Ok(sum)
-}
-
-async fn metrics(address: SocketAddr) -> std::io::Result<String> {
-    let (mut socket, mut page) = (TcpStream::connect(address).await?, String::new());
-    socket.write_all(b"GET /metrics HTTP/1.0\r\n\r\n").await?;
-    socket.read_to_string(&mut page).await?;
-    Ok(page)
 }

@@ -182,7 +182,8 @@ impl Workload {
         self.user_ids[user % self.data.users].clone()
     }
 
-    fn chat_id(&self, user: usize, choice: usize) -> String {
+    /// The id of one of a user's chats.
+    pub fn chat_id(&self, user: usize, choice: usize) -> String {
         let Data { users, chats, chats_per_user, .. } = self.data;
         self.chat_ids[(user % users + choice % chats_per_user) % chats].clone()
     }

@@ -77,6 +77,10 @@
 //! of events as soon as they are applied ([`MachineReader::listen`]), reads older ones from the database
 //! ([`MachineReader::events`]), and filters both with a [`Subscription`].
 //!
+//! # Live reads
+//!
+//! [`LiveReads`] hears which rows entries change, and runs the reads again that may have used them.
+//!
 //! # Calls
 //!
 //! A module's calls of HTTP servers and other machines are stored like its alarms. This crate sends nothing, so neither does a
@@ -128,6 +132,7 @@ pub use self::{
     read::{
         export::Export,
         live::OutsideWindow,
+        live_reads::{LIVE_BYTES_MAX, LiveDigest, LiveEnd, LiveReads, LiveUpdate},
         reader::{MachineReader, calls_in_folder, check_folder},
         select::{SelectAnswer, SelectError, Selected},
         short::{Read, ReadAnswer},
@@ -174,7 +179,7 @@ pub use self::{
             alarms::AlarmKey,
             events::{EntryEvents, EventRange},
         },
-        published::{CallChange, CallListener, Listener},
+        published::{CallChange, CallListener, ChangeListener, Listener},
         record::ModuleRecord,
         sessions::{CLIENT_ID_BYTES_MAX, REMEMBERED, REPLY_BYTES_KEPT_MAX},
         settings::{Inherited, Settings, Source as SettingSource},
@@ -182,6 +187,6 @@ pub use self::{
 };
 pub use telegraft_ports::Limits;
 pub use telegraft_sqlite::{
-    CHANGES_PREFIX, CHECKPOINT_BYTES, Output, Rows, SQL_BYTES_MAX, THREAD_STACK_BYTES, TracedStatement, Value,
+    CHANGES_PREFIX, CHECKPOINT_BYTES, Mark, Output, Rows, SQL_BYTES_MAX, THREAD_STACK_BYTES, TracedStatement, Value,
     enable_memory_budgets, keep_less_memory, quote, return_free_memory, stop_counting_memory,
 };

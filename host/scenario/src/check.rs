@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use prost::Message as _;
+use telegraft_machine::trial::{LiveCheck, Stale};
 use telegraft_proto::internal::{Command, command::Body};
 use telegraft_raft::{Entry, EntryKind, Index};
 use telegraft_sim::{
@@ -77,7 +78,31 @@ impl Machine {
     /// Checks an idle machine. Returns the number of writes that have reached its log again.
     fn check(&mut self) -> Result<u64, Failure> {
         let (first, duplicates) = self.first_entries()?;
-        self.compare_with_a_new_machine(&first).map(|()| duplicates)
+        self.compare_with_a_new_machine(&first)?;
+        self.compare_live_reads().map(|()| duplicates)
+    }
+
+    /// Keeps the live reads current while a new machine applies the log, and compares them with fresh reads after each entry.
+    fn compare_live_reads(&self) -> Result<(), Failure> {
+        if self.live.is_empty() {
+            return Ok(());
+        }
+        let mut disk = WasmDisk::new()?;
+        let mut machine = disk.open()?;
+        let mut check =
+            LiveCheck::new(machine.reader().ok_or_else(|| Failure::unable("the machine has no reader"))?, &self.live);
+        for committed in &self.world.judge().committed {
+            machine.apply(std::slice::from_ref(&committed.entry))?;
+            if let Some(Stale { read, index }) = check.compare()? {
+                let what = format!(
+                    "after entry {index}, the live read {} has another result than a fresh one. A live read does not run again \
+                     for the time, the index or random numbers: let it use only data",
+                    read.method
+                );
+                return broken('L', what);
+            }
+        }
+        Ok(())
     }
 
     /// Returns the index of each request's first entry, and the number of further ones. Checks that all entries of a

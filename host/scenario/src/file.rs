@@ -280,7 +280,7 @@ impl Reader<'_> {
 
     fn asking(&mut self, step: &RawStep, name: &str, reads: bool, more: &[&str]) -> Result<What, Why> {
         let mut allowed = vec!["request", "caller", "expect", "expect_error", "may_fail", "save"];
-        allowed.extend(if reads { &["read", "consistency", "host"][..] } else { &["call"] });
+        allowed.extend(if reads { &["read", "consistency", "host", "live"][..] } else { &["call"] });
         allowed.extend(more);
         step.only(if reads { "a read" } else { "a call" }, &allowed)?;
         Ok(What::Call(Box::new(self.request(step, name)?)))
@@ -363,7 +363,7 @@ impl Reader<'_> {
             }
         };
         let method = method.name.clone();
-        Ok(Asking { method, request, caller, local, stream: None, expect, save })
+        Ok(Asking { method, request, caller, local, is_live: step.live == Some(true), stream: None, expect, save })
     }
 
     /// Refuses variables that no earlier step has saved.

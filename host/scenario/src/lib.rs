@@ -51,6 +51,7 @@
 //! request = '{"pollId": "$poll"}'    # JSON text is accepted too
 //! consistency = "local"              # the state of any host, or of host = 2: it must eventually be as expected
 //! expect = { votes = 50 }
+//! live = true                        # also as a live read, which must equal a fresh one after every entry
 //! ```
 //!
 //! - **Requests and replies** are protobuf JSON, by the descriptors that the module contains. 64-bit integers are

@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use serde_json::Value;
+use telegraft_machine::Read;
 use telegraft_proto::internal::{Activate, Call, Caller, ChangeSettings, Setting, caller::Kind, command::Body};
 use telegraft_sim::{
     clients::{Reading, upload},
@@ -59,6 +60,8 @@ pub(crate) struct Machine {
     pub acknowledged: Vec<Acknowledged>,
     /// The leader that the story has last named.
     pub leader: Option<u64>,
+    /// The reads that are checked as live ones.
+    pub live: Vec<Read>,
     reuse: bool,
     /// The modules that were active before, the newest last.
     modules: Vec<Module>,
@@ -79,6 +82,7 @@ impl Machine {
             world: World::open(settings, &disk, false).map_err(Failure::unable)?,
             acknowledged: Vec::new(),
             leader: None,
+            live: Vec::new(),
             reuse,
             modules: Vec::new(),
             uploaded: BTreeSet::new(),
@@ -108,6 +112,16 @@ impl Machine {
     /// Records that the module is now active.
     pub fn installed(&mut self, module: &Module) {
         self.modules.push(module.clone());
+    }
+
+    /// Has a read checked as a live one.
+    pub fn keep_live(&mut self, ask: &Ask) {
+        let (Ask::Local(_, call) | Ask::Linearizable(call)) = ask else { return };
+        let Reading { method, payload, caller } = Reading::clone(call);
+        let read = Read { method, payload, caller };
+        if !self.live.contains(&read) {
+            self.live.push(read);
+        }
     }
 
     /// Prepares a call of the newest module that has a method with this name.

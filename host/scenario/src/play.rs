@@ -202,6 +202,9 @@ impl Scenario {
                 let caller = caller.transpose().map_err(|what| failed(&Failure::bad_call(what)))?.flatten();
                 let asked = cluster.machines[machine].ask_for(&asking.method, &request, caller, asking.local);
                 let (method, ask) = asked.map_err(|failure| failed(&failure))?;
+                if asking.is_live {
+                    cluster.machines[machine].keep_live(&ask);
+                }
                 cluster.begin(task.client, machine, ask.clone()).map_err(|failure| failed(&failure))?;
                 task.now = Now::Asks { asking, method, ask: Box::new(ask), since: cluster.now() };
             }

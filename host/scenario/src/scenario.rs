@@ -128,6 +128,8 @@ pub(crate) struct Asking {
     pub caller: Option<Value>,
     /// For a local read: the host whose state is read. The read is retried until the reply is as expected.
     pub local: Option<Host>,
+    /// Whether the read is also checked as a live one.
+    pub is_live: bool,
     /// For a subscription: the stream's name, which may have variables.
     pub stream: Option<String>,
     pub expect: Expect,

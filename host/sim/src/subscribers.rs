@@ -122,6 +122,8 @@ impl Subscriber {
     /// Receives a part of what is on the way, and continues with the same stream or another one. `processes` are those that run.
     pub(crate) fn turn(&mut self, mut processes: Vec<&mut Process>) -> Result<(), MachineFault> {
         self.receive();
+        // A host has the module select again, as it does for a stream that resumes.
+        self.stream.take_if(|stream| stream.subscription.needs_check() && stream.on_the_way.is_empty());
         let from = self.stream.as_ref().map(|stream| stream.from).filter(|_| self.rng.u8(..LOST_ONE_IN) > 0);
         let same = processes.iter().position(|process| Some((process.id, process.incarnation)) == from);
         if same.is_none() {

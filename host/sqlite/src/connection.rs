@@ -9,7 +9,7 @@
 //! reason statements are dropped from the cache after every change of the schema, and the schema is reloaded, outside
 //! the count, after every rollback in a transaction that has changed it (SQLite then discards it entirely).
 
-use std::{cell::RefCell, fs::File, path::Path, sync::Arc};
+use std::{cell::RefCell, collections::HashMap, fs::File, path::Path, sync::Arc};
 
 use rusqlite::{Connection, Error as SqlError, ErrorCode, OpenFlags, config::DbConfig, ffi, limits::Limit};
 use telegraft_ports::{
@@ -28,6 +28,8 @@ use crate::{
     errors::fault,
     files::{file_fault, sync_dir, with_suffix},
     limits::SqlLimits,
+    lookups::Key,
+    marks::Used,
     outputs::Output,
     policy::{self, Mode, Policy},
     stamp::Stamp,
@@ -67,6 +69,8 @@ pub struct Database {
     pub(crate) call: Option<Call>,
     /// The trace of the newest call; `None` unless one was asked for.
     pub(crate) trace: Option<RefCell<Trace>>,
+    /// The rows that the call has used; `None` unless that was asked for.
+    pub(crate) used: Option<Used>,
     /// The bound on the memory of a guest's statement, in bytes.
     pub(crate) statement_bytes_max: Option<u32>,
     /// What it keeps between calls.
@@ -122,6 +126,9 @@ pub struct CallEnd {
     pub restart_reach: Option<i32>,
 }
 
+/// The tables that a statement reads, each with the key of its rows if there is one.
+pub(crate) type Uses = Arc<[(String, Option<Key>)]>;
+
 /// Cached information about a schema. Each part is computed when it is first needed.
 #[derive(Default)]
 pub(crate) struct Schema {
@@ -134,6 +141,8 @@ pub(crate) struct Schema {
     pub(crate) offsets: Option<Offsets>,
     /// Whether it has the table of settings.
     pub(crate) has_settings: Option<bool>,
+    /// What statements use, by their texts.
+    pub(crate) uses: HashMap<String, Uses>,
     /// Bytes of the compiled statements that were added to the cache.
     pub(crate) compiled_bytes: u64,
 }
@@ -239,6 +248,7 @@ impl Database {
             transaction: Transaction::default(),
             call: None,
             trace: None,
+            used: None,
             statement_bytes_max: Some(STATEMENT_BYTES_MAX),
             caches: HOST.part(if writable { Holder::Writers } else { Holder::Readers }),
             checkpointer: None,

@@ -35,6 +35,7 @@ use telegraft_ports::cause::{BadOutput, LongKey};
 use crate::{
     cost::{keys::Keys, offsets},
     errors::is_guests,
+    marks::{Changed, Mark},
     names::quote,
     outputs::{Output, Outputs},
 };
@@ -96,6 +97,8 @@ struct Recorder {
     rows_seen: u64,
     /// Counts by table; `None` unless they were requested.
     tables: Option<BTreeMap<String, TableChanges>>,
+    /// The marks of all changed rows, also of the host's; `None` unless they were requested.
+    changed: Option<Changed>,
     entry: EntryEffects,
 }
 
@@ -254,6 +257,11 @@ impl Effects {
         self.outgrown.store(grown > entry.grown_max.max(0), Relaxed);
     }
 
+    /// Takes the marks of the rows that were changed since the last call; `None` if that had not asked to collect them.
+    pub fn take_marks(&self, collects: bool) -> Option<Vec<Mark>> {
+        std::mem::replace(&mut self.recorder().changed, collects.then(Changed::default)).map(Changed::into_marks)
+    }
+
     /// Turns counting of rows by table on or off.
     pub fn count_tables(&self, on: bool) {
         self.recorder().tables = on.then(BTreeMap::new);
@@ -305,6 +313,9 @@ impl Effects {
     pub(crate) fn see(&self, table: &str, case: &PreUpdateCase) -> RowCost {
         let mut recorder = self.recorder();
         recorder.rows_seen += 1;
+        if let Some(changed) = &mut recorder.changed {
+            changed.see(table, case);
+        }
         if let Some((keys, true)) = &recorder.entry.keys
             && recorder.entry.long_key.is_none()
         {

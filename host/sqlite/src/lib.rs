@@ -32,6 +32,7 @@
 //! | `stamp`, `call` | the entry's time and randomness; the state that one call shares with SQL functions |
 //! | `outputs` | the events, alarms and outgoing calls of a call, and its changes of watched tables |
 //! | `trace` | the statements and outputs of a call, for people |
+//! | `marks`, `lookups` | whether an entry may have changed the result of a read; the keys by which a statement finds its rows |
 //! | `effects` | the rows that an entry has changed, as the pre-update hook sees them |
 //! | `functions` | the SQL functions that a guest may call, and who computes each |
 //! | `policy` | the statements that a guest may run: the authorizer and the other hooks |
@@ -65,6 +66,8 @@ pub mod files;
 mod functions;
 mod heap;
 mod limits;
+mod lookups;
+mod marks;
 mod names;
 mod outputs;
 mod pace;
@@ -90,6 +93,7 @@ pub use effects::{Effects, TableChanges};
 pub use errors::{REBUILD, SqlEnd, database_lost, fault, is_guests};
 pub use heap::{keep_less_memory, return_free_memory, stop_counting_memory};
 pub use limits::SqlLimits;
+pub use marks::{EVERYTHING, Mark};
 pub use names::quote;
 pub use outputs::{CHANGES_PREFIX, ChangedRow, NAME_BYTES_MAX, Output, Outputs};
 pub use settings::has_settings;

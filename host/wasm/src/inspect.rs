@@ -278,6 +278,8 @@ pub struct Service {
     pub methods: Vec<Method>,
     /// The place of each method in `methods`, by name.
     places: HashMap<String, usize>,
+    /// The read that each write names as its check.
+    checks: HashMap<String, String>,
 }
 
 impl Service {
@@ -291,6 +293,13 @@ impl Service {
     #[must_use]
     pub fn method(&self, name: &str) -> Option<&Method> {
         self.methods.get(*self.places.get(name)?)
+    }
+
+    /// The read that must succeed before a write enters the log, and whether it gets the write's request.
+    #[must_use]
+    pub fn check_of(&self, write: &str) -> Option<(&str, bool)> {
+        let check = self.method(self.checks.get(write)?)?;
+        Some((&check.name, check.input == self.method(write)?.input))
     }
 }
 
@@ -397,7 +406,18 @@ pub fn decode_service(bytes: &[u8]) -> Result<Service, BadModule> {
         }
     }
     let places = methods.iter().enumerate().map(|(place, method)| (method.name.clone(), place)).collect();
-    Ok(Service { bytes: bytes.to_vec(), pool, methods, places })
+    let checks = crate::checks::named(bytes, &pool)
+        .map_err(|e| BadModule::BadDescription("the options of a method cannot be read".to_owned(), Some(source(e))))?;
+    let service = Service { bytes: bytes.to_vec(), pool, methods, places, checks };
+    let is_read = |name| service.method(name).is_some_and(|method: &Method| method.query && method.stream.is_none());
+    for Method { name, query, .. } in &service.methods {
+        if let Some(check) = service.checks.get(name).filter(|check| *query || !is_read(check)) {
+            let why =
+                format!("its method {name} has the check {check}: only a write can have one, and it must name a read");
+            return Err(bad_description(short(&why)));
+        }
+    }
+    Ok(service)
 }
 
 /// The label of a module in log lines.

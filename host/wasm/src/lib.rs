@@ -25,6 +25,7 @@
 //! | `stack` | the stack of a failed call, with the author's files and lines |
 //! | `spent` | the fuel and the time of the newest calls, for the host's monitoring |
 //! | `engine` | every setting of Wasmtime, each with its reason |
+//! | `checks` | the reads that writes name as their checks |
 //! | `inspect`, `traps` | the checks before a module runs; the ends of calls |
 //! | `watch`, `lines` | the lines and the slow calls of guests, for the host's monitoring; what one call logs |
 //! | `drawn` | the memory of the lists that a guest passes to an import |
@@ -43,6 +44,7 @@
 
 mod allocator;
 mod bindings;
+mod checks;
 mod compiler;
 mod drawn;
 mod engine;

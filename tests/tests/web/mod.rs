@@ -1,6 +1,6 @@
 //! Whole-cluster tests of the client port's protocols: Connect and gRPC-Web over both versions of HTTP here, hostile pages
 //! and clients in `hostile`, what gRPC clients expect in `grpc`, what the console needs in `console`, which machine a call
-//! reaches in `naming`, replicas that are `behind`, and `proxies`.
+//! reaches in `naming`, replicas that are `behind`, the WebSocket in `socket`, and `proxies`.
 
 mod behind;
 mod console;
@@ -8,6 +8,7 @@ mod grpc;
 mod hostile;
 mod naming;
 mod proxies;
+mod socket;
 pub mod wire;
 
 use anyhow::{Context, Result, ensure};

@@ -180,6 +180,7 @@ async fn the_documented_setup_also_passes_large_requests() -> Result<()> {
     let (cluster, host) = one_host(BEACON, "").await?;
     let nginx = Nginx::start(setup, host).await?;
     check_calls_and_subscriptions(&nginx).await?;
+    super::socket::check_calls_and_live_reads(nginx.http).await?;
 
     let mut calls = CallStream::open(&HostClient::new(nginx.grpc)).await?;
     let payload = script(Action::Fail("a".repeat(900_000))).encode_to_vec();

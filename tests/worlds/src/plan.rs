@@ -181,6 +181,7 @@ pub enum Feature {
     RefusedForSpace,
     WroteSql,
     RefusedMigration,
+    LiveResult,
 }
 
 impl Load {

@@ -88,5 +88,23 @@ impl ServiceGenerator for Stubs {
             );
         }
         text.push_str("}\n");
+        write_live_reads(&service, &path, text);
     }
+}
+
+fn write_live_reads(service: &Service, path: &str, text: &mut String) {
+    let name = &service.name;
+    let _ = writeln!(text, "/// Adds reads of the service `{path}` to a set of live reads.\n#[derive(Debug)]");
+    let _ = writeln!(
+        text,
+        "pub struct {name}LiveReads<'a>(pub &'a mut ::telegraft_client::LiveReads);\nimpl {name}LiveReads<'_> {{"
+    );
+    for method in service.methods.iter().filter(|method| !method.server_streaming && is_read(Some(&method.options))) {
+        let _ = writeln!(
+            text,
+            "    pub fn {}(&mut self, request: {}) -> ::telegraft_client::Live<{}> {{\n        self.0.add(\"{path}/{}\", &request)\n    }}",
+            method.name, method.input_type, method.output_type, method.proto_name
+        );
+    }
+    text.push_str("}\n");
 }

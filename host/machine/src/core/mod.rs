@@ -26,7 +26,7 @@ use telegraft_raft::{
     Index, SnapshotMeta,
     defects::{self, Defect},
 };
-use telegraft_sqlite::{Database, REBUILD, database_lost, fault, files::file_fault};
+use telegraft_sqlite::{Database, EVERYTHING, REBUILD, database_lost, fault, files::file_fault};
 use telegraft_wasm::{Compiler, Guest};
 
 use self::batch::{Batch, Volatile};
@@ -168,6 +168,7 @@ impl Core {
         self.published.raise_fence(loaded.committed.fence);
         self.published.inherit(loaded.committed.inherited.clone());
         self.loaded = loaded;
+        self.tell_changes(self.committed());
         self.publish_alarms()?;
         let committed = &self.loaded.committed;
         self.published.publish(&committed.meta, committed.active.as_ref());
@@ -318,6 +319,7 @@ impl Core {
     pub(crate) fn tell(&mut self, after: Index, open: Option<&Batch>) {
         let Untold { events, mut calls, gap } = mem::take(&mut self.untold);
         let now = open.map_or(self.committed(), Batch::now);
+        self.tell_changes(now);
         let through = now.meta.applied;
         calls.retain(|(index, _)| *index > after && *index <= through);
         self.published.tell_calls(through, now.calls.totals, now.meta.data_bytes > now.limits().database_bytes, calls);
@@ -325,6 +327,17 @@ impl Core {
         let mut range = EventRange { after, through, entries: events };
         range.entries.retain(|entry| entry.index > after && entry.index <= through);
         self.published.tell(&range, now.live.alarms);
+    }
+
+    /// Tells live reads what has changed up to the state `now`. Rows are only marked while somebody listens.
+    fn tell_changes(&self, now: &Volatile) {
+        let (listener, database) = (self.published.change_listener(now.meta.applied), self.open.database.as_deref());
+        let marks = database.and_then(|database| database.effects().take_marks(listener.is_some()));
+        let is_same = now.active.as_ref().map(Arc::as_ptr) == self.active().map(Arc::as_ptr)
+            && !database.is_some_and(Database::has_changed_schema);
+        if let Some(listener) = listener {
+            listener.hear(now.meta.applied, marks.filter(|_| is_same).unwrap_or_else(|| vec![EVERYTHING]));
+        }
     }
 
     fn publish_alarms(&self) -> Result<(), MachineFault> {
@@ -354,6 +367,8 @@ impl Core {
     pub(crate) fn begin(&mut self) -> Result<Batch, MachineFault> {
         self.connections.begin_writing();
         self.database_mut()?.begin()?;
+        // This begins the marking of rows for a new listener, which has no older state.
+        self.tell_changes(self.committed());
         Ok(Batch::new(self.loaded.committed.clone(), self.open.instance.take()))
     }
 
@@ -398,6 +413,7 @@ impl Core {
         if now.calls != self.loaded.committed.calls {
             now.calls.write(self.conn()?)?;
         }
+        self.tell_changes(&now);
         self.database_mut()?.commit()?;
         if let Some(bytes) = self.options.checkpoint_bytes
             && self.database_mut()?.shorten_wal(bytes)?

@@ -4,6 +4,8 @@ pub(crate) mod calls;
 pub(crate) mod export;
 mod imports;
 pub(crate) mod live;
+pub(crate) mod live_reads;
+mod live_table;
 pub(crate) mod reader;
 pub(crate) mod select;
 mod settings;

@@ -14,7 +14,7 @@ use telegraft_proto::{
     v1::RemovedModules,
 };
 use telegraft_raft::Index;
-use telegraft_sqlite::{Database, database_lost, on_large_stack};
+use telegraft_sqlite::{Database, Mark, database_lost, on_large_stack};
 use telegraft_wasm::{Ask, Compiler};
 
 use super::short::{Read, ReadAnswer, ShortReads};
@@ -352,6 +352,65 @@ impl Queries for MachineReader {
     }
 }
 
+/// One state of a machine, in which several reads run.
+pub(super) struct Moment<'r> {
+    inner: &'r Inner,
+    database: Option<Box<Database>>,
+    view: View,
+    cancellation: &'r Cancellation,
+    /// Whether no further read can run.
+    pub is_over: bool,
+}
+
+impl Moment<'_> {
+    /// The newest entry of the state.
+    pub(super) fn index(&self) -> Index {
+        self.view.meta.applied
+    }
+
+    /// Runs a read, and also returns the marks of what it has used; `None` if it was canceled.
+    pub(super) fn run(
+        &mut self,
+        Read { method, payload, caller }: &Read,
+    ) -> Result<Option<(Outcome, Vec<Mark>)>, MachineFault> {
+        let mut database = self.database.take().ok_or_else(database_lost)?;
+        // A kept instance may answer from its memory, and so hide what the result depends on.
+        self.view.instance.take().into_iter().for_each(|kept| self.inner.compiler.give_back(kept));
+        database.begin_noting();
+        let read = Ask::Query { method, payload, caller: caller.as_ref() };
+        let (database, outcome) = self.inner.outcome((database, &mut self.view), &read, self.cancellation)?;
+        let database = self.database.insert(database);
+        let marks = database.end_noting();
+        // A statement that has run out of memory ends the transaction.
+        self.is_over = database.host().is_autocommit();
+        Ok((!self.cancellation.is_canceled()).then_some((outcome, marks)))
+    }
+}
+
+impl MachineReader {
+    /// Calls `on` with the newest state that readers see, unless that is canceled first.
+    pub(super) fn at_one_moment(
+        &self,
+        cancellation: &Cancellation,
+        on: impl FnOnce(&mut Moment<'_>) -> Result<(), MachineFault>,
+    ) -> Result<(), MachineFault> {
+        let inner = &*self.inner;
+        let Some(_slot) = inner.compiler.query_slot(cancellation) else { return Ok(()) };
+        let _entered = inner.connections.enter();
+        on_large_stack(|| {
+            let Taken { mut database, mut view, since } = inner.connections.take()?;
+            if view.is_none() {
+                view = inner.begin_view(&mut database, cancellation)?;
+            }
+            let Some(view) = view else { return Ok(()) };
+            let mut moment = Moment { inner, database: Some(database), view, cancellation, is_over: false };
+            on(&mut moment)?;
+            let database = moment.database.ok_or_else(database_lost)?;
+            inner.connections.give_back(Taken { database, view: Some(moment.view), since })
+        })
+    }
+}
+
 impl Inner {
     /// Answers a read; `None` if it was canceled before it began. After an error the connection is not used again.
     fn answer(&self, read: &Ask<'_>, cancellation: &Cancellation) -> Result<Option<(Index, Outcome)>, MachineFault> {
@@ -363,20 +422,25 @@ impl Inner {
         let Some(mut view) = view else {
             return self.connections.give_back(Taken { database, view: None, since }).map(|()| None);
         };
-        let outcome = match view.active.clone() {
-            None => Err(Cause::NoModuleActive.into()),
-            Some(active) => match other_engine(&active.record, &self.options.engine) {
-                Some(rejection) => Err(rejection),
-                None => {
-                    let (back, outcome) = self.ask(&active, (database, &mut view), read, cancellation)?;
-                    database = back;
-                    outcome
-                }
-            },
-        };
+        let outcome;
+        (database, outcome) = self.outcome((database, &mut view), read, cancellation)?;
         let index = view.meta.applied;
         self.connections.give_back(Taken { database, view: Some(view), since })?;
         Ok(Some((index, outcome)))
+    }
+
+    /// Has the view's module answer a read.
+    fn outcome(
+        &self,
+        (database, view): (Box<Database>, &mut View),
+        read: &Ask<'_>,
+        cancellation: &Cancellation,
+    ) -> Result<(Box<Database>, Outcome), MachineFault> {
+        let Some(active) = view.active.clone() else { return Ok((database, Err(Cause::NoModuleActive.into()))) };
+        match other_engine(&active.record, &self.options.engine) {
+            Some(rejection) => Ok((database, Err(rejection))),
+            None => self.ask(&active, (database, view), read, cancellation),
+        }
     }
 
     /// Begins a read transaction, and finds the module that is active in it; `None` if the read is canceled before that.

@@ -34,7 +34,7 @@ const TURN_MIN: Duration = Duration::from_millis(1);
 const STRETCH_MAX: Duration = Duration::from_millis(50);
 
 /// A call of a module's read method.
-#[derive(Debug)]
+#[derive(Clone, Debug, PartialEq)]
 pub struct Read {
     /// The full name of the method.
     pub method: String,

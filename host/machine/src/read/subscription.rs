@@ -11,6 +11,9 @@ use telegraft_raft::Index;
 
 use crate::state::live::events::EntryEvents;
 
+/// The topic whose `unfollow` has subscriptions checked again (wit/machine.wit).
+const RECHECK: &str = "telegraft/recheck";
+
 /// The place of an event in a machine's log, or the end of an entry. As text: `INDEX.NUMBER`, or `INDEX`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Position {
@@ -63,8 +66,9 @@ pub struct Subscription {
     position: Position,
     topics: BTreeSet<String>,
     prefixes: Vec<String>,
-    /// Whether a module has made the selection, which then changes with that module's `follow` and `unfollow`.
-    follows: bool,
+    /// The entry at which a module has made the selection, which then changes with that module's `follow` and `unfollow`.
+    selected_at: Option<Index>,
+    needs_check: bool,
 }
 
 impl Subscription {
@@ -72,7 +76,7 @@ impl Subscription {
     #[must_use]
     pub fn of_topics(topics: Vec<String>, prefixes: Vec<String>, after: Position) -> Self {
         let prefixes = if topics.is_empty() && prefixes.is_empty() { vec![String::new()] } else { prefixes };
-        Self { position: after, topics: topics.into_iter().collect(), prefixes, follows: false }
+        Self { position: after, topics: topics.into_iter().collect(), prefixes, selected_at: None, needs_check: false }
     }
 
     /// The subscription that a module has selected for its streaming method, in a read at `index`. It begins after that entry.
@@ -83,7 +87,8 @@ impl Subscription {
             position: Position::end_of(index),
             topics: selection.topics.into_iter().map(within).collect(),
             prefixes: selection.prefixes.into_iter().map(within).collect(),
-            follows: true,
+            selected_at: Some(index),
+            needs_check: false,
         }
     }
 
@@ -115,13 +120,22 @@ impl Subscription {
     /// all entries in which a selected topic has an event, in their order. Those before the position are ignored. Returns whether
     /// the selected topics have changed.
     pub fn take<'e>(&mut self, entry: &'e EntryEvents, mut deliver: impl FnMut(Position, &'e StoredEvent)) -> bool {
+        if self.needs_check {
+            return false;
+        }
         let mut has_changed = false;
         for (position, event) in after(entry, self.position) {
             match event.kind() {
                 _ if !self.selects(&event.topic) => {}
                 Kind::Message => deliver(position, event),
-                Kind::Follow if self.follows => has_changed |= self.topics.insert(event.other.clone()),
-                Kind::Unfollow if self.follows => has_changed |= self.topics.remove(&event.other),
+                Kind::Unfollow if event.other == RECHECK => {
+                    if self.selected_at.is_some_and(|at| at < entry.index) {
+                        (self.position, self.needs_check) = (position, true);
+                        return true;
+                    }
+                }
+                Kind::Follow if self.selected_at.is_some() => has_changed |= self.topics.insert(event.other.clone()),
+                Kind::Unfollow if self.selected_at.is_some() => has_changed |= self.topics.remove(&event.other),
                 Kind::Follow | Kind::Unfollow => {}
             }
         }
@@ -131,7 +145,15 @@ impl Subscription {
 
     /// Moves to the end of an entry, up to which no selected topic has had a further event.
     pub fn pass(&mut self, through: Index) {
-        self.position = self.position.max(Position::end_of(through));
+        if !self.needs_check {
+            self.position = self.position.max(Position::end_of(through));
+        }
+    }
+
+    /// Whether the module has asked to select again. Then this one stays at its position, where another must take its place.
+    #[must_use]
+    pub fn needs_check(&self) -> bool {
+        self.needs_check
     }
 
     /// Begins to move back to an earlier position.
@@ -160,8 +182,8 @@ impl Rewind {
     pub(crate) fn see(&mut self, entry: &EntryEvents) {
         let (until, now) = (self.subscription.position, &mut self.subscription);
         for (_, event) in after(entry, self.to).filter(|(position, _)| *position <= until) {
-            if event.kind() == Kind::Message || !now.selects(&event.topic) || !self.settled.insert(event.other.clone())
-            {
+            let is_link = event.kind() != Kind::Message && event.other != RECHECK;
+            if !is_link || !now.selects(&event.topic) || !self.settled.insert(event.other.clone()) {
                 continue;
             }
             match event.kind() {

@@ -3,7 +3,7 @@
 use std::{
     fmt,
     sync::{
-        Arc,
+        Arc, Weak,
         atomic::{AtomicU64, Ordering},
     },
 };
@@ -13,6 +13,7 @@ use parking_lot::Mutex;
 use telegraft_ports::Digest;
 use telegraft_proto::v1::OutgoingCall;
 use telegraft_raft::Index;
+use telegraft_sqlite::Mark;
 
 use super::{
     active::ActiveModule,
@@ -68,6 +69,18 @@ impl fmt::Debug for ToldCalls {
     }
 }
 
+/// Is told which rows entries have changed, before any read can see them.
+pub trait ChangeListener: Send + Sync {
+    /// Takes the marks of entries up to `through`. Runs on the applying thread, and must not block.
+    fn hear(&self, through: Index, marks: Vec<Mark>);
+}
+
+#[derive(Debug, Default)]
+struct ToldChanges {
+    through: Index,
+    listener: Option<Weak<dyn ChangeListener>>,
+}
+
 /// The values that readers see. The applying thread updates them after each commit: the module first, the index last.
 #[derive(Debug, Default)]
 pub(crate) struct Published {
@@ -87,6 +100,7 @@ pub(crate) struct Published {
     listener: ArcSwapOption<Listening>,
     alarm_summary: Mutex<AlarmSummary>,
     calls: Mutex<ToldCalls>,
+    changes: Mutex<ToldChanges>,
 }
 
 impl Published {
@@ -126,6 +140,20 @@ impl Published {
         let mut told = self.calls.lock();
         told.listener = listener;
         told.index
+    }
+
+    /// Returns the index after which the listener is told of all changes, until it is dropped.
+    pub(crate) fn set_change_listener(&self, listener: Weak<dyn ChangeListener>) -> Index {
+        let mut told = self.changes.lock();
+        told.listener = Some(listener);
+        told.through
+    }
+
+    /// Returns the listener that must be told of the changes up to this entry, if there is one.
+    pub(crate) fn change_listener(&self, through: Index) -> Option<Arc<dyn ChangeListener>> {
+        let mut told = self.changes.lock();
+        told.through = told.through.max(through);
+        told.listener.as_ref()?.upgrade()
     }
 
     /// The totals of the calls, and whether the machine's data exceeds its limit.

@@ -28,6 +28,7 @@ mod dry_run;
 mod explain;
 mod forward;
 mod import;
+mod live_check;
 mod moment;
 mod past;
 mod rehearse;
@@ -44,6 +45,7 @@ pub use self::{
     explain::Explained,
     forward::{RollForward, Stopped, Unconfirmed},
     import::{ImportError, ImportProblem, ImportReport, Remedy, SqliteImport, TakenSchema},
+    live_check::{LiveCheck, Stale},
     moment::{Disagreement, Discord, Moment, Party},
     rehearse::{Rehearsal, RehearsalEvent, RehearsalStage},
     replay::{Answer, Difference, ReplayCost},

@@ -8,11 +8,12 @@ use serde_json::{Value, json};
 use telegraft_cli_base::{
     connect::{Connection, Target},
     descriptors::{Method, Service},
-    failure::{Failure, Kind},
+    failure::{Failure, Kind, code_name},
     files,
     operation::Operation,
     output::Output,
-    streams::stderr_line,
+    shown::Shown,
+    streams::{stderr_line, stdout_line},
     token,
 };
 use telegraft_client::{Client, Error, Options, WriteId};
@@ -93,6 +94,9 @@ pub struct CallArgs {
     session: Session,
     #[command(flatten)]
     freshness: Freshness,
+    /// Keep a read live: print its result again whenever that differs, until Ctrl-C. With --json, each result is one line
+    #[arg(long, conflicts_with_all = ["consistency", "client_id"])]
+    live: bool,
 }
 
 impl Session {
@@ -268,6 +272,9 @@ pub async fn query(target: &Target, args: &QueryArgs, output: Output) -> Result<
 /// Sends a write or a read, whichever the method is.
 pub async fn call(target: &Target, args: &CallArgs, output: Output) -> Result<(), Failure> {
     let (connection, name, payload, method) = args.body.prepare(target, &Raw { raw: None }).await?;
+    if let Some(method) = method.as_ref().filter(|_| args.live) {
+        return live(target, &connection, method, payload, output).await;
+    }
     let reply = if method.as_ref().is_some_and(|method| method.query) {
         read(&connection, &name, payload, &args.freshness).await?
     } else {
@@ -284,13 +291,53 @@ async fn write(
     payload: Bytes,
     session: &Session,
 ) -> Result<CallReply, Failure> {
-    // The hosts before the connected one have just failed to answer, so they come last.
-    let next = target.hosts.iter().position(|address| *address == connection.address).map_or(0, |at| at + 1);
-    let others = target.hosts[next..].iter().chain(&target.hosts[..next.saturating_sub(1)]);
-    let others: Vec<_> = others.filter_map(|address| Connection::lasting(address, target).ok()).collect();
-    let (client, operation) = (client(connection, &others)?, session.operation(method));
+    let (client, operation) = (client(connection, &others(target, connection))?, session.operation(method));
     let reply = operation.wait(client.write_bytes(method, payload, session.id())).await;
     reply.map_err(|error| operation.failure(&status(error)).with_entry(&connection.machine))
+}
+
+/// The hosts that the user has named, without the connected one. Those before it have just failed to answer, so they come last.
+fn others(target: &Target, connection: &Connection) -> Vec<Connection> {
+    let next = target.hosts.iter().position(|address| *address == connection.address).map_or(0, |at| at + 1);
+    let others = target.hosts[next..].iter().chain(&target.hosts[..next.saturating_sub(1)]);
+    others.filter_map(|address| Connection::lasting(address, target).ok()).collect()
+}
+
+/// Prints the results of a live read, until the output is closed.
+async fn live(
+    target: &Target,
+    connection: &Connection,
+    method: &Method,
+    payload: Bytes,
+    output: Output,
+) -> Result<(), Failure> {
+    let name = &method.name;
+    if !method.query {
+        return Err(Failure::usage(format!("{name} is a write, and only reads can be live")));
+    }
+    let mut reads = client(
+        &Connection::lasting(&connection.address, target).map_err(Failure::usage)?,
+        &others(target, connection),
+    )?
+    .live();
+    let read = reads.add_bytes(name, payload);
+    loop {
+        let index = reads.next().await.map_err(|error| Failure::of_read(name, &status(error)))?;
+        let text = match (reads.get_bytes(&read), output.json) {
+            (Some(Ok(reply)), true) => json!({ "index": index, "reply": method.decode(reply)? }).to_string(),
+            (Some(Ok(reply)), false) => format!("index {index}: {:#}", method.decode(reply)?),
+            (Some(Err(Error { code, message, .. })), true) => {
+                json!({ "index": index, "rejected": { "code": code_name(code), "message": message } }).to_string()
+            }
+            (Some(Err(Error { code, message, .. })), false) => {
+                format!("index {index}: rejected with {}: {message}", code_name(code))
+            }
+            (None, _) => continue,
+        };
+        if !stdout_line(&Shown::new(text)) {
+            return Ok(());
+        }
+    }
 }
 
 /// Has a read answered by the connected host, because `local` means that host's state. That host would refuse it again, so

@@ -7,6 +7,7 @@
   (memory (export "memory") 4)
   (global $heap (mut i32) (i32.const 0x20000))
   (global $calls (mut i32) (i32.const 0))
+  (global $index (mut i32) (i32.const 0))
   (data (i32.const 0x1000) "kv")
   (data (i32.const 0x1100) "{version}")
   (data (i32.const 0x1200) "the data cannot be taken over")
@@ -58,4 +59,5 @@
     (call $answer (i32.const 1)))
   (func (export "telegraft:machine/machine@0.1.0#query")
       (param i64 i64 i64 i64) (param i32 i32 i32 i32) (result i32)
+    (global.set $index (i32.wrap_i64 (local.get 0)))
     (call $answer (i32.const 2))))

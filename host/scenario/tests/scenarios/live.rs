@@ -1,4 +1,4 @@
-//! Streams and alarms in scenarios.
+//! Streams, live reads and alarms in scenarios.
 
 use std::time::Duration;
 
@@ -109,4 +109,26 @@ fn mistakes_with_streams_and_time_are_found_before_a_run() {
         let said = chain(&scenario_of(BEACON, &format!("[[step]]\n{keys}")).unwrap_err());
         assert!(said.contains(part), "{part} is not in: {said}");
     }
+}
+
+#[test]
+fn a_live_read_that_uses_the_index_is_found() {
+    let text = "[[step]]\ncall = \"Put\"\n[[step]]\nread = \"Get\"\nlive = true";
+    passes(&scenario_of(&LATER.build(), text).unwrap(), 1);
+    let uses_index = fixture::Fixture { number: "(global.get $index)", ..LATER }.build();
+    let wrong = fails(&scenario_of(&uses_index, text).unwrap(), 1).played.wrong.unwrap();
+    assert!(wrong.what.contains("the live read kv.v1.Kv/Get has another result"), "{wrong:?}");
+}
+
+#[test]
+fn a_stream_that_is_checked_again_continues_or_ends() -> Result<(), Failure> {
+    let mut cluster = Cluster::new(1, BEACON)?;
+    let [mut kept, mut lost] = [cluster.subscribe("Listen", json!({ "key": "a" }))?, cluster.subscribe("Listen", json!({ "key": "b" }))?];
+    let mut steps = vec![json!({ "follow": { "key": "b", "other": "forbidden" } })];
+    steps.extend(["a", "b"].into_iter().flat_map(|key| [json!({ "recheck": key }), json!({ "send": { "key": key } })]));
+    cluster.call("Run", json!({ "steps": steps }))?;
+    assert_eq!(cluster.receive(&mut kept)?.len(), 1);
+    let said = chain(&cluster.receive(&mut lost).unwrap_err());
+    assert!(said.contains("nobody may listen"), "{said}");
+    Ok(())
 }

@@ -118,3 +118,13 @@ fn steps_about_calls_that_are_not_possible() {
     refused(&step("answer = \"b\"\nerror = { code = \"OOPS\" }"), Some(2), "UNAVAILABLE");
     refused(&step("answer = \"b\"\nreply = {}\ntypes = { request = \"A\", reply = \"B\" }"), Some(2), "it has kv.v1.");
 }
+
+#[test]
+fn a_module_whose_check_of_a_write_is_no_read_is_refused() {
+    // The option `telegraft_check` of `RunChecked`, as it is encoded.
+    let (mut module, option) = (telegraft_modules::BEACON.to_vec(), b"\xa2\xe0\x19\x05Admit");
+    let at = module.windows(option.len()).position(|bytes| bytes == option).unwrap();
+    module[at + 4..][..5].copy_from_slice(b"Other");
+    let said = chain(&Module::new(module.into()).err().unwrap());
+    assert!(said.contains("RunChecked has the check beacon.v1.Beacon/Other"), "{said}");
+}

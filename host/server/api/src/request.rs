@@ -3,8 +3,10 @@
 
 use std::time::Duration;
 
+use bytes::Bytes;
 use http::HeaderMap;
 use telegraft_config::settings::Settings;
+use telegraft_proto::v1::CallFailure;
 use telegraft_server_access::who::Who;
 use telegraft_server_base::refusal::{Cause, Refusal};
 use tonic::{Code, Request, Status};
@@ -84,6 +86,12 @@ pub fn timeout(headers: &HeaderMap) -> Option<Duration> {
         "n" => Duration::from_nanos(count),
         _ => return None,
     })
+}
+
+/// A status, as a message of a stream has it.
+pub fn call_failure(status: &Status) -> CallFailure {
+    let details = Bytes::copy_from_slice(status.details());
+    CallFailure { code: status.code().into(), message: status.message().to_owned(), details }
 }
 
 #[cfg(test)]

@@ -148,6 +148,8 @@ pub enum Cause {
     NotTransferred,
     /// The machine or its module rejected the call, with this code.
     Rejected(Code),
+    /// The module rejected the read that a write names as its check, with this code.
+    CheckFailed(Code),
     /// A trial failed because of a fault that does not affect the machine itself.
     TrialFailed,
     /// The state, the log or the module does not allow the trial.
@@ -239,12 +241,14 @@ const ON_THE_WIRE: &[(Cause, Code, &str)] = &[
 
 /// The reason of [`Cause::Rejected`].
 const REJECTED: &str = "REJECTED";
+/// The reason of [`Cause::CheckFailed`].
+const CHECK_FAILED: &str = "CHECK_FAILED";
 
 impl Cause {
     /// The gRPC code of this cause.
     pub fn code(&self) -> Code {
         match self {
-            Self::Rejected(code) | Self::Foreign { code, .. } => *code,
+            Self::Rejected(code) | Self::CheckFailed(code) | Self::Foreign { code, .. } => *code,
             known => on_the_wire(known).map_or(Code::Internal, |(code, _)| code),
         }
     }
@@ -253,6 +257,7 @@ impl Cause {
     pub fn reason(&self) -> Option<&str> {
         match self {
             Self::Rejected(_) => Some(REJECTED),
+            Self::CheckFailed(_) => Some(CHECK_FAILED),
             Self::Foreign { reason, .. } => reason.as_deref(),
             known => on_the_wire(known).map(|(_, reason)| reason),
         }
@@ -264,6 +269,7 @@ impl Cause {
         match known {
             Some((cause, ..)) => cause.clone(),
             None if reason == REJECTED => Self::Rejected(code),
+            None if reason == CHECK_FAILED => Self::CheckFailed(code),
             None => Self::Foreign { code, reason: Some(reason.into()) },
         }
     }

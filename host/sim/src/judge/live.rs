@@ -193,7 +193,12 @@ impl Model {
                     self.pending.insert(set.name, Pending { at_us, due_us: at_us, failures: 0, then });
                 }
                 Action::CancelAlarm(name) => drop(self.pending.remove(&name)),
-                Action::Sql(_) | Action::Fail(_) | Action::Trap(_) | Action::TrapIf(_) | Action::Log(_) => {}
+                Action::Sql(_)
+                | Action::Fail(_)
+                | Action::Trap(_)
+                | Action::TrapIf(_)
+                | Action::Log(_)
+                | Action::Recheck(_) => {}
             }
         }
     }

@@ -7,6 +7,7 @@
 //! | [`math`] | this crate: SQLite would call the C library, which differs between hosts |
 //! | [`METERED`] | this crate, as SQLite would: work that could grow faster than the arguments counts against the step limit |
 //! | [`FROM_ENTRY`] | this crate: SQLite would ask the host's clock or random source; these functions ask the log entry |
+//! | those of text indexes | `telegraft-guest-text`, which also says what they cost |
 //! | [`REFUSED`] | not available: replicas could differ, or the host could be harmed |
 //!
 //! Functions that SQLite has registered and no list names are refused too, so that a newer SQLite
@@ -200,6 +201,7 @@ pub(crate) fn is_allowed(name: &str) -> bool {
     name.get(..7).is_some_and(|head| head.eq_ignore_ascii_case("sqlite_"))
         || [PLAIN, METERED, FROM_ENTRY].iter().any(|list| list.iter().any(|known| known.eq_ignore_ascii_case(name)))
         || math::has(name)
+        || telegraft_guest_text::FUNCTIONS.iter().any(|known| known.name.eq_ignore_ascii_case(name))
 }
 
 /// Why a function is refused, and what to use instead.
@@ -280,6 +282,13 @@ pub(crate) fn install(conn: &Connection, call: &Arc<GuestCall>) -> rusqlite::Res
         } else if !PLAIN.contains(&name.as_str()) && !math::has(&name) {
             register_refused(conn, call, name, arguments)?;
         }
+    }
+    for function in &telegraft_guest_text::FUNCTIONS {
+        let flags = FunctionFlags::SQLITE_UTF8 | FunctionFlags::SQLITE_INNOCUOUS | FunctionFlags::SQLITE_DETERMINISTIC;
+        let call = Arc::clone(call);
+        scalar::scalar(conn, function.name, -1, flags, move |ctx| {
+            call.meter.charge((function.steps)(ctx)).and_then(|()| (function.answer)(ctx))
+        })?;
     }
     // These are registered even if SQLite is built without them.
     math::register(conn, call)

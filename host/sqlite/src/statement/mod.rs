@@ -27,7 +27,7 @@
 //! All of them share `context`, the parts of the [`Database`] that they use; `classify` converts SQLite's errors.
 //! Guards clean up after a statement: they discard its compiled form unless it may be cached, and restore the host's
 //! limit on the length of values. After a call that dropped a table without foreign keys, `violations` checks all keys.
-//! `change` compiles a statement that must change rows, without running it.
+//! `change` compiles a statement that must change rows, without running it, and `uses` notes what a live read depends on.
 
 mod bind;
 mod change;
@@ -43,6 +43,7 @@ mod references;
 mod rows;
 mod run;
 mod stream;
+mod uses;
 mod violations;
 mod weigh;
 
@@ -64,11 +65,15 @@ use self::{
 };
 use crate::{
     connection::{Database, SchemaSize},
-    cost::reach::REACH_MIN,
-    errors::SqlEnd,
+    cost::{compiling::of_text, reach::REACH_MIN},
+    errors::{SqlEnd, fault},
+    names::refuse_text,
     policy::Mode,
-    value::{Rows, Value},
+    value::{Rows, StoreError, Value},
 };
+
+/// The cost of looking up the table of a text index, in steps.
+const TEXT_INDEX_STEPS: i64 = 1_000;
 
 impl Database {
     /// Runs a statement, and returns the number of rows that it changed: 0 for DDL. Ignores rows that it returns.
@@ -124,8 +129,30 @@ impl Database {
         }
     }
 
-    /// Runs one statement to its end. Returns the number of rows that it changed.
+    /// Runs one statement to its end, or those that stand for it if it concerns a text index. Returns the number of rows that
+    /// it changed.
     fn run(&mut self, sql: &str, params: &[Value], sink: &mut impl Sink) -> Result<u64, SqlEnd> {
+        match self.policy.as_host(|| telegraft_guest_text::rewrite(&self.conn, sql)) {
+            Ok(None) => self.run_plain(sql, params, sink),
+            // What is said about the host's tables must not depend on whether they exist.
+            _ if refuse_text(sql).is_some() => self.run_plain(sql, params, sink),
+            Ok(Some(statements)) if statements.len() == 1 => self.run_plain(&statements[0], params, sink),
+            rewritten => {
+                let mut context = Context::of(self)?;
+                let cost = context.schema_size()?.reading_cost();
+                context.charge(TEXT_INDEX_STEPS + cost);
+                context.charge_compiling(of_text(sql));
+                context.check_steps()?;
+                let statements = rewritten.map_err(|error| match error {
+                    telegraft_guest_text::Error::Invalid(why) => SqlEnd::Guest(StoreError::Invalid(why)),
+                    telegraft_guest_text::Error::Sqlite(e) => SqlEnd::Ended(fault("cannot read the schema", e).into()),
+                })?;
+                statements.iter().flatten().try_for_each(|sql| self.run_plain(sql, params, sink).map(drop)).map(|()| 0)
+            }
+        }
+    }
+
+    fn run_plain(&mut self, sql: &str, params: &[Value], sink: &mut impl Sink) -> Result<u64, SqlEnd> {
         let mut reach = REACH_MIN;
         let ended = loop {
             match self.run_statement(sql, params, sink, reach) {
@@ -135,6 +162,7 @@ impl Database {
             }
         };
         self.policy.effects().end_ddl();
+        self.note(sql, params, ended.is_ok())?;
         ended
     }
 

@@ -44,12 +44,23 @@ impl proto::Beacon for Beacon {
     }
 
     fn listen(cx: &Query<'_>, request: ListenRequest) -> Result<Selection, Failure> {
-        if request.key == "forbidden" {
-            return Err(Failure::permission_denied("nobody may listen to the key \"forbidden\""));
-        }
+        check_key(cx, &request.key)?;
         let others: Vec<(String,)> = cx.query_as("SELECT other FROM links WHERE key = ?1", params![request.key])?;
         let keys = [request.key].into_iter().chain(others.into_iter().map(|(other,)| other)).collect();
         Ok(Selection { keys, prefixes: request.prefixes })
+    }
+
+    fn run_checked(cx: &Command<'_>, script: Script) -> Result<Done, Failure> {
+        Self::run(cx, script)
+    }
+
+    fn admit(cx: &Query<'_>, script: Script) -> Result<Done, Failure> {
+        for step in script.steps {
+            if let Some(Action::Send(send)) = step.action {
+                check_key(cx, &send.key)?;
+            }
+        }
+        Ok(Done::default())
     }
 
     fn fired(cx: &Query<'_>, request: FiredRequest) -> Result<FiredReply, Failure> {
@@ -57,6 +68,15 @@ impl proto::Beacon for Beacon {
         let firing = |(name, at_us, failures, index, time_us)| Firing { name, at_us, failures, index, time_us };
         Ok(FiredReply { firings: cx.query_as(sql, params![request.after_index])?.into_iter().map(firing).collect() })
     }
+}
+
+/// Refuses the key "forbidden", and those that follow it.
+fn check_key(cx: &Query<'_>, key: &str) -> Result<(), Failure> {
+    let follows = cx.query_value::<i64>("SELECT 1 FROM links WHERE key = ?1 AND other = 'forbidden'", params![key])?;
+    if key == "forbidden" || follows.is_some() {
+        return Err(Failure::permission_denied("nobody may listen to the key \"forbidden\""));
+    }
+    Ok(())
 }
 
 /// Carries out one step. `time` is the number of its repetition, if it has any.
@@ -85,6 +105,7 @@ fn carry_out(cx: &Command<'_>, action: &Action, time: Option<u32>) -> Result<(),
             cx.set_alarm(&numbered(&set.name), from_us.saturating_add(set.in_us), &then);
         }
         Action::CancelAlarm(name) => cx.cancel_alarm(&numbered(name)),
+        Action::Recheck(key) => BeaconService::LISTEN.recheck(cx, key),
         Action::Sql(sql) => drop(cx.execute(sql, params![])),
         Action::Fail(message) => return Err(Failure::failed_precondition(message)),
         Action::Log(text) => log(Level::Info, text),

@@ -29,7 +29,7 @@ use super::{
 use crate::plan::Feature;
 
 /// The key that all clients write and read.
-const KEY: &str = "key";
+pub const KEY: &str = "key";
 /// The method that writes a key.
 pub const PUT: &str = "kv.v1.Kv/Put";
 /// The number of the operator in the history. A client has that of its host.

@@ -11,6 +11,7 @@
 //! | `advice.rs` | what follows one that has failed |
 //! | `clients.rs` | the calls, and their history |
 //! | `signals.rs` | alarms, a subscription and a webhook |
+//! | `watchers.rs` | live reads |
 //! | `money.rs` | machines that call each other and an HTTP server |
 //! | `tenants.rs` | machines that first writes create |
 //! | `rollouts.rs` | the changes of their modules |
@@ -46,11 +47,15 @@ mod stage;
 mod tenants;
 mod till;
 mod trade;
+mod watchers;
 mod wires;
 
 use std::{fs, rc::Rc, time::Duration};
 
 use anyhow::{Context as _, Result, anyhow};
+use prost::Message as _;
+use telegraft_linearizability::names::NAMES;
+use telegraft_proto::kv::GetRequest;
 use tokio::task::LocalSet;
 
 use self::{
@@ -69,6 +74,7 @@ use self::{
     stage::Stage,
     till::Till,
     trade::Trade,
+    watchers::Watcher,
 };
 pub use self::{hosts::COMPILED, stage::JOURNAL};
 use crate::{
@@ -104,6 +110,9 @@ async fn play(plan: &Plan, stage: Rc<Stage>) -> Result<()> {
     world.play(keeping).await?;
     world.operations.rollouts.check(None).await?;
     world.clients.finish(&world.operations.existing()).await?;
+    for (name, watcher) in world.watchers.iter().enumerate() {
+        watcher.finish(world.operations.existing().contains(&name)).await?;
+    }
     if let Some(signals) = &world.signals {
         signals.finish().await?;
     }
@@ -124,6 +133,8 @@ struct World {
     clients: Rc<Clients>,
     money: Money,
     signals: Option<Rc<Signals>>,
+    /// One for each name, if clients call these.
+    watchers: Vec<Rc<Watcher>>,
     shops: Option<Rc<Shops>>,
     till: Till,
     operations: Operations,
@@ -151,8 +162,12 @@ impl World {
         let operations = operations.context("creating the machines")?;
         let signals =
             if script.has(Load::Signals) { Some(Signals::start(&stage, &hosts, &operator).await?) } else { None };
+        let admin = clients::connect(&stage, &hosts.members(), hosts::ADMIN_TOKEN)?;
+        let get = GetRequest { key: clients::KEY.to_owned() }.encode_to_vec();
+        let watch = |name: &&str| Watcher::start(&stage, (&admin, name), "kv.v1.Kv/Get", get.clone().into());
+        let watchers = NAMES.iter().filter(|_| script.has(Load::Names)).map(watch).collect();
         let (faults, till) = (Faults::new(&stage, &hosts, &clients, &money), Till::default());
-        Ok(Self { stage, hosts, operator, outside, clients, money, signals, shops, till, operations, faults })
+        Ok(Self { stage, hosts, operator, outside, clients, money, signals, watchers, shops, till, operations, faults })
     }
 
     /// Has the hosts compile the modules that the plan's other worlds may need.

@@ -25,6 +25,7 @@ use super::{
     hosts::{ADMIN_TOKEN, Hosts},
     operator::Operator,
     stage::Stage,
+    watchers::{FIRED, Watcher},
 };
 
 const MACHINE: &str = "signals";
@@ -42,6 +43,7 @@ pub struct Signals {
     is_over: Cell<bool>,
     /// Ends the subscription, whose machine may be lost afterward.
     is_checked: Notify,
+    fired: Rc<Watcher>,
 }
 
 /// A script with one step.
@@ -55,8 +57,10 @@ impl Signals {
         operator.at(1, &format!("machine create {MACHINE} --module beacon.wasm")).await?;
         operator.at(1, &format!("webhook create hook http://{ENDPOINT} --machine {MACHINE} --prefix {PREFIX}")).await?;
         let (acknowledged, subscribed, posted, is_over, is_checked) = Default::default();
-        let signals = Rc::new(Self { stage: stage.clone(), acknowledged, subscribed, posted, is_over, is_checked });
         let client = connect(stage, &hosts.members(), ADMIN_TOKEN)?.machine(MACHINE);
+        let fired = Watcher::start(stage, (&client, MACHINE), FIRED, Default::default());
+        let signals =
+            Rc::new(Self { stage: stage.clone(), acknowledged, subscribed, posted, is_over, is_checked, fired });
         stage.spawn(signals.clone().subscribe(client.with_timeout(Duration::from_secs(600))));
         stage.spawn(signals.clone().set_alarms(client));
         let (endpoint, listener) = (signals.clone(), TcpListener::bind(ENDPOINT).await?);
@@ -125,6 +129,6 @@ impl Signals {
         };
         self.stage.until("events are missing", has_all).await?;
         self.is_checked.notify_one();
-        Ok(())
+        self.fired.finish(true).await
     }
 }

@@ -12,7 +12,6 @@ use std::{
     time::{Duration, Instant},
 };
 
-use bytes::Bytes;
 use futures::{
     FutureExt as _, Stream, StreamExt as _,
     stream::{self, BoxStream, FuturesUnordered},
@@ -21,7 +20,7 @@ use parking_lot::Mutex;
 use prost::Message as _;
 use telegraft_directory::Permission;
 use telegraft_proto::v1::{
-    CallFailure, CallReply, ReadCall, StreamCall, StreamReply, WriteCall, stream_call::Call, stream_reply::Outcome,
+    CallReply, ReadCall, StreamCall, StreamReply, WriteCall, stream_call::Call, stream_reply::Outcome,
 };
 use telegraft_server_access::{guard::Renewal, who::Who};
 use telegraft_server_base::{
@@ -44,7 +43,7 @@ use super::{
 };
 use crate::{
     checks::{admission::Held, naming},
-    request::oversize,
+    request::{call_failure, oversize},
 };
 
 /// Number of calls that run or whose replies wait, at which a stream is no longer read. Enough to fill several batches of
@@ -224,8 +223,7 @@ async fn answer(
 }
 
 fn failure(status: &Status) -> Outcome {
-    let details = Bytes::copy_from_slice(status.details());
-    Outcome::Failure(CallFailure { code: status.code().into(), message: status.message().to_owned(), details })
+    Outcome::Failure(call_failure(status))
 }
 
 async fn carry_out(

@@ -71,7 +71,7 @@ fn need_of_own(method: &str) -> Option<Need> {
         ("Machines", "Select") | ("Exports", "Export") => OfMachine(Sql),
         ("Data", "Change" | "DryRun" | "Progress" | "Import") => OfMachine(Repair),
         ("Cluster", "Init" | "ChangeHost" | "Balance") => OfCluster(Hosts),
-        ("Events", "Watch") => Need::Watch,
+        ("Events", "Watch" | "Live") => Need::Watch,
         ("Events", "Settings") => OfMachine(Inspect),
         ("Events", "Configure") => OfMachine(Machines),
         ("Monitor", "Logs" | "Replicas") => OfMachine(Inspect),

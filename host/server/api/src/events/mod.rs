@@ -1,6 +1,8 @@
-//! `telegraft.v1.Events`, `Alarms` and `Webhooks`. `subscriptions` and `delivery` have the streams of events.
+//! `telegraft.v1.Events`, `Alarms` and `Webhooks`. `subscriptions` and `delivery` have the streams of events, and `live`
+//! those of live reads.
 
 pub mod delivery;
+mod live;
 pub mod subscriptions;
 
 use std::time::Instant;
@@ -8,12 +10,12 @@ use std::time::Instant;
 use telegraft_directory::Permission;
 use telegraft_proto::v1::{
     AlarmList, ChangeAlarm, ChangedAlarm, ConfigureEvents, Consistency, Event, EventSettings, GetEventSettings,
-    ListAlarms, ListWebhooks, NewWebhook, RemoveWebhook, UpdateWebhook, WatchEvents, Webhook, WebhookList,
-    alarms_server::Alarms, events_server::Events, webhooks_server::Webhooks,
+    ListAlarms, ListWebhooks, LiveReads, LiveResults, NewWebhook, RemoveWebhook, UpdateWebhook, WatchEvents, Webhook,
+    WebhookList, alarms_server::Alarms, events_server::Events, webhooks_server::Webhooks,
 };
 use telegraft_server_events::{
     alarms::requests as alarms,
-    subscriptions::{settings, watch},
+    subscriptions::{live::LiveStream, settings, watch},
     webhooks::requests as webhooks,
 };
 use tonic::{Request, Response, Status};
@@ -39,6 +41,16 @@ impl Events for Service {
         let subscriber =
             watch::begin((&self.machines, &self.features.subscriptions), asked, caller, timeout, weight).await?;
         Ok(respond::<()>(subscriber, Form::Events, end).map(|()| tokio_stream::empty()))
+    }
+
+    type LiveStream = tokio_stream::Empty<Result<LiveResults, Status>>;
+
+    async fn live(&self, request: Request<LiveReads>) -> Result<Response<Self::LiveStream>, Status> {
+        let (who, timeout, asked) = parts(request);
+        let end = timeout.and_then(|time| Instant::now().checked_add(time));
+        let (caller, index) = (who.calling(&self.host, Permission::Read, &asked.machine)?, asked.min_index);
+        let stream = LiveStream::begin((&self.machines, &self.features.subscriptions), asked, caller, timeout).await?;
+        Ok(live::respond(stream, index, end).map(|()| tokio_stream::empty()))
     }
 
     async fn settings(&self, request: Request<GetEventSettings>) -> Result<Response<EventSettings>, Status> {

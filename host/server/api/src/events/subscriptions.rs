@@ -7,7 +7,7 @@ use std::{convert::Infallible, sync::Arc, time::Instant};
 
 use axum::body::Body;
 use bytes::{Bytes, BytesMut};
-use futures::{StreamExt as _, stream};
+use futures::{Stream, StreamExt as _, stream};
 use http::HeaderMap;
 use http_body::Frame;
 use http_body_util::StreamBody;
@@ -42,6 +42,11 @@ pub enum Form {
 pub struct Streamed(Arc<Mutex<Option<Body>>>);
 
 impl Streamed {
+    /// The body with these frames, each of which has whole messages.
+    pub fn new(frames: impl Stream<Item = Frame<Bytes>> + Send + 'static) -> Self {
+        Self(Arc::new(Mutex::new(Some(Body::new(StreamBody::new(frames.map(Ok::<_, Infallible>)))))))
+    }
+
     /// Takes the body out of a response's extensions.
     pub fn take(extensions: &mut http::Extensions) -> Option<Body> {
         extensions.remove::<Self>()?.0.lock().take()
@@ -75,8 +80,7 @@ pub fn respond<T: Default>(subscriber: Subscriber, form: Form, end: Option<Insta
         })
     };
     let frames = stream::iter(first).chain(stream::unfold(Some((subscriber, Vec::new())), next).flat_map(stream::iter));
-    let body = Body::new(StreamBody::new(frames.map(Ok::<_, Infallible>)));
-    response.extensions_mut().insert(Streamed(Arc::new(Mutex::new(Some(body)))));
+    response.extensions_mut().insert(Streamed::new(frames));
     response
 }
 

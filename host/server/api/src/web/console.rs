@@ -49,10 +49,13 @@ pub fn answer<B>(request: &Request<B>, browsers: &Browsers) -> Response<Body> {
             ("text/html; charset=utf-8", PAGE.replace(HOSTS, &addresses.join(" ")).into())
         }
     };
-    // A policy cannot name an IPv6 address. A source without a scheme has that of the page.
-    let source = |member: &Authority| match member.port_u16() {
-        Some(port) if member.host().starts_with('[') => format!(" *:{port}"),
-        _ => format!(" {member}"),
+    // A policy cannot name an IPv6 address. A source without a scheme has that of the page, which leaves out a WebSocket.
+    let source = |member: &Authority| {
+        let address = match member.port_u16() {
+            Some(port) if member.host().starts_with('[') => format!("*:{port}"),
+            _ => member.to_string(),
+        };
+        format!(" {address} ws://{address} wss://{address}")
     };
     let policy = POLICY.to_owned() + &members.iter().map(source).collect::<String>();
     let mut response = response(content_type, Body::new(Full::new(content)));

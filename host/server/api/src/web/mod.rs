@@ -9,6 +9,7 @@
 //! | `connect` | Connect's requests and responses, unary and streaming |
 //! | `methods` | finds a method's descriptor, on this host or on one that has the machine |
 //! | `inside` | the gRPC call that stands for a request, and its time limits |
+//! | `socket` | the WebSocket that carries many such requests |
 //! | `failure` | errors in Connect's form |
 
 mod browsers;
@@ -18,6 +19,7 @@ mod failure;
 mod head;
 mod inside;
 mod methods;
+mod socket;
 
 use std::{
     convert::Infallible,
@@ -73,12 +75,15 @@ struct Shared {
     header_bytes_max: u64,
     /// Whether errors in headers are cut for proxies.
     short_errors: bool,
+    /// Whether the host belongs to a cluster. Otherwise a WebSocket would outlast these services.
+    has_sockets: bool,
 }
 
 impl Web {
     /// Serves the calls of `front` in all protocols. `machines` is `None` on a host that does not belong to a cluster yet.
     pub fn new(front: Front, settings: &Settings, machines: Option<Arc<Machines>>) -> Self {
         let shared = Shared {
+            has_sockets: machines.is_some(),
             browsers: Browsers::new(settings, machines.as_ref().map(|machines| machines.shared().host.clone())),
             methods: Arc::new(Methods::new(machines, message_bytes_max(settings))),
             body_time_max: settings.requests.timeout_max,
@@ -96,6 +101,12 @@ impl Web {
         let checked = self.shared.browsers.check(&request);
         if let Err(failure) = checked.and_then(|()| check_headers(&request, self.shared.header_bytes_max)) {
             return std::future::ready(Ok(failure.into_response())).boxed();
+        }
+        if request.uri().path() == socket::PATH && self.shared.has_sockets {
+            let web = self.clone();
+            let opened =
+                socket::open(request, move |request| admission::translated(request, |request| web.answer(request)));
+            return std::future::ready(Ok(opened.unwrap_or_else(Failure::into_response))).boxed();
         }
         if !request.headers().contains_key(header::ORIGIN) {
             return self.translate(request);

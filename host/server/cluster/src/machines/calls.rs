@@ -41,6 +41,9 @@ impl Named {
         self.check((&call.machine, &call.origin), &call.method, call.payload.len(), deadline).await?;
         self.check_unary(&call.method)?;
         check_session(&call.client_id, call.request_id)?;
+        if let Some(check) = self.check_of(&call) {
+            Box::pin(self.pass(check, &caller, deadline, weight)).await?;
+        }
         let admitted = self.group.write_queue.admit(&self.host.ports.bounds, weight, deadline)?;
         let recording = Recording::begin(&self.host, self.group.id, Kind::Write, &call.method);
         let command = Command {
@@ -55,6 +58,38 @@ impl Named {
         admitted.end(&answer);
         let (index, payload) = recording.end(answer)?;
         Ok(CallReply { payload, index, origin: self.origin.clone() })
+    }
+
+    /// The read that the module names as the check of a write.
+    fn check_of(&self, write: &WriteCall) -> Option<ReadCall> {
+        let active = self.reader.active()?;
+        let (method, takes_request) = active.service.check_of(&write.method)?;
+        let payload = if takes_request { write.payload.clone() } else { Bytes::new() };
+        Some(ReadCall { machine: write.machine.clone(), method: method.to_owned(), payload, ..ReadCall::default() })
+    }
+
+    /// Runs the check of a write. This replica may be behind, so only a linearizable read refuses the write.
+    async fn pass(
+        &self,
+        check: ReadCall,
+        caller: &Option<Caller>,
+        deadline: Instant,
+        weight: Weight,
+    ) -> Result<(), Refusal> {
+        let ask = |consistency: Consistency| {
+            let call = ReadCall { consistency: consistency.into(), ..check.clone() };
+            self.query(call, caller.clone(), Some(deadline.saturating_duration_since(Instant::now())), weight)
+        };
+        if ask(Consistency::Local).await.is_ok() {
+            return Ok(());
+        }
+        ask(Consistency::Linearizable).await.map(drop).map_err(|mut refusal| {
+            // Unlike the machine, a check does not know whether an earlier attempt was applied.
+            if let Cause::Rejected(code) = refusal.cause {
+                refusal.cause = Cause::CheckFailed(code);
+            }
+            refusal
+        })
     }
 
     /// Checks a read and answers it.
@@ -136,7 +171,8 @@ impl Named {
             .with_metadata(INDEX_KEY, index)
     }
 
-    fn check_unary(&self, method: &str) -> Result<(), Refusal> {
+    /// Refuses a call of a subscription's method.
+    pub fn check_unary(&self, method: &str) -> Result<(), Refusal> {
         if !self.is_subscription(method) {
             return Ok(());
         }

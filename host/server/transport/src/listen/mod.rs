@@ -137,7 +137,7 @@ where
         request.extensions_mut().insert(remote.clone());
         routes.clone().oneshot(request.map(Body::new))
     });
-    let mut served = pin!(builder.serve_connection(TokioIo::new(connection), answer));
+    let mut served = pin!(builder.serve_connection_with_upgrades(TokioIo::new(connection), answer));
     let ended = tokio::select! {
         ended = &mut served => ended,
         _ = closing.changed() => {

@@ -17,6 +17,8 @@ use telegraft_server_base::{
 };
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
+use super::share::Share;
+
 /// Bytes with which a selected topic counts in addition to two copies of its text.
 const TOPIC_BYTES: usize = 192;
 /// Maximum number of prefixes of a subscription. An I/O thread compares each with the topic of every event.
@@ -38,7 +40,10 @@ pub struct Subscribers {
     sent: AtomicU64,
     /// Number of reads of events from databases since the start.
     reads: AtomicU64,
+    /// Number of runs of live reads since the start.
+    runs: AtomicU64,
     turns: Arc<Semaphore>,
+    pub(super) live_share: Share,
 }
 
 /// Counts a subscriber and its topics until it is dropped.
@@ -54,25 +59,46 @@ impl Subscribers {
     /// Creates the state of a host without subscribers.
     pub fn new(settings: &Settings) -> Arc<Self> {
         let turns = Arc::new(Semaphore::new((settings.machine.query_threads / 2).max(1)));
-        let (count, selected_bytes, queued_bytes, sent, reads) = Default::default();
-        Arc::new(Self { settings: settings.events.clone(), count, selected_bytes, queued_bytes, sent, reads, turns })
+        let (count, selected_bytes, queued_bytes, sent, reads, runs) = Default::default();
+        let live_share = Share::new(settings.machine.query_threads);
+        Arc::new(Self {
+            settings: settings.events.clone(),
+            count,
+            selected_bytes,
+            queued_bytes,
+            sent,
+            reads,
+            runs,
+            turns,
+            live_share,
+        })
     }
 
     /// The metrics of subscribers: the name after `telegraft_`, the help text and the value of each.
-    pub fn metrics(&self) -> [(&'static str, &'static str, u64); 5] {
+    pub fn metrics(&self) -> [(&'static str, &'static str, u64); 6] {
         let bytes = self.queued_bytes.load(Relaxed) + self.selected_bytes.load(Relaxed);
         [
-            ("subscribers", "Subscribers of events on this host.", self.count.load(Relaxed)),
+            (
+                "subscribers",
+                "Subscribers of events, and streams of live reads, on this host.",
+                self.count.load(Relaxed),
+            ),
             ("subscribers_max", "The setting events.subscribers_max.", self.settings.subscribers_max),
             ("subscriber_bytes", "Size of the queues and topics of all subscribers.", bytes),
             ("events_sent_total", "Events that this host has sent to subscribers.", self.sent.load(Relaxed)),
             ("event_reads_total", "Reads of earlier events from databases, for subscribers.", self.reads.load(Relaxed)),
+            ("live_runs_total", "Runs of live reads.", self.runs.load(Relaxed)),
         ]
     }
 
     /// Counts events that were sent to a client.
     pub fn count_sent(&self, events: usize) {
         self.sent.fetch_add(events as u64, Relaxed);
+    }
+
+    /// Counts runs of live reads.
+    pub fn count_runs(&self, runs: u64) {
+        self.runs.fetch_add(runs, Relaxed);
     }
 
     /// Admits a subscriber, or refuses it at `events.subscribers_max`.

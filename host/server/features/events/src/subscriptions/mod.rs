@@ -9,7 +9,8 @@
 //! | `event` | an event, whose memory and encodings all its subscribers share |
 //! | `topics` | the index from topics to subscribers |
 //! | `hub` | the subscribers of one machine and their queues; the applying thread fills them |
-//! | `upkeep` | the task of a hub: reports progress, and ends the subscriptions that this host cannot serve |
+//! | `upkeep`, `vigil` | the task of a hub, which reports progress; when this host cannot serve a machine's clients |
+//! | `live`, `live_hub`, `share` | live reads: those of one client; those of one machine, and their task; their CPU time |
 //! | `stored` | reads of events from the database |
 //! | `subscriber` | one subscriber, and its change between the database and the hub |
 //! | `bounds` | what the subscribers of all machines may hold |
@@ -19,11 +20,15 @@
 mod bounds;
 mod event;
 mod hub;
+pub mod live;
+mod live_hub;
 pub mod settings;
+mod share;
 mod stored;
 mod subscriber;
 mod topics;
 mod upkeep;
+mod vigil;
 pub mod watch;
 
 use std::{
@@ -43,7 +48,12 @@ use telegraft_server_base::{
 use telegraft_server_cluster::machines::{Feature, Machine, Machines, per_machine::PerMachine};
 use telegraft_server_replica::{group::inbox::NodeHandle, routing::reads::until_linearizable};
 
-use self::{bounds::Subscribers, hub::Hub, stored::Stored};
+use self::{
+    bounds::Subscribers,
+    hub::Hub,
+    live_hub::{Closed, LiveHub},
+    stored::Stored,
+};
 pub use self::{event::Event, subscriber::Subscriber};
 
 /// Why the subscriptions of a replica end with it.
@@ -90,6 +100,9 @@ impl Feature for Subscriptions {
 
     fn metrics(&self, _: &Machines, page: &mut Page) {
         page.rows(self.subscribers.metrics());
+        let count = |events: &Events| events.live_hub().map_or(0, |hub| hub.reads.count() as u64);
+        let reads = self.machines.all().iter().map(|(_, events)| count(events)).sum();
+        page.rows([("live_reads", "Different reads that are live on this host.", reads)]);
     }
 }
 
@@ -99,6 +112,8 @@ pub struct Events {
     node: NodeHandle,
     /// The hub while there are subscribers, or why there can be no more.
     hub: Mutex<Result<Weak<Hub>, &'static str>>,
+    /// The same for live reads.
+    live: Mutex<Result<Weak<LiveHub>, &'static str>>,
 }
 
 impl Events {
@@ -111,7 +126,12 @@ impl Events {
             reads: reads.clone(),
             subscribers,
         };
-        Self { stored: Arc::new(stored), node: node.clone(), hub: Mutex::new(Ok(Weak::new())) }
+        Self {
+            stored: Arc::new(stored),
+            node: node.clone(),
+            hub: Mutex::new(Ok(Weak::new())),
+            live: Mutex::new(Ok(Weak::new())),
+        }
     }
 
     /// A position after everything that was committed before this call.
@@ -225,6 +245,25 @@ impl Events {
         if let Some(hub) = hub.ok().and_then(|hub| hub.upgrade()) {
             hub.close(ended(Cause::Stopping, why));
         }
+        let live = std::mem::replace(&mut *self.live.lock(), Err(why));
+        live.iter().filter_map(Weak::upgrade).for_each(|live| live.close(ended(Cause::Stopping, why)));
+    }
+
+    fn live_hub(&self) -> Option<Arc<LiveHub>> {
+        self.live.lock().as_ref().ok()?.upgrade()
+    }
+
+    /// Enters the hub of live reads, which is opened if necessary.
+    fn enter_live(&self) -> Result<(Arc<LiveHub>, Closed), Refusal> {
+        let mut current = self.live.lock();
+        if let Some(hub) = current.as_ref().map_err(|why| ended(Cause::Stopping, why))?.upgrade()
+            && let Some(closed) = hub.enter()
+        {
+            return Ok((hub, closed));
+        }
+        let (hub, closed) = LiveHub::open(self.stored.clone());
+        *current = Ok(Arc::downgrade(&hub));
+        Ok((hub, closed))
     }
 
     /// Takes a slot in the hub, which is opened if necessary. Returns the hub, and the slot's id.

@@ -8,6 +8,7 @@ use std::{
     time::{Duration, Instant},
 };
 
+use futures::future::BoxFuture;
 use telegraft_machine::{Position, Subscription};
 use telegraft_raft::Index;
 use telegraft_server_base::refusal::{Cause, POSITION_KEY, Refusal, ended};
@@ -23,6 +24,9 @@ use super::{
 /// most of them after 60 s.
 const SILENCE_MAX: Duration = Duration::from_secs(12);
 
+/// Has a module select the topics again, as of a position.
+pub(super) type Select = Box<dyn Fn(Position) -> BoxFuture<'static, Result<Subscription, Refusal>> + Send + Sync>;
+
 /// A subscription that has begun. It ends when this is dropped.
 pub struct Subscriber {
     hub: Arc<Hub>,
@@ -31,6 +35,8 @@ pub struct Subscriber {
     subscription: Subscription,
     /// The index at which the module that has selected the topics was activated.
     activated: Option<Index>,
+    /// Set if a module has selected the topics.
+    pub(super) select: Option<Select>,
     /// The index after which the hub has the entries. `None` if it must be told the topics first.
     queued_after: Option<Index>,
     /// Events up to the subscription's position that the caller has not had yet.
@@ -60,7 +66,17 @@ impl Subscriber {
         deadline: Instant,
     ) -> Result<Self, Refusal> {
         let position = subscription.position();
-        let mut new = Self { hub, id, seat, subscription, activated, queued_after: None, ready: Vec::new(), position };
+        let mut new = Self {
+            hub,
+            id,
+            seat,
+            subscription,
+            activated,
+            select: None,
+            queued_after: None,
+            ready: Vec::new(),
+            position,
+        };
         if let Some(needed) = new.behind()? {
             new.read(needed, deadline).await?;
         }
@@ -100,6 +116,10 @@ impl Subscriber {
 
     /// Looks at further entries. Returns whether progress is to be reported.
     async fn step(&mut self) -> Result<bool, Refusal> {
+        if let Some(select) = self.select.as_ref().filter(|_| self.subscription.needs_check()) {
+            (self.subscription, self.queued_after) = (select(self.subscription.position()).await?, None);
+            self.check_module()?;
+        }
         if let Some(needed) = self.behind()? {
             self.hub.check(self.id)?;
             let deadline = Instant::now() + self.hub.stored.host.settings.requests.timeout_max;

@@ -1,6 +1,6 @@
 //! How the subscription of a client begins: with the topics that it names, or with those that a module's method selects.
 
-use std::time::Duration;
+use std::{sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use prost::Message as _;
@@ -19,7 +19,7 @@ use telegraft_server_cluster::{
 };
 use telegraft_wasm::StreamFields;
 
-use super::{Subscriber, Subscriptions};
+use super::{Events, Subscriber, Subscriptions};
 
 /// Maximum length of a topic or a prefix in a request, in bytes. No event has a longer topic.
 const TOPIC_BYTES_MAX: usize = 256;
@@ -102,26 +102,60 @@ impl OfMethod {
             events.until_reached(after, deadline).await?;
         }
         let (fields, activated) = stream_fields(calls, &method)?;
+        let calls = calls.clone();
+        let selector = Arc::new(Selector { events, calls, method, request, caller, weight, activated });
+        let subscription = selector.select(after, timeout).await?;
+        let mut subscriber = selector.events.subscribe(subscription, Some(activated), deadline).await?;
+        subscriber.select = Some(Box::new(move |after| {
+            let selector = selector.clone();
+            Box::pin(async move { selector.select(Some(after), None).await })
+        }));
+        Ok((subscriber, fields.position))
+    }
+}
+
+/// Has a module select the topics of one subscription: at its beginning, and whenever the module asks for that.
+struct Selector {
+    events: Arc<Events>,
+    calls: Named,
+    method: String,
+    request: Bytes,
+    caller: Option<Caller>,
+    weight: Weight,
+    /// The index at which the module was activated.
+    activated: u64,
+}
+
+impl Selector {
+    async fn select(&self, after: Option<Position>, timeout: Option<Duration>) -> Result<Subscription, Refusal> {
+        let (Self { events, calls, method, .. }, deadline) = (self, self.calls.writes.deadline(timeout));
         let (consistency, min_index) = match after {
             Some(after) => (Consistency::AtLeast.into(), after.index.max(1)),
             None => (Consistency::Linearizable.into(), 0),
         };
-        let call = ReadCall { method: method.clone(), payload: request, consistency, min_index, ..ReadCall::default() };
-        let reply = calls.query(call, caller, timeout, weight).await?;
-        if stream_fields(calls, &method)?.1 != activated {
+        let call = ReadCall {
+            method: method.clone(),
+            payload: self.request.clone(),
+            consistency,
+            min_index,
+            ..ReadCall::default()
+        };
+        let reply = calls.query(call, self.caller.clone(), timeout, self.weight).await?;
+        if stream_fields(calls, method)?.1 != self.activated {
             return Err(other_module());
         }
         let selection = TopicSelection::decode(reply.payload).map_err(|error| {
             Refusal::new(Cause::BadModule, format!("the module's answer to `{method}` is not a selection of topics"))
                 .caused_by(error)
         })?;
-        let host = &calls.host;
-        all.subscribers.check_topics(selection.topics.len(), selection.prefixes.len(), &host.ports.bounds)?;
-        let mut subscription = Subscription::of_method(&method, selection, reply.index);
-        if let Some(after) = after {
-            subscription = events.rewind(subscription, after, deadline).await?;
-        }
-        Ok((events.subscribe(subscription, Some(activated), deadline).await?, fields.position))
+        events.stored.subscribers.check_topics(
+            selection.topics.len(),
+            selection.prefixes.len(),
+            &calls.host.ports.bounds,
+        )?;
+        let subscription = Subscription::of_method(method, selection, reply.index);
+        let after = after.unwrap_or(subscription.position());
+        events.rewind(subscription, after, deadline).await
     }
 }
 

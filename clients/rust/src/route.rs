@@ -1,0 +1,86 @@
+//! The host that has a stream of events or of live reads, and how the stream is opened again at another one.
+
+use std::sync::Arc;
+
+use tokio::time::{Instant, sleep};
+
+use crate::{
+    client::{Client, PAUSES, TIMEOUT_MAX},
+    error::{Applied, Error},
+    host::Opening,
+    token::Token,
+};
+
+pub(crate) struct Route {
+    pub client: Client,
+    /// The host that has the stream, or is asked next.
+    host: usize,
+    /// The end of the pause after a stream. A wait that is dropped does not begin it again.
+    resume_at: Instant,
+}
+
+impl Route {
+    pub fn new(client: &Client) -> Self {
+        Self { client: client.clone(), host: client.current().0, resume_at: Instant::now() }
+    }
+
+    pub fn address(&self) -> &str {
+        &self.client.cluster.hosts[self.host].address
+    }
+
+    /// Opens a stream at the first host that accepts it within the client's time limit. Also returns the token that has opened it.
+    pub async fn open<A: Opening>(
+        &mut self,
+        asked: &A,
+    ) -> Result<(A::Message, tonic::Streaming<A::Message>, Arc<Token>), Error> {
+        if let Some(left) = self.resume_at.checked_duration_since(Instant::now()) {
+            sleep(left).await;
+        }
+        let cluster = self.client.cluster.clone();
+        let deadline = Instant::now() + self.client.time_limit();
+        let (mut limit, mut pause) = (cluster.options.attempt_timeout.min(TIMEOUT_MAX), PAUSES.0);
+        let (first_host, mut was_slow, mut was_refused) = (self.host, false, false);
+        loop {
+            let token = cluster.tokens.get(deadline).await?;
+            let begun = Instant::now();
+            let error = match cluster.hosts[self.host].open(asked.clone(), &token, deadline.min(begun + limit)).await {
+                Ok((first, stream)) => return Ok((first, stream, token)),
+                Err(error) => error,
+            };
+            // A new token gets one chance.
+            let is_refused = cluster.tokens.replaces(&token, &error);
+            if !std::mem::replace(&mut was_refused, is_refused) && is_refused {
+                continue;
+            }
+            let error = self.move_on(error)?;
+            let wait =
+                pause.mul_f64(rand::random_range(0.5..1.0)).saturating_add(error.retry_delay.unwrap_or_default());
+            if deadline.saturating_duration_since(Instant::now()) <= wait {
+                return Err(error);
+            }
+            was_slow |= begun.elapsed() >= limit / 2;
+            // Only after all hosts were asked, so that a few frozen ones do not use up the time.
+            if self.host == first_host && std::mem::take(&mut was_slow) {
+                limit = (limit * 2).min(TIMEOUT_MAX);
+            }
+            pause = (pause * 2).min(PAUSES.1);
+            sleep(wait).await;
+        }
+    }
+
+    /// Takes in that the stream which `token` had opened has ended. Fails if it cannot be resumed.
+    pub fn ended(&mut self, token: &Arc<Token>, error: Error) -> Result<Error, Error> {
+        self.resume_at = Instant::now() + PAUSES.0.mul_f64(rand::random_range(0.5..1.0));
+        if self.client.cluster.tokens.replaces(token, &error) { Ok(error) } else { self.move_on(error) }
+    }
+
+    /// Chooses the next host. Fails if no host would answer otherwise.
+    fn move_on(&mut self, error: Error) -> Result<Error, Error> {
+        let error = Error { applied: Applied::No, ..error };
+        if !error.is_transient() {
+            return Err(error);
+        }
+        self.host = (self.host + 1) % self.client.cluster.hosts.len();
+        Ok(error)
+    }
+}

@@ -1,0 +1,195 @@
+//! `CREATE TEXT INDEX` and `DROP TEXT INDEX`, as statements of SQLite.
+//!
+//! | object | has |
+//! |---|---|
+//! | the table `NAME_rows` | the key and the words of each row. A foreign key deletes them with the row, because REPLACE fires no trigger |
+//! | the table `NAME_words` | each word with its rows. Two triggers on `NAME_rows` maintain it |
+//! | the view `NAME` | the keys of all rows. An UPDATE of it indexes these rows |
+//!
+//! The triggers on the indexed table read the row again, because a trigger of the module may have changed it before they run.
+
+use rusqlite::{Connection, OptionalExtension as _};
+
+use crate::tokens::{Token, quote, tokens};
+
+const USAGE: &str =
+    "write CREATE TEXT INDEX [IF NOT EXISTS] name ON table (column, …) [DEFERRED], or DROP TEXT INDEX [IF EXISTS] name";
+/// Maximum number of indexed columns, which are the arguments of one function.
+const COLUMNS_MAX: usize = 32;
+/// The columns that stand beside those of the key.
+const OWN_COLUMNS: [&str; 4] = ["in_index", "rank", "text_row", "text_words"];
+
+/// Why an index cannot be created or dropped.
+#[derive(Debug)]
+pub enum Error {
+    /// The statement is wrong, for this reason.
+    Invalid(String),
+    /// The schema cannot be read.
+    Sqlite(rusqlite::Error),
+}
+
+impl From<rusqlite::Error> for Error {
+    fn from(error: rusqlite::Error) -> Self {
+        Self::Sqlite(error)
+    }
+}
+
+fn usage() -> Error {
+    Error::Invalid(USAGE.to_owned())
+}
+
+/// The statements for `sql`; `None` unless it creates or drops a text index.
+pub(crate) fn statements(conn: &Connection, sql: &str) -> Result<Option<Vec<String>>, Error> {
+    let mut tokens = tokens(sql);
+    let Some(verb) = tokens.next().filter(|verb| verb.is("create") || verb.is("drop")) else { return Ok(None) };
+    if !["text", "index"].iter().all(|keyword| tokens.next().is_some_and(|token| token.is(keyword))) {
+        return Ok(None);
+    }
+    let mut all: Vec<Token<'_>> = tokens.collect();
+    all.pop_if(|last| last.is(";"));
+    let condition = if verb.is("create") { &["if", "not", "exists"][..] } else { &["if", "exists"] };
+    let is_optional = all.len() > condition.len() && condition.iter().zip(&all).all(|(word, token)| token.is(word));
+    let (name, rest) = all[if is_optional { condition.len() } else { 0 }..].split_first().ok_or_else(usage)?;
+    let name = name.name().ok_or_else(usage)?;
+    let statements = match (verb.is("create"), exists(conn, &name)?) {
+        (false, _) if !rest.is_empty() => return Err(usage()),
+        (true, false) => Index::declared(conn, name, rest)?.creation(),
+        (false, true) => removal(&name),
+        _ if is_optional => Vec::new(),
+        (true, true) => return Err(Error::Invalid(format!("the text index {name} exists already"))),
+        (false, false) => return Err(Error::Invalid(format!("no such text index: {name}"))),
+    };
+    Ok(Some(statements))
+}
+
+fn exists(conn: &Connection, name: &str) -> rusqlite::Result<bool> {
+    let sql = "SELECT count(1) > 0 FROM sqlite_schema WHERE name = (?1 || '_added') COLLATE NOCASE AND instr(sql, 'text_keys(')";
+    conn.query_row(sql, [name], |row| row.get(0))
+}
+
+fn removal(name: &str) -> Vec<String> {
+    let triggers = [("TRIGGER", "_insert"), ("TRIGGER", "_update")];
+    let objects = triggers.into_iter().chain([("VIEW", ""), ("TABLE", "_rows"), ("TABLE", "_words")]);
+    objects.map(|(kind, ending)| format!("DROP {kind} IF EXISTS {}", quote(&format!("{name}{ending}")))).collect()
+}
+
+/// An index that is to be created. All names but its own are in quotes.
+struct Index {
+    name: String,
+    table: String,
+    columns: Vec<String>,
+    /// The columns of the key, each with its type and its collation.
+    key: Vec<(String, String)>,
+    is_deferred: bool,
+}
+
+impl Index {
+    /// Reads what follows the index's name.
+    fn declared(conn: &Connection, name: String, rest: &[Token<'_>]) -> Result<Self, Error> {
+        let is_deferred = rest.last().is_some_and(|last| last.is("deferred"));
+        let [on, table, open, list @ .., close] = &rest[..rest.len() - usize::from(is_deferred)] else {
+            return Err(usage());
+        };
+        let table = table.name().filter(|_| on.is("on") && open.is("(") && close.is(")")).ok_or_else(usage)?;
+        let sql = "SELECT name FROM sqlite_schema WHERE type = 'table' AND name = ?1 COLLATE NOCASE";
+        let found: Option<String> = conn.query_row(sql, [&table], |row| row.get(0)).optional()?;
+        let table = found.ok_or_else(|| Error::Invalid(format!("no such table: {table}")))?;
+        if list.len() >= 2 * COLUMNS_MAX {
+            return Err(Error::Invalid(format!("a text index has at most {COLUMNS_MAX} columns")));
+        }
+        let mut columns = Vec::new();
+        for item in list.split(|token| token.is(",")) {
+            let column = if let [column] = item { column.name() } else { None }.ok_or_else(usage)?;
+            let sql = "SELECT count(1) > 0 FROM pragma_table_xinfo(?1) WHERE name = ?2 COLLATE NOCASE";
+            if !conn.query_row(sql, [&table, &column], |row| row.get(0))? {
+                return Err(Error::Invalid(format!("no such column: {table}.{column}")));
+            }
+            columns.push(quote(&column));
+        }
+        Ok(Self { name, key: key_of(conn, &table)?, table: quote(&table), columns, is_deferred })
+    }
+
+    /// A text for each column of the key, with `between` between them.
+    fn each(&self, between: &str, text: impl Fn(&str) -> String) -> String {
+        self.key.iter().map(|(column, _)| text(column)).collect::<Vec<_>>().join(between)
+    }
+
+    fn creation(&self) -> Vec<String> {
+        let Self { table, columns, .. } = self;
+        let object = |ending: &str| quote(&format!("{}{ending}", self.name));
+        let (view, rows, words, key) = (object(""), object("_rows"), object("_words"), self.each(", ", str::to_owned));
+        let declared =
+            self.key.iter().map(|(column, kind)| format!("{column} {kind} NOT NULL, ")).collect::<Vec<_>>().concat();
+        let is = |one: &str, other: &str| self.each(" AND ", |column| format!("{one}.{column} = {other}.{column}"));
+        let add = format!(
+            "INSERT INTO {rows} ({key}, text_words) SELECT {key}, text_words({}) FROM {table} WHERE",
+            columns.join(", ")
+        );
+        let trigger = |ending: &str, when: String, sides: &[&str]| {
+            let any = |of: &str| sides.iter().map(|side| is(of, side)).collect::<Vec<_>>().join(" OR ");
+            let body = format!("DELETE FROM {rows} WHERE {}; {add} {};", any(&rows), any(table));
+            format!("CREATE TRIGGER {} {when} BEGIN {body} END", object(ending))
+        };
+        let watched = columns.iter().chain(self.key.iter().map(|(column, _)| column));
+        let changed =
+            watched.map(|column| format!("OLD.{column} IS NOT NEW.{column}")).collect::<Vec<_>>().join(" OR ");
+        let present =
+            if self.is_deferred { "0".to_owned() } else { self.each(" AND ", |column| format!("{column} NOT NULL")) };
+        vec![
+            format!(
+                "CREATE TABLE {rows} (text_row INTEGER PRIMARY KEY, {declared}text_words TEXT NOT NULL, UNIQUE ({key}), \
+                 FOREIGN KEY ({key}) REFERENCES {table} ({key}) ON DELETE CASCADE)"
+            ),
+            format!(
+                "CREATE TABLE {words} (word TEXT NOT NULL, text_row INTEGER NOT NULL, PRIMARY KEY (word, text_row)) WITHOUT ROWID"
+            ),
+            format!(
+                "CREATE TRIGGER {} AFTER INSERT ON {rows} BEGIN \
+                 INSERT INTO {words} SELECT value, NEW.text_row FROM json_each(text_keys(NEW.text_words)); END",
+                object("_added")
+            ),
+            format!(
+                "CREATE TRIGGER {} AFTER DELETE ON {rows} BEGIN DELETE FROM {words} \
+                 WHERE word IN (SELECT value FROM json_each(text_keys(OLD.text_words))) AND text_row = OLD.text_row; END",
+                object("_removed")
+            ),
+            format!(
+                "CREATE VIEW {view} AS SELECT {key}, EXISTS (SELECT 1 FROM {rows} WHERE {}) AS in_index FROM {table}",
+                is(&rows, table)
+            ),
+            trigger("_build", format!("INSTEAD OF UPDATE ON {view}"), &["OLD"]),
+            trigger("_insert", format!("AFTER INSERT ON {table}"), &["NEW"]),
+            trigger("_update", format!("AFTER UPDATE ON {table} WHEN {changed}"), &["OLD", "NEW"]),
+            format!("{add} {present}"),
+        ]
+    }
+}
+
+/// The primary key of a table, or else its first unique index on columns.
+fn key_of(conn: &Connection, table: &str) -> Result<Vec<(String, String)>, Error> {
+    const ROWID: &str = "SELECT name, type, 'BINARY' FROM pragma_table_info(?1) \
+        WHERE pk AND NOT EXISTS (SELECT 1 FROM pragma_index_list(?1) WHERE origin = 'pk')";
+    const INDEX: &str = "SELECT c.name, c.type, k.coll FROM pragma_index_xinfo((SELECT name FROM pragma_index_list(?1) AS i \
+        WHERE \"unique\" AND NOT partial AND NOT EXISTS (SELECT 1 FROM pragma_index_info(i.name) WHERE cid < 0) \
+        ORDER BY origin <> 'pk', name LIMIT 1)) AS k JOIN pragma_table_xinfo(?1) AS c USING (cid) WHERE k.key ORDER BY seqno";
+    let read = |sql: &str| -> rusqlite::Result<Vec<(String, String, String)>> {
+        conn.prepare(sql)?.query_map([table], |row| row.try_into())?.collect()
+    };
+    let mut key = read(ROWID)?;
+    if key.is_empty() {
+        key = read(INDEX)?;
+    }
+    if key.is_empty() {
+        return Err(Error::Invalid(format!("a text index needs a primary key or a unique index of {table}")));
+    }
+    if let Some((name, ..)) = key.iter().find(|(name, ..)| OWN_COLUMNS.iter().any(|own| own.eq_ignore_ascii_case(name)))
+    {
+        return Err(Error::Invalid(format!("a text index has a column {name} of its own: rename that of {table}")));
+    }
+    let declared = |(name, kind, collation): (String, String, String)| {
+        // Outside of a strict table, ANY would convert texts to numbers.
+        let kind = if kind.is_empty() || kind.eq_ignore_ascii_case("any") { String::new() } else { quote(&kind) };
+        (quote(&name), format!("{kind} COLLATE {}", quote(&collation)))
+    };
+    Ok(key.into_iter().map(declared).collect())
+}

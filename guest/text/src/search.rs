@@ -1,0 +1,50 @@
+//! Writes out `text_search(index, …)` as a subquery. That takes the rows with the rarest word of the search from the index, and
+//! compares the words of each with the whole search.
+
+use crate::tokens::{Token, quote, tokens};
+
+const NAME: &str = "text_search";
+/// Number of a word's rows at which counting them ends.
+const COUNTED_MAX: u32 = 1_000;
+/// What stands before the arguments of the search.
+const BEFORE: &str = "(WITH text_asked(query) AS MATERIALIZED (SELECT text_query(";
+
+/// What stands after them. The OFFSET keeps SQLite from computing each rank twice.
+fn after(index: &str) -> String {
+    let (rows, words) = (quote(&format!("{index}_rows")), quote(&format!("{index}_words")));
+    format!(
+        ")) SELECT * FROM (SELECT r.*, text_rank(r.text_words, text_asked.query) AS rank FROM text_asked CROSS JOIN {rows} AS r \
+         WHERE r.text_row IN (SELECT w.text_row FROM (SELECT key, value FROM text_asked, json_each(text_terms(query)) \
+         ORDER BY (SELECT count(1) FROM (SELECT 1 FROM {words} WHERE word BETWEEN key AND value LIMIT {COUNTED_MAX})) LIMIT 1) \
+         CROSS JOIN {words} AS w WHERE word BETWEEN key AND value) LIMIT -1 OFFSET 0) WHERE rank IS NOT NULL)"
+    )
+}
+
+/// The index of the search that begins with the second of these tokens, and the end of the comma after it.
+fn search_at(tokens: &[Token<'_>]) -> Option<(String, usize)> {
+    let [before, name, open, index, comma, ..] = tokens else { return None };
+    let is_search = (before.is("from") || before.is("join")) && name.is(NAME) && open.is("(") && comma.is(",");
+    Some((is_search.then(|| index.name())??, comma.at + 1))
+}
+
+/// The statement with its searches written out; `None` if it has none.
+pub(crate) fn expanded(sql: &str) -> Option<String> {
+    let names_it =
+        |at: usize| sql.get(at.checked_sub(4)?..)?.get(..NAME.len()).filter(|name| name.eq_ignore_ascii_case(NAME));
+    sql.match_indices('_').find_map(|(at, _)| names_it(at))?;
+
+    let tokens: Vec<Token<'_>> = tokens(sql).collect();
+    let (mut text, mut copied, mut depth, mut open) = (String::new(), 0, 0_i64, Vec::new());
+    for (number, token) in tokens.iter().enumerate() {
+        depth += i64::from(token.is("(")) - i64::from(token.is(")"));
+        if let Some((index, end)) = search_at(&tokens[number..]) {
+            text.extend([sql.get(copied..tokens[number + 1].at)?, BEFORE]);
+            open.push((depth, index));
+            copied = end;
+        } else if let Some((_, index)) = open.pop_if(|(around, _)| token.is(")") && *around == depth) {
+            text.extend([sql.get(copied..token.at)?, &after(&index)]);
+            copied = token.at + 1;
+        }
+    }
+    (copied > 0).then(|| text + &sql[copied..])
+}

@@ -1,0 +1,210 @@
+//! The live reads of one machine, their clients, and which of them must run again. It runs nothing.
+
+use std::{
+    collections::{BTreeMap, BTreeSet, HashMap, VecDeque},
+    sync::Arc,
+};
+
+use prost::Message as _;
+use telegraft_ports::{
+    Outcome,
+    memory::{HOST, Held, Holder},
+};
+use telegraft_raft::Index;
+use telegraft_sqlite::Mark;
+
+use super::short::Read;
+use crate::state::sessions::call_hash;
+
+/// Names a read by its method, its request and its caller, or a result by its content.
+pub type LiveDigest = [u8; 16];
+
+/// Size of a request up to which a read outlasts its last client, in bytes.
+const LINGERING_BYTES_MAX: usize = 1 << 10;
+
+/// A read that clients share.
+struct Shared {
+    read: Arc<Read>,
+    clients: BTreeSet<u64>,
+    /// `None` if it must run.
+    run: Option<Run>,
+    /// Whether nothing has happened to it since the last [`Table::tidy`].
+    is_idle: bool,
+}
+
+/// The newest run of a read, whose result still holds.
+struct Run {
+    index: Index,
+    marks: Vec<Mark>,
+    digest: LiveDigest,
+    /// Kept for a moment, for the read's other clients.
+    outcome: Option<(Outcome, usize, Held)>,
+}
+
+/// What a client has asked for, and what it has.
+pub(super) struct Client<R> {
+    /// Its reads, each with the digest of the result that it has.
+    pub reads: Vec<(LiveDigest, Option<LiveDigest>)>,
+    /// The index that its next results must have at least.
+    pub index: Index,
+    /// Whether it has had no answer yet.
+    pub is_new: bool,
+    /// Whether a result may differ from the one that it has.
+    pub is_behind: bool,
+    /// Takes its next results; `None` while it is busy with the last ones.
+    pub reply: Option<R>,
+}
+
+/// What is known of a read's present result.
+pub(super) enum Known {
+    /// It is the one that the client has.
+    Same,
+    /// Its digest, its size in bytes, and itself.
+    Other(LiveDigest, usize, Outcome),
+    /// The read must run.
+    Nothing(Arc<Read>),
+}
+
+pub(super) struct Table<R> {
+    reads: HashMap<LiveDigest, Shared>,
+    /// The marks of all runs.
+    marks: BTreeSet<(Mark, LiveDigest)>,
+    pub clients: BTreeMap<u64, Client<R>>,
+    /// The clients that are behind and wait for results, and some that are gone.
+    pub due: VecDeque<u64>,
+    last_client: u64,
+}
+
+impl<R> Default for Table<R> {
+    fn default() -> Self {
+        let (reads, marks, clients, due) = Default::default();
+        Self { reads, marks, clients, due, last_client: 0 }
+    }
+}
+
+/// The name of a read.
+pub(super) fn name_of(Read { method, payload, caller }: &Read) -> LiveDigest {
+    call_hash(&[method.as_bytes(), payload, &caller.as_ref().map(|caller| caller.encode_to_vec()).unwrap_or_default()])
+}
+
+/// The digest of a result, and its size in bytes.
+pub(super) fn measure(outcome: &Outcome) -> (LiveDigest, usize) {
+    match outcome {
+        Ok(reply) => (call_hash(&[reply]), reply.len()),
+        Err(rejection) => {
+            let cause = rejection.cause.encode();
+            (call_hash(&[b"rejected", &cause]), cause.len())
+        }
+    }
+}
+
+impl<R> Table<R> {
+    /// Number of different reads.
+    pub fn len(&self) -> usize {
+        self.reads.len()
+    }
+
+    /// Adds a client. Each of its reads comes with its name, and with the digest of the result that the client has.
+    pub fn add(&mut self, reads: Vec<(LiveDigest, Read, Option<LiveDigest>)>, index: Index) -> u64 {
+        self.last_client += 1;
+        let mut client = Client { reads: Vec::new(), index, is_new: true, is_behind: true, reply: None };
+        for (name, read, known) in reads {
+            let new = || Shared { read: Arc::new(read), clients: BTreeSet::new(), run: None, is_idle: false };
+            self.reads.entry(name).or_insert_with(new).clients.insert(self.last_client);
+            client.reads.push((name, known));
+        }
+        self.clients.insert(self.last_client, client);
+        self.last_client
+    }
+
+    /// Removes a client. Its reads stay for a moment, because it comes back whenever it adds one.
+    pub fn remove(&mut self, client: u64) {
+        for (name, _) in self.clients.remove(&client).map(|gone| gone.reads).unwrap_or_default() {
+            let Some(shared) = self.reads.get_mut(&name) else { continue };
+            shared.clients.remove(&client);
+            shared.is_idle = false;
+            if shared.clients.is_empty() && (shared.run.is_none() || shared.read.payload.len() > LINGERING_BYTES_MAX) {
+                self.forget_run(name);
+                self.reads.remove(&name);
+            }
+        }
+    }
+
+    /// Records that a client waits for results. Returns whether it is due.
+    pub fn ask(&mut self, id: u64, reply: R) -> bool {
+        let Some(client) = self.clients.get_mut(&id) else { return false };
+        let is_due = client.reply.replace(reply).is_none() && client.is_behind;
+        self.due.extend(is_due.then_some(id));
+        is_due
+    }
+
+    /// Has the reads run again that have this mark, and have run before the entry `through`.
+    pub fn change(&mut self, mark: Mark, through: Index) {
+        let having = self.marks.range((mark, [0; 16])..=(mark, [u8::MAX; 16])).map(|(_, name)| *name);
+        let is_older = |name: &LiveDigest| {
+            self.reads.get(name).and_then(|shared| shared.run.as_ref()).is_some_and(|run| run.index < through)
+        };
+        for name in having.filter(is_older).collect::<Vec<_>>() {
+            self.forget_run(name);
+            for id in self.reads.get(&name).into_iter().flat_map(|shared| &shared.clients) {
+                let Some(client) = self.clients.get_mut(id).filter(|client| !client.is_behind) else { continue };
+                client.is_behind = true;
+                self.due.extend(client.reply.is_some().then_some(*id));
+            }
+        }
+    }
+
+    fn forget_run(&mut self, name: LiveDigest) {
+        let run = self.reads.get_mut(&name).and_then(|shared| shared.run.take());
+        for mark in run.map(|run| run.marks).unwrap_or_default() {
+            self.marks.remove(&(mark, name));
+        }
+    }
+
+    /// Compares a read's result with the one whose digest a client has; `None` if no client has the read.
+    pub fn compare(&self, name: LiveDigest, known: Option<LiveDigest>) -> Option<Known> {
+        let shared = self.reads.get(&name)?;
+        Some(match &shared.run {
+            Some(run) if Some(run.digest) == known => Known::Same,
+            Some(Run { digest, outcome: Some((outcome, bytes, _)), .. }) => {
+                Known::Other(*digest, *bytes, outcome.clone())
+            }
+            _ => Known::Nothing(shared.read.clone()),
+        })
+    }
+
+    /// Records a run of a read.
+    pub fn record(
+        &mut self,
+        name: LiveDigest,
+        (index, marks): (Index, Vec<Mark>),
+        outcome: &Outcome,
+        (digest, bytes): (LiveDigest, usize),
+    ) {
+        self.forget_run(name);
+        let Some(shared) = self.reads.get_mut(&name) else { return };
+        self.marks.extend(marks.iter().map(|mark| (*mark, name)));
+        let held = HOST.cache(Holder::Subscribers, bytes as u64);
+        shared.run = Some(Run { index, marks, digest, outcome: held.map(|held| (outcome.clone(), bytes, held)) });
+        shared.is_idle = false;
+    }
+
+    /// Drops the results, and the reads without clients, that nothing has happened to since the last call. Returns whether a further
+    /// call may drop more.
+    pub fn tidy(&mut self) -> bool {
+        let (mut unused, mut has_more) = (Vec::new(), false);
+        for (name, shared) in &mut self.reads {
+            if std::mem::replace(&mut shared.is_idle, true) {
+                shared.run.iter_mut().for_each(|run| run.outcome = None);
+                unused.extend(shared.clients.is_empty().then_some(*name));
+            } else {
+                has_more = true;
+            }
+        }
+        for name in unused {
+            self.forget_run(name);
+            self.reads.remove(&name);
+        }
+        has_more
+    }
+}

@@ -1,0 +1,147 @@
+//! [`LiveStream`]: the live reads of one client (docs/clients/live.md).
+
+use std::{sync::Arc, time::Duration};
+
+use bytes::Bytes;
+use prost::Message as _;
+use telegraft_machine::{LIVE_BYTES_MAX, LiveEnd, LiveUpdate, Position, Read};
+use telegraft_proto::{
+    internal::Caller,
+    v1::{LiveRead, LiveReads},
+};
+use telegraft_raft::Index;
+use telegraft_server_base::refusal::{Cause, Refusal, ended};
+use telegraft_server_cluster::machines::{Machines, calls::check_form, named::Named};
+use tokio::sync::oneshot;
+
+use super::{
+    Subscriptions,
+    bounds::{Queued, Seat},
+    live_hub::{Closed, LiveHub},
+    stored::Stored,
+};
+
+/// Maximum number of a stream's reads.
+const READS_MAX: usize = 256;
+/// Bytes with which a read counts, in addition to its request and its caller.
+const READ_BYTES: usize = 1 << 10;
+/// Time without results after which a stream shows that it is alive. Proxies end one that is silent for long.
+const SILENCE_MAX: Duration = Duration::from_secs(15);
+
+/// The next results of a stream. They count for the host's memory until this is dropped.
+pub struct Results {
+    /// The results, and their index.
+    pub update: LiveUpdate,
+    _counted: Option<Queued>,
+}
+
+/// Live reads that advance together. They end when this is dropped.
+pub struct LiveStream {
+    hub: Arc<LiveHub>,
+    closed: Closed,
+    machine: Named,
+    client: u64,
+    /// The index of the newest results; `None` before the first ones.
+    index: Option<Index>,
+    asked: Option<oneshot::Receiver<Result<Results, Refusal>>>,
+    _counted: (Seat, Queued),
+}
+
+impl Drop for LiveStream {
+    fn drop(&mut self) {
+        self.hub.reads.remove(self.client);
+    }
+}
+
+impl LiveStream {
+    /// Checks a request, and makes its reads live.
+    pub async fn begin(
+        (machines, all): (&Machines, &Subscriptions),
+        LiveReads { machine: name, reads, min_index, origin }: LiveReads,
+        caller: Option<Caller>,
+        timeout: Option<Duration>,
+    ) -> Result<Self, Refusal> {
+        if !(1..=READS_MAX).contains(&reads.len()) {
+            return Err(Refusal::bad_call(format!("a stream has 1 to {READS_MAX} live reads, not {}", reads.len())));
+        }
+        let machine = machines.named_for_calls(&name).await?;
+        let (bounds, deadline) = (&machine.host.ports.bounds, machine.writes.deadline(timeout));
+        for LiveRead { method, payload, .. } in &reads {
+            check_form(&machine.host, method, payload.len())?;
+            machine.check_unary(method)?;
+            if machine.reader.active().is_some_and(|active| active.is_query(method) == Some(false)) {
+                return Err(Refusal::bad_call(format!("`{method}` is a write, and only reads can be live")));
+            }
+        }
+        let each = READ_BYTES + caller.as_ref().map_or(0, Caller::encoded_len);
+        let bytes = reads.iter().map(|read| (each + read.encoded_len()) as u64).sum();
+        let counted = (all.subscribers.seat(bounds)?, all.subscribers.hold(bytes, bounds)?);
+
+        machine.reads.check_member()?;
+        machine.check_not_halted()?;
+        machine.check_origin(&name, &origin, deadline).await?;
+        machine.until_set_up(deadline).await?;
+        let events = all.of(&machine)?;
+        let index = if min_index == 0 { events.newest(deadline).await?.index } else { min_index };
+        events.until_reached(Position::end_of(index), deadline).await?;
+
+        // A part of the request would keep all of it in memory, as long as any client has that read.
+        let own = |LiveRead { method, payload, digest }| {
+            (
+                Read { method, payload: Bytes::copy_from_slice(&payload), caller: caller.clone() },
+                digest[..].try_into().ok(),
+            )
+        };
+        let (hub, closed) = events.enter_live()?;
+        let client = hub.reads.add(reads.into_iter().map(own).collect(), index);
+        Ok(Self { hub, closed, machine, client, index: None, asked: None, _counted: counted })
+    }
+
+    /// Names the log that its indexes belong to.
+    pub fn origin(&self) -> &str {
+        &self.machine.origin
+    }
+
+    /// Waits for the next results. After a long silence, returns none. Dropping the future loses nothing.
+    ///
+    /// # Errors
+    ///
+    /// Returns the refusal that ends the stream.
+    pub async fn next(&mut self) -> Result<Results, Refusal> {
+        let asked = self.asked.get_or_insert_with(|| {
+            let ((sender, receiver), stored) = (oneshot::channel(), self.hub.stored.clone());
+            self.hub.reads.ask(self.client, move |update| drop(sender.send(counted(&stored, update))));
+            receiver
+        });
+        let stopped = || ended(Cause::Stopping, "this host is stopping");
+        let results = tokio::select! {
+            biased;
+            why = self.closed.wait_for(Option::is_some) => return Err(why.ok().and_then(|why| why.clone()).unwrap_or_else(stopped)),
+            results = asked => results.map_err(|_| stopped()).flatten()?,
+            () = tokio::time::sleep(SILENCE_MAX), if self.index.is_some() => {
+                let update = LiveUpdate { index: self.index.unwrap_or(0), results: Vec::new(), bytes: 0 };
+                return Ok(Results { update, _counted: None });
+            }
+        };
+        (self.asked, self.index) = (None, Some(results.update.index));
+        // Permissions are for names.
+        self.machine.check_name().map(|()| results)
+    }
+}
+
+fn counted(Stored { host, subscribers, .. }: &Stored, update: Result<LiveUpdate, LiveEnd>) -> Result<Results, Refusal> {
+    let update = update.map_err(|end| match end {
+        LiveEnd::Canceled => Refusal::new(
+            Cause::Deadline,
+            "the live reads together ran longer than this host allows (machine.query_time_max)",
+        ),
+        LiveEnd::Interrupted => {
+            Refusal::bad_call("one of the live reads needs too much memory for its SQL: have it read less")
+        }
+        LiveEnd::TooLarge => Refusal::bad_call(format!(
+            "the results of the live reads have over {LIVE_BYTES_MAX} bytes together: have them read less"
+        )),
+        LiveEnd::Fault(fault) => Refusal::unread(fault),
+    })?;
+    Ok(Results { _counted: Some(subscribers.hold(update.bytes as u64, &host.ports.bounds)?), update })
+}

@@ -1,0 +1,121 @@
+//! [`LiveHub`]: the live reads of one machine on this host, and the task that gives them their turns.
+
+use std::{
+    sync::{Arc, OnceLock},
+    time::{Duration, Instant},
+};
+
+use telegraft_machine::LiveReads;
+use telegraft_ports::Cancellation;
+use telegraft_proto::v1::Consistency;
+use telegraft_raft::Index;
+use telegraft_server_base::refusal::{Cause, Refusal, ended};
+use tokio::{
+    sync::{Notify, watch},
+    time::sleep,
+};
+
+use super::{
+    share::Debt,
+    stored::Stored,
+    vigil::{TICK, Vigil},
+};
+
+/// Time after which a turn takes no further client, so that other reads get the thread, and the next clients a newer state.
+const SLICE: Duration = Duration::from_millis(10);
+/// Pause after a turn that could not run.
+const PAUSE: Duration = Duration::from_millis(100);
+
+/// Tells a stream why its hub has closed. A hub closes by itself only if there is none of these.
+pub type Closed = watch::Receiver<Option<Refusal>>;
+
+/// The live reads of one machine.
+pub struct LiveHub {
+    pub stored: Arc<Stored>,
+    pub reads: Arc<LiveReads>,
+    /// Why its streams must end.
+    closed: watch::Sender<Option<Refusal>>,
+}
+
+impl LiveHub {
+    /// Begins to listen to the machine, and starts the task. Also admits the first stream.
+    pub fn open(stored: Arc<Stored>) -> (Arc<Self>, Closed) {
+        let due = Arc::new(Notify::new());
+        let told = due.clone();
+        let reads = LiveReads::new(stored.reader.clone(), move || told.notify_one());
+        let (closed, first) = watch::channel(None);
+        let hub = Arc::new(Self { stored, reads, closed });
+        tokio::spawn(run(hub.clone(), due));
+        (hub, first)
+    }
+
+    /// Admits a further stream, unless the hub is closed.
+    pub fn enter(&self) -> Option<Closed> {
+        Some(self.closed.subscribe()).filter(|closed| closed.borrow().is_none())
+    }
+
+    /// Ends all streams.
+    pub fn close(&self, why: Refusal) {
+        self.closed.send_modify(|closed| *closed = closed.take().or(Some(why)));
+    }
+
+    async fn take_turns(&self, due: &Notify) {
+        let (mut debt, share) = (Debt::default(), &self.stored.subscribers.live_share);
+        loop {
+            if self.reads.needed().is_none() {
+                due.notified().await;
+                continue;
+            }
+            debt.until_paid().await;
+            let Some(needed) = self.reads.needed() else { continue };
+            // Without the turn, because the machine may be busy with a long write.
+            if !self.stored.group.until_visible(needed, Instant::now() + TICK).await {
+                continue;
+            }
+            let _turn = share.turn().await;
+            let begun = Arc::new(OnceLock::new());
+            let turned = self.turn(needed, begun.clone()).await;
+            begun.get().into_iter().for_each(|begun| share.spend(&mut debt, *begun));
+            if turned.is_err() {
+                sleep(PAUSE).await;
+            }
+        }
+    }
+
+    /// Runs a turn on a thread for reads, in a state with the entry `needed`.
+    async fn turn(&self, needed: Index, begun: Arc<OnceLock<Instant>>) -> Result<(), Refusal> {
+        let Stored { host, reads, subscribers, .. } = &*self.stored;
+        let (live, deadline) = (self.reads.clone(), Instant::now() + host.settings.requests.timeout_max);
+        let turn = Box::new(move |canceled: &Cancellation| {
+            let begun = *begun.get_or_init(Instant::now);
+            Ok(Some((needed, live.turn(canceled, || begun.elapsed() < SLICE)?)))
+        });
+        let (_, runs) = reads.run("live reads".to_owned(), turn, Consistency::AtLeast, needed.max(1), deadline).await?;
+        subscribers.count_runs(runs);
+        Ok(())
+    }
+
+    async fn keep_watch(&self) -> Refusal {
+        let mut vigil = Vigil::new(&self.stored);
+        loop {
+            sleep(TICK).await;
+            self.reads.tidy();
+            if self.closed.receiver_count() == 0 && self.reads.count() == 0 {
+                return ended(Cause::Resume, "it had no reads");
+            }
+            if let Some(why) =
+                self.closed.borrow().clone().or_else(|| vigil.check(self.stored.group.applied_ahead()).err())
+            {
+                return why;
+            }
+        }
+    }
+}
+
+async fn run(hub: Arc<LiveHub>, due: Arc<Notify>) {
+    tokio::select! {
+        why = hub.stored.group.status.until_halted() => hub.close(Refusal::halted(&why)),
+        why = hub.keep_watch() => hub.close(why),
+        () = hub.take_turns(&due) => {}
+    }
+}

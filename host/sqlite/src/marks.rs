@@ -1,0 +1,146 @@
+//! *Marks* tell whether an entry may have changed the result of a read. The entry has those of the rows that it changed, and the
+//! read those of the rows that it may have used. If they share none, the result still holds.
+//!
+//! | mark | an entry has it if it | a read has it if it |
+//! |---|---|---|
+//! | [`table`] | changes a row of the table | may use any row |
+//! | [`value`] | changes a row that has or had the value, in any column | uses only rows with that value |
+//! | [`many`] | changes too many rows to list their values | has a mark of a value |
+//! | [`EVERYTHING`] | changes the schema, the module or the whole state | always |
+//!
+//! A mark is a hash. Two that are equal by accident only make a read run in vain.
+
+use std::{
+    collections::{BTreeSet, HashSet},
+    hash::{DefaultHasher, Hasher as _},
+};
+
+use rusqlite::{hooks::PreUpdateCase, types::ValueRef};
+
+use crate::names::is_reserved;
+
+/// Stands for some rows of a database.
+pub type Mark = u64;
+/// The mark that all reads have.
+pub const EVERYTHING: Mark = 0;
+/// The only table of the host that a guest can read.
+pub(crate) const SETTINGS_TABLE: &str = "_telegraft_settings";
+/// Number of marks from which on the values of changed rows are not listed.
+const CHANGED_MAX: usize = 16_384;
+/// Number of marks above which a read has only those of its tables.
+const USED_MAX: usize = 64;
+/// Bytes of a text or a blob that count.
+const VALUE_BYTES_MAX: usize = 128;
+
+fn hash(kind: u8, table: &str, value: impl Iterator<Item = u8>) -> Mark {
+    let mut hasher = DefaultHasher::new();
+    let table = table.bytes().map(|byte| byte.to_ascii_lowercase());
+    table.chain([0xff, kind]).chain(value.take(VALUE_BYTES_MAX)).for_each(|byte| hasher.write_u8(byte));
+    hasher.finish()
+}
+
+fn table(name: &str) -> Mark {
+    hash(0, name, [].into_iter())
+}
+
+fn many(table: &str) -> Mark {
+    hash(1, table, [].into_iter())
+}
+
+/// The part of a text that every collation and every conversion to a number looks at.
+fn core(text: &[u8]) -> &[u8] {
+    let text = text.split(|byte| *byte == 0).next().unwrap_or_default();
+    let is_visible = |byte: &u8| !matches!(byte, b' ' | b'\t'..=b'\r');
+    text.iter()
+        .position(is_visible)
+        .zip(text.iter().rposition(is_visible))
+        .map_or(&[], |(first, last)| &text[first..=last])
+}
+
+fn integer(text: &[u8]) -> Option<i64> {
+    str::from_utf8(text).ok()?.parse().ok()
+}
+
+/// The mark of a value. If it [is a key](is_key), all values that are equal to it under any affinity and collation have the same.
+fn value(table: &str, value: ValueRef<'_>) -> Mark {
+    // The sum makes 0 of -0.
+    let number = |number: f64| hash(2, table, (number + 0.0).to_le_bytes().into_iter());
+    match value {
+        ValueRef::Null => many(table) ^ 1,
+        ValueRef::Integer(integer) => number(integer as f64),
+        ValueRef::Real(real) => number(real),
+        ValueRef::Text(text) => match (core(text), integer(core(text))) {
+            (_, Some(integer)) => number(integer as f64),
+            (text, None) => hash(3, table, text.iter().map(u8::to_ascii_lowercase)),
+        },
+        ValueRef::Blob(blob) => hash(4, table, blob.iter().copied()),
+    }
+}
+
+/// Whether no comparison with this value rounds: that happens between texts and fractions.
+fn is_key(value: ValueRef<'_>) -> bool {
+    let may_be_number = |text: &[u8]| !text.is_empty() && text.iter().all(|byte| b"0123456789+-.eE".contains(byte));
+    match value {
+        ValueRef::Real(_) => false,
+        ValueRef::Text(text) => integer(core(text)).is_some() || !may_be_number(core(text)),
+        _ => true,
+    }
+}
+
+/// The marks of changed rows. They include those of changes that were undone.
+#[derive(Debug, Default)]
+pub(crate) struct Changed(HashSet<Mark>);
+
+impl Changed {
+    /// Adds a change of a row.
+    pub(crate) fn see(&mut self, name: &str, case: &PreUpdateCase) {
+        if is_reserved(name) && name != SETTINGS_TABLE {
+            return;
+        }
+        self.0.insert(table(name));
+        if self.0.len() >= CHANGED_MAX {
+            self.0.insert(many(name));
+            return;
+        }
+        // A virtual column cannot be read, and no read has a mark for one.
+        let mark = |found: rusqlite::Result<ValueRef<'_>>| match found {
+            Ok(found) => Some(value(name, found)),
+            Err(error) => (error.sqlite_error_code() == Some(rusqlite::ErrorCode::OutOfMemory)).then(|| many(name)),
+        };
+        if let PreUpdateCase::Delete(old) | PreUpdateCase::Update { old_value_accessor: old, .. } = case {
+            self.0.extend((0..old.get_column_count()).filter_map(|at| mark(old.get_old_column_value(at))));
+        }
+        if let PreUpdateCase::Insert(new) | PreUpdateCase::Update { new_value_accessor: new, .. } = case {
+            self.0.extend((0..new.get_column_count()).filter_map(|at| mark(new.get_new_column_value(at))));
+        }
+    }
+
+    pub(crate) fn into_marks(self) -> Vec<Mark> {
+        // SQLite does not report what it writes to this table.
+        self.0.into_iter().chain([table("sqlite_sequence")]).collect()
+    }
+}
+
+/// The marks of a read.
+#[derive(Debug, Default)]
+pub(crate) struct Used {
+    marks: BTreeSet<Mark>,
+    tables: BTreeSet<Mark>,
+}
+
+impl Used {
+    /// Adds the rows of a table that have a value, or all of them.
+    pub(crate) fn add(&mut self, name: &str, key: Option<ValueRef<'_>>) {
+        self.tables.insert(table(name));
+        match key.filter(|key| is_key(*key)) {
+            _ if self.marks.len() > USED_MAX => {}
+            Some(key) => self.marks.extend([value(name, key), many(name)]),
+            None => drop(self.marks.insert(table(name))),
+        }
+    }
+
+    pub(crate) fn into_marks(self) -> Vec<Mark> {
+        let marks = if self.marks.len() > USED_MAX { self.tables } else { self.marks };
+        marks.into_iter().chain([EVERYTHING]).collect()
+    }
+}

@@ -1,0 +1,95 @@
+//! Notes which rows the statements of a read may have used, as [marks](crate::marks).
+
+use std::{collections::BTreeMap, sync::Arc};
+
+use rusqlite::{Connection, types::ValueRef};
+
+use super::context::Context;
+use crate::{
+    connection::{Database, Uses},
+    cost::compiling::names,
+    errors::{SqlEnd, fault},
+    lookups::{Key, Tables, lookups},
+    marks::{Mark, Used},
+    names::quote,
+    value::Value,
+};
+
+/// Maximum number of statements whose uses are cached, and the length of the longest one, in bytes.
+const CACHED_MAX: usize = 256;
+const CACHED_BYTES_MAX: usize = 4 << 10;
+
+impl Database {
+    /// Notes from here on which rows the guest's statements use.
+    pub fn begin_noting(&mut self) {
+        self.used = Some(Used::default());
+    }
+
+    /// Stops noting, and returns the marks.
+    pub fn end_noting(&mut self) -> Vec<Mark> {
+        self.used.take().unwrap_or_default().into_marks()
+    }
+
+    /// Notes a statement that has run. Any row of its tables may be the reason why it has not succeeded.
+    pub(super) fn note(&mut self, sql: &str, params: &[Value], has_succeeded: bool) -> Result<(), SqlEnd> {
+        if self.used.is_none() {
+            return Ok(());
+        }
+        let (uses, used) = (self.uses(sql)?, self.used.get_or_insert_default());
+        for (table, key) in uses.iter() {
+            let value = key.as_ref().filter(|_| has_succeeded).and_then(|key| match key {
+                Key::Parameter(place) => params.get(*place),
+                Key::Literal(value) => Some(value),
+            });
+            used.add(table, value.map(borrowed));
+        }
+        Ok(())
+    }
+
+    fn uses(&mut self, sql: &str) -> Result<Uses, SqlEnd> {
+        if let Some(uses) = self.schema.uses.get(sql) {
+            return Ok(Arc::clone(uses));
+        }
+        let mut context = Context::of(self)?;
+        let (conn, policy, definitions) = (context.conn, context.policy, context.definitions()?);
+        let (mut tables, mut whole) = (Tables::new(), Vec::new());
+        for name in names(sql).into_iter().filter(|name| definitions.has(name)) {
+            let columns = policy.as_host(|| columns(conn, &name));
+            match columns.map_err(|e| SqlEnd::Ended(fault("cannot read the columns of a table", e).into()))? {
+                columns if columns.is_empty() => whole.extend(definitions.used(&quote(&name))),
+                columns => drop(tables.insert(name, columns)),
+            }
+        }
+        let mut keys = lookups(sql, &tables);
+        keys.remove("sqlite_sequence");
+        whole.extend(tables.into_keys().filter(|table| !keys.contains_key(table)));
+        whole.retain(|name| definitions.has(name));
+        let keyed =
+            keys.into_iter().flat_map(|(table, keys)| keys.into_iter().map(move |key| (table.clone(), Some(key))));
+        let uses: Uses = keyed.chain(whole.into_iter().map(|table| (table, None))).collect();
+        if self.schema.uses.len() >= CACHED_MAX {
+            self.schema.uses.clear();
+        }
+        if sql.len() <= CACHED_BYTES_MAX {
+            self.schema.uses.insert(sql.to_owned(), Arc::clone(&uses));
+        }
+        Ok(uses)
+    }
+}
+
+/// The columns of a table, each with whether it is an ordinary one. A view has none.
+fn columns(conn: &Connection, table: &str) -> rusqlite::Result<BTreeMap<String, bool>> {
+    let sql = "SELECT lower(name), hidden = 0 FROM pragma_table_xinfo( \
+               (SELECT name FROM sqlite_schema WHERE type = 'table' AND name = ?1 COLLATE NOCASE)) -- _telegraft_";
+    conn.prepare_cached(sql)?.query_map([table], |row| row.try_into())?.collect()
+}
+
+fn borrowed(value: &Value) -> ValueRef<'_> {
+    match value {
+        Value::Null => ValueRef::Null,
+        Value::Integer(integer) => ValueRef::Integer(*integer),
+        Value::Real(real) => ValueRef::Real(*real),
+        Value::Text(text) => ValueRef::Text(text.as_bytes()),
+        Value::Blob(blob) => ValueRef::Blob(blob),
+    }
+}
