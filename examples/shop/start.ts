@@ -23,7 +23,7 @@ const pageUrl = `http://127.0.0.1:${pagePort}`;
 
 /** What `telegraft dev --json` prints first. */
 interface Cluster {
-  hosts: { client: string }[];
+  hosts: { client: string; pid: number }[];
   token_file: string;
 }
 
@@ -90,7 +90,8 @@ try {
     if (printed.hosts) {
       const shop = setUp(printed, `http://127.0.0.1:${(provider.address() as AddressInfo).port}`, apiKey);
       await servePage(shop);
-      console.log("\nFor commands in another terminal:");
+      console.log(`\nThe hosts are the processes ${(printed as Cluster).hosts.map(({ pid }) => pid).join(", ")}.`);
+      console.log("For commands in another terminal:");
       console.log(`  export TELEGRAFT_HOST=${shop.hosts} TELEGRAFT_TOKEN=$(cat ${printed.token_file})`);
       console.log(`The shop is open at ${pageUrl}. Stop it with Ctrl-C.\n`);
     } else {

@@ -1,10 +1,10 @@
-// The shop's page. It calls the cluster itself, and shows only what its subscription tells it.
+// The shop's page. It calls the cluster itself, and shows only what its live reads tell it.
 
 import { ConnectError, createClient } from "@connectrpc/connect";
 import { Client } from "@telegraft/client";
 
 import { Loyalty } from "./generated/loyalty_pb.js";
-import { OrderState, SeatState, Venue, type Order, type Seat } from "./generated/venue_pb.js";
+import { OrderState, SeatState, Venue, type GetVenueReply, type Order, type Seat } from "./generated/venue_pb.js";
 
 /** What `start.ts` puts into the bundle. */
 export interface Shop {
@@ -28,42 +28,28 @@ function choice(id: string, names: string[]) {
 const cluster = new Client(SHOP.hosts, { token: SHOP.tokens[choice("customer", Object.keys(SHOP.tokens))] });
 const machine = cluster.machine(`venue/${choice("venue", SHOP.venues)}`);
 const venue = createClient(Venue, machine);
-// The venue writes the points, so only a linearizable read is sure to have its change.
-const loyalty = createClient(Loyalty, cluster.machine("loyalty").withConsistency("linearizable"));
+const liveVenue = machine.live(Venue.method.getVenue, {});
+const liveBalance = cluster.machine("loyalty").live(Loyalty.method.getBalance, {});
 
-const seats = new Map<string, Seat>();
-const orders = new Map<string, Order>();
-const heldOrder = () => [...orders.values()].find(({ state }) => state === OrderState.HELD);
-
-async function follow() {
-  const subscription = await machine.subscribe(Venue.method.watch, {});
-  for await (const update of subscription.withState((client) => createClient(Venue, client).getVenue({}))) {
-    if (update.kind === "state") {
-      byId("price").textContent = `free, ${money(update.state.priceCents)}`;
-      orders.clear();
-      update.state.seats.forEach((seat) => seats.set(seat.id, seat));
-      update.state.orders.toReversed().forEach((order) => orders.set(order.id, order));
-      showOrders();
-    } else if (update.event.seat) {
-      seats.set(update.event.seat.id, update.event.seat);
-    } else if (update.event.order) {
-      orders.set(update.event.order.id, update.event.order);
-      showOrders();
-    }
-    seats.forEach(showSeat);
-  }
-}
+const heldOrder = () => liveVenue.get().value?.orders.find(({ state }) => state === OrderState.HELD);
 
 // Everything enters the page by `textContent`, so that no name can become markup.
 
-function showSeat({ id, state }: Seat) {
+function showVenue({ priceCents, seats, orders }: GetVenueReply) {
+  byId("price").textContent = `free, ${money(priceCents)}`;
+  seats.forEach((seat) => showSeat(seat, orders));
+  showOrders(orders);
+  showCheckout();
+}
+
+function showSeat({ id, state }: Seat, orders: Order[]) {
   let button = byId<HTMLButtonElement | null>(`seat-${id}`);
   if (!button) {
     button = Object.assign(document.createElement("button"), { id: `seat-${id}`, textContent: id });
     button.onclick = () => attempt(venue.hold({ seat: id }));
     byId("seats").append(button);
   }
-  const isOwn = [...orders.values()].some((order) => order.seat === id && order.state !== OrderState.FAILED);
+  const isOwn = orders.some((order) => order.seat === id && order.state !== OrderState.FAILED);
   button.className = isOwn ? "own" : SeatState[state].toLowerCase();
   button.ariaLabel = `${id}, ${isOwn ? "yours" : button.className}`;
   button.disabled = state !== SeatState.FREE;
@@ -82,14 +68,12 @@ function describe({ seat, state, cents, points, guest, reason }: Order) {
   }
 }
 
-function showOrders() {
-  const items = [...orders.values()].reverse().map((order) => {
+function showOrders(orders: Order[]) {
+  const items = orders.map((order) => {
     const className = OrderState[order.state].toLowerCase();
     return Object.assign(document.createElement("li"), { className, textContent: describe(order) });
   });
   byId("orders").replaceChildren(...items);
-  showCheckout();
-  balanceShown = balanceShown.then(showBalance).catch(showProblem);
 }
 
 function showCheckout() {
@@ -100,13 +84,6 @@ function showCheckout() {
     byId("held").textContent = `Seat ${order.seat}, ${money(order.cents)}`;
     byId("countdown").textContent = `It is held for you for ${seconds} s.`;
   }
-}
-
-/** Reads of the balance wait for each other, so that an old reply cannot replace a newer one. */
-let balanceShown = Promise.resolve();
-
-async function showBalance() {
-  byId("balance").textContent = `${(await loyalty.getBalance({})).points} points`;
 }
 
 function showProblem(error: unknown) {
@@ -125,7 +102,11 @@ byId("checkout").onsubmit = (event) => {
   attempt(venue.buy({ orderId: heldOrder()?.id, guest, card, points }));
 };
 setInterval(showCheckout, 250);
-follow().catch((error) => {
-  byId("seats").inert = true;
-  showProblem(`The seats are no longer live, so reload the page: ${ConnectError.from(error).rawMessage}`);
+liveVenue.subscribe(({ value, error }) => {
+  byId("outage").textContent = error ? `The seats are not current: ${error.rawMessage}` : "";
+  byId("seats").inert = !!error;
+  if (value) showVenue(value);
+});
+liveBalance.subscribe(({ value, error }) => {
+  byId("balance").textContent = error?.rawMessage ?? (value ? `${value.points} points` : "");
 });

@@ -1,5 +1,6 @@
-// The whole shop: `start.ts` with a real host, and two customers in Chromium. The tests continue each other.
-// CHROMIUM names the browser, and SCREENSHOTS a folder for pictures of the page.
+// The whole shop: `start.ts` with real hosts, and two customers in Chromium. The tests continue each other.
+// CHROMIUM names the browser, and SCREENSHOTS a folder for pictures of the page. With HOSTS=3, the leader is killed at
+// the end. That is not the default, because each host compiles both modules.
 
 import assert from "node:assert/strict";
 import { execFileSync, spawn } from "node:child_process";
@@ -10,10 +11,10 @@ import { after, before, test } from "node:test";
 
 import { chromium, type Browser, type Page } from "playwright-core";
 
-const { CHROMIUM = "/usr/bin/chromium", SCREENSHOTS, BASE_PORT = "7800" } = process.env;
+const { CHROMIUM = "/usr/bin/chromium", SCREENSHOTS, BASE_PORT = "7800", HOSTS = "1" } = process.env;
 const PATIENCE = { timeout: 300_000 };
 
-const shop = spawn(process.execPath, ["--import", "tsx", "start.ts", "--hosts", "1", "--base-port", BASE_PORT], {
+const shop = spawn(process.execPath, ["--import", "tsx", "start.ts", "--hosts", HOSTS, "--base-port", BASE_PORT], {
   stdio: ["ignore", "pipe", "inherit"],
 });
 const closed = once(shop, "close");
@@ -28,6 +29,10 @@ async function printed(pattern: RegExp): Promise<string> {
     if (found) return found[1];
     await Promise.race([once(output, "line"), closed.then(() => assert.fail(`the shop ended:\n${lines.join("\n")}`))]);
   }
+}
+
+async function telegraft(command: string) {
+  execFileSync("sh", ["-c", `${await printed(/(export TELEGRAFT_HOST.*)/)}; telegraft ${command} --timeout 60s`]);
 }
 
 const pageErrors: Error[] = [];
@@ -108,8 +113,7 @@ test("a hold shows on both pages, and so does its expiry", async () => {
     await grace.setViewportSize({ width: 390, height: 800 });
     await grace.screenshot({ path: join(SCREENSHOTS, "shop-narrow.png"), fullPage: true });
   }
-  const admin = await printed(/(export TELEGRAFT_HOST.*)/);
-  execFileSync("sh", ["-c", `${admin}; telegraft setting set hold_seconds=1 --machine venue/opera`]);
+  await telegraft("setting set hold_seconds=1 --machine venue/opera");
   await seat(grace, "F1, free").click();
   await sees(grace, "F1: the hold expired");
   await seat(ada, "E8, free").waitFor();
@@ -121,4 +125,38 @@ test("another venue has its own seats and price, and shares the points", async (
   await sees(ada, "free, $18.00");
   await buy(ada, "C5", "good", 204);
   await sees(ada, "79 points");
+});
+
+/** Ada has the even ones, and Grace the odd ones. */
+const tabs: Page[] = [];
+
+async function hold(place: number, id: string) {
+  await seat(tabs[place], `${id}, free`).click();
+  for (const [at, tab] of tabs.entries()) await seat(tab, `${id}, ${(at - place) % 2 ? "held" : "yours"}`).waitFor();
+}
+
+test("ten tabs of one browser are live, and block no write", PATIENCE, async () => {
+  await Promise.all([ada.close(), grace.close()]);
+  await telegraft("setting set hold_seconds=3600 --machine venue/club");
+  // Only the tabs of one context share the browser's six connections to a host.
+  const context = await browser!.newContext();
+  context.setDefaultTimeout(60_000);
+  context.on("weberror", (failure) => pageErrors.push(failure.error()));
+  while (tabs.length < 10) {
+    const tab = await context.newPage();
+    await tab.goto(`${await printed(/open at (\S+)\./)}/?venue=club&customer=${tabs.length % 2 ? "grace" : "ada"}`);
+    await seat(tab, `C5, ${tabs.length % 2 ? "sold" : "yours"}`).waitFor();
+    tabs.push(tab);
+  }
+  await hold(9, "A1");
+});
+
+test("they go on when their host, the leader, is killed", { ...PATIENCE, skip: HOSTS === "1" }, async () => {
+  // A transfer fails if the host does not take over in time.
+  const transfer = () => telegraft("cluster transfer-leader --to 1 --machine venue/club");
+  await transfer().catch(transfer).catch(transfer);
+  process.kill(Number(await printed(/the processes (\d+)/)), "SIGKILL");
+  await hold(0, "A2");
+  await hold(9, "A3");
+  await seat(tabs[0], "A1, free").waitFor();
 });

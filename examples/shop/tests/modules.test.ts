@@ -141,10 +141,8 @@ test("a refund and a cancellation that are refused are sent again", () => {
 
 test("customers see all seats, but see and buy only their own orders", () => {
   const { opera } = shop();
-  const watcher = as("grace", opera).subscribe("Watch");
   const { id } = as("ada", opera).apply("Hold", { seat: "A1" });
-  const changes = watcher.receive().map(({ seat, order }) => [seat?.id, order]);
-  assert.deepEqual([changes, newest(as("grace", opera))], [[["A1", undefined]], undefined]);
+  assert.deepEqual([stateOfA1(as("grace", opera)), newest(opera)], [SeatState.HELD, undefined]);
   assert.throws(() => opera.apply("Buy", { orderId: id, guest: "Grace", card: "good" }), { code: "NOT_FOUND" });
   assert.throws(() => opera.callAs(undefined).apply("Hold", { seat: "A2" }), { code: "UNAUTHENTICATED" });
 });

@@ -61,7 +61,7 @@ function hold(store: Store, context: Context, { seat }: HoldRequest) {
   const cents = numberSetting(store, "price_cents");
   store.execute("INSERT INTO orders VALUES (?, ?, ?, 'HELD', ?, 0, '', 0, '')", id, customer, seat, cents);
   setDeadline(store, context, id, "hold_seconds");
-  return publish(store, id);
+  return message(load(store, id));
 }
 
 function buy(store: Store, context: Context, { orderId: id, guest, card, points }: BuyRequest) {
@@ -88,7 +88,7 @@ function buy(store: Store, context: Context, { orderId: id, guest, card, points 
   } else {
     charge(store, load(store, id), card);
   }
-  return publish(store, id);
+  return message(load(store, id));
 }
 
 function getVenue(store: Store, context: Context) {
@@ -98,10 +98,6 @@ function getVenue(store: Store, context: Context) {
     seats: SEATS.map((id) => ({ id, state: seatState(store, id) })),
     orders: store.query<OrderRow>(own, customerOf(context)).map(message),
   };
-}
-
-function watch(_store: Store, context: Context) {
-  return { keys: ["seats", `orders/${customerOf(context)}`] };
 }
 
 // The steps of a payment.
@@ -118,7 +114,6 @@ function redeemed(store: Store, _context: Context, { id, card }: Payment, { erro
     fail(store, order, "points cannot be used now");
   } else {
     charge(store, order, card);
-    publish(store, id);
   }
 }
 
@@ -138,7 +133,6 @@ function charged(store: Store, _context: Context, id: string, { response, error 
     store.execute("UPDATE orders SET state = 'PAID' WHERE id = ?", id);
     store.cancelAlarm(`expire/${id}`);
     settlePoints(store, load(store, id));
-    publish(store, id);
   } else if (response?.status === 402) {
     fail(store, order, "the card was declined", { mayBeCharged: false });
   } else {
@@ -162,7 +156,6 @@ function fail(store: Store, order: OrderRow, reason: string, { mayBeCharged = or
   if (mayBeCharged) {
     cancelCharge(store, order);
   }
-  publish(store, order.id);
 }
 
 // What an order owes when it has ended. These calls can be repeated, and are until they succeed.
@@ -180,9 +173,6 @@ function settlePoints(store: Store, { id, state, customer, cents, points }: Orde
 function pointsSettled(store: Store, context: Context, id: string, { error }: CallResult<"Award" | "Refund">) {
   if (error) {
     retryLater(store, context, "settlePoints", id, error.message);
-  } else {
-    // The customer's page then reads the new balance.
-    publish(store, id);
   }
 }
 
@@ -255,18 +245,10 @@ function message({ id, seat, state, cents, points, guest, deadline_us, reason }:
   return { id, seat, state: OrderState[state], cents, points, guest, deadlineUs: deadline_us, reason };
 }
 
-/** Sends an order to its customer and its seat to everyone. Returns the order. */
-function publish(store: Store, id: string): Fields<Order> {
-  const order = load(store, id);
-  module.method("Watch").emit(store, "seats", { seat: { id: order.seat, state: seatState(store, order.seat) } });
-  module.method("Watch").emit(store, `orders/${order.customer}`, { order: message(order) });
-  return message(order);
-}
-
 const module = new Module({
   migrations: [schema1],
   commands: { hold, buy },
-  queries: { getVenue, watch },
+  queries: { getVenue },
   handlers: { redeemed, charged, pointsSettled, chargeCanceled },
   onAlarm,
 });
