@@ -21,6 +21,7 @@ use rusqlite::{
     config::DbConfig,
     types::{ToSqlOutput, ValueRef},
 };
+use telegraft_guest_text::Rewritten;
 
 use self::{functions::Rules, outputs::Outputs, references::KeysOff};
 use crate::{Context, Failure, Param, Rows, Store, StoreError, Value, output::Output};
@@ -146,7 +147,10 @@ impl MemoryStore {
     ) -> Result<T, StoreError> {
         match self.rules.as_host(|| telegraft_guest_text::rewrite(&self.connection, sql)) {
             Ok(None) => self.run_plain(sql, run),
-            Ok(Some(statements)) => statements.iter().try_fold(nothing, |_, sql| self.run_plain(sql, &run)),
+            Ok(Some(Rewritten::Search(sql))) => self.run_plain(&sql, run),
+            Ok(Some(Rewritten::Changes(changes))) => {
+                changes.run(|sql| self.run_plain(sql, &run).map(drop), |_| true).map(|()| nothing)
+            }
             Err(telegraft_guest_text::Error::Invalid(why)) => Err(StoreError::Invalid(why)),
             Err(telegraft_guest_text::Error::Sqlite(error)) => Err(store_error(error)),
         }

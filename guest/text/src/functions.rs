@@ -151,7 +151,8 @@ fn rank(call: &Context<'_>) -> Result<Value> {
 /// `text_snippet(text, search, mode, words)`: a JSON array with pieces of the text, of which every second was found.
 fn snippet(call: &Context<'_>) -> Result<Value> {
     let (text, query) = (text(call, 0), query(call, 1)?);
-    let wanted = if call.len() > 3 { call.get::<u32>(3)?.max(1) as usize } else { SNIPPET_WORDS };
+    let wanted: Option<u32> = if call.len() > 3 { call.get(3)? } else { None };
+    let wanted = wanted.map_or(SNIPPET_WORDS, |wanted| wanted.max(1) as usize);
     let text = head(&text, TEXT_BYTES_MAX);
     let places = found_in(text, &query);
     let first = places.iter().position(|(_, is_found)| *is_found).unwrap_or(0);

@@ -16,6 +16,8 @@ const USAGE: &str =
     "write CREATE TEXT INDEX [IF NOT EXISTS] name ON table (column, …) [DEFERRED], or DROP TEXT INDEX [IF EXISTS] name";
 /// Maximum number of indexed columns, which are the arguments of one function.
 const COLUMNS_MAX: usize = 32;
+/// What follows an index's name in those of its objects.
+const ENDINGS: [&str; 8] = ["", "_rows", "_words", "_added", "_removed", "_build", "_insert", "_update"];
 /// The columns that stand beside those of the key.
 const OWN_COLUMNS: [&str; 4] = ["in_index", "rank", "text_row", "text_words"];
 
@@ -38,11 +40,46 @@ fn usage() -> Error {
     Error::Invalid(USAGE.to_owned())
 }
 
-/// The statements for `sql`; `None` unless it creates or drops a text index.
-pub(crate) fn statements(conn: &Connection, sql: &str) -> Result<Option<Vec<String>>, Error> {
-    let mut tokens = tokens(sql);
+/// The statements that create or drop an index.
+#[derive(Debug)]
+pub struct Changes {
+    statements: Vec<String>,
+    /// Removes what the first ones have created.
+    undo: Vec<String>,
+}
+
+impl Changes {
+    /// Runs them all. After an error that the module `may_handle`, undoes those that have run.
+    ///
+    /// # Errors
+    ///
+    /// Those of `run`.
+    pub fn run<E>(&self, mut run: impl FnMut(&str) -> Result<(), E>, may_handle: impl Fn(&E) -> bool) -> Result<(), E> {
+        for (done, sql) in self.statements.iter().enumerate() {
+            if let Err(error) = run(sql) {
+                self.undo.iter().filter(|_| done > 0 && may_handle(&error)).try_for_each(|sql| run(sql))?;
+                return Err(error);
+            }
+        }
+        Ok(())
+    }
+}
+
+/// The changes for `sql`; `None` unless it creates or drops a text index, also by dropping its table.
+pub(crate) fn changes(conn: &Connection, sql: &str) -> Result<Option<Changes>, Error> {
+    let mut tokens = tokens(sql).skip_while(|token| token.is(";"));
     let Some(verb) = tokens.next().filter(|verb| verb.is("create") || verb.is("drop")) else { return Ok(None) };
-    if !["text", "index"].iter().all(|keyword| tokens.next().is_some_and(|token| token.is(keyword))) {
+    let Some(kind) = tokens.next() else { return Ok(None) };
+    if verb.is("drop") && (kind.is("table") || kind.is("index")) {
+        let name = dropped(&tokens.take(7).collect::<Vec<_>>()).unwrap_or_default();
+        if kind.is("index") {
+            return check_unused(conn, &name).map(|()| None);
+        }
+        let mut statements: Vec<String> = of_table(conn, &name)?.iter().flat_map(|index| removal(index)).collect();
+        statements.push(sql.to_owned());
+        return Ok((statements.len() > 1).then_some(Changes { statements, undo: Vec::new() }));
+    }
+    if !kind.is("text") || !tokens.next().is_some_and(|token| token.is("index")) {
         return Ok(None);
     }
     let mut all: Vec<Token<'_>> = tokens.collect();
@@ -51,6 +88,7 @@ pub(crate) fn statements(conn: &Connection, sql: &str) -> Result<Option<Vec<Stri
     let is_optional = all.len() > condition.len() && condition.iter().zip(&all).all(|(word, token)| token.is(word));
     let (name, rest) = all[if is_optional { condition.len() } else { 0 }..].split_first().ok_or_else(usage)?;
     let name = name.name().ok_or_else(usage)?;
+    let undo = if verb.is("create") { removal(&name) } else { Vec::new() };
     let statements = match (verb.is("create"), exists(conn, &name)?) {
         (false, _) if !rest.is_empty() => return Err(usage()),
         (true, false) => Index::declared(conn, name, rest)?.creation(),
@@ -59,7 +97,46 @@ pub(crate) fn statements(conn: &Connection, sql: &str) -> Result<Option<Vec<Stri
         (true, true) => return Err(Error::Invalid(format!("the text index {name} exists already"))),
         (false, false) => return Err(Error::Invalid(format!("no such text index: {name}"))),
     };
-    Ok(Some(statements))
+    Ok(Some(Changes { statements, undo }))
+}
+
+/// The name in what follows DROP TABLE or DROP INDEX.
+fn dropped(tokens: &[Token<'_>]) -> Option<String> {
+    let tokens = tokens.split_last().filter(|(last, _)| last.is(";")).map_or(tokens, |(_, before)| before);
+    let is_optional = tokens.len() > 2 && tokens[0].is("if") && tokens[1].is("exists");
+    match &tokens[if is_optional { 2 } else { 0 }..] {
+        [name] => name.name(),
+        [schema, dot, name] if dot.is(".") && schema.name()?.eq_ignore_ascii_case("main") => name.name(),
+        _ => None,
+    }
+}
+
+/// The names of a table's text indexes.
+fn of_table(conn: &Connection, table: &str) -> rusqlite::Result<Vec<String>> {
+    let sql = "SELECT name FROM sqlite_schema WHERE type = 'trigger' AND tbl_name = ?1 COLLATE NOCASE ORDER BY name";
+    let mut names = Vec::new();
+    for trigger in conn.prepare(sql)?.query_map([table], |row| row.get::<_, String>(0))? {
+        match trigger?.strip_suffix("_insert") {
+            Some(name) if exists(conn, name)? => names.push(name.to_owned()),
+            _ => {}
+        }
+    }
+    Ok(names)
+}
+
+/// Refuses to drop the only unique index on the key of a text index. Its table could not be changed after that.
+fn check_unused(conn: &Connection, index: &str) -> Result<(), Error> {
+    const IS_KEY: &str = "SELECT ifnull(group_concat(name) = ?3 COLLATE NOCASE, 0) FROM pragma_index_list(?1) AS i WHERE \"unique\" \
+        AND (SELECT group_concat(name) FROM pragma_index_info(i.name)) \
+        = (SELECT group_concat(\"to\") FROM pragma_foreign_key_list(?2 || '_rows'))";
+    let sql = "SELECT tbl_name FROM sqlite_schema WHERE type = 'index' AND name = ?1 COLLATE NOCASE";
+    let table: String = conn.query_row(sql, [index], |row| row.get(0)).optional()?.unwrap_or_default();
+    for name in of_table(conn, &table)? {
+        if conn.query_row(IS_KEY, [&table, &name, index], |row| row.get(0))? {
+            return Err(Error::Invalid(format!("{index} is the key of the text index {name}: drop that first")));
+        }
+    }
+    Ok(())
 }
 
 fn exists(conn: &Connection, name: &str) -> rusqlite::Result<bool> {
@@ -97,6 +174,12 @@ impl Index {
         if list.len() >= 2 * COLUMNS_MAX {
             return Err(Error::Invalid(format!("a text index has at most {COLUMNS_MAX} columns")));
         }
+        for taken in ENDINGS.map(|ending| format!("{name}{ending}")) {
+            let sql = "SELECT count(1) > 0 FROM sqlite_schema WHERE name = ?1 COLLATE NOCASE";
+            if conn.query_row(sql, [&taken], |row| row.get(0))? {
+                return Err(Error::Invalid(format!("the text index needs the name {taken}, which is taken")));
+            }
+        }
         let mut columns = Vec::new();
         for item in list.split(|token| token.is(",")) {
             let column = if let [column] = item { column.name() } else { None }.ok_or_else(usage)?;
@@ -131,8 +214,10 @@ impl Index {
             format!("CREATE TRIGGER {} {when} BEGIN {body} END", object(ending))
         };
         let watched = columns.iter().chain(self.key.iter().map(|(column, _)| column));
-        let changed =
-            watched.map(|column| format!("OLD.{column} IS NOT NEW.{column}")).collect::<Vec<_>>().join(" OR ");
+        let changed = watched
+            .map(|column| format!("OLD.{column} IS NOT NEW.{column} COLLATE BINARY"))
+            .collect::<Vec<_>>()
+            .join(" OR ");
         let present =
             if self.is_deferred { "0".to_owned() } else { self.each(" AND ", |column| format!("{column} NOT NULL")) };
         vec![

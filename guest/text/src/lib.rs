@@ -13,13 +13,23 @@ mod tokens;
 mod words;
 
 pub use functions::{FUNCTIONS, Function};
-pub use index::Error;
+pub use index::{Changes, Error};
+pub use search::expanded;
 
-/// The statements that stand for `sql`; `None` if it says nothing about text indexes.
+/// What stands for one statement of a module.
+#[derive(Debug)]
+pub enum Rewritten {
+    /// The statement with its searches written out.
+    Search(String),
+    /// Changes of the schema.
+    Changes(Changes),
+}
+
+/// What stands for `sql`; `None` if it does not concern a text index.
 ///
 /// # Errors
 ///
 /// If it creates or drops an index and cannot do so, or if the schema cannot be read.
-pub fn rewrite(conn: &rusqlite::Connection, sql: &str) -> Result<Option<Vec<String>>, Error> {
-    Ok(index::statements(conn, sql)?.or_else(|| Some(vec![search::expanded(sql)?])))
+pub fn rewrite(conn: &rusqlite::Connection, sql: &str) -> Result<Option<Rewritten>, Error> {
+    Ok(index::changes(conn, sql)?.map(Rewritten::Changes).or_else(|| expanded(sql).map(Rewritten::Search)))
 }

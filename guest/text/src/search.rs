@@ -9,13 +9,15 @@ const COUNTED_MAX: u32 = 1_000;
 /// What stands before the arguments of the search.
 const BEFORE: &str = "(WITH text_asked(query) AS MATERIALIZED (SELECT text_query(";
 
-/// What stands after them. The OFFSET keeps SQLite from computing each rank twice.
+/// What stands after them. Of words with many rows, the rarest is the one whose counted rows reach farthest. The OFFSET
+/// keeps SQLite from computing each rank twice.
 fn after(index: &str) -> String {
     let (rows, words) = (quote(&format!("{index}_rows")), quote(&format!("{index}_words")));
     format!(
         ")) SELECT * FROM (SELECT r.*, text_rank(r.text_words, text_asked.query) AS rank FROM text_asked CROSS JOIN {rows} AS r \
          WHERE r.text_row IN (SELECT w.text_row FROM (SELECT key, value FROM text_asked, json_each(text_terms(query)) \
-         ORDER BY (SELECT count(1) FROM (SELECT 1 FROM {words} WHERE word BETWEEN key AND value LIMIT {COUNTED_MAX})) LIMIT 1) \
+         ORDER BY (SELECT (count(1) << 48) - (key = value) * ifnull(max(text_row), 0) \
+         FROM (SELECT text_row FROM {words} WHERE word BETWEEN key AND value LIMIT {COUNTED_MAX})) LIMIT 1) \
          CROSS JOIN {words} AS w WHERE word BETWEEN key AND value) LIMIT -1 OFFSET 0) WHERE rank IS NOT NULL)"
     )
 }
@@ -28,7 +30,8 @@ fn search_at(tokens: &[Token<'_>]) -> Option<(String, usize)> {
 }
 
 /// The statement with its searches written out; `None` if it has none.
-pub(crate) fn expanded(sql: &str) -> Option<String> {
+#[must_use]
+pub fn expanded(sql: &str) -> Option<String> {
     let names_it =
         |at: usize| sql.get(at.checked_sub(4)?..)?.get(..NAME.len()).filter(|name| name.eq_ignore_ascii_case(NAME));
     sql.match_indices('_').find_map(|(at, _)| names_it(at))?;

@@ -21,7 +21,7 @@ impl Token<'_> {
         let inside = |close| self.text[1..].strip_suffix(close);
         match self.text.chars().next()? {
             '[' => inside(']').map(str::to_owned),
-            quote @ ('"' | '`') => Some(inside(quote)?.replace(&format!("{quote}{quote}"), &quote.to_string())),
+            quote @ ('"' | '`' | '\'') => Some(inside(quote)?.replace(&format!("{quote}{quote}"), &quote.to_string())),
             first => is_in_word(first).then(|| self.text.to_owned()),
         }
     }

@@ -141,6 +141,13 @@ async fn a_search_is_live_and_finds_older_messages_but_not_those_of_other_chats(
     let count =
         |line: &str| Ok(serde_json::from_str::<Value>(line)?["reply"]["messages"].as_array().map_or(0, Vec::len));
     ensure!(ran.stdout.lines().map(count).collect::<Result<Vec<_>>>()? == [0, 1], "{ran:?}");
+
+    let found = "SELECT entry FROM text_search(messages_text, 'tea')";
+    let line = format!(
+        "telegraft sql --write \"DELETE FROM messages WHERE entry = ({found})\" >&2 && telegraft export - --query \"{found}\""
+    );
+    let ran = shell(cluster.client(1)?, &cluster.folder()?, &line).await?;
+    ensure!(ran.code == 0 && ran.stdout.lines().filter(|line| line.contains(char::is_numeric)).count() == 1, "{ran:?}");
     cluster.passed()
 }
 

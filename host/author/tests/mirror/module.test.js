@@ -87,7 +87,7 @@ test("migrations with text indexes run, and a search says how to test it", () =>
       store.execute(`DROP ${dropped}`);
     }
   };
-  const backfill = new Backfill({ name: "search", table: "issues_text", key: "id", set: "indexed = 1" });
+  const backfill = new Backfill({ name: "search", table: "issues_text", key: "id", set: "in_index = 1" });
   const machine = new Machine(moduleWith([nothing, { up, down, backfills: [backfill] }]));
   machine.advance(1);
   assert.deepEqual([backfill.isDone(machine.store), machine.alarms()], [true, []]);

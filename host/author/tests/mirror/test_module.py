@@ -84,7 +84,7 @@ class TextIndexes(unittest.TestCase):
             for dropped in 'TEXT INDEX "by title"', "TEXT INDEX issues_text", "TEXT INDEX IF EXISTS gone", "TABLE issues":
                 store.execute(f"DROP {dropped}")
 
-        backfill = Backfill("search", table="issues_text", key="id", set="indexed = 1")
+        backfill = Backfill("search", table="issues_text", key="id", set="in_index = 1")
         machine = Machine(Module([id, Migration(up, down, [backfill])]))
         machine.advance(1)
         self.assertEqual((backfill.is_done(machine.store), machine.alarms()), (True, []))

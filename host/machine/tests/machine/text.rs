@@ -66,6 +66,7 @@ fn a_wrong_statement_is_told_what_is_wrong() {
         ("CREATE TEXT INDEX", "write CREATE TEXT INDEX"),
         ("CREATE TEXT INDEX y ON _telegraft_meta (a)", "the host's"),
         ("CREATE TEXT INDEX X ON t (v)", "exists already"),
+        ("CREATE TEXT INDEX other ON t (v)", "needs the name other_rows"),
         ("DROP TEXT INDEX other", "no such text index"),
         ("SELECT 1 FROM text_search(x, 'a', 'fuzzy')", "the mode of a search"),
         ("SELECT 1 FROM text_search(x, 'a'", "incomplete"),
@@ -82,6 +83,27 @@ fn a_wrong_statement_is_told_what_is_wrong() {
         rig.one(call("q", sql)).unwrap();
     }
     assert!(rig.reader.query("q", b"SELECT 1 FROM x_words").unwrap().1.is_err());
+}
+
+#[test]
+fn an_index_never_outlasts_its_table_or_its_key_and_is_created_whole_or_not_at_all() {
+    let mut rig = rig(&[
+        "CREATE TABLE n (k, body)",
+        "CREATE UNIQUE INDEX by_key ON n (k)",
+        "CREATE UNIQUE INDEX other ON n (body)",
+        "CREATE TEXT INDEX x ON n (body)",
+        "DROP INDEX other",
+        // A foreign key cannot refer to this key, which only the last statement of a text index finds.
+        "CREATE TABLE odd (k, body)",
+        "CREATE UNIQUE INDEX folded ON odd (k COLLATE NOCASE)",
+    ]);
+    assert!(message(&rig.one(call("q", "DROP INDEX main.By_Key"))).contains("the key of the text index x"));
+    rig.one(call("q", "DROP TABLE IF EXISTS \"N\";")).unwrap();
+    rig.one(call("ignore", "CREATE TEXT INDEX y ON odd (body)")).unwrap();
+    for table in ["n", "x", "x_rows", "x_words", "y", "y_rows", "y_words"] {
+        let (_, outcome) = rig.reader.query("q", format!("SELECT 1 FROM {table}").as_bytes()).unwrap();
+        assert!(message(&outcome).contains("no such table"), "{table}");
+    }
 }
 
 const FORMS: [(&str, &[&str]); 4] = [

@@ -49,6 +49,7 @@ mod weigh;
 
 use std::{ops::ControlFlow, sync::Arc};
 
+use telegraft_guest_text::Rewritten;
 use telegraft_ports::{Cause, Ended, Rejection, cause::Limit};
 
 pub use self::rows::{Sink, column};
@@ -136,18 +137,20 @@ impl Database {
             Ok(None) => self.run_plain(sql, params, sink),
             // What is said about the host's tables must not depend on whether they exist.
             _ if refuse_text(sql).is_some() => self.run_plain(sql, params, sink),
-            Ok(Some(statements)) if statements.len() == 1 => self.run_plain(&statements[0], params, sink),
+            Ok(Some(Rewritten::Search(sql))) => self.run_plain(&sql, params, sink),
             rewritten => {
                 let mut context = Context::of(self)?;
                 let cost = context.schema_size()?.reading_cost();
                 context.charge(TEXT_INDEX_STEPS + cost);
                 context.charge_compiling(of_text(sql));
                 context.check_steps()?;
-                let statements = rewritten.map_err(|error| match error {
+                let rewritten = rewritten.map_err(|error| match error {
                     telegraft_guest_text::Error::Invalid(why) => SqlEnd::Guest(StoreError::Invalid(why)),
                     telegraft_guest_text::Error::Sqlite(e) => SqlEnd::Ended(fault("cannot read the schema", e).into()),
                 })?;
-                statements.iter().flatten().try_for_each(|sql| self.run_plain(sql, params, sink).map(drop)).map(|()| 0)
+                let Some(Rewritten::Changes(changes)) = rewritten else { return Ok(0) };
+                let run = |sql: &str| self.run_plain(sql, params, sink).map(drop);
+                changes.run(run, |end| matches!(end, SqlEnd::Guest(_))).map(|()| 0)
             }
         }
     }

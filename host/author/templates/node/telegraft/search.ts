@@ -14,7 +14,7 @@ export function withoutTextIndexes(sql: string): string {
   const code = sql.replace(QUOTED_OR_COMMENT, (found) => ("'-/".includes(found[0]) ? " " : found));
   const create = CREATE.exec(code);
   if (create) {
-    return `CREATE TABLE ${create[1]} AS SELECT *, 1 AS indexed FROM ${create[2]} WHERE 0`;
+    return `CREATE TABLE ${create[1]} AS SELECT *, 1 AS in_index FROM ${create[2]} WHERE 0`;
   }
   const drop = DROP.exec(code);
   if (drop) {

@@ -16,7 +16,7 @@ def without_text_indexes(sql: str) -> str:
     Raises `StoreError` for a search."""
     code = _QUOTED_OR_COMMENT.sub(lambda found: " " if found[0][0] in "'-/" else found[0], sql)
     if create := _CREATE.match(code):
-        return f"CREATE TABLE {create[1]} AS SELECT *, 1 AS indexed FROM {create[2]} WHERE 0"
+        return f"CREATE TABLE {create[1]} AS SELECT *, 1 AS in_index FROM {create[2]} WHERE 0"
     if drop := _DROP.match(code):
         return f"DROP TABLE {drop[1]}"
     if search := _SEARCH.search(code):

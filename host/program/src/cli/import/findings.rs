@@ -84,7 +84,7 @@ fn advice(remedy: Remedy) -> &'static str {
         Remedy::Change => "change such objects in a copy of the file; docs/modules/sql.md says what a module may use",
         Remedy::Replace => {
             "if a virtual table has rows that no other table has, save them in a copy of the file: CREATE TABLE … AS SELECT. \
-             Instead of FTS, let the module run CREATE TEXT INDEX (docs/modules/search.md)"
+             Instead of FTS, let a later migration run CREATE TEXT INDEX (docs/modules/search.md)"
         }
         Remedy::Limit => {
             "raise the limit that is named, with --limit NAME=VALUE; `telegraft machine limits` shows the maximum"
