@@ -117,3 +117,14 @@ impl KvClient {
         self.0.read("kv.v1.Kv/Scan", &request).await
     }
 }
+/// Adds reads of the service `kv.v1.Kv` to a set of live reads.
+#[derive(Debug)]
+pub struct KvLiveReads<'a>(pub &'a mut ::telegraft_client::LiveReads);
+impl KvLiveReads<'_> {
+    pub fn get(&mut self, request: GetRequest) -> ::telegraft_client::Live<GetReply> {
+        self.0.add("kv.v1.Kv/Get", &request)
+    }
+    pub fn scan(&mut self, request: ScanRequest) -> ::telegraft_client::Live<ScanReply> {
+        self.0.add("kv.v1.Kv/Scan", &request)
+    }
+}

@@ -47,7 +47,11 @@ async fn the_console_is_public_and_only_its_own_origins_may_call() -> Result<()>
     let page = Call::new(Method::GET, "/ui/chat").with("sec-fetch-site", "cross-site").send(first.client).await?;
     let policy = page.header("content-security-policy");
     ensure!(page.status == 200 && String::from_utf8_lossy(&page.body).contains(&second.client.to_string()), "{page:?}");
-    ensure!(policy.contains("frame-ancestors 'none'") && policy.ends_with(&format!(" {}", second.client)), "{policy}");
+    ensure!(
+        policy.contains("frame-ancestors 'none'")
+            && policy.ends_with(&format!(" {0} ws://{0} wss://{0}", second.client)),
+        "{policy}"
+    );
     let script = Call::new(Method::GET, "/ui/console.js").send(first.client).await?;
     ensure!(script.header("content-type").starts_with("text/javascript"), "{:?}", script.headers);
     let moved = Call::new(Method::GET, "/ui/chat").send(first.http).await?;

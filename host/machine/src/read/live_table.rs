@@ -1,6 +1,7 @@
 //! The live reads of one machine, their clients, and which of them must run again. It runs nothing.
 
 use std::{
+    borrow::Cow,
     collections::{BTreeMap, BTreeSet, HashMap, VecDeque},
     sync::Arc,
 };
@@ -89,13 +90,14 @@ pub(super) fn name_of(Read { method, payload, caller }: &Read) -> LiveDigest {
 
 /// The digest of a result, and its size in bytes.
 pub(super) fn measure(outcome: &Outcome) -> (LiveDigest, usize) {
-    match outcome {
-        Ok(reply) => (call_hash(&[reply]), reply.len()),
-        Err(rejection) => {
-            let cause = rejection.cause.encode();
-            (call_hash(&[b"rejected", &cause]), cause.len())
-        }
-    }
+    let (kind, content) = match outcome {
+        Ok(reply) => (0, Cow::Borrowed(&reply[..])),
+        Err(rejection) => (1, rejection.cause.encode().into()),
+    };
+    // Without instructions for it, SHA-256 took a tenth of a run.
+    let mut digest = LiveDigest::default();
+    blake3::Hasher::new().update(&[kind]).update(&content).finalize_xof().fill(&mut digest);
+    (digest, content.len())
 }
 
 impl<R> Table<R> {

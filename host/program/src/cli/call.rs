@@ -322,7 +322,13 @@ async fn live(
     .live();
     let read = reads.add_bytes(name, payload);
     loop {
-        let index = reads.next().await.map_err(|error| Failure::of_read(name, &status(error)))?;
+        let index = match reads.next().await {
+            Err(error) if reads.index() > 0 && matches!(error.code, Code::Unavailable | Code::DeadlineExceeded) => {
+                stderr_line(Shown::new(format!("no host serves the read, trying again: {}", error.message)));
+                continue;
+            }
+            next => next.map_err(|error| Failure::of_read(name, &status(error)))?,
+        };
         let text = match (reads.get_bytes(&read), output.json) {
             (Some(Ok(reply)), true) => json!({ "index": index, "reply": method.decode(reply)? }).to_string(),
             (Some(Ok(reply)), false) => format!("index {index}: {:#}", method.decode(reply)?),

@@ -123,7 +123,8 @@ fn a_live_read_that_uses_the_index_is_found() {
 #[test]
 fn a_stream_that_is_checked_again_continues_or_ends() -> Result<(), Failure> {
     let mut cluster = Cluster::new(1, BEACON)?;
-    let [mut kept, mut lost] = [cluster.subscribe("Listen", json!({ "key": "a" }))?, cluster.subscribe("Listen", json!({ "key": "b" }))?];
+    let [mut kept, mut lost] =
+        [cluster.subscribe("Listen", json!({ "key": "a" }))?, cluster.subscribe("Listen", json!({ "key": "b" }))?];
     let mut steps = vec![json!({ "follow": { "key": "b", "other": "forbidden" } })];
     steps.extend(["a", "b"].into_iter().flat_map(|key| [json!({ "recheck": key }), json!({ "send": { "key": key } })]));
     cluster.call("Run", json!({ "steps": steps }))?;

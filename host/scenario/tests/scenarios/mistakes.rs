@@ -125,6 +125,6 @@ fn a_module_whose_check_of_a_write_is_no_read_is_refused() {
     let (mut module, option) = (telegraft_modules::BEACON.to_vec(), b"\xa2\xe0\x19\x05Admit");
     let at = module.windows(option.len()).position(|bytes| bytes == option).unwrap();
     module[at + 4..][..5].copy_from_slice(b"Other");
-    let said = chain(&Module::new(module.into()).err().unwrap());
+    let said = chain(&telegraft_scenario::Module::new(bytes::Bytes::from(module)).err().unwrap());
     assert!(said.contains("RunChecked has the check beacon.v1.Beacon/Other"), "{said}");
 }

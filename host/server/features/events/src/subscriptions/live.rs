@@ -61,10 +61,10 @@ impl LiveStream {
         caller: Option<Caller>,
         timeout: Option<Duration>,
     ) -> Result<Self, Refusal> {
+        let machine = machines.named_for_calls(&name).await?;
         if !(1..=READS_MAX).contains(&reads.len()) {
             return Err(Refusal::bad_call(format!("a stream has 1 to {READS_MAX} live reads, not {}", reads.len())));
         }
-        let machine = machines.named_for_calls(&name).await?;
         let (bounds, deadline) = (&machine.host.ports.bounds, machine.writes.deadline(timeout));
         for LiveRead { method, payload, .. } in &reads {
             check_form(&machine.host, method, payload.len())?;
