@@ -88,7 +88,7 @@ impl QueueTime {
         deadline: Instant,
     ) -> Result<Admitted<'_>, Refusal> {
         let ahead = self.waiting.fetch_add(1, Relaxed);
-        let admitted = Admitted { queue: self, ahead, since: now };
+        let admitted = Admitted { queue: self, ahead, since: now, is_ended: false };
         let Some(refusal) = self.refusal(ahead, (bounds, weight), now, deadline) else { return Ok(admitted) };
         bounds.count(Bound::QueueTime, &refusal.message);
         Err(refusal)
@@ -145,11 +145,13 @@ pub struct Admitted<'a> {
     queue: &'a QueueTime,
     ahead: u64,
     since: Instant,
+    is_ended: bool,
 }
 
 impl Admitted<'_> {
     /// Ends the call, and learns from its time. Most refusals say nothing about the machine's speed.
-    pub fn end<T>(self, answer: &Result<T, Refusal>) {
+    pub fn end<T>(mut self, answer: &Result<T, Refusal>) {
+        self.is_ended = true;
         match answer.as_ref().err().map(|refusal| &refusal.cause) {
             None | Some(Cause::Rejected(_)) => self.learn(self.since.elapsed(), false),
             Some(Cause::Deadline) if self.queue.runs_late_calls => self.learn(self.since.elapsed(), true),
@@ -180,6 +182,10 @@ impl Admitted<'_> {
 
 impl Drop for Admitted<'_> {
     fn drop(&mut self) {
+        // A client often cancels just before its deadline. If all do, the estimate would be outdated, and admit a burst.
+        if !self.is_ended && self.queue.runs_late_calls && self.since.elapsed() >= ESTIMATE_LASTS_MIN {
+            self.learn(self.since.elapsed(), true);
+        }
         self.queue.waiting.fetch_sub(1, Relaxed);
     }
 }
@@ -233,7 +239,8 @@ mod tests {
                 let now = begun + Duration::from_millis(*ms);
                 let time = if ms.is_multiple_of(20) { Duration::ZERO } else { slow };
                 queue.waiting.fetch_add(1, Relaxed);
-                Admitted { queue: &queue, ahead: 100, since: now.checked_sub(time).unwrap() }.learn(time, false);
+                Admitted { queue: &queue, ahead: 100, since: now.checked_sub(time).unwrap(), is_ended: true }
+                    .learn(time, false);
                 queue.admit_at(now, &bounds, Weight::Light, now + Duration::from_secs(5)).is_err()
             };
             let refused = (0..10_000).filter(is_refused).count();
@@ -270,5 +277,22 @@ mod tests {
         assert_eq!(admitted(&[(9, 70, true), (99, 30, true)], Weight::Light, 1_000), 72);
         assert_eq!(admitted(&[(0, 70, false)], Weight::Heavy, 5), 5_000);
         assert_eq!(admitted(&[(9, 70, true), (0, 0, false)], Weight::Heavy, 5), 5_000);
+    }
+
+    #[test]
+    fn a_write_whose_client_has_given_up_counts_as_late() {
+        for (is_ended, expected) in [(false, 16), (true, 100)] {
+            let (queue, bounds, now) =
+                (QueueTime::of_writes(), Bounds::new(OverloadSettings::default()), Instant::now());
+            let admit = |now| queue.admit_at(now, &bounds, Weight::Light, now + Duration::from_secs(5)).ok();
+            let mut call = admit(now.checked_sub(Duration::from_secs(5)).unwrap()).unwrap();
+            call.ahead = AHEAD_MIN;
+            if is_ended {
+                call.end::<()>(&Err(Refusal::new(Cause::NoLeader, "no leader")));
+            } else {
+                drop(call);
+            }
+            assert_eq!(std::iter::from_fn(|| admit(now)).take(100).collect::<Vec<_>>().len(), expected);
+        }
     }
 }
