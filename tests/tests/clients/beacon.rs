@@ -17,7 +17,7 @@ pub struct Step {
     /// appended to the name of an alarm.
     #[prost(uint32, tag = "15")]
     pub repeats: u32,
-    #[prost(oneof = "step::Action", tags = "1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11")]
+    #[prost(oneof = "step::Action", tags = "1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12")]
     pub action: ::core::option::Option<step::Action>,
 }
 /// Nested message and enum types in `Step`.
@@ -54,6 +54,9 @@ pub mod step {
         /// Logs this text at the level `info`.
         #[prost(string, tag = "11")]
         Log(::telegraft_client::prost::alloc::string::String),
+        /// Has the subscriptions of this key checked again. Those of a key that follows "forbidden" are refused.
+        #[prost(string, tag = "12")]
+        Recheck(::telegraft_client::prost::alloc::string::String),
     }
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::telegraft_client::prost::Message)]
@@ -173,5 +176,27 @@ impl BeaconClient {
     /// Lists the alarms that have fired, in their order.
     pub async fn fired(&self, request: FiredRequest) -> ::core::result::Result<FiredReply, ::telegraft_client::Error> {
         self.0.read("beacon.v1.Beacon/Fired", &request).await
+    }
+    /// Like Run, if Admit succeeds first.
+    pub async fn run_checked(&self, request: Script) -> ::core::result::Result<Done, ::telegraft_client::Error> {
+        self.0.write("beacon.v1.Beacon/RunChecked", &request).await
+    }
+    /// PERMISSION_DENIED if a step sends to a key that follows "forbidden".
+    pub async fn admit(&self, request: Script) -> ::core::result::Result<Done, ::telegraft_client::Error> {
+        self.0.read("beacon.v1.Beacon/Admit", &request).await
+    }
+}
+/// Adds reads of the service `beacon.v1.Beacon` to a set of live reads.
+#[derive(Debug)]
+pub struct BeaconLiveReads<'a>(pub &'a mut ::telegraft_client::LiveReads);
+impl BeaconLiveReads<'_> {
+    pub fn r#try(&mut self, request: Script) -> ::telegraft_client::Live<Done> {
+        self.0.add("beacon.v1.Beacon/Try", &request)
+    }
+    pub fn fired(&mut self, request: FiredRequest) -> ::telegraft_client::Live<FiredReply> {
+        self.0.add("beacon.v1.Beacon/Fired", &request)
+    }
+    pub fn admit(&mut self, request: Script) -> ::telegraft_client::Live<Done> {
+        self.0.add("beacon.v1.Beacon/Admit", &request)
     }
 }
