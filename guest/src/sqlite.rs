@@ -3,7 +3,7 @@
 //! It runs the same SQL on the same SQLite as the host. As on the host, SQL uses the entry's time, `random()` is
 //! computed from the entry's entropy, nondeterministic SQL is refused, and DROP TABLE changes no other table. There are
 //! some differences: `random()` and `randomblob()` return other values; only the most common forbidden SQL is refused
-//! (the host has a list of allowed SQL); there are no limits, and index keys may have any length.
+//! (the host has a list of allowed SQL); the only limit is `value_bytes`, and index keys may have any length.
 
 mod functions;
 mod math;
@@ -19,6 +19,7 @@ use std::{
 use rusqlite::{
     Connection, Statement,
     config::DbConfig,
+    limits::Limit,
     types::{ToSqlOutput, ValueRef},
 };
 use telegraft_guest_text::Rewritten;
@@ -28,6 +29,9 @@ use crate::{Context, Failure, Param, Rows, Store, StoreError, Value, output::Out
 
 /// Why [`Store::select`] refuses a statement, in the host's words.
 const SELECT_WRITES: &str = "a query cannot write; a command can, with `execute`, or with `query` for RETURNING";
+
+/// A machine's default limit `value_bytes`.
+const VALUE_BYTES: i32 = 1 << 20;
 
 /// An in-memory SQLite database.
 pub struct MemoryStore {
@@ -52,6 +56,7 @@ impl MemoryStore {
         for texts in [DbConfig::SQLITE_DBCONFIG_DQS_DML, DbConfig::SQLITE_DBCONFIG_DQS_DDL] {
             connection.set_db_config(texts, false).map_err(store_error)?;
         }
+        connection.set_limit(Limit::SQLITE_LIMIT_LENGTH, VALUE_BYTES).map_err(store_error)?;
         math::install(&connection).map_err(store_error)?;
         let rules = Rules::install(&mut connection).map_err(store_error)?;
         Ok(Self {
@@ -61,6 +66,15 @@ impl MemoryStore {
             outputs: RefCell::default(),
             settings: BTreeMap::new(),
         })
+    }
+
+    /// Sets the maximum size of a value, for machines whose limit `value_bytes` is not the default of 1 MiB.
+    ///
+    /// # Errors
+    ///
+    /// If it is negative.
+    pub fn set_value_bytes(&self, bytes: i32) -> Result<(), StoreError> {
+        self.connection.set_limit(Limit::SQLITE_LIMIT_LENGTH, bytes).map(drop).map_err(store_error)
     }
 
     /// Sets the entry from which SQL functions take their time and random numbers.
@@ -338,5 +352,14 @@ mod tests {
         assert!(matches!(store.query("SELECT \"text\" FROM t", &[]), Err(StoreError::Invalid(_))));
         store.execute("CREATE TABLE s (a INTEGER) STRICT", &[]).unwrap();
         store.execute("ALTER TABLE s ADD COLUMN b INTEGER", &[]).unwrap();
+    }
+
+    #[test]
+    fn a_value_has_the_limit_of_a_host() {
+        let store = MemoryStore::open().unwrap();
+        let select = |bytes: usize| store.query("SELECT length(?)", &[Param::Blob(&vec![1; bytes])]);
+        assert!(select(1 << 20).is_ok() && matches!(select((1 << 20) + 1), Err(StoreError::TooLarge(_))));
+        store.set_value_bytes(4 << 20).unwrap();
+        assert!(select(3 << 20).is_ok());
     }
 }

@@ -12,7 +12,7 @@ use std::{
 
 /// The sources of each template: the constant's name, and pairs of a file or folder in the repository and its path in
 /// the project.
-const TEMPLATES: [(&str, &[(&str, &str)]); 5] = [
+const TEMPLATES: [(&str, &[(&str, &str)]); 7] = [
     (
         "RUST",
         &[
@@ -24,6 +24,8 @@ const TEMPLATES: [(&str, &[(&str, &str)]); 5] = [
     ),
     ("PYTHON", &[("host/author/templates/python", ""), ("tests/modules/poll/proto", "proto")]),
     ("TYPESCRIPT", &[("host/author/templates/typescript", "")]),
+    ("APPLICATION", &[("host/author/templates/application", "")]),
+    ("CLIENT", &[("clients/typescript/src", "")]),
     ("JAVASCRIPT", &[("host/author/templates/javascript", "")]),
     ("NODE", &[("host/author/templates/node", ""), ("tests/modules/poll/proto", "proto")]),
 ];

@@ -29,6 +29,17 @@ pub mod v1 {
     pub const FILE_DESCRIPTOR_SET: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/telegraft.bin"));
 }
 
+/// The messages of a module's methods that answer HTTP routes.
+pub mod route {
+    #![allow(clippy::all)]
+    include!(concat!(env!("OUT_DIR"), "/telegraft.route.v1.rs"));
+
+    /// The full name of [`RouteRequest`].
+    pub const REQUEST: &str = "telegraft.route.v1.RouteRequest";
+    /// The full name of [`RouteResponse`].
+    pub const RESPONSE: &str = "telegraft.route.v1.RouteResponse";
+}
+
 /// The contents of log entries, and the protocol between hosts.
 pub mod internal {
     #![allow(clippy::all)]

@@ -84,10 +84,25 @@ impl Dev {
     ///
     /// If the process ends, or prints nothing `within` the given time. The error has its output.
     pub async fn start(ports: &DevPorts, module: &Path, folder: &Path, within: Duration) -> Result<Self> {
+        Self::start_with(ports, &["--watch", "--module"], module, folder, within).await
+    }
+
+    /// Like [`Self::start`], with other `flags` before the `source`.
+    ///
+    /// # Errors
+    ///
+    /// The same.
+    pub async fn start_with(
+        ports: &DevPorts,
+        flags: &[&str],
+        source: &Path,
+        folder: &Path,
+        within: Duration,
+    ) -> Result<Self> {
         let base_port = ports.base();
         let errors = File::create(folder.join("dev.err"))?;
         let mut command = Command::new(host::binary()?);
-        command.args(["--json", "dev", "--watch", "--module"]).arg(module).arg("--data").arg(folder.join("data"));
+        command.args(["--json", "dev"]).args(flags).arg(source).arg("--data").arg(folder.join("data"));
         command.args(["--hosts", &HOSTS.to_string(), "--base-port", &base_port.to_string()]);
         command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(errors);
         for (name, _) in std::env::vars_os() {

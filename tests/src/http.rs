@@ -1,4 +1,4 @@
-//! A minimal HTTP/1.1 client for a host's health and metrics.
+//! A minimal HTTP/1.1 client for a host's health and metrics, and for routes.
 
 use std::{net::SocketAddr, time::Duration};
 
@@ -9,11 +9,13 @@ use tokio::{
     time::timeout,
 };
 
-/// The response to a GET request.
+/// A response.
 #[derive(Clone, Debug)]
 pub struct Page {
     /// The HTTP status, for example 200.
     pub status: u16,
+    /// The status line and the headers.
+    pub head: String,
     /// The body. A chunked body still contains its chunk sizes.
     pub body: String,
 }
@@ -24,9 +26,23 @@ pub struct Page {
 ///
 /// If there is no response, or it is not HTTP.
 pub async fn get(address: SocketAddr, path: &str) -> Result<Page> {
+    send(address, &format!("GET {path}"), &[("host", &address.to_string())], "").await
+}
+
+/// Sends a request, such as `POST /path`, and waits five seconds for its response.
+///
+/// # Errors
+///
+/// As for [`get`].
+pub async fn send(address: SocketAddr, what: &str, headers: &[(&str, &str)], body: &str) -> Result<Page> {
     let exchange = async {
         let mut stream = TcpStream::connect(address).await?;
-        let request = format!("GET {path} HTTP/1.1\r\nHost: {address}\r\nConnection: close\r\n\r\n");
+        let headers: Vec<String> = headers.iter().map(|(name, value)| format!("{name}: {value}\r\n")).collect();
+        let request = format!(
+            "{what} HTTP/1.1\r\n{}content-length: {}\r\nconnection: close\r\n\r\n{body}",
+            headers.concat(),
+            body.len()
+        );
         stream.write_all(request.as_bytes()).await?;
         let mut answer = Vec::new();
         stream.read_to_end(&mut answer).await?;
@@ -36,5 +52,9 @@ pub async fn get(address: SocketAddr, path: &str) -> Result<Page> {
     let answer = String::from_utf8_lossy(&answer);
     let (head, body) = answer.split_once("\r\n\r\n").ok_or_else(|| anyhow!("not HTTP: {answer:?}"))?;
     let status = head.split_whitespace().nth(1).and_then(|code| code.parse().ok());
-    Ok(Page { status: status.ok_or_else(|| anyhow!("no status in {head:?}"))?, body: body.to_owned() })
+    Ok(Page {
+        status: status.ok_or_else(|| anyhow!("no status in {head:?}"))?,
+        head: head.to_owned(),
+        body: body.to_owned(),
+    })
 }

@@ -34,6 +34,7 @@ mod monitoring;
 mod overload;
 mod packaging;
 mod placement;
+mod projects;
 mod restart;
 mod rollouts;
 mod services;

@@ -55,7 +55,10 @@ export function ofFailure(failure: unknown, address: string): TelegraftError {
       Object.assign(said, { reason, info, applied });
     }
   }
-  const message = said.reason ? from.rawMessage : `${address}: ${from.rawMessage}`;
+  // A browser does not tell a page why a request has failed.
+  const isHidden = "document" in globalThis && /^(Failed to fetch|Load failed|NetworkError)/.test(from.rawMessage);
+  const causes = isHidden ? `: the host is down, or its web.allowed_origins lacks ${location.origin}` : "";
+  const message = said.reason ? from.rawMessage : `${address}: ${from.rawMessage}${causes}`;
   return Object.assign(new TelegraftError(message, from.code, from.metadata, undefined, from.cause), said);
 }
 

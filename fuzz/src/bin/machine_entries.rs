@@ -50,7 +50,13 @@ impl<'a> Arbitrary<'a> for Data {
 
 fn caller(u: &mut Unstructured<'_>) -> Result<Caller> {
     let (principal, roles) = (text(u, &["", "ada"])?, vec![text(u, &["admin"])?]);
-    Ok(Caller { principal, kind: u.int_in_range(0..=3)?, roles, claims: Vec::new() })
+    Ok(Caller {
+        principal,
+        kind: u.int_in_range(0..=3)?,
+        roles,
+        claims: Vec::new(),
+        route: u.arbitrary::<Option<u8>>()?.map(|id| vec![id % 4; usize::from(id % 4 > 0)].into()),
+    })
 }
 
 fn body(u: &mut Unstructured<'_>) -> Result<Body> {

@@ -10,6 +10,7 @@ use prost::Message;
 use prost_types::{FileDescriptorProto, FileDescriptorSet};
 use protox::{
     Compiler,
+    file::{ChainFileResolver, File, FileResolver, GoogleFileResolver, IncludeFileResolver},
     prost_reflect::{DynamicMessage, ReflectMessage},
 };
 
@@ -36,11 +37,27 @@ struct EncodedSet {
     file: Vec<Vec<u8>>,
 }
 
+/// Supplies the file with the messages of routes.
+struct Routes;
+
+impl FileResolver for Routes {
+    fn open_file(&self, name: &str) -> Result<File, protox::Error> {
+        match name {
+            "telegraft_route.proto" => File::from_source(name, include_str!("../proto/telegraft_route.proto")),
+            _ => Err(protox::Error::file_not_found(name)),
+        }
+    }
+}
+
 impl Descriptors {
-    /// Compiles `files` with their imports. All of them are in the folders `includes`.
-    pub(crate) fn compile(files: &[&Path], includes: &[PathBuf]) -> Result<Self, Error> {
+    /// Compiles `files` with their imports, and the `called` files as if they were imports. All are in the folders `includes`.
+    pub(crate) fn compile(files: &[&Path], called: &[PathBuf], includes: &[PathBuf]) -> Result<Self, Error> {
         let wrong = |error: protox::Error| explain(&error, includes);
-        let mut compiler = Compiler::new(includes).map_err(wrong)?;
+        let mut resolver = ChainFileResolver::new();
+        includes.iter().for_each(|folder| resolver.add(IncludeFileResolver::new(folder.clone())));
+        resolver.add(Routes);
+        resolver.add(GoogleFileResolver::new());
+        let mut compiler = Compiler::with_file_resolver(resolver);
         compiler.include_imports(true).include_source_info(true);
         for file in files {
             if !file.is_file() && !includes.iter().any(|folder| folder.join(file).is_file()) {
@@ -48,9 +65,15 @@ impl Descriptors {
             }
             compiler.open_file(file).map_err(wrong)?;
         }
-        let sources = compiler.files().filter_map(|file| file.path().map(Path::to_owned)).collect();
         let own: Vec<String> =
             compiler.files().filter(|file| !file.is_import()).map(|file| file.name().to_owned()).collect();
+        for file in called {
+            if !file.is_file() {
+                return Err(Error::NoFile { file: file.clone() });
+            }
+            compiler.open_file(file).map_err(wrong)?;
+        }
+        let sources = compiler.files().filter_map(|file| file.path().map(Path::to_owned)).collect();
 
         let unreadable = |error: prost::DecodeError| Error::Generate(error.into());
         let (mut set, mut all) = (EncodedSet::default(), EncodedSet::default());

@@ -71,6 +71,7 @@ pub fn compile(file: impl AsRef<Path>) -> Result<(), Error> {
 #[derive(Debug, Default)]
 pub struct Builder {
     includes: Vec<PathBuf>,
+    called: Vec<PathBuf>,
     out: Option<PathBuf>,
 }
 
@@ -85,6 +86,14 @@ impl Builder {
     #[must_use]
     pub fn include(mut self, folder: impl Into<PathBuf>) -> Self {
         self.includes.push(folder.into());
+        self
+    }
+
+    /// Adds the .proto file of a module that this one calls, as if it were imported. Two modules cannot import each other. The file
+    /// must be in one of the included folders, if there are any.
+    #[must_use]
+    pub fn calling(mut self, file: impl Into<PathBuf>) -> Self {
+        self.called.push(file.into());
         self
     }
 
@@ -131,13 +140,15 @@ impl Builder {
     fn checked(&self, files: &[&Path]) -> Result<Descriptors, Error> {
         let mut includes = self.includes.clone();
         if includes.is_empty() {
-            includes.extend(files.iter().map(|file| match file.parent() {
-                Some(folder) if folder != Path::new("") => folder.to_owned(),
-                _ => PathBuf::from("."),
+            includes.extend(files.iter().copied().chain(self.called.iter().map(PathBuf::as_path)).map(|file| {
+                match file.parent() {
+                    Some(folder) if folder != Path::new("") => folder.to_owned(),
+                    _ => PathBuf::from("."),
+                }
             }));
             includes.dedup();
         }
-        let descriptors = Descriptors::compile(files, &includes)?;
+        let descriptors = Descriptors::compile(files, &self.called, &includes)?;
         service::check(&descriptors)?;
         Ok(descriptors)
     }

@@ -16,13 +16,17 @@ const ALL: &str = "protobuf_packages";
 pub(crate) fn order_maps(config: &mut Config, files: &FileDescriptorSet) {
     config.btree_map(["."]);
     // For a message with a `BTreeMap`, prost's own `Debug` names the crate `prost`, on which a module does not depend.
+    let mut paths = Vec::new();
     for file in &files.file {
         for message in file.message_type.iter().filter(|message| has_map(message)) {
             let package = if file.package().is_empty() { String::new() } else { format!(".{}", file.package()) };
             let path = format!("{package}.{}", message.name());
-            config.skip_debug([&path]).type_attribute(path, "#[derive(Debug)]");
+            config.type_attribute(&path, "#[derive(Debug)]");
+            paths.push(path);
         }
     }
+    // Each call replaces the list.
+    config.skip_debug(paths);
 }
 
 fn has_map(message: &DescriptorProto) -> bool {

@@ -6,7 +6,8 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use sha2::{Digest, Sha256};
+use sha2::{Digest as _, Sha256};
+use telegraft_ports::Digest;
 
 use crate::BuildError;
 
@@ -53,6 +54,25 @@ impl Generated {
             hash.update(text.as_bytes());
         }
         hash.finalize().iter().map(|byte| format!("{byte:02x}")).collect()
+    }
+
+    /// A digest of the files in a folder of `.telegraft`.
+    pub(crate) fn digest_of(&self, name: &str) -> Result<String, BuildError> {
+        let (mut waiting, mut lines) = (vec![self.path(name)], Vec::new());
+        while let Some(path) = waiting.pop() {
+            if path.is_dir() {
+                let entries = fs::read_dir(&path).map_err(BuildError::at(&path))?.flatten();
+                waiting.extend(entries.map(|entry| entry.path()));
+            } else {
+                lines.push(format!(
+                    "{} {}",
+                    path.display(),
+                    Digest::of(&fs::read(&path).map_err(BuildError::at(&path))?)
+                ));
+            }
+        }
+        lines.sort();
+        Ok(self.digest(&lines.iter().map(String::as_str).collect::<Vec<_>>()))
     }
 
     /// Writes a file in `.telegraft`. Creates the file's folder if necessary.

@@ -12,7 +12,8 @@
 //! (`my_poll`), `{{language}}` and `{{ending}}` (`ts`) are replaced; all other files are copied byte
 //! by byte. A part of a path that begins with `dot-` begins with a dot in the project. Each
 //! project also gets the folder `telegraft/`, with `telegraft/wit/machine.wit` and, for Rust, the
-//! guest crate. `templates/node` has what TypeScript and JavaScript share.
+//! guest crate. `templates/node` has what TypeScript and JavaScript share, and `templates/application` what
+//! `telegraft new` adds to them.
 
 #![forbid(unsafe_code)]
 #![warn(missing_docs)]
@@ -36,10 +37,14 @@ use std::{fs, path::Path};
 
 pub use component::{Built, check};
 pub use error::BuildError;
-pub use manifest::{Language, MANIFEST_FILE, Manifest, check_name, wit_folder};
-pub use scaffold::{Scaffolded, new};
+pub use manifest::{APPLICATION_KEYS, Language, MANIFEST_FILE, MODULE_KEYS, Manifest, check_name, wit_folder};
+pub use scaffold::{Scaffolded, new, new_application};
 pub use sources::{Sources, project_of};
 pub use update::{Updated, is_outdated, update};
+
+/// The tools of one project that stay running between its builds, until this is dropped.
+#[derive(Default)]
+pub struct Tools(Option<javascript::running::Running>);
 
 /// Builds the project in a folder, and checks the component. The component's file is replaced atomically, after the new
 /// one has passed the check. Reports progress to `say`, line by line.
@@ -49,6 +54,15 @@ pub use update::{Updated, is_outdated, update};
 /// Fails if a tool is missing, the manifest is invalid, the sources do not compile, or no host would accept the
 /// component.
 pub fn build(project: &Path, say: &mut dyn FnMut(&str)) -> Result<Built, BuildError> {
+    build_with(project, &mut Tools::default(), say)
+}
+
+/// Like [`build`], with the tools of the project's earlier builds.
+///
+/// # Errors
+///
+/// As for [`build`].
+pub fn build_with(project: &Path, tools: &mut Tools, say: &mut dyn FnMut(&str)) -> Result<Built, BuildError> {
     let manifest = Manifest::load(project)?;
     let out = manifest.out(project);
     let folder = out.parent().unwrap_or(project);
@@ -58,7 +72,9 @@ pub fn build(project: &Path, say: &mut dyn FnMut(&str)) -> Result<Built, BuildEr
     let built = (match manifest.language {
         Language::Rust => rust::build(project, &manifest, &unfinished, say),
         Language::Python => python::build(project, &manifest, &unfinished, say),
-        Language::Typescript | Language::Javascript => javascript::build(project, &manifest, &unfinished, say),
+        Language::Typescript | Language::Javascript => {
+            javascript::build(project, &manifest, &unfinished, &mut tools.0, say)
+        }
     })
     .and_then(|()| check(&unfinished));
     match built {

@@ -7,11 +7,19 @@ use std::{
 };
 
 use serde::Deserialize;
+use toml::de::DeTable;
 
 use crate::BuildError;
 
 /// Name of the manifest's file. A folder with this file is a project.
 pub const MANIFEST_FILE: &str = "telegraft.toml";
+
+/// The keys of a manifest that describe a whole application, and not one module. `telegraft deploy` reads them.
+pub const APPLICATION_KEYS: [&str; 8] =
+    ["machines", "routes", "page", "domains", "clients", "roles", "dev", "environments"];
+
+/// The keys that describe a module, apart from `name`.
+pub const MODULE_KEYS: [&str; 7] = ["version", "language", "proto", "proto_root", "main", "out", "calls"];
 
 /// Maximum length of a name, in bytes: the host's own limit for a module's name.
 const NAME_BYTES_MAX: usize = 64;
@@ -121,6 +129,9 @@ pub struct Manifest {
     /// The path of the component. Default: `NAME.wasm`.
     #[serde(default)]
     pub out: Option<PathBuf>,
+    /// The other modules that this one calls: their folders, or their `.proto` files. These may be outside of the project.
+    #[serde(default)]
+    pub calls: Vec<PathBuf>,
 }
 
 fn default_proto_root() -> PathBuf {
@@ -146,12 +157,26 @@ impl Manifest {
             }
             Err(source) => return Err(BuildError::Io { path: file, source }),
         };
-        let manifest: Self = toml::from_str(&text).map_err(|error| BuildError::invalid(&file, error))?;
+        let mut table = DeTable::parse(&text).map_err(|error| BuildError::invalid(&file, error))?;
+        let is_application = APPLICATION_KEYS.iter().filter_map(|key| table.get_mut().remove(*key)).count() > 0;
+        if is_application && !table.get_ref().contains_key("language") {
+            return Err(wrong("it describes an application, and no module: name a module's folder, or run `telegraft dev` or `telegraft deploy`".to_owned()));
+        }
+        let manifest = Self::deserialize(toml::Deserializer::from(table)).map_err(|mut error| {
+            error.set_input(Some(&text));
+            BuildError::invalid(&file, error)
+        })?;
         check_name(&manifest.name).map_err(&wrong)?;
         if manifest.language == Language::Rust {
             if !manifest.proto.as_os_str().is_empty() {
                 return Err(wrong(
                     "remove the key proto: it is for other languages; in Rust the package's build.rs names the file"
+                        .to_owned(),
+                ));
+            }
+            if !manifest.calls.is_empty() {
+                return Err(wrong(
+                    "remove the key calls: in Rust the package's build.rs names such a file, with Builder::calling"
                         .to_owned(),
                 ));
             }

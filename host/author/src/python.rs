@@ -23,7 +23,7 @@ use std::{
     process::{Command, Stdio},
 };
 
-use telegraft_guest_build::Builder;
+use telegraft_ports::Digest;
 
 use crate::{BuildError, Manifest, component, generated::Generated, service, tool, wit_folder};
 
@@ -58,6 +58,9 @@ const FAILURE: &str = "generated/failure";
 /// The minor versions of glibc that wheels are built for. Their native code is removed, so any of them will do.
 const GLIBC_MINORS: RangeInclusive<u32> = 17..=42;
 
+/// The newest component, in `.telegraft`.
+const COMPONENT: &str = "component.wasm";
+
 /// A line for the environment's `.pth` file, which Python runs when it starts. The library must replace the clocks before
 /// a test imports a file that keeps one, for example as a default value.
 const IMPORT_LIBRARY: &str =
@@ -80,27 +83,39 @@ pub fn build(project: &Path, manifest: &Manifest, out: &Path, say: &mut dyn FnMu
         write_services(project, manifest, &made, say)?;
     }
     made.copy_sources(project, "sources")?;
+    // No two builds give the same bytes, and a deployment would take each for a new module.
+    let (sources, kept) = (made.digest_of("sources")?, made.path(COMPONENT));
+    let callees = Digest::of(&service::with_callees(project, manifest)?).to_string();
+    let inputs = [&*sources, &callees, MAIN, WRITE_SERVICES];
+    if !made.is_made_from(COMPONENT, &inputs) || !kept.is_file() {
+        made.made_from(COMPONENT, &[])?;
+        build_component(project, &made, &kept, say)?;
+        made.made_from(COMPONENT, &inputs)?;
+    }
+    told(&made, NOTES).lines().for_each(say);
+    fs::copy(&kept, out).map(drop).map_err(BuildError::at(out))
+}
 
+fn build_component(project: &Path, made: &Generated, out: &Path, say: &mut dyn FnMut(&str)) -> Result<(), BuildError> {
     say("Building a component from Python and the module");
     let packages = made.path(GUEST_PACKAGES);
     let compiled = compiled_in(&packages)?;
     // Only the sources know their world, and only while componentize-py runs them. It is usually the same as last time.
-    let guessed = needed_world(&made).unwrap_or(component::world(false));
-    componentize(project, guessed, &made, out, say)?;
-    let world = needed_world(&made)?;
+    let guessed = needed_world(made).unwrap_or(component::world(false));
+    componentize(project, guessed, made, out, say)?;
+    let world = needed_world(made)?;
     if world != guessed {
         say("The module has gained or lost its downgrade; building the component again (only this time)");
-        componentize(project, world, &made, out, say)?;
+        componentize(project, world, made, out, say)?;
     } else if has_old_library(project) && compiled_in(&packages)? > compiled {
         // The component contains Python's memory after the imports, and compiling the packages leaves megabytes of
         // garbage in it, which only later libraries clear. They are compiled now, so a second run only loads them.
         say("The packages are compiled now; building the component again, which makes it smaller (only this time)");
-        componentize(project, world, &made, out, say)?;
+        componentize(project, world, made, out, say)?;
     }
-    if needed_world(&made)? != world {
+    if needed_world(made)? != world {
         return Err(BuildError::component(out, "its migrations have a downgrade in one import, and none in another"));
     }
-    told(&made, NOTES).lines().for_each(say);
     Ok(())
 }
 
@@ -111,9 +126,7 @@ fn write_services(
     made: &Generated,
     say: &mut dyn FnMut(&str),
 ) -> Result<(), BuildError> {
-    let file = project.join(&manifest.proto);
-    let described = Builder::new().include(project.join(&manifest.proto_root)).describe_all(&[&file]);
-    let described = described.map_err(|error| BuildError::invalid(&file, error))?;
+    let described = service::with_callees(project, manifest)?;
     // Without this file, mypy takes no types from the package.
     made.write("generated/telegraft_services/py.typed", "")?;
     let descriptors = made.path("generated/services.binpb");

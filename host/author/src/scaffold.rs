@@ -5,6 +5,8 @@ use std::{
     path::{Path, PathBuf},
 };
 
+use serde_json::{Map, Value};
+
 use crate::{
     BuildError, Language, check_name,
     library::{self, Files},
@@ -36,9 +38,50 @@ pub struct Scaffolded {
 ///
 /// Fails if the name is invalid, the folder is not empty, or a file operation fails.
 pub fn new(name: &str, language: Language, folder: &Path) -> Result<Scaffolded, BuildError> {
+    create(name, files_of(name, language)?, folder)
+}
+
+/// Like [`new`], for an application: the module in TypeScript, a page, and the manifest that deploys both.
+///
+/// # Errors
+///
+/// As for [`new`].
+pub fn new_application(name: &str, folder: &Path) -> Result<Scaffolded, BuildError> {
+    let mut files = files_of(name, Language::Typescript)?;
+    let manual = files.remove(Path::new("README.md")).unwrap_or_default();
+    files.insert("MODULE.md".into(), manual);
+    for file in APPLICATION {
+        let (place, bytes) = in_project(file, name, Language::Typescript)?;
+        let own = files.entry(place.clone()).or_default();
+        if own.is_empty() || place.extension().is_none_or(|ending| ending != "json") {
+            own.extend(bytes);
+        } else {
+            *own = merged(own, &bytes).map_err(|error| BuildError::invalid(place, error))?;
+        }
+    }
+    create(name, files, folder)
+}
+
+/// A JSON object with the keys of another one, and with the keys of that one's objects in its own.
+fn merged(own: &[u8], more: &[u8]) -> serde_json::Result<Vec<u8>> {
+    let mut own: Map<String, Value> = serde_json::from_slice(own)?;
+    for (key, value) in serde_json::from_slice::<Map<String, Value>>(more)? {
+        match (own.entry(key).or_insert(Value::Null), value) {
+            (Value::Object(own), Value::Object(more)) => own.extend(more),
+            (own, more) => *own = more,
+        }
+    }
+    Ok((serde_json::to_string_pretty(&own)? + "\n").into_bytes())
+}
+
+/// The sources of the client library for TypeScript, with their paths.
+pub(crate) fn client_library() -> impl Iterator<Item = (&'static str, &'static [u8])> {
+    CLIENT.iter().map(|file| (file.place, file.bytes))
+}
+
+fn create(name: &str, mut files: Files, folder: &Path) -> Result<Scaffolded, BuildError> {
     check_name(name).map_err(BuildError::Usage)?;
     require_empty(folder)?;
-    let mut files = files_of(name, language)?;
     files.insert(library::RECORD.into(), library::record_of(&files).into_bytes());
     for (place, bytes) in &files {
         write(&folder.join(place), bytes)?;
@@ -70,7 +113,7 @@ fn require_empty(folder: &Path) -> Result<(), BuildError> {
         Ok(mut entries) => match entries.next() {
             None => Ok(()),
             Some(_) => Err(BuildError::Usage(format!(
-                "{} exists and is not empty; name another folder: telegraft module new NAME --language LANGUAGE DIR",
+                "{} exists and is not empty; name another folder: add it to the end of the command",
                 folder.display()
             ))),
         },

@@ -5,7 +5,7 @@ use std::path::Path;
 
 use telegraft_guest_build::Builder;
 
-use crate::{BuildError, Manifest};
+use crate::{BuildError, MANIFEST_FILE, Manifest};
 
 /// Compiles the manifest's `.proto` file. Returns the serialized `google.protobuf.FileDescriptorSet` of the file and
 /// its imports, which a module's `describe` returns.
@@ -19,6 +19,35 @@ pub fn file_descriptor_set(project: &Path, manifest: &Manifest) -> Result<Vec<u8
     if !file.is_file() {
         return Err(wrong("the file does not exist; set `proto` in telegraft.toml to the .proto file".to_owned()));
     }
-    let described = Builder::new().include(project.join(&manifest.proto_root)).describe(&[&file]);
-    described.map_err(|error| BuildError::invalid(&file, error))
+    builder(project, manifest)?.describe(&[&file]).map_err(|error| BuildError::invalid(&file, error))
+}
+
+/// Like [`file_descriptor_set`], with the services of the modules that this one calls.
+pub(crate) fn with_callees(project: &Path, manifest: &Manifest) -> Result<Vec<u8>, BuildError> {
+    let file = project.join(&manifest.proto);
+    builder(project, manifest)?.describe_all(&[&file]).map_err(|error| BuildError::invalid(&file, error))
+}
+
+fn builder(project: &Path, manifest: &Manifest) -> Result<Builder, BuildError> {
+    let mut builder = Builder::new().include(project.join(&manifest.proto_root));
+    for called in &manifest.calls {
+        let wrong = |why: &str| {
+            BuildError::invalid(project.join(MANIFEST_FILE), format!("`calls` has {}, {why}", called.display()))
+        };
+        let place = project
+            .join(called)
+            .canonicalize()
+            .map_err(|_| wrong("which does not exist: name a module's folder, or its .proto file"))?;
+        let (root, file) = if place.is_dir() {
+            let Manifest { proto, proto_root, .. } = Manifest::load(&place)?;
+            (place.join(proto_root), place.join(proto))
+        } else {
+            (place.parent().unwrap_or(&place).to_owned(), place.clone())
+        };
+        if !file.is_file() {
+            return Err(wrong("whose manifest has no `proto`: name its .proto file"));
+        }
+        builder = builder.include(root).calling(file);
+    }
+    Ok(builder)
 }

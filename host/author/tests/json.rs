@@ -36,6 +36,7 @@ fn shapes() -> Result<MessageDescriptor> {
         proto_root: "proto".into(),
         main: None,
         out: None,
+        calls: Vec::new(),
     };
     let project = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../tests/modules/mirror");
     let pool = DescriptorPool::decode(file_descriptor_set(&project, &manifest)?.as_slice())?;

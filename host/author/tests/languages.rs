@@ -180,7 +180,13 @@ fn visits(rig: &mut Rig) -> Result<Vec<Outcome>> {
     let claims =
         [("floor", "3"), ("team", "caf\u{e9}")].map(|(name, value)| Claim { name: name.into(), value: value.into() });
     let caller = |principal: &str, kind: Kind, role: &str, claims: &[Claim]| {
-        Some(Caller { principal: principal.into(), kind: kind.into(), roles: vec![role.into()], claims: claims.into() })
+        Some(Caller {
+            principal: principal.into(),
+            kind: kind.into(),
+            roles: vec![role.into()],
+            claims: claims.into(),
+            route: None,
+        })
     };
     let mut answers = Vec::new();
     for caller in [

@@ -22,11 +22,12 @@ const MODULE: &str = include_str!("python/module.py");
 const SOURCES: &str = include_str!("python/sources.py");
 const MISTYPED: &str = include_str!("python/mistyped.py");
 
-const FILES: [(&str, &str); 10] = [
+const FILES: [(&str, &str); 11] = [
     ("module.py", MODULE),
     ("sources.py", SOURCES),
     ("ticketing.py", include_str!("python/ticketing.py")),
     ("mistyped.py", MISTYPED),
+    ("statements.json", include_str!("statements.json")),
     ("test_calls.py", include_str!("python/test_calls.py")),
     ("test_module.py", include_str!("python/test_module.py")),
     ("proto/lab.proto", include_str!("python/lab.proto")),

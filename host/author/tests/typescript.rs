@@ -14,7 +14,8 @@ use crate::rig::{Called, EPOCH_US, Rig, component, edit, project};
 const PROBE: &str = include_str!("typescript/module.ts");
 
 /// The files of the project with [`PROBE`].
-const FILES: [(&str, &str); 7] = [
+const FILES: [(&str, &str); 8] = [
+    ("statements.json", include_str!("statements.json")),
     ("module.ts", PROBE),
     ("calls.ts", include_str!("typescript/calls.ts")),
     ("forms.ts", include_str!("typescript/forms.ts")),

@@ -76,8 +76,13 @@ pub fn client_files(folder: &Path) -> ClientFiles {
 /// # Errors
 ///
 /// Fails if the folder cannot be written, or has damaged files.
-pub fn for_local_cluster(root: &Path, hosts: usize) -> Result<(Vec<PathBuf>, ClientFiles), Failure> {
-    let (authorities, holders) = (Authorities::open_or_create(root)?, for_trying(hosts));
+pub fn for_local_cluster(
+    root: &Path,
+    hosts: usize,
+    domains: &[String],
+) -> Result<(Vec<PathBuf>, ClientFiles), Failure> {
+    let (authorities, mut holders) = (Authorities::open_or_create(root)?, for_trying(hosts));
+    holders.iter_mut().filter(|holder| holder.is_host()).for_each(|host| host.addresses.extend_from_slice(domains));
     for holder in holders.iter().filter(|holder| !holder.folder(root).exists()) {
         authorities.issue(holder, root, CA_LIFE)?;
     }

@@ -9,8 +9,9 @@ use telegraft_proto::{
     v1::{
         GetStatus, HostStatus, access_client::AccessClient, cluster_client::ClusterClient, data_client::DataClient,
         destinations_client::DestinationsClient, events_client::EventsClient, machines_client::MachinesClient,
-        modules_client::ModulesClient, rollouts_client::RolloutsClient, secrets_client::SecretsClient,
-        settings_client::SettingsClient, templates_client::TemplatesClient, webhooks_client::WebhooksClient,
+        modules_client::ModulesClient, projects_client::ProjectsClient, rollouts_client::RolloutsClient,
+        secrets_client::SecretsClient, settings_client::SettingsClient, templates_client::TemplatesClient,
+        webhooks_client::WebhooksClient,
     },
 };
 use tonic::{
@@ -230,6 +231,11 @@ impl Connection {
     /// A client for templates.
     pub fn templates(&self) -> TemplatesClient<Channel> {
         TemplatesClient::new(self.channel.clone()).max_decoding_message_size(ANSWER_BYTES_MAX)
+    }
+
+    /// A client for projects.
+    pub fn projects(&self) -> ProjectsClient<Channel> {
+        ProjectsClient::new(self.channel.clone()).max_decoding_message_size(ANSWER_BYTES_MAX)
     }
 
     /// A client for destinations.

@@ -374,7 +374,9 @@ fn advice_for_module(code: Code, limit: &str, cause: &str) -> Option<String> {
     const LIMITS: &str = "`telegraft machine limits` shows and sets the machine's limits";
     let find = "`telegraft logs` shows where the module was".to_owned();
     match (limit, cause) {
-        ("fuel", _) => Some(format!("look for an endless loop: {find}. If the call needs more fuel, {LIMITS}")),
+        ("fuel", _) => Some(format!(
+            "the call computes too much, such as in a hash, a large input or an endless loop: {find}. If it needs more fuel, {LIMITS}"
+        )),
         ("module_bytes", _) => Some(LIMITS.to_owned()),
         ("", "TRAPPED" | "HANDED_OVER" | "BAD_OUTPUT" | "BAD_OUTGOING_CALL") => Some(find),
         ("", "MODULE" | "MIGRATION_FAILED") if code == Code::Internal => Some(find),

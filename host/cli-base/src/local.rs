@@ -19,7 +19,7 @@ use nix::{
     sys::signal::{Signal, kill},
     unistd::Pid,
 };
-use telegraft_config::settings::{HostAddress, KEYS, Settings, Sources, load};
+use telegraft_config::settings::{DEV_LOCK_FILE, HostAddress, KEYS, Settings, Sources, load};
 use telegraft_proto::v1::Role;
 
 use crate::{
@@ -115,6 +115,10 @@ pub struct LocalCluster {
     pub program: Option<PathBuf>,
     /// The number by which `nice` lowers the hosts' priority.
     pub nice: Option<u8>,
+    /// The folder in which the hosts share what they compile.
+    pub compiled: Option<PathBuf>,
+    /// Further names for the hosts' certificates, if these are created.
+    pub domains: Vec<String>,
     /// The files with which clients connect, if the hosts use TLS.
     pub client_files: Option<ClientFiles>,
     /// Locks the folder while this process uses it.
@@ -149,7 +153,15 @@ impl LocalCluster {
         for (id, ports) in (1..).zip(ports) {
             hosts.push(LocalHost::create(&folder, id, *ports, Settings { hosts: addresses.clone(), ..base.clone() })?);
         }
-        Ok(Self { hosts, program: None, nice: None, client_files: None, _lock: lock })
+        Ok(Self {
+            hosts,
+            program: None,
+            nice: None,
+            compiled: None,
+            domains: Vec::new(),
+            client_files: None,
+            _lock: lock,
+        })
     }
 
     /// Gives all ports TLS, with certificates in `folder`, which are created if they are missing. From then on this process
@@ -159,7 +171,7 @@ impl LocalCluster {
     ///
     /// Fails if a file cannot be written or used.
     pub fn use_tls(&mut self, folder: &Path) -> Result<(), Failure> {
-        let (of_hosts, client) = cert_folder::for_local_cluster(folder, self.hosts.len())?;
+        let (of_hosts, client) = cert_folder::for_local_cluster(folder, self.hosts.len(), &self.domains)?;
         for (host, certificates) in self.hosts.iter_mut().zip(of_hosts) {
             host.settings.tls.folder = certificates;
             write_config(host.config.parent().unwrap_or(folder), &host.config, &host.settings)
@@ -177,7 +189,7 @@ impl LocalCluster {
         self.refuse_taken_ports()?;
         for host in self.hosts.iter_mut().filter(|host| host.child.is_none()) {
             let fitted = self.program.as_ref().map_or(Ok(()), |program| fit_config(&host.config, program));
-            let child = fitted.and_then(|()| spawn(host, self.program.clone(), self.nice));
+            let child = fitted.and_then(|()| spawn(host, self.program.clone(), self.nice, self.compiled.as_deref()));
             host.child =
                 Some(child.map_err(|error| Failure::refused(format!("cannot start host {}: {error}", host.id)))?);
         }
@@ -439,7 +451,7 @@ fn refuse_other_size(folder: &Path, wanted: usize) -> Result<(), Failure> {
 
 /// Locks the folder before any file in it is written, so that no other process can change the files of running hosts.
 fn lock(folder: &Path) -> Result<fs::File, Failure> {
-    let path = folder.join("cluster.lock");
+    let path = folder.join(DEV_LOCK_FILE);
     let file = fs::create_dir_all(folder).and_then(|()| fs::File::create(&path));
     let file = file.map_err(|error| Failure::usage(format!("cannot write {}: {error}", path.display())))?;
     match file.try_lock() {
@@ -505,7 +517,12 @@ fn fit_config(config: &Path, program: &Path) -> std::io::Result<()> {
     fs::write(config, own.to_string())
 }
 
-fn spawn(host: &LocalHost, program: Option<PathBuf>, nice: Option<u8>) -> std::io::Result<Child> {
+fn spawn(
+    host: &LocalHost,
+    program: Option<PathBuf>,
+    nice: Option<u8>,
+    compiled: Option<&Path>,
+) -> std::io::Result<Child> {
     let log = OpenOptions::new().create(true).append(true).open(&host.log)?;
     let program = program.map_or_else(std::env::current_exe, Ok)?;
     let mut command = Command::new(if nice.is_some() { Path::new("nice") } else { &program });
@@ -517,6 +534,7 @@ fn spawn(host: &LocalHost, program: Option<PathBuf>, nice: Option<u8>) -> std::i
         // Remove the variables: their values are in the settings file already.
         command.env_remove(key.variable());
     }
+    command.envs(compiled.map(|folder| (telegraft_wasm::SHARED_VARIABLE, folder)));
     // Start a new process group, so that Ctrl-C reaches only this process, which then stops the hosts cleanly.
     command.stdin(Stdio::null()).stdout(log.try_clone()?).stderr(log).process_group(0).spawn()
 }

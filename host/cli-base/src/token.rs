@@ -9,7 +9,7 @@ use std::{
     sync::{LazyLock, OnceLock},
 };
 
-use telegraft_config::settings::AccessSettings;
+use telegraft_config::settings::{AccessSettings, TEST_USER_PREFIX};
 use telegraft_ports::input;
 use tonic::{Request, metadata::AsciiMetadataValue};
 
@@ -35,6 +35,20 @@ pub fn load(file: Option<&Path>) -> Result<(), Failure> {
         (None, Ok(text)) if !text.is_empty() => (VARIABLE.to_owned(), input::decode(text.as_bytes()).unwrap_or(text)),
         (None, _) => return Ok(()),
     };
+    set(&source, &text)
+}
+
+/// Makes this process a test user of `telegraft dev`.
+///
+/// # Errors
+///
+/// Fails if the name cannot be part of a token.
+pub fn become_test_user(user: &str) -> Result<(), Failure> {
+    set("--as", &format!("{TEST_USER_PREFIX}{user}"))
+        .map_err(|_| Failure::usage("--as takes a name in ASCII, without spaces"))
+}
+
+fn set(source: &str, text: &str) -> Result<(), Failure> {
     let token =
         Some(text.trim()).filter(|token| !token.is_empty() && token.bytes().all(|byte| byte.is_ascii_graphic()));
     let value = token.and_then(|token| format!("Bearer {token}").parse::<AsciiMetadataValue>().ok());

@@ -2,9 +2,9 @@
 
 use bytes::Bytes;
 use telegraft_ports::{Code, Digest, Outcome, Rejection};
-use telegraft_proto::internal::{ClusterModule, PrefixUpload};
+use telegraft_proto::internal::{ClusterModule, PrefixUpload, RuleKind};
 
-use crate::{roles::check_machines, state::State};
+use crate::{projects, roles::check_machines, state::State};
 
 /// Number of uploads for prefixes that are remembered. A rollout or a template usually follows its upload at once.
 const UPLOADS_MAX: usize = 32;
@@ -48,10 +48,11 @@ impl State {
         }))
     }
 
-    /// Whether a module is among the [kept ones](Self::kept_modules).
+    /// Whether a module is among the [kept ones](Self::kept_modules), or is the page of a project.
     #[must_use]
     pub fn keeps_module(&self, digest: &Digest) -> bool {
         self.kept_modules().any(|(_, module)| *module.digest == digest.0)
+            || self.rules.list(RuleKind::Project).flat_map(projects::pages).any(|page| page == *digest)
     }
 
     /// The prefixes for which a module was uploaded lately, or is kept.

@@ -94,7 +94,7 @@ pub(crate) fn apply(state: &mut State, command: DirectoryCommand) -> Option<Outc
         Body::PutAccess(record) => put_access(state, record),
         Body::RotateToken(rotation) => state.access.rotate(&rotation).map(|token| token.encode_to_vec().into()),
         Body::RemoveAccess(remove) => state.access.remove(remove.kind(), &remove.name).map(|()| Bytes::new()),
-        Body::ChangeRules(change) => state.rules.change(state.index, change),
+        Body::ChangeRules(change) => state.change_rules(change),
         Body::ChangeTemplate(change) => templates::change(state, change),
         Body::DropTemplate(dropped) => templates::remove(state, &dropped.machines),
         Body::RestoreRecords(records) => Ok(restoration::restore(state, records)),

@@ -54,7 +54,7 @@ fn effects(AuditRecord { action, target, detail, .. }: &AuditRecord) -> Vec<(Str
         }
         // The settings of one machine are in its own log.
         "setting" if !target.ends_with('*') => Vec::new(),
-        "destination" | "secret" | "setting" => detail.split(", ").map(of_rule).collect(),
+        "destination" | "secret" | "setting" | "project" => detail.split(", ").map(of_rule).collect(),
         _ => Vec::new(),
     }
 }

@@ -14,6 +14,7 @@
 //! | `roles` | permissions, built-in roles, and grants |
 //! | `access` | tokens, the grants of certificates and machines, custom roles, and signers |
 //! | `rules` | destinations, secrets and the settings of prefixes |
+//! | `projects` | what deployments own, and their routes and pages |
 //! | `templates` | the module, the limits and the quota of the machines with a prefix |
 //! | `rotation` | the new secret of a token, and its overlap with the former one |
 //! | `webhooks` | webhooks, and how their positions move |
@@ -55,6 +56,7 @@ mod machine;
 mod members;
 mod modules;
 mod placement;
+mod projects;
 pub mod records;
 mod restoration;
 mod resumption;
@@ -82,6 +84,7 @@ pub use hosts::{Duty, GroupMembers, NotMember, RefusedChange, Stored};
 pub use machine::{Directory, command, command_by, command_of};
 pub use members::{Leader, Members, Step, first_leader};
 pub use modules::ModuleFiles;
+pub use projects::{project_conflict, project_of};
 pub use resumption::RESUMPTION_LEVEL;
 pub use roles::{ADMIN_ROLE, BUILT_IN_ROLES, Grant, Permission, REPAIR_LEVEL, check_machines};
 pub use rollout_outcomes::{Reached, Tally};

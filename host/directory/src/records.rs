@@ -17,7 +17,7 @@ use telegraft_proto::internal::{
     WebhookRecord,
 };
 
-use crate::{access, endings, rules, state::State, webhooks::progress_in};
+use crate::{access, endings, projects, rules, state::State, webhooks::progress_in};
 
 /// The feature level from which on backups have records, and they can be restored.
 pub const RECORDS_LEVEL: u32 = 10;
@@ -100,11 +100,14 @@ pub fn of_state(state: &State, origin: impl Fn(u64) -> String) -> ClusterRecords
     }
 }
 
-/// The modules that belong to the records.
+/// The modules and the pages that belong to the records.
 #[must_use]
 pub fn modules(records: &ClusterRecords) -> BTreeSet<Digest> {
     let modules = records.templates.iter().filter_map(|template| template.module.as_ref());
-    modules.filter_map(|module| Digest::try_from(&*module.digest).ok()).collect()
+    modules
+        .filter_map(|module| Digest::try_from(&*module.digest).ok())
+        .chain(records.rules.iter().flat_map(projects::pages))
+        .collect()
 }
 
 /// The number of records of each kind that has any.
@@ -133,10 +136,13 @@ pub(crate) fn shown_kind(kind: &str) -> &str {
     if matches!(kind, "certificate" | "machine-grant") { "grant" } else { kind }
 }
 
-/// Whether an ending is that of a template or a webhook, which are restored after the machines.
+/// Whether an ending is that of a template, a webhook or a project, which are restored after the machines.
 #[must_use]
 pub fn needs_machines(ending: &Ending) -> bool {
-    ending.record.split_once(' ').is_some_and(|(kind, _)| kind == TEMPLATE || kind == WEBHOOK)
+    ending
+        .record
+        .split_once(' ')
+        .is_some_and(|(kind, _)| [TEMPLATE, WEBHOOK, rules::kind_name(RuleKind::Project)].contains(&kind))
 }
 
 /// What a restore to an earlier time takes from that time, in a form that can be compared: without the positions of webhooks,

@@ -61,7 +61,7 @@ impl Restoration<'_> {
         let named = (rules::kind_name(rule.kind()), format!("{} of {}", rule.name, rule.machines));
         let change =
             ChangeRules { kind: rule.kind, machines: rule.machines.clone(), put: vec![rule], ..ChangeRules::default() };
-        self.one(named, is_same, |state| state.rules.change(state.index, change));
+        self.one(named, is_same, |state| state.change_rules(change));
     }
 
     fn limits(&mut self, limits: Limits) {

@@ -42,6 +42,7 @@ pub(crate) fn kind_name(kind: RuleKind) -> &'static str {
         RuleKind::Destination => "destination",
         RuleKind::Secret => "secret",
         RuleKind::Setting => "setting",
+        RuleKind::Project => "project",
     }
 }
 
@@ -56,6 +57,12 @@ impl Rules {
         let mut rules = Self { records: OrdMap::new(), settings_version };
         records.into_iter().for_each(|rule| rules.insert(rule));
         rules
+    }
+
+    /// Whether these are a clone of the `other` rules, and so certainly the same.
+    #[must_use]
+    pub fn is_clone_of(&self, other: &Self) -> bool {
+        self.records.ptr_eq(&other.records)
     }
 
     /// Finds the rule with a name that was made for exactly these machines.
@@ -94,7 +101,8 @@ impl Rules {
 
     fn insert(&mut self, rule: Rule) {
         // Decoded bytes share their memory with the whole batch of entries.
-        let rule = Rule { encrypted: Bytes::copy_from_slice(&rule.encrypted), ..rule };
+        let [encrypted, project] = [&rule.encrypted, &rule.project].map(|bytes| Bytes::copy_from_slice(bytes));
+        let rule = Rule { encrypted, project, ..rule };
         self.records.insert(id(rule.kind(), &rule.machines, &rule.name), Arc::new(rule));
     }
 
@@ -122,7 +130,7 @@ impl Rules {
             match kind {
                 RuleKind::Unspecified => Err("`kind` is missing or unknown".to_owned()),
                 RuleKind::Destination => Ok(()),
-                RuleKind::Secret => settings::check_name(&rule.name),
+                RuleKind::Secret | RuleKind::Project => settings::check_name(&rule.name),
                 RuleKind::Setting => settings::check(&rule.name, &rule.value),
             }
             .map_err(invalid)?;
@@ -187,7 +195,7 @@ pub(crate) fn describe(before: &Rules, change: &ChangeRules) -> (String, String,
         (RuleKind::Setting, _) => "change",
         (_, None) => "remove",
         (RuleKind::Destination, _) => "allow",
-        (_, Some(new)) if is_same_value(new) => "reencrypt",
+        (RuleKind::Secret, Some(new)) if is_same_value(new) => "reencrypt",
         _ => "set",
     };
     let put = change.put.iter().map(|rule| match (&rule.networks[..], &rule.destinations[..]) {

@@ -48,5 +48,5 @@ pub(crate) fn described(value: &Value) -> Result<Option<Caller>, String> {
         other => Claim { name, value: other.to_string() },
     };
     let (roles, claims) = (roles.into_iter().collect(), claims.into_iter().map(claim).collect());
-    Ok(Some(Caller { principal, kind: kind.into(), roles, claims }))
+    Ok(Some(Caller { principal, kind: kind.into(), roles, claims, route: None }))
 }

@@ -78,7 +78,7 @@ impl Machine {
         Ok(Machine {
             name: name.clone(),
             prefix: if all.len() > 1 { format!("{name}: ") } else { String::new() },
-            caller: Caller { principal, kind: Kind::Anonymous.into(), roles, claims: Vec::new() },
+            caller: Caller { principal, kind: Kind::Anonymous.into(), roles, ..Caller::default() },
             world: World::open(settings, &disk, false).map_err(Failure::unable)?,
             acknowledged: Vec::new(),
             leader: None,

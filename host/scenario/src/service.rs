@@ -1,5 +1,6 @@
 //! A module and its service. Converts between JSON and protobuf with the descriptors that the module contains.
 
+use base64::{Engine as _, engine::general_purpose::STANDARD};
 use bytes::Bytes;
 use prost_reflect::{DescriptorPool, DynamicMessage, MessageDescriptor, MethodDescriptor, SerializeOptions};
 use serde_json::Value;
@@ -149,6 +150,8 @@ impl Method {
 }
 
 fn encode(message: &MessageDescriptor, json: &Value) -> Result<Bytes, Failure> {
+    let with_body = with_json_body(message, json);
+    let json = with_body.as_ref().unwrap_or(json);
     telegraft_json::to_binary(message, json.to_string().as_bytes()).map(Bytes::from).map_err(|error| {
         let fields: Vec<String> = message.fields().map(|field| field.json_name().to_owned()).collect();
         let advice = if fields.is_empty() {
@@ -165,4 +168,14 @@ fn decode(message: &MessageDescriptor, bytes: Bytes) -> anyhow::Result<Value> {
     let options = SerializeOptions::new().skip_default_fields(false);
     Ok(DynamicMessage::decode(message.clone(), bytes)?
         .serialize_with_options(serde_json::value::Serializer, &options)?)
+}
+
+/// A route's request whose `body` is a table, with that as JSON text. Variables could not be used within base64.
+fn with_json_body(message: &MessageDescriptor, request: &Value) -> Option<Value> {
+    let body = request
+        .get("body")
+        .filter(|body| body.is_object() && message.full_name() == "telegraft.route.v1.RouteRequest")?;
+    let mut request = request.clone();
+    *request.get_mut("body")? = STANDARD.encode(body.to_string()).into();
+    Some(request)
 }

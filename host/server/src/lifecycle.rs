@@ -328,7 +328,7 @@ impl Host {
         let (stop, stopped) = watch::channel(());
         let Services { host, machines, features, .. } = &self.services;
         let front = self.services.for_clients(&self.faults, stopped.clone());
-        let routes = Web::new(front, &host.settings, Some(machines.clone()));
+        let routes = Web::new(front, &host.settings, Some(&self.services));
         let router = http::router(machines.clone());
         let clients = Incoming::new(client, host.ports.client.clone(), listen::FIRST_BYTE);
         let monitoring = Incoming::new(http, host.ports.http.clone(), listen::BETWEEN_REQUESTS);

@@ -439,13 +439,18 @@ impl Database {
         self.policy.call.entry.begin(stamp);
         self.call = Some(Call::new(limits, restart_reach));
         if let Some(trace) = &self.trace {
-            trace.take();
+            trace.replace_with(|last| Trace { more: last.more, ..Trace::default() });
         }
     }
 
     /// Keeps the trace of each call until the next one begins. Of an entry that runs several times, the last run counts.
     pub fn begin_trace(&mut self) {
         self.trace = Some(RefCell::default());
+    }
+
+    /// Like [`Self::begin_trace`], and keeps the first `statements` of a call too.
+    pub fn begin_long_trace(&mut self, statements: usize) {
+        self.trace = Some(RefCell::new(Trace { more: statements, ..Trace::default() }));
     }
 
     /// Stops tracing, and returns the trace of the newest call.

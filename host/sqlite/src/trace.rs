@@ -33,6 +33,8 @@ pub struct Trace {
     pub statement_count: u64,
     /// The events, the calls and the changes of alarms that were accepted. Their own bounds limit them.
     pub outputs: Vec<Output>,
+    /// Number of statements that are kept of each end, beyond the usual ones.
+    pub(crate) more: usize,
 }
 
 /// A statement of a guest, and its result.
@@ -84,8 +86,9 @@ impl Trace {
             }
             Err(end) => traced.error = Some(cut(&why(end), TEXT_BYTES_MAX).to_owned()),
         }
-        if self.statements.len() == 2 * STATEMENTS_EACH_END {
-            self.statements.remove(STATEMENTS_EACH_END);
+        let each_end = STATEMENTS_EACH_END + self.more;
+        if self.statements.len() == 2 * each_end {
+            self.statements.remove(each_end);
         }
         self.statements.push_back(traced);
     }

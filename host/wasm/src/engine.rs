@@ -6,12 +6,12 @@
 //! name that includes all of these ([`WASMTIME`], [`PROCESSOR`] and [`SETTINGS`] are this crate's part), and an
 //! activation records that name: a host whose engine has another name does not guess, its machine is halted.
 
-use std::num::NonZero;
+use std::{num::NonZero, sync::Arc};
 
 use telegraft_ports::{Advised, limits::MEMORY_BYTES_MAX};
 use wasmtime::{
-    Config, Enabled, Engine, InstanceAllocationStrategy, Module, OptLevel, PoolingAllocationConfig, Strategy,
-    WasmFeatures,
+    CacheStore, Config, Enabled, Engine, InstanceAllocationStrategy, Module, OptLevel, PoolingAllocationConfig,
+    Strategy, WasmFeatures,
 };
 
 use crate::stack::FRAMES_MAX;
@@ -138,8 +138,12 @@ pub(crate) fn engine() -> Result<Engine, CompilerError> {
 }
 
 /// Creates an engine that only compiles, for [`engine`] in another process. It reserves no memory for instances.
-pub(crate) fn compiling_engine() -> wasmtime::Result<Engine> {
-    Engine::new(&config()?)
+pub(crate) fn compiling_engine(functions: Option<Arc<dyn CacheStore>>) -> wasmtime::Result<Engine> {
+    let mut config = config()?;
+    if let Some(functions) = functions {
+        config.enable_incremental_compilation(functions)?;
+    }
+    Engine::new(&config)
 }
 
 /// Creates an engine that can run the code that it compiles.

@@ -68,7 +68,9 @@ mod traps;
 mod watch;
 
 pub use bindings::Contract;
-pub use compiler::{Compiler, CompilerOptions, CompilerProcess, check_complexity, compile_for_parent, folder_of_tests};
+pub use compiler::{
+    Compiler, CompilerOptions, CompilerProcess, SHARED_VARIABLE, check_complexity, compile_for_parent, folder_of_tests,
+};
 pub use engine::{CompilerError, PROCESSOR, PROPOSALS, SETTINGS, WASMTIME};
 pub use inspect::{
     BadModule, Description, Inspection, Method, Service, StreamFields, check_preamble, decode_descriptors,

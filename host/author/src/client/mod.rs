@@ -18,7 +18,7 @@ use prost::Message as _;
 use prost_types::{DescriptorProto, EnumDescriptorProto, FieldDescriptorProto, FileDescriptorProto, FileDescriptorSet};
 
 use self::files::unusable;
-use crate::BuildError;
+use crate::{BuildError, scaffold};
 
 /// The language of a client.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -32,13 +32,19 @@ pub enum Language {
 }
 
 /// Writes the stubs of a module's services into the folder `out`, and returns the files. `descriptors` is the module's
-/// serialized `google.protobuf.FileDescriptorSet`. Replaces files of the same names.
+/// serialized `google.protobuf.FileDescriptorSet`. Replaces files of the same names, except that the file of another
+/// module's service keeps that service. The generator for TypeScript may be among the packages of the folder `project`.
 ///
 /// # Errors
 ///
 /// Fails if the descriptors are invalid or have no service, if the language's generator is missing or fails, or if a file
 /// cannot be written.
-pub fn generate(descriptors: &[u8], language: Language, out: &Path) -> Result<Vec<PathBuf>, BuildError> {
+pub fn generate(
+    descriptors: &[u8],
+    language: Language,
+    project: &Path,
+    out: &Path,
+) -> Result<Vec<PathBuf>, BuildError> {
     let files = FileDescriptorSet::decode(descriptors).map_err(unusable)?.file;
     if files.iter().all(|file| file.service.is_empty()) {
         return Err(unusable("it declares no service"));
@@ -47,16 +53,25 @@ pub fn generate(descriptors: &[u8], language: Language, out: &Path) -> Result<Ve
     let generated = match language {
         Language::Rust => rust::generate(files)?,
         Language::Python => python::generate(descriptors, &files)?,
-        Language::Typescript => typescript::generate(descriptors, &files)?,
+        Language::Typescript => typescript::generate(descriptors, &files, project)?,
     };
-    let write = |(name, text): (String, String)| {
-        let file = out.join(name);
-        let folder = file.parent().unwrap_or(out);
-        fs::create_dir_all(folder).map_err(BuildError::at(folder))?;
-        fs::write(&file, text).map_err(BuildError::at(&file))?;
-        Ok(file)
+    // A module has the messages of those that it calls, but not their services.
+    let has_service = |text: &str| [typescript::SERVICE, rust::SERVICE].iter().any(|mark| text.contains(mark));
+    let loses_service = |(name, text): &(String, String)| {
+        !has_service(text) && fs::read_to_string(out.join(name)).is_ok_and(|old| has_service(&old))
     };
-    generated.into_iter().map(write).collect()
+    let write =
+        |(name, text): (String, String)| scaffold::write(&out.join(&name), text.as_bytes()).map(|()| out.join(name));
+    generated.into_iter().filter(|file| !loses_service(file)).map(write).collect()
+}
+
+/// Writes the sources of the client library for TypeScript to a folder.
+///
+/// # Errors
+///
+/// Fails if a file cannot be written.
+pub fn write_library(out: &Path) -> Result<(), BuildError> {
+    scaffold::client_library().try_for_each(|(place, bytes)| scaffold::write(&out.join(place), bytes))
 }
 
 fn check_file(file: &FileDescriptorProto) -> Result<(), BuildError> {
@@ -121,7 +136,7 @@ mod tests {
             let (mut set, out) =
                 (FileDescriptorSet::decode(FILE_DESCRIPTOR_SET).unwrap(), tempfile::tempdir().unwrap());
             change(&mut set.file[0]);
-            let error = generate(&set.encode_to_vec(), Language::Rust, out.path()).unwrap_err();
+            let error = generate(&set.encode_to_vec(), Language::Rust, out.path(), out.path()).unwrap_err();
             assert!(telegraft_ports::chain(&error).contains(" is not a "), "{error:?}");
         }
     }

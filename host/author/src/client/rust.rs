@@ -16,6 +16,9 @@ const HEAD: &str = "\
 
 ";
 
+/// A text that only the file of a service has.
+pub(super) const SERVICE: &str = "Client(pub ::telegraft_client::Client)";
+
 pub(super) fn generate(mut files: Vec<FileDescriptorProto>) -> Result<Files, BuildError> {
     telegraft_guest_build::make_fields_distinct(&mut files);
     let module = |file: &FileDescriptorProto| Module::from_protobuf_package_name(file.package());

@@ -13,6 +13,8 @@ use prost_types::{FileDescriptorProto, compiler::CodeGeneratorResponse};
 use super::files::{Files, own, unusable};
 use crate::BuildError;
 
+/// A text that only the file of a service has.
+pub(super) const SERVICE: &str = ": GenService<";
 const PLUGIN: &str = "protoc-gen-es";
 const GET_PLUGIN: &str = "run `npm install --save-dev @bufbuild/protoc-gen-es` in this folder";
 
@@ -34,14 +36,14 @@ struct Request {
     proto_file: Vec<Vec<u8>>,
 }
 
-pub(super) fn generate(descriptors: &[u8], files: &[FileDescriptorProto]) -> Result<Files, BuildError> {
+pub(super) fn generate(descriptors: &[u8], files: &[FileDescriptorProto], project: &Path) -> Result<Files, BuildError> {
     let request = Request {
         file_to_generate: own(files).map(|file| file.name().to_owned()).collect(),
         parameter: "target=ts,import_extension=js".to_owned(),
         proto_file: EncodedSet::decode(descriptors).map_err(unusable)?.file,
     };
     let input = file_with(&request.encode_to_vec()).map_err(BuildError::at(std::env::temp_dir()))?;
-    let local = Path::new("node_modules/.bin").join(PLUGIN);
+    let local = project.join("node_modules/.bin").join(PLUGIN);
     let program = if local.exists() { local.as_path() } else { Path::new(PLUGIN) };
     let ran =
         Command::new(program).stdin(input).output().map_err(|error| BuildError::not_run(PLUGIN, error, GET_PLUGIN))?;

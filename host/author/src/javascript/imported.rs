@@ -5,16 +5,14 @@ use std::path::Path;
 
 use prost::Message as _;
 use prost_types::{FileDescriptorSet, MethodDescriptorProto, method_options::IdempotencyLevel};
-use telegraft_guest_build::Builder;
 
-use crate::{BuildError, Manifest};
+use crate::{BuildError, Manifest, service::with_callees};
 
 /// The path of each write of an imported service, with the full names of its request and its reply. `service` has the module's own
 /// descriptors.
 pub(super) fn writes(project: &Path, manifest: &Manifest, service: &[u8]) -> Result<Vec<[String; 3]>, BuildError> {
     let file = project.join(&manifest.proto);
-    let all = Builder::new().include(project.join(&manifest.proto_root)).describe_all(&[&file]);
-    let all = all.map_err(|error| BuildError::invalid(&file, error))?;
+    let all = with_callees(project, manifest)?;
     let own = writes_in(service).map_err(|error| BuildError::invalid(&file, error))?;
     let mut writes = writes_in(&all).map_err(|error| BuildError::invalid(&file, error))?;
     writes.retain(|write| !own.contains(write));

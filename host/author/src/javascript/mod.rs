@@ -1,13 +1,14 @@
 //! Builds modules written in TypeScript or JavaScript: npm installs the packages pinned in `package.json`, and Node.js runs the
-//! library's own build, `telegraft/build/main.ts`. That checks the types, bundles the sources, and puts them into a component with
+//! library's own build in `telegraft/build`. That checks the types, bundles the sources, and puts them into a component with
 //! the engine `QuickJS`.
 //!
-//! The build creates the project's `node_modules`, and recreates it when `package.json` or `package-lock.json` change. In
+//! The build creates the project's `node_modules`, and updates it when `package.json` or `package-lock.json` change. In
 //! `.telegraft` it writes `description.js` (name, version and service, from the manifest and the `.proto`).
 
 mod imported;
 mod older;
 pub(crate) mod packages;
+pub(crate) mod running;
 
 use std::{
     fs,
@@ -15,13 +16,16 @@ use std::{
     process::{Command, Stdio},
 };
 
-use self::packages::{GET_NODE, GET_PACKAGES, LOADER};
+use self::{
+    packages::{GET_NODE, GET_PACKAGES, LOADER},
+    running::{Running, SERVE},
+};
 use crate::{BuildError, Manifest, generated::Generated, service, tool};
 
 /// The oldest major version of Node.js that the tools support.
 const NODE_MIN: u32 = 20;
 
-/// The library's build.
+/// The build of the library of release 9eb2c300, which runs once.
 const BUILD: &str = "telegraft/build/main.ts";
 
 /// Builds the project's component into the file `out`. Reports progress to `say`, line by line.
@@ -29,21 +33,33 @@ const BUILD: &str = "telegraft/build/main.ts";
 /// # Errors
 ///
 /// Fails if a tool is missing, or if a tool rejects the sources.
-pub fn build(project: &Path, manifest: &Manifest, out: &Path, say: &mut dyn FnMut(&str)) -> Result<(), BuildError> {
+pub(crate) fn build(
+    project: &Path,
+    manifest: &Manifest,
+    out: &Path,
+    running: &mut Option<Running>,
+    say: &mut dyn FnMut(&str),
+) -> Result<(), BuildError> {
     let made = Generated::of(project)?;
     let main = main_of(project, manifest)?;
     let service = service::file_descriptor_set(project, manifest)?;
     let imported = imported::writes(project, manifest, &service)?;
-    prepare(project, &made, say)?;
+    if prepare(project, say)? {
+        *running = None;
+    }
     let version = manifest.version.as_deref().unwrap_or("0.0.0");
     made.write("description.js", &description(&manifest.name, version, &service, &imported))?;
 
-    if !project.join(BUILD).is_file() {
+    if ![BUILD, SERVE].iter().any(|file| project.join(file).is_file()) {
         let main = project.join(main).canonicalize().map_err(BuildError::at(project))?;
         return older::build(project, &made, &main, out, say);
     }
     say("Building a component from the engine and the module");
     let out = std::path::absolute(out).map_err(BuildError::at(out))?;
+    if project.join(SERVE).is_file() {
+        let [main, out] = [&main, &out].map(|path| path.to_string_lossy());
+        return Running::build(running, project, &serde_json::json!([manifest.language.as_str(), main, out]), say);
+    }
     let mut command = Command::new("node");
     command.current_dir(project).args(["--import", LOADER, BUILD, manifest.language.as_str()]).arg(main).arg(out);
     tool::run(&mut command, "the build", GET_NODE, say)
@@ -59,23 +75,32 @@ fn main_of(project: &Path, manifest: &Manifest) -> Result<PathBuf, BuildError> {
     Ok(main)
 }
 
-/// Installs the packages if the package files have changed.
-fn prepare(project: &Path, made: &Generated, say: &mut dyn FnMut(&str)) -> Result<(), BuildError> {
+/// Installs a folder's packages if its package files have changed. Returns whether they have.
+///
+/// # Errors
+///
+/// Fails if Node.js is missing, or if npm fails.
+pub fn prepare(project: &Path, say: &mut dyn FnMut(&str)) -> Result<bool, BuildError> {
+    let made = Generated::of(project)?;
     let package = project.join("package.json");
     let package = fs::read_to_string(&package).map_err(BuildError::at(package))?;
     // Without a lock file, npm selects the versions and writes one.
     let lock = || fs::read_to_string(project.join("package-lock.json")).unwrap_or_default();
     let is_there = project.join("node_modules").join(".bin").is_dir();
     if is_there && made.is_made_from("node", &[&package, &lock()]) {
-        return Ok(());
+        return Ok(false);
     }
     require_node()?;
-    say("Downloading the project's packages into node_modules (once; about 140 MB)");
+    say(if is_there {
+        "Bringing node_modules up to date"
+    } else {
+        "Downloading the project's packages into node_modules (once; about 140 MB)"
+    });
     let mut command = Command::new("npm");
-    command.current_dir(project).arg(if lock().is_empty() { "install" } else { "ci" });
-    command.args(["--no-audit", "--no-fund", "--loglevel=error"]);
+    // Unlike `npm ci`, this keeps the packages that are there, and adds to the lock file what that lacks.
+    command.current_dir(project).args(["install", "--no-audit", "--no-fund", "--loglevel=error"]);
     tool::run(&mut command, GET_PACKAGES, GET_NODE, say)?;
-    made.made_from("node", &[&package, &lock()])
+    made.made_from("node", &[&package, &lock()]).map(|()| true)
 }
 
 /// Checks that Node.js is installed and new enough. An old version would fail later, with a syntax error.

@@ -4,13 +4,15 @@ import dataclasses
 import datetime
 import decimal
 import enum
+import json
+import pathlib
 import re
 import unittest
 from typing import Any, Literal, NamedTuple, TypedDict
 
 from mistyped import CALLS
 from module import module
-from telegraft import Caller, Failure, HttpResponse, secret
+from telegraft import Caller, Failure, HttpResponse, StoreError, secret
 from telegraft.testing import Machine, MemoryStore, Network, module_of
 from telegraft.values import WrongValue, form_of
 from telegraft_services import Case, Lab, Loyalty
@@ -170,3 +172,15 @@ class Values(unittest.TestCase):
 
     def test_a_record_may_gain_and_lose_fields(self):
         self.assertEqual(form_of(Seat).decode(b'{"row": "A", "gone": 1}'), Seat("A", 0))
+
+
+class Refusals(unittest.TestCase):
+    def test_what_a_host_refuses_is_refused_here(self):
+        def run(sql, *params):
+            machine._run(lambda store, _: store.query(sql, *params))
+
+        machine = Machine(module)
+        self.assertRaisesRegex(StoreError, "value_bytes", run, "SELECT length(?)", bytes(3_000_000))
+        for sql, is_allowed in json.loads(pathlib.Path("statements.json").read_text()).items():
+            with self.subTest(sql):
+                run(sql) if is_allowed else self.assertRaises(StoreError, run, sql)

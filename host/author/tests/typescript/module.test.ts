@@ -4,6 +4,7 @@ import assert from "node:assert/strict";
 import { test } from "node:test";
 
 import module from "./module.js";
+import statements from "./statements.json";
 import { ORDER } from "./calls.js";
 import { Machine, Network } from "./telegraft/testing.js";
 
@@ -62,4 +63,15 @@ test("with a seed, requests repeat and results change their order, within the gu
   assert.notDeepEqual(heard(one), names);
   assert.ok(new Set(keys).size === 40 && keys.length > 40);
   assert.equal(notes(one).filter((note) => note === `${PAID} 200 c 0`).length, 20);
+});
+
+test("what a host refuses is refused here", () => {
+  const machine = venue();
+  assert.throws(() => machine.apply("Try", { name: "locale" }), /toLocaleString is not available/);
+  assert.throws(() => machine.apply("Try", { name: "large" }), /reply_bytes/);
+  machine.store.isInModule = true;
+  assert.throws(() => machine.store.query("SELECT length(?)", new Uint8Array(3_000_000)), /value_bytes/);
+  for (const [sql, isAllowed] of Object.entries(statements)) {
+    (isAllowed ? assert.doesNotThrow : assert.throws)(() => machine.store.query(sql), sql);
+  }
 });

@@ -6,6 +6,13 @@ use serde::Serialize;
 
 use super::issuers::{ISSUERS_MAX, IssuerSettings, broken_grants};
 
+/// What the token of a test user of `telegraft dev` begins with.
+pub const TEST_USER_PREFIX: &str = "test-user:";
+/// The files in the folder of `telegraft dev` with the grants of its test users, and with the lock that it holds.
+pub const TEST_USERS_FILE: &str = "test-users.json";
+/// See [`TEST_USERS_FILE`].
+pub const DEV_LOCK_FILE: &str = "cluster.lock";
+
 /// Who may call this host, and how callers prove who they are.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub struct AccessSettings {

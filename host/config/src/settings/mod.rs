@@ -24,7 +24,7 @@ use std::{fmt, net::SocketAddr, path::PathBuf, time::Duration};
 use serde::{Deserialize, Serialize};
 use telegraft_ports::Limits;
 
-pub use access::AccessSettings;
+pub use access::{AccessSettings, DEV_LOCK_FILE, TEST_USER_PREFIX, TEST_USERS_FILE};
 pub use events::EventSettings;
 pub use issuers::{IssuerSettings, KeysRoute};
 pub use keys::{KEYS, Key};
@@ -34,7 +34,7 @@ pub use overload::OverloadSettings;
 pub use telemetry::{LogFormat, TelemetrySettings};
 pub use tls::{Plaintext, PortTlsSettings, TlsSettings, host_files};
 pub use units::{format_duration, format_roughly, format_size, parse_duration, parse_size};
-pub use web::WebSettings;
+pub use web::{REFUSED_ORIGIN, WebSettings};
 
 /// All settings of one host.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]

@@ -3,6 +3,9 @@
 use http::uri::Authority;
 use serde::Serialize;
 
+/// The message in a host's log about a page that it has refused. `telegraft dev` looks for it.
+pub const REFUSED_ORIGIN: &str = "a web page was refused: if you trust it, add its origin to web.allowed_origins";
+
 /// Which web pages may call this host.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
 pub struct WebSettings {

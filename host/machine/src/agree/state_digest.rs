@@ -11,7 +11,7 @@
 //! 4. the sessions that are remembered at this index, by index;
 //! 5. uploads with their chunks, complete modules, schema versions, the active module, limits, activations, history;
 //! 6. if the machine has their tables: the settings of events, the events, the alarms, the settings, the calls, the rollouts,
-//!    the marks of imports, the fence.
+//!    the marks of imports, the receipts of routes, the fence.
 //!
 //! Not included: the applied index itself (entries that change nothing leave the digest unchanged), the newest entropy,
 //! the effect digest, the texts of the history and of handlers' failures, checkpoints and their reports, the offsets of tables.
@@ -23,7 +23,8 @@ use telegraft_sqlite::{fault, has_settings, is_without_rowid, quote};
 
 use crate::state::{
     schema::{
-        Meta, has_call_tables, has_fence_table, has_live_tables, has_marks_table, has_peer_tables, has_rollouts_table,
+        Meta, has_call_tables, has_fence_table, has_live_tables, has_marks_table, has_peer_tables, has_receipts_table,
+        has_rollouts_table,
     },
     sessions::REMEMBERED,
 };
@@ -108,6 +109,9 @@ fn optional_tables(conn: &Connection, hasher: &mut Sha256) -> rusqlite::Result<(
     }
     if has_marks_table(conn)? {
         rows(conn, hasher, "SELECT * FROM _telegraft_marks ORDER BY at")?;
+    }
+    if has_receipts_table(conn)? {
+        rows(conn, hasher, "SELECT * FROM _telegraft_receipts ORDER BY number")?;
     }
     if has_fence_table(conn)? {
         rows(conn, hasher, "SELECT epoch FROM _telegraft_fence")?;

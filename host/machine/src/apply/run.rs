@@ -25,19 +25,20 @@ use crate::{
     state::{
         calls::{received::Mark, results::Unhandled},
         history::{self, Happened},
+        receipts,
     },
 };
 
 /// What an entry turns out to be in the state before it. The records of calls change outside of the entry's savepoint, because
 /// they must change also if the module fails.
 enum Work<'a> {
-    /// A client's write.
-    Write(&'a Call),
+    /// A client's write, with the id of its request if that has come through a route.
+    Write(&'a Call, Option<&'a [u8]>),
     /// The next call of another machine's stream.
     Delivery(&'a Delivery, Mark),
     /// A result, also encoded for its handler.
     Result(Box<Unhandled>, Vec<u8>),
-    /// A delivery for which the module does not run.
+    /// A delivery or a repeated request for which the module does not run.
     Answered(Outcome),
     /// Any other entry.
     Other,
@@ -52,7 +53,7 @@ impl Work<'_> {
             caller: command.caller.as_ref(),
         };
         match self {
-            Work::Write(call) => Some(write(call)),
+            Work::Write(call, _) => Some(write(call)),
             Work::Delivery(delivery, _) => delivery.call.as_ref().map(write),
             Work::Result(_, payload) => Some(Ask::Apply { method: ON_RESULT, payload, caller: None }),
             Work::Answered(_) | Work::Other => None,
@@ -267,13 +268,19 @@ impl Core {
     fn begin_work<'a>(
         &mut self,
         batch: &mut Batch,
-        command: &Command,
+        command: &'a Command,
         body: &'a Body,
     ) -> Result<Work<'a>, MachineFault> {
         Ok(match body {
             Body::Call(call) => {
+                let id = command.caller.as_ref().and_then(|caller| caller.route.as_deref()).filter(|id| !id.is_empty());
+                if let Some(id) = id
+                    && let Some(reply) = receipts::reply(self.conn()?, id)?
+                {
+                    return Ok(Work::Answered(Ok(reply)));
+                }
                 batch.count_command();
-                Work::Write(call)
+                Work::Write(call, id)
             }
             Body::Delivery(delivery) => match self.begin_delivery(batch, delivery, command.epoch)? {
                 ControlFlow::Continue(mark) => Work::Delivery(delivery, mark),
@@ -297,6 +304,11 @@ impl Core {
         match (work, &outcome, body) {
             (Work::Result(ended, _), ..) => return self.end_result(batch, *ended, outcome),
             (Work::Delivery(delivery, mark), ..) => self.end_delivery(batch, delivery, mark, &outcome)?,
+            (Work::Write(_, Some(id)), Ok(reply), _) => {
+                if receipts::add(self.conn()?, id, batch.meta().time_us, reply)? {
+                    self.database_mut()?.host_schema_changed();
+                }
+            }
             (_, Ok(_), _) => {}
             (_, Err(rejection), Body::FireAlarm(_)) => self.postpone_alarm(batch, rejection)?,
             (_, Err(rejection), _) => self.record_refusal(batch, body, rejection)?,

@@ -27,6 +27,7 @@ use crate::{
         limits::Limits,
         marks,
         published::CallChange,
+        receipts,
         record::ModuleRecord,
         schema::sql,
     },
@@ -140,6 +141,7 @@ impl Core {
         batch.live_mut().replace_alarms(self.conn()?, kept.host())?;
         let received_bytes = batch.calls_mut().replace_calls(self.conn()?, kept.host())?;
         marks::put_back(self.conn()?, kept.host())?;
+        receipts::put_back(self.conn()?, kept.host())?;
         kept.close()?;
         // They tell of writes that are discarded, and a subscription that resumed would follow the topics of that state.
         let index = batch.meta().applied;

@@ -302,7 +302,7 @@ pub fn check_folder(compiler: &Compiler, modules: &dyn ModuleStore, folder: &Pat
     let level = schema::sql("the tables", || {
         let is_newer =
             telegraft_sqlite::has_settings(conn)? || schema::has_call_tables(conn)? || schema::has_marks_table(conn)?;
-        Ok(if schema::has_peer_tables(conn)? {
+        Ok(if schema::has_peer_tables(conn)? || schema::has_receipts_table(conn)? {
             11
         } else if is_newer {
             10

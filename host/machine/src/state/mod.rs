@@ -11,6 +11,7 @@ pub(crate) mod limits;
 pub(crate) mod live;
 pub(crate) mod marks;
 pub(crate) mod published;
+pub(crate) mod receipts;
 pub(crate) mod record;
 pub(crate) mod schema;
 pub(crate) mod sessions;

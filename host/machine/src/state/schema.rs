@@ -21,6 +21,7 @@
 //! | `_telegraft_settings` | a value of a setting, by its name and source; like the next one, created with the first setting ([`super::settings`]) |
 //! | `_telegraft_inherited` | which settings of prefixes the machine has (one row, or none) |
 //! | `_telegraft_marks` | how far an import has come; created by the first one ([`super::marks`]) |
+//! | `_telegraft_receipts` | a write of a route that was applied, by its request's id; created by the first one ([`super::receipts`]) |
 //! | `_telegraft_fence` | the lowest epoch of calls (one row); created by the first seal ([`super::fence`]) |
 //! | `_telegraft_live` | the one row with the settings of events, and the totals of events and alarms; like the next two, created when it is first needed ([`super::live`]) |
 //! | `_telegraft_events` | the events of an entry, by its index |
@@ -355,6 +356,22 @@ pub(crate) fn has_marks_table(conn: &Connection) -> rusqlite::Result<bool> {
     conn.prepare_cached(sql)?.query_row([], |row| row.get(0))
 }
 
+/// The table for the receipts of routes.
+pub(crate) const RECEIPTS_TABLE: &str = "
+CREATE TABLE _telegraft_receipts(
+    number INTEGER PRIMARY KEY,
+    id BLOB NOT NULL UNIQUE,
+    time_us INTEGER NOT NULL,
+    reply BLOB NOT NULL
+) STRICT;
+";
+
+/// Whether the database has the [`RECEIPTS_TABLE`].
+pub(crate) fn has_receipts_table(conn: &Connection) -> rusqlite::Result<bool> {
+    let sql = "SELECT EXISTS (SELECT 1 FROM sqlite_schema WHERE name = '_telegraft_receipts')";
+    conn.prepare_cached(sql)?.query_row([], |row| row.get(0))
+}
+
 /// The table for the fence.
 pub(crate) const FENCE_TABLE: &str =
     "CREATE TABLE _telegraft_fence(id INTEGER PRIMARY KEY CHECK (id = 1), epoch INTEGER NOT NULL) STRICT";
@@ -554,6 +571,9 @@ pub(crate) fn has_own_tables(conn: &Connection) -> rusqlite::Result<bool> {
     }
     if has_marks_table(conn)? {
         new.execute_batch(MARKS_TABLE)?;
+    }
+    if has_receipts_table(conn)? {
+        new.execute_batch(RECEIPTS_TABLE)?;
     }
     if has_fence_table(conn)? {
         new.execute_batch(FENCE_TABLE)?;

@@ -2,14 +2,17 @@
 
 use std::time::{Duration, Instant};
 
+use telegraft_proto::v1::EditedMigration;
 use telegraft_raft::Index;
 use telegraft_wasm::Inspection;
 
 use super::{
     candidate::{self, Activation, Candidate},
     copy::{self, open_trial},
+    edited::Comparison,
     setup::{Trial, TrialError, TrialFolder, give_up_if},
 };
+use crate::ModuleRecord;
 
 /// The result of a dry run.
 #[derive(Clone, Debug)]
@@ -26,6 +29,8 @@ pub struct DryRun {
     pub copy_time: Duration,
     /// How long the module was inspected, which is mostly compilation. Almost nothing if it was compiled before.
     pub compile_time: Duration,
+    /// A migration of the active module that differs in this one.
+    pub edited: Option<EditedMigration>,
 }
 
 impl Trial<'_> {
@@ -44,6 +49,7 @@ impl Trial<'_> {
         let copied = copy::live(self.live, folder.path(), self.stop)?;
         let (mut machine, _) = open_trial(self.compiler, self.live, folder.path())?;
         give_up_if(self.stop)?;
+        let edited = self.edited(candidate, &inspection, &folder)?;
         let activation = candidate::activate(&mut machine, candidate, &inspection, candidate.time_us, None)?;
         Ok(DryRun {
             inspection,
@@ -52,6 +58,22 @@ impl Trial<'_> {
             database_bytes: copied.bytes,
             copy_time: copied.time,
             compile_time,
+            edited,
         })
+    }
+
+    fn edited(
+        &self,
+        candidate: &Candidate,
+        inspection: &Inspection,
+        folder: &TrialFolder,
+    ) -> Result<Option<EditedMigration>, TrialError> {
+        let is_earlier = |record: &ModuleRecord| {
+            record.name == inspection.name && record.schema <= inspection.schema && record.digest != inspection.digest
+        };
+        let Some(active) = self.live.active().filter(|active| is_earlier(&active.record)) else { return Ok(None) };
+        let prepared = self.compiler.prepare(&inspection.digest, || Ok(candidate.bytes.to_vec()))??;
+        Comparison { active: &active, folder: (folder.path(), 0.into()), stop: self.stop }
+            .edited(&prepared, inspection.schema)
     }
 }

@@ -25,6 +25,7 @@ mod candidate;
 mod changes;
 mod copy;
 mod dry_run;
+mod edited;
 mod explain;
 mod forward;
 mod import;

@@ -241,7 +241,8 @@ impl Trial<'_> {
             let (old, _) = open_trial(self.compiler, self.live, &old_dir)?;
             let inspection = inspection.clone();
             let compile_time = Duration::ZERO;
-            let activation = DryRun { inspection, activation, index: base, database_bytes, copy_time, compile_time };
+            let activation =
+                DryRun { inspection, activation, index: base, database_bytes, copy_time, compile_time, edited: None };
             return Ok(Begun { old, new, start: *start, activation, refused });
         }
         Err(TrialError::NoCommands { since: window.active.record.activated_index })

@@ -34,7 +34,7 @@ struct Visitor {
 
 fn named(principal: &str, kind: Kind, roles: &[&str]) -> Option<Caller> {
     let roles = roles.iter().map(|role| (*role).to_owned()).collect();
-    Some(Caller { principal: principal.to_owned(), kind: kind.into(), roles, claims: Vec::new() })
+    Some(Caller { principal: principal.to_owned(), kind: kind.into(), roles, ..Caller::default() })
 }
 
 fn token(principal: &str) -> Option<Caller> {

@@ -190,3 +190,16 @@ fn an_older_state_is_the_one_that_the_machine_had() {
     assert!(matches!(none, TrialError::NoSnapshot { first: 6 }), "{none}");
     logged.nothing_is_left();
 }
+
+#[test]
+fn the_statements_that_unit_tests_of_modules_refuse_are_refused() {
+    let mut rig = Rig::empty();
+    rig.install(&PROBE.build(), false);
+    let listed = include_str!("../../../author/tests/statements.json")
+        .lines()
+        .filter_map(|line| line.strip_prefix("  \"")?.rsplit_once("\": "));
+    for (sql, is_allowed) in listed {
+        let outcome = rig.one(call(if sql.starts_with("SELECT") { "query" } else { "exec" }, sql));
+        assert_eq!(outcome.is_ok(), is_allowed.starts_with("true"), "{sql}: {outcome:?}");
+    }
+}

@@ -16,6 +16,7 @@ mod manual;
 mod many;
 mod module;
 mod monitor;
+mod project;
 mod rollout;
 mod rules;
 mod serve;
@@ -46,6 +47,9 @@ use self::{
 
 const EXAMPLES: &str = "\
 Examples:
+  telegraft new my-app                             create an application: a module, a page, and one file for both
+  telegraft dev                                    in its folder: run it, and show each edit
+  telegraft deploy --host 10.0.0.1:7400            put it on a cluster
   telegraft dev --example chat                     run a cluster of three hosts on this computer
   telegraft status                                 show its hosts and which one leads
   telegraft call chat.v1.Chat/CreateUser '{\"name\": \"alice\"}'
@@ -97,6 +101,9 @@ struct Global {
     /// File with the token or JWT to send [default: the content of the variable TELEGRAFT_TOKEN]
     #[arg(long, global = true, value_name = "FILE", env = "TELEGRAFT_TOKEN_FILE")]
     token_file: Option<PathBuf>,
+    /// Call as a test user of `telegraft dev`, perhaps with further roles
+    #[arg(long = "as", global = true, value_name = "NAME[:ROLE,ROLE]")]
+    test_user: Option<String>,
 }
 
 impl Global {
@@ -104,7 +111,7 @@ impl Global {
     fn prepare(&self, matches: &ArgMatches) -> Result<(), Failure> {
         many::commands::check_prefix(matches)?;
         self.tls.apply()?;
-        token::load(self.token_file.as_deref())
+        self.test_user.as_deref().map_or_else(|| token::load(self.token_file.as_deref()), token::become_test_user)
     }
 }
 
@@ -112,8 +119,12 @@ impl Global {
 enum Command {
     /// Run one host of a cluster
     Serve(Box<serve::ServeArgs>),
+    /// Create an application: a module in TypeScript, a page in React, and the file that deploys both
+    New(project::NewArgs),
     /// Run a whole cluster on this computer, for development
     Dev(dev::DevArgs),
+    /// Build a project, compare it with the cluster, and make the changes
+    Deploy(project::DeployArgs),
     /// Show every host of the cluster: role, term, commit, applied, lag, module
     Status(status::StatusArgs),
     /// Show a live table of the hosts and machines: load, lag, sizes
@@ -269,7 +280,7 @@ impl Command {
     fn has_target(&self) -> bool {
         match self {
             Self::Serve(_) | Self::Dev(_) | Self::Certs(_) | Self::Config(_) | Self::CompileModule => false,
-            Self::Completions(_) | Self::ManPages(_) => false,
+            Self::New(_) | Self::Completions(_) | Self::ManPages(_) => false,
             Self::Bench(args) => !args.has_own_cluster(),
             _ => true,
         }
@@ -303,6 +314,8 @@ pub fn run() -> ExitCode {
         Command::Config(args) => serve::config(args, output),
         Command::Certs(command) => certs::run(command, output),
         Command::Dev(args) => block_on(dev::run(args, timeout, output)),
+        Command::New(args) => project::new(args, output),
+        Command::Deploy(args) => block_on(project::deploy(target, args, output)),
         Command::Status(args) => block_on(status::run(target, args, output)),
         Command::Top(args) => block_on(top::run(target, args, output)),
         Command::Logs(args) => block_on(logs::run(target, args, output)),

@@ -10,12 +10,16 @@ use anyhow::ensure;
 use base64::{Engine as _, engine::general_purpose::URL_SAFE_NO_PAD};
 use http::{HeaderMap, HeaderValue, header::AUTHORIZATION};
 use sha2::{Digest as _, Sha256};
-use telegraft_config::settings::{AccessSettings, Settings};
+use telegraft_config::settings::{AccessSettings, Settings, TEST_USER_PREFIX};
 use telegraft_directory::{ADMIN_ROLE, Access};
 use telegraft_proto::internal::{AccessKind, Actor, Identity};
 use telegraft_server_base::refusal::{Cause, Refusal};
 
-use crate::{issuers::Issuers, watched::Watched};
+use crate::{
+    issuers::Issuers,
+    test_users::{self, TestUsers},
+    watched::Watched,
+};
 
 /// The proof of an identity that comes from a client certificate.
 pub const CERTIFICATE_PROOF: &str = "certificate";
@@ -88,6 +92,8 @@ pub struct Authenticator {
     admin_token: Option<Arc<Watched<[u8; 32]>>>,
     /// The issuers of JWTs.
     pub issuers: Arc<Issuers>,
+    /// The users of `telegraft dev`.
+    pub test_users: TestUsers,
 }
 
 impl Authenticator {
@@ -97,11 +103,12 @@ impl Authenticator {
     /// # Errors
     ///
     /// Fails if a file cannot be read or has the wrong content.
-    pub fn start(Settings { access, data_dir, .. }: &Settings) -> anyhow::Result<Arc<Self>> {
+    pub fn start(settings @ Settings { access, data_dir, .. }: &Settings) -> anyhow::Result<Arc<Self>> {
         Ok(Arc::new(Self {
             settings: access.clone(),
             admin_token: Watched::start(&access.admin_token_file, "access.admin_token_file", admin_token_hash)?,
             issuers: Arc::new(Issuers::start(access, data_dir)?),
+            test_users: TestUsers::start(settings)?,
         }))
     }
 
@@ -141,7 +148,7 @@ impl Authenticator {
     }
 
     fn may_be_jwt(&self, token: &str) -> bool {
-        !self.issuers.is_empty() && token.contains('.')
+        !self.issuers.is_empty() && token.contains('.') && !token.starts_with(TEST_USER_PREFIX)
     }
 
     /// `None` if the token is of no kind that this host accepts.
@@ -149,6 +156,9 @@ impl Authenticator {
         let (hash, refuse) = (hash(token), |message: &str| Refusal::new(Cause::Unauthenticated, message));
         if self.admin_token.as_ref().is_some_and(|admin| admin.with(|admin| *admin == hash)) {
             return Ok(Some(identity(ADMIN_ROLE, "admin-token", vec![ADMIN_ROLE.to_owned()], 0)));
+        }
+        if let Some((name, grants)) = self.test_users.identify(token, !self.settings.required)? {
+            return Ok(Some(identity(name, test_users::PROOF, grants, 0)));
         }
         if token.starts_with(TOKEN_PREFIX) {
             let unknown = || refuse("the token was revoked or rotated, or belongs to another cluster");
@@ -166,5 +176,5 @@ impl Authenticator {
 
 fn identity(principal: &str, proof: &str, grants: Vec<String>, expires_us: u64) -> Arc<Identity> {
     let actor = Actor { principal: principal.to_owned(), proof: proof.to_owned(), address: String::new() };
-    Arc::new(Identity { actor: Some(actor), grants, claims: Vec::new(), expires_us })
+    Arc::new(Identity { actor: Some(actor), grants, expires_us, ..Identity::default() })
 }

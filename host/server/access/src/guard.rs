@@ -91,6 +91,11 @@ impl Guard {
         &self.authenticator.settings
     }
 
+    /// Whether this host belongs to `telegraft dev`.
+    pub fn has_test_users(&self) -> bool {
+        self.authenticator.test_users.exist()
+    }
+
     /// Prepares the check of a caller that another host has authenticated. That host answers for the credentials, but the
     /// permissions of roles are those that this one knows.
     pub async fn confirm_roles(&self, forwarded: &Who) -> Result<(), Refusal> {

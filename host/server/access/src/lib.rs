@@ -9,6 +9,7 @@
 //! | `jwt`, `algorithms` | the keys and claims of JWTs, and their signatures |
 //! | `issuers` | which issuer a JWT belongs to, and where its keys come from |
 //! | `fetched`, `discovery` | when keys are fetched from an issuer, and the requests for them |
+//! | `test_users` | the users of `telegraft dev`, who need no issuer |
 //! | `watched` | the files that are read again while the host runs |
 //! | `expiry` | the tokens that expire soon |
 //! | `who` | the permissions of an identity, and what a module learns of it |
@@ -24,5 +25,6 @@ mod fetched;
 pub mod guard;
 pub mod issuers;
 pub mod jwt;
+pub mod test_users;
 mod watched;
 pub mod who;

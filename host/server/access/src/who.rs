@@ -21,6 +21,9 @@ const IDENTITY_KEY: &str = "telegraft-identity-bin";
 /// Maximum length, in bytes, of a machine's name that a refusal repeats.
 const NAME_BYTES_SHOWN_MAX: usize = 128;
 
+/// The proof of a request that has passed a public route.
+const ROUTE_PROOF: &str = "route";
+
 /// Who has made a call.
 #[derive(Clone, Debug)]
 pub enum Who {
@@ -59,6 +62,21 @@ impl Scope<'_> {
 impl Who {
     /// A client without credentials.
     pub const ANONYMOUS: Self = Self::Client { identity: None, address: None };
+
+    /// Whoever has called a public route of a project. It may read, write and create: the route has chosen the machine and the method.
+    pub fn of_route(project: &str, address: Option<SocketAddr>) -> Self {
+        let actor =
+            Actor { principal: format!("route:{project}"), proof: ROUTE_PROOF.to_owned(), address: String::new() };
+        Self::Client { identity: Some(Arc::new(Identity { actor: Some(actor), ..Identity::default() })), address }
+    }
+
+    /// This client, in a call through a route. `id` finds a digest of the request's id from the caller's name.
+    pub fn through_route<E>(self, id: impl FnOnce(&str) -> Result<Vec<u8>, E>) -> Result<Self, E> {
+        let Self::Client { identity, address } = self else { return Ok(self) };
+        let identity = identity.as_deref().cloned().unwrap_or_default();
+        let route = Some(id(principal(&identity))?.into());
+        Ok(Self::Client { identity: Some(Arc::new(Identity { route, ..identity })), address })
+    }
 
     /// The caller of a request. It is anonymous unless it was authenticated.
     pub fn of(extensions: &Extensions) -> Self {
@@ -110,8 +128,16 @@ impl Who {
         scope: Scope<'_>,
     ) -> bool {
         let mut grants = self.grants(settings).map(|text| Grant::of(text));
+        let is_of_route = || {
+            self.identity().is_some_and(|identity| proof(identity) == ROUTE_PROOF)
+                && matches!(
+                    permission,
+                    Permission::Describe | Permission::Read | Permission::Write | Permission::Create
+                )
+        };
         !settings.required
             || matches!(self, Self::Host)
+            || is_of_route()
             || grants.any(|grant| scope.is_within(grant) && records.gives(grant, permission))
     }
 
@@ -172,15 +198,17 @@ impl Who {
         let here = grants.filter(|grant| Scope::Machine(machine).is_within(*grant));
         let mut roles: Vec<String> = here.map(|grant| grant.role.to_owned()).collect();
         let identity = self.identity();
-        if identity.is_none() && roles.is_empty() {
+        let route =
+            if let Self::Client { identity: Some(identity), .. } = self { identity.route.clone() } else { None };
+        if identity.is_none() && roles.is_empty() && route.is_none() {
             return Ok(None);
         }
         roles.sort_unstable();
         roles.dedup();
-        let Some(identity) = identity else { return Ok(Some(Caller { roles, ..Caller::default() })) };
+        let Some(identity) = identity else { return Ok(Some(Caller { roles, route, ..Caller::default() })) };
         let kind = if proof(identity) == CERTIFICATE_PROOF { Kind::Certificate } else { Kind::Token };
         let (principal, claims) = (principal(identity).to_owned(), identity.claims.clone());
-        Ok(Some(Caller { principal, kind: kind.into(), roles, claims }))
+        Ok(Some(Caller { principal, kind: kind.into(), roles, claims, route }))
     }
 
     /// The refusal of a caller that lacks a permission.

@@ -4,7 +4,7 @@
 //!
 //! | module | owns |
 //! |---|---|
-//! | `web` | Connect and gRPC-Web, as gRPC calls |
+//! | `web` | Connect, gRPC-Web and the routes of projects, as gRPC calls; the pages of projects |
 //! | `front` | the steps of every call, in their order |
 //! | `checks` | the bounds, the permission that a call needs, and the machine that it is for |
 //! | `relay` | calls to machines that have no replica on the host that the client is connected to |
@@ -15,6 +15,7 @@
 //! | `data` | operators' statements that write, and imports of rows |
 //! | `rules` | settings of machines, destinations and secrets |
 //! | `templates` | the templates of prefixes |
+//! | `projects` | the records of projects, and the uploads of their pages |
 //! | `records` | backups of the cluster's records, and their restoration |
 //! | `exports` | a machine's data as a file |
 //! | `modules` | upload, activation, rollback, trials |
@@ -40,6 +41,7 @@ mod machines;
 mod modules;
 mod outgoing;
 mod peer;
+mod projects;
 mod records;
 mod relay;
 mod request;
@@ -58,9 +60,10 @@ use telegraft_proto::{
         access_server::AccessServer, alarms_server::AlarmsServer, calls_server::CallsServer,
         cluster_server::ClusterServer, data_server::DataServer, destinations_server::DestinationsServer,
         events_server::EventsServer, exports_server::ExportsServer, machines_server::MachinesServer,
-        modules_server::ModulesServer, monitor_server::MonitorServer, records_server::RecordsServer,
-        rollouts_server::RolloutsServer, secrets_server::SecretsServer, settings_server::SettingsServer,
-        telegraft_server::TelegraftServer, templates_server::TemplatesServer, webhooks_server::WebhooksServer,
+        modules_server::ModulesServer, monitor_server::MonitorServer, projects_server::ProjectsServer,
+        records_server::RecordsServer, rollouts_server::RolloutsServer, secrets_server::SecretsServer,
+        settings_server::SettingsServer, telegraft_server::TelegraftServer, templates_server::TemplatesServer,
+        webhooks_server::WebhooksServer,
     },
 };
 use telegraft_server_base::process::faults::{Faults, spawn_task};
@@ -93,6 +96,7 @@ impl Services {
             hosts: self.hosts.clone(),
             compiler: self.compiler.clone(),
             features: self.features.clone(),
+            has_test_users: self.guard.has_test_users(),
         };
         let calls = ClientService { machines: machines.clone(), stopped: stopped.clone() };
         let access = taking_compressed!(AccessServer::new(service.clone()));
@@ -110,6 +114,7 @@ impl Services {
         .add_service(taking_compressed!(ModulesServer::new(service.clone())))
         .add_service(taking_compressed!(RolloutsServer::new(service.clone())))
         .add_service(taking_compressed!(MachinesServer::new(service.clone())))
+        .add_service(taking_compressed!(ProjectsServer::new(service.clone())))
         .add_service(taking_compressed!(RecordsServer::new(service.clone())))
         .add_service(taking_compressed!(ExportsServer::new(service.clone())))
         .add_service(taking_compressed!(EventsServer::new(service.clone())))

@@ -34,6 +34,8 @@ pub struct Service {
     pub compiler: Compiler,
     /// The features that have state.
     pub features: Features,
+    /// Whether this host belongs to `telegraft dev`.
+    pub has_test_users: bool,
 }
 
 impl Service {

@@ -1,18 +1,20 @@
 //! This host's figures of the last hour, for the console's plots. They are only in memory.
 
 use std::{
-    collections::VecDeque,
+    cmp::Reverse,
+    collections::{BTreeMap, VecDeque},
     sync::Arc,
     time::{Duration, Instant, SystemTime, UNIX_EPOCH},
 };
 
 use parking_lot::Mutex;
-use telegraft_proto::v1::{Durations, HostSample};
+use telegraft_proto::v1::{Durations, HostSample, MethodSample};
 use telegraft_server_base::{
     admission::pressure::resident_bytes,
     telemetry::{
         histogram::{BOUNDS_US, Histogram, micros},
-        meters::METERS,
+        meters::{Counter, METERS},
+        methods::OF_MODULES,
     },
 };
 use telegraft_server_member::host::state::HostState;
@@ -24,6 +26,9 @@ const INTERVAL: Duration = Duration::from_secs(5);
 /// Maximum number of samples: those of an hour.
 const SAMPLES_MAX: usize = 720;
 
+/// Maximum number of methods in a sample.
+const METHODS_MAX: usize = 32;
+
 static SAMPLES: Mutex<VecDeque<HostSample>> = Mutex::new(VecDeque::new());
 
 /// The counters at one moment.
@@ -31,6 +36,8 @@ struct Counters {
     at: Instant,
     /// The cumulative buckets of writes, reads, syncs of the log, and applied batches.
     histograms: [Vec<u64>; 4],
+    /// Those of the methods of modules, each with the number of its failures.
+    methods: BTreeMap<String, (Vec<u64>, u64)>,
     failed: u64,
     elections: u64,
     cpu_us: u64,
@@ -42,10 +49,32 @@ impl Counters {
         Self {
             at: Instant::now(),
             histograms: histograms.map(cumulative),
+            methods: OF_MODULES
+                .all()
+                .iter()
+                .map(|one| {
+                    (one.name.clone(), (cumulative(&one.time), one.handled.iter().skip(1).map(Counter::get).sum()))
+                })
+                .collect(),
             failed: METERS.calls_failed(),
             elections: METERS.elections.get(),
             cpu_us: process::cpu_us(),
         }
+    }
+
+    fn methods_since(&self, before: &Self) -> Vec<MethodSample> {
+        let sample = |(name, (histogram, failed)): (&String, &(Vec<u64>, u64))| {
+            let (was, had_failed) = before.methods.get(name).cloned().unwrap_or((vec![0; histogram.len()], 0));
+            MethodSample {
+                name: name.clone(),
+                calls: Some(durations(&was, histogram)),
+                failed: failed.saturating_sub(had_failed),
+            }
+        };
+        let count = |sample: &MethodSample| sample.calls.map_or(0, |calls| calls.count);
+        let mut all: Vec<_> = self.methods.iter().map(sample).filter(|sample| count(sample) > 0).collect();
+        all.sort_by_key(|sample| Reverse(count(sample)));
+        all.into_iter().take(METHODS_MAX).collect()
     }
 }
 
@@ -69,6 +98,7 @@ pub async fn take(host: Arc<HostState>) {
             cpu_us: now.cpu_us.saturating_sub(before.cpu_us),
             resident_bytes: resident_bytes.unwrap_or_default(),
             disk_free_bytes: host.space.free_bytes(),
+            methods: now.methods_since(&before),
         };
         before = now;
         let mut samples = SAMPLES.lock();
@@ -82,7 +112,7 @@ pub async fn take(host: Arc<HostState>) {
 /// The samples after a time, the oldest first.
 pub fn after(time_us: u64) -> Vec<HostSample> {
     let samples = SAMPLES.lock();
-    samples.iter().filter(|sample| sample.time_us > time_us).copied().collect()
+    samples.iter().filter(|sample| sample.time_us > time_us).cloned().collect()
 }
 
 /// For each bound, the number of durations up to it; then the number of all.

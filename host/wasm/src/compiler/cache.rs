@@ -17,7 +17,7 @@ use telegraft_ports::{Digest, chain};
 use tempfile::NamedTempFile;
 use wasmtime::{Engine, component::Component};
 
-use super::extend;
+use super::{extend, shared};
 
 const MAGIC: &[u8; 8] = b"TGCWASM1";
 const HEAD: usize = MAGIC.len() + 32;
@@ -63,6 +63,12 @@ impl Cache {
                 None
             }
         }
+    }
+
+    /// The folder for compiled functions; `None` if it cannot be created.
+    pub(crate) fn functions(&self) -> Option<PathBuf> {
+        let folder = shared::folder_of_tests().as_ref().unwrap_or(&self.dir).join("functions");
+        fs::create_dir_all(&folder).ok().map(|()| folder)
     }
 
     /// Creates an empty file without a name, in the cache folder.

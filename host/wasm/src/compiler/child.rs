@@ -1,13 +1,15 @@
 //! The process that compiles one module for a host, and then ends. It has limits of its own, so a module that exhausts
 //! the compiler ends only this process, not the host.
 //!
-//! Standard input has the task: six numbers of 8 bytes, little-endian (see [`Task`]), then the module. The exit code
+//! Standard input has the task: six numbers of 8 bytes, little-endian (see [`Task`]), then the module. The variable
+//! [`FUNCTIONS_VARIABLE`] may name the folder of compiled functions. The exit code
 //! is the result. With code 0, standard output has a file for the cache; with the code of an [`End`], its text.
 
 use std::{
     io::{self, Read, Write},
     num::NonZero,
     process::ExitCode,
+    sync::Arc,
     thread,
 };
 
@@ -15,7 +17,7 @@ use nix::sys::resource::{Resource, getrlimit, setrlimit};
 use telegraft_ports::chain;
 use wasmtime::OutOfMemory;
 
-use super::{cache, compile::compile, shared};
+use super::{cache, compile::compile, functions::Functions, shared};
 use crate::{engine, inspect::BadModule};
 
 /// Maximum number of threads that compile. Each compiles another function, so more threads need more memory.
@@ -25,6 +27,9 @@ const THREADS_MAX: usize = 8;
 /// and a host can read this much into its memory.
 const ARTIFACT_BYTES_PER_BYTE: u64 = 16;
 const ARTIFACT_BYTES_MIN: u64 = 64 << 20;
+
+/// The variable with the folder of [`Functions`].
+pub(super) const FUNCTIONS_VARIABLE: &str = "COMPILED_FUNCTIONS";
 
 /// The task of the process, with its limits.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -132,7 +137,8 @@ fn hand_over(answer: Result<Vec<u8>, (End, String)>, mut output: impl Write) -> 
 fn answer(input: &mut impl Read) -> Result<Vec<u8>, (End, String)> {
     let task = Task::read(input).map_err(unable)?;
     confine(&task).map_err(unable)?;
-    let engine = engine::compiling_engine().map_err(|error| {
+    let functions = std::env::var_os(FUNCTIONS_VARIABLE).map(|folder| Arc::new(Functions(folder.into())));
+    let engine = engine::compiling_engine(functions.clone().map(|functions| functions as _)).map_err(|error| {
         let end = if error.is::<OutOfMemory>() { End::OutOfMemory } else { End::Failed };
         (end, format!("the engine does not start: {error:#}"))
     })?;
@@ -145,7 +151,10 @@ fn answer(input: &mut impl Read) -> Result<Vec<u8>, (End, String)> {
     let conditions = format!("{:x}-{}-{}-{}", task.engine, task.memory_bytes, task.seconds, task.restorable);
     let compiled = shared::once(shared::folder_of_tests().as_deref(), &module, &conditions, || {
         compile(&module, task.restorable, |bytes| {
-            engine.precompile_component(bytes).inspect_err(|error| exhausted = error.is::<OutOfMemory>())
+            let compiled =
+                engine.precompile_component(bytes).inspect_err(|error| exhausted = error.is::<OutOfMemory>());
+            functions.iter().for_each(|functions| functions.trim());
+            compiled
         })
     });
     let artifact = compiled.map_err(|bad| match bad {

@@ -7,6 +7,7 @@ mod claims;
 mod compile;
 mod complexity;
 mod extend;
+mod functions;
 mod names;
 mod process;
 mod shared;
@@ -26,7 +27,10 @@ use wasmtime::{
 };
 
 pub use self::{
-    child::compile_for_parent, compile::check_complexity, process::CompilerProcess, shared::folder_of_tests,
+    child::compile_for_parent,
+    compile::check_complexity,
+    process::CompilerProcess,
+    shared::{SHARED_VARIABLE, folder_of_tests},
 };
 
 use self::{

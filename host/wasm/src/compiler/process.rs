@@ -16,7 +16,8 @@ use tempfile::NamedTempFile;
 
 use super::{
     cache::Cache,
-    child::{End, Task, artifact_bytes_max},
+    child::{End, FUNCTIONS_VARIABLE, Task, artifact_bytes_max},
+    functions::MODULE_BYTES_MIN,
 };
 use crate::inspect::{BadModule, short, source};
 
@@ -120,6 +121,13 @@ impl CompilerProcess {
         input.rewind()?;
         let mut child = Command::new(&self.program)
             .args(&self.arguments)
+            .env_remove(FUNCTIONS_VARIABLE)
+            .envs(
+                (wasm.len() >= MODULE_BYTES_MIN)
+                    .then(|| cache.functions())
+                    .flatten()
+                    .map(|folder| (FUNCTIONS_VARIABLE, folder)),
+            )
             .stdin(input)
             .stdout(output.as_file().try_clone()?)
             // Ctrl-C must only reach this process, which ends its children itself.

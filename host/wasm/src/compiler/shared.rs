@@ -1,7 +1,6 @@
-//! Lets the processes of a test run share compiled modules. Otherwise each of a thousand hosts would compile the same few.
+//! Lets the hosts of a test run, or of `telegraft dev`, share compiled modules. Otherwise each would compile the same few.
 //!
-//! `make test` names an empty folder in `SHARED_TEST_MODULES`. Without that variable, this file does nothing. A failure here only
-//! costs time.
+//! Both name a folder in [`SHARED_VARIABLE`]. Without that variable, this file does nothing. A failure here only costs time.
 
 use std::{
     env,
@@ -12,9 +11,12 @@ use std::{
 
 use telegraft_ports::Digest;
 
-/// The folder in which tests share compiled modules; `None` outside of a test run.
+/// The variable with the folder.
+pub const SHARED_VARIABLE: &str = "SHARED_TEST_MODULES";
+
+/// The folder in which compiled modules are shared; `None` if they are not.
 pub fn folder_of_tests() -> Option<PathBuf> {
-    env::var_os("SHARED_TEST_MODULES").filter(|folder| !folder.is_empty()).map(PathBuf::from)
+    env::var_os(SHARED_VARIABLE).filter(|folder| !folder.is_empty()).map(PathBuf::from)
 }
 
 /// The result of `compile`, or that which another process has got for this module and these `conditions`.

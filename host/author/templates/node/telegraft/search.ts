@@ -1,7 +1,7 @@
 // What becomes of text indexes in the `MemoryStore` of `testing.ts`, which does not have the host's tokenizer.
 
-/** Comments, and the texts and quoted names in which none begins. */
-const QUOTED_OR_COMMENT = /'[^']*'|"[^"]*"|`[^`]*`|\[[^\]]*\]|--[^\n]*|\/\*.*?\*\//gs;
+import { QUOTED_OR_COMMENT } from "./refused.js";
+
 const CREATE = /^\s*CREATE\s+TEXT\s+INDEX\b(.+?)\bON\b(.+?)\(/is;
 const DROP = /^\s*DROP\s+TEXT\s+INDEX\b(.+)/is;
 const SEARCH = /\b(text_search|text_snippet)\s*\(/i;

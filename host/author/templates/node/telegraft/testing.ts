@@ -1,6 +1,5 @@
 // Runs a module in memory: its real dispatch and its real statements, on SQLite in Node.js
-// (sql.js), without a host. Events, alarms and calls have the host's limits. SQL does not have its
-// rules and limits: what the host rejects may work here.
+// (sql.js), without a host. Events, alarms and calls have the host's limits, and `refused.ts` has its rules for SQL.
 
 import { fromBinary } from "@bufbuild/protobuf";
 import initSqlJs, { type Database as Connection, type Statement } from "sql.js";
@@ -14,6 +13,7 @@ import type { Code, Fields, Method, MethodName, Output, Param, Reply, Request, V
 import type { AnyModule } from "./module.js";
 import type { Port } from "./network.js";
 import { ServerRequest, failed, flawOf, responded, type Made, type Outgoing, type Pending, type Retried, type ServerResponse } from "./pending.js";
+import { LIMITS, checkRows, checkStatement, withoutLocales } from "./refused.js";
 import { contentOfCallback, type Outcome } from "./results.js";
 import { withoutTextIndexes } from "./search.js";
 import { RECHECK, type Callback, type HostRequest } from "./store.js";
@@ -79,6 +79,10 @@ export class MemoryStore extends Store {
   calls = new Map<bigint, Outgoing>();
   lastCall = 0n;
   settings = new Map<string, string>();
+  /** Raise one if your machines have a higher limit. */
+  limits = { ...LIMITS };
+  /** Whether the module runs. A test's own statements have no rules. */
+  isInModule = false;
   /** What the current entry has emitted, and its calls. */
   emitted: Emitted[] = [];
   made: Made[] = [];
@@ -86,6 +90,9 @@ export class MemoryStore extends Store {
   entry: { timeUs: bigint; count: number; bytes: number; refusal?: Failure } = { timeUs: 0n, count: 0, bytes: 0 };
 
   #run<T>(sql: string, params: Param[], read: (statement: Statement) => T): T {
+    if (this.isInModule) {
+      checkStatement(sql, params, this.limits);
+    }
     let statement;
     try {
       statement = this.database.prepare(withoutTextIndexes(sql));
@@ -116,13 +123,17 @@ export class MemoryStore extends Store {
   }
 
   rows<R extends Value[] = Value[]>(sql: string, ...params: Param[]): { columns: string[]; rows: R[] } {
-    return this.#run(sql, params, (statement) => {
+    const result = this.#run(sql, params, (statement) => {
       const rows: R[] = [];
       while (statement.step()) {
         rows.push(statement.get(null, { useBigInt: true }) as R);
       }
       return { columns: statement.getColumnNames(), rows };
     });
+    if (this.isInModule) {
+      checkRows(result.rows, this.limits);
+    }
+    return result;
   }
 
   emit(topic: string, payload: Uint8Array = new Uint8Array()): void {
@@ -380,7 +391,7 @@ export class Machine {
   #read<Name extends MethodName>(method: Name, fields: unknown, caller: Caller | undefined): Reply<Name> {
     this.store.database.exec("PRAGMA query_only = true");
     try {
-      return withEntrySources(() => this.#call("read", method, fields, caller));
+      return this.#inModule(() => this.#call("read", method, fields, caller));
     } finally {
       this.store.database.exec("PRAGMA query_only = false");
     }
@@ -514,7 +525,20 @@ export class Machine {
   #call<Name extends MethodName>(answer: "apply" | "read", name: Name, fields: unknown, caller: Caller | undefined): Reply<Name> {
     const { path, input, answer: output } = this.module.method(name);
     const request = encode(input, fields ?? {});
-    return fromBinary(output, this.module[answer](this.store, this.#context(caller), path, request)) as Reply<Name>;
+    const reply = this.module[answer](this.store, this.#context(caller), path, request);
+    if (reply.length > this.store.limits.reply_bytes) {
+      throw new Failure("RESOURCE_EXHAUSTED", `the reply has ${reply.length} bytes, over the limit reply_bytes of ${this.store.limits.reply_bytes}`);
+    }
+    return fromBinary(output, reply) as Reply<Name>;
+  }
+
+  #inModule<T>(run: () => T): T {
+    this.store.isInModule = true;
+    try {
+      return withoutLocales(() => withEntrySources(run));
+    } finally {
+      this.store.isInModule = false;
+    }
   }
 
   /** Rolls back what an entry wrote if it fails, like the host. */
@@ -523,7 +547,7 @@ export class Machine {
     const alarms = new Map(this.store.alarms);
     this.store.beginEntry(this.timeUs);
     try {
-      const reply = withEntrySources(run);
+      const reply = this.#inModule(run);
       if (this.store.entry.refusal) {
         throw this.store.entry.refusal;
       }

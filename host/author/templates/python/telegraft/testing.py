@@ -1,6 +1,6 @@
 """Runs a module in memory: its real dispatch and its real statements, on your Python's `sqlite3`, without a host.
 
-Events, alarms and calls have the host's limits. SQL does not have its rules and limits: what the host rejects may work here.
+Events, alarms and calls have the host's limits. `refused` has its rules for SQL.
 During a call, clocks and random sources give the entry's time and entropy, as on a host. Files and sockets work only here.
 """
 
@@ -20,6 +20,7 @@ import zlib
 from . import ON_ALARM, ON_RESULT, RECHECK, Caller, Context, Failure, Store, StoreError, calls, codec, entry, outputs
 from .network import Network
 from .pending import PendingRequest, PendingWrite, failed, responded
+from .refused import LIMITS, check_rows, check_statement
 from .search import without_text_indexes
 
 __all__ = ["Event", "Machine", "MemoryStore", "Network", "PendingAlarm", "PendingRequest", "PendingWrite", "Subscriber", "module_of"]
@@ -52,11 +53,20 @@ class MemoryStore(Store):
         #: Each `PendingRequest` and `PendingWrite` by its number, and the last number.
         self.calls, self.last_call = {}, 0
         self.settings = {}
+        #: Raise one if your machines have a higher limit.
+        self.limits = dict(LIMITS)
+        # Whether the module runs. A test's own statements have no rules.
+        self._is_in_module = False
 
     def _run(self, sql, params):
+        if self._is_in_module:
+            check_statement(sql, params, self.limits)
         try:
             cursor = self.connection.execute(without_text_indexes(sql), params)
-            return cursor, cursor.fetchall()
+            rows = cursor.fetchall()
+            if self._is_in_module:
+                check_rows(rows, self.limits)
+            return cursor, rows
         except sqlite3.IntegrityError as error:
             raise StoreError("constraint", str(error)) from None
         except sqlite3.Error as error:
@@ -351,16 +361,21 @@ class Machine:
     def _run(self, answer, *arguments, caller=None, is_read=False):
         entropy = (self.index * 0x9E3779B97F4A7C15 & (1 << 64) - 1, self.index ^ zlib.crc32(self.name.encode()) << 32)
         entry.begin(self.index, self.time_us, entropy, is_read)
+        self.store._is_in_module = True
         try:
             return answer(self.store, Context(self.index, self.time_us, entropy, caller), *arguments)
         finally:
+            self.store._is_in_module = False
             entry.end()
 
     def _call(self, answer, name, fields, caller):
         method = self.module.method(name)
         request = codec.encode(method.request, fields)
         reply = codec.Selection if method.is_stream else method.reply
-        return codec.decode(reply, self._run(answer, method.path, request, caller=caller, is_read=method.is_query))
+        encoded, most = self._run(answer, method.path, request, caller=caller, is_read=method.is_query), self.store.limits["reply_bytes"]
+        if len(encoded) > most:
+            raise Failure("RESOURCE_EXHAUSTED", f"the reply has {len(encoded)} bytes, over the limit reply_bytes of {most}")
+        return codec.decode(reply, encoded)
 
     def _rolling_back(self, run):
         """Rolls back what an entry wrote if it fails, like the host."""

@@ -15,7 +15,7 @@ use telegraft_cli_base::{
 };
 use telegraft_directory::{RESTORES_LEVEL, records};
 use telegraft_proto::{
-    internal::{ClusterRecords, SavedWebhook},
+    internal::{ClusterRecords, RuleKind, SavedWebhook},
     v1::{RecordsPart, RestoredRecord, RestoredRecords, SaveRecords, records_client::RecordsClient, restored_record},
 };
 use tonic::{Code, transport::Channel};
@@ -94,6 +94,7 @@ pub fn in_two_steps(mut saved: ClusterRecords) -> [ClusterRecords; 2] {
     saved.tenures.clear();
     let last = ClusterRecords {
         endings: saved.endings.extract_if(.., |ending| records::needs_machines(ending)).collect(),
+        rules: saved.rules.extract_if(.., |rule| rule.kind() == RuleKind::Project).collect(),
         cluster_id: saved.cluster_id.clone(),
         name: saved.name.clone(),
         webhooks: std::mem::take(&mut saved.webhooks),

@@ -1,6 +1,10 @@
 //! `telegraft dev`: runs a whole cluster on this computer until Ctrl-C.
 
+mod application;
+mod changes;
 mod journal;
+mod origins;
+mod start_over;
 mod watch;
 
 use std::{
@@ -14,7 +18,7 @@ use clap::Args;
 use comfy_table::Cell;
 use serde_json::json;
 use telegraft_cli_base::{
-    connect::{Connection, HOST_VARIABLE, Timeout},
+    connect::{Connection, HOST_VARIABLE, Target, Timeout},
     descriptors::Service,
     failure::Failure,
     local::{LocalCluster, Ports},
@@ -28,9 +32,14 @@ use telegraft_cli_base::{
 use telegraft_proto::v1::ModuleInfo;
 
 use self::{
+    application::{Application, write_test_users},
     journal::Journal,
-    watch::{Source, Watcher, active, ensure_active, is_worth_watching, wait_for_engine, wait_until_active},
+    origins::Origins,
+    watch::{
+        SharedTools, Source, Watcher, active, ensure_active, is_worth_watching, wait_for_engine, wait_until_active,
+    },
 };
+use super::project::file::{DEV, ProjectFile, is_application};
 use crate::cli::module::examples::Example;
 
 /// Difference between the ports of two hosts.
@@ -47,6 +56,9 @@ const DEFAULT_BASE_PORT: u16 = 7400;
 /// `telegraft dev`
 #[derive(Args, Debug)]
 #[command(after_help = "\
+In the folder of an application (see `telegraft new`), it deploys that, and again after each change.
+Call as any test user with --as NAME, in the console, or with ?as=NAME in the page's address.
+
 Set options that all hosts share through TELEGRAFT_… variables, for example: TELEGRAFT_RAFT_HEARTBEAT=20ms telegraft dev
 With TELEGRAFT_ACCESS_REQUIRED=true, the folder gets an admin token.
 The log lines and the failed calls of all machines are printed, each once.
@@ -67,6 +79,13 @@ pub struct DevArgs {
     /// every machine that runs a module of its name; data is kept
     #[arg(long, requires = "module")]
     watch: bool,
+    /// Folder of an application, which is deployed at the start and after each change [default: the present folder, if its
+    /// telegraft.toml describes more than a module]
+    #[arg(long, value_name = "DIR", conflicts_with = "source")]
+    project: Option<PathBuf>,
+    /// Do not ask before a machine loses its data because one of its migrations was edited
+    #[arg(long)]
+    start_over: bool,
     /// Folder for data and logs
     #[arg(long, value_name = "DIR", default_value = "telegraft-dev")]
     data: PathBuf,
@@ -95,28 +114,41 @@ pub async fn run(args: &DevArgs, timeout: Timeout, output: Output) -> Result<(),
         .collect();
     let addresses: Vec<String> = ports.iter().map(|ports| format!("127.0.0.1:{}", ports.client)).collect();
     let watched = source.clone().filter(|_| args.watch);
-    let mut watcher = watched
-        .map(|source| Watcher::new(source, args.data.clone(), addresses.clone(), timeout, args.activate_reuse, output));
+    let target = Target { hosts: addresses.clone(), timeout, machine: String::new() };
+    let tools = SharedTools::default();
+    let mut watcher = watched.map(|source| {
+        Watcher::new(
+            (source, tools.clone()),
+            &args.data,
+            target.clone(),
+            (args.activate_reuse, args.start_over),
+            output,
+        )
+    });
+    let here =
+        || Some(PathBuf::from(".")).filter(|here| source.is_none() && args.example.is_none() && is_application(here));
+    let project = args.project.clone().or_else(here).map(|place| ProjectFile::load(&place, Some(DEV))).transpose()?;
+    let mut application = project.as_ref().map(|file| Application::new(&file.folder, &args.data, target, output));
     let module = match &source {
         Some(source) => tokio::select! {
-            module = source.bytes(output) => continue_if_watched(module, args.watch, output)?,
+            module = source.bytes(&tools, output) => continue_if_watched(module, args.watch, output)?,
             () = stop.wait() => return Ok(()),
         },
         None => args.example.map(|example| Bytes::from_static(example.bytes())),
     };
     let bytes_before = bytes_in(&args.data);
-    let mut cluster = LocalCluster::prepare(&args.data, &ports)?;
-    if args.tls {
-        cluster.use_tls(&absolute(&args.data).join("certs"))?;
-    }
-    cluster.start()?;
+    drop(tools);
+    let mut cluster = start(args, &ports, project.as_ref())?;
 
     let until_stopped = async {
         let (leader, connection) = connect_to_leader(&mut cluster, &addresses, timeout).await?;
         let mut journal = Journal::begin(&addresses, host_flag(&cluster), output).await;
         let mut running = None;
         if let Some(bytes) = module {
-            let activated = ensure_active(&connection, bytes.clone(), args.activate_reuse, output).await;
+            let activated = match &mut watcher {
+                Some(watcher) => watcher.activate(&connection, &bytes).await,
+                None => ensure_active(&connection, bytes.clone(), args.activate_reuse, output).await,
+            };
             if activated.is_err() && !output.json {
                 // The lines of a migration say why it has failed, and the command may end here.
                 journal.print_new().await;
@@ -127,11 +159,21 @@ pub async fn run(args: &DevArgs, timeout: Timeout, output: Output) -> Result<(),
             }
         }
         let module = active(&connection).await?;
-        print_introduction(&cluster, args, bytes_before, leader, module.as_ref(), &connection, output).await?;
+        print_introduction(
+            &cluster,
+            (args, project.as_ref()),
+            bytes_before,
+            leader,
+            module.as_ref(),
+            &connection,
+            output,
+        )
+        .await?;
         let swap = async {
-            match &mut watcher {
-                Some(watcher) => watcher.run(running).await,
-                None => std::future::pending().await,
+            match (&mut watcher, &mut application) {
+                (Some(watcher), _) => watcher.run(running).await,
+                (_, Some(application)) => application.run(args.start_over).await,
+                _ => std::future::pending().await,
             }
         };
         tokio::select! {
@@ -153,6 +195,20 @@ pub async fn run(args: &DevArgs, timeout: Timeout, output: Output) -> Result<(),
         stderr_line(format_args!("host {id} did not stop within {} s and was killed", STOP_GRACE.as_secs()));
     }
     result
+}
+
+/// Starts the hosts.
+fn start(args: &DevArgs, ports: &[Ports], project: Option<&ProjectFile>) -> Result<LocalCluster, Failure> {
+    let (mut cluster, data) = (LocalCluster::prepare(&args.data, ports)?, absolute(&args.data));
+    write_test_users(&data, &project.map(ProjectFile::test_users).transpose()?.unwrap_or_default())?;
+    changes::forget_compiled(&data);
+    let compiled = Some(data.join(changes::COMPILED)).filter(|_| telegraft_wasm::folder_of_tests().is_none());
+    cluster.compiled = compiled.filter(|folder| fs::create_dir_all(folder).is_ok());
+    cluster.domains = project.map(ProjectFile::domains).unwrap_or_default();
+    if args.tls {
+        cluster.use_tls(&data.join("certs"))?;
+    }
+    cluster.start().map(|()| cluster)
 }
 
 /// Waits until the cluster serves `main`. Returns the leader's id, and a connection to it.
@@ -201,7 +257,7 @@ fn absolute(path: &Path) -> PathBuf {
 /// left.
 async fn print_introduction(
     cluster: &LocalCluster,
-    args: &DevArgs,
+    (args, project): (&DevArgs, Option<&ProjectFile>),
     bytes_before: u64,
     leader: u64,
     module: Option<&ModuleInfo>,
@@ -247,6 +303,7 @@ async fn print_introduction(
     output.print_table(&table);
     output.line("");
     match module {
+        _ if project.is_some() => {}
         Some(module) => {
             output.line(&format!("module {} {} ({})", module.name, module.version, short_digest(&module.digest)))
         }
@@ -256,11 +313,14 @@ async fn print_introduction(
         output.line(&format!("console {}://{}/ui", if args.tls { "https" } else { "http" }, host.client()));
     }
     output.line("\ntry:");
-    for line in suggestions(cluster, module.is_some(), connection).await {
+    for line in suggestions(cluster, (module.is_some(), project.is_some()), connection).await {
         output.line(&format!("  {line}"));
     }
     if let Some(module) = args.module.as_deref().filter(|_| args.watch) {
         output.line(&format!("\nwatching {}: the module is swapped when it changes, data is kept", module.display()));
+    }
+    if let Some(project) = project {
+        output.line(&format!("\nwatching {}: it is deployed again when it changes, data is kept", project.name));
     }
     output.line("\nstop with Ctrl-C");
     Ok(())
@@ -280,13 +340,24 @@ fn host_flag(cluster: &LocalCluster) -> String {
     if is_default { String::new() } else { format!(" --host {first}") }
 }
 
-async fn suggestions(cluster: &LocalCluster, has_module: bool, connection: &Connection) -> Vec<String> {
+async fn suggestions(
+    cluster: &LocalCluster,
+    (has_module, has_project): (bool, bool),
+    connection: &Connection,
+) -> Vec<String> {
     let address = |position: usize| {
         cluster.hosts.get(position % cluster.hosts.len().max(1)).map(|host| host.client()).unwrap_or_default()
     };
     let host = host_flag(cluster);
     let mut lines: Vec<String> = cluster.client_files.iter().flat_map(ClientFiles::exports).collect();
     lines.extend(token_file(cluster).map(token::export));
+    if has_project {
+        lines.extend([
+            format!("telegraft machine list{host}"),
+            format!("telegraft call METHOD '{{}}' --machine NAME --as ada{host}"),
+        ]);
+        return lines;
+    }
     lines.extend([format!("telegraft status{host}"), format!("telegraft module list{host}")]);
     if !has_module {
         lines.push(format!("telegraft module activate FILE{host}"));
@@ -305,10 +376,14 @@ async fn suggestions(cluster: &LocalCluster, has_module: bool, connection: &Conn
     lines
 }
 
-/// Reports hosts that die. Returns when none is left.
+/// Reports hosts that die, and web pages that they refuse. Returns when none is left.
 async fn watch(cluster: &mut LocalCluster, output: Output) -> Result<(), Failure> {
+    let mut origins = Origins::of(cluster);
     loop {
         tokio::time::sleep(WATCH_INTERVAL).await;
+        for warning in origins.warnings().into_iter().filter(|_| !output.json) {
+            stderr_line(warning);
+        }
         for death in cluster.deaths() {
             if output.json {
                 stderr_line(json!({ "died": death.id, "report": death.report }));

@@ -1,39 +1,40 @@
 //! The module of `telegraft dev`: a component's file, or a project that is built. With `--watch`, its files are polled
-//! while the cluster runs, and the module is replaced when they change: in `main`, and then in every other machine that runs
-//! a module of its name.
+//! while the cluster runs, and the module is replaced when they change: in `main`, and then in every other machine and template
+//! with a module of its name.
 //!
 //! A failure, such as sources that do not compile or a refusal by the cluster, is reported, and the active module
 //! stays. The next change starts another attempt.
 
 use std::{
     path::{Path, PathBuf},
+    sync::{Arc, Mutex, PoisonError},
     time::{Duration, Instant},
 };
 
 use bytes::Bytes;
 use futures::future::join_all;
 use serde_json::json;
-use telegraft_author::{Sources, project_of};
+use telegraft_author::{Tools, project_of};
 use telegraft_cli_base::{
-    connect::{Connection, Timeout},
+    connect::{Connection, Target, Timeout},
     failure::{Failure, Kind},
     machines,
-    modules::{digest_of, info_json, list, read, upload},
+    modules::{UPLOAD_TIMEOUT, digest_of, info_json, list, read, upload},
+    operation::Operation,
     output::{Output, short_digest},
     streams::stderr_line,
     switch::activate,
 };
 use telegraft_directory::MAIN_NAME;
-use telegraft_proto::v1::{Consistency, HostStatus, ModuleInfo, PruneModules, SelectRows, TakeSnapshot};
+use telegraft_proto::v1::{
+    Consistency, HostStatus, ListTemplates, ModuleInfo, PruneModules, SelectRows, SetTemplate, TakeSnapshot, Template,
+};
 
-use crate::cli::module::{author::build_with_progress, remove::prune_modules};
-
-/// Interval at which the sources are checked for changes.
-const LOOK_INTERVAL: Duration = Duration::from_millis(200);
-
-/// Time without a change after which the sources count as completely written. Editors and checkouts write many files in
-/// a row.
-const SETTLE_TIME: Duration = Duration::from_millis(150);
+use super::{
+    changes::{Changes, some_of},
+    start_over,
+};
+use crate::cli::module::{author::build_with_progress, dry_runs, remove::prune_modules};
 
 /// Time limit for the followers to switch to the module. Each of them compiles it, which takes a while for a large one.
 const SWITCH_LIMIT: Duration = Duration::from_secs(120);
@@ -47,6 +48,9 @@ const ANSWER_LIMIT: Duration = Duration::from_secs(1);
 /// Number of rollbacks that stay possible after a change. Modules that only older rollbacks need are removed. A module
 /// in an interpreted language takes about 60 MB on each host.
 const ROLLBACKS_KEPT: u32 = 2;
+
+/// The tools of a project, whose builds run on another thread.
+pub type SharedTools = Arc<Mutex<Tools>>;
 
 /// The source of a module.
 #[derive(Clone, Debug)]
@@ -76,12 +80,15 @@ impl Source {
     ///
     /// Fails if the file cannot be read or the project cannot be built. The kind is [`Kind::Refused`] if the sources
     /// are the problem.
-    pub async fn bytes(&self, output: Output) -> Result<Bytes, Failure> {
+    pub async fn bytes(&self, tools: &SharedTools, output: Output) -> Result<Bytes, Failure> {
         match self {
             Self::Component(file) => read(file),
             Self::Project(folder) => {
-                let folder = folder.clone();
-                let built = tokio::task::spawn_blocking(move || build_with_progress(&folder, output)).await;
+                let (folder, tools) = (folder.clone(), tools.clone());
+                let built = tokio::task::spawn_blocking(move || {
+                    build_with_progress(&folder, &mut tools.lock().unwrap_or_else(PoisonError::into_inner), output)
+                })
+                .await;
                 let built = built.map_err(|error| Failure::refused(format!("the build was aborted: {error}")))??;
                 read(&built.file)
             }
@@ -108,14 +115,38 @@ pub async fn ensure_active(
     let uploaded = upload(connection, bytes, !output.json).await?;
     let activated = activate(connection, &uploaded.digest, reuse).await?;
     let module = activated.module.ok_or_else(|| Failure::refused("the host did not say which module it activated"))?;
-    let (name, rollbacks) = (module.name.clone(), Some(ROLLBACKS_KEPT));
-    let prune =
-        PruneModules { machine: connection.machine.clone(), name, keep: 1, rollbacks, ..PruneModules::default() };
+    prune(connection, module.name.clone(), output).await;
+    Ok(module)
+}
+
+/// Removes a machine's older modules with a name, or with any if that is empty.
+pub async fn prune(connection: &Connection, name: String, output: Output) {
+    let prune = PruneModules {
+        machine: connection.machine.clone(),
+        name,
+        keep: 1,
+        rollbacks: Some(ROLLBACKS_KEPT),
+        ..PruneModules::default()
+    };
     if let Err(failure) = prune_modules(connection, prune).await {
         // Report the failure only: the next change removes the older modules.
         failure.report(output.json);
     }
-    Ok(module)
+}
+
+/// Has each host take a snapshot of a machine whose module was just swapped, so that later entries can be explained without
+/// compiling older modules. Otherwise a host soon takes one by itself, to get rid of the removed modules, and gives up all
+/// entries before that. Nothing else depends on it, so a failure is ignored.
+pub async fn take_snapshots(target: &Target, machine: &str) {
+    let take = async |host: &String| {
+        let connection = Connection::to(host, target.timeout).await.ok()?;
+        let (machine, sql, consistency) = (machine.to_owned(), "SELECT 1".to_owned(), Consistency::Linearizable.into());
+        // After this read the host has applied the removal.
+        let read = SelectRows { machine: machine.clone(), sql, consistency, ..SelectRows::default() };
+        connection.machines().select(connection.request(read)).await.ok()?;
+        connection.machines().snapshot(connection.request(TakeSnapshot { machine })).await.ok()
+    };
+    join_all(target.hosts.iter().map(take)).await;
 }
 
 /// Waits until no host's machine `main` is moving to another engine, as after the first start of a new version on older data.
@@ -160,45 +191,64 @@ pub async fn active(connection: &Connection) -> Result<Option<ModuleInfo>, Failu
 /// Watches a source, and replaces the module when it changes.
 pub struct Watcher {
     source: Source,
-    /// The hosts' data folder, which is ignored because it may be inside the project.
-    data: PathBuf,
-    /// The state of the sources at the last build.
-    seen: Sources,
-    /// Addresses of the hosts. Requests go to any of them.
-    hosts: Vec<String>,
-    timeout: Timeout,
+    tools: SharedTools,
+    changes: Changes,
+    /// Requests go to any of its hosts.
+    target: Target,
     reuse: bool,
+    /// Whether machines lose their data without a question after a migration was edited.
+    starts_over: bool,
+    /// The machines in which the newest attempt has found an edited migration.
+    edited: Vec<String>,
     output: Output,
 }
 
 impl Watcher {
-    /// Records the sources before the first build, so that a change during that build is noticed.
+    /// Watches a source. `data` is the hosts' folder.
     pub fn new(
-        source: Source,
-        data: PathBuf,
-        hosts: Vec<String>,
-        timeout: Timeout,
-        reuse: bool,
+        (source, tools): (Source, SharedTools),
+        data: &Path,
+        target: Target,
+        (reuse, starts_over): (bool, bool),
         output: Output,
     ) -> Self {
-        let seen = Sources::look(source.path(), Some(&data));
-        Self { source, data, seen, hosts, timeout, reuse, output }
+        Self {
+            changes: Changes::of(source.path(), data),
+            source,
+            tools,
+            target,
+            reuse,
+            starts_over,
+            edited: Vec::new(),
+            output,
+        }
     }
 
     /// Watches the source forever. `running` is the module that `main` got at the start, with its bytes.
     pub async fn run(&mut self, mut running: Option<(ModuleInfo, Bytes)>) {
+        let mut emptied = Vec::new();
         loop {
             if let Some((module, bytes)) = running.take() {
-                self.update_others(&module, &bytes).await;
+                self.update_others(&module, &bytes, &std::mem::take(&mut emptied)).await;
             }
-            let changed = self.change().await;
-            self.report_change(&changed);
+            let edited = std::mem::take(&mut self.edited);
+            tokio::select! {
+                biased;
+                () = start_over::accepted(&edited, self.starts_over, self.output) => match start_over::run(&self.target, &edited, self.output).await {
+                    Ok(()) => emptied = edited,
+                    Err(failure) => {
+                        self.report_failure(&failure).await;
+                        continue;
+                    }
+                },
+                _ = self.changes.next(&[], self.output) => {}
+            }
             let begin = Instant::now();
             match self.swap().await {
                 Ok((module, bytes, is_new)) => {
                     if is_new {
                         self.report_swap(&module, begin.elapsed());
-                        self.take_snapshots("").await;
+                        take_snapshots(&self.target, "").await;
                     } else {
                         self.report_unchanged();
                     }
@@ -209,60 +259,54 @@ impl Watcher {
         }
     }
 
-    fn look(&self) -> Sources {
-        Sources::look(self.source.path(), Some(&self.data))
-    }
-
-    /// Waits until a file has changed and no more changes follow. Returns the changed paths.
-    async fn change(&mut self) -> Vec<PathBuf> {
-        loop {
-            tokio::time::sleep(LOOK_INTERVAL).await;
-            let mut now = self.look();
-            // If files are missing, they are about to be rewritten, or there is nothing to build.
-            if now == self.seen || now.is_empty() {
-                continue;
-            }
-            loop {
-                tokio::time::sleep(SETTLE_TIME).await;
-                let later = self.look();
-                if later == now {
-                    break;
+    /// Activates a module in `main`, unless one of its migrations was edited after it ran there.
+    pub async fn activate(&mut self, connection: &Connection, bytes: &Bytes) -> Result<ModuleInfo, Failure> {
+        if let Some(own) = active(connection).await?.filter(|own| own.digest != digest_of(bytes)) {
+            // If the module is refused, its activation says why.
+            let tried = dry_runs::Module::new(bytes.clone(), self.reuse).try_on(connection).await;
+            if let Some(edited) = tried.ok().as_ref().and_then(dry_runs::edited) {
+                for machine in machines::all(connection, "").await? {
+                    let has_it = active(&connection.to_machine(&machine.name))
+                        .await?
+                        .is_some_and(|other| other.name == own.name);
+                    self.edited.extend(has_it.then_some(machine.name));
                 }
-                now = later;
-            }
-            let changed = now.changed_since(&self.seen);
-            self.seen = now;
-            if !changed.is_empty() && !self.seen.is_empty() {
-                return changed;
+                let mut failure = Failure::refused(edited);
+                failure.details["edited"] = self.edited.clone().into();
+                return Err(failure);
             }
         }
+        ensure_active(connection, bytes.clone(), self.reuse, self.output).await
     }
 
     /// Builds the module, and activates it in `main`. Also returns its bytes, and whether it is another one than before.
-    async fn swap(&self) -> Result<(ModuleInfo, Bytes, bool), Failure> {
-        let bytes = self.source.bytes(self.output).await?;
-        let connection = Connection::to_any(&self.hosts, self.timeout).await?;
+    async fn swap(&mut self) -> Result<(ModuleInfo, Bytes, bool), Failure> {
+        let bytes = self.source.bytes(&self.tools, self.output).await?;
+        let connection = self.target.connect().await?;
         let before = active(&connection).await?;
-        let now = ensure_active(&connection, bytes.clone(), self.reuse, self.output).await?;
-        wait_until_active(&self.hosts, "", &now.digest).await;
+        let now = self.activate(&connection, &bytes).await?;
+        wait_until_active(&self.target.hosts, "", &now.digest).await;
         let is_new = before.is_none_or(|before| before.digest != now.digest);
         Ok((now, bytes, is_new))
     }
 
-    /// Activates the module of `main` in the machines that run another one of its name. One that refuses it keeps its own.
-    async fn update_others(&self, module: &ModuleInfo, bytes: &Bytes) {
+    /// Activates the module of `main` in the machines that run another one of its name, and in those that were `emptied`. One
+    /// that refuses it keeps its own.
+    async fn update_others(&self, module: &ModuleInfo, bytes: &Bytes, emptied: &[String]) {
         let listed = async {
-            let connection = Connection::to_any(&self.hosts, self.timeout).await?;
-            Ok((machines::all(&connection, "").await?, connection))
+            let connection = self.target.connect().await?;
+            // These first, so that no machine is created with the older module meanwhile.
+            let templates = self.update_templates(&connection, module, bytes).await?;
+            Ok((machines::all(&connection, "").await?, templates, connection))
         };
-        let (all, mut connection) = match listed.await {
+        let (all, templates, mut connection) = match listed.await {
             Ok(listed) => listed,
             Err(failure) => return self.report_failure(&failure).await,
         };
         let mut updated = Vec::new();
         for name in all.into_iter().map(|machine| machine.name).filter(|name| name != MAIN_NAME) {
             connection.machine.clone_from(&name);
-            match self.update(&connection, module, bytes).await {
+            match self.update(&connection, module, bytes, emptied.contains(&name)).await {
                 Ok(is_updated) => updated.extend(is_updated.then_some(name)),
                 Err(failure) if self.output.json => {
                     self.report_json(json!({ "event": "failed", "machine": name, "error": failure.details }));
@@ -270,6 +314,7 @@ impl Watcher {
                 Err(failure) => stderr_line(format_args!("error: the machine {name} keeps its module: {failure}")),
             }
         }
+        updated.extend(templates);
         if updated.is_empty() {
             return;
         }
@@ -280,39 +325,44 @@ impl Watcher {
     }
 
     /// Updates the machine of a connection, if it runs another module of this name. Returns whether it did.
-    async fn update(&self, connection: &Connection, module: &ModuleInfo, bytes: &Bytes) -> Result<bool, Failure> {
-        let is_older =
-            active(connection).await?.is_some_and(|own| own.name == module.name && own.digest != module.digest);
+    async fn update(
+        &self,
+        connection: &Connection,
+        module: &ModuleInfo,
+        bytes: &Bytes,
+        is_empty: bool,
+    ) -> Result<bool, Failure> {
+        let is_older = is_empty
+            || active(connection).await?.is_some_and(|own| own.name == module.name && own.digest != module.digest);
         if is_older {
             ensure_active(connection, bytes.clone(), self.reuse, self.output).await?;
-            wait_until_active(&self.hosts, &connection.machine, &module.digest).await;
-            self.take_snapshots(&connection.machine).await;
+            wait_until_active(&self.target.hosts, &connection.machine, &module.digest).await;
+            take_snapshots(&self.target, &connection.machine).await;
         }
         Ok(is_older)
     }
 
-    /// Has each host take a snapshot of a machine whose module was just swapped, so that later entries can be explained without
-    /// compiling older modules. Otherwise a host soon takes one by itself, to get rid of the removed modules, and gives up all
-    /// entries before that. Nothing else depends on it, so a failure is ignored.
-    async fn take_snapshots(&self, machine: &str) {
-        let take = async |host: &String| {
-            let connection = Connection::to(host, self.timeout).await.ok()?;
-            let (machine, sql, consistency) =
-                (machine.to_owned(), "SELECT 1".to_owned(), Consistency::Linearizable.into());
-            // After this read the host has applied the removal.
-            let read = SelectRows { machine: machine.clone(), sql, consistency, ..SelectRows::default() };
-            connection.machines().select(connection.request(read)).await.ok()?;
-            connection.machines().snapshot(connection.request(TakeSnapshot { machine })).await.ok()
-        };
-        join_all(self.hosts.iter().map(take)).await;
-    }
-
-    fn report_change(&self, changed: &[PathBuf]) {
-        let names: Vec<String> = changed.iter().map(|path| path.display().to_string()).collect();
-        if self.output.json {
-            return self.report_json(json!({ "event": "changed", "files": names }));
+    /// Gives the module of `main` to the templates that have another one of its name. Returns their prefixes.
+    async fn update_templates(
+        &self,
+        connection: &Connection,
+        module: &ModuleInfo,
+        bytes: &Bytes,
+    ) -> Result<Vec<String>, Failure> {
+        let all = connection.templates().list(connection.request(ListTemplates {})).await;
+        let mut all = all.map_err(|status| Failure::of_read("listing the templates", &status))?.into_inner().templates;
+        all.retain(|template| {
+            template.module.as_ref().is_some_and(|own| own.name == module.name && own.digest != module.digest)
+        });
+        for Template { machines, .. } in &all {
+            let module = upload(&connection.to_machine(machines), bytes.clone(), false).await?.digest;
+            let set = connection.request_within(
+                SetTemplate { machines: machines.clone(), module, reuse: self.reuse, ..SetTemplate::default() },
+                UPLOAD_TIMEOUT,
+            );
+            Operation::repeatable("setting the template").run(connection.templates().set(set)).await?;
         }
-        self.output.line(&format!("\n{} changed", some_of(&names)));
+        Ok(all.into_iter().map(|template| template.machines).collect())
     }
 
     fn report_swap(&self, module: &ModuleInfo, took: Duration) {
@@ -343,7 +393,7 @@ impl Watcher {
             return self.report_json(json!({ "event": "failed", "error": failure.details }));
         }
         stderr_line(format_args!("error: {failure}"));
-        let connection = Connection::to_any(&self.hosts, self.timeout).await.ok();
+        let connection = self.target.connect().await.ok();
         let active = match &connection {
             Some(connection) => active(connection).await.ok().flatten(),
             None => None,
@@ -358,12 +408,6 @@ impl Watcher {
         // Printing cannot fail for a value that contains only text and numbers.
         let _ = self.output.json(&event);
     }
-}
-
-/// The first three names, and the number of the others.
-fn some_of(names: &[String]) -> String {
-    let more = if names.len() > 3 { format!(" and {} more", names.len() - 3) } else { String::new() };
-    format!("{}{more}", names.get(..3).unwrap_or(names).join(", "))
 }
 
 /// Whether to continue watching after a failed first attempt. The next change may fix the sources, but not a missing
@@ -383,27 +427,5 @@ mod tests {
         assert!(matches!(Source::of(folder.path()), Source::Project(_)));
         assert!(matches!(Source::of(&manifest), Source::Project(path) if path == folder.path()));
         assert!(matches!(Source::of(&folder.path().join("a.wasm")), Source::Component(_)));
-    }
-
-    #[tokio::test]
-    async fn a_change_is_reported_once_it_has_settled() {
-        let folder = tempfile::tempdir().unwrap();
-        let file = folder.path().join("a.wasm");
-        std::fs::write(&file, "one").unwrap();
-        let output = Output { json: true, color: false };
-        let mut watcher =
-            Watcher::new(Source::of(&file), PathBuf::new(), Vec::new(), Timeout::default(), false, output);
-        std::fs::remove_file(&file).unwrap();
-        let write = async {
-            tokio::time::sleep(LOOK_INTERVAL * 2).await;
-            std::fs::write(&file, "two").unwrap();
-            tokio::time::sleep(SETTLE_TIME / 2).await;
-            std::fs::write(&file, "two, whole").unwrap();
-        };
-        let (changed, ()) = tokio::join!(watcher.change(), write);
-        assert_eq!(watcher.seen, Sources::look(&file, None));
-        let again = tokio::time::timeout(LOOK_INTERVAL * 3, watcher.change()).await;
-        assert!(again.is_err(), "nothing has changed since: {again:?}");
-        assert_eq!(changed, [file]);
     }
 }

@@ -248,6 +248,26 @@ pub struct Setting {
 }
 
 impl Setting {
+    /// The limit's name.
+    pub fn name(&self) -> &'static str {
+        self.limit.name
+    }
+
+    /// Whether `limits` have this value.
+    pub fn is_in(&self, limits: &Limits) -> bool {
+        (self.limit.of)(limits) == self.value
+    }
+
+    /// Whether `limits` have any value for this limit.
+    pub fn is_set_in(&self, limits: &Limits) -> bool {
+        (self.limit.of)(limits) != 0
+    }
+
+    /// `NAME=VALUE`, for people.
+    pub fn text(&self) -> String {
+        format!("{}={}", self.limit.name, self.limit.text(self.value))
+    }
+
     /// Sets its limit among `limits`.
     pub fn put(&self, limits: &mut Limits) {
         (self.limit.set)(limits, self.value);

@@ -10,7 +10,7 @@ use std::{
 use clap::Args;
 use indicatif::{ProgressBar, ProgressStyle};
 use serde_json::{Value, json};
-use telegraft_author::{BuildError, Built, Language, MANIFEST_FILE, Scaffolded, Updated};
+use telegraft_author::{BuildError, Built, Language, MANIFEST_FILE, Scaffolded, Tools, Updated};
 use telegraft_cli_base::{
     failure::{Failure, Kind},
     output::{Output, grouped, quoted},
@@ -94,7 +94,7 @@ pub fn new(args: &NewArgs, output: Output) -> Result<(), Failure> {
 pub fn build(args: &BuildArgs, output: Output) -> Result<(), Failure> {
     let project = args.folder()?;
     let begin = Instant::now();
-    let built = build_with_progress(&project, output)?;
+    let built = build_with_progress(&project, &mut Tools::default(), output)?;
     let seconds = begin.elapsed().as_secs_f64();
     if output.json {
         return output.json(&built_json(&built, seconds));
@@ -148,18 +148,18 @@ fn no_project(path: &Path) -> String {
 }
 
 /// Builds a project and shows progress.
-pub fn build_with_progress(project: &Path, output: Output) -> Result<Built, Failure> {
+pub fn build_with_progress(project: &Path, tools: &mut Tools, output: Output) -> Result<Built, Failure> {
     if !output.json && telegraft_author::is_outdated(project) {
         stderr_line(format!(
             "note: the project's library is of another version of Telegraft; update it with: telegraft module update {}",
             quoted(project)
         ));
     }
-    with_progress("building", output, |say| telegraft_author::build(project, say))
+    with_progress("building", output, |say| telegraft_author::build_with(project, tools, say))
 }
 
 /// Shows the progress of `work`: a spinner and the warnings on a terminal, lines on any other stderr, nothing with `--json`.
-fn with_progress<T>(
+pub fn with_progress<T>(
     doing: &'static str,
     output: Output,
     work: impl FnOnce(&mut dyn FnMut(&str)) -> Result<T, BuildError>,

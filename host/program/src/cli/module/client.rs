@@ -55,7 +55,8 @@ pub async fn run(target: &Target, args: &ClientArgs, output: Output) -> Result<(
         Language::Python => (client::Language::Python, "the package telegraft-client (clients/python"),
         Language::Typescript => (client::Language::Typescript, "the package @telegraft/client (clients/typescript"),
     };
-    let files = client::generate(&descriptors, language, &args.out).map_err(|error| author::failure(error, false))?;
+    let files = client::generate(&descriptors, language, Path::new(""), &args.out)
+        .map_err(|error| author::failure(error, false))?;
     let files: Vec<String> = files.iter().map(|file| file.display().to_string()).collect();
     if output.json {
         return output.json(&json!({ "files": files }));
@@ -67,7 +68,8 @@ pub async fn run(target: &Target, args: &ClientArgs, output: Output) -> Result<(
     Ok(())
 }
 
-fn of_file(file: &Path, output: Output) -> Result<Bytes, Failure> {
+/// The descriptors of a component.
+pub fn of_file(file: &Path, output: Output) -> Result<Bytes, Failure> {
     let bytes = read(file)?;
     let (_cache, compiler) = temporary_compiler()?;
     let bar = author::spinner("compiling", output);

@@ -14,7 +14,7 @@ use telegraft_cli_base::{
     output::{Output, counted, elapsed, grouped, short_digest},
     shown::{marked_lines, one_line},
 };
-use telegraft_proto::v1::{DryRunReport, TryModule};
+use telegraft_proto::v1::{DryRunReport, EditedMigration, TryModule};
 use tonic::Code;
 
 use super::trial::{dry_run_json, request_dry_run};
@@ -35,7 +35,7 @@ const CHANGES_SHOWN_MAX: usize = 20;
 pub async fn run(target: &Target, bytes: Bytes, reuse: bool, output: Output) -> Result<(), Failure> {
     // A host runs one trial at a time.
     let selection = Selection::of(target, &target.machine).await?.at_once(1);
-    let module = Module { digest: digest_of(&bytes), bytes, reuse, refusal: RefCell::default() };
+    let module = Module::new(bytes, reuse);
     let tried = selection.each("dry runs", async |own| module.try_on(&own).await).await;
     if let Some(refusal) = module.refusal.take() {
         return Err(refusal);
@@ -61,7 +61,7 @@ pub async fn run(target: &Target, bytes: Bytes, reuse: bool, output: Output) -> 
 }
 
 /// The module that is tried.
-struct Module {
+pub struct Module {
     bytes: Bytes,
     digest: String,
     reuse: bool,
@@ -70,7 +70,13 @@ struct Module {
 }
 
 impl Module {
-    async fn try_on(&self, own: &Connection) -> Result<DryRunReport, Failure> {
+    /// A module that no host has refused yet.
+    pub fn new(bytes: Bytes, reuse: bool) -> Self {
+        Self { digest: digest_of(&bytes), bytes, reuse, refusal: RefCell::default() }
+    }
+
+    /// Tries it on the machine of a connection.
+    pub async fn try_on(&self, own: &Connection) -> Result<DryRunReport, Failure> {
         let head = TryModule { reuse: self.reuse, digest: self.digest.clone(), ..TryModule::default() };
         let (begun, mut bytes) = (Instant::now(), Bytes::new());
         while self.refusal.borrow().is_none() {
@@ -98,6 +104,11 @@ fn verdict(report: &DryRunReport) -> Result<Done, Failure> {
         (failure.details["code"], failure.details["dry_run"]) = (code.into(), dry_run_json(report));
         return Err(failure);
     }
+    Ok(Done::new(effects(report).join("\n"), dry_run_json(report)))
+}
+
+/// What an activation that is not refused would do, in lines.
+pub fn effects(report: &DryRunReport) -> Vec<String> {
     let mut lines = vec![match (report.init_runs, report.from_schema) {
         (true, None) => format!("would be activated as a new module, with schema version {}", report.schema),
         (true, Some(from)) => format!("would be activated, from schema version {from} to {}", report.schema),
@@ -114,5 +125,24 @@ fn verdict(report: &DryRunReport) -> Result<Done, Failure> {
         lines.push(format!("and {} more changes of the schema", grouped(more as u64)));
     }
     lines.extend(report.table_changes.iter().map(|rows| format!("changes rows of {}", one_line(&rows.table))));
-    Ok(Done::new(lines.join("\n"), dry_run_json(report)))
+    lines.extend(edited(report).map(|edited| format!("warning: {edited}")));
+    lines
+}
+
+/// Says which migration was edited after it ran, if one was.
+pub fn edited(report: &DryRunReport) -> Option<String> {
+    let EditedMigration { number, was, is } = report.edited_migration.as_ref()?;
+    let shown = |sql: &str| {
+        if sql.is_empty() {
+            "(no further statement)".to_owned()
+        } else {
+            one_line(&sql.split_whitespace().collect::<Vec<_>>().join(" ")).into_owned()
+        }
+    };
+    Some(format!(
+        "migration {number} of {} was edited after it ran, and a machine never runs it again. Put the change into a new migration\n  was: {}\n  is:  {}",
+        one_line(&report.name),
+        shown(was),
+        shown(is)
+    ))
 }

@@ -1,13 +1,13 @@
 //! `telegraft module`: uploads, activates, rolls back, removes, lists and inspects modules.
 
 pub mod author;
-mod client;
+pub mod client;
 pub mod compiler;
-mod dry_runs;
+pub mod dry_runs;
 pub mod examples;
 pub mod remove;
 mod test;
-mod trial;
+pub mod trial;
 
 use std::path::{Path, PathBuf};
 

@@ -25,6 +25,7 @@ use telegraft_proto::v1::{
 use tokio_stream::Stream;
 use tonic::{Code, Streaming};
 
+use super::dry_runs;
 use crate::cli::call::to_hex;
 
 /// Default deadline of a dry run: compiling a large module, and copying and migrating a large state, can each
@@ -270,6 +271,7 @@ pub fn dry_run_json(report: &DryRunReport) -> Value {
         "fuel": report.fuel, "sql_steps": report.sql_steps,
         "init_us": report.init_us, "copy_us": report.copy_us, "compile_us": report.compile_us, "wait_us": report.wait_us,
         "index": report.index, "database_bytes": report.database_bytes,
+        "edited_migration": report.edited_migration.as_ref().map(|one| json!({ "number": one.number, "was": one.was, "is": one.is })),
     })
 }
 
@@ -287,6 +289,7 @@ fn print_dry_run(report: &DryRunReport, output: Output) {
         grouped(report.index),
         grouped(report.database_bytes)
     ));
+    dry_runs::edited(report).iter().for_each(|edited| output.line(&format!("warning: {edited}")));
     print_activation(report, output);
     output.line("");
     output.line(&format!(

@@ -44,6 +44,9 @@ The value is never an argument, which other users could see. The machines also n
         /// A server that may get it, as for `destination allow`; may be given several times [default: those that it has]
         #[arg(long = "destination", value_name = "PATTERN")]
         destinations: Vec<String>,
+        /// It checks the signatures of routes, and so needs no destination
+        #[arg(long)]
+        for_routes: bool,
         /// File with the value, or - for standard input
         #[arg(long, value_name = "FILE", default_value = "-")]
         file: PathBuf,
@@ -94,18 +97,23 @@ pub async fn run(target: &Target, command: &SecretCommand, output: Output) -> Re
     let (machines, connection) = connect(target).await?;
     let mut secrets = connection.secrets();
     let (described, told) = match command {
-        SecretCommand::Set { name, destinations, file, scheme } => {
+        SecretCommand::Set { name, destinations, for_routes, file, scheme } => {
             let new = NewSecret {
                 machines,
                 name: name.clone(),
                 value: value(file)?,
                 destinations: destinations.clone(),
                 scheme: scheme.scheme(),
+                for_routes: *for_routes,
             };
             let set = Operation::repeatable("setting the secret").run(secrets.set(connection.request(new))).await?;
             (
                 to_json(&set),
-                format!("the secret {name} of {} is set, for {}", set.machines, set.destinations.join(", ")),
+                format!(
+                    "the secret {name} of {} is set, for {}",
+                    set.machines,
+                    if set.destinations.is_empty() { "routes".to_owned() } else { set.destinations.join(", ") }
+                ),
             )
         }
         SecretCommand::Remove { name } => {

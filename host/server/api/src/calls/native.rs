@@ -31,9 +31,9 @@ use crate::{
 };
 
 /// Metadata of a write: the client's id, a part of the write's session.
-const CLIENT_ID: &str = "telegraft-client-id";
+pub const CLIENT_ID: &str = "telegraft-client-id";
 /// Metadata of a write: the client's number for this request, a part of the write's session.
-const REQUEST_ID: &str = "telegraft-request-id";
+pub const REQUEST_ID: &str = "telegraft-request-id";
 /// Metadata of a write: the log index from which it is refused, as `INDEX` or `INDEX@ORIGIN`.
 const EXPIRES_INDEX: &str = "telegraft-expires-index";
 /// Metadata of a read: `local`, `linearizable` or `at-least:INDEX`.

@@ -93,6 +93,9 @@ fn need_of_own(method: &str) -> Option<Need> {
         // A destination opens the hosts' network to a module.
         ("Destinations", "Allow" | "Remove") | ("Secrets", "Set" | "Remove" | "Reencrypt") => OfCluster(Access),
         ("Destinations" | "Secrets", "List") => OfCluster(Inspect),
+        // A project makes methods public, and its pages may call the cluster.
+        ("Projects", "Set" | "UploadPage") => OfCluster(Access),
+        ("Projects", "List") => OfCluster(Inspect),
         ("Records", "Save" | "Restore") => OfCluster(Access),
         ("Access", "Audit") => OfCluster(Audit),
         _ => return None,
@@ -117,7 +120,7 @@ pub async fn admit(guard: &Guard, request: &mut Request) -> Result<Option<Proven
         return Ok(None);
     }
     let mut proven = None;
-    // Only the peer port adds this before the guard sees a call.
+    // Only the peer port and routes add this before the guard sees a call.
     let who = if let Some(forwarded) = request.extensions().get::<Who>().cloned() {
         guard.confirm_roles(&forwarded).await?;
         forwarded

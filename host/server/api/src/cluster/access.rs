@@ -30,7 +30,14 @@ impl Access for Service {
         let Actor { principal, proof, .. } = who.actor().unwrap_or_default();
         let (grants, open) = (who.grants(settings).cloned().collect(), !settings.required);
         let expires_us = who.identity().map_or(0, |identity| identity.expires_us);
-        Ok(Response::new(CallerIdentity { principal, proof, grants, expires_us, open }))
+        Ok(Response::new(CallerIdentity {
+            principal,
+            proof,
+            grants,
+            expires_us,
+            open,
+            test_users: self.has_test_users,
+        }))
     }
 
     async fn create_token(&self, request: Request<NewToken>) -> Result<Response<CreatedToken>, Status> {

@@ -3,22 +3,32 @@
 //! such requests before they have an effect:
 //!
 //! - A browser names the page in `Origin` with every POST, and with a script's GET to another origin. The origin must be
-//!   allowed, or be that of the console: a member's client address, or the request's own under a name that this host knows.
+//!   allowed, have a project's domain, or be that of the console: a member's client address, or the request's own under a name
+//!   that this host knows.
 //!   Any page can get the request's own origin under another name, by DNS rebinding: its name changes to the host's address.
 //! - A GET for an image, a script or a link has no `Origin`. To loopback and with TLS, it has `Sec-Fetch-Site`.
 //! - A GET after DNS rebinding has neither. Its `Host` has the page's name, which this host does not know.
 
-use std::{net::IpAddr, sync::Arc, time::Duration};
+use std::{collections::BTreeSet, net::IpAddr, sync::Arc, time::Duration};
 
 use http::{Method, Request, StatusCode, header, uri::Authority};
-use telegraft_config::settings::{Plaintext, Settings, WebSettings};
+use parking_lot::Mutex;
+use telegraft_config::settings::{Plaintext, REFUSED_ORIGIN, Settings, WebSettings};
+use telegraft_ports::cut;
 use telegraft_server_member::host::state::HostState;
 use tower_http::cors::{AllowHeaders, AllowOrigin, Any, CorsLayer};
 
-use super::failure::Failure;
+use super::{
+    failure::Failure,
+    sites::{Site, Sites},
+};
 
 /// How long a browser may rely on the answer to a preflight request. Chromium does so for two hours at most.
 const PREFLIGHT_AGE: Duration = Duration::from_secs(2 * 3600);
+
+/// Maximum number of refused origins that are logged, and their length in bytes.
+const REFUSED_MAX: usize = 32;
+const ORIGIN_BYTES_SHOWN_MAX: usize = 200;
 
 /// The origins and names under which this host may be called.
 pub struct Browsers {
@@ -28,6 +38,9 @@ pub struct Browsers {
     only_tls: bool,
     /// `None` while the host belongs to no cluster.
     host: Option<Arc<HostState>>,
+    sites: Option<Sites>,
+    /// The first origins that were refused. The log has each once.
+    refused: Mutex<BTreeSet<String>>,
 }
 
 impl Browsers {
@@ -42,8 +55,21 @@ impl Browsers {
             origins: allowed_origins.clone(),
             names: known.chain(allowed_names.iter().cloned()).collect(),
             only_tls: tls.is_on() && tls.plaintext == Plaintext::Refuse,
+            sites: host.clone().map(Sites::new),
             host,
+            refused: Mutex::default(),
         }
+    }
+
+    /// The project under whose domain a request has come.
+    pub fn site_of<B>(&self, request: &Request<B>) -> Option<Arc<Site>> {
+        self.sites.as_ref()?.at(called(request)?)
+    }
+
+    /// Whether `origin` is that of a project's page, at any port.
+    fn is_site(&self, origin: &str) -> bool {
+        let address = origin.strip_prefix("https://").or(origin.strip_prefix("http://").filter(|_| !self.only_tls));
+        self.sites.as_ref().zip(address).is_some_and(|(sites, address)| sites.at(address).is_some())
     }
 
     /// The client addresses of the cluster's hosts, without those that could not be written into a page as they are.
@@ -81,8 +107,13 @@ impl Browsers {
         let text = |name: &str| request.headers().get(name).map(|value| value.to_str().unwrap_or("?"));
         let refuse = |message: String| Err(Failure::of_http(StatusCode::FORBIDDEN, message));
         if let Some(origin) = text(header::ORIGIN.as_str()) {
-            if allows(&self.origins, origin) || self.is_console(origin, called(request)) {
+            if allows(&self.origins, origin) || self.is_console(origin, called(request)) || self.is_site(origin) {
                 return Ok(());
+            }
+            // A browser does not show the refusal to the page.
+            let mut refused = self.refused.lock();
+            if refused.len() < REFUSED_MAX && refused.insert(cut(origin, ORIGIN_BYTES_SHOWN_MAX).to_owned()) {
+                tracing::warn!(origin = cut(origin, ORIGIN_BYTES_SHOWN_MAX), "{REFUSED_ORIGIN}");
             }
             return refuse(format!(
                 "web pages of {origin} may not call this host. If you trust them, add their origin to web.allowed_origins"
@@ -102,10 +133,15 @@ impl Browsers {
     /// Fails if this host does not know the name.
     pub fn check_name<B>(&self, request: &Request<B>) -> Result<(), Failure> {
         match called(request).map(|address| name_in(address).unwrap_or_default()) {
-            Some(name) if !self.only_tls && !is_address(&name) && !allows(&self.names, &name) => {
+            Some(name)
+                if !self.only_tls
+                    && !is_address(&name)
+                    && !allows(&self.names, &name)
+                    && self.site_of(request).is_none() =>
+            {
                 let message = format!(
                     "this host does not know the name `{name}`, so the request may come from a hostile web page. Use POST, \
-                     or if the name is yours, add it to web.allowed_names"
+                     or if the name is yours, add it to web.allowed_names, or to the domains of a project"
                 );
                 Err(Failure::of_http(StatusCode::FORBIDDEN, message))
             }
@@ -125,7 +161,7 @@ fn allows(allowed: &[String], given: &str) -> bool {
 }
 
 /// The name in `name:port`.
-fn name_in(address: &str) -> Option<String> {
+pub fn name_in(address: &str) -> Option<String> {
     Some(address.parse::<Authority>().ok()?.host().to_owned())
 }
 

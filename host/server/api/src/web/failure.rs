@@ -63,6 +63,11 @@ impl Failure {
         Self { status: Refusal::bad_call(message).into(), http }
     }
 
+    /// The failure without its details, which may have the addresses of hosts.
+    pub fn without_details(self) -> Self {
+        Self { status: Status::new(self.status.code(), self.status.message()), ..self }
+    }
+
     /// Whether the request's content type does not fit its method.
     pub fn is_of_form(&self) -> bool {
         self.http == StatusCode::UNSUPPORTED_MEDIA_TYPE

@@ -5,6 +5,7 @@
 //! |---|---|
 //! | `browsers` | which web pages may call: CORS, and the defense against DNS rebinding |
 //! | `console` | the console's files, at `/ui` |
+//! | `sites`, `routes` | the pages and the routes of projects, under their domains |
 //! | `head` | what the URL and the headers of a Connect request say |
 //! | `connect` | Connect's requests and responses, unary and streaming |
 //! | `methods` | finds a method's descriptor, on this host or on one that has the machine |
@@ -19,6 +20,8 @@ mod failure;
 mod head;
 mod inside;
 mod methods;
+mod routes;
+mod sites;
 mod socket;
 
 use std::{
@@ -33,7 +36,6 @@ use http::{HeaderValue, Method, Request, Response, StatusCode, Version, header};
 use http_body_util::BodyExt as _;
 use telegraft_config::settings::Settings;
 use telegraft_server_base::{admission::bounds::Bound, status::fit_for_proxies};
-use telegraft_server_cluster::machines::Machines;
 use tokio::time::Instant;
 use tonic::{Status, body::Body};
 use tonic_web::GrpcWebLayer;
@@ -44,12 +46,17 @@ use self::{
     failure::{Failure, unbuffered},
     inside::{Inside, until},
     methods::Methods,
+    routes::Routes,
+    sites::{Asked, Site},
 };
 use crate::{
+    Services,
     checks::admission::{self, account_of, header_bytes},
     front::{Answer, Front},
     request::{message_bytes_max, timeout},
 };
+
+pub(crate) use self::sites::own_names;
 
 /// The content types of gRPC-Web.
 const GRPC_WEB: [&str; 4] = [
@@ -75,15 +82,17 @@ struct Shared {
     header_bytes_max: u64,
     /// Whether errors in headers are cut for proxies.
     short_errors: bool,
-    /// Whether the host belongs to a cluster. Otherwise a WebSocket would outlast these services.
-    has_sockets: bool,
+    /// `None` unless the host belongs to a cluster. A WebSocket would outlast these services then.
+    routes: Option<Routes>,
 }
 
 impl Web {
-    /// Serves the calls of `front` in all protocols. `machines` is `None` on a host that does not belong to a cluster yet.
-    pub fn new(front: Front, settings: &Settings, machines: Option<Arc<Machines>>) -> Self {
+    /// Serves the calls of `front` in all protocols. `services` is `None` on a host that does not belong to a cluster yet.
+    pub fn new(front: Front, settings: &Settings, services: Option<&Services>) -> Self {
+        let machines = services.map(|services| services.machines.clone());
         let shared = Shared {
-            has_sockets: machines.is_some(),
+            routes: services
+                .map(|all| Routes::new(all.machines.clone(), all.guard.clone(), all.features.calls.keys.clone())),
             browsers: Browsers::new(settings, machines.as_ref().map(|machines| machines.shared().host.clone())),
             methods: Arc::new(Methods::new(machines, message_bytes_max(settings))),
             body_time_max: settings.requests.timeout_max,
@@ -95,6 +104,15 @@ impl Web {
 
     /// Answers a request that is not gRPC.
     fn answer(&self, request: Request<Body>) -> Answer {
+        if let Some(site) = self.shared.browsers.site_of(&request)
+            && let Some(asked) = site.asked(&request)
+        {
+            return self
+                .clone()
+                .answer_for_site(site, asked, request)
+                .map(|answer| Ok(answer.unwrap_or_else(Failure::into_response)))
+                .boxed();
+        }
         if console::is_for(&request) {
             return std::future::ready(Ok(console::answer(&request, &self.shared.browsers))).boxed();
         }
@@ -102,7 +120,7 @@ impl Web {
         if let Err(failure) = checked.and_then(|()| check_headers(&request, self.shared.header_bytes_max)) {
             return std::future::ready(Ok(failure.into_response())).boxed();
         }
-        if request.uri().path() == socket::PATH && self.shared.has_sockets {
+        if request.uri().path() == socket::PATH && self.shared.routes.is_some() {
             let web = self.clone();
             let opened =
                 socket::open(request, move |request| admission::translated(request, |request| web.answer(request)));
@@ -114,13 +132,44 @@ impl Web {
         browsers::cors().layer(service_fn(|request| self.translate(request))).call(request).boxed()
     }
 
-    fn translate(&self, mut request: Request<Body>) -> Answer {
-        let inside = Inside {
+    /// Answers a request under a project's domain.
+    async fn answer_for_site(
+        self,
+        site: Arc<Site>,
+        asked: Asked,
+        request: Request<Body>,
+    ) -> Result<Response<Body>, Failure> {
+        let Shared { browsers, routes, header_bytes_max, .. } = &*self.shared;
+        let routes = routes.as_ref().ok_or_else(|| Status::unavailable("this host is starting"))?;
+        check_headers(&request, *header_bytes_max)?;
+        Ok(match asked {
+            Asked::Route(limited, params) => {
+                // An open host asks for no token, so any page could call the route.
+                if !limited.route.of.public {
+                    browsers.check(&request)?;
+                }
+                routes.answer(self.inside(), &site.name, (limited, params), request).await
+            }
+            Asked::Config => site.config(
+                &browsers.members().iter().map(ToString::to_string).collect::<Vec<_>>(),
+                routes.guard.has_test_users(),
+            ),
+            Asked::File => site.file(&routes.machines, &request.into_parts().0).await?,
+            Asked::OtherMethod(methods) => sites::other_method(&methods),
+        })
+    }
+
+    fn inside(&self) -> Inside {
+        Inside {
             front: self.front.clone(),
             arrived: Instant::now(),
             timeout: None,
             body_time_max: self.shared.body_time_max,
-        };
+        }
+    }
+
+    fn translate(&self, mut request: Request<Body>) -> Answer {
+        let inside = self.inside();
         let content_type = request.headers().get(header::CONTENT_TYPE);
         let Some(known) = GRPC_WEB.into_iter().find(|known| content_type.is_some_and(|given| given == known)) else {
             return connect::answer(inside, self.shared.methods.clone(), request).map(Ok).boxed();

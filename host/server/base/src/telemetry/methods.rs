@@ -39,6 +39,9 @@ pub const CODES: [&str; 17] = [
 /// The methods of this process.
 pub static METHODS: LazyLock<Methods> = LazyLock::new(Methods::default);
 
+/// The methods of modules, by whichever service their writes and reads come.
+pub static OF_MODULES: LazyLock<Methods> = LazyLock::new(Methods::default);
+
 /// Which sides of a method are streams.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Streams {

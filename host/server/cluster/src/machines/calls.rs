@@ -1,11 +1,16 @@
 //! Writes and reads of one machine. Owns the checks that every call passes, whichever service it came by.
 
-use std::time::{Duration, Instant};
+use std::{
+    sync::Arc,
+    time::{Duration, Instant},
+};
 
 use bytes::Bytes;
+use telegraft_machine::ActiveModule;
 use telegraft_ports::Cause as Rejected;
 use telegraft_proto::{
     internal::{Call, Caller, Command, command::Body},
+    route,
     v1::{CallReply, Consistency, ReadCall, WriteCall},
 };
 use telegraft_raft::Index;
@@ -41,11 +46,12 @@ impl Named {
         self.check((&call.machine, &call.origin), &call.method, call.payload.len(), deadline).await?;
         self.check_unary(&call.method)?;
         check_session(&call.client_id, call.request_id)?;
+        self.check_route(&call.method, caller.as_ref())?;
         if let Some(check) = self.check_of(&call) {
             Box::pin(self.pass(check, &caller, deadline, weight)).await?;
         }
         let admitted = self.group.write_queue.admit(&self.host.ports.bounds, weight, deadline)?;
-        let recording = Recording::begin(&self.host, self.group.id, Kind::Write, &call.method);
+        let recording = Recording::begin(self, Kind::Write, &call.method);
         let command = Command {
             client_id: call.client_id,
             request_id: call.request_id,
@@ -171,6 +177,18 @@ impl Named {
             .with_metadata(INDEX_KEY, index)
     }
 
+    /// Refuses a direct call of a method that answers a route. Its module relies on the host's check of the signature.
+    pub fn check_route(&self, method: &str, caller: Option<&Caller>) -> Result<(), Refusal> {
+        let answers_route =
+            |active: Arc<ActiveModule>| active.service.method(method).is_some_and(|one| one.input == route::REQUEST);
+        if caller.is_some_and(|caller| caller.route.is_some()) || !self.reader.active().is_some_and(answers_route) {
+            return Ok(());
+        }
+        Err(Refusal::bad_call(format!(
+            "`{method}` answers an HTTP route: call it by the route's path, under a domain of its project"
+        )))
+    }
+
     /// Refuses a call of a subscription's method.
     pub fn check_unary(&self, method: &str) -> Result<(), Refusal> {
         if !self.is_subscription(method) {
@@ -196,13 +214,14 @@ impl Named {
     ) -> Result<CallReply, Refusal> {
         let deadline = self.writes.deadline(timeout);
         self.check((&call.machine, &call.origin), &call.method, call.payload.len(), deadline).await?;
+        self.check_route(&call.method, caller.as_ref())?;
         let consistency = Consistency::try_from(call.consistency)
             .map_err(|e| Refusal::bad_call("`consistency` cannot be read").caused_by(e))?;
         // The client decides how long a read waits for an index, so that time says nothing about the queue.
         let is_queued = consistency != Consistency::AtLeast || call.min_index <= self.group.applied_ahead();
         let admit = || self.group.read_queue.admit(&self.host.ports.bounds, weight, deadline);
         let admitted = is_queued.then(admit).transpose()?;
-        let recording = Recording::begin(&self.host, self.group.id, Kind::Read, &call.method);
+        let recording = Recording::begin(self, Kind::Read, &call.method);
         let asked = Call { method: call.method, payload: call.payload };
         let answer = self.reads.read(asked, (caller, self.epoch), consistency, call.min_index, deadline).await;
         let answer = self.check_name().and(answer);

@@ -25,7 +25,7 @@ const UNKNOWN_TIMEOUT: Duration = Duration::from_secs(2);
 impl Machines {
     /// The directory's state. If this host knows no machine of this name, first asks a majority for a moment: the machine may have
     /// been created through another host just now.
-    pub(crate) async fn directory_with(&self, name: &str) -> Arc<State> {
+    pub async fn directory_with(&self, name: &str) -> Arc<State> {
         let state = self.shared.host.directory.current();
         if state.machine(name).is_some() {
             return state;

@@ -2,6 +2,8 @@
 
 use std::time::Duration;
 
+use telegraft_directory::MAIN_NAME;
+use telegraft_proto::MACHINE_METADATA;
 use telegraft_server_base::refusal::{Cause, Refusal};
 use telegraft_server_replica::group::status::ReplicaStatus;
 
@@ -43,10 +45,17 @@ impl Named {
         };
         match active.is_query(method) {
             Some(query) => Ok(query),
-            None => unimplemented(format!(
-                "neither this host nor the active module `{}` has a method `{method}`",
-                active.record.name
-            )),
+            None => {
+                let (module, machine) = (&active.record.name, self.host.machine_name(self.group.id));
+                let advice = if machine == MAIN_NAME {
+                    format!(". Another machine is named in the header `{MACHINE_METADATA}`, or with --machine")
+                } else {
+                    String::new()
+                };
+                unimplemented(format!(
+                    "neither this host nor the active module `{module}` of the machine {machine} has a method `{method}`{advice}"
+                ))
+            }
         }
     }
 }

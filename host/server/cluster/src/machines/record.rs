@@ -1,7 +1,7 @@
 //! What is recorded of a client's write or read, whichever service it came by: its meters, its span, and a line in the log
 //! if it was slow.
 
-use std::time::Instant;
+use std::{sync::Arc, time::Instant};
 
 use opentelemetry::trace::SpanKind;
 use telegraft_raft::Index;
@@ -11,11 +11,15 @@ use telegraft_server_base::{
         context::{Context, Short},
         histogram::millis,
         meters::{Ending, METERS},
+        methods::{Method, OF_MODULES, Streams},
         slow::{self, Rate},
         traces::Span,
     },
 };
 use telegraft_server_member::host::state::HostState;
+use tonic::Code;
+
+use super::machine::Machine;
 
 /// Bytes of a method's name that are logged.
 const METHOD_BYTES: usize = 95;
@@ -44,6 +48,7 @@ pub struct Recording<'a> {
     group: u64,
     kind: Kind,
     method: Short<METHOD_BYTES>,
+    meters: Arc<Method>,
     begun: Instant,
     context: Context,
     ending: Ending,
@@ -53,14 +58,28 @@ pub struct Recording<'a> {
 }
 
 impl<'a> Recording<'a> {
-    /// Begins to record a call of a group's machine.
-    pub fn begin(host: &'a HostState, group: u64, kind: Kind, method: &str) -> Self {
+    /// Begins to record a call of a machine.
+    pub fn begin(machine: &'a Machine, kind: Kind, method: &str) -> Self {
+        let (host, group) = (&*machine.host, machine.group.id);
+        let meters =
+            OF_MODULES.get(method, || machine.reader.active()?.service.method(method).map(|_| Streams::default()));
         let (context, method) = (Context::current(), Short::of(method));
         let mut span = Span::begin(context.trace, SpanKind::Internal, || kind.name().into());
         span.set("telegraft.machine", || host.machine_name(group));
         span.set("telegraft.method", || method.as_str().to_owned());
         let context = Context { trace: span.trace(), ..context };
-        Self { host, group, kind, method, begun: Instant::now(), context, ending: Ending::Canceled, index: None, span }
+        Self {
+            host,
+            group,
+            kind,
+            method,
+            meters,
+            begun: Instant::now(),
+            context,
+            ending: Ending::Canceled,
+            index: None,
+            span,
+        }
     }
 
     /// Ends the call with its answer, and returns that.
@@ -84,6 +103,9 @@ impl Drop for Recording<'_> {
         let meters = if self.kind == Kind::Write { &METERS.writes } else { &METERS.reads };
         meters.ended(self.ending).add(1);
         meters.time.record(time);
+        self.meters.time.record(time);
+        let code = if self.ending == Ending::Ok { Code::Ok } else { Code::Unknown };
+        self.meters.handled[code as usize].add(1);
         self.span.set("telegraft.outcome", || self.ending.name());
         if time < slow::threshold() {
             return;

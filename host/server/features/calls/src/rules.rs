@@ -62,7 +62,7 @@ pub async fn set_secret(
     by: &Requester<'_>,
     asked: NewSecret,
 ) -> Result<Secret, Refusal> {
-    let NewSecret { machines, name, value, destinations, scheme } = asked;
+    let NewSecret { machines, name, value, destinations, scheme, for_routes } = asked;
     let (least, most) = SECRET_BYTES;
     let is_printable = value.bytes().all(|byte| (b' '..=b'~').contains(&byte)) && value.trim() == value;
     if !(least..=most).contains(&value.len()) || !is_printable {
@@ -88,9 +88,10 @@ pub async fn set_secret(
         check_scheme(scheme, &value).map_err(Refusal::bad_call)?;
         by.check_level(RESTORES_LEVEL, "secrets for Basic authentication and OAuth").await?;
     }
-    if destinations.is_empty() {
-        let known =
-            known.ok_or_else(|| Refusal::bad_call("a new secret needs at least one destination (--destination)"))?;
+    if destinations.is_empty() && (known.is_some() || !for_routes) {
+        let message =
+            "a new secret needs at least one destination (--destination), unless it checks signatures (--for-routes)";
+        let known = known.ok_or_else(|| Refusal::bad_call(message))?;
         (destinations, replaces) = (known.destinations.clone(), Some(known.encrypted.clone()));
     }
     let rule = Rule { machines, name, destinations, scheme, set_us: by.host.clock.now_us(), ..Rule::default() };

@@ -4,7 +4,7 @@ export type Bytes = Uint8Array | number[];
 export type Section = { id: number; content: Uint8Array };
 
 /** The ids of a core module's sections. */
-export const CORE = { type: 1, import: 2, function: 3, export: 7, code: 10, data: 11 };
+export const CORE = { type: 1, import: 2, function: 3, memory: 5, export: 7, code: 10, data: 11 };
 export const [CORE_FUNC, CORE_MEMORY] = [0, 2];
 export const CORE_PREAMBLE = Buffer.from("\0asm\x01\0\0\0");
 

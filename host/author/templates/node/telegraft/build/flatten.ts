@@ -13,8 +13,8 @@ import { section, sectionsOf, sized, unexpected, type Bytes, type Section } from
 import { encoderModule } from "./encoder.js";
 import { mailboxIn, withBareValues } from "./internals.js";
 
-const COMPONENT = { coreModule: 1, coreInstance: 2, component: 4, instance: 5, alias: 6, type: 7, canon: 8, import: 10 };
-const SORT = { core: 0, func: 1, type: 3, instance: 5 };
+export const COMPONENT = { coreModule: 1, coreInstance: 2, component: 4, instance: 5, alias: 6, type: 7, canon: 8, import: 10 };
+export const SORT = { core: 0, func: 1, type: 3, instance: 5 };
 const CORE_INSTANCE = 0x12;
 const BOOL = 0x7f;
 
@@ -191,13 +191,14 @@ class Rewriter {
   }
 }
 
-export function flatten(wrapped: Uint8Array): Uint8Array {
+/** `change` may replace each core module. With `mailbox`, the snapshot need not have one, and the component cannot encode. */
+export function flatten(wrapped: Uint8Array, change = (module: Uint8Array) => module, mailbox?: number): Uint8Array {
   const inner = sectionsOf(wrapped).find(({ id }) => id === COMPONENT.component)?.content ?? unexpected("no inner component");
-  const sections = sectionsOf(inner);
+  const sections = sectionsOf(inner).map(({ id, content }) => ({ id, content: id === COMPONENT.coreModule ? change(content) : content }));
   // The section before the first import of the host's has its type.
   const firstOwn = sections.findIndex(({ id, content }) => id === COMPONENT.import && Buffer.from(content).includes("telegraft:")) - 1;
   const rewriter = new Rewriter();
   const rewritten = sections.flatMap((it, at) => rewriter.rewrite(it, at < firstOwn));
-  const standIns = [moduleWith([...rewriter.standIns.values()]), encoderModule(mailboxIn(rewriter.modules))];
+  const standIns = [moduleWith([...rewriter.standIns.values()]), encoderModule(mailbox ?? mailboxIn(rewriter.modules))];
   return join(inner.subarray(0, 8), ...standIns.flatMap((it) => [[COMPONENT.coreModule], sized(it)]), section(COMPONENT.coreInstance, [[0, 0, 0]]), ...rewritten);
 }

@@ -69,7 +69,7 @@ function placesOf(code: string, { sources, names, mappings }: SourceMap): Places
       }
     }
   });
-  return { files: sources, table: Uint32Array.from(table), renamed };
+  return { bundle: "", files: sources, table: Uint32Array.from(table), renamed };
 }
 
 /** The packages that the library itself uses in calls. */

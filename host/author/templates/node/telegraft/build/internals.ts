@@ -9,7 +9,7 @@ import { CORE, Reader, importsOf, join, list, number, sectionsOf, sized, unexpec
 import { DOUBLE_ADDEND } from "./encoder.js";
 import { Mistake } from "./mistake.js";
 
-const VERSION = "0.5.0";
+export const VERSION = "0.5.0";
 
 export function checkVersion(): void {
   const { version } = JSON.parse(readFileSync(new URL("package.json", import.meta.resolve("componentize-qjs")), "utf8"));

@@ -2,6 +2,8 @@
 
 /** Which line of which file each part of the bundle comes from. */
 export interface Places {
+  /** What a place in the bundle begins with. A line and a column follow. */
+  bundle: string;
   files: string[];
   /**
    * Four numbers for each part, sorted: its line and column in the bundle, its index in `files`, and its line there. Only
@@ -11,9 +13,6 @@ export interface Places {
   /** The author's names that the bundler has changed, by their names in the bundle. */
   renamed: Map<string, string>;
 }
-
-/** What a place in the bundle begins with. A line and a column follow. */
-const BUNDLE = "componentize-qjs:user.js:";
 
 /** Maximum number of lines of a stack. */
 const FRAMES_MAX = 16;
@@ -60,8 +59,8 @@ export function translate(places: Places, text: string): string {
       continue;
     }
     // No regular expression, which would cost several times the fuel.
-    const start = line.lastIndexOf(BUNDLE);
-    const numbers = line.slice(start + BUNDLE.length).split(":");
+    const start = line.lastIndexOf(places.bundle);
+    const numbers = line.slice(start + places.bundle.length).split(":");
     const found = start < 0 ? undefined : origin(places, parseInt(numbers[0]), parseInt(numbers[1]) - 1);
     // The author's frames may come after many of a package.
     if (found && !isLibrary(found.file) && frames < (found.line ? FRAMES_MAX : FRAMES_MAX / 2)) {

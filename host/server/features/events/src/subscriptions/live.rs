@@ -69,6 +69,7 @@ impl LiveStream {
         for LiveRead { method, payload, .. } in &reads {
             check_form(&machine.host, method, payload.len())?;
             machine.check_unary(method)?;
+            machine.check_route(method, caller.as_ref())?;
             if machine.reader.active().is_some_and(|active| active.is_query(method) == Some(false)) {
                 return Err(Refusal::bad_call(format!("`{method}` is a write, and only reads can be live")));
             }

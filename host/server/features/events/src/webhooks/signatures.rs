@@ -1,10 +1,7 @@
 //! The headers that identify and sign a request: those of Standard Webhooks, with its symmetric scheme `v1`, and
 //! `telegraft-signature`, which covers only the body.
 
-use base64::{
-    Engine as _,
-    engine::general_purpose::{STANDARD, STANDARD_NO_PAD},
-};
+use base64::{Engine as _, engine::general_purpose::STANDARD};
 use ring::hmac;
 use sha2::{Digest as _, Sha256};
 use telegraft_directory::old_secret;
@@ -29,19 +26,7 @@ pub fn headers(webhook: &WebhookRecord, body: &[u8], now_us: u64) -> Vec<(&'stat
 }
 
 fn standard(secret: &[u8], id: &str, timestamp: &str, body: &[u8]) -> String {
-    let key = serialized_key(secret);
-    let mut signing = hmac::Context::with_key(&hmac::Key::new(hmac::HMAC_SHA256, key.as_deref().unwrap_or(secret)));
-    signing.update(format!("{id}.{timestamp}.").as_bytes());
-    signing.update(body);
-    format!("v1,{}", STANDARD.encode(signing.sign()))
-}
-
-/// The key of a secret that has the standard's form, `whsec_` and base64. Any other secret is its own key.
-fn serialized_key(secret: &[u8]) -> Option<Vec<u8>> {
-    let text = str::from_utf8(secret).ok()?.strip_prefix("whsec_")?;
-    // Tools wrap long base64 into lines.
-    let text: String = text.split_whitespace().collect();
-    STANDARD_NO_PAD.decode(text.trim_end_matches('=')).ok().filter(|key| !key.is_empty())
+    format!("v1,{}", STANDARD.encode(telegraft_site::signature::standard(secret, id, timestamp, body)))
 }
 
 fn hex(bytes: &[u8]) -> String {

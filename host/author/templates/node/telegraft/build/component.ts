@@ -1,21 +1,15 @@
-// Builds the component. `telegraft module build` runs this in the project's folder, after it has written `.telegraft/description.js`.
-// The arguments are the language, the main file, and the file to write.
+// Makes the component: the engine, with a snapshot of its memory after the top level of the bundle has run.
 
-import { spawn } from "node:child_process";
-import { once } from "node:events";
-import { existsSync, readFileSync, rmSync, writeFileSync } from "node:fs";
+import { createHash } from "node:crypto";
+import { existsSync, readFileSync, renameSync, rmSync, writeFileSync } from "node:fs";
 
-import { componentize } from "componentize-qjs";
-
-import { imported, service } from "../../.telegraft/description.js";
-import { registryOf } from "../descriptors.js";
 import { CAUGHT } from "../engine/mailbox.js";
 import { packageOf, translate, type Places } from "../engine/places.js";
 import { bundle } from "./bundle.js";
-import { declarations } from "./declarations.js";
 import { ENGINE_WIT, flatten } from "./flatten.js";
 import { instrument } from "./instrument.js";
-import { checkVersion } from "./internals.js";
+import { VERSION, checkVersion } from "./internals.js";
+import { load, loaderFor, scriptOf } from "./load.js";
 import { Mistake } from "./mistake.js";
 
 /** Exists if the last module could migrate its data back. It is only the first guess: the module itself decides. */
@@ -23,33 +17,48 @@ const REVERSIBLE = ".telegraft/reversible";
 
 const WIT = ".telegraft/engine.wit";
 
-/** Checks the types of the main file and of what it imports. Tests are left out, so that an outdated one stops no build. */
-async function checkTypes(main: string): Promise<void> {
-  const config = { extends: "../tsconfig.json", files: [`../${main}`], include: ["../**/*.d.ts"], exclude: ["../node_modules"] };
-  writeFileSync(".telegraft/tsconfig.json", JSON.stringify(config));
-  const options = ["--project", ".telegraft/tsconfig.json", "--noEmit", "--pretty", "false"];
-  const [status] = await once(spawn("node_modules/.bin/tsc", options, { stdio: "inherit" }), "exit");
-  if (status !== 0) {
-    throw new Mistake("the sources have type errors");
-  }
+const OTHER_WORLD = "telegraft:other-world";
+
+/** What the places in a bundle begin with, if it is loaded as a script, and if componentize-qjs runs it. */
+const BUNDLE = { script: "<input>:", module: "componentize-qjs:user.js:" };
+
+/** Has componentize-qjs run a source, and take a snapshot. That takes seconds, since it compiles the engine each time. */
+async function componentized(jsSource: string, isReversible: boolean): Promise<Uint8Array> {
+  const { componentize } = await import("componentize-qjs");
+  // `engine/watch.ts` decides when cycles are collected.
+  return (await componentize({ witPath: WIT, world: isReversible ? "reversible-engine" : "engine", jsSource, sync: true, disableGc: true })).component;
 }
 
-/** Runs the top level of the bundle in the engine, and returns a component with a snapshot of that. */
+/** The engine without a module, which can load one. It is made once for a project. */
+async function emptyEngine(isReversible: boolean): Promise<Uint8Array> {
+  const source = loaderFor(isReversible);
+  const file = `.telegraft/engine-${createHash("sha256").update(`${VERSION}${source}${readFileSync(WIT)}`).digest("hex").slice(0, 16)}.wasm`;
+  if (!existsSync(file)) {
+    writeFileSync(`${file}.${process.pid}`, await componentized(source, isReversible));
+    renameSync(`${file}.${process.pid}`, file);
+  }
+  return readFileSync(file);
+}
+
+/** Runs the top level of the bundle in the engine. Returns the component, or undefined if the module has the other world. */
 async function snapshot(code: string, places: Places, isReversible: boolean): Promise<Uint8Array | undefined> {
   const table = Buffer.from(places.table.buffer).toString("base64");
   const renamed = `renamed: new Map(${JSON.stringify([...places.renamed])})`;
   const shared = `files: ${JSON.stringify(places.files)}, ${renamed}, table: new Uint32Array(Uint8Array.fromBase64("${table}").buffer)`;
-  const jsSource = `const $telegraft = { isReversible: ${isReversible}, ${shared} };${code}`;
-  const world = isReversible ? "reversible-engine" : "engine";
+  const source = (bundle: string) => `const $telegraft = { isReversible: ${isReversible}, bundle: "${bundle}", ${shared} };${code}`;
+  const loaded = load(await emptyEngine(isReversible), scriptOf(source(BUNDLE.script)));
+  if (typeof loaded !== "string" || loaded.includes(OTHER_WORLD)) {
+    return typeof loaded === "string" ? undefined : loaded;
+  }
+  // The slow way explains a failure, and has what a script lacks, such as `await` at the top level.
   try {
-    // `engine/watch.ts` decides when cycles are collected.
-    return (await componentize({ witPath: WIT, world, jsSource, sync: true, disableGc: true })).component;
+    return flatten(await componentized(source(BUNDLE.module), isReversible));
   } catch (error) {
     const { message } = error as Error;
-    if (message.includes("telegraft:other-world")) {
+    if (message.includes(OTHER_WORLD)) {
       return undefined;
     }
-    throw new Mistake(explained(message, places));
+    throw new Mistake(explained(message, { ...places, bundle: BUNDLE.module }));
   }
 }
 
@@ -74,7 +83,7 @@ function warnOfCaught(built: Uint8Array): void {
   }
 }
 
-async function component(main: string): Promise<Uint8Array> {
+export async function component(main: string): Promise<Uint8Array> {
   checkVersion();
   const bundled = await bundle(main);
   const { code, places } = instrument(bundled.code, bundled.map);
@@ -89,23 +98,8 @@ async function component(main: string): Promise<Uint8Array> {
         rmSync(REVERSIBLE, { force: true });
       }
       warnOfCaught(built);
-      return flatten(built);
+      return built;
     }
   }
   throw new Mistake("the module's migrations differ from one run to the next");
-}
-
-const [language, main, out] = process.argv.slice(2);
-for (const [name, text] of Object.entries(declarations(registryOf(service), imported))) {
-  writeFileSync(`.telegraft/${name}`, text);
-}
-const [checked, built] = await Promise.allSettled([language === "typescript" && checkTypes(main), component(main)]);
-for (const step of [built, checked]) {
-  if (step.status === "rejected") {
-    console.error(step.reason instanceof Mistake ? `error: ${step.reason.message}` : step.reason);
-    process.exitCode = 1;
-  }
-}
-if (built.status === "fulfilled" && checked.status === "fulfilled") {
-  writeFileSync(out, built.value);
 }

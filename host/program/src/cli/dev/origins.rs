@@ -1,0 +1,44 @@
+//! Tells of the web pages that the hosts of `telegraft dev` refuse. A browser shows a page no reason, so only the hosts' logs have it.
+
+use std::{
+    collections::BTreeSet,
+    fs::File,
+    io::{Read as _, Seek as _, SeekFrom},
+};
+
+use telegraft_cli_base::{local::LocalCluster, shown::one_line};
+use telegraft_config::settings::REFUSED_ORIGIN;
+
+/// Follows the logs of all hosts.
+pub struct Origins {
+    logs: Vec<File>,
+    told: BTreeSet<String>,
+}
+
+impl Origins {
+    /// Begins at the present end of each log.
+    pub fn of(cluster: &LocalCluster) -> Self {
+        let at_end = |mut log: File| log.seek(SeekFrom::End(0)).ok().map(|_| log);
+        Self {
+            logs: cluster.hosts.iter().filter_map(|host| File::open(&host.log).ok().and_then(at_end)).collect(),
+            told: BTreeSet::new(),
+        }
+    }
+
+    /// A warning for each origin that was refused for the first time.
+    pub fn warnings(&mut self) -> Vec<String> {
+        let mut new = Vec::new();
+        self.logs.iter_mut().for_each(|log| drop(log.read_to_end(&mut new)));
+        let new = String::from_utf8_lossy(&new);
+        let origins = new
+            .lines()
+            .filter_map(|line| line.split_once(REFUSED_ORIGIN)?.1.split('"').find(|part| part.contains("://")));
+        let warning = |origin| {
+            format!(
+                "warning: the hosts refuse the web page at {origin}. Open it under a domain of its project, or start again with \
+                 TELEGRAFT_WEB_ALLOWED_ORIGINS={origin}"
+            )
+        };
+        origins.filter(|origin| self.told.insert((*origin).to_owned())).map(one_line).map(warning).collect()
+    }
+}

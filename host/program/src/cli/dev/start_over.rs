@@ -1,0 +1,83 @@
+//! Lets machines of `telegraft dev` start over without their data, after one of their migrations was edited.
+
+use std::{
+    io::{self, IsTerminal as _},
+    sync::LazyLock,
+    time::Duration,
+};
+
+use serde_json::json;
+use telegraft_cli_base::{
+    connect::{Connection, Target},
+    failure::Failure,
+    machines,
+    operation::Operation,
+    output::Output,
+    streams::stderr_line,
+};
+use telegraft_proto::v1::{CreateMachine, RenameMachine};
+use tokio::sync::{Mutex, mpsc};
+
+use super::changes::some_of;
+
+/// The name of an empty machine until it replaces another. `main` cannot be dropped.
+const EMPTY: &str = "starting-over";
+const TIMEOUT: Duration = Duration::from_secs(30);
+
+/// The lines that are typed. A read of the terminal cannot be canceled, so one thread does all of them.
+static TYPED: LazyLock<Mutex<mpsc::UnboundedReceiver<String>>> = LazyLock::new(|| {
+    let (lines, typed) = mpsc::unbounded_channel();
+    std::thread::spawn(move || io::stdin().lines().map_while(Result::ok).try_for_each(|line| lines.send(line)));
+    Mutex::new(typed)
+});
+
+/// The machines that a failure names for an edited migration.
+pub fn edited_in(failure: &Failure) -> Vec<String> {
+    serde_json::from_value(failure.details["edited"].clone()).unwrap_or_default()
+}
+
+/// Offers to start machines over, and returns when that is accepted: at once with `--start-over`, and never if there are none.
+pub async fn accepted(names: &[String], always: bool, output: Output) {
+    if always && !names.is_empty() {
+        return;
+    }
+    if !names.is_empty() && !output.json {
+        let offer = format!("To start {} over without the data,", some_of(names));
+        if io::stdin().is_terminal() {
+            let mut typed = TYPED.lock().await;
+            while typed.try_recv().is_ok() {}
+            stderr_line(format_args!("{offer} type y and Enter. Or undo the edit."));
+            while let Some(line) = typed.recv().await {
+                if matches!(line.trim(), "y" | "Y" | "yes") {
+                    return;
+                }
+            }
+        } else {
+            stderr_line(format_args!("{offer} run `telegraft dev` with --start-over. Or undo the edit."));
+        }
+    }
+    std::future::pending().await
+}
+
+/// Replaces machines by empty ones without a module.
+pub async fn run(target: &Target, names: &[String], output: Output) -> Result<(), Failure> {
+    let (connection, operation): (Connection, _) = (target.connect().await?, Operation::repeatable("starting over"));
+    let all = machines::confirmed_list(&connection).await?;
+    let mut is_there = all.iter().any(|machine| machine.name == EMPTY);
+    for machine in all.into_iter().filter(|machine| names.contains(&machine.name)) {
+        if !std::mem::take(&mut is_there) {
+            let replicas =
+                if machine.replicas == 0 { if target.hosts.len() < 3 { 1 } else { 3 } } else { machine.replicas };
+            let create =
+                CreateMachine { name: EMPTY.to_owned(), replicas, own_module: true, ..CreateMachine::default() };
+            operation.run(connection.machines().create(connection.request_within(create, TIMEOUT))).await?;
+        }
+        let rename = RenameMachine { name: EMPTY.to_owned(), to: machine.name, replace: true, force: false };
+        operation.run(connection.machines().rename(connection.request_within(rename, TIMEOUT))).await?;
+    }
+    if output.json {
+        return output.json(&json!({ "event": "started_over", "machines": names }));
+    }
+    output.line(&format!("started over: {}", some_of(names)));
+    Ok(())
+}

@@ -1,0 +1,76 @@
+//! What a project serves over HTTP (docs/modules/routes.md), without any I/O. Hosts and `telegraft deploy` share these rules.
+//!
+//! | module | owns |
+//! |---|---|
+//! | [`path`] | the patterns of paths |
+//! | [`route`] | which routes are valid, which one a request has, and what its module sees and may answer |
+//! | [`signature`] | the signatures of webhooks |
+//! | [`page`] | static files |
+
+#![forbid(unsafe_code)]
+#![warn(missing_docs)]
+
+pub mod page;
+pub mod path;
+pub mod route;
+pub mod signature;
+
+/// The path at which a page learns the addresses of the hosts, and its project's values.
+pub const CONFIG_PATH: &str = "/telegraft.json";
+
+/// Checks a name under which a project is served.
+///
+/// # Errors
+///
+/// Says what such a name looks like.
+pub fn check_domain(domain: &str) -> Result<(), String> {
+    let is_label = |label: &str| {
+        (1..=63).contains(&label.len()) && label.bytes().all(|byte| matches!(byte, b'a'..=b'z' | b'0'..=b'9' | b'-'))
+    };
+    // The console is at every IP address, and at `localhost`.
+    let is_address =
+        domain.rsplit('.').next().is_some_and(|last| last.starts_with(|first: char| first.is_ascii_digit()));
+    if domain.len() <= 253 && domain.split('.').all(is_label) && !is_address && domain != "localhost" {
+        return Ok(());
+    }
+    Err(format!(
+        "{domain:?} is not a DNS name of the project's own: write one in lowercase, without a scheme or a port, such as \
+         app.example.com or app.localhost"
+    ))
+}
+
+fn hex(bytes: &[u8]) -> String {
+    bytes.iter().map(|byte| format!("{byte:02x}")).collect()
+}
+
+fn from_hex(digits: &[u8]) -> Option<Vec<u8>> {
+    let (pairs, []) = digits.as_chunks::<2>() else { return None };
+    let digit = |byte: &u8| u8::try_from(char::from(*byte).to_digit(16)?).ok();
+    pairs.iter().map(|[high, low]| Some(digit(high)? << 4 | digit(low)?)).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_domain_is_none_of_the_consoles_names() {
+        for good in ["shop.localhost", "a-1.example.com", "intranet"] {
+            assert_eq!(check_domain(good), Ok(()));
+        }
+        for bad in [
+            "",
+            "localhost",
+            "127.0.0.1",
+            "0x7f000001",
+            "[::1]",
+            "Shop.example",
+            "a.b:80",
+            "https://a.b",
+            "*.a.b",
+            "a.b.",
+        ] {
+            assert!(check_domain(bad).is_err(), "{bad}");
+        }
+    }
+}

@@ -1,0 +1,321 @@
+//! Routes: which are valid, which one a request has, what its module sees of it, and what the module may answer.
+
+use bytes::Bytes;
+use http::{HeaderMap, HeaderName, HeaderValue, Response, header, request::Parts};
+use ring::digest::{Context, SHA256};
+use telegraft_proto::{
+    route::{RouteRequest, RouteResponse},
+    v1,
+};
+
+use crate::{
+    CONFIG_PATH,
+    path::{Params, Pattern},
+    signature::Signature,
+};
+
+/// Maximum number of routes of a project. A request is compared with each.
+const ROUTES_MAX: usize = 256;
+const HTTP_METHODS: [&str; 6] = ["GET", "POST", "PUT", "PATCH", "DELETE", "OPTIONS"];
+/// The size of a body, unless the route sets one, and the largest that it may set; in bytes.
+const BODY_BYTES: (u32, u32) = (256 << 10, 16 << 20);
+/// Requests per second of a public route that sets no rate.
+const PUBLIC_RATE: u32 = 100;
+/// The headers that no module sees, since a write's request stays in the log.
+const CREDENTIALS: [&str; 3] = ["authorization", "proxy-authorization", "cookie"];
+/// The headers that no module sets. A cookie would never come back to it, and could reach the other projects of a domain.
+const NOT_SET: [&str; 9] = [
+    "connection",
+    "content-length",
+    "keep-alive",
+    "proxy-connection",
+    "set-cookie",
+    "te",
+    "trailer",
+    "transfer-encoding",
+    "upgrade",
+];
+
+/// A valid route.
+#[derive(Clone, Debug)]
+pub struct Route {
+    /// Its definition.
+    pub of: v1::Route,
+    /// How its requests are signed.
+    pub signature: Option<Signature>,
+    pattern: Pattern,
+}
+
+/// Checks the routes of a project that has these `machines`. Returns them in the order of their precedence.
+///
+/// # Errors
+///
+/// Returns the place of the first invalid one, and what is wrong with it.
+pub fn checked(routes: &[v1::Route], machines: &[String]) -> Result<Vec<Route>, (usize, String)> {
+    let mut all: Vec<Route> = Vec::new();
+    for (place, route) in routes.iter().enumerate() {
+        let route = Route::new(route.clone(), machines).map_err(|why| (place, why))?;
+        if let Some(same) =
+            all.iter().find(|one| one.of.http_method == route.of.http_method && one.pattern.is_like(&route.pattern))
+        {
+            return Err((place, format!("it has the same requests as {} {}", same.of.http_method, same.of.path)));
+        }
+        if place == ROUTES_MAX {
+            return Err((place, format!("a project has at most {ROUTES_MAX} routes")));
+        }
+        all.push(route);
+    }
+    all.sort_by(|one, other| one.pattern.cmp(&other.pattern));
+    Ok(all)
+}
+
+/// The one of a project's `machines`, each a name or a prefix, that covers all machines which a route's `machine` may name. A
+/// name comes before a prefix.
+#[must_use]
+pub fn owner<'m>(machine: &str, machines: &'m [String]) -> Option<&'m String> {
+    let fixed = machine.split('{').next().unwrap_or_default();
+    let by_prefix =
+        || machines.iter().find(|one| one.strip_suffix('*').is_some_and(|prefix| fixed.starts_with(prefix)));
+    machines.iter().find(|one| *one == machine).or_else(by_prefix)
+}
+
+impl Route {
+    fn new(of: v1::Route, machines: &[String]) -> Result<Self, String> {
+        if !HTTP_METHODS.contains(&&*of.http_method) {
+            return Err(format!("its HTTP method must be one of {}", HTTP_METHODS.join(", ")));
+        }
+        if [CONFIG_PATH, "/socket"].contains(&&*of.path) {
+            return Err(format!("hosts answer {} themselves", of.path));
+        }
+        let (pattern, signature) = (Pattern::parse(&of.path)?, of.signature.as_ref().map(Signature::new).transpose()?);
+        let route = Self { of, signature, pattern };
+        let of = &route.of;
+        let sample = route.pattern.single_names().map(|name| (name.to_owned(), "a".to_owned())).collect();
+        if route.machine(&sample).is_none() {
+            return Err(format!(
+                "{:?} is not a machine's name, in which {{NAME}} may stand for a segment of the path",
+                of.machine
+            ));
+        }
+        if owner(&of.machine, machines).is_none() {
+            return Err(format!("{} is not among the project's machines", of.machine));
+        }
+        let is_name = |name: &str| {
+            !name.is_empty() && name.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"._".contains(&byte))
+        };
+        let is_method = of.method.split_once('/').is_some_and(|(service, name)| is_name(service) && is_name(name));
+        if !is_method || of.method.starts_with("telegraft.") || of.method.starts_with("grpc.") {
+            return Err(format!("{:?} is not the full name of a module's method", of.method));
+        }
+        if route.signature.is_some() && !of.public {
+            return Err("the sender of a signed request has no token: add public = true".to_owned());
+        }
+        if of.body_bytes > BODY_BYTES.1 {
+            return Err(format!("a body has at most {} MiB: large files belong in object storage", BODY_BYTES.1 >> 20));
+        }
+        route.check_headers().map(|()| route)
+    }
+
+    fn check_headers(&self) -> Result<(), String> {
+        let of = &self.of;
+        if !of.id_header.is_empty() && !of.id_field.is_empty() {
+            return Err("a request's id is in a header or in the body, not in both".to_owned());
+        }
+        if let Some(name) =
+            of.headers.iter().chain(Some(&of.id_header).filter(|name| !name.is_empty())).find(|name| !is_header(name))
+        {
+            return Err(format!("{name:?} is not the name of a header, in lowercase"));
+        }
+        let is_signature = |name: &str| self.signature.as_ref().is_some_and(|signature| signature.header() == name);
+        match of.headers.iter().find(|name| CREDENTIALS.contains(&name.as_str()) || is_signature(name)) {
+            Some(name) => Err(format!(
+                "a module cannot see the header {name}, since credentials must stay out of the log: the host checks tokens and signatures"
+            )),
+            None => Ok(()),
+        }
+    }
+
+    /// The values in a request's path, if that is this route's.
+    #[must_use]
+    pub fn matches(&self, path: &str) -> Option<Params> {
+        self.pattern.matches(path)
+    }
+
+    /// The machine that a path with these values names; `None` if no machine can have that name.
+    #[must_use]
+    pub fn machine(&self, params: &Params) -> Option<String> {
+        let is_plain = |byte: u8| matches!(byte, b'a'..=b'z' | b'0'..=b'9' | b'-' | b'_' | b'.');
+        let mut parts = self.of.machine.split('{');
+        let mut name = parts.next()?.to_owned();
+        for part in parts {
+            let (key, rest) = part.split_once('}')?;
+            // A slash would lead to the machines of a longer prefix.
+            name.extend([params.get(key).filter(|value| value.bytes().all(is_plain))?, rest]);
+        }
+        ((1..=128).contains(&name.len()) && name.bytes().all(|byte| is_plain(byte) || byte == b'/')).then_some(name)
+    }
+
+    /// Maximum size of a request's body, in bytes.
+    #[must_use]
+    pub fn body_bytes(&self) -> usize {
+        (if self.of.body_bytes == 0 { BODY_BYTES.0 } else { self.of.body_bytes }) as usize
+    }
+
+    /// Maximum number of requests per second, if there is one.
+    #[must_use]
+    pub fn rate(&self) -> Option<u32> {
+        Some(self.of.rate).filter(|rate| *rate > 0).or(self.of.public.then_some(PUBLIC_RATE))
+    }
+
+    /// What the module sees of a request.
+    #[must_use]
+    pub fn request(&self, head: &Parts, params: Params, body: Bytes) -> RouteRequest {
+        let raw_query = head.uri.query().unwrap_or_default().to_owned();
+        let mut query = Params::new();
+        for (name, value) in form_urlencoded::parse(raw_query.as_bytes()).into_owned() {
+            query.entry(name).or_insert(value);
+        }
+        let joined = |name: &String| {
+            let values: Vec<_> =
+                head.headers.get_all(name).iter().map(|value| String::from_utf8_lossy(value.as_bytes())).collect();
+            (!values.is_empty()).then(|| (name.clone(), values.join(", ")))
+        };
+        let (method, path) = (self.of.http_method.clone(), head.uri.path().to_owned());
+        RouteRequest {
+            method,
+            path,
+            params,
+            query,
+            raw_query,
+            headers: self.of.headers.iter().filter_map(joined).collect(),
+            body,
+        }
+    }
+
+    /// A digest of a request's id, which differs between methods and between callers. Empty if the route's requests have none.
+    ///
+    /// # Errors
+    ///
+    /// Says where the id is missing.
+    pub fn id(&self, headers: &HeaderMap, body: &[u8], principal: &str) -> Result<Vec<u8>, String> {
+        let id = match (&*self.of.id_header, &*self.of.id_field) {
+            ("", "") => return Ok(Vec::new()),
+            (name, "") => {
+                let id = headers.get(name).filter(|id| !id.is_empty());
+                id.ok_or_else(|| format!("the request needs its id in the header {name}"))?.as_bytes().to_vec()
+            }
+            (_, key) => {
+                let json = serde_json::from_slice::<serde_json::Value>(body).unwrap_or_default();
+                let id = json.get(key).filter(|id| id.is_i64() || id.as_str().is_some_and(|id| !id.is_empty()));
+                id.ok_or_else(|| format!("the body must be a JSON object with the request's id in {key:?}"))?
+                    .to_string()
+                    .into_bytes()
+            }
+        };
+        let mut digest = Context::new(&SHA256);
+        for part in [self.of.method.as_bytes(), principal.as_bytes(), &id] {
+            digest.update(&(part.len() as u64).to_le_bytes());
+            digest.update(part);
+        }
+        Ok(digest.finish().as_ref().iter().copied().take(16).collect())
+    }
+}
+
+pub(crate) fn is_header(name: &str) -> bool {
+    HeaderName::try_from(name).is_ok_and(|parsed| parsed.as_str() == name)
+}
+
+/// The HTTP response for a module's reply.
+///
+/// # Errors
+///
+/// Says what is wrong with the reply.
+pub fn response(
+    RouteResponse { status, content_type, headers, body }: RouteResponse,
+) -> Result<Response<Bytes>, String> {
+    let mut response = Response::new(body);
+    let code = u16::try_from(if status == 0 { 200 } else { status }).ok().filter(|code| (200..600).contains(code));
+    *response.status_mut() = code
+        .and_then(|code| code.try_into().ok())
+        .ok_or_else(|| format!("the status {status} is not from 200 to 599"))?;
+    let defaults = [
+        ("content-type", "text/plain; charset=utf-8"),
+        ("cache-control", "no-store"),
+        ("x-content-type-options", "nosniff"),
+    ];
+    let own = headers.iter().map(|(name, value)| (name.as_str(), value.as_str()));
+    let content_type = (!content_type.is_empty()).then_some((header::CONTENT_TYPE.as_str(), content_type.as_str()));
+    for (name, value) in defaults.into_iter().chain(own).chain(content_type) {
+        let invalid = || format!("the header {name:.100?} is invalid, or not one that a module may set");
+        let name =
+            HeaderName::try_from(name).ok().filter(|name| !NOT_SET.contains(&name.as_str())).ok_or_else(invalid)?;
+        response
+            .headers_mut()
+            .try_insert(name, HeaderValue::try_from(value).map_err(|_| invalid())?)
+            .map_err(|_| invalid())?;
+    }
+    if matches!(response.status().as_u16(), 204 | 304) {
+        response.body_mut().clear();
+    }
+    Ok(response)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn route(path: &str, machine: &str) -> v1::Route {
+        let (http_method, method) = ("POST".to_owned(), "a.v1.A/Hook".to_owned());
+        v1::Route { http_method, path: path.into(), machine: machine.into(), method, ..v1::Route::default() }
+    }
+
+    fn check(routes: &[v1::Route]) -> Result<Vec<Route>, (usize, String)> {
+        checked(routes, &["main".to_owned(), "team/*".to_owned()])
+    }
+
+    #[test]
+    fn literal_paths_come_first() {
+        let all = check(&["/{*all}", "/a/{b}", "/a/b"].map(|path| route(path, "main"))).unwrap();
+        assert_eq!(all.iter().map(|one| &*one.of.path).collect::<Vec<_>>(), ["/a/b", "/a/{b}", "/{*all}"]);
+        assert_eq!(check(&[route("/{a}", "main"), route("/{b}", "main")]).unwrap_err().0, 1);
+    }
+
+    #[test]
+    fn a_path_reaches_only_the_projects_machines() {
+        for machine in ["other", "{a}", "team{a}", "main{a}", "team/{b}", "team/{rest}", "team/*", "team/{a"] {
+            assert!(check(&[route("/{a}/{*rest}", machine)]).is_err(), "{machine}");
+        }
+        let [route] = &check(&[route("/{a}", "team/{a}")]).unwrap()[..] else { panic!() };
+        let machine = |path| route.machine(&route.matches(path).unwrap());
+        assert_eq!(machine("/red").as_deref(), Some("team/red"));
+        assert_eq!([machine("/a%2Fb"), machine("/*"), machine("/Red"), machine("/%7Ba%7D")], [None, None, None, None]);
+    }
+
+    #[test]
+    fn a_route_calls_no_method_of_the_host_and_passes_no_credentials() {
+        let signature =
+            Some(v1::RouteSignature { scheme: "stripe".into(), secret: "key".into(), header: String::new() });
+        let signed = v1::Route { signature, public: true, ..route("/", "main") };
+        assert!(check(std::slice::from_ref(&signed)).is_ok());
+        for name in ["authorization", "Authorization", "cookie", "stripe-signature"] {
+            assert!(check(&[v1::Route { headers: vec![name.into()], ..signed.clone() }]).is_err(), "{name}");
+        }
+        assert!(check(&[v1::Route { method: "telegraft.v1.Machines/Drop".into(), ..signed }]).is_err());
+    }
+
+    #[test]
+    fn a_reply_cannot_break_the_protocol() {
+        let with = |name: &str, value: &str| {
+            response(RouteResponse { headers: [(name.into(), value.into())].into(), ..RouteResponse::default() })
+        };
+        assert_eq!(with("Cache-Control", "max-age=5").unwrap().headers()["cache-control"], "max-age=5");
+        for (name, value) in [("a", "b\r\nc: d"), ("a b", "c"), ("Content-Length", "1"), ("set-cookie", "a=b")] {
+            assert!(with(name, value).is_err(), "{name}");
+        }
+        assert!(
+            [101, 600, 65_736]
+                .iter()
+                .all(|&status| response(RouteResponse { status, ..RouteResponse::default() }).is_err())
+        );
+    }
+}

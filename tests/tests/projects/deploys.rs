@@ -1,0 +1,124 @@
+//! `telegraft deploy`.
+
+use std::fs;
+
+use anyhow::{Result, ensure};
+use telegraft_fixtures::inbox;
+use telegraft_tests::command::telegraft;
+
+use super::{Desk, PROJECT};
+use crate::access::closed::{ADMIN, refused};
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_deployment_makes_what_differs_and_leaves_alone_what_it_does_not_own() -> Result<()> {
+    let desk = Desk::start(1).await?;
+    refused(
+        &desk.0.run(1, ADMIN, "deploy FOLDER").await?,
+        &["nothing was changed", "the secret hook of front is missing"],
+    )?;
+    desk.run("secret set hook --machine front --for-routes --file FOLDER/hook").await?;
+    let planned = desk.deploy("--dry-run").await?;
+    ensure!(desk.run("machine list").await?["machines"].as_array().map(Vec::len) == Some(1));
+    ensure!(
+        desk.deploy("").await? == planned && planned.last().is_some_and(|last| last == "publish desk"),
+        "{planned:?}"
+    );
+    assert_eq!(desk.deploy("").await?, [""; 0]);
+    assert_eq!(desk.deploy("--env staging").await?, ["settings front"]);
+
+    desk.run("setting set own=1 --machine front").await?;
+    desk.run("destination allow https://own.example --machine team/*").await?;
+    let less = ["calls = ", "settings = ", "destinations = "]
+        .iter()
+        .fold(PROJECT.to_owned(), |text, key| text.replace(key, "# "));
+    fs::write(desk.0.file("telegraft.toml"), less)?;
+    assert_eq!(desk.deploy("").await?, ["grants front", "settings front", "destination team/*"]);
+    let left = format!(
+        "{}{}",
+        desk.run("setting list --machine front").await?,
+        desk.run("destination list --machine team/*").await?
+    );
+    ensure!(
+        left.contains("\"own\"")
+            && left.contains("own.example")
+            && !left.contains("greeting")
+            && !left.contains("mail."),
+        "{left}"
+    );
+
+    fs::write(desk.0.file("telegraft.toml"), PROJECT.replace("\"desk", "\"other"))?;
+    refused(&desk.0.run(1, ADMIN, "deploy FOLDER").await?, &["nothing was changed", "desk"])?;
+    fs::write(desk.0.file("telegraft.toml"), "name = \"desk\"\n[machines.back]\nmodule = \"inbox.wasm\"")?;
+    desk.deploy("").await?;
+    desk.run("sql --schema --machine front").await?;
+    desk.0.cluster.passed()
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn modules_and_the_page_advance_and_return_together_and_an_edited_migration_stops_them() -> Result<()> {
+    let desk = Desk::deployed(3).await?;
+    desk.send(2, "POST /join/old", &[], "").await?;
+    desk.edit(b'B')?;
+    assert_eq!(desk.deploy("").await?, ["module front", "module team/*", "publish desk"]);
+    desk.serves(b'B').await?;
+    assert_eq!(desk.version_of("old").await?, "B");
+
+    desk.deploy("--rollback").await?;
+    desk.serves(b'A').await?;
+    desk.send(3, "POST /join/new", &[], "").await?;
+    assert_eq!([desk.version_of("old").await?, desk.version_of("new").await?], ["A", "A"]);
+    refused(&desk.0.run(1, ADMIN, "deploy FOLDER --rollback").await?, &["no earlier deployment"])?;
+
+    fs::write(desk.0.file("inbox.wasm"), inbox(b'B', b'b'))?;
+    let words = ["migration 1 of inbox was edited", "spare_a", "spare_b"];
+    refused(&desk.0.run(1, ADMIN, "deploy FOLDER --dry-run").await?, &words)?;
+    let tried = desk.0.run(1, ADMIN, "module activate FOLDER/inbox.wasm --dry-run --machine front").await?;
+    ensure!(format!("{}{}", tried.stdout, tried.stderr).contains(words[0]), "{tried:?}");
+    desk.deploy("--allow-edited-migrations").await?;
+    assert_eq!(desk.version_of("new").await?, "B");
+    desk.0.cluster.passed()
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_backup_has_the_routes_the_page_and_the_ids_of_requests() -> Result<()> {
+    let (lost, desk) = (Desk::deployed(1).await?, Desk::start(1).await?);
+    assert_eq!(lost.hook(1, "first").await?, (201, "1".to_owned()));
+    let file = desk.0.file("all.tar");
+    lost.run(&format!("backup {}", file.display())).await?;
+    lost.0.cluster.passed()?;
+    desk.run("restore FOLDER/all.tar --all --records").await?;
+    desk.serves(b'A').await?;
+    assert_eq!([desk.hook(1, "first").await?.1, desk.hook(1, "second").await?.1], ["1", "2"]);
+    assert_eq!(desk.deploy("").await?, [""; 0]);
+    desk.0.cluster.passed()
+}
+
+#[tokio::test]
+async fn the_file_may_be_saved_by_any_editor_and_its_errors_have_lines() -> Result<()> {
+    let folder = tempfile::tempdir()?;
+    fs::write(folder.path().join("inbox.wasm"), inbox(b'A', b'a'))?;
+    let build = async |text: Vec<u8>| {
+        fs::write(folder.path().join("telegraft.toml"), text)?;
+        telegraft(&["deploy", "--build-only", "--json", &folder.path().to_string_lossy()]).await
+    };
+    fs::create_dir(folder.path().join("page"))?;
+    fs::write(folder.path().join("page/index.html"), "")?;
+    let (clean, windows) = (build(PROJECT.into()).await?.json()?, format!("\u{feff}{}", PROJECT.replace('\n', "\r\n")));
+    for saved in [windows.clone().into(), windows.encode_utf16().flat_map(u16::to_le_bytes).collect()] {
+        assert_eq!(build(saved).await?.json()?, clean);
+    }
+    for (right, wrong, why) in [
+        ("quota = 2", "qouta = 2", "unknown field `qouta`"),
+        ("quota = 2", "quota = \"two\"", "invalid type"),
+        ("calls = [\"team/*\"]", "calls = [\"https://mail.example\"]", "belongs into `destinations`"),
+        ("database_bytes", "databse_bytes", "databse_bytes"),
+        ("[routes.\"GET /slow\"]", "[routes.\"GET /show/{zone}\"]", "the same requests"),
+        ("[routes.\"GET /slow\"]", "[routes.\"/slow\"]", "METHOD /PATH"),
+        ("settings.greeting", "setings.greeting", "unknown field `setings`"),
+    ] {
+        let ran = build(windows.replace(right, wrong).into()).await?;
+        let line = 1 + PROJECT.lines().take_while(|line| !line.contains(right)).count();
+        refused(&ran, &[&format!("telegraft.toml:{line}: "), why])?;
+    }
+    Ok(())
+}

@@ -1,0 +1,118 @@
+//! What hosts answer under a project's names.
+
+use std::{fs, time::Duration};
+
+use anyhow::{Result, ensure};
+use telegraft_tests::{
+    http,
+    polling::{PATIENCE, until},
+};
+
+use super::Desk;
+use crate::access::closed::{ADMIN, refused};
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_signed_webhook_is_applied_once_and_a_forged_one_never_enters_the_log() -> Result<()> {
+    let mut desk = Desk::deployed(3).await?;
+    assert_eq!(desk.hook(1, "first").await?, (201, "1".to_owned()));
+    let index = async |desk: &Desk| {
+        anyhow::Ok(desk.run("sql --schema --machine front --consistency linearizable").await?["index"].take())
+    };
+    let before = index(&desk).await?;
+    for _ in 0..20 {
+        let forged =
+            desk.send(2, "POST /hook", &[("x-hub-signature-256", "sha256=00"), ("x-github-delivery", "x")], "").await?;
+        assert_eq!(forged.status, 401);
+    }
+    // The hosts add entries of their own.
+    ensure!(index(&desk).await?.as_u64() < before.as_u64().map(|index| index + 20));
+    refused(&desk.0.run(1, ADMIN, "call Take {} --machine front").await?, &["route"])?;
+
+    desk.run("setting set closed=1 --machine front").await?;
+    assert_eq!(desk.hook(2, "second").await?.0, 400);
+    desk.run("setting unset closed --machine front").await?;
+    desk.0.cluster.kill(1)?;
+    for (id, count) in [("second", "2"), ("first", "1"), ("second", "2"), ("third", "3")] {
+        let answer = until("an answer", PATIENCE, async || {
+            let answer = desk.hook(3, id).await?;
+            ensure!(answer.0 < 500, "{answer:?}");
+            Ok(answer)
+        });
+        assert_eq!(answer.await?, (201, count.to_owned()));
+    }
+    desk.0.cluster.passed()
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_route_shows_only_the_chosen_headers_and_has_bounds() -> Result<()> {
+    let desk = Desk::deployed(1).await?;
+    let status = async |what: &str, headers: &[(&str, &str)], body: &str| {
+        anyhow::Ok(desk.send(1, what, headers, body).await?.status)
+    };
+    for (what, body, expected) in [
+        ("POST /small/a", "", 404),
+        ("GET /show/a", "", 404),
+        ("POST /join/a%2Fb", "", 404),
+        ("POST /join/a", "", 201),
+        ("POST /small/a", "0123456789", 201),
+        ("POST /small/a", "0123456789a", 413),
+        ("DELETE /small/a", "", 405),
+        ("POST /join/b", "", 201),
+        ("POST /join/c", "", 429),
+        ("GET /letters", "", 401),
+        ("GET /show/a?set-cookie=a", "", 500),
+        ("GET /show/a?x=a%0D%0Ay:%20b", "", 500),
+    ] {
+        assert_eq!(status(what, &[], body).await?, expected, "{what}");
+    }
+    for (role, expected) in [("read@front", 200), ("write@team/*", 403)] {
+        let token = format!("Bearer {}", desk.0.token(&format!("user{expected} --role {role}")).await?);
+        assert_eq!(status("GET /letters", &[("authorization", &token)], "").await?, expected);
+    }
+    assert_eq!(status("GET /letters", &[("authorization", "Bearer test-user:ada")], "").await?, 401);
+
+    let headers =
+        [("x-seen", "1"), ("x-seen", "2"), ("x-other", "3"), ("cookie", "a=b"), ("authorization", "Bearer x")];
+    let shown = desk.send(1, "GET /show/a?x-set=a+b", &headers, "").await?;
+    ensure!(shown.body.ends_with(r#"GET {"team": "a"} {"x-seen": "1, 2"} by route:desk"#), "{shown:?}");
+    ensure!(shown.head.contains("x-set: a b") && shown.head.contains("content-type: text/x-shown"), "{shown:?}");
+    let limited = until("the end of the rate", Duration::from_secs(20), async || {
+        let page = desk.send(1, "GET /slow", &[], "").await?;
+        ensure!(page.status == 429, "{page:?}");
+        Ok(page)
+    });
+    ensure!(limited.await?.head.contains("retry-after"));
+    desk.0.cluster.passed()
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn every_host_serves_the_page_under_its_own_name_only() -> Result<()> {
+    let mut desk = Desk::deployed(3).await?;
+    let large: String = (0..500_000).map(|number| format!("{number};")).collect();
+    fs::write(desk.0.file("page/large.js"), &large)?;
+    fs::write(desk.0.file("page/.env"), "private")?;
+    desk.edit(b'B')?;
+    desk.0.cluster.kill(3)?;
+    desk.deploy("").await?;
+    desk.0.cluster.host_mut(3)?.start()?;
+    desk.serves(b'B').await?;
+
+    let script = desk.send(3, "GET /large.js", &[], "").await?;
+    ensure!(script.body == large && script.head.contains("content-type: text/javascript"), "{}", script.head);
+    let tag = script.head.lines().find_map(|line| line.strip_prefix("etag: ")).unwrap_or_default();
+    assert_eq!(desk.send(1, "GET /large.js", &[("if-none-match", tag)], "").await?.status, 304);
+    ensure!(
+        desk.send(2, "HEAD /large.js", &[("accept-encoding", "br, gzip")], "")
+            .await?
+            .head
+            .contains("content-encoding: gzip")
+    );
+    for path in ["/issues/7", "/ui"] {
+        assert_eq!(desk.send(2, &format!("GET {path}"), &[], "").await?.body, "page B");
+    }
+    for path in ["/missing.js", "/.env", "/../telegraft.toml"] {
+        assert_eq!(desk.send(2, &format!("GET {path}"), &[], "").await?.status, 404, "{path}");
+    }
+    ensure!(http::get(desk.0.cluster.client(1)?.address(), "/large.js").await?.status >= 400);
+    desk.0.cluster.passed()
+}
