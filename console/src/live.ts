@@ -6,7 +6,7 @@ import { useEffect, useState } from "preact/hooks";
 
 import { Client, type LiveState } from "../generated/client/index";
 import { CallError, type Method } from "./connect";
-import { addresses, host, target } from "./session";
+import { addresses, host, tokenForModule } from "./session";
 
 const HAS_TLS = location.protocol === "https:";
 
@@ -14,7 +14,7 @@ let current: { token: string; machine: string; client: Client } | undefined;
 
 /** A page shows one machine to one user, so one client is enough. */
 function clientOf(machine: string) {
-  const { token } = target();
+  const token = tokenForModule();
   if (current?.token === token && current.machine === machine) return current.client;
   current?.client.close();
   const hosts = [...new Set([host.value.address, ...addresses])].map((address) =>

@@ -1,4 +1,4 @@
-// Values of SQLite as text, and results as CSV.
+// Values of SQLite as text and as SQL, and results as CSV.
 
 import type { SelectedRows, SqlValue } from "../generated/telegraft/v1/telegraft_pb";
 import { hex } from "./format";
@@ -7,6 +7,17 @@ import { hex } from "./format";
 export function textOf({ value }: SqlValue) {
   if (value.case === "blob") return `x'${hex(value.value)}'`;
   return value.value?.toString();
+}
+
+export const quotedName = (name: string) => `"${name.replaceAll('"', '""')}"`;
+
+/** A text as SQL, in which a zero byte would end the statement. */
+export const quotedText = (text: string) =>
+  text.includes("\0") ? `CAST(x'${hex(new TextEncoder().encode(text))}' AS TEXT)` : `'${text.replaceAll("'", "''")}'`;
+
+export function literalOf(value: SqlValue) {
+  if (value.value.case === "text") return quotedText(value.value.value);
+  return textOf(value)?.replace("Infinity", "9e999") ?? "NULL";
 }
 
 export function rowsOf({ columns, values }: Pick<SelectedRows, "columns" | "values">) {

@@ -40,6 +40,12 @@ const clientId = Array.from(crypto.getRandomValues(new Uint32Array(4)), (part) =
 let requestId = 0n;
 
 export const hasToken = () => token !== "";
+
+/** The test user of `telegraft dev` as whom the module is called, or nothing. All other calls keep the operator's token. */
+export const testUser = new Store("");
+const OF_MODULE: object[] = [Telegraft.method.clientRequest, Telegraft.method.clientQuery];
+export const tokenForModule = () => (testUser.value ? `test-user:${testUser.value}` : token);
+
 export const target = (timeoutMs?: number, signal?: AbortSignal): Target => ({
   address: host.value.address,
   token,
@@ -93,7 +99,11 @@ export async function ask<I extends DescMessage, O extends DescMessage>(
 ) {
   const deadline = Date.now() + PATIENCE_MS;
   let overloads = 0;
-  for (let to = target(TIMEOUT_MS); ; await sleep(pauseAfter(overloads))) {
+  for (
+    let to = { ...target(TIMEOUT_MS), token: OF_MODULE.includes(method) ? tokenForModule() : token };
+    ;
+    await sleep(pauseAfter(overloads))
+  ) {
     try {
       const signal = to.address === host.value.address ? stay.signal : undefined;
       return await attempt({ ...to, signal }, (to) => unary<I, O>(to, method, request));
@@ -128,30 +138,31 @@ export const change = <I extends DescMessage, O extends DescMessage>(
     throw error.metadata?.applied === "no" || !isOfHost(error) ? error : inDoubt(error);
   });
 
-/** Calls a module's write. It has a session, so it is applied once however often it is sent. */
-export async function write<I extends DescMessage, O extends DescMessage>(
-  machine: string,
+/** Makes a change with a session, so that it is applied once however often it is sent. */
+export async function once<I extends DescMessage, O extends DescMessage>(
   method: Method<I, O>,
-  request: MessageInitShape<I>,
+  request: MessageInitShape<I> & { machine: string },
 ) {
-  const expiresIndex = (await ask(Telegraft.method.locate, { machine })).index + WRITE_LIFE;
-  const call = {
-    machine,
-    method: nameOf(method),
-    payload: encode<I>(method.input, request),
-    clientId,
-    requestId: ++requestId,
-    expiresIndex,
-  };
+  const expiresIndex = (await ask(Telegraft.method.locate, { machine: request.machine })).index + WRITE_LIFE;
   // A refusal speaks of one attempt. Only a rejection by the machine, which knows the session, speaks of all.
   let isInDoubt = false;
   const onFailure = (error: unknown) => {
     isInDoubt ||= !(error instanceof CallError && error.metadata.applied === "no");
   };
-  const { payload, index } = await ask(Telegraft.method.clientRequest, call, onFailure).catch((error) => {
+  return ask<I, O>(method, { ...request, clientId, requestId: ++requestId, expiresIndex }, onFailure).catch((error) => {
     const isKnown = !isInDoubt || hasReason(error, "REJECTED") || error.metadata?.applied === "yes";
     throw isKnown ? error : inDoubt(error);
   });
+}
+
+/** Calls a module's write. */
+export async function write<I extends DescMessage, O extends DescMessage>(
+  machine: string,
+  method: Method<I, O>,
+  request: MessageInitShape<I>,
+) {
+  const call = { machine, method: nameOf(method), payload: encode<I>(method.input, request) };
+  const { payload, index } = await once(Telegraft.method.clientRequest, call);
   return { reply: fromBinary<O>(method.output, payload), index };
 }
 
@@ -187,16 +198,23 @@ export async function follow(
     const onMove = () => host.value.answers && host.value.address !== address && moved.abort();
     host.changes.addEventListener("change", onMove);
     try {
-      await attempt({ address, token, signal: AbortSignal.any([signal, moved.signal, silent.signal]) }, async (to) => {
-        for await (const event of stream(to, Events.method.watch, [{ ...request, after }])) {
-          acceptedAt ??= Date.now();
-          clearTimeout(timer);
-          timer = setTimeout(() => silent.abort(), SILENCE_MS);
-          origin ||= event.origin;
-          after = `${event.position}@${origin}`;
-          onEvent(event);
-        }
-      });
+      await attempt(
+        {
+          address,
+          token: request.method ? tokenForModule() : token,
+          signal: AbortSignal.any([signal, moved.signal, silent.signal]),
+        },
+        async (to) => {
+          for await (const event of stream(to, Events.method.watch, [{ ...request, after }])) {
+            acceptedAt ??= Date.now();
+            clearTimeout(timer);
+            timer = setTimeout(() => silent.abort(), SILENCE_MS);
+            origin ||= event.origin;
+            after = `${event.position}@${origin}`;
+            onEvent(event);
+          }
+        },
+      );
     } catch (error) {
       if (moved.signal.aborted) address = host.value.address;
       // An idle machine is silent too, so a host is left only if it does not accept the next subscription.

@@ -162,6 +162,41 @@ test("SQL reads the newest state and an earlier one, and its result is a CSV fil
   assert.equal(readFileSync(await download.path(), "utf8"), expected);
 });
 
+test("a table is paged and filtered, and a row is edited unless it has changed", async () => {
+  await stage.run("machine", "create", "rows", "--module", modulePath("chat"));
+  const sql = async (...words) => JSON.parse((await stage.run("sql", ...words, "--machine", "rows")).stdout);
+  const call = (name) => stage.run("call", "CreateUser", JSON.stringify({ name }), "--machine", "rows");
+  await call("first");
+  await sql(
+    "--write",
+    `WITH RECURSIVE n(i) AS (SELECT 100 UNION ALL SELECT i + 1 FROM n WHERE i < 219)
+    INSERT INTO users (id, name) SELECT CAST(i AS BLOB), 'user''s ' || i FROM n`,
+  );
+  const own = await stage.open(stage.hosts[0], "/ui/data?machine=rows");
+  await signIn(own, ADMIN);
+  await button(own, "users").click();
+  await button(own, "Next").click();
+  await seen(own, "21 rows");
+  await own.getByLabel("Column").selectOption("name");
+  await own.getByLabel("Value").fill("R'S 217");
+  await button(own, "Filter").click();
+  await seen(own, "1 row at");
+  const [dialog, name] = [own.getByRole("dialog"), `x', name = "y" --`];
+  await button(own, "Edit").click();
+  await dialog.getByLabel("name").fill("lost");
+  await inspect(own, "edit");
+  await sql("--write", "UPDATE users SET name = name || '!' WHERE name LIKE '% 217'");
+  await button(dialog, "Save").click();
+  await seen(dialog, "Nothing was changed");
+  await button(dialog, "Cancel").click();
+  await button(row(own, "217!"), "Edit").click();
+  await dialog.getByLabel("name").fill(name);
+  await confirm(own, "Save");
+  assert.deepEqual((await sql("SELECT name FROM users WHERE name GLOB 'x*'")).rows, [[name]]);
+  await own.close();
+  await stage.run("machine", "drop", "rows", "--yes");
+});
+
 test("entries and events are decoded, and new ones appear", async () => {
   await visit(page, "Log");
   await row(page, '"content":"<img src=x>"').waitFor();
@@ -196,7 +231,14 @@ test("the log shows how writes have ended and explains them, and only a chat has
   assert.match(await row(own, '"follow"').textContent(), /OK[\d,.]+ [mµ]?s/);
   await seen(own, "linked <img src=x>");
   await seen(row(own, "the module trapped"), "two lines");
-  await seen(card(own, "Log lines of reads on this host"), "from a read");
+  const lines = card(own, "The module's log on this host");
+  await seen(lines, "from a read");
+  await lines.getByLabel("Contains").fill("LINKED <");
+  await until(async () =>
+    assert.match((await row(lines, "").allTextContents()).join("|"), /^[^|]*linked <img src=x>$/),
+  );
+  await button(lines, "error").click();
+  await seen(lines, "None of the newest");
   // The requests are decoded, so the module is known.
   assert.equal(await own.getByRole("navigation").getByRole("link", { name: "Chat" }).count(), 0);
   await inspect(own, "log-outcomes");
@@ -333,6 +375,12 @@ test("plots show the figures of each host", async () => {
     assert.match(await card(page, "Latency of writes").textContent(), /p99 [\d.]+ [mµ]?s/);
   });
   await inspect(page, "metrics");
+  await page.getByLabel("Method").selectOption("chat.v1.Chat/SendMessage");
+  await until(async () => {
+    await chat("SendMessage", { userId, chatId, content: "for the plots" });
+    assert.match(await card(page, "Latency").textContent(), /p99 [\d.]+ [mµ]?s/);
+  });
+  await page.getByLabel("Method").selectOption("all");
   await button(page, "Host 2").click();
   await until(() => assert.ok(stage.called.has(`${stage.hosts[1].client}/telegraft.v1.Monitor/Samples`)));
   await seen(card(page, "Disk"), "iB");

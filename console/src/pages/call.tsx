@@ -11,7 +11,7 @@ import { count, duration, named } from "../format";
 import { useLive } from "../live";
 import { Badge, Card, Choice, Empty, Failure, Field, Heading, Payload, Table, submitted } from "../parts";
 import { Link } from "../route";
-import { read, write } from "../session";
+import { identity, read, testUser, write } from "../session";
 import { useAction } from "../store";
 import { MessageForm } from "./form";
 
@@ -26,6 +26,8 @@ function Caller({ machine, service, method }: { machine: string; service: Servic
   const [isLive, setIsLive] = useState(false);
   const [followed, setFollowed] = useState<Message | undefined>(undefined);
   const live = useLive(machine, method, followed);
+  // A live read follows the test user.
+  testUser.use();
   const [feed, { busy, error, run }] = [useFeed(watched), useAction()];
   const [kind, options] = [kindOf(method), { registry: service.registry }];
   const request = () => fromJson(method.input, text === undefined ? (value ?? {}) : JSON.parse(text), options);
@@ -151,6 +153,21 @@ function Caller({ machine, service, method }: { machine: string; service: Servic
   );
 }
 
+function TestUser() {
+  const [who, name] = [identity.use(), testUser.use()];
+  if (who instanceof CallError || !who?.testUsers) return null;
+  return (
+    <Field label="As test user">
+      <input
+        placeholder="ada, or ada:ROLE"
+        pattern="[!-~]*"
+        value={name}
+        onChange={({ currentTarget }) => currentTarget.reportValidity() && testUser.set(currentTarget.value)}
+      />
+    </Field>
+  );
+}
+
 export function CallPage({ machine }: { machine: string }) {
   const { value: active, error } = useActive(machine);
   const [chosen, setChosen] = useState("");
@@ -164,7 +181,9 @@ export function CallPage({ machine }: { machine: string }) {
             ? `The methods of ${named(active.module)} on ${machine}. Writes change its data.`
             : `The methods of ${machine}.`
         }
-      />
+      >
+        <TestUser />
+      </Heading>
       <Failure error={error} />
       {active && !method && (
         <Empty>

@@ -1,4 +1,4 @@
-// SQL that reads, on the newest state or on an earlier one.
+// SQL that reads, on the newest state or on an earlier one. Browsing a table writes such SQL.
 
 import { useMemo, useState } from "preact/hooks";
 
@@ -9,8 +9,8 @@ import { Card, Empty, Failure, Field, Heading, Payload, Table, submitted, type C
 import { csvOf, rowsOf, textOf } from "../rows";
 import { ask, target } from "../session";
 import { useAction, useLoad } from "../store";
+import { Filter, ROWS, editRow, statementOf, type Browsed } from "./table";
 
-const ROWS = 100;
 const CELL_CHARACTERS = 80;
 /** An earlier state is rebuilt from a snapshot and the log. */
 export const AT_INDEX_TIMEOUT_MS = 300_000;
@@ -33,13 +33,36 @@ function download(name: string, text: string) {
   setTimeout(() => URL.revokeObjectURL(link.href), 60_000);
 }
 
-function Result({ machine, result, tookUs }: { machine: string; result: SelectedRows; tookUs: number }) {
+interface Answer {
+  result: SelectedRows;
+  tookUs: number;
+  /** The table whose page it is, and whether that has the newest state. */
+  browsed?: Browsed;
+  isNewest: boolean;
+}
+
+function Result({
+  machine,
+  result,
+  tookUs,
+  browsed,
+  isNewest,
+  show,
+}: Answer & { machine: string; show: (next: Browsed) => void }) {
   const rows = useMemo(() => rowsOf(result), [result]);
   const [first, setFirst] = useState(0);
   const columns = result.columns.map((name, place): Column<SqlValue[]> => {
     const isNumber = ["integer", "real"].includes(rows[0]?.[place].value.case ?? "");
     return [name, (row) => <Cell value={row[place]} />, isNumber ? "number" : undefined];
   });
+  if (browsed?.columns.length && isNewest) {
+    const edit = (row: SqlValue[]) => editRow(machine, browsed, result.columns, row, () => show(browsed));
+    columns.push(["Edit", (row) => <button onClick={() => edit(row)}>Edit</button>, "actions"]);
+  }
+  const offset = browsed?.offset ?? first;
+  const hasMore = browsed ? rows.length === ROWS || (result.truncated && rows.length > 0) : first + ROWS < rows.length;
+  const turn = (rows: number) =>
+    browsed ? show({ ...browsed, offset: Math.max(0, offset + rows) }) : setFirst(first + rows);
   return (
     <Card
       title="Result"
@@ -50,12 +73,12 @@ function Result({ machine, result, tookUs }: { machine: string; result: Selected
             {result.truncated && "Only the first "}
             {counted(rows.length, "row")} at index {count(result.index)}, in {duration(tookUs)}
           </span>
-          {rows.length > ROWS && (
+          {(offset > 0 || hasMore) && (
             <>
-              <button disabled={first === 0} onClick={() => setFirst(first - ROWS)}>
+              <button disabled={offset === 0} onClick={() => turn(-ROWS)}>
                 Previous
               </button>
-              <button disabled={first + ROWS >= rows.length} onClick={() => setFirst(first + ROWS)}>
+              <button disabled={!hasMore} onClick={() => turn(Math.min(ROWS, rows.length))}>
                 Next
               </button>
             </>
@@ -77,10 +100,10 @@ export function DataPage({ machine }: { machine: string }) {
     return [...Map.groupBy(rows, ([table]) => table!)];
   }, [machine]);
   const [[sql, at], setQuery] = useState(["", ""]);
-  const [answer, setAnswer] = useState<{ result: SelectedRows; tookUs: number } | undefined>(undefined);
+  const [answer, setAnswer] = useState<Answer | undefined>(undefined);
   const { busy, error, run } = useAction();
 
-  const select = (sql: string) =>
+  const select = (sql: string, browsed?: Browsed) =>
     run(async () => {
       const begun = performance.now();
       try {
@@ -91,28 +114,34 @@ export function DataPage({ machine }: { machine: string }) {
               atIndex: BigInt(Number(at)),
             })
           : await ask(Machines.method.select, { machine, sql, consistency: Consistency.LINEARIZABLE });
-        setAnswer({ result, tookUs: (performance.now() - begun) * 1000 });
+        setAnswer({ result, browsed, isNewest: !at, tookUs: (performance.now() - begun) * 1000 });
       } catch (error) {
         setAnswer(undefined);
         throw error;
       }
     });
-  function browse(table: string) {
-    const sql = `SELECT * FROM "${table.replaceAll('"', '""')}" LIMIT ${ROWS}`;
-    setQuery([sql, at]);
-    void select(sql);
+  function show(browsed: Browsed) {
+    setQuery([statementOf(browsed), at]);
+    void select(statementOf(browsed), browsed);
+  }
+  function browse(table: string, rows: (string | undefined)[][]) {
+    const columns = rows.flatMap(([, name, definition = ""]) => (name === undefined ? [] : [{ name, definition }]));
+    show({ table, columns, where: "", offset: 0 });
   }
 
   return (
     <>
-      <Heading title="Data" about={`SQL that reads the database of ${machine}, now or at an earlier log index.`} />
+      <Heading
+        title="Data"
+        about={`The tables of ${machine}, and SQL that reads them, now or at an earlier log index.`}
+      />
       <Failure error={schema.error} />
       <div class="split">
         <Card title="Schema" flush>
           <div class="schema">
             {schema.value?.map(([table, columns]) => (
               <div>
-                <button class="quiet" onClick={() => browse(table)}>
+                <button class="quiet" onClick={() => browse(table, columns)}>
                   {table}
                 </button>
                 {columns.map(([, column, definition]) => (
@@ -158,8 +187,11 @@ export function DataPage({ machine }: { machine: string }) {
             </div>
           </form>
           <Failure error={error} />
+          {answer?.browsed && (
+            <Filter key={answer.browsed.table} browsed={answer.browsed} names={answer.result.columns} show={show} />
+          )}
           {answer ? (
-            <Result key={answer} machine={machine} {...answer} />
+            <Result key={answer} machine={machine} show={show} {...answer} />
           ) : (
             !error && <Empty>Choose a table, or write a statement.</Empty>
           )}

@@ -2,19 +2,20 @@
 
 import { useState } from "preact/hooks";
 
-import { LogLine_Source, Monitor, type LogEntry } from "../../generated/telegraft/v1/monitor_pb";
+import { LogLine_Source, Monitor, type LogEntry, type LogLine } from "../../generated/telegraft/v1/monitor_pb";
 import { useActive } from "../descriptors";
 import { bytes, count, time } from "../format";
 import { Level, Lines, Outcome, took } from "../outcomes";
-import { Badge, Card, Failure, Field, Heading, Payload, Table, submitted } from "../parts";
+import { Badge, Card, Choice, Failure, Field, Heading, Payload, Table, submitted } from "../parts";
 import { Link, route } from "../route";
 import { ask } from "../session";
 import { useLoad } from "../store";
 import { ExplainedEntry } from "./explain";
 
 const ROWS = 50;
-/** How many of a machine's newest lines are searched for those of reads, and how many of these are shown. */
-const [LINES_ASKED, READ_LINES] = [200, 20];
+/** How many of a machine's newest lines are searched, and how many of those that fit are shown. */
+const [LINES_ASKED, LINES_SHOWN] = [1000, 50];
+const LEVELS = ["debug", "info", "warn", "error"];
 
 /** The entries of the hosts themselves show an outcome only if they fail. */
 function outcomeOf({ kind, outcome }: LogEntry) {
@@ -33,19 +34,36 @@ function details({ outcome, lines, linesTruncated }: LogEntry) {
   );
 }
 
-/** Reads have no entries. Their lines need another permission, without which they are left out. */
-function LinesOfReads({ machine }: { machine: string }) {
+/** The lines of writes and reads. They need another permission than entries, without which they are left out. */
+function LinesOfModule({ machine }: { machine: string }) {
   const { value } = useLoad(() => ask(Monitor.method.logs, { machine, limit: LINES_ASKED }), [machine], 2000);
-  const lines = value?.lines.filter((line) => line.source === LogLine_Source.READ).slice(-READ_LINES);
-  if (!lines?.length) return null;
+  const [[text, level], setFilter] = useState(["", LEVELS[0]]);
+  if (!value?.lines.length) return null;
+  const fits = (line: LogLine) =>
+    LEVELS.indexOf(line.level) >= LEVELS.indexOf(level) && line.text.toLowerCase().includes(text.toLowerCase());
+  const tools = (
+    <>
+      <Field label="Contains">
+        <input type="search" value={text} onInput={(event) => setFilter([event.currentTarget.value, level])} />
+      </Field>
+      <Choice
+        label="Least level"
+        value={level}
+        options={LEVELS.map((name) => [name, name])}
+        onChange={(name) => setFilter([text, name])}
+      />
+    </>
+  );
   return (
-    <Card title="Log lines of reads on this host" flush>
+    <Card title="The module's log on this host" tools={tools} flush>
       <Table
         label="List of lines"
-        rows={lines.reverse()}
+        rows={value.lines.filter(fits).slice(-LINES_SHOWN).reverse()}
+        empty={`None of the newest ${count(value.lines.length)} lines fits.`}
         columns={[
-          ["Read at", (line) => count(line.index), "number"],
+          ["Index", (line) => count(line.index), "number"],
           ["Time", (line) => time(line.timeUs)],
+          ["From", (line) => LogLine_Source[line.source].toLowerCase().replace("command", "write")],
           ["Level", (line) => <Level line={line} />],
           ["Line", (line) => <pre>{line.text}</pre>, "wide"],
         ]}
@@ -68,6 +86,7 @@ function Entries(props: { machine: string; before: bigint; setBefore: (index: bi
     [machine, before],
     before ? undefined : 1000,
   );
+  const [isAll, setIsAll] = useState(true);
   const [newest, oldest] = [log?.entries.at(0)?.index, log?.entries.at(-1)?.index];
 
   function content(entry: LogEntry) {
@@ -114,6 +133,15 @@ function Entries(props: { machine: string; before: bigint; setBefore: (index: bi
         flush
         tools={
           <>
+            <Choice
+              label="Kinds"
+              value={isAll}
+              options={[
+                [true, "All"],
+                [false, "Only writes"],
+              ]}
+              onChange={setIsAll}
+            />
             <form class="row" onSubmit={submitted(({ index }) => setBefore(BigInt(Number(index)) + 1n))}>
               <Field label="Go to index">
                 <input class="small" name="index" type="number" min="1" required />
@@ -134,9 +162,12 @@ function Entries(props: { machine: string; before: bigint; setBefore: (index: bi
       >
         <Table
           label="List of entries"
-          rows={log?.entries ?? (error ? [] : undefined)}
+          rows={log?.entries.filter(({ kind }) => isAll || kind === "write") ?? (error ? [] : undefined)}
           id={(entry) => entry.index}
-          empty={log && "The log does not have these entries any more."}
+          empty={
+            log &&
+            (log.entries.length ? "None of these entries is a write." : "The log does not have these entries any more.")
+          }
           below={details}
           columns={[
             ["Index", (entry) => count(entry.index), "number"],
@@ -161,7 +192,7 @@ function Entries(props: { machine: string; before: bigint; setBefore: (index: bi
           ]}
         />
       </Card>
-      <LinesOfReads machine={machine} />
+      <LinesOfModule machine={machine} />
     </>
   );
 }

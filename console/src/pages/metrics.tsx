@@ -3,10 +3,10 @@
 import { useLayoutEffect, useRef, useState } from "preact/hooks";
 import uPlot from "uplot";
 
-import { Monitor, type HostSample } from "../../generated/telegraft/v1/monitor_pb";
+import { Monitor, type Durations, type HostSample } from "../../generated/telegraft/v1/monitor_pb";
 import { bytes, duration, rounded } from "../format";
 import { listHosts } from "../hosts";
-import { Card, Choice, Failure, Heading } from "../parts";
+import { Card, Choice, Failure, Field, Heading } from "../parts";
 import { askAt, host } from "../session";
 import { useLoad } from "../store";
 
@@ -20,12 +20,12 @@ type Series = [label: string, value: (sample: HostSample) => number | null];
 type Chart = { title: string; show: (value: number) => string; series: Series[] };
 
 const perSecond = (sample: HostSample, amount = 0n) => (Number(amount) * 1e6) / Number(sample.intervalUs);
-const percentiles = (title: string, of: "writes" | "reads" | "logSyncs" | "applies"): Chart => ({
+const percentiles = (title: string, of: (sample: HostSample) => Durations | undefined): Chart => ({
   title,
   show: duration,
   series: (["p50", "p90", "p99"] as const).map((name) => [
     name,
-    (sample) => (sample[of]?.count ? Number(sample[of][`${name}Us`]) : null),
+    (sample) => (of(sample)?.count ? Number(of(sample)![`${name}Us`]) : null),
   ]),
 });
 
@@ -44,13 +44,23 @@ const CHARTS: Chart[] = [
     show: (value) => `${rounded(value)} %`,
     series: [["of one core", (sample) => perSecond(sample, sample.cpuUs) / 1e4]],
   },
-  percentiles("Latency of writes", "writes"),
-  percentiles("Latency of reads", "reads"),
-  percentiles("Fsync of the log", "logSyncs"),
-  percentiles("Applying a batch", "applies"),
+  percentiles("Latency of writes", (sample) => sample.writes),
+  percentiles("Latency of reads", (sample) => sample.reads),
+  percentiles("Fsync of the log", (sample) => sample.logSyncs),
+  percentiles("Applying a batch", (sample) => sample.applies),
   { title: "Memory", show: bytes, series: [["resident", (sample) => Number(sample.residentBytes)]] },
   { title: "Disk", show: bytes, series: [["free", (sample) => Number(sample.diskFreeBytes)]] },
 ];
+
+/** The charts of the calls of one method. */
+function chartsOf(name: string): Chart[] {
+  const own = (sample: HostSample) => sample.methods.find((method) => method.name === name);
+  const series: Series[] = [
+    ["calls", (sample) => perSecond(sample, own(sample)?.calls?.count)],
+    ["failed or refused", (sample) => perSecond(sample, own(sample)?.failed)],
+  ];
+  return [{ title: "Calls per second", show: rounded, series }, percentiles("Latency", (sample) => own(sample)?.calls)];
+}
 
 /** Steps of an axis that are round in binary units. */
 const BINARY_STEPS = Array.from({ length: 50 }, (_, power) => 2 ** power);
@@ -155,6 +165,7 @@ export function MetricsPage() {
   const hosts = useLoad(listHosts, [], 10_000);
   const [chosen, setChosen] = useState<string | undefined>(undefined);
   const [seconds, setSeconds] = useState<number | undefined>(undefined);
+  const [method, setMethod] = useState("");
   const inUse = host.use().address;
   const address = chosen ?? inUse;
   async function load(before: HostSample[] = []) {
@@ -162,11 +173,21 @@ export function MetricsPage() {
     return samples.length ? [...before, ...samples].slice(-SAMPLES_MAX) : before;
   }
   const { value: samples = NONE, error } = useLoad(load, [address], 2500);
+  const methods = [
+    ...new Set([method, "", ...samples.flatMap((sample) => sample.methods.map(({ name }) => name))]),
+  ].sort();
   // Until the user chooses, the shortest time that shows all samples.
   const shown = seconds ?? [300, 900].find((time) => samples.length * 5 <= time) ?? 3600;
   return (
     <>
       <Heading title="Metrics" about="One host's figures, sampled every 5 seconds. It keeps them for an hour.">
+        <Field label="Method">
+          <select value={method} onChange={(event) => setMethod(event.currentTarget.value)}>
+            {methods.map((name) => (
+              <option value={name}>{name || "all"}</option>
+            ))}
+          </select>
+        </Field>
         {hosts.value && (
           <Choice
             label="Host"
@@ -188,8 +209,8 @@ export function MetricsPage() {
       </Heading>
       <Failure error={error ?? hosts.error} />
       <div class="columns">
-        {CHARTS.map((chart) => (
-          <Plot chart={chart} samples={samples} seconds={shown} />
+        {(method ? chartsOf(method) : CHARTS).map((chart) => (
+          <Plot key={`${method} ${chart.title}`} chart={chart} samples={samples} seconds={shown} />
         ))}
       </div>
     </>
