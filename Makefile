@@ -76,11 +76,11 @@ SHOP = cd examples/shop && export PATH="$(abspath $(BIN)):$$PATH" && npm ci --no
 
 .PHONY: shop
 shop: setup-node programs ## The ticket shop of examples/shop; stays up until Ctrl-C (needs Node.js)
-	$(SHOP) && npm start
+	$(SHOP) && { node --import tsx provider.ts & trap "kill $$!" EXIT; trap : INT; telegraft dev; }
 
 .PHONY: shop-check
 shop-check: setup-web programs ## Check the shop's types, test its modules, and use it in Chromium [SCREENSHOTS=DIR] (needs Node.js)
-	$(SHOP) && npm run build && npm test && npm run test:scenario && CHROMIUM=$$(command -v $(CHROMIUM)) npm run test:browser
+	$(SHOP) && telegraft deploy --build-only && npm test && npm run test:scenario && CHROMIUM=$$(command -v $(CHROMIUM)) npm run test:browser
 
 .PHONY: console
 console: setup-node ## Bundle console/ into console/dist, which is committed and built into the host (needs Node.js)

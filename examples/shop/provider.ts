@@ -1,13 +1,15 @@
 // A payment provider to try the shop with. It stands for another company's service, and keeps its books in memory.
 //
-//   POST /charges        {order, card, cents}  201, or 402 if the card is declined, or 409 if the order is canceled
-//   POST /cancellations  {order}               200; refunds the order's charge, and refuses a later one
+//   POST /charges        {account, order, card, cents}  202, or 402 if the card is declined, or 409 after a cancellation
+//   POST /cancellations  {order}                        200; refunds the order's charge, and refuses a later one
 //
-// The card decides what happens: "good" works. "flaky" gets 503 first, and then is charged without a response, before
-// the third attempt gets one. "silent" is charged, and never gets a response. Any other is declined.
+// It confirms a charge with a webhook. The card decides what happens: "good" works. "flaky" gets 503 first, and then is
+// charged without a response. "silent" is charged, and gets neither a response nor a webhook. Any other is declined.
 
-import { createServer, type Server } from "node:http";
+import { createHmac } from "node:crypto";
+import { createServer, request, type Server } from "node:http";
 import { text } from "node:stream/consumers";
+import { fileURLToPath } from "node:url";
 
 export interface Response {
   status: number;
@@ -25,6 +27,7 @@ export class Provider {
 
   constructor(
     private readonly apiKey: string,
+    public confirm: (account: string, order: string) => void,
     private readonly log: (line: string) => void = () => {},
   ) {}
 
@@ -34,7 +37,7 @@ export class Provider {
       return response(401, "the API key is wrong");
     }
     const key = header("idempotency-key");
-    const { order, card, cents } = parse(body);
+    const { account, order, card, cents } = parse(body);
     if (!key || typeof order !== "string") {
       return response(400, "a request needs an Idempotency-Key and an order");
     }
@@ -48,11 +51,11 @@ export class Provider {
       return response(503, "try again");
     }
     // A repetition gets the first response, and has no effect.
-    known.response ??= this.#perform(path, order, card, cents);
+    known.response ??= this.#perform(path, String(account), order, card, cents);
     return card === "silent" || (card === "flaky" && known.attempts === 2) ? undefined : known.response;
   }
 
-  #perform(path: string, order: string, card: unknown, cents: unknown): Response {
+  #perform(path: string, account: string, order: string, card: unknown, cents: unknown): Response {
     if (path === "/cancellations") {
       this.log(`refunded ${this.charges.get(order) ?? 0} cents for order ${order}`);
       this.charges.delete(order);
@@ -71,7 +74,10 @@ export class Provider {
     }
     this.log(`charged ${cents} cents for order ${order}`);
     this.charges.set(order, (this.charges.get(order) ?? 0) + cents);
-    return response(201, "charged");
+    if (card !== "silent") {
+      this.confirm(account, order);
+    }
+    return response(202, "accepted");
   }
 
   /** An HTTP server for this provider. It loses a response by closing the connection. */
@@ -94,4 +100,21 @@ function parse(body: string): Record<string, unknown> {
   } catch {
     return {};
   }
+}
+
+/** Sends a Standard Webhook to the shop of `telegraft dev` on this port, until that takes it. */
+function deliver(port: string, account: string, order: string) {
+  const [body, time] = [JSON.stringify({ type: "charge.succeeded", order }), Math.floor(Date.now() / 1000)];
+  const signature = createHmac("sha256", "the-secret-of-the-provider").update(`${order}.${time}.${body}`).digest("base64");
+  const headers = { host: "shop.localhost", "webhook-id": order, "webhook-timestamp": time, "webhook-signature": `v1,${signature}` };
+  const again = () => setTimeout(deliver, 1000, port, account, order);
+  request(`http://127.0.0.1:${port}/payments/${account}`, { method: "POST", headers })
+    .on("response", (answer) => answer.resume().statusCode === 204 || again())
+    .on("error", again)
+    .end(body);
+}
+
+if (process.argv[1] === fileURLToPath(import.meta.url)) {
+  const confirm = (account: string, order: string) => deliver(process.argv[2] ?? "7400", account, order);
+  new Provider("the-key-of-the-shop", confirm, (line) => console.log(`provider: ${line}`)).server().listen(7499, "127.0.0.1");
 }

@@ -1,18 +1,10 @@
 // The shop's page. It calls the cluster itself, and shows only what its live reads tell it.
 
 import { ConnectError, createClient } from "@connectrpc/connect";
-import { Client } from "@telegraft/client";
 
+import { connectPage } from "./generated/client/index.js";
 import { Loyalty } from "./generated/loyalty_pb.js";
 import { OrderState, SeatState, Venue, type GetVenueReply, type Order, type Seat } from "./generated/venue_pb.js";
-
-/** What `start.ts` puts into the bundle. */
-export interface Shop {
-  hosts: string[];
-  venues: string[];
-  tokens: Record<string, string>;
-}
-declare const SHOP: Shop;
 
 const byId = <E = HTMLElement>(id: string) => document.getElementById(id) as E;
 const valueOf = (id: string) => byId<HTMLInputElement>(id).value;
@@ -25,8 +17,8 @@ function choice(id: string, names: string[]) {
   return chosen;
 }
 
-const cluster = new Client(SHOP.hosts, { token: SHOP.tokens[choice("customer", Object.keys(SHOP.tokens))] });
-const machine = cluster.machine(`venue/${choice("venue", SHOP.venues)}`);
+const { client: cluster, values } = await connectPage({ testUser: choice("customer", ["ada", "grace"]) });
+const machine = cluster.machine(`venue/${choice("venue", values.venues as string[])}`);
 const venue = createClient(Venue, machine);
 const liveVenue = machine.live(Venue.method.getVenue, {});
 const liveBalance = cluster.machine("loyalty").live(Loyalty.method.getBalance, {});

@@ -1,26 +1,31 @@
-// The whole shop: `start.ts` with real hosts, and two customers in Chromium. The tests continue each other.
-// CHROMIUM names the browser, and SCREENSHOTS a folder for pictures of the page. With HOSTS=3, the leader is killed at
-// the end. That is not the default, because each host compiles both modules.
+// The whole shop: `telegraft dev` with access control, the provider, and two customers in Chromium. The tests continue
+// each other. CHROMIUM names the browser, and SCREENSHOTS a folder for pictures of the page.
 
 import assert from "node:assert/strict";
 import { execFileSync, spawn } from "node:child_process";
 import { once } from "node:events";
+import { mkdtempSync, rmSync } from "node:fs";
+import { tmpdir } from "node:os";
 import { join } from "node:path";
 import { createInterface } from "node:readline";
 import { after, before, test } from "node:test";
 
 import { chromium, type Browser, type Page } from "playwright-core";
 
-const { CHROMIUM = "/usr/bin/chromium", SCREENSHOTS, BASE_PORT = "7800", HOSTS = "1" } = process.env;
+const { CHROMIUM = "/usr/bin/chromium", SCREENSHOTS, BASE_PORT = "7800" } = process.env;
+const ADDRESS = /up to date at (\S+),/;
 const PATIENCE = { timeout: 300_000 };
 
-const shop = spawn(process.execPath, ["--import", "tsx", "start.ts", "--hosts", HOSTS, "--base-port", BASE_PORT], {
-  stdio: ["ignore", "pipe", "inherit"],
-});
+const data = mkdtempSync(join(tmpdir(), "telegraft-shop-"));
+const stdio: ["ignore", "pipe", "inherit"] = ["ignore", "pipe", "inherit"];
+const env = { ...process.env, TELEGRAFT_ACCESS_REQUIRED: "true" };
+const shop = spawn("telegraft", ["dev", "--data", data, "--base-port", BASE_PORT], { stdio, env });
+const provider = spawn(process.execPath, ["--import", "tsx", "provider.ts", BASE_PORT], { stdio });
 const closed = once(shop, "close");
 const output = createInterface(shop.stdout);
 const lines: string[] = [];
 output.on("line", (line) => lines.push(line));
+createInterface(provider.stdout).on("line", (line) => output.emit("line", line));
 
 /** Waits until the shop has printed such a line, and returns the pattern's group. */
 async function printed(pattern: RegExp): Promise<string> {
@@ -32,7 +37,7 @@ async function printed(pattern: RegExp): Promise<string> {
 }
 
 async function telegraft(command: string) {
-  execFileSync("sh", ["-c", `${await printed(/(export TELEGRAFT_HOST.*)/)}; telegraft ${command} --timeout 60s`]);
+  execFileSync("sh", ["-c", `${await printed(/(export TELEGRAFT_TOKEN.*)/)}; telegraft ${command} --host 127.0.0.1:${BASE_PORT} --timeout 60s`]);
 }
 
 const pageErrors: Error[] = [];
@@ -41,7 +46,7 @@ let ada: Page;
 let grace: Page;
 
 before(async () => {
-  const url = await printed(/open at (\S+)\./);
+  const url = await printed(ADDRESS);
   browser = await chromium.launch({
     executablePath: CHROMIUM,
     args: ["--disable-background-networking", "--no-proxy-server"],
@@ -57,8 +62,10 @@ before(async () => {
 
 after(async () => {
   await browser?.close();
+  provider.kill();
   shop.kill("SIGINT");
   assert.deepEqual([await closed, pageErrors], [[0, null], []]);
+  rmSync(data, { recursive: true });
 });
 
 const seat = (page: Page, name: string) => page.getByRole("button", { name, exact: true });
@@ -144,18 +151,18 @@ test("ten tabs of one browser are live, and block no write", PATIENCE, async () 
   context.on("weberror", (failure) => pageErrors.push(failure.error()));
   while (tabs.length < 10) {
     const tab = await context.newPage();
-    await tab.goto(`${await printed(/open at (\S+)\./)}/?venue=club&customer=${tabs.length % 2 ? "grace" : "ada"}`);
+    await tab.goto(`${await printed(ADDRESS)}?venue=club&customer=${tabs.length % 2 ? "grace" : "ada"}`);
     await seat(tab, `C5, ${tabs.length % 2 ? "sold" : "yours"}`).waitFor();
     tabs.push(tab);
   }
   await hold(9, "A1");
 });
 
-test("they go on when their host, the leader, is killed", { ...PATIENCE, skip: HOSTS === "1" }, async () => {
+test("they go on when their host, the leader, is killed", PATIENCE, async () => {
   // A transfer fails if the host does not take over in time.
   const transfer = () => telegraft("cluster transfer-leader --to 1 --machine venue/club");
   await transfer().catch(transfer).catch(transfer);
-  process.kill(Number(await printed(/the processes (\d+)/)), "SIGKILL");
+  process.kill(Number(await printed(/(\d+) +host-1\/host.log/)), "SIGKILL");
   await hold(0, "A2");
   await hold(9, "A3");
   await seat(tabs[0], "A1, free").waitFor();

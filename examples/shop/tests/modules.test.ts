@@ -21,19 +21,20 @@ mock.method(console, "error", () => {});
 /** A shop with two venues. With a seed, its network loses, repeats and delays calls. */
 function shop(seed?: number) {
   // In tests, a secret arrives as its name.
-  const provider = new Provider("<provider-key>");
+  const provider = new Provider("<provider-key>", (account, order) => confirm(account === "opera" ? opera : club, order));
   const server: Server = (request) =>
     provider.answer(new URL(request.url).pathname, (name) => request.headers.get(name), request.text()) ?? "timeout";
   const network = new Network({ seed, server });
   const loyalty = network.add("loyalty", new LoyaltyMachine(loyaltyModule));
   const [opera, club] = ["opera", "club"].map((name) =>
-    network.add(`venue/${name}`, as("ada", new Machine(venueModule, { settings }))),
+    network.add(`venue/${name}`, as("ada", new Machine(venueModule, { settings: { ...settings, account: name } }))),
   );
   const points = (name = "ada") => loyalty.callAs(new LoyaltyCaller(customer(name))).read("GetBalance").points;
   return { provider, server, network, loyalty, opera, club, points, charges: () => [...provider.charges.values()] };
 }
 
 const as = (name: string, venue: Machine) => venue.callAs(new Caller(customer(name)));
+const confirm = (venue: Machine, order: string): unknown => venue.apply("Confirm", { body: new TextEncoder().encode(JSON.stringify({ order })) });
 const newest = (venue: Machine) => venue.read("GetVenue").orders[0];
 const stateOfA1 = (venue: Machine) => venue.read("GetVenue").seats[0].state;
 
@@ -64,6 +65,18 @@ for (const [card, used, reason] of [
     assert.deepEqual([charges(), points(), opera.alarms()], [[], 500n, []]);
   });
 }
+
+test("only the webhook makes an order paid, and a late one does not", () => {
+  const { provider, network, opera, charges } = shop();
+  provider.confirm = () => {};
+  buy(opera, "good");
+  network.advance(49);
+  assert.deepEqual([newest(opera).state, charges()], [OrderState.CHARGING, [4500]]);
+  network.advance(2);
+  confirm(opera, newest(opera).id);
+  confirm(opera, "unknown");
+  assert.deepEqual([newest(opera).reason, charges()], ["the payment took too long", []]);
+});
 
 test("a hold keeps others from a seat until it expires", () => {
   const { network, opera } = shop();

@@ -1,12 +1,13 @@
 // A venue: its seats, and the orders for them. Each venue is a machine of its own.
 //
 // An order goes from HELD through REDEEMING and CHARGING to PAID. Each step is a write that makes the next call, and
-// whose result is the next write. Until it is paid, an order can fail, at the latest by its alarm. Then `fail` undoes
-// all that the order may have done elsewhere, and results that come later are ignored.
+// whose result is the next write; the last one is the provider's webhook. Until it is paid, an order can fail, at the
+// latest by its alarm. Then `fail` undoes all that the order may have done elsewhere, and what comes later is ignored.
 
 import { Failure, Module, byteLength, secret } from "./telegraft/index.js";
 import type { Alarm, CallResult, Context, Fields, HttpRequest, HttpResult, Store } from "./telegraft/index.js";
-import { OrderState, SeatState, type BuyRequest, type HoldRequest, type Order } from "./telegraft/messages.js";
+import { OrderState, SeatState } from "./telegraft/messages.js";
+import type { BuyRequest, HoldRequest, Order, RouteRequest } from "./telegraft/messages.js";
 
 const SEATS = [..."ABCDEF"].flatMap((row) => Array.from({ length: 10 }, (_, at) => `${row}${at + 1}`));
 
@@ -120,26 +121,34 @@ function redeemed(store: Store, _context: Context, { id, card }: Payment, { erro
 /** All attempts have one Idempotency-Key, so the provider charges once. */
 function charge(store: Store, { id, cents, points }: OrderRow, card: string) {
   store.execute("UPDATE orders SET state = 'CHARGING' WHERE id = ?", id);
-  const request = toProvider(store, "/charges", { order: id, card, cents: cents - points });
+  const account = setting(store, "account", /^[a-z]+$/);
+  const request = toProvider(store, "/charges", { account, order: id, card, cents: cents - points });
   module.http(store, { ...request, retry: { attempts: 4, firstPauseMs: 500 } }, "charged", id);
 }
 
 function charged(store: Store, _context: Context, id: string, { response, error }: HttpResult) {
   const order = load(store, id);
-  if (order.state !== "CHARGING") {
+  if (order.state !== "CHARGING" || response?.ok) {
     return;
   }
-  if (response?.ok) {
-    store.execute("UPDATE orders SET state = 'PAID' WHERE id = ?", id);
-    store.cancelAlarm(`expire/${id}`);
-    settlePoints(store, load(store, id));
-  } else if (response?.status === 402) {
+  if (response?.status === 402) {
     fail(store, order, "the card was declined", { mayBeCharged: false });
   } else {
     // Another status does not rule out that an earlier attempt has charged the card.
     console.error(`the charge of order ${id} failed: ${error?.message ?? `status ${response?.status}`}`);
     fail(store, order, "the payment did not go through", { mayBeCharged: error?.mayHaveArrived ?? true });
   }
+}
+
+/** It may come before the response to the charge. If the order has failed, its cancellation is on the way. */
+function confirm(store: Store, _context: Context, { body }: RouteRequest) {
+  const { order: id } = JSON.parse(new TextDecoder().decode(body)) as { order: string };
+  if (store.first("SELECT 1 FROM orders WHERE id = ? AND state = 'CHARGING'", id)) {
+    store.execute("UPDATE orders SET state = 'PAID' WHERE id = ?", id);
+    store.cancelAlarm(`expire/${id}`);
+    settlePoints(store, load(store, id));
+  }
+  return { status: 204 };
 }
 
 function expire(store: Store, order: OrderRow) {
@@ -247,7 +256,7 @@ function message({ id, seat, state, cents, points, guest, deadline_us, reason }:
 
 const module = new Module({
   migrations: [schema1],
-  commands: { hold, buy },
+  commands: { hold, buy, confirm },
   queries: { getVenue },
   handlers: { redeemed, charged, pointsSettled, chargeCanceled },
   onAlarm,
