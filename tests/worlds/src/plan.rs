@@ -40,7 +40,7 @@ pub struct Plan {
     /// Leave out the machines that call each other and an HTTP server, as for a program that has no calls
     #[arg(long)]
     pub no_calls: bool,
-    /// Draw no first writes, rollouts, imports or shrinking, as for a program that has none
+    /// Draw no first writes, rollouts, imports, shrinking or deployments, as for a program that has none
     #[arg(long)]
     pub no_rollouts: bool,
     /// The program to run, such as that of a release [default: telegraft, beside this program]
@@ -121,6 +121,8 @@ pub enum Operation {
     Import,
     /// Shrinks the replicas of a machine
     Shrink,
+    /// Interrupts a deployment and repeats it, while signed webhooks come several times; may restore their machine
+    Deploy,
     /// Changes a row with `sql --write`
     SqlWrite,
     /// Activates a module whose migration fails, and then one whose migration works
@@ -182,6 +184,8 @@ pub enum Feature {
     WroteSql,
     RefusedMigration,
     LiveResult,
+    InterruptedDeployment,
+    RestoredReceipts,
 }
 
 impl Load {
@@ -207,7 +211,14 @@ impl Operation {
             O::RenameTellers => Some(Load::Tellers),
             O::RestoreShops | O::RestoreShop | O::DropShop | O::RestoreRecords => Some(Load::Shops),
             O::CopyMachine | O::CopyCluster | O::CopyDisk | O::LoseCluster | O::RecoverCluster => Some(Load::Shops),
-            O::FirstWrites | O::Rollout | O::SqlWrite | O::Migrate | O::Force | O::RecoverMachine | O::HandOver => None,
+            O::FirstWrites
+            | O::Rollout
+            | O::Deploy
+            | O::SqlWrite
+            | O::Migrate
+            | O::Force
+            | O::RecoverMachine
+            | O::HandOver => None,
         }
     }
 
@@ -226,13 +237,13 @@ impl Plan {
 
     /// The operations from which a world draws.
     pub fn operations(&self) -> Vec<Operation> {
-        use Operation::{FirstWrites, HandOver, Import, Rollout, Shrink};
+        use Operation::{Deploy, FirstWrites, HandOver, Import, Rollout, Shrink};
         if !self.operations.is_empty() {
             return self.operations.clone();
         }
         let is_missing = |one: Operation| {
-            (self.no_rollouts && matches!(one, FirstWrites | Rollout | Import | Shrink))
-                || (self.no_calls && (one == HandOver || one.load().is_some_and(Load::has_calls)))
+            (self.no_rollouts && matches!(one, FirstWrites | Rollout | Import | Shrink | Deploy))
+                || (self.no_calls && (matches!(one, HandOver | Deploy) || one.load().is_some_and(Load::has_calls)))
         };
         Operation::value_variants().iter().copied().filter(|operation| !is_missing(*operation)).collect()
     }

@@ -16,6 +16,7 @@
 //! | `tenants.rs` | machines that first writes create |
 //! | `rollouts.rs` | the changes of their modules |
 //! | `imports.rs` | rows that the operator imports |
+//! | `desk.rs` | a project's deployments, and the webhooks that it gets |
 //! | `shops.rs`, `till.rs` | machines that charge cards and sell tickets |
 //! | `outside.rs` | what these reach outside of the cluster |
 //! | `cast.rs` | the hosts and the machine of an episode |
@@ -28,6 +29,7 @@ mod advice;
 mod cast;
 mod clients;
 mod copies;
+mod desk;
 mod disasters;
 mod episode;
 mod faults;
@@ -60,6 +62,7 @@ use tokio::task::LocalSet;
 
 use self::{
     clients::Clients,
+    desk::Desk,
     episode::Episode,
     faults::Faults,
     hosts::Hosts,
@@ -137,6 +140,7 @@ struct World {
     watchers: Vec<Rc<Watcher>>,
     shops: Option<Rc<Shops>>,
     till: Till,
+    desk: Desk,
     operations: Operations,
     faults: Faults,
 }
@@ -166,8 +170,22 @@ impl World {
         let get = GetRequest { key: clients::KEY.to_owned() }.encode_to_vec();
         let watch = |name: &&str| Watcher::start(&stage, (&admin, name), "kv.v1.Kv/Get", get.clone().into());
         let watchers = NAMES.iter().filter(|_| script.has(Load::Names)).map(watch).collect();
-        let (faults, till) = (Faults::new(&stage, &hosts, &clients, &money), Till::default());
-        Ok(Self { stage, hosts, operator, outside, clients, money, signals, watchers, shops, till, operations, faults })
+        let (faults, till, desk) = (Faults::new(&stage, &hosts, &clients, &money), Till::default(), Desk::default());
+        Ok(Self {
+            stage,
+            hosts,
+            operator,
+            outside,
+            clients,
+            money,
+            signals,
+            watchers,
+            shops,
+            till,
+            desk,
+            operations,
+            faults,
+        })
     }
 
     /// Has the hosts compile the modules that the plan's other worlds may need.
@@ -177,6 +195,9 @@ impl World {
         }
         if plan.operations().contains(&Operation::Rollout) {
             Rollouts::compile(&self.operator).await?;
+        }
+        if plan.operations().contains(&Operation::Deploy) {
+            Desk::compile(&self.operator).await?;
         }
         if plan.operations().contains(&Operation::Migrate) {
             repairs::create_legacy(&self.operator).await?;
@@ -202,6 +223,7 @@ impl World {
             self.shops.as_deref().map(|shops| Trade { episode, operator, outside, shops }).context("there are no shops")
         };
         match operation {
+            Operation::Deploy => self.desk.deploy(episode, operator).await?,
             Operation::SqlWrite => repairs::write_sql(episode, operator).await?,
             Operation::Migrate => repairs::migrate(episode, operator).await?,
             Operation::Force => repairs::lose_majority(episode, operator, false).await?,

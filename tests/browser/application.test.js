@@ -1,0 +1,133 @@
+// The application of `telegraft new`, deployed to three hosts with TLS and access control, and used in Chromium. The tests continue
+// each other. Its webhooks are signed by the providers' own libraries.
+
+import assert from "node:assert/strict";
+import { execFile, spawn } from "node:child_process";
+import { createHmac } from "node:crypto";
+import { once } from "node:events";
+import { appendFileSync, mkdtempSync, readFileSync, rmSync, writeFileSync } from "node:fs";
+import { tmpdir } from "node:os";
+import { join, resolve } from "node:path";
+import { createInterface } from "node:readline";
+import { after, before, test } from "node:test";
+import { promisify } from "node:util";
+
+import { sign as signForGithub } from "@octokit/webhooks-methods";
+import { chromium } from "playwright-core";
+import { Webhook } from "standardwebhooks";
+import Stripe from "stripe";
+
+const { CHROMIUM, BASE_PORT = "7600" } = process.env;
+const TELEGRAFT_BIN = resolve(process.env.TELEGRAFT_BIN);
+const PATIENCE = { timeout: 300_000 };
+const SECRET = `whsec_${Buffer.from("the secret of all four senders").toString("base64")}`;
+const folder = mkdtempSync(join(tmpdir(), "telegraft-application-"));
+const project = join(folder, "polls");
+const run = promisify(execFile);
+let cluster, described, browser, pages;
+
+async function telegraft(...words) {
+  const { hosts, tls, token_file } = described;
+  const flags = ["--host", hosts.map(({ client }) => client).join(), "--ca", tls.ca, "--token-file", token_file];
+  return JSON.parse((await run(TELEGRAFT_BIN, [...words, "--json", ...flags], { cwd: project, env: { ...process.env, HOOK: SECRET } })).stdout);
+}
+
+function edit(file, from, to) {
+  const text = readFileSync(join(project, file), "utf8");
+  assert.ok(text.includes(from), `${file} lacks ${from}`);
+  writeFileSync(join(project, file), text.replace(from, to));
+}
+
+async function ask(page, question) {
+  await page.getByLabel("Question").fill(question);
+  await page.getByRole("button", { name: "Ask" }).click();
+}
+
+const allSee = (name) => Promise.all(pages.map((page) => page.getByRole("heading", { name, exact: true }).waitFor()));
+
+before(async () => {
+  writeFileSync(join(folder, "key"), "ab".repeat(32));
+  const env = { ...process.env, TELEGRAFT_ACCESS_REQUIRED: "true", TELEGRAFT_SECRETS_KEY_FILE: join(folder, "key") };
+  cluster = spawn(TELEGRAFT_BIN, ["dev", "--json", "--tls", "--base-port", BASE_PORT], { cwd: folder, env, stdio: ["ignore", "pipe", "inherit"] });
+  described = JSON.parse((await once(createInterface(cluster.stdout), "line"))[0]);
+  await run(TELEGRAFT_BIN, ["new", "polls", project]);
+  // The page takes a real token instead of a test user.
+  edit("page/main.tsx", '{ testUser: "ada" }', "{ token: location.hash.slice(1) || undefined }");
+  await telegraft("deploy");
+  browser = await chromium.launch({ executablePath: CHROMIUM, args: ["--disable-background-networking", "--no-proxy-server", "--ignore-certificate-errors"] });
+}, PATIENCE);
+
+after(async () => {
+  await browser?.close();
+  if (cluster?.kill("SIGINT")) await once(cluster, "exit");
+  rmSync(folder, { recursive: true });
+});
+
+test("the project passes its own checks", PATIENCE, async () => {
+  for (const script of ["test", "check"]) await run("npm", ["run", script], { cwd: project });
+});
+
+test("any host serves the page, which is live for those who have a token", PATIENCE, async () => {
+  const { token } = await telegraft("token", "create", "ada", "--role", "write@polls");
+  const open = async (host, token) => {
+    const page = await browser.newPage();
+    page.setDefaultTimeout(60_000);
+    await page.goto(`https://polls.localhost:${Number(BASE_PORT) + 10 * host}/some/path#${token}`);
+    return page;
+  };
+  pages = [await open(0, token), await open(1, token)];
+  await ask(pages[0], "Tea?");
+  await allSee("Tea?");
+  const stranger = await open(2, "");
+  await stranger.getByRole("alert").getByText("token").waitFor();
+  assert.equal(await stranger.getByText("Tea?").count(), 0);
+});
+
+test("a change with a migration and routes is planned and deployed under open pages", PATIENCE, async () => {
+  edit("proto/poll.proto", "service Polls {", 'import "telegraft_route.proto";\nservice Polls {\n  rpc Hook(telegraft.route.v1.RouteRequest) returns (telegraft.route.v1.RouteResponse);');
+  edit("module.ts", "migrations: [schema1]", 'migrations: [schema1, (store) => void store.execute("CREATE TABLE hooks (body BLOB)")]');
+  edit("module.ts", "commands: {", 'commands: { hook: (store, _, { body }) => void store.execute("INSERT INTO hooks VALUES (?)", body),');
+  edit("page/main.tsx", "<h1>Polls", "<h1>Newer polls");
+  edit("telegraft.toml", 'module = "."', 'module = "."\nsecrets.hook.variable = "HOOK"');
+  for (const scheme of ["standard", "stripe", "github", "hmac"]) {
+    const signature = `{ scheme = "${scheme}", secret = "hook"${scheme === "hmac" ? ', header = "x-signature"' : ""} }`;
+    appendFileSync(join(project, "telegraft.toml"), `[routes."POST /${scheme}"]\nmethod = "Hook"\npublic = true\nsignature = ${signature}\n`);
+  }
+  assert.match(JSON.stringify(await telegraft("deploy", "--dry-run")), /CREATE TABLE hooks/);
+  await telegraft("deploy");
+  await ask(pages[1], "Coffee?");
+  await allSee("Coffee?");
+  await pages[1].reload();
+  await pages[1].getByText("Newer polls").waitFor();
+});
+
+test("what the providers' libraries sign is applied once, and nothing else", async () => {
+  const body = '{\n "id": "evt_1", "text": "é"\r\n}';
+  const signed = async (time) => ({
+    standard: { "webhook-id": "msg_1", "webhook-timestamp": `${time}`, "webhook-signature": new Webhook(SECRET).sign("msg_1", new Date(time * 1000), body) },
+    stripe: { "stripe-signature": Stripe.webhooks.generateTestHeaderString({ payload: body, secret: SECRET, timestamp: time }) },
+    github: { "x-github-delivery": "1", "x-hub-signature-256": await signForGithub(SECRET, body) },
+    hmac: { "x-signature": createHmac("sha256", SECRET).update(body).digest("base64") },
+  });
+  const send = (all, body) =>
+    pages[0].evaluate(
+      ([all, body]) => Promise.all(Object.entries(all).map(async ([scheme, headers]) => (await fetch(`/${scheme}`, { method: "POST", headers, body })).status)),
+      [all, body],
+    );
+  const now = Math.floor(Date.now() / 1000);
+  assert.deepEqual(await send(await signed(now), `${body} `), [401, 401, 401, 401]);
+  assert.deepEqual(await send(await signed(now), body), [200, 200, 200, 200]);
+  assert.deepEqual(await send(await signed(now - 100), body), [200, 200, 200, 200]);
+  assert.deepEqual(await send(await signed(now - 1000), body), [401, 401, 200, 200]);
+  // The plain HMAC has no id.
+  const { rows } = await telegraft("sql", "SELECT count(*) FROM hooks", "--machine", "polls", "--consistency", "linearizable");
+  assert.deepEqual(rows, [[3 + 3]]);
+});
+
+test("the pages go on when the leader, which served one of them, is killed", PATIENCE, async () => {
+  const transfer = () => telegraft("cluster", "transfer-leader", "--to", "1", "--machine", "polls");
+  await transfer().catch(transfer).catch(transfer);
+  process.kill(described.hosts[0].pid, "SIGKILL");
+  await ask(pages[0], "Water?");
+  await allSee("Water?");
+});
