@@ -47,6 +47,13 @@ impl Sources {
         Self(seen)
     }
 
+    /// Adds files of a `project` that a scan leaves out, unless it has them.
+    pub fn add(&mut self, project: &Path, files: &[PathBuf]) {
+        for (file, metadata) in files.iter().filter_map(|file| Some((file, fs::metadata(project.join(file)).ok()?))) {
+            self.0.entry(file.clone()).or_insert(stamp(&metadata));
+        }
+    }
+
     /// The files that were added, removed or changed since an earlier scan, relative to the project if there is one.
     pub fn changed_since(&self, earlier: &Self) -> Vec<PathBuf> {
         let other = |(path, stamp): (&PathBuf, _)| (earlier.0.get(path) != Some(stamp)).then(|| path.clone());

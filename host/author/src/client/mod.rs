@@ -65,13 +65,16 @@ pub fn generate(
     generated.into_iter().filter(|file| !loses_service(file)).map(write).collect()
 }
 
-/// Writes the sources of the client library for TypeScript to a folder.
+/// Writes the sources of the client library for TypeScript to a folder. Its hooks are left out unless the `project` has React.
 ///
 /// # Errors
 ///
 /// Fails if a file cannot be written.
-pub fn write_library(out: &Path) -> Result<(), BuildError> {
-    scaffold::client_library().try_for_each(|(place, bytes)| scaffold::write(&out.join(place), bytes))
+pub fn write_library(project: &Path, out: &Path) -> Result<(), BuildError> {
+    let has_react = project.join("node_modules/react").exists();
+    scaffold::client_library()
+        .filter(|(place, _)| has_react || !place.ends_with("react.ts"))
+        .try_for_each(|(place, bytes)| scaffold::write(&out.join(place), bytes))
 }
 
 fn check_file(file: &FileDescriptorProto) -> Result<(), BuildError> {

@@ -91,6 +91,8 @@ impl Application {
         let (begun, output) = (Instant::now(), self.output);
         let file = ProjectFile::load(&self.folder, Some(DEV))?;
         write_test_users(&self.data, &file.test_users()?)?;
+        let modules = file.machines.values().filter_map(|machines| Some(plain(machines.module.as_ref()?.get_ref())));
+        self.changes.include(modules.filter(|module| !self.folder.join(module).is_dir()).collect());
         let page =
             file.page.iter().map(toml::Spanned::get_ref).filter(|page| page.build.is_some()).map(|page| &page.folder);
         self.generated = clients(&file)

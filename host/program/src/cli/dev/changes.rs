@@ -22,17 +22,32 @@ pub struct Changes {
     place: PathBuf,
     /// The hosts' data folder, which may be inside the project.
     data: PathBuf,
+    /// The components that a project names. Those that its builds write do not count.
+    components: Vec<PathBuf>,
     seen: Sources,
 }
 
 impl Changes {
     /// Records the sources before the first build, so that a change during that build is noticed.
     pub fn of(place: &Path, data: &Path) -> Self {
-        Self { place: place.to_owned(), data: data.to_owned(), seen: Sources::look(place, Some(data)) }
+        Self {
+            place: place.to_owned(),
+            data: data.to_owned(),
+            components: Vec::new(),
+            seen: Sources::look(place, Some(data)),
+        }
+    }
+
+    /// Watches these files of the project too.
+    pub fn include(&mut self, components: Vec<PathBuf>) {
+        self.seen.add(&self.place, &components);
+        self.components = components;
     }
 
     fn look(&self) -> Sources {
-        Sources::look(&self.place, Some(&self.data))
+        let mut now = Sources::look(&self.place, Some(&self.data));
+        now.add(&self.place, &self.components);
+        now
     }
 
     /// Waits until a file outside of the `generated` folders has changed and no more changes follow. Reports and returns the paths.

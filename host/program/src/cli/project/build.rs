@@ -94,6 +94,10 @@ impl Builder {
         let routes = file.routes(|machines, method| route_method(descriptors(machines), method))?;
         if file.folder.join("package.json").exists() && (file.page.is_some() || file.clients.typescript.is_some()) {
             with_progress("installing", output, |say| javascript::prepare(&file.folder, say))?;
+            // The client depends on the packages.
+            if changed.is_some_and(|all| all.iter().any(|path| path == Path::new("package.json"))) {
+                self.clients.clear();
+            }
         }
         self.write_clients(file)?;
         let deployed = |(machines, module): (&String, &Module)| DeployedModule {
@@ -159,7 +163,7 @@ impl Builder {
                 if language == client::Language::Typescript
                     && !file.folder.join("node_modules/@telegraft/client").exists()
                 {
-                    client::write_library(&out.join("client")).map_err(|error| failure(error, false))?;
+                    client::write_library(&file.folder, &out.join("client")).map_err(|error| failure(error, false))?;
                 }
             }
             written.extend(wanted);
