@@ -192,7 +192,7 @@ test("a table is paged and filtered, and a row is edited unless it has changed",
   await button(row(own, "217!"), "Edit").click();
   await dialog.getByLabel("name").fill(name);
   await confirm(own, "Save");
-  assert.deepEqual((await sql("SELECT name FROM users WHERE name GLOB 'x*'")).rows, [[name]]);
+  assert.deepEqual((await sql("SELECT name FROM users WHERE name GLOB 'x*'")).rows, [{ name }]);
   await own.close();
   await stage.run("machine", "drop", "rows", "--yes");
 });

@@ -38,6 +38,12 @@ pub mod route {
     pub const REQUEST: &str = "telegraft.route.v1.RouteRequest";
     /// The full name of [`RouteResponse`].
     pub const RESPONSE: &str = "telegraft.route.v1.RouteResponse";
+
+    /// The refusal of a client's direct call of such a method.
+    #[must_use]
+    pub fn only_by_route(method: &str) -> String {
+        format!("`{method}` answers an HTTP route: call it by the route's path, under a domain of its project")
+    }
 }
 
 /// The contents of log entries, and the protocol between hosts.

@@ -43,7 +43,12 @@ async function ask(page, question) {
   await page.getByRole("button", { name: "Ask" }).click();
 }
 
-const allSee = (name) => Promise.all(pages.map((page) => page.getByRole("heading", { name, exact: true }).waitFor()));
+async function allSee(name) {
+  for (const page of pages) {
+    const heading = page.getByRole("heading", { name, exact: true });
+    await heading.waitFor().catch(async () => assert.fail(`${page.url()} lacks ${name}: ${await page.innerText("body")}`));
+  }
+}
 
 before(async () => {
   writeFileSync(join(folder, "key"), "ab".repeat(32));
@@ -83,7 +88,7 @@ test("any host serves the page, which is live for those who have a token", PATIE
   assert.equal(await stranger.getByText("Tea?").count(), 0);
 });
 
-test("a change with a migration and routes is planned and deployed under open pages", PATIENCE, async () => {
+test("a change with a migration and routes is planned and deployed", PATIENCE, async () => {
   edit("proto/poll.proto", "service Polls {", 'import "telegraft_route.proto";\nservice Polls {\n  rpc Hook(telegraft.route.v1.RouteRequest) returns (telegraft.route.v1.RouteResponse);');
   edit("module.ts", "migrations: [schema1]", 'migrations: [schema1, (store) => void store.execute("CREATE TABLE hooks (body BLOB)")]');
   edit("module.ts", "commands: {", 'commands: { hook: (store, _, { body }) => void store.execute("INSERT INTO hooks VALUES (?)", body),');
@@ -95,10 +100,10 @@ test("a change with a migration and routes is planned and deployed under open pa
   }
   assert.match(JSON.stringify(await telegraft("deploy", "--dry-run")), /CREATE TABLE hooks/);
   await telegraft("deploy");
+  // These hosts are those of `telegraft dev`, so the pages reload themselves.
+  for (const page of pages) await page.getByText("Newer polls").waitFor();
   await ask(pages[1], "Coffee?");
   await allSee("Coffee?");
-  await pages[1].reload();
-  await pages[1].getByText("Newer polls").waitFor();
 });
 
 test("what the providers' libraries sign is applied once, and nothing else", async () => {
@@ -120,8 +125,8 @@ test("what the providers' libraries sign is applied once, and nothing else", asy
   assert.deepEqual(await send(await signed(now - 100), body), [200, 200, 200, 200]);
   assert.deepEqual(await send(await signed(now - 1000), body), [401, 401, 200, 200]);
   // The plain HMAC has no id.
-  const { rows } = await telegraft("sql", "SELECT count(*) FROM hooks", "--machine", "polls", "--consistency", "linearizable");
-  assert.deepEqual(rows, [[3 + 3]]);
+  const { rows } = await telegraft("sql", "SELECT count(*) AS hooks FROM hooks", "--machine", "polls", "--consistency", "linearizable");
+  assert.deepEqual(rows, [{ hooks: 3 + 3 }]);
 });
 
 test("the pages go on when the leader, which served one of them, is killed", PATIENCE, async () => {

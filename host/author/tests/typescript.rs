@@ -257,7 +257,7 @@ fn a_module_in_typescript_explains_its_mistakes() -> Result<()> {
         said.contains("Math.random() is not available") && said.contains(&place("attempt(() => Math.random")?),
         "{said}"
     );
-    ensure!(run(&project, "npm", &["test"])?.contains("pass 3"));
+    ensure!(run(&project, "npm", &["test"])?.contains("pass 4"));
     ensure!(exports()?.contains("downgrade"));
     let mut rig = Rig::new(&module)?;
     let mut replica = Rig::new(&module)?;

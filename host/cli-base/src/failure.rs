@@ -336,7 +336,7 @@ pub fn code_name(code: Code) -> &'static str {
 fn advice(code: Code, reason: &str, applied: &str, cause: &str) -> Option<&'static str> {
     match (reason, code) {
         ("NO_MODULE", _) if !["ROLLBACK_NOTHING_BEFORE", "REMOVE_UNKNOWN"].contains(&cause) => {
-            Some("upload and activate a module: telegraft module activate FILE")
+            Some("name another machine with --machine, or upload and activate a module: telegraft module activate FILE")
         }
         ("NO_LEADER", _) if applied == "no" => Some(
             "try again; `telegraft status` shows whether a majority of the hosts is up. Without one, `telegraft backup --survivor` \

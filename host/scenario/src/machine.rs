@@ -137,6 +137,11 @@ impl Machine {
             return Err(Failure::bad_call(format!("the module does not have exactly one method {name:?}; {listing}")));
         };
         let payload = method.encode(request)?;
+        let caller = if method.answers_route() {
+            Some(Caller { route: Some(Default::default()), ..caller.unwrap_or_default() })
+        } else {
+            caller
+        };
         let ask = match local {
             Some(_) if !method.query => {
                 return Err(Failure::bad_call(format!("{} is a write: use a call, not a read", method.name)));

@@ -5,6 +5,7 @@ use bytes::Bytes;
 use prost_reflect::{DescriptorPool, DynamicMessage, MessageDescriptor, MethodDescriptor, SerializeOptions};
 use serde_json::Value;
 use telegraft_ports::{Advised, Digest};
+use telegraft_proto::route;
 use telegraft_sim::machine::wasm::shared_compiler;
 
 use crate::failure::Failure;
@@ -116,6 +117,10 @@ impl Method {
         }
     }
 
+    pub fn answers_route(&self) -> bool {
+        self.input.full_name() == route::REQUEST
+    }
+
     /// Encodes a request from JSON.
     ///
     /// # Errors
@@ -172,9 +177,7 @@ fn decode(message: &MessageDescriptor, bytes: Bytes) -> anyhow::Result<Value> {
 
 /// A route's request whose `body` is a table, with that as JSON text. Variables could not be used within base64.
 fn with_json_body(message: &MessageDescriptor, request: &Value) -> Option<Value> {
-    let body = request
-        .get("body")
-        .filter(|body| body.is_object() && message.full_name() == "telegraft.route.v1.RouteRequest")?;
+    let body = request.get("body").filter(|body| body.is_object() && message.full_name() == route::REQUEST)?;
     let mut request = request.clone();
     *request.get_mut("body")? = STANDARD.encode(body.to_string()).into();
     Some(request)

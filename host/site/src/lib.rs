@@ -4,12 +4,14 @@
 //! |---|---|
 //! | [`path`] | the patterns of paths |
 //! | [`route`] | which routes are valid, which one a request has, and what its module sees and may answer |
+//! | `id` | a request's id in its body |
 //! | [`signature`] | the signatures of webhooks |
 //! | [`page`] | static files |
 
 #![forbid(unsafe_code)]
 #![warn(missing_docs)]
 
+mod id;
 pub mod page;
 pub mod path;
 pub mod route;

@@ -3,6 +3,7 @@
 use bytes::Bytes;
 use http::{HeaderMap, HeaderName, HeaderValue, Response, header, request::Parts};
 use ring::digest::{Context, SHA256};
+use serde::de::DeserializeSeed as _;
 use telegraft_proto::{
     route::{RouteRequest, RouteResponse},
     v1,
@@ -10,6 +11,7 @@ use telegraft_proto::{
 
 use crate::{
     CONFIG_PATH,
+    id::FieldOf,
     path::{Params, Pattern},
     signature::Signature,
 };
@@ -205,10 +207,8 @@ impl Route {
                 id.ok_or_else(|| format!("the request needs its id in the header {name}"))?.as_bytes().to_vec()
             }
             (_, key) => {
-                let json = serde_json::from_slice::<serde_json::Value>(body).unwrap_or_default();
-                let id = json.get(key).filter(|id| id.is_i64() || id.as_str().is_some_and(|id| !id.is_empty()));
+                let id = FieldOf(Some(key)).deserialize(&mut serde_json::Deserializer::from_slice(body)).ok().flatten();
                 id.ok_or_else(|| format!("the body must be a JSON object with the request's id in {key:?}"))?
-                    .to_string()
                     .into_bytes()
             }
         };

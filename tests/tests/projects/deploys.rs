@@ -4,7 +4,10 @@ use std::fs;
 
 use anyhow::{Result, ensure};
 use telegraft_fixtures::inbox;
-use telegraft_tests::command::telegraft;
+use telegraft_tests::{
+    command::telegraft,
+    probe::{PROBE, Probe},
+};
 
 use super::{Desk, PROJECT};
 use crate::access::closed::{ADMIN, refused};
@@ -76,6 +79,24 @@ async fn modules_and_the_page_advance_and_return_together_and_an_edited_migratio
     ensure!(format!("{}{}", tried.stdout, tried.stderr).contains(words[0]), "{tried:?}");
     desk.deploy("--allow-edited-migrations").await?;
     assert_eq!(desk.version_of("new").await?, "B");
+    desk.0.cluster.passed()
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_rollback_that_would_lose_data_is_refused_before_its_first_step() -> Result<()> {
+    let desk = Desk::start(1).await?;
+    fs::write(
+        desk.0.file("telegraft.toml"),
+        "name = \"desk\"\nmachines.a.module = \"inbox.wasm\"\nmachines.b.module = \"b.wasm\"",
+    )?;
+    for (version, probe) in [(b'A', PROBE), (b'B', Probe { version: "2", schema: 2, ..PROBE })] {
+        desk.edit(version)?;
+        fs::write(desk.0.file("b.wasm"), Probe { init: "CREATE TABLE IF NOT EXISTS t(k)", ..probe }.build()?)?;
+        desk.deploy("--allow-edited-migrations").await?;
+    }
+    refused(&desk.0.run(1, ADMIN, "deploy FOLDER --rollback").await?, &["nothing was changed", "b has migrated"])?;
+    desk.run("module rollback --machine b --discard-since-activation --yes").await?;
+    assert_eq!(desk.deploy("--rollback").await?, ["rollback a", "publish desk"]);
     desk.0.cluster.passed()
 }
 

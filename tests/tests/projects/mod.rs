@@ -49,7 +49,7 @@ method = "Take"
 public = true
 creates = true
 
-[routes."POST /small/{team}"]
+[routes."POST /v1.0/{team}"]
 machine = "team/{team}"
 method = "Take"
 public = true

@@ -50,13 +50,13 @@ async fn a_route_shows_only_the_chosen_headers_and_has_bounds() -> Result<()> {
         anyhow::Ok(desk.send(1, what, headers, body).await?.status)
     };
     for (what, body, expected) in [
-        ("POST /small/a", "", 404),
+        ("POST /v1.0/a", "", 404),
         ("GET /show/a", "", 404),
         ("POST /join/a%2Fb", "", 404),
         ("POST /join/a", "", 201),
-        ("POST /small/a", "0123456789", 201),
-        ("POST /small/a", "0123456789a", 413),
-        ("DELETE /small/a", "", 405),
+        ("POST /v1.0/a", "0123456789", 201),
+        ("POST /v1.0/a", "0123456789a", 413),
+        ("DELETE /join/a", "", 405),
         ("POST /join/b", "", 201),
         ("POST /join/c", "", 429),
         ("GET /letters", "", 401),

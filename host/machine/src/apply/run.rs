@@ -4,10 +4,11 @@ use std::ops::ControlFlow;
 
 use bytes::Bytes;
 use prost::Message as _;
-use telegraft_ports::{Cause, Ended, MachineFault, Outcome, Rejection};
+use telegraft_ports::{Cause, Code, Ended, MachineFault, Outcome, Rejection};
 use telegraft_proto::{
     ON_RESULT,
     internal::{Activate, Call, Command, Delivery, Rollback, command::Body},
+    route,
 };
 use telegraft_raft::Entry;
 use telegraft_sqlite::{STATEMENT_BYTES_MAX, fault};
@@ -273,7 +274,18 @@ impl Core {
     ) -> Result<Work<'a>, MachineFault> {
         Ok(match body {
             Body::Call(call) => {
-                let id = command.caller.as_ref().and_then(|caller| caller.route.as_deref()).filter(|id| !id.is_empty());
+                let route = command.caller.as_ref().and_then(|caller| caller.route.as_deref());
+                // The host that took the write may not have had this module yet.
+                if route.is_none()
+                    && batch.now().active.as_ref().is_some_and(|active| active.answers_route(&call.method))
+                {
+                    return Ok(Work::Answered(Err(Cause::Module {
+                        code: Code::InvalidArgument,
+                        message: route::only_by_route(&call.method),
+                    }
+                    .into())));
+                }
+                let id = route.filter(|id| !id.is_empty());
                 if let Some(id) = id
                     && let Some(reply) = receipts::reply(self.conn()?, id)?
                 {

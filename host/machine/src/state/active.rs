@@ -67,6 +67,18 @@ impl ActiveModule {
     pub fn is_query(&self, method: &str) -> Option<bool> {
         self.service.is_query(method)
     }
+
+    /// Whether a method answers an HTTP route. The module relies on the host's check of the signature, so no client may call it.
+    #[must_use]
+    pub fn answers_route(&self, method: &str) -> bool {
+        self.service.method(method).is_some_and(|one| one.input == telegraft_proto::route::REQUEST)
+    }
+
+    /// Whether it can migrate data back.
+    #[must_use]
+    pub fn downgrades(&self) -> bool {
+        self.prepared.downgrades()
+    }
 }
 
 impl fmt::Debug for ActiveModule {

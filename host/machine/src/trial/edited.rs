@@ -117,10 +117,35 @@ impl Comparison<'_> {
 
 /// Whether two statements differ only in their spaces and comments.
 fn is_same(one: &str, other: &str) -> bool {
-    fn letters(sql: &str) -> impl Iterator<Item = char> {
-        sql.lines()
-            .flat_map(|line| line.split("--").next().unwrap_or_default().chars())
-            .filter(|letter| !letter.is_whitespace())
+    letters(one) == letters(other)
+}
+
+/// A statement without the spaces and the comments that are outside of quotes.
+fn letters(mut sql: &str) -> String {
+    let mut kept = String::new();
+    while let Some(first) = sql.chars().next() {
+        let up_to = |from: usize, end: &str| sql[from..].find(end).map_or(sql.len(), |at| from + at + end.len());
+        let (length, counts) = match first {
+            '\'' | '"' | '`' => (up_to(1, &sql[..1]), true),
+            _ if sql.starts_with("--") => (up_to(2, "\n"), false),
+            _ if sql.starts_with("/*") => (up_to(2, "*/"), false),
+            _ => (first.len_utf8(), !first.is_whitespace()),
+        };
+        kept += if counts { &sql[..length] } else { "" };
+        sql = &sql[length..];
     }
-    letters(one).eq(letters(other))
+    kept
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn spaces_and_comments_count_only_within_quotes() {
+        assert!(is_same("CREATE TABLE é (a /* it's */) -- one\n", "CREATE  TABLE é(a)"));
+        for other in ["DEFAULT 'todo -- a'", "DEFAULT 'to do -- b'", "DEFAULT 'to do -- a"] {
+            assert!(!is_same("DEFAULT 'to do -- a'", other), "{other}");
+        }
+    }
 }

@@ -195,3 +195,11 @@ fn a_kind_of_caller_that_only_a_newer_version_knows_halts_the_machine() {
     let outcomes = rig.machine.apply(&[entry(3, Command { caller, ..command(3, call("context", "")) })]).unwrap();
     assert!(outcomes.is_empty() && rig.machine.halted().is_some_and(|why| why.contains("a newer one wrote it")));
 }
+
+#[test]
+fn a_write_that_has_come_by_no_route_never_runs_the_method_of_one() {
+    let mut rig = Rig::empty();
+    rig.install(&telegraft_fixtures::inbox(b'A', b'a'), false);
+    let refused = rig.one(call("inbox.v1.Inbox/Take", "")).unwrap_err();
+    assert!(refused.message().contains("answers an HTTP route"), "{refused:?}");
+}

@@ -16,6 +16,23 @@ use crate::client::{Failure, Response};
 /// Takes the place of a secret. No secret is shorter, so a response never grows.
 pub const MARK: &str = "[secret]";
 
+/// Minimum and maximum length of a secret, in bytes. Servers accept headers of about 8 KiB.
+pub const SECRET_BYTES: (usize, usize) = (MARK.len(), 8 << 10);
+
+/// Checks the value of a secret.
+///
+/// # Errors
+///
+/// Says what one looks like.
+pub fn check_secret(value: &str) -> Result<(), String> {
+    let (least, most) = SECRET_BYTES;
+    let is_printable = value.bytes().all(|byte| (b' '..=b'~').contains(&byte)) && value.trim() == value;
+    if (least..=most).contains(&value.len()) && is_printable {
+        return Ok(());
+    }
+    Err(format!("a secret is one line of {least} to {most} printable ASCII characters, without spaces at its ends"))
+}
+
 /// How often a text may have been escaped.
 const DEPTH_MAX: u32 = 2;
 

@@ -20,8 +20,7 @@ const REFUSED: [RegExp, string][] = [
   [/^(?!\s*DELETE\s+FROM\s+sqlite_sequence\b).*\bsqlite_(?!version\b)/is, "names that begin with sqlite_ are SQLite's own"],
   [/^(?!\s*CREATE\s+TRIGGER\b).*;\s*[^\s;]/is, "a call takes one statement"],
 ];
-const DATE_FUNCTION = /\b(date|time|datetime|julianday|unixepoch|strftime)\s*\(/i;
-const ZONE = /^(localtime|utc)$/i;
+const DATE_WITH_ZONE = /\b(date|time|datetime|julianday|unixepoch|strftime)\s*\((?:[^()]|\((?:[^()]|\([^()]*\))*\))*,\s*'(localtime|utc)'/i;
 
 function sizeOf(value: Param | Value): number {
   return typeof value === "string" ? Buffer.byteLength(value) : value instanceof Uint8Array ? value.length : 8;
@@ -38,12 +37,10 @@ function checkValue(value: Param | Value, limits: typeof LIMITS): number {
 /** Throws `StoreError` if a host would refuse a statement. */
 export function checkStatement(sql: string, params: Param[], limits: typeof LIMITS): void {
   const code = sql.replace(QUOTED_OR_COMMENT, (found) => ("'-/".includes(found[0]) ? " " : ` ${found.slice(1, -1).replace(/\W/g, "_")} `));
-  const lastArguments = [...sql.matchAll(/,\s*'(\w+)'\s*[,)]/g)].map(([, text]) => text);
-  const hasZone = DATE_FUNCTION.test(code) && lastArguments.some((text) => ZONE.test(text));
   const why =
     REFUSED.find(([pattern]) => pattern.test(code))?.[1] ??
     (/_telegraft_/i.test(sql) ? "names that begin with _telegraft_ are the host's" : undefined) ??
-    (hasZone ? "'localtime' and 'utc' depend on the host's time zone: store UTC, and convert it with an offset" : undefined);
+    (DATE_WITH_ZONE.test(sql) ? "'localtime' and 'utc' depend on the host's time zone: store UTC, and convert it with an offset" : undefined);
   if (why) {
     throw new StoreError("denied", why);
   }

@@ -22,8 +22,9 @@ _REFUSED = [
     (r"^(?!\s*DELETE\s+FROM\s+sqlite_sequence\b).*\bsqlite_(?!version\b)", "names that begin with sqlite_ are SQLite's own"),
     (r"^(?!\s*CREATE\s+TRIGGER\b).*;\s*[^\s;]", "a call takes one statement"),
 ]
-_DATE_FUNCTION = re.compile(r"\b(date|time|datetime|julianday|unixepoch|strftime)\s*\(", re.IGNORECASE)
-_ZONE = re.compile(r",\s*'(localtime|utc)'\s*[,)]", re.IGNORECASE)
+_DATE_WITH_ZONE = re.compile(
+    r"\b(date|time|datetime|julianday|unixepoch|strftime)\s*\((?:[^()]|\((?:[^()]|\([^()]*\))*\))*,\s*'(localtime|utc)'", re.IGNORECASE
+)
 
 
 def _checked_size(value: object, limits: Mapping[str, int]) -> int:
@@ -41,7 +42,7 @@ def check_statement(sql: str, params: Sequence[object], limits: Mapping[str, int
             raise StoreError("denied", why)
     if "_telegraft_" in sql.lower():
         raise StoreError("denied", "names that begin with _telegraft_ are the host's")
-    if _DATE_FUNCTION.search(code) and _ZONE.search(sql):
+    if _DATE_WITH_ZONE.search(sql):
         raise StoreError("denied", "'localtime' and 'utc' depend on the host's time zone: store UTC, and convert it with an offset")
     for param in params:
         _checked_size(param, limits)

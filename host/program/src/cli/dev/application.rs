@@ -45,8 +45,6 @@ pub struct Application {
     builder: Arc<Mutex<Builder>>,
     /// The folders that builds write.
     generated: Vec<PathBuf>,
-    /// The files that have changed since the last build; `None` before the first one.
-    changed: Option<Vec<PathBuf>>,
     /// Whether the file has changed since the last deployment. A cluster does not tell the values of its secrets.
     sets_secrets: bool,
 }
@@ -62,7 +60,7 @@ impl Application {
             changes,
             builder,
             generated: Vec::new(),
-            changed: None,
+
             sets_secrets: true,
         }
     }
@@ -81,7 +79,6 @@ impl Application {
                 changed = self.changes.next(&self.generated, self.output) => {
                     may_start_over = starts_over;
                     self.sets_secrets |= changed.iter().any(|path| path == Path::new(MANIFEST_FILE));
-                    self.changed.iter_mut().for_each(|all| all.extend_from_slice(&changed));
                 }
             }
         }
@@ -101,13 +98,9 @@ impl Application {
             .map(|folder| plain(folder))
             .filter(|folder| !folder.as_os_str().is_empty())
             .collect();
-        let (builder, changed) = (self.builder.clone(), self.changed.replace(Vec::new()));
+        let builder = self.builder.clone();
         let build = move || {
-            builder
-                .lock()
-                .unwrap_or_else(PoisonError::into_inner)
-                .build(&file, changed.as_deref(), output)
-                .map(|built| (file, built))
+            builder.lock().unwrap_or_else(PoisonError::into_inner).build(&file, output).map(|built| (file, built))
         };
         let (file, built) = tokio::task::spawn_blocking(build)
             .await

@@ -15,6 +15,7 @@ use telegraft_cli_base::{
     files,
     modules::{digest_of, read},
     output::Output,
+    streams::stderr_line,
 };
 use telegraft_proto::v1::{self, DeployedModule, Deployment};
 use telegraft_site::page;
@@ -51,7 +52,7 @@ pub struct Built {
 /// Builds a project again and again.
 #[derive(Default)]
 pub struct Builder {
-    /// By their sources. A module is missing unless its newest build has succeeded.
+    /// Those of the newest build, by their sources.
     modules: BTreeMap<PathBuf, Module>,
     tools: BTreeMap<PathBuf, Tools>,
     /// The folders of the clients, each with the descriptors from which it was written.
@@ -64,27 +65,14 @@ pub fn plain(path: &Path) -> PathBuf {
 }
 
 impl Builder {
-    /// Checks and builds a project. If the files are known that have `changed` since the last build, some modules may be left as they are.
-    pub fn build(&mut self, file: &ProjectFile, changed: Option<&[PathBuf]>, output: Output) -> Result<Built, Failure> {
+    /// Checks and builds a project. All modules are built, since they may import any file. One that has not changed keeps its digest.
+    pub fn build(&mut self, file: &ProjectFile, output: Output) -> Result<Built, Failure> {
         let sources: BTreeMap<_, _> = file
             .machines
             .iter()
             .filter_map(|(name, one)| Some((name.get_ref(), plain(one.module.as_ref()?.get_ref()))))
             .collect();
-        let page = file.page.as_ref().and_then(|page| plain(&page.get_ref().folder).iter().next().map(PathBuf::from));
-        // A file in the folder of the page, or in that of another module, counts for a module only if it is a service.
-        let is_foreign = |path: &Path, source: &Path| {
-            let folders = sources
-                .values()
-                .chain(&page)
-                .filter(|folder| path.starts_with(folder) && !folder.as_os_str().is_empty());
-            folders.max_by_key(|folder| folder.components().count()).is_some_and(|folder| folder != source)
-                && path.extension().is_none_or(|ending| ending != "proto")
-        };
-        self.modules.retain(|source, _| {
-            file.folder.join(source).is_dir()
-                && changed.is_some_and(|all| all.iter().all(|path| is_foreign(path, source)))
-        });
+        self.modules.clear();
         file.check()?;
         let mut modules = BTreeMap::new();
         for (machines, source) in sources {
@@ -94,10 +82,6 @@ impl Builder {
         let routes = file.routes(|machines, method| route_method(descriptors(machines), method))?;
         if file.folder.join("package.json").exists() && (file.page.is_some() || file.clients.typescript.is_some()) {
             with_progress("installing", output, |say| javascript::prepare(&file.folder, say))?;
-            // The client depends on the packages.
-            if changed.is_some_and(|all| all.iter().any(|path| path == Path::new("package.json"))) {
-                self.clients.clear();
-            }
         }
         self.write_clients(file)?;
         let deployed = |(machines, module): (&String, &Module)| DeployedModule {
@@ -113,6 +97,11 @@ impl Builder {
             (deployment.page, deployment.fallback) = (digest_of(&encoded), fallback.clone().unwrap_or_default());
             deployment.values =
                 serde_json::to_string(values).map_err(|error| file.error(page.span(), error.to_string()))?;
+            if deployment.values.contains("$__toml_private_datetime") {
+                return Err(
+                    file.error(page.span(), "JSON has no dates: put those among the page's `values` into quotes")
+                );
+            }
         }
         if file.page.is_some() || !deployment.routes.is_empty() || !file.domains.is_empty() {
             deployment.domains = file.domains();
@@ -132,6 +121,9 @@ impl Builder {
             // A project need not keep the library in its repository.
             if !folder.join("telegraft").exists() {
                 with_progress("adding the library", output, |say| telegraft_author::update(&folder, say))?;
+            }
+            if !output.json && !source.as_os_str().is_empty() {
+                stderr_line(format_args!("building {}", source.display()));
             }
             place = build_with_progress(&folder, self.tools.entry(source.clone()).or_default(), output)?.file;
             if manifest.language != Language::Rust {
@@ -160,11 +152,10 @@ impl Builder {
                     client::generate(descriptors, language, &file.folder, &out).map(drop)
                 };
                 wanted.iter().try_for_each(generate).map_err(|error| failure(error, false))?;
-                if language == client::Language::Typescript
-                    && !file.folder.join("node_modules/@telegraft/client").exists()
-                {
-                    client::write_library(&file.folder, &out.join("client")).map_err(|error| failure(error, false))?;
-                }
+            }
+            if language == client::Language::Typescript && !file.folder.join("node_modules/@telegraft/client").exists()
+            {
+                client::write_library(&file.folder, &out.join("client")).map_err(|error| failure(error, false))?;
             }
             written.extend(wanted);
         }
@@ -196,7 +187,13 @@ fn build_page(file: &ProjectFile, spanned: &toml::Spanned<Page>, output: Output)
         })?;
     }
     let root = file.folder.join(folder);
-    if !root.is_dir() || root.join(MANIFEST_FILE).exists() {
+    let real = root
+        .canonicalize()
+        .map_err(|error| wrong(format!("the page's `folder`, {}, cannot be read: {error}", folder.display())))?;
+    if !root.is_dir()
+        || file.folder.canonicalize().is_ok_and(|project| project.starts_with(&real))
+        || root.join(MANIFEST_FILE).exists()
+    {
         return Err(wrong(format!(
             "the page's `folder`, {}, must be a folder of its own: all of its files become public",
             folder.display()

@@ -38,6 +38,9 @@ fn text_of(value: &Value) -> Result<String, String> {
 impl ProjectFile {
     /// Checks all that needs neither a cluster nor the modules.
     pub fn check(&self) -> Result<(), Failure> {
+        if self.name.is_empty() {
+            return Err(self.error(0..0, "the project needs a name before the first table, such as name = \"polls\""));
+        }
         check_name(&self.name).map_err(|why| self.error(0..0, format!("`name`: {why}")))?;
         self.domains.iter().try_for_each(|domain| self.at(domain, check_domain(domain.get_ref())))?;
         for (name, machines) in &self.machines {
@@ -126,6 +129,12 @@ impl ProjectFile {
     pub fn grants(&self, machines: &Machines) -> Result<Vec<String>, Failure> {
         let of_call = |called: &Spanned<String>| {
             let advice = if called.get_ref().contains("://") { ". A server belongs into `destinations`" } else { "" };
+            if called.get_ref().starts_with('.') {
+                return Err(self.error(
+                    called.span(),
+                    "`calls` has the names of machines here; folders belong into the file of the module",
+                ));
+            }
             self.at(
                 called,
                 check_machines(called.get_ref()).map(|()| format!("write@{called}")).map_err(|why| why + advice),

@@ -100,7 +100,7 @@ pub async fn deploy(target: &Target, args: &DeployArgs, output: Output) -> Resul
     }
     let file = ProjectFile::load(&args.project, args.environment.as_deref())?;
     if args.build_only {
-        let built = Builder::default().build(&file, None, output)?;
+        let built = Builder::default().build(&file, output)?;
         if output.json {
             let modules: serde_json::Map<_, _> =
                 built.modules.into_iter().map(|(machines, module)| (machines, module.digest.into())).collect();
@@ -114,7 +114,7 @@ pub async fn deploy(target: &Target, args: &DeployArgs, output: Output) -> Resul
     let plan = if args.rollback {
         rollback::plan(target, &file.name).await?
     } else {
-        let built = Builder::default().build(&file, None, output)?;
+        let built = Builder::default().build(&file, output)?;
         let options = Options { allows_edits: args.allow_edited_migrations, ..Options::default() };
         plan::make(target, &file, &built, options).await?
     };

@@ -157,6 +157,9 @@ impl Planner<'_> {
             self.secrets(name, machines).await?;
             self.destinations(name, machines).await?;
             self.grants(name, machines).await?;
+            let is_own = |called: &str| all().any(|(own, _)| covers(own, called) || covers(called, own));
+            let others = machines.calls.iter().map(toml::Spanned::get_ref).filter(|called| !is_own(called));
+            self.notes.extend(others.map(|called| format!("{name} may call {called}, which is not in the project")));
             // Each cluster of one or two hosts is for trying, and so is that of `telegraft dev`.
             let most = if hosts < 3 {
                 1
@@ -277,6 +280,7 @@ pub(super) fn publishing(before: &Project, record: Project, page: bytes::Bytes) 
     if was.domains != is.domains && !is.domains.is_empty() {
         details.push(format!("under {}", is.domains.join(", ")));
     }
+    details.extend(was.domains.iter().filter(|old| !is.domains.contains(old)).map(|old| format!("{old} ENDS")));
     for route in is.routes.iter().filter(|route| !was.routes.contains(route)) {
         let access =
             route.signature.as_ref().map_or(if route.public { "PUBLIC" } else { "needs a token" }, |_| "signed");

@@ -1,11 +1,12 @@
 //! The part of a plan for what operators give machines: roles, secrets, destinations, grants, settings, limits and webhooks. Owns
-//! that only those are removed which an earlier deployment of the project has set.
+//! that only those are removed which the project's file has had.
 
 use telegraft_cli_base::failure::Failure;
 use telegraft_proto::v1::{
     AccessEntry, GetLimits, GetPrefixSettings, GetSettings, Limits, ListDestinations, ListSecrets, NewSecret,
     NewWebhook, Setting, access_entry::Kind,
 };
+use telegraft_server_outside::redaction::check_secret;
 
 use super::{
     file::{Machines, Webhook},
@@ -71,6 +72,9 @@ impl Planner<'_> {
             match variable(secret.variable.as_ref()).or_else(|| secret.dev.clone().filter(|_| self.options.is_dev)) {
                 _ if fits && !self.options.sets_secrets => {}
                 Some(value) => {
+                    self.obstacles.extend(
+                        check_secret(&value).err().map(|why| format!("the secret {name} of {machines}: {why}")),
+                    );
                     let new = NewSecret {
                         machines: machines.to_owned(),
                         name: name.clone(),

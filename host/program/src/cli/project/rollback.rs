@@ -1,8 +1,14 @@
-//! The plan that returns to a project's deployment before. The modules go first: if one cannot return without losing data, the page
-//! and the routes stay with it.
+//! The plan that returns to a project's deployment before. It is refused if a module cannot return without losing data. The modules go
+//! first: if one still fails, the page and the routes stay with it.
 
-use telegraft_cli_base::{connect::Target, failure::Failure, machines, output::short_digest};
-use telegraft_proto::v1::{DeployedModule, ListTemplates, Project};
+use telegraft_cli_base::{
+    connect::{Connection, Target},
+    failure::Failure,
+    machines,
+    modules::list,
+    output::short_digest,
+};
+use telegraft_proto::v1::{DeployedModule, DescribeModule, ListTemplates, Project};
 
 use super::{
     check::covers,
@@ -10,6 +16,7 @@ use super::{
     plan_modules::active_modules,
     steps::{Change, Step},
 };
+use crate::cli::many::is_prefix;
 
 /// Makes the plan for the project with this name.
 pub async fn plan(target: &Target, name: &str) -> Result<Plan, Failure> {
@@ -42,6 +49,15 @@ pub async fn plan(target: &Target, name: &str) -> Result<Plan, Failure> {
                  `telegraft module rollback`"
             )));
         }
+        let first = active.iter().map(|(name, _)| name).find(|name| !is_prefix(name));
+        if let Some(name) = first
+            && loses_data(&connection.to_machine(name), &earlier.digest).await?
+        {
+            return Err(Failure::refused(format!(
+                "nothing was changed: {machines} has migrated its data, and its module has no downgrade. Deploy a correction instead, or give up \
+                 all writes since then with `telegraft module rollback --machine '{machines}' --discard-since-activation`, and repeat this"
+            )));
+        }
         if !active.is_empty() {
             let text = format!("roll back from {} to {}", short_digest(digest), short_digest(&earlier.digest));
             steps.push(Step::new(machines, text, Change::RollBack(digest.clone())));
@@ -51,4 +67,13 @@ pub async fn plan(target: &Target, name: &str) -> Result<Plan, Failure> {
     steps.push(plan::publishing(&before, record, bytes::Bytes::new()));
     let notes = vec!["machines, settings, limits, grants, destinations and webhooks stay as they are".to_owned()];
     Ok(Plan { steps, notes, urls: plan::urls(&connection, previous), ..Plan::default() })
+}
+
+/// Whether the active module of a machine has raised the schema version of the `earlier` one, and cannot lower it.
+async fn loses_data(own: &Connection, earlier: &str) -> Result<bool, Failure> {
+    let described = own.modules().describe(own.request(DescribeModule { machine: own.machine.clone() })).await;
+    let described = described.map_err(|status| Failure::of_read("describing the active module", &status))?.into_inner();
+    let (active, all) = (described.module.unwrap_or_default(), list(own).await?);
+    Ok(!described.downgrades
+        && all.iter().any(|one| one.digest == earlier && one.name == active.name && one.schema < active.schema))
 }

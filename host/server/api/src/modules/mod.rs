@@ -109,13 +109,14 @@ impl Modules for Service {
         by.permit(Permission::Describe, &asked.machine)?;
         if let Some(Awaited { module, service }) = self.machines.awaited(&asked.machine).await? {
             let (module, service) = (Some(cluster_module_info(&module)), Bytes::copy_from_slice(&service.bytes));
-            return Ok(Response::new(ModuleDescription { module, service }));
+            return Ok(Response::new(ModuleDescription { module, service, downgrades: false }));
         }
         let of = self.named(&by, Permission::Describe, &asked.machine).await?;
         let active = requests::active(&of, &by, catches_up).await?;
         Ok(Response::new(ModuleDescription {
             module: Some(info(&of, &active.record)),
             service: Bytes::copy_from_slice(&active.service.bytes),
+            downgrades: active.downgrades(),
         }))
     }
 }

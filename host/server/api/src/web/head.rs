@@ -102,7 +102,7 @@ fn method_in(path: &str) -> Result<String, Failure> {
         return Err(Failure::of_http(
             StatusCode::NOT_FOUND,
             "this is the client port of a Telegraft host, and a path must name a method, such as \
-             /telegraft.v1.Cluster/Status. Metrics and health are on another port (http_listen)",
+             /telegraft.v1.Cluster/Status. Metrics and health are on another port (http_listen), and projects under their domains",
         ));
     }
     Ok(method.to_owned())
@@ -120,7 +120,7 @@ fn form_of(content_type: &str) -> Result<Form, Failure> {
         } else if name.starts_with("application/grpc") {
             "gRPC needs HTTP/2. Over HTTP/1.1, use Connect or gRPC-Web".to_owned()
         } else {
-            format!("the header `content-type` must be application/json or application/proto, not `{content_type}`")
+            format!("the header `content-type` must be application/json or application/proto, not `{content_type}`. Routes are only under the domains of their projects")
         };
         Failure::of_http(StatusCode::UNSUPPORTED_MEDIA_TYPE, message)
     })

@@ -121,7 +121,9 @@ impl Routes {
         if route.signature.is_none() {
             limited.count()?;
         }
-        let body = read(&inside, body, route.body_bytes()).await?;
+        let of_host =
+            usize::try_from(self.machines.shared().host.settings.requests.payload_bytes_max).unwrap_or(usize::MAX);
+        let body = read(&inside, body, route.body_bytes().min(of_host)).await?;
         let (secret, method, remote) =
             (self.secret(route, &machine)?, head.method.clone(), head.extensions.get::<Remote>().cloned());
         let (now, checked) = (self.machines.shared().host.clock.now_us() / 1_000_000, limited.clone());

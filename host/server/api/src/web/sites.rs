@@ -118,26 +118,28 @@ impl Site {
         let (path, query) = (request.uri().path(), request.uri().query().unwrap_or_default());
         let is_get = matches!(*request.method(), Method::GET | Method::HEAD);
         let has_service = matches!(path.split('/').collect::<Vec<_>>()[..], ["", service, method] if service.contains('.') && !method.contains('.'));
-        if path == socket::PATH
-            || (has_service && (!is_get || query.split('&').any(|pair| pair.starts_with("encoding="))))
-        {
+        let is_call = has_service && (!is_get || query.split('&').any(|pair| pair.starts_with("encoding=")));
+        if path == socket::PATH {
             return None;
         }
         if is_get && path == CONFIG_PATH {
             return Some(Asked::Config);
         }
         let (method, mut others) = (if is_get { "GET" } else { request.method().as_str() }, Vec::new());
-        for one in &self.routes {
+        // A route that begins with a name would hide all methods.
+        for one in self.routes.iter().filter(|one| !is_call || !one.route.of.path.starts_with("/{")) {
             match one.route.matches(path) {
                 Some(params) if one.route.of.http_method == method => return Some(Asked::Route(one.clone(), params)),
                 Some(_) => others.push(&*one.route.of.http_method),
                 None => {}
             }
         }
-        Some(if others.is_empty() || (is_get && !self.deployment.page.is_empty()) {
-            Asked::File
-        } else {
-            Asked::OtherMethod(others.join(", "))
+        (!is_call).then(|| {
+            if others.is_empty() || (is_get && !self.deployment.page.is_empty()) {
+                Asked::File
+            } else {
+                Asked::OtherMethod(others.join(", "))
+            }
         })
     }
 

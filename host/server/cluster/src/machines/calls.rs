@@ -1,12 +1,8 @@
 //! Writes and reads of one machine. Owns the checks that every call passes, whichever service it came by.
 
-use std::{
-    sync::Arc,
-    time::{Duration, Instant},
-};
+use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use telegraft_machine::ActiveModule;
 use telegraft_ports::Cause as Rejected;
 use telegraft_proto::{
     internal::{Call, Caller, Command, command::Body},
@@ -179,14 +175,11 @@ impl Named {
 
     /// Refuses a direct call of a method that answers a route. Its module relies on the host's check of the signature.
     pub fn check_route(&self, method: &str, caller: Option<&Caller>) -> Result<(), Refusal> {
-        let answers_route =
-            |active: Arc<ActiveModule>| active.service.method(method).is_some_and(|one| one.input == route::REQUEST);
-        if caller.is_some_and(|caller| caller.route.is_some()) || !self.reader.active().is_some_and(answers_route) {
-            return Ok(());
+        let is_direct = caller.is_none_or(|caller| caller.route.is_none());
+        match is_direct && self.reader.active().is_some_and(|active| active.answers_route(method)) {
+            true => Err(Refusal::bad_call(route::only_by_route(method))),
+            false => Ok(()),
         }
-        Err(Refusal::bad_call(format!(
-            "`{method}` answers an HTTP route: call it by the route's path, under a domain of its project"
-        )))
     }
 
     /// Refuses a call of a subscription's method.
@@ -215,6 +208,9 @@ impl Named {
         let deadline = self.writes.deadline(timeout);
         self.check((&call.machine, &call.origin), &call.method, call.payload.len(), deadline).await?;
         self.check_route(&call.method, caller.as_ref())?;
+        let is_unknown = caller.as_ref().is_none_or(|caller| caller.route.is_none())
+            && self.reader.active().is_none_or(|active| active.is_query(&call.method).is_none());
+        let unchecked = is_unknown.then(|| call.method.clone());
         let consistency = Consistency::try_from(call.consistency)
             .map_err(|e| Refusal::bad_call("`consistency` cannot be read").caused_by(e))?;
         // The client decides how long a read waits for an index, so that time says nothing about the queue.
@@ -224,7 +220,9 @@ impl Named {
         let recording = Recording::begin(self, Kind::Read, &call.method);
         let asked = Call { method: call.method, payload: call.payload };
         let answer = self.reads.read(asked, (caller, self.epoch), consistency, call.min_index, deadline).await;
-        let answer = self.check_name().and(answer);
+        // A module with the method may have come meanwhile.
+        let answer =
+            unchecked.map_or(Ok(()), |method| self.check_route(&method, None)).and(self.check_name()).and(answer);
         if let Some(admitted) = admitted {
             admitted.end(&answer);
         }

@@ -37,25 +37,26 @@ impl Named {
             _ => {}
         }
         let unimplemented = |message: String| Err(Refusal::new(Cause::NotServed, message));
+        let of_machine = || match self.host.machine_name(self.group.id) {
+            main if main == MAIN_NAME => {
+                format!("the machine {main} (the header `{MACHINE_METADATA}` or --machine names another)")
+            }
+            other => format!("the machine {other}"),
+        };
         let Some(active) = self.reader.active() else {
             self.group.check_first_state()?;
             return unimplemented(format!(
-                "this host has no method `{method}`, and no module is active: upload and activate one"
+                "this host has no method `{method}`, and in {} no module is active: upload and activate one",
+                of_machine()
             ));
         };
         match active.is_query(method) {
             Some(query) => Ok(query),
-            None => {
-                let (module, machine) = (&active.record.name, self.host.machine_name(self.group.id));
-                let advice = if machine == MAIN_NAME {
-                    format!(". Another machine is named in the header `{MACHINE_METADATA}`, or with --machine")
-                } else {
-                    String::new()
-                };
-                unimplemented(format!(
-                    "neither this host nor the active module `{module}` of the machine {machine} has a method `{method}`{advice}"
-                ))
-            }
+            None => unimplemented(format!(
+                "neither this host nor the active module `{}` of {} has a method `{method}`",
+                active.record.name,
+                of_machine()
+            )),
         }
     }
 }

@@ -16,13 +16,11 @@ use telegraft_server_outside::{
     addresses::Network,
     destinations::{self, Pattern},
     keys::{KeyFile, Keys, lacks_key},
-    redaction::MARK,
+    redaction::{SECRET_BYTES, check_secret},
 };
 
 /// Maximum number of networks of a destination, and of destinations of a secret. Each request examines them.
 const LISTED_MAX: usize = 16;
-/// Minimum and maximum length of a secret, in bytes. Servers accept headers of about 8 KiB.
-const SECRET_BYTES: (usize, usize) = (MARK.len(), 8 << 10);
 
 /// Allows a destination, or replaces its networks.
 pub async fn allow(by: &Requester<'_>, asked: Destination) -> Result<Destination, Refusal> {
@@ -63,14 +61,7 @@ pub async fn set_secret(
     asked: NewSecret,
 ) -> Result<Secret, Refusal> {
     let NewSecret { machines, name, value, destinations, scheme, for_routes } = asked;
-    let (least, most) = SECRET_BYTES;
-    let is_printable = value.bytes().all(|byte| (b' '..=b'~').contains(&byte)) && value.trim() == value;
-    if !(least..=most).contains(&value.len()) || !is_printable {
-        return Err(Refusal::bad_call(format!(
-            "a secret becomes part of a header, so it is one line of {least} to {most} printable ASCII characters, without \
-             spaces at its ends"
-        )));
-    }
+    check_secret(&value).map_err(Refusal::bad_call)?;
     let mut destinations = normal_list(&destinations, "destinations", destinations::normal)?;
     if destinations.iter().any(|pattern| Pattern::of(pattern).is_any_host()) {
         return Err(Refusal::bad_call("a secret cannot be bound to every host: a module could send it to its author"));
