@@ -31,6 +31,10 @@ const FEW_NODES: usize = 32;
 const NODES_PER_STRETCH: usize = 100;
 /// Time for which a stretch stays before it falls by one.
 const STRETCH_HOLD: Duration = Duration::from_millis(250);
+/// The share of its I/O threads' time above which a host is busy, and the time over which that is measured.
+const BUSY_PERCENT: u32 = 40;
+const BUSY_WINDOW: Duration = Duration::from_millis(100);
+
 /// Number of heartbeats without any request after which a group becomes quiescent.
 const QUIESCE_AFTER_HEARTBEATS: u32 = 3;
 /// Number of ticks after which it does so while more than [`FEW_NODES`] are awake. For a group with a write now and then,
@@ -55,15 +59,22 @@ pub struct Clock {
     woken: mpsc::UnboundedSender<Awake>,
     /// Whether more than [`FEW_NODES`] are awake.
     has_many: Arc<AtomicBool>,
+    /// Whether the I/O threads have had little time to spare lately.
+    is_busy: Arc<AtomicBool>,
 }
 
 impl Clock {
     /// Starts the task. Must be called within the runtime.
     pub fn start(host: Arc<HostState>, faults: &Faults) -> Self {
         let (woken, newly_awake) = mpsc::unbounded_channel();
-        let has_many = Arc::<AtomicBool>::default();
-        spawn_task("tick", faults.clone(), run(host, newly_awake, has_many.clone()));
-        Self { woken, has_many }
+        let (has_many, is_busy) = <(Arc<AtomicBool>, Arc<AtomicBool>)>::default();
+        spawn_task("tick", faults.clone(), run(host, newly_awake, has_many.clone(), is_busy.clone()));
+        Self { woken, has_many, is_busy }
+    }
+
+    /// Whether this host is so busy that calls should wait for each other, to share their work.
+    pub fn is_busy(&self) -> bool {
+        self.is_busy.load(Relaxed)
     }
 
     /// Number of idle ticks after which a group is to become quiescent now.
@@ -95,7 +106,20 @@ impl Stretch {
     }
 }
 
-async fn run(host: Arc<HostState>, mut newly_awake: mpsc::UnboundedReceiver<Awake>, has_many: Arc<AtomicBool>) {
+/// The time that the I/O threads have worked, including their waits for a core.
+fn worked() -> (Duration, u32) {
+    let metrics = tokio::runtime::Handle::current().metrics();
+    let threads = metrics.num_workers();
+    ((0..threads).map(|thread| metrics.worker_total_busy_duration(thread)).sum(), u32::try_from(threads).unwrap_or(1))
+}
+
+async fn run(
+    host: Arc<HostState>,
+    mut newly_awake: mpsc::UnboundedReceiver<Awake>,
+    has_many: Arc<AtomicBool>,
+    is_busy: Arc<AtomicBool>,
+) {
+    let mut window = (Instant::now(), worked().0);
     let (tick, mut own) = (host.settings.raft.tick, Stretch { factor: 1, since: Instant::now() });
     let mut round = 0_u64;
     while let Some(first) = newly_awake.recv().await {
@@ -107,6 +131,14 @@ async fn run(host: Arc<HostState>, mut newly_awake: mpsc::UnboundedReceiver<Awak
             has_many.store(awake.len() > FEW_NODES, Relaxed);
             host.peers.want_stretch(own.update(awake.len(), Instant::now()));
             let stretch = u64::from(host.peers.stretch());
+            if window.0.elapsed() >= BUSY_WINDOW {
+                let (worked, threads) = worked();
+                is_busy.store(
+                    stretch > 1 || (worked - window.1) * 100 > window.0.elapsed() * threads * BUSY_PERCENT,
+                    Relaxed,
+                );
+                window = (Instant::now(), worked);
+            }
             round += 1;
             let is_due =
                 |node: &&Awake| node.group.id % stretch == round % stretch || node.group.is_electing.load(Relaxed);

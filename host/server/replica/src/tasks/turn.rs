@@ -2,9 +2,9 @@
 //! requests.
 //!
 //! A turn takes completed work first, then peers' messages, then clients' reads and writes: under load,
-//! what is under way ends before something new begins. Batches form by themselves: the writes that arrive
+//! what is under way ends before something new begins. On a busy host, the writes that arrive
 //! while a batch is replicated are the next batch, and likewise the reads that arrive while others are
-//! confirmed. They wait at most until the next tick, so a slow network has several batches under way.
+//! confirmed. They wait at most until the next tick. On a host with time to spare, nothing waits.
 //!
 //! Ticks stand for time that the process could use: no more than two come in one turn, after the
 //! messages that have arrived, and what was due beyond them is dropped. So of the ticks that follow
@@ -312,11 +312,11 @@ impl<S: LogReader> Turn<S> {
     }
 
     fn collect_of_clients(&mut self, now: Instant) {
-        let has_ticked = matches!(self.inbox.last(), Some(Input::Tick));
+        let takes_all = !self.clock.is_busy() || matches!(self.inbox.last(), Some(Input::Tick));
         while let Some(order) = self.inboxes.transfers.take() {
             self.hand_over(order);
         }
-        if has_ticked || !self.node.is_confirming_reads() {
+        if takes_all || !self.node.is_confirming_reads() {
             for _ in 0..READS_PER_TURN_MAX {
                 let Some(read) = self.inboxes.reads.take() else { break };
                 if read.deadline <= now {
@@ -326,7 +326,7 @@ impl<S: LogReader> Turn<S> {
                 }
             }
         }
-        if has_ticked || self.is_batch_due() {
+        if takes_all || self.is_batch_due() {
             for _ in 0..WRITES_PER_TURN_MAX {
                 let Some(write) = self.inboxes.writes.take() else { break };
                 if write.deadline <= now {
