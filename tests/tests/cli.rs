@@ -309,7 +309,7 @@ async fn the_benchmark_counts_the_writes_that_a_given_cluster_has_applied() -> R
         "{runs:?}"
     );
     for (command, reason) in [
-        ("bench stress --rate 5", "only for ramp, throttle, snapshot, join and rollout"),
+        ("bench stress --rate 5", "only for ramp, throttle, snapshot, join, rollout and scale"),
         ("bench stress --report .", "is a folder"),
         ("bench etcd --module m.wasm --rows 64 --systems health", "none of these systems"),
     ] {
@@ -391,6 +391,28 @@ async fn the_benchmark_measures_snapshots_restarts_and_catching_up() -> Result<(
     ensure!(found["ready_ms"].is_number() && found["entries"].as_u64() > Some(200), "{found}");
     let found = bench(KV, "catch-up --own-cluster --clients 2 --preload 200").await?.remove(0);
     ensure!(found["applied_per_second"].is_number() && found["entries"].as_u64() > Some(200), "{found}");
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_benchmark_starts_hosts_that_do_not_all_vote_and_delays_their_messages() -> Result<()> {
+    let found = bench(KV, "--own-cluster --cluster-size 4 --clients 1 --round-trip 60").await?.remove(0);
+    ensure!(found["p50_ms"].as_f64() >= Some(60.0), "{found}");
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_benchmark_measures_idle_hosts_and_two_rates() -> Result<()> {
+    let mut command = tokio::process::Command::new(binary()?);
+    let folder = tempfile::tempdir()?;
+    fs::write(folder.path().join("chat.wasm"), CHAT)?;
+    let line = "bench scale --own-cluster --module chat.wasm --cluster-size 10 --machines 4 --rate 5,20 --seconds 1 --warmup 0";
+    command.args(line.split(' ')).current_dir(&folder).stdout(Stdio::piped()).stderr(Stdio::piped());
+    let found = telegraft_tests::command::until_end_within(command, line, Duration::from_secs(300)).await?.json()?;
+    ensure!(
+        found["hosts"] == 10 && found["idle_cpu_percent_mean"].is_number() && found["cpu_us_per_write"][1].is_number(),
+        "{found}"
+    );
     Ok(())
 }
 

@@ -2,15 +2,11 @@
 
 use std::{path::PathBuf, time::Duration};
 
-use clap::{
-    Args, ValueEnum,
-    builder::{PossibleValuesParser, TypedValueParser as _},
-    value_parser,
-};
+use clap::{Args, ValueEnum, builder::RangedU64ValueParser, value_parser};
 use telegraft_cli_base::{connect::Timeout, failure::Failure};
 
 use crate::{
-    cluster::Site,
+    cluster::{LISTED_MAX, Site},
     compare::Comparison,
     link::Level,
     plan::{Loss, Pace, Plan, To},
@@ -40,6 +36,8 @@ pub enum Scenario {
     Stream,
     /// Many machines: creation, idling, a restart, writes, a killed host
     Many,
+    /// Many hosts: what an idle one costs, and each further write
+    Scale,
     /// Writes while the leader is killed
     Failover,
     /// Writes at two and four times the rate that the cluster can take
@@ -92,9 +90,9 @@ pub struct BenchArgs {
     /// Start a cluster, in a temporary folder that is removed afterwards
     #[arg(long, requires = "module")]
     pub(crate) own_cluster: bool,
-    /// Numbers of hosts of own clusters [default: 3; ramp: 3,5]
+    /// Numbers of hosts of own clusters [default: 3; ramp: 3,5; scale: 3,30]
     #[arg(long, value_name = "N,…", value_delimiter = ',', requires = "own_cluster",
-          value_parser = PossibleValuesParser::new(["1", "3", "5"]).try_map(|size| size.parse::<usize>()))]
+          value_parser = RangedU64ValueParser::<usize>::new().range(1..=64))]
     cluster_size: Vec<usize>,
     /// The chat, key-value or teller module, to upload and activate if no module is active
     #[arg(long, value_name = "FILE")]
@@ -110,7 +108,7 @@ pub struct BenchArgs {
     #[arg(long, visible_alias = "users", value_name = "N,…", value_delimiter = ',',
           value_parser = value_parser!(u32).range(1..=100_000))]
     clients: Vec<u32>,
-    /// Calls a second; for ramp at most so many, and 0 for no limit [default: throttle, snapshot: 1000; join, rollout: 300; ramp: 0,130]
+    /// Calls a second; for ramp at most so many, and 0 for no limit [default: throttle, snapshot: 1000; join, rollout: 300; scale: 50,150; ramp: 0,130]
     #[arg(long, value_name = "N,…", value_delimiter = ',', value_parser = value_parser!(u32).range(..=1_000_000))]
     rate: Vec<u32>,
     /// The hosts that get the calls
@@ -153,7 +151,7 @@ pub struct BenchArgs {
     #[arg(long, value_name = "SECONDS", requires = "own_cluster", value_parser = value_parser!(u64).range(1..=86_400),
           conflicts_with_all = ["scenario", "kill_leader", "stop_leader", "machines", "report", "restart"])]
     pub(crate) idle: Option<u64>,
-    /// Number of machines [default: many, rollout: 1000; join: 100; restart: 10]
+    /// Number of machines [default: many, rollout: 1000; scale: 300; join: 100; restart: 10]
     #[arg(long, value_name = "N", value_parser = value_parser!(u32).range(1..))]
     pub(crate) machines: Option<u32>,
     /// Size of the data of the scenarios snapshot and join [default: 1000]
@@ -226,7 +224,14 @@ impl BenchArgs {
 
     /// The sizes of the clusters to start, or one `None` for a given cluster.
     pub(crate) fn sizes(&self) -> Vec<Option<usize>> {
-        let sizes = or(&self.cluster_size, if self.scenario() == Scenario::Ramp { &[3, 5] } else { &[3] });
+        let sizes = or(
+            &self.cluster_size,
+            match self.scenario() {
+                Scenario::Ramp => &[3, 5],
+                Scenario::Scale => &[3, 30],
+                _ => &[3],
+            },
+        );
         if self.own_cluster { sizes.into_iter().map(Some).collect() } else { vec![None] }
     }
 
@@ -239,7 +244,7 @@ impl BenchArgs {
                 | Some(
                     Scenario::Subscribers | Scenario::Live | Scenario::Starved | Scenario::Snapshot | Scenario::Join,
                 ) => 0,
-                Some(Scenario::Calls | Scenario::Rollout) => 0,
+                Some(Scenario::Calls | Scenario::Rollout | Scenario::Scale) => 0,
                 Some(Scenario::Restart) => 1_000_000,
                 Some(_) => 100_000,
             });
@@ -258,18 +263,35 @@ impl BenchArgs {
         }
     }
 
+    /// The mistakes in the options for many hosts and slow networks, each with whether it is made.
+    fn mistakes_of_size(&self) -> [(bool, &'static str); 2] {
+        let (scenario, loses) = (self.scenario(), self.loss().is_some());
+        [
+            (
+                scenario == Scenario::Scale
+                    && (!self.own_cluster || loses || self.restart || self.reads.is_some() || self.clients.len() > 1),
+                "the scenario scale needs --own-cluster, and takes no --kill-leader, --stop-leader, --restart, --reads, or list of clients",
+            ),
+            (
+                self.site.round_trip > 0
+                    && (!self.own_cluster
+                        || scenario == Scenario::Join
+                        || self.sizes().into_iter().max() > Some(Some(LISTED_MAX))),
+                "--round-trip needs --own-cluster with up to 9 hosts, and is not for the scenario join",
+            ),
+        ]
+    }
+
     /// Refuses options that contradict each other.
     fn check(&self) -> Result<(), Failure> {
-        use Scenario::{
-            Calls, CatchUp, Join, Many, Neighbors, Overload, Ramp, Restart, Rollout, Snapshot, Subscribers, Throttle,
-        };
+        use Scenario::*;
         let (scenario, loses) = (self.scenario(), self.loss().is_some());
         let has_subscribers = matches!(scenario, Subscribers | Scenario::Live);
         let has_lists = self.clients.len() > 1 || self.cluster_size.len() > 1;
         let mistakes = [
             (
-                !matches!(scenario, Many | Join | Restart | Rollout) && self.machines.is_some(),
-                "--machines is only for many, join, restart and rollout",
+                !matches!(scenario, Many | Join | Restart | Rollout | Scenario::Scale) && self.machines.is_some(),
+                "--machines is only for many, join, restart, rollout and scale",
             ),
             (
                 !matches!(scenario, Snapshot | Join) && self.megabytes.is_some(),
@@ -312,8 +334,9 @@ impl BenchArgs {
                 "many, ramp, calls and rollout take no --reads",
             ),
             (
-                !matches!(scenario, Ramp | Throttle | Snapshot | Join | Rollout) && !self.rate.is_empty(),
-                "--rate is only for ramp, throttle, snapshot, join and rollout",
+                !matches!(scenario, Ramp | Throttle | Snapshot | Join | Rollout | Scenario::Scale)
+                    && !self.rate.is_empty(),
+                "--rate is only for ramp, throttle, snapshot, join, rollout and scale",
             ),
             (scenario != Ramp && self.rate.contains(&0), "this scenario needs a --rate above 0"),
             (
@@ -326,7 +349,8 @@ impl BenchArgs {
                 "a cluster of one host has no follower: use --cluster-size 3",
             ),
         ];
-        mistakes.into_iter().find(|(is_made, _)| *is_made).map_or(Ok(()), |(_, text)| Err(Failure::usage(text)))
+        let mut all = mistakes.into_iter().chain(self.mistakes_of_size());
+        all.find(|(is_made, _)| *is_made).map_or(Ok(()), |(_, text)| Err(Failure::usage(text)))
     }
 
     /// The runs on each cluster, at least one: every combination of clients, rate and consistency.
@@ -335,7 +359,7 @@ impl BenchArgs {
         let (scenario, loss) = (self.scenario(), self.loss());
         let cold = |seconds| Plan { warmup: Duration::ZERO, measured: Duration::from_secs(seconds), ..Plan::STRESS };
         let usual = match scenario {
-            Scenario::Stress | Scenario::Throttle | Scenario::Failover => Plan::STRESS,
+            Scenario::Stress | Scenario::Throttle | Scenario::Failover | Scenario::Scale => Plan::STRESS,
             Scenario::Snapshot | Scenario::Restart | Scenario::CatchUp | Scenario::Neighbors => Plan::STRESS,
             Scenario::Join => cold(10),
             Scenario::Ramp => Plan { clients: 100, reads_percent: 50, ..cold(20) },
@@ -364,6 +388,7 @@ impl BenchArgs {
             Scenario::Ramp => or(&self.rate, &[0, 130]).into_iter().map(ramp).collect(),
             Scenario::Throttle | Scenario::Snapshot => or(&self.rate, &[1_000]).into_iter().map(Pace::Open).collect(),
             Scenario::Join | Scenario::Rollout => or(&self.rate, &[300]).into_iter().map(Pace::Open).collect(),
+            Scenario::Scale => or(&self.rate, &[50, 150]).into_iter().map(Pace::Open).collect(),
             Scenario::Starved => vec![Pace::Open(STARVED_RATE)],
             _ => vec![Pace::Closed],
         };

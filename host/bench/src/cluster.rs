@@ -12,7 +12,7 @@ use clap::Args;
 use telegraft_cli_base::{
     connect::{Connection, Timeout},
     failure::Failure,
-    local::{LocalCluster, free_ports},
+    local::{LocalCluster, Ports, free_ports},
     streams::stderr_line,
 };
 use telegraft_directory::MAIN_NAME;
@@ -24,6 +24,7 @@ use tokio::{
 };
 
 use crate::{
+    delay::Network,
     etcd::{self, EtcdHost},
     link::Link,
     plan::{Loss, To},
@@ -32,6 +33,9 @@ use crate::{
 
 /// Time limit for a cluster to elect a leader.
 pub const LEADER_LIMIT: Duration = Duration::from_secs(60);
+/// Number of hosts that the settings of an own cluster list. Further ones join it, and cannot be behind proxies.
+pub const LISTED_MAX: usize = 9;
+
 /// Pause between two questions about the leader.
 const POLL: Duration = Duration::from_millis(20);
 /// Time limit for a host's metrics.
@@ -48,12 +52,21 @@ pub struct Site {
     /// Another `telegraft` program for the hosts of own clusters, to compare two builds with the same clients
     #[arg(long, value_name = "FILE", hide = true)]
     host_binary: Option<PathBuf>,
+    /// Delay what the hosts of own clusters send each other, so that a round trip takes at least this long. Clients are not delayed
+    #[arg(long, value_name = "MS", default_value_t = 0, value_parser = clap::value_parser!(u64).range(..=1_000))]
+    pub round_trip: u64,
+
     /// Number of threads for the clients
     #[arg(long, value_name = "N", default_value_t = 1, value_parser = clap::value_parser!(u16).range(1..=256))]
     pub threads: u16,
 }
 
 impl Site {
+    async fn network(&self, size: usize) -> Result<(Vec<Ports>, Network), Failure> {
+        let ports = free_ports(size)?;
+        Network::start(&ports, Duration::from_millis(self.round_trip)).await.map(|network| (ports, network))
+    }
+
     /// Creates the temporary folder of a cluster.
     pub fn folder(&self) -> Result<TempDir, Failure> {
         static WARNING: Once = Once::new();
@@ -87,12 +100,13 @@ pub struct Cluster {
     hosts: Hosts,
     // Dropped after the hosts.
     _folder: Option<TempDir>,
+    _network: Option<Network>,
 }
 
 impl Cluster {
     /// A cluster that someone else runs.
     pub fn given(addresses: &[String]) -> Self {
-        Self { addresses: addresses.to_vec(), hosts: Hosts::Given, _folder: None }
+        Self { addresses: addresses.to_vec(), hosts: Hosts::Given, _folder: None, _network: None }
     }
 
     /// Whether someone else runs it.
@@ -108,21 +122,26 @@ impl Cluster {
     /// Like [`Self::telegraft`], with hosts whose priority is lowered by `nice`.
     pub async fn telegraft_with(site: &Site, size: usize, nice: Option<u8>) -> Result<Self, Failure> {
         let folder = site.folder()?;
-        let mut local = LocalCluster::prepare(folder.path(), &free_ports(size)?)?;
+        let (ports, network) = site.network(size).await?;
+        let (listed, joining) = ports.split_at(size.min(LISTED_MAX));
+        let mut local = LocalCluster::prepare(folder.path(), listed)?;
+        local.announce(&network.peers)?;
         local.program.clone_from(&site.host_binary);
         local.nice = nice;
         local.start()?;
+        joining.iter().try_for_each(|ports| local.add_host(*ports))?;
         local.wait_for_leader(LEADER_LIMIT).await?;
         let addresses = local.hosts.iter().map(|host| host.client()).collect();
-        Ok(Self { addresses, hosts: Hosts::Telegraft(local), _folder: Some(folder) })
+        Ok(Self { addresses, hosts: Hosts::Telegraft(local), _folder: Some(folder), _network: Some(network) })
     }
 
     /// Starts a cluster of etcd, and waits for its leader.
     pub async fn etcd(site: &Site, size: usize, program: &Path) -> Result<Self, Failure> {
         let folder = site.folder()?;
-        let hosts = EtcdHost::prepare(program, folder.path(), size)?;
+        let (ports, network) = site.network(size).await?;
+        let hosts = EtcdHost::prepare(program, folder.path(), &ports, &network.peers);
         let addresses = hosts.iter().map(|host| host.address.clone()).collect();
-        let mut cluster = Self { addresses, hosts: Hosts::Etcd(hosts), _folder: Some(folder) };
+        let mut cluster = Self { addresses, hosts: Hosts::Etcd(hosts), _folder: Some(folder), _network: Some(network) };
         cluster.start()?;
         cluster.find(true).await?;
         Ok(cluster)

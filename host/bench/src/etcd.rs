@@ -11,7 +11,7 @@ use std::{
 use prost::Message;
 use telegraft_cli_base::{
     failure::Failure,
-    local::{free_ports, tail},
+    local::{Ports, tail},
 };
 
 use crate::link::{Call, Level, Link};
@@ -102,20 +102,25 @@ pub struct EtcdHost {
 }
 
 impl EtcdHost {
-    /// Prepares the hosts of a cluster with its data in `folder`. Starts nothing.
-    pub fn prepare(program: &Path, folder: &Path, size: usize) -> Result<Vec<Self>, Failure> {
+    /// Prepares the hosts of a cluster with its data in `folder`. They reach each other at `peers`. Starts nothing.
+    pub fn prepare(program: &Path, folder: &Path, ports: &[Ports], peers: &[String]) -> Vec<Self> {
         let url = |port| format!("http://127.0.0.1:{port}");
-        let named: Vec<_> = (1..).map(|id| format!("host-{id}")).zip(free_ports(size)?).collect();
-        let peers: Vec<String> = named.iter().map(|(name, ports)| format!("{name}={}", url(ports.peer))).collect();
-        let hosts = named.iter().map(|(name, ports)| {
+        let named: Vec<_> = (1..).map(|id| format!("host-{id}")).zip(ports).zip(peers).collect();
+        let peers: Vec<String> = named.iter().map(|((name, _), peer)| format!("{name}=http://{peer}")).collect();
+        let hosts = named.iter().map(|((name, ports), announced)| {
             let (address, peer, mut command) = (url(ports.client), url(ports.peer), command(program));
             command.args(["--name", name, "--initial-cluster", &peers.join(",")]);
             command.args(["--listen-client-urls", &address, "--advertise-client-urls", &address]);
-            command.args(["--listen-peer-urls", &peer, "--initial-advertise-peer-urls", &peer]);
+            command.args([
+                "--listen-peer-urls",
+                &peer,
+                "--initial-advertise-peer-urls",
+                &format!("http://{announced}"),
+            ]);
             command.arg("--data-dir").arg(folder.join(name)).stdin(Stdio::null()).stdout(Stdio::null());
             Self { address, command, log: folder.join(format!("{name}.log")), child: None }
         });
-        Ok(hosts.collect())
+        hosts.collect()
     }
 
     /// Starts the host, unless it is running.

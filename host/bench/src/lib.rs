@@ -8,6 +8,7 @@
 //! | `measure`, `tally`, `progress` | one measurement, and the bar that shows a long step |
 //! | `report`, `page.html`, `page.js` | the results: JSON, table, plots |
 //! | `many`, `join`, `neighbors` | the scenarios with several machines: many of them, a new host, machines that use all their fuel |
+//! | `scale`, `delay` | the scenario with many hosts, and a slow network between hosts |
 //! | `aging` | the scenarios with much data: a snapshot, a restart, catching up |
 //! | `overload` | the scenario with more calls than the cluster can take |
 //! | `starved` | the scenario with a busy computer |
@@ -27,6 +28,7 @@ mod calls;
 mod cluster;
 mod compare;
 mod cores;
+mod delay;
 mod etcd;
 mod install;
 mod join;
@@ -44,6 +46,7 @@ mod processes;
 mod progress;
 mod report;
 mod rollout;
+mod scale;
 mod starved;
 mod subscribers;
 mod tally;
@@ -194,7 +197,7 @@ impl Bench<'_> {
         if let Some((facts, runs)) = self.with_own_data(cluster, api).await? {
             self.print(facts.clone());
             merge(&mut self.facts, facts);
-            self.runs = runs;
+            self.runs.extend(runs);
             return Ok(());
         }
         let workload = Workload::set_up(api, args.data(&self.plans), &cluster.addresses).await?;
@@ -243,7 +246,7 @@ impl Bench<'_> {
         let (args, plan, timeout) = (self.args, self.plans[0], self.timeout);
         let (data, rounds) = (args.data(&self.plans), args.rounds());
         Ok(Some(match args.scenario() {
-            Scenario::Many | Scenario::Rollout if api != Api::Chat => {
+            Scenario::Many | Scenario::Rollout | Scenario::Scale if api != Api::Chat => {
                 return Err(Failure::usage(format!(
                     "the scenario {} needs the chat module",
                     name_of(&args.scenario())
@@ -254,6 +257,7 @@ impl Bench<'_> {
                 let next = next.unwrap_or_else(|| rollout::variant(self.module.as_deref().unwrap_or_default()));
                 rollout::run(cluster, (args.machines.unwrap_or(1_000), next), plan, timeout).await?
             }
+            Scenario::Scale => scale::run(cluster, args.machines.unwrap_or(300), &self.plans, timeout).await?,
             Scenario::Many => many::run(cluster, args.machines.unwrap_or(1_000), plan, timeout, self.created).await?,
             Scenario::Snapshot | Scenario::Join if api != Api::Kv => {
                 return Err(Failure::usage("this scenario needs the key-value module"));

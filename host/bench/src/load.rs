@@ -231,6 +231,7 @@ impl Client {
                 Err(status) => status,
             };
             shared.tally().failed(status_name(&status));
+            shared.tally().failed_because(status.message());
             if let Pace::Overload { pauses, .. } = shared.plan.pace {
                 if let Some(pause) = pauses.then(|| status.get_details_retry_info()?.retry_delay).flatten() {
                     *shared.pause(self.link) = Instant::now() + pause.min(shared.plan.timeout);

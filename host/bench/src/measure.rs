@@ -6,7 +6,7 @@ use std::{
 };
 
 use serde_json::{Value, json};
-use telegraft_cli_base::{failure::Failure, streams::stderr_line};
+use telegraft_cli_base::{failure::Failure, output::counted, shown::one_line, streams::stderr_line};
 use tokio::time::{sleep, timeout};
 
 use crate::{
@@ -82,6 +82,9 @@ pub async fn load(cluster: &mut Cluster, workload: &Arc<Workload>, plan: Plan) -
     let (seconds, all) = ((end.at - first.at).as_secs_f64(), tally.all());
     let clients = end.clients.zip(first.clients).map(|(end, first)| end.since(first));
     merge(&mut figures, report::answers(&tally, seconds));
+    for (why, count) in &tally.reasons {
+        bar.suspend(|| stderr_line(format_args!("  {} failed: {}", counted(*count, "attempt"), one_line(why))));
+    }
     figures["goodput_per_second"] = json!(rounded(tally.under_load as f64 / plan.measured.as_secs_f64(), 1));
     merge(&mut figures, report::costs(&between(&first.hosts, &end.hosts), clients, all.len(), seconds));
     cluster.check()?;

@@ -145,7 +145,7 @@ pub fn speed(latencies: &Histogram<u64>, seconds: f64) -> Value {
 /// separately. With retries, an operation counts once, and each failed attempt counts as an error.
 pub fn answers(tally: &Tally, seconds: f64) -> Value {
     let all = tally.all();
-    let mut figures = json!({ "operations": all.len(), "errors": tally.failures(), "errors_by_code": tally.errors });
+    let mut figures = json!({ "operations": all.len(), "errors": tally.failures(), "errors_by_code": tally.errors, "errors_by_reason": tally.reasons });
     merge(&mut figures, speed(&all, seconds));
     if !tally.reads.is_empty() {
         merge(&mut figures, json!({ "writes": speed(&tally.writes, seconds), "reads": speed(&tally.reads, seconds) }));

@@ -12,6 +12,9 @@ const DIGITS: u8 = 3;
 /// Longer latencies count as this one, in microseconds.
 const LATENCY_US_MAX: u64 = 3_600_000_000;
 
+/// Number of different messages of failures that are kept.
+const REASONS_MAX: usize = 16;
+
 /// The clients' results since the measurement began. Latencies are in microseconds, and include retries.
 pub struct Tally {
     pub writes: Histogram<u64>,
@@ -22,6 +25,8 @@ pub struct Tally {
     pub under_load: u64,
     /// Number of failed attempts by gRPC code.
     pub errors: BTreeMap<&'static str, u64>,
+    /// The same by their messages, of which only the first different ones are kept.
+    pub reasons: BTreeMap<String, u64>,
     /// The latest time at which a write began that has been answered.
     pub newest_begun: Instant,
     last_write: Instant,
@@ -40,6 +45,7 @@ impl Tally {
             recent: empty,
             under_load: 0,
             errors,
+            reasons: BTreeMap::new(),
             newest_begun: now,
             last_write: now,
             gap: Duration::ZERO,
@@ -63,6 +69,13 @@ impl Tally {
     /// Counts a failed attempt.
     pub fn failed(&mut self, code: &'static str) {
         *self.errors.entry(code).or_default() += 1;
+    }
+
+    /// Notes why an attempt has failed.
+    pub fn failed_because(&mut self, why: &str) {
+        let why =
+            if self.reasons.len() < REASONS_MAX || self.reasons.contains_key(why) { why } else { "other reasons" };
+        *self.reasons.entry(why.to_owned()).or_default() += 1;
     }
 
     /// Number of failed attempts.

@@ -180,6 +180,21 @@ impl LocalCluster {
         self.client_files.insert(client).apply()
     }
 
+    /// Has the hosts reach each other at these addresses, such as those of proxies.
+    ///
+    /// # Errors
+    ///
+    /// Fails if a file cannot be written.
+    pub fn announce(&mut self, peers: &[String]) -> Result<(), Failure> {
+        for (host, own) in self.hosts.iter_mut().zip(peers) {
+            host.settings.peer_address.clone_from(own);
+            host.settings.hosts.iter_mut().zip(peers).for_each(|(listed, peer)| listed.peer.clone_from(peer));
+            write_config(host.config.parent().unwrap_or(&host.config), &host.config, &host.settings)
+                .map_err(|error| Failure::usage(format!("cannot write {}: {error}", host.config.display())))?;
+        }
+        Ok(())
+    }
+
     /// Starts all hosts that are not running.
     ///
     /// # Errors
@@ -205,7 +220,7 @@ impl LocalCluster {
         let Some(first) = self.hosts.first() else { return Ok(()) };
         let folder = first.config.ancestors().nth(2).unwrap_or(&first.config);
         let join = vec![first.settings.peer_listen.to_string()];
-        let settings = Settings { join, hosts: Vec::new(), ..first.settings.clone() };
+        let settings = Settings { join, hosts: Vec::new(), peer_address: String::new(), ..first.settings.clone() };
         let host = LocalHost::create(folder, self.hosts.len() as u64 + 1, ports, settings)?;
         self.hosts.push(host);
         self.start()
@@ -235,7 +250,7 @@ impl LocalCluster {
     }
 
     /// Creates the cluster if its hosts do not belong to one yet, and waits until all of them are members. In a new cluster,
-    /// also until they vote; an older one may have machines that are not on every host, and drained hosts.
+    /// also until each group has all its voters; an older one may have machines that are not on every host, and drained hosts.
     async fn wait_for_members(&mut self, begin: Instant, limit: Duration) -> Result<(), Failure> {
         let mut is_new = false;
         loop {
@@ -259,7 +274,10 @@ impl LocalCluster {
                     && hosts.len() >= self.hosts.len()
                     && hosts.iter().map(|host| host.replicas).max().is_some_and(|all| {
                         // The first host has all groups from the beginning, so it has the total number.
-                        all > 0 && hosts.iter().all(|host| if is_new { host.votes == all } else { host.replicas > 0 })
+                        let votes: u32 = hosts.iter().map(|host| host.votes).sum();
+                        let voters = if hosts.len() == 4 { 3 } else { hosts.len().min(5) };
+                        hosts.iter().all(|host| host.replicas > 0)
+                            && (!is_new || votes as usize >= all as usize * voters)
                     })
                 {
                     return Ok(());

@@ -43,6 +43,9 @@ enum Row {
     Leader,
     /// 1 client, on a follower
     Follower,
+    /// 16 clients, on the leader
+    #[value(name = "16")]
+    Clients16,
     /// 64 clients
     #[value(name = "64")]
     Clients64,
@@ -68,7 +71,7 @@ enum Row {
 impl Compared for Row {
     fn figures(self) -> &'static [Figure] {
         match self {
-            Self::Leader | Self::Follower => &[P50, P99, CPU, BUSIEST],
+            Self::Leader | Self::Follower | Self::Clients16 => &[P50, P99, CPU, BUSIEST],
             Self::Clients64 | Self::Clients256 | Self::Stream | Self::Mixed => &[RATE, P50, P99, CPU, BUSIEST, DISK],
             Self::Linearizable | Self::Local | Self::Busy => &[RATE, P99, CPU],
             Self::Failover => &[GAP],
@@ -99,6 +102,7 @@ impl Row {
             Self::Leader => Plan { clients: 1, to: To::Leader, ..usual },
             Self::Follower => Plan { clients: 1, to: To::Follower, ..usual },
             Self::Clients64 | Self::Busy | Self::Restart => usual,
+            Self::Clients16 => Plan { clients: 16, to: To::Leader, ..usual },
             Self::Clients256 => Plan { clients: 256, ..usual },
             Self::Stream => Plan { warmup, measured, streams: system != System::Etcd, ..Plan::STREAM },
             Self::Linearizable => Plan { reads_percent: 100, consistency: Level::Linearizable, ..usual },

@@ -33,6 +33,9 @@ impl Comparison {
 
     /// Runs the comparison, and prints its table and its JSON line.
     pub async fn run(&self, timeout: Timeout, output: Output) -> Result<(), Failure> {
+        if self.site().round_trip > 0 && matches!(self, Self::Postgres(_)) {
+            return Err(Failure::usage("--round-trip cannot delay the standbys of PostgreSQL"));
+        }
         match self {
             Self::Etcd(args) => etcd::run(args, timeout, output).await,
             Self::Postgres(args) => postgres::run(args, timeout, output).await,

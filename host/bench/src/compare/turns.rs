@@ -101,7 +101,8 @@ impl<R: Compared> Results<R> {
         let medians = self.medians();
         stderr_line(self.table(&medians));
         let shared = json!({
-            "rounds": turns.rounds, "seconds": turns.seconds, "cores": std::thread::available_parallelism().ok(),
+            "rounds": turns.rounds,
+            "round_trip_ms": turns.site.round_trip, "seconds": turns.seconds, "cores": std::thread::available_parallelism().ok(),
             "file_system": processes::file_system(&turns.site.data), "results": medians,
         });
         merge(&mut line, shared);

@@ -1,0 +1,67 @@
+//! The scenario `scale`: what it costs to be a member of a cluster, and what each further write costs there. Two fixed rates tell
+//! these apart. Clients call any host, as behind a load balancer.
+
+use std::time::Duration;
+
+use serde_json::{Value, json};
+use telegraft_cli_base::{connect::Timeout, failure::Failure, streams::stderr_line};
+
+use crate::{
+    cluster::Cluster,
+    many, measure,
+    plan::Plan,
+    report::{Run, merge, rounded},
+    workload::{Api, Data, Workload},
+};
+
+/// Time in which the hosts spread the leaders of new machines and compare their replicas, and that in which they are then measured.
+const SETTLE_TIME: Duration = Duration::from_secs(30);
+const IDLE_TIME: Duration = Duration::from_secs(10);
+const ELECTIONS: &str = "telegraft_elections_total";
+
+/// Creates machines like `main`, and measures the hosts without load and with each plan. Returns the results, and the runs.
+pub async fn run(
+    cluster: &mut Cluster,
+    count: u32,
+    plans: &[Plan],
+    timeout: Timeout,
+) -> Result<(Value, Vec<Run>), Failure> {
+    let hosts = cluster.addresses.len();
+    let created = many::create(&cluster.addresses, count, if hosts < 3 { 1 } else { 3 }, timeout).await?;
+    let mut results = measure::idle(cluster, SETTLE_TIME, IDLE_TIME).await?;
+    let idle = results["idle_cpu_percent"].as_array().into_iter().flatten().filter_map(Value::as_f64).sum::<f64>()
+        / hosts as f64;
+    let workload = Workload::set_up(Api::Machines(count as usize), Data::default(), &cluster.addresses).await?;
+    let (elections, mut runs) = (cluster.counted(ELECTIONS).await?, Vec::new());
+    for plan in plans {
+        let name = format!("{hosts} hosts, {} a second", plan.rate().unwrap_or(0));
+        runs.push(measure::load(cluster, &workload, *plan).await?.named(&name));
+    }
+    let load = |run: Option<&Run>| {
+        let rate = run?.figure("operations_per_second")?;
+        Some((rate, rate * run?.figure("cpu_us_per_operation")?))
+    };
+    let further =
+        load(runs.first()).zip(load(runs.last())).map(|(low, high)| ((high.1 - low.1) / (high.0 - low.0)).round());
+    // Hosts that have no core to spare use the same CPU time at any rate.
+    let further = further.filter(|us| us.is_finite() && *us > 0.0);
+    let cost = further.map_or_else(
+        || "unknown: the rates need more cores, or a larger difference".to_owned(),
+        |us| format!("{us} us"),
+    );
+    stderr_line(format_args!(
+        "with {hosts} hosts, an idle one uses {idle:.2}% of a core; the cost of a further write is {cost}"
+    ));
+    let figures = json!({
+        "hosts": hosts,
+        "machines": count,
+        "created_per_second": created.round(),
+        "idle_cpu_percent_mean": rounded(idle, 2),
+        "cpu_us_per_further_write": further,
+        "cpu_us_per_write": runs.iter().map(|run| run.figure("cpu_us_per_operation")).collect::<Vec<_>>(),
+        "failed_writes": runs.iter().filter_map(|run| run.figures["errors"].as_u64()).sum::<u64>(),
+        "elections_under_load": cluster.counted(ELECTIONS).await?.saturating_sub(elections),
+    });
+    merge(&mut results, figures);
+    Ok((results, runs))
+}
