@@ -105,8 +105,15 @@ function parse(body: string): Record<string, unknown> {
 /** Sends a Standard Webhook to the shop of `telegraft dev` on this port, until that takes it. */
 function deliver(port: string, account: string, order: string) {
   const [body, time] = [JSON.stringify({ type: "charge.succeeded", order }), Math.floor(Date.now() / 1000)];
-  const signature = createHmac("sha256", "the-secret-of-the-provider").update(`${order}.${time}.${body}`).digest("base64");
-  const headers = { host: "shop.localhost", "webhook-id": order, "webhook-timestamp": time, "webhook-signature": `v1,${signature}` };
+  const signature = createHmac("sha256", "the-secret-of-the-provider")
+    .update(`${order}.${time}.${body}`)
+    .digest("base64");
+  const headers = {
+    host: "shop.localhost",
+    "webhook-id": order,
+    "webhook-timestamp": time,
+    "webhook-signature": `v1,${signature}`,
+  };
   const again = () => setTimeout(deliver, 1000, port, account, order);
   request(`http://127.0.0.1:${port}/payments/${account}`, { method: "POST", headers })
     .on("response", (answer) => answer.resume().statusCode === 204 || again())
@@ -116,5 +123,7 @@ function deliver(port: string, account: string, order: string) {
 
 if (process.argv[1] === fileURLToPath(import.meta.url)) {
   const confirm = (account: string, order: string) => deliver(process.argv[2] ?? "7400", account, order);
-  new Provider("the-key-of-the-shop", confirm, (line) => console.log(`provider: ${line}`)).server().listen(7499, "127.0.0.1");
+  new Provider("the-key-of-the-shop", confirm, (line) => console.log(`provider: ${line}`))
+    .server()
+    .listen(7499, "127.0.0.1");
 }

@@ -37,7 +37,10 @@ async function printed(pattern: RegExp): Promise<string> {
 }
 
 async function telegraft(command: string) {
-  execFileSync("sh", ["-c", `${await printed(/(export TELEGRAFT_TOKEN.*)/)}; telegraft ${command} --host 127.0.0.1:${BASE_PORT} --timeout 60s`]);
+  execFileSync("sh", [
+    "-c",
+    `${await printed(/(export TELEGRAFT_TOKEN.*)/)}; telegraft ${command} --host 127.0.0.1:${BASE_PORT} --timeout 60s`,
+  ]);
 }
 
 const pageErrors: Error[] = [];

@@ -21,7 +21,9 @@ mock.method(console, "error", () => {});
 /** A shop with two venues. With a seed, its network loses, repeats and delays calls. */
 function shop(seed?: number) {
   // In tests, a secret arrives as its name.
-  const provider = new Provider("<provider-key>", (account, order) => confirm(account === "opera" ? opera : club, order));
+  const provider = new Provider("<provider-key>", (account, order) =>
+    confirm(account === "opera" ? opera : club, order),
+  );
   const server: Server = (request) =>
     provider.answer(new URL(request.url).pathname, (name) => request.headers.get(name), request.text()) ?? "timeout";
   const network = new Network({ seed, server });
@@ -34,7 +36,8 @@ function shop(seed?: number) {
 }
 
 const as = (name: string, venue: Machine) => venue.callAs(new Caller(customer(name)));
-const confirm = (venue: Machine, order: string): unknown => venue.apply("Confirm", { body: new TextEncoder().encode(JSON.stringify({ order })) });
+const confirm = (venue: Machine, order: string): unknown =>
+  venue.apply("Confirm", { body: new TextEncoder().encode(JSON.stringify({ order })) });
 const newest = (venue: Machine) => venue.read("GetVenue").orders[0];
 const stateOfA1 = (venue: Machine) => venue.read("GetVenue").seats[0].state;
 

@@ -51,6 +51,10 @@ fn from_hex(digits: &[u8]) -> Option<Vec<u8>> {
     pairs.iter().map(|[high, low]| Some(digit(high)? << 4 | digit(low)?)).collect()
 }
 
+fn is_header(name: &str) -> bool {
+    http::HeaderName::try_from(name).is_ok_and(|parsed| parsed.as_str() == name)
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -12,6 +12,7 @@ use telegraft_proto::{
 use crate::{
     CONFIG_PATH,
     id::FieldOf,
+    is_header,
     path::{Params, Pattern},
     signature::Signature,
 };
@@ -219,10 +220,6 @@ impl Route {
         }
         Ok(digest.finish().as_ref().iter().copied().take(16).collect())
     }
-}
-
-pub(crate) fn is_header(name: &str) -> bool {
-    HeaderName::try_from(name).is_ok_and(|parsed| parsed.as_str() == name)
 }
 
 /// The HTTP response for a module's reply.

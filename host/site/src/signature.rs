@@ -15,7 +15,7 @@ use http::HeaderMap;
 use ring::{digest, hmac};
 use telegraft_proto::v1::RouteSignature;
 
-use crate::{from_hex, route::is_header};
+use crate::{from_hex, is_header};
 
 /// How far a signed time may be from the host's, in seconds. The providers' own libraries have the same default.
 const TOLERANCE_SECONDS: u64 = 300;

@@ -100,7 +100,9 @@ mod tests {
             files().len()
         };
         let first = check(1);
-        assert_eq!([check(1), check(2)], [first, first + 1]);
+        assert_eq!(check(1), first);
+        // The changed function, and its caller, which may contain it.
+        assert!((first + 1..=first + 2).contains(&check(2)) && first > 2);
         for file in files() {
             let mut bytes = fs::read(&file).unwrap();
             bytes[60] ^= 1;

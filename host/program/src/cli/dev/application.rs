@@ -23,7 +23,7 @@ use crate::cli::project::{
     build::{Builder, clients, plain},
     file::{DEV, ProjectFile},
     plan::{self, Options, Plan},
-    steps::{self, Change},
+    steps::Change,
 };
 
 /// Writes the grants of the test users, which the hosts read again when they change.
@@ -110,7 +110,7 @@ impl Application {
         if !output.json {
             plan.print(output);
         }
-        steps::carry_out(&self.target, &plan, output).await?;
+        plan::carry_out(&self.target, &plan, output).await?;
         self.sets_secrets = false;
         let (connection, mut swapped) = (self.target.connect().await?, Vec::new());
         for step in plan.steps.iter().filter(|step| matches!(step.change, Change::Module(_))) {

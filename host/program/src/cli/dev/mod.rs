@@ -103,31 +103,33 @@ pub struct DevArgs {
     tls: bool,
 }
 
+impl DevArgs {
+    fn ports(&self) -> Vec<Ports> {
+        let first = (0..self.hosts).map(|host| self.base_port + host * PORTS_PER_HOST);
+        first.map(|port| Ports { client: port, peer: port + 1, http: port + 2 }).collect()
+    }
+
+    /// The application to deploy, if there is one.
+    fn project(&self) -> Result<Option<ProjectFile>, Failure> {
+        let here = || {
+            Some(PathBuf::from("."))
+                .filter(|here| self.module.is_none() && self.example.is_none() && is_application(here))
+        };
+        self.project.clone().or_else(here).map(|place| ProjectFile::load(&place, Some(DEV))).transpose()
+    }
+}
+
 /// Runs the cluster until a signal arrives.
 pub async fn run(args: &DevArgs, timeout: Timeout, output: Output) -> Result<(), Failure> {
     // Install the handlers before the first child starts, so that a signal always stops all of them.
     let mut stop = StopSignals::new()?;
-    let source = args.module.as_deref().map(Source::of);
-    let ports: Vec<Ports> = (0..args.hosts)
-        .map(|host| args.base_port + host * PORTS_PER_HOST)
-        .map(|port| Ports { client: port, peer: port + 1, http: port + 2 })
-        .collect();
+    let (source, ports, project) = (args.module.as_deref().map(Source::of), args.ports(), args.project()?);
     let addresses: Vec<String> = ports.iter().map(|ports| format!("127.0.0.1:{}", ports.client)).collect();
-    let watched = source.clone().filter(|_| args.watch);
+    let (watched, tools) = (source.clone().filter(|_| args.watch), SharedTools::default());
     let target = Target { hosts: addresses.clone(), timeout, machine: String::new() };
-    let tools = SharedTools::default();
-    let mut watcher = watched.map(|source| {
-        Watcher::new(
-            (source, tools.clone()),
-            &args.data,
-            target.clone(),
-            (args.activate_reuse, args.start_over),
-            output,
-        )
-    });
-    let here =
-        || Some(PathBuf::from(".")).filter(|here| source.is_none() && args.example.is_none() && is_application(here));
-    let project = args.project.clone().or_else(here).map(|place| ProjectFile::load(&place, Some(DEV))).transpose()?;
+    let flags = (args.activate_reuse, args.start_over);
+    let mut watcher =
+        watched.map(|from| Watcher::new((from, tools.clone()), &args.data, target.clone(), flags, output));
     let mut application = project.as_ref().map(|file| Application::new(&file.folder, &args.data, target, output));
     let module = match &source {
         Some(source) => tokio::select! {
@@ -159,16 +161,8 @@ pub async fn run(args: &DevArgs, timeout: Timeout, output: Output) -> Result<(),
             }
         }
         let module = active(&connection).await?;
-        print_introduction(
-            &cluster,
-            (args, project.as_ref()),
-            bytes_before,
-            leader,
-            module.as_ref(),
-            &connection,
-            output,
-        )
-        .await?;
+        let asked = (args, project.as_ref());
+        print_introduction(&cluster, asked, bytes_before, leader, module.as_ref(), &connection, output).await?;
         let swap = async {
             match (&mut watcher, &mut application) {
                 (Some(watcher), _) => watcher.run(running).await,
@@ -191,10 +185,14 @@ pub async fn run(args: &DevArgs, timeout: Timeout, output: Output) -> Result<(),
             Ok(())
         }
     };
+    stop_hosts(&mut cluster).await;
+    result
+}
+
+async fn stop_hosts(cluster: &mut LocalCluster) {
     for id in cluster.stop(STOP_GRACE).await {
         stderr_line(format_args!("host {id} did not stop within {} s and was killed", STOP_GRACE.as_secs()));
     }
-    result
 }
 
 /// Starts the hosts.

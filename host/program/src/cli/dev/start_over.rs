@@ -3,7 +3,7 @@
 use std::{
     io::{self, IsTerminal as _},
     sync::LazyLock,
-    time::Duration,
+    time::{Duration, Instant},
 };
 
 use serde_json::json;
@@ -23,6 +23,7 @@ use super::changes::some_of;
 /// The name of an empty machine until it replaces another. `main` cannot be dropped.
 const EMPTY: &str = "starting-over";
 const TIMEOUT: Duration = Duration::from_secs(30);
+const PAUSE: Duration = Duration::from_millis(100);
 
 /// The lines that are typed. A read of the terminal cannot be canceled, so one thread does all of them.
 static TYPED: LazyLock<Mutex<mpsc::UnboundedReceiver<String>>> = LazyLock::new(|| {
@@ -73,7 +74,19 @@ pub async fn run(target: &Target, names: &[String], output: Output) -> Result<()
             operation.run(connection.machines().create(connection.request_within(create, TIMEOUT))).await?;
         }
         let rename = RenameMachine { name: EMPTY.to_owned(), to: machine.name, replace: true, force: false };
-        operation.run(connection.machines().rename(connection.request_within(rename, TIMEOUT))).await?;
+        let begun = Instant::now();
+        while let Err(failure) =
+            operation.run(connection.machines().rename(connection.request_within(rename.clone(), TIMEOUT))).await
+        {
+            // A machine replaces another only once most of its replicas have begun.
+            if failure.details["code"] != "UNAVAILABLE"
+                || failure.details["applied"] != "no"
+                || begun.elapsed() > TIMEOUT
+            {
+                return Err(failure);
+            }
+            tokio::time::sleep(PAUSE).await;
+        }
     }
     if output.json {
         return output.json(&json!({ "event": "started_over", "machines": names }));

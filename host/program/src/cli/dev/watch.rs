@@ -34,7 +34,7 @@ use super::{
     changes::{Changes, some_of},
     start_over,
 };
-use crate::cli::module::{author::build_with_progress, dry_runs, remove::prune_modules};
+use crate::cli::module::{author::build_with_progress, dry_runs, remove::prune_modules, trial};
 
 /// Time limit for the followers to switch to the module. Each of them compiles it, which takes a while for a large one.
 const SWITCH_LIMIT: Duration = Duration::from_secs(120);
@@ -264,7 +264,7 @@ impl Watcher {
         if let Some(own) = active(connection).await?.filter(|own| own.digest != digest_of(bytes)) {
             // If the module is refused, its activation says why.
             let tried = dry_runs::Module::new(bytes.clone(), self.reuse).try_on(connection).await;
-            if let Some(edited) = tried.ok().as_ref().and_then(dry_runs::edited) {
+            if let Some(edited) = tried.ok().as_ref().and_then(trial::edited) {
                 for machine in machines::all(connection, "").await? {
                     let has_it = active(&connection.to_machine(&machine.name))
                         .await?

@@ -14,10 +14,10 @@ use telegraft_cli_base::{
     output::{Output, counted, elapsed, grouped, short_digest},
     shown::{marked_lines, one_line},
 };
-use telegraft_proto::v1::{DryRunReport, EditedMigration, TryModule};
+use telegraft_proto::v1::{DryRunReport, TryModule};
 use tonic::Code;
 
-use super::trial::{dry_run_json, request_dry_run};
+use super::trial::{dry_run_json, edited, request_dry_run};
 use crate::cli::many::{Done, Selection};
 
 /// How long to wait for a host that runs another trial, unless `--timeout` sets another time.
@@ -127,22 +127,4 @@ pub fn effects(report: &DryRunReport) -> Vec<String> {
     lines.extend(report.table_changes.iter().map(|rows| format!("changes rows of {}", one_line(&rows.table))));
     lines.extend(edited(report).map(|edited| format!("warning: {edited}")));
     lines
-}
-
-/// Says which migration was edited after it ran, if one was.
-pub fn edited(report: &DryRunReport) -> Option<String> {
-    let EditedMigration { number, was, is } = report.edited_migration.as_ref()?;
-    let shown = |sql: &str| {
-        if sql.is_empty() {
-            "(no further statement)".to_owned()
-        } else {
-            one_line(&sql.split_whitespace().collect::<Vec<_>>().join(" ")).into_owned()
-        }
-    };
-    Some(format!(
-        "migration {number} of {} was edited after it ran, and a machine never runs it again. Put the change into a new migration\n  was: {}\n  is:  {}",
-        one_line(&report.name),
-        shown(was),
-        shown(is)
-    ))
 }

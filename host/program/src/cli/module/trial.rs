@@ -19,13 +19,12 @@ use telegraft_cli_base::{
     token,
 };
 use telegraft_proto::v1::{
-    DryRunReport, RehearsalCost, RehearsalDifference, RehearsalEvent, RehearsalProgress, RehearsalReport,
-    RehearsedAnswer, RehearsedModule, TryModule, rehearsal_event::Event,
+    DryRunReport, EditedMigration, RehearsalCost, RehearsalDifference, RehearsalEvent, RehearsalProgress,
+    RehearsalReport, RehearsedAnswer, RehearsedModule, TryModule, rehearsal_event::Event,
 };
 use tokio_stream::Stream;
 use tonic::{Code, Streaming};
 
-use super::dry_runs;
 use crate::cli::call::to_hex;
 
 /// Default deadline of a dry run: compiling a large module, and copying and migrating a large state, can each
@@ -289,7 +288,7 @@ fn print_dry_run(report: &DryRunReport, output: Output) {
         grouped(report.index),
         grouped(report.database_bytes)
     ));
-    dry_runs::edited(report).iter().for_each(|edited| output.line(&format!("warning: {edited}")));
+    edited(report).iter().for_each(|edited| output.line(&format!("warning: {edited}")));
     print_activation(report, output);
     output.line("");
     output.line(&format!(
@@ -496,6 +495,24 @@ fn print_differences(received: &Received, sides: &Sides, output: Output) {
         output.line("");
         output.line(&format!("and {} more (--json shows up to 1,000)", grouped(report.differing - shown)));
     }
+}
+
+/// Says which migration was edited after it ran, if one was.
+pub fn edited(report: &DryRunReport) -> Option<String> {
+    let EditedMigration { number, was, is } = report.edited_migration.as_ref()?;
+    let shown = |sql: &str| {
+        if sql.is_empty() {
+            "(no further statement)".to_owned()
+        } else {
+            one_line(&sql.split_whitespace().collect::<Vec<_>>().join(" ")).into_owned()
+        }
+    };
+    Some(format!(
+        "migration {number} of {} was edited after it ran, and a machine never runs it again. Put the change into a new migration\n  was: {}\n  is:  {}",
+        one_line(&report.name),
+        shown(was),
+        shown(is)
+    ))
 }
 
 #[cfg(test)]

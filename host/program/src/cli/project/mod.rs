@@ -122,7 +122,7 @@ pub async fn deploy(target: &Target, args: &DeployArgs, output: Output) -> Resul
         plan.print(output);
     }
     if !args.dry_run {
-        steps::carry_out(target, &plan, output).await?;
+        plan::carry_out(target, &plan, output).await?;
     }
     if output.json {
         let mut shown = plan.to_json();

@@ -20,7 +20,7 @@ use super::{
     build::Built,
     check::covers,
     file::{Machines, ProjectFile},
-    steps::{Change, Step},
+    steps::{self, Change, Step},
 };
 use crate::cli::many::is_prefix;
 
@@ -323,5 +323,26 @@ impl Plan {
     pub fn to_json(&self) -> Value {
         let step = |Step { machines, text, details, dry_runs, change }: &Step| json!({ "action": change.name(), "target": machines, "text": text, "details": details, "dry_runs": dry_runs });
         json!({ "steps": self.steps.iter().map(step).collect::<Vec<_>>(), "notes": self.notes, "urls": self.urls })
+    }
+}
+
+/// Makes the steps of a plan, and stops at the first that fails.
+pub async fn carry_out(target: &Target, plan: &Plan, output: Output) -> Result<(), Failure> {
+    let connection = target.connect().await?;
+    if let Some(claim) = &plan.claim {
+        steps::set_record(&connection, claim).await?;
+    }
+    for (done, step) in plan.steps.iter().enumerate() {
+        steps::make(target, &connection, step, output).await.map_err(|mut failure| {
+            failure.details["steps_done"] = done.into();
+            let (all, Step { machines, text, .. }) = (plan.steps.len(), step);
+            failure.after(&format!(
+                "{done} of {all} steps were made, up to \"{machines}: {text}\". The same command continues there"
+            ))
+        })?;
+    }
+    match &plan.record {
+        Some(record) => steps::set_record(&connection, record).await,
+        None => Ok(()),
     }
 }

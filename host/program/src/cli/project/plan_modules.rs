@@ -16,23 +16,18 @@ use super::{
     build::Module,
     check::covers,
     plan::Planner,
-    steps::{Change, Step},
+    steps::{Change, Step, all_of},
 };
 use crate::cli::{
-    many::{Outcomes, Selection, is_prefix, some_of},
-    module::{dry_runs, trial::dry_run_json},
+    many::{Selection, is_prefix, some_of},
+    module::{
+        dry_runs,
+        trial::{self, dry_run_json},
+    },
 };
 
 /// Number of machines that are asked at once.
 const AT_ONCE: usize = 32;
-
-/// The results for all machines, or the first failure.
-pub(super) fn all_of<T>(Outcomes { done, failed, .. }: Outcomes<T>) -> Result<Vec<(String, T)>, Failure> {
-    failed
-        .into_iter()
-        .next()
-        .map_or(Ok(done), |(name, failure)| Err(Failure { message: format!("{name}: {}", failure.message), ..failure }))
-}
 
 /// The active modules of these machines.
 pub(super) async fn active_modules(
@@ -135,7 +130,7 @@ impl Planner<'_> {
             let (has, new) = (&active.name, &first.name);
             return self.obstacles.push(format!("{these}: the active module is {has}, not {new}, and the project has never had this machine: choose another name"));
         }
-        if let Some(edited) = dry_runs::edited(first).filter(|_| !self.options.allows_edits) {
+        if let Some(edited) = trial::edited(first).filter(|_| !self.options.allows_edits) {
             let advice =
                 if self.options.is_dev { "" } else { "\n  if the edit changes nothing, add --allow-edited-migrations" };
             self.edited.extend_from_slice(names);

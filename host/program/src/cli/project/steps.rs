@@ -19,10 +19,9 @@ use telegraft_proto::v1::{
     StartRollout, access_entry::Kind, rollout::State,
 };
 
-use super::{plan::Plan, plan_modules::all_of};
 use crate::cli::{
     access,
-    many::{Selection, is_prefix},
+    many::{Outcomes, Selection, is_prefix},
     rollout::{shown, watch},
 };
 
@@ -88,33 +87,13 @@ impl Step {
     }
 }
 
-/// Makes the steps of a plan, and stops at the first that fails.
-pub async fn carry_out(target: &Target, plan: &Plan, output: Output) -> Result<(), Failure> {
-    let connection = target.connect().await?;
-    if let Some(claim) = &plan.claim {
-        set_record(&connection, claim).await?;
-    }
-    for (done, step) in plan.steps.iter().enumerate() {
-        make(target, &connection, step, output).await.map_err(|mut failure| {
-            failure.details["steps_done"] = done.into();
-            let (all, Step { machines, text, .. }) = (plan.steps.len(), step);
-            failure.after(&format!(
-                "{done} of {all} steps were made, up to \"{machines}: {text}\". The same command continues there"
-            ))
-        })?;
-    }
-    match &plan.record {
-        Some(record) => set_record(&connection, record).await,
-        None => Ok(()),
-    }
-}
-
-async fn set_record(connection: &Connection, record: &Project) -> Result<(), Failure> {
+pub(super) async fn set_record(connection: &Connection, record: &Project) -> Result<(), Failure> {
     let request = connection.request_within(record.clone(), TIMEOUT);
     Operation::repeatable("recording the deployment").run(connection.projects().set(request)).await.map(drop)
 }
 
-async fn make(
+/// Makes one step.
+pub(super) async fn make(
     target: &Target,
     connection: &Connection,
     Step { machines, text, change, .. }: &Step,
@@ -135,11 +114,8 @@ async fn make(
         Change::Allow(destination) => drop(call!(destinations.allow(destination.clone()))),
         Change::Disallow(destination) => drop(call!(destinations.remove(destination.clone()))),
         Change::Settings(set, unset) if is_prefix(machines) => {
-            let changed = call!(settings.change_of_prefix(ChangePrefixSettings {
-                machines: machine,
-                set: set.clone(),
-                unset: unset.clone()
-            }));
+            let asked = ChangePrefixSettings { machines: machine, set: set.clone(), unset: unset.clone() };
+            let changed = call!(settings.change_of_prefix(asked));
             until_taken(connection, changed.machines, changed.version).await?;
         }
         Change::Settings(set, unset) => {
@@ -178,17 +154,7 @@ async fn make(
         Change::Webhook(webhook) => drop(call!(webhooks.create(webhook.clone()))),
         Change::RemoveWebhook(name) => drop(call!(webhooks.remove(RemoveWebhook { name: name.clone() }))),
         Change::Publish(record, page) => {
-            if !page.is_empty() {
-                let parts: Vec<_> =
-                    page.chunks(UPLOAD_CHUNK_BYTES).map(|part| PagePart { data: page.slice_ref(part) }).collect();
-                operation
-                    .run(
-                        connection
-                            .projects()
-                            .upload_page(connection.request_within(futures::stream::iter(parts), UPLOAD_TIMEOUT)),
-                    )
-                    .await?;
-            }
+            upload_page(connection, &operation, page).await?;
             set_record(connection, record).await?;
         }
     }
@@ -219,4 +185,27 @@ async fn follow(target: &Target, rollout: Rollout, aim: State, output: Output) -
         shown::print(&rollout, output)?;
     }
     Err(shown::failure(&rollout))
+}
+
+/// The results for all machines, or the first failure.
+pub(super) fn all_of<T>(Outcomes { done, failed, .. }: Outcomes<T>) -> Result<Vec<(String, T)>, Failure> {
+    failed
+        .into_iter()
+        .next()
+        .map_or(Ok(done), |(name, failure)| Err(Failure { message: format!("{name}: {}", failure.message), ..failure }))
+}
+
+async fn upload_page(connection: &Connection, operation: &Operation, page: &Bytes) -> Result<(), Failure> {
+    if !page.is_empty() {
+        let parts: Vec<_> =
+            page.chunks(UPLOAD_CHUNK_BYTES).map(|part| PagePart { data: page.slice_ref(part) }).collect();
+        operation
+            .run(
+                connection
+                    .projects()
+                    .upload_page(connection.request_within(futures::stream::iter(parts), UPLOAD_TIMEOUT)),
+            )
+            .await?;
+    }
+    Ok(())
 }

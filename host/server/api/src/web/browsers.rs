@@ -20,7 +20,7 @@ use tower_http::cors::{AllowHeaders, AllowOrigin, Any, CorsLayer};
 
 use super::{
     failure::Failure,
-    sites::{Site, Sites},
+    sites::{Site, Sites, name_in},
 };
 
 /// How long a browser may rely on the answer to a preflight request. Chromium does so for two hours at most.
@@ -158,11 +158,6 @@ fn called<B>(request: &Request<B>) -> Option<&str> {
 
 fn allows(allowed: &[String], given: &str) -> bool {
     allowed.iter().any(|one| one == WebSettings::ANY || one.eq_ignore_ascii_case(given))
-}
-
-/// The name in `name:port`.
-pub fn name_in(address: &str) -> Option<String> {
-    Some(address.parse::<Authority>().ok()?.host().to_owned())
 }
 
 /// Whether a name is an IP address, which DNS cannot change.

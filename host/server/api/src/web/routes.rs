@@ -10,7 +10,7 @@ use std::{
 };
 
 use bytes::Bytes;
-use http::{HeaderValue, Request, Response, StatusCode, header, request::Parts};
+use http::{HeaderValue, Method, Request, Response, StatusCode, header, request::Parts};
 use http_body::Body as _;
 use http_body_util::{BodyExt as _, Full, LengthLimitError};
 use parking_lot::Mutex;
@@ -34,7 +34,7 @@ use telegraft_site::{
 use tokio::time::Instant;
 use tonic::{Status, body::Body};
 
-use super::{failure::Failure, inside::Inside, sites::with_body};
+use super::{failure::Failure, inside::Inside};
 use crate::{
     calls::native::{CLIENT_ID, CONSISTENCY, REQUEST_ID},
     codec::{
@@ -214,4 +214,13 @@ async fn reply_of(response: Response<Body>) -> Result<Bytes, Status> {
     reply
         .map(|(_, reply)| reply)
         .ok_or_else(|| status().unwrap_or_else(|| Status::unavailable("the machine's answer was lost")))
+}
+
+/// A response with its body, or for HEAD only with its length.
+pub fn with_body(mut response: Response<Bytes>, method: &Method) -> Response<Body> {
+    if method == Method::HEAD && !response.body().is_empty() {
+        let length = HeaderValue::from(std::mem::take(response.body_mut()).len());
+        response.headers_mut().insert(header::CONTENT_LENGTH, length);
+    }
+    response.map(|body| Body::new(Full::new(body)))
 }

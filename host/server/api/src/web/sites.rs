@@ -4,7 +4,7 @@
 use std::{collections::HashMap, sync::Arc};
 
 use bytes::Bytes;
-use http::{HeaderValue, Method, Request, Response, StatusCode, header};
+use http::{HeaderValue, Method, Request, Response, StatusCode, header, uri::Authority};
 use http_body_util::Full;
 use parking_lot::Mutex;
 use serde_json::{Value, json};
@@ -24,9 +24,8 @@ use tokio::sync::OnceCell;
 use tonic::body::Body;
 
 use super::{
-    browsers::name_in,
     failure::{Failure, response},
-    routes::Limited,
+    routes::{Limited, with_body},
     socket,
 };
 use crate::codec::aside;
@@ -175,19 +174,15 @@ impl Site {
     }
 }
 
-/// A response with its body, or for HEAD only with its length.
-pub fn with_body(mut response: Response<Bytes>, method: &Method) -> Response<Body> {
-    if method == Method::HEAD && !response.body().is_empty() {
-        let length = HeaderValue::from(std::mem::take(response.body_mut()).len());
-        response.headers_mut().insert(header::CONTENT_LENGTH, length);
-    }
-    response.map(|body| Body::new(Full::new(body)))
-}
-
 /// The refusal of a request whose path has only routes with these HTTP `methods`.
 pub fn other_method(methods: &str) -> Response<Body> {
     let mut response =
         Failure::of_http(StatusCode::METHOD_NOT_ALLOWED, format!("this path takes {methods}")).into_response();
     response.headers_mut().extend(HeaderValue::try_from(methods).map(|methods| (header::ALLOW, methods)));
     response
+}
+
+/// The name in `name:port`.
+pub fn name_in(address: &str) -> Option<String> {
+    Some(address.parse::<Authority>().ok()?.host().to_owned())
 }

@@ -185,6 +185,7 @@ mod tests {
                 "telegraft.v1.Destinations",
                 "telegraft.v1.Secrets",
                 "telegraft.v1.Calls",
+                "telegraft.v1.Projects",
                 "grpc.health.v1.Health",
                 "grpc.reflection.v1.ServerReflection",
                 "grpc.reflection.v1alpha.ServerReflection",
