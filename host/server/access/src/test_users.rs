@@ -15,7 +15,10 @@ pub const PROOF: &str = "test-user";
 const NAME_BYTES_MAX: usize = 128;
 
 /// The grants of test users, by name. All have those of `*`.
-pub struct TestUsers(Option<Arc<Watched<BTreeMap<String, Vec<String>>>>>);
+type Grants = BTreeMap<String, Vec<String>>;
+
+/// The test users of this host, if it has any.
+pub struct TestUsers(Option<Arc<Watched<Grants>>>);
 
 impl TestUsers {
     /// Finds out whether this host belongs to `telegraft dev`. Must be called within the runtime.
