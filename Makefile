@@ -77,7 +77,7 @@ SHOP = cd examples/shop && export PATH="$(abspath $(BIN)):$$PATH" && npm ci --no
 
 .PHONY: shop
 shop: setup-node programs ## The ticket shop of examples/shop; stays up until Ctrl-C (needs Node.js)
-	$(SHOP) && { node --import tsx provider.ts & trap "kill $$!" EXIT; trap : INT; telegraft dev; }
+	$(SHOP) && { node --import tsx provider.ts & trap "kill $$! 2>/dev/null || true" EXIT; trap : INT; telegraft dev; }
 
 .PHONY: shop-check
 shop-check: setup-web programs ## Check the shop's types, test its modules, and use it in Chromium [SCREENSHOTS=DIR] (needs Node.js)

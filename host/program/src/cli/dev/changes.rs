@@ -10,6 +10,8 @@ use serde_json::json;
 use telegraft_author::Sources;
 use telegraft_cli_base::output::Output;
 
+use crate::cli::many::some_of;
+
 /// Interval at which the sources are checked for changes.
 const LOOK_INTERVAL: Duration = Duration::from_millis(100);
 /// Time without a change after which the sources count as completely written. Editors and checkouts write many files in a row.
@@ -94,14 +96,8 @@ fn report(changed: &[PathBuf], output: Output) {
         // Printing cannot fail for a value that contains only text.
         let _ = output.json(&json!({ "event": "changed", "files": names }));
     } else {
-        output.line(&format!("\n{} changed", some_of(&names)));
+        output.line(&format!("\n{} changed", some_of(names.iter().map(String::as_str))));
     }
-}
-
-/// The first three names, and the number of the others.
-pub fn some_of(names: &[String]) -> String {
-    let more = if names.len() > 3 { format!(" and {} more", names.len() - 3) } else { String::new() };
-    format!("{}{more}", names.get(..3).unwrap_or(names).join(", "))
 }
 
 #[cfg(test)]

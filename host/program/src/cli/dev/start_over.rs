@@ -18,7 +18,7 @@ use telegraft_cli_base::{
 use telegraft_proto::v1::{CreateMachine, RenameMachine};
 use tokio::sync::{Mutex, mpsc};
 
-use super::changes::some_of;
+use crate::cli::many::some_of;
 
 /// The name of an empty machine until it replaces another. `main` cannot be dropped.
 const EMPTY: &str = "starting-over";
@@ -43,7 +43,7 @@ pub async fn accepted(names: &[String], always: bool, output: Output) {
         return;
     }
     if !names.is_empty() && !output.json {
-        let offer = format!("To start {} over without the data,", some_of(names));
+        let offer = format!("To start {} over without the data,", some_of(names.iter().map(String::as_str)));
         if io::stdin().is_terminal() {
             let mut typed = TYPED.lock().await;
             while typed.try_recv().is_ok() {}
@@ -91,6 +91,6 @@ pub async fn run(target: &Target, names: &[String], output: Output) -> Result<()
     if output.json {
         return output.json(&json!({ "event": "started_over", "machines": names }));
     }
-    output.line(&format!("started over: {}", some_of(names)));
+    output.line(&format!("started over: {}", some_of(names.iter().map(String::as_str))));
     Ok(())
 }

@@ -30,11 +30,11 @@ use telegraft_proto::v1::{
     Consistency, HostStatus, ListTemplates, ModuleInfo, PruneModules, SelectRows, SetTemplate, TakeSnapshot, Template,
 };
 
-use super::{
-    changes::{Changes, some_of},
-    start_over,
+use super::{changes::Changes, start_over};
+use crate::cli::{
+    many::some_of,
+    module::{author::build_with_progress, dry_runs, remove::prune_modules, trial},
 };
-use crate::cli::module::{author::build_with_progress, dry_runs, remove::prune_modules, trial};
 
 /// Time limit for the followers to switch to the module. Each of them compiles it, which takes a while for a large one.
 const SWITCH_LIMIT: Duration = Duration::from_secs(120);
@@ -321,7 +321,12 @@ impl Watcher {
         if self.output.json {
             return self.report_json(json!({ "event": "updated", "machines": updated, "digest": module.digest }));
         }
-        self.output.line(&format!("{} {} is also active in {}", module.name, module.version, some_of(&updated)));
+        self.output.line(&format!(
+            "{} {} is also active in {}",
+            module.name,
+            module.version,
+            some_of(updated.iter().map(String::as_str))
+        ));
     }
 
     /// Updates the machine of a connection, if it runs another module of this name. Returns whether it did.
