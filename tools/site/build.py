@@ -56,6 +56,7 @@ def main(mdbook: str, site: str) -> int:
     with tempfile.TemporaryDirectory() as folder:
         book = Path(folder)
         shutil.copy(HERE / "book.toml", book)
+        shutil.copy(HERE / "site.css", book)
         shutil.copytree(ROOT / "docs" / "images", place(ROOT / "docs" / "images", book))
         copy_page(SUMMARY, book / "src" / "SUMMARY.md", pages, book)
         for page in pages:
