@@ -55,7 +55,7 @@ pub enum OpenError {
         expected: u32,
     },
     /// The stored data is damaged. Nothing was changed.
-    #[error("log folder {path:?} is damaged")]
+    #[error("log folder {path:?} is damaged (docs/operating/repair/damaged-log.md)")]
     Corrupt {
         /// The log's folder.
         path: PathBuf,

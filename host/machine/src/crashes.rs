@@ -48,7 +48,7 @@ impl Stop {
         let why = format!(
             "entry {entry} needs more memory than this host has for it. Give the host more (memory_max), and run `telegraft \
              machine resume {name}`. If no host has applied the entry, `telegraft machine resume {name} --skip {entry}` records \
-             it as failed on all hosts, and continues after it"
+             it as failed on all hosts, and continues after it; see docs/operating/repair/crashing-hosts.md"
         );
         Self { before: Some(entry), why }
     }

@@ -359,7 +359,10 @@ impl Host {
         };
         match &fault {
             None => tracing::info!("stopping"),
-            Some(fault) => tracing::error!(fault = chain(&**fault), "a fault stops this host"),
+            Some(fault) => tracing::error!(
+                fault = chain(&**fault),
+                "a fault stops this host; see docs/operating/repair/host-stops.md"
+            ),
         }
         host.leading.stop();
         systemd::report_stopping().await;

@@ -42,10 +42,14 @@ pub fn troubles(
     reported: Vec<String>,
 ) -> Vec<String> {
     let doubt = group.doubts.current().as_ref().map(doubts::describe);
-    let full =
-        host.ports.all().into_iter().filter(|port| port.open() >= port.max).map(|port| {
-            format!("the {} port has {} connections and refuses more: {}", port.name, port.max, port.advice())
-        });
+    let full = host.ports.all().into_iter().filter(|port| port.open() >= port.max).map(|port| {
+        format!(
+            "the {} port has {} connections and refuses more: {}; see docs/operating/cluster.md",
+            port.name,
+            port.max,
+            port.advice()
+        )
+    });
     // A halted machine does not learn whether the difference was settled.
     let unsettled = match group.status.now() {
         ReplicaStatus::Unsettled(why) => Some(why.to_string()),

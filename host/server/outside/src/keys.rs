@@ -83,7 +83,11 @@ impl Keys {
     pub fn lacking(&self, rules: &Rules) -> Option<String> {
         let mut lacking = rules.list(RuleKind::Secret).filter(|secret| !self.has(&secret.key_id));
         let first = lacks_key(lacking.next()?);
-        Some(format!("calls with {} of the cluster's secrets wait while this host leads: {first}", 1 + lacking.count()))
+        Some(format!(
+            "calls with {} of the cluster's secrets wait while this host leads: {first}; see \
+             docs/operating/destinations.md",
+            1 + lacking.count()
+        ))
     }
 }
 

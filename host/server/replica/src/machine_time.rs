@@ -26,7 +26,8 @@ pub fn trouble(machine: &MachineReader) -> Option<String> {
     (ahead > AHEAD_MAX).then(|| {
         format!(
             "the machine's time is {} ahead of this host's clock: a leader's clock was ahead, or this one is behind. Until \
-             the leader's clock has reached it, all calls see the same time. Check the clocks of all hosts",
+             the leader's clock has reached it, all calls see the same time. Check the clocks of all hosts; see \
+             docs/operating/cluster.md",
             format_roughly(Duration::from_secs(ahead.as_secs()))
         )
     })

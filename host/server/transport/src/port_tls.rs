@@ -228,7 +228,11 @@ impl PortTls {
     }
 
     fn not_reloaded(&self, why: &str) -> String {
-        format!("the {} port keeps its old certificates, because its files cannot be used now: {why}", self.port)
+        format!(
+            "the {} port keeps its old certificates, because its files cannot be used now: {why} \
+             (docs/operating/tls.md)",
+            self.port
+        )
     }
 
     /// What an operator should know about this port.
@@ -252,9 +256,12 @@ impl PortTls {
 
     fn expiring(&self) -> Vec<String> {
         let (current, port) = (self.current(), self.port);
-        let own = self
-            .expiry(&current.own)
-            .map(|when| format!("the certificate of the {port} port {when}: replace {}", self.settings.cert.display()));
+        let own = self.expiry(&current.own).map(|when| {
+            format!(
+                "the certificate of the {port} port {when}: replace {} (docs/operating/tls.md)",
+                self.settings.cert.display()
+            )
+        });
         let authorities = current.authorities.iter().filter_map(|ca| {
             let (when, name) = (self.expiry(ca)?, ca.name.as_deref().unwrap_or_default());
             Some(format!(

@@ -28,6 +28,9 @@ const LAG_NOTABLE: u64 = 1_000;
 /// Maximum number of other machines with problems that are named, and of those with warnings.
 const OTHERS_NAMED: usize = 3;
 
+/// The runbook for every reason for which a machine halts. Some reasons are stored in its state, and name none.
+const HALTED: &str = "docs/operating/repair/halted-machine.md";
+
 /// How long the hosts are asked again while only members are missing, and after which pause. A machine that was created a moment ago
 /// is no problem.
 const SETTLE_TIME: Duration = Duration::from_secs(1);
@@ -222,7 +225,10 @@ impl Verdict {
             match &one.answer {
                 Err(why) => match self.listed.get(&one.address) {
                     Some((id, true)) => self.notes.push(format!("host {id} is drained, and does not answer")),
-                    _ => self.troubles.push(format!("{} cannot be reached: {why}", one.address)),
+                    _ => self.troubles.push(format!(
+                        "{} cannot be reached (docs/operating/repair/host-stops.md): {why}",
+                        one.address
+                    )),
                 },
                 Ok(status) if !status.waiting.is_empty() => {
                     self.troubles.push(format!("{}: {}", one.address, status.waiting));
@@ -297,7 +303,9 @@ impl Verdict {
                 .notes
                 .push(format!("host {id} leads: other hosts are connected to it, but it does not answer this command")),
             None => self.troubles.push(
-                "there is no leader: writes wait for an election, which needs a majority of the hosts".to_owned(),
+                "there is no leader: writes wait for an election, which needs a majority of the hosts; see \
+                 docs/operating/repair/no-leader.md"
+                    .to_owned(),
             ),
         }
     }
@@ -321,7 +329,8 @@ impl Verdict {
         for name in others.iter().take(OTHERS_NAMED) {
             let replicas = || seen.iter().filter_map(|one| one.machine(name));
             let halted = replicas().find(|(_, it)| !it.halted.is_empty() && !it.changes_engine);
-            let halted = halted.map(|(id, machine)| format!("host {id} has halted {name}: {}", machine.halted));
+            let halted =
+                halted.map(|(id, machine)| format!("host {id} has halted {name} ({HALTED}): {}", machine.halted));
             let mut own =
                 replicas().flat_map(|(id, it)| it.troubles.iter().map(move |why| format!("host {id}: {why}")));
             let own = own.find(|trouble| !self.troubles.contains(trouble)).map(|trouble| format!("{name}, {trouble}"));
@@ -354,7 +363,9 @@ impl Verdict {
             digests.entry(machine.applied_index).or_default().insert(&machine.digest);
         }
         for (index, _) in digests.iter().filter(|(_, digests)| digests.len() > 1) {
-            self.troubles.push(format!("the data differs between hosts at log index {index}"));
+            self.troubles.push(format!(
+                "the data differs between hosts at log index {index}; see docs/operating/repair/replicas-differ.md"
+            ));
         }
         if digests.len() > 1 {
             let indexes: Vec<String> = digests.keys().map(|index| grouped(*index)).collect();
@@ -374,7 +385,7 @@ impl Verdict {
             if machine.changes_engine {
                 self.notes.push(format!("host {id}: {}", machine.halted));
             } else if !machine.halted.is_empty() {
-                self.troubles.push(format!("host {id} has halted its machine: {}", machine.halted));
+                self.troubles.push(format!("host {id} has halted its machine ({HALTED}): {}", machine.halted));
             } else if !machine.effect_digest.is_empty() {
                 effects.entry(machine.applied_index).or_default().insert(&machine.effect_digest);
             }
@@ -387,7 +398,10 @@ impl Verdict {
             self.troubles.push(stalled_upgrade(machines));
         }
         for (index, _) in effects.iter().filter(|(_, effects)| effects.len() > 1) {
-            self.troubles.push(format!("the effects of the entries up to log index {index} differ between hosts"));
+            self.troubles.push(format!(
+                "the effects of the entries up to log index {index} differ between hosts; see \
+                 docs/operating/repair/replicas-differ.md"
+            ));
         }
     }
 }
@@ -415,7 +429,7 @@ fn stalled_upgrade(machines: &[(u64, &MachineStatus)]) -> String {
     };
     format!(
         "no host serves the machine: its hosts are moving to another engine, which takes seconds, or longer for much data. If \
-         this lasts, {advice}"
+         this lasts, {advice}; see {HALTED}"
     )
 }
 

@@ -44,7 +44,9 @@ fn try_disk(folder: &Path) -> io::Result<()> {
 fn describe(error: &io::Error) -> String {
     let known = error.raw_os_error().map(Errno::from_raw);
     let text = match known {
-        Some(Errno::ENOSPC | Errno::EDQUOT | Errno::EFBIG) => "is full: free some space, and start this host again",
+        Some(Errno::ENOSPC | Errno::EDQUOT | Errno::EFBIG) => {
+            "is full: free some space, and start this host again; see docs/operating/repair/full-disk.md"
+        }
         Some(Errno::ENOENT | Errno::ENOTDIR | Errno::ENODEV | Errno::ENXIO | Errno::ESTALE | Errno::ENOTCONN) => {
             "is gone: mount it again before this host is started, and do not create the folder in its place"
         }

@@ -126,7 +126,10 @@ impl Space {
                  its logs, and falls behind the others"
             ),
         };
-        Some(format!("{} MiB of disk space are free, {limit}", self.free_bytes() >> 20))
+        Some(format!(
+            "{} MiB of disk space are free, {limit}; see docs/operating/repair/full-disk.md",
+            self.free_bytes() >> 20
+        ))
     }
 }
 

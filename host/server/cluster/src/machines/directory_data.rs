@@ -78,11 +78,15 @@ impl Machines {
                     bail!(
                         "{found}. It has the list of hosts, machines and tokens, and cannot be rebuilt: its log is compacted, and \
                          the cluster has no other host. Keep this data folder, which still has the data of all machines. Start a \
-                         new cluster in another folder from your backups, with `telegraft cluster init --from FILE`"
+                         new cluster in another folder from your backups, with `telegraft cluster init --from FILE`; see \
+                         docs/operating/repair/damaged-directory.md"
                     );
                 }
                 let source = if is_compacted { "another host's state" } else { "its log" };
-                tracing::error!("{found}. The cluster's directory is rebuilt from {source}");
+                tracing::error!(
+                    "{found}. The cluster's directory is rebuilt from {source}; see \
+                     docs/operating/repair/damaged-directory.md"
+                );
                 damage.repaired(DIRECTORY_GROUP);
                 mark(&folder).with_context(|| format!("cannot write a file in {}", folder.display()))?;
                 Directory::set_aside(&folder)?;
@@ -119,7 +123,7 @@ impl Machines {
             "this host rebuilds its copy of the cluster's directory, for which it needs a majority of the hosts: start those \
              that are down"
         };
-        Some(format!("{why}. This host's log says why"))
+        Some(format!("{why}. This host's log says why; see docs/operating/repair/damaged-directory.md"))
     }
 
     /// Waits until the directory is no longer withheld.

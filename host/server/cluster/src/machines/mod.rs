@@ -569,7 +569,10 @@ impl Machines {
     pub fn not_started(&self) -> Option<String> {
         let failed = self.failed.lock();
         let why = failed.values().next()?;
-        Some(format!("{} of this host's machines cannot be started, among them {why}", failed.len()))
+        Some(format!(
+            "{} of this host's machines cannot be started, among them {why}; see docs/operating/repair/halted-machine.md",
+            failed.len()
+        ))
     }
 
     /// The machines that could not be started on this host: their groups, and why.

@@ -91,7 +91,8 @@ pub async fn become_member(
     if !lock.has_folder() && settings.join.is_empty() && !candidates.is_empty() {
         bail!(
             "the data folder {} does not exist. If this host was a member: is the disk mounted, and is `data_dir` right? If the \
-             host is new, or its data is lost, create the folder, and start the host again",
+             host is new, or its data is lost, create the folder, and start the host again; see \
+             docs/operating/repair/host-stops.md",
             settings.data_dir.display()
         );
     }

@@ -19,7 +19,7 @@ use tokio::sync::{mpsc, oneshot, watch};
 pub(super) const ALONE: &str = "this host belongs to no cluster yet. If it is new, create a cluster with `telegraft cluster init`, or \
                          start it with `--join` and the peer address of a member. If it was a member before, do not run \
                          `init`: its data folder is missing (is the disk mounted?). If the data is lost, run `telegraft cluster replace` \
-                         with its old id on another host, and start it with `--join`";
+                         with its old id on another host, and start it with `--join` (docs/operating/repair/lost-host.md)";
 
 /// How long a host counts as expected after a member has opened a stream to it. Members try twice a second.
 const EXPECTED_LASTS: Duration = Duration::from_secs(3);

@@ -49,7 +49,10 @@ impl BackupStatus {
     /// Records why the cluster's records could not be written, or that they were. Logs a new failure.
     pub fn set_records_failure(&self, why: Option<String>) {
         let now = why.map(|why| {
-            format!("the backup of the cluster's records could not be written, and is tried again every minute: {why}")
+            format!(
+                "the backup of the cluster's records could not be written, and is tried again every minute: {why}; \
+                 see docs/operating/point-in-time.md"
+            )
         });
         let before = std::mem::replace(&mut *self.records.lock(), now.clone());
         if let Some(why) = now.filter(|now| Some(now) != before.as_ref()) {
@@ -109,8 +112,12 @@ impl Written {
     pub fn overdue(&self) -> Option<String> {
         let age = self.round.lock().as_ref()?.elapsed();
         let (what, minutes) = (self.what, age.as_secs() / 60);
-        (age >= ROUND_TIME_MAX)
-            .then(|| format!("the {what} is {minutes} minutes behind: backups.folder does not answer, or is too slow"))
+        (age >= ROUND_TIME_MAX).then(|| {
+            format!(
+                "the {what} is {minutes} minutes behind: backups.folder does not answer, or is too slow; see \
+                 docs/operating/point-in-time.md"
+            )
+        })
     }
 
     /// Forgets the machines that no longer exist.
@@ -133,7 +140,10 @@ impl Written {
         let age = self.age().or_else(|| self.began.elapsed().ok())?;
         (age > interval.saturating_add(LATE_AFTER)).then(|| {
             let minutes = (age - interval).as_secs() / 60;
-            format!("a backup is {minutes} minutes late: backups.folder fails, does not answer, or is too slow")
+            format!(
+                "a backup is {minutes} minutes late: backups.folder fails, does not answer, or is too slow; see \
+                 docs/operating/point-in-time.md"
+            )
         })
     }
 
@@ -161,7 +171,8 @@ impl Written {
             others => format!(" (and of {others} more)"),
         };
         Some(format!(
-            "the {} of the machine {machine}{others} could not be written, and is tried again every minute: {why}",
+            "the {} of the machine {machine}{others} could not be written, and is tried again every minute: {why}; \
+             see docs/operating/point-in-time.md",
             self.what
         ))
     }

@@ -47,7 +47,8 @@ impl Backlog {
         (self.calls.parked > 0).then(|| {
             format!(
                 "the handlers of {} of the module's calls failed {ALARM_ATTEMPTS_MAX} times, and their results are parked: \
-                 `telegraft machine calls --parked --machine {}` says why. Fix the cause, then retry or cancel them",
+                 `telegraft machine calls --parked --machine {}` says why. Fix the cause, then retry or cancel them; see \
+                 docs/operating/outgoing-calls.md",
                 self.calls.parked,
                 name()
             )
@@ -72,7 +73,10 @@ impl Backlog {
             _ => return None,
         };
         let (pending, waited) = (self.calls.pending, format_roughly(Duration::from_secs(self.waited.as_secs())));
-        Some(format!("the oldest of the module's calls ({pending} pending) has waited for {waited}, and {advice}"))
+        Some(format!(
+            "the oldest of the module's calls ({pending} pending) has waited for {waited}, and {advice}; see \
+             docs/operating/outgoing-calls.md"
+        ))
     }
 }
 

@@ -63,7 +63,10 @@ pub fn outcomes(state: &State, rollout: &RolloutRecord, is_visible: impl Fn(&str
 pub fn warnings(state: &State) -> Vec<String> {
     let stopped = state.rollouts.values().filter(|rollout| rollout.state() == Standing::Stopped);
     let warning = |RolloutRecord { number, machines, why, .. }: &RolloutRecord| {
-        format!("rollout {number} for {machines} has stopped: {why}. See `telegraft rollout show {number}`")
+        format!(
+            "rollout {number} for {machines} has stopped: {why}. See `telegraft rollout show {number}` and \
+             docs/operating/rollouts.md"
+        )
     };
     stopped.map(|rollout| warning(rollout)).collect()
 }

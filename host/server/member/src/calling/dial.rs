@@ -26,17 +26,25 @@ pub struct Callee {
     /// This host's peer port.
     port: Arc<Port>,
     member: Option<(NodeId, CertificateNames)>,
+    /// Number of this host's peers, if the callee is one.
+    pub(super) peers: usize,
 }
 
 impl Callee {
     /// Any host with a certificate of the peers' CA. `port` is this host's peer port.
     pub fn any_host(port: &Arc<Port>) -> Self {
-        Self { port: port.clone(), member: None }
+        Self { port: port.clone(), member: None, peers: 0 }
     }
 
     /// The member `id` of the cluster of `host`.
     pub fn member(host: &HostState, id: NodeId) -> Self {
-        Self { port: host.ports.peer.clone(), member: Some((id, CertificateNames::of(host))) }
+        // A host that starts connects to one after the other.
+        let known = host.member.hosts.len().max(host.directory.current().present().count());
+        Self {
+            port: host.ports.peer.clone(),
+            member: Some((id, CertificateNames::of(host))),
+            peers: known.saturating_sub(1),
+        }
     }
 
     /// Creates the channel, with TLS if this host sends it. `timeout` limits connecting, without the handshake.
@@ -63,7 +71,7 @@ impl Callee {
         if let Err(error) = &checked
             && self.port.may_log()
         {
-            tracing::warn!(address, "no TLS connection to another host: {error}");
+            tracing::warn!(address, "no TLS connection to another host: {error}; see docs/operating/tls.md");
         }
         Ok(checked?)
     }

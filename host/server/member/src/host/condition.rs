@@ -119,7 +119,7 @@ pub fn clock_off(host: &HostState, now_us: u64) -> Option<String> {
         let max = format_duration(host.settings.clock.max_offset);
         format!(
             "the clock of host {} is {offset} {direction} the median of the hosts' clocks, more than clock.max_offset ({max}): \
-             other hosts lead instead, if they can. Synchronize the hosts' clocks",
+             other hosts lead instead, if they can. Synchronize the hosts' clocks; see docs/operating/cluster.md",
             host.id()
         )
     })

@@ -76,7 +76,8 @@ impl Outsiders {
     pub fn duplicates(&self) -> impl Iterator<Item = String> {
         self.duplicates.within(DUPLICATE_LASTS).into_iter().map(|((id, address), ago)| {
             format!(
-                "a process at {address} has a copy of the data folder of host {id}, and was refused {} s ago: stop it",
+                "a process at {address} has a copy of the data folder of host {id}, and was refused {} s ago: stop it; see \
+                 docs/operating/repair/copied-disk.md",
                 ago.as_secs()
             )
         })

@@ -82,7 +82,9 @@ impl Peers {
 
     /// Why another host refuses this one; `None` if none does.
     pub fn refused(&self) -> Option<String> {
-        self.all().iter().find_map(|(id, peer)| Some(format!("host {id} refuses this host: {}", peer.refusal()?)))
+        self.all().iter().find_map(|(id, peer)| {
+            Some(format!("host {id} refuses this host: {}; see docs/operating/repair/no-leader.md", peer.refusal()?))
+        })
     }
 
     /// Why this host must not answer from its own data; `None` if it may. It must not if most of the hosts that it
@@ -147,6 +149,9 @@ mod tests {
         third.refuses("the caller is of another cluster");
         assert!(peers.refused().is_some() && peers.shut_out().is_none(), "host 3 may be the one of another cluster");
         second.refuses("the caller is of another cluster");
-        assert_eq!(peers.shut_out().as_deref(), Some("host 2 refuses this host: the caller is of another cluster"));
+        assert_eq!(
+            peers.shut_out().as_deref(),
+            Some("host 2 refuses this host: the caller is of another cluster; see docs/operating/repair/no-leader.md")
+        );
     }
 }

@@ -43,13 +43,17 @@ impl Damage {
             _ => {
                 return format!(
                     "the machine's data was damaged again soon after it was rebuilt: check this host's disk and memory, and replace \
-                     this host if they are faulty. To rebuild the data once more, use `telegraft machine rebuild` ({why})"
+                     this host if they are faulty. To rebuild the data once more, use `telegraft machine rebuild` ({why}); \
+                     see docs/operating/repair/damaged-data.md"
                 );
             }
         };
         state.waiting.insert(group, trusted);
         self.changed.notify_one();
-        format!("the machine's data is damaged on this host, and is being rebuilt ({why})")
+        format!(
+            "the machine's data is damaged on this host, and is being rebuilt ({why}); see \
+             docs/operating/repair/damaged-data.md"
+        )
     }
 
     /// Records that damage was found and repaired while a machine was started.
@@ -114,7 +118,7 @@ impl Damage {
         };
         Some(format!(
             "the data of {first}{others} was damaged on this host: check the disk and the memory. This message ends when the host \
-             is started again"
+             is started again; see docs/operating/repair/damaged-data.md"
         ))
     }
 }

@@ -79,7 +79,7 @@ impl Doubts {
         let (Contradiction { from, why, .. }, _) = (*self.newest.lock())?;
         Some(format!(
             "other hosts have contradicted this one since its start, last host {from} ({why}): see this host's log, and compare \
-             the replicas with `telegraft status --digest`"
+             the replicas with `telegraft status --digest` (docs/operating/repair/forked-logs.md)"
         ))
     }
 
@@ -91,12 +91,13 @@ impl Doubts {
 
 /// Explains a contradiction, and what to do about it.
 pub fn describe(Contradiction { from, why, by_leader }: &Contradiction) -> String {
-    const KEEP: &str = "Keep the data folders of all hosts";
+    const KEEP: &str = "Keep the data folders of all hosts; see docs/operating/repair/forked-logs.md";
     match why {
         StepError::BeyondLog(index) if *by_leader => format!(
             "host {from}, the leader, knows that this host acknowledged entry {index}, but the log here ends before that: \
              this host has lost entries that it had acknowledged, for example because an old copy of its data folder was put \
-             back. This replica no longer votes. If a majority of the hosts is up without this one, stop it, move its data folder \
+             back. This replica no longer votes (docs/operating/repair/forked-logs.md). \
+             If a majority of the hosts is up without this one, stop it, move its data folder \
              away and keep it, start the host with an empty one, and run `telegraft cluster replace` with its id. Otherwise \
              keep all data folders, and start the hosts that are down; if they are permanently lost, see \
              docs/operating/repair/lost-majority.md"

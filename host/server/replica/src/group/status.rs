@@ -95,7 +95,8 @@ impl Conditions {
         self.report.unsettled.map(|at| {
             format!(
                 "the replicas differ since the checkpoint at {at}, and no digest has a majority: no host answers writes \
-                 and linearizable reads until that is resolved. Start the hosts that are down"
+                 and linearizable reads until that is resolved. Start the hosts that are down; see \
+                 docs/operating/repair/replicas-differ.md"
             )
         })
     }
@@ -223,7 +224,7 @@ impl StatusWatch {
         (since.elapsed() >= MODULE_PATIENCE).then(|| {
             format!(
                 "the machine waits for module {digest}, which this host fetches from another one: start all hosts, or upload the \
-                 module again"
+                 module again; see docs/operating/repair/halted-machine.md"
             )
         })
     }

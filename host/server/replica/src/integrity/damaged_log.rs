@@ -64,7 +64,8 @@ fn halt(group: &GroupState, error: &StorageError) {
         DIRECTORY_GROUP => format!("the directory's log is damaged on this host, and is not used any more ({found})"),
         _ => format!(
             "this machine's log is damaged on this host, and is not used any more ({found}). If the machine has no other \
-             replica, save its data with `telegraft backup FILE --machine NAME` first. {KEEP_DATA}"
+             replica, save its data with `telegraft backup FILE --machine NAME` first \
+             (docs/operating/repair/damaged-log.md). {KEEP_DATA}"
         ),
     });
 }

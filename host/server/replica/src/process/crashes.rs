@@ -106,7 +106,8 @@ impl Crash {
             format!(
                 "this host has crashed twice while it applied entry {entry} of the machine {name}. {report}. `telegraft \
                  machine resume {name} --skip {entry}` records that entry as failed on all hosts, and continues after it. \
-                 Its write is then lost, even if a host answered it just before the crash. Without --skip, hosts try it again"
+                 Its write is then lost, even if a host answered it just before the crash. Without --skip, hosts try it again; see \
+                 docs/operating/repair/crashing-hosts.md"
             )
         } else {
             let doing = match work {
@@ -116,7 +117,8 @@ impl Crash {
             };
             format!(
                 "this host has crashed twice, the second time while it {doing} the machine {name}. {report}. Stop the clients \
-                 that cause it, run `telegraft machine resume {name}`, and activate a module that avoids it"
+                 that cause it, run `telegraft machine resume {name}`, and activate a module that avoids it; see \
+                 docs/operating/repair/crashing-hosts.md"
             )
         };
         Stop { before: (entry > 0).then_some(entry), why }

@@ -25,7 +25,9 @@ pub fn missing_hosts(answers: &[&HostStatus]) -> Vec<String> {
             (HostState::Invited, _) => {
                 Some(format!("host {id} has not joined yet: start it, or run `telegraft cluster remove {id}`"))
             }
-            (HostState::Joining, _) => Some(format!("host {id} is still joining: stop no other host until it has")),
+            (HostState::Joining, _) => Some(format!(
+                "host {id} is still joining: stop no other host until it has; see docs/operating/hosts.md"
+            )),
             _ if has_answered || is_drained(host) => None,
             _ if address.is_empty() => Some(format!("host {id} has not reported its address yet: start it")),
             (_, Some(other @ 1..)) => Some(format!("host {other} answers at {address}, in the place of host {id}")),
@@ -36,7 +38,8 @@ pub fn missing_hosts(answers: &[&HostStatus]) -> Vec<String> {
     let vacancies = best.vacancies.iter().map(|id| {
         format!(
             "host {id} was replaced, and no new host has joined since: start one with an empty data folder and --join. If it \
-             joined before, or to stay with fewer hosts, run `telegraft cluster remove {id}`"
+             joined before, or to stay with fewer hosts, run `telegraft cluster remove {id}`; see \
+             docs/operating/repair/lost-host.md"
         )
     });
     let mut applicants: Vec<&String> = answers.iter().flat_map(|status| &status.applicants).collect();
@@ -59,7 +62,9 @@ pub fn missing_votes(answers: &[&HostStatus], replicas: &[(u64, &MachineStatus)]
     let of_wanted = |id: &u64| {
         let replica = replicas.iter().find(|(host, _)| host == id).map(|(_, replica)| replica);
         if !best.voters.contains(id) || replica.is_some_and(|replica| replica.role() == Role::Learner) {
-            return Some(format!("host {id} does not vote for {name} yet: stop no other host until it has the data"));
+            return Some(format!(
+                "host {id} does not vote for {name} yet: stop no other host until it has the data; see docs/operating/hosts.md"
+            ));
         }
         // A host that does not answer, or that waits, is a problem by itself.
         answers.iter().find(|status| status.host_id == *id && status.waiting.is_empty())?;
@@ -67,10 +72,13 @@ pub fn missing_votes(answers: &[&HostStatus], replicas: &[(u64, &MachineStatus)]
             return Some(format!("host {id} has not started its replica of {name} yet"));
         }
         let is_cut_off = best.role() == Role::Leader && best.peers.iter().any(|it| it.host_id == *id && !it.connected);
-        is_cut_off.then(|| format!("host {id} is not connected to host {best_id}, which leads"))
+        is_cut_off.then(|| {
+            format!("host {id} is not connected to host {best_id}, which leads; see docs/operating/repair/no-leader.md")
+        })
     };
     let leaving = best.voters.iter().filter(|id| !best.wanted_voters.contains(id));
-    let leaving = leaving.map(|id| format!("host {id} has yet to give up its vote for {name}"));
+    let leaving =
+        leaving.map(|id| format!("host {id} has yet to give up its vote for {name}; see docs/operating/hosts.md"));
     best.wanted_voters.iter().filter_map(of_wanted).chain(leaving).collect()
 }
 
@@ -82,12 +90,16 @@ pub fn without_leader(answers: &[&HostStatus], replicas: &[(u64, &MachineStatus)
         // A replica that was removed from its group waits only for its end.
         let (_, leading) = replicas.iter().find(|(other, _)| *other == leader)?;
         let is_member = leading.peers.iter().any(|peer| peer.host_id == *id);
-        (is_member && replica.leader_id == 0 && replica.role() != Role::Unspecified).then(|| {
-            format!(
-                "host {id} does not hear from host {leader}, which leads: check that the other hosts can reach its peer address, {}",
-                host.peer_address
-            )
-        })
+        // One that has halted has a message of its own, and may have left its group.
+        (is_member && replica.halted.is_empty() && replica.leader_id == 0 && replica.role() != Role::Unspecified).then(
+            || {
+                format!(
+                    "host {id} does not hear from host {leader}, which leads: check that the other hosts can reach its \
+                 peer address, {}; see docs/operating/repair/no-leader.md",
+                    host.peer_address
+                )
+            },
+        )
     };
     replicas.iter().filter_map(of_replica).collect()
 }

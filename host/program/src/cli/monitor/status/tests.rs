@@ -42,7 +42,7 @@ fn a_cluster_with_all_hosts_and_a_leader_is_healthy() {
 fn one_unreachable_host_is_trouble_and_all_unreachable_has_its_own_exit_code() {
     let verdict = Verdict::of(&[host(1, Role::Leader, 3, 10), unreachable("b:1")], MAIN_NAME);
     assert_eq!(verdict.exit, Some(Kind::Refused));
-    assert_eq!(verdict.troubles, ["b:1 cannot be reached: connection refused"]);
+    assert_eq!(verdict.troubles, ["b:1 cannot be reached (docs/operating/repair/host-stops.md): connection refused"]);
     assert_eq!(Verdict::of(&[unreachable("a:1"), unreachable("b:1")], MAIN_NAME).exit, Some(Kind::Unreachable));
 }
 
@@ -76,7 +76,7 @@ fn a_leader_that_only_the_command_cannot_reach_is_the_leader() {
     let (alive, lost) = (verdict(true), verdict(false));
     assert_eq!(
         (alive.leader, &*alive.troubles),
-        (Some(1), &["a:1 cannot be reached: connection refused".to_owned()][..])
+        (Some(1), &["a:1 cannot be reached (docs/operating/repair/host-stops.md): connection refused".to_owned()][..])
     );
     assert!(alive.notes[0].starts_with("host 1 leads"), "{alive:?}");
     assert!(lost.leader.is_none() && lost.troubles[1].contains("no leader"), "{lost:?}");
@@ -107,7 +107,7 @@ fn a_machine_that_has_halted_is_trouble_and_shows_in_its_row() {
     let verdict = Verdict::of(&[host(1, Role::Leader, 3, 10)], MAIN_NAME);
     assert_eq!(row(&halted, &verdict, Output { json: false, color: false })[9].content(), "halted");
     let verdict = Verdict::of(&[host(1, Role::Leader, 3, 10), halted], MAIN_NAME);
-    assert_eq!(verdict.troubles, ["host 2 has halted its machine: another engine"]);
+    assert_eq!(verdict.troubles, [format!("host 2 has halted its machine ({HALTED}): another engine")]);
     assert_eq!(verdict.exit, Some(Kind::Refused));
 }
 
@@ -154,7 +154,7 @@ fn the_machine_that_is_named_is_shown_and_others_in_trouble_are_mentioned() {
     assert_eq!((main.commit, main.exit, &*main.troubles), (10, Some(Kind::Refused), &[told.to_owned()][..]));
     let orders = Verdict::of(&seen, "orders");
     assert_eq!((orders.commit, orders.leader), (4_000, Some(1)));
-    assert_eq!(orders.troubles, ["host 2 has halted its machine: another engine"]);
+    assert_eq!(orders.troubles, [format!("host 2 has halted its machine ({HALTED}): another engine")]);
     assert_eq!(row(&seen[1], &orders, Output { json: false, color: false })[9].content(), "halted");
     // Each lag is relative to the machine's own commit index.
     let lags = as_json(&seen, &main);

@@ -50,7 +50,8 @@ impl Feature for Alarms {
         if parked > 0 {
             problems.troubles.push(format!(
                 "{parked} of the module's alarms failed {ALARM_ATTEMPTS_MAX} times, and will not fire by themselves: \
-                 `telegraft machine alarms --parked --machine {}` says why. Fix the cause, then retry or cancel them",
+                 `telegraft machine alarms --parked --machine {}` says why. Fix the cause, then retry or cancel them; see \
+                 docs/modules/alarms.md",
                 name()
             ));
         }

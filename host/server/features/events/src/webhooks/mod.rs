@@ -78,12 +78,14 @@ fn report_failing(Machine { host, group, .. }: &Machine, problems: &mut Problems
         let (name, Some(progress)) = (&webhook.name, progress_in(webhook, record)) else { continue };
         if progress.stopped {
             problems.troubles.push(format!(
-                "the webhook {name} has stopped, and its endpoint misses events: `telegraft webhook list` says what to do"
+                "the webhook {name} has stopped, and its endpoint misses events: `telegraft webhook list` says what to do; see \
+                 docs/clients/webhooks.md"
             ));
         } else if !progress.failure.is_empty() {
             let lag = Duration::from_secs(lag_us(progress, host.clock.now_us()) / 1_000_000);
             problems.warnings.push(format!(
-                "the webhook {name} fails, and its events have waited for {}: `telegraft webhook list` says why",
+                "the webhook {name} fails, and its events have waited for {}: `telegraft webhook list` says why; see \
+                 docs/clients/webhooks.md",
                 humantime::format_duration(lag)
             ));
         }
