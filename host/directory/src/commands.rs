@@ -319,7 +319,7 @@ fn create_machine(state: &mut State, create: CreateMachine) -> Outcome {
     if state.machine(&name).is_some() {
         return refuse(Code::AlreadyExists, format!("the machine {name} already exists"));
     }
-    if state.machines.len() > MACHINES_MAX {
+    if state.machines.len() > MACHINES_MAX && !state.is_unlimited {
         return refuse(
             Code::ResourceExhausted,
             format!("a cluster has at most {MACHINES_MAX} machines: drop one first"),

@@ -8,7 +8,7 @@
 //! | module | what it is |
 //! |---|---|
 //! | `state` | the records, and queries over them |
-//! | `placement` | which hosts should have the replicas of a machine |
+//! | `placement`, `candidates` | which hosts should have the replicas of a machine |
 //! | `certificates` | which peer certificate belongs to which member |
 //! | `commands` | what each command changes, and why it may be refused |
 //! | `roles` | permissions, built-in roles, and grants |
@@ -43,6 +43,7 @@
 mod access;
 mod actions;
 mod audit;
+mod candidates;
 mod certificates;
 mod checksum;
 mod cluster_modules;

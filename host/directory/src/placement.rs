@@ -1,23 +1,32 @@
 //! Chooses the hosts that should have the replicas of a machine. Moves as few replicas as possible, and places those of
 //! one machine in different zones if possible.
 
-use std::{cmp::Reverse, collections::BTreeMap, sync::Arc};
+use std::sync::Arc;
 
 use telegraft_proto::internal::{HostRecord, HostState, MachineRecord};
 use telegraft_raft::NodeId;
 
 use crate::{
+    candidates::Candidates,
     copies,
-    state::{State, has_replica, is_everywhere},
+    state::{State, is_everywhere},
 };
 
 /// Recomputes the placement of all machines after a change of the hosts.
 pub(crate) fn place_all(state: &mut State) {
-    let mut votes = state.loads.clone();
-    let groups: Vec<u64> = state.machines.keys().copied().collect();
+    let mut hosts = Candidates::of(state);
+    let groups: Vec<u64> =
+        state.machines.values().filter(|machine| !stays(machine, &hosts)).map(|machine| machine.group).collect();
     for group in groups {
-        place(state, group, &mut votes, &[]);
+        place(state, group, &mut hosts, &[]);
     }
+}
+
+/// Whether [`place`] would certainly leave a machine as it is.
+fn stays(machine: &MachineRecord, hosts: &Candidates) -> bool {
+    let MachineRecord { voters, learners, replicas, .. } = machine;
+    let is_complete = voters.len() == voters_of(*replicas as usize, hosts.len()) && voters.is_sorted();
+    is_complete && learners.is_empty() && voters.iter().all(|id| hosts.contains(*id)) && !is_everywhere(machine)
 }
 
 /// Computes the placement of one machine.
@@ -27,36 +36,30 @@ pub(crate) fn place_one(state: &mut State, group: u64) {
 
 /// Computes the placement of a new machine, if possible without the hosts that are `down`.
 pub(crate) fn place_new(state: &mut State, group: u64, down: &[NodeId]) {
-    let mut votes = state.loads.clone();
-    place(state, group, &mut votes, down);
+    place(state, group, &mut Candidates::of(state), down);
 }
 
-/// Computes the placement of one machine. `votes` are those that each host had before all changes of this command, and
+/// Computes the placement of one machine. `hosts` count the votes that each one had before all changes of this command, and
 /// those that it got since.
-fn place(state: &mut State, group: u64, votes: &mut BTreeMap<NodeId, usize>, down: &[NodeId]) {
+fn place(state: &mut State, group: u64, hosts: &mut Candidates, down: &[NodeId]) {
     let Some(machine) = state.machines.get(&group) else { return };
-    let active: Vec<&HostRecord> = state.active().map(|host| &**host).collect();
-    if active.is_empty() {
+    if hosts.len() == 0 {
         // If no other host can take them over, the replicas stay where they are.
         return;
     }
-    let wanted = voters_of(machine.replicas as usize, active.len());
-    let is_active = |id: &NodeId| active.iter().any(|host| host.id == *id);
-    let mut voters: Vec<NodeId> = machine.voters.iter().copied().filter(is_active).take(wanted).collect();
-    while voters.len() < wanted {
-        let zones = |zone: &str| active.iter().filter(|host| voters.contains(&host.id) && host.zone == zone).count();
-        let free = active.iter().filter(|host| !voters.contains(&host.id));
-        let load = |id| votes.get(&id).copied().unwrap_or(0);
-        let Some(best) = free.min_by_key(|host| (down.contains(&host.id), zones(&host.zone), load(host.id), host.id))
-        else {
-            break;
-        };
-        *votes.entry(best.id).or_default() += 1;
-        voters.push(best.id);
+    let wanted = voters_of(machine.replicas as usize, hosts.len());
+    let mut voters: Vec<NodeId> =
+        machine.voters.iter().copied().filter(|id| hosts.contains(*id)).take(wanted).collect();
+    while voters.len() < wanted
+        && let Some(best) = hosts.best_addition(&voters, down)
+    {
+        hosts.count(best, 1);
+        voters.push(best);
     }
     // All hosts have these replicas, so their votes move without a copy.
     while is_everywhere(machine)
-        && let Some((from, to)) = best_move(state, &voters).filter(|(from, to)| spreads(state, &voters, (*from, *to)))
+        && let Some((from, to)) =
+            Candidates::of(state).best_move(&voters).filter(|(from, to)| spreads(state, &voters, (*from, *to)))
     {
         voters.retain(|voter| *voter != from);
         voters.push(to);
@@ -65,13 +68,20 @@ fn place(state: &mut State, group: u64, votes: &mut BTreeMap<NodeId, usize>, dow
     // All hosts have the directory and `main`: those that do not vote are learners. A host that drains also keeps its other
     // replicas as learners, because it may be resumed soon.
     let is_everywhere = is_everywhere(machine);
-    let follows = |host: &&Arc<HostRecord>| match host.state() {
+    let follows = |host: &Arc<HostRecord>| match host.state() {
         _ if voters.contains(&host.id) => false,
         HostState::Active => is_everywhere,
-        HostState::Draining => is_everywhere || has_replica(machine, host.id),
+        HostState::Draining => true,
         _ => false,
     };
-    let learners: Vec<NodeId> = state.present().filter(follows).map(|host| host.id).collect();
+    let mut learners: Vec<NodeId> = if is_everywhere {
+        state.hosts.keys().copied().collect()
+    } else {
+        [&*machine.voters, &*machine.learners].concat()
+    };
+    learners.retain(|id| state.hosts.get(id).is_some_and(follows));
+    learners.sort_unstable();
+    learners.dedup();
     if machine.voters != voters || machine.learners != learners {
         let voters_so_far = copies::voters_so_far(state, machine, voters.len());
         let machine = MachineRecord { voters, learners, voters_so_far, ..MachineRecord::clone(machine) };
@@ -84,15 +94,18 @@ fn place(state: &mut State, group: u64, votes: &mut BTreeMap<NodeId, usize>, dow
 pub(crate) fn balance(state: &mut State) -> usize {
     let movable = state.machines.values().filter(|machine| !is_everywhere(machine));
     let groups: Vec<u64> = movable.map(|machine| machine.group).collect();
-    groups.into_iter().map(|group| balance_one(state, group)).sum()
+    let mut hosts = Candidates::of(state);
+    groups.into_iter().map(|group| balance_one(state, group, &mut hosts)).sum()
 }
 
-fn balance_one(state: &mut State, group: u64) -> usize {
+fn balance_one(state: &mut State, group: u64, hosts: &mut Candidates) -> usize {
     let Some(machine) = state.machines.get(&group).cloned() else { return 0 };
     let (mut voters, mut moved) = (machine.voters.clone(), 0);
     while moved < (voters.len().saturating_sub(1) / 2).max(1)
-        && let Some((from, to)) = best_move(state, &voters)
+        && let Some((from, to)) = hosts.best_move(&voters)
     {
+        hosts.count(from, -1);
+        hosts.count(to, 1);
         voters.retain(|voter| *voter != from);
         voters.push(to);
         voters.sort_unstable();
@@ -100,24 +113,6 @@ fn balance_one(state: &mut State, group: u64) -> usize {
         moved += 1;
     }
     moved
-}
-
-/// The best move of one of these voters: into another zone, or else the one that evens out the votes the most. `None` if none
-/// is better than no move.
-fn best_move(state: &State, voters: &[NodeId]) -> Option<(NodeId, NodeId)> {
-    let votes = |host: &HostRecord| state.loads.get(&host.id).copied().unwrap_or(0);
-    let others_in_zone = |zone: &str, except: NodeId| {
-        state.active().filter(|host| host.id != except && voters.contains(&host.id) && host.zone == zone).count()
-    };
-    let (present, free): (Vec<_>, Vec<_>) = state.active().partition(|host| voters.contains(&host.id));
-    let pairs = present.iter().flat_map(|from| free.iter().map(move |to| (*from, *to)));
-    // How many fewer of the other replicas are in the same zone after the move, and how much the votes differ before it.
-    let gains = |(from, to): (&Arc<HostRecord>, &Arc<HostRecord>)| {
-        let zones = others_in_zone(&from.zone, from.id) as i64 - others_in_zone(&to.zone, from.id) as i64;
-        (zones, votes(from) as i64 - votes(to) as i64, from.id, Reverse(to.id))
-    };
-    let best = pairs.map(gains).filter(|(zones, votes, ..)| *zones > 0 || *zones == 0 && *votes > 1).max();
-    best.map(|(_, _, from, Reverse(to))| (from, to))
 }
 
 /// Whether fewer of these voters share a zone after a move.

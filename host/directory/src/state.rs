@@ -61,6 +61,9 @@ pub struct State {
     pub default_limits: Option<internal::Limits>,
     /// Whether the cluster is a copy in which new machines need a release.
     pub holds_new_machines: bool,
+    /// Whether it may have any number of machines, as in the benchmark of placement. It is never stored.
+    #[doc(hidden)]
+    pub is_unlimited: bool,
     /// The records that were removed or replaced, by their keys.
     pub(crate) endings: OrdMap<String, Arc<internal::Ending>>,
     /// Groups by the name of their machine.
@@ -206,9 +209,10 @@ impl State {
         let Some(old) = self.machines.remove(&group) else { return };
         self.names.remove(&old.name);
         for voter in &old.voters {
-            self.loads.entry(*voter).and_modify(|votes| *votes -= 1);
+            if *self.loads.entry(*voter).and_modify(|votes| *votes -= 1).or_default() == 0 {
+                self.loads.remove(voter);
+            }
         }
-        self.loads.retain(|_, votes| *votes > 0);
     }
 }
 

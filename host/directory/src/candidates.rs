@@ -1,0 +1,158 @@
+//! The active hosts, ordered by zone and votes. Owns which of them is the best for one more replica, and which move is the best.
+//! A choice looks only at the host with the fewest votes in each zone, so it takes no longer in a larger cluster.
+//!
+//! The choices are part of the directory's state, so every release must make the same ones.
+
+use std::{
+    cmp::Reverse,
+    collections::{BTreeMap, BTreeSet},
+};
+
+use telegraft_raft::NodeId;
+
+use crate::state::State;
+
+#[derive(Clone, Copy)]
+struct Candidate {
+    id: NodeId,
+    /// Position of its zone.
+    zone: usize,
+    votes: i64,
+}
+
+pub(crate) struct Candidates {
+    hosts: BTreeMap<NodeId, Candidate>,
+    /// The votes and ids of each zone's hosts.
+    zones: Vec<BTreeSet<(i64, NodeId)>>,
+}
+
+impl Candidates {
+    pub(crate) fn of(state: &State) -> Self {
+        let (mut positions, mut zones) = (BTreeMap::new(), Vec::<Vec<_>>::new());
+        let hosts = state.active().map(|host| {
+            let zone = *positions.entry(&host.zone).or_insert(zones.len());
+            let votes = state.loads.get(&host.id).map_or(0, |votes| *votes as i64);
+            zones.resize_with(positions.len(), Vec::new);
+            zones[zone].push((votes, host.id));
+            (host.id, Candidate { id: host.id, zone, votes })
+        });
+        Self { hosts: hosts.collect(), zones: zones.into_iter().map(BTreeSet::from_iter).collect() }
+    }
+
+    pub(crate) fn len(&self) -> usize {
+        self.hosts.len()
+    }
+
+    pub(crate) fn contains(&self, id: NodeId) -> bool {
+        self.hosts.contains_key(&id)
+    }
+
+    /// Records that a host has gained or lost votes.
+    pub(crate) fn count(&mut self, id: NodeId, votes: i64) {
+        if let Some(host) = self.hosts.get_mut(&id) {
+            self.zones[host.zone].remove(&(host.votes, id));
+            host.votes += votes;
+            self.zones[host.zone].insert((host.votes, id));
+        }
+    }
+
+    /// The best host for one more voter: one that is not `down`, in the zone with the fewest `voters`, with the fewest votes.
+    pub(crate) fn best_addition(&self, voters: &[NodeId], down: &[NodeId]) -> Option<NodeId> {
+        let present = self.among(voters);
+        let best = |avoided: &[NodeId]| {
+            self.lightest(voters, avoided).min_by_key(|host| (in_zone(&present, host.zone), host.votes, host.id))
+        };
+        best(down).or_else(|| best(&[])).map(|host| host.id)
+    }
+
+    /// The best move of one of these voters: into another zone, or else the one that evens out the votes the most. `None` if none
+    /// is better than no move.
+    pub(crate) fn best_move(&self, voters: &[NodeId]) -> Option<(NodeId, NodeId)> {
+        let present = self.among(voters);
+        // How many fewer of the other replicas are in the same zone after the move, and how much the votes differ before it.
+        let gains = |(from, to): (&Candidate, Candidate)| {
+            let zones =
+                if from.zone == to.zone { 0 } else { in_zone(&present, from.zone) - 1 - in_zone(&present, to.zone) };
+            (zones, from.votes - to.votes, from.id, Reverse(to.id))
+        };
+        let pairs = self.lightest(voters, &[]).flat_map(|to| present.iter().map(move |from| (from, to)));
+        let best = pairs.map(gains).filter(|(zones, votes, ..)| *zones > 0 || *zones == 0 && *votes > 1).max();
+        best.map(|(_, _, from, Reverse(to))| (from, to))
+    }
+
+    fn among(&self, ids: &[NodeId]) -> Vec<Candidate> {
+        ids.iter().filter_map(|id| self.hosts.get(id)).copied().collect()
+    }
+
+    /// Of each zone, the host with the fewest votes that is in neither list.
+    fn lightest(&self, voters: &[NodeId], avoided: &[NodeId]) -> impl Iterator<Item = Candidate> {
+        self.zones.iter().enumerate().filter_map(|(zone, hosts)| {
+            let (votes, id) = *hosts.iter().find(|(_, id)| !voters.contains(id) && !avoided.contains(id))?;
+            Some(Candidate { id, zone, votes })
+        })
+    }
+}
+
+fn in_zone(hosts: &[Candidate], zone: usize) -> i64 {
+    hosts.iter().filter(|host| host.zone == zone).count() as i64
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Arc;
+
+    use proptest::{
+        collection::{btree_set, vec},
+        prelude::*,
+    };
+    use telegraft_proto::internal::{HostRecord, HostState};
+
+    use super::*;
+
+    /// As release 9eb2c300 chooses, by trying all pairs.
+    fn released_move(state: &State, voters: &[NodeId]) -> Option<(NodeId, NodeId)> {
+        let votes = |host: &HostRecord| state.loads.get(&host.id).copied().unwrap_or(0);
+        let others_in_zone = |zone: &str, except: NodeId| {
+            state.active().filter(|host| host.id != except && voters.contains(&host.id) && host.zone == zone).count()
+        };
+        let (present, free): (Vec<_>, Vec<_>) = state.active().partition(|host| voters.contains(&host.id));
+        let pairs = present.iter().flat_map(|from| free.iter().map(move |to| (*from, *to)));
+        // How many fewer of the other replicas are in the same zone after the move, and how much the votes differ before it.
+        let gains = |(from, to): (&Arc<HostRecord>, &Arc<HostRecord>)| {
+            let zones = others_in_zone(&from.zone, from.id) as i64 - others_in_zone(&to.zone, from.id) as i64;
+            (zones, votes(from) as i64 - votes(to) as i64, from.id, Reverse(to.id))
+        };
+        let best = pairs.map(gains).filter(|(zones, votes, ..)| *zones > 0 || *zones == 0 && *votes > 1).max();
+        best.map(|(_, _, from, Reverse(to))| (from, to))
+    }
+
+    fn released_addition(state: &State, voters: &[NodeId], down: &[NodeId]) -> Option<NodeId> {
+        let zones = |zone: &str| state.active().filter(|host| voters.contains(&host.id) && host.zone == zone).count();
+        let free = state.active().filter(|host| !voters.contains(&host.id));
+        free.min_by_key(|host| (down.contains(&host.id), zones(&host.zone), state.loads[&host.id], host.id))
+            .map(|host| host.id)
+    }
+
+    proptest! {
+        #![proptest_config(ProptestConfig { rng_seed: proptest::test_runner::RngSeed::Fixed(1), ..ProptestConfig::with_cases(3_000) })]
+
+        #[test]
+        fn the_choices_are_those_of_the_releases(
+            hosts in vec((0..4_u8, 1..6_usize, 0..8_u8), 1..10),
+            voters in btree_set(1..10_u64, 0..6),
+            down in vec(1..10_u64, 0..6),
+        ) {
+            let (mut state, voters) = (State::default(), Vec::from_iter(voters));
+            for (id, (zone, votes, standing)) in (1..).zip(hosts) {
+                let standing = if standing == 0 { HostState::Draining } else { HostState::Active };
+                state.put_host(HostRecord { id, zone: zone.to_string(), state: standing.into(), ..HostRecord::default() });
+                state.loads.insert(id, votes);
+            }
+            let mut candidates = Candidates::of(&state);
+            candidates.count(1, 2);
+            state.loads.entry(1).and_modify(|votes| *votes += 2);
+            prop_assert_eq!(candidates.best_move(&voters), released_move(&state, &voters));
+            prop_assert_eq!(candidates.best_addition(&voters, &down), released_addition(&state, &voters, &down));
+        }
+    }
+}
