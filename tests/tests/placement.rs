@@ -129,6 +129,50 @@ async fn every_host_serves_a_machine_that_is_on_one_of_them() -> Result<()> {
     cluster.passed()
 }
 
+/// Number of clients' writes that each of these hosts has taken, as a leader or a follower.
+async fn writes_taken(cluster: &Cluster, hosts: &BTreeSet<u64>) -> Result<Vec<f64>> {
+    let mut counts = Vec::new();
+    for id in hosts {
+        let page = http::get(cluster.host(*id)?.addresses().http, "/metrics").await?.body;
+        let lines = page.lines().filter(|line| line.starts_with("telegraft_calls_total{kind=\"write\""));
+        counts.push(lines.filter_map(|line| line.rsplit(' ').next()?.parse::<f64>().ok()).sum());
+    }
+    Ok(counts)
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_host_without_a_replica_forwards_writes_straight_to_the_leader() -> Result<()> {
+    let (cluster, module) = four_hosts().await?;
+    run(&cluster, 1, &["machine", "create", "far", "--module", &module]).await?.json()?;
+    let (_, voters) = placed(&cluster, "far").await?;
+    let outsider = cluster.ids().into_iter().find(|id| !voters.contains(id)).context("all hosts vote")?;
+    let write = async || {
+        let mut request = tonic::Request::new(PutRequest { key: "key".into(), ..PutRequest::default() });
+        request.metadata_mut().insert(MACHINE_METADATA, "far".parse()?);
+        let reply = KvClient::new(cluster.client(outsider)?.channel()).put(request).await?;
+        ensure!(!reply.metadata().contains_key("telegraft-forwarded-leader"), "{reply:?}");
+        Ok(())
+    };
+    for leader in &voters {
+        // The leader may change meanwhile.
+        until("a write that only the leader takes", PATIENCE, async || {
+            run(&cluster, 1, &["cluster", "transfer-leader", "--to", &leader.to_string(), "--machine", "far"])
+                .await?
+                .json()?;
+            write().await?;
+            let before = writes_taken(&cluster, &voters).await?;
+            write().await?;
+            let after = writes_taken(&cluster, &voters).await?;
+            let takers: Vec<_> =
+                voters.iter().zip(before.iter().zip(&after)).filter(|(_, (old, new))| new > old).collect();
+            ensure!(takers.iter().map(|(id, _)| *id).eq([leader]), "{takers:?}, although host {leader} leads");
+            Ok(())
+        })
+        .await?;
+    }
+    cluster.passed()
+}
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn replicas_move_and_return_and_no_write_is_lost() -> Result<()> {
     let (mut cluster, module) = four_hosts().await?;

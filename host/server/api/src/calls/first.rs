@@ -61,7 +61,7 @@ pub async fn write(machines: &Machines, missed: Missed) -> Result<CallReply, Sta
     let left = || Some(deadline.saturating_duration_since(Instant::now()));
     if !has_replica(&record, host.id())
         && !is_forwarded
-        && let Some(peer) = machines.elsewhere(name, false)
+        && let Some(peer) = machines.toward_leader(name, false)
     {
         return forward(host.clone(), peer, (who, weight), stream_call::Call::Write(call), left()).await;
     }

@@ -250,7 +250,10 @@ async fn carry_out(
     let permission = if matches!(call, Call::Write(_)) { Permission::Write } else { Permission::Read };
     let caller = who.calling(&machines.shared().host, permission, machine)?;
     if machines.some_are_elsewhere()
-        && let Some(peer) = machines.elsewhere(machine, false)
+        && let Some(peer) = match permission {
+            Permission::Write => machines.toward_leader(machine, false),
+            _ => machines.elsewhere(machine, false),
+        }
     {
         return forward(machines.shared().host.clone(), peer, (who, weight), call, timeout).boxed().await;
     }

@@ -43,6 +43,8 @@ const BETWEEN_HOSTS: &str = "/telegraft.internal.";
 const EVENTS: &str = "/telegraft.v1.Events/";
 /// Metadata of a call that was forwarded twice.
 const AGAIN: &str = "telegraft-forwarded-again";
+/// Metadata of the answer to a forwarded call, if another host leads its machine than the one that was called: `GROUP:HOST`.
+const LEADER: &str = "telegraft-forwarded-leader";
 
 /// Forwards a call that the guard admits, if this host does not answer those of its machine.
 pub async fn forward<F: Future<Output = Response>>(
@@ -87,17 +89,50 @@ async fn answer<F: Future<Output = Response>>(
         Err(refused) => return refused,
     };
     let Some(name) = name else { return next(request).await };
-    let Some(peer) = machines.next_hop(&name, hops).await else { return next(request).await };
-    if comes_from_host {
-        request.headers_mut().insert(AGAIN, HeaderValue::from_static("1"));
+    let mut response = match machines.next_hop(&name, hops, may_write(request.uri().path())).await {
+        None => next(request).await,
+        Some(peer) => {
+            if comes_from_host {
+                request.headers_mut().insert(AGAIN, HeaderValue::from_static("1"));
+            }
+            relay(request, &peer, &machines.shared().host).await
+        }
+    };
+    if comes_from_host && let Some(leader) = other_leader(machines, &name) {
+        response.headers_mut().insert(LEADER, leader);
     }
+    response
+}
+
+/// Whether a method may be a write. Only the hosts with a replica know that of a module's. The others are spread over these hosts.
+fn may_write(path: &str) -> bool {
+    path.strip_prefix("/telegraft.v1.")
+        .is_none_or(|method| matches!(method, "Telegraft/ClientRequest" | "Telegraft/Locate"))
+}
+
+fn other_leader(machines: &Machines, name: &str) -> Option<HeaderValue> {
+    let host = &machines.shared().host;
+    let group = host.directory.current().machine(name)?.group;
+    let leader = machines.replica(group)?.group.leader();
+    (leader != 0 && leader != host.id()).then(|| format!("{group}:{leader}").try_into().ok())?
+}
+
+/// Takes in the leader that an answer names, which is not for the client.
+fn note_leader(host: &HostState, head: &mut HeaderMap) -> Option<()> {
+    let named = head.remove(LEADER)?;
+    let (group, leader) = named.to_str().ok()?.split_once(':')?;
+    host.leading.hear_of(group.parse().ok()?, leader.parse().ok()?, &host.directory.current());
+    Some(())
+}
+
+async fn relay(request: Request, peer: &PeerState, host: &HostState) -> Response {
     // A module's subscriptions are recognized by their responses, and so are the others.
     let path = request.uri().path();
     let streams = descriptors::streams_replies(path) && !path.starts_with(EVENTS);
     let account = account_of(request.extensions()).cloned();
     let received = async {
         let account = account?;
-        let mut response = replies::receive(send(request, &peer, &machines.shared().host), streams, &account).await?;
+        let mut response = replies::receive(send(request, peer, host), streams, &account).await?;
         if response.headers().contains_key(POSITION_METADATA) {
             response.extensions_mut().insert(account);
         }
@@ -126,7 +161,10 @@ pub async fn send(request: Request, peer: &PeerState, host: &HostState) -> Respo
         Err(error) => Err(error),
     };
     match answer.map_err(lost).and_then(|answer| check_accepted(answer.headers()).map(|()| answer)) {
-        Ok(answer) => answer.map(Body::new),
+        Ok(mut answer) => {
+            note_leader(host, answer.headers_mut());
+            answer.map(Body::new)
+        }
         Err(refusal) => Status::from(refusal).into_http(),
     }
 }

@@ -9,7 +9,7 @@ use std::{
 use telegraft_directory::{GroupMembers, State, has_replica, is_everywhere};
 use telegraft_proto::internal::MachineRecord;
 use telegraft_server_base::refusal::{Cause, Refusal};
-use telegraft_server_member::peers::peer::PeerState;
+use telegraft_server_member::peers::{liveness::Verdict, peer::PeerState};
 use telegraft_server_replica::Replica;
 use tokio::task::spawn_blocking;
 
@@ -89,14 +89,24 @@ impl Machines {
         peers.iter().find(|peer| peer.connected()).or(peers.first()).cloned()
     }
 
+    /// Like [`Self::elsewhere`], for a call that may be a write: it goes straight to the host that probably leads.
+    pub fn toward_leader(&self, name: &str, comes_from_host: bool) -> Option<Arc<PeerState>> {
+        let (host, any) = (&self.shared.host, self.elsewhere(name, comes_from_host)?);
+        let directory = host.directory.current();
+        // With a replica, this host knows better.
+        let record = directory.machine(name).filter(|record| self.replica(record.group).is_none());
+        let leader = record.and_then(|record| host.leading.guess(record)).filter(|id| host.verdict(*id) == Verdict::Up);
+        leader.and_then(|id| host.peer(id)).or(Some(any))
+    }
+
     /// Like [`Self::elsewhere`], for a call that hosts have forwarded `hops` times. A call that another host has forwarded is
     /// forwarded at most once more, to the leader.
-    pub async fn next_hop(&self, name: &str, hops: u8) -> Option<Arc<PeerState>> {
+    pub async fn next_hop(&self, name: &str, hops: u8, may_write: bool) -> Option<Arc<PeerState>> {
         if hops > 1 || (hops == 0 && !self.some_are_elsewhere()) {
             return None;
         }
         self.directory_with(name).await;
-        self.elsewhere(name, hops > 0)
+        if may_write { self.toward_leader(name, hops > 0) } else { self.elsewhere(name, hops > 0) }
     }
 
     /// A warning that names a machine whose voters this host cannot reach, if there is one. No host reports its status then.
