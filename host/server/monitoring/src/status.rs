@@ -1,8 +1,8 @@
 //! The status of this host, of the cluster and of its machines. Owns what a caller may see of them.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
-use telegraft_directory::{GroupMembers, Permission, State};
+use telegraft_directory::{GroupMembers, Permission, State, is_everywhere};
 use telegraft_ports::FaultKind;
 use telegraft_proto::{
     internal::HostState as Standing,
@@ -205,12 +205,17 @@ async fn state_digest(machine: &Machine) -> Result<(Index, String), Refusal> {
 
 /// The hosts of the cluster, as this one knows them.
 pub fn host_infos(machines: &Machines, directory: &State) -> Vec<HostInfo> {
-    let groups = machines.members();
-    let count = |is: &dyn Fn(&GroupMembers) -> bool| {
-        u32::try_from(groups.iter().filter(|group| is(group)).count()).unwrap_or(u32::MAX)
-    };
+    let (mut groups, mut counts) = (machines.members(), BTreeMap::<NodeId, (u32, u32)>::new());
+    for GroupMembers { members, .. } in &groups {
+        let all = [&members.voters, &members.voters_outgoing, &members.learners, &members.learners_next];
+        for id in all.into_iter().flatten().collect::<BTreeSet<_>>() {
+            let (replicas, votes) = counts.entry(*id).or_default();
+            (*replicas, *votes) = (*replicas + 1, *votes + u32::from(members.voters.contains(id)));
+        }
+    }
+    groups.retain(|one| directory.machines.get(&one.group).is_some_and(|record| is_everywhere(record)));
     let hosts = directory.present().map(|host| {
-        let id = host.id;
+        let (id, (replicas, votes)) = (host.id, counts.get(&host.id).copied().unwrap_or_default());
         HostInfo {
             host_id: id,
             client_address: host.client_address.clone(),
@@ -226,8 +231,8 @@ pub fn host_infos(machines: &Machines, directory: &State) -> Vec<HostInfo> {
             certificate_name: host.certificate_name.clone(),
             version: host.version.clone(),
             connected: !machines.shared().host.is_down(id),
-            replicas: count(&|group| group.has_replica(id)),
-            votes: count(&|group| group.members.voters.contains(&id)),
+            replicas,
+            votes,
         }
     });
     hosts.collect()

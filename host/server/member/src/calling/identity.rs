@@ -20,11 +20,12 @@ use tonic::{
 };
 
 use super::dial::Callee;
-use crate::host::state::HostState;
+use crate::{host::state::HostState, peers::heartbeats};
 
 /// Time limit for connecting to a peer.
 pub const CONNECT_TIMEOUT: Duration = Duration::from_millis(500);
-/// Interval at which a silent connection is probed while it has a call or a stream, and time limit for the answer.
+/// Interval at which a silent connection is probed while it has a call or a stream, and time limit for the answer. In a large
+/// cluster, the interval is that of the heartbeats between strangers.
 const KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(1);
 const KEEP_ALIVE_TIMEOUT: Duration = Duration::from_secs(2);
 /// The same interval for the connection of appends, which is closed when that of urgent messages fails.
@@ -66,7 +67,8 @@ pub const RELAY_WINDOW_BYTES: u32 = 1 << 20;
 ///
 /// Fails if the address is malformed.
 pub fn channel(address: &str, callee: Callee) -> anyhow::Result<Channel> {
-    Ok(callee.channel(endpoint(address)?, CONNECT_TIMEOUT))
+    let endpoint = endpoint(address, &callee)?;
+    Ok(callee.channel(endpoint, CONNECT_TIMEOUT))
 }
 
 /// Like [`channel`], for appends.
@@ -75,7 +77,8 @@ pub fn channel(address: &str, callee: Callee) -> anyhow::Result<Channel> {
 ///
 /// Fails if the address is malformed.
 pub fn append_channel(address: &str, callee: Callee) -> anyhow::Result<Channel> {
-    Ok(callee.channel(endpoint(address)?.http2_keep_alive_interval(APPENDS_KEEP_ALIVE_INTERVAL), CONNECT_TIMEOUT))
+    let endpoint = endpoint(address, &callee)?.http2_keep_alive_interval(APPENDS_KEEP_ALIVE_INTERVAL);
+    Ok(callee.channel(endpoint, CONNECT_TIMEOUT))
 }
 
 /// Like [`channel`], for the calls of this host's clients. Its window is the largest that HTTP/2 has, so that streams that are not
@@ -85,18 +88,18 @@ pub fn append_channel(address: &str, callee: Callee) -> anyhow::Result<Channel> 
 ///
 /// Fails if the address is malformed.
 pub fn relay_channel(address: &str, callee: Callee) -> anyhow::Result<Channel> {
-    let endpoint = endpoint(address)?
-        // The other connections always have a stream, or get a call every few seconds.
+    let endpoint = endpoint(address, &callee)?
+        // The other connections always have a stream, or get a call now and then (`round_trips`).
         .keep_alive_while_idle(true)
         .initial_stream_window_size(RELAY_WINDOW_BYTES)
         .initial_connection_window_size(i32::MAX.unsigned_abs());
     Ok(callee.channel(endpoint, CONNECT_TIMEOUT))
 }
 
-fn endpoint(address: &str) -> anyhow::Result<Endpoint> {
+fn endpoint(address: &str, callee: &Callee) -> anyhow::Result<Endpoint> {
     Ok(Endpoint::from_shared(format!("http://{address}"))
         .with_context(|| format!("`{address}` is not a host and a port"))?
-        .http2_keep_alive_interval(KEEP_ALIVE_INTERVAL)
+        .http2_keep_alive_interval(KEEP_ALIVE_INTERVAL.max(heartbeats::for_strangers(callee.peers)))
         .keep_alive_timeout(KEEP_ALIVE_TIMEOUT)
         .initial_stream_window_size(STREAM_WINDOW_BYTES)
         .initial_connection_window_size(CONNECTION_WINDOW_BYTES)

@@ -1,6 +1,7 @@
 //! Measures round trips to the other hosts, for metrics: the time of a call that the peer answers from memory.
 
 use std::{
+    ops::Bound::{Excluded, Unbounded},
     sync::Arc,
     time::{Duration, Instant},
 };
@@ -16,16 +17,22 @@ use crate::host::state::HostState;
 
 /// Pause between two measurements.
 const INTERVAL: Duration = Duration::from_secs(2);
+/// Number of hosts that are measured at a time. More take turns.
+const PEERS_MAX: usize = 4;
 /// Time limit of one measurement. One that exceeds it counts with this time.
 const TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Measures as long as the host runs.
 pub async fn measure(host: Arc<HostState>) {
+    let mut last = host.id();
     loop {
         beat::wait(INTERVAL).await;
         let peers = host.peers.all();
         METERS.keep_round_trips(|id| peers.contains_key(&id));
-        join_all(peers.keys().filter(|id| !host.is_down(**id)).map(|id| measure_one(&host, *id))).await;
+        let in_turn = peers.range((Excluded(last), Unbounded)).chain(peers.range(..=last)).map(|(id, _)| *id);
+        let next: Vec<_> = in_turn.filter(|id| !host.is_down(*id)).take(PEERS_MAX).collect();
+        last = next.last().copied().unwrap_or(last);
+        join_all(next.into_iter().map(|id| measure_one(&host, id))).await;
     }
 }
 

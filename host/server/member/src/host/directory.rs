@@ -14,6 +14,8 @@ pub struct DirectoryCopy {
     state: watch::Sender<Arc<State>>,
     /// The state's version of settings, and its feature level.
     settings: watch::Sender<(u64, u32)>,
+    /// Its number of removed hosts.
+    removed: watch::Sender<usize>,
 }
 
 impl DirectoryCopy {
@@ -32,6 +34,11 @@ impl DirectoryCopy {
         self.settings.subscribe()
     }
 
+    /// A receiver that hears only of states in which another host is removed.
+    pub fn watch_removals(&self) -> watch::Receiver<usize> {
+        self.removed.subscribe()
+    }
+
     /// Waits until the state is as `wanted`. Returns whether it is at the deadline.
     pub async fn until(&self, deadline: Instant, wanted: impl Fn(&State) -> bool) -> bool {
         let mut states = self.subscribe();
@@ -41,7 +48,9 @@ impl DirectoryCopy {
     /// Replaces the state.
     pub fn replace(&self, state: Arc<State>) {
         let settings = (state.rules.settings_version, state.level);
+        let removed = state.hosts.len() - state.present().count();
         self.state.send_replace(state);
+        self.removed.send_if_modified(|known| std::mem::replace(known, removed) != removed);
         self.settings.send_if_modified(|known| std::mem::replace(known, settings) != settings);
     }
 }

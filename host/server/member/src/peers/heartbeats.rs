@@ -1,20 +1,35 @@
 //! When a host tells another one that it is up. After a while without Raft messages for that host, it does so less often, because
 //! heartbeats are most of what an idle host does. Each of them then announces the pause that follows.
+//!
+//! A *partner* is a host to which this one has ever sent a Raft message, so each leader and its followers are partners. No group
+//! depends on a quick verdict between other hosts, which are *strangers*. Their pauses grow with the cluster.
 
 use std::time::Duration;
 
 use telegraft_server_base::process::beat;
 use tokio::time::{Interval, MissedTickBehavior, interval_at};
 
-use super::liveness::IDLE_HEARTBEAT;
+use super::liveness::{IDLE_HEARTBEAT, PAUSE_MAX};
 
 /// Number of heartbeats without a Raft message between them, after which they pause.
 const IDLE_AFTER: u32 = 20;
+
+/// Number of peers for each [`IDLE_HEARTBEAT`] of a stranger's interval.
+const PEERS_PER_IDLE_HEARTBEAT: usize = 3;
+
+/// The interval of the heartbeats to a stranger, on a host with so many `peers`. All its strangers together get about as many
+/// as three idle partners.
+pub fn for_strangers(peers: usize) -> Duration {
+    let factor = u32::try_from(peers / PEERS_PER_IDLE_HEARTBEAT).unwrap_or(u32::MAX);
+    (IDLE_HEARTBEAT * factor).clamp(IDLE_HEARTBEAT, PAUSE_MAX)
+}
 
 /// The heartbeats of one stream.
 pub struct Heartbeats {
     timer: Interval,
     since_messages: u32,
+    /// What is left of the announced interval when the timer ends.
+    left: Duration,
 }
 
 impl Heartbeats {
@@ -22,19 +37,31 @@ impl Heartbeats {
     pub fn new(interval: Duration) -> Self {
         let mut timer = interval_at(beat::next(interval), interval);
         timer.set_missed_tick_behavior(MissedTickBehavior::Skip);
-        Self { timer, since_messages: 0 }
+        Self { timer, since_messages: 0, left: Duration::ZERO }
     }
 
-    /// Waits until a heartbeat is due. Returns by how much the next one will be later than usual. May be canceled.
-    pub async fn next(&mut self, allows_pauses: impl FnOnce() -> bool) -> Duration {
-        self.timer.tick().await;
-        self.since_messages = self.since_messages.saturating_add(1);
-        let pause = IDLE_HEARTBEAT.saturating_sub(self.timer.period());
-        if self.since_messages < IDLE_AFTER || pause.is_zero() || !allows_pauses() {
-            return Duration::ZERO;
+    /// Waits until a heartbeat is due. Returns by how much the next one may be later than usual. May be canceled.
+    ///
+    /// `idle` is the longest interval that the peer allows now. It is asked again after each [`IDLE_HEARTBEAT`].
+    pub async fn next(&mut self, idle: impl Fn() -> Duration) -> Duration {
+        loop {
+            self.timer.tick().await;
+            self.since_messages = self.since_messages.saturating_add(1);
+            let idle = if self.since_messages < IDLE_AFTER { Duration::ZERO } else { idle() };
+            if idle > self.timer.period() {
+                self.timer.reset_at(beat::next(IDLE_HEARTBEAT));
+            }
+            if self.is_due(idle) {
+                return idle.saturating_sub(self.timer.period());
+            }
         }
-        self.timer.reset_at(beat::next(IDLE_HEARTBEAT));
-        pause
+    }
+
+    /// Whether a heartbeat is sent at this end of the timer: its interval is over, or the peer allows less than is left of it.
+    fn is_due(&mut self, idle: Duration) -> bool {
+        let is_due = self.left.is_zero() || self.left >= idle;
+        self.left = if is_due { idle } else { self.left }.saturating_sub(IDLE_HEARTBEAT);
+        is_due
     }
 
     /// Notes that Raft messages are sent. A pause that was announced is the last one.
@@ -50,10 +77,10 @@ mod tests {
     use super::*;
 
     /// Waits for so many heartbeats, and returns their pauses in milliseconds.
-    async fn pauses(heartbeats: &mut Heartbeats, allows_pauses: bool, count: u32) -> Vec<u128> {
+    async fn pauses(heartbeats: &mut Heartbeats, idle: Duration, count: u32) -> Vec<u128> {
         let mut pauses = Vec::new();
         for _ in 0..count {
-            pauses.push(heartbeats.next(|| allows_pauses).await.as_millis());
+            pauses.push(heartbeats.next(|| idle).await.as_millis());
         }
         pauses
     }
@@ -61,12 +88,22 @@ mod tests {
     #[tokio::test]
     async fn heartbeats_pause_only_without_messages_and_for_a_host_that_knows_of_pauses() {
         let mut heartbeats = Heartbeats::new(Duration::from_millis(5));
-        assert_eq!(pauses(&mut heartbeats, true, IDLE_AFTER - 1).await, [0; IDLE_AFTER as usize - 1]);
+        assert_eq!(pauses(&mut heartbeats, IDLE_HEARTBEAT, IDLE_AFTER - 1).await, [0; IDLE_AFTER as usize - 1]);
         let begun = Instant::now();
-        assert_eq!(pauses(&mut heartbeats, true, 4).await, [495; 4]);
+        assert_eq!(pauses(&mut heartbeats, IDLE_HEARTBEAT, 4).await, [495; 4]);
         assert!(begun.elapsed() > IDLE_HEARTBEAT);
-        assert_eq!(pauses(&mut heartbeats, false, 3).await, [0; 3]);
+        assert_eq!(pauses(&mut heartbeats, Duration::ZERO, 3).await, [0; 3]);
         heartbeats.note_messages();
-        assert_eq!(pauses(&mut heartbeats, true, 3).await, [0; 3]);
+        assert_eq!(pauses(&mut heartbeats, IDLE_HEARTBEAT, 3).await, [0; 3]);
+    }
+
+    #[tokio::test]
+    async fn a_stranger_gets_few_heartbeats_and_each_within_its_announced_pause() {
+        assert_eq!([2, 5, 6, 29, 63].map(|peers| for_strangers(peers).as_millis()), [500, 500, 1_000, 3_500, 3_500]);
+        let mut heartbeats = Heartbeats::new(Duration::from_millis(50));
+        let mut sent = |idle, beats| (0..beats).filter(|_| heartbeats.is_due(idle)).collect::<Vec<_>>();
+        assert_eq!(sent(PAUSE_MAX, 16), [0, 7, 14]);
+        // It has become a partner, or must hear of a stretch.
+        assert_eq!(sent(IDLE_HEARTBEAT, 3), [0, 1, 2]);
     }
 }

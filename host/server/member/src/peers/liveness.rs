@@ -5,8 +5,10 @@
 
 use std::time::{Duration, Instant};
 
-/// Interval of a host's heartbeats to another one for which it has long had no Raft messages. Also the longest pause.
+/// Interval of a host's heartbeats to another one for which it has long had no Raft messages.
 pub const IDLE_HEARTBEAT: Duration = Duration::from_millis(500);
+/// The longest pause. It ends before the receiver would probe the connection.
+pub const PAUSE_MAX: Duration = Duration::from_millis(3_500);
 /// The longest silence in which messages are only delayed, if the streams stay open. After a longer one, queues may have overflowed.
 /// The pause of an idle host comes on top, so the sum stays well below the time after which streams are closed.
 const DELAY_MAX: Duration = Duration::from_secs(1);
@@ -43,7 +45,7 @@ pub struct Load {
 /// The signs of life of one other host.
 #[derive(Clone, Copy)]
 pub struct Liveness {
-    /// Number of its open streams of Raft messages: two, or briefly more while it reconnects.
+    /// Number of its open streams of Raft messages: one or two, or briefly more while it reconnects.
     streams: u32,
     /// Whether it has ever had one.
     was_up: bool,
@@ -75,7 +77,7 @@ impl Liveness {
     /// Records a frame, which says that the next heartbeat comes `pause` later than usual, and which `stretch` the host wants.
     pub fn frame(&mut self, now: Instant, pause: Duration, stretch: u32) {
         // A frame of the other stream does not end the pause.
-        self.heard = self.heard.max(now + pause.min(IDLE_HEARTBEAT));
+        self.heard = self.heard.max(now + pause.min(PAUSE_MAX));
         self.stretch = stretch;
     }
 
@@ -193,7 +195,7 @@ mod tests {
         host.frame(now + MS * 10, Duration::ZERO, 1);
         assert_eq!((at(&host, now, (1, 1), [549, 550]), host.pause_left(now + MS * 100)), ([Up, Late], MS * 300));
         host.frame(now, Duration::MAX, 1);
-        assert_eq!(host.pause_left(now), IDLE_HEARTBEAT);
+        assert_eq!(host.pause_left(now), PAUSE_MAX);
     }
 
     #[test]

@@ -1,8 +1,10 @@
 //! The two queues of Raft messages to another host. Each has a stream and a connection of its own, so that a large entry never
 //! delays a heartbeat or a vote. To Raft, this is a network that reorders messages.
 
+use std::sync::Arc;
+
 use telegraft_raft::{Message, MessageKind};
-use tokio::sync::mpsc;
+use tokio::sync::{SetOnce, mpsc};
 
 /// Maximum number of messages that wait for one stream.
 const OUTBOX_MAX: usize = 4_096;
@@ -15,6 +17,7 @@ pub type Outgoing = (u64, Message);
 pub struct Outboxes {
     urgent: mpsc::Sender<Outgoing>,
     appends: mpsc::Sender<Outgoing>,
+    first: Arc<SetOnce<()>>,
 }
 
 /// The receiving ends of the queues.
@@ -23,17 +26,24 @@ pub struct Queued {
     pub urgent: mpsc::Receiver<Outgoing>,
     /// Appends, and offers of snapshots.
     pub appends: mpsc::Receiver<Outgoing>,
+    /// Is set by the first message of either kind, which makes the host a [partner](super::heartbeats).
+    pub first: Arc<SetOnce<()>>,
 }
 
 impl Outboxes {
     /// Creates the queues.
     pub fn new() -> (Self, Queued) {
         let (urgent, appends) = (mpsc::channel(OUTBOX_MAX), mpsc::channel(OUTBOX_MAX));
-        (Self { urgent: urgent.0, appends: appends.0 }, Queued { urgent: urgent.1, appends: appends.1 })
+        let first = Arc::<SetOnce<()>>::default();
+        (
+            Self { urgent: urgent.0, appends: appends.0, first: first.clone() },
+            Queued { urgent: urgent.1, appends: appends.1, first },
+        )
     }
 
     /// Queues a message. Returns `false` if its queue is full.
     pub fn send(&self, group: u64, message: Message) -> bool {
+        let _ = self.first.set(());
         let is_large = matches!(message.kind, MessageKind::Append | MessageKind::Snapshot);
         let queue = if is_large { &self.appends } else { &self.urgent };
         queue.try_send((group, message)).is_ok()

@@ -28,13 +28,14 @@ use telegraft_server_member::{
     host::{condition, state::HostState},
     peers::{
         frame,
-        heartbeats::Heartbeats,
+        heartbeats::{self, Heartbeats},
+        liveness::IDLE_HEARTBEAT,
         outboxes::{Outgoing, Queued},
         peer::PeerState,
         wire,
     },
 };
-use tokio::sync::mpsc;
+use tokio::sync::{SetOnce, mpsc};
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::transport::Channel;
 
@@ -53,6 +54,8 @@ const STREAM_LIFE_MIN: Duration = Duration::from_secs(1);
 
 /// Number of failed attempts to open a stream to a peer that has opened its own, at which that is logged.
 const ONE_WAY_ATTEMPTS: u32 = 8;
+/// The feature level from which on hosts accept pauses beyond [`IDLE_HEARTBEAT`].
+const LONG_PAUSES_LEVEL: u32 = 11;
 
 /// Sends Raft messages to one peer.
 pub struct Sender {
@@ -77,7 +80,7 @@ impl Sender {
     }
 
     /// Sends messages until the host stops, or the peer leaves or moves.
-    pub async fn run(self, Queued { mut urgent, mut appends }: Queued) {
+    pub async fn run(self, Queued { mut urgent, mut appends, first }: Queued) {
         let (mut pauses, mut unanswered) = (RECONNECT_PAUSES, 0_u32);
         while !urgent.is_closed() {
             let (begun, mut lost, returned) = (Instant::now(), Lost::new(), self.peer.next_return());
@@ -85,10 +88,15 @@ impl Sender {
             let Ok(channel) = append_channel(&self.peer.address.peer, Callee::member(&self.host, self.id())) else {
                 return;
             };
+            let carry_appends = async {
+                // A stranger needs no such connection.
+                first.wait().await;
+                self.carry(channel, &mut appends, &first, Some(&mut lost)).await;
+            };
             // If one stream ends, so does the other: the connection for appends is rarely probed.
             tokio::select! {
-                () = self.carry(self.channel.clone(), &mut urgent, None) => {}
-                () = self.carry(channel, &mut appends, Some(&mut lost)) => {}
+                () = self.carry(self.channel.clone(), &mut urgent, &first, None) => {}
+                () = carry_appends => {}
             }
             let lasted = begun.elapsed() >= STREAM_LIFE_MIN;
             silence::stream_ended(&self.host, &self.groups, &self.peer, lasted).await;
@@ -117,7 +125,13 @@ impl Sender {
 
     /// Runs one stream until it ends. That of appends has `unsent`, which then lists the snapshots that could not be sent. The
     /// other one carries this host's heartbeats.
-    async fn carry(&self, channel: Channel, outbox: &mut mpsc::Receiver<Outgoing>, mut unsent: Option<&mut Lost>) {
+    async fn carry(
+        &self,
+        channel: Channel,
+        outbox: &mut mpsc::Receiver<Outgoing>,
+        first: &SetOnce<()>,
+        mut unsent: Option<&mut Lost>,
+    ) {
         let (frames, stream) = mpsc::channel(FRAMES_UNDER_WAY_MAX);
         // Send an empty frame to open the stream, so that the peer learns that this host is up.
         let _ = frames.try_send(self.in_frames(std::iter::empty(), Duration::ZERO));
@@ -129,7 +143,7 @@ impl Sender {
                 biased;
                 end = &mut call => return self.ended(end),
                 count = outbox.recv_many(&mut messages, FRAME_MESSAGES_MAX) => count,
-                pause = heartbeats.next(|| self.peer.allows_pauses()), if unsent.is_none() => {
+                pause = heartbeats.next(|| self.idle_heartbeat(first.initialized())), if unsent.is_none() => {
                     // If the queue is full, another frame is on its way.
                     let _ = frames.try_send(self.in_frames(std::iter::empty(), pause));
                     continue;
@@ -152,6 +166,19 @@ impl Sender {
                 sent = frames.send(self.in_frames(messages.drain(..), Duration::ZERO)) => if sent.is_err() { return },
             }
             unsent.iter_mut().for_each(|unsent| unsent.clear());
+        }
+    }
+
+    /// The interval of heartbeats while there are no messages.
+    fn idle_heartbeat(&self, is_partner: bool) -> Duration {
+        let peers = &self.host.peers;
+        if !self.peer.allows_pauses() {
+            Duration::ZERO
+        } else if is_partner || peers.own_stretch() > 1 || self.host.directory.current().level < LONG_PAUSES_LEVEL {
+            // All hosts must follow a stretch together.
+            IDLE_HEARTBEAT
+        } else {
+            heartbeats::for_strangers(peers.all().len())
         }
     }
 
@@ -250,13 +277,13 @@ async fn take_in(
     mut stream: tonic::Streaming<RaftFrames>,
 ) -> Result<(), Refusal> {
     let from = open.from;
-    let mut directory = host.directory.subscribe();
+    let mut removals = host.directory.watch_removals();
     loop {
         let message = tokio::select! {
             message = stream.message() => message.map_err(|status| refusals::of_status(&status))?,
             // A host that was removed may send nothing more, and must still be informed.
-            Ok(()) = directory.changed() => {
-                let known = directory.borrow_and_update().hosts.get(&from).map(|host| host.state());
+            Ok(()) = removals.changed() => {
+                let known = host.directory.current().hosts.get(&from).map(|host| host.state());
                 if known == Some(Standing::Removed) {
                     return Err(removed(from));
                 }
