@@ -29,6 +29,8 @@ from ._token import Token, Tokens
 _EXPIRY_ENTRIES = 32_768
 # How many seconds the answer to `Locate` is used.
 _LOCATION_AGE_MAX = 5
+# As many as a cluster may have. More names are those of dropped machines, so all leaders are then forgotten.
+_MACHINES_MAX = 10_001
 
 
 class Consistency(enum.Enum):
@@ -105,12 +107,16 @@ class Client:
         self._consistency = Consistency.AT_LEAST
         self._client_id, self._request_ids = uuid.uuid4().hex, itertools.count(1)
         self._machine = _Machine("", self._hosts[0])
+        # Where the machines' leaders were last found. All views share it.
+        self._leaders: dict[str, Host] = {}
         # Gets the indexes of the replies to this view's reads.
         self._read_indexes: list[int] | None = None
 
     def machine(self, name: str) -> Client:
         """Creates a client of another machine, on the same connections. Keep it: it has an index of its own."""
-        return self._with(_machine=_Machine(name, self._machine.host), _read_indexes=None)
+        leader = self._leaders.get(name)
+        host = self._machine.host if leader is None or leader.has_failed_lately() else leader
+        return self._with(_machine=_Machine(name, host), _read_indexes=None)
 
     def with_consistency(self, consistency: Consistency) -> Client:
         """A view of this client whose reads have this consistency. The default is `AT_LEAST`, with `index`."""
@@ -296,4 +302,6 @@ class Client:
         """Sends calls to the leader, if it is one of the client's hosts: the token must go nowhere else."""
         for host in self._hosts:
             if host.address == leader and not host.has_failed_lately():
-                self._machine.host = host
+                if len(self._leaders) >= _MACHINES_MAX and self._machine.name not in self._leaders:
+                    self._leaders.clear()
+                self._machine.host = self._leaders[self._machine.name] = host

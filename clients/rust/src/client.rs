@@ -21,6 +21,7 @@ use tonic::{
 use crate::{
     error::{Applied, Error, OptionsError},
     host::{Host, channel},
+    leaders::Leaders,
     lock::locked,
     seen::Seen,
     token::{Token, Tokens},
@@ -89,14 +90,15 @@ pub(crate) struct Cluster {
     pub hosts: Vec<Host>,
     pub options: Options,
     pub tokens: Tokens,
+    leaders: Arc<Leaders>,
     client_id: String,
     last_request_id: AtomicU64,
 }
 
 impl Cluster {
-    fn new(hosts: Vec<Host>, options: Options, tokens: Tokens) -> Arc<Self> {
+    fn new(hosts: Vec<Host>, options: Options, tokens: Tokens, leaders: Arc<Leaders>) -> Arc<Self> {
         let client_id = format!("{:032x}", rand::random::<u128>());
-        Arc::new(Self { hosts, options, tokens, client_id, last_request_id: AtomicU64::new(0) })
+        Arc::new(Self { hosts, options, tokens, leaders, client_id, last_request_id: AtomicU64::new(0) })
     }
 }
 
@@ -150,7 +152,7 @@ impl Client {
         if hosts.is_empty() {
             return Err(OptionsError::NoHosts);
         }
-        let (timeout, cluster) = (options.timeout, Cluster::new(hosts, options, tokens));
+        let (timeout, cluster) = (options.timeout, Cluster::new(hosts, options, tokens, Arc::default()));
         let (machine, consistency, expiry_entries) = (Arc::default(), Consistency::AtLeast, EXPIRY_ENTRIES);
         Ok(Self { cluster, machine, consistency, timeout, expiry_entries, retries: true, oldest_read: None })
     }
@@ -168,12 +170,16 @@ impl Client {
             Box::pin(async move { token.await.map_err(Into::into) })
         }));
         let hosts = self.cluster.hosts.iter().map(Host::for_other_tokens).collect();
-        Self { cluster: Cluster::new(hosts, self.cluster.options.clone(), tokens), ..self.clone() }
+        Self {
+            cluster: Cluster::new(hosts, self.cluster.options.clone(), tokens, self.cluster.leaders.clone()),
+            ..self.clone()
+        }
     }
 
     /// Creates a client of another machine, on the same connections. Keep it: it has an index of its own.
     pub fn machine(&self, name: &str) -> Self {
-        let host = AtomicUsize::new(self.machine.host.load(Relaxed));
+        let leader = self.cluster.leaders.of(name).filter(|at| !self.cluster.hosts[*at].has_failed_lately());
+        let host = AtomicUsize::new(leader.unwrap_or_else(|| self.machine.host.load(Relaxed)));
         let machine = Arc::new(Machine { name: name.to_owned(), host, ..Machine::default() });
         Self { machine, oldest_read: None, ..self.clone() }
     }
@@ -427,6 +433,7 @@ impl Client {
     fn follow(&self, leader: &str) {
         let is_usable = |host: &Host| host.address == leader && !host.has_failed_lately();
         if let Some(position) = self.cluster.hosts.iter().position(is_usable) {
+            self.cluster.leaders.note(&self.machine.name, position);
             self.machine.host.store(position, Relaxed);
         }
     }

@@ -11,6 +11,7 @@
 mod client;
 mod error;
 mod host;
+mod leaders;
 mod live;
 mod lock;
 mod route;

@@ -27,6 +27,8 @@ import type { Call, CallReply, Event } from "./wire.js";
 const EXPIRY_ENTRIES = 32_768n;
 /** How long the answer to `Locate` is used. */
 const LOCATION_AGE_MAX_MS = 5_000;
+/** As many as a cluster may have. More names are those of dropped machines, so all leaders are then forgotten. */
+const MACHINES_MAX = 10_001;
 /** Longer time limits count as this one, which timers and gRPC's header can hold. */
 const TIMEOUT_MAX_MS = 99_999_999;
 const CONSISTENCIES = { local: 1, linearizable: 2, "at-least": 3 };
@@ -81,6 +83,8 @@ export interface SubscribeOptions {
 /** What the clients of all machines share. */
 interface Cluster {
   hosts: Host[];
+  /** Where the machines' leaders were last found. */
+  leaders: Map<string, Host>;
   tunnels: Tunnel[];
   options: Options;
   tokens: Tokens;
@@ -118,13 +122,16 @@ export class Client implements Transport {
     // Only `tokens` keeps the token, in a field that is not printed.
     options = { ...options, token: undefined };
     const subscriptions: Cluster["subscriptions"] = new Set();
-    this.cluster = { hosts: all, tunnels, options, tokens, clientId, lastRequestId: 0n, isClosed: false, subscriptions };
+    const session = { tokens, clientId, lastRequestId: 0n };
+    this.cluster = { hosts: all, leaders: new Map(), tunnels, options, ...session, isClosed: false, subscriptions };
     this.state = { machine: "", host: all[0], seen: new Seen(), locatedAt: -Infinity };
   }
 
   /** Creates a client of another machine, on the same connections. Keep it: it has an index of its own. */
   machine(name: string): Client {
-    const state = { machine: name, host: this.state.host, seen: new Seen(), locatedAt: -Infinity };
+    const leader = this.cluster.leaders.get(name);
+    const host = leader && !leader.hasFailedLately() ? leader : this.state.host;
+    const state = { machine: name, host, seen: new Seen(), locatedAt: -Infinity };
     return this.with({ state, onRead: undefined });
   }
 
@@ -379,7 +386,11 @@ export class Client implements Transport {
 
   /** Sends calls to the leader, if it is one of the client's hosts: the token must go nowhere else. */
   private follow(leader: string | undefined): void {
-    this.state.host =
-      this.cluster.hosts.find((host) => host.address === leader && !host.hasFailedLately()) ?? this.state.host;
+    const { hosts, leaders } = this.cluster;
+    const host = hosts.find((host) => host.address === leader && !host.hasFailedLately());
+    if (!host) return;
+    if (leaders.size >= MACHINES_MAX && !leaders.has(this.state.machine)) leaders.clear();
+    leaders.set(this.state.machine, host);
+    this.state.host = host;
   }
 }

@@ -55,6 +55,7 @@ def next_update(name):
 
 
 def call(client, asked):
+    client = client.machine(asked["anew"]) if "anew" in asked else client
     client.observe(asked.get("observe", 0))
     if asked.get("linearizable"):
         client = client.with_consistency(Consistency.LINEARIZABLE)

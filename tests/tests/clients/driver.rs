@@ -138,6 +138,9 @@ fn connect(settings: &Value) -> Result<Client> {
 }
 
 async fn call_in_rust(mut client: Client, subscriptions: &Subscriptions, call: &Value) -> Result<Value> {
+    if let Some(name) = call["anew"].as_str() {
+        client = client.machine(name);
+    }
     client.observe(call["observe"].as_u64().unwrap_or_default());
     if call["linearizable"] == true {
         client = client.with_consistency(Consistency::Linearizable);

@@ -63,6 +63,7 @@ async function subscribe(client: Client, { subscription: name, kind, key, after 
 
 async function call(client: Client, asked: any) {
   const { id, key, put, observe, linearizable, timeout_ms: timeoutMs } = asked;
+  if (asked.anew) client = client.machine(asked.anew);
   client.observe(BigInt(observe ?? 0));
   const kv = createClient(Kv, linearizable ? client.withConsistency("linearizable") : client);
   const run = async (): Promise<object> => {

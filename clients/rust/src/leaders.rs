@@ -1,0 +1,40 @@
+//! Where the machines' leaders were last found, so that a new client of a machine begins at its leader.
+
+use std::{collections::BTreeMap, sync::Mutex};
+
+use crate::lock::locked;
+
+/// As many as a cluster may have. More names are those of dropped machines, so all are then forgotten.
+const MACHINES_MAX: usize = 10_001;
+
+/// Positions among the client's hosts, by the machines' names.
+#[derive(Default)]
+pub(crate) struct Leaders(Mutex<BTreeMap<String, usize>>);
+
+impl Leaders {
+    pub fn of(&self, machine: &str) -> Option<usize> {
+        locked(&self.0).get(machine).copied()
+    }
+
+    pub fn note(&self, machine: &str, host: usize) {
+        let mut leaders = locked(&self.0);
+        if leaders.len() >= MACHINES_MAX && !leaders.contains_key(machine) {
+            leaders.clear();
+        }
+        leaders.insert(machine.to_owned(), host);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn all_machines_of_a_cluster_are_remembered_and_no_more() {
+        let leaders = Leaders::default();
+        (0..MACHINES_MAX).chain([7]).for_each(|number| leaders.note(&number.to_string(), number % 30));
+        assert_eq!([leaders.of("1"), leaders.of("10000")], [Some(1), Some(10)]);
+        leaders.note("one more", 3);
+        assert_eq!([leaders.of("1"), leaders.of("one more")], [None, Some(3)]);
+    }
+}
