@@ -22,7 +22,7 @@ pub struct Plan {
     /// Worlds to run at a time [default: one for each core]
     #[arg(long, value_name = "N")]
     pub jobs: Option<usize>,
-    /// Hosts with which each world begins [default: 3 or 5]
+    /// Hosts with which each world begins [default: 3, 5, 7 or 9]
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u8).range(3..=9))]
     pub hosts: Option<u8>,
     /// Operations in each world

@@ -57,6 +57,10 @@ pub struct Hosts {
     expiry_entries: u64,
     /// Whether the hosts' disks can lose what was not synced.
     loses_power: bool,
+    /// Number of zones; 0 if the hosts have none.
+    zones: u8,
+    /// See [`Script::replicas`].
+    replicas: &'static [u8],
     /// The number in the name of the folder of scheduled backups, if there are any. Each new cluster gets another.
     backups: Cell<Option<u32>>,
     all: RefCell<BTreeMap<u8, Host>>,
@@ -136,7 +140,8 @@ impl Hosts {
             settings.push(("TELEGRAFT_BACKUPS_LOG_INTERVAL", stage.pick(&["500ms", "1s"]).to_owned()));
         }
         let (program, expiry_entries) = (plan.program()?, if plan.no_expiry { 1 << 20 } else { SESSION_ENTRIES / 2 });
-        stage.note(format_args!("{size} hosts with {settings:?}"));
+        let zones = if script.is_large() { stage.pick(&[0, 3, 3, 4]) } else { 0 };
+        stage.note(format_args!("{size} hosts in {zones} zones with {settings:?}"));
         let (stage, backups, (all, members, engine, founder)) =
             (stage.clone(), Cell::new(has_backups.then_some(0)), Default::default());
         let hosts = Rc::new(Self {
@@ -146,6 +151,8 @@ impl Hosts {
             settings,
             expiry_entries,
             loses_power,
+            zones,
+            replicas: script.replicas(),
             backups,
             all,
             members,
@@ -164,6 +171,19 @@ impl Hosts {
 
     pub fn requires_access(&self) -> bool {
         self.settings.contains(&("TELEGRAFT_ACCESS_REQUIRED", "true".to_owned()))
+    }
+
+    /// A host's zone, if the world has any.
+    pub fn zone(&self, host: u8) -> Option<u8> {
+        host.checked_rem(self.zones)
+    }
+
+    /// Draws the flag for the number of a new machine's replicas.
+    pub fn draw_replicas(&self) -> String {
+        match self.replicas {
+            [_] => String::new(),
+            some => format!(" --replicas {}", self.stage.pick(some)),
+        }
     }
 
     pub fn members(&self) -> Vec<u8> {
@@ -291,6 +311,7 @@ impl Hosts {
             command.args(["--test-engine", &format!("version {engine}")]);
         }
         command.env("TELEGRAFT_TEST_CONDITIONS", conditions_file(host));
+        command.envs(self.zone(host).map(|zone| ("TELEGRAFT_ZONE", zone.to_string())));
         let ahead_ms = if self.stage.one_in(4) { self.stage.draw(|rng| rng.i64(-2_000..2_000)) } else { 0 };
         command.env(ADDRESS_VARIABLE, format!("127.0.0.{host}")).env(CLOCK_VARIABLE, ahead_ms.to_string());
         self.stage.note(format_args!("host {host} starts, with its clock {ahead_ms} ms ahead"));

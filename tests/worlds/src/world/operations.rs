@@ -3,11 +3,11 @@
 
 use std::{
     cell::{Cell, RefCell},
-    collections::BTreeMap,
+    collections::{BTreeMap, BTreeSet},
     rc::Rc,
 };
 
-use anyhow::{Context as _, Result, bail};
+use anyhow::{Context as _, Result, bail, ensure};
 use serde_json::Value;
 use telegraft_linearizability::{
     Call,
@@ -23,7 +23,7 @@ use super::{
     hosts::{ADMIN_TOKEN, Hosts, REVOCATION_TIME},
     imports::Import,
     money::Money,
-    operator::Operator,
+    operator::{Operator, objects},
     rollouts::{Intent, Rollouts},
     stage::Stage,
     tenants::Tenants,
@@ -88,14 +88,37 @@ impl Operations {
         let operations =
             Self { stage, hosts, operator, clients, money, tenants, rollouts, machines, ids, terminal, backup };
         operations.end(None).await?;
+        operations.check_zones()?;
         Ok(operations)
+    }
+
+    /// Checks that the first machines are in as many zones as they can be.
+    fn check_zones(&self) -> Result<()> {
+        let ids = self.ids.borrow();
+        let zones = |votes: &dyn Fn(u64) -> bool| {
+            ids.iter()
+                .filter(|(_, id)| votes(**id))
+                .map(|(host, _)| self.hosts.zone(*host))
+                .collect::<BTreeSet<_>>()
+                .len()
+        };
+        for machine in self.machines.borrow().iter() {
+            let voters: Vec<_> = objects(&machine["voters"]).filter_map(Value::as_u64).collect();
+            ensure!(
+                zones(&|id| voters.contains(&id)) == zones(&|_| true).min(voters.len()),
+                "a machine is in too few zones: {machine}"
+            );
+        }
+        Ok(())
     }
 
     /// Creates two machines and a backup, and starts the clients. Returns the content of the backup.
     async fn create_names(stage: &Stage, hosts: &Hosts, operator: &Operator, clients: &Rc<Clients>) -> Result<Content> {
         for name in [0, 1] {
             let call = clients.begin(OPERATOR, Op::Bind(name, Some(Content::default())));
-            operator.at(1, &format!("machine create {} --module kv.wasm", NAMES[name])).await?;
+            operator
+                .at(1, &format!("machine create {} --module kv.wasm{}", NAMES[name], hosts.draw_replicas()))
+                .await?;
             clients.end(call, Some(Content::default()));
         }
         let first = connect(stage, &hosts.members(), ADMIN_TOKEN)?.machine(NAMES[0]);
@@ -161,9 +184,10 @@ impl Operations {
         self.terminal.set(cast.terminal);
         let replace = |name| if self.exists(name) { " --replace --yes" } else { "" };
         let (op, line) = match operation {
-            Operation::CreateOrDrop | Operation::Rename if !self.exists(name) => {
-                (Op::Bind(name, Some(Content::default())), format!("machine create {} --from main", NAMES[name]))
-            }
+            Operation::CreateOrDrop | Operation::Rename if !self.exists(name) => (
+                Op::Bind(name, Some(Content::default())),
+                format!("machine create {} --from main{}", NAMES[name], self.hosts.draw_replicas()),
+            ),
             Operation::CreateOrDrop => (Op::Bind(name, None), format!("machine drop {} --yes", NAMES[name])),
             Operation::Rename => {
                 let to = (name + self.stage.draw(|rng| rng.usize(1..NAMES.len()))) % NAMES.len();

@@ -7,6 +7,8 @@ use crate::plan::{Fault, Load, Operation, Plan};
 /// Maximum numbers of the kinds of operations and faults in one world.
 const OPERATIONS_MAX: usize = 3;
 const FAULTS_MAX: usize = 4;
+/// One in so many worlds is [large](Script::is_large). It takes about three times as long as the others.
+const LARGE_RARITY: u32 = 8;
 
 #[derive(Debug)]
 pub struct Script {
@@ -46,11 +48,31 @@ impl Script {
         let loads = possible.filter(|load| is_needed(*load) || stage.one_in(load.rarity())).collect();
         let needs_five = episodes.iter().any(|(operation, _)| *operation == Operation::RecoverMachine);
         let hosts = plan.hosts.unwrap_or(if needs_five || stage.one_in(3) { 5 } else { 3 });
-        Self { hosts, episodes, loads }
+        let is_large = plan.hosts.is_none() && stage.one_in(LARGE_RARITY);
+        Self { hosts: if is_large { stage.pick(&[7, 7, 9]) } else { hosts }, episodes, loads }
     }
 
     pub fn has(&self, load: Load) -> bool {
         self.loads.contains(&load)
+    }
+
+    /// Whether the hosts are so many that they have zones, most are strangers to each other, and most lack any one machine.
+    pub fn is_large(&self) -> bool {
+        self.hosts >= 7
+    }
+
+    /// The numbers of replicas that the machines which clients call by name may have. A single one needs its disk, and its host.
+    pub fn replicas(&self) -> &'static [u8] {
+        let needs_two = |(operation, fault): &(Operation, Fault)| {
+            *operation == Operation::Replace
+                || operation.loses_writes()
+                || matches!(fault, Fault::Afterward | Fault::Forget)
+        };
+        match (self.is_large(), self.episodes.iter().any(needs_two)) {
+            (false, _) => &[3],
+            (true, true) => &[3, 5],
+            (true, false) => &[1, 3, 5],
+        }
     }
 
     /// Whether a disk may lose what was not synced. Keeping track of that takes time.
