@@ -28,8 +28,8 @@ def of_help(program: Program, words: tuple[str, ...] = ()) -> Iterator[str]:
     flags += [aliases.split(", ") for aliases in re.findall(r"\[alias(?:es)?:\s+(-[^\]]+)\]", text)]
     yield from (f"flag {command} {flag}" for names in flags for flag in names if flag)
     yield from (f"variable {name}" for name in re.findall(r"\[env:\s+(\w+)", text))
-    listed = re.search(r"^Commands:\n((?: .*\n)+)", text, re.MULTILINE)
-    for name in re.findall(r"^  ([\w-]+)", listed[1] if listed else "", re.MULTILINE):
+    listed = "".join(re.findall(r"^Commands.*:\n((?: .*\n)+)", text, re.MULTILINE))
+    for name in re.findall(r"^  ([\w-]+)", listed, re.MULTILINE):
         if name != "help":
             yield f"command {command} {name}"
             yield from of_help(program, (*words, name))

@@ -162,7 +162,7 @@ async fn every_command_of_the_help_has_a_man_page() -> Result<()> {
     let pages = folder.path().join("man1");
     telegraft(&["man-pages", "--json", &pages.to_string_lossy()]).await?.json()?;
     let help = telegraft(&["--help"]).await?.stdout;
-    let listed = help.lines().skip_while(|line| *line != "Commands:").skip(1).take_while(|line| !line.is_empty());
+    let listed = help.lines().skip_while(|line| !line.starts_with("Commands")).take_while(|line| *line != "Options:");
     let commands: Vec<&str> = listed.filter_map(|line| line.strip_prefix("  ")?.split(' ').next()).collect();
     ensure!(commands.len() > 10, "{help}");
     for command in commands.into_iter().filter(|command| !["", "help"].contains(command)) {

@@ -8,20 +8,24 @@ use telegraft_tests::{command::telegraft, pages};
 const COMMANDS: &str = "# Commands
 
 The help of each command, as `telegraft COMMAND --help` prints it. The global options under `telegraft` apply to all of them,
-and `serve` and `config` also take each [setting](settings.md) as a flag. [The command line](../operating/command-line.md)
+and `serve` and `config` also take each [configuration key](settings.md) as a flag. [The command line](../operating/command-line.md)
 describes what the commands have in common.
 ";
 
-const SETTINGS: &str = "# Settings
+const SETTINGS: &str = "# Host configuration
 
-A host takes each setting from a flag, a variable, its file or the default, in that order. `raft.election_min` is the key
+A host takes the value of each key from a flag, a variable, its file or the default, in that order. `raft.election_min` is the key
 `election_min` in the file's table `[raft]`, the variable `TELEGRAFT_RAFT_ELECTION_MIN`, and the flag `--raft-election-min`.
-`telegraft config` prints the settings in effect. See also [Run a cluster](../operating/cluster.md).
+`telegraft config` prints the configuration in effect. See also [Run a cluster](../operating/cluster.md). Modules cannot read it: they
+have [settings](../operating/machine-settings.md).
 
 ## General
 ";
 
-const TABLE: &str = "\n| setting | default | meaning |\n|---|---|---|\n";
+/// The commands that `telegraft --help` leaves out.
+const UNLISTED: [&str; 4] = ["request", "query", "completions", "man-pages"];
+
+const TABLE: &str = "\n| key | default | meaning |\n|---|---|---|\n";
 
 async fn printed(arguments: &[&str]) -> Result<String> {
     let ran = telegraft(arguments).await?;
@@ -47,15 +51,16 @@ async fn the_reference_has_every_command() -> Result<()> {
         let arguments: Vec<&str> = words.iter().skip(1).map(String::as_str).chain(["--help"]).collect();
         let mut help = printed(&arguments).await?;
         if words.len() > 1 {
-            for repeated in ["Global options:", "Settings ("] {
+            for repeated in ["Global options:", "Configuration ("] {
                 help = section(&help, repeated).1.join("\n");
             }
         }
         let level = "#".repeat(words.len().max(2));
         writeln!(page, "\n{level} {}\n\n```text\n{}\n```", words.join(" "), help.trim_end())?;
         let names =
-            section(&help, "Commands:").0.into_iter().filter_map(|line| line.strip_prefix("  ")?.split(' ').next());
-        for name in names.filter(|name| !["", "help"].contains(name)).rev() {
+            section(&help, "Commands").0.into_iter().filter_map(|line| line.strip_prefix("  ")?.split(' ').next());
+        let unlisted = UNLISTED.into_iter().filter(|_| words.len() == 1);
+        for name in names.chain(unlisted).filter(|name| !["", "help"].contains(name)).rev() {
             waiting.push([&words[..], &[name.to_owned()]].concat());
         }
     }

@@ -8,6 +8,7 @@ mod details;
 mod dev;
 mod events;
 mod export;
+mod groups;
 mod held;
 mod import;
 mod lifecycle;
@@ -62,7 +63,7 @@ Examples:
   telegraft module new my-poll --language rust     create a project for your own module
   telegraft certs create                           create certificates for TLS
   telegraft serve --config host.toml               run one host of a real cluster
-  telegraft config > host.toml                     print all settings, as a start for your own file
+  telegraft config > host.toml                     print a host's configuration, as a start for your own file
 
 Exit codes:
   0  success
@@ -262,7 +263,7 @@ Examples:
   telegraft audit --after 0 --json > audit.jsonl       exports all records that are kept, one per line
   telegraft audit --after 4711 --json >> audit.jsonl   and later the new ones")]
     Audit(audit::AuditArgs),
-    /// Print the effective settings, in the format of a settings file
+    /// Print a host's effective configuration, in the format of its file
     Config(Box<serve::SettingArgs>),
     /// Put load on a cluster and report its throughput and latency
     Bench(Box<telegraft_bench::BenchArgs>),
@@ -289,7 +290,9 @@ impl Command {
 
 /// Parses the command line and runs the command.
 pub fn run() -> ExitCode {
-    let parsed = Cli::command().try_get_matches().and_then(|matches| Ok((Cli::from_arg_matches(&matches)?, matches)));
+    let parsed = groups::in_help(Cli::command())
+        .try_get_matches()
+        .and_then(|matches| Ok((Cli::from_arg_matches(&matches)?, matches)));
     let (Cli { global, command }, matches) = match parsed {
         Ok(parsed) => parsed,
         Err(error) => return without_command(&error, asks_for_json(std::env::args_os())),
@@ -411,6 +414,16 @@ mod tests {
     #[test]
     fn the_command_line_is_consistent() {
         Cli::command().debug_assert();
+    }
+
+    #[test]
+    fn the_help_lists_each_command_that_people_type_once() {
+        let help = groups::in_help(Cli::command()).render_help().to_string();
+        let times = |name: &str| help.lines().filter(|line| line.starts_with(&format!("  {name} "))).count();
+        let all = Cli::command();
+        let others: Vec<_> =
+            all.get_subcommands().map(clap::Command::get_name).filter(|name| times(name) != 1).collect();
+        assert_eq!(others, ["request", "query", "completions", "man-pages", CompilerProcess::ARGUMENT], "{help}");
     }
 
     #[test]

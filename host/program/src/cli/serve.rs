@@ -56,7 +56,7 @@ impl Args for SettingFlags {
     fn augment_args(command: Command) -> Command {
         FLAGS.iter().fold(command, |command, (key, flag, help)| {
             let argument = Arg::new(key.path).long(flag.as_str()).value_name(key.shape).help(help.as_str());
-            command.arg(argument.help_heading("Settings (flag > variable > file > default)"))
+            command.arg(argument.help_heading("Configuration (flag > variable > file > default)"))
         })
     }
 

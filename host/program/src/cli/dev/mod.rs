@@ -310,7 +310,7 @@ async fn print_introduction(
     if let Some(host) = cluster.hosts.first() {
         output.line(&format!("console {}://{}/ui", if args.tls { "https" } else { "http" }, host.client()));
     }
-    output.line("\ntry:");
+    output.line(if project.is_some() { "\nwhen it is built and deployed, try:" } else { "\ntry:" });
     for line in suggestions(cluster, (module.is_some(), project.is_some()), connection).await {
         output.line(&format!("  {line}"));
     }
