@@ -58,8 +58,8 @@ test-slow: setup-tests setup-node setup-venv announce ## The tests that `make te
 	$(CARGO) test --workspace --doc --quiet
 
 # The checks that .ci/run leaves out, the quick ones first.
-RELEASE_CHECKS := docs lint-docs audit test-web test-console sim-defects call-defects upgrade-check install-check test-steps fuzz \
-  sim-hosts-defects optimized-check package-check image-check chart-check
+RELEASE_CHECKS := docs lint-docs audit test-web test-console recipes-check sim-defects call-defects upgrade-check install-check \
+  test-steps fuzz sim-hosts-defects optimized-check package-check image-check chart-check
 
 .PHONY: release-check
 release-check: ## Every check that .ci/run leaves out, with one line for each; continues where it stopped [ONLY="audit fuzz"]
@@ -82,6 +82,17 @@ shop: setup-node programs ## The ticket shop of examples/shop; stays up until Ct
 .PHONY: shop-check
 shop-check: setup-web programs ## Check the shop's types, test its modules, and use it in Chromium [SCREENSHOTS=DIR] (needs Node.js)
 	$(SHOP) && telegraft deploy --build-only && npm test && npm run test:scenario && CHROMIUM=$$(command -v $(CHROMIUM)) npm run test:browser
+
+FOLLOW = TELEGRAFT_BIN=$(abspath $(BIN))/telegraft python3 tests/manual/run.py
+
+.PHONY: tutorial-check
+tutorial-check: setup-manual programs ## Run the commands and the code of the tutorial, taken from its page (needs Node.js)
+	$(FOLLOW) docs/tutorial.md
+
+.PHONY: recipes-check
+recipes-check: setup-manual setup-postgres programs ## The same for the recipes [POSTGRES=DIR]
+	PATH=$$(echo $(or $(POSTGRES),"$(UNPACKED_POSTGRES)"/usr/lib/postgresql/*/bin)):$$PATH \
+	  $(if $(POSTGRES),,LD_LIBRARY_PATH=$$(echo "$(UNPACKED_POSTGRES)"/usr/lib/*-linux-*)) $(FOLLOW) docs/recipes/[a-z]*.md
 
 .PHONY: console
 console: setup-node ## Bundle console/ into console/dist, which is committed and built into the host (needs Node.js)
@@ -549,6 +560,12 @@ setup-node:
 setup-curl:
 	@if ! command -v curl >/dev/null; then \
 	  $(call install,curl,curl,or put it on the PATH.); \
+	fi
+
+.PHONY: setup-manual
+setup-manual: setup-node setup-curl
+	@if ! type openssl jq sqlite3 >/dev/null 2>&1; then \
+	  $(call install,A tool that the manual uses,openssl jq sqlite3,or put them on the PATH.); \
 	fi
 
 .PHONY: setup-web

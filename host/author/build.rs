@@ -22,12 +22,26 @@ const TEMPLATES: [(&str, &[(&str, &str)]); 7] = [
             ("tests/modules/poll/src", "src"),
         ],
     ),
-    ("PYTHON", &[("host/author/templates/python", ""), ("tests/modules/poll/proto", "proto")]),
+    (
+        "PYTHON",
+        &[
+            ("host/author/templates/python", ""),
+            ("docs/modules/python.md", "telegraft/README.md"),
+            ("tests/modules/poll/proto", "proto"),
+        ],
+    ),
     ("TYPESCRIPT", &[("host/author/templates/typescript", "")]),
     ("APPLICATION", &[("host/author/templates/application", "")]),
     ("CLIENT", &[("clients/typescript/src", "")]),
     ("JAVASCRIPT", &[("host/author/templates/javascript", "")]),
-    ("NODE", &[("host/author/templates/node", ""), ("tests/modules/poll/proto", "proto")]),
+    (
+        "NODE",
+        &[
+            ("host/author/templates/node", ""),
+            ("docs/modules/typescript.md", "telegraft/README.md"),
+            ("tests/modules/poll/proto", "proto"),
+        ],
+    ),
 ];
 
 /// Text in this repository's poll module that a new project must not have: the file's path in the
