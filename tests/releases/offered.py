@@ -29,7 +29,9 @@ def of_help(program: Program, words: tuple[str, ...] = ()) -> Iterator[str]:
     yield from (f"flag {command} {flag}" for names in flags for flag in names if flag)
     yield from (f"variable {name}" for name in re.findall(r"\[env:\s+(\w+)", text))
     listed = "".join(re.findall(r"^Commands.*:\n((?: .*\n)+)", text, re.MULTILINE))
-    for name in re.findall(r"^  ([\w-]+)", listed, re.MULTILINE):
+    # The help of the program leaves these out.
+    unlisted = () if words else ("request", "query", "completions", "man-pages")
+    for name in {*re.findall(r"^  ([\w-]+)", listed, re.MULTILINE), *unlisted}:
         if name != "help":
             yield f"command {command} {name}"
             yield from of_help(program, (*words, name))

@@ -129,28 +129,35 @@ async fn every_host_serves_a_machine_that_is_on_one_of_them() -> Result<()> {
     cluster.passed()
 }
 
-/// Number of clients' writes that each of these hosts has taken, as a leader or a follower.
-async fn writes_taken(cluster: &Cluster, hosts: &BTreeSet<u64>) -> Result<Vec<f64>> {
+/// Number of clients' calls of a kind that each of these hosts has taken, as a leader or a follower.
+async fn taken(cluster: &Cluster, kind: &str, hosts: &BTreeSet<u64>) -> Result<Vec<f64>> {
     let mut counts = Vec::new();
     for id in hosts {
         let page = http::get(cluster.host(*id)?.addresses().http, "/metrics").await?.body;
-        let lines = page.lines().filter(|line| line.starts_with("telegraft_calls_total{kind=\"write\""));
+        let lines = page.lines().filter(|line| line.starts_with(&format!("telegraft_calls_total{{kind=\"{kind}\"")));
         counts.push(lines.filter_map(|line| line.rsplit(' ').next()?.parse::<f64>().ok()).sum());
     }
     Ok(counts)
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_host_without_a_replica_forwards_writes_straight_to_the_leader() -> Result<()> {
+async fn a_host_without_a_replica_forwards_writes_straight_to_the_leader_and_reads_to_its_own_choice() -> Result<()> {
     let (cluster, module) = four_hosts().await?;
     run(&cluster, 1, &["machine", "create", "far", "--module", &module]).await?.json()?;
     let (_, voters) = placed(&cluster, "far").await?;
     let outsider = cluster.ids().into_iter().find(|id| !voters.contains(id)).context("all hosts vote")?;
+    let read = async || {
+        let mut request = tonic::Request::new(telegraft_proto::kv::GetRequest { key: "key".into() });
+        request.metadata_mut().insert(MACHINE_METADATA, "far".parse()?);
+        request.metadata_mut().insert("telegraft-consistency", "linearizable".parse()?);
+        anyhow::Ok(KvClient::new(cluster.client(outsider)?.channel()).get(request).await?)
+    };
+    let mut readers = BTreeSet::new();
     let write = async || {
         let mut request = tonic::Request::new(PutRequest { key: "key".into(), ..PutRequest::default() });
         request.metadata_mut().insert(MACHINE_METADATA, "far".parse()?);
         let reply = KvClient::new(cluster.client(outsider)?.channel()).put(request).await?;
-        ensure!(!reply.metadata().contains_key("telegraft-forwarded-leader"), "{reply:?}");
+        ensure!(!reply.metadata().contains_key("telegraft-forwarded-hint"), "{reply:?}");
         Ok(())
     };
     for leader in &voters {
@@ -160,16 +167,22 @@ async fn a_host_without_a_replica_forwards_writes_straight_to_the_leader() -> Re
                 .await?
                 .json()?;
             write().await?;
-            let before = writes_taken(&cluster, &voters).await?;
+            let before = taken(&cluster, "write", &voters).await?;
             write().await?;
-            let after = writes_taken(&cluster, &voters).await?;
+            let after = taken(&cluster, "write", &voters).await?;
             let takers: Vec<_> =
                 voters.iter().zip(before.iter().zip(&after)).filter(|(_, (old, new))| new > old).collect();
             ensure!(takers.iter().map(|(id, _)| *id).eq([leader]), "{takers:?}, although host {leader} leads");
             Ok(())
         })
         .await?;
+        read().await?;
+        let before = taken(&cluster, "read", &voters).await?;
+        read().await?;
+        readers.insert(before.iter().zip(taken(&cluster, "read", &voters).await?).position(|(old, new)| new > *old));
     }
+    // A voter that is late for a moment is avoided.
+    ensure!(readers.len() < voters.len() && !readers.contains(&None), "reads follow the leader: {readers:?}");
     cluster.passed()
 }
 

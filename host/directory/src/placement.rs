@@ -25,7 +25,8 @@ pub(crate) fn place_all(state: &mut State) {
 /// Whether [`place`] would certainly leave a machine as it is.
 fn stays(machine: &MachineRecord, hosts: &Candidates) -> bool {
     let MachineRecord { voters, learners, replicas, .. } = machine;
-    let is_complete = voters.len() == voters_of(*replicas as usize, hosts.len()) && voters.is_sorted();
+    let is_complete =
+        hosts.len() > 0 && voters.len() == voters_of(*replicas as usize, hosts.len()) && voters.is_sorted();
     is_complete && learners.is_empty() && voters.iter().all(|id| hosts.contains(*id)) && !is_everywhere(machine)
 }
 

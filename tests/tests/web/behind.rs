@@ -60,7 +60,7 @@ async fn a_replica_that_is_behind_gives_an_error_that_clients_retry() -> Result<
     let voters = list["machines"][0]["voters"].as_array().context("no voters")?;
     let (voters, others): (Vec<u64>, Vec<u64>) =
         cluster.ids().into_iter().partition(|id| voters.contains(&id.to_string().into()));
-    // The host without a replica relays to this one.
+    // The host without a replica relays to this one, except for what may be a write.
     let (outside, behind) = (others[0], voters[others[0] as usize % voters.len()]);
     let current: Vec<u64> = voters.into_iter().filter(|id| *id != behind).collect();
     let scan = Call::get("/kv.v1.Kv/Scan", &json!({})).with("telegraft-machine", "old");
@@ -69,7 +69,15 @@ async fn a_replica_that_is_behind_gives_an_error_that_clients_retry() -> Result<
         until("the module", PATIENCE, async || scan.clone().send(host).await?.reply()).await?;
     }
 
+    let transfer = ["--json", "cluster", "transfer-leader", "--to", &behind.to_string(), "--machine", "old"];
+    until("a transfer", PATIENCE, async || at(cluster.client(behind)?, &transfer).await?.json()).await?;
+    let (put, host) =
+        (Call::json(PUT, &json!({"key": "k"})).with("telegraft-machine", "old"), cluster.client(outside)?.address());
+    let write = async || put.clone().with("connect-timeout-ms", "1000").send(host).await?.reply();
+    until("a write", PATIENCE, &write).await?;
+
     cluster.cut(current.iter().flat_map(|id| [(*id, behind), (behind, *id)]))?;
+    until("a write that leaves the old leader", PATIENCE, &write).await?;
     let operate = async |arguments: &[&str]| {
         let arguments = [&["--json"], arguments].concat();
         until("a majority", PATIENCE * 2, async || at(cluster.client(current[0])?, &arguments).await?.json()).await
@@ -83,7 +91,11 @@ async fn a_replica_that_is_behind_gives_an_error_that_clients_retry() -> Result<
     for id in [behind, outside] {
         // A newer module might have this field.
         let unknown_field = Call::json(PUT, &json!({"new": 1}));
-        for call in calls_of_beacon(prefix).into_iter().chain([unknown_field]) {
+        for call in calls_of_beacon(prefix)
+            .into_iter()
+            .chain([unknown_field])
+            .filter(|call| id == behind || call.path.starts_with("/telegraft.v1."))
+        {
             checks.spawn(check_unavailable(call.with("telegraft-machine", "old"), cluster.client(id)?.address()));
         }
     }

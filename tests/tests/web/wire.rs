@@ -35,7 +35,7 @@ pub async fn one_host(module: &[u8], tables: &str) -> Result<(Cluster, SocketAdd
 #[derive(Clone)]
 pub struct Call {
     method: Method,
-    path: String,
+    pub path: String,
     headers: Vec<(&'static str, String)>,
     body: Bytes,
 }

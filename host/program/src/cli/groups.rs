@@ -28,9 +28,10 @@ pub fn in_help(program: Command) -> Command {
             .help_template("{all-args}");
         let _ = writeln!(lists, "{}", group.render_help().ansi());
     }
-    let template = format!(
-        "{{about-with-newline}}\n{{usage-heading}} {{usage}} <COMMAND>\n\n{}{{all-args}}{{after-help}}",
-        lists.ansi()
-    );
-    program.mut_subcommands(|command| command.hide(true)).help_template(template)
+    let template =
+        format!("{{about-with-newline}}\n{{usage-heading}} {{usage}}\n\n{}{{all-args}}{{after-help}}", lists.ansi());
+    program
+        .mut_subcommands(|command| command.hide(true))
+        .help_template(template)
+        .override_usage("telegraft [OPTIONS] <COMMAND>")
 }

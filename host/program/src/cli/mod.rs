@@ -290,9 +290,8 @@ impl Command {
 
 /// Parses the command line and runs the command.
 pub fn run() -> ExitCode {
-    let parsed = groups::in_help(Cli::command())
-        .try_get_matches()
-        .and_then(|matches| Ok((Cli::from_arg_matches(&matches)?, matches)));
+    let program = groups::in_help(Cli::command());
+    let parsed = program.try_get_matches().and_then(|matches| Ok((Cli::from_arg_matches(&matches)?, matches)));
     let (Cli { global, command }, matches) = match parsed {
         Ok(parsed) => parsed,
         Err(error) => return without_command(&error, asks_for_json(std::env::args_os())),

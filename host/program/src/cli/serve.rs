@@ -68,7 +68,7 @@ impl Args for SettingFlags {
 /// The sources of a host's settings.
 #[derive(Args, Clone, Debug)]
 pub struct SettingArgs {
-    /// Settings file (TOML); `telegraft config` prints one with all settings
+    /// Configuration file (TOML); `telegraft config` prints one with all keys
     #[arg(long, value_name = "FILE", env = "TELEGRAFT_CONFIG")]
     config: Option<PathBuf>,
     #[command(flatten)]

@@ -4,6 +4,9 @@
 //! Cranelift finds a function by the SHA-256 of its whole intermediate code and of the compiler's settings. So a module gets the
 //! code of another one only where its own would be the same, byte for byte. Each function is a file: a SHA-256 of its key and its
 //! content, and then that content. Files are not synced, and any failure here only costs time.
+//!
+//! So does an accident of Cranelift: a reused function keeps its exception tables, which count in the next one's key. With several
+//! threads, some functions therefore miss the cache.
 
 use std::{
     borrow::Cow,
@@ -81,16 +84,11 @@ mod tests {
     use super::*;
     use crate::engine::compiling_engine;
 
-    /// How many functions all modules of the test have in common.
-    const SHARED: usize = 40;
-
     fn module(constant: u32) -> Vec<u8> {
         let functions = format!(
             "(func $a (export \"a\") (result i32) i32.const {constant}) (func (export \"b\") (result i32) call $a)"
         );
-        let others: String = (0..SHARED).map(|number| format!("(func (result i64) i64.const {number})")).collect();
-        wat::parse_str(format!("(component (core module $m {functions} {others}) (core instance (instantiate $m)))"))
-            .unwrap()
+        wat::parse_str(format!("(component (core module $m {functions}) (core instance (instantiate $m)))")).unwrap()
     }
 
     #[test]
@@ -99,15 +97,18 @@ mod tests {
         let functions = Arc::new(Functions(folder.path().to_owned()));
         let files = || fs::read_dir(folder.path()).unwrap().map(|file| file.unwrap().path()).collect::<Vec<_>>();
         let check = |constant| {
-            let [fresh, cached] = [None, Some(functions.clone() as _)]
-                .map(|cache| compiling_engine(cache).unwrap().precompile_component(&module(constant)).unwrap());
+            let [fresh, cached] = [None, Some(functions.clone() as _)].map(|cache| {
+                let mut config = compiling_engine(cache).unwrap().config().clone();
+                let engine = wasmtime::Engine::new(config.parallel_compilation(false)).unwrap();
+                engine.precompile_component(&module(constant)).unwrap()
+            });
             assert!(fresh == cached, "{constant}");
             files().len()
         };
         let first = check(1);
-        // A trampoline can get another key, since Cranelift keeps the exception tables of what a thread compiled before.
-        let (again, changed) = (check(1), check(2));
-        assert!(first > SHARED && again < changed && changed < first + SHARED / 2, "{first} {again} {changed}");
+        assert_eq!(check(1), first);
+        // The changed function, and its caller, which may contain it.
+        assert!((first + 1..=first + 2).contains(&check(2)) && first > 2);
         for file in files() {
             let mut bytes = fs::read(&file).unwrap();
             bytes[60] ^= 1;

@@ -65,7 +65,7 @@ The log lines and the failed calls of all machines are printed, each once.
 The data stays in the folder, and the next start continues with it.
 Older versions of a module are removed, except for those that the two newest rollbacks return to.")]
 pub struct DevArgs {
-    /// Hosts of the cluster
+    /// Hosts of the cluster, up to 9
     #[arg(long, value_name = "N", default_value_t = 3, value_parser = clap::value_parser!(u16).range(1..=9))]
     hosts: u16,
     /// Component to upload and activate, or a project's folder (see `telegraft module new`), which

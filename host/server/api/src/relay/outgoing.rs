@@ -43,8 +43,9 @@ const BETWEEN_HOSTS: &str = "/telegraft.internal.";
 const EVENTS: &str = "/telegraft.v1.Events/";
 /// Metadata of a call that was forwarded twice.
 const AGAIN: &str = "telegraft-forwarded-again";
-/// Metadata of the answer to a forwarded call, if another host leads its machine than the one that was called: `GROUP:HOST`.
-const LEADER: &str = "telegraft-forwarded-leader";
+/// Metadata of the answer to a forwarded call, for the forwarding host's hints: [`READ`], or `GROUP:HOST` if another host may lead.
+const HINT: &str = "telegraft-forwarded-hint";
+const READ: &str = "read";
 
 /// Forwards a call that the guard admits, if this host does not answer those of its machine.
 pub async fn forward<F: Future<Output = Response>>(
@@ -89,39 +90,53 @@ async fn answer<F: Future<Output = Response>>(
         Err(refused) => return refused,
     };
     let Some(name) = name else { return next(request).await };
-    let mut response = match machines.next_hop(&name, hops, may_write(request.uri().path())).await {
+    let (host, uri) = (&machines.shared().host, request.uri().clone());
+    let mut response = match machines.next_hop(&name, hops, may_write(host, uri.path())).await {
         None => next(request).await,
         Some(peer) => {
             if comes_from_host {
                 request.headers_mut().insert(AGAIN, HeaderValue::from_static("1"));
             }
-            relay(request, &peer, &machines.shared().host).await
+            relay(request, &peer, host).await
         }
     };
-    if comes_from_host && let Some(leader) = other_leader(machines, &name) {
-        response.headers_mut().insert(LEADER, leader);
+    if comes_from_host && let Some(hint) = hint(machines, &name, uri.path()) {
+        response.headers_mut().insert(HINT, hint);
     }
     response
 }
 
-/// Whether a method may be a write. Only the hosts with a replica know that of a module's. The others are spread over these hosts.
-fn may_write(path: &str) -> bool {
-    path.strip_prefix("/telegraft.v1.")
-        .is_none_or(|method| matches!(method, "Telegraft/ClientRequest" | "Telegraft/Locate"))
+/// Whether a method may be a write, and so goes to the leader. The others are spread over the hosts with a replica.
+fn may_write(host: &HostState, path: &str) -> bool {
+    match path.strip_prefix("/telegraft.v1.") {
+        Some(method) => matches!(method, "Telegraft/ClientRequest" | "Telegraft/Locate"),
+        None => !host.hints.is_read(path),
+    }
 }
 
-fn other_leader(machines: &Machines, name: &str) -> Option<HeaderValue> {
-    let host = &machines.shared().host;
-    let group = host.directory.current().machine(name)?.group;
-    let leader = machines.replica(group)?.group.leader();
-    (leader != 0 && leader != host.id()).then(|| format!("{group}:{leader}").try_into().ok())?
+fn hint(machines: &Machines, name: &str, path: &str) -> Option<HeaderValue> {
+    let machine = machines.running_as(name)?;
+    if machine.reader.active().is_some_and(|active| active.is_query(path.trim_start_matches('/')) == Some(true)) {
+        return Some(HeaderValue::from_static(READ));
+    }
+    let own = machine.host.id();
+    // This host may be cut off from a majority, so the next voter gets a turn.
+    let next_voter = || {
+        let voters = machine.group.members().voters;
+        voters.iter().find(|id| **id > own).or(voters.first()).copied()
+    };
+    let leader = Some(machine.group.leader()).filter(|id| *id != 0).or_else(next_voter)?;
+    (leader != own).then(|| format!("{}:{leader}", machine.group.id).try_into().ok())?
 }
 
-/// Takes in the leader that an answer names, which is not for the client.
-fn note_leader(host: &HostState, head: &mut HeaderMap) -> Option<()> {
-    let named = head.remove(LEADER)?;
-    let (group, leader) = named.to_str().ok()?.split_once(':')?;
-    host.leading.hear_of(group.parse().ok()?, leader.parse().ok()?, &host.directory.current());
+/// Takes the hint out of an answer, which is not for the client.
+fn take_hint(host: &HostState, path: &str, head: &mut HeaderMap) -> Option<()> {
+    match head.remove(HINT)?.to_str().ok()?.split_once(':') {
+        Some((group, leader)) => {
+            host.hints.note_leader(group.parse().ok()?, leader.parse().ok()?, &host.directory.current())
+        }
+        None => host.hints.note_read(path),
+    }
     Some(())
 }
 
@@ -147,7 +162,7 @@ pub async fn send(request: Request, peer: &PeerState, host: &HostState) -> Respo
         let refusal = Refusal::new(Cause::NotServed, "this service is for hosts, on their peer ports");
         return Status::from(refusal).into_http();
     }
-    let mut channel = peer.for_clients.clone();
+    let (mut channel, uri) = (peer.for_clients.clone(), request.uri().clone());
     let (mut parts, body) = request.into_parts();
     let mut metadata = MetadataMap::from_headers(std::mem::take(&mut parts.headers));
     add_identity(&mut metadata, host);
@@ -162,7 +177,7 @@ pub async fn send(request: Request, peer: &PeerState, host: &HostState) -> Respo
     };
     match answer.map_err(lost).and_then(|answer| check_accepted(answer.headers()).map(|()| answer)) {
         Ok(mut answer) => {
-            note_leader(host, answer.headers_mut());
+            take_hint(host, uri.path(), answer.headers_mut());
             answer.map(Body::new)
         }
         Err(refusal) => Status::from(refusal).into_http(),

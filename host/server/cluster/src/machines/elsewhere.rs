@@ -86,7 +86,7 @@ impl Machines {
         // Spread the calls of this host's clients over the hosts that have the machine.
         let start = usize::try_from(host.id()).unwrap_or_default() % peers.len();
         peers.rotate_left(start);
-        peers.iter().find(|peer| peer.connected()).or(peers.first()).cloned()
+        peers.into_iter().min_by_key(|peer| host.verdict(peer.address.id))
     }
 
     /// Like [`Self::elsewhere`], for a call that may be a write: it goes straight to the host that probably leads.
@@ -95,7 +95,7 @@ impl Machines {
         let directory = host.directory.current();
         // With a replica, this host knows better.
         let record = directory.machine(name).filter(|record| self.replica(record.group).is_none());
-        let leader = record.and_then(|record| host.leading.guess(record)).filter(|id| host.verdict(*id) == Verdict::Up);
+        let leader = record.and_then(|record| host.hints.leader(record)).filter(|id| host.verdict(*id) == Verdict::Up);
         leader.and_then(|id| host.peer(id)).or(Some(any))
     }
 

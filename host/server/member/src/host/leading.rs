@@ -1,14 +1,9 @@
 //! How much this host leads, and whether it should lead at all. Other hosts hear of that with its Raft messages.
 
-use std::{
-    collections::BTreeMap,
-    sync::atomic::{AtomicBool, Ordering::Relaxed},
-};
+use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 
 use parking_lot::Mutex;
-use telegraft_directory::{State, first_leader};
-use telegraft_proto::internal::{HostCondition, MachineRecord};
-use telegraft_raft::NodeId;
+use telegraft_proto::internal::HostCondition;
 use tokio::sync::watch;
 
 /// What a host leads.
@@ -34,18 +29,11 @@ pub struct Leading {
     stopping: AtomicBool,
     /// Whether other hosts should lead instead of this one.
     unfit: watch::Sender<bool>,
-    /// By group: the leaders that other hosts have named in the answers to forwarded calls.
-    of_others: Mutex<BTreeMap<u64, NodeId>>,
 }
 
 impl Default for Leading {
     fn default() -> Self {
-        Self {
-            led: Mutex::new(Led { groups: 0, load: u32::MAX }),
-            stopping: false.into(),
-            unfit: Default::default(),
-            of_others: Mutex::default(),
-        }
+        Self { led: Mutex::new(Led { groups: 0, load: u32::MAX }), stopping: false.into(), unfit: Default::default() }
     }
 }
 
@@ -59,21 +47,6 @@ impl Leading {
     pub fn condition(&self) -> HostCondition {
         let Led { groups, load } = *self.led.lock();
         HostCondition { leads: (!self.is_stopping()).then_some(groups), load: Some(load), ..HostCondition::default() }
-    }
-
-    /// Records who leads a machine that has no replica here. Forgets dropped machines before they outnumber the others.
-    pub fn hear_of(&self, group: u64, leader: NodeId, directory: &State) {
-        let mut leaders = self.of_others.lock();
-        leaders.insert(group, leader);
-        if leaders.len() > 2 * directory.machines.len() {
-            leaders.retain(|group, _| directory.machines.contains_key(group));
-        }
-    }
-
-    /// The host that probably leads such a machine: the last one that was named, or else its first leader.
-    pub fn guess(&self, record: &MachineRecord) -> Option<NodeId> {
-        let named = self.of_others.lock().get(&record.group).copied();
-        named.or_else(|| first_leader(&record.first_voters, record.group)).filter(|id| record.voters.contains(id))
     }
 
     /// Records that this host stops. From now on it must not get leadership.

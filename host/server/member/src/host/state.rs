@@ -14,7 +14,9 @@ use telegraft_server_base::{
 };
 use telegraft_server_transport::connections::Ports;
 
-use super::{confirmations::Confirmations, directory::DirectoryCopy, leading::Leading, outsiders::Outsiders};
+use super::{
+    confirmations::Confirmations, directory::DirectoryCopy, hints::Hints, leading::Leading, outsiders::Outsiders,
+};
 use crate::{
     clock::HostClock,
     folder::identity::{Id, Membership},
@@ -54,11 +56,13 @@ pub struct HostState {
     pub clock: HostClock,
     /// How much this host leads, and whether it should.
     pub leading: Leading,
+    /// Where to forward the calls of machines that have no replica here.
+    pub hints: Hints,
 }
 
 thread_safe!(
     HostState: settings, folder_id, member, address, started, directory, confirmations, peers, outsiders, ports,
-    space, clock, leading
+    space, clock, leading, hints
 );
 
 impl HostState {
@@ -84,6 +88,7 @@ impl HostState {
             space: Space::default(),
             clock: HostClock::default(),
             leading: Leading::default(),
+            hints: Hints::default(),
         })
     }
 

@@ -47,8 +47,11 @@ impl Heartbeats {
         loop {
             self.timer.tick().await;
             self.since_messages = self.since_messages.saturating_add(1);
-            let idle = if self.since_messages < IDLE_AFTER { Duration::ZERO } else { idle() };
-            if idle > self.timer.period() {
+            let idle = (self.since_messages >= IDLE_AFTER)
+                .then(&idle)
+                .filter(|idle| *idle > self.timer.period())
+                .unwrap_or_default();
+            if !idle.is_zero() {
                 self.timer.reset_at(beat::next(IDLE_HEARTBEAT));
             }
             if self.is_due(idle) {

@@ -26,7 +26,7 @@ use telegraft_server_member::{
         identity::{Caller, channel, relay_channel},
     },
     host::state::HostState,
-    peers::{outboxes::Outboxes, peer::PeerState},
+    peers::{heartbeats, outboxes::Outboxes, peer::PeerState},
 };
 
 use super::{silence, streams::Sender};
@@ -37,8 +37,8 @@ const PEERS_MAX: usize = 128;
 /// Interval at which a host that misses other hosts looks for them.
 const SEEK_INTERVAL: Duration = Duration::from_secs(1);
 /// How long a host must still be heard at its address after a call from another one, before that caller is a duplicate. The last
-/// messages of a host that has moved may be late, and may announce a pause.
-const OVERLAP_MIN: Duration = Duration::from_millis(1_500);
+/// messages of a host that has moved may be late. The longest pause that they may announce comes on top.
+const OVERLAP_MIN: Duration = Duration::from_secs(1);
 
 /// The list of other hosts. Cheap to clone.
 #[derive(Clone)]
@@ -87,7 +87,8 @@ impl Roster {
             && known.address != *address
         {
             let silence = known.liveness().silence(Instant::now());
-            let has_overlapped = silence + OVERLAP_MIN < self.host.outsiders.rivals(address.id, &address.peer);
+            let pause = heartbeats::for_strangers(self.host.peers.all().len());
+            let has_overlapped = silence + pause + OVERLAP_MIN < self.host.outsiders.rivals(address.id, &address.peer);
             // Only the directory says which of the two is the member, so that they cannot keep each other out.
             let directory = self.host.directory.current();
             let is_recorded = directory.host(address.id).is_some_and(|host| host.peer_address == known.address.peer);
