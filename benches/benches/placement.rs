@@ -16,7 +16,7 @@ use telegraft_proto::internal::{
 };
 use telegraft_raft::{Entry, EntryKind, NodeId};
 
-const SIZES: [&str; 3] = ["100,100000,3", "100,100000,10", "1000,1000000,10"];
+const SIZES: [&str; 2] = ["100,100000,3", "100,100000,10"];
 
 #[derive(Default)]
 struct Cluster {
