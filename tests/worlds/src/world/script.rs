@@ -7,7 +7,7 @@ use crate::plan::{Fault, Load, Operation, Plan};
 /// Maximum numbers of the kinds of operations and faults in one world.
 const OPERATIONS_MAX: usize = 3;
 const FAULTS_MAX: usize = 4;
-/// One in so many worlds is [large](Script::is_large). It takes about three times as long as the others.
+/// One in so many worlds is [large](Script::is_large). It takes longer than the others.
 const LARGE_RARITY: u32 = 8;
 
 #[derive(Debug)]
