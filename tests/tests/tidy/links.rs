@@ -153,7 +153,9 @@ fn broken(root: &Path, from: &str, text: &str, target: &str) -> Option<String> {
 fn every_link_within_the_repository_leads_somewhere() -> Result<()> {
     let root = root();
     let (mut wrong, mut count) = (Vec::new(), 0);
-    for (name, text) in markdown()?.iter().filter(|(name, _)| !name.starts_with(TEMPLATES)) {
+    // `make shop` gives the shop's modules copies of their library's page.
+    let is_own = |name: &str| !name.starts_with(TEMPLATES) && !name.ends_with("/telegraft/README.md");
+    for (name, text) in markdown()?.iter().filter(|(name, _)| is_own(name)) {
         for Link { line, target } in links(text) {
             count += 1;
             if let Some(why) = broken(&root, name, text, &target) {
