@@ -54,6 +54,7 @@ fn main() -> Result<(), Box<dyn Error>> {
         config.bytes(["."]);
         // Otherwise this rare field doubles the size of every `Command`.
         config.boxed(".telegraft.internal.v1.InheritSettings.limits");
+        config.boxed(".telegraft.internal.v1.ForwardRequest.relayed");
         #[cfg(feature = "grpc")]
         tonic_prost_build::configure().compile_fds_with_config(descriptors, config)?;
         #[cfg(not(feature = "grpc"))]

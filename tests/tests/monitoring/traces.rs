@@ -99,6 +99,28 @@ async fn a_trace_follows_a_write_from_the_client_to_every_replica() -> Result<()
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_host_without_a_replica_sends_a_write_on_its_stream_to_the_leader() -> Result<()> {
+    let (cluster, collector) = start_traced(0).await?;
+    let owner = create_machine(&cluster, "solo", 1).await?[0];
+    let (other, mut number) = (owner % 3 + 1, 0_u8);
+    // A write goes by itself while the leader's directory is behind.
+    until("a whole trace", 2 * PATIENCE, async || {
+        number += 1;
+        let parent = format!("00-{}-{}-01", "aa".repeat(16), format!("{number:02x}").repeat(8));
+        put_with(cluster.client(other)?, &[("traceparent", &parent), ("telegraft-machine", "solo")]).await?;
+        let expected = format!("@{other}(forward@{other}(kv.v1.Kv/Put@{owner}(write@{owner}(propose@{owner}(");
+        until("all spans", PATIENCE / 3, async || {
+            let seen = collector.below(&[number; 8]);
+            ensure!(seen.contains(&expected), "{seen}");
+            Ok(())
+        })
+        .await
+    })
+    .await?;
+    cluster.passed()
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_host_begins_traces_itself_also_in_streams_and_drops_those_that_are_refused() -> Result<()> {
     let (cluster, collector) = start_traced(1).await?;
     let mut stream = telegraft_tests::stream::CallStream::open(cluster.client(2)?).await?;

@@ -7,7 +7,8 @@ use bytes::Bytes;
 use prost::Message;
 use telegraft_proto::internal::{
     Call, Checkpoint, Command, ConfState, DigestReport, ForwardRequest, ModuleChunk, RaftEntry, RaftFrame, RaftFrames,
-    RaftMessage, RaftSnapshot, SetEngine, SnapshotInfo, command::Body, forward_reply::Outcome, peer_client::PeerClient,
+    RaftMessage, RaftSnapshot, RelayedWrite, SetEngine, SnapshotInfo, command::Body, forward_reply::Outcome,
+    peer_client::PeerClient,
 };
 use telegraft_tests::{
     client::HostClient,
@@ -163,5 +164,40 @@ async fn forged_snapshots_and_commands_are_refused_and_stop_no_host() -> Result<
     until_refused(&cluster, 1, "peer_command", requests.len() as u64 + 1).await?;
     send_oversized(&cluster).await?;
     still_serves(&mut cluster).await?;
+    cluster.passed()
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_shared_stream_takes_only_writes_for_a_leader_that_is_not_behind() -> Result<()> {
+    let mut cluster = Cluster::start().await?;
+    cluster.install(telegraft_modules::KV).await?;
+    let is_taken = async |cluster: &Cluster, to: u64, method: &str, directory_index| {
+        let payload =
+            telegraft_proto::kv::PutRequest { key: "key".into(), ..Default::default() }.encode_to_vec().into();
+        let call = telegraft_proto::v1::WriteCall { method: method.to_owned(), payload, ..Default::default() };
+        let write = RelayedWrite { call: call.encode_to_vec().into(), directory_index, ..Default::default() };
+        let request = ForwardRequest { timeout_ms: 30_000, relayed: Some(write.into()), ..Default::default() };
+        let (mut peer, request) = impostor(cluster, to % 3 + 1, to, tokio_stream::iter([request])).await?;
+        match peer.forward(request).await?.into_inner().message().await?.and_then(|reply| reply.outcome) {
+            Some(Outcome::Payload(_)) => Ok(true),
+            Some(Outcome::Failure(why)) if why.not_leader => Ok(false),
+            other => anyhow::bail!("{method}: {other:?}"),
+        }
+    };
+    // The leader may change meanwhile.
+    until("only the leader to take a write", PATIENCE, async || {
+        let leader = cluster.wait_for_leader().await?.id;
+        ensure!(is_taken(&cluster, leader, "kv.v1.Kv/Put", 0).await?);
+        ensure!(!is_taken(&cluster, leader % 3 + 1, "kv.v1.Kv/Put", 0).await?);
+        Ok(())
+    })
+    .await?;
+    let refused =
+        [("kv.v1.Kv/Get", 0), ("kv.v1.Kv/Other", 0), (telegraft_proto::ON_ALARM, 0), ("kv.v1.Kv/Put", u64::MAX)];
+    for (method, directory_index) in refused {
+        for to in cluster.ids() {
+            ensure!(!is_taken(&cluster, to, method, directory_index).await?, "host {to} has taken {method}");
+        }
+    }
     cluster.passed()
 }

@@ -20,7 +20,7 @@ use telegraft_server_base::{
 };
 use telegraft_server_member::host::state::HostState;
 use telegraft_server_replica::routing::deadline::deadline_in;
-use tokio::sync::Semaphore;
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 use crate::machines::Machines;
 
@@ -35,9 +35,12 @@ pub type Answer = Option<Result<(Index, Bytes), Refusal>>;
 
 /// The writes that one host forwards on one stream.
 pub struct FromPeer {
-    machines: Arc<Machines>,
-    from: NodeId,
-    account: Arc<Account>,
+    /// The machines of this host.
+    pub machines: Arc<Machines>,
+    /// The host that sends the writes.
+    pub from: NodeId,
+    /// The account of its connection.
+    pub account: Arc<Account>,
     room: Arc<Semaphore>,
 }
 
@@ -47,13 +50,18 @@ impl FromPeer {
         Self { machines, from, account, room: Arc::new(Semaphore::new(UNDER_WAY_MAX)) }
     }
 
+    /// Waits until another write may be in progress. It is until the permit is dropped.
+    pub async fn room(&self) -> Option<OwnedSemaphorePermit> {
+        self.room.clone().acquire_owned().await.ok()
+    }
+
     /// Waits for room, and proposes a write concurrently with the others. It is in progress until `reply` has ended.
     pub async fn submit<F: Future<Output = ()> + Send>(
         &self,
         request: ForwardRequest,
         reply: impl FnOnce(Answer) -> F + Send + 'static,
     ) {
-        let Ok(permit) = self.room.clone().acquire_owned().await else { return };
+        let Some(permit) = self.room().await else { return };
         let (group, deadline) = (request.group, deadline_in(request.timeout_ms));
         let context = Context { id: None, trace: Parent::of_bytes(&request.parent).map_or(Trace::Off, Trace::Below) };
         let bytes = CALL_BYTES + request.command.len() as u64;

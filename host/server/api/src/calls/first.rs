@@ -63,7 +63,7 @@ pub async fn write(machines: &Machines, missed: Missed) -> Result<CallReply, Sta
         && !is_forwarded
         && let Some(peer) = machines.toward_leader(name, false)
     {
-        return forward(host.clone(), peer, (who, weight), stream_call::Call::Write(call), left()).await;
+        return forward(machines, peer, (who, weight), stream_call::Call::Write(call), left()).await;
     }
     let machine = loop {
         match machines.named_for_calls(name).await {

@@ -7,19 +7,26 @@ use axum::body::Body;
 use telegraft_proto::v1::{CallReply, stream_call::Call, telegraft_client::TelegraftClient};
 use telegraft_server_access::who::Who;
 use telegraft_server_base::admission::memory::Weight;
-use telegraft_server_member::{host::state::HostState, peers::peer::PeerState};
+use telegraft_server_cluster::machines::Machines;
+use telegraft_server_member::peers::peer::PeerState;
 use tonic::{Request, Status};
 
-use crate::relay::outgoing;
+use crate::relay::{outgoing, shared};
 
 /// Forwards a call to a host that has its machine.
 pub async fn forward(
-    host: Arc<HostState>,
+    machines: &Machines,
     peer: Arc<PeerState>,
     (who, weight): (Who, Weight),
     call: Call,
     timeout: Option<Duration>,
 ) -> Result<CallReply, Status> {
+    if let Call::Write(write) = &call
+        && let Some(answer) = shared::write(machines, &peer, (&who, weight), write, timeout).await
+    {
+        return Ok(answer?);
+    }
+    let host = machines.shared().host.clone();
     let mut request = Request::new(());
     request.extensions_mut().insert(who);
     request.extensions_mut().insert(weight);

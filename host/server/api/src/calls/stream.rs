@@ -255,7 +255,7 @@ async fn carry_out(
             _ => machines.elsewhere(machine, false),
         }
     {
-        return forward(machines.shared().host.clone(), peer, (who, weight), call, timeout).boxed().await;
+        return forward(machines, peer, (who, weight), call, timeout).boxed().await;
     }
     Ok(match (machines.named_for_calls(machine).await, call) {
         (Ok(calls), Call::Write(write)) => calls.write(write, caller, timeout, weight).await?,

@@ -1,11 +1,12 @@
 //! The steps that every gRPC call of a client takes, in their order: it is recorded (`observed`), counted against the bounds
 //! (`admission`), checked and perhaps forwarded (`relay`), and answered by the host's own services or by a module's.
-//! The calls that other hosts forward take them too (`for_others`).
+//! The calls that other hosts forward take them too (`for_others`), except for the writes that share a stream (`relayed_writes`).
 //!
 //! The steps are plain functions instead of axum middleware, which clones and allocates at each layer for every call.
 
 pub mod for_others;
 mod observed;
+pub mod relayed_writes;
 
 use std::{convert::Infallible, pin::pin, sync::Arc};
 

@@ -9,11 +9,14 @@ use http::HeaderMap;
 use http_body_util::BodyExt as _;
 use opentelemetry::trace::SpanKind;
 use telegraft_proto::MACHINE_METADATA;
-use telegraft_server_base::telemetry::{
-    context::{Context, RequestId, Trace},
-    histogram::millis,
-    methods::{CODES, METHODS, Method, Streams},
-    traces::{self, Span},
+use telegraft_server_base::{
+    refusal::Refusal,
+    telemetry::{
+        context::{Context, RequestId, Trace},
+        histogram::millis,
+        methods::{CODES, METHODS, Method, Streams},
+        traces::{self, Span},
+    },
 };
 use telegraft_server_cluster::{machines::Machines, modules::descriptors};
 use tonic::{Code, Status};
@@ -44,19 +47,28 @@ impl Call {
     /// Begins to record the call of a request.
     pub fn begin(machines: &Machines, request: &Request) -> Self {
         let (name, headers) = (request.uri().path().trim_start_matches('/'), request.headers());
+        let machine = headers.get(MACHINE_METADATA).and_then(|name| name.to_str().ok()).unwrap_or_default();
+        Self::of(machines, (machine, name), RequestId::of(headers), || Trace::of(headers))
+    }
+
+    /// Begins to record a call of the method `name`. `trace` tells what its client has decided.
+    pub fn of(
+        machines: &Machines,
+        (machine, name): (&str, &str),
+        id: RequestId,
+        trace: impl FnOnce() -> Trace,
+    ) -> Self {
         let method = METHODS.get(name, || {
-            let machine = headers.get(MACHINE_METADATA).and_then(|name| name.to_str().ok()).unwrap_or_default();
             let active = machines.running_as(machine)?.reader.active()?;
             active.service.method(name).map(|method| Streams { client: false, server: method.stream.is_some() })
         });
         method.started.add(1);
-        let id = RequestId::of(headers);
         let (span, trace) = match traces::are_on() {
             false => (Span::default(), Trace::Off),
             // A stream may last for days. Each of its calls decides for itself.
             true if method.streams == (Streams { client: true, server: true }) => (Span::default(), Trace::Undecided),
             true => {
-                let mut span = Span::begin(Trace::of(headers), SpanKind::Server, || method.name.clone().into());
+                let mut span = Span::begin(trace(), SpanKind::Server, || method.name.clone().into());
                 span.set("rpc.system", || "grpc");
                 span.set("telegraft.request_id", || id.to_string());
                 let trace = span.trace();
@@ -75,6 +87,13 @@ impl Call {
         let Self { context, in_log, .. } = &self;
         let response = poll_fn(|task| in_log.in_scope(|| context.during(|| answer.as_mut().poll(task)))).await;
         self.answered(response)
+    }
+
+    /// Like [`Self::around`], for a call that has no HTTP response.
+    pub async fn around_result<T>(mut self, answer: impl Future<Output = Result<T, Refusal>>) -> Result<T, Refusal> {
+        let result = self.context.around(answer).await;
+        self.code = result.as_ref().map_or_else(|refusal| refusal.cause.code(), |_| Code::Ok);
+        result
     }
 
     fn answered(mut self, mut response: Response) -> Response {

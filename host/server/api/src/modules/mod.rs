@@ -27,7 +27,7 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status, Streaming};
 
 use self::trial_report::{dry_run_report, rehearsal_message};
-use crate::{calls::native::CONSISTENCY, checks::naming, service::Service};
+use crate::{calls::metadata::CONSISTENCY, checks::naming, service::Service};
 
 #[tonic::async_trait]
 impl Modules for Service {

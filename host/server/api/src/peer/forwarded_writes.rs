@@ -10,6 +10,8 @@ use tokio::sync::mpsc;
 use tokio_stream::{Stream, StreamExt, wrappers::ReceiverStream};
 use tonic::{Code, Status, Streaming};
 
+use crate::front::relayed_writes;
+
 /// The stream of replies to a peer.
 pub type Replies = Pin<Box<dyn Stream<Item = Result<ForwardReply, Status>> + Send>>;
 
@@ -31,7 +33,11 @@ pub fn serve(peer: FromPeer, mut stream: Streaming<ForwardRequest>) -> Replies {
             let send = move |answer| async move {
                 let _ = replies.send(Ok(reply(id, answer))).await;
             };
-            peer.submit(request, send).await;
+            if request.relayed.is_some() {
+                relayed_writes::submit(&peer, request, send).await;
+            } else {
+                peer.submit(request, send).await;
+            }
         }
     });
     Box::pin(ReceiverStream::new(receiver))
@@ -47,7 +53,7 @@ fn reply(id: u64, answer: Answer) -> ForwardReply {
     ForwardReply { id, index: 0, outcome: Some(Outcome::Failure(outcome)) }
 }
 
-/// Converts a refusal so that the follower can pass it to its client unchanged.
+/// Converts a refusal so that the sender can pass it to its client unchanged.
 fn failure(refusal: Refusal) -> ForwardFailure {
     let status = Status::from(refusal);
     ForwardFailure {

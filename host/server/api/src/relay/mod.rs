@@ -1,5 +1,7 @@
-//! Calls to machines that have no replica on the host that the client is connected to. Owns that host's end (`outgoing`,
-//! `replies`). `front::for_others` has that of the host with the replica.
+//! Calls to machines that have no replica on the host that the client is connected to. Owns that host's end. `front` has that of
+//! the host with the replica.
 
+mod lost;
 pub mod outgoing;
 mod replies;
+pub mod shared;

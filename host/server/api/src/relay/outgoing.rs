@@ -1,7 +1,7 @@
 //! Calls to machines that have no replica on this host. They are forwarded as they are, over the connections between hosts,
-//! to a host that has one, and so are the answers. Owns this host's end; `incoming` has the other one.
+//! to a host that has one, and so are the answers. Writes try the `shared` stream first.
 
-use std::{error::Error, sync::Arc};
+use std::sync::Arc;
 
 use axum::{body::Body, extract::Request, response::Response};
 use futures::future::poll_fn;
@@ -9,7 +9,7 @@ use http::{HeaderMap, HeaderValue};
 use telegraft_proto::MACHINE_METADATA;
 use telegraft_server_access::{guard::Guard, who::Who};
 use telegraft_server_base::{
-    refusal::{Applied, Cause, Refusal},
+    refusal::{Cause, Refusal},
     telemetry::context::Context,
 };
 use telegraft_server_cluster::{machines::Machines, modules::descriptors};
@@ -23,10 +23,10 @@ use telegraft_server_member::{
     peers::peer::PeerState,
 };
 use telegraft_server_transport::listen::Stopped;
-use tonic::{ConnectError, Status, TimeoutExpired, metadata::MetadataMap};
+use tonic::{Status, metadata::MetadataMap};
 use tower::Service as _;
 
-use super::replies;
+use super::{lost, replies, shared};
 use crate::{
     checks::{
         admission::{account_of, pass_weight_on},
@@ -91,8 +91,13 @@ async fn answer<F: Future<Output = Response>>(
     };
     let Some(name) = name else { return next(request).await };
     let (host, uri) = (&machines.shared().host, request.uri().clone());
-    let mut response = match machines.next_hop(&name, hops, may_write(host, uri.path())).await {
+    let may_write = may_write(host, uri.path());
+    let mut response = match machines.next_hop(&name, hops, may_write).await {
         None => next(request).await,
+        Some(peer) if may_write && !comes_from_host => match shared::answer(machines, &peer, &name, request).await {
+            Ok(response) => response,
+            Err(request) => relay(request, &peer, host).await,
+        },
         Some(peer) => {
             if comes_from_host {
                 request.headers_mut().insert(AGAIN, HeaderValue::from_static("1"));
@@ -175,7 +180,7 @@ pub async fn send(request: Request, peer: &PeerState, host: &HostState) -> Respo
         Ok(()) => channel.call(request).await,
         Err(error) => Err(error),
     };
-    match answer.map_err(lost).and_then(|answer| check_accepted(answer.headers()).map(|()| answer)) {
+    match answer.map_err(lost::of).and_then(|answer| check_accepted(answer.headers()).map(|()| answer)) {
         Ok(mut answer) => {
             take_hint(host, uri.path(), answer.headers_mut());
             answer.map(Body::new)
@@ -187,24 +192,4 @@ pub async fn send(request: Request, peer: &PeerState, host: &HostState) -> Respo
 /// Fails if the head of an answer says that the other host refuses this one, and not the client's call.
 fn check_accepted(head: &HeaderMap) -> Result<(), Refusal> {
     Status::from_header_map(head).as_ref().and_then(refusals::of_this_host).map_or(Ok(()), Err)
-}
-
-fn unreachable(applied: Applied) -> Refusal {
-    let message = match applied {
-        Applied::No => "a host that has this machine cannot be reached",
-        _ => "the host that has this machine became unreachable during the call, so a write may have been applied",
-    };
-    Refusal::new(Cause::LeaderChanged, message).with_applied(applied)
-}
-
-/// The refusal of a call whose answer did not come.
-fn lost(error: tonic::transport::Error) -> Refusal {
-    let causes = || std::iter::successors(error.source(), |error: &&(dyn Error + 'static)| (*error).source());
-    if causes().any(|cause| cause.is::<TimeoutExpired>()) {
-        let message =
-            "the deadline passed before the host that has this machine had answered, so a write may have been applied";
-        return Refusal::new(Cause::Deadline, message).with_applied(Applied::Unknown);
-    }
-    let was_sent = !causes().any(|cause| cause.is::<ConnectError>());
-    unreachable(if was_sent { Applied::Unknown } else { Applied::No }).caused_by(error)
 }

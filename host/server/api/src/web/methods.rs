@@ -23,7 +23,7 @@ use tonic::{Status, body::Body};
 
 use super::{head::Head, inside::Inside};
 use crate::{
-    calls::native::CONSISTENCY,
+    calls::metadata::CONSISTENCY,
     checks::naming,
     codec::{
         aside,

@@ -1,12 +1,12 @@
-//! Forwards writes from a follower to the leader, over one long-lived stream to each peer. Many writes share a stream,
-//! and replies are matched by id. Owns the follower's end; the leader's end is in `from_peers`.
+//! Forwards writes to their leaders, over one long-lived stream to each peer. Many writes share a stream,
+//! and replies are matched by id. Owns the sender's end; the leader's end is in `from_peers`.
 
 use std::{collections::BTreeMap, sync::Arc, time::Instant};
 
 use bytes::Bytes;
 use parking_lot::Mutex;
 use prost::Message as _;
-use telegraft_proto::internal::{Command, ForwardReply, ForwardRequest, forward_reply::Outcome};
+use telegraft_proto::internal::{Command, ForwardReply, ForwardRequest, RelayedWrite, forward_reply::Outcome};
 use telegraft_raft::{Index, NodeId};
 use telegraft_server_base::{
     process::faults::{Faults, spawn_task},
@@ -47,11 +47,9 @@ pub enum Forwarded {
 }
 
 struct Job {
-    group: u64,
-    command: Bytes,
+    /// Without its id and its time limit.
+    request: ForwardRequest,
     deadline: Instant,
-    /// The span of a traced write.
-    parent: Option<Parent>,
     answer: oneshot::Sender<Forwarded>,
 }
 
@@ -74,12 +72,23 @@ impl Forward {
 
     /// Sends a write of a group to `leader`, and waits for the answer until the deadline.
     pub async fn call(&self, group: u64, leader: NodeId, command: &Command, deadline: Instant) -> Forwarded {
+        let command = command.encode_to_vec().into();
+        self.send(leader, ForwardRequest { group, command, ..ForwardRequest::default() }, deadline).await
+    }
+
+    /// Like [`Self::call`], for a machine that has no replica on this host.
+    pub async fn relay(&self, leader: NodeId, write: RelayedWrite, deadline: Instant) -> Forwarded {
+        self.send(leader, ForwardRequest { relayed: Some(Box::new(write)), ..ForwardRequest::default() }, deadline)
+            .await
+    }
+
+    async fn send(&self, leader: NodeId, mut request: ForwardRequest, deadline: Instant) -> Forwarded {
         let Some(queue) = self.queue_to(leader) else { return Forwarded::NotSent };
         let (answer, receiver) = oneshot::channel();
         let mut span = Span::here("forward");
         span.set_number("telegraft.leader", leader);
-        let job = Job { group, command: command.encode_to_vec().into(), deadline, parent: span.as_parent(), answer };
-        if queue.try_send(job).is_err() {
+        request.parent = span.as_parent().map(Parent::to_bytes).unwrap_or_default();
+        if queue.try_send(Job { request, deadline, answer }).is_err() {
             return Forwarded::NotSent;
         }
         match tokio::time::timeout_at(deadline.into(), receiver).await {
@@ -169,13 +178,8 @@ impl Exchange {
             return Ok(());
         }
         self.next_id += 1;
-        let request = ForwardRequest {
-            id: self.next_id,
-            group: job.group,
-            timeout_ms: u64::try_from(timeout.as_millis()).unwrap_or(u64::MAX),
-            command: job.command,
-            parent: job.parent.map(Parent::to_bytes).unwrap_or_default(),
-        };
+        let timeout_ms = u64::try_from(timeout.as_millis()).unwrap_or(u64::MAX);
+        let request = ForwardRequest { id: self.next_id, timeout_ms, ..job.request };
         self.callers.insert(self.next_id, job.answer);
         tokio::select! {
             biased;

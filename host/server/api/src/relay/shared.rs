@@ -1,0 +1,130 @@
+//! Small writes to a machine that has no replica here share one stream to its leader, like those of followers. That saves both hosts
+//! a gRPC call. Owns which calls try that way. One that is not taken there has had no effect, and is forwarded by itself (`outgoing`).
+
+use std::time::Duration;
+
+use axum::{body::Body, extract::Request, response::Response};
+use bytes::Bytes;
+use http::request::Parts;
+use prost::Message as _;
+use telegraft_directory::Permission;
+use telegraft_proto::{
+    internal::RelayedWrite,
+    v1::{CallReply, WriteCall},
+};
+
+use telegraft_server_access::who::Who;
+use telegraft_server_base::{
+    admission::memory::Weight,
+    refusal::Refusal,
+    telemetry::context::{Context, Trace},
+};
+use telegraft_server_cluster::machines::Machines;
+use telegraft_server_member::peers::peer::PeerState;
+use telegraft_server_replica::routing::{deadline::deadline, forward::Forwarded};
+use tonic::{Status, metadata::MetadataMap};
+
+use super::lost;
+use crate::{
+    calls::metadata,
+    checks::admission::account_of,
+    codec::{
+        compression::{Compression, GRPC_ENCODING, compress_replies},
+        frames::{PLAIN, framed},
+        unary,
+    },
+    request::{explain_oversize, message_bytes_max, timeout},
+};
+
+/// The feature level from which all hosts take such writes.
+const LEVEL: u32 = 11;
+/// Size of a payload above which it would delay the stream's other writes, in bytes.
+const PAYLOAD_BYTES_MAX: usize = 64 << 10;
+const BY_NAME: &str = "/telegraft.v1.Telegraft/ClientRequest";
+
+/// Has a write applied by the host `to`. Returns `None` if it has to be forwarded by itself.
+pub async fn write(
+    machines: &Machines,
+    to: &PeerState,
+    (who, weight): (&Who, Weight),
+    call: &WriteCall,
+    timeout: Option<Duration>,
+) -> Option<Result<CallReply, Refusal>> {
+    let host = &machines.shared().host;
+    let directory = host.directory.current();
+    if directory.level < LEVEL || call.payload.len() > PAYLOAD_BYTES_MAX {
+        return None;
+    }
+    let context = Context::current();
+    let write = RelayedWrite {
+        // The method may be a read, which needs less.
+        caller: who.calling(host, Permission::Write, &call.machine).ok()?,
+        call: call.encode_to_vec().into(),
+        directory_index: directory.index,
+        is_light: weight == Weight::Light,
+        request_id: context.id.map(|id| id.to_string()).unwrap_or_default(),
+        is_undecided: context.trace == Trace::Undecided,
+    };
+    drop(directory);
+    Some(match machines.shared().forward.relay(to.address.id, write, deadline(&host.settings, timeout)).await {
+        Forwarded::NotSent | Forwarded::NotLeader | Forwarded::TimedOut { sent: false } => return None,
+        Forwarded::Answered(Ok((_, reply))) => CallReply::decode(reply).map_err(|e| lost::after_sending().caused_by(e)),
+        Forwarded::Answered(Err(refusal)) => Err(refusal),
+        Forwarded::Lost => Err(lost::after_sending()),
+        Forwarded::TimedOut { sent: true } => Err(lost::at_deadline()),
+    })
+}
+
+/// Like [`write`], for a client's request for the machine `name` that may be a write. Returns the request if it has to be forwarded
+/// by itself.
+pub async fn answer(machines: &Machines, to: &PeerState, name: &str, request: Request) -> Result<Response, Request> {
+    let path = request.uri().path();
+    // Other methods of the host may take several messages.
+    if path != BY_NAME && ["/telegraft.", "/grpc."].iter().any(|own| path.starts_with(own)) {
+        return Err(request);
+    }
+    let (mut head, body) = request.into_parts();
+    let mut bare = Request::new(body);
+    if let Some(encoding) = head.headers.remove(GRPC_ENCODING) {
+        bare.headers_mut().insert(GRPC_ENCODING, encoding);
+    }
+    let message = match unary::read(bare, message_bytes_max(&machines.shared().host.settings)).await {
+        Ok(read) => read.into_inner(),
+        Err(failed) => return Ok(explain_oversize(failed)),
+    };
+    if let Some(response) = respond(machines, to, name, &mut head, message.clone()).await {
+        return Ok(response);
+    }
+    head.headers.remove(http::header::CONTENT_LENGTH);
+    Err(Request::from_parts(head, Body::from(framed(PLAIN, &message))))
+}
+
+async fn respond(
+    machines: &Machines,
+    to: &PeerState,
+    name: &str,
+    head: &mut Parts,
+    message: Bytes,
+) -> Option<Response> {
+    let is_by_name = head.uri.path() == BY_NAME;
+    let call = if is_by_name {
+        WriteCall::decode(message).ok()?
+    } else {
+        let names = (name.to_owned(), head.uri.path().trim_start_matches('/').to_owned());
+        let headers = MetadataMap::from_headers(std::mem::take(&mut head.headers));
+        let call = metadata::write_call(names, &headers, message);
+        head.headers = headers.into_headers();
+        call.ok()?
+    };
+    let account = account_of(&head.extensions).ok()?;
+    let caller = (&Who::of(&head.extensions), account.weight());
+    let response = match write(machines, to, caller, &call, timeout(&head.headers)).await? {
+        Ok(reply) if is_by_name => unary::response(tonic::Response::new(reply.encode_to_vec().into())),
+        Ok(reply) => match (unary::response(metadata::response(reply)), Compression::of_grpc(&head.headers)) {
+            (response, Some(compression)) => compress_replies(response, compression, account.clone()),
+            (response, None) => response,
+        },
+        Err(refusal) => Status::from(refusal).into_http(),
+    };
+    Some(response.map(Body::new))
+}
