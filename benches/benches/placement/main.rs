@@ -1,5 +1,7 @@
 //! The directory's own commands on clusters that are too large to run: what each change of the hosts costs in time and in moved
-//! replicas, and what the records cost in memory. An argument is one size, as `HOSTS,MACHINES,ZONES`.
+//! replicas and leaders, and what the records cost in memory. An argument is one size, as `HOSTS,MACHINES,ZONES`.
+
+mod leaders;
 
 use std::{
     collections::BTreeMap,
@@ -16,11 +18,14 @@ use telegraft_proto::internal::{
 };
 use telegraft_raft::{Entry, EntryKind, NodeId};
 
+use self::leaders::Leaders;
+
 const SIZES: [&str; 2] = ["100,100000,3", "100,100000,10"];
 
 #[derive(Default)]
 struct Cluster {
     state: State,
+    leaders: Leaders,
     /// Hosts that are down. A replica that is assigned to one is never copied there.
     lost: Vec<NodeId>,
     /// The commands of the present change: their number, their time, and the replicas that they have moved.
@@ -105,8 +110,9 @@ impl Cluster {
             after.iter().map(|(id, votes)| votes.saturating_sub(before.get(id).copied().unwrap_or(0))).sum();
         let (fewest, most) = (after.values().min().unwrap(), after.values().max().unwrap());
         let Self { commands, time, moved, .. } = *self;
+        let leaders = self.leaders.balance(&self.state, None);
         println!(
-            "| {what} | {commands} | {:.1?} | {moved} | {:.2} | {fewest} to {most} |",
+            "| {what} | {commands} | {:.1?} | {moved} | {:.2} | {fewest} to {most} | {leaders} |",
             time / commands,
             moved as f64 / least as f64
         );
@@ -132,8 +138,12 @@ fn run(hosts: u64, machines: u64, zones: u64) {
         "\n{hosts} hosts in {zones} zones, {machines} machines: {each:.0?} for a creation, {memory} MiB more memory, a snapshot of {snapshot:.1} MiB"
     );
     println!(
-        "| change | commands | time of each | moved replicas | ratio to the least | replicas of a host |\n|---|---|---|---|---|---|"
+        "| change | commands | time of each | moved replicas | ratio to the least | replicas of a host | {} |\n|{}",
+        leaders::HEADINGS,
+        "---|".repeat(11)
     );
+    println!("| create the machines | | | | | | {} |", cluster.leaders.balance(&cluster.state, None));
+    println!("| restart a host | | | | | | {} |", cluster.leaders.balance(&cluster.state, Some(1)));
     cluster.measure("add a host", |cluster| cluster.add(1, 0));
     cluster.measure("drain a host", |cluster| cluster.take(1, 0, HostState::Draining));
     cluster.measure("lose a host", |cluster| cluster.take(1, 1, HostState::Removed));

@@ -1,0 +1,158 @@
+//! Which leaderships a host hands to which others, from what each has said of its own.
+
+use rand::{Rng, RngExt as _, seq::SliceRandom as _};
+use telegraft_raft::NodeId;
+use telegraft_server_member::host::leading::Led;
+
+/// The difference between two hosts that is left alone, unless a tenth of the larger number is more. So in a cluster with few
+/// machines, the leaders stay where an operator has put them.
+const DIFFERENCE_MAX: u32 = 4;
+/// The same for their loads, in entries a second, unless a quarter of the larger load is more.
+const LOAD_DIFFERENCE_MAX: u32 = 200;
+/// Entries a second from which a group is busy.
+const BUSY: u32 = 10;
+/// Maximum number of transfers to one host in one interval.
+const TRANSFERS_MAX: u32 = 64;
+
+/// What a host knows at the beginning of an interval.
+pub struct Round {
+    /// What it leads.
+    pub own: Led,
+    /// What the hosts that may get leaderships lead.
+    pub others: Vec<(NodeId, Led)>,
+    /// Whether busy groups may move now.
+    pub moves_busy: bool,
+}
+
+impl Round {
+    /// Chooses among the groups that are `led`, each after its entries a second. Returns those that move, with their new leaders.
+    pub fn choose<G>(
+        mut self,
+        mut led: Vec<(u32, G)>,
+        votes: impl Fn(&G, NodeId) -> bool,
+        rng: &mut impl Rng,
+    ) -> Vec<(G, NodeId)> {
+        // A group or a host that refuses must not be the only one that is tried. Busy groups come first.
+        led.shuffle(rng);
+        led.sort_by_key(|(rate, _)| *rate < BUSY);
+        self.others.shuffle(rng);
+        let mut counts: Vec<u32> = self.others.iter().map(|(_, led)| led.groups).collect();
+        counts.retain(|count| *count != u32::MAX);
+        counts.sort_unstable();
+        let (mut transfers, moves_busy) =
+            (Vec::new(), self.moves_busy && led.first().is_some_and(|(rate, _)| *rate >= BUSY));
+        for (id, theirs) in self.others {
+            let rivals = counts.len() - counts.partition_point(|count| !is_clearly_more(*count, theirs.groups));
+            let surplus = surplus(self.own.groups, theirs.groups, u32::try_from(rivals).unwrap_or(u32::MAX), rng);
+            if surplus == 0 && !moves_busy {
+                continue;
+            }
+            let mut handover = Handover { own: self.own, theirs, moves_busy, surplus, taken: 0 };
+            let moves = |(rate, group): &mut (u32, G)| {
+                let moves = handover.wants(*rate) && votes(group, id);
+                if moves {
+                    handover.take(*rate);
+                }
+                moves
+            };
+            transfers.extend(led.extract_if(.., moves).map(|(_, group)| (group, id)));
+            self.own = handover.own;
+        }
+        transfers
+    }
+}
+
+/// Chooses the leaderships that this host hands to another one now.
+struct Handover {
+    own: Led,
+    theirs: Led,
+    moves_busy: bool,
+    /// Number of groups that are still to move because of the hosts' numbers of them.
+    surplus: u32,
+    taken: u32,
+}
+
+impl Handover {
+    /// Whether a group with so many entries a second should move. A busy one moves only if that makes the loads clearly more
+    /// even, so that it does not move back.
+    fn wants(&self, rate: u32) -> bool {
+        if self.taken >= TRANSFERS_MAX || self.theirs.groups == u32::MAX {
+            return false;
+        }
+        if rate < BUSY {
+            return self.surplus > 0;
+        }
+        let difference = self.own.load.saturating_sub(self.theirs.load);
+        let is_uneven = self.surplus > 0 || difference > LOAD_DIFFERENCE_MAX.max(self.own.load / 4);
+        self.moves_busy && is_uneven && rate <= difference / 3 * 2
+    }
+
+    fn take(&mut self, rate: u32) {
+        self.own = Led { groups: self.own.groups.saturating_sub(1), load: self.own.load.saturating_sub(rate) };
+        self.theirs.load = self.theirs.load.saturating_add(rate);
+        (self.surplus, self.taken) = (self.surplus.saturating_sub(1), self.taken + 1);
+    }
+}
+
+fn is_clearly_more(own: u32, theirs: u32) -> bool {
+    own.saturating_sub(theirs) > DIFFERENCE_MAX.max(own / 10)
+}
+
+/// How many of its `own` leaderships a host hands to one with `theirs` now, while `rivals` other hosts do the same. All of them
+/// together hand over less than the difference, because the numbers are a moment old. A share below one is a chance.
+fn surplus(own: u32, theirs: u32, rivals: u32, rng: &mut impl Rng) -> u32 {
+    if !is_clearly_more(own, theirs) {
+        return 0;
+    }
+    let (difference, shares) = (own - theirs, rivals.saturating_add(1).saturating_mul(2).max(4));
+    if difference < shares {
+        rng.random_ratio(difference, shares).into()
+    } else {
+        (difference / shares).min(TRANSFERS_MAX)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use rand::{SeedableRng as _, rngs::StdRng};
+
+    use super::*;
+
+    #[test]
+    fn leaders_move_only_while_the_difference_is_clear() {
+        let surplus = |own, theirs| surplus(own, theirs, 1, &mut StdRng::seed_from_u64(1));
+        assert_eq!([surplus(4, 0), surplus(340, 320), surplus(0, 500), surplus(500, u32::MAX)], [0; 4]);
+        assert_eq!([surplus(5, 0), surplus(100, 20), surplus(5_000, 0)], [1, 20, TRANSFERS_MAX]);
+    }
+
+    /// The rates of the groups that move from a host that leads these.
+    fn moved(rates: &[u32], (groups, load): (u32, u32)) -> Vec<u32> {
+        let own = Led { groups: rates.len() as u32, load: rates.iter().sum() };
+        let round = Round { own, others: vec![(2, Led { groups, load })], moves_busy: true };
+        let led = rates.iter().map(|rate| (*rate, *rate)).collect();
+        round.choose(led, |_, _| true, &mut StdRng::seed_from_u64(1)).into_iter().map(|(rate, _)| rate).collect()
+    }
+
+    #[test]
+    fn many_hosts_together_give_a_returning_one_no_more_than_they_keep() {
+        let (rng, led) = (&mut StdRng::seed_from_u64(1), |groups| Led { groups, load: 0 });
+        for (hosts, each) in [(3, 100), (30, 10), (64, 150)] {
+            let others = || (2..hosts).map(|id| (id, led(each))).chain([(1, led(0))]).collect();
+            let round = || Round { own: led(each), others: others(), moves_busy: false };
+            let given: usize =
+                (1..hosts).map(|_| round().choose(vec![(0, ()); each as usize], |(), id| id == 1, rng).len()).sum();
+            assert!((1..each as usize).contains(&given), "{given} from {hosts} hosts with {each}");
+        }
+    }
+
+    #[test]
+    fn busy_groups_move_only_if_that_evens_out_the_load() {
+        assert_eq!(moved(&[900, 900, 0], (3, 0)), [900]);
+        assert_eq!(moved(&[500, 500, 500, 500], (100, 0)), [500, 500]);
+        assert!(moved(&[5_000, 0], (2, 0)).is_empty(), "it would move back");
+        assert!(moved(&[90, 90], (2, 0)).is_empty(), "the load is small");
+        assert!(moved(&[500, 500], (u32::MAX, 0)).is_empty(), "the other host is stopping");
+        assert!(moved(&[500, 500], (2, u32::MAX)).is_empty(), "it has an older version");
+        assert_eq!(moved(&[500, 0, 0, 0, 0, 0], (1, 500)), [0], "an idle one evens out the numbers");
+    }
+}

@@ -1,0 +1,94 @@
+//! Spreads the leaders of the machines over the hosts. Each host tells the others how many groups it leads, and how many entries a
+//! second these have. One with clearly more of either hands some over. Without this, the host that was restarted last would lead
+//! none.
+
+pub mod choice;
+
+use std::{
+    collections::BTreeMap,
+    sync::Arc,
+    time::{Duration, Instant},
+};
+
+use telegraft_directory::is_everywhere;
+use telegraft_raft::{Index, NodeId};
+use telegraft_server_base::process::beat;
+use telegraft_server_member::host::{condition, leading::Led};
+use telegraft_server_replica::Replica;
+
+use self::choice::Round;
+use crate::machines::Machines;
+
+/// Interval at which a host counts the groups that it leads, and hands some over.
+const INTERVAL: Duration = Duration::from_secs(1);
+/// The time over which entries are counted. Busy groups move only at its end.
+const WINDOW: Duration = Duration::from_secs(5);
+
+/// The entries a second of this host's groups, whoever leads them.
+struct Rates {
+    begun: Instant,
+    /// Whether a whole window has been measured.
+    are_known: bool,
+    /// Where each log ended when the current window began, and the rate in the window before.
+    of_group: BTreeMap<u64, (Index, u32)>,
+}
+
+impl Rates {
+    /// Begins the next window if it is due. Returns whether it was.
+    fn update(&mut self, replicas: &[Arc<Replica>]) -> bool {
+        let time = self.begun.elapsed();
+        if time < WINDOW {
+            return false;
+        }
+        let measure = |replica: &Arc<Replica>| {
+            let (id, last) = (replica.group.id, replica.group.positions.last.get());
+            let entries = self.of_group.get(&id).map_or(0, |(before, _)| last.saturating_sub(*before));
+            (id, (last, (entries as f64 / time.as_secs_f64()) as u32))
+        };
+        *self = Self {
+            begun: Instant::now(),
+            are_known: !self.of_group.is_empty(),
+            of_group: replicas.iter().map(measure).collect(),
+        };
+        true
+    }
+
+    fn of(&self, replica: &Replica) -> u32 {
+        self.of_group.get(&replica.group.id).map_or(0, |(_, rate)| *rate)
+    }
+}
+
+/// Hands leaderships to hosts with fewer of them or with less load, as long as this host runs.
+pub async fn spread(machines: Arc<Machines>) {
+    let host = &machines.shared().host;
+    let mut rates = Rates { begun: Instant::now(), are_known: false, of_group: BTreeMap::new() };
+    loop {
+        beat::wait(machines.scan_interval(INTERVAL)).await;
+        let mut led = machines.replicas();
+        let moves_busy = rates.update(&led);
+        led.retain(|replica| replica.group.leads());
+        let load = led.iter().map(|replica| rates.of(replica)).fold(0, u32::saturating_add);
+        let own = Led { groups: u32::try_from(led.len()).unwrap_or(u32::MAX), load };
+        host.leading.counted(Led { load: if rates.are_known { load } else { u32::MAX }, ..own });
+        if host.peers.stretch() > 1 {
+            // Each transfer would wake another group.
+            continue;
+        }
+        let (peers, directory) = (host.peers.all(), host.directory.current());
+        let fit = peers.values().filter(|peer| condition::is_fit(host, peer) && peer.has_same_engine());
+        let others = fit.map(|peer| (peer.address.id, Led::of(&peer.condition()))).collect();
+        let votes = |replica: &Arc<Replica>, id: NodeId| {
+            let record = directory.machines.get(&replica.group.id).filter(|record| !is_everywhere(record));
+            record.is_some_and(|record| record.voters.contains(&id)) && replica.group.members().voters.contains(&id)
+        };
+        let led = led.into_iter().map(|replica| (rates.of(&replica), replica)).collect();
+        let transfers = Round { own, others, moves_busy }.choose(led, votes, &mut rand::rng());
+        // All at once would delay the calls of other machines.
+        let pause = INTERVAL / 2 / u32::try_from(transfers.len()).unwrap_or(u32::MAX).max(1);
+        let offers = (0..).zip(transfers).map(|(number, (replica, id))| async move {
+            tokio::time::sleep(pause * number).await;
+            replica.transfers.offer_to(id).await;
+        });
+        futures::future::join_all(offers).await;
+    }
+}
