@@ -36,7 +36,7 @@ pub enum Scenario {
     Stream,
     /// Many machines: creation, idling, a restart, writes, a killed host
     Many,
-    /// Many hosts: what an idle one costs, and each further write
+    /// Many hosts: what an idle one costs, each further write, and the capacity
     Scale,
     /// Writes while the leader is killed
     Failover,
@@ -90,7 +90,7 @@ pub struct BenchArgs {
     /// Start a cluster, in a temporary folder that is removed afterwards
     #[arg(long, requires = "module")]
     pub(crate) own_cluster: bool,
-    /// Numbers of hosts of own clusters [default: 3; ramp: 3,5; scale: 3,30]
+    /// Numbers of hosts of own clusters [default: 3; ramp: 3,5; scale: 3,6,30]
     #[arg(long, value_name = "N,…", value_delimiter = ',', requires = "own_cluster",
           value_parser = RangedU64ValueParser::<usize>::new().range(1..=64))]
     cluster_size: Vec<usize>,
@@ -228,7 +228,7 @@ impl BenchArgs {
             &self.cluster_size,
             match self.scenario() {
                 Scenario::Ramp => &[3, 5],
-                Scenario::Scale => &[3, 30],
+                Scenario::Scale => &[3, 6, 30],
                 _ => &[3],
             },
         );

@@ -196,6 +196,12 @@ impl Cluster {
         }
     }
 
+    /// The process ids of the running hosts of Telegraft that the benchmark has started.
+    pub fn processes(&self) -> Vec<u32> {
+        let Hosts::Telegraft(local) = &self.hosts else { return Vec::new() };
+        local.hosts.iter().filter_map(|host| host.pid()).collect()
+    }
+
     /// The sum of a metric without labels. It is 0 unless the benchmark has started hosts of Telegraft.
     pub async fn counted(&self, name: &str) -> Result<u64, Failure> {
         let Hosts::Telegraft(local) = &self.hosts else { return Ok(0) };

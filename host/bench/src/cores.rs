@@ -16,7 +16,7 @@ impl Cores {
     }
 }
 
-pub use system::move_to;
+pub use system::{allowed, move_to};
 
 #[cfg(target_os = "linux")]
 mod system {
@@ -31,11 +31,11 @@ mod system {
         (0..CpuSet::count()).filter(|core| set.is_set(*core) == Ok(true)).collect()
     }
 
-    /// Moves all threads of this process to these cores. The threads and processes that it starts later run there too.
-    pub fn move_to(cores: &[usize]) -> std::io::Result<()> {
+    /// Moves all threads of a process to these cores. The threads and processes that it starts later run there too.
+    pub fn move_to(process: u32, cores: &[usize]) -> std::io::Result<()> {
         let mut set = CpuSet::new();
         cores.iter().try_for_each(|core| set.set(*core))?;
-        for thread in std::fs::read_dir("/proc/self/task")? {
+        for thread in std::fs::read_dir(format!("/proc/{process}/task"))? {
             let Ok(id) = thread?.file_name().to_string_lossy().parse() else { continue };
             match sched_setaffinity(Pid::from_raw(id), &set) {
                 // The thread may have ended meanwhile.
@@ -53,7 +53,7 @@ mod system {
         Vec::new()
     }
 
-    pub fn move_to(_: &[usize]) -> std::io::Result<()> {
+    pub fn move_to(_: u32, _: &[usize]) -> std::io::Result<()> {
         Ok(())
     }
 }

@@ -178,9 +178,9 @@ impl Bench<'_> {
         let Some(Cores { hosts, clients }) = &self.cores else { return start.await };
         stderr_line(format_args!("the hosts run on the cores {hosts:?}, and the clients on {clients:?}"));
         let failed = |error| Failure::refused(format!("cannot choose the cores: {error}; try --share-cores"));
-        cores::move_to(hosts).map_err(failed)?;
+        cores::move_to(std::process::id(), hosts).map_err(failed)?;
         let cluster = start.await?;
-        cores::move_to(clients).map_err(failed)?;
+        cores::move_to(std::process::id(), clients).map_err(failed)?;
         Ok(cluster)
     }
 

@@ -1,15 +1,16 @@
 //! The scenario `scale`: what it costs to be a member of a cluster, and what each further write costs there. Two fixed rates tell
-//! these apart. Clients call any host, as behind a load balancer.
+//! these apart. If there are enough cores to give each host the same share in every cluster, it also finds the capacity.
+//! Clients call any host, as behind a load balancer.
 
-use std::time::Duration;
+use std::{sync::Arc, time::Duration};
 
 use serde_json::{Value, json};
 use telegraft_cli_base::{connect::Timeout, failure::Failure, streams::stderr_line};
 
 use crate::{
     cluster::Cluster,
-    many, measure,
-    plan::Plan,
+    cores, many, measure,
+    plan::{Pace, Plan},
     report::{Run, merge, rounded},
     workload::{Api, Data, Workload},
 };
@@ -17,6 +18,8 @@ use crate::{
 /// Time in which the hosts spread the leaders of new machines and compare their replicas, and that in which they are then measured.
 const SETTLE_TIME: Duration = Duration::from_secs(30);
 const IDLE_TIME: Duration = Duration::from_secs(10);
+/// Number of hosts that share a core while the capacity is measured.
+const HOSTS_PER_CORE: usize = 3;
 const ELECTIONS: &str = "telegraft_elections_total";
 
 /// Creates machines like `main`, and measures the hosts without load and with each plan. Returns the results, and the runs.
@@ -63,5 +66,27 @@ pub async fn run(
         "elections_under_load": cluster.counted(ELECTIONS).await?.saturating_sub(elections),
     });
     merge(&mut results, figures);
+    if let Some(run) = capacity(cluster, &workload, plans[0]).await? {
+        results["capacity_per_second"] = run.figures["operations_per_second"].clone();
+        runs.push(run.named(&format!("{hosts} hosts, each with a third of a core")));
+    }
     Ok((results, runs))
+}
+
+/// Confines each host to its share of a core, as if it had a small computer of its own, and writes as fast as the hosts answer. The
+/// plan's clients are those of one core. Returns `None` if the hosts do not fill whole cores, or need more than there are.
+async fn capacity(cluster: &mut Cluster, workload: &Arc<Workload>, plan: Plan) -> Result<Option<Run>, Failure> {
+    let (processes, allowed) = (cluster.processes(), cores::allowed());
+    let needed = processes.len() / HOSTS_PER_CORE;
+    if !processes.len().is_multiple_of(HOSTS_PER_CORE) || needed > allowed.len() {
+        stderr_line(format_args!("the capacity is not measured: that needs a core for each {HOSTS_PER_CORE} hosts"));
+        return Ok(None);
+    }
+    for (process, core) in processes.into_iter().zip(allowed[..needed].iter().cycle()) {
+        cores::move_to(process, &[*core])
+            .map_err(|e| Failure::refused(format!("cannot move a host to core {core}: {e}")))?;
+    }
+    measure::load(cluster, workload, Plan { pace: Pace::Closed, clients: plan.clients * needed, ..plan })
+        .await
+        .map(Some)
 }
