@@ -108,6 +108,11 @@ fn main() -> Result<(), Box<dyn Error>> {
             gather(&root.join(source), place, &mut files)?;
         }
         adapt(&mut files, &out, &mut adapted)?;
+        for (_, page) in files.iter_mut().filter(|(_, file)| file.starts_with(root.join("docs"))) {
+            let copy = out.join(format!("{name}.md"));
+            fs::write(&copy, without_links_to_files(&fs::read_to_string(&*page)?))?;
+            *page = copy;
+        }
         if *name == "GUEST" {
             let manifest = out.join("guest-workspace.toml");
             fs::write(&manifest, workspace_of(&root, &files)?)?;
@@ -129,6 +134,22 @@ fn main() -> Result<(), Box<dyn Error>> {
     }
     fs::write(out.join("files.rs"), code)?;
     Ok(())
+}
+
+/// A page of the manual for a project, which has none of the other pages. Of links to those, only the text stays.
+fn without_links_to_files(page: &str) -> String {
+    let (mut parts, is_file) = (page.split("]("), |target: &str| target.contains(".md") || target.starts_with("../"));
+    let mut copy = parts.next().unwrap_or_default().to_owned();
+    for part in parts {
+        match (part.split_once(')'), copy.rfind('[')) {
+            (Some((target, rest)), Some(opening)) if is_file(target) && !target.contains("://") => {
+                copy.remove(opening);
+                copy.push_str(rest);
+            }
+            _ => copy.extend(["](", part]),
+        }
+    }
+    copy
 }
 
 /// Adds a file, or all files of a folder, to `files`, with their paths in the project.

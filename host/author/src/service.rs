@@ -1,7 +1,10 @@
 //! The descriptors of a project's protobuf service, compiled in this process: `protoc` is not
 //! needed. The same code compiles them for modules in Rust.
 
-use std::path::Path;
+use std::{
+    collections::BTreeMap,
+    path::{Path, PathBuf},
+};
 
 use telegraft_guest_build::Builder;
 
@@ -30,6 +33,8 @@ pub(crate) fn with_callees(project: &Path, manifest: &Manifest) -> Result<Vec<u8
 
 fn builder(project: &Path, manifest: &Manifest) -> Result<Builder, BuildError> {
     let mut builder = Builder::new().include(project.join(&manifest.proto_root));
+    let mut files =
+        BTreeMap::from([(name_below(&manifest.proto, &manifest.proto_root), project.join(&manifest.proto))]);
     for called in &manifest.calls {
         let wrong = |why: &str| {
             BuildError::invalid(project.join(MANIFEST_FILE), format!("`calls` has {}, {why}", called.display()))
@@ -47,7 +52,42 @@ fn builder(project: &Path, manifest: &Manifest) -> Result<Builder, BuildError> {
         if !file.is_file() {
             return Err(wrong("whose manifest has no `proto`: name its .proto file"));
         }
+        let name = name_below(&file, &root);
+        let other = files.insert(name.clone(), file.clone());
+        if let Some(other) =
+            other.filter(|other| other.canonicalize().is_ok_and(|other| Some(other) != file.canonicalize().ok()))
+        {
+            let (name, other) = (name.display(), other.display());
+            return Err(wrong(&format!(
+                "whose file {name} has the same name as {other}. Protobuf tells files apart by their names, so rename \
+                 one of them, also in `proto` of its {MANIFEST_FILE}"
+            )));
+        }
         builder = builder.include(root).calling(file);
     }
     Ok(builder)
+}
+
+/// The name by which protobuf knows a file.
+fn name_below(file: &Path, root: &Path) -> PathBuf {
+    file.strip_prefix(root).unwrap_or(file).to_owned()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::Language;
+
+    #[test]
+    fn a_called_module_whose_file_has_the_same_name_is_refused_with_advice() {
+        let folder = tempfile::tempdir().unwrap();
+        let [one, other] = ["one", "other"].map(|name| folder.path().join(name));
+        crate::new("one", Language::Typescript, &one).unwrap();
+        crate::new("other", Language::Typescript, &other).unwrap();
+        let calling = |folder: &Path| {
+            with_callees(&one, &Manifest { calls: vec![folder.into()], ..Manifest::load(&one).unwrap() })
+        };
+        assert!(calling(&other).unwrap_err().to_string().contains("rename one of them"));
+        assert!(calling(&one).is_ok());
+    }
 }

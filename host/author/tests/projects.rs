@@ -45,6 +45,8 @@ fn a_project_has_all_its_files_with_its_own_name() -> Result<()> {
         }
         let manifest = Manifest::load(&project.folder)?;
         ensure!((manifest.name.as_str(), manifest.language) == ("ship-log", language), "{manifest:?}");
+        let library = fs::read_to_string(project.folder.join("telegraft/README.md")).unwrap_or_default();
+        assert!(!library.contains(".md)") && !library.contains(".md#"), "a project has no other pages of the manual");
         let readme = fs::read_to_string(project.folder.join("README.md"))?;
         for part in ["# ship-log", "telegraft module build", "telegraft dev --module . --watch"] {
             ensure!(readme.contains(part), "{language}: {part:?} is not in the README");
