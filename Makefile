@@ -121,8 +121,7 @@ profiled: setup setup-curl setup-llvm-tools ## The program of the package, with 
 	fi
 
 .PHONY: optimized-check
-optimized-check: setup-tests optimized profiled ## Check that modules get the same results from these two programs as from the quick build
-	TELEGRAFT_BIN=$(abspath $(OPTIMIZED)) $(NEXTEST) --test cluster --ignore-default-filter --filterset 'test(/^(hostile|sql)::/)'
+optimized-check: setup-tests profiled ## Check that modules get the same results from that program as from the quick build
 	TELEGRAFT_BIN=$(abspath $(PROFILED)) $(NEXTEST) --test cluster --ignore-default-filter --filterset 'test(/^(hostile|sql)::/)'
 
 # With PGO=1 the benchmarks measure the program of the package.
@@ -200,9 +199,9 @@ image: package ## The container image, from the package: make image [ENGINE=podm
 	$(ENGINE) build --file deploy/container/Containerfile --build-arg BASE=$(BASE) --tag $(IMAGE) $(PACKAGES)
 
 .PHONY: install-check
-install-check: setup-tests ## Install the newest commit with `cargo install --git`, and run the README's commands with it
+install-check: setup-tests ## Install the newest commit with `cargo install --git`; run the README's commands and the hostile modules with it
 	tests/install/check $(TARGET_DIR)/installed
-	TELEGRAFT_BIN=$(abspath $(TARGET_DIR))/installed/bin/telegraft $(NEXTEST) --test cluster --ignore-default-filter --filterset 'test(/^manual::/)'
+	TELEGRAFT_BIN=$(abspath $(TARGET_DIR))/installed/bin/telegraft $(NEXTEST) --test cluster --ignore-default-filter --filterset 'test(/^(manual|hostile|sql)::/)'
 
 .PHONY: package-check
 package-check: setup-package-check package ## As root: install, join, upgrade and remove the package on three systems with systemd
