@@ -528,8 +528,8 @@ fn fit_config(config: &Path, program: &Path) -> std::io::Result<()> {
         .envs(std::env::var_os("PATH").map(|path| ("PATH", path)))
         .output()?;
     let known = String::from_utf8_lossy(&printed.stdout).parse().ok().filter(|_| printed.status.success());
-    let known =
-        known.ok_or_else(|| std::io::Error::other(format!("`{} config` prints no settings", program.display())))?;
+    let known = known
+        .ok_or_else(|| std::io::Error::other(format!("`{} config` prints no configuration", program.display())))?;
     let mut own = fs::read_to_string(config)?.parse().map_err(std::io::Error::other)?;
     keep_known(&mut own, &known);
     fs::write(config, own.to_string())

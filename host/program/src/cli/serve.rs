@@ -161,7 +161,7 @@ pub fn config(args: &SettingArgs, output: Output) -> Result<(), Failure> {
         return output.json(&json!({ "settings": loaded.settings, "origins": origins }));
     }
     let text = toml::to_string(&loaded.settings)
-        .map_err(|error| Failure::refused(format!("cannot print the settings as TOML: {error}")))?;
+        .map_err(|error| Failure::refused(format!("cannot print the configuration as TOML: {error}")))?;
     if !loaded.origins.is_empty() {
         output.line("# Changed from the defaults:");
         for (key, origin) in &loaded.origins {

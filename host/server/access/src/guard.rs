@@ -196,7 +196,7 @@ impl Guard {
         };
         confirmed.ok_or_else(|| {
             let message = "this host runs, but no majority confirms that its tokens, grants and roles are current \
-                           (access.revocation_time): ask another host, or call as an admin of its settings, such as with the \
+                           (access.revocation_time): ask another host, or call as an admin of its configuration, such as with the \
                            token in access.admin_token_file";
             Refusal::new(Cause::NotCaughtUp, message)
         })

@@ -56,8 +56,8 @@ Example:
   telegraft cluster init --from /mnt/backups          or with that of scheduled backups, also s3://BUCKET/PREFIX
   telegraft cluster init --once --host A --host B     in a script that runs at every start
 
-If the host's settings list the first hosts (`[[hosts]]`), those join automatically when they start. Create their data
-folders first.")]
+If the host's configuration lists the first hosts (`[[hosts]]`), those join automatically when they
+start. Create their data folders first.")]
     Init(InitArgs),
     /// Show the hosts of the cluster
     Hosts,

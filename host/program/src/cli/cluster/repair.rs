@@ -39,7 +39,7 @@ times. A log has the host's votes and what it has acknowledged, so a host whose 
 /// `telegraft host repair`
 #[derive(Args, Debug)]
 pub struct RepairArgs {
-    /// Replace the stopped host that has these settings. --host names another host of its cluster
+    /// Replace the stopped host that has this configuration. --host names another host of its cluster
     #[arg(long)]
     replace: bool,
     /// Do not ask for confirmation
@@ -118,7 +118,7 @@ async fn replace(target: &Target, args: &RepairArgs, output: Output) -> Result<(
     }
     output.line(&format!(
         "Host {id} is no longer a member, and its data is in {}: remove that when everything works.\nStart the host, with \
-         `--join {join}` unless its settings name other hosts. It joins under a new id, and copies the data.",
+         `--join {join}` unless its configuration names other hosts. It joins under a new id, and copies the data.",
         aside.display()
     ));
     Ok(())

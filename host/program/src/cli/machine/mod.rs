@@ -70,7 +70,7 @@ Examples:
   telegraft machine limits --defaults --set database_bytes=1GiB      for new machines
 
 A call that exceeds a limit is undone, and its error names the limit. A new machine gets the cluster's default limits, or else \
-those in the hosts' settings (machine.fuel and so on); after that, only this command changes them.")]
+those in the hosts' configuration (machine.fuel and so on); after that, only this command changes them.")]
     Limits(LimitsArgs),
     /// Show or set which events the machine keeps, and the tables whose changes become events
     Events(EventsArgs),

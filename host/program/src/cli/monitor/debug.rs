@@ -31,7 +31,7 @@ const FOLDER: &str = "telegraft-debug";
 /// `telegraft debug`
 #[derive(Subcommand, Debug)]
 pub enum DebugCommand {
-    /// Write the status, metrics, settings and newest log lines of all hosts to one file
+    /// Write the status, metrics, configuration and newest log lines of all hosts to one file
     #[command(after_help = "\
 The bundle has no data of machines, no modules, no lines that modules have logged, no keys and no tokens. It does have \
 names and addresses: of hosts, machines, modules and callers.")]

@@ -166,7 +166,7 @@ pub async fn without_cluster(
         // Its holder must not conclude that the token is wrong.
         Err(_) if guard.settings().required && has_token => Err(Refusal::new(
             Cause::NoCluster,
-            "this host is starting or belongs to no cluster yet, so it knows only the admins in its settings",
+            "this host is starting or belongs to no cluster yet, so it knows only the admins in its configuration",
         )),
         Err(refusal) if guard.settings().required => Err(refusal),
         _ => Ok(next.run(request).await),

@@ -102,7 +102,7 @@ impl Hosts {
         let ours = timing(&self.host.settings);
         if theirs != ours {
             let message = format!(
-                "the hosts of this cluster run with {ours}, and this one runs with {theirs}: use the same settings"
+                "the hosts of this cluster run with {ours}, and this one runs with {theirs}: use the same configuration"
             );
             return Err(Refusal::new(Cause::NoMember, message));
         }

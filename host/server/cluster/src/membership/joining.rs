@@ -149,7 +149,7 @@ pub fn check_folder(settings: &Settings, member: &Membership) -> anyhow::Result<
     let configured = if settings.host_id == 0 { String::new() } else { format!("host {} of ", settings.host_id) };
     bail!(
         "the data folder {} belongs to host {} of cluster `{}`, but the settings are those of {configured}cluster `{}`: correct \
-         `data_dir`, or the settings. Nothing was changed",
+         `data_dir`, or the configuration. Nothing was changed",
         settings.data_dir.display(),
         member.host_id,
         member.cluster,
@@ -219,7 +219,10 @@ async fn join(request: &JoinRequest, candidates: &[Candidate], newcomer: &Newcom
                 Err(closed) => answers.push(format!("{}: {}", candidate.address, closed.why)),
             }
         }
-        let now = format!("this host is not a member yet; {}", answers.join("; "));
+        let now = format!(
+            "this host is not a member yet; {}; if it replaces a lost host, see docs/operating/repair/lost-host.md",
+            answers.join("; ")
+        );
         if newcomer.waits_because(now.clone()) {
             tracing::warn!("{now}");
         }
