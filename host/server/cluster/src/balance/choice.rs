@@ -36,14 +36,12 @@ impl Round {
         led.shuffle(rng);
         led.sort_by_key(|(rate, _)| *rate < BUSY);
         self.others.shuffle(rng);
-        let mut counts: Vec<u32> = self.others.iter().map(|(_, led)| led.groups).collect();
-        counts.retain(|count| *count != u32::MAX);
-        counts.sort_unstable();
+
         let (mut transfers, moves_busy) =
             (Vec::new(), self.moves_busy && led.first().is_some_and(|(rate, _)| *rate >= BUSY));
         for (id, theirs) in self.others {
-            let rivals = counts.len() - counts.partition_point(|count| !is_clearly_more(*count, theirs.groups));
-            let surplus = surplus(self.own.groups, theirs.groups, u32::try_from(rivals).unwrap_or(u32::MAX), rng);
+            let shared = || led.iter().filter(|(_, group)| votes(group, id)).count();
+            let surplus = surplus(self.own.groups, theirs.groups, shared, rng);
             if surplus == 0 && !moves_busy {
                 continue;
             }
@@ -94,22 +92,15 @@ impl Handover {
     }
 }
 
-fn is_clearly_more(own: u32, theirs: u32) -> bool {
-    own.saturating_sub(theirs) > DIFFERENCE_MAX.max(own / 10)
-}
-
-/// How many of its `own` leaderships a host hands to one with `theirs` now, while `rivals` other hosts do the same. All of them
-/// together hand over less than the difference, because the numbers are a moment old. A share below one is a chance.
-fn surplus(own: u32, theirs: u32, rivals: u32, rng: &mut impl Rng) -> u32 {
-    if !is_clearly_more(own, theirs) {
+/// How many of its `own` leaderships a host hands to one with `theirs` now, which votes in `shared` of these groups. With three replicas,
+/// all hosts together hand over less than the difference, however many they are: the numbers are a moment old. A part of one group is a chance.
+fn surplus(own: u32, theirs: u32, shared: impl FnOnce() -> usize, rng: &mut impl Rng) -> u32 {
+    let difference = own.saturating_sub(theirs);
+    if difference <= DIFFERENCE_MAX.max(own / 10) {
         return 0;
     }
-    let (difference, shares) = (own - theirs, rivals.saturating_add(1).saturating_mul(2).max(4));
-    if difference < shares {
-        rng.random_ratio(difference, shares).into()
-    } else {
-        (difference / shares).min(TRANSFERS_MAX)
-    }
+    let share = f64::from(difference) / 4.0 * shared() as f64 / f64::from(own);
+    if share < 1.0 { rng.random_bool(share).into() } else { (share as u32).min(TRANSFERS_MAX) }
 }
 
 #[cfg(test)]
@@ -120,7 +111,7 @@ mod tests {
 
     #[test]
     fn leaders_move_only_while_the_difference_is_clear() {
-        let surplus = |own, theirs| surplus(own, theirs, 1, &mut StdRng::seed_from_u64(1));
+        let surplus = |own, theirs| surplus(own, theirs, || own as usize, &mut StdRng::seed_from_u64(1));
         assert_eq!([surplus(4, 0), surplus(340, 320), surplus(0, 500), surplus(500, u32::MAX)], [0; 4]);
         assert_eq!([surplus(5, 0), surplus(100, 20), surplus(5_000, 0)], [1, 20, TRANSFERS_MAX]);
     }
@@ -139,8 +130,10 @@ mod tests {
         for (hosts, each) in [(3, 100), (30, 10), (64, 150)] {
             let others = || (2..hosts).map(|id| (id, led(each))).chain([(1, led(0))]).collect();
             let round = || Round { own: led(each), others: others(), moves_busy: false };
-            let given: usize =
-                (1..hosts).map(|_| round().choose(vec![(0, ()); each as usize], |(), id| id == 1, rng).len()).sum();
+            // With three replicas, it votes in three times as many groups as a host leads.
+            let votes = |group: &u64, id| id == 1 && *group < 3 * u64::from(each) / (hosts - 1);
+            let groups = || (0..each.into()).map(|group| (0, group)).collect();
+            let given: usize = (1..hosts).map(|_| round().choose(groups(), votes, rng).len()).sum();
             assert!((1..each as usize).contains(&given), "{given} from {hosts} hosts with {each}");
         }
     }
