@@ -85,7 +85,9 @@ def measure(program: Path, folder: str, seconds: int, rate: int) -> dict[str, ob
         run("cluster", "init", attempts=30)
         run("module", "example", "kv")
         run("module", "activate", "kv.wasm", attempts=10)
-        run("status", attempts=60)
+        for address in clients.split(","):
+            # A host has metrics only as a member.
+            run("status", "--host", address, attempts=60)
         print(f"writing for {seconds} s", file=sys.stderr)
         before = elections()
         load = json.loads(run("bench", "throttle", "--hosts", clients, "--rate", str(rate), "--seconds", str(seconds)))

@@ -87,7 +87,8 @@ mod tests {
         let calling = |folder: &Path| {
             with_callees(&one, &Manifest { calls: vec![folder.into()], ..Manifest::load(&one).unwrap() })
         };
-        assert!(calling(&other).unwrap_err().to_string().contains("rename one of them"));
+        let error = format!("{:?}", calling(&other).unwrap_err());
+        assert!(error.contains("rename one of them"), "{error}");
         assert!(calling(&one).is_ok());
     }
 }

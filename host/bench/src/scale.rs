@@ -74,7 +74,8 @@ pub async fn run(
 }
 
 /// Confines each host to its share of a core, as if it had a small computer of its own, and writes as fast as the hosts answer. The
-/// plan's clients are those of one core. Returns `None` if the hosts do not fill whole cores, or need more than there are.
+/// plan's clients are those of one core. They run on any core, which favors a cluster that leaves one free.
+/// Returns `None` if the hosts do not fill whole cores, or need more than there are.
 async fn capacity(cluster: &mut Cluster, workload: &Arc<Workload>, plan: Plan) -> Result<Option<Run>, Failure> {
     let (processes, allowed) = (cluster.processes(), cores::allowed());
     let needed = processes.len() / HOSTS_PER_CORE;

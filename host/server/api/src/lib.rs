@@ -24,7 +24,7 @@
 //! | `standard` | gRPC's standard services |
 //! | `peer` | calls from other hosts |
 //! | `waiting` | the services of a host that does not belong to a cluster yet |
-//! | `codec` | messages in bodies, and their compression |
+//! | `codec` | messages in bodies, their compression, and the metadata of modules' calls |
 //! | `services`, `service`, `request` | the parts of the host that services use; code that they share to read requests |
 
 #![deny(unsafe_code)]

@@ -35,7 +35,7 @@ use telegraft_server_member::calling::identity::is_introduced;
 use telegraft_server_replica::routing::reads::read_blocking;
 use tonic::{Request, Response, Status, Streaming, metadata::MetadataValue};
 
-use crate::{calls::metadata::consistency, request::page_size, service::Service};
+use crate::{codec::metadata::consistency, request::page_size, service::Service};
 
 /// Default and maximum number of machines on a page of the list.
 const PAGE: usize = 100;

@@ -39,15 +39,16 @@ pub struct FromPeer {
     pub machines: Arc<Machines>,
     /// The host that sends the writes.
     pub from: NodeId,
-    /// The account of its connection.
-    pub account: Arc<Account>,
+    /// Counts the writes of machines that have no replica there, so that a flood of them leaves room for its followers' writes.
+    pub of_relayed: Arc<Account>,
+    account: Arc<Account>,
     room: Arc<Semaphore>,
 }
 
 impl FromPeer {
     /// Takes writes of the host `from`. They count for `account` until they are answered.
     pub fn new(machines: Arc<Machines>, from: NodeId, account: Arc<Account>) -> Self {
-        Self { machines, from, account, room: Arc::new(Semaphore::new(UNDER_WAY_MAX)) }
+        Self { machines, from, of_relayed: account.apart(), account, room: Arc::new(Semaphore::new(UNDER_WAY_MAX)) }
     }
 
     /// Waits until another write may be in progress. It is until the permit is dropped.

@@ -1,10 +1,10 @@
 //! Writes and reads of a machine. `machines::calls` has the checks that all of them pass. They come by method name and
-//! bytes (`by_name`), in a `stream`, or through the module's own service (`native`, `metadata`). A write whose machine is missing goes
+//! bytes (`by_name`), in a `stream`, or through the module's own service (`native`). A write whose machine is missing goes
 //! to `first`, and `forward` passes a single call on to another host.
 
 pub mod by_name;
 mod first;
 mod forward;
-pub mod metadata;
+
 pub mod native;
 mod stream;

@@ -16,14 +16,12 @@ use telegraft_server_events::subscriptions::{Subscriptions, watch::OfMethod};
 use telegraft_server_member::calling::identity::is_introduced;
 use tonic::{Request, Response, Status};
 
-use super::{
-    first::{self, Missed, may_be_first},
-    metadata::{consistency, response, text, write_call},
-};
+use super::first::{self, Missed, may_be_first};
 use crate::{
     checks::admission::{account_of, arrived},
     codec::{
         compression::{Compression, compress_replies},
+        metadata::{consistency, response, text, write_call},
         unary,
     },
     events::subscriptions::{Form, POSITION_METADATA, respond},

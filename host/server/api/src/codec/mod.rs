@@ -4,4 +4,5 @@
 pub mod aside;
 pub mod compression;
 pub mod frames;
+pub mod metadata;
 pub mod unary;

@@ -1,15 +1,13 @@
 //! The leader's end of the writes that hosts without a replica send on their shared stream (`relay::shared`). Owns which calls are
 //! taken that way. Any other one comes again by itself, and takes all steps of a call.
 
-use std::{sync::Arc, time::Duration};
+use std::time::Duration;
 
 use prost::Message as _;
-use telegraft_proto::{
-    internal::{ForwardRequest, RelayedWrite},
-    v1::WriteCall,
-};
+use telegraft_proto::{internal::ForwardRequest, v1::WriteCall};
 use telegraft_server_base::{
     admission::memory::CALL_BYTES,
+    refusal::{Cause, Refusal},
     telemetry::context::{Parent, RequestId, Short, Trace},
 };
 use telegraft_server_cluster::{
@@ -27,9 +25,21 @@ pub async fn submit<F: Future<Output = ()> + Send>(
 ) {
     let Some(permit) = peer.room().await else { return };
     let write = request.relayed.unwrap_or_default();
-    let Some((call, machine)) = taken(peer, &write) else { return reply(None).await };
+    let call = WriteCall::decode(write.call.clone()).ok();
+    let found = call.and_then(|call| Some((peer.machines.running_as(&call.machine)?, call)));
+    let Some((machine, call)) = found else { return reply(None).await };
+    if !is_taken(peer, &machine, &call.method, write.directory_index) {
+        // A host that stops waits until the others no longer take it for the leader.
+        let _under_way = machine.group.positions.begin_forwarded();
+        return reply(None).await;
+    }
+    // No other host takes over, so writes would keep coming until some are cut off.
+    if machine.host.leading.is_stopping() && machine.group.members().voters == [machine.host.id()] {
+        let message = "the only host of this machine is stopping: try again when it runs";
+        return reply(Some(Err(Refusal::new(Cause::Stopping, message)))).await;
+    }
     // The light clients of the other host must not be refused for what its heavy ones hold.
-    let account = if write.is_light { peer.account.apart() } else { peer.account.clone() };
+    let account = if write.is_light { peer.of_relayed.apart() } else { peer.of_relayed.clone() };
     let charge = match account.charge(CALL_BYTES + write.encoded_len() as u64) {
         Ok(charge) => charge,
         Err(refusal) => return reply(Some(Err(refusal))).await,
@@ -50,15 +60,13 @@ pub async fn submit<F: Future<Output = ()> + Send>(
     });
 }
 
-/// The call and its machine, if it is a write of a machine that this host leads, and this host knows as much as the sender.
-fn taken(peer: &FromPeer, write: &RelayedWrite) -> Option<(WriteCall, Arc<Machine>)> {
-    let (machines, call) = (&peer.machines, WriteCall::decode(write.call.clone()).ok()?);
-    let directory = machines.shared().host.directory.current();
-    // The stream may be older than the sender's removal.
-    let is_current = directory.index >= write.directory_index
+/// Whether a call is a write of a machine that this host leads, and this host knows as much of the directory as the sender.
+fn is_taken(peer: &FromPeer, machine: &Machine, method: &str, directory_index: u64) -> bool {
+    let directory = machine.host.directory.current();
+    directory.index >= directory_index
+        // The stream may be older than the sender's removal.
         && directory.present().any(|host| host.id == peer.from)
-        && machines.check_directory().is_ok();
-    let machine = machines.running_as(&call.machine).filter(|machine| is_current && machine.group.leads())?;
-    let is_write = machine.reader.active()?.is_query(&call.method) == Some(false);
-    is_write.then_some((call, machine))
+        && peer.machines.check_directory().is_ok()
+        && machine.group.leads()
+        && machine.reader.active().is_some_and(|active| active.is_query(method) == Some(false))
 }

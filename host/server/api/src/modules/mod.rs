@@ -27,7 +27,7 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status, Streaming};
 
 use self::trial_report::{dry_run_report, rehearsal_message};
-use crate::{calls::metadata::CONSISTENCY, checks::naming, service::Service};
+use crate::{checks::naming, codec::metadata::CONSISTENCY, service::Service};
 
 #[tonic::async_trait]
 impl Modules for Service {

@@ -26,20 +26,19 @@ use tonic::{Status, metadata::MetadataMap};
 
 use super::lost;
 use crate::{
-    calls::metadata,
     checks::admission::account_of,
     codec::{
         compression::{Compression, GRPC_ENCODING, compress_replies},
         frames::{PLAIN, framed},
-        unary,
+        metadata, unary,
     },
     request::{explain_oversize, message_bytes_max, timeout},
 };
 
 /// The feature level from which all hosts take such writes.
 const LEVEL: u32 = 11;
-/// Size of a payload above which it would delay the stream's other writes, in bytes.
-const PAYLOAD_BYTES_MAX: usize = 64 << 10;
+/// Size of a call above which it would delay the stream's other writes, in bytes.
+const CALL_BYTES_MAX: usize = 64 << 10;
 const BY_NAME: &str = "/telegraft.v1.Telegraft/ClientRequest";
 
 /// Has a write applied by the host `to`. Returns `None` if it has to be forwarded by itself.
@@ -52,7 +51,7 @@ pub async fn write(
 ) -> Option<Result<CallReply, Refusal>> {
     let host = &machines.shared().host;
     let directory = host.directory.current();
-    if directory.level < LEVEL || call.payload.len() > PAYLOAD_BYTES_MAX {
+    if directory.level < LEVEL || call.encoded_len() > CALL_BYTES_MAX {
         return None;
     }
     let context = Context::current();

@@ -23,8 +23,8 @@ use tonic::{Status, body::Body};
 
 use super::{head::Head, inside::Inside};
 use crate::{
-    calls::metadata::CONSISTENCY,
     checks::naming,
+    codec::metadata::CONSISTENCY,
     codec::{
         aside,
         frames::{Frames, PLAIN, framed},

@@ -36,7 +36,7 @@ use tonic::{Status, body::Body};
 
 use super::{failure::Failure, inside::Inside};
 use crate::{
-    calls::metadata::{CLIENT_ID, CONSISTENCY, REQUEST_ID},
+    codec::metadata::{CLIENT_ID, CONSISTENCY, REQUEST_ID},
     codec::{
         aside,
         frames::{Frames, PLAIN, framed},
