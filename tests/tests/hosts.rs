@@ -57,6 +57,10 @@ async fn an_acknowledged_write_survives_a_host_that_lost_its_data() -> Result<()
     ensure!(ready.status == 503 && ready.body.contains("not a member yet"), "{ready:?}");
     let status = at(cluster.client(2)?, &["status"]).await?;
     ensure!(status.code == 1 && status.stdout.contains("not a member yet"), "{status:?}");
+    // Of several hosts, commands skip one that waits.
+    let hosts = format!("{},{}", cluster.host(2)?.addresses().client, cluster.host(3)?.addresses().client);
+    let listed = telegraft_tests::command::telegraft(&["--host", &hosts, "sql", "SELECT 1"]).await?;
+    ensure!(listed.code == 0, "{listed:?}");
     let second = at(cluster.client(2)?, &["cluster", "init"]).await?;
     ensure!(
         second.code == 1 && second.stderr.contains("a cluster may already exist"),

@@ -15,7 +15,7 @@ use telegraft_proto::{
     },
 };
 use tonic::{
-    Request, Status,
+    Code, Request, Status,
     transport::{Channel, Endpoint},
 };
 use tonic_health::pb::{HealthCheckRequest, health_client::HealthClient};
@@ -130,12 +130,14 @@ impl Connection {
         Ok(Self { address: address.to_owned(), channel, timeout, machine: String::new() })
     }
 
-    /// Whether a host's client port answers. The kernel of a frozen host still accepts connections.
+    /// Whether a host's client port answers, and the host is not starting or waiting for a cluster. The kernel of a frozen host still
+    /// accepts connections.
     async fn answers(&self) -> bool {
         let mut health = HealthClient::new(self.channel.clone());
         let limit = self.timeout.usual().min(CONNECT_TIMEOUT_MAX);
         let answer = tokio::time::timeout(limit, health.check(HealthCheckRequest::default())).await;
-        answer.is_ok_and(|answer| answer.err().is_none_or(|status| wrong_port(&status).is_none()))
+        let is_ready = |status: Status| wrong_port(&status).is_none() && status.code() != Code::Unavailable;
+        answer.is_ok_and(|answer| answer.err().is_none_or(is_ready))
     }
 
     /// Connects to the first of the addresses that answers, or else to the first that accepts the connection.

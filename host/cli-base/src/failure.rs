@@ -107,8 +107,12 @@ impl Failure {
         self
     }
 
-    /// If this machine has rejected an entry, adds its index, and the command that explains it.
+    /// Names the machine in the advice. If it has rejected an entry, adds its index, and the command that explains it.
     pub fn with_entry(mut self, machine: &str) -> Self {
+        if !matches!(machine, "" | "main") {
+            self.message =
+                self.message.replace(SEE_LOGS, &SEE_LOGS.replace("logs`", &format!("logs --machine {machine}`")));
+        }
         if let Some(index) = self.details["index"].as_u64() {
             let command = explain_command(index, machine);
             self.message.push_str(&format!("\n  index: {index}; `{command}` shows what the module did"));
@@ -224,6 +228,9 @@ pub fn explain_command(index: u64, machine: &str) -> String {
         _ => format!("telegraft machine explain {index} --machine {machine}"),
     }
 }
+
+/// The advice for a mistake of a module.
+const SEE_LOGS: &str = "`telegraft logs` shows the module's stack";
 
 /// The line of a write that was certainly not applied.
 const NOTHING_WRITTEN: &str = "\n  applied: no, nothing was written";
@@ -372,7 +379,7 @@ fn advice(code: Code, reason: &str, applied: &str, cause: &str) -> Option<&'stat
 /// How to find out why a module's call failed; `None` if the module has refused it on purpose.
 fn advice_for_module(code: Code, limit: &str, cause: &str) -> Option<String> {
     const LIMITS: &str = "`telegraft machine limits` shows and sets the machine's limits";
-    let find = "`telegraft logs` shows where the module was".to_owned();
+    let find = SEE_LOGS.to_owned();
     match (limit, cause) {
         ("fuel", _) => Some(format!(
             "the call computes too much, such as in a hash, a large input or an endless loop: {find}. If it needs more fuel, {LIMITS}"
@@ -480,12 +487,13 @@ mod tests {
             Failure::of_status("sending", &refusal_with(code, "REJECTED", "no", further)).with_entry("shop").message
         };
         let endless = message(Code::Aborted, &[("cause", "LIMIT_REACHED"), ("limit", "fuel"), ("index", "17")]);
-        for part in ["endless loop", "`telegraft logs`", "`telegraft machine explain 17 --machine shop`"] {
+        for part in ["endless loop", "`telegraft logs --machine shop`", "`telegraft machine explain 17 --machine shop`"]
+        {
             assert!(endless.contains(part), "{endless}");
         }
         for (code, cause) in [(Code::Aborted, "TRAPPED"), (Code::Internal, "MODULE")] {
             let read = message(code, &[("cause", cause)]);
-            assert!(read.contains("`telegraft logs`") && !read.contains("explain"), "{read}");
+            assert!(read.contains("`telegraft logs --machine shop`") && !read.contains("explain"), "{read}");
         }
         assert!(!message(Code::NotFound, &[("cause", "MODULE"), ("index", "17")]).contains("what to do"));
     }
