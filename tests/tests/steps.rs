@@ -1,7 +1,7 @@
 //! Whole-cluster tests that kill a host in the middle of each command that changes the cluster: before and after each sync of its
 //! log and of its directory, one after the other. The command is repeated until it succeeds, and no acknowledged write is lost.
 //!
-//! All steps take up to half an hour, so by default only the first one of each command is tried; `make test-steps` tries all.
+//! All steps take many minutes, so by default only the first one of each command is tried; `make test-steps` tries all.
 
 use std::{fs, time::Duration};
 
@@ -40,13 +40,14 @@ fn tries_all() -> bool {
     std::env::var_os("TELEGRAFT_TEST_ALL_STEPS").is_some()
 }
 
-/// The kills that are tried, and at how many syncs each at most.
+/// The kills that are tried, and at how many syncs each at most. A host that joins syncs on and on while it catches up, and each
+/// attempt leaves more for the next one to catch up with.
 fn kills(files: &[FileKind]) -> (Vec<Failpoint>, u32) {
     let at = |file: &FileKind| {
         [Failure::KillAfter, Failure::KillBefore].map(|failure| Failpoint { file: *file, call: Call::Sync, failure })
     };
     let all = files.iter().flat_map(at);
-    if tries_all() { (all.collect(), 100) } else { (all.take(1).collect(), 1) }
+    if tries_all() { (all.collect(), 20) } else { (all.take(1).collect(), 1) }
 }
 
 /// Runs a command until it succeeds, or fails because an earlier attempt has succeeded.
