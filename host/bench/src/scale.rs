@@ -37,8 +37,8 @@ pub async fn run(
     let workload = Workload::set_up(Api::Machines(count as usize), Data::default(), &cluster.addresses).await?;
     let (elections, mut runs) = (cluster.counted(ELECTIONS).await?, Vec::new());
     for plan in plans {
-        let name = format!("{hosts} hosts, {} a second", plan.rate().unwrap_or(0));
-        runs.push(measure::load(cluster, &workload, *plan).await?.named(&name));
+        
+        runs.push(measure::load(cluster, &workload, *plan).await?);
     }
     let load = |run: Option<&Run>| {
         let rate = run?.figure("operations_per_second")?;
@@ -68,7 +68,7 @@ pub async fn run(
     merge(&mut results, figures);
     if let Some(run) = capacity(cluster, &workload, plans[0]).await? {
         results["capacity_per_second"] = run.figures["operations_per_second"].clone();
-        runs.push(run.named(&format!("{hosts} hosts, each with a third of a core")));
+        runs.push(run.named("each host with a third of a core"));
     }
     Ok((results, runs))
 }

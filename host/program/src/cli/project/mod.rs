@@ -56,7 +56,7 @@ pub struct DeployArgs {
     /// Folder of the project, or its telegraft.toml
     #[arg(value_name = "DIR", default_value = ".")]
     project: PathBuf,
-    /// Use the values of this table of [environments]
+    /// Use the values of this table of `[environments]`
     #[arg(long = "env", value_name = "NAME")]
     environment: Option<String>,
     /// Change nothing: build, and show the plan with the dry runs of migrations

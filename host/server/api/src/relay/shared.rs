@@ -74,7 +74,7 @@ pub async fn write(
     })
 }
 
-/// Like [`write`], for a client's request for the machine `name` that may be a write. Returns the request if it has to be forwarded
+/// Like [`write()`], for a client's request for the machine `name` that may be a write. Returns the request if it has to be forwarded
 /// by itself.
 pub async fn answer(machines: &Machines, to: &PeerState, name: &str, request: Request) -> Result<Response, Request> {
     let path = request.uri().path();
