@@ -140,7 +140,7 @@ fn judge(noted: &Noted, before: &BTreeMap<u64, EffectDigest>, after: &BTreeMap<u
     };
     let alarm = (differ(after) && !differ(before)).then(|| {
         let said: Vec<_> = after.iter().map(|(host, d)| format!("host {host} {}", short(d))).collect();
-        format!("replicas differ at checkpoint {at}: {}; see docs/operating/repair/replicas-differ.md", said.join(", "))
+        format!("replicas differ at checkpoint {at}: {}", said.join(", "))
     });
     let count = |digest: &EffectDigest| votes.values().filter(|other| *other == digest).count();
     let majority = votes.values().find(|digest| count(digest) > voters / 2);

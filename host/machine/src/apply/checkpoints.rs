@@ -43,7 +43,7 @@ impl Core {
             let active = batch.active().cloned();
             let record = active.as_ref().map(|active| &active.record);
             history::add(conn, batch.meta(), Happened::ReplicasDiffer, record, alarm.as_str())?;
-            tracing::error!("{alarm}");
+            tracing::error!("{alarm}; see docs/operating/repair/replicas-differ.md");
             batch.raise_alarm();
             // A lost instance reuse is the likeliest cause, whatever the audit has found.
             let concerned =
