@@ -37,7 +37,6 @@ pub async fn run(
     let workload = Workload::set_up(Api::Machines(count as usize), Data::default(), &cluster.addresses).await?;
     let (elections, mut runs) = (cluster.counted(ELECTIONS).await?, Vec::new());
     for plan in plans {
-        
         runs.push(measure::load(cluster, &workload, *plan).await?);
     }
     let load = |run: Option<&Run>| {
