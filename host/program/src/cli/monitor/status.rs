@@ -232,6 +232,8 @@ impl Verdict {
                 },
                 Ok(status) if !status.waiting.is_empty() => {
                     self.troubles.push(format!("{}: {}", one.address, status.waiting));
+                    // Right after `cluster init`, the other hosts still say that there is no cluster.
+                    self.passing += usize::from(!clusters.is_empty());
                 }
                 Ok(status) => {
                     let alarms = status.alarms.iter().map(|alarm| format!("host {}: {alarm}", status.host_id));

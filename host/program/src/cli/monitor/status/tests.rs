@@ -46,6 +46,18 @@ fn one_unreachable_host_is_trouble_and_all_unreachable_has_its_own_exit_code() {
     assert_eq!(Verdict::of(&[unreachable("a:1"), unreachable("b:1")], MAIN_NAME).exit, Some(Kind::Unreachable));
 }
 
+#[test]
+fn a_host_that_is_no_member_yet_is_waited_for_only_if_there_is_a_cluster() {
+    let newcomer = || {
+        let status = HostStatus { waiting: "this host is not a member yet".into(), ..HostStatus::default() };
+        Seen { address: "b:1".into(), answer: Ok(status) }
+    };
+    let joining = Verdict::of(&[host(1, Role::Leader, 3, 10), newcomer()], MAIN_NAME);
+    assert_eq!((joining.troubles.len(), joining.passing), (1, 1));
+    let alone = Verdict::of(&[newcomer()], MAIN_NAME);
+    assert_eq!((alone.troubles.len(), alone.passing), (1, 0));
+}
+
 #[tokio::test]
 async fn a_host_that_closes_connections_at_once_is_said_to_have_no_room_for_clients() {
     let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
