@@ -104,15 +104,15 @@ fn verdict(report: &DryRunReport) -> Result<Done, Failure> {
         (failure.details["code"], failure.details["dry_run"]) = (code.into(), dry_run_json(report));
         return Err(failure);
     }
-    Ok(Done::new(effects(report).join("\n"), dry_run_json(report)))
+    Ok(Done::new(format!("would be activated {}", effects(report).join("\n")), dry_run_json(report)))
 }
 
-/// What an activation that is not refused would do, in lines.
+/// What an activation that is not refused does, in lines. The first one continues a sentence about the activation.
 pub fn effects(report: &DryRunReport) -> Vec<String> {
     let mut lines = vec![match (report.init_runs, report.from_schema) {
-        (true, None) => format!("would be activated as a new module, with schema version {}", report.schema),
-        (true, Some(from)) => format!("would be activated, from schema version {from} to {}", report.schema),
-        (false, _) => format!("would be activated, and has schema version {} already", report.schema),
+        (true, None) => format!("as a new module, with schema version {}", report.schema),
+        (true, Some(from)) => format!("from schema version {from} to {}", report.schema),
+        (false, _) => format!("with the same schema version, {}", report.schema),
     }];
     let changes = &report.schema_changes;
     lines.extend(

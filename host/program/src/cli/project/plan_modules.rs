@@ -137,11 +137,9 @@ impl Planner<'_> {
             return self.obstacles.push(format!("{these}: {edited}{advice}"));
         }
         if let Some((name, report)) = reports.iter().find(|(_, report)| !report.refused.is_empty()) {
-            return self.obstacles.push(format!(
-                "{name} would refuse {}: {}",
-                report.name,
-                marked_lines(&report.refused)
-            ));
+            let (module, why) = (&report.name, marked_lines(&report.refused));
+            let part = if report.init_runs { " after trying its migrations" } else { "" };
+            return self.obstacles.push(format!("{name} would refuse {module}{part}: {why}"));
         }
         if first.init_runs {
             let wait =
