@@ -19,6 +19,8 @@ use telegraft_tests::{
 };
 use tokio::sync::oneshot;
 
+use self::Verb::{Create, Drain, Drop, Join, Remove, Rename, Replace, Resume, Transfer};
+
 /// The host that gets the commands, and the one that they are about.
 const OPERATOR: u64 = 2;
 const SUBJECT: u64 = 3;
@@ -101,23 +103,21 @@ async fn try_step(cluster: &mut Cluster, verb: Verb, victim: u64, (kill, spared)
     let id = &*cluster.client(SUBJECT)?.status(false).await?.host_id.to_string();
     let (create, drop) = (["machine", "create", "new"], ["machine", "drop", "new", "--yes"]);
     let (before, command, after): (&[&str], &[&str], &[&str]) = match verb {
-        Verb::Create => (&[], &create, &drop),
-        Verb::Rename => (&["machine", "create", "old"], &["machine", "rename", "old", "new"], &drop),
-        Verb::Drop => (&create, &drop, &[]),
-        Verb::Transfer => {
-            (&["cluster", "transfer-leader", "--to", "2"], &["cluster", "transfer-leader", "--to", "1"], &[])
-        }
-        Verb::Drain => (&[], &["cluster", "drain", id], &["cluster", "resume", id]),
-        Verb::Resume => (&["cluster", "drain", id], &["cluster", "resume", id], &[]),
-        Verb::Remove => (&[], &["cluster", "remove", id], &[]),
-        Verb::Replace => (&[], &["cluster", "replace", id], &[]),
+        Create => (&[], &create, &drop),
+        Rename => (&["machine", "create", "old"], &["machine", "rename", "old", "new"], &drop),
+        Drop => (&create, &drop, &[]),
+        Transfer => (&["cluster", "transfer-leader", "--to", "2"], &["cluster", "transfer-leader", "--to", "1"], &[]),
+        Drain => (&[], &["cluster", "drain", id], &["cluster", "resume", id]),
+        Resume => (&["cluster", "drain", id], &["cluster", "resume", id], &[]),
+        Remove => (&[], &["cluster", "remove", id], &[]),
+        Replace => (&[], &["cluster", "replace", id], &[]),
         // Only a member answers this.
-        Verb::Join => (&["cluster", "remove", id], &["cluster", "hosts"], &[]),
+        Join => (&["cluster", "remove", id], &["cluster", "hosts"], &[]),
     };
     if !before.is_empty() {
         insist(&operator, before).await?;
     }
-    let is_new = matches!(verb, Verb::Replace | Verb::Join);
+    let is_new = matches!(verb, Replace | Join);
     if is_new {
         wipe(cluster, SUBJECT)?;
     }
@@ -125,10 +125,9 @@ async fn try_step(cluster: &mut Cluster, verb: Verb, victim: u64, (kill, spared)
     if is_new {
         cluster.host_mut(SUBJECT)?.start()?;
     }
-    let was_hit =
-        run_with_kill(cluster, (if verb == Verb::Join { SUBJECT } else { OPERATOR }, command), victim).await?;
-    if matches!(verb, Verb::Create | Verb::Rename | Verb::Drop) {
-        let expected = if verb == Verb::Drop { ["main", "orders"].as_slice() } else { &["main", "new", "orders"] };
+    let was_hit = run_with_kill(cluster, (if verb == Join { SUBJECT } else { OPERATOR }, command), victim).await?;
+    if matches!(verb, Create | Rename | Drop) {
+        let expected = if verb == Drop { ["main", "orders"].as_slice() } else { &["main", "new", "orders"] };
         until("the machines on the host that was killed", PATIENCE, async || {
             let mut names: Vec<_> =
                 cluster.client(victim)?.status(false).await?.machines.into_iter().map(|it| it.machine).collect();
@@ -141,7 +140,7 @@ async fn try_step(cluster: &mut Cluster, verb: Verb, victim: u64, (kill, spared)
     if !after.is_empty() {
         insist(&operator, after).await?;
     }
-    if verb == Verb::Remove {
+    if verb == Remove {
         wipe(cluster, SUBJECT)?;
         cluster.host_mut(SUBJECT)?.start()?;
     }
@@ -191,18 +190,13 @@ async fn start_on_simulated_disks(hosts: u64) -> Result<Cluster> {
     Ok(cluster)
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn each_command_survives_a_kill_at_each_of_its_steps() -> Result<()> {
-    use Verb::{Create, Drain, Drop, Join, Remove, Rename, Replace, Resume, Transfer};
+/// Kills `victim` at each step of each verb, in a cluster of its own and under writes.
+async fn try_steps(victim: u64, verbs: &[Verb]) -> Result<()> {
     let mut cluster = start_on_simulated_disks(3).await?;
     create_orders(&cluster).await?;
     let (stop, stopped) = oneshot::channel();
     let writer = tokio::spawn(write_keys(cluster.clients()[..2].to_vec(), stopped));
-    let of_other = [Create, Rename, Drop, Transfer, Drain, Resume, Remove, Replace, Join].map(|verb| (verb, 1));
-    let of_subject = [Drain, Resume, Remove, Replace, Join].map(|verb| (verb, SUBJECT));
-    let of_operator = [Create, Rename, Drop, Transfer, Drain, Resume, Remove, Replace].map(|verb| (verb, OPERATOR));
-    let of_operator = of_operator.into_iter().filter(|(verb, _)| tries_all() || *verb == Create);
-    for (verb, victim) in of_other.into_iter().chain(of_subject).chain(of_operator) {
+    for &verb in verbs {
         let (failpoints, steps) = match (verb, victim) {
             (Replace | Join, SUBJECT) => kills(&[FileKind::Identity, FileKind::LogWal, FileKind::Directory]),
             _ => kills(&[FileKind::LogWal, FileKind::Directory]),
@@ -222,6 +216,22 @@ async fn each_command_survives_a_kill_at_each_of_its_steps() -> Result<()> {
     drop(stop);
     has_keys(cluster.client(SUBJECT)?, writer.await??).await?;
     cluster.passed()
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn each_command_survives_a_kill_of_another_host_at_each_of_its_steps() -> Result<()> {
+    try_steps(1, &[Create, Rename, Drop, Transfer, Drain, Resume, Remove, Replace, Join]).await
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn each_command_survives_a_kill_of_its_subject_at_each_of_its_steps() -> Result<()> {
+    try_steps(SUBJECT, &[Drain, Resume, Remove, Replace, Join]).await
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn each_command_survives_a_kill_of_the_host_that_gets_it_at_each_of_its_steps() -> Result<()> {
+    let verbs = [Create, Rename, Drop, Transfer, Drain, Resume, Remove, Replace];
+    try_steps(OPERATOR, if tries_all() { &verbs } else { &[Create] }).await
 }
 
 /// Of four hosts, three have the machine `orders`. Removing one of these copies its replica to the fourth, which is killed.
