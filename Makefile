@@ -115,7 +115,7 @@ optimized: announce ## The program as `cargo install` builds it, in target/relea
 
 .PHONY: profiled
 profiled: setup setup-curl setup-llvm-tools ## The program of the package, with profile-guided optimization, as target/pgo/telegraft
-	@if ! test -x $(PROFILED) || test -n "$$(find . \( -samefile $(TARGET_DIR) -o -name .git -o -name .cargo \) -prune -o -type f -newer $(PROFILED) -print -quit)"; then \
+	@if ! test -x $(PROFILED) || test -n "$$(find . \( -samefile $(TARGET_DIR) -o -name .git -o -name .cargo -o -name node_modules \) -prune -o -type f -newer $(PROFILED) -print -quit)"; then \
 	  echo "This compiles the program twice, with all optimization."; \
 	  CARGO=$(CARGO) tools/pgo/build $(dir $(PROFILED)); \
 	fi
