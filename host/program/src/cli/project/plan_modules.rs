@@ -10,6 +10,7 @@ use telegraft_cli_base::{
     output::{counted, elapsed, short_digest},
     shown::marked_lines,
 };
+use telegraft_ports::cause::Migration;
 use telegraft_proto::v1::{DryRunReport, ModuleInfo};
 
 use super::{
@@ -137,23 +138,44 @@ impl Planner<'_> {
             return self.obstacles.push(format!("{these}: {edited}{advice}"));
         }
         if let Some((name, report)) = reports.iter().find(|(_, report)| !report.refused.is_empty()) {
-            let (module, why) = (&report.name, marked_lines(&report.refused));
-            let part = if report.init_runs { " after trying its migrations" } else { "" };
-            return self.obstacles.push(format!("{name} would refuse {module}{part}: {why}"));
+            return self.obstacles.push(refusal(name, report));
         }
         if first.init_runs {
+            step.details.extend(dry_runs::effects(first));
             let wait =
                 elapsed(reports.iter().map(|(_, report)| report.wait_us).max().unwrap_or(0).saturating_mul(1_000));
             step.details.push(format!(
                 "tried on copies of {}: writes would wait up to {wait}",
                 counted(reports.len() as u64, "machine")
             ));
-            step.details.extend(dry_runs::effects(first));
         }
         step.dry_runs.extend(reports.iter().map(|(name, report)| {
             let mut shown = dry_run_json(report);
             shown["machine"] = name.as_str().into();
             shown
         }));
+    }
+}
+
+/// Why a machine would refuse a module. Hosts speak of `init`, which authors know as their migrations.
+fn refusal(machine: &str, report: &DryRunReport) -> String {
+    let is_of_init = report.refused.starts_with(&Migration::Init.to_string());
+    let note = if is_of_init { "\n  the init of a module runs its new migrations" } else { "" };
+    format!("{machine} would refuse {}: {}{note}", report.name, marked_lines(&report.refused))
+}
+
+#[cfg(test)]
+mod tests {
+    use telegraft_ports::Cause;
+
+    use super::*;
+
+    #[test]
+    fn only_a_failure_of_init_mentions_migrations() {
+        let told = |cause: Cause| refusal("m", &DryRunReport { refused: cause.to_string(), ..DryRunReport::default() });
+        let size = Cause::UploadSize { size: 2, max: 1 };
+        assert!(!told(size.clone()).contains("migrations"));
+        let failed = Cause::MigrationFailed { migration: Migration::Init, label: "chat 2".into(), cause: size.into() };
+        assert!(told(failed).contains("migrations"));
     }
 }
