@@ -18,10 +18,12 @@ pub struct Class {
     pub machine: MachineKind,
     /// Number of voters in these worlds; 0: the seed decides.
     pub voters: u64,
+    /// Whether too few worlds show the bug for a search of minutes.
+    pub is_rare: bool,
 }
 
 const fn class(number: u32, name: &'static str, defect: Defect) -> Class {
-    Class { number, name, defect, machine: MachineKind::Plain, voters: 0 }
+    Class { number, name, defect, machine: MachineKind::Plain, voters: 0, is_rare: false }
 }
 
 const fn wasm(class: Class) -> Class {
@@ -30,6 +32,10 @@ const fn wasm(class: Class) -> Class {
 
 const fn of(voters: u64, class: Class) -> Class {
     Class { voters, ..class }
+}
+
+const fn rare(class: Class) -> Class {
+    Class { is_rare: true, ..class }
 }
 
 /// Bugs that Telegraft itself had or guards against, numbered from 101: once reintroduced, they must be found again.
@@ -62,11 +68,11 @@ pub const FOUND_HERE: &[Class] = &[
         "a snapshot that arrives removes the files of one whose restoration is waiting",
         Defect::ArrivedSnapshotRemoved,
     )),
-    wasm(class(
+    rare(wasm(class(
         106,
         "a group becomes quiescent without a member that is behind, and does not know that it votes",
         Defect::QuiescentWithoutMember,
-    )),
+    ))),
 ];
 
 /// Finds the class whose defect has this name.

@@ -42,8 +42,10 @@ struct Hunt {
     unsound: Option<u64>,
 }
 
+/// Returns whether each bug was found, and only by seeds that pass without it.
 pub fn run(arguments: &Arguments) -> Result<bool> {
-    let wanted = |class: &&Class| arguments.only.is_empty() || arguments.only.contains(&class.number);
+    let wanted =
+        |class: &&Class| (arguments.only.is_empty() && !class.is_rare) || arguments.only.contains(&class.number);
     let classes: Vec<&Class> = CLASSES.iter().chain(FOUND_HERE).filter(wanted).collect();
     let shipped = classes.iter().filter(|class| !is_ours(class)).count();
     let hunts = hunt_all(&classes, arguments)?;
@@ -69,7 +71,7 @@ pub fn run(arguments: &Arguments) -> Result<bool> {
         println!("{ours_found} of {} bugs of Telegraft itself found again", classes.len() - shipped);
     }
     println!("{found} of {shipped} found");
-    Ok(sound)
+    Ok(sound && found + ours_found == classes.len())
 }
 
 /// Searches for all classes on all cores. Returns the results in the order of the classes.
