@@ -56,7 +56,7 @@ pub async fn watch_directory(host: Arc<HostState>, groups: Groups) {
             if let DiffItem::Add(group, _) | DiffItem::Update { new: (group, _), .. } = change
                 && let Some(node) = groups.get(*group)
             {
-                node.group().change.record_changed.notify_one();
+                node.group().change.may_be_due.notify_one();
             }
         }
         known = state;
@@ -104,13 +104,13 @@ pub async fn follow_directory(
         {
             return;
         }
-        // Without anything to do, sleep until the group's record changes.
+        // Without anything to do, sleep until the group's record, members or leader change.
         let pause = if busy { INTERVAL } else { Duration::MAX };
         if !busy {
             ends = VecDeque::new();
         }
         let woken = async {
-            tokio::select! { () = group.change.record_changed.notified() => {}, _ = leadership.changed() => {} }
+            tokio::select! { () = group.change.may_be_due.notified() => {}, _ = leadership.changed() => {} }
         };
         let _ = tokio::time::timeout(pause, woken).await;
     }

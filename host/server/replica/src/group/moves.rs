@@ -70,8 +70,8 @@ pub struct Paced {
 /// The state of a change of one group's members. Only `members` writes it.
 #[derive(Default)]
 pub struct MemberChange {
-    /// Notified when the group's record in the directory changes.
-    pub(crate) record_changed: Notify,
+    /// Notified when the group's members change, or its record in the directory.
+    pub(crate) may_be_due: Notify,
     pub(crate) paced: Mutex<Option<Paced>>,
 }
 

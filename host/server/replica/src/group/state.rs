@@ -172,6 +172,8 @@ impl GroupState {
     /// Publishes the group's members.
     pub fn set_members(&self, members: ConfState) {
         *self.members.lock() = members;
+        // A new leader may only now apply a change that the leader before it made, and that the directory no longer wants.
+        self.change.may_be_due.notify_one();
     }
 
     /// Records how far the peers' logs match, as the leader knows.
@@ -294,5 +296,14 @@ mod tests {
         assert_eq!(group.apply_lag(), 5_900);
         group.ahead.applied(5_990);
         assert_eq!((group.apply_lag(), group.applied_index()), (10, 100));
+    }
+
+    #[test]
+    fn other_members_are_compared_with_the_directory_again() {
+        let group = GroupState::new(1, 0);
+        let is_woken = || futures::FutureExt::now_or_never(group.change.may_be_due.notified()).is_some();
+        assert!(!is_woken());
+        group.set_members(ConfState { voters: vec![1, 2], learners: vec![3], ..ConfState::default() });
+        assert!(is_woken());
     }
 }
