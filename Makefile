@@ -270,14 +270,14 @@ sim-speed: announce ## Simulated seconds per second on one core, with and withou
 	@$(CARGO) build --workspace --bin telegraft-sim $(AS_FOR_TESTS)
 	@$(SIM) speed
 
-# Only this program, which is never shipped, is built with the switches that reintroduce known bugs. The hunts for each share 10,000 seeds.
+# Only this program, which is never shipped, is built with the switches that reintroduce known bugs.
 HUNTS ?= 1
 
 .PHONY: sim-defects
 sim-defects: announce ## Reintroduce known bugs, one at a time; show which checker finds each, after how many seeds [HUNTS=5]
 	@$(CARGO) build --workspace --bin telegraft-sim $(AS_FOR_TESTS) --features telegraft-sim/defects $(FAST_SIM)
 	@$(CARGO) test --quiet --workspace --test worlds --features telegraft-sim/defects $(FAST_SIM) found_seeds
-	@$(SIM) defects --times $(HUNTS) --seeds $$((10000 / $(HUNTS))) $(if $(ONLY),--only $(ONLY))
+	@$(SIM) defects --times $(HUNTS) --seeds 10000 $(if $(ONLY),--only $(ONLY))
 
 # Without SEED, a seed is drawn and printed. JSON=1 prints one line for programs. ONLY: a part of the names of the faults
 # to play. IGNORE_LOG_SYNCS=1 shows that a round can fail. PROXIES=1: no network namespaces.
