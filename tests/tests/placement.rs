@@ -129,6 +129,25 @@ async fn every_host_serves_a_machine_that_is_on_one_of_them() -> Result<()> {
     cluster.passed()
 }
 
+/// Without the pause the new voter often ignores the transfer. A busy computer only makes the pause longer.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_leader_lets_a_new_voter_apply_its_promotion_before_it_transfers_leadership() -> Result<()> {
+    let cluster = Cluster::start().await?;
+    run(&cluster, 1, &["machine", "create", "solo", "--replicas", "1"]).await?.json()?;
+    let (group, voters) = placed(&cluster, "solo").await?;
+    let leader = *voters.first().context("no voter")?;
+    run(&cluster, 1, &["cluster", "drain", &leader.to_string()]).await?.json()?;
+    let (output, group) = (cluster.host(leader)?.output()?, format!(" group={group} "));
+    let second_of = |text: &str| -> Result<f64> {
+        let line = output.lines().find(|line| line.contains(&group) && line.contains(text));
+        let time = line.and_then(|line| line.split(['T', 'Z']).nth(1)).with_context(|| format!("{text}: {output}"))?;
+        time.split(':').try_fold(0.0, |sum, part| Ok(sum * 60.0 + part.parse::<f64>()?))
+    };
+    let pause = (second_of("transfers leadership first")? - second_of("kind: AddNode")?).rem_euclid(86_400.0);
+    ensure!(pause >= 0.1, "{pause} s");
+    cluster.passed()
+}
+
 /// Number of clients' calls of a kind that each of these hosts has taken, as a leader or a follower.
 async fn taken(cluster: &Cluster, kind: &str, hosts: &BTreeSet<u64>) -> Result<Vec<f64>> {
     let mut counts = Vec::new();

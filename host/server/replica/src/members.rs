@@ -251,7 +251,11 @@ async fn take(group: &GroupState, node: &NodeHandle, step: Step) -> bool {
     let Ok(answer) = node.change_members(change).await else { return false };
     match tokio::time::timeout(STEP_TIME_MAX, answer).await {
         Ok(Err(_)) => false,
-        Ok(Ok(Answer::Outcome(WriteOutcome::Applied { .. }))) => true,
+        Ok(Ok(Answer::Outcome(WriteOutcome::Applied { .. }))) => {
+            // The others apply the change later. Until then a new voter would ignore a transfer, during which all writes wait.
+            tokio::time::sleep(INTERVAL).await;
+            true
+        }
         // The step is attempted again if it is still needed.
         outcome => {
             tracing::debug!(group = group.id, ?outcome, "the members were not changed");
