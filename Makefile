@@ -277,7 +277,7 @@ HUNTS ?= 1
 sim-defects: announce ## Reintroduce known bugs, one at a time; show which checker finds each, after how many seeds [HUNTS=5]
 	@$(CARGO) build --workspace --bin telegraft-sim $(AS_FOR_TESTS) --features telegraft-sim/defects $(FAST_SIM)
 	@$(CARGO) test --quiet --workspace --test worlds --features telegraft-sim/defects $(FAST_SIM) found_seeds
-	@$(SIM) defects --times $(HUNTS) --seeds 10000 $(if $(ONLY),--only $(ONLY))
+	@$(SIM) defects --times $(HUNTS) $(if $(ONLY),--only $(ONLY))
 
 # Without SEED, a seed is drawn and printed. JSON=1 prints one line for programs. ONLY: a part of the names of the faults
 # to play. IGNORE_LOG_SYNCS=1 shows that a round can fail. PROXIES=1: no network namespaces.

@@ -18,7 +18,7 @@ use super::campaign::bar;
 #[derive(clap::Args)]
 pub struct Arguments {
     /// Number of seeds to try in one search for a bug
-    #[arg(long, default_value_t = 2_000)]
+    #[arg(long, default_value_t = 10_000)]
     seeds: u64,
     /// Number of searches for each bug, with different seeds; the median is reported
     #[arg(long, default_value_t = 5)]
