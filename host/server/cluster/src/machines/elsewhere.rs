@@ -2,7 +2,7 @@
 //! may be removed after the directory has placed a machine on other hosts.
 
 use std::{
-    sync::{Arc, atomic::Ordering::Relaxed},
+    sync::{Arc, atomic::Ordering::SeqCst},
     time::{Duration, Instant},
 };
 
@@ -52,7 +52,12 @@ impl Machines {
 
     /// Whether some machines have no replica on this host.
     pub fn some_are_elsewhere(&self) -> bool {
-        self.some_are_elsewhere.load(Relaxed)
+        let (host, noted) = (&self.shared.host, self.last_noted.load(SeqCst));
+        // The first call of a new machine may come before `follow` has seen it.
+        let is_new_one = |state: Arc<State>| {
+            state.last_group > noted && state.machines.range(noted + 1..).any(|(_, one)| !has_replica(one, host.id()))
+        };
+        self.some_are_elsewhere.load(SeqCst) || is_new_one(host.directory.current())
     }
 
     /// The host to which a call of the machine is forwarded. `None` if this host answers it: it votes in the machine's group, or

@@ -2,7 +2,7 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    sync::{Arc, atomic::Ordering::Relaxed},
+    sync::{Arc, atomic::Ordering::SeqCst},
     time::Duration,
 };
 
@@ -115,7 +115,8 @@ impl Follower {
             }
             self.consider(*group);
         }
-        self.machines.some_are_elsewhere.store(!self.elsewhere.is_empty(), Relaxed);
+        self.machines.some_are_elsewhere.store(!self.elsewhere.is_empty(), SeqCst);
+        self.machines.last_noted.store(now.last_group, SeqCst);
     }
 
     /// Notes what is to be done with a group now.

@@ -57,7 +57,10 @@ use std::{
     collections::{BTreeMap, BTreeSet},
     fs, io,
     path::{Path, PathBuf},
-    sync::{Arc, atomic::AtomicBool},
+    sync::{
+        Arc,
+        atomic::{AtomicBool, AtomicU64},
+    },
     time::{Duration, Instant},
 };
 
@@ -168,8 +171,9 @@ pub struct Machines {
     /// The directory's replica, which runs as long as the host.
     pub(crate) directory: Arc<Replica>,
     running: RwLock<BTreeMap<u64, Arc<Machine>>>,
-    /// Whether some machines have no replica on this host.
+    /// Whether some machines up to the group `last_noted` have no replica on this host.
     some_are_elsewhere: AtomicBool,
+    last_noted: AtomicU64,
     /// Why machines could not be started on this host, by group.
     failed: Mutex<BTreeMap<u64, String>>,
     withheld: Arc<Withheld>,
@@ -179,7 +183,7 @@ pub struct Machines {
 
 thread_safe!(
     Machines: shared, logs, compiler, modules, read_threads, trial_room, snapshot_turn,
-    checkpoint_turn, directory, running, some_are_elsewhere, failed, withheld, template_services, features
+    checkpoint_turn, directory, running, some_are_elsewhere, last_noted, failed, withheld, template_services, features
 );
 
 impl Machines {
@@ -214,6 +218,7 @@ impl Machines {
             directory,
             running: RwLock::default(),
             some_are_elsewhere: AtomicBool::new(false),
+            last_noted: AtomicU64::new(0),
             failed: Mutex::default(),
             withheld,
             template_services: TemplateServices::default(),
