@@ -117,6 +117,26 @@ async fn a_replica_that_is_behind_gives_an_error_that_clients_retry() -> Result<
     cluster.passed()
 }
 
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_host_that_is_cut_off_from_the_directory_answers_forwarded_calls_in_time() -> Result<()> {
+    let cluster = Cluster::start_with(Plan { hosts: 5, network: true, ..Plan::default() }).await?;
+    // So it cannot lead the directory, although it will be the only host that reaches all others.
+    at(cluster.client(1)?, &["--json", "cluster", "drain", "4"]).await?.json()?;
+    let kv = cluster.folder()?.join("kv.wasm");
+    std::fs::write(&kv, KV)?;
+    let create = ["--json", "machine", "create", "solo", "--replicas", "1", "--module", &kv.to_string_lossy()];
+    at(cluster.client(1)?, &create).await?.json()?;
+    let list = at(cluster.client(1)?, &["--json", "machine", "list", "solo"]).await?.json()?;
+    let behind = list["machines"][0]["voters"][0].as_u64().context("no voter")?;
+    cluster.cut([1, 2, 3, 5].into_iter().flat_map(|id| [(id, behind), (behind, id)]))?;
+    let (outside, change) = (cluster.client(4)?, ["--json", "template", "set", "other/*", "--replicas", "1"]);
+    until("a change of the directory", PATIENCE, async || at(outside, &change).await?.json()).await?;
+    let put =
+        Call::json(PUT, &json!({"key": "k"})).with("telegraft-machine", "solo").with("connect-timeout-ms", "1000");
+    until("a write", PATIENCE, async || put.clone().send(outside.address()).await?.reply()).await?;
+    cluster.passed()
+}
+
 fn scan_of(machine: &str) -> Call {
     Call::get("/kv.v1.Kv/Scan", &json!({})).with("telegraft-machine", machine)
 }

@@ -59,6 +59,19 @@ pub fn parts<T>(request: Request<T>) -> (Who, Option<Duration>, T) {
     (Who::of(request.extensions()), timeout(request.metadata().as_ref()), request.into_inner())
 }
 
+/// Replaces the time limit of a call.
+pub fn set_timeout(headers: &mut HeaderMap, left: Duration) {
+    /// The largest number in `grpc-timeout`.
+    const MAX: u128 = 99_999_999;
+    let text = match left.as_millis() {
+        millis @ ..=MAX => format!("{millis}m"),
+        millis => format!("{}S", (millis / 1000).min(MAX)),
+    };
+    if let Ok(value) = text.parse() {
+        headers.insert("grpc-timeout", value);
+    }
+}
+
 /// The number of items on a page whose request has this `limit`, which is 0 for the default.
 pub fn page_size(limit: u32, default: usize, max: usize) -> Result<usize, Refusal> {
     match limit as usize {

@@ -9,6 +9,7 @@ use std::{
 };
 
 use axum::{body::Body, extract::Request, response::Response};
+use http::HeaderMap;
 use http_body_util::BodyExt as _;
 use telegraft_server_access::who::Who;
 use telegraft_server_base::refusal::{Cause, Refusal};
@@ -16,6 +17,7 @@ use telegraft_server_member::{calling::identity::identify, host::state::HostStat
 use tonic::metadata::MetadataMap;
 
 use super::Front;
+use crate::request::{set_timeout, timeout};
 
 /// How long a forwarded call waits until this host knows the directory as the other one does.
 const DIRECTORY_PATIENCE: Duration = Duration::from_secs(2);
@@ -59,8 +61,9 @@ impl ForOthers {
         let caller = identify(&metadata, &host)?;
         request.extensions_mut().insert(Who::forwarded(&metadata));
         *request.headers_mut() = metadata.into_headers();
-        // The caller may know of a machine that was just created.
-        host.directory.until(Instant::now() + DIRECTORY_PATIENCE, |state| state.index >= caller.as_of).await;
+        if host.directory.current().index < caller.as_of {
+            await_directory(&host, caller.as_of, request.headers_mut()).await;
+        }
         let starting = || Refusal::new(Cause::Stopping, "this host is starting: try again");
         let Ok(response) = self.0.clients.get().ok_or_else(starting)?.call(request.map(tonic::body::Body::new)).await;
         // The call ends with its body.
@@ -69,5 +72,16 @@ impl ForOthers {
             frame
         };
         Ok(response.map(|body| Body::new(body.map_frame(counted))))
+    }
+}
+
+/// Waits for the directory's entry `index`: the other host may know of a machine that was just created. A host that is cut off from
+/// the directory's leader waits in vain, so the call keeps at least half of its time, and is answered within the rest.
+async fn await_directory(host: &HostState, index: u64, headers: &mut HeaderMap) {
+    let (begun, limit) = (Instant::now(), timeout(headers));
+    let patience = limit.map_or(DIRECTORY_PATIENCE, |limit| DIRECTORY_PATIENCE.min(limit / 2));
+    host.directory.until(begun + patience, |state| state.index >= index).await;
+    if let Some(limit) = limit {
+        set_timeout(headers, limit.saturating_sub(begun.elapsed()));
     }
 }

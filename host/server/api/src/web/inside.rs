@@ -10,7 +10,7 @@ use telegraft_server_base::refusal::{Applied, Cause, Refusal};
 use tokio::time::{Instant, timeout_at};
 use tonic::{Status, body::Body, metadata::GRPC_CONTENT_TYPE};
 
-use crate::front::Front;
+use crate::{front::Front, request::set_timeout};
 
 /// Headers that describe the client's connection or its form of the body. They would be wrong for the gRPC call, and
 /// HTTP/2 forbids some of them.
@@ -27,8 +27,6 @@ const NOT_PASSED: [&str; 11] = [
     "content-encoding",
     "accept-encoding",
 ];
-/// The largest number in `grpc-timeout`.
-const TIMEOUT_MAX: u128 = 99_999_999;
 
 /// The gRPC services, for one request.
 #[derive(Clone)]
@@ -53,8 +51,8 @@ impl Inside {
         }
         head.headers.insert(header::CONTENT_TYPE, GRPC_CONTENT_TYPE);
         head.headers.insert(header::TE, HeaderValue::from_static("trailers"));
-        if let Some(left) = self.timeout.and_then(|all| grpc_timeout(all.saturating_sub(self.arrived.elapsed()))) {
-            head.headers.insert("grpc-timeout", left);
+        if let Some(all) = self.timeout {
+            set_timeout(&mut head.headers, all.saturating_sub(self.arrived.elapsed()));
         }
         let call = self.front.call(Request::from_parts(head, body));
         let Ok(response) = until(self.deadline(), call).await.unwrap_or_else(|late| Ok(late.into_http()));
@@ -92,12 +90,4 @@ pub async fn until<T>(deadline: Option<Instant>, part: impl Future<Output = T>) 
         let message = "the deadline passed before the call had ended, so a write may have been applied";
         Refusal::new(Cause::Deadline, message).with_applied(Applied::Unknown).into()
     })
-}
-
-fn grpc_timeout(left: Duration) -> Option<HeaderValue> {
-    let text = match left.as_millis() {
-        millis @ ..=TIMEOUT_MAX => format!("{millis}m"),
-        millis => format!("{}S", (millis / 1000).min(TIMEOUT_MAX)),
-    };
-    text.parse().ok()
 }
