@@ -17,7 +17,7 @@ use crate::{
     state::{
         active::ActiveModule,
         calls::Calls,
-        fence,
+        fence, history,
         limits::{self, Limits},
         live::Live,
         schema,
@@ -46,7 +46,15 @@ pub(crate) fn load(
     let committed =
         Volatile { meta, active, limits, inherited, live: Live::read(conn)?, calls, fence: fence::read(conn)? };
     let (restored_from, halted) = (restored_from(conn)?, checkpoints::halted(conn)?.map(Halt::from));
+    check_published(conn)?;
     Ok(Loaded { committed, sessions, restored_from, halted })
+}
+
+/// Reads what a machine publishes once it has the database. A defect that is found only then has replaced a sound state.
+fn check_published(conn: &Connection) -> Result<(), MachineFault> {
+    catalog::digests(conn)?;
+    history::modules_removed(conn)?;
+    history::alarms(conn).map(drop)
 }
 
 fn restore_active(

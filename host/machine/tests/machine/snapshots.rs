@@ -245,6 +245,9 @@ fn databases_that_are_no_machines_state_are_refused() {
         ("UPDATE _telegraft_meta SET applied = applied - 1", "at index"),
         ("DROP TABLE _telegraft_sessions", "sessions"),
         ("DELETE FROM _telegraft_modules", "cannot be restored"),
+        ("INSERT INTO _telegraft_modules VALUES (x'00', '', '', 0, 0, 0, 0, 0, '')", "the modules"),
+        ("ALTER TABLE _telegraft_history DROP COLUMN detail", "the history"),
+        ("UPDATE _telegraft_history SET detail = CAST(x'ff' AS TEXT)", "the history"),
     ] {
         let fault = other.refused(&changed(sql));
         assert!(fault.contains(why), "{sql}: {fault}");
