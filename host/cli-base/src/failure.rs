@@ -342,9 +342,10 @@ pub fn code_name(code: Code) -> &'static str {
 /// What the user can do; `None` if the message already makes it clear.
 fn advice(code: Code, reason: &str, applied: &str, cause: &str) -> Option<&'static str> {
     match (reason, code) {
-        ("NO_MODULE", _) if !["ROLLBACK_NOTHING_BEFORE", "REMOVE_UNKNOWN"].contains(&cause) => {
-            Some("name another machine with --machine, or upload and activate a module: telegraft module activate FILE")
-        }
+        ("NO_MODULE", _) if !["ROLLBACK_NOTHING_BEFORE", "REMOVE_UNKNOWN"].contains(&cause) => Some(
+            "name another machine with --machine (the default is `main`), or upload and activate a module: telegraft module \
+             activate FILE",
+        ),
         ("NO_LEADER", _) if applied == "no" => Some(
             "try again; `telegraft status` shows whether a majority of the hosts is up. Without one, `telegraft backup --survivor` \
              saves what a host has",
@@ -459,6 +460,7 @@ mod tests {
     fn a_missing_module_comes_with_the_command_to_type() {
         let failure = Failure::of_status("asking", &refusal(Code::FailedPrecondition, "NO_MODULE", "no"));
         assert!(failure.message.contains("telegraft module activate FILE"), "{}", failure.message);
+        assert!(failure.message.contains("the default is `main`"), "{}", failure.message);
         let nothing_before = [("cause", "ROLLBACK_NOTHING_BEFORE")];
         let rollback = refusal_with(Code::FailedPrecondition, "NO_MODULE", "no", &nothing_before);
         let failure = Failure::of_status("rolling back", &rollback);
