@@ -15,10 +15,14 @@ use std::{
     os::{fd::FromRawFd as _, unix::ffi::OsStrExt as _},
     path::{Path, PathBuf},
     sync::{LazyLock, Mutex, MutexGuard, PoisonError},
+    time::Duration,
 };
 
 use libc::{AT_FDCWD, syscall};
 use telegraft_disk::{Call, Change, DATA_VARIABLE, Disk, FileKind, Verdict};
+
+/// How often a call that waits looks whether the disk has resumed.
+const DELAY_STEP: Duration = Duration::from_millis(50);
 
 static DISK: LazyLock<Option<Disk>> = LazyLock::new(|| Disk::of(Path::new(&std::env::var_os(DATA_VARIABLE)?)).ok());
 
@@ -67,8 +71,21 @@ fn carry_out(verdict: Verdict, call: impl FnOnce() -> io::Result<Answer>) -> io:
     Ok(answer)
 }
 
+/// Waits while the disk is slow or stalled for this call. Other threads go on, and under lockstep the time is simulated.
+fn wait(disk: &Disk, call: Call, path: &Path) -> io::Result<()> {
+    let mut waited = Duration::ZERO;
+    loop {
+        let step = disk.delay(call, path)?.saturating_sub(waited).min(DELAY_STEP);
+        if step.is_zero() {
+            return Ok(());
+        }
+        std::thread::sleep(step);
+        waited += step;
+    }
+}
+
 /// The file or folder of a descriptor, if it is on the disk.
-fn on_disk(fd: c_int) -> Option<(&'static Disk, FileKind, ManuallyDrop<File>)> {
+fn on_disk(fd: c_int) -> Option<(&'static Disk, FileKind, PathBuf, ManuallyDrop<File>)> {
     if IS_INSIDE.get() {
         return None;
     }
@@ -83,16 +100,18 @@ fn on_disk(fd: c_int) -> Option<(&'static Disk, FileKind, ManuallyDrop<File>)> {
         return None;
     }
     let disk = DISK.as_ref()?;
-    let kind = disk.kind(&fs::read_link(format!("/proc/self/fd/{fd}")).ok()?)?;
+    let path = fs::read_link(format!("/proc/self/fd/{fd}")).ok()?;
+    let kind = disk.kind(&path)?;
     // SAFETY: the descriptor is open during the host's call, and is not closed here.
     let file = ManuallyDrop::new(unsafe { File::from_raw_fd(fd) });
-    Some((disk, if format == libc::S_IFDIR { FileKind::Folder } else { kind }, file))
+    Some((disk, if format == libc::S_IFDIR { FileKind::Folder } else { kind }, path, file))
 }
 
 /// Writes at an offset, or at the file's position. `real` gets the number of bytes, which is at most `bytes`.
 fn write_file(fd: c_int, offset: Option<i64>, bytes: usize, real: impl FnOnce(usize) -> c_long) -> c_long {
-    let Some((disk, kind, mut file)) = on_disk(fd) else { return real(bytes) };
+    let Some((disk, kind, path, mut file)) = on_disk(fd) else { return real(bytes) };
     simulate(|| {
+        wait(disk, Call::Write, &path)?;
         let _alone = lock();
         let (verdict, metadata) = (disk.judge(kind, Call::Write)?, file.metadata()?);
         let bytes = if verdict == Verdict::Shorten { bytes.div_ceil(2) } else { bytes };
@@ -112,8 +131,9 @@ fn write_file(fd: c_int, offset: Option<i64>, bytes: usize, real: impl FnOnce(us
 
 /// Syncs a file. Other threads may change it meanwhile.
 fn sync_file(fd: c_int, real: impl FnOnce() -> c_long) -> c_long {
-    let Some((disk, kind, file)) = on_disk(fd) else { return real() };
+    let Some((disk, kind, path, file)) = on_disk(fd) else { return real() };
     simulate(|| {
+        wait(disk, Call::Sync, &path)?;
         let (metadata, alone) = (file.metadata()?, lock());
         let (verdict, position) = (disk.judge(kind, Call::Sync)?, disk.unsynced(&metadata)?.position());
         drop(alone);
@@ -185,7 +205,7 @@ unsafe extern "C" fn copy_file_range(
 extern "C" fn ftruncate(fd: c_int, length: i64) -> c_int {
     // SAFETY: takes no pointer.
     let real = || unsafe { syscall(libc::SYS_ftruncate, fd, length) };
-    let Some((disk, kind, file)) = on_disk(fd) else { return real() as c_int };
+    let Some((disk, kind, _, file)) = on_disk(fd) else { return real() as c_int };
     simulate(|| {
         let _alone = lock();
         carry_out(disk.judge(kind, Call::Truncate)?, || {

@@ -5,6 +5,7 @@
 //! |---|---|
 //! | `failpoint` | the call, the failure, and the number of such calls that still succeed: `log-wal/sync EIO 2` |
 //! | `hit` | exists when the failure has happened |
+//! | `delay-sync`, `delay-write` | the milliseconds that such a call waits, and a text that its path must contain: `400 log/` |
 //! | `unsynced/INODE-BIRTH` | the unsynced changes of a file, whatever its name is by now |
 
 use std::{
@@ -12,7 +13,7 @@ use std::{
     io,
     os::unix::fs::MetadataExt as _,
     path::{Path, PathBuf},
-    time::UNIX_EPOCH,
+    time::{Duration, UNIX_EPOCH},
 };
 
 use fastrand::Rng;
@@ -77,6 +78,40 @@ impl Disk {
     pub fn repair(&self) -> io::Result<()> {
         let files = [FAILPOINT_FILE, HIT_FILE].map(|name| self.state.join(name));
         files.iter().filter(|file| file.exists()).try_for_each(fs::remove_file)
+    }
+
+    /// Makes each sync, or each write, take `time` longer. This applies to the files whose paths within the data folder contain
+    /// `only`: `""` for all, `"log/"` for the log, `"machine.db"` for machines' databases. The host may be running.
+    pub fn slow(&self, call: Call, time: Duration, only: &str) -> io::Result<()> {
+        let new = self.state.join("delay.new");
+        fs::write(&new, format!("{} {only}", u64::try_from(time.as_millis()).unwrap_or(u64::MAX)))?;
+        fs::rename(new, self.delay_file(call))
+    }
+
+    /// Like [`slow`](Self::slow), but the calls do not return before [`resume`](Self::resume).
+    pub fn stall(&self, call: Call, only: &str) -> io::Result<()> {
+        self.slow(call, Duration::MAX, only)
+    }
+
+    /// Ends all stalls and delays, also for the calls that are waiting.
+    pub fn resume(&self) -> io::Result<()> {
+        let files = [Call::Sync, Call::Write].map(|call| self.delay_file(call));
+        files.iter().filter(|file| file.exists()).try_for_each(fs::remove_file)
+    }
+
+    /// How long a call of the host must wait, as things stand. `path` is canonical.
+    pub fn delay(&self, call: Call, path: &Path) -> io::Result<Duration> {
+        let text = match fs::read_to_string(self.delay_file(call)) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Duration::ZERO),
+            text => text?,
+        };
+        let (ms, only) = text.split_once(' ').unwrap_or((&text, ""));
+        let applies = path.strip_prefix(&self.data).is_ok_and(|path| path.to_string_lossy().contains(only));
+        Ok(Duration::from_millis(if applies { ms.parse().map_err(io::Error::other)? } else { 0 }))
+    }
+
+    fn delay_file(&self, call: Call) -> PathBuf {
+        self.state.join(format!("delay-{call:?}").to_lowercase())
     }
 
     /// Drops unsynced changes; what remains is durable. The host must not be running.
@@ -156,6 +191,21 @@ fn parse(text: &str) -> Option<(&str, Failure, u32)> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_delay_applies_to_its_call_and_its_paths_until_the_disk_resumes() -> io::Result<()> {
+        let folder = tempfile::tempdir()?;
+        let disk = Disk::of(&folder.path().join("catalog"))?;
+        let delay_ms = |call, path| disk.delay(call, &disk.data.join(path)).map(|time| time.as_millis());
+        disk.slow(Call::Sync, Duration::from_millis(400), "log/")?;
+        assert_eq!(delay_ms(Call::Sync, "log/1.log")?, 400);
+        assert_eq!([delay_ms(Call::Write, "log/1.log")?, delay_ms(Call::Sync, "identity")?], [0, 0]);
+        disk.stall(Call::Write, "")?;
+        assert_eq!(delay_ms(Call::Write, "identity")?, u128::from(u64::MAX));
+        disk.resume()?;
+        assert_eq!([delay_ms(Call::Sync, "log/1.log")?, delay_ms(Call::Write, "identity")?], [0, 0]);
+        Ok(())
+    }
 
     #[test]
     fn a_disk_is_full_from_its_failpoint_until_it_is_repaired() -> io::Result<()> {
