@@ -52,8 +52,11 @@ struct Campaign<'a> {
 
 /// Runs the worlds of a plan.
 pub fn run(plan: &Plan) -> Result<()> {
-    let no_rollouts = plan.no_rollouts || !has_rollouts(&plan.program()?)?;
-    let plan = &Plan { no_calls: plan.no_calls || !has_calls(&plan.program()?)?, no_rollouts, ..plan.clone() };
+    // Templates, imports and shrinking came with rollouts.
+    let no_rollouts = plan.no_rollouts || !has_command(&plan.program()?, &["rollout"])?;
+    let no_healing = plan.no_healing || !has_command(&plan.program()?, &["cluster", "healing"])?;
+    let plan =
+        &Plan { no_calls: plan.no_calls || !has_calls(&plan.program()?)?, no_rollouts, no_healing, ..plan.clone() };
     if plan.no_calls {
         println!("the modules of these worlds make no calls");
     }
@@ -99,9 +102,8 @@ pub fn run(plan: &Plan) -> Result<()> {
     Ok(())
 }
 
-/// Whether a program has rollouts, and what came with them: templates, imports and shrinking.
-fn has_rollouts(program: &Path) -> Result<bool> {
-    Ok(Command::new(program).args(["rollout", "--help"]).output()?.status.success())
+fn has_command(program: &Path, words: &[&str]) -> Result<bool> {
+    Ok(Command::new(program).args(words).arg("--help").output()?.status.success())
 }
 
 impl Campaign<'_> {

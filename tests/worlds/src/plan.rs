@@ -43,6 +43,9 @@ pub struct Plan {
     /// Draw no first writes, rollouts, imports, shrinking or deployments, as for a program that has none
     #[arg(long)]
     pub no_rollouts: bool,
+    /// Draw nothing that needs a cluster that heals itself, as for a program that does not
+    #[arg(long)]
+    pub no_healing: bool,
     /// The program to run, such as that of a release [default: telegraft, beside this program]
     #[arg(long, value_name = "FILE", env = "TELEGRAFT_BIN")]
     pub program: Option<PathBuf>,
@@ -84,6 +87,12 @@ pub enum Fault {
     Blackout,
     /// The disk of one host is full, or those of all
     Full,
+    /// A host's syncs or writes do not return, for all its files or for some
+    Stall,
+    /// A host's syncs take about a second
+    SlowDisk,
+    /// A host has been away for so long that its replicas are being moved
+    Lost,
 }
 
 /// What the operator does.
@@ -133,6 +142,20 @@ pub enum Operation {
     RecoverMachine,
     /// Renames a machine to a prefix with another secret and other settings, while it charges cards
     HandOver,
+    /// Does nothing while the fault lasts, beside idle machines with streams
+    Endure,
+    /// Closes a public route, and rotates the secret of another
+    CloseRoute,
+    /// Does nothing while hosts die for good, one after another
+    Abandon,
+    /// Starts a host again whose replicas have been moved
+    ReturnHost,
+    /// Does that too, but has paused the healing at first
+    PauseHealing,
+    /// Changes the number of replicas of a machine or a prefix; may restore one
+    Replicas,
+    /// Does nothing while a host runs short of space
+    Fill,
     /// Replaces all machines that pay each other, from a file or from scheduled backups
     RestoreShops,
     /// Replaces one of them by its backup
@@ -186,6 +209,12 @@ pub enum Feature {
     LiveResult,
     InterruptedDeployment,
     RestoredReceipts,
+    FreshStream,
+    EndedStream,
+    ClosedRoute,
+    SurvivedDeaths,
+    RegainedShare,
+    ShedReplica,
 }
 
 impl Load {
@@ -219,7 +248,18 @@ impl Operation {
             | O::Force
             | O::RecoverMachine
             | O::HandOver => None,
+            O::Endure | O::CloseRoute | O::Abandon | O::ReturnHost | O::PauseHealing | O::Replicas | O::Fill => None,
         }
+    }
+
+    /// Whether it waits for the cluster to move replicas by itself.
+    pub fn awaits_healing(self) -> bool {
+        matches!(self, Self::Abandon | Self::ReturnHost | Self::PauseHealing | Self::Fill)
+    }
+
+    /// Whether its checks need a cluster in which no replicas move at its beginning.
+    pub fn relies_on_placement(self) -> bool {
+        self.awaits_healing() || matches!(self, Self::Force | Self::RecoverMachine | Self::Endure | Self::Replicas)
     }
 
     /// Whether any machine may lose acknowledged writes in it.
@@ -237,13 +277,15 @@ impl Plan {
 
     /// The operations from which a world draws.
     pub fn operations(&self) -> Vec<Operation> {
-        use Operation::{Deploy, FirstWrites, HandOver, Import, Rollout, Shrink};
+        use Operation::{CloseRoute, Deploy, Endure, FirstWrites, HandOver, Import, Replicas, Rollout, Shrink};
         if !self.operations.is_empty() {
             return self.operations.clone();
         }
         let is_missing = |one: Operation| {
             (self.no_rollouts && matches!(one, FirstWrites | Rollout | Import | Shrink | Deploy))
-                || (self.no_calls && (matches!(one, HandOver | Deploy) || one.load().is_some_and(Load::has_calls)))
+                || (self.no_healing && (matches!(one, Endure | CloseRoute | Replicas) || one.awaits_healing()))
+                || (self.no_calls
+                    && (matches!(one, HandOver | Deploy | CloseRoute) || one.load().is_some_and(Load::has_calls)))
         };
         Operation::value_variants().iter().copied().filter(|operation| !is_missing(*operation)).collect()
     }
@@ -260,6 +302,7 @@ impl Plan {
             && self.hosts.is_none()
             && !self.no_calls
             && !self.no_rollouts
+            && !self.no_healing
     }
 
     /// The arguments that, with a seed and a program, decide what happens in a world.
@@ -268,6 +311,7 @@ impl Plan {
         arguments.extend(self.no_expiry.then(|| "--no-expiry".to_owned()));
         arguments.extend(self.no_calls.then(|| "--no-calls".to_owned()));
         arguments.extend(self.no_rollouts.then(|| "--no-rollouts".to_owned()));
+        arguments.extend(self.no_healing.then(|| "--no-healing".to_owned()));
         arguments.extend(self.hosts.map(|hosts| format!("--hosts={hosts}")));
         arguments.extend(self.operations.iter().map(|operation| format!("--operations={}", name(operation))));
         arguments.extend(self.faults.iter().map(|fault| format!("--faults={}", name(fault))));

@@ -19,6 +19,7 @@ use super::{
 };
 use crate::plan::Feature;
 
+const DOMAIN: &str = "desk.localhost";
 const SECRET: &str = "what-the-sender-signs-with";
 const VERSIONS: [u8; 2] = [b'A', b'B'];
 const PROJECT: &str = r#"name = "desk"
@@ -38,11 +39,20 @@ pub struct Desk {
     sent: RefCell<BTreeMap<String, Option<String>>>,
 }
 
-async fn send(host: u8, what: &str, headers: &[(&str, &str)], body: &str) -> Result<String> {
-    let page =
-        http::send(address(host).parse()?, what, &[&[("host", "desk.localhost")], headers].concat(), body).await?;
+/// Calls a project's route, and returns the body of a success.
+pub async fn send(host: u8, domain: &str, what: &str, headers: &[(&str, &str)], body: &str) -> Result<String> {
+    let page = http::send(address(host).parse()?, what, &[&[("host", domain)], headers].concat(), body).await?;
     ensure!(page.status < 300, "{what}: {page:?}");
     Ok(page.body)
+}
+
+/// Sends a webhook whose body is its id.
+pub async fn send_signed(host: u8, domain: &str, secret: &str, id: &str) -> Result<String> {
+    let time = SystemTime::UNIX_EPOCH.elapsed()?.as_secs().to_string();
+    let tag = telegraft_site::signature::standard(secret.as_bytes(), id, &time, id.as_bytes());
+    let signature = format!("v1,{}", STANDARD.encode(tag));
+    let headers = [("webhook-id", id), ("webhook-timestamp", &time), ("webhook-signature", &signature)];
+    send(host, domain, "POST /hook", &headers, id).await
 }
 
 impl Desk {
@@ -67,12 +77,8 @@ impl Desk {
 
     /// Delivers a webhook once. Fails only if its answer differs from an earlier one.
     async fn deliver(&self, host: u8, id: &str) -> Result<Result<()>> {
-        let time = SystemTime::UNIX_EPOCH.elapsed()?.as_secs().to_string();
-        let tag = telegraft_site::signature::standard(SECRET.as_bytes(), id, &time, id.as_bytes());
-        let signature = format!("v1,{}", STANDARD.encode(tag));
         self.sent.borrow_mut().entry(id.to_owned()).or_default();
-        let headers = [("webhook-id", id), ("webhook-timestamp", &time), ("webhook-signature", &signature)];
-        let answer = match send(host, "POST /hook", &headers, id).await {
+        let answer = match send_signed(host, DOMAIN, SECRET, id).await {
             Ok(answer) => answer,
             Err(failure) => return Ok(Err(failure)),
         };
@@ -134,7 +140,8 @@ impl Desk {
         ensure!(objects(&allowed["destinations"]).count() == 1, "a deployment has left a destination: {allowed}");
         for host in hosts.members() {
             let is_current = async || {
-                let (page, shown) = (send(host, "GET /", &[], "").await?, send(host, "GET /show", &[], "").await?);
+                let (page, shown) =
+                    (send(host, DOMAIN, "GET /", &[], "").await?, send(host, DOMAIN, "GET /show", &[], "").await?);
                 let version = format!("version {}", char::from(VERSIONS[number % 2]));
                 ensure!(page == number.to_string() && shown.contains(&version), "host {host}: {page}, {shown}");
                 Ok(())
@@ -148,7 +155,7 @@ impl Desk {
             stage.until("a webhook is not taken", deliver).await??;
         }
         let letters =
-            stage.until("a route cannot be read", async || send(any(), "GET /letters", &[], "").await).await?;
+            stage.until("a route cannot be read", async || send(any(), DOMAIN, "GET /letters", &[], "").await).await?;
         let mut letters: Vec<&str> = letters.lines().collect();
         letters.sort_unstable();
         ensure!(letters == ids, "the webhooks {ids:?} were applied as {letters:?}");

@@ -80,6 +80,7 @@ impl Trade<'_> {
         let kill = async { hosts.members().into_iter().try_for_each(|host| hosts.kill(host)) };
         self.shops.in_a_rush(kill, Pace::Calm).await?;
         hosts.members().into_iter().filter(|host| Some(*host) != survivor).try_for_each(|host| hosts.wipe(host))?;
+        hosts.resume_disks()?;
         hosts.begin_new_backups()?;
         // What the hosts have sent arrives.
         self.episode.stage.pause(150..151).await;

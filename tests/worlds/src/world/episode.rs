@@ -2,7 +2,12 @@
 
 use anyhow::Result;
 
-use super::{cast::Cast, faults::Faults, hosts::Hosts, stage::Stage};
+use super::{
+    cast::Cast,
+    faults::Faults,
+    hosts::{HEAL_AFTER, Hosts},
+    stage::Stage,
+};
 use crate::plan::Fault;
 
 pub struct Episode<'a> {
@@ -20,6 +25,11 @@ impl Episode<'_> {
         let victims: Vec<u8> = self.cast.victims.iter().copied().filter(|host| members.contains(host)).collect();
         let work = async {
             self.stage.pause(1_000..1_001).await;
+            if self.fault == Fault::Lost {
+                // The work meets the moves of the host's replicas.
+                tokio::time::sleep(HEAL_AFTER).await;
+                self.stage.pause(0..2_000).await;
+            }
             work.await
         };
         let (begun, done) = tokio::join!(self.faults.begin(self.fault, &victims), work);
@@ -30,11 +40,15 @@ impl Episode<'_> {
     pub async fn during_fault<T>(&self, work: impl Future<Output = T>) -> Result<T> {
         let done = self.with_fault(work).await?;
         self.stage.pause(500..2_000).await;
+        self.end_fault().await.map(|()| done)
+    }
+
+    pub async fn end_fault(&self) -> Result<()> {
         self.faults.end()?;
         if self.fault == Fault::Full {
             // The hosts learn of each other's free space.
             self.stage.pause(3_000..3_001).await;
         }
-        Ok(done)
+        Ok(())
     }
 }

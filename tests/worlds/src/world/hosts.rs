@@ -33,6 +33,10 @@ pub const COMPILED: &str = "modules";
 pub const ADMIN_TOKEN: &str = "the-admin-token-of-a-simulated-world";
 /// The time within which a revocation must take effect on all hosts.
 pub const REVOCATION_TIME: Duration = Duration::from_secs(3);
+/// `heal.after` in the worlds that [heal soon](Script::heals_soon).
+pub const HEAL_AFTER: Duration = Duration::from_secs(5);
+/// The free space of a host that is filling: between `disk.free_min` and `disk.free_alarm`.
+const FILLING_FREE_BYTES: u64 = 700 << 20;
 /// Number of entries for which machines remember a session.
 pub const SESSION_ENTRIES: u64 = 48;
 
@@ -46,6 +50,7 @@ struct Host {
     conditions: String,
     /// Whether it is a cluster of its own, which joins nobody and writes no backups.
     is_apart: bool,
+    is_filling: bool,
 }
 
 pub struct Hosts {
@@ -55,8 +60,8 @@ pub struct Hosts {
     settings: Vec<(&'static str, String)>,
     /// Number of entries after which hosts let a write expire.
     expiry_entries: u64,
-    /// Whether the hosts' disks can lose what was not synced.
-    loses_power: bool,
+    /// Whether the hosts' disks can stall, and lose what was not synced.
+    simulates_disks: bool,
     /// Number of zones; 0 if the hosts have none.
     zones: u8,
     /// See [`Script::replicas`].
@@ -79,6 +84,11 @@ pub fn address(host: u8) -> String {
 
 fn data(host: u8) -> PathBuf {
     format!("host-{host}/data").into()
+}
+
+/// The disk of a host, in a world that [simulates](Script::simulates_disks) it.
+pub fn disk(host: u8) -> Result<Disk> {
+    Ok(Disk::of(&data(host))?)
 }
 
 fn conditions_file(host: u8) -> String {
@@ -133,8 +143,11 @@ impl Hosts {
             fs::write("secrets.key", "ab".repeat(32))?;
             settings.push(("TELEGRAFT_SECRETS_KEY_FILE", "secrets.key".to_owned()));
         }
-        let (loses_power, has_backups) =
-            (script.loses_power(), stage.one_in(if script.restores_archives() { 2 } else { 10 }));
+        if script.heals_soon() {
+            settings.push(("TELEGRAFT_HEAL_AFTER", format!("{}s", HEAL_AFTER.as_secs())));
+        }
+        let (simulates_disks, has_backups) =
+            (script.simulates_disks(), stage.one_in(if script.restores_archives() { 2 } else { 10 }));
         if has_backups {
             settings.push(("TELEGRAFT_BACKUPS_INTERVAL", stage.pick(&["5s", "20s"]).to_owned()));
             settings.push(("TELEGRAFT_BACKUPS_LOG_INTERVAL", stage.pick(&["500ms", "1s"]).to_owned()));
@@ -150,7 +163,7 @@ impl Hosts {
             program,
             settings,
             expiry_entries,
-            loses_power,
+            simulates_disks,
             zones,
             replicas: script.replicas(),
             backups,
@@ -171,6 +184,11 @@ impl Hosts {
 
     pub fn requires_access(&self) -> bool {
         self.settings.contains(&("TELEGRAFT_ACCESS_REQUIRED", "true".to_owned()))
+    }
+
+    /// See [`Script::heals_soon`].
+    pub fn heals_soon(&self) -> bool {
+        self.settings.iter().any(|(name, _)| *name == "TELEGRAFT_HEAL_AFTER")
     }
 
     /// A host's zone, if the world has any.
@@ -230,8 +248,22 @@ impl Hosts {
 
     /// Says whether a host finds its disk full.
     pub fn set_full(&self, host: u8, is_full: bool) -> Result<()> {
-        let free = if is_full { "\nfree_bytes = 0" } else { "" };
-        Ok(fs::write(conditions_file(host), self.with(host, |host| host.conditions.clone()) + free)?)
+        let free =
+            if is_full { Some(0) } else { self.with(host, |host| host.is_filling).then_some(FILLING_FREE_BYTES) };
+        let free = free.map(|bytes| format!("\nfree_bytes = {bytes}")).unwrap_or_default();
+        Ok(fs::write(conditions_file(host), self.with(host, |host| host.conditions.clone()) + &free)?)
+    }
+
+    /// Says whether a host is short of space, also between faults.
+    pub fn set_filling(&self, host: u8, is_filling: bool) -> Result<()> {
+        self.stage.note(format_args!("host {host} is filling: {is_filling}"));
+        self.with(host, |host| host.is_filling = is_filling);
+        self.set_full(host, false)
+    }
+
+    /// Ends the stalls and delays of all disks.
+    pub fn resume_disks(&self) -> Result<()> {
+        self.all.borrow().keys().try_for_each(|host| Ok(disk(*host)?.resume()?))
     }
 
     /// Gives a host that does not run a new disk.
@@ -278,7 +310,7 @@ impl Hosts {
     pub fn command(&self, host: u8, arguments: &[String]) -> Result<Command> {
         let mut command = Command::new(&self.program);
         command.args(arguments).arg("--data-dir").arg(data(host)).envs(self.settings.iter().cloned());
-        if self.loses_power {
+        if self.simulates_disks {
             let disk = telegraft_tests::built::find("examples/libdisk_preload.so")?;
             command
                 .env("LD_PRELOAD", env::join_paths([env::var("LD_PRELOAD")?.into(), disk])?)
@@ -338,7 +370,7 @@ impl Hosts {
     /// Kills a host, and drops what it has not synced.
     pub fn cut_power(&self, host: u8) -> Result<()> {
         self.kill(host)?;
-        let (disk, loss) = (Disk::of(&data(host))?, self.stage.pick(&[Loss::All, Loss::Part, Loss::Sectors]));
+        let (disk, loss) = (disk(host)?, self.stage.pick(&[Loss::All, Loss::Part, Loss::Sectors]));
         Ok(self.stage.draw(|rng| disk.lose_power(loss, rng))?)
     }
 

@@ -17,6 +17,8 @@
 //! | `rollouts.rs` | the changes of their modules |
 //! | `imports.rs` | rows that the operator imports |
 //! | `desk.rs` | a project's deployments, and the webhooks that it gets |
+//! | `gate.rs` | a route that is closed, and a secret that is rotated |
+//! | `idlers.rs` | idle machines, and what must hold while a fault lasts |
 //! | `shops.rs`, `till.rs` | machines that charge cards and sell tickets |
 //! | `outside.rs` | what these reach outside of the cluster |
 //! | `cast.rs` | the hosts and the machine of an episode |
@@ -24,6 +26,7 @@
 //! | `operations.rs` | the operations on names, hosts and tenants |
 //! | `trade.rs`, `restores.rs`, `copies.rs`, `disasters.rs` | those on the shops |
 //! | `repairs.rs` | those on machines of their own |
+//! | `healing.rs` | those in which the cluster moves replicas by itself |
 
 mod advice;
 mod cast;
@@ -33,7 +36,10 @@ mod desk;
 mod disasters;
 mod episode;
 mod faults;
+mod gate;
+mod healing;
 mod hosts;
+mod idlers;
 mod imports;
 mod money;
 mod operations;
@@ -65,7 +71,9 @@ use self::{
     desk::Desk,
     episode::Episode,
     faults::Faults,
+    healing::Healing,
     hosts::Hosts,
+    idlers::Idlers,
     money::Money,
     operations::Operations,
     operator::Operator,
@@ -141,6 +149,7 @@ struct World {
     shops: Option<Rc<Shops>>,
     till: Till,
     desk: Desk,
+    idlers: Idlers,
     operations: Operations,
     faults: Faults,
 }
@@ -183,6 +192,7 @@ impl World {
             shops,
             till,
             desk,
+            idlers: Idlers::default(),
             operations,
             faults,
         })
@@ -196,7 +206,7 @@ impl World {
         if plan.operations().contains(&Operation::Rollout) {
             Rollouts::compile(&self.operator).await?;
         }
-        if plan.operations().contains(&Operation::Deploy) {
+        if plan.operations().iter().any(|one| matches!(one, Operation::Deploy | Operation::CloseRoute)) {
             Desk::compile(&self.operator).await?;
         }
         if plan.operations().contains(&Operation::Migrate) {
@@ -207,7 +217,10 @@ impl World {
 
     async fn play(&self, episodes: &[(Operation, Fault)]) -> Result<()> {
         let Self { stage, hosts, faults, operations, .. } = self;
-        for (operation, fault) in episodes.iter().copied() {
+        for (number, (operation, fault)) in episodes.iter().copied().enumerate() {
+            if number > 0 && operation.relies_on_placement() {
+                self.operator.until_healed().await?;
+            }
             let title = format!("{}{WITH}{}", name(&operation), name(&fault));
             stage.note(format_args!("{EPISODE}{title}"));
             let episode = Episode { stage, hosts, faults, fault, cast: operations.cast() };
@@ -222,7 +235,15 @@ impl World {
         let trade = || {
             self.shops.as_deref().map(|shops| Trade { episode, operator, outside, shops }).context("there are no shops")
         };
+        let healing = || Healing::prepare(episode, operator, &self.idlers);
         match operation {
+            Operation::Endure => self.idlers.endure(episode, operator).await?,
+            Operation::CloseRoute => gate::close_route(episode, operator).await?,
+            Operation::Abandon => healing().await?.abandon(operations).await?,
+            Operation::ReturnHost => healing().await?.return_host(false).await?,
+            Operation::PauseHealing => healing().await?.return_host(true).await?,
+            Operation::Replicas => healing().await?.change_replicas().await?,
+            Operation::Fill => healing().await?.fill().await?,
             Operation::Deploy => self.desk.deploy(episode, operator).await?,
             Operation::SqlWrite => repairs::write_sql(episode, operator).await?,
             Operation::Migrate => repairs::migrate(episode, operator).await?,

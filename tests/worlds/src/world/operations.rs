@@ -393,7 +393,8 @@ impl Operations {
         Ok(())
     }
 
-    async fn retire(&self, host: u8, id: u64, command: &str) -> Result<()> {
+    /// Repeats `cluster remove` or `cluster replace` until the id is gone.
+    pub async fn retire(&self, host: u8, id: u64, command: &str) -> Result<()> {
         if command == "remove" {
             self.hosts.allow_to_end(host);
             self.hosts.members.borrow_mut().retain(|member| *member != host);

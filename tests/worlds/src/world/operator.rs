@@ -12,12 +12,12 @@ use std::{
 
 use anyhow::{Context as _, Result, ensure};
 use serde_json::Value;
-use telegraft_proto::v1::{ListMachines, machines_client::MachinesClient};
+use telegraft_proto::v1::{GetStatus, ListMachines, cluster_client::ClusterClient, machines_client::MachinesClient};
 use tokio::time::{Instant, sleep, timeout};
 use tonic::{Request, transport::Channel};
 
 use super::{
-    hosts::{ADMIN_TOKEN, Hosts, address},
+    hosts::{ADMIN_TOKEN, HEAL_AFTER, Hosts, address},
     outside::{SECRET, SECRET_PREFIX, URL},
     stage::Stage,
 };
@@ -27,6 +27,9 @@ use crate::plan::Feature;
 const COMMAND_TIME_MAX: Duration = Duration::from_secs(20);
 /// Time limit of a host's list of machines.
 const LIST_TIME_MAX: Duration = Duration::from_secs(5);
+
+/// The ids of each machine's voters.
+pub type Voters = BTreeMap<String, Vec<u64>>;
 
 #[derive(Clone)]
 pub struct Operator {
@@ -47,7 +50,7 @@ pub struct Ran {
 
 impl Ran {
     pub fn result(self) -> Result<Value> {
-        ensure!(self.is_done, "telegraft {}: {} {}", self.line, self.errors.trim_end(), self.document["problems"]);
+        ensure!(self.is_done, "telegraft {}: {} {}", self.line, self.errors.trim_end(), self.document["troubles"]);
         Ok(self.document)
     }
 }
@@ -78,10 +81,20 @@ fn by_name(list: &Value, text: &str, number: &str) -> Result<BTreeMap<String, u6
     list.as_array().and_then(|all| all.iter().map(pair).collect()).with_context(|| format!("no {number} in {list}"))
 }
 
-async fn groups_at(host: u8) -> Result<BTreeMap<String, u64>> {
-    let mut machines = MachinesClient::new(Channel::from_shared(format!("http://{}", address(host)))?.connect().await?);
-    let mut request = Request::new(ListMachines::default());
+/// Connects to a host without the library.
+pub async fn channel(host: u8) -> Result<Channel> {
+    Ok(Channel::from_shared(format!("http://{}", address(host)))?.connect().await?)
+}
+
+/// A request with the admin's token.
+pub fn as_admin<T>(message: T) -> Result<Request<T>> {
+    let mut request = Request::new(message);
     request.metadata_mut().insert("authorization", format!("Bearer {ADMIN_TOKEN}").parse()?);
+    Ok(request)
+}
+
+async fn groups_at(host: u8) -> Result<BTreeMap<String, u64>> {
+    let (mut machines, request) = (MachinesClient::new(channel(host).await?), as_admin(ListMachines::default())?);
     Ok(machines.list(request).await?.into_inner().machines.into_iter().map(|one| (one.name, one.group)).collect())
 }
 
@@ -168,6 +181,50 @@ impl Operator {
             Ok(())
         };
         self.stage.until("the cluster does not become healthy", is_healthy).await
+    }
+
+    /// Fails unless `status` ends at a host, and says that something is wrong.
+    pub async fn sees_trouble(&self, host: u8) -> Result<()> {
+        let Ran { is_done, document, errors, .. } = self.attempt(host, "status").await?;
+        ensure!(!is_done && document["ok"] == false, "`status` has \"ok\": {} at host {host} {errors}", document["ok"]);
+        Ok(())
+    }
+
+    /// The voters that the members' replicas have. Fails while they differ from each other, or from the planned ones.
+    pub async fn voters(&self) -> Result<Voters> {
+        let mut all = Voters::new();
+        for host in self.hosts.members() {
+            let mut cluster = ClusterClient::new(channel(host).await?);
+            let status = timeout(LIST_TIME_MAX, cluster.status(as_admin(GetStatus::default())?)).await??.into_inner();
+            for mut one in status.machines.into_iter().filter(|one| one.wanted_voters.contains(&status.host_id)) {
+                one.voters.sort_unstable();
+                let (name, has, wants) = (one.machine, one.voters, one.wanted_voters);
+                let known = all.entry(name.clone()).or_insert_with(|| has.clone());
+                ensure!(
+                    has == wants && has == *known,
+                    "{name} has the voters {has:?} at host {host}, and wants {wants:?}"
+                );
+            }
+        }
+        Ok(all)
+    }
+
+    /// The voters, once no replica moves.
+    pub async fn settled_voters(&self) -> Result<Voters> {
+        self.stage.until("a move of replicas does not end", async || self.voters().await).await
+    }
+
+    /// Waits until the hosts that an earlier episode has lost have their shares, for an operation that relies on the placement.
+    pub async fn until_healed(&self) -> Result<()> {
+        let is_healed = async || {
+            let (status, before) = (self.run("status").await?, self.voters().await?);
+            ensure!(!status.to_string().contains("was lost, and is back"), "{}", status["notes"]);
+            // A new host gets its share when it has stayed for so long.
+            sleep(HEAL_AFTER + Duration::from_secs(2)).await;
+            ensure!(self.voters().await? == before, "the voters still change");
+            Ok(())
+        };
+        if self.hosts.heals_soon() { self.stage.until("the healing does not end", is_healed).await } else { Ok(()) }
     }
 
     /// The ids of the cluster's hosts, by their client addresses.

@@ -46,7 +46,8 @@ impl Script {
         let possible = [Load::Names, Load::Signals, Load::Tellers, Load::Shops].into_iter();
         let possible = possible.filter(|load| !(plan.no_calls && load.has_calls()));
         let loads = possible.filter(|load| is_needed(*load) || stage.one_in(load.rarity())).collect();
-        let needs_five = episodes.iter().any(|(operation, _)| *operation == Operation::RecoverMachine);
+        let needs_five =
+            episodes.iter().any(|(operation, _)| *operation == Operation::RecoverMachine || operation.awaits_healing());
         let hosts = plan.hosts.unwrap_or(if needs_five || stage.one_in(3) { 5 } else { 3 });
         let is_large = plan.hosts.is_none() && stage.one_in(LARGE_RARITY);
         Self { hosts: if is_large { stage.pick(&[7, 7, 9]) } else { hosts }, episodes, loads }
@@ -66,6 +67,7 @@ impl Script {
         let needs_two = |(operation, fault): &(Operation, Fault)| {
             *operation == Operation::Replace
                 || operation.loses_writes()
+                || operation.awaits_healing()
                 || matches!(fault, Fault::Afterward | Fault::Forget)
         };
         match (self.is_large(), self.episodes.iter().any(needs_two)) {
@@ -75,9 +77,16 @@ impl Script {
         }
     }
 
-    /// Whether a disk may lose what was not synced. Keeping track of that takes time.
-    pub fn loses_power(&self) -> bool {
-        self.episodes.iter().any(|(_, fault)| matches!(fault, Fault::Power | Fault::Blackout))
+    /// Whether the cluster moves the replicas of a missing host within seconds.
+    pub fn heals_soon(&self) -> bool {
+        self.episodes.iter().any(|(operation, fault)| operation.awaits_healing() || *fault == Fault::Lost)
+    }
+
+    /// Whether a disk may stall, or lose what was not synced. Keeping track of that takes time.
+    pub fn simulates_disks(&self) -> bool {
+        self.episodes
+            .iter()
+            .any(|(_, fault)| matches!(fault, Fault::Power | Fault::Blackout | Fault::Stall | Fault::SlowDisk))
     }
 
     /// Whether an operation can use scheduled backups.

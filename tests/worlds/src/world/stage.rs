@@ -77,8 +77,18 @@ impl Stage {
     }
 
     /// Repeats an attempt until it succeeds. `otherwise` says what is wrong if that takes too long.
-    pub async fn until<T>(&self, otherwise: &str, mut attempt: impl AsyncFnMut() -> Result<T>) -> Result<T> {
-        let (deadline, mut pause) = (Instant::now() + PATIENCE, Duration::from_millis(100));
+    pub async fn until<T>(&self, otherwise: &str, attempt: impl AsyncFnMut() -> Result<T>) -> Result<T> {
+        self.within(PATIENCE, otherwise, attempt).await
+    }
+
+    /// Like [`Self::until`], with another time limit.
+    pub async fn within<T>(
+        &self,
+        time: Duration,
+        otherwise: &str,
+        mut attempt: impl AsyncFnMut() -> Result<T>,
+    ) -> Result<T> {
+        let (deadline, mut pause) = (Instant::now() + time, Duration::from_millis(100));
         loop {
             match attempt().await {
                 Err(_) if Instant::now() < deadline => sleep(pause).await,
