@@ -124,6 +124,28 @@ async fn clients_writes_are_refused_while_a_majority_of_the_disks_is_full() -> R
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_machine_that_has_halted_for_lack_of_space_resumes_when_there_is_some() -> Result<()> {
+    let mut cluster = Cluster::start_with(Plan { hosts: 1, ..Plan::default() }).await?;
+    cluster.install(telegraft_modules::KV).await?;
+    cluster.install(telegraft_modules::CHAT).await?;
+    let alice = chat::user_in_chat(cluster.clients(), "alice").await?;
+    // A disk without room for so small a machine takes no new activation, so the host applies the second one again.
+    cluster.kill(1)?;
+    std::fs::remove_dir_all(cluster.host(1)?.data_dir().join("machines/1"))?;
+    cluster.host(1)?.simulate("free_bytes = 1000000")?;
+    cluster.start_host(1).await?;
+    until("the halt", PATIENCE, async || {
+        let halted = cluster.machine(1).await?.halted;
+        ensure!(halted.contains("MiB of free disk space"), "{halted}");
+        Ok(())
+    })
+    .await?;
+    set_free(&cluster, 1, ENOUGH).await?;
+    until_accepted(&cluster, 1, &alice).await?;
+    cluster.passed()
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_follower_whose_disk_is_nearly_exhausted_takes_no_more_writes_and_catches_up_later() -> Result<()> {
     let (mut cluster, alice) = cluster().await?;
     let leader = cluster.wait_for_leader().await?.id;

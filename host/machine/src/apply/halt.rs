@@ -59,7 +59,7 @@ impl Core {
                 None if self.lost(&activate.digest)?.is_some() => Ok(None),
                 None => match self.cannot_prepare(&activate.digest)? {
                     Some(why) => Ok(Some(why.into())),
-                    None => Ok(self.lacks_room(now, activate)?.map(Halt::from)),
+                    None => self.lacks_room(now, activate),
                 },
             },
             Body::Rollback(rollback) => self.cannot_roll_back(now, rollback),
@@ -90,8 +90,11 @@ impl Core {
     /// Why this host does not run the active module; `None` if it does.
     fn lacks_engine(&self, now: &Volatile) -> Option<Halt> {
         let why = other_engine(&now.active.as_ref()?.record, &self.options().engine)?;
-        (!self.stands_in(now, now.meta.applied + 1))
-            .then(|| Halt { why: why.message(), waits_for: Some(WaitsFor::State) })
+        (!self.stands_in(now, now.meta.applied + 1)).then(|| Halt {
+            why: why.message(),
+            waits_for: Some(WaitsFor::State),
+            needed_bytes: 0,
+        })
     }
 
     /// Whether this replica applies the entry at `index` in place of an engine that no host has. That ends as soon as the
@@ -140,6 +143,7 @@ impl Core {
                  could differ. Run the version of Telegraft with that engine here"
             ),
             waits_for: Some(WaitsFor::Named(engine.to_owned())),
+            needed_bytes: 0,
         })
     }
 
@@ -163,7 +167,7 @@ impl Core {
     }
 
     /// Why the disk has no room for the state that this activation, the next entry, keeps; `None` if it has.
-    fn lacks_room(&self, now: &Volatile, activate: &Activate) -> Result<Option<String>, MachineFault> {
+    fn lacks_room(&self, now: &Volatile, activate: &Activate) -> Result<Option<Halt>, MachineFault> {
         if now.active.is_none() {
             return Ok(None);
         }
@@ -188,16 +192,18 @@ impl Core {
             Err(ended) => return ended.rejected().map(|_| None),
         };
         let last = catalog::schema_version(conn, &active.record.name)?;
-        Ok(last.is_none_or(|last| last < active.record.schema).then(|| {
-            format!(
+        Ok(last.is_none_or(|last| last < active.record.schema).then(|| Halt {
+            why: format!(
                 "the next entry, {at}, activates module {}, which changes the schema, and the state before it is kept for \
-                 a rollback. That needs {} MiB of free disk space in {}, and there are {}. Nothing was changed: make room \
-                 and start this host again, and it continues with that entry",
+                 a rollback. That needs {} MiB of free disk space in {}, and there are {}. Nothing was changed: make room, \
+                 and the machine continues with that entry",
                 active.label,
                 needed.div_ceil(1 << 20),
                 self.dir().display(),
                 free >> 20
-            )
+            ),
+            waits_for: None,
+            needed_bytes: needed,
         }))
     }
 }

@@ -116,7 +116,7 @@ impl SqliteMachine {
     /// [`applied_index`](telegraft_ports::Machine::applied_index).
     pub fn await_data(&mut self) {
         let waits_for = WaitsFor::Data;
-        self.core.halt(Halt { why: waits_for.to_string(), waits_for: Some(waits_for) });
+        self.core.halt(Halt { why: waits_for.to_string(), waits_for: Some(waits_for), needed_bytes: 0 });
     }
 
     /// Replaces the state by a snapshot, and calls `watch` after each step.

@@ -107,12 +107,14 @@ pub(crate) struct Halt {
     pub why: String,
     /// What it waits for, if it can continue by itself.
     pub waits_for: Option<WaitsFor>,
+    /// The free disk space with which it would continue, in bytes; 0 if that is not what it lacks.
+    pub needed_bytes: u64,
 }
 
 impl From<String> for Halt {
     /// A reason that somebody must remove.
     fn from(why: String) -> Halt {
-        Halt { why, waits_for: None }
+        Halt { why, waits_for: None, needed_bytes: 0 }
     }
 }
 
@@ -167,6 +169,7 @@ impl Core {
         self.open = Open::new(database);
         self.published.raise_fence(loaded.committed.fence);
         self.published.inherit(loaded.committed.inherited.clone());
+        self.published.need_space(0);
         self.loaded = loaded;
         self.tell_changes(self.committed());
         self.publish_alarms()?;
@@ -280,6 +283,7 @@ impl Core {
 
     /// The machine applies nothing more.
     pub(crate) fn halt(&mut self, halt: Halt) {
+        self.published.need_space(halt.needed_bytes);
         self.loaded.halted = Some(halt);
     }
 

@@ -225,6 +225,12 @@ impl MachineReader {
         self.inner.published.verified()
     }
 
+    /// If the machine has halted for lack of disk space: the free bytes with which it continues when it is opened again. Cheap.
+    #[must_use]
+    pub fn needed_bytes(&self) -> Option<u64> {
+        Some(self.inner.published.needed_bytes()).filter(|bytes| *bytes > 0)
+    }
+
     /// The machine's time: the newest of any entry, in microseconds since the Unix epoch. Cheap.
     #[must_use]
     pub fn time_us(&self) -> u64 {

@@ -91,6 +91,7 @@ pub(crate) struct Published {
     unsettled: AtomicU64,
     time_us: AtomicU64,
     data_bytes: AtomicU64,
+    needed_bytes: AtomicU64,
     active: ArcSwapOption<ActiveModule>,
     inherited: ArcSwapOption<Inherited>,
     effects: Mutex<(Index, EffectDigest)>,
@@ -188,6 +189,14 @@ impl Published {
 
     pub(crate) fn data_bytes(&self) -> u64 {
         self.data_bytes.load(Ordering::Acquire)
+    }
+
+    pub(crate) fn needed_bytes(&self) -> u64 {
+        self.needed_bytes.load(Ordering::Acquire)
+    }
+
+    pub(crate) fn need_space(&self, bytes: u64) {
+        self.needed_bytes.store(bytes, Ordering::Release);
     }
 
     pub(crate) fn active(&self) -> Option<Arc<ActiveModule>> {

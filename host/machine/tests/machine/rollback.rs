@@ -391,7 +391,7 @@ fn a_host_without_room_for_the_kept_state_halts_until_there_is_some() {
     assert_eq!(outcomes.iter().map(Result::is_ok).collect::<Vec<_>>(), [true, true, false, true]);
     let why = rig.machine.halted().expect("halted");
     let place = format!("MiB of free disk space in {}, and there are 5", rig.dir.display());
-    assert!(why.contains(&place) && why.contains("start this host again"), "{why}");
+    assert!(why.contains(&place) && rig.reader.needed_bytes() > Some(5 << 20), "{why}");
     assert!(why.contains(&format!("the next entry, {}, activates module probe 2", first + 4)), "{why}");
     // Nothing is half done. A restart without more disk space changes nothing.
     for _ in 0..2 {

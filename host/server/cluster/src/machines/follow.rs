@@ -29,7 +29,7 @@ enum Job {
     Duty(Duty),
     /// Stop it, and start it with rebuilt data: the data was found to be damaged.
     Rebuild,
-    /// Stop it, and start it with the directory's newest order to resume.
+    /// Stop it, and start it with the directory's newest order to resume, or with the disk space that it lacked.
     Resume,
 }
 
@@ -80,6 +80,7 @@ impl Follower {
         if !self.waiting.is_empty() {
             let _ = self.machines.current_directory(std::time::Instant::now() + DIRECTORY_PATIENCE).await;
         }
+        let mut room = Box::pin(self.machines.clone().until_room());
         loop {
             let now = directory.borrow_and_update().clone();
             self.note(now);
@@ -94,6 +95,10 @@ impl Follower {
             tokio::select! {
                 changed = directory.changed() => if changed.is_err() { return },
                 damaged = damage.found() => damaged.into_iter().for_each(|group| self.consider(group)),
+                groups = &mut room => {
+                    groups.into_iter().for_each(|group| self.resume(group));
+                    room.set(self.machines.clone().until_room());
+                }
                 Some((group, done)) = self.running.next() => self.end(group, done),
                 () = tokio::time::sleep_until(self.retry_at), if !self.failed.is_empty() => {
                     std::mem::take(&mut self.failed).into_iter().for_each(|group| self.consider(group));
@@ -138,6 +143,14 @@ impl Follower {
             Some(job) => self.waiting.insert(group, job),
             None => self.waiting.remove(&group),
         };
+    }
+
+    /// Has a replica started again, unless its group has another job.
+    fn resume(&mut self, group: u64) {
+        let is_halted = self.machines.of_group(group).is_some_and(|machine| machine.reader.needed_bytes().is_some());
+        if is_halted && !self.busy.contains(&group) {
+            self.waiting.entry(group).or_insert(Job::Resume);
+        }
     }
 
     /// Begins as many jobs as may run: first those that calls are waiting for.

@@ -11,7 +11,7 @@ use telegraft_server_base::process::simulated::Simulated;
 use telegraft_server_replica::process::crashes::Work;
 use telegraft_server_transport::connections;
 
-use super::Machines;
+use super::{Machines, room};
 
 impl Machines {
     /// The options with which a machine starts on this host, whose log ends at `last_index`. Fails if opening it has crashed the host repeatedly.
@@ -32,6 +32,7 @@ impl Machines {
             commits_singly_through: if self.shared.crashes.was_in_commit(record.group) { last_index } else { 0 },
             session_entries: Simulated::at_start().session_entries.unwrap_or(REMEMBERED),
             failpoint: failpoint(),
+            free_bytes: room::free_bytes,
             ..MachineOptions::default()
         })
     }
