@@ -237,10 +237,11 @@ async fn a_host_refuses_the_data_of_another_host_and_a_folder_without_its_log() 
     let log = second.join("log");
     fs::rename(&log, &aside)?;
     cluster.host_mut(2)?.start()?;
-    let status = cluster.host_mut(2)?.wait_for_end(PATIENCE).context("it began a new log")?;
-    let output = cluster.host(2)?.output()?;
-    ensure!(!status.success() && output.contains("has lost writes that it acknowledged"), "{output}");
+    until_waiting(&cluster, 2, "has lost writes that it acknowledged").await?;
+    ensure!(!log.exists(), "it began a new log");
     fs::rename(&aside, &log)?;
+    until("the host to start with its log", PATIENCE, async || cluster.machine(2).await).await?;
+    cluster.kill(2)?;
 
     let identity = second.join("identity");
     fs::rename(&identity, &aside)?;
@@ -251,6 +252,33 @@ async fn a_host_refuses_the_data_of_another_host_and_a_folder_without_its_log() 
     fs::rename(&aside, &identity)?;
     cluster.start_all().await?;
     cluster.wait_for_agreement().await?;
+    cluster.passed()
+}
+
+/// Waits until a host says that it waits, and `why`.
+pub async fn until_waiting(cluster: &Cluster, id: u64, why: &str) -> Result<()> {
+    until(why, PATIENCE, async || {
+        let waiting = cluster.client(id)?.status(false).await?.waiting;
+        ensure!(waiting.contains(why), "{waiting}");
+        Ok(())
+    })
+    .await
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_address_proves_nothing_and_a_disk_may_be_mounted_late() -> Result<()> {
+    let tables = Plan::default().tables + "[heal]\nafter = \"1s\"\n";
+    let mut cluster = Cluster::start_with(Plan { tables, ..Plan::default() }).await?;
+    let (data, disk) = (cluster.host(3)?.data_dir(), cluster.folder()?.join("disk"));
+    cluster.kill(3)?;
+    fs::rename(&data, &disk)?;
+    fs::create_dir(&data)?;
+    cluster.host_mut(3)?.start()?;
+    until_waiting(&cluster, 3, "If its data is lost, run `telegraft cluster replace 3`").await?;
+    fs::remove_dir_all(&data)?;
+    fs::rename(&disk, &data)?;
+    cluster.wait_for_members(3).await?;
+    ensure!(cluster.client(3)?.status(false).await?.host_id == 3);
     cluster.passed()
 }
 

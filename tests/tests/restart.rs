@@ -18,6 +18,8 @@ use telegraft_tests::{
     polling::{PATIENCE, until},
 };
 
+use crate::hosts::until_waiting;
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_killed_host_restarts_and_catches_up() -> Result<()> {
     let mut cluster = Cluster::start_with_chat().await?;
@@ -117,8 +119,11 @@ fn files_below(folder: &Path) -> Result<Vec<(u64, PathBuf)>> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_host_with_a_damaged_log_refuses_to_start_and_reports_it() -> Result<()> {
-    let mut cluster = Cluster::start_with_chat().await?;
+async fn a_host_with_a_damaged_log_reports_it_and_is_replaced_once_when_that_is_safe() -> Result<()> {
+    let tables = Plan::default().tables + "[heal]\nafter = \"1s\"\n";
+    let mut cluster = Cluster::start_with(Plan { tables, ..Plan::default() }).await?;
+    cluster.install(telegraft_modules::CHAT).await?;
+    at(cluster.client(1)?, &["cluster", "healing", "pause", "--json"]).await?.json()?;
     let alice = chat::user_in_chat(cluster.clients(), "alice").await?;
     for count in 0..20 {
         chat::send(cluster.clients(), count, &alice, &format!("message {count}")).await?;
@@ -145,15 +150,31 @@ async fn a_host_with_a_damaged_log_refuses_to_start_and_reports_it() -> Result<(
     fs::write(&journal, bytes)?;
 
     cluster.host_mut(3)?.start()?;
-    let status = cluster.host_mut(3)?.wait_for_end(Duration::from_secs(20)).context("a damaged log was accepted")?;
-    ensure!(!status.success(), "{status}");
-    let output = cluster.host(3)?.output()?.to_lowercase();
-    ensure!(output.contains("corrupt") || output.contains("damaged"), "the message does not name the damage");
-    ensure!(output.contains("keep this host's data folder"), "an operator may lose writes by emptying it");
-    ensure!(!output.contains("panicked"), "it panicked instead of reporting an error");
+    for part in ["healing is paused", "is damaged", "Keep this host's data folder", "telegraft host repair --replace"] {
+        until_waiting(&cluster, 3, part).await?;
+    }
 
     // The other hosts continue without this one.
     chat::send(&cluster.clients()[..2], 0, &alice, "without host 3").await?;
+    cluster.kill(3)?;
+    at(cluster.client(1)?, &["cluster", "healing", "resume", "--json"]).await?.json()?;
+    cluster.kill(2)?;
+    cluster.host_mut(3)?.start()?;
+    until_waiting(&cluster, 3, "start the others first").await?;
+    ensure!(journal.exists(), "the data was moved without a majority");
+
+    cluster.start_host(2).await?;
+    cluster.wait_for_members(3).await?;
+    ensure!(cluster.client(3)?.status(false).await?.host_id == 4 && data.join("replaced-3/log").exists());
+    let index = cluster.machine(1).await?.applied_index;
+    ensure!(chat::read_all(cluster.client(3)?, &alice.user, index).await?.len() == 21);
+
+    // The same disk fails again.
+    cluster.kill(3)?;
+    fs::remove_dir_all(data.join("log"))?;
+    cluster.host_mut(3)?.start()?;
+    ensure!(!cluster.host_mut(3)?.wait_for_end(PATIENCE)?.success());
+    ensure!(cluster.host(3)?.output()?.contains("it was replaced before"));
     cluster.passed()
 }
 

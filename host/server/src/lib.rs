@@ -12,7 +12,10 @@ mod log_filter;
 
 pub use telegraft_server_access::jwt::{Claimed as ClaimedByJwt, Keys as JwtKeys};
 pub use telegraft_server_base::telemetry::{recent::RecentLines, stderr::stderr_for_log};
-pub use telegraft_server_cluster::{membership::recovery, modules::signature};
+pub use telegraft_server_cluster::{
+    membership::{joining::Restart, recovery},
+    modules::signature,
+};
 pub use telegraft_server_events::webhooks::requests::urls as webhook_urls;
 pub use telegraft_server_member::peers::wire;
 pub use telegraft_server_transport::listen::Remote;

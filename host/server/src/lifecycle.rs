@@ -8,6 +8,7 @@ use std::{
 };
 
 use anyhow::{Context as _, bail};
+use futures::FutureExt as _;
 use telegraft_config::settings::{LogKind, Settings};
 use telegraft_log::KEEP_DATA;
 use telegraft_ports::{LogWriter, chain, memory::HOST};
@@ -33,9 +34,10 @@ use telegraft_server_cluster::{
     membership::{
         duplicates,
         hosts::Hosts,
-        joining::{become_member, check_folder, keep, own_address, record},
+        joining::{Restart, become_member, check_folder, keep, own_address, record},
         migration,
         newcomer::Newcomer,
+        successor,
     },
     modules::instances,
     snapshots::take,
@@ -90,7 +92,8 @@ const INTERVAL: Duration = Duration::from_millis(5);
 ///
 /// # Errors
 ///
-/// Fails if the host cannot start, or if a fault (of the disk, of the machine) stops it.
+/// Fails if the host cannot start, or if a fault (of the disk, of the machine) stops it. After [`Restart`], the caller must run
+/// the program again.
 pub fn serve(settings: Settings) -> anyhow::Result<()> {
     HOST.set_total(settings.memory_budget());
     telegraft_machine::keep_less_memory();
@@ -171,15 +174,13 @@ async fn run(settings: Settings) -> anyhow::Result<()> {
     let host = HostState::new(settings, identity.folder_id, member, address, ports);
     // Only now is it certain that the data folder exists, in which the file must not be.
     keys.reload().await?;
-    if let Some(original) = duplicates::find_original(&host, &identity).await? {
-        tokio::select! {
-            () = stop.wait() => {}
-            () = duplicates::stay_out(&host, &original, &newcomer) => {}
-        }
-        return Ok(());
+    tokio::select! {
+        () = stop.wait() => return Ok(()),
+        checked = stay_out_if_unfit(&host, &identity, &newcomer) => checked?,
     }
     waiting.leave_peer_port().await;
-    let host = Host::start(host, (authenticator, keys), &identity, faults)?;
+    let host = Host::start(host.clone(), (authenticator, keys), &identity, faults)
+        .map_err(|error| successor::after_failed_start(&host, &identity, error))?;
     if let Some(recovery) = identity.recovery {
         host.finish_recovery(recovery);
     }
@@ -187,6 +188,7 @@ async fn run(settings: Settings) -> anyhow::Result<()> {
     let peer_server = tokio::spawn(listen::serve_peers(peers, host.services.for_peers()));
     tokio::select! {
         () = host.until_main(&newcomer) => {}
+        () = successor::until_due(&host.services.machines) => return host.stop(true).await.and(Err(Restart.into())),
         () = newcomer.report_waiting(systemd::SERVING_WAIT_MAX) => {}
         fault = fault_inbox.recv() => {
             return fault.map_or(Ok(()), |fault| Err(fault.into()));
@@ -198,6 +200,32 @@ async fn run(settings: Settings) -> anyhow::Result<()> {
     }
     waiting.stop().await;
     host.serve((client, http), fault_inbox, (stop, peer_server)).await
+}
+
+/// Keeps a duplicate from starting, and a host that is to be replaced.
+async fn stay_out_if_unfit(host: &HostState, identity: &Identity, newcomer: &Newcomer) -> anyhow::Result<()> {
+    if let Some(original) = duplicates::find_original(host, identity).await? {
+        duplicates::stay_out(host, &original, newcomer).await;
+    } else if let Some(found) = identity.damage.clone() {
+        tokio::select! {
+            () = newcomer.report_waiting(Duration::ZERO) => {}
+            ended = successor::give_way(host, found, newcomer) => ended?,
+        }
+    } else {
+        return Ok(());
+    }
+    Err(Restart.into())
+}
+
+fn log_start(host: &HostState) {
+    tracing::info!(
+        host = host.id(),
+        cluster = host.member.cluster,
+        client = %host.settings.client_listen,
+        peer = %host.settings.peer_listen,
+        http = %host.settings.http_listen,
+        "this host is up"
+    );
 }
 
 fn raise_open_files() {
@@ -237,7 +265,8 @@ impl Host {
         start_telemetry(&host, &faults)?;
         let damage = Arc::<Damage>::default();
         let (logs, writer) = open_log(settings, damage.clone(), identity.has_log)?;
-        let (log, log_thread) = LogThread::start(writer, faults.clone())?;
+        let timed = host.clone();
+        let (log, log_thread) = LogThread::start(writer, faults.clone(), move |time| timed.delays.synced(time))?;
         let groups = Groups::default();
         let pools = Pools::start(&host, &faults)?;
         spawn_task("memory", faults.clone(), pressure::watch());
@@ -336,19 +365,13 @@ impl Host {
             tokio::spawn(listen::serve_clients(clients, routes, stopped.clone())),
             tokio::spawn(listen::serve_http(monitoring, router, stopped)),
         ];
-        tracing::info!(
-            host = host.id(),
-            cluster = host.member.cluster,
-            client = %host.settings.client_listen,
-            peer = %host.settings.peer_listen,
-            http = %host.settings.http_listen,
-            "this host is up"
-        );
+        log_start(host);
 
-        let fault = tokio::select! {
-            () = told.wait() => None,
-            fault = faults.recv() => fault,
-            () = systemd::report_serving(host.id(), &host.member.cluster, || machines.not_ready()) => None,
+        let (fault, restarts) = tokio::select! {
+            () = told.wait() => (None, false),
+            fault = faults.recv() => (fault, false),
+            () = successor::until_due(machines) => (None, true),
+            () = systemd::report_serving(host.id(), &host.member.cluster, || machines.not_ready()) => (None, false),
         };
         if matches!(fault, Some(Fault::Log(_))) {
             machines.replicas().iter().for_each(|replica| replica.end_turns());
@@ -365,7 +388,9 @@ impl Host {
             ),
         }
         host.leading.stop();
-        systemd::report_stopping().await;
+        if !restarts {
+            systemd::report_stopping().await;
+        }
         // The host serves as usual until other hosts lead its groups.
         let led = fault.is_none() && hand_over(machines).await;
         // Calls under way may end. They need the connections to the peers, whose streams never end by themselves.
@@ -385,9 +410,10 @@ impl Host {
             Archiver::new(&features.backups, machines).before_stop().await;
         }
         peer_server.abort();
-        self.stop(fault.is_some() || !faults.is_empty()).await?;
+        self.stop(restarts || fault.is_some() || !faults.is_empty()).await?;
         // A fault may have occurred while the host was stopping.
-        fault.or_else(|| faults.try_recv().ok().map(anyhow::Error::from)).map_or(Ok(()), Err)
+        fault.or_else(|| faults.try_recv().ok().map(anyhow::Error::from)).map_or(Ok(()), Err)?;
+        if restarts && told.wait().now_or_never().is_none() { Err(Restart.into()) } else { Ok(()) }
     }
 
     /// Ends all threads, and waits for them. If that takes too long, ends the process; its status says whether it `has_failed`.
@@ -405,7 +431,8 @@ impl Host {
             tracing::warn!(
                 "this host ends before its machines have applied all entries: they continue at the next start"
             );
-            large::forget();
+            // The disk may have stalled.
+            let _ = tokio::time::timeout(STOP_GRACE, tokio::task::spawn_blocking(large::forget)).await;
             exit_at_once(i32::from(has_failed));
         };
         Ok(stopped?)

@@ -351,6 +351,37 @@ async fn a_damaged_entry_quarantines_one_replica_until_the_host_is_repaired() ->
     cluster.passed()
 }
 
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_host_with_a_damaged_entry_serves_until_no_machine_needs_it_and_is_then_replaced() -> Result<()> {
+    let mut cluster = with_accounts(3, "[heal]\nafter = \"1s\"\n").await?;
+    // Each host gets one.
+    let singles = ["a", "b", "c"];
+    for name in singles {
+        succeed(&cluster, 1, &format!("machine create {name} --replicas 1")).await?;
+    }
+    write_and_damage_an_entry(&mut cluster, 3).await?;
+    cluster.start_host(3).await?;
+    until("the refusal", PATIENCE, async || {
+        ensure!(cluster.host(3)?.output()?.contains("has no majority without host 3"));
+        Ok(())
+    })
+    .await?;
+    for name in singles {
+        succeed(&cluster, 1, &format!("machine drop {name} --yes")).await?;
+    }
+    until("a new member", PATIENCE, async || {
+        ensure!(cluster.client(3)?.status(false).await?.host_id == 4);
+        Ok(())
+    })
+    .await?;
+    cluster.wait_for_members(3).await?;
+    check_accounts(&cluster, 3).await?;
+    succeed(&cluster, 1, "status").await?;
+    ensure!(succeed(&cluster, 1, "audit").await?.contains("its log of the machine main is damaged"));
+    ensure!(cluster.host(3)?.data_dir().join("replaced-3/machines/1/machine.db").exists());
+    cluster.passed()
+}
+
 /// Runs a command at a host until it succeeds, and returns what it prints.
 async fn succeed(cluster: &Cluster, host: u64, line: &str) -> Result<String> {
     let arguments: Vec<&str> = line.split(' ').collect();

@@ -10,7 +10,7 @@ use telegraft_proto::{
 };
 use telegraft_tests::{
     client::HostClient,
-    cluster::Cluster,
+    cluster::{Cluster, Plan},
     command::at,
     polling::{PATIENCE, until},
 };
@@ -206,6 +206,30 @@ async fn hosts_move_and_are_replaced_with_their_certificates() -> Result<()> {
     fs::write(&kept, fs::read_to_string(&kept)? + "\n")?;
     certs(&site.certs, &["revoke", text(&site.of_host(3).join("peer.pem"))]).await?.json()?;
     site.wait_for_status(3, "the certificate was revoked").await?;
+    site.cluster.passed()
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_host_with_an_empty_disk_takes_its_place_by_its_certificate() -> Result<()> {
+    let tables = Plan::default().tables + "[heal]\nafter = \"1s\"\n";
+    let mut site = Site::beside(Cluster::prepare(Plan { tables, ..Plan::default() }).await?).await?;
+    (1..=3).try_for_each(|id| site.configure(id, id, ""))?;
+    site.create().await?;
+    // The first host of a cluster often knows no others.
+    let config = site.cluster.host(1)?.config();
+    let text = fs::read_to_string(&config)?.replace("host_id = 1\n", "\n");
+    let without_hosts: Vec<&str> = text.split("\n\n").filter(|table| !table.contains("[[hosts]]")).collect();
+    fs::write(config, without_hosts.join("\n\n"))?;
+    for (id, successor) in [(3, 4), (1, 5)] {
+        site.cluster.kill(id)?;
+        site.cluster.host(id)?.wipe()?;
+        site.cluster.host_mut(id)?.start()?;
+        site.wait_until_healthy().await?;
+        let hosts = site.hosts().await?;
+        ensure!(hosts[2]["host_id"] == successor && hosts[2]["certificate_name"] == format!("host-{id}"), "{hosts:?}");
+    }
+    let audit = site.ask(2, &["audit"]).await?;
+    ensure!(audit.stdout.matches("an empty data folder").count() == 2, "{audit:?}");
     site.cluster.passed()
 }
 

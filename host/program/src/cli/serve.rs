@@ -1,14 +1,14 @@
 //! `telegraft serve` and `config`: run one host in this process, or print its settings. The flags are generated from
 //! the list of keys, so every key has one.
 
-use std::{io::IsTerminal, path::PathBuf, sync::LazyLock};
+use std::{io::IsTerminal, os::unix::process::CommandExt as _, path::PathBuf, sync::LazyLock};
 
 use clap::{Arg, ArgMatches, Args, Command, FromArgMatches};
 use serde_json::json;
 use telegraft_cli_base::{failure::Failure, output::Output, streams::stderr_line};
 use telegraft_config::settings::{KEYS, Key, Loaded, LogFormat, Settings, Sources, TelemetrySettings, load};
 use telegraft_ports::chain;
-use telegraft_server::{RecentLines, stderr_for_log, with_present_targets};
+use telegraft_server::{RecentLines, Restart, stderr_for_log, with_present_targets};
 use tracing_appender::non_blocking::WorkerGuard;
 use tracing_subscriber::{EnvFilter, fmt::writer::MakeWriterExt as _};
 
@@ -110,9 +110,23 @@ pub fn serve(args: &ServeArgs) -> Result<(), Failure> {
         telegraft_machine::rename_engine(suffix);
     }
     let loaded = args.settings.load()?;
-    let _queue = start_log(&loaded.settings.telemetry)?;
-    telegraft_server::serve(loaded.settings)
-        .map_err(|error| Failure::refused(format!("the host stopped: {}", chain(&*error))))
+    let queue = start_log(&loaded.settings.telemetry)?;
+    // Later the path is not known any more if an upgrade has replaced the file.
+    let program = std::env::current_exe();
+    match telegraft_server::serve(loaded.settings) {
+        Err(error) if error.is::<Restart>() => {
+            drop(queue);
+            let error = program.map_or_else(|unknown| unknown, run_again);
+            Err(Failure::refused(format!("the host stopped, and must be started again: {error}")))
+        }
+        ended => ended.map_err(|error| Failure::refused(format!("the host stopped: {}", chain(&*error)))),
+    }
+}
+
+/// Runs the program from its beginning in this process, so that no supervisor is needed. Returns only if that fails.
+fn run_again(program: PathBuf) -> std::io::Error {
+    let mut arguments = std::env::args_os();
+    std::process::Command::new(program).arg0(arguments.next().unwrap_or_default()).args(arguments).exec()
 }
 
 /// Starts the host's log, on stderr. Dropping the result writes the lines that are still queued.

@@ -8,13 +8,14 @@ use std::{
 };
 
 use anyhow::Context as _;
-use telegraft_directory::has_replica;
+use telegraft_directory::{DIRECTORY_GROUP, has_replica};
+use telegraft_log::OpenError;
 use telegraft_machine::{MachineOptions, MachineReader, SnapshotFolder, SqliteMachine, open_or_rebuild};
 use telegraft_ports::WaitsFor;
 use telegraft_proto::internal::MachineRecord;
 use telegraft_raft::{Index, Storage};
 use telegraft_server_base::refusal::{Cause, Refusal};
-use telegraft_server_replica::group::status::ReplicaStatus;
+use telegraft_server_replica::{group::status::ReplicaStatus, integrity::damaged_log};
 use tokio::task::spawn_blocking;
 
 use super::{Logs, Machines};
@@ -75,6 +76,30 @@ impl Machines {
         snapshots.set_data_aside(if record.voters.len() > 1 { trusted } else { Index::MAX })?;
         snapshots.rebuild(self.first_index(record.group)?)?;
         Ok(())
+    }
+
+    /// Describes damage to this host's log, which cannot be rebuilt; `None` if none is known.
+    pub(crate) async fn damage_to_log(self: &Arc<Self>) -> Option<String> {
+        if self.shared.damage.of_log_table().is_some() {
+            return Some("a table of its log is damaged".to_owned());
+        }
+        let quarantined = self.replicas().into_iter().filter(|replica| replica.group.status.has_forked());
+        let (quarantined, failed): (Vec<u64>, _) = (quarantined.map(|it| it.group.id).collect(), self.all_failed());
+        if quarantined.is_empty() && failed.is_empty() {
+            return None;
+        }
+        let machines = self.clone();
+        let found = spawn_blocking(move || {
+            let Logs::Durable(logs) = &machines.logs else { return None };
+            let data_dir = &machines.shared.host.settings.data_dir;
+            let is_recorded = |group: &u64| data_dir.join(format!("{}{group}", damaged_log::RECORD)).exists();
+            let is_corrupt = |group: &u64| matches!(logs.group_lazily(*group), Err(OpenError::Corrupt { .. }));
+            quarantined.into_iter().find(is_recorded).or_else(|| failed.into_keys().find(is_corrupt))
+        });
+        Some(match found.await.ok()?? {
+            DIRECTORY_GROUP => "its log of the directory is damaged".to_owned(),
+            group => format!("its log of the machine {} is damaged", self.shared.host.machine_name(group)),
+        })
     }
 
     /// Index of the oldest entry in the log of a group.

@@ -3,10 +3,10 @@
 //!
 //! Owns the first write to the data folder. `api::waiting` has the services that the host offers meanwhile.
 
-use std::{collections::BTreeMap, sync::Arc, time::Duration};
+use std::{collections::BTreeMap, fmt, sync::Arc, time::Duration};
 
-use anyhow::{Context as _, bail};
-use telegraft_config::settings::{HostAddress, LogKind, Settings};
+use anyhow::{Context as _, bail, ensure};
+use telegraft_config::settings::{HostAddress, LogKind, Plaintext, Settings};
 use telegraft_directory::FEATURE_LEVEL;
 use telegraft_proto::internal::{HostRecord, JoinReply, JoinRequest};
 use telegraft_raft::NodeId;
@@ -27,6 +27,18 @@ use super::{
 
 /// Pause between two rounds of requests to all known hosts.
 const PAUSE: Duration = Duration::from_millis(250);
+
+/// The error with which a host ends if its program must start again, because its data folder has changed or is about to.
+#[derive(Debug)]
+pub struct Restart;
+
+impl fmt::Display for Restart {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("this host starts again")
+    }
+}
+
+impl std::error::Error for Restart {}
 
 /// The addresses at which clients and other hosts reach this host.
 ///
@@ -86,8 +98,11 @@ pub async fn become_member(
 ) -> anyhow::Result<Option<Identity>> {
     let address = own_address(settings, settings.host_id)?;
     let listed = settings.hosts.iter().filter(|host| host.id != settings.host_id).map(|host| &host.peer);
-    let candidates = settings.join.iter().chain(listed).map(|other| Candidate::new(other, peer_port));
-    let candidates = candidates.collect::<Result<Vec<Candidate>, _>>()?;
+    let mut folder = known.unwrap_or_else(Identity::new);
+    let mut others: Vec<&String> = settings.join.iter().chain(listed).collect();
+    others.extend(folder.join.iter().filter(|other| !others.contains(other)).collect::<Vec<_>>());
+    let candidates = others.into_iter().map(|other| Candidate::new(other, peer_port));
+    let mut candidates = candidates.collect::<Result<Vec<Candidate>, _>>()?;
     if !lock.has_folder() && settings.join.is_empty() && !candidates.is_empty() {
         bail!(
             "the data folder {} does not exist. If this host was a member: is the disk mounted, and is `data_dir` right? If the \
@@ -96,9 +111,9 @@ pub async fn become_member(
             settings.data_dir.display()
         );
     }
-    let folder = known.unwrap_or_else(Identity::new);
     let host = Some(record(settings, &address, folder.folder_id));
-    let request = JoinRequest { host, timing: timing(settings), cluster_id: String::new() };
+    let request = JoinRequest { host, timing: timing(settings), ..JoinRequest::default() };
+    let knows_callers = peer_port.tls().is_some_and(|tls| tls.settings.plaintext == Plaintext::Refuse);
     if candidates.is_empty() {
         tracing::warn!("{ALONE}");
     } else {
@@ -112,8 +127,17 @@ pub async fn become_member(
             () = stop.wait() => return Ok(None),
             () = newcomer.report_waiting(Duration::ZERO) => continue,
             reply = join(&request, &candidates, newcomer) => break (membership(settings, reply)?, None),
-            Some(why) = requests.expected.recv(), if !lock.has_folder() => {
-                bail!("the data folder {} does not exist: {why}", settings.data_dir.display())
+            restart = until_mounted(settings), if !candidates.is_empty() => return Err(restart.into()),
+            Some(why) = requests.expected.recv() => {
+                ensure!(lock.has_folder(), "the data folder {} does not exist: {why}", settings.data_dir.display());
+                // The configuration of a cluster's first host names no others.
+                if let Some(caller) = newcomer.caller().filter(|_| knows_callers && candidates.is_empty()) {
+                    candidates.push(Candidate::new(&caller, peer_port)?);
+                    folder.join.push(caller);
+                    check_unused(settings)?;
+                    keep(settings, &folder)?;
+                }
+                continue;
             }
             Some(create) = requests.create.recv() => create,
         };
@@ -123,8 +147,9 @@ pub async fn become_member(
             Some(why) => drop(answer.send(Err(why))),
         }
     };
-    let identity = Identity { member: Some(member.clone()), ..folder };
+    let identity = Identity { member: Some(member.clone()), join: Vec::new(), ..folder };
     lock.create(&settings.data_dir)?;
+    check_unused(settings)?;
     keep(settings, &identity)?;
     tracing::info!(host = member.host_id, cluster = member.cluster, id = %member.cluster_id, "this host is a member");
     if let Some(answer) = answer {
@@ -132,6 +157,21 @@ pub async fn become_member(
         let _ = answer.send(Ok(member));
     }
     Ok(Some(identity))
+}
+
+/// Fails if a member's data has appeared in the data folder, as on a disk that was mounted late.
+fn check_unused(settings: &Settings) -> Result<(), Restart> {
+    match Identity::read(&settings.data_dir) {
+        Ok(Some(Identity { member: Some(_), .. })) => Err(Restart),
+        _ => Ok(()),
+    }
+}
+
+async fn until_mounted(settings: &Settings) -> Restart {
+    while check_unused(settings).is_ok() {
+        tokio::time::sleep(PAUSE).await;
+    }
+    Restart
 }
 
 /// Refuses a data folder that belongs to another host than the one in the settings.

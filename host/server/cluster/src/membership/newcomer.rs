@@ -107,6 +107,11 @@ impl Newcomer {
         }
     }
 
+    /// The peer address of a member that has just opened a stream to this host.
+    pub(super) fn caller(&self) -> Option<String> {
+        self.expected_by.lock().clone().filter(|(_, at)| at.elapsed() < EXPECTED_LASTS).map(|(address, _)| address)
+    }
+
     /// Publishes why this host waits, and what to do. Returns whether that is new.
     pub fn waits_because(&self, why: String) -> bool {
         self.why.send_if_modified(|known| std::mem::replace(known, why) != *known)
@@ -124,9 +129,8 @@ impl Newcomer {
 
     /// What to do if this host asks no others, although a cluster has a member at its address. Only they know that it was one.
     fn expected(&self) -> Option<String> {
-        let expected_by = self.expected_by.lock();
-        let (address, at) = expected_by.as_ref()?;
-        (at.elapsed() < EXPECTED_LASTS && *self.why.borrow() == ALONE).then(|| {
+        let address = self.caller()?;
+        (*self.why.borrow() == ALONE).then(|| {
             format!(
                 "the cluster of the host at {address} has a member at this host's address, but this host does not have that \
                  member's data folder. Is the disk mounted, and is `data_dir` right? If the data is lost, run `telegraft cluster \

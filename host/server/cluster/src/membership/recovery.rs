@@ -44,6 +44,8 @@ use tokio::sync::watch;
 use super::{duplicates, joining::check_folder};
 use crate::{machines::directory_data::REBUILDING, modules::stored::DirectoryModules};
 
+/// The name of the folder with the data of a replaced host, before its id.
+pub(super) const ASIDE: &str = "replaced-";
 /// How long to try to reach a host that is said to be lost.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 /// Bytes of the log that are read at a time.
@@ -139,6 +141,7 @@ impl Survivor {
             member: Some(member),
             recovery: Some(recovery.clone()),
             last_address: None,
+            damage: None,
             ..self.identity.clone()
         };
         self.identity.write(&self.settings.data_dir)?;
@@ -211,7 +214,12 @@ impl OldData {
         {
             return Err(error.into());
         }
-        Ok(Self { host_id: member.host_id, cluster_id: member.cluster_id.to_string(), data_dir: data_dir.to_owned() })
+        Ok(Self::of(&member, data_dir))
+    }
+
+    /// The data of a member that has not opened it.
+    pub(super) fn of(member: &Membership, data_dir: &Path) -> Self {
+        Self { host_id: member.host_id, cluster_id: member.cluster_id.to_string(), data_dir: data_dir.to_owned() }
     }
 
     /// Moves everything that belongs to the member into a folder within the data folder, and returns that. The host then starts
@@ -221,9 +229,13 @@ impl OldData {
     ///
     /// Fails if a file cannot be moved.
     pub fn set_aside(&self) -> anyhow::Result<PathBuf> {
-        let aside = self.data_dir.join(format!("replaced-{}", self.host_id));
+        let aside = self.data_dir.join(format!("{ASIDE}{}", self.host_id));
         let move_all = || {
             fs::create_dir_all(&aside)?;
+            // First, so that the host does not run on a part of its data after an interruption.
+            if self.data_dir.join(LOG_FOLDER).exists() {
+                fs::rename(self.data_dir.join(LOG_FOLDER), aside.join(LOG_FOLDER))?;
+            }
             for file in fs::read_dir(&self.data_dir)? {
                 let name = file?.file_name().to_string_lossy().into_owned();
                 let is_record = [forks::RECORD, damaged_log::RECORD].iter().any(|record| name.starts_with(record));

@@ -90,6 +90,23 @@ pub struct Identity {
     /// The peer address with which the host has last run. The original of a copied folder may still be there.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub last_address: Option<String>,
+    /// Set for the one start at which the host asks to be replaced.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub damage: Option<FoundDamage>,
+    /// Until the host is a member: peer addresses to ask besides those in its configuration.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub join: Vec<String>,
+}
+
+/// Damage to a host's log.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct FoundDamage {
+    /// What is damaged, for the audit log.
+    pub reason: String,
+    /// Why the host cannot start; `None` if it can.
+    pub start_error: Option<String>,
+    /// The peer addresses of the other hosts.
+    pub hosts: Vec<String>,
 }
 
 /// A recovery of a cluster from this host's data that has not ended.
@@ -137,6 +154,8 @@ impl Identity {
             has_log: false,
             recovery: None,
             last_address: None,
+            damage: None,
+            join: Vec::new(),
         }
     }
 

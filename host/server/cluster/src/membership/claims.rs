@@ -1,0 +1,283 @@
+//! Decides whether a host that has lost its data, or whose log is damaged, is replaced without an operator. Owns the proof that it
+//! is the member, the wait for `heal.after`, and the checks beyond those of `telegraft cluster replace`.
+//!
+//! The host repeats its *claim* to all members (`joining`, `successor`), and any of them may remove it. The proof is the member's
+//! certificate or the id of its data folder. Both can be copied, so the host must also have the member's address, and the member
+//! must stay down for the whole wait.
+
+use std::{
+    collections::BTreeMap,
+    sync::Arc,
+    time::{Duration, Instant},
+};
+
+use parking_lot::Mutex;
+use telegraft_config::settings::format_duration;
+use telegraft_directory::{GroupMembers, HEALING_LEVEL, State, command};
+use telegraft_ports::cut;
+use telegraft_proto::internal::{
+    HostClaim, HostRecord, HostState as Standing, JoinReply, LogEndsRequest, SetHostState, directory_command::Body,
+    join_reply::Verdict,
+};
+use telegraft_raft::NodeId;
+use telegraft_server_base::{
+    process::faults::spawn_task,
+    refusal::{Cause, Refusal},
+};
+use telegraft_server_member::calling::client::Call;
+
+use crate::{
+    healing,
+    machines::{Machines, for_peers::log_ends},
+};
+
+/// How long a claim lasts if it is not repeated, and how long if its host was told to start again.
+const CLAIM_LASTS: Duration = Duration::from_secs(30);
+const RESTART_MAX: Duration = Duration::from_secs(300);
+/// Time limit for all groups to confirm their members, and for the removal.
+const CHECK_TIMEOUT: Duration = Duration::from_secs(20);
+/// Maximum length of a reason, in bytes. The audit log keeps no more.
+const REASON_BYTES_MAX: usize = 256;
+
+const PAUSED: &str = "healing is paused until `telegraft cluster healing resume`";
+
+/// The claims that this host hears, by member.
+static CLAIMS: Mutex<BTreeMap<NodeId, Heard>> = Mutex::new(BTreeMap::new());
+
+/// A claim that is being repeated.
+struct Heard {
+    folder_id: String,
+    /// When the wait began. It begins again with each check, which wakes all groups.
+    since: Instant,
+    last: Instant,
+    stage: Stage,
+}
+
+#[derive(Clone, PartialEq, Eq)]
+enum Stage {
+    /// This and the next have the reason why the last check has failed.
+    Waits(Option<String>),
+    Checking(Option<String>),
+    /// The host has passed the check while it ran. Only one without it proves that all groups have their majority.
+    Passed,
+}
+
+/// Answers the claim of a member whose log is damaged.
+pub(super) fn of_member(machines: &Arc<Machines>, caller: &HostRecord, claim: HostClaim) -> Result<JoinReply, Refusal> {
+    let state = machines.shared().host.directory.current();
+    let verdict = match proven_by_folder(&state, caller) {
+        _ if state.cluster_id.is_empty() => Err("another member is still starting".to_owned()),
+        Ok(id) => hear(machines, id, &caller.folder_id, claim),
+        Err(verdict) => Ok(verdict),
+    };
+    let verdict = verdict.map_err(|why| Refusal::new(Cause::NotChanged, why))?;
+    Ok(JoinReply { verdict: verdict.into(), ..JoinReply::default() })
+}
+
+/// If a host that asks to join has been a member, takes that as its claim, and refuses it until the member is removed.
+pub(super) fn of_newcomer(machines: &Arc<Machines>, caller: &HostRecord) -> Result<(), Refusal> {
+    let Some(id) = proven_by_certificate(&machines.shared().host.directory.current(), caller) else { return Ok(()) };
+    let reason = "it has returned with its certificate and an empty data folder".to_owned();
+    hear(machines, id, &caller.folder_id, HostClaim { reason, runs: false }).map(drop).map_err(|why| {
+        let message = format!(
+            "this is host {id} without its data folder, and {why}. Is the disk mounted? If the data is lost, you can also run \
+             `telegraft cluster replace {id}`"
+        );
+        Refusal::new(Cause::NotChanged, message)
+    })
+}
+
+/// The member that a host with an empty data folder has been, if its certificate proves that, and it could join in its place.
+fn proven_by_certificate(state: &State, new: &HostRecord) -> Option<NodeId> {
+    let old = state.host(state.holder_of_certificate(&new.certificate_name)?)?;
+    // A member without a name may have the same certificate.
+    let is_its_own = state.present().all(|host| !host.certificate_name.is_empty() || host.state() == Standing::Invited);
+    let can_join = state.hosts.values().all(|host| host.folder_id != new.folder_id)
+        && state.host(new.id).is_none_or(|named| named.id == old.id);
+    (is_its_own && can_join && is_replaceable(state, old, new)).then_some(old.id)
+}
+
+/// The member whose file `identity` a host has, if it may be replaced. Otherwise the final answer.
+fn proven_by_folder(state: &State, caller: &HostRecord) -> Result<NodeId, Verdict> {
+    let is_proven = |old: &&Arc<HostRecord>| {
+        !old.folder_id.is_empty()
+            && old.folder_id == caller.folder_id
+            && (old.certificate_name.is_empty() || old.certificate_name == caller.certificate_name)
+    };
+    let old = state.hosts.get(&caller.id).filter(is_proven).filter(|old| is_replaceable(state, old, caller));
+    if old.ok_or(Verdict::NeedsOperator)?.state() != Standing::Removed {
+        return Ok(caller.id);
+    }
+    // A host that an operator has removed stays out. Only a removal after a claim has a reason.
+    let target = caller.id.to_string();
+    let mut removals = state.audit.after(0).filter(|it| it.action == "host.remove" && it.target == target);
+    let was_claimed = removals.any(|it| it.actor.is_none() && !it.detail.is_empty());
+    Err(if was_claimed { Verdict::Removed } else { Verdict::NeedsOperator })
+}
+
+/// A host that an operator has drained would return as an active one.
+fn is_replaceable(state: &State, old: &HostRecord, caller: &HostRecord) -> bool {
+    (HEALING_LEVEL..=caller.level).contains(&state.level)
+        && old.peer_address == caller.peer_address
+        && old.state() != Standing::Draining
+}
+
+/// Takes the claim of a host that has proven to be member `id`, and acts on it in due time. The error says what it waits for.
+fn hear(machines: &Arc<Machines>, id: NodeId, folder_id: &str, claim: HostClaim) -> Result<Verdict, String> {
+    let (host, now) = (&machines.shared().host, Instant::now());
+    let (after, is_paused) = (host.settings.heal.after, host.directory.current().is_healing_paused);
+    let is_up_elsewhere = !claim.runs && !host.is_down(id);
+    let mut all = CLAIMS.lock();
+    let lasts = |heard: &Heard| if heard.stage == Stage::Passed && !claim.runs { RESTART_MAX } else { CLAIM_LASTS };
+    all.retain(|other, heard| now - heard.last < lasts(heard) && (*other != id || heard.folder_id == folder_id));
+    let first = || Heard { folder_id: folder_id.to_owned(), since: now, last: now, stage: Stage::Waits(None) };
+    let heard = all.entry(id).or_insert_with(first);
+    heard.last = now;
+    if is_up_elsewhere {
+        heard.since = now;
+        return Err(format!("host {id} is still connected"));
+    }
+    let failure = match &heard.stage {
+        Stage::Waits(failure) | Stage::Checking(failure) => failure.clone(),
+        Stage::Passed => None,
+    };
+    match &heard.stage {
+        _ if is_paused => return Err(PAUSED.to_owned()),
+        Stage::Passed if claim.runs => return Ok(Verdict::Stop),
+        Stage::Waits(_) if now - heard.since < after => {
+            let waits = || format!("the cluster replaces it after {} (`heal.after`)", format_duration(after));
+            return Err(failure.unwrap_or_else(waits));
+        }
+        Stage::Checking(_) => {}
+        Stage::Waits(_) | Stage::Passed => {
+            heard.stage = Stage::Checking(failure.clone());
+            let (machines, deadline) = (machines.clone(), now + CHECK_TIMEOUT);
+            spawn_task("claim", machines.shared().faults.clone(), async move {
+                let done = match check(&machines, id, claim.runs, deadline).await {
+                    Ok(_) if claim.runs => Ok(Stage::Passed),
+                    Ok(state) => remove(&machines, id, &claim, &state, deadline).await.map(|()| Stage::Waits(None)),
+                    Err(refusal) => Err(refusal),
+                };
+                let failed = |why: Refusal| Stage::Waits(Some(format!("it cannot be replaced yet: {}", why.message)));
+                if let Some(heard) = CLAIMS.lock().get_mut(&id) {
+                    (heard.since, heard.stage) = (Instant::now(), done.unwrap_or_else(failed));
+                }
+            });
+        }
+    }
+    Err(failure.unwrap_or_else(|| "the cluster is checking whether it can replace it".to_owned()))
+}
+
+/// Checks that the cluster can do without a member now. Returns the state in which it can.
+async fn check(machines: &Machines, id: NodeId, runs: bool, deadline: Instant) -> Result<Arc<State>, Refusal> {
+    let host = &machines.shared().host;
+    let refuse = |why: String| Refusal::new(Cause::NotChanged, why);
+    // A damaged host may be connected, and still not vote.
+    let is_damaged = |other| CLAIMS.lock().get(&other).is_some_and(|heard| heard.last.elapsed() < CLAIM_LASTS);
+    let is_up =
+        |other| !host.is_down(other) && if other == id { !runs } else { !is_damaged(other) && !host.is_stalled(other) };
+    let has_majorities = |state: &State, groups: &[GroupMembers]| {
+        state.check_replace(id, groups, is_up).map_err(|why| refuse(why.to_string()))
+    };
+    // If there is no majority, only this host's own knowledge can explain the refusal.
+    has_majorities(&host.directory.current(), &machines.members())?;
+    let groups = machines.members_now(None, deadline).await?;
+    let state = host.directory.current();
+    has_majorities(&state, &groups)?;
+    if runs && let Some(group) = relying_on(machines, id, &groups).await {
+        return Err(refuse(format!("too few other replicas of group {group} run: see `telegraft status`")));
+    }
+    let is_changing = |group: &GroupMembers| {
+        let mut wanted = state.machines.get(&group.group).into_iter().flat_map(|record| &record.voters);
+        wanted.any(|other| is_up(*other) && !group.has_vote(*other))
+    };
+    if state.is_healing_paused {
+        Err(refuse(PAUSED.to_owned()))
+    } else if state.host(id).is_none_or(|old| old.state() == Standing::Draining) {
+        Err(refuse(format!("host {id} has just been drained or removed")))
+    } else if state.vacancies().next().is_some() || groups.iter().any(is_changing) {
+        Err(refuse("another host has yet to join, or to get its replicas".to_owned()))
+    } else {
+        Ok(state)
+    }
+}
+
+/// Removes a member, unless another one has left since the state that was `checked`.
+async fn remove(
+    machines: &Arc<Machines>,
+    id: NodeId,
+    claim: &HostClaim,
+    checked: &State,
+    deadline: Instant,
+) -> Result<(), Refusal> {
+    let set = SetHostState {
+        host_id: id,
+        state: Standing::Removed.into(),
+        active: checked.active_ids(),
+        replaces: true,
+        reason: format!("to be replaced: {}", cut(&claim.reason, REASON_BYTES_MAX)),
+        plan: healing::requests::vacate(machines, None, id, deadline).await?,
+    };
+    machines.directory().writes.submit(command(Body::SetHostState(set)), deadline).await.map(drop)
+}
+
+/// A group whose other replicas with an intact log are no majority. A host that runs has helped to confirm the members.
+async fn relying_on(machines: &Machines, id: NodeId, groups: &[GroupMembers]) -> Option<u64> {
+    let (host, mut intact) = (&machines.shared().host, BTreeMap::<u64, usize>::new());
+    let own = || groups.iter().filter(|group| group.has_vote(id));
+    for other in host.peer_ids().into_iter().chain([host.id()]).filter(|other| *other != id) {
+        let asked: Vec<u64> = own().filter(|one| one.members.voters.contains(&other)).map(|one| one.group).collect();
+        let reply = match other == host.id() {
+            true => log_ends(machines, &asked),
+            false => Call::to(host, other).log_ends(LogEndsRequest { groups: asked.clone() }).await.unwrap_or_default(),
+        };
+        for (group, last) in asked.into_iter().zip(reply.last_indexes) {
+            *intact.entry(group).or_default() += usize::from(last > 0);
+        }
+    }
+    own()
+        .find(|one| intact.get(&one.group).is_none_or(|count| *count <= one.members.voters.len() / 2))
+        .map(|one| one.group)
+}
+
+#[cfg(test)]
+mod tests {
+    use telegraft_proto::internal::DirectoryState;
+
+    use super::*;
+
+    fn member(id: NodeId) -> HostRecord {
+        HostRecord {
+            id,
+            folder_id: format!("folder {id}"),
+            peer_address: format!("host-{id}:7401"),
+            certificate_name: format!("host-{id}"),
+            level: HEALING_LEVEL,
+            state: Standing::Active.into(),
+            ..HostRecord::default()
+        }
+    }
+
+    #[test]
+    fn only_the_member_itself_has_a_claim() {
+        let proofs = |level, hosts: [HostRecord; 2], caller: HostRecord| {
+            let state = State::from(DirectoryState { hosts: hosts.into(), level, ..DirectoryState::default() });
+            let emptied = HostRecord { folder_id: "new".to_owned(), ..caller.clone() };
+            (proven_by_certificate(&state, &emptied), proven_by_folder(&state, &caller))
+        };
+        let (both, none) = (|| [member(1), member(2)], (None, Err(Verdict::NeedsOperator)));
+        assert_eq!(proofs(HEALING_LEVEL, both(), member(2)), (Some(2), Ok(2)));
+        assert_eq!(proofs(HEALING_LEVEL - 1, both(), member(2)), none);
+        let unnamed = |id| HostRecord { certificate_name: String::new(), ..member(id) };
+        for caller in [unnamed(2), HostRecord { peer_address: "copy:7401".to_owned(), ..member(2) }] {
+            assert_eq!(proofs(HEALING_LEVEL, both(), caller), none);
+        }
+        for by_operator in [Standing::Draining, Standing::Removed] {
+            let hosts = [member(1), HostRecord { state: by_operator.into(), ..member(2) }];
+            assert_eq!(proofs(HEALING_LEVEL, hosts, member(2)), none);
+        }
+        assert_eq!(proofs(HEALING_LEVEL, [unnamed(1), member(2)], member(2)), (None, Ok(2)));
+        let only_the_address = HostRecord { folder_id: "other".to_owned(), ..unnamed(2) };
+        assert_eq!(proofs(HEALING_LEVEL, [unnamed(1), unnamed(2)], only_the_address), none);
+    }
+}

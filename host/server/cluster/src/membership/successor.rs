@@ -1,0 +1,214 @@
+//! How a host whose log is damaged becomes its own successor: it asks the cluster to remove it (`claims`), and only then sets its
+//! data aside, and joins as a new host.
+//!
+//! No file may be open for that. So the process that finds the damage notes it in the file `identity`, and ends with [`Restart`].
+//! The note counts for one start, because an operator may have removed the cause before the next. A host that can still serve does
+//! so until the cluster is ready to do without it.
+
+use std::{
+    fs,
+    os::unix::fs::MetadataExt as _,
+    path::Path,
+    sync::Arc,
+    time::{Duration, Instant},
+};
+
+use anyhow::{bail, ensure};
+use telegraft_directory::{Directory, HEALING_LEVEL, State};
+use telegraft_log::OpenError;
+use telegraft_ports::chain;
+use telegraft_proto::internal::{HostClaim, JoinRequest, join_reply::Verdict};
+use telegraft_server_base::process::beat;
+use telegraft_server_member::{
+    folder::identity::{FoundDamage, Identity},
+    host::state::HostState,
+};
+use telegraft_server_replica::{
+    integrity::forks,
+    start::{DIRECTORY_FOLDER, LOG_FOLDER, MACHINES_FOLDER},
+};
+use tokio::task::spawn_blocking;
+
+use super::{
+    join_request::Candidate,
+    joining::{Restart, record},
+    newcomer::Newcomer,
+    recovery::{ASIDE, OldData},
+};
+use crate::machines::Machines;
+
+/// Interval at which a host that runs looks for damage, and repeats its claim.
+const INTERVAL: Duration = Duration::from_secs(2);
+/// Pause between the claims of a host that does not run.
+const PAUSE: Duration = Duration::from_millis(500);
+/// How long a host that could still serve stays away for its removal. Longer than the cluster's check may take.
+const ABSENCE_MAX: Duration = Duration::from_secs(25);
+
+/// Turns the error of a start into [`Restart`] if the log is damaged or missing, and the cluster may replace this host.
+pub fn after_failed_start(host: &HostState, identity: &Identity, error: anyhow::Error) -> anyhow::Error {
+    let data_dir = &host.settings.data_dir;
+    let reason = if error.chain().any(|cause| matches!(cause.downcast_ref(), Some(OpenError::Corrupt { .. }))) {
+        "its log is damaged"
+    } else if identity.has_log && matches!(data_dir.join(LOG_FOLDER).try_exists(), Ok(false)) {
+        "its log is missing"
+    } else {
+        return error;
+    };
+    let state = Some(host.directory.current()).filter(|state| !state.hosts.is_empty());
+    let state = state.or_else(|| stored_directory(data_dir));
+    let hosts = others(host, state.as_deref());
+    if hosts.is_empty() || identity.recovery.is_some() {
+        return error;
+    }
+    let found = FoundDamage { reason: reason.to_owned(), start_error: Some(chain(&*error)), hosts };
+    match check_folder(host).and_then(|()| note(data_dir, Some(found))) {
+        Ok(()) => Restart.into(),
+        Err(why) => {
+            tracing::warn!("this host is not replaced automatically: {}", chain(&*why));
+            error
+        }
+    }
+}
+
+/// Waits until the log of this running host is damaged, and the cluster can do without it. Then it must stop, and start again.
+pub async fn until_due(machines: &Arc<Machines>) {
+    let (host, mut said) = (&machines.shared().host, String::new());
+    loop {
+        beat::wait(if said.is_empty() { machines.scan_interval(INTERVAL) } else { INTERVAL }).await;
+        let Some(reason) = machines.damage_to_log().await else { continue };
+        let found = FoundDamage { reason, start_error: None, hosts: others(host, Some(&host.directory.current())) };
+        let attempt = async {
+            let (checked, data_dir) = (host.clone(), host.settings.data_dir.clone());
+            spawn_blocking(move || check_folder(&checked)).await??;
+            // The old data stays on this disk, and a successor without space would have fewer replicas than this host.
+            let bytes: u64 = machines.all().iter().map(|machine| machine.reader.data_bytes()).sum();
+            let room = host.space.free_bytes().saturating_sub(host.settings.disk.free_min);
+            ensure!(room / 2 > bytes, "its disk has no space for new copies of its machines beside the old ones");
+            let verdict = ask(host, &found, true).await.map_err(anyhow::Error::msg)?;
+            ensure!(verdict != Verdict::NeedsOperator, "only an operator can replace it");
+            spawn_blocking(move || note(&data_dir, Some(found))).await?
+        };
+        let Err(why) = attempt.await.map_err(|why| chain(&*why)) else { return };
+        if why != said {
+            tracing::warn!("this host has a damaged log: {why}");
+            said = why;
+        }
+    }
+}
+
+/// Waits until the cluster has removed this host, and sets its data aside. Afterward the host must start again: as a new one, or
+/// as it was if it can run after all.
+///
+/// # Errors
+///
+/// Fails if the host cannot start and needs an operator, or if its data folder cannot be changed.
+pub async fn give_way(host: &HostState, found: FoundDamage, newcomer: &Newcomer) -> anyhow::Result<()> {
+    let (data_dir, begun) = (&host.settings.data_dir, Instant::now());
+    note(data_dir, None)?;
+    let has_log = || data_dir.join(LOG_FOLDER).exists();
+    let (had_log, what) = (has_log(), found.start_error.as_ref().unwrap_or(&found.reason));
+    let say = |why: &str| {
+        let text = format!("this host waits to be replaced ({why}): {what}");
+        if newcomer.waits_because(text.clone()) {
+            tracing::error!("{text}");
+        }
+    };
+    say("it is asking the others");
+    loop {
+        let answer = ask(host, &found, false).await;
+        ensure!(Identity::read(data_dir)?.is_some_and(|now| now.folder_id == host.folder_id), "its data was moved");
+        match answer {
+            Ok(Verdict::Removed) => break,
+            _ if !had_log && has_log() => return Ok(()),
+            Ok(_) if found.start_error.is_some() => bail!("{what}"),
+            Err(why) if found.start_error.is_some() || begun.elapsed() < ABSENCE_MAX => say(&why),
+            Ok(_) | Err(_) => return Ok(()),
+        }
+        tokio::time::sleep(PAUSE).await;
+    }
+    let aside = OldData::of(&host.member, data_dir).set_aside()?;
+    tracing::warn!(
+        "host {} was removed because {}, and joins as a new host. Check the disk, and remove {} when everything works",
+        host.id(),
+        found.reason,
+        aside.display()
+    );
+    Identity { join: found.hosts, ..Identity::new() }.write(data_dir)
+}
+
+/// Makes the claim to all other hosts. Returns the verdict, or what the host waits for.
+async fn ask(host: &HostState, found: &FoundDamage, runs: bool) -> Result<Verdict, String> {
+    let request = JoinRequest {
+        host: Some(record(&host.settings, &host.address, host.folder_id)),
+        // Hosts that know no claims refuse the request for this.
+        timing: String::new(),
+        cluster_id: host.member.cluster_id.to_string(),
+        claim: Some(HostClaim { reason: found.reason.clone(), runs }),
+    };
+    let mut asked = Vec::new();
+    for candidate in found.hosts.iter().filter_map(|address| Candidate::new(address, &host.ports.peer).ok()) {
+        let request = &request;
+        asked.push(async move { candidate.ask(request).await });
+    }
+    let answers = futures::future::join_all(asked).await;
+    let verdict = answers.iter().flatten().map(|reply| reply.verdict()).max();
+    let refusal = answers.into_iter().filter_map(Result::err).max_by_key(|refusal| refusal.is_member);
+    match (verdict, refusal) {
+        (Some(verdict @ (Verdict::Stop | Verdict::Removed)), _) => Ok(verdict),
+        // A host that asks for an operator may have an outdated directory.
+        (_, Some(refusal)) if refusal.is_member == Some(true) => Err(refusal.why),
+        (None, Some(_)) => Err("no other member can be reached".to_owned()),
+        _ => Ok(Verdict::NeedsOperator),
+    }
+}
+
+/// The peer addresses of the hosts that could replace this one.
+fn others(host: &HostState, directory: Option<&State>) -> Vec<String> {
+    let mut all: Vec<&String> = match directory {
+        Some(state) if state.level < HEALING_LEVEL => Vec::new(),
+        Some(state) => state.present().filter(|it| it.id != host.id()).map(|it| &it.peer_address).collect(),
+        None => {
+            let listed = host.member.hosts.iter().chain(&host.settings.hosts);
+            listed.map(|it| &it.peer).chain(&host.settings.join).collect()
+        }
+    };
+    all.sort_unstable();
+    all.dedup();
+    all.into_iter().filter(|address| **address != host.address.peer).cloned().collect()
+}
+
+/// The state in the directory's file, if that is intact.
+fn stored_directory(data_dir: &Path) -> Option<Arc<State>> {
+    let (folder, (tell, told)) = (data_dir.join(DIRECTORY_FOLDER), std::sync::mpsc::channel());
+    fs::metadata(Directory::file(&folder)).ok().filter(|file| file.len() > 0)?;
+    Directory::open(&folder, move |state| drop(tell.send(Arc::new(state.clone())))).ok()?;
+    told.try_recv().ok().filter(|state| !state.hosts.is_empty())
+}
+
+/// Refuses a data folder that an operator must look at.
+fn check_folder(host: &HostState) -> anyhow::Result<()> {
+    let data_dir = &host.settings.data_dir;
+    // An attempt to fill this folder may have been interrupted.
+    let (own, disk) = (format!("{ASIDE}{}", host.id()), fs::metadata(data_dir)?.dev());
+    for file in fs::read_dir(data_dir)? {
+        let file = file?;
+        let (name, path) = (file.file_name().to_string_lossy().into_owned(), file.path());
+        ensure!(
+            !name.starts_with(ASIDE) || name == own,
+            "it was replaced before, so its disk may be faulty. If it is not, remove {}",
+            path.display()
+        );
+        ensure!(!name.starts_with(forks::RECORD), "a log has forked, and may have writes that the others lack");
+        if [LOG_FOLDER, DIRECTORY_FOLDER, MACHINES_FOLDER].contains(&&*name) {
+            let folder = file.metadata()?;
+            ensure!(!folder.is_symlink() && folder.dev() == disk, "{} is a link or a mount point", path.display());
+        }
+    }
+    Ok(())
+}
+
+/// Sets the note for the next start. This also shows that the disk can still be written.
+fn note(data_dir: &Path, damage: Option<FoundDamage>) -> anyhow::Result<()> {
+    let Some(identity) = Identity::read(data_dir)? else { bail!("the file `identity` is gone") };
+    Identity { damage, ..identity }.write(data_dir)
+}
