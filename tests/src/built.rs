@@ -48,7 +48,9 @@ pub fn find(name: &str) -> Result<PathBuf> {
 
 fn ensure_current(program: &Path) -> Result<()> {
     let built = fs::metadata(program)?.modified()?;
-    for source in telegraft_components::sources_of(program).context(ADVICE)? {
+    // A commit changes only what `--version` prints.
+    let is_code = |source: &PathBuf| !source.iter().any(|part| part.as_encoded_bytes().ends_with(b".git"));
+    for source in telegraft_components::sources_of(program).context(ADVICE)?.into_iter().filter(is_code) {
         let is_older = fs::metadata(&source).and_then(|file| file.modified()).is_ok_and(|changed| changed <= built);
         ensure!(is_older, "{} has changed since {} was built. {ADVICE}", source.display(), program.display());
     }
@@ -66,7 +68,7 @@ mod tests {
         let folder = tempfile::tempdir()?;
         let [program, source] = ["telegraft", "a source.rs"].map(|name| folder.path().join(name));
         let escaped = source.display().to_string().replace(' ', "\\ ");
-        fs::write(program.with_extension("d"), format!("{}: {escaped}\n", program.display()))?;
+        fs::write(program.with_extension("d"), format!("{}: {escaped} /gone/.git/HEAD\n", program.display()))?;
         let at = |seconds| SystemTime::UNIX_EPOCH + Duration::from_secs(seconds);
         fs::File::create(&program)?.set_modified(at(20))?;
 

@@ -12,7 +12,7 @@ fn main() -> ExitCode {
     // The bound on a statement's memory decides results, so every command that applies entries needs it.
     telegraft_machine::stop_counting_memory();
     telegraft_machine::enable_memory_budgets();
-    telegraft_program::cli::run()
+    telegraft_program::cli::run(telegraft_commit::version!())
 }
 
 /// Restores the default action for SIGCHLD, so that this process learns how its child processes end. A parent that

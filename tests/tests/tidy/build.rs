@@ -1,4 +1,5 @@
-//! Checks that the settings which keep builds short leave out no test, and forget no crate.
+//! Checks that the settings which keep builds short leave out no test, and forget no crate, and that all packages have one
+//! version.
 
 use std::{collections::BTreeSet, fs, path::Path};
 
@@ -89,4 +90,31 @@ fn an_edit_of_the_machine_compiles_no_crate_that_does_not_run_it() -> Result<()>
     let wrong: Vec<_> =
         users.into_iter().filter(|name| !may.contains(name) && !name.starts_with("telegraft-server-")).collect();
     ensure_none("crates that depend on telegraft-machine", &wrong)
+}
+
+/// The files whose tools cannot read the version from Cargo.toml, each with the text that repeats it.
+const REPEATED_VERSIONS: [(&str, &str); 7] = [
+    ("clients/python/pyproject.toml", "\nversion = \"VERSION\"\n"),
+    ("clients/typescript/package.json", "\n  \"version\": \"VERSION\","),
+    ("clients/typescript/package-lock.json", "\n  \"version\": \"VERSION\","),
+    ("clients/typescript/package-lock.json", "\"@telegraft/client\",\n      \"version\": \"VERSION\","),
+    ("deploy/helm/telegraft/Chart.yaml", "\nversion: VERSION\nappVersion: \"VERSION\"\n"),
+    ("docs/operating/containers.md", "/telegraft:VERSION\n"),
+    ("package.json", "\n  \"version\": \"VERSION\","),
+];
+
+#[test]
+fn all_packages_have_the_version_of_the_workspace() -> Result<()> {
+    let has_own = |package: &Package| {
+        let is_member = package.name.starts_with("telegraft-") && !package.manifest.contains_key("workspace");
+        is_member && package.manifest["package"].get("version").is_none_or(Value::is_str)
+    };
+    let mut wrong: Vec<_> = packages()?.into_iter().filter(has_own).map(|package| package.name).collect();
+    for (file, text) in REPEATED_VERSIONS {
+        let text = text.replace("VERSION", env!("CARGO_PKG_VERSION"));
+        if !fs::read_to_string(root().join(file))?.contains(&text) {
+            wrong.push(format!("{file} lacks {text:?}"));
+        }
+    }
+    ensure_none("packages with another version than that in Cargo.toml", &wrong)
 }

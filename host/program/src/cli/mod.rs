@@ -239,7 +239,7 @@ docs/operating/import.md explains it.")]
     /// Set, list and remove the secrets that hosts add to modules' HTTP calls
     #[command(subcommand)]
     Secret(secret::SecretCommand),
-    /// Create and revoke certificates for TLS
+    /// Create, renew and revoke certificates for TLS
     #[command(subcommand)]
     Certs(certs::CertsCommand),
     /// Create, list and revoke tokens
@@ -288,9 +288,9 @@ impl Command {
     }
 }
 
-/// Parses the command line and runs the command.
-pub fn run() -> ExitCode {
-    let program = groups::in_help(Cli::command());
+/// Parses the command line and runs the command. `--version` prints `version`.
+pub fn run(version: &'static str) -> ExitCode {
+    let program = groups::in_help(Cli::command().version(version));
     let parsed = program.try_get_matches().and_then(|matches| Ok((Cli::from_arg_matches(&matches)?, matches)));
     let (Cli { global, command }, matches) = match parsed {
         Ok(parsed) => parsed,

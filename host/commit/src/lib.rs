@@ -1,0 +1,94 @@
+//! Tells the program from which commit it is built.
+//!
+//! This is a macro, so that a new commit compiles only the `main.rs` that uses it. After a build script, cargo would also compile
+//! the package's library. It reads git's files (gitrepository-layout(5)), because `cargo install --git` needs no `git` program.
+
+#![forbid(unsafe_code)]
+
+use std::{
+    env, fs,
+    path::{Path, PathBuf},
+};
+
+use proc_macro::TokenStream;
+
+/// `git archive` replaces this with the commit, as `.gitattributes` tells it to.
+const ARCHIVED: &str = "$Format:%H$";
+/// Length of a commit's name, as in the names of releases.
+const DIGITS: usize = 8;
+
+/// The version with the commit, such as `1.2.3 (0123abcd)`, or the version alone if the commit is not known. Changes that are not
+/// committed do not show. The caller's package must be in `host/`.
+#[proc_macro]
+pub fn version(_: TokenStream) -> TokenStream {
+    let root = PathBuf::from(env::var_os("CARGO_MANIFEST_DIR").unwrap_or_default()).join("../..");
+    let mut sources = Vec::new();
+    let commit = shortened(ARCHIVED).or_else(|| checked_out(&root, &mut sources));
+    let version = env!("CARGO_PKG_VERSION");
+    let text = commit.map_or_else(|| version.to_owned(), |commit| format!("{version} ({commit})"));
+    // Cargo compiles the caller again when an included file changes. The bytes do not enter the program.
+    let paths = sources.iter().filter_map(|path| path.to_str());
+    let included: String = paths.map(|path| format!("const _: &[u8] = include_bytes!({path:?});")).collect();
+    format!("{{ {included} {text:?} }}").parse().unwrap_or_default()
+}
+
+fn shortened(commit: &str) -> Option<String> {
+    commit.get(..DIGITS).filter(|digits| digits.bytes().all(|digit| digit.is_ascii_hexdigit())).map(str::to_owned)
+}
+
+/// The commit of the clone or the worktree in `root`. Adds the files that change with it to `sources`.
+fn checked_out(root: &Path, sources: &mut Vec<PathBuf>) -> Option<String> {
+    let mut read = |path: PathBuf| {
+        let text = String::from_utf8_lossy(&fs::read(&path).ok()?).trim_end().to_owned();
+        sources.push(path);
+        Some(text)
+    };
+    let link = read(root.join(".git"));
+    let own = root.join(link.as_deref().and_then(|link| link.strip_prefix("gitdir: ")).unwrap_or(".git"));
+    let head = read(own.join("HEAD"))?;
+    let Some(branch) = head.strip_prefix("ref: ") else { return shortened(&head) };
+    let shared = own.join(read(own.join("commondir")).unwrap_or_default());
+    if let Some(commit) = read(shared.join(branch)) {
+        return shortened(&commit);
+    }
+    // The next commit creates the branch's file. Of the files that exist now, it changes only this one.
+    read(own.join("logs/HEAD"));
+    let packed = read(shared.join("packed-refs"))?;
+    shortened(packed.lines().find_map(|line| line.strip_suffix(branch)?.strip_suffix(' '))?)
+}
+
+#[cfg(test)]
+mod tests {
+    use std::process::Command;
+
+    use super::*;
+
+    fn git(folder: &Path, line: &str) -> String {
+        let mut command = Command::new("git");
+        command.current_dir(folder).env_clear().env("PATH", env::var_os("PATH").unwrap());
+        let ran =
+            command.args(["-c", "user.name=a", "-c", "user.email=a@a.test"]).args(line.split(' ')).output().unwrap();
+        assert!(ran.status.success(), "{ran:?}");
+        String::from_utf8(ran.stdout).unwrap()
+    }
+
+    #[test]
+    fn each_kind_of_checkout_names_its_commit_and_a_file_that_the_next_one_changes() {
+        let folder = tempfile::tempdir().unwrap();
+        let root = folder.path();
+        assert_eq!(checked_out(root, &mut Vec::new()), None);
+        git(root, "init");
+        assert_eq!(checked_out(root, &mut Vec::new()), None);
+        let commit = "commit --allow-empty --message=next";
+        for (line, place) in [(commit, ""), ("pack-refs --all", ""), ("checkout --detach", ""), ("worktree add b", "b")]
+        {
+            git(root, line);
+            let (checkout, mut sources) = (root.join(place), Vec::new());
+            assert_eq!(checked_out(&checkout, &mut sources).unwrap(), git(&checkout, "rev-parse HEAD")[..DIGITS]);
+            let contents = || sources.iter().map(|path| fs::read(path).ok()).collect::<Vec<_>>();
+            let before = contents();
+            git(&checkout, commit);
+            assert_ne!(contents(), before, "after {line}");
+        }
+    }
+}
