@@ -5,21 +5,23 @@
 //! peer-ca.pem, peer-ca.key        the CA for the peer port
 //! hosts/NAME/                     all that a host needs, for `tls.folder`
 //! clients/NAME/                   all that a client needs
+//! renewed/KEY.pem                 the certificates of a key that has several, so that they are revoked together
 //! ```
 
 use std::{
     fs::{self, DirBuilder},
-    os::unix::fs::DirBuilderExt as _,
+    os::unix::fs::{DirBuilderExt as _, PermissionsExt as _},
     path::{Path, PathBuf},
     time::{Duration, SystemTime},
 };
 
 use anyhow::{Context as _, bail, ensure};
+use rustls::pki_types::CertificateDer;
 use telegraft_config::{
     settings::host_files,
     tls::{
-        authority::{Authority, CA_LIFE, Issued, Usage},
-        pem::Pem,
+        authority::{Authority, CA_LIFE, Issued, Usage, block},
+        pem::{Facts, Pem},
     },
 };
 
@@ -31,6 +33,8 @@ const CLIENT: [&str; 2] = ["client.pem", "client.key"];
 pub const HOSTS: &str = "hosts";
 /// The folder with those of clients.
 pub const CLIENTS: &str = "clients";
+/// The folder with all certificates of the keys that have several.
+const RENEWED: &str = "renewed";
 /// The client of a cluster for trying.
 const FIRST_CLIENT: &str = "admin";
 /// The permissions of a private key, and of other files.
@@ -130,6 +134,17 @@ impl Authorities {
         Ok(Self { are_new: true, ..Self::open(root)? })
     }
 
+    /// The certificates of a host or a client: for each its CA, the CA's file, its own file and that of its key, and its usage.
+    pub fn certificates(&self, is_host: bool) -> Vec<(&Authority, &'static str, [&'static str; 2], Usage)> {
+        if !is_host {
+            return vec![(&self.clients, host_files::CLIENT_CA, CLIENT, Usage::Client)];
+        }
+        vec![
+            (&self.clients, host_files::CLIENT_CA, host_files::SERVER, Usage::Server),
+            (&self.peers, host_files::PEER_CA, host_files::PEER, Usage::Peer),
+        ]
+    }
+
     /// Writes the folder of a host or a client, whole or not at all. Returns when its first certificate expires.
     pub fn issue(&self, holder: &Holder, root: &Path, life: Duration) -> anyhow::Result<SystemTime> {
         let folder = holder.folder(root);
@@ -137,14 +152,9 @@ impl Authorities {
         private_folder(parent)?;
         let draft = tempfile::Builder::new().prefix(".new-").tempdir_in(parent);
         let draft = draft.with_context(|| format!("cannot write in {}", parent.display()))?;
-        let of_host = [
-            (&self.clients, host_files::CLIENT_CA, host_files::SERVER, Usage::Server),
-            (&self.peers, host_files::PEER_CA, host_files::PEER, Usage::Peer),
-        ];
-        let of_client = [(&self.clients, host_files::CLIENT_CA, CLIENT, Usage::Client)];
         let mut expires = SystemTime::now() + life;
-        for (ca, ca_file, [cert, key], usage) in if holder.is_host() { &of_host[..] } else { &of_client[..] } {
-            let issued = ca.issue(&holder.name, &holder.addresses, *usage, life)?;
+        for (ca, ca_file, [cert, key], usage) in self.certificates(holder.is_host()) {
+            let issued = ca.issue(&holder.name, &holder.addresses, usage, life)?;
             write_new(&draft.path().join(key), issued.key.as_bytes(), SECRET)?;
             write_new(&draft.path().join(cert), issued.cert.as_bytes(), PUBLIC)?;
             write_new(&draft.path().join(ca_file), ca.file.bytes(), PUBLIC)?;
@@ -155,6 +165,44 @@ impl Authorities {
         fs::rename(draft.path(), &folder).with_context(|| format!("cannot create {}", folder.display()))?;
         Ok(expires)
     }
+}
+
+/// The file with the certificates that have the key of this one.
+fn renewals_file(root: &Path, certificate: &CertificateDer<'_>) -> anyhow::Result<PathBuf> {
+    let key = Facts::of(certificate).context("the certificate is damaged")?.public_key;
+    let name: String = key.iter().rev().take(20).map(|byte| format!("{byte:02x}")).collect();
+    Ok(root.join(RENEWED).join(name + ".pem"))
+}
+
+/// A certificate, and the earlier and later ones of its key.
+pub fn with_renewals(
+    root: &Path,
+    certificate: &CertificateDer<'static>,
+) -> anyhow::Result<Vec<CertificateDer<'static>>> {
+    let file = renewals_file(root, certificate)?;
+    let exists = file.try_exists().with_context(|| format!("{} cannot be read", file.display()))?;
+    let mut all = if exists { Pem::read(&file)?.certificates()? } else { Vec::new() };
+    if !all.contains(certificate) {
+        all.push(certificate.clone());
+    }
+    Ok(all)
+}
+
+/// Records that `new`, in PEM format, has the key of `old`. Forgets the certificates of that key that have expired.
+pub fn record_renewal(root: &Path, old: &CertificateDer<'static>, new: &str) -> anyhow::Result<()> {
+    let mut earlier = with_renewals(root, old)?;
+    earlier.retain(|one| Facts::of(one).is_some_and(|facts| facts.expires > SystemTime::now()));
+    let text: String = earlier.iter().map(|one| block("CERTIFICATE", one)).collect();
+    private_folder(&root.join(RENEWED))?;
+    replace(&renewals_file(root, old)?, &(text + new))
+}
+
+/// Keeps other renewals and revocations waiting until the result is dropped, so that none overwrites what another records.
+pub fn lock(root: &Path) -> anyhow::Result<fs::File> {
+    let folder = fs::File::open(root).with_context(|| format!("{} cannot be read", root.display()))?;
+    // Some network file systems cannot lock a folder, which must not prevent a revocation.
+    let _ = folder.lock();
+    Ok(folder)
 }
 
 fn private_folder(path: &Path) -> anyhow::Result<()> {
@@ -171,5 +219,7 @@ pub fn replace(path: &Path, content: &str) -> anyhow::Result<()> {
     let path = &path.canonicalize().unwrap_or_else(|_| path.to_owned());
     let new = path.with_extension(format!("{:08x}.new", rand::random::<u32>()));
     write_new(&new, content.as_bytes(), PUBLIC)?;
+    // Whatever the umask is: a host that reads the file may run as another user. Some file systems have no permissions.
+    let _ = fs::set_permissions(&new, fs::Permissions::from_mode(PUBLIC));
     fs::rename(&new, path).with_context(|| format!("cannot replace {}", path.display()))
 }

@@ -3,5 +3,6 @@
 mod certs;
 mod clients;
 mod peers;
+mod renewal;
 mod roles;
 mod site;

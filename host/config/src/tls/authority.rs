@@ -1,15 +1,18 @@
-//! A small CA: creates and revokes certificates with ECDSA keys (P-256), which every client supports.
+//! A small CA: creates, renews and revokes certificates with ECDSA keys (P-256), which every client supports.
 
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::{
+    net::IpAddr,
+    time::{Duration, SystemTime, UNIX_EPOCH},
+};
 
 use anyhow::{Context as _, ensure};
 use rcgen::{
     BasicConstraints, CertificateParams, CertificateRevocationListParams, DistinguishedName, DnType,
-    ExtendedKeyUsagePurpose, IsCa, Issuer, KeyIdMethod, KeyPair, KeyUsagePurpose, RevokedCertParams, SerialNumber,
-    date_time_ymd,
+    ExtendedKeyUsagePurpose, IsCa, Issuer, KeyIdMethod, KeyPair, KeyUsagePurpose, PublicKeyData, RevokedCertParams,
+    SerialNumber, SubjectPublicKeyInfo, date_time_ymd,
 };
 use rustls::pki_types::CertificateDer;
-use x509_parser::{parse_x509_certificate, parse_x509_crl};
+use x509_parser::{extensions::GeneralName, parse_x509_certificate, parse_x509_crl};
 
 use super::pem::{Facts, Pem, date};
 
@@ -97,9 +100,44 @@ impl Authority {
     ///
     /// Fails if an address is malformed.
     pub fn issue(&self, name: &str, addresses: &[String], usage: Usage, life: Duration) -> anyhow::Result<Issued> {
+        let key = KeyPair::generate()?;
+        let (cert, expires) = self.sign(&key, name, addresses, usage, life)?;
+        Ok(Issued { cert, key: key.serialize_pem(), expires })
+    }
+
+    /// Creates a certificate with the key, the name and the addresses of `old`, which may have expired. Returns it in PEM
+    /// format, and when it expires.
+    ///
+    /// # Errors
+    ///
+    /// Fails if `old` has names that [`issue`](Self::issue) cannot give.
+    pub fn renew(
+        &self,
+        old: &CertificateDer<'_>,
+        usage: Usage,
+        life: Duration,
+    ) -> anyhow::Result<(String, SystemTime)> {
+        let name = Facts::of(old).and_then(|facts| facts.name).context("it has no common name")?;
+        let (_, old) = parse_x509_certificate(old)?;
+        let names = old.subject_alternative_name()?.into_iter().flat_map(|names| &names.value.general_names);
+        let addresses: Option<Vec<String>> = names.map(address).collect();
+        let addresses = addresses.context("it has a name that is neither a DNS name nor an IP address")?;
+        self.sign(&SubjectPublicKeyInfo::from_der(old.public_key().raw)?, &name, &addresses, usage, life)
+    }
+
+    fn sign(
+        &self,
+        key: &impl PublicKeyData,
+        name: &str,
+        addresses: &[String],
+        usage: Usage,
+        life: Duration,
+    ) -> anyhow::Result<(String, SystemTime)> {
         use ExtendedKeyUsagePurpose::{ClientAuth, ServerAuth};
         let expires = (SystemTime::now() + life.min(CA_LIFE)).min(self.facts.expires);
         let mut params = params(name, addresses, expires)?;
+        // The default follows from the key, but a renewed certificate needs its own (RFC 5280, section 4.1.2.2).
+        params.serial_number = Some(SerialNumber::from_slice(&rand::random::<[u8; 16]>()));
         params.is_ca = IsCa::ExplicitNoCa;
         params.use_authority_key_identifier_extension = true;
         params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
@@ -108,8 +146,30 @@ impl Authority {
             Usage::Client => vec![ClientAuth],
             Usage::Peer => vec![ServerAuth, ClientAuth],
         };
-        let key = KeyPair::generate()?;
-        Ok(Issued { cert: params.signed_by(&key, &self.issuer)?.pem(), key: key.serialize_pem(), expires })
+        Ok((params.signed_by(key, &self.issuer)?.pem(), expires))
+    }
+
+    /// When this CA expires.
+    pub fn expires(&self) -> SystemTime {
+        self.facts.expires
+    }
+
+    /// Whether a revocation list in this CA's file has a certificate.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the file or the certificate is damaged.
+    pub fn has_revoked(&self, certificate: &CertificateDer<'_>) -> anyhow::Result<bool> {
+        let (_, parsed) = parse_x509_certificate(certificate)?;
+        for encoded in self.file.revocation_lists()? {
+            let (_, list) = parse_x509_crl(&encoded).with_context(|| self.file.damaged())?;
+            if list.issuer() == parsed.issuer()
+                && list.iter_revoked_certificates().any(|one| one.raw_serial() == parsed.raw_serial())
+            {
+                return Ok(true);
+            }
+        }
+        Ok(false)
     }
 
     /// Whether this CA has signed a certificate.
@@ -162,8 +222,20 @@ impl Authority {
     }
 }
 
+/// The text of a DNS name or an IP address.
+fn address(name: &GeneralName<'_>) -> Option<String> {
+    match *name {
+        GeneralName::DNSName(name) => Some(name.to_owned()),
+        GeneralName::IPAddress(bytes) => {
+            let short = <[u8; 4]>::try_from(bytes).map(IpAddr::from);
+            short.or_else(|_| <[u8; 16]>::try_from(bytes).map(IpAddr::from)).ok().map(|ip| ip.to_string())
+        }
+        _ => None,
+    }
+}
+
 /// Encodes bytes as a block of a PEM file (RFC 7468, section 2).
-fn block(label: &str, bytes: &[u8]) -> String {
+pub fn block(label: &str, bytes: &[u8]) -> String {
     use base64::{Engine as _, engine::general_purpose::STANDARD};
     /// Bytes that give a line of 64 characters.
     const LINE_BYTES: usize = 48;

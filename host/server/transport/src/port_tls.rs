@@ -258,7 +258,8 @@ impl PortTls {
         let (current, port) = (self.current(), self.port);
         let own = self.expiry(&current.own).map(|when| {
             format!(
-                "the certificate of the {port} port {when}: replace {} (docs/operating/tls.md)",
+                "the certificate of the {port} port {when}: replace {}, for example with `telegraft certs renew` \
+                 (docs/operating/tls.md)",
                 self.settings.cert.display()
             )
         });

@@ -1,4 +1,4 @@
-//! `telegraft certs`: creates and revokes certificates in a folder with two CAs.
+//! `telegraft certs`: creates, renews and revokes certificates in a folder with two CAs.
 
 use std::{
     fs,
@@ -11,7 +11,9 @@ use comfy_table::Cell;
 use rustls::pki_types::ServerName;
 use serde_json::{Value, json};
 use telegraft_cli_base::{
-    cert_folder::{Authorities, CLIENTS, HOSTS, Holder, client_files, for_trying, open_authority, replace},
+    cert_folder::{
+        Authorities, CLIENTS, HOSTS, Holder, client_files, for_trying, lock, open_authority, replace, with_renewals,
+    },
     failure::Failure,
     output::{Output, quoted},
 };
@@ -22,6 +24,8 @@ use telegraft_config::{
         pem::{Pem, date},
     },
 };
+
+use super::renewal;
 
 /// Maximum length of a name (RFC 5280, `ub-common-name`).
 const NAME_BYTES_MAX: usize = 64;
@@ -36,15 +40,24 @@ Examples:
   telegraft certs create --for-host db1=10.0.0.1,db1.example.com --for-host db2=10.0.0.2 --for-client alice
   telegraft certs create --for-host db3=10.0.0.3   later: another host, with the same CAs
 
-Nothing is ever overwritten. To renew a certificate, move its folder away and create it again, with the same name.")]
+Nothing is ever overwritten. For a new key or other addresses, move the folder away and create it again, with the same name.")]
     Create(CreateArgs),
+    /// Renew certificates, with the same keys, names and addresses
+    #[command(after_help = "\
+Examples:
+  telegraft certs renew             all hosts and clients
+  telegraft certs renew db1 alice
+  telegraft certs renew --deliver 'scp $FILES root@$NAME:/etc/telegraft/tls'
+
+A host uses the new files within seconds; no restart is needed. Revoked certificates, and those of other CAs, are left out.")]
+    Renew(RenewArgs),
     /// Revoke certificates: add them to the revocation list in their CA's file
     #[command(after_help = "\
 Examples:
   telegraft certs revoke certs/clients/alice/client.pem
   telegraft certs revoke certs/hosts/db3/peer.pem certs/hosts/db3/server.pem
 
-It takes effect on a host when you copy the changed CA file to it; no restart is needed.")]
+Renewals of a certificate are revoked with it. It takes effect on a host when you copy the changed CA file to it; no restart is needed.")]
     Revoke(RevokeArgs),
 }
 
@@ -64,6 +77,23 @@ pub struct CreateArgs {
     /// How long the certificates are valid; the CAs are valid for ten years
     #[arg(long, value_name = "TIME", default_value = "365d", value_parser = parse_life)]
     valid_for: Duration,
+}
+
+/// `telegraft certs renew`
+#[derive(Args, Debug)]
+pub struct RenewArgs {
+    /// The hosts and clients [default: all]
+    #[arg(value_name = "NAME")]
+    names: Vec<String>,
+    /// Folder with the CAs and the certificates
+    #[arg(long, value_name = "DIR", default_value = "certs")]
+    folder: PathBuf,
+    /// How long the certificates are valid from now on
+    #[arg(long, value_name = "TIME", default_value = "365d", value_parser = parse_life)]
+    valid_for: Duration,
+    /// A shell command that copies the new files to a host. It runs in each host's folder, with the variables NAME and FILES
+    #[arg(long, value_name = "COMMAND")]
+    deliver: Option<String>,
 }
 
 /// `telegraft certs revoke`
@@ -109,6 +139,9 @@ fn parse_life(text: &str) -> Result<Duration, String> {
 pub fn run(command: &CertsCommand, output: Output) -> Result<(), Failure> {
     match command {
         CertsCommand::Create(args) => create(args, output),
+        CertsCommand::Renew(RenewArgs { names, folder, valid_for, deliver }) => {
+            renewal::run(folder, names, *valid_for, deliver.as_deref(), output)
+        }
         CertsCommand::Revoke(args) => revoke(args, output),
     }
 }
@@ -124,8 +157,8 @@ fn create(args: &CreateArgs, output: Output) -> Result<(), Failure> {
         }
         if folder.symlink_metadata().is_ok() {
             return Err(Failure::usage(format!(
-                "{} exists already, so nothing was created\n  what to do: choose another name; to renew a certificate, move \
-                 its folder away first",
+                "{} exists already, so nothing was created\n  what to do: choose another name, or run `telegraft certs \
+                 renew`; for a new key or other addresses, move the folder away first",
                 folder.display()
             )));
         }
@@ -175,8 +208,9 @@ fn print_created(root: &Path, new: bool, created: &[(&Holder, SystemTime)], outp
 
 fn revoke(args: &RevokeArgs, output: Output) -> Result<(), Failure> {
     let root = &args.folder;
+    let _lock = lock(root)?;
     let authorities = Authorities::open(root)?;
-    let mut revoked = Vec::new();
+    let (mut revoked, mut certificates) = (Vec::new(), Vec::new());
     for file in &args.files {
         let (certificate, facts) = Pem::read(file)?.first()?;
         let Some(ca) = [&authorities.clients, &authorities.peers].into_iter().find(|ca| ca.has_signed(&certificate))
@@ -184,9 +218,10 @@ fn revoke(args: &RevokeArgs, output: Output) -> Result<(), Failure> {
             let (file, root) = (file.display(), root.display());
             return Err(Failure::usage(format!("{file} is not a certificate that a CA in {root} has issued")));
         };
-        revoked.push((file, certificate, facts.name.unwrap_or_default(), ca.file.path.clone()));
+        certificates.extend(with_renewals(root, &certificate)?.into_iter().map(|one| (one, &ca.file.path)));
+        revoked.push((file, facts.name.unwrap_or_default(), ca.file.path.clone()));
     }
-    for (_, certificate, _, path) in &revoked {
+    for (certificate, path) in &certificates {
         // The file may have changed in the round before.
         let ca = open_authority(path)?;
         let content = ca.revoking(certificate)?;
@@ -199,12 +234,12 @@ fn revoke(args: &RevokeArgs, output: Output) -> Result<(), Failure> {
         replace(path, &content)?;
     }
     if output.json {
-        let revoked = revoked.iter().map(|(file, _, name, ca)| {
+        let revoked = revoked.iter().map(|(file, name, ca)| {
             json!({ "file": file.to_string_lossy(), "name": &**name, "ca_file": ca.to_string_lossy() })
         });
         return output.json(&json!({ "revoked": revoked.collect::<Vec<Value>>() }));
     }
-    for (file, _, name, ca) in &revoked {
+    for (file, name, ca) in &revoked {
         output.line(&format!("revoked {} ({name}) in {}", file.display(), ca.display()));
     }
     output.line("\nNow copy the changed CA files to every host. Until then the hosts accept these certificates.");

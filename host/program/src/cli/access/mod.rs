@@ -2,6 +2,7 @@
 
 pub mod audit;
 pub mod certs;
+mod renewal;
 pub mod signer;
 
 use std::time::{Duration, SystemTime, UNIX_EPOCH};

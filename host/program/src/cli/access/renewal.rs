@@ -1,0 +1,162 @@
+//! `telegraft certs renew`. A renewal keeps the key, so no secret travels, and a host's files fit together at every moment.
+
+use std::{
+    fs, io,
+    path::{Path, PathBuf},
+    process::{Command, Stdio},
+    time::{Duration, SystemTime},
+};
+
+use anyhow::{Context as _, ensure};
+use rustls::pki_types::CertificateDer;
+use serde_json::{Value, json};
+use telegraft_cli_base::{
+    cert_folder::{Authorities, CLIENTS, HOSTS, lock, record_renewal, replace},
+    failure::Failure,
+    output::Output,
+};
+use telegraft_config::tls::pem::{Pem, date};
+
+/// The folder of a host or a client, and what becomes of its certificates.
+struct Folder {
+    name: String,
+    is_host: bool,
+    path: PathBuf,
+    renewed: Vec<Renewed>,
+    /// Files, each with the reason.
+    left_out: Vec<(&'static str, &'static str)>,
+}
+
+struct Renewed {
+    file: &'static str,
+    old: CertificateDer<'static>,
+    new: String,
+    expires: SystemTime,
+    expires_with_ca: bool,
+}
+
+/// Renews the certificates of `names` in `root`, or all. Then runs the shell command `deliver` for each host.
+pub fn run(
+    root: &Path,
+    names: &[String],
+    life: Duration,
+    deliver: Option<&str>,
+    output: Output,
+) -> Result<(), Failure> {
+    let folders = renew(root, names, life)?;
+    let hosts: Vec<_> = folders.iter().filter(|folder| folder.is_host && !folder.renewed.is_empty()).collect();
+    // A host that is down does not keep the others from getting their files.
+    let failure = |host: &&Folder| host.deliver(deliver?).err().map(|error| format!("\n  {}: {error}", host.name));
+    let failures: String = hosts.iter().filter_map(failure).collect();
+    if !failures.is_empty() {
+        return Err(Failure::refused(format!(
+            "the certificates are renewed in {}, but were not delivered to:{failures}\n  what to do: repeat the command with \
+             these names",
+            root.display()
+        )));
+    }
+    print(&folders, output)?;
+    if !output.json && deliver.is_none() && !hosts.is_empty() {
+        output
+            .line("\nCopy the files to the hosts that do not read them here, as --deliver does. No restart is needed.");
+    }
+    Ok(())
+}
+
+/// Writes nothing unless all certificates can be read.
+fn renew(root: &Path, names: &[String], life: Duration) -> Result<Vec<Folder>, Failure> {
+    let _lock = lock(root)?;
+    let authorities = Authorities::open(root)?;
+    let mut folders = list(root).with_context(|| format!("{} cannot be read", root.display()))?;
+    folders.retain(|folder| names.is_empty() || names.contains(&folder.name));
+    folders.iter_mut().try_for_each(|folder| folder.sign(&authorities, life))?;
+    let renewable = || folders.iter().filter(|folder| !folder.renewed.is_empty());
+    let missing = names.iter().find(|name| !renewable().any(|folder| folder.name == **name));
+    if missing.is_some() || renewable().next().is_none() {
+        let of = missing.map(|name| format!(" of {name}")).unwrap_or_default();
+        return Err(Failure::usage(format!(
+            "{} has no certificate{of} that its CAs have issued and not revoked, so nothing was renewed",
+            root.display()
+        )));
+    }
+    for folder in &folders {
+        for Renewed { file, old, new, .. } in &folder.renewed {
+            // First, so that there is never a certificate that a revocation would miss.
+            record_renewal(root, old, new)?;
+            replace(&folder.path.join(file), new)?;
+        }
+    }
+    Ok(folders)
+}
+
+fn list(root: &Path) -> io::Result<Vec<Folder>> {
+    let mut folders = Vec::new();
+    for kind in [HOSTS, CLIENTS].into_iter().filter(|kind| root.join(kind).exists()) {
+        for entry in fs::read_dir(root.join(kind))? {
+            let entry = entry?;
+            let (name, path) = (entry.file_name().to_string_lossy().into_owned(), entry.path());
+            if path.is_dir() && !name.starts_with('.') {
+                folders.push(Folder { name, is_host: kind == HOSTS, path, renewed: Vec::new(), left_out: Vec::new() });
+            }
+        }
+    }
+    folders.sort_by(|one, other| one.path.cmp(&other.path));
+    Ok(folders)
+}
+
+impl Folder {
+    fn sign(&mut self, authorities: &Authorities, life: Duration) -> anyhow::Result<()> {
+        for (ca, _, [file, _], usage) in authorities.certificates(self.is_host) {
+            let path = self.path.join(file);
+            let (old, facts) = Pem::read(&path)?.first()?;
+            if !ca.has_signed(&old) {
+                self.left_out.push((file, "another CA has issued it"));
+            } else if ca.has_revoked(&old)? {
+                self.left_out.push((file, "it is revoked"));
+            } else if facts.name.as_deref() != Some(self.name.as_str()) {
+                // Such as `db1.old`, which was moved away to replace its key.
+                self.left_out.push((file, "it has another name than its folder"));
+            } else {
+                let renewed = ca.renew(&old, usage, life);
+                let (new, expires) = renewed.with_context(|| format!("{} cannot be renewed", path.display()))?;
+                self.renewed.push(Renewed { file, old, new, expires, expires_with_ca: expires == ca.expires() });
+            }
+        }
+        Ok(())
+    }
+
+    fn deliver(&self, line: &str) -> anyhow::Result<()> {
+        let files: Vec<&str> = self.renewed.iter().map(|one| one.file).collect();
+        let mut command = Command::new("sh");
+        command.args(["-c", line]).current_dir(&self.path).env("NAME", &self.name).env("FILES", files.join(" "));
+        let ran = command.stdout(Stdio::null()).output()?;
+        ensure!(
+            ran.status.success(),
+            "{}",
+            format!("{} ({})", String::from_utf8_lossy(&ran.stderr).trim(), ran.status).trim()
+        );
+        Ok(())
+    }
+}
+
+fn print(folders: &[Folder], output: Output) -> Result<(), Failure> {
+    let (mut renewed, mut left_out, mut lines) = (Vec::<Value>::new(), Vec::<Value>::new(), Vec::new());
+    for folder in folders {
+        let (name, path) = (&folder.name, |file: &str| folder.path.join(file).display().to_string());
+        for one in &folder.renewed {
+            let (file, expires, with_ca) = (path(one.file), date(one.expires), one.expires_with_ca);
+            let note = if with_ca { ", when its CA expires (docs/operating/tls.md)" } else { "" };
+            lines.push(format!("renewed {file} until {expires}{note}"));
+            renewed.push(json!({ "name": name, "file": file, "expires": expires, "expires_with_ca": with_ca }));
+        }
+        for &(file, reason) in &folder.left_out {
+            lines.push(format!("left out {}: {reason}", path(file)));
+            left_out.push(json!({ "name": name, "file": path(file), "reason": reason }));
+        }
+    }
+    if output.json {
+        return output.json(&json!({ "renewed": renewed, "left_out": left_out }));
+    }
+    lines.iter().for_each(|line| output.line(line));
+    Ok(())
+}
