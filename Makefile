@@ -157,6 +157,10 @@ bench-rollout: measured ## A migration of 1,000 machines under writes [ARGS="--m
 bench-data: measured ## A million and ten million rows in and out: time and peak memory [ARGS="--rows 1000000 --hosts 1"]
 	python3 benches/data.py $(MEASURED) --data $(TARGET_DIR)/bench $(ARGS)
 
+.PHONY: bench-healing
+bench-healing: measured ## A stalled disk, then two dead hosts of five, under load: the time without writes, and to full redundancy
+	python3 benches/healing.py $(MEASURED) --data $(TARGET_DIR)/bench $(ARGS)
+
 .PHONY: bench-soak
 bench-soak: announce $(HOSTS) ## Five minutes of hungry and hostile machines on three hosts of 512 MiB [ARGS=SECONDS] [FAST=1]
 	@$(CARGO) build --workspace --bin telegraft --example soak
@@ -253,10 +257,11 @@ sim-hosts: announce ## Run clusters of the real program in simulated time: make 
 	@$(BIN)/sim-hosts --seeds $(SEEDS) $(if $(FIRST),--first $(FIRST)) $(ARGS)
 
 .PHONY: sim-hosts-defects
-sim-hosts-defects: announce ## Show that sim-hosts finds the known bugs of the releases 021b4586 and 9eb2c300, which are built from git once
+sim-hosts-defects: announce ## Show that sim-hosts finds the known bugs of the releases 021b4586, 9eb2c300 and e3f8f8e4, which are built from git once
 	@$(CARGO) build --workspace $(SIM_HOSTS)
 	CARGO=$(CARGO) tests/releases/build 021b4586 $(BUILT_RELEASES)/021b4586 $(TARGET_DIR)
 	CARGO=$(CARGO) tests/releases/build 9eb2c300 $(BUILT_RELEASES)/9eb2c300 $(TARGET_DIR)
+	CARGO=$(CARGO) tests/releases/build e3f8f8e4 $(BUILT_RELEASES)/e3f8f8e4 $(TARGET_DIR)
 	tests/worlds/defects $(BIN)/sim-hosts $(BUILT_RELEASES)
 
 .PHONY: sim-replay
@@ -295,7 +300,7 @@ call-defects: announce ## Build programs that lose and double a module's call, a
 	CARGO=$(CARGO) tests/defects/find $(BIN)
 
 # The releases, the oldest first. Each has a folder in tests/releases (docs/operating/releases.md).
-RELEASES := 21d23c1 021b4586 9eb2c300
+RELEASES := 21d23c1 021b4586 9eb2c300 e3f8f8e4
 # PREVIOUS may name a folder with a build of the newest one. Otherwise that is built from git, once.
 BUILT_RELEASES := $(CACHE)/releases
 BUILT_RELEASE := $(BUILT_RELEASES)/$(lastword $(RELEASES))
@@ -304,6 +309,11 @@ BUILT_RELEASE := $(BUILT_RELEASES)/$(lastword $(RELEASES))
 upgrade-check: setup-node setup-venv programs ## Upgrade hosts of the previous release under load, then run its clients: make upgrade-check [PREVIOUS=DIR] [ARGS=--help]
 	$(if $(PREVIOUS),,CARGO=$(CARGO) tests/releases/build $(lastword $(RELEASES)) $(BUILT_RELEASE) $(TARGET_DIR))
 	tests/releases/upgrade.py $(or $(PREVIOUS),$(BUILT_RELEASE)) $(BIN)/telegraft $(ARGS)
+
+.PHONY: optimized-release
+optimized-release: setup ## Build the newest release as `cargo install` does, once, and keep it for comparisons of speed
+	AS_RELEASED=1 CARGO=$(CARGO) tests/releases/build $(lastword $(RELEASES)) $(BUILT_RELEASE)-optimized $(TARGET_DIR)
+	@echo "Compare with: telegraft bench --own-cluster --host-binary $(BUILT_RELEASE)-optimized/telegraft"
 
 .PHONY: proto-check
 proto-check: setup-node ## Fail on a change of the protobuf files that breaks a release (needs Node.js)

@@ -3,13 +3,14 @@
 
 BUILT has the release's `telegraft` and `modules/`. OUT gets:
 
-    files.tar.xz    one/, three/ and tenants/: the data folders of a cluster each, its scheduled backups and its archive;
-                    machine.tar and cluster.tar: backups of the three hosts; tenants.tar: one of that cluster;
-                    projects/: a new project in each language
+    files.tar.xz    one/, three/, tenants/, desk/: the data folders of a cluster each, its scheduled backups and its archive;
+                    machine.tar and cluster.tar: backups of the three hosts; tenants.tar, desk.tar: those of these clusters;
+                    projects/: a new project in each language, and the deployed one
     reported.json   commands with their output, which tests/tests/upgrade repeats with the current program
 """
 
 import argparse
+import hmac
 import io
 import json
 import lzma
@@ -18,6 +19,7 @@ import socket
 import tarfile
 import tempfile
 import threading
+import urllib.request
 from http.server import BaseHTTPRequestHandler, HTTPServer
 from pathlib import Path
 from typing import Any, ClassVar
@@ -34,6 +36,14 @@ TABLES = '[machine]\ndigest_interval = "200ms"\n[backups]\nfolder = "backups"\nl
 CHANGING = {"engine", "lag_us", "failure", "default", "max", "activated_index", "origin", "database_bytes_used"}
 # Longer than anybody will run the tests, in microseconds.
 CENTURY_US = 100 * 365 * 86_400 * 10**6
+DESK = """name = "desk"
+domains = ["desk.test"]
+machines.front = { module = "inbox.wasm", settings = { greeting = "hello" }, secrets.hook = { dev = "not-a-key" } }
+routes."POST /hook" = { method = "Take", public = true, signature = { scheme = "github", secret = "hook" } }
+routes."GET /show" = { method = "Show", public = true }
+page.folder = "page"
+"""
+SEARCH = "SELECT id, rank FROM text_search(notes_text, 'cafe') AS found ORDER BY id"
 Report = dict[str, Any]
 
 
@@ -232,13 +242,18 @@ def fill_templates(cluster: Cluster, modules: Path) -> None:
     until("the rollout to pause", lambda: cluster.ask("rollout", "show")["state"] == "paused")
 
 
-def of_tenants(cluster: Cluster, modules: Path) -> Report:
-    """One host with a call that waits for its server and has a secret, one for another machine, and a rollout under way."""
+def create_with_key(cluster: Cluster) -> None:
+    """Creates a cluster that can store secrets, and the file `secret`."""
     (cluster.program.folder / "secrets.key").write_text("5e" * 32)
     (cluster.program.folder / "secret").write_text(SECRET)
     cluster.tables += '[secrets]\nkey_file = "secrets.key"\n'
     cluster.create()
     wait_until_archived(cluster, 0)
+
+
+def of_tenants(cluster: Cluster, modules: Path) -> Report:
+    """One host with a call that waits for its server and has a secret, one for another machine, and a rollout under way."""
+    create_with_key(cluster)
     cluster.ask("module", "activate", modules / "teller.wasm")
     shop = f"http://{SHOP[0]}:{SHOP[1]}"
     cluster.ask("setting", "set", "opening=100")
@@ -270,6 +285,57 @@ def of_tenants(cluster: Cluster, modules: Path) -> Report:
     return reported
 
 
+def visit(cluster: Cluster, path: str, delivery: str = "") -> Report:
+    """Sends a request to the project's domain: a signed webhook if it has the id of a delivery."""
+    headers, body = {"host": "desk.test"}, delivery.encode()
+    if delivery:
+        signature = hmac.new(SECRET.encode(), body, "sha256").hexdigest()
+        headers |= {"x-github-delivery": delivery, "x-hub-signature-256": f"sha256={signature}"}
+    request = urllib.request.Request(f"http://{cluster.address(1)}{path}", body or None, headers)
+    with HTTP.open(request) as page:
+        answer = [page.status, page.read().decode()]
+    return {"request": f"{request.get_method()} {path}", "headers": headers, "body": delivery, "answer": answer}
+
+
+def deploy(cluster: Cluster, modules: Path, version: str) -> list[Report]:
+    """Deploys a version of the project's module and page. Returns a visit of each, and a webhook that leaves a receipt."""
+    project = cluster.program.folder.parent / "projects/desk"
+    (project / "page").mkdir(parents=True, exist_ok=True)
+    (project / "telegraft.toml").write_text(DESK)
+    (project / "page/index.html").write_text(f"page {version}")
+    module = (modules / "inbox.wasm").read_bytes()
+    (project / "inbox.wasm").write_bytes(module.replace(b"inbox in version A", f"inbox in version {version}".encode()))
+    cluster.ask("deploy", "../projects/desk")
+    until("the page", lambda: visit(cluster, "/")["answer"] == [200, f"page {version}"])
+    return [visit(cluster, "/"), visit(cluster, "/show"), visit(cluster, "/hook", f"letter-{version}")]
+
+
+def of_desk(cluster: Cluster, modules: Path) -> Report:
+    """One host with two deployments of a project. `main` has a text index, which is also in the state that it has kept."""
+    create_with_key(cluster)
+    cluster.ask("secret", "set", "hook", "--machine", "front", "--for-routes", "--file", "secret")
+    deployments = [deploy(cluster, modules, version) for version in "AB"]
+    cluster.ask("module", "activate", modules / "beacon.wasm")
+    statements = [
+        "CREATE TABLE notes (id INTEGER PRIMARY KEY, body TEXT)",
+        "CREATE TEXT INDEX notes_text ON notes (body)",
+        "INSERT INTO notes VALUES (1, 'Tea at the Café'), (2, '東京 by train'), (3, 'CAFE, cafe')",
+    ]
+    run(cluster, "main", *({"sql": statement} for statement in statements))
+    search = lambda: [report(cluster, "sql", SEARCH, "--consistency", "linearizable", machine="main")]
+    kept = {"machine": "main", "reports": search()}
+    ensure(len(search()[0]["output"]["rows"]) == 2, kept)
+    cluster.ask("module", "activate", modules / "kv.wasm")
+    cluster.ask("sql", "--write", "INSERT INTO notes VALUES (4, 'a later café')")
+    index = int(cluster.ask("call", "Put", '{"key": "a"}')["index"])
+    wait_until_archived(cluster, index)
+    reported = {"hosts": 1, "deployments": deployments, "kept": kept, "index": index}
+    reported |= {"main": search(), "front": rows(cluster, "front")}
+    cluster.ask("backup", "../desk.tar")
+    cluster.stop(1)
+    return reported
+
+
 def pack(folder: Path, to: Path) -> None:
     """Writes the stored files, without compiled modules, RocksDB's own log, and the names of their owner."""
     patterns = ["*.tar", "*/backups/**/*", "*/host-*/data/**/*", "*/secrets.key", "projects/**/*"]
@@ -297,11 +363,13 @@ def main() -> None:
     threading.Thread(target=HTTPServer(SHOP, Busy).serve_forever, daemon=True).start()
     with tempfile.TemporaryDirectory() as name:
         folder, reported = Path(name), {}
-        for name, size in (("one", 1), ("three", 3), ("tenants", 1)):
+        for name, size in (("one", 1), ("three", 3), ("tenants", 1), ("desk", 1)):
             (folder / name / "backups").mkdir(parents=True)
             with Cluster(Program(built / "telegraft", folder / name), size, port, TABLES, IP) as cluster:
                 if name == "tenants":
                     reported[name] = of_tenants(cluster, built / "modules")
+                elif name == "desk":
+                    reported[name] = of_desk(cluster, built / "modules")
                 elif size == 1:
                     reported[name] = of_one_host(cluster, built / "modules")
                 else:

@@ -82,6 +82,16 @@ impl Release {
         Ok(cluster)
     }
 
+    /// Creates a cluster of one host from the backup of one of the clusters.
+    pub async fn start_from_backup(&self, name: &str) -> Result<Cluster> {
+        let mut cluster = Cluster::prepare(self.plan(name)?).await?;
+        cluster.host_mut(1)?.start()?;
+        let host = cluster.client(1)?;
+        until("the host to answer", PATIENCE, async || Ok(host.status(false).await?)).await?;
+        at(host, &["--json", "cluster", "init", "--from", &self.path(&format!("{name}.tar"))]).await?.json()?;
+        Ok(cluster)
+    }
+
     /// Restores a point in the archive of a cluster's `main`.
     pub async fn restore(&self, name: &str, host: &HostClient, index: &Value, into: &str) -> Result<Ran> {
         let archive = self.path(&format!("{name}/backups/main"));
@@ -119,7 +129,7 @@ fn run(command: &mut Command) -> Result<()> {
     Ok(())
 }
 
-fn items(list: &Value) -> Result<&Vec<Value>> {
+pub fn items(list: &Value) -> Result<&Vec<Value>> {
     list.as_array().filter(|items| !items.is_empty()).with_context(|| format!("no items in {list}"))
 }
 
@@ -189,7 +199,7 @@ async fn write_to_beacon(host: &HostClient, machine: &str) -> Result<()> {
 }
 
 /// Rolls a machine back to the state that the release has kept.
-async fn compare_kept_state(host: &HostClient, kept: &Value) -> Result<()> {
+pub async fn compare_kept_state(host: &HostClient, kept: &Value) -> Result<()> {
     let machine = kept["machine"].as_str().context("no machine")?;
     let rollback = ["--json", "--machine", machine, "module", "rollback", "--discard-since-activation", "--yes"];
     at(host, &rollback).await?.json()?;

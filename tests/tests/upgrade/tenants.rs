@@ -6,8 +6,7 @@ use anyhow::{Context as _, Result, ensure};
 use serde_json::Value;
 use telegraft_tests::{
     client::HostClient,
-    cluster::Cluster,
-    command::{at, telegraft},
+    command::telegraft,
     polling::{PATIENCE, until},
     ports,
 };
@@ -55,8 +54,12 @@ async fn finish(host: &HostClient, reported: &Value) -> Result<()> {
         Ok(())
     })
     .await?;
-    ask(host, "venue/new", &["call", "poll.v1.Polls/CreatePoll", r#"{"question": "Tea?", "options": ["yes", "no"]}"#])
-        .await?;
+    // The paused rollout of 9eb2c300 has changed the template. Those of later releases do so when they are resumed.
+    let write = match reported["records"][2]["output"]["templates"][0]["module"]["name"].as_str() {
+        Some("kv") => ["call", "kv.v1.Kv/Put", r#"{"key": "a"}"#],
+        _ => ["call", "poll.v1.Polls/CreatePoll", r#"{"question": "Tea?", "options": ["yes", "no"]}"#],
+    };
+    ask(host, "venue/new", &write).await?;
     let limits = ask(host, "venue/new", &["machine", "limits"]).await?;
     ensure!(limits.to_string().contains("1234"), "{limits}");
     Ok(())
@@ -79,17 +82,15 @@ async fn pending_calls_a_secret_a_template_and_a_rollout_go_on() -> Result<()> {
             let poll = r#"{"question": "Tea?", "options": ["yes", "no"]}"#;
             ask(host, &format!("venue/{number}"), &["call", "CreatePoll", poll]).await?;
         }
+        let templates = ask(host, "", &["template", "list"]).await?;
+        ensure!(templates["templates"][0]["module"]["name"] == "poll", "{templates}");
         let replayed = release.restore("tenants", host, &reported["index"], "replayed").await?;
         ensure!(replayed.code == 0, "{replayed:?}");
         compare(host, "replayed", &reported["main"]).await?;
         cluster.passed()?;
 
-        let mut cluster = Cluster::prepare(release.plan("tenants")?).await?;
-        cluster.host_mut(1)?.start()?;
-        let host = cluster.client(1)?;
-        until("the host to answer", PATIENCE, async || Ok(host.status(false).await?)).await?;
-        at(host, &["--json", "cluster", "init", "--from", &release.path("tenants.tar")]).await?.json()?;
-        finish(host, reported).await?;
+        let cluster = release.start_from_backup("tenants").await?;
+        finish(cluster.client(1)?, reported).await?;
         cluster.passed()?;
     }
     Ok(())
