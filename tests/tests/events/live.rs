@@ -2,7 +2,7 @@
 
 use std::fs;
 
-use anyhow::{Context, Result, ensure};
+use anyhow::{Context, Result, bail, ensure};
 use prost::Message;
 use serde_json::{Value, json};
 use telegraft_client::{Client, LiveReads, Options};
@@ -13,6 +13,7 @@ use telegraft_proto::{
 };
 use telegraft_tests::{
     chat::{self, Member},
+    client::HostClient,
     cluster::{Cluster, Plan},
     command::shell,
     polling::{PATIENCE, until},
@@ -250,5 +251,60 @@ async fn a_removed_member_loses_its_subscription_and_its_writes_stay_out_of_the_
     checked(2, script([send("ada", "applied"), send("bob", "")])).await??;
     ensure!(next(&mut staying).await?.text == "applied");
     cluster.wait_for_agreement().await?;
+    cluster.passed()
+}
+
+/// A live read and a subscription at a host.
+async fn streams_at(cluster: &Cluster, id: u64) -> Result<(Streaming<LiveResults>, Streaming<v1::Event>)> {
+    let (host, asked) = (cluster.client(id)?, v1::LiveReads { reads: vec![admitting("a")], ..Default::default() });
+    let mut live = EventsClient::new(host.channel()).live(asked).await?.into_inner();
+    next(&mut live).await?;
+    Ok((live, watch(host, topics(&["t"], "")).await?))
+}
+
+/// Changes the result of those streams through a host, and waits until each has the change, or has ended.
+async fn fresh_or_ended(host: &HostClient, streams: (Streaming<LiveResults>, Streaming<v1::Event>)) -> Result<()> {
+    async fn until_new<T>(mut stream: Streaming<T>, is_new: impl Fn(T) -> bool) -> Result<()> {
+        loop {
+            match stream.message().await.map(|message| message.map(&is_new)) {
+                Ok(Some(false)) => {}
+                Ok(Some(true)) => return Ok(()),
+                Err(end) if end.code() == Code::Unavailable => return Ok(()),
+                other => bail!("{other:?}"),
+            }
+        }
+    }
+    write_to("", std::slice::from_ref(host), [Action::Follow(link("a", "forbidden")), emit("t", "new")]).await?;
+    let live = until_new(streams.0, |message| !message.results.is_empty());
+    let both = async { tokio::try_join!(live, until_new(streams.1, |event| !event.topic.is_empty())) };
+    timeout(PATIENCE, both).await.context("a stream stays stale")?.map(drop)
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn streams_of_an_idle_machine_are_fresh_or_end_behind_one_failed_link() -> Result<()> {
+    let mut cluster = start(Plan { network: true, ..Plan::default() }).await?;
+    let leader = cluster.wait_for_leader().await?.id;
+    let (behind, next_leader) = (leader % 3 + 1, (leader + 1) % 3 + 1);
+    let streams = streams_at(&cluster, behind).await?;
+    cluster.cut([(behind, next_leader), (next_leader, behind)])?;
+    // Open streams keep no group awake.
+    until_metric(&cluster, behind, "telegraft_machines_quiescent", 1).await?;
+    let (host, transfer) =
+        (cluster.client(leader)?, format!("telegraft cluster transfer-leader --to {next_leader} --json"));
+    until("the transfer", PATIENCE, async || shell(host, &cluster.folder()?, &transfer).await?.json()).await?;
+    fresh_or_ended(host, streams).await?;
+    cluster.passed()
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn streams_are_fresh_or_end_on_a_host_whose_database_has_stalled() -> Result<()> {
+    let mut cluster = Cluster::prepare(Plan::default()).await?;
+    cluster.host_mut(3)?.simulate_disk()?;
+    cluster.start_all().await?;
+    cluster.install(telegraft_modules::BEACON).await?;
+    let (streams, disk) = (streams_at(&cluster, 3).await?, cluster.host(3)?.disk()?);
+    disk.stall(telegraft_disk::Call::Write, "machine.db")?;
+    fresh_or_ended(cluster.client(1)?, streams).await?;
+    disk.resume()?;
     cluster.passed()
 }

@@ -13,15 +13,17 @@ use futures::{TryStreamExt as _, stream::ErrInto};
 use prost::Message as _;
 use telegraft_proto::internal::{
     AttemptsReply, AttemptsRequest, ConditionReply, ConditionRequest, DeliverReply, DeliverRequest, ForwardRequest,
-    JoinReply, JoinRequest, MembersReply, MembersRequest, NeededModulesReply, NeededModulesRequest, RaftEnd,
-    RaftFrames, ReadReply, ReadRequest, RolloutTask, RolloutTaskReply, ServicesReply, ServicesRequest, SnapshotInfo,
-    SnapshotRequest, StateForRequest, TransferReply, TransferRequest, peer_server::Peer,
+    JoinReply, JoinRequest, LogEndsReply, LogEndsRequest, MembersReply, MembersRequest, NeededModulesReply,
+    NeededModulesRequest, RaftEnd, RaftFrames, ReadReply, ReadRequest, RolloutTask, RolloutTaskReply, ServicesReply,
+    ServicesRequest, SnapshotInfo, SnapshotRequest, StateForRequest, SurveyReply, SurveyRequest, TransferReply,
+    TransferRequest, peer_server::Peer,
 };
 use telegraft_server_base::admission::memory::CALL_BYTES;
 use telegraft_server_calls::{receiving, requests::PAGE_MAX};
 use telegraft_server_cluster::{
     activations::{services, unneeded},
     from_peers::FromPeer,
+    healing::survey,
     machines::{engines, for_peers},
     snapshots::send,
 };
@@ -113,6 +115,16 @@ impl Peer for Services {
         let MembersRequest { groups, timeout_ms } = request.into_inner();
         let groups = for_peers::members(&self.machines, groups.into_iter().collect(), deadline_in(timeout_ms)).await;
         Ok(Response::new(MembersReply { groups }))
+    }
+
+    async fn log_ends(&self, request: Request<LogEndsRequest>) -> Result<Response<LogEndsReply>, Status> {
+        identify(request.metadata(), &self.host)?;
+        Ok(Response::new(for_peers::log_ends(&self.machines, &request.get_ref().groups)))
+    }
+
+    async fn survey(&self, request: Request<SurveyRequest>) -> Result<Response<SurveyReply>, Status> {
+        identify(request.metadata(), &self.host)?;
+        Ok(Response::new(survey::answer(&self.machines)))
     }
 
     async fn state_for(&self, request: Request<StateForRequest>) -> Result<Response<SnapshotInfo>, Status> {

@@ -8,7 +8,7 @@ use std::{
 
 use telegraft_ports::{Digest, WaitsFor, conf_state};
 use telegraft_proto::{
-    internal::{Call, ConditionReply, ConditionRequest, GroupMembers, ReadReply, ReadRequest},
+    internal::{Call, ConditionReply, ConditionRequest, GroupMembers, LogEndsReply, ReadReply, ReadRequest},
     v1::Consistency,
 };
 use telegraft_server_base::refusal::{Cause, Refusal};
@@ -61,6 +61,14 @@ pub async fn members(machines: &Machines, groups: BTreeSet<u64>, deadline: Insta
         Some(GroupMembers { group: replica.group.id, members })
     });
     futures::future::join_all(known).await.into_iter().flatten().collect()
+}
+
+/// Where the logs of those groups end in which this host votes. It has acknowledged no later entry.
+pub fn log_ends(machines: &Machines, groups: &[u64]) -> LogEndsReply {
+    let own = machines.shared().host.id();
+    let voter = |group| machines.replica(group).filter(|one| one.votes(own) && !one.group.status.has_forked());
+    let ends = groups.iter().map(|group| voter(*group).map_or(0, |replica| replica.group.positions.last.get()));
+    LogEndsReply { last_indexes: ends.collect() }
 }
 
 /// Answers a read that another host cannot answer itself, if the machine still has the name that the caller has resolved.

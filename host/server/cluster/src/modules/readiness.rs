@@ -73,9 +73,10 @@ mod tests {
     use telegraft_modules::CHAT;
     use telegraft_proto::internal::{
         AttemptsReply, AttemptsRequest, ConditionReply, DeliverReply, DeliverRequest, ForwardReply, ForwardRequest,
-        JoinReply, JoinRequest, MembersReply, MembersRequest, NeededModulesReply, NeededModulesRequest, RaftEnd,
-        RaftFrames, ReadReply, ReadRequest, RolloutTask, RolloutTaskReply, ServicesReply, ServicesRequest,
-        SnapshotChunk, SnapshotInfo, SnapshotRequest, StateForRequest, TransferReply, TransferRequest,
+        JoinReply, JoinRequest, LogEndsReply, LogEndsRequest, MembersReply, MembersRequest, NeededModulesReply,
+        NeededModulesRequest, RaftEnd, RaftFrames, ReadReply, ReadRequest, RolloutTask, RolloutTaskReply,
+        ServicesReply, ServicesRequest, SnapshotChunk, SnapshotInfo, SnapshotRequest, StateForRequest, SurveyReply,
+        SurveyRequest, TransferReply, TransferRequest,
         peer_server::{Peer, PeerServer},
     };
     use telegraft_wasm::CompilerOptions;
@@ -183,6 +184,14 @@ mod tests {
         }
 
         async fn members(&self, _: Request<MembersRequest>) -> Result<Response<MembersReply>, Status> {
+            Err(Status::unimplemented("not asked for"))
+        }
+
+        async fn log_ends(&self, _: Request<LogEndsRequest>) -> Result<Response<LogEndsReply>, Status> {
+            Err(Status::unimplemented("not asked for"))
+        }
+
+        async fn survey(&self, _: Request<SurveyRequest>) -> Result<Response<SurveyReply>, Status> {
             Err(Status::unimplemented("not asked for"))
         }
 

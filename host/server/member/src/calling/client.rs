@@ -103,7 +103,9 @@ methods! {
     raft(ReceiverStream<wire::RaftFrames>) -> wire::RaftEnd, Duration::MAX, SMALL;
     forward(ReceiverStream<wire::ForwardRequest>) -> Streaming<wire::ForwardReply>, AT_ONCE, LARGE;
     condition(wire::ConditionRequest) -> wire::ConditionReply, SOON, SMALL;
+    survey(wire::SurveyRequest) -> wire::SurveyReply, SOON, SMALL;
     members(wire::MembersRequest) -> wire::MembersReply, SOON, SMALL;
+    log_ends(wire::LogEndsRequest) -> wire::LogEndsReply, SOON, SMALL;
     // The callers of these two ask the hosts in turn, or leave out those that do not answer.
     state_for(wire::StateForRequest) -> wire::SnapshotInfo, Duration::from_secs(1), SMALL;
     services(wire::ServicesRequest) -> wire::ServicesReply, Duration::from_secs(1), LARGE;

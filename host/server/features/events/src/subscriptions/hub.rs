@@ -215,16 +215,15 @@ impl Hub {
         }
     }
 
-    /// Notices entries that the hub has not heard of. Returns the newest entry that it knows.
-    pub fn look_for_gap(&self) -> Index {
+    /// Notices entries that the hub has not heard of.
+    pub fn look_for_gap(&self) {
         self.change(|state, woken| {
             // The machine tells the hub of entries before it publishes their index.
             let applied = self.stored.group.applied_ahead();
             if applied > state.through {
                 state.skip_to(applied, woken);
             }
-            state.through
-        })
+        });
     }
 
     /// Wakes the subscribers for which `is_due` holds, and ends the subscriptions of those that are too slow.

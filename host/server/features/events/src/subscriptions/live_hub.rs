@@ -5,6 +5,7 @@ use std::{
     time::{Duration, Instant},
 };
 
+use parking_lot::Mutex;
 use telegraft_machine::LiveReads;
 use telegraft_ports::Cancellation;
 use telegraft_proto::v1::Consistency;
@@ -18,13 +19,15 @@ use tokio::{
 use super::{
     share::Debt,
     stored::Stored,
-    vigil::{TICK, Vigil},
+    vigil::{TICK, until_stale},
 };
 
 /// Time after which a turn takes no further client, so that other reads get the thread, and the next clients a newer state.
 const SLICE: Duration = Duration::from_millis(10);
 /// Pause after a turn that could not run.
 const PAUSE: Duration = Duration::from_millis(100);
+/// How long a turn may be due, beyond `machine.query_time_max`, before the streams end. The threads for reads may hang on a disk.
+const TURN_PATIENCE: Duration = Duration::from_secs(15);
 
 /// Tells a stream why its hub has closed. A hub closes by itself only if there is none of these.
 pub type Closed = watch::Receiver<Option<Refusal>>;
@@ -35,6 +38,8 @@ pub struct LiveHub {
     pub reads: Arc<LiveReads>,
     /// Why its streams must end.
     closed: watch::Sender<Option<Refusal>>,
+    /// Since when a turn should have run.
+    due_since: Mutex<Option<Instant>>,
 }
 
 impl LiveHub {
@@ -44,7 +49,7 @@ impl LiveHub {
         let told = due.clone();
         let reads = LiveReads::new(stored.reader.clone(), move || told.notify_one());
         let (closed, first) = watch::channel(None);
-        let hub = Arc::new(Self { stored, reads, closed });
+        let hub = Arc::new(Self { stored, reads, closed, due_since: Mutex::default() });
         tokio::spawn(run(hub.clone(), due));
         (hub, first)
     }
@@ -63,6 +68,7 @@ impl LiveHub {
         let (mut debt, share) = (Debt::default(), &self.stored.subscribers.live_share);
         loop {
             if self.reads.needed().is_none() {
+                *self.due_since.lock() = None;
                 due.notified().await;
                 continue;
             }
@@ -72,12 +78,15 @@ impl LiveHub {
             if !self.stored.group.until_visible(needed, Instant::now() + TICK).await {
                 continue;
             }
+            self.due_since.lock().get_or_insert_with(Instant::now);
             let _turn = share.turn().await;
             let begun = Arc::new(OnceLock::new());
             let turned = self.turn(needed, begun.clone()).await;
             begun.get().into_iter().for_each(|begun| share.spend(&mut debt, *begun));
             if turned.is_err() {
                 sleep(PAUSE).await;
+            } else {
+                *self.due_since.lock() = None;
             }
         }
     }
@@ -96,17 +105,18 @@ impl LiveHub {
     }
 
     async fn keep_watch(&self) -> Refusal {
-        let mut vigil = Vigil::new(&self.stored);
+        let patience = TURN_PATIENCE.saturating_add(self.stored.host.settings.machine.query_time_max);
         loop {
             sleep(TICK).await;
             self.reads.tidy();
             if self.closed.receiver_count() == 0 && self.reads.count() == 0 {
                 return ended(Cause::Resume, "it had no reads");
             }
-            if let Some(why) =
-                self.closed.borrow().clone().or_else(|| vigil.check(self.stored.group.applied_ahead()).err())
-            {
+            if let Some(why) = self.closed.borrow().clone() {
                 return why;
+            }
+            if self.due_since.lock().is_some_and(|since| since.elapsed() >= patience) {
+                return ended(Cause::NotCaughtUp, "this host does not get to run the machine's live reads");
             }
         }
     }
@@ -115,6 +125,7 @@ impl LiveHub {
 async fn run(hub: Arc<LiveHub>, due: Arc<Notify>) {
     tokio::select! {
         why = hub.stored.group.status.until_halted() => hub.close(Refusal::halted(&why)),
+        why = until_stale(&hub.stored) => hub.close(why),
         why = hub.keep_watch() => hub.close(why),
         () = hub.take_turns(&due) => {}
     }

@@ -10,6 +10,7 @@
 //! | `topics` | the index from topics to subscribers |
 //! | `hub` | the subscribers of one machine and their queues; the applying thread fills them |
 //! | `upkeep`, `vigil` | the task of a hub, which reports progress; when this host cannot serve a machine's clients |
+//! | `polls` | asks the voters whether this host has all committed entries |
 //! | `live`, `live_hub`, `share` | live reads: those of one client; those of one machine, and their task; their CPU time |
 //! | `stored` | reads of events from the database |
 //! | `subscriber` | one subscriber, and its change between the database and the hub |
@@ -22,6 +23,7 @@ mod event;
 mod hub;
 pub mod live;
 mod live_hub;
+mod polls;
 pub mod settings;
 mod share;
 mod stored;
@@ -41,17 +43,18 @@ use telegraft_config::settings::Settings;
 use telegraft_machine::{Position, Subscription};
 use telegraft_raft::Index;
 use telegraft_server_base::{
-    process::faults::Faults,
+    process::faults::{Faults, spawn_task},
     refusal::{Cause, INDEX_KEY, ORIGIN_KEY, Refusal, ended},
     telemetry::page::Page,
 };
 use telegraft_server_cluster::machines::{Feature, Machine, Machines, per_machine::PerMachine};
-use telegraft_server_replica::{group::inbox::NodeHandle, routing::reads::until_linearizable};
+use telegraft_server_replica::routing::reads::until_linearizable;
 
 use self::{
     bounds::Subscribers,
     hub::Hub,
     live_hub::{Closed, LiveHub},
+    polls::Polls,
     stored::Stored,
 };
 pub use self::{event::Event, subscriber::Subscriber};
@@ -63,13 +66,18 @@ const STOPPED: &str = "the machine has stopped on this host";
 pub struct Subscriptions {
     /// What their subscribers hold.
     pub subscribers: Arc<Subscribers>,
+    polls: Arc<Polls>,
     machines: PerMachine<Events>,
 }
 
 impl Subscriptions {
     /// Creates the subscriptions of a host that has no machines yet.
     pub fn new(settings: &Settings) -> Arc<Self> {
-        Arc::new(Self { subscribers: Subscribers::new(settings), machines: PerMachine::default() })
+        Arc::new(Self {
+            subscribers: Subscribers::new(settings),
+            polls: Arc::default(),
+            machines: PerMachine::default(),
+        })
     }
 
     /// The events of a machine.
@@ -88,8 +96,12 @@ impl Subscriptions {
 }
 
 impl Feature for Subscriptions {
+    fn start(self: Arc<Self>, machines: &Arc<Machines>) {
+        spawn_task("polls", machines.shared().faults.clone(), self.polls.clone().serve(machines.clone()));
+    }
+
     fn replica_starts(&self, machine: &Arc<Machine>, _: &Faults) {
-        self.machines.insert(machine, Events::new(machine, self.subscribers.clone()));
+        self.machines.insert(machine, Events::new(machine, self));
     }
 
     fn replica_stops(&self, machine: &Machine) {
@@ -109,7 +121,6 @@ impl Feature for Subscriptions {
 /// The events of one machine.
 pub struct Events {
     stored: Arc<Stored>,
-    node: NodeHandle,
     /// The hub while there are subscribers, or why there can be no more.
     hub: Mutex<Result<Weak<Hub>, &'static str>>,
     /// The same for live reads.
@@ -118,20 +129,17 @@ pub struct Events {
 
 impl Events {
     /// Creates the events of a machine. They cost nothing until there is a subscriber.
-    fn new(Machine { host, group, node, reader, reads, .. }: &Machine, subscribers: Arc<Subscribers>) -> Self {
+    fn new(Machine { host, group, node, reader, reads, .. }: &Machine, all: &Subscriptions) -> Self {
         let stored = Stored {
             host: host.clone(),
             group: group.clone(),
             reader: reader.clone(),
             reads: reads.clone(),
-            subscribers,
-        };
-        Self {
-            stored: Arc::new(stored),
             node: node.clone(),
-            hub: Mutex::new(Ok(Weak::new())),
-            live: Mutex::new(Ok(Weak::new())),
-        }
+            polls: all.polls.clone(),
+            subscribers: all.subscribers.clone(),
+        };
+        Self { stored: Arc::new(stored), hub: Mutex::new(Ok(Weak::new())), live: Mutex::new(Ok(Weak::new())) }
     }
 
     /// A position after everything that was committed before this call.
@@ -145,7 +153,7 @@ impl Events {
         tokio::select! {
             biased;
             why = group.status.until_halted() => Err(Refusal::halted(&why)),
-            confirmed = until_linearizable(host, group, &self.node, deadline) => {
+            confirmed = until_linearizable(host, group, &self.stored.node, deadline) => {
                 confirmed.map(|()| Position::end_of(group.applied_index()))
             }
         }

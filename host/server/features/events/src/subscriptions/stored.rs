@@ -8,12 +8,16 @@ use telegraft_proto::v1::Consistency;
 use telegraft_raft::Index;
 use telegraft_server_base::refusal::{Cause, OLDEST_KEY, Refusal};
 use telegraft_server_member::host::state::HostState;
-use telegraft_server_replica::{group::state::GroupState, routing::reads::Reads};
+use telegraft_server_replica::{
+    group::{inbox::NodeHandle, state::GroupState},
+    routing::reads::Reads,
+};
 use tokio::task::JoinSet;
 
 use super::{
     bounds::Subscribers,
     event::{Event, SharedEntry, bytes_of},
+    polls::Polls,
 };
 
 /// Size of the events at which a read ends, in bytes.
@@ -28,6 +32,8 @@ pub struct Stored {
     pub group: Arc<GroupState>,
     pub reader: MachineReader,
     pub reads: Reads,
+    pub node: NodeHandle,
+    pub polls: Arc<Polls>,
     /// What the subscribers of all machines hold.
     pub subscribers: Arc<Subscribers>,
 }

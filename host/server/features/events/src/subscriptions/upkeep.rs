@@ -7,7 +7,7 @@ use telegraft_server_base::refusal::Refusal;
 
 use super::{
     hub::Hub,
-    vigil::{TICK, Vigil},
+    vigil::{TICK, until_stale},
 };
 
 /// Number of ticks between two reports of a subscriber's progress. Each tick has its share of the subscribers.
@@ -17,21 +17,20 @@ const PROGRESS_TICKS: usize = 8;
 pub async fn run(hub: Arc<Hub>) {
     tokio::select! {
         why = hub.stored.group.status.until_halted() => hub.close(Refusal::halted(&why)),
-        ended = tick(&hub) => if let Err(why) = ended {
-            hub.close(why);
-        }
+        why = until_stale(&hub.stored) => hub.close(why),
+        () = tick(&hub) => {}
     }
 }
 
-async fn tick(hub: &Hub) -> Result<(), Refusal> {
-    let (reader, mut vigil) = (&hub.stored.reader, Vigil::new(&hub.stored));
+async fn tick(hub: &Hub) {
+    let reader = &hub.stored.reader;
     let (mut generation, mut turn) = (reader.generation(), 0);
     loop {
         tokio::time::sleep(TICK).await;
         if hub.close_if_unused() {
-            return Ok(());
+            return;
         }
-        vigil.check(hub.look_for_gap())?;
+        hub.look_for_gap();
         let is_other_module = std::mem::replace(&mut generation, reader.generation()) != generation;
         turn = (turn + 1) % PROGRESS_TICKS;
         hub.sweep(|id| is_other_module || id % PROGRESS_TICKS == turn);

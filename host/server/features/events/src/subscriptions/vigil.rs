@@ -1,50 +1,78 @@
-//! Notices that this host can no longer keep the clients of a machine current, so that they move to another one.
+//! Notices that this host can no longer keep the clients of a machine current, so that they move to another one. A replica is
+//! current while a majority keeps confirming that it has applied what is committed. What it knows of its leader proves nothing:
+//! a quiescent replica does not learn that the others have elected a new one.
 
-use std::time::Duration;
+use std::{
+    future::pending,
+    time::{Duration, Instant},
+};
 
-use telegraft_raft::Index;
+use telegraft_directory::HEALING_LEVEL;
 use telegraft_server_base::refusal::{Cause, Refusal, ended};
 use telegraft_server_member::peers::liveness::Verdict;
+use telegraft_server_replica::routing::reads::until_linearizable;
+use tokio::time::{sleep, timeout_at};
 
 use super::stored::Stored;
 
-/// Interval of the checks.
+/// Interval of a hub's upkeep.
 pub const TICK: Duration = Duration::from_secs(1);
-/// Number of ticks without a leader, or without applying committed entries, after which subscriptions end. Longer than an
-/// election takes.
-const STUCK_TICKS_MAX: u32 = 5;
+/// Time without a confirmation after which streams end. Longer than an election takes.
+const PATIENCE: Duration = Duration::from_secs(6);
 
-/// What the checks of one machine have seen.
-pub struct Vigil<'s> {
-    stored: &'s Stored,
-    name: String,
-    through: Index,
-    stuck: u32,
+/// Waits until the streams of a machine must end, and returns the refusal for them.
+pub async fn until_stale(stored: &Stored) -> Refusal {
+    let Stored { host, group, reads, .. } = stored;
+    let name = host.machine_name(group.id);
+    loop {
+        let deadline = Instant::now() + PATIENCE;
+        let confirmed = timeout_at(deadline.into(), until_confirmed(stored, deadline)).await;
+        if let Err(refusal) = reads.check_member() {
+            return refusal;
+        }
+        // Permissions are for names.
+        if host.machine_name(group.id) != name {
+            return ended(Cause::Resume, "the machine was renamed, replaced or dropped");
+        }
+        match confirmed {
+            Ok(()) => {}
+            Err(_) if group.positions.commit.get() > group.applied_index() => {
+                return ended(Cause::NotCaughtUp, "this host does not apply the machine's committed entries");
+            }
+            Err(_) => return ended(Cause::NoLeader, "no majority confirms that this host has the machine's entries"),
+        }
+    }
 }
 
-impl<'s> Vigil<'s> {
-    pub fn new(stored: &'s Stored) -> Self {
-        Self { stored, name: stored.host.machine_name(stored.group.id), through: 0, stuck: 0 }
-    }
-
-    /// Call it at each [`TICK`], with the newest entry that clients can learn of. Returns the refusal that ends their streams.
-    pub fn check(&mut self, through: Index) -> Result<(), Refusal> {
-        let Stored { host, group, reads, .. } = self.stored;
-        reads.check_member()?;
-        // Permissions are for names.
-        if host.machine_name(group.id) != self.name {
-            return Err(ended(Cause::Resume, "the machine was renamed, replaced or dropped"));
+/// Waits until reads see everything that was committed before this call. That takes at least until the next poll.
+async fn until_confirmed(Stored { host, group, node, polls, .. }: &Stored, deadline: Instant) {
+    // Older hosts answer no polls, and asking each leader would keep all watched machines awake. While no link has failed, this
+    // host would have heard of another leader.
+    let during_upgrade = || {
+        let hears_all =
+            || group.leader() != 0 && group.members().voters.iter().all(|id| host.verdict(*id) == Verdict::Up);
+        (host.directory.current().level < HEALING_LEVEL && hears_all()).then(|| group.positions.commit.get())
+    };
+    let by_polls = async {
+        loop {
+            if let Some(index) = polls.next(group).await.or_else(during_upgrade)
+                && group.until_visible(index, deadline).await
+            {
+                return;
+            }
         }
-        let has_moved = std::mem::replace(&mut self.through, through) != through;
-        let leader = group.leader();
-        // Hosts hear from each other regularly, even if all their groups are quiescent.
-        let is_led = if leader == host.id() { !group.is_cut_off(host) } else { host.verdict(leader) == Verdict::Up };
-        let is_behind = group.positions.commit.get() > through;
-        self.stuck = if has_moved || (is_led && !is_behind) { 0 } else { self.stuck + 1 };
-        match is_led {
-            _ if self.stuck < STUCK_TICKS_MAX => Ok(()),
-            true => Err(ended(Cause::NotCaughtUp, "this host does not apply the machine's committed entries")),
-            false => Err(ended(Cause::NoLeader, "this host does not hear from a leader of the machine")),
+    };
+    // This wakes the group, so that a replica that was left behind looks for its leader. It also works with voters that answer no
+    // polls, and with logs whose last entries will never be committed.
+    let by_leader = async {
+        sleep(PATIENCE / 2).await;
+        if Box::pin(until_linearizable(host, group, node, deadline)).await.is_err() {
+            pending::<()>().await;
         }
+    };
+    tokio::select! {
+        biased;
+        () = by_polls => {}
+        () = by_leader => {}
     }
 }

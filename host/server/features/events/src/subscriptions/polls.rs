@@ -1,0 +1,113 @@
+//! [`Polls`]: asks the voters of machines where their logs end, with one request for each host. That wakes no group.
+//!
+//! A committed entry is in the logs of a majority. So if the logs of any majority end at an index or before it, nothing after that
+//! index was committed when they were asked, whoever leads. That includes a change of the voters.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+    time::Duration,
+};
+
+use futures::future::join_all;
+use parking_lot::Mutex;
+use telegraft_proto::internal::LogEndsRequest;
+use telegraft_raft::{ConfState, Index, NodeId};
+use telegraft_server_base::process::beat;
+use telegraft_server_cluster::machines::{Machines, for_peers::log_ends};
+use telegraft_server_member::calling::client::Call;
+use telegraft_server_replica::group::state::GroupState;
+use tokio::sync::{Notify, oneshot};
+
+/// Interval of the polls.
+const INTERVAL: Duration = Duration::from_secs(1);
+/// Time limit of an answer. A host that gives none must not delay the next poll.
+const TIMEOUT: Duration = Duration::from_millis(900);
+
+struct Question {
+    group: u64,
+    members: ConfState,
+    answer: oneshot::Sender<Option<Index>>,
+}
+
+/// The polls of one host.
+#[derive(Default)]
+pub struct Polls {
+    /// Those for the next poll. Each hub waits for one at a time.
+    questions: Mutex<Vec<Question>>,
+    asked: Notify,
+}
+
+impl Polls {
+    /// Waits for the next poll. Returns an index after which nothing was committed before it; `None` if no majority answers.
+    pub async fn next(&self, group: &GroupState) -> Option<Index> {
+        let ((answer, answered), members) = (oneshot::channel(), group.members());
+        self.questions.lock().push(Question { group: group.id, members, answer });
+        self.asked.notify_one();
+        answered.await.ok()?
+    }
+
+    /// Polls whenever there are questions.
+    pub async fn serve(self: Arc<Self>, machines: Arc<Machines>) {
+        loop {
+            self.asked.notified().await;
+            beat::wait(INTERVAL).await;
+            let questions = std::mem::take(&mut *self.questions.lock());
+            let mut of_hosts = BTreeMap::<NodeId, BTreeSet<u64>>::new();
+            for Question { group, members, .. } in &questions {
+                for voter in members.voters.iter().chain(&members.voters_outgoing) {
+                    of_hosts.entry(*voter).or_default().insert(*group);
+                }
+            }
+            let asking = of_hosts.into_iter().map(|(id, groups)| ask(&machines, id, groups.into_iter().collect()));
+            let ends: BTreeMap<_, _> = join_all(asking).await.into_iter().collect();
+            for Question { group, members, answer } in questions {
+                // The hub may have closed.
+                let _ = answer.send(committed_max(&members, |id| ends.get(&id)?.get(&group).copied()));
+            }
+        }
+    }
+}
+
+/// Where a host's logs end, by their groups, as far as it tells.
+async fn ask(machines: &Machines, id: NodeId, groups: Vec<u64>) -> (NodeId, BTreeMap<u64, Index>) {
+    let host = &machines.shared().host;
+    let reply = if id == host.id() {
+        log_ends(machines, &groups)
+    } else {
+        Call::to(host, id).within(TIMEOUT).log_ends(LogEndsRequest { groups: groups.clone() }).await.unwrap_or_default()
+    };
+    (id, groups.into_iter().zip(reply.last_indexes).filter(|(_, last)| *last != 0).collect())
+}
+
+/// The highest index that can be committed, by the known ends of the voters' logs.
+fn committed_max(members: &ConfState, end_of: impl Fn(NodeId) -> Option<Index>) -> Option<Index> {
+    let of_majority = |voters: &[NodeId]| {
+        let mut ends: Vec<Index> = voters.iter().filter_map(|id| end_of(*id)).collect();
+        ends.sort_unstable();
+        ends.get(voters.len() / 2).copied()
+    };
+    let of_outgoing = if members.voters_outgoing.is_empty() { 0 } else { of_majority(&members.voters_outgoing)? };
+    Some(of_majority(&members.voters)?.max(of_outgoing))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_entry_may_be_committed_unless_a_majority_lacks_it() {
+        let ends = BTreeMap::from([(1, 5), (2, 5), (3, 9)]);
+        for (voters, voters_outgoing, expected) in [
+            (vec![1, 2, 3], vec![], Some(5)),
+            (vec![1, 3, 4], vec![], Some(9)),
+            (vec![1, 4, 5], vec![], None),
+            (vec![1, 2, 3], vec![1, 3, 4], Some(9)),
+            (vec![1, 2, 3], vec![1, 4, 5], None),
+            (vec![], vec![], None),
+        ] {
+            let members = ConfState { voters, voters_outgoing, ..ConfState::default() };
+            assert_eq!(committed_max(&members, |id| ends.get(&id).copied()), expected, "{members:?}");
+        }
+    }
+}
