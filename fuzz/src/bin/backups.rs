@@ -80,6 +80,7 @@ fn archive(index: Option<u64>, files: &[File<'_>]) -> Vec<u8> {
         possibly_old: false,
         origin: String::new(),
         exchanges_calls: None,
+        held: false,
     };
     let mut archive = tar::Builder::new(Vec::new());
     let info = ("backup.json".to_owned(), serde_json::to_vec(&info).expect("JSON"), None);

@@ -153,7 +153,7 @@ pub use self::{
     snapshots::{
         backup::{
             BackupFile, BackupInfo, BackupLine, BackupState, BadBackup, Label, back_up, back_up_marked, found,
-            inspect as inspect_backup, read_backup,
+            inspect as inspect_backup, mark_unreleased, read_backup,
         },
         cluster_backup::{
             ClusterInfo, ClusterWriter, SavedMachine, inspect_cluster_backup, is_cluster_backup, verify_cluster_backup,

@@ -212,3 +212,38 @@ async fn the_advice_of_an_interrupted_init_completes_the_cluster() -> Result<()>
     ensure!(told.contains("the restored machines are held") && told.contains("--groups 2-5"), "{told}");
     running.passed().and(cluster.passed()).and(lost.passed())
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_clone_stays_held_when_a_restored_or_recovered_cluster_is_released() -> Result<()> {
+    const RELEASE: &str = "telegraft machine calls release --machine '*' --yes";
+    let site = Site::new().await?;
+    let mut lost = site.first_host(1, true).await?;
+    let setup = "telegraft cluster init; telegraft module activate kv.wasm; telegraft token create shop --role read
+        telegraft backup --machine main one.tar; for name in trial freed; do telegraft restore one.tar --into $name; done";
+    site.sh(&lost, setup).await?;
+    site.until_saved(&lost, 1).await?;
+    // Of the scheduled files, only the archive has this release.
+    site.sh(&lost, "telegraft machine calls release --machine freed; telegraft backup all.tar").await?;
+    site.until_saved(&lost, 1).await?;
+    ensure!(lost.host_mut(1)?.terminate(PATIENCE)?.success());
+    fs::rename(site.file("backups"), site.file("archives")).and_then(|()| fs::create_dir(site.file("backups")))?;
+    let check = async |cluster: &Cluster, then: &str| {
+        let done = until("the release", PATIENCE, async || site.json(cluster, RELEASE).await).await?;
+        let held = site.json(cluster, "telegraft machine calls --machine '*'").await?["machines"].take();
+        ensure!(done["held_before"] == json!(["trial"]), "{done}");
+        ensure!(held[0]["machine"] == "trial" && held[0]["held"] == true && held[1].is_null(), "{held}");
+        let done = site.json(cluster, then).await?;
+        ensure!(done["released"][0]["machine"] == "trial", "{done}");
+        Ok(())
+    };
+    for place in ["all.tar", "archives"] {
+        let cluster = site.first_host(1, true).await?;
+        site.sh(&cluster, &format!("telegraft cluster init --from {place} --hold-alarms")).await?;
+        check(&cluster, &format!("{RELEASE} --held-before")).await?;
+        cluster.passed()?;
+    }
+    site.sh(&lost, &format!("telegraft cluster recover --copy --yes --config {:?}", lost.host(1)?.config())).await?;
+    lost.host_mut(1)?.start()?;
+    check(&lost, "telegraft machine calls release --machine trial").await?;
+    lost.passed()
+}

@@ -38,7 +38,7 @@ use crate::{
     options::engine_name,
     read::reader::MachineReader,
     state::{
-        calls::ledger::exchanges_calls,
+        calls::{Calls, ledger::exchanges_calls},
         detail::Part,
         fence, history, limits,
         live::Live,
@@ -89,6 +89,9 @@ pub struct BackupInfo {
     /// Whether the machine has ever sent a call to another one, or got one. Backups of earlier versions do not say.
     #[serde(default)]
     pub exchanges_calls: Option<bool>,
+    /// Whether the machine was held when its state was copied. Entries that were applied to the copy may have released it.
+    #[serde(default)]
+    pub held: bool,
 }
 
 /// What a backup says about where it comes from. The fields are those of [`BackupInfo`].
@@ -99,6 +102,7 @@ pub struct Label<'a> {
     pub machine: &'a str,
     pub origin: &'a str,
     pub possibly_old: bool,
+    pub held: bool,
 }
 
 /// A summary of what a backup's database has besides the guest's tables.
@@ -209,7 +213,7 @@ pub fn back_up(
 pub fn back_up_marked(
     live: &MachineReader,
     (folder, left): (&Path, u64),
-    Label { cluster, machine, origin, possibly_old }: Label<'_>,
+    Label { cluster, machine, origin, possibly_old, held }: Label<'_>,
     to: impl Write,
     stop: &dyn Fn() -> bool,
 ) -> Result<BackupInfo, MachineFault> {
@@ -243,6 +247,7 @@ pub fn back_up_marked(
         possibly_old,
         origin: origin.to_owned(),
         exchanges_calls: exchanges_calls(copy.host()).ok(),
+        held,
     };
     let text = serde_json::to_vec_pretty(&info).map_err(|e| MachineFault::new("no backup can be made").caused_by(e))?;
     let not_written = |e: io::Error| MachineFault::new("the backup cannot be written").caused_by(e);
@@ -426,6 +431,23 @@ pub fn found(
     Ok(info.files.iter().filter_map(|file| Some((module_of(&file.name)?, folder.join(&file.name)))).collect())
 }
 
+/// Replaces the origin of the newest release by `mark`, in a state that [`found`] has prepared. The next release replaces the mark.
+///
+/// # Errors
+///
+/// If the database cannot be written.
+pub fn mark_unreleased(folder: &Path, mark: u64) -> Result<(), MachineFault> {
+    let path = folder.join(DATABASE_FILE);
+    on_large_stack(|| {
+        let database = Database::open_aside(&path).map_err(|e| fault("cannot open a restored state", e))?;
+        let mut calls = Calls::read(database.host())?;
+        calls.totals.released_origin = mark;
+        if calls.has_tables { calls.write(database.host()) } else { calls.create(database.host()) }?;
+        database.close()
+    })?;
+    File::open(&path).and_then(|file| file.sync_all()).map_err(|e| file_fault("sync", &path, e))
+}
+
 fn found_database(folder: &Path, info: &BackupInfo, founder: NodeId, index: Index) -> Result<(), MachineFault> {
     let refuse = |why: &str| MachineFault::new(format!("the backup's database is refused: {why}"));
     let database = checked(&folder.join(DATABASE_FILE), info.index)?;
@@ -482,6 +504,7 @@ mod tests {
             possibly_old: false,
             origin: String::new(),
             exchanges_calls: None,
+            held: false,
         };
         let mut archive = tar::Builder::new(Vec::new());
         let text = serde_json::to_vec(&info).unwrap();

@@ -275,8 +275,9 @@ impl RollForward {
         self.machine.core().conn()?.execute(raise, [index as i64]).map_err(|e| fault("cannot raise the index", e))?;
         let copy = self.folder.join("copy");
         fs::create_dir(&copy).map_err(|e| file_fault("make the folder", &copy, e))?;
-        let BackupInfo { cluster, machine, origin, .. } = &self.progress.backup;
-        back_up_marked(&self.reader, (&copy, 0), Label { cluster, machine, origin, possibly_old: false }, to, &|| false)
+        let BackupInfo { cluster, machine, origin, held, .. } = &self.progress.backup;
+        let label = Label { cluster, machine, origin, possibly_old: false, held: *held };
+        back_up_marked(&self.reader, (&copy, 0), label, to, &|| false)
     }
 }
 

@@ -51,7 +51,7 @@ pub struct CallTotals {
     pub next_us: Option<u64>,
     /// The origin of the machine's first call, or 0.
     pub first_origin: u64,
-    /// The origin of the newest release, or 0.
+    /// The origin of the newest release, or the mark of a restore after it, or 0.
     pub released_origin: u64,
 }
 

@@ -1,11 +1,42 @@
 //! The one rule for what a copy may do. A machine that comes from a backup or a copied disk, or that such a copy of a cluster has
 //! created, is *held*: it serves clients, and sends nothing until an operator releases it. A release is an entry in the machine's log
 //! that names its origin, so it does not count for the next copy.
+//!
+//! A machine that was *held before* it was saved, or before its cluster was recovered, may be a clone of one that runs. So a restore
+//! leaves a *mark* where a release leaves the origin, and every later copy of the state has it:
+//!
+//! | mark | the machine |
+//! |---|---|
+//! | 2^32, plus the first 32 bits of a cluster's id | was restored into that cluster |
+//! | 2^33 | was restored, and held before |
 
 use telegraft_directory::State;
-use telegraft_machine::CallTotals;
+use telegraft_machine::{CallTotals, origin_id};
 use telegraft_proto::internal::{MachineRecord, WebhookRecord};
-use telegraft_server_member::host::state::HostState;
+use telegraft_server_member::host::state::{HostState, number_of};
+
+const RESTORED: u64 = 1 << 32;
+const HELD_BEFORE: u64 = 1 << 33;
+
+fn is_mark(released_origin: u64) -> bool {
+    (RESTORED..=HELD_BEFORE).contains(&released_origin)
+}
+
+fn restored_here(host: &HostState) -> u64 {
+    RESTORED | origin_id(&host.origin(0)) >> 32
+}
+
+/// The mark for a state that is being restored. `held_as` is its origin if its backup says that it was held: a machine has no mark
+/// if it was recovered, created in a copy, or restored by an earlier release.
+pub(super) fn mark(host: &HostState, released_origin: u64, held_as: Option<&str>) -> u64 {
+    let was_held = is_mark(released_origin) || held_as.is_some_and(|origin| number_of(origin) != released_origin);
+    if was_held { HELD_BEFORE } else { restored_here(host) }
+}
+
+/// Whether a machine whose calls have these totals was held before, and still is.
+pub fn is_held_before(host: &HostState, totals: &CallTotals) -> bool {
+    is_mark(totals.released_origin) && totals.released_origin != restored_here(host)
+}
 
 /// What a machine does without a client's call.
 #[derive(Clone, Copy)]

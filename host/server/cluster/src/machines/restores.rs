@@ -11,7 +11,7 @@ use std::{
 use anyhow::Context as _;
 use bytes::Bytes;
 use futures::{Stream, TryStreamExt as _};
-use telegraft_machine::{SnapshotFolder, calls_in_folder, found, read_backup};
+use telegraft_machine::{SnapshotFolder, calls_in_folder, found, mark_unreleased, read_backup};
 use telegraft_ports::Digest;
 use telegraft_proto::{
     internal::{MachineRecord, Source},
@@ -21,6 +21,8 @@ use telegraft_server_base::refusal::{Cause, Refusal};
 use telegraft_server_member::host::state::HostState;
 use telegraft_server_replica::Replica;
 use tokio::{io::AsyncWriteExt as _, task::spawn_blocking, time::Instant};
+
+use super::hold;
 
 /// The folder for their files.
 pub const RESTORES_FOLDER: &str = "restores";
@@ -100,6 +102,8 @@ pub struct Restored {
     pub source: Source,
     /// That machine's name.
     pub former_name: String,
+    /// Whether the backup says that it was held.
+    was_held: bool,
 }
 
 impl Restored {
@@ -116,7 +120,7 @@ impl Restored {
         let name = format!("{:032x}", rand::random::<u128>());
         let (folder, (modules, source, former_name)) =
             (host.settings.data_dir.join(RESTORES_FOLDER).join(name), Default::default());
-        let restored = Self { folder, modules, source, former_name };
+        let restored = Self { folder, modules, source, former_name, was_held: false };
         tokio::fs::create_dir_all(&restored.folder).await.map_err(not_stored)?;
         let path = restored.folder.join("backup.tar");
         let mut file = tokio::fs::File::create(&path).await.map_err(not_stored)?;
@@ -145,16 +149,19 @@ impl Restored {
         &self.folder
     }
 
-    /// The origin of the newest release that the state has had, or 0.
+    /// Gives the state its [mark](hold), and returns that. Needs a feature level with calls.
     ///
     /// # Errors
     ///
-    /// Refuses a state that cannot be read.
-    pub async fn released_origin(&self) -> Result<u64, Refusal> {
-        let folder = self.folder.clone();
-        let calls = spawn_blocking(move || calls_in_folder(&folder)).await;
-        let calls = calls.map_err(|e| Refusal::defect("the check of the backup panicked").caused_by(e))?;
-        Ok(calls.map_err(|e| Refusal::bad_call("the backup is refused").caused_by(e))?.released_origin)
+    /// Refuses a state that cannot be read or written.
+    pub async fn mark(&self, host: Arc<HostState>) -> Result<u64, Refusal> {
+        let (folder, held_as) = (self.folder.clone(), self.was_held.then(|| self.source.origin.clone()));
+        let marking = spawn_blocking(move || {
+            let mark = hold::mark(&host, calls_in_folder(&folder)?.released_origin, held_as.as_deref());
+            mark_unreleased(&folder, mark).map(|()| mark)
+        });
+        let marked = marking.await.map_err(|e| Refusal::defect("the check of the backup panicked").caused_by(e))?;
+        marked.map_err(|e| Refusal::bad_call("the backup is refused").caused_by(e))
     }
 
     /// The name of the folder, under which the machine finds it.
@@ -199,6 +206,7 @@ fn unpack(
     fs::remove_file(backup).map_err(|e| bad().caused_by(e))?;
     let after = if replaced_index > info.index { replaced_index + SKIPPED_ENTRIES } else { 0 };
     restored.modules = found(&restored.folder, &info, founder, after).map_err(|e| bad().caused_by(e))?;
+    restored.was_held = info.held;
     (restored.source, restored.former_name) =
         (Source { origin: info.origin, index: after.max(info.index), ..Source::default() }, info.machine);
     Ok(restored)

@@ -7,7 +7,9 @@ use std::{
 };
 
 use futures::Stream;
-use telegraft_directory::{FORMER_NAMES_MAX, Permission, RESTORES_LEVEL, TEMPLATES_LEVEL, bad_name, has_replica};
+use telegraft_directory::{
+    CALLS_LEVEL, FORMER_NAMES_MAX, Permission, RESTORES_LEVEL, TEMPLATES_LEVEL, bad_name, has_replica,
+};
 use telegraft_machine::origin_id;
 use telegraft_proto::{
     internal::{
@@ -125,9 +127,13 @@ impl Operation {
             first;
         let host = &self.machines.shared.host;
         check_restore(host, &name)?;
+        let mut level = host.directory.current().level;
+        if level < CALLS_LEVEL {
+            level = self.machines.current_directory(self.deadline()).await?.level;
+        }
         if hold_alarms {
             // A leader of an earlier release would fire them.
-            check_level(self.machines.current_directory(self.deadline()).await?.level, "a restore that holds alarms")?;
+            check_level(level, "a restore that holds alarms")?;
         }
         let restored = Restored::receive(host, (data, replaced_index), rest).await?;
         // Whoever has made the backup or the request chooses these texts.
@@ -138,7 +144,8 @@ impl Operation {
             Source { origin: origin.cloned().unwrap_or_default(), index: restored.source.index, holds_incoming };
         let former_names = former_names.into_iter().take(FORMER_NAMES_MAX).chain([restored.former_name.clone()]);
         let former_names = former_names.filter(|name| bad_name(name).is_none()).collect();
-        let alarm_hold = if hold_alarms { Some(restored.released_origin().await?) } else { None };
+        let mark = if level < CALLS_LEVEL { None } else { Some(restored.mark(host.clone()).await?) };
+        let alarm_hold = mark.filter(|_| hold_alarms);
         let asked = CreateMachine {
             name,
             replicas,

@@ -115,7 +115,8 @@ fn begin(machine: Arc<Machine>, (folder, slot): (TrialFolder, OwnedSemaphorePerm
     spawn_blocking(move || {
         let (cluster, left) = (&machine.host.member.cluster, machine.host.left_by_copies());
         let to = BufWriter::with_capacity(PART_BYTES, ToClient(parts.clone(), Handle::current()));
-        let label = Label { cluster, machine: &name, origin: &machine.origin, possibly_old };
+        let held = machine.call_summary().held;
+        let label = Label { cluster, machine: &name, origin: &machine.origin, possibly_old, held };
         let made = back_up_marked(&machine.reader, (folder.path(), left), label, to, &|| parts.is_closed());
         drop((folder, slot));
         match made {

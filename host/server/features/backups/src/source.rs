@@ -1,7 +1,7 @@
 //! The replica from which a backup of a machine comes: this host's own, or that of another host.
 
 use std::{
-    io::{BufWriter, Write as _},
+    io::{self, BufWriter, Write},
     ops::RangeInclusive,
     sync::Arc,
     time::{Duration, Instant},
@@ -26,7 +26,7 @@ use telegraft_server_member::{
     calling::{identity::introduced, refusals},
     host::state::HostState,
 };
-use tokio::task::spawn_blocking;
+use tokio::{sync::OwnedSemaphorePermit, task::spawn_blocking};
 use tonic::{Code, transport::Channel};
 
 /// How long to wait for the first part of another host's backup, before which that host copies the state, and for the others.
@@ -93,13 +93,30 @@ async fn copy(room: &TrialRoom, machine: Arc<Machine>, name: &str, to: Arc<Draft
     let name = name.to_owned();
     spawn_blocking(move || {
         let (cluster, left) = (&machine.host.member.cluster, machine.host.left_by_copies());
-        let label = Label { cluster, machine: &name, origin: &machine.origin, possibly_old: false };
-        let to = BufWriter::with_capacity(WRITE_BYTES, &*to);
+        let held = machine.call_summary().held;
+        let label = Label { cluster, machine: &name, origin: &machine.origin, possibly_old: false, held };
+        let to = BufWriter::with_capacity(WRITE_BYTES, Leaving { to: &to, slot: Some(slot) });
         back_up_marked(&machine.reader, (folder.path(), left), label, to, &|| false)?;
-        drop(slot);
         Ok(())
     })
     .await?
+}
+
+/// Writes a state that has been copied. It first leaves the slot for trials, which must not wait for a folder that hangs.
+struct Leaving<'d> {
+    to: &'d Draft,
+    slot: Option<OwnedSemaphorePermit>,
+}
+
+impl Write for Leaving<'_> {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        drop(self.slot.take());
+        self.to.write(bytes)
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        self.to.flush()
+    }
 }
 
 /// The first of the `wanted` entries of a machine's log, as a segment. Blocks.

@@ -14,7 +14,7 @@ use telegraft_proto::{
 use telegraft_server_base::refusal::Refusal;
 use telegraft_server_cluster::{
     levels::check_level,
-    machines::{Machines, named::Named},
+    machines::{Machines, hold::is_held_before, named::Named},
     requester::Requester,
 };
 use telegraft_server_member::calling::client::Call;
@@ -47,6 +47,7 @@ pub async fn list(
     let turn = by.host.ports.bounds.begin_inspection().await?;
     let CallSummary { held, alarms_held, .. } = of.call_summary();
     let mut list = CallList { held, alarms_held, ..read_blocking(|| of.reader.list_calls(&filter, after, limit))? };
+    list.held_before = is_held_before(by.host, &of.reader.call_totals());
     if asked.with_exchanges {
         let source = by.host.directory.current().machines.get(&of.group.id).and_then(|record| record.source.clone());
         let (origin, source) = (of.origin.clone(), source.unwrap_or_default().origin);

@@ -23,6 +23,8 @@ use crate::cli::{
 
 /// Default time limit of a release, which reads all pending calls.
 const RELEASE_TIMEOUT: Duration = Duration::from_mins(1);
+/// The result for a machine that the release of a prefix leaves out.
+const STAYS_HELD: &str = "stays held, as it was when it was saved: release it by name, or add --held-before";
 
 /// Asks each machine for its totals.
 async fn survey(selection: &Selection) -> Outcomes<CallList> {
@@ -53,7 +55,11 @@ pub async fn list(target: &Target, pattern: &str, output: Output) -> Result<(), 
                 Cell::new(if list.pending == 0 { String::new() } else { time(list.oldest_us) }),
                 number(grouped(list.handling)),
                 number(grouped(list.parked)),
-                if list.held { output.bad("held") } else { Cell::new("sends") },
+                if list.held {
+                    output.bad(if list.held_before { "held before" } else { "held" })
+                } else {
+                    Cell::new("sends")
+                },
             ]);
         }
         output.print_table(&table);
@@ -61,10 +67,11 @@ pub async fn list(target: &Target, pattern: &str, output: Output) -> Result<(), 
     all.conclude()
 }
 
-/// Releases the machine with this name, or those of a prefix, if they are held. One that fails does not stop the others.
+/// Releases the machine with this name, or those of a prefix, if they are held. One that fails does not stop the others. A prefix
+/// leaves out those that were `held_before`, unless that is set.
 pub async fn release(
     target: &Target,
-    (pattern, groups): (&str, Option<&Groups>),
+    (pattern, groups, held_before): (&str, Option<&Groups>, bool),
     yes: bool,
     output: Output,
 ) -> Result<(), Failure> {
@@ -78,8 +85,9 @@ pub async fn release(
     let ends_hold = selection.names.iter().any(|name| name == MAIN_NAME)
         && machines::standing(&selection.connection).await?.holds_new_machines;
     let mut surveyed = survey(&selection).await;
-    let held: Vec<_> =
-        surveyed.done.iter().filter(|(name, list)| list.held || (ends_hold && name == MAIN_NAME)).collect();
+    let stays = |list: &CallList| list.held_before && !held_before && is_prefix(pattern);
+    let held = surveyed.done.iter().filter(|(name, list)| list.held || (ends_hold && name == MAIN_NAME));
+    let held: Vec<_> = held.filter(|(_, list)| !stays(list)).collect();
     selection.names = held.iter().map(|(name, _)| name.clone()).collect();
     if is_prefix(pattern) && !yes && !held.is_empty() {
         confirm(&selection.names, held.iter().map(|(_, list)| list.pending).sum())?;
@@ -91,19 +99,23 @@ pub async fn release(
     let mut answers = selection.each("releasing", &release).await.by_name();
     if ends_hold && is_prefix(pattern) && groups.is_none() {
         let late = created_since(target, pattern, &surveyed).await?;
-        selection.names = late.done.iter().filter(|(_, list)| list.held).map(|(name, _)| name.clone()).collect();
+        selection.names =
+            late.done.iter().filter(|(_, list)| list.held && !stays(list)).map(|(name, _)| name.clone()).collect();
         answers.extend(selection.each("releasing", &release).await.by_name());
         surveyed.done.extend(late.done);
         surveyed.failed.extend(late.failed);
     }
+    let kept: BTreeSet<_> =
+        surveyed.done.iter().filter(|(_, list)| stays(list)).map(|(name, _)| name.clone()).collect();
     let mut all = surveyed.and_then(|name, _| answers.remove(name).transpose());
     let released = all.done.iter().filter_map(|(name, done)| Some((name, done.as_ref()?)));
     let released: Vec<Value> =
         released.map(|(name, done)| json!({ "machine": name, "pending": done.changed, "index": done.index })).collect();
-    let released = json!({ "released": released });
+    let released = json!({ "released": released, "held_before": kept });
     if is_prefix(pattern) {
-        let told = all.and_then(|_, done| {
-            let text = if done.is_some() { "released" } else { "not held" };
+        let told = all.and_then(|name, done| {
+            let otherwise = if kept.contains(name) { STAYS_HELD } else { "not held" };
+            let text = if done.is_some() { "released" } else { otherwise };
             Ok(Done::new(text, json!({ "released": done.is_some() })))
         });
         return told.report_with(released, output);

@@ -74,6 +74,9 @@ enum Action {
         /// Only the machines with these Raft groups, such as 4-9,12. A restore prints those that it has created
         #[arg(long, value_name = "N-N,…")]
         groups: Option<Groups>,
+        /// Also those machines of a prefix that were already held when they were saved, such as clones
+        #[arg(long)]
+        held_before: bool,
     },
 }
 
@@ -117,7 +120,9 @@ pub async fn run(target: &Target, args: &CallsArgs, output: Output) -> Result<()
         Some(_) if is_filtered => {
             Err(Failure::usage("write --pending, --parked and --destination after the subcommand"))
         }
-        Some(Action::Release { yes, groups }) => machines::release(target, (name, groups.as_ref()), *yes, output).await,
+        Some(Action::Release { yes, groups, held_before }) => {
+            machines::release(target, (name, groups.as_ref(), *held_before), *yes, output).await
+        }
         None if is_prefix(name) && !is_filtered => machines::list(target, name, output).await,
         Some(Action::Retry(selection)) if is_prefix(name) && selection.which.id.is_none() => {
             many::run(target, "retrying calls", output, async |own| retry_among_many(&own, selection).await).await

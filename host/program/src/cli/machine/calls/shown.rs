@@ -206,7 +206,7 @@ pub fn totals_json(machine: &str, list: &CallList) -> Value {
     let oldest_us = (list.pending > 0).then_some(list.oldest_us);
     json!({
         "machine": machine, "index": list.index, "held": list.held, "pending": list.pending, "handling": list.handling,
-        "alarms_held": list.alarms_held,
+        "alarms_held": list.alarms_held, "held_before": list.held_before,
         "parked": list.parked, "oldest_us": oldest_us, "oldest": oldest_us.map(time),
     })
 }
