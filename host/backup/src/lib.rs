@@ -20,10 +20,13 @@ use std::{
 
 use anyhow::{Context as _, bail, ensure};
 use bytes::{Bytes, BytesMut};
-use telegraft_ports::free_bytes;
+use telegraft_ports::{
+    free_bytes,
+    overdue::{self, Work},
+};
 use tokio::{
     runtime::Handle,
-    sync::Mutex,
+    sync::{Mutex, Semaphore},
     task::spawn_blocking,
     time::{Instant, sleep_until, timeout},
 };
@@ -37,6 +40,26 @@ const READ_BYTES: usize = 256 << 10;
 const MARK_INTERVAL: Duration = Duration::from_secs(1);
 /// Time limit for removing a draft. A store that has failed for minutes must not delay the report of that for as long again.
 const DISCARD_TIMEOUT: Duration = Duration::from_secs(20);
+
+/// Maximum number of threads that wait for folders. One whose server does not answer keeps them, also after their callers have left.
+const THREADS_MAX: usize = 32;
+
+/// Takes a step in a folder, on a thread that may block.
+async fn in_folder<T: Send + 'static>(step: impl FnOnce() -> T + Send + 'static) -> anyhow::Result<T> {
+    static THREADS: Semaphore = Semaphore::const_new(THREADS_MAX);
+    let thread = THREADS.acquire().await?;
+    let watched = move || {
+        let _held = (thread, overdue::begin(Work::Backups));
+        step()
+    };
+    Ok(spawn_blocking(watched).await?)
+}
+
+/// Like [`in_folder`], for a step with one path.
+async fn at_path<T: Send + 'static>(path: &Path, step: fn(PathBuf) -> T) -> anyhow::Result<T> {
+    let path = path.to_owned();
+    in_folder(move || step(path)).await
+}
 
 /// A place for backups.
 #[derive(Clone, Debug)]
@@ -119,7 +142,7 @@ impl Location {
     /// If a folder cannot be created.
     pub async fn create(&self) -> anyhow::Result<()> {
         let Self::Folder(folder) = self else { return Ok(()) };
-        match tokio::fs::create_dir(folder).await {
+        match at_path(folder, fs::create_dir).await? {
             Err(error) if error.kind() != io::ErrorKind::AlreadyExists => {
                 Err(error).with_context(|| format!("cannot create {}", folder.display()))
             }
@@ -155,7 +178,7 @@ impl Location {
             let folders = entries.into_iter().filter(|entry| entry.path().is_dir());
             Ok(folders.filter_map(|entry| entry.file_name().into_string().ok()).collect())
         };
-        spawn_blocking(list).await?
+        in_folder(list).await?
     }
 
     /// The files whose names sort after `name`, in a location that has no others within it. It may be missing.
@@ -166,7 +189,7 @@ impl Location {
     pub async fn list_after(&self, name: &str) -> anyhow::Result<Vec<Listed>> {
         match self {
             Self::Bucket(bucket) => bucket.list_after(name).await,
-            Self::Folder(folder) if matches!(tokio::fs::try_exists(folder).await, Ok(false)) => Ok(Vec::new()),
+            Self::Folder(folder) if matches!(at_path(folder, fs::exists).await?, Ok(false)) => Ok(Vec::new()),
             Self::Folder(folder) => list_folder(folder.clone(), name.to_owned()).await,
         }
     }
@@ -181,7 +204,7 @@ impl Location {
             Self::Folder(folder) => folder.join(name),
             Self::Bucket(bucket) => return bucket.remove(name).await,
         };
-        match tokio::fs::remove_file(&path).await {
+        match at_path(&path, fs::remove_file).await? {
             Err(error) if error.kind() != io::ErrorKind::NotFound => {
                 Err(error).with_context(|| format!("cannot remove {}", path.display()))
             }
@@ -231,7 +254,7 @@ impl Location {
                         File::options().read(true).write(true).create(true).truncate(true).mode(0o600).open(&path);
                     opened.with_context(|| format!("cannot write {}", path.display()))
                 };
-                (spawn_blocking(open).await??, None)
+                (in_folder(open).await??, None)
             }
             Self::Bucket(_) => {
                 // It has no name, so the system removes it when this process ends.
@@ -241,7 +264,13 @@ impl Location {
                 (file, Some((scratch.to_owned(), left)))
             }
         };
-        Ok(Draft { location: self.clone(), name: draft.to_owned(), file, reserve, shown: Mutex::new(Shown::NotYet) })
+        Ok(Draft {
+            location: self.clone(),
+            name: draft.to_owned(),
+            file: Arc::new(file),
+            reserve,
+            shown: Mutex::new(Shown::NotYet),
+        })
     }
 
     /// Opens a file for reading.
@@ -253,10 +282,10 @@ impl Location {
         Ok(match self {
             Self::Folder(folder) => {
                 let path = folder.join(name);
-                let file = tokio::fs::File::open(&path).await;
-                let file = file.with_context(|| format!("cannot read {}", path.display()))?;
-                let bytes = file.metadata().await?.len();
-                Content { bytes, source: Source::File(Arc::new(file.into_std().await), 0..u64::MAX) }
+                let opened =
+                    at_path(&path, |path| File::open(path).and_then(|file| Ok((file.metadata()?.len(), file))));
+                let (bytes, file) = opened.await?.with_context(|| format!("cannot read {}", path.display()))?;
+                Content { bytes, source: Source::File(Arc::new(file), 0..u64::MAX) }
             }
             Self::Bucket(bucket) => {
                 let object = bucket.read(name).await?;
@@ -281,7 +310,7 @@ async fn list_folder(folder: PathBuf, after: String) -> anyhow::Result<Vec<Liste
         let all: io::Result<Vec<_>> = entries.and_then(|entries| entries.into_iter().filter_map(listed).collect());
         all.with_context(|| format!("cannot list {}", folder.display()))
     };
-    spawn_blocking(list).await?
+    in_folder(list).await?
 }
 
 /// A file that is being written. Call [`Draft::discard`] if it does not become complete.
@@ -289,7 +318,8 @@ async fn list_folder(folder: PathBuf, after: String) -> anyhow::Result<Vec<Liste
 pub struct Draft {
     location: Location,
     name: String,
-    file: File,
+    /// Shared with a step that hangs, because closing it would hang too.
+    file: Arc<File>,
     /// A folder on the file's disk, and the free space that must remain there.
     reserve: Option<(PathBuf, u64)>,
     /// Locked while it is being written to a bucket.
@@ -347,8 +377,8 @@ impl Draft {
     pub async fn refresh(&self) -> anyhow::Result<()> {
         match &self.location {
             Location::Folder(_) => {
-                let file = self.file.try_clone()?;
-                Ok(spawn_blocking(move || file.set_modified(SystemTime::now())).await??)
+                let file = self.file.clone();
+                Ok(in_folder(move || file.set_modified(SystemTime::now())).await??)
             }
             Location::Bucket(bucket) => self.show(bucket, None).await,
         }
@@ -378,7 +408,7 @@ impl Draft {
     ///
     /// If the location cannot be written.
     pub async fn finish(&self, name: &str, sent: &(dyn Fn(u64) + Sync)) -> anyhow::Result<()> {
-        let (file, draft) = (self.file.try_clone()?, &self.name);
+        let (file, draft) = (self.file.clone(), &self.name);
         let bucket = match &self.location {
             Location::Bucket(bucket) => bucket,
             Location::Folder(folder) => {
@@ -389,10 +419,10 @@ impl Draft {
                     let folder = if folder.as_os_str().is_empty() { Path::new(".") } else { &folder };
                     anyhow::Ok(File::open(folder)?.sync_all()?)
                 };
-                return spawn_blocking(finish).await?;
+                return in_folder(finish).await?;
             }
         };
-        let bytes = file.metadata()?.len();
+        let (bytes, file) = (file.metadata()?.len(), file.try_clone()?);
         if bytes <= PART_BYTES {
             bucket.send_whole(name, file).await?;
             sent(bytes);
@@ -427,7 +457,8 @@ impl Draft {
 impl Write for &Draft {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         self.check_space(bytes.len())?;
-        (&self.file).write(bytes)
+        let _wait = overdue::begin(Work::Backups);
+        (&*self.file).write(bytes)
     }
 
     fn flush(&mut self) -> io::Result<()> {
@@ -467,7 +498,7 @@ impl Content {
                     part.truncate(read);
                     io::Result::Ok(part)
                 };
-                let part = spawn_blocking(read).await??;
+                let part = in_folder(read).await??;
                 left.start += part.len() as u64;
                 Ok(part.into())
             }

@@ -1,6 +1,7 @@
-//! Orderly ends: before a replica is removed or its host stops, the rest of its log is archived, or someone is told.
+//! Orderly ends: before a replica is removed or its host stops, the rest of its log is archived, or someone is told. Also
+//! a location of backups that hangs.
 
-use std::{fs, path::Path};
+use std::{fs, os::unix::fs::symlink, path::Path, process::Command};
 
 use anyhow::{Context, Result, ensure};
 use telegraft_tests::{
@@ -113,5 +114,39 @@ async fn a_drop_and_a_stop_say_what_they_cannot_archive() -> Result<()> {
             .context(output.clone())?;
         ensure!((first.parse()?..=last.parse()?).contains(&index), "{name} lacks {index}, not {first} to {last}");
     }
+    cluster.passed()
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_backup_folder_a_log_file_and_a_key_file_that_hang_hold_up_nothing_else() -> Result<()> {
+    let outside = tempfile::tempdir()?;
+    let [folder, key, pipe, file] = ["backups", "key", "pipe", "main.tar"].map(|name| outside.path().join(name));
+    fs::write(&key, "5a".repeat(32))?;
+    let tables = format!("[backups]\nfolder = {folder:?}\ninterval = \"2s\"\n[secrets]\nkey_file = {key:?}\n");
+    let mut cluster = Cluster::prepare(Plan { hosts: 1, tables, ..Plan::default() }).await?;
+    let host = cluster.host_mut(1)?;
+    host.simulate_disk()?;
+    // Only files in the data folder can be stalled.
+    let (mount, disk) = (host.data_dir().join("mount"), host.disk()?);
+    symlink(mount.join("stderr"), host.log_file()).and_then(|()| fs::create_dir_all(&mount))?;
+    cluster.start_all().await?;
+    disk.stall(telegraft_disk::Call::Write, "mount/")?;
+    symlink(&mount, &folder)?;
+    ensure!(Command::new("mkfifo").arg(&pipe).status()?.success());
+    fs::rename(pipe, key)?;
+
+    until("a backup that hangs, and the reports", PATIENCE, async || {
+        let mut files = fs::read_dir(mount.join("main"))?.flatten();
+        ensure!(files.any(|file| file.file_name().to_string_lossy().starts_with("unfinished-")));
+        let status = at(cluster.client(1)?, &["status"]).await?.stdout;
+        ensure!(status.contains("a write to stderr") && status.contains("tokens, keys or certificates"), "{status}");
+        Ok(())
+    })
+    .await?;
+    cluster.install(telegraft_modules::KV).await?;
+    let backup = ["backup", &file.to_string_lossy(), "--machine", "main"];
+    until("a client's backup", PATIENCE, async || run(&cluster, 1, &backup).await).await?;
+    disk.resume()?;
+    until("the scheduled backup", PATIENCE, async || archived(&folder, "main").await).await?;
     cluster.passed()
 }

@@ -24,7 +24,7 @@ use telegraft_directory::Rules;
 use telegraft_ports::{Digest, input};
 use telegraft_proto::internal::{Rule, RuleKind};
 use telegraft_server_base::process::watched::{Unusable, watch};
-use tokio::task::spawn_blocking;
+use tokio::{sync::Semaphore, task::spawn_blocking};
 
 /// Number of hexadecimal digits of a key, and of its id.
 const KEY_DIGITS: usize = 64;
@@ -142,8 +142,14 @@ impl KeyFile {
         if self.path.as_os_str().is_empty() {
             return Ok(());
         }
-        let file = self.clone();
-        spawn_blocking(move || file.read()).await?
+        // A read that hangs keeps its thread, also after its caller has left.
+        static TURN: Semaphore = Semaphore::const_new(1);
+        let (turn, file) = (TURN.acquire().await, self.clone());
+        let read = move || {
+            let _turn = turn;
+            file.read()
+        };
+        spawn_blocking(read).await?
     }
 
     /// Reads the file again and again. Ends at once if there is none.

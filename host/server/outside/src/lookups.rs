@@ -13,6 +13,7 @@ use futures::{
     future::{BoxFuture, Shared},
 };
 use parking_lot::Mutex;
+use telegraft_ports::overdue::{self, Work};
 use tokio::{sync::Semaphore, task::spawn_blocking};
 
 /// Maximum number of lookups at a time.
@@ -35,6 +36,7 @@ impl Default for Lookups {
 
 /// Asks the system's resolver. Blocks.
 pub fn of_system(name: &str) -> io::Result<Vec<IpAddr>> {
+    let _wait = overdue::begin(Work::Names);
     Ok((name, 0).to_socket_addrs()?.map(|found| found.ip()).collect())
 }
 

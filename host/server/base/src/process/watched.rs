@@ -4,7 +4,10 @@
 use std::{sync::Arc, time::Duration};
 
 use parking_lot::Mutex;
-use telegraft_ports::chain;
+use telegraft_ports::{
+    chain,
+    overdue::{self, Work},
+};
 use tokio::task::spawn_blocking;
 
 use super::beat;
@@ -18,7 +21,11 @@ pub async fn watch<T: Send + Sync + 'static>(owner: Arc<T>, reload: fn(&T)) {
         beat::wait(INTERVAL).await;
         let owner = owner.clone();
         // The runtime may be stopping.
-        let _ = spawn_blocking(move || reload(&owner)).await;
+        let _ = spawn_blocking(move || {
+            let _wait = overdue::begin(Work::KeyFiles);
+            reload(&owner);
+        })
+        .await;
     }
 }
 

@@ -1,30 +1,97 @@
-//! The way of the host's log to stderr. A reader of a pipe or a terminal can stall, and a thread that waited for it might be the
-//! one that carries Raft. So these get the lines through a queue, and lose those that do not fit into it.
+//! The way of the host's log to stderr. The reader of a pipe or the disk of a file can stall, and a thread that waited for it might
+//! be the one that carries Raft. So the lines go through a queue, and those that do not fit into it are lost.
 
-use std::{fs::File, io, os::fd::AsFd as _, sync::OnceLock};
+use std::{
+    fs::File,
+    io::{self, Write},
+    os::fd::AsFd as _,
+    sync::OnceLock,
+    time::Duration,
+};
 
-use tracing_appender::non_blocking::{ErrorCounter, NonBlockingBuilder, WorkerGuard};
-use tracing_subscriber::fmt::writer::BoxMakeWriter;
+use parking_lot::{Condvar, Mutex};
+use telegraft_ports::overdue::{self, Work};
+use tracing::Level;
+use tracing_appender::non_blocking::{ErrorCounter, NonBlocking, NonBlockingBuilder, WorkerGuard};
+use tracing_subscriber::fmt::writer::{BoxMakeWriter, MakeWriterExt as _};
 
 /// Maximum number of lines in the queue.
 const LINES_MAX: usize = 4_096;
+/// How long a warning or an error is waited for. It may be the last line before a crash.
+const PATIENCE: Duration = Duration::from_millis(20);
 
 static DROPPED: OnceLock<ErrorCounter> = OnceLock::new();
+static PROGRESS: Mutex<Progress> = Mutex::new(Progress { logged: 0, written: 0, late: 0 });
+static WRITTEN: Condvar = Condvar::new();
+
+/// Numbers of lines.
+struct Progress {
+    logged: u64,
+    written: u64,
+    /// The newest line that was waited for in vain. Nobody waits again before it is written.
+    late: u64,
+}
 
 /// The target for the host's log. Dropping the guard writes the queued lines, or gives up after a second.
 pub fn stderr_for_log() -> (BoxMakeWriter, Option<WorkerGuard>) {
-    let stderr = io::stderr().as_fd().try_clone_to_owned().map(File::from);
-    // A file has no reader, and without a queue it also gets the last lines before a crash.
-    let Some(stderr) = stderr.ok().filter(|file| !file.metadata().is_ok_and(|about| about.is_file())) else {
+    let Ok(stderr) = io::stderr().as_fd().try_clone_to_owned().map(File::from) else {
         return (BoxMakeWriter::new(io::stderr), None);
     };
+    let is_file = stderr.metadata().is_ok_and(|about| about.is_file());
     let (queue, guard) =
-        NonBlockingBuilder::default().buffered_lines_limit(LINES_MAX).thread_name("tg-stderr").finish(stderr);
+        NonBlockingBuilder::default().buffered_lines_limit(LINES_MAX).thread_name("tg-stderr").finish(Stderr(stderr));
     DROPPED.get_or_init(|| queue.error_counter());
-    (BoxMakeWriter::new(queue), Some(guard))
+    let lines = |waits: bool| {
+        let queue = queue.clone();
+        move || Queued { queue: queue.clone(), waits }
+    };
+    (BoxMakeWriter::new(lines(is_file).with_max_level(Level::WARN).or_else(lines(false))), Some(guard))
 }
 
 /// Number of lines that did not fit into the queue.
 pub fn dropped_lines() -> u64 {
     DROPPED.get().map_or(0, |counter| counter.dropped_lines() as u64)
+}
+
+/// Puts lines into the queue.
+struct Queued {
+    queue: NonBlocking,
+    waits: bool,
+}
+
+impl Write for Queued {
+    fn write(&mut self, line: &[u8]) -> io::Result<usize> {
+        let mut progress = PROGRESS.lock();
+        self.queue.write_all(line)?;
+        progress.logged += 1;
+        let number = progress.logged.saturating_sub(dropped_lines());
+        if self.waits
+            && progress.written >= progress.late
+            && WRITTEN.wait_while_for(&mut progress, |now| now.written < number, PATIENCE).timed_out()
+        {
+            progress.late = number;
+        }
+        Ok(line.len())
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        Ok(())
+    }
+}
+
+/// Takes the lines from the queue.
+struct Stderr(File);
+
+impl Write for Stderr {
+    fn write(&mut self, line: &[u8]) -> io::Result<usize> {
+        let _wait = overdue::begin(Work::Stderr);
+        let written = self.0.write_all(line);
+        PROGRESS.lock().written += 1;
+        WRITTEN.notify_all();
+        written.map(|()| line.len())
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        Ok(())
+    }
 }

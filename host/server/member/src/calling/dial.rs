@@ -1,6 +1,6 @@
 //! Connects to other hosts with TLS, and checks that the one that answers is the member that was called.
 
-use std::{sync::Arc, time::Duration};
+use std::{io, sync::Arc, time::Duration};
 
 use telegraft_config::{
     settings::Plaintext,
@@ -10,8 +10,10 @@ use telegraft_config::{
         stream::Stream,
     },
 };
+use telegraft_ports::overdue::{self, Work};
 use telegraft_raft::NodeId;
 use telegraft_server_transport::{connections::Port, port_tls::PortTls};
+use tokio::net::{TcpStream, lookup_host};
 use tonic::transport::{Channel, Endpoint};
 
 use super::certificate_names::CertificateNames;
@@ -58,7 +60,7 @@ impl Callee {
 
     async fn connect(self, tls: Arc<PortTls>, address: String, timeout: Duration) -> Result<Stream, DialError> {
         let config = tls.current().dialer.clone().ok_or("the peer port has no CA")?;
-        let socket = dial::socket(&address, timeout).await?;
+        let socket = socket(&address, timeout).await?;
         let answered = dial::handshake(socket, &address, config, HANDSHAKE_TIMEOUT).await;
         let checked = answered.and_then(|(stream, facts)| {
             let name = facts.map_or(Err(NotAHost::Nameless), |facts| facts.host_name());
@@ -75,4 +77,19 @@ impl Callee {
         }
         Ok(checked?)
     }
+}
+
+/// Opens a connection. The lookup has no time limit: it keeps its thread anyway, so each further attempt would take another one.
+async fn socket(address: &str, timeout: Duration) -> io::Result<TcpStream> {
+    let wait = overdue::begin(Work::Names);
+    let found: Vec<_> = lookup_host(address).await?.collect();
+    drop(wait);
+    let mut failure = io::Error::other("its name has no address");
+    for one in found {
+        match dial::socket(&one.to_string(), timeout).await {
+            Ok(socket) => return Ok(socket),
+            Err(error) => failure = error,
+        }
+    }
+    Err(failure)
 }
