@@ -89,6 +89,13 @@ impl Closed {
         self.run(host, token, &format!("{line} --json")).await?.json()
     }
 
+    /// The host of a machine that has one replica.
+    pub async fn host_of(&self, name: &str) -> Result<u64> {
+        let listed = self.json(1, ADMIN, "machine list").await?;
+        let machine = listed["machines"].as_array().into_iter().flatten().find(|machine| machine["name"] == name);
+        machine.and_then(|machine| machine["voters"][0].as_u64()).with_context(|| format!("no voter: {listed}"))
+    }
+
     /// Creates a token.
     pub async fn token(&self, arguments: &str) -> Result<String> {
         let ran = self.run(1, ADMIN, &format!("token create {arguments}")).await?;

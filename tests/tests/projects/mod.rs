@@ -80,9 +80,15 @@ struct Desk(Closed);
 
 impl Desk {
     async fn start(hosts: u64) -> Result<Self> {
+        Self::start_with(hosts, "").await
+    }
+
+    /// `access` has further settings of that table.
+    async fn start_with(hosts: u64, access: &str) -> Result<Self> {
         let key = "ab".repeat(32);
         let files = [("telegraft.toml", PROJECT), ("key", &key), ("hook", SECRET)];
-        let desk = Self(Closed::start(hosts, "[secrets]\nkey_file = \"FOLDER/key\"", &files).await?);
+        let desk =
+            Self(Closed::start(hosts, &format!("{access}\n[secrets]\nkey_file = \"FOLDER/key\""), &files).await?);
         fs::create_dir(desk.0.file("page"))?;
         desk.edit(b'A').map(|()| desk)
     }

@@ -116,3 +116,30 @@ async fn every_host_serves_the_page_under_its_own_name_only() -> Result<()> {
     ensure!(http::get(desk.0.cluster.client(1)?.address(), "/large.js").await?.status >= 400);
     desk.0.cluster.passed()
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn routes_and_domains_give_no_access_while_no_majority_confirms_them() -> Result<()> {
+    let mut desk = Desk::start_with(2, "revocation_time = \"1s\"\nanonymous = [\"read@main\"]").await?;
+    // The machine itself keeps its majority.
+    desk.run("machine create front --replicas 1").await?;
+    let host = desk.0.host_of("front").await?;
+    desk.run("secret set hook --machine front --for-routes --file FOLDER/hook").await?;
+    desk.deploy("").await?;
+    let answers = async |desk: &Desk, expected: [u16; 3]| {
+        until("the answers", PATIENCE, async || {
+            let of_page = [("origin", "http://desk.test"), ("content-type", "application/json")];
+            let called = desk.send(host, "POST /telegraft.v1.Access/WhoAmI", &of_page, "{}").await?.status;
+            let found = [desk.hook(host, "a").await?.0, desk.send(host, "GET /slow", &[], "").await?.status, called];
+            ensure!(found == expected, "{found:?}");
+            Ok(())
+        })
+        .await
+    };
+    answers(&desk, [201, 200, 200]).await?;
+    desk.0.cluster.kill(3 - host)?;
+    answers(&desk, [503; 3]).await?;
+    assert_eq!(desk.send(host, "GET /", &[], "").await?.body, "page A");
+    desk.0.cluster.host_mut(3 - host)?.start()?;
+    answers(&desk, [201, 200, 200]).await?;
+    desk.0.cluster.passed()
+}

@@ -14,6 +14,7 @@ use telegraft_config::settings::{AccessSettings, Settings, TEST_USER_PREFIX};
 use telegraft_directory::{ADMIN_ROLE, Access};
 use telegraft_proto::internal::{AccessKind, Actor, Identity};
 use telegraft_server_base::refusal::{Cause, Refusal};
+use telegraft_server_member::host::confirmations::{Confirmed, unconfirmed};
 
 use crate::{
     issuers::Issuers,
@@ -85,6 +86,16 @@ fn admin_token_hash(text: &str) -> anyhow::Result<[u8; 32]> {
     Ok(hash(token))
 }
 
+/// The directory's tokens and grants, for one caller.
+pub enum Records {
+    /// Those of this state.
+    Of(Confirmed),
+    /// No majority confirms them.
+    Unconfirmed,
+    /// Nothing [may be stored](Authenticator::may_be_stored) for its credentials.
+    Unneeded,
+}
+
 /// Finds out who callers are.
 pub struct Authenticator {
     /// The host's settings of access control.
@@ -112,12 +123,26 @@ impl Authenticator {
         }))
     }
 
+    /// Whether [`Self::identify`] may need the directory's records. A `copy` that is outdated gives the caller nothing.
+    pub fn may_be_stored(&self, credentials: &Credentials, copy: &Access) -> bool {
+        let is_granted = |name: &str| copy.get(AccessKind::Certificate, name).is_some();
+        let by_certificate = |name: &str| match self.settings.required {
+            true => credentials.authorization.is_none() && (!self.is_admin_certificate(name) || is_granted(name)),
+            false => is_granted(name),
+        };
+        credentials.has_created_token() || credentials.certificate.as_deref().is_some_and(by_certificate)
+    }
+
+    fn is_admin_certificate(&self, name: &str) -> bool {
+        self.settings.admin_certificates.iter().any(|admin| admin == name)
+    }
+
     /// The identity that credentials prove, according to the directory's `records`. `None` for an anonymous caller.
     ///
     /// # Errors
     ///
     /// Refuses a token that is unknown, revoked or expired. Its holder is never taken for an anonymous caller.
-    pub fn identify(&self, credentials: &Credentials, records: &Access) -> Result<Option<Arc<Identity>>, Refusal> {
+    pub fn identify(&self, credentials: &Credentials, records: &Records) -> Result<Option<Arc<Identity>>, Refusal> {
         let refuse = |message: &str| Refusal::new(Cause::Unauthenticated, message);
         if let Some(token) = credentials.token()
             && let Some(identity) = self.identify_token(token, records)?
@@ -134,12 +159,16 @@ impl Authenticator {
                 "the metadata `authorization` must be `Bearer TOKEN`"
             }));
         }
-        Ok(credentials.certificate.as_deref().map(|name| {
-            let granted = records.get(AccessKind::Certificate, name).map(|record| record.grants.clone());
-            let is_admin = self.settings.admin_certificates.iter().any(|admin| admin == name);
-            let grants = granted.into_iter().flatten().chain(is_admin.then(|| ADMIN_ROLE.to_owned())).collect();
-            identity(name, CERTIFICATE_PROOF, grants, 0)
-        }))
+        let Some(name) = credentials.certificate.as_deref() else { return Ok(None) };
+        let is_admin = self.is_admin_certificate(name);
+        let granted = match records {
+            Records::Of(directory) => directory.access.get(AccessKind::Certificate, name),
+            Records::Unconfirmed if !is_admin => return Err(unconfirmed()),
+            Records::Unconfirmed | Records::Unneeded => None,
+        };
+        let granted = granted.into_iter().flat_map(|record| record.grants.clone());
+        let grants = granted.chain(is_admin.then(|| ADMIN_ROLE.to_owned())).collect();
+        Ok(Some(identity(name, CERTIFICATE_PROOF, grants, 0)))
     }
 
     /// The JWT whose signature [`Self::identify`] would have to verify, which takes up to a millisecond.
@@ -152,7 +181,7 @@ impl Authenticator {
     }
 
     /// `None` if the token is of no kind that this host accepts.
-    fn identify_token(&self, token: &str, records: &Access) -> Result<Option<Arc<Identity>>, Refusal> {
+    fn identify_token(&self, token: &str, records: &Records) -> Result<Option<Arc<Identity>>, Refusal> {
         let (hash, refuse) = (hash(token), |message: &str| Refusal::new(Cause::Unauthenticated, message));
         if self.admin_token.as_ref().is_some_and(|admin| admin.with(|admin| *admin == hash)) {
             return Ok(Some(identity(ADMIN_ROLE, "admin-token", vec![ADMIN_ROLE.to_owned()], 0)));
@@ -162,7 +191,8 @@ impl Authenticator {
         }
         if token.starts_with(TOKEN_PREFIX) {
             let unknown = || refuse("the token was revoked or rotated, or belongs to another cluster");
-            let record = records.token(&hash).ok_or_else(unknown)?;
+            let Records::Of(directory) = records else { return Err(unconfirmed()) };
+            let record = directory.access.token(&hash).ok_or_else(unknown)?;
             let is_former = record.key != hash[..];
             if is_former && record.old_expires_us <= now_us() {
                 return Err(refuse("the token was rotated, and its former secret has expired: use the new one"));

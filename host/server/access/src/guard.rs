@@ -5,9 +5,10 @@ use std::{net::SocketAddr, sync::Arc, time::Duration};
 
 use telegraft_config::settings::AccessSettings;
 use telegraft_directory::{Access, Grant, Permission, State};
+use telegraft_proto::internal::Identity;
 use telegraft_server_base::refusal::{Cause, Refusal, ended};
 use telegraft_server_member::host::{
-    confirmations::{Confirmations, Confirmed},
+    confirmations::{Began, Confirmations, unconfirmed},
     state::HostState,
 };
 use tokio::{
@@ -16,7 +17,7 @@ use tokio::{
 };
 
 use crate::{
-    credentials::{Authenticator, Credentials, now_us},
+    credentials::{Authenticator, Credentials, Records, now_us},
     who::{Scope, Who},
 };
 
@@ -38,7 +39,7 @@ pub struct Permit {
     guard: Guard,
     proven: Proven,
     /// Covers the state in which the caller was last examined. `None` before the first delivery.
-    confirmed: Option<Confirmed>,
+    confirmed: Option<Began>,
 }
 
 impl Permit {
@@ -48,15 +49,14 @@ impl Permit {
     ///
     /// Returns the refusal that ends the subscription.
     pub async fn check(&mut self) -> Result<(), Refusal> {
-        let Some(confirmations) = &self.guard.confirmations else { return Ok(()) };
+        let confirmations = &self.guard.confirmations;
         if self.confirmed.is_some_and(|confirmed| confirmations.lasts(confirmed)) {
             return Ok(());
         }
-        let newest = confirmations.newest();
-        self.confirmed =
-            Some(if confirmations.lasts(newest) { newest } else { Box::pin(self.guard.confirm()).await? });
+        let now = confirmations.recent().await?;
+        self.confirmed = Some(now.began());
         let Proven { credentials, who, directory } = &self.proven;
-        let (allowed, now) = (self.guard.allowed(who, &directory.access), self.guard.directory.borrow().clone());
+        let allowed = self.guard.allowed(who, &directory.access);
         Box::pin(self.guard.check_unchanged(credentials, (who, &allowed), &now.access)).await.map(drop)
     }
 }
@@ -66,24 +66,24 @@ impl Permit {
 pub struct Guard {
     authenticator: Arc<Authenticator>,
     directory: watch::Receiver<Arc<State>>,
-    /// `None` on a host that belongs to no cluster, and for the rescue of one whose directory is quarantined.
-    confirmations: Option<Arc<Confirmations>>,
+    confirmations: Arc<Confirmations>,
 }
 
 impl Guard {
     /// Creates the guard of a host.
     pub fn new(authenticator: Arc<Authenticator>, host: &HostState) -> Self {
-        Self { authenticator, directory: host.directory.subscribe(), confirmations: Some(host.confirmations.clone()) }
+        Self { authenticator, directory: host.directory.subscribe(), confirmations: host.confirmations.clone() }
     }
 
     /// Creates the guard of a host that has no directory yet, so that only its settings give permissions.
     pub fn without_cluster(authenticator: Arc<Authenticator>) -> Self {
-        Self { authenticator, directory: watch::channel(Arc::default()).1, confirmations: None }
+        let directory = watch::channel(Arc::<State>::default()).1;
+        Self { authenticator, confirmations: Arc::new(Confirmations::waived(directory.clone())), directory }
     }
 
     /// A guard that trusts this host's copy of the directory, however old it is.
     pub fn without_confirmations(&self) -> Self {
-        Self { confirmations: None, ..self.clone() }
+        Self { confirmations: Arc::new(Confirmations::waived(self.directory.clone())), ..self.clone() }
     }
 
     /// The host's settings of access control.
@@ -96,12 +96,12 @@ impl Guard {
         self.authenticator.test_users.exist()
     }
 
-    /// Prepares the check of a caller that another host has authenticated. That host answers for the credentials, but the
-    /// permissions of roles are those that this one knows.
-    pub async fn confirm_roles(&self, forwarded: &Who) -> Result<(), Refusal> {
-        let has_stored_role = forwarded.has_stored_role(self.settings(), &self.directory.borrow());
-        if has_stored_role && !self.confirmations.as_ref().is_none_or(|all| all.lasts(all.newest())) {
-            Box::pin(self.confirm()).await?;
+    /// Prepares the check of a caller's permissions. Even if another host has authenticated it, the permissions of roles are
+    /// those that this one knows.
+    pub async fn confirm_roles(&self, who: &Who) -> Result<(), Refusal> {
+        let has_stored_role = who.has_stored_role(self.settings(), &self.directory.borrow());
+        if has_stored_role {
+            self.confirmations.recent().await?;
         }
         Ok(())
     }
@@ -131,6 +131,11 @@ impl Guard {
                 let access = guard.directory.borrow_and_update().access.clone();
                 let now = match guard.check_unchanged(&credentials, (&who, &allowed), &access).await {
                     Ok(now) => now,
+                    // Meanwhile the stream's permit lets nothing pass.
+                    Err(refusal) if refusal.cause == Cause::NotCaughtUp => {
+                        tokio::time::sleep(RENEWAL_INTERVAL / 10).await;
+                        continue;
+                    }
                     Err(refusal) => return refusal,
                 };
                 let expires_us = now.identity().map(|identity| identity.expires_us).filter(|at| *at > 0);
@@ -163,7 +168,7 @@ impl Guard {
         (who, allowed): (&Who, &[[bool; 2]]),
         access: &Access,
     ) -> Result<Who, Refusal> {
-        let now = self.verify(credentials, None).await?;
+        let now = self.authenticate(credentials, None).await?;
         let [one, other] = [&now, who].map(|who| who.identity().map(|is| (&is.actor, &is.grants, &is.claims)));
         let is_same = one == other && self.allowed(&now, access) == allowed;
         if is_same { Ok(now) } else { Err(ended(Cause::Resume, "its caller's roles have changed")) }
@@ -171,35 +176,27 @@ impl Guard {
 
     /// Finds out who a caller is, by a directory that is recent enough if that matters.
     pub async fn authenticate(&self, credentials: &Credentials, address: Option<SocketAddr>) -> Result<Who, Refusal> {
-        let Some(confirmations) = &self.confirmations else { return self.verify(credentials, address).await };
-        let confirmed = confirmations.newest();
-        match self.verify(credentials, address).await {
-            Ok(who) if !self.rests_on_directory(&who) || confirmations.lasts(confirmed) => return Ok(who),
+        let is_stored = self.authenticator.may_be_stored(credentials, &self.directory.borrow().access);
+        let records = match is_stored {
+            true => self.confirmations.recent().await.map_or(Records::Unconfirmed, Records::Of),
+            false => Records::Unneeded,
+        };
+        let has_records = matches!(records, Records::Of(_));
+        let identity = match self.verify(credentials, records).await {
             // Another host may have just created a token that this one does not know.
-            Err(refusal) if !credentials.has_created_token() => return Err(refusal),
-            _ => {}
-        }
-        Box::pin(self.confirm()).await?;
-        self.verify(credentials, address).await
+            Err(_) if has_records && credentials.has_created_token() => {
+                let newest = Box::pin(self.confirmations.confirm()).await.ok_or_else(unconfirmed)?;
+                self.verify(credentials, Records::Of(newest)).await?
+            }
+            verified => verified?,
+        };
+        let who = Who::Client { identity, address };
+        self.confirm_roles(&who).await.map(|()| who)
     }
 
     fn rests_on_directory(&self, who: &Who) -> bool {
         let settings = self.settings();
         who.has_stored_credentials(settings) || who.has_stored_role(settings, &self.directory.borrow())
-    }
-
-    /// Waits until this host has every change of the directory that was acknowledged before.
-    async fn confirm(&self) -> Result<Confirmed, Refusal> {
-        let confirmed = match &self.confirmations {
-            Some(confirmations) => confirmations.confirm().await,
-            None => None,
-        };
-        confirmed.ok_or_else(|| {
-            let message = "this host runs, but no majority confirms that its tokens, grants and roles are current \
-                           (access.revocation_time): ask another host, or call as an admin of its configuration, such as with the \
-                           token in access.admin_token_file";
-            Refusal::new(Cause::NotCaughtUp, message)
-        })
     }
 
     /// For each grant of a caller, whether it gives the permissions that subscriptions need.
@@ -209,26 +206,26 @@ impl Guard {
         who.grants(self.settings()).map(gives).collect()
     }
 
-    fn identify(&self, credentials: &Credentials, address: Option<SocketAddr>) -> Result<Who, Refusal> {
-        // A JWT is verified without holding the directory's lock.
-        let directory = self.directory.borrow().clone();
-        Ok(Who::Client { identity: self.authenticator.identify(credentials, &directory.access)?, address })
-    }
-
-    /// Like [`Self::identify`], on another thread if that takes long.
-    async fn verify(&self, credentials: &Credentials, address: Option<SocketAddr>) -> Result<Who, Refusal> {
-        let Some(jwt) = self.authenticator.unverified(credentials) else { return self.identify(credentials, address) };
+    /// Has the authenticator identify a caller, on another thread if that takes long.
+    async fn verify(&self, credentials: &Credentials, records: Records) -> Result<Option<Arc<Identity>>, Refusal> {
+        let Some(jwt) = self.authenticator.unverified(credentials) else {
+            return self.authenticator.identify(credentials, &records);
+        };
         Box::pin(self.authenticator.issuers.fetch_key_of(jwt)).await;
-        Box::pin(self.identify_aside(credentials.clone(), address)).await
+        Box::pin(self.identify_aside(credentials.clone(), records)).await
     }
 
     /// Verifies a JWT on another thread, one at a time: anybody can send one, and the I/O threads also carry Raft.
-    async fn identify_aside(&self, credentials: Credentials, address: Option<SocketAddr>) -> Result<Who, Refusal> {
+    async fn identify_aside(
+        &self,
+        credentials: Credentials,
+        records: Records,
+    ) -> Result<Option<Arc<Identity>>, Refusal> {
         static TURN: Semaphore = Semaphore::const_new(1);
-        let (turn, guard) = (TURN.acquire().await, self.clone());
+        let (turn, authenticator) = (TURN.acquire().await, self.authenticator.clone());
         let identify = move || {
             let _turn = turn;
-            guard.identify(&credentials, address)
+            authenticator.identify(&credentials, &records)
         };
         // The caller is not authenticated, so it does not get the panic's text.
         let panicked = |_| Refusal::defect("the check of a JWT panicked: this is a bug in Telegraft; please report it");

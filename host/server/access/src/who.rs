@@ -8,7 +8,7 @@ use telegraft_directory::{ADMIN_ROLE, Access, BUILT_IN_ROLES, Grant, MAIN_NAME, 
 use telegraft_ports::cut;
 use telegraft_proto::internal::{AccessKind, Actor, Caller, Identity, caller::Kind};
 use telegraft_server_base::refusal::{Cause, Refusal};
-use telegraft_server_member::host::state::HostState;
+use telegraft_server_member::host::{confirmations::Confirmed, state::HostState};
 use tonic::{
     Extensions,
     metadata::{MetadataMap, MetadataValue},
@@ -64,7 +64,8 @@ impl Who {
     pub const ANONYMOUS: Self = Self::Client { identity: None, address: None };
 
     /// Whoever has called a public route of a project. It may read, write and create: the route has chosen the machine and the method.
-    pub fn of_route(project: &str, address: Option<SocketAddr>) -> Self {
+    /// So it takes the directory that has the route.
+    pub fn of_route(_: &Confirmed, project: &str, address: Option<SocketAddr>) -> Self {
         let actor =
             Actor { principal: format!("route:{project}"), proof: ROUTE_PROOF.to_owned(), address: String::new() };
         Self::Client { identity: Some(Arc::new(Identity { actor: Some(actor), ..Identity::default() })), address }

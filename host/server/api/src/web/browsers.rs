@@ -72,6 +72,17 @@ impl Browsers {
         self.sites.as_ref().zip(address).is_some_and(|(sites, address)| sites.at(address).is_some())
     }
 
+    /// Whether a project's domain is what gives a request access, so that it needs a confirmed directory. It gives none if all
+    /// callers need credentials.
+    pub fn rests_on_project<B>(&self, request: &Request<B>) -> bool {
+        let access = self.host.as_ref().map(|host| &host.settings.access);
+        access.is_some_and(|access| !access.required || !access.anonymous.is_empty())
+            && match request.headers().get(header::ORIGIN).and_then(|origin| origin.to_str().ok()) {
+                Some(origin) => !allows(&self.origins, origin) && self.is_site(origin),
+                None => request.method() != Method::POST && !self.only_tls && self.site_of(request).is_some(),
+            }
+    }
+
     /// The client addresses of the cluster's hosts, without those that could not be written into a page as they are.
     pub fn members(&self) -> Vec<Authority> {
         let Some(directory) = self.host.as_ref().map(|host| host.directory.current()) else { return Vec::new() };

@@ -36,6 +36,7 @@ use http::{HeaderValue, Method, Request, Response, StatusCode, Version, header};
 use http_body_util::BodyExt as _;
 use telegraft_config::settings::Settings;
 use telegraft_server_base::{admission::bounds::Bound, status::fit_for_proxies};
+use telegraft_server_member::host::confirmations::Confirmed;
 use tokio::time::Instant;
 use tonic::{Status, body::Body};
 use tonic_web::GrpcWebLayer;
@@ -46,7 +47,7 @@ use self::{
     failure::{Failure, unbuffered},
     inside::{Inside, until},
     methods::Methods,
-    routes::Routes,
+    routes::{Found, Routes},
     sites::{Asked, Site},
 };
 use crate::{
@@ -104,9 +105,7 @@ impl Web {
 
     /// Answers a request that is not gRPC.
     fn answer(&self, request: Request<Body>) -> Answer {
-        if let Some(site) = self.shared.browsers.site_of(&request)
-            && let Some(asked) = site.asked(&request)
-        {
+        if let Some((site, asked)) = self.asked_of_site(&request) {
             return self
                 .clone()
                 .answer_for_site(site, asked, request)
@@ -116,6 +115,35 @@ impl Web {
         if console::is_for(&request) {
             return std::future::ready(Ok(console::answer(&request, &self.shared.browsers))).boxed();
         }
+        if self.shared.browsers.rests_on_project(&request) {
+            let web = self.clone();
+            return Box::pin(async move {
+                match web.confirmed().await {
+                    Ok(_) => web.answer_call(request).await,
+                    Err(failure) => Ok(failure.into_response()),
+                }
+            });
+        }
+        self.answer_call(request)
+    }
+
+    fn asked_of_site(&self, request: &Request<Body>) -> Option<(Arc<Site>, Asked)> {
+        let site = self.shared.browsers.site_of(request)?;
+        site.asked(request).map(|asked| (site, asked))
+    }
+
+    fn routes(&self) -> Result<&Routes, Status> {
+        self.shared.routes.as_ref().ok_or_else(|| Status::unavailable("this host is starting"))
+    }
+
+    async fn confirmed(&self) -> Result<Confirmed, Failure> {
+        let message = "no majority confirms that this host's routes and domains are current: try again";
+        let confirmed = self.routes()?.machines.shared().host.confirmations.recent().await;
+        confirmed.map_err(|_| Status::unavailable(message).into())
+    }
+
+    /// Answers a call of a method, or opens a WebSocket.
+    fn answer_call(&self, request: Request<Body>) -> Answer {
         let checked = self.shared.browsers.check(&request);
         if let Err(failure) = checked.and_then(|()| check_headers(&request, self.shared.header_bytes_max)) {
             return std::future::ready(Ok(failure.into_response())).boxed();
@@ -139,16 +167,26 @@ impl Web {
         asked: Asked,
         request: Request<Body>,
     ) -> Result<Response<Body>, Failure> {
-        let Shared { browsers, routes, header_bytes_max, .. } = &*self.shared;
-        let routes = routes.as_ref().ok_or_else(|| Status::unavailable("this host is starting"))?;
+        let Shared { browsers, header_bytes_max, .. } = &*self.shared;
+        let routes = self.routes()?;
         check_headers(&request, *header_bytes_max)?;
         Ok(match asked {
-            Asked::Route(limited, params) => {
+            Asked::Route(..) => {
+                let directory = match self.confirmed().await {
+                    Ok(directory) => directory,
+                    Err(failure) => return Ok(routes::with_pause(failure.into_response())),
+                };
+                // The confirmation covers only what is read after it.
+                let Some((site, Asked::Route(limited, params))) = self.asked_of_site(&request) else {
+                    return Err(Failure::of_http(StatusCode::NOT_FOUND, "the project no longer has this route"));
+                };
                 // An open host asks for no token, so any page could call the route.
                 if !limited.route.of.public {
                     browsers.check(&request)?;
                 }
-                routes.answer(self.inside(), &site.name, (limited, params), request).await
+                routes
+                    .answer(self.inside(), Found { directory, project: site.name.clone(), limited, params }, request)
+                    .await
             }
             Asked::Config => site.config(
                 &browsers.members().iter().map(ToString::to_string).collect::<Vec<_>>(),

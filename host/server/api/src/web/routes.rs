@@ -24,6 +24,7 @@ use telegraft_server_access::{
 };
 use telegraft_server_base::refusal::{Cause, Refusal};
 use telegraft_server_cluster::machines::Machines;
+use telegraft_server_member::host::confirmations::Confirmed;
 use telegraft_server_outside::keys::{KeyFile, lacks_key};
 use telegraft_server_transport::listen::Remote;
 use telegraft_site::{
@@ -71,6 +72,18 @@ impl Limited {
     }
 }
 
+/// The route that a request asks for.
+pub struct Found {
+    /// The directory that has it.
+    pub directory: Confirmed,
+    /// The name of its project.
+    pub project: String,
+    /// The route.
+    pub limited: Arc<Limited>,
+    /// The values in the path.
+    pub params: Params,
+}
+
 /// What routes need of a host.
 pub struct Routes {
     /// The machines that run on it.
@@ -88,35 +101,22 @@ impl Routes {
         Self { machines, guard, keys, session: (rand::random(), AtomicU64::new(0)) }
     }
 
-    /// Answers a request for a route of a `project`.
-    pub async fn answer(
-        &self,
-        inside: Inside,
-        project: &str,
-        route: (Arc<Limited>, Params),
-        request: Request<Body>,
-    ) -> Response<Body> {
-        let mut response = self
-            .try_answer(inside, project, route, request)
-            .await
-            .unwrap_or_else(|failure| failure.without_details().into_response());
-        if matches!(response.status(), StatusCode::TOO_MANY_REQUESTS | StatusCode::SERVICE_UNAVAILABLE) {
-            response.headers_mut().entry(header::RETRY_AFTER).or_insert(HeaderValue::from(1));
-        }
-        response
+    /// Answers a request for a route.
+    pub async fn answer(&self, inside: Inside, route: Found, request: Request<Body>) -> Response<Body> {
+        let answer = self.try_answer(inside, route, request).await;
+        with_pause(answer.unwrap_or_else(|failure| failure.without_details().into_response()))
     }
 
     async fn try_answer(
         &self,
         inside: Inside,
-        project: &str,
-        (limited, params): (Arc<Limited>, Params),
+        Found { directory, project, limited, params }: Found,
         request: Request<Body>,
     ) -> Result<Response<Body>, Failure> {
         let ((head, body), route) = (request.into_parts(), &limited.route);
         let unknown = || Failure::from(Status::not_found("the path names no machine"));
         let machine = route.machine(&params).ok_or_else(unknown)?;
-        let who = self.caller(&head, project, route, &machine).await?;
+        let who = self.caller(&head, (&directory, &project), route, &machine).await?;
         // Those who cannot sign must not use up the rate of a route with signatures.
         if route.signature.is_none() {
             limited.count()?;
@@ -124,8 +124,10 @@ impl Routes {
         let of_host =
             usize::try_from(self.machines.shared().host.settings.requests.payload_bytes_max).unwrap_or(usize::MAX);
         let body = read(&inside, body, route.body_bytes().min(of_host)).await?;
+        // The body may have taken long.
+        let directory = self.machines.shared().host.confirmations.recent().await?;
         let (secret, method, remote) =
-            (self.secret(route, &machine)?, head.method.clone(), head.extensions.get::<Remote>().cloned());
+            (self.secret(&directory, route, &machine)?, head.method.clone(), head.extensions.get::<Remote>().cloned());
         let (now, checked) = (self.machines.shared().host.clock.now_us() / 1_000_000, limited.clone());
         let (who, message) = aside::run(body.len(), move || {
             let route = &checked.route;
@@ -163,10 +165,16 @@ impl Routes {
         Ok(with_body(response.map_err(wrong)?, &method))
     }
 
-    async fn caller(&self, head: &Parts, project: &str, route: &Route, machine: &str) -> Result<Who, Refusal> {
+    async fn caller(
+        &self,
+        head: &Parts,
+        (directory, project): (&Confirmed, &str),
+        route: &Route,
+        machine: &str,
+    ) -> Result<Who, Refusal> {
         let address = head.extensions.get::<Remote>().map(Remote::address);
         if route.of.public {
-            return Ok(Who::of_route(project, address));
+            return Ok(Who::of_route(directory, project, address));
         }
         let credentials =
             Credentials::of(&head.headers, head.extensions.get::<Remote>().and_then(Remote::certificate_name));
@@ -175,8 +183,7 @@ impl Routes {
     }
 
     /// The secret of a route's signature; `None` if there is none for this machine.
-    fn secret(&self, route: &Route, machine: &str) -> Result<Option<String>, Refusal> {
-        let directory = self.machines.shared().host.directory.current();
+    fn secret(&self, directory: &Confirmed, route: &Route, machine: &str) -> Result<Option<String>, Refusal> {
         let name = route.of.signature.as_ref().map(|signature| &signature.secret);
         let Some(secret) = name.and_then(|name| directory.rules.nearest(RuleKind::Secret, machine, name)) else {
             return Ok(None);
@@ -186,6 +193,14 @@ impl Routes {
             Refusal::new(Cause::NotCaughtUp, "this host cannot check the signature now: `telegraft status` says why")
         })
     }
+}
+
+/// Says when to try again, if a response asks for that.
+pub fn with_pause(mut response: Response<Body>) -> Response<Body> {
+    if matches!(response.status(), StatusCode::TOO_MANY_REQUESTS | StatusCode::SERVICE_UNAVAILABLE) {
+        response.headers_mut().entry(header::RETRY_AFTER).or_insert(HeaderValue::from(1));
+    }
+    response
 }
 
 /// Reads a body of at most `bytes_max`.

@@ -17,7 +17,7 @@ use telegraft_proto::{
 };
 use telegraft_raft::Index;
 use telegraft_server_base::refusal::{Cause, ROLLBACK_NOTHING_BEFORE, Refusal};
-use telegraft_server_member::host::state::HostState;
+use telegraft_server_member::host::{confirmations::Confirmed, state::HostState};
 use telegraft_server_replica::{
     routing::{reads::read_blocking, writes::Writes},
     start::module_files,
@@ -35,8 +35,7 @@ use crate::{
 const CHUNK_BYTES: usize = 256 << 10;
 
 /// Refuses a module that none of the cluster's signers has signed, if it has any. Returns the signer's name.
-pub fn check_signature(host: &HostState, module: &[u8]) -> Result<Option<String>, Refusal> {
-    let directory = host.directory.current();
+pub fn check_signature(directory: &Confirmed, module: &[u8]) -> Result<Option<String>, Refusal> {
     let mut signers = directory.access.list(AccessKind::Signer).peekable();
     if signers.peek().is_none() {
         return Ok(None);

@@ -48,7 +48,8 @@ pub async fn upload(
     bytes: Bytes,
     compiler: Compiler,
 ) -> Result<UploadedModule, Refusal> {
-    let signer = block_in_place(|| check_signature(by.host, &bytes))?;
+    let confirmed = by.host.confirmations.recent().await?;
+    let signer = block_in_place(|| check_signature(&confirmed, &bytes))?;
     let inspection = inspect(compiler, bytes.clone()).await?;
     check_imports(by.host, &inspection).await?;
     let Inspection { digest, size, name, version, schema, .. } = inspection;
@@ -102,7 +103,8 @@ pub async fn find(
     let bytes = bytes_of(by.host, digest).await?;
     // It may have been stored before the cluster had its present signers.
     if !matches!(by.who, Who::Host) {
-        block_in_place(|| check_signature(by.host, &bytes))?;
+        let confirmed = by.host.confirmations.recent().await?;
+        block_in_place(|| check_signature(&confirmed, &bytes))?;
     }
     let inspection = inspect(compiler.clone(), bytes).await?;
     check_imports(by.host, &inspection).await?;

@@ -65,7 +65,12 @@ pub async fn upload(
     compiler: Compiler,
 ) -> Result<UploadedModule, Refusal> {
     // A host uploads only the module of another machine, for one that it has created already.
-    let signer = if matches!(by.who, Who::Host) { None } else { block_in_place(|| check_signature(by.host, &bytes))? };
+    let signer = if matches!(by.who, Who::Host) {
+        None
+    } else {
+        let confirmed = by.host.confirmations.recent().await?;
+        block_in_place(|| check_signature(&confirmed, &bytes))?
+    };
     let inspection = inspect(compiler, bytes.clone()).await?;
     check_imports(by.host, &inspection).await?;
     let Inspection { digest, size, name, version, schema, .. } = inspection;

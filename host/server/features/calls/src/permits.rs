@@ -9,6 +9,7 @@ use telegraft_proto::internal::{Actor, Caller, Identity, caller::Kind};
 use telegraft_server_access::who::Who;
 use telegraft_server_base::refusal::{Cause, Refusal};
 use telegraft_server_cluster::machines::Machine;
+use telegraft_server_member::host::confirmations::Confirmed;
 use telegraft_server_outside::{
     client::Failure,
     guarded::{Allowed, Guard, Request},
@@ -29,7 +30,7 @@ const UNNAMED: &str = "the machine is getting another name";
 ///
 /// If it is not allowed, or that cannot be decided now.
 pub async fn allow(of: &Machine, keys: &KeyFile, request: &Request) -> Result<Allowed, Failure> {
-    let allow = |directory: &State, machine: &str| {
+    let allow = |directory: &Confirmed, machine: &str| {
         let (keys, allows_loopback) = (keys.current(), of.host.settings.destinations.loopback);
         Guard { machine, rules: &directory.rules, keys: &keys, allows_loopback }.allow(request)
     };
@@ -42,7 +43,7 @@ pub async fn allow(of: &Machine, keys: &KeyFile, request: &Request) -> Result<Al
 ///
 /// If that cannot be decided now.
 pub async fn lacking(of: &Machine, keys: &KeyFile, url: &str, secrets: &[String]) -> Result<Vec<String>, Refusal> {
-    let check = |directory: &State, machine: &str| {
+    let check = |directory: &Confirmed, machine: &str| {
         let (keys, allows_loopback) = (keys.current(), of.host.settings.destinations.loopback);
         let causes = Guard { machine, rules: &directory.rules, keys: &keys, allows_loopback }.lacking(url, secrets);
         if causes.is_empty() { Ok(()) } else { Err(causes) }
@@ -57,8 +58,8 @@ pub async fn lacking(of: &Machine, keys: &KeyFile, url: &str, secrets: &[String]
 /// [`Cause::Denied`] is final. After [`Cause::NotCaughtUp`], ask again.
 pub async fn machine_caller(of: &Machine, receiver: &str) -> Result<Caller, Refusal> {
     let host = &*of.host;
-    let caller = |directory: &State, sender: &str| {
-        let caller = machine_as_client(directory, sender).calling(host, Permission::Write, receiver).map_err(|_| {
+    let caller = |who: Who, sender: &str| {
+        let caller = who.calling(host, Permission::Write, receiver).map_err(|_| {
             let message = format!(
                 "the machine {sender} may not write to {receiver}: if it should, an operator runs `telegraft grant set \
                  --from-machine {sender} --role write@{receiver}`, with its other roles too"
@@ -72,16 +73,20 @@ pub async fn machine_caller(of: &Machine, receiver: &str) -> Result<Caller, Refu
         && !host.settings.access.required
         && directory.access.of_machine(sender).is_empty()
     {
-        return caller(&directory, sender);
+        return caller(with_grants(sender, Vec::new()), sender);
     }
-    decide(of, caller).await?
+    decide(of, |directory, sender| caller(machine_as_client(directory, sender), sender)).await?
 }
 
 /// A machine with its grants.
-pub fn machine_as_client(directory: &State, name: &str) -> Who {
+pub fn machine_as_client(directory: &Confirmed, name: &str) -> Who {
+    with_grants(name, directory.access.of_machine(name))
+}
+
+fn with_grants(name: &str, grants: Vec<String>) -> Who {
     let (principal, proof) = (format!("{PRINCIPAL_PREFIX}{name}"), PROOF.to_owned());
     let actor = Some(Actor { principal, proof, address: String::new() });
-    let identity = Identity { actor, grants: directory.access.of_machine(name), ..Identity::default() };
+    let identity = Identity { actor, grants, ..Identity::default() };
     Who::Client { identity: Some(Arc::new(identity)), address: None }
 }
 
@@ -95,17 +100,11 @@ pub fn name_in<'s>(of: &Machine, directory: &'s State) -> Result<&'s str, Refusa
 }
 
 /// Decides by a directory that is recent enough, and by the machine's name there. The outer error says why there is no such one.
-async fn decide<T, E>(of: &Machine, by: impl Fn(&State, &str) -> Result<T, E>) -> Result<Result<T, E>, Refusal> {
-    let Machine { host, .. } = of;
-    let now = || {
-        let directory = host.directory.current();
-        name_in(of, &directory).map(|name| by(&directory, name))
-    };
-    if host.confirmations.lasts(host.confirmations.newest())
-        && let Ok(Ok(permitted)) = now()
-    {
+async fn decide<T, E>(of: &Machine, by: impl Fn(&Confirmed, &str) -> Result<T, E>) -> Result<Result<T, E>, Refusal> {
+    let confirmations = &of.host.confirmations;
+    let by = |directory: Confirmed| name_in(of, &directory).map(|name| by(&directory, name));
+    if let Some(Ok(Ok(permitted))) = confirmations.lasting().map(&by) {
         return Ok(Ok(permitted));
     }
-    Box::pin(host.confirmations.confirm()).await.ok_or_else(|| Refusal::new(Cause::NotCaughtUp, UNCONFIRMED))?;
-    now()
+    by(Box::pin(confirmations.confirm()).await.ok_or_else(|| Refusal::new(Cause::NotCaughtUp, UNCONFIRMED))?)
 }

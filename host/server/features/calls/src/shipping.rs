@@ -78,7 +78,7 @@ async fn create_receiver(
     why: String,
 ) -> Result<Step, Refusal> {
     let (host, name) = (&from.host, &*shipment.name);
-    let directory = host.directory.current();
+    let directory = host.confirmations.recent().await?;
     let who = machine_as_client(&directory, name_in(from, &directory)?);
     let mut refusal = Refusal::new(Cause::NoSuchTarget, why);
     if let Err(unknown) = machines.permit_first_write(&who, name, refusal.clone()) {

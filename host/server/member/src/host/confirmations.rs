@@ -3,13 +3,21 @@
 //! A confirmation is a linearizable read of the directory: afterwards the copy has every change that was acknowledged before
 //! the read began. Only calls ask for one, so an idle cluster stays idle. They share it, and ask when half of its time is
 //! left, so none waits while they keep coming.
+//!
+//! Whatever grants access by the directory takes a [`Confirmed`], which only this file can make.
 
 use std::{
-    sync::atomic::{AtomicU64, Ordering::SeqCst},
+    ops::Deref,
+    sync::{
+        Arc,
+        atomic::{AtomicU64, Ordering::SeqCst},
+    },
     time::{Duration, Instant},
 };
 
-use tokio::sync::Notify;
+use telegraft_directory::State;
+use telegraft_server_base::refusal::{Cause, Refusal};
+use tokio::sync::{Notify, watch};
 
 use crate::clock::since_boot;
 
@@ -21,10 +29,42 @@ const RETRY_PAUSE: Duration = Duration::from_millis(50);
 
 /// When a confirmation began, in microseconds of the boot clock; 0 if there was none.
 #[derive(Clone, Copy, Debug)]
-pub struct Confirmed(u64);
+pub struct Began(u64);
+
+/// A state of the directory that a majority has confirmed within `access.revocation_time`, or a later one. It is for one decision.
+pub struct Confirmed {
+    state: Arc<State>,
+    began: Began,
+}
+
+impl Confirmed {
+    /// When its confirmation began.
+    pub fn began(&self) -> Began {
+        self.began
+    }
+}
+
+impl Deref for Confirmed {
+    type Target = State;
+
+    fn deref(&self) -> &State {
+        &self.state
+    }
+}
+
+/// The refusal of a call that needs a [`Confirmed`].
+pub fn unconfirmed() -> Refusal {
+    let message = "this host runs, but no majority confirms that its tokens, grants, roles and routes are current \
+                   (access.revocation_time): ask another host, or call as an admin of its configuration, such as with the \
+                   token in access.admin_token_file";
+    Refusal::new(Cause::NotCaughtUp, message)
+}
 
 /// The confirmations of one host.
 pub struct Confirmations {
+    directory: watch::Receiver<Arc<State>>,
+    /// Whether no majority is ever asked.
+    is_waived: bool,
     /// How long a confirmation lasts, in microseconds; `None`: calls need none.
     lasts_us: Option<u64>,
     newest: AtomicU64,
@@ -42,15 +82,46 @@ fn now_us() -> Option<u64> {
 
 impl Confirmations {
     /// Creates those of a host with this `access.revocation_time`.
-    pub fn new(revocation_time: Duration) -> Self {
+    pub fn new(revocation_time: Duration, directory: watch::Receiver<Arc<State>>) -> Self {
         // As for leases, this host's clock may be 10% slow.
         let lasts_us = (!revocation_time.is_zero()).then(|| micros(revocation_time) / 10 * 9);
-        Self { lasts_us, newest: AtomicU64::new(0), wanted: Notify::new(), renewed: Notify::new() }
+        Self {
+            directory,
+            is_waived: false,
+            lasts_us,
+            newest: AtomicU64::new(0),
+            wanted: Notify::new(),
+            renewed: Notify::new(),
+        }
+    }
+
+    /// Takes a copy for confirmed, however old it is. Only for a host without a cluster, and for the rescue of one whose directory
+    /// is quarantined.
+    pub fn waived(directory: watch::Receiver<Arc<State>>) -> Self {
+        Self { is_waived: true, ..Self::new(Duration::ZERO, directory) }
     }
 
     /// The newest confirmation. It covers the states of the directory that are read after this call.
-    pub fn newest(&self) -> Confirmed {
-        Confirmed(self.newest.load(SeqCst))
+    fn newest(&self) -> Began {
+        Began(self.newest.load(SeqCst))
+    }
+
+    fn covered_by(&self, began: Began) -> Confirmed {
+        Confirmed { state: self.directory.borrow().clone(), began }
+    }
+
+    /// The directory, if its newest confirmation lasts.
+    pub fn lasting(&self) -> Option<Confirmed> {
+        let newest = self.newest();
+        self.lasts(newest).then(|| self.covered_by(newest))
+    }
+
+    /// The directory, after a new confirmation if the newest one has ended. Fails if no majority gives that soon.
+    pub async fn recent(&self) -> Result<Confirmed, Refusal> {
+        match self.lasting() {
+            Some(confirmed) => Ok(confirmed),
+            None => Box::pin(self.confirm()).await.ok_or_else(unconfirmed),
+        }
     }
 
     /// Whether there has been any since this host's start.
@@ -59,11 +130,11 @@ impl Confirmations {
     }
 
     /// Whether a call may still rest on a state that `confirmed` covers. Asks for the next confirmation in time.
-    pub fn lasts(&self, confirmed: Confirmed) -> bool {
+    pub fn lasts(&self, confirmed: Began) -> bool {
         self.lasts_at(confirmed, now_us().unwrap_or(u64::MAX))
     }
 
-    fn lasts_at(&self, Confirmed(began_us): Confirmed, now_us: u64) -> bool {
+    fn lasts_at(&self, Began(began_us): Began, now_us: u64) -> bool {
         let Some(lasts_us) = self.lasts_us else { return true };
         let lasts = began_us != 0 && now_us.saturating_sub(began_us) < lasts_us;
         if lasts && now_us.saturating_sub(self.newest().0) >= lasts_us / 2 {
@@ -75,13 +146,16 @@ impl Confirmations {
     /// Waits until the copy has every change that was acknowledged before this call. Returns `None` if no majority confirms
     /// that soon.
     pub async fn confirm(&self) -> Option<Confirmed> {
+        if self.is_waived {
+            return self.lasting();
+        }
         let asked_us = now_us()?;
         let renewed = async {
             loop {
                 let renewed = self.renewed.notified();
                 let newest = self.newest();
                 if newest.0 >= asked_us.max(1) {
-                    return newest;
+                    return self.covered_by(newest);
                 }
                 self.wanted.notify_one();
                 renewed.await;
@@ -112,9 +186,13 @@ mod tests {
 
     use super::*;
 
+    fn lasting_for(time: Duration) -> Confirmations {
+        Confirmations::new(time, watch::channel(Arc::default()).1)
+    }
+
     #[test]
     fn a_confirmation_is_renewed_at_half_of_its_time_and_ends_before_the_revocation_time() {
-        let confirmations = Confirmations::new(Duration::from_micros(1_000));
+        let confirmations = lasting_for(Duration::from_micros(1_000));
         assert!(!confirmations.lasts_at(confirmations.newest(), 1), "there was none");
         confirmations.newest.store(5_000, SeqCst);
         for (now_us, lasts, is_wanted) in [(5_449, true, false), (5_450, true, true), (5_900, false, false)] {
@@ -125,7 +203,7 @@ mod tests {
 
     #[tokio::test]
     async fn a_call_that_waits_asks_again_after_a_failure() {
-        let (confirmations, reads) = (Confirmations::new(Duration::from_secs(10)), AtomicU64::new(0));
+        let (confirmations, reads) = (lasting_for(Duration::from_secs(10)), AtomicU64::new(0));
         tokio::select! {
             () = confirmations.serve(|_| std::future::ready(reads.fetch_add(1, SeqCst) > 0)) => {}
             confirmed = confirmations.confirm() => assert!(confirmed.is_some()),
@@ -135,7 +213,7 @@ mod tests {
 
     #[test]
     fn without_a_revocation_time_calls_need_no_confirmation() {
-        let confirmations = Confirmations::new(Duration::ZERO);
+        let confirmations = lasting_for(Duration::ZERO);
         assert!(confirmations.lasts_at(confirmations.newest(), u64::MAX));
         assert!(confirmations.wanted.notified().now_or_never().is_none());
     }

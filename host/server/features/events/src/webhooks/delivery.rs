@@ -352,7 +352,13 @@ impl Delivery {
 
     async fn post(&self, request: &Request) -> Result<(), Failure> {
         let now_us = || self.machine.host.clock.now_us();
-        endpoints::post(&self.all.http, (&self.machine_name(), &self.webhook), request.body.clone(), now_us).await
+        let postponed = |_| Failure(Attempt::Postponed("no majority confirms this host's webhooks".to_owned()));
+        let directory = self.machine.host.confirmations.recent().await.map_err(postponed)?;
+        let Some(webhook) = directory.webhook(&self.webhook.name).filter(|now| now.url == self.webhook.url) else {
+            // This delivery is about to be dropped.
+            return std::future::pending().await;
+        };
+        endpoints::post(&self.all.http, (&self.machine_name(), webhook), request.body.clone(), now_us).await
     }
 
     /// What to do about a single event whose request of `bytes` is too large for the endpoint.
