@@ -173,6 +173,15 @@ groups:
           summary: "{{ $labels.instance }} cannot write a backup or archive a log."
           description: "`telegraft status` says why. Check backups.folder."
 
+      - alert: TelegraftOverdue
+        expr: max_over_time(telegraft_overdue[2m]) == 1
+        for: 10s
+        labels:
+          severity: warning
+        annotations:
+          summary: "{{ $labels.instance }} waits too long for this: {{ $labels.what }}."
+          description: "`telegraft status` says more. See docs/operating/healing.md."
+
       - alert: TelegraftClockOff
         expr: telegraft_clock_offset_seconds > 5
         for: 2m

@@ -231,6 +231,18 @@ tests:
         eval_time: 10m
         exp_samples: [{labels: '{alertname="TelegraftClockOff"}', value: 1}]
 
+  - name: a disk stalls
+    interval: 1m
+    input_series:
+      - {series: 'telegraft_overdue{job="telegraft",instance="a",what="log"}', values: '0x5 1x9'}
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 5m
+        exp_samples: []
+      - expr: *firing
+        eval_time: 10m
+        exp_samples: [{labels: '{alertname="TelegraftOverdue"}', value: 1}]
+
   - name: a certificate and a CA get within 14 days of their expiry
     interval: 1m
     input_series:

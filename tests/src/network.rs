@@ -30,6 +30,9 @@ use tokio::{
 /// Number of bytes that a proxy reads at once.
 const BUFFER_BYTES: usize = 64 << 10;
 
+/// Number of bytes that pass although large packets are lost.
+const SMALL_BYTES: usize = 8 << 10;
+
 /// One direction between two hosts: from the first to the second.
 pub type Direction = (u64, u64);
 
@@ -45,6 +48,8 @@ pub struct Network {
 struct Wires {
     /// The directions that are cut.
     cut: watch::Sender<BTreeSet<Direction>>,
+    /// The hosts whose large packets are lost.
+    narrow: watch::Sender<BTreeSet<u64>>,
     /// The ids of the hosts' processes.
     processes: Arc<Mutex<BTreeMap<u64, Arc<AtomicU32>>>>,
 }
@@ -73,9 +78,15 @@ impl Network {
         self.wires.cut.send_modify(|cut| cut.extend(directions));
     }
 
+    /// Lets each connection hang as soon as a host sends much at once, as with a wrong MTU.
+    pub fn lose_large_packets(&self, from: u64) {
+        self.wires.narrow.send_modify(|hosts| hosts.extend([from]));
+    }
+
     /// Ends all cuts.
     pub fn heal(&self) {
         self.wires.cut.send_modify(BTreeSet::clear);
+        self.wires.narrow.send_modify(BTreeSet::clear);
     }
 }
 
@@ -169,6 +180,10 @@ async fn pump(
     loop {
         let read = from.read(&mut buffer).await;
         link.until_open(|caller| [direction(caller)]).await?;
+        if read.as_ref().is_ok_and(|length| *length > SMALL_BYTES) && !link.wires.narrow.borrow().is_empty() {
+            let (sender, _) = direction(link.caller().await?);
+            link.wires.narrow.subscribe().wait_for(|hosts| !hosts.contains(&sender)).await?;
+        }
         match read {
             Ok(0) | Err(_) => return Ok(to.shutdown().await?),
             Ok(length) => to.write_all(&buffer[..length]).await?,

@@ -131,6 +131,13 @@ impl<S: Storage, R: Responder> Node<S, R> {
         self.quiescence.excuse(self.raft.configuration().learners.iter().copied().filter(|id| is_away(*id)));
     }
 
+    /// Lets the group become quiescent without the acknowledgements of the members whose disks have stalled, until the next call.
+    pub fn excuse_stalled(&mut self, is_stalled: impl Fn(NodeId) -> bool) {
+        let members = self.raft.configuration();
+        self.quiescence.stalled =
+            members.voters.iter().chain(&members.learners).copied().filter(|id| is_stalled(*id)).collect();
+    }
+
     /// See [`Raft::limit_catch_up`].
     pub fn limit_catch_up(&mut self, limit: Option<CatchUp>) -> u64 {
         self.raft.limit_catch_up(limit)
@@ -335,7 +342,8 @@ impl<S: Storage, R: Responder> Node<S, R> {
         let is_there = |id: NodeId| id == me || status.progress.get(&id).is_some_and(|peer| peer.recent_active);
         let others = || status.progress.iter().filter(|(id, peer)| **id != me && peer.recent_active);
         let mut behind = status.progress.iter().filter(|(id, peer)| **id != me && peer.match_index < last);
-        let is_ready = behind.all(|(id, peer)| self.quiescence.may_leave_out(*id, peer));
+        let is_stalled = |id: &NodeId| self.quiescence.stalled.contains(id);
+        let is_ready = behind.all(|(id, peer)| is_stalled(id) || self.quiescence.may_leave_out(*id, peer));
         // All live nodes have responded within two election timeouts: the core restarts its count after each.
         let may_be_gone = self.quiescence.is_due(2 * self.config.election_ticks);
         if !may_be_gone && (self.quiescence.has_lost_peer() || others().count() + 1 < status.progress.len()) {
@@ -344,9 +352,17 @@ impl<S: Storage, R: Responder> Node<S, R> {
         if status.lead_transferee != 0 || !is_ready || !self.raft.configuration().has_quorum(is_there) {
             return;
         }
-        for (id, _) in status.progress.iter().filter(|(id, peer)| **id != me && quiescence::is_told(peer, last)) {
+        for (id, peer) in status
+            .progress
+            .iter()
+            .filter(|(id, peer)| **id != me && (quiescence::is_told(peer, last) || is_stalled(id)))
+        {
             let heartbeat = Message::new(MessageKind::Heartbeat, me, *id);
-            ports.send(quiescence::last_heartbeat(Message { term: self.raft.term(), commit: last, ..heartbeat }));
+            ports.send(quiescence::last_heartbeat(Message {
+                term: self.raft.term(),
+                commit: peer.match_index,
+                ..heartbeat
+            }));
         }
         self.raft.postpone_heartbeat();
         self.quiescence.begin();

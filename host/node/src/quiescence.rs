@@ -37,12 +37,22 @@ pub(crate) struct Quiescence {
     has_lost_peer: bool,
     /// The learners for which the runner will wake this leader.
     excused: Vec<NodeId>,
+    /// The members whose disks have stalled. Their acknowledgements will wake this leader.
+    pub(crate) stalled: Vec<NodeId>,
 }
 
 impl Quiescence {
     pub(crate) fn new(after_ticks: Option<u32>) -> Self {
         let excused = Vec::new();
-        Quiescence { after_ticks, idle_ticks: 0, unled_ticks: 0, quiescent: false, has_lost_peer: false, excused }
+        Quiescence {
+            after_ticks,
+            idle_ticks: 0,
+            unled_ticks: 0,
+            quiescent: false,
+            has_lost_peer: false,
+            excused,
+            stalled: Vec::new(),
+        }
     }
 
     pub(crate) fn excuse(&mut self, learners: impl Iterator<Item = NodeId>) {

@@ -14,6 +14,7 @@
 //! - [`digest`]: the SHA-256 that names a module.
 //! - [`input`]: reads the files that people give to Telegraft.
 //! - [`disk`]: the free space of a disk.
+//! - [`overdue`]: waits that take too long.
 //! - [`memory`]: the host's one budget of memory.
 //! - [`limits`], [`settings`]: the limits of machines, and the rules for their settings.
 //! - [`opaque`]: a shared value that keeps builds short.
@@ -43,6 +44,7 @@ pub mod memory;
 pub mod node;
 pub mod opaque;
 pub mod outcome;
+pub mod overdue;
 pub mod settings;
 
 pub use cancel::Cancellation;

@@ -257,6 +257,11 @@ impl<S: Storage> Raft<S> {
         self.role
     }
 
+    /// On a leader: the size of the payloads that it has proposed, and that are not applied yet.
+    pub fn uncommitted_bytes(&self) -> u64 {
+        self.uncommitted_bytes
+    }
+
     /// The highest index that is known to be committed.
     pub fn commit_index(&self) -> Index {
         self.log.committed()

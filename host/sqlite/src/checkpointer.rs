@@ -180,6 +180,7 @@ impl Checkpointer {
         let thread = thread::Builder::new().name("tg-checkpoint".to_owned()).stack_size(THREAD_STACK_BYTES);
         let thread = thread.spawn(move || {
             let _slot = slot;
+            telegraft_ports::overdue::watch_databases_of_this_thread();
             run_job(&path, &job)
         });
         Some(Copier { thread: thread.ok()?, hurry, is_first: true })

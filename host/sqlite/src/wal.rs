@@ -148,6 +148,7 @@ impl Job {
         let bytes = u32::try_from(self.sizes.step() * FRAME_BYTES / 4).map_or(1 << 30, u32::next_power_of_two);
         let mut offset = 0;
         while offset < self.length.pages() * FRAME_BYTES {
+            let _wait = telegraft_ports::overdue::begin_for_database();
             write_range(wal, offset, bytes)?;
             offset += i64::from(bytes);
             pace.pause();

@@ -264,9 +264,13 @@ async fn break_hosts(cluster: &mut Cluster, prometheus: &mut Prometheus) -> Resu
     prometheus.fires(&["HostDown", "PeerUnreachable"], stop).await?;
     let damage = async || {
         fs::write(&database, vec![0xa5; usize::try_from(fs::metadata(&database)?.len())?])?;
+        cluster.host_mut(3)?.simulate_disk()?;
         cluster.start_host(3).await
     };
     prometheus.fires(&["DataDamaged"], damage).await?;
+    let disk = cluster.host(3)?.disk()?;
+    prometheus.fires(&["Overdue"], async || Ok(disk.stall(telegraft_disk::Call::Sync, "log/")?)).await?;
+    disk.resume()?;
 
     let tamper = async || {
         cluster.wait_until_applied().await?;

@@ -17,7 +17,7 @@ async fn until_page(cluster: &Cluster, id: u64, path: &str, status: u16, part: &
 async fn readiness_lists_its_checks_and_sync_needs_a_majority() -> Result<()> {
     let mut cluster = start("", telegraft_modules::KV).await?;
     let all = until_page(&cluster, 3, "/readyz?verbose&sync&timeout=3s", 200, "").await?;
-    let names = ["host", "started", "running", "log", "leader", "replicas", "module", "lag", "sync"];
+    let names = ["host", "started", "disk", "running", "log", "leader", "replicas", "module", "lag", "sync"];
     ensure!(all == names.map(|name| format!("[+]{name} ok\n")).concat() + "ok\n", "{all}");
     until_page(&cluster, 3, "/readyz?snyc", 400, "no parameter \"snyc\"").await?;
     until_page(&cluster, 3, "/readyz?sync&timeout=soon", 400, "not a duration").await?;

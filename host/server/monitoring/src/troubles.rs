@@ -73,6 +73,7 @@ pub fn troubles(
         .chain(full)
         .chain(space)
         .chain(clock)
+        .chain(host.delays.problems().into_values())
         .collect()
 }
 

@@ -178,7 +178,7 @@ fn is_unhurried(host: &HostState, group: &GroupState) -> bool {
         return false;
     };
     let voters = group.members().voters;
-    let is_replaced = |id: &NodeId| !record.voters.contains(id) && host.is_down(*id);
+    let is_replaced = |id: &NodeId| !record.voters.contains(id) && host.is_missed(*id);
     voters != record.voters && voters.len() >= record.voters.len() && !voters.iter().any(is_replaced)
 }
 
@@ -186,7 +186,7 @@ fn is_unhurried(host: &HostState, group: &GroupState) -> bool {
 /// voters, which a copy would slow down. A move that replaces the voter never waits.
 fn is_paused(host: &HostState, group: &GroupState) -> bool {
     let voters = group.members().voters;
-    let up = voters.iter().filter(|id| !host.is_down(**id)).count();
+    let up = voters.iter().filter(|id| !host.is_missed(**id)).count();
     up < voters.len() && up <= voters.len() / 2 + 1 && is_unhurried(host, group) && gets_a_voter(host, group)
 }
 
@@ -198,7 +198,7 @@ fn wanted(host: &HostState, group: &GroupState) -> Option<Members> {
 /// Whether this host leads a machine that is moving to a host that is not down. The directory and `main` never wait for others.
 fn gets_a_voter(host: &HostState, group: &GroupState) -> bool {
     let directory = host.directory.current();
-    let is_coming = |id: &NodeId| !group.members().voters.contains(id) && !host.is_down(*id);
+    let is_coming = |id: &NodeId| !group.members().voters.contains(id) && !host.is_missed(*id);
     let record = directory.machines.get(&group.id).filter(|record| group.leads() && !is_everywhere(record));
     record.is_some_and(|record| record.voters.iter().any(is_coming))
 }
@@ -223,7 +223,7 @@ async fn is_current(groups: &Groups) -> bool {
 fn next_step(host: &HostState, group: &GroupState, needed: Index) -> Option<Step> {
     let learners = group.members().learners;
     let counted = |id| Some(group.match_index(id)).filter(|has| *has >= needed || !learners.contains(&id));
-    let match_index = |id| host.peer(id).filter(|peer| peer.connected()).map(|_| counted(id).unwrap_or(0));
+    let match_index = |id| host.peer(id).filter(|_| !host.is_missed(id)).map(|_| counted(id).unwrap_or(0));
     let (members, last_index) = (&group.members(), group.positions.last.get());
     let step =
         Leader { id: host.id(), members, last_index, match_index: &match_index }.next_step(&wanted(host, group)?)?;

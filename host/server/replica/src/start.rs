@@ -11,6 +11,7 @@ use telegraft_machine::{MachineOptions, MachineReader, SqliteMachine};
 use telegraft_node::{Beginning, NodeConfig, UnusableLog};
 use telegraft_ports::{LogReader, LogWrite};
 use telegraft_raft::{Config, Index, NodeId, ReadOnly};
+pub use telegraft_server_base::disk::LOG_FOLDER;
 use telegraft_server_member::folder::identity::Identity;
 use telegraft_wasm::Compiler;
 
@@ -19,8 +20,6 @@ use crate::{
     process::{crashes, large},
 };
 
-/// Folder of the log of all groups, in the data folder.
-pub const LOG_FOLDER: &str = "log";
 /// Folder of the directory's state, in the data folder.
 pub const DIRECTORY_FOLDER: &str = "directory";
 /// Folder of the machines, in the data folder. Each machine has a folder in it, named after its group's number.
@@ -29,7 +28,7 @@ pub const MACHINES_FOLDER: &str = "machines";
 /// The size of the file of a machine's database on this host.
 pub fn database_bytes(settings: &Settings, group: u64) -> u64 {
     let path = settings.data_dir.join(MACHINES_FOLDER).join(group.to_string()).join("machine.db");
-    std::fs::metadata(path).map_or(0, |file| file.len())
+    tokio::task::block_in_place(|| std::fs::metadata(path)).map_or(0, |file| file.len())
 }
 
 /// Removes the data that an earlier run with an in-memory log has left: no state may outlive the log it came from.

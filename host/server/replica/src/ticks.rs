@@ -23,7 +23,10 @@ use telegraft_server_base::process::{
 use telegraft_server_member::{host::state::HostState, peers::list::STRETCH_MAX};
 use tokio::sync::mpsc;
 
-use crate::group::{inbox::Bell, state::GroupState};
+use crate::{
+    blocked::{self, Blocked},
+    group::{inbox::Bell, state::GroupState},
+};
 
 /// Number of awake nodes above which each gets two ticks in one turn, which halves the cost of ticks.
 const FEW_NODES: usize = 32;
@@ -121,10 +124,10 @@ async fn run(
 ) {
     let mut window = (Instant::now(), worked().0);
     let (tick, mut own) = (host.settings.raft.tick, Stretch { factor: 1, since: Instant::now() });
-    let mut round = 0_u64;
+    let (mut round, mut blocked, mut checked) = (0_u64, Blocked::default(), Instant::now());
     while let Some(first) = newly_awake.recv().await {
         let mut awake = BTreeMap::from([(first.group.id, first)]);
-        while !awake.is_empty() || own.factor > 1 {
+        while !awake.is_empty() || own.factor > 1 || blocked.is_busy() {
             tokio::time::sleep(if awake.len() > FEW_NODES { tick * 2 } else { tick }).await;
             awake.extend(std::iter::from_fn(|| newly_awake.try_recv().ok()).map(|node| (node.group.id, node)));
             awake.retain(|_, node| !node.group.is_quiescent() && node.bell.is_heard());
@@ -138,6 +141,10 @@ async fn run(
                     Relaxed,
                 );
                 window = (Instant::now(), worked);
+            }
+            if checked.elapsed() >= blocked::INTERVAL * host.peers.stretch() {
+                checked = Instant::now();
+                blocked.check(&host, awake.values().map(|node| &node.group));
             }
             round += 1;
             let is_due =

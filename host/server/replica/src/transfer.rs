@@ -211,7 +211,9 @@ impl Transfers {
         let may_set_engine = self.group.status.waits_for() == Some(WaitsFor::Entry);
         let peers = self.host.peers.all();
         let is_fit = |id: &NodeId| peers.get(id).is_some_and(|peer| condition::is_fit(&self.host, peer));
-        let asked = peers.keys().filter(|id| is_halted || is_fit(id)).map(|id| self.condition(*id));
+        let voters = self.group.members().voters;
+        let asked =
+            peers.keys().filter(|id| voters.contains(id) && (is_halted || is_fit(id))).map(|id| self.condition(*id));
         let mut others: Vec<(NodeId, ConditionReply)> =
             futures::future::join_all(asked).await.into_iter().flatten().collect();
         others.retain(|(_, other)| !other.halted || (is_halted && other.awaits_engine && !may_set_engine));

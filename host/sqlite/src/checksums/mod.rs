@@ -30,6 +30,7 @@ use rusqlite::{
     Connection,
     ffi::{self, sqlite3_file, sqlite3_filename, sqlite3_int64, sqlite3_io_methods, sqlite3_vfs},
 };
+use telegraft_ports::overdue;
 
 pub(crate) use self::layer::take_damaged;
 use self::layer::{Damaged, PAGE_BYTES, SYSTEM, System, place};
@@ -182,6 +183,7 @@ unsafe extern "C" fn open(
         let ours = sqlite3_io_methods {
             xRead: Some(read),
             xWrite: Some(write),
+            xSync: Some(sync),
             xDeviceCharacteristics: Some(characteristics),
             ..*system
         };
@@ -211,11 +213,20 @@ unsafe fn page_of(file: *mut sqlite3_file, bytes: &[u8], offset: i64) -> Option<
     is_page.then(|| offset.unsigned_abs() / PAGE_BYTES as u64 + 1)
 }
 
+/// Syncs as the system does.
+unsafe extern "C" fn sync(file: *mut sqlite3_file, flags: c_int) -> c_int {
+    let Some(syncs) = METHODS.get().and_then(|methods| methods.system.xSync) else { return ffi::SQLITE_IOERR_FSYNC };
+    let _wait = overdue::begin_for_database();
+    // SAFETY: the arguments are SQLite's, passed on unchanged.
+    unsafe { syncs(file, flags) }
+}
+
 /// Reads as the system does, and checks a page. One that the file lacks is damaged too: SQLite would take it for zeros.
 unsafe extern "C" fn read(file: *mut sqlite3_file, to: *mut c_void, amount: c_int, offset: sqlite3_int64) -> c_int {
     let Some(reads) = METHODS.get().and_then(|methods| methods.system.xRead) else {
         return ffi::SQLITE_IOERR_READ;
     };
+    let _wait = overdue::begin_for_database();
     // SAFETY: the arguments are SQLite's, passed on unchanged. The system fills the whole buffer, after a short read with zeros.
     let (code, bytes, number) = unsafe {
         let code = reads(file, to, amount, offset);
@@ -241,6 +252,7 @@ unsafe extern "C" fn write(
     let Some(writes) = METHODS.get().and_then(|methods| methods.system.xWrite) else {
         return ffi::SQLITE_IOERR_WRITE;
     };
+    let _wait = overdue::begin_for_database();
     // SAFETY: SQLite passes an open file and a buffer of this length. The copy has the same length.
     unsafe {
         let bytes = slice::from_raw_parts(from.cast::<u8>(), usize::try_from(amount).unwrap_or(0));

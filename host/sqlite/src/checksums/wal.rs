@@ -14,6 +14,7 @@ use std::{
 
 use parking_lot::Mutex;
 use rusqlite::ffi::{self, sqlite3_file, sqlite3_filename, sqlite3_int64, sqlite3_io_methods};
+use telegraft_ports::overdue;
 
 use super::layer::{Damaged, PAGE_BYTES, place};
 
@@ -70,7 +71,13 @@ pub(super) unsafe fn watch(name: sqlite3_filename, file: *mut sqlite3_file) -> c
     unsafe {
         let found = fs::metadata(OsStr::from_bytes(CStr::from_ptr(name).to_bytes()));
         let (Ok(found), Some(system)) = (found, (*file).pMethods.as_ref()) else { return ffi::SQLITE_CANTOPEN };
-        let ours = sqlite3_io_methods { xRead: Some(read), xWrite: Some(write), xClose: Some(close), ..*system };
+        let ours = sqlite3_io_methods {
+            xRead: Some(read),
+            xWrite: Some(write),
+            xSync: Some(sync),
+            xClose: Some(close),
+            ..*system
+        };
         let (known, ours) = METHODS.get_or_init(|| (system, ours));
         if !ptr::eq(*known, system) {
             return ffi::SQLITE_CANTOPEN;
@@ -100,9 +107,18 @@ unsafe extern "C" fn close(file: *mut sqlite3_file) -> c_int {
         .map_or(ffi::SQLITE_IOERR_CLOSE, |closes| unsafe { closes(file) })
 }
 
+/// Syncs as the system does.
+unsafe extern "C" fn sync(file: *mut sqlite3_file, flags: c_int) -> c_int {
+    let Some(syncs) = METHODS.get().and_then(|(system, _)| system.xSync) else { return ffi::SQLITE_IOERR_FSYNC };
+    let _wait = overdue::begin_for_database();
+    // SAFETY: the arguments are SQLite's, passed on unchanged.
+    unsafe { syncs(file, flags) }
+}
+
 /// Reads as the system does, and checks a page. SQLite reads whole frames when it recovers the file, and checks these itself.
 unsafe extern "C" fn read(file: *mut sqlite3_file, to: *mut c_void, amount: c_int, offset: sqlite3_int64) -> c_int {
     let Some(reads) = METHODS.get().and_then(|(system, _)| system.xRead) else { return ffi::SQLITE_IOERR_READ };
+    let _wait = overdue::begin_for_database();
     // SAFETY: the arguments are SQLite's, passed on unchanged. The system fills the whole buffer, after a short read with zeros.
     let (code, bytes, sums) = unsafe {
         let code = reads(file, to, amount, offset);
@@ -127,6 +143,7 @@ unsafe extern "C" fn write(
     offset: sqlite3_int64,
 ) -> c_int {
     let Some(writes) = METHODS.get().and_then(|(system, _)| system.xWrite) else { return ffi::SQLITE_IOERR_WRITE };
+    let _wait = overdue::begin_for_database();
     // SAFETY: SQLite passes an open file and a buffer of this length.
     unsafe {
         let bytes = slice::from_raw_parts(from.cast::<u8>(), usize::try_from(amount).unwrap_or(0));

@@ -541,6 +541,8 @@ fn row(one: &Seen, verdict: &Verdict, output: Output) -> Vec<Cell> {
             output.bad(if machine.role() == Role::Unspecified { "cannot start" } else { "halted" })
         } else if machine.leader_id == 0 {
             output.bad("no leader")
+        } else if !machine.troubles.is_empty() {
+            output.bad("see below")
         } else if status.draining {
             Cell::new("draining")
         } else {

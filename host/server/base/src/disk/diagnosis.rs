@@ -4,7 +4,7 @@
 use std::{
     io::{self, Write as _},
     path::Path,
-    time::Duration,
+    time::{Duration, Instant},
 };
 
 use nix::errno::Errno;
@@ -29,6 +29,13 @@ pub async fn diagnose(folder: &Path) -> Option<String> {
         Err(_) => "does not answer: it is failing, or its network is down".to_owned(),
     };
     Some(format!("the disk of {} {found}", folder.display()))
+}
+
+/// The time that a small write with its sync takes in a folder. Leaves no file.
+pub fn time_a_sync(folder: &Path) -> io::Result<Duration> {
+    let (mut file, begun) = (tempfile::tempfile_in(folder)?, Instant::now());
+    file.write_all(&[0x55])?;
+    file.sync_data().map(|()| begun.elapsed())
 }
 
 fn try_disk(folder: &Path) -> io::Result<()> {

@@ -4,3 +4,6 @@
 pub mod diagnosis;
 pub mod files;
 pub mod space;
+
+/// The folder of the log, within the data folder.
+pub const LOG_FOLDER: &str = "log";

@@ -76,6 +76,13 @@ impl Space {
         self.free_bytes.load(Relaxed)
     }
 
+    /// The free space that is left before a level begins, in bytes. If it has begun, minus the space that would end it.
+    pub fn beyond(&self, level: Level, settings: &DiskSettings) -> i64 {
+        let (limit, signed) = (level.limit(settings), |bytes| i64::try_from(bytes).unwrap_or(i64::MAX));
+        let margin = if self.level() >= level { limit / RECOVERY_PART } else { 0 };
+        signed(self.free_bytes()) - signed(limit.saturating_add(margin))
+    }
+
     /// The current level.
     pub fn level(&self) -> Level {
         Level::ALL.get(usize::from(self.level.load(Relaxed))).copied().unwrap_or_default()

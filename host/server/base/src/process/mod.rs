@@ -19,3 +19,5 @@ pub mod systemd;
 pub mod thread_safe;
 pub mod watched;
 pub mod work_queue;
+
+pub use telegraft_ports::overdue;

@@ -1,15 +1,18 @@
-//! This host's condition, and what it knows of the others': whether they have disk space for more writes, and whether their
+//! This host's condition, and what it knows of the others': whether their disks answer and have space, and whether their
 //! clocks agree. Hosts tell it to each other with their Raft messages. Owns whether a group may take clients' writes, whether
 //! an entry may get this host's time, and whether this host should lead.
 
-use std::{fs, path::Path, sync::Arc, time::Duration};
+use std::{collections::BTreeMap, fs, path::Path, sync::Arc, time::Duration};
 
 use telegraft_config::settings::{format_duration, format_roughly};
-use telegraft_ports::free_bytes;
+use telegraft_ports::{
+    free_bytes,
+    overdue::{self, Work},
+};
 use telegraft_proto::internal::HostCondition;
 use telegraft_raft::{ConfState, NodeId};
 use telegraft_server_base::{
-    disk::space::Level,
+    disk::{LOG_FOLDER, diagnosis, space::Level},
     process::{beat, simulated::Simulated},
 };
 
@@ -26,19 +29,51 @@ const INTERVAL: Duration = Duration::from_millis(500);
 /// changes.
 const CLOCK_CHANGE_US: u64 = 1_000_000;
 
-/// Examines this host's condition as long as it runs.
+/// Examines this host's condition as long as it runs. A disk that hangs holds up only the part that asks it.
 pub async fn watch(host: Arc<HostState>) {
     Simulated::announce();
+    tokio::join!(watch_disk(&host), watch_the_rest(&host));
+}
+
+async fn watch_disk(host: &Arc<HostState>) {
     loop {
-        let examined = host.clone();
-        // A failing disk may take long to answer.
-        let _ = tokio::task::spawn_blocking(move || examine(&examined, Simulated::now().free_bytes)).await;
+        let host = host.clone();
+        let examined = tokio::task::spawn_blocking(move || {
+            let _wait = overdue::begin(Work::DataFolder);
+            examine_space(&host, Simulated::now().free_bytes);
+            if host.delays.needs_probe() {
+                // An error is no delay. The next write of the log reports it.
+                host.delays
+                    .synced(diagnosis::time_a_sync(&host.settings.data_dir.join(LOG_FOLDER)).unwrap_or_default());
+            }
+            judge(&host);
+        });
+        let _ = examined.await;
         beat::wait(INTERVAL).await;
     }
 }
 
-fn examine(host: &HostState, simulated_free_bytes: Option<u64>) {
-    examine_space(host, simulated_free_bytes);
+async fn watch_the_rest(host: &HostState) {
+    let mut known = BTreeMap::new();
+    loop {
+        let peers = host.peers.all();
+        let others = peers.values().filter(|peer| peer.connected()).filter_map(|peer| peer.condition().disk_ms);
+        let others = others.map(|ms| Duration::from_millis(ms.into())).collect();
+        let problems = host.delays.advance(INTERVAL, overdue::advance(INTERVAL), others);
+        judge(host);
+        for (_, text) in problems.iter().filter(|(what, _)| !known.contains_key(*what)) {
+            tracing::warn!("{text}");
+        }
+        for what in known.into_keys().filter(|what| !problems.contains_key(what)) {
+            tracing::info!(what, "a delay has ended");
+        }
+        known = problems;
+        beat::wait(INTERVAL).await;
+    }
+}
+
+/// Decides whether this host should lead.
+fn judge(host: &HostState) {
     compare_clocks(host);
     let clock_off = clock_off(host, host.clock.now_us());
     if host.clock.set_off(clock_off.is_some()) {
@@ -47,7 +82,7 @@ fn examine(host: &HostState, simulated_free_bytes: Option<u64>) {
             None => tracing::info!("this host's clock agrees with those of the other hosts again"),
         }
     }
-    host.leading.set_unfit(host.space.is_full() || clock_off.is_some());
+    host.leading.set_unfit(host.space.is_full() || clock_off.is_some() || host.delays.is_held_up());
 }
 
 fn examine_space(host: &HostState, simulated: Option<u64>) {
@@ -82,12 +117,18 @@ fn free_in_all(data_dir: &Path) -> Option<u64> {
 
 /// This host's condition, for another host, whose next heartbeat is `pause` later than usual.
 pub fn of(host: &HostState, pause: Duration) -> HostCondition {
+    let leading = host.leading.condition();
     HostCondition {
         disk_full: host.space.is_full(),
+        disk_low: host.space.level() >= Level::Low,
+        disk_ms: Some(u32::try_from(host.delays.disk_time().as_millis()).unwrap_or(u32::MAX)),
+        disk_stalled: host.delays.is_stalled(),
+        held_up: host.delays.is_held_up(),
+        leads: leading.leads.filter(|_| !host.delays.is_shy()),
         clock_us: host.clock.now_us(),
         stretch: host.peers.own_stretch(),
         pause_ms: Some(u32::try_from(pause.as_millis()).unwrap_or(u32::MAX)),
-        ..host.leading.condition()
+        ..leading
     }
 }
 
@@ -102,7 +143,8 @@ pub fn heard(host: &HostState, peer: &PeerState, condition: &HostCondition) {
 
 /// Whether another host may get this one's leadership.
 pub fn is_fit(host: &HostState, peer: &PeerState) -> bool {
-    !peer.is_full() && peer.clock().is_none_or(|clock| !is_off(host, clock))
+    let HostCondition { disk_full, disk_stalled, held_up, .. } = peer.condition();
+    !(disk_full || disk_stalled || held_up) && peer.clock().is_none_or(|clock| !is_off(host, clock))
 }
 
 fn is_off(host: &HostState, clock: Origin) -> bool {
@@ -195,7 +237,8 @@ mod tests {
         let settings = Settings { data_dir: folder.path().to_owned(), disk, ..Settings::default() };
         let host = HostState::alone(settings);
         for (mib, refused) in [(5000_u64, false), (1500, false), (1000, true), (1100, true), (1200, false)] {
-            examine(&host, Some(mib << 20));
+            examine_space(&host, Some(mib << 20));
+            judge(&host);
             let why = lacks_space(&host, || ConfState { voters: vec![1], ..ConfState::default() });
             assert_eq!((why.is_some(), *host.leading.unfit().borrow()), (refused, refused), "{mib} MiB: {why:?}");
             assert!(why.is_none_or(|why| why.contains("on host 1.")));
@@ -223,10 +266,10 @@ mod tests {
         // This host's clock is set to 2099 while it runs: not even one entry gets this time.
         host.clock.simulate(73 * 365 * 86_400 * 1_000_000);
         assert!(off().is_some());
-        examine(&host, None);
+        judge(&host);
         assert!(*host.leading.unfit().borrow());
         host.clock.simulate(0);
-        examine(&host, None);
+        judge(&host);
         assert!(off().is_none() && !*host.leading.unfit().borrow());
     }
 

@@ -3,19 +3,20 @@
 use std::{sync::Arc, time::Instant};
 
 use telegraft_config::settings::{HostAddress, Settings};
-use telegraft_directory::bad_name;
+use telegraft_directory::{REPLICAS_DEFAULT, bad_name};
 use telegraft_machine::Limits;
 use telegraft_ports::Digest;
 use telegraft_raft::NodeId;
 use telegraft_server_base::{
-    disk::space::Space,
+    disk::space::{Level, Space},
     process::thread_safe::thread_safe,
     refusal::{Cause, Refusal},
 };
 use telegraft_server_transport::connections::Ports;
 
 use super::{
-    confirmations::Confirmations, directory::DirectoryCopy, hints::Hints, leading::Leading, outsiders::Outsiders,
+    confirmations::Confirmations, delays::Delays, directory::DirectoryCopy, hints::Hints, leading::Leading,
+    outsiders::Outsiders,
 };
 use crate::{
     clock::HostClock,
@@ -52,6 +53,8 @@ pub struct HostState {
     pub ports: Arc<Ports>,
     /// The free disk space.
     pub space: Space,
+    /// What is overdue or slow.
+    pub delays: Delays,
     /// This host's clock.
     pub clock: HostClock,
     /// How much this host leads, and whether it should.
@@ -62,8 +65,14 @@ pub struct HostState {
 
 thread_safe!(
     HostState: settings, folder_id, member, address, started, directory, confirmations, peers, outsiders, ports,
-    space, clock, leading, hints
+    space, delays, clock, leading, hints
 );
+
+/// The number that stands for an origin in entries. Never 0.
+pub fn number_of(origin: &str) -> u64 {
+    let Digest(digest) = Digest::of(origin.as_bytes());
+    digest.iter().take(8).fold(0, |number, byte| number << 8 | u64::from(*byte)).max(1)
+}
 
 impl HostState {
     /// Creates the state of a host that has not heard from any other.
@@ -74,18 +83,20 @@ impl HostState {
         address: HostAddress,
         ports: Arc<Ports>,
     ) -> Arc<Self> {
+        let directory = DirectoryCopy::default();
         Arc::new(Self {
-            confirmations: Arc::new(Confirmations::new(settings.access.revocation_time)),
+            confirmations: Arc::new(Confirmations::new(settings.access.revocation_time, directory.subscribe())),
             settings,
             folder_id,
             member,
             address,
             started: Instant::now(),
-            directory: DirectoryCopy::default(),
+            directory,
             peers: Peers::default(),
             outsiders: Outsiders::default(),
             ports,
             space: Space::default(),
+            delays: Delays::default(),
             clock: HostClock::default(),
             leading: Leading::default(),
             hints: Hints::default(),
@@ -128,8 +139,7 @@ impl HostState {
 
     /// Stands for the origin of a machine in its entries. Never 0.
     pub fn origin_number(&self, group: u64) -> u64 {
-        let Digest(digest) = Digest::of(self.origin(group).as_bytes());
-        digest.iter().take(8).fold(0, |number, byte| number << 8 | u64::from(*byte)).max(1)
+        number_of(&self.origin(group))
     }
 
     /// The refusal of a call to a machine that does not exist. It suggests similar names only if every caller may know them.
@@ -185,15 +195,47 @@ impl HostState {
         liveness.verdict(Instant::now(), self.settings.raft.election_min, load)
     }
 
-    /// The hosts that a new machine should avoid.
+    /// The hosts that a new machine should avoid: those that could not store its writes, and those that are low on disk space if
+    /// enough others, and one of their zone, are not.
     pub fn suspects(&self) -> Vec<NodeId> {
-        self.peers.all().keys().copied().filter(|id| self.verdict(*id) >= Verdict::Suspect).collect()
+        let directory = self.directory.current();
+        let is_unable =
+            |id| self.verdict(id) >= Verdict::Suspect || self.is_stalled(id) || self.space_of(id) >= Level::Full;
+        let (good, mut others): (Vec<_>, Vec<_>) =
+            directory.active().partition(|host| !is_unable(host.id) && self.space_of(host.id) == Level::Enough);
+        let has_choice = good.len() >= REPLICAS_DEFAULT as usize;
+        others.retain(|host| is_unable(host.id) || has_choice && good.iter().any(|other| other.zone == host.zone));
+        others.iter().map(|host| host.id).collect()
     }
 
     /// Like [`Self::verdict`], but a host that may only be reconnecting is late. For conditions that must not flicker.
     pub fn steady_verdict(&self, id: NodeId) -> Verdict {
         let may_reconnect = self.peer(id).is_some_and(|peer| peer.liveness().may_reconnect(Instant::now()));
         if may_reconnect { Verdict::Late } else { self.verdict(id) }
+    }
+
+    /// Whether a host says that its disk has stalled.
+    pub fn is_stalled(&self, id: NodeId) -> bool {
+        if id == self.id() {
+            self.delays.is_stalled()
+        } else {
+            self.peer(id).is_some_and(|peer| peer.condition().disk_stalled)
+        }
+    }
+
+    /// Whether a host stores no entries now: it is down, or its disk has stalled.
+    pub fn is_missed(&self, id: NodeId) -> bool {
+        self.is_down(id) || self.is_stalled(id)
+    }
+
+    /// How much disk space a host has. Of other hosts, nothing below [`Level::Full`] is known.
+    pub fn space_of(&self, id: NodeId) -> Level {
+        match self.peer(id).map(|peer| peer.condition()) {
+            _ if id == self.id() => self.space.level(),
+            Some(condition) if condition.disk_full => Level::Full,
+            Some(condition) if condition.disk_low => Level::Low,
+            _ => Level::Enough,
+        }
     }
 
     /// Whether the [verdict](Self::verdict) on a host is [`Verdict::Down`].

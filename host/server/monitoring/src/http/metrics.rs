@@ -1,13 +1,13 @@
 //! The page of metrics. Owns those of the host's condition and of single machines; the files beside it have the others.
 
-use std::sync::Arc;
+use std::{sync::Arc, time::Duration};
 
 use telegraft_directory::DIRECTORY_GROUP;
 use telegraft_machine::MachineReader;
 use telegraft_raft::Role;
 use telegraft_server_base::telemetry::page::{Page, Row, labels};
 use telegraft_server_cluster::machines::{Machine, Machines};
-use telegraft_server_member::host::state::HostState;
+use telegraft_server_member::host::{delays::Delays, state::HostState};
 use telegraft_server_replica::{Shared, group::state::GroupState, machine_time};
 use telegraft_server_transport::connections::Port;
 
@@ -48,6 +48,7 @@ pub fn render(all: &Machines) -> String {
         let values = machines.iter().map(|(machine, rows)| (labels(&[("machine", machine)]), rows[position].2));
         page.many(&format!("telegraft_{name}"), help, values);
     }
+    render_delays(host, &mut page);
     render_connections(host, &mut page);
     tls::render(&host.ports, &mut page);
     bounds::render(&host.ports.bounds, &mut page);
@@ -88,6 +89,24 @@ fn condition(Shared { host, damage, .. }: &Shared) -> [Row; 5] {
             u64::from(damage.of_log_table().is_some()),
         ),
     ]
+}
+
+/// What is overdue, in the place of a page that waits for a stalled disk. Does not end otherwise.
+pub async fn despite_stall(host: &HostState) -> String {
+    loop {
+        tokio::time::sleep(Duration::from_secs(2)).await;
+        if host.delays.is_stalled() {
+            let mut page = Page::default();
+            render_delays(host, &mut page);
+            return page.0;
+        }
+    }
+}
+
+fn render_delays(host: &HostState, page: &mut Page) {
+    let problems = host.delays.problems();
+    let values = Delays::labels().map(|what| (labels(&[("what", what)]), u64::from(problems.contains_key(what))));
+    page.many("telegraft_overdue", "1 while something that the host waits for is overdue or far too slow.", values);
 }
 
 fn render_connections(host: &HostState, page: &mut Page) {

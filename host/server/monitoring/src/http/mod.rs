@@ -37,11 +37,18 @@ async fn ready(State(machines): State<Arc<Machines>>, uri: Uri) -> impl IntoResp
 async fn metrics(State(machines): State<Arc<Machines>>) -> Result<impl IntoResponse, StatusCode> {
     // It looks at every machine and at files, which must not delay Raft's messages, nor take many threads.
     static TURN: Mutex<()> = Mutex::const_new(());
-    let turn = TURN.lock().await;
-    let render = move || {
-        let _turn = turn;
-        metrics::render(&machines)
+    let host = machines.shared().host.clone();
+    let whole = async {
+        let turn = TURN.lock().await;
+        let render = move || {
+            let _turn = turn;
+            metrics::render(&machines)
+        };
+        tokio::task::spawn_blocking(render).await
     };
-    let text = tokio::task::spawn_blocking(render).await;
+    let text = tokio::select! {
+        text = whole => text,
+        text = metrics::despite_stall(&host) => Ok(text),
+    };
     Ok(([(CONTENT_TYPE, prometheus::TEXT_FORMAT)], text.map_err(|_| StatusCode::INTERNAL_SERVER_ERROR)?))
 }

@@ -80,6 +80,7 @@ impl GroupState {
         let lags = (lag > READY_LAG_MAX && !self.is_migrating())
             .then(|| format!("{lag} committed entries are not applied yet"));
         vec![
+            ("disk", host.delays.stall()),
             ("running", self.status.halted().map(|why| format!("the machine has halted: {why}"))),
             ("log", self.doubts.current().filter(cannot_follow).as_ref().map(doubts::describe)),
             ("leader", host.peers.shut_out().or_else(no_leader)),

@@ -53,6 +53,8 @@ pub struct Positions {
     pub commit: Figure,
     /// Index up to which the machine's state is known to survive a power loss.
     pub durable: Figure,
+    /// On the leader: the size of the entries that it has proposed and not applied yet, in bytes.
+    pub uncommitted_bytes: Figure,
     /// Number of writes that wait for their answers.
     pub pending: Figure,
     /// Number of linearizable reads that wait for confirmation.

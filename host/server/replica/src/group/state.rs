@@ -89,6 +89,8 @@ pub struct GroupState {
     pub change: MemberChange,
     /// Whether the node's ticks are not stretched, because it must replace a leader whose host is gone.
     pub(crate) is_electing: AtomicBool,
+    /// Whether the node neither leads nor campaigns, as its peers see it ([`crate::blocked`]).
+    pub(crate) gives_way: AtomicBool,
     /// On the leader: the newest index known to be in each peer's log.
     match_indexes: Mutex<BTreeMap<NodeId, Index>>,
     logger: Logger,
@@ -97,7 +99,8 @@ pub struct GroupState {
 
 thread_safe!(
     GroupState: id, resumption, leadership, applied, ahead, status, replacement, gate, write_queue, read_queue,
-    quiescent, members, doubts, positions, files, snapshots, change, is_electing, match_indexes, logger, damage
+    quiescent, members, doubts, positions, files, snapshots, change, is_electing, gives_way, match_indexes, logger,
+    damage
 );
 
 impl GroupState {
@@ -128,6 +131,7 @@ impl GroupState {
             snapshots: Snapshots::default(),
             change: MemberChange::default(),
             is_electing: AtomicBool::new(false),
+            gives_way: AtomicBool::new(false),
             match_indexes: Mutex::default(),
             logger: Logger::of(id),
             damage,

@@ -3,7 +3,10 @@
 use std::cmp::Reverse;
 
 use telegraft_raft::{Configuration, Index, NodeId, Raft, Role, Storage};
-use telegraft_server_member::{host::state::HostState, peers::liveness::Verdict};
+use telegraft_server_member::{
+    host::{condition, state::HostState},
+    peers::liveness::Verdict,
+};
 
 /// Why leadership cannot be transferred as requested.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -27,6 +30,8 @@ struct Voter {
     verdict: Verdict,
     /// Whether the voter has this host's engine. One with another engine may be unable to serve the machine.
     same_engine: bool,
+    /// Whether its host should lead.
+    is_fit: bool,
 }
 
 /// Chooses the next leader: `to`, or the voter with the most complete log among those with this host's engine.
@@ -40,7 +45,8 @@ pub fn choose<S: Storage>(host: &HostState, raft: &Raft<S>, to: Option<NodeId>) 
     let voters: Vec<Voter> = voters
         .map(|(id, progress)| {
             let same_engine = host.peer(*id).is_some_and(|peer| peer.has_same_engine());
-            Voter { id: *id, match_index: progress.match_index, verdict: host.verdict(*id), same_engine }
+            let is_fit = host.peer(*id).is_some_and(|peer| condition::is_fit(host, &peer));
+            Voter { id: *id, match_index: progress.match_index, verdict: host.verdict(*id), same_engine, is_fit }
         })
         .collect();
     choose_among(raft.id(), raft.configuration(), &voters, to)
@@ -60,8 +66,9 @@ fn choose_among(
         Some(to) => Err(Unfit::Silent(to)),
         None => {
             // If several are equally complete, one that is up wins, and then the lowest id.
-            let best =
-                fit.min_by_key(|voter| (!voter.same_engine, Reverse(voter.match_index), voter.verdict, voter.id));
+            let best = fit.min_by_key(|voter| {
+                (!voter.same_engine, !voter.is_fit, Reverse(voter.match_index), voter.verdict, voter.id)
+            });
             best.map(|voter| voter.id).ok_or(Unfit::Alone)
         }
     }
@@ -72,7 +79,7 @@ mod tests {
     use super::{Verdict::*, *};
 
     fn voter(id: NodeId, match_index: Index, verdict: Verdict) -> Voter {
-        Voter { id, match_index, verdict, same_engine: true }
+        Voter { id, match_index, verdict, same_engine: true, is_fit: true }
     }
 
     fn chosen(voters: &[Voter], to: Option<NodeId>) -> Result<NodeId, Unfit> {

@@ -180,7 +180,7 @@ impl Reads {
         min_index: Index,
         deadline: Instant,
     ) -> Result<(Index, Bytes), Refusal> {
-        if self.group.status.waits_for().is_some() {
+        if self.group.status.waits_for().is_some() || remote_reads::is_left_behind(&self.host, &self.group) {
             let consistency = consistency.into();
             let asked = ReadRequest {
                 group: self.group.id,

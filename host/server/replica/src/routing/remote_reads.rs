@@ -1,5 +1,5 @@
-//! Reads of a machine that this host does not serve itself, because it waits for the machine to move to its engine. Another
-//! host answers them, so that clients do not notice an upgrade.
+//! Reads of a machine that this host does not serve itself, because it waits for the machine to move to its engine, or
+//! for its disk. Another host answers them, so that clients do not notice.
 
 use std::time::{Duration, Instant};
 
@@ -21,6 +21,11 @@ use crate::group::state::GroupState;
 /// Pause before the other hosts are asked again while none of them serves the machine.
 const PAUSE: Duration = Duration::from_millis(50);
 
+/// Whether this host's disk has stalled, and the leader's has not.
+pub fn is_left_behind(host: &HostState, group: &GroupState) -> bool {
+    host.delays.is_stalled() && !host.is_missed(group.leader())
+}
+
 /// Gets a read answered by another host: by the leader, if it serves the machine.
 ///
 /// # Errors
@@ -34,11 +39,15 @@ pub async fn read(
 ) -> Result<(Index, Bytes), Refusal> {
     loop {
         let mut others = host.peer_ids();
+        others.retain(|id| !host.is_stalled(*id));
         others.sort_by_key(|id| *id != group.leader());
         for id in others {
             if let Some(answer) = ask(host, id, asked.clone(), deadline).await {
                 return answer;
             }
+        }
+        if let Some(stall) = host.delays.stall() {
+            return Err(Refusal::new(Cause::NotCaughtUp, format!("ask another host, because on this one {stall}")));
         }
         let why = group.status.halted();
         if why.is_none() || Instant::now() + PAUSE >= deadline {

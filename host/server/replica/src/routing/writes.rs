@@ -49,6 +49,9 @@ const GATE_PATIENCE: Duration = Duration::from_secs(10);
 /// Pause before a write is retried while the leader stays the same.
 const PAUSE: Duration = Duration::from_millis(20);
 
+/// Interval at which a write that is under way looks whether the disk has stalled.
+const STALL_INTERVAL: Duration = Duration::from_millis(250);
+
 /// Submits writes to one group. Cheap to clone.
 #[derive(Clone)]
 pub struct Writes {
@@ -291,7 +294,7 @@ impl Writes {
         };
         let answer = tokio::select! {
             biased;
-            answer = tokio::time::timeout_at(deadline.into(), receiver) => answer,
+            answer = self.unless_left_behind(receiver, deadline) => answer,
             why = self.group.status.until_stuck() => {
                 return Attempt::Unknown(self.led(Refusal::halted(&why)).with_applied(Applied::Unknown));
             }
@@ -303,7 +306,28 @@ impl Writes {
             Ok(Ok(Answer::Outcome(outcome))) => self.outcome(outcome),
             Ok(Ok(Answer::Expired)) => Attempt::Answered(Err(self.deadline_passed(false))),
             Ok(Err(_)) => Attempt::Answered(Err(self.stopping().with_applied(Applied::Unknown))),
-            Err(_) => Attempt::Answered(Err(self.deadline_passed(true))),
+            Err(attempt) => attempt,
+        }
+    }
+
+    /// Waits for the `answer` to a proposal. A host whose disk has stalled would never learn it, so it gives up when another one leads.
+    async fn unless_left_behind<T>(
+        &self,
+        mut answer: impl Future<Output = T> + Unpin,
+        deadline: Instant,
+    ) -> Result<T, Attempt> {
+        loop {
+            let end = deadline.min(Instant::now() + STALL_INTERVAL);
+            match tokio::time::timeout_at(end.into(), &mut answer).await {
+                Ok(answer) => return Ok(answer),
+                Err(_) if end == deadline => return Err(Attempt::Answered(Err(self.deadline_passed(true)))),
+                Err(_) if self.host.delays.is_stalled() && ![0, self.host.id()].contains(&self.group.leader()) => {
+                    let message = "the leader's disk stalled while the write was under way, and another host leads now: the write may have been applied";
+                    let refusal = self.led(Refusal::new(Cause::LeaderChanged, message));
+                    return Err(Attempt::Unknown(refusal.with_applied(Applied::Unknown)));
+                }
+                Err(_) => {}
+            }
         }
     }
 

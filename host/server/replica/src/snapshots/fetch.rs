@@ -23,7 +23,11 @@ use telegraft_proto::internal::{SnapshotFile, SnapshotInfo, SnapshotRequest};
 use telegraft_raft::{Message, NodeId, Snapshot, SnapshotMeta};
 use telegraft_server_base::disk::space::Space;
 use telegraft_server_member::{calling::client::Call, host::state::HostState};
-use tokio::{fs, io::AsyncWriteExt as _, task::spawn_blocking};
+use tokio::{
+    fs,
+    io::AsyncWriteExt as _,
+    task::{block_in_place, spawn_blocking},
+};
 
 use crate::{
     group::{groups::Groups, inbox::NodeHandle},
@@ -152,7 +156,7 @@ impl Fetches {
             let files = self.fetch_files(group, message.from, &folder, &info).await?;
             if has_it() {
                 // Another leader's log has brought the machine up to date meanwhile.
-                folder.clear_incoming(&[])?;
+                block_in_place(|| folder.clear_incoming(&[]))?;
                 return pass(&node, message).await;
             }
             self.accept(group, &info, files).await?;
@@ -188,16 +192,18 @@ impl Fetches {
             place.with_extension(digits)
         };
         let partials: Vec<PathBuf> = places.iter().zip(&info.files).map(partial).collect();
-        folder.clear_incoming(&partials.iter().map(PathBuf::as_path).collect::<Vec<_>>())?;
+        block_in_place(|| folder.clear_incoming(&partials.iter().map(PathBuf::as_path).collect::<Vec<_>>()))?;
         let there = |path: &PathBuf| std::fs::metadata(path).map_or(0, |file| file.len());
         let missing = info.files.iter().zip(&partials).map(|(file, path)| file.bytes.saturating_sub(there(path)));
         if let Some(folder_of_all) = partials.first().and_then(|path| path.parent()) {
             fs::create_dir_all(folder_of_all).await?;
         }
-        folder.check_space(
-            missing.fold(0, u64::saturating_add),
-            Space::left_by_snapshots_of_others(&self.host.settings.disk),
-        )?;
+        block_in_place(|| {
+            folder.check_space(
+                missing.fold(0, u64::saturating_add),
+                Space::left_by_snapshots_of_others(&self.host.settings.disk),
+            )
+        })?;
         for (file, partial) in info.files.iter().zip(&partials) {
             let request = SnapshotRequest { group, index: info.index, name: file.name.clone(), offset: 0 };
             self.fetch_file(from, &request, file.bytes, partial).await?;

@@ -79,7 +79,7 @@ impl Fetches {
         if let Some(folder) = partial.parent() {
             tokio::fs::create_dir_all(folder).await?;
             let left = Space::left_by_snapshots_of_others(&self.host.settings.disk);
-            SnapshotFolder::of(folder).check_space(module.stored, left)?;
+            tokio::task::block_in_place(|| SnapshotFolder::of(folder).check_space(module.stored, left))?;
         }
         let request = SnapshotRequest { group: DIRECTORY_GROUP, index, name: digest.to_string(), offset: 0 };
         self.fetch_rest(from, request, module.stored, &partial).await?;

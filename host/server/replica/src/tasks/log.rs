@@ -8,11 +8,14 @@ use std::{
         mpsc::{Receiver, Sender, channel},
     },
     thread::JoinHandle,
-    time::Instant,
+    time::{Duration, Instant},
 };
 
 use anyhow::Context as _;
-use telegraft_ports::{LogWrite, LogWriter};
+use telegraft_ports::{
+    LogWrite, LogWriter,
+    overdue::{self, Work},
+};
 use telegraft_raft::Index;
 use telegraft_server_base::{
     process::{
@@ -33,6 +36,9 @@ use crate::{
 
 /// Maximum number of appends in one write of the log.
 const APPENDS_PER_WRITE_MAX: usize = 1_024;
+
+/// The rate at which a healthy disk takes a large batch, at least. That time does not count as the sync's.
+const BYTES_PER_US: u64 = 10;
 
 #[expect(clippy::large_enum_variant, reason = "nearly all of them are writes")]
 enum Job {
@@ -58,16 +64,20 @@ pub struct LogThread {
 }
 
 impl LogThread {
-    /// Starts the thread.
+    /// Starts the thread, which tells `synced` the time of each sync.
     ///
     /// # Errors
     ///
     /// Returns the operating system's error if the thread cannot be started.
-    pub fn start(writer: Box<dyn LogWriter>, faults: Faults) -> io::Result<(Self, JoinHandle<()>)> {
+    pub fn start(
+        writer: Box<dyn LogWriter>,
+        faults: Faults,
+        synced: impl Fn(Duration) + Send + 'static,
+    ) -> io::Result<(Self, JoinHandle<()>)> {
         let (jobs, inbox) = channel();
         let thread = spawn("log", faults, move || {
             priority::become_urgent();
-            run(writer, &inbox)
+            run(writer, &inbox, &synced)
         })?;
         Ok((Self { jobs }, thread))
     }
@@ -122,7 +132,7 @@ impl GroupLog {
     }
 }
 
-fn run(mut writer: Box<dyn LogWriter>, inbox: &Receiver<Job>) -> Result<(), Fault> {
+fn run(mut writer: Box<dyn LogWriter>, inbox: &Receiver<Job>, synced: &dyn Fn(Duration)) -> Result<(), Fault> {
     let (mut writes, mut origins): (Vec<LogWrite>, Vec<(Arc<Origin>, usize)>) = (Vec::new(), Vec::new());
     let (mut compacted, mut removed, mut stops) = (Vec::new(), Vec::new(), false);
     while !stops && let Ok(first) = inbox.recv() {
@@ -149,11 +159,13 @@ fn run(mut writer: Box<dyn LogWriter>, inbox: &Receiver<Job>) -> Result<(), Faul
             }
         }
         if !writes.is_empty() {
-            let begun = Instant::now();
+            let (begun, _wait) = (Instant::now(), overdue::begin(Work::Log));
             writer.write(&writes)?;
             let time = begun.elapsed();
             if writes.iter().any(|write| write.must_sync) {
                 METERS.log_sync.record(time);
+                let bytes: usize = writes.iter().flat_map(|write| &write.entries).map(|entry| entry.data.len()).sum();
+                synced(time.saturating_sub(Duration::from_micros(bytes as u64 / BYTES_PER_US)));
             }
             entries::written(writes.iter().flat_map(|write| &write.entries), time);
             writes.clear();
@@ -162,8 +174,12 @@ fn run(mut writer: Box<dyn LogWriter>, inbox: &Receiver<Job>) -> Result<(), Faul
             from.group.positions.log_writes.add(1);
             from.done.send(Done::Persisted(count));
         }
-        compacted.drain(..).try_for_each(|(group, through)| writer.compact(group, through))?;
+        for (group, through) in compacted.drain(..) {
+            let _wait = overdue::begin(Work::Log);
+            writer.compact(group, through)?;
+        }
         for (group, done) in removed.drain(..) {
+            let _wait = overdue::begin(Work::Log);
             writer.remove(group)?;
             // The other side may have stopped.
             let _ = done.send(());
@@ -214,12 +230,12 @@ mod tests {
             })
             .collect();
         log.stop();
-        run(Box::new(Noting(batches.clone())), &inbox).unwrap();
+        run(Box::new(Noting(batches.clone())), &inbox, &|_| ()).unwrap();
         assert_eq!(*batches.lock().unwrap(), [[3, 3, 3, 5, 5, 5, 5, 5]]);
         let counts = told.iter().map(|told| told.iter().map(|done| matches!(done, Done::Persisted(3 | 5))).collect());
         assert_eq!(counts.collect::<Vec<Vec<bool>>>(), [[true], [true]]);
         let (faults, _) = mpsc::unbounded_channel();
-        let (log, thread) = LogThread::start(Box::new(Noting(batches)), faults).unwrap();
+        let (log, thread) = LogThread::start(Box::new(Noting(batches)), faults, |_| ()).unwrap();
         log.stop();
         thread.join().unwrap();
     }

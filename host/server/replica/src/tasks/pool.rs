@@ -100,6 +100,7 @@ impl Pool {
             let (queues, spares, runtime) = (ready.clone(), spares.clone(), runtime.clone());
             spawn(name, faults.clone(), move || {
                 let _entered = runtime.as_ref().map(Handle::enter);
+                telegraft_ports::overdue::watch_databases_of_this_thread();
                 loop {
                     match queues.get(number / threads) {
                         Some(queue) => _ = queue.pop().run(),

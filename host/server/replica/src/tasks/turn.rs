@@ -65,6 +65,8 @@ pub struct HostPorts {
     to_machine: mpsc::UnboundedSender<MachineWork>,
     /// Whether the node's messages are dropped, because this host's log has forked.
     silent: bool,
+    /// Whether those are dropped with which it would stay the leader, or become it.
+    gives_way: bool,
     /// Reports for the next turn about peers whose queue was full.
     reports: Vec<Input<Waiter>>,
 }
@@ -77,7 +79,7 @@ impl HostPorts {
         log: GroupLog,
         to_machine: mpsc::UnboundedSender<MachineWork>,
     ) -> Self {
-        Self { host, group, log, to_machine, silent: false, reports: Vec::new() }
+        Self { host, group, log, to_machine, silent: false, gives_way: false, reports: Vec::new() }
     }
 
     /// Reports a message that was dropped because the peer's queue was full. The Raft core sends it again if it
@@ -94,7 +96,8 @@ impl HostPorts {
 
 impl Ports for HostPorts {
     fn send(&mut self, message: Message) {
-        if self.silent {
+        use MessageKind::{Append, Heartbeat, PreVote, Vote};
+        if self.silent || self.gives_way && matches!(message.kind, Append | Heartbeat | PreVote | Vote) {
             return;
         }
         let (to, is_snapshot) = (message.to, message.kind == MessageKind::Snapshot);
@@ -194,6 +197,7 @@ impl<S: LogReader> Turn<S> {
             // Read the clock after the inputs: a read that arrived during a pause of this process must not be judged by
             // a time before the pause.
             let lease_now = since_boot().map_err(Fault::Clock)?;
+            self.ports.gives_way = self.group.gives_way.load(Relaxed);
             if let Err(fault) = self.turn(lease_now, now) {
                 return Box::pin(self.after(fault)).await;
             }
@@ -285,6 +289,9 @@ impl<S: LogReader> Turn<S> {
             }
             self.node.quiesce_after(self.clock.quiesce_after_ticks(&self.host.settings.raft));
             self.node.excuse_learners(|id| self.host.peer(id).is_some_and(|peer| peer.is_away()));
+            self.node.excuse_stalled(|id| {
+                self.host.peer(id).is_some_and(|peer| peer.condition().disk_stalled && peer.connected())
+            });
             self.inbox.push(Input::Tick);
             *next += tick;
             if number == TICKS_CAUGHT_UP_MAX {
@@ -385,6 +392,7 @@ impl<S: LogReader> Turn<S> {
         positions.first.set(raft.storage().first_index());
         positions.last.set(raft.last_index());
         positions.commit.set(raft.commit_index());
+        positions.uncommitted_bytes.set(raft.uncommitted_bytes());
         positions.pending.set((self.node.pending_writes() + self.inboxes.writes.len()) as u64);
         positions.pending_reads.set((self.node.pending_reads() + self.inboxes.reads.len()) as u64);
         if self.group.set_quiescent(self.node.is_quiescent()) && !self.node.is_quiescent() {

@@ -1,0 +1,153 @@
+//! The waits of this process for something outside its memory that have no time limit, such as a sync. Owns how long each kind
+//! may take before it is *overdue*. Nothing is canceled here.
+//!
+//! Time passes only by [`advance`]. So a wait reads no clock, and a pause of the whole process makes nothing overdue.
+
+use std::{
+    cell::Cell,
+    collections::BTreeMap,
+    sync::atomic::{AtomicUsize, Ordering::Relaxed},
+    time::Duration,
+};
+
+use parking_lot::Mutex;
+
+/// Number of lists of waits. Threads rarely share one.
+const LISTS: usize = 32;
+
+/// What is waited for.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Work {
+    /// A write of the log, with its sync.
+    Log,
+    /// One read, write or sync of a machine's database, or a commit of the directory.
+    Database,
+    /// A look at the data folder's free space, or a small write there.
+    DataFolder,
+    /// One step at the location of backups.
+    Backups,
+    /// A read of a file with tokens, keys or certificates.
+    KeyFiles,
+    /// A lookup of a name by the system's resolver.
+    Names,
+    /// A write of a line to stderr.
+    Stderr,
+}
+
+impl Work {
+    /// All kinds.
+    pub const ALL: &[Self] =
+        &[Self::Log, Self::Database, Self::DataFolder, Self::Backups, Self::KeyFiles, Self::Names, Self::Stderr];
+
+    /// Its label in metrics, its name in messages, and the seconds after which it is overdue.
+    fn row(self) -> (&'static str, &'static str, u64) {
+        match self {
+            Self::Log => ("log", "a write of the log", 2),
+            Self::Database => ("database", "a read or write of a database", 2),
+            Self::DataFolder => ("data_folder", "a check of the data folder", 2),
+            Self::Backups => ("backups", "the location of backups", 60),
+            Self::KeyFiles => ("key_files", "a read of a file with tokens, keys or certificates", 5),
+            Self::Names => ("names", "a DNS lookup", 60),
+            Self::Stderr => ("stderr", "a write to stderr", 5),
+        }
+    }
+
+    /// Its label in metrics.
+    #[must_use]
+    pub fn label(self) -> &'static str {
+        self.row().0
+    }
+
+    /// Its name in messages.
+    #[must_use]
+    pub fn name(self) -> &'static str {
+        self.row().1
+    }
+
+    /// The time after which it is overdue.
+    #[must_use]
+    pub fn limit(self) -> Duration {
+        Duration::from_secs(self.row().2)
+    }
+
+    /// Whether it needs the disk with the host's replicas.
+    #[must_use]
+    pub fn is_of_disk(self) -> bool {
+        matches!(self, Self::Log | Self::Database | Self::DataFolder)
+    }
+}
+
+/// A wait, and its age since the first [`advance`] that has seen it.
+type Place = Option<(Work, Option<Duration>)>;
+
+static WAITS: [Mutex<Vec<Place>>; LISTS] = [const { Mutex::new(Vec::new()) }; LISTS];
+
+/// A wait, which ends when this is dropped.
+#[must_use]
+pub struct Wait {
+    list: usize,
+    place: usize,
+}
+
+impl Drop for Wait {
+    fn drop(&mut self) {
+        WAITS[self.list].lock()[self.place] = None;
+    }
+}
+
+/// Begins a wait.
+pub fn begin(work: Work) -> Wait {
+    static THREADS: AtomicUsize = AtomicUsize::new(0);
+    thread_local!(static LIST: usize = THREADS.fetch_add(1, Relaxed) % LISTS);
+    let list = LIST.with(|list| *list);
+    let mut waits = WAITS[list].lock();
+    let place = waits.iter().position(Option::is_none).unwrap_or_else(|| {
+        waits.push(None);
+        waits.len() - 1
+    });
+    waits[place] = Some((work, None));
+    Wait { list, place }
+}
+
+thread_local!(static HOLDS_UP_WRITES: Cell<bool> = const { Cell::new(false) });
+
+/// Declares that writes wait for this thread. Others, such as those that copy a database, may wait long for a healthy disk.
+pub fn watch_databases_of_this_thread() {
+    HOLDS_UP_WRITES.set(true);
+}
+
+/// Begins a wait for a database's file, if this thread is [watched](watch_databases_of_this_thread).
+#[must_use]
+pub fn begin_for_database() -> Option<Wait> {
+    HOLDS_UP_WRITES.get().then(|| begin(Work::Database))
+}
+
+/// Lets `time` pass. Returns, for each kind with waits, how long the oldest one has lasted at least.
+pub fn advance(time: Duration) -> BTreeMap<Work, Duration> {
+    let mut oldest = BTreeMap::<Work, Duration>::new();
+    for list in &WAITS {
+        for (work, age) in list.lock().iter_mut().flatten() {
+            let now = *age.insert(age.map_or(Duration::ZERO, |age| age + time));
+            oldest.entry(*work).and_modify(|known| *known = now.max(*known)).or_insert(now);
+        }
+    }
+    oldest
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_oldest_wait_of_a_kind_counts_until_it_ends() {
+        let after_a_second = || advance(Duration::from_secs(1)).get(&Work::Log).map(Duration::as_secs);
+        let first = begin(Work::Log);
+        assert_eq!([after_a_second(), after_a_second()], [Some(0), Some(1)]);
+        let second = begin(Work::Log);
+        assert_eq!(after_a_second(), Some(2));
+        drop(first);
+        assert_eq!(after_a_second(), Some(1));
+        drop(second);
+        assert_eq!(after_a_second(), None);
+    }
+}

@@ -1,0 +1,225 @@
+//! What holds this host up: waits that are overdue, a slow disk, and links that carry no entries. Owns when other hosts would
+//! lead better, and the texts about it. Uses neither a clock nor the disk.
+//!
+//! A disk is judged against those of the other hosts. If all are slow, another leader would gain nothing.
+
+use std::{
+    collections::BTreeMap,
+    sync::atomic::{AtomicBool, Ordering::Relaxed},
+    time::Duration,
+};
+
+use parking_lot::Mutex;
+use telegraft_ports::overdue::Work;
+
+/// Number of syncs in a row that make a disk slow. Healthy disks have single slow ones.
+const SYNCS: usize = 3;
+/// The time of a sync below which no disk is slow, and how many times that of the other hosts it must take.
+const SLOW_SYNC: Duration = Duration::from_millis(250);
+const SLOW_FACTOR: u32 = 10;
+/// The same factor for a wait that is overdue.
+const STALL_FACTOR: u32 = 4;
+/// Time without a sync after which the disk is tried.
+const PROBE_AFTER: Duration = Duration::from_secs(5);
+/// How long the links count as blocked. Only a leader can find out whether they still are.
+const BLOCKED_FOR: Duration = Duration::from_secs(15);
+/// How long a host asks for no leaderships after it was held up. This doubles each time, so often at most, and begins anew after
+/// [`FORGOTTEN_AFTER`].
+const SHY_FOR: Duration = Duration::from_secs(15);
+const DOUBLINGS_MAX: u32 = 6;
+const FORGOTTEN_AFTER: Duration = Duration::from_secs(3_600);
+
+const MANUAL: &str = "docs/operating/healing.md";
+
+/// The delays of one host.
+#[derive(Default)]
+pub struct Delays {
+    seen: Mutex<Seen>,
+    /// Calls ask for this.
+    is_stalled: AtomicBool,
+}
+
+#[derive(Default)]
+struct Seen {
+    /// The times of the newest syncs, and the time since the last one.
+    syncs: [Duration; SYNCS],
+    since_sync: Duration,
+    /// The age of the oldest wait of each kind.
+    waits: BTreeMap<Work, Duration>,
+    /// The times of a sync here and on the other hosts, if this disk is far slower.
+    slow: Option<(Duration, Duration)>,
+    blocked_left: Duration,
+    is_held_up: bool,
+    /// How often the host was held up lately, and the time since it last was.
+    times_held_up: u32,
+    since_held_up: Duration,
+}
+
+impl Seen {
+    fn overdue(&self) -> impl Iterator<Item = (Work, Duration)> {
+        self.waits.iter().map(|(work, age)| (*work, *age)).filter(|(work, age)| *age >= work.limit())
+    }
+
+    fn stall(&self) -> Option<(Work, Duration)> {
+        self.overdue().find(|(work, _)| work.is_of_disk())
+    }
+
+    /// The problems, by their labels.
+    fn problems(&self) -> BTreeMap<&'static str, String> {
+        let slow = self.slow.map(|(own, others)| {
+            let (own, others) = (own.as_millis(), others.as_millis());
+            ("slow_disk", format!("the disk is slow: a sync takes {own} ms, and {others} ms on the other hosts, which lead instead. Check the disk; see {MANUAL}"))
+        });
+        let blocked = (!self.blocked_left.is_zero()).then(|| {
+            ("links", format!("this host's entries did not reach the other hosts, which lead instead. Check its network, also for the loss of large packets; see {MANUAL}"))
+        });
+        self.overdue().map(|wait| (wait.0.label(), describe(wait))).chain(slow).chain(blocked).collect()
+    }
+}
+
+/// Names the limit and not the age, so that all machines of a host report the same text.
+fn describe((work, _): (Work, Duration)) -> String {
+    let (name, seconds) = (work.name(), work.limit().as_secs());
+    if work.is_of_disk() {
+        format!(
+            "the disk has stalled: {name} has been under way for more than {seconds}s. Other hosts lead instead, if they can. Check the disk; see {MANUAL}"
+        )
+    } else {
+        format!("{name} has not answered for more than {seconds}s: check it; see {MANUAL}")
+    }
+}
+
+impl Delays {
+    /// Records the time of a sync.
+    pub fn synced(&self, time: Duration) {
+        let mut seen = self.seen.lock();
+        seen.syncs.rotate_right(1);
+        (seen.syncs[0], seen.since_sync) = (time, Duration::ZERO);
+    }
+
+    /// Whether the disk should be tried, because the log says nothing about it.
+    pub fn needs_probe(&self) -> bool {
+        let seen = self.seen.lock();
+        seen.since_sync >= if seen.syncs[0] >= SLOW_SYNC { PROBE_AFTER / 10 } else { PROBE_AFTER }
+    }
+
+    /// Records that this host's entries do not reach hosts that are well.
+    pub fn links_are_blocked(&self) {
+        self.seen.lock().blocked_left = BLOCKED_FOR;
+    }
+
+    /// Lets `time` pass, with the present `waits` and the [disk times](Self::disk_time) of the `others`. Returns the problems.
+    pub fn advance(
+        &self,
+        time: Duration,
+        waits: BTreeMap<Work, Duration>,
+        mut others: Vec<Duration>,
+    ) -> BTreeMap<&'static str, String> {
+        others.sort_unstable();
+        let usual = others.get(others.len().saturating_sub(1) / 2).copied();
+        let seen = &mut *self.seen.lock();
+        let own = seen.syncs.into_iter().min().unwrap_or_default();
+        seen.slow = usual.filter(|usual| own >= SLOW_SYNC.max(*usual * SLOW_FACTOR)).map(|usual| (own, usual));
+        seen.waits = waits;
+        seen.since_sync += time;
+        seen.blocked_left = seen.blocked_left.saturating_sub(time);
+        let stall = seen.stall();
+        self.is_stalled.store(stall.is_some(), Relaxed);
+        let stalls_alone = stall.is_some_and(|(_, age)| age > usual.unwrap_or_default() * STALL_FACTOR);
+        let is_held_up = stalls_alone || seen.slow.is_some() || !seen.blocked_left.is_zero();
+        seen.since_held_up = if is_held_up { Duration::ZERO } else { seen.since_held_up + time };
+        if is_held_up && !seen.is_held_up {
+            seen.times_held_up = DOUBLINGS_MAX.min(seen.times_held_up + 1);
+        } else if seen.since_held_up >= FORGOTTEN_AFTER {
+            seen.times_held_up = 0;
+        }
+        seen.is_held_up = is_held_up;
+        seen.problems()
+    }
+
+    /// The longest of the recent and present waits for the disk.
+    pub fn disk_time(&self) -> Duration {
+        let seen = self.seen.lock();
+        let present = seen.waits.iter().filter(|(work, _)| work.is_of_disk()).map(|(_, age)| *age);
+        present.chain(seen.syncs).max().unwrap_or_default()
+    }
+
+    /// Whether a wait for the disk is overdue.
+    pub fn is_stalled(&self) -> bool {
+        self.is_stalled.load(Relaxed)
+    }
+
+    /// Describes that wait.
+    pub fn stall(&self) -> Option<String> {
+        self.is_stalled().then(|| self.seen.lock().stall().map(describe))?
+    }
+
+    /// Whether other hosts would lead better.
+    pub fn is_held_up(&self) -> bool {
+        self.seen.lock().is_held_up
+    }
+
+    /// How often this host was held up lately, up to a small number.
+    pub fn times_held_up(&self) -> u32 {
+        self.seen.lock().times_held_up
+    }
+
+    /// Whether this host was held up so recently that it should not get leaderships only to spread them.
+    pub fn is_shy(&self) -> bool {
+        let seen = self.seen.lock();
+        seen.times_held_up > 0 && seen.since_held_up < SHY_FOR * (1 << seen.times_held_up)
+    }
+
+    /// What is overdue or slow, and what to do, by its [label](Self::labels).
+    pub fn problems(&self) -> BTreeMap<&'static str, String> {
+        self.seen.lock().problems()
+    }
+
+    /// The labels of all possible problems, for metrics.
+    pub fn labels() -> impl Iterator<Item = &'static str> {
+        Work::ALL.iter().map(|work| work.label()).chain(["slow_disk", "links"])
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn ms(time: u64) -> Duration {
+        Duration::from_millis(time)
+    }
+
+    fn judged(syncs: &[u64], waits: &[(Work, u64)], others: &[u64]) -> (bool, Vec<&'static str>) {
+        let delays = Delays::default();
+        syncs.iter().for_each(|time| delays.synced(ms(*time)));
+        let waits = waits.iter().map(|(work, age)| (*work, ms(*age))).collect();
+        let problems = delays.advance(ms(500), waits, others.iter().copied().map(ms).collect());
+        (delays.is_held_up(), problems.into_keys().collect())
+    }
+
+    #[test]
+    fn a_host_gives_way_only_to_better_disks_but_always_says_what_is_overdue() {
+        assert_eq!(judged(&[], &[(Work::Log, 1_500)], &[1, 1]), (false, vec![]));
+        assert_eq!(judged(&[], &[(Work::Log, 2_000)], &[1, 1]), (true, vec!["log"]));
+        assert_eq!(judged(&[], &[(Work::Log, 2_000)], &[1_000, 1_500]), (false, vec!["log"]));
+        assert_eq!(judged(&[], &[(Work::Database, 2_000)], &[1, 1, 1, 9_000]), (true, vec!["database"]));
+        assert_eq!(judged(&[], &[(Work::Backups, 900_000)], &[1, 1]), (false, vec!["backups"]));
+        assert_eq!(judged(&[400, 400, 400], &[], &[5, 5]), (true, vec!["slow_disk"]));
+        assert_eq!(judged(&[400, 5, 400], &[], &[5, 5]), (false, vec![]));
+        assert_eq!(judged(&[400, 400, 400], &[], &[300, 300]), (false, vec![]));
+        assert_eq!(judged(&[100, 100, 100], &[], &[1, 1]), (false, vec![]));
+        assert_eq!(judged(&[400, 400, 400], &[], &[]), (false, vec![]));
+    }
+
+    #[test]
+    fn a_host_that_is_held_up_again_and_again_waits_longer_for_leaderships() {
+        let delays = Delays::default();
+        let shy_seconds = || {
+            delays.advance(ms(0), [(Work::Log, ms(2_000))].into(), Vec::new());
+            (1..1_000).find(|_| delays.advance(ms(1_000), BTreeMap::new(), Vec::new()).is_empty() && !delays.is_shy())
+        };
+        assert_eq!([shy_seconds(), shy_seconds(), shy_seconds()], [30, 60, 120].map(Some));
+        delays.advance(FORGOTTEN_AFTER, BTreeMap::new(), Vec::new());
+        assert_eq!(shy_seconds(), Some(30));
+    }
+}
