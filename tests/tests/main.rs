@@ -22,6 +22,7 @@ mod failover;
 mod forks;
 mod forwarding;
 mod full_disk;
+mod healing;
 mod hostile;
 mod hosts;
 mod linearizable;

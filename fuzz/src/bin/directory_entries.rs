@@ -46,6 +46,7 @@ fn body(u: &mut Unstructured<'_>) -> Result<Body> {
             state: u.int_in_range(0..=5)?,
             active: u.arbitrary()?,
             replaces: u.arbitrary()?,
+            ..SetHostState::default()
         }),
         5..=6 => creation(u)?,
         7 => Body::DropMachine(DropMachine { name: name(u)?, sealed: None }),

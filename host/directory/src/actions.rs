@@ -11,7 +11,7 @@ use telegraft_proto::internal::{
 use crate::{
     access::kind_name,
     audit::{DONE, actor_name},
-    restoration, resumption, rollouts, rotation, rules,
+    healing, restoration, resumption, rollouts, rotation, rules,
     state::{RESTORES_LEVEL, State},
     templates,
 };
@@ -26,6 +26,17 @@ pub(crate) fn record(before: &State, state: &mut State, command: DirectoryComman
             *reply = AuditRecord { number, ..AuditRecord::default() }.encode_to_vec().into();
         }
         Some(Body::EndAction(end)) => state.audit.end(end.number, &end.outcome),
+        Some(Body::FollowPlan(plan)) => {
+            for (action, target, detail) in healing::describe(before, state, plan) {
+                state.audit.append(AuditRecord {
+                    action: action.to_owned(),
+                    target,
+                    detail,
+                    outcome: DONE.to_owned(),
+                    ..blank.clone()
+                });
+            }
+        }
         Some(body) => {
             if let Some((action, target, detail)) = describe(before, state, body, reply) {
                 let record = AuditRecord { action, target, detail, outcome: DONE.to_owned(), ..blank };
@@ -66,12 +77,11 @@ fn describe(before: &State, after: &State, body: Body, reply: &Bytes) -> Option<
     let (action, target, detail) = match body {
         Body::FoundCluster(found) => ("cluster.create", found.name, String::new()),
         Body::AdmitHost(_) => {
-            let host = HostRecord::decode(reply.clone()).ok()?;
-            let was_member = before.hosts.get(&host.id).is_some_and(|known| known.state() != HostState::Invited);
-            (!was_member).then(|| ("host.join", host.id.to_string(), host.peer_address))?
+            new_member(before, reply).map(|host| ("host.join", host.id.to_string(), host.peer_address))?
         }
-        Body::SetHostState(_) if before.hosts == after.hosts => return None,
-        Body::SetHostState(set) => (host_action(set.state()), set.host_id.to_string(), String::new()),
+        Body::SetHostState(_) if before.hosts == after.hosts && before.lost_hosts == after.lost_hosts => return None,
+        Body::SetHostState(set) => (host_action(set.state()), set.host_id.to_string(), set.reason),
+        Body::PauseHealing(_) => (healing::pause_action(before, after)?, after.name.clone(), String::new()),
         // The reply is empty if no replica moves.
         Body::BalanceReplicas(_) if reply.is_empty() => return None,
         Body::BalanceReplicas(_) => ("cluster.balance", after.name.clone(), String::new()),
@@ -121,6 +131,7 @@ fn describe(before: &State, after: &State, body: Body, reply: &Bytes) -> Option<
         Body::ChangeRollout(change) => return rollouts::describe(before, after, change.number),
         Body::ReportRollout(report) => return rollouts::describe(before, after, report.number),
         Body::StoreModule(_)
+        | Body::FollowPlan(_)
         | Body::NoteUpload(_)
         | Body::RemoveModule(_)
         | Body::ReportWebhooks(_)
@@ -131,6 +142,12 @@ fn describe(before: &State, after: &State, body: Body, reply: &Bytes) -> Option<
         | Body::EndAction(_) => return None,
     };
     Some((action.to_owned(), target, detail))
+}
+
+/// The host that was admitted with this reply, unless it was a member before.
+fn new_member(before: &State, reply: &Bytes) -> Option<HostRecord> {
+    let is_new = |host: &HostRecord| before.hosts.get(&host.id).is_none_or(|known| known.state() == HostState::Invited);
+    HostRecord::decode(reply.clone()).ok().filter(is_new)
 }
 
 fn hold_action(before: &State, set: SetHold) -> Option<&'static str> {

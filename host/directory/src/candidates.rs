@@ -22,25 +22,42 @@ struct Candidate {
 
 pub(crate) struct Candidates {
     hosts: BTreeMap<NodeId, Candidate>,
-    /// The votes and ids of each zone's hosts.
+    /// The votes and ids of each zone's hosts, without the lost ones: these keep their replicas here, but get no more.
     zones: Vec<BTreeSet<(i64, NodeId)>>,
 }
 
 impl Candidates {
     pub(crate) fn of(state: &State) -> Self {
         let (mut positions, mut zones) = (BTreeMap::new(), Vec::<Vec<_>>::new());
+        // Two voters would both be needed, also after a lost host has returned. So as many lost hosts are offered as make three.
+        let lacking = (3 + state.lost_hosts.len()).saturating_sub(state.active().count());
+        let is_offered = |id| state.lost_hosts.iter().skip(lacking).all(|lost| *lost != id);
         let hosts = state.active().map(|host| {
             let zone = *positions.entry(&host.zone).or_insert(zones.len());
             let votes = state.loads.get(&host.id).map_or(0, |votes| *votes as i64);
             zones.resize_with(positions.len(), Vec::new);
-            zones[zone].push((votes, host.id));
+            zones[zone].extend(is_offered(host.id).then_some((votes, host.id)));
             (host.id, Candidate { id: host.id, zone, votes })
         });
         Self { hosts: hosts.collect(), zones: zones.into_iter().map(BTreeSet::from_iter).collect() }
     }
 
-    pub(crate) fn len(&self) -> usize {
-        self.hosts.len()
+    /// Number of hosts that a machine with these voters may use.
+    pub(crate) fn available(&self, voters: &[NodeId]) -> usize {
+        let is_lost = |host: &&Candidate| !self.zones[host.zone].contains(&(host.votes, host.id));
+        let lost_voters = voters.iter().filter_map(|id| self.hosts.get(id)).filter(is_lost).count();
+        self.zones.iter().map(BTreeSet::len).sum::<usize>() + lost_voters
+    }
+
+    /// Number of the other `voters` in a host's zone.
+    pub(crate) fn neighbors(&self, id: NodeId, voters: &[NodeId]) -> usize {
+        let zone = |id: &NodeId| self.hosts.get(id).map(|host| host.zone);
+        voters.iter().filter(|voter| **voter != id && zone(voter) == zone(&id)).count()
+    }
+
+    /// Number of votes of a host.
+    pub(crate) fn votes(&self, id: NodeId) -> i64 {
+        self.hosts.get(&id).map_or(0, |host| host.votes)
     }
 
     pub(crate) fn contains(&self, id: NodeId) -> bool {
@@ -50,9 +67,9 @@ impl Candidates {
     /// Records that a host has gained or lost votes.
     pub(crate) fn count(&mut self, id: NodeId, votes: i64) {
         if let Some(host) = self.hosts.get_mut(&id) {
-            self.zones[host.zone].remove(&(host.votes, id));
+            let is_offered = self.zones[host.zone].remove(&(host.votes, id));
             host.votes += votes;
-            self.zones[host.zone].insert((host.votes, id));
+            self.zones[host.zone].extend(is_offered.then_some((host.votes, id)));
         }
     }
 
@@ -66,8 +83,8 @@ impl Candidates {
     }
 
     /// The best move of one of these voters: into another zone, or else the one that evens out the votes the most. `None` if none
-    /// is better than no move.
-    pub(crate) fn best_move(&self, voters: &[NodeId]) -> Option<(NodeId, NodeId)> {
+    /// is better than no move. The `avoided` hosts get nothing.
+    pub(crate) fn best_move(&self, voters: &[NodeId], avoided: &[NodeId]) -> Option<(NodeId, NodeId)> {
         let present = self.among(voters);
         // How many fewer of the other replicas are in the same zone after the move, and how much the votes differ before it.
         let gains = |(from, to): (&Candidate, Candidate)| {
@@ -75,7 +92,7 @@ impl Candidates {
                 if from.zone == to.zone { 0 } else { in_zone(&present, from.zone) - 1 - in_zone(&present, to.zone) };
             (zones, from.votes - to.votes, from.id, Reverse(to.id))
         };
-        let pairs = self.lightest(voters, &[]).flat_map(|to| present.iter().map(move |from| (from, to)));
+        let pairs = self.lightest(voters, avoided).flat_map(|to| present.iter().map(move |from| (from, to)));
         let best = pairs.map(gains).filter(|(zones, votes, ..)| *zones > 0 || *zones == 0 && *votes > 1).max();
         best.map(|(_, _, from, Reverse(to))| (from, to))
     }
@@ -151,7 +168,7 @@ mod tests {
             let mut candidates = Candidates::of(&state);
             candidates.count(1, 2);
             state.loads.entry(1).and_modify(|votes| *votes += 2);
-            prop_assert_eq!(candidates.best_move(&voters), released_move(&state, &voters));
+            prop_assert_eq!(candidates.best_move(&voters, &[]), released_move(&state, &voters));
             prop_assert_eq!(candidates.best_addition(&voters, &down), released_addition(&state, &voters, &down));
         }
     }

@@ -12,7 +12,7 @@ use telegraft_raft::NodeId;
 
 use crate::{
     certificates::name_to_record,
-    cluster_modules, copies, former_names, holds,
+    cluster_modules, copies, former_names, healing, holds,
     placement::{balance, place_all, place_new, place_one, voters_of},
     restoration, resumption,
     roles::Permission,
@@ -24,7 +24,7 @@ use crate::{
 /// The level of the directory's commands and of log entries that this version understands. A cluster uses only what all
 /// of its hosts understand, so that hosts of two versions keep equal replicas. Raise it with each new command or field
 /// that older versions do not know.
-pub const FEATURE_LEVEL: u32 = 11;
+pub const FEATURE_LEVEL: u32 = 12;
 /// The feature level from which on a checkpoint names the voters, so that the reports of learners do not count.
 pub const VOTERS_LEVEL: u32 = 10;
 /// The feature level from which on a replaced host leaves a vacancy.
@@ -85,6 +85,8 @@ pub(crate) fn apply(state: &mut State, command: DirectoryCommand) -> Option<Outc
             let moved = u32::try_from(balance(state)).unwrap_or(u32::MAX);
             Ok(BalancedReplicas { moved }.encode_to_vec().into())
         }
+        Body::FollowPlan(plan) => healing::follow(state, &plan),
+        Body::PauseHealing(pause) => Ok(healing::pause(state, pause)),
         Body::SetDefaultLimits(set) => {
             let limits = state.default_limits.get_or_insert_default();
             // Fields that are 0 are not encoded, so they stay.
@@ -192,6 +194,7 @@ fn admit(state: &mut State, host: HostRecord) -> Outcome {
     let reply = record.encode_to_vec();
     state.put_host(record);
     if now != before {
+        healing::note_join(state, id);
         let filled = state.vacancies().next();
         filled.into_iter().for_each(|id| end_vacancy(state, id));
         place_all(state);
@@ -263,9 +266,13 @@ fn set_host_state(state: &mut State, set: &SetHostState) -> Outcome {
         let is_vacant = set.replaces && from != HostState::Invited && needs_every_host(state);
         let host = HostRecord { state: to.into(), is_vacant, ..HostRecord::clone(host) };
         state.put_host(host);
+        if let Some(plan) = &set.plan {
+            healing::make_moves(state, plan);
+        }
         place_all(state);
     } else if !set.replaces {
         end_vacancy(state, id);
+        healing::take_back(state, id);
     }
     Ok(Bytes::new())
 }

@@ -9,6 +9,7 @@
 //! |---|---|
 //! | `state` | the records, and queries over them |
 //! | `placement`, `candidates` | which hosts should have the replicas of a machine |
+//! | `planner`, `healing` | which replicas should move, given what hosts report; how a plan changes the records |
 //! | `certificates` | which peer certificate belongs to which member |
 //! | `commands` | what each command changes, and why it may be refused |
 //! | `roles` | permissions, built-in roles, and grants |
@@ -51,12 +52,14 @@ mod commands;
 mod copies;
 mod endings;
 mod former_names;
+mod healing;
 mod holds;
 mod hosts;
 mod machine;
 mod members;
 mod modules;
 mod placement;
+pub mod planner;
 mod projects;
 pub mod records;
 mod restoration;
@@ -81,6 +84,7 @@ pub use cluster_modules::{check_prefix, prefix_covers};
 pub use commands::{CALLS_LEVEL, FEATURE_LEVEL, MACHINES_MAX, REPLICAS_DEFAULT, VACANCY_LEVEL, VOTERS_LEVEL, bad_name};
 pub use copies::after_report;
 pub use former_names::FORMER_NAMES_MAX;
+pub use healing::HEALING_LEVEL;
 pub use hosts::{Duty, GroupMembers, NotMember, RefusedChange, Stored};
 pub use machine::{Directory, command, command_by, command_of};
 pub use members::{Leader, Members, Step, first_leader};

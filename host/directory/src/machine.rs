@@ -212,6 +212,9 @@ impl Directory {
                 default_limits: next.default_limits,
                 settings_version: next.rules.settings_version,
                 holds_new_machines: next.holds_new_machines,
+                is_healing_paused: next.is_healing_paused,
+                lost_hosts: next.lost_hosts.iter().copied().collect(),
+                owed_hosts: next.owed_hosts.iter().copied().collect(),
                 ..DirectoryState::default()
             };
             let meta = restored_from.as_ref().map(encode_meta);

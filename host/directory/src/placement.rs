@@ -1,5 +1,6 @@
 //! Chooses the hosts that should have the replicas of a machine. Moves as few replicas as possible, and places those of
-//! one machine in different zones if possible.
+//! one machine in different zones if possible. Knows only the records, so every host comes to the same result. It places new
+//! machines, and completes what the [planner](crate::planner) has left.
 
 use std::sync::Arc;
 
@@ -25,8 +26,8 @@ pub(crate) fn place_all(state: &mut State) {
 /// Whether [`place`] would certainly leave a machine as it is.
 fn stays(machine: &MachineRecord, hosts: &Candidates) -> bool {
     let MachineRecord { voters, learners, replicas, .. } = machine;
-    let is_complete =
-        hosts.len() > 0 && voters.len() == voters_of(*replicas as usize, hosts.len()) && voters.is_sorted();
+    let available = hosts.available(voters);
+    let is_complete = available > 0 && voters.len() == voters_of(*replicas as usize, available) && voters.is_sorted();
     is_complete && learners.is_empty() && voters.iter().all(|id| hosts.contains(*id)) && !is_everywhere(machine)
 }
 
@@ -44,15 +45,18 @@ pub(crate) fn place_new(state: &mut State, group: u64, down: &[NodeId]) {
 /// those that it got since.
 fn place(state: &mut State, group: u64, hosts: &mut Candidates, down: &[NodeId]) {
     let Some(machine) = state.machines.get(&group) else { return };
-    if hosts.len() == 0 {
+    let available = hosts.available(&machine.voters);
+    if available == 0 {
         // If no other host can take them over, the replicas stay where they are.
         return;
     }
-    let wanted = voters_of(machine.replicas as usize, hosts.len());
-    let mut voters: Vec<NodeId> =
-        machine.voters.iter().copied().filter(|id| hosts.contains(*id)).take(wanted).collect();
+    let wanted = voters_of(machine.replicas as usize, available);
+    let mut voters: Vec<NodeId> = machine.voters.iter().copied().filter(|id| hosts.contains(*id)).collect();
+    let lost = Vec::from_iter(state.lost_hosts.iter().copied());
+    voters.sort_by_key(|id| state.lost_hosts.contains(id));
+    voters.truncate(wanted);
     while voters.len() < wanted
-        && let Some(best) = hosts.best_addition(&voters, down)
+        && let Some(best) = hosts.best_addition(&voters, &[down, &lost].concat())
     {
         hosts.count(best, 1);
         voters.push(best);
@@ -60,11 +64,17 @@ fn place(state: &mut State, group: u64, hosts: &mut Candidates, down: &[NodeId])
     // All hosts have these replicas, so their votes move without a copy.
     while is_everywhere(machine)
         && let Some((from, to)) =
-            Candidates::of(state).best_move(&voters).filter(|(from, to)| spreads(state, &voters, (*from, *to)))
+            Candidates::of(state).best_move(&voters, &lost).filter(|(from, to)| spreads(state, &voters, (*from, *to)))
     {
         voters.retain(|voter| *voter != from);
         voters.push(to);
     }
+    set_voters(state, group, voters);
+}
+
+/// Gives a machine these voters, and the learners that follow from them.
+pub(crate) fn set_voters(state: &mut State, group: u64, mut voters: Vec<NodeId>) {
+    let Some(machine) = state.machines.get(&group) else { return };
     voters.sort_unstable();
     // All hosts have the directory and `main`: those that do not vote are learners. A host that drains also keeps its other
     // replicas as learners, because it may be resumed soon.
@@ -91,7 +101,8 @@ fn place(state: &mut State, group: u64, hosts: &mut Candidates, down: &[NodeId])
 }
 
 /// Moves replicas from hosts with many votes to hosts with few, such as new ones, and into zones that have none of a machine's
-/// replicas. Of each machine it moves one, or less than half of the voters. Returns how many it moved.
+/// replicas. Of each machine it moves one, or less than half of the voters. Returns how many it moved. Only for clusters and
+/// logs below feature level 12.
 pub(crate) fn balance(state: &mut State) -> usize {
     let movable = state.machines.values().filter(|machine| !is_everywhere(machine));
     let groups: Vec<u64> = movable.map(|machine| machine.group).collect();
@@ -103,7 +114,7 @@ fn balance_one(state: &mut State, group: u64, hosts: &mut Candidates) -> usize {
     let Some(machine) = state.machines.get(&group).cloned() else { return 0 };
     let (mut voters, mut moved) = (machine.voters.clone(), 0);
     while moved < (voters.len().saturating_sub(1) / 2).max(1)
-        && let Some((from, to)) = hosts.best_move(&voters)
+        && let Some((from, to)) = hosts.best_move(&voters, &[])
     {
         hosts.count(from, -1);
         hosts.count(to, 1);

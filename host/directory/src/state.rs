@@ -1,6 +1,10 @@
 //! The records of the directory, and queries over them.
 
-use std::{collections::BTreeMap, ops::Bound, sync::Arc};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    ops::Bound,
+    sync::Arc,
+};
 
 use imbl::{OrdMap, Vector};
 use telegraft_ports::Digest;
@@ -61,6 +65,12 @@ pub struct State {
     pub default_limits: Option<internal::Limits>,
     /// Whether the cluster is a copy in which new machines need a release.
     pub holds_new_machines: bool,
+    /// Whether the cluster begins no moves by itself.
+    pub is_healing_paused: bool,
+    /// The active hosts that have been gone for so long that they get no replicas.
+    pub lost_hosts: BTreeSet<NodeId>,
+    /// Those that have returned, or have taken another one's place, and are still to get their share of the replicas.
+    pub owed_hosts: BTreeSet<NodeId>,
     /// Whether it may have any number of machines, as in the benchmark of placement. It is never stored.
     #[doc(hidden)]
     pub is_unlimited: bool,
@@ -186,6 +196,10 @@ impl State {
     }
 
     pub(crate) fn put_host(&mut self, host: HostRecord) {
+        if host.state() != HostState::Active {
+            self.lost_hosts.remove(&host.id);
+            self.owed_hosts.remove(&host.id);
+        }
         self.hosts.insert(host.id, Arc::new(host));
     }
 
@@ -237,9 +251,14 @@ impl From<DirectoryState> for State {
             templates,
             holds_new_machines,
             endings,
+            is_healing_paused,
+            lost_hosts,
+            owed_hosts,
         } = from;
         let mut state =
             Self { cluster_id, name, level, last_group, default_limits, holds_new_machines, ..Self::default() };
+        state.is_healing_paused = is_healing_paused;
+        (state.lost_hosts, state.owed_hosts) = (BTreeSet::from_iter(lost_hosts), BTreeSet::from_iter(owed_hosts));
         state.endings = endings.into_iter().map(|ending| (ending.record.clone(), Arc::new(ending))).collect();
         hosts.into_iter().for_each(|host| state.put_host(host));
         machines.into_iter().for_each(|machine| state.put_machine(machine));
@@ -272,6 +291,9 @@ impl From<&State> for DirectoryState {
             rules: state.rules.records.values().map(|rule| Rule::clone(rule)).collect(),
             settings_version: state.rules.settings_version,
             holds_new_machines: state.holds_new_machines,
+            is_healing_paused: state.is_healing_paused,
+            lost_hosts: state.lost_hosts.iter().copied().collect(),
+            owed_hosts: state.owed_hosts.iter().copied().collect(),
             endings: state.endings.values().map(|ending| internal::Ending::clone(ending)).collect(),
             templates: state.templates.values().map(|template| TemplateRecord::clone(template)).collect(),
             audit: state.audit.after(0).cloned().collect(),

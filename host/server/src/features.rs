@@ -7,7 +7,7 @@ use telegraft_server_access::issuers::Issuers;
 use telegraft_server_api::Features;
 use telegraft_server_backups::Backups;
 use telegraft_server_calls::Calls;
-use telegraft_server_cluster::machines::Feature;
+use telegraft_server_cluster::{healing::Healing, machines::Feature};
 use telegraft_server_events::{alarms::Alarms, subscriptions::Subscriptions, webhooks::Webhooks};
 use telegraft_server_monitoring::access::Access;
 use telegraft_server_outside::{keys::KeyFile, sender::Sender};
@@ -24,6 +24,7 @@ pub fn create(
     let calls = Calls::new(keys.clone(), http.clone());
     let backups = Backups::new(settings, keys)?;
     let all: Vec<Arc<dyn Feature>> = vec![
+        Arc::new(Healing),
         backups.clone(),
         Arc::new(Access(issuers)),
         Arc::new(Rollouts),

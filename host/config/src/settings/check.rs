@@ -53,6 +53,12 @@ pub(super) fn check(settings: &Settings) -> Vec<Finding> {
     settings.events.mistakes().into_iter().for_each(|(key, message)| findings.push(&[key], message));
     disk(&settings.disk, &mut findings);
     clock(settings.clock.max_offset, &mut findings);
+    if settings.heal.after < Duration::from_secs(1) {
+        findings.push(
+            &["heal.after"],
+            "must be at least 1s; `telegraft cluster healing pause` switches healing off".to_owned(),
+        );
+    }
     settings.web.mistakes().into_iter().for_each(|(key, message)| findings.push(&[key], message));
     log_level(&settings.telemetry.log_level, &mut findings);
     if let Some(why) = settings.telemetry.endpoint_mistake() {

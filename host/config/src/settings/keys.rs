@@ -156,9 +156,10 @@ keys! {
     "backups.interval", backups.interval, duration, "TIME", "Time after which a changed machine gets its next backup";
     "backups.kept", backups.kept, small, "N", "Backups that are kept of each machine";
     "backups.log_interval", backups.log_interval, duration, "TIME", "Time after which new log entries are archived beside the backups, for `restore --at`; 0s: never";
-    "disk.free_alarm", disk.free_alarm, size, "SIZE", "Free disk space below which the host raises a warning";
+    "disk.free_alarm", disk.free_alarm, size, "SIZE", "Free disk space below which the host raises a warning, and its replicas move to hosts with more";
     "disk.free_min", disk.free_min, size, "SIZE", "Free disk space below which clients' writes are refused, unless a majority of the hosts has more";
     "clock.max_offset", clock.max_offset, duration, "TIME", "Largest difference between this host's clock and the median of the hosts' clocks while it leads";
+    "heal.after", heal.after, duration, "TIME", "Time without a host after which its replicas move to other hosts, and for which it must be back to get its share again";
     "web.allowed_origins", web.allowed_origins, texts, "ORIGIN,…", "Origins of the web pages that may call this host, such as https://app.example.com; *: all";
     "web.allowed_names", web.allowed_names, texts, "NAME,…", "Further DNS names under which GET requests may reach the client port; *: all";
     "telemetry.log_level", telemetry.log_level, text, "LEVEL", "error, warn, info, debug, trace or off; or target=level,…";

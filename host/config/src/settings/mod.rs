@@ -90,6 +90,8 @@ pub struct Settings {
     pub disk: DiskSettings,
     /// This host's clock.
     pub clock: ClockSettings,
+    /// How the cluster restores its redundancy.
+    pub heal: HealSettings,
     /// Which web pages may call this host.
     pub web: WebSettings,
     /// The host's log output, metrics and traces.
@@ -394,6 +396,14 @@ pub struct ClockSettings {
     pub max_offset: Duration,
 }
 
+/// How the cluster restores its redundancy.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+pub struct HealSettings {
+    /// Time without a host after which its replicas move to others, and for which it must be back before it gets some again.
+    #[serde(serialize_with = "units::serialize_duration")]
+    pub after: Duration,
+}
+
 const MIB: u64 = 1024 * 1024;
 
 impl Default for Settings {
@@ -449,6 +459,7 @@ impl Default for Settings {
             },
             disk: DiskSettings { free_alarm: 1024 * MIB, free_min: 512 * MIB },
             clock: ClockSettings { max_offset: Duration::from_secs(10) },
+            heal: HealSettings { after: Duration::from_secs(300) },
             web: WebSettings::default(),
             telemetry: TelemetrySettings::default(),
             hosts: Vec::new(),

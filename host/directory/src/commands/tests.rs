@@ -180,8 +180,12 @@ fn of_two_operators_the_second_is_told_who_was_first() {
     (2..=4).for_each(|id| assert_eq!(join(&mut state, host(id, &format!("f{id}"), id as u16 * 10)), Ok(id)));
     let mut change = |principal: &str, host_id, to: HostState, active: &[NodeId]| {
         let actor = Some(telegraft_proto::internal::Actor { principal: principal.to_owned(), ..Default::default() });
-        let body =
-            Body::SetHostState(SetHostState { host_id, state: to.into(), active: active.to_vec(), replaces: false });
+        let body = Body::SetHostState(SetHostState {
+            host_id,
+            state: to.into(),
+            active: active.to_vec(),
+            ..SetHostState::default()
+        });
         let data = crate::command_by(actor, body).encode_to_vec().into();
         let entry = telegraft_raft::Entry { term: 1, index: 1, kind: telegraft_raft::EntryKind::Normal, data };
         state.apply(&entry).unwrap()
@@ -259,7 +263,7 @@ fn a_replaced_host_whose_vote_is_missing_leaves_a_vacancy_until_a_host_joins_or_
     let mut state = new_cluster();
     let add = |state: &mut State, id: u16| join(state, host(id.into(), &format!("f{id}"), id * 10)).unwrap();
     let replace = |state: &mut State, host_id| {
-        let set = SetHostState { host_id, state: HostState::Removed.into(), active: Vec::new(), replaces: true };
+        let set = SetHostState { host_id, state: HostState::Removed.into(), replaces: true, ..SetHostState::default() };
         run(state, Body::SetHostState(set)).unwrap();
         state.vacancies().collect::<Vec<_>>()
     };

@@ -17,6 +17,7 @@ mod manual;
 mod many;
 mod module;
 mod monitor;
+mod moves;
 mod project;
 mod rollout;
 mod rules;

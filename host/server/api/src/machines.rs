@@ -20,6 +20,7 @@ use telegraft_server_access::who::Scope;
 use telegraft_server_backups::{archive::rest::Archiver, send};
 use telegraft_server_base::refusal::Refusal;
 use telegraft_server_cluster::{
+    healing,
     machines::{
         beginning,
         limits::answer,
@@ -116,6 +117,15 @@ impl MachinesApi for Service {
         let rename = Unnaming::Rename(RenameMachine { name, to, replace, sealed: None });
         let (renamed, warning) = self.archiver().unname(self.operation(by), rename, force).await?;
         Ok(with_warning(info(&renamed), warning))
+    }
+
+    async fn set_replicas(
+        &self,
+        request: Request<v1::SetMachineReplicas>,
+    ) -> Result<Response<v1::MachineReplicas>, Status> {
+        let (by, asked) = self.open(request);
+        by.permit(Permission::Machines, &asked.machines)?;
+        Ok(Response::new(healing::requests::set_replicas(&self.machines, &by, asked).await?))
     }
 
     async fn limits(&self, request: Request<GetLimits>) -> Result<Response<MachineLimits>, Status> {

@@ -10,7 +10,7 @@ use std::{
 use axum::{Router, http::StatusCode, routing::get};
 use telegraft_config::settings::Settings;
 use telegraft_proto::v1::{
-    BalanceMachines, BalancedMachines, ChangeHost, ChangedHost, GetStatus, HostList, HostStatus, InitCluster,
+    BalanceMachines, BalancedMachines, ChangeHost, ChangedHost, GetStatus, Healing, HostList, HostStatus, InitCluster,
     InitializedCluster, ListHosts, TransferLeadership, TransferredLeadership,
     cluster_server::{Cluster, ClusterServer},
 };
@@ -186,6 +186,10 @@ impl Cluster for Service {
     }
 
     async fn change_host(&self, _: Request<ChangeHost>) -> Result<Response<ChangedHost>, Status> {
+        Err(self.refusal().into())
+    }
+
+    async fn set_healing(&self, _: Request<Healing>) -> Result<Response<Healing>, Status> {
         Err(self.refusal().into())
     }
 

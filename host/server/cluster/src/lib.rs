@@ -9,6 +9,7 @@
 //! | `operations` | what operators do to a machine: create, restore, rename, drop, shrink |
 //! | `snapshots` | taking and sending snapshots, compaction of logs |
 //! | `membership`, `balance` | the hosts of the cluster; how leaders are spread over them |
+//! | `healing` | when the planner runs, and what it is told |
 //! | `from_peers` | which commands a leader takes from other hosts, and their submission |
 //! | `requester`, `levels` | the requests of operators, and their records in the audit log; what needs all hosts to be upgraded |
 
@@ -17,6 +18,7 @@
 pub mod activations;
 pub mod balance;
 pub mod from_peers;
+pub mod healing;
 pub mod levels;
 pub mod machines;
 pub mod membership;

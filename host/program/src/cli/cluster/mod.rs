@@ -10,7 +10,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use clap::{Args, Subcommand};
+use clap::{Args, Subcommand, ValueEnum};
 use comfy_table::Cell;
 use serde_json::{Value, json};
 use telegraft_cli_base::{
@@ -22,25 +22,23 @@ use telegraft_cli_base::{
     streams::stderr_line,
 };
 use telegraft_proto::v1::{
-    BalanceMachines, ChangeHost, ChangedHost, HostInfo, HostState, InitializedCluster, TransferLeadership,
+    BalanceMachines, ChangeHost, ChangedHost, Healing, HostInfo, HostState, InitializedCluster, TransferLeadership,
     TransferredLeadership, change_host::Change,
 };
-use tonic::{Code, Status};
 
 use self::{
     init_once::{Once, init_once},
     recover::{RecoverArgs, recover},
 };
-use crate::cli::backup::init::{Beginning, FromArgs};
+use crate::cli::{
+    backup::init::{Beginning, FromArgs},
+    moves::{STEP_INTERVAL, may_pass, until_done},
+};
 
-/// Interval at which a change of a host is checked for progress.
-const STEP_INTERVAL: Duration = Duration::from_millis(200);
 /// How long a host may take to start after it has created a cluster.
 const START_TIMEOUT: Duration = Duration::from_secs(60);
 /// How long a replacement or a resumption waits for a host that may be starting.
 const HOST_PATIENCE: Duration = Duration::from_secs(5);
-/// Interval at which progress is printed.
-const REPORT_INTERVAL: Duration = Duration::from_secs(2);
 
 /// `telegraft cluster`
 #[derive(Subcommand, Debug)]
@@ -83,6 +81,16 @@ host that is needed for that does not run, it says what is left to do; `telegraf
 A new host gets `main` and new machines, but no replicas of the others. This command moves some of them to it, while the \
 machines serve. If it is interrupted, moves that have begun continue; run it again for the rest.")]
     Balance,
+    /// Pause or resume the moves of replicas that the cluster begins by itself
+    #[command(after_help = "\
+The replicas of a host that has been gone for heal.after move to other hosts, and so do those of a host that is low on disk \
+space. Pause that for maintenance which takes longer. Moves that have begun continue, and leaders still change. \
+`telegraft status` notes a pause.")]
+    Healing {
+        /// What to do
+        #[arg(value_name = "pause|resume")]
+        switch: Switch,
+    },
     /// Continue with one host if no majority of the hosts can ever start again, or make a separate cluster of a copied disk
     #[command(after_help = "\
 Example:
@@ -105,6 +113,13 @@ Examples:
 Writes wait during the transfer, usually for a few milliseconds. If the transfer does not finish within an election timeout, \
 the leader stays. A host that is stopped (SIGTERM, Ctrl-C) transfers its leadership by itself.")]
     TransferLeader(TransferArgs),
+}
+
+/// The argument of `telegraft cluster healing`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
+pub enum Switch {
+    Pause,
+    Resume,
 }
 
 /// `telegraft cluster init`
@@ -175,6 +190,7 @@ pub async fn run(target: &Target, command: &ClusterCommand, output: Output) -> R
         ClusterCommand::Remove(HostArgs { id }) => change(&connection, *id, Change::Remove, output).await,
         ClusterCommand::Replace(HostArgs { id }) => change(&connection, *id, Change::Replace, output).await,
         ClusterCommand::Balance => balance(&connection, output).await,
+        ClusterCommand::Healing { switch } => set_healing(&connection, *switch == Switch::Pause, output).await,
         ClusterCommand::TransferLeader(args) => {
             let request = TransferLeadership { machine: connection.machine.clone(), to: args.to.unwrap_or(0) };
             let operation = Operation::within(&connection.machine, "transferring the leadership", "status");
@@ -231,7 +247,7 @@ pub async fn carry_out(
         let is_unknown = change == Change::Resume && !continues;
         Ok(left.or_else(|| is_unknown.then(|| format!("host {id} is resumed"))))
     };
-    until_done(connection, &format!("changing host {id}"), step, output).await?;
+    until_done(connection, (&format!("changing host {id}"), "cluster hosts"), step, output).await?;
     Ok(waited.into_inner().0)
 }
 
@@ -299,47 +315,21 @@ async fn balance(connection: &Connection, output: Output) -> Result<(), Failure>
         let moving = client(connection).balance(connection.request(BalanceMachines {})).await?.into_inner().moving;
         Ok((moving > 0).then(|| format!("{} still moving", counted(moving.into(), "machine"))))
     };
-    until_done(connection, "balancing the machines", step, output).await?;
+    until_done(connection, ("balancing the machines", "cluster hosts"), step, output).await?;
     print_hosts(&hosts(connection).await?, output)
 }
 
-/// Repeats a step of a change until nothing is left to do. A step is told whether an earlier one was answered, and describes what
-/// is left. Temporary errors are retried until `connection.timeout` has passed without a reply.
-async fn until_done(
-    connection: &Connection,
-    doing: &str,
-    step: impl AsyncFn(bool) -> Result<Option<String>, Status>,
-    output: Output,
-) -> Result<(), Failure> {
-    let (mut answered, mut reported) = (Instant::now(), Instant::now());
-    let (mut is_first, mut continues) = (true, false);
-    loop {
-        match step(continues).await {
-            Ok(None) => return Ok(()),
-            Ok(Some(left)) => {
-                (answered, continues) = (Instant::now(), true);
-                if !output.json && reported.elapsed() >= REPORT_INTERVAL {
-                    reported = Instant::now();
-                    stderr_line(format_args!("{left}"));
-                }
-            }
-            Err(status) => {
-                let may_pass = may_pass(&status);
-                if !may_pass || answered.elapsed() >= connection.timeout.usual() {
-                    let failure = Operation::new(doing, "cluster hosts").failure(&status);
-                    // A step records the change before it asks the groups, which can fail temporarily.
-                    return Err(if is_first && !may_pass { failure } else { failure.of_begun_change() });
-                }
-            }
-        }
-        is_first = false;
-        tokio::time::sleep(STEP_INTERVAL).await;
+async fn set_healing(connection: &Connection, paused: bool, output: Output) -> Result<(), Failure> {
+    let operation = Operation::repeatable(if paused { "pausing healing" } else { "resuming healing" });
+    operation.run(client(connection).set_healing(connection.request(Healing { paused }))).await?;
+    if output.json {
+        return output.json(&json!({ "paused": paused }));
     }
-}
-
-/// Whether an error may be temporary.
-fn may_pass(status: &Status) -> bool {
-    matches!(status.code(), Code::Unavailable | Code::DeadlineExceeded | Code::ResourceExhausted)
+    output.line(match paused {
+        true => "healing is paused until you run `telegraft cluster healing resume`",
+        false => "healing is on: the cluster replaces the replicas of lost hosts by itself",
+    });
+    Ok(())
 }
 
 fn print_init(done: &InitializedCluster, output: Output) -> Result<(), Failure> {

@@ -7,6 +7,7 @@ mod calls;
 mod events;
 mod explain;
 mod list;
+pub mod replicas;
 mod resume;
 mod shrink;
 pub mod template;
@@ -61,6 +62,8 @@ Examples:
     Rename(RenameArgs),
     /// Remove a machine with all of its data, permanently
     Drop(DropArgs),
+    /// Change the number of the machine's replicas, while it serves
+    Replicas(replicas::ReplicasArgs),
     /// Show the machine's limits, or set some, on every host at the same log index
     #[command(after_help = "\
 Examples:
@@ -313,6 +316,7 @@ pub async fn run(target: &Target, command: &MachineCommand, output: Output) -> R
         MachineCommand::Drop(args) => lifecycle::drop(target, args, output).await,
         MachineCommand::Snapshot(args) => lifecycle::snapshot(target, args, output).await,
         MachineCommand::Shrink(args) => shrink::run(target, args, output).await,
+        MachineCommand::Replicas(args) => replicas::run(target, args, output).await,
         MachineCommand::Resume(args) => resume(target, args, output).await,
         MachineCommand::Recover(args) => salvage::recover(target, args, output).await,
         MachineCommand::Rebuild(args) => lifecycle::rebuild(target, args, output).await,

@@ -15,6 +15,7 @@ const WITH_PREFIX: &[&str] = &[
     "machine events",
     "machine limits",
     "machine list",
+    "machine replicas",
     "machine shrink",
     "machine snapshot",
     "module activate",

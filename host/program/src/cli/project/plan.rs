@@ -13,7 +13,7 @@ use telegraft_cli_base::{
     output::{Output, counted, short_digest},
     secure,
 };
-use telegraft_directory::{RESTORES_LEVEL, project_conflict};
+use telegraft_directory::{HEALING_LEVEL, MAIN_NAME, REPLICAS_DEFAULT, RESTORES_LEVEL, project_conflict};
 use telegraft_proto::v1::{self, Deployment, ListProjects, ListTemplates, MachineInfo, Project, SetTemplate, Template};
 
 use super::{
@@ -160,24 +160,23 @@ impl Planner<'_> {
             let is_own = |called: &str| all().any(|(own, _)| covers(own, called) || covers(called, own));
             let others = machines.calls.iter().map(toml::Spanned::get_ref).filter(|called| !is_own(called));
             self.notes.extend(others.map(|called| format!("{name} may call {called}, which is not in the project")));
-            // Each cluster of one or two hosts is for trying, and so is that of `telegraft dev`.
-            let most = if hosts < 3 {
-                1
-            } else if hosts < 5 && self.options.is_dev {
-                3
-            } else {
-                5
+            // A machine grows to its number as hosts join. The cluster of `telegraft dev` gets no more hosts.
+            let most = match hosts {
+                0..3 if self.options.is_dev => 1,
+                3..5 if self.options.is_dev => 3,
+                _ => 5,
             };
-            let replicas = machines
-                .replicas
-                .map_or(3.min(most), |asked| if self.options.is_dev { asked.min(most) } else { asked });
+            let replicas = machines.replicas.unwrap_or(REPLICAS_DEFAULT).min(most);
             if is_prefix(name) {
                 self.settings(name, machines).await?;
                 self.template(name, machines, replicas)?;
             } else {
-                self.machine(name, machines, replicas, built);
+                self.machine(name, replicas, built);
                 self.settings(name, machines).await?;
                 self.limits(name, machines).await?;
+            }
+            if machines.replicas.is_some() && !self.options.is_dev {
+                self.replicas(name, replicas).await?;
             }
         }
         for (name, module) in &built.modules {
@@ -199,11 +198,33 @@ impl Planner<'_> {
         given_up.filter_map(|key| key.strip_prefix(&start).map(str::to_owned)).collect()
     }
 
-    fn machine(&mut self, name: &str, machines: &Machines, replicas: u32, built: &Built) {
-        if let Some(found) = self.machines.iter().find(|machine| machine.name == name) {
-            if machines.replicas.is_some() && found.replicas != replicas && !self.options.is_dev {
-                self.notes.push(format!("{name} exists, and keeps the number of its replicas"));
-            }
+    /// Gives the machines that exist the number of replicas that the file names. Those with a narrower entry are left to that.
+    async fn replicas(&mut self, selector: &str, replicas: u32) -> Result<(), Failure> {
+        let entries = || self.file.machines.keys().map(|name| name.get_ref().as_str());
+        let is_narrower = |entry: &&str| *entry != selector && covers(selector, entry);
+        let differs = |machine: &&MachineInfo| machine.replicas != replicas && machine.name != MAIN_NAME;
+        let covered = self.machines.iter().filter(|machine| covers(selector, &machine.name)).filter(differs);
+        let mut own: Vec<_> = covered
+            .map(|machine| &*machine.name)
+            .filter(|name| !entries().filter(is_narrower).any(|entry| covers(entry, name)))
+            .collect();
+        if own.is_empty() {
+            return Ok(());
+        }
+        if machines::standing(&self.connection).await?.feature_level < HEALING_LEVEL {
+            self.notes.push(format!("{selector} keeps the number of its replicas until all hosts are upgraded"));
+            return Ok(());
+        }
+        if !entries().any(|entry| is_narrower(&entry)) {
+            own = vec![selector];
+        }
+        let text = format!("change to {}, and remove any further copies", counted(replicas.into(), "replica"));
+        self.steps.extend(own.into_iter().map(|name| Step::new(name, text.clone(), Change::Replicas(replicas))));
+        Ok(())
+    }
+
+    fn machine(&mut self, name: &str, replicas: u32, built: &Built) {
+        if self.exists(name) {
             return;
         }
         // A template that has the right module gives it to a new machine. Otherwise a later step does.

@@ -21,6 +21,7 @@ use telegraft_proto::v1::{
 
 use crate::cli::{
     access,
+    machine::replicas,
     many::{Outcomes, Selection, is_prefix},
     rollout::{shown, watch},
 };
@@ -40,6 +41,7 @@ pub enum Change {
     Limits(Limits),
     Template(SetTemplate),
     Create(CreateMachine),
+    Replicas(u32),
     Module(Bytes),
     /// Returns from the module with this digest.
     RollBack(String),
@@ -61,6 +63,7 @@ impl Change {
             Self::Limits(_) => "limits",
             Self::Template(_) => "template",
             Self::Create(_) => "create",
+            Self::Replicas(_) => "replicas",
             Self::Module(_) => "module",
             Self::RollBack(_) => "rollback",
             Self::Webhook(_) | Self::RemoveWebhook(_) => "webhook",
@@ -127,6 +130,7 @@ pub(super) async fn make(
             until_taken(connection, changed.machines, changed.version).await?;
         }
         Change::Create(create) => drop(call!(machines.create(create.clone()))),
+        Change::Replicas(count) => _ = replicas::set(connection, machines, *count, output).await?,
         Change::Module(bytes) => {
             let own = connection.to_machine(machines);
             let digest = upload(&own, bytes.clone(), !output.json).await?.digest;

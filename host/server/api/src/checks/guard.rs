@@ -58,6 +58,7 @@ fn need_of_own(method: &str) -> Option<Need> {
             OfMachine(Modules)
         }
         ("Machines", "Create" | "Drop" | "Rename" | "SetLimits" | "Snapshot" | "Shrink" | "Rebuild" | "Resume")
+        | ("Machines", "SetReplicas")
         | ("Cluster", "TransferLeader") => OfMachine(Machines),
         ("Rollouts", "Start" | "Revert" | "Change") => OfMachine(Modules),
         // They show the rollouts for which the caller has `Inspect` or `Modules`.
@@ -70,7 +71,7 @@ fn need_of_own(method: &str) -> Option<Need> {
         ("Machines", "Restore") => OfMachine(Restore),
         ("Machines", "Select") | ("Exports", "Export") => OfMachine(Sql),
         ("Data", "Change" | "DryRun" | "Progress" | "Import") => OfMachine(Repair),
-        ("Cluster", "Init" | "ChangeHost" | "Balance") => OfCluster(Hosts),
+        ("Cluster", "Init" | "ChangeHost" | "Balance" | "SetHealing") => OfCluster(Hosts),
         ("Events", "Watch" | "Live") => Need::Watch,
         ("Events", "Settings") => OfMachine(Inspect),
         ("Events", "Configure") => OfMachine(Machines),

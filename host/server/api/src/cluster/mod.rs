@@ -8,13 +8,13 @@ mod monitor;
 
 use telegraft_directory::Permission;
 use telegraft_proto::v1::{
-    BalanceMachines, BalancedMachines, ChangeHost, ChangedHost, GetStatus, HostList, HostStatus, InitCluster,
+    BalanceMachines, BalancedMachines, ChangeHost, ChangedHost, GetStatus, Healing, HostList, HostStatus, InitCluster,
     InitializedCluster, ListHosts, TransferLeadership, TransferredLeadership, change_host::Change as WireChange,
     cluster_server::Cluster,
 };
 use telegraft_server_access::who::Who;
 use telegraft_server_base::refusal::{Cause, Refusal};
-use telegraft_server_cluster::membership::hosts::Change;
+use telegraft_server_cluster::{healing, membership::hosts::Change};
 use telegraft_server_monitoring::status::{Report, host_infos};
 use telegraft_server_replica::transfer::Transferred;
 use tonic::{Request, Response, Status};
@@ -75,6 +75,12 @@ impl Cluster for Service {
         let [votes_left, groups_short] = [left.votes, left.short].map(|count| u32::try_from(count).unwrap_or(u32::MAX));
         let (waits_for, awaits_host) = (left.down.into_iter().collect(), left.awaits_host);
         Ok(Response::new(ChangedHost { votes_left, waits_for, groups_short, awaits_host }))
+    }
+
+    async fn set_healing(&self, request: Request<Healing>) -> Result<Response<Healing>, Status> {
+        let (by, asked) = self.open(request);
+        healing::requests::pause(&self.machines, &by, asked.paused).await?;
+        Ok(Response::new(asked))
     }
 
     async fn balance(&self, request: Request<BalanceMachines>) -> Result<Response<BalancedMachines>, Status> {

@@ -98,8 +98,8 @@ pub async fn needed_here(machines: &Machines, request: NeededModulesRequest) -> 
     let state = host.directory.current();
     let size = |digest| state.modules.get(digest).map_or(0, |module| module.size);
     let bytes: u64 = asked.iter().map(size).sum();
-    let restores = fs::read_dir(host.settings.data_dir.join(RESTORES_FOLDER));
-    let mut may_need_any = restores.is_ok_and(|mut backups| backups.next().is_some());
+    let restores = || fs::read_dir(host.settings.data_dir.join(RESTORES_FOLDER));
+    let mut may_need_any = tokio::task::block_in_place(|| restores().is_ok_and(|mut backups| backups.next().is_some()));
     let mut digests = BTreeSet::new();
     for record in state.machines.values().filter(|record| record.group != DIRECTORY_GROUP) {
         let Some(machine) = machines.of_group(record.group) else {

@@ -91,7 +91,7 @@ impl Machines {
         // Spread the calls of this host's clients over the hosts that have the machine.
         let start = usize::try_from(host.id()).unwrap_or_default() % peers.len();
         peers.rotate_left(start);
-        peers.into_iter().min_by_key(|peer| host.verdict(peer.address.id))
+        peers.into_iter().min_by_key(|peer| (host.is_missed(peer.address.id), host.verdict(peer.address.id)))
     }
 
     /// Like [`Self::elsewhere`], for a call that may be a write: it goes straight to the host that probably leads.

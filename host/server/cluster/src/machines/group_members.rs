@@ -16,7 +16,7 @@ use telegraft_server_member::{
 pub async fn members_elsewhere(host: &HostState, groups: &[u64], deadline: Instant) -> Vec<GroupMembers> {
     let directory = host.directory.current();
     let mut found = BTreeMap::new();
-    let connected: Vec<_> = host.peer_ids().into_iter().filter(|id| !host.is_down(*id)).collect();
+    let connected: Vec<_> = host.peer_ids().into_iter().filter(|id| !host.is_missed(*id)).collect();
     // First the hosts that should vote, and then the others: a machine may still be on those.
     let turns: Vec<_> = [true, false].iter().flat_map(|which| connected.iter().map(|id| (*which, *id))).collect();
     for (should_vote, id) in turns {

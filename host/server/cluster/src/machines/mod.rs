@@ -13,7 +13,7 @@
 //! | `beginning`, `limits` | what a new machine begins with; limits |
 //! | `settings`, `inheritance` | operators' changes of settings; how a machine takes those of its prefixes, and their limits |
 //! | `restores`, `copies` | the backups from which machines are being created; the voters that these have so far |
-//! | `rebuild`, `resume`, `orders`, `engines` | replicas that start again: after damage, by an operator's order, with another engine |
+//! | `rebuild`, `resume`, `orders`, `room`, `engines` | replicas that start again: after damage, by an operator's order, with more disk space, with another engine |
 //! | `directory_data`, `directory_log` | the directory's file and log |
 //! | `confirm` | the directory's current state, and its answers to commands |
 //! | `withheld`, `frozen` | a directory that is too old, or quarantined |
@@ -47,6 +47,7 @@ pub mod rebuild;
 mod record;
 pub mod restores;
 pub mod resume;
+mod room;
 pub mod sealing;
 pub mod settings;
 mod setup;
@@ -392,11 +393,11 @@ impl Machines {
 
     /// What this host has of a machine, which may be on other hosts now.
     pub fn stored(&self, group: u64) -> Stored {
-        match GivenUp::read(&self.shared.host.settings.data_dir, group) {
+        tokio::task::block_in_place(|| match GivenUp::read(&self.shared.host.settings.data_dir, group) {
             _ if self.machine_folder(group).exists() => Stored::Data,
             Ok(None) => Stored::Nothing,
             Ok(Some(_)) | Err(_) => Stored::Promises,
-        }
+        })
     }
 
     /// The size of a machine's database on this host.

@@ -8,7 +8,7 @@ use std::{
 };
 
 use parking_lot::Mutex;
-use telegraft_directory::{GroupMembers, State, VACANCY_LEVEL, command, command_by};
+use telegraft_directory::{GroupMembers, HEALING_LEVEL, State, VACANCY_LEVEL, command, command_by};
 use telegraft_ports::chain;
 use telegraft_proto::internal::{
     Actor, AdmitHost, BalanceReplicas, BalancedReplicas, HostRecord, HostState as Standing, JoinReply, JoinRequest,
@@ -21,8 +21,8 @@ use telegraft_server_member::{
     host::state::HostState,
 };
 
-use super::join_request::Candidate;
-use crate::machines::Machines;
+use super::{claims, join_request::Candidate};
+use crate::{healing, machines::Machines};
 
 /// Maximum number of hosts in a cluster. Each of them has connections to all others.
 const HOSTS_MAX: usize = 64;
@@ -95,9 +95,13 @@ impl Hosts {
         certificate_name: Option<&str>,
         deadline: Instant,
     ) -> Result<JoinReply, Refusal> {
-        let JoinRequest { host, timing: theirs, cluster_id } = request;
-        let host = host.unwrap_or_default();
+        let JoinRequest { host, timing: theirs, cluster_id, claim } = request;
+        let name = certificate_name.unwrap_or_default().to_owned();
+        let host = HostRecord { certificate_name: name, ..host.unwrap_or_default() };
         self.check_announcement(&host, &cluster_id)?;
+        if let Some(claim) = claim {
+            return claims::of_member(&self.machines, &host, claim);
+        }
         self.host.outsiders.applies(&host.folder_id, &host.client_address);
         let ours = timing(&self.host.settings);
         if theirs != ours {
@@ -110,8 +114,7 @@ impl Hosts {
         if certificate_name.is_some() && state.cluster_id.is_empty() {
             return Err(Refusal::new(Cause::Stopping, "it is a member and is still starting"));
         }
-        let certificate_name = certificate_name.unwrap_or_default().to_owned();
-        let host = HostRecord { certificate_name, ..host };
+        claims::of_newcomer(&self.machines, &host)?;
         let is_known = state.present().any(|known| known.folder_id == host.folder_id);
         if !is_known && state.present().count() >= HOSTS_MAX {
             return Err(Refusal::new(Cause::NotChanged, format!("a cluster has at most {HOSTS_MAX} hosts")));
@@ -126,6 +129,7 @@ impl Hosts {
             founder: self.host.member.founder,
             hosts,
             as_of: state.index,
+            ..JoinReply::default()
         })
     }
 
@@ -185,7 +189,7 @@ impl Hosts {
     /// its new address.
     async fn announce_through_others(&self, own: &HostRecord) {
         let (settings, cluster_id) = (&self.host.settings, self.host.member.cluster_id.to_string());
-        let request = JoinRequest { host: Some(own.clone()), timing: timing(settings), cluster_id };
+        let request = JoinRequest { host: Some(own.clone()), timing: timing(settings), cluster_id, claim: None };
         let peers = self.host.peers.all();
         if peers.is_empty() {
             // The settings of a recovered host may still name the hosts of its former cluster.
@@ -272,14 +276,14 @@ impl Hosts {
         let state = self.host.directory.current();
         if !continues {
             // If there is no majority, only this host's own knowledge can explain the refusal.
-            state.check_drain(id, |id| !self.host.is_down(id)).map_err(not_changed)?;
+            state.check_drain(id, |id| !self.host.is_missed(id)).map_err(not_changed)?;
         } else if let Some(left) = self.lately(self.left(id, &self.machines.members())).filter(|_| !is_active(&state)) {
             return Ok((left, state));
         }
         let mut groups = self.confirm(None, deadline).await?;
         let mut state = self.host.directory.current();
         if is_active(&state) && !continues {
-            state.check_drain(id, |id| !self.host.is_down(id)).map_err(not_changed)?;
+            state.check_drain(id, |id| !self.host.is_missed(id)).map_err(not_changed)?;
             self.set((id, Standing::Draining, false), Some(&state), deadline).await?;
             // From here on the host gets no new votes.
             groups = self.machines.members_now(None, deadline).await?;
@@ -309,7 +313,7 @@ impl Hosts {
             left.votes += 1;
             left.down.extend(state.machines.get(&group.group).into_iter().flat_map(|record| &record.voters));
         }
-        left.down.retain(|other| self.host.is_down(*other));
+        left.down.retain(|other| self.host.is_missed(*other));
         left
     }
 
@@ -336,7 +340,7 @@ impl Hosts {
         let short = |group: &GroupMembers| state.machines.get(&group.group).filter(|record| group.is_short(record));
         for record in groups.filter_map(short) {
             left.short += 1;
-            left.down.extend(record.voters.iter().filter(|id| self.host.is_down(**id)));
+            left.down.extend(record.voters.iter().filter(|id| self.host.is_missed(**id)));
         }
         left
     }
@@ -346,7 +350,9 @@ impl Hosts {
     pub async fn balance(&self, deadline: Instant) -> Result<u32, Refusal> {
         let groups = self.machines.members_now(None, deadline).await?;
         let state = self.host.directory.current();
-        if let Some(down) = state.active().find(|host| self.host.is_down(host.id)) {
+        if let Some(down) =
+            state.active().find(|host| self.host.is_down(host.id) && !state.lost_hosts.contains(&host.id))
+        {
             let message = format!(
                 "host {0} is down, and could get no replicas: start it first, or remove it (telegraft cluster remove {0}, or \
                  replace if its data is lost)",
@@ -361,6 +367,9 @@ impl Hosts {
         let moving = groups.iter().filter(is_moving).count();
         if moving > 0 {
             return Ok(u32::try_from(moving).unwrap_or(u32::MAX));
+        }
+        if state.level >= HEALING_LEVEL {
+            return healing::requests::balance(&self.machines, self.actor.clone(), deadline).await;
         }
         let balance = Body::BalanceReplicas(BalanceReplicas {});
         let reply: BalancedReplicas = self.machines.ask_directory(self.actor.clone(), balance, deadline).await?;
@@ -390,7 +399,18 @@ impl Hosts {
         deadline: Instant,
     ) -> Result<(), Refusal> {
         let active = checked.map(State::active_ids).unwrap_or_default();
-        let set = Body::SetHostState(SetHostState { host_id: id, state: to.into(), active, replaces });
+        let plan = match checked {
+            Some(_) => Box::pin(healing::requests::vacate(&self.machines, self.actor.clone(), id, deadline)).await?,
+            None => None,
+        };
+        let set = Body::SetHostState(SetHostState {
+            host_id: id,
+            state: to.into(),
+            active,
+            replaces,
+            plan,
+            ..SetHostState::default()
+        });
         let (index, _) = self.machines.directory().writes.submit(command_by(self.actor.clone(), set), deadline).await?;
         // Only then does this host know where the replicas are to be.
         self.host.directory.until(deadline, |state| state.index >= index).await;
@@ -398,7 +418,8 @@ impl Hosts {
     }
 
     fn check_lost(&self, id: NodeId, groups: &[GroupMembers]) -> Result<(), Refusal> {
-        self.host.directory.current().check_replace(id, groups, |id| !self.host.is_down(id)).map_err(not_changed)
+        let is_up = |other| if other == id { !self.host.is_down(id) } else { !self.host.is_missed(other) };
+        self.host.directory.current().check_replace(id, groups, is_up).map_err(not_changed)
     }
 }
 

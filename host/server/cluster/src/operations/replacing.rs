@@ -24,7 +24,7 @@ pub async fn check(machines: &Machines, name: &str) -> Result<(), Refusal> {
     let members = machines.replica(record.group).map(|replica| replica.group.members().voters);
     // One that is down may be lost, and its replacement may be waiting for this one.
     let host = &machines.shared().host;
-    let is_down = |id: &NodeId| host.peer(*id).is_some_and(|peer| !peer.connected());
+    let is_down = |id: &NodeId| host.peer(*id).is_some_and(|_| host.is_missed(*id));
     let are_members = members.is_none_or(|members| {
         members.len() > record.voters.len() / 2 && record.voters.iter().all(|id| members.contains(id) || is_down(id))
     });

@@ -1,0 +1,129 @@
+//! Applies what the [planner](crate::planner) has decided, and describes it for the audit log. The records may have changed since
+//! a plan was made, so each part is checked again, and left out if it no longer fits.
+
+use bytes::Bytes;
+use prost::Message as _;
+use telegraft_ports::{Code, Outcome, Rejection};
+use telegraft_proto::internal::{
+    AuditRecord, BalancedReplicas, HostFinding, HostState, MachineRecord, Move, PauseHealing, Plan,
+};
+use telegraft_raft::NodeId;
+
+use crate::{
+    placement::{place_one, set_voters},
+    state::{DIRECTORY_GROUP, MAIN_NAME, State, is_everywhere},
+};
+
+/// The feature level from which on the cluster moves replicas by itself, and a machine's number of replicas can change.
+pub const HEALING_LEVEL: u32 = 12;
+
+/// The action of a move that no operator has asked for.
+const MOVE_ACTION: &str = "replica.move";
+
+/// Applies a plan.
+pub(crate) fn follow(state: &mut State, plan: &Plan) -> Outcome {
+    if plan.is_automatic && state.is_healing_paused {
+        return Err(Rejection::module(Code::FailedPrecondition, "healing is paused"));
+    }
+    for HostFinding { host_id, .. } in &plan.lost {
+        if is_active(state, *host_id) {
+            state.owed_hosts.remove(host_id);
+            state.lost_hosts.insert(*host_id);
+        }
+    }
+    for HostFinding { host_id, .. } in &plan.returned {
+        take_back(state, *host_id);
+    }
+    state.owed_hosts.retain(|id| !plan.served.contains(id));
+    let moved = make_moves(state, plan);
+    Ok(BalancedReplicas { moved }.encode_to_vec().into())
+}
+
+/// Lets a host that was lost get replicas again. It has the directory and `main` already, so their votes need no plan.
+pub(crate) fn take_back(state: &mut State, id: NodeId) {
+    if state.lost_hosts.remove(&id) {
+        state.owed_hosts.insert(id);
+        let main = state.machine(MAIN_NAME).map(|main| main.group);
+        [DIRECTORY_GROUP].into_iter().chain(main).for_each(|group| place_one(state, group));
+    }
+}
+
+/// Applies the moves of a plan. Returns how many still fit.
+pub(crate) fn make_moves(state: &mut State, plan: &Plan) -> u32 {
+    let mut moved = 0;
+    for Move { group, from, to, .. } in &plan.moves {
+        let Some(machine) = state.machines.get(group).filter(|machine| machine.voters == *from) else { continue };
+        let resizes = matches!(plan.replicas, 1 | 3 | 5) && !is_everywhere(machine);
+        let replicas = if resizes { plan.replicas } else { machine.replicas };
+        let may_vote = |id: &NodeId| is_active(state, *id) && (from.contains(id) || !state.lost_hosts.contains(id));
+        let is_valid = (1..=replicas as usize).contains(&to.len()) && to.is_sorted_by(|one, next| one < next);
+        if is_valid && to.iter().all(may_vote) && (resizes || plan.replicas == 0) {
+            state.put_machine(MachineRecord { replicas, ..MachineRecord::clone(machine) });
+            set_voters(state, *group, to.clone());
+            moved += 1;
+        }
+    }
+    moved
+}
+
+fn is_active(state: &State, id: NodeId) -> bool {
+    state.hosts.get(&id).is_some_and(|host| host.state() == HostState::Active)
+}
+
+/// Applies the command.
+pub(crate) fn pause(state: &mut State, PauseHealing { is_paused }: PauseHealing) -> Bytes {
+    state.is_healing_paused = is_paused;
+    Bytes::new()
+}
+
+/// Notes that a new host is owed its share if it takes the place of another one: of one that is lost, whose place is vacant, or
+/// whose address it has.
+pub(crate) fn note_join(state: &mut State, id: NodeId) {
+    let address = state.hosts.get(&id).map(|host| &host.peer_address);
+    let follows =
+        state.hosts.values().any(|other| other.id != id && (other.is_vacant || Some(&other.peer_address) == address));
+    if state.level >= HEALING_LEVEL && (follows || !state.lost_hosts.is_empty()) {
+        state.owed_hosts.insert(id);
+    }
+}
+
+/// The action of a [`PauseHealing`] that has changed something.
+pub(crate) fn pause_action(before: &State, after: &State) -> Option<&'static str> {
+    let action = if after.is_healing_paused { "healing.pause" } else { "healing.resume" };
+    (before.is_healing_paused != after.is_healing_paused).then_some(action)
+}
+
+/// The action, the target and the details of each change that a plan has made. An operator's moves are one action.
+pub(crate) fn describe(before: &State, after: &State, plan: Plan) -> Vec<(&'static str, String, String)> {
+    let findings = plan.lost.into_iter().map(|one| ("host.lose", one));
+    let findings = findings.chain(plan.returned.into_iter().map(|one| ("host.return", one)));
+    let has_changed = |id| before.lost_hosts.contains(&id) != after.lost_hosts.contains(&id);
+    let mut all: Vec<_> = findings
+        .filter(|(_, one)| has_changed(one.host_id))
+        .map(|(action, one)| (action, one.host_id.to_string(), one.reason))
+        .collect();
+    let mut made = plan.moves.iter().filter_map(|one| {
+        Some((one, after.machines.get(&one.group).filter(|now| before.machines.get(&one.group) != Some(now))?))
+    });
+    if plan.is_automatic {
+        let ids = |ids: &[NodeId]| ids.iter().map(NodeId::to_string).collect::<Vec<_>>().join(", ");
+        all.extend(made.map(|(Move { from, to, reason, .. }, machine)| {
+            let name = if machine.group == DIRECTORY_GROUP { "the directory" } else { &machine.name };
+            (MOVE_ACTION, name.to_owned(), format!("from hosts {} to {}, because {reason}", ids(from), ids(to)))
+        }));
+    } else if made.next().is_some() {
+        all.push(match plan.replicas {
+            0 => ("cluster.balance", after.name.clone(), String::new()),
+            replicas => ("machine.replicas", plan.machines.clone(), replicas.to_string()),
+        });
+    }
+    all
+}
+
+impl State {
+    /// The newest move that the cluster has begun by itself, if it is among the audit log's recent records.
+    #[must_use]
+    pub fn newest_move(&self) -> Option<&AuditRecord> {
+        self.audit.recent(|record| record.action == MOVE_ACTION)
+    }
+}

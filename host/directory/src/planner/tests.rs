@@ -1,0 +1,168 @@
+//! Tests of the planner, whose plans the directory applies.
+
+use proptest::{collection::vec, prelude::*};
+use telegraft_proto::internal::{DirectoryState, HostFinding};
+
+use super::*;
+use crate::{healing, placement};
+
+const GIB: i64 = 1 << 30;
+
+/// Hosts in these zones, and machines of 1 GiB with these numbers of replicas. Their groups begin at 2.
+fn cluster(zones: &str, replicas: &[u32]) -> State {
+    let mut state = State::default();
+    for (id, zone) in (1..).zip(zones.chars()) {
+        state.put_host(HostRecord { id, zone: zone.into(), state: HostState::Active.into(), ..HostRecord::default() });
+    }
+    for (group, replicas) in (2..).zip(replicas) {
+        state.put_machine(MachineRecord {
+            group,
+            replicas: *replicas,
+            name: group.to_string(),
+            ..MachineRecord::default()
+        });
+        placement::place_one(&mut state, group);
+    }
+    state
+}
+
+/// All moves have ended, and all hosts have much space.
+fn survey(state: &State, down: &[NodeId]) -> Survey {
+    let room = Room { before_warning: 9_000 * GIB, usable: 9_001 * GIB };
+    let led = |one: &MachineRecord| LedGroup {
+        group: one.group,
+        term: 1,
+        leader: one.voters.last().copied().unwrap(),
+        voters: one.voters.clone(),
+        bytes: 1 << 30,
+    };
+    Survey {
+        hosts: state.hosts.keys().filter(|id| !down.contains(id)).map(|id| (*id, room)).collect(),
+        groups: state.machines.values().map(|one| (one.group, led(one))).collect(),
+    }
+}
+
+/// Exactly these hosts are lost, and the cluster heals until it is at rest.
+fn heal(state: &mut State, down: &[NodeId]) {
+    let findings = state.hosts.keys().map(|id| HostFinding { host_id: *id, reason: String::new() });
+    let (lost, returned) = findings.partition(|one| down.contains(&one.host_id));
+    healing::follow(state, &Plan { lost, returned, ..Plan::default() }).unwrap();
+    for _ in 0..100 {
+        let plan = Planner::new(state, &survey(state, down)).heal(&[], &Vec::from_iter(state.owed_hosts.clone()));
+        healing::follow(state, &plan).unwrap();
+        if plan.moves.is_empty() {
+            return;
+        }
+    }
+    panic!("replicas keep moving");
+}
+
+#[test]
+fn a_lost_hosts_replicas_stay_in_its_zone_and_it_gets_its_share_when_it_returns() {
+    let mut state = cluster("aabbcc", &[3; 40]);
+    heal(&mut state, &[1]);
+    assert_eq!(state.loads, [(2, 40), (3, 20), (4, 20), (5, 20), (6, 20)].into());
+    assert_eq!(State::from(DirectoryState::from(&state)), state);
+    heal(&mut state, &[1, 2]);
+    assert_eq!(state.loads.keys().copied().collect::<Vec<_>>(), [3, 4, 5, 6]);
+    heal(&mut state, &[]);
+    assert!(
+        state.loads.values().all(|votes| (19..=21).contains(votes)) && state.owed_hosts.is_empty(),
+        "{:?}",
+        state.loads
+    );
+}
+
+#[test]
+fn without_a_free_host_only_five_voters_become_fewer() {
+    let mut state = cluster("aaaaa", &[5]);
+    for (down, voters) in
+        [(&[1][..], &[1, 2, 3, 4, 5][..]), (&[1, 2], &[3, 4, 5]), (&[1, 2, 3], &[3, 4, 5]), (&[], &[1, 2, 3, 4, 5])]
+    {
+        heal(&mut state, down);
+        assert_eq!(state.machines[&2].voters, voters, "without {down:?}");
+    }
+}
+
+#[test]
+fn only_so_many_machines_are_repaired_at_a_time_and_none_while_healing_is_paused() {
+    let mut state = cluster("aaaa", &[3; 200]);
+    state.lost_hosts.insert(1);
+    let found = survey(&state, &[1]);
+    let plan = Planner::new(&state, &found).heal(&[], &[]);
+    assert!(healing::follow(&mut State { is_healing_paused: true, ..state.clone() }, &plan).is_err());
+    assert_eq!(healing::make_moves(&mut state, &plan) as usize, REPAIRS_MAX);
+    assert_eq!(healing::make_moves(&mut state, &plan), 0, "the plan is outdated");
+    assert_eq!(Planner::new(&state, &found).heal(&[], &[]).moves, []);
+    assert_eq!(Planner::new(&state, &survey(&state, &[])).heal(&[], &[]).moves, [], "the host is up for now");
+}
+
+#[test]
+fn a_filling_host_sheds_its_largest_replica_that_fits_elsewhere_and_no_more() {
+    let state = cluster("aa", &[1; 6]);
+    let mut found = survey(&state, &[]);
+    found.hosts =
+        [(1, -GIB), (2, 10 * GIB)].map(|(id, free)| (id, Room { before_warning: free, usable: free + GIB })).into();
+    for (group, gib) in [(4, 2), (6, 4)] {
+        found.groups.get_mut(&group).unwrap().bytes = gib << 30;
+    }
+    let moves = Planner::new(&state, &found).heal(&[1], &[]).moves;
+    assert_eq!(moves, [Move { group: 4, from: vec![1], to: vec![2], reason: "host 1 is low on disk space".into() }]);
+}
+
+#[test]
+fn operators_commands_avoid_hosts_that_are_down_or_full() {
+    let state = cluster("aaaaaa", &[3]);
+    let mut found = survey(&state, &[1, 4]);
+    found.hosts.insert(5, Room { before_warning: 0, usable: GIB });
+    assert_eq!(Planner::new(&state, &found).vacate(1).moves[0].to, [2, 3, 6]);
+    let resized = |found, replicas| Planner::new(&state, found).resize(&[&state.machines[&2]], replicas);
+    assert_eq!(resized(&found, 1).unwrap().moves[0].to, [3], "the leader stays");
+    assert_eq!(resized(&found, 5), Err(NotResized::NoHost("2".into())));
+    assert_eq!(resized(&survey(&state, &[1, 2]), 1), Err(NotResized::NoMajority("2".into())));
+}
+
+#[test]
+fn a_repair_whose_target_fills_up_gets_another_one() {
+    let mut state = cluster("aaaaa", &[3]);
+    let mut found = survey(&state, &[1]);
+    heal(&mut state, &[1]);
+    found.hosts.insert(4, Room { before_warning: -GIB, usable: -1 });
+    let moves = Planner::new(&state, &found).heal(&[], &[]).moves;
+    assert_eq!(moves, [Move { group: 2, from: vec![2, 3, 4], to: vec![2, 3, 5], reason: "host 4 is full".into() }]);
+}
+
+#[test]
+fn a_new_machine_gets_a_lost_host_only_to_have_three_voters() {
+    for (zones, lost, voters) in [("aaaa", &[1][..], &[2, 3, 4][..]), ("aaa", &[1], &[1, 2, 3]), ("a", &[1], &[1])] {
+        let mut state = cluster(zones, &[]);
+        heal(&mut state, lost);
+        state.put_machine(MachineRecord { group: 2, replicas: 3, name: "new".into(), ..MachineRecord::default() });
+        placement::place_one(&mut state, 2);
+        assert_eq!(state.machines[&2].voters, voters);
+    }
+}
+
+proptest! {
+    #![proptest_config(ProptestConfig { rng_seed: proptest::test_runner::RngSeed::Fixed(1), ..ProptestConfig::with_cases(100) })]
+
+    #[test]
+    fn after_any_history_of_losses_each_machine_with_a_majority_is_as_safe_as_the_hosts_allow(
+        zones in vec(0..3_u8, 3..9), replicas in vec(0..3_u32, 1..12), history in vec(vec(1..9_u64, 0..4), 1..6),
+    ) {
+        let zones: String = zones.iter().map(|zone| char::from(b'a' + zone)).collect();
+        let mut state = cluster(&zones, &replicas.iter().map(|half| 2 * half + 1).collect::<Vec<_>>());
+        for down in history {
+            let (before, found) = (state.clone(), survey(&state, &down));
+            heal(&mut state, &down);
+            for (old, new) in before.machines.values().zip(state.machines.values()) {
+                if found.is_majority(&old.voters) {
+                    let working = new.voters.iter().filter(|id| found.works(**id)).count();
+                    prop_assert!(working >= voters_of(new.replicas as usize, found.hosts.len()), "{new:?}");
+                } else if old.voters.len() == old.replicas as usize {
+                    prop_assert_eq!(old, new);
+                }
+            }
+        }
+    }
+}

@@ -1,0 +1,71 @@
+//! `telegraft machine replicas`: changes the number of replicas of a machine, or of those with a prefix.
+
+use std::cell::Cell;
+
+use clap::Args;
+use serde_json::json;
+use telegraft_cli_base::{
+    connect::{Connection, Target},
+    failure::Failure,
+    output::{Output, counted},
+};
+use telegraft_proto::v1::{MachineReplicas, SetMachineReplicas};
+
+use crate::cli::{lifecycle, many::is_prefix, moves::until_done};
+
+/// `telegraft machine replicas`
+#[derive(Args, Debug)]
+#[command(after_help = "\
+Examples:
+  telegraft machine replicas 5 --machine orders
+  telegraft machine replicas 3 --machine 'venue/*'
+
+The machines serve meanwhile, and the command ends when they have their replicas. If it is interrupted, the cluster completes the \
+change. With too few hosts, a machine gets the rest when more have joined. `main` is on every host.")]
+pub struct ReplicasArgs {
+    /// Number of hosts that keep the machine's log and vote on it: 1, 3 or 5
+    #[arg(value_name = "N", value_parser = lifecycle::replicas)]
+    replicas: u32,
+}
+
+/// Gives machines a number of replicas, and waits until they have them.
+pub async fn set(
+    connection: &Connection,
+    machines: &str,
+    replicas: u32,
+    output: Output,
+) -> Result<MachineReplicas, Failure> {
+    let (connection, last) = (connection.to_machine(""), Cell::default());
+    let step = async |_| {
+        let request = connection.request(SetMachineReplicas { machines: machines.to_owned(), replicas });
+        let reply = connection.machines().set_replicas(request).await?.into_inner();
+        last.set(reply);
+        Ok((reply.moving > 0).then(|| format!("{} still changing", counted(reply.moving.into(), "machine"))))
+    };
+    until_done(&connection, ("changing the number of replicas", "machine list"), step, output).await?;
+    Ok(last.get())
+}
+
+/// Runs the command.
+pub async fn run(target: &Target, &ReplicasArgs { replicas }: &ReplicasArgs, output: Output) -> Result<(), Failure> {
+    let (connection, selector) = (Connection::to_any(&target.hosts, target.timeout).await?, &target.machine);
+    let MachineReplicas { machines, voters, .. } = set(&connection, selector, replicas, output).await?;
+    if machines == 0 {
+        return Err(Failure::refused(format!(
+            "no machine matches {selector}\n  what to do: see `telegraft machine list`"
+        )));
+    }
+    if output.json {
+        return output.json(&json!({ "machines": machines, "replicas": replicas, "voters": voters }));
+    }
+    let has = counted(voters.into(), "replica");
+    let later = if voters < replicas { format!(", and {replicas} when there are enough hosts") } else { String::new() };
+    output.line(&match is_prefix(selector) {
+        true => format!(
+            "{selector}: {} with {has}{later}. `telegraft template set` has the number for new ones",
+            counted(machines.into(), "machine")
+        ),
+        false => format!("{selector} has {has}{later}"),
+    });
+    Ok(())
+}

@@ -1,0 +1,134 @@
+//! The requests of operators that use the planner or pause it. The host that is asked makes the plan.
+
+use std::{sync::Arc, time::Instant};
+
+use prost::Message as _;
+use telegraft_directory::{
+    HEALING_LEVEL, MAIN_NAME, State, check_machines, command_by, is_everywhere,
+    planner::{NotResized, Planner, Survey},
+};
+use telegraft_proto::{
+    internal::{Actor, BalancedReplicas, HostFinding, MachineRecord, PauseHealing, Plan, directory_command::Body},
+    v1::{MachineReplicas, SetMachineReplicas},
+};
+use telegraft_raft::NodeId;
+use telegraft_server_base::refusal::{Cause, Refusal};
+use tokio::task::block_in_place;
+
+use super::survey;
+use crate::{levels::check_at_least, machines::Machines, requester::Requester};
+
+/// Has the directory follow a plan, and waits until this host knows the result. Returns the number of machines that move.
+pub(super) async fn follow(
+    machines: &Machines,
+    actor: Option<Actor>,
+    plan: Plan,
+    deadline: Instant,
+) -> Result<u32, Refusal> {
+    let (index, reply) =
+        machines.directory().writes.submit(command_by(actor, Body::FollowPlan(plan)), deadline).await?;
+    machines.shared().host.directory.until(deadline, |state| state.index >= index).await;
+    BalancedReplicas::decode(reply).map(|reply| reply.moved).map_err(|e| Refusal::undecodable("the directory's", e))
+}
+
+/// Takes a survey for a change of hosts. Lost hosts that are up count as returned at once: the operator may rely on them.
+async fn survey_for(
+    machines: &Machines,
+    actor: Option<Actor>,
+    deadline: Instant,
+) -> Result<(Arc<State>, Survey), Refusal> {
+    let directory = &machines.shared().host.directory;
+    let (survey, _) = survey::take(machines).await;
+    let back = |id: &NodeId| HostFinding { host_id: *id, reason: "it is up while hosts are changed".to_owned() };
+    let returned: Vec<_> =
+        directory.current().lost_hosts.iter().filter(|id| survey.hosts.contains_key(id)).map(back).collect();
+    if !returned.is_empty() {
+        follow(machines, actor, Plan { returned, ..Plan::default() }, deadline).await?;
+    }
+    Ok((directory.current(), survey))
+}
+
+/// Where the votes of a host go that is drained or removed. `None` if it has none, or if some hosts know no plans.
+pub(crate) async fn vacate(
+    machines: &Machines,
+    actor: Option<Actor>,
+    id: NodeId,
+    deadline: Instant,
+) -> Result<Option<Plan>, Refusal> {
+    let state = machines.shared().host.directory.current();
+    if state.level < HEALING_LEVEL || !state.active_ids().contains(&id) {
+        return Ok(None);
+    }
+    let (state, survey) = survey_for(machines, actor, deadline).await?;
+    Ok(Some(block_in_place(|| Planner::new(&state, &survey).vacate(id))))
+}
+
+/// Begins the next moves toward even hosts and zones. Returns the number of machines that move.
+pub(crate) async fn balance(machines: &Machines, actor: Option<Actor>, deadline: Instant) -> Result<u32, Refusal> {
+    let (state, survey) = survey_for(machines, actor.clone(), deadline).await?;
+    let is_silent = |id: &NodeId| !survey.hosts.contains_key(id) && !state.lost_hosts.contains(id);
+    if let Some(id) = state.active_ids().into_iter().find(is_silent) {
+        return Err(Refusal::new(
+            Cause::NotCaughtUp,
+            format!("host {id} or its disk does not answer: see `telegraft status`"),
+        ));
+    }
+    follow(machines, actor, block_in_place(|| Planner::new(&state, &survey).balance()), deadline).await
+}
+
+/// Pauses healing, or resumes it.
+pub async fn pause(machines: &Machines, by: &Requester<'_>, is_paused: bool) -> Result<(), Refusal> {
+    check_at_least(HEALING_LEVEL, machines.current_directory(by.deadline()).await?.level, "healing")?;
+    by.change_directory(Body::PauseHealing(PauseHealing { is_paused })).await.map(drop)
+}
+
+/// Gives machines a number of replicas, unless they have it. Says how many are not there yet.
+pub async fn set_replicas(
+    machines: &Machines,
+    by: &Requester<'_>,
+    asked: SetMachineReplicas,
+) -> Result<MachineReplicas, Refusal> {
+    let SetMachineReplicas { machines: selector, replicas } = asked;
+    if !matches!(replicas, 1 | 3 | 5) {
+        return Err(Refusal::bad_call(format!("a machine has 1, 3 or 5 replicas, not {replicas}")));
+    }
+    if selector.is_empty() || selector == MAIN_NAME {
+        return Err(Refusal::bad_call(format!(
+            "{MAIN_NAME} has a replica on every host: name another machine, or a prefix"
+        )));
+    }
+    check_machines(&selector).map_err(Refusal::bad_call)?;
+    let state = machines.current_directory(by.deadline()).await?;
+    check_at_least(HEALING_LEVEL, state.level, "a change of the number of replicas")?;
+    if !selector.ends_with('*') && state.machine(&selector).is_none() {
+        return Err(by.host.unknown_machine(&selector));
+    }
+    let (survey, _) = survey::take(machines).await;
+    let plan = block_in_place(|| Planner::new(&state, &survey).resize(&selected(&state, &selector), replicas))
+        .map_err(|why| match why {
+            NotResized::NoMajority(_) => Refusal::new(Cause::NoLeader, why.to_string()),
+            NotResized::NoHost(_) => Refusal::new(Cause::NotChanged, why.to_string()),
+        })?;
+    if !plan.moves.is_empty() {
+        follow(machines, by.who.actor(), Plan { machines: selector.clone(), ..plan }, by.deadline()).await?;
+    }
+    let state = by.host.directory.current();
+    let all = selected(&state, &selector);
+    let moving: Vec<_> = all.iter().filter(|one| one.replicas != replicas || !survey.has_arrived(one)).collect();
+    if let Some(first) = moving.first().filter(|_| moving.iter().all(|one| !survey.is_moving(one))) {
+        let message =
+            format!("the machine {0} waits for a host or a leader: see `telegraft status --machine {0}`", first.name);
+        return Err(Refusal::new(Cause::NoLeader, message));
+    }
+    let voters = all.iter().map(|one| one.voters.len()).min().unwrap_or(0);
+    let [machines, moving, voters] =
+        [all.len(), moving.len(), voters].map(|count| u32::try_from(count).unwrap_or(u32::MAX));
+    Ok(MachineReplicas { machines, moving, voters })
+}
+
+fn selected<'s>(state: &'s State, selector: &'s str) -> Vec<&'s Arc<MachineRecord>> {
+    match selector.strip_suffix('*') {
+        Some(prefix) => state.named(prefix, None).filter(|machine| !is_everywhere(machine)).collect(),
+        None => state.machine(selector).into_iter().collect(),
+    }
+}

@@ -1,0 +1,149 @@
+//! Replicas that move because hosts are lost, return or fill up, or because their number changes.
+
+use std::{fs, time::Duration};
+
+use telegraft_disk::Call;
+
+use super::*;
+
+async fn create(cluster: &Cluster, name: &str, replicas: u32) -> Result<Vec<u64>> {
+    run(cluster, 1, &format!("machine create {name} --from main --replicas {replicas} --timeout 30s")).await?.json()?;
+    until_written(cluster, 1, name, "first").await?;
+    until_voters(cluster, name, |_| true).await
+}
+
+/// Waits until a machine's leader has the voters that it should have, and these are as `wanted`.
+async fn until_voters(cluster: &Cluster, name: &str, wanted: impl Fn(&[u64]) -> bool) -> Result<Vec<u64>> {
+    until(&format!("the voters of {name}"), 2 * PATIENCE, async || {
+        let mut leaders = Vec::new();
+        for host in cluster.clients() {
+            let status = host.status(false).await.unwrap_or_default();
+            leaders.extend(
+                status.machines.into_iter().filter(|one| one.machine == name && one.leader_id == status.host_id),
+            );
+        }
+        let leader = leaders.into_iter().max_by_key(|one| one.term).context("no leader")?;
+        ensure!(leader.voters == leader.wanted_voters && wanted(&leader.voters), "{leader:?}");
+        Ok(leader.voters)
+    })
+    .await
+}
+
+async fn until_audited(cluster: &Cluster, id: u64, texts: &[&str]) -> Result<()> {
+    until("the audit log", PATIENCE, async || {
+        let audit = run(cluster, id, "audit").await?.stdout;
+        ensure!(texts.iter().all(|text| audit.contains(text)), "{audit}");
+        Ok(())
+    })
+    .await
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_machine_survives_the_loss_of_two_hosts_one_after_the_other() -> Result<()> {
+    let mut cluster = start(Plan { hosts: 5, ..Plan::default() }, "2s").await?;
+    let voters = create(&cluster, "shop", 3).await?;
+    for lost in &voters[..2] {
+        cluster.kill(*lost)?;
+        until_voters(&cluster, "shop", |now| now.len() == 3 && !now.contains(lost)).await?;
+    }
+    until_voters(&cluster, "main", |now| now.len() == 3).await?;
+    until_read(&cluster, voters[2], "shop", "first").await?;
+    until_written(&cluster, voters[2], "shop", "second").await?;
+    until_status(&cluster, voters[2], false, &format!("telegraft cluster remove {}", voters[0])).await?;
+    until_audited(&cluster, voters[2], &["it has been down for", &format!("because host {} is lost", voters[1])])
+        .await?;
+    for lost in &voters[..2] {
+        run(&cluster, voters[2], &format!("cluster remove {lost} --timeout 30s")).await?.json()?;
+    }
+    until_status(&cluster, voters[2], true, "the cluster has moved replicas by itself").await?;
+    cluster.passed()
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_stalled_host_loses_its_replicas_unless_healing_is_paused_and_gets_its_share_when_it_is_back() -> Result<()> {
+    let cluster = start(Plan { hosts: 5, ..Plan::default() }, "1s").await?;
+    let mut on_it = Vec::new();
+    for name in ["a", "b"] {
+        on_it.extend(create(&cluster, name, 3).await?.contains(&4).then_some(name));
+    }
+    run(&cluster, 1, "cluster healing pause").await?.json()?;
+    cluster.host(4)?.disk()?.stall(Call::Sync, "")?;
+    until_status(&cluster, 1, false, "host 4: the disk has stalled").await?;
+    tokio::time::sleep(Duration::from_secs(3)).await;
+    until_status(&cluster, 1, false, "healing is paused").await?;
+    ensure!(!on_it.is_empty() && !run(&cluster, 1, "audit").await?.stdout.contains("host.lose"));
+    run(&cluster, 1, "cluster healing resume").await?.json()?;
+    for name in on_it {
+        until_voters(&cluster, name, |now| !now.contains(&4)).await?;
+    }
+    cluster.host(4)?.disk()?.resume()?;
+    until_audited(&cluster, 1, &["healing.pause", "its disk has been stalled", "host.return", "host 4 gets its share"])
+        .await?;
+    until_status(&cluster, 1, true, "").await?;
+    let voters = [until_voters(&cluster, "a", |_| true).await?, until_voters(&cluster, "b", |_| true).await?];
+    ensure!(voters.concat().contains(&4), "{voters:?}");
+    cluster.passed()
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_full_host_sheds_its_replicas_and_gets_no_new_machine() -> Result<()> {
+    let cluster = start(Plan { hosts: 5, ..Plan::default() }, "2s").await?;
+    let full = create(&cluster, "old", 3).await?[2];
+    cluster.host(full)?.simulate("free_bytes = 300_000_000")?;
+    until_voters(&cluster, "old", |now| !now.contains(&full)).await?;
+    until_audited(&cluster, 1, &[&format!("because host {full} is low on disk space")]).await?;
+    run(&cluster, 1, "cluster healing pause").await?.json()?;
+    ensure!(!create(&cluster, "new", 3).await?.contains(&full));
+    cluster.passed()
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_number_of_replicas_changes_for_a_name_or_a_prefix() -> Result<()> {
+    let cluster = start(Plan::default(), "5m").await?;
+    for name in ["v/1", "v/2", "w"] {
+        create(&cluster, name, 1).await?;
+    }
+    until_status(&cluster, 1, true, "one replica: v/1 and 2 more").await?;
+    let grown = run(&cluster, 2, "machine replicas 5 --machine v/* --timeout 30s").await?.json()?;
+    ensure!(grown == serde_json::json!({ "machines": 2, "replicas": 5, "voters": 3 }), "{grown}");
+    until_status(&cluster, 1, true, "one replica: w.").await?;
+    run(&cluster, 3, "machine replicas 1 --machine v/2 --timeout 30s").await?.json()?;
+    for (name, count) in [("v/1", 3), ("v/2", 1), ("w", 1)] {
+        until_voters(&cluster, name, |now| now.len() == count).await?;
+        until_read(&cluster, 1, name, "first").await?;
+    }
+    for (rest, why) in [
+        ("3", "on every host"),
+        ("2 --machine w", "1, 3 or 5"),
+        ("3 --machine x", "no machine x"),
+        ("3 --machine x*", "no machine matches"),
+    ] {
+        let refused = run(&cluster, 1, &format!("machine replicas {rest}")).await?;
+        ensure!(refused.code != 0 && format!("{refused:?}").contains(why), "{refused:?}");
+    }
+    cluster.passed()
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_project_that_began_on_one_host_grows_with_the_cluster_and_follows_its_file() -> Result<()> {
+    let mut cluster = start(Plan { hosts: 1, ..Plan::default() }, "5m").await?;
+    let (folder, host) = (tempfile::tempdir()?, cluster.client(1)?.clone());
+    fs::write(folder.path().join("kv.wasm"), telegraft_modules::KV)?;
+    let deploy = async |replicas: u32| {
+        let machines = "[machines.usual]\nmodule = \"kv.wasm\"\n[machines.asked]\nmodule = \"kv.wasm\"";
+        fs::write(
+            folder.path().join("telegraft.toml"),
+            format!("name = \"shop\"\n{machines}\nreplicas = {replicas}\n"),
+        )?;
+        at(&host, &["deploy", &folder.path().to_string_lossy(), "--json", "--timeout", "30s"]).await?.json()
+    };
+    deploy(1).await?;
+    for count in [2, 3] {
+        cluster.join(1)?;
+        until_voters(&cluster, "usual", |now| now.len() == count).await?;
+    }
+    until_status(&cluster, 1, true, "one replica: asked.").await?;
+    deploy(3).await?;
+    until_voters(&cluster, "asked", |now| now.len() == 3).await?;
+    cluster.passed()
+}
