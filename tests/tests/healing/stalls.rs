@@ -111,5 +111,6 @@ async fn a_host_that_one_link_cuts_off_from_the_directorys_leader_is_not_lost_an
         Ok(())
     })
     .await?;
+    until_status(&cluster, 2, false, "host 1 does not reach host 3").await?;
     cluster.passed()
 }

@@ -242,6 +242,7 @@ impl Verdict {
             }
         }
         self.add_passing(members::missing_hosts(&answers));
+        self.add_passing(Vec::from_iter(members::failed_link(&answers)));
     }
 
     fn add_passing(&mut self, troubles: Vec<String>) {

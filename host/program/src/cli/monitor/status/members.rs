@@ -52,6 +52,22 @@ pub fn missing_hosts(answers: &[&HostStatus]) -> Vec<String> {
     best.hosts.iter().filter_map(of_host).chain(vacancies).chain(applicants).collect()
 }
 
+/// Describes the first link that has failed between hosts that both answer. The next leader may need it, even if none does now.
+pub fn failed_link(answers: &[&HostStatus]) -> Option<String> {
+    let serves = |host: &&HostInfo| {
+        !is_drained(host) && answers.iter().any(|status| status.host_id == host.host_id && status.waiting.is_empty())
+    };
+    let serving: Vec<u64> = best_informed(answers)?.hosts.iter().filter(serves).map(|host| host.host_id).collect();
+    let failed = answers.iter().filter(|status| serving.contains(&status.host_id)).flat_map(|status| {
+        let silent = status.hosts.iter().filter(|host| !host.connected && serving.contains(&host.host_id));
+        silent.map(|host| (host.host_id, status.host_id))
+    });
+    let (from, to) = failed.min()?;
+    Some(format!(
+        "host {from} does not reach host {to}, although both run: check the network between their peer addresses; see docs/operating/repair/no-leader.md"
+    ))
+}
+
 /// Describes the hosts that should vote for a machine and do not, and those that should not. `replicas` are the machine's on the
 /// hosts of `answers`.
 pub fn missing_votes(answers: &[&HostStatus], replicas: &[(u64, &MachineStatus)]) -> Vec<String> {
