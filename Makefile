@@ -159,6 +159,7 @@ bench-data: measured ## A million and ten million rows in and out: time and peak
 
 .PHONY: bench-healing
 bench-healing: measured ## A stalled disk, then two dead hosts of five, under load: the time without writes, and to full redundancy
+	@$(CARGO) build --workspace $(AS_FOR_TESTS)
 	python3 benches/healing.py $(MEASURED) --data $(TARGET_DIR)/bench $(ARGS)
 
 .PHONY: bench-soak
