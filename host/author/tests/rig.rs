@@ -57,7 +57,8 @@ impl Rig {
     /// Uploads the module and activates it.
     pub fn install(&mut self, module: &[u8]) -> Result<()> {
         let inspection = self.compiler.inspect(module)?;
-        ensure!(inspection.version == "0.1.0");
+        // That of a new project, or of a module of this workspace.
+        ensure!(["0.1.0", env!("CARGO_PKG_VERSION")].contains(&&*inspection.version));
         self.pool = DescriptorPool::decode(inspection.service.as_slice())?;
         let digest = Bytes::copy_from_slice(&Digest::of(module).0);
         let part = ModuleChunk {
