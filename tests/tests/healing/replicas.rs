@@ -69,6 +69,7 @@ async fn a_stalled_host_loses_its_replicas_unless_healing_is_paused_and_gets_its
     run(&cluster, 1, "cluster healing pause").await?.json()?;
     cluster.host(4)?.disk()?.stall(Call::Sync, "")?;
     until_status(&cluster, 1, false, "host 4: the disk has stalled").await?;
+    until_status(&cluster, 1, false, "host 4 reports a stalled disk").await?;
     tokio::time::sleep(Duration::from_secs(3)).await;
     until_status(&cluster, 1, false, "healing is paused").await?;
     ensure!(!on_it.is_empty() && !run(&cluster, 1, "audit").await?.stdout.contains("host.lose"));
@@ -145,5 +146,25 @@ async fn a_project_that_began_on_one_host_grows_with_the_cluster_and_follows_its
     until_status(&cluster, 1, true, "one replica: asked.").await?;
     deploy(3).await?;
     until_voters(&cluster, "asked", |now| now.len() == 3).await?;
+    cluster.passed()
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_command_that_waits_for_replicas_does_not_undo_a_later_one() -> Result<()> {
+    let mut cluster = start(Plan::default(), "2s").await?;
+    let only = create(&cluster, "a", 1).await?[0];
+    for id in cluster.ids().into_iter().filter(|id| *id != only) {
+        // The new replicas cannot start.
+        fs::write(cluster.host(id)?.data_dir().join("machines/2"), "")?;
+    }
+    let later = async {
+        until_audited(&cluster, only, &["machine.replicas"]).await?;
+        run(&cluster, only, "machine replicas 1 --machine a --timeout 30s").await?.json()
+    };
+    let (first, _) = tokio::try_join!(run(&cluster, only, "machine replicas 3 --machine a --timeout 30s"), later)?;
+    ensure!(first.code != 0 && format!("{first:?}").contains("another operator"), "{first:?}");
+    until_voters(&cluster, "a", |now| now == [only]).await?;
+    cluster.kill(only)?;
+    until_status(&cluster, only % 3 + 1, false, "has the only replica of a: start it").await?;
     cluster.passed()
 }

@@ -10,6 +10,7 @@ use telegraft_cli_base::{
     output::{Output, counted},
 };
 use telegraft_proto::v1::{MachineReplicas, SetMachineReplicas};
+use tonic::Status;
 
 use crate::cli::{lifecycle, many::is_prefix, moves::until_done};
 
@@ -35,11 +36,18 @@ pub async fn set(
     replicas: u32,
     output: Output,
 ) -> Result<MachineReplicas, Failure> {
-    let (connection, last) = (connection.to_machine(""), Cell::default());
-    let step = async |_| {
-        let request = connection.request(SetMachineReplicas { machines: machines.to_owned(), replicas });
-        let reply = connection.machines().set_replicas(request).await?.into_inner();
-        last.set(reply);
+    let (connection, last) = (connection.to_machine(""), Cell::<MachineReplicas>::default());
+    let step = async |continues: bool| {
+        // Asking for the number again would undo a later change.
+        let asked =
+            SetMachineReplicas { machines: machines.to_owned(), replicas: if continues { 0 } else { replicas } };
+        let reply = connection.machines().set_replicas(connection.request(asked)).await?.into_inner();
+        let before = last.replace(reply);
+        if continues && before.voters != reply.voters && before.machines == reply.machines {
+            return Err(Status::aborted(
+                "another operator, or a change of hosts, has changed the number of replicas meanwhile",
+            ));
+        }
         Ok((reply.moving > 0).then(|| format!("{} still changing", counted(reply.moving.into(), "machine"))))
     };
     until_done(&connection, ("changing the number of replicas", "machine list"), step, output).await?;

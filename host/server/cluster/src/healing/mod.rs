@@ -73,6 +73,16 @@ impl Feature for Healing {
             )
         }));
         problems.warnings.extend(describe_single_replicas(&state));
+        // Such a host may be unable to confirm the caller's token, and to say so itself.
+        let stalled = host.peer_ids().into_iter().filter(|id| host.is_stalled(*id) && !host.is_down(*id));
+        problems
+            .warnings
+            .extend(stalled.map(|id| format!("host {id} reports a stalled disk; see docs/operating/healing.md")));
+        if state.level < HEALING_LEVEL && state.active().any(|one| host.is_missed(one.id)) {
+            problems
+                .warnings
+                .push("the replicas of a missing host are not replaced until all hosts are upgraded".to_owned());
+        }
     }
 
     fn metrics(&self, machines: &Machines, page: &mut Page) {
@@ -99,6 +109,11 @@ fn name_some(state: &State, is_meant: impl Fn(&MachineRecord) -> bool) -> Option
 }
 
 fn describe_loss(state: &State, id: NodeId) -> String {
+    if let Some(ended) = name_some(state, |machine| machine.voters == [id]) {
+        return format!(
+            "host {id} is lost, and has the only replica of {ended}: start it if you can. Otherwise these need their backups; see docs/operating/repair/lost-host.md"
+        );
+    }
     let except = name_some(state, |machine| machine.voters.contains(&id))
         .map(|left| format!(", so far except for {left}: each needs its majority, and a further host with disk space"));
     format!(
@@ -110,7 +125,8 @@ fn describe_loss(state: &State, id: NodeId) -> String {
 /// In a cluster of one host, this would be no news.
 fn describe_single_replicas(state: &State) -> Option<String> {
     state.active().nth(1)?;
-    let single = name_some(state, |machine| machine.replicas == 1 && !is_everywhere(machine))?;
+    let runs = |machine: &MachineRecord| machine.voters.iter().any(|id| !state.lost_hosts.contains(id));
+    let single = name_some(state, |machine| machine.replicas == 1 && !is_everywhere(machine) && runs(machine))?;
     Some(format!(
         "the loss of one host would end the machines with one replica: {single}. `telegraft machine replicas 3 --machine NAME` adds two, and so does `replicas = 3` in a project"
     ))

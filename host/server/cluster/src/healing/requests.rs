@@ -82,14 +82,14 @@ pub async fn pause(machines: &Machines, by: &Requester<'_>, is_paused: bool) -> 
     by.change_directory(Body::PauseHealing(PauseHealing { is_paused })).await.map(drop)
 }
 
-/// Gives machines a number of replicas, unless they have it. Says how many are not there yet.
+/// Gives machines a number of replicas, unless they have it or it is 0. Says how many are not there yet.
 pub async fn set_replicas(
     machines: &Machines,
     by: &Requester<'_>,
     asked: SetMachineReplicas,
 ) -> Result<MachineReplicas, Refusal> {
     let SetMachineReplicas { machines: selector, replicas } = asked;
-    if !matches!(replicas, 1 | 3 | 5) {
+    if !matches!(replicas, 0 | 1 | 3 | 5) {
         return Err(Refusal::bad_call(format!("a machine has 1, 3 or 5 replicas, not {replicas}")));
     }
     if selector.is_empty() || selector == MAIN_NAME {
@@ -104,8 +104,9 @@ pub async fn set_replicas(
         return Err(by.host.unknown_machine(&selector));
     }
     let (survey, _) = survey::take(machines).await;
-    let plan = block_in_place(|| Planner::new(&state, &survey).resize(&selected(&state, &selector), replicas))
-        .map_err(|why| match why {
+    let changed = if replicas == 0 { Vec::new() } else { selected(&state, &selector) };
+    let plan =
+        block_in_place(|| Planner::new(&state, &survey).resize(&changed, replicas)).map_err(|why| match why {
             NotResized::NoMajority(_) => Refusal::new(Cause::NoLeader, why.to_string()),
             NotResized::NoHost(_) => Refusal::new(Cause::NotChanged, why.to_string()),
         })?;
@@ -114,7 +115,10 @@ pub async fn set_replicas(
     }
     let state = by.host.directory.current();
     let all = selected(&state, &selector);
-    let moving: Vec<_> = all.iter().filter(|one| one.replicas != replicas || !survey.has_arrived(one)).collect();
+    if replicas != 0 && all.iter().any(|one| one.replicas != replicas) {
+        return Err(Refusal::new(Cause::NotCaughtUp, "the machines have changed meanwhile: try again"));
+    }
+    let moving: Vec<_> = all.iter().filter(|one| !survey.has_arrived(one)).collect();
     if let Some(first) = moving.first().filter(|_| moving.iter().all(|one| !survey.is_moving(one))) {
         let message =
             format!("the machine {0} waits for a host or a leader: see `telegraft status --machine {0}`", first.name);
