@@ -87,6 +87,20 @@ async fn a_stalled_host_loses_its_replicas_unless_healing_is_paused_and_gets_its
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_replica_that_was_added_during_a_stall_gets_its_data_although_the_machine_is_idle() -> Result<()> {
+    let cluster = start(Plan::default(), "5m").await?;
+    let file = cluster.folder()?.join("main.tar");
+    run(&cluster, 1, &format!("backup {}", file.display())).await?.json()?;
+    cluster.host(3)?.disk()?.stall(Call::Sync, "")?;
+    until_written(&cluster, 1, "main", "first").await?;
+    until_status(&cluster, 1, false, "host 3 reports a stalled disk").await?;
+    run(&cluster, 1, &format!("restore {} --into copy --timeout 30s", file.display())).await?.json()?;
+    cluster.host(3)?.disk()?.resume()?;
+    until_voters(&cluster, "copy", |now| now == [1, 2, 3]).await?;
+    cluster.passed()
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_full_host_sheds_its_replicas_and_gets_no_new_machine() -> Result<()> {
     let cluster = start(Plan { hosts: 5, ..Plan::default() }, "2s").await?;
     let full = create(&cluster, "old", 3).await?[2];

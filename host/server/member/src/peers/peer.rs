@@ -48,6 +48,8 @@ struct Heard {
     /// The name of its engine. Empty until it has opened a stream.
     engine: Arc<str>,
     condition: HostCondition,
+    /// Whether its disk has stalled, and the groups in which it falls behind will be woken afterward.
+    is_excused: bool,
     clock: Option<Origin>,
 }
 
@@ -55,7 +57,13 @@ impl PeerState {
     /// Creates the state of a peer that has not been heard from.
     pub fn new(address: HostAddress, as_of: Index, channel: Channel, for_clients: Channel) -> Self {
         let liveness = Liveness::new(Instant::now());
-        let heard = Heard { liveness, engine: Arc::default(), condition: HostCondition::default(), clock: None };
+        let heard = Heard {
+            liveness,
+            engine: Arc::default(),
+            condition: HostCondition::default(),
+            is_excused: false,
+            clock: None,
+        };
         let heard = Arc::new(Mutex::new(heard));
         let returns = Arc::default();
         Self { address, as_of, channel, for_clients, heard, returns, is_away: false.into(), refusal: Mutex::default() }
@@ -154,6 +162,17 @@ impl PeerState {
 
     pub fn set_away(&self, is_away: bool) {
         self.is_away.store(is_away, Relaxed);
+    }
+
+    /// Whether groups need not wait for the peer's stalled disk.
+    pub fn is_excused(&self) -> bool {
+        self.heard.lock().is_excused
+    }
+
+    /// Excuses the peer while its disk is stalled. Returns whether that has just ended: then the caller must wake those groups.
+    pub fn update_excuse(&self) -> bool {
+        let heard = &mut *self.heard.lock();
+        std::mem::replace(&mut heard.is_excused, heard.condition.disk_stalled) && !heard.is_excused
     }
 
     /// Records that the peer refuses this host.

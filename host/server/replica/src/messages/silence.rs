@@ -3,7 +3,8 @@
 //! Owns how many quiescent nodes are woken at a time. Thousands at once would keep the I/O threads so busy that the hosts seem
 //! silent to each other again. So they take turns, and a call wakes its machine's node itself. If the host is back before all have
 //! had their turn, the others only confirm their leaders: their groups may have continued without them, and be quiescent again.
-//! So do the groups in which that host is a learner: they have not waited for it, and a new one cannot wake them.
+//! So do the groups in which that host is a learner: they have not waited for it, and a new one cannot wake them. Nor have
+//! groups waited for a host whose disk had stalled.
 
 use std::{
     collections::BTreeMap,
@@ -19,7 +20,7 @@ use telegraft_server_member::{
     peers::{liveness::Verdict, peer::PeerState},
 };
 
-use crate::group::{groups::Groups, inbox::NodeHandle};
+use crate::group::{groups::Groups, inbox::NodeHandle, state::GroupState};
 
 /// Maximum number of nodes that are awake because of one host. An election also opens the machine's database on all of its hosts.
 const WOKEN_MAX: usize = 64;
@@ -43,6 +44,17 @@ pub async fn watch(host: Arc<HostState>, groups: Groups) {
                 let missed_messages = has_ended || losses.get(id).is_some_and(|loss| loss.missed_messages);
                 losses.insert(*id, Loss { missed_messages, ..Loss::begin(&host, &groups, *id).await });
             }
+        }
+        for (&id, _) in peers.iter().filter(|(_, peer)| peer.update_excuse()) {
+            let over =
+                || Loss { peer: id, waiting: Vec::new(), woken: Vec::new(), is_over: true, missed_messages: true };
+            let is_behind = |group: &GroupState| {
+                group.leads() && group.progress(id).is_some_and(|has| has < group.positions.last.get())
+            };
+            let loss = losses.entry(id).or_insert_with(over);
+            loss.missed_messages = true;
+            loss.waiting
+                .extend(groups.all().into_iter().filter(|node| is_behind(node.group()) || !node.is_quiescent()));
         }
         for (id, loss) in &mut losses {
             // A host that has left the cluster is no longer missed.

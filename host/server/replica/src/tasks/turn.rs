@@ -289,9 +289,7 @@ impl<S: LogReader> Turn<S> {
             }
             self.node.quiesce_after(self.clock.quiesce_after_ticks(&self.host.settings.raft));
             self.node.excuse_learners(|id| self.host.peer(id).is_some_and(|peer| peer.is_away()));
-            self.node.excuse_stalled(|id| {
-                self.host.peer(id).is_some_and(|peer| peer.condition().disk_stalled && peer.connected())
-            });
+            self.node.excuse_stalled(|id| self.host.peer(id).is_some_and(|peer| peer.is_excused()));
             self.inbox.push(Input::Tick);
             *next += tick;
             if number == TICKS_CAUGHT_UP_MAX {
