@@ -1,4 +1,5 @@
-//! Long work that must not delay the writes of clients: it uses the disk at idle priority, and pauses between its steps.
+//! Long work that must not delay the writes of clients: it uses the disk at idle priority, and pauses between its steps
+//! while it competes with them.
 //!
 //! Only some I/O schedulers (`bfq`, `mq-deadline`) know priorities. With the others, the pauses alone leave room.
 
@@ -7,6 +8,7 @@ use std::{
     io,
     marker::PhantomData,
     path::Path,
+    sync::atomic::{AtomicU64, Ordering::Relaxed},
     thread,
     time::{Duration, Instant},
 };
@@ -16,6 +18,9 @@ pub(crate) const PAUSE_MAX: Duration = Duration::from_millis(20);
 
 /// Bytes that [`sync_in_steps`] writes at a time.
 const SYNC_STEP_BYTES: u32 = 1 << 20;
+
+/// The time that this process has spent on work for which clients wait, in microseconds.
+static FOREGROUND_US: AtomicU64 = AtomicU64::new(0);
 
 /// Syncs a file with many unwritten pages, without pauses. They go to the disk in steps, so that a sync of the log never waits
 /// behind all of them.
@@ -35,6 +40,8 @@ pub struct Background {
     /// The thread's priority before; `None` if it could not be changed.
     usual: Option<i64>,
     step_began: Instant,
+    /// [`FOREGROUND_US`] at that time.
+    foreground_us: u64,
     _stays_on_its_thread: PhantomData<*const ()>,
 }
 
@@ -43,13 +50,25 @@ impl Background {
     #[must_use]
     pub fn begin() -> Self {
         let usual = system::priority().filter(|_| system::set_priority(system::IDLE));
-        Self { usual, step_began: Instant::now(), _stays_on_its_thread: PhantomData }
+        Self {
+            usual,
+            step_began: Instant::now(),
+            foreground_us: FOREGROUND_US.load(Relaxed),
+            _stays_on_its_thread: PhantomData,
+        }
     }
 
-    /// Ends a step: waits as long as it took, so that the work has the disk and a core for at most half of the time.
+    /// Counts work for which clients have waited.
+    pub fn competes_with(time: Duration) {
+        FOREGROUND_US.fetch_add(time.as_micros() as u64, Relaxed);
+    }
+
+    /// Ends a step. On a busy host, waits as long as it took, so that the work has the disk and a core for half of the time.
+    /// On an idle one, it does not wait.
     pub fn pause(&mut self) {
-        thread::sleep(self.step_began.elapsed().min(PAUSE_MAX));
-        self.step_began = Instant::now();
+        let competed = Duration::from_micros(FOREGROUND_US.load(Relaxed).wrapping_sub(self.foreground_us));
+        thread::sleep(self.step_began.elapsed().min(competed * 2).min(PAUSE_MAX));
+        (self.step_began, self.foreground_us) = (Instant::now(), FOREGROUND_US.load(Relaxed));
     }
 
     /// How long the current step has taken.
@@ -59,7 +78,7 @@ impl Background {
 
     /// Writes a file's changed pages to the disk. Unlike a sync, this does not make the file system commit its journal, for which
     /// the syncs of the log would wait.
-    pub(crate) fn write_back(file: &File) -> io::Result<()> {
+    pub fn write_back(file: &File) -> io::Result<()> {
         write_range(file, 0, 0)
     }
 }

@@ -26,6 +26,7 @@
 //! | [`files`], `answer`, `tables` | database files on disk; the results of SQL functions; the kind of a table |
 //! | `budget`, `temporary` | the bounds on the memory of a statement |
 //! | `background`, `pace` | work that leaves the disk to others: long copies; WAL checkpoints |
+//! | `image`, `watched` | a database file that does not change; which chunks of a file are written, and overlays |
 //! | [`checksums`] | a checksum in each page of a file |
 //! | `cost` | the cost of a statement: its compilation, steps by the length of values, temporary files, keys |
 //! | `errors` | SQLite's errors: whether the statement or the host caused them |
@@ -38,7 +39,7 @@
 //! | `policy` | the statements that a guest may run: the authorizer and the other hooks |
 //! | `wal`, `checkpointer` | copying the write-ahead log into the database file; when, and on which thread |
 //! | `connection` | one connection: how it is opened, and lent to a guest |
-//! | `statement`, [`copy()`] | running a guest's statement; copying a database |
+//! | `statement`, `pinned` | running a guest's statement; one commit as an [`Image`] |
 //! | [`compact()`] | copying a database without its free space |
 //! | `settings` | a guest's lookup of a setting |
 //!
@@ -58,19 +59,20 @@ mod checkpointer;
 pub mod checksums;
 mod compact;
 mod connection;
-mod copy;
 mod cost;
 mod effects;
 mod errors;
 pub mod files;
 mod functions;
 mod heap;
+mod image;
 mod limits;
 mod lookups;
 mod marks;
 mod names;
 mod outputs;
 mod pace;
+mod pinned;
 mod policy;
 mod settings;
 mod stack;
@@ -81,21 +83,23 @@ mod temporary;
 mod trace;
 mod value;
 mod wal;
+mod watched;
 
 pub use background::{Background, sync_in_steps};
 pub use bounds::SQL_BYTES_MAX;
 pub use budget::{STATEMENT_BYTES_MAX, enable_memory_budgets};
 pub use compact::{Compacted, compact};
 pub use connection::{CallEnd, Database};
-pub use copy::{CopyOptions, copy};
 pub use cost::{keys::KEY_BYTES_MAX, offsets::copy_offsets, temporary::keep_in as keep_temporary_files_in};
 pub use effects::{Effects, TableChanges};
 pub use errors::{REBUILD, SqlEnd, database_lost, fault, is_guests};
 pub use heap::{keep_less_memory, return_free_memory, stop_counting_memory};
+pub use image::{CHUNK_BYTES, Image};
 pub use limits::SqlLimits;
 pub use marks::{EVERYTHING, Mark};
 pub use names::quote;
 pub use outputs::{CHANGES_PREFIX, ChangedRow, NAME_BYTES_MAX, Output, Outputs};
+pub use pinned::{Pinned, Position, Taken};
 pub use settings::has_settings;
 pub use stack::{STACK_BYTES, THREAD_STACK_BYTES, on_large_stack};
 pub use stamp::Stamp;
@@ -104,6 +108,7 @@ pub use tables::is_without_rowid;
 pub use trace::{Trace, TracedStatement};
 pub use value::{Rows, StoreError, Value};
 pub use wal::CHECKPOINT_BYTES;
+pub use watched::Watched;
 
 /// Version of this crate's results. Raised with every change that could change a result; a part of the engine's name.
 pub const SETTINGS: u32 = 8;

@@ -18,7 +18,7 @@ pub(super) struct System {
 
 pub(super) static SYSTEM: OnceLock<System> = OnceLock::new();
 
-/// The place of what this layer keeps about an open file, after what the system keeps. `T` is at most as large as a pointer.
+/// The place of what this layer keeps about an open file, after what the system keeps. `T` is at most as large as two pointers.
 ///
 /// # Safety
 ///

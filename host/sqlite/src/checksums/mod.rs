@@ -10,6 +10,8 @@
 //! A file has checksums if its header says that pages have 4,096 bytes, 4 of them reserved. Other files pass unchanged. The layer
 //! is the default of the process, so that no connection can write a page without its checksum. Pages in the write-ahead log
 //! are checked by `wal`. Neither results nor charges depend on the layout of pages.
+//!
+//! The layer also reports the writes to a [`Watched`] file, and reads the holes of an overlay from its image.
 
 #![allow(
     unsafe_code,
@@ -20,8 +22,10 @@ mod layer;
 mod wal;
 
 use std::{
-    ffi::{c_int, c_void},
+    ffi::{CStr, OsStr, c_int, c_void},
     io::{self, Read},
+    os::unix::ffi::OsStrExt as _,
+    path::Path,
     ptr, slice,
     sync::{Arc, OnceLock},
 };
@@ -30,17 +34,27 @@ use rusqlite::{
     Connection,
     ffi::{self, sqlite3_file, sqlite3_filename, sqlite3_int64, sqlite3_io_methods, sqlite3_vfs},
 };
-use telegraft_ports::overdue;
+use telegraft_ports::{FaultKind, MachineFault, overdue};
 
 pub(crate) use self::layer::take_damaged;
 use self::layer::{Damaged, PAGE_BYTES, SYSTEM, System, place};
+use crate::{
+    image::CHUNK_BYTES,
+    watched::{Watched, chunks_of},
+};
 
 const SUM_BYTES: usize = 4;
 
 static METHODS: OnceLock<Methods> = OnceLock::new();
 
-/// The I/O methods of database files. The [`place`] of such a file has a `bool`: whether its header was seen, and has room for
-/// checksums.
+/// What the [`place`] of a database file has.
+struct Known {
+    /// Whether its header was seen, and has room for checksums.
+    has_checksums: bool,
+    watched: Option<Arc<Watched>>,
+}
+
+/// The I/O methods of database files.
 struct Methods {
     system: &'static sqlite3_io_methods,
     ours: sqlite3_io_methods,
@@ -88,12 +102,14 @@ pub fn first_damaged(mut file: impl Read, mut pause: impl FnMut()) -> io::Result
 }
 
 /// Whether the header of a file says that its pages have checksums.
-fn says_checksums(header: &[u8]) -> bool {
+#[must_use]
+pub fn says_checksums(header: &[u8]) -> bool {
     let Some(&[high, low, _, _, reserved]) = header.get(16..21) else { return false };
     (usize::from(u16::from_be_bytes([high, low])), usize::from(reserved)) == (PAGE_BYTES, SUM_BYTES)
 }
 
-fn seal_page(number: u64, page: &mut [u8]) {
+/// Gives a page of 4,096 bytes the checksum that fits its bytes and its number, from 1.
+pub fn seal_page(number: u64, page: &mut [u8]) {
     if let Some((content, end)) = page.split_last_chunk_mut() {
         *end = sum(number, content);
     }
@@ -121,6 +137,15 @@ pub(crate) fn query_of_new_file() -> String {
 /// Whether the pages of this connection's file have checksums.
 #[must_use]
 pub fn are_in(conn: &Connection) -> bool {
+    is_known_as(conn, |known| known.has_checksums)
+}
+
+/// Whether this connection's writes would be reported to `watched`.
+pub(crate) fn is_watched_by(conn: &Connection, watched: &Arc<Watched>) -> bool {
+    is_known_as(conn, |known| known.watched.as_ref().is_some_and(|own| Arc::ptr_eq(own, watched)))
+}
+
+fn is_known_as(conn: &Connection, test: impl FnOnce(&Known) -> bool) -> bool {
     let mut file: *mut sqlite3_file = ptr::null_mut();
     // SAFETY: as in `reserve`. SQLite writes a pointer to its open file, which lives as long as the connection. A file
     // with our methods was opened by `open`.
@@ -132,7 +157,7 @@ pub fn are_in(conn: &Connection) -> bool {
             (&raw mut file).cast(),
         );
         let theirs = file.as_ref().map(|file| file.pMethods);
-        METHODS.get().is_some_and(|methods| theirs == Some(&raw const methods.ours)) && *place::<bool>(file)
+        METHODS.get().is_some_and(|methods| theirs == Some(&raw const methods.ours)) && test(&*place::<Known>(file))
     }
 }
 
@@ -153,7 +178,7 @@ pub fn register() -> c_int {
         };
         let file_bytes = (system.szOsFile.unsigned_abs() as usize).next_multiple_of(align_of::<Arc<wal::Sums>>());
         SYSTEM.get_or_init(|| System { open: opens, file_bytes });
-        let room = (file_bytes + size_of::<Arc<wal::Sums>>()) as c_int;
+        let room = (file_bytes + size_of::<Known>()) as c_int;
         let name = c"telegraft-checksums".as_ptr();
         let ours = sqlite3_vfs { szOsFile: room, zName: name, pNext: ptr::null_mut(), xOpen: Some(open), ..*system };
         ffi::sqlite3_vfs_register(Box::leak(Box::new(ours)), 1)
@@ -184,6 +209,7 @@ unsafe extern "C" fn open(
             xRead: Some(read),
             xWrite: Some(write),
             xSync: Some(sync),
+            xClose: Some(close),
             xDeviceCharacteristics: Some(characteristics),
             ..*system
         };
@@ -193,7 +219,10 @@ unsafe extern "C" fn open(
             return ffi::SQLITE_CANTOPEN;
         }
         // The target of VACUUM INTO gets pages before its header.
-        place::<bool>(file).write(ffi::sqlite3_uri_int64(name, c"reserve".as_ptr(), 0) == SUM_BYTES as i64);
+        let has_checksums = ffi::sqlite3_uri_int64(name, c"reserve".as_ptr(), 0) == SUM_BYTES as i64;
+        let path = (!name.is_null()).then(|| Path::new(OsStr::from_bytes(CStr::from_ptr(name).to_bytes())));
+        let watched = path.and_then(Watched::named).inspect(|watched| watched.opened());
+        place::<Known>(file).write(Known { has_checksums, watched });
         (*file).pMethods = &raw const methods.ours;
         code
     }
@@ -207,10 +236,43 @@ unsafe extern "C" fn open(
 /// The file must have been opened as a database by [`open`].
 unsafe fn page_of(file: *mut sqlite3_file, bytes: &[u8], offset: i64) -> Option<u64> {
     // SAFETY: SQLite uses a file on one thread at a time.
-    let has_checksums = unsafe { &mut *place::<bool>(file) };
+    let has_checksums = unsafe { &mut (*place::<Known>(file)).has_checksums };
     *has_checksums |= offset == 0 && says_checksums(bytes);
     let is_page = *has_checksums && bytes.len() == PAGE_BYTES;
     is_page.then(|| offset.unsigned_abs() / PAGE_BYTES as u64 + 1)
+}
+
+unsafe extern "C" fn close(file: *mut sqlite3_file) -> c_int {
+    let closes = METHODS.get().and_then(|methods| methods.system.xClose);
+    // SAFETY: `open` has written the value, and SQLite closes a file once. The argument is SQLite's, passed on unchanged.
+    unsafe {
+        let _known = place::<Known>(file).read();
+        closes.map_or(ffi::SQLITE_IOERR_CLOSE, |closes| closes(file))
+    }
+}
+
+/// SQLite's code for an image that cannot be read.
+fn code_of(fault: &MachineFault) -> c_int {
+    if fault.kind == FaultKind::Damaged { ffi::SQLITE_CORRUPT } else { ffi::SQLITE_IOERR_READ }
+}
+
+/// Records a write that is about to be made. In an overlay, first copies the rest of its chunk with `write`.
+fn before_write(watched: &Watched, (offset, bytes): (u64, usize), write: impl Fn(&[u8], i64) -> c_int) -> c_int {
+    if !watched.has_room() {
+        return ffi::SQLITE_FULL;
+    }
+    for number in chunks_of(offset, bytes) {
+        let code = match watched.below(number).map(|base| base.chunk(number)) {
+            Some(Ok(chunk)) => write(&chunk, number as i64 * CHUNK_BYTES as i64),
+            Some(Err(fault)) => code_of(&fault),
+            None => ffi::SQLITE_OK,
+        };
+        if code != ffi::SQLITE_OK {
+            return code;
+        }
+        watched.record(number);
+    }
+    ffi::SQLITE_OK
 }
 
 /// Syncs as the system does.
@@ -229,7 +291,17 @@ unsafe extern "C" fn read(file: *mut sqlite3_file, to: *mut c_void, amount: c_in
     let _wait = overdue::begin_for_database();
     // SAFETY: the arguments are SQLite's, passed on unchanged. The system fills the whole buffer, after a short read with zeros.
     let (code, bytes, number) = unsafe {
-        let code = reads(file, to, amount, offset);
+        let (watched, start) = ((*place::<Known>(file)).watched.as_deref(), offset.unsigned_abs());
+        let code = match watched.and_then(|watched| watched.below(chunks_of(start, 0).start)) {
+            Some(base) => {
+                let length = usize::try_from(amount).unwrap_or(0);
+                to.cast::<u8>().write_bytes(0, length);
+                let within = base.bytes().saturating_sub(start).min(length as u64) as usize;
+                let read = base.read(start, slice::from_raw_parts_mut(to.cast(), within));
+                read.map_or_else(|fault| code_of(&fault), |()| ffi::SQLITE_OK)
+            }
+            None => reads(file, to, amount, offset),
+        };
         if code != ffi::SQLITE_OK && code != ffi::SQLITE_IOERR_SHORT_READ {
             return code;
         }
@@ -256,6 +328,13 @@ unsafe extern "C" fn write(
     // SAFETY: SQLite passes an open file and a buffer of this length. The copy has the same length.
     unsafe {
         let bytes = slice::from_raw_parts(from.cast::<u8>(), usize::try_from(amount).unwrap_or(0));
+        if let Some(watched) = &(*place::<Known>(file)).watched {
+            let write = |chunk: &[u8], at| writes(file, chunk.as_ptr().cast(), chunk.len() as c_int, at);
+            let code = before_write(watched, (offset.unsigned_abs(), bytes.len()), write);
+            if code != ffi::SQLITE_OK {
+                return code;
+            }
+        }
         match page_of(file, bytes, offset).zip(<[u8; PAGE_BYTES]>::try_from(bytes).ok()) {
             Some((number, mut page)) => {
                 seal_page(number, &mut page);

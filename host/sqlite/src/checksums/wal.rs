@@ -8,8 +8,9 @@ use std::{
     fs,
     num::NonZeroU32,
     os::unix::{ffi::OsStrExt as _, fs::MetadataExt as _},
+    path::Path,
     ptr, slice,
-    sync::{Arc, OnceLock},
+    sync::{Arc, OnceLock, Weak},
 };
 
 use parking_lot::Mutex;
@@ -17,6 +18,7 @@ use rusqlite::ffi::{self, sqlite3_file, sqlite3_filename, sqlite3_int64, sqlite3
 use telegraft_ports::overdue;
 
 use super::layer::{Damaged, PAGE_BYTES, place};
+use crate::watched::Watched;
 
 /// Bytes before the first frame, and before the page in each frame.
 const HEAD_BYTES: usize = 32;
@@ -28,6 +30,7 @@ pub(super) struct Sums {
     /// Device and inode.
     id: (u64, u64),
     of_frames: Mutex<Vec<Option<NonZeroU32>>>,
+    database: Weak<Watched>,
 }
 
 /// The files that are open.
@@ -69,7 +72,8 @@ impl Sums {
 pub(super) unsafe fn watch(name: sqlite3_filename, file: *mut sqlite3_file) -> c_int {
     // SAFETY: a WAL has a name, and an open file has methods, which live forever. `close` drops what is written here.
     unsafe {
-        let found = fs::metadata(OsStr::from_bytes(CStr::from_ptr(name).to_bytes()));
+        let name = CStr::from_ptr(name).to_bytes();
+        let found = fs::metadata(OsStr::from_bytes(name));
         let (Ok(found), Some(system)) = (found, (*file).pMethods.as_ref()) else { return ffi::SQLITE_CANTOPEN };
         let ours = sqlite3_io_methods {
             xRead: Some(read),
@@ -83,7 +87,9 @@ pub(super) unsafe fn watch(name: sqlite3_filename, file: *mut sqlite3_file) -> c
             return ffi::SQLITE_CANTOPEN;
         }
         let id = (found.dev(), found.ino());
-        let new = || Arc::new(Sums { id, of_frames: Mutex::default() });
+        let database = name.strip_suffix(b"-wal").and_then(|name| Watched::named(Path::new(OsStr::from_bytes(name))));
+        let database = database.as_ref().map(Arc::downgrade).unwrap_or_default();
+        let new = || Arc::new(Sums { id, of_frames: Mutex::default(), database });
         place::<Arc<Sums>>(file).write(Arc::clone(OPEN.lock().entry(id).or_insert_with(new)));
         (*file).pMethods = ours;
     }
@@ -148,7 +154,11 @@ unsafe extern "C" fn write(
     unsafe {
         let bytes = slice::from_raw_parts(from.cast::<u8>(), usize::try_from(amount).unwrap_or(0));
         if let Some((frame, page)) = page_in(bytes, offset) {
-            (*place::<Arc<Sums>>(file)).record(frame, page);
+            let sums = &*place::<Arc<Sums>>(file);
+            if sums.database.upgrade().is_some_and(|database| !database.has_room()) {
+                return ffi::SQLITE_FULL;
+            }
+            sums.record(frame, page);
         }
         writes(file, from, amount, offset)
     }

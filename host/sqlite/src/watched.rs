@@ -1,0 +1,176 @@
+//! [`Watched`]: when this process has last written each chunk of a database file. The [layer](crate::checksums) under SQLite
+//! reports the writes. These come from WAL checkpoints, so a commit costs nothing here. Nothing of it outlives the process.
+//!
+//! An *overlay* is a watched file that begins as one hole. The chunks that were never written are read from an [`Image`].
+
+use std::{
+    collections::BTreeMap,
+    fs::{self, File},
+    ops::Range,
+    os::unix::fs::MetadataExt as _,
+    path::{Path, PathBuf},
+    sync::{
+        Arc, Weak,
+        atomic::{AtomicU64, Ordering::SeqCst},
+    },
+};
+
+use parking_lot::Mutex;
+use telegraft_ports::{MachineFault, free_bytes};
+
+use crate::{
+    files::{file_fault, remove_database},
+    image::{CHUNK_BYTES, Image},
+};
+
+/// Number of writes between two looks at the free disk space.
+const WRITES_PER_LOOK: u64 = 256;
+
+/// The watched files, by the names that SQLite gives them.
+static ALL: Mutex<BTreeMap<PathBuf, Weak<Watched>>> = Mutex::new(BTreeMap::new());
+/// Orders writes and [ticks](tick). Never 0.
+static CLOCK: AtomicU64 = AtomicU64::new(1);
+
+/// A time that is later than all writes so far.
+pub(crate) fn tick() -> u64 {
+    CLOCK.fetch_add(1, SeqCst) + 1
+}
+
+/// The chunks that have these bytes of a file.
+pub(crate) fn chunks_of(offset: u64, bytes: usize) -> Range<usize> {
+    (offset / CHUNK_BYTES as u64) as usize..(offset + bytes as u64).div_ceil(CHUNK_BYTES as u64) as usize
+}
+
+/// A database file whose writes are recorded, by all connections that are opened while this exists.
+pub struct Watched {
+    path: PathBuf,
+    base: Option<Arc<dyn Image>>,
+    writes: Mutex<Writes>,
+    /// The disk space that its writes must leave free, or 0.
+    left: AtomicU64,
+    /// Number of writes since that was set.
+    counted: AtomicU64,
+    /// Locked while a commit is pinned, so that a later pin has a later time.
+    pub(crate) pinning: Mutex<()>,
+}
+
+#[derive(Default)]
+struct Writes {
+    /// The time of each chunk's last write, or 0.
+    times: Vec<u64>,
+    /// Before this time, the file may have changed in other ways.
+    known_since: u64,
+    inode: Option<u64>,
+}
+
+impl Watched {
+    /// Watches a file in a folder that exists. What has changed before is unknown.
+    ///
+    /// # Errors
+    ///
+    /// If the folder cannot be found.
+    pub fn new(path: &Path) -> Result<Arc<Watched>, MachineFault> {
+        let path = resolved(path)?;
+        let watched = Watched::named(&path).unwrap_or_else(|| Watched::register(path, None));
+        watched.forget();
+        Ok(watched)
+    }
+
+    /// Creates an overlay, in which SQLite finds the content of `base`. It is no database once the result is dropped.
+    ///
+    /// # Errors
+    ///
+    /// If the file cannot be created.
+    pub fn over(path: &Path, base: Arc<dyn Image>) -> Result<Arc<Watched>, MachineFault> {
+        remove_database(path)?;
+        File::create(path).and_then(|file| file.set_len(base.bytes())).map_err(|e| file_fault("create", path, e))?;
+        Ok(Watched::register(resolved(path)?, Some(base)))
+    }
+
+    fn register(path: PathBuf, base: Option<Arc<dyn Image>>) -> Arc<Watched> {
+        let (writes, left, counted, pinning) = Default::default();
+        let watched = Arc::new(Watched { path: path.clone(), base, writes, left, counted, pinning });
+        ALL.lock().insert(path, Arc::downgrade(&watched));
+        watched
+    }
+
+    pub(crate) fn named(path: &Path) -> Option<Arc<Watched>> {
+        ALL.lock().get(path).and_then(Weak::upgrade)
+    }
+
+    /// The file.
+    #[must_use]
+    pub fn path(&self) -> &Path {
+        &self.path
+    }
+
+    /// What an overlay lies over; `None` for another file.
+    #[must_use]
+    pub fn base(&self) -> Option<&Arc<dyn Image>> {
+        self.base.as_ref()
+    }
+
+    /// Declares that the file may have changed unseen.
+    pub fn forget(&self) {
+        self.writes.lock().known_since = tick();
+    }
+
+    /// Has writes to the file and its WAL fail as on a full disk, while no more than `bytes` are free.
+    pub fn leave_free(&self, bytes: u64) {
+        self.left.store(bytes, SeqCst);
+    }
+
+    /// Whether the next write may be made.
+    pub(crate) fn has_room(&self) -> bool {
+        let left = self.left.load(SeqCst);
+        left == 0
+            || !self.counted.fetch_add(1, SeqCst).is_multiple_of(WRITES_PER_LOOK)
+            || !free_bytes(&self.path).is_ok_and(|free| free <= left)
+    }
+
+    /// Notices whether another file has got the name. Called for each new connection.
+    pub(crate) fn opened(&self) {
+        let inode = fs::metadata(&self.path).map(|file| file.ino()).ok();
+        let mut writes = self.writes.lock();
+        if inode.is_none() || writes.inode != inode {
+            (writes.inode, writes.known_since) = (inode, tick());
+        }
+    }
+
+    /// Records a write. Called before it is made.
+    pub(crate) fn record(&self, chunk: usize) {
+        let times = &mut self.writes.lock().times;
+        if times.len() <= chunk {
+            times.resize(chunk + 1, 0);
+        }
+        times[chunk] = CLOCK.load(SeqCst);
+    }
+
+    /// The image that has a chunk in place of the file.
+    pub(crate) fn below(&self, chunk: usize) -> Option<&dyn Image> {
+        let is_unwritten = || self.writes.lock().times.get(chunk).is_none_or(|time| *time == 0);
+        self.base.as_deref().filter(|base| chunk < base.chunks() && is_unwritten())
+    }
+
+    /// For each chunk up to the last written one, whether it was written since a time; `None` if that is unknown.
+    pub(crate) fn written_since(&self, since: u64) -> Option<Vec<bool>> {
+        let writes = self.writes.lock();
+        (since > writes.known_since).then(|| writes.times.iter().map(|time| *time >= since).collect())
+    }
+}
+
+impl Drop for Watched {
+    fn drop(&mut self) {
+        let mut all = ALL.lock();
+        if all.get(&self.path).is_some_and(|watched| watched.strong_count() == 0) {
+            all.remove(&self.path);
+        }
+    }
+}
+
+/// The path without symbolic links, as SQLite passes it to its layers.
+fn resolved(path: &Path) -> Result<PathBuf, MachineFault> {
+    let (folder, name) = (path.parent().unwrap_or(path), path.file_name().unwrap_or_default());
+    let found = path.canonicalize().or_else(|_| folder.canonicalize().map(|folder| folder.join(name)));
+    found.map_err(|e| file_fault("find", folder, e))
+}

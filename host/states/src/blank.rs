@@ -1,0 +1,275 @@
+//! [`Blank`]: a database without the bytes of deleted rows, whose pages keep their numbers. So it shares most chunks with an
+//! earlier one, which a copy by VACUUM does not. Terms and offsets are those of <https://www.sqlite.org/fileformat2.html>.
+//!
+//! | where deleted bytes remain | what is there instead |
+//! |---|---|
+//! | free pages, and the rest of the pages that list them | zeros |
+//! | the gap, the free blocks and the fragments of a b-tree's page | zeros |
+//! | the rest of a row's last overflow page | zeros |
+//! | a key in a table's interior page, which may be the id of a deleted row | the highest id to its left, in as many bytes |
+
+use std::{ops::Range, sync::Arc};
+
+use telegraft_ports::{FaultKind, MachineFault};
+use telegraft_sqlite::{
+    Image,
+    checksums::{says_checksums, seal_page},
+};
+
+use crate::effort::Effort;
+
+/// Size of the file's header, with which page 1 begins.
+const HEADER_BYTES: usize = 100;
+/// Maximum depth of a b-tree. SQLite takes a deeper one for damaged too.
+const DEPTH_MAX: usize = 20;
+/// The first bytes of the pages of b-trees.
+const INDEX_INTERIOR: u8 = 2;
+const TABLE_INTERIOR: u8 = 5;
+const INDEX_LEAF: u8 = 10;
+const TABLE_LEAF: u8 = 13;
+
+/// What a page is used for.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Role {
+    /// Nothing leads to it, as to the lock-byte page. It stays as it is.
+    Unknown,
+    Free,
+    /// An overflow page or a trunk of the free list, of which so many bytes count.
+    Filled(usize),
+    /// A page of a b-tree, with the highest row id in it or below it.
+    Tree(Option<i64>),
+}
+
+/// A page of a b-tree.
+struct Node {
+    cells: Vec<Cell>,
+    rightmost: Option<usize>,
+    /// The headers, the pointers to the cells, and the heads of the free blocks.
+    structure: Vec<Range<usize>>,
+}
+
+struct Cell {
+    bytes: Range<usize>,
+    child: Option<usize>,
+    row_id: Option<i64>,
+    /// The first overflow page, and the bytes in all of them.
+    overflow: Option<(usize, usize)>,
+}
+
+/// An image in which SQLite finds the same rows as in another one, and nobody finds anything else.
+pub struct Blank {
+    image: Arc<dyn Image>,
+    page_bytes: usize,
+    /// The bytes of a page without the reserved ones.
+    usable: usize,
+    has_checksums: bool,
+    /// By the page's number, from 1.
+    roles: Vec<Role>,
+}
+
+impl Blank {
+    /// Reads all pages that are in use. `roots` has the root pages that `sqlite_schema` lists.
+    ///
+    /// # Errors
+    ///
+    /// If the image cannot be read, or is damaged.
+    pub fn new(image: Arc<dyn Image>, roots: &[u32], effort: &mut Effort<'_>) -> Result<Blank, MachineFault> {
+        let mut header = [0; HEADER_BYTES];
+        image.read(0, &mut header)?;
+        let page_bytes = number_at(&header, 16, 2).map_or(0, |bytes| if bytes == 1 { 1 << 16 } else { bytes });
+        if page_bytes < 512 || !page_bytes.is_power_of_two() || !image.bytes().is_multiple_of(page_bytes as u64) {
+            return Err(damaged(1));
+        }
+        let roles = vec![Role::Unknown; (image.bytes() / page_bytes as u64) as usize + 1];
+        let (usable, has_checksums) = (page_bytes - usize::from(header[20]), says_checksums(&header));
+        let mut blank = Blank { image, page_bytes, usable, has_checksums, roles };
+        for root in [1].iter().chain(roots) {
+            blank.walk_tree(*root as usize, 0, effort)?;
+        }
+        blank.walk_free_list(number_at(&header, 32, 4).unwrap_or(0), effort)?;
+        Ok(blank)
+    }
+
+    /// Gives a page its only role. This ends each cycle, and keeps a page that is in use from being taken for free.
+    fn claim(&mut self, number: usize, role: Role) -> Result<(), MachineFault> {
+        let unclaimed = self.roles.get_mut(number).filter(|known| number > 0 && **known == Role::Unknown);
+        *unclaimed.ok_or_else(|| damaged(number))? = role;
+        Ok(())
+    }
+
+    /// Returns the highest row id.
+    fn walk_tree(&mut self, number: usize, depth: usize, effort: &mut Effort<'_>) -> Result<Option<i64>, MachineFault> {
+        self.claim(number, Role::Tree(None))?;
+        effort.has_read(self.page_bytes)?;
+        let node = node_of(number, &self.checked(number)?).filter(|_| depth <= DEPTH_MAX);
+        let node = node.ok_or_else(|| damaged(number))?;
+        for (mut next, mut left) in node.cells.iter().filter_map(|cell| cell.overflow) {
+            while left > 0 {
+                let here = left.min(self.usable - 4);
+                self.claim(next, Role::Filled(4 + here))?;
+                effort.has_read(self.page_bytes)?;
+                (next, left) = (number_at(&self.checked(next)?, 0, 4).unwrap_or(0), left - here);
+            }
+        }
+        let mut highest = node.cells.last().and_then(|cell| cell.row_id);
+        for child in node.cells.iter().filter_map(|cell| cell.child).chain(node.rightmost) {
+            highest = self.walk_tree(child, depth + 1, effort)?;
+        }
+        self.roles[number] = Role::Tree(highest);
+        Ok(highest)
+    }
+
+    fn walk_free_list(&mut self, mut trunk: usize, effort: &mut Effort<'_>) -> Result<(), MachineFault> {
+        while trunk != 0 {
+            self.claim(trunk, Role::Free)?;
+            effort.has_read(self.page_bytes)?;
+            let page = self.checked(trunk)?;
+            let end = 8 + 4 * number_at(&page, 4, 4).unwrap_or(0);
+            for leaf in page.get(8..end).ok_or_else(|| damaged(trunk))?.as_chunks().0 {
+                self.claim(u32::from_be_bytes(*leaf) as usize, Role::Free)?;
+            }
+            self.roles[trunk] = Role::Filled(end);
+            trunk = number_at(&page, 0, 4).unwrap_or(0);
+        }
+        Ok(())
+    }
+
+    fn original(&self, number: usize) -> Result<Vec<u8>, MachineFault> {
+        let mut page = vec![0; self.page_bytes];
+        self.image.read((number as u64 - 1) * self.page_bytes as u64, &mut page).map(|()| page)
+    }
+
+    /// The usable bytes of a page. A damaged one must not get a checksum that fits.
+    fn checked(&self, number: usize) -> Result<Vec<u8>, MachineFault> {
+        let mut page = self.original(number)?;
+        let sum = page.last_chunk::<4>().copied();
+        if self.has_checksums {
+            seal_page(number as u64, &mut page);
+        }
+        if page.last_chunk() != sum.as_ref() {
+            return Err(damaged(number));
+        }
+        page.truncate(self.usable);
+        Ok(page)
+    }
+
+    fn page(&self, number: usize) -> Result<Vec<u8>, MachineFault> {
+        let mut page = vec![0; self.page_bytes];
+        match *self.roles.get(number).ok_or_else(|| damaged(number))? {
+            Role::Unknown => return self.original(number),
+            Role::Free => {}
+            Role::Filled(bytes) => page[..bytes].copy_from_slice(&self.checked(number)?[..bytes]),
+            Role::Tree(_) => {
+                let from = self.checked(number)?;
+                let Node { cells, structure, .. } = node_of(number, &from).ok_or_else(|| damaged(number))?;
+                for used in cells.iter().map(|cell| cell.bytes.clone()).chain(structure) {
+                    page[used.clone()].copy_from_slice(&from[used]);
+                }
+                for Cell { bytes, child, row_id, .. } in cells {
+                    if let Some(&Role::Tree(Some(highest))) = child.and_then(|child| self.roles.get(child))
+                        && row_id.is_some_and(|key| highest < key)
+                    {
+                        put_key(&mut page[bytes.start + 4..bytes.end], highest);
+                    }
+                }
+            }
+        }
+        if self.has_checksums {
+            seal_page(number as u64, &mut page);
+        }
+        Ok(page)
+    }
+}
+
+impl Image for Blank {
+    fn bytes(&self) -> u64 {
+        self.image.bytes()
+    }
+
+    fn read(&self, mut offset: u64, mut to: &mut [u8]) -> Result<(), MachineFault> {
+        while !to.is_empty() {
+            let page = self.page((offset / self.page_bytes as u64) as usize + 1)?;
+            let rest = &page[(offset % self.page_bytes as u64) as usize..];
+            let part;
+            (part, to) = to.split_at_mut(to.len().min(rest.len()));
+            part.copy_from_slice(&rest[..part.len()]);
+            offset += part.len() as u64;
+        }
+        Ok(())
+    }
+}
+
+/// Parses the usable bytes of a page. All ranges of the result lie within them.
+fn node_of(number: usize, page: &[u8]) -> Option<Node> {
+    let head = if number == 1 { HEADER_BYTES } else { 0 };
+    let kind = *page.get(head)?;
+    let (pointers, rightmost) = match kind {
+        INDEX_INTERIOR | TABLE_INTERIOR => (head + 12, Some(number_at(page, head + 8, 4)?)),
+        INDEX_LEAF | TABLE_LEAF => (head + 8, None),
+        _ => return None,
+    };
+    let end = pointers + 2 * number_at(page, head + 3, 2)?;
+    let starts = page.get(pointers..end)?.as_chunks().0.iter();
+    let cells = starts.map(|start| cell_at(page, kind, u16::from_be_bytes(*start).into())).collect::<Option<_>>()?;
+    let (mut structure, mut block) = (Vec::new(), number_at(page, head + 1, 2)?);
+    while block != 0 {
+        structure.push(block..block + 4);
+        block = number_at(page.get(block..block + 4)?, 0, 2).filter(|next| *next == 0 || *next > block)?;
+    }
+    structure.push(0..end);
+    Some(Node { cells, rightmost, structure })
+}
+
+fn cell_at(page: &[u8], kind: u8, start: usize) -> Option<Cell> {
+    let child = if matches!(kind, INDEX_INTERIOR | TABLE_INTERIOR) { Some(number_at(page, start, 4)?) } else { None };
+    let mut at = start + child.map_or(0, |_| 4);
+    let payload = if kind == TABLE_INTERIOR { 0 } else { u32::try_from(take_varint(page, &mut at)?).ok()? as usize };
+    let row_id = if matches!(kind, TABLE_INTERIOR | TABLE_LEAF) { Some(take_varint(page, &mut at)?) } else { None };
+    let usable = page.len();
+    let local_max = if kind == TABLE_LEAF { usable - 35 } else { (usable - 12) * 64 / 255 - 23 };
+    if payload <= local_max {
+        return (at + payload <= usable).then_some(Cell { bytes: start..at + payload, child, row_id, overflow: None });
+    }
+    let local_min = (usable - 12) * 32 / 255 - 23;
+    let filling = local_min + (payload - local_min) % (usable - 4);
+    let local = if filling <= local_max { filling } else { local_min };
+    let overflow = Some((number_at(page, at + local, 4)?, payload - local));
+    Some(Cell { bytes: start..at + local + 4, child, row_id, overflow })
+}
+
+/// A big-endian number of this many bytes.
+fn number_at(page: &[u8], at: usize, bytes: usize) -> Option<usize> {
+    Some(page.get(at..at + bytes)?.iter().fold(0, |number, byte| (number << 8) | usize::from(*byte)))
+}
+
+fn take_varint(page: &[u8], at: &mut usize) -> Option<i64> {
+    let mut value = 0;
+    for (count, byte) in page.get(*at..)?.iter().enumerate() {
+        *at += 1;
+        if count == 8 {
+            return Some((value << 8) | i64::from(*byte));
+        }
+        value = (value << 7) | i64::from(byte & 0x7f);
+        if *byte < 0x80 {
+            return Some(value);
+        }
+    }
+    None
+}
+
+/// Overwrites the varint of a higher key. A negative one needs nine bytes; where there are fewer, 0 divides the same rows.
+fn put_key(varint: &mut [u8], key: i64) {
+    let mut rest = if varint.len() == 9 { key } else { key.max(0) };
+    let last = varint.len() - 1;
+    for (at, byte) in varint.iter_mut().enumerate().rev() {
+        (*byte, rest) = match at {
+            8 => (rest as u8, rest >> 8),
+            _ if at == last => (rest as u8 & 0x7f, rest >> 7),
+            _ => (rest as u8 | 0x80, rest >> 7),
+        };
+    }
+}
+
+fn damaged(number: usize) -> MachineFault {
+    MachineFault::new(format!("page {number} of a database is damaged")).of_kind(FaultKind::Damaged)
+}

@@ -1,0 +1,175 @@
+//! [`Bundle`]: several states as one file for another host, with each chunk once and compressed. The sender never writes that
+//! file, and the receiver keeps it as a file of chunks.
+//!
+//! | bytes | what |
+//! |---|---|
+//! | 32 | its id |
+//! | 1 | the number of states |
+//! | for each state | its [list](crate::list), with its label in place of a file's number, and offsets in the bundle |
+//! | the rest | the chunks |
+
+use std::{
+    fs::File,
+    io::{self, Read as _},
+    ops::Range,
+    path::{Path, PathBuf},
+    sync::Arc,
+};
+
+use telegraft_ports::MachineFault;
+use telegraft_sqlite::Image;
+
+use crate::{
+    list::{Id, List, Place, damaged, if_sound, unreadable},
+    state::State,
+    store::Store,
+};
+
+/// Bytes before the first list.
+const HEAD_BYTES: u64 = size_of::<Id>() as u64 + 1;
+
+/// States, each with a number that tells the receiver what it is.
+type Labeled = [(u64, Arc<State>)];
+
+/// The file that has several states.
+pub struct Bundle {
+    /// All before the chunks.
+    head: Vec<u8>,
+    runs: Vec<Run>,
+    bytes: u64,
+}
+
+/// Chunks that follow each other both in a bundle and on the sender's disk.
+struct Run {
+    /// The offset in the bundle.
+    start: u64,
+    state: Arc<State>,
+    stored: Range<u64>,
+}
+
+impl Bundle {
+    /// The id and the size of the bundle of these states. Bundles with equal ids have equal bytes.
+    #[must_use]
+    pub fn describe(states: &Labeled) -> ([u8; 32], u64) {
+        let (mut id, mut bytes) = (blake3::Hasher::new(), HEAD_BYTES);
+        for (at, (label, state)) in states.iter().enumerate() {
+            id.update(&label.to_le_bytes()).update(&state.id);
+            let earlier = || states[..at].iter().map(|(_, state)| &state.list);
+            let own = state
+                .list
+                .places
+                .iter()
+                .enumerate()
+                .filter(|(number, place)| same(earlier(), *number, place).is_none());
+            bytes += state.list.encoded_bytes() + own.map(|(_, place)| u64::from(place.bytes)).sum::<u64>();
+        }
+        (*id.finalize().as_bytes(), bytes)
+    }
+
+    /// The bundle of at most 255 states.
+    #[must_use]
+    pub fn new(states: &Labeled) -> Bundle {
+        let mut head = [&Bundle::describe(states).0[..], &[states.len() as u8]].concat();
+        let mut bytes = HEAD_BYTES + states.iter().map(|(_, state)| state.list.encoded_bytes()).sum::<u64>();
+        let (mut lists, mut runs) = (Vec::<List>::new(), Vec::<Run>::new());
+        for (label, state) in states {
+            let moved = |(number, place): (usize, &Place)| {
+                same(lists.iter(), number, place).unwrap_or_else(|| {
+                    let start = bytes;
+                    match runs.last_mut() {
+                        Some(run) if Arc::ptr_eq(&run.state, state) && run.stored.end == place.offset => {
+                            run.stored.end = place.range().end
+                        }
+                        _ => runs.push(Run { start, state: state.clone(), stored: place.range() }),
+                    }
+                    bytes += u64::from(place.bytes);
+                    Place { offset: start, ..*place }
+                })
+            };
+            let places = state.list.places.iter().enumerate().map(moved).collect();
+            lists.push(List { file: *label, bytes: state.list.bytes, places });
+        }
+        for list in lists {
+            // A vector takes all bytes.
+            let _ = list.encode(&mut head);
+        }
+        Bundle { head, runs, bytes }
+    }
+
+    /// Reads all of a file, and returns whether it is the bundle with this id.
+    ///
+    /// # Errors
+    ///
+    /// If it cannot be read.
+    pub fn is_intact(path: &Path, id: &[u8]) -> Result<bool, MachineFault> {
+        let check = || {
+            let (found, lists) = read_head(path)?;
+            let states = lists.into_iter().map(|list| State::new(list, path.to_owned(), Arc::new(())));
+            let states = states.collect::<Result<Vec<_>, _>>()?;
+            for (at, state) in states.iter().enumerate() {
+                let is_own = |number: &usize| !states[..at].iter().any(|earlier| earlier.shares(state, *number));
+                (0..state.chunks()).filter(is_own).try_for_each(|number| state.chunk(number).map(drop))?;
+            }
+            Ok(found == id)
+        };
+        Ok(if_sound(check())? == Some(true))
+    }
+
+    /// Moves a synced bundle into a store. Each state gets its list at the path for its label.
+    ///
+    /// # Errors
+    ///
+    /// If the file is no bundle, or a file cannot be written.
+    pub fn unpack(path: &Path, store: &Store, path_of: impl Fn(u64) -> PathBuf) -> Result<(), MachineFault> {
+        let placed = |(list, _): (List, Id)| {
+            let path = path_of(list.file);
+            (list, path)
+        };
+        store.adopt(path, read_head(path)?.1.into_iter().map(placed).collect())
+    }
+}
+
+/// The place of an equal chunk in one of these lists.
+fn same<'a>(lists: impl Iterator<Item = &'a List>, number: usize, place: &Place) -> Option<Place> {
+    lists.filter_map(|list| list.places.get(number)).find(|other| other.hash == place.hash).copied()
+}
+
+fn read_head(path: &Path) -> Result<(Id, Vec<(List, Id)>), MachineFault> {
+    let read = || {
+        let (mut file, mut id, mut count) = (File::open(path)?, Id::default(), [0]);
+        file.read_exact(&mut id)?;
+        file.read_exact(&mut count)?;
+        io::Result::Ok((id, (0..count[0]).map(|_| List::decode(&mut file)).collect::<io::Result<Vec<_>>>()?))
+    };
+    let (id, lists) = read().map_err(|e| unreadable(path, e))?;
+    // No checksum covers the number of lists, but the first chunk follows the last of them.
+    let end = HEAD_BYTES + lists.iter().map(|(list, _)| list.encoded_bytes()).sum::<u64>();
+    match lists.first().and_then(|(list, _)| list.places.first()) {
+        Some(place) if place.offset == end => Ok((id, lists)),
+        _ => Err(damaged(path, "a state is missing")),
+    }
+}
+
+impl Image for Bundle {
+    fn bytes(&self) -> u64 {
+        self.bytes
+    }
+
+    fn read(&self, mut offset: u64, mut to: &mut [u8]) -> Result<(), MachineFault> {
+        if offset.saturating_add(to.len() as u64) > self.bytes {
+            return Err(MachineFault::new("a snapshot was read beyond its end"));
+        }
+        while !to.is_empty() {
+            let next = self.runs.partition_point(|run| run.start <= offset);
+            let left = self.runs.get(next).map_or(self.bytes, |run| run.start) - offset;
+            let part;
+            (part, to) = to.split_at_mut(left.min(to.len() as u64) as usize);
+            match self.runs[..next].last() {
+                Some(run) => run.state.read_stored(run.stored.start + offset - run.start, part)?,
+                None => part.copy_from_slice(&self.head[offset as usize..][..part.len()]),
+            }
+            offset += part.len() as u64;
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,45 @@
+//! The hash of a chunk, and its stored form: one Zstandard frame.
+
+use std::cell::RefCell;
+
+use telegraft_ports::MachineFault;
+use telegraft_sqlite::CHUNK_BYTES;
+use zstd::bulk::{Compressor, Decompressor};
+
+/// The first 160 bits of the BLAKE3 of a chunk.
+pub type Hash = [u8; 20];
+
+/// Maximum size of a chunk's stored form.
+pub const STORED_BYTES_MAX: usize = CHUNK_BYTES + 256;
+
+/// The fastest level that still codes single bytes by their frequency.
+const LEVEL: i32 = 1;
+
+thread_local! {
+    static COMPRESSOR: RefCell<Compressor<'static>> = RefCell::default();
+    static DECOMPRESSOR: RefCell<Decompressor<'static>> = RefCell::default();
+}
+
+/// The hash of a chunk.
+#[must_use]
+pub fn hash(chunk: &[u8]) -> Hash {
+    blake3::hash(chunk).as_bytes().first_chunk().copied().unwrap_or_default()
+}
+
+/// The stored form of a chunk.
+///
+/// # Errors
+///
+/// If there is no memory for it.
+pub fn pack(chunk: &[u8]) -> Result<Vec<u8>, MachineFault> {
+    let packed =
+        COMPRESSOR.with_borrow_mut(|zstd| zstd.set_compression_level(LEVEL).and_then(|()| zstd.compress(chunk)));
+    packed.map_err(|error| MachineFault::new("a chunk cannot be compressed").caused_by(error))
+}
+
+/// The chunk with this stored form and this hash; `None` if it is damaged.
+#[must_use]
+pub fn unpack(stored: &[u8], expected: &Hash) -> Option<Vec<u8>> {
+    let chunk = DECOMPRESSOR.with_borrow_mut(|zstd| zstd.decompress(stored, CHUNK_BYTES)).ok()?;
+    (hash(&chunk) == *expected).then_some(chunk)
+}

@@ -1,0 +1,90 @@
+//! The parts of a file of chunks that no state uses. They are erased, so that no deleted row outlives its last state, and new
+//! chunks fill them. So no chunk is ever moved.
+
+use std::{collections::BTreeSet, fs::File, io, ops::Range, os::unix::fs::FileExt as _};
+
+use crate::list::List;
+
+/// Bytes that are erased at a time. The file system's journal waits meanwhile, and with it the syncs of the log.
+const STEP_BYTES: u64 = 4 << 20;
+
+/// The parts of a file that states use.
+#[derive(Default)]
+pub(crate) struct Used(Vec<Range<u64>>);
+
+impl Used {
+    pub(crate) fn add(&mut self, list: &List) {
+        for range in list.places.iter().map(|place| place.range()) {
+            match self.0.last_mut() {
+                Some(last) if last.end == range.start => last.end = range.end,
+                _ => self.0.push(range),
+            }
+        }
+    }
+
+    pub(crate) fn into_gaps(mut self) -> Gaps {
+        self.0.sort_unstable_by_key(|range| range.start);
+        let mut gaps = Gaps::default();
+        for range in self.0 {
+            if range.start > gaps.end {
+                gaps.within.insert((range.start - gaps.end, gaps.end));
+            }
+            gaps.end = gaps.end.max(range.end);
+        }
+        gaps
+    }
+}
+
+#[derive(Default)]
+pub(crate) struct Gaps {
+    /// The size and the offset of each.
+    within: BTreeSet<(u64, u64)>,
+    /// Nothing is used from here on.
+    pub end: u64,
+}
+
+impl Gaps {
+    /// Takes the smallest gap that has room, or the end. Returns the offset.
+    pub(crate) fn take(&mut self, bytes: u64) -> u64 {
+        let Some(&(size, offset)) = self.within.range((bytes, 0)..).next() else {
+            self.end += bytes;
+            return self.end - bytes;
+        };
+        self.within.remove(&(size, offset));
+        if size > bytes {
+            self.within.insert((size - bytes, offset + bytes));
+        }
+        offset
+    }
+
+    /// The gaps in a file of `bytes` that `erased` does not have, in their order.
+    pub(crate) fn without(&self, erased: &Gaps, bytes: u64) -> Vec<Range<u64>> {
+        let new = self.within.difference(&erased.within).map(|(size, offset)| *offset..bytes.min(offset + size));
+        let mut new: Vec<_> = new.chain(Some(self.end..bytes)).filter(|range| !range.is_empty()).collect();
+        new.sort_unstable_by_key(|range| range.start);
+        new
+    }
+}
+
+/// Gives a part of a file back to the file system, or overwrites it if that has no holes.
+pub(crate) fn erase(file: &File, range: &Range<u64>) -> io::Result<()> {
+    for offset in range.clone().step_by(STEP_BYTES as usize) {
+        let bytes = STEP_BYTES.min(range.end - offset);
+        if !punch(file, offset, bytes) {
+            file.write_all_at(&vec![0; bytes as usize], offset)?;
+        }
+    }
+    Ok(())
+}
+
+#[cfg(target_os = "linux")]
+fn punch(file: &File, offset: u64, bytes: u64) -> bool {
+    use nix::fcntl::{FallocateFlags, fallocate};
+    let hole = FallocateFlags::FALLOC_FL_PUNCH_HOLE | FallocateFlags::FALLOC_FL_KEEP_SIZE;
+    fallocate(file, hole, offset as i64, bytes as i64).is_ok()
+}
+
+#[cfg(not(target_os = "linux"))]
+fn punch(_: &File, _: u64, _: u64) -> bool {
+    false
+}

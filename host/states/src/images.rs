@@ -1,0 +1,158 @@
+//! The images that are no states: plain files, and forks of overlays. Also opens any image for SQLite.
+
+use std::{
+    fs::{self, File},
+    io::Write as _,
+    os::unix::fs::FileExt as _,
+    path::{Path, PathBuf},
+    sync::{
+        Arc,
+        atomic::{AtomicU64, Ordering::Relaxed},
+    },
+};
+
+use telegraft_ports::MachineFault;
+use telegraft_sqlite::{
+    CHUNK_BYTES, Image, Pinned, Watched,
+    files::{file_fault, remove_database, sync_dir, with_suffix},
+};
+
+use crate::{effort::Effort, list::unreadable};
+
+/// An ordinary file. It must be no database that this process has open: closing it would release SQLite's locks.
+pub struct Plain {
+    file: File,
+    path: PathBuf,
+    bytes: u64,
+}
+
+impl Plain {
+    /// Opens a file.
+    ///
+    /// # Errors
+    ///
+    /// If it cannot be read. A missing one counts as damaged.
+    pub fn open(path: &Path) -> Result<Plain, MachineFault> {
+        let opened = File::open(path).and_then(|file| Ok((file.metadata()?.len(), file)));
+        opened.map(|(bytes, file)| Plain { file, path: path.to_owned(), bytes }).map_err(|e| unreadable(path, e))
+    }
+
+    /// Writes an image to a file, which gets its name when it is complete and synced.
+    ///
+    /// # Errors
+    ///
+    /// If the image cannot be read, or the file cannot be written.
+    pub fn write(image: &dyn Image, path: &Path, effort: &mut Effort<'_>) -> Result<(), MachineFault> {
+        let (folder, new) = (path.parent().unwrap_or(path), with_suffix(path, ".new"));
+        let failed = |error| file_fault("write", path, error);
+        let mut file = File::create(&new).map_err(failed)?;
+        let mut write = || {
+            effort.check_space(folder, image.bytes())?;
+            for number in 0..image.chunks() {
+                file.write_all(&image.chunk(number)?).map_err(failed)?;
+                effort.has_written((&file, &new), CHUNK_BYTES)?;
+                effort.has_read(CHUNK_BYTES)?;
+            }
+            file.sync_all().and_then(|()| fs::rename(&new, path)).map_err(failed)
+        };
+        write().inspect_err(|_| drop(fs::remove_file(&new)))?;
+        sync_dir(folder)
+    }
+}
+
+impl Image for Plain {
+    fn bytes(&self) -> u64 {
+        self.bytes
+    }
+
+    fn read(&self, offset: u64, to: &mut [u8]) -> Result<(), MachineFault> {
+        self.file.read_exact_at(to, offset).map_err(|e| unreadable(&self.path, e))
+    }
+}
+
+/// Calls `read` for each chunk that `to` covers: with its number, the offset within it, and its part of `to`.
+pub(crate) fn by_chunks(
+    mut offset: u64,
+    mut to: &mut [u8],
+    mut read: impl FnMut(usize, usize, &mut [u8]) -> Result<(), MachineFault>,
+) -> Result<(), MachineFault> {
+    while !to.is_empty() {
+        let (number, within) = ((offset / CHUNK_BYTES as u64) as usize, (offset % CHUNK_BYTES as u64) as usize);
+        let part;
+        (part, to) = to.split_at_mut(to.len().min(CHUNK_BYTES - within));
+        offset += part.len() as u64;
+        read(number, within, part)?;
+    }
+    Ok(())
+}
+
+struct Fork {
+    base: Option<Arc<dyn Image>>,
+    /// Has the chunks that are `changed`, and holes between them.
+    own: Plain,
+    changed: Vec<bool>,
+}
+
+/// An image of a trial's commit that needs no pin. Copies only what differs from the image below its overlay, to an unnamed file.
+///
+/// # Errors
+///
+/// If the commit cannot be read, or the file cannot be written.
+pub fn fork(pinned: &Pinned, effort: &mut Effort<'_>) -> Result<Arc<dyn Image>, MachineFault> {
+    let (path, changed) = (with_suffix(pinned.file().path(), ".fork"), pinned.changed_from_base());
+    let failed = |error| file_fault("write", &path, error);
+    let file = File::create_new(&path).and_then(|file| fs::remove_file(&path).map(|()| file)).map_err(failed)?;
+    for number in (0..changed.len()).filter(|number| changed[*number]) {
+        file.write_all_at(&pinned.chunk(number)?, number as u64 * CHUNK_BYTES as u64).map_err(failed)?;
+        effort.has_written((&file, pinned.file().path()), CHUNK_BYTES)?;
+        effort.has_read(CHUNK_BYTES)?;
+    }
+    Ok(Arc::new(Fork {
+        base: pinned.file().base().cloned(),
+        own: Plain { file, path, bytes: pinned.bytes() },
+        changed,
+    }))
+}
+
+impl Image for Fork {
+    fn bytes(&self) -> u64 {
+        self.own.bytes
+    }
+
+    fn read(&self, offset: u64, to: &mut [u8]) -> Result<(), MachineFault> {
+        by_chunks(offset, to, |number, within, part| {
+            let base = self.base.as_deref().filter(|_| self.changed.get(number) == Some(&false));
+            base.unwrap_or(&self.own).read(number as u64 * CHUNK_BYTES as u64 + within as u64, part)
+        })
+    }
+}
+
+/// A path at which this process's SQLite finds an image, until this is dropped. Nothing is copied.
+pub struct Opened(Arc<Watched>);
+
+impl Opened {
+    /// Creates the path in `folder`, which is created too, within an existing one.
+    ///
+    /// # Errors
+    ///
+    /// If no file can be created there.
+    pub fn new(image: Arc<dyn Image>, folder: &Path) -> Result<Opened, MachineFault> {
+        static NUMBER: AtomicU64 = AtomicU64::new(0);
+        // Creating the file reports a failure.
+        let _ = fs::create_dir(folder);
+        Watched::over(&folder.join(format!("opened-{}", NUMBER.fetch_add(1, Relaxed))), image).map(Opened)
+    }
+
+    /// The path.
+    #[must_use]
+    pub fn path(&self) -> &Path {
+        self.0.path()
+    }
+}
+
+impl Drop for Opened {
+    fn drop(&mut self) {
+        // It has no data.
+        let _ = remove_database(self.path());
+    }
+}

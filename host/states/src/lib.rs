@@ -1,0 +1,41 @@
+//! The database at an index. A [`State`] is a list of compressed chunks with their hashes, which the states of a machine share.
+//! So taking one costs what has changed since the last. Snapshots, kept states, transfers and backups are built on this.
+//!
+//! Whatever has the bytes of a database is an [`Image`]: a state, a [`Pinned`] commit of the live file, or a [`Plain`] file.
+//! SQLite can [open](Opened) each of them without a copy.
+//!
+//! | module | what it is |
+//! |---|---|
+//! | `effort` | how long work pauses, stops, and leaves disk space |
+//! | [`chunk`] | the hash and the compression of a chunk |
+//! | `list` | the file of a state |
+//! | `images` | plain files, forks of overlays, and opening an image with SQLite |
+//! | `blank` | an image without the bytes of deleted rows |
+//! | `state` | reading a state, and mending it |
+//! | `gaps` | the unused parts of a file of chunks |
+//! | `store` | the states of one machine: taking one, and freeing what none needs |
+//! | `bundle` | several states in one file, for another host |
+
+#![forbid(unsafe_code)]
+#![warn(missing_docs)]
+
+mod blank;
+mod bundle;
+pub mod chunk;
+mod effort;
+mod gaps;
+mod images;
+mod list;
+mod state;
+mod store;
+
+pub use telegraft_sqlite::{CHUNK_BYTES, Image, Pinned, Watched};
+
+pub use self::{
+    blank::Blank,
+    bundle::Bundle,
+    effort::{Effort, check_space},
+    images::{Opened, Plain, fork},
+    state::State,
+    store::{Checked, EXTENSION, Store},
+};

@@ -1,0 +1,165 @@
+//! The file of a state: the list of its chunks. Numbers are little-endian.
+//!
+//! | bytes | what |
+//! |---|---|
+//! | 8 | `TGSTATE1` |
+//! | 8 | the number of the file that has its chunks |
+//! | 8 | the size of the database |
+//! | 32 for each chunk | its [hash](crate::chunk::Hash), and the offset (8) and size (4) of its stored form |
+//! | 32 | the BLAKE3 of all before |
+
+use std::{
+    fs::{self, File},
+    io::{self, Read, Write},
+    ops::Range,
+    path::Path,
+    thread,
+    time::Duration,
+};
+
+use nix::errno::Errno;
+use telegraft_ports::{FaultKind, MachineFault};
+use telegraft_sqlite::{
+    CHUNK_BYTES,
+    files::{file_fault, sync_dir, with_suffix},
+    sync_in_steps,
+};
+
+use crate::chunk::{Hash, STORED_BYTES_MAX};
+
+const MAGIC: [u8; 8] = *b"TGSTATE1";
+const HEAD_BYTES: usize = 24;
+const PLACE_BYTES: usize = 32;
+/// Number of places that are read or written at a time.
+const PLACES_PER_STEP: usize = 2_048;
+/// No file is larger.
+const OFFSET_MAX: u64 = 1 << 60;
+
+/// The checksum of a list, which also tells it from all others.
+pub(crate) type Id = [u8; 32];
+
+/// Where a chunk is stored.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) struct Place {
+    pub hash: Hash,
+    pub offset: u64,
+    pub bytes: u32,
+}
+
+impl Place {
+    pub(crate) fn range(&self) -> Range<u64> {
+        self.offset..self.offset + u64::from(self.bytes)
+    }
+
+    fn decode(encoded: &[u8]) -> Option<Place> {
+        let (hash, rest) = encoded.split_first_chunk()?;
+        let (offset, bytes) = (u64::from_le_bytes(*rest.first_chunk()?), u32::from_le_bytes(*rest.last_chunk()?));
+        (offset < OFFSET_MAX && bytes as usize <= STORED_BYTES_MAX).then_some(Place { hash: *hash, offset, bytes })
+    }
+}
+
+pub(crate) struct List {
+    pub file: u64,
+    pub bytes: u64,
+    pub places: Vec<Place>,
+}
+
+impl List {
+    pub(crate) fn encoded_bytes(&self) -> u64 {
+        (HEAD_BYTES + self.places.len() * PLACE_BYTES + size_of::<Id>()) as u64
+    }
+
+    pub(crate) fn encode(&self, to: &mut impl Write) -> io::Result<Id> {
+        let (mut hasher, mut step) =
+            (blake3::Hasher::new(), [MAGIC, self.file.to_le_bytes(), self.bytes.to_le_bytes()].concat());
+        for place in &self.places {
+            step.extend_from_slice(&place.hash);
+            step.extend_from_slice(&place.offset.to_le_bytes());
+            step.extend_from_slice(&place.bytes.to_le_bytes());
+            if step.len() >= PLACES_PER_STEP * PLACE_BYTES {
+                hasher.update(&step);
+                to.write_all(&step)?;
+                step.clear();
+            }
+        }
+        let id = *hasher.update(&step).finalize().as_bytes();
+        step.extend_from_slice(&id);
+        to.write_all(&step).map(|()| id)
+    }
+
+    /// Reads a list, and nothing after it.
+    pub(crate) fn decode(from: &mut impl Read) -> io::Result<(List, Id)> {
+        let (mut hasher, mut head) = (blake3::Hasher::new(), [[0; 8]; HEAD_BYTES / 8]);
+        from.read_exact(head.as_flattened_mut())?;
+        hasher.update(head.as_flattened());
+        let mut list =
+            List { file: u64::from_le_bytes(head[1]), bytes: u64::from_le_bytes(head[2]), places: Vec::new() };
+        let count = list.bytes.div_ceil(CHUNK_BYTES as u64) as usize;
+        while head[0] == MAGIC && list.places.len() < count {
+            let mut step = vec![0; (count - list.places.len()).min(PLACES_PER_STEP) * PLACE_BYTES];
+            from.read_exact(&mut step)?;
+            hasher.update(&step);
+            for encoded in step.chunks(PLACE_BYTES) {
+                list.places.push(Place::decode(encoded).ok_or(io::ErrorKind::InvalidData)?);
+            }
+        }
+        let mut id = Id::default();
+        from.read_exact(&mut id)?;
+        if head[0] == MAGIC && hasher.finalize() == id {
+            Ok((list, id))
+        } else {
+            Err(io::ErrorKind::InvalidData.into())
+        }
+    }
+
+    pub(crate) fn load(path: &Path) -> Result<(List, Id), MachineFault> {
+        patiently(path, || List::decode(&mut File::open(path)?))
+    }
+
+    /// Replaces the file at `path`, durably.
+    pub(crate) fn save(&self, path: &Path) -> Result<Id, MachineFault> {
+        let new = with_suffix(path, ".new");
+        let save = || {
+            let id = self.encode(&mut File::create(&new)?)?;
+            sync_in_steps(&new)?;
+            fs::rename(&new, path).map(|()| id)
+        };
+        let id = save().map_err(|e| file_fault("write", path, e))?;
+        sync_dir(path.parent().unwrap_or(path)).map(|()| id)
+    }
+}
+
+pub(crate) fn damaged(path: &Path, why: &str) -> MachineFault {
+    MachineFault::new(format!("{} is damaged: {why}", path.display())).of_kind(FaultKind::Damaged)
+}
+
+/// The fault of a file that a state needs.
+pub(crate) fn unreadable(path: &Path, error: io::Error) -> MachineFault {
+    match error.kind() {
+        io::ErrorKind::NotFound => damaged(path, "it is missing"),
+        io::ErrorKind::UnexpectedEof => damaged(path, "it is too short"),
+        io::ErrorKind::InvalidData => damaged(path, "it does not fit its checksum"),
+        _ => file_fault("read", path, error),
+    }
+}
+
+/// Reads from a file that a state needs. What the disk fails to read three times is damaged, as by a bad sector.
+pub(crate) fn patiently<T>(path: &Path, mut read: impl FnMut() -> io::Result<T>) -> Result<T, MachineFault> {
+    for pause_ms in [100, 1_000, 0] {
+        match read() {
+            Err(error) if error.raw_os_error() == Some(Errno::EIO as i32) => {
+                thread::sleep(Duration::from_millis(pause_ms))
+            }
+            read => return read.map_err(|e| unreadable(path, e)),
+        }
+    }
+    Err(damaged(path, "the disk cannot read it"))
+}
+
+/// `None` in place of something that is damaged or missing.
+pub(crate) fn if_sound<T>(read: Result<T, MachineFault>) -> Result<Option<T>, MachineFault> {
+    match read {
+        Err(fault) if fault.kind == FaultKind::Damaged => Ok(None),
+        read => read.map(Some),
+    }
+}

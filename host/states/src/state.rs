@@ -1,0 +1,114 @@
+//! [`State`]: reads the chunks of a list, checks each against its hash, and mends one.
+
+use std::{
+    fs::File,
+    os::unix::fs::{FileExt as _, MetadataExt as _},
+    path::PathBuf,
+    sync::{
+        Arc, OnceLock,
+        atomic::{AtomicBool, Ordering::SeqCst},
+    },
+};
+
+use parking_lot::Mutex;
+use telegraft_ports::MachineFault;
+use telegraft_sqlite::{Image, files::file_fault};
+
+use crate::{
+    chunk,
+    images::by_chunks,
+    list::{Id, List, damaged, patiently, unreadable},
+};
+
+/// A database as of one commit. Its chunks stay while this exists, even if its file is removed.
+pub struct State {
+    pub(crate) list: List,
+    pub(crate) id: Id,
+    /// The file of chunks, and its path.
+    file: File,
+    path: PathBuf,
+    /// The chunk that was read last, with its number. SQLite reads a page at a time.
+    last: Mutex<Option<(usize, Vec<u8>)>>,
+    /// The store's flag for garbage, if chunks were spared only for this value.
+    pub(crate) spares: OnceLock<Arc<AtomicBool>>,
+    /// The store, which alone knows that this state is open.
+    _store: Arc<dyn Send + Sync>,
+}
+
+impl State {
+    pub(crate) fn new(
+        (list, id): (List, Id),
+        path: PathBuf,
+        store: Arc<dyn Send + Sync>,
+    ) -> Result<State, MachineFault> {
+        let file = File::options().read(true).write(true).open(&path).map_err(|e| unreadable(&path, e))?;
+        Ok(State { list, id, file, path, last: Mutex::default(), spares: OnceLock::new(), _store: store })
+    }
+
+    /// Whether its file of chunks still has a name.
+    pub(crate) fn has_file(&self) -> bool {
+        self.file.metadata().is_ok_and(|file| file.nlink() > 0)
+    }
+
+    pub(crate) fn read_stored(&self, offset: u64, to: &mut [u8]) -> Result<(), MachineFault> {
+        patiently(&self.path, || self.file.read_exact_at(to, offset))
+    }
+
+    /// Whether a chunk has this content.
+    pub(crate) fn has(&self, number: usize, chunk: &[u8]) -> bool {
+        self.list.places.get(number).is_some_and(|place| place.hash == chunk::hash(chunk))
+    }
+
+    /// Whether both states read a chunk from the same bytes of the disk.
+    pub(crate) fn shares(&self, other: &State, number: usize) -> bool {
+        self.path == other.path && self.list.places.get(number) == other.list.places.get(number)
+    }
+
+    /// Writes a chunk that it [has](State::has) again, for all states that share it. Returns false if its stored form does not
+    /// fit, as may be with another version of Zstandard.
+    pub(crate) fn mend(&self, number: usize, chunk: &[u8]) -> Result<bool, MachineFault> {
+        let stored = chunk::pack(chunk)?;
+        let Some(place) = self.list.places.get(number).filter(|place| place.bytes as usize == stored.len()) else {
+            return Ok(false);
+        };
+        self.file.write_all_at(&stored, place.offset).map_err(|e| file_fault("write", &self.path, e))?;
+        Ok(true)
+    }
+
+    pub(crate) fn sync(&self) -> Result<(), MachineFault> {
+        self.file.sync_data().map_err(|e| file_fault("sync", &self.path, e))
+    }
+}
+
+impl Image for State {
+    fn bytes(&self) -> u64 {
+        self.list.bytes
+    }
+
+    fn chunk(&self, number: usize) -> Result<Vec<u8>, MachineFault> {
+        let Some(place) = self.list.places.get(number) else { return Ok(Vec::new()) };
+        let mut stored = vec![0; place.bytes as usize];
+        self.read_stored(place.offset, &mut stored)?;
+        let why = || damaged(&self.path, &format!("the chunk at byte {} does not fit its checksum", place.offset));
+        chunk::unpack(&stored, &place.hash).ok_or_else(why)
+    }
+
+    fn read(&self, offset: u64, to: &mut [u8]) -> Result<(), MachineFault> {
+        let mut last = self.last.lock();
+        by_chunks(offset, to, |number, within, part| {
+            let known = last.take().filter(|(known, _)| *known == number);
+            let (_, chunk) = last.insert(known.map_or_else(|| self.chunk(number).map(|chunk| (number, chunk)), Ok)?);
+            let found = chunk.get(within..within + part.len());
+            part.copy_from_slice(found.ok_or_else(|| damaged(&self.path, "a page lies beyond the end of a state"))?);
+            Ok(())
+        })
+    }
+}
+
+impl Drop for State {
+    fn drop(&mut self) {
+        if let Some(has_garbage) = self.spares.get() {
+            has_garbage.store(true, SeqCst);
+        }
+    }
+}

@@ -1,0 +1,224 @@
+//! [`Store`]: the states of one machine. A state's list is a file `*.state` anywhere in the machine's folder. It may be linked,
+//! moved and removed like a copy of the database. The folder `states` has the rest:
+//!
+//! | file | what |
+//! |---|---|
+//! | `chunks-N` | chunks, one after the other. A state that is compared with no other begins a new file |
+//! | `newest.state` | the state with which the next one is compared |
+//!
+//! Nothing counts references. A *sweep* reads all lists, and frees what neither they nor the open states use. Chunks are synced
+//! before their list gets its name, and a list's removal is synced before its chunks are freed. So a crash only leaves garbage.
+
+mod check;
+mod sweep;
+mod write;
+
+use std::{
+    collections::BTreeMap,
+    fmt, fs, io,
+    os::unix::fs::MetadataExt as _,
+    path::{Path, PathBuf},
+    sync::{
+        Arc, Weak,
+        atomic::{AtomicBool, Ordering::SeqCst},
+    },
+    time::Duration,
+};
+
+use parking_lot::{Mutex, MutexGuard, RwLock};
+use telegraft_ports::MachineFault;
+use telegraft_sqlite::{
+    Taken,
+    files::{file_fault, remove_database, sync_dir},
+};
+
+pub use self::check::Checked;
+use crate::{
+    effort::Effort,
+    gaps::Gaps,
+    list::{Id, List, if_sound},
+    state::State,
+};
+
+/// The extension of a state's file.
+pub const EXTENSION: &str = "state";
+
+const FOLDER: &str = "states";
+const CHUNKS_PREFIX: &str = "chunks-";
+const NEWEST_FILE: &str = "newest.state";
+/// Interval at which work that waits for other work looks whether it must stop.
+const STOP_INTERVAL: Duration = Duration::from_millis(50);
+
+/// The stores of this process, by their machines' folders.
+static ALL: Mutex<BTreeMap<PathBuf, Weak<Store>>> = Mutex::new(BTreeMap::new());
+
+/// The erased gaps of each file of chunks that is in use.
+type Files = BTreeMap<u64, Gaps>;
+
+/// The last commit that was compared with a state, or stored as one.
+struct Compared {
+    state: Id,
+    commit: Taken,
+    /// The chunks in which they differ.
+    differing: Vec<usize>,
+}
+
+/// The states of one machine. It has no file until the first one is taken, and keeps none open.
+pub struct Store {
+    machine: PathBuf,
+    /// Locked while chunks are written or freed.
+    files: Mutex<Files>,
+    /// Locked for writing while a sweep looks for lists, and for reading while one is opened or gets another name.
+    names: RwLock<()>,
+    open: Mutex<Vec<Weak<State>>>,
+    taken: Mutex<Option<Compared>>,
+    has_garbage: Arc<AtomicBool>,
+}
+
+impl Store {
+    /// The store of the machine in this folder. A process must always spell that alike.
+    #[must_use]
+    pub fn of(machine: &Path) -> Arc<Store> {
+        let mut all = ALL.lock();
+        all.get(machine).and_then(Weak::upgrade).unwrap_or_else(|| {
+            let (files, names, open, taken, has_garbage) = Default::default();
+            let store = Arc::new(Store { machine: machine.to_owned(), files, names, open, taken, has_garbage });
+            all.insert(machine.to_owned(), Arc::downgrade(&store));
+            store
+        })
+    }
+
+    /// Opens the state with the list at `path`. Reads none of its chunks.
+    ///
+    /// # Errors
+    ///
+    /// If it cannot be read. A missing one counts as damaged.
+    pub fn open(self: &Arc<Self>, path: &Path) -> Result<Arc<State>, MachineFault> {
+        self.moving(|| {
+            let (list, id) = List::load(path)?;
+            // Most lists have several names, and a large one takes megabytes.
+            let same =
+                self.open.lock().iter().filter_map(Weak::upgrade).find(|state| state.id == id && state.has_file());
+            same.map_or_else(|| self.register((list, id)), Ok)
+        })
+    }
+
+    fn register(self: &Arc<Self>, list: (List, Id)) -> Result<Arc<State>, MachineFault> {
+        let path = self.chunks_path(list.0.file);
+        let (state, mut open) = (Arc::new(State::new(list, path, self.clone())?), self.open.lock());
+        open.retain(|state| state.strong_count() > 0);
+        open.push(Arc::downgrade(&state));
+        Ok(state)
+    }
+
+    /// Runs code that links or renames lists, or their folders. Otherwise a sweep could miss them in both places.
+    pub fn moving<T>(&self, run: impl FnOnce() -> T) -> T {
+        let _no_sweep = self.names.read_recursive();
+        run()
+    }
+
+    /// Moves a list to where the next state is compared with it.
+    ///
+    /// # Errors
+    ///
+    /// If it cannot be moved.
+    pub fn continue_from(&self, path: &Path) -> Result<(), MachineFault> {
+        let moved = self.moving(|| fs::rename(path, self.newest_path()));
+        self.note_garbage();
+        moved.map_err(|e| file_fault("rename", path, e))
+    }
+
+    /// Has the next state share no chunk with the earlier ones.
+    ///
+    /// # Errors
+    ///
+    /// If a file cannot be removed.
+    pub fn begin_anew(&self) -> Result<(), MachineFault> {
+        let _files = self.files.lock();
+        *self.taken.lock() = None;
+        remove_database(&self.newest_path()).inspect(|()| self.note_garbage())
+    }
+
+    /// Records that a list was removed.
+    pub fn note_garbage(&self) {
+        self.has_garbage.store(true, SeqCst);
+    }
+
+    /// Whether a [sweep](Store::sweep) may free something. Cheap.
+    #[must_use]
+    pub fn has_garbage(&self) -> bool {
+        self.has_garbage.load(SeqCst)
+    }
+
+    /// The disk space of all chunks.
+    #[must_use]
+    pub fn disk_bytes(&self) -> u64 {
+        let files =
+            self.numbers().unwrap_or_default().into_iter().flat_map(|number| fs::metadata(self.chunks_path(number)));
+        files.map(|file| file.len().min(file.blocks() * 512)).sum()
+    }
+
+    fn newest(self: &Arc<Self>) -> Result<Option<Arc<State>>, MachineFault> {
+        if_sound(self.open(&self.newest_path()))
+    }
+
+    fn folder(&self) -> PathBuf {
+        self.machine.join(FOLDER)
+    }
+
+    fn create_folder(&self) -> Result<(), MachineFault> {
+        match fs::create_dir(self.folder()) {
+            Ok(()) => sync_dir(&self.machine),
+            Err(error) if error.kind() == io::ErrorKind::AlreadyExists => Ok(()),
+            Err(error) => Err(file_fault("make the folder", &self.folder(), error)),
+        }
+    }
+
+    fn newest_path(&self) -> PathBuf {
+        self.folder().join(NEWEST_FILE)
+    }
+
+    fn chunks_path(&self, number: u64) -> PathBuf {
+        self.folder().join(format!("{CHUNKS_PREFIX}{number}"))
+    }
+
+    /// The numbers of the files of chunks.
+    fn numbers(&self) -> Result<Vec<u64>, MachineFault> {
+        let number = |entry: fs::DirEntry| entry.file_name().to_str()?.strip_prefix(CHUNKS_PREFIX)?.parse().ok();
+        Ok(entries(&self.folder())?.into_iter().filter_map(number).collect())
+    }
+
+    fn lock(&self, effort: &Effort<'_>) -> Result<MutexGuard<'_, Files>, MachineFault> {
+        loop {
+            effort.check_stop()?;
+            if let Some(files) = self.files.try_lock_for(STOP_INTERVAL) {
+                return Ok(files);
+            }
+        }
+    }
+}
+
+/// The entries of a folder, which may be missing, by their names.
+fn entries(folder: &Path) -> Result<Vec<fs::DirEntry>, MachineFault> {
+    let mut entries: Vec<_> = match fs::read_dir(folder).and_then(Iterator::collect) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Vec::new(),
+        entries => entries.map_err(|e| file_fault("list", folder, e))?,
+    };
+    entries.sort_by_key(fs::DirEntry::file_name);
+    Ok(entries)
+}
+
+impl Drop for Store {
+    fn drop(&mut self) {
+        let mut all = ALL.lock();
+        if all.get(&self.machine).is_some_and(|store| store.strong_count() == 0) {
+            all.remove(&self.machine);
+        }
+    }
+}
+
+impl fmt::Debug for Store {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_tuple("Store").field(&self.machine).finish()
+    }
+}

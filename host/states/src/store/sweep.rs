@@ -1,0 +1,125 @@
+//! Frees the chunks that no state uses.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    fs::{self, File},
+    os::unix::fs::{FileExt as _, MetadataExt as _},
+    path::{Path, PathBuf},
+    sync::{Weak, atomic::Ordering::SeqCst},
+};
+
+use telegraft_ports::MachineFault;
+use telegraft_sqlite::{
+    CHUNK_BYTES,
+    files::{file_fault, sync_dir},
+};
+
+use super::{EXTENSION, Files, Store, entries};
+use crate::{
+    effort::Effort,
+    gaps::{Used, erase},
+    list::{Id, List, if_sound},
+};
+
+/// What states need.
+#[derive(Default)]
+struct Found {
+    used: BTreeMap<u64, Used>,
+    lists: BTreeSet<Id>,
+    /// The folders from which lists may have been removed.
+    folders: Vec<PathBuf>,
+}
+
+impl Found {
+    fn add_folder(&mut self, folder: &Path) -> Result<(), MachineFault> {
+        self.folders.push(folder.to_owned());
+        for entry in entries(folder)? {
+            let path = entry.path();
+            let kind = entry.file_type().map_err(|e| file_fault("list", folder, e))?;
+            if kind.is_dir() || (kind.is_symlink() && path.is_dir()) {
+                self.add_folder(&path)?;
+            } else if path.extension().is_some_and(|extension| extension == EXTENSION)
+                && !id_of(&path).is_some_and(|id| self.lists.contains(&id))
+                // Nothing can read a damaged list, so it needs no chunks.
+                && let Some((list, id)) = if_sound(List::load(&path))?
+            {
+                self.lists.insert(id);
+                self.used.entry(list.file).or_default().add(&list);
+            }
+        }
+        Ok(())
+    }
+
+    /// Makes the removal of lists durable, once. One that returned after a power loss would name the places of other chunks.
+    fn sync(&mut self) -> Result<(), MachineFault> {
+        // A folder that is removed meanwhile is covered by its parent, which comes later.
+        self.folders
+            .drain(..)
+            .rev()
+            .try_for_each(|folder| sync_dir(&folder).or_else(|fault| if folder.exists() { Err(fault) } else { Ok(()) }))
+    }
+}
+
+/// The checksum at the end of a list. Most lists have several names.
+fn id_of(path: &Path) -> Option<Id> {
+    let (file, mut id) = (File::open(path).ok()?, Id::default());
+    file.read_exact_at(&mut id, file.metadata().ok()?.size().checked_sub(size_of::<Id>() as u64)?).ok()?;
+    Some(id)
+}
+
+impl Store {
+    /// Frees the chunks that no state uses.
+    ///
+    /// # Errors
+    ///
+    /// If a file cannot be read or written.
+    pub fn sweep(&self, effort: &mut Effort<'_>) -> Result<(), MachineFault> {
+        self.sweep_locked(&mut *self.lock(effort)?, effort)
+    }
+
+    /// Whether chunks are being written or freed, so that a sweep would have to wait.
+    #[must_use]
+    pub fn is_busy(&self) -> bool {
+        self.files.is_locked()
+    }
+
+    pub(super) fn sweep_locked(&self, files: &mut Files, effort: &mut Effort<'_>) -> Result<(), MachineFault> {
+        self.has_garbage.store(false, SeqCst);
+        self.find().and_then(|found| self.free(found, files, effort)).inspect_err(|_| self.note_garbage())
+    }
+
+    fn find(&self) -> Result<Found, MachineFault> {
+        let (_nothing_moves, mut found) = (self.names.write(), Found::default());
+        found.add_folder(&self.machine)?;
+        let open: Vec<_> = self.open.lock().iter().filter_map(Weak::upgrade).collect();
+        for state in open.iter().filter(|state| !found.lists.contains(&state.id)) {
+            state.spares.get_or_init(|| self.has_garbage.clone());
+            found.used.entry(state.list.file).or_default().add(&state.list);
+        }
+        Ok(found)
+    }
+
+    fn free(&self, mut found: Found, files: &mut Files, effort: &mut Effort<'_>) -> Result<(), MachineFault> {
+        let mut erased = std::mem::take(files);
+        let used: Files =
+            std::mem::take(&mut found.used).into_iter().map(|(file, used)| (file, used.into_gaps())).collect();
+        for number in self.numbers()? {
+            let path = self.chunks_path(number);
+            let failed = |error| file_fault("free space in", &path, error);
+            let Some(gaps) = used.get(&number) else {
+                found.sync()?;
+                fs::remove_file(&path).map_err(failed)?;
+                continue;
+            };
+            let file = File::options().write(true).open(&path).map_err(failed)?;
+            let bytes = file.metadata().map_err(failed)?.len();
+            for range in gaps.without(&erased.remove(&number).unwrap_or_default(), bytes) {
+                found.sync()?;
+                if range.start == gaps.end { file.set_len(gaps.end) } else { erase(&file, &range) }.map_err(failed)?;
+                effort.has_read(CHUNK_BYTES)?;
+            }
+        }
+        *files = used;
+        Ok(())
+    }
+}

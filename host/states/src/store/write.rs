@@ -1,0 +1,187 @@
+//! Adds states to a store. A chunk is shared with an earlier state if that has the same bytes at the same offset: a page's
+//! checksum depends on its number, so no other one could be equal.
+
+use std::{
+    fs::{self, File},
+    os::unix::fs::FileExt as _,
+    path::{Path, PathBuf},
+    sync::Arc,
+};
+
+use telegraft_ports::MachineFault;
+use telegraft_sqlite::{
+    CHUNK_BYTES, Image, Pinned, Watched,
+    files::{file_fault, remove_database, sync_dir},
+};
+
+use super::{Compared, Files, Store};
+use crate::{
+    chunk,
+    effort::Effort,
+    list::{List, Place},
+    state::State,
+};
+
+/// The state with which a new one is compared.
+pub(super) struct Base {
+    pub state: Arc<State>,
+    /// For each chunk of the new one, whether it may differ; `None` if all must be compared.
+    changed: Option<Vec<bool>>,
+}
+
+impl Base {
+    /// Whether a chunk is known to be the same. The last one of either state may have another size.
+    pub(super) fn is_unchanged(&self, number: usize) -> bool {
+        let is_known = |changed: &Vec<bool>| number + 1 < changed.len().min(self.state.chunks()) && !changed[number];
+        self.changed.as_ref().is_some_and(is_known)
+    }
+}
+
+impl Store {
+    /// Takes the state of a commit, and gives its list the further name `to`. Reads only what has changed since the last one, if
+    /// that is known, and writes only what differs.
+    ///
+    /// # Errors
+    ///
+    /// If the commit cannot be read, the state cannot be written, or the work is stopped.
+    pub fn take(
+        self: &Arc<Self>,
+        pinned: &Pinned,
+        to: Option<&Path>,
+        effort: &mut Effort<'_>,
+    ) -> Result<Arc<State>, MachineFault> {
+        let mut files = self.lock(effort)?;
+        let base = self.base_of(pinned)?;
+        let list = self.write(&mut files, pinned, base, effort)?;
+        let id = match to {
+            Some(to) => list.save(to).and_then(|id| self.link_newest(to).map(|()| id)),
+            None => list.save(&self.newest_path()),
+        }?;
+        *self.taken.lock() = Some(Compared { state: id, commit: pinned.taken(), differing: Vec::new() });
+        self.register((list, id))
+    }
+
+    fn link_newest(&self, list: &Path) -> Result<(), MachineFault> {
+        let link = self.newest_path().with_extension("link");
+        remove_database(&link)?;
+        fs::hard_link(list, &link).map_err(|e| file_fault("link", list, e))?;
+        self.continue_from(&link)
+    }
+
+    /// Stores any image as a state with its list at `to`. It shares what it can with `like`.
+    ///
+    /// # Errors
+    ///
+    /// As for [`Store::take`].
+    pub fn add(
+        self: &Arc<Self>,
+        image: &dyn Image,
+        like: &Arc<State>,
+        to: &Path,
+        effort: &mut Effort<'_>,
+    ) -> Result<Arc<State>, MachineFault> {
+        let mut files = self.lock(effort)?;
+        let list = self.write(&mut files, image, Some(Base { state: like.clone(), changed: None }), effort)?;
+        let id = list.save(to)?;
+        self.register((list, id))
+    }
+
+    /// Moves a synced file with the chunks of these lists into the store, and saves each list at its path.
+    pub(crate) fn adopt(&self, chunks: &Path, lists: Vec<(List, PathBuf)>) -> Result<(), MachineFault> {
+        let mut files = self.files.lock();
+        self.sweep_locked(&mut files, &mut Effort::at_once())?;
+        self.create_folder()?;
+        self.note_garbage();
+        let file = unused(&files);
+        fs::rename(chunks, self.chunks_path(file)).map_err(|e| file_fault("rename", chunks, e))?;
+        sync_dir(&self.folder())?;
+        lists.into_iter().try_for_each(|(list, path)| List { file, ..list }.save(&path).map(drop))
+    }
+
+    /// About how many bytes of a file have changed since the last state; `None` if that is unknown. Does not use the disk.
+    #[must_use]
+    pub fn changed_bytes(&self, file: &Watched) -> Option<u64> {
+        let (commit, differing) = self.taken.lock().as_ref().map(|last| (last.commit, last.differing.len()))?;
+        Some(commit.changed_bytes(file)? + (differing * CHUNK_BYTES) as u64)
+    }
+
+    /// How many bytes [`Store::take`] would have to store, before their compression. Reads what may have changed, and
+    /// remembers what has not.
+    ///
+    /// # Errors
+    ///
+    /// If the commit cannot be read.
+    pub fn bytes_to_take(self: &Arc<Self>, pinned: &Pinned) -> Result<u64, MachineFault> {
+        let Some(base) = self.base_of(pinned)? else { return Ok(pinned.bytes()) };
+        let mut differing = Vec::new();
+        for number in (0..pinned.chunks()).filter(|number| !base.is_unchanged(*number)) {
+            differing.extend((!base.state.has(number, &pinned.chunk(number)?)).then_some(number));
+        }
+        let bytes = base.state.list.encoded_bytes() + (differing.len() * CHUNK_BYTES) as u64;
+        if base.changed.is_none() {
+            *self.taken.lock() = Some(Compared { state: base.state.id, commit: pinned.taken(), differing });
+        }
+        Ok(bytes)
+    }
+
+    pub(super) fn base_of(self: &Arc<Self>, pinned: &Pinned) -> Result<Option<Base>, MachineFault> {
+        let Some(state) = self.newest()? else { return Ok(None) };
+        let changed = self.taken.lock().as_ref().filter(|last| last.state == state.id).and_then(|last| {
+            let mut changed = pinned.changed_since(last.commit)?;
+            for number in &last.differing {
+                *changed.get_mut(*number)? = true;
+            }
+            Some(changed)
+        });
+        Ok(Some(Base { state, changed }))
+    }
+
+    /// Writes and syncs the chunks that the base lacks. They are garbage until the list is saved.
+    fn write(
+        &self,
+        files: &mut Files,
+        image: &dyn Image,
+        base: Option<Base>,
+        effort: &mut Effort<'_>,
+    ) -> Result<List, MachineFault> {
+        self.sweep_locked(files, effort)?;
+        effort.check_space(&self.machine, if base.is_some() { 0 } else { image.bytes() })?;
+        self.create_folder()?;
+        self.note_garbage();
+        let number = base.as_ref().map_or_else(|| unused(files), |base| base.state.list.file);
+        let (path, gaps) = (self.chunks_path(number), files.entry(number).or_default());
+        let failed = |error| file_fault("write", &path, error);
+        let file = File::options().write(true).create(true).truncate(false).open(&path).map_err(failed)?;
+        let (end, mut places) = (file.metadata().map_err(failed)?.len(), Vec::with_capacity(image.chunks()));
+        for number in 0..image.chunks() {
+            let earlier = base.as_ref().and_then(|base| base.state.list.places.get(number));
+            let earlier = earlier.filter(|place| place.range().end <= end);
+            if let Some(place) = earlier.filter(|_| base.as_ref().is_some_and(|base| base.is_unchanged(number))) {
+                places.push(*place);
+                continue;
+            }
+            let content = image.chunk(number)?;
+            let hash = chunk::hash(&content);
+            effort.has_read(content.len())?;
+            if let Some(place) = earlier.filter(|place| place.hash == hash) {
+                places.push(*place);
+                continue;
+            }
+            let stored = chunk::pack(&content)?;
+            let offset = gaps.take(stored.len() as u64);
+            file.write_all_at(&stored, offset).map_err(failed)?;
+            effort.has_written((&file, &path), stored.len())?;
+            places.push(Place { hash, offset, bytes: stored.len() as u32 });
+        }
+        file.sync_all().map_err(failed)?;
+        if base.is_none() {
+            sync_dir(&self.folder())?;
+        }
+        Ok(List { file: number, bytes: image.bytes(), places })
+    }
+}
+
+/// A number that no list has, not even one whose file of chunks is lost.
+fn unused(files: &Files) -> u64 {
+    files.last_key_value().map_or(0, |(number, _)| *number).wrapping_add(1)
+}
