@@ -67,12 +67,31 @@ fn body(u: &mut Unstructured<'_>) -> Result<Body> {
             let size = if u.ratio(7, 8)? { data.len() as u64 } else { u.arbitrary()? };
             let offset = if u.ratio(7, 8)? { 0 } else { u.arbitrary()? };
             let (name, version, schema) = (u.arbitrary()?, u.arbitrary()?, u.arbitrary()?);
-            Body::ModuleChunk(ModuleChunk { digest, size, offset, data, name, version, schema, stored: u.ratio(1, 8)? })
+            Body::ModuleChunk(ModuleChunk {
+                digest,
+                size,
+                offset,
+                data,
+                name,
+                version,
+                schema,
+                stored: u.ratio(1, 8)?,
+                renews: true,
+            })
         }
         1 | 2 => {
             let limits = if u.arbitrary()? { Some(limits(u)?) } else { None };
             let (digest, reuse, engine, only_first) = (digest(u)?, u.arbitrary()?, engine(u)?, u.ratio(1, 8)?);
-            Body::Activate(Activate { digest, reuse, limits, engine, only_first, step: step(u)?, limits_grow: true })
+            Body::Activate(Activate {
+                digest,
+                reuse,
+                limits,
+                engine,
+                only_first,
+                step: step(u)?,
+                limits_grow: true,
+                prunes: true,
+            })
         }
         3 => Body::SetLimits(SetLimits { limits: if u.ratio(7, 8)? { Some(limits(u)?) } else { None } }),
         4 | 5 => {

@@ -54,6 +54,10 @@ fuzz_target!(|input: Input<'_>| {
     match input {
         Input::Damaged(damage) => restore(&SOUND.with(damaged(&damage)), sound),
         Input::Any(bytes) => {
+            restore(
+                &Taken { meta: SOUND.meta.clone(), files: vec![("states".to_owned(), bytes.to_vec())] },
+                sound.clone(),
+            );
             for data in [bytes.to_vec(), [&*sound, bytes].concat()].map(Bytes::from) {
                 restore(&described(&data), data);
             }

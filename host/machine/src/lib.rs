@@ -90,7 +90,7 @@
 //! # Durability and snapshots
 //!
 //! A commit survives a crash of the process at once, and a power loss after
-//! [`make_durable`](telegraft_ports::Machine::make_durable): the log has what is lost before that. A snapshot is a copy of
+//! [`make_durable`](telegraft_ports::Machine::make_durable): the log has what is lost before that. A snapshot is a state of
 //! the database, in files ([`SnapshotFolder`]), never in memory. Restoring it replaces another machine's database; a crash
 //! leaves the old state or the new one.
 //!
@@ -128,7 +128,7 @@ pub use self::{
     crashes::{Failpoint, Stop, entry_being_applied, mark_skipped, set_entry_being_applied},
     modules::catalog::{MODULES_MAX, NAMES_MAX, UPLOADS_MAX},
     open::{check_database, open, open_or_rebuild, open_with},
-    options::{MachineOptions, engine_name, is_first_engine, keep_temporary_files_in, rename_engine},
+    options::{MachineOptions, Surroundings, engine_name, is_first_engine, keep_temporary_files_in, rename_engine},
     read::{
         export::Export,
         live::OutsideWindow,
@@ -151,14 +151,17 @@ pub use self::{
         slot::Slot,
     },
     snapshots::{
+        arrival::has_arrived_intact,
         backup::{
-            BackupFile, BackupInfo, BackupLine, BackupState, BadBackup, Label, back_up, back_up_marked, found,
-            inspect as inspect_backup, mark_unreleased, read_backup,
+            BackupFile, BackupInfo, BackupLine, BackupState, BadBackup, Label, back_up, back_up_images, back_up_marked,
+            found, inspect as inspect_backup, mark_unreleased, read_backup,
         },
+        check::CheckedPart,
         cluster_backup::{
             ClusterInfo, ClusterWriter, SavedMachine, inspect_cluster_backup, is_cluster_backup, verify_cluster_backup,
         },
-        files::{SnapshotFolder, file_digest, files_of, in_files},
+        files::{BUNDLE, SnapshotFolder, files_of, in_files},
+        images::Images,
         segment::{BadSegment, Segment},
     },
     state::{
@@ -187,6 +190,7 @@ pub use self::{
 };
 pub use telegraft_ports::Limits;
 pub use telegraft_sqlite::{
-    CHANGES_PREFIX, CHECKPOINT_BYTES, Mark, Output, Rows, SQL_BYTES_MAX, THREAD_STACK_BYTES, TracedStatement, Value,
-    enable_memory_budgets, keep_less_memory, quote, return_free_memory, stop_counting_memory,
+    Background, CHANGES_PREFIX, CHECKPOINT_BYTES, Mark, Output, Rows, SQL_BYTES_MAX, THREAD_STACK_BYTES,
+    TracedStatement, Value, enable_memory_budgets, keep_less_memory, quote, return_free_memory, stop_counting_memory,
 };
+pub use telegraft_states::{CHUNK_BYTES, Effort, Image, Plain, check_space};

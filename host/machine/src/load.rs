@@ -20,6 +20,7 @@ use crate::{
         fence, history,
         limits::{self, Limits},
         live::Live,
+        module_needs::ModuleNeeds,
         schema,
         sessions::Sessions,
         settings::Inherited,
@@ -53,7 +54,7 @@ pub(crate) fn load(
 /// Reads what a machine publishes once it has the database. A defect that is found only then has replaced a sound state.
 fn check_published(conn: &Connection) -> Result<(), MachineFault> {
     catalog::digests(conn)?;
-    history::modules_removed(conn)?;
+    ModuleNeeds::read(conn)?;
     history::alarms(conn).map(drop)
 }
 

@@ -4,7 +4,7 @@ use std::{path::Path, sync::Arc};
 
 use telegraft_ports::{FaultKind, Machine as _, MachineFault, chain};
 use telegraft_raft::Index;
-use telegraft_sqlite::{Database, fault, files::file_fault, on_large_stack};
+use telegraft_sqlite::{Database, fault, on_large_stack};
 use telegraft_wasm::Compiler;
 
 use crate::{
@@ -19,6 +19,8 @@ use crate::{
     state::{
         connections::Connections,
         history,
+        keeper::{Keeper, Keeping},
+        module_needs::ModuleNeeds,
         published::Published,
         schema::{self, DATABASE_FILE},
     },
@@ -43,8 +45,17 @@ pub fn open_with(
     dir: &Path,
     options: MachineOptions,
 ) -> Result<(SqliteMachine, MachineReader), MachineFault> {
+    open_kept_by(compiler, Keeper::new(dir)?, options)
+}
+
+/// Opens the machine in a keeper's folder.
+pub(crate) fn open_kept_by(
+    compiler: Compiler,
+    keeper: Arc<Keeper>,
+    options: MachineOptions,
+) -> Result<(SqliteMachine, MachineReader), MachineFault> {
     // SQLite checks the file, and compiles the guest's generated columns for that.
-    on_large_stack(|| open_here(compiler, dir, options))
+    on_large_stack(|| open_here(compiler, &keeper, options))
 }
 
 /// Like [`open_with`], for a machine whose log begins at `first_index`. If its data is damaged or lost, rebuilds it from a
@@ -105,13 +116,13 @@ pub fn check_database(dir: &Path) -> Result<Index, MachineFault> {
 
 fn open_here(
     compiler: Compiler,
-    dir: &Path,
+    keeper: &Arc<Keeper>,
     options: MachineOptions,
 ) -> Result<(SqliteMachine, MachineReader), MachineFault> {
-    std::fs::create_dir_all(dir).map_err(|e| file_fault("make the folder", dir, e))?;
+    let (dir, keeping) = (keeper.dir(), Keeping(Arc::clone(keeper)));
     beside::clear_leftovers(dir)?;
-    let path = dir.join(DATABASE_FILE);
-    let database = schema::open(&path)?;
+    keeper.resume(&options)?;
+    let database = schema::open(&dir.join(DATABASE_FILE))?;
     if checkpoints::is_ignored(dir) {
         tracing::warn!(
             file = checkpoints::IGNORE_FILE,
@@ -126,8 +137,8 @@ fn open_here(
     }
     published.publish(&loaded.committed.meta, loaded.committed.active.as_ref());
     published.alarm(history::alarms(database.host())?);
-    published.list_modules(catalog::digests(database.host())?, history::modules_removed(database.host())?);
-    let connections = Arc::new(Connections::new(path, options.idle_readers_max));
+    published.list_modules(catalog::digests(database.host())?, ModuleNeeds::read(database.host())?);
+    let connections = Arc::new(Connections::new(Arc::clone(keeper), options.idle_readers_max));
     let short_reads = Arc::default();
     let reader = MachineReader::new(
         compiler.clone(),
@@ -136,7 +147,7 @@ fn open_here(
         Arc::clone(&published),
         Arc::downgrade(&short_reads),
     );
-    let mut core = Core::new(compiler, options, dir.to_owned(), database, loaded, published, connections);
+    let mut core = Core::new(compiler, options, keeping, database, loaded, published, connections);
     core.tell(core.committed().meta.applied, None);
     core.remove_old_states()?;
     // The host may have been killed for an upgrade, and this engine cannot apply the log again.

@@ -1,7 +1,7 @@
 //! The settings of a host's machines, and the name of its engine.
 
 use std::{
-    io,
+    fmt, io,
     ops::RangeInclusive,
     path::Path,
     sync::{Arc, OnceLock},
@@ -49,6 +49,15 @@ pub fn is_first_engine(name: &str) -> bool {
     name.ends_with(", settings 3")
 }
 
+/// What a machine must know of a running host, which changes over time.
+pub trait Surroundings: fmt::Debug + Send + Sync {
+    /// Whether all hosts of the cluster know states that share chunks. Until then, each is a whole database.
+    fn shares_chunks(&self) -> bool;
+
+    /// The disk space that a trial must leave free, in bytes.
+    fn left_by_trials(&self) -> u64;
+}
+
 /// Settings of this host's machines. They may differ between hosts, so none of them may decide a result.
 #[derive(Clone, Debug)]
 pub struct MachineOptions {
@@ -67,6 +76,8 @@ pub struct MachineOptions {
     pub checkpoint_bytes: Option<u64>,
     /// The modules that the cluster keeps for all machines. `None` if the machine is alone, as in tests.
     pub modules: Option<Arc<dyn ModuleStore>>,
+    /// The host. Without one, an activation waits until its kept state is written.
+    pub host: Option<Arc<dyn Surroundings>>,
     /// Where the machine halts, because the host has crashed there.
     pub stop: Option<Stop>,
     /// The entries that this replica applies although they were written for another engine. No other replica may apply them:
@@ -80,6 +91,12 @@ pub struct MachineOptions {
     pub failpoint: Option<Failpoint>,
 }
 
+impl MachineOptions {
+    pub(crate) fn shares_chunks(&self) -> bool {
+        self.host.as_ref().is_none_or(|host| host.shares_chunks())
+    }
+}
+
 impl Default for MachineOptions {
     /// The real engine's name, and free space as the system reports it.
     fn default() -> Self {
@@ -90,6 +107,7 @@ impl Default for MachineOptions {
             idle_readers_max: IDLE_READERS_MAX,
             checkpoint_bytes: None,
             modules: None,
+            host: None,
             stop: None,
             stands_in: None,
             commits_singly_through: 0,

@@ -40,7 +40,7 @@ use telegraft_server_cluster::{
         successor,
     },
     modules::instances,
-    snapshots::take,
+    snapshots::{check, take},
 };
 use telegraft_server_member::{
     calling::{certificate_names, round_trips},
@@ -293,9 +293,11 @@ impl Host {
         spawn_task("copies", faults.clone(), copies::report_voters(machines.clone()));
         spawn_task("leaders", faults.clone(), balance::spread(machines.clone()));
         spawn_task("snapshots", faults.clone(), take::keep_logs_short(machines.clone()));
+        spawn_task("stored states", faults.clone(), check::keep_sound(machines.clone()));
         spawn_task("damaged table", faults.clone(), machines.clone().check_logs_after_damage());
         spawn_task("directory's log", faults.clone(), directory_log::keep_short(machines.clone()));
         spawn_task("unneeded modules", faults.clone(), unneeded::remove_from_directory(machines.clone()));
+        spawn_task("compiled modules", faults.clone(), unneeded::remove_compiled(machines.clone()));
         let accepting = machines.clone();
         let accept = move |group, info: &SnapshotInfo, files: &[PathBuf]| accepting.accept(group, info, files);
         let fetches = Fetches::new(host.clone(), machines.shared().groups.clone(), Arc::new(accept));

@@ -8,7 +8,7 @@ use std::{
 };
 
 use bytes::Bytes;
-use telegraft_machine::{SnapshotFolder, file_digest, files_of, in_files};
+use telegraft_machine::{SnapshotFolder, files_of, has_arrived_intact, in_files};
 use telegraft_node::Input;
 use telegraft_ports::{MachineFault, conf_state};
 use telegraft_proto::internal::{SnapshotFile, SnapshotInfo};
@@ -17,7 +17,7 @@ use telegraft_raft::{Index, Message, NodeId, Snapshot, SnapshotMeta};
 use crate::{
     counts::Counted,
     judge::{Violation, own_fault},
-    machine::parcel::file_fault,
+    machine::parcel::{content_of, file_fault},
     process::{Fetch, MachineJob, Process, Running},
     settings::Micros,
     world::{Event, World},
@@ -129,7 +129,7 @@ impl World {
         let (file, partial) = (&fetch.info.files[fetch.checked], &fetch.partials[fetch.checked]);
         let offset = fs::metadata(partial).map_or(0, |file| file.len());
         if offset >= file.bytes {
-            if file_digest(partial)? == *file.sha256 {
+            if has_arrived_intact(file, partial)? {
                 (fetch.checked, fetch.is_connected) = (fetch.checked + 1, false);
                 return Ok(Some(1));
             }
@@ -162,7 +162,7 @@ impl World {
         offset: u64,
     ) -> Option<(Vec<u8>, Micros)> {
         let sender = self.processes.get(&from).filter(|_| self.answers(from, to))?;
-        let Ok(content) = fs::read(snapshots_of(sender)?.file(index, &file.name)?) else {
+        let Ok(content) = content_of(&snapshots_of(sender)?, index, file) else {
             if sender.disk.withdraw(index) {
                 self.note(from, Counted::SnapshotWithdrawn);
             }

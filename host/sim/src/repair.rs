@@ -87,7 +87,7 @@ impl World {
         let mut flip = || -> Result<(), MachineFault> {
             for info in folder.list()? {
                 // The other files are shared with the machine.
-                let Some(path) = folder.file(info.index, "machine.db") else { continue };
+                let path = folder.database_file(info.index);
                 let mut bytes = fs::read(&path).map_err(file_fault)?;
                 let at = self.rng.usize(..bytes.len());
                 bytes[at] ^= 1 << self.rng.u8(..8);

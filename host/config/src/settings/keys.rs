@@ -149,13 +149,14 @@ keys! {
     "machine.move_rate_max", machine.move_rate_max, size, "SIZE", "Bytes per second that a host sends for replicas that move to other hosts";
     "machine.query_threads", machine.query_threads, small, "N", "Threads that run reads";
     "machine.query_time_max", machine.query_time_max, duration, "TIME", "How long a read may run, even with a longer deadline; 0s: until the deadline";
-    "snapshots.entries", snapshots.entries, count, "N", "Entries after which a machine's next snapshot is taken, and its log compacted; for each 32 MiB of data";
-    "snapshots.log_bytes", snapshots.log_bytes, size, "SIZE", "Bytes of entries after which this happens; for each 256 MiB of data";
+    "snapshots.entries", snapshots.entries, count, "N", "Entries after which a machine's next snapshot is taken, and its log compacted; up to five times as many if they change much data";
+    "snapshots.log_bytes", snapshots.log_bytes, size, "SIZE", "Bytes of entries after which this happens";
     "snapshots.send_rate_max", snapshots.send_rate_max, size, "SIZE", "Bytes per second with which a snapshot is sent to another host";
     "backups.folder", backups.folder, path, "DIR", "Folder, or s3://BUCKET/PREFIX, for backups of all machines, written at intervals; empty: none";
     "backups.interval", backups.interval, duration, "TIME", "Time after which a changed machine gets its next backup";
     "backups.kept", backups.kept, small, "N", "Backups that are kept of each machine";
     "backups.log_interval", backups.log_interval, duration, "TIME", "Time after which new log entries are archived beside the backups, for `restore --at`; 0s: never";
+    "backups.whole_files", backups.whole_files, boolean, "BOOL", "Write each backup and segment as a complete file, which shares no data with others";
     "disk.free_alarm", disk.free_alarm, size, "SIZE", "Free disk space below which the host raises a warning, and its replicas move to hosts with more";
     "disk.free_min", disk.free_min, size, "SIZE", "Free disk space below which clients' writes are refused, unless a majority of the hosts has more";
     "clock.max_offset", clock.max_offset, duration, "TIME", "Largest difference between this host's clock and the median of the hosts' clocks while it leads";

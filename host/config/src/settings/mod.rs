@@ -343,9 +343,9 @@ impl MachineSettings {
 /// When a machine is due for a snapshot, after which its log is compacted, and how fast snapshots are sent.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub struct SnapshotSettings {
-    /// Number of entries since the newest snapshot. It grows in proportion to data of more than 32 MiB.
+    /// Number of entries since the newest snapshot. It grows up to five times with changes of more than 32 MiB.
     pub entries: u64,
-    /// Size of the entries since the newest snapshot, in bytes. It grows in proportion to data of more than 256 MiB.
+    /// Size of the entries since the newest snapshot, in bytes.
     #[serde(serialize_with = "units::serialize_size")]
     pub log_bytes: u64,
     /// Maximum bytes per second that are sent of one snapshot.
@@ -366,6 +366,8 @@ pub struct BackupSettings {
     /// Time after which new entries of a machine's log are archived beside its backups. Zero: never.
     #[serde(serialize_with = "units::serialize_duration")]
     pub log_interval: Duration,
+    /// Whether each backup and segment is complete by itself, as below feature level 12.
+    pub whole_files: bool,
 }
 
 impl BackupSettings {
@@ -455,6 +457,7 @@ impl Default for Settings {
                 folder: PathBuf::new(),
                 interval: Duration::from_secs(24 * 3600),
                 kept: 7,
+                whole_files: false,
                 log_interval: Duration::from_secs(60),
             },
             disk: DiskSettings { free_alarm: 1024 * MIB, free_min: 512 * MIB },

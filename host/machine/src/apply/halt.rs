@@ -7,13 +7,13 @@ use prost::Message;
 use telegraft_ports::{Digest, MachineFault, WaitsFor, chain};
 use telegraft_proto::internal::{Activate, Command, Rollback, caller::Kind, command::Body, rollback::Way};
 use telegraft_raft::Index;
-use telegraft_sqlite::REBUILD;
+use telegraft_sqlite::{Image as _, REBUILD};
 
 use super::entry::request;
 use crate::{
     core::{Core, Halt, batch::Volatile},
-    modules::{catalog, kept, rollback::Target},
-    state::active::other_engine,
+    modules::{catalog, rollback::Target},
+    state::{active::other_engine, keeper::SPACE_LEFT_BYTES},
 };
 
 impl Core {
@@ -119,7 +119,8 @@ impl Core {
         if let Some(why) = self.cannot_prepare(&rollback.digest)? {
             return Ok(Some(why.into()));
         }
-        if rollback.way() != Way::KeptState || kept::is_sound(self.dir(), top.at) {
+        let check = || self.keeper().check_index(top.at, self.keeper().image(top.at)?);
+        if rollback.way() != Way::KeptState || check().is_ok() {
             return Ok(None);
         }
         // Checked last, because it calls the module.
@@ -173,7 +174,6 @@ impl Core {
         }
         let at = now.meta.applied + 1;
         let conn = self.conn()?;
-        let needed = kept::space_needed(conn, self.dir(), at)?;
         let free = match (self.options().free_bytes)(self.dir()) {
             Ok(free) => free,
             Err(error) => {
@@ -182,17 +182,21 @@ impl Core {
                 return Ok(None);
             }
         };
-        if free >= needed {
+        let pinned = self.keeper().pin()?;
+        if free >= pinned.bytes().saturating_add(SPACE_LEFT_BYTES) {
             return Ok(None);
         }
-        // Checked last, because it calls the module. An activation that is refused or leaves the schema unchanged keeps
-        // no state.
+        // An activation that is refused or leaves the schema unchanged keeps no state.
         let active = match self.ready(at, &activate.digest, activate.reuse, String::new(), now.limits()) {
             Ok(active) => active,
             Err(ended) => return ended.rejected().map(|_| None),
         };
         let last = catalog::schema_version(conn, &active.record.name)?;
-        Ok(last.is_none_or(|last| last < active.record.schema).then(|| Halt {
+        if last.is_some_and(|last| last >= active.record.schema) {
+            return Ok(None);
+        }
+        let needed = self.keeper().bytes_to_keep(&pinned, self.options(), 0)?.saturating_add(SPACE_LEFT_BYTES);
+        Ok((free < needed).then(|| Halt {
             why: format!(
                 "the next entry, {at}, activates module {}, which changes the schema, and the state before it is kept for \
                  a rollback. That needs {} MiB of free disk space in {}, and there are {}. Nothing was changed: make room, \

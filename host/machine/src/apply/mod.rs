@@ -322,7 +322,7 @@ impl SqliteMachine {
             batch.ask_for(Body::EndReuse(end));
         }
         let Committed { completed, removed, states_left, halting } = self.core.commit(batch)?;
-        if !completed.is_empty() || !removed.is_empty() {
+        if states_left || !completed.is_empty() || !removed.is_empty() {
             self.core.publish_modules(catalog::digests(self.core.conn()?)?)?;
         }
         if self.core.options().forgets_modules {
@@ -332,8 +332,10 @@ impl SqliteMachine {
             if self.core.compiler().is_ready(&digest) {
                 continue;
             }
-            let bytes = self.core.module_bytes(&digest)?;
-            self.core.compiler().prepare_in_background(digest, bytes);
+            // If its file is lost or damaged, only the activation waits for another one.
+            if let Ok(bytes) = self.core.module_bytes(&digest) {
+                self.core.compiler().prepare_in_background(digest, bytes);
+            }
         }
         if states_left {
             self.core.remove_old_states()?;

@@ -13,11 +13,7 @@
 
 pub(crate) mod batch;
 
-use std::{
-    mem,
-    path::{Path, PathBuf},
-    sync::Arc,
-};
+use std::{mem, path::Path, sync::Arc};
 
 use bytes::Bytes;
 use rusqlite::{Connection, config::DbConfig};
@@ -37,8 +33,10 @@ use crate::{
         active::ActiveModule,
         connections::Connections,
         fence, history,
+        keeper::{Keeper, Keeping},
         limits::Limits,
         live::events::{EntryEvents, EventRange},
+        module_needs::ModuleNeeds,
         published::{CallChange, Published},
         schema,
         sessions::{Request, Sessions},
@@ -49,8 +47,9 @@ use crate::{
 pub(crate) struct Core {
     compiler: Compiler,
     options: MachineOptions,
-    dir: PathBuf,
     open: Open,
+    /// Declared after the database, so that it is dropped after it.
+    keeping: Keeping,
     loaded: Loaded,
     /// Encoded commands of committed transactions that are to be proposed.
     proposals: Vec<Bytes>,
@@ -135,7 +134,7 @@ impl Core {
     pub(crate) fn new(
         compiler: Compiler,
         options: MachineOptions,
-        dir: PathBuf,
+        keeping: Keeping,
         database: Database,
         loaded: Loaded,
         published: Arc<Published>,
@@ -146,7 +145,7 @@ impl Core {
         Core {
             compiler,
             options,
-            dir,
+            keeping,
             open: Open::new(database),
             loaded,
             proposals: Vec::new(),
@@ -234,7 +233,11 @@ impl Core {
 
     /// The machine's folder.
     pub(crate) fn dir(&self) -> &Path {
-        &self.dir
+        self.keeper().dir()
+    }
+
+    pub(crate) fn keeper(&self) -> &Arc<Keeper> {
+        &self.keeping.0
     }
 
     /// The connections of readers.
@@ -298,7 +301,7 @@ impl Core {
 
     /// Publishes which modules the machine has, and the newest entry that removed some.
     pub(crate) fn publish_modules(&self, modules: Vec<Digest>) -> Result<(), MachineFault> {
-        self.published.list_modules(modules, history::modules_removed(self.conn()?)?);
+        self.published.list_modules(modules, ModuleNeeds::read(self.conn()?)?);
         Ok(())
     }
 

@@ -12,7 +12,7 @@ use telegraft_wasm::{Ask, BadModule, describe};
 
 use super::{
     activations::{push_activation, set_newest_reuse},
-    catalog, kept,
+    catalog,
 };
 use crate::{
     core::{Core, batch::Batch},
@@ -49,7 +49,7 @@ impl Core {
         let init = last.is_none_or(|last| last < record.schema);
         let keep = init && batch.active().is_some();
         if keep {
-            kept::keep(self.dir(), self.connections().path(), index)?;
+            self.keeper().keep(index, self.options())?;
         }
         // Write the limits before `init` runs, which may depend on them.
         limits::write(conn, &limits)?;
@@ -68,7 +68,8 @@ impl Core {
             push_activation(conn, record, last, keep, batch.meta().data_bytes, batch.meta().commands)?;
         }
         let by = activate.step.map(|step| format!(", by rollout {}", step.rollout)).unwrap_or_default();
-        history::add(conn, batch.meta(), Happened::Activated, Some(record), init_said(last, init) + &by)?;
+        let detail = self.remove_obsolete(activate, init_said(last, init) + &by)?;
+        history::add(conn, batch.meta(), Happened::Activated, Some(record), detail)?;
         batch.set_limits(limits);
         self.switch_to(batch, index, active)?;
         Ok(Bytes::new())

@@ -4,7 +4,6 @@ use rusqlite::{Connection, OptionalExtension, Row, params};
 use telegraft_ports::{Digest, MachineFault};
 use telegraft_raft::Index;
 
-use super::kept;
 use crate::{
     core::Core,
     state::{
@@ -39,9 +38,9 @@ impl Core {
     /// could otherwise be in an older state that needs one of them.
     pub(crate) fn remove_old_states(&mut self) -> Result<(), MachineFault> {
         let wanted = kept(self.conn()?)?;
-        if kept::has_others(self.dir(), &wanted)? {
+        if self.keeper().has_others(&wanted)? {
             self.database_mut()?.make_durable()?;
-            kept::remove_others(self.dir(), &wanted)?;
+            self.keeper().remove_others(&wanted)?;
         }
         Ok(())
     }

@@ -83,11 +83,14 @@ impl Core {
     }
 }
 
-/// Stores a chunk of a module of at most `bytes_max` bytes. Returns true if it completed a module that was not known.
+/// Stores a chunk of a module of at most `bytes_max` bytes. Returns true if it completed or renewed a module.
 fn take_chunk(conn: &Connection, at: Index, bytes_max: u64, chunk: &ModuleChunk) -> Result<bool, Ended> {
     let digest = Digest::try_from(&*chunk.digest).map_err(|_| Cause::BadModuleDigest)?;
     if module(conn, &digest)?.is_some() {
-        return Ok(false);
+        if chunk.renews {
+            renew(conn, &digest, at)?;
+        }
+        return Ok(chunk.renews);
     }
     if chunk.size == 0 || chunk.size > MODULE_BYTES_MAX {
         return Err(Cause::UploadSize { size: chunk.size, max: MODULE_BYTES_MAX }.into());
@@ -148,6 +151,12 @@ fn take_chunk(conn: &Connection, at: Index, bytes_max: u64, chunk: &ModuleChunk)
     }
     complete(conn, &digest, chunk, at)?;
     Ok(true)
+}
+
+/// Lets a complete module count as uploaded by the entry `at`.
+fn renew(conn: &Connection, digest: &Digest, at: Index) -> Result<(), MachineFault> {
+    let update = "UPDATE _telegraft_modules SET uploaded = ?2 WHERE digest = ?1";
+    sql("a module", || conn.execute(update, params![digest.0.as_slice(), at as i64])).map(drop)
 }
 
 /// Refuses a module name that is new to the machine, if there is no room for it.

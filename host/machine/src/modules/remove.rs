@@ -2,14 +2,19 @@
 //! of a rollback. Only the replicated state decides which these are, so operators who remove modules at the same time,
 //! through different hosts, cannot remove one that is needed.
 //!
+//! An activation removes those of them that are *obsolete*: not among the modules that were activated last, which somebody may
+//! want again after a rollback, and not uploaded since their last activation.
+//!
 //! The cluster keeps the bytes until no log has an entry from before the removal, so that entries can be applied again.
+
+use std::cmp::Reverse;
 
 use bytes::Bytes;
 use prost::Message;
 use rusqlite::Connection;
 use telegraft_ports::{Cause, Digest, Ended, MachineFault};
 use telegraft_proto::{
-    internal::Remove,
+    internal::{Activate, Remove},
     v1::{RemovedModule, RemovedModules},
 };
 
@@ -32,6 +37,12 @@ const MODULES_MAX: usize = 256;
 
 /// Maximum number of modules that the line in the history names.
 const NAMED_MAX: usize = 4;
+
+/// Number of modules that are not obsolete because they were activated last, besides the new one. As many as there are rollbacks.
+const RECENT_KEPT: usize = 31;
+
+/// Maximum number of modules that one activation removes: its line in the history must have room for all digests.
+const OBSOLETE_MAX: usize = 32;
 
 /// Modules and rollbacks that can be removed.
 pub(crate) struct Unneeded {
@@ -60,6 +71,29 @@ impl Core {
             history::add(conn, batch.meta(), Happened::ModulesRemoved, only, found.detail())?;
         }
         Ok(found.answer().encode_to_vec().into())
+    }
+
+    /// Removes the obsolete modules for an activation that is on the stack, if it asks for that. Returns the text of its line in
+    /// the history: `said`, and their digests, from which hosts learn which files a log needs.
+    pub(super) fn remove_obsolete(&self, activate: &Activate, said: String) -> Result<Detail, MachineFault> {
+        let (conn, mut parts) = (self.conn()?, vec![words(said)]);
+        if !activate.prunes {
+            return Ok(Detail(parts));
+        }
+        // No rollback reaches the state before the oldest activation.
+        activations::give_up_oldest(conn, 0)?;
+        let mut others = catalog::modules(conn)?;
+        others.retain(|module| module.digest.0 != *activate.digest);
+        others.sort_by_key(|module| Reverse(module.activated_index));
+        let recent_from = others.get(RECENT_KEPT - 1).map_or(0, |module| module.activated_index);
+        let mut found = unneeded(conn, &Remove::default())?;
+        found.modules.retain(|module| (module.uploaded_index..recent_from).contains(&module.activated_index));
+        for module in found.for_one_entry().modules.iter().take(OBSOLETE_MAX) {
+            catalog::remove(conn, &module.digest)?;
+            let before = if parts.len() == 1 { "; removed " } else { ", " };
+            parts.extend([words(before), Part::Digest(module.digest.to_string())]);
+        }
+        Ok(Detail(parts))
     }
 }
 

@@ -131,13 +131,13 @@ impl Core {
     /// Restores the state kept at the newest activation: the guest's data, alarms and calls, the marks of imports, and all
     /// schema versions.
     fn put_back(&mut self, batch: &mut Batch, top: &Activation) -> Result<(), Ended> {
-        let path = kept::path(self.dir(), top.at);
+        let opened = self.keeper().open(self.keeper().image(top.at)?)?;
         let database = self.database_mut()?;
         // Call this even after an error: the tables may have been replaced for a moment.
         database.schema_replaced();
-        kept::put_back(database.host(), &path)?;
+        kept::put_back(database.host(), opened.path())?;
         database.schema_replaced();
-        let kept = Database::open_reader(&path)?;
+        let kept = Database::open_reader(opened.path())?;
         batch.live_mut().replace_alarms(self.conn()?, kept.host())?;
         let received_bytes = batch.calls_mut().replace_calls(self.conn()?, kept.host())?;
         marks::put_back(self.conn()?, kept.host())?;

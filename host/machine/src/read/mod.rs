@@ -6,6 +6,7 @@ mod imports;
 pub(crate) mod live;
 pub(crate) mod live_reads;
 mod live_table;
+mod modules;
 pub(crate) mod reader;
 pub(crate) mod select;
 mod settings;

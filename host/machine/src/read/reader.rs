@@ -21,13 +21,14 @@ use super::short::{Read, ReadAnswer, ShortReads};
 use crate::{
     agree::state_digest,
     load::load,
-    modules::{activations, catalog, kept, remove},
+    modules::{activations, catalog, remove},
     options::MachineOptions,
     state::{
         active::{ActiveModule, other_engine},
         calls::{CallTotals, Calls},
         connections::{Connections, Taken, View},
         history::{self, HistoryRecord},
+        keeper::SPACE_LEFT_BYTES,
         limits::{self, Limits},
         published::Published,
         record::ModuleRecord,
@@ -188,8 +189,30 @@ impl MachineReader {
         let kept_at = self.read(|database, meta| {
             Ok(activations::kept(database.host())?.contains(&meta.activated).then_some(meta.activated))
         })?;
-        let is_usable = |(dir, at)| on_large_stack(|| kept::is_sound(dir, at)) && kept::check(dir, at).is_ok();
-        Ok(!self.folder().zip(kept_at).is_none_or(is_usable))
+        Ok(kept_at.is_some_and(|at| self.connections().kept_state(at).is_err()))
+    }
+
+    /// The most disk space, in bytes, that this replica needs for the state that the activation of a module with this name and
+    /// schema version would keep now; 0 if it would keep none. If all data exceeds `room`, this reads what may have changed since
+    /// the last state, which is everything after a start.
+    ///
+    /// # Errors
+    ///
+    /// Only for failures of the host.
+    pub fn bytes_to_activate(&self, (name, schema): (&str, u32), room: u64) -> Result<u64, MachineFault> {
+        let last = self.read(|database, _| catalog::schema_version(database.host(), name))?;
+        if self.active().is_none() || last.is_some_and(|last| last >= schema) {
+            return Ok(0);
+        }
+        let (pinned, room) = (self.connections().pin()?, room.saturating_sub(SPACE_LEFT_BYTES));
+        Ok(self.connections().keeper().bytes_to_keep(&pinned, self.options(), room)?.saturating_add(SPACE_LEFT_BYTES))
+    }
+
+    /// About how many bytes of the database the next snapshot must read; `None` for all. Cheap.
+    #[must_use]
+    pub fn changed_bytes(&self) -> Option<u64> {
+        let keeper = self.connections().keeper();
+        keeper.store().changed_bytes(keeper.file())
     }
 
     /// What an entry with `remove` would remove, ignoring its digest. More than one entry may be needed to remove all
@@ -246,7 +269,7 @@ impl MachineReader {
     /// The newest warnings, the newest first. Cheap.
     #[must_use]
     pub fn alarms(&self) -> Vec<String> {
-        self.inner.published.alarms().to_vec()
+        self.connections().keeper().warning().into_iter().chain(self.inner.published.alarms().iter().cloned()).collect()
     }
 
     pub(super) fn published(&self) -> &Published {
@@ -544,7 +567,7 @@ mod tests {
             machine.apply(&[Entry { term: 1, index, kind: EntryKind::Normal, data }]).unwrap()[0].as_ref().unwrap();
         }
         let late = Arc::new(Published::default());
-        let connections = Arc::new(Connections::new(folder.path().join("machine.db"), 1));
+        let connections = Arc::new(Connections::new(reader.connections().keeper().clone(), 1));
         let waiting =
             MachineReader::new(compiler, MachineOptions::default(), connections, Arc::clone(&late), Weak::new());
         let (send, answered) = std::sync::mpsc::channel();

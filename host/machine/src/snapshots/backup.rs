@@ -5,15 +5,18 @@
 //! | entry | what |
 //! |---|---|
 //! | `backup.json` | a [`BackupInfo`], with the size and the SHA-256 of each other entry |
-//! | `machine.db` | the database, [without its free space](super::compact) |
+//! | `machine.db` | the database, [without its free space](super::compact), or with [zeros](Blank) there |
 //! | `kept-N.db` | the states that are kept for rollbacks |
 //! | `modules/DIGEST.wasm` | the uploaded modules |
+//!
+//! Format 2 is a recipe for such an archive, which `telegraft-backup` writes and follows.
 
 use std::{
     collections::BTreeMap,
     fs::{self, File},
     io::{self, Read, Write},
     path::{Path, PathBuf},
+    sync::Arc,
 };
 
 use rusqlite::Connection;
@@ -27,20 +30,22 @@ use telegraft_sqlite::{
     files::{file_fault, sync_dir},
     on_large_stack,
 };
+use telegraft_states::{Blank, Effort, Image, check_space};
 
 use super::{
     beside::mark,
     compact::copy_for_backup,
-    files::{check_space, checked, is_a_state},
+    files::{checked, is_a_state},
+    images::{Images, unless_lost},
 };
 use crate::{
-    modules::{catalog, kept},
+    modules::catalog,
     options::engine_name,
     read::reader::MachineReader,
     state::{
         calls::{Calls, ledger::exchanges_calls},
         detail::Part,
-        fence, history, limits,
+        fence, history, kept_files, limits,
         live::Live,
         record::ModuleRecord,
         schema::{self, DATABASE_FILE},
@@ -49,6 +54,10 @@ use crate::{
 
 /// The version of this format. Later versions read earlier ones.
 const FORMAT: u32 = 1;
+/// The format of scheduled backups that share their data.
+const SHARED_FORMAT: u32 = 2;
+/// The unit of a tar archive, in bytes.
+const BLOCK: u64 = 512;
 /// The entry that describes the others. It comes first.
 const INFO_ENTRY: &str = "backup.json";
 /// Maximum size of that entry, in bytes.
@@ -166,14 +175,16 @@ fn describe(
 impl BackupInfo {
     /// The indexes of the activations whose kept states are not in the backup, because they were damaged.
     pub fn lost_kept_states(&self) -> impl Iterator<Item = Index> {
-        let lost = self.files.iter().filter(|file| file.bytes == kept::LOST.len() as u64);
-        lost.filter_map(|file| kept::index_of(&file.name))
+        let lost = self.files.iter().filter(|file| file.bytes == kept_files::LOST.len() as u64);
+        lost.filter_map(|file| kept_files::index_of(&file.name))
     }
 
     /// Whether it has a state that is kept for a rollback, with the rows of that time.
     #[must_use]
     pub fn has_kept_state(&self) -> bool {
-        self.files.iter().any(|file| file.bytes != kept::LOST.len() as u64 && kept::index_of(&file.name).is_some())
+        self.files
+            .iter()
+            .any(|file| file.bytes != kept_files::LOST.len() as u64 && kept_files::index_of(&file.name).is_some())
     }
 }
 
@@ -213,23 +224,92 @@ pub fn back_up(
 pub fn back_up_marked(
     live: &MachineReader,
     (folder, left): (&Path, u64),
-    Label { cluster, machine, origin, possibly_old, held }: Label<'_>,
+    label: Label<'_>,
     to: impl Write,
     stop: &dyn Fn() -> bool,
 ) -> Result<BackupInfo, MachineFault> {
     let Some((index, states)) = copy_for_backup(live, folder, left, stop)? else {
         return Err(MachineFault::new("the machine's state was replaced meanwhile: try again"));
     };
+    let files = states.into_iter().map(|SnapshotFile { name, bytes, sha256 }| {
+        let sha256 = Digest::try_from(&*sha256).map(|digest| digest.to_string()).unwrap_or_default();
+        BackupFile { name, bytes, sha256 }
+    });
+    write_archive(live, (&folder.join(DATABASE_FILE), index, files.collect()), label, to, &mut |name, to| {
+        let path = folder.join(name);
+        let mut content = File::open(&path).map_err(|e| file_fault("read", &path, e))?;
+        io::copy(&mut content, to).map(drop).map_err(not_written)
+    })
+}
+
+/// Writes a backup whose databases keep their pages where they are, so that it has most of them in common with the last one.
+/// Needs no copy, but reads the images three times: for their structure, for their hashes, and to write them.
+///
+/// # Errors
+///
+/// If the database cannot be read, or the backup cannot be written.
+pub fn back_up_images(
+    live: &MachineReader,
+    Images { index, database, kept }: Images,
+    label: Label<'_>,
+    to: impl Write,
+    effort: &mut Effort<'_>,
+) -> Result<BackupInfo, MachineFault> {
+    let keeper = live.connections().keeper();
+    let mut states = vec![(DATABASE_FILE.to_owned(), Some(blank(live, database.clone(), effort)?))];
+    for (at, image) in kept {
+        let read = image.map(|image| keeper.check_index(at, image.clone()).and_then(|()| blank(live, image, effort)));
+        states.push((kept_files::name(at), unless_lost(live, at, read.transpose())?.flatten()));
+    }
+    let mut write = |name: &str, to: &mut dyn Write| {
+        let Some((_, Some(image))) = states.iter().find(|(known, _)| known == name) else {
+            return to.write_all(kept_files::LOST).map_err(not_written);
+        };
+        (0..image.chunks()).try_for_each(|number| {
+            let chunk = image.chunk(number)?;
+            to.write_all(&chunk).map_err(not_written)?;
+            effort.has_read(chunk.len())
+        })
+    };
+    let mut files = Vec::new();
+    for (name, image) in &states {
+        let mut hashing = Hashing { to: io::sink(), hasher: Sha256::new() };
+        write(name, &mut hashing)?;
+        let bytes = image.as_ref().map_or(kept_files::LOST.len() as u64, Image::bytes);
+        let sha256 = Digest(hashing.hasher.finalize().into()).to_string();
+        files.push(BackupFile { name: name.clone(), bytes, sha256 });
+    }
+    let opened = keeper.open(database)?;
+    write_archive(live, (opened.path(), index, files), label, to, &mut write)
+}
+
+fn blank(live: &MachineReader, image: Arc<dyn Image>, effort: &mut Effort<'_>) -> Result<Blank, MachineFault> {
+    let opened = live.connections().keeper().open(image.clone())?;
+    let roots = on_large_stack(|| {
+        let database = Database::open_reader(opened.path())?;
+        let roots = database.host().prepare("SELECT rootpage FROM sqlite_schema WHERE rootpage > 0");
+        let roots = roots.and_then(|mut all| all.query_map([], |row| row.get(0))?.collect::<Result<Vec<u32>, _>>());
+        roots.map_err(|e| fault("cannot list the tables of a database", e))
+    })?;
+    Blank::new(image, &roots, effort)
+}
+
+/// Writes the content of the database with this name.
+type WriteState<'a> = dyn FnMut(&str, &mut dyn Write) -> Result<(), MachineFault> + 'a;
+
+/// Writes the backup of the `database` at this path. `files` describes it and its kept states.
+fn write_archive(
+    live: &MachineReader,
+    (database, index, mut files): (&Path, Index, Vec<BackupFile>),
+    Label { cluster, machine, origin, possibly_old, held }: Label<'_>,
+    to: impl Write,
+    write_state: &mut WriteState<'_>,
+) -> Result<BackupInfo, MachineFault> {
     // The live machine may have other modules by now.
-    let copy = Database::open_reader(&folder.join(DATABASE_FILE))?;
+    let copy = Database::open_reader(database)?;
     let (modules, meta) = (catalog::modules(copy.host())?, schema::read_meta(copy.host())?);
     let active = catalog::active(copy.host())?;
     let active = active.and_then(|active| modules.iter().find(|record| record.digest == active.digest));
-    let mut files: Vec<BackupFile> = Vec::new();
-    for SnapshotFile { name, bytes, sha256 } in states {
-        let sha256 = Digest::try_from(&*sha256).map(|digest| digest.to_string()).unwrap_or_default();
-        files.push(BackupFile { name, bytes, sha256 });
-    }
     for ModuleRecord { digest, size, .. } in &modules {
         files.push(BackupFile { name: module_entry(digest), bytes: *size, sha256: digest.to_string() });
     }
@@ -250,13 +330,13 @@ pub fn back_up_marked(
         held,
     };
     let text = serde_json::to_vec_pretty(&info).map_err(|e| MachineFault::new("no backup can be made").caused_by(e))?;
-    let not_written = |e: io::Error| MachineFault::new("the backup cannot be written").caused_by(e);
     let mut archive = tar::Builder::new(to);
     append(&mut archive, INFO_ENTRY, text.len() as u64, &*text).map_err(not_written)?;
     for file in info.files.iter().filter(|file| is_a_state(&file.name)) {
-        let path = folder.join(&file.name);
-        let content = File::open(&path).map_err(|e| file_fault("read", &path, e))?;
-        append(&mut archive, &file.name, file.bytes, content).map_err(not_written)?;
+        append(&mut archive, &file.name, file.bytes, io::empty()).map_err(not_written)?;
+        write_state(&file.name, archive.get_mut())?;
+        let padding = vec![0; (file.bytes.next_multiple_of(BLOCK) - file.bytes) as usize];
+        archive.get_mut().write_all(&padding).map_err(not_written)?;
     }
     for ModuleRecord { digest, size, .. } in &modules {
         let bytes = catalog::bytes(copy.host(), live.options().modules.as_deref(), digest)?;
@@ -267,6 +347,11 @@ pub fn back_up_marked(
     Ok(info)
 }
 
+fn not_written(error: io::Error) -> MachineFault {
+    MachineFault::new("the backup cannot be written").caused_by(error)
+}
+
+/// Appends an entry; without `content`, only its header.
 fn append(archive: &mut tar::Builder<impl Write>, name: &str, bytes: u64, content: impl Read) -> io::Result<()> {
     let mut header = tar::Header::new_gnu();
     header.set_size(bytes);
@@ -287,8 +372,14 @@ pub enum BadBackup {
     #[error("its entry {0} is malformed")]
     Malformed(&'static str, #[source] serde_json::Error),
     /// It was made by a later version.
-    #[error("it has format {0}, and this version reads formats up to {FORMAT}: use the version that made it")]
+    #[error("it has format {0}, and this version reads formats up to {SHARED_FORMAT}: use the version that made it")]
     Later(u32),
+    /// It is a recipe, and was not read from its location.
+    #[error(
+        "it is a scheduled backup, which needs other files of its `backups.folder`: name it there, or first make a complete \
+         one with `telegraft backup NEW --from FILE`"
+    )]
+    Shared,
     /// The disk has no room for it.
     #[error("it cannot be unpacked")]
     NoSpace(#[from] MachineFault),
@@ -326,6 +417,7 @@ fn info_of<R: Read>(first: Option<io::Result<tar::Entry<'_, R>>>) -> Result<Back
         serde_json::from_slice(&text).map_err(|error| BadBackup::Malformed(INFO_ENTRY, error))?;
     match value["format"].as_u64().and_then(|format| u32::try_from(format).ok()) {
         Some(FORMAT) => serde_json::from_value(value).map_err(|error| BadBackup::Malformed(INFO_ENTRY, error)),
+        Some(SHARED_FORMAT) => Err(BadBackup::Shared),
         Some(later) => Err(BadBackup::Later(later)),
         None => Err(BadBackup::NoInfo),
     }
@@ -533,7 +625,7 @@ mod tests {
         assert!(why(&damaged).contains("machine.db has another SHA-256"), "{}", why(&damaged));
         assert!(why(&archive(&entries, 1, FORMAT)).contains("not in its description"));
         assert!(why(&archive(&[("../evil", b"x")], 1, FORMAT)).contains("not in its description"));
-        assert!(why(&archive(&entries, 2, FORMAT + 1)).contains("use the version that made it"));
+        assert!(why(&archive(&entries, 2, SHARED_FORMAT + 1)).contains("use the version that made it"));
         // The end of the file is lost, with or without the marks of its end.
         let end = whole.windows(5).position(|window| window == b"older").unwrap();
         assert!(read_backup(&whole[..end - 512], None).is_err());

@@ -14,7 +14,7 @@ use telegraft_sqlite::{
     files::{file_fault, remove_database, sync_dir},
 };
 
-use super::files;
+use super::{arrival, files};
 
 /// Name of the file in which a snapshot is prepared for its restoration.
 const BESIDE_FILE: &str = "machine.restoring";
@@ -22,7 +22,7 @@ const BESIDE_FILE: &str = "machine.restoring";
 /// Removes the files that an interrupted restoration left in `dir`.
 pub(crate) fn clear_leftovers(dir: &Path) -> Result<(), MachineFault> {
     remove_database(&dir.join(BESIDE_FILE))?;
-    files::clear_arrived(dir, Index::MAX)
+    arrival::clear_arrived(dir, Index::MAX)
 }
 
 /// The database of a snapshot, in a file beside the machine's own: checked, marked with its origin, and synced. The
@@ -49,7 +49,7 @@ impl Beside {
         let path = dir.join(BESIDE_FILE);
         remove_database(&path)?;
         let beside = Beside { path };
-        files::move_arrived(dir, &info, &beside.path)?;
+        arrival::move_arrived(dir, info.index, &beside.path)?;
         let database = files::checked(&beside.path, snapshot.meta.index)?;
         mark(database.host(), &snapshot.meta)?;
         let loaded = load(&database)?;

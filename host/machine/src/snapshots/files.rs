@@ -3,55 +3,45 @@
 //!
 //! | file | what |
 //! |---|---|
-//! | `machine.db` | the database, without a WAL |
-//! | `kept-N.db` | a state that is kept for a rollback, shared with the machine by a hard link |
+//! | `machine.state` | the database, as a [state](telegraft_states::State). Below feature level 12, `machine.db` is all of it |
+//! | `kept-N.*` | a [state that is kept](kept_files) for a rollback, shared with the machine by a hard link |
 //! | `info` | a [`SnapshotInfo`]: written last and removed first, so a snapshot without it is incomplete |
 //!
-//! Another host fetches these files into the folder `incoming` of its own replica. When all have arrived, they are moved to
-//! `arrived`, where the machine finds them. Raft messages do not carry them: their snapshot has only the [`SnapshotInfo`]
-//! ([`in_files`]).
+//! That description names the files as [another host gets them](super::arrival): all states together are one, a [`Bundle`].
+//! Raft messages do not carry them: their snapshot has only the [`SnapshotInfo`] ([`in_files`]).
 
 use std::{
     fs::{self, File},
     io::{self, Read},
     path::{Path, PathBuf},
-    time::Duration,
+    sync::Arc,
+    time::SystemTime,
 };
 
 use bytes::{Bytes, BytesMut};
 use prost::Message;
 use sha2::{Digest as _, Sha256};
-#[cfg(doc)]
-use telegraft_ports::Machine;
-use telegraft_ports::{FaultKind, MachineFault, chain, free_bytes};
+use telegraft_ports::{FaultKind, MachineFault, chain};
 use telegraft_proto::internal::{SnapshotFile, SnapshotInfo};
-use telegraft_raft::{
-    Index,
-    defects::{self, Defect},
-};
+use telegraft_raft::Index;
 use telegraft_sqlite::{
-    Background, CopyOptions, Database, copy, fault,
+    Background, Database,
     files::{file_fault, remove_database, sync_dir, with_suffix},
-    on_large_stack,
+};
+use telegraft_states::{Bundle, EXTENSION, Effort, Image, Plain, State, Store, check_space};
+
+use crate::state::{
+    kept_files,
+    schema::{self, DATABASE_FILE},
 };
 
-use crate::{
-    modules::{activations, kept},
-    read::reader::MachineReader,
-    state::schema::{self, DATABASE_FILE},
-};
-
+/// The name under which a snapshot's states are sent. The label of its database is 0, and that of a kept state is its index.
+pub const BUNDLE: &str = "states";
 /// The beginning of a Raft snapshot's data if the state is in files.
 const IN_FILES: &[u8; 8] = b"TGFILES1";
 
 /// Folder of a machine's snapshots, in the machine's folder.
 const SNAPSHOTS_FOLDER: &str = "snapshots";
-/// Folder of a snapshot that is being taken.
-const NEW_FOLDER: &str = "new";
-/// Folder of the files that are coming from another host, in the machine's folder.
-const INCOMING_FOLDER: &str = "incoming";
-/// Folder of complete snapshots from another host, each in a folder named after its index.
-const ARRIVED_FOLDER: &str = "arrived";
 /// Folder for the copy of a snapshot that replaces a missing database.
 const REBUILT_FOLDER: &str = "rebuilt";
 /// Folder for a damaged database, in the machine's folder.
@@ -59,8 +49,6 @@ const DAMAGED_FOLDER: &str = "damaged";
 /// File that describes a snapshot.
 const INFO_FILE: &str = "info";
 
-/// Pages that are copied without a pause: 256 KiB with SQLite's default page size. A sync of the log may wait for so many.
-const PAGES_PER_STEP: i32 = 64;
 /// Bytes of a file that are added to its digest at a time.
 const DIGEST_STEP_BYTES: usize = 256 << 10;
 
@@ -81,56 +69,30 @@ pub fn files_of(data: &Bytes) -> Option<SnapshotInfo> {
 /// The snapshots of one machine on this host. Cheap to clone.
 #[derive(Clone, Debug)]
 pub struct SnapshotFolder {
-    machine: PathBuf,
+    pub(super) machine: PathBuf,
+    store: Arc<Store>,
 }
 
 impl SnapshotFolder {
     /// The snapshots of the machine in the folder `machine`.
     #[must_use]
     pub fn of(machine: &Path) -> SnapshotFolder {
-        SnapshotFolder { machine: machine.to_owned() }
+        SnapshotFolder { machine: machine.to_owned(), store: Store::of(machine) }
     }
 
-    fn folder(&self) -> PathBuf {
+    pub(super) fn folder(&self) -> PathBuf {
         self.machine.join(SNAPSHOTS_FOLDER)
     }
 
-    /// Copies the state as of the newest applied entry, while entries are applied. The snapshot is complete only after
-    /// [`SnapshotFolder::complete`], which needs the entry's term and the members of that time. Returns `None` if it must be
-    /// tried again: a rollback removed a kept state meanwhile, or the machine's database is to be replaced.
-    ///
-    /// # Errors
-    ///
-    /// If a file cannot be written, if fewer than `left` bytes of the disk would stay free, or if the database or a kept state is
-    /// damaged.
-    pub fn take(&self, live: &MachineReader, left: u64) -> Result<Option<SnapshotInfo>, MachineFault> {
-        self.take_with(live, left, DamagedKept::Fail)
+    /// The folder of the snapshot at this index.
+    pub(super) fn folder_at(&self, index: Index) -> PathBuf {
+        self.folder().join(index.to_string())
     }
 
-    /// Like [`SnapshotFolder::take`], but gives up the kept states that are damaged. For a replica that cannot be rebuilt from
-    /// another one.
-    ///
-    /// # Errors
-    ///
-    /// As for [`SnapshotFolder::take`], except for kept states.
-    pub fn take_undamaged(&self, live: &MachineReader, left: u64) -> Result<Option<SnapshotInfo>, MachineFault> {
-        self.take_with(live, left, DamagedKept::GiveUp)
-    }
-
-    fn take_with(
-        &self,
-        live: &MachineReader,
-        left: u64,
-        kept: DamagedKept,
-    ) -> Result<Option<SnapshotInfo>, MachineFault> {
-        let new = self.folder().join(NEW_FOLDER);
-        remove_folder(&new)?;
-        fs::create_dir_all(&new).map_err(|e| file_fault("make the folder", &new, e))?;
-        let Some((index, files)) = copy_state(live, &new, left, kept, &|| false)? else { return Ok(None) };
-        self.remove(index)?;
-        let folder = self.folder().join(index.to_string());
-        fs::rename(&new, &folder).map_err(|e| file_fault("rename", &new, e))?;
-        Ok(Some(SnapshotInfo { index, files, ..SnapshotInfo::default() }))
+    /// The chunks of the machine's snapshots and kept states.
+    #[must_use]
+    pub fn store(&self) -> &Arc<Store> {
+        &self.store
     }
 
     /// Checks that the disk has room for a snapshot's files of this size, in bytes, and that `left` bytes stay free.
@@ -148,7 +110,7 @@ impl SnapshotFolder {
     ///
     /// If the description cannot be written.
     pub fn complete(&self, info: &SnapshotInfo) -> Result<(), MachineFault> {
-        let folder = self.folder().join(info.index.to_string());
+        let folder = self.folder_at(info.index);
         let path = folder.join(INFO_FILE);
         let new = folder.join("info.new");
         let write = || {
@@ -159,8 +121,8 @@ impl SnapshotFolder {
         write().map_err(|e| file_fault("write", &path, e))?;
         sync_dir(&folder)?;
         sync_dir(&self.folder())?;
-        // The rebuilt database works: it was just read from its beginning to its end.
-        remove_folder(&self.machine.join(DAMAGED_FOLDER))
+        // The rebuilt database works: its first state has read it from its beginning to its end.
+        remove_folder(&self.machine.join(DAMAGED_FOLDER)).inspect(|()| self.store.note_garbage())
     }
 
     /// All complete snapshots, the oldest first.
@@ -190,7 +152,7 @@ impl SnapshotFolder {
     ///
     /// If its files cannot be removed.
     pub fn remove(&self, index: Index) -> Result<(), MachineFault> {
-        let folder = self.folder().join(index.to_string());
+        let folder = self.folder_at(index);
         // After a crash in the middle, the rest must not look like a complete snapshot that is damaged.
         let info = folder.join(INFO_FILE);
         match fs::remove_file(&info) {
@@ -198,7 +160,7 @@ impl SnapshotFolder {
             Err(error) if error.kind() == io::ErrorKind::NotFound => {}
             Err(error) => return Err(file_fault("remove", &info, error)),
         }
-        remove_folder(&folder)
+        remove_folder(&folder).inspect(|()| self.store.note_garbage())
     }
 
     /// Removes all snapshots but these, also incomplete ones.
@@ -213,10 +175,39 @@ impl SnapshotFolder {
         indexes.filter(|index| !kept.contains(index)).try_for_each(|index| self.remove(index))
     }
 
-    /// The path of a snapshot's file; `None` if no snapshot can have a file of this name.
+    /// The file of a snapshot that has its database, or the list of that.
     #[must_use]
-    pub fn file(&self, index: Index, name: &str) -> Option<PathBuf> {
-        is_a_state(name).then(|| self.folder().join(index.to_string()).join(name))
+    pub fn database_file(&self, index: Index) -> PathBuf {
+        kept_files::in_either_form(self.folder_at(index).join(DATABASE_FILE))
+    }
+
+    /// When a snapshot was completed.
+    #[must_use]
+    pub fn taken_at(&self, index: Index) -> Option<SystemTime> {
+        self.folder_at(index).join(INFO_FILE).metadata().ok()?.modified().ok()
+    }
+
+    /// Opens one of the files that a snapshot's description names. It can be read even after the snapshot is removed.
+    ///
+    /// # Errors
+    ///
+    /// If there is no such file.
+    pub fn open(&self, index: Index, name: &str) -> Result<Arc<dyn Image>, MachineFault> {
+        match name {
+            BUNDLE => Ok(Arc::new(Bundle::new(&self.states_in(&self.folder_at(index))?))),
+            name if is_a_state(name) => Ok(Arc::new(Plain::open(&self.folder_at(index).join(name))?)),
+            _ => Err(MachineFault::new("no snapshot has a file of this name")),
+        }
+    }
+
+    /// The states in a snapshot's folder, with their labels.
+    pub(super) fn states_in(&self, folder: &Path) -> Result<Vec<(Index, Arc<State>)>, MachineFault> {
+        let database = (0, kept_files::in_either_form(folder.join(DATABASE_FILE)));
+        let lists = [database]
+            .into_iter()
+            .chain(kept_files::complete_in(folder)?)
+            .filter(|(_, path)| kept_files::is_list(path));
+        lists.map(|(label, path)| Ok((label, self.store.open(&path)?))).collect()
     }
 
     /// Moves the machine's database and the snapshots after the index `trusted` out of the way, so that it is rebuilt without
@@ -270,6 +261,8 @@ impl SnapshotFolder {
         }
         // An old WAL would be used for the new file.
         remove_database(&database)?;
+        // Applying the log again brings back old pages, whose chunks may be the damaged ones.
+        self.store.begin_anew()?;
         let Some(info) = self.usable(first_index)? else { return Ok(None) };
         self.install(&info)?;
         tracing::info!(index = info.index, "the missing database is rebuilt from a snapshot and the log");
@@ -298,206 +291,94 @@ impl SnapshotFolder {
     ///
     /// If its folder cannot be moved.
     pub(crate) fn set_aside(&self, index: Index) -> Result<(), MachineFault> {
-        let (from, damaged) = (self.folder().join(index.to_string()), self.machine.join(DAMAGED_FOLDER));
+        let (from, damaged) = (self.folder_at(index), self.machine.join(DAMAGED_FOLDER));
         let to = damaged.join(index.to_string());
         remove_folder(&to)?;
-        fs::create_dir_all(&damaged).and_then(|()| fs::rename(&from, &to)).map_err(|e| file_fault("move", &from, e))?;
+        let moved = fs::create_dir_all(&damaged).and_then(|()| self.store.moving(|| fs::rename(&from, &to)));
+        moved.map_err(|e| file_fault("move", &from, e))?;
         sync_dir(&self.folder())
     }
 
-    /// Whether all files of a snapshot can be read and are unchanged.
+    /// Whether all of a snapshot can be read and is unchanged.
     #[must_use]
     pub fn is_undamaged(&self, info: &SnapshotInfo) -> bool {
-        info.files.iter().all(|file| {
-            let path = self.folder().join(info.index.to_string()).join(&file.name);
-            let digest = file_digest(&path);
-            let is_same = digest.as_ref().is_ok_and(|digest| digest[..] == file.sha256[..]);
-            if !is_same {
-                tracing::error!(file = %path.display(), error = ?digest.err(), "a snapshot is damaged, and is not used");
-            }
-            is_same
+        self.passes(info, |states| {
+            Ok(self.store.check(states, None, 0..usize::MAX, &mut Effort::at_once())?.damaged.is_empty())
         })
+    }
+
+    /// The same, without the chunks of its states. Each of these is checked when it is read.
+    #[must_use]
+    pub fn can_be_opened(&self, info: &SnapshotInfo) -> bool {
+        self.passes(info, |_| Ok(true))
+    }
+
+    fn passes(&self, info: &SnapshotInfo, check: impl Fn(&[Arc<State>]) -> Result<bool, MachineFault>) -> bool {
+        let folder = self.folder_at(info.index);
+        info.files.iter().all(|file| {
+            let is_same = match &*file.name {
+                BUNDLE => self.states_of(info).and_then(|states| check(&states)),
+                name => file_digest(&folder.join(name)).map(|digest| digest == *file.sha256),
+            };
+            if !matches!(is_same, Ok(true)) {
+                let error = is_same.as_ref().err().map(|fault| chain(fault));
+                tracing::error!(folder = %folder.display(), file = file.name, error, "a snapshot is damaged, and is not used");
+            }
+            matches!(is_same, Ok(true))
+        })
+    }
+
+    /// The states of a complete snapshot, if they are those that it was taken with.
+    pub(super) fn states_of(&self, info: &SnapshotInfo) -> Result<Vec<Arc<State>>, MachineFault> {
+        let Some(file) = info.files.iter().find(|file| file.name == BUNDLE) else { return Ok(Vec::new()) };
+        let states = self.states_in(&self.folder_at(info.index))?;
+        if Bundle::describe(&states).0 != *file.sha256 {
+            return Err(MachineFault::new("one of a snapshot's states is missing").of_kind(FaultKind::Damaged));
+        }
+        Ok(states.into_iter().map(|(_, state)| state).collect())
     }
 
     /// Copies a snapshot to the place of the machine's state.
     fn install(&self, info: &SnapshotInfo) -> Result<(), MachineFault> {
-        let new = self.machine.join(REBUILT_FOLDER);
+        let (from, new) = (self.folder_at(info.index), self.machine.join(REBUILT_FOLDER));
         remove_folder(&new)?;
         fs::create_dir_all(&new).map_err(|e| file_fault("make the folder", &new, e))?;
-        self.copy_to(info, &new)?;
-        // The database comes last: without it, this begins again.
-        for SnapshotFile { name, .. } in info.files.iter().rev() {
-            let from = new.join(name);
-            let moved = File::open(&from).and_then(|file| file.sync_all());
-            moved
-                .and_then(|()| fs::rename(&from, self.machine.join(name)))
-                .map_err(|e| file_fault("rename", &from, e))?;
+        for (_, file) in kept_files::complete_in(&from)? {
+            kept_files::move_to(&self.store, &self.link(&file, &new)?, &self.machine)?;
+        }
+        if list_in(&from, 0).exists() {
+            self.store.continue_from(&self.link(&list_in(&from, 0), &new)?)?;
         }
         remove_folder(&new)?;
-        sync_dir(&self.machine)
+        // The database comes last: without it, this begins again.
+        sync_dir(&self.machine)?;
+        let database = kept_files::open(&self.store, &from.join(DATABASE_FILE))?;
+        Plain::write(&*database, &self.machine.join(DATABASE_FILE), &mut Effort::at_once())
     }
 
-    /// Copies a snapshot into the folder of another machine, which must exist.
-    pub(crate) fn copy_to(&self, info: &SnapshotInfo, to: &Path) -> Result<(), MachineFault> {
-        for SnapshotFile { name, .. } in &info.files {
-            let from = self.folder().join(info.index.to_string()).join(name);
-            fs::copy(&from, to.join(name)).map_err(|e| file_fault("copy", &from, e))?;
+    /// Links a state into another folder, and returns its path there.
+    pub(super) fn link(&self, file: &Path, folder: &Path) -> Result<PathBuf, MachineFault> {
+        let to = folder.join(file.file_name().unwrap_or_default());
+        match self.store.moving(|| fs::hard_link(file, &to)) {
+            Ok(()) => Ok(to),
+            Err(error) if error.kind() == io::ErrorKind::NotFound => Err(kept_files::damaged(file, "it is missing")),
+            Err(error) => Err(file_fault("link", file, error)),
         }
-        Ok(())
-    }
-
-    /// The path for a file of a snapshot that another host sends; `None` if no snapshot can have a file of this name.
-    #[must_use]
-    pub fn incoming(&self, name: &str) -> Option<PathBuf> {
-        is_a_state(name).then(|| self.machine.join(INCOMING_FOLDER).join(name))
-    }
-
-    /// Removes all files that another host has sent, except `wanted`.
-    ///
-    /// # Errors
-    ///
-    /// If one cannot be removed.
-    pub fn clear_incoming(&self, wanted: &[&Path]) -> Result<(), MachineFault> {
-        let folder = self.machine.join(INCOMING_FOLDER);
-        let Ok(entries) = fs::read_dir(&folder) else { return Ok(()) };
-        for path in entries.flatten().map(|entry| entry.path()).filter(|path| !wanted.contains(&&**path)) {
-            fs::remove_file(&path).map_err(|e| file_fault("remove", &path, e))?;
-        }
-        Ok(())
-    }
-
-    /// Moves the complete files of a snapshot, given in the order of `info`, to where [`Machine::restore`] finds them. Checks
-    /// that they are a state that `live` can continue with, and compiles its module, so that the restoration cannot fail
-    /// because of them. Compares no digests.
-    ///
-    /// # Errors
-    ///
-    /// If they are not such a state. Then they are removed.
-    pub fn accept(&self, live: &MachineReader, info: &SnapshotInfo, files: &[PathBuf]) -> Result<(), MachineFault> {
-        // An earlier one stays while the machine is behind it: its restoration may be waiting for the machine's other work.
-        let through = if defects::active(Defect::ArrivedSnapshotRemoved) { Index::MAX } else { live.applied_index() };
-        clear_arrived(&self.machine, through)?;
-        let folder = self.machine.join(ARRIVED_FOLDER).join(info.index.to_string());
-        fs::create_dir_all(&folder).map_err(|e| file_fault("make the folder", &folder, e))?;
-        for (SnapshotFile { name, .. }, from) in info.files.iter().zip(files) {
-            fs::rename(from, folder.join(name)).map_err(|e| file_fault("rename", from, e))?;
-        }
-        let check = || {
-            let database = checked(&folder.join(DATABASE_FILE), info.index)?;
-            live.check(&database)?;
-            database.close()
-        };
-        on_large_stack(check).inspect_err(|_| drop(remove_folder(&folder)))
     }
 }
 
-/// What a copy of the state does about a kept state that is damaged or missing.
-#[derive(Clone, Copy, PartialEq, Eq)]
-pub(crate) enum DamagedKept {
-    Fail,
-    /// The copy cannot be rolled back to that state.
-    GiveUp,
+/// The path of the list with a label, in a snapshot's folder.
+pub(super) fn list_in(folder: &Path, label: Index) -> PathBuf {
+    let plain = if label == 0 { folder.join(DATABASE_FILE) } else { kept_files::path(folder, label) };
+    plain.with_extension(EXTENSION)
 }
 
-/// Copies the state as of the newest applied entry into the folder `to`, which must be empty, while entries are applied. At
-/// least `left` bytes of the disk stay free.
-/// Returns its index and its files, synced; `None` if it must be tried again, because a rollback removed a kept state
-/// meanwhile, or the machine's database is to be replaced, and if it was stopped.
-pub(crate) fn copy_state(
-    live: &MachineReader,
-    to: &Path,
-    left: u64,
-    if_damaged: DamagedKept,
-    stop: &dyn Fn() -> bool,
-) -> Result<Option<(Index, Vec<SnapshotFile>)>, MachineFault> {
-    let copied = live.read(|database, meta| {
-        let pragma = |name| database.host().pragma_query_value(None, name, |row| row.get::<_, i64>(0));
-        let bytes = pragma("page_count").and_then(|pages| Ok(pages.saturating_mul(pragma("page_size")?)));
-        let bytes = bytes.map_err(|e| fault("cannot ask for the size of the database", e))?;
-        check_space(to, bytes.unsigned_abs(), left)?;
-        let stop = &|| live.is_in_the_way() || stop();
-        let options = CopyOptions {
-            purpose: "a snapshot",
-            pages_per_step: PAGES_PER_STEP,
-            pause: Duration::ZERO,
-            in_background: true,
-            stop,
-        };
-        let copied = copy(database, &to.join(DATABASE_FILE), &options)?;
-        Ok(copied.then_some((meta.applied, activations::kept(database.host())?)))
-    });
-    let Some((index, kept_at)) = copied? else { return Ok(None) };
-    if !link_kept(live, to, &kept_at, if_damaged)? {
-        return Ok(None);
-    }
-    Ok(Some((index, all_described(to, &kept_at)?)))
-}
-
-/// Syncs and describes the database in `folder`, and its kept states.
+/// Syncs and describes the whole databases in `folder`: the machine's, and these kept states.
 pub(super) fn all_described(folder: &Path, kept_at: &[Index]) -> Result<Vec<SnapshotFile>, MachineFault> {
-    let names = [DATABASE_FILE.to_owned()].into_iter().chain(kept_at.iter().map(|at| kept::name(*at)));
+    let names = [DATABASE_FILE.to_owned()].into_iter().chain(kept_at.iter().map(|at| kept_files::name(*at)));
+    let names = names.filter(|name| !folder.join(name).with_extension(EXTENSION).exists());
     let files = names.map(|name| described(folder, &name)).collect::<Result<_, _>>()?;
     sync_dir(folder).map(|()| files)
-}
-
-/// Links the machine's kept states of these activations into the folder `to`. Returns false if a rollback has removed one.
-pub(super) fn link_kept(
-    live: &MachineReader,
-    to: &Path,
-    kept_at: &[Index],
-    if_damaged: DamagedKept,
-) -> Result<bool, MachineFault> {
-    for &at in kept_at {
-        let from = kept::path(live.folder().unwrap_or(to), at);
-        let linked = match fs::hard_link(&from, kept::path(to, at)) {
-            // The new digest would hide damage from the hosts that get the copy.
-            Ok(()) => kept::check(to, at),
-            Err(error) if error.kind() != io::ErrorKind::NotFound => Err(file_fault("link", &from, error)),
-            Err(_) if !live.read(|database, _| activations::kept(database.host()))?.contains(&at) => return Ok(false),
-            Err(_) => Err(kept::damaged(&from, "it is missing")),
-        };
-        match linked {
-            Err(fault) if fault.kind == FaultKind::Damaged && if_damaged == DamagedKept::GiveUp => {
-                tracing::error!(error = %chain(&fault), "the state is copied without it, and cannot be rolled back to it");
-                kept::mark_lost(to, at)?;
-            }
-            linked => linked?,
-        }
-    }
-    Ok(true)
-}
-
-pub(crate) fn check_space(folder: &Path, bytes: u64, left: u64) -> Result<(), MachineFault> {
-    let free = free_bytes(folder).map_err(|e| file_fault("find the free space for", folder, e))?;
-    let needed = bytes.saturating_add(left);
-    if free >= needed {
-        return Ok(());
-    }
-    let (needed, free) = (needed >> 20, free >> 20);
-    Err(MachineFault::new(format!("a snapshot needs {needed} MiB of free disk space, and there are {free}: free some")))
-}
-
-/// Removes the snapshots of other hosts up to the index `through`.
-pub(super) fn clear_arrived(dir: &Path, through: Index) -> Result<(), MachineFault> {
-    let Ok(entries) = fs::read_dir(dir.join(ARRIVED_FOLDER)) else { return Ok(()) };
-    for entry in entries.flatten() {
-        if entry.file_name().to_str().and_then(|name| name.parse().ok()).is_some_and(|at: Index| at <= through) {
-            remove_folder(&entry.path())?;
-        }
-    }
-    Ok(())
-}
-
-/// Moves the files of a snapshot that has arrived: the database to `database`, the kept states to their places in `dir`.
-pub(super) fn move_arrived(dir: &Path, info: &SnapshotInfo, database: &Path) -> Result<(), MachineFault> {
-    let arrived = dir.join(ARRIVED_FOLDER).join(info.index.to_string());
-    for SnapshotFile { name, .. } in info.files.iter().filter(|file| is_a_state(&file.name)) {
-        let from = arrived.join(name);
-        let to = if name == DATABASE_FILE { database.to_owned() } else { dir.join(name) };
-        fs::rename(&from, &to).map_err(|e| file_fault("rename", &from, e))?;
-    }
-    clear_arrived(dir, info.index)?;
-    sync_dir(dir)
 }
 
 /// Opens the database of a snapshot, and checks that it is a machine's state at this index.
@@ -517,11 +398,7 @@ pub(super) fn checked(path: &Path, index: Index) -> Result<Database, MachineFaul
 }
 
 /// The SHA-256 of a file.
-///
-/// # Errors
-///
-/// If the file cannot be read.
-pub fn file_digest(path: &Path) -> Result<[u8; 32], MachineFault> {
+pub(super) fn file_digest(path: &Path) -> Result<[u8; 32], MachineFault> {
     digest_in_steps(path, || {})
 }
 
@@ -554,12 +431,12 @@ fn described(folder: &Path, name: &str) -> Result<SnapshotFile, MachineFault> {
     Ok(SnapshotFile { name: name.to_owned(), bytes, sha256 })
 }
 
-/// Whether a snapshot may have a file of this name. Other hosts choose the names.
+/// Whether a snapshot or a backup may have a whole database of this name. Other hosts choose the names.
 pub(super) fn is_a_state(name: &str) -> bool {
-    name == DATABASE_FILE || kept::index_of(name).is_some()
+    name == DATABASE_FILE || kept_files::index_of(name).is_some()
 }
 
-fn remove_folder(path: &Path) -> Result<(), MachineFault> {
+pub(super) fn remove_folder(path: &Path) -> Result<(), MachineFault> {
     match fs::remove_dir_all(path) {
         Err(error) if error.kind() != io::ErrorKind::NotFound => Err(file_fault("remove", path, error)),
         _ => Ok(()),
@@ -578,7 +455,7 @@ mod tests {
         for index in 1..=5 {
             let folder = snapshots.folder().join(index.to_string());
             fs::create_dir_all(&folder).unwrap();
-            let create = |at| fs::write(kept::path(&folder, index * 10_000 + at), "").unwrap();
+            let create = |at| fs::write(kept_files::path(&folder, index * 10_000 + at), "").unwrap();
             (0..1_000).for_each(create);
             snapshots.complete(&SnapshotInfo { index, ..SnapshotInfo::default() }).unwrap();
             (1_000..2_000).for_each(create);

@@ -1,9 +1,13 @@
 //! Snapshots: a machine's whole state, in files, and its restoration on another replica.
 
+pub(crate) mod arrival;
 pub mod backup;
 pub(crate) mod beside;
+pub(crate) mod check;
 pub mod cluster_backup;
 pub(crate) mod compact;
 pub mod files;
+pub(crate) mod images;
 pub(crate) mod restore;
 pub mod segment;
+mod take;

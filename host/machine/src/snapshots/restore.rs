@@ -53,6 +53,7 @@ impl Core {
             return Ok(());
         }
         self.reopen()?;
+        self.keeper().finish()?;
         let (beside, loaded) = Beside::write(self.dir(), snapshot, |database| {
             load(self.compiler(), self.options().modules.as_deref(), database)
         })?;
@@ -97,6 +98,7 @@ impl Core {
         }
         watch(Step::Opened, self.dir());
         self.replace_database(database, loaded)?;
+        self.remove_old_states()?;
         self.publish_modules(catalog::digests(self.conn()?)?)
     }
 }
@@ -113,6 +115,7 @@ mod tests {
         kv,
     };
     use telegraft_raft::{Entry, EntryKind, Index, SnapshotMeta};
+    use telegraft_states::{Effort, Plain};
     use telegraft_wasm::{Compiler, CompilerOptions};
     use tempfile::TempDir;
 
@@ -171,7 +174,8 @@ mod tests {
         let snapshot = Snapshot { meta: meta.clone(), data: in_files(&info) };
         let send = |to: &Path, reader: &MachineReader| {
             let file = to.join("sent");
-            fs::copy(taken.file(info.index, "machine.db").unwrap(), &file).unwrap();
+            let sent = taken.open(info.index, &info.files[0].name).unwrap();
+            Plain::write(&*sent, &file, &mut Effort::at_once()).unwrap();
             SnapshotFolder::of(to).accept(reader, &info, &[file]).unwrap();
         };
         let new = digest(&source_reader);

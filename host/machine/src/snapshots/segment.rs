@@ -12,6 +12,8 @@
 //! | a part for each | the entry's command; empty if it has none for the machine |
 //! | 4 | number of modules |
 //! | a part for each | the module |
+//! | 4 | only in format 2: number of further modules, which are files of their own in `backups.folder` |
+//! | a part for each | the module's SHA-256 |
 //! | 32 | SHA-256 of everything before |
 
 use std::{
@@ -28,8 +30,9 @@ use telegraft_raft::{Entry, EntryKind, Index, Storage, StorageError};
 use crate::state::limits::MODULE_BYTES_MAX;
 
 const MAGIC: &[u8; 8] = b"TGLOGSEG";
-/// The version of this format. Later versions read earlier ones.
+/// The versions of this format. Earlier releases can read a segment that has all of its modules.
 const FORMAT: u32 = 1;
+const SHARED_FORMAT: u32 = 2;
 /// Size at which a segment gets no further entry, in bytes. It is held in memory.
 const FULL_BYTES: u64 = 8 << 20;
 /// Maximum size of a file, in bytes: the last entry may bring the largest module, and no write is as large.
@@ -44,6 +47,8 @@ pub struct Segment {
     previous: Option<Digest>,
     commands: Vec<Bytes>,
     modules: Vec<Bytes>,
+    /// The modules that it only names.
+    shared: Vec<Digest>,
 }
 
 /// Why a file is not a segment that can be used.
@@ -56,7 +61,7 @@ pub enum BadSegment {
     #[error("it is damaged or incomplete")]
     Damaged,
     /// It was made by a later version.
-    #[error("it has format {0}, and this version reads formats up to {FORMAT}: use the version that made it")]
+    #[error("it has format {0}, and this version reads formats up to {SHARED_FORMAT}: use the version that made it")]
     Later(u32),
     /// It has entries of another log.
     #[error("it belongs to another machine")]
@@ -82,7 +87,8 @@ impl Segment {
             .map_err(|e| MachineFault::new(format!("the log cannot be read from entry {first} on")).caused_by(e))?;
         let previous = (first > log.first_index()).then(|| log.entries(first - 1, first, FULL_BYTES).ok()?.pop());
         let previous = previous.flatten().map(|entry| Digest::of(&command_of(entry)));
-        let (mut segment, mut bytes) = (Self { first, previous, commands: Vec::new(), modules: Vec::new() }, 0);
+        let (mut segment, mut bytes) =
+            (Self { first, previous, commands: Vec::new(), modules: Vec::new(), shared: Vec::new() }, 0);
         for entry in entries {
             let command = command_of(entry);
             if let Some(Body::ModuleChunk(ModuleChunk { digest, stored: true, .. })) = decoded(&command).body
@@ -113,30 +119,32 @@ impl Segment {
         let (content, digest) = bytes.split_last_chunk::<32>().ok_or(BadSegment::Damaged)?;
         let checked = content.strip_prefix(MAGIC).filter(|_| Digest::of(content).0 == *digest);
         let mut rest = bytes.slice_ref(checked.ok_or(BadSegment::Damaged)?);
-        match rest.try_get_u32() {
-            Ok(FORMAT) => {}
+        let format = match rest.try_get_u32() {
+            Ok(format @ (FORMAT | SHARED_FORMAT)) => format,
             Ok(later) => return Err(BadSegment::Later(later)),
             Err(_) => return Err(BadSegment::Damaged),
-        }
+        };
         if take_part(&mut rest).ok_or(BadSegment::Damaged)? != origin.as_bytes() {
             return Err(BadSegment::Foreign);
         }
-        Self::parse(rest).ok_or(BadSegment::Damaged)
+        Self::parse(rest, format).ok_or(BadSegment::Damaged)
     }
 
-    fn parse(mut rest: Bytes) -> Option<Self> {
+    fn parse(mut rest: Bytes, format: u32) -> Option<Self> {
         let first = rest.try_get_i64().ok().filter(|first| *first > 0)?.unsigned_abs();
         let previous = take_part(&mut rest)?;
         let previous = if previous.is_empty() { None } else { Some(Digest::try_from(&*previous).ok()?) };
         let (commands, modules) = (take_parts(&mut rest)?, take_parts(&mut rest)?);
-        (!commands.is_empty() && rest.is_empty()).then_some(Self { first, previous, commands, modules })
+        let shared = if format == SHARED_FORMAT { take_parts(&mut rest)? } else { Vec::new() };
+        let shared = shared.iter().map(|digest| Digest::try_from(&**digest).ok()).collect::<Option<_>>()?;
+        (!commands.is_empty() && rest.is_empty()).then_some(Self { first, previous, commands, modules, shared })
     }
 
     /// The segment's file. `origin` names the log.
     #[must_use]
     pub fn encode(&self, origin: &str) -> Vec<u8> {
         let mut file = MAGIC.to_vec();
-        file.put_u32(FORMAT);
+        file.put_u32(if self.shared.is_empty() { FORMAT } else { SHARED_FORMAT });
         put_part(&mut file, origin.as_bytes());
         file.put_u64(self.first);
         put_part(&mut file, self.previous.as_ref().map_or(&[], |digest| &digest.0));
@@ -144,8 +152,31 @@ impl Segment {
             file.put_u32(parts.len() as u32);
             parts.iter().for_each(|part| put_part(&mut file, part));
         }
+        if !self.shared.is_empty() {
+            file.put_u32(self.shared.len() as u32);
+            self.shared.iter().for_each(|digest| put_part(&mut file, &digest.0));
+        }
         file.extend(Digest::of(&file).0);
         file
+    }
+
+    /// Takes out the modules for which `is_shared` is true, and only names them from now on.
+    pub fn share_modules(&mut self, is_shared: impl Fn(&Digest) -> bool) -> Vec<(Digest, Bytes)> {
+        let all = self.modules.drain(..).map(|module| (Digest::of(&module), module));
+        let (shared, own): (Vec<_>, Vec<_>) = all.partition(|(digest, _)| is_shared(digest));
+        self.modules.extend(own.into_iter().map(|(_, module)| module));
+        self.shared.extend(shared.iter().map(|(digest, _)| *digest));
+        shared
+    }
+
+    /// Takes out the names of the modules that it lacks. They must be [added](Self::add_module) before it is applied.
+    pub fn take_shared(&mut self) -> Vec<Digest> {
+        std::mem::take(&mut self.shared)
+    }
+
+    /// Adds a module.
+    pub fn add_module(&mut self, module: Bytes) {
+        self.modules.push(module);
     }
 
     /// The indexes of the entries.
@@ -244,6 +275,7 @@ mod tests {
             previous: Some(Digest::of(b"six")),
             commands: [10, 0, 30, 20].map(command).into(),
             modules: vec![Bytes::from_static(b"wasm")],
+            shared: vec![Digest::of(b"another")],
         }
     }
 
@@ -260,7 +292,7 @@ mod tests {
                 assert!(matches!(Segment::read(&*damaged, "a.2"), Err(BadSegment::Damaged)), "{at}");
             }
         }
-        assert!(matches!(Segment::read(&*sealed(b"TGLOGSEG\0\0\0\x02"), "a.2"), Err(BadSegment::Later(2))));
+        assert!(matches!(Segment::read(&*sealed(b"TGLOGSEG\0\0\0\x03"), "a.2"), Err(BadSegment::Later(3))));
     }
 
     #[test]

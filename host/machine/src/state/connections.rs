@@ -15,10 +15,17 @@ use std::{
 
 use parking_lot::{Mutex, MutexGuard, RwLock, RwLockReadGuard, RwLockWriteGuard};
 use telegraft_ports::MachineFault;
+use telegraft_raft::Index;
 use telegraft_sqlite::Database;
+use telegraft_states::{EXTENSION, Effort, Image, Pinned};
 use telegraft_wasm::Guest;
 
-use super::{active::ActiveModule, schema::Meta};
+use super::{
+    active::ActiveModule,
+    keeper::Keeper,
+    kept_files,
+    schema::{DATABASE_FILE, Meta},
+};
 
 /// A read transaction that is open on a connection.
 pub(crate) struct View {
@@ -57,6 +64,7 @@ impl Idle {
 /// The connections of readers. The writing half shares them, to close them all when it replaces the database.
 pub(crate) struct Connections {
     path: PathBuf,
+    keeper: Arc<Keeper>,
     /// Locked for reading by each read while it has a connection.
     gate: RwLock<()>,
     idle: Mutex<Idle>,
@@ -68,10 +76,10 @@ pub(crate) struct Connections {
 }
 
 impl Connections {
-    /// Keeps up to `idle_max` idle connections to the database file at `path`.
-    pub(crate) fn new(path: PathBuf, idle_max: usize) -> Self {
+    /// Keeps up to `idle_max` idle connections to the keeper's database.
+    pub(crate) fn new(keeper: Arc<Keeper>, idle_max: usize) -> Self {
         let (gate, idle, closed, waits) = Default::default();
-        Connections { path, gate, idle, idle_max, closed, waits }
+        Connections { path: keeper.dir().join(DATABASE_FILE), keeper, gate, idle, idle_max, closed, waits }
     }
 
     /// The database file.
@@ -79,18 +87,43 @@ impl Connections {
         &self.path
     }
 
-    /// Waits for running reads, closes all connections, and blocks new reads while the guard lives.
+    pub(crate) fn keeper(&self) -> &Arc<Keeper> {
+        &self.keeper
+    }
+
+    /// Pins the newest commit, until the database is replaced.
+    pub(crate) fn pin(&self) -> Result<Arc<Pinned>, MachineFault> {
+        let _entered = self.enter();
+        self.keeper.pin()
+    }
+
+    /// The state before the activation at `at`, after reading all of it. Mends it from the database if that helps.
+    pub(crate) fn kept_state(&self, at: Index) -> Result<Arc<dyn Image>, MachineFault> {
+        self.keeper.checked(at).or_else(|fault| {
+            let store = self.keeper.store();
+            let state =
+                store.open(&kept_files::path(self.keeper.dir(), at).with_extension(EXTENSION)).map_err(|_| fault)?;
+            store.check(&[state], Some(&*self.pin()?), 0..usize::MAX, &mut Effort::in_background(0, &|| false))?;
+            self.keeper.checked(at)
+        })
+    }
+
+    /// Waits for running reads, closes all connections and pins, and blocks new reads while the guard lives.
     pub(crate) fn keep_out(&self) -> RwLockWriteGuard<'_, ()> {
         self.waits.store(true, Relaxed);
         let alone = self.gate.write();
         self.waits.store(false, Relaxed);
+        self.keeper.end_pins();
         self.idle().connections.clear();
         alone
     }
 
     /// Like [`Self::keep_out`], but asks no read to end, and gives up if they take longer than `patience`.
     pub(crate) fn try_keep_out(&self, patience: Duration) -> Option<RwLockWriteGuard<'_, ()>> {
-        self.gate.try_write_for(patience).inspect(|_| self.idle().connections.clear())
+        self.gate
+            .try_write_for(patience)
+            .filter(|_| !self.keeper.has_pins())
+            .inspect(|_| self.idle().connections.clear())
     }
 
     /// Whether the writing half waits for all reads to end.

@@ -19,6 +19,7 @@ use super::{
     active::ActiveModule,
     calls::{CallTotals, routes::Route},
     live::{AlarmSummary, events::EventRange},
+    module_needs::ModuleNeeds,
     schema::{EffectDigest, Meta},
     settings::Inherited,
 };
@@ -97,7 +98,7 @@ pub(crate) struct Published {
     effects: Mutex<(Index, EffectDigest)>,
     alarms: ArcSwap<Vec<String>>,
     modules: ArcSwap<Vec<Digest>>,
-    modules_removed: AtomicU64,
+    module_needs: ArcSwap<ModuleNeeds>,
     listener: ArcSwapOption<Listening>,
     alarm_summary: Mutex<AlarmSummary>,
     calls: Mutex<ToldCalls>,
@@ -254,12 +255,16 @@ impl Published {
     }
 
     pub(crate) fn modules_removed(&self) -> Index {
-        self.modules_removed.load(Ordering::Acquire)
+        self.module_needs.load().removed
     }
 
-    /// Publishes the modules, and the newest entry that removed some.
-    pub(crate) fn list_modules(&self, modules: Vec<Digest>, removed: Index) {
-        self.modules_removed.store(removed, Ordering::Release);
+    pub(crate) fn module_needs(&self) -> Arc<ModuleNeeds> {
+        self.module_needs.load_full()
+    }
+
+    /// Publishes the modules. Whoever misses one of them afterwards finds its removal in `needs`.
+    pub(crate) fn list_modules(&self, modules: Vec<Digest>, needs: ModuleNeeds) {
+        self.module_needs.store(Arc::new(needs));
         self.modules.store(Arc::new(modules));
     }
 

@@ -82,6 +82,7 @@ pub(super) fn activate(
         version: inspection.version.clone(),
         schema: inspection.schema,
         stored: false,
+        renews: false,
     });
     let activate = Body::Activate(Activate {
         digest,

@@ -8,7 +8,6 @@ use telegraft_sqlite::{ChangedRow, Database, TableChanges, Value, on_large_stack
 
 use super::{
     candidate::nanoseconds,
-    copy,
     setup::{Trial, TrialError, TrialFolder, give_up_if},
 };
 use crate::{
@@ -40,7 +39,7 @@ impl Trial<'_> {
     ) -> Result<Result<TriedRows, Rejection>, TrialError> {
         // Declared first, so that it is dropped after the database in it.
         let folder = TrialFolder::new(self.folder)?;
-        copy::live(self.live, folder.path(), self.stop)?;
+        let _copy = self.copy(Some(self.live_database()?), folder.path())?;
         give_up_if(self.stop)?;
         Ok(on_large_stack(|| {
             let mut database = Database::open_writer(&folder.path().join(DATABASE_FILE))?;

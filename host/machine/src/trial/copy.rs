@@ -1,61 +1,59 @@
-//! Copies a database with SQLite's backup API (<https://www.sqlite.org/backup.html>), within a read transaction.
-//! Without one, the API begins again after every write, and never ends under load.
+//! The machines of trials. A *copy* is an overlay: it reads the image that it lies over, and writes only its own changes.
 
-use std::{
-    path::Path,
-    time::{Duration, Instant},
-};
+use std::{collections::BTreeMap, path::Path, sync::Arc};
 
 use telegraft_ports::MachineFault;
-use telegraft_raft::Index;
-use telegraft_sqlite::{self as sqlite, CopyOptions, Database, fault, files::file_fault};
+use telegraft_sqlite::fault;
+use telegraft_states::{Effort, fork};
 use telegraft_wasm::Compiler;
 
-use super::setup::{Stop, TrialError};
+use super::setup::{Trial, TrialError, give_up_if};
 use crate::{
-    apply::machine::SqliteMachine, open::open_with, options::MachineOptions, read::reader::MachineReader,
-    state::schema::DATABASE_FILE,
+    apply::machine::SqliteMachine,
+    open::open_kept_by,
+    options::MachineOptions,
+    read::reader::MachineReader,
+    snapshots::images::{Images, indexes_of},
+    state::keeper::Keeper,
 };
 
-/// Pages that are copied between two checks of [`Stop`]: 1 MiB with SQLite's default page size.
-const PAGES_PER_STEP: i32 = 256;
+impl Trial<'_> {
+    /// The live database, without the kept states. The live machine's WAL grows as long as it is in use.
+    pub(super) fn live_database(&self) -> Result<Images, TrialError> {
+        let pinned = self.live.connections().pin()?;
+        Ok(Images { index: indexes_of(&pinned)?.0, database: pinned, kept: BTreeMap::new() })
+    }
 
-/// Pause after each step of a copy of the live state, which shares the disk and the processor's caches with apply.
-const PAUSE: Duration = Duration::from_millis(1);
+    /// The database of a trial's own machine, likewise, but without that drawback.
+    pub(super) fn database_of(&self, machine: &SqliteMachine) -> Result<Images, TrialError> {
+        let pinned = machine.core().keeper().pin()?;
+        let forked = fork(&pinned, &mut Effort::in_background(self.left(), self.stop));
+        give_up_if(self.stop)?;
+        let database = forked?;
+        Ok(Images { index: indexes_of(&pinned)?.0, database, kept: BTreeMap::new() })
+    }
 
-/// The result of a copy.
-#[derive(Clone, Copy, Debug)]
-pub(super) struct Copied {
-    /// The applied index of the copied state.
-    pub index: Index,
-    /// Size of the copy, in bytes.
-    pub bytes: u64,
-    /// How long the read transaction was open.
-    pub time: Duration,
-}
+    /// Prepares a copy of `images` in the folder `dir`. Without them, the machine has the database there, or a new one.
+    pub(super) fn copy(&self, images: Option<Images>, dir: &Path) -> Result<Arc<Keeper>, TrialError> {
+        let keeper = match images {
+            Some(Images { database, kept, .. }) => {
+                Keeper::over(dir, database, kept.into_iter().filter_map(|(at, image)| Some((at, image?))).collect())?
+            }
+            None => Keeper::new(dir)?,
+        };
+        keeper.file().leave_free(self.left());
+        Ok(keeper)
+    }
 
-/// Copies the live state into the folder `to`, which must exist.
-pub(super) fn live(reader: &MachineReader, to: &Path, stop: Stop<'_>) -> Result<Copied, TrialError> {
-    let begun = Instant::now();
-    let (index, copied) =
-        reader.read(|database, meta| Ok((meta.applied, copy(database, &to.join(DATABASE_FILE), PAUSE, stop))))?;
-    Ok(Copied { index, bytes: copied?, time: begun.elapsed() })
-}
+    /// Opens a copy, with the options of the live machine.
+    pub(super) fn open(&self, copy: Arc<Keeper>) -> Result<(SqliteMachine, MachineReader), TrialError> {
+        let options = MachineOptions { forgets_modules: false, host: None, ..self.live.options().clone() };
+        Ok(unsynced(open_kept_by(self.compiler.clone(), copy, options)?)?)
+    }
 
-/// Copies the state of a trial's own machine into the folder `to`, which must exist. Returns the copy's size in bytes.
-pub(super) fn of_trial(machine: &SqliteMachine, to: &Path, stop: Stop<'_>) -> Result<u64, TrialError> {
-    copy(machine.core().database()?, &to.join(DATABASE_FILE), Duration::ZERO, stop)
-}
-
-/// Opens the copy in `dir` with the options of the live machine. Without a copy, creates a new machine there.
-pub(super) fn open_trial(
-    compiler: &Compiler,
-    live: &MachineReader,
-    dir: &Path,
-) -> Result<(SqliteMachine, MachineReader), TrialError> {
-    let mut options = live.options().clone();
-    options.forgets_modules = false;
-    Ok(open_unsynced(compiler, dir, options)?)
+    fn left(&self) -> u64 {
+        self.live.options().host.as_ref().map_or(0, |host| host.left_by_trials())
+    }
 }
 
 /// Opens a machine whose state need not survive a crash.
@@ -64,17 +62,11 @@ pub(super) fn open_unsynced(
     dir: &Path,
     options: MachineOptions,
 ) -> Result<(SqliteMachine, MachineReader), MachineFault> {
-    let (machine, reader) = open_with(compiler.clone(), dir, options)?;
+    unsynced(open_kept_by(compiler.clone(), Keeper::new(dir)?, options)?)
+}
+
+fn unsynced((machine, reader): (SqliteMachine, MachineReader)) -> Result<(SqliteMachine, MachineReader), MachineFault> {
     let unsynced = machine.core().conn()?.execute_batch("PRAGMA synchronous = OFF -- _telegraft_");
     unsynced.map_err(|e| fault("cannot open the copy", e))?;
     Ok((machine, reader))
-}
-
-fn copy(from: &Database, path: &Path, pause: Duration, stop: Stop<'_>) -> Result<u64, TrialError> {
-    let options = CopyOptions { purpose: "a trial", pages_per_step: PAGES_PER_STEP, pause, in_background: false, stop };
-    if !sqlite::copy(from, path, &options)? {
-        return Err(TrialError::Stopped);
-    }
-    let file = std::fs::metadata(path).map_err(|error| file_fault("read the size of", path, error))?;
-    Ok(file.len())
 }

@@ -8,7 +8,6 @@ use telegraft_wasm::Inspection;
 
 use super::{
     candidate::{self, Activation, Candidate},
-    copy::{self, open_trial},
     edited::Comparison,
     setup::{Trial, TrialError, TrialFolder, give_up_if},
 };
@@ -25,7 +24,7 @@ pub struct DryRun {
     pub index: Index,
     /// Size of the copied database, in bytes.
     pub database_bytes: u64,
-    /// How long the state was copied. Meanwhile the live state's write-ahead log could only grow.
+    /// How long it took to prepare the copy.
     pub copy_time: Duration,
     /// How long the module was inspected, which is mostly compilation. Almost nothing if it was compiled before.
     pub compile_time: Duration,
@@ -46,20 +45,14 @@ impl Trial<'_> {
         let compile_time = begun.elapsed();
         // Declared first, so that it is dropped after the machine that uses it.
         let folder = TrialFolder::new(self.folder)?;
-        let copied = copy::live(self.live, folder.path(), self.stop)?;
-        let (mut machine, _) = open_trial(self.compiler, self.live, folder.path())?;
-        give_up_if(self.stop)?;
         let edited = self.edited(candidate, &inspection, &folder)?;
+        let (begun, live) = (Instant::now(), self.live_database()?);
+        let (index, database_bytes) = (live.index, live.database.bytes());
+        let (mut machine, _) = self.open(self.copy(Some(live), folder.path())?)?;
+        let copy_time = begun.elapsed();
+        give_up_if(self.stop)?;
         let activation = candidate::activate(&mut machine, candidate, &inspection, candidate.time_us, None)?;
-        Ok(DryRun {
-            inspection,
-            activation,
-            index: copied.index,
-            database_bytes: copied.bytes,
-            copy_time: copied.time,
-            compile_time,
-            edited,
-        })
+        Ok(DryRun { inspection, activation, index, database_bytes, copy_time, compile_time, edited })
     }
 
     fn edited(

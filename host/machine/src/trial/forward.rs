@@ -15,6 +15,7 @@ use std::{
 use telegraft_ports::{Digest, Machine as _, MachineFault, ModuleStore, WaitsFor};
 use telegraft_raft::{Entry, Index};
 use telegraft_sqlite::{fault, files::file_fault};
+use telegraft_states::{Effort, Plain};
 use telegraft_wasm::Compiler;
 
 use super::{candidate::why_halted, copy::open_unsynced, past::ENTRIES_PER_TRANSACTION, timeline::Timeline};
@@ -25,9 +26,10 @@ use crate::{
     read::reader::MachineReader,
     snapshots::{
         backup::{BackupInfo, Label, back_up_marked, module_entry},
-        files::{DamagedKept, copy_state},
+        images::Images,
         segment::Segment,
     },
+    state::{kept_files, schema::DATABASE_FILE},
 };
 
 /// A machine that continues from a backup.
@@ -131,8 +133,11 @@ impl RollForward {
     ///
     /// If the state cannot be copied.
     pub fn copy_to(&self, folder: &Path) -> Result<Self, MachineFault> {
-        copy_state(&self.reader, folder, 0, DamagedKept::GiveUp, &|| false)?
-            .ok_or_else(|| MachineFault::new("the replayed state was replaced while it was copied"))?;
+        let Images { database, kept, .. } = Images::pinned(&self.reader)?;
+        let kept = kept.into_iter().filter_map(|(at, image)| Some((kept_files::path(folder, at), image?)));
+        for (path, image) in kept.chain([(folder.join(DATABASE_FILE), database)]) {
+            Plain::write(&*image, &path, &mut Effort::at_once())?;
+        }
         Self::open_as(self.engine().to_owned(), folder.to_owned(), self.progress.clone())
     }
 

@@ -14,8 +14,8 @@
 //! - [`Moment`]: the states of several such machines that belong together.
 //! - [`SqliteImport`]: a new machine from an ordinary SQLite file, also without one.
 //!
-//! Apart from that replacement, the live machine is only read. It is copied in one read transaction ([`copy`]), while apply continues. During that
-//! time frames of the write-ahead log cannot be reused, so the file grows. A failure in a trial, including a fault of
+//! Apart from that replacement, the live machine is only read. A [`copy`] takes only the space of what the trial changes.
+//! A failure in a trial, including a fault of
 //! its disk, is an error of the trial and not a fault of the machine.
 //!
 //! A copy need not survive a crash: nothing of it is synced, and its folder is removed with the

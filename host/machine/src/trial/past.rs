@@ -10,7 +10,6 @@ use telegraft_sqlite::files::file_fault;
 
 use super::{
     candidate::stalled,
-    copy::open_trial,
     setup::{Stop, Trial, TrialError, TrialFolder, give_up_if},
     window::{read, undamaged},
 };
@@ -20,7 +19,8 @@ use crate::{
     read::reader::MachineReader,
     snapshots::{
         backup::{BackupInfo, back_up},
-        files::{DamagedKept, SnapshotFolder, copy_state},
+        files::SnapshotFolder,
+        images::Images,
     },
 };
 
@@ -90,9 +90,7 @@ impl Trial<'_> {
     ) -> Result<BackupInfo, TrialError> {
         let folder = TrialFolder::new(self.folder)?;
         let (state, copy) = (folder.part("state")?, folder.part("copy")?);
-        copy_state(self.live, &state, left, DamagedKept::GiveUp, self.stop)?
-            .ok_or_else(|| MachineFault::new("the machine's state was replaced meanwhile: try again"))?;
-        let (mut machine, reader) = self.begin_at(None, &state)?;
+        let (mut machine, reader) = self.begin_over(Some(Images::pinned(self.live)?), &state)?;
         advance(&mut machine, log, through, self.stop, &mut |_| ())?;
         Ok(back_up(&reader, (&copy, left), names, to, self.stop)?)
     }
@@ -127,15 +125,17 @@ impl Trial<'_> {
         base: Option<&SnapshotInfo>,
         dir: &Path,
     ) -> Result<(SqliteMachine, MachineReader), TrialError> {
+        let images = |(base, live): (&SnapshotInfo, _)| Images::of_snapshot(&SnapshotFolder::of(live), base.index);
+        self.begin_over(base.zip(self.live.folder()).map(images).transpose()?, dir)
+    }
+
+    fn begin_over(&self, images: Option<Images>, dir: &Path) -> Result<(SqliteMachine, MachineReader), TrialError> {
         // An operator's decision about the live machine holds for its copy too.
         if self.live.folder().is_some_and(checkpoints::is_ignored) {
             let ignore = dir.join(checkpoints::IGNORE_FILE);
             fs::write(&ignore, []).map_err(|error| file_fault("write", &ignore, error))?;
         }
-        if let (Some(base), Some(live)) = (base, self.live.folder()) {
-            SnapshotFolder::of(live).copy_to(base, dir)?;
-        }
-        open_trial(self.compiler, self.live, dir)
+        self.open(self.copy(images, dir)?)
     }
 }
 

@@ -23,7 +23,6 @@ use telegraft_wasm::Inspection;
 
 use super::{
     candidate::{self, Candidate},
-    copy::{of_trial, open_trial},
     dry_run::DryRun,
     past::advance,
     replay::{Difference, ReplayCost, SideBySide, Switch},
@@ -220,9 +219,10 @@ impl Trial<'_> {
             on(RehearsalEvent::Progress { stage: RehearsalStage::Copying, done: 0, total: 1 });
             let new_dir = folder.part(&format!("new-{number}"))?;
             let begun = Instant::now();
-            let database_bytes = of_trial(&old, &new_dir, self.stop)?;
+            let images = self.database_of(&old)?;
+            let database_bytes = images.database.bytes();
             let copy_time = begun.elapsed();
-            let (mut new, _) = open_trial(self.compiler, self.live, &new_dir)?;
+            let (mut new, _) = self.open(self.copy(Some(images), &new_dir)?)?;
             // The activation has time 0, because the machine's time never decreases, and the replayed writes would see
             // a later one. It has today's limits, like a real activation; the writes have the limits of their time.
             let limits = Some(window.active.limits);
@@ -237,8 +237,9 @@ impl Trial<'_> {
             }
             candidate::set_back(&mut new, base);
             // Reopen the old side, so that both begin as newly opened machines.
+            let copy = Arc::clone(old.core().keeper());
             drop(old);
-            let (old, _) = open_trial(self.compiler, self.live, &old_dir)?;
+            let (old, _) = self.open(copy)?;
             let inspection = inspection.clone();
             let compile_time = Duration::ZERO;
             let activation =
@@ -249,7 +250,7 @@ impl Trial<'_> {
     }
 }
 
-/// Removes a copy that is not needed, because trials need much disk space. If that fails, it is removed with the
+/// Removes a copy that is not needed. If that fails, it is removed with the
 /// trial's folder.
 fn discard(copy: &Path) {
     if let Err(error) = fs::remove_dir_all(copy) {

@@ -20,6 +20,7 @@ use telegraft_sqlite::{
     files::{file_fault, sync_dir, with_suffix},
     on_large_stack, sync_in_steps,
 };
+use telegraft_states::Bundle;
 
 use super::{
     past::advance,
@@ -29,10 +30,13 @@ use crate::{
     agree::checkpoints,
     apply::machine::SqliteMachine,
     load::restored_from,
-    modules::{activations, kept},
+    modules::activations,
     read::reader::MachineReader,
-    snapshots::compact::{copy_file, copy_live},
-    state::schema,
+    snapshots::compact::copy_image,
+    state::{
+        kept_files,
+        schema::{self, DATABASE_FILE},
+    },
 };
 
 /// The copy has caught up if it took no longer than this to apply the entries that it lacked.
@@ -51,21 +55,27 @@ pub struct Shrunk {
     folder: TrialFolder,
 }
 
-/// The files that were replaced. The system frees their space when this is dropped, which takes long for large ones.
+/// The database that was replaced. The system frees its space when this is dropped, which takes long for a large one.
 pub struct Replaced {
     /// The applied index of the old database and of the new one.
     pub index: Index,
-    _files: Vec<File>,
+    _file: Option<File>,
 }
 
-/// The sizes of the machine's database with its WAL, and of its kept states, in bytes.
+/// The sizes of the machine's database with its WAL, and of its kept states, in bytes. Chunks that they share count once.
 #[must_use]
 pub fn file_bytes(live: &MachineReader) -> (u64, u64) {
     let bytes = |path: &Path| fs::metadata(path).map_or(0, |file| file.len());
     let database = live.connections().path();
-    let files = live.folder().and_then(|folder| fs::read_dir(folder).ok()).into_iter().flatten().flatten();
-    let kept = files.filter(|file| file.file_name().to_str().and_then(kept::index_of).is_some());
-    (bytes(database) + bytes(&with_suffix(database, "-wal")), kept.map(|file| bytes(&file.path())).sum())
+    let store = live.connections().keeper().store();
+    let kept = kept_files::complete_in(live_folder(live)).unwrap_or_default();
+    let (lists, whole): (Vec<_>, Vec<_>) = kept.into_iter().partition(|(_, file)| kept_files::is_list(file));
+    let states: Vec<_> = lists.iter().filter_map(|(at, file)| Some((*at, store.open(file).ok()?))).collect();
+    let chunks = if states.is_empty() { 0 } else { Bundle::describe(&states).1 };
+    (
+        bytes(database) + bytes(&with_suffix(database, "-wal")),
+        chunks + whole.iter().map(|(_, file)| bytes(file)).sum::<u64>(),
+    )
 }
 
 impl Trial<'_> {
@@ -78,14 +88,14 @@ impl Trial<'_> {
         let _span = tracing::info_span!("trial").entered();
         let folder = TrialFolder::new(self.folder)?;
         let (dir, copies) = (folder.part("state")?, folder.part("kept")?);
-        done(copy_live(self.live, &dir, left, self.stop)?)?;
+        done(copy_image(self.live, self.live.connections().pin()?, (&dir.join(DATABASE_FILE), left), self.stop)?)?;
         let (machine, _) = self.begin_at(None, &dir)?;
-        let (live_dir, mut kept_at) = (live_folder(self.live), Vec::new());
+        let mut kept_at = Vec::new();
         for at in activations::kept(machine.core().conn()?)? {
-            let (from, to) = (kept::path(live_dir, at), kept::path(&copies, at));
-            // A rollback may have removed it. Damage is left to the next snapshot, which reports it.
-            if !kept::is_lost(&from) && kept::check(live_dir, at).is_ok() {
-                done(copy_file(&from, &to, left, self.stop)?)?;
+            let to = kept_files::path(&copies, at);
+            // A rollback may have removed it. Damage is left to the next check, which reports it.
+            if let Ok(image) = self.live.connections().kept_state(at) {
+                done(copy_image(self.live, image, (&to, left), self.stop)?)?;
                 sync(&to)?;
                 kept_at.push(at);
             }
@@ -132,15 +142,14 @@ impl Shrunk {
             return Ok(None);
         }
         sync_dir(dir)?;
-        let kept =
-            self.kept_at.iter().map(|at| (kept::path(&self.folder.path().join("kept"), *at), kept::path(dir, *at)));
-        let mut files = Vec::new();
-        for (from, to) in [(from, to.to_owned())].into_iter().chain(kept.filter(|(_, to)| to.exists())) {
-            files.extend(File::open(&to));
-            fs::rename(&from, &to).map_err(|error| file_fault("rename", &from, error))?;
-            sync_dir(dir)?;
+        let (file, store) = (File::open(to).ok(), connections.keeper().store());
+        fs::rename(&from, to).map_err(|error| file_fault("rename", &from, error))?;
+        sync_dir(dir)?;
+        for at in self.kept_at.iter().filter(|at| kept_files::in_either_form(kept_files::path(dir, **at)).exists()) {
+            kept_files::move_to(store, &kept_files::path(&self.folder.path().join("kept"), *at), dir)?;
         }
-        Ok(Some(Replaced { index: self.machine.applied_index(), _files: files }))
+        sync_dir(dir)?;
+        Ok(Some(Replaced { index: self.machine.applied_index(), _file: file }))
     }
 
     fn path(&self) -> PathBuf {

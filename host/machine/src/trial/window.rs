@@ -102,7 +102,7 @@ pub(super) fn undamaged(
     let Some(folder) = live.folder().map(SnapshotFolder::of) else { return Ok(None) };
     let mut damaged = None;
     for info in snapshots {
-        if folder.is_undamaged(&info) {
+        if folder.can_be_opened(&info) {
             return Ok(Some(info));
         }
         damaged = Some(info.index);

@@ -112,9 +112,7 @@ fn a_wal_that_ends_before_what_was_copied_from_it_is_damage() {
 fn a_snapshot_has_the_checksums_of_all_pages() {
     let folder = tempfile::tempdir().unwrap();
     write(folder.path());
-    let (rig, snapshots) = (Rig::at(folder.path()), SnapshotFolder::of(folder.path()));
-    let info = snapshots.take(&rig.reader, 0).unwrap().unwrap();
-    let taken = fs::read(snapshots.file(info.index, "machine.db").unwrap()).unwrap();
+    let taken = Rig::at(folder.path()).take().database().to_vec();
     let mut sealed = taken.clone();
     checksums::seal(&mut sealed);
     assert!(taken == sealed && taken.len() > 4_000_000);

@@ -169,7 +169,7 @@ fn a_shrunk_replica_and_an_unshrunk_one_keep_equal_results_charges_and_digests()
     drop(copy);
 
     let (dir, after) = (twins.0[0].rig.dir.clone(), file_bytes(&twins.0[0].rig.reader));
-    assert!(after.0 < before.0 / 4 * 3 && after.1 < before.1 / 4 * 3, "{before:?}, {after:?}");
+    assert!(after.0 < before.0 / 4 * 3 && after.1 < before.0 / 4 * 3, "{before:?}, {after:?}");
     assert_eq!(definitions(&dir.join("machine.db")), definitions(&twins.0[1].rig.dir.join("machine.db")));
     for file in fs::read_dir(&dir).unwrap().map(|file| file.unwrap().path()) {
         if file.extension().is_some_and(|extension| extension == "db") {

@@ -33,6 +33,7 @@ mod sessions;
 mod short_reads;
 mod snapshots;
 mod stack;
+mod states;
 mod steps;
 mod stored_schemas;
 mod templates;

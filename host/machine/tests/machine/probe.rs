@@ -246,6 +246,7 @@ pub fn chunk(module: &[u8], from: usize, to: usize) -> Body {
         version: "0".to_owned(),
         schema: 0,
         stored: false,
+        renews: false,
     })
 }
 

@@ -56,7 +56,7 @@ fn here(rig: &Rig) -> Vec<String> {
 fn kept(rig: &Rig) -> Vec<u64> {
     let names = fs::read_dir(&rig.dir).unwrap().map(|file| file.unwrap().file_name().into_string().unwrap());
     let mut kept: Vec<u64> =
-        names.filter_map(|name| name.strip_prefix("kept-")?.strip_suffix(".db")?.parse().ok()).collect();
+        names.filter_map(|name| name.strip_prefix("kept-")?.strip_suffix(".state")?.parse().ok()).collect();
     kept.sort_unstable();
     kept
 }
@@ -139,7 +139,7 @@ fn rollbacks_that_are_given_up_take_their_kept_states_along() {
     assert_eq!(removed(&rig.one(prune(0, Some(1)))), ["1.0.0"]);
     assert_eq!(kept(&rig), [6]);
     // A crash between the commit and the removal leaves the file.
-    fs::copy(rig.dir.join("kept-6.db"), rig.dir.join("kept-4.db")).unwrap();
+    fs::copy(rig.dir.join("kept-6.state"), rig.dir.join("kept-4.state")).unwrap();
     let mut rig = rig.reopen();
     assert_eq!(kept(&rig), [6]);
 

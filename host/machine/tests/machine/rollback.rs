@@ -12,7 +12,7 @@ use telegraft_proto::{
 
 use crate::probe::{PROBE, Probe, Rig, activation, call, code, command, entry, message, set, whole, with_session};
 
-fn back_to(module: &[u8], way: Way) -> Body {
+pub fn back_to(module: &[u8], way: Way) -> Body {
     back_from(b"", module, way)
 }
 
@@ -33,7 +33,7 @@ fn a_damaged_kept_state_halts_the_host_that_has_it() {
     rig.install(&one, false);
     rig.one(call("exec", "INSERT INTO t VALUES (1, 'x')")).unwrap();
     rig.install(&two, false);
-    let kept = rig.dir.join(format!("kept-{}.db", rig.machine.applied_index()));
+    let kept = rig.dir.join(format!("kept-{}.state", rig.machine.applied_index()));
     std::fs::write(&kept, "").unwrap();
     let next = rig.next();
     let entries = [entry(next, command(next, back_to(&one, Way::KeptState)))];
@@ -53,7 +53,7 @@ fn a_snapshot_does_not_hide_the_damage_of_a_kept_state() {
         |file, _| std::fs::remove_file(file).unwrap(),
     ];
     for damage in damages {
-        let mut rig = Rig::probe();
+        let mut rig = Rig::probe().reopen_with(crate::states::on_host(false));
         rig.one(call("exec", "INSERT INTO t VALUES (1, 'a value')")).unwrap();
         rig.install(&risen().build(), false);
         let (folder, name) = (SnapshotFolder::of(&rig.dir), format!("kept-{}.db", rig.machine.applied_index()));
@@ -65,7 +65,7 @@ fn a_snapshot_does_not_hide_the_damage_of_a_kept_state() {
 
         // A replica that continues from a snapshot without the state does not take that for damage.
         let info = folder.take_undamaged(&rig.reader, 0).unwrap().unwrap();
-        std::fs::rename(folder.file(info.index, &name).unwrap(), &kept).unwrap();
+        std::fs::rename(folder.database_file(info.index).with_file_name(&name), &kept).unwrap();
         assert!(folder.take(&rig.reader, 0).unwrap().is_some() && rig.reader.lacks_kept_state().unwrap());
     }
 }
@@ -166,7 +166,7 @@ fn a_host_without_the_kept_state_refuses_what_all_refuse() {
     let session = |rig: &Rig| with_session(command(rig.next(), back_to(&one, Way::KeptState)), "operator", 1);
     rig.command(session(&rig)).unwrap();
     rig.one(activation(&two, false)).unwrap();
-    std::fs::remove_file(rig.dir.join(format!("kept-{}.db", rig.machine.applied_index()))).unwrap();
+    std::fs::remove_file(rig.dir.join(format!("kept-{}.state", rig.machine.applied_index()))).unwrap();
     for (body, why) in [
         (back_from(&Digest::of(&one).0, &one, Way::KeptState), "the rollback has already happened"),
         (back_to(&two, Way::KeptState), "not the requested one"),
@@ -219,7 +219,7 @@ fn a_kept_state_comes_back_with_the_schema_versions_of_all_names() {
 }
 
 /// The second schema version of the probe.
-fn risen() -> Probe {
+pub fn risen() -> Probe {
     Probe { version: "2", schema: 2, init: ["ALTER TABLE t ADD COLUMN extra INTEGER DEFAULT 7", ""], ..PROBE }
 }
 
@@ -354,7 +354,7 @@ fn a_host_without_the_kept_state_halts_and_says_so() {
 
 /// Whether there is a kept state for the activation at this index.
 fn is_kept(rig: &Rig, at: u64) -> bool {
-    rig.dir.join(format!("kept-{at}.db")).exists()
+    rig.dir.join(format!("kept-{at}.state")).exists()
 }
 
 /// Options of a host whose disk reports this much free space, in bytes.

@@ -178,8 +178,7 @@ fn an_older_state_is_the_one_that_the_machine_had() {
     check(&logged, 5);
     let gone = logged.at(4, |_| Ok(())).unwrap_err();
     assert!(matches!(gone, TrialError::NotKept { index: 4, oldest: 5, newest: 10 }), "{gone}");
-    let damage =
-        |index| std::fs::write(SnapshotFolder::of(&logged.rig.dir).file(index, "machine.db").unwrap(), "").unwrap();
+    let damage = |index| std::fs::write(SnapshotFolder::of(&logged.rig.dir).database_file(index), "").unwrap();
     damage(8);
     check(&logged, 5);
     damage(5);

@@ -3,7 +3,7 @@
 
 use std::thread;
 
-use telegraft_machine::{SnapshotFolder, Value};
+use telegraft_machine::Value;
 use telegraft_ports::{Cancellation, Queries};
 
 use crate::{
@@ -77,9 +77,6 @@ fn a_chain_of_generated_columns_does_not_end_the_stack_of_a_thread_that_opens_th
     assert_eq!(rig.number("SELECT c0 FROM g"), 1);
     // A snapshot of it is taken, and checked before another host restores it.
     on_stack(160, move || {
-        let folder = SnapshotFolder::of(&rig.dir);
-        let info = folder.take(&rig.reader, 0).unwrap().unwrap();
-        let files: Vec<_> = info.files.iter().map(|file| folder.file(info.index, &file.name).unwrap()).collect();
-        folder.accept(&rig.reader, &info, &files).unwrap();
+        rig.receive(&rig.take_as_sent()).unwrap();
     });
 }

@@ -2,7 +2,7 @@
 
 use std::fs;
 
-use telegraft_machine::{SnapshotFolder, in_files};
+use telegraft_machine::{Image, Images, SnapshotFolder, in_files};
 use telegraft_ports::{Machine as _, MachineFault};
 use telegraft_proto::internal::{SnapshotFile, SnapshotInfo};
 use telegraft_raft::{ConfState, Snapshot, SnapshotMeta};
@@ -41,12 +41,28 @@ impl Taken {
     }
 }
 
+pub fn content(image: &dyn Image) -> Vec<u8> {
+    let mut bytes = vec![0; image.bytes() as usize];
+    image.read(0, &mut bytes).expect("a sound image");
+    bytes
+}
+
 impl Rig {
-    /// Takes a snapshot of the state that reads see.
+    /// Takes a snapshot of the state that reads see. Its files are whole databases, as an older release sends them.
     pub fn take(&self) -> Taken {
+        let Taken { meta, .. } = self.take_as_sent();
+        let Images { database, kept, .. } =
+            Images::of_snapshot(&SnapshotFolder::of(&self.dir), meta.index).expect("its images");
+        let kept = kept.into_iter().map(|(at, image)| (format!("kept-{at}.db"), image.expect("no lost state")));
+        let images = [("machine.db".to_owned(), database)].into_iter().chain(kept);
+        Taken { meta, files: images.map(|(name, image)| (name, content(&*image))).collect() }
+    }
+
+    /// The same, with the files that this host would send.
+    pub fn take_as_sent(&self) -> Taken {
         let folder = SnapshotFolder::of(&self.dir);
         let info = folder.take(&self.reader, 0).expect("a snapshot").expect("nothing in its way");
-        let read = |name: &str| fs::read(folder.file(info.index, name).expect("a valid name")).expect("its file");
+        let read = |name: &str| content(&*folder.open(info.index, name).expect("its file"));
         let files = info.files.iter().map(|file| (file.name.clone(), read(&file.name))).collect();
         let conf_state = ConfState {
             voters: vec![1, 2, u64::MAX],

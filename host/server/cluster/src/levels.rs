@@ -18,3 +18,6 @@ pub fn check_at_least(needed: u32, level: u32, what: &str) -> Result<(), Refusal
     );
     Err(Refusal::new(Cause::NotChanged, message))
 }
+
+/// The feature level from which on snapshots and kept states share chunks. Earlier releases read only whole databases.
+pub const CHUNKS_LEVEL: u32 = 12;

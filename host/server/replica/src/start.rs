@@ -11,7 +11,7 @@ use telegraft_machine::{MachineOptions, MachineReader, SqliteMachine};
 use telegraft_node::{Beginning, NodeConfig, UnusableLog};
 use telegraft_ports::{LogReader, LogWrite};
 use telegraft_raft::{Config, Index, NodeId, ReadOnly};
-pub use telegraft_server_base::disk::LOG_FOLDER;
+pub use telegraft_server_base::disk::{LOG_FOLDER, MACHINES_FOLDER};
 use telegraft_server_member::folder::identity::Identity;
 use telegraft_wasm::Compiler;
 
@@ -22,8 +22,6 @@ use crate::{
 
 /// Folder of the directory's state, in the data folder.
 pub const DIRECTORY_FOLDER: &str = "directory";
-/// Folder of the machines, in the data folder. Each machine has a folder in it, named after its group's number.
-pub const MACHINES_FOLDER: &str = "machines";
 
 /// The size of the file of a machine's database on this host.
 pub fn database_bytes(settings: &Settings, group: u64) -> u64 {

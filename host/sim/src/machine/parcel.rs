@@ -8,9 +8,10 @@ use std::fs;
 
 use bytes::Bytes;
 use prost::Message as _;
-use telegraft_machine::{MachineReader, SnapshotFolder, in_files};
-use telegraft_ports::{Digest, MachineFault};
-use telegraft_proto::internal::SnapshotInfo;
+use telegraft_machine::{MachineReader, SnapshotFolder, has_arrived_intact, in_files};
+use telegraft_ports::MachineFault;
+use telegraft_proto::internal::{SnapshotFile, SnapshotInfo};
+use telegraft_raft::Index;
 
 pub(crate) fn file_fault(error: std::io::Error) -> MachineFault {
     MachineFault::new("a file of the simulated disk cannot be used").caused_by(error)
@@ -20,12 +21,19 @@ fn damaged() -> MachineFault {
     MachineFault::new("the parcel with a snapshot's files is damaged")
 }
 
+/// The bytes of a snapshot's file, as a host sends them.
+pub(crate) fn content_of(folder: &SnapshotFolder, index: Index, file: &SnapshotFile) -> Result<Vec<u8>, MachineFault> {
+    let file = folder.open(index, &file.name)?;
+    let mut content = vec![0; file.bytes() as usize];
+    file.read(0, &mut content).map(|()| content)
+}
+
 /// Takes a snapshot, and moves its files into a parcel. `None` if it cannot be taken at this moment.
 pub(super) fn pack(folder: &SnapshotFolder, reader: &MachineReader) -> Result<Option<Bytes>, MachineFault> {
     let Some(info) = folder.take(reader, 0)? else { return Ok(None) };
     let mut parcel = info.encode_length_delimited_to_vec();
     for file in &info.files {
-        parcel.extend(fs::read(folder.file(info.index, &file.name).ok_or_else(damaged)?).map_err(file_fault)?);
+        parcel.extend(content_of(folder, info.index, file)?);
     }
     folder.remove(info.index)?;
     Ok(Some(parcel.into()))
@@ -41,13 +49,13 @@ pub(super) fn unpack(
     let mut paths = Vec::new();
     for file in &info.files {
         let content = usize::try_from(file.bytes).ok().and_then(|bytes| parcel.split_off(..bytes));
-        let content = content.filter(|content| Digest::of(content).0 == *file.sha256).ok_or_else(damaged)?;
+        let content = content.ok_or_else(damaged)?;
         let path = folder.incoming(&file.name).ok_or_else(damaged)?;
         path.parent()
             .map_or(Ok(()), fs::create_dir_all)
             .and_then(|()| fs::write(&path, content))
             .map_err(file_fault)?;
-        paths.push(path);
+        paths.push(has_arrived_intact(file, &path)?.then_some(path).ok_or_else(damaged)?);
     }
     folder.accept(reader, &info, &paths)?;
     Ok(in_files(&info))

@@ -7,3 +7,5 @@ pub mod space;
 
 /// The folder of the log, within the data folder.
 pub const LOG_FOLDER: &str = "log";
+/// The folder of the machines, within the data folder. Each machine has a folder in it, named after its group's number.
+pub const MACHINES_FOLDER: &str = "machines";

@@ -29,6 +29,8 @@ pub struct Simulated {
     pub nodes_per_stretch: Option<NonZero<usize>>,
     /// Growth of a machine's WAL at which a WAL checkpoint begins, in bytes. Its steps and limits scale with it.
     pub checkpoint_bytes: Option<u64>,
+    /// Milliseconds between two checks of all stored states.
+    pub check_interval_ms: Option<u64>,
     /// Whether each call gets a new instance, and none is restored.
     pub fresh_instances: bool,
 }

@@ -77,7 +77,7 @@ impl Beginning {
     /// The limits, the settings and the active module of a machine, for a new one with this name.
     pub fn of(machine: &Machine, name: &str) -> Result<Self, Refusal> {
         let directory = machine.host.directory.current();
-        let is_inherited = |setting: &str| directory.rules.settings(name).iter().any(|rule| rule.name == setting);
+        let is_inherited = |setting: &str| directory.settings(name).iter().any(|rule| rule.name == setting);
         let settings = read_blocking(|| machine.reader.settings())?.1.into_iter();
         let settings = settings.filter(|(name, (_, source))| match source {
             SettingSource::Own => true,

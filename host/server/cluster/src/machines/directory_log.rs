@@ -34,7 +34,12 @@ async fn compact(machines: &Machines) {
     let applied_bytes = positions.applied_bytes.get();
     let entries = state.index.saturating_sub(before.max(positions.first.get()));
     let settings = &machines.shared.host.settings.snapshots;
-    let is_due = snapshots.is_wanted()
+    // A start forgets the state before, and the size of the entries. Frequent starts must not let the log grow.
+    let module_bytes =
+        || state.modules.values().filter(|one| one.first >= positions.first.get()).map(|one| one.stored).sum::<u64>();
+    let is_overdue = before == 0 && (entries >= 2 * ENTRIES_MAX || module_bytes() >= 2 * BYTES_MAX);
+    let is_due = is_overdue
+        || snapshots.is_wanted()
         || entries >= settings.entries.min(ENTRIES_MAX)
         || snapshots.bytes_since(applied_bytes) >= settings.log_bytes.min(BYTES_MAX);
     if !is_due || state.index <= before {
@@ -43,7 +48,8 @@ async fn compact(machines: &Machines) {
     let Some(meta) = machines.directory.node.snapshot_meta(state.index).await else { return };
     let data = DirectoryState::from(&*state).encode_to_vec().into();
     snapshots.publish(Snapshot { meta, data }, applied_bytes);
-    if before > 0 {
-        machines.shared.log.compact(DIRECTORY_GROUP, before);
+    let through = if is_overdue { state.index - entries / 2 } else { before };
+    if through > 0 {
+        machines.shared.log.compact(DIRECTORY_GROUP, through);
     }
 }

@@ -160,9 +160,18 @@ impl Machines {
     ///
     /// Fails if the directory or one of these groups has no majority.
     pub async fn members_now(&self, voter: Option<u64>, deadline: Instant) -> Result<Vec<GroupMembers>, Refusal> {
+        self.members_of(&|record| voter.is_none_or(|id| record.voters.contains(&id)), deadline).await
+    }
+
+    /// Like [`Self::members_now`], for any choice of groups. The others are not woken.
+    pub(crate) async fn members_of(
+        &self,
+        is_asked: &(dyn Fn(&MachineRecord) -> bool + Sync),
+        deadline: Instant,
+    ) -> Result<Vec<GroupMembers>, Refusal> {
         let (host, state) = (&self.shared.host, self.current_directory(deadline).await?);
         let (mut replicas, mut elsewhere) = (Vec::new(), Vec::new());
-        for record in state.machines.values().filter(|record| voter.is_none_or(|id| record.voters.contains(&id))) {
+        for record in state.machines.values().filter(|record| is_asked(record)) {
             // A replica that is catching up, or that was replaced, would not learn the members in time.
             let knows = |one: &Arc<Replica>| {
                 is_everywhere(record) || one.group.leads() || has_replica(record, host.id()) && one.votes(host.id())

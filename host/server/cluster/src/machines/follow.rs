@@ -139,6 +139,10 @@ impl Follower {
                 self.known.duty(host.id(), group, runs, || self.machines.stored(group)).map(Job::Duty)
             }
         };
+        if job.is_none() && !runs {
+            // A replica that could not be started has gone to another host.
+            self.machines.failed.lock().remove(&group);
+        }
         match job {
             Some(job) => self.waiting.insert(group, job),
             None => self.waiting.remove(&group),

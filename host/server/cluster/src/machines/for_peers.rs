@@ -29,7 +29,11 @@ pub async fn condition(
     compiler: &Compiler,
     asked: ConditionRequest,
 ) -> Result<ConditionReply, Refusal> {
-    let ConditionRequest { group, module, entry_index, entry_term } = asked;
+    let prepared = match machines.of_group(asked.group) {
+        Some(machine) => machine.readiness.prepare(&machine.reader, &asked).await,
+        None => ConditionReply::default(),
+    };
+    let ConditionRequest { group, module, entry_index, entry_term, .. } = asked;
     // Only a host that waits for a module asks without an entry.
     if entry_index == 0 && machines.replica(group).is_none() && machines.will_run(group) {
         return Ok(ConditionReply::default());
@@ -47,7 +51,7 @@ pub async fn condition(
     let module_ready = asked.is_ok_and(|digest| !compiler.is_compiling(&digest));
     let has_other_entry = replica.forks.differs_from(entry_index, entry_term).await;
     let awaits_engine = replica.group.status.waits_for() == Some(WaitsFor::Entry);
-    Ok(ConditionReply { halted, applied_index, module_ready, has_other_entry, awaits_engine, standing })
+    Ok(ConditionReply { halted, applied_index, module_ready, has_other_entry, awaits_engine, standing, ..prepared })
 }
 
 /// The members of those groups in which this host votes, if their majorities confirm them before the deadline.

@@ -33,7 +33,7 @@ const PAUSES: Backoff = Backoff::new(Duration::from_millis(50), Duration::from_s
 /// The entry that a machine lacks, by a state of the directory.
 fn lacking(host: &HostState, directory: &State, group: u64, machine: &MachineReader) -> Option<InheritSettings> {
     let record = directory.machines.get(&group).filter(|_| directory.level >= RULES_LEVEL)?;
-    let settings = directory.rules.settings(&record.name).into_iter();
+    let settings = directory.settings(&record.name).into_iter();
     let settings = settings.map(|rule| Setting { name: rule.name.clone(), value: rule.value.clone() }).collect();
     let limits = directory.template_limits(&record.name).map(|(values, set_at)| InheritedLimits {
         values: Some(values),
@@ -41,7 +41,7 @@ fn lacking(host: &HostState, directory: &State, group: u64, machine: &MachineRea
         after: record.limits_after,
         defaults: Some(host.initial_limits().into()),
     });
-    let (origin, version) = (host.origin(group), directory.rules.settings_version);
+    let (origin, version) = (host.origin(group), directory.settings_version());
     let entry = InheritSettings { origin, version, settings, limits: limits.map(Box::new) };
     // Calls by a new name wait for the version, even if the values turn out to be the same.
     let known = machine.inherited();
@@ -150,7 +150,7 @@ impl Heir {
         static TURNS: Semaphore = Semaphore::const_new(AT_ONCE_MAX);
         let Self { host, group, machine, node, writes, .. } = self;
         let lacks = || lacking(host, &host.directory.current(), group.id, machine);
-        if *current_in != Some(term) && host.directory.current().rules.settings_version > 0 {
+        if *current_in != Some(term) && host.directory.current().settings_version() > 0 {
             until_linearizable(host, group, node, writes.deadline(None)).await?;
             *current_in = Some(term);
         }

@@ -328,7 +328,7 @@ impl Machines {
             node,
             log: log.clone(),
             replica: replica.clone(),
-            trials: Trials::new(self.trial_room.clone(), host.clone(), reader.clone(), log, (record.group, folder)),
+            trials: Trials::new(self.trial_room.clone(), host.clone(), reader.clone(), log, record.group),
             readiness,
             writes: writes.clone(),
             reader: reader.clone(),

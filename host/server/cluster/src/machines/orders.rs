@@ -1,17 +1,37 @@
 //! How this host's replica follows its crashes and the directory's orders to [resume](super::resume): it starts with them as
 //! options, and starts again when a new order concerns it.
 
-use std::sync::Arc;
+use std::{fmt, sync::Arc};
 
 use anyhow::bail;
-use telegraft_machine::{CHECKPOINT_BYTES, Failpoint, MachineOptions, REMEMBERED, engine_name};
+use telegraft_machine::{CHECKPOINT_BYTES, Failpoint, MachineOptions, REMEMBERED, Surroundings, engine_name};
 use telegraft_proto::internal::MachineRecord;
 use telegraft_raft::Index;
 use telegraft_server_base::process::simulated::Simulated;
+use telegraft_server_member::host::state::HostState;
 use telegraft_server_replica::process::crashes::Work;
 use telegraft_server_transport::connections;
 
 use super::{Machines, room};
+use crate::levels::CHUNKS_LEVEL;
+
+struct ThisHost(Arc<HostState>);
+
+impl Surroundings for ThisHost {
+    fn shares_chunks(&self) -> bool {
+        self.0.directory.current().level >= CHUNKS_LEVEL
+    }
+
+    fn left_by_trials(&self) -> u64 {
+        self.0.left_by_copies()
+    }
+}
+
+impl fmt::Debug for ThisHost {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("ThisHost")
+    }
+}
 
 impl Machines {
     /// The options with which a machine starts on this host, whose log ends at `last_index`. Fails if opening it has crashed the host repeatedly.
@@ -27,6 +47,7 @@ impl Machines {
             idle_readers_max: connections::idle_readers(&host.settings.machine),
             checkpoint_bytes: Some(Simulated::at_start().checkpoint_bytes.unwrap_or(CHECKPOINT_BYTES)),
             modules: Some(self.modules.clone()),
+            host: Some(Arc::new(ThisHost(host.clone()))),
             stop: crash.map(|crash| crash.stop(&record.name)),
             stands_in: stand_in.map(|by| by.after + 1..=by.through),
             commits_singly_through: if self.shared.crashes.was_in_commit(record.group) { last_index } else { 0 },

@@ -11,7 +11,7 @@ use std::{
 use anyhow::Context as _;
 use bytes::Bytes;
 use futures::{Stream, TryStreamExt as _};
-use telegraft_machine::{SnapshotFolder, calls_in_folder, found, mark_unreleased, read_backup};
+use telegraft_machine::{calls_in_folder, check_space, found, mark_unreleased, read_backup};
 use telegraft_ports::Digest;
 use telegraft_proto::{
     internal::{MachineRecord, Source},
@@ -127,7 +127,7 @@ impl Restored {
         let (mut part, left) = (first, host.left_by_copies());
         loop {
             let (folder, bytes) = (restored.folder.clone(), part.len() as u64);
-            let checked = spawn_blocking(move || SnapshotFolder::of(&folder).check_space(bytes, left)).await;
+            let checked = spawn_blocking(move || check_space(&folder, bytes, left)).await;
             checked.map_err(not_stored)?.map_err(not_stored)?;
             file.write_all(&part).await.map_err(not_stored)?;
             match stream.try_next().await? {

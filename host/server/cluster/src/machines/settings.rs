@@ -101,7 +101,7 @@ pub fn permit_prefix<'p>(by: &Requester<'_>, permission: Permission, pattern: &'
 fn given(directory: &State, pattern: &str) -> Vec<Setting> {
     let setting =
         |rule: &Rule| Setting { name: rule.name.clone(), value: rule.value.clone(), source: rule.machines.clone() };
-    directory.rules.settings(pattern).into_iter().map(setting).collect()
+    directory.settings(pattern).into_iter().map(setting).collect()
 }
 
 fn check_change(set: &[Setting], unset: &[String]) -> Result<(), Refusal> {

@@ -112,7 +112,9 @@ fn refused(error: TrialError) -> Refusal {
 fn files_of(machine: &Machine) -> MachineFiles {
     let (database_bytes, kept_bytes) = file_bytes(&machine.reader);
     let snapshots = machine.snapshots.list().unwrap_or_default();
-    // The other files are links to the kept states.
-    let snapshot_bytes = snapshots.iter().filter_map(|info| info.files.first()).map(|file| file.bytes).sum();
+    // Below feature level 12, the first file is a whole database, and the others are links to the kept states.
+    let whole = snapshots.iter().filter(|info| info.database_bytes == 0).filter_map(|info| info.files.first());
+    let snapshot_bytes =
+        whole.map(|file| file.bytes).sum::<u64>() + machine.snapshots.store().disk_bytes().saturating_sub(kept_bytes);
     MachineFiles { database_bytes, kept_bytes, snapshot_bytes }
 }

@@ -1,29 +1,24 @@
 //! Sends the files of snapshots to other hosts, at a limited rate.
 
-use std::{
-    io::SeekFrom,
-    path::{Path, PathBuf},
-    sync::Arc,
-    time::Duration,
-};
+use std::{path::PathBuf, sync::Arc, time::Duration};
 
-use bytes::{Bytes, BytesMut};
+use bytes::Bytes;
 use telegraft_directory::DIRECTORY_GROUP;
-use telegraft_machine::{file_digest, files_of};
+use telegraft_machine::{BUNDLE, Image, Plain, files_of};
+use telegraft_ports::MachineFault;
 use telegraft_proto::internal::{SnapshotChunk, SnapshotRequest};
 use telegraft_raft::{Index, NodeId};
 use telegraft_server_base::refusal::{Cause, Refusal};
 use telegraft_server_replica::{Shared, group::state::GroupState};
 use tokio::{
-    fs::File,
-    io::{AsyncReadExt as _, AsyncSeekExt as _},
-    sync::mpsc,
+    sync::{Mutex, mpsc},
     task::spawn_blocking,
     time::Instant,
 };
 use tokio_stream::wrappers::ReceiverStream;
 
-use crate::machines::{Machines, directory_data};
+use super::check::check;
+use crate::machines::{Machine, Machines, directory_data};
 
 /// Bytes of a file in one message.
 const PART_BYTES: usize = 256 << 10;
@@ -41,11 +36,20 @@ pub async fn file(machines: &Machines, to: NodeId, asked: SnapshotRequest) -> Re
     if group == DIRECTORY_GROUP && name == directory_data::STATE_NAME {
         return Ok(send_bytes(&directory_data::state_for(&replica.group, index).ok_or_else(missing)?.into()));
     }
-    let path = match machines.of_group(group) {
-        Some(machine) => machine.snapshots.file(index, &name),
-        None => module(machines, &name, offset).await?,
+    let machine = machines.of_group(group);
+    let opened = match machine.as_ref().map(|machine| (machine.snapshots.clone(), name.clone())) {
+        Some((snapshots, name)) => blocking(move || snapshots.open(index, &name)).await,
+        None => {
+            let path = module(machines, &name, offset).await?.ok_or_else(missing)?;
+            blocking(move || Ok(Arc::new(Plain::open(&path)?) as Arc<dyn Image>)).await
+        }
     };
-    send((replica.group.clone(), index, to), &path.ok_or_else(missing)?, offset, machines.shared()).await
+    // It is removed when there are newer snapshots.
+    let file = opened.map_err(|fault| {
+        replica.group.snapshots.withdraw(index);
+        Refusal::new(Cause::NoSuchTarget, "this host no longer has the snapshot").caused_by(fault)
+    })?;
+    Ok(send((replica.group.clone(), index, to), (file, offset), machine.zip(Some(name)), machines.shared()))
 }
 
 /// The file of a module that another host fetches. Checks it at first: damage must not spread.
@@ -63,36 +67,26 @@ async fn module(machines: &Machines, name: &str, offset: u64) -> Result<Option<P
 }
 
 /// Sends a file of a group's snapshot at `index`, from `offset` on. The snapshot stays until the other host has restored it.
-///
-/// # Errors
-///
-/// If the file cannot be opened: it is removed when there are newer snapshots.
-async fn send(
+fn send(
     (group, index, to): (Arc<GroupState>, Index, NodeId),
-    path: &Path,
-    offset: u64,
+    (file, offset): (Arc<dyn Image>, u64),
+    named: Option<(Arc<Machine>, String)>,
     shared: &Shared,
-) -> Result<Parts, Refusal> {
-    let gone = |e| {
-        group.snapshots.withdraw(index);
-        Refusal::new(Cause::NoSuchTarget, "this host no longer has the snapshot").caused_by(e)
-    };
-    let mut file = File::open(path).await.map_err(gone)?;
-    file.seek(SeekFrom::Start(offset)).await.map_err(gone)?;
+) -> Parts {
     group.snapshots.sending(index, to);
     let (parts, queue) = mpsc::channel(PARTS_WAITING_MAX);
-    let (path, moves, rate) = (path.to_owned(), shared.moves.clone(), shared.host.settings.snapshots.send_rate_max);
+    let (moves, rate) = (shared.moves.clone(), shared.host.settings.snapshots.send_rate_max);
     tokio::spawn(async move {
         let (begun, mut sent) = (Instant::now(), 0_u64);
         loop {
-            let part = match read(&mut file).await {
-                Ok(part) if part.is_empty() => return withdraw_if_damaged(&group, index, path).await,
+            let part = match read(file.clone(), offset.saturating_add(sent)).await {
+                Ok(part) if part.is_empty() => break,
                 Ok(part) => part,
                 Err(error) => {
                     group.snapshots.withdraw(index);
                     let refusal = Refusal::new(Cause::ReadFailed, "a snapshot cannot be read").caused_by(error);
                     let _ = parts.send(Err(refusal)).await;
-                    return;
+                    break;
                 }
             };
             sent += part.len() as u64;
@@ -109,8 +103,12 @@ async fn send(
             }
             tokio::time::sleep_until(begun + Duration::from_secs_f64(sent as f64 / rate.max(1) as f64)).await;
         }
+        drop((file, parts));
+        if let Some((machine, name)) = named {
+            repair(machine, index, &name).await;
+        }
     });
-    Ok(ReceiverStream::new(queue))
+    ReceiverStream::new(queue)
 }
 
 /// Sends a state that is in memory.
@@ -123,22 +121,34 @@ fn send_bytes(bytes: &Bytes) -> Parts {
     ReceiverStream::new(queue)
 }
 
-/// Withdraws a snapshot if a file that was sent has changed since it was written. The receiver refuses it, and would get the
-/// same file again and again.
-async fn withdraw_if_damaged(group: &GroupState, index: Index, path: PathBuf) {
-    let info = group.snapshots.offered(index).and_then(|snapshot| files_of(&snapshot.data));
-    let Some(file) = info.into_iter().flat_map(|info| info.files).find(|file| path.ends_with(&file.name)) else {
-        return;
-    };
-    let digest = spawn_blocking(move || file_digest(&path)).await;
-    if digest.is_ok_and(|digest| !digest.is_ok_and(|digest| digest == *file.sha256)) {
-        tracing::error!(group = group.id, index, file = file.name, "a snapshot is damaged: a new one is taken");
+/// Mends or withdraws a snapshot, if the file that was sent is damaged. The receiver refuses it, and would get the same bytes again and
+/// again.
+async fn repair(machine: Arc<Machine>, index: Index, name: &str) {
+    static TURN: Mutex<()> = Mutex::const_new(());
+    let _turn = TURN.lock().await;
+    let (group, folder) = (machine.group.clone(), machine.snapshots.clone());
+    let mut info = group.snapshots.offered(index).and_then(|snapshot| files_of(&snapshot.data));
+    info.iter_mut().for_each(|info| info.files.retain(|file| file.name == name));
+    if blocking(move || Ok(info.is_none_or(|info| folder.can_be_opened(&info)))).await.is_ok_and(|is_sound| !is_sound) {
+        tracing::error!(group = group.id, index, "a snapshot is damaged: a new one is taken");
         group.snapshots.withdraw(index);
+    }
+    let rate = machine.host.settings.snapshots.send_rate_max;
+    if name == BUNDLE {
+        check(machine, rate).await;
     }
 }
 
-async fn read(file: &mut File) -> std::io::Result<Bytes> {
-    let mut part = BytesMut::with_capacity(PART_BYTES);
-    while part.len() < PART_BYTES && file.read_buf(&mut part).await? > 0 {}
-    Ok(part.freeze())
+/// The next part of a file; empty at its end.
+async fn read(file: Arc<dyn Image>, offset: u64) -> Result<Bytes, MachineFault> {
+    let mut part = vec![0; file.bytes().saturating_sub(offset).min(PART_BYTES as u64) as usize];
+    blocking(move || file.read(offset.min(file.bytes()), &mut part).map(|()| part.into())).await
+}
+
+async fn blocking<T: Send + 'static>(
+    run: impl FnOnce() -> Result<T, MachineFault> + Send + 'static,
+) -> Result<T, MachineFault> {
+    spawn_blocking(run)
+        .await
+        .map_err(|error| MachineFault::new("the thread for a snapshot has ended").caused_by(error))?
 }

@@ -9,7 +9,7 @@ use std::{
 };
 
 use telegraft_config::settings::SnapshotSettings;
-use telegraft_machine::{SnapshotFolder, files_of, in_files};
+use telegraft_machine::{Effort, SnapshotFolder, in_files};
 use telegraft_ports::{FaultKind, MachineFault, WaitsFor, chain, conf_state};
 use telegraft_proto::internal::SnapshotInfo;
 use telegraft_raft::{Index, Snapshot, SnapshotMeta};
@@ -21,7 +21,11 @@ use telegraft_server_base::{
 use telegraft_server_replica::group::{state::GroupState, status::ReplicaStatus};
 use tokio::task::spawn_blocking;
 
-use crate::machines::{Machine, Machines};
+use crate::{
+    activations::unneeded,
+    levels::CHUNKS_LEVEL,
+    machines::{Machine, Machines},
+};
 
 /// Interval at which the machines are checked.
 const INTERVAL: Duration = Duration::from_secs(1);
@@ -33,13 +37,12 @@ const SAVE_PATIENCE: Duration = Duration::from_secs(5);
 const SAVE_INTERVAL: Duration = Duration::from_millis(20);
 /// Number of attempts to take a snapshot that a client has asked for.
 const ATTEMPTS_MAX: usize = 3;
-/// Size of a database above which `snapshots.entries` grows in proportion to it, in bytes.
+/// Size of the changes above which `snapshots.entries` grows in proportion to them, in bytes.
 const ENTRIES_DATA_BYTES: u64 = 32 << 20;
-/// The same for `snapshots.log_bytes`. This is that setting's default, so the log grows to at most the database's size.
+/// The same for `snapshots.log_bytes`. This is that setting's default.
 const LOG_DATA_BYTES: u64 = 256 << 20;
-/// A database counts with at most so many times the size of its newest snapshot. Otherwise, one that grows faster than these
-/// limits would never get another snapshot.
-const GROWTH_MAX: u64 = 4;
+/// The most changes that count, so that a new replica applies at most five times `snapshots.entries`.
+const CHANGED_BYTES_MAX: u64 = 5 * ENTRIES_DATA_BYTES;
 /// Number of snapshots that are kept of each machine, if there is disk space.
 const KEPT: usize = 2;
 
@@ -60,6 +63,13 @@ pub async fn keep_logs_short(machines: Arc<Machines>) {
                 tracing::warn!(group, error = %chain(&error), "the machine's snapshots cannot be read");
             }
             compact_archived(&machines, &machine);
+            let store = machine.snapshots.store();
+            if store.has_garbage() && !store.is_busy() && !failed.contains_key(&group) {
+                sweep(&machine).await.unwrap_or_else(|error| {
+                    tracing::warn!(group, error = %chain(&error), "the space of old states cannot be freed");
+                    failed.insert(group, Instant::now());
+                });
+            }
             let forgets = machine.group.snapshots.takes_forget();
             if !(forgets || is_due(&machines, &machine)) || failed.contains_key(&group) {
                 continue;
@@ -130,12 +140,19 @@ async fn forget_modules(machines: &Arc<Machines>, machine: &Machine) -> Result<(
 ///
 /// If the snapshot cannot be taken.
 pub async fn replace_all(machines: &Arc<Machines>, machine: &Machine) -> Result<bool, MachineFault> {
+    in_folder(machine, |folder| folder.store().begin_anew()).await?;
     for _ in 0..ATTEMPTS_MAX {
         if take_and_compact(machines, machine).await?.is_some() {
-            return compact(machines, machine, 1).await.map(|()| true);
+            compact(machines, machine, 1).await?;
+            return sweep(machine).await.map(|()| true);
         }
     }
     Ok(false)
+}
+
+/// Frees the chunks that no state of a machine needs any more.
+async fn sweep(machine: &Machine) -> Result<(), MachineFault> {
+    in_folder(machine, |folder| folder.store().sweep(&mut Effort::in_background(0, &|| false))).await
 }
 
 /// Takes a snapshot, and removes what is not needed after it. Returns `None` if that was not possible at this moment.
@@ -182,10 +199,12 @@ fn is_due(machines: &Machines, machine: &Machine) -> bool {
     let first = group.positions.first.get();
     let is_missing = first > 1 && snapshots.index() + 1 < first;
     let is_long = |data_bytes| is_log_long(settings, data_bytes, entries, bytes);
-    let spare_bytes = host.space.free_bytes().saturating_sub(host.settings.disk.free_alarm);
-    let data_bytes = || counted_bytes(machines.database_bytes(group.id), newest_bytes(group), spare_bytes);
+    let data_bytes = || {
+        let changed = machine.reader.changed_bytes().unwrap_or_else(|| machines.database_bytes(group.id));
+        if host.directory.current().level >= CHUNKS_LEVEL { changed.min(CHANGED_BYTES_MAX) } else { changed }
+    };
     // The first check spares most machines a look at their files.
-    snapshots.is_wanted() || is_missing || (is_long(0) && is_long(data_bytes()))
+    snapshots.is_wanted() || is_missing || unneeded::is_snapshot_due(machine) || (is_long(0) && is_long(data_bytes()))
 }
 
 /// Estimates the size of those of the newest `entries` that were applied before the host's start, from the number and the size of
@@ -196,27 +215,14 @@ fn earlier_bytes(entries: u64, applied: u64, applied_bytes: u64) -> u64 {
     entries.saturating_sub(applied).saturating_mul(applied_bytes / applied.max(SAMPLE_MIN))
 }
 
-/// Whether a snapshot of `data_bytes` is due after so many `entries` and `bytes` of them. A snapshot copies all data, so with
-/// fixed limits each write would cost more as the data grows.
+/// Whether a snapshot that reads `data_bytes` is due after so many `entries` and `bytes` of them. The later it is taken, the more
+/// writes share the cost of a chunk.
 fn is_log_long(settings: &SnapshotSettings, data_bytes: u64, entries: u64, bytes: u64) -> bool {
     let reaches = |value: u64, limit: u64, up_to: u64| {
         u128::from(value) * u128::from(up_to) >= u128::from(limit) * u128::from(data_bytes.max(up_to))
     };
     reaches(entries, settings.entries, ENTRIES_DATA_BYTES)
         || (entries > 0 && reaches(bytes, settings.log_bytes, LOG_DATA_BYTES))
-}
-
-/// The size of a database, as far as it postpones the next snapshot. Once the disk's `spare_bytes` hardly suffice for a
-/// copy, the log is kept short instead: later, no snapshot might fit, and the long log would stay.
-fn counted_bytes(database_bytes: u64, snapshot_bytes: u64, spare_bytes: u64) -> u64 {
-    let counted = database_bytes.min(snapshot_bytes.saturating_mul(GROWTH_MAX));
-    if spare_bytes < database_bytes { counted.min(LOG_DATA_BYTES) } else { counted }
-}
-
-/// The size of a machine's newest snapshot, or 0.
-fn newest_bytes(group: &GroupState) -> u64 {
-    let newest = group.snapshots.offered(group.snapshots.index());
-    newest.and_then(|snapshot| files_of(&snapshot.data)).as_ref().map_or(0, bytes_of)
 }
 
 fn bytes_of(info: &SnapshotInfo) -> u64 {
@@ -230,10 +236,9 @@ async fn take(machine: &Machine, database_bytes: u64) -> Result<Option<SnapshotI
     let applied_bytes = machine.group.positions.applied_bytes.get();
     let begun = Instant::now();
     let taken = in_folder(machine, move |folder| {
-        // Another host may have needed one until now, and the disk may have no space for another. The new one is about as
-        // large as the newest, unless the database has outgrown that.
-        let newest = folder.list()?.last().map_or(0, bytes_of);
-        let kept = if folder.check_space(newest.max(database_bytes), left).is_ok() { KEPT } else { 1 };
+        // Another host may have needed one until now, and the disk may have no space for another.
+        let bytes = reader.changed_bytes().unwrap_or(database_bytes);
+        let kept = if folder.check_space(bytes, left).is_ok() { KEPT } else { 1 };
         keep_newest(folder, &group, kept)?;
         folder.take(&reader, left)
     });
@@ -335,48 +340,11 @@ async fn in_folder<T: Send + 'static>(
 mod tests {
     use super::*;
 
-    /// Applies writes whose entries have `entry_bytes` and add `row_bytes` to the data, until that has 64 GiB. Returns the
-    /// size of each snapshot, and the number of entries since the one before.
-    fn grow(entry_bytes: u64, row_bytes: u64) -> Vec<(u64, u64)> {
+    #[test]
+    fn many_changes_postpone_a_snapshot_only_so_far() {
         let settings = telegraft_config::settings::Settings::default().snapshots;
-        let (mut data, mut entries, mut taken) = (0, 0, Vec::new());
-        while data < 64 << 30 {
-            (entries, data) = (entries + 1_000, data + 1_000 * row_bytes);
-            let counted = counted_bytes(data, taken.last().map_or(0, |(bytes, _)| *bytes), u64::MAX);
-            if is_log_long(&settings, counted, entries, entries * entry_bytes) {
-                taken.push((data, std::mem::take(&mut entries)));
-            }
-        }
-        taken
-    }
-
-    #[test]
-    fn what_snapshots_add_to_a_write_does_not_grow_with_the_data() {
-        for (entry_bytes, row_bytes, share_max) in [(260, 400, 500), (260, 20, 340), (10_000, 10_000, 12_500)] {
-            let taken = grow(entry_bytes, row_bytes);
-            assert!(taken.iter().all(|(bytes, entries)| bytes / entries <= share_max), "{row_bytes}: {taken:?}");
-        }
-    }
-
-    #[test]
-    fn data_that_grows_faster_than_its_log_still_gets_snapshots() {
-        let taken = grow(260, 400);
-        assert!(taken.last().is_some_and(|(bytes, _)| *bytes > 10 << 30), "{taken:?}");
-    }
-
-    #[test]
-    fn the_log_between_two_snapshots_is_no_larger_than_much_data() {
-        let taken = grow(10_000, 400);
-        let fits = |(bytes, entries): &(u64, u64)| (entries - 1_000) * 10_000 <= LOG_DATA_BYTES.max(*bytes);
-        assert!(taken.len() > 1 && taken.iter().all(fits), "{taken:?}");
-    }
-
-    #[test]
-    fn a_snapshot_is_due_early_while_it_still_fits_on_the_disk() {
-        let settings = telegraft_config::settings::Settings::default().snapshots;
-        // 10 GiB of data, and 1 GiB of entries since the newest snapshot.
-        let is_due = |spare| is_log_long(&settings, counted_bytes(10 << 30, 9 << 30, spare), 500_000, 1 << 30);
-        assert_eq!([11 << 30, (10 << 30) - 1].map(is_due), [false, true]);
+        let is_long = |(entries, bytes)| is_log_long(&settings, CHANGED_BYTES_MAX, entries, bytes);
+        assert_eq!([(499_999, 0), (500_000, 0), (1, 256 << 20)].map(is_long), [false, true, true]);
     }
 
     #[test]

@@ -47,12 +47,8 @@ fn of_logs(machines: &Machines, page: &mut Page) {
     let settings = &machines.shared().host.settings;
     page.rows([
         ("log_bytes", "Size of the logs of all machines on this host.", machines.log_bytes()),
-        (
-            "snapshot_due_bytes",
-            "The setting snapshots.log_bytes; for each 256 MiB of data.",
-            settings.snapshots.log_bytes,
-        ),
-        ("snapshot_due_entries", "The setting snapshots.entries; for each 32 MiB of data.", settings.snapshots.entries),
+        ("snapshot_due_bytes", "The setting snapshots.log_bytes.", settings.snapshots.log_bytes),
+        ("snapshot_due_entries", "The setting snapshots.entries.", settings.snapshots.entries),
         ("disk_free_min_bytes", "The setting disk.free_min.", settings.disk.free_min),
     ]);
 }

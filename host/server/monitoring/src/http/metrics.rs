@@ -175,8 +175,7 @@ fn work(group: &GroupState) -> [Row; 9] {
 /// Metrics of the machine's data, and of its log since the newest snapshot.
 fn sizes(all: &Machines, machine: &Machine) -> [Row; 6] {
     let (group, (bytes, bytes_max)) = (&machine.group, machine.database_usage());
-    let snapshot = machine.snapshots.file(group.snapshots.index(), "machine.db");
-    let age = snapshot.and_then(|file| file.metadata().ok()?.modified().ok()?.elapsed().ok()).unwrap_or_default();
+    let age = machine.snapshots.taken_at(group.snapshots.index()).and_then(|at| at.elapsed().ok()).unwrap_or_default();
     [
         ("database_bytes", "Logical size of the machine's data.", bytes),
         ("database_max_bytes", "The machine's limit database_bytes; 0 while no module is active.", bytes_max),

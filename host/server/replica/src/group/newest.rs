@@ -67,6 +67,12 @@ impl Snapshots {
         }
     }
 
+    /// Withdraws the newest snapshot, if there is one, and asks for a new one.
+    pub fn renew(&self) {
+        *self.newest.lock() = None;
+        self.wanted.store(true, Relaxed);
+    }
+
     /// Records that a part of a snapshot is being sent to this host.
     pub fn sending(&self, index: Index, to: NodeId) {
         self.sent.lock().insert(to, (index, Instant::now()));

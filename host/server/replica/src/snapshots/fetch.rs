@@ -16,7 +16,7 @@ use std::{
 use anyhow::{Context as _, ensure};
 use parking_lot::Mutex;
 use telegraft_directory::DIRECTORY_GROUP;
-use telegraft_machine::{SnapshotFolder, file_digest, files_of, in_files};
+use telegraft_machine::{SnapshotFolder, files_of, has_arrived_intact, in_files};
 use telegraft_node::Input;
 use telegraft_ports::{MachineFault, chain, conf_state};
 use telegraft_proto::internal::{SnapshotFile, SnapshotInfo, SnapshotRequest};
@@ -200,15 +200,15 @@ impl Fetches {
         }
         block_in_place(|| {
             folder.check_space(
-                missing.fold(0, u64::saturating_add),
+                missing.fold(info.database_bytes, u64::saturating_add),
                 Space::left_by_snapshots_of_others(&self.host.settings.disk),
             )
         })?;
         for (file, partial) in info.files.iter().zip(&partials) {
             let request = SnapshotRequest { group, index: info.index, name: file.name.clone(), offset: 0 };
             self.fetch_file(from, &request, file.bytes, partial).await?;
-            let arrived = partial.clone();
-            if spawn_blocking(move || file_digest(&arrived)).await?? != *file.sha256 {
+            let (described, arrived) = (file.clone(), partial.clone());
+            if !spawn_blocking(move || has_arrived_intact(&described, &arrived)).await?? {
                 fs::remove_file(partial).await?;
                 anyhow::bail!("{} arrived damaged", file.name);
             }

@@ -6,7 +6,7 @@ use std::time::Duration;
 use anyhow::bail;
 use prost::Message as _;
 use telegraft_directory::{DIRECTORY_GROUP, ModuleFiles, State, StoredModule};
-use telegraft_machine::SnapshotFolder;
+use telegraft_machine::check_space;
 use telegraft_ports::{Digest, chain};
 use telegraft_proto::internal::{DirectoryState, SnapshotRequest};
 use telegraft_raft::{Index, Message, NodeId};
@@ -79,7 +79,7 @@ impl Fetches {
         if let Some(folder) = partial.parent() {
             tokio::fs::create_dir_all(folder).await?;
             let left = Space::left_by_snapshots_of_others(&self.host.settings.disk);
-            tokio::task::block_in_place(|| SnapshotFolder::of(folder).check_space(module.stored, left))?;
+            tokio::task::block_in_place(|| check_space(folder, module.stored, left))?;
         }
         let request = SnapshotRequest { group: DIRECTORY_GROUP, index, name: digest.to_string(), offset: 0 };
         self.fetch_rest(from, request, module.stored, &partial).await?;

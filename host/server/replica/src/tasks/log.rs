@@ -162,6 +162,7 @@ fn run(mut writer: Box<dyn LogWriter>, inbox: &Receiver<Job>, synced: &dyn Fn(Du
             let (begun, _wait) = (Instant::now(), overdue::begin(Work::Log));
             writer.write(&writes)?;
             let time = begun.elapsed();
+            telegraft_machine::Background::competes_with(time);
             if writes.iter().any(|write| write.must_sync) {
                 METERS.log_sync.record(time);
                 let bytes: usize = writes.iter().flat_map(|write| &write.entries).map(|entry| entry.data.len()).sum();

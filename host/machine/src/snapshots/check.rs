@@ -1,0 +1,125 @@
+//! Checks a machine's database, snapshots and kept states for damage, a part at a time. A snapshot reads only what has changed,
+//! so nothing else would notice it before it is too late.
+
+use std::{ops::Range, path::PathBuf, sync::Arc};
+
+use telegraft_ports::{FaultKind, MachineFault, chain};
+use telegraft_proto::internal::SnapshotInfo;
+use telegraft_raft::Index;
+use telegraft_sqlite::files::remove_database;
+use telegraft_states::{Effort, Image as _, State};
+
+use super::{
+    files::SnapshotFolder,
+    images::{indexes_of, is_still_kept},
+};
+use crate::{read::reader::MachineReader, state::kept_files};
+
+/// What the check of a part has found.
+#[derive(Debug, Default, PartialEq, Eq)]
+pub struct CheckedPart {
+    /// Number of chunks in the largest of the databases.
+    pub chunks: usize,
+    /// Number of damaged chunks that were written again from the live database.
+    pub mended: usize,
+    /// Whether the newest snapshot or a kept state remains damaged. A new snapshot replaces the first. For the second it fails,
+    /// which has the replica rebuilt from another one.
+    pub needs_snapshot: bool,
+}
+
+/// What a state belongs to.
+#[derive(Clone, PartialEq, Eq)]
+enum Owner {
+    /// The machine, which has its list at this path.
+    Kept(PathBuf),
+    NewestSnapshot,
+    OlderSnapshot(Index),
+}
+
+/// The states of a machine.
+#[derive(Default)]
+struct Stored {
+    states: Vec<Arc<State>>,
+    /// One for each of those.
+    owners: Vec<Owner>,
+    /// The owners of those that are damaged.
+    damaged: Vec<Owner>,
+}
+
+impl Stored {
+    fn add(&mut self, owner: Owner, opened: Result<Vec<Arc<State>>, MachineFault>) -> Result<(), MachineFault> {
+        match opened {
+            Err(fault) if fault.kind == FaultKind::Damaged => {
+                tracing::error!(error = %chain(&fault), "a stored state is damaged");
+                self.damaged.push(owner);
+            }
+            opened => {
+                self.states.extend(opened?);
+                self.owners.resize(self.states.len(), owner);
+            }
+        }
+        Ok(())
+    }
+}
+
+impl SnapshotFolder {
+    /// Reads these chunks of the live database and of all stored states, as background work. Mends what it can.
+    ///
+    /// # Errors
+    ///
+    /// If a file cannot be read; with [`FaultKind::Damaged`] if the live database is damaged.
+    pub fn check(
+        &self,
+        live: &MachineReader,
+        chunks: Range<usize>,
+        stop: &dyn Fn() -> bool,
+    ) -> Result<CheckedPart, MachineFault> {
+        let (pinned, folder) = (live.connections().pin()?, self.machine.display());
+        live.connections().keeper().wait()?;
+        let Stored { states, owners, mut damaged } = self.stored(live, &indexes_of(&pinned)?.1)?;
+        let checked = self.store().check(&states, Some(&pinned), chunks, &mut Effort::in_background(0, stop))?;
+        if checked.has_missed_writes {
+            tracing::error!(%folder, "the database has changed unseen, so a new snapshot compares all of it: does another program write to it?");
+        }
+        if checked.mended > 0 || !checked.damaged.is_empty() {
+            let (mended, lost_states) = (checked.mended, checked.damaged.len());
+            tracing::error!(%folder, mended, lost_states, "chunks of snapshots or kept states were damaged: check this disk");
+        }
+        damaged.extend(checked.damaged.iter().filter_map(|at| owners.get(*at)).cloned());
+        damaged.dedup();
+        let mut needs_snapshot = checked.has_missed_writes;
+        for owner in damaged {
+            needs_snapshot |= !matches!(owner, Owner::OlderSnapshot(_));
+            match owner {
+                // No further snapshot may share it.
+                Owner::Kept(list) => remove_database(&list)?,
+                Owner::OlderSnapshot(index) if self.folder_at(index).exists() => self.set_aside(index)?,
+                Owner::OlderSnapshot(_) | Owner::NewestSnapshot => {}
+            }
+        }
+        let chunks = states.iter().map(|state| state.chunks()).fold(pinned.chunks(), usize::max);
+        Ok(CheckedPart { chunks, mended: checked.mended, needs_snapshot })
+    }
+
+    /// Opens these kept states, and those of all snapshots. Any of them may be removed meanwhile.
+    fn stored(&self, live: &MachineReader, kept_at: &[Index]) -> Result<Stored, MachineFault> {
+        let (mut stored, snapshots) = (Stored::default(), self.list()?);
+        for &at in kept_at {
+            let path = kept_files::in_either_form(kept_files::path(&self.machine, at));
+            let lacks = |info: &SnapshotInfo| kept_files::is_lost(&kept_files::path(&self.folder_at(info.index), at));
+            if kept_files::is_list(&path) && !snapshots.last().is_some_and(lacks) {
+                let opened = self.store().open(&path).map(|state| vec![state]);
+                if opened.is_ok() || is_still_kept(live, at)? {
+                    stored.add(Owner::Kept(path), opened)?;
+                }
+            }
+        }
+        for (age, info) in snapshots.iter().rev().enumerate() {
+            let opened = self.states_of(info);
+            if opened.is_ok() || self.list()?.contains(info) {
+                stored.add(if age == 0 { Owner::NewestSnapshot } else { Owner::OlderSnapshot(info.index) }, opened)?;
+            }
+        }
+        Ok(stored)
+    }
+}

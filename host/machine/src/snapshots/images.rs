@@ -1,0 +1,106 @@
+//! [`Images`]: a machine's whole state at one index, without a copy. Trials and backups read it.
+
+use std::{collections::BTreeMap, sync::Arc};
+
+use telegraft_ports::{FaultKind, MachineFault, chain};
+use telegraft_raft::Index;
+use telegraft_states::{Effort, Image, Pinned};
+
+use super::files::SnapshotFolder;
+use crate::{
+    modules::activations,
+    read::reader::MachineReader,
+    state::{
+        kept_files,
+        schema::{self, DATABASE_FILE},
+    },
+};
+
+/// The databases of a machine. They stay readable while entries are applied and snapshots are removed.
+#[derive(Clone)]
+pub struct Images {
+    /// The applied index.
+    pub index: Index,
+    /// The machine's database.
+    pub database: Arc<dyn Image>,
+    /// The kept states, by the indexes of their activations; `None` for one that is lost.
+    pub kept: BTreeMap<Index, Option<Arc<dyn Image>>>,
+}
+
+impl Images {
+    /// The newest commit of a machine. Its WAL grows until the result is dropped, and reads fail if its database is replaced.
+    ///
+    /// # Errors
+    ///
+    /// If the state cannot be read, or was rolled back in this moment.
+    pub fn pinned(live: &MachineReader) -> Result<Images, MachineFault> {
+        Images::with(live, live.connections().pin()?)
+    }
+
+    /// The same for long work, with neither drawback from feature level 12 on. First stores what has changed since the last
+    /// state, as a snapshot does.
+    ///
+    /// # Errors
+    ///
+    /// Also if the state cannot be written.
+    pub fn stored(live: &MachineReader, effort: &mut Effort<'_>) -> Result<Images, MachineFault> {
+        let keeper = live.connections().keeper();
+        keeper.wait()?;
+        let pinned = live.connections().pin()?;
+        let mut images = Images::with(live, pinned.clone())?;
+        if live.options().shares_chunks() {
+            images.database = keeper.store().take(&pinned, None, effort)?;
+        }
+        Ok(images)
+    }
+
+    fn with(live: &MachineReader, pinned: Arc<Pinned>) -> Result<Images, MachineFault> {
+        let (index, kept_at) = indexes_of(&pinned)?;
+        let kept = |at| Ok((at, unless_lost(live, at, live.connections().keeper().image(at))?));
+        Ok(Images {
+            index,
+            database: pinned,
+            kept: kept_at.into_iter().map(kept).collect::<Result<_, MachineFault>>()?,
+        })
+    }
+
+    /// A snapshot.
+    ///
+    /// # Errors
+    ///
+    /// If it cannot be read.
+    pub fn of_snapshot(snapshots: &SnapshotFolder, index: Index) -> Result<Images, MachineFault> {
+        let (folder, store) = (snapshots.folder_at(index), snapshots.store());
+        let database = kept_files::open(store, &folder.join(DATABASE_FILE))?;
+        let kept = |(at, _)| (at, kept_files::open(store, &kept_files::path(&folder, at)).ok());
+        Ok(Images { index, database, kept: kept_files::complete_in(&folder)?.into_iter().map(kept).collect() })
+    }
+}
+
+/// The applied index of a commit, and the activations whose states it keeps, the newest first.
+pub(crate) fn indexes_of(pinned: &Pinned) -> Result<(Index, Vec<Index>), MachineFault> {
+    pinned.query(|database| Ok((schema::read_meta(database.host())?.applied, activations::kept(database.host())?)))
+}
+
+/// Whether the machine still keeps the state of this activation.
+pub(super) fn is_still_kept(live: &MachineReader, at: Index) -> Result<bool, MachineFault> {
+    Ok(live.read(|database, _| activations::kept(database.host()))?.contains(&at))
+}
+
+/// What was `read` of a kept state; `None` if that is damaged. The data is worth saving without it.
+pub(super) fn unless_lost<T>(
+    live: &MachineReader,
+    at: Index,
+    read: Result<T, MachineFault>,
+) -> Result<Option<T>, MachineFault> {
+    match read {
+        Err(_) if !is_still_kept(live, at)? => {
+            Err(MachineFault::new("the machine's state was replaced meanwhile: try again"))
+        }
+        Err(fault) if fault.kind == FaultKind::Damaged => {
+            tracing::error!(error = %chain(&fault), "the state is copied without it, and cannot be rolled back to it");
+            Ok(None)
+        }
+        read => read.map(Some),
+    }
+}

@@ -1,0 +1,150 @@
+//! Takes a snapshot, while entries are applied.
+
+use std::{fs, io, path::Path, sync::Arc};
+
+use bytes::Bytes;
+use telegraft_ports::{FaultKind, MachineFault, chain};
+use telegraft_proto::internal::{SnapshotFile, SnapshotInfo};
+use telegraft_raft::Index;
+use telegraft_sqlite::files::file_fault;
+use telegraft_states::{Bundle, Effort, Image as _, Plain, State};
+
+use super::{
+    files::{BUNDLE, SnapshotFolder, all_described, list_in, remove_folder},
+    images::{indexes_of, is_still_kept},
+};
+use crate::{
+    read::reader::MachineReader,
+    state::{kept_files, schema::DATABASE_FILE},
+};
+
+/// Folder of a snapshot that is being taken.
+const NEW_FOLDER: &str = "new";
+
+/// What a snapshot does about a kept state that is damaged or missing.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum DamagedKept {
+    Fail,
+    /// The snapshot cannot be rolled back to that state.
+    GiveUp,
+}
+
+impl SnapshotFolder {
+    /// Stores the state as of the newest applied entry, while entries are applied. The snapshot is complete only after
+    /// [`SnapshotFolder::complete`], which needs the entry's term and the members of that time. Returns `None` if it must be
+    /// tried again: a rollback removed a kept state meanwhile, or the machine's database was replaced.
+    ///
+    /// # Errors
+    ///
+    /// If a file cannot be written, if fewer than `left` bytes of the disk would stay free, or if the database or a kept state is
+    /// damaged.
+    pub fn take(&self, live: &MachineReader, left: u64) -> Result<Option<SnapshotInfo>, MachineFault> {
+        self.take_with(live, left, DamagedKept::Fail)
+    }
+
+    /// Like [`SnapshotFolder::take`], but gives up the kept states that are damaged. For a replica that cannot be rebuilt from
+    /// another one.
+    ///
+    /// # Errors
+    ///
+    /// As for [`SnapshotFolder::take`], except for kept states.
+    pub fn take_undamaged(&self, live: &MachineReader, left: u64) -> Result<Option<SnapshotInfo>, MachineFault> {
+        self.take_with(live, left, DamagedKept::GiveUp)
+    }
+
+    fn take_with(
+        &self,
+        live: &MachineReader,
+        left: u64,
+        if_damaged: DamagedKept,
+    ) -> Result<Option<SnapshotInfo>, MachineFault> {
+        let new = self.folder().join(NEW_FOLDER);
+        remove_folder(&new)?;
+        fs::create_dir_all(&new).map_err(|e| file_fault("make the folder", &new, e))?;
+        let filled = self.fill(live, &new, if_damaged, &mut Effort::in_background(left, &|| false));
+        let Ok(Some(info)) = filled else {
+            // Otherwise the next attempt removes it.
+            let _ = remove_folder(&new);
+            return filled;
+        };
+        self.remove(info.index)?;
+        self.store()
+            .moving(|| fs::rename(&new, self.folder_at(info.index)))
+            .map_err(|e| file_fault("rename", &new, e))?;
+        Ok(Some(info))
+    }
+
+    /// Writes and syncs the files of a snapshot in the empty folder `to`.
+    fn fill(
+        &self,
+        live: &MachineReader,
+        to: &Path,
+        if_damaged: DamagedKept,
+        effort: &mut Effort<'_>,
+    ) -> Result<Option<SnapshotInfo>, MachineFault> {
+        let keeper = live.connections().keeper();
+        // What has changed is known only since an earlier commit.
+        keeper.wait()?;
+        let pinned = live.connections().pin()?;
+        let mut write = || {
+            let state = match live.options().shares_chunks() {
+                true => Some(self.store().take(&pinned, Some(&list_in(to, 0)), effort)?),
+                false => Plain::write(&*pinned, &to.join(DATABASE_FILE), effort).map(|()| None)?,
+            };
+            Ok::<_, MachineFault>((indexes_of(&pinned)?, state))
+        };
+        let ((index, kept_at), mut newer) = match write() {
+            Err(_) if pinned.has_ended() => return Ok(None),
+            written => written?,
+        };
+        drop(pinned);
+        let database_bytes = newer.as_ref().map_or(0, |state| state.bytes());
+        keeper.wait()?;
+        for &at in &kept_at {
+            match self.add_kept(live, (at, to), &mut newer, effort) {
+                Err(_) if !is_still_kept(live, at)? => return Ok(None),
+                Err(fault) if fault.kind == FaultKind::Damaged && if_damaged == DamagedKept::GiveUp => {
+                    tracing::error!(error = %chain(&fault), "the state is copied without it, and cannot be rolled back to it");
+                    kept_files::mark_lost(to, at)?;
+                }
+                added => added?,
+            }
+        }
+        drop(newer);
+        let (states, mut files) = (self.states_in(to)?, all_described(to, &kept_at)?);
+        if !states.is_empty() {
+            let (id, bytes) = Bundle::describe(&states);
+            files.insert(0, SnapshotFile { name: BUNDLE.to_owned(), bytes, sha256: Bytes::copy_from_slice(&id) });
+        }
+        Ok(Some(SnapshotInfo { index, files, database_bytes, ..SnapshotInfo::default() }))
+    }
+
+    /// Links a kept state into a snapshot's folder. If there is a `newer` state, a whole database first becomes a state like it.
+    fn add_kept(
+        &self,
+        live: &MachineReader,
+        (at, to): (Index, &Path),
+        newer: &mut Option<Arc<State>>,
+        effort: &mut Effort<'_>,
+    ) -> Result<(), MachineFault> {
+        let (keeper, plain) = (live.connections().keeper(), kept_files::path(&self.machine, at));
+        if plain.exists() && !kept_files::is_lost(&plain) {
+            // New hashes would hide its damage.
+            let image = keeper.checked(at)?;
+            if let Some(newer) = newer {
+                *newer = self.store().add(&*image, newer, &list_in(&self.machine, at), effort)?;
+                match fs::remove_file(&plain) {
+                    Err(error) if error.kind() != io::ErrorKind::NotFound => {
+                        return Err(file_fault("remove", &plain, error));
+                    }
+                    Ok(()) => {}
+                    // Its rollback was given up meanwhile, or the whole state replaced.
+                    Err(_) if !is_still_kept(live, at)? => kept_files::remove(&self.machine, at)?,
+                    Err(_) => {}
+                }
+            }
+        }
+        let linked = self.link(&kept_files::in_either_form(plain), to)?;
+        if kept_files::is_list(&linked) { keeper.image(at).map(drop) } else { Ok(()) }
+    }
+}

@@ -1,0 +1,379 @@
+//! [`Keeper`] owns a machine's earlier states: its pinned commits, and the states that are kept for rollbacks.
+//!
+//! An activation does not wait until its state is written. It pins the last commit, and syncs that commit's position to a
+//! [file](kept_files). A thread then takes the state, and removes the file. The pin keeps all later commits in the WAL, so after
+//! a crash the database still has the state, and it is pinned again before anything else opens the database.
+
+use std::{
+    collections::BTreeMap,
+    fs::{self, File},
+    io,
+    path::{Path, PathBuf},
+    sync::{
+        Arc, Weak,
+        atomic::{AtomicUsize, Ordering::Relaxed},
+    },
+    thread,
+    time::{Duration, Instant},
+};
+
+use parking_lot::{Condvar, Mutex, MutexGuard};
+use telegraft_ports::{FaultKind, MachineFault, chain};
+use telegraft_raft::Index;
+use telegraft_sqlite::{
+    Background, Database, Position, THREAD_STACK_BYTES, checksums, fault,
+    files::{file_fault, remove_database, sync_dir},
+    on_large_stack,
+};
+use telegraft_states::{EXTENSION, Effort, Image, Opened, Pinned, Plain, Store, Watched, fork};
+
+use super::{
+    kept_files::{self, PINNED},
+    schema::{self, DATABASE_FILE},
+};
+use crate::options::MachineOptions;
+
+/// Bytes that must stay free in addition to a kept state, for what the activation and the log write meanwhile.
+pub(crate) const SPACE_LEFT_BYTES: u64 = 32 << 20;
+/// Folder of the paths at which SQLite reads earlier states.
+const OPENED_FOLDER: &str = "opened";
+/// Pause before another attempt to write a state, unless the last one took longer.
+const RETRY_PAUSE: Duration = Duration::from_secs(5);
+/// While so many threads write states, as in a rollout, an activation waits for its own. Small machines begin with that earlier.
+const THREADS_MAX: usize = 32;
+const SMALL_THREADS_MAX: usize = 4;
+const SMALL_BYTES: u64 = 4 << 20;
+
+static THREADS: AtomicUsize = AtomicUsize::new(0);
+
+pub(crate) struct Keeper {
+    dir: PathBuf,
+    file: Arc<Watched>,
+    store: Arc<Store>,
+    pins: Mutex<Vec<Weak<Pinned>>>,
+    unwritten: Mutex<Unwritten>,
+    changed: Condvar,
+    /// The kept states of a trial's overlay, which get no files.
+    forks: Mutex<BTreeMap<Index, Arc<dyn Image>>>,
+}
+
+/// The kept states that are only pinned yet.
+#[derive(Default)]
+struct Unwritten {
+    states: BTreeMap<Index, Arc<Pinned>>,
+    has_thread: bool,
+    /// Why its last attempt has failed.
+    failure: Option<MachineFault>,
+}
+
+/// Ends a machine's pins when it is dropped. That must be after its writer: the last connection that closes would copy the WAL
+/// over the unwritten states, unless it can only read.
+pub(crate) struct Keeping(pub Arc<Keeper>);
+
+impl Drop for Keeping {
+    fn drop(&mut self) {
+        self.0.end_pins();
+    }
+}
+
+/// Opening, and pins.
+impl Keeper {
+    /// The keeper of the machine in `dir`, which is created if it is missing.
+    pub(crate) fn new(dir: &Path) -> Result<Arc<Keeper>, MachineFault> {
+        fs::create_dir_all(dir).map_err(|e| file_fault("make the folder", dir, e))?;
+        // What a crash has left there has no data.
+        let _ = fs::remove_dir_all(dir.join(OPENED_FOLDER));
+        Ok(Keeper::with(dir, Watched::new(&dir.join(DATABASE_FILE))?, BTreeMap::new()))
+    }
+
+    /// The keeper of a trial's machine, whose database in `dir` is an overlay over `base`.
+    pub(crate) fn over(
+        dir: &Path,
+        base: Arc<dyn Image>,
+        kept: BTreeMap<Index, Arc<dyn Image>>,
+    ) -> Result<Arc<Keeper>, MachineFault> {
+        Ok(Keeper::with(dir, Watched::over(&dir.join(DATABASE_FILE), base)?, kept))
+    }
+
+    fn with(dir: &Path, file: Arc<Watched>, forks: BTreeMap<Index, Arc<dyn Image>>) -> Arc<Keeper> {
+        let (pins, unwritten, changed) = Default::default();
+        Arc::new(Keeper {
+            dir: dir.to_owned(),
+            file,
+            store: Store::of(dir),
+            pins,
+            unwritten,
+            changed,
+            forks: Mutex::new(forks),
+        })
+    }
+
+    pub(crate) fn dir(&self) -> &Path {
+        &self.dir
+    }
+
+    pub(crate) fn file(&self) -> &Watched {
+        &self.file
+    }
+
+    pub(crate) fn store(&self) -> &Arc<Store> {
+        &self.store
+    }
+
+    /// Pins the newest commit. The database must not be replaced during this call.
+    pub(crate) fn pin(&self) -> Result<Arc<Pinned>, MachineFault> {
+        Pinned::newest(&self.file).map(|pinned| self.register(pinned))
+    }
+
+    fn register(&self, pinned: Pinned) -> Arc<Pinned> {
+        let (pinned, mut pins) = (Arc::new(pinned), self.pins.lock());
+        pins.retain(|pin| pin.strong_count() > 0);
+        pins.push(Arc::downgrade(&pinned));
+        pinned
+    }
+
+    pub(crate) fn has_pins(&self) -> bool {
+        self.pins.lock().iter().any(|pin| pin.strong_count() > 0)
+    }
+
+    /// Ends all pins, and the thread.
+    pub(crate) fn end_pins(&self) {
+        let mut unwritten = self.unwritten.lock();
+        self.pins.lock().drain(..).filter_map(|pin| pin.upgrade()).for_each(|pin| pin.end());
+        unwritten.states.clear();
+        self.changed.notify_all();
+        self.changed.wait_while(&mut unwritten, |unwritten| unwritten.has_thread);
+    }
+}
+
+/// Writing kept states.
+impl Keeper {
+    /// The most disk space that keeping a commit takes, in bytes. Looks at what has changed only if all of it exceeds `room`.
+    pub(crate) fn bytes_to_keep(
+        &self,
+        pinned: &Pinned,
+        options: &MachineOptions,
+        room: u64,
+    ) -> Result<u64, MachineFault> {
+        match pinned.bytes() {
+            _ if self.file.base().is_some() => Ok(0),
+            all if all <= room || !options.shares_chunks() => Ok(all),
+            _ => self.store.bytes_to_take(pinned),
+        }
+    }
+
+    /// Keeps the last commit for the activation at `at`.
+    pub(crate) fn keep(self: &Arc<Self>, at: Index, options: &MachineOptions) -> Result<(), MachineFault> {
+        let keep = || {
+            let (pinned, path) = (self.pin()?, kept_files::path(&self.dir, at));
+            if self.file.base().is_some() {
+                self.forks.lock().insert(at, fork(&pinned, &mut Effort::at_once())?);
+                return Ok(());
+            }
+            kept_files::remove(&self.dir, at)?;
+            if !options.shares_chunks() {
+                return Plain::write(&*pinned, &path, &mut Effort::at_once());
+            }
+            let threads_max = if pinned.bytes() <= SMALL_BYTES { SMALL_THREADS_MAX } else { THREADS_MAX };
+            if options.host.is_none() || THREADS.load(Relaxed) >= threads_max {
+                return self.write(at, &pinned, &mut Effort::at_once());
+            }
+            let path = path.with_extension(PINNED);
+            let written = fs::write(&path, pinned.position().encode()).and_then(|()| File::open(&path)?.sync_all());
+            written.map_err(|e| file_fault("write", &path, e))?;
+            sync_dir(&self.dir)?;
+            self.write_later(at, pinned, options)
+        };
+        // An entry whose transaction was lost is applied again.
+        if self.unwritten.lock().states.contains_key(&at) {
+            return Ok(());
+        }
+        keep().map_err(|failed| {
+            let what =
+                format!("the state before the activation at index {at} cannot be kept in {}", self.dir.display());
+            MachineFault::new(what).of_kind(failed.kind).caused_by(failed)
+        })
+    }
+
+    /// Continues with the states that were unwritten when the machine was last open. Call this before its writer is opened.
+    pub(crate) fn resume(self: &Arc<Self>, options: &MachineOptions) -> Result<(), MachineFault> {
+        let files = kept_files::all_in(&self.dir)?.into_iter();
+        for (at, path) in files.filter(|(_, path)| path.extension().is_some_and(|extension| extension == PINNED)) {
+            match self.pin_again(at, &path)? {
+                Some(pinned) if options.host.is_some() => self.write_later(at, pinned, options)?,
+                Some(pinned) => self.write(at, &pinned, &mut Effort::at_once())?,
+                None => remove_database(&path)?,
+            }
+        }
+        Ok(())
+    }
+
+    /// `None` if the state is written, or lost, or if a power loss has undone its activation.
+    fn pin_again(&self, at: Index, path: &Path) -> Result<Option<Arc<Pinned>>, MachineFault> {
+        let position = Position::decode(&fs::read(path).map_err(|e| file_fault("read", path, e))?);
+        let is_written = kept_files::in_either_form(kept_files::path(&self.dir, at)).exists();
+        let Some(position) = position.filter(|_| !is_written && self.file.path().exists()) else { return Ok(None) };
+        let Some(pinned) = Pinned::again(&self.file, position)?.map(|pinned| self.register(pinned)) else {
+            return Ok(None);
+        };
+        if pinned.query(|database| schema::read_meta(database.host()))?.applied < at {
+            return Ok(None);
+        }
+        match self.check_index(at, pinned.clone()) {
+            Err(fault) if fault.kind == FaultKind::Damaged => Ok(None),
+            checked => checked.map(|()| Some(pinned)),
+        }
+    }
+
+    fn write(&self, at: Index, pinned: &Pinned, effort: &mut Effort<'_>) -> Result<(), MachineFault> {
+        let path = kept_files::path(&self.dir, at);
+        self.store.take(pinned, Some(&path.with_extension(EXTENSION)), effort)?;
+        remove_database(&path.with_extension(PINNED))
+    }
+
+    fn write_later(
+        self: &Arc<Self>,
+        at: Index,
+        pinned: Arc<Pinned>,
+        options: &MachineOptions,
+    ) -> Result<(), MachineFault> {
+        // The state may use most of the reserve: until it is written, the WAL only grows.
+        let left = options.host.as_ref().map_or(0, |host| host.left_by_trials() / 4).max(SPACE_LEFT_BYTES / 2);
+        let (keeper, mut unwritten) = (self.clone(), self.unwritten.lock());
+        unwritten.states.insert(at, pinned);
+        if !unwritten.has_thread {
+            let thread = thread::Builder::new().name("tg-keep".to_owned()).stack_size(THREAD_STACK_BYTES);
+            let no_thread =
+                |e| MachineFault::new("no thread can be started").of_kind(FaultKind::Exhausted).caused_by(e);
+            thread.spawn(move || keeper.write_all(left)).map_err(no_thread)?;
+            THREADS.fetch_add(1, Relaxed);
+            unwritten.has_thread = true;
+        }
+        Ok(())
+    }
+
+    fn write_all(&self, left: u64) {
+        let mut unwritten = self.unwritten.lock();
+        while let Some((at, pinned)) = unwritten.states.first_key_value().map(|(at, pinned)| (*at, pinned.clone())) {
+            let begun = Instant::now();
+            let write = || self.write(at, &pinned, &mut Effort::in_background(left, &|| pinned.has_ended()));
+            unwritten.failure = MutexGuard::unlocked(&mut unwritten, write).err().filter(|_| !pinned.has_ended());
+            self.changed.notify_all();
+            if let Some(fault) = &unwritten.failure {
+                tracing::warn!(dir = %self.dir.display(), at, error = %chain(fault), "a state cannot be kept for a rollback yet");
+            }
+            // After damage, the next snapshot finds the state missing, and the machine is rebuilt.
+            if unwritten
+                .failure
+                .as_ref()
+                .is_some_and(|fault| fault.kind != FaultKind::Damaged || self.give_up(at).is_err())
+            {
+                self.changed.wait_for(&mut unwritten, RETRY_PAUSE.max(begun.elapsed()));
+            } else {
+                unwritten.states.remove(&at);
+            }
+        }
+        (unwritten.has_thread, unwritten.failure) = (false, None);
+        THREADS.fetch_sub(1, Relaxed);
+        self.changed.notify_all();
+    }
+
+    /// Removes a state's position. That must not outlive its pin while the writer is open: later pages would be mixed into it.
+    fn give_up(&self, at: Index) -> Result<(), MachineFault> {
+        remove_database(&kept_files::path(&self.dir, at).with_extension(PINNED))?;
+        sync_dir(&self.dir)
+    }
+
+    /// Before the database is replaced: waits for the unwritten states, and gives up those that cannot be written.
+    pub(crate) fn finish(&self) -> Result<(), MachineFault> {
+        self.wait().or_else(|_| self.unwritten.lock().states.keys().try_for_each(|at| self.give_up(*at)))
+    }
+
+    /// Why a state cannot be written, for operators. Never waits.
+    pub(crate) fn warning(&self) -> Option<String> {
+        let why = chain(self.unwritten.try_lock()?.failure.as_ref()?);
+        Some(format!("the state for a rollback cannot be written yet, so the database's write-ahead log grows: {why}"))
+    }
+
+    /// Waits until all kept states have their files, or one cannot be written.
+    pub(crate) fn wait(&self) -> Result<(), MachineFault> {
+        let mut unwritten = self.unwritten.lock();
+        self.changed.wait_while(&mut unwritten, |unwritten| unwritten.has_thread && unwritten.failure.is_none());
+        unwritten.failure.clone().map_or(Ok(()), Err)
+    }
+
+    /// Whether there are files for activations other than `wanted`.
+    pub(crate) fn has_others(&self, wanted: &[Index]) -> Result<bool, MachineFault> {
+        Ok(kept_files::all_in(&self.dir)?.iter().any(|(at, _)| !wanted.contains(at)))
+    }
+
+    /// Removes the kept states of all activations but `wanted`. Their chunks are freed later.
+    pub(crate) fn remove_others(&self, wanted: &[Index]) -> Result<(), MachineFault> {
+        let mut unwritten = self.unwritten.lock();
+        unwritten.states.iter().filter(|(at, _)| !wanted.contains(at)).for_each(|(_, pinned)| pinned.end());
+        self.changed.notify_all();
+        // The one that is being written may just be getting its file.
+        self.changed.wait_while(&mut unwritten, |now| {
+            now.has_thread && now.states.keys().next().is_some_and(|at| !wanted.contains(at))
+        });
+        unwritten.states.retain(|at, _| wanted.contains(at));
+        drop(unwritten);
+        let mut others = kept_files::all_in(&self.dir)?.into_iter().filter(|(at, _)| !wanted.contains(at));
+        others.try_for_each(|(_, path)| remove_database(&path)).inspect(|()| self.store.note_garbage())
+    }
+}
+
+/// Reading kept states. One that is missing or lost counts as damaged.
+impl Keeper {
+    /// The state before the activation at `at`.
+    pub(crate) fn image(&self, at: Index) -> Result<Arc<dyn Image>, MachineFault> {
+        let pinned = self.unwritten.lock().states.get(&at).map(|pinned| pinned.clone() as Arc<dyn Image>);
+        let held = pinned.or_else(|| self.forks.lock().get(&at).cloned());
+        held.map_or_else(|| kept_files::open(&self.store, &kept_files::path(&self.dir, at)), Ok)
+    }
+
+    /// Gives an image a path for SQLite.
+    pub(crate) fn open(&self, image: Arc<dyn Image>) -> Result<Opened, MachineFault> {
+        Opened::new(image, &self.dir.join(OPENED_FOLDER))
+    }
+
+    /// Checks that an image is the state before the activation at `at`. Reads all of it only if it is small.
+    pub(crate) fn check_index(&self, at: Index, image: Arc<dyn Image>) -> Result<(), MachineFault> {
+        let (bytes, opened) = (image.bytes(), self.open(image)?);
+        on_large_stack(|| {
+            // With a module's SQL functions: the check computes generated columns, which may use them.
+            let kept = Database::open_reader(opened.path())?;
+            let checked = schema::check(&kept, bytes).map_err(|error| fault("cannot check a kept state", error))?;
+            if checked.is_ok() && schema::read_meta(kept.host())?.applied == at.saturating_sub(1) {
+                return Ok(());
+            }
+            let path = kept_files::in_either_form(kept_files::path(&self.dir, at));
+            Err(kept_files::damaged(&path, "it is not the state before that activation"))
+        })
+    }
+
+    /// Like [`Keeper::image`], after reading all of it in the background.
+    pub(crate) fn checked(&self, at: Index) -> Result<Arc<dyn Image>, MachineFault> {
+        let (image, plain) = (self.image(at)?, kept_files::path(&self.dir, at));
+        if let Ok(file) = File::open(&plain) {
+            check_pages(file, &plain)?;
+        } else {
+            let mut effort = Effort::in_background(0, &|| false);
+            (0..image.chunks()).try_for_each(|number| effort.has_read(image.chunk(number)?.len()))?;
+        }
+        self.check_index(at, image.clone()).map(|()| image)
+    }
+}
+
+/// Checks each page of a whole database.
+fn check_pages(file: File, path: &Path) -> Result<(), MachineFault> {
+    let mut background = Background::begin();
+    match checksums::first_damaged(file, || background.pause()) {
+        Ok(None) => Ok(()),
+        Ok(Some(page)) => {
+            Err(kept_files::damaged(path, &format!("page {page} is missing or does not fit its checksum")))
+        }
+        Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => Err(kept_files::damaged(path, "it is too short")),
+        Err(error) => Err(file_fault("read", path, error)),
+    }
+}

@@ -1,0 +1,76 @@
+//! Reads the databases, snapshots and kept states of all machines once a day, at a bounded rate, and has their damage repaired.
+
+use std::{ops::Range, sync::Arc, time::Duration};
+
+use rand::seq::SliceRandom as _;
+use telegraft_machine::CHUNK_BYTES;
+use telegraft_ports::{FaultKind, chain};
+use telegraft_server_base::process::simulated::Simulated;
+use telegraft_server_replica::group::status::ReplicaStatus;
+use tokio::{task::spawn_blocking, time::sleep};
+
+use crate::machines::{Machine, Machines};
+
+/// Pause between two rounds.
+const INTERVAL: Duration = Duration::from_secs(24 * 3600);
+/// Time from the host's start to the first one.
+const FIRST_DELAY: Duration = Duration::from_secs(3600);
+/// Average rate, in bytes of a database per second.
+const RATE: u64 = 8 << 20;
+/// Chunks that are checked at a time: 64 MiB, or one of at most so many parts. Each part reads the states' lists again.
+const PART_CHUNKS_MIN: usize = 4_096;
+const PARTS_MAX: usize = 32;
+
+/// Checks all machines that have stored states, as long as the host runs.
+pub async fn keep_sound(machines: Arc<Machines>) {
+    let simulated = Simulated::at_start().check_interval_ms.map(Duration::from_millis);
+    sleep(simulated.unwrap_or(FIRST_DELAY)).await;
+    loop {
+        let mut groups: Vec<u64> = machines.all().iter().map(|machine| machine.group.id).collect();
+        // So each has its turn, also on a host that restarts before a round ends.
+        groups.shuffle(&mut rand::rng());
+        for machine in groups.into_iter().filter_map(|group| machines.of_group(group)) {
+            check(machine, RATE).await;
+        }
+        sleep(simulated.unwrap_or(INTERVAL)).await;
+    }
+}
+
+/// Checks all of a machine, as long as it runs, at a rate in bytes per second.
+pub(super) async fn check(machine: Arc<Machine>, rate: u64) {
+    let (running, mut part) = (Arc::downgrade(&machine), 0..PART_CHUNKS_MIN);
+    drop(machine);
+    while !part.is_empty()
+        && let Some(machine) = running.upgrade().filter(|it| it.group.status.now() == ReplicaStatus::Runs)
+    {
+        let all = check_part(machine, part.clone()).await;
+        let read = part.end.min(all).saturating_sub(part.start) * CHUNK_BYTES;
+        sleep(Duration::from_secs_f64(read as f64 / rate.max(1) as f64)).await;
+        part = part.end..all.min(part.end + PART_CHUNKS_MIN.max(all / PARTS_MAX));
+    }
+}
+
+/// Checks some chunks of a machine. Returns how many it has; 0 if it has no stored state, or cannot be checked now.
+async fn check_part(machine: Arc<Machine>, chunks: Range<usize>) -> usize {
+    let check = move || {
+        let (group, store) = (&machine.group, machine.snapshots.store());
+        if group.snapshots.index() == 0 && store.disk_bytes() == 0 {
+            return 0;
+        }
+        // A crash may have left some.
+        store.note_garbage();
+        match machine.snapshots.check(&machine.reader, chunks, &|| machine.host.leading.is_stopping()) {
+            Ok(part) if !part.needs_snapshot => return part.chunks,
+            Ok(part) => {
+                group.snapshots.renew();
+                return part.chunks;
+            }
+            Err(fault) if fault.kind == FaultKind::Damaged => group.report_damage(&fault),
+            Err(fault) => {
+                tracing::info!(group = group.id, error = %chain(&fault), "the check of stored states was interrupted")
+            }
+        }
+        0
+    };
+    spawn_blocking(check).await.unwrap_or(0)
+}
