@@ -15,6 +15,7 @@
 //! | `roles` | permissions, built-in roles, and grants |
 //! | `access` | tokens, the grants of certificates and machines, custom roles, and signers |
 //! | `rules` | destinations, secrets and the settings of prefixes |
+//! | `confirmation` | that these two grant access only if a majority has confirmed them |
 //! | `projects` | what deployments own, and their routes and pages |
 //! | `templates` | the module, the limits and the quota of the machines with a prefix |
 //! | `rotation` | the new secret of a token, and its overlap with the former one |
@@ -49,6 +50,7 @@ mod certificates;
 mod checksum;
 mod cluster_modules;
 mod commands;
+mod confirmation;
 mod copies;
 mod endings;
 mod former_names;
@@ -82,6 +84,7 @@ pub use actions::limits_detail;
 pub use audit::{AUDIT_RECORDS_MAX, AuditLog, DONE};
 pub use cluster_modules::{check_prefix, prefix_covers};
 pub use commands::{CALLS_LEVEL, FEATURE_LEVEL, MACHINES_MAX, REPLICAS_DEFAULT, VACANCY_LEVEL, VOTERS_LEVEL, bad_name};
+pub use confirmation::{Allowance, Confirmation, Edition};
 pub use copies::after_report;
 pub use former_names::FORMER_NAMES_MAX;
 pub use healing::HEALING_LEVEL;
@@ -99,7 +102,7 @@ pub use rules::{RULES_LEVEL, Rules};
 pub use sealing::SEALING_LEVEL;
 pub use shares::{first_prefix, takes_room};
 pub use state::{
-    DIRECTORY_GROUP, MAIN_GROUP, MAIN_NAME, RESTORES_LEVEL, State, StoredModule, has_replica, is_everywhere,
+    DIRECTORY_GROUP, MAIN_GROUP, MAIN_NAME, RESTORES_LEVEL, State, StoredModule, has_replica, is_everywhere, may_vote,
 };
 pub use templates::TEMPLATES_LEVEL;
 pub use webhooks::{WEBHOOK_OPTIONS_LEVEL, lag_us, old_secret, progress_in, request_bytes};

@@ -52,9 +52,9 @@ pub struct State {
     /// The open rollouts and the newest others, by number.
     pub rollouts: OrdMap<u64, Arc<RolloutRecord>>,
     /// Tokens, the grants of certificates, custom roles, and signers.
-    pub access: Access,
+    pub(crate) access: Access,
     /// Destinations, secrets, and the settings of prefixes.
-    pub rules: Rules,
+    pub(crate) rules: Rules,
     /// The templates, by `PREFIX*`.
     pub templates: OrdMap<String, Arc<TemplateRecord>>,
     /// Who has changed what.
@@ -108,6 +108,12 @@ impl StoredModule {
 #[must_use]
 pub fn has_replica(machine: &MachineRecord, host: NodeId) -> bool {
     machine.voters.contains(&host) || machine.learners.contains(&host)
+}
+
+/// Whether a host may have a vote in a machine, now or soon. It keeps one until a move has ended, which the directory is not told.
+#[must_use]
+pub fn may_vote(machine: &MachineRecord, host: NodeId) -> bool {
+    machine.voters_ever.is_empty() || machine.voters_ever.contains(&host) || is_everywhere(machine)
 }
 
 /// Whether all hosts have a replica of a machine: of the directory, and of `main`.
@@ -203,10 +209,13 @@ impl State {
         self.hosts.insert(host.id, Arc::new(host));
     }
 
-    pub(crate) fn put_machine(&mut self, machine: MachineRecord) {
+    pub(crate) fn put_machine(&mut self, mut machine: MachineRecord) {
         self.remove_record(machine.group);
         for voter in &machine.voters {
             *self.loads.entry(*voter).or_default() += 1;
+            if !machine.voters_ever.is_empty() && !machine.voters_ever.contains(voter) {
+                machine.voters_ever.push(*voter);
+            }
         }
         if machine.group != DIRECTORY_GROUP {
             self.names.insert(machine.name.clone(), machine.group);

@@ -57,6 +57,13 @@ fn only_the_api_makes_statuses() -> Result<()> {
 }
 
 #[test]
+fn only_one_file_vouches_for_the_directory() -> Result<()> {
+    let is_other = |name: &str| name.starts_with("host/") && name != "host/server/member/src/host/confirmations.rs";
+    let others = rust_files()?.into_iter().filter(|(name, text)| is_other(name) && text.contains("::vouch"));
+    ensure_none("files that make a `Confirmation`", &others.map(|(name, _)| name).collect::<Vec<_>>())
+}
+
+#[test]
 fn the_consensus_core_uses_nothing_but_small_data_crates() -> Result<()> {
     let packages = packages()?;
     let raft = packages.iter().find(|package| package.name == "telegraft-raft").context("no telegraft-raft")?;

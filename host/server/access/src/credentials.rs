@@ -11,7 +11,7 @@ use base64::{Engine as _, engine::general_purpose::URL_SAFE_NO_PAD};
 use http::{HeaderMap, HeaderValue, header::AUTHORIZATION};
 use sha2::{Digest as _, Sha256};
 use telegraft_config::settings::{AccessSettings, Settings, TEST_USER_PREFIX};
-use telegraft_directory::{ADMIN_ROLE, Access};
+use telegraft_directory::{ADMIN_ROLE, State};
 use telegraft_proto::internal::{AccessKind, Actor, Identity};
 use telegraft_server_base::refusal::{Cause, Refusal};
 use telegraft_server_member::host::confirmations::{Confirmed, unconfirmed};
@@ -124,8 +124,8 @@ impl Authenticator {
     }
 
     /// Whether [`Self::identify`] may need the directory's records. A `copy` that is outdated gives the caller nothing.
-    pub fn may_be_stored(&self, credentials: &Credentials, copy: &Access) -> bool {
-        let is_granted = |name: &str| copy.get(AccessKind::Certificate, name).is_some();
+    pub fn may_be_stored(&self, credentials: &Credentials, copy: &State) -> bool {
+        let is_granted = |name: &str| copy.needs_confirmation(AccessKind::Certificate, name);
         let by_certificate = |name: &str| match self.settings.required {
             true => credentials.authorization.is_none() && (!self.is_admin_certificate(name) || is_granted(name)),
             false => is_granted(name),

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use telegraft_config::settings::format_roughly;
-use telegraft_directory::{Access, token_life_us};
+use telegraft_directory::{State, token_life_us};
 use telegraft_proto::internal::{AccessKind, AccessRecord};
 
 use crate::credentials::now_us;
@@ -22,13 +22,13 @@ pub struct Due<'a> {
 
 impl<'a> Due<'a> {
     /// Finds the tokens that have less than `alarm` left. As for certificates, that is at most a quarter of their life.
-    pub fn of(records: &'a Access, alarm: Duration) -> Self {
+    pub fn of(directory: &'a State, alarm: Duration) -> Self {
         let now_us = now_us();
         let is_due = |token: &&AccessRecord| {
             let quarter = token_life_us(token).map_or(Duration::MAX, |life_us| Duration::from_micros(life_us / 4));
             token.expires_us != 0 && Duration::from_micros(token.expires_us.saturating_sub(now_us)) < alarm.min(quarter)
         };
-        let mut due: Vec<&AccessRecord> = records.list(AccessKind::Token).filter(is_due).collect();
+        let mut due: Vec<&AccessRecord> = directory.access_for_operators(AccessKind::Token).filter(is_due).collect();
         due.sort_by_key(|token| token.expires_us);
         let (expired, expiring) = due.into_iter().partition(|token| token.expires_us <= now_us);
         Self { expiring, expired, now_us }
@@ -54,6 +54,8 @@ impl<'a> Due<'a> {
 
 #[cfg(test)]
 mod tests {
+    use telegraft_proto::internal::DirectoryState;
+
     use super::*;
 
     #[test]
@@ -75,7 +77,7 @@ mod tests {
             expires_us,
             ..AccessRecord::default()
         };
-        let records = tokens.into_iter().map(record).collect();
+        let records = State::from(DirectoryState { access: tokens.map(record).into(), ..DirectoryState::default() });
         let due = Due::of(&records, Duration::from_hours(30 * 24));
         let names = |tokens: &[&AccessRecord]| tokens.iter().map(|token| token.name.clone()).collect::<Vec<_>>();
         assert_eq!(names(&due.expiring), ["old", "of a release", "near"]);

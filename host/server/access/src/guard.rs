@@ -4,11 +4,11 @@
 use std::{net::SocketAddr, sync::Arc, time::Duration};
 
 use telegraft_config::settings::AccessSettings;
-use telegraft_directory::{Access, Grant, Permission, State};
+use telegraft_directory::{Allowance, Confirmation, Permission, State};
 use telegraft_proto::internal::Identity;
 use telegraft_server_base::refusal::{Cause, Refusal, ended};
 use telegraft_server_member::host::{
-    confirmations::{Began, Confirmations, unconfirmed},
+    confirmations::{Confirmations, unconfirmed},
     state::HostState,
 };
 use tokio::{
@@ -39,7 +39,7 @@ pub struct Permit {
     guard: Guard,
     proven: Proven,
     /// Covers the state in which the caller was last examined. `None` before the first delivery.
-    confirmed: Option<Began>,
+    confirmed: Option<Confirmation>,
 }
 
 impl Permit {
@@ -54,10 +54,10 @@ impl Permit {
             return Ok(());
         }
         let now = confirmations.recent().await?;
-        self.confirmed = Some(now.began());
+        self.confirmed = Some(now.by);
         let Proven { credentials, who, directory } = &self.proven;
-        let allowed = self.guard.allowed(who, &directory.access);
-        Box::pin(self.guard.check_unchanged(credentials, (who, &allowed), &now.access)).await.map(drop)
+        let allowed = self.guard.allowed(who, directory);
+        Box::pin(self.guard.check_unchanged(credentials, (who, &allowed), &now)).await.map(drop)
     }
 }
 
@@ -98,17 +98,17 @@ impl Guard {
 
     /// Prepares the check of a caller's permissions. Even if another host has authenticated it, the permissions of roles are
     /// those that this one knows.
-    pub async fn confirm_roles(&self, who: &Who) -> Result<(), Refusal> {
+    pub async fn confirm_roles(&self, who: &mut Who) -> Result<(), Refusal> {
         let has_stored_role = who.has_stored_role(self.settings(), &self.directory.borrow());
-        if has_stored_role {
-            self.confirmations.recent().await?;
+        if has_stored_role && let Who::Client { confirmation, .. } = who {
+            *confirmation = Some(self.confirmations.recent().await?.by);
         }
         Ok(())
     }
 
     /// Refuses a caller that lacks a permission.
     pub fn check(&self, who: &Who, permission: Permission, scope: Scope<'_>) -> Result<(), Refusal> {
-        let is_permitted = who.has((self.settings(), &self.directory.borrow().access), permission, scope);
+        let is_permitted = who.has((self.settings(), &self.directory.borrow()), permission, scope);
         if is_permitted { Ok(()) } else { Err(who.refusal(permission, scope)) }
     }
 
@@ -125,11 +125,11 @@ impl Guard {
     /// Waits until the credentials of a subscription are no longer valid, or its caller's roles have changed.
     pub fn until_changed(&self, proven: Proven) -> impl Future<Output = Refusal> + use<> {
         let (mut guard, Proven { credentials, who, directory }) = (self.clone(), proven);
-        let allowed = guard.allowed(&who, &directory.access);
+        let allowed = guard.allowed(&who, &directory);
         async move {
             loop {
-                let access = guard.directory.borrow_and_update().access.clone();
-                let now = match guard.check_unchanged(&credentials, (&who, &allowed), &access).await {
+                let state = guard.directory.borrow_and_update().clone();
+                let now = match guard.check_unchanged(&credentials, (&who, &allowed), &state).await {
                     Ok(now) => now,
                     // Meanwhile the stream's permit lets nothing pass.
                     Err(refusal) if refusal.cause == Cause::NotCaughtUp => {
@@ -141,9 +141,10 @@ impl Guard {
                 let expires_us = now.identity().map(|identity| identity.expires_us).filter(|at| *at > 0);
                 let left = expires_us.map(|at| Duration::from_micros(at.saturating_sub(now_us())));
                 let pause = left.unwrap_or(RENEWAL_INTERVAL).min(RENEWAL_INTERVAL);
+                let seen = state.edition();
+                drop(state);
                 // Most entries of the directory are about something else.
-                let changed =
-                    async { guard.directory.wait_for(|state| !state.access.is_clone_of(&access)).await.map(drop) };
+                let changed = async { guard.directory.wait_for(|state| !seen.has_access_of(state)).await.map(drop) };
                 if let Ok(Err(_)) = tokio::time::timeout(pause, changed).await {
                     return ended(Cause::Stopping, "this host is stopping");
                 }
@@ -160,23 +161,23 @@ impl Guard {
         })
     }
 
-    /// Fails unless credentials still prove `who`, and `access` gives it what was `allowed`. Returns the caller with its
+    /// Fails unless credentials still prove `who`, and the `directory` gives it what was `allowed`. Returns the caller with its
     /// present expiry, which a token's rotation changes.
     async fn check_unchanged(
         &self,
         credentials: &Credentials,
-        (who, allowed): (&Who, &[[bool; 2]]),
-        access: &Access,
+        (who, allowed): (&Who, &Allowance),
+        directory: &State,
     ) -> Result<Who, Refusal> {
         let now = self.authenticate(credentials, None).await?;
         let [one, other] = [&now, who].map(|who| who.identity().map(|is| (&is.actor, &is.grants, &is.claims)));
-        let is_same = one == other && self.allowed(&now, access) == allowed;
+        let is_same = one == other && self.allowed(&now, directory) == *allowed;
         if is_same { Ok(now) } else { Err(ended(Cause::Resume, "its caller's roles have changed")) }
     }
 
     /// Finds out who a caller is, by a directory that is recent enough if that matters.
     pub async fn authenticate(&self, credentials: &Credentials, address: Option<SocketAddr>) -> Result<Who, Refusal> {
-        let is_stored = self.authenticator.may_be_stored(credentials, &self.directory.borrow().access);
+        let is_stored = self.authenticator.may_be_stored(credentials, &self.directory.borrow());
         let records = match is_stored {
             true => self.confirmations.recent().await.map_or(Records::Unconfirmed, Records::Of),
             false => Records::Unneeded,
@@ -190,8 +191,8 @@ impl Guard {
             }
             verified => verified?,
         };
-        let who = Who::Client { identity, address };
-        self.confirm_roles(&who).await.map(|()| who)
+        let mut who = Who::Client { identity, address, confirmation: None };
+        self.confirm_roles(&mut who).await.map(|()| who)
     }
 
     fn rests_on_directory(&self, who: &Who) -> bool {
@@ -199,11 +200,8 @@ impl Guard {
         who.has_stored_credentials(settings) || who.has_stored_role(settings, &self.directory.borrow())
     }
 
-    /// For each grant of a caller, whether it gives the permissions that subscriptions need.
-    fn allowed(&self, who: &Who, access: &Access) -> Vec<[bool; 2]> {
-        let gives =
-            |grant: &String| [Permission::Read, Permission::Sql].map(|needed| access.gives(Grant::of(grant), needed));
-        who.grants(self.settings()).map(gives).collect()
+    fn allowed(&self, who: &Who, directory: &State) -> Allowance {
+        directory.allowance(who.grants(self.settings()))
     }
 
     /// Has the authenticator identify a caller, on another thread if that takes long.

@@ -4,7 +4,7 @@ use std::{net::SocketAddr, sync::Arc};
 
 use prost::Message as _;
 use telegraft_config::settings::AccessSettings;
-use telegraft_directory::{ADMIN_ROLE, Access, BUILT_IN_ROLES, Grant, MAIN_NAME, Permission, State};
+use telegraft_directory::{ADMIN_ROLE, BUILT_IN_ROLES, Confirmation, Grant, MAIN_NAME, Permission, State};
 use telegraft_ports::cut;
 use telegraft_proto::internal::{AccessKind, Actor, Caller, Identity, caller::Kind};
 use telegraft_server_base::refusal::{Cause, Refusal};
@@ -33,6 +33,8 @@ pub enum Who {
         identity: Option<Arc<Identity>>,
         /// Where it is connected from, if it is connected to this host.
         address: Option<SocketAddr>,
+        /// What this call was admitted with. Without it, the roles that the directory defines give nothing.
+        confirmation: Option<Confirmation>,
     },
     /// Another host, for a part of an operation that it has authorized.
     Host,
@@ -61,22 +63,26 @@ impl Scope<'_> {
 
 impl Who {
     /// A client without credentials.
-    pub const ANONYMOUS: Self = Self::Client { identity: None, address: None };
+    pub const ANONYMOUS: Self = Self::Client { identity: None, address: None, confirmation: None };
 
     /// Whoever has called a public route of a project. It may read, write and create: the route has chosen the machine and the method.
     /// So it takes the directory that has the route.
     pub fn of_route(_: &Confirmed, project: &str, address: Option<SocketAddr>) -> Self {
         let actor =
             Actor { principal: format!("route:{project}"), proof: ROUTE_PROOF.to_owned(), address: String::new() };
-        Self::Client { identity: Some(Arc::new(Identity { actor: Some(actor), ..Identity::default() })), address }
+        Self::Client {
+            identity: Some(Arc::new(Identity { actor: Some(actor), ..Identity::default() })),
+            address,
+            confirmation: None,
+        }
     }
 
     /// This client, in a call through a route. `id` finds a digest of the request's id from the caller's name.
     pub fn through_route<E>(self, id: impl FnOnce(&str) -> Result<Vec<u8>, E>) -> Result<Self, E> {
-        let Self::Client { identity, address } = self else { return Ok(self) };
+        let Self::Client { identity, address, confirmation } = self else { return Ok(self) };
         let identity = identity.as_deref().cloned().unwrap_or_default();
         let route = Some(id(principal(&identity))?.into());
-        Ok(Self::Client { identity: Some(Arc::new(Identity { route, ..identity })), address })
+        Ok(Self::Client { identity: Some(Arc::new(Identity { route, ..identity })), address, confirmation })
     }
 
     /// The caller of a request. It is anonymous unless it was authenticated.
@@ -88,7 +94,7 @@ impl Who {
     pub fn forwarded(metadata: &MetadataMap) -> Self {
         let Some(value) = metadata.get_bin(IDENTITY_KEY) else { return Self::Host };
         let identity = value.to_bytes().ok().and_then(|bytes| Identity::decode(bytes).ok());
-        Self::Client { identity: identity.map(Arc::new), address: None }
+        Self::Client { identity: identity.map(Arc::new), address: None, confirmation: None }
     }
 
     /// Replaces the credentials in a request to another host by what they have proven.
@@ -111,7 +117,7 @@ impl Who {
 
     /// The caller, for the audit log. `None` for a host.
     pub fn actor(&self) -> Option<Actor> {
-        let Self::Client { identity, address } = self else { return None };
+        let Self::Client { identity, address, .. } = self else { return None };
         let actor = identity.as_ref().and_then(|identity| identity.actor.clone()).unwrap_or_default();
         Some(Actor { address: address.map_or(actor.address, |address| address.to_string()), ..actor })
     }
@@ -121,14 +127,15 @@ impl Who {
         self.identity().into_iter().flat_map(|identity| &identity.grants).chain(&settings.anonymous)
     }
 
-    /// Whether the caller has a permission, according to a host's `settings` and the directory's `records`.
+    /// Whether the caller has a permission, according to a host's `settings` and its `directory`.
     pub fn has(
         &self,
-        (settings, records): (&AccessSettings, &Access),
+        (settings, directory): (&AccessSettings, &State),
         permission: Permission,
         scope: Scope<'_>,
     ) -> bool {
         let mut grants = self.grants(settings).map(|text| Grant::of(text));
+        let confirmation = if let Self::Client { confirmation, .. } = self { *confirmation } else { None };
         let is_of_route = || {
             self.identity().is_some_and(|identity| proof(identity) == ROUTE_PROOF)
                 && matches!(
@@ -139,7 +146,7 @@ impl Who {
         !settings.required
             || matches!(self, Self::Host)
             || is_of_route()
-            || grants.any(|grant| scope.is_within(grant) && records.gives(grant, permission))
+            || grants.any(|grant| scope.is_within(grant) && directory.gives(grant, permission, confirmation))
     }
 
     /// Whether a change of the directory can revoke the caller's identity or its grants. Admins that the settings name do not
@@ -161,7 +168,7 @@ impl Who {
             let role = Grant::of(grant).role;
             // A host that is joining has no directory yet.
             !BUILT_IN_ROLES.iter().any(|(name, _)| *name == role)
-                && (directory.index == 0 || directory.access.get(AccessKind::Role, role).is_some())
+                && (directory.index == 0 || directory.needs_confirmation(AccessKind::Role, role))
         };
         settings.required
             && matches!(self, Self::Client { .. })
@@ -172,13 +179,12 @@ impl Who {
     /// Whether the caller has a permission for a machine.
     pub fn may(&self, host: &HostState, permission: Permission, machine: &str) -> bool {
         let settings = &host.settings.access;
-        !settings.required
-            || self.has((settings, &host.directory.current().access), permission, Scope::Machine(machine))
+        !settings.required || self.has((settings, &host.directory.current()), permission, Scope::Machine(machine))
     }
 
     /// Whether the caller has a permission for the whole cluster.
     pub fn may_everywhere(&self, host: &HostState, permission: Permission) -> bool {
-        self.has((&host.settings.access, &host.directory.current().access), permission, Scope::Cluster)
+        self.has((&host.settings.access, &host.directory.current()), permission, Scope::Cluster)
     }
 
     /// Refuses a caller that lacks a permission for a machine. Call this before the machine is looked up, so that the

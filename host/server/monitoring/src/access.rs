@@ -17,9 +17,9 @@ impl Feature for Access {
         let host = &machines.shared().host;
         match subject {
             Subject::Host => problems.warnings.extend(self.0.alarms()),
-            Subject::Cluster => problems
-                .warnings
-                .extend(Due::of(&host.directory.current().access, host.settings.access.expiry_alarm).alarms()),
+            Subject::Cluster => {
+                problems.warnings.extend(Due::of(&host.directory.current(), host.settings.access.expiry_alarm).alarms())
+            }
             Subject::Machine(_) => {}
         }
     }
@@ -27,7 +27,7 @@ impl Feature for Access {
     fn metrics(&self, machines: &Machines, page: &mut Page) {
         let host = &machines.shared().host;
         let directory = host.directory.current();
-        let due = Due::of(&directory.access, host.settings.access.expiry_alarm);
+        let due = Due::of(&directory, host.settings.access.expiry_alarm);
         let help =
             "Tokens of the cluster that expire within access.expiry_alarm, and are in the last quarter of their life.";
         page.rows([

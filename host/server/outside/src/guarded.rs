@@ -61,6 +61,7 @@ pub struct Request {
 /// What decides about the requests of one machine.
 pub struct Guard<'a> {
     pub machine: &'a str,
+    /// The directory gives these only for a [confirmation](telegraft_directory::Confirmation).
     pub rules: &'a Rules,
     pub keys: &'a Keys,
     /// The setting `destinations.loopback`.

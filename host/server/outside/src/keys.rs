@@ -20,7 +20,7 @@ use ring::{
     rand::{SecureRandom as _, SystemRandom},
 };
 use telegraft_config::settings::Settings;
-use telegraft_directory::Rules;
+use telegraft_directory::State;
 use telegraft_ports::{Digest, input};
 use telegraft_proto::internal::{Rule, RuleKind};
 use telegraft_server_base::process::watched::{Unusable, watch};
@@ -80,8 +80,9 @@ impl Keys {
     }
 
     /// Describes the secrets whose keys are missing, if there are any.
-    pub fn lacking(&self, rules: &Rules) -> Option<String> {
-        let mut lacking = rules.list(RuleKind::Secret).filter(|secret| !self.has(&secret.key_id));
+    pub fn lacking(&self, directory: &State) -> Option<String> {
+        let secrets = directory.rules_for_operators(RuleKind::Secret, None);
+        let mut lacking = secrets.into_iter().filter(|secret| !self.has(&secret.key_id));
         let first = lacks_key(lacking.next()?);
         Some(format!(
             "calls with {} of the cluster's secrets wait while this host leads: {first}; see \

@@ -122,9 +122,9 @@ pub async fn admit(guard: &Guard, request: &mut Request) -> Result<Option<Proven
     }
     let mut proven = None;
     // Only the peer port and routes add this before the guard sees a call.
-    let who = if let Some(forwarded) = request.extensions().get::<Who>().cloned() {
-        guard.confirm_roles(&forwarded).await?;
-        forwarded
+    let who = if let Some(forwarded) = request.extensions_mut().get_mut::<Who>() {
+        guard.confirm_roles(forwarded).await?;
+        forwarded.clone()
     } else {
         let remote = request.extensions().get::<Remote>();
         let credentials = Credentials::of(request.headers(), remote.and_then(Remote::certificate_name));

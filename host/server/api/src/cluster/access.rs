@@ -82,7 +82,9 @@ impl Access for Service {
                 built_in: true,
                 ..AccessEntry::default()
             });
-        Ok(Response::new(AccessEntries { entries: built_in.chain(directory.access.list(kind).map(entry)).collect() }))
+        Ok(Response::new(AccessEntries {
+            entries: built_in.chain(directory.access_for_operators(kind).map(entry)).collect(),
+        }))
     }
 
     async fn audit(&self, request: Request<GetAuditLog>) -> Result<Response<AuditLog>, Status> {

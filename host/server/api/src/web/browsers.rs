@@ -15,7 +15,7 @@ use http::{Method, Request, StatusCode, header, uri::Authority};
 use parking_lot::Mutex;
 use telegraft_config::settings::{Plaintext, REFUSED_ORIGIN, Settings, WebSettings};
 use telegraft_ports::cut;
-use telegraft_server_member::host::state::HostState;
+use telegraft_server_member::host::{confirmations::Confirmed, state::HostState};
 use tower_http::cors::{AllowHeaders, AllowOrigin, Any, CorsLayer};
 
 use super::{
@@ -72,11 +72,16 @@ impl Browsers {
         self.sites.as_ref().zip(address).is_some_and(|(sites, address)| sites.at(address).is_some())
     }
 
-    /// Whether a project's domain is what gives a request access, so that it needs a confirmed directory. It gives none if all
-    /// callers need credentials.
-    pub fn rests_on_project<B>(&self, request: &Request<B>) -> bool {
+    /// Whether projects' domains count. They need a confirmed `directory`, unless they give no access because all callers need
+    /// credentials.
+    fn trusts_sites(&self, directory: Option<&Confirmed>) -> bool {
         let access = self.host.as_ref().map(|host| &host.settings.access);
-        access.is_some_and(|access| !access.required || !access.anonymous.is_empty())
+        directory.is_some() || access.is_none_or(|access| access.required && access.anonymous.is_empty())
+    }
+
+    /// Whether a project's domain is what gives a request access, so that it needs a confirmed directory.
+    pub fn rests_on_project<B>(&self, request: &Request<B>) -> bool {
+        !self.trusts_sites(None)
             && match request.headers().get(header::ORIGIN).and_then(|origin| origin.to_str().ok()) {
                 Some(origin) => !allows(&self.origins, origin) && self.is_site(origin),
                 None => request.method() != Method::POST && !self.only_tls && self.site_of(request).is_some(),
@@ -114,11 +119,14 @@ impl Browsers {
     /// # Errors
     ///
     /// Fails if it may come from a page that is not allowed.
-    pub fn check<B>(&self, request: &Request<B>) -> Result<(), Failure> {
+    pub fn check<B>(&self, request: &Request<B>, directory: Option<&Confirmed>) -> Result<(), Failure> {
         let text = |name: &str| request.headers().get(name).map(|value| value.to_str().unwrap_or("?"));
         let refuse = |message: String| Err(Failure::of_http(StatusCode::FORBIDDEN, message));
         if let Some(origin) = text(header::ORIGIN.as_str()) {
-            if allows(&self.origins, origin) || self.is_console(origin, called(request)) || self.is_site(origin) {
+            if allows(&self.origins, origin)
+                || self.is_console(origin, called(request))
+                || self.trusts_sites(directory) && self.is_site(origin)
+            {
                 return Ok(());
             }
             // A browser does not show the refusal to the page.
@@ -133,7 +141,7 @@ impl Browsers {
         if matches!(text("sec-fetch-site"), Some("cross-site" | "same-site")) {
             return refuse("web pages may not link to a call or embed it: use `fetch`, from an allowed origin".into());
         }
-        if request.method() == Method::POST { Ok(()) } else { self.check_name(request) }
+        if request.method() == Method::POST { Ok(()) } else { self.check_name(request, directory) }
     }
 
     /// Checks the name under which a request without `Origin` has come. With TLS, a browser itself checks that it is the
@@ -142,13 +150,13 @@ impl Browsers {
     /// # Errors
     ///
     /// Fails if this host does not know the name.
-    pub fn check_name<B>(&self, request: &Request<B>) -> Result<(), Failure> {
+    pub fn check_name<B>(&self, request: &Request<B>, directory: Option<&Confirmed>) -> Result<(), Failure> {
         match called(request).map(|address| name_in(address).unwrap_or_default()) {
             Some(name)
                 if !self.only_tls
                     && !is_address(&name)
                     && !allows(&self.names, &name)
-                    && self.site_of(request).is_none() =>
+                    && self.site_of(request).is_none_or(|_| !self.trusts_sites(directory)) =>
             {
                 let message = format!(
                     "this host does not know the name `{name}`, so the request may come from a hostile web page. Use POST, \

@@ -38,7 +38,7 @@ pub fn is_for<B>(request: &Request<B>) -> bool {
 
 /// Answers such a request.
 pub fn answer<B>(request: &Request<B>, browsers: &Browsers) -> Response<Body> {
-    if let Err(failure) = browsers.check_name(request) {
+    if let Err(failure) = browsers.check_name(request, None) {
         return failure.into_response();
     }
     let members = browsers.members();

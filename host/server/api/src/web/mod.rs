@@ -119,12 +119,12 @@ impl Web {
             let web = self.clone();
             return Box::pin(async move {
                 match web.confirmed().await {
-                    Ok(_) => web.answer_call(request).await,
+                    Ok(directory) => web.answer_call(request, Some(&directory)).await,
                     Err(failure) => Ok(failure.into_response()),
                 }
             });
         }
-        self.answer_call(request)
+        self.answer_call(request, None)
     }
 
     fn asked_of_site(&self, request: &Request<Body>) -> Option<(Arc<Site>, Asked)> {
@@ -143,8 +143,8 @@ impl Web {
     }
 
     /// Answers a call of a method, or opens a WebSocket.
-    fn answer_call(&self, request: Request<Body>) -> Answer {
-        let checked = self.shared.browsers.check(&request);
+    fn answer_call(&self, request: Request<Body>, directory: Option<&Confirmed>) -> Answer {
+        let checked = self.shared.browsers.check(&request, directory);
         if let Err(failure) = checked.and_then(|()| check_headers(&request, self.shared.header_bytes_max)) {
             return std::future::ready(Ok(failure.into_response())).boxed();
         }
@@ -182,7 +182,7 @@ impl Web {
                 };
                 // An open host asks for no token, so any page could call the route.
                 if !limited.route.of.public {
-                    browsers.check(&request)?;
+                    browsers.check(&request, Some(&directory))?;
                 }
                 routes
                     .answer(self.inside(), Found { directory, project: site.name.clone(), limited, params }, request)

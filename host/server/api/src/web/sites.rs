@@ -8,7 +8,7 @@ use http::{HeaderValue, Method, Request, Response, StatusCode, header, uri::Auth
 use http_body_util::Full;
 use parking_lot::Mutex;
 use serde_json::{Value, json};
-use telegraft_directory::Rules;
+use telegraft_directory::Edition;
 use telegraft_ports::chain;
 use telegraft_proto::v1::{Deployment, Project};
 use telegraft_server_base::refusal::{Cause, Refusal};
@@ -57,7 +57,7 @@ pub enum Asked {
 pub struct Sites {
     host: Arc<HostState>,
     /// The sites by their domains, and the rules that they come from.
-    known: Mutex<(Rules, HashMap<String, Arc<Site>>)>,
+    known: Mutex<(Edition, HashMap<String, Arc<Site>>)>,
 }
 
 impl Sites {
@@ -69,13 +69,13 @@ impl Sites {
     /// The site at an address, which may have a port.
     pub fn at(&self, address: &str) -> Option<Arc<Site>> {
         let (directory, (rules, sites)) = (self.host.directory.current(), &mut *self.known.lock());
-        if !rules.is_clone_of(&directory.rules) {
+        if !rules.has_rules_of(&directory) {
             let (before, own): (_, Vec<String>) = (std::mem::take(sites), own_names(&self.host).collect());
             for site in directory.projects().filter_map(|project| Site::of(project, &before)) {
                 let domains = site.deployment.domains.iter().filter(|domain| !own.contains(domain));
                 sites.extend(domains.map(|domain| (domain.clone(), site.clone())));
             }
-            *rules = directory.rules.clone();
+            *rules = directory.edition();
         }
         if sites.is_empty() {
             return None;

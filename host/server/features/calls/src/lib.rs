@@ -67,7 +67,7 @@ impl Feature for Calls {
     fn report(&self, machines: &Machines, subject: Subject<'_>, problems: &mut Problems) {
         let host = &machines.shared().host;
         match subject {
-            Subject::Host => problems.warnings.extend(self.keys.current().lacking(&host.directory.current().rules)),
+            Subject::Host => problems.warnings.extend(self.keys.current().lacking(&host.directory.current())),
             Subject::Cluster => problems.warnings.extend(hold::warning(&host.directory.current())),
             Subject::Machine(machine) => {
                 let (backlog, name) = (Backlog::of(machine), || host.machine_name(machine.group.id));

@@ -5,7 +5,7 @@
 use std::sync::Arc;
 
 use telegraft_directory::{Permission, State};
-use telegraft_proto::internal::{Actor, Caller, Identity, caller::Kind};
+use telegraft_proto::internal::{AccessKind, Actor, Caller, Identity, caller::Kind};
 use telegraft_server_access::who::Who;
 use telegraft_server_base::refusal::{Cause, Refusal};
 use telegraft_server_cluster::machines::Machine;
@@ -71,23 +71,28 @@ pub async fn machine_caller(of: &Machine, receiver: &str) -> Result<Caller, Refu
     let directory = host.directory.current();
     if let Ok(sender) = name_in(of, &directory)
         && !host.settings.access.required
-        && directory.access.of_machine(sender).is_empty()
+        && !directory.needs_confirmation(AccessKind::Machine, sender)
     {
-        return caller(with_grants(sender, Vec::new()), sender);
+        return caller(with_grants(sender, None), sender);
     }
     decide(of, |directory, sender| caller(machine_as_client(directory, sender), sender)).await?
 }
 
 /// A machine with its grants.
 pub fn machine_as_client(directory: &Confirmed, name: &str) -> Who {
-    with_grants(name, directory.access.of_machine(name))
+    with_grants(name, Some(directory))
 }
 
-fn with_grants(name: &str, grants: Vec<String>) -> Who {
+fn with_grants(name: &str, directory: Option<&Confirmed>) -> Who {
+    let grants = directory.map(|directory| directory.access.of_machine(name)).unwrap_or_default();
     let (principal, proof) = (format!("{PRINCIPAL_PREFIX}{name}"), PROOF.to_owned());
     let actor = Some(Actor { principal, proof, address: String::new() });
     let identity = Identity { actor, grants, ..Identity::default() };
-    Who::Client { identity: Some(Arc::new(identity)), address: None }
+    Who::Client {
+        identity: Some(Arc::new(identity)),
+        address: None,
+        confirmation: directory.map(|directory| directory.by),
+    }
 }
 
 /// The name of a machine in a state of the directory.

@@ -45,12 +45,10 @@ pub async fn list<T>(
     (kind, machines): (RuleKind, &str),
     shown: fn(&Rule) -> T,
 ) -> Result<Vec<T>, Refusal> {
-    let rules = &all.current_directory(by.deadline()).await?.rules;
-    if machines.is_empty() {
-        return Ok(rules.list(kind).map(shown).collect());
-    }
-    telegraft_directory::check_machines(machines).map_err(Refusal::bad_call)?;
-    Ok(rules.covering(kind, machines).map(shown).collect())
+    let directory = all.current_directory(by.deadline()).await?;
+    let machines = Some(machines).filter(|machines| !machines.is_empty());
+    machines.map(telegraft_directory::check_machines).transpose().map_err(Refusal::bad_call)?;
+    Ok(directory.rules_for_operators(kind, machines).into_iter().map(shown).collect())
 }
 
 /// Sets a secret, or replaces it.
@@ -67,7 +65,8 @@ pub async fn set_secret(
         return Err(Refusal::bad_call("a secret cannot be bound to every host: a module could send it to its author"));
     }
     let directory = all.current_directory(by.deadline()).await?;
-    let (known, mut replaces) = (directory.rules.get(RuleKind::Secret, &machines, &name), None);
+    let secrets = directory.rules_for_operators(RuleKind::Secret, None);
+    let (known, mut replaces) = (secrets.into_iter().find(|one| one.machines == machines && one.name == name), None);
     let asked = |v1::SecretScheme { basic, token_url, client_id, parameters }| SecretScheme {
         basic,
         token_url,
@@ -128,7 +127,9 @@ pub async fn remove_secret(by: &Requester<'_>, machines: String, name: String) -
 pub async fn reencrypt(all: &Machines, keys: &Arc<KeyFile>, by: &Requester<'_>) -> Result<Vec<Secret>, Refusal> {
     let (directory, keys, mut changed) =
         (all.current_directory(by.deadline()).await?, fresh_keys(keys).await?, Vec::new());
-    for old in directory.rules.list(RuleKind::Secret).filter(|old| Some(&*old.key_id) != keys.first_id()) {
+    let mut secrets = directory.rules_for_operators(RuleKind::Secret, None);
+    secrets.retain(|old| Some(&*old.key_id) != keys.first_id());
+    for old in secrets {
         let value = keys.decrypt(old).ok_or_else(|| Refusal::new(Cause::NotChanged, lacks_key(old)))?;
         let new = encrypt(&keys, old.clone(), &value)?;
         by.change_rules(ChangeRules { replaces: Some(old.encrypted.clone()), ..putting(RuleKind::Secret, &new) })

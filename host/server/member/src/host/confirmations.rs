@@ -4,7 +4,7 @@
 //! the read began. Only calls ask for one, so an idle cluster stays idle. They share it, and ask when half of its time is
 //! left, so none waits while they keep coming.
 //!
-//! Whatever grants access by the directory takes a [`Confirmed`], which only this file can make.
+//! Whatever grants access by the directory needs a [`Confirmed`] or its [`Confirmation`], which only this file makes.
 
 use std::{
     ops::Deref,
@@ -15,7 +15,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use telegraft_directory::State;
+use telegraft_directory::{Access, Confirmation, Rules, State};
 use telegraft_server_base::refusal::{Cause, Refusal};
 use tokio::sync::{Notify, watch};
 
@@ -27,21 +27,15 @@ const PATIENCE: Duration = Duration::from_millis(1_500);
 /// The pause after a confirmation has failed. Then the calls that still wait ask again.
 const RETRY_PAUSE: Duration = Duration::from_millis(50);
 
-/// When a confirmation began, in microseconds of the boot clock; 0 if there was none.
-#[derive(Clone, Copy, Debug)]
-pub struct Began(u64);
-
 /// A state of the directory that a majority has confirmed within `access.revocation_time`, or a later one. It is for one decision.
 pub struct Confirmed {
     state: Arc<State>,
-    began: Began,
-}
-
-impl Confirmed {
-    /// When its confirmation began.
-    pub fn began(&self) -> Began {
-        self.began
-    }
+    /// Its confirmation.
+    pub by: Confirmation,
+    /// Its tokens, grants, custom roles and signers.
+    pub access: Access,
+    /// Its destinations and secrets.
+    pub rules: Rules,
 }
 
 impl Deref for Confirmed {
@@ -67,6 +61,7 @@ pub struct Confirmations {
     is_waived: bool,
     /// How long a confirmation lasts, in microseconds; `None`: calls need none.
     lasts_us: Option<u64>,
+    /// When the newest one began, in microseconds of the boot clock; 0 if there was none.
     newest: AtomicU64,
     wanted: Notify,
     renewed: Notify,
@@ -102,12 +97,14 @@ impl Confirmations {
     }
 
     /// The newest confirmation. It covers the states of the directory that are read after this call.
-    fn newest(&self) -> Began {
-        Began(self.newest.load(SeqCst))
+    fn newest(&self) -> Confirmation {
+        Confirmation::vouch(self.newest.load(SeqCst))
     }
 
-    fn covered_by(&self, began: Began) -> Confirmed {
-        Confirmed { state: self.directory.borrow().clone(), began }
+    fn covered_by(&self, by: Confirmation) -> Confirmed {
+        let state = self.directory.borrow().clone();
+        let (access, rules) = state.granting(by);
+        Confirmed { state, by, access, rules }
     }
 
     /// The directory, if its newest confirmation lasts.
@@ -126,18 +123,19 @@ impl Confirmations {
 
     /// Whether there has been any since this host's start.
     pub fn has_any(&self) -> bool {
-        self.newest().0 != 0
+        self.newest().began_us() != 0
     }
 
     /// Whether a call may still rest on a state that `confirmed` covers. Asks for the next confirmation in time.
-    pub fn lasts(&self, confirmed: Began) -> bool {
+    pub fn lasts(&self, confirmed: Confirmation) -> bool {
         self.lasts_at(confirmed, now_us().unwrap_or(u64::MAX))
     }
 
-    fn lasts_at(&self, Began(began_us): Began, now_us: u64) -> bool {
+    fn lasts_at(&self, confirmed: Confirmation, now_us: u64) -> bool {
         let Some(lasts_us) = self.lasts_us else { return true };
+        let began_us = confirmed.began_us();
         let lasts = began_us != 0 && now_us.saturating_sub(began_us) < lasts_us;
-        if lasts && now_us.saturating_sub(self.newest().0) >= lasts_us / 2 {
+        if lasts && now_us.saturating_sub(self.newest().began_us()) >= lasts_us / 2 {
             self.wanted.notify_one();
         }
         lasts
@@ -154,7 +152,7 @@ impl Confirmations {
             loop {
                 let renewed = self.renewed.notified();
                 let newest = self.newest();
-                if newest.0 >= asked_us.max(1) {
+                if newest.began_us() >= asked_us.max(1) {
                     return self.covered_by(newest);
                 }
                 self.wanted.notify_one();

@@ -47,7 +47,7 @@ impl DirectoryCopy {
 
     /// Replaces the state.
     pub fn replace(&self, state: Arc<State>) {
-        let settings = (state.rules.settings_version, state.level);
+        let settings = (state.settings_version(), state.level);
         let removed = state.hosts.len() - state.present().count();
         self.state.send_replace(state);
         self.removed.send_if_modified(|known| std::mem::replace(known, removed) != removed);

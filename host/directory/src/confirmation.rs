@@ -1,0 +1,114 @@
+//! What other crates can read of the records that grant access: tokens, grants, roles, signers, destinations and secrets. A host's
+//! copy may be outdated, so [`Access`] and [`Rules`] need a [`Confirmation`]. Without one, a host can only find out whether it
+//! needs one, notice changes, and list records for operators.
+
+use telegraft_proto::internal::{AccessKind, AccessRecord, Rule, RuleKind};
+use telegraft_raft::Index;
+
+use crate::{
+    access::Access,
+    roles::{Grant, Permission, built_in},
+    rules::Rules,
+    state::State,
+};
+
+/// The proof that a majority has confirmed a host's copy of the directory. It covers the states that are read after it.
+#[derive(Clone, Copy, Debug)]
+pub struct Confirmation(u64);
+
+impl Confirmation {
+    /// Vouches for one that began at this time. Only the host's `Confirmations` may do that, which a test checks.
+    #[must_use]
+    pub fn vouch(began_us: u64) -> Self {
+        Self(began_us)
+    }
+
+    /// When it began, in microseconds of the host's boot clock.
+    #[must_use]
+    pub fn began_us(self) -> u64 {
+        self.0
+    }
+}
+
+/// The records of one state, which can only be compared with those of a later one.
+#[derive(Default)]
+pub struct Edition(Access, Rules);
+
+impl Edition {
+    /// Whether a state certainly has the same tokens, grants, roles and signers.
+    #[must_use]
+    pub fn has_access_of(&self, state: &State) -> bool {
+        self.0.is_clone_of(&state.access)
+    }
+
+    /// Whether a state certainly has the same rules.
+    #[must_use]
+    pub fn has_rules_of(&self, state: &State) -> bool {
+        self.1.is_clone_of(&state.rules)
+    }
+}
+
+/// Which of a caller's grants give the permissions that subscriptions need. It can only be compared.
+#[derive(PartialEq, Eq)]
+pub struct Allowance(Vec<[bool; 2]>);
+
+impl State {
+    /// The records that grant access.
+    #[must_use]
+    pub fn granting(&self, _: Confirmation) -> (Access, Rules) {
+        (self.access.clone(), self.rules.clone())
+    }
+
+    /// Whether a grant gives a permission. Without a confirmation, only built-in roles do.
+    #[must_use]
+    pub fn gives(&self, grant: Grant<'_>, permission: Permission, confirmation: Option<Confirmation>) -> bool {
+        (confirmation.is_some() || built_in(grant.role).is_some()) && self.access.gives(grant, permission)
+    }
+
+    /// Whether there is a record for a name, so that a decision about it needs a confirmation.
+    #[must_use]
+    pub fn needs_confirmation(&self, kind: AccessKind, name: &str) -> bool {
+        match kind {
+            AccessKind::Machine => !self.access.of_machine(name).is_empty(),
+            _ => self.access.get(kind, name).is_some(),
+        }
+    }
+
+    /// This state's records, to notice their next change.
+    #[must_use]
+    pub fn edition(&self) -> Edition {
+        Edition(self.access.clone(), self.rules.clone())
+    }
+
+    /// What these grants give a subscription, to notice when that changes.
+    pub fn allowance<'g>(&self, grants: impl Iterator<Item = &'g String>) -> Allowance {
+        let needed = [Permission::Read, Permission::Sql];
+        Allowance(grants.map(|grant| needed.map(|one| self.access.gives(Grant::of(grant), one))).collect())
+    }
+
+    /// The records of one kind, for lists and warnings.
+    pub fn access_for_operators(&self, kind: AccessKind) -> impl Iterator<Item = &AccessRecord> {
+        self.access.list(kind)
+    }
+
+    /// The rules of one kind, for lists, warnings and changes: all, or those that apply to some `machines`.
+    #[must_use]
+    pub fn rules_for_operators(&self, kind: RuleKind, machines: Option<&str>) -> Vec<&Rule> {
+        match machines {
+            Some(machines) => self.rules.covering(kind, machines).collect(),
+            None => self.rules.list(kind).collect(),
+        }
+    }
+
+    /// See [`Rules::settings`]. Settings grant nothing.
+    #[must_use]
+    pub fn settings(&self, machines: &str) -> Vec<&Rule> {
+        self.rules.settings(machines)
+    }
+
+    /// See [`Rules::settings_version`].
+    #[must_use]
+    pub fn settings_version(&self) -> Index {
+        self.rules.settings_version
+    }
+}
