@@ -348,7 +348,8 @@ fn create_machine(state: &mut State, create: CreateMachine) -> Outcome {
     let Some(placed) = state.machines.get(&group) else { return Ok(Bytes::new()) };
     let first_voters = if founder == 0 { placed.voters.clone() } else { vec![founder] };
     let awaits_copies = !placed.voters_so_far.is_empty();
-    let machine = MachineRecord { first_voters, awaits_copies, ..MachineRecord::clone(placed) };
+    let voters_ever = if state.level >= healing::HEALING_LEVEL { placed.voters.clone() } else { Vec::new() };
+    let machine = MachineRecord { first_voters, awaits_copies, voters_ever, ..MachineRecord::clone(placed) };
     let reply = machine.encode_to_vec();
     state.put_machine(machine);
     Ok(reply.into())

@@ -5,7 +5,11 @@
 //! A move only names the voters that a machine should have. Its leader gets there by [steps](crate::Leader::next_step) that need its
 //! majority, and that remove no voter before the new ones have the log.
 
-use std::{cmp::Reverse, collections::BTreeMap, sync::Arc};
+use std::{
+    cmp::Reverse,
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+};
 
 use telegraft_proto::internal::{HostRecord, HostState, LedGroup, MachineRecord, Move, Plan};
 use telegraft_raft::NodeId;
@@ -20,10 +24,14 @@ use crate::{
 const REPAIRS_MAX: usize = 64;
 const OTHER_MOVES_MAX: usize = 8;
 
-/// The disk space that a replica needs for each byte of its data: the database, and two snapshots.
-const BYTES_PER_BYTE: i64 = 3;
 /// The space that a move which is no repair leaves before the warning, so that its replica need not move on soon.
 const SPARE_BYTES: i64 = 64 << 20;
+
+/// The disk space that a replica with so much data needs: its database, and the chunks of its snapshots and kept states.
+#[must_use]
+pub fn replica_bytes(data_bytes: u64) -> u64 {
+    data_bytes.saturating_mul(5) / 2
+}
 
 /// The free disk space of a host, in bytes. Negative if it has less than the limit.
 #[derive(Clone, Copy, Debug)]
@@ -41,6 +49,8 @@ pub struct Survey {
     pub hosts: BTreeMap<NodeId, Room>,
     /// The groups that have a leader.
     pub groups: BTreeMap<u64, LedGroup>,
+    /// The hosts that have lately been unable to start replicas, with the groups of these.
+    pub unstarted: BTreeMap<NodeId, BTreeSet<u64>>,
 }
 
 impl Survey {
@@ -70,18 +80,29 @@ impl Survey {
         self.groups.contains_key(&machine.group) && !self.has_arrived(machine) && machine.voters.iter().all(can_vote)
     }
 
+    /// Whether a machine is moving, and waits for no host that cannot start it.
+    #[must_use]
+    pub fn advances(&self, machine: &MachineRecord) -> bool {
+        let holds_up = |id: &NodeId| self.cannot_start(*id, machine) && !self.voters(machine).contains(id);
+        self.is_moving(machine) && !machine.voters.iter().any(holds_up)
+    }
+
+    fn cannot_start(&self, id: NodeId, machine: &MachineRecord) -> bool {
+        self.unstarted.get(&id).is_some_and(|groups| groups.contains(&machine.group))
+    }
+
     fn is_full(&self, id: NodeId) -> bool {
         self.hosts.get(&id).is_some_and(|room| room.usable < 0)
     }
 
     /// The size of the data that a new voter copies. All hosts have that of the directory and of `main`.
-    fn bytes(&self, machine: &MachineRecord) -> i64 {
+    fn bytes(&self, machine: &MachineRecord) -> u64 {
         let found = self.groups.get(&machine.group).filter(|_| !is_everywhere(machine));
-        found.map_or(0, |found| i64::try_from(found.bytes).unwrap_or(i64::MAX))
+        found.map_or(0, |found| found.bytes)
     }
 
     fn needed(&self, machine: &MachineRecord) -> i64 {
-        self.bytes(machine).saturating_mul(BYTES_PER_BYTE)
+        i64::try_from(replica_bytes(self.bytes(machine))).unwrap_or(i64::MAX)
     }
 }
 
@@ -126,8 +147,8 @@ impl<'p> Planner<'p> {
         let all_work = |ids: &[NodeId]| ids.iter().all(|id| survey.works(*id));
         let mut machines: Vec<_> =
             state.machines.values().filter(|one| survey.is_majority(survey.voters(one))).collect();
-        // A move to a host that is gone or full takes nothing, and must not keep its own repair waiting.
-        let moving: Vec<_> = machines.iter().copied().filter(|one| survey.is_moving(one)).collect();
+        // A move to a host that is gone, full or failing takes nothing, and must not keep its own repair waiting.
+        let moving: Vec<_> = machines.iter().copied().filter(|one| survey.advances(one)).collect();
         let repairing = moving.iter().filter(|one| !all_work(survey.voters(one))).count();
         // First those that all hosts need, and then those with the fewest voters to spare.
         let spare = |one: &MachineRecord| {
@@ -156,6 +177,7 @@ impl<'p> Planner<'p> {
                 self.shed(machine, filling);
             }
         }
+        let owed: Vec<_> = owed.iter().copied().filter(|id| !survey.unstarted.contains_key(id)).collect();
         // An only copy does not go to a host that has just failed.
         for machine in machines.iter().rev().filter(|one| !owed.is_empty() && one.voters.len() > 1) {
             if may_move(&self, machine.group) {
@@ -163,7 +185,7 @@ impl<'p> Planner<'p> {
             }
         }
         let all_are_there = state.active().all(|host| survey.works(host.id) || state.lost_hosts.contains(&host.id));
-        let served = if is_complete && all_are_there && self.moves.is_empty() { owed.to_vec() } else { Vec::new() };
+        let served = if is_complete && all_are_there && self.moves.is_empty() { owed } else { Vec::new() };
         Plan { served, is_automatic: true, moves: self.moves.into_values().collect(), ..Plan::default() }
     }
 
@@ -220,13 +242,17 @@ impl<'p> Planner<'p> {
         }
     }
 
-    /// Replaces the voters on lost hosts, and new ones whose hosts have filled up. One for which no host is free stays, in case it
-    /// returns. But if three of five are left, they continue alone, and so survive another loss.
+    /// Replaces the voters on lost hosts, and new ones whose hosts have filled up or cannot start them. One for which no host is
+    /// free stays, in case it returns. But if three of five are left, they continue alone, and so survive another loss.
     fn repair(&mut self, machine: &MachineRecord) {
         let is_lost = |id: &NodeId| self.state.lost_hosts.contains(id) && !self.survey.works(*id);
-        let is_gone =
-            |id: &NodeId| is_lost(id) || self.survey.is_full(*id) && !self.survey.voters(machine).contains(id);
-        let why = |id: &NodeId| format!("host {id} is {}", if is_lost(id) { "lost" } else { "full" });
+        let is_unable = |id| self.survey.is_full(id) || self.survey.cannot_start(id, machine);
+        let is_gone = |id: &NodeId| is_lost(id) || is_unable(*id) && !self.survey.voters(machine).contains(id);
+        let why = |id: &NodeId| match (is_lost(id), self.survey.is_full(*id)) {
+            (true, _) => format!("host {id} is lost"),
+            (false, true) => format!("host {id} is full"),
+            (false, false) => format!("host {id} cannot start it"),
+        };
         let (gone, mut voters): (Vec<_>, Vec<_>) = machine.voters.iter().copied().partition(is_gone);
         let mut left = gone.clone();
         while !left.is_empty()
@@ -294,7 +320,9 @@ impl<'p> Planner<'p> {
     /// The host for a voter that a machine needs. Zones come first; then a host that still has the data, one with much space, and one
     /// with just enough.
     fn target(&self, machine: &MachineRecord, voters: &[NodeId]) -> Option<NodeId> {
-        let fits = |id, bytes| self.rooms.get(&id).is_some_and(|room| room.usable >= bytes);
+        let fits = |id, bytes| {
+            !self.survey.cannot_start(id, machine) && self.rooms.get(&id).is_some_and(|room| room.usable >= bytes)
+        };
         let choices = [
             self.best(voters, |id| fits(id, 0) && self.survey.voters(machine).contains(&id)),
             self.best(voters, |id| self.is_roomy(id, machine)),
@@ -316,12 +344,13 @@ impl<'p> Planner<'p> {
             .collect()
     }
 
-    /// Space that a host has yet to free does not count.
+    /// Space that a host has yet to free does not count. Nor does that of a host which fails to start replicas.
     fn is_roomy(&self, id: NodeId, machine: &MachineRecord) -> bool {
         let needed = self.survey.needed(machine).saturating_add(SPARE_BYTES);
-        [&self.rooms, &self.survey.hosts]
-            .iter()
-            .all(|rooms| rooms.get(&id).is_some_and(|room| room.before_warning >= needed))
+        !self.survey.unstarted.contains_key(&id)
+            && [&self.rooms, &self.survey.hosts]
+                .iter()
+                .all(|rooms| rooms.get(&id).is_some_and(|room| room.before_warning >= needed))
     }
 
     fn exchange(&mut self, machine: &MachineRecord, (from, to): (NodeId, NodeId), reason: String) {

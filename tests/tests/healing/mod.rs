@@ -1,5 +1,6 @@
 //! Whole-cluster tests of what a cluster does without an operator (docs/operating/healing.md).
 
+mod rejoining;
 mod replicas;
 mod stalls;
 

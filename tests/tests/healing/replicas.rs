@@ -6,7 +6,7 @@ use telegraft_disk::Call;
 
 use super::*;
 
-async fn create(cluster: &Cluster, name: &str, replicas: u32) -> Result<Vec<u64>> {
+pub async fn create(cluster: &Cluster, name: &str, replicas: u32) -> Result<Vec<u64>> {
     run(cluster, 1, &format!("machine create {name} --from main --replicas {replicas} --timeout 30s")).await?.json()?;
     until_written(cluster, 1, name, "first").await?;
     until_voters(cluster, name, |_| true).await
@@ -109,6 +109,21 @@ async fn a_full_host_sheds_its_replicas_and_gets_no_new_machine() -> Result<()> 
     until_audited(&cluster, 1, &[&format!("because host {full} is low on disk space")]).await?;
     run(&cluster, 1, "cluster healing pause").await?.json()?;
     ensure!(!create(&cluster, "new", 3).await?.contains(&full));
+    cluster.passed()
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_replica_that_its_new_host_cannot_start_goes_to_another_one() -> Result<()> {
+    let cluster = start(Plan::default(), "2s").await?;
+    let from = create(&cluster, "a", 1).await?[0];
+    let others: Vec<_> = cluster.ids().into_iter().filter(|id| *id != from).collect();
+    // No folder can be created in the place of this link.
+    std::os::unix::fs::symlink("nowhere", cluster.host(others[0])?.data_dir().join("machines/2"))?;
+    run(&cluster, others[1], &format!("cluster drain {from} --timeout 30s")).await?.json()?;
+    until_voters(&cluster, "a", |now| now == [others[1]]).await?;
+    until_audited(&cluster, 1, &[&format!("because host {} cannot start it", others[0])]).await?;
+    until_read(&cluster, others[1], "a", "first").await?;
+    until_status(&cluster, others[1], true, "").await?;
     cluster.passed()
 }
 

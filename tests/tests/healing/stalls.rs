@@ -1,6 +1,6 @@
 //! Disks and links that hang or crawl.
 
-use std::time::Duration;
+use std::{fs, time::Duration};
 
 use telegraft_disk::Call;
 use telegraft_proto::kv::PutRequest;
@@ -81,6 +81,19 @@ async fn a_leader_with_a_slow_disk_gives_way_only_to_faster_ones() -> Result<()>
     }
     until_deposed(&cluster, leader).await?;
     until_status(&cluster, leader, false, &format!("host {leader}: the disk is slow")).await?;
+    cluster.passed()
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_slow_disk_that_has_only_the_databases_is_found() -> Result<()> {
+    let mut cluster = start(Plan::default(), "5m").await?;
+    let data = cluster.host(3)?.data_dir();
+    cluster.kill(3)?;
+    fs::rename(data.join("machines"), data.join("second-disk"))?;
+    std::os::unix::fs::symlink("second-disk", data.join("machines"))?;
+    cluster.start_host(3).await?;
+    cluster.host(3)?.disk()?.slow(Call::Sync, Duration::from_millis(700), "second-disk/")?;
+    until_status(&cluster, 1, false, "host 3: the disk of the folder `machines` is slow").await?;
     cluster.passed()
 }
 

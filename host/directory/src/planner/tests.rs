@@ -4,7 +4,7 @@ use proptest::{collection::vec, prelude::*};
 use telegraft_proto::internal::{DirectoryState, HostFinding};
 
 use super::*;
-use crate::{healing, placement};
+use crate::{healing, placement, state::may_vote};
 
 const GIB: i64 = 1 << 30;
 
@@ -39,6 +39,7 @@ fn survey(state: &State, down: &[NodeId]) -> Survey {
     Survey {
         hosts: state.hosts.keys().filter(|id| !down.contains(id)).map(|id| (*id, room)).collect(),
         groups: state.machines.values().map(|one| (one.group, led(one))).collect(),
+        unstarted: BTreeMap::new(),
     }
 }
 
@@ -130,6 +131,29 @@ fn a_repair_whose_target_fills_up_gets_another_one() {
     found.hosts.insert(4, Room { before_warning: -GIB, usable: -1 });
     let moves = Planner::new(&state, &found).heal(&[], &[]).moves;
     assert_eq!(moves, [Move { group: 2, from: vec![2, 3, 4], to: vec![2, 3, 5], reason: "host 4 is full".into() }]);
+}
+
+#[test]
+fn a_move_tries_each_host_that_cannot_start_it_once_and_no_voter_is_given_up_for_that() {
+    let mut state = cluster("aaaaa", &[3]);
+    let mut found = survey(&state, &[1]);
+    heal(&mut state, &[1]);
+    for (failing, voters) in [(2, [2, 3, 4]), (4, [2, 3, 5]), (5, [2, 3, 5])] {
+        found.unstarted.insert(failing, [2].into());
+        let plan = Planner::new(&state, &found).heal(&[], &[4]);
+        healing::make_moves(&mut state, &plan);
+        assert_eq!((&*state.machines[&2].voters, plan.served.len()), (&voters[..], 0), "host {failing}");
+    }
+}
+
+#[test]
+fn a_host_may_vote_if_it_was_ever_to_or_if_that_is_unknown() {
+    for (voters_ever, expected) in [(vec![1, 2, 3], 4), (Vec::new(), 5)] {
+        let mut state = cluster("aaaaa", &[3]);
+        state.put_machine(MachineRecord { voters_ever, ..MachineRecord::clone(&state.machines[&2]) });
+        heal(&mut state, &[1]);
+        assert!((1..=5).filter(|id| may_vote(&state.machines[&2], *id)).eq(1..=expected));
+    }
 }
 
 #[test]

@@ -145,6 +145,8 @@ async fn run(machines: Arc<Machines>) {
             time,
             state.active().map(|one| (one.id, host.is_missed(one.id), host.space_of(one.id) >= Level::Low)),
         );
+        let runs = |group| machines.replica(group).is_some();
+        host.unstarted.advance(time, host.settings.heal.after, machines.all_failed().into_keys(), runs);
         if state.level < HEALING_LEVEL || state.is_healing_paused || !group.leads() || Instant::now() < next_plan {
             continue;
         }
@@ -153,6 +155,8 @@ async fn run(machines: Arc<Machines>) {
             && presence.gone(lost).is_empty()
             && presence.steady(owed).is_empty()
             && presence.filling().is_empty()
+            && !host.unstarted.exist()
+            && !host.peers.all().values().any(|peer| peer.condition().has_unstarted)
         {
             continue;
         }
@@ -195,7 +199,7 @@ async fn heal(machines: &Machines, presence: &Presence) -> Result<bool, Refusal>
     let plan = Plan { lost: lost.collect(), returned: returned.collect(), ..plan };
     let Plan { lost, returned, served, moves, .. } = &plan;
     if lost.is_empty() && returned.is_empty() && served.is_empty() && moves.is_empty() {
-        return Ok(state.machines.values().any(|one| survey.is_moving(one)));
+        return Ok(state.machines.values().any(|one| survey.advances(one)));
     }
     for HostFinding { host_id, reason } in lost {
         tracing::warn!(host = host_id, "a host is lost, and its replicas go to others: {reason}");

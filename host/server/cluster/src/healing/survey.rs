@@ -1,4 +1,4 @@
-//! Asks all hosts what the planner must know: their disk space, whom they miss, and the groups that they lead.
+//! Asks all hosts what the planner must know: their disk space, whom they miss, and the groups that they lead or cannot start.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -33,6 +33,7 @@ pub fn answer(machines: &Machines) -> SurveyReply {
         usable_bytes: beyond(Level::Full),
         missed: host.peer_ids().into_iter().filter(|id| host.is_missed(*id)).collect(),
         groups: groups.collect(),
+        unstarted: host.unstarted.groups(),
     }
 }
 
@@ -47,6 +48,9 @@ pub async fn take(machines: &Machines) -> (Survey, BTreeMap<NodeId, Vec<NodeId>>
     for (id, reply) in replies.into_iter().flatten().chain(own) {
         survey.hosts.insert(id, Room { before_warning: reply.room_bytes, usable: reply.usable_bytes });
         misses.insert(id, reply.missed);
+        if !reply.unstarted.is_empty() {
+            survey.unstarted.insert(id, reply.unstarted.into_iter().collect());
+        }
         for led in reply.groups {
             if survey.groups.get(&led.group).is_none_or(|known| known.term < led.term) {
                 survey.groups.insert(led.group, led);

@@ -13,7 +13,7 @@ use std::{
 
 use parking_lot::Mutex;
 use telegraft_config::settings::format_duration;
-use telegraft_directory::{GroupMembers, HEALING_LEVEL, State, command};
+use telegraft_directory::{GroupMembers, HEALING_LEVEL, State, command, may_vote};
 use telegraft_ports::cut;
 use telegraft_proto::internal::{
     HostClaim, HostRecord, HostState as Standing, JoinReply, LogEndsRequest, SetHostState, directory_command::Body,
@@ -34,7 +34,7 @@ use crate::{
 /// How long a claim lasts if it is not repeated, and how long if its host was told to start again.
 const CLAIM_LASTS: Duration = Duration::from_secs(30);
 const RESTART_MAX: Duration = Duration::from_secs(300);
-/// Time limit for all groups to confirm their members, and for the removal.
+/// Time limit for the member's groups to confirm their members, and for the removal.
 const CHECK_TIMEOUT: Duration = Duration::from_secs(20);
 /// Maximum length of a reason, in bytes. The audit log keeps no more.
 const REASON_BYTES_MAX: usize = 256;
@@ -47,7 +47,7 @@ static CLAIMS: Mutex<BTreeMap<NodeId, Heard>> = Mutex::new(BTreeMap::new());
 /// A claim that is being repeated.
 struct Heard {
     folder_id: String,
-    /// When the wait began. It begins again with each check, which wakes all groups.
+    /// When the wait began. It begins again with each check, which wakes the member's groups.
     since: Instant,
     last: Instant,
     stage: Stage,
@@ -58,7 +58,7 @@ enum Stage {
     /// This and the next have the reason why the last check has failed.
     Waits(Option<String>),
     Checking(Option<String>),
-    /// The host has passed the check while it ran. Only one without it proves that all groups have their majority.
+    /// The host has passed the check while it ran. Only one without it proves that its groups have their majority.
     Passed,
 }
 
@@ -168,7 +168,8 @@ fn hear(machines: &Arc<Machines>, id: NodeId, folder_id: &str, claim: HostClaim)
     Err(failure.unwrap_or_else(|| "the cluster is checking whether it can replace it".to_owned()))
 }
 
-/// Checks that the cluster can do without a member now. Returns the state in which it can.
+/// Checks that the cluster can do without a member now. Returns the state in which it can. Machines in which it has never had a
+/// vote lose nothing with it, so they are not asked.
 async fn check(machines: &Machines, id: NodeId, runs: bool, deadline: Instant) -> Result<Arc<State>, Refusal> {
     let host = &machines.shared().host;
     let refuse = |why: String| Refusal::new(Cause::NotChanged, why);
@@ -181,7 +182,7 @@ async fn check(machines: &Machines, id: NodeId, runs: bool, deadline: Instant) -
     };
     // If there is no majority, only this host's own knowledge can explain the refusal.
     has_majorities(&host.directory.current(), &machines.members())?;
-    let groups = machines.members_now(None, deadline).await?;
+    let groups = machines.members_of(&|record| may_vote(record, id), deadline).await?;
     let state = host.directory.current();
     has_majorities(&state, &groups)?;
     if runs && let Some(group) = relying_on(machines, id, &groups).await {

@@ -14,7 +14,7 @@ use std::{
 };
 
 use anyhow::{bail, ensure};
-use telegraft_directory::{Directory, HEALING_LEVEL, State};
+use telegraft_directory::{Directory, HEALING_LEVEL, State, planner::replica_bytes};
 use telegraft_log::OpenError;
 use telegraft_ports::chain;
 use telegraft_proto::internal::{HostClaim, JoinRequest, join_reply::Verdict};
@@ -83,7 +83,10 @@ pub async fn until_due(machines: &Arc<Machines>) {
             // The old data stays on this disk, and a successor without space would have fewer replicas than this host.
             let bytes: u64 = machines.all().iter().map(|machine| machine.reader.data_bytes()).sum();
             let room = host.space.free_bytes().saturating_sub(host.settings.disk.free_min);
-            ensure!(room / 2 > bytes, "its disk has no space for new copies of its machines beside the old ones");
+            ensure!(
+                room > replica_bytes(bytes),
+                "its disk has no space for new copies of its machines beside the old ones"
+            );
             let verdict = ask(host, &found, true).await.map_err(anyhow::Error::msg)?;
             ensure!(verdict != Verdict::NeedsOperator, "only an operator can replace it");
             spawn_blocking(move || note(&data_dir, Some(found))).await?
@@ -211,4 +214,21 @@ fn check_folder(host: &HostState) -> anyhow::Result<()> {
 fn note(data_dir: &Path, damage: Option<FoundDamage>) -> anyhow::Result<()> {
     let Some(identity) = Identity::read(data_dir)? else { bail!("the file `identity` is gone") };
     Identity { damage, ..identity }.write(data_dir)
+}
+
+#[cfg(test)]
+mod tests {
+    use telegraft_config::settings::Settings;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn a_fork_and_an_earlier_replacement_need_an_operator_but_an_interrupted_one_does_not() {
+        for (name, is_accepted) in [(forks::RECORD, false), ("replaced-7", false), ("replaced-1", true)] {
+            let folder = tempfile::tempdir().unwrap();
+            fs::create_dir(folder.path().join(name)).unwrap();
+            let host = HostState::alone(Settings { data_dir: folder.path().to_owned(), ..Settings::default() });
+            assert_eq!(check_folder(&host).is_ok(), is_accepted, "{name}");
+        }
+    }
 }

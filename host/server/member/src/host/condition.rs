@@ -2,7 +2,7 @@
 //! clocks agree. Hosts tell it to each other with their Raft messages. Owns whether a group may take clients' writes, whether
 //! an entry may get this host's time, and whether this host should lead.
 
-use std::{collections::BTreeMap, fs, path::Path, sync::Arc, time::Duration};
+use std::{collections::BTreeMap, fs, os::unix::fs::MetadataExt as _, path::Path, sync::Arc, time::Duration};
 
 use telegraft_config::settings::{format_duration, format_roughly};
 use telegraft_ports::{
@@ -12,7 +12,7 @@ use telegraft_ports::{
 use telegraft_proto::internal::HostCondition;
 use telegraft_raft::{ConfState, NodeId};
 use telegraft_server_base::{
-    disk::{LOG_FOLDER, diagnosis, space::Level},
+    disk::{LOG_FOLDER, MACHINES_FOLDER, diagnosis, space::Level},
     process::{beat, simulated::Simulated},
 };
 
@@ -39,6 +39,9 @@ async fn watch_disk(host: &Arc<HostState>) {
     loop {
         let host = host.clone();
         let examined = tokio::task::spawn_blocking(move || {
+            if host.delays.databases_need_probe() {
+                host.delays.databases_synced(time_databases(&host.settings.data_dir).unwrap_or_default());
+            }
             let _wait = overdue::begin(Work::DataFolder);
             examine_space(&host, Simulated::now().free_bytes);
             if host.delays.needs_probe() {
@@ -51,6 +54,13 @@ async fn watch_disk(host: &Arc<HostState>) {
         let _ = examined.await;
         beat::wait(INTERVAL).await;
     }
+}
+
+/// The time of a sync in the folder of the machines, if that may be on another disk than the log.
+fn time_databases(data_dir: &Path) -> Option<Duration> {
+    let (_wait, folder) = (overdue::begin(Work::DataFolder), data_dir.join(MACHINES_FOLDER));
+    let (machines, log) = (fs::symlink_metadata(&folder).ok()?, fs::metadata(data_dir.join(LOG_FOLDER)).ok()?);
+    (machines.is_symlink() || machines.dev() != log.dev()).then(|| diagnosis::time_a_sync(&folder).ok())?
 }
 
 async fn watch_the_rest(host: &HostState) {
@@ -124,6 +134,7 @@ pub fn of(host: &HostState, pause: Duration) -> HostCondition {
         disk_ms: Some(u32::try_from(host.delays.disk_time().as_millis()).unwrap_or(u32::MAX)),
         disk_stalled: host.delays.is_stalled(),
         held_up: host.delays.is_held_up(),
+        has_unstarted: host.unstarted.exist(),
         leads: leading.leads.filter(|_| !host.delays.is_shy()),
         clock_us: host.clock.now_us(),
         stretch: host.peers.own_stretch(),

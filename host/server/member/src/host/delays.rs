@@ -44,10 +44,13 @@ struct Seen {
     /// The times of the newest syncs, and the time since the last one.
     syncs: [Duration; SYNCS],
     since_sync: Duration,
+    /// The same for the disk of the databases. The times are zero if it is that of the log.
+    database_syncs: [Duration; SYNCS],
+    since_database_sync: Duration,
     /// The age of the oldest wait of each kind.
     waits: BTreeMap<Work, Duration>,
-    /// The times of a sync here and on the other hosts, if this disk is far slower.
-    slow: Option<(Duration, Duration)>,
+    /// The disk that is far slower than those of the other hosts, and the times of a sync here and there.
+    slow: Option<(&'static str, Duration, Duration)>,
     blocked_left: Duration,
     is_held_up: bool,
     /// How often the host was held up lately, and the time since it last was.
@@ -56,6 +59,12 @@ struct Seen {
 }
 
 impl Seen {
+    /// What each of the newest syncs has taken at least, on the slower disk, and the name of that disk.
+    fn sync_time(&self) -> (Duration, &'static str) {
+        let [log, databases] = [self.syncs, self.database_syncs].map(|all| all.into_iter().min().unwrap_or_default());
+        if databases > log { (databases, "the disk of the folder `machines`") } else { (log, "the disk") }
+    }
+
     fn overdue(&self) -> impl Iterator<Item = (Work, Duration)> {
         self.waits.iter().map(|(work, age)| (*work, *age)).filter(|(work, age)| *age >= work.limit())
     }
@@ -66,9 +75,9 @@ impl Seen {
 
     /// The problems, by their labels.
     fn problems(&self) -> BTreeMap<&'static str, String> {
-        let slow = self.slow.map(|(own, others)| {
+        let slow = self.slow.map(|(disk, own, others)| {
             let (own, others) = (own.as_millis(), others.as_millis());
-            ("slow_disk", format!("the disk is slow: a sync takes {own} ms, and {others} ms on the other hosts, which lead instead. Check the disk; see {MANUAL}"))
+            ("slow_disk", format!("{disk} is slow: a sync takes {own} ms, and {others} ms on the other hosts, which lead instead. Check the disk; see {MANUAL}"))
         });
         let blocked = (!self.blocked_left.is_zero()).then(|| {
             ("links", format!("this host's entries did not reach the other hosts, which lead instead. Check its network, also for the loss of large packets; see {MANUAL}"))
@@ -103,6 +112,19 @@ impl Delays {
         seen.since_sync >= if seen.syncs[0] >= SLOW_SYNC { PROBE_AFTER / 10 } else { PROBE_AFTER }
     }
 
+    /// Records the time of a sync on the disk of the databases.
+    pub fn databases_synced(&self, time: Duration) {
+        let mut seen = self.seen.lock();
+        seen.database_syncs.rotate_right(1);
+        (seen.database_syncs[0], seen.since_database_sync) = (time, Duration::ZERO);
+    }
+
+    /// Whether that disk should be tried. The databases' own syncs say little, because their sizes vary. The pace is steady, so that
+    /// one checkpoint makes no disk slow, and the other hosts have tried theirs before this one is judged.
+    pub fn databases_need_probe(&self) -> bool {
+        self.seen.lock().since_database_sync >= PROBE_AFTER
+    }
+
     /// Records that this host's entries do not reach hosts that are well.
     pub fn links_are_blocked(&self) {
         self.seen.lock().blocked_left = BLOCKED_FOR;
@@ -118,10 +140,11 @@ impl Delays {
         others.sort_unstable();
         let usual = others.get(others.len().saturating_sub(1) / 2).copied();
         let seen = &mut *self.seen.lock();
-        let own = seen.syncs.into_iter().min().unwrap_or_default();
-        seen.slow = usual.filter(|usual| own >= SLOW_SYNC.max(*usual * SLOW_FACTOR)).map(|usual| (own, usual));
+        let (own, disk) = seen.sync_time();
+        seen.slow = usual.filter(|usual| own >= SLOW_SYNC.max(*usual * SLOW_FACTOR)).map(|usual| (disk, own, usual));
         seen.waits = waits;
         seen.since_sync += time;
+        seen.since_database_sync += time;
         seen.blocked_left = seen.blocked_left.saturating_sub(time);
         let stall = seen.stall();
         self.is_stalled.store(stall.is_some(), Relaxed);
@@ -141,7 +164,7 @@ impl Delays {
     pub fn disk_time(&self) -> Duration {
         let seen = self.seen.lock();
         let present = seen.waits.iter().filter(|(work, _)| work.is_of_disk()).map(|(_, age)| *age);
-        present.chain(seen.syncs).max().unwrap_or_default()
+        present.chain(seen.syncs).chain(seen.database_syncs).max().unwrap_or_default()
     }
 
     /// Whether a wait for the disk is overdue.
@@ -209,6 +232,19 @@ mod tests {
         assert_eq!(judged(&[400, 400, 400], &[], &[300, 300]), (false, vec![]));
         assert_eq!(judged(&[100, 100, 100], &[], &[1, 1]), (false, vec![]));
         assert_eq!(judged(&[400, 400, 400], &[], &[]), (false, vec![]));
+    }
+
+    #[test]
+    fn a_fast_log_does_not_hide_slow_databases_from_this_host_or_from_others() {
+        let delays = Delays::default();
+        for (time, others, is_slow) in
+            [(400, 5, false), (400, 5, false), (400, 5, true), (400, 300, false), (5, 5, false)]
+        {
+            delays.databases_synced(ms(time));
+            delays.synced(ms(1));
+            delays.advance(PROBE_AFTER, BTreeMap::new(), vec![ms(others)]);
+            assert_eq!((delays.is_held_up(), delays.disk_time()), (is_slow, ms(400)));
+        }
     }
 
     #[test]

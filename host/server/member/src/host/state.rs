@@ -16,7 +16,7 @@ use telegraft_server_transport::connections::Ports;
 
 use super::{
     confirmations::Confirmations, delays::Delays, directory::DirectoryCopy, hints::Hints, leading::Leading,
-    outsiders::Outsiders,
+    outsiders::Outsiders, unstarted::Unstarted,
 };
 use crate::{
     clock::HostClock,
@@ -55,6 +55,8 @@ pub struct HostState {
     pub space: Space,
     /// What is overdue or slow.
     pub delays: Delays,
+    /// The replicas that it keeps failing to start.
+    pub unstarted: Unstarted,
     /// This host's clock.
     pub clock: HostClock,
     /// How much this host leads, and whether it should.
@@ -65,7 +67,7 @@ pub struct HostState {
 
 thread_safe!(
     HostState: settings, folder_id, member, address, started, directory, confirmations, peers, outsiders, ports,
-    space, delays, clock, leading, hints
+    space, delays, unstarted, clock, leading, hints
 );
 
 /// The number that stands for an origin in entries. Never 0.
@@ -97,6 +99,7 @@ impl HostState {
             ports,
             space: Space::default(),
             delays: Delays::default(),
+            unstarted: Unstarted::default(),
             clock: HostClock::default(),
             leading: Leading::default(),
             hints: Hints::default(),
