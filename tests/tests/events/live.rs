@@ -297,6 +297,21 @@ async fn streams_of_an_idle_machine_are_fresh_or_end_behind_one_failed_link() ->
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_host_whose_streams_have_ended_as_stale_resumes_no_live_read_until_it_is_current() -> Result<()> {
+    let cluster = start(Plan { network: true, ..Plan::default() }).await?;
+    let streams = streams_at(&cluster, 3).await?;
+    cluster.cut([(1, 3), (2, 3)])?;
+    fresh_or_ended(cluster.client(1)?, streams).await?;
+    let (host, asked) =
+        (cluster.client(3)?, v1::LiveReads { reads: vec![admitting("a")], min_index: 1, ..Default::default() });
+    let resume = async || anyhow::Ok(EventsClient::new(host.channel()).live(asked.clone()).await?);
+    ensure!(resume().await.is_err(), "a stale host has resumed a live read");
+    cluster.heal()?;
+    until("the live read to resume", PATIENCE, resume).await?;
+    cluster.passed()
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn streams_are_fresh_or_end_on_a_host_whose_database_has_stalled() -> Result<()> {
     let mut cluster = Cluster::prepare(Plan::default()).await?;
     cluster.host_mut(3)?.simulate_disk()?;

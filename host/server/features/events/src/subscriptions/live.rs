@@ -83,7 +83,9 @@ impl LiveStream {
         machine.check_origin(&name, &origin, deadline).await?;
         machine.until_set_up(deadline).await?;
         let events = all.of(&machine)?;
-        let index = if min_index == 0 { events.newest(deadline).await?.index } else { min_index };
+        // A client that could resume on a stale replica, again and again, would take its old results for current ones.
+        let needs_majority = min_index == 0 || events.is_stale();
+        let index = if needs_majority { events.newest(deadline).await?.index.max(min_index) } else { min_index };
         events.until_reached(Position::end_of(index), deadline).await?;
 
         // A part of the request would keep all of it in memory, as long as any client has that read.

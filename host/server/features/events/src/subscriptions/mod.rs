@@ -34,7 +34,7 @@ mod vigil;
 pub mod watch;
 
 use std::{
-    sync::{Arc, Weak},
+    sync::{Arc, Weak, atomic::Ordering::SeqCst},
     time::Instant,
 };
 
@@ -137,6 +137,7 @@ impl Events {
             reads: reads.clone(),
             node: node.clone(),
             polls: all.polls.clone(),
+            is_stale: false.into(),
             subscribers: all.subscribers.clone(),
         };
         Self { stored: Arc::new(stored), hub: Mutex::new(Ok(Weak::new())), live: Mutex::new(Ok(Weak::new())) }
@@ -154,9 +155,15 @@ impl Events {
             biased;
             why = group.status.until_halted() => Err(Refusal::halted(&why)),
             confirmed = until_linearizable(host, group, &self.stored.node, deadline) => {
-                confirmed.map(|()| Position::end_of(group.applied_index()))
+                confirmed?;
+                self.stored.is_stale.store(false, SeqCst);
+                Ok(Position::end_of(group.applied_index()))
             }
         }
+    }
+
+    fn is_stale(&self) -> bool {
+        self.stored.is_stale.load(SeqCst)
     }
 
     /// Reads the `after` of a request: a position, and maybe `@` and its origin. `None` if it is empty.

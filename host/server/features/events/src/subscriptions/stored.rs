@@ -1,6 +1,9 @@
 //! Reads of a machine's events from its database. They run on the threads for reads, and take at most half of them.
 
-use std::{sync::Arc, time::Instant};
+use std::{
+    sync::{Arc, atomic::AtomicBool},
+    time::Instant,
+};
 
 use telegraft_machine::{MachineReader, OutsideWindow, Position, Subscription};
 use telegraft_ports::{Cancellation, MachineFault};
@@ -34,6 +37,8 @@ pub struct Stored {
     pub reads: Reads,
     pub node: NodeHandle,
     pub polls: Arc<Polls>,
+    /// Whether streams have ended for lack of a confirmation, and there has been none since.
+    pub is_stale: AtomicBool,
     /// What the subscribers of all machines hold.
     pub subscribers: Arc<Subscribers>,
 }

@@ -4,6 +4,7 @@
 
 use std::{
     future::pending,
+    sync::atomic::Ordering::SeqCst,
     time::{Duration, Instant},
 };
 
@@ -34,6 +35,7 @@ pub async fn until_stale(stored: &Stored) -> Refusal {
         if host.machine_name(group.id) != name {
             return ended(Cause::Resume, "the machine was renamed, replaced or dropped");
         }
+        stored.is_stale.store(confirmed.is_err(), SeqCst);
         match confirmed {
             Ok(()) => {}
             Err(_) if group.positions.commit.get() > group.applied_index() => {
