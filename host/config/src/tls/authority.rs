@@ -1,4 +1,4 @@
-//! A small CA: creates, renews and revokes certificates with ECDSA keys (P-256), which every client supports.
+//! A small CA: creates, renews and revokes certificates with ECDSA keys (P-384).
 
 use std::{
     net::IpAddr,
