@@ -88,7 +88,7 @@ impl HostClient {
     pub async fn status(&self, digest: bool) -> Result<HostStatus, Status> {
         let within = Duration::from_secs(if digest { 60 } else { 1 });
         let mut client = ClusterClient::new(self.channel());
-        answered(within, client.status(GetStatus { digest })).await
+        answered(within, client.status(GetStatus { digest, ..GetStatus::default() })).await
     }
 
     /// Has a write applied once through this host.

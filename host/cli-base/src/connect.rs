@@ -43,6 +43,9 @@ const HTTPS: &str = "https://";
 /// Deadline of most calls, unless `--timeout` sets another.
 pub const TIMEOUT: Duration = Duration::from_secs(5);
 
+/// Default deadline of a status with digests, for which a host reads all data.
+const DIGEST_TIMEOUT: Duration = Duration::from_secs(24 * 3600);
+
 /// Maximum size of a reply, in bytes. The description of a module includes its descriptors, so it may be large.
 const ANSWER_BYTES_MAX: usize = 64 << 20;
 
@@ -255,14 +258,15 @@ impl Connection {
         WebhooksClient::new(self.channel.clone()).max_decoding_message_size(ANSWER_BYTES_MAX)
     }
 
-    /// Fetches the host's status; `digest` also requests the digests of its data.
+    /// Fetches the host's status; `digest` also requests the digest of the connection's machine, or of all if it names none.
     ///
     /// # Errors
     ///
     /// Returns the gRPC status of a failed call.
     pub async fn status(&self, digest: bool) -> Result<HostStatus, Status> {
         let mut client = ClusterClient::new(self.channel.clone()).max_decoding_message_size(ANSWER_BYTES_MAX);
-        Ok(client.status(self.request(GetStatus { digest })).await?.into_inner())
+        let asked = GetStatus { digest, digest_of: self.machine.clone() };
+        Ok(client.status(self.request_within(asked, if digest { DIGEST_TIMEOUT } else { TIMEOUT })).await?.into_inner())
     }
 }
 

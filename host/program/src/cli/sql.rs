@@ -9,12 +9,12 @@ use std::{
 
 use clap::Args;
 use comfy_table::{Cell, Table};
-use indicatif::ProgressBar;
 use serde_json::{Map, Value, json};
 use telegraft_cli_base::{
     connect::{Connection, Target},
     failure::Failure,
     files,
+    operation::Operation,
     output::{Output, counted, grouped, number},
     streams::{stderr_line, stdout_data},
 };
@@ -84,11 +84,11 @@ pub async fn run(target: &Target, args: &SqlArgs, output: Output) -> Result<(), 
         return run_for_prefix(target, args, &asked, output).await;
     }
     let connection = target.connect().await?;
-    let spinner = if at_index == 0 || output.json { ProgressBar::hidden() } else { ProgressBar::new_spinner() };
-    spinner.set_message(format!("rebuilding the state at index {}", grouped(at_index)));
-    spinner.enable_steady_tick(Duration::from_millis(100));
-    let selected = select(&connection, &asked).await;
-    spinner.finish_and_clear();
+    let doing = match at_index {
+        0 => "running the statement".to_owned(),
+        _ => format!("rebuilding the state at index {}", grouped(at_index)),
+    };
+    let selected = Operation::repeatable(&doing).wait(select(&connection, &asked)).await;
     let selected = selected.map_err(|failure| failure.with_default_machine(&target.machine))?;
     if output.json {
         output.json(&as_json(&selected))?;

@@ -6,7 +6,10 @@ use telegraft_directory::{GroupMembers, Permission, State, is_everywhere};
 use telegraft_ports::FaultKind;
 use telegraft_proto::{
     internal::HostState as Standing,
-    v1::{HostInfo, HostState as WireState, HostStatus, MachineStatus, PeerStatus, ReplicaList, Role as WireRole},
+    v1::{
+        GetStatus, HostInfo, HostState as WireState, HostStatus, MachineStatus, PeerStatus, ReplicaList,
+        Role as WireRole,
+    },
 };
 use telegraft_raft::{Index, NodeId, Role};
 use telegraft_server_access::who::Who;
@@ -33,14 +36,15 @@ impl<'m> Report<'m> {
     }
 
     /// The status of this host, of the cluster, and of the machines that `who` may see.
-    pub async fn status(&self, who: &Who, with_digests: bool) -> Result<HostStatus, Refusal> {
+    pub async fn status(&self, who: &Who, asked: &GetStatus) -> Result<HostStatus, Refusal> {
         let host = &self.machines.shared().host;
         let mut machines = Vec::new();
         let mut all = self.machines.all();
         all.retain(|machine| who.may(host, Permission::Inspect, &host.machine_name(machine.group.id)));
         futures::future::join_all(all.iter().map(|machine| machine.group.refresh())).await;
         for machine in all {
-            let digest = if with_digests { Some(state_digest(&machine).await?) } else { None };
+            let is_meant = || asked.digest_of.is_empty() || asked.digest_of == host.machine_name(machine.group.id);
+            let digest = if asked.digest && is_meant() { Some(state_digest(&machine).await?) } else { None };
             machines.push(self.machine_status(&machine, digest));
         }
         let failed = self.machines.all_failed().into_iter().map(|(group, why)| self.failed_status(group, &why));

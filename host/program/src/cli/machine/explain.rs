@@ -1,17 +1,17 @@
 //! `telegraft machine explain`: has a host apply an entry again on a copy, and prints what happened, as text or as JSON.
 
-use std::{collections::BTreeSet, time::Duration};
+use std::collections::BTreeSet;
 
 use bytes::Bytes;
 use clap::Args;
 use futures::future::join_all;
-use indicatif::ProgressBar;
 use serde_json::{Value, json};
 use telegraft_cli_base::{
     connect::{Connection, Target},
     descriptors::{Method, Service},
     failure::{Failure, code_name},
     modules::info_json,
+    operation::Operation,
     output::{Output, counted, elapsed, grouped, short_digest},
     shown::{Shown, marked_lines, one_line},
 };
@@ -63,11 +63,8 @@ struct Payload {
 pub async fn run(target: &Target, args: &ExplainArgs, output: Output) -> Result<(), Failure> {
     let connection = target.connect().await?;
     let request = ExplainEntry { machine: connection.machine.clone(), index: args.index };
-    let spinner = if output.json { ProgressBar::hidden() } else { ProgressBar::new_spinner() };
-    spinner.set_message(format!("rebuilding the state before entry {}", args.index));
-    spinner.enable_steady_tick(Duration::from_millis(100));
-    let told = monitor(&connection).explain(connection.request_within(request, REBUILD_TIMEOUT)).await;
-    spinner.finish_and_clear();
+    let operation = Operation::repeatable(&format!("rebuilding the state before entry {}", args.index));
+    let told = operation.wait(monitor(&connection).explain(connection.request_within(request, REBUILD_TIMEOUT))).await;
     let mut told = match told {
         Ok(reply) => reply.into_inner(),
         Err(status) => return Err(refused(&connection, &status).await),

@@ -27,8 +27,7 @@ use tonic::{Code, Streaming};
 
 use crate::cli::call::to_hex;
 
-/// Default deadline of a dry run: compiling a large module, and copying and migrating a large state, can each
-/// take minutes.
+/// Default deadline of a dry run: compiling a large module, and migrating a large state, can each take minutes.
 const DRY_RUN_TIMEOUT: std::time::Duration = std::time::Duration::from_secs(3600);
 /// The wait of writes from which a dry run advises a backfill, in microseconds.
 const LONG_WAIT_US: u64 = 1_000_000;
@@ -92,9 +91,11 @@ pub async fn rehearse(
     let events = connection.modules().rehearse(token::request(chunks(bytes, head))).await;
     let events = events.map_err(|status| Failure::of_read("the rehearsal", &status))?.into_inner();
     let bar = if output.json { ProgressBar::hidden() } else { progress() };
-    let received = receive(events, &bar).await;
-    bar.finish_and_clear();
-    let received = received?;
+    let received = Operation::repeatable("the rehearsal")
+        .with_bar(bar.clone())
+        .counting("steps")
+        .wait(receive(events, &bar))
+        .await?;
     let sides = Sides::of(&received);
     if output.json {
         output.json(&rehearsal_json(&received, &sides))?;
@@ -292,7 +293,7 @@ fn print_dry_run(report: &DryRunReport, output: Output) {
     print_activation(report, output);
     output.line("");
     output.line(&format!(
-        "fuel {}, SQL steps {}, init {}; copying the state {}, compiling {}",
+        "fuel {}, SQL steps {}, init {}; opening the state {}, compiling {}",
         grouped(report.fuel),
         grouped(report.sql_steps),
         elapsed(report.init_us.saturating_mul(1_000)),

@@ -16,6 +16,7 @@ use telegraft_cli_base::{
     connect::{Connection, Target, Timeout},
     failure::{Failure, Kind, in_one_line},
     modules::info_json,
+    operation::Operation,
     output::{Output, grouped, number, short_digest},
 };
 use telegraft_directory::MAIN_NAME;
@@ -51,7 +52,7 @@ pub struct StatusArgs {
     /// Hosts to ask, separated by commas; the others are found through them [default: --host]
     #[arg(long, value_name = "ADDR,…", value_delimiter = ',')]
     hosts: Vec<String>,
-    /// Also compute and compare the digest of each host's data (reads all of it)
+    /// Also compute and compare the digest of each host's data: reads all machines, or only that of --machine
     #[arg(long)]
     digest: bool,
     /// Also show what holds each host's memory
@@ -90,7 +91,7 @@ fn order(name: &str) -> (bool, &str) {
 pub async fn run(target: &Target, args: &StatusArgs, output: Output) -> Result<(), Failure> {
     let machine = if target.machine.is_empty() { MAIN_NAME } else { &target.machine };
     let begun = Instant::now();
-    let (seen, verdict) = loop {
+    let (mut seen, mut verdict) = loop {
         let seen = ask_all(target, args).await?;
         let verdict = Verdict::of(&seen, machine);
         if verdict.exit.is_none() || verdict.troubles.len() > verdict.passing || begun.elapsed() >= SETTLE_TIME {
@@ -98,6 +99,15 @@ pub async fn run(target: &Target, args: &StatusArgs, output: Output) -> Result<(
         }
         tokio::time::sleep(SETTLE_PAUSE).await;
     };
+    if args.digest {
+        let asked = join_all(seen.iter_mut().map(|one| add_digests(one, target)));
+        let failures = Operation::repeatable("computing the digests").wait(asked).await;
+        verdict = Verdict::of(&seen, machine);
+        for failure in failures.into_iter().filter_map(Result::err) {
+            verdict.troubles.push(failure);
+            verdict.exit = Some(Kind::Refused);
+        }
+    }
     if output.json {
         output.json(&as_json(&seen, &verdict))?
     } else {
@@ -123,7 +133,7 @@ async fn ask_all(target: &Target, args: &StatusArgs) -> Result<Vec<Seen>, Failur
     let mut denial = None;
     while !waiting.is_empty() {
         waiting.retain(|address| asked.insert(address.clone()));
-        for (one, denied) in join_all(waiting.drain(..).map(|address| ask(address, *timeout, args.digest))).await {
+        for (one, denied) in join_all(waiting.drain(..).map(|address| ask(address, *timeout))).await {
             denial = denial.or(denied);
             if let Ok(status) = &one.answer {
                 // A host that is known by two addresses, such as an alias and the one it listens on, appears once in
@@ -156,18 +166,28 @@ async fn ask_all(target: &Target, args: &StatusArgs) -> Result<Vec<Seen>, Failur
 }
 
 /// Asks one host. Also returns its refusal if the caller's credentials do not suffice.
-async fn ask(address: String, timeout: Timeout, digest: bool) -> (Seen, Option<Failure>) {
-    let mut answer = match Connection::to(&address, timeout).await {
+async fn ask(address: String, timeout: Timeout) -> (Seen, Option<Failure>) {
+    let answer = match Connection::to(&address, timeout).await {
         Err(why) => return (Seen { address, answer: Err(why) }, None),
-        Ok(connection) => connection.status(digest).await,
+        Ok(connection) => connection.status(false).await.map(in_order),
     };
-    answer
-        .iter_mut()
-        .for_each(|status| status.machines.sort_by(|one, other| order(&one.machine).cmp(&order(&other.machine))));
     let denied =
         answer.as_ref().err().filter(|status| matches!(status.code(), Code::Unauthenticated | Code::PermissionDenied));
     let denied = denied.map(|status| Failure::of_read("the status was refused", status));
     (Seen { address, answer: answer.map_err(|status| in_one_line(&status)) }, denied)
+}
+
+/// Asks a host that has answered again, for digests. That takes as long as its data needs, unless the host vanishes.
+async fn add_digests(seen: &mut Seen, target: &Target) -> Result<(), String> {
+    let Ok(status) = &mut seen.answer else { return Ok(()) };
+    let (id, answer) = (status.host_id, Connection::lasting(&seen.address, target)?.status(true).await);
+    *status = in_order(answer.map_err(|why| format!("host {id} has not computed its digests: {}", in_one_line(&why)))?);
+    Ok(())
+}
+
+fn in_order(mut status: HostStatus) -> HostStatus {
+    status.machines.sort_by(|one, other| order(&one.machine).cmp(&order(&other.machine)));
+    status
 }
 
 /// The conclusion from all hosts' replies.

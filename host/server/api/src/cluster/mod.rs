@@ -24,9 +24,7 @@ use crate::service::Service;
 #[tonic::async_trait]
 impl Cluster for Service {
     async fn status(&self, request: Request<GetStatus>) -> Result<Response<HostStatus>, Status> {
-        Ok(Response::new(
-            Report::of(&self.machines).status(&Who::of(request.extensions()), request.get_ref().digest).await?,
-        ))
+        Ok(Response::new(Report::of(&self.machines).status(&Who::of(request.extensions()), request.get_ref()).await?))
     }
 
     async fn transfer_leader(

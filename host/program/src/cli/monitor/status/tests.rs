@@ -67,7 +67,7 @@ async fn a_host_that_closes_connections_at_once_is_said_to_have_no_room_for_clie
             drop(listener.accept().await);
         }
     });
-    let why = ask(address, Timeout::default(), false).await.0.answer.unwrap_err();
+    let why = ask(address, Timeout::default()).await.0.answer.unwrap_err();
     assert!(why.contains("its client port may be full: have clients close idle ones"), "{why}");
 }
 
