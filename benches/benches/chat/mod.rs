@@ -62,6 +62,7 @@ impl Chat {
             version: "0".into(),
             schema: 2,
             stored: false,
+            renews: false,
         }));
         chat.apply(Body::Activate(Activate { digest, reuse, ..Activate::default() }));
         let user = chat.call("CreateUser", &CreateUserRequest { name: "ada".into() });

@@ -70,6 +70,7 @@ impl Rig {
             version: inspection.version,
             schema: inspection.schema,
             stored: false,
+            renews: false,
         };
         self.succeed(Body::ModuleChunk(part))?;
         self.succeed(Body::Activate(Activate { digest, ..Activate::default() }))

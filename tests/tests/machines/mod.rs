@@ -2,6 +2,7 @@
 //! modules, one module version per call, streams, the detection of differing replicas, and crashes.
 
 mod crashes;
+mod deployments;
 mod differing;
 mod large;
 mod memory;

@@ -24,7 +24,7 @@ use telegraft_server_cluster::{
 use telegraft_server_replica::routing::reads::read_blocking;
 use telegraft_server_rollouts::templates::cluster_module_info;
 use tokio_stream::wrappers::ReceiverStream;
-use tonic::{Request, Response, Status, Streaming};
+use tonic::{Code, Request, Response, Status, Streaming};
 
 use self::trial_report::{dry_run_report, rehearsal_message};
 use crate::{checks::naming, codec::metadata::CONSISTENCY, service::Service};
@@ -73,7 +73,13 @@ impl Modules for Service {
 
     async fn dry_run(&self, request: Request<Streaming<TryModule>>) -> Result<Response<DryRunReport>, Status> {
         let (of, who, first, stream) = self.begin_trial(request).await?;
-        Ok(Response::new(dry_run_report(of.trials.dry_run(self.candidate(&who, first, stream)).await?)))
+        let mut report = dry_run_report(of.trials.dry_run(self.candidate(&who, first, stream)).await?);
+        if report.refused.is_empty()
+            && let Err(refusal) = of.readiness.check_space(&of.reader, (&report.name, report.schema), None).await
+        {
+            (report.refused, report.refused_code) = (refusal.told(), Code::ResourceExhausted.into());
+        }
+        Ok(Response::new(report))
     }
 
     type RehearseStream = ReceiverStream<Result<RehearsalEvent, Status>>;

@@ -26,7 +26,7 @@ use telegraft_wasm::{Compiler, Inspection};
 use tokio::task::spawn_blocking;
 
 use crate::{
-    levels::check_level,
+    levels::{CHUNKS_LEVEL, check_level},
     machines::{inheritance::until_inherited, named::Named},
     modules::signature::Signed,
 };
@@ -134,12 +134,13 @@ pub async fn store_again(
 }
 
 /// The entry that activates a module. A machine without limits gets `limits`.
-pub fn activation(digest: Digest, reuse: bool, limits: Limits) -> Activate {
+pub fn activation(host: &HostState, digest: Digest, reuse: bool, limits: Limits) -> Activate {
     Activate {
         digest: Bytes::copy_from_slice(&digest.0),
         reuse,
         limits: Some(limits.into()),
         engine: engine_name().to_owned(),
+        prunes: host.directory.current().level >= CHUNKS_LEVEL,
         ..Activate::default()
     }
 }
@@ -170,7 +171,26 @@ impl Named {
         Ok(self.submit(command, self.writes.deadline(timeout)).await?.0)
     }
 
-    /// Activates a module when all hosts have compiled it. A machine without limits gets `limits`. Returns the activation's index.
+    /// Lets a module of the machine count as uploaded now, unless it is in use. Then no activation of another one removes it, and
+    /// all hosts compile it again. Returns the index from which it counts as uploaded.
+    pub async fn renew_module(&self, module: &ModuleRecord, timeout: Option<Duration>) -> Result<Index, Refusal> {
+        let ModuleRecord { digest, size, name, version, schema, uploaded_index, .. } = module.clone();
+        // An entry must name no bytes that the directory lacks, as it does those from before there was one.
+        let directory = self.host.directory.current();
+        if directory.level < CHUNKS_LEVEL
+            || !directory.offers_module(&digest)
+            || self.reader.modules_in_use().contains(&digest)
+        {
+            return Ok(uploaded_index);
+        }
+        let digest = Bytes::copy_from_slice(&digest.0);
+        let head =
+            ModuleChunk { digest, size, name, version, schema, stored: true, renews: true, ..ModuleChunk::default() };
+        Ok(self.change(Body::ModuleChunk(head), self.writes.deadline(timeout)).await?.0)
+    }
+
+    /// Activates a module when all hosts have compiled it, if they have the disk space. A machine without limits gets `limits`.
+    /// Returns the activation's index.
     pub async fn activate_module(
         &self,
         digest: Digest,
@@ -180,8 +200,20 @@ impl Named {
     ) -> Result<Index, Refusal> {
         // A migration may read them.
         until_inherited(&self.host, &self.group, &self.reader, self.writes.deadline(timeout)).await?;
-        self.readiness.wait(digest, timeout).await;
-        let activate = activation(digest, reuse, limits);
+        if !self.reader.module_digests().contains(&digest) {
+            // This host may not have applied the upload yet.
+            self.until_current(self.writes.deadline(timeout)).await?;
+        }
+        // The machine refuses a module that it lacks.
+        if let Some(module) = self.module(digest)? {
+            if self.renew_module(&module, timeout).await? < module.activated_index {
+                // No entry has started the compilers.
+                self.readiness.compile(&self.reader, &digest.0, timeout).await;
+            }
+            self.readiness.wait(digest, timeout).await;
+            self.readiness.check_space(&self.reader, (&module.name, module.schema), timeout).await?;
+        }
+        let activate = activation(&self.host, digest, reuse, limits);
         Ok(self.change(Body::Activate(activate), self.writes.deadline(timeout)).await?.0)
     }
 
@@ -209,6 +241,7 @@ impl Named {
                            another host, if one has a replica of the machine";
             return Err(Refusal::new(Cause::NotChanged, message));
         }
+        self.readiness.compile(&self.reader, &to.0, timeout).await;
         let way = if discard { Way::KeptState } else { Way::Unspecified };
         let rollback = Rollback {
             digest: Bytes::copy_from_slice(&to.0),

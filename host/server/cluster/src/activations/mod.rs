@@ -6,7 +6,7 @@
 //! | `cluster` | modules apart from any machine: uploads for a prefix, and how a machine gets one |
 //! | `requests` | the steps of operators' requests |
 //! | `services` | the gRPC services of the active modules |
-//! | `unneeded` | the removal of modules from the directory |
+//! | `unneeded` | the removal of modules from the directory, and of their compiled code |
 
 pub mod changes;
 pub mod cluster;

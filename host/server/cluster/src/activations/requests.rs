@@ -77,7 +77,7 @@ pub async fn upload(
     let known = of.module(digest)?;
     let index = if let Some(known) = &known {
         store_again(by.host, by.directory, digest, bytes, by.timeout).await?;
-        known.uploaded_index
+        of.renew_module(known, by.timeout).await?
     } else {
         let signed = signer.map(|signer| format!(", signed by {signer}")).unwrap_or_default();
         let detail = format!("{}{signed}", label(&name, &version, &digest));

@@ -4,6 +4,9 @@
 //! steps. First it retires the module: who needs it from then on stores it again. Machines may still get it by writes that
 //! began before. Therefore the leader waits until all hosts know of the retirement and such writes have ended. If all hosts
 //! then still say that no machine needs the module, it is removed.
+//!
+//! A machine needs a module as long as its log has the entry that removed it. After an operator's removal, the log is given up
+//! if that frees enough. The removals of routine activations only make ordinary snapshots due, so the recent past stays.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -20,16 +23,57 @@ use telegraft_proto::internal::{
     HostState as Standing, NeededModulesReply, NeededModulesRequest, RemoveModule, directory_command::Body,
 };
 use telegraft_raft::{Index, NodeId};
-use telegraft_server_base::refusal::Refusal;
+use telegraft_server_base::{process::beat, refusal::Refusal};
 use telegraft_server_member::calling::client::Call;
 
-use crate::machines::{Machine, Machines, restores::RESTORES_FOLDER};
+use crate::{
+    levels::CHUNKS_LEVEL,
+    machines::{Machine, Machines, restores::RESTORES_FOLDER},
+    modules::compiled::InUse,
+};
 
 /// How long to wait until a machine has applied the entries of its log.
 const APPLY_PATIENCE: Duration = Duration::from_secs(5);
+/// Interval at which to look for compiled code to remove.
+const COMPILED_INTERVAL: Duration = Duration::from_secs(2);
+/// Number of modules that a machine's activations remove between two snapshots. Its log needs up to twice as many.
+const PRUNED_PER_SNAPSHOT: usize = 8;
 
 /// Since when all hosts have known that a module was retired by an entry.
 type Known = BTreeMap<(Digest, Index), Instant>;
+
+/// Whether a snapshot is due, so that the machine's log stops needing removed modules.
+pub(crate) fn is_snapshot_due(machine: &Machine) -> bool {
+    let first = machine.group.positions.first.get().max(machine.group.snapshots.index() + 1);
+    machine.reader.modules_pruned_from(first).len() >= PRUNED_PER_SNAPSHOT
+}
+
+/// The modules that a replica has, and those that activations in its log have removed.
+fn needed_by(machine: &Machine) -> Vec<Digest> {
+    // In this order, none is missed that is being removed.
+    let mut needed = machine.reader.module_digests().to_vec();
+    needed.extend(machine.reader.modules_pruned_from(machine.group.positions.first.get()));
+    needed
+}
+
+/// Removes the compiled code of modules that are not in use, as long as the host runs.
+pub async fn remove_compiled(machines: Arc<Machines>) {
+    let mut in_use = InUse::default();
+    loop {
+        beat::wait(machines.scan_interval(COMPILED_INTERVAL)).await;
+        let directory = machines.shared().host.directory.current();
+        // Hosts of earlier releases do not have a module compiled again before they propose its entry.
+        let Some(all) = machines.trial_room.all_machines().filter(|_| directory.level >= CHUNKS_LEVEL) else {
+            continue;
+        };
+        let compiler = machines.compiler().clone();
+        let remove = move || {
+            in_use.unused(&all, &directory).iter().for_each(|digest| compiler.forget(digest));
+            in_use
+        };
+        in_use = tokio::task::spawn_blocking(remove).await.unwrap_or_default();
+    }
+}
 
 /// Removes unneeded modules while this host leads the directory, as long as the host runs.
 pub async fn remove_from_directory(machines: Arc<Machines>) {
@@ -55,7 +99,8 @@ async fn remove(machines: &Machines, known: &mut Known, in_flight: Duration) -> 
     let (state, directory) = (machines.shared().host.directory.current(), &machines.directory().writes);
     let mut unneeded: BTreeSet<Digest> = state.modules.keys().copied().filter(|one| !state.keeps_module(one)).collect();
     for machine in machines.all() {
-        unneeded.retain(|digest| !machine.reader.module_digests().contains(digest));
+        let needed = needed_by(&machine);
+        unneeded.retain(|digest| !needed.contains(digest));
     }
     if unneeded.is_empty() {
         return Ok(());
@@ -108,7 +153,7 @@ pub async fn needed_here(machines: &Machines, request: NeededModulesRequest) -> 
         };
         // If any may be needed, nothing is removed, and there is no reason to wait.
         may_need_any = may_need_any || !has_applied_all(&machine).await;
-        digests.extend(machine.reader.module_digests().iter().filter(|digest| asked.contains(*digest)));
+        digests.extend(needed_by(&machine).into_iter().filter(|digest| asked.contains(digest)));
         if machine.group.positions.first.get() <= machine.reader.modules_removed() {
             may_need_any = true;
             if bytes >= host.settings.snapshots.log_bytes.min(machines.database_bytes(record.group)) {

@@ -1,20 +1,30 @@
 //! Waits until all hosts have compiled a module before it is activated. An activation that is applied before that
 //! blocks the machine until the compiler is done. So the host that is asked to activate first waits for the others,
 //! which compile in the background as soon as an upload is complete.
+//!
+//! It also asks the replicas whether their disks have room, and has them compile the target of a rollback. A host that does not
+//! answer stops nothing.
 
 use std::{
+    collections::BTreeSet,
     sync::Arc,
     time::{Duration, Instant},
 };
 
 use bytes::Bytes;
+use telegraft_machine::MachineReader;
 use telegraft_ports::Digest;
-use telegraft_proto::internal::ConditionRequest;
+use telegraft_proto::internal::{ConditionReply, ConditionRequest};
 use telegraft_raft::{Index, NodeId};
-use telegraft_server_base::process::backoff::Backoff;
+use telegraft_server_base::{
+    process::backoff::Backoff,
+    refusal::{Cause, Refusal},
+};
 use telegraft_server_member::{calling::client::Call, host::state::HostState};
 use telegraft_server_replica::group::state::GroupState;
 use telegraft_wasm::Compiler;
+
+use super::{compiled, space};
 
 /// Longest interval at which the other hosts are asked. It is shorter at first: they often have the module already.
 const INTERVAL: Duration = Duration::from_millis(50);
@@ -22,6 +32,8 @@ const INTERVAL: Duration = Duration::from_millis(50);
 const PATIENCE: Duration = Duration::from_secs(60);
 /// Maximum time to wait for other hosts, whatever the caller's timeout is.
 const PATIENCE_MAX: Duration = Duration::from_secs(600);
+/// Maximum time for which a rollback, which may be urgent, waits for compilers.
+const ROLLBACK_PATIENCE: Duration = Duration::from_secs(30);
 
 /// Asks the other hosts whether they have compiled a module. Cheap to clone.
 #[derive(Clone)]
@@ -53,6 +65,95 @@ impl Readiness {
             tokio::time::sleep(pauses.pause()).await;
         }
         tracing::info!(%digest, "activating a module that a host may still be compiling");
+    }
+
+    /// Refuses the activation of a module with this name and schema version if a replica lacks the disk space for it.
+    pub async fn check_space(
+        &self,
+        machine: &MachineReader,
+        (name, schema): (&str, u32),
+        timeout: Option<Duration>,
+    ) -> Result<(), Refusal> {
+        if machine.active().is_none_or(|active| active.record.name == name && active.record.schema >= schema) {
+            return Ok(());
+        }
+        let request =
+            ConditionRequest { module_name: name.to_owned(), module_schema: schema, ..ConditionRequest::default() };
+        let replies = self.ask_replicas(machine, request, space::time_for(machine.data_bytes()), timeout).await;
+        let lacking = replies.iter().filter(|(_, reply)| reply.needed_bytes > 0).map(|(id, reply)| {
+            format!("host {id} needs {} MiB and has {}", reply.needed_bytes.div_ceil(1 << 20), reply.free_bytes >> 20)
+        });
+        let lacking = lacking.collect::<Vec<_>>().join(", ");
+        if lacking.is_empty() {
+            return Ok(());
+        }
+        let message = format!(
+            "there is too little free disk space to keep the state before the migration, with a reserve: {lacking}. Nothing \
+             was changed: free some, and try again (docs/operating/repair/full-disk.md)"
+        );
+        Err(Refusal::new(Cause::DiskFull, message))
+    }
+
+    /// Has the replicas compile a module that was active before, so that writes do not wait for that.
+    pub async fn compile(&self, machine: &MachineReader, digest: &[u8], timeout: Option<Duration>) {
+        let request =
+            ConditionRequest { module: Bytes::copy_from_slice(digest), compiles: true, ..ConditionRequest::default() };
+        self.ask_replicas(machine, request, ROLLBACK_PATIENCE, timeout).await;
+    }
+
+    /// Does on this replica what a request asks for before an activation or a rollback, and returns that part of the reply.
+    pub async fn prepare(&self, machine: &MachineReader, request: &ConditionRequest) -> ConditionReply {
+        let mut reply = ConditionReply::default();
+        if self.group.status.halted().is_some() {
+            return reply;
+        }
+        if let Some(digest) = Digest::try_from(&*request.module).ok().filter(|_| request.compiles) {
+            compiled::ensure(&self.compiler, machine, digest).await;
+        }
+        if !request.module_name.is_empty() {
+            let module = (request.module_name.clone(), request.module_schema);
+            let shortage = space::shortage(&self.host, (self.group.id, machine), module).await;
+            (reply.needed_bytes, reply.free_bytes) = shortage.unwrap_or_default();
+        }
+        reply
+    }
+
+    /// The replies of the replicas that answer within `patience`, and within a third of the caller's `timeout`.
+    async fn ask_replicas(
+        &self,
+        machine: &MachineReader,
+        request: ConditionRequest,
+        patience: Duration,
+        timeout: Option<Duration>,
+    ) -> Vec<(NodeId, ConditionReply)> {
+        let (request, members) = (ConditionRequest { group: self.group.id, ..request }, self.group.members());
+        let time = timeout.map_or(patience, |timeout| patience.min(timeout / 3));
+        let ids: BTreeSet<NodeId> =
+            members.voters.iter().chain(&members.voters_outgoing).chain(&members.learners).copied().collect();
+        let asked = ids.into_iter().map(|id| self.ask(id, machine, &request, time));
+        futures::future::join_all(asked).await.into_iter().flatten().collect()
+    }
+
+    async fn ask(
+        &self,
+        id: NodeId,
+        machine: &MachineReader,
+        request: &ConditionRequest,
+        time: Duration,
+    ) -> Option<(NodeId, ConditionReply)> {
+        if id == self.host.id() {
+            return Some((id, tokio::time::timeout(time, self.prepare(machine, request)).await.ok()?));
+        }
+        let until_down = async {
+            while !self.host.is_down(id) {
+                tokio::time::sleep(INTERVAL).await;
+            }
+        };
+        tokio::select! {
+            biased;
+            () = until_down => None,
+            reply = Call::to(&self.host, id).within(time).condition(request.clone()) => Some((id, reply.ok()?)),
+        }
     }
 
     /// Whether a host has applied `applied` and is not compiling the module. Also true if the host does not answer or
@@ -99,6 +200,8 @@ mod tests {
         module_ready: true,
         has_other_entry: false,
         awaits_engine: false,
+        needed_bytes: 0,
+        free_bytes: 0,
     };
     const COMPILING: ConditionReply = ConditionReply { module_ready: false, ..WELL };
     const BEHIND: ConditionReply = ConditionReply { applied_index: APPLIED - 1, ..WELL };

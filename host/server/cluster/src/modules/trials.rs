@@ -8,8 +8,7 @@
 
 use std::{
     collections::BTreeMap,
-    fs,
-    path::{Path, PathBuf},
+    path::PathBuf,
     sync::{
         Arc,
         atomic::{AtomicBool, Ordering::Relaxed},
@@ -49,13 +48,8 @@ const REPORTS_WAITING_MAX: usize = 16;
 /// How long a report, or a part of a backup, may wait for a place in the queue. A caller that reads nothing for this long
 /// blocks all other trials.
 pub const READ_TIME_MAX: Duration = Duration::from_secs(30);
-/// Number of copies of the state that a dry run may need space for: its own, those that activations keep for a
-/// rollback, and what an `init` adds.
-const DRY_RUN_COPIES: u64 = 3;
-/// Number of copies of the state that a rehearsal may need space for: twice those of a dry run.
-const REHEARSAL_COPIES: u64 = 6;
-/// Number of copies of the state that an older state may need space for: its own, and one that an activation in the log keeps.
-const PAST_COPIES: u64 = 2;
+/// Disk space without which no trial begins, in bytes. It needs more for what it changes, and fails when it reaches the reserve.
+const SPACE_BYTES_MIN: u64 = 8 << 20;
 /// Maximum number of exports at a time. Each may use a core.
 const EXPORTS_MAX: usize = 2;
 
@@ -72,8 +66,6 @@ pub struct Trials {
     host: Arc<HostState>,
     machine: MachineReader,
     log: Arc<dyn Storage + Send + Sync>,
-    /// The machine's folder.
-    state: PathBuf,
     room: Arc<TrialRoom>,
 }
 
@@ -152,6 +144,11 @@ impl TrialRoom {
         self.all_run.store(all_run, Relaxed);
     }
 
+    /// The machines of this host; `None` unless all of them run.
+    pub fn all_machines(&self) -> Option<Vec<MachineReader>> {
+        self.all_run.load(Relaxed).then(|| self.machines.lock().values().cloned().collect())
+    }
+
     /// Removes a machine that was dropped.
     pub fn forget(&self, group: u64) {
         self.machines.lock().remove(&group);
@@ -169,16 +166,16 @@ impl TrialRoom {
 }
 
 impl Trials {
-    /// Creates the trials of one machine, with its group and its folder.
+    /// Creates the trials of one machine, with its group.
     pub fn new(
         room: Arc<TrialRoom>,
         host: Arc<HostState>,
         machine: MachineReader,
         log: Arc<dyn Storage + Send + Sync>,
-        (group, state): (u64, PathBuf),
+        group: u64,
     ) -> Arc<Self> {
         room.machines.lock().insert(group, machine.clone());
-        Arc::new(Self { host, machine, log, state, room })
+        Arc::new(Self { host, machine, log, room })
     }
 
     /// Tries an activation and reports what it would do. `candidate` is awaited when the trial has the slot.
@@ -186,7 +183,7 @@ impl Trials {
         self: &Arc<Self>,
         candidate: impl Future<Output = Result<Candidate, E>>,
     ) -> Result<DryRun, E> {
-        let (slot, candidate) = (self.admit(DRY_RUN_COPIES).await?, receive(candidate).await?);
+        let (slot, candidate) = (self.admit().await?, receive(candidate).await?);
         let run = move |trials: &Self, gone: &Cancellation| trials.trial(&|| gone.is_canceled()).dry_run(&candidate);
         Ok(self.run(slot, run).await?)
     }
@@ -194,7 +191,7 @@ impl Trials {
     /// Tries an operator's statement. It waits for the slot, since a command may try one on many machines.
     pub async fn change(self: &Arc<Self>, sql: String) -> Result<Result<TriedRows, Rejection>, Refusal> {
         let (slot, trials) = (self.room.slot.clone().acquire_owned().await.map_err(|_| busy())?, self.clone());
-        tokio::task::spawn_blocking(move || trials.check_space(DRY_RUN_COPIES)).await.map_err(panicked)??;
+        tokio::task::spawn_blocking(move || trials.check_space()).await.map_err(panicked)??;
         let (time_us, entropy) = (self.host.clock.now_us(), rand::random());
         let run = move |trials: &Self, gone: &Cancellation| {
             trials.trial(&|| gone.is_canceled()).change(&sql, time_us, entropy)
@@ -211,7 +208,7 @@ impl Trials {
         let run = move |trials: &Self, gone: &Cancellation| {
             trials.trial(&|| gone.is_canceled()).at(&*trials.log, index, |reader| read(reader, gone))
         };
-        self.run(self.admit(PAST_COPIES).await?, run).await
+        self.run(self.admit().await?, run).await
     }
 
     /// Applies the entry at `index` again, to the state before it, which is rebuilt. `render` runs on the trial's thread.
@@ -223,7 +220,7 @@ impl Trials {
         let run = move |trials: &Self, gone: &Cancellation| {
             trials.trial(&|| gone.is_canceled()).explain(&*trials.log, index).map(render)
         };
-        self.run(self.admit(PAST_COPIES).await?, run).await
+        self.run(self.admit().await?, run).await
     }
 
     /// Writes a backup of the machine `name` with its log applied up to `through`, whether that is committed or not.
@@ -237,7 +234,7 @@ impl Trials {
             let (names, left) = ((&*trials.host.member.cluster, &*name), trials.host.left_by_copies());
             trials.trial(&is_gone).salvage((&*trials.log, through), left, names, to).map(drop)
         };
-        self.run(self.admit(PAST_COPIES).await?, run).await
+        self.run(self.admit().await?, run).await
     }
 
     /// Replays the newest writes with another module, and compares the results. `asked`, which gives the module and
@@ -249,7 +246,7 @@ impl Trials {
         asked: impl Future<Output = Result<(Candidate, u64), E>>,
         render: impl Fn(Result<Report, Refusal>) -> T + Clone + Send + 'static,
     ) -> Result<mpsc::Receiver<T>, E> {
-        let (slot, (candidate, last)) = (self.admit(REHEARSAL_COPIES).await?, receive(asked).await?);
+        let (slot, (candidate, last)) = (self.admit().await?, receive(asked).await?);
         let (reports, queue) = mpsc::channel(REPORTS_WAITING_MAX);
         let (trials, last_word, end) = (self.clone(), reports.clone(), render.clone());
         let listener = Listener::new(reports, READ_TIME_MAX);
@@ -277,10 +274,10 @@ impl Trials {
         Ok(queue)
     }
 
-    /// Takes the host's slot for a trial that needs disk space for `copies` of the state.
-    async fn admit(self: &Arc<Self>, copies: u64) -> Result<OwnedSemaphorePermit, Refusal> {
+    /// Takes the host's slot for a trial.
+    async fn admit(self: &Arc<Self>) -> Result<OwnedSemaphorePermit, Refusal> {
         let (slot, trials) = (self.room.slot.clone().try_acquire_owned().map_err(|_| busy())?, self.clone());
-        tokio::task::spawn_blocking(move || trials.check_space(copies)).await.map_err(panicked)??;
+        tokio::task::spawn_blocking(move || trials.check_space()).await.map_err(panicked)??;
         Ok(slot)
     }
 
@@ -308,22 +305,20 @@ impl Trials {
         Trial { compiler: &self.room.compiler, live: &self.machine, folder: &self.room.folder, stop }
     }
 
-    /// Refuses a trial that could fill the machine's disk.
-    fn check_space(&self, copies: u64) -> Result<(), Refusal> {
+    /// Refuses a trial on a disk that is nearly full.
+    fn check_space(&self) -> Result<(), Refusal> {
         let data_dir = &self.host.settings.data_dir;
         let failed = |what: String| Refusal::new(Cause::TrialFailed, what);
-        let state = bytes_in(&self.state)
-            .map_err(|error| failed("the size of the state cannot be read".to_owned()).caused_by(error))?;
         let free = free_bytes(data_dir).map_err(|error| {
             failed(format!("the free space of {} cannot be read", data_dir.display())).caused_by(error)
         })?;
-        let needed = state.saturating_mul(copies).saturating_add(self.host.left_by_copies());
+        let needed = SPACE_BYTES_MIN.saturating_add(self.host.left_by_copies());
         if free >= needed {
             return Ok(());
         }
         let message = format!(
-            "the trial needs {} MiB of free disk space in {} ({copies} times the state, plus a reserve), but there \
-             are {} MiB: free some, or ask another host",
+            "the trial needs {} MiB of free disk space in {} (with a reserve), but there are {} MiB: free some, or \
+             ask another host",
             needed >> 20,
             data_dir.display(),
             free >> 20
@@ -337,16 +332,6 @@ async fn receive<T, E: From<Refusal>>(sent: impl Future<Output = Result<T, E>>) 
     tokio::time::timeout(RECEIVE_TIME_MAX, sent).await.map_err(|_| {
         Refusal::new(Cause::Deadline, format!("the module did not arrive within {} s", RECEIVE_TIME_MAX.as_secs()))
     })?
-}
-
-/// Total size of the files in a folder, in bytes.
-fn bytes_in(folder: &Path) -> std::io::Result<u64> {
-    let mut bytes = 0;
-    for file in fs::read_dir(folder)? {
-        // A file that was removed in the meantime needs no space.
-        bytes += file?.metadata().map_or(0, |metadata| metadata.len());
-    }
-    Ok(bytes)
 }
 
 /// The connection between a rehearsal's thread and its caller.

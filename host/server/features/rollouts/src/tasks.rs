@@ -133,15 +133,25 @@ impl Worker {
         let body = if let Some(back) = rollout.back {
             let back =
                 WayBack { discards: back.discards && rollout.spared.binary_search(&of.group.id).is_err(), ..back };
-            Body::Rollback(Rollback { step: Some(step), ..rollback(of, &module, back)? })
+            let rollback = rollback(of, &module, back)?;
+            if of.reader.active().is_some_and(|active| active.record.digest.0 == *module.digest) {
+                of.readiness.compile(&of.reader, &rollback.digest, None).await;
+            }
+            Body::Rollback(Rollback { step: Some(step), ..rollback })
         } else {
             // A new machine first gets the module of its template, to which a rollback can return. It may refuse that one.
             let set_up = of.until_set_up(Instant::now() + CATCH_UP_TIME).await;
             set_up.or_else(|refusal| if refusal.cause == Cause::NoModule { Ok(()) } else { Err(refusal) })?;
             // A migration may read them.
             until_inherited(&of.host, &of.group, &of.reader, of.writes.deadline(None)).await?;
+            if let Err(refusal) = of.readiness.check_space(&of.reader, (&module.name, module.schema), None).await {
+                return Ok(refused(refusal.told()));
+            }
             let digest = of.give_module(&self.machines.directory().writes, (&module, limits_of(of)?.1), None).await?;
-            Body::Activate(Activate { step: Some(step), ..activation(digest, module.reuse, of.host.initial_limits()) })
+            Body::Activate(Activate {
+                step: Some(step),
+                ..activation(&of.host, digest, module.reuse, of.host.initial_limits())
+            })
         };
         let (_, reply) =
             of.submit(Command { body: Some(body), ..Command::default() }, of.writes.deadline(timeout)).await?;
