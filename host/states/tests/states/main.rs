@@ -1,0 +1,6 @@
+//! Compares states with plain copies, which SQLite makes without any of their code.
+
+mod damage;
+mod live;
+mod model;
+mod pins;
