@@ -25,6 +25,8 @@ from hosts import ENVIRONMENT, HTTP, PATIENCE_S, Cluster, Failed, Program, ensur
 TABLES = '[machine]\ndigest_interval = "1s"\n[backups]\nfolder = "backups"\nlog_interval = "1s"\n'
 # The machines with the key-value module, and their numbers of replicas.
 MACHINES = {"main": 3, "orders": 3, "orders/eu": 3, "solo": 1}
+# The machine whose snapshots go from each release to the other.
+EXCHANGED = "exchanged"
 WRITERS_PER_MACHINE = 2
 LANGUAGES = ["rust", "python", "javascript", "typescript"]
 # Commands that only read, so that both programs can run them.
@@ -139,23 +141,58 @@ def create_machines(cluster: Cluster) -> None:
     cluster.ask("machine", "create", "signals", "--module", "beacon.wasm")
     steps = [{"emit": {"topic": "before"}}, {"setAlarm": {"name": "late", "inUs": 10**12}}]
     cluster.ask("call", "Run", json.dumps({"steps": steps}), "--machine", "signals")
+    cluster.ask("machine", "create", EXCHANGED, "--from", "main")
+    cluster.ask("call", "Put", '{"key": "kept"}', "--machine", EXCHANGED)
 
 
-def upgrade(cluster: Cluster, new: Program) -> None:
-    """Follows the steps in docs/operating/releases.md."""
+def exchange_snapshot(cluster: Cluster, receiver: int, program: Program) -> None:
+    """Starts a host, which must get a snapshot from hosts with the other program, and return to its kept state."""
+
+    def at(host: int, *arguments: str) -> str:
+        flags = [f"--host={cluster.address(host)}", f"--timeout={PATIENCE_S:.0f}s", "--machine", EXCHANGED]
+        return until(" ".join(arguments), lambda: cluster.program.run(*flags, *arguments))
+
+    senders, log = [host for host in cluster.ids if host != receiver], program.folder / f"host-{receiver}/host.log"
+    group = next(one["group"] for one in cluster.ask("machine", "list")["machines"] if one["name"] == EXCHANGED)
+    logged = len(log.read_text())
+    at(senders[0], "module", "activate", "beacon.wasm")
+    for host in senders * 3:
+        at(host, "sql", "--write", "UPDATE pairs SET version = version + 1")
+        at(host, "machine", "snapshot")
+    cluster.start(receiver, program)
+    until("a snapshot", lambda: f"a snapshot has arrived group={group} " in log.read_text()[logged:])
+    cluster.wait_until_healthy()
+    at(receiver, "module", "rollback", "--discard-since-activation", "--yes")
+    got = at(receiver, "call", "Get", '{"key": "kept"}', "--consistency", "linearizable")
+    ensure(int(json.loads(got)["version"]) == 1, f"the kept state has {got}")
+    say(f"host {receiver} has got a snapshot of the other release, and has rolled back")
+
+
+def upgrade(cluster: Cluster, new: Program, exchanges: bool) -> None:
+    """Follows the steps in docs/operating/releases.md. Only releases with the same engine can exchange snapshots."""
     writers = [Writer(cluster, machine, number) for machine in MACHINES for number in range(WRITERS_PER_MACHINE)]
     alone = [writer for writer in writers if MACHINES[writer.machine] == 1]
     for writer in writers:
         writer.start()
     wait_for_writes(writers)
-    for host in cluster.ids:
-        say(f"upgrading host {host}, after {sum(writer.acknowledged for writer in writers)} writes")
+
+    def stop(host: int) -> None:
         for writer in alone:
             writer.writing.acquire()
         cluster.stop(host)
         for writer in alone:
             writer.writing.release()
-        cluster.start(host, new)
+
+    for host in cluster.ids:
+        say(f"upgrading host {host}, after {sum(writer.acknowledged for writer in writers)} writes")
+        if exchanges and host == cluster.ids[-1]:
+            stop(host)
+            exchange_snapshot(cluster, host, cluster.program)
+        stop(host)
+        if exchanges and host == cluster.ids[0]:
+            exchange_snapshot(cluster, host, new)
+        else:
+            cluster.start(host, new)
         cluster.wait_until_healthy()
         wait_for_writes(writers)
     for writer in writers:
@@ -193,6 +230,7 @@ def check_archive(cluster: Cluster, new: Program, writers: list[Writer]) -> None
     until("the last write in the archive", lambda: archived()["to"]["index"] >= index)
     later = archived()["backups"][1:]
     shutil.copytree(new.folder / "backups/main", new.folder / "archive", ignore=shutil.ignore_patterns(*later, "unf*"))
+    (new.folder / "_cluster").symlink_to("backups/_cluster")
     ran = new.attempt(f"--host={cluster.address(1)}", "restore", "archive", "--at", index, "--into", "replayed")
     ensure(ran.returncode == 0 and "warning" not in ran.stderr, ran)
     for writer in writers:
@@ -257,7 +295,7 @@ def check(previous: Path, new: Program, port: int, skipped: list[str]) -> None:
     shutil.copytree(previous / "modules", new.folder, dirs_exist_ok=True)
     with Cluster(Program(previous / "telegraft", new.folder), 3, port, TABLES) as cluster:
         create_machines(cluster)
-        upgrade(cluster, new)
+        upgrade(cluster, new, "snapshots" not in skipped)
         if "commands" not in skipped:
             say("the previous command line")
             check_commands(cluster, new)
@@ -274,7 +312,7 @@ def main() -> int:
     parser.add_argument("previous", type=Path, metavar="PREVIOUS")
     parser.add_argument("program", type=Path, metavar="PROGRAM", help="the new program")
     parser.add_argument("--port", type=int, default=17400, help="the first of nine free ports")
-    parser.add_argument("--skip", nargs="+", default=[], choices=["commands", *LANGUAGES, "clients"])
+    parser.add_argument("--skip", nargs="+", default=[], choices=["snapshots", "commands", *LANGUAGES, "clients"])
     arguments = parser.parse_args()
     previous, skipped = arguments.previous.absolute(), arguments.skip
     if "clients" not in skipped and not (previous / "clients").exists():

@@ -41,6 +41,7 @@ mod rollouts;
 mod services;
 mod snapshots;
 mod sql;
+mod states;
 mod steps;
 mod tls;
 mod transfer;

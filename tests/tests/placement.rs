@@ -294,7 +294,10 @@ async fn before_a_slow_move(values: u32) -> Result<(Cluster, u64)> {
     run(&cluster, 1, &["machine", "create", "large", "--module", &key_value_module(&cluster)?]).await?.json()?;
     put(&cluster, 1, "large", "small").await?;
     for key in 0..values {
-        let put = PutRequest { key: key.to_string(), value: vec![7; 64 << 10].into() };
+        // Snapshots are compressed.
+        let mut value = vec![0; 64 << 10];
+        fastrand::fill(&mut value);
+        let put = PutRequest { key: key.to_string(), value: value.into() };
         let mut request = tonic::Request::new(put);
         request.metadata_mut().insert(MACHINE_METADATA, "large".parse()?);
         KvClient::new(cluster.client(1)?.channel()).put(request).await?;

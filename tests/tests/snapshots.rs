@@ -72,10 +72,12 @@ async fn send_until_compacted(cluster: &mut Cluster, alice: &Member, index: u64)
     }
 }
 
-/// Puts a value of 64 KiB under each key, through host 1.
+/// Puts a value of 64 KiB under each key, through host 1. It cannot be compressed.
 async fn put_large(cluster: &Cluster, keys: Range<u32>) -> Result<()> {
     for key in keys {
-        let payload = PutRequest { key: key.to_string(), value: vec![7; 1 << 16].into() }.encode_to_vec().into();
+        let mut value = vec![0; 1 << 16];
+        fastrand::fill(&mut value);
+        let payload = PutRequest { key: key.to_string(), value: value.into() }.encode_to_vec().into();
         let put = WriteCall { method: "kv.v1.Kv/Put".to_owned(), payload, ..WriteCall::default() };
         cluster.client(1)?.write(put, PATIENCE).await?;
     }
@@ -458,16 +460,12 @@ async fn a_snapshot_that_is_damaged_on_its_sender_is_replaced() -> Result<()> {
     cluster.kill(3)?;
     for id in [1, 2] {
         compact_beyond(&cluster, id, seen + 1).await?;
-        for snapshot in std::fs::read_dir(cluster.host(id)?.data_dir().join("machines/1/snapshots"))? {
-            let file = snapshot?.path().join("machine.db");
-            let mut bytes = std::fs::read(&file)?;
-            bytes[5_000] ^= 1;
-            std::fs::write(&file, bytes)?;
-        }
+        let chunks = cluster.host(id)?.data_dir().join("machines/1/states/chunks-1");
+        std::fs::write(&chunks, vec![7; std::fs::read(&chunks)?.len()])?;
     }
     cluster.start_host(3).await?;
     has_snapshot(&cluster, 3, seen).await?;
     cluster.wait_for_agreement().await?;
-    ensure!(cluster.host(3)?.output()?.contains("machine.db arrived damaged"));
+    ensure!(cluster.host(3)?.output()?.contains("states arrived damaged"));
     cluster.passed()
 }

@@ -12,8 +12,12 @@ pub enum FileKind {
     /// A machine's database.
     Database,
     DatabaseWal,
-    /// A snapshot that this host takes.
+    /// A snapshot that this host takes, without its chunks.
     Snapshot,
+    /// The chunks that a machine's snapshots and kept states share.
+    Chunks,
+    /// A state that is kept for a rollback, or its position in the WAL.
+    Kept,
     /// A snapshot of another host, until it has replaced the database.
     Incoming,
     /// The directory's database, or its WAL.
@@ -36,7 +40,9 @@ impl FileKind {
             ["log", name] if name.starts_with("MANIFEST-") || name == "CURRENT" => Self::LogManifest,
             ["machines", _, "machine.db"] => Self::Database,
             ["machines", _, "machine.db-wal"] => Self::DatabaseWal,
-            ["machines", _, "snapshots", ..] => Self::Snapshot,
+            ["machines", _, "states", name] if name.starts_with("chunks-") => Self::Chunks,
+            ["machines", _, "snapshots" | "states", ..] => Self::Snapshot,
+            ["machines", _, name] if name.starts_with("kept-") => Self::Kept,
             ["machines", _, "incoming" | "arrived" | "machine.restoring", ..] => Self::Incoming,
             ["directory", "directory.db" | "directory.db-wal"] => Self::Directory,
             ["directory", "modules", _] => Self::Module,
@@ -54,6 +60,8 @@ impl FileKind {
             Self::Database => "database",
             Self::DatabaseWal => "database-wal",
             Self::Snapshot => "snapshot",
+            Self::Chunks => "chunks",
+            Self::Kept => "kept",
             Self::Incoming => "incoming",
             Self::Directory => "directory",
             Self::Module => "module",

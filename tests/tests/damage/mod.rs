@@ -150,11 +150,10 @@ async fn damaged_and_lost_data_is_rebuilt() -> Result<()> {
     cluster.kill(other)?;
     let folder = machine_folder(&cluster, other)?;
     fs::remove_file(folder.join("machine.db"))?;
-    for snapshot in fs::read_dir(folder.join("snapshots"))? {
-        // One may be incomplete.
-        let database = snapshot?.path().join("machine.db");
-        if database.exists() {
-            overwrite(&database, 4096)?;
+    for file in fs::read_dir(folder.join("states"))? {
+        let chunks = file?.path();
+        if chunks.extension().is_none() {
+            overwrite(&chunks, 0)?;
         }
     }
     cluster.start_host(other).await?;

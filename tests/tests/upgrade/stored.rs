@@ -206,6 +206,23 @@ pub async fn compare_kept_state(host: &HostClient, kept: &Value) -> Result<()> {
     compare(host, machine, &kept["reports"]).await
 }
 
+/// Has a host take snapshots until the whole database that the release has kept is a list of chunks.
+async fn convert_kept_state(cluster: &Cluster, id: u64, kept: &Value) -> Result<()> {
+    let (host, machine) = (cluster.client(id)?, kept["machine"].as_str().context("no machine")?);
+    let listed = ask(host, "", &["machine", "list"]).await?;
+    let record = items(&listed["machines"])?.iter().find(|one| one["name"] == machine).context("it is not listed")?;
+    let folder = cluster.host(id)?.data_dir().join(format!("machines/{}", record["group"]));
+    until("the conversion", PATIENCE, async || {
+        ask(host, machine, &["machine", "limits", "--set", "rows=100000"]).await?;
+        ask(host, machine, &["machine", "snapshot"]).await?;
+        let names = fs::read_dir(&folder)?.flatten().map(|file| file.file_name().to_string_lossy().into_owned());
+        let names: Vec<String> = names.filter(|name| name.starts_with("kept-")).collect();
+        ensure!(!names.is_empty() && names.iter().all(|name| name.ends_with(".state")), "{names:?}");
+        Ok(())
+    })
+    .await
+}
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_data_folder_of_one_host_opens() -> Result<()> {
     for release in Release::all()? {
@@ -228,6 +245,8 @@ async fn the_data_folders_of_three_hosts_open() -> Result<()> {
         let caller = ask(host, "", &["whoami", "--token-file", &token]).await?;
         ensure!(caller.to_string().contains("\"ada\"") && caller.to_string().contains("analyst"), "{caller}");
         compare_and_write(host, &reported["machines"]).await?;
+        // The other hosts return to the file of the release.
+        convert_kept_state(&cluster, 3, &reported["kept"]).await?;
         compare_kept_state(host, &reported["kept"]).await?;
         ask(host, "", &["status", "--digest"]).await?;
         cluster.passed()?;

@@ -31,7 +31,7 @@ pub const DAMAGE_ENDS: &str = "damage ends";
 
 /// Whether a line of a host's output says that its own data is damaged.
 pub fn reports_damage(line: &str) -> bool {
-    line.contains(" is damaged")
+    [" is damaged", " were damaged", " has changed unseen"].iter().any(|text| line.contains(text))
 }
 
 /// Checks that hosts have found only the damage that the campaign did on purpose. They rebuild damaged databases by

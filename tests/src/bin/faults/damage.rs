@@ -1,7 +1,7 @@
 //! Damages files of a stopped host where it must notice that, and checks what it does
 //! (docs/operating/repair/damaged-data.md).
 
-use std::{fs, path::Path};
+use std::{collections::BTreeSet, fs, os::unix::fs::MetadataExt as _, path::Path};
 
 use anyhow::{Context, Result, ensure};
 use fastrand::Rng;
@@ -26,6 +26,8 @@ const PAGE_BYTES: usize = 4096;
 const ROOT_PAGES: usize = 10;
 /// Bytes at the beginning of a write-ahead file of the log that cannot be padding, which has no checksum.
 const UNPADDED_BYTES: usize = (32 << 10) - 6;
+/// The first chunk of a database has its schema, and takes more than this when it is compressed.
+const CHUNK_BYTES_MIN: usize = 256;
 
 /// Damages all files of one kind. A damaged log the host must report, and is replaced. Other damage it
 /// must report, and repair by itself.
@@ -44,19 +46,25 @@ pub async fn inflict(cluster: &mut Cluster, damage: Damage, host: u64, rng: &mut
         // Closing it moves the WAL into the file.
         directory_record(&process.data_dir().join("directory/directory.db"), rng)?;
     }
+    // A list of chunks has several names, and a second flip could undo the first.
+    let mut inodes = BTreeSet::new();
     for (kind, path) in process.disk()?.files()? {
         if (damage.file, kind) == (FileKind::Database, FileKind::DatabaseWal) {
             // It may have a newer version of the damaged page.
             fs::remove_file(&path)?;
         }
         // A snapshot without a readable `info` counts as incomplete, not as damaged.
-        if kind == damage.file && !path.ends_with("info") && path.metadata()?.len() > 0 {
+        if kind == damage.file
+            && !path.ends_with("info")
+            && path.metadata()?.len() > 0
+            && inodes.insert(path.metadata()?.ino())
+        {
             let position = change(&path, damage, rng)?;
             process.note(&format!("{DAMAGE_BEGINS}: {damage} at byte {position} of {}", path.display()))?;
         }
     }
-    if damage.file == FileKind::Snapshot {
-        // Only then does the host read its snapshots.
+    if matches!(damage.file, FileKind::Snapshot | FileKind::Chunks) {
+        // Only then does the host read its snapshots at once.
         remove_databases(&process.data_dir().join("machines"))?;
     }
     let lines_before = process.output()?.lines().count();
@@ -104,6 +112,8 @@ fn change(path: &Path, damage: Damage, rng: &mut Rng) -> Result<usize> {
         FileKind::Database => rng.usize(PAGE_BYTES..PAGE_BYTES * ROOT_PAGES),
         FileKind::Directory if damage.truncates => rng.usize(..=bytes.len() - PAGE_BYTES),
         FileKind::Directory => return flip_in_record(path, bytes, rng),
+        FileKind::Chunks if damage.truncates => rng.usize(..bytes.len().min(CHUNK_BYTES_MIN)),
+        FileKind::Chunks => return flip_in_chunks(path, bytes, rng),
         FileKind::LogWal => rng.usize(..bytes.len().min(UNPADDED_BYTES)),
         _ => rng.usize(..bytes.len()),
     };
@@ -114,6 +124,14 @@ fn change(path: &Path, damage: Damage, rng: &mut Rng) -> Result<usize> {
     }
     fs::write(path, bytes)?;
     Ok(position)
+}
+
+/// Flips a bit at short intervals: a single one could be in a gap, or in a snapshot that the host does not need.
+fn flip_in_chunks(path: &Path, mut bytes: Vec<u8>, rng: &mut Rng) -> Result<usize> {
+    let first = rng.usize(..CHUNK_BYTES_MIN);
+    bytes.iter_mut().skip(first).step_by(CHUNK_BYTES_MIN).for_each(|byte| *byte ^= 1 << rng.u8(..8));
+    fs::write(path, bytes)?;
+    Ok(first)
 }
 
 /// One of the records of hosts and machines in the directory's file.

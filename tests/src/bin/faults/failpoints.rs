@@ -14,6 +14,7 @@ use telegraft_tests::{
 
 use crate::{
     load::MAIN,
+    migration,
     operations::{Begun, applies_more, compact, leader},
     plan::Operation,
     points::{Occasion, Point},
@@ -66,6 +67,9 @@ pub async fn hit(cluster: &mut Cluster, point: Point, failure: Failure, host: u6
     if let Some(joining) = joining {
         joining.end(cluster).await?;
     }
+    if matches!(point.occasion, Occasion::Migration) {
+        migration::end(cluster, host).await?;
+    }
     applies_more(cluster, host, MAIN).await
 }
 
@@ -78,9 +82,12 @@ fn must_stop(Failpoint { file, call, .. }: Failpoint) -> bool {
 /// Brings an occasion about again and again. Returns only with an error.
 async fn bring_about(cluster: &mut Cluster, occasion: Occasion, host: u64) -> Result<()> {
     let other = cluster.ids().into_iter().find(|id| *id != host).context("no other host")?;
+    if matches!(occasion, Occasion::Migration) {
+        migration::begin(cluster).await?;
+    }
     loop {
         match occasion {
-            Occasion::Load | Occasion::Join => std::future::pending().await,
+            Occasion::Load | Occasion::Join | Occasion::Migration => std::future::pending().await,
             Occasion::Snapshot => compact(cluster, host, MAIN).await?,
             Occasion::Upload => drop(cluster.upload(other, &new_module()?).await?),
             Occasion::Start => {

@@ -24,6 +24,7 @@ mod failpoints;
 mod faults;
 mod live;
 mod load;
+mod migration;
 mod money;
 mod names;
 mod operations;

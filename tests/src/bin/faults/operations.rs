@@ -268,7 +268,7 @@ fn damage(host: &HostProcess, rng: &mut Rng) -> Result<()> {
     let data = host.data_dir();
     let mut folders = vec![data.join("log"), data.join("directory").join("modules")];
     for machine in fs::read_dir(data.join("machines")).context("listing the machines")? {
-        folders.push(machine?.path().join("snapshots"));
+        folders.push(machine?.path().join("states"));
     }
     let mut files = Vec::new();
     for folder in folders {

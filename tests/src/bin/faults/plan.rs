@@ -232,13 +232,15 @@ pub struct Damage {
 impl Damage {
     /// All kinds of damage. A host cannot distinguish a truncated write-ahead file from a torn write, and does not read all
     /// bits of a table.
-    pub const ALL: [Self; 8] = [
+    pub const ALL: [Self; 10] = [
         Self { file: FileKind::LogWal, truncates: false },
         Self { file: FileKind::LogTable, truncates: true },
         Self { file: FileKind::Database, truncates: false },
         Self { file: FileKind::Database, truncates: true },
         Self { file: FileKind::Snapshot, truncates: false },
         Self { file: FileKind::Snapshot, truncates: true },
+        Self { file: FileKind::Chunks, truncates: false },
+        Self { file: FileKind::Chunks, truncates: true },
         Self { file: FileKind::Directory, truncates: false },
         Self { file: FileKind::Directory, truncates: true },
     ];

@@ -13,6 +13,8 @@ pub enum Occasion {
     Snapshot,
     /// It fetches a snapshot, and restores it.
     Fetch,
+    /// It keeps a state for a rollback.
+    Migration,
     /// A module is uploaded.
     Upload,
     /// It joins the cluster with an empty data folder.
@@ -25,12 +27,13 @@ pub struct Point {
     pub file: FileKind,
     pub call: Call,
     pub occasion: Occasion,
-    /// One of this many next calls fails: about as many as the occasion has. `Join` is not repeated, so it must have them.
+    /// One of this many next calls fails: about as many as the occasion has. `Join` and `Migration` are not repeated,
+    /// so they must have them.
     pub calls: u32,
 }
 
 /// All points: the rows of the matrix.
-pub const POINTS: [Point; 31] = [
+pub const POINTS: [Point; 37] = [
     Point::new(FileKind::LogWal, Call::Write, Occasion::Load, 10),
     Point::new(FileKind::LogWal, Call::Sync, Occasion::Load, 10),
     Point::new(FileKind::LogWal, Call::Remove, Occasion::Start, 1),
@@ -47,10 +50,16 @@ pub const POINTS: [Point; 31] = [
     Point::new(FileKind::DatabaseWal, Call::Sync, Occasion::Snapshot, 2),
     Point::new(FileKind::DatabaseWal, Call::Truncate, Occasion::Fetch, 1),
     Point::new(FileKind::DatabaseWal, Call::Remove, Occasion::Fetch, 1),
-    Point::new(FileKind::Snapshot, Call::Write, Occasion::Snapshot, 30),
+    Point::new(FileKind::Snapshot, Call::Write, Occasion::Snapshot, 2),
     Point::new(FileKind::Snapshot, Call::Sync, Occasion::Snapshot, 2),
-    Point::new(FileKind::Snapshot, Call::Rename, Occasion::Snapshot, 2),
+    Point::new(FileKind::Snapshot, Call::Rename, Occasion::Snapshot, 4),
     Point::new(FileKind::Snapshot, Call::Remove, Occasion::Snapshot, 3),
+    Point::new(FileKind::Chunks, Call::Write, Occasion::Snapshot, 4),
+    Point::new(FileKind::Chunks, Call::Sync, Occasion::Snapshot, 1),
+    Point::new(FileKind::Chunks, Call::Rename, Occasion::Fetch, 1),
+    Point::new(FileKind::Kept, Call::Write, Occasion::Migration, 2),
+    Point::new(FileKind::Kept, Call::Sync, Occasion::Migration, 2),
+    Point::new(FileKind::Kept, Call::Rename, Occasion::Migration, 1),
     Point::new(FileKind::Incoming, Call::Write, Occasion::Fetch, 3),
     Point::new(FileKind::Incoming, Call::Sync, Occasion::Fetch, 3),
     Point::new(FileKind::Incoming, Call::Rename, Occasion::Fetch, 2),
