@@ -162,6 +162,10 @@ bench-healing: measured ## A stalled disk, then two dead hosts of five, under lo
 	@$(CARGO) build --workspace $(AS_FOR_TESTS)
 	python3 benches/healing.py $(MEASURED) --data $(TARGET_DIR)/bench $(ARGS)
 
+.PHONY: bench-size
+bench-size: measured ## Migrations, snapshots, backups and a new replica of a large machine [ARGS="--megabytes 3000" or "--deployments 365"]
+	python3 -B benches/size.py $(MEASURED) --data $(TARGET_DIR)/bench $(ARGS)
+
 .PHONY: bench-soak
 bench-soak: announce $(HOSTS) ## Five minutes of hungry and hostile machines on three hosts of 512 MiB [ARGS=SECONDS] [FAST=1]
 	@$(CARGO) build --workspace --bin telegraft --example soak

@@ -38,9 +38,9 @@ class CallError(Exception):
     """A call has failed, or has had no answer in time."""
 
 
-def until(what: str, attempt: Callable[[], Any]) -> Any:
+def until(what: str, attempt: Callable[[], Any], seconds: float = PATIENCE_SECONDS) -> Any:
     """Repeats an attempt until its result is true, and returns that."""
-    deadline = time.monotonic() + PATIENCE_SECONDS
+    deadline = time.monotonic() + seconds
     while time.monotonic() < deadline:
         with suppress(CallError):
             if result := attempt():
