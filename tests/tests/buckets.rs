@@ -68,9 +68,10 @@ fn files_in(folder: &Path) -> Result<Vec<PathBuf>> {
 }
 
 /// Starts a cluster whose hosts write their backups to the bucket.
-async fn cluster() -> Result<Cluster> {
+async fn cluster(whole_files: bool) -> Result<Cluster> {
     let tables = format!(
-        "[backups]\nfolder = {PLACE:?}\ninterval = \"1s\"\nkept = 2\n[telemetry]\nlog_level = \"info,object_store=debug\"\n"
+        "[backups]\nfolder = {PLACE:?}\ninterval = \"1s\"\nkept = 2\nwhole_files = {whole_files}\n\
+         [telemetry]\nlog_level = \"info,object_store=debug\"\n"
     );
     let mut cluster = Cluster::start_with(Plan { tables, ..Plan::default() }).await?;
     cluster.install(telegraft_modules::CHAT).await?;
@@ -97,7 +98,7 @@ async fn expect(ran: impl Future<Output = Result<Ran>>, code: i32, text: &str) -
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_cluster_keeps_its_backups_in_a_bucket() -> Result<()> {
     let store = Store::start().await?;
-    let cluster = cluster().await?;
+    let cluster = cluster(false).await?;
     let alice = chat::user_in_chat(cluster.clients(), "alice").await?;
     // All hosts share the bucket. Two of them have no replica of this machine.
     expect(at(cluster.client(1)?, &["machine", "create", "a/solo", "--replicas", "1", "--from", "main"]), 0, "a/solo")
@@ -132,6 +133,12 @@ async fn a_cluster_keeps_its_backups_in_a_bucket() -> Result<()> {
         ensure!(!cluster.host(id)?.output()?.contains(SECRET), "the log of host {id} has the secret key");
     }
     cluster.passed()
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_host_uploads_only_what_has_changed_or_was_lost() -> Result<()> {
+    let store = Store::start().await?;
+    crate::backups::shared::check_sharing(PLACE, &store.server.folder().join("backups/eu/telegraft"), 1).await
 }
 
 async fn the_command_line_uses_the_bucket(store: &Store, cluster: &Cluster) -> Result<()> {
@@ -210,7 +217,7 @@ async fn a_point_is_restored_from_a_bucket_with_object_lock() -> Result<()> {
 async fn the_upload_of_a_host_that_was_killed_is_aborted() -> Result<()> {
     let store = Store::start().await?;
     store.server.accept_parts(false);
-    let mut cluster = cluster().await?;
+    let mut cluster = cluster(true).await?;
     fill(&mut cluster).await?;
     let folder = store.server.folder().join("backups/eu/telegraft/main");
     let writer = until("a host that uploads a backup", PATIENCE, async || {

@@ -9,6 +9,7 @@ use std::{
     fmt,
     fs::File,
     io,
+    ops::Range,
     os::unix::fs::FileExt as _,
     sync::{Arc, OnceLock},
     time::SystemTime,
@@ -56,11 +57,17 @@ pub struct Listed {
     pub name: String,
     /// When it was written.
     pub modified: SystemTime,
+    /// Its size.
+    pub bytes: u64,
 }
 
 impl Listed {
     fn of(object: &ObjectMeta) -> Option<Self> {
-        Some(Self { name: object.location.filename()?.to_owned(), modified: object.last_modified.into() })
+        Some(Self {
+            name: object.location.filename()?.to_owned(),
+            modified: object.last_modified.into(),
+            bytes: object.size,
+        })
     }
 }
 
@@ -129,6 +136,13 @@ impl Bucket {
     /// The part of the bucket below another prefix within this one.
     pub fn within(&self, name: &str) -> Self {
         Self { prefix: self.key(name), ..self.clone() }
+    }
+
+    /// The part of the bucket that this one is within.
+    pub fn outer(&self) -> Self {
+        let mut parts: Vec<_> = self.prefix.parts().collect();
+        parts.pop();
+        Self { prefix: parts.into_iter().collect(), ..self.clone() }
     }
 
     fn key(&self, name: &str) -> Path {
@@ -324,6 +338,17 @@ impl Bucket {
             bail!("s3://{}/{key} has {stored} bytes instead of {bytes}, and was removed", self.name);
         }
         Ok(())
+    }
+
+    /// Some bytes of an object, by one request.
+    ///
+    /// # Errors
+    ///
+    /// If they cannot be read.
+    pub async fn read_range(&self, name: &str, range: Range<u64>) -> anyhow::Result<Bytes> {
+        let key = self.key(name);
+        let read = patiently(Awaited::AnyOutage, || self.store.get_range(&key, range.clone())).await;
+        read.map_err(|error| self.failed("read", &key, &error))
     }
 
     /// Opens an object for reading.

@@ -1,5 +1,5 @@
 //! Where backups are: in a folder, or in a bucket of S3-compatible object storage, under the same names. A file gets its name
-//! there only when it is complete.
+//! there only when it is complete. Scheduled backups have most of their data in [`shared`] files.
 
 #![forbid(unsafe_code)]
 
@@ -7,8 +7,10 @@ mod bucket;
 pub mod names;
 mod patience;
 mod refused;
+pub mod shared;
 
 use std::{
+    fmt,
     fs::{self, File},
     io::{self, Read, Seek, SeekFrom, Write},
     ops::Range,
@@ -20,6 +22,7 @@ use std::{
 
 use anyhow::{Context as _, bail, ensure};
 use bytes::{Bytes, BytesMut};
+use futures::future::BoxFuture;
 use telegraft_ports::{
     free_bytes,
     overdue::{self, Work},
@@ -132,6 +135,18 @@ impl Location {
         match self {
             Self::Folder(folder) => Self::Folder(folder.join(name)),
             Self::Bucket(bucket) => Self::Bucket(bucket.within(name)),
+        }
+    }
+
+    /// The location that this one is within.
+    #[must_use]
+    pub fn outer(&self) -> Self {
+        match self {
+            // By its name if it has one, because it may be a link to another disk.
+            Self::Folder(folder) => {
+                Self::Folder(folder.file_name().and(folder.parent()).map_or_else(|| folder.join(".."), Path::to_owned))
+            }
+            Self::Bucket(bucket) => Self::Bucket(bucket.outer()),
         }
     }
 
@@ -273,6 +288,15 @@ impl Location {
         })
     }
 
+    /// Some bytes of a file; fewer if it ends before.
+    async fn read_range(&self, name: &str, range: Range<u64>) -> anyhow::Result<Bytes> {
+        let bytes = range.end - range.start;
+        match self {
+            Self::Folder(_) => self.read(name).await?.section(range.start, bytes).whole(bytes).await,
+            Self::Bucket(bucket) => bucket.read_range(name, range).await,
+        }
+    }
+
     /// Opens a file for reading.
     ///
     /// # Errors
@@ -300,10 +324,10 @@ async fn list_folder(folder: PathBuf, after: String) -> anyhow::Result<Vec<Liste
     let list = move || {
         let listed = |entry: fs::DirEntry| {
             let name = entry.file_name().into_string().ok().filter(|name| *name > after)?;
-            match entry.metadata().and_then(|file| file.modified()) {
+            match entry.metadata().and_then(|file| Ok((file.modified()?, file.len()))) {
                 // Another host has removed it now.
                 Err(error) if error.kind() == io::ErrorKind::NotFound => None,
-                modified => Some(modified.map(|modified| Listed { name, modified })),
+                found => Some(found.map(|(modified, bytes)| Listed { name, modified, bytes })),
             }
         };
         let entries = fs::read_dir(&folder).and_then(Iterator::collect::<io::Result<Vec<_>>>);
@@ -479,9 +503,21 @@ enum Source {
     /// A file, and the offsets that are left to read.
     File(Arc<File>, Range<u64>),
     Object(Object),
+    /// The offsets that are left to read, and the first of their bytes.
+    Computed(Arc<dyn Computed>, Range<u64>, Bytes),
+}
+
+/// The content of a file that is put together from others.
+trait Computed: fmt::Debug + Send + Sync {
+    /// Some bytes from this offset on; none at the end.
+    fn at(&self, offset: u64) -> BoxFuture<'_, anyhow::Result<Bytes>>;
 }
 
 impl Content {
+    fn computed(bytes: u64, from: Arc<dyn Computed>) -> Self {
+        Self { bytes, source: Source::Computed(from, 0..bytes, Bytes::new()) }
+    }
+
     /// The next bytes, at most `max`; none at the end.
     ///
     /// # Errors
@@ -503,6 +539,15 @@ impl Content {
                 Ok(part.into())
             }
             Source::Object(object) => object.next(max).await,
+            Source::Computed(from, left, ready) => {
+                if ready.is_empty() && left.start < left.end {
+                    *ready = from.at(left.start).await?;
+                    ready.truncate(usize::try_from(left.end - left.start).unwrap_or(usize::MAX));
+                }
+                let part = ready.split_to(max.min(ready.len()));
+                left.start += part.len() as u64;
+                Ok(part)
+            }
         }
     }
 
@@ -529,6 +574,9 @@ impl Content {
         let source = match &self.source {
             Source::File(file, _) => Source::File(file.clone(), start..start.saturating_add(bytes)),
             Source::Object(object) => Source::Object(object.section(start, bytes)),
+            Source::Computed(from, ..) => {
+                Source::Computed(from.clone(), start..start.saturating_add(bytes), Bytes::new())
+            }
         };
         Self { bytes, source }
     }
@@ -538,6 +586,7 @@ impl Content {
         match &mut self.source {
             Source::File(_, left) => left.start = left.start.saturating_add(bytes),
             Source::Object(object) => object.skip(bytes),
+            Source::Computed(_, left, ready) => (left.start, *ready) = (left.start.saturating_add(bytes), Bytes::new()),
         }
     }
 

@@ -2,13 +2,16 @@
 //!
 //! | name | what |
 //! |---|---|
-//! | `MACHINE/TAKEN-ORIGIN-INDEX.tar` | a backup |
+//! | `MACHINE/TAKEN-ORIGIN-INDEX.tar` | a backup, or its [recipe](crate::shared) |
+//! | `MACHINE/chunks-ORIGIN/HASH.pack` | chunks that recipes name |
+//! | `MACHINE/uses-ORIGIN-LAST-DIGEST` | says that a segment names this module, so that none has to be read to find that out |
 //! | `MACHINE/log-ORIGIN/LAST-FIRST-TIME.segment` | a segment of the log. `LAST` has 20 digits, so that newer ones can be listed alone |
 //! | `_cluster/CLUSTER-INDEX-TIME-SINCE.records` | the cluster's records |
-//! | `_cluster/CLUSTER-DIGEST.wasm` | a module that they name |
+//! | `_cluster/CLUSTER-DIGEST.wasm` | a module that records, recipes or segments name |
 
 use std::time::SystemTime;
 
+use telegraft_ports::Digest;
 use telegraft_raft::Index;
 
 use super::{Listed, Location};
@@ -34,9 +37,52 @@ pub fn records_in(location: &Location) -> Location {
     location.within(RECORDS)
 }
 
-/// The name of the file with a module that a cluster's records name.
+/// The name of the file with a module of a cluster.
 pub fn module_file(cluster: &str, digest: &str) -> String {
     format!("{cluster}-{digest}.wasm")
+}
+
+/// The module in the file with this name; `None` for other files, also for those of other clusters.
+pub fn module_in(cluster: &str, name: &str) -> Option<Digest> {
+    name.strip_prefix(cluster)?.strip_prefix('-')?.strip_suffix(".wasm")?.parse().ok()
+}
+
+/// The beginning of the cluster's id in an origin.
+pub fn cluster_of(origin: &str) -> &str {
+    origin.split_once('.').map_or(origin, |(cluster, _)| cluster)
+}
+
+/// The end of the name of a pack.
+pub const PACK_SUFFIX: &str = ".pack";
+
+/// The location of the packs of one origin, within that of a machine.
+pub fn packs_in(location: &Location, origin: &str) -> Location {
+    location.within(&format!("chunks-{origin}"))
+}
+
+/// A segment's use of a module.
+#[derive(Clone, Debug)]
+pub struct Use {
+    /// See [`Kept::origin`].
+    pub origin: String,
+    /// The segment's last entry.
+    pub last: Index,
+    /// The module.
+    pub module: Digest,
+}
+
+impl Use {
+    /// The name of its file.
+    pub fn name(&self) -> String {
+        format!("uses-{}-{}-{}", self.origin, self.last, self.module)
+    }
+
+    /// The use with this name; `None` for other files.
+    pub fn named(name: &str) -> Option<Self> {
+        let (origin, rest) = name.strip_prefix("uses-")?.split_once('-')?;
+        let (last, module) = rest.split_once('-')?;
+        Some(Self { origin: origin.to_owned(), last: last.parse().ok()?, module: module.parse().ok()? })
+    }
 }
 
 /// A file of records that a host has written. Those of one cluster sort from the oldest to the newest.

@@ -213,8 +213,9 @@ async fn an_earlier_time_has_its_machines_and_settings_but_no_revoked_token() ->
     ensure!(late.code == 1 && late.stderr.contains("--at latest"), "{late:?}");
     let early = site.try_sh(&cluster, "telegraft restore backups --all").await?;
     ensure!(early.code != 0 && early.stderr.contains("`telegraft cluster init --from backups"), "{early:?}");
-    // A damaged backup stands for any interruption.
-    let damage = "cp -r backups/gone whole; for file in backups/gone/*.tar; do printf x | dd of=$file bs=1 seek=9000 conv=notrunc; done";
+    // A damaged backup stands for any interruption. In a complete file, only its restore finds that.
+    let damage = "cp -r backups/gone whole; for file in backups/gone/*.tar; do
+        telegraft backup $file --from $file; printf x | dd of=$file bs=1 seek=9000 conv=notrunc; done";
     site.sh(&cluster, damage).await?;
     let begun =
         site.try_sh(&cluster, &format!("telegraft cluster init --from backups --at {then} --hold-alarms")).await?;

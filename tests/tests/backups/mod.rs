@@ -5,6 +5,7 @@ mod ends;
 mod pipes;
 mod points;
 mod safety;
+pub mod shared;
 mod site;
 mod whole;
 

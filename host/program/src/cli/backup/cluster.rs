@@ -12,6 +12,7 @@ use telegraft_cli_base::{
     connect::Connection,
     failure::{Failure, in_one_line},
     machines,
+    operation::Operation,
     streams::stderr_line,
 };
 use telegraft_directory::{MAIN_NAME, RESTORES_LEVEL, records::counts};
@@ -93,9 +94,12 @@ pub async fn receive(
     let (cluster, saved, logged, unreached) = Default::default();
     let mut saving =
         Saving { connection, prefix, survivor, adds_logs, writer, bar, bytes: 0, cluster, saved, logged, unreached };
-    let (listed, behind) = saving.save_moment(first.clone()).await.map_err(|failure| failure.after(INCOMPLETE))?;
-    let Saving { writer, bar, cluster, mut saved, unreached, .. } = saving;
-    bar.finish_and_clear();
+    let operation = Operation::repeatable("backing up").with_bar(saving.bar.clone()).counting("machines");
+    let (listed, behind) = operation
+        .wait(Box::pin(saving.save_moment(first.clone())))
+        .await
+        .map_err(|failure| failure.after(INCOMPLETE))?;
+    let Saving { writer, cluster, mut saved, unreached, .. } = saving;
     let with_kept_states = saved.values().filter(|(_, info)| info.has_kept_state());
     note_kept_states(&with_kept_states.map(|(_, info)| &*info.machine).collect::<Vec<_>>());
     let has_one_moment = adds_logs && behind.is_empty();
@@ -298,7 +302,7 @@ impl<W: Write> Saving<'_, W> {
         loop {
             let (survivor, keeps_log) = (self.survivor, self.adds_logs);
             let request = own.request_within(
-                BackupMachine { machine: machine.name.clone(), survivor, keeps_log, log_after },
+                BackupMachine { machine: machine.name.clone(), survivor, keeps_log, log_after, keeps_pages: false },
                 TIMEOUT,
             );
             let status = match own.machines().backup(request).await {

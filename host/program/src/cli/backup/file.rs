@@ -9,7 +9,7 @@ use std::{
 use comfy_table::Cell;
 use indicatif::HumanBytes;
 use serde_json::json;
-use telegraft_backup::{Content, Location, Reader};
+use telegraft_backup::{Content, Location, Reader, shared::open_backup};
 use telegraft_cli_base::{
     failure::Failure,
     files::{is_stream, not_read},
@@ -239,8 +239,10 @@ pub fn note_kept_states(machines: &[&str]) {
 }
 
 async fn open(file: &Path) -> Result<Content, Failure> {
-    let (location, name) = place(file)?;
-    location.read(&name).await.map_err(|why| unusable(&why))
+    // A scheduled backup needs the files beside it, not those beside a link to it.
+    let real = file.is_symlink().then(|| file.canonicalize().ok()).flatten();
+    let (location, name) = place(real.as_deref().unwrap_or(file))?;
+    open_backup(&location, &name).await.map_err(|why| unusable(&why))
 }
 
 /// The location of a file, and its name there.

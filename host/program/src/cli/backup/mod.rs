@@ -41,6 +41,7 @@ use telegraft_cli_base::{
     connect::{Connection, Target},
     failure::Failure,
     files, machines,
+    operation::Operation,
     output::Output,
     streams::stderr_line,
 };
@@ -57,6 +58,7 @@ use self::{
     put::{Continues, REPLICAS, Wanted, drop_leftover, live_index, put, put_replayed, scratch},
     replay::Replay,
     whole::Options,
+    write::Source,
 };
 use crate::cli::{
     held::{AlarmHold, Held},
@@ -78,6 +80,9 @@ pub struct BackupArgs {
     /// Save what this host has, without a majority. The backup is marked as possibly old
     #[arg(long)]
     survivor: bool,
+    /// Copy this backup instead of asking a host. The copy of a scheduled backup is complete by itself
+    #[arg(long, value_name = "FILE", conflicts_with = "survivor")]
+    from: Option<PathBuf>,
     #[command(subcommand)]
     command: Option<BackupCommand>,
 }
@@ -152,9 +157,16 @@ pub async fn backup(target: &Target, args: &BackupArgs, output: Output) -> Resul
         }
         (Some(BackupCommand::List { folder }), _) => list::run(folder, output).await,
         (Some(BackupCommand::Verify { file }), _) => {
-            show(&verify_file(file).await?, "complete and undamaged: ", output)
+            let contents = Operation::repeatable("checking the backup").wait(verify_file(file)).await?;
+            show(&contents, "complete and undamaged: ", output)
         }
-        (None, Some(file)) => write::run(target, file, (args.compress, args.survivor), output).await,
+        (None, Some(file)) => {
+            let source = args.from.as_deref().map_or(Source::Hosts { target, survivor: args.survivor }, Source::File);
+            if args.from.is_some() && !target.machine.is_empty() {
+                return Err(Failure::usage("--from copies the whole backup: leave out --machine"));
+            }
+            write::run(source, file, args.compress, output).await
+        }
         (None, None) => Err(Failure::usage("name the file to write".to_owned())),
     }
 }

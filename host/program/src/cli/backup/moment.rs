@@ -13,6 +13,7 @@ use telegraft_cli_base::{
     connect::Connection,
     failure::Failure,
     machines,
+    operation::Operation,
     output::{counted, grouped},
     streams::stderr_line,
 };
@@ -242,8 +243,12 @@ pub struct Arriving<'a> {
 /// that for programs.
 pub async fn compare(connection: &Connection, arriving: &[Arriving<'_>]) -> Vec<Value> {
     let replaced: BTreeSet<&str> = arriving.iter().map(|one| one.replaces).collect();
-    let running = machines::all(connection, "").await.unwrap_or_default().into_iter().map(|machine| machine.name);
-    let (leaving, staying): (Vec<_>, Vec<_>) = running.partition(|name| replaced.contains(name.as_str()));
+    let running = async |prefix: &str, is_replaced: bool| {
+        let names = machines::all(connection, prefix).await.unwrap_or_default().into_iter().map(|machine| machine.name);
+        names.filter(|name| replaced.contains(name.as_str()) == is_replaced).collect::<Vec<_>>()
+    };
+    // A machine without calls does not concern the others, of which there may be thousands.
+    let leaving = running(if let [only] = arriving { only.replaces } else { "" }, true).await;
     let leaving: BTreeMap<_, _> =
         ask(connection, leaving).await.0.into_iter().map(|(name, _, told)| (name, told)).collect();
     let ledgers = arriving.iter().map(|one| one.timeline.ledger()).chain(leaving.values().map(|told| &told.ledger));
@@ -258,7 +263,7 @@ pub async fn compare(connection: &Connection, arriving: &[Arriving<'_>]) -> Vec<
         Party { name, origins, complete_us: timeline.time_us(), timeline, is_missing: false }
     };
     let mut moment = Moment { parties: arriving.iter().map(party).collect() };
-    let (staying, silent) = ask(connection, staying).await;
+    let (staying, silent) = ask(connection, running("", false).await).await;
     add_running(&mut moment, staying);
     for (at, one) in arriving.iter().enumerate() {
         leaving.get(one.replaces).inspect(|old| moment.replaces(at, &old.ledger));
@@ -370,7 +375,7 @@ pub async fn compare_backup(
     // The host refuses a backup that cannot be read, and says why.
     let Some(info) = info else { return Vec::new() };
     let origin = origin_id(if info.origin.is_empty() { origin } else { &info.origin });
-    match of_backup(backup).await {
+    match Operation::repeatable("reading the calls in the backup").wait(of_backup(backup)).await {
         Ok(timeline) => {
             compare(
                 connection,

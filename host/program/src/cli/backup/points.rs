@@ -13,6 +13,7 @@ use serde_json::{Value, json};
 use telegraft_backup::{
     Location,
     names::{Archived, Kept, archive_in, end_of, machine_of, segments_after},
+    shared::open_backup,
 };
 use telegraft_machine::{BadBackup, inspect_backup};
 use telegraft_raft::Index;
@@ -192,7 +193,7 @@ impl Past {
 
     /// The first and the last state that can be restored from a backup.
     async fn range_from(&self, kept: &Kept) -> anyhow::Result<(Moment, Moment)> {
-        let info = self.location.read(&kept.name()).await?.read(inspect_backup).await?;
+        let info = open_backup(&self.location, &kept.name()).await?.read(inspect_backup).await?;
         let from = Moment { index: kept.index, time_us: info.map_err(|bad| self.unusable(kept, bad))?.time_us };
         let index = end_of(&self.segments, from.index);
         let times = self.segments.iter().filter(|segment| segment.last <= index).map(|segment| segment.time_us);

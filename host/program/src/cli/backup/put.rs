@@ -109,7 +109,7 @@ pub async fn put_replayed(
         newest = newest.max(live_index(connection, wanted.name).await.unwrap_or(0));
     }
     let at = Moment { index: state.index(), time_us: state.time_us() };
-    let (content, index) = written(state, folder, newest).await?;
+    let (content, index) = Operation::repeatable("copying the state").wait(written(state, folder, newest)).await?;
     Ok((put(connection, content, wanted, replace.then_some(Continues::AfterBackup), force).await?, at, index))
 }
 
@@ -175,6 +175,7 @@ pub async fn send(
         bar.set_style(style);
     }
     let operation = Operation::new("restoring the machine", &format!("machine list {name}")).with_bar(bar.clone());
+    let operation = if shows_progress { operation.counting("bytes") } else { operation };
     let (name, origin, former_names) = (name.to_owned(), origin.to_owned(), former_names.to_vec());
     let (seen, head) = (
         bar,

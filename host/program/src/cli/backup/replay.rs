@@ -7,8 +7,9 @@ use indicatif::{ProgressBar, ProgressStyle};
 use telegraft_backup::{
     Content,
     names::{Archived, Kept, archive_in, end_of},
+    shared::{open_backup, read_module},
 };
-use telegraft_cli_base::{failure::Failure, streams::stderr_line};
+use telegraft_cli_base::{failure::Failure, operation::Operation, streams::stderr_line};
 use telegraft_machine::{
     BadBackup, SavedMachine, Segment, engine_name, inspect_backup, origin_id, read_backup,
     trial::{RollForward, Unconfirmed},
@@ -122,7 +123,7 @@ impl Replay {
     ///
     /// If it cannot be opened.
     pub async fn beginning(&self) -> anyhow::Result<Content> {
-        self.past.location.read(&self.backup.name()).await
+        open_backup(&self.past.location, &self.backup.name()).await
     }
 
     /// Whether the entries after that backup show calls between machines; `None` if there are no such entries.
@@ -171,7 +172,9 @@ impl Replay {
         if let Ok(style) = ProgressStyle::with_template("{msg} {wide_bar} {human_pos}/{human_len} entries") {
             bar.set_style(style);
         }
-        let state = self.apply_all(compiler, folder, &bar).await;
+        let operation = Operation::repeatable("replaying the archive").with_bar(bar.clone()).counting("entries");
+        let replay = Box::pin(self.apply_all(compiler, folder, &bar));
+        let state = if shows_progress { operation.wait(replay).await } else { replay.await };
         bar.finish_and_clear();
         match state {
             Ok(state) => Ok(state),
@@ -239,7 +242,8 @@ impl Replay {
             };
         }
         let Some(next) = next else { return Ok(false) };
-        let Ok(info) = self.past.location.read(&next.name()).await?.read(inspect_backup).await? else {
+        let Ok(next) = open_backup(&self.past.location, &next.name()).await else { return Ok(false) };
+        let Ok(info) = next.read(inspect_backup).await? else {
             return Ok(false);
         };
         Ok(copy.compare_with(&info).map_err(|stopped| stopped.why)?)
@@ -262,11 +266,14 @@ impl Replay {
     async fn read(&self, archived: Archived) -> anyhow::Result<Segment> {
         let origin = self.past.origin.clone();
         let content = archive_in(&self.past.location, &origin).read(&archived.name()).await?;
-        let segment = content.read(move |file| Segment::read(file, &origin)).await??;
+        let mut segment = content.read(move |file| Segment::read(file, &origin)).await??;
         ensure!(
             Archived::of(segment.indexes(), segment.time_us()) == archived,
             "it has other entries than its name says"
         );
+        for digest in segment.take_shared() {
+            segment.add_module(read_module(&self.past.location, &self.past.origin, digest).await?);
+        }
         Ok(segment)
     }
 }

@@ -12,6 +12,7 @@ use telegraft_cli_base::{
     connect::{Connection, Target},
     failure::Failure,
     files::{self, Destination},
+    operation::Operation,
     output::{Output, quoted},
     streams::stderr_line,
 };
@@ -26,7 +27,7 @@ use super::{
     cluster::{self, TIMEOUT},
     compression::Compression,
     contents::Contents,
-    file::{lacking_in, not_written, note_kept_states, place, show},
+    file::{Backup, lacking_in, not_written, note_kept_states, place, show, unusable},
     stream,
 };
 use crate::cli::many::is_prefix;
@@ -36,19 +37,24 @@ const AS_SURVIVOR: &str =
     "without a majority, `telegraft backup --survivor` saves what this host has, which may be old";
 /// Number of bytes at the beginning of a machine's backup that have its description, which may have 16 MiB.
 const HEAD_BYTES_MAX: usize = 17 << 20;
+/// Bytes of another backup that are copied at a time.
+const PART_BYTES: usize = 256 << 10;
 
-/// Writes a backup of the machine or the prefix that the target names, or of the whole cluster. With `survivor`, no majority is
-/// needed.
+/// Where a backup comes from.
+#[derive(Clone, Copy)]
+pub enum Source<'a> {
+    /// The machine or the prefix that the target names, or the whole cluster. With `survivor`, no majority is needed.
+    Hosts { target: &'a Target, survivor: bool },
+    /// Another backup.
+    File(&'a Path),
+}
+
+/// Writes a backup.
 ///
 /// # Errors
 ///
 /// Returns the cluster's refusal, or why the file cannot be written. Also fails if the backup was written, but lacks something.
-pub async fn run(
-    target: &Target,
-    file: &Path,
-    (asked, survivor): (Option<Compression>, bool),
-    output: Output,
-) -> Result<(), Failure> {
+pub async fn run(source: Source<'_>, file: &Path, asked: Option<Compression>, output: Output) -> Result<(), Failure> {
     let compression = asked.unwrap_or_else(|| {
         Compression::of_name(file).unwrap_or_else(|ending| {
             stderr_line(format_args!("warning: the backup is not compressed as {ending}: use the ending .gz or .zst"));
@@ -60,9 +66,9 @@ pub async fn run(
         false => Destination::of(file).map_err(|error| Failure::usage(files::not_written(file, &error).message))?,
     };
     let lacking = match destination {
-        Destination::Stream(stream) => receive(target, (compression, survivor), stream).await?,
+        Destination::Stream(stream) => receive(source, compression, stream).await?,
         Destination::File(real) => {
-            let (contents, lacking) = write(target, (compression, survivor), real).await?;
+            let (contents, lacking) = write(source, compression, real).await?;
             show(&contents, &format!("{} has ", quoted(file)), output)?;
             lacking
         }
@@ -79,7 +85,7 @@ pub async fn run(
 }
 
 /// Writes a backup to a file. An existing one is replaced only by a complete one.
-async fn write(target: &Target, how: (Compression, bool), file: PathBuf) -> Result<(Contents, Vec<String>), Failure> {
+async fn write(source: Source<'_>, how: Compression, file: PathBuf) -> Result<(Contents, Vec<String>), Failure> {
     let failed = |e: anyhow::Error| Failure::usage(format!("cannot write {}: {e:#}", file.display()));
     // Not SIGHUP: a handler would undo `nohup`.
     let on = |kind| signal(kind).map_err(|error| Failure::refused(format!("cannot install signal handlers: {error}")));
@@ -94,9 +100,10 @@ async fn write(target: &Target, how: (Compression, bool), file: PathBuf) -> Resu
         _ = terminate.recv() => return interrupted(),
     };
     let write = async {
-        let lacking = receive(target, how, &draft).await?;
+        let lacking = receive(source, how, &draft).await?;
         let (written, shown) = (draft.written().map_err(|e| failed(e.into()))?, file.clone());
-        let verified = spawn_blocking(move || stream::verify(&shown, written, None)).await;
+        let verified = spawn_blocking(move || stream::verify(&shown, written, None));
+        let verified = Operation::repeatable("checking the backup").wait(verified).await;
         let contents = verified.map_err(|e| failed(e.into()))??;
         finish(&draft, &name).await.map(|()| (contents, lacking)).map_err(failed)
     };
@@ -116,17 +123,19 @@ async fn finish(draft: &Draft, name: &str) -> anyhow::Result<()> {
     if let Ok(style) = ProgressStyle::with_template("uploading {wide_bar} {bytes}/{total_bytes}") {
         bar.set_style(style);
     }
-    let finished = draft.finish(name, &|bytes| bar.inc(bytes)).await;
-    bar.finish_and_clear();
-    finished
+    let operation = Operation::repeatable("storing the backup").with_bar(bar.clone()).counting("bytes");
+    operation.wait(draft.finish(name, &|bytes| bar.inc(bytes))).await
 }
 
 /// Receives a backup. Returns what it lacks.
-async fn receive(
-    target: &Target,
-    (compression, survivor): (Compression, bool),
-    to: impl Write,
-) -> Result<Vec<String>, Failure> {
+async fn receive(source: Source<'_>, compression: Compression, to: impl Write) -> Result<Vec<String>, Failure> {
+    let (target, survivor) = match source {
+        Source::Hosts { target, survivor } => (target, survivor),
+        Source::File(file) => {
+            let copied = Operation::repeatable("copying the backup").wait(copy(file, compression, to)).await;
+            return copied.map(|()| Vec::new());
+        }
+    };
     let connection = target.connect().await?;
     let mut to = compression.writer(to).map_err(not_written)?;
     let received = match connection.machine.is_empty() || is_prefix(&connection.machine) {
@@ -140,6 +149,18 @@ async fn receive(
     to.finish().map(|()| lacking).map_err(not_written)
 }
 
+async fn copy(file: &Path, compression: Compression, to: impl Write) -> Result<(), Failure> {
+    let mut content = Backup::open(file, false).await?.content_of(None);
+    let mut to = compression.writer(to).map_err(not_written)?;
+    loop {
+        let part = content.next(PART_BYTES).await.map_err(|why| unusable(&why))?;
+        if part.is_empty() {
+            return to.finish().map_err(not_written);
+        }
+        to.plain().write_all(&part).map_err(not_written)?;
+    }
+}
+
 async fn receive_machine(connection: &Connection, survivor: bool, to: &mut dyn Write) -> Result<Vec<String>, Failure> {
     let request = connection.request_within(
         BackupMachine { machine: connection.machine.clone(), survivor, ..BackupMachine::default() },
@@ -148,18 +169,23 @@ async fn receive_machine(connection: &Connection, survivor: bool, to: &mut dyn W
     let failed = |status| Failure::of_read("the backup", &status);
     let mut parts = connection.machines().backup(request).await.map_err(failed)?.into_inner();
     let bar = ProgressBar::new_spinner();
-    if let Ok(style) = ProgressStyle::with_template("{spinner} backing up: {bytes}, {binary_bytes_per_sec}") {
+    if let Ok(style) = ProgressStyle::with_template("{spinner} backing up: {bytes}, {binary_bytes_per_sec}, {elapsed}")
+    {
         bar.set_style(style);
     }
     let mut head = Vec::new();
-    while let Some(part) = parts.message().await.map_err(failed)? {
-        to.write_all(&part.data).map_err(not_written)?;
-        bar.inc(part.data.len() as u64);
-        if head.len() < HEAD_BYTES_MAX {
-            head.extend_from_slice(&part.data);
+    let receive = async {
+        while let Some(part) = parts.message().await.map_err(failed)? {
+            to.write_all(&part.data).map_err(not_written)?;
+            bar.inc(part.data.len() as u64);
+            if head.len() < HEAD_BYTES_MAX {
+                head.extend_from_slice(&part.data);
+            }
         }
-    }
-    bar.finish_and_clear();
+        Ok::<_, Failure>(())
+    };
+    // The host copies the state before it sends anything.
+    Operation::repeatable("backing up").with_bar(bar.clone()).wait(receive).await?;
     // A later version's format is passed on, even if this one cannot read it.
     let Ok(info) = inspect_backup(&head[..]) else { return Ok(Vec::new()) };
     note_kept_states(info.has_kept_state().then_some(&*info.machine).as_slice());

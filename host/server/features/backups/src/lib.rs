@@ -3,7 +3,8 @@
 //! | module | owns |
 //! |---|---|
 //! | `state`, `needs` | what this host has for them; what each archive still needs |
-//! | `schedule` | backups at intervals |
+//! | `schedule`, `write` | when a backup is due; writing it |
+//! | `packs`, `modules` | the files that backups share: their checks, and their removal |
 //! | `archive` | the archives of logs |
 //! | `records` | the cluster's records in backups, and their restoration |
 //! | `recorder` | the files of these in `backups.folder` |
@@ -15,7 +16,9 @@
 #![deny(unsafe_code)]
 
 pub mod archive;
+mod modules;
 mod needs;
+mod packs;
 mod place;
 mod recorder;
 pub mod records;
@@ -24,6 +27,7 @@ pub mod send;
 mod source;
 mod state;
 mod status;
+mod write;
 
 use std::sync::Arc;
 

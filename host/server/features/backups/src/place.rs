@@ -1,22 +1,30 @@
 //! The place of one machine in `backups.folder`: finds its backups, and removes the files that are no longer needed.
 
-use std::time::{Duration, SystemTime};
+use std::{
+    io::Write as _,
+    sync::Arc,
+    time::{Duration, SystemTime},
+};
 
+use bytes::Bytes;
 use futures::{StreamExt as _, TryStreamExt as _};
 use telegraft_backup::{
-    Draft, Listed, Location,
-    names::{Archived, Kept, archive_in, machine_in},
+    Listed, Location,
+    names::{Archived, Kept, Use, archive_in, machine_in},
+    shared::{Found, Recipe},
 };
+use telegraft_ports::chain;
 use telegraft_proto::internal::MachineRecord;
 use telegraft_raft::{Index, NodeId};
 use telegraft_server_member::host::state::HostState;
+use tokio::task::spawn_blocking;
 
 /// Beginning of the name of the file that a host is writing, before the host's id.
 pub(super) const UNFINISHED: &str = "unfinished-";
 /// Time without a write after which such a file is a leftover.
 const WRITE_PAUSE_MAX: Duration = Duration::from_secs(600);
-/// Number of segments that are removed at a time. A day may have thousands.
-const REMOVALS_AT_ONCE: usize = 8;
+/// Number of files that are removed at a time. A day may have thousands of segments.
+pub(super) const REMOVALS_AT_ONCE: usize = 8;
 
 /// The backups of one machine, and its archived log.
 #[derive(Clone, Debug)]
@@ -51,7 +59,7 @@ impl Place {
         self.location.create().await?;
         let listed = self.location.list().await?;
         let mut is_being_written = false;
-        for Listed { name, modified } in listed.iter().filter(|file| file.name.starts_with(UNFINISHED)) {
+        for Listed { name, modified, .. } in listed.iter().filter(|file| file.name.starts_with(UNFINISHED)) {
             let is_leftover = is_abandoned(*modified) || name == own;
             // Those of another cluster are no reason to wait.
             is_being_written |= !is_leftover && name.starts_with(&self.draft_prefix());
@@ -72,15 +80,32 @@ impl Place {
         format!("{}{host}", self.draft_prefix())
     }
 
-    /// Gives a complete backup its name, and removes those that are no longer kept.
-    pub async fn finish(
-        &self,
-        new: &Draft,
-        (taken, index): (SystemTime, Index),
-        host: &HostState,
-    ) -> anyhow::Result<()> {
-        let name = self.file_name(taken, index);
-        new.finish(&name, &|_| {}).await?;
+    /// The names of the backups, the oldest first; `None` while there is a draft other than `own`.
+    pub async fn settled(&self, own: &str) -> anyhow::Result<Option<Vec<String>>> {
+        let (listed, prefix) = (self.location.list().await?, self.draft_prefix());
+        let is_settled = listed.iter().all(|file| file.name == own || !file.name.starts_with(&prefix));
+        Ok(is_settled.then(|| self.kept(listed).iter().map(Kept::name).collect()))
+    }
+
+    /// The name of the newest backup.
+    pub async fn newest(&self) -> anyhow::Result<Option<String>> {
+        Ok(self.kept(self.location.list().await?).last().map(Kept::name))
+    }
+
+    /// The recipe in the backup with this name. It is empty if there is none to use, which must not prevent the next backup.
+    pub async fn recipe(&self, name: &str) -> Recipe {
+        let error = match async { Recipe::find(self.location.read(name).await?).await }.await {
+            Ok(Found::Recipe(recipe)) => return recipe,
+            Ok(Found::Other(_)) => return Recipe::default(),
+            Ok(Found::Damaged) => "it is damaged".to_owned(),
+            Err(error) => chain(&*error),
+        };
+        tracing::warn!(error, file = name, "a backup cannot be used, so the next one shares no chunks with it");
+        Recipe::default()
+    }
+
+    /// Removes the backups that are no longer kept, now that there is a new one with this name.
+    pub async fn remove_surplus(&self, name: &str, host: &HostState) -> anyhow::Result<()> {
         let all = self.kept(self.location.list().await?);
         for old in surplus(&all, host.settings.backups.interval, host.settings.backups.kept.max(1))
             .filter(|old| old.name() != name)
@@ -92,10 +117,12 @@ impl Place {
 
     /// Removes the segments that end before the oldest backup, and leftovers. Returns whether the archive had any files.
     pub async fn prune_archive(&self) -> anyhow::Result<bool> {
-        let (archive, (oldest, _)) = (&self.archive(), self.backed_up().await?.unwrap_or_default());
+        let (archive, beside) = (&self.archive(), self.location.list().await?);
+        let mut uses: Vec<Use> = beside.iter().filter_map(|file| Use::named(&file.name)).collect();
+        let oldest = self.kept(beside).iter().map(|kept| kept.index).min().unwrap_or(0);
         let listed = archive.list_after("0").await?;
         let had_files = !listed.is_empty();
-        let prune = |Listed { name, modified }| async move {
+        let prune = |Listed { name, modified, .. }| async move {
             match Archived::named(&name) {
                 Some(segment) if segment.last <= oldest => archive.remove(&name).await,
                 None if name.starts_with(UNFINISHED) && is_abandoned(modified) => archive.discard(&name).await,
@@ -103,10 +130,15 @@ impl Place {
             }
         };
         futures::stream::iter(listed).map(prune).buffer_unordered(REMOVALS_AT_ONCE).try_collect::<()>().await?;
+        uses.retain(|one| one.origin == self.origin && one.last <= oldest);
+        for ended in uses {
+            self.location.remove(&ended.name()).await?;
+        }
         Ok(had_files)
     }
 
-    fn file_name(&self, taken: SystemTime, index: Index) -> String {
+    /// The name of a backup.
+    pub fn file_name(&self, taken: SystemTime, index: Index) -> String {
         Kept { taken, origin: self.origin.clone(), index }.name()
     }
 
@@ -134,6 +166,23 @@ fn surplus(all: &[Kept], interval: Duration, kept: usize) -> impl Iterator<Item 
     }
     let oldest = regular.iter().rev().nth(kept - 1).copied().unwrap_or(0);
     (0..oldest).chain(early.into_iter().rev().skip(kept).filter(move |at| *at > oldest)).map(|at| &all[at])
+}
+
+/// Writes a file that others need not wait for.
+pub(super) async fn put(place: &Location, host: &HostState, name: &str, content: Bytes) -> anyhow::Result<()> {
+    let draft = format!("{UNFINISHED}{:016x}", rand::random::<u64>());
+    let draft = Arc::new(place.begin_unseen(&draft, (&host.settings.data_dir, host.left_by_copies())).await?);
+    let to = draft.clone();
+    let write = async {
+        spawn_blocking(move || (&*to).write_all(&content)).await??;
+        draft.finish(name, &|_| {}).await
+    };
+    let written = write.await;
+    if written.is_err() {
+        draft.discard().await;
+    }
+    draft.close();
+    written
 }
 
 /// Whether the writer of an unfinished file with this time of modification has ended.

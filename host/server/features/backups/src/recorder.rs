@@ -3,13 +3,10 @@
 //! index of the directory is the newest.
 
 use std::{
-    collections::BTreeSet,
-    io::Write as _,
     sync::Arc,
     time::{Duration, Instant},
 };
 
-use bytes::Bytes;
 use telegraft_backup::{
     Listed, Location,
     names::{Recorded, module_file, records_in},
@@ -27,7 +24,7 @@ use telegraft_server_outside::keys::KeyFile;
 use tokio::task::spawn_blocking;
 
 use crate::{
-    place::{UNFINISHED, is_abandoned},
+    place::{UNFINISHED, is_abandoned, put},
     records::saved,
     state::Backups,
 };
@@ -165,23 +162,7 @@ async fn newest(place: &Location, files: &[Recorded]) -> anyhow::Result<Option<(
     Ok(None)
 }
 
-async fn put(place: &Location, host: &HostState, name: &str, content: Bytes) -> anyhow::Result<()> {
-    let draft = format!("{UNFINISHED}{:016x}", rand::random::<u64>());
-    let draft = Arc::new(place.begin_unseen(&draft, (&host.settings.data_dir, host.left_by_copies())).await?);
-    let to = draft.clone();
-    let write = async {
-        spawn_blocking(move || (&*to).write_all(&content)).await??;
-        draft.finish(name, &|_| {}).await
-    };
-    let written = write.await;
-    if written.is_err() {
-        draft.discard().await;
-    }
-    draft.close();
-    written
-}
-
-/// Removes leftovers, the surplus of this cluster's `files`, and the modules that only those had.
+/// Removes leftovers, and the surplus of this cluster's `files`.
 async fn prune(place: &Location, host: &HostState, listed: &[Listed], files: &[Recorded]) -> anyhow::Result<()> {
     let backups = &host.settings.backups;
     let kept_for = backups.interval.saturating_mul(u32::try_from(backups.kept.saturating_add(1)).unwrap_or(u32::MAX));
@@ -192,21 +173,6 @@ async fn prune(place: &Location, host: &HostState, listed: &[Listed], files: &[R
     }
     for file in listed.iter().filter(|file| file.name.starts_with(UNFINISHED) && is_abandoned(file.modified)) {
         place.discard(&file.name).await?;
-    }
-    if files.iter().all(|file| kept.iter().any(|other| other.since_us == file.since_us)) {
-        return Ok(());
-    }
-    let (cluster, mut used) = (host.cluster_prefix(), BTreeSet::new());
-    for file in kept {
-        let Some((_, records)) = newest(place, std::slice::from_ref(file)).await? else { continue };
-        used.extend(records::modules(&records).iter().map(|digest| module_file(&cluster, &digest.to_string())));
-    }
-    // Another host may be about to write the records that have a new module.
-    let is_module = |name: &str| name.starts_with(&cluster) && name.ends_with(".wasm");
-    for file in
-        listed.iter().filter(|file| is_module(&file.name) && !used.contains(&file.name) && is_abandoned(file.modified))
-    {
-        place.remove(&file.name).await?;
     }
     Ok(())
 }

@@ -9,15 +9,13 @@ use std::{
 };
 
 use anyhow::Context as _;
-use telegraft_backup::{Draft, Location, names::Kept};
+use telegraft_backup::{Draft, Location, names::Kept, shared::Recipe};
 use telegraft_directory::DIRECTORY_GROUP;
-use telegraft_machine::read_backup;
 use telegraft_ports::chain;
 use telegraft_proto::internal::MachineRecord;
 use telegraft_server_cluster::machines::Machines;
-use tokio::task::spawn_blocking;
 
-use crate::{archive, place::Place, recorder, source::Source, state::Backups};
+use crate::{archive, modules, place::Place, recorder, source::Source, state::Backups, write::Writing};
 
 /// Interval at which to look which backups are due, unless `backups.interval` is shorter.
 const INTERVAL: Duration = Duration::from_secs(60);
@@ -32,7 +30,12 @@ pub async fn write_at_intervals(all: Arc<Backups>, machines: Arc<Machines>) {
     if let Some(location) = &all.location {
         let (archives, records) =
             (archive::write_to(&all, location, &machines), recorder::write_to(&all, location, &machines));
-        tokio::join!(write_to(&all, location, &machines), archives, records);
+        tokio::join!(
+            write_to(&all, location, &machines),
+            archives,
+            records,
+            modules::remove_at_intervals(location, &machines)
+        );
     }
 }
 
@@ -85,56 +88,69 @@ async fn keep_current(
     };
     let current_at = newest.as_ref().map(|newest| newest.taken);
     let from = all.archives.of_group(record.group).map_or(0, |(_, archive)| archive.backup_from());
+    let last = newest.as_ref().map(Kept::name);
     let newest = newest.filter(|newest| newest.index >= from);
     let interval = host.settings.backups.interval;
     // The leader has the most work, so it waits until followers that share the location have looked.
     let leads = record.voters.len() > 1 && machines.of_group(record.group).is_some_and(|machine| machine.group.leads());
     let between_looks = if matches!(location, Location::Bucket(_)) { BUCKET_INTERVAL } else { INTERVAL };
-    let delay = if leads { (between_looks * 3 / 2).min(interval / 10) } else { Duration::ZERO };
-    let is_fresh = |at: SystemTime| at.elapsed().is_ok_and(|age| age < interval.saturating_add(delay));
-    if is_being_written || newest.as_ref().is_some_and(|newest| is_fresh(newest.taken)) {
+    let delay = (between_looks * 3 / 2).min(interval / 10);
+    let age = newest.as_ref().and_then(|newest| newest.taken.elapsed().ok());
+    let is_within = |delays: u32| age.is_some_and(|age| age < interval.saturating_add(delay * delays));
+    if is_being_written || is_within(leads.into()) {
         return (current_at, Ok(()));
     }
-    let begun = SystemTime::now();
-    match write_if_changed(machines, record, &place, newest, begun, &own).await {
-        Ok(()) => (Some(begun), Ok(())),
-        Err(error) => (current_at, Err(error)),
+    let writing = Writing { all, machines, name: &record.name, place: &place, begun: SystemTime::now() };
+    match write_if_changed(&writing, record, (newest, last), is_within(1)).await {
+        Ok(true) => (Some(writing.begun), Ok(())),
+        outcome => (current_at, outcome.map(drop)),
     }
 }
 
+/// `last` is the name of the newest backup, and `newest` is that too unless the archive asks for another. Returns false if this
+/// host leaves the backup to another one.
 async fn write_if_changed(
-    machines: &Machines,
+    writing: &Writing<'_>,
     record: &MachineRecord,
-    place: &Place,
-    newest: Option<Kept>,
-    begun: SystemTime,
-    own: &str,
-) -> anyhow::Result<()> {
-    let (host, name) = (&machines.shared().host, &record.name);
+    (newest, last): (Option<Kept>, Option<String>),
+    may_wait: bool,
+) -> anyhow::Result<bool> {
+    let Writing { machines, name, place, .. } = *writing;
+    let host = &machines.shared().host;
     let source = Source::of(machines, record).context("the machine does not run on this host yet")?;
     let changed = source.newest_change(host, name, Instant::now() + host.settings.requests.timeout).await?;
     if newest.as_ref().is_some_and(|newest| changed <= newest.index) {
-        return Ok(());
+        return Ok(true);
     }
-    let draft = Arc::new(place.location.begin(own, (&*host.settings.data_dir, host.left_by_copies())).await?);
+    let recipe = match &last {
+        Some(last) if modules::shares(host) => place.recipe(last).await,
+        _ => Recipe::default(),
+    };
+    let is_of_another = !recipe.packs.is_empty() && recipe.source != source.host();
+    let preferred = Source::on(host, record, recipe.source).filter(|_| is_of_another);
+    // If that host shares the location, the state need not cross the network.
+    if preferred.is_some() && may_wait {
+        return Ok(false);
+    }
+    let scratch = (&*host.settings.data_dir, host.left_by_copies());
+    let draft = Arc::new(place.location.begin(&place.draft(host.id()), scratch).await?);
     let write = async {
-        source.write(machines, name, &draft).await?;
-        // Check all of it: it may take the place of an older one.
-        let written = draft.written()?;
-        let index = spawn_blocking(move || anyhow::Ok(read_backup(written, None)?.index)).await??;
-        place.finish(&draft, (begun, index), host).await?;
-        anyhow::Ok(index)
+        // Only the draft protects the packs of that recipe.
+        if place.newest().await? != last {
+            return Ok(None);
+        }
+        writing.write(&draft, recipe, (preferred, source)).await.map(Some)
     };
     let written = tokio::select! {
         written = write => written,
         never = keep_fresh(&draft) => match never {},
     };
-    if written.is_err() {
+    if !matches!(written, Ok(Some(_))) {
         // Other hosts would take it for a backup that is being written.
         draft.discard().await;
     }
     draft.close();
-    let index = written?;
+    let Some(index) = written? else { return Ok(false) };
     tracing::info!(machine = name, index, "a backup was written");
     let is_archived = place.prune_archive().await.context("it was written, but older segments remain")?;
     if !is_archived && newest.is_some() && host.settings.backups.archives() && machines.of_group(record.group).is_none()
@@ -144,7 +160,7 @@ async fn write_if_changed(
             "the machine's log is not archived here: a host with a replica needs this backups.folder"
         );
     }
-    Ok(())
+    Ok(true)
 }
 
 /// Shows other hosts that a file is still being written, also while a large state is copied first.

@@ -8,7 +8,7 @@ use std::{
 
 use bytes::Bytes;
 use telegraft_directory::ModuleFiles;
-use telegraft_machine::{BackupInfo, Label, back_up_marked, trial::TrialFolder};
+use telegraft_machine::{BackupInfo, Effort, Images, Label, back_up_images, back_up_marked, trial::TrialFolder};
 use telegraft_proto::v1::{BackupMachine, BackupPart};
 use telegraft_raft::Index;
 use telegraft_server_base::refusal::{Cause, Refusal};
@@ -34,6 +34,8 @@ use crate::{needs::Archive, source::segment_of, state::Backups};
 pub const PART_BYTES: usize = 256 << 10;
 /// Maximum number of messages that wait for the client.
 const PARTS_WAITING_MAX: usize = 4;
+/// How long a host may read nothing of a backup that it uploads meanwhile. It waits for its bucket for minutes.
+const UPLOAD_TIME_MAX: Duration = Duration::from_secs(600);
 
 /// The stream of a backup's parts.
 pub type Parts = ReceiverStream<Result<BackupPart, Refusal>>;
@@ -52,6 +54,10 @@ pub async fn current(
         let through = if exchanges_calls()? { machine.group.applied_index() } else { after };
         return Ok(log(machine.machine, machines.module_files().clone(), (after, through), archive));
     }
+    let kind = match asked.keeps_pages {
+        true => Kind::WithPages(machines.trial_room.enter_for_export().await?),
+        false => Kind::Compact,
+    };
     let room = machines.trial_room.enter().await?;
     machine.check_name()?;
     if let Some(archive) = archive
@@ -60,7 +66,7 @@ pub async fn current(
     {
         archive.lend(Some(machine.group.applied_index()));
     }
-    Ok(begin(machine.machine, room, false))
+    Ok(begin(machine.machine, room, kind))
 }
 
 /// Sends the entries after one index and up to another one, as [`BackupMachine::log_after`] describes.
@@ -72,7 +78,7 @@ fn log(
 ) -> Parts {
     let (parts, queue) = mpsc::channel(PARTS_WAITING_MAX);
     spawn_blocking(move || {
-        let mut to = ToClient(parts.clone(), Handle::current());
+        let mut to = ToClient(parts.clone(), Handle::current(), READ_TIME_MAX);
         let mut send = || {
             while after < through {
                 let segment = segment_of(&machine, &files, after + 1..=through).map_err(io::Error::other)?;
@@ -98,7 +104,7 @@ pub async fn of_survivor(machines: &Machines, name: &str) -> Result<Parts, Refus
     let machine = usable(machines, name)?;
     // Clients may have seen the entries of the open transaction.
     machine.group.refresh().await;
-    Ok(begin(machine, machines.trial_room.enter().await?, true))
+    Ok(begin(machine, machines.trial_room.enter().await?, Kind::PossiblyOld))
 }
 
 fn usable(machines: &Machines, name: &str) -> Result<Arc<Machine>, Refusal> {
@@ -109,16 +115,34 @@ fn usable(machines: &Machines, name: &str) -> Result<Arc<Machine>, Refusal> {
     }
 }
 
-fn begin(machine: Arc<Machine>, (folder, slot): (TrialFolder, OwnedSemaphorePermit), possibly_old: bool) -> Parts {
+/// Which backup is sent.
+enum Kind {
+    Compact,
+    /// See [`BackupMachine::keeps_pages`]. An upload sets its pace, so it has a slot for exports, and soon leaves that for trials.
+    WithPages((TrialFolder, OwnedSemaphorePermit)),
+    /// A survivor's compact one.
+    PossiblyOld,
+}
+
+fn begin(machine: Arc<Machine>, room: (TrialFolder, OwnedSemaphorePermit), kind: Kind) -> Parts {
     let name = machine.host.machine_name(machine.group.id);
     let (parts, queue) = mpsc::channel(PARTS_WAITING_MAX);
     spawn_blocking(move || {
         let (cluster, left) = (&machine.host.member.cluster, machine.host.left_by_copies());
-        let to = BufWriter::with_capacity(PART_BYTES, ToClient(parts.clone(), Handle::current()));
-        let held = machine.call_summary().held;
+        let to = |patience| BufWriter::with_capacity(PART_BYTES, ToClient(parts.clone(), Handle::current(), patience));
+        let (held, possibly_old) = (machine.call_summary().held, matches!(kind, Kind::PossiblyOld));
         let label = Label { cluster, machine: &name, origin: &machine.origin, possibly_old, held };
-        let made = back_up_marked(&machine.reader, (folder.path(), left), label, to, &|| parts.is_closed());
-        drop((folder, slot));
+        let (live, stop) = (&machine.reader, &|| parts.is_closed());
+        let made = if let Kind::WithPages(_slot) = kind {
+            let effort = &mut Effort::in_background(left, stop);
+            let images = Images::stored(live, effort);
+            drop(room);
+            images.and_then(|images| back_up_images(live, images, label, to(UPLOAD_TIME_MAX), effort))
+        } else {
+            let made = back_up_marked(live, (room.0.path(), left), label, to(READ_TIME_MAX), stop);
+            drop(room);
+            made
+        };
         match made {
             Ok(BackupInfo { index, .. }) => tracing::info!(machine = name, index, "a backup was sent"),
             Err(error) => {
@@ -136,8 +160,10 @@ pub fn salvaged(machines: &Machines, name: &str, through: u64) -> Result<Parts, 
     let machine = usable(machines, name)?;
     let name = machine.host.machine_name(machine.group.id);
     let (parts, queue) = mpsc::channel(PARTS_WAITING_MAX);
-    let (to, client) =
-        (BufWriter::with_capacity(PART_BYTES, ToClient(parts.clone(), Handle::current())), parts.clone());
+    let (to, client) = (
+        BufWriter::with_capacity(PART_BYTES, ToClient(parts.clone(), Handle::current(), READ_TIME_MAX)),
+        parts.clone(),
+    );
     tokio::spawn(async move {
         if let Err(refusal) = machine.trials.salvage((name, through), to, move || client.is_closed()).await {
             // The client may be gone.
@@ -147,16 +173,16 @@ pub fn salvaged(machines: &Machines, name: &str, through: u64) -> Result<Parts, 
     Ok(ReceiverStream::new(queue))
 }
 
-/// Writes to a client's stream.
-struct ToClient(mpsc::Sender<Result<BackupPart, Refusal>>, Handle);
+/// Writes to a client's stream, and waits so long for it to read.
+struct ToClient(mpsc::Sender<Result<BackupPart, Refusal>>, Handle, Duration);
 
 impl Write for ToClient {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         let part = BackupPart { data: Bytes::copy_from_slice(bytes) };
-        match self.1.block_on(self.0.send_timeout(Ok(part), READ_TIME_MAX)) {
+        match self.1.block_on(self.0.send_timeout(Ok(part), self.2)) {
             Ok(()) => Ok(bytes.len()),
             Err(SendTimeoutError::Timeout(_)) => {
-                let why = format!("the client did not read for {} s", READ_TIME_MAX.as_secs());
+                let why = format!("the client did not read for {} s", self.2.as_secs());
                 Err(io::Error::new(io::ErrorKind::TimedOut, why))
             }
             Err(SendTimeoutError::Closed(_)) => Err(io::Error::new(io::ErrorKind::BrokenPipe, "the client is gone")),

@@ -1,57 +1,70 @@
 //! The replica from which a backup of a machine comes: this host's own, or that of another host.
 
 use std::{
-    io::{self, BufWriter, Write},
+    io::{self, Read, Write},
     ops::RangeInclusive,
     sync::Arc,
     time::{Duration, Instant},
 };
 
-use anyhow::{Context as _, bail};
-use telegraft_backup::Draft;
+use anyhow::bail;
+use bytes::Bytes;
 use telegraft_directory::ModuleFiles;
-use telegraft_machine::{Label, Segment, back_up_marked};
+use telegraft_machine::{
+    BackupInfo, Effort, Images, Label, Segment, back_up_images, back_up_marked, read_backup, trial::TrialFolder,
+};
 use telegraft_ports::{Digest, MachineFault};
 use telegraft_proto::{
     internal::MachineRecord,
-    v1::{BackupMachine, GetLimits, machines_client::MachinesClient},
+    v1::{BackupMachine, BackupPart, GetLimits, machines_client::MachinesClient},
 };
-use telegraft_raft::Index;
+use telegraft_raft::{Index, NodeId};
 use telegraft_server_base::refusal::Refusal;
-use telegraft_server_cluster::{
-    machines::{Machine, Machines},
-    modules::trials::TrialRoom,
-};
+use telegraft_server_cluster::machines::{Machine, Machines};
 use telegraft_server_member::{
     calling::{identity::introduced, refusals},
     host::state::HostState,
 };
-use tokio::{sync::OwnedSemaphorePermit, task::spawn_blocking};
-use tonic::{Code, transport::Channel};
+use tokio::sync::{OwnedSemaphorePermit, mpsc};
+use tonic::{Code, Streaming, transport::Channel};
 
-/// How long to wait for the first part of another host's backup, before which that host copies the state, and for the others.
-const COPY_TIMEOUT: Duration = Duration::from_secs(3600);
+/// How long to wait for the first part of another host's backup, before which that host reads all of the state, and for the others.
+const COPY_TIMEOUT: Duration = Duration::from_hours(6);
 const PART_TIMEOUT: Duration = Duration::from_secs(60);
 /// How often, and after which pause, to ask a host again that is making another copy.
 const BUSY_ATTEMPTS_MAX: u32 = 20;
 const BUSY_PAUSE: Duration = Duration::from_secs(3);
-/// Bytes of a backup that are written at a time.
-const WRITE_BYTES: usize = 256 << 10;
+/// Maximum number of another host's parts that wait to be written.
+const PARTS_WAITING_MAX: usize = 4;
 
 /// Where a machine's state is.
 pub enum Source {
     /// On this host.
     Here(Arc<Machine>),
-    /// On the host at the other end of this connection.
-    Elsewhere(Channel),
+    /// On this other host, at the other end of this connection.
+    Elsewhere(NodeId, Channel),
 }
 
 impl Source {
     /// The replica that would answer a call to the machine. `None` if that is this host's, and does not run yet.
     pub fn of(machines: &Machines, record: &MachineRecord) -> Option<Self> {
         match machines.elsewhere(&record.name, false) {
-            Some(peer) => Some(Self::Elsewhere(peer.channel.clone())),
+            Some(peer) => Some(Self::Elsewhere(peer.address.id, peer.channel.clone())),
             None => machines.of_group(record.group).map(Self::Here),
+        }
+    }
+
+    /// The replica on another host, if that has one and is connected.
+    pub fn on(host: &HostState, record: &MachineRecord, other: NodeId) -> Option<Self> {
+        let peer = host.peer(other).filter(|peer| record.voters.contains(&other) && peer.connected())?;
+        Some(Self::Elsewhere(other, peer.channel.clone()))
+    }
+
+    /// The replica's host.
+    pub fn host(&self) -> NodeId {
+        match self {
+            Self::Here(machine) => machine.host.id(),
+            Self::Elsewhere(id, _) => *id,
         }
     }
 
@@ -67,7 +80,7 @@ impl Source {
                     newest => newest,
                 })
             }
-            Self::Elsewhere(channel) => {
+            Self::Elsewhere(_, channel) => {
                 let request = introduced(host, GetLimits { machine: name.to_owned() }, None);
                 let limits = MachinesClient::new(channel.clone()).limits(request).await;
                 limits.map(|limits| limits.into_inner().index).map_err(|status| refusals::of_status(&status))
@@ -75,36 +88,82 @@ impl Source {
         }
     }
 
-    /// Writes a backup of the machine `name`.
-    pub async fn write(self, machines: &Machines, name: &str, to: &Arc<Draft>) -> anyhow::Result<()> {
+    /// Begins a backup of the machine `name`; see [`BackupMachine::keeps_pages`]. Waits while a trial or another copy is running.
+    pub async fn open(self, machines: &Machines, name: &str, keeps_pages: bool) -> anyhow::Result<Opened> {
+        let asked = BackupMachine { machine: name.to_owned(), keeps_pages, ..BackupMachine::default() };
         match self {
-            Self::Here(machine) => copy(&machines.trial_room, machine, name, to.clone()).await,
-            Self::Elsewhere(channel) => fetch(&machines.shared().host, channel, name, to).await,
+            Self::Here(machine) => {
+                if let Some(why) = machine.group.status.now().unsound() {
+                    bail!("{why}");
+                }
+                Ok(Opened::Here(machine, asked, machines.trial_room.enter_soon().await?))
+            }
+            Self::Elsewhere(_, channel) => {
+                let (parts, queue) = mpsc::channel(PARTS_WAITING_MAX);
+                tokio::spawn(pass_on(fetch(&machines.shared().host, channel, &asked).await?, parts));
+                Ok(Opened::Elsewhere(queue))
+            }
         }
     }
 }
 
-/// Writes a backup of a machine of this host. Waits while a trial or another copy is running.
-async fn copy(room: &TrialRoom, machine: Arc<Machine>, name: &str, to: Arc<Draft>) -> anyhow::Result<()> {
-    if let Some(why) = machine.group.status.now().unsound() {
-        bail!("{why}");
-    }
-    let (folder, slot) = room.enter_soon().await?;
-    let name = name.to_owned();
-    spawn_blocking(move || {
+/// A backup that has begun.
+pub enum Opened {
+    /// With the slot for trials.
+    Here(Arc<Machine>, BackupMachine, (TrialFolder, OwnedSemaphorePermit)),
+    /// With its parts.
+    Elsewhere(mpsc::Receiver<io::Result<Bytes>>),
+}
+
+impl Opened {
+    /// Writes it. Blocks.
+    pub fn write(self, to: &mut dyn Write, stop: &dyn Fn() -> bool) -> anyhow::Result<BackupInfo> {
+        let (machine, asked, (folder, slot)) = match self {
+            Self::Here(machine, asked, room) => (machine, asked, room),
+            Self::Elsewhere(queue) => {
+                let mut arriving = Arriving { queue, part: io::Cursor::default(), to };
+                let info = read_backup(&mut arriving, None)?;
+                io::copy(&mut arriving, &mut io::sink())?;
+                return Ok(info);
+            }
+        };
         let (cluster, left) = (&machine.host.member.cluster, machine.host.left_by_copies());
         let held = machine.call_summary().held;
-        let label = Label { cluster, machine: &name, origin: &machine.origin, possibly_old: false, held };
-        let to = BufWriter::with_capacity(WRITE_BYTES, Leaving { to: &to, slot: Some(slot) });
-        back_up_marked(&machine.reader, (folder.path(), left), label, to, &|| false)?;
-        Ok(())
-    })
-    .await?
+        let label = Label { cluster, machine: &asked.machine, origin: &machine.origin, possibly_old: false, held };
+        if !asked.keeps_pages {
+            let to = Leaving { to, slot: Some(slot) };
+            return Ok(back_up_marked(&machine.reader, (folder.path(), left), label, to, stop)?);
+        }
+        let effort = &mut Effort::in_background(left, stop);
+        let images = Images::stored(&machine.reader, effort)?;
+        drop((folder, slot));
+        Ok(back_up_images(&machine.reader, images, label, to, effort)?)
+    }
+}
+
+/// Reads the parts of another host's backup, and writes them too.
+struct Arriving<'a> {
+    queue: mpsc::Receiver<io::Result<Bytes>>,
+    part: io::Cursor<Bytes>,
+    to: &'a mut dyn Write,
+}
+
+impl Read for Arriving<'_> {
+    fn read(&mut self, to: &mut [u8]) -> io::Result<usize> {
+        while self.part.position() == self.part.get_ref().len() as u64
+            && let Some(part) = self.queue.blocking_recv()
+        {
+            // By this kind, the archive's reader tells a failure from a damaged backup.
+            let written = part.and_then(|part| self.to.write_all(&part).map(|()| part));
+            self.part = io::Cursor::new(written.map_err(|e| io::Error::new(io::ErrorKind::ConnectionAborted, e))?);
+        }
+        self.part.read(to)
+    }
 }
 
 /// Writes a state that has been copied. It first leaves the slot for trials, which must not wait for a folder that hangs.
 struct Leaving<'d> {
-    to: &'d Draft,
+    to: &'d mut dyn Write,
     slot: Option<OwnedSemaphorePermit>,
 }
 
@@ -132,9 +191,9 @@ pub fn segment_of(
     Segment::of_log(&*machine.log, wanted, |digest| exists(digest).then(|| files.bytes(digest)).transpose())
 }
 
-/// Gets a backup of a machine from another host.
-async fn fetch(host: &HostState, channel: Channel, name: &str, to: &Arc<Draft>) -> anyhow::Result<()> {
-    let request = || introduced(host, BackupMachine { machine: name.to_owned(), ..BackupMachine::default() }, None);
+/// Asks another host for a backup.
+async fn fetch(host: &HostState, channel: Channel, asked: &BackupMachine) -> Result<Streaming<BackupPart>, Refusal> {
+    let request = || introduced(host, asked.clone(), None);
     let mut machines = MachinesClient::new(channel).max_decoding_message_size(usize::MAX);
     let mut begun = machines.backup(request()).await;
     for _ in 0..BUSY_ATTEMPTS_MAX {
@@ -144,16 +203,23 @@ async fn fetch(host: &HostState, channel: Channel, name: &str, to: &Arc<Draft>) 
         tokio::time::sleep(BUSY_PAUSE).await;
         begun = machines.backup(request()).await;
     }
-    let mut parts = begun.map_err(|status| refusals::of_status(&status))?.into_inner();
+    Ok(begun.map_err(|status| refusals::of_status(&status))?.into_inner())
+}
+
+/// Passes on the parts of a backup, until its end or its first failure.
+async fn pass_on(mut parts: Streaming<BackupPart>, to: mpsc::Sender<io::Result<Bytes>>) {
     let mut patience = COPY_TIMEOUT;
-    while let Some(part) = tokio::time::timeout(patience, parts.message())
-        .await
-        .context("the other host sends nothing")?
-        .map_err(|status| refusals::of_status(&status))?
-    {
-        let to = to.clone();
-        spawn_blocking(move || (&*to).write_all(&part.data)).await??;
+    loop {
+        let part = match tokio::time::timeout(patience, parts.message()).await {
+            Ok(Ok(None)) => return,
+            Ok(Ok(Some(part))) => Ok(part.data),
+            Ok(Err(status)) => Err(io::Error::other(refusals::of_status(&status))),
+            Err(_) => Err(io::Error::other("the other host sends nothing")),
+        };
+        let has_failed = part.is_err();
+        if to.send(part).await.is_err() || has_failed {
+            return;
+        }
         patience = PART_TIMEOUT;
     }
-    Ok(())
 }

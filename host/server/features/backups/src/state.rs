@@ -7,7 +7,7 @@ use telegraft_config::settings::Settings;
 use telegraft_server_cluster::machines::per_machine::PerMachine;
 use telegraft_server_outside::keys::KeyFile;
 
-use crate::{needs::Archive, status::BackupStatus};
+use crate::{modules::Compared, needs::Archive, status::BackupStatus};
 
 /// The backups and archives of a host.
 pub struct Backups {
@@ -19,6 +19,7 @@ pub struct Backups {
     pub keys: Arc<KeyFile>,
     pub(super) status: BackupStatus,
     pub(super) archives: PerMachine<Archive>,
+    pub(super) compared: Compared,
 }
 
 impl Backups {
@@ -36,6 +37,7 @@ impl Backups {
             keys,
             status: BackupStatus::default(),
             archives: PerMachine::default(),
+            compared: Compared::default(),
         }))
     }
 }

@@ -16,7 +16,7 @@ use anyhow::{anyhow, ensure};
 use futures::StreamExt as _;
 use telegraft_backup::{
     Location,
-    names::{Archived, end_of, segments_after},
+    names::{Archived, Use, end_of, segments_after},
 };
 use telegraft_machine::{Happened, Segment};
 use telegraft_ports::chain;
@@ -25,7 +25,13 @@ use telegraft_server_cluster::machines::{Machine, Machines, per_machine::Entry};
 use telegraft_server_replica::group::status::ReplicaStatus;
 use tokio::task::spawn_blocking;
 
-use crate::{needs::Archive, place::Place, source::segment_of, state::Backups};
+use crate::{
+    modules::{Modules, shares},
+    needs::Archive,
+    place::{Place, put},
+    source::segment_of,
+    state::Backups,
+};
 
 /// Interval at which to look which machines are due.
 const INTERVAL: Duration = Duration::from_millis(250);
@@ -111,7 +117,7 @@ impl Progress {
             archive.through.store(0, Relaxed);
         }
         let (begun, now) = (Instant::now(), SystemTime::now());
-        let outcome = self.catch_up(&Place::of(location, host, &record), machines, &machine, &archive).await;
+        let outcome = self.catch_up(&Place::of(location, host, &record), (all, machines), &machine, &archive).await;
         // What it has applied is archived, but later entries will not be. Waiting for another host's state is no failure.
         let outcome = match machine.group.status.now() {
             ReplicaStatus::Runs | ReplicaStatus::Unsettled(_) | ReplicaStatus::Waits(..) => outcome,
@@ -131,7 +137,7 @@ impl Progress {
     async fn catch_up(
         &mut self,
         place: &Place,
-        machines: &Machines,
+        of_host: (&Backups, &Machines),
         machine: &Arc<Machine>,
         archive: &Archive,
     ) -> anyhow::Result<bool> {
@@ -163,7 +169,7 @@ impl Progress {
             let later = segments.partition_point(|segment| segment.first <= through);
             let last = segments.get(later).map_or(applied, |segment| applied.min(segment.first - 1));
             let draft = place.draft(machine.host.id()) + &self.draft_suffix;
-            segments.insert(later, write((place, &draft), machines, machine, through + 1..=last).await?);
+            segments.insert(later, write((place, &draft), of_host, machine, through + 1..=last).await?);
         }
         self.restorable = end_of(&segments, self.restorable);
         self.ask_after_engine_change(machine, archive, applied).await.map(|()| true)
@@ -212,7 +218,7 @@ impl Progress {
 /// Writes a segment with the first of the `wanted` entries.
 async fn write(
     (place, draft): (&Place, &str),
-    machines: &Machines,
+    (all, machines): (&Backups, &Machines),
     machine: &Arc<Machine>,
     wanted: RangeInclusive<Index>,
 ) -> anyhow::Result<Archived> {
@@ -222,13 +228,19 @@ async fn write(
     let (to, origin, machine, files) =
         (draft.clone(), place.origin.clone(), machine.clone(), machines.module_files().clone());
     let fill = move || {
-        let segment = segment_of(&machine, &files, wanted)?;
+        let (mut segment, host) = (segment_of(&machine, &files, wanted)?, &machine.host);
+        let shared = segment.share_modules(|digest| shares(host) && host.directory.current().has_module(digest));
         (&*to).write_all(&segment.encode(&origin))?;
         ensure!(Segment::read(to.written()?, &origin).is_ok(), "a segment that was just written cannot be read");
-        Ok(Archived::of(segment.indexes(), segment.time_us()))
+        Ok((Archived::of(segment.indexes(), segment.time_us()), shared))
     };
     let write = async {
-        let archived = spawn_blocking(fill).await??;
+        let (archived, shared) = spawn_blocking(fill).await??;
+        for (module, bytes) in shared {
+            let name = Use { origin: place.origin.clone(), last: archived.last, module }.name();
+            put(&place.location, host, &name, archived.name().into()).await?;
+            Modules::list(&place.location.outer(), host).await?.provide(&all.compared, module, bytes).await?;
+        }
         draft.finish(&archived.name(), &|_| {}).await.map(|()| archived)
     };
     let written = write.await;

@@ -94,7 +94,7 @@ impl<'a> Archiver<'a> {
                 }
                 ensure!(Instant::now() < deadline, TOO_SLOW);
                 group.until_visible(last, Instant::now() + CATCH_UP_TIME_MAX).await;
-                ensure!(progress.catch_up(&place, self.machines, &machine, &archived).await?, NO_BACKUP);
+                ensure!(progress.catch_up(&place, (self.all, self.machines), &machine, &archived).await?, NO_BACKUP);
             }
             ensure!(archived.through() >= last, "this host has not applied all of them");
             Ok(())

@@ -1,0 +1,128 @@
+//! Reads a recipe as the complete backup that it stands for. A pack or a module is fetched when its bytes are needed.
+
+use std::{collections::BTreeMap, sync::Arc};
+
+use anyhow::{Context as _, bail, ensure};
+use bytes::Bytes;
+use futures::{StreamExt as _, future::BoxFuture, stream};
+use telegraft_ports::Digest;
+use telegraft_states::CHUNK_BYTES;
+use tokio::task::spawn_blocking;
+
+use super::recipe::{Chunk, Found, Recipe};
+use crate::{
+    Computed, Content, Location,
+    names::{RECORDS, cluster_of, module_file, packs_in, records_in},
+};
+
+/// Number of chunks that are fetched together, by one request for each of their packs: at most 32 MiB. It grows from the
+/// minimum, because a host gives an upload time by the bytes that it has got.
+const CHUNKS_MIN: usize = 64;
+const CHUNKS_MAX: usize = 2048;
+/// Number of these requests at a time.
+const PACKS_AT_ONCE: usize = 8;
+/// Maximum size of a module's file; more than any module has.
+const MODULE_BYTES_MAX: u64 = 1 << 30;
+
+/// Says why a file other than the named one is read.
+const NEEDS_FOLDER: &str = "a scheduled backup needs other files of its `backups.folder` (to copy one away, use \
+                            `telegraft backup NEW --from FILE` there)";
+
+/// Opens a backup of any format. The content is that of a complete one.
+///
+/// # Errors
+///
+/// If the file cannot be read, or is a damaged recipe.
+pub async fn open_backup(location: &Location, name: &str) -> anyhow::Result<Content> {
+    let recipe = match Recipe::find(location.read(name).await?).await? {
+        Found::Other(content) => return Ok(*content),
+        Found::Damaged => bail!("the backup {name} is damaged or incomplete"),
+        Found::Recipe(recipe) => recipe,
+    };
+    let (mut ends, mut bytes) = (Vec::new(), 0);
+    for part in &recipe.parts {
+        bytes += part.bytes;
+        ends.push(bytes);
+    }
+    Ok(Content::computed(bytes, Arc::new(Assembled { location: location.clone(), recipe, ends })))
+}
+
+/// Reads and checks a module that a backup or a segment of the machine with this location and origin names.
+///
+/// # Errors
+///
+/// If it cannot be read, or is damaged.
+pub async fn read_module(machine: &Location, origin: &str, digest: Digest) -> anyhow::Result<Bytes> {
+    let name = module_file(cluster_of(origin), &digest.to_string());
+    let content = records_in(&machine.outer()).read(&name).await.context(NEEDS_FOLDER)?;
+    let module = content.whole(MODULE_BYTES_MAX).await?;
+    let checked = spawn_blocking(move || (Digest::of(&module) == digest).then_some(module)).await?;
+    checked.with_context(|| format!("{RECORDS}/{name} is damaged"))
+}
+
+#[derive(Debug)]
+struct Assembled {
+    location: Location,
+    recipe: Recipe,
+    /// Where each part ends.
+    ends: Vec<u64>,
+}
+
+impl Computed for Assembled {
+    fn at(&self, offset: u64) -> BoxFuture<'_, anyhow::Result<Bytes>> {
+        Box::pin(async move {
+            let number = self.ends.partition_point(|end| *end <= offset);
+            let Some(part) = self.recipe.parts.get(number) else { return Ok(Bytes::new()) };
+            let within = (offset + part.bytes - self.ends[number]) as usize;
+            if let Ok(digest) = Digest::try_from(&*part.module) {
+                let module = read_module(&self.location, &self.recipe.origin, digest).await?;
+                ensure!(module.len() as u64 == part.bytes, "the module {digest} has another size than the backup says");
+                return Ok(module.slice(within..));
+            }
+            if part.chunks.is_empty() {
+                return Ok(part.literal.slice(within..));
+            }
+            let first = within / CHUNK_BYTES;
+            let bytes =
+                (part.bytes as usize - first * CHUNK_BYTES).min(first.clamp(CHUNKS_MIN, CHUNKS_MAX) * CHUNK_BYTES);
+            let plain = self.chunks(&part.chunks[first..first + bytes.div_ceil(CHUNK_BYTES)]).await?;
+            ensure!(plain.len() == bytes, "a chunk has another size than the backup says");
+            Ok(plain.slice(within % CHUNK_BYTES..))
+        })
+    }
+}
+
+impl Assembled {
+    /// The chunks at these positions, one after the other.
+    async fn chunks(&self, positions: &[u32]) -> anyhow::Result<Bytes> {
+        let mut by_pack = BTreeMap::<u32, Vec<(usize, Chunk)>>::new();
+        for (number, at) in positions.iter().enumerate() {
+            let chunk = &self.recipe.chunks[*at as usize];
+            by_pack.entry(chunk.pack).or_default().push((number, chunk.clone()));
+        }
+        let fetches: Vec<_> = by_pack.into_iter().map(|(pack, chunks)| self.fetch(pack, chunks)).collect();
+        let (mut fetches, mut plain) =
+            (stream::iter(fetches).buffer_unordered(PACKS_AT_ONCE), vec![Vec::new(); positions.len()]);
+        while let Some(fetched) = fetches.next().await {
+            fetched?.into_iter().for_each(|(number, chunk)| plain[number] = chunk);
+        }
+        Ok(plain.concat().into())
+    }
+
+    /// The plain bytes of numbered chunks of one pack.
+    async fn fetch(&self, pack: u32, chunks: Vec<(usize, Chunk)>) -> anyhow::Result<Vec<(usize, Vec<u8>)>> {
+        let (name, start, content) = match self.recipe.packs.get(pack as usize) {
+            None => ("its own file".to_owned(), 0, self.recipe.inline.clone()),
+            Some(pack) => {
+                let start = chunks.iter().map(|(_, chunk)| chunk.range().start).min().unwrap_or(0);
+                let end = chunks.iter().map(|(_, chunk)| chunk.range().end).max().unwrap_or(0);
+                let (packs, name) = (packs_in(&self.location, &self.recipe.origin), pack.name());
+                let content = packs.read_range(&name, start..end).await.context(NEEDS_FOLDER)?;
+                (name, start, content)
+            }
+        };
+        let load = move |(number, chunk): (usize, Chunk)| Some((number, chunk.load(&content, start)?));
+        let loaded = spawn_blocking(move || chunks.into_iter().map(load).collect::<Option<Vec<_>>>()).await?;
+        loaded.with_context(|| format!("a chunk of the backup is damaged, in {name}"))
+    }
+}

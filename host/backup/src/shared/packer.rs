@@ -1,0 +1,198 @@
+//! [`Packer`]: takes a complete backup apart while it is written, into a recipe, new packs and modules. It does no I/O.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    io::{self, Write},
+    mem::take,
+};
+
+use anyhow::ensure;
+use bytes::Bytes;
+use telegraft_ports::Digest;
+use telegraft_states::{CHUNK_BYTES, chunk};
+
+use super::recipe::{BLOCK, Chunk, PACK_BYTES, Pack, Part, Recipe};
+
+/// Maximum size of the chunks of a backup that has them in its own file. Sharing so few is not worth the requests.
+const INLINE_BYTES_MAX: usize = 64 << 10;
+/// One of so many stored bytes may be uploaded again by a backup, to empty the packs of which less than half is needed.
+const MOVED_ONE_IN: u64 = 50;
+
+/// A file that the location must have before it gets the recipe.
+#[derive(Debug)]
+pub enum Shared {
+    /// A new pack, with its name.
+    Pack(String, Bytes),
+    /// A module, which may be there already.
+    Module(Digest, Bytes),
+}
+
+/// What the next bytes are.
+#[derive(Clone, Copy)]
+enum Next {
+    Header,
+    Literal,
+    Chunks,
+    Module(Digest),
+}
+
+/// Takes a backup of format 1.
+pub struct Packer<'a> {
+    recipe: Recipe,
+    /// The chunks of the last backup that may be used again, by their hashes.
+    earlier: BTreeMap<Vec<u8>, Chunk>,
+    /// The positions of the recipe's chunks.
+    positions: BTreeMap<chunk::Hash, u32>,
+    /// The pack that is being filled.
+    pack: Vec<u8>,
+    next: Next,
+    /// What has arrived of the next piece, and the bytes of its part from its beginning on.
+    piece: Vec<u8>,
+    left: u64,
+    part: Part,
+    is_shared: &'a dyn Fn(&Digest) -> bool,
+    upload: &'a dyn Fn(Shared) -> anyhow::Result<()>,
+}
+
+impl<'a> Packer<'a> {
+    /// Begins a backup that may use the packs at the positions `usable` in the `last` one, which get this order. A module for
+    /// which `is_shared` is false is stored like a database.
+    pub fn new(
+        (last, usable): (&Recipe, &[usize]),
+        is_shared: &'a dyn Fn(&Digest) -> bool,
+        upload: &'a dyn Fn(Shared) -> anyhow::Result<()>,
+    ) -> Self {
+        let packs: Vec<Pack> = usable.iter().map(|at| last.packs[*at].clone()).collect();
+        let moved: BTreeMap<usize, u32> = usable.iter().copied().zip(0..).collect();
+        let usable = |chunk: &Chunk| {
+            let mut chunk = chunk.clone();
+            chunk.pack = *moved.get(&(chunk.pack as usize))?;
+            Some(chunk)
+        };
+        Self {
+            earlier: worth_keeping(last.chunks.iter().filter_map(usable).collect(), &packs),
+            recipe: Recipe { packs, ..Recipe::default() },
+            positions: BTreeMap::new(),
+            pack: Vec::new(),
+            next: Next::Header,
+            piece: Vec::new(),
+            left: BLOCK as u64,
+            part: Part::default(),
+            is_shared,
+            upload,
+        }
+    }
+
+    /// Ends the backup, which has this [origin](Recipe::origin) and [source](Recipe::source).
+    ///
+    /// # Errors
+    ///
+    /// If it is incomplete, or its last pack is refused.
+    pub fn finish(mut self, origin: String, source: u64) -> anyhow::Result<Recipe> {
+        ensure!(matches!(self.next, Next::Header) && self.piece.is_empty(), "the backup ends within an entry");
+        let used: BTreeSet<u32> = self.recipe.chunks.iter().map(|chunk| chunk.pack).collect();
+        if used.len() == 1 && self.pack.len() <= INLINE_BYTES_MAX {
+            self.recipe.inline = take(&mut self.pack).into();
+        }
+        self.end_pack()?;
+        let mut recipe = Recipe { origin, source, ..self.recipe };
+        recipe.packs = used.iter().filter_map(|at| recipe.packs.get(*at as usize).cloned()).collect();
+        let moved: BTreeMap<u32, u32> = used.into_iter().zip(0..).collect();
+        recipe.chunks.iter_mut().for_each(|chunk| chunk.pack = moved[&chunk.pack]);
+        Ok(recipe)
+    }
+
+    fn end_piece(&mut self) -> anyhow::Result<()> {
+        let piece = Bytes::from(take(&mut self.piece));
+        self.left -= piece.len() as u64;
+        self.part.bytes += piece.len() as u64;
+        match self.next {
+            Next::Header | Next::Literal => self.part.literal = piece,
+            Next::Chunks => self.add_chunk(&piece)?,
+            Next::Module(digest) => {
+                self.part.module = digest.0.into();
+                (self.upload)(Shared::Module(digest, piece))?;
+            }
+        }
+        if self.left == 0 {
+            let part = take(&mut self.part);
+            let following = match self.next {
+                Next::Header => self.entry_of(&part.literal)?,
+                Next::Literal => (Next::Header, 0),
+                _ => (Next::Literal, part.bytes.next_multiple_of(BLOCK as u64) - part.bytes),
+            };
+            (self.next, self.left) = if following.1 == 0 { (Next::Header, BLOCK as u64) } else { following };
+            self.recipe.parts.push(part);
+        }
+        Ok(())
+    }
+
+    /// What follows a header, and its size.
+    fn entry_of(&self, header: &[u8]) -> anyhow::Result<(Next, u64)> {
+        if header == [0; BLOCK] {
+            return Ok((Next::Header, 0));
+        }
+        let header = tar::Header::from_byte_slice(header);
+        let (name, bytes) = (String::from_utf8_lossy(&header.path_bytes()).into_owned(), header.entry_size()?);
+        // The description can be read without any other file.
+        if self.recipe.parts.is_empty() {
+            return Ok((Next::Literal, u64::from(u32::try_from(bytes)?).next_multiple_of(BLOCK as u64)));
+        }
+        let module = name.strip_prefix("modules/").and_then(|name| name.strip_suffix(".wasm")?.parse::<Digest>().ok());
+        Ok((module.filter(self.is_shared).map_or(Next::Chunks, Next::Module), bytes))
+    }
+
+    fn add_chunk(&mut self, plain: &[u8]) -> anyhow::Result<()> {
+        let (hash, new) = (chunk::hash(plain), self.recipe.chunks.len() as u32);
+        let position = *self.positions.entry(hash).or_insert(new);
+        self.part.chunks.push(position);
+        if position == new {
+            let chunk = match self.earlier.remove(&hash[..]) {
+                Some(chunk) => chunk,
+                None => Chunk::store(plain, &hash, (self.recipe.packs.len() as u32, &mut self.pack))?,
+            };
+            self.recipe.chunks.push(chunk);
+        }
+        if self.pack.len() >= PACK_BYTES { self.end_pack() } else { Ok(()) }
+    }
+
+    fn end_pack(&mut self) -> anyhow::Result<()> {
+        if !self.pack.is_empty() {
+            let pack = Pack::of(&self.pack);
+            (self.upload)(Shared::Pack(pack.name(), take(&mut self.pack).into()))?;
+            self.recipe.packs.push(pack);
+        }
+        Ok(())
+    }
+}
+
+impl Write for Packer<'_> {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        let whole = if matches!(self.next, Next::Chunks) { self.left.min(CHUNK_BYTES as u64) } else { self.left };
+        let taken = bytes.len().min(whole as usize - self.piece.len());
+        self.piece.extend_from_slice(&bytes[..taken]);
+        if self.piece.len() as u64 == whole {
+            self.end_piece().map_err(io::Error::other)?;
+        }
+        Ok(taken)
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        Ok(())
+    }
+}
+
+/// The chunks by their hashes, without some of those in the emptiest packs.
+fn worth_keeping(mut chunks: Vec<Chunk>, packs: &[Pack]) -> BTreeMap<Vec<u8>, Chunk> {
+    let mut needed = vec![0_u64; packs.len()];
+    chunks.iter().for_each(|chunk| needed[chunk.pack as usize] += u64::from(chunk.bytes));
+    let percent = |chunk: &Chunk| needed[chunk.pack as usize] * 100 / packs[chunk.pack as usize].bytes;
+    chunks.sort_by_key(|chunk| (percent(chunk), chunk.pack));
+    let mut allowed = needed.iter().sum::<u64>().div_ceil(MOVED_ONE_IN);
+    let moves = |chunk: &Chunk| {
+        let moves = allowed > 0 && percent(chunk) < 50;
+        allowed = allowed.saturating_sub(chunk.bytes.into());
+        moves
+    };
+    chunks.into_iter().skip_while(moves).map(|chunk| (chunk.hash.clone(), chunk)).collect()
+}

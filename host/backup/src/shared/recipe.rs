@@ -1,0 +1,229 @@
+//! Format 2 of a machine's backup. It is a tar archive, so that earlier releases can name its format:
+//!
+//! | entry | what |
+//! |---|---|
+//! | `backup.json` | [`DESCRIPTION`] |
+//! | `recipe.bin` | the protobuf message [`Recipe`], and then its hash |
+//!
+//! A pack has chunks one after the other, and nothing else. Each is a Zstandard frame, encrypted by AES-128-GCM with a nonce of
+//! zeros, and followed by the tag. Hashes are the first 20 bytes of BLAKE3.
+
+use std::{
+    fmt::Write as _,
+    io::{self, Write},
+    ops::Range,
+};
+
+use anyhow::Context as _;
+use bytes::Bytes;
+use prost::Message;
+use ring::aead::{AES_128_GCM, Aad, LessSafeKey, Nonce, UnboundKey};
+use telegraft_ports::Digest;
+use telegraft_states::{CHUNK_BYTES, chunk};
+use tokio::task::spawn_blocking;
+
+use crate::{Content, names::PACK_SUFFIX};
+
+/// The unit of a tar archive, in bytes.
+pub(super) const BLOCK: usize = 512;
+/// The first entry, by which the format is recognized.
+const DESCRIPTION: &[u8] =
+    br#"{"format": 2, "note": "This file needs its folder. `telegraft backup NEW --from THIS` writes a complete one."}"#;
+/// Size at which a pack gets no further chunk. It is uploaded by one request.
+pub(super) const PACK_BYTES: usize = 4 << 20;
+/// Maximum size of the file: that for about 300 GB of different chunks.
+const FILE_BYTES_MAX: u64 = 1 << 30;
+
+/// What a backup consists of.
+#[derive(Clone, PartialEq, Message)]
+pub struct Recipe {
+    /// The machine's origin, which names the folder of the packs and the files of the modules.
+    #[prost(string, tag = "1")]
+    pub origin: String,
+    /// The host whose replica was read. Others may have the same rows in other pages.
+    #[prost(uint64, tag = "2")]
+    pub source: u64,
+    /// The packs that it needs. The first one has gone unchecked for longest.
+    #[prost(message, repeated, tag = "3")]
+    pub packs: Vec<Pack>,
+    #[prost(message, repeated, tag = "4")]
+    pub(super) chunks: Vec<Chunk>,
+    /// One after the other, these are a backup of format 1.
+    #[prost(message, repeated, tag = "5")]
+    pub(super) parts: Vec<Part>,
+    /// The content of the only pack, if that is too small for a file. Then `packs` is empty.
+    #[prost(bytes = "bytes", tag = "6")]
+    pub(super) inline: Bytes,
+}
+
+/// A file of chunks.
+#[derive(Clone, PartialEq, Message)]
+pub struct Pack {
+    #[prost(bytes = "vec", tag = "1")]
+    hash: Vec<u8>,
+    /// Its size.
+    #[prost(uint64, tag = "2")]
+    pub bytes: u64,
+}
+
+/// 16 KiB of an entry, or its rest.
+#[derive(Clone, PartialEq, Message)]
+pub(super) struct Chunk {
+    /// Of the plain bytes.
+    #[prost(bytes = "vec", tag = "1")]
+    pub hash: Vec<u8>,
+    #[prost(bytes = "vec", tag = "2")]
+    key: Vec<u8>,
+    /// A position in `packs`; the place and the size in that pack.
+    #[prost(uint32, tag = "3")]
+    pub pack: u32,
+    #[prost(uint32, tag = "4")]
+    offset: u32,
+    #[prost(uint32, tag = "5")]
+    pub bytes: u32,
+}
+
+/// Has its size, and one of the other fields.
+#[derive(Clone, PartialEq, Message)]
+pub(super) struct Part {
+    #[prost(uint64, tag = "1")]
+    pub bytes: u64,
+    /// The bytes themselves: headers, padding, and the description.
+    #[prost(bytes = "bytes", tag = "2")]
+    pub literal: Bytes,
+    /// Positions in `chunks`.
+    #[prost(uint32, repeated, tag = "3")]
+    pub chunks: Vec<u32>,
+    /// The SHA-256 of a module.
+    #[prost(bytes = "vec", tag = "4")]
+    pub module: Vec<u8>,
+}
+
+/// What the file of a backup has.
+#[derive(Debug)]
+pub enum Found {
+    /// No recipe. The content is still to be read.
+    Other(Box<Content>),
+    /// A recipe that cannot be used.
+    Damaged,
+    /// A recipe whose positions and sizes fit each other.
+    Recipe(Recipe),
+}
+
+impl Recipe {
+    /// Reads a file if it has a recipe.
+    ///
+    /// # Errors
+    ///
+    /// If it cannot be read.
+    pub async fn find(content: Content) -> anyhow::Result<Found> {
+        let head = content.clone().next(2 * BLOCK).await?;
+        if !head.get(BLOCK..).is_some_and(|entry| entry.starts_with(DESCRIPTION)) {
+            return Ok(Found::Other(Box::new(content)));
+        }
+        let file = content.whole(FILE_BYTES_MAX).await?;
+        Ok(spawn_blocking(move || Self::parse(&file)).await?.map_or(Found::Damaged, Found::Recipe))
+    }
+
+    fn parse(file: &[u8]) -> Option<Self> {
+        let bytes = tar::Header::from_byte_slice(file.get(2 * BLOCK..3 * BLOCK)?).entry_size().ok()?;
+        let (message, hash) = file.get(3 * BLOCK..)?.get(..usize::try_from(bytes).ok()?)?.split_last_chunk::<20>()?;
+        (chunk::hash(message) == *hash).then(|| Self::decode(message).ok())?.filter(Self::is_consistent)
+    }
+
+    /// Whoever can write the location chooses all fields.
+    fn is_consistent(&self) -> bool {
+        let is_in_pack = |chunk: &Chunk| match self.packs.get(chunk.pack as usize) {
+            Some(pack) => chunk.range().end <= pack.bytes,
+            None => self.packs.is_empty() && chunk.range().end <= self.inline.len() as u64,
+        };
+        let has_its_size = |part: &Part| match (part.literal.len(), part.chunks.len(), part.module.len()) {
+            (bytes @ 1.., 0, 0) => part.bytes == bytes as u64,
+            (0, chunks @ 1.., 0) => part.bytes.div_ceil(CHUNK_BYTES as u64) == chunks as u64,
+            (0, 0, 32) => (1..FILE_BYTES_MAX).contains(&part.bytes),
+            _ => false,
+        };
+        self.origin.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'.')
+            && self.packs.iter().all(|pack| (1..2 * PACK_BYTES as u64).contains(&pack.bytes))
+            && self.chunks.iter().all(|chunk| chunk.bytes > 0 && is_in_pack(chunk))
+            && self.parts.iter().all(has_its_size)
+            && self.parts.iter().flat_map(|part| &part.chunks).all(|at| (*at as usize) < self.chunks.len())
+    }
+
+    /// Writes its file.
+    ///
+    /// # Errors
+    ///
+    /// Those of `to`.
+    pub fn write(&self, to: impl Write) -> io::Result<()> {
+        let (mut archive, mut message) = (tar::Builder::new(to), self.encode_to_vec());
+        message.extend(chunk::hash(&message));
+        for (name, content) in [("backup.json", DESCRIPTION), ("recipe.bin", &message[..])] {
+            let mut header = tar::Header::new_gnu();
+            header.set_size(content.len() as u64);
+            header.set_mode(0o600);
+            archive.append_data(&mut header, name, content)?;
+        }
+        archive.into_inner()?.flush()
+    }
+
+    /// Whether this is its file.
+    #[must_use]
+    pub fn is_in(&self, file: &[u8]) -> bool {
+        Self::parse(file).as_ref() == Some(self)
+    }
+
+    /// The modules that it needs.
+    pub fn modules(&self) -> impl Iterator<Item = Digest> {
+        self.parts.iter().filter_map(|part| Digest::try_from(&*part.module).ok())
+    }
+}
+
+impl Pack {
+    /// The pack with this content.
+    #[must_use]
+    pub fn of(content: &[u8]) -> Self {
+        Self { hash: chunk::hash(content).into(), bytes: content.len() as u64 }
+    }
+
+    /// The name of its file. Keys are random, so no name is ever written twice.
+    #[must_use]
+    pub fn name(&self) -> String {
+        let mut name = String::new();
+        for byte in &self.hash {
+            let _ = write!(name, "{byte:02x}");
+        }
+        name + PACK_SUFFIX
+    }
+}
+
+impl Chunk {
+    /// Appends a chunk with this hash to the `content` of a pack.
+    pub fn store(plain: &[u8], hash: &chunk::Hash, (pack, content): (u32, &mut Vec<u8>)) -> anyhow::Result<Self> {
+        let (key, mut stored) = (rand::random::<u128>().to_le_bytes(), chunk::pack(plain)?);
+        cipher(&key)
+            .and_then(|(key, nonce)| key.seal_in_place_append_tag(nonce, Aad::empty(), &mut stored).ok())
+            .context("a chunk cannot be encrypted")?;
+        let (offset, bytes) = (content.len() as u32, stored.len() as u32);
+        content.extend_from_slice(&stored);
+        Ok(Self { hash: hash.into(), key: key.into(), pack, offset, bytes })
+    }
+
+    /// Its place in its pack.
+    pub fn range(&self) -> Range<u64> {
+        u64::from(self.offset)..u64::from(self.offset) + u64::from(self.bytes)
+    }
+
+    /// Its plain bytes, from the `content` of its pack from `start` on. `None` if they are damaged.
+    pub fn load(&self, content: &[u8], start: u64) -> Option<Vec<u8>> {
+        let within = u64::from(self.offset).checked_sub(start)? as usize;
+        let mut stored = content.get(within..within + self.bytes as usize)?.to_vec();
+        let (key, nonce) = cipher(&self.key)?;
+        chunk::unpack(key.open_in_place(nonce, Aad::empty(), &mut stored).ok()?, self.hash.first_chunk()?)
+    }
+}
+
+/// Each key encrypts one message, so the nonce need not vary.
+fn cipher(key: &[u8]) -> Option<(LessSafeKey, Nonce)> {
+    Some((LessSafeKey::new(UnboundKey::new(&AES_128_GCM, key).ok()?), Nonce::assume_unique_for_key([0; 12])))
+}

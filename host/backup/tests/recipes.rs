@@ -1,0 +1,58 @@
+//! Backups are taken apart and put together again, for a year of days.
+
+use std::{cell::Cell, fs, io::Write as _};
+
+use rand::{RngExt as _, SeedableRng as _, rngs::SmallRng};
+use telegraft_backup::{
+    Location,
+    shared::{Packer, Recipe, Shared, open_backup},
+};
+use telegraft_states::CHUNK_BYTES;
+
+const CHUNKS: usize = 200;
+
+fn archive(entries: &[(&str, &[u8])]) -> Vec<u8> {
+    let mut archive = tar::Builder::new(Vec::new());
+    for (name, content) in entries {
+        let mut header = tar::Header::new_gnu();
+        header.set_size(content.len() as u64);
+        archive.append_data(&mut header, name, *content).unwrap();
+    }
+    archive.into_inner().unwrap()
+}
+
+#[tokio::test]
+async fn each_day_uploads_little_and_the_packs_stay_about_as_large_as_the_data() {
+    let (folder, mut rng) = (tempfile::tempdir().unwrap(), SmallRng::seed_from_u64(1));
+    let (packs, file) = (folder.path().join("chunks-a.1"), folder.path().join("day.tar"));
+    fs::create_dir(&packs).unwrap();
+    let (mut data, mut recipe, mut whole) = (vec![0_u8; CHUNKS * CHUNK_BYTES + 77], Recipe::default(), Vec::new());
+    rng.fill(&mut data[..]);
+    let uploaded = Cell::new(0);
+    let upload = |file| {
+        let Shared::Pack(name, content) = file else { panic!("there is no module") };
+        uploaded.set(uploaded.get() + content.len());
+        Ok(fs::write(packs.join(name), content)?)
+    };
+    for day in 0..365 {
+        (0..3).for_each(|_| data[rng.random_range(0..CHUNKS * CHUNK_BYTES)] ^= 1);
+        whole = archive(&[("backup.json", b"{}"), ("machine.db", &data), ("kept-1.db", &data[..20 * CHUNK_BYTES])]);
+        let usable: Vec<usize> = (0..recipe.packs.len()).rev().collect();
+        let mut packer = Packer::new((&recipe, &usable), &|_| true, &upload);
+        whole.chunks(rng.random_range(5_000..90_000)).for_each(|part| packer.write_all(part).unwrap());
+        recipe = packer.finish("a.1".to_owned(), 1).unwrap();
+        let (percent, stored) =
+            (uploaded.take() * 100 / data.len(), recipe.packs.iter().map(|pack| pack.bytes).sum::<u64>());
+        assert!(percent < if day == 0 { 101 } else { 5 }, "day {day}: {percent}%");
+        assert!(stored < data.len() as u64 * 5 / 2, "day {day}: {stored}");
+    }
+    let (location, mut written) = (Location::Folder(folder.path().to_owned()), Vec::new());
+    recipe.write(&mut written).and_then(|()| fs::write(&file, &written)).unwrap();
+    let content = open_backup(&location, "day.tar").await.unwrap();
+    assert!(content.section(20_000, 50_000).whole(u64::MAX).await.unwrap() == whole[20_000..70_000]);
+    assert!(content.whole(u64::MAX).await.unwrap() == whole);
+
+    written[2000] ^= 1;
+    fs::write(&file, written).unwrap();
+    assert!(open_backup(&location, "day.tar").await.is_err_and(|error| error.to_string().contains("damaged")));
+}

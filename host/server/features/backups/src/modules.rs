@@ -1,0 +1,159 @@
+//! The cluster's modules in `backups.folder`, which its records, recipes and segments share.
+//!
+//! A host only names a module there while the directory has it. So one that the directory has given up gets no new users, and goes
+//! when two searches, some time apart, find none. That time is for files that were being written, and for running restores.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    time::{Duration, Instant},
+};
+
+use bytes::Bytes;
+use telegraft_backup::{
+    Listed, Location,
+    names::{Kept, RECORDS, Recorded, Use, cluster_of, module_file, module_in, records_in},
+    shared::{Found, Recipe},
+};
+use telegraft_directory::records::{self, RECORDS_BYTES_MAX};
+use telegraft_ports::{Digest, chain};
+use telegraft_server_cluster::{levels::CHUNKS_LEVEL, machines::Machines};
+use telegraft_server_member::host::state::HostState;
+use tokio::{sync::Mutex, task::spawn_blocking, time::sleep};
+
+use crate::place::{is_abandoned, put};
+
+/// Time between the two searches, unless `backups.interval` is shorter.
+const GRACE: Duration = Duration::from_hours(1);
+
+/// Whether this host's backups and segments share their data.
+pub fn shares(host: &HostState) -> bool {
+    host.directory.current().level >= CHUNKS_LEVEL && !host.settings.backups.whole_files
+}
+
+/// When this host has last written or compared the file of each module. Locked meanwhile: many machines get a module together.
+#[derive(Default)]
+pub struct Compared(Mutex<BTreeMap<Digest, Instant>>);
+
+/// The files of the cluster's modules, as they were listed.
+pub struct Modules<'a> {
+    place: Location,
+    host: &'a HostState,
+    files: BTreeMap<Digest, Listed>,
+}
+
+impl<'a> Modules<'a> {
+    /// Lists them, in the location of all machines.
+    pub async fn list(location: &Location, host: &'a HostState) -> anyhow::Result<Self> {
+        let (place, cluster) = (records_in(location), host.cluster_prefix());
+        let listed = place.list_after(&cluster).await?;
+        let files = listed.into_iter().filter_map(|file| Some((module_in(&cluster, &file.name)?, file))).collect();
+        Ok(Self { place, host, files })
+    }
+
+    /// Whether a module has a file.
+    pub fn has(&self, digest: &Digest) -> bool {
+        self.files.contains_key(digest)
+    }
+
+    /// Writes a module whose file is missing or damaged. Reads each file once in `backups.interval`.
+    pub async fn provide(&self, compared: &Compared, digest: Digest, module: Bytes) -> anyhow::Result<()> {
+        let (mut compared, bytes) = (compared.0.lock().await, module.len() as u64);
+        compared.retain(|_, at| at.elapsed() < self.host.settings.backups.interval);
+        if compared.contains_key(&digest) && self.files.get(&digest).is_some_and(|file| file.bytes == bytes) {
+            return Ok(());
+        }
+        let name = module_file(&self.host.cluster_prefix(), &digest.to_string());
+        let found = async { self.place.read(&name).await?.whole(bytes).await }.await;
+        if !found.is_ok_and(|found| found == module) {
+            if self.has(&digest) {
+                tracing::warn!(file = name, "a module in backups.folder cannot be used, and is written again");
+            }
+            self.place.create().await?;
+            put(&self.place, self.host, &name, module).await?;
+        }
+        compared.insert(digest, Instant::now());
+        Ok(())
+    }
+
+    /// Those that get no new users. A new file may come from a host whose directory is ahead.
+    fn given_up(&self) -> BTreeSet<Digest> {
+        let directory = self.host.directory.current();
+        let old = self.files.iter().filter(|(_, file)| is_abandoned(file.modified));
+        old.map(|(digest, _)| *digest).filter(|digest| !directory.has_module(digest)).collect()
+    }
+}
+
+/// Removes the modules that nothing names, as long as the host runs.
+pub async fn remove_at_intervals(location: &Location, machines: &Machines) {
+    let host = &machines.shared().host;
+    let interval = host.settings.backups.interval;
+    sleep(GRACE.min(interval)).await;
+    loop {
+        if machines.check_directory().is_ok()
+            && let Err(error) = remove_unused(location, host).await
+        {
+            // For example, another host has removed a backup before it was read.
+            tracing::info!(error = chain(&*error), "unused modules stay in backups.folder until the next search");
+        }
+        sleep(interval).await;
+    }
+}
+
+async fn remove_unused(location: &Location, host: &HostState) -> anyhow::Result<()> {
+    let (cluster, given_up) = (host.cluster_prefix(), Modules::list(location, host).await?.given_up());
+    let unused = unused_of(given_up, location, &cluster).await?;
+    if unused.is_empty() {
+        return Ok(());
+    }
+    sleep(GRACE.min(host.settings.backups.interval)).await;
+    let unused = unused_of(unused, location, &cluster).await?;
+    let modules = Modules::list(location, host).await?;
+    for digest in unused {
+        if modules.given_up().contains(&digest) {
+            modules.place.remove(&module_file(&cluster, &digest.to_string())).await?;
+        }
+    }
+    Ok(())
+}
+
+/// Those of the `modules` that no file of the cluster names, not even one of a dropped machine.
+async fn unused_of(
+    mut modules: BTreeSet<Digest>,
+    location: &Location,
+    cluster: &str,
+) -> anyhow::Result<BTreeSet<Digest>> {
+    let mut folders = if modules.is_empty() { Vec::new() } else { location.inner().await? };
+    folders.sort_by_key(|folder| folder != RECORDS);
+    for folder in folders {
+        let place = location.within(&folder);
+        let listed = match place.list().await {
+            // The location is the root of a disk.
+            Err(_) if folder == "lost+found" => continue,
+            listed => listed?,
+        };
+        for file in listed {
+            for digest in named_by(&place, &file.name, cluster).await? {
+                modules.remove(&digest);
+            }
+            if modules.is_empty() {
+                return Ok(modules);
+            }
+        }
+    }
+    Ok(modules)
+}
+
+/// The cluster's modules that a file needs. A damaged one needs none.
+async fn named_by(place: &Location, name: &str, cluster: &str) -> anyhow::Result<BTreeSet<Digest>> {
+    if Recorded::named(name).is_some_and(|file| file.cluster == cluster) {
+        let file = place.read(name).await?.whole(RECORDS_BYTES_MAX).await?;
+        let read = spawn_blocking(move || records::decode(&file)).await?;
+        return Ok(read.map(|saved| records::modules(&saved)).unwrap_or_default());
+    }
+    if Kept::named(name).is_some_and(|kept| cluster_of(&kept.origin) == cluster)
+        && let Found::Recipe(recipe) = Recipe::find(place.read(name).await?).await?
+    {
+        return Ok(recipe.modules().collect());
+    }
+    Ok(Use::named(name).into_iter().filter(|one| cluster_of(&one.origin) == cluster).map(|one| one.module).collect())
+}

@@ -1,0 +1,145 @@
+//! Writes one scheduled backup: a complete file, or a recipe with the packs and the modules that the location lacks.
+
+use std::{
+    io::{BufWriter, Read as _, Write as _},
+    sync::Arc,
+    time::SystemTime,
+};
+
+use anyhow::{anyhow, ensure};
+use futures::{StreamExt as _, TryStreamExt as _};
+use telegraft_backup::{
+    Draft, Location,
+    shared::{Packer, Recipe, Shared},
+};
+use telegraft_machine::read_backup;
+use telegraft_ports::{Digest, chain};
+use telegraft_raft::Index;
+use telegraft_server_cluster::machines::Machines;
+use telegraft_server_member::host::state::HostState;
+use tokio::{sync::mpsc, task::spawn_blocking};
+use tokio_stream::wrappers::ReceiverStream;
+
+use crate::{
+    modules::{Modules, shares},
+    packs::Packs,
+    place::{Place, put},
+    source::Source,
+    state::Backups,
+};
+
+/// Bytes of a complete file that are written at a time.
+const WRITE_BYTES: usize = 256 << 10;
+/// Number of packs that are uploaded at a time. Each is in memory.
+const UPLOADS_AT_ONCE: usize = 4;
+
+/// A backup that is being written.
+pub struct Writing<'a> {
+    pub all: &'a Backups,
+    pub machines: &'a Machines,
+    /// The machine's name, and its place.
+    pub name: &'a str,
+    pub place: &'a Place,
+    pub begun: SystemTime,
+}
+
+impl Writing<'_> {
+    fn host(&self) -> &Arc<HostState> {
+        &self.machines.shared().host
+    }
+
+    /// Writes the backup that follows the `last` one into a draft, from the `preferred` source if that works. Gives it its name,
+    /// and removes those that are no longer kept. Returns its index.
+    pub async fn write(
+        &self,
+        draft: &Arc<Draft>,
+        last: Recipe,
+        (preferred, usual): (Option<Source>, Source),
+    ) -> anyhow::Result<Index> {
+        let packs = Packs::list(self.place).await?;
+        if let Err(error) = packs.remove_unused(self.place, &self.place.draft(self.host().id())).await {
+            tracing::warn!(machine = self.name, error = chain(&*error), "unused chunks stay in backups.folder");
+        }
+        if !shares(self.host()) {
+            return self.write_whole(draft, usual).await;
+        }
+        let usable = packs.usable(&last, self.name).await;
+        let last = Arc::new((last, usable));
+        if let Some(source) = preferred {
+            match self.upload(source, last.clone(), &packs.location).await {
+                Ok(uploaded) => return self.write_recipe(draft, uploaded).await,
+                Err(error) => {
+                    tracing::info!(machine = self.name, error = chain(&*error), "a backup tries another replica");
+                }
+            }
+        }
+        self.write_recipe(draft, self.upload(usual, last, &packs.location).await?).await
+    }
+
+    async fn write_whole(&self, draft: &Arc<Draft>, source: Source) -> anyhow::Result<Index> {
+        let (opened, to) = (source.open(self.machines, self.name, false).await?, draft.clone());
+        let write = move || {
+            let mut buffered = BufWriter::with_capacity(WRITE_BYTES, &*to);
+            opened.write(&mut buffered, &|| false)?;
+            buffered.flush()?;
+            // Check all of it: it may take the place of an older one.
+            anyhow::Ok(read_backup(to.written()?, None)?.index)
+        };
+        let index = spawn_blocking(write).await??;
+        let name = self.place.file_name(self.begun, index);
+        draft.finish(&name, &|_| {}).await?;
+        self.place.remove_surplus(&name, self.host()).await.map(|()| index)
+    }
+
+    /// Uploads the modules that the location lacks, and the chunks that are in no usable pack of the `last` backup.
+    async fn upload(
+        &self,
+        source: Source,
+        last: Arc<(Recipe, Vec<usize>)>,
+        packs: &Location,
+    ) -> anyhow::Result<(Recipe, Index)> {
+        let (modules, from) = (&Modules::list(&self.place.location.outer(), self.host()).await?, source.host());
+        let opened = source.open(self.machines, self.name, true).await?;
+        let ((files, queue), host, origin) = (mpsc::channel(1), self.host().clone(), self.place.origin.clone());
+        let packing = spawn_blocking(move || {
+            let is_shared = |digest: &Digest| host.directory.current().has_module(digest);
+            let upload = |file| files.blocking_send(file).map_err(|_| anyhow!("the upload has ended"));
+            let mut packer = Packer::new((&last.0, &last.1), &is_shared, &upload);
+            let info = opened.write(&mut packer, &|| files.is_closed())?;
+            ensure!(info.origin == origin, "another machine has got its name meanwhile");
+            Ok((packer.finish(origin, from)?, info.index))
+        });
+        let upload = |file: Shared| async move {
+            match file {
+                Shared::Module(digest, module) => modules.provide(&self.all.compared, digest, module).await,
+                Shared::Pack(name, content) => {
+                    packs.create().await?;
+                    put(packs, self.host(), &name, content).await
+                }
+            }
+        };
+        ReceiverStream::new(queue).map(upload).buffer_unordered(UPLOADS_AT_ONCE).try_collect::<()>().await?;
+        packing.await?
+    }
+
+    async fn write_recipe(&self, draft: &Arc<Draft>, (recipe, index): (Recipe, Index)) -> anyhow::Result<Index> {
+        let to = draft.clone();
+        let write = move || {
+            let mut file = Vec::new();
+            recipe.write(BufWriter::new(&*to))?;
+            to.written()?.read_to_end(&mut file)?;
+            ensure!(recipe.is_in(&file), "a backup that was just written cannot be read");
+            Ok((recipe.packs.clone(), recipe.modules().collect::<Vec<_>>()))
+        };
+        let (packs, modules) = spawn_blocking(write).await??;
+        let name = self.place.file_name(self.begun, index);
+        draft.finish(&name, &|_| {}).await?;
+        // Only now do other hosts certainly see what it needs.
+        let listed = (Packs::list(self.place).await?, Modules::list(&self.place.location.outer(), self.host()).await?);
+        if !packs.iter().all(|pack| listed.0.has(pack)) || !modules.iter().all(|digest| listed.1.has(digest)) {
+            self.place.location.remove(&name).await?;
+            return Err(anyhow!("files that it needs were removed while it was written"));
+        }
+        self.place.remove_surplus(&name, self.host()).await.map(|()| index)
+    }
+}

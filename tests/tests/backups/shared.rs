@@ -1,0 +1,173 @@
+//! Scheduled backups share their chunks and their modules, and lose nothing by that.
+
+use std::{
+    collections::BTreeMap,
+    fs::{self, File},
+    path::{Path, PathBuf},
+    time::SystemTime,
+};
+
+use anyhow::{Context, Result, ensure};
+use prost::Message as _;
+use telegraft_proto::{kv::PutRequest, v1::WriteCall};
+use telegraft_tests::{
+    cluster::{Cluster, Plan},
+    command::{at, shell, telegraft},
+    polling::{PATIENCE, until},
+};
+
+use super::backups_in;
+
+/// The data, which cannot be compressed.
+const VALUES: u64 = 80;
+const VALUE_BYTES: usize = 64 << 10;
+
+/// The sizes of the files below a folder whose names have this text.
+fn files(folder: &Path, text: &str) -> BTreeMap<PathBuf, u64> {
+    let mut found = BTreeMap::new();
+    for file in fs::read_dir(folder).into_iter().flatten().flatten() {
+        match file.metadata() {
+            Ok(is) if is.is_dir() => found.extend(files(&file.path(), text)),
+            Ok(is) if file.file_name().to_string_lossy().contains(text) => found.extend([(file.path(), is.len())]),
+            _ => {}
+        }
+    }
+    found
+}
+
+fn noise(seed: u64, bytes: usize) -> Vec<u8> {
+    let mut noise = vec![0; bytes];
+    fastrand::Rng::with_seed(seed).fill(&mut noise);
+    noise
+}
+
+fn has(file: &Path, mark: &[u8]) -> bool {
+    let content = fs::read(file).unwrap_or_default();
+    content.iter().enumerate().any(|(at, byte)| *byte == mark[0] && content[at..].starts_with(mark))
+}
+
+async fn put(cluster: &Cluster, key: &str, value: Vec<u8>) -> Result<u64> {
+    let payload = PutRequest { key: key.to_owned(), value: value.into() }.encode_to_vec().into();
+    let put = WriteCall { method: "kv.v1.Kv/Put".to_owned(), payload, ..WriteCall::default() };
+    until("a write", PATIENCE, async || Ok(cluster.client(1)?.write(put.clone(), PATIENCE).await?.index)).await
+}
+
+/// Changes a row of `main`, whose backups are in this folder. Returns the name of the backup with that change.
+async fn next_backup(cluster: &Cluster, folder: &Path) -> Result<String> {
+    let index = put(cluster, "small", Vec::new()).await?;
+    until("a backup with the write", PATIENCE, async || {
+        let newest = backups_in(folder)?.pop().context("there is none")?;
+        let name = newest.file_name().context("no name")?.to_string_lossy().into_owned();
+        let (_, has) = name.trim_end_matches(".tar").rsplit_once('-').context("no index")?;
+        ensure!(has.parse::<u64>()? >= index && files(folder, "unfinished-").is_empty(), "{name}");
+        Ok(name)
+    })
+    .await
+}
+
+async fn expect(arguments: &[&str], code: i32, text: &str) -> Result<()> {
+    let ran = telegraft(arguments).await?;
+    ensure!(ran.code == code && format!("{}{}", ran.stdout, ran.stderr).contains(text), "{arguments:?}: {ran:?}");
+    Ok(())
+}
+
+/// Takes the backups in a location, whose files are in `folder`, through a small change, damage, and a deletion.
+pub async fn check_sharing(location: &str, folder: &Path, hosts: u64) -> Result<()> {
+    let tables = format!("[backups]\nfolder = {location:?}\ninterval = \"1s\"\nkept = 2\nlog_interval = \"0s\"\n");
+    let mut cluster = Cluster::start_with(Plan { hosts, tables, ..Plan::default() }).await?;
+    cluster.install(telegraft_modules::KV).await?;
+    for key in 0..VALUES {
+        put(&cluster, &key.to_string(), noise(key, VALUE_BYTES)).await?;
+    }
+    let (main, data) = (folder.join("main"), VALUES * VALUE_BYTES as u64);
+    let next = async || anyhow::Ok(format!("{location}/main/{}", next_backup(&cluster, &main).await?));
+    next().await?;
+    let before = files(&main, "");
+    let second = next().await?;
+    let uploaded: u64 = files(&main, "").iter().filter(|file| !before.contains_key(file.0)).map(|file| file.1).sum();
+    // Each host may have written it.
+    ensure!(uploaded < hosts * data / 20, "{uploaded} of {data} bytes");
+
+    let outside = tempfile::tempdir()?;
+    let copy = outside.path().join("copy.tar");
+    let (path, secret) = (&*copy.to_string_lossy(), &noise(0, VALUE_BYTES)[30_000..30_016]);
+    fs::copy(backups_in(&main)?.pop().context("no backup")?, &copy)?;
+    expect(&["backup", "verify", path], 2, "--from").await?;
+    let piped = shell(cluster.client(1)?, outside.path(), "cat copy.tar | telegraft backup verify -").await?;
+    ensure!(piped.code == 2 && piped.stderr.contains("--from"), "{piped:?}");
+    expect(&["backup", path, "--from", &second], 0, "machine main").await?;
+    ensure!(has(&copy, secret) && files(&main, ".pack").keys().all(|pack| !has(pack, secret)));
+
+    let mut damaged = files(folder, ".pack");
+    for (file, bytes) in damaged.iter().chain(&files(folder, ".wasm")) {
+        fs::write(file, vec![0; *bytes as usize])?;
+    }
+    expect(&["backup", "verify", &second], 2, "damaged").await?;
+    // A module is read again only after an interval.
+    until("a sound backup", PATIENCE, async || expect(&["backup", "verify", &next().await?], 0, "undamaged").await)
+        .await?;
+    for file in files(folder, ".pack").keys().filter(|pack| !damaged.contains_key(*pack)) {
+        fs::remove_file(file)?;
+    }
+    files(folder, ".wasm").keys().try_for_each(fs::remove_file)?;
+    put(&cluster, "0", Vec::new()).await?;
+    let last = next().await?;
+    expect(&["backup", path, "--from", &last], 0, "machine main").await?;
+    ensure!(!has(&copy, secret), "a backup has a deleted value");
+    let restored = at(cluster.client(1)?, &["restore", &last, "--into", "copy", "--replicas", "1"]).await?;
+    ensure!(restored.code == 0, "{restored:?}");
+    let sum =
+        at(cluster.client(1)?, &["sql", "--machine", "copy", "SELECT 'sum ' || sum(length(value)) FROM pairs"]).await?;
+    ensure!(sum.stdout.contains(&format!("sum {}", data - VALUE_BYTES as u64)), "{sum:?}");
+    for _ in 0..10 {
+        damaged.retain(|pack, _| pack.exists());
+        if damaged.is_empty() {
+            return cluster.passed();
+        }
+        next().await?;
+    }
+    anyhow::bail!("no backup needs {damaged:?}")
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn hosts_upload_only_what_has_changed_or_was_lost() -> Result<()> {
+    let folder = tempfile::tempdir()?;
+    check_sharing(&folder.path().to_string_lossy(), folder.path(), 3).await
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_location_has_each_module_once_and_only_while_a_file_names_it() -> Result<()> {
+    let (folder, outside) = (tempfile::tempdir()?, tempfile::tempdir()?);
+    let (folder, here) = (folder.path(), outside.path());
+    let tables = format!("[backups]\nfolder = {folder:?}\ninterval = \"1s\"\nlog_interval = \"200ms\"\n");
+    let mut cluster = Cluster::start_with(Plan { hosts: 1, tables, ..Plan::default() }).await?;
+    until("the first backup", PATIENCE, async || backups_in(&folder.join("main"))?.pop().context("none")).await?;
+    // With a custom section of 1 MiB.
+    let module = [telegraft_modules::KV, b"\x00\x80\x80\x40\x01p", &noise(0, (1 << 20) - 2)].concat();
+    cluster.install(&module).await?;
+    let created =
+        shell(cluster.client(1)?, here, "for n in 1 2; do telegraft machine create team/$n --from main; done").await?;
+    ensure!(created.code == 0, "{created:?}");
+    next_backup(&cluster, &folder.join("main")).await?;
+    until("the other backups, and the segment", PATIENCE, async || {
+        ensure!(!backups_in(&folder.join("team+2"))?.is_empty() && !files(&folder.join("main"), "uses-").is_empty());
+        Ok(())
+    })
+    .await?;
+    let all = files(folder, "");
+    ensure!(all.values().sum::<u64>() < 2 * module.len() as u64, "{all:?}");
+
+    // Modules that the cluster does not have: of a dropped machine's segment, of another cluster, and of nothing.
+    let (used, _) = files(folder, ".wasm").pop_first().context("no module")?;
+    let id = used.file_name().context("no name")?.to_string_lossy()[..8].to_owned();
+    fs::create_dir(folder.join("dropped"))?;
+    fs::write(folder.join(format!("dropped/uses-{id}.9-5-{}", "a".repeat(64))), "a segment")?;
+    let [named, foreign, unused] = [(&*id, "a"), ("ffffffff", "b"), (&*id, "c")]
+        .map(|(id, digit)| folder.join(format!("_cluster/{id}-{}.wasm", digit.repeat(64))));
+    for file in [&used, &named, &foreign, &unused] {
+        File::options().append(true).create(true).open(file)?.set_modified(SystemTime::UNIX_EPOCH)?;
+    }
+    until("the removal", PATIENCE, async || (!unused.exists()).then_some(()).context("it is there")).await?;
+    ensure!(used.exists() && named.exists() && foreign.exists());
+    cluster.passed()
+}
