@@ -111,6 +111,53 @@ async fn a_migration_is_refused_before_the_log_if_any_replica_lacks_space() -> R
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn machines_take_turns_if_there_is_space_for_one_migration_at_a_time() -> Result<()> {
+    let tables = Plan::default().tables + "[disk]\nfree_alarm = \"1GiB\"\nfree_min = \"1GiB\"\n";
+    let mut cluster = Cluster::prepare(Plan { hosts: 1, tables, ..Plan::default() }).await?;
+    cluster.host(1)?.simulate(&format!("free_bytes = {}", 1_029_u64 << 20))?;
+    cluster.start_all().await?;
+    let init = "CREATE TABLE t AS WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n LIMIT 30) \
+                SELECT hex(zeroblob(50000)) AS v FROM n";
+    let filled = Probe { init, ..PROBE }.build()?;
+    cluster.install(&filled).await?;
+    let (host, file) = (cluster.client(1)?.clone(), project(&cluster, &filled)? + "/app.wasm");
+    at(&host, &["--json", "machine", "create", "other"]).await?.json()?;
+    at(&host, &["--json", "module", "activate", &file, "--machine", "other"]).await?.json()?;
+    project(&cluster, &Probe { schema: 2, init: "", ..PROBE }.build()?)?;
+    let ran = at(&host, &["module", "activate", &file, "--machine", "*"]).await?;
+    ensure!(ran.code == 0, "{ran:?}");
+    cluster.passed()
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn neither_migrations_nor_digests_need_a_host_whose_disk_has_stalled() -> Result<()> {
+    let mut cluster = Cluster::prepare(Plan::default()).await?;
+    for id in cluster.ids() {
+        cluster.host_mut(id)?.simulate_disk()?;
+    }
+    cluster.start_all().await?;
+    install(&mut cluster, 0).await?;
+    let leader = cluster.wait_for_leader().await?.id;
+    let (host, stalled) = (cluster.client(leader)?.clone(), leader % 3 + 1);
+    cluster.host(stalled)?.disk()?.stall(telegraft_disk::Call::Sync, "")?;
+    let digest = cluster.upload(leader, &Probe { schema: 2, init: "", ..PROBE }.build()?).await?.digest;
+    until("the host to be left out", PATIENCE, async || {
+        let ran = at(&host, &["--json", "status", "--digest"]).await?;
+        ensure!(
+            ran.code == 1 && ran.stdout.contains(&format!("host {stalled} was not asked for its digests")),
+            "{ran:?}"
+        );
+        Ok(())
+    })
+    .await?;
+    at(&host, &["--json", "module", "activate", &digest]).await?.json()?;
+    ensure!(!cluster.host(leader)?.output()?.contains("may still be compiling"), "the host was waited for");
+    cluster.host(stalled)?.disk()?.resume()?;
+    cluster.wait_for_agreement().await?;
+    cluster.passed()
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn neither_new_code_nor_the_digest_of_another_machine_reads_the_data() -> Result<()> {
     const MEGABYTES: u64 = 40;
     let mut cluster = Cluster::start_with(Plan { hosts: 1, ..Plan::default() }).await?;

@@ -32,6 +32,9 @@ const OTHERS_NAMED: usize = 3;
 /// The runbook for every reason for which a machine halts. Some reasons are stored in its state, and name none.
 const HALTED: &str = "docs/operating/repair/halted-machine.md";
 
+/// How a host begins to say that its disk does not answer.
+const STALLED: &str = "the disk has stalled";
+
 /// How long the hosts are asked again while only members are missing, and after which pause. A machine that was created a moment ago
 /// is no problem.
 const SETTLE_TIME: Duration = Duration::from_secs(1);
@@ -180,6 +183,10 @@ async fn ask(address: String, timeout: Timeout) -> (Seen, Option<Failure>) {
 /// Asks a host that has answered again, for digests. That takes as long as its data needs, unless the host vanishes.
 async fn add_digests(seen: &mut Seen, target: &Target) -> Result<(), String> {
     let Ok(status) = &mut seen.answer else { return Ok(()) };
+    let mut problems = status.alarms.iter().chain(status.machines.iter().flat_map(|machine| &machine.troubles));
+    if problems.any(|problem| problem.starts_with(STALLED)) {
+        return Err(format!("host {} was not asked for its digests: {STALLED}", status.host_id));
+    }
     let (id, answer) = (status.host_id, Connection::lasting(&seen.address, target)?.status(true).await);
     *status = in_order(answer.map_err(|why| format!("host {id} has not computed its digests: {}", in_one_line(&why)))?);
     Ok(())

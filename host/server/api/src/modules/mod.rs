@@ -75,7 +75,7 @@ impl Modules for Service {
         let (of, who, first, stream) = self.begin_trial(request).await?;
         let mut report = dry_run_report(of.trials.dry_run(self.candidate(&who, first, stream)).await?);
         if report.refused.is_empty()
-            && let Err(refusal) = of.readiness.check_space(&of.reader, (&report.name, report.schema), None).await
+            && let Err(refusal) = of.readiness.check_space(&of.reader, (&report.name, report.schema)).await
         {
             (report.refused, report.refused_code) = (refusal.told(), Code::ResourceExhausted.into());
         }

@@ -206,12 +206,11 @@ impl Named {
         }
         // The machine refuses a module that it lacks.
         if let Some(module) = self.module(digest)? {
-            if self.renew_module(&module, timeout).await? < module.activated_index {
-                // No entry has started the compilers.
-                self.readiness.compile(&self.reader, &digest.0, timeout).await;
-            }
+            self.renew_module(&module, timeout).await?;
+            // Even a module in use may have no code: that was removed earlier, or its upload found the compilers busy.
+            self.readiness.begin_compiling(&self.reader, digest, timeout).await;
             self.readiness.wait(digest, timeout).await;
-            self.readiness.check_space(&self.reader, (&module.name, module.schema), timeout).await?;
+            self.readiness.reserve_space(&self.reader, (&digest.0, &module.name, module.schema), timeout).await?;
         }
         let activate = activation(&self.host, digest, reuse, limits);
         Ok(self.change(Body::Activate(activate), self.writes.deadline(timeout)).await?.0)

@@ -8,10 +8,12 @@ use telegraft_directory::State;
 use telegraft_machine::MachineReader;
 use telegraft_ports::{Digest, chain};
 use telegraft_wasm::Compiler;
-use tokio::task::spawn_blocking;
+use tokio::{sync::oneshot, task::spawn_blocking};
 
-/// Held while a module is compiled on request, so that the machines of a rollout do not each start a compiler for it.
-static TURN: Mutex<()> = Mutex::new(());
+/// Held until a module is loaded or counts as being compiled, so that the machines of a rollout do not each take a thread for it.
+static TURN: tokio::sync::Mutex<()> = tokio::sync::Mutex::const_new(());
+/// Held while a module is compiled on request: each compiler is a process with its memory.
+static COMPILING: Mutex<()> = Mutex::new(());
 
 /// The modules that were in use at the last look.
 #[derive(Default)]
@@ -37,17 +39,30 @@ impl InUse {
     }
 }
 
-/// Compiles a module of a machine, unless that has been done. The entry that needs it deals with a failure.
-pub async fn ensure(compiler: &Compiler, machine: &MachineReader, digest: Digest) {
-    if compiler.is_ready(&digest) || !machine.module_digests().contains(&digest) {
+/// Returns when a module of a machine is compiled, or [being compiled](Compiler::is_compiling). The entry that needs it deals with
+/// a failure.
+pub async fn begin(compiler: &Compiler, machine: &MachineReader, digest: Digest) {
+    let has_begun = || compiler.is_compiling(&digest) || compiler.is_ready(&digest);
+    if has_begun() || !machine.module_digests().contains(&digest) {
         return;
     }
-    let (compiler, machine) = (compiler.clone(), machine.clone());
-    let compile = move || {
-        let _turn = TURN.lock();
-        compiler.prepare(&digest, || machine.module_bytes(&digest)).map(drop)
-    };
-    if let Ok(Err(fault)) = spawn_blocking(compile).await {
-        tracing::warn!(%digest, error = %chain(&fault), "a module cannot be compiled ahead of its entry");
+    let turn = TURN.lock().await;
+    if has_begun() {
+        return;
     }
+    let (compiler, machine, (beginning, begun)) = (compiler.clone(), machine.clone(), oneshot::channel::<()>());
+    spawn_blocking(move || {
+        let mut compiling = None;
+        // Not called if the code is in the cache.
+        let load = || {
+            drop((turn, beginning));
+            compiling = Some(COMPILING.lock());
+            machine.module_bytes(&digest)
+        };
+        if let Err(fault) = compiler.prepare(&digest, load) {
+            tracing::warn!(%digest, error = %chain(&fault), "a module cannot be compiled ahead of its entry");
+        }
+        drop(compiling);
+    });
+    let _ = begun.await;
 }

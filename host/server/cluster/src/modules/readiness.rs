@@ -2,8 +2,8 @@
 //! blocks the machine until the compiler is done. So the host that is asked to activate first waits for the others,
 //! which compile in the background as soon as an upload is complete.
 //!
-//! It also asks the replicas whether their disks have room, and has them compile the target of a rollback. A host that does not
-//! answer stops nothing.
+//! It also asks the replicas whether their disks have room, and has them compile what they have no code for. A host that does not
+//! answer, or whose disk has stalled, stops nothing.
 
 use std::{
     collections::BTreeSet,
@@ -32,8 +32,15 @@ const INTERVAL: Duration = Duration::from_millis(50);
 const PATIENCE: Duration = Duration::from_secs(60);
 /// Maximum time to wait for other hosts, whatever the caller's timeout is.
 const PATIENCE_MAX: Duration = Duration::from_secs(600);
-/// Maximum time for which a rollback, which may be urgent, waits for compilers.
-const ROLLBACK_PATIENCE: Duration = Duration::from_secs(30);
+/// How long a replica may take to say whether it is compiling.
+const ANSWER_PATIENCE: Duration = Duration::from_secs(5);
+/// Pause before asking again for disk space that other machines have reserved.
+const SPACE_PAUSE: Duration = Duration::from_secs(1);
+
+/// When a wait for other hosts ends that begins now.
+fn end_of_patience(timeout: Option<Duration>) -> Instant {
+    Instant::now() + timeout.map_or(PATIENCE, |timeout| timeout / 2).min(PATIENCE_MAX)
+}
 
 /// Asks the other hosts whether they have compiled a module. Cheap to clone.
 #[derive(Clone)]
@@ -52,7 +59,7 @@ impl Readiness {
     /// Waits until neither this host nor any other that answers is still compiling the module, but at most half of the
     /// caller's `timeout`.
     pub async fn wait(&self, digest: Digest, timeout: Option<Duration>) {
-        let until = Instant::now() + timeout.map_or(PATIENCE, |timeout| timeout / 2).min(PATIENCE_MAX);
+        let until = end_of_patience(timeout);
         // The upload is complete at this index. A host that has applied it has begun to compile the module.
         let applied = self.group.applied_index();
         let mut pauses = Backoff::new(INTERVAL / 16, INTERVAL);
@@ -67,25 +74,66 @@ impl Readiness {
         tracing::info!(%digest, "activating a module that a host may still be compiling");
     }
 
-    /// Refuses the activation of a module with this name and schema version if a replica lacks the disk space for it.
-    pub async fn check_space(
+    /// Refuses the activation of a module with this name and schema version if a replica lacks the disk space for it. Reserves
+    /// nothing.
+    pub async fn check_space(&self, machine: &MachineReader, (name, schema): (&str, u32)) -> Result<(), Refusal> {
+        self.try_reserve_space(machine, (&[], name, schema), None).await.map(drop)
+    }
+
+    /// Like [`Self::try_reserve_space`], but waits for other machines.
+    pub async fn reserve_space(
         &self,
         machine: &MachineReader,
-        (name, schema): (&str, u32),
+        module: (&[u8], &str, u32),
         timeout: Option<Duration>,
     ) -> Result<(), Refusal> {
-        if machine.active().is_none_or(|active| active.record.name == name && active.record.schema >= schema) {
-            return Ok(());
+        let until = end_of_patience(timeout);
+        while !self.try_reserve_space(machine, module, timeout).await? {
+            if Instant::now() >= until {
+                let message = "the free disk space is reserved for the migrations of other machines. Nothing was changed: try \
+                               again when they have ended";
+                return Err(Refusal::new(Cause::DiskFull, message));
+            }
+            tokio::time::sleep(SPACE_PAUSE).await;
         }
-        let request =
-            ConditionRequest { module_name: name.to_owned(), module_schema: schema, ..ConditionRequest::default() };
-        let replies = self.ask_replicas(machine, request, space::time_for(machine.data_bytes()), timeout).await;
-        let lacking = replies.iter().filter(|(_, reply)| reply.needed_bytes > 0).map(|(id, reply)| {
+        Ok(())
+    }
+
+    /// Has the replicas reserve the disk space for activating a module, or only look if `digest` is empty. Returns false if other
+    /// machines have reserved it for now, and refuses if it is lacking even without them.
+    pub async fn try_reserve_space(
+        &self,
+        machine: &MachineReader,
+        (digest, name, schema): (&[u8], &str, u32),
+        timeout: Option<Duration>,
+    ) -> Result<bool, Refusal> {
+        let Some(active) =
+            machine.active().filter(|active| active.record.name != name || active.record.schema < schema)
+        else {
+            return Ok(true);
+        };
+        let request = |name: &str, module_schema| ConditionRequest {
+            module: Bytes::copy_from_slice(digest),
+            module_name: name.to_owned(),
+            module_schema,
+            ..ConditionRequest::default()
+        };
+        let replies =
+            self.ask_replicas(machine, request(name, schema), space::time_for(machine.data_bytes()), timeout).await;
+        if replies.iter().all(|(_, reply)| reply.needed_bytes == 0) {
+            return Ok(true);
+        }
+        if !digest.is_empty() {
+            // The active schema needs nothing, so this ends the reservations. Two machines could otherwise wait for each other.
+            self.ask_replicas(machine, request(&active.record.name, active.record.schema), space::time_for(0), timeout)
+                .await;
+        }
+        let lacking = replies.iter().filter(|(_, reply)| reply.needed_bytes > reply.free_bytes).map(|(id, reply)| {
             format!("host {id} needs {} MiB and has {}", reply.needed_bytes.div_ceil(1 << 20), reply.free_bytes >> 20)
         });
         let lacking = lacking.collect::<Vec<_>>().join(", ");
         if lacking.is_empty() {
-            return Ok(());
+            return Ok(false);
         }
         let message = format!(
             "there is too little free disk space to keep the state before the migration, with a reserve: {lacking}. Nothing \
@@ -94,25 +142,52 @@ impl Readiness {
         Err(Refusal::new(Cause::DiskFull, message))
     }
 
-    /// Has the replicas compile a module that was active before, so that writes do not wait for that.
+    /// Has the replicas begin to compile a module, unless they have its code. Returns whether one is compiling it.
+    pub async fn begin_compiling(&self, machine: &MachineReader, digest: Digest, timeout: Option<Duration>) -> bool {
+        self.is_any_compiling(machine, digest, true, timeout).await
+    }
+
+    /// Has the replicas compile the target of a rollback, and waits as long as [`Self::wait`]. But a rollback may be urgent, so it
+    /// waits for no host that is merely behind.
     pub async fn compile(&self, machine: &MachineReader, digest: &[u8], timeout: Option<Duration>) {
+        let Ok(digest) = Digest::try_from(digest) else { return };
+        let until = end_of_patience(timeout);
+        let mut is_compiling = self.begin_compiling(machine, digest, timeout).await;
+        while is_compiling && Instant::now() < until {
+            tokio::time::sleep(INTERVAL).await;
+            is_compiling = self.is_any_compiling(machine, digest, false, timeout).await;
+        }
+    }
+
+    /// Whether a replica is compiling a module. With `compiles`, those without its code begin to.
+    async fn is_any_compiling(
+        &self,
+        machine: &MachineReader,
+        digest: Digest,
+        compiles: bool,
+        timeout: Option<Duration>,
+    ) -> bool {
         let request =
-            ConditionRequest { module: Bytes::copy_from_slice(digest), compiles: true, ..ConditionRequest::default() };
-        self.ask_replicas(machine, request, ROLLBACK_PATIENCE, timeout).await;
+            ConditionRequest { module: Bytes::copy_from_slice(&digest.0), compiles, ..ConditionRequest::default() };
+        let replies = self.ask_replicas(machine, request, ANSWER_PATIENCE, timeout).await;
+        // Only the replies of other hosts whose replicas have started have an index.
+        self.compiler.is_compiling(&digest)
+            || replies.iter().any(|(_, reply)| reply.applied_index > 0 && !reply.halted && !reply.module_ready)
     }
 
     /// Does on this replica what a request asks for before an activation or a rollback, and returns that part of the reply.
     pub async fn prepare(&self, machine: &MachineReader, request: &ConditionRequest) -> ConditionReply {
         let mut reply = ConditionReply::default();
-        if self.group.status.halted().is_some() {
+        if self.group.status.halted().is_some() || self.host.delays.is_stalled() {
             return reply;
         }
         if let Some(digest) = Digest::try_from(&*request.module).ok().filter(|_| request.compiles) {
-            compiled::ensure(&self.compiler, machine, digest).await;
+            compiled::begin(&self.compiler, machine, digest).await;
         }
         if !request.module_name.is_empty() {
             let module = (request.module_name.clone(), request.module_schema);
-            let shortage = space::shortage(&self.host, (self.group.id, machine), module).await;
+            let shortage =
+                space::shortage(&self.host, (self.group.id, machine), module, !request.module.is_empty()).await;
             (reply.needed_bytes, reply.free_bytes) = shortage.unwrap_or_default();
         }
         reply
@@ -141,24 +216,32 @@ impl Readiness {
         request: &ConditionRequest,
         time: Duration,
     ) -> Option<(NodeId, ConditionReply)> {
-        if id == self.host.id() {
-            return Some((id, tokio::time::timeout(time, self.prepare(machine, request)).await.ok()?));
-        }
-        let until_down = async {
-            while !self.host.is_down(id) {
+        let is_here = id == self.host.id();
+        let reply = async {
+            if is_here {
+                tokio::time::timeout(time, self.prepare(machine, request)).await.ok()
+            } else {
+                Call::to(&self.host, id).within(time).condition(request.clone()).await.ok()
+            }
+        };
+        let until_missed = async {
+            while !self.host.is_stalled(id) && (is_here || !self.host.is_down(id)) {
                 tokio::time::sleep(INTERVAL).await;
             }
         };
         tokio::select! {
             biased;
-            () = until_down => None,
-            reply = Call::to(&self.host, id).within(time).condition(request.clone()) => Some((id, reply.ok()?)),
+            () = until_missed => None,
+            reply = reply => Some((id, reply?)),
         }
     }
 
-    /// Whether a host has applied `applied` and is not compiling the module. Also true if the host does not answer or
-    /// has halted, because then waiting is useless.
+    /// Whether a host has applied `applied` and is not compiling the module. Also true if the host does not answer, has
+    /// stalled or has halted, because then waiting is useless.
     async fn is_ready(&self, id: NodeId, digest: Digest, applied: Index) -> bool {
+        if self.host.is_stalled(id) {
+            return true;
+        }
         let module = Bytes::copy_from_slice(&digest.0);
         let request = ConditionRequest { group: self.group.id, module, ..ConditionRequest::default() };
         let reply = Call::to(&self.host, id).condition(request).await.ok();

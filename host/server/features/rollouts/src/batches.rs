@@ -176,7 +176,7 @@ impl Turn {
                 return Err(why);
             }
         } else if now - first_tried > TASK_TIME_MAX {
-            return Err("it is still applying an entry".to_owned());
+            return Err("it is still applying an entry, or waits for disk space that others have reserved".to_owned());
         } else {
             (waiting.failures, waiting.failing_since) = (0, None);
         }

@@ -26,6 +26,8 @@ use telegraft_server_replica::routing::reads::read_blocking;
 use telegraft_wasm::Compiler;
 use tokio::task::spawn_blocking;
 
+use crate::peers::TASK_TIME_MAX;
+
 /// How long a task waits for this host's directory, and for a machine's majority. A machine without one keeps a place among
 /// those that are changed at a time, so this is short.
 const CATCH_UP_TIME: Duration = Duration::from_secs(2);
@@ -135,7 +137,7 @@ impl Worker {
                 WayBack { discards: back.discards && rollout.spared.binary_search(&of.group.id).is_err(), ..back };
             let rollback = rollback(of, &module, back)?;
             if of.reader.active().is_some_and(|active| active.record.digest.0 == *module.digest) {
-                of.readiness.compile(&of.reader, &rollback.digest, None).await;
+                of.readiness.compile(&of.reader, &rollback.digest, Some(TASK_TIME_MAX)).await;
             }
             Body::Rollback(Rollback { step: Some(step), ..rollback })
         } else {
@@ -144,8 +146,11 @@ impl Worker {
             set_up.or_else(|refusal| if refusal.cause == Cause::NoModule { Ok(()) } else { Err(refusal) })?;
             // A migration may read them.
             until_inherited(&of.host, &of.group, &of.reader, of.writes.deadline(None)).await?;
-            if let Err(refusal) = of.readiness.check_space(&of.reader, (&module.name, module.schema), None).await {
-                return Ok(refused(refusal.told()));
+            match of.readiness.try_reserve_space(&of.reader, (&module.digest, &module.name, module.schema), None).await
+            {
+                Ok(true) => {}
+                Ok(false) => return Ok(RolloutTaskReply { is_busy: true, ..RolloutTaskReply::default() }),
+                Err(refusal) => return Ok(refused(refusal.told())),
             }
             let digest = of.give_module(&self.machines.directory().writes, (&module, limits_of(of)?.1), None).await?;
             Body::Activate(Activate {
