@@ -45,6 +45,9 @@ const LOG_DATA_BYTES: u64 = 256 << 20;
 const CHANGED_BYTES_MAX: u64 = 5 * ENTRIES_DATA_BYTES;
 /// Number of snapshots that are kept of each machine, if there is disk space.
 const KEPT: usize = 2;
+/// The most snapshots in one pass that only release modules. A rollout makes those of all machines due together, and long logs
+/// must not wait for them.
+const RELEASING_MAX: usize = 8;
 
 /// Takes snapshots when they are due, as long as the host runs.
 pub async fn keep_logs_short(machines: Arc<Machines>) {
@@ -52,6 +55,7 @@ pub async fn keep_logs_short(machines: Arc<Machines>) {
     loop {
         beat::wait(machines.scan_interval(INTERVAL)).await;
         failed.retain(|_, at| at.elapsed() < RETRY_PAUSE);
+        let mut releasing = 0;
         for machine in machines.all() {
             let group = machine.group.id;
             // A machine may have stopped and started since.
@@ -71,14 +75,19 @@ pub async fn keep_logs_short(machines: Arc<Machines>) {
                 });
             }
             let forgets = machine.group.snapshots.takes_forget();
-            if !(forgets || is_due(&machines, &machine)) || failed.contains_key(&group) {
+            let is_pressing = forgets || is_due(&machines, &machine);
+            let releases = !is_pressing && releasing < RELEASING_MAX && releases_modules(&machine);
+            if !(is_pressing || releases) || failed.contains_key(&group) {
                 continue;
             }
+            releasing += usize::from(releases);
             let _turn = machines.snapshot_turn().await;
             // A client may have asked for one meanwhile.
             let taken = match forgets {
                 true => forget_modules(&machines, &machine).await,
-                false if is_due(&machines, &machine) => take_and_compact(&machines, &machine).await.map(drop),
+                false if is_due(&machines, &machine) || releases_modules(&machine) => {
+                    take_and_compact(&machines, &machine).await.map(drop)
+                }
                 false => Ok(()),
             };
             if let Err(error) = taken {
@@ -182,6 +191,10 @@ async fn publish_newest(machine: &Machine) -> Result<(), MachineFault> {
     Ok(())
 }
 
+fn releases_modules(machine: &Machine) -> bool {
+    machine.group.status.now() == ReplicaStatus::Runs && unneeded::is_snapshot_due(machine)
+}
+
 fn is_due(machines: &Machines, machine: &Machine) -> bool {
     let (host, group) = (&machine.host, &machine.group);
     match group.status.now() {
@@ -204,7 +217,7 @@ fn is_due(machines: &Machines, machine: &Machine) -> bool {
         if host.directory.current().level >= CHUNKS_LEVEL { changed.min(CHANGED_BYTES_MAX) } else { changed }
     };
     // The first check spares most machines a look at their files.
-    snapshots.is_wanted() || is_missing || unneeded::is_snapshot_due(machine) || (is_long(0) && is_long(data_bytes()))
+    snapshots.is_wanted() || is_missing || (is_long(0) && is_long(data_bytes()))
 }
 
 /// Estimates the size of those of the newest `entries` that were applied before the host's start, from the number and the size of
