@@ -14,6 +14,7 @@ use std::{
         Arc, Mutex, PoisonError,
         atomic::{AtomicU32, Ordering::Relaxed},
     },
+    time::Duration,
 };
 
 use anyhow::{Context, Result};
@@ -33,6 +34,9 @@ const BUFFER_BYTES: usize = 64 << 10;
 /// Number of bytes that pass although large packets are lost.
 const SMALL_BYTES: usize = 8 << 10;
 
+/// Number of bytes that a crawling connection carries at once, and the pause before them.
+const CRAWL: (usize, Duration) = (100, Duration::from_millis(50));
+
 /// One direction between two hosts: from the first to the second.
 pub type Direction = (u64, u64);
 
@@ -50,6 +54,8 @@ struct Wires {
     cut: watch::Sender<BTreeSet<Direction>>,
     /// The hosts whose large packets are lost.
     narrow: watch::Sender<BTreeSet<u64>>,
+    /// The directions that crawl.
+    slow: watch::Sender<BTreeSet<Direction>>,
     /// The ids of the hosts' processes.
     processes: Arc<Mutex<BTreeMap<u64, Arc<AtomicU32>>>>,
 }
@@ -83,8 +89,14 @@ impl Network {
         self.wires.narrow.send_modify(|hosts| hosts.extend([from]));
     }
 
+    /// Limits each connection to 2 kB a second in these directions.
+    pub fn crawl(&self, directions: impl IntoIterator<Item = Direction>) {
+        self.wires.slow.send_modify(|slow| slow.extend(directions));
+    }
+
     /// Ends all cuts.
     pub fn heal(&self) {
+        self.wires.slow.send_modify(BTreeSet::clear);
         self.wires.cut.send_modify(BTreeSet::clear);
         self.wires.narrow.send_modify(BTreeSet::clear);
     }
@@ -186,7 +198,16 @@ async fn pump(
         }
         match read {
             Ok(0) | Err(_) => return Ok(to.shutdown().await?),
-            Ok(length) => to.write_all(&buffer[..length]).await?,
+            Ok(length) if link.wires.slow.borrow().is_empty() => to.write_all(&buffer[..length]).await?,
+            Ok(length) => {
+                let direction = direction(link.caller().await?);
+                for piece in buffer[..length].chunks(CRAWL.0) {
+                    if link.wires.slow.borrow().contains(&direction) {
+                        tokio::time::sleep(CRAWL.1).await;
+                    }
+                    to.write_all(piece).await?;
+                }
+            }
         }
     }
 }

@@ -24,7 +24,7 @@ pub fn create(
     let calls = Calls::new(keys.clone(), http.clone());
     let backups = Backups::new(settings, keys)?;
     let all: Vec<Arc<dyn Feature>> = vec![
-        Arc::new(Healing),
+        Arc::new(Healing::default()),
         backups.clone(),
         Arc::new(Access(issuers)),
         Arc::new(Rollouts),

@@ -1,6 +1,6 @@
 //! Replicas that move because hosts are lost, return or fill up, or because their number changes.
 
-use std::{fs, time::Duration};
+use std::{fs, os::unix::fs::symlink, time::Duration};
 
 use telegraft_disk::Call;
 
@@ -112,18 +112,56 @@ async fn a_full_host_sheds_its_replicas_and_gets_no_new_machine() -> Result<()> 
     cluster.passed()
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_replica_that_its_new_host_cannot_start_goes_to_another_one() -> Result<()> {
+async fn a_move_goes_around_a_failed_start(has_folder: bool) -> Result<()> {
     let cluster = start(Plan::default(), "2s").await?;
     let from = create(&cluster, "a", 1).await?[0];
     let others: Vec<_> = cluster.ids().into_iter().filter(|id| *id != from).collect();
-    // No folder can be created in the place of this link.
-    std::os::unix::fs::symlink("nowhere", cluster.host(others[0])?.data_dir().join("machines/2"))?;
+    let folder = cluster.host(others[0])?.data_dir().join("machines/2");
+    if has_folder {
+        // A folder cannot be opened as a database.
+        fs::create_dir_all(folder.join("machine.db/inside"))?;
+    } else {
+        // No folder can be created in the place of this link.
+        symlink("nowhere", &folder)?;
+    }
     run(&cluster, others[1], &format!("cluster drain {from} --timeout 30s")).await?.json()?;
     until_voters(&cluster, "a", |now| now == [others[1]]).await?;
     until_audited(&cluster, 1, &[&format!("because host {} cannot start it", others[0])]).await?;
     until_read(&cluster, others[1], "a", "first").await?;
     until_status(&cluster, others[1], true, "").await?;
+    ensure!(!folder.exists());
+    cluster.passed()
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_replica_that_its_new_host_cannot_start_goes_to_another_one() -> Result<()> {
+    a_move_goes_around_a_failed_start(false).await
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_folder_of_a_failed_start_is_removed_when_the_replica_has_gone_elsewhere() -> Result<()> {
+    a_move_goes_around_a_failed_start(true).await
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn voters_that_cannot_start_one_machine_still_get_others() -> Result<()> {
+    let mut cluster = start(Plan::default(), "2s").await?;
+    create(&cluster, "broken", 3).await?;
+    let full = create(&cluster, "sound", 1).await?[0];
+    run(&cluster, 1, "cluster healing pause").await?.json()?;
+    for id in cluster.ids() {
+        cluster.kill(id)?;
+        let promises = cluster.host(id)?.data_dir().join("given-up");
+        fs::create_dir_all(&promises)?;
+        fs::write(promises.join("2"), "{")?;
+        cluster.start_host(id).await?;
+    }
+    until_status(&cluster, 1, false, "it cannot be started").await?;
+    // Only failures that last are reported to the planner.
+    tokio::time::sleep(Duration::from_secs(3)).await;
+    until("healing", PATIENCE, async || run(&cluster, 1, "cluster healing resume").await?.json()).await?;
+    cluster.host(full)?.simulate("free_bytes = 300_000_000")?;
+    until_voters(&cluster, "sound", |now| now != [full]).await?;
     cluster.passed()
 }
 

@@ -112,6 +112,23 @@ async fn a_leader_whose_heartbeats_arrive_but_whose_entries_do_not_gives_way() -
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_follower_behind_a_crawling_link_is_named_until_it_has_caught_up() -> Result<()> {
+    let mut cluster = start(Plan { network: true, ..Plan::default() }, "5m").await?;
+    let leader = cluster.wait_for_leader().await?.id;
+    let follower = leader % 3 + 1;
+    cluster.network()?.crawl(cluster.ids().into_iter().map(|id| (id, follower)));
+    let request = PutRequest { key: "large".to_owned(), value: vec![7; 60_000].into() };
+    let hosts = [cluster.client(leader)?.clone()];
+    for name in ["a", "b", "c", "d"] {
+        Session::new(name).write::<()>(&hosts, 0, "kv.v1.Kv/Put", &request, PATIENCE).await?;
+    }
+    until_status(&cluster, leader, false, &format!("host {follower} lacks entries that were committed")).await?;
+    cluster.heal()?;
+    until_status(&cluster, leader, true, "").await?;
+    cluster.passed()
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_host_that_one_link_cuts_off_from_the_directorys_leader_is_not_lost_and_follows_again() -> Result<()> {
     let cluster = start(Plan { network: true, ..Plan::default() }, "1s").await?;
     // The founder leads the directory.

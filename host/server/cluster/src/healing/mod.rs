@@ -4,9 +4,11 @@
 //! | file | owns |
 //! |---|---|
 //! | `presence` | for how long hosts have been gone or back |
+//! | `lag` | voters whose logs stay behind |
 //! | `survey` | what hosts tell the planner |
 //! | `requests` | operators' uses of the planner, and the pause |
 
+mod lag;
 mod presence;
 pub mod requests;
 pub mod survey;
@@ -29,7 +31,7 @@ use telegraft_server_base::{
 };
 use tokio::task::block_in_place;
 
-use self::presence::Presence;
+use self::{lag::Lags, presence::Presence};
 use crate::machines::{
     Feature, Machines,
     problems::{Problems, Subject},
@@ -45,14 +47,21 @@ const TIMEOUT: Duration = Duration::from_secs(5);
 const MENTIONED_FOR: Duration = Duration::from_secs(3 * 86_400);
 
 /// Healing, as a feature of a host.
-pub struct Healing;
+#[derive(Default)]
+pub struct Healing {
+    lags: Arc<Lags>,
+}
 
 impl Feature for Healing {
     fn start(self: Arc<Self>, machines: &Arc<Machines>) {
         spawn_task("healing", machines.shared().faults.clone(), run(machines.clone()));
+        spawn_task("lags", machines.shared().faults.clone(), self.lags.clone().watch(machines.clone()));
     }
 
     fn report(&self, machines: &Machines, subject: Subject<'_>, problems: &mut Problems) {
+        if let Subject::Machine(machine) = subject {
+            problems.troubles.extend(self.lags.describe(machine));
+        }
         let (Subject::Cluster, host) = (subject, &machines.shared().host) else { return };
         let state = host.directory.current();
         let paused = "healing is paused, so the replicas of a lost host are not replaced: run `telegraft cluster healing resume`";
@@ -145,8 +154,8 @@ async fn run(machines: Arc<Machines>) {
             time,
             state.active().map(|one| (one.id, host.is_missed(one.id), host.space_of(one.id) >= Level::Low)),
         );
-        let runs = |group| machines.replica(group).is_some();
-        host.unstarted.advance(time, host.settings.heal.after, machines.all_failed().into_keys(), runs);
+        let is_over = |group| machines.replica(group).is_some() || !state.machines.contains_key(&group);
+        host.unstarted.advance(time, host.settings.heal.after, machines.failed_without_vote().into_iter(), is_over);
         if state.level < HEALING_LEVEL || state.is_healing_paused || !group.leads() || Instant::now() < next_plan {
             continue;
         }

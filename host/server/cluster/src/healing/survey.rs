@@ -48,14 +48,17 @@ pub async fn take(machines: &Machines) -> (Survey, BTreeMap<NodeId, Vec<NodeId>>
     for (id, reply) in replies.into_iter().flatten().chain(own) {
         survey.hosts.insert(id, Room { before_warning: reply.room_bytes, usable: reply.usable_bytes });
         misses.insert(id, reply.missed);
-        if !reply.unstarted.is_empty() {
-            survey.unstarted.insert(id, reply.unstarted.into_iter().collect());
-        }
+        survey.unstarted.insert(id, reply.unstarted.into_iter().collect());
         for led in reply.groups {
             if survey.groups.get(&led.group).is_none_or(|known| known.term < led.term) {
                 survey.groups.insert(led.group, led);
             }
         }
     }
+    // A host may be unable to read from its log that it votes. And without a leader, no move waits for it.
+    survey.unstarted.retain(|id, groups| {
+        groups.retain(|group| survey.groups.get(group).is_some_and(|led| !led.voters.contains(id)));
+        !groups.is_empty()
+    });
     (survey, misses)
 }

@@ -10,7 +10,7 @@ use telegraft_directory::{GroupMembers, State, has_replica, is_everywhere};
 use telegraft_proto::internal::MachineRecord;
 use telegraft_server_base::refusal::{Cause, Refusal};
 use telegraft_server_member::peers::{liveness::Verdict, peer::PeerState};
-use telegraft_server_replica::Replica;
+use telegraft_server_replica::{Replica, integrity::forks};
 use tokio::task::spawn_blocking;
 
 use super::{Machines, group_members::members_elsewhere};
@@ -220,6 +220,18 @@ impl Machines {
         }
         spawn_blocking(move || self.give_up(group)).await??;
         Ok(true)
+    }
+
+    /// Like [`Self::leave`], for a replica whose start has failed. That is reported until it is removed.
+    pub(super) async fn leave_unstarted(self: Arc<Self>, group: u64) -> anyhow::Result<bool> {
+        if self.is_needed(group).await {
+            return Ok(false);
+        }
+        let remove = move || match forks::recorded(&self.shared.host.settings.data_dir, group)? {
+            Some(_) => Ok(false),
+            None => self.give_up(group).map(|()| true),
+        };
+        spawn_blocking(remove).await?
     }
 
     /// Whether the other members of a group may count on this host, or will.

@@ -202,19 +202,20 @@ impl Follower {
 
 /// Does a job. Returns whether it is done.
 async fn run(machines: Arc<Machines>, job: Job, group: u64, record: Option<Arc<MachineRecord>>) -> bool {
+    let not_removed = |error: anyhow::Error| {
+        tracing::warn!(group, error = chain(&*error), "a replica that is not needed any more cannot be removed yet");
+        false
+    };
     match (job, record) {
-        (Job::Duty(Duty::Start), Some(record)) => machines.start_after(record, |_, _| Ok(())).await,
+        (Job::Duty(Duty::Start), Some(record)) => {
+            let is_elsewhere = !has_replica(&record, machines.shared.host.id());
+            machines.start_after(record, |_, _| Ok(())).await
+                || is_elsewhere && machines.leave_unstarted(group).await.unwrap_or_else(not_removed)
+        }
         (Job::Rebuild, Some(record)) => machines.rebuild(record).await,
         (Job::Resume, Some(record)) => machines.start_again(record).await,
         (Job::Duty(Duty::Start) | Job::Rebuild | Job::Resume, None) => true,
-        (Job::Duty(Duty::Leave), _) => machines.leave(group).await.unwrap_or_else(|error| {
-            tracing::warn!(
-                group,
-                error = chain(&*error),
-                "a replica that is not needed any more cannot be removed yet"
-            );
-            false
-        }),
+        (Job::Duty(Duty::Leave), _) => machines.leave(group).await.unwrap_or_else(not_removed),
         (Job::Duty(Duty::Drop), record) => {
             machines.before_removal(record).await;
             spawn_blocking(move || machines.drop_one(group)).await.is_ok()

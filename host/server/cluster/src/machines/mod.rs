@@ -73,7 +73,7 @@ use telegraft_log::{MemoryStore, Store};
 use telegraft_machine::{ActiveModule, SnapshotFolder};
 use telegraft_ports::{LogReader, MachineFault, chain};
 use telegraft_proto::internal::{MachineRecord, SnapshotInfo};
-use telegraft_raft::Index;
+use telegraft_raft::{Index, Storage as _};
 use telegraft_server_base::{
     process::{
         faults::{Faults, spawn_task},
@@ -158,6 +158,13 @@ pub trait Feature: Send + Sync {
     }
 }
 
+/// A replica that could not be started.
+struct FailedStart {
+    why: String,
+    /// Whether this host is known to be a voter already.
+    votes: bool,
+}
+
 /// All machines that run on this host, and what they share.
 pub struct Machines {
     pub(crate) shared: Shared,
@@ -176,7 +183,7 @@ pub struct Machines {
     some_are_elsewhere: AtomicBool,
     last_noted: AtomicU64,
     /// Why machines could not be started on this host, by group.
-    failed: Mutex<BTreeMap<u64, String>>,
+    failed: Mutex<BTreeMap<u64, FailedStart>>,
     withheld: Arc<Withheld>,
     pub(crate) template_services: TemplateServices,
     features: Vec<Arc<dyn Feature>>,
@@ -235,7 +242,7 @@ impl Machines {
         {
             // A damaged module is set aside when it is read, and then fetched.
             ensure!(!has_all() || machines.has_others_than_main(), error);
-            machines.set_failed(main.group, chain(&*error));
+            machines.set_failed(main, chain(&*error));
         }
         let machines = Arc::new(machines);
         machines.features.iter().for_each(|feature| feature.clone().start(&machines));
@@ -248,10 +255,12 @@ impl Machines {
         record: Arc<MachineRecord>,
         prepare: impl FnOnce(&Self, &MachineRecord) -> anyhow::Result<()> + Send + 'static,
     ) -> bool {
-        let (machines, group) = (self.clone(), record.group);
-        let started = spawn_blocking(move || prepare(&machines, &record).and_then(|()| machines.start_one(&record)));
-        let started = started.await.unwrap_or_else(|panic| Err(panic.into()));
-        started.inspect_err(|error| self.set_failed(group, chain(&**error))).is_ok()
+        let (machines, of) = (self.clone(), record.clone());
+        let started = spawn_blocking(move || prepare(&machines, &of).and_then(|()| machines.start_one(&of)));
+        let Err(error) = started.await.unwrap_or_else(|panic| Err(panic.into())) else { return true };
+        let machines = self.clone();
+        let _ = spawn_blocking(move || machines.set_failed(&record, chain(&*error))).await;
+        false
     }
 
     /// Starts a machine that does not run. If this host had begun to give up its replica, finishes that first.
@@ -270,14 +279,27 @@ impl Machines {
         started.with_context(|| format!("the machine {}", record.name))
     }
 
-    /// Records why a machine does not run on this host.
-    fn set_failed(&self, group: u64, why: String) {
+    /// Records why a machine does not run on this host. Reads the disk.
+    fn set_failed(&self, record: &MachineRecord, why: String) {
+        let (group, votes) = (record.group, self.has_stored_vote(record).unwrap_or(false));
         self.shared.groups.forget(group);
         let mut failed = self.failed.lock();
-        if failed.get(&group) != Some(&why) {
+        if failed.get(&group).is_none_or(|known| known.why != why) {
             tracing::error!("a machine cannot be started on this host, which will try again: {why}");
-            failed.insert(group, why);
         }
+        failed.insert(group, FailedStart { why, votes });
+    }
+
+    /// Whether this host is a voter of a machine that does not run, according to its log.
+    fn has_stored_vote(&self, record: &MachineRecord) -> anyhow::Result<bool> {
+        let host = &self.shared.host;
+        let (_, members) = match &self.logs {
+            Logs::Durable(logs) => logs.group_lazily(record.group)?.initial_state()?,
+            Logs::Memory(logs) => logs.group(record.group).initial_state()?,
+        };
+        let is_new = members.voters.is_empty() && GivenUp::read(&host.settings.data_dir, record.group)?.is_none();
+        let voters = if is_new { &record.first_voters } else { &members.voters };
+        Ok(voters.contains(&host.id()))
     }
 
     fn start_machine<S: LogReader>(
@@ -394,7 +416,7 @@ impl Machines {
     /// What this host has of a machine, which may be on other hosts now.
     pub fn stored(&self, group: u64) -> Stored {
         tokio::task::block_in_place(|| match GivenUp::read(&self.shared.host.settings.data_dir, group) {
-            _ if self.machine_folder(group).exists() => Stored::Data,
+            _ if self.machine_folder(group).is_dir() => Stored::Data,
             Ok(None) => Stored::Nothing,
             Ok(Some(_)) | Err(_) => Stored::Promises,
         })
@@ -574,7 +596,7 @@ impl Machines {
     /// Describes the machines that could not be started on this host. `None` if there are none.
     pub fn not_started(&self) -> Option<String> {
         let failed = self.failed.lock();
-        let why = failed.values().next()?;
+        let why = &failed.values().next()?.why;
         Some(format!(
             "{} of this host's machines cannot be started, among them {why}; see docs/operating/repair/halted-machine.md",
             failed.len()
@@ -583,12 +605,17 @@ impl Machines {
 
     /// The machines that could not be started on this host: their groups, and why.
     pub fn all_failed(&self) -> BTreeMap<u64, String> {
-        self.failed.lock().clone()
+        self.failed.lock().iter().map(|(group, failed)| (*group, failed.why.clone())).collect()
+    }
+
+    /// Those of them in which this host does not vote yet, so that a move may be waiting for it.
+    pub(crate) fn failed_without_vote(&self) -> Vec<u64> {
+        self.failed.lock().iter().filter(|(_, failed)| !failed.votes).map(|(group, _)| *group).collect()
     }
 
     /// Why a machine could not be started on this host.
     pub fn failed(&self, group: u64) -> Option<String> {
-        self.failed.lock().get(&group).cloned()
+        self.failed.lock().get(&group).map(|failed| failed.why.clone())
     }
 
     /// Whether a group runs on this host, or is about to.
