@@ -257,17 +257,19 @@ impl Transfers {
         }
     }
 
-    /// Whether another voter answers that its machine is not halted.
-    pub async fn runs_elsewhere(&self) -> bool {
+    /// Whether another voter answers that its machine is not halted; `None` if there are others, and none answers.
+    pub async fn runs_elsewhere(&self) -> Option<bool> {
         let voters = self.group.members().voters;
+        let mut is_known = voters.iter().all(|id| *id == self.host.id());
         for _ in 0..CONDITION_ATTEMPTS {
             let others = self.host.peer_ids().into_iter().filter(|id| voters.contains(id));
             let conditions = futures::future::join_all(others.map(|id| self.condition(id))).await;
+            is_known |= conditions.iter().any(Option::is_some);
             if conditions.into_iter().flatten().any(|(_, condition)| !condition.halted) {
-                return true;
+                return Some(true);
             }
         }
-        false
+        is_known.then_some(false)
     }
 
     /// The condition of another host's machine. `None` if the host does not answer.

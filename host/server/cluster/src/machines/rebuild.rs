@@ -134,7 +134,7 @@ pub async fn rebuild_now(machines: &Arc<Machines>, name: &str, timeout: Option<D
     if let Some(machine) = machines.of_group(group)
         && matches!(machine.group.status.now(), ReplicaStatus::Halted(_))
         && record.voters.len() > 1
-        && !machine.replica.transfers.runs_elsewhere().await
+        && machine.replica.transfers.runs_elsewhere().await != Some(true)
     {
         let message = "no other host answers whose replica runs, so this one may have the only good data: start the hosts \
                        that are down, or see docs/operating/repair/halted-machine.md";

@@ -256,11 +256,16 @@ async fn take(machine: &Machine, database_bytes: u64) -> Result<Option<SnapshotI
         folder.take(&reader, left)
     });
     let taken = match taken.await {
-        // If only a kept state is damaged, the machine is better off without it than without its data.
-        Err(fault) if fault.kind == FaultKind::Damaged && !machine.replica.transfers.runs_elsewhere().await => {
-            let reader = machine.reader.clone();
-            in_folder(machine, move |folder| folder.take_undamaged(&reader, left)).await
-        }
+        Err(fault) if fault.kind == FaultKind::Damaged => match machine.replica.transfers.runs_elsewhere().await {
+            Some(true) => Err(fault),
+            // If only a kept state is damaged, the machine is better off without it than without its data.
+            Some(false) => {
+                let reader = machine.reader.clone();
+                in_folder(machine, move |folder| folder.take_undamaged(&reader, left)).await
+            }
+            // This host may only be cut off from sound replicas. Its log does not grow meanwhile.
+            None => Ok(None),
+        },
         taken => taken,
     };
     let Some(info) = taken? else { return Ok(None) };
