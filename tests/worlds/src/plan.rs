@@ -43,7 +43,7 @@ pub struct Plan {
     /// Draw no first writes, rollouts, imports, shrinking or deployments, as for a program that has none
     #[arg(long)]
     pub no_rollouts: bool,
-    /// Draw nothing that needs a cluster that heals itself, as for a program that does not
+    /// Draw nothing that needs healing or shared chunks, as for a program below feature level 12
     #[arg(long)]
     pub no_healing: bool,
     /// The program to run, such as that of a release [default: telegraft, beside this program]
@@ -136,6 +136,14 @@ pub enum Operation {
     SqlWrite,
     /// Activates a module whose migration fails, and then one whose migration works
     Migrate,
+    /// Migrates, and returns to the kept state; may first shrink, rebuild, move or restore the machine
+    RollBack,
+    /// Does that after a chunk of a replica's kept state was damaged
+    DamageChunk,
+    /// Does that after a replica has had no space for the state
+    LackSpace,
+    /// Does that after so many activations that old modules are removed
+    OutdateModules,
     /// Replaces or drops a machine that has lost its majority, with --force
     Force,
     /// Recovers such a machine from the replica that is left
@@ -152,6 +160,8 @@ pub enum Operation {
     ReturnHost,
     /// Does that too, but has paused the healing at first
     PauseHealing,
+    /// Starts a host whose log is damaged or missing
+    DamageLog,
     /// Changes the number of replicas of a machine or a prefix; may restore one
     Replicas,
     /// Does nothing while a host runs short of space
@@ -215,6 +225,13 @@ pub enum Feature {
     SurvivedDeaths,
     RegainedShare,
     ShedReplica,
+    PinnedState,
+    SentKeptState,
+    RestoredKeptState,
+    OutlivedBackup,
+    MendedChunk,
+    RebuiltKeptState,
+    RefusedActivation,
 }
 
 impl Load {
@@ -249,17 +266,25 @@ impl Operation {
             | O::RecoverMachine
             | O::HandOver => None,
             O::Endure | O::CloseRoute | O::Abandon | O::ReturnHost | O::PauseHealing | O::Replicas | O::Fill => None,
+            O::RollBack | O::DamageChunk | O::LackSpace | O::OutdateModules | O::DamageLog => None,
         }
+    }
+
+    /// Whether it ends with the return to a kept state.
+    pub fn rolls_back(self) -> bool {
+        matches!(self, Self::RollBack | Self::DamageChunk | Self::LackSpace | Self::OutdateModules)
     }
 
     /// Whether it waits for the cluster to move replicas by itself.
     pub fn awaits_healing(self) -> bool {
-        matches!(self, Self::Abandon | Self::ReturnHost | Self::PauseHealing | Self::Fill)
+        matches!(self, Self::Abandon | Self::ReturnHost | Self::PauseHealing | Self::Fill | Self::DamageLog)
     }
 
     /// Whether its checks need a cluster in which no replicas move at its beginning.
     pub fn relies_on_placement(self) -> bool {
-        self.awaits_healing() || matches!(self, Self::Force | Self::RecoverMachine | Self::Endure | Self::Replicas)
+        self.awaits_healing()
+            || self.rolls_back()
+            || matches!(self, Self::Force | Self::RecoverMachine | Self::Endure | Self::Replicas)
     }
 
     /// Whether any machine may lose acknowledged writes in it.
@@ -283,7 +308,8 @@ impl Plan {
         }
         let is_missing = |one: Operation| {
             (self.no_rollouts && matches!(one, FirstWrites | Rollout | Import | Shrink | Deploy))
-                || (self.no_healing && (matches!(one, Endure | CloseRoute | Replicas) || one.awaits_healing()))
+                || (self.no_healing
+                    && (matches!(one, Endure | CloseRoute | Replicas) || one.awaits_healing() || one.rolls_back()))
                 || (self.no_calls
                     && (matches!(one, HandOver | Deploy | CloseRoute) || one.load().is_some_and(Load::has_calls)))
         };

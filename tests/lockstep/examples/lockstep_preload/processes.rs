@@ -11,7 +11,7 @@ use libc::pid_t;
 use crate::{
     input::until_found,
     threads,
-    turns::{give, next_turn, place, running, schedule, take},
+    turns::{fail, give, next_turn, place, running, schedule, take},
 };
 
 type Texts = *const *mut c_char;
@@ -69,6 +69,12 @@ unsafe extern "C" fn posix_spawnp(
         }
         result
     }
+}
+
+/// A process cannot become another program: its threads would stay in the schedule. Its parent may start it again.
+#[unsafe(no_mangle)]
+extern "C" fn execvp(_file: *const c_char, _arguments: Texts) -> c_int {
+    fail(libc::ENOSYS)
 }
 
 /// Only reaches processes of the run. To kill one, the caller must be its parent.

@@ -1,13 +1,13 @@
 //! The operations in which the cluster moves replicas by itself. Each fault meets the moves, which must end when it is over.
 
-use std::time::Duration;
+use std::{fs, time::Duration};
 
 use anyhow::{Result, ensure};
 use tokio::time::sleep;
 
 use super::{
     episode::Episode,
-    hosts::HEAL_AFTER,
+    hosts::{HEAL_AFTER, data},
     idlers::{IDLERS, Idlers},
     operations::Operations,
     operator::{Operator, Voters},
@@ -101,6 +101,35 @@ impl<'a> Healing<'a> {
             stage.occurs(Feature::RegainedShare);
         }
         self.until_redundant(&[]).await?;
+        self.idlers.check(self.episode).await
+    }
+
+    /// A host starts with a log that is damaged or missing. It must become a new member by itself.
+    pub async fn damage_log(&self) -> Result<()> {
+        let (Episode { stage, hosts, cast, .. }, operator) = (self.episode, self.operator);
+        let (host, log) = (cast.subject, data(cast.subject).join("log"));
+        let id = operator.ids().await?[&host];
+        hosts.kill(host)?;
+        hosts.expect_damage(host)?;
+        if stage.one_in(3) {
+            fs::remove_dir_all(log)?;
+        } else {
+            let manifest = log.join(fs::read_to_string(log.join("CURRENT"))?.trim_end());
+            let mut bytes = fs::read(&manifest)?;
+            // Within its first record.
+            bytes[10] ^= 1;
+            fs::write(manifest, bytes)?;
+        }
+        self.episode.during_fault(async { hosts.run(host) }).await??;
+        let is_new = async || {
+            ensure!(operator.ids().await?[&host] != id, "it is still host {id}");
+            Ok(())
+        };
+        stage.within(HEALING_TIME_MAX, "a host with a damaged log does not join again", is_new).await?;
+        self.until_redundant(&[id]).await?;
+        // Otherwise it would need an operator the next time.
+        fs::remove_dir_all(data(host).join(format!("replaced-{id}")))?;
+        self.idlers.write_all(self.episode).await?;
         self.idlers.check(self.episode).await
     }
 

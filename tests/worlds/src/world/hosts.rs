@@ -25,7 +25,7 @@ use super::{
     stage::Stage,
     wires::{Wires, announced, listening},
 };
-use crate::plan::Plan;
+use crate::plan::{Operation, Plan};
 
 /// The folder of compiled modules, in a data folder and in the campaign's.
 pub const COMPILED: &str = "modules";
@@ -39,6 +39,9 @@ pub const HEAL_AFTER: Duration = Duration::from_secs(5);
 const FILLING_FREE_BYTES: u64 = 700 << 20;
 /// Number of entries for which machines remember a session.
 pub const SESSION_ENTRIES: u64 = 48;
+/// What no host may log, and what it may log only after the world has damaged a file.
+const NEVER_LOGGED: [&str; 3] = ["panicked at", "nothing is simulated", "has changed unseen"];
+const DAMAGE_LOGGED: [&str; 3] = [" is damaged", " were damaged", " arrived damaged"];
 
 #[derive(Default)]
 struct Host {
@@ -62,6 +65,9 @@ pub struct Hosts {
     expiry_entries: u64,
     /// Whether the hosts' disks can stall, and lose what was not synced.
     simulates_disks: bool,
+    /// The intervals of the check of stored states from which a host draws; none for a program without it.
+    check_intervals_ms: &'static [u64],
+    has_damage: Cell<bool>,
     /// Number of zones; 0 if the hosts have none.
     zones: u8,
     /// See [`Script::replicas`].
@@ -82,8 +88,14 @@ pub fn address(host: u8) -> String {
     format!("127.0.0.{host}:7400")
 }
 
-fn data(host: u8) -> PathBuf {
+/// A host's data folder.
+pub fn data(host: u8) -> PathBuf {
     format!("host-{host}/data").into()
+}
+
+/// All that a host has logged.
+pub fn output(host: u8) -> Result<String> {
+    Ok(fs::read_to_string(format!("host-{host}/host.log"))?)
 }
 
 /// The disk of a host, in a world that [simulates](Script::simulates_disks) it.
@@ -149,7 +161,10 @@ impl Hosts {
         let (simulates_disks, has_backups) =
             (script.simulates_disks(), stage.one_in(if script.restores_archives() { 2 } else { 10 }));
         if has_backups {
-            settings.push(("TELEGRAFT_BACKUPS_INTERVAL", stage.pick(&["5s", "20s"]).to_owned()));
+            // That operation waits until backups are removed.
+            let intervals: &[&str] = if script.plays(Operation::RollBack) { &["5s"] } else { &["5s", "20s"] };
+            settings.push(("TELEGRAFT_BACKUPS_INTERVAL", stage.pick(intervals).to_owned()));
+            settings.push(("TELEGRAFT_BACKUPS_KEPT", "2".to_owned()));
             settings.push(("TELEGRAFT_BACKUPS_LOG_INTERVAL", stage.pick(&["500ms", "1s"]).to_owned()));
         }
         let (program, expiry_entries) = (plan.program()?, if plan.no_expiry { 1 << 20 } else { SESSION_ENTRIES / 2 });
@@ -164,6 +179,12 @@ impl Hosts {
             settings,
             expiry_entries,
             simulates_disks,
+            check_intervals_ms: match script.plays(Operation::DamageChunk) {
+                _ if plan.no_healing => &[],
+                true => &[3_000],
+                false => &[5_000, 15_000, 30_000],
+            },
+            has_damage: Cell::new(false),
             zones,
             replicas: script.replicas(),
             backups,
@@ -233,7 +254,7 @@ impl Hosts {
 
     /// Draws a host's thresholds, which no world would reach otherwise (host/server/base/src/process/simulated.rs).
     fn conditions(&self) -> String {
-        let conditions = [
+        let mut conditions = vec![
             format!("session_entries = {SESSION_ENTRIES}"),
             format!("expiry_entries = {}", self.expiry_entries),
             format!("nodes_per_stretch = {}", self.stage.pick(&[2, 100, 100, 100, 100, 100])),
@@ -242,6 +263,9 @@ impl Hosts {
             // Of the budget in `settings`: little, and so much that caches shrink, or that work waits.
             format!("used_bytes = {}", self.stage.pick(&[1_u64, 1, 1, 1, 4, 6]) << 30),
         ];
+        if !self.check_intervals_ms.is_empty() {
+            conditions.push(format!("check_interval_ms = {}", self.stage.pick(self.check_intervals_ms)));
+        }
         self.stage.note(format_args!("a new host has {conditions:?}"));
         conditions.join("\n")
     }
@@ -394,30 +418,41 @@ impl Hosts {
         self.run(host)
     }
 
-    /// Notices hosts that end by themselves.
+    /// Notices hosts that end by themselves. Starts those again that ask for it after damage.
     async fn watch(self: Rc<Self>) -> Result<()> {
         loop {
             self.stage.pause(100..200).await;
             self.supply_modules()?;
+            let mut restarting = Vec::new();
             for (number, host) in self.all.borrow_mut().iter_mut() {
                 if let Some(status) = host.process.as_mut().map(Child::try_wait).transpose()?.flatten() {
-                    let output = fs::read_to_string(format!("host-{number}/host.log"))?;
+                    let output = output(*number)?;
                     let last = output.lines().last().unwrap_or_default();
                     let has_crashed = status.signal().is_some_and(|signal| signal != Signal::SIGTERM as i32);
-                    ensure!(host.may_end && !has_crashed, "host {number} has ended by itself ({status}): {last}");
+                    if self.has_damage.get() && last.contains("must be started again") {
+                        restarting.push(*number);
+                    } else {
+                        ensure!(host.may_end && !has_crashed, "host {number} has ended by itself ({status}): {last}");
+                    }
                     host.process = None;
                 }
             }
+            restarting.into_iter().try_for_each(|host| self.run(host))?;
         }
     }
 
-    /// Fails if a host has panicked at any time, or has not understood its conditions.
+    /// Announces damage to a host's files. Copies and snapshots may carry it to the others.
+    pub fn expect_damage(&self, host: u8) -> Result<()> {
+        self.stage.note(format_args!("a file of host {host} gets damaged"));
+        self.check_output().map(|()| self.has_damage.set(true))
+    }
+
+    /// Fails if a host has panicked at any time, has not understood its conditions, or has found damage that nobody has caused.
+    /// It repairs such damage, so no other check would notice.
     pub fn check_output(&self) -> Result<()> {
+        let texts = NEVER_LOGGED.iter().chain(DAMAGE_LOGGED.iter().filter(|_| !self.has_damage.get()));
         for host in self.all.borrow().keys() {
-            let output = fs::read_to_string(format!("host-{host}/host.log"))?;
-            if let Some(line) =
-                output.lines().find(|line| line.contains("panicked at") || line.contains("nothing is simulated"))
-            {
+            if let Some(line) = output(*host)?.lines().find(|line| texts.clone().any(|text| line.contains(text))) {
                 bail!("host {host} has logged: {line}");
             }
         }

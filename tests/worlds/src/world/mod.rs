@@ -26,6 +26,7 @@
 //! | `operations.rs` | the operations on names, hosts and tenants |
 //! | `trade.rs`, `restores.rs`, `copies.rs`, `disasters.rs` | those on the shops |
 //! | `repairs.rs` | those on machines of their own |
+//! | `vault.rs` | those on kept states and old modules |
 //! | `healing.rs` | those in which the cluster moves replicas by itself |
 
 mod advice;
@@ -55,6 +56,7 @@ mod stage;
 mod tenants;
 mod till;
 mod trade;
+mod vault;
 mod watchers;
 mod wires;
 
@@ -85,6 +87,7 @@ use self::{
     stage::Stage,
     till::Till,
     trade::Trade,
+    vault::Vault,
     watchers::Watcher,
 };
 pub use self::{hosts::COMPILED, stage::JOURNAL};
@@ -212,6 +215,9 @@ impl World {
         if plan.operations().contains(&Operation::Migrate) {
             repairs::create_legacy(&self.operator).await?;
         }
+        if plan.operations().into_iter().any(Operation::rolls_back) {
+            vault::create(&self.operator, 3).await?;
+        }
         Ok(())
     }
 
@@ -236,6 +242,7 @@ impl World {
             self.shops.as_deref().map(|shops| Trade { episode, operator, outside, shops }).context("there are no shops")
         };
         let healing = || Healing::prepare(episode, operator, &self.idlers);
+        let vault = |replicas| Vault::prepare(episode, operator, replicas);
         match operation {
             Operation::Endure => self.idlers.endure(episode, operator).await?,
             Operation::CloseRoute => gate::close_route(episode, operator).await?,
@@ -244,6 +251,11 @@ impl World {
             Operation::PauseHealing => healing().await?.return_host(true).await?,
             Operation::Replicas => healing().await?.change_replicas().await?,
             Operation::Fill => healing().await?.fill().await?,
+            Operation::DamageLog => healing().await?.damage_log().await?,
+            Operation::RollBack => vault(3).await?.roll_back().await?,
+            Operation::DamageChunk => vault(3).await?.damage_chunk().await?,
+            Operation::LackSpace => vault(3).await?.lack_space().await?,
+            Operation::OutdateModules => vault(1).await?.outdate_modules().await?,
             Operation::Deploy => self.desk.deploy(episode, operator).await?,
             Operation::SqlWrite => repairs::write_sql(episode, operator).await?,
             Operation::Migrate => repairs::migrate(episode, operator).await?,

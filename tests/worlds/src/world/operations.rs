@@ -31,7 +31,7 @@ use super::{
 };
 use crate::plan::{self, Fault, Operation};
 
-/// The backup has so many values of 64 KiB, so that it takes time to copy a machine.
+/// The backup has so many values of 64 KiB that cannot be compressed, so that it takes time to copy a machine.
 const BALLAST: usize = 12;
 
 /// What is left to do when the fault is over.
@@ -123,7 +123,9 @@ impl Operations {
         }
         let first = connect(stage, &hosts.members(), ADMIN_TOKEN)?.machine(NAMES[0]);
         for number in 0..BALLAST {
-            let request = PutRequest { key: format!("ballast {number}"), value: vec![7; 64 << 10].into() };
+            let mut value = vec![0; 64 << 10];
+            fastrand::Rng::with_seed(number as u64).fill(&mut value);
+            let request = PutRequest { key: format!("ballast {number}"), value: value.into() };
             stage
                 .until("a new machine takes no write", async || {
                     Ok(first.write::<PutReply>("kv.v1.Kv/Put", &request).await?)

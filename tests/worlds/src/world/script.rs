@@ -36,6 +36,9 @@ impl Script {
             drawn => drawn,
         };
         let mut episodes: Vec<_> = (0..plan.episodes).map(episode).collect();
+        // It has the hosts compile dozens of modules.
+        let repeated = episodes.iter_mut().filter(|(operation, _)| *operation == Operation::OutdateModules).skip(1);
+        repeated.for_each(|(operation, _)| *operation = Operation::RollBack);
         episodes.sort_by_key(|(operation, _)| operation.loses_writes());
 
         let is_needed = |load| {
@@ -55,6 +58,10 @@ impl Script {
 
     pub fn has(&self, load: Load) -> bool {
         self.loads.contains(&load)
+    }
+
+    pub fn plays(&self, operation: Operation) -> bool {
+        self.episodes.iter().any(|(one, _)| *one == operation)
     }
 
     /// Whether the hosts are so many that they have zones, most are strangers to each other, and most lack any one machine.
@@ -84,13 +91,12 @@ impl Script {
 
     /// Whether a disk may stall, or lose what was not synced. Keeping track of that takes time.
     pub fn simulates_disks(&self) -> bool {
-        self.episodes
-            .iter()
-            .any(|(_, fault)| matches!(fault, Fault::Power | Fault::Blackout | Fault::Stall | Fault::SlowDisk))
+        let needs_it = |fault| matches!(fault, Fault::Power | Fault::Blackout | Fault::Stall | Fault::SlowDisk);
+        self.plays(Operation::RollBack) || self.episodes.iter().any(|(_, fault)| needs_it(*fault))
     }
 
     /// Whether an operation can use scheduled backups.
     pub fn restores_archives(&self) -> bool {
-        self.episodes.iter().any(|(one, _)| matches!(one, Operation::RestoreShops | Operation::LoseCluster))
+        [Operation::RestoreShops, Operation::LoseCluster, Operation::RollBack].into_iter().any(|one| self.plays(one))
     }
 }
