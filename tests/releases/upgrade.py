@@ -230,7 +230,8 @@ def check_archive(cluster: Cluster, new: Program, writers: list[Writer]) -> None
     until("the last write in the archive", lambda: archived()["to"]["index"] >= index)
     later = archived()["backups"][1:]
     shutil.copytree(new.folder / "backups/main", new.folder / "archive", ignore=shutil.ignore_patterns(*later, "unf*"))
-    (new.folder / "_cluster").symlink_to("backups/_cluster")
+    shared = [*new.folder.glob("backups/*/chunks-*"), *new.folder.glob("backups/_cluster/shared-files")]
+    ensure(not shared, f"the earlier release's folder no longer gets whole files: {shared}")
     ran = new.attempt(f"--host={cluster.address(1)}", "restore", "archive", "--at", index, "--into", "replayed")
     ensure(ran.returncode == 0 and "warning" not in ran.stderr, ran)
     for writer in writers:

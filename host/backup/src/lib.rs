@@ -183,6 +183,19 @@ impl Location {
     ///
     /// If they cannot be listed.
     pub async fn inner(&self) -> anyhow::Result<Vec<String>> {
+        self.inner_where(Path::is_dir).await
+    }
+
+    /// The same, with those that cannot be reached now, such as a link to a disk that is not mounted.
+    ///
+    /// # Errors
+    ///
+    /// If they cannot be listed.
+    pub async fn possibly_inner(&self) -> anyhow::Result<Vec<String>> {
+        self.inner_where(|path| fs::metadata(path).ok().is_none_or(|found| found.is_dir())).await
+    }
+
+    async fn inner_where(&self, is_folder: fn(&Path) -> bool) -> anyhow::Result<Vec<String>> {
         let folder = match self {
             Self::Folder(folder) => folder.clone(),
             Self::Bucket(bucket) => return bucket.inner().await,
@@ -190,7 +203,7 @@ impl Location {
         let list = move || {
             let entries = fs::read_dir(&folder).and_then(Iterator::collect::<io::Result<Vec<_>>>);
             let entries = entries.with_context(|| format!("cannot list {}", folder.display()))?;
-            let folders = entries.into_iter().filter(|entry| entry.path().is_dir());
+            let folders = entries.into_iter().filter(|entry| is_folder(&entry.path()));
             Ok(folders.filter_map(|entry| entry.file_name().into_string().ok()).collect())
         };
         in_folder(list).await?

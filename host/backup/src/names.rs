@@ -8,6 +8,8 @@
 //! | `MACHINE/log-ORIGIN/LAST-FIRST-TIME.segment` | a segment of the log. `LAST` has 20 digits, so that newer ones can be listed alone |
 //! | `_cluster/CLUSTER-INDEX-TIME-SINCE.records` | the cluster's records |
 //! | `_cluster/CLUSTER-DIGEST.wasm` | a module that records, recipes or segments name |
+//! | `_cluster/CLUSTER.searched` | its time says when a host has last searched for unused modules |
+//! | `_cluster/shared-files`, `_cluster/whole-files` | what `backups.whole_files = "auto"` means here. The first one wins |
 
 use std::time::SystemTime;
 

@@ -56,3 +56,17 @@ async fn each_day_uploads_little_and_the_packs_stay_about_as_large_as_the_data()
     fs::write(&file, written).unwrap();
     assert!(open_backup(&location, "day.tar").await.is_err_and(|error| error.to_string().contains("damaged")));
 }
+
+#[test]
+fn the_packs_of_small_additions_are_merged() {
+    let (mut data, mut recipe) = (vec![0_u8; (CHUNKS + 40) * CHUNK_BYTES], Recipe::default());
+    SmallRng::seed_from_u64(1).fill(&mut data[..]);
+    for day in 0..40 {
+        let whole = archive(&[("backup.json", b"{}"), ("machine.db", &data[..(CHUNKS + day) * CHUNK_BYTES])]);
+        let usable: Vec<usize> = (0..recipe.packs.len()).collect();
+        let mut packer = Packer::new((&recipe, &usable), &|_| true, &|_| Ok(()));
+        packer.write_all(&whole).unwrap();
+        recipe = packer.finish("a.1".to_owned(), 1).unwrap();
+    }
+    assert!(recipe.packs.len() < 20, "{}", recipe.packs.len());
+}

@@ -171,3 +171,84 @@ async fn a_location_has_each_module_once_and_only_while_a_file_names_it() -> Res
     ensure!(used.exists() && named.exists() && foreign.exists());
     cluster.passed()
 }
+
+/// One host with the key-value module, which keeps so many backups in a folder.
+async fn one_host(folder: &Path, kept: u32) -> Result<Cluster> {
+    let tables = format!(
+        "[backups]\nfolder = {folder:?}\ninterval = \"1s\"\nkept = {kept}\n[machine]\ndigest_interval = \"0s\"\n\
+         [telemetry]\nlog_level = \"info\"\n"
+    );
+    let mut cluster = Cluster::start_with(Plan { hosts: 1, tables, ..Plan::default() }).await?;
+    cluster.install(telegraft_modules::KV).await?;
+    put(&cluster, "large", noise(0, VALUE_BYTES)).await?;
+    Ok(cluster)
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_location_with_earlier_backups_keeps_whole_files_also_when_those_are_gone() -> Result<()> {
+    let folder = tempfile::tempdir()?;
+    let (folder, main) = (folder.path(), folder.path().join("main"));
+    fs::create_dir(folder.join("old"))?;
+    fs::write(folder.join("old/2023-11-14T22-13-20Z-0a1b2c3d.7-12.tar"), "")?;
+    let mut cluster = one_host(folder, 7).await?;
+    next_backup(&cluster, &main).await?;
+    ensure!(cluster.host(1)?.output()?.contains("backups.whole_files = false"));
+    cluster.kill(1)?;
+    files(folder, ".tar").keys().try_for_each(fs::remove_file)?;
+    cluster.start_host(1).await?;
+    let newest = main.join(next_backup(&cluster, &main).await?);
+    ensure!(has(&newest, &noise(0, VALUE_BYTES)[30_000..30_016]));
+    ensure!(files(folder, ".pack").is_empty() && files(folder, "uses-").is_empty());
+    cluster.passed()
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_backup_that_is_removed_while_it_is_read_keeps_its_chunks() -> Result<()> {
+    let folder = tempfile::tempdir()?;
+    let (mut cluster, main) = (one_host(folder.path(), 1).await?, folder.path().join("main"));
+    let (first, read) = (main.join(next_backup(&cluster, &main).await?), main.join("read"));
+    // What a restore has in its memory.
+    fs::copy(&first, &read)?;
+    put(&cluster, "large", noise(1, VALUE_BYTES)).await?;
+    until("its removal", PATIENCE, async || (!first.exists()).then_some(()).context("it is there")).await?;
+    expect(&["backup", "verify", &read.to_string_lossy()], 0, "undamaged").await?;
+    cluster.passed()
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn backups_continue_after_a_kill_in_the_middle_of_one_and_status_names_damage() -> Result<()> {
+    let folder = tempfile::tempdir()?;
+    let (mut cluster, main) = (one_host(folder.path(), 50).await?, folder.path().join("main"));
+    next_backup(&cluster, &main).await?;
+    // The upload of the module, which is compared first, waits for this pipe.
+    let (module, _) = files(folder.path(), ".wasm").pop_first().context("no module")?;
+    let replace = format!("mkfifo pipe && mv pipe {}", module.display());
+    ensure!(shell(cluster.client(1)?, folder.path(), &replace).await?.code == 0);
+    let before = files(&main, ".pack");
+    put(&cluster, "more", noise(1, VALUE_BYTES)).await?;
+    until("a new pack", PATIENCE, async || {
+        files(&main, ".pack").into_keys().find(|pack| !before.contains_key(pack)).context("there is none")
+    })
+    .await?;
+    cluster.kill(1)?;
+    ensure!(!files(&main, "unfinished-").is_empty());
+    let mut left = files(&main, ".pack");
+    left.retain(|pack, _| !before.contains_key(pack));
+    fs::remove_file(module)?;
+    before.keys().try_for_each(|pack| fs::write(pack, "damaged"))?;
+    let damaged = backups_in(&main)?;
+    cluster.start_host(1).await?;
+    let newest = main.join(next_backup(&cluster, &main).await?);
+    expect(&["backup", "verify", &newest.to_string_lossy()], 0, "undamaged").await?;
+    ensure!(left.keys().all(|pack| !pack.exists()), "{left:?}");
+    for warns in [true, false] {
+        until("the status", PATIENCE, async || {
+            let ran = at(cluster.client(1)?, &["status"]).await?;
+            ensure!(format!("{ran:?}").contains("is damaged") == warns, "{ran:?}");
+            Ok(())
+        })
+        .await?;
+        damaged.iter().filter(|file| file.exists()).try_for_each(fs::remove_file)?;
+    }
+    cluster.passed()
+}

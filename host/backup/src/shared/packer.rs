@@ -17,6 +17,9 @@ use super::recipe::{BLOCK, Chunk, PACK_BYTES, Pack, Part, Recipe};
 const INLINE_BYTES_MAX: usize = 64 << 10;
 /// One of so many stored bytes may be uploaded again by a backup, to empty the packs of which less than half is needed.
 const MOVED_ONE_IN: u64 = 50;
+/// What is left of that merges packs of at most this size, once there are so many. Each costs a restore requests.
+const TINY_BYTES_MAX: u64 = 1 << 20;
+const TINY_PACKS_MIN: usize = 8;
 
 /// A file that the location must have before it gets the recipe.
 #[derive(Debug)]
@@ -39,8 +42,8 @@ enum Next {
 /// Takes a backup of format 1.
 pub struct Packer<'a> {
     recipe: Recipe,
-    /// The chunks of the last backup that may be used again, by their hashes.
-    earlier: BTreeMap<Vec<u8>, Chunk>,
+    /// The chunks of the last backup that may be used again, sorted by their hashes, with their packs' new positions.
+    earlier: Vec<(&'a Chunk, u32)>,
     /// The positions of the recipe's chunks.
     positions: BTreeMap<chunk::Hash, u32>,
     /// The pack that is being filled.
@@ -58,17 +61,13 @@ impl<'a> Packer<'a> {
     /// Begins a backup that may use the packs at the positions `usable` in the `last` one, which get this order. A module for
     /// which `is_shared` is false is stored like a database.
     pub fn new(
-        (last, usable): (&Recipe, &[usize]),
+        (last, usable): (&'a Recipe, &[usize]),
         is_shared: &'a dyn Fn(&Digest) -> bool,
         upload: &'a dyn Fn(Shared) -> anyhow::Result<()>,
     ) -> Self {
         let packs: Vec<Pack> = usable.iter().map(|at| last.packs[*at].clone()).collect();
         let moved: BTreeMap<usize, u32> = usable.iter().copied().zip(0..).collect();
-        let usable = |chunk: &Chunk| {
-            let mut chunk = chunk.clone();
-            chunk.pack = *moved.get(&(chunk.pack as usize))?;
-            Some(chunk)
-        };
+        let usable = |chunk: &'a Chunk| Some((chunk, *moved.get(&(chunk.pack as usize))?));
         Self {
             earlier: worth_keeping(last.chunks.iter().filter_map(usable).collect(), &packs),
             recipe: Recipe { packs, ..Recipe::default() },
@@ -147,9 +146,13 @@ impl<'a> Packer<'a> {
         let position = *self.positions.entry(hash).or_insert(new);
         self.part.chunks.push(position);
         if position == new {
-            let chunk = match self.earlier.remove(&hash[..]) {
-                Some(chunk) => chunk,
-                None => Chunk::store(plain, &hash, (self.recipe.packs.len() as u32, &mut self.pack))?,
+            let chunk = match self.earlier.binary_search_by(|(chunk, _)| chunk.hash[..].cmp(&hash[..])) {
+                Ok(at) => {
+                    let mut chunk = self.earlier[at].0.clone();
+                    chunk.pack = self.earlier[at].1;
+                    chunk
+                }
+                Err(_) => Chunk::store(plain, &hash, (self.recipe.packs.len() as u32, &mut self.pack))?,
             };
             self.recipe.chunks.push(chunk);
         }
@@ -182,17 +185,21 @@ impl Write for Packer<'_> {
     }
 }
 
-/// The chunks by their hashes, without some of those in the emptiest packs.
-fn worth_keeping(mut chunks: Vec<Chunk>, packs: &[Pack]) -> BTreeMap<Vec<u8>, Chunk> {
+/// The chunks sorted by their hashes, without some of those in the emptiest and the smallest packs.
+fn worth_keeping<'a>(mut chunks: Vec<(&'a Chunk, u32)>, packs: &[Pack]) -> Vec<(&'a Chunk, u32)> {
     let mut needed = vec![0_u64; packs.len()];
-    chunks.iter().for_each(|chunk| needed[chunk.pack as usize] += u64::from(chunk.bytes));
-    let percent = |chunk: &Chunk| needed[chunk.pack as usize] * 100 / packs[chunk.pack as usize].bytes;
-    chunks.sort_by_key(|chunk| (percent(chunk), chunk.pack));
+    chunks.iter().for_each(|(chunk, pack)| needed[*pack as usize] += u64::from(chunk.bytes));
     let mut allowed = needed.iter().sum::<u64>().div_ceil(MOVED_ONE_IN);
-    let moves = |chunk: &Chunk| {
-        let moves = allowed > 0 && percent(chunk) < 50;
+    // Moving only one would gain nothing.
+    let tiny = TINY_BYTES_MAX.min(allowed / 2);
+    let merges = needed.iter().filter(|bytes| **bytes <= tiny).count() >= TINY_PACKS_MIN;
+    let percent = |pack: u32| needed[pack as usize] * 100 / packs[pack as usize].bytes;
+    chunks.sort_unstable_by_key(|(_, pack)| (percent(*pack).min(50), needed[*pack as usize], *pack));
+    chunks.retain(|(chunk, pack)| {
+        let moves = allowed > 0 && (percent(*pack) < 50 || (merges && needed[*pack as usize] <= tiny));
         allowed = allowed.saturating_sub(chunk.bytes.into());
-        moves
-    };
-    chunks.into_iter().skip_while(moves).map(|chunk| (chunk.hash.clone(), chunk)).collect()
+        !moves
+    });
+    chunks.sort_unstable_by(|one, other| one.0.hash.cmp(&other.0.hash));
+    chunks
 }

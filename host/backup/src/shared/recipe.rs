@@ -117,8 +117,7 @@ impl Recipe {
     ///
     /// If it cannot be read.
     pub async fn find(content: Content) -> anyhow::Result<Found> {
-        let head = content.clone().next(2 * BLOCK).await?;
-        if !head.get(BLOCK..).is_some_and(|entry| entry.starts_with(DESCRIPTION)) {
+        if !has_recipe(&content).await? {
             return Ok(Found::Other(Box::new(content)));
         }
         let file = content.whole(FILE_BYTES_MAX).await?;
@@ -126,9 +125,7 @@ impl Recipe {
     }
 
     fn parse(file: &[u8]) -> Option<Self> {
-        let bytes = tar::Header::from_byte_slice(file.get(2 * BLOCK..3 * BLOCK)?).entry_size().ok()?;
-        let (message, hash) = file.get(3 * BLOCK..)?.get(..usize::try_from(bytes).ok()?)?.split_last_chunk::<20>()?;
-        (chunk::hash(message) == *hash).then(|| Self::decode(message).ok())?.filter(Self::is_consistent)
+        Self::decode(message_in(file)?).ok().filter(Self::is_consistent)
     }
 
     /// Whoever can write the location chooses all fields.
@@ -167,16 +164,58 @@ impl Recipe {
         archive.into_inner()?.flush()
     }
 
-    /// Whether this is its file.
+    /// Whether it can be read from the file to which it was written.
     #[must_use]
     pub fn is_in(&self, file: &[u8]) -> bool {
-        Self::parse(file).as_ref() == Some(self)
+        self.is_consistent() && message_in(file).is_some_and(|message| message.len() == self.encoded_len())
     }
 
     /// The modules that it needs.
     pub fn modules(&self) -> impl Iterator<Item = Digest> {
         self.parts.iter().filter_map(|part| Digest::try_from(&*part.module).ok())
     }
+}
+
+/// The fields of a [`Recipe`] that name other files. They take far less memory.
+#[derive(Clone, PartialEq, Message)]
+pub struct Needs {
+    /// See [`Recipe::packs`].
+    #[prost(message, repeated, tag = "3")]
+    pub packs: Vec<Pack>,
+    #[prost(message, repeated, tag = "5")]
+    parts: Vec<Part>,
+}
+
+impl Needs {
+    /// What the file of a backup needs: nothing if it is complete, or damaged.
+    ///
+    /// # Errors
+    ///
+    /// If it cannot be read.
+    pub async fn of(content: Content) -> anyhow::Result<Self> {
+        if !has_recipe(&content).await? {
+            return Ok(Self::default());
+        }
+        let file = content.whole(FILE_BYTES_MAX).await?;
+        Ok(spawn_blocking(move || Self::decode(message_in(&file)?).ok()).await?.unwrap_or_default())
+    }
+
+    /// See [`Recipe::modules`].
+    pub fn modules(&self) -> impl Iterator<Item = Digest> {
+        self.parts.iter().filter_map(|part| Digest::try_from(&*part.module).ok())
+    }
+}
+
+async fn has_recipe(content: &Content) -> anyhow::Result<bool> {
+    let head = content.clone().next(2 * BLOCK).await?;
+    Ok(head.get(BLOCK..).is_some_and(|entry| entry.starts_with(DESCRIPTION)))
+}
+
+/// The encoded recipe in a file, if it has its hash.
+fn message_in(file: &[u8]) -> Option<&[u8]> {
+    let bytes = tar::Header::from_byte_slice(file.get(2 * BLOCK..3 * BLOCK)?).entry_size().ok()?;
+    let (message, hash) = file.get(3 * BLOCK..)?.get(..usize::try_from(bytes).ok()?)?.split_last_chunk::<20>()?;
+    (chunk::hash(message) == *hash).then_some(message)
 }
 
 impl Pack {

@@ -156,7 +156,7 @@ keys! {
     "backups.interval", backups.interval, duration, "TIME", "Time after which a changed machine gets its next backup";
     "backups.kept", backups.kept, small, "N", "Backups that are kept of each machine";
     "backups.log_interval", backups.log_interval, duration, "TIME", "Time after which new log entries are archived beside the backups, for `restore --at`; 0s: never";
-    "backups.whole_files", backups.whole_files, boolean, "BOOL", "Write each backup and segment as a complete file, which shares no data with others";
+    "backups.whole_files", backups.whole_files, boolean_or_auto, "MODE", "Write each backup and segment as a complete file, which shares no data with others: true, false, or auto (only where an earlier release has written backups)";
     "disk.free_alarm", disk.free_alarm, size, "SIZE", "Free disk space below which the host raises a warning, and its replicas move to hosts with more";
     "disk.free_min", disk.free_min, size, "SIZE", "Free disk space below which clients' writes are refused, unless a majority of the hosts has more";
     "clock.max_offset", clock.max_offset, duration, "TIME", "Largest difference between this host's clock and the median of the hosts' clocks while it leads";
@@ -242,6 +242,13 @@ fn duration(input: &Input<'_>) -> Result<Duration, String> {
         }
         _ => parse_duration(string(input, "a duration such as \"150ms\"")?),
     }
+}
+
+fn boolean_or_auto(input: &Input<'_>) -> Result<Option<bool>, String> {
+    if text(input).is_ok_and(|text| text.trim() == "auto") {
+        return Ok(None);
+    }
+    boolean(input).map(Some).map_err(|why| why.replacen("must be", "must be \"auto\",", 1))
 }
 
 fn boolean(input: &Input<'_>) -> Result<bool, String> {

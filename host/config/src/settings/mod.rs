@@ -366,8 +366,9 @@ pub struct BackupSettings {
     /// Time after which new entries of a machine's log are archived beside its backups. Zero: never.
     #[serde(serialize_with = "units::serialize_duration")]
     pub log_interval: Duration,
-    /// Whether each backup and segment is complete by itself, as below feature level 12.
-    pub whole_files: bool,
+    /// Whether each backup and segment is complete by itself, as below feature level 12. `None`: the location decides.
+    #[serde(serialize_with = "units::serialize_or_auto")]
+    pub whole_files: Option<bool>,
 }
 
 impl BackupSettings {
@@ -457,7 +458,7 @@ impl Default for Settings {
                 folder: PathBuf::new(),
                 interval: Duration::from_secs(24 * 3600),
                 kept: 7,
-                whole_files: false,
+                whole_files: None,
                 log_interval: Duration::from_secs(60),
             },
             disk: DiskSettings { free_alarm: 1024 * MIB, free_min: 512 * MIB },

@@ -80,6 +80,17 @@ pub(super) fn serialize_duration<S: Serializer>(duration: &Duration, serializer:
     serializer.serialize_str(&format_duration(*duration))
 }
 
+/// Serializes a value, or `auto` for none.
+pub(super) fn serialize_or_auto<S: Serializer>(
+    value: &(impl Copy + Into<Option<bool>>),
+    serializer: S,
+) -> Result<S::Ok, S::Error> {
+    match (*value).into() {
+        Some(value) => serializer.serialize_bool(value),
+        None => serializer.serialize_str("auto"),
+    }
+}
+
 /// Serializes a size as a person would write it: with a unit, or as a number if no unit divides it.
 pub(super) fn serialize_size<S: Serializer>(bytes: &u64, serializer: S) -> Result<S::Ok, S::Error> {
     let text = format_size(*bytes);

@@ -37,7 +37,7 @@ pub async fn keep_sound(machines: Arc<Machines>) {
 }
 
 /// Checks all of a machine, as long as it runs, at a rate in bytes per second.
-pub(super) async fn check(machine: Arc<Machine>, rate: u64) {
+pub async fn check(machine: Arc<Machine>, rate: u64) {
     let (running, mut part) = (Arc::downgrade(&machine), 0..PART_CHUNKS_MIN);
     drop(machine);
     while !part.is_empty()

@@ -4,6 +4,7 @@
 //! |---|---|
 //! | `state`, `needs` | what this host has for them; what each archive still needs |
 //! | `schedule`, `write` | when a backup is due; writing it |
+//! | `sharing` | whether the location gets whole files |
 //! | `packs`, `modules` | the files that backups share: their checks, and their removal |
 //! | `archive` | the archives of logs |
 //! | `records` | the cluster's records in backups, and their restoration |
@@ -24,6 +25,7 @@ mod recorder;
 pub mod records;
 mod schedule;
 pub mod send;
+mod sharing;
 mod source;
 mod state;
 mod status;

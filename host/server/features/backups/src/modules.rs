@@ -12,11 +12,11 @@ use bytes::Bytes;
 use telegraft_backup::{
     Listed, Location,
     names::{Kept, RECORDS, Recorded, Use, cluster_of, module_file, module_in, records_in},
-    shared::{Found, Recipe},
+    shared::Needs,
 };
 use telegraft_directory::records::{self, RECORDS_BYTES_MAX};
 use telegraft_ports::{Digest, chain};
-use telegraft_server_cluster::{levels::CHUNKS_LEVEL, machines::Machines};
+use telegraft_server_cluster::machines::Machines;
 use telegraft_server_member::host::state::HostState;
 use tokio::{sync::Mutex, task::spawn_blocking, time::sleep};
 
@@ -24,11 +24,8 @@ use crate::place::{is_abandoned, put};
 
 /// Time between the two searches, unless `backups.interval` is shorter.
 const GRACE: Duration = Duration::from_hours(1);
-
-/// Whether this host's backups and segments share their data.
-pub fn shares(host: &HostState) -> bool {
-    host.directory.current().level >= CHUNKS_LEVEL && !host.settings.backups.whole_files
-}
+/// Number of failed searches in a row that are logged as a warning.
+const FAILURES_MAX: u32 = 2;
 
 /// When this host has last written or compared the file of each module. Locked meanwhile: many machines get a module together.
 #[derive(Default)]
@@ -87,20 +84,43 @@ impl<'a> Modules<'a> {
 pub async fn remove_at_intervals(location: &Location, machines: &Machines) {
     let host = &machines.shared().host;
     let interval = host.settings.backups.interval;
-    sleep(GRACE.min(interval)).await;
+    // Hosts that were started together must not search together.
+    sleep(GRACE.min(interval).mul_f64(rand::random_range(1.0..2.0))).await;
+    let mut failures = 0;
     loop {
-        if machines.check_directory().is_ok()
-            && let Err(error) = remove_unused(location, host).await
-        {
-            // For example, another host has removed a backup before it was read.
-            tracing::info!(error = chain(&*error), "unused modules stay in backups.folder until the next search");
+        if machines.check_directory().is_ok() {
+            let error = remove_unused(location, host).await.err().map(|error| chain(&*error));
+            failures = if error.is_some() { failures + 1 } else { 0 };
+            match failures {
+                0 => {}
+                FAILURES_MAX.. => tracing::warn!(error, "unused modules cannot be removed from backups.folder"),
+                // For example, another host has removed a backup before it was read.
+                _ => tracing::info!(error, "unused modules stay in backups.folder until the next search"),
+            }
         }
         sleep(interval).await;
     }
 }
 
+/// Whether this host searches now, because no other has within `backups.interval`. A search may read all recipes.
+async fn takes_turn(location: &Location, host: &HostState) -> anyhow::Result<bool> {
+    let (place, cluster, own) = (records_in(location), host.cluster_prefix(), host.id().to_string());
+    let name = format!("{cluster}.searched");
+    let last = place.list_after(&cluster).await?.into_iter().find(|file| file.name == name);
+    let is_recent =
+        last.is_some_and(|file| file.modified.elapsed().is_ok_and(|age| age < host.settings.backups.interval));
+    // The location's clock may be ahead, so that this host's own last search looks recent.
+    if is_recent && place.read(&name).await?.next(own.len() + 1).await? != own {
+        return Ok(false);
+    }
+    put(&place, host, &name, own.into()).await.map(|()| true)
+}
+
 async fn remove_unused(location: &Location, host: &HostState) -> anyhow::Result<()> {
     let (cluster, given_up) = (host.cluster_prefix(), Modules::list(location, host).await?.given_up());
+    if given_up.is_empty() || !takes_turn(location, host).await? {
+        return Ok(());
+    }
     let unused = unused_of(given_up, location, &cluster).await?;
     if unused.is_empty() {
         return Ok(());
@@ -122,7 +142,7 @@ async fn unused_of(
     location: &Location,
     cluster: &str,
 ) -> anyhow::Result<BTreeSet<Digest>> {
-    let mut folders = if modules.is_empty() { Vec::new() } else { location.inner().await? };
+    let mut folders = if modules.is_empty() { Vec::new() } else { location.possibly_inner().await? };
     folders.sort_by_key(|folder| folder != RECORDS);
     for folder in folders {
         let place = location.within(&folder);
@@ -150,10 +170,22 @@ async fn named_by(place: &Location, name: &str, cluster: &str) -> anyhow::Result
         let read = spawn_blocking(move || records::decode(&file)).await?;
         return Ok(read.map(|saved| records::modules(&saved)).unwrap_or_default());
     }
-    if Kept::named(name).is_some_and(|kept| cluster_of(&kept.origin) == cluster)
-        && let Found::Recipe(recipe) = Recipe::find(place.read(name).await?).await?
-    {
-        return Ok(recipe.modules().collect());
+    if Kept::named(name).is_some_and(|kept| cluster_of(&kept.origin) == cluster) {
+        return Ok(Needs::of(place.read(name).await?).await?.modules().collect());
     }
     Ok(Use::named(name).into_iter().filter(|one| cluster_of(&one.origin) == cluster).map(|one| one.module).collect())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn no_module_is_unused_while_a_linked_folder_cannot_be_reached() {
+        let folder = tempfile::tempdir().unwrap();
+        let (location, modules) = (Location::Folder(folder.path().to_owned()), BTreeSet::from([Digest::of(b"a")]));
+        assert_eq!(unused_of(modules.clone(), &location, "a").await.unwrap(), modules);
+        std::os::unix::fs::symlink("not-mounted", folder.path().join("main")).unwrap();
+        assert!(unused_of(modules, &location, "a").await.is_err());
+    }
 }

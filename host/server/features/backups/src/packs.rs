@@ -3,48 +3,64 @@
 //! Hosts take no lock. A writer shows its draft before it relies on a pack, and no pack is removed while another host has a draft.
 //! The draft of a writer that was stalled for minutes may be gone, so a writer also looks for its packs at its end.
 //!
-//! Packs are removed before a backup, not after it. So a restore has `backups.interval` to finish after its backup was removed,
-//! and what failed attempts have uploaded does not pile up.
+//! Packs are removed before a backup, not after it, and a restore has half of `backups.interval` to finish after its backup was
+//! removed. What failed attempts have uploaded goes at once, so it does not pile up.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    time::{Duration, Instant},
+};
 
 use futures::{StreamExt as _, TryStreamExt as _};
+use parking_lot::Mutex;
 use telegraft_backup::{
-    Location,
+    Listed, Location,
     names::{PACK_SUFFIX, packs_in},
-    shared::{Found, Pack, Recipe},
+    shared::{Needs, Pack, Recipe},
 };
 use tokio::task::spawn_blocking;
 
 use crate::place::{Place, REMOVALS_AT_ONCE, UNFINISHED};
 
-/// A backup reads one of so many bytes of the packs again, but at least the minimum, in bytes.
+/// A backup reads one of `backups.kept` bytes of the packs again, but at least one of so many, and the minimum, in bytes.
 const CHECKED_ONE_IN: u64 = 16;
 const CHECKED_BYTES_MIN: u64 = 8 << 20;
+/// The size as which a smaller pack counts for that.
+const REQUEST_BYTES: u64 = 1 << 20;
+
+/// Since when this host has known each pack to be unused that it has left for running restores, by origin and name. So these also
+/// go if backups follow each other without a pause.
+#[derive(Default)]
+pub struct Spared(Mutex<BTreeMap<String, BTreeMap<String, Instant>>>);
 
 /// The packs of a machine, as they were listed.
 pub struct Packs {
     /// Where they are.
     pub location: Location,
-    /// The sizes of the files, by their names.
-    files: BTreeMap<String, u64>,
+    /// The files, by their names.
+    files: BTreeMap<String, Listed>,
 }
 
 impl Packs {
     /// Lists them.
     pub async fn list(place: &Place) -> anyhow::Result<Self> {
         let location = packs_in(&place.location, &place.origin);
-        let files = location.list_after("0").await?.into_iter().map(|file| (file.name, file.bytes)).collect();
+        let files = location.list_after("0").await?.into_iter().map(|file| (file.name.clone(), file)).collect();
         Ok(Self { location, files })
     }
 
     /// Whether a pack has a file of its size.
     pub fn has(&self, pack: &Pack) -> bool {
-        self.files.get(&pack.name()) == Some(&pack.bytes)
+        self.files.get(&pack.name()).is_some_and(|file| file.bytes == pack.bytes)
     }
 
-    /// Removes the files that no backup needs, unless there is a draft other than `own`.
-    pub async fn remove_unused(&self, place: &Place, own: &str) -> anyhow::Result<()> {
+    /// Removes the files that no backup has needed for the time `grace`, unless there is a draft other than `own`.
+    pub async fn remove_unused(
+        &self,
+        place: &Place,
+        own: &str,
+        (spared, grace): (&Spared, Duration),
+    ) -> anyhow::Result<()> {
         let mut unused: BTreeSet<String> = self.files.keys().cloned().collect();
         unused.retain(|name| name.ends_with(PACK_SUFFIX) || name.starts_with(UNFINISHED));
         if unused.is_empty() {
@@ -52,14 +68,24 @@ impl Packs {
         }
         let Some(backups) = place.settled(own).await? else { return Ok(()) };
         for name in &backups {
-            if let Found::Recipe(recipe) = Recipe::find(place.location.read(name).await?).await? {
-                for pack in &recipe.packs {
-                    unused.remove(&pack.name());
-                }
+            for pack in Needs::of(place.location.read(name).await?).await?.packs {
+                unused.remove(&pack.name());
             }
             if unused.is_empty() {
                 return Ok(());
             }
+        }
+        // Backups are removed when a new one is complete.
+        let known = spared.0.lock().remove(&place.origin).unwrap_or_default();
+        if let Some(newest) = backups.last()
+            && let Some(written) = place.written_at(newest).await?
+            && written.elapsed().unwrap_or_default() < grace
+        {
+            let since = |name: &String| (name.clone(), known.get(name).copied().unwrap_or_else(Instant::now));
+            let mut left: BTreeMap<String, Instant> = unused.iter().map(since).collect();
+            left.retain(|name, since| self.files[name].modified <= written && since.elapsed() < grace);
+            unused.retain(|name| !left.contains_key(name));
+            spared.0.lock().insert(place.origin.clone(), left);
         }
         // A listing can miss a draft that gets its name in that moment.
         if place.settled(own).await? != Some(backups) {
@@ -70,34 +96,37 @@ impl Packs {
     }
 
     /// The positions of the packs of the `last` backup that the next one may rely on. Reads the first ones, which then come last.
-    /// Once one is lost, it reads all.
-    pub async fn usable(&self, last: &Recipe, machine: &str) -> Vec<usize> {
-        let mut left = (last.packs.iter().map(|pack| pack.bytes).sum::<u64>() / CHECKED_ONE_IN).max(CHECKED_BYTES_MIN);
+    /// Once one is lost, it reads all. One that cannot be read is an error if this attempt `may_fail`, and otherwise lost.
+    pub async fn usable(&self, last: &Recipe, machine: &str, kept: u64, may_fail: bool) -> anyhow::Result<Vec<usize>> {
+        let cost = |pack: &Pack| pack.bytes.max(REQUEST_BYTES);
+        let mut left =
+            last.packs.iter().map(cost).sum::<u64>().div_ceil(kept.clamp(1, CHECKED_ONE_IN)).max(CHECKED_BYTES_MIN);
         let mut is_any_lost = !last.packs.iter().all(|pack| self.has(pack));
         let (mut unchecked, mut checked) = (Vec::new(), Vec::new());
         for (at, pack) in last.packs.iter().enumerate() {
             if left == 0 && !is_any_lost {
                 unchecked.push(at);
-            } else if let Err(error) = self.check(pack).await {
+            } else if self.is_sound(pack).await.or_else(|error| if may_fail { Err(error) } else { Ok(false) })? {
+                checked.push(at);
+            } else {
                 is_any_lost = true;
                 tracing::error!(
                     machine,
                     file = pack.name(),
-                    %error,
                     "earlier backups need a file that cannot be used. The next one does without it"
                 );
-            } else {
-                checked.push(at);
             }
-            left = left.saturating_sub(pack.bytes);
+            left = left.saturating_sub(cost(pack));
         }
-        [unchecked, checked].concat()
+        Ok([unchecked, checked].concat())
     }
 
-    async fn check(&self, pack: &Pack) -> anyhow::Result<()> {
+    async fn is_sound(&self, pack: &Pack) -> anyhow::Result<bool> {
+        if !self.has(pack) {
+            return Ok(false);
+        }
         let content = self.location.read(&pack.name()).await?.whole(pack.bytes).await?;
-        anyhow::ensure!(spawn_blocking(move || Pack::of(&content)).await? == *pack, "it is damaged");
-        Ok(())
+        Ok(spawn_blocking(move || Pack::of(&content)).await? == *pack)
     }
 }
 
@@ -119,11 +148,33 @@ mod tests {
         let drafts = [1, 2].map(|host| path(place.draft(host)));
         packs.iter().chain(&drafts).for_each(|file| fs::write(file, "").unwrap());
         let left = async || {
-            Packs::list(&place).await.unwrap().remove_unused(&place, &place.draft(1)).await.unwrap();
+            Packs::list(&place)
+                .await
+                .unwrap()
+                .remove_unused(&place, &place.draft(1), (&Spared::default(), Duration::ZERO))
+                .await
+                .unwrap();
             packs.each_ref().map(|pack| pack.exists())
         };
         assert_eq!(left().await, [true, true]);
         fs::remove_file(&drafts[1]).unwrap();
         assert_eq!(left().await, [true, false]);
+    }
+
+    #[tokio::test]
+    async fn the_pack_of_a_backup_that_was_just_removed_stays_but_not_that_of_a_failed_attempt() {
+        let folder = tempfile::tempdir().unwrap();
+        let place = Place { location: Location::Folder(folder.path().to_owned()), origin: "a.7".to_owned() };
+        fs::create_dir(folder.path().join("chunks-a.7")).unwrap();
+        let (now, hour, spared) = (SystemTime::now(), Duration::from_hours(1), Spared::default());
+        let newest = place.file_name(now, 1);
+        let files = [("chunks-a.7/a.pack", 3), (&*newest, 2), ("chunks-a.7/b.pack", 1)].map(|(name, age)| {
+            fs::File::create(folder.path().join(name)).unwrap().set_modified(now - hour * age).unwrap();
+            folder.path().join(name)
+        });
+        for (grace, left) in [(hour * 12, [true, true, false]), (hour, [false, true, false])] {
+            Packs::list(&place).await.unwrap().remove_unused(&place, "", (&spared, grace)).await.unwrap();
+            assert_eq!(files.each_ref().map(|file| file.exists()), left);
+        }
     }
 }

@@ -11,9 +11,7 @@ use futures::{StreamExt as _, TryStreamExt as _};
 use telegraft_backup::{
     Listed, Location,
     names::{Archived, Kept, Use, archive_in, machine_in},
-    shared::{Found, Recipe},
 };
-use telegraft_ports::chain;
 use telegraft_proto::internal::MachineRecord;
 use telegraft_raft::{Index, NodeId};
 use telegraft_server_member::host::state::HostState;
@@ -92,16 +90,9 @@ impl Place {
         Ok(self.kept(self.location.list().await?).last().map(Kept::name))
     }
 
-    /// The recipe in the backup with this name. It is empty if there is none to use, which must not prevent the next backup.
-    pub async fn recipe(&self, name: &str) -> Recipe {
-        let error = match async { Recipe::find(self.location.read(name).await?).await }.await {
-            Ok(Found::Recipe(recipe)) => return recipe,
-            Ok(Found::Other(_)) => return Recipe::default(),
-            Ok(Found::Damaged) => "it is damaged".to_owned(),
-            Err(error) => chain(&*error),
-        };
-        tracing::warn!(error, file = name, "a backup cannot be used, so the next one shares no chunks with it");
-        Recipe::default()
+    /// When a file was written; `None` if it is gone.
+    pub async fn written_at(&self, name: &str) -> anyhow::Result<Option<SystemTime>> {
+        Ok(self.location.list().await?.iter().find(|file| file.name == name).map(|file| file.modified))
     }
 
     /// Removes the backups that are no longer kept, now that there is a new one with this name.

@@ -9,13 +9,15 @@ use std::{
 };
 
 use anyhow::Context as _;
-use telegraft_backup::{Draft, Location, names::Kept, shared::Recipe};
+use telegraft_backup::{Draft, Location, names::Kept};
 use telegraft_directory::DIRECTORY_GROUP;
 use telegraft_ports::chain;
 use telegraft_proto::internal::MachineRecord;
 use telegraft_server_cluster::machines::Machines;
 
-use crate::{archive, modules, place::Place, recorder, source::Source, state::Backups, write::Writing};
+use crate::{
+    archive, modules, place::Place, recorder, sharing::shares, source::Source, state::Backups, write::Writing,
+};
 
 /// Interval at which to look which backups are due, unless `backups.interval` is shorter.
 const INTERVAL: Duration = Duration::from_secs(60);
@@ -24,6 +26,8 @@ const REQUESTS_INTERVAL: Duration = Duration::from_secs(1);
 /// Minimum time between two looks for the backups of a machine in a bucket, unless `backups.interval` is shorter: each is a
 /// request that has to be paid for.
 const BUCKET_INTERVAL: Duration = Duration::from_secs(600);
+/// Number of failures in a row after which a backup does without the files that it cannot read.
+const FAILURES_MAX: u32 = 3;
 
 /// Writes the backups that are due and the records, and archives the logs, as long as the host runs.
 pub async fn write_at_intervals(all: Arc<Backups>, machines: Arc<Machines>) {
@@ -65,6 +69,10 @@ async fn write_to(all: &Backups, location: &Location, machines: &Machines) {
             all.status.scheduled.set(group, &record.name, current_at, outcome.err().map(|error| chain(&*error)));
         }
         all.status.scheduled.keep_only(|group| host.directory.current().machines.contains_key(&group));
+        all.status
+            .damaged
+            .lock()
+            .retain(|name, _| host.directory.current().machines.values().any(|it| it.name == *name));
         all.status.scheduled.log_failures();
         if looks_at_all {
             ended = Instant::now();
@@ -86,21 +94,26 @@ async fn keep_current(
         Ok(found) => found,
         Err(error) => return (None, Err(error)),
     };
+    let damaged = all.status.damaged.lock().get(&record.name).cloned();
+    if let Some(name) = damaged
+        && matches!(place.written_at(&name).await, Ok(None))
+    {
+        all.status.damaged.lock().remove(&record.name);
+    }
     let current_at = newest.as_ref().map(|newest| newest.taken);
     let from = all.archives.of_group(record.group).map_or(0, |(_, archive)| archive.backup_from());
     let last = newest.as_ref().map(Kept::name);
     let newest = newest.filter(|newest| newest.index >= from);
     let interval = host.settings.backups.interval;
-    // The leader has the most work, so it waits until followers that share the location have looked.
-    let leads = record.voters.len() > 1 && machines.of_group(record.group).is_some_and(|machine| machine.group.leads());
     let between_looks = if matches!(location, Location::Bucket(_)) { BUCKET_INTERVAL } else { INTERVAL };
     let delay = (between_looks * 3 / 2).min(interval / 10);
     let age = newest.as_ref().and_then(|newest| newest.taken.elapsed().ok());
     let is_within = |delays: u32| age.is_some_and(|age| age < interval.saturating_add(delay * delays));
-    if is_being_written || is_within(leads.into()) {
+    if is_being_written || is_within(0) {
         return (current_at, Ok(()));
     }
-    let writing = Writing { all, machines, name: &record.name, place: &place, begun: SystemTime::now() };
+    let may_fail = all.status.scheduled.failures(record.group) < FAILURES_MAX;
+    let writing = Writing { all, machines, name: &record.name, place: &place, begun: SystemTime::now(), may_fail };
     match write_if_changed(&writing, record, (newest, last), is_within(1)).await {
         Ok(true) => (Some(writing.begun), Ok(())),
         outcome => (current_at, outcome.map(drop)),
@@ -115,21 +128,20 @@ async fn write_if_changed(
     (newest, last): (Option<Kept>, Option<String>),
     may_wait: bool,
 ) -> anyhow::Result<bool> {
-    let Writing { machines, name, place, .. } = *writing;
+    let Writing { all, machines, name, place, .. } = *writing;
     let host = &machines.shared().host;
     let source = Source::of(machines, record).context("the machine does not run on this host yet")?;
     let changed = source.newest_change(host, name, Instant::now() + host.settings.requests.timeout).await?;
     if newest.as_ref().is_some_and(|newest| changed <= newest.index) {
         return Ok(true);
     }
-    let recipe = match &last {
-        Some(last) if modules::shares(host) => place.recipe(last).await,
-        _ => Recipe::default(),
-    };
-    let is_of_another = !recipe.packs.is_empty() && recipe.source != source.host();
-    let preferred = Source::on(host, record, recipe.source).filter(|_| is_of_another);
-    // If that host shares the location, the state need not cross the network.
-    if preferred.is_some() && may_wait {
+    let earlier = if shares(all, host).await? { Some(writing.last(last.as_deref()).await?) } else { None };
+    let read_from = earlier.as_ref().filter(|last| !last.recipe.packs.is_empty()).map(|last| last.recipe.source);
+    let preferred = read_from.filter(|id| *id != source.host()).and_then(|id| Source::on(host, record, id));
+    let leads = record.voters.len() > 1 && machines.of_group(record.group).is_some_and(|machine| machine.group.leads());
+    // The host whose replica is read goes first, so the state need not cross the network. If any replica will do, followers go
+    // first: the leader has the most work.
+    if may_wait && (preferred.is_some() || (leads && read_from != Some(host.id()))) {
         return Ok(false);
     }
     let scratch = (&*host.settings.data_dir, host.left_by_copies());
@@ -139,7 +151,7 @@ async fn write_if_changed(
         if place.newest().await? != last {
             return Ok(None);
         }
-        writing.write(&draft, recipe, (preferred, source)).await.map(Some)
+        writing.write(&draft, earlier, (preferred, source)).await.map(Some)
     };
     let written = tokio::select! {
         written = write => written,

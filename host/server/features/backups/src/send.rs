@@ -28,7 +28,11 @@ use tokio::{
 };
 use tokio_stream::wrappers::ReceiverStream;
 
-use crate::{needs::Archive, source::segment_of, state::Backups};
+use crate::{
+    needs::Archive,
+    source::{repairing, segment_of},
+    state::Backups,
+};
 
 /// Bytes of a backup in one message.
 pub const PART_BYTES: usize = 256 << 10;
@@ -143,7 +147,7 @@ fn begin(machine: Arc<Machine>, room: (TrialFolder, OwnedSemaphorePermit), kind:
             drop(room);
             made
         };
-        match made {
+        match repairing(&machine, made) {
             Ok(BackupInfo { index, .. }) => tracing::info!(machine = name, index, "a backup was sent"),
             Err(error) => {
                 let refusal = Refusal::new(Cause::ReadFailed, "the backup has failed").caused_by(error);

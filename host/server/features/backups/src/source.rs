@@ -1,6 +1,7 @@
 //! The replica from which a backup of a machine comes: this host's own, or that of another host.
 
 use std::{
+    collections::BTreeSet,
     io::{self, Read, Write},
     ops::RangeInclusive,
     sync::Arc,
@@ -9,18 +10,22 @@ use std::{
 
 use anyhow::bail;
 use bytes::Bytes;
+use parking_lot::Mutex;
 use telegraft_directory::ModuleFiles;
 use telegraft_machine::{
     BackupInfo, Effort, Images, Label, Segment, back_up_images, back_up_marked, read_backup, trial::TrialFolder,
 };
-use telegraft_ports::{Digest, MachineFault};
+use telegraft_ports::{Digest, FaultKind, MachineFault};
 use telegraft_proto::{
     internal::MachineRecord,
     v1::{BackupMachine, BackupPart, GetLimits, machines_client::MachinesClient},
 };
 use telegraft_raft::{Index, NodeId};
 use telegraft_server_base::refusal::Refusal;
-use telegraft_server_cluster::machines::{Machine, Machines};
+use telegraft_server_cluster::{
+    machines::{Machine, Machines},
+    snapshots::check::check,
+};
 use telegraft_server_member::{
     calling::{identity::introduced, refusals},
     host::state::HostState,
@@ -132,13 +137,31 @@ impl Opened {
         let label = Label { cluster, machine: &asked.machine, origin: &machine.origin, possibly_old: false, held };
         if !asked.keeps_pages {
             let to = Leaving { to, slot: Some(slot) };
-            return Ok(back_up_marked(&machine.reader, (folder.path(), left), label, to, stop)?);
+            return Ok(repairing(&machine, back_up_marked(&machine.reader, (folder.path(), left), label, to, stop))?);
         }
         let effort = &mut Effort::in_background(left, stop);
-        let images = Images::stored(&machine.reader, effort)?;
+        let images = Images::stored(&machine.reader, effort);
         drop((folder, slot));
-        Ok(back_up_images(&machine.reader, images, label, to, effort)?)
+        Ok(repairing(&machine, images.and_then(|images| back_up_images(&machine.reader, images, label, to, effort)))?)
     }
+}
+
+/// Passes on the outcome of a backup. If that has met damage, starts the replica's check, which has it repaired.
+pub fn repairing(machine: &Arc<Machine>, made: Result<BackupInfo, MachineFault>) -> Result<BackupInfo, MachineFault> {
+    static RUNNING: Mutex<BTreeSet<u64>> = Mutex::new(BTreeSet::new());
+    let is_damaged = match &made {
+        Ok(info) => info.lost_kept_states().next().is_some(),
+        Err(fault) => fault.kind == FaultKind::Damaged,
+    };
+    let group = machine.group.id;
+    if is_damaged && RUNNING.lock().insert(group) {
+        let checking = check(machine.clone(), machine.host.settings.snapshots.send_rate_max);
+        tokio::spawn(async move {
+            checking.await;
+            RUNNING.lock().remove(&group);
+        });
+    }
+    made
 }
 
 /// Reads the parts of another host's backup, and writes them too.

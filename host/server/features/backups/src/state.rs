@@ -6,8 +6,9 @@ use telegraft_backup::Location;
 use telegraft_config::settings::Settings;
 use telegraft_server_cluster::machines::per_machine::PerMachine;
 use telegraft_server_outside::keys::KeyFile;
+use tokio::sync::OnceCell;
 
-use crate::{modules::Compared, needs::Archive, status::BackupStatus};
+use crate::{modules::Compared, needs::Archive, packs::Spared, status::BackupStatus};
 
 /// The backups and archives of a host.
 pub struct Backups {
@@ -20,6 +21,9 @@ pub struct Backups {
     pub(super) status: BackupStatus,
     pub(super) archives: PerMachine<Archive>,
     pub(super) compared: Compared,
+    pub(super) spared: Spared,
+    /// What was [decided](crate::sharing) for the location.
+    pub(super) shares: OnceCell<bool>,
 }
 
 impl Backups {
@@ -38,6 +42,8 @@ impl Backups {
             status: BackupStatus::default(),
             archives: PerMachine::default(),
             compared: Compared::default(),
+            spared: Spared::default(),
+            shares: OnceCell::new(),
         }))
     }
 }

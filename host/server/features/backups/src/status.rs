@@ -23,11 +23,18 @@ pub struct BackupStatus {
     pub archives: Written,
     /// Why the cluster's records could not be written.
     records: Mutex<Option<String>>,
+    /// The newest backup that was found damaged, while it exists, by the name of its machine.
+    pub damaged: Mutex<BTreeMap<String, String>>,
 }
 
 impl Default for BackupStatus {
     fn default() -> Self {
-        Self { scheduled: Written::new("backup"), archives: Written::new("log archive"), records: Mutex::default() }
+        Self {
+            scheduled: Written::new("backup"),
+            archives: Written::new("log archive"),
+            records: Mutex::default(),
+            damaged: Mutex::default(),
+        }
     }
 }
 
@@ -36,7 +43,13 @@ impl BackupStatus {
     pub fn alarms(&self, Settings { backups, .. }: &Settings) -> impl Iterator<Item = String> {
         let late = self.scheduled.late(backups.interval).filter(|_| !backups.folder.as_os_str().is_empty());
         let records = self.records.lock().clone();
-        [late, self.scheduled.describe(), self.archives.describe(), self.archives.overdue(), records]
+        let damaged = self.damaged.lock().first_key_value().map(|(machine, file)| {
+            format!(
+                "the backup {file} of the machine {machine} is damaged, and earlier ones may be: check them with \
+                 `telegraft backup verify`, and remove those that fail; see docs/operating/point-in-time.md"
+            )
+        });
+        [late, damaged, self.scheduled.describe(), self.archives.describe(), self.archives.overdue(), records]
             .into_iter()
             .flatten()
     }
@@ -81,6 +94,8 @@ struct Known {
     /// When the newest backup had the machine's newest state. `None` if there is no backup.
     current_at: Option<SystemTime>,
     failed: Option<String>,
+    /// Number of failures in a row.
+    failures: u32,
 }
 
 impl Written {
@@ -100,7 +115,13 @@ impl Written {
         let mut all = self.machines.lock();
         // After a failure it may be unknown. The backup is still there.
         let before = all.get(&group).and_then(|known| known.current_at).filter(|_| failed.is_some());
-        all.insert(group, Known { machine: machine.to_owned(), current_at: current_at.or(before), failed });
+        let failures = if failed.is_some() { all.get(&group).map_or(0, |known| known.failures) + 1 } else { 0 };
+        all.insert(group, Known { machine: machine.to_owned(), current_at: current_at.or(before), failed, failures });
+    }
+
+    /// The number of a machine's failures in a row.
+    pub fn failures(&self, group: u64) -> u32 {
+        self.machines.lock().get(&group).map_or(0, |known| known.failures)
     }
 
     /// Records that all machines that were due have been tried, and the next round begins.

@@ -10,7 +10,7 @@ use anyhow::{anyhow, ensure};
 use futures::{StreamExt as _, TryStreamExt as _};
 use telegraft_backup::{
     Draft, Location,
-    shared::{Packer, Recipe, Shared},
+    shared::{Found, Packer, Recipe, Shared},
 };
 use telegraft_machine::read_backup;
 use telegraft_ports::{Digest, chain};
@@ -21,7 +21,7 @@ use tokio::{sync::mpsc, task::spawn_blocking};
 use tokio_stream::wrappers::ReceiverStream;
 
 use crate::{
-    modules::{Modules, shares},
+    modules::Modules,
     packs::Packs,
     place::{Place, put},
     source::Source,
@@ -41,6 +41,25 @@ pub struct Writing<'a> {
     pub name: &'a str,
     pub place: &'a Place,
     pub begun: SystemTime,
+    /// Whether a file that cannot be read fails this attempt. Otherwise its data is uploaded again.
+    pub may_fail: bool,
+}
+
+/// The backup with which a new one shares its chunks. It is empty if there is none.
+#[derive(Default)]
+pub struct Last {
+    name: String,
+    pub recipe: Recipe,
+}
+
+impl Drop for Last {
+    fn drop(&mut self) {
+        // It may have millions of allocations.
+        let recipe = std::mem::take(&mut self.recipe);
+        if let Ok(runtime) = tokio::runtime::Handle::try_current() {
+            runtime.spawn_blocking(move || drop(recipe));
+        }
+    }
 }
 
 impl Writing<'_> {
@@ -48,32 +67,50 @@ impl Writing<'_> {
         &self.machines.shared().host
     }
 
+    /// Reads the backup with this name. Its damage must not prevent the next one.
+    pub async fn last(&self, name: Option<&str>) -> anyhow::Result<Last> {
+        let Some(name) = name else { return Ok(Last::default()) };
+        let error = match async { Recipe::find(self.place.location.read(name).await?).await }.await {
+            Ok(Found::Recipe(recipe)) => return Ok(Last { name: name.to_owned(), recipe }),
+            Ok(Found::Other(_)) => return Ok(Last::default()),
+            Ok(Found::Damaged) => "it is damaged".to_owned(),
+            Err(error) if self.may_fail => return Err(error),
+            Err(error) => chain(&*error),
+        };
+        tracing::warn!(error, file = name, "a backup cannot be used, so the next one shares no chunks with it");
+        self.all.status.damaged.lock().insert(self.name.to_owned(), name.to_owned());
+        Ok(Last::default())
+    }
+
     /// Writes the backup that follows the `last` one into a draft, from the `preferred` source if that works. Gives it its name,
-    /// and removes those that are no longer kept. Returns its index.
+    /// and removes those that are no longer kept. Returns its index. Without `last`, it is a complete file.
     pub async fn write(
         &self,
         draft: &Arc<Draft>,
-        last: Recipe,
+        last: Option<Last>,
         (preferred, usual): (Option<Source>, Source),
     ) -> anyhow::Result<Index> {
         let packs = Packs::list(self.place).await?;
-        if let Err(error) = packs.remove_unused(self.place, &self.place.draft(self.host().id())).await {
+        let settings = &self.host().settings.backups;
+        let grace = (&self.all.spared, settings.interval / 2);
+        if let Err(error) = packs.remove_unused(self.place, &self.place.draft(self.host().id()), grace).await {
             tracing::warn!(machine = self.name, error = chain(&*error), "unused chunks stay in backups.folder");
         }
-        if !shares(self.host()) {
-            return self.write_whole(draft, usual).await;
+        let Some(last) = last else { return self.write_whole(draft, usual).await };
+        let usable = packs.usable(&last.recipe, self.name, settings.kept as u64, self.may_fail).await?;
+        if usable.len() < last.recipe.packs.len() {
+            self.all.status.damaged.lock().insert(self.name.to_owned(), last.name.clone());
         }
-        let usable = packs.usable(&last, self.name).await;
         let last = Arc::new((last, usable));
         if let Some(source) = preferred {
-            match self.upload(source, last.clone(), &packs.location).await {
+            match self.upload(source, last.clone(), &packs.location).await? {
                 Ok(uploaded) => return self.write_recipe(draft, uploaded).await,
                 Err(error) => {
                     tracing::info!(machine = self.name, error = chain(&*error), "a backup tries another replica");
                 }
             }
         }
-        self.write_recipe(draft, self.upload(usual, last, &packs.location).await?).await
+        self.write_recipe(draft, self.upload(usual, last, &packs.location).await??).await
     }
 
     async fn write_whole(&self, draft: &Arc<Draft>, source: Source) -> anyhow::Result<Index> {
@@ -91,20 +128,24 @@ impl Writing<'_> {
         self.place.remove_surplus(&name, self.host()).await.map(|()| index)
     }
 
-    /// Uploads the modules that the location lacks, and the chunks that are in no usable pack of the `last` backup.
+    /// Uploads the modules that the location lacks, and the chunks that are in no usable pack of the `last` backup. The
+    /// outer error is that of the location, the inner one that of the source.
     async fn upload(
         &self,
         source: Source,
-        last: Arc<(Recipe, Vec<usize>)>,
+        last: Arc<(Last, Vec<usize>)>,
         packs: &Location,
-    ) -> anyhow::Result<(Recipe, Index)> {
+    ) -> anyhow::Result<anyhow::Result<(Recipe, Index)>> {
         let (modules, from) = (&Modules::list(&self.place.location.outer(), self.host()).await?, source.host());
-        let opened = source.open(self.machines, self.name, true).await?;
+        let opened = match source.open(self.machines, self.name, true).await {
+            Ok(opened) => opened,
+            Err(error) => return Ok(Err(error)),
+        };
         let ((files, queue), host, origin) = (mpsc::channel(1), self.host().clone(), self.place.origin.clone());
         let packing = spawn_blocking(move || {
             let is_shared = |digest: &Digest| host.directory.current().has_module(digest);
             let upload = |file| files.blocking_send(file).map_err(|_| anyhow!("the upload has ended"));
-            let mut packer = Packer::new((&last.0, &last.1), &is_shared, &upload);
+            let mut packer = Packer::new((&last.0.recipe, &last.1), &is_shared, &upload);
             let info = opened.write(&mut packer, &|| files.is_closed())?;
             ensure!(info.origin == origin, "another machine has got its name meanwhile");
             Ok((packer.finish(origin, from)?, info.index))
@@ -119,7 +160,7 @@ impl Writing<'_> {
             }
         };
         ReceiverStream::new(queue).map(upload).buffer_unordered(UPLOADS_AT_ONCE).try_collect::<()>().await?;
-        packing.await?
+        Ok(packing.await?)
     }
 
     async fn write_recipe(&self, draft: &Arc<Draft>, (recipe, index): (Recipe, Index)) -> anyhow::Result<Index> {

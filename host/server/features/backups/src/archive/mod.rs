@@ -26,9 +26,10 @@ use telegraft_server_replica::group::status::ReplicaStatus;
 use tokio::task::spawn_blocking;
 
 use crate::{
-    modules::{Modules, shares},
+    modules::Modules,
     needs::Archive,
     place::{Place, put},
+    sharing::shares,
     source::segment_of,
     state::Backups,
 };
@@ -223,13 +224,14 @@ async fn write(
     wanted: RangeInclusive<Index>,
 ) -> anyhow::Result<Archived> {
     let (host, archive) = (&machine.host, place.archive());
+    let is_sharing = shares(all, host).await?;
     let scratch = (&*host.settings.data_dir, host.left_by_copies());
     let draft = Arc::new(archive.begin_unseen(draft, scratch).await?);
     let (to, origin, machine, files) =
         (draft.clone(), place.origin.clone(), machine.clone(), machines.module_files().clone());
     let fill = move || {
         let (mut segment, host) = (segment_of(&machine, &files, wanted)?, &machine.host);
-        let shared = segment.share_modules(|digest| shares(host) && host.directory.current().has_module(digest));
+        let shared = segment.share_modules(|digest| is_sharing && host.directory.current().has_module(digest));
         (&*to).write_all(&segment.encode(&origin))?;
         ensure!(Segment::read(to.written()?, &origin).is_ok(), "a segment that was just written cannot be read");
         Ok((Archived::of(segment.indexes(), segment.time_us()), shared))

@@ -1,0 +1,71 @@
+//! Whether backups and segments share their data. Jobs may copy or expire single files of a location that an earlier release has
+//! written, so that keeps whole files until the operator says otherwise. A file in the location records the decision.
+
+use telegraft_backup::{
+    Location,
+    names::{Kept, records_in},
+};
+use telegraft_server_cluster::levels::CHUNKS_LEVEL;
+use telegraft_server_member::host::state::HostState;
+
+use crate::{place::put, state::Backups};
+
+/// The names of that file. If both are there, the first one counts.
+const SHARED: &str = "shared-files";
+const WHOLE: &str = "whole-files";
+
+/// Whether this host's next backup or segment shares its data. Must be asked before each, at any feature level: the first backups
+/// of a new cluster would otherwise count as those of an earlier release.
+pub async fn shares(all: &Backups, host: &HostState) -> anyhow::Result<bool> {
+    let Some(location) = all.location.as_ref().filter(|_| host.settings.backups.whole_files != Some(true)) else {
+        return Ok(false);
+    };
+    let shares = *all.shares.get_or_try_init(|| Box::pin(decide(location, host))).await?;
+    Ok(shares && host.directory.current().level >= CHUNKS_LEVEL)
+}
+
+async fn decide(location: &Location, host: &HostState) -> anyhow::Result<bool> {
+    let place = records_in(location);
+    let mut found = recorded(&place).await?;
+    let shares = if host.settings.backups.whole_files == Some(false) {
+        true
+    } else if let Some(shares) = found {
+        shares
+    } else {
+        let is_new = !has_backups(location).await?;
+        // They may be those of a host that has decided meanwhile.
+        found = recorded(&place).await?;
+        found.unwrap_or(is_new)
+    };
+    if found != Some(shares) {
+        place.create().await?;
+        put(&place, host, if shares { SHARED } else { WHOLE }, "See the setting backups.whole_files.\n".into()).await?;
+    }
+    if !shares {
+        tracing::info!(
+            "backups.folder keeps getting whole files, like its earlier ones. With backups.whole_files = false, only \
+             changes are uploaded; see docs/operating/point-in-time.md"
+        );
+    }
+    Ok(shares)
+}
+
+async fn recorded(place: &Location) -> anyhow::Result<Option<bool>> {
+    let listed = place.list_after("s").await?;
+    let has = |name: &str| listed.iter().any(|file| file.name == name);
+    Ok((has(SHARED) || has(WHOLE)).then(|| has(SHARED)))
+}
+
+/// Whether the location has a backup of any cluster, or may have.
+async fn has_backups(location: &Location) -> anyhow::Result<bool> {
+    for folder in location.possibly_inner().await? {
+        match location.within(&folder).list().await {
+            Ok(listed) if listed.iter().all(|file| Kept::named(&file.name).is_none()) => {}
+            Err(_) if folder == "lost+found" => {}
+            Err(error) if matches!(location, Location::Bucket(_)) => return Err(error),
+            // A folder that stays unreadable must not prevent the backups in others.
+            _ => return Ok(true),
+        }
+    }
+    Ok(false)
+}
