@@ -205,7 +205,7 @@ async fn a_location_with_earlier_backups_keeps_whole_files_also_when_those_are_g
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_backup_that_is_removed_while_it_is_read_keeps_its_chunks() -> Result<()> {
     let folder = tempfile::tempdir()?;
-    let (mut cluster, main) = (one_host(folder.path(), 1).await?, folder.path().join("main"));
+    let (cluster, main) = (one_host(folder.path(), 1).await?, folder.path().join("main"));
     let (first, read) = (main.join(next_backup(&cluster, &main).await?), main.join("read"));
     // What a restore has in its memory.
     fs::copy(&first, &read)?;
