@@ -129,6 +129,8 @@ async fn a_backup_folder_a_log_file_and_a_key_file_that_hang_hold_up_nothing_els
     // Only files in the data folder can be stalled.
     let (mount, disk) = (host.data_dir().join("mount"), host.disk()?);
     symlink(mount.join("stderr"), host.log_file()).and_then(|()| fs::create_dir_all(&mount))?;
+    // Otherwise the write of this file would hang, before any backup.
+    fs::create_dir(mount.join("_cluster")).and_then(|()| fs::write(mount.join("_cluster/shared-files"), ""))?;
     cluster.start_all().await?;
     disk.stall(telegraft_disk::Call::Write, "mount/")?;
     symlink(&mount, &folder)?;
