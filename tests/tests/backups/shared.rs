@@ -252,3 +252,61 @@ async fn backups_continue_after_a_kill_in_the_middle_of_one_and_status_names_dam
     }
     cluster.passed()
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_idle_machine_gets_a_new_backup_when_a_shared_file_is_lost() -> Result<()> {
+    let folder = tempfile::tempdir()?;
+    let (cluster, main) = (one_host(folder.path(), 50).await?, folder.path().join("main"));
+    next_backup(&cluster, &main).await?;
+    for kind in [".pack", ".wasm"] {
+        let lost = files(folder.path(), kind);
+        ensure!(!lost.is_empty(), "no {kind}");
+        lost.keys().try_for_each(fs::remove_file)?;
+        until("a sound backup", PATIENCE, async || {
+            let newest = backups_in(&main)?.pop().context("there is none")?;
+            expect(&["backup", "verify", &newest.to_string_lossy()], 0, "undamaged").await
+        })
+        .await?;
+    }
+    cluster.passed()
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_location_with_recipes_shares_without_its_marker_and_is_read_through_a_link() -> Result<()> {
+    let (folder, outside) = (tempfile::tempdir()?, tempfile::tempdir()?);
+    let (mut cluster, main) = (one_host(folder.path(), 50).await?, folder.path().join("main"));
+    next_backup(&cluster, &main).await?;
+    cluster.kill(1)?;
+    let (marker, link) = (folder.path().join("_cluster/shared-files"), outside.path().join("link"));
+    fs::remove_file(&marker)?;
+    cluster.start_host(1).await?;
+    std::os::unix::fs::symlink(&main, &link)?;
+    let newest = link.join(next_backup(&cluster, &main).await?);
+    ensure!(marker.exists() && has(&newest, b"recipe.bin"));
+    expect(&["backup", "verify", &newest.to_string_lossy()], 0, "undamaged").await?;
+    cluster.passed()
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_files_of_a_replaced_machine_stay_and_may_be_removed() -> Result<()> {
+    let folder = tempfile::tempdir()?;
+    let (cluster, main) = (one_host(folder.path(), 50).await?, folder.path().join("main"));
+    let old = next_backup(&cluster, &main).await?;
+    let origin = old.rsplit('-').nth(1).context("no origin")?;
+    let ran =
+        shell(cluster.client(1)?, &main, &format!("telegraft restore {old} --into main --replicas 1 --replace --yes"))
+            .await?;
+    ensure!(ran.code == 0, "{ran:?}");
+    let new = until("the new machine's backup", PATIENCE, async || {
+        let is_new = |file: &PathBuf| !file.to_string_lossy().contains(&format!("-{origin}-"));
+        backups_in(&main)?.into_iter().find(is_new).context("there is none")
+    })
+    .await?;
+    let remove = format!(
+        "telegraft backup verify {old} && rm -r *-{origin}-*.tar chunks-{origin} && rm -rf log-{origin} uses-{origin}-*"
+    );
+    let ran = shell(cluster.client(1)?, &main, &remove).await?;
+    ensure!(ran.code == 0, "{ran:?}");
+    expect(&["backup", "verify", &new.to_string_lossy()], 0, "undamaged").await?;
+    cluster.passed()
+}

@@ -54,8 +54,12 @@ pub async fn open_backup(location: &Location, name: &str) -> anyhow::Result<Cont
 /// If it cannot be read, or is damaged.
 pub async fn read_module(machine: &Location, origin: &str, digest: Digest) -> anyhow::Result<Bytes> {
     let name = module_file(cluster_of(origin), &digest.to_string());
-    let content = records_in(&machine.outer()).read(&name).await.context(NEEDS_FOLDER)?;
-    let module = content.whole(MODULE_BYTES_MAX).await?;
+    let mut content = records_in(&machine.outer()).read(&name).await;
+    if content.is_err() && matches!(machine, Location::Folder(_)) {
+        // The folder may be named by a link from outside the location.
+        content = records_in(&machine.within("..")).read(&name).await.or(content);
+    }
+    let module = content.context(NEEDS_FOLDER)?.whole(MODULE_BYTES_MAX).await?;
     let checked = spawn_blocking(move || (Digest::of(&module) == digest).then_some(module)).await?;
     checked.with_context(|| format!("{RECORDS}/{name} is damaged"))
 }

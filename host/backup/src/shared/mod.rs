@@ -17,5 +17,5 @@ mod recipe;
 pub use self::{
     assemble::{open_backup, read_module},
     packer::{Packer, Shared},
-    recipe::{Found, Needs, Pack, Recipe},
+    recipe::{Found, Needs, Pack, Recipe, has_recipe},
 };

@@ -206,7 +206,12 @@ impl Needs {
     }
 }
 
-async fn has_recipe(content: &Content) -> anyhow::Result<bool> {
+/// Whether a file begins like that of a recipe.
+///
+/// # Errors
+///
+/// If it cannot be read.
+pub async fn has_recipe(content: &Content) -> anyhow::Result<bool> {
     let head = content.clone().next(2 * BLOCK).await?;
     Ok(head.get(BLOCK..).is_some_and(|entry| entry.starts_with(DESCRIPTION)))
 }

@@ -6,6 +6,7 @@
 //! | `schedule`, `write` | when a backup is due; writing it |
 //! | `sharing` | whether the location gets whole files |
 //! | `packs`, `modules` | the files that backups share: their checks, and their removal |
+//! | `idle` | whether the backup of an unchanged machine still has these |
 //! | `archive` | the archives of logs |
 //! | `records` | the cluster's records in backups, and their restoration |
 //! | `recorder` | the files of these in `backups.folder` |
@@ -17,6 +18,7 @@
 #![deny(unsafe_code)]
 
 pub mod archive;
+mod idle;
 mod modules;
 mod needs;
 mod packs;

@@ -52,6 +52,11 @@ impl<'a> Modules<'a> {
         self.files.contains_key(digest)
     }
 
+    /// The modules that have a file.
+    pub fn digests(&self) -> BTreeSet<Digest> {
+        self.files.keys().copied().collect()
+    }
+
     /// Writes a module whose file is missing or damaged. Reads each file once in `backups.interval`.
     pub async fn provide(&self, compared: &Compared, digest: Digest, module: Bytes) -> anyhow::Result<()> {
         let (mut compared, bytes) = (compared.0.lock().await, module.len() as u64);

@@ -75,6 +75,7 @@ async fn write_to(all: &Backups, location: &Location, machines: &Machines) {
             .retain(|name, _| host.directory.current().machines.values().any(|it| it.name == *name));
         all.status.scheduled.log_failures();
         if looks_at_all {
+            all.idle.keep_only(|group| host.directory.current().machines.contains_key(&group));
             ended = Instant::now();
         }
     }
@@ -132,10 +133,14 @@ async fn write_if_changed(
     let host = &machines.shared().host;
     let source = Source::of(machines, record).context("the machine does not run on this host yet")?;
     let changed = source.newest_change(host, name, Instant::now() + host.settings.requests.timeout).await?;
-    if newest.as_ref().is_some_and(|newest| changed <= newest.index) {
-        return Ok(true);
+    let is_sharing = shares(all, host).await?;
+    if let Some(current) = newest.as_ref().filter(|newest| changed <= newest.index).map(Kept::name) {
+        let unreadable = |error| if writing.may_fail { Err(error) } else { Ok(false) };
+        if !is_sharing || all.idle.is_complete(host, record.group, place, &current).await.or_else(unreadable)? {
+            return Ok(true);
+        }
     }
-    let earlier = if shares(all, host).await? { Some(writing.last(last.as_deref()).await?) } else { None };
+    let earlier = if is_sharing { Some(writing.last(last.as_deref()).await?) } else { None };
     let read_from = earlier.as_ref().filter(|last| !last.recipe.packs.is_empty()).map(|last| last.recipe.source);
     let preferred = read_from.filter(|id| *id != source.host()).and_then(|id| Source::on(host, record, id));
     let leads = record.voters.len() > 1 && machines.of_group(record.group).is_some_and(|machine| machine.group.leads());

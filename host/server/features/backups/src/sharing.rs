@@ -4,6 +4,7 @@
 use telegraft_backup::{
     Location,
     names::{Kept, records_in},
+    shared::has_recipe,
 };
 use telegraft_server_cluster::levels::CHUNKS_LEVEL;
 use telegraft_server_member::host::state::HostState;
@@ -13,6 +14,8 @@ use crate::{place::put, state::Backups};
 /// The names of that file. If both are there, the first one counts.
 const SHARED: &str = "shared-files";
 const WHOLE: &str = "whole-files";
+/// Number of machines without a recipe at which the search for one ends. All backups and segments wait for it.
+const WHOLE_FOLDERS_MAX: u32 = 32;
 
 /// Whether this host's next backup or segment shares its data. Must be asked before each, at any feature level: the first backups
 /// of a new cluster would otherwise count as those of an earlier release.
@@ -32,10 +35,10 @@ async fn decide(location: &Location, host: &HostState) -> anyhow::Result<bool> {
     } else if let Some(shares) = found {
         shares
     } else {
-        let is_new = !has_backups(location).await?;
+        let may_share = is_new_or_shared(location).await?;
         // They may be those of a host that has decided meanwhile.
         found = recorded(&place).await?;
-        found.unwrap_or(is_new)
+        found.unwrap_or(may_share)
     };
     if found != Some(shares) {
         place.create().await?;
@@ -56,16 +59,28 @@ async fn recorded(place: &Location) -> anyhow::Result<Option<bool>> {
     Ok((has(SHARED) || has(WHOLE)).then(|| has(SHARED)))
 }
 
-/// Whether the location has a backup of any cluster, or may have.
-async fn has_backups(location: &Location) -> anyhow::Result<bool> {
+/// Whether the location has no backup of any cluster, or has recipes: then it has only lost the file with the decision.
+async fn is_new_or_shared(location: &Location) -> anyhow::Result<bool> {
+    let mut whole = 0;
     for folder in location.possibly_inner().await? {
-        match location.within(&folder).list().await {
-            Ok(listed) if listed.iter().all(|file| Kept::named(&file.name).is_none()) => {}
-            Err(_) if folder == "lost+found" => {}
+        let place = location.within(&folder);
+        match place.list().await {
+            Ok(listed) => {
+                let newest = listed.into_iter().map(|file| file.name).filter(|name| Kept::named(name).is_some()).max();
+                let Some(newest) = newest else { continue };
+                if async { has_recipe(&place.read(&newest).await?).await }.await.unwrap_or(false) {
+                    return Ok(true);
+                }
+            }
+            Err(_) if folder == "lost+found" => continue,
             Err(error) if matches!(location, Location::Bucket(_)) => return Err(error),
             // A folder that stays unreadable must not prevent the backups in others.
-            _ => return Ok(true),
+            Err(_) => {}
+        }
+        whole += 1;
+        if whole == WHOLE_FOLDERS_MAX {
+            break;
         }
     }
-    Ok(false)
+    Ok(whole == 0)
 }

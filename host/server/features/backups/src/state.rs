@@ -8,7 +8,7 @@ use telegraft_server_cluster::machines::per_machine::PerMachine;
 use telegraft_server_outside::keys::KeyFile;
 use tokio::sync::OnceCell;
 
-use crate::{modules::Compared, needs::Archive, packs::Spared, status::BackupStatus};
+use crate::{idle::Idle, modules::Compared, needs::Archive, packs::Spared, status::BackupStatus};
 
 /// The backups and archives of a host.
 pub struct Backups {
@@ -21,6 +21,7 @@ pub struct Backups {
     pub(super) status: BackupStatus,
     pub(super) archives: PerMachine<Archive>,
     pub(super) compared: Compared,
+    pub(super) idle: Idle,
     pub(super) spared: Spared,
     /// What was [decided](crate::sharing) for the location.
     pub(super) shares: OnceCell<bool>,
@@ -42,6 +43,7 @@ impl Backups {
             status: BackupStatus::default(),
             archives: PerMachine::default(),
             compared: Compared::default(),
+            idle: Idle::default(),
             spared: Spared::default(),
             shares: OnceCell::new(),
         }))
