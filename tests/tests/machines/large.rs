@@ -18,14 +18,16 @@ use super::{number, write};
 const ROWS: &str = "WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n LIMIT 20000) \
                     INSERT INTO t(v) SELECT 'ERASED' || hex(randomblob(40)) FROM n";
 
-/// The databases in a folder and below it.
+/// The databases and the files of chunks in a folder and below it.
 fn databases(folder: &Path) -> Result<Vec<PathBuf>> {
     let mut found = Vec::new();
     for entry in fs::read_dir(folder)? {
         let path = entry?.path();
         if path.is_dir() {
             found.extend(databases(&path)?);
-        } else if path.extension().is_some_and(|extension| extension == "db") {
+        } else if path.extension().is_some_and(|extension| extension == "db")
+            || path.to_string_lossy().contains("/chunks-")
+        {
             found.push(path);
         }
     }
@@ -33,7 +35,12 @@ fn databases(folder: &Path) -> Result<Vec<PathBuf>> {
 }
 
 fn has_erased_rows(file: &Path) -> Result<bool> {
-    Ok(String::from_utf8_lossy(&fs::read(file)?).contains("ERASED"))
+    let mut bytes = fs::read(file)?;
+    if file.extension().is_none() {
+        // A file of chunks that has no gaps.
+        bytes = zstd::decode_all(&*bytes)?;
+    }
+    Ok(String::from_utf8_lossy(&bytes).contains("ERASED"))
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

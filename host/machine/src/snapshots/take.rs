@@ -100,16 +100,19 @@ impl SnapshotFolder {
         drop(pinned);
         let database_bytes = newer.as_ref().map_or(0, |state| state.bytes());
         keeper.wait()?;
+        let mut lost = None;
         for &at in &kept_at {
             match self.add_kept(live, (at, to), &mut newer, effort) {
                 Err(_) if !is_still_kept(live, at)? => return Ok(None),
                 Err(fault) if fault.kind == FaultKind::Damaged && if_damaged == DamagedKept::GiveUp => {
                     tracing::error!(error = %chain(&fault), "the state is copied without it, and cannot be rolled back to it");
                     kept_files::mark_lost(to, at)?;
+                    lost = Some(at);
                 }
                 added => added?,
             }
         }
+        *keeper.lost.lock() = lost;
         drop(newer);
         let (states, mut files) = (self.states_in(to)?, all_described(to, &kept_at)?);
         if !states.is_empty() {

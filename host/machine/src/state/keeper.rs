@@ -39,6 +39,8 @@ pub(crate) const SPACE_LEFT_BYTES: u64 = 32 << 20;
 const OPENED_FOLDER: &str = "opened";
 /// Pause before another attempt to write a state, unless the last one took longer.
 const RETRY_PAUSE: Duration = Duration::from_secs(5);
+/// Time without a step after which operators are told.
+const STEP_TIME_MAX: Duration = Duration::from_secs(20);
 /// While so many threads write states, as in a rollout, an activation waits for its own. Small machines begin with that earlier.
 const THREADS_MAX: usize = 32;
 const SMALL_THREADS_MAX: usize = 4;
@@ -53,6 +55,8 @@ pub(crate) struct Keeper {
     pins: Mutex<Vec<Weak<Pinned>>>,
     unwritten: Mutex<Unwritten>,
     changed: Condvar,
+    /// A kept state that the last snapshot had to give up.
+    pub lost: Mutex<Option<Index>>,
     /// The kept states of a trial's overlay, which get no files.
     forks: Mutex<BTreeMap<Index, Arc<dyn Image>>>,
 }
@@ -64,6 +68,8 @@ struct Unwritten {
     has_thread: bool,
     /// Why its last attempt has failed.
     failure: Option<MachineFault>,
+    /// When it has last ended a step.
+    stepped: Option<Instant>,
 }
 
 /// Ends a machine's pins when it is dropped. That must be after its writer: the last connection that closes would copy the WAL
@@ -96,7 +102,7 @@ impl Keeper {
     }
 
     fn with(dir: &Path, file: Arc<Watched>, forks: BTreeMap<Index, Arc<dyn Image>>) -> Arc<Keeper> {
-        let (pins, unwritten, changed) = Default::default();
+        let (pins, unwritten, changed, lost) = Default::default();
         Arc::new(Keeper {
             dir: dir.to_owned(),
             file,
@@ -104,6 +110,7 @@ impl Keeper {
             pins,
             unwritten,
             changed,
+            lost,
             forks: Mutex::new(forks),
         })
     }
@@ -256,7 +263,11 @@ impl Keeper {
         let mut unwritten = self.unwritten.lock();
         while let Some((at, pinned)) = unwritten.states.first_key_value().map(|(at, pinned)| (*at, pinned.clone())) {
             let begun = Instant::now();
-            let write = || self.write(at, &pinned, &mut Effort::in_background(left, &|| pinned.has_ended()));
+            let stop = || {
+                self.unwritten.lock().stepped = Some(Instant::now());
+                pinned.has_ended()
+            };
+            let write = || self.write(at, &pinned, &mut Effort::in_background(left, &stop));
             unwritten.failure = MutexGuard::unlocked(&mut unwritten, write).err().filter(|_| !pinned.has_ended());
             self.changed.notify_all();
             if let Some(fault) = &unwritten.failure {
@@ -269,11 +280,13 @@ impl Keeper {
                 .is_some_and(|fault| fault.kind != FaultKind::Damaged || self.give_up(at).is_err())
             {
                 self.changed.wait_for(&mut unwritten, RETRY_PAUSE.max(begun.elapsed()));
-            } else {
-                unwritten.states.remove(&at);
+            } else if unwritten.states.remove(&at).is_some() && pinned.has_ended() {
+                // It is no longer wanted, but may just have got its file. After a failure, the next start removes that.
+                let _ = kept_files::remove(&self.dir, at);
+                self.store.note_garbage();
             }
         }
-        (unwritten.has_thread, unwritten.failure) = (false, None);
+        *unwritten = Unwritten::default();
         THREADS.fetch_sub(1, Relaxed);
         self.changed.notify_all();
     }
@@ -289,9 +302,16 @@ impl Keeper {
         self.wait().or_else(|_| self.unwritten.lock().states.keys().try_for_each(|at| self.give_up(*at)))
     }
 
-    /// Why a state cannot be written, for operators. Never waits.
+    /// Why a state cannot be written, or which one is lost, for operators. Never waits for the disk.
     pub(crate) fn warning(&self) -> Option<String> {
-        let why = chain(self.unwritten.try_lock()?.failure.as_ref()?);
+        let unwritten = self.unwritten.try_lock()?;
+        let is_stalled = unwritten.stepped.is_some_and(|at| at.elapsed() > STEP_TIME_MAX);
+        let failure = unwritten.failure.as_ref().map(|fault| chain(fault));
+        let Some(why) = failure.or(is_stalled.then(|| "the disk does not answer".to_owned())) else {
+            return self.lost.lock().map(|at| {
+                format!("the state for a rollback of the activation at index {at} was damaged, and is lost")
+            });
+        };
         Some(format!("the state for a rollback cannot be written yet, so the database's write-ahead log grows: {why}"))
     }
 
@@ -309,15 +329,8 @@ impl Keeper {
 
     /// Removes the kept states of all activations but `wanted`. Their chunks are freed later.
     pub(crate) fn remove_others(&self, wanted: &[Index]) -> Result<(), MachineFault> {
-        let mut unwritten = self.unwritten.lock();
-        unwritten.states.iter().filter(|(at, _)| !wanted.contains(at)).for_each(|(_, pinned)| pinned.end());
+        self.unwritten.lock().states.iter().filter(|(at, _)| !wanted.contains(at)).for_each(|(_, pinned)| pinned.end());
         self.changed.notify_all();
-        // The one that is being written may just be getting its file.
-        self.changed.wait_while(&mut unwritten, |now| {
-            now.has_thread && now.states.keys().next().is_some_and(|at| !wanted.contains(at))
-        });
-        unwritten.states.retain(|at, _| wanted.contains(at));
-        drop(unwritten);
         let mut others = kept_files::all_in(&self.dir)?.into_iter().filter(|(at, _)| !wanted.contains(at));
         others.try_for_each(|(_, path)| remove_database(&path)).inspect(|()| self.store.note_garbage())
     }

@@ -86,6 +86,8 @@ impl Trial<'_> {
     /// If the state cannot be copied.
     pub fn shrink(&self, left: u64) -> Result<Shrunk, TrialError> {
         let _span = tracing::info_span!("trial").entered();
+        // The database cannot be replaced while it has a kept state that is unwritten.
+        self.live.connections().keeper().wait()?;
         let folder = TrialFolder::new(self.folder)?;
         let (dir, copies) = (folder.part("state")?, folder.part("kept")?);
         done(copy_image(self.live, self.live.connections().pin()?, (&dir.join(DATABASE_FILE), left), self.stop)?)?;

@@ -222,8 +222,11 @@ fn apply_in(rig: &mut Rig, entries: &[Entry], cuts: &[usize]) -> (Vec<Outcome>, 
 fn copy_files(from: &Path, to: &Path) {
     for file in std::fs::read_dir(from).expect("list") {
         let name = file.expect("file").file_name();
-        // Shared memory is created again.
-        if name != "machine.db-shm" {
+        if from.join(&name).is_dir() {
+            std::fs::create_dir(to.join(&name)).expect("folder");
+            copy_files(&from.join(&name), &to.join(&name));
+        } else if name != "machine.db-shm" {
+            // Shared memory is created again.
             std::fs::copy(from.join(&name), to.join(&name)).expect("copy");
         }
     }

@@ -109,6 +109,21 @@ fn entries_go_on_while_a_state_is_unwritten_and_a_crash_does_not_lose_it() {
 }
 
 #[test]
+fn a_rollback_does_not_wait_for_the_thread_that_writes_its_state() {
+    let mut rig = filled(true);
+    let folder = SnapshotFolder::of(&rig.dir);
+    folder.store().moving(|| {
+        migrate(&mut rig);
+        while !folder.store().is_busy() {
+            std::thread::yield_now();
+        }
+        roll_back(&mut rig);
+    });
+    rig.take();
+    assert_eq!(kept_forms(&rig.dir), [""; 0]);
+}
+
+#[test]
 fn a_damaged_chunk_is_mended_from_the_database_as_long_as_that_has_it() {
     let mut rig = filled(true);
     migrate(&mut rig);
@@ -134,6 +149,7 @@ fn a_damaged_chunk_is_mended_from_the_database_as_long_as_that_has_it() {
     assert_eq!(folder.take(&rig.reader, 0).unwrap_err().kind, FaultKind::Damaged);
     let without = folder.take_undamaged(&rig.reader, 0).unwrap().unwrap();
     assert!(rig.reader.lacks_kept_state().unwrap() && folder.is_undamaged(&without) && !folder.is_undamaged(&info));
+    assert!(rig.reader.alarms()[0].ends_with("was damaged, and is lost"));
     folder.complete(&without).unwrap();
     assert_eq!(check(&rig), (0, false), "the loss is known");
     assert_eq!(folder.list().unwrap(), [without], "no trial begins at the damaged one");
