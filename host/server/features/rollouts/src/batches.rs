@@ -17,7 +17,7 @@ use telegraft_proto::internal::{
 use telegraft_server_member::host::state::HostState;
 use tokio::time::{sleep, sleep_until};
 
-use crate::{peers::TASK_TIME_MAX, tasks::Worker};
+use crate::tasks::{TASK_TIME_MAX, Worker};
 
 /// Interval between two reports, and pause before anything is tried again.
 pub const INTERVAL: Duration = Duration::from_millis(200);

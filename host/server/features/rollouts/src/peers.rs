@@ -13,10 +13,8 @@ use telegraft_server_member::calling::{
     refusals,
 };
 
-use crate::tasks::Worker;
+use crate::tasks::{TASK_TIME_MAX, Worker};
 
-/// Time limit of a task, and for a migration. Like a dry run, that may take long on a large machine.
-pub const TASK_TIME_MAX: Duration = Duration::from_secs(3600);
 /// Time limit of a survey, which reads only memory.
 const SURVEY_TIME_MAX: Duration = Duration::from_secs(4);
 /// Interval at which a waiting driver looks whether the other host is down.

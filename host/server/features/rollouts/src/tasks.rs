@@ -26,8 +26,8 @@ use telegraft_server_replica::routing::reads::read_blocking;
 use telegraft_wasm::Compiler;
 use tokio::task::spawn_blocking;
 
-use crate::peers::TASK_TIME_MAX;
-
+/// Time limit of a task, and for a migration. Like a dry run, that may take long on a large machine.
+pub const TASK_TIME_MAX: Duration = Duration::from_secs(3600);
 /// How long a task waits for this host's directory, and for a machine's majority. A machine without one keeps a place among
 /// those that are changed at a time, so this is short.
 const CATCH_UP_TIME: Duration = Duration::from_secs(2);
