@@ -137,10 +137,19 @@ impl<'a> Vault<'a> {
     pub async fn lack_space(&self) -> Result<()> {
         let Episode { stage, hosts, cast, .. } = self.episode;
         let host = stage.pick(&self.voters().await?);
+        let logged = output(host)?.len();
         hosts.set_full(host, true)?;
         stage.pause(0..3_000).await;
         let refused = self.operator.attempt(cast.terminal, &of(&self.activation())).await?;
-        ensure!(!refused.is_done, "a migration was accepted although host {host} has no space for its state");
+        if refused.is_done {
+            // The full host may have shed its replica by then.
+            let has_left = !self.voters().await?.contains(&host);
+            let has_halted = output(host)?.split_off(logged).contains("the machine has halted");
+            ensure!(
+                has_left && !has_halted,
+                "a migration was accepted although host {host} has no space for its state"
+            );
+        }
         if refused.errors.contains("DISK_FULL") {
             stage.occurs(Feature::RefusedActivation);
         }
