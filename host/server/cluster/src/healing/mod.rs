@@ -162,7 +162,7 @@ async fn run(machines: Arc<Machines>) {
         let (lost, owed) = (&state.lost_hosts, &state.owed_hosts);
         if lost.is_empty()
             && presence.gone(lost).is_empty()
-            && presence.steady(owed).is_empty()
+            && presence.receptive(owed).is_empty()
             && presence.filling().is_empty()
             && !host.unstarted.exist()
             && !host.peers.all().values().any(|peer| peer.condition().has_unstarted)
@@ -203,8 +203,9 @@ async fn heal(machines: &Machines, presence: &Presence) -> Result<bool, Refusal>
     let reason = format!("it has been back for {}", format_duration(host.settings.heal.after));
     let returned =
         presence.steady(&state.lost_hosts).into_iter().map(|host_id| HostFinding { host_id, reason: reason.clone() });
-    let plan =
-        block_in_place(|| Planner::new(&state, &survey).heal(&presence.filling(), &presence.steady(&state.owed_hosts)));
+    let plan = block_in_place(|| {
+        Planner::new(&state, &survey).heal(&presence.filling(), &presence.receptive(&state.owed_hosts))
+    });
     let plan = Plan { lost: lost.collect(), returned: returned.collect(), ..plan };
     let Plan { lost, returned, served, moves, .. } = &plan;
     if lost.is_empty() && returned.is_empty() && served.is_empty() && moves.is_empty() {

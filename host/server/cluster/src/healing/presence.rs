@@ -70,6 +70,12 @@ impl Presence {
         ids.iter().copied().filter(is_steady).collect()
     }
 
+    /// Those of the `owed` hosts that can take their share. One that is low on space would count as served without any.
+    pub fn receptive(&self, owed: &BTreeSet<NodeId>) -> Vec<NodeId> {
+        let has_space = |id: &NodeId| self.hosts.get(id).is_some_and(|(_, low)| !low.0);
+        self.steady(owed).into_iter().filter(has_space).collect()
+    }
+
     /// The hosts that have been low on space for long enough to shed replicas.
     pub fn filling(&self) -> Vec<NodeId> {
         let filling = self.hosts.iter().filter(|(_, (_, low))| low.length(true) >= Some(self.after / SHORT_PART));
