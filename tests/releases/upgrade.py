@@ -159,6 +159,8 @@ def exchange_snapshot(cluster: Cluster, receiver: int, program: Program) -> None
     for host in senders * 3:
         at(host, "sql", "--write", "UPDATE pairs SET version = version + 1")
         at(host, "machine", "snapshot")
+    # The logs are compacted only when their archive has the entries.
+    time.sleep(5)
     cluster.start(receiver, program)
     until("a snapshot", lambda: f"a snapshot has arrived group={group} " in log.read_text()[logged:])
     cluster.wait_until_healthy()
