@@ -3,6 +3,10 @@
 
 #![forbid(unsafe_code)]
 
+mod selector;
+
+pub use selector::Selector;
+
 /// The gRPC metadata key for the name of the machine, in calls of a module's own service. Without it, the machine is
 /// `main`.
 pub const MACHINE_METADATA: &str = "telegraft-machine";

@@ -2,7 +2,10 @@
 
 use bytes::Bytes;
 use telegraft_ports::{Code, Digest, Outcome, Rejection};
-use telegraft_proto::internal::{ClusterModule, PrefixUpload, RuleKind};
+use telegraft_proto::{
+    Selector,
+    internal::{ClusterModule, PrefixUpload, RuleKind},
+};
 
 use crate::{projects, roles::check_machines, state::State};
 
@@ -16,13 +19,17 @@ const UPLOADS_MAX: usize = 32;
 /// Says what such a text looks like.
 pub fn check_prefix(machines: &str) -> Result<(), String> {
     check_machines(machines)?;
-    if machines.ends_with('*') { Ok(()) } else { Err(format!("{machines:?} is not a prefix: write PREFIX* or *")) }
+    if Selector(machines).is_prefix() {
+        Ok(())
+    } else {
+        Err(format!("{machines:?} is not a prefix: write PREFIX* or *"))
+    }
 }
 
 /// Whether a prefix, `PREFIX*` or `*`, covers the machine with a name, or all machines of another prefix.
 #[must_use]
 pub fn prefix_covers(prefix: &str, machines: &str) -> bool {
-    machines.starts_with(prefix.trim_end_matches('*'))
+    machines.starts_with(Selector(prefix).stem())
 }
 
 /// Remembers an upload, and forgets the oldest one if there are too many.

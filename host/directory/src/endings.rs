@@ -6,7 +6,10 @@
 
 use std::{collections::BTreeSet, sync::Arc};
 
-use telegraft_proto::internal::{AuditRecord, Ending};
+use telegraft_proto::{
+    Selector,
+    internal::{AuditRecord, Ending},
+};
 
 use crate::state::State;
 
@@ -53,7 +56,7 @@ fn effects(AuditRecord { action, target, detail, .. }: &AuditRecord) -> Vec<(Str
             vec![(key(kind, target), effect)]
         }
         // The settings of one machine are in its own log.
-        "setting" if !target.ends_with('*') => Vec::new(),
+        "setting" if !Selector(target).is_prefix() => Vec::new(),
         "destination" | "secret" | "setting" | "project" => detail.split(", ").map(of_rule).collect(),
         _ => Vec::new(),
     }

@@ -4,6 +4,7 @@
 use prost::Message as _;
 use telegraft_ports::{Code, Digest, Outcome, Rejection};
 use telegraft_proto::{
+    Selector,
     internal::{ChangeRules, Rule, RuleKind},
     v1::Project,
 };
@@ -25,12 +26,8 @@ pub(crate) fn pages(rule: &Rule) -> impl Iterator<Item = Digest> + use<> {
 /// Why a project cannot be in a cluster with the `other` one; `None` if it can.
 #[must_use]
 pub fn project_conflict(project: &Project, other: &Project) -> Option<String> {
-    let covers =
-        |wide: &str, name: &str| wide.strip_suffix('*').map_or(wide == name, |prefix| name.starts_with(prefix));
-    let machines = other
-        .machines
-        .iter()
-        .find(|theirs| project.machines.iter().any(|own| covers(own, theirs) || covers(theirs, own)));
+    let machines =
+        other.machines.iter().find(|theirs| project.machines.iter().any(|own| Selector(own).overlaps(theirs)));
     let [own, theirs] = [project, other].map(|one| one.current.as_ref().map_or(&[][..], |current| &current.domains));
     let taken = machines.or_else(|| theirs.iter().find(|domain| own.contains(domain)))?;
     (other.name != project.name).then(|| format!("{taken} belongs to the project {}", other.name))

@@ -38,6 +38,7 @@ pub enum Permission {
 use Permission::{
     Access, Audit, Backup, Create, Describe, Hosts, Inspect, Machines, Modules, Read, Repair, Restore, Sql, Write,
 };
+use telegraft_proto::Selector;
 
 /// The feature level from which rows can be changed without the module, and roles can have that permission.
 pub const REPAIR_LEVEL: u32 = 10;
@@ -142,17 +143,14 @@ impl<'a> Grant<'a> {
     /// Whether the grant applies to a machine.
     #[must_use]
     pub fn covers(self, machine: &str) -> bool {
-        self.machines.is_none_or(|machines| match machines.strip_suffix('*') {
-            Some(prefix) => machine.starts_with(prefix),
-            None => machine == machines,
-        })
+        self.machines.is_none_or(|machines| Selector(machines).covers(machine))
     }
 }
 
 fn are_machines(machines: &str) -> bool {
     let in_name = |byte: u8| byte.is_ascii_lowercase() || byte.is_ascii_digit() || b"-_./".contains(&byte);
     (1..=MACHINES_BYTES_MAX).contains(&machines.len())
-        && machines.strip_suffix('*').unwrap_or(machines).bytes().all(in_name)
+        && Selector(machines).prefix().unwrap_or(machines).bytes().all(in_name)
 }
 
 /// Checks a text that stands for one machine, or for all with a prefix.
@@ -170,7 +168,7 @@ pub fn check_machines(machines: &str) -> Result<(), String> {
 
 /// All texts that stand for a machine, or for all machines of a prefix: `*` first, and the text itself last.
 pub(crate) fn patterns_of(machines: &str) -> impl DoubleEndedIterator<Item = String> + use<> {
-    let name = machines.strip_suffix('*').unwrap_or(machines);
+    let name = Selector(machines).prefix().unwrap_or(machines);
     let prefixes = (0..=name.len().min(MACHINES_BYTES_MAX)).filter_map(|end| Some(format!("{}*", name.get(..end)?)));
     prefixes.chain((name == machines).then(|| name.to_owned())).collect::<Vec<_>>().into_iter()
 }
@@ -204,5 +202,14 @@ mod tests {
         for text in ["", "@main", "read@", "Read", "read@a*b", "read@**", "read@a@b", "read main", "read@A"] {
             assert!(Grant::parse(text).unwrap_err().contains("ROLE@MACHINE"), "{text}");
         }
+    }
+
+    #[test]
+    fn a_prefix_covers_what_begins_with_it_and_a_name_only_itself() {
+        let all = ["*", "a*", "a", "ab", "b*"];
+        assert_eq!(all.map(|other| Selector("a*").covers(other)), [false, true, true, true, false]);
+        assert_eq!(all.map(|other| Selector("a").covers(other)), [false, false, true, false, false]);
+        assert_eq!(all.map(|other| Selector("a").overlaps(other)), [true, true, true, false, false]);
+        assert_eq!((Selector("a**").prefix(), Selector("a**").stem()), (Some("a*"), "a"));
     }
 }

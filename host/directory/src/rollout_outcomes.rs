@@ -4,8 +4,9 @@
 use std::{collections::BTreeSet, sync::Arc};
 
 use telegraft_ports::cut;
-use telegraft_proto::internal::{
-    FailedMachines, MachineRecord, RolloutOutcomes, RolloutRecord, rollout_record::State as Standing,
+use telegraft_proto::{
+    Selector,
+    internal::{FailedMachines, MachineRecord, RolloutOutcomes, RolloutRecord, rollout_record::State as Standing},
 };
 
 use crate::{cluster_modules::prefix_covers, state::State};
@@ -95,7 +96,7 @@ impl State {
         &'s self,
         rollout: &'s RolloutRecord,
     ) -> impl Iterator<Item = (&'s Arc<MachineRecord>, Reached<'s>)> {
-        let all = self.named(rollout.machines.trim_end_matches('*'), None).chain(self.outside_prefix(rollout));
+        let all = self.named(Selector(&rollout.machines).stem(), None).chain(self.outside_prefix(rollout));
         // Machines that have come after its end are not its own.
         let is_over = matches!(rollout.state(), Standing::Done | Standing::RolledBack);
         let all = all.map(|machine| (machine, Reached::of(rollout.outcomes.as_ref(), machine.group)));

@@ -7,7 +7,10 @@ use bytes::Bytes;
 use imbl::OrdMap;
 use prost::Message as _;
 use telegraft_ports::{Code, Outcome, Rejection, cut, settings};
-use telegraft_proto::internal::{ChangeRules, Rule, RuleKind};
+use telegraft_proto::{
+    Selector,
+    internal::{ChangeRules, Rule, RuleKind},
+};
 use telegraft_raft::Index;
 
 use crate::roles::{check_machines, patterns_of};
@@ -171,7 +174,7 @@ impl Rules {
     /// Checks that no machine gets too many settings after a change of those of `machines`.
     fn check_settings(&self, machines: &str) -> Result<(), Rejection> {
         let prefix =
-            machines.strip_suffix('*').ok_or_else(|| invalid("the settings of one machine are in its own log"))?;
+            Selector(machines).prefix().ok_or_else(|| invalid("the settings of one machine are in its own log"))?;
         let longer = self.beginning_with(format!("{} {prefix}", RuleKind::Setting as i32));
         let mut affected: Vec<&str> = longer.map(|rule| &*rule.machines).chain([machines]).collect();
         affected.dedup();

@@ -6,7 +6,10 @@
 
 use prost::Message as _;
 use telegraft_ports::{Code, Rejection};
-use telegraft_proto::internal::{RuleKind, directory_command::Body};
+use telegraft_proto::{
+    Selector,
+    internal::{RuleKind, directory_command::Body},
+};
 
 use crate::{
     rollouts, rules,
@@ -62,8 +65,7 @@ fn rooms<'s>(state: &'s State, body: &Body) -> Vec<Room<'s>> {
 /// Checks a command that has changed the state. `tenant` is the prefix of its caller, or empty.
 pub(crate) fn check(before: &State, after: &State, body: &Body, tenant: &str) -> Result<(), Rejection> {
     let Some(machines) = takes_room(body).filter(|_| before.level >= RESTORES_LEVEL) else { return Ok(()) };
-    let (prefix, parts) =
-        if tenant.is_empty() { (first_prefix(machines).trim_end_matches('*'), 16) } else { (tenant, 2) };
+    let (prefix, parts) = if tenant.is_empty() { (Selector(first_prefix(machines)).stem(), 16) } else { (tenant, 2) };
     let sum = |records: &[(&str, usize)], prefix: &str| -> usize {
         records.iter().filter(|(machines, _)| machines.starts_with(prefix)).map(|(_, size)| size).sum()
     };

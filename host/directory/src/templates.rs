@@ -5,7 +5,10 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use telegraft_ports::{Code, Digest, Outcome, Rejection};
-use telegraft_proto::internal::{ChangeTemplate, ClusterModule, Limits, MachineRecord, TemplateRecord};
+use telegraft_proto::{
+    Selector,
+    internal::{ChangeTemplate, ClusterModule, Limits, MachineRecord, TemplateRecord},
+};
 
 use crate::{
     roles::{check_machines, patterns_of},
@@ -23,7 +26,7 @@ fn refuse<T>(code: Code, message: impl Into<String>) -> Result<T, Rejection> {
 }
 
 fn prefix_of(template: &TemplateRecord) -> &str {
-    template.machines.trim_end_matches('*')
+    Selector(&template.machines).stem()
 }
 
 impl State {
@@ -127,7 +130,7 @@ pub(crate) fn change(state: &mut State, change: ChangeTemplate) -> Outcome {
 fn check(state: &State, change: &ChangeTemplate) -> Result<(), Rejection> {
     let ChangeTemplate { machines, module, replicas, .. } = change;
     check_machines(machines).or_else(|why| refuse(Code::InvalidArgument, why))?;
-    if !machines.ends_with('*') {
+    if !Selector(machines).is_prefix() {
         return refuse(Code::InvalidArgument, "a template is for a prefix: write PREFIX* or *");
     }
     if !matches!(replicas, 0 | 1 | 3 | 5) {
@@ -161,7 +164,7 @@ pub(crate) fn remove(state: &mut State, machines: &str) -> Outcome {
 
 /// The machines of a prefix that templates give limits, each with the indexes of the entries that set these.
 fn limits_set_at(state: &State, machines: &str) -> Vec<(Arc<MachineRecord>, Limits)> {
-    let all = state.named(machines.trim_end_matches('*'), None);
+    let all = state.named(Selector(machines).stem(), None);
     all.filter_map(|machine| Some((machine.clone(), state.template_limits(&machine.name)?.1))).collect()
 }
 
@@ -184,7 +187,7 @@ pub(crate) fn keep_limits(state: &mut State, machines: &str, first: u64) {
     if state.template_limits(machines).is_none() {
         return;
     }
-    for machine in state.named(machines.trim_end_matches('*'), None).cloned().collect::<Vec<_>>() {
+    for machine in state.named(Selector(machines).stem(), None).cloned().collect::<Vec<_>>() {
         state.put_machine(MachineRecord { limits_after: first, ..MachineRecord::clone(&machine) });
     }
 }

@@ -5,7 +5,10 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use telegraft_ports::{Code, Outcome, Rejection, cut};
-use telegraft_proto::internal::{ChangeWebhook, MachineRecord, WebhookProgress, WebhookRecord};
+use telegraft_proto::{
+    Selector,
+    internal::{ChangeWebhook, MachineRecord, WebhookProgress, WebhookRecord},
+};
 
 use crate::{
     roles::check_machines,
@@ -67,7 +70,7 @@ fn id_of(webhook: &WebhookRecord) -> u64 {
 
 /// Whether a webhook is for a prefix of this name, or of this longer prefix.
 fn covers(webhook: &WebhookRecord, name: &str) -> bool {
-    webhook.machines.strip_suffix('*').is_some_and(|prefix| name.starts_with(prefix))
+    Selector(&webhook.machines).prefix().is_some_and(|prefix| name.starts_with(prefix))
 }
 
 impl State {
@@ -75,7 +78,7 @@ impl State {
     pub fn webhook_machines<'s>(&'s self, webhook: &'s WebhookRecord) -> impl Iterator<Item = &'s Arc<MachineRecord>> {
         let own = self.machines.get(&webhook.group).filter(|_| webhook.machines.is_empty());
         own.into_iter()
-            .chain(webhook.machines.strip_suffix('*').into_iter().flat_map(|prefix| self.named(prefix, None)))
+            .chain(Selector(&webhook.machines).prefix().into_iter().flat_map(|prefix| self.named(prefix, None)))
     }
 
     /// How far a webhook has come with each of the machines with which it has begun.
@@ -163,7 +166,7 @@ pub(crate) fn create(state: &mut State, mut webhook: WebhookRecord) -> Outcome {
 
 fn check_prefix(state: &State, new: &WebhookRecord) -> Result<(), Rejection> {
     check_machines(&new.machines).or_else(|why| refuse(Code::InvalidArgument, why))?;
-    if !new.machines.ends_with('*') {
+    if !Selector(&new.machines).is_prefix() {
         return refuse(Code::InvalidArgument, "the prefix of a webhook ends with *");
     }
     let longer = state.webhooks.values().map(|known| &known.machines).filter(|machines| covers(new, machines));

@@ -5,6 +5,7 @@ use http::{HeaderMap, HeaderName, HeaderValue, Response, header, request::Parts}
 use ring::digest::{Context, SHA256};
 use serde::de::DeserializeSeed as _;
 use telegraft_proto::{
+    Selector,
     route::{RouteRequest, RouteResponse},
     v1,
 };
@@ -78,7 +79,7 @@ pub fn checked(routes: &[v1::Route], machines: &[String]) -> Result<Vec<Route>, 
 pub fn owner<'m>(machine: &str, machines: &'m [String]) -> Option<&'m String> {
     let fixed = machine.split('{').next().unwrap_or_default();
     let by_prefix =
-        || machines.iter().find(|one| one.strip_suffix('*').is_some_and(|prefix| fixed.starts_with(prefix)));
+        || machines.iter().find(|one| Selector(one).prefix().is_some_and(|prefix| fixed.starts_with(prefix)));
     machines.iter().find(|one| *one == machine).or_else(by_prefix)
 }
 

@@ -16,7 +16,10 @@ use telegraft_cli_base::{
     output::{Output, counted, number},
 };
 use telegraft_config::settings::{format_size, parse_duration, parse_size};
-use telegraft_proto::v1::{ListWebhooks, NewWebhook, RemoveWebhook, UpdateWebhook, Webhook, WebhookMachines};
+use telegraft_proto::{
+    Selector,
+    v1::{ListWebhooks, NewWebhook, RemoveWebhook, UpdateWebhook, Webhook, WebhookMachines},
+};
 use tonic::Status;
 
 use super::many::is_prefix;
@@ -266,11 +269,7 @@ pub async fn selected(connection: &Connection, selector: &str) -> Result<Vec<Web
     let of_machine = if is_prefix(selector) { String::new() } else { selector.to_owned() };
     let mut webhooks =
         connection.webhooks().list(connection.request(ListWebhooks { of_machine })).await?.into_inner().webhooks;
-    let covers =
-        |wide: &str, other: &str| wide.strip_suffix('*').map_or(wide == other, |prefix| other.starts_with(prefix));
-    webhooks.retain(|Webhook { machine, .. }| {
-        selector.is_empty() || covers(selector, machine) || covers(machine, selector)
-    });
+    webhooks.retain(|Webhook { machine, .. }| selector.is_empty() || Selector(selector).overlaps(machine));
     Ok(webhooks)
 }
 

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use serde_json::Value;
-use telegraft_proto::v1::CallError;
+use telegraft_proto::{Selector, v1::CallError};
 use toml::Spanned;
 
 use super::{
@@ -131,7 +131,7 @@ impl Reader<'_> {
                 return Err(format!("{to} answers its calls itself: remove this step, or that machine").into());
             }
             _ => {
-                check_name(to.strip_suffix('*').unwrap_or(to)).map_err(|why| format!("{why}; a URL has https://"))?;
+                check_name(Selector(to).prefix().unwrap_or(to)).map_err(|why| format!("{why}; a URL has https://"))?;
                 ("the answer of a machine", &["reply", "types"][..], WRITE_FIELDS.to_vec())
             }
         };

@@ -16,6 +16,7 @@ use telegraft_directory::{
 };
 use telegraft_ports::{chain, cut};
 use telegraft_proto::{
+    Selector,
     internal::{
         AccessKind, AccessRecord, Actor, AuditRecord, BeginAction, ChangeRules, EndAction, RotateToken,
         directory_command::Body,
@@ -73,7 +74,7 @@ impl Requester<'_> {
     /// cluster, or if older hosts would not know the field.
     fn tenant(&self, body: &Body) -> String {
         let machines = takes_room(body).filter(|_| self.host.directory.current().level >= RESTORES_LEVEL);
-        let name = machines.unwrap_or_default().trim_end_matches('*');
+        let name = Selector(machines.unwrap_or_default()).stem();
         let administers = |prefix: &&str| {
             let may = |permission| self.who.may(self.host, permission, &format!("{prefix}*"));
             may(Permission::Machines) || may(Permission::Modules) || may(Permission::Access)

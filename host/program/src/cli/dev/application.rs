@@ -13,6 +13,7 @@ use serde_json::json;
 use telegraft_author::MANIFEST_FILE;
 use telegraft_cli_base::{connect::Target, failure::Failure, files, machines, output::Output, streams::stderr_line};
 use telegraft_config::settings::TEST_USERS_FILE;
+use telegraft_proto::Selector;
 
 use super::{
     changes::Changes,
@@ -115,7 +116,7 @@ impl Application {
         let (connection, mut swapped) = (self.target.connect().await?, Vec::new());
         for step in plan.steps.iter().filter(|step| matches!(step.change, Change::Module(_))) {
             let (prefix, digest) = (
-                step.machines.strip_suffix('*'),
+                Selector(&step.machines).prefix(),
                 built.modules.get(&step.machines).map_or("", |module| &module.digest),
             );
             let all = machines::all(&connection, prefix.unwrap_or(&step.machines))

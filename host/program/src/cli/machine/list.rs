@@ -12,7 +12,7 @@ use telegraft_cli_base::{
     output::{Output, counted, number, short_digest},
     streams::stderr_line,
 };
-use telegraft_proto::v1::ModuleInfo;
+use telegraft_proto::{Selector, v1::ModuleInfo};
 
 use crate::cli::{
     details::{Details, details},
@@ -34,9 +34,9 @@ pub struct ListArgs {
 /// Returns the cluster's refusal.
 pub async fn run(target: &Target, args: &ListArgs, output: Output) -> Result<(), Failure> {
     let asked = if args.prefix.is_empty() { &target.machine } else { &args.prefix };
-    let is_name = args.prefix.is_empty() && !asked.is_empty() && !asked.ends_with('*');
+    let is_name = args.prefix.is_empty() && !asked.is_empty() && !Selector(asked).is_prefix();
     let connection = Connection::to_any(&target.hosts, target.timeout).await?;
-    let mut listed = machines::all(&connection, asked.strip_suffix('*').unwrap_or(asked)).await?;
+    let mut listed = machines::all(&connection, Selector(asked).prefix().unwrap_or(asked)).await?;
     listed.retain(|machine| !is_name || machine.name == *asked);
     let details = details(&connection, &listed).await;
     if output.json {

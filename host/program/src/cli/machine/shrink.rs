@@ -13,7 +13,10 @@ use telegraft_cli_base::{
     output::{Output, counted, elapsed},
 };
 use telegraft_directory::MAIN_NAME;
-use telegraft_proto::v1::{MachineFiles, ShrinkMachine, ShrunkMachine};
+use telegraft_proto::{
+    Selector,
+    v1::{MachineFiles, ShrinkMachine, ShrunkMachine},
+};
 
 use crate::cli::{
     lifecycle::{COPY_TIMEOUT, name_of},
@@ -65,12 +68,10 @@ impl Places {
         let listed = each_host::list(connection).await;
         let listed = listed.map_err(|status| Failure::of_read("listing the hosts", &status))?.hosts;
         let addresses: BTreeMap<_, _> = listed.into_iter().map(|host| (host.host_id, host.client_address)).collect();
-        let machines =
-            machines::selected(connection, selector.trim_end_matches('*')).await?.into_iter().map(|machine| {
-                let hosts =
-                    if machine.name == MAIN_NAME { addresses.keys().copied().collect() } else { machine.voters };
-                (machine.name, hosts)
-            });
+        let machines = machines::selected(connection, Selector(selector).stem()).await?.into_iter().map(|machine| {
+            let hosts = if machine.name == MAIN_NAME { addresses.keys().copied().collect() } else { machine.voters };
+            (machine.name, hosts)
+        });
         Ok(Self { hosts: machines.collect(), addresses })
     }
 }

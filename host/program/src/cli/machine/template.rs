@@ -15,9 +15,12 @@ use telegraft_cli_base::{
     output::{Output, counted, grouped, number, short_digest},
 };
 use telegraft_directory::check_machines;
-use telegraft_proto::v1::{
-    self, AwaitSettings, ChangePrefixSettings, ChangedTemplate, DropTemplate, GetPrefixSettings, Limits, ListTemplates,
-    ModuleInfo, SetTemplate, StartRollout, Template, Webhook, rollout::State,
+use telegraft_proto::{
+    Selector,
+    v1::{
+        self, AwaitSettings, ChangePrefixSettings, ChangedTemplate, DropTemplate, GetPrefixSettings, Limits,
+        ListTemplates, ModuleInfo, SetTemplate, StartRollout, Template, Webhook, rollout::State,
+    },
 };
 use tonic::Code;
 
@@ -135,9 +138,9 @@ pub async fn run(target: &Target, command: &TemplateCommand, output: Output) -> 
         }
         TemplateCommand::List => {
             let mut all = list(&Connection::to_any(&target.hosts, target.timeout).await?).await?;
-            let (wanted, is_wide) = (target.machine.trim_end_matches('*'), is_prefix(&target.machine));
+            let (wanted, is_wide) = (Selector(&target.machine).stem(), is_prefix(&target.machine));
             all.retain(|one| {
-                let prefix = one.machines.trim_end_matches('*');
+                let prefix = Selector(&one.machines).stem();
                 target.machine.is_empty() || wanted.starts_with(prefix) || (is_wide && prefix.starts_with(wanted))
             });
             print_list(&all, output)
@@ -192,7 +195,7 @@ impl SetArgs {
             return Err(Failure::usage("--quota limits the machines that writes create: add --create-on-write"));
         }
         let gives_module =
-            |one: &Template| one.module.is_some() && machines.starts_with(one.machines.trim_end_matches('*'));
+            |one: &Template| one.module.is_some() && machines.starts_with(Selector(&one.machines).stem());
         if self.module.is_none() && !all.iter().any(gives_module) {
             return Err(Failure::usage("a machine that a write creates needs a module: add --module FILE"));
         }
@@ -242,7 +245,7 @@ async fn set(target: &Target, args: &SetArgs, output: Output) -> Result<(), Fail
 
 /// Whether a prefix has no machines. False for a caller who may not list them.
 async fn is_known_to_be_empty(connection: &Connection, prefix: &str) -> Result<bool, Failure> {
-    match machines::selected(connection, prefix.trim_end_matches('*')).await {
+    match machines::selected(connection, Selector(prefix).stem()).await {
         Err(failure) if failure.details["reason"] == "DENIED" => Ok(false),
         listed => Ok(listed?.is_empty()),
     }
@@ -349,7 +352,7 @@ fn module_of(template: &Template) -> String {
 
 /// The one of these templates by which writes create the machines of a prefix.
 fn creating<'t>(machines: &str, all: &'t [Template]) -> Option<&'t Template> {
-    let creates = |one: &&Template| one.quota > 0 && machines.starts_with(one.machines.trim_end_matches('*'));
+    let creates = |one: &&Template| one.quota > 0 && machines.starts_with(Selector(&one.machines).stem());
     all.iter().filter(creates).max_by_key(|one| one.machines.len())
 }
 

@@ -20,6 +20,7 @@ use telegraft_cli_base::{
     streams::is_stderr_json,
 };
 use telegraft_directory::check_machines;
+use telegraft_proto::Selector;
 
 pub use self::report::{Done, Outcomes, some_of};
 
@@ -29,7 +30,7 @@ const AT_ONCE: usize = 8;
 
 /// Whether a value of `--machine` stands for all machines of a prefix.
 pub fn is_prefix(selector: &str) -> bool {
-    selector.ends_with('*')
+    Selector(selector).is_prefix()
 }
 
 /// Does `work` for each machine of the target's prefix, and prints the report. `doing` is like "setting the limits".
@@ -83,7 +84,7 @@ impl Selection {
     pub async fn of(target: &Target, selector: &str) -> Result<Self, Failure> {
         check_machines(selector).map_err(Failure::usage)?;
         let connection = Connection::to_any(&target.hosts, target.timeout).await?;
-        let names = match selector.strip_suffix('*') {
+        let names = match Selector(selector).prefix() {
             Some(prefix) => machines::selected(&connection, prefix).await?.into_iter().map(|one| one.name).collect(),
             None => vec![selector.to_owned()],
         };

@@ -9,6 +9,7 @@ use telegraft_config::settings::parse_size;
 use telegraft_directory::{BUILT_IN_ROLES, Grant, Permission, bad_name, check_machines};
 use telegraft_ports::settings;
 use telegraft_proto::{
+    Selector,
     route::{REQUEST, RESPONSE},
     v1,
 };
@@ -18,11 +19,6 @@ use toml::{Spanned, Value};
 
 use super::file::{Destination, Machines, ProjectFile, Route};
 use crate::cli::{machine::Setting as Limit, many::is_prefix};
-
-/// Whether a name or a prefix has all machines of another one.
-pub fn covers(wide: &str, machines: &str) -> bool {
-    wide.strip_suffix('*').map_or(wide == machines, |prefix| machines.starts_with(prefix))
-}
 
 fn text_of(value: &Value) -> Result<String, String> {
     match value {
@@ -82,7 +78,7 @@ impl ProjectFile {
         let wider = self
             .machines
             .iter()
-            .find(|(other, has)| *other != key && has.module.is_some() && covers(other.get_ref(), name));
+            .find(|(other, has)| *other != key && has.module.is_some() && Selector(other.get_ref()).covers(name));
         let why = match (&machines.module, wider) {
             _ if !is_prefix(name) && bad_name(name).is_some() => format!("{name:?} cannot be the name of a machine"),
             (Some(_), Some((wider, _))) => format!("{name} has the module of {wider}, and cannot have another one"),
@@ -200,7 +196,7 @@ impl ProjectFile {
         };
         for (place, route) in routes.iter_mut().enumerate() {
             let fixed = route.machine.replace('{', "*");
-            let mut owners = self.machines.iter().filter(|(name, _)| covers(name.get_ref(), &fixed));
+            let mut owners = self.machines.iter().filter(|(name, _)| Selector(name.get_ref()).covers(&fixed));
             let secret = route.signature.as_ref().map(|signature| signature.secret.as_str());
             let has = |secret: &str| {
                 owners.clone().any(|(_, machines)| machines.secrets.keys().any(|name| name.get_ref() == secret))

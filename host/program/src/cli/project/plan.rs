@@ -14,11 +14,13 @@ use telegraft_cli_base::{
     secure,
 };
 use telegraft_directory::{HEALING_LEVEL, MAIN_NAME, REPLICAS_DEFAULT, RESTORES_LEVEL, project_conflict};
-use telegraft_proto::v1::{self, Deployment, ListProjects, ListTemplates, MachineInfo, Project, SetTemplate, Template};
+use telegraft_proto::{
+    Selector,
+    v1::{self, Deployment, ListProjects, ListTemplates, MachineInfo, Project, SetTemplate, Template},
+};
 
 use super::{
     build::Built,
-    check::covers,
     file::{Machines, ProjectFile},
     steps::{self, Change, Step},
 };
@@ -94,7 +96,7 @@ pub async fn make(target: &Target, file: &ProjectFile, built: &Built, options: O
         return Err(Failure::refused(format!("nothing was changed: {why}")));
     }
     let mut machines = machines::confirmed_list(&connection).await?;
-    machines.retain(|machine| names.iter().any(|name| covers(name, &machine.name)));
+    machines.retain(|machine| names.iter().any(|name| Selector(name).covers(&machine.name)));
     let templates = connection.templates().list(connection.request(ListTemplates {})).await;
     let templates =
         templates.map_err(|status| Failure::of_read("listing the templates", &status))?.into_inner().templates;
@@ -157,7 +159,7 @@ impl Planner<'_> {
             self.secrets(name, machines).await?;
             self.destinations(name, machines).await?;
             self.grants(name, machines).await?;
-            let is_own = |called: &str| all().any(|(own, _)| covers(own, called) || covers(called, own));
+            let is_own = |called: &str| all().any(|(own, _)| Selector(own).overlaps(called));
             let others = machines.calls.iter().map(toml::Spanned::get_ref).filter(|called| !is_own(called));
             self.notes.extend(others.map(|called| format!("{name} may call {called}, which is not in the project")));
             // A machine grows to its number as hosts join. The cluster of `telegraft dev` gets no more hosts.
@@ -201,12 +203,12 @@ impl Planner<'_> {
     /// Gives the machines that exist the number of replicas that the file names. Those with a narrower entry are left to that.
     async fn replicas(&mut self, selector: &str, replicas: u32) -> Result<(), Failure> {
         let entries = || self.file.machines.keys().map(|name| name.get_ref().as_str());
-        let is_narrower = |entry: &&str| *entry != selector && covers(selector, entry);
+        let is_narrower = |entry: &&str| *entry != selector && Selector(selector).covers(entry);
         let differs = |machine: &&MachineInfo| machine.replicas != replicas && machine.name != MAIN_NAME;
-        let covered = self.machines.iter().filter(|machine| covers(selector, &machine.name)).filter(differs);
+        let covered = self.machines.iter().filter(|machine| Selector(selector).covers(&machine.name)).filter(differs);
         let mut own: Vec<_> = covered
             .map(|machine| &*machine.name)
-            .filter(|name| !entries().filter(is_narrower).any(|entry| covers(entry, name)))
+            .filter(|name| !entries().filter(is_narrower).any(|entry| Selector(entry).covers(name)))
             .collect();
         if own.is_empty() {
             return Ok(());
@@ -236,7 +238,7 @@ impl Planner<'_> {
                 .is_some_and(|(has, wanted)| has.digest == wanted.digest)
         };
         let own_module =
-            !self.templates.iter().any(|template| covers(&template.machines, name) && is_current(template));
+            !self.templates.iter().any(|template| Selector(&template.machines).covers(name) && is_current(template));
         let create = v1::CreateMachine { name: name.to_owned(), replicas, own_module, ..v1::CreateMachine::default() };
         self.steps.push(Step::new(
             name,

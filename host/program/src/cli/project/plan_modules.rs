@@ -11,11 +11,13 @@ use telegraft_cli_base::{
     shown::marked_lines,
 };
 use telegraft_ports::cause::Migration;
-use telegraft_proto::v1::{DryRunReport, ModuleInfo};
+use telegraft_proto::{
+    Selector,
+    v1::{DryRunReport, ModuleInfo},
+};
 
 use super::{
     build::Module,
-    check::covers,
     plan::Planner,
     steps::{Change, Step, all_of},
 };
@@ -61,8 +63,12 @@ async fn list_current(connection: &Connection) -> Result<Vec<ModuleInfo>, Failur
 
 impl Planner<'_> {
     pub(super) async fn module(&mut self, machines: &str, module: &Module) -> Result<(), Failure> {
-        let names =
-            self.machines.iter().map(|machine| machine.name.clone()).filter(|name| covers(machines, name)).collect();
+        let names = self
+            .machines
+            .iter()
+            .map(|machine| machine.name.clone())
+            .filter(|name| Selector(machines).covers(name))
+            .collect();
         let active = active_modules(&self.connection, names).await?;
         let of_template = self.templates.iter().find(|one| one.machines == machines).and_then(|one| one.module.clone());
         let is_new = |active: Option<&ModuleInfo>| active.is_none_or(|active| active.digest != module.digest);
@@ -126,7 +132,7 @@ impl Planner<'_> {
         let Some((_, first)) = reports.first() else { return };
         let these = some_of(names.iter().map(String::as_str));
         if active.name != first.name
-            && !names.iter().all(|name| self.before.machines.iter().any(|own| covers(own, name)))
+            && !names.iter().all(|name| self.before.machines.iter().any(|own| Selector(own).covers(name)))
         {
             let (has, new) = (&active.name, &first.name);
             return self.obstacles.push(format!("{these}: the active module is {has}, not {new}, and the project has never had this machine: choose another name"));

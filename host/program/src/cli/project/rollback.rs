@@ -8,10 +8,12 @@ use telegraft_cli_base::{
     modules::list,
     output::short_digest,
 };
-use telegraft_proto::v1::{DeployedModule, DescribeModule, ListTemplates, Project};
+use telegraft_proto::{
+    Selector,
+    v1::{DeployedModule, DescribeModule, ListTemplates, Project},
+};
 
 use super::{
-    check::covers,
     plan::{self, Plan},
     plan_modules::active_modules,
     steps::{Change, Step},
@@ -33,7 +35,8 @@ pub async fn plan(target: &Target, name: &str) -> Result<Plan, Failure> {
         templates.map_err(|status| Failure::of_read("listing the templates", &status))?.into_inner().templates;
     for DeployedModule { machines, digest } in &current.modules {
         let Some(earlier) = previous.modules.iter().find(|one| one.machines == *machines) else { continue };
-        let names = all.iter().map(|machine| machine.name.clone()).filter(|name| covers(machines, name)).collect();
+        let names =
+            all.iter().map(|machine| machine.name.clone()).filter(|name| Selector(machines).covers(name)).collect();
         let mut active = active_modules(&connection, names).await?;
         active.extend(
             templates

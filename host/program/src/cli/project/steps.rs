@@ -13,10 +13,13 @@ use telegraft_cli_base::{
     output::Output,
     switch::{activate, roll_back},
 };
-use telegraft_proto::v1::{
-    AccessEntry, AwaitSettings, ChangePrefixSettings, ChangeSettings, CreateMachine, Destination, Limits, NewSecret,
-    NewWebhook, PagePart, Project, RemoveWebhook, RevertMachines, Rollout, SetMachineLimits, SetTemplate, Setting,
-    StartRollout, access_entry::Kind, rollout::State,
+use telegraft_proto::{
+    Selector,
+    v1::{
+        AccessEntry, AwaitSettings, ChangePrefixSettings, ChangeSettings, CreateMachine, Destination, Limits,
+        NewSecret, NewWebhook, PagePart, Project, RemoveWebhook, RevertMachines, Rollout, SetMachineLimits,
+        SetTemplate, Setting, StartRollout, access_entry::Kind, rollout::State,
+    },
 };
 
 use crate::cli::{
@@ -138,7 +141,7 @@ pub(super) async fn make(
                 return activate(&own, &digest, false).await.map(drop);
             }
             // A rollout changes the template too, when the module has passed the first machines.
-            if machines::selected(connection, machines.trim_end_matches('*')).await?.is_empty() {
+            if machines::selected(connection, Selector(machines).stem()).await?.is_empty() {
                 let template =
                     SetTemplate { machines: machine.clone(), module: digest.clone(), ..SetTemplate::default() };
                 if call!(templates.set(template)).machines.is_empty() {

@@ -19,8 +19,9 @@ use telegraft_cli_base::{
     shown::Shown,
 };
 use telegraft_directory::{prefix_covers, prefixes_overlap};
-use telegraft_proto::v1::{
-    ChangeRollout, ListRollouts, RevertMachines, Rollout, StartRollout, change_rollout::Change, rollout::State,
+use telegraft_proto::{
+    Selector,
+    v1::{ChangeRollout, ListRollouts, RevertMachines, Rollout, StartRollout, change_rollout::Change, rollout::State},
 };
 
 /// Default time limit for starting a rollout. The host may have to compile the module first.
@@ -249,7 +250,7 @@ async fn list(connection: &Connection) -> Result<Vec<Rollout>, Failure> {
     let mut all = listed.map_err(|status| Failure::of_read("listing the rollouts", &status))?.into_inner().rollouts;
     all.retain(|rollout| match &*connection.machine {
         "" => true,
-        prefix if prefix.ends_with('*') => prefixes_overlap(&rollout.machines, prefix),
+        prefix if Selector(prefix).is_prefix() => prefixes_overlap(&rollout.machines, prefix),
         name => prefix_covers(&rollout.machines, name),
     });
     Ok(all)

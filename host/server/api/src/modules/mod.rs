@@ -6,10 +6,13 @@ use bytes::Bytes;
 use futures::{Stream, StreamExt as _};
 use telegraft_directory::{MAIN_NAME, Permission};
 use telegraft_machine::{ModuleRecord, trial::Candidate};
-use telegraft_proto::v1::{
-    ActivateModule, ActivatedModule, DescribeModule, DryRunReport, ListModules, ModuleDescription, ModuleInfo,
-    ModuleList, PruneModules, RehearsalEvent, RemoveModule, RemovedModules, RollbackModule, RolledBack, TryModule,
-    UploadModule, UploadedModule, modules_server::Modules,
+use telegraft_proto::{
+    Selector,
+    v1::{
+        ActivateModule, ActivatedModule, DescribeModule, DryRunReport, ListModules, ModuleDescription, ModuleInfo,
+        ModuleList, PruneModules, RehearsalEvent, RemoveModule, RemovedModules, RollbackModule, RolledBack, TryModule,
+        UploadModule, UploadedModule, modules_server::Modules,
+    },
 };
 use telegraft_server_access::who::Who;
 use telegraft_server_base::refusal::Refusal;
@@ -36,7 +39,7 @@ impl Modules for Service {
         let _upload = requests::begin_upload(&by)?;
         let UploadModule { machine, data } = stream.message().await?.unwrap_or_default();
         let bytes = requests::receive(by.host, data, parts(&machine, stream, |part| (part.machine, part.data)));
-        if machine.ends_with('*') {
+        if Selector(&machine).is_prefix() {
             cluster::permit_prefix(&by, &machine).await?;
             return Ok(Response::new(cluster::upload(&by, &machine, bytes.await?, self.compiler.clone()).await?));
         }

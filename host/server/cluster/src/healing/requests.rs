@@ -8,6 +8,7 @@ use telegraft_directory::{
     planner::{NotResized, Planner, Survey},
 };
 use telegraft_proto::{
+    Selector,
     internal::{Actor, BalancedReplicas, HostFinding, MachineRecord, PauseHealing, Plan, directory_command::Body},
     v1::{MachineReplicas, SetMachineReplicas},
 };
@@ -100,7 +101,7 @@ pub async fn set_replicas(
     check_machines(&selector).map_err(Refusal::bad_call)?;
     let state = machines.current_directory(by.deadline()).await?;
     check_at_least(HEALING_LEVEL, state.level, "a change of the number of replicas")?;
-    if !selector.ends_with('*') && state.machine(&selector).is_none() {
+    if !Selector(&selector).is_prefix() && state.machine(&selector).is_none() {
         return Err(by.host.unknown_machine(&selector));
     }
     let (survey, _) = survey::take(machines).await;
@@ -131,7 +132,7 @@ pub async fn set_replicas(
 }
 
 fn selected<'s>(state: &'s State, selector: &'s str) -> Vec<&'s Arc<MachineRecord>> {
-    match selector.strip_suffix('*') {
+    match Selector(selector).prefix() {
         Some(prefix) => state.named(prefix, None).filter(|machine| !is_everywhere(machine)).collect(),
         None => state.machine(selector).into_iter().collect(),
     }

@@ -6,6 +6,7 @@ use prost::Message as _;
 use telegraft_directory::{Permission, State, check_machines};
 use telegraft_ports::settings::{check, fit, too_many};
 use telegraft_proto::{
+    Selector,
     internal::{self, ChangeRules, ChangedSettings, Rule, RuleKind, command::Body},
     v1::{AwaitSettings, ChangePrefixSettings, ChangeSettings, ChangedPrefixSettings, Setting, SettingList},
 };
@@ -95,7 +96,7 @@ pub fn permit_prefix<'p>(by: &Requester<'_>, permission: Permission, pattern: &'
     // A grant covers this text only if its own prefix begins this one.
     by.permit(permission, pattern)?;
     check_machines(pattern).map_err(Refusal::bad_call)?;
-    pattern.strip_suffix('*').ok_or_else(|| Refusal::bad_call("`machines` must end with *"))
+    Selector(pattern).prefix().ok_or_else(|| Refusal::bad_call("`machines` must end with *"))
 }
 
 fn given(directory: &State, pattern: &str) -> Vec<Setting> {

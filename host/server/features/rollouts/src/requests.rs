@@ -6,6 +6,7 @@ use prost::Message as _;
 use telegraft_directory::{Permission, State, does_the_same, prefixes_overlap, unknown_rollout};
 use telegraft_ports::cut;
 use telegraft_proto::{
+    Selector,
     internal::{
         self, ClusterModule, RolloutRecord, WayBack, directory_command::Body, rollout_record::State as Standing,
     },
@@ -196,7 +197,7 @@ async fn left_with_module(worker: &Worker, state: &State, rollout: &RolloutRecor
     let digest = rollout.module.as_ref().map(|module| &module.digest);
     let has_it =
         |group| surveyed.get(group).and_then(|machine| machine.module.as_ref()).map(|module| &module.digest) == digest;
-    let all = state.named(rollout.machines.trim_end_matches('*'), None);
+    let all = state.named(Selector(&rollout.machines).stem(), None);
     all.filter(|machine| has_it(&machine.group)).map(|machine| machine.name.clone()).collect()
 }
 

@@ -9,9 +9,12 @@ use std::{
 use bytes::Bytes;
 use prost::Message as _;
 use telegraft_ports::chain;
-use telegraft_proto::internal::{
-    Activate, ClusterModule, Command, Rollback, RolloutRecord, RolloutStep, RolloutTask, RolloutTaskReply,
-    SurveyedMachine, TakenStep, WayBack, command::Body, rollback::Way, rollout_task::Task, taken_step::Outcome,
+use telegraft_proto::{
+    Selector,
+    internal::{
+        Activate, ClusterModule, Command, Rollback, RolloutRecord, RolloutStep, RolloutTask, RolloutTaskReply,
+        SurveyedMachine, TakenStep, WayBack, command::Body, rollback::Way, rollout_task::Task, taken_step::Outcome,
+    },
 };
 use telegraft_server_base::refusal::{Cause, Refusal};
 use telegraft_server_cluster::{
@@ -79,7 +82,7 @@ impl Worker {
     /// Describes replicas from memory, without opening or waking any.
     fn survey(&self, prefix: &str) -> RolloutTaskReply {
         let state = self.machines.shared().host.directory.current();
-        let here = state.named(prefix.trim_end_matches('*'), None).filter_map(|one| self.machines.of_group(one.group));
+        let here = state.named(Selector(prefix).stem(), None).filter_map(|one| self.machines.of_group(one.group));
         let surveyed = here.map(|machine| SurveyedMachine {
             group: machine.group.id,
             data_bytes: machine.reader.data_bytes(),

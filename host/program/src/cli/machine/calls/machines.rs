@@ -12,7 +12,10 @@ use telegraft_cli_base::{
     output::{Output, counted, grouped, number, time},
 };
 use telegraft_directory::MAIN_NAME;
-use telegraft_proto::v1::{CallList, ListCalls, ReleaseCalls, calls_client::CallsClient};
+use telegraft_proto::{
+    Selector,
+    v1::{CallList, ListCalls, ReleaseCalls, calls_client::CallsClient},
+};
 
 use super::shown::totals_json;
 use crate::cli::{
@@ -77,7 +80,7 @@ pub async fn release(
 ) -> Result<(), Failure> {
     let mut selection = Selection::of(target, pattern).await?;
     // This also has the host catch up. Otherwise it may look at the machine that a restore has just replaced, which is not held.
-    let all = machines::selected(&selection.connection, pattern.trim_end_matches('*')).await?;
+    let all = machines::selected(&selection.connection, Selector(pattern).stem()).await?;
     if let Some(groups) = groups {
         let names: BTreeSet<_> = all.into_iter().filter(|one| groups.contains(one.group)).map(|one| one.name).collect();
         selection.names.retain(|name| names.contains(name));

@@ -8,6 +8,7 @@ use telegraft_directory::{
 };
 use telegraft_machine::{Position, Subscription};
 use telegraft_proto::{
+    Selector,
     internal::{ChangeWebhook, DropWebhook, MachineRecord, WebhookProgress, WebhookRecord, directory_command::Body},
     v1::{NewWebhook, UpdateWebhook, Webhook, WebhookMachines},
 };
@@ -44,7 +45,7 @@ pub async fn create(
         omit_oversized,
         ..WebhookRecord::default()
     };
-    if machine.ends_with('*') {
+    if Selector(&machine).is_prefix() {
         if !after.is_empty() {
             return Err(Refusal::bad_call(
                 "each machine has its own positions, so a prefix's webhook takes no `after`",
