@@ -25,7 +25,7 @@ pub const ROLLOUTS_LEVEL: u32 = 10;
 /// Maximum number of open rollouts. Each one that runs puts load on all hosts.
 pub(crate) const OPEN_MAX: usize = 16;
 /// Number of closed rollouts that are kept.
-const CLOSED_MAX: usize = 16;
+pub(crate) const CLOSED_MAX: usize = 16;
 /// Maximum number of machines that a record names as its first ones.
 const FIRST_MAX: usize = 16;
 
@@ -302,6 +302,3 @@ pub(crate) fn describe(before: &State, after: &State, number: u64) -> Option<(St
     }
     Some((action.to_owned(), new.machines.clone(), detail))
 }
-
-#[cfg(test)]
-mod tests;

@@ -1,5 +1,6 @@
 //! Finds which files of a crate use which others, from `use` declarations and paths, without test code. A name that a
-//! file only re-exports (`pub use`) counts as a use of the file that defines it.
+//! file only re-exports (`pub use`) counts as a use of the file that defines it. A module's `tests.rs` has a weaker
+//! rule: it does not name an outside module that uses the tested one.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -46,7 +47,9 @@ impl Crate {
             if root().join(&path).is_file() {
                 let mut sources = BTreeMap::new();
                 read_module(&path, Vec::new(), &mut sources)?;
-                uses.extend(edges(&sources));
+                let mut found = edges(&sources);
+                add_uses_of_tests(&sources, &mut found)?;
+                uses.extend(found);
             }
         }
         Ok(Self { uses })
@@ -137,6 +140,25 @@ fn edges(sources: &BTreeMap<ModulePath, Source>) -> BTreeMap<String, BTreeSet<St
         files.filter(|file| *file != source.file).collect()
     };
     sources.values().map(|source| (source.file.clone(), used(source))).collect()
+}
+
+/// Counts a module as using those of its users that its `tests.rs` names. Tests may use what the crate's root exports.
+fn add_uses_of_tests(
+    sources: &BTreeMap<ModulePath, Source>,
+    uses: &mut BTreeMap<String, BTreeSet<String>>,
+) -> Result<()> {
+    for (module, source) in sources {
+        let Some(tests) = file_of(Path::new(&source.file), "tests") else { continue };
+        let path = module.iter().cloned().chain(["tests".to_owned()]).collect();
+        let mut reader = Reader { module: path, ..Reader::default() };
+        reader.visit_file(&syn::parse_file(&fs::read_to_string(root().join(tests))?)?);
+        let outside = reader.names.iter().filter(|name| !name.starts_with(module));
+        let named = outside.filter(|name| name.get(..1).is_some_and(|top| sources.contains_key(top)));
+        let files = named.filter_map(|name| definer(sources, name, 0));
+        let users: Vec<String> = files.filter(|file| uses[file].contains(&source.file)).collect();
+        uses.entry(source.file.clone()).or_default().extend(users);
+    }
+    Ok(())
 }
 
 /// The file that defines the item with an absolute path.

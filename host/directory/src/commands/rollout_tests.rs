@@ -1,16 +1,25 @@
 //! Tests of how rollouts start, stop and end, and of what they keep.
 
+use prost::Message as _;
+use telegraft_ports::{Digest, Outcome};
 use telegraft_proto::internal::{
-    ChangeTemplate, ClusterModule, CreateMachine, DirectoryCommand, DirectoryState, DropMachine, FoundCluster,
-    HostRecord, RemoveModule, RenameMachine, RolloutOutcomes, StoreModule, directory_command::Body,
+    ChangeRollout, ChangeTemplate, ClusterModule, CreateMachine, DirectoryCommand, DirectoryState, DropMachine,
+    FoundCluster, HostRecord, RemoveModule, RenameMachine, ReportRollout, RolloutOutcomes, RolloutRecord, StoreModule,
+    WayBack,
+    directory_command::Body,
+    rollout_record::{Stage, State as Standing},
 };
 
-use super::*;
-use crate::{commands, rollout_outcomes::Reached};
+use super::apply;
+use crate::{
+    rollout_outcomes::{Reached, Tally},
+    rollouts::{CLOSED_MAX, ROLLOUTS_LEVEL},
+    state::State,
+};
 
 fn run(state: &mut State, body: Body) -> Outcome {
     state.index += 1;
-    commands::apply(state, DirectoryCommand { body: Some(body), ..DirectoryCommand::default() }).unwrap()
+    apply(state, DirectoryCommand { body: Some(body), ..DirectoryCommand::default() }).unwrap()
 }
 
 fn module(name: &'static str) -> ClusterModule {
