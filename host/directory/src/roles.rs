@@ -2,6 +2,8 @@
 
 use std::fmt;
 
+use telegraft_proto::Selector;
+
 /// Something that a caller may be allowed to do.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Permission {
@@ -38,7 +40,6 @@ pub enum Permission {
 use Permission::{
     Access, Audit, Backup, Create, Describe, Hosts, Inspect, Machines, Modules, Read, Repair, Restore, Sql, Write,
 };
-use telegraft_proto::Selector;
 
 /// The feature level from which rows can be changed without the module, and roles can have that permission.
 pub const REPAIR_LEVEL: u32 = 10;
