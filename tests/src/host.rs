@@ -23,7 +23,12 @@ use nix::{
 use telegraft_disk::{DATA_VARIABLE, Disk, SYSTEM_VARIABLE, Slot, System};
 
 pub use crate::built::{BINARY_VARIABLE, binary};
-use crate::{built::library, ports::Addresses, process};
+use crate::{
+    built::library,
+    polling::{INTERVAL, PATIENCE, until},
+    ports::Addresses,
+    process,
+};
 
 /// The folder of compiled modules in a host's data folder.
 pub const CACHE: &str = "modules";
@@ -388,7 +393,7 @@ impl HostProcess {
             if begun.elapsed() > within {
                 bail!("host {} is still running after {within:?}", self.id);
             }
-            std::thread::sleep(crate::polling::INTERVAL);
+            std::thread::sleep(INTERVAL);
         }
     }
 
@@ -404,7 +409,7 @@ impl HostProcess {
         self.paused = true;
         let begun = Instant::now();
         while !self.has_stopped()? {
-            ensure!(begun.elapsed() < crate::polling::PATIENCE, "host {} does not stop", self.id);
+            ensure!(begun.elapsed() < PATIENCE, "host {} does not stop", self.id);
             std::thread::sleep(Duration::from_millis(1));
         }
         Ok(())
@@ -435,7 +440,8 @@ impl HostProcess {
         Ok(())
     }
 
-    /// Reads the host's whole output.
+    /// Reads the host's output so far. That of a running host may lack lines about what it has already answered, because a
+    /// thread of its own writes them: expect those with [`HostProcess::until_logged`].
     ///
     /// # Errors
     ///
@@ -444,6 +450,18 @@ impl HostProcess {
         let log = self.log_file();
         let bytes = fs::read(&log).with_context(|| format!("reading {}", log.display()))?;
         Ok(String::from_utf8_lossy(&bytes).into_owned())
+    }
+
+    /// Waits until the host's output has this text, and so all that was logged before it.
+    ///
+    /// # Errors
+    ///
+    /// If it takes too long.
+    pub async fn until_logged(&self, text: &str) -> Result<()> {
+        until(&format!("{text:?} in the output of host {}", self.id), PATIENCE, async || {
+            self.output()?.contains(text).then_some(()).context("it is not there")
+        })
+        .await
     }
 
     /// The last `lines` lines of the host's output.

@@ -75,7 +75,7 @@ async fn one_clock_in_2099_does_not_move_the_machines_time() -> Result<()> {
         time_is_right(&mut cluster, &alice).await?;
         until_replaced(&cluster, leader).await?;
         time_is_right(&mut cluster, &alice).await?;
-        ensure!(cluster.host(leader)?.output()?.contains("more than clock.max_offset (10s)"));
+        cluster.host(leader)?.until_logged("more than clock.max_offset (10s)").await?;
         set_clock(&cluster, leader, 0)?;
     }
     cluster.wait_for_agreement().await?;

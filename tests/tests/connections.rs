@@ -38,7 +38,7 @@ async fn connections_beyond_the_limit_are_refused_and_the_others_are_served() ->
         Ok(())
     })
     .await?;
-    ensure!(cluster.host(1)?.output()?.contains("connections are refused"), "its log says nothing");
+    cluster.host(1)?.until_logged("connections are refused").await?;
     chat::send(cluster.clients(), 0, &alice, "over a connection from before").await?;
     let status = at(cluster.client(1)?, &["status"]).await?;
     ensure!(status.code == 3 && status.stdout.contains("client port may be full"), "{status:?}");

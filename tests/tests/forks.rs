@@ -116,7 +116,7 @@ async fn a_host_whose_log_has_forked_says_so_and_takes_no_part() -> Result<()> {
     ensure!(metrics.contains("telegraft_machine_halted{machine=\"main\"} 1"), "{metrics}");
     ensure!(!metrics.contains("telegraft_raft_contradictions_total{machine=\"main\"} 0"), "{metrics}");
     ensure!(cluster.machine(1).await?.alarms.iter().any(|alarm| alarm.contains("have contradicted this one")));
-    ensure!(cluster.host(1)?.output()?.contains("this host's log has forked"), "its log says nothing");
+    cluster.host(1)?.until_logged("this host's log has forked").await?;
     let address = cluster.client(2)?.address().to_string();
     let replaced = telegraft(&["--host", &address, "cluster", "replace", "1"]).await?;
     ensure!(replaced.code == 1 && replaced.stderr.contains("move its data folder away"), "{replaced:?}");

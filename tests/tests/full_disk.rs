@@ -117,8 +117,8 @@ async fn clients_writes_are_refused_while_a_majority_of_the_disks_is_full() -> R
     set_free(&cluster, leader, ENOUGH).await?;
     cluster.wait_for_agreement().await?;
     for id in [leader, other] {
-        let log = cluster.host(id)?.output()?;
-        ensure!(log.contains("less than disk.free_min") && log.contains("there is enough disk space again"), "{log}");
+        cluster.host(id)?.until_logged("less than disk.free_min").await?;
+        cluster.host(id)?.until_logged("there is enough disk space again").await?;
     }
     cluster.passed()
 }

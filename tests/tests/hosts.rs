@@ -440,12 +440,7 @@ async fn a_cluster_continues_with_the_only_host_that_is_left() -> Result<()> {
 
     // A host with data of the old cluster is refused. With an empty folder it joins.
     cluster.host_mut(3)?.start()?;
-    until("host 3 to be refused", PATIENCE, async || {
-        let output = cluster.host(3)?.output()?;
-        ensure!(output.contains("belongs to another cluster"), "{}", cluster.host(3)?.tail(5));
-        Ok(())
-    })
-    .await?;
+    cluster.host(3)?.until_logged("belongs to another cluster").await?;
     cluster.kill(3)?;
     cluster.host(2)?.wipe()?;
     cluster.host(3)?.wipe()?;

@@ -137,13 +137,15 @@ async fn a_leader_lets_a_new_voter_apply_its_promotion_before_it_transfers_leade
     let (group, voters) = placed(&cluster, "solo").await?;
     let leader = *voters.first().context("no voter")?;
     run(&cluster, 1, &["cluster", "drain", &leader.to_string()]).await?.json()?;
-    let (output, group) = (cluster.host(leader)?.output()?, format!(" group={group} "));
+    let group = format!(" group={group} ");
     let second_of = |text: &str| -> Result<f64> {
+        let output = cluster.host(leader)?.output()?;
         let line = output.lines().find(|line| line.contains(&group) && line.contains(text));
         let time = line.and_then(|line| line.split(['T', 'Z']).nth(1)).with_context(|| format!("{text}: {output}"))?;
         time.split(':').try_fold(0.0, |sum, part| Ok(sum * 60.0 + part.parse::<f64>()?))
     };
-    let pause = (second_of("transfers leadership first")? - second_of("kind: AddNode")?).rem_euclid(86_400.0);
+    let transferred = until("the transfer's line", PATIENCE, async || second_of("transfers leadership first")).await?;
+    let pause = (transferred - second_of("kind: AddNode")?).rem_euclid(86_400.0);
     ensure!(pause >= 0.1, "{pause} s");
     cluster.passed()
 }
@@ -307,9 +309,9 @@ async fn before_a_slow_move(values: u32) -> Result<(Cluster, u64)> {
     Ok((cluster, id))
 }
 
-/// Moves a replica of a machine with so many values of 64 KiB, at a rate at which that takes six seconds. Returns whether the new
-/// host got a snapshot.
-async fn move_slowly(values: u32) -> Result<bool> {
+/// Moves a replica of a machine with so many values of 64 KiB, at a rate at which that takes six seconds. Checks whether the new
+/// host gets a snapshot.
+async fn move_slowly(values: u32, by_snapshot: bool) -> Result<()> {
     let (cluster, id) = before_a_slow_move(values).await?;
     let begun = Instant::now();
     // Through the host whose replica is catching up, which takes longer than the command waits for an answer.
@@ -317,20 +319,23 @@ async fn move_slowly(values: u32) -> Result<bool> {
     // A slow computer can only make it take longer.
     ensure!(begun.elapsed() > Duration::from_secs(4), "{:?}", begun.elapsed());
     get(&cluster, id, "large", "small", "linearizable").await?;
-    let got_snapshot = cluster.host(id)?.output()?.contains("a snapshot has arrived");
-    cluster.passed().map(|()| got_snapshot)
+    let (host, arrived) = (cluster.host(id)?, "a snapshot has arrived");
+    if by_snapshot {
+        host.until_logged(arrived).await?;
+    } else {
+        ensure!(!host.output()?.contains(arrived));
+    }
+    cluster.passed()
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_small_replica_moves_by_its_log_at_a_limited_rate_and_votes_only_when_it_has_the_data() -> Result<()> {
-    ensure!(!move_slowly(24).await?);
-    Ok(())
+    move_slowly(24, false).await
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_large_replica_moves_by_snapshot_at_a_limited_rate() -> Result<()> {
-    ensure!(move_slowly(48).await?);
-    Ok(())
+    move_slowly(48, true).await
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -421,7 +426,8 @@ async fn a_replica_does_not_begin_to_move_to_a_host_that_is_down() -> Result<()>
     ensure!(!cluster.host(1)?.output()?.contains(&changed), "{}", cluster.host(1)?.tail(10));
     cluster.start_host(id).await?;
     let drained = drain.await??;
-    ensure!(drained.code == 0 && cluster.host(1)?.output()?.contains(&changed), "{drained:?}");
+    ensure!(drained.code == 0, "{drained:?}");
+    cluster.host(1)?.until_logged(&changed).await?;
     get(&cluster, id, "orders", "before", "linearizable").await?;
     cluster.passed()
 }

@@ -225,8 +225,12 @@ async fn a_power_loss_in_the_middle_of_a_write_needs_no_operator() -> Result<()>
             Ok(())
         })
         .await?;
-        let outputs = (1..=hosts).map(|id| cluster.host(id)?.output()).collect::<Result<String>>()?;
-        ensure!(outputs.contains("an incomplete write at the end of the log is dropped"), "no log was torn");
+        until("the report", PATIENCE, async || {
+            let outputs = (1..=hosts).map(|id| cluster.host(id)?.output()).collect::<Result<String>>()?;
+            ensure!(outputs.contains("an incomplete write at the end of the log is dropped"), "no log was torn");
+            Ok(())
+        })
+        .await?;
         cluster.passed()?;
     }
     Ok(())

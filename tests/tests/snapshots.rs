@@ -437,10 +437,15 @@ async fn a_slow_transfer_is_resumed_and_the_restored_host_sends_its_state_as_a_l
     has_snapshot(&cluster, 3, seen).await?;
     ensure!(begun.elapsed() > Duration::from_secs(3), "2 MiB have arrived in {:?}", begun.elapsed());
     // An election may have brought another host's snapshot, which begins again.
-    let output = cluster.host(3)?.output()?;
-    let elections = output.lines().filter(|line| line.contains("group=1 ") && line.contains("role=Follower leader="));
-    let leaders = [1, 2].map(|id| elections.clone().any(|line| line.contains(&format!("leader={id}"))));
-    ensure!(output.contains("a transfer is resumed") || leaders == [true, true], "the transfer began again");
+    until("the lines of the transfer", PATIENCE, async || {
+        let output = cluster.host(3)?.output()?;
+        let elections =
+            output.lines().filter(|line| line.contains("group=1 ") && line.contains("role=Follower leader="));
+        let leaders = [1, 2].map(|id| elections.clone().any(|line| line.contains(&format!("leader={id}"))));
+        ensure!(output.contains("a transfer is resumed") || leaders == [true, true], "the transfer began again");
+        Ok(())
+    })
+    .await?;
 
     cluster.wait_for_agreement().await?;
     insist(&cluster, 1, &["cluster", "transfer-leader", "--to", "3"]).await?;
@@ -466,6 +471,6 @@ async fn a_snapshot_that_is_damaged_on_its_sender_is_replaced() -> Result<()> {
     cluster.start_host(3).await?;
     has_snapshot(&cluster, 3, seen).await?;
     cluster.wait_for_agreement().await?;
-    ensure!(cluster.host(3)?.output()?.contains("states arrived damaged"));
+    cluster.host(3)?.until_logged("states arrived damaged").await?;
     cluster.passed()
 }

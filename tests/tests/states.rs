@@ -71,13 +71,14 @@ fn file(cluster: &Cluster, id: u64, name: &str) -> Result<PathBuf> {
     Ok(cluster.host(id)?.data_dir().join("machines/1").join(name))
 }
 
-async fn until_kept(cluster: &Cluster, index: u64) -> Result<()> {
+/// Waits until host 1 has written a kept state, and no longer reads it from its pinned commit.
+pub async fn until_kept(cluster: &Cluster, index: u64) -> Result<()> {
     let list = file(cluster, 1, &format!("kept-{index}.state"))?;
-    until("the kept state", PATIENCE, async || Ok(fs::metadata(&list).map(drop)?)).await
-}
-
-async fn until_logged(cluster: &Cluster, id: u64, text: &str) -> Result<()> {
-    until(text, PATIENCE, async || cluster.host(id)?.output()?.contains(text).then_some(()).context("not logged")).await
+    until("the kept state", PATIENCE, async || {
+        ensure!(list.exists() && !list.with_extension("pinned").exists());
+        Ok(())
+    })
+    .await
 }
 
 /// The bytes that host 1 has read, and those that it has written.
@@ -171,14 +172,14 @@ async fn a_damaged_chunk_is_mended_from_the_database_or_else_from_another_host()
     let middle = sound.len() / 2;
     let damage = || fs::File::options().write(true).open(&chunks)?.write_all_at(&[!sound[middle]], middle as u64);
     damage()?;
-    until_logged(&cluster, 1, "mended=1 lost_states=0").await?;
+    cluster.host(1)?.until_logged("mended=1 lost_states=0").await?;
     ensure!(fs::read(&chunks)? == sound && !cluster.host(1)?.output()?.contains("rebuilt"));
 
     // Now neither its database nor its log has those rows.
     change(&cluster, 250).await?;
     take_snapshots(&cluster, 3).await?;
     damage()?;
-    until_logged(&cluster, 1, "state restored from a snapshot").await?;
+    cluster.host(1)?.until_logged("state restored from a snapshot").await?;
     cluster.wait_for_agreement().await?;
     run(&cluster, 1, ROLL_BACK).await?;
     ensure!(rows(&cluster, 1).await? == expected);
@@ -197,7 +198,7 @@ async fn a_new_replica_fetches_less_than_its_data_and_can_return_to_each_kept_st
         take_snapshots(&cluster, 2).await?;
     }
     let id = cluster.join(1)?;
-    until_logged(&cluster, id, "state restored from a snapshot").await?;
+    cluster.host(id)?.until_logged("state restored from a snapshot").await?;
     cluster.wait_for_agreement().await?;
     run(&cluster, id, "machine snapshot").await?;
     // The file that has arrived, with what its own snapshot has added.

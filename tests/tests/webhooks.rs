@@ -341,7 +341,7 @@ async fn a_webhook_stops_at_a_gap_and_ends_with_its_machine() -> Result<()> {
         stopped["stopped"] == true && metrics.contains("telegraft_webhook_stopped{webhook=\"late\"} 1"),
         "{metrics}"
     );
-    ensure!(cluster.host(1)?.output()?.contains("a webhook has stopped"));
+    cluster.host(1)?.until_logged("a webhook has stopped").await?;
     ensure!(endpoint.seen().iter().all(|seen| seen.path == "/late"));
     endpoint.status.store(204, Relaxed);
 

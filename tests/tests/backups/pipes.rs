@@ -125,7 +125,7 @@ async fn a_backup_without_a_damaged_kept_state_is_written_and_fails() -> Result<
         ensure!(ran.code == 0 && ran.stderr.contains("the data of main from before an activation"), "{line}: {ran:?}");
     }
     let kept = cluster.host(1)?.data_dir().join(format!("machines/1/kept-{index}.state"));
-    until("the kept state", PATIENCE, async || Ok(fs::metadata(&kept)?)).await?;
+    crate::states::until_kept(&cluster, index).await?;
     fs::write(kept, "")?;
     for line in ["telegraft backup b.tar", "telegraft backup --machine main - > b.tar"] {
         let ran = shell(host, here, line).await?;

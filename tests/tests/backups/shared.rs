@@ -192,7 +192,7 @@ async fn a_location_with_earlier_backups_keeps_whole_files_also_when_those_are_g
     fs::write(folder.join("old/2023-11-14T22-13-20Z-0a1b2c3d.7-12.tar"), "")?;
     let mut cluster = one_host(folder, 7).await?;
     next_backup(&cluster, &main).await?;
-    ensure!(cluster.host(1)?.output()?.contains("backups.whole_files = false"));
+    cluster.host(1)?.until_logged("backups.whole_files = false").await?;
     cluster.kill(1)?;
     files(folder, ".tar").keys().try_for_each(fs::remove_file)?;
     cluster.start_host(1).await?;

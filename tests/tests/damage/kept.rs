@@ -14,8 +14,8 @@ async fn with_kept_state(conditions: &str) -> Result<(Cluster, Vec<u8>)> {
     let mut value = vec![0; 60_000];
     fastrand::Rng::with_seed(1).fill(&mut value);
     put(&cluster, "main", &value).await?;
-    let name = format!("kept-{}.state", cluster.install(telegraft_modules::GREETINGS).await?.index);
-    until(&name, PATIENCE, async || Ok(fs::metadata(machine_folder(&cluster, 1)?.join(&name))?)).await?;
+    let index = cluster.install(telegraft_modules::GREETINGS).await?.index;
+    crate::states::until_kept(&cluster, index).await?;
     let update = ["--json", "sql", "--write", "UPDATE pairs SET value = zeroblob(60000)"];
     at(cluster.client(1)?, &update).await?.json()?;
     cluster.wait_until_applied().await?;
@@ -37,11 +37,7 @@ async fn the_only_replica_gives_up_a_damaged_kept_state_and_keeps_its_data() -> 
         succeed(&cluster, 1, "machine snapshot").await?;
     }
     damage(&cluster, &part).await?;
-    until("a snapshot without it", PATIENCE, async || {
-        ensure!(cluster.host(1)?.output()?.contains("the state is copied without it"));
-        Ok(())
-    })
-    .await?;
+    cluster.host(1)?.until_logged("the state is copied without it").await?;
     succeed(&cluster, 1, "machine limits --set rows=4321").await?;
     succeed(&cluster, 1, "machine snapshot").await?;
     ensure!(metric(&cluster, 1, "telegraft_machines_damaged").await? == 0);

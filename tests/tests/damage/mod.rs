@@ -360,11 +360,7 @@ async fn a_host_with_a_damaged_entry_serves_until_no_machine_needs_it_and_is_the
     }
     write_and_damage_an_entry(&mut cluster, 3).await?;
     cluster.start_host(3).await?;
-    until("the refusal", PATIENCE, async || {
-        ensure!(cluster.host(3)?.output()?.contains("has no majority without host 3"));
-        Ok(())
-    })
-    .await?;
+    cluster.host(3)?.until_logged("has no majority without host 3").await?;
     for name in singles {
         succeed(&cluster, 1, &format!("machine drop {name} --yes")).await?;
     }
@@ -449,7 +445,7 @@ async fn a_damaged_directory_is_rebuilt_from_its_log() -> Result<()> {
     fs::write(&file, &bytes)?;
     cluster.start_host(1).await?;
     check_accounts(&cluster, 1).await?;
-    ensure!(cluster.host(1)?.output()?.contains("directory.db is damaged"));
+    cluster.host(1)?.until_logged("directory.db is damaged").await?;
     ensure!(fs::read(file.with_file_name("damaged/directory.db"))? == bytes);
     ensure!(succeed(&cluster, 1, "status").await?.contains("the cluster's directory was damaged"));
 
@@ -457,8 +453,8 @@ async fn a_damaged_directory_is_rebuilt_from_its_log() -> Result<()> {
     fs::remove_dir_all(cluster.host(1)?.data_dir().join("machines/3"))?;
     cluster.start_host(1).await?;
     check_accounts(&cluster, 1).await?;
-    let output = cluster.host(1)?.output()?;
-    ensure!(output.contains("directory.db is missing") && output.contains("the machine's database is missing"));
+    cluster.host(1)?.until_logged("directory.db is missing").await?;
+    cluster.host(1)?.until_logged("the machine's database is missing").await?;
     cluster.passed()
 }
 

@@ -140,7 +140,7 @@ async fn a_host_that_is_cut_off_ends_its_streams_and_then_serves_the_events_of_a
         }
     });
     ensure!(received.await? == written);
-    ensure!(cluster.host(away)?.output()?.contains("restored from another host's snapshot"));
+    cluster.host(away)?.until_logged("restored from another host's snapshot").await?;
 
     let file = cluster.folder()?.join("main.tar").display().to_string();
     at(&host, &["backup", &file, "--json"]).await?.json()?;

@@ -170,15 +170,16 @@ async fn neither_new_code_nor_the_digest_of_another_machine_reads_the_data() -> 
         let text = fs::read_to_string(&counters)?;
         Ok(text.lines().filter_map(|line| line.split_once("char: ")?.1.parse::<u64>().ok()).sum())
     };
-    // The host may still be writing the rows during the first attempts.
+    // A WAL checkpoint copies the rows at the disk's pace, during any number of attempts. Only a further commit completes it.
     let mut attempts = Vec::new();
-    for number in 1..=5 {
+    while attempts.last().is_none_or(|bytes: &u64| *bytes >= MEGABYTES * 50_000) {
+        ensure!(attempts.len() < 250, "bytes read and written: {attempts:?}");
+        let number = u8::try_from(attempts.len() + 1)?;
         let before = moved()?;
         at(&host, &["--json", "deploy", &project(&cluster, &build(number)?)?]).await?.json()?;
         at(&host, &["--json", "status", "--digest", "--machine", "small"]).await?.json()?;
         attempts.push(moved()? - before);
     }
-    ensure!(attempts.iter().any(|bytes| *bytes < MEGABYTES * 50_000), "bytes read and written: {attempts:?}");
     let before = moved()?;
     at(&host, &["--json", "status", "--digest", "--machine", "main"]).await?.json()?;
     ensure!(moved()? - before > MEGABYTES * 500_000, "reads are not counted");

@@ -67,7 +67,8 @@ async fn the_log_has_request_ids_slow_calls_and_slow_commands() -> Result<()> {
     // A call that fails tells its client the id that the host has drawn.
     let refused = cluster.client(1)?.request(WriteCall::default(), PATIENCE).await.err().context("an empty call")?;
     let id = refused.metadata().get("x-request-id").context("no id")?.to_str()?;
-    ensure!(find(1, "call", "request_id", id)?["code"] == "InvalidArgument");
+    let line = until("its line", PATIENCE, async || find(1, "call", "request_id", id)).await?;
+    ensure!(line["code"] == "InvalidArgument", "{line}");
     cluster.passed()
 }
 
@@ -167,7 +168,8 @@ async fn a_bundle_has_all_hosts_that_answer_and_nothing_of_the_machines_data() -
     cluster.install(hostile("log_flood")?).await?;
     attack(&cluster).await?;
     cluster.wait_until_applied().await?;
-    ensure!(cluster.host(1)?.output()?.contains("flood 7"), "the host's own log has the guest's lines");
+    // The host's own log has the guest's lines.
+    cluster.host(1)?.until_logged("flood 7").await?;
     cluster.kill(3)?;
 
     let (folder, file) = (cluster.folder()?, cluster.folder()?.join("bundle.tar.gz").display().to_string());

@@ -114,13 +114,7 @@ async fn changed_files_take_effect_without_a_restart_unless_they_are_broken() ->
     for port in ["client", "peer", "http"] {
         site.wait_for_status(1, &format!("the certificate of the {port} port expires in")).await?;
         ensure!(left(port).await? <= 600);
-        until("the warning in the log", PATIENCE, async || {
-            ensure!(
-                site.cluster.host(1)?.output()?.contains(&format!("the certificate of the {port} port expires in"))
-            );
-            Ok(())
-        })
-        .await?;
+        site.cluster.host(1)?.until_logged(&format!("the certificate of the {port} port expires in")).await?;
     }
 
     fs::copy(old.join("server.key"), own.join("server.key"))?;
@@ -130,7 +124,7 @@ async fn changed_files_take_effect_without_a_restart_unless_they_are_broken() ->
     site.wait_for_status(1, "server.key is not the key of the certificate").await?;
     site.wait_for_status(1, "the other hosts know this one as `host-1`").await?;
     ensure!(site.metric(1, "files_broken", "client").await? == 1 && left("client").await? <= 600);
-    ensure!(site.cluster.host(1)?.output()?.contains("keeps its old certificates"), "its log says nothing");
+    site.cluster.host(1)?.until_logged("keeps its old certificates").await?;
     ensure!(site.cluster.host(1)?.output()?.matches("the peer port expires in").count() == 1, "it is repeated");
 
     for file in ["server.pem", "peer.pem", "peer.key"] {
@@ -176,6 +170,6 @@ async fn a_host_whose_certificate_has_expired_runs_and_clients_say_so() -> Resul
         .await?;
     site.restart(1)?;
     until("a start", PATIENCE, async || failed(&site.ask(1, &LIST).await?, 3, &["its certificate expired at"])).await?;
-    ensure!(site.cluster.host(1)?.output()?.contains("the certificate of the peer port expired at"));
+    site.cluster.host(1)?.until_logged("the certificate of the peer port expired at").await?;
     site.cluster.passed()
 }

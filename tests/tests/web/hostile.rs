@@ -155,7 +155,7 @@ async fn a_client_that_reads_none_of_its_small_replies_is_disconnected() -> Resu
     let request = format!("GET / HTTP/1.1\r\nhost: a\r\norigin: {}\r\n\r\n", "a".repeat(2500));
     let sending = async { while deaf.write_all(request.as_bytes()).await.is_ok() {} };
     tokio::time::timeout(PATIENCE, sending).await?;
-    ensure!(cluster.host(1)?.output()?.contains("its client has stopped reading"));
+    cluster.host(1)?.until_logged("its client has stopped reading").await?;
     cluster.passed()
 }
 

@@ -87,7 +87,11 @@ pub async fn inflict(cluster: &mut Cluster, damage: Damage, host: u64, rng: &mut
         }
     }
     let process = cluster.host(host)?;
-    ensure!(process.output()?.lines().skip(lines_before).any(reports_damage), "host {host} reports no damage");
+    until("the report", PATIENCE, async || {
+        ensure!(process.output()?.lines().skip(lines_before).any(reports_damage), "host {host} reports no damage");
+        Ok(())
+    })
+    .await?;
     process.note(DAMAGE_ENDS)
 }
 
