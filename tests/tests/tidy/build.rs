@@ -86,7 +86,8 @@ fn an_edit_of_the_machine_compiles_no_crate_that_does_not_run_it() -> Result<()>
     {
         users.insert(next.name.clone());
     }
-    let may = ["machine", "server", "sim", "scenario", "program", "fuzz"].map(|name| format!("telegraft-{name}"));
+    let may =
+        ["machine", "server", "sim", "scenario", "restore", "program", "fuzz"].map(|name| format!("telegraft-{name}"));
     let wrong: Vec<_> =
         users.into_iter().filter(|name| !may.contains(name) && !name.starts_with("telegraft-server-")).collect();
     ensure_none("crates that depend on telegraft-machine", &wrong)

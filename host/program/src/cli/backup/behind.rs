@@ -1,7 +1,10 @@
 //! Names the restored machines whose templates have another module, as after a backup from before a rollout.
 
 use telegraft_cli_base::{connect::Connection, output::short_digest, streams::stderr_line};
-use telegraft_proto::v1::{ListTemplates, MachineInfo};
+use telegraft_proto::{
+    Selector,
+    v1::{ListTemplates, MachineInfo},
+};
 
 use crate::cli::details::details;
 
@@ -13,7 +16,7 @@ pub async fn note(connection: &Connection, restored: &[MachineInfo]) {
     let Ok(listed) = connection.templates().list(connection.request(ListTemplates {})).await else { return };
     let templates = listed.into_inner().templates;
     let wanted = |name: &str| {
-        let covering = templates.iter().filter(|one| name.starts_with(one.machines.trim_end_matches('*')));
+        let covering = templates.iter().filter(|one| name.starts_with(Selector(&one.machines).stem()));
         covering.filter_map(|one| Some((&one.machines, one.module.as_ref()?))).max_by_key(|(prefix, _)| prefix.len())
     };
     let covered: Vec<_> = restored.iter().filter(|machine| wanted(&machine.name).is_some()).cloned().collect();

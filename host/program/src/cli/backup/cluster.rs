@@ -17,13 +17,17 @@ use telegraft_cli_base::{
 };
 use telegraft_directory::{MAIN_NAME, RESTORES_LEVEL, records::counts};
 use telegraft_machine::{BackupInfo, ClusterInfo, ClusterWriter, SavedMachine, Segment};
-use telegraft_proto::v1::{BackupMachine, BackupPart, GetDefaultLimits, MachineInfo};
+use telegraft_proto::{
+    Selector,
+    v1::{BackupMachine, BackupPart, GetDefaultLimits, MachineInfo},
+};
 use tonic::{Code, Streaming};
 use tonic_types::StatusExt as _;
 
 use super::{
-    file::{lacking_in, not_written, note_kept_states, plain},
+    failures::{not_written, plain},
     records,
+    show::{lacking_in, note_kept_states},
 };
 use crate::cli::lifecycle;
 
@@ -82,7 +86,7 @@ pub async fn receive(
     (selector, survivor): (&str, bool),
     to: impl Write,
 ) -> Result<Vec<String>, Failure> {
-    let (began, prefix) = (SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default(), selector.trim_end_matches('*'));
+    let (began, prefix) = (SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default(), Selector(selector).stem());
     let first = first_list(connection, prefix, survivor).await?;
     let (file, records) = if prefix.is_empty() { records::fetch(connection, survivor).await? } else { None }.unzip();
     let adds_logs = !survivor && machines::standing(connection).await?.feature_level >= RESTORES_LEVEL;

@@ -11,14 +11,18 @@ use telegraft_cli_base::{
     output::{Output, quoted},
 };
 use telegraft_directory::{MAIN_GROUP, MAIN_NAME};
+use telegraft_restore::{
+    file::Backup,
+    plan::{Found, Plan, REPLICAS},
+};
 use telegraft_wasm::Compiler;
 use tempfile::TempDir;
 
 use super::{
-    file::Backup,
+    choice::ChoiceArgs,
+    failures::{failure_of, warn},
     moment,
-    plan::{Choice, Found, Plan},
-    put::{Continues, REPLICAS, Wanted, put},
+    put::{Continues, Wanted, put},
     records::{NOT_SAVED, mark_as_copy},
     whole::{self, Options, has_empty_main},
 };
@@ -35,7 +39,7 @@ const LACKS_DATA: &str = "the cluster was created, but lacks data";
 #[group(requires = "from", multiple = true, args = ["at", "origin", "partial", "without_records", "hold_alarms"])]
 pub struct FromArgs {
     #[command(flatten)]
-    choice: Choice,
+    choice: ChoiceArgs,
     /// Restore only the machines, without the tokens, webhooks and other records of the old cluster
     #[arg(long)]
     without_records: bool,
@@ -58,7 +62,8 @@ impl<'a> Beginning<'a> {
     ///
     /// If they cannot be restored.
     pub async fn of(place: &Path, args: &'a FromArgs) -> Result<Self, Failure> {
-        let (mut found, compiler) = (Plan::find(place, &args.choice, "").await?, temporary_compiler()?);
+        let (mut found, compiler) =
+            (Plan::find(place, &args.choice.chosen(), "", warn).await.map_err(failure_of)?, temporary_compiler()?);
         if let Found::Cluster(plan) = &mut found {
             moment::align(plan, &compiler.1, BTreeMap::new()).await;
         }

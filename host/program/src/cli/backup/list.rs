@@ -11,12 +11,14 @@ use telegraft_cli_base::{
 };
 use telegraft_directory::records::counts;
 use telegraft_proto::internal::Tenure;
+use telegraft_restore::{
+    points::{Moment, Past, time},
+    scheduled::{Folder, LISTED_AT_ONCE, Written},
+};
 
 use super::{
-    file::{plain, unusable},
-    points::{Moment, Past, time},
+    failures::{failure_of, plain, unusable},
     records::listed,
-    scheduled::{Folder, LISTED_AT_ONCE, Written},
 };
 
 /// Shows what can be restored from `backups.folder`, or from the folder of one machine in it.
@@ -29,8 +31,8 @@ pub async fn run(place: &Path, output: Output) -> Result<(), Failure> {
     let Some(folder) = folder else { return of_machine(place, output).await };
     let mut clusters = Vec::new();
     for cluster in folder.clusters() {
-        let listed = async { of_cluster(&folder.of_cluster(Some(cluster)).await?, output).await };
-        clusters.push(listed.await.map_err(|why| unusable(&why))?);
+        let written = folder.of_cluster(Some(cluster)).await.map_err(failure_of)?;
+        clusters.push(of_cluster(&written, output).await.map_err(|why| unusable(&why))?);
     }
     if output.json { output.json(&json!({ "clusters": clusters })) } else { Ok(()) }
 }

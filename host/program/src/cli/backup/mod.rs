@@ -1,34 +1,28 @@
-//! `telegraft backup` and `telegraft restore`.
+//! `telegraft backup` and `telegraft restore`. [`telegraft_restore`] reads, plans and replays the backups.
 //!
 //! | file | owns |
 //! |---|---|
 //! | `write`, `cluster` | writing a backup; that of many machines |
-//! | `file`, `contents`, `stream`, `compression` | reading and checking one |
-//! | `points`, `replay` | the scheduled backups of one machine, and the state at a point |
-//! | `scheduled`, `list` | those of a whole cluster; what they can restore |
+//! | `show`, `list` | what one contains; what scheduled ones can restore |
+//! | `choice`, `failures` | the flags that choose among those; the texts of errors |
 //! | `records` | the cluster's records |
 //! | `put` | the restore of one machine |
-//! | `plan`, `whole`, `init` | that of a whole cluster: what it begins with, its steps, and a new cluster for it |
-//! | `moment` | the state at which machines agree about the calls between them |
+//! | `whole`, `init` | that of a whole cluster: its steps, and a new cluster for it |
+//! | `moment` | the calls about which machines would disagree |
 //! | `behind` | the note about restored machines that lack their templates' modules |
 //! | `salvage` | the recovery of a machine that has lost its majority |
 
 mod behind;
+mod choice;
 mod cluster;
-mod compression;
-pub mod contents;
-pub mod file;
+mod failures;
 pub mod init;
 mod list;
 mod moment;
-mod plan;
-mod points;
 mod put;
 mod records;
-mod replay;
 pub mod salvage;
-mod scheduled;
-mod stream;
+mod show;
 mod whole;
 mod write;
 
@@ -47,23 +41,27 @@ use telegraft_cli_base::{
 };
 use telegraft_machine::origin_id;
 use telegraft_ports::{chain, input};
-use telegraft_proto::v1::MachineInfo;
+use telegraft_proto::{Selector, v1::MachineInfo};
+use telegraft_restore::{
+    file::{Backup, verify_file},
+    plan::{Found, Plan, REPLICAS, origin_in, replicas_for},
+    points::{Point, folder_of},
+    replay::Replay,
+    scratch::scratch,
+};
 
 use self::{
-    compression::Compression,
-    file::{Backup, show, verify_file},
+    choice::ChoiceArgs,
+    failures::{failure_of, warn},
     moment::Arriving,
-    plan::{Choice, Found, Plan, origin_in, replicas_for},
-    points::{Point, folder_of},
-    put::{Continues, REPLICAS, Wanted, drop_leftover, live_index, put, put_replayed, scratch},
-    replay::Replay,
+    put::{Continues, Wanted, drop_leftover, live_index, put, put_replayed, replayed},
+    show::{choose, inspect, show},
     whole::Options,
-    write::Source,
+    write::{Format, Source},
 };
 use crate::cli::{
     held::{AlarmHold, Held},
     lifecycle::{self, replicas},
-    many::is_prefix,
     module::compiler::temporary_compiler,
 };
 
@@ -76,7 +74,7 @@ pub struct BackupArgs {
     file: Option<PathBuf>,
     /// How to compress it [default: by the file's name: gzip for .gz and .tgz, zstd for .zst and .tzst, otherwise none]
     #[arg(long, value_name = "FORMAT")]
-    compress: Option<Compression>,
+    compress: Option<Format>,
     /// Save what this host has, without a majority. The backup is marked as possibly old
     #[arg(long)]
     survivor: bool,
@@ -113,7 +111,7 @@ pub struct RestoreArgs {
     /// `backups.folder` names, with --all or --records, or with --machine, --at and --into; or a machine's folder in it
     file: PathBuf,
     #[command(flatten)]
-    choice: Choice,
+    choice: ChoiceArgs,
     /// Name of the new machine. From a cluster's backup, this restores the machine that --machine names, otherwise the only
     /// one, otherwise the one with this name
     #[arg(long, value_name = "NAME", conflicts_with = "partial")]
@@ -153,11 +151,12 @@ pub struct RestoreArgs {
 pub async fn backup(target: &Target, args: &BackupArgs, output: Output) -> Result<(), Failure> {
     match (&args.command, &args.file) {
         (Some(BackupCommand::Inspect { file }), _) => {
-            Backup::open(file, false).await?.inspect(&target.machine, output).await
+            inspect(&Backup::open(file, false).await.map_err(failure_of)?, &target.machine, output).await
         }
         (Some(BackupCommand::List { folder }), _) => list::run(folder, output).await,
         (Some(BackupCommand::Verify { file }), _) => {
-            let contents = Operation::repeatable("checking the backup").wait(verify_file(file)).await?;
+            let contents =
+                Operation::repeatable("checking the backup").wait(verify_file(file)).await.map_err(failure_of)?;
             show(&contents, "complete and undamaged: ", output)
         }
         (None, Some(file)) => {
@@ -165,7 +164,7 @@ pub async fn backup(target: &Target, args: &BackupArgs, output: Output) -> Resul
             if args.from.is_some() && !target.machine.is_empty() {
                 return Err(Failure::usage("--from copies the whole backup: leave out --machine"));
             }
-            write::run(source, file, args.compress, output).await
+            write::run(source, file, args.compress.map(Into::into), output).await
         }
         (None, None) => Err(Failure::usage("name the file to write".to_owned())),
     }
@@ -182,7 +181,9 @@ pub async fn restore(target: &Target, args: &RestoreArgs, output: Output) -> Res
             "say what to restore: --into NAME for one machine, --all for all of them or those of --machine 'PREFIX*', or --records",
         )),
         (None, _) => restore_all(target, args, output).await,
-        _ if is_prefix(&target.machine) => Err(Failure::usage("--into restores one machine: for a prefix, use --all")),
+        _ if Selector(&target.machine).is_prefix() => {
+            Err(Failure::usage("--into restores one machine: for a prefix, use --all"))
+        }
         (Some(into), _) if was_restored(target, into, args.continues).await? => {
             if output.json {
                 return output.json(&json!({ "machines": [], "kept": [into] }));
@@ -214,13 +215,13 @@ async fn restore_file(target: &Target, into: &str, args: &RestoreArgs, output: O
     if args.file.is_dir() {
         return Err(Failure::usage(format!("{} is a folder: name a backup, or add --at", args.file.display())));
     }
-    if args.choice.is_given() {
+    if args.choice.chosen().is_given() {
         return Err(Failure::usage("--origin chooses among scheduled backups: add --at"));
     }
     // A host checks the machine that it gets.
-    let backup = Backup::open(&args.file, false).await?;
-    let saved = backup.choose(&target.machine, into)?;
-    backup.warn_if_old();
+    let backup = Backup::open(&args.file, false).await.map_err(failure_of)?;
+    let saved = choose(&backup, &target.machine, into)?;
+    backup.warn_if_old(warn);
     let connection = target.connect().await?.to_machine("");
     let records = backup.records().await.ok().flatten();
     let origin = &saved.map(|saved| origin_in(saved, records.as_ref())).unwrap_or_default();
@@ -245,7 +246,7 @@ async fn restore_point(
     output: Output,
 ) -> Result<(), Failure> {
     let folder = folder_of(&args.file, &target.machine).await;
-    let replay = Replay::plan(&folder, args.choice.origin.as_deref(), point).await?;
+    let replay = Replay::plan(&folder, args.choice.origin.as_deref(), point).await.map_err(failure_of)?;
     // Clients may hold the indexes of the entries that are left out. Their reads must not wait for these.
     let (connection, newest) = (target.connect().await?.to_machine(""), replay.newest_index());
     if args.replace {
@@ -258,11 +259,12 @@ async fn restore_point(
     if !args.replace && lifecycle::find(&connection, into).await?.is_some() {
         return Err(Failure::refused(format!("the machine {into:?} already exists: name another one")));
     }
-    let ((_cache, compiler), scratch, origin) = (temporary_compiler()?, scratch()?, &replay.origin().to_owned());
+    let ((_cache, compiler), scratch, origin) =
+        (temporary_compiler()?, scratch().map_err(failure_of)?, &replay.origin().to_owned());
     let wanted = Wanted { origin, ..Wanted::new(into, args.replicas.unwrap_or(REPLICAS), args.hold) };
     let original = folder.file_name().map(|name| machine_of(&name.to_string_lossy())).unwrap_or_default();
     let restore = async {
-        let mut state = replay.run(compiler, scratch.path(), true).await?;
+        let mut state = replayed(replay, compiler, &scratch, true).await?;
         state.follow_calls(0).map_err(|why| Failure::refused(chain(&why)))?;
         let (replaces, timeline) = (if args.replace { into } else { &original }, &state.take_timeline());
         let disagreements =
@@ -317,17 +319,19 @@ async fn restore_all(target: &Target, args: &RestoreArgs, output: Output) -> Res
     if !selector.is_empty() && !args.all {
         return Err(Failure::usage("the records are those of the whole cluster: leave out --machine"));
     }
-    if !selector.is_empty() && !is_prefix(selector) {
+    if !selector.is_empty() && !Selector(selector).is_prefix() {
         return Err(Failure::usage(
             "--all restores all machines, or those of a prefix: to restore one, use --machine with --into",
         ));
     }
-    let mut choice = args.choice.clone();
+    let mut choice = args.choice.chosen();
     // A file has no backups that the first attempt could have added to it.
     if let Some(last_group) = args.continues.filter(|_| !args.file.is_file() && !files::is_stream(&args.file)) {
         choice.continued = Some((moment::origin_of_main(&target.connect().await?.to_machine("")).await?, last_group));
     }
-    let Found::Cluster(mut plan) = Plan::find(&args.file, &choice, selector.trim_end_matches('*')).await? else {
+    let Found::Cluster(mut plan) =
+        Plan::find(&args.file, &choice, Selector(selector).stem(), warn).await.map_err(failure_of)?
+    else {
         return Err(Failure::usage(format!("{place} is the backup of one machine: use --into NAME")));
     };
     if !args.all && plan.records.is_none() {
@@ -372,7 +376,7 @@ pub async fn restore_built(
     replicas: Option<u32>,
     replaces: bool,
 ) -> Result<MachineInfo, Failure> {
-    let content = Backup::open(file, false).await?.content_of(None);
+    let content = Backup::open(file, false).await.map_err(failure_of)?.content_of(None);
     let wanted = Wanted::new(name, replicas.unwrap_or(REPLICAS), AlarmHold::default());
     put(connection, content, wanted, replaces.then_some(Continues::AfterReplaced), false).await
 }

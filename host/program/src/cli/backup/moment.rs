@@ -1,12 +1,11 @@
-//! Takes the machines of a restore to one moment of the calls between them, and names the calls about which they would disagree:
-//! with each other, or with the machines that the cluster keeps. [`Moment`] decides both; this file gets it the machines' states.
+//! Names the calls about which the machines of a restore would disagree: with each other, or with those that the cluster keeps.
+//! [`Moment`] decides; this file gets it the ledgers of running machines.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    time::{Duration, SystemTime},
+    time::Duration,
 };
 
-use futures::{StreamExt as _, stream};
 use serde_json::{Value, json};
 use telegraft_backup::Content;
 use telegraft_cli_base::{
@@ -19,32 +18,25 @@ use telegraft_cli_base::{
 };
 use telegraft_directory::MAIN_NAME;
 use telegraft_machine::{
-    Exchanges, Ledger, inspect_backup, origin_beside, origin_id, read_backup,
+    Exchanges, Ledger, inspect_backup, origin_id,
     trial::{Disagreement, Discord, Moment, Party, Timeline},
 };
 use telegraft_proto::v1::{ListCalls, calls_client::CallsClient};
+use telegraft_restore::{
+    moment::{self, Aligned, Progress, Shortened, of_backup, running},
+    plan::Plan,
+    points::time,
+};
 use telegraft_wasm::Compiler;
 
-use super::{
-    file::{Backup, plain, unusable},
-    plan::{Plan, Planned, Source},
-    points::{micros, time},
-    put::scratch,
-    replay,
-};
+use super::failures::{failure_of, plain, warn};
 use crate::cli::many::{self, Selection, some_of};
-
-/// Number of machines that are replayed at a time. Each needs space for a copy of its data.
-const AT_ONCE: usize = 4;
 
 /// Maximum number of lines about single machines or pairs. `--json` has all pairs.
 const LINES_MAX: usize = 20;
 
 /// How long to wait for a running machine's ledger. It may be replaced because it no longer answers.
 const PATIENCE: Duration = Duration::from_secs(3);
-
-/// Maximum number of times that a machine's replay begins with an earlier backup.
-const EARLIER_BACKUPS_MAX: usize = 2;
 
 /// The origin of the cluster's `main`.
 ///
@@ -74,44 +66,22 @@ pub async fn restored_before(
         .collect()
 }
 
-/// Lets the planned machines end at the newest moment that they have in common, and with those that were `restored` before. Says what
-/// that leaves out, and what it cannot mend.
+/// [Aligns](moment::align) a plan. Says what that leaves out, and what it cannot mend.
 pub async fn align(plan: &mut Plan, compiler: &Compiler, restored: BTreeMap<String, Ledger>) {
     let bar = many::bar("comparing the calls between machines", plan.machines.len() as u64);
-    let (file, horizon) = (plan.file.as_ref(), &plan.horizon);
-    let parties = stream::iter(&plan.machines).map(async |machine| {
-        let party = match restored.get(&machine.name) {
-            Some(ledger) => running(machine.name.clone(), vec![id_of(machine)], ledger.clone()),
-            None => party_of(machine, file, compiler, horizon.complete_us).await,
-        };
-        bar.inc(1);
-        party
-    });
-    let mut moment = Moment { parties: parties.buffered(AT_ONCE).collect().await };
-    bar.finish_and_clear();
-    let ends: Vec<u64> = moment.parties.iter().map(|party| party.timeline.index()).collect();
-    add_missing(&mut moment, plan);
-
-    for _ in 0..EARLIER_BACKUPS_MAX {
-        begin_earlier(plan, &mut moment, compiler).await;
-    }
-    let (left, former_names) = (moment.settle(), moment.former_names());
-
-    let mut shortened = Vec::new();
-    for (((machine, party), end), names) in plan.machines.iter_mut().zip(&moment.parties).zip(ends).zip(former_names) {
-        let index = party.timeline.index();
-        match &mut machine.source {
-            Source::File(_) => machine.index = machine.index.max(index),
-            Source::Archive(replay) if (1..end).contains(&index) => {
-                replay.end_at(index);
-                let entries =
-                    if end - index == 1 { "1 entry".to_owned() } else { format!("{} entries", grouped(end - index)) };
-                shortened.push(format!("{}: {entries}, from {} on", machine.name, time(party.timeline.time_us())));
-            }
-            Source::Archive(_) => {}
+    let show = |progress: Progress| match progress {
+        Progress::ReadOne => bar.inc(1),
+        Progress::ReadAll => bar.finish_and_clear(),
+        Progress::Unreadable(name, why) => {
+            warn(&format!("the calls of {} cannot be compared: {}", plain(name), failure_of(why)))
         }
-        (machine.timeline, machine.former_names) = (party.timeline.without_past(), names);
-    }
+    };
+    let Aligned { moment, left, shortened } = moment::align(plan, compiler, restored, &show).await;
+    let line = |Shortened { name, entries, from_us }| {
+        let entries = if entries == 1 { "1 entry".to_owned() } else { format!("{} entries", grouped(entries)) };
+        format!("{name}: {entries}, from {} on", time(from_us))
+    };
+    let shortened: Vec<String> = shortened.into_iter().map(line).collect();
     if !shortened.is_empty() {
         stderr_line(format_args!(
             "note: so that all machines agree about the calls between them, these leave out their last entries:{}\n  To look at \
@@ -120,111 +90,6 @@ pub async fn align(plan: &mut Plan, compiler: &Compiler, restored: BTreeMap<Stri
         ));
     }
     plan.disagreements = report(&moment, &left, "no moment in the backups fits all machines");
-}
-
-/// Replays those machines from an earlier backup whose newest one is ahead of the archives of others.
-async fn begin_earlier(plan: &mut Plan, moment: &mut Moment, compiler: &Compiler) {
-    let mut ahead = BTreeMap::<usize, bool>::new();
-    for one in moment.settle().into_iter().filter(|one| one.discord != Discord::MaybeNotGiven) {
-        *ahead.entry(one.ahead_and_behind().0).or_default() |= !one.is_guessed;
-    }
-    for (at, is_sure) in ahead {
-        if let Some(machine) = plan.machines.get_mut(at).filter(|_| moment.parties[at].timeline.index() > 0)
-&& let Source::Archive(replay) = &mut machine.source
-// The backup may be ahead of the machine's own archive too.
-&& (replay.begin_earlier() || (is_sure && replay.end_before_backup()))
-        {
-            moment.parties[at] = party_of(machine, None, compiler, plan.horizon.complete_us).await;
-        }
-    }
-}
-
-/// A running machine as a party.
-fn running(name: String, origins: Vec<u64>, ledger: Ledger) -> Party {
-    let timeline = Timeline::of_ledger(ledger, micros(SystemTime::now()));
-    Party { name, origins, timeline, complete_us: u64::MAX, is_missing: false }
-}
-
-/// A planned machine as a party. One that cannot be read takes no part, and fails when it is restored.
-async fn party_of(machine: &Planned, file: Option<&Backup>, compiler: &Compiler, complete_us: u64) -> Party {
-    let name = machine.name.clone();
-    match timeline_of(machine, file, compiler).await {
-        Ok(timeline) => Party { name, origins: vec![id_of(machine)], timeline, complete_us, is_missing: false },
-        Err(why) => {
-            stderr_line(format_args!("warning: the calls of {} cannot be compared: {}", plain(&name), why.message));
-            Party::default()
-        }
-    }
-}
-
-/// The number by which the other machines of a plan know one.
-pub fn id_of(machine: &Planned) -> u64 {
-    if machine.origin.is_empty() { machine.group } else { origin_id(&machine.origin) }
-}
-
-/// Replays a machine, if it has exchanged calls.
-async fn timeline_of(machine: &Planned, file: Option<&Backup>, compiler: &Compiler) -> Result<Timeline, Failure> {
-    let failed = |why: anyhow::Error| unusable(&why);
-    let folder = scratch()?;
-    let mut state = match (&machine.source, file) {
-        (Source::File(saved), Some(file)) if saved.logs.is_empty() => {
-            return of_backup(file.content_of(Some(saved))).await;
-        }
-        (Source::File(saved), Some(file)) => {
-            replay::of_file((file, saved), u64::MAX, (compiler.clone(), folder.path()), true).await.map_err(failed)?
-        }
-        (Source::File(_), None) => return Err(Failure::refused("the backup is not open")),
-        (Source::Archive(replay), _) => {
-            let backup = replay.beginning().await.map_err(failed)?;
-            match replay.log_exchanges_calls().await.map_err(failed)? {
-                None => return of_backup(backup).await,
-                Some(false) if has_none(&backup).await? => return Ok(Timeline::default()),
-                Some(_) => replay.following().run(compiler.clone(), folder.path(), false).await?,
-            }
-        }
-    };
-    Ok(state.take_timeline())
-}
-
-/// Whether a backup says that its machine has never exchanged a call.
-async fn has_none(backup: &Content) -> Result<bool, Failure> {
-    let info = backup.clone().read(inspect_backup).await.map_err(|why| unusable(&why))?;
-    Ok(info.is_ok_and(|info| info.exchanges_calls == Some(false)))
-}
-
-/// The timeline of the state in a backup.
-///
-/// # Errors
-///
-/// If it cannot be unpacked or read.
-pub async fn of_backup(backup: Content) -> Result<Timeline, Failure> {
-    if has_none(&backup).await? {
-        return Ok(Timeline::default());
-    }
-    let folder = scratch()?;
-    let read = move |backup| {
-        read_backup(backup, Some((folder.path(), 0)))?;
-        anyhow::Ok(Timeline::of_folder(folder.path())?)
-    };
-    backup.read(read).await.and_then(|timeline| timeline).map_err(|why| unusable(&why))
-}
-
-/// Adds the machines that have exchanged calls with the parties, but came too late for the backups.
-fn add_missing(moment: &mut Moment, plan: &Plan) {
-    let (Some(any), horizon) = (plan.machines.first().map(id_of), &plan.horizon) else { return };
-    for origin in moment.peers() {
-        let group = origin & u64::from(u32::MAX);
-        if origin == origin_beside(any, group) && (group > horizon.last_group || horizon.unsaved.contains(&group)) {
-            let (name, complete_us) = (format!("a machine without a backup (group {group})"), horizon.time_us);
-            moment.parties.push(Party {
-                name,
-                origins: vec![origin],
-                complete_us,
-                is_missing: true,
-                ..Party::default()
-            });
-        }
-    }
 }
 
 /// A machine that is about to be restored.
@@ -384,7 +249,7 @@ pub async fn compare_backup(
             .await
         }
         Err(why) => {
-            stderr_line(format_args!("warning: the calls of {name} cannot be compared: {}", why.message));
+            stderr_line(format_args!("warning: the calls of {name} cannot be compared: {}", failure_of(why)));
             Vec::new()
         }
     }

@@ -1,10 +1,6 @@
 //! Creates one machine from its backup, or from a state that is replayed first, and lets it replace another one.
 
 use std::{
-    env,
-    fs::{File, Permissions},
-    io::BufWriter,
-    os::unix::fs::PermissionsExt as _,
     sync::{Arc, OnceLock},
     time::Duration,
 };
@@ -14,22 +10,23 @@ use indicatif::{ProgressBar, ProgressStyle};
 use telegraft_backup::Content;
 use telegraft_cli_base::{connect::Connection, failure::Failure, operation::Operation};
 use telegraft_machine::trial::RollForward;
-use telegraft_ports::chain;
 use telegraft_proto::v1::{DropMachine, GetLimits, MachineInfo, RestoreMachine};
+use telegraft_restore::{
+    points::Moment,
+    replay::{Progress, Replay},
+    scheduled::INTERIM_SUFFIX,
+    scratch::written,
+};
+use telegraft_wasm::Compiler;
 use tempfile::TempDir;
-use tokio::{task::spawn_blocking, time::timeout};
+use tokio::time::timeout;
 
 use super::{
     cluster::TIMEOUT,
-    file::{Backup, plain, unusable},
-    points::Moment,
+    failures::{failure_of, plain, unusable, warn},
 };
 use crate::cli::{held::AlarmHold, lifecycle};
 
-/// Number of replicas of a restored machine, unless the backup or the user names one. `main` gets more by itself.
-pub const REPLICAS: u32 = 3;
-/// The end of the name that a machine has until it replaces another one.
-pub const INTERIM_SUFFIX: &str = ".restored";
 /// Bytes of a backup in one message.
 const PART_BYTES: usize = 256 << 10;
 /// Maximum time that an upload waits for the index of the machine that it replaces.
@@ -76,23 +73,28 @@ pub fn live_index(connection: &Connection, name: &str) -> impl Future<Output = R
     async move { Ok(machines.limits(request).await?.get_ref().index) }
 }
 
-/// The failure of a replay for lack of space or permissions.
-fn not_written(why: &(dyn std::error::Error + 'static)) -> Failure {
-    Failure::refused(format!("cannot write the state in {}: {}", env::temp_dir().display(), chain(why)))
-}
-
-/// A private folder for a machine's data, which is removed on drop.
-pub fn scratch() -> Result<TempDir, Failure> {
-    tempfile::Builder::new().permissions(Permissions::from_mode(0o700)).tempdir().map_err(|e| not_written(&e))
-}
-
-/// Makes a backup of a replayed state in its folder, with an index of at least `newest`. Also returns that index.
-pub async fn written(state: RollForward, folder: &TempDir, newest: u64) -> Result<(Content, u64), Failure> {
-    let file = folder.path().join("point.tar");
-    let to = BufWriter::with_capacity(PART_BYTES, File::create(&file).map_err(|e| not_written(&e))?);
-    let written = spawn_blocking(move || state.finish(newest, to)).await.map_err(|e| not_written(&e))?;
-    let index = written.map_err(|e| not_written(&e))?.index;
-    Ok((Backup::open(&file, false).await?.content_of(None), index))
+/// Runs a replay in `folder`, and prints its warning.
+pub async fn replayed(
+    replay: Replay,
+    compiler: Compiler,
+    folder: &TempDir,
+    shows_progress: bool,
+) -> Result<RollForward, Failure> {
+    let bar = if shows_progress { ProgressBar::new(replay.entries()) } else { ProgressBar::hidden() };
+    if let Ok(style) = ProgressStyle::with_template("{msg} {wide_bar} {human_pos}/{human_len} entries") {
+        bar.set_style(style);
+    }
+    let operation = Operation::repeatable("replaying the archive").with_bar(bar.clone()).counting("entries");
+    let run = replay.run(compiler, folder.path(), move |progress| match progress {
+        Progress::Stage(doing) => bar.set_message(doing),
+        Progress::Applied(entries) => bar.set_position(entries),
+        Progress::Warning(text) => {
+            bar.finish_and_clear();
+            warn(&text);
+        }
+    });
+    let state = if shows_progress { operation.wait(run).await } else { run.await };
+    state.map_err(failure_of)
 }
 
 /// Creates a machine with a replayed state, whose log continues after the index `newest`. Also returns where that state is, and
@@ -109,7 +111,8 @@ pub async fn put_replayed(
         newest = newest.max(live_index(connection, wanted.name).await.unwrap_or(0));
     }
     let at = Moment { index: state.index(), time_us: state.time_us() };
-    let (content, index) = Operation::repeatable("copying the state").wait(written(state, folder, newest)).await?;
+    let (content, index) =
+        Operation::repeatable("copying the state").wait(written(state, folder, newest)).await.map_err(failure_of)?;
     Ok((put(connection, content, wanted, replace.then_some(Continues::AfterBackup), force).await?, at, index))
 }
 

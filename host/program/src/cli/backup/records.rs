@@ -15,9 +15,10 @@ use telegraft_cli_base::{
 };
 use telegraft_directory::{RESTORES_LEVEL, records};
 use telegraft_proto::{
-    internal::{ClusterRecords, RuleKind, SavedWebhook},
+    internal::ClusterRecords,
     v1::{RecordsPart, RestoredRecord, RestoredRecords, SaveRecords, records_client::RecordsClient, restored_record},
 };
+use telegraft_restore::records::is_of_prefix;
 use tonic::{Code, transport::Channel};
 
 use crate::cli::many::some_of;
@@ -86,47 +87,6 @@ pub async fn mark_as_copy(connection: &Connection) -> Result<(), Failure> {
 pub fn listed(counts: &BTreeMap<String, u64>) -> String {
     let all: Vec<String> = counts.iter().map(|(kind, count)| counted(*count, &one_line(kind))).collect();
     if all.is_empty() { "no tokens or other entries".to_owned() } else { all.join(", ") }
-}
-
-/// Splits records into those that machines need from their start, and those that need the machines. Templates are among the
-/// latter: a client's write would create an empty machine in the place of one that is still to be restored.
-pub fn in_two_steps(mut saved: ClusterRecords) -> [ClusterRecords; 2] {
-    saved.tenures.clear();
-    let last = ClusterRecords {
-        endings: saved.endings.extract_if(.., |ending| records::needs_machines(ending)).collect(),
-        rules: saved.rules.extract_if(.., |rule| rule.kind() == RuleKind::Project).collect(),
-        cluster_id: saved.cluster_id.clone(),
-        name: saved.name.clone(),
-        webhooks: std::mem::take(&mut saved.webhooks),
-        templates: std::mem::take(&mut saved.templates),
-        modules: std::mem::take(&mut saved.modules),
-        ..ClusterRecords::default()
-    };
-    [saved, last]
-}
-
-/// Gives the positions of webhooks the names and the newest indexes that their machines have in the backup, by group. Events
-/// after that index will be other ones than the endpoint has had. Leaves out the webhooks of other machines.
-pub fn fit_webhooks(saved: &mut ClusterRecords, machines: &BTreeMap<u64, (&str, u64)>) {
-    saved.webhooks.retain_mut(|webhook| {
-        webhook.positions.retain_mut(|at| {
-            let Some((name, index)) = machines.get(&at.group) else { return false };
-            (*name).clone_into(&mut at.machine);
-            (at.index, at.number) = (at.index, at.number).min((*index, u32::MAX));
-            true
-        });
-        !webhook.positions.is_empty() || is_of_prefix(webhook)
-    });
-}
-
-/// Whether a webhook is for all machines of a prefix.
-pub fn is_of_prefix(webhook: &SavedWebhook) -> bool {
-    webhook.record.as_ref().is_some_and(|record| !record.machines.is_empty())
-}
-
-/// Whether the templates among these records let a write create a machine with this name.
-pub fn creates(saved: &ClusterRecords, name: &str) -> bool {
-    saved.templates.iter().any(|one| one.quota > 0 && name.starts_with(one.machines.trim_end_matches('*')))
 }
 
 /// What has become of the records that were sent.

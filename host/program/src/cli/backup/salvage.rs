@@ -21,12 +21,13 @@ use telegraft_cli_base::{
     streams::stderr_line,
 };
 use telegraft_proto::v1::{GetSurvivor, HostInfo, MachineInfo, SalvageMachine, SurvivingReplica};
+use telegraft_restore::file::Backup;
 use tempfile::NamedTempFile;
 use tonic::Code;
 
 use super::{
     cluster::TIMEOUT,
-    file::Backup,
+    failures::failure_of,
     moment::compare_backup,
     put::{Wanted, free_name, send},
 };
@@ -213,7 +214,7 @@ async fn salvage(connection: &Connection, host: &HostInfo, request: SalvageMachi
         file.write_all(&part.data).map_err(not_written)?;
     }
     // The open backup outlasts the file's name.
-    Backup::open(file.path(), false).await
+    Backup::open(file.path(), false).await.map_err(failure_of)
 }
 
 fn print(survivors: &[Survivor], output: Output) {

@@ -20,15 +20,20 @@ use telegraft_proto::{
     internal::ClusterRecords,
     v1::{ListCalls, ListModules, MachineInfo, calls_client::CallsClient},
 };
+use telegraft_restore::{
+    moment::id_of,
+    plan::{Plan, Planned, Source},
+    records, replay,
+    scratch::{scratch, written},
+};
 use telegraft_wasm::Compiler;
 
 use super::{
-    file::{plain, unusable},
-    moment::{self, Arriving, id_of},
-    plan::{Plan, Planned, Source},
-    put::{Continues, Wanted, drop_leftover, interim_name, put, put_replayed, scratch, written},
-    records::{self, NOT_SAVED, Report},
-    replay,
+    choice::{command, init_command},
+    failures::{failure_of, plain, unusable},
+    moment::{self, Arriving},
+    put::{Continues, Wanted, drop_leftover, interim_name, put, put_replayed, replayed},
+    records::{NOT_SAVED, Report, listed},
 };
 use crate::cli::{
     held::{AlarmHold, Groups, Held, print_new_machines},
@@ -78,7 +83,7 @@ impl Options<'_> {
             (true, self.hold.flag()),
         ];
         let flags: String = flags.iter().filter(|(is_given, _)| *is_given).map(|(_, flag)| *flag).collect();
-        format!("To continue, run `{}`", plan.command(&flags))
+        format!("To continue, run `{}`", command(plan, &flags))
     }
 }
 
@@ -157,7 +162,7 @@ pub async fn run<'p>(
 ) -> Result<Restored<'p>, Failure> {
     let advised = |failure: Failure, options: &Options<'_>| match failure.details["reason"] == "NO_CLUSTER" {
         true => failure
-            .after(&format!("To create a cluster from the backup, run `{}`", plan.init_command(options.hold.flag()))),
+            .after(&format!("To create a cluster from the backup, run `{}`", init_command(plan, options.hold.flag()))),
         false => failure.after(&options.how_to_continue(plan)),
     };
     let before = Before::of(connection, plan).await.map_err(|failure| advised(failure, &options))?;
@@ -206,7 +211,7 @@ pub async fn run<'p>(
         Ok(()) = tokio::signal::ctrl_c() => return Err(advised(Failure::refused("interrupted"), &options)),
     };
     let lost = plan.lost.iter().filter(|_| options.machines);
-    outcomes.failed.extend(lost.map(|(name, why)| (name.clone(), Failure::refused(&*why.message))));
+    outcomes.failed.extend(lost.map(|(name, why)| (name.clone(), Failure::refused(failure_of(why).message))));
     let holds_new_machines = machines::standing(connection).await.is_ok_and(|cluster| cluster.holds_new_machines);
     Ok(Restored {
         plan,
@@ -272,7 +277,7 @@ async fn send_last(
     if !outcomes.failed.is_empty() && !counts(&last).is_empty() {
         return Err(Failure::refused(format!(
             "templates and webhooks wait for the machines that have failed. To do without these machines, run `{}`",
-            plan.command(" --records")
+            command(plan, " --records")
         )));
     }
     // Below feature level 11, only a held `main` keeps a prefix's webhook from the original's endpoint.
@@ -285,7 +290,7 @@ async fn send_last(
         let reason = format!(
             "main is not known to be held, so new machines would send to its endpoint at once. If the original no longer runs, \
              add it with `{}`",
-            plan.command(" --records")
+            command(plan, " --records")
         );
         report.leave_out_webhooks_of_prefixes(&mut last, &reason);
     } else if is_unguarded {
@@ -331,22 +336,23 @@ async fn restore_one(
         Wanted { name, replicas: *replicas, hold, shows_progress: false, origin, former_names, holds_incoming };
     let begun = Instant::now();
     loop {
-        let folder = scratch()?;
+        let folder = scratch().map_err(failure_of)?;
         let restored = match (&machine.source, &plan.file) {
             (Source::File(saved), Some(file)) => {
                 let mut content = file.content_of(Some(saved));
                 if machine.index > saved.index {
                     let state =
                         replay::of_file((file, saved), machine.index, (compiler.clone(), folder.path()), false).await;
-                    (content, _) = written(state.map_err(|why| unusable(&why))?, &folder, 0).await?;
+                    (content, _) =
+                        written(state.map_err(|why| unusable(&why))?, &folder, 0).await.map_err(failure_of)?;
                 }
                 put(connection, content, wanted, replace, force).await.map(|new| (new, machine.index))
             }
             (Source::File(_), None) => Err(Failure::refused("the backup is not open")),
-            (Source::Archive(replay), _) => match replay.backup_alone(machine.index).await? {
+            (Source::Archive(replay), _) => match replay.backup_alone(machine.index).await.map_err(failure_of)? {
                 Some(content) => put(connection, content, wanted, replace, force).await.map(|new| (new, machine.index)),
                 None => {
-                    let state = replay.clone().run(compiler.clone(), folder.path(), false).await?;
+                    let state = replayed(replay.clone(), compiler.clone(), &folder, false).await?;
                     put_replayed(connection, (state, &folder, machine.index), wanted, replace.is_some(), force)
                         .await
                         .map(|(new, at, _)| (new, at.index))
@@ -448,8 +454,8 @@ impl Restored<'_> {
             (Some(report), _) => report.print(output),
             (None, Some(counts)) => output.line(&format!(
                 "the backup also has {}. To add those that this cluster lacks, run\n  {}",
-                records::listed(&counts),
-                plan.command(" --records")
+                listed(&counts),
+                command(plan, " --records")
             )),
         }
         let groups = self.groups();

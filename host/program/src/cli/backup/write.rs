@@ -6,6 +6,7 @@ use std::{
     path::{Path, PathBuf},
 };
 
+use clap::ValueEnum;
 use indicatif::{ProgressBar, ProgressStyle};
 use telegraft_backup::Draft;
 use telegraft_cli_base::{
@@ -17,7 +18,13 @@ use telegraft_cli_base::{
     streams::stderr_line,
 };
 use telegraft_machine::inspect_backup;
-use telegraft_proto::v1::BackupMachine;
+use telegraft_proto::{Selector, v1::BackupMachine};
+use telegraft_restore::{
+    compression::Compression,
+    contents::Contents,
+    file::{Backup, place},
+    stream,
+};
 use tokio::{
     signal::unix::{SignalKind, signal},
     task::spawn_blocking,
@@ -25,12 +32,9 @@ use tokio::{
 
 use super::{
     cluster::{self, TIMEOUT},
-    compression::Compression,
-    contents::Contents,
-    file::{Backup, lacking_in, not_written, note_kept_states, place, show, unusable},
-    stream,
+    failures::{failure_of, not_written, unusable},
+    show::{lacking_in, note_kept_states, show},
 };
-use crate::cli::many::is_prefix;
 
 /// The note of a backup that no majority has confirmed in time. NO_LEADER has such advice for all commands.
 const AS_SURVIVOR: &str =
@@ -39,6 +43,24 @@ const AS_SURVIVOR: &str =
 const HEAD_BYTES_MAX: usize = 17 << 20;
 /// Bytes of another backup that are copied at a time.
 const PART_BYTES: usize = 256 << 10;
+
+/// The values of `--compress`.
+#[derive(Clone, Copy, Debug, ValueEnum)]
+pub enum Format {
+    None,
+    Gzip,
+    Zstd,
+}
+
+impl From<Format> for Compression {
+    fn from(format: Format) -> Self {
+        match format {
+            Format::None => Self::None,
+            Format::Gzip => Self::Gzip,
+            Format::Zstd => Self::Zstd,
+        }
+    }
+}
 
 /// Where a backup comes from.
 #[derive(Clone, Copy)]
@@ -91,7 +113,7 @@ async fn write(source: Source<'_>, how: Compression, file: PathBuf) -> Result<(C
     let on = |kind| signal(kind).map_err(|error| Failure::refused(format!("cannot install signal handlers: {error}")));
     let (mut interrupt, mut terminate) = (on(SignalKind::interrupt())?, on(SignalKind::terminate())?);
     let interrupted = || Err(Failure::refused("interrupted before the backup was complete"));
-    let (location, name) = place(&file)?;
+    let (location, name) = place(&file).map_err(failure_of)?;
     let draft_name = format!("{name}.part");
     let scratch = env::temp_dir();
     let draft = tokio::select! {
@@ -104,7 +126,7 @@ async fn write(source: Source<'_>, how: Compression, file: PathBuf) -> Result<(C
         let (written, shown) = (draft.written().map_err(|e| failed(e.into()))?, file.clone());
         let verified = spawn_blocking(move || stream::verify(&shown, written, None));
         let verified = Operation::repeatable("checking the backup").wait(verified).await;
-        let contents = verified.map_err(|e| failed(e.into()))??;
+        let contents = verified.map_err(|e| failed(e.into()))?.map_err(failure_of)?;
         finish(&draft, &name).await.map(|()| (contents, lacking)).map_err(failed)
     };
     let written = tokio::select! {
@@ -138,7 +160,7 @@ async fn receive(source: Source<'_>, compression: Compression, to: impl Write) -
     };
     let connection = target.connect().await?;
     let mut to = compression.writer(to).map_err(not_written)?;
-    let received = match connection.machine.is_empty() || is_prefix(&connection.machine) {
+    let received = match connection.machine.is_empty() || Selector(&connection.machine).is_prefix() {
         true => cluster::receive(&connection.to_machine(""), (&connection.machine, survivor), to.plain()).await,
         false => receive_machine(&connection, survivor, to.plain()).await,
     };
@@ -150,7 +172,7 @@ async fn receive(source: Source<'_>, compression: Compression, to: impl Write) -
 }
 
 async fn copy(file: &Path, compression: Compression, to: impl Write) -> Result<(), Failure> {
-    let mut content = Backup::open(file, false).await?.content_of(None);
+    let mut content = Backup::open(file, false).await.map_err(failure_of)?.content_of(None);
     let mut to = compression.writer(to).map_err(not_written)?;
     loop {
         let part = content.next(PART_BYTES).await.map_err(|why| unusable(&why))?;

@@ -3,52 +3,40 @@
 
 use std::path::{Path, PathBuf};
 
-use clap::Args;
 use futures::{StreamExt as _, TryStreamExt as _, stream};
 use serde_json::Value;
-use telegraft_cli_base::{
-    failure::Failure,
-    output::{counted, quoted},
-    streams::stderr_line,
-};
 use telegraft_directory::MAIN_NAME;
 use telegraft_machine::{SavedMachine, trial::Timeline};
 use telegraft_ports::input;
 use telegraft_proto::internal::{ClusterRecords, Tenure};
 
-use super::{
+use crate::{
     contents::Contents,
-    file::{Backup, plain, unusable},
+    error::{Error, Warn, unusable},
+    file::Backup,
     points::{ARCHIVE_LAG_US, Past, Point, time},
-    put::REPLICAS,
     replay::Replay,
     scheduled::{Folder, LISTED_AT_ONCE},
 };
-use crate::cli::many::some_of;
 
-/// Maximum number of machines whose reasons an error gives.
-const REASONS_MAX: usize = 5;
+/// Number of replicas of a restored machine, unless the backup or the user names one. `main` gets more by itself.
+pub const REPLICAS: u32 = 3;
 
-/// The flags that choose among scheduled backups.
-#[derive(Args, Clone, Debug)]
+/// What is chosen among scheduled backups.
+#[derive(Clone, Debug, Default)]
 pub struct Choice {
-    /// From scheduled backups: the state at a time in UTC (2026-01-31T14:05:00Z), or the `latest` that is archived, which is the
-    /// default for a whole cluster. For one machine, also a log index
-    #[arg(long, value_name = "TIME|INDEX")]
+    /// The point; without one, the latest.
     pub at: Option<Point>,
-    /// Which cluster or machine to restore, if several have written to the folder; `telegraft backup list` shows them
-    #[arg(long)]
+    /// The cluster or machine, if several have written to the place.
     pub origin: Option<String>,
-    /// Restore the other machines of a cluster, even if the backups of some do not lead to that point
-    #[arg(long)]
+    /// Whether to do without the machines whose backups do not lead to the point.
     pub partial: bool,
     /// For a restore that is continued: an origin of the running cluster, and its newest group before the restore.
-    #[arg(skip)]
     pub continued: Option<(String, u64)>,
 }
 
 impl Choice {
-    /// Whether any of the flags was given.
+    /// Whether the user has chosen anything.
     pub fn is_given(&self) -> bool {
         self.at.is_some() || self.origin.is_some() || self.partial
     }
@@ -76,7 +64,7 @@ pub struct Planned {
     pub source: Source,
     /// Its origin; empty if that is unknown.
     pub origin: String,
-    /// What it knows of its calls to and from other machines, once the plan is [aligned](super::moment::align).
+    /// What it knows of its calls to and from other machines, once the plan is [aligned](crate::moment::align).
     pub timeline: Timeline,
     /// The other names by which it has applied calls that are still pending.
     pub former_names: Vec<String>,
@@ -104,15 +92,16 @@ pub struct Horizon {
 
 /// What is to be restored.
 pub struct Plan {
-    place: PathBuf,
-    /// The flags that choose the same again, each after a space.
-    flags: String,
+    /// Where the backups are.
+    pub place: PathBuf,
+    /// What chooses the same again.
+    pub again: Choice,
     /// The backup, unless the machines come from scheduled ones.
     pub file: Option<Backup>,
     /// The machines.
     pub machines: Vec<Planned>,
     /// The machines that existed, and cannot be restored.
-    pub lost: Vec<(String, Failure)>,
+    pub lost: Vec<(String, Error)>,
     /// The names of the machines outside the prefix.
     pub others: Vec<String>,
     /// The cluster's records, if the backup has them.
@@ -150,32 +139,28 @@ impl Plan {
     /// # Errors
     ///
     /// If the place has no usable backup, or the choice cannot be restored.
-    pub async fn find(place: &Path, choice: &Choice, prefix: &str) -> Result<Found, Failure> {
+    pub async fn find(place: &Path, choice: &Choice, prefix: &str, warn: Warn) -> Result<Found, Error> {
         if let Some(Point::Index(_)) = choice.at {
-            return Err(Failure::usage("each machine has its own indexes: give --at a time in UTC, or `latest`"));
+            return Err(Error::usage("each machine has its own indexes: give --at a time in UTC, or `latest`"));
         }
         // A name in a bucket does not tell whether it is that of a file. Credentials for a file may allow no listing.
         let is_url = place.to_string_lossy().contains("://");
         let is_folder = place.is_dir() || (is_url && choice.is_given());
         let folder = if is_folder || is_url { Folder::open(place).await } else { Ok(None) };
         match folder {
-            Ok(Some(folder)) => Ok(Found::Cluster(Box::new(Self::of_folder(&folder, choice, prefix).await?))),
+            Ok(Some(folder)) => Ok(Found::Cluster(Box::new(Self::of_folder(&folder, choice, prefix, warn).await?))),
             Err(why) if is_folder => Err(unusable(&why)),
-            Ok(None) if is_folder => Err(Failure::usage(format!(
-                "{} has no scheduled backups of a cluster\n  what to do: name the place that `backups.folder` has named, with a \
-                 folder for each machine. To restore one machine from its folder, use `telegraft restore` with --at and --into",
-                quoted(place)
-            ))),
-            _ if choice.is_given() => Err(Failure::usage(format!(
+            Ok(None) if is_folder => Err(Error::NoCluster(place.to_owned())),
+            _ if choice.is_given() => Err(Error::usage(format!(
                 "{} is no folder: --at, --origin and --partial choose among scheduled backups",
                 input::name(place)
             ))),
-            _ => Self::of_file(Backup::open(place, true).await?, prefix).await,
+            _ => Self::of_file(Backup::open(place, true).await?, prefix, warn).await,
         }
     }
 
-    async fn of_file(backup: Backup, prefix: &str) -> Result<Found, Failure> {
-        backup.warn_if_old();
+    async fn of_file(backup: Backup, prefix: &str, warn: Warn) -> Result<Found, Error> {
+        backup.warn_if_old(warn);
         let Contents::Cluster(info) = &backup.contents else { return Ok(Found::Machine(Box::new(backup))) };
         let (place, records) = (backup.file.clone(), backup.records().await?);
         let planned = |saved: &SavedMachine| {
@@ -190,18 +175,18 @@ impl Plan {
         let (chosen, others): (Vec<_>, Vec<_>) = info.machines.iter().partition(|saved| saved.name.starts_with(prefix));
         let machines = chosen.into_iter().map(planned).collect();
         let others = others.into_iter().map(|saved| saved.name.clone()).collect();
-        let (flags, lost, disagreements) = Default::default();
-        let plan = Self { place, flags, file: Some(backup), machines, lost, others, records, horizon, disagreements };
+        let (again, lost, disagreements) = Default::default();
+        let plan = Self { place, again, file: Some(backup), machines, lost, others, records, horizon, disagreements };
         Ok(Found::Cluster(Box::new(plan.unless_empty(prefix)?)))
     }
 
-    async fn of_folder(folder: &Folder, choice: &Choice, prefix: &str) -> Result<Self, Failure> {
-        let written = folder.of_cluster(choice.origin.as_deref()).await.map_err(|why| unusable(&why))?;
+    async fn of_folder(folder: &Folder, choice: &Choice, prefix: &str, warn: Warn) -> Result<Self, Error> {
+        let written = folder.of_cluster(choice.origin.as_deref()).await?;
         let point = choice.at.unwrap_or(Point::Latest);
         let time_us = if let Point::Time(time_us) = point { Some(time_us) } else { None };
         if !written.knows_names(time_us) {
-            stderr_line(
-                "warning: no records say which machines existed then, so those that had been dropped come back too: check \
+            warn(
+                "no records say which machines existed then, so those that had been dropped come back too: check \
                  `telegraft machine list`",
             );
         }
@@ -219,7 +204,7 @@ impl Plan {
         let listed: Vec<_> = listed.buffered(LISTED_AT_ONCE).try_collect().await.map_err(|why| unusable(&why))?;
         let newest_us = written.newest_us(listed.iter().flat_map(|(_, pasts)| pasts).map(|(_, past)| past));
         if time_us.is_some_and(|time_us| time_us > newest_us) {
-            return Err(Failure::refused(format!(
+            return Err(Error::refused(format!(
                 "the backups end at {}, and may lack writes before {point}. If the cluster runs, wait for `backups.log_interval`, \
                  and repeat this command. If it is lost, or had no later writes, use `--at latest`",
                 time(newest_us)
@@ -236,24 +221,23 @@ impl Plan {
             }
         }
         if !lost.is_empty() && !choice.partial {
-            return Err(unreachable(&lost));
+            return Err(Error::Unreachable(lost));
         }
         let (end_us, groups) = (time_us.unwrap_or(newest_us), unsaved.iter().map(|(tenure, _)| tenure.group).collect());
         let complete_us = end_us.saturating_sub(ARCHIVE_LAG_US);
         let horizon =
             Horizon { time_us: end_us, complete_us, last_group: written.last_group(time_us), unsaved: groups };
-        let no_backup = || Failure::refused("it has no backup: it may have been created just before the backups ended");
+        let no_backup = || Error::refused("it has no backup: it may have been created just before the backups ended");
         lost.extend(unsaved.into_iter().map(|(tenure, _)| (tenure.name, no_backup())));
-        let records = written.records_at(point).await.map_err(|why| unusable(&why))?;
-        let at = time_us.map(|time_us| format!(" --at {}", time(time_us))).unwrap_or_default();
+        let records = written.records_at(point, warn).await.map_err(|why| unusable(&why))?;
         // The new cluster may write to this place too.
-        let flags =
-            format!("{at} --origin {}{}", plain(written.cluster), if choice.partial { " --partial" } else { "" });
+        let origin = Some(written.cluster.to_owned());
+        let again = Choice { at: time_us.map(Point::Time), origin, partial: choice.partial, continued: None };
         let (place, disagreements) = (folder.name.clone(), Vec::new());
-        Self { place, flags, file: None, machines, lost, others, records, horizon, disagreements }.unless_empty(prefix)
+        Self { place, again, file: None, machines, lost, others, records, horizon, disagreements }.unless_empty(prefix)
     }
 
-    fn unless_empty(self, prefix: &str) -> Result<Self, Failure> {
+    fn unless_empty(self, prefix: &str) -> Result<Self, Error> {
         if self.machines.is_empty() {
             let which = if prefix.is_empty() { String::new() } else { format!(" of {prefix}*") };
             let place = input::name(&self.place);
@@ -263,7 +247,7 @@ impl Plan {
                     " that can be restored as of that point: `telegraft backup list` shows the machines, and their times in UTC"
                 }
             };
-            return Err(Failure::refused(format!("{place} has no machine{which}{advice}")));
+            return Err(Error::refused(format!("{place} has no machine{which}{advice}")));
         }
         Ok(self)
     }
@@ -273,22 +257,12 @@ impl Plan {
         let (planned, lost) = (self.machines.iter().map(|one| &one.name), self.lost.iter().map(|(name, _)| name));
         planned.chain(lost).chain(&self.others).map(String::as_str)
     }
-
-    /// The command that restores the same, with these further flags.
-    pub fn command(&self, flags: &str) -> String {
-        format!("telegraft restore {}{}{flags}", quoted(&self.place), self.flags)
-    }
-
-    /// Like [`Self::command`], for a host that is in no cluster yet.
-    pub fn init_command(&self, flags: &str) -> String {
-        format!("telegraft cluster init --from {}{}{flags}", quoted(&self.place), self.flags)
-    }
 }
 
 /// Finds the way to a point in the files of a machine, which `pasts` has for each of its names.
-async fn plan_one(tenure: Tenure, pasts: Vec<(&str, Past)>, point: Point) -> Result<Planned, Failure> {
+async fn plan_one(tenure: Tenure, pasts: Vec<(&str, Past)>, point: Point) -> Result<Planned, Error> {
     let index = pasts.iter().map(|(_, past)| past.newest_index()).max().unwrap_or(0);
-    let mut found = Err(Failure::refused("it has no backup"));
+    let mut found = Err(Error::refused("it has no backup"));
     for (name, past) in pasts {
         // Most machines have had no write since some time before the point.
         let point = if past.ends_before(point).await { Point::Latest } else { point };
@@ -300,19 +274,4 @@ async fn plan_one(tenure: Tenure, pasts: Vec<(&str, Past)>, point: Point) -> Res
     }
     let (Tenure { name, group, replicas, .. }, replay) = (tenure, found?);
     Ok(Planned::new(name, (group, replay.origin().to_owned()), replicas, index, Source::Archive(replay)))
-}
-
-/// The failure of a plan in which the backups of these machines do not lead to the point.
-fn unreachable(lost: &[(String, Failure)]) -> Failure {
-    let reason =
-        |(name, why): &(String, Failure)| format!("\n  {}: {}", plain(name), why.message.replace('\n', "\n  "));
-    let (names, reasons) = (lost.iter().map(|(name, _)| name.as_str()), lost.iter().take(REASONS_MAX).map(reason));
-    let mut failure = Failure::refused(format!(
-        "nothing was restored, because of {}: {}{}\n  what to do: choose another point, or restore the others with --partial",
-        counted(lost.len() as u64, "machine"),
-        some_of(names.clone()),
-        reasons.collect::<String>()
-    ));
-    failure.details["failed"] = names.collect();
-    failure
 }

@@ -6,7 +6,6 @@ use std::{
     path::Path,
 };
 
-use clap::ValueEnum;
 use flate2::{read::MultiGzDecoder, write::GzEncoder};
 
 /// Number of bytes at the beginning of a file by which its format is recognized: one header of a tar archive.
@@ -21,7 +20,7 @@ const OTHERS: [(&[u8], &str, &str); 4] = [
 ];
 
 /// How a file is compressed.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Compression {
     None,
     Gzip,

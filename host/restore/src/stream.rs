@@ -8,12 +8,12 @@ use std::{
     path::Path,
 };
 
-use telegraft_cli_base::{failure::Failure, files::not_read};
 use telegraft_machine::is_cluster_backup;
 
-use super::{
+use crate::{
     compression::Unpacked,
     contents::{Contents, refused},
+    error::{Error, not_read},
 };
 
 /// Bytes that are read at a time.
@@ -26,8 +26,8 @@ const REST_BYTES_MAX: u64 = 1 << 20;
 /// # Errors
 ///
 /// If it cannot be read or copied, or is no usable backup.
-pub fn verify(file: &Path, from: impl Read + 'static, copy: Option<&File>) -> Result<Contents, Failure> {
-    let from = Unpacked::of(from).map_err(|error| not_read(file, &error))?;
+pub fn verify(file: &Path, from: impl Read + 'static, copy: Option<&File>) -> Result<Contents, Error> {
+    let from = Unpacked::of(from).map_err(|error| not_read(file, error))?;
     let of_cluster = is_cluster_backup(&from.head);
     let mut reader = BufReader::with_capacity(BUFFER_BYTES, Copying { file, from, copy, failure: None });
     let contents = Contents::verify(&mut reader, of_cluster);
@@ -40,8 +40,8 @@ pub fn verify(file: &Path, from: impl Read + 'static, copy: Option<&File>) -> Re
 }
 
 /// The failure of writing the temporary file.
-pub fn not_copied(error: &io::Error) -> Failure {
-    Failure::refused(format!(
+pub fn not_copied(error: &io::Error) -> Error {
+    Error::refused(format!(
         "cannot unpack the backup in {}: {error}\n  what to do: name a folder with room for it in the variable TMPDIR",
         env::temp_dir().display()
     ))
@@ -52,7 +52,7 @@ struct Copying<'a> {
     file: &'a Path,
     from: Unpacked,
     copy: Option<&'a File>,
-    failure: Option<Failure>,
+    failure: Option<Error>,
 }
 
 impl Read for Copying<'_> {
@@ -63,7 +63,7 @@ impl Read for Copying<'_> {
                 Err(error) => not_copied(&error),
             },
             Err(error) if error.kind() == io::ErrorKind::Interrupted => return Err(error),
-            Err(error) => not_read(self.file, &self.from.compression.explain(error)),
+            Err(error) => not_read(self.file, self.from.compression.explain(error)),
         };
         self.failure.get_or_insert(failure);
         Err(io::ErrorKind::Other.into())

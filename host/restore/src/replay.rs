@@ -3,25 +3,35 @@
 use std::path::Path;
 
 use anyhow::{Context as _, anyhow, ensure};
-use indicatif::{ProgressBar, ProgressStyle};
 use telegraft_backup::{
     Content,
     names::{Archived, Kept, archive_in, end_of},
     shared::{open_backup, read_module},
 };
-use telegraft_cli_base::{failure::Failure, operation::Operation, streams::stderr_line};
 use telegraft_machine::{
     BadBackup, SavedMachine, Segment, engine_name, inspect_backup, origin_id, read_backup,
     trial::{RollForward, Unconfirmed},
 };
+use telegraft_ports::chain;
 use telegraft_raft::Index;
 use telegraft_wasm::Compiler;
 use tokio::task::spawn_blocking;
 
-use super::{
+use crate::{
+    error::Error,
     file::Backup,
     points::{ARCHIVE_LAG_US, Past, Point, micros},
 };
+
+/// What a replay tells its caller.
+pub enum Progress {
+    /// It begins to do this.
+    Stage(&'static str),
+    /// It has applied this number of entries.
+    Applied(u64),
+    /// It ends with this warning.
+    Warning(String),
+}
 
 /// The files from which a point is restored.
 #[derive(Clone)]
@@ -46,8 +56,8 @@ impl Replay {
     /// # Errors
     ///
     /// If there are none, or the machine is not clear. Says what can be restored.
-    pub async fn plan(folder: &Path, origin: Option<&str>, point: Point) -> Result<Self, Failure> {
-        let mut all = Past::all_in(folder).await.map_err(|why| Failure::usage(format!("{why:#}")))?;
+    pub async fn plan(folder: &Path, origin: Option<&str>, point: Point) -> Result<Self, Error> {
+        let mut all = Past::all_in(folder).await.map_err(|why| Error::usage(format!("{why:#}")))?;
         // Each origin has indexes of its own, and the newest one may be the empty machine of a new cluster.
         let meant: Vec<_> =
             (0..all.len()).filter(|one| origin.is_none_or(|given| names(given, &all[*one].origin))).collect();
@@ -56,7 +66,7 @@ impl Replay {
             for past in &all {
                 message += &past.describe().await;
             }
-            return Err(Failure::usage(message));
+            return Err(Error::usage(message));
         };
         Self::of(all.swap_remove(found), point).await
     }
@@ -66,7 +76,7 @@ impl Replay {
     /// # Errors
     ///
     /// If there are none. Says what can be restored.
-    pub async fn of(past: Past, point: Point) -> Result<Self, Failure> {
+    pub async fn of(past: Past, point: Point) -> Result<Self, Error> {
         match past.way_to(point).await {
             Ok((backup, through)) => Ok(Self { past, point, backup, through, followed: None }),
             Err(why) => Err(refused(&past, point, &why).await),
@@ -76,6 +86,11 @@ impl Replay {
     /// The newest index that the machine is known to have had.
     pub fn newest_index(&self) -> Index {
         self.past.newest_index()
+    }
+
+    /// The number of entries that it applies at most.
+    pub fn entries(&self) -> u64 {
+        self.through - self.backup.index
     }
 
     /// The machine's origin.
@@ -148,11 +163,11 @@ impl Replay {
     /// # Errors
     ///
     /// If it cannot be read.
-    pub async fn backup_alone(&self, newest: Index) -> Result<Option<Content>, Failure> {
+    pub async fn backup_alone(&self, newest: Index) -> Result<Option<Content>, Error> {
         if self.backup.index < newest {
             return Ok(None);
         }
-        Ok(Some(self.beginning().await?))
+        self.beginning().await.map(Some).map_err(|why| Error::refused(chain(&*why)))
     }
 
     /// Computes the state in `folder`, which must be empty. Warns if it has results that no recorded digest confirms, of entries
@@ -165,25 +180,22 @@ impl Replay {
         mut self,
         compiler: Compiler,
         folder: &Path,
-        shows_progress: bool,
-    ) -> Result<RollForward, Failure> {
-        let bar =
-            if shows_progress { ProgressBar::new(self.through - self.backup.index) } else { ProgressBar::hidden() };
-        if let Ok(style) = ProgressStyle::with_template("{msg} {wide_bar} {human_pos}/{human_len} entries") {
-            bar.set_style(style);
-        }
-        let operation = Operation::repeatable("replaying the archive").with_bar(bar.clone()).counting("entries");
-        let replay = Box::pin(self.apply_all(compiler, folder, &bar));
-        let state = if shows_progress { operation.wait(replay).await } else { replay.await };
-        bar.finish_and_clear();
+        tell: impl Fn(Progress) + Clone + Send + 'static,
+    ) -> Result<RollForward, Error> {
+        let state = Box::pin(self.apply_all(compiler, folder, tell)).await;
         match state {
             Ok(state) => Ok(state),
             Err(why) => Err(refused(&self.past, self.point, &why).await),
         }
     }
 
-    async fn apply_all(&mut self, compiler: Compiler, folder: &Path, bar: &ProgressBar) -> anyhow::Result<RollForward> {
-        bar.set_message("reading the backup");
+    async fn apply_all(
+        &mut self,
+        compiler: Compiler,
+        folder: &Path,
+        tell: impl Fn(Progress) + Clone + Send + 'static,
+    ) -> anyhow::Result<RollForward> {
+        tell(Progress::Stage("reading the backup"));
         let (to, unpacked, from) = (folder.to_owned(), folder.to_owned(), self.backup.index);
         let content = self.beginning().await?;
         let info = content.read(move |backup| read_backup(backup, Some((&to, 0)))).await?;
@@ -194,7 +206,7 @@ impl Replay {
             return Err(self.past.unusable(&self.backup, bad));
         }
         self.followed.map_or(Ok(()), |origin| state.follow_calls(origin))?;
-        bar.set_message("replaying");
+        tell(Progress::Stage("replaying"));
         while state.index() < self.through {
             let segment = self.segment_with(state.index() + 1).await?;
             if let Point::Time(time_us) = self.point
@@ -202,26 +214,25 @@ impl Replay {
             {
                 self.through = later - 1;
             }
-            let (through, bar) = (self.through, bar.clone());
-            let apply = move || state.apply(&segment, through, &|index| bar.set_position(index - from));
+            let (through, tell) = (self.through, tell.clone());
+            let apply = move || state.apply(&segment, through, &|index| tell(Progress::Applied(index - from)));
             state = spawn_blocking(apply).await?.map_err(|stopped| stopped.why)?;
         }
         let unconfirmed = state.unconfirmed().cloned().filter(|_| self.followed.is_none());
         let Some(Unconfirmed { engine, last }) = unconfirmed else { return Ok(state) };
-        bar.set_message("comparing with the recorded results");
+        tell(Progress::Stage("comparing with the recorded results"));
         let ahead = tempfile::tempdir_in(folder).context("cannot make a folder for a copy of the state")?;
         let to = ahead.path().to_owned();
         let (copy, state) = spawn_blocking(move || (state.copy_to(&to), state)).await?;
         if !self.is_confirmed_later(copy?, last).await? {
-            bar.finish_and_clear();
-            stderr_line(format_args!(
-                "warning: the engine [{}] applied the entries up to {last}, and this program has [{}]. The archive has no \
+            tell(Progress::Warning(format!(
+                "the engine [{}] applied the entries up to {last}, and this program has [{}]. The archive has no \
                  digest that confirms the replay after index {}, so the results may differ from those that clients got. \
                  Check the restored data, or restore with the program that has that engine.",
                 engine.escape_debug(),
                 engine_name(),
                 state.confirmed()
-            ));
+            )));
         }
         Ok(state)
     }
@@ -278,9 +289,9 @@ impl Replay {
     }
 }
 
-async fn refused(past: &Past, point: Point, why: &anyhow::Error) -> Failure {
+async fn refused(past: &Past, point: Point, why: &anyhow::Error) -> Error {
     let ranges = past.describe().await;
-    Failure::refused(format!("the state at {point} cannot be restored, and nothing was changed: {why:#}{ranges}"))
+    Error::refused(format!("the state at {point} cannot be restored, and nothing was changed: {why:#}{ranges}"))
 }
 
 /// Computes the state of a machine in a cluster's backup after the entry `through`, or at the end of its log there. `folder` must be

@@ -2,9 +2,10 @@
 
 use std::{io::Read, path::Path};
 
-use telegraft_cli_base::failure::Failure;
 use telegraft_machine::{BackupInfo, BadBackup, ClusterInfo, read_backup, verify_cluster_backup};
 use telegraft_ports::{chain, input};
+
+use crate::error::Error;
 
 /// What a backup contains.
 pub enum Contents {
@@ -33,6 +34,6 @@ impl Contents {
 }
 
 /// The failure of a file that is no usable backup.
-pub fn refused(file: &Path, bad: &BadBackup) -> Failure {
-    Failure::usage(format!("{} is no usable backup: {}", input::name(file), chain(bad)))
+pub fn refused(file: &Path, bad: &BadBackup) -> Error {
+    Error::usage(format!("{} is no usable backup: {}", input::name(file), chain(bad)))
 }

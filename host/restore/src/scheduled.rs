@@ -7,15 +7,11 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use anyhow::{Context as _, bail, ensure};
+use anyhow::{Context as _, ensure};
 use futures::{StreamExt as _, TryStreamExt as _, stream};
 use telegraft_backup::{
     Listed, Location,
     names::{Kept, RECORDS, Recorded, archive_in, machine_in, machine_of, module_file, records_in, segments_after},
-};
-use telegraft_cli_base::{
-    output::{counted, quoted},
-    streams::stderr_line,
 };
 use telegraft_directory::{
     bad_name,
@@ -24,10 +20,13 @@ use telegraft_directory::{
 };
 use telegraft_proto::internal::{ClusterRecords, Tenure};
 
-use super::{
+use crate::{
+    error::{Candidate, Error, Warn, unusable},
     points::{Past, Point, micros, time},
-    put::INTERIM_SUFFIX,
 };
+
+/// The end of the name that a machine has until it replaces another one.
+pub const INTERIM_SUFFIX: &str = ".restored";
 
 /// Number of folders that are listed at a time.
 pub const LISTED_AT_ONCE: usize = 16;
@@ -103,15 +102,15 @@ impl Folder {
     /// # Errors
     ///
     /// If the cluster is not clear, or its newest records cannot be used.
-    pub async fn of_cluster(&self, origin: Option<&str>) -> anyhow::Result<Written<'_>> {
+    pub async fn of_cluster(&self, origin: Option<&str>) -> Result<Written<'_>, Error> {
         let is_meant = |id: &str| origin.map_or(self.clusters.len() == 1, |origin| origin.starts_with(id));
         let Some((cluster, backups)) = self.clusters.iter().find(|(id, _)| is_meant(id)) else {
-            let lines: String = self.clusters.iter().map(|(id, backups)| describe(id, backups)).collect();
-            bail!("choose among the clusters with backups in {}, by --origin:{lines}", quoted(&self.name));
+            let all = self.clusters.iter().map(|(id, backups)| describe(id, backups)).collect();
+            return Err(Error::WhichCluster(self.name.clone(), all));
         };
         let files = Recorded::all_of(&self.recorded, cluster);
         let records = match files.last() {
-            Some(newest) => Some(self.read(newest).await?),
+            Some(newest) => Some(self.read(newest).await.map_err(|why| unusable(&why))?),
             None => None,
         };
         Ok(Written { folder: self, cluster, backups, files, records })
@@ -129,11 +128,10 @@ impl Folder {
     }
 }
 
-/// A line about a cluster, by which people can recognize it.
-fn describe(cluster: &str, backups: &Backups) -> String {
+/// What people can recognize a cluster by.
+fn describe(cluster: &str, backups: &Backups) -> Candidate {
     let taken = || backups.values().flat_map(BTreeMap::values).flatten().map(|kept| micros(kept.taken));
-    let span = taken().min().zip(taken().max()).map(|(from, to)| format!(", from {} to {}", time(from), time(to)));
-    format!("\n  {cluster} has backups of {}{}", counted(backups.len() as u64, "machine"), span.unwrap_or_default())
+    Candidate { cluster: cluster.to_owned(), machines: backups.len() as u64, span_us: taken().min().zip(taken().max()) }
 }
 
 impl Written<'_> {
@@ -226,12 +224,12 @@ impl Written<'_> {
     /// # Errors
     ///
     /// If a file cannot be used.
-    pub async fn records_at(&self, point: Point) -> anyhow::Result<Option<ClusterRecords>> {
+    pub async fn records_at(&self, point: Point, warn: Warn) -> anyhow::Result<Option<ClusterRecords>> {
         let (Some(mut saved), Some(oldest)) = (self.records.clone(), self.files.first()) else { return Ok(None) };
         if let Point::Time(time_us) = point {
             let then = self.files.iter().rev().find(|file| file.since_us <= time_us).unwrap_or_else(|| {
-                stderr_line(format_args!(
-                    "warning: the records of that time are no longer kept. Templates, settings of prefixes, default limits and \
+                warn(&format!(
+                    "the records of that time are no longer kept. Templates, settings of prefixes, default limits and \
                      webhooks are those of {}",
                     time(oldest.since_us)
                 ));
@@ -249,7 +247,7 @@ impl Written<'_> {
             match read.await {
                 Ok(bytes) => saved.modules.push(bytes),
                 // A machine may have it, and the other records do not need it.
-                Err(why) => stderr_line(format_args!("warning: the module of a template cannot be used: {why:#}")),
+                Err(why) => warn(&format!("the module of a template cannot be used: {why:#}")),
             }
         }
         Ok(Some(saved))
@@ -280,7 +278,8 @@ mod tests {
         }
         assert!(Folder::open(&root.path().join("main")).await.unwrap().is_none());
         let folder = Folder::open(root.path()).await.unwrap().unwrap();
-        assert!(folder.of_cluster(Some("ffffffff")).await.is_err_and(|why| why.to_string().contains("0a1b2c3d has")));
+        let unknown = folder.of_cluster(Some("ffffffff")).await;
+        assert!(matches!(unknown, Err(Error::WhichCluster(_, all)) if all[0].cluster == "0a1b2c3d"));
         let written = folder.of_cluster(None).await.unwrap();
         let names = |time_us| {
             written.machines(time_us).iter().map(|one| format!("{} {}", one.name, one.group)).collect::<Vec<_>>()

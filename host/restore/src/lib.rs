@@ -1,0 +1,25 @@
+//! Plans restores, and computes their states on this computer, from backups and archived logs. It calls no cluster, and prints
+//! nothing: the caller sends the states and the records, and shows the progress, warnings and errors.
+//!
+//! | modules | own |
+//! |---|---|
+//! | [`mod@file`], [`contents`], [`stream`], [`compression`] | reading and checking a backup |
+//! | [`points`], [`scheduled`] | the scheduled backups of one machine, and of a whole cluster |
+//! | [`plan`], [`records`] | the machines and the records that a restore begins with |
+//! | [`moment`] | the state at which machines agree about the calls between them |
+//! | [`replay`], [`scratch`] | the state at a point, and its temporary files |
+
+#![forbid(unsafe_code)]
+
+pub mod compression;
+pub mod contents;
+pub mod error;
+pub mod file;
+pub mod moment;
+pub mod plan;
+pub mod points;
+pub mod records;
+pub mod replay;
+pub mod scheduled;
+pub mod scratch;
+pub mod stream;

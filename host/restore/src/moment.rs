@@ -1,0 +1,214 @@
+//! Takes the machines of a plan to one moment of the calls between them. [`Moment`] decides; this file gets it their states.
+
+use std::{collections::BTreeMap, time::SystemTime};
+
+use futures::{StreamExt as _, stream};
+use telegraft_backup::Content;
+use telegraft_machine::{
+    Ledger, inspect_backup, origin_beside, origin_id, read_backup,
+    trial::{Disagreement, Discord, Moment, Party, Timeline},
+};
+use telegraft_wasm::Compiler;
+
+use crate::{
+    error::{Error, unusable},
+    file::Backup,
+    plan::{Plan, Planned, Source},
+    points::micros,
+    replay,
+    scratch::scratch,
+};
+
+/// Number of machines that are replayed at a time. Each needs space for a copy of its data.
+const AT_ONCE: usize = 4;
+
+/// Maximum number of times that a machine's replay begins with an earlier backup.
+const EARLIER_BACKUPS_MAX: usize = 2;
+
+/// What [`align`] tells its caller.
+pub enum Progress {
+    /// It is done with reading one more machine.
+    ReadOne,
+    /// It has read each machine once.
+    ReadAll,
+    /// The calls of this machine cannot be compared.
+    Unreadable(String, Error),
+}
+
+/// What [`align`] has found.
+pub struct Aligned {
+    /// The machines at their common moment.
+    pub moment: Moment,
+    /// What they still disagree about.
+    pub left: Vec<Disagreement>,
+    /// Those that leave out their last entries.
+    pub shortened: Vec<Shortened>,
+}
+
+/// A machine that ends before its archive does.
+pub struct Shortened {
+    /// Its name.
+    pub name: String,
+    /// The number of entries that it leaves out.
+    pub entries: u64,
+    /// Its time before these, in microseconds since the Unix epoch.
+    pub from_us: u64,
+}
+
+/// Lets the planned machines end at the newest moment that they have in common, and with those that were `restored` before. Returns what
+/// that leaves out, and what it cannot mend.
+pub async fn align(
+    plan: &mut Plan,
+    compiler: &Compiler,
+    restored: BTreeMap<String, Ledger>,
+    tell: &dyn Fn(Progress),
+) -> Aligned {
+    let (file, horizon) = (plan.file.as_ref(), &plan.horizon);
+    let parties = stream::iter(&plan.machines).map(async |machine| {
+        let party = match restored.get(&machine.name) {
+            Some(ledger) => running(machine.name.clone(), vec![id_of(machine)], ledger.clone()),
+            None => party_of(machine, file, compiler, horizon.complete_us, tell).await,
+        };
+        tell(Progress::ReadOne);
+        party
+    });
+    let mut moment = Moment { parties: parties.buffered(AT_ONCE).collect().await };
+    tell(Progress::ReadAll);
+    let ends: Vec<u64> = moment.parties.iter().map(|party| party.timeline.index()).collect();
+    add_missing(&mut moment, plan);
+
+    for _ in 0..EARLIER_BACKUPS_MAX {
+        begin_earlier(plan, &mut moment, compiler, tell).await;
+    }
+    let (left, former_names) = (moment.settle(), moment.former_names());
+
+    let mut shortened = Vec::new();
+    for (((machine, party), end), names) in plan.machines.iter_mut().zip(&moment.parties).zip(ends).zip(former_names) {
+        let index = party.timeline.index();
+        match &mut machine.source {
+            Source::File(_) => machine.index = machine.index.max(index),
+            Source::Archive(replay) if (1..end).contains(&index) => {
+                replay.end_at(index);
+                shortened.push(Shortened {
+                    name: machine.name.clone(),
+                    entries: end - index,
+                    from_us: party.timeline.time_us(),
+                });
+            }
+            Source::Archive(_) => {}
+        }
+        (machine.timeline, machine.former_names) = (party.timeline.without_past(), names);
+    }
+    Aligned { moment, left, shortened }
+}
+
+/// Replays those machines from an earlier backup whose newest one is ahead of the archives of others.
+async fn begin_earlier(plan: &mut Plan, moment: &mut Moment, compiler: &Compiler, tell: &dyn Fn(Progress)) {
+    let mut ahead = BTreeMap::<usize, bool>::new();
+    for one in moment.settle().into_iter().filter(|one| one.discord != Discord::MaybeNotGiven) {
+        *ahead.entry(one.ahead_and_behind().0).or_default() |= !one.is_guessed;
+    }
+    for (at, is_sure) in ahead {
+        if let Some(machine) = plan.machines.get_mut(at).filter(|_| moment.parties[at].timeline.index() > 0)
+            && let Source::Archive(replay) = &mut machine.source
+            // The backup may be ahead of the machine's own archive too.
+            && (replay.begin_earlier() || (is_sure && replay.end_before_backup()))
+        {
+            moment.parties[at] = party_of(machine, None, compiler, plan.horizon.complete_us, tell).await;
+        }
+    }
+}
+
+/// A running machine as a party.
+pub fn running(name: String, origins: Vec<u64>, ledger: Ledger) -> Party {
+    let timeline = Timeline::of_ledger(ledger, micros(SystemTime::now()));
+    Party { name, origins, timeline, complete_us: u64::MAX, is_missing: false }
+}
+
+/// A planned machine as a party. One that cannot be read takes no part, and fails when it is restored.
+async fn party_of(
+    machine: &Planned,
+    file: Option<&Backup>,
+    compiler: &Compiler,
+    complete_us: u64,
+    tell: &dyn Fn(Progress),
+) -> Party {
+    let name = machine.name.clone();
+    match timeline_of(machine, file, compiler).await {
+        Ok(timeline) => Party { name, origins: vec![id_of(machine)], timeline, complete_us, is_missing: false },
+        Err(why) => {
+            tell(Progress::Unreadable(name, why));
+            Party::default()
+        }
+    }
+}
+
+/// The number by which the other machines of a plan know one.
+pub fn id_of(machine: &Planned) -> u64 {
+    if machine.origin.is_empty() { machine.group } else { origin_id(&machine.origin) }
+}
+
+/// Replays a machine, if it has exchanged calls.
+async fn timeline_of(machine: &Planned, file: Option<&Backup>, compiler: &Compiler) -> Result<Timeline, Error> {
+    let failed = |why: anyhow::Error| unusable(&why);
+    let folder = scratch()?;
+    let mut state = match (&machine.source, file) {
+        (Source::File(saved), Some(file)) if saved.logs.is_empty() => {
+            return of_backup(file.content_of(Some(saved))).await;
+        }
+        (Source::File(saved), Some(file)) => {
+            replay::of_file((file, saved), u64::MAX, (compiler.clone(), folder.path()), true).await.map_err(failed)?
+        }
+        (Source::File(_), None) => return Err(Error::refused("the backup is not open")),
+        (Source::Archive(replay), _) => {
+            let backup = replay.beginning().await.map_err(failed)?;
+            match replay.log_exchanges_calls().await.map_err(failed)? {
+                None => return of_backup(backup).await,
+                Some(false) if has_none(&backup).await? => return Ok(Timeline::default()),
+                Some(_) => replay.following().run(compiler.clone(), folder.path(), |_| {}).await?,
+            }
+        }
+    };
+    Ok(state.take_timeline())
+}
+
+/// Whether a backup says that its machine has never exchanged a call.
+async fn has_none(backup: &Content) -> Result<bool, Error> {
+    let info = backup.clone().read(inspect_backup).await.map_err(|why| unusable(&why))?;
+    Ok(info.is_ok_and(|info| info.exchanges_calls == Some(false)))
+}
+
+/// The timeline of the state in a backup.
+///
+/// # Errors
+///
+/// If it cannot be unpacked or read.
+pub async fn of_backup(backup: Content) -> Result<Timeline, Error> {
+    if has_none(&backup).await? {
+        return Ok(Timeline::default());
+    }
+    let folder = scratch()?;
+    let read = move |backup| {
+        read_backup(backup, Some((folder.path(), 0)))?;
+        anyhow::Ok(Timeline::of_folder(folder.path())?)
+    };
+    backup.read(read).await.and_then(|timeline| timeline).map_err(|why| unusable(&why))
+}
+
+/// Adds the machines that have exchanged calls with the parties, but came too late for the backups.
+fn add_missing(moment: &mut Moment, plan: &Plan) {
+    let (Some(any), horizon) = (plan.machines.first().map(id_of), &plan.horizon) else { return };
+    for origin in moment.peers() {
+        let group = origin & u64::from(u32::MAX);
+        if origin == origin_beside(any, group) && (group > horizon.last_group || horizon.unsaved.contains(&group)) {
+            let (name, complete_us) = (format!("a machine without a backup (group {group})"), horizon.time_us);
+            moment.parties.push(Party {
+                name,
+                origins: vec![origin],
+                complete_us,
+                is_missing: true,
+                ..Party::default()
+            });
+        }
+    }
+}
