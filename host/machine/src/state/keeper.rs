@@ -1,19 +1,15 @@
 //! [`Keeper`] owns a machine's earlier states: its pinned commits, and the states that are kept for rollbacks.
 //!
 //! An activation does not wait until its state is written. It pins the last commit, and syncs that commit's position to a
-//! [file](kept_files). A thread then takes the state, and removes the file. The pin keeps all later commits in the WAL, so after
-//! a crash the database still has the state, and it is pinned again before anything else opens the database.
+//! [file](kept_files). A queued job then takes the state, and removes the file. The pin keeps all later commits in the WAL, so
+//! after a crash the database still has the state, and it is pinned again before anything else opens the database.
 
 use std::{
     collections::BTreeMap,
     fs::{self, File},
     io,
     path::{Path, PathBuf},
-    sync::{
-        Arc, Weak,
-        atomic::{AtomicUsize, Ordering::Relaxed},
-    },
-    thread,
+    sync::{Arc, Weak},
     time::{Duration, Instant},
 };
 
@@ -21,7 +17,7 @@ use parking_lot::{Condvar, Mutex, MutexGuard};
 use telegraft_ports::{FaultKind, MachineFault, chain};
 use telegraft_raft::Index;
 use telegraft_sqlite::{
-    Background, Database, Position, THREAD_STACK_BYTES, checksums, fault,
+    Background, Database, Position, checksums, fault,
     files::{file_fault, remove_database, sync_dir},
     on_large_stack,
 };
@@ -29,6 +25,7 @@ use telegraft_states::{EXTENSION, Effort, Image, Opened, Pinned, Plain, Store, W
 
 use super::{
     kept_files::{self, PINNED},
+    queue::Queue,
     schema::{self, DATABASE_FILE},
 };
 use crate::options::MachineOptions;
@@ -41,12 +38,15 @@ const OPENED_FOLDER: &str = "opened";
 const RETRY_PAUSE: Duration = Duration::from_secs(5);
 /// Time without a step after which operators are told.
 const STEP_TIME_MAX: Duration = Duration::from_secs(20);
-/// While so many threads write states, as in a rollout, an activation waits for its own. Small machines begin with that earlier.
+/// Threads that write states. So many that a few large or stalled machines hold up no others.
 const THREADS_MAX: usize = 32;
+/// While so many are busy, an activation writes a state of up to [`SMALL_BYTES`] itself. Each pin holds a connection with its
+/// files, and a rollout over thousands of small machines would add them faster than they end.
 const SMALL_THREADS_MAX: usize = 4;
 const SMALL_BYTES: u64 = 4 << 20;
 
-static THREADS: AtomicUsize = AtomicUsize::new(0);
+/// Has one valid job for each machine with unwritten states.
+static QUEUE: Queue = Queue::new("tg-keep", THREADS_MAX);
 
 pub(crate) struct Keeper {
     dir: PathBuf,
@@ -65,10 +65,15 @@ pub(crate) struct Keeper {
 #[derive(Default)]
 struct Unwritten {
     states: BTreeMap<Index, Arc<Pinned>>,
-    has_thread: bool,
-    /// Why its last attempt has failed.
+    /// The number of the newest job in [`QUEUE`]. Earlier ones do nothing.
+    job: u64,
+    /// Bytes of the disk that must stay free.
+    left: u64,
+    /// The state that a thread is writing.
+    writing: Option<Index>,
+    /// Why the last attempt at the first state has failed.
     failure: Option<MachineFault>,
-    /// When it has last ended a step.
+    /// When that thread has last ended a step.
     stepped: Option<Instant>,
 }
 
@@ -143,13 +148,14 @@ impl Keeper {
         self.pins.lock().iter().any(|pin| pin.strong_count() > 0)
     }
 
-    /// Ends all pins, and the thread.
+    /// Ends all pins, and waits until no thread writes. It does not wait for a job that is only queued.
     pub(crate) fn end_pins(&self) {
         let mut unwritten = self.unwritten.lock();
         self.pins.lock().drain(..).filter_map(|pin| pin.upgrade()).for_each(|pin| pin.end());
         unwritten.states.clear();
+        unwritten.failure = None;
         self.changed.notify_all();
-        self.changed.wait_while(&mut unwritten, |unwritten| unwritten.has_thread);
+        self.changed.wait_while(&mut unwritten, |unwritten| unwritten.writing.is_some());
     }
 }
 
@@ -181,8 +187,7 @@ impl Keeper {
             if !options.shares_chunks() {
                 return Plain::write(&*pinned, &path, &mut Effort::at_once());
             }
-            let threads_max = if pinned.bytes() <= SMALL_BYTES { SMALL_THREADS_MAX } else { THREADS_MAX };
-            if options.host.is_none() || THREADS.load(Relaxed) >= threads_max {
+            if options.host.is_none() || (pinned.bytes() <= SMALL_BYTES && QUEUE.busy_threads() >= SMALL_THREADS_MAX) {
                 return self.write(at, &pinned, &mut Effort::at_once());
             }
             let path = path.with_extension(PINNED);
@@ -246,49 +251,56 @@ impl Keeper {
     ) -> Result<(), MachineFault> {
         // The state may use most of the reserve: until it is written, the WAL only grows.
         let left = options.host.as_ref().map_or(0, |host| host.left_by_trials() / 4).max(SPACE_LEFT_BYTES / 2);
-        let (keeper, mut unwritten) = (self.clone(), self.unwritten.lock());
+        let (keeper, mut unwritten) = (Arc::downgrade(self), self.unwritten.lock());
+        let job = unwritten.job + 1;
         unwritten.states.insert(at, pinned);
-        if !unwritten.has_thread {
-            let thread = thread::Builder::new().name("tg-keep".to_owned()).stack_size(THREAD_STACK_BYTES);
-            let no_thread =
-                |e| MachineFault::new("no thread can be started").of_kind(FaultKind::Exhausted).caused_by(e);
-            thread.spawn(move || keeper.write_all(left)).map_err(no_thread)?;
-            THREADS.fetch_add(1, Relaxed);
-            unwritten.has_thread = true;
-        }
+        unwritten.left = left;
+        let no_thread = |e| MachineFault::new("no thread can be started").of_kind(FaultKind::Exhausted).caused_by(e);
+        QUEUE.add(move || keeper.upgrade()?.take_turn(job)).map_err(no_thread)?;
+        unwritten.job = job;
         Ok(())
     }
 
-    fn write_all(&self, left: u64) {
-        let mut unwritten = self.unwritten.lock();
-        while let Some((at, pinned)) = unwritten.states.first_key_value().map(|(at, pinned)| (*at, pinned.clone())) {
-            let begun = Instant::now();
+    /// Runs a job of the queue. Returns the pause before its next turn, if states are left.
+    fn take_turn(&self, job: u64) -> Option<Duration> {
+        let (begun, mut unwritten) = (Instant::now(), self.unwritten.lock());
+        if unwritten.job != job {
+            return None;
+        }
+        self.write_all(&mut unwritten);
+        (!unwritten.states.is_empty()).then(|| RETRY_PAUSE.max(begun.elapsed()))
+    }
+
+    /// Writes states until none is left or one fails, unless another thread is doing so.
+    fn write_all(&self, unwritten: &mut MutexGuard<'_, Unwritten>) {
+        while unwritten.writing.is_none()
+            && let Some((at, pinned)) = unwritten.states.first_key_value().map(|(at, pinned)| (*at, pinned.clone()))
+        {
+            let left = unwritten.left;
             let stop = || {
                 self.unwritten.lock().stepped = Some(Instant::now());
                 pinned.has_ended()
             };
             let write = || self.write(at, &pinned, &mut Effort::in_background(left, &stop));
-            unwritten.failure = MutexGuard::unlocked(&mut unwritten, write).err().filter(|_| !pinned.has_ended());
+            unwritten.writing = Some(at);
+            let failure = MutexGuard::unlocked(unwritten, write).err().filter(|_| !pinned.has_ended());
+            unwritten.writing = None;
+            unwritten.stepped = None;
             self.changed.notify_all();
-            if let Some(fault) = &unwritten.failure {
+            if let Some(fault) = &failure {
                 tracing::warn!(dir = %self.dir.display(), at, error = %chain(fault), "a state cannot be kept for a rollback yet");
             }
             // After damage, the next snapshot finds the state missing, and the machine is rebuilt.
-            if unwritten
-                .failure
-                .as_ref()
-                .is_some_and(|fault| fault.kind != FaultKind::Damaged || self.give_up(at).is_err())
-            {
-                self.changed.wait_for(&mut unwritten, RETRY_PAUSE.max(begun.elapsed()));
-            } else if unwritten.states.remove(&at).is_some() && pinned.has_ended() {
+            unwritten.failure = failure.filter(|fault| fault.kind != FaultKind::Damaged || self.give_up(at).is_err());
+            if unwritten.failure.is_some() {
+                return;
+            }
+            if unwritten.states.remove(&at).is_some() && pinned.has_ended() {
                 // It is no longer wanted, but may just have got its file. After a failure, the next start removes that.
                 let _ = kept_files::remove(&self.dir, at);
                 self.store.note_garbage();
             }
         }
-        *unwritten = Unwritten::default();
-        THREADS.fetch_sub(1, Relaxed);
-        self.changed.notify_all();
     }
 
     /// Removes a state's position. That must not outlive its pin while the writer is open: later pages would be mixed into it.
@@ -315,10 +327,14 @@ impl Keeper {
         Some(format!("the state for a rollback cannot be written yet, so the database's write-ahead log grows: {why}"))
     }
 
-    /// Waits until all kept states have their files, or one cannot be written.
+    /// Waits until all kept states have their files, or one cannot be written. Writes those that are only queued, so it never
+    /// waits for other machines.
     pub(crate) fn wait(&self) -> Result<(), MachineFault> {
         let mut unwritten = self.unwritten.lock();
-        self.changed.wait_while(&mut unwritten, |unwritten| unwritten.has_thread && unwritten.failure.is_none());
+        self.changed.wait_while(&mut unwritten, |unwritten| unwritten.writing.is_some() && unwritten.failure.is_none());
+        if unwritten.failure.is_none() {
+            self.write_all(&mut unwritten);
+        }
         unwritten.failure.clone().map_or(Ok(()), Err)
     }
 
@@ -329,8 +345,15 @@ impl Keeper {
 
     /// Removes the kept states of all activations but `wanted`. Their chunks are freed later.
     pub(crate) fn remove_others(&self, wanted: &[Index]) -> Result<(), MachineFault> {
-        self.unwritten.lock().states.iter().filter(|(at, _)| !wanted.contains(at)).for_each(|(_, pinned)| pinned.end());
-        self.changed.notify_all();
+        let mut unwritten = self.unwritten.lock();
+        unwritten.states.iter().filter(|(at, _)| !wanted.contains(at)).for_each(|(_, pinned)| pinned.end());
+        if unwritten.states.keys().next().is_some_and(|first| !wanted.contains(first)) {
+            unwritten.failure = None;
+        }
+        // The thread that writes a state removes it.
+        let writing = unwritten.writing;
+        unwritten.states.retain(|at, _| wanted.contains(at) || writing == Some(*at));
+        drop(unwritten);
         let mut others = kept_files::all_in(&self.dir)?.into_iter().filter(|(at, _)| !wanted.contains(at));
         others.try_for_each(|(_, path)| remove_database(&path)).inspect(|()| self.store.note_garbage())
     }

@@ -14,6 +14,7 @@ pub(crate) mod live;
 pub(crate) mod marks;
 pub(crate) mod module_needs;
 pub(crate) mod published;
+mod queue;
 pub(crate) mod receipts;
 pub(crate) mod record;
 pub(crate) mod schema;
