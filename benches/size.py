@@ -23,7 +23,7 @@ from pathlib import Path
 
 from healing import Cluster, Json, until
 
-STEPS = ("snapshot", "deploy", "dry-run", "migration", "disk", "replica", "backup", "restore")
+STEPS = ("snapshot", "deploy", "dry-run", "migration", "rollback", "disk", "replica", "backup", "restore")
 MB = 1_000_000
 FEW_ROWS = 5
 # The data of one entry while the machine is filled.
@@ -249,6 +249,20 @@ def measure_changes(machine: Machine, steps: list[str], rows: int) -> None:
         machine.migrations -= 1
 
 
+def measure_rollback(machine: Machine, rows: int) -> None:
+    """Discards a migration, and a later change of so many rows. The next snapshot shows whether chunks are still shared."""
+    hosts = machine.hosts
+    machine.build(migrates=True)
+    hosts.ask("module activate app.wasm")
+    machine.change(rows)
+    machine.settle()
+    with hosts.measured("rollback", changed_rows=rows):
+        hosts.ask("module rollback --discard-since-activation --yes")
+    machine.migrations -= 1
+    with hosts.measured("snapshot after rollback", changed_rows=rows):
+        hosts.ask("machine snapshot")
+
+
 def measure_replica(machine: Machine) -> None:
     """A second host joins. `written_mb` has what the first one sends."""
     hosts, snapshot = machine.hosts, machine.hosts.ask("machine snapshot")
@@ -296,6 +310,9 @@ def measure_size(machine: Machine, steps: list[str]) -> None:
         machine.migrate("empty")
         hosts.ask("machine drop empty --yes")
         machine.migrate("main", has_snapshot=False)
+    if "rollback" in steps:
+        for rows in machine.changes():
+            measure_rollback(machine, rows)
     if "deploy" in steps:
         # The first deployment also creates the project.
         machine.build(migrates=False)

@@ -71,7 +71,7 @@ fn body_hash(body: &Body) -> CallHash {
         Body::RunSql(entry) => call_hash(&[b"sql", &entry.encode_to_vec()]),
         Body::InheritSettings(entry) => call_hash(&[b"inherit", &entry.encode_to_vec()]),
         Body::Rollback(rollback) => {
-            let asked = Rollback { engine: String::new(), limits_grow: false, ..rollback.clone() };
+            let asked = Rollback { engine: String::new(), limits_grow: false, compares: false, ..rollback.clone() };
             call_hash(&[b"rollback", &asked.encode_to_vec()])
         }
         Body::Remove(remove) => call_hash(&[b"remove", &remove.encode_to_vec()]),

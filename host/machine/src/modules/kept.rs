@@ -6,19 +6,22 @@
 
 use std::path::Path;
 
-use rusqlite::{Connection, OpenFlags, limits::Limit, types::ValueRef};
+use rusqlite::{Connection, OpenFlags, limits::Limit};
 use telegraft_ports::{Cause, Ended};
-use telegraft_sqlite::{SQL_BYTES_MAX, copy_offsets, fault, is_guests, is_without_rowid, quote};
+use telegraft_sqlite::{SQL_BYTES_MAX, copy_offsets, fault, is_guests, quote};
+
+use super::differences::{Staying, edit_schema, execute, for_each_row, written_columns};
 
 /// SQLite's own maximum length of a statement's text, in bytes.
 pub(crate) const SQL_BYTES_HOST: i32 = 1_000_000_000;
 
 /// Replaces the guest's tables in `conn`, and the schema versions of all module names, by those of the file `from`, in
-/// the open transaction. Foreign keys must be off.
+/// the open transaction. Foreign keys must be off. If it `compares`, tables and indexes stay where they can, and only
+/// their [differences](super::differences) are written.
 ///
 /// If a table's rows cannot be written again (a generated column cannot be computed), the cause is the guest's schema,
 /// the same on every replica, so it is a rejection.
-pub(crate) fn put_back(conn: &Connection, from: &Path) -> Result<(), Ended> {
+pub(crate) fn put_back(conn: &Connection, from: &Path, compares: bool) -> Result<(), Ended> {
     let put_back = || -> rusqlite::Result<()> {
         // The constraints held when the rows were written. Those that depend on the time may not hold now.
         conn.pragma_update(None, "ignore_check_constraints", true)?;
@@ -26,9 +29,17 @@ pub(crate) fn put_back(conn: &Connection, from: &Path) -> Result<(), Ended> {
         conn.set_limit(Limit::SQLITE_LIMIT_SQL_LENGTH, SQL_BYTES_HOST)?;
         let flags = OpenFlags::SQLITE_OPEN_READ_ONLY | OpenFlags::SQLITE_OPEN_NO_MUTEX;
         let kept = Connection::open_with_flags(from, flags)?;
-        drop_all(conn)?;
-        let objects = objects(&kept)?;
-        for Object { name, sql, .. } in objects.iter().filter(|object| object.kind == "table") {
+        // Otherwise each lookup would lock the file.
+        kept.execute_batch("BEGIN")?;
+        let (objects, present) = (objects(&kept)?, objects(conn)?);
+        let staying = if compares { staying_tables(&kept, &objects, &present)? } else { Vec::new() };
+        let stays = |object: &Object| {
+            let is_same_index = || object.kind == "index" && objects.contains(object) && present.contains(object);
+            staying.iter().any(|table| table.name == object.table) && (object.kind == "table" || is_same_index())
+        };
+        drop_all(conn, &Vec::from_iter(present.iter().filter(|object| !stays(object))))?;
+        staying.iter().try_for_each(|table| table.restore(&kept, conn))?;
+        for Object { name, sql, .. } in objects.iter().filter(|object| object.kind == "table" && !stays(object)) {
             conn.execute_batch(sql)?;
             copy_rows(&kept, conn, name)?;
         }
@@ -43,11 +54,11 @@ pub(crate) fn put_back(conn: &Connection, from: &Path) -> Result<(), Ended> {
         )?;
         // Create indexes, views and triggers after the rows: this is faster, and no trigger acts on restored rows.
         for kind in ["index", "view", "trigger"] {
-            for Object { sql, .. } in objects.iter().filter(|object| object.kind == kind) {
+            for Object { sql, .. } in objects.iter().filter(|object| object.kind == kind && !stays(object)) {
                 conn.execute_batch(sql)?;
             }
         }
-        Ok(())
+        if compares { edit_schema(conn, || put_in_order(conn, &objects)) } else { Ok(()) }
     };
     let done = put_back();
     let again = conn
@@ -63,28 +74,63 @@ pub(crate) fn put_back(conn: &Connection, from: &Path) -> Result<(), Ended> {
 }
 
 /// A table, index, view or trigger.
+#[derive(PartialEq)]
 pub(crate) struct Object {
     pub kind: String,
     pub name: String,
     pub sql: String,
+    /// The table or view that it is, or belongs to.
+    pub table: String,
 }
 
 /// The definitions of the guest's schema, in the order in which they were made.
 pub(crate) fn objects(conn: &Connection) -> rusqlite::Result<Vec<Object>> {
     let mut statement = conn.prepare(
-        "SELECT type, name, sql FROM sqlite_schema WHERE sql IS NOT NULL AND substr(name, 1, 7) <> 'sqlite_' \
+        "SELECT type, name, sql, tbl_name FROM sqlite_schema WHERE sql IS NOT NULL AND substr(name, 1, 7) <> 'sqlite_' \
          AND substr(name, 1, 11) <> '_telegraft_' AND substr(tbl_name, 1, 11) <> '_telegraft_' ORDER BY rowid",
     )?;
-    let rows = statement.query_map([], |row| Ok(Object { kind: row.get(0)?, name: row.get(1)?, sql: row.get(2)? }))?;
+    let rows = statement.query_map([], |row| {
+        Ok(Object { kind: row.get(0)?, name: row.get(1)?, sql: row.get(2)?, table: row.get(3)? })
+    })?;
     rows.collect()
 }
 
-fn drop_all(conn: &Connection) -> rusqlite::Result<()> {
-    let objects = objects(conn)?;
-    // Drop triggers and views first: they may name tables. Indexes are dropped with their tables.
-    for kind in ["trigger", "view", "table"] {
-        for Object { name, .. } in objects.iter().filter(|object| object.kind == kind) {
-            conn.execute_batch(&format!("DROP {kind} main.{}", quote(name)))?;
+/// The tables among the kept `objects` that can be restored in place.
+fn staying_tables<'a>(
+    kept: &Connection,
+    objects: &'a [Object],
+    present: &[Object],
+) -> rusqlite::Result<Vec<Staying<'a>>> {
+    let mut staying = Vec::new();
+    for Object { name, sql, .. } in objects.iter().filter(|object| object.kind == "table") {
+        if let Some(now) = present.iter().find(|now| now.kind == "table" && now.name == *name) {
+            staying.extend(Staying::of(kept, name, sql, &now.sql)?);
+        }
+    }
+    Ok(staying)
+}
+
+/// Gives the definitions the order of `objects`. It decides between equally good indexes, and which foreign key acts first.
+fn put_in_order(conn: &Connection, objects: &[Object]) -> rusqlite::Result<()> {
+    // A table is followed by the indexes of its constraints.
+    let mut select = conn.prepare(
+        "SELECT rowid FROM sqlite_schema WHERE (type = ?1 AND name = ?2) OR (?1 = 'table' AND tbl_name = ?2 AND sql IS NULL) \
+         ORDER BY rowid",
+    )?;
+    let mut to_end =
+        conn.prepare("UPDATE sqlite_schema SET rowid = (SELECT max(rowid) + 1 FROM sqlite_schema) WHERE rowid = ?1")?;
+    for Object { kind, name, .. } in objects {
+        let rows: Vec<i64> = select.query_map([kind, name], |row| row.get(0))?.collect::<Result<_, _>>()?;
+        rows.into_iter().try_for_each(|row| to_end.execute([row]).map(drop))?;
+    }
+    Ok(())
+}
+
+fn drop_all(conn: &Connection, objects: &[&Object]) -> rusqlite::Result<()> {
+    // Drop triggers and views first: they may name tables. An index may be gone with its table.
+    for kind in ["trigger", "view", "table", "index"] {
+        for object in objects.iter().filter(|object| object.kind == kind) {
+            conn.execute_batch(&format!("DROP {kind} IF EXISTS main.{}", quote(&object.name)))?;
         }
     }
     if has_sequences(conn)? {
@@ -112,25 +158,8 @@ pub(crate) fn copy_sequences(from: &Connection, to: &Connection) -> rusqlite::Re
 
 /// Copies the rows of one table, with their row ids where SQL can name these.
 pub(crate) fn copy_rows(from: &Connection, to: &Connection, table: &str) -> rusqlite::Result<()> {
-    let mut columns: Vec<String> = {
-        let mut statement = from.prepare("SELECT name FROM pragma_table_xinfo(?1) WHERE hidden = 0")?;
-        let rows = statement.query_map([table], |row| row.get(0))?;
-        rows.collect::<Result<_, _>>()?
-    };
-    let without_rowid = is_without_rowid(from, table)?;
-    let mut all: Vec<String> = {
-        let mut statement = from.prepare("SELECT name FROM pragma_table_xinfo(?1)")?;
-        let rows = statement.query_map([table], |row| row.get(0))?;
-        rows.collect::<Result<_, _>>()?
-    };
-    all.retain(|name| ["rowid", "_rowid_", "oid"].iter().any(|rowid| rowid.eq_ignore_ascii_case(name)));
-    let free =
-        ["rowid", "_rowid_", "oid"].into_iter().find(|rowid| !all.iter().any(|name| name.eq_ignore_ascii_case(rowid)));
-    // This includes tables in which a column is an alias of the row id: both get the same value.
-    if let (false, Some(rowid)) = (without_rowid, free) {
-        columns.insert(0, rowid.to_owned());
-    }
-    let names = columns.iter().map(|name| quote(name)).collect::<Vec<_>>().join(", ");
+    let columns = written_columns(from, table)?;
+    let names = columns.join(", ");
     let places = (1..=columns.len()).map(|i| format!("?{i}")).collect::<Vec<_>>().join(", ");
     let table = quote(table);
     copy_all(
@@ -142,23 +171,6 @@ pub(crate) fn copy_rows(from: &Connection, to: &Connection, table: &str) -> rusq
 }
 
 fn copy_all(from: &Connection, to: &Connection, select: &str, insert: &str) -> rusqlite::Result<()> {
-    let mut select = from.prepare(select)?;
-    let columns = select.column_count();
     let mut insert = to.prepare(insert)?;
-    let mut rows = select.query([])?;
-    while let Some(row) = rows.next()? {
-        for column in 0..columns {
-            match row.get_ref(column)? {
-                ValueRef::Null => insert.raw_bind_parameter(column + 1, rusqlite::types::Null)?,
-                ValueRef::Integer(i) => insert.raw_bind_parameter(column + 1, i)?,
-                ValueRef::Real(r) => insert.raw_bind_parameter(column + 1, r)?,
-                text @ ValueRef::Text(_) => {
-                    insert.raw_bind_parameter(column + 1, rusqlite::types::ToSqlOutput::Borrowed(text))?
-                }
-                ValueRef::Blob(b) => insert.raw_bind_parameter(column + 1, b)?,
-            }
-        }
-        insert.raw_execute()?;
-    }
-    Ok(())
+    for_each_row(from, select, |row| execute(&mut insert, row))
 }

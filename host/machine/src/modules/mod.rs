@@ -3,6 +3,7 @@
 pub(crate) mod activate;
 pub(crate) mod activations;
 pub(crate) mod catalog;
+mod differences;
 pub(crate) mod engine;
 pub(crate) mod kept;
 pub(crate) mod remove;

@@ -52,7 +52,7 @@ impl Core {
         let lost = batch.meta().commands.saturating_sub(top.commands);
         let schema = catalog::schema_version(self.conn()?, &active.record.name)?;
         let (data, commands_lost) = if rollback.way() == Way::KeptState {
-            self.put_back(batch, &top)?;
+            self.put_back(batch, &top, rollback.compares)?;
             ("kept-state", lost)
         } else if schema == Some(active.record.schema) {
             ("unchanged", 0)
@@ -130,12 +130,12 @@ impl Core {
 
     /// Restores the state kept at the newest activation: the guest's data, alarms and calls, the marks of imports, and all
     /// schema versions.
-    fn put_back(&mut self, batch: &mut Batch, top: &Activation) -> Result<(), Ended> {
+    fn put_back(&mut self, batch: &mut Batch, top: &Activation, compares: bool) -> Result<(), Ended> {
         let opened = self.keeper().open(self.keeper().image(top.at)?)?;
         let database = self.database_mut()?;
         // Call this even after an error: the tables may have been replaced for a moment.
         database.schema_replaced();
-        kept::put_back(database.host(), opened.path())?;
+        kept::put_back(database.host(), opened.path(), compares)?;
         database.schema_replaced();
         let kept = Database::open_reader(opened.path())?;
         batch.live_mut().replace_alarms(self.conn()?, kept.host())?;

@@ -10,6 +10,7 @@ mod checksums;
 mod closing;
 mod context;
 mod deliveries;
+mod differences;
 mod effects;
 mod engines;
 mod failures;

@@ -38,6 +38,9 @@ use crate::{
     records::entries,
 };
 
+/// The feature level from which on a rollback writes only what differs from its kept state.
+const COMPARING_LEVEL: u32 = 12;
+
 /// Number of entries after which a write with a session expires: half of those for which the machine remembers it. The
 /// other half is the margin for the leader's inbox.
 const EXPIRY_ENTRIES: u64 = telegraft_machine::REMEMBERED / 2;
@@ -279,6 +282,9 @@ impl Writes {
         {
             // Both begin at the same feature level.
             *limits_grow = has_origin;
+        }
+        if let Some(Body::Rollback(rollback)) = &mut command.body {
+            rollback.compares = self.host.directory.current().level >= COMPARING_LEVEL;
         }
         let data = Bytes::from(command.encode_to_vec());
         let span = Span::here("propose");

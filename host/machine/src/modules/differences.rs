@@ -1,0 +1,196 @@
+//! Makes a table equal to that of a kept state, and writes only the rows that differ. It reads all rows of both: replicas have
+//! the same rows, but not the same pages, so pages must decide nothing.
+//!
+//! Foreign keys must be off, and the table must have no triggers.
+
+use rusqlite::{
+    Connection, Row, Statement,
+    config::DbConfig,
+    types::{ToSqlOutput, ValueRef},
+};
+use telegraft_sqlite::{is_guests, is_without_rowid, quote};
+
+const ROWID_NAMES: [&str; 3] = ["rowid", "_rowid_", "oid"];
+/// For a moment, the name of the first stored value after the kept columns.
+const SURPLUS: &str = "_telegraft_surplus";
+
+fn names(conn: &Connection, select: &str, table: &str) -> rusqlite::Result<Vec<String>> {
+    conn.prepare(select)?.query_map([table], |row| row.get(0))?.collect()
+}
+
+fn all_columns(conn: &Connection, table: &str) -> rusqlite::Result<Vec<String>> {
+    names(conn, "SELECT name FROM pragma_table_xinfo(?1)", table)
+}
+
+/// A name of the table's row id; `None` if it has no row ids, or columns hide all their names.
+fn rowid_name(conn: &Connection, table: &str) -> rusqlite::Result<Option<&'static str>> {
+    let (all, has_ids) = (all_columns(conn, table)?, !is_without_rowid(conn, table)?);
+    Ok(ROWID_NAMES.into_iter().find(|rowid| has_ids && !all.iter().any(|name| name.eq_ignore_ascii_case(rowid))))
+}
+
+/// The quoted columns that make up a row, after its row id if SQL can name that. An alias of the row id gets the same value.
+pub(super) fn written_columns(conn: &Connection, table: &str) -> rusqlite::Result<Vec<String>> {
+    let columns = names(conn, "SELECT name FROM pragma_table_xinfo(?1) WHERE hidden = 0", table)?;
+    let rowid = rowid_name(conn, table)?.map(quote);
+    Ok(rowid.into_iter().chain(columns.iter().map(|name| quote(name))).collect())
+}
+
+/// A table that need not be dropped.
+pub(super) struct Staying<'a> {
+    pub name: &'a str,
+    /// Its definition in the kept state.
+    sql: &'a str,
+    /// If columns were added since: that definition with [`SURPLUS`], whose default is its place here.
+    probes: Vec<String>,
+}
+
+impl<'a> Staying<'a> {
+    /// Compares a table's definition `sql` in the kept state with the one that it has `now`. Returns `None` if they differ by more
+    /// than added columns, or if SQL cannot name its rows.
+    pub(super) fn of(kept: &Connection, name: &'a str, sql: &'a str, now: &str) -> rusqlite::Result<Option<Self>> {
+        if rowid_name(kept, name)?.is_none() && !is_without_rowid(kept, name)? {
+            return Ok(None);
+        }
+        let table = Staying { name, sql, probes: Vec::new() };
+        if sql == now {
+            return Ok(Some(table));
+        }
+        match table.with_probes(now, all_columns(kept, name)?.len()) {
+            Err(error) if is_refusal(&error) => Ok(None),
+            found => found,
+        }
+    }
+
+    /// Lets SQLite judge, on an empty table: dropping all but the first `columns` must give the kept definition. It drops no key.
+    fn with_probes(mut self, now: &str, columns: usize) -> rusqlite::Result<Option<Self>> {
+        let empty = Connection::open_in_memory()?;
+        empty.execute_batch(now)?;
+        let table = self.name;
+        let alter = |how: String| empty.execute_batch(&format!("ALTER TABLE {} {how}", quote(table)));
+        let definition = || names(&empty, "SELECT sql FROM sqlite_schema WHERE name = ?1", table);
+        for added in all_columns(&empty, table)?.iter().skip(columns).rev() {
+            // An index may use such a word, which means something else without the column.
+            if ROWID_NAMES.iter().chain(&["true", "false"]).any(|word| word.eq_ignore_ascii_case(added)) {
+                return Ok(None);
+            }
+            alter(format!("DROP COLUMN {}", quote(added)))?;
+        }
+        if definition()? != [self.sql] {
+            return Ok(None);
+        }
+        for default in 0..2 {
+            alter(format!("ADD COLUMN {SURPLUS} ANY DEFAULT {default}"))?;
+            self.probes.extend(definition()?);
+            alter(format!("DROP COLUMN {SURPLUS}"))?;
+        }
+        Ok(Some(self))
+    }
+
+    /// Restores the definition and the rows. The table must have no index that the kept state lacks.
+    pub(super) fn restore(&self, kept: &Connection, conn: &Connection) -> rusqlite::Result<()> {
+        let table = format!("main.{}", quote(self.name));
+        let define = |sql: &str| {
+            let update = "UPDATE sqlite_schema SET sql = ?1 WHERE type = 'table' AND name = ?2";
+            edit_schema(conn, || conn.execute(update, [sql, self.name]).map(drop))
+        };
+        // DROP COLUMN would rewrite all rows. Only those must go that store a value for an added column, because the next such
+        // column would show it. The others show the default, whichever that is.
+        for (default, probe) in self.probes.iter().enumerate() {
+            define(probe)?;
+            conn.execute_batch(&format!("DELETE FROM {table} WHERE {SURPLUS} IS NOT {default}"))?;
+        }
+        if !self.probes.is_empty() {
+            define(self.sql)?;
+        }
+        let columns = written_columns(kept, self.name)?;
+        let (key, list) = (self.key(kept, &columns)?, columns.join(", "));
+        let all = format!("SELECT {list} FROM {table} NOT INDEXED");
+        // All deletions come first, so that no restored row meets its unique value in another one. A query's current row may be
+        // deleted (<https://www.sqlite.org/isolation.html>).
+        let mut find = kept.prepare(&format!("SELECT {list} FROM {table} WHERE {key}"))?;
+        let mut delete = conn.prepare(&format!("DELETE FROM {table} WHERE {key}"))?;
+        for_each_row(conn, &all, |row| {
+            bind(&mut find, row)?;
+            let is_kept = find.raw_query().next()?.map_or(Ok(false), |old| are_same(old, row, columns.len()))?;
+            if is_kept { Ok(()) } else { execute(&mut delete, row) }
+        })?;
+        let places = vec!["?"; columns.len()].join(", ");
+        let mut find = conn.prepare(&format!("SELECT 1 FROM {table} WHERE {key}"))?;
+        let mut insert = conn.prepare(&format!("INSERT OR ABORT INTO {table}({list}) VALUES ({places})"))?;
+        for_each_row(kept, &all, |row| {
+            bind(&mut find, row)?;
+            let is_there = find.raw_query().next()?.is_some();
+            if is_there { Ok(()) } else { execute(&mut insert, row) }
+        })
+    }
+
+    /// The condition that finds one row, if the values of its `columns` are the parameters.
+    fn key(&self, kept: &Connection, columns: &[String]) -> rusqlite::Result<String> {
+        if let Some(rowid) = rowid_name(kept, self.name)? {
+            return Ok(format!("{rowid} = ?1"));
+        }
+        // The key may have another collation than its column.
+        let mut select = kept.prepare("SELECT name, coll FROM pragma_index_xinfo(?1) WHERE key")?;
+        let parts = select.query_map([self.name], |row| {
+            let (name, collation) = (quote(&row.get::<_, String>(0)?), quote(&row.get::<_, String>(1)?));
+            let place = columns.iter().position(|column| *column == name).ok_or(rusqlite::Error::InvalidQuery)?;
+            Ok(format!("{name} = ?{} COLLATE {collation}", place + 1))
+        })?;
+        Ok(parts.collect::<rusqlite::Result<Vec<_>>>()?.join(" AND "))
+    }
+}
+
+/// Whether the statement is the cause, which is then the same on every replica.
+fn is_refusal(error: &rusqlite::Error) -> bool {
+    matches!(error, rusqlite::Error::SqlInputError { .. }) || error.sqlite_error_code().is_some_and(is_guests)
+}
+
+/// Lets `edit` write to `sqlite_schema` (<https://www.sqlite.org/lang_altertable.html#otheralter>).
+pub(super) fn edit_schema(conn: &Connection, edit: impl FnOnce() -> rusqlite::Result<()>) -> rusqlite::Result<()> {
+    conn.set_db_config(DbConfig::SQLITE_DBCONFIG_DEFENSIVE, false)?;
+    let edited = conn.execute_batch("PRAGMA writable_schema = ON").and_then(|()| edit());
+    let reset = conn.execute_batch("PRAGMA writable_schema = RESET");
+    conn.set_db_config(DbConfig::SQLITE_DBCONFIG_DEFENSIVE, true)?;
+    // Only after DDL do other connections read the schema again, and this one if the entry is undone.
+    edited.and(reset).and(conn.execute_batch("CREATE VIEW _telegraft_once AS SELECT 1; DROP VIEW _telegraft_once"))
+}
+
+/// Unlike SQL, this tells 1 from 1.0, and 0.0 from -0.0.
+fn are_same(one: &Row<'_>, other: &Row<'_>, columns: usize) -> rusqlite::Result<bool> {
+    for column in 0..columns {
+        let is_same = match (one.get_ref(column)?, other.get_ref(column)?) {
+            (ValueRef::Real(one), ValueRef::Real(other)) => one.to_bits() == other.to_bits(),
+            (one, other) => one == other,
+        };
+        if !is_same {
+            return Ok(false);
+        }
+    }
+    Ok(true)
+}
+
+pub(super) fn for_each_row(
+    conn: &Connection,
+    select: &str,
+    mut visit: impl FnMut(&Row<'_>) -> rusqlite::Result<()>,
+) -> rusqlite::Result<()> {
+    let mut select = conn.prepare(select)?;
+    let mut rows = select.query([])?;
+    while let Some(row) = rows.next()? {
+        visit(row)?;
+    }
+    Ok(())
+}
+
+fn bind(statement: &mut Statement<'_>, row: &Row<'_>) -> rusqlite::Result<()> {
+    for column in 0..statement.parameter_count() {
+        statement.raw_bind_parameter(column + 1, ToSqlOutput::Borrowed(row.get_ref(column)?))?;
+    }
+    Ok(())
+}
+
+/// Runs a statement whose parameters are the first values of a row.
+pub(super) fn execute(statement: &mut Statement<'_>, row: &Row<'_>) -> rusqlite::Result<()> {
+    bind(statement, row)?;
+    statement.raw_execute().map(drop)
+}
