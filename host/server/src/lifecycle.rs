@@ -25,7 +25,7 @@ use telegraft_server_base::{
         signals::{Stop, exit_at_once},
         systemd,
     },
-    telemetry::{slow, traces},
+    telemetry::{slow, stderr, traces},
 };
 use telegraft_server_cluster::{
     activations::unneeded,
@@ -435,6 +435,7 @@ impl Host {
             );
             // The disk may have stalled.
             let _ = tokio::time::timeout(STOP_GRACE, tokio::task::spawn_blocking(large::forget)).await;
+            stderr::until_written();
             exit_at_once(i32::from(has_failed));
         };
         Ok(stopped?)

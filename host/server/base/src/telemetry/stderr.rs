@@ -53,6 +53,13 @@ pub fn dropped_lines() -> u64 {
     DROPPED.get().map_or(0, |counter| counter.dropped_lines() as u64)
 }
 
+/// Waits up to a second for the queued lines, before an exit that drops no guard.
+pub fn until_written() {
+    let mut progress = PROGRESS.lock();
+    let number = progress.logged.saturating_sub(dropped_lines());
+    WRITTEN.wait_while_for(&mut progress, |now| now.written < number, Duration::from_secs(1));
+}
+
 /// Puts lines into the queue.
 struct Queued {
     queue: NonBlocking,
