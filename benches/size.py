@@ -345,8 +345,13 @@ def measure_age(machine: Machine, deployments: int, migrations: int) -> None:
         hosts.ask("deploy")
         if number in (EARLY_DEPLOYMENTS, deployments):
             machine.check_migration()
-            time.sleep(3 * SHORT_DEADLINE_SECONDS)
-            hosts.until_backed_up(machine.change(FEW_ROWS))
+            # A location keeps each new module for ten minutes, and these deployments stand for daily ones.
+            for module in hosts.folder.glob("backups/_cluster/*.wasm"):
+                with suppress(FileNotFoundError):
+                    os.utime(module, (time.time() - 24 * 3600,) * 2)
+            for _ in range(5):
+                time.sleep(SHORT_DEADLINE_SECONDS)
+                hosts.until_backed_up(machine.change(FEW_ROWS))
             machine.report_disk(deployments=number)
 
 
