@@ -91,6 +91,8 @@ fn body(u: &mut Unstructured<'_>) -> Result<Body> {
                 step: step(u)?,
                 limits_grow: true,
                 prunes: true,
+                returns: u.ratio(1, 4)?,
+                expected_index: u.ratio(1, 8)?.then_some(0),
             })
         }
         3 => Body::SetLimits(SetLimits { limits: if u.ratio(7, 8)? { Some(limits(u)?) } else { None } }),

@@ -377,6 +377,13 @@ pub enum Cause {
         max >> 20
     )]
     StatementMemory { max: u64 },
+    #[error(
+        "the schema version rose from {from} to {to}, and module {active} offers no downgrade: activate a corrected module, or \
+         give up the writes since then with `telegraft module rollback --discard-since-activation`"
+    )]
+    ReturnNoDowngrade { from: u32, to: u32, active: String },
+    #[error("the active module has changed since the request: it was activated at index {at}, not {expected}")]
+    ActivatedMeanwhile { at: u64, expected: u64 },
 }
 
 fn activations(number: u64) -> &'static str {
@@ -447,6 +454,7 @@ impl Cause {
             | Self::RowIdMax
             | Self::KeyTooLong(_)
             | Self::RandomNames
+            | Self::ActivatedMeanwhile { .. }
             | Self::TransactionLost { .. } => Code::Aborted,
             Self::DeferredForeignKey
             | Self::NoModuleActive
@@ -461,6 +469,7 @@ impl Cause {
             | Self::RollbackToAnother { .. }
             | Self::RollbackDiscards { .. }
             | Self::RollbackNoDowngrade { .. }
+            | Self::ReturnNoDowngrade { .. }
             | Self::RollbackNothingKept { .. }
             | Self::KeptStateRefused { .. }
             | Self::OtherEngine { .. }
@@ -535,6 +544,8 @@ impl Cause {
             Self::BadStatement { .. } => "BAD_STATEMENT",
             Self::RowRefused { .. } => "ROW_REFUSED",
             Self::StatementMemory { .. } => "STATEMENT_MEMORY",
+            Self::ReturnNoDowngrade { .. } => "RETURN_NO_DOWNGRADE",
+            Self::ActivatedMeanwhile { .. } => "ACTIVATED_MEANWHILE",
         }
     }
 

@@ -17,6 +17,7 @@
 //! - [`overdue`]: waits that take too long.
 //! - [`memory`]: the host's one budget of memory.
 //! - [`limits`], [`settings`]: the limits of machines, and the rules for their settings.
+//! - [`limit_names`], [`sizes`]: limits and sizes, as people write them.
 //! - [`opaque`]: a shared value that keeps builds short.
 //! - [`conf_state`]: the members of a group, to and from protobuf.
 //! - [`log`]: the durable log, [writing](LogWriter) and [reading](LogReader).
@@ -37,6 +38,7 @@ pub mod digest;
 pub mod disk;
 pub mod fault;
 pub mod input;
+pub mod limit_names;
 pub mod limits;
 pub mod log;
 pub mod machine;
@@ -46,6 +48,7 @@ pub mod opaque;
 pub mod outcome;
 pub mod overdue;
 pub mod settings;
+pub mod sizes;
 
 pub use cancel::Cancellation;
 pub use cause::Cause;

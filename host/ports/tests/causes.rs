@@ -185,7 +185,9 @@ fn examples_after(cause: &Cause) -> Vec<Cause> {
         Cause::OutcomeNotKept => vec![Cause::BadStatement { why: text("no such table: t") }],
         Cause::BadStatement { .. } => vec![Cause::RowRefused { row: 7, why: text("UNIQUE constraint failed: t.k") }],
         Cause::RowRefused { .. } => vec![Cause::StatementMemory { max: 256 << 20 }],
-Cause::StatementMemory { .. } => Vec::new(),
+        Cause::StatementMemory { .. } => vec![Cause::ReturnNoDowngrade { from: 1, to: 2, active: text("chat 2") }],
+        Cause::ReturnNoDowngrade { .. } => vec![Cause::ActivatedMeanwhile { at: 300, expected: 2 }],
+        Cause::ActivatedMeanwhile { .. } => Vec::new(),
     }
 }
 

@@ -7,10 +7,12 @@
 //! | `id` | a request's id in its body |
 //! | [`signature`] | the signatures of webhooks |
 //! | [`page`] | static files |
+//! | [`closing`] | the routes and domains that no restore reopens |
 
 #![forbid(unsafe_code)]
 #![warn(missing_docs)]
 
+pub mod closing;
 mod id;
 pub mod page;
 pub mod path;

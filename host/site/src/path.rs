@@ -60,6 +60,19 @@ impl Pattern {
         self.segments == other.segments
     }
 
+    /// Whether it takes some of the paths that the `other` one matches.
+    pub(crate) fn hides(&self, other: &Self) -> bool {
+        let is_first = self.segments < other.segments;
+        for pair in self.segments.iter().zip(&other.segments) {
+            match pair {
+                (Segment::Rest, _) | (_, Segment::Rest) => return is_first,
+                (Segment::Literal(own), Segment::Literal(theirs)) if own != theirs => return false,
+                _ => {}
+            }
+        }
+        is_first && self.segments.len() == other.segments.len()
+    }
+
     /// The names that stand for one segment each.
     pub fn single_names(&self) -> impl Iterator<Item = &str> {
         let count = self.segments.iter().filter(|segment| **segment == Segment::One).count();

@@ -59,9 +59,7 @@ pub fn checked(routes: &[v1::Route], machines: &[String]) -> Result<Vec<Route>, 
     let mut all: Vec<Route> = Vec::new();
     for (place, route) in routes.iter().enumerate() {
         let route = Route::new(route.clone(), machines).map_err(|why| (place, why))?;
-        if let Some(same) =
-            all.iter().find(|one| one.of.http_method == route.of.http_method && one.pattern.is_like(&route.pattern))
-        {
+        if let Some(same) = all.iter().find(|one| one.is_like(&route)) {
             return Err((place, format!("it has the same requests as {} {}", same.of.http_method, same.of.path)));
         }
         if place == ROUTES_MAX {
@@ -137,6 +135,16 @@ impl Route {
             )),
             None => Ok(()),
         }
+    }
+
+    /// Whether both have the same requests.
+    pub(crate) fn is_like(&self, other: &Self) -> bool {
+        self.of.http_method == other.of.http_method && self.pattern.is_like(&other.pattern)
+    }
+
+    /// Whether it takes some requests from the `other` one.
+    pub(crate) fn hides(&self, other: &Self) -> bool {
+        self.of.http_method == other.of.http_method && self.pattern.hides(&other.pattern)
     }
 
     /// The values in a request's path, if that is this route's.

@@ -4,9 +4,7 @@
 use std::time::Duration;
 
 use serde::Serializer;
-
-/// Units of a size, largest first. Only powers of two: `1MB` would be ambiguous.
-const SIZE_UNITS: [(&str, u32); 4] = [("TiB", 40), ("GiB", 30), ("MiB", 20), ("KiB", 10)];
+pub use telegraft_ports::sizes::{format_size, parse_size};
 
 /// Parses a duration such as `150ms`, `5s` or `1m 30s`.
 ///
@@ -42,38 +40,6 @@ fn parts(duration: Duration) -> Vec<String> {
         if unit.chars().count() > 2 { format!("{number} {unit}") } else { part.to_owned() }
     };
     text.split(' ').map(legible).collect()
-}
-
-/// Parses a number of bytes (`4096`) or a multiple of `KiB`, `MiB`, `GiB`, `TiB`. Digits may be grouped with `_`.
-///
-/// # Errors
-///
-/// Returns a message for the person who wrote the value.
-pub fn parse_size(text: &str) -> Result<u64, String> {
-    let wrong = || format!("{text:?} is not a size: write bytes (4096), or use KiB, MiB, GiB or TiB (16MiB)");
-    let trimmed = text.trim();
-    let (digits, shift) = SIZE_UNITS
-        .iter()
-        .find_map(|(unit, shift)| Some((trimmed.strip_suffix(unit)?.trim_end(), *shift)))
-        .or_else(|| Some((trimmed.strip_suffix('B')?.trim_end(), 0)))
-        .unwrap_or((trimmed, 0));
-    let digits = digits.replace('_', "");
-    if digits.is_empty() || !digits.bytes().all(|byte| byte.is_ascii_digit()) {
-        return Err(wrong());
-    }
-    digits
-        .parse::<u64>()
-        .ok()
-        .and_then(|count| count.checked_mul(1 << shift))
-        .ok_or_else(|| format!("{text:?} is too large: at most {} bytes", u64::MAX))
-}
-
-/// Formats a size in the largest unit that divides it, otherwise as a number of bytes.
-pub fn format_size(bytes: u64) -> String {
-    SIZE_UNITS
-        .iter()
-        .find(|(_, shift)| bytes != 0 && bytes.trailing_zeros() >= *shift)
-        .map_or_else(|| bytes.to_string(), |(unit, shift)| format!("{}{unit}", bytes >> shift))
 }
 
 pub(super) fn serialize_duration<S: Serializer>(duration: &Duration, serializer: S) -> Result<S::Ok, S::Error> {

@@ -29,6 +29,12 @@ impl Core {
         if activate.only_first && batch.active().is_some() {
             return Ok(Bytes::new());
         }
+        let current = batch.now().active.clone();
+        let again = current.as_ref().is_some_and(|current| current.record.digest.0 == *activate.digest);
+        let at = current.as_ref().map_or(0, |current| current.record.activated_index);
+        if let Some(expected) = activate.expected_index.filter(|expected| *expected != at) {
+            return if again { Ok(Bytes::new()) } else { Err(Cause::ActivatedMeanwhile { at, expected }.into()) };
+        }
         let limits = match (batch.now().limits, &activate.limits) {
             (Some(limits), _) => limits,
             (None, Some(asked)) => Limits::from(asked).effective(),
@@ -39,6 +45,11 @@ impl Core {
         let record = &active.record;
         let conn = self.conn()?;
         let last = catalog::schema_version(conn, &record.name)?;
+        if let Some(current) = current.filter(|_| activate.returns && !again)
+            && let Some(last) = last.filter(|last| *last >= record.schema)
+        {
+            return self.return_to(batch, activate, (&*current, active), last);
+        }
         if let Some(last) = last.filter(|last| *last > record.schema) {
             let (name, version) = (record.name.clone(), record.version.clone());
             return Err(Cause::SchemaOlder { name, version, schema: record.schema, last }.into());
@@ -60,7 +71,6 @@ impl Core {
         }
         let conn = self.conn()?;
         catalog::set_schema_version(conn, &record.name, record.schema)?;
-        let again = batch.active().is_some_and(|active| active.record.digest == record.digest);
         if again {
             // The same module is active already, so there is no new rollback.
             set_newest_reuse(conn, record.reuse)?;
@@ -129,6 +139,7 @@ impl Core {
         rejection: &Rejection,
     ) -> Result<(), MachineFault> {
         let (what, digest) = match body {
+            Body::Activate(activate) if activate.returns => (Happened::RollbackRefused, &activate.digest),
             Body::Activate(activate) => (Happened::ActivationRefused, &activate.digest),
             Body::Rollback(rollback) => (Happened::RollbackRefused, &rollback.digest),
             _ => return Ok(()),

@@ -79,6 +79,20 @@ pub(super) fn give_up_oldest(conn: &Connection, many: usize) -> Result<(), Machi
     .map(drop)
 }
 
+/// Removes the activations after the newest one of `target`, and returns whether it has one. If not, removes all from the first
+/// one with a higher schema version on, because no rollback migrates upward.
+pub(super) fn undo_later_than(conn: &Connection, target: &ModuleRecord) -> Result<bool, MachineFault> {
+    let own = activations(conn)?.into_iter().find(|activation| activation.digest == target.digest);
+    sql("the activations", || {
+        conn.prepare_cached(
+            "DELETE FROM _telegraft_activations WHERE at >= \
+             coalesce(?1 + 1, (SELECT min(at) FROM _telegraft_activations WHERE name = ?2 AND schema > ?3))",
+        )?
+        .execute(params![own.as_ref().map(|own| own.at as i64), target.name, target.schema])
+    })?;
+    Ok(own.is_some())
+}
+
 /// The module that was active before the current one; `None` if there is none to roll back to.
 pub(crate) fn module_before(conn: &Connection) -> Result<Option<Digest>, MachineFault> {
     sql("the activations", || {

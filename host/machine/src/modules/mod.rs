@@ -7,5 +7,6 @@ mod differences;
 pub(crate) mod engine;
 pub(crate) mod kept;
 pub(crate) mod remove;
+pub(crate) mod returns;
 pub(crate) mod rollback;
 pub(crate) mod steps;

@@ -9,7 +9,9 @@ use std::{
 use bytes::Bytes;
 use prost::Message;
 use telegraft_ports::{Machine, Outcome, Rejection};
-use telegraft_proto::internal::{Activate, Command, Limits, ModuleChunk, SetLimits, command::Body};
+use telegraft_proto::internal::{
+    Activate, ChangeSettings, Command, InheritSettings, Limits, ModuleChunk, SetLimits, Setting, command::Body,
+};
 use telegraft_raft::{Entry, EntryKind, Index};
 use telegraft_sqlite::TableChanges;
 use telegraft_wasm::{Cost, Inspection};
@@ -21,7 +23,7 @@ use super::{
 use crate::{apply::machine::SqliteMachine, modules::catalog};
 
 /// A module to try, and the options of its activation.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, Default)]
 pub struct Candidate {
     /// The bytes of the component.
     pub bytes: Bytes,
@@ -35,6 +37,12 @@ pub struct Candidate {
     pub time_us: u64,
     /// Entropy of the activation.
     pub entropy: (u64, u64),
+    /// Whether the activation returns to the module.
+    pub returns: bool,
+    /// Settings that are laid over the machine's.
+    pub settings: BTreeMap<String, String>,
+    /// Limits that replace the machine's in a dry run.
+    pub other_limits: Option<crate::state::limits::Limits>,
 }
 
 /// The effects of an activation.
@@ -65,6 +73,7 @@ pub(super) fn activate(
     time_us: u64,
     limits: Option<crate::state::limits::Limits>,
 ) -> Result<Activation, TrialError> {
+    set_settings(machine, &candidate.settings)?;
     let own = machine.core().limits();
     if let Some(limits) = limits {
         set_limits(machine, limits)?;
@@ -89,6 +98,7 @@ pub(super) fn activate(
         reuse: candidate.reuse,
         limits: candidate.limits,
         limits_grow: candidate.limits_grow,
+        returns: candidate.returns,
         // The engine is left empty, which means that of this host.
         ..Activate::default()
     });
@@ -121,15 +131,30 @@ pub(super) fn activate(
         set_limits(machine, own)?;
     }
     if done.refused.is_none() {
-        let conn = machine.core().conn()?;
-        done.schema_changes = before.changes(&Schema::read(conn)?);
+        done.schema_changes = before.changes(&Schema::read(machine.core().conn()?)?);
         done.table_changes = table_changes;
     }
     Ok(done)
 }
 
 fn set_limits(machine: &mut SqliteMachine, limits: crate::state::limits::Limits) -> Result<(), TrialError> {
-    let body = Body::SetLimits(SetLimits { limits: Some(limits.into()) });
+    change(machine, Body::SetLimits(SetLimits { limits: Some(limits.into()) }))
+}
+
+/// Gives the settings as those of a prefix, so that they do not count among the machine's own. The origin is new, so those
+/// that it has inherited stay.
+fn set_settings(machine: &mut SqliteMachine, settings: &BTreeMap<String, String>) -> Result<(), TrialError> {
+    if settings.is_empty() {
+        return Ok(());
+    }
+    let unset = settings.keys().cloned().collect();
+    change(machine, Body::ChangeSettings(ChangeSettings { set: Vec::new(), unset }))?;
+    let settings = settings.clone().into_iter().map(|(name, value)| Setting { name, value }).collect();
+    let inherit = InheritSettings { origin: "trial".to_owned(), version: 1, settings, limits: None };
+    change(machine, Body::InheritSettings(inherit))
+}
+
+fn change(machine: &mut SqliteMachine, body: Body) -> Result<(), TrialError> {
     let set = apply_one(machine, &Command { body: Some(body), ..Command::default() })?;
     set.map(drop).map_err(|refused| TrialError::Halted(refused.message()))
 }

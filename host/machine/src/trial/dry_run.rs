@@ -1,17 +1,21 @@
-//! Dry runs: an activation on a copy of the live state.
+//! Dry runs: an activation on a copy of the live state, or on an empty database.
 
-use std::time::{Duration, Instant};
+use std::{
+    path::Path,
+    time::{Duration, Instant},
+};
 
 use telegraft_proto::v1::EditedMigration;
 use telegraft_raft::Index;
-use telegraft_wasm::Inspection;
+use telegraft_wasm::{Compiler, Inspection};
 
 use super::{
     candidate::{self, Activation, Candidate},
+    copy::open_unsynced,
     edited::Comparison,
     setup::{Trial, TrialError, TrialFolder, give_up_if},
 };
-use crate::ModuleRecord;
+use crate::{ModuleRecord, options::MachineOptions};
 
 /// The result of a dry run.
 #[derive(Clone, Debug)]
@@ -32,6 +36,29 @@ pub struct DryRun {
     pub edited: Option<EditedMigration>,
 }
 
+/// Tries a machine's first activation, in a new folder within `parent`, on whose disk it leaves `left_bytes` free.
+///
+/// # Errors
+///
+/// As for [`Trial::dry_run`].
+pub fn dry_run_on_empty(
+    compiler: &Compiler,
+    (parent, left_bytes): (&Path, u64),
+    candidate: &Candidate,
+) -> Result<DryRun, TrialError> {
+    let _span = tracing::info_span!("trial").entered();
+    let begun = Instant::now();
+    let inspection = compiler.inspect(&candidate.bytes)?;
+    let (compile_time, copy_time) = (begun.elapsed(), Duration::ZERO);
+    let folder = TrialFolder::new(parent)?;
+    let options = MachineOptions { forgets_modules: false, ..MachineOptions::default() };
+    let (mut machine, _) = open_unsynced(compiler, folder.path(), options)?;
+    machine.core().keeper().file().leave_free(left_bytes);
+    let activation =
+        candidate::activate(&mut machine, candidate, &inspection, candidate.time_us, candidate.other_limits)?;
+    Ok(DryRun { inspection, activation, index: 0, database_bytes: 0, copy_time, compile_time, edited: None })
+}
+
 impl Trial<'_> {
     /// Tries an activation on a copy of the live state, in a folder of its own.
     ///
@@ -45,13 +72,14 @@ impl Trial<'_> {
         let compile_time = begun.elapsed();
         // Declared first, so that it is dropped after the machine that uses it.
         let folder = TrialFolder::new(self.folder)?;
-        let edited = self.edited(candidate, &inspection, &folder)?;
+        let edited = if candidate.returns { None } else { self.edited(candidate, &inspection, &folder)? };
         let (begun, live) = (Instant::now(), self.live_database()?);
         let (index, database_bytes) = (live.index, live.database.bytes());
         let (mut machine, _) = self.open(self.copy(Some(live), folder.path())?)?;
         let copy_time = begun.elapsed();
         give_up_if(self.stop)?;
-        let activation = candidate::activate(&mut machine, candidate, &inspection, candidate.time_us, None)?;
+        let activation =
+            candidate::activate(&mut machine, candidate, &inspection, candidate.time_us, candidate.other_limits)?;
         Ok(DryRun { inspection, activation, index, database_bytes, copy_time, compile_time, edited })
     }
 

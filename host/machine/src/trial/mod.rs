@@ -2,7 +2,7 @@
 //! their own, with the code that applies entries: a machine is opened over the copy and applies made-up entries (the
 //! upload, the activation) at the indexes that they would have. Nothing is simulated, and nothing is replicated.
 //!
-//! - [`Trial::dry_run`]: the activation on a copy of the live state.
+//! - [`Trial::dry_run`]: the activation on a copy of the live state; [`dry_run_on_empty`] needs no machine.
 //! - [`Trial::change`]: an operator's statement on such a copy.
 //! - [`Trial::rehearse`]: the newest writes of the log, replayed by the modules that were active and by the new one, on
 //!   two copies of the state before them.
@@ -42,7 +42,7 @@ mod window;
 
 pub use self::{
     candidate::{Activation, Candidate},
-    dry_run::DryRun,
+    dry_run::{DryRun, dry_run_on_empty},
     explain::Explained,
     forward::{RollForward, Stopped, Unconfirmed},
     import::{ImportError, ImportProblem, ImportReport, Remedy, SqliteImport, TakenSchema},

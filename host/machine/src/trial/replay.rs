@@ -199,7 +199,10 @@ impl SideBySide {
 
 fn rolled_back(body: Option<&Body>, outcome: &Outcome) -> Option<RolledBack> {
     match (body, outcome) {
-        (Some(Body::Rollback(_)), Ok(reply)) => RolledBack::decode(reply.clone()).ok(),
+        // An activation has such a reply if it has returned to an earlier module.
+        (Some(Body::Rollback(_) | Body::Activate(_)), Ok(reply)) => {
+            RolledBack::decode(reply.clone()).ok().filter(|done| !done.data.is_empty())
+        }
         _ => None,
     }
 }

@@ -58,11 +58,10 @@ impl Logged {
     fn rehearse_module(&self, module: &'static [u8]) -> Rehearsal {
         let candidate = Candidate {
             bytes: Bytes::from_static(module),
-            reuse: false,
-            limits: None,
             limits_grow: true,
             time_us: 1,
             entropy: (1, 2),
+            ..Candidate::default()
         };
         let (folder, compiler) = (self.rig.dir.join("trials"), compiler());
         let trial = Trial { compiler: &compiler, live: &self.rig.reader, folder: &folder, stop: &|| false };

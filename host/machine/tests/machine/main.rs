@@ -27,6 +27,7 @@ mod recorded;
 mod rehearsal;
 mod removal;
 mod replay;
+mod returns;
 mod reuse;
 mod rollback;
 mod select;

@@ -108,24 +108,17 @@ pub fn differences(seen: Vec<RehearsalEvent>) -> Vec<Difference> {
     seen.into_iter().filter_map(difference).collect()
 }
 
-fn dry_run(rig: &Rig, candidate: &Candidate) -> Result<DryRun, TrialError> {
+pub fn dry_run(rig: &Rig, candidate: &Candidate) -> Result<DryRun, TrialError> {
     let (folder, compiler) = (rig.dir.join("trials"), compiler());
     Trial { compiler: &compiler, live: &rig.reader, folder: &folder, stop: &|| false }.dry_run(candidate)
 }
 
-fn candidate(probe: &Probe) -> Candidate {
+pub fn candidate(probe: &Probe) -> Candidate {
     of_bytes(probe.build())
 }
 
 fn of_bytes(bytes: Vec<u8>) -> Candidate {
-    Candidate {
-        bytes: bytes.into(),
-        reuse: false,
-        limits: None,
-        limits_grow: true,
-        time_us: 77_000_000,
-        entropy: (7, 8),
-    }
+    Candidate { bytes: bytes.into(), limits_grow: true, time_us: 77_000_000, entropy: (7, 8), ..Candidate::default() }
 }
 
 /// Another version that replies differently to `x…`, and traps at `y…`.

@@ -124,7 +124,7 @@ impl SqliteImport<'_> {
     fn probe(&self, bytes: Bytes) -> Result<Probed, ImportError> {
         let inspection = self.compiler.inspect(&bytes).map_err(TrialError::from)?;
         let (limits, time_us, entropy) = (Some(self.limits.into()), self.time_us, self.entropy);
-        let candidate = Candidate { bytes, reuse: false, limits, limits_grow: true, time_us, entropy };
+        let candidate = Candidate { bytes, limits, limits_grow: true, time_us, entropy, ..Candidate::default() };
         let (mut machine, _) = open_unsynced(self.compiler, &self.part("probe")?, MachineOptions::default())?;
         activate(&mut machine, &candidate, &inspection)?;
         let (shape, adds_data) = (Shape::read(machine.core().conn()?)?, machine.core().committed().meta.data_bytes > 0);

@@ -1,0 +1,58 @@
+//! Applies an activation that *returns*: it goes back to one module, whatever came between, and discards no data.
+
+use bytes::Bytes;
+use prost::Message as _;
+use telegraft_ports::{Cause, Ended, cause::Migration};
+use telegraft_proto::{internal::Activate, v1::RolledBack};
+use telegraft_wasm::Ask;
+
+use super::{activate::within, activations, catalog};
+use crate::{
+    core::{Core, batch::Batch},
+    state::{
+        active::ActiveModule,
+        detail::{Detail, Part, words},
+        history::{self, Happened},
+    },
+};
+
+impl Core {
+    /// Replaces the `current` module by `target`, whose name has the schema version `last` in the data: its own, or a higher
+    /// one. The reply is that of a rollback.
+    pub(super) fn return_to(
+        &mut self,
+        batch: &mut Batch,
+        activate: &Activate,
+        (current, target): (&ActiveModule, ActiveModule),
+        last: u32,
+    ) -> Result<Bytes, Ended> {
+        let (record, index) = (&target.record, target.record.activated_index);
+        let data = if last == record.schema {
+            "unchanged"
+        } else if current.record.name == record.name && current.prepared.downgrades() {
+            let limits = batch.limits();
+            let limits = if activate.limits_grow { limits.of_migration(batch.meta().data_bytes) } else { limits };
+            let answer = self.ask_fresh(batch, current, &limits, &Ask::Downgrade { to_schema: record.schema });
+            answer.map_err(|ended| within(ended, Migration::Downgrade, &current.label))?;
+            catalog::set_schema_version(self.conn()?, &record.name, record.schema)?;
+            "downgraded"
+        } else {
+            let active = current.label.to_string();
+            return Err(Cause::ReturnNoDowngrade { from: record.schema, to: last, active }.into());
+        };
+        let conn = self.conn()?;
+        if activations::undo_later_than(conn, record)? {
+            activations::set_newest_reuse(conn, record.reuse)?;
+        } else {
+            let meta = batch.meta();
+            activations::push_activation(conn, record, Some(last), false, meta.data_bytes, meta.commands)?;
+        }
+        let from_digest = current.record.digest.to_string();
+        let from = Part::Digest(from_digest.clone());
+        let mut detail = vec![words(format!("from {} ", current.label)), from, words(format!(": data {data}"))];
+        detail.extend(activate.step.map(|step| words(format!(", by rollout {}", step.rollout))));
+        history::add(conn, batch.meta(), Happened::RolledBack, Some(record), Detail(detail))?;
+        self.switch_to(batch, index, target)?;
+        Ok(RolledBack { index, from_digest, data: data.to_owned(), ..RolledBack::default() }.encode_to_vec().into())
+    }
+}
