@@ -96,7 +96,7 @@ pub struct Recorded {
     pub index: Index,
     /// When it was written, in microseconds since the Unix epoch.
     pub time_us: u64,
-    /// Since when the cluster has had its templates, settings, default limits and webhooks; 0 in its first file.
+    /// Since when the cluster has had its templates, settings, default limits, webhooks and projects; 0 in its first file.
     pub since_us: u64,
 }
 

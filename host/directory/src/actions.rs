@@ -11,7 +11,7 @@ use telegraft_proto::internal::{
 use crate::{
     access::kind_name,
     audit::{DONE, actor_name},
-    healing, restoration, resumption, rollouts, rotation, rules,
+    deployments, healing, restoration, resumption, rollouts, rotation, rules,
     state::{RESTORES_LEVEL, State},
     templates,
 };
@@ -47,6 +47,7 @@ pub(crate) fn record(before: &State, state: &mut State, command: DirectoryComman
                     state.note_endings(&record, |_| has_overwritten);
                     state.note_dropped_webhooks(before);
                 }
+                deployments::sign(before, state, &record);
                 state.audit.append(record);
             }
         }
@@ -103,9 +104,8 @@ fn describe(before: &State, after: &State, body: Body, reply: &Bytes) -> Option<
             let verb = if record.kind() == AccessKind::Token { "create" } else { "set" };
             return Some((format!("{}.{verb}", kind_name(record.kind())), record.name.clone(), access_detail(&record)));
         }
-        Body::RotateToken(rotated) => {
-            let detail = rotation::detail(after.access.get(AccessKind::Token, &rotated.name)?);
-            ("token.rotate", rotated.name, detail)
+        Body::RotateToken(new) => {
+            ("token.rotate", new.name.clone(), rotation::detail(after.access.get(AccessKind::Token, &new.name)?))
         }
         Body::RemoveAccess(remove) => {
             let verb = if remove.kind() == AccessKind::Token { "revoke" } else { "remove" };
@@ -125,6 +125,7 @@ fn describe(before: &State, after: &State, body: Body, reply: &Bytes) -> Option<
         Body::SetHold(set) => (hold_action(before, set)?, after.name.clone(), String::new()),
         Body::ChangeWebhook(change) => ("webhook.update", change.name.clone(), webhook_detail(&change)),
         Body::DropWebhook(dropped) => ("webhook.remove", dropped.name, String::new()),
+        Body::SubmitRevision(_) | Body::ReportRevision(_) => deployments::describe(before, after)?,
         Body::StartRollout(_) => {
             return rollouts::describe(before, after, RolloutRecord::decode(reply.clone()).ok()?.number);
         }

@@ -55,10 +55,11 @@ impl State {
         }))
     }
 
-    /// Whether a module is among the [kept ones](Self::kept_modules), or is the page of a project.
+    /// Whether a module is among the [kept ones](Self::kept_modules), or belongs to a revision or a project's record.
     #[must_use]
     pub fn keeps_module(&self, digest: &Digest) -> bool {
         self.kept_modules().any(|(_, module)| *module.digest == digest.0)
+            || self.revisions.values().flat_map(|revision| &revision.files).any(|file| **file == digest.0)
             || self.rules.list(RuleKind::Project).flat_map(projects::pages).any(|page| page == *digest)
     }
 

@@ -5,14 +5,14 @@ use prost::Message as _;
 use telegraft_ports::{Code, Digest, Outcome, Rejection, limits::MODULE_BYTES_MAX};
 use telegraft_proto::internal::{
     AccessRecord, AdmitHost, BalanceReplicas, BalancedReplicas, CreateMachine, DirectoryCommand, DropMachine, Fences,
-    FoundCluster, HostRecord, HostState, MachineRecord, RemoveModule, RenameMachine, SetHostState, StoreModule,
-    begin_sealing::Change, directory_command::Body,
+    FoundCluster, HostRecord, HostState, MachineRecord, RemoveModule, RenameMachine, RevisionFence, SetHostState,
+    StoreModule, begin_sealing::Change, directory_command::Body,
 };
 use telegraft_raft::NodeId;
 
 use crate::{
     certificates::name_to_record,
-    cluster_modules, copies, former_names, healing, holds,
+    cluster_modules, copies, deployments, former_names, healing, holds,
     placement::{balance, place_all, place_new, place_one, voters_of},
     restoration, resumption,
     roles::Permission,
@@ -52,8 +52,8 @@ fn refuse<T>(code: Code, message: impl Into<String>) -> Result<T, Rejection> {
 /// Applies the command of the entry at `state.index`. Returns `None` if only a newer version knows it.
 pub(crate) fn apply(state: &mut State, command: DirectoryCommand) -> Option<Outcome> {
     let body = command.body?;
-    if state.cluster_id.is_empty() && !matches!(body, Body::FoundCluster(_)) {
-        return Some(refuse(Code::FailedPrecondition, "the cluster has not been created"));
+    if let Err(refused) = check_turn(state, &body, command.fence.as_ref()) {
+        return Some(Err(refused));
     }
     Some(match body {
         Body::FoundCluster(found) => found_cluster(state, found),
@@ -96,7 +96,9 @@ pub(crate) fn apply(state: &mut State, command: DirectoryCommand) -> Option<Outc
         Body::PutAccess(record) => put_access(state, record),
         Body::RotateToken(rotation) => state.access.rotate(&rotation).map(|token| token.encode_to_vec().into()),
         Body::RemoveAccess(remove) => state.access.remove(remove.kind(), &remove.name).map(|()| Bytes::new()),
-        Body::ChangeRules(change) => state.change_rules(change),
+        Body::ChangeRules(change) => state.change_rules(change, command.fence.as_ref()),
+        Body::SubmitRevision(submitted) => deployments::submit(state, submitted, command.actor),
+        Body::ReportRevision(report) => deployments::report(state, report),
         Body::ChangeTemplate(change) => templates::change(state, change),
         Body::DropTemplate(dropped) => templates::remove(state, &dropped.machines),
         Body::RestoreRecords(records) => Ok(restoration::restore(state, records)),
@@ -111,6 +113,18 @@ pub(crate) fn apply(state: &mut State, command: DirectoryCommand) -> Option<Outc
         // These change only the audit log, which sees every command.
         Body::BeginAction(_) | Body::EndAction(_) => Ok(Bytes::new()),
     })
+}
+
+/// Refuses a command that comes before the cluster exists, or after the revision of which it is a step.
+fn check_turn(state: &State, body: &Body, fence: Option<&RevisionFence>) -> Result<(), Rejection> {
+    if state.cluster_id.is_empty() && !matches!(body, Body::FoundCluster(_)) {
+        return refuse(Code::FailedPrecondition, "the cluster has not been created");
+    }
+    match fence.filter(|fence| !state.is_running(&fence.project, fence.number)) {
+        // What has begun in time gets its outcome.
+        Some(fence) if !matches!(body, Body::EndAction(_)) => Err(deployments::ended(fence)),
+        _ => Ok(()),
+    }
 }
 
 fn put_access(state: &mut State, record: AccessRecord) -> Outcome {
@@ -502,6 +516,8 @@ impl State {
     }
 }
 
+#[cfg(test)]
+mod revision_tests;
 #[cfg(test)]
 mod rollout_tests;
 #[cfg(test)]

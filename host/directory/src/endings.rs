@@ -11,7 +11,10 @@ use telegraft_proto::{
     internal::{AuditRecord, Ending},
 };
 
-use crate::state::State;
+use crate::{
+    state::{REVISIONS_LEVEL, State},
+    vintages::{Kind, Vintage},
+};
 
 /// Maximum number of endings. Each host has them in memory.
 const ENDINGS_MAX: usize = 20_000;
@@ -31,9 +34,9 @@ pub fn key(kind: &str, name: &str) -> String {
     format!("{kind} {name}")
 }
 
-/// Whether the record with this key gives access to something. Its older versions are then as dangerous as a removed one.
+/// Whether the record with this key gives access to something.
 fn gives_access(key: &str) -> bool {
-    !key.starts_with("setting ") && !key.starts_with("template ")
+    Kind::of_key(key).vintage() != Vintage::OfMoment
 }
 
 /// The keys of the records that an action has changed.
@@ -117,9 +120,14 @@ impl State {
 
     /// Why a backup's version of a record must stay out; `None` if it need not. `exists` if the cluster has another version.
     pub(crate) fn why_ended(&self, key: &str, exists: bool) -> Option<&'static str> {
+        let keeps_newest = match Kind::of_key(key).vintage() {
+            Vintage::Newest | Vintage::NewestIfExisted => true,
+            Vintage::OfMoment => false,
+            Vintage::Narrowed => self.level < REVISIONS_LEVEL,
+        };
         match (self.endings.get(key)?.is_removed, exists) {
             (true, false) => Some("it was revoked or removed, which no restore takes back"),
-            (_, true) if gives_access(key) => Some("it was rotated or changed, which no restore takes back"),
+            (_, true) if keeps_newest => Some("it was rotated or changed, which no restore takes back"),
             _ => None,
         }
     }

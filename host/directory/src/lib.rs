@@ -17,6 +17,7 @@
 //! | `rules` | destinations, secrets and the settings of prefixes |
 //! | `confirmation` | that these two grant access only if a majority has confirmed them |
 //! | `projects` | what deployments own, and their routes and pages |
+//! | `revisions`, `deployments`, `recorded` | which revisions are kept; how one begins and ends; those of older command lines |
 //! | `templates` | the module, the limits and the quota of the machines with a prefix |
 //! | `rotation` | the new secret of a token, and its overlap with the former one |
 //! | `webhooks` | webhooks, and how their positions move |
@@ -30,6 +31,7 @@
 //! | `former_names` | what a record keeps of its renames |
 //! | `endings` | the records that were removed or rotated, and stay so |
 //! | `records`, `tenures`, `restoration` | what backups have of the directory; which machine had which name; how records come back |
+//! | `vintages`, `saved_projects` | which version of each kind of record a restore gives; which revision |
 //! | `audit`, `actions` | the audit log, and what it records of each command |
 //! | `modules` | the files with the modules' bytes |
 //! | `checksum` | the checksum of the SQLite file |
@@ -52,6 +54,7 @@ mod cluster_modules;
 mod commands;
 mod confirmation;
 mod copies;
+mod deployments;
 mod endings;
 mod former_names;
 mod healing;
@@ -63,20 +66,24 @@ mod modules;
 mod placement;
 pub mod planner;
 mod projects;
+mod recorded;
 pub mod records;
 mod restoration;
 mod resumption;
+mod revisions;
 mod roles;
 mod rollout_outcomes;
 mod rollout_templates;
 mod rollouts;
 mod rotation;
 mod rules;
+mod saved_projects;
 mod sealing;
 mod shares;
 mod state;
 mod templates;
 pub mod tenures;
+mod vintages;
 mod webhooks;
 
 pub use access::{Access, GRANTS_MAX, kind_name};
@@ -92,17 +99,21 @@ pub use hosts::{Duty, GroupMembers, NotMember, RefusedChange, Stored};
 pub use machine::{Directory, command, command_by, command_of};
 pub use members::{Leader, Members, Step, first_leader};
 pub use modules::ModuleFiles;
-pub use projects::{project_conflict, project_of};
+pub use projects::{project_conflict, project_of, rule_of};
+pub use recorded::recorded_revisions;
 pub use resumption::RESUMPTION_LEVEL;
+pub use revisions::REVISION_BYTES_MAX;
 pub use roles::{ADMIN_ROLE, BUILT_IN_ROLES, Grant, Permission, REPAIR_LEVEL, check_machines};
 pub use rollout_outcomes::{Reached, Tally};
 pub use rollouts::{ROLLOUTS_LEVEL, does_the_same, prefixes_overlap, standing_name, unknown_rollout};
 pub use rotation::{ROTATION_LEVEL, token_life_us};
 pub use rules::{RULES_LEVEL, Rules};
+pub use saved_projects::narrowed_project;
 pub use sealing::SEALING_LEVEL;
 pub use shares::{first_prefix, takes_room};
 pub use state::{
-    DIRECTORY_GROUP, MAIN_GROUP, MAIN_NAME, RESTORES_LEVEL, State, StoredModule, has_replica, is_everywhere, may_vote,
+    DIRECTORY_GROUP, MAIN_GROUP, MAIN_NAME, RESTORES_LEVEL, REVISIONS_LEVEL, State, StoredModule, has_replica,
+    is_everywhere, may_vote,
 };
 pub use templates::TEMPLATES_LEVEL;
 pub use webhooks::{WEBHOOK_OPTIONS_LEVEL, lag_us, old_secret, progress_in, request_bytes};

@@ -13,10 +13,12 @@ use bytes::Bytes;
 use imbl::{OrdMap, ordmap::DiffItem};
 use prost::Message;
 use rusqlite::{Connection, ErrorCode, OptionalExtension as _, ToSql, TransactionBehavior, params};
-use telegraft_ports::{Cause, Digest, FaultKind, Machine, MachineFault, Outcome, Root, WaitsFor, conf_state};
+use telegraft_ports::{
+    Cause, Digest, FaultKind, Machine, MachineFault, Outcome, Rejection, Root, WaitsFor, conf_state,
+};
 use telegraft_proto::internal::{
-    Actor, Call, Command, DirectoryCommand, DirectoryState, HostRecord, MachineRecord, RaftSnapshot, StoreModule,
-    command, directory_command::Body,
+    Actor, Call, Command, DirectoryCommand, DirectoryState, HostRecord, MachineRecord, RaftSnapshot, RevisionFence,
+    StoreModule, command, directory_command::Body,
 };
 use telegraft_raft::{Entry, EntryKind, Index, Snapshot, SnapshotMeta, Storage};
 
@@ -33,7 +35,7 @@ const FILE: &str = "directory.db";
 /// The folder of a damaged file, in the directory's folder.
 const DAMAGED_FOLDER: &str = "damaged";
 /// Number of prepared statements that are kept: all that a commit may need.
-const STATEMENTS_MAX: usize = 52;
+const STATEMENTS_MAX: usize = 55;
 
 const SCHEMA: &str = "
     CREATE TABLE IF NOT EXISTS head (
@@ -53,6 +55,7 @@ const SCHEMA: &str = "
     CREATE TABLE IF NOT EXISTS rules (id TEXT PRIMARY KEY, record BLOB NOT NULL) STRICT, WITHOUT ROWID;
     CREATE TABLE IF NOT EXISTS templates (id TEXT PRIMARY KEY, record BLOB NOT NULL) STRICT, WITHOUT ROWID;
     CREATE TABLE IF NOT EXISTS endings (id TEXT PRIMARY KEY, record BLOB NOT NULL) STRICT, WITHOUT ROWID;
+    CREATE TABLE IF NOT EXISTS revisions (id TEXT PRIMARY KEY, record BLOB NOT NULL) STRICT;
     CREATE TABLE IF NOT EXISTS rules_checksum (id INTEGER PRIMARY KEY CHECK (id = 0), sum BLOB NOT NULL) STRICT;
 ";
 
@@ -74,13 +77,14 @@ pub fn command(body: Body) -> Command {
 /// Like [`command()`], with the actor for the audit log.
 #[must_use]
 pub fn command_by(actor: Option<Actor>, body: Body) -> Command {
-    command_of(actor, String::new(), body)
+    command_of(actor, String::new(), None, body)
 }
 
-/// Like [`command_by`], for a caller who administers only the machines with the prefix `tenant`.
+/// Like [`command_by`], for a caller who administers only the machines with the prefix `tenant`, or for a step of a
+/// revision.
 #[must_use]
-pub fn command_of(actor: Option<Actor>, tenant: String, body: Body) -> Command {
-    let payload = DirectoryCommand { body: Some(body), actor, tenant }.encode_to_vec().into();
+pub fn command_of(actor: Option<Actor>, tenant: String, fence: Option<RevisionFence>, body: Body) -> Command {
+    let payload = DirectoryCommand { body: Some(body), actor, tenant, fence }.encode_to_vec().into();
     Command { body: Some(command::Body::Call(Call { method: METHOD.to_owned(), payload })), ..Command::default() }
 }
 
@@ -202,6 +206,8 @@ impl Directory {
             save_records(&mut rows, "rules", [&old.rules.records, &next.rules.records], String::clone)?;
             save_records(&mut rows, "templates", [&old.templates, &next.templates], String::clone)?;
             save_records(&mut rows, "endings", [&old.endings, &next.endings], String::clone)?;
+            let by_project = |(project, number): &(String, u64)| format!("{project} {number}");
+            save_records(&mut rows, "revisions", [&old.revisions, &next.revisions], by_project)?;
             save_modules(&mut rows, old, &next)?;
             let head = DirectoryState {
                 cluster_id: next.cluster_id.clone(),
@@ -340,6 +346,17 @@ impl State {
     /// Applies one entry to the records alone, without any file. Returns `None` if only a newer version knows its content.
     pub fn apply(&mut self, entry: &Entry) -> Option<Outcome> {
         apply(self, entry).map(|(outcome, _)| outcome)
+    }
+
+    /// Applies a command as the next entry of this copy of the records, to learn whether the directory would take it.
+    ///
+    /// # Errors
+    ///
+    /// Returns its refusal.
+    pub fn try_command(&mut self, body: Body) -> Result<(), Rejection> {
+        let data = command(body).encode_to_vec().into();
+        let entry = Entry { term: 0, index: self.index + 1, kind: EntryKind::Normal, data };
+        self.apply(&entry).unwrap_or_else(|| Err(Cause::MalformedEntry.into())).map(drop)
     }
 }
 
@@ -516,6 +533,7 @@ fn load(file: &Connection) -> rusqlite::Result<(Index, State, Option<SnapshotMet
     state.rules = records(file, "rules")?;
     state.templates = records(file, "templates")?;
     state.webhooks = records(file, "webhooks")?;
+    state.revisions = records(file, "revisions")?;
     state.endings = records(file, "endings")?;
     let state = State { index: applied.cast_unsigned(), modules: modules(file)?, ..state.into() };
     Ok((state.index, state, restored_from.and_then(|bytes| decode_meta(&bytes))))

@@ -1,20 +1,37 @@
 //! The records of projects, which are rules of their own kind. Owns that no two share a machine or a domain, and that the cluster
 //! keeps their pages. A page is stored like a module.
 
+use std::collections::BTreeSet;
+
 use prost::Message as _;
 use telegraft_ports::{Code, Digest, Outcome, Rejection};
 use telegraft_proto::{
     Selector,
-    internal::{ChangeRules, Rule, RuleKind},
+    internal::{ChangeRules, RevisionFence, Rule, RuleKind},
     v1::Project,
 };
 
-use crate::state::State;
+use crate::{
+    revisions::{decoded, deployment_of},
+    state::{REVISIONS_LEVEL, State},
+};
 
 /// The project in a rule.
 #[must_use]
 pub fn project_of(rule: &Rule) -> Option<Project> {
     Project::decode(rule.project.clone()).ok().filter(|_| rule.kind() == RuleKind::Project)
+}
+
+/// The rule of a project.
+#[must_use]
+pub fn rule_of(project: &Project) -> Rule {
+    let (name, project) = (project.name.clone(), project.encode_to_vec().into());
+    Rule { kind: RuleKind::Project.into(), machines: "*".to_owned(), name, project, ..Rule::default() }
+}
+
+/// The texts of both lists, sorted.
+pub(crate) fn union(one: &[String], other: impl IntoIterator<Item = String>) -> Vec<String> {
+    one.iter().cloned().chain(other).collect::<BTreeSet<_>>().into_iter().collect()
 }
 
 /// The pages of a project: the one that is served, and the one that a rollback returns to.
@@ -39,14 +56,74 @@ impl State {
         self.rules.list(RuleKind::Project).filter_map(project_of)
     }
 
-    /// Changes rules of any kind, completely or not at all.
-    pub(crate) fn change_rules(&mut self, change: ChangeRules) -> Outcome {
+    /// Finds a project.
+    #[must_use]
+    pub fn project(&self, name: &str) -> Option<Project> {
+        self.rules.get(RuleKind::Project, "*", name).and_then(project_of)
+    }
+
+    /// Why a project cannot be in this cluster; `None` if it can. A revision has its domains from when it is submitted.
+    #[must_use]
+    pub fn conflict_of(&self, project: &Project) -> Option<String> {
+        let coming = self.running_revisions().map(|record| {
+            let current = deployment_of(&decoded(record)).cloned();
+            Project { name: record.project.clone(), current, ..Project::default() }
+        });
+        self.projects().chain(coming).find_map(|other| project_conflict(project, &other))
+    }
+
+    /// Refuses a project of which a revision is being deployed.
+    pub(crate) fn check_at_rest(&self, name: &str) -> Result<(), Rejection> {
+        let Some(running) = self.running_revisions().find(|record| record.project == name) else { return Ok(()) };
+        let message = format!("revision {} of {name} is being deployed: try again when it has ended", running.number);
+        Err(Rejection::module(Code::Aborted, message))
+    }
+
+    /// Notes which revision a project serves. Its few bytes need no room, so that a deployment can always end.
+    pub(crate) fn mark_served(&mut self, name: &str, revision: u64) {
+        if let Some(project) = self.project(name) {
+            self.rules.insert(rule_of(&Project { revision, ..project }));
+        }
+    }
+
+    /// Stores a project's record, and leaves its revisions alone.
+    pub(crate) fn put_project(&mut self, project: &Project) -> Outcome {
+        let (kind, put) = (RuleKind::Project.into(), vec![rule_of(project)]);
+        self.store_rules(ChangeRules { kind, machines: "*".to_owned(), put, ..ChangeRules::default() })
+    }
+
+    /// Changes rules of any kind, completely or not at all. What a project serves from then on belongs to the revision of the
+    /// `fence`, or else becomes a new one.
+    pub(crate) fn change_rules(&mut self, change: ChangeRules, fence: Option<&RevisionFence>) -> Outcome {
+        if change.kind() != RuleKind::Project || self.level < REVISIONS_LEVEL {
+            return self.store_rules(change);
+        }
+        let names = union(&change.remove, change.put.iter().map(|rule| rule.name.clone()));
+        let mut next = self.clone();
+        let reply = next.store_rules(change)?;
+        for name in &names {
+            let (known, fence) = (self.project(name).unwrap_or_default(), fence.filter(|own| own.project == *name));
+            if fence.is_none() {
+                self.check_at_rest(name)?;
+            }
+            match (next.project(name), fence) {
+                (None, _) => next.drop_revisions(name),
+                (Some(project), _) if project.current == known.current => next.mark_served(name, known.revision),
+                (Some(_), Some(fence)) => next.mark_served(name, fence.number),
+                (Some(project), None) => next.record_project(&project),
+            }
+        }
+        *self = next;
+        Ok(reply)
+    }
+
+    fn store_rules(&mut self, change: ChangeRules) -> Outcome {
         let mut next = self.clone();
         for rule in change.put.iter().filter(|_| change.kind() == RuleKind::Project) {
             let project = project_of(rule).filter(|project| project.name == rule.name && change.machines == "*");
             let project =
                 project.ok_or_else(|| Rejection::module(Code::InvalidArgument, "the project is malformed"))?;
-            if let Some(why) = self.projects().find_map(|other| project_conflict(&project, &other)) {
+            if let Some(why) = self.conflict_of(&project) {
                 return Err(Rejection::module(Code::AlreadyExists, why));
             }
             let lacks =

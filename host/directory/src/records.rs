@@ -17,7 +17,12 @@ use telegraft_proto::internal::{
     WebhookRecord,
 };
 
-use crate::{access, endings, projects, rules, state::State, webhooks::progress_in};
+use crate::{
+    access, endings, projects, rules, saved_projects,
+    state::State,
+    vintages::{Kind, Vintage},
+    webhooks::progress_in,
+};
 
 /// The feature level from which on backups have records, and they can be restored.
 pub const RECORDS_LEVEL: u32 = 10;
@@ -96,6 +101,7 @@ pub fn of_state(state: &State, origin: impl Fn(u64) -> String) -> ClusterRecords
         webhooks: state.webhooks.values().map(|webhook| saved(webhook)).collect(),
         templates: state.templates.values().map(|template| TemplateRecord::clone(template)).collect(),
         endings: state.endings.values().map(|ending| Ending::clone(ending)).collect(),
+        revisions: saved_projects::revisions(state),
         ..ClusterRecords::default()
     }
 }
@@ -105,7 +111,9 @@ pub fn of_state(state: &State, origin: impl Fn(u64) -> String) -> ClusterRecords
 pub fn modules(records: &ClusterRecords) -> BTreeSet<Digest> {
     let modules = records.templates.iter().filter_map(|template| template.module.as_ref());
     modules
-        .filter_map(|module| Digest::try_from(&*module.digest).ok())
+        .map(|module| &module.digest)
+        .chain(records.revisions.iter().flat_map(|revision| &revision.files))
+        .filter_map(|digest| Digest::try_from(&**digest).ok())
         .chain(records.rules.iter().flat_map(projects::pages))
         .collect()
 }
@@ -158,7 +166,8 @@ pub fn dated(records: &ClusterRecords) -> ClusterRecords {
         SavedWebhook { record, ..SavedWebhook::default() }
     };
     ClusterRecords {
-        rules: records.rules.iter().filter(|rule| rule.kind() == RuleKind::Setting).cloned().collect(),
+        rules: records.rules.iter().filter(|rule| Kind::Rule(rule.kind()).is_dated()).cloned().collect(),
+        revisions: records.revisions.clone(),
         default_limits: records.default_limits,
         webhooks: records.webhooks.iter().map(defined).collect(),
         templates: records.templates.clone(),
@@ -167,11 +176,27 @@ pub fn dated(records: &ClusterRecords) -> ClusterRecords {
 }
 
 /// The records for a restore to the time of the `earlier` ones. Whatever gives access stays the `newest`, so that nothing that
-/// was revoked comes back, and clients continue with the credentials that they have now.
+/// was revoked comes back, and clients continue with the credentials that they have now. `note` is told what stays
+/// closed.
 #[must_use]
-pub fn as_of(mut newest: ClusterRecords, earlier: ClusterRecords) -> ClusterRecords {
-    newest.rules.retain(|rule| rule.kind() != RuleKind::Setting);
-    newest.rules.extend(earlier.rules.into_iter().filter(|rule| rule.kind() == RuleKind::Setting));
+pub fn as_of(mut newest: ClusterRecords, earlier: ClusterRecords, note: impl Fn(&str)) -> ClusterRecords {
+    let replaced: Vec<Rule> = newest.rules.extract_if(.., |rule| Kind::Rule(rule.kind()).is_dated()).collect();
+    newest.rules.extend(earlier.rules.into_iter().filter_map(|then| {
+        let now = || {
+            replaced.iter().find(|now| (now.kind, &now.machines, &now.name) == (then.kind, &then.machines, &then.name))
+        };
+        match Kind::Rule(then.kind()).vintage() {
+            Vintage::Newest => None,
+            Vintage::NewestIfExisted => now().cloned(),
+            Vintage::OfMoment => Some(then),
+            Vintage::Narrowed => {
+                let (project, closed) =
+                    saved_projects::narrowed_project(projects::project_of(&then)?, &projects::project_of(now()?)?);
+                closed.as_deref().into_iter().for_each(&note);
+                Some(projects::rule_of(&project))
+            }
+        }
+    }));
     let identity = |saved: &SavedWebhook| {
         saved.record.as_ref().map(|record| (record.name.clone(), record.group, record.machines.clone()))
     };
@@ -188,7 +213,14 @@ pub fn as_of(mut newest: ClusterRecords, earlier: ClusterRecords) -> ClusterReco
     let is_removed = |record: &WebhookRecord| removed.contains(&*endings::key(WEBHOOK, &record.name));
     let webhooks = earlier.webhooks.into_iter().filter(|then| !then.record.as_ref().is_some_and(is_removed));
     let webhooks = webhooks.map(present).collect();
-    ClusterRecords { default_limits: earlier.default_limits, webhooks, templates: earlier.templates, ..newest }
+    ClusterRecords {
+        access: Kind::Access.choose(newest.access, earlier.access),
+        default_limits: Kind::DefaultLimits.choose(newest.default_limits, earlier.default_limits),
+        templates: Kind::Template.choose(newest.templates, earlier.templates),
+        revisions: Kind::Rule(RuleKind::Project).choose(newest.revisions, earlier.revisions),
+        webhooks,
+        ..newest
+    }
 }
 
 #[cfg(test)]
@@ -220,7 +252,7 @@ mod tests {
 
     #[test]
     fn an_earlier_time_has_its_settings_but_the_newest_tokens_and_secrets() {
-        let restored = as_of(records("new", "new"), records("revoked", "old"));
+        let restored = as_of(records("new", "new"), records("revoked", "old"), |_| {});
         assert_eq!(restored.access, records("new", "").access);
         let values: Vec<_> = restored.rules.iter().map(|rule| (rule.kind(), &*rule.value)).collect();
         assert_eq!(values, [(RuleKind::Secret, "new"), (RuleKind::Setting, "old")]);

@@ -9,16 +9,18 @@ use prost::Message as _;
 use telegraft_ports::Rejection;
 use telegraft_proto::{
     internal::{
-        ChangeRules, ChangeTemplate, Limits, RestoreRecords, Rule, TemplateRecord, WebhookProgress, WebhookRecord,
+        ChangeRules, ChangeTemplate, Limits, RestoreRecords, RevisionRecord, Rule, TemplateRecord, WebhookProgress,
+        WebhookRecord,
     },
-    v1::{RestoredRecord, RestoredRecords, restored_record::Result as Became},
+    v1::{Project, RestoredRecord, RestoredRecords, restored_record::Result as Became},
 };
 
 use crate::{
     access, endings,
+    projects::project_of,
     records::{LIMIT, TEMPLATE, WEBHOOK, shown_kind},
-    rules,
-    state::State,
+    rules, saved_projects,
+    state::{REVISIONS_LEVEL, State},
     templates, webhooks,
 };
 
@@ -56,12 +58,36 @@ impl Restoration<'_> {
         self.results.push(RestoredRecord { kind: shown_kind(kind).to_owned(), name, result: result.into(), reason });
     }
 
-    fn rule(&mut self, rule: Rule) {
+    fn rule(&mut self, rule: Rule, revisions: &[RevisionRecord]) {
         let is_same = self.state.rules.get(rule.kind(), &rule.machines, &rule.name).map(|known| *known == rule);
         let named = (rules::kind_name(rule.kind()), format!("{} of {}", rule.name, rule.machines));
+        let project = project_of(&rule).filter(|project| project.name == rule.name && rule.machines == "*");
+        if let Some(project) = project.filter(|_| self.state.level >= REVISIONS_LEVEL) {
+            return self.project(named, project, revisions);
+        }
         let change =
             ChangeRules { kind: rule.kind, machines: rule.machines.clone(), put: vec![rule], ..ChangeRules::default() };
-        self.one(named, is_same, |state| state.change_rules(change));
+        self.one(named, is_same, |state| state.change_rules(change, None));
+    }
+
+    fn project(&mut self, named: (&str, String), saved: Project, revisions: &[RevisionRecord]) {
+        let known = self.state.project(&saved.name);
+        let (project, closed) = match &known {
+            Some(known) => saved_projects::narrowed_project(saved, known),
+            None => (saved, None),
+        };
+        let revisions = saved_projects::restored(self.state, &project, revisions);
+        let is_same = known.map(|known| {
+            // A later one that has failed would still count as what the project is to become.
+            let is_newest = known.revision == self.state.last_revision(&known.name);
+            (is_newest || !self.replace) && saved_projects::is_served(self.state, [&project, &known], revisions.first())
+        });
+        self.one(named, is_same, |state| saved_projects::put(state, &project, revisions));
+        if let Some(last) =
+            self.results.last_mut().filter(|last| matches!(last.result(), Became::Replaced | Became::Same))
+        {
+            last.reason = closed.unwrap_or_default();
+        }
     }
 
     fn limits(&mut self, limits: Limits) {
@@ -124,6 +150,7 @@ pub(crate) fn restore(state: &mut State, command: RestoreRecords) -> Bytes {
         template,
         endings,
         is_foreign,
+        revisions,
         ..
     } = command;
 
@@ -134,7 +161,7 @@ pub(crate) fn restore(state: &mut State, command: RestoreRecords) -> Bytes {
             state.access.restore(record)
         });
     }
-    rules.into_iter().for_each(|rule| restoration.rule(rule));
+    rules.into_iter().for_each(|rule| restoration.rule(rule, &revisions));
     default_limits.into_iter().for_each(|limits| restoration.limits(limits));
     if let Some(webhook) = webhook {
         restoration.webhook(webhook, positions);

@@ -14,14 +14,14 @@ pub(crate) fn following<'s>(state: &'s State, rollout: &'s RolloutRecord) -> imp
     covered.filter(|template| template.module.is_some() || template.machines == rollout.machines).map(|one| &**one)
 }
 
-/// Gives a rollout's module to its templates, and notes what they had.
+/// Gives a rollout's module to its templates, and notes what they had, unless it returns: no rollback undoes that.
 pub(crate) fn hand_over(state: &mut State, rollout: &mut RolloutRecord) {
     let differing = following(state, rollout).filter(|template| template.module != rollout.module);
     let replaced = differing.map(|one| ReplacedModule { machines: one.machines.clone(), module: one.module.clone() });
     for replaced in replaced.collect::<Vec<_>>() {
         state.set_template_module(&replaced.machines, rollout.module.clone());
         rollout.templates.retain(|known| known.machines != replaced.machines);
-        rollout.templates.push(replaced);
+        rollout.templates.extend((!rollout.returns).then_some(replaced));
     }
 }
 

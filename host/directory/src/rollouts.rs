@@ -42,7 +42,7 @@ pub fn prefixes_overlap(one: &str, other: &str) -> bool {
 /// Whether two rollouts take the same machines to the same module, or back from it in the same way.
 #[must_use]
 pub fn does_the_same(one: &RolloutRecord, other: &RolloutRecord) -> bool {
-    (&one.machines, &one.module, one.back) == (&other.machines, &other.module, other.back)
+    (&one.machines, &one.module, one.back, one.returns) == (&other.machines, &other.module, other.back, other.returns)
 }
 
 /// A rollout's state, for people.
@@ -158,6 +158,12 @@ pub fn unknown_rollout(number: u64) -> String {
 }
 
 fn roll_back(state: &mut State, rollout: &mut RolloutRecord, back: WayBack, time_us: u64) -> Result<(), Rejection> {
+    // Its machines have forgotten the activations that it has undone.
+    if rollout.returns {
+        let message =
+            format!("rollout {} is a rollback itself: deploy or activate the module that you want", rollout.number);
+        return refuse(Code::FailedPrecondition, message);
+    }
     let is_needless = match rollout.state() {
         Standing::Running => rollout.back == Some(back),
         Standing::RolledBack => !back.of_all && !can_return_templates(state, rollout),
@@ -296,6 +302,9 @@ pub(crate) fn describe(before: &State, after: &State, number: u64) -> Option<(St
     let mut detail = format!("rollout {number}, {}@{} ({})", module.name, module.version, cut(&digest, 12));
     if new.back.is_some_and(|back| back.discards) {
         detail.push_str(", discarding writes");
+    }
+    if new.returns {
+        detail.push_str(", returning to it");
     }
     if !new.why.is_empty() {
         detail.push_str(&format!(": {}", new.why));

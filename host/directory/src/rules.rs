@@ -102,7 +102,7 @@ impl Rules {
         self.records.range(start.clone()..).take_while(move |(id, _)| id.starts_with(&start)).map(|(_, rule)| &**rule)
     }
 
-    fn insert(&mut self, rule: Rule) {
+    pub(crate) fn insert(&mut self, rule: Rule) {
         // Decoded bytes share their memory with the whole batch of entries.
         let [encrypted, project] = [&rule.encrypted, &rule.project].map(|bytes| Bytes::copy_from_slice(bytes));
         let rule = Rule { encrypted, project, ..rule };

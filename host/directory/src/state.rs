@@ -9,8 +9,8 @@ use std::{
 use imbl::{OrdMap, Vector};
 use telegraft_ports::Digest;
 use telegraft_proto::internal::{
-    self, AccessRecord, DirectoryState, HostRecord, HostState, MachineRecord, PrefixUpload, RolloutRecord, Rule,
-    TemplateRecord, WebhookRecord,
+    self, AccessRecord, DirectoryState, HostRecord, HostState, MachineRecord, PrefixUpload, RevisionRecord,
+    RolloutRecord, Rule, TemplateRecord, WebhookRecord,
 };
 use telegraft_raft::{Index, NodeId};
 
@@ -26,6 +26,8 @@ pub const MAIN_NAME: &str = "main";
 /// The feature level from which on copies are held as a whole, records have endings, and machines know their former names and with
 /// whom they exchange calls.
 pub const RESTORES_LEVEL: u32 = 11;
+/// The feature level from which on projects have revisions.
+pub const REVISIONS_LEVEL: u32 = 12;
 
 /// The records of the directory. Clones share their memory, and what differs between two of them is found in the time
 /// that the differences take, however many machines there are.
@@ -55,6 +57,8 @@ pub struct State {
     pub(crate) access: Access,
     /// Destinations, secrets, and the settings of prefixes.
     pub(crate) rules: Rules,
+    /// The revisions that are kept, by project and number.
+    pub(crate) revisions: OrdMap<(String, u64), Arc<RevisionRecord>>,
     /// The templates, by `PREFIX*`.
     pub templates: OrdMap<String, Arc<TemplateRecord>>,
     /// Who has changed what.
@@ -198,6 +202,9 @@ impl State {
         if self.level < RESTORES_LEVEL && level >= RESTORES_LEVEL {
             self.recall_endings();
         }
+        if self.level < REVISIONS_LEVEL && level >= REVISIONS_LEVEL {
+            self.record_projects();
+        }
         self.level = self.level.max(level);
     }
 
@@ -263,6 +270,7 @@ impl From<DirectoryState> for State {
             is_healing_paused,
             lost_hosts,
             owed_hosts,
+            revisions,
         } = from;
         let mut state =
             Self { cluster_id, name, level, last_group, default_limits, holds_new_machines, ..Self::default() };
@@ -277,6 +285,7 @@ impl From<DirectoryState> for State {
         state.access = access.into_iter().collect();
         state.rules = Rules::new(rules, settings_version);
         state.templates = templates.into_iter().map(|one| (one.machines.clone(), Arc::new(one))).collect();
+        revisions.into_iter().for_each(|revision| state.put_revision(revision));
         state.audit = audit.into_iter().collect();
         webhooks.into_iter().for_each(|webhook| state.put_webhook(webhook));
         state
@@ -305,6 +314,7 @@ impl From<&State> for DirectoryState {
             owed_hosts: state.owed_hosts.iter().copied().collect(),
             endings: state.endings.values().map(|ending| internal::Ending::clone(ending)).collect(),
             templates: state.templates.values().map(|template| TemplateRecord::clone(template)).collect(),
+            revisions: state.revisions.values().map(|revision| RevisionRecord::clone(revision)).collect(),
             audit: state.audit.after(0).cloned().collect(),
             webhooks: state.webhooks.values().map(|webhook| WebhookRecord::clone(webhook)).collect(),
         }

@@ -6,6 +6,7 @@
 //! | [`mod@file`], [`contents`], [`stream`], [`compression`] | reading and checking a backup |
 //! | [`points`], [`scheduled`] | the scheduled backups of one machine, and of a whole cluster |
 //! | [`plan`], [`records`] | the machines and the records that a restore begins with |
+//! | [`projects`] | whether a project's page and routes belong to the active modules |
 //! | [`moment`] | the state at which machines agree about the calls between them |
 //! | [`replay`], [`scratch`] | the state at a point, and its temporary files |
 
@@ -18,6 +19,7 @@ pub mod file;
 pub mod moment;
 pub mod plan;
 pub mod points;
+pub mod projects;
 pub mod records;
 pub mod replay;
 pub mod scheduled;

@@ -19,6 +19,7 @@ pub fn in_two_steps(mut saved: ClusterRecords) -> [ClusterRecords; 2] {
         name: saved.name.clone(),
         webhooks: std::mem::take(&mut saved.webhooks),
         templates: std::mem::take(&mut saved.templates),
+        revisions: std::mem::take(&mut saved.revisions),
         modules: std::mem::take(&mut saved.modules),
         ..ClusterRecords::default()
     };

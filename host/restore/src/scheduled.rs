@@ -14,7 +14,7 @@ use telegraft_backup::{
     names::{Kept, RECORDS, Recorded, archive_in, machine_in, machine_of, module_file, records_in, segments_after},
 };
 use telegraft_directory::{
-    bad_name,
+    bad_name, project_of,
     records::{self, RECORDS_BYTES_MAX},
     tenures,
 };
@@ -23,6 +23,7 @@ use telegraft_proto::internal::{ClusterRecords, Tenure};
 use crate::{
     error::{Candidate, Error, Warn, unusable},
     points::{Past, Point, micros, time},
+    projects::may_be_newer,
 };
 
 /// The end of the name that a machine has until it replaces another one.
@@ -229,13 +230,13 @@ impl Written<'_> {
         if let Point::Time(time_us) = point {
             let then = self.files.iter().rev().find(|file| file.since_us <= time_us).unwrap_or_else(|| {
                 warn(&format!(
-                    "the records of that time are no longer kept. Templates, settings of prefixes, default limits and \
-                     webhooks are those of {}",
+                    "the records of that time are no longer kept. Templates, settings of prefixes, default limits, \
+                     webhooks and projects are those of {}",
                     time(oldest.since_us)
                 ));
                 oldest
             });
-            saved = records::as_of(saved, self.folder.read(then).await?);
+            saved = records::as_of(saved, self.read_version(then, time_us, warn).await?, warn);
         }
         for digest in records::modules(&saved) {
             let name = module_file(self.cluster, &digest.to_string());
@@ -247,10 +248,31 @@ impl Written<'_> {
             match read.await {
                 Ok(bytes) => saved.modules.push(bytes),
                 // A machine may have it, and the other records do not need it.
-                Err(why) => warn(&format!("the module of a template cannot be used: {why:#}")),
+                Err(why) => warn(&format!("a module or a page of the records cannot be used: {why:#}")),
             }
         }
         Ok(Some(saved))
+    }
+
+    /// The records at a time, from the version whose last file is `then`. Hosts without revisions begin no version for a deployment,
+    /// so an earlier file may have the projects of that time.
+    async fn read_version(&self, then: &Recorded, time_us: u64, warn: Warn) -> anyhow::Result<ClusterRecords> {
+        let is_unsure = |of: &ClusterRecords| of.rules.iter().filter_map(project_of).any(|one| may_be_newer(&one));
+        let mut saved = self.folder.read(then).await?;
+        if then.time_us <= time_us || !is_unsure(&saved) {
+            return Ok(saved);
+        }
+        let version = || self.files.iter().filter(|file| file.since_us == then.since_us);
+        let nearest = version().rfind(|file| file.time_us <= time_us).or_else(|| version().next()).unwrap_or(then);
+        saved.rules = self.folder.read(nearest).await?.rules;
+        if nearest.time_us > time_us && is_unsure(&saved) {
+            warn(&format!(
+                "these backups do not tell when projects were deployed. Each gets its page and routes of {}, or the ones \
+                 before if only those belong to the restored modules",
+                time(nearest.time_us)
+            ));
+        }
+        Ok(saved)
     }
 }
 

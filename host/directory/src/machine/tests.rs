@@ -4,6 +4,7 @@ use std::sync::Mutex;
 
 use telegraft_proto::internal::{
     AccessKind, AccessRecord, AdmitHost, ChangeRules, CreateMachine, FoundCluster, RemoveModule, Rule, RuleKind,
+    SubmitRevision,
 };
 use telegraft_raft::{ConfState, MemStorage};
 
@@ -59,6 +60,14 @@ fn the_state_is_there_after_a_restart_and_entries_count_once() {
 }
 
 const MODULE: &[u8] = b"the bytes of a module";
+
+#[test]
+fn a_revision_still_runs_after_a_restart() {
+    let folder = tempfile::tempdir().unwrap();
+    let submit = Body::SubmitRevision(SubmitRevision { project: "desk".into(), ..SubmitRevision::default() });
+    open(folder.path()).0.apply(&[entries(), vec![entry(6, submit)]].concat()).unwrap();
+    assert!(open(folder.path()).0.state.is_running("desk", 1));
+}
 
 fn chunk(index: Index, from: usize, to: usize) -> Entry {
     let (digest, data) = (Digest::of(MODULE).0.to_vec().into(), Bytes::copy_from_slice(&MODULE[from..to]));

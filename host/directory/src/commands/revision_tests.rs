@@ -1,0 +1,166 @@
+//! Tests of the revisions of projects: how they are submitted, fenced, kept and restored.
+
+use telegraft_proto::{
+    internal::{
+        ChangeRules, ClusterRecords, DirectoryState, ReportRevision, RestoreRecords, RevisionFence, Rule, RuleKind,
+        SubmitRevision,
+    },
+    v1::{
+        DeployedModule, Deployment, Manifest, Project, RestoredRecords, Revision, RevisionProgress, WantedMachines,
+        restored_record::Result as Became, revision::Kind, revision_progress::State as Standing,
+    },
+};
+
+use super::*;
+use crate::{actions, projects::rule_of, records};
+
+fn cluster(level: u32) -> State {
+    let module = StoredModule { size: 1, stored: 1, first: 1, retired: 0 };
+    let modules = (0..30).map(|version| (Digest([version; 32]), module)).collect();
+    State { cluster_id: "c".into(), level, modules, ..State::default() }
+}
+
+/// Applies a command; as a step of a revision of `desk`, unless `number` is 0.
+fn run(state: &mut State, number: u64, body: Body) -> Result<Bytes, Code> {
+    let fence = (number > 0).then(|| RevisionFence { project: "desk".into(), number });
+    let (before, command) = (state.clone(), DirectoryCommand { body: Some(body), fence, ..Default::default() });
+    let outcome = apply(state, command.clone()).unwrap();
+    let mut reply = outcome.inspect_err(|_| assert_eq!(*state, before)).map_err(|refused| refused.code())?;
+    actions::record(&before, state, command, 7, &mut reply);
+    Ok(reply)
+}
+
+/// Only version 1 has a second domain.
+fn deployment(version: u8) -> Deployment {
+    let modules = vec![DeployedModule { machines: "desk".into(), digest: Digest([version; 32]).to_string() }];
+    let domains = ["desk.test"].into_iter().chain((version == 1).then_some("old.test")).map(Into::into).collect();
+    Deployment { domains, modules, ..Deployment::default() }
+}
+
+fn submit(project: &str, expected: u64, version: u8) -> Body {
+    let machines = vec![WantedMachines { machines: project.into(), ..WantedMachines::default() }];
+    let revision = Revision {
+        kind: Kind::Deployment.into(),
+        environment: Some("staging".into()),
+        manifest: Some(Manifest { machines, deployment: Some(deployment(version)), ..Manifest::default() }),
+        before: expected,
+        id: version.into(),
+        ..Revision::default()
+    };
+    let (project, revision) = (project.into(), revision.encode_to_vec().into());
+    Body::SubmitRevision(SubmitRevision { project, expected, revision, ..SubmitRevision::default() })
+}
+
+fn change(put: Vec<Rule>, remove: Vec<String>) -> Body {
+    let kind = RuleKind::Project.into();
+    Body::ChangeRules(ChangeRules { kind, machines: "*".into(), put, remove, ..ChangeRules::default() })
+}
+
+fn set(version: u8) -> Body {
+    let (current, previous) = (Some(deployment(version)), (version > 1).then(|| deployment(version - 1)));
+    change(vec![rule_of(&Project { name: "desk".into(), current, previous, ..Project::default() })], Vec::new())
+}
+
+fn report(number: u64, standing: Standing) -> Body {
+    let progress = RevisionProgress { state: standing.into(), steps: 3, ..RevisionProgress::default() };
+    Body::ReportRevision(ReportRevision { project: "desk".into(), number, progress: progress.encode_to_vec().into() })
+}
+
+fn deploy(state: &mut State, version: u8) {
+    let number = state.last_revision("desk") + 1;
+    run(state, 0, submit("desk", number - 1, version)).unwrap();
+    run(state, number, set(version)).unwrap();
+    run(state, 0, report(number, Standing::Done)).unwrap();
+}
+
+/// The number of the served revision, and of each kept one with the target of its rollback.
+fn history(state: &State) -> (u64, Vec<(u64, u64)>) {
+    let kept = state.revisions("desk").iter().map(|one| (one.number, one.before)).collect();
+    (state.project("desk").unwrap_or_default().revision, kept)
+}
+
+fn saved(state: &State) -> ClusterRecords {
+    records::of_state(state, |_| String::new())
+}
+
+fn restore(state: &mut State, saved: &ClusterRecords, replace: bool) -> Became {
+    let ClusterRecords { rules, revisions, .. } = saved.clone();
+    let command = Body::RestoreRecords(RestoreRecords { rules, revisions, replace, ..RestoreRecords::default() });
+    RestoredRecords::decode(run(state, 0, command).unwrap()).unwrap().records[0].result()
+}
+
+#[test]
+fn one_revision_runs_at_a_time_and_its_late_steps_are_refused() {
+    let state = &mut cluster(FEATURE_LEVEL);
+    assert_eq!(run(state, 0, submit("desk", 0, 99)), Err(Code::NotFound));
+    let first = run(state, 0, submit("desk", 0, 1)).unwrap();
+    assert_eq!(run(state, 0, submit("desk", 0, 1)), Ok(first));
+    assert_eq!(run(state, 0, submit("with-its-domain", 0, 2)), Err(Code::AlreadyExists));
+    for other in [submit("desk", 1, 2), set(2), change(Vec::new(), vec!["desk".into()])] {
+        assert_eq!(run(state, 0, other), Err(Code::Aborted));
+    }
+    assert_eq!(State::from(DirectoryState::from(&*state)), *state);
+    run(state, 0, report(1, Standing::Running)).unwrap();
+    run(state, 0, report(1, Standing::Failed)).unwrap();
+    for (number, late) in [(1, set(1)), (0, report(1, Standing::Done)), (0, submit("desk", 0, 2))] {
+        assert_eq!(run(state, number, late), Err(Code::Aborted));
+    }
+    let actions: Vec<_> = state.audit.after(0).map(|record| &*record.action).collect();
+    assert_eq!((actions, state.running_revisions().count()), (vec!["revision.submit", "revision.fail"], 0));
+}
+
+#[test]
+fn failures_do_not_push_out_the_served_revision_or_its_rollback() {
+    let state = &mut cluster(FEATURE_LEVEL);
+    (1..=3).for_each(|version| deploy(state, version));
+    for version in 4..=20 {
+        run(state, 0, submit("desk", u64::from(version) - 1, version)).unwrap();
+        run(state, 0, report(version.into(), Standing::Failed)).unwrap();
+    }
+    let kept: Vec<u8> = (0..30).filter(|version| state.keeps_module(&Digest([*version; 32]))).collect();
+    assert_eq!(kept, [2, 3].into_iter().chain(11..=20).collect::<Vec<u8>>());
+    assert_eq!(Vec::from_iter(records::modules(&saved(state))), [Digest([2; 32]), Digest([3; 32])]);
+    run(state, 0, change(Vec::new(), vec!["desk".into()])).unwrap();
+    assert_eq!(history(state), (0, vec![]));
+}
+
+#[test]
+fn a_record_that_a_command_line_has_set_becomes_revisions() {
+    let state = &mut cluster(RESTORES_LEVEL);
+    run(state, 0, set(2)).unwrap();
+    assert_eq!(history(state), (0, vec![]));
+    let (of_release, new) = (saved(state), &mut cluster(FEATURE_LEVEL));
+    state.raise_level(FEATURE_LEVEL);
+    assert_eq!(history(state), (2, vec![(2, 1), (1, 0)]));
+    assert_eq!((restore(new, &of_release, false), history(new)), (Became::Added, history(state)));
+    deploy(state, 3);
+    run(state, 0, set(4)).unwrap();
+    run(state, 0, set(4)).unwrap();
+    assert_eq!(history(state), (4, vec![(4, 3), (3, 2), (2, 1), (1, 0)]));
+    let newest = state.revision("desk", 4).unwrap();
+    assert_eq!((newest.kind(), newest.environment(), newest.submitted_us), (Kind::Recorded, "staging", 7));
+}
+
+#[test]
+fn a_restore_is_a_new_revision_that_reopens_nothing_and_is_not_driven() {
+    let state = &mut cluster(FEATURE_LEVEL);
+    deploy(state, 1);
+    let first = saved(state);
+    run(state, 0, submit("desk", 1, 2)).unwrap();
+    run(state, 2, set(2)).unwrap();
+    let (running, new) = (saved(state), &mut cluster(FEATURE_LEVEL));
+    assert_eq!((restore(new, &running, false), history(new)), (Became::Added, history(state)));
+    assert_eq!(new.running_revisions().count(), 0);
+    assert_eq!(restore(state, &first, true), Became::Refused);
+    run(state, 0, report(2, Standing::Done)).unwrap();
+    assert_eq!(records::dated(&saved(state)), records::dated(&running));
+
+    let results = [false, true, true].map(|replace| restore(state, &first, replace));
+    assert_eq!(results, [Became::Kept, Became::Replaced, Became::Same]);
+    assert_eq!(history(state), (3, vec![(3, 0), (2, 1), (1, 0)]));
+    let narrowed = Deployment { domains: vec!["desk.test".into()], ..deployment(1) };
+    assert_eq!(state.project("desk").unwrap().current, Some(narrowed));
+    run(state, 0, change(Vec::new(), vec!["desk".into()])).unwrap();
+    assert_eq!(restore(state, &first, true), Became::Kept);
+    assert!(records::as_of(saved(state), first, |_| {}).rules.is_empty());
+}

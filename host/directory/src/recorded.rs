@@ -1,0 +1,69 @@
+//! The revisions that stand for a project's record, where a command line has deployed it by itself.
+
+use telegraft_proto::v1::{Deployment, Manifest, Project, Revision, WantedMachines, WantedModule, revision::Kind};
+
+use crate::{
+    projects::union,
+    revisions::{deployment_of, done, is_done},
+    state::State,
+};
+
+fn recorded(project: &Project, deployment: &Deployment, [before, number]: [u64; 2]) -> Revision {
+    let wanted = |machines: String| {
+        let module = deployment.modules.iter().find(|one| one.machines == machines);
+        let module = module.map(|one| WantedModule { digest: one.digest.clone(), ..WantedModule::default() });
+        WantedMachines { machines, module, ..WantedMachines::default() }
+    };
+    let names = union(&project.machines, deployment.modules.iter().map(|one| one.machines.clone()));
+    let machines = names.into_iter().map(wanted).collect();
+    let manifest = Some(Manifest { machines, deployment: Some(deployment.clone()), ..Manifest::default() });
+    Revision { number, kind: Kind::Recorded.into(), manifest, before, progress: Some(done()), ..Revision::default() }
+}
+
+/// The revisions of a project that has only its record, the newest first.
+#[must_use]
+pub fn recorded_revisions(project: &Project) -> Vec<Revision> {
+    match (&project.current, &project.previous) {
+        (None, _) => Vec::new(),
+        (Some(current), None) => vec![recorded(project, current, [0, 1])],
+        (Some(current), Some(previous)) => {
+            vec![recorded(project, current, [1, 2]), recorded(project, previous, [0, 1])]
+        }
+    }
+}
+
+impl State {
+    /// Gives each project its first revisions, when the cluster reaches the feature level.
+    pub(crate) fn record_projects(&mut self) {
+        for project in self.projects().collect::<Vec<_>>() {
+            self.record_project(&project);
+        }
+    }
+
+    /// Adds a revision for what a project's record serves.
+    pub(crate) fn record_project(&mut self, project: &Project) {
+        self.append_served(&project.name, recorded_revisions(project));
+    }
+
+    /// Adds a finished revision as the one that is served. A second one is the target of its rollback, and is added unless it is
+    /// kept. They keep their numbers only if these come after the project's.
+    pub(crate) fn append_served(&mut self, project: &str, revisions: Vec<Revision>) {
+        let kept = self.revisions(project);
+        let mut append = |revision: Revision, before| {
+            let number = revision.number.max(self.last_revision(project).saturating_add(1));
+            let environment = revision.environment.or_else(|| kept.first()?.environment.clone());
+            let revision = Revision { number, before, environment, id: 0, progress: Some(done()), ..revision };
+            self.add_revision(project, &revision, None);
+            number
+        };
+        let mut revisions = revisions.into_iter();
+        let (served, target) = (revisions.next(), revisions.next());
+        let before = target.map_or(0, |target| {
+            let same = kept.iter().find(|one| is_done(one) && deployment_of(one) == deployment_of(&target));
+            same.map_or_else(|| append(target, 0), |same| same.number)
+        });
+        let number = served.map_or(0, |served| append(served, before));
+        self.mark_served(project, number);
+        self.prune_revisions(project);
+    }
+}

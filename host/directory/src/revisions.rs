@@ -1,0 +1,129 @@
+//! The revisions of projects. Owns which of them the cluster keeps, with their modules and pages.
+
+use std::{collections::BTreeSet, sync::Arc};
+
+use bytes::Bytes;
+use prost::Message as _;
+use telegraft_ports::Digest;
+use telegraft_proto::{
+    internal::{RevisionRecord, RevisionRun},
+    v1::{Deployment, Revision, RevisionProgress, revision::Kind, revision_progress::State as Standing},
+};
+
+use crate::state::State;
+
+/// Maximum size of a revision, in bytes. A restore has two of them and their project in one entry, of at most 1 MiB.
+pub const REVISION_BYTES_MAX: usize = 360 << 10;
+
+/// Size of all revisions beyond which a project keeps only those that it needs, in bytes. Each host has them in memory.
+pub(crate) const BYTES_MAX: usize = 32 << 20;
+/// Number of a project's newest revisions that are kept.
+const KEPT: usize = 10;
+/// The same for those of `telegraft dev`, where each edit brings a module.
+const KEPT_FOR_DEV: usize = 3;
+
+/// The revision in a record.
+pub(crate) fn decoded(record: &RevisionRecord) -> Revision {
+    Revision::decode(record.revision.clone()).unwrap_or_default()
+}
+
+pub(crate) fn deployment_of(revision: &Revision) -> Option<&Deployment> {
+    revision.manifest.as_ref()?.deployment.as_ref()
+}
+
+/// The modules and the page of a revision.
+pub(crate) fn files(revision: &Revision) -> BTreeSet<Digest> {
+    let named = deployment_of(revision)
+        .into_iter()
+        .flat_map(|deployment| deployment.modules.iter().map(|module| &module.digest).chain([&deployment.page]));
+    named.filter_map(|digest| digest.parse().ok()).collect()
+}
+
+/// The progress of a revision that needs no driver.
+pub(crate) fn done() -> RevisionProgress {
+    RevisionProgress { state: Standing::Done.into(), ..RevisionProgress::default() }
+}
+
+pub(crate) fn is_done(revision: &Revision) -> bool {
+    revision.progress.as_ref().is_some_and(|progress| progress.state() == Standing::Done)
+}
+
+impl State {
+    /// The revisions that are kept of a project, the newest first.
+    #[must_use]
+    pub fn revisions(&self, project: &str) -> Vec<Revision> {
+        self.revision_records(project).into_iter().map(decoded).collect()
+    }
+
+    /// Finds a revision that is kept.
+    #[must_use]
+    pub fn revision(&self, project: &str, number: u64) -> Option<Revision> {
+        self.revision_record(project, number).map(decoded)
+    }
+
+    /// The revisions that are being deployed; at most one of each project.
+    pub fn running_revisions(&self) -> impl Iterator<Item = &RevisionRecord> {
+        self.revisions.values().map(Arc::as_ref).filter(|record| record.run.is_some())
+    }
+
+    /// Whether a revision is being deployed.
+    #[must_use]
+    pub fn is_running(&self, project: &str, number: u64) -> bool {
+        self.revision_record(project, number).is_some_and(|record| record.run.is_some())
+    }
+
+    pub(crate) fn revision_record(&self, project: &str, number: u64) -> Option<&RevisionRecord> {
+        self.revisions.get(&(project.to_owned(), number)).map(Arc::as_ref)
+    }
+
+    fn revision_records(&self, project: &str) -> Vec<&RevisionRecord> {
+        let own = self.revisions.range((project.to_owned(), 0)..=(project.to_owned(), u64::MAX));
+        let mut records: Vec<_> = own.map(|(_, record)| &**record).collect();
+        records.reverse();
+        records
+    }
+
+    /// The number of a project's newest revision; 0 if it has none.
+    #[must_use]
+    pub fn last_revision(&self, project: &str) -> u64 {
+        self.revision_records(project).first().map_or(0, |record| record.number)
+    }
+
+    pub(crate) fn revisions_bytes(&self) -> usize {
+        self.revisions.values().map(|record| record.encoded_len()).sum()
+    }
+
+    /// Stores a revision, and keeps those of its files that the cluster has.
+    pub(crate) fn add_revision(&mut self, project: &str, revision: &Revision, run: Option<RevisionRun>) {
+        let claimed = files(revision).into_iter().filter(|digest| self.claim_module(&digest.0).is_ok());
+        let files = claimed.map(|digest| Bytes::copy_from_slice(&digest.0)).collect();
+        let (project, number, revision) = (project.to_owned(), revision.number, revision.encode_to_vec().into());
+        self.put_revision(RevisionRecord { project, number, revision, files, run });
+    }
+
+    pub(crate) fn put_revision(&mut self, record: RevisionRecord) {
+        self.revisions.insert((record.project.clone(), record.number), Arc::new(record));
+    }
+
+    pub(crate) fn drop_revisions(&mut self, project: &str) {
+        for revision in self.revisions(project) {
+            self.revisions.remove(&(project.to_owned(), revision.number));
+        }
+    }
+
+    /// Forgets a project's old revisions. However many have failed, a plan finds what was last deployed, and a rollback its target.
+    pub(crate) fn prune_revisions(&mut self, project: &str) {
+        let (all, served) = (self.revisions(project), self.project(project).map_or(0, |record| record.revision));
+        let finished = || all.iter().filter(|one| is_done(one));
+        let starts = [all.first(), all.iter().find(|one| one.number == served), finished().next()];
+        let mut needed: BTreeSet<u64> = starts.into_iter().flatten().flat_map(|one| [one.number, one.before]).collect();
+        needed.extend(finished().find(|one| one.kind() != Kind::Rollback).map(|one| one.number));
+        needed.extend(all.first().map(|newest| newest.origin));
+        let is_full = self.revisions_bytes() > BYTES_MAX;
+        for (age, one) in all.iter().enumerate().filter(|(_, one)| !needed.contains(&one.number)) {
+            if is_full || age >= if one.for_dev { KEPT_FOR_DEV } else { KEPT } {
+                self.revisions.remove(&(project.to_owned(), one.number));
+            }
+        }
+    }
+}

@@ -1,0 +1,72 @@
+//! What a backup has of a project, and what a restore makes of that: the revision of its moment, with no route or domain that
+//! was closed since. A backup has no progress, so no deployment continues after a restore.
+
+use prost::Message as _;
+use telegraft_ports::Rejection;
+use telegraft_proto::{
+    internal::RevisionRecord,
+    v1::{Project, Revision, revision::Kind},
+};
+use telegraft_site::closing;
+
+use crate::{projects::union, recorded::recorded_revisions, revisions::decoded, state::State};
+
+/// The revisions that a backup has: those that are served, and the targets of their rollbacks.
+pub(crate) fn revisions(state: &State) -> Vec<RevisionRecord> {
+    let mut saved = Vec::new();
+    for Project { name, revision: served, .. } in state.projects() {
+        let target = state.revision(&name, served).map_or(0, |served| served.before);
+        for record in [served, target].into_iter().filter_map(|number| state.revision_record(&name, number)) {
+            let revision = Revision { progress: None, ..decoded(record) }.encode_to_vec().into();
+            saved.push(RevisionRecord { revision, run: None, ..record.clone() });
+        }
+    }
+    saved
+}
+
+/// A project as it was `then`, without what it has closed by `now`. Also returns a sentence about that, if there is any.
+#[must_use]
+pub fn narrowed_project(mut then: Project, now: &Project) -> (Project, Option<String>) {
+    let closed = closing::narrow(&mut then, now);
+    // A restore removes nothing that later deployments have set, so the next one must be able to.
+    then.owned = union(&then.owned, now.owned.iter().cloned());
+    let note = (!closed.is_empty())
+        .then(|| format!("what {} has closed or restricted since stays so: {}", then.name, closed.join(", ")));
+    (then, note)
+}
+
+/// The revision that a restored project serves, and the target of its rollback.
+pub(crate) fn restored(state: &State, project: &Project, saved: &[RevisionRecord]) -> Vec<Revision> {
+    let find = |number| saved.iter().find(|one| one.project == project.name && one.number == number).map(decoded);
+    let Some(mut served) = find(project.revision) else { return recorded_revisions(project) };
+    served.manifest.get_or_insert_default().deployment.clone_from(&project.current);
+    // The other kinds say that only modules, routes and page count.
+    if !matches!(served.kind(), Kind::Recorded | Kind::Rollback) {
+        (served.kind, served.origin) = (Kind::Restored.into(), served.number);
+    }
+    let target = find(served.before);
+    let mut both: Vec<_> = [Revision { submitted_us: 0, ..served }].into_iter().chain(target).collect();
+    let machines = both.iter_mut().flat_map(|one| &mut one.manifest).flat_map(|manifest| &mut manifest.machines);
+    for module in machines.filter_map(|one| one.module.as_mut()) {
+        // With these, a command line would not upload it.
+        if !module.digest.parse().is_ok_and(|digest| state.has_module(&digest)) {
+            (module.name, module.inputs) = (String::new(), String::new());
+        }
+    }
+    both
+}
+
+/// Whether the cluster, which has the `known` record, serves the `restored` revision of a project.
+pub(crate) fn is_served(state: &State, [project, known]: [&Project; 2], restored: Option<&Revision>) -> bool {
+    let manifest = state.revision(&known.name, known.revision).and_then(|served| served.manifest);
+    project.current == known.current
+        && restored.is_none_or(|restored| restored.kind() == Kind::Recorded || restored.manifest == manifest)
+}
+
+/// Stores a project with its [`restored`] revisions.
+pub(crate) fn put(state: &mut State, project: &Project, revisions: Vec<Revision>) -> Result<(), Rejection> {
+    state.check_at_rest(&project.name)?;
+    state.put_project(project)?;
+    state.append_served(&project.name, revisions);
+    Ok(())
+}
