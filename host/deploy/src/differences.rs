@@ -1,0 +1,116 @@
+//! How two manifests differ, for people.
+
+use std::collections::BTreeMap;
+
+use telegraft_ports::limit_names::LIMITS;
+use telegraft_proto::v1::{Deployment, Manifest, Route, WantedMachines};
+
+use crate::words::{printable, short};
+
+/// What was added, changed and removed, one line each.
+#[must_use]
+pub fn differences(was: &Manifest, is: &Manifest) -> Vec<String> {
+    let has_hashes = key_of(was) == key_of(is);
+    let (old, new) = (facts(was, has_hashes), facts(is, has_hashes));
+    let changed = new.iter().filter_map(|(what, value)| match old.get(what) {
+        None if value.is_empty() => Some(format!("{what} is new")),
+        None => Some(format!("{what} is new: {value:.200}")),
+        Some(before) => (before != value).then(|| format!("{what} changes from {before:.200} to {value:.200}")),
+    });
+    let removed = old.keys().filter(|what| !new.contains_key(*what)).map(|what| format!("{what} is removed"));
+    let [was, is] = [was, is].map(|manifest| manifest.deployment.clone().unwrap_or_default());
+    changed.chain(removed).chain(served(&was, &is)).collect()
+}
+
+fn facts(manifest: &Manifest, has_hashes: bool) -> BTreeMap<String, String> {
+    let roles = manifest.roles.iter().map(|role| (format!("the role {}", role.name), listed(&role.permissions)));
+    let mut all: BTreeMap<_, _> = roles.collect();
+    for entry in &manifest.machines {
+        all.insert(entry.machines.clone(), String::new());
+        all.extend(
+            facts_of(entry, has_hashes)
+                .into_iter()
+                .map(|(what, value)| (format!("{}: the {what}", entry.machines), value)),
+        );
+    }
+    all
+}
+
+fn listed(all: &[String]) -> String {
+    format!("[{}]", printable(&all.join(", ")))
+}
+
+/// The key of a manifest's hashes, which are `KEY:DIGITS`. Those of different keys cannot be compared.
+fn key_of(manifest: &Manifest) -> Option<&str> {
+    let secrets = manifest.machines.iter().flat_map(|entry| &entry.secrets).map(|one| &one.value_hash);
+    let webhooks = manifest.machines.iter().flat_map(|entry| &entry.webhooks).map(|one| &one.url_hash);
+    secrets.chain(webhooks).find_map(|hash| Some(hash.split_once(':')?.0))
+}
+
+fn digits(hash: &str) -> &str {
+    short(hash.rsplit(':').next().unwrap_or(hash))
+}
+
+fn facts_of(entry: &WantedMachines, has_hashes: bool) -> Vec<(String, String)> {
+    let mut all = Vec::from_iter(entry.module.as_ref().map(|one| ("module".to_owned(), short(&one.digest).to_owned())));
+    all.extend(entry.replicas.map(|count| ("number of replicas".to_owned(), count.to_string())));
+    all.extend(entry.quota.map(|quota| ("quota".to_owned(), quota.to_string())));
+    all.extend(entry.grants.iter().map(|grant| (format!("grant {grant}"), String::new())));
+    let networks = |all: &[String]| if all.is_empty() { "public addresses".to_owned() } else { listed(all) };
+    all.extend(entry.destinations.iter().map(|one| (format!("destination {}", one.pattern), networks(&one.networks))));
+    all.extend(entry.settings.iter().map(|one| (format!("setting {}", one.name), printable(&one.value))));
+    let limits = LIMITS.iter().map(|limit| (limit, (limit.of)(&entry.limits.unwrap_or_default())));
+    all.extend(
+        limits
+            .filter(|(_, value)| *value > 0)
+            .map(|(limit, value)| (format!("limit {}", limit.name), limit.text(value))),
+    );
+    let parts = |all: &[(&str, &str)]| {
+        let set = all.iter().filter(|(name, value)| !value.is_empty() && (has_hashes || *name != "hash"));
+        listed(&set.map(|(name, value)| format!("{name} {value}")).collect::<Vec<_>>())
+    };
+    for one in &entry.secrets {
+        let text = parts(&[
+            ("variable", &one.variable),
+            ("hash", digits(&one.value_hash)),
+            ("for", &one.destinations.join(" ")),
+        ]);
+        all.push((format!("secret {}", one.name), text));
+    }
+    for one in &entry.webhooks {
+        let text = parts(&[
+            ("to", &one.url),
+            ("hash", digits(&one.url_hash)),
+            ("topics", &one.topics.join(" ")),
+            ("prefixes", &one.prefixes.join(" ")),
+            ("signed with", &one.secret_variable),
+            ("hash", digits(&one.secret_hash)),
+        ]);
+        all.push((format!("webhook {}", one.name), text));
+    }
+    all
+}
+
+/// How the page, the domains and the routes change.
+pub(crate) fn served(was: &Deployment, is: &Deployment) -> Vec<String> {
+    let mut lines = Vec::new();
+    if (&was.page, &was.fallback, &was.values) != (&is.page, &is.fallback, &is.values) {
+        lines.push(if is.page.is_empty() { "no page".to_owned() } else { format!("the page {}", short(&is.page)) });
+    }
+    if was.domains != is.domains && !is.domains.is_empty() {
+        lines.push(format!("under {}", is.domains.join(", ")));
+    }
+    lines.extend(was.domains.iter().filter(|old| !is.domains.contains(old)).map(|old| format!("{old} ENDS")));
+    for Route { http_method, path, method, machine, signature, public, .. } in
+        is.routes.iter().filter(|new| !was.routes.contains(new))
+    {
+        let access = signature.as_ref().map_or(if *public { "PUBLIC" } else { "needs a token" }, |_| "signed");
+        lines.push(format!("{http_method} {path} ({access}) runs {method} in {machine}"));
+    }
+    let is_kept =
+        |old: &Route| is.routes.iter().any(|new| (&new.http_method, &new.path) == (&old.http_method, &old.path));
+    lines.extend(
+        was.routes.iter().filter(|old| !is_kept(old)).map(|old| format!("{} {} ends", old.http_method, old.path)),
+    );
+    lines
+}

@@ -1,0 +1,269 @@
+//! The rules of a project's file that need no cluster. Its values become the API's messages here, in the forms that a cluster lists.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use telegraft_directory::{BUILT_IN_ROLES, Grant, Permission, bad_name, check_machines};
+use telegraft_ports::{limit_names, settings, sizes::parse_size};
+use telegraft_proto::{Selector, v1};
+use telegraft_site::{check_domain, route, signature::Signature};
+use toml::{Spanned, Value};
+
+use super::{
+    keys::{Destination, Machines, Route},
+    project::{FileError, ProjectFile},
+};
+
+fn text_of(value: &Value) -> Result<String, String> {
+    match value {
+        Value::String(text) => Ok(text.clone()),
+        Value::Array(_) => Err("its value must be a text, a number or a boolean".to_owned()),
+        Value::Table(_) => {
+            Err("its value must be a text, a number or a boolean: put a name with dots into quotes".to_owned())
+        }
+        other => Ok(other.to_string()),
+    }
+}
+
+impl ProjectFile {
+    /// Checks all that needs neither a cluster nor the modules.
+    ///
+    /// # Errors
+    ///
+    /// The first mistake.
+    pub fn check(&self) -> Result<(), FileError> {
+        if self.name.is_empty() {
+            return Err(self.error(0..0, "the project needs a name before the first table, such as name = \"polls\""));
+        }
+        (self.rules.name)(&self.name).map_err(|why| self.error(0..0, format!("`name`: {why}")))?;
+        if let Some(host) =
+            self.hosts.iter().find(|host| host.get_ref().is_empty() || host.get_ref().contains([',', ' ']))
+        {
+            return Err(self.error(host.span(), "each of `hosts` is one address, such as \"10.0.0.1:7400\""));
+        }
+        self.domains.iter().try_for_each(|domain| self.at(domain, check_domain(domain.get_ref())))?;
+        for (name, machines) in &self.machines {
+            self.check_machines(name, machines)?;
+            self.settings(machines)?;
+            self.limits(machines)?;
+            self.grants(machines)?;
+            self.destinations("", machines)?;
+            for (name, secret) in &machines.secrets {
+                self.at(name, settings::check_name(name.get_ref()))?;
+                self.patterns(&secret.destinations)?;
+            }
+        }
+        for (role, permissions) in &self.roles {
+            let is_custom = Grant::parse(role.get_ref()).is_ok_and(|grant| {
+                grant.machines.is_none() && BUILT_IN_ROLES.iter().all(|(name, _)| *name != grant.role)
+            });
+            if !is_custom {
+                return Err(self.error(role.span(), "a role needs a name in lowercase that no built-in role has"));
+            }
+            if let Some(unknown) =
+                permissions.iter().find(|name| Permission::LISTED.iter().all(|known| known.name() != *name))
+            {
+                let known = Permission::LISTED.map(Permission::name).join(", ");
+                return Err(self.error(role.span(), format!("there is no permission {unknown:?}: they are {known}")));
+            }
+        }
+        self.test_users()?;
+        self.routes(|_, _| Ok("a.A/B".to_owned())).map(drop)
+    }
+
+    fn at<K, T>(&self, place: &Spanned<K>, result: Result<T, impl AsRef<str>>) -> Result<T, FileError> {
+        result.map_err(|why| self.error(place.span(), why))
+    }
+
+    fn check_machines(&self, key: &Spanned<String>, machines: &Machines) -> Result<(), FileError> {
+        let name = key.get_ref();
+        self.at(key, check_machines(name))?;
+        let wider = self
+            .machines
+            .iter()
+            .find(|(other, has)| *other != key && has.module.is_some() && Selector(other.get_ref()).covers(name));
+        let why = match (&machines.module, wider) {
+            _ if !Selector(name).is_prefix() && bad_name(name).is_some() => {
+                format!("{name:?} cannot be the name of a machine")
+            }
+            (Some(_), Some((wider, _))) => format!("{name} has the module of {wider}, and cannot have another one"),
+            (None, None) => format!("{name} needs a module: add module = \"FOLDER\""),
+            _ if machines.quota.is_some() && !Selector(name).is_prefix() => {
+                "`quota` is for a prefix, whose machines writes create".to_owned()
+            }
+            _ if machines.replicas.is_some_and(|count| ![1, 3, 5].contains(&count)) => {
+                "a machine has 1, 3 or 5 replicas".to_owned()
+            }
+            _ => return Ok(()),
+        };
+        Err(self.error(key.span(), why))
+    }
+
+    /// The settings of machines.
+    pub(super) fn settings(&self, machines: &Machines) -> Result<Vec<v1::Setting>, FileError> {
+        let setting = |(name, value): (&Spanned<String>, &Value)| {
+            let value = self
+                .at(name, text_of(value).and_then(|value| settings::check(name.get_ref(), &value).map(|()| value)))?;
+            Ok(v1::Setting { name: name.get_ref().clone(), value, source: String::new() })
+        };
+        machines.settings.iter().map(setting).collect()
+    }
+
+    /// Their limits; `None` if the file sets none.
+    pub(super) fn limits(&self, machines: &Machines) -> Result<Option<v1::Limits>, FileError> {
+        let mut limits: Option<v1::Limits> = None;
+        for (name, value) in &machines.limits {
+            let limit = text_of(value).and_then(|value| format!("{name}={value}").parse::<limit_names::Setting>());
+            self.at(name, limit)?.put(limits.get_or_insert_default());
+        }
+        Ok(limits)
+    }
+
+    /// The grants with which they call other machines.
+    pub(super) fn grants(&self, machines: &Machines) -> Result<Vec<String>, FileError> {
+        let of_call = |called: &Spanned<String>| {
+            let advice = if called.get_ref().contains("://") { ". A server belongs into `destinations`" } else { "" };
+            if called.get_ref().starts_with('.') {
+                return Err(self.error(
+                    called.span(),
+                    "`calls` has the names of machines here; folders belong into the file of the module",
+                ));
+            }
+            self.at(
+                called,
+                check_machines(called.get_ref()).map(|()| format!("write@{called}")).map_err(|why| why + advice),
+            )
+        };
+        let all = machines.calls.iter().map(of_call).chain(machines.grants.iter().map(|grant| self.grant(grant)));
+        Ok(all.collect::<Result<BTreeSet<_>, _>>()?.into_iter().collect())
+    }
+
+    fn grant(&self, grant: &Spanned<String>) -> Result<String, FileError> {
+        self.at(grant, Grant::parse(grant.get_ref())).map(|_| grant.get_ref().clone())
+    }
+
+    /// The destinations of the machines with this name.
+    pub(super) fn destinations(&self, name: &str, machines: &Machines) -> Result<Vec<v1::Destination>, FileError> {
+        let destination = |one: &Spanned<Destination>| -> Result<v1::Destination, FileError> {
+            let (pattern, networks) = match one.get_ref() {
+                Destination::Public(pattern) => (pattern, &[][..]),
+                Destination::Within { pattern, networks } => (pattern, &networks[..]),
+            };
+            let networks = networks.iter().map(|text| self.at(one, (self.rules.network)(text)));
+            let networks = networks.collect::<Result<BTreeSet<_>, _>>()?.into_iter().collect();
+            Ok(v1::Destination {
+                machines: name.to_owned(),
+                pattern: self.at(one, (self.rules.pattern)(pattern))?,
+                networks,
+            })
+        };
+        let mut all = BTreeMap::new();
+        for one in &machines.destinations {
+            let new = destination(one)?;
+            if all.insert(new.pattern.clone(), new.clone()).is_some_and(|old| old != new) {
+                return Err(self.error(one.span(), format!("{} is there twice, with other networks", new.pattern)));
+            }
+        }
+        Ok(all.into_values().collect())
+    }
+
+    /// The destinations of a secret.
+    pub(super) fn patterns(&self, patterns: &[Spanned<String>]) -> Result<Vec<String>, FileError> {
+        let all = patterns.iter().map(|one| self.at(one, (self.rules.pattern)(one.get_ref())));
+        Ok(all.collect::<Result<BTreeSet<_>, _>>()?.into_iter().collect())
+    }
+
+    /// The grants of test users, by name. All have those of `*`.
+    ///
+    /// # Errors
+    ///
+    /// A grant is malformed.
+    pub fn test_users(&self) -> Result<BTreeMap<&str, Vec<String>>, FileError> {
+        let users = self.dev.users.iter().map(|(name, roles)| (&**name, roles)).chain([("*", &self.dev.roles)]);
+        users
+            .map(|(name, roles)| Ok((name, roles.iter().map(|role| self.grant(role)).collect::<Result<_, _>>()?)))
+            .collect()
+    }
+
+    /// The routes. `method` finds the full name of a method, given the machines that have its module.
+    ///
+    /// # Errors
+    ///
+    /// A route is malformed, or does not fit its machines.
+    pub fn routes(
+        &self,
+        mut method: impl FnMut(&str, &str) -> Result<String, String>,
+    ) -> Result<Vec<v1::Route>, FileError> {
+        let names = self.machine_names();
+        let mut routes = self
+            .routes
+            .iter()
+            .map(|(key, route)| self.at(key, self.route(key.get_ref(), route)))
+            .collect::<Result<Vec<_>, _>>()?;
+        let wrong = |(place, why): (usize, String)| {
+            let key = self.routes.keys().nth(place);
+            self.error(
+                key.map(Spanned::span).unwrap_or_default(),
+                format!("the route {}: {why}", key.map_or("", |key| key.get_ref())),
+            )
+        };
+        for (place, route) in routes.iter_mut().enumerate() {
+            let fixed = route.machine.replace('{', "*");
+            let mut owners = self.machines.iter().filter(|(name, _)| Selector(name.get_ref()).covers(&fixed));
+            let secret = route.signature.as_ref().map(|signature| signature.secret.as_str());
+            let has = |secret: &str| {
+                owners.clone().any(|(_, machines)| machines.secrets.keys().any(|name| name.get_ref() == secret))
+            };
+            if let Some(secret) = secret.filter(|secret| owners.clone().count() > 0 && !has(secret)) {
+                return Err(wrong((place, format!("its machines have no secret {secret}: add it to their `secrets`"))));
+            }
+            if route.creates && owners.clone().all(|(_, machines)| machines.quota.unwrap_or(0) == 0) {
+                return Err(wrong((place, "it can create machines only if their prefix has a `quota`".to_owned())));
+            }
+            if let Some((name, _)) = owners.find(|(_, machines)| machines.module.is_some()) {
+                route.method = method(name.get_ref(), &route.method).map_err(|why| wrong((place, why)))?;
+            }
+        }
+        route::checked(&routes, &names).map_err(wrong).map(|_| routes)
+    }
+
+    fn route(&self, key: &str, route: &Route) -> Result<v1::Route, String> {
+        let (http_method, path) = key
+            .split_once(' ')
+            .ok_or("write a route as [routes.\"METHOD /PATH\"], such as [routes.\"POST /hooks/{team}\"]")?;
+        let only = Some(self.machine_names())
+            .filter(|all| all.len() == 1)
+            .and_then(|mut all| all.pop())
+            .filter(|name| !Selector(name).is_prefix());
+        let machine =
+            route.machine.clone().or(only).ok_or("the route needs `machine`, such as machine = \"team/{team}\"")?;
+        if route.method.is_empty() {
+            return Err("the route needs `method`: the module's method that answers it".to_owned());
+        }
+        let signature = route.signature.as_ref().map(|one| v1::RouteSignature {
+            scheme: one.scheme.clone(),
+            secret: one.secret.clone(),
+            header: one.header.to_ascii_lowercase(),
+        });
+        let usual = signature.as_ref().map(Signature::new).transpose()?.map(|signature| signature.usual_id());
+        let (id_header, id_field) = match (route.id_header.as_deref(), route.id_field.as_deref()) {
+            (None, None) => usual.unwrap_or_default(),
+            (header, field) => (header.unwrap_or_default(), field.unwrap_or_default()),
+        };
+        let body_bytes =
+            route.body_bytes.as_ref().map(|size| text_of(size).and_then(|size| parse_size(&size))).transpose()?;
+        Ok(v1::Route {
+            http_method: http_method.to_owned(),
+            path: path.trim().to_owned(),
+            machine,
+            method: route.method.clone(),
+            public: route.public,
+            headers: route.headers.iter().map(|name| name.to_ascii_lowercase()).collect(),
+            signature,
+            id_header: id_header.to_ascii_lowercase(),
+            id_field: id_field.to_owned(),
+            creates: route.creates,
+            body_bytes: body_bytes.map_or(0, |bytes| u32::try_from(bytes.max(1)).unwrap_or(u32::MAX)),
+            rate: route.rate.map_or(0, u32::from),
+        })
+    }
+}

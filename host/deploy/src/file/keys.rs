@@ -1,0 +1,126 @@
+//! The keys of `telegraft.toml` that describe an application.
+
+#![allow(missing_docs, reason = "docs/modules/projects.md explains each key")]
+
+use std::{collections::BTreeMap, path::PathBuf};
+
+use serde::Deserialize;
+use toml::{Spanned, Value};
+
+/// A table whose keys know their lines.
+pub type Table<T> = BTreeMap<Spanned<String>, T>;
+
+/// The file's top level.
+#[derive(Deserialize, Default)]
+#[serde(deny_unknown_fields, default)]
+pub struct Keys {
+    pub name: String,
+    /// The addresses of the cluster to which `telegraft deploy` goes.
+    pub hosts: Vec<Spanned<String>>,
+    pub domains: Vec<Spanned<String>>,
+    /// By name or prefix.
+    pub machines: Table<Machines>,
+    /// By `METHOD /PATH`.
+    pub routes: Table<Route>,
+    pub page: Option<Spanned<Page>>,
+    pub clients: Clients,
+    /// The permissions of custom roles.
+    pub roles: Table<Vec<String>>,
+    pub dev: Dev,
+}
+
+/// One machine, or all with a prefix.
+#[derive(Deserialize, Default)]
+#[serde(deny_unknown_fields, default)]
+pub struct Machines {
+    pub module: Option<Spanned<PathBuf>>,
+    pub replicas: Option<u32>,
+    pub quota: Option<u32>,
+    pub calls: Vec<Spanned<String>>,
+    pub grants: Vec<Spanned<String>>,
+    pub destinations: Vec<Spanned<Destination>>,
+    pub settings: Table<Value>,
+    pub limits: Table<Value>,
+    pub secrets: Table<Secret>,
+    pub webhooks: Table<Webhook>,
+}
+
+#[derive(Deserialize)]
+#[serde(untagged, deny_unknown_fields, expecting = "a destination is a pattern, or { pattern = …, networks = […] }")]
+pub enum Destination {
+    Public(String),
+    Within { pattern: String, networks: Vec<String> },
+}
+
+#[derive(Deserialize, Default)]
+#[serde(deny_unknown_fields, default)]
+pub struct Secret {
+    pub destinations: Vec<Spanned<String>>,
+    /// The variable with its value.
+    pub variable: Option<String>,
+    /// Its value in `telegraft dev`.
+    pub dev: Option<String>,
+}
+
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct Webhook {
+    pub url: String,
+    #[serde(default)]
+    pub topics: Vec<String>,
+    #[serde(default)]
+    pub prefixes: Vec<String>,
+    pub secret_variable: Option<String>,
+}
+
+#[derive(Deserialize, Default)]
+#[serde(deny_unknown_fields, default)]
+pub struct Route {
+    pub machine: Option<String>,
+    pub method: String,
+    pub public: bool,
+    pub headers: Vec<String>,
+    pub signature: Option<Signature>,
+    pub id_header: Option<String>,
+    pub id_field: Option<String>,
+    pub creates: bool,
+    pub body_bytes: Option<Value>,
+    pub rate: Option<std::num::NonZeroU32>,
+}
+
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct Signature {
+    pub scheme: String,
+    pub secret: String,
+    #[serde(default)]
+    pub header: String,
+}
+
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct Page {
+    pub folder: PathBuf,
+    /// A command of the shell that writes the folder.
+    pub build: Option<String>,
+    pub fallback: Option<String>,
+    #[serde(default)]
+    pub values: toml::Table,
+}
+
+/// The folders for the generated clients.
+#[derive(Deserialize, Default)]
+#[serde(deny_unknown_fields, default)]
+pub struct Clients {
+    pub typescript: Option<PathBuf>,
+    pub python: Option<PathBuf>,
+    pub rust: Option<PathBuf>,
+}
+
+/// The grants of all test users, and further ones by name.
+#[derive(Deserialize, Default)]
+#[serde(deny_unknown_fields, default)]
+pub struct Dev {
+    pub roles: Vec<Spanned<String>>,
+    pub users: BTreeMap<String, Vec<Spanned<String>>>,
+}

@@ -1,0 +1,169 @@
+//! What a deployment of a file submits. Owns that a manifest has no hidden value, and that `telegraft dev` takes no secret and
+//! no webhook of production unless its own environment says so.
+
+use std::collections::BTreeMap;
+
+use telegraft_proto::v1::{
+    DeployedModule, Deployment, HiddenValue, Manifest, Route, WantedMachines, WantedModule, WantedRole, WantedSecret,
+    WantedWebhook, hidden_value::Kind,
+};
+
+use super::{
+    keys::{Page, Secret, Webhook},
+    project::{FileError, ProjectFile},
+};
+
+/// The results of a project's build.
+#[derive(Clone, Default)]
+pub struct Built {
+    /// By the name or the prefix of their machines.
+    pub modules: BTreeMap<String, WantedModule>,
+    /// From [`ProjectFile::routes`].
+    pub routes: Vec<Route>,
+    /// The page's digest; empty if there is none.
+    pub page: String,
+}
+
+/// What a deployment submits.
+#[derive(Clone, Default)]
+pub struct Wanted {
+    /// Without what hosts fill in.
+    pub manifest: Manifest,
+    /// Those whose variables are not set are missing.
+    pub values: Vec<HiddenValue>,
+    /// What `telegraft dev` does not take from the file, for people.
+    pub left_out: Vec<String>,
+}
+
+impl ProjectFile {
+    /// What a deployment submits. `variable` reads an environment variable. The hidden values do not depend on `built`.
+    ///
+    /// # Errors
+    ///
+    /// A value is malformed. [`Self::check`] finds more mistakes.
+    pub fn wanted(
+        &self,
+        built: Built,
+        for_dev: bool,
+        variable: impl Fn(&str) -> Option<String>,
+    ) -> Result<Wanted, FileError> {
+        let mut hider = Hider { file: self, for_dev, variable: &variable, values: Vec::new(), left_out: Vec::new() };
+        let mut machines = Vec::new();
+        for (selector, keys) in &self.machines {
+            let selector = selector.get_ref();
+            let secrets = keys.secrets.iter().map(|(name, secret)| hider.secret(selector, name.get_ref(), secret));
+            let secrets = secrets.collect::<Result<_, _>>()?;
+            let webhooks = keys.webhooks.iter().filter_map(|(name, one)| hider.webhook(selector, name.get_ref(), one));
+            machines.push(WantedMachines {
+                machines: selector.clone(),
+                module: built.modules.get(selector).cloned(),
+                replicas: keys.replicas,
+                quota: keys.quota,
+                grants: self.grants(keys)?,
+                destinations: self.destinations(selector, keys)?,
+                settings: self.settings(keys)?,
+                limits: self.limits(keys)?,
+                secrets,
+                webhooks: webhooks.collect(),
+            });
+        }
+        let roles =
+            self.roles.iter().map(|(name, all)| WantedRole { name: name.get_ref().clone(), permissions: all.clone() });
+        let manifest = Manifest { machines, roles: roles.collect(), deployment: Some(self.deployment(built)?) };
+        Ok(Wanted { manifest, values: hider.values, left_out: hider.left_out })
+    }
+
+    fn deployment(&self, built: Built) -> Result<Deployment, FileError> {
+        let modules = built.modules.into_iter().map(|(machines, one)| DeployedModule { machines, digest: one.digest });
+        let mut deployment = Deployment { routes: built.routes, modules: modules.collect(), ..Deployment::default() };
+        if let Some(page) = &self.page {
+            let Page { fallback, values, .. } = page.get_ref();
+            (deployment.page, deployment.fallback) = (built.page, fallback.clone().unwrap_or_default());
+            deployment.values =
+                serde_json::to_string(values).map_err(|error| self.error(page.span(), error.to_string()))?;
+            if deployment.values.contains("$__toml_private_datetime") {
+                return Err(
+                    self.error(page.span(), "JSON has no dates: put those among the page's `values` into quotes")
+                );
+            }
+        }
+        if self.page.is_some() || !deployment.routes.is_empty() || !self.domains.is_empty() {
+            deployment.domains = self.domains();
+        }
+        Ok(deployment)
+    }
+}
+
+/// Parts secrets and webhooks into what a cluster shows and what it hides.
+struct Hider<'a> {
+    file: &'a ProjectFile,
+    for_dev: bool,
+    variable: &'a dyn Fn(&str) -> Option<String>,
+    values: Vec<HiddenValue>,
+    left_out: Vec<String>,
+}
+
+impl Hider<'_> {
+    fn secret(&mut self, machines: &str, name: &str, secret: &Secret) -> Result<WantedSecret, FileError> {
+        let variable = secret.variable.as_deref().filter(|variable| {
+            let otherwise = format!("does not read {variable} for the secret {name}");
+            self.takes([machines, "secrets", name, "variable"], &otherwise)
+        });
+        let value = self.read(variable).or_else(|| secret.dev.clone().filter(|_| self.for_dev));
+        self.hide(Kind::Secret, machines, name, value);
+        Ok(WantedSecret {
+            name: name.to_owned(),
+            destinations: self.file.patterns(&secret.destinations)?,
+            variable: variable.unwrap_or_default().to_owned(),
+            ..WantedSecret::default()
+        })
+    }
+
+    fn webhook(&mut self, machines: &str, name: &str, webhook: &Webhook) -> Option<WantedWebhook> {
+        let url = place_of(&webhook.url);
+        let otherwise = format!("leaves out the webhook {name} to {url}");
+        if !(self.file.rules.is_loopback)(&webhook.url) && !self.takes([machines, "webhooks", name, "url"], &otherwise)
+        {
+            return None;
+        }
+        let variable = webhook.secret_variable.as_deref().filter(|variable| {
+            let otherwise = format!("does not sign the webhook {name} with {variable}");
+            self.takes([machines, "webhooks", name, "secret_variable"], &otherwise)
+        });
+        self.hide(Kind::WebhookUrl, machines, name, Some(webhook.url.clone()));
+        self.hide(Kind::WebhookSecret, machines, name, self.read(variable));
+        Some(WantedWebhook {
+            name: name.to_owned(),
+            url,
+            topics: webhook.topics.clone(),
+            prefixes: webhook.prefixes.clone(),
+            secret_variable: variable.unwrap_or_default().to_owned(),
+            ..WantedWebhook::default()
+        })
+    }
+
+    /// Whether a key counts that may be meant for production. If not, notes what `telegraft dev` does `otherwise`.
+    fn takes(&mut self, [machines, table, name, key]: [&str; 4], otherwise: &str) -> bool {
+        let takes = !self.for_dev || self.file.dev_has(&["machines", machines, table, name, key]);
+        if !takes {
+            self.left_out.push(format!("{machines}: dev {otherwise}, unless [environments.dev] has its `{key}`"));
+        }
+        takes
+    }
+
+    fn read(&self, variable: Option<&str>) -> Option<String> {
+        (self.variable)(variable?).map(|value| value.trim().to_owned()).filter(|value| !value.is_empty())
+    }
+
+    fn hide(&mut self, kind: Kind, machines: &str, name: &str, value: Option<String>) {
+        let (machines, name) = (machines.to_owned(), name.to_owned());
+        self.values.extend(value.map(|value| HiddenValue { kind: kind.into(), machines, name, value }));
+    }
+}
+
+/// A URL without its password and its query, which a cluster does not list.
+pub fn place_of(url: &str) -> String {
+    let (scheme, rest) = url.split(['?', '#']).next().unwrap_or_default().split_once("://").unwrap_or_default();
+    let (server, path) = rest.split_once('/').unwrap_or((rest, ""));
+    format!("{scheme}://{}/{path}", server.rsplit('@').next().unwrap_or_default())
+}

@@ -1,0 +1,19 @@
+//! A project's `telegraft.toml` (docs/modules/projects.md), from its text to a manifest. Reads no file and no variable itself.
+//!
+//! | file | owns |
+//! |---|---|
+//! | `keys` | the keys that describe an application |
+//! | `project` | the environments, and the lines of errors |
+//! | `check` | the rules that need no cluster |
+//! | `manifest` | what a deployment submits, and what `telegraft dev` leaves out of it |
+
+mod check;
+mod keys;
+mod manifest;
+mod project;
+#[cfg(test)]
+mod tests;
+
+pub use keys::{Clients, Destination, Dev, Keys, Machines, Page, Route, Secret, Signature, Table, Webhook};
+pub use manifest::{Built, Wanted, place_of};
+pub use project::{DEV, FileError, ProjectFile, Rules};

@@ -1,0 +1,175 @@
+//! A parsed file. Owns that an environment's values replace the others, and that each error has its line.
+
+use std::{
+    ops::{Deref, Range},
+    path::PathBuf,
+};
+
+use serde::Deserialize;
+use telegraft_directory::MAIN_NAME;
+use toml::{
+    Spanned,
+    de::{DeTable, DeValue},
+};
+
+use super::keys::{Keys, Machines};
+
+/// The environment of `telegraft dev`, which a file need not have.
+pub const DEV: &str = "dev";
+
+const FILE_NAME: &str = "telegraft.toml";
+
+/// A mistake in a project's file.
+#[derive(Debug, thiserror::Error)]
+#[error("{why}")]
+pub struct FileError {
+    /// The file and the line, from 1; `None` if the file lacks the environment.
+    pub place: Option<(PathBuf, usize)>,
+    /// What is wrong. It may quote any characters of the file.
+    pub why: String,
+}
+
+/// The rules that belong to the build tools and to the HTTP client, which this crate does not depend on.
+pub struct Rules {
+    /// The keys that describe a module, apart from `name`.
+    pub module_keys: &'static [&'static str],
+    /// Checks a project's name.
+    pub name: fn(&str) -> Result<(), String>,
+    /// The normal form of a destination.
+    pub pattern: fn(&str) -> Result<String, String>,
+    /// The normal form of a network.
+    pub network: fn(&str) -> Result<String, String>,
+    /// Whether a URL names this computer.
+    pub is_loopback: fn(&str) -> bool,
+}
+
+/// A project's file, with the values of one environment.
+pub struct ProjectFile {
+    /// The project's folder.
+    pub folder: PathBuf,
+    /// Whether the environment is that of `telegraft dev`.
+    pub is_for_dev: bool,
+    pub(super) rules: &'static Rules,
+    text: String,
+    keys: Keys,
+}
+
+impl Deref for ProjectFile {
+    type Target = Keys;
+
+    fn deref(&self) -> &Keys {
+        &self.keys
+    }
+}
+
+impl ProjectFile {
+    /// Parses the text of the file in `folder`.
+    ///
+    /// # Errors
+    ///
+    /// A key is unknown or has another type, in any environment, or the file lacks this one.
+    pub fn parse(
+        folder: PathBuf,
+        text: String,
+        environment: Option<&str>,
+        rules: &'static Rules,
+    ) -> Result<Self, FileError> {
+        let mut file = Self { folder, is_for_dev: environment == Some(DEV), rules, text, keys: Keys::default() };
+        file.keys = file.read(environment)?;
+        Ok(file)
+    }
+
+    fn read(&self, environment: Option<&str>) -> Result<Keys, FileError> {
+        let wrong = |error: toml::de::Error| self.error(error.span().unwrap_or_default(), error.message());
+        let mut table = DeTable::parse(&self.text).map_err(wrong)?;
+        let is_module = table.get_ref().contains_key("language");
+        self.rules.module_keys.iter().filter(|_| is_module).for_each(|key| drop(table.get_mut().remove(*key)));
+        let environments = match table.get_mut().remove("environments").map(|all| (all.span(), all.into_inner())) {
+            None => DeTable::new(),
+            Some((_, DeValue::Table(all))) => all,
+            Some((span, _)) => return Err(self.error(span, "write an environment as [environments.NAME]")),
+        };
+        let keys_of = |table| -> Result<Keys, FileError> {
+            let mut keys = Keys::deserialize(toml::Deserializer::from(table)).map_err(wrong)?;
+            if is_module && keys.machines.is_empty() {
+                let module = Some(Spanned::new(0..0, PathBuf::from(".")));
+                keys.machines
+                    .insert(Spanned::new(0..0, MAIN_NAME.to_owned()), Machines { module, ..Machines::default() });
+            }
+            Ok(keys)
+        };
+        let mut chosen = (keys_of(table.clone())?, environment.is_none_or(|name| name == DEV));
+        // All of them, so that a typo shows long before the deployment that needs it.
+        for (name, values) in &environments {
+            let mut merged = table.clone();
+            match values.get_ref() {
+                DeValue::Table(values) if !values.contains_key("name") => merge(merged.get_mut(), values),
+                _ => {
+                    return Err(
+                        self.error(name.span(), "an environment is a table with any keys of the file but `name`")
+                    );
+                }
+            }
+            let keys = keys_of(merged)?;
+            if Some(&**name.get_ref()) == environment {
+                chosen = (keys, true);
+            }
+        }
+        if let (_, false) = chosen {
+            let names: Vec<&str> = environments.keys().map(|name| &**name.get_ref()).collect();
+            let known = if names.is_empty() { "none".to_owned() } else { names.join(", ") };
+            let why = format!("{FILE_NAME} has no [environments.{}]: it has {known}", environment.unwrap_or_default());
+            return Err(FileError { place: None, why });
+        }
+        Ok(chosen.0)
+    }
+
+    /// The error for a mistake at a place of the file.
+    pub fn error(&self, span: Range<usize>, why: impl AsRef<str>) -> FileError {
+        let line = 1 + self.text.bytes().take(span.start).filter(|byte| *byte == b'\n').count();
+        let file = self.folder.join(FILE_NAME);
+        FileError {
+            place: Some((file.strip_prefix(".").unwrap_or(&file).to_owned(), line)),
+            why: why.as_ref().to_owned(),
+        }
+    }
+
+    /// Whether `[environments.dev]` itself has the key with this path.
+    pub(super) fn dev_has(&self, path: &[&str]) -> bool {
+        let Ok(table) = DeTable::parse(&self.text) else { return false };
+        let root = DeValue::Table(table.into_inner());
+        let found = ["environments", DEV].iter().chain(path).try_fold(&root, |value, key| match value {
+            DeValue::Table(table) => table.get(*key).map(Spanned::get_ref),
+            _ => None,
+        });
+        found.is_some()
+    }
+
+    /// The names and prefixes of the project's machines.
+    pub fn machine_names(&self) -> Vec<String> {
+        self.machines.keys().map(|name| name.get_ref().clone()).collect()
+    }
+
+    /// The names under which the project is served. `telegraft dev` always has one on loopback.
+    pub fn domains(&self) -> Vec<String> {
+        let (local, mut all): (_, Vec<_>) =
+            (format!("{}.localhost", self.name), self.domains.iter().map(|one| one.get_ref().clone()).collect());
+        if all.is_empty() || (self.is_for_dev && !all.contains(&local)) {
+            all.insert(0, local);
+        }
+        all
+    }
+}
+
+/// Puts an environment's values into a table. Tables are merged, and anything else is replaced.
+fn merge<'t>(table: &mut DeTable<'t>, values: &DeTable<'t>) {
+    for (key, value) in values {
+        match (table.get_mut(&**key.get_ref()).map(Spanned::get_mut), value.get_ref()) {
+            (Some(DeValue::Table(own)), DeValue::Table(more)) => merge(own, more),
+            _ => {
+                table.remove(&**key.get_ref());
+                table.insert(key.clone(), value.clone());
+            }
+        }
+    }
+}

@@ -1,0 +1,83 @@
+//! Tests of a project's file.
+
+use super::{Built, DEV, FileError, ProjectFile, Rules, Wanted};
+
+const RULES: Rules = Rules {
+    module_keys: &[],
+    name: |_| Ok(()),
+    pattern: |text| Ok(text.to_owned()),
+    network: |text| Ok(text.to_owned()),
+    is_loopback: |url| url.starts_with("http://localhost/"),
+};
+
+const SHOP: &str = r#"name = "shop"
+hosts = ["live:7400"]
+[machines.shop]
+module = "shop"
+secrets.pay = { variable = "PAY", dev = "sandbox" }
+webhooks.far = { url = "https://ann:password@far.example/in?token" }
+webhooks.near = { url = "http://localhost/in", secret_variable = "SIGN" }
+"#;
+const FAR: &str = "https://ann:password@far.example/in?token";
+
+fn file(more: &str, environment: Option<&str>) -> Result<ProjectFile, FileError> {
+    let file = ProjectFile::parse(".".into(), format!("{SHOP}{more}"), environment, &RULES)?;
+    file.check().map(|()| file)
+}
+
+fn wanted(more: &str, for_dev: bool) -> Wanted {
+    file(more, Some(DEV)).unwrap().wanted(Built::default(), for_dev, |name| Some(format!("${name}\n"))).unwrap()
+}
+
+fn values(wanted: &Wanted) -> Vec<&str> {
+    wanted.values.iter().map(|one| &*one.value).collect()
+}
+
+#[test]
+fn a_manifest_has_no_hidden_value() {
+    let wanted = wanted("", false);
+    assert_eq!(values(&wanted), ["$PAY", FAR, "http://localhost/in", "$SIGN"]);
+    let shown = format!("{:?}", wanted.manifest);
+    assert!(["$", "sandbox", "password", "token"].iter().all(|hidden| !shown.contains(hidden)), "{shown}");
+    assert!(wanted.left_out.is_empty());
+}
+
+#[test]
+fn dev_takes_nothing_of_production_and_says_so() {
+    let wanted = wanted("[environments.dev.machines.shop]\nwebhooks.far.topics = ['a']", true);
+    assert_eq!(values(&wanted), ["sandbox", "http://localhost/in"]);
+    assert_eq!(wanted.manifest.machines[0].webhooks.len(), 1);
+    let said = wanted.left_out.join("\n");
+    assert!(["PAY", "https://far.example/in,", "SIGN"].iter().all(|name| said.contains(name)), "{said}");
+}
+
+#[test]
+fn dev_takes_what_its_own_environment_names() {
+    let own = "[environments.dev.machines.shop]
+        secrets.pay.variable = 'PAY'
+        webhooks = { far.url = 'https://test.example/', near.secret_variable = 'TEST' }";
+    let wanted = wanted(own, true);
+    assert_eq!(values(&wanted), ["$PAY", "https://test.example/", "http://localhost/in", "$TEST"]);
+    assert!(wanted.left_out.is_empty());
+}
+
+#[test]
+fn an_environment_names_its_own_hosts() {
+    for (environment, host) in [(None, "live:7400"), (Some("staging"), "test:7400")] {
+        let file = file("[environments.staging]\nhosts = ['test:7400']", environment).unwrap();
+        assert_eq!(file.hosts.iter().map(toml::Spanned::get_ref).collect::<Vec<_>>(), [host]);
+    }
+}
+
+#[test]
+fn a_mistake_has_its_line() {
+    for (more, why) in [
+        ("[environments.dev]\nhosts = ['a:1,b:1']", "one address"),
+        ("destinations = ['https://a',\n{ pattern = 'https://a', networks = ['10.0.0.0/8'] }]", "twice"),
+        ("\nlimits.fule = 1", "there is no limit"),
+    ] {
+        let error = file(more, Some(DEV)).err().unwrap();
+        assert!(error.why.contains(why), "{error}");
+        assert_eq!(error.place, Some(("telegraft.toml".into(), 9)));
+    }
+}

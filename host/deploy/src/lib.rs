@@ -1,0 +1,43 @@
+//! What a deployment does (docs/modules/projects.md), without any I/O or clock. `host/deployer` observes a cluster and makes
+//! the steps.
+//!
+//! [`draft`] and [`derive()`] turn a request into a revision. [`plan()`] compares a revision with the cluster. Each step follows
+//! from the cluster's state, so the plan after an interruption has just the rest, and an empty one means success. A *history* is
+//! the revisions that the cluster keeps of a project, the newest first.
+//!
+//! | module | owns |
+//! |---|---|
+//! | [`mod@file`] | `telegraft.toml`, from its text to a manifest |
+//! | `manifest` | which manifests are valid |
+//! | `history` | what earlier revisions say, and where a rollback leads |
+//! | `request` | the revision that a request asks for |
+//! | `submission` | what a new revision takes from the cluster, and whether it is needed |
+//! | `observed` | the cluster's state |
+//! | `plan`, `steps` | what differs between a revision and the cluster, and what stops a deployment |
+//! | `trials` | the dry runs of modules, and the verdict on them |
+//! | `differences`, `words` | texts for people |
+
+#![forbid(unsafe_code)]
+#![warn(missing_docs)]
+
+mod differences;
+pub mod file;
+mod history;
+mod manifest;
+mod observed;
+mod plan;
+mod request;
+mod steps;
+mod submission;
+mod trials;
+mod words;
+
+pub use differences::differences;
+pub use history::{machines_of, rollback_target};
+pub use manifest::check_manifest;
+pub use observed::{Machine, Observed};
+pub use plan::{Plan, drift, plan};
+pub use request::{Refused, draft};
+pub use steps::{Change, Step};
+pub use submission::{Derived, derive};
+pub use trials::{Trial, edited, effects, has_migrated};

@@ -1,0 +1,103 @@
+//! The rules of a manifest that need no cluster. Any client of the API can send one, and a plan relies on them to come to an end.
+
+use std::collections::BTreeSet;
+
+use prost::Message as _;
+use telegraft_directory::{BUILT_IN_ROLES, Grant, Permission, REVISION_BYTES_MAX, bad_name, check_machines};
+use telegraft_ports::{Digest, Limits, cut, limit_names::LIMITS, settings};
+use telegraft_proto::{
+    Selector, internal,
+    v1::{Deployment, Manifest, WantedMachines, WantedRole},
+};
+use telegraft_site::{check_domain, route};
+
+use crate::file::place_of;
+
+fn ensure(holds: bool, why: impl Into<String>) -> Result<(), String> {
+    if holds { Ok(()) } else { Err(why.into()) }
+}
+
+fn once<'n>(what: &str, mut names: impl Iterator<Item = &'n String>) -> Result<(), String> {
+    let mut seen = BTreeSet::new();
+    let twice = names.find(|name| !seen.insert(*name));
+    twice.map_or(Ok(()), |name| Err(format!("the {what} {:?} is there twice", cut(name, settings::NAME_BYTES_MAX))))
+}
+
+/// Checks a manifest.
+///
+/// # Errors
+///
+/// Says which rule it breaks.
+pub fn check_manifest(manifest: &Manifest) -> Result<(), String> {
+    let too_large = format!("a project has at most {} KiB: give its machines a prefix", REVISION_BYTES_MAX >> 10);
+    ensure(manifest.encoded_len() <= REVISION_BYTES_MAX, too_large)?;
+    let Manifest { machines: all, roles, deployment } = manifest;
+    once("name", all.iter().map(|entry| &entry.machines))?;
+    once("role", roles.iter().map(|role| &role.name))?;
+    once("webhook", all.iter().flat_map(|entry| &entry.webhooks).map(|webhook| &webhook.name))?;
+    for entry in all {
+        let name = &entry.machines;
+        check_machines(name)?;
+        let modules = all.iter().filter(|other| other.module.is_some() && Selector(&other.machines).covers(name));
+        ensure(modules.count() == 1, format!("{name} needs exactly one module: its own, or that of a prefix"))?;
+        check_entry(entry).map_err(|why| format!("{name}: {why}"))?;
+    }
+    roles.iter().try_for_each(check_role)?;
+    check_deployment(deployment.as_ref().ok_or("the manifest needs `deployment`")?, all)
+}
+
+fn check_entry(entry: &WantedMachines) -> Result<(), String> {
+    let is_prefix = Selector(&entry.machines).is_prefix();
+    ensure(is_prefix || bad_name(&entry.machines).is_none(), "that cannot be the name of a machine")?;
+    ensure(is_prefix || entry.quota.is_none(), "`quota` is for a prefix, whose machines writes create")?;
+    ensure(matches!(entry.replicas, None | Some(1 | 3 | 5)), "a machine has 1, 3 or 5 replicas")?;
+    ensure(
+        entry.module.as_ref().is_none_or(|one| is_digest(&one.digest)),
+        "`digest` must be a SHA-256 in hexadecimal",
+    )?;
+    once("setting", entry.settings.iter().map(|one| &one.name))?;
+    once("secret", entry.secrets.iter().map(|one| &one.name))?;
+    for one in &entry.destinations {
+        let differs = entry.destinations.iter().any(|other| other.pattern == one.pattern && other != one);
+        ensure(!differs, "a destination is there twice, with different networks")?;
+    }
+    entry.settings.iter().try_for_each(|one| settings::check(&one.name, &one.value))?;
+    entry.secrets.iter().try_for_each(|one| settings::check_name(&one.name))?;
+    entry.grants.iter().try_for_each(|grant| Grant::parse(grant).map(drop))?;
+    let is_bare = |url: &str| place_of(url).trim_end_matches('/') == url.trim_end_matches('/');
+    let rule = "a webhook's `url` looks like https://HOST/PATH; one with a password or a query belongs into `values`";
+    ensure(entry.webhooks.iter().all(|one| is_bare(&one.url)), rule)?;
+    let [min, max] = [Limits::MIN, Limits::MAX].map(|bound| internal::Limits::from(bound).named());
+    for ((name, least), (_, most)) in min.into_iter().zip(max) {
+        let limit = LIMITS.iter().find(|limit| limit.name == name).zip(entry.limits);
+        let asked = limit.map_or(0, |(limit, all)| (limit.of)(&all));
+        ensure(asked <= most, format!("{name} can be at most {most}, but {asked} was requested"))?;
+        ensure(asked == 0 || asked >= least, format!("{name} must be at least {least}, but {asked} was requested"))?;
+    }
+    Ok(())
+}
+
+fn is_digest(text: &str) -> bool {
+    text.parse::<Digest>().is_ok_and(|digest| digest.to_string() == text)
+}
+
+fn check_role(WantedRole { name, permissions }: &WantedRole) -> Result<(), String> {
+    let is_custom = Grant::parse(name).is_ok_and(|grant| grant.machines.is_none())
+        && BUILT_IN_ROLES.iter().all(|(built_in, _)| built_in != name);
+    ensure(is_custom, "a role needs a name in lowercase that no built-in role has")?;
+    let known = Permission::LISTED.map(Permission::name);
+    let rule = format!("the role {name} can have only the permissions {}", known.join(", "));
+    ensure(permissions.len() <= known.len() && permissions.iter().all(|one| known.contains(&one.as_str())), rule)
+}
+
+fn check_deployment(deployment: &Deployment, all: &[WantedMachines]) -> Result<(), String> {
+    let Deployment { domains, routes, page, values, modules, .. } = deployment;
+    domains.iter().try_for_each(|domain| check_domain(domain))?;
+    ensure(page.is_empty() || is_digest(page), "`page` must be a SHA-256 in hexadecimal")?;
+    ensure(values.is_empty() || serde_json::from_str::<serde_json::Value>(values).is_ok(), "`values` must be JSON")?;
+    let wanted = all.iter().filter_map(|entry| Some((&entry.machines, &entry.module.as_ref()?.digest)));
+    let is_same = wanted.eq(modules.iter().map(|module| (&module.machines, &module.digest)));
+    ensure(is_same, "`deployment.modules` must list the modules of `machines`, in their order")?;
+    let names: Vec<String> = all.iter().map(|entry| entry.machines.clone()).collect();
+    route::checked(routes, &names).map(drop).map_err(|(place, why)| format!("route {}: {why}", place + 1))
+}

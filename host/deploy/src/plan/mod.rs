@@ -1,0 +1,108 @@
+//! Compares a revision with the cluster. Owns the order of the steps: what a module needs and what receives its output comes
+//! before it, the routes and the page after it, and removals last.
+//!
+//! | file | owns |
+//! |---|---|
+//! | `planner` | a plan that is being made: what the project owns, and what it spares |
+//! | `rules` | roles, destinations, grants and settings |
+//! | `hidden` | secrets and webhooks |
+//! | `machines` | machines, templates, limits and replicas |
+//! | `modules` | activations, rollouts, and their dry runs |
+
+mod hidden;
+mod machines;
+mod modules;
+mod planner;
+mod rules;
+
+use std::collections::BTreeSet;
+
+pub use planner::Plan;
+pub(crate) use planner::restoring;
+use telegraft_directory::project_conflict;
+use telegraft_proto::{
+    Selector,
+    v1::{HiddenValue, Project, Revision, revision::Kind},
+};
+
+use self::planner::{Planner, Purpose};
+use crate::{
+    differences::served,
+    history::{deployment, is_whole, machines_of},
+    observed::Observed,
+    steps::{Change, Step},
+};
+
+/// What is left to do for a revision that is stored. `values` are those of [`Derived`](crate::Derived).
+#[must_use]
+pub fn plan(revision: &Revision, history: &[Revision], observed: &Observed, values: &[HiddenValue]) -> Plan {
+    make(Planner::new(Purpose::Progress, revision, history, observed, values))
+}
+
+/// All that differs between a revision and the cluster. The steps are only to be shown: they lack hidden values.
+#[must_use]
+pub fn drift(revision: &Revision, history: &[Revision], observed: &Observed) -> Plan {
+    make(Planner::new(Purpose::Drift, revision, history, observed, &[]))
+}
+
+/// The plan of a revision that is not stored yet.
+pub(crate) fn first_plan(
+    revision: &Revision,
+    history: &[Revision],
+    observed: &Observed,
+    values: &[HiddenValue],
+) -> Plan {
+    make(Planner::new(Purpose::Submission, revision, history, observed, values))
+}
+
+fn make(mut planner: Planner<'_>) -> Plan {
+    let revision = planner.revision;
+    let sets_all = is_whole(revision) && revision.kind() != Kind::Rollback;
+    if sets_all || (planner.purpose == Purpose::Drift && is_whole(revision)) {
+        planner.roles();
+        for entry in planner.entries.clone() {
+            planner.secrets(entry);
+            planner.destinations(entry);
+            planner.grants(entry);
+            if Selector(&entry.machines).is_prefix() {
+                planner.settings(entry);
+                planner.template(entry);
+            } else {
+                planner.machine(entry);
+                planner.settings(entry);
+                planner.limits(entry);
+            }
+            planner.replicas(entry);
+        }
+        planner.entries.clone().into_iter().for_each(|entry| planner.webhooks(entry));
+    }
+    planner.modules();
+    publish(planner, sets_all)
+}
+
+/// Ends a plan with the project's record and the removals.
+fn publish(planner: Planner<'_>, sets_all: bool) -> Plan {
+    let Planner { revision, observed, before, owned, removals, mut plan, .. } = planner;
+    let (names, owned) = (machines_of(revision), Vec::from_iter(owned));
+    let union =
+        |one: &[String], other: &[String]| Vec::from_iter(one.iter().chain(other).cloned().collect::<BTreeSet<_>>());
+    plan.claim =
+        Project { machines: union(&before.machines, &names), owned: union(&before.owned, &owned), ..before.clone() };
+    plan.record = Project { current: deployment(revision).cloned(), ..plan.claim.clone() };
+    plan.obstacles.extend(observed.projects.iter().find_map(|other| project_conflict(&plan.record, other)));
+    if plan.record.current != before.current {
+        plan.record.previous = before.current.clone().filter(|_| revision.kind() != Kind::Rollback);
+        let [was, is] = [&before, &plan.record].map(|project| project.current.clone().unwrap_or_default());
+        let details = served(&was, &is);
+        let text = if details.is_empty() { "record the deployment" } else { "serve the deployment" };
+        let change = Change::Publish(Box::new(plan.record.clone()));
+        plan.steps.push(Step { details, ..Step::new(&before.name, text.to_owned(), change) });
+    }
+    plan.steps.extend(removals);
+    if sets_all {
+        let left = before.machines.iter().filter(|name| !names.contains(name));
+        plan.notes.extend(left.map(|name| format!("{name} is no longer in the project, and stays as it is")));
+        (plan.record.machines, plan.record.owned) = (names, owned);
+    }
+    plan
+}

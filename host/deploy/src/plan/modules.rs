@@ -1,0 +1,261 @@
+//! The part of a plan for modules. Owns that each machine and each template gets exactly the revision's digest, whatever it has, and
+//! that machines get theirs before those that call them.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use telegraft_directory::{Grant, REVISIONS_LEVEL};
+use telegraft_ports::limit_names::LIMITS;
+use telegraft_proto::{
+    Selector,
+    v1::{
+        ActivateModule, DeployedModule, Limits, ModuleInfo, Revision, Rollout, SetTemplate, StartRollout, TryModule,
+        revision::Kind, revision_progress, rollout::State,
+    },
+};
+
+use super::planner::{Planner, Purpose};
+use crate::{
+    history::{deployment, entry, state},
+    observed::Machine,
+    steps::Change,
+    trials::Trial,
+    words::{printable, short, some_of},
+};
+
+fn modules_of(revision: &Revision) -> &[DeployedModule] {
+    deployment(revision).map_or(&[], |deployment| &deployment.modules)
+}
+
+fn digest_of(module: Option<&ModuleInfo>) -> &str {
+    module.map_or("", |module| &module.digest)
+}
+
+/// Orders the places of a list so that each comes after those that it `needs`, as far as cycles allow.
+fn ordered(needs: &[Vec<usize>]) -> Vec<usize> {
+    let (mut order, mut seen) = (Vec::new(), BTreeSet::new());
+    let mut open: Vec<_> = (0..needs.len()).rev().map(|place| (place, false)).collect();
+    while let Some((place, is_ready)) = open.pop() {
+        if is_ready {
+            order.push(place);
+        } else if seen.insert(place) {
+            open.push((place, true));
+            open.extend(needs[place].iter().rev().map(|needed| (*needed, false)));
+        }
+    }
+    order
+}
+
+impl<'a> Planner<'a> {
+    fn returns(&self) -> bool {
+        matches!(self.revision.kind(), Kind::Rollback | Kind::Return)
+    }
+
+    pub(super) fn modules(&mut self) {
+        let joined = self.rollouts();
+        let is_running = |machines| self.observed.covered(machines).any(|(_, machine)| machine.module.is_some());
+        let mut all: Vec<_> = modules_of(self.revision).iter().map(|one| (is_running(&one.machines), one)).collect();
+        all.sort_by_key(|(is_running, _)| *is_running);
+        let called: Vec<_> = all.iter().map(|(_, module)| self.called_by(&module.machines)).collect();
+        let calls = |from: usize, to: usize| called[from].iter().any(|one| one.overlaps(&all[to].1.machines));
+        // Of two that call each other, a new one goes first: the other one can already answer.
+        let waits = |from: usize, to: usize| calls(from, to) && (all[from].0 || !calls(to, from));
+        let needs: Vec<_> =
+            (0..all.len()).map(|from| Vec::from_iter((0..all.len()).filter(|to| waits(from, *to)))).collect();
+        for module in ordered(&needs).into_iter().map(|place| all[place].1) {
+            if Selector(&module.machines).is_prefix() {
+                self.roll_out(module, joined.contains(&&*module.machines));
+            } else {
+                self.activate(&module.machines, module);
+            }
+            self.plan
+                .steps
+                .extend(self.openings.extract_if(.., |step| Selector(&module.machines).covers(&step.target)));
+        }
+        self.plan.steps.append(&mut self.openings);
+    }
+
+    fn called_by(&self, machines: &str) -> Vec<Selector<'a>> {
+        let own = self.entries.iter().copied().filter(|entry| Selector(machines).covers(&entry.machines));
+        own.flat_map(|entry| &entry.grants).map(|grant| Selector(Grant::of(grant).machines.unwrap_or("*"))).collect()
+    }
+
+    /// Deals with the open rollouts of the project's machines. Returns the prefixes of those that do what the revision wants.
+    fn rollouts(&mut self) -> Vec<&'a str> {
+        let (wanted, mut joined) = (modules_of(self.revision), Vec::new());
+        let earlier = self.history.iter().filter(|one| one.number < self.revision.number);
+        let failed: Vec<_> = earlier.take_while(|one| state(one) == revision_progress::State::Failed).collect();
+        for rollout @ Rollout { number, machines, digest, rolls_back, .. } in &self.observed.rollouts {
+            let standing = match rollout.state() {
+                State::Running => "running",
+                State::Paused => "paused",
+                State::Stopped => "stopped",
+                _ => continue,
+            };
+            let is_in = |all: &[DeployedModule]| {
+                !rolls_back && all.iter().any(|one| one.machines == *machines && one.digest == *digest)
+            };
+            let is_left = failed.iter().any(|one| {
+                one.progress.as_ref().is_some_and(|progress| progress.rollout == *number)
+                    || (is_in(modules_of(one)) && !is_in(wanted))
+            });
+            let is_in_the_way = wanted.iter().any(|one| Selector(&one.machines).overlaps(machines));
+            // Such a cluster does not know which deployment has failed.
+            let gives_way = self.observed.level < REVISIONS_LEVEL
+                && rollout.state() == State::Stopped
+                && !is_in(wanted)
+                && wanted.iter().any(|one| Selector(&one.machines).covers(machines));
+            if is_left || gives_way {
+                self.step(
+                    machines,
+                    format!("cancel rollout {number}, which is {standing}"),
+                    Change::CancelRollout(*number),
+                );
+            } else if is_in(wanted) && (rollout.state() != State::Paused || self.purpose != Purpose::Submission) {
+                joined.push(machines.as_str());
+            } else if is_in_the_way {
+                self.plan.obstacles.push(format!(
+                    "rollout {number} for {machines} is {standing}: let it finish, or end it with `telegraft rollout cancel {number}`"
+                ));
+            }
+        }
+        joined
+    }
+
+    /// The text of the step that replaces the modules with some digests.
+    fn text<'d>(&self, verb: &str, module: &DeployedModule, from: impl IntoIterator<Item = &'d str>) -> String {
+        let from: BTreeSet<_> = from.into_iter().filter(|one| !one.is_empty() && *one != module.digest).collect();
+        let to = short(&module.digest);
+        if self.returns() && !from.is_empty() {
+            let from: Vec<_> = from.into_iter().map(|digest| short(digest).to_owned()).collect();
+            return format!("roll back from {} to {to}", some_of(&from));
+        }
+        let wanted = entry(self.revision, &module.machines).and_then(|entry| entry.module.as_ref());
+        let source = wanted.map(|wanted| &wanted.source).filter(|source| !source.is_empty());
+        format!("{verb} {} ({to})", printable(source.unwrap_or(&self.observed.project)))
+    }
+
+    fn activate(&mut self, name: &str, module: &DeployedModule) {
+        let found = self.observed.machines.get(name);
+        let active = found.and_then(|machine| machine.module.as_ref());
+        if found.is_none() && !self.created.contains(name) {
+            return self.plan.obstacles.push(format!(
+                "{name} has been dropped, and a rollback creates no machine: restore it, or run `telegraft machine create {name}`"
+            ));
+        }
+        if digest_of(active) == module.digest {
+            return;
+        }
+        let activation = ActivateModule {
+            machine: name.to_owned(),
+            digest: module.digest.clone(),
+            returns: self.returns(),
+            expected_index: Some(active.map_or(0, |active| active.activated_index)),
+            ..ActivateModule::default()
+        };
+        self.step(name, self.text("activate", module, [digest_of(active)]), Change::Activate(activation));
+        self.trial((name, name), module, vec![name.to_owned()], found);
+    }
+
+    fn roll_out(&mut self, module: &'a DeployedModule, is_open: bool) {
+        let (DeployedModule { machines, digest }, observed) = (module, self.observed);
+        // Those that lack the module, by their entry and the module that they have.
+        let (owners, mut behind) = (self.owners(machines), BTreeMap::<_, (&Machine, Vec<String>)>::new());
+        for (name, machine) in observed.covered(machines) {
+            let key = (owners.get(name).copied().unwrap_or(machines), digest_of(machine.module.as_ref()));
+            if key.1 != digest {
+                behind.entry(key).or_insert((machine, Vec::new())).1.push(name.to_owned());
+            }
+        }
+        let created: Vec<&str> = self.created.iter().copied().filter(|name| Selector(machines).covers(name)).collect();
+        let of_template = digest_of(observed.template(machines).and_then(|template| template.module.as_ref()));
+        let is_new = self.template_limits.contains_key(&**machines) && of_template != digest;
+        let rolls_out = is_open || is_new || !behind.is_empty();
+        if rolls_out {
+            let text = self.text("roll out", module, behind.keys().map(|(_, has)| *has).chain([of_template]));
+            let (prefix, digest, returns) = (machines.clone(), digest.clone(), self.returns());
+            self.step(
+                machines,
+                text,
+                Change::RollOut(StartRollout { machines: prefix, digest, returns, ..StartRollout::default() }),
+            );
+        }
+        // `telegraft dev` shows a failure of the next new machine soon enough.
+        let tries_future = is_new && (behind.is_empty() || !self.revision.for_dev);
+        for ((owner, _), (first, names)) in behind {
+            self.trial((machines, owner), module, names, Some(first));
+        }
+        for name in &created {
+            if rolls_out {
+                self.trial((machines, name), module, vec![(*name).to_owned()], None)
+            } else {
+                self.activate(name, module)
+            }
+        }
+        if tries_future {
+            self.trial((machines, machines), module, vec![machines.clone()], None);
+        }
+        // A rollout that has machines changes the templates of longer prefixes too.
+        if !rolls_out || (created.is_empty() && observed.covered(machines).next().is_none()) {
+            let longer = observed
+                .templates
+                .iter()
+                .filter(|one| one.machines != *machines && Selector(machines).covers(&one.machines));
+            for one in longer.filter(|one| one.module.as_ref().is_some_and(|has| has.digest != *digest)) {
+                let change =
+                    SetTemplate { machines: one.machines.clone(), module: digest.clone(), ..SetTemplate::default() };
+                self.step(
+                    &one.machines,
+                    format!("set the template: the module {}", short(digest)),
+                    Change::Template(change),
+                );
+            }
+        }
+    }
+
+    /// Asks for dry runs for the step of a `target`, with what earlier steps set for the entry `owner`. Machines that do not exist
+    /// have no `first`.
+    fn trial(
+        &mut self,
+        (target, owner): (&str, &str),
+        module: &DeployedModule,
+        machines: Vec<String>,
+        first: Option<&Machine>,
+    ) {
+        if self.purpose != Purpose::Submission {
+            return;
+        }
+        let (digest, empty, mut limits) = (module.digest.clone(), first.is_none(), Limits::default());
+        let mut request =
+            TryModule { digest, stored: true, empty, returns: self.returns() && !empty, ..TryModule::default() };
+        for entry in self.covering(owner) {
+            // What a narrower entry has hides the change of a wider one.
+            request.settings.retain(|name, _| entry.settings.iter().all(|own| own.name != *name));
+            let set = self.set_settings.get(&*entry.machines).into_iter().flatten();
+            request.settings.extend(set.map(|one| (one.name.clone(), one.value.clone())));
+            let set = self.set_limits.get(&*entry.machines).copied().unwrap_or_default();
+            for limit in LIMITS
+                .iter()
+                .filter(|limit| (limit.of)(&set) > 0 || entry.limits.is_some_and(|own| (limit.of)(&own) > 0))
+            {
+                (limit.set)(&mut limits, (limit.of)(&set));
+            }
+        }
+        request.limits = Some(limits).filter(|limits| *limits != Limits::default());
+        let had: Vec<_> =
+            self.before.machines.iter().map(|own| Selector(own)).filter(|own| own.overlaps(owner)).collect();
+        let is_foreign = !machines.iter().all(|name| had.iter().any(|own| own.covers(name)));
+        let (target, has) = (target.to_owned(), first.cloned().unwrap_or_default());
+        self.plan.trials.push(Trial { machines, reports: Vec::new(), target, request, has, is_foreign });
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn receivers_come_before_their_callers_and_a_cycle_loses_none() {
+        assert_eq!(ordered(&[vec![1, 2], vec![2], vec![], vec![]]), [2, 1, 0, 3]);
+        assert_eq!(ordered(&[vec![0, 1], vec![2], vec![0]]), [2, 1, 0]);
+    }
+}

@@ -1,0 +1,202 @@
+//! A plan, and the state of its making. Owns that only what the project's file has had is removed, and that an operator's value
+//! stays while the file does not change its own.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use telegraft_proto::{
+    Selector,
+    v1::{DeployPlan, HiddenValue, Limits, Project, Revision, Setting, WantedMachines, revision::Kind},
+};
+
+use crate::{
+    history::{Past, entries},
+    observed::{Observed, narrowness},
+    steps::{Change, Step},
+    trials::Trial,
+};
+
+/// What takes a cluster to a revision.
+#[derive(Clone, Debug, Default, PartialEq)]
+pub struct Plan {
+    /// In their order.
+    pub steps: Vec<Step>,
+    /// What the deployment leaves alone, for people.
+    pub notes: Vec<String>,
+    /// Why the steps must not be made.
+    pub obstacles: Vec<String>,
+    /// The machines in which a migration was edited.
+    pub edited: Vec<String>,
+    /// The dry runs that are needed before the first change.
+    pub trials: Vec<Trial>,
+    /// The project's record before the first step. It claims all that they may set.
+    pub claim: Project,
+    /// The record after the last one.
+    pub record: Project,
+    /// As in the revision.
+    pub(crate) spared: Vec<String>,
+}
+
+impl Plan {
+    /// Adds the reports of the trials to their steps, or finds that they stop the deployment.
+    pub fn judge(&mut self, allows_edits: bool, for_dev: bool) {
+        let advice = if for_dev { "" } else { "\n  if the edit changes nothing, add --allow-edited-migrations" };
+        for trial in std::mem::take(&mut self.trials) {
+            let is_own = |step: &&mut Step| {
+                step.target == trial.target && matches!(step.change, Change::Activate(_) | Change::RollOut(_))
+            };
+            if let Some(edit) = trial.edit().filter(|_| !allows_edits) {
+                self.obstacles.push(edit + advice);
+                self.edited.extend(trial.machines);
+            } else if let Some(obstacle) = trial.obstacle() {
+                self.obstacles.push(obstacle);
+            } else if let Some(step) = self.steps.iter_mut().find(is_own) {
+                trial.describe(step);
+            }
+        }
+        self.obstacles.dedup();
+    }
+
+    /// The plan as the API shows it, without its revision.
+    #[must_use]
+    pub fn shown(&self) -> DeployPlan {
+        let [notes, obstacles, edited] = [&self.notes, &self.obstacles, &self.edited].map(Vec::clone);
+        DeployPlan { steps: self.steps.iter().map(Step::shown).collect(), notes, obstacles, edited, revision: None }
+    }
+}
+
+/// What a plan is for.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Purpose {
+    /// It decides what the revision spares, and which edits of the file are refused.
+    Submission,
+    /// It keeps to these decisions: by now, the revision's own steps look like changes of operators.
+    Progress,
+    /// It spares nothing.
+    Drift,
+}
+
+/// A plan that is being made.
+pub(super) struct Planner<'a> {
+    pub purpose: Purpose,
+    pub revision: &'a Revision,
+    pub history: &'a [Revision],
+    pub past: Past<'a>,
+    pub observed: &'a Observed,
+    pub values: &'a [HiddenValue],
+    /// The revision's machines. A prefix comes before all that it covers.
+    pub entries: Vec<&'a WantedMachines>,
+    /// The cluster's record of the project.
+    pub before: Project,
+    /// As in the record.
+    pub owned: BTreeSet<String>,
+    /// What the steps so far create and set, by name or prefix.
+    pub created: BTreeSet<&'a str>,
+    pub set_settings: BTreeMap<&'a str, Vec<Setting>>,
+    pub set_limits: BTreeMap<&'a str, Limits>,
+    /// The limits of all templates after these steps.
+    pub template_limits: BTreeMap<&'a str, Limits>,
+    /// The steps that let writes create machines, and wait for their module.
+    pub openings: Vec<Step>,
+    pub removals: Vec<Step>,
+    pub plan: Plan,
+}
+
+/// A value of the file for which the cluster has another one.
+pub(super) struct Differing<'d> {
+    pub machines: &'d str,
+    /// Such as `setting greeting`.
+    pub what: &'d str,
+    /// The cluster's value, for people.
+    pub has: &'d str,
+    /// Whether a new machine or template begins with that.
+    pub is_initial: bool,
+}
+
+impl<'a> Planner<'a> {
+    pub fn new(
+        purpose: Purpose,
+        revision: &'a Revision,
+        history: &'a [Revision],
+        observed: &'a Observed,
+        values: &'a [HiddenValue],
+    ) -> Self {
+        let before = observed.projects.iter().find(|one| one.name == observed.project).cloned();
+        let mut entries = Vec::from_iter(entries(revision));
+        entries.sort_by_key(|&entry| (Selector(&entry.machines).stem(), narrowness(&entry.machines)));
+        let templates = observed.templates.iter().map(|one| (&*one.machines, one.limits.unwrap_or_default()));
+        Self {
+            purpose,
+            revision,
+            history,
+            past: Past::before(revision.number, history),
+            observed,
+            values,
+            entries,
+            before: before.unwrap_or_else(|| Project { name: observed.project.clone(), ..Project::default() }),
+            owned: BTreeSet::new(),
+            created: BTreeSet::new(),
+            set_settings: BTreeMap::new(),
+            set_limits: BTreeMap::new(),
+            template_limits: templates.collect(),
+            openings: Vec::new(),
+            removals: Vec::new(),
+            plan: Plan::default(),
+        }
+    }
+
+    pub fn step(&mut self, target: &str, text: String, change: Change) {
+        self.plan.steps.push(Step::new(target, text, change));
+    }
+
+    /// The entries that apply to a name or a prefix, the widest first.
+    pub fn covering(&self, machines: &str) -> Vec<&'a WantedMachines> {
+        self.entries.iter().copied().filter(|entry| Selector(&entry.machines).covers(machines)).collect()
+    }
+
+    /// The narrowest entry of each machine of a name or a prefix.
+    pub fn owners(&self, machines: &str) -> BTreeMap<&'a str, &'a str> {
+        let (observed, mut owners) = (self.observed, BTreeMap::new());
+        for &entry in self.entries.iter().filter(|entry| Selector(machines).covers(&entry.machines)) {
+            owners.extend(observed.covered(&entry.machines).map(|(name, _)| (name, &*entry.machines)));
+        }
+        owners
+    }
+
+    /// Notes that the project owns these items of a kind for some machines. Returns those that it has owned before and no longer has.
+    pub fn own<'i>(&mut self, kind: &str, machines: &str, items: impl IntoIterator<Item = &'i str>) -> Vec<String> {
+        let start = format!("{kind} {machines} ");
+        self.owned.extend(items.into_iter().map(|item| format!("{start}{item}")));
+        let given_up = self.before.owned.iter().filter(|key| key.starts_with(&start) && !self.owned.contains(*key));
+        given_up.map(|key| key[start.len()..].to_owned()).collect()
+    }
+
+    /// Whether this is the first plan for a file, outside of `telegraft dev`.
+    pub fn judges_edits(&self) -> bool {
+        self.purpose == Purpose::Submission && self.revision.kind() == Kind::Deployment && !self.revision.for_dev
+    }
+
+    /// Whether the cluster's value stays. `is_same` says whether an earlier version of the file has the value of this one.
+    pub fn spares(&mut self, differing: &Differing<'_>, is_same: impl Fn(&WantedMachines) -> bool) -> bool {
+        let Differing { machines, what, has, is_initial } = *differing;
+        let key = format!("{machines} {what}");
+        if self.purpose == Purpose::Progress {
+            return self.revision.spared.contains(&key);
+        }
+        // A failed revision may have created the machine or the template, and got no further.
+        let is_unfinished = is_initial && self.past.failed.iter().any(|failed| !failed.spared.contains(&key));
+        if !self.judges_edits() || is_unfinished || !self.past.always(machines, is_same) {
+            return false;
+        }
+        self.plan.notes.push(format!(
+            "{machines}: the {what} stays {has}, as an operator has set it, because the file has not changed it. {}",
+            restoring(self.revision.number)
+        ));
+        self.plan.spared.push(key);
+        true
+    }
+}
+
+/// The advice in the note about a value that a revision spares.
+pub(crate) fn restoring(number: u64) -> String {
+    format!("`telegraft deploy --revision {number}` sets the file's value")
+}

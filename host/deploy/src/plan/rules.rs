@@ -1,0 +1,159 @@
+//! The part of a plan for roles, destinations, grants and settings.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use telegraft_directory::{BUILT_IN_ROLES, GRANTS_MAX, Grant};
+use telegraft_ports::settings;
+use telegraft_proto::{
+    Selector,
+    v1::{AccessEntry, Destination, Setting, WantedMachines, WantedRole, access_entry::Kind},
+};
+
+use super::planner::{Differing, Planner};
+use crate::{
+    history::roles,
+    steps::{Change, Step},
+    words::printable,
+};
+
+/// Whether two lists have the same items, in any order.
+pub(super) fn same_items(one: &[String], other: &[String]) -> bool {
+    BTreeSet::from_iter(one) == BTreeSet::from_iter(other)
+}
+
+impl<'a> Planner<'a> {
+    fn access(&self, kind: Kind, name: &str) -> Option<&'a AccessEntry> {
+        self.observed.access.iter().find(|entry| entry.kind() == kind && entry.name == name)
+    }
+
+    pub(super) fn roles(&mut self) {
+        let (wanted, project) = (roles(self.revision), &self.observed.project);
+        // A role that has left the file stays the project's, so that it can come back with other permissions.
+        let mut own = self.own("role", "*", []);
+        own.retain(|name| self.access(Kind::Role, name).is_some());
+        for WantedRole { name, permissions } in wanted {
+            match self.access(Kind::Role, name) {
+                Some(found) if same_items(&found.permissions, permissions) => {}
+                Some(_) if !own.contains(name) => self.plan.obstacles.push(format!(
+                    "the role {name} exists with other permissions, and is not the project's: choose another name"
+                )),
+                _ => {
+                    own.push(name.clone());
+                    let text = format!("set the role {name}: [{}]", permissions.join(", "));
+                    let (kind, name, permissions) = (Kind::Role.into(), name.clone(), permissions.clone());
+                    self.step(
+                        project,
+                        text,
+                        Change::Role(AccessEntry { kind, name, permissions, ..AccessEntry::default() }),
+                    );
+                }
+            }
+        }
+        self.own("role", "*", own.iter().map(String::as_str));
+        for WantedRole { name, .. } in self.past.deployed.map(roles).unwrap_or_default() {
+            if wanted.iter().all(|role| role.name != *name) && self.access(Kind::Role, name).is_some() {
+                self.plan.notes.push(format!(
+                    "the role {name} is no longer in the project, and stays: see `telegraft role remove`"
+                ));
+            }
+        }
+    }
+
+    pub(super) fn destinations(&mut self, entry: &WantedMachines) {
+        let machines = &entry.machines;
+        let listed: Vec<_> = self.observed.destinations.iter().filter(|one| one.machines == *machines).collect();
+        let given_up = self.own("destination", machines, entry.destinations.iter().map(|one| &*one.pattern));
+        for new in &entry.destinations {
+            if !listed.iter().any(|old| old.pattern == new.pattern && same_items(&old.networks, &new.networks)) {
+                let change = Change::Allow(Destination { machines: machines.clone(), ..new.clone() });
+                self.step(machines, format!("allow the destination {}", new.pattern), change);
+            }
+        }
+        for old in listed.into_iter().filter(|one| given_up.contains(&one.pattern)) {
+            let text = format!("remove the destination {}", old.pattern);
+            self.removals.push(Step::new(machines, text, Change::Disallow(old.clone())));
+        }
+    }
+
+    pub(super) fn grants(&mut self, entry: &WantedMachines) {
+        let machines = &entry.machines;
+        let has = self.access(Kind::Machine, machines).map_or(&[][..], |found| &found.grants);
+        let (mut added, mut removed) =
+            (Vec::new(), self.own("grant", machines, entry.grants.iter().map(String::as_str)));
+        removed.retain(|grant| has.contains(grant));
+        for grant in &entry.grants {
+            let Grant { role, machines: called } = Grant::of(grant);
+            let is_own = |called: &str| self.entries.iter().any(|own| Selector(&own.machines).overlaps(called));
+            if let Some(called) = called.filter(|called| role == "write" && !is_own(called)) {
+                self.plan.notes.push(format!("{machines} may call {called}, which is not in the project"));
+            }
+            let is_known = BUILT_IN_ROLES.iter().any(|(name, _)| *name == role)
+                || roles(self.revision).iter().any(|own| own.name == role)
+                || self.access(Kind::Role, role).is_some();
+            if !is_known {
+                self.plan.obstacles.push(format!("{machines}: there is no role {role}: add it to `roles`"));
+            }
+            if !has.contains(grant) && !added.contains(grant) {
+                added.push(grant.clone());
+            }
+        }
+        let most = has.len() + added.len();
+        if most > GRANTS_MAX + removed.len() {
+            self.plan
+                .obstacles
+                .push(format!("{machines} would have more than {GRANTS_MAX} grants: use prefixes in them"));
+        }
+        if !removed.is_empty() {
+            let text = format!("take back {}", removed.join(", "));
+            self.remove(most <= GRANTS_MAX, Step::new(machines, text, Change::Grants(Vec::new(), removed)));
+        }
+        if !added.is_empty() {
+            self.step(machines, format!("grant {}", added.join(", ")), Change::Grants(added, Vec::new()));
+        }
+    }
+
+    /// Adds a removal. It comes last, unless its room is needed.
+    fn remove(&mut self, has_room: bool, step: Step) {
+        if has_room { self.removals.push(step) } else { self.plan.steps.push(step) }
+    }
+
+    pub(super) fn settings(&mut self, entry: &'a WantedMachines) {
+        let (machines, is_prefix) = (&*entry.machines, Selector(&entry.machines).is_prefix());
+        let listed = self.observed.settings.get(machines).map_or(&[][..], Vec::as_slice);
+        let is_own = |one: &&Setting| one.source == if is_prefix { machines } else { "own" };
+        let has = |name: &str| listed.iter().filter(is_own).find(|one| one.name == name);
+        let (mut set, mut unset) =
+            (Vec::new(), self.own("setting", machines, entry.settings.iter().map(|one| &*one.name)));
+        unset.retain(|name| has(name).is_some());
+        for new in &entry.settings {
+            let stays = has(&new.name).is_some_and(|old| {
+                let (what, has) = (&format!("setting {}", new.name), &format!("{:.80}", printable(&old.value)));
+                old.value == new.value
+                    || self
+                        .spares(&Differing { machines, what, has, is_initial: false }, |was| was.settings.contains(new))
+            });
+            if !stays {
+                set.push(new.clone());
+            }
+        }
+        // Those of all prefixes share their room.
+        let wider = self.set_settings.iter().filter(|(other, _)| is_prefix && Selector(other).covers(machines));
+        let all =
+            wider.flat_map(|(_, set)| set).chain(listed.iter().filter(|one| is_prefix || is_own(one))).chain(&set);
+        let mut all: BTreeMap<&str, &str> = all.map(|one| (&*one.name, &*one.value)).collect();
+        let has_room = settings::fit(all.clone());
+        all.retain(|name, _| !unset.iter().any(|gone| gone == name));
+        if !settings::fit(all) {
+            self.plan.obstacles.push(format!("{machines} would get too many settings: {}", settings::too_many()));
+        }
+        if !unset.is_empty() {
+            let text = format!("unset {}", unset.join(", "));
+            self.remove(has_room, Step::new(machines, text, Change::Settings(Vec::new(), unset)));
+        }
+        if !set.is_empty() {
+            let text: Vec<_> = set.iter().map(|one| format!("{}={:.80}", one.name, printable(&one.value))).collect();
+            self.set_settings.insert(machines, set.clone());
+            self.step(machines, format!("set {}", text.join(", ")), Change::Settings(set, Vec::new()));
+        }
+    }
+}

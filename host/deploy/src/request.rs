@@ -1,0 +1,162 @@
+//! The revision that a request asks for. Owns that it follows the expected one, and that no environment replaces another unasked.
+
+use telegraft_ports::{Code, settings};
+use telegraft_proto::{
+    Selector,
+    v1::{
+        DeployProject, DeployedModule, Manifest, Revision, RevisionProgress, WantedMachines, WantedModule,
+        revision::Kind, revision_progress::State,
+    },
+};
+
+use crate::{
+    history::{deployment, entries, entry, is_whole, last_done, rollback_target, state},
+    manifest::check_manifest,
+};
+
+/// Why a request gets no revision.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum Refused {
+    /// It is malformed.
+    #[error("{0}")]
+    Invalid(String),
+    /// Another revision has come first, or is being deployed.
+    #[error("{0}")]
+    Overtaken(String),
+    /// The project has another environment.
+    #[error("{0}")]
+    Environment(String),
+    /// The cluster lacks the revision to which it returns.
+    #[error("{0}")]
+    NoTarget(String),
+}
+
+impl Refused {
+    /// Its code in the API.
+    #[must_use]
+    pub fn code(&self) -> Code {
+        match self {
+            Self::Invalid(_) => Code::InvalidArgument,
+            Self::Overtaken(_) => Code::Aborted,
+            Self::Environment(_) | Self::NoTarget(_) => Code::FailedPrecondition,
+        }
+    }
+}
+
+/// The revision that a request asks for, without its author, its times, and what [`derive`](crate::derive()) adds.
+///
+/// # Errors
+///
+/// See [`Refused`].
+pub fn draft(asked: &DeployProject, history: &[Revision]) -> Result<Revision, Refused> {
+    check(asked).map_err(Refused::Invalid)?;
+    let (project, newest, done) = (&asked.project, history.first(), last_done(history));
+    let has = newest.and_then(|newest| newest.environment.as_ref());
+    let named = Some(&asked.environment).filter(|name| asked.manifest.is_some() || !name.is_empty());
+    check_environment(asked, has, named)?;
+    let number = newest.map_or(0, |newest| newest.number);
+    if newest.is_some_and(|newest| state(newest) == State::Running) {
+        return Err(Refused::Overtaken(format!(
+            "revision {number} of {project} is being deployed: repeat this afterward"
+        )));
+    }
+    if asked.expected != number {
+        return Err(Refused::Overtaken(format!(
+            "another deployment has come first: {project} is at revision {number}, not {}. See `telegraft deploy --status`",
+            asked.expected
+        )));
+    }
+    let origin = asked.manifest.is_none().then(|| origin(asked, history)).transpose()?;
+    // An earlier revision brings the domains of its own environment.
+    let environment = origin.and_then(|origin| origin.environment.as_ref()).or(named).or(has);
+    check_environment(asked, has, environment)?;
+    let (kind, manifest) = match origin {
+        None => (Kind::Deployment, asked.manifest.clone()),
+        Some(origin) if !asked.rollback && is_whole(origin) => (Kind::Return, Some(returned(origin))),
+        Some(origin) => (Kind::Rollback, Some(rolled_back(done.unwrap_or(origin), origin))),
+    };
+    let mut revision = Revision {
+        number: number.saturating_add(1),
+        kind: kind.into(),
+        origin: origin.map_or(0, |origin| origin.number),
+        environment: environment.cloned(),
+        manifest,
+        for_dev: asked.for_dev,
+        id: asked.id,
+        progress: Some(RevisionProgress { state: State::Running.into(), ..RevisionProgress::default() }),
+        ..Revision::default()
+    };
+    if let Some(done) = done.filter(|_| !asked.rollback) {
+        revision.before = if deployment(done) == deployment(&revision) { done.before } else { done.number };
+    }
+    Ok(revision)
+}
+
+fn check(asked: &DeployProject) -> Result<(), String> {
+    settings::check_name(&asked.project).map_err(|rule| format!("`project`: {rule}"))?;
+    if asked.environment.len() > settings::NAME_BYTES_MAX || asked.environment.chars().any(char::is_control) {
+        return Err(format!("the name of an environment has at most {} printable bytes", settings::NAME_BYTES_MAX));
+    }
+    match (&asked.manifest, asked.rollback, asked.revision) {
+        (Some(manifest), false, 0) => check_manifest(manifest),
+        (None, true, 0) | (None, false, 1..) => Ok(()),
+        _ => Err("set exactly one of `manifest`, `rollback` and `revision`".to_owned()),
+    }
+}
+
+fn check_environment(asked: &DeployProject, has: Option<&String>, new: Option<&String>) -> Result<(), Refused> {
+    let Some((has, new)) = has.zip(new).filter(|(has, new)| has != new && !asked.changes_environment) else {
+        return Ok(());
+    };
+    let [has, new] = [has, new]
+        .map(|name| if name.is_empty() { "no environment".to_owned() } else { format!("the environment {name}") });
+    Err(Refused::Environment(format!(
+        "this cluster runs {} with {has}, and this deployment has {new}. Each environment needs its own cluster: check \
+         --env and --host, or replace it with --change-environment",
+        asked.project
+    )))
+}
+
+fn origin<'h>(asked: &DeployProject, history: &'h [Revision]) -> Result<&'h Revision, Refused> {
+    let (project, number) = (&asked.project, if asked.rollback { rollback_target(history) } else { asked.revision });
+    history.iter().find(|one| one.number == number).ok_or_else(|| {
+        Refused::NoTarget(match number {
+            0 => format!(
+                "the cluster has no earlier deployment of {project}: deploy an earlier version of its sources, or choose \
+                 among those of `telegraft deploy --status` with --revision N"
+            ),
+            _ => format!("the cluster has no revision {number} of {project}: see `telegraft deploy --status`"),
+        })
+    })
+}
+
+/// The manifest of `origin`. If that is a rollback, the machines which it has left alone get their modules too.
+fn returned(origin: &Revision) -> Manifest {
+    let mut manifest = origin.manifest.clone().unwrap_or_default();
+    let module = |one: &WantedMachines| {
+        Some(DeployedModule { machines: one.machines.clone(), digest: one.module.clone()?.digest })
+    };
+    manifest.deployment.get_or_insert_default().modules = entries(origin).iter().filter_map(module).collect();
+    manifest
+}
+
+/// The manifest of `base`, with the modules, routes and page of `origin`. Machines that `origin` lacks keep their modules.
+fn rolled_back(base: &Revision, origin: &Revision) -> Manifest {
+    let mut manifest =
+        Manifest { deployment: deployment(origin).cloned(), ..base.manifest.clone().unwrap_or_default() };
+    let added = entries(origin).iter().filter(|one| entry(base, &one.machines).is_none());
+    manifest
+        .machines
+        .extend(added.map(|one| WantedMachines { machines: one.machines.clone(), ..WantedMachines::default() }));
+    manifest.machines.sort_by(|one, other| one.machines.cmp(&other.machines));
+    let stays_whole = is_whole(base);
+    for own in &mut manifest.machines {
+        if entries(origin).iter().any(|one| one.module.is_some() && Selector(&one.machines).overlaps(&own.machines)) {
+            own.module = entry(origin, &own.machines).and_then(|one| one.module.clone());
+        }
+        if let Some(module) = own.module.as_mut().filter(|_| !stays_whole) {
+            *module = WantedModule { digest: module.digest.clone(), ..WantedModule::default() };
+        }
+    }
+    manifest
+}

@@ -1,0 +1,103 @@
+//! The steps of a deployment, each one of the cluster's own operations.
+
+use telegraft_proto::v1::{
+    AccessEntry, ActivateModule, CreateMachine, DeployStep, Destination, Limits, MachineDryRun, NewSecret, NewWebhook,
+    Project, SetTemplate, Setting, StartRollout,
+};
+
+/// What a step does to its target. It is made when the machines have it. It may hold a hidden value, so it is never printed.
+#[derive(Clone, PartialEq)]
+pub enum Change {
+    /// Sets a role.
+    Role(AccessEntry),
+    /// Adds the first grants to those that the target has by then, and takes the second back. An entry without any is removed.
+    Grants(Vec<String>, Vec<String>),
+    /// Sets a secret.
+    Secret(NewSecret),
+    /// Gives the secret with this name other destinations, and keeps its value. Needs feature level 12.
+    SecretDestinations(String, Vec<String>),
+    /// Allows a destination.
+    Allow(Destination),
+    /// Removes a destination.
+    Disallow(Destination),
+    /// Sets some settings, and unsets others.
+    Settings(Vec<Setting>, Vec<String>),
+    /// Sets the limits of one machine that are not 0.
+    Limits(Limits),
+    /// Creates or changes a template.
+    Template(SetTemplate),
+    /// Creates a machine.
+    Create(CreateMachine),
+    /// Sets the number of replicas.
+    Replicas(u32),
+    /// Activates a module on one machine.
+    Activate(ActivateModule),
+    /// Starts or joins a rollout, and follows it to its end. If the prefix has no machines, setting its template's module is enough.
+    RollOut(StartRollout),
+    /// Cancels the rollout with this number.
+    CancelRollout(u64),
+    /// Creates a webhook.
+    Webhook(NewWebhook),
+    /// Removes the webhook with this name.
+    RemoveWebhook(String),
+    /// Has hosts serve the revision. This is the project's record then.
+    Publish(Box<Project>),
+}
+
+impl Change {
+    /// Its name for programs.
+    #[must_use]
+    pub fn action(&self) -> &'static str {
+        match self {
+            Self::Role(_) => "role",
+            Self::Grants(..) => "grants",
+            Self::Secret(_) | Self::SecretDestinations(..) => "secret",
+            Self::Allow(_) | Self::Disallow(_) => "destination",
+            Self::Settings(..) => "settings",
+            Self::Limits(_) => "limits",
+            Self::Template(_) => "template",
+            Self::Create(_) => "create",
+            Self::Replicas(_) => "replicas",
+            Self::Activate(ActivateModule { returns: true, .. })
+            | Self::RollOut(StartRollout { returns: true, .. }) => "rollback",
+            Self::Activate(_) | Self::RollOut(_) => "module",
+            Self::CancelRollout(_) => "cancel",
+            Self::Webhook(_) | Self::RemoveWebhook(_) => "webhook",
+            Self::Publish(_) => "publish",
+        }
+    }
+}
+
+impl std::fmt::Debug for Change {
+    fn fmt(&self, formatter: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        formatter.write_str(self.action())
+    }
+}
+
+/// One step.
+#[derive(Clone, Debug, PartialEq)]
+pub struct Step {
+    /// The name or the prefix of its machines, or the project's name.
+    pub target: String,
+    /// What it does, for people.
+    pub text: String,
+    /// Further lines about that.
+    pub details: Vec<String>,
+    /// The reports of its dry runs.
+    pub dry_runs: Vec<MachineDryRun>,
+    /// What it does.
+    pub change: Change,
+}
+
+impl Step {
+    pub(crate) fn new(target: &str, text: String, change: Change) -> Self {
+        Self { target: target.to_owned(), text, details: Vec::new(), dry_runs: Vec::new(), change }
+    }
+
+    /// The step as the API shows it.
+    #[must_use]
+    pub fn shown(&self) -> DeployStep {
+        let Self { target, text, details, dry_runs, change } = self.clone();
+        DeployStep { action: change.action().to_owned(), target, text, details, dry_runs }
+    }
+}

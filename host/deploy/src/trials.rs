@@ -1,0 +1,164 @@
+//! The dry runs of a plan, and the verdict on them. Owns which machines get one: each that would migrate, and one for each other
+//! module that is replaced.
+
+use std::time::Duration;
+
+use telegraft_ports::{cause::Migration, sizes::grouped};
+use telegraft_proto::v1::{DryRunReport, EditedMigration, MachineDryRun, TryModule};
+
+use crate::{
+    observed::Machine,
+    steps::Step,
+    words::{counted, printable, some_of},
+};
+
+/// Maximum number of changes of a schema that are listed.
+const CHANGES_SHOWN_MAX: usize = 20;
+
+/// The dry runs of one module on machines that are alike.
+#[derive(Clone, Debug, Default, PartialEq)]
+pub struct Trial {
+    /// Their names. A prefix stands for a machine that does not exist yet.
+    pub machines: Vec<String>,
+    /// The answers to [`Self::request`] so far.
+    pub reports: Vec<DryRunReport>,
+    /// The target of the step that gives them the module.
+    pub(crate) target: String,
+    pub(crate) request: TryModule,
+    /// The first of them.
+    pub(crate) has: Machine,
+    /// Whether the project has never had one of them.
+    pub(crate) is_foreign: bool,
+}
+
+impl Trial {
+    /// The next dry run; `None` if no more are needed.
+    #[must_use]
+    pub fn request(&self) -> Option<TryModule> {
+        let goes_on = self.reports.last().is_none_or(|last| last.refused.is_empty());
+        let migrates = self.reports.first().is_none_or(|first| first.init_runs || self.lowers_schema(first));
+        let machine = self.machines.get(self.reports.len()).filter(|_| goes_on && migrates)?;
+        Some(TryModule { machine: machine.clone(), ..self.request.clone() })
+    }
+
+    fn lowers_schema(&self, report: &DryRunReport) -> bool {
+        self.has.module.as_ref().is_some_and(|active| active.name == report.name && report.schema < active.schema)
+    }
+
+    /// What is to be said about an edited migration. A way back may undo such an edit.
+    pub(crate) fn edit(&self) -> Option<String> {
+        let edited = edited(self.reports.first()?).filter(|_| !self.request.returns)?;
+        Some(format!("{}: {edited}", some_of(&self.machines)))
+    }
+
+    /// Why else the machines cannot get the module.
+    pub(crate) fn obstacle(&self) -> Option<String> {
+        let first = self.reports.first()?;
+        if let Some(active) = self.has.module.as_ref().filter(|active| self.is_foreign && active.name != first.name) {
+            let (these, has, new) = (some_of(&self.machines), &active.name, &first.name);
+            return Some(format!(
+                "{these}: the active module is {has}, not {new}, and the project has never had this machine: choose another name"
+            ));
+        }
+        if self.request.returns && self.lowers_schema(first) && !self.has.downgrades {
+            return Some(has_migrated(&self.target));
+        }
+        let (machine, report) = self.machines.iter().zip(&self.reports).find(|(_, one)| !one.refused.is_empty())?;
+        Some(refusal(machine, report))
+    }
+
+    /// Adds the reports to their step.
+    pub(crate) fn describe(self, step: &mut Step) {
+        if let Some(first) = self.reports.first().filter(|first| first.init_runs && self.has.module.is_some()) {
+            let wait = Duration::from_micros(self.reports.iter().map(|report| report.wait_us).max().unwrap_or(0));
+            let tried = counted(self.reports.len() as u64, "machine");
+            step.details.extend(effects(first));
+            step.details.push(format!(
+                "tried on copies of {tried}: writes would wait up to {:.1} ms",
+                wait.as_secs_f64() * 1e3
+            ));
+        }
+        for (machine, mut report) in self.machines.into_iter().zip(self.reports) {
+            report.service.clear();
+            step.dry_runs.push(MachineDryRun { machine, report: Some(report) });
+        }
+    }
+}
+
+/// Why machines cannot return to a module with a lower schema version.
+#[must_use]
+pub fn has_migrated(machines: &str) -> String {
+    format!(
+        "{machines} has migrated its data, and its module has no downgrade. Deploy a correction instead, or give up all writes \
+         since then with `telegraft module rollback --machine '{machines}' --discard-since-activation`, and repeat this"
+    )
+}
+
+/// Why a machine would refuse a module. Hosts speak of `init`, which authors know as their migrations.
+fn refusal(machine: &str, report: &DryRunReport) -> String {
+    let is_of_init = report.refused.starts_with(&Migration::Init.to_string());
+    let note = if is_of_init { "\n  the init of a module runs its new migrations" } else { "" };
+    let why = report.refused.lines().collect::<Vec<_>>().join("\n    | ");
+    format!("{machine} would refuse {}: {why}{note}", report.name)
+}
+
+/// What an activation would do, one line each.
+#[must_use]
+pub fn effects(report: &DryRunReport) -> Vec<String> {
+    let mut lines = vec![match (report.init_runs, report.from_schema) {
+        (true, None) => format!("as a new module, with schema version {}", report.schema),
+        (true, Some(from)) => format!("from schema version {from} to {}", report.schema),
+        (false, _) => format!("with the same schema version, {}", report.schema),
+    }];
+    let changes = report.schema_changes.iter().take(CHANGES_SHOWN_MAX);
+    lines.extend(changes.map(|one| format!("{} {} {}", one.change, one.kind, printable(&one.name))));
+    if let more @ 1.. = report.schema_changes.len().saturating_sub(CHANGES_SHOWN_MAX) {
+        lines.push(format!("and {} more changes of the schema", grouped(more as u64)));
+    }
+    lines.extend(report.table_changes.iter().map(|rows| format!("changes rows of {}", printable(&rows.table))));
+    lines.extend(edited(report).map(|edited| format!("warning: {edited}")));
+    lines
+}
+
+/// Says which migration was edited after it ran, if one was.
+#[must_use]
+pub fn edited(report: &DryRunReport) -> Option<String> {
+    let EditedMigration { number, was, is } = report.edited_migration.as_ref()?;
+    let [was, is] = [was, is].map(|sql| match &**sql {
+        "" => "(no further statement)".to_owned(),
+        sql => printable(&sql.split_whitespace().collect::<Vec<_>>().join(" ")),
+    });
+    Some(format!(
+        "migration {number} of {} was edited after it ran, and a machine never runs it again. Put the change into a new \
+         migration\n  was: {was}\n  is:  {is}",
+        printable(&report.name)
+    ))
+}
+
+#[cfg(test)]
+mod tests {
+    use telegraft_ports::Cause;
+
+    use super::*;
+
+    #[test]
+    fn only_a_failure_of_init_mentions_migrations() {
+        let told = |cause: Cause| refusal("m", &DryRunReport { refused: cause.to_string(), ..DryRunReport::default() });
+        let size = Cause::UploadSize { size: 2, max: 1 };
+        assert!(!told(size.clone()).contains("migrations"));
+        let failed = Cause::MigrationFailed { migration: Migration::Init, label: "chat 2".into(), cause: size.into() };
+        assert!(told(failed).contains("migrations"));
+    }
+
+    #[test]
+    fn each_machine_is_tried_only_if_it_would_migrate() {
+        let runs = |init_runs, refused: &str| {
+            let mut trial = Trial { machines: vec!["a".into(), "b".into()], ..Trial::default() };
+            while trial.request().is_some() {
+                trial.reports.push(DryRunReport { init_runs, refused: refused.into(), ..DryRunReport::default() });
+            }
+            trial.reports.len()
+        };
+        assert_eq!([runs(false, ""), runs(true, ""), runs(true, "no")], [1, 2, 1]);
+    }
+}

@@ -1,0 +1,255 @@
+//! A stand-in for the hosts: shows its state to the planner, and makes steps. A hidden value is its own hash.
+
+use telegraft_deploy::{Change, Observed, Step, file::place_of};
+use telegraft_directory::REVISIONS_LEVEL;
+use telegraft_ports::limit_names::LIMITS;
+use telegraft_proto::v1::{
+    AccessEntry, Deployment, Destination, DryRunReport, Limits, ModuleInfo, Project, Rollout, Secret, SetTemplate,
+    Setting, Template, TryModule, Webhook, access_entry, hidden_value::Kind as Hidden, rollout,
+};
+
+use crate::facts::{DEFAULT_LIMIT, DOWNGRADES, PREFIX, State, covers, hidden, parts};
+
+#[derive(Default)]
+pub struct Cluster {
+    pub state: State,
+    pub record: Option<Project>,
+    /// The one that a failure has left open.
+    pub rollout: Option<Rollout>,
+}
+
+fn list(text: &str) -> Vec<String> {
+    text.split_terminator(',').map(str::to_owned).collect()
+}
+
+fn module(name: &str) -> ModuleInfo {
+    let (schema, activated_index) = (name[1..].parse().unwrap(), u64::from_str_radix(name, 16).unwrap());
+    ModuleInfo { digest: name.repeat(32), name: "shop".into(), schema, activated_index, ..ModuleInfo::default() }
+}
+
+fn set_limit(limits: &mut Limits, name: &str, value: &str) {
+    (LIMITS.iter().find(|limit| limit.name == name).unwrap().set)(limits, value.parse().unwrap());
+}
+
+/// Adds a fact that the directory has, other than the template's.
+fn show_rule(seen: &mut Observed, key: &str, value: &str) {
+    let (machines, kind, name) = parts(key);
+    let (machines, name) = (machines.to_owned(), name.to_owned());
+    let mut hash = |kind, value: &str| seen.hashes.insert((kind, machines.clone(), name.clone()), value.to_owned());
+    match kind {
+        "role" => {
+            let kind = access_entry::Kind::Role.into();
+            seen.access.push(AccessEntry { kind, name, permissions: list(value), ..AccessEntry::default() });
+        }
+        "grant" => {
+            let mut entry = seen.access.pop_if(|last| last.name == machines).unwrap_or_default();
+            entry.grants.push(name);
+            seen.access.push(AccessEntry { kind: access_entry::Kind::Machine.into(), name: machines, ..entry });
+        }
+        "destination" => seen.destinations.push(Destination { machines, pattern: name, networks: list(value) }),
+        "secret" => {
+            hash(Hidden::Secret, hidden(value).0);
+            seen.secrets.push(Secret { machines, name, destinations: list(hidden(value).1), ..Secret::default() });
+        }
+        "webhook" => {
+            let [secret, url, topics, prefixes] = Vec::from_iter(value.split('|'))[..] else { panic!("{value}") };
+            hash(Hidden::WebhookUrl, url);
+            hash(Hidden::WebhookSecret, secret);
+            let (url, topics, prefixes, signed) = (place_of(url), list(topics), list(prefixes), !secret.is_empty());
+            seen.webhooks.push(Webhook {
+                machine: machines,
+                name,
+                url,
+                topics,
+                prefixes,
+                signed,
+                ..Webhook::default()
+            });
+        }
+        _ => {}
+    }
+}
+
+impl Cluster {
+    /// What the planner sees for a project with these names and prefixes.
+    pub fn observe(&self, project: &str, entries: &[String]) -> Observed {
+        let mut seen = Observed { project: project.into(), level: REVISIONS_LEVEL, hosts: 5, ..Observed::default() };
+        let mut template = Template { machines: PREFIX.into(), ..Template::default() };
+        for (key, value) in &self.state.facts {
+            match parts(key) {
+                (PREFIX, "module", _) => template.module = Some(module(value)),
+                (PREFIX, "replicas", _) => template.replicas = value.parse().unwrap(),
+                (PREFIX, "quota", _) => template.quota = value.parse().unwrap(),
+                (PREFIX, "limit", name) => set_limit(template.limits.get_or_insert_default(), name, value),
+                (of, "module", _) => {
+                    let machine = seen.machines.entry(of.into()).or_default();
+                    (machine.module, machine.downgrades) = (Some(module(value)), value == DOWNGRADES);
+                }
+                (of, "replicas", _) => seen.machines.entry(of.into()).or_default().replicas = value.parse().unwrap(),
+                (of, "limit", name) => set_limit(seen.limits.entry(of.into()).or_default(), name, value),
+                (of, "setting", name) => {
+                    let source = if of == PREFIX { of } else { "own" }.into();
+                    seen.settings.entry(of.into()).or_default().push(Setting {
+                        name: name.into(),
+                        value: value.clone(),
+                        source,
+                    });
+                }
+                _ => show_rule(&mut seen, key, value),
+            }
+        }
+        LIMITS.iter().for_each(|limit| set_limit(&mut seen.default_limits, limit.name, DEFAULT_LIMIT));
+        seen.machines.retain(|name, _| entries.iter().any(|entry| covers(entry, name)));
+        seen.settings.retain(|name, _| entries.contains(name));
+        seen.limits.retain(|name, _| entries.contains(name));
+        seen.templates.extend(self.state.exists(PREFIX).then_some(template));
+        seen.projects.extend(self.record.clone());
+        seen.rollouts.extend(self.rollout.clone());
+        seen
+    }
+
+    pub fn dry_run(&self, asked: &TryModule) -> DryRunReport {
+        assert!(asked.empty || self.state.exists(&asked.machine), "a dry run on the missing {}", asked.machine);
+        let ModuleInfo { digest, name, schema, .. } = module(&asked.digest[..2]);
+        let refused = if self.state.accepts(&asked.machine, &digest[..2], asked.returns) { "" } else { "it fails" };
+        DryRunReport { digest, name, schema, refused: refused.into(), ..DryRunReport::default() }
+    }
+
+    pub fn make(&mut self, Step { target, change, .. }: &Step) {
+        let exists = target == PREFIX || self.state.exists(target);
+        assert!(exists || !["settings", "limits", "webhook"].contains(&change.action()), "{target} does not exist");
+        let mut put = |kind: &str, name: &str, value: Option<&str>| {
+            self.state.put(&format!("{target} {kind} {name}"), value, false)
+        };
+        match change {
+            Change::Role(role) => self.set(&format!("- role {}", role.name), role.permissions.join(",")),
+            Change::Grants(added, removed) => {
+                added.iter().for_each(|grant| put("grant", grant, Some("")));
+                removed.iter().for_each(|grant| put("grant", grant, None));
+            }
+            Change::Secret(new) => {
+                put("secret", &new.name, Some(&format!("{}|{}", new.value, new.destinations.join(","))))
+            }
+            Change::SecretDestinations(name, all) => {
+                let key = format!("{target} secret {name}");
+                self.set(&key, format!("{}|{}", hidden(&self.state.facts[&key]).0, all.join(",")));
+            }
+            Change::Allow(new) => put("destination", &new.pattern, Some(&new.networks.join(","))),
+            Change::Disallow(old) => put("destination", &old.pattern, None),
+            Change::Settings(set, unset) => {
+                set.iter().for_each(|one| put("setting", &one.name, Some(&one.value)));
+                unset.iter().for_each(|name| put("setting", name, None));
+            }
+            Change::Limits(limits) => self.limit(target, limits),
+            Change::Template(template) => self.template(template),
+            Change::Create(new) => {
+                assert!(new.own_module, "the template's module would run before the machine has its settings");
+                self.state.create(&new.name, &new.replicas.to_string(), false);
+            }
+            Change::Replicas(count) => {
+                for name in self.state.covered(target).iter().filter(|name| *name != PREFIX) {
+                    self.set(&format!("{name} replicas"), count);
+                }
+            }
+            Change::Activate(asked) => {
+                let active = self.state.get(&format!("{target} module")).map(module).unwrap_or_default();
+                assert_eq!(asked.expected_index, Some(active.activated_index));
+                self.activate(&asked.machine, &asked.digest, asked.returns);
+            }
+            Change::RollOut(asked) => {
+                assert!(self.rollout.take().is_none_or(|open| open.digest == asked.digest), "another rollout is open");
+                self.state.covered(target).iter().for_each(|name| self.activate(name, &asked.digest, asked.returns));
+            }
+            Change::CancelRollout(number) => assert_eq!(self.rollout.take().map(|open| open.number), Some(*number)),
+            Change::Webhook(new) => {
+                let (secret, topics, prefixes) =
+                    (String::from_utf8_lossy(&new.secret), new.topics.join(","), new.prefixes.join(","));
+                put("webhook", &new.name, Some(&format!("{secret}|{}|{topics}|{prefixes}", new.url)));
+            }
+            Change::RemoveWebhook(name) => put("webhook", name, None),
+            Change::Publish(record) => {
+                self.serve(record.current.as_ref().unwrap());
+                self.record = Some(Project::clone(record));
+            }
+        }
+    }
+
+    /// Fails a step. A rollout gets this number, and stops after every other machine. Returns whether it is one.
+    pub fn fail(&mut self, step: &Step, number: u64) -> bool {
+        let Change::RollOut(asked) = &step.change else { return false };
+        self.state
+            .covered(PREFIX)
+            .iter()
+            .rev()
+            .step_by(2)
+            .for_each(|name| self.activate(name, &asked.digest, asked.returns));
+        let (digest, state) = (asked.digest.clone(), rollout::State::Stopped.into());
+        self.rollout = Some(Rollout { number, machines: PREFIX.into(), digest, state, ..Rollout::default() });
+        true
+    }
+
+    fn set(&mut self, key: &str, value: impl ToString) {
+        self.state.put(key, Some(&value.to_string()), false);
+    }
+
+    fn activate(&mut self, name: &str, digest: &str, returns: bool) {
+        assert!(
+            self.state.exists(name) && self.state.accepts(name, &digest[..2], returns),
+            "{name} refuses the module"
+        );
+        self.set(&format!("{name} module"), &digest[..2]);
+    }
+
+    fn limit(&mut self, machines: &str, limits: &Limits) {
+        for limit in LIMITS.iter().filter(|limit| (limit.of)(limits) > 0) {
+            self.set(&format!("{machines} limit {}", limit.name), (limit.of)(limits));
+        }
+    }
+
+    fn template(&mut self, asked: &SetTemplate) {
+        if !self.state.exists(PREFIX) {
+            self.state.create(PREFIX, "3", false);
+        }
+        self.limit(PREFIX, &asked.limits.unwrap_or_default());
+        asked.unset_limits.iter().for_each(|name| self.state.put(&format!("{PREFIX} limit {name}"), None, false));
+        asked.quota.iter().for_each(|quota| self.set("team/* quota", quota));
+        if asked.replicas > 0 {
+            self.set("team/* replicas", asked.replicas);
+        }
+    }
+
+    /// Notes what hosts serve, under the paths of the file.
+    fn serve(&mut self, Deployment { domains, routes, page, fallback, values, .. }: &Deployment) {
+        self.state.facts.retain(|key, _| parts(key).1 != "serves");
+        let mut put = |path: &str, value: &str| {
+            if !["", "0", "false"].contains(&value) {
+                self.set(&format!("- serves {path}"), value);
+            }
+        };
+        let values: serde_json::Value = serde_json::from_str(values).unwrap_or_default();
+        put("domains", &domains.join(","));
+        put("page.folder", page.get(..1).unwrap_or_default());
+        put("page.build", page.get(1..2).unwrap_or_default());
+        put("page.fallback", fallback);
+        put("page.values.title", values["title"].as_str().unwrap_or_default());
+        for route in routes.iter().cloned() {
+            let signature = route.signature.unwrap_or_default();
+            for (key, value) in [
+                ("machine", route.machine),
+                ("method", route.method),
+                ("public", route.public.to_string()),
+                ("headers", route.headers.join(",")),
+                ("signature.scheme", signature.scheme),
+                ("signature.secret", signature.secret),
+                ("signature.header", signature.header),
+                ("id_header", route.id_header),
+                ("id_field", route.id_field),
+                ("creates", route.creates.to_string()),
+                ("body_bytes", route.body_bytes.to_string()),
+                ("rate", route.rate.to_string()),
+            ] {
+                put(&format!("routes.{} {}.{key}", route.http_method, route.path), &value);
+            }
+        }
+    }
+}

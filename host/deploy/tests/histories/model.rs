@@ -1,0 +1,205 @@
+//! What a deployment must leave behind, by the rules of docs/modules/projects.md. Knows no steps, and none of the product's code.
+
+use crate::{
+    author::{Values, words},
+    facts::{DEFAULT_LIMIT, Facts, PREFIX, State, hidden, parts},
+};
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Kind {
+    Deployment,
+    Rollback,
+    Return,
+}
+
+#[derive(Clone)]
+pub struct Revision {
+    pub kind: Kind,
+    pub is_live: bool,
+    /// The place of the revision to which it goes back.
+    pub origin: Option<usize>,
+    /// With `MACHINES entry` for each table of `machines`.
+    pub wanted: Facts,
+    pub is_done: bool,
+}
+
+impl Revision {
+    /// Its modules, routes and page.
+    pub fn code(&self) -> Facts {
+        self.wanted.clone().into_iter().filter(|(key, _)| matches!(parts(key).1, "module" | "serves")).collect()
+    }
+
+    fn has(&self, machines: &str) -> bool {
+        self.wanted.contains_key(&format!("{machines} entry"))
+    }
+}
+
+/// What a file asks for.
+pub fn wanted(values: &Values) -> Facts {
+    let text = |path: &str| values.get(path).map(|value| words(value).join(",")).unwrap_or_default();
+    let mut facts = Facts::new();
+    for (path, value) in values {
+        let (split, all) = (Vec::from_iter(path.split('.')), words(value));
+        let beside = |key: &str| text(&format!("{}.{key}", path.rsplit_once('.').unwrap().0));
+        let mut put = |key: String, value: String| drop(facts.insert(key, value));
+        if let ["machines", of, ..] = split[..] {
+            put(format!("{of} entry"), String::new());
+        }
+        match split[..] {
+            ["machines", of, key @ ("module" | "replicas" | "quota")] => put(format!("{of} {key}"), text(path)),
+            ["machines", of, "calls"] => all.iter().for_each(|one| put(format!("{of} grant write@{one}"), "".into())),
+            ["machines", of, "grants"] => all.iter().for_each(|one| put(format!("{of} grant {one}"), "".into())),
+            ["machines", of, "destinations"] => {
+                for one in all.chunk_by(|_, next| !next.starts_with("https:")) {
+                    put(format!("{of} destination {}", one[0]), one[1..].join(","));
+                }
+            }
+            ["machines", of, "settings", name] => put(format!("{of} setting {name}"), text(path)),
+            ["machines", of, "limits", name] => put(format!("{of} limit {name}"), text(path)),
+            ["machines", of, "secrets", name, "variable" | "destinations" | "dev"] => {
+                put(format!("{of} secret {name}"), ["variable", "destinations"].map(beside).join("|"));
+            }
+            ["machines", of, "webhooks", name, "secret_variable" | "url" | "topics" | "prefixes"] => {
+                put(
+                    format!("{of} webhook {name}"),
+                    ["secret_variable", "url", "topics", "prefixes"].map(beside).join("|"),
+                );
+            }
+            ["roles", name] => put(format!("- role {name}"), text(path)),
+            ["routes" | "domains", ..] if ["false", "[]"].contains(value) => {}
+            ["routes" | "page" | "domains", ..] => {
+                put(format!("- serves {path}"), text(path));
+                facts.entry("- serves domains".into()).or_insert("shop.localhost".into());
+            }
+            ["name" | "hosts" | "clients" | "dev", ..] => {}
+            _ => panic!("the model does not know what {path} does"),
+        }
+    }
+    facts
+}
+
+/// The place of the revision to which a rollback returns. A history has the oldest revision first.
+pub fn rollback_target(history: &[Revision]) -> Option<usize> {
+    let (newest, done) = (history.last()?, history.iter().rposition(|one| one.is_done)?);
+    let code = history[done].code();
+    if newest.kind == Kind::Rollback && !newest.is_done {
+        return newest.origin;
+    }
+    if history[done + 1..].iter().any(|failed| failed.code() != code) {
+        return Some(done);
+    }
+    let other = history.iter().rposition(|one| one.is_done && one.code() != code)?;
+    history[other + 1..].iter().all(|one| !one.is_done || one.kind != Kind::Rollback).then_some(other)
+}
+
+/// A revision that is submitted to a cluster.
+pub struct Attempt<'a> {
+    pub new: &'a Revision,
+    pub history: &'a [Revision],
+    pub before: &'a State,
+}
+
+impl Attempt<'_> {
+    /// The last file that was deployed, and those that have failed since.
+    fn files(&self) -> Vec<&Revision> {
+        let mut all = Vec::from_iter(self.history.iter().filter(|one| one.kind != Kind::Rollback));
+        all.split_off(all.iter().rposition(|one| one.is_done).unwrap_or(0))
+    }
+
+    /// The keys for which it must be refused, each with the value by which an operator makes way.
+    pub fn obstacles(&self) -> Vec<(String, Option<String>)> {
+        let (files, has_values, mut found) = (self.files(), self.new.kind == Kind::Deployment, Vec::new());
+        for (key, wanted) in &self.new.wanted {
+            let (machines, kind, _) = parts(key);
+            if kind == "module" {
+                let mut all = self.before.covered(machines);
+                if all.is_empty() && self.new.kind == Kind::Rollback {
+                    found.push((format!("{machines} replicas"), Some("3".to_owned())));
+                }
+                all.push(machines.to_owned());
+                all.retain(|name| !self.before.accepts(name, wanted, self.new.kind != Kind::Deployment));
+                found.extend(all.iter().map(|name| (format!("{name} module"), Some(wanted.clone()))));
+            }
+            if !matches!(kind, "secret" | "webhook") {
+                continue;
+            }
+            let (value, form) = hidden(wanted);
+            let deployed = files.first().filter(|one| one.is_done).and_then(|one| one.wanted.get(key));
+            let is_edited = has_values && !value.is_empty() && deployed.is_some_and(|was| hidden(was).0 != value);
+            let had_form = files.iter().filter_map(|one| one.wanted.get(key)).any(|was| !hidden(was).1.is_empty());
+            let remedy = match (kind, self.before.get(key).map(hidden)) {
+                ("secret", None) if value.is_empty() || !has_values => Some(format!("manual|{form}")),
+                ("secret", Some((_, has))) if form.is_empty() && !has.is_empty() && had_form => None,
+                ("webhook", None) if !has_values && (!value.is_empty() || form.contains(['?', '@'])) => {
+                    Some(wanted.clone())
+                }
+                ("webhook", Some((secret, has))) if has != form || secret.is_empty() != value.is_empty() => None,
+                (_, Some((has, _))) if is_edited && has != value => None,
+                _ => continue,
+            };
+            found.push((key.clone(), remedy));
+        }
+        found
+    }
+
+    /// The state after its success, and the keys that it spares. After a failure, a cluster cannot always know who has set a
+    /// value. So an operator's may then stay or go, and `after` says which.
+    pub fn outcome(&self, after: &State) -> (Facts, Vec<String>) {
+        let (files, mut state, mut spared) = (self.files(), self.before.clone(), Vec::new());
+        state.facts.retain(|key, _| parts(key).1 != "serves");
+        let mut keys = std::collections::BTreeSet::from_iter(self.new.wanted.keys());
+        keys.extend(files.iter().flat_map(|one| one.wanted.keys()).filter(|key| self.new.has(parts(key).0)));
+        for machines in self.new.wanted.keys().filter_map(|key| key.strip_suffix(" entry")) {
+            if !state.exists(machines) {
+                state.create(machines, "3", false);
+            }
+        }
+        // In this order, the prefix comes before its machines.
+        for key in keys {
+            let (machines, kind, _) = parts(key);
+            let Some(wanted) = self.new.wanted.get(key) else {
+                undo(&mut state, key);
+                continue;
+            };
+            let may_spare = self.new.kind == Kind::Deployment
+                && matches!(kind, "setting" | "limit" | "quota" | "replicas")
+                && files.first().is_some_and(|one| one.is_done)
+                && files.iter().all(|one| one.wanted.get(key) == Some(wanted));
+            let mut names =
+                if matches!(kind, "module" | "replicas") { state.covered(machines) } else { vec![machines.to_owned()] };
+            names.retain(|name| kind != "entry" && (kind == "module" || name == machines || !self.new.has(name)));
+            for name in names {
+                let key = key.replacen(machines, &name, 1);
+                // A machine whose own entry has left the file stays as it is.
+                let has_left = name != machines && self.history.iter().any(|one| one.has(&name));
+                let may_stay = may_spare && (has_left || state.by_operator.contains(&key));
+                match state.get(&key) {
+                    Some(has) if has == wanted || kind == "webhook" => {}
+                    Some(has) if may_stay && (files.len() == 1 || after.get(&key) == Some(has)) => spared.push(key),
+                    Some(_) if kind == "secret" && hidden(wanted).1.is_empty() => {}
+                    Some(has) if kind == "secret" => {
+                        let kept = format!("{}|{}", hidden(has).0, hidden(wanted).1);
+                        state.put(&key, Some(&kept), false);
+                    }
+                    _ => state.put(&key, Some(wanted), false),
+                }
+            }
+        }
+        (state.facts, spared)
+    }
+}
+
+/// What becomes of a key that has left the file.
+fn undo(state: &mut State, key: &str) {
+    match parts(key) {
+        (_, "setting" | "grant" | "destination" | "webhook", _) => state.put(key, None, false),
+        (_, "quota", _) => state.put(key, Some("0"), false),
+        (PREFIX, "limit", _) if state.get(key).is_none() => {}
+        (PREFIX, "limit", _) => {
+            state.put(key, Some(DEFAULT_LIMIT), false);
+            state.put(key, None, false);
+        }
+        (machine, "limit", name) => state.put(key, Some(&state.initial(machine, name)), false),
+        _ => {}
+    }
+}
