@@ -8,6 +8,7 @@ use telegraft_server_api::Features;
 use telegraft_server_backups::Backups;
 use telegraft_server_calls::Calls;
 use telegraft_server_cluster::{healing::Healing, machines::Feature};
+use telegraft_server_deployments::Deployments;
 use telegraft_server_events::{alarms::Alarms, subscriptions::Subscriptions, webhooks::Webhooks};
 use telegraft_server_monitoring::access::Access;
 use telegraft_server_outside::{keys::KeyFile, sender::Sender};
@@ -22,16 +23,18 @@ pub fn create(
     let http = Arc::new(Sender::default());
     let subscriptions = Subscriptions::new(settings);
     let calls = Calls::new(keys.clone(), http.clone());
+    let deployments = Deployments::new(keys.clone());
     let backups = Backups::new(settings, keys)?;
     let all: Vec<Arc<dyn Feature>> = vec![
         Arc::new(Healing::default()),
         backups.clone(),
         Arc::new(Access(issuers)),
         Arc::new(Rollouts),
+        deployments.clone(),
         subscriptions.clone(),
         Arc::new(Alarms),
         Webhooks::new(http),
         calls.clone(),
     ];
-    Ok((all, Features { subscriptions, calls, backups }))
+    Ok((all, Features { subscriptions, calls, backups, deployments }))
 }

@@ -16,8 +16,8 @@ pub use telegraft_server_cluster::{
     membership::{joining::Restart, recovery},
     modules::signature,
 };
-pub use telegraft_server_events::webhooks::requests::urls as webhook_urls;
 pub use telegraft_server_member::peers::wire;
+pub use telegraft_server_outside::forms::webhook_urls;
 pub use telegraft_server_transport::listen::Remote;
 
 pub use self::{lifecycle::serve, log_filter::with_present_targets};

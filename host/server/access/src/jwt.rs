@@ -255,6 +255,7 @@ fn identity_of(claims: &Map<String, Value>, settings: &IssuerSettings) -> Result
     let expires_s = claims.get("exp").and_then(Value::as_f64).unwrap_or_default() as u64;
     Ok(Identity {
         route: None,
+        fence: None,
         actor: Some(Actor { principal: settings.principal(subject), proof: PROOF.to_owned(), address: String::new() }),
         grants: [settings.grants.clone(), own].concat(),
         claims: passed,

@@ -6,7 +6,7 @@ use prost::Message as _;
 use telegraft_config::settings::AccessSettings;
 use telegraft_directory::{ADMIN_ROLE, BUILT_IN_ROLES, Confirmation, Grant, MAIN_NAME, Permission, State};
 use telegraft_ports::cut;
-use telegraft_proto::internal::{AccessKind, Actor, Caller, Identity, caller::Kind};
+use telegraft_proto::internal::{AccessKind, Actor, Caller, Identity, RevisionFence, caller::Kind};
 use telegraft_server_base::refusal::{Cause, Refusal};
 use telegraft_server_member::host::{confirmations::Confirmed, state::HostState};
 use tonic::{
@@ -77,6 +77,18 @@ impl Who {
         }
     }
 
+    /// The author of a revision, in the steps that the cluster makes for it. Its permissions were checked when it was submitted.
+    pub fn of_revision(actor: Option<Actor>, fence: RevisionFence) -> Self {
+        let identity = Identity { actor, fence: Some(fence), ..Identity::default() };
+        Self::Client { identity: Some(Arc::new(identity)), address: None, confirmation: None }
+    }
+
+    /// The revision of which the call is a step. The step counts only while that is being deployed.
+    pub fn fence(&self) -> Option<RevisionFence> {
+        let Self::Client { identity, .. } = self else { return None };
+        identity.as_ref()?.fence.clone()
+    }
+
     /// This client, in a call through a route. `id` finds a digest of the request's id from the caller's name.
     pub fn through_route<E>(self, id: impl FnOnce(&str) -> Result<Vec<u8>, E>) -> Result<Self, E> {
         let Self::Client { identity, address, confirmation } = self else { return Ok(self) };
@@ -145,6 +157,7 @@ impl Who {
         };
         !settings.required
             || matches!(self, Self::Host)
+            || self.fence().is_some()
             || is_of_route()
             || grants.any(|grant| scope.is_within(grant) && directory.gives(grant, permission, confirmation))
     }

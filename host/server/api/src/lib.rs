@@ -15,7 +15,7 @@
 //! | `data` | operators' statements that write, and imports of rows |
 //! | `rules` | settings of machines, destinations and secrets |
 //! | `templates` | the templates of prefixes |
-//! | `projects` | the records of projects, and the uploads of their pages |
+//! | `projects` | the records and revisions of projects, and the uploads of their pages |
 //! | `records` | backups of the cluster's records, and their restoration |
 //! | `exports` | a machine's data as a file |
 //! | `modules` | upload, activation, rollback, trials |
@@ -84,7 +84,7 @@ use self::{
 pub use self::{front::for_others::ForOthers, service::Features, services::Services};
 
 impl Services {
-    /// The services for the client port. Also starts the task that updates the health service.
+    /// The services for the client port. Also starts the tasks that update the health service and drive revisions.
     pub fn for_clients(&self, faults: &Faults, stopped: Stopped) -> Front {
         let (reporter, health) = health::Reporter::new(self.machines.clone(), stopped.clone());
         spawn_task("health", faults.clone(), reporter.run());
@@ -133,7 +133,13 @@ impl Services {
         .add_service(webhooks.max_decoding_message_size(access::REQUEST_BYTES_MAX))
         .add_service(Reflection::<false>::new(machines.clone()))
         .add_service(Reflection::<true>::new(machines.clone()));
-        let front = Front::new(own, self.guard.clone(), machines.clone(), self.features.subscriptions.clone(), stopped);
+        let front =
+            Front::new(own, self.guard.clone(), machines.clone(), self.features.subscriptions.clone(), stopped.clone());
+        self.features.deployments.clone().serve(
+            machines.clone(),
+            projects::own_api(&self.host, front.clone()),
+            stopped,
+        );
         self.for_others.open(front.clone());
         front
     }

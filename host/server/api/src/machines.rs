@@ -129,8 +129,7 @@ impl MachinesApi for Service {
     }
 
     async fn limits(&self, request: Request<GetLimits>) -> Result<Response<MachineLimits>, Status> {
-        let (by, asked) = self.open(request);
-        let machine = self.named(&by, Permission::Inspect, &asked.machine).await?;
+        let machine = self.inspected(request, |asked| asked.machine).await?;
         let _turn = self.host.ports.bounds.begin_inspection().await?;
         let (index, limits, used) = beginning::limits_of(&machine)?;
         Ok(Response::new(answer(index, limits, self.host.initial_limits(), used)))

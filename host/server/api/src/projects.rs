@@ -1,22 +1,39 @@
 //! `telegraft.v1.Projects`. `checks::guard` has checked the permissions, which are those of the whole cluster.
 
+use std::{future::ready, time::Duration};
+
 use bytes::{Bytes, BytesMut};
+use futures::{
+    FutureExt as _, StreamExt as _,
+    stream::{self, BoxStream},
+};
 use prost::Message as _;
+use telegraft_deployer::Api;
 use telegraft_directory::{RESTORES_LEVEL, check_machines};
 use telegraft_ports::Digest;
 use telegraft_proto::{
     internal::{ChangeRules, Rule, RuleKind},
-    v1::{Deployment, ListProjects, PagePart, Project, ProjectList, UploadedPage, projects_server::Projects},
+    v1::{
+        DeployEvent, DeployPlan, DeployProject, Deployment, GetDrift, ListProjects, ListRevisions, PagePart, Project,
+        ProjectList, RevisionList, UploadedPage, projects_server::Projects,
+    },
 };
-use telegraft_server_base::refusal::Refusal;
+use telegraft_server_base::{admission::memory::Account, refusal::Refusal};
 use telegraft_server_cluster::activations::changes::{store_again, store_in_directory};
+use telegraft_server_deployments::{OwnApi, shown, submission::Submission};
+use telegraft_server_member::host::state::HostState;
+use telegraft_server_transport::listen::Remote;
 use telegraft_site::{check_domain, page, route};
+use tokio::sync::mpsc;
+use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status, Streaming};
 
-use crate::{codec::aside, service::Service, web::own_names};
+use crate::{codec::aside, front::Front, service::Service, web::own_names};
 
 /// Maximum size of a project's record, in bytes. Each host has it in memory.
 const PROJECT_BYTES_MAX: usize = 256 << 10;
+/// Time limit of each call of the directory for a new revision. That of the request is for all of its dry runs.
+const DIRECTORY_TIMEOUT: Duration = Duration::from_secs(15);
 
 #[tonic::async_trait]
 impl Projects for Service {
@@ -29,7 +46,8 @@ impl Projects for Service {
 
     async fn set(&self, request: Request<Project>) -> Result<Response<Project>, Status> {
         let (by, project) = self.open(request);
-        self.check_project(&project).map_err(Refusal::bad_call)?;
+        let project = Project { revision: 0, ..project };
+        check_project(&self.host, &project).map_err(Refusal::bad_call)?;
         by.check_level(RESTORES_LEVEL, "projects").await?;
         let (kind, name) = (RuleKind::Project.into(), project.name.clone());
         let mut change = ChangeRules { kind, machines: "*".to_owned(), ..ChangeRules::default() };
@@ -64,29 +82,68 @@ impl Projects for Service {
         store_in_directory(by.host, by.directory, &digest, bytes, by.timeout).await?;
         Ok(Response::new(UploadedPage { digest: digest.to_string() }))
     }
+
+    type DeployStream = BoxStream<'static, Result<DeployEvent, Status>>;
+
+    /// The checks run within the stream, so they end when their caller is gone.
+    async fn deploy(&self, request: Request<DeployProject>) -> Result<Response<Self::DeployStream>, Status> {
+        let (service, (events, received)) = (self.clone(), mpsc::channel(1));
+        let work = async move {
+            let (mut by, asked) = service.open(request);
+            by.timeout = Some(DIRECTORY_TIMEOUT);
+            // A caller that reads slowly misses some progress.
+            let tell = |progress| _ = events.try_send(Ok(DeployEvent { progress, plan: None }));
+            let (deployments, machines) = (&*service.features.deployments, &*service.machines);
+            let plan =
+                Submission { deployments, machines, by, check_record: check_project, tell: &tell }.run(asked).await;
+            let last = plan.map(|plan| DeployEvent { progress: String::new(), plan: Some(plan) });
+            let _ = events.send(last.map_err(Status::from)).await;
+        };
+        let work = work.boxed().into_stream().filter_map(|()| ready(None));
+        Ok(Response::new(stream::select(ReceiverStream::new(received), work).boxed()))
+    }
+
+    async fn revisions(&self, request: Request<ListRevisions>) -> Result<Response<RevisionList>, Status> {
+        let (by, asked) = self.open(request);
+        Ok(Response::new(shown::list(&self.machines, &by, asked).await?))
+    }
+
+    async fn drift(&self, request: Request<GetDrift>) -> Result<Response<DeployPlan>, Status> {
+        let (by, asked) = self.open(request);
+        Ok(Response::new(shown::drift(&self.features.deployments, &self.machines, &by, &asked.project).await?))
+    }
 }
 
-impl Service {
-    fn check_project(&self, project: &Project) -> Result<(), String> {
-        if project.encoded_len() > PROJECT_BYTES_MAX {
-            return Err(format!(
-                "the record of a project has at most {} KiB: give its machines a prefix",
-                PROJECT_BYTES_MAX >> 10
-            ));
-        }
-        project.machines.iter().try_for_each(|machines| check_machines(machines))?;
-        let Some(Deployment { domains, routes, page, values, .. }) = &project.current else { return Ok(()) };
-        domains.iter().try_for_each(|domain| check_domain(domain))?;
-        if let Some(name) = own_names(&self.host).find(|name| domains.contains(name)) {
-            return Err(format!("{name} is a name of the hosts and their console: a project needs a name of its own"));
-        }
-        if (!page.is_empty() && page.parse::<Digest>().is_err())
-            || (!values.is_empty() && serde_json::from_str::<serde_json::Value>(values).is_err())
-        {
-            return Err("`page` must be a SHA-256 in hexadecimal, and `values` JSON".to_owned());
-        }
-        route::checked(routes, &project.machines)
-            .map(drop)
-            .map_err(|(place, why)| format!("route {}: {why}", place + 1))
+/// This host's API for deployments. Their calls take the steps of those that another host has relayed.
+pub fn own_api(host: &HostState, front: Front) -> OwnApi {
+    let bounds = host.ports.bounds.clone();
+    Box::new(move |who| {
+        let (front, remote) = (front.clone(), Remote::of_this_host(Account::new(bounds.clone(), true)));
+        Api::new(move |mut request| {
+            request.extensions_mut().insert(who.clone());
+            request.extensions_mut().insert(remote.clone());
+            front.call(request).map(|Ok(response)| Ok(response)).boxed()
+        })
+    })
+}
+
+fn check_project(host: &HostState, project: &Project) -> Result<(), String> {
+    if project.encoded_len() > PROJECT_BYTES_MAX {
+        return Err(format!(
+            "the record of a project has at most {} KiB: give its machines a prefix",
+            PROJECT_BYTES_MAX >> 10
+        ));
     }
+    project.machines.iter().try_for_each(|machines| check_machines(machines))?;
+    let Some(Deployment { domains, routes, page, values, .. }) = &project.current else { return Ok(()) };
+    domains.iter().try_for_each(|domain| check_domain(domain))?;
+    if let Some(name) = own_names(host).find(|name| domains.contains(name)) {
+        return Err(format!("{name} is a name of the hosts and their console: a project needs a name of its own"));
+    }
+    if (!page.is_empty() && page.parse::<Digest>().is_err())
+        || (!values.is_empty() && serde_json::from_str::<serde_json::Value>(values).is_err())
+    {
+        return Err("`page` must be a SHA-256 in hexadecimal, and `values` JSON".to_owned());
+    }
+    route::checked(routes, &project.machines).map(drop).map_err(|(place, why)| format!("route {}: {why}", place + 1))
 }

@@ -20,8 +20,7 @@ use crate::service::Service;
 #[tonic::async_trait]
 impl Settings for Service {
     async fn get(&self, request: Request<GetSettings>) -> Result<Response<SettingList>, Status> {
-        let (by, asked) = self.open(request);
-        let machine = self.named(&by, Permission::Inspect, &asked.machine).await?;
+        let machine = self.inspected(request, |asked| asked.machine).await?;
         let _turn = self.host.ports.bounds.begin_inspection().await?;
         Ok(Response::new(settings::of_machine(&machine)?))
     }

@@ -11,13 +11,14 @@ use telegraft_server_cluster::{
     membership::hosts::Hosts,
     requester::Requester,
 };
+use telegraft_server_deployments::Deployments;
 use telegraft_server_events::subscriptions::Subscriptions;
 use telegraft_server_member::host::state::HostState;
 use telegraft_server_replica::routing::writes::Writes;
 use telegraft_wasm::Compiler;
 use tonic::Request;
 
-use crate::request::parts;
+use crate::{codec::metadata::CONSISTENCY, request::parts};
 
 /// The features that operators' calls reach.
 #[derive(Clone)]
@@ -50,6 +51,19 @@ impl Service {
         by.permit(permission, machine)?;
         self.machines.named(machine).await
     }
+
+    /// Finds the machine that a request inspects. For a linearizable one, waits until this host's replica is current.
+    pub async fn inspected<T>(&self, request: Request<T>, name: fn(T) -> String) -> Result<Named, Refusal> {
+        let catches_up = request.metadata().get(CONSISTENCY).is_some_and(|asked| asked == "linearizable");
+        let (by, asked) = self.open(request);
+        let machine = self.named(&by, Permission::Inspect, &name(asked)).await?;
+        if catches_up {
+            machine.check_not_halted()?;
+            machine.until_current(by.deadline()).await?;
+            machine.check_name()?;
+        }
+        Ok(machine)
+    }
 }
 
 /// The features whose state the services need.
@@ -61,4 +75,6 @@ pub struct Features {
     pub calls: Arc<Calls>,
     /// Backups and archives.
     pub backups: Arc<Backups>,
+    /// The revisions of projects.
+    pub deployments: Arc<Deployments>,
 }

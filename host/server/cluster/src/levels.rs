@@ -21,3 +21,6 @@ pub fn check_at_least(needed: u32, level: u32, what: &str) -> Result<(), Refusal
 
 /// The feature level from which on snapshots and kept states share chunks. Earlier releases read only whole databases.
 pub const CHUNKS_LEVEL: u32 = 12;
+
+/// The feature level from which on an activation can return to a module or expect another, and dry runs have options.
+pub const RETURNS_LEVEL: u32 = 12;

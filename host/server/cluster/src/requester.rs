@@ -12,13 +12,13 @@ use bytes::Bytes;
 use prost::Message as _;
 use telegraft_directory::{
     DONE, MAIN_NAME, Permission, REPAIR_LEVEL, RESTORES_LEVEL, ROTATION_LEVEL, RULES_LEVEL, TEMPLATES_LEVEL, command,
-    command_by, command_of, takes_room,
+    command_of, takes_room,
 };
 use telegraft_ports::{chain, cut};
 use telegraft_proto::{
     Selector,
     internal::{
-        AccessKind, AccessRecord, Actor, AuditRecord, BeginAction, ChangeRules, EndAction, RotateToken,
+        AccessKind, AccessRecord, Actor, AuditRecord, BeginAction, ChangeRules, EndAction, RevisionFence, RotateToken,
         directory_command::Body,
     },
     v1::{NewToken, TokenRotation},
@@ -64,8 +64,10 @@ impl Requester<'_> {
     /// the log index and the directory's answer.
     pub async fn change_directory(&self, body: Body) -> Result<(Index, Bytes), Refusal> {
         let deadline = self.deadline();
-        let (index, reply) =
-            self.directory.submit(command_of(self.who.actor(), self.tenant(&body), body), deadline).await?;
+        let (index, reply) = self
+            .directory
+            .submit(command_of(self.who.actor(), self.tenant(&body), self.who.fence(), body), deadline)
+            .await?;
         self.host.directory.until(deadline, |state| state.index >= index).await;
         Ok((index, reply))
     }
@@ -172,12 +174,22 @@ impl Requester<'_> {
         let is_named = self.who.identity().is_some() || self.host.settings.access.required;
         let actor = self.who.actor().filter(|_| is_named);
         if actor.is_none() {
+            self.check_fence().await?;
             return work.await;
         }
         // The audit log is bounded, and this line outlasts a caller that floods it.
         let Actor { principal, address, .. } = actor.clone().unwrap_or_default();
         tracing::info!(principal, address, action, machine, detail, "audit");
         self.recorded(actor, (action, machine, detail), work).await
+    }
+
+    /// Refuses a step of a revision that may have ended. The directory does that itself for an action that it records.
+    async fn check_fence(&self) -> Result<(), Refusal> {
+        let Some(RevisionFence { project, number }) = self.who.fence() else { return Ok(()) };
+        if self.host.confirmations.confirm().await.is_some_and(|state| state.is_running(&project, number)) {
+            return Ok(());
+        }
+        Err(Refusal::new(Cause::NotCaughtUp, format!("no majority confirms that revision {number} is being deployed")))
     }
 
     /// Like [`Self::audited`], for an action whose `detail` may have a machine's data. The machine's history and the host's own
@@ -202,7 +214,8 @@ impl Requester<'_> {
     ) -> Result<T, Refusal> {
         let target = if machine.is_empty() { MAIN_NAME } else { machine }.to_owned();
         let detail = cut(detail, DETAIL_BYTES_MAX).to_owned();
-        let begin = command_by(actor, Body::BeginAction(BeginAction { action: action.to_owned(), target, detail }));
+        let begin = Body::BeginAction(BeginAction { action: action.to_owned(), target, detail });
+        let begin = command_of(actor, String::new(), self.who.fence(), begin);
         let (_, reply) = self.directory.submit(begin, self.deadline()).await.map_err(|refusal| {
             Refusal::new(refusal.cause.clone(), "nothing was done, because the audit log cannot be written")
                 .caused_by(refusal)

@@ -206,7 +206,7 @@ impl Guard<'_> {
         let (machine, shown) = (self.machine, cut(name, NAME_BYTES_SHOWN_MAX));
         let Some(secret) = self.rules.nearest(RuleKind::Secret, machine, name) else {
             return Err(Failure::Refused(format!(
-                "the machine {machine} has no secret {shown:?}: an operator sets it with `telegraft secret set`"
+                "the machine {machine} has no secret {shown:?}: an operator sets it with `telegraft secret set NAME --machine {machine}`"
             )));
         };
         if !secret.destinations.iter().any(|pattern| Pattern::of(pattern).matches(url)) {

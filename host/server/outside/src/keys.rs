@@ -6,6 +6,8 @@
 //! An encrypted secret is a random nonce of 12 bytes, the value in ChaCha20-Poly1305 (RFC 8439), and the tag of 16 bytes. The
 //! associated data is the encoded record with only its machines, name and destinations, so none of them can be changed without
 //! the key.
+//!
+//! A keyed hash is an HMAC-SHA-256. Its key is the HMAC of the text `hash` under the key of the file.
 
 use std::{
     path::{Path, PathBuf},
@@ -17,26 +19,30 @@ use arc_swap::ArcSwap;
 use prost::Message as _;
 use ring::{
     aead::{Aad, CHACHA20_POLY1305, LessSafeKey, NONCE_LEN, Nonce, UnboundKey},
+    hmac::{self, HMAC_SHA256},
     rand::{SecureRandom as _, SystemRandom},
 };
 use telegraft_config::settings::Settings;
 use telegraft_directory::State;
-use telegraft_ports::{Digest, input};
+use telegraft_ports::{Digest, chain, input};
 use telegraft_proto::internal::{Rule, RuleKind};
-use telegraft_server_base::process::watched::{Unusable, watch};
+use telegraft_server_base::{
+    process::watched::{Unusable, watch},
+    refusal::{Cause, Refusal},
+};
 use tokio::{sync::Semaphore, task::spawn_blocking};
 
 /// Number of hexadecimal digits of a key, and of its id.
 const KEY_DIGITS: usize = 64;
 const ID_DIGITS: usize = 8;
 
-/// The keys of a file, with their ids.
+/// The keys of a file, with their ids and their keys for hashes.
 #[derive(Default)]
-pub struct Keys(Vec<(String, LessSafeKey)>);
+pub struct Keys(Vec<(String, LessSafeKey, hmac::Key)>);
 
 impl Keys {
     /// Parses a file's text. No error quotes it.
-    pub(super) fn parse(text: &str) -> anyhow::Result<Self> {
+    pub fn parse(text: &str) -> anyhow::Result<Self> {
         let lines =
             (1..).zip(text.lines().map(str::trim)).filter(|(_, line)| !line.is_empty() && !line.starts_with('#'));
         let keys = lines.map(|(number, line): (usize, _)| {
@@ -53,26 +59,39 @@ impl Keys {
 
     /// The id of the key that encrypts.
     pub fn first_id(&self) -> Option<&str> {
-        self.0.first().map(|(id, _)| id.as_str())
+        self.0.first().map(|(id, ..)| id.as_str())
     }
 
     /// Whether one of the keys has this id.
     pub fn has(&self, key_id: &str) -> bool {
-        self.0.iter().any(|(id, _)| id == key_id)
+        self.0.iter().any(|(id, ..)| id == key_id)
     }
 
     /// Gives the record of a secret its value. `None` without a key, or if the system has no random numbers.
     pub fn encrypt(&self, secret: Rule, value: &str) -> Option<Rule> {
-        let ((id, key), mut nonce, mut bytes) = (self.0.first()?, [0; NONCE_LEN], value.as_bytes().to_vec());
+        let ((id, key, _), mut nonce, mut bytes) = (self.0.first()?, [0; NONCE_LEN], value.as_bytes().to_vec());
         SystemRandom::new().fill(&mut nonce).ok()?;
         key.seal_in_place_append_tag(Nonce::assume_unique_for_key(nonce), binding(&secret), &mut bytes).ok()?;
         Some(Rule { key_id: id.clone(), encrypted: [&nonce[..], &bytes].concat().into(), ..secret })
     }
 
+    /// Like [`Self::encrypt`], for an operator's request.
+    pub fn seal(&self, secret: Rule, value: &str) -> Result<Rule, Refusal> {
+        let message = "this host has no key for secrets: write one with `openssl rand -hex 32` to a file outside the data folder, \
+                       copy that to all hosts, and name it in their setting `secrets.key_file`";
+        self.encrypt(secret, value).ok_or_else(|| Refusal::new(Cause::NotChanged, message))
+    }
+
+    /// The keyed hash of some bytes. `None` without the key with this id.
+    pub fn hash(&self, key_id: &str, bytes: &[u8]) -> Option<Digest> {
+        let (.., key) = self.0.iter().find(|(id, ..)| id == key_id)?;
+        Digest::try_from(hmac::sign(key, bytes).as_ref()).ok()
+    }
+
     /// The value of a secret. `None` without its key, or if its record was changed.
     pub fn decrypt(&self, secret: &Rule) -> Option<String> {
         let (nonce, bytes) = secret.encrypted.split_first_chunk()?;
-        self.0.iter().filter(|(id, _)| *id == secret.key_id).find_map(|(_, key)| {
+        self.0.iter().filter(|(id, ..)| *id == secret.key_id).find_map(|(_, key, _)| {
             let mut bytes = bytes.to_vec();
             let value = key.open_in_place(Nonce::assume_unique_for_key(*nonce), binding(secret), &mut bytes).ok()?;
             String::from_utf8(value.to_vec()).ok()
@@ -100,12 +119,13 @@ pub fn lacks_key(Rule { name, machines, key_id, .. }: &Rule) -> String {
     )
 }
 
-fn key(line: &str) -> Option<(String, LessSafeKey)> {
+fn key(line: &str) -> Option<(String, LessSafeKey, hmac::Key)> {
     let digits = line.chars().map(|digit| u8::try_from(digit.to_digit(16)?).ok()).collect::<Option<Vec<u8>>>()?;
     let digits: [u8; KEY_DIGITS] = digits.try_into().ok()?;
     let bytes: Vec<u8> = digits.as_chunks().0.iter().map(|[high, low]| (high << 4) | low).collect();
     let id = Digest::of(&bytes).to_string().chars().take(ID_DIGITS).collect();
-    Some((id, LessSafeKey::new(UnboundKey::new(&CHACHA20_POLY1305, &bytes).ok()?)))
+    let for_hashes = hmac::Key::new(HMAC_SHA256, hmac::sign(&hmac::Key::new(HMAC_SHA256, &bytes), b"hash").as_ref());
+    Some((id, LessSafeKey::new(UnboundKey::new(&CHACHA20_POLY1305, &bytes).ok()?), for_hashes))
 }
 
 fn binding(secret: &Rule) -> Aad<Vec<u8>> {
@@ -132,6 +152,12 @@ impl KeyFile {
     /// The keys that the file had when it was last valid.
     pub fn current(&self) -> Arc<Keys> {
         self.keys.load_full()
+    }
+
+    /// The keys that the file has now: an operator may have just changed it.
+    pub async fn fresh(self: &Arc<Self>) -> Result<Arc<Keys>, Refusal> {
+        self.reload().await.map_err(|error| Refusal::new(Cause::NotChanged, chain(&*error)))?;
+        Ok(self.current())
     }
 
     /// Reads the file, if there is one.
@@ -184,8 +210,6 @@ fn read(path: &Path, data_dir: &Path) -> anyhow::Result<Keys> {
 
 #[cfg(test)]
 mod tests {
-    use telegraft_ports::chain;
-
     use super::*;
 
     #[test]

@@ -5,6 +5,7 @@
 //! |---|---|
 //! | `addresses` | which IP addresses a request may reach |
 //! | `destinations` | the patterns with which operators name servers |
+//! | `forms` | the normal forms of what operators give |
 //! | `client` | one attempt of a request: connections, TLS, and the bounds of a response |
 //! | `lookups` | how many names are resolved at a time |
 //! | `keys` | the file with the keys, and the encryption of secrets |
@@ -21,6 +22,7 @@ pub mod addresses;
 pub mod client;
 mod codings;
 pub mod destinations;
+pub mod forms;
 pub mod guarded;
 pub mod keys;
 mod lookups;

@@ -77,8 +77,8 @@ fn need_of_own(method: &str) -> Option<Need> {
         ("Events", "Configure") => OfMachine(Machines),
         ("Monitor", "Logs" | "Replicas") => OfMachine(Inspect),
         ("Monitor", "Entries" | "Explain") => OfMachine(Sql),
-        // The messages of failures are a machine's data.
-        ("Monitor", "Journal") => OfCluster(Sql),
+        // Its lines need `inspect` or `sql`, and its failures `sql`.
+        ("Monitor", "Journal") => OfMachine(Describe),
         ("Monitor", "Activity" | "Diagnose" | "Samples") => OfCluster(Inspect),
         ("Access", "WhoAmI") => Need::Valid,
         ("Access", "CreateToken" | "RotateToken" | "Set" | "Remove" | "List") => OfCluster(Access),
@@ -95,8 +95,8 @@ fn need_of_own(method: &str) -> Option<Need> {
         ("Destinations", "Allow" | "Remove") | ("Secrets", "Set" | "Remove" | "Reencrypt") => OfCluster(Access),
         ("Destinations" | "Secrets", "List") => OfCluster(Inspect),
         // A project makes methods public, and its pages may call the cluster.
-        ("Projects", "Set" | "UploadPage") => OfCluster(Access),
-        ("Projects", "List") => OfCluster(Inspect),
+        ("Projects", "Set" | "UploadPage" | "Deploy") => OfCluster(Access),
+        ("Projects", "List" | "Revisions" | "Drift") => OfCluster(Inspect),
         ("Records", "Save" | "Restore") => OfCluster(Access),
         ("Access", "Audit") => OfCluster(Audit),
         _ => return None,
@@ -121,7 +121,7 @@ pub async fn admit(guard: &Guard, request: &mut Request) -> Result<Option<Proven
         return Ok(None);
     }
     let mut proven = None;
-    // Only the peer port and routes add this before the guard sees a call.
+    // Only the peer port, routes and deployments add this before the guard sees a call.
     let who = if let Some(forwarded) = request.extensions_mut().get_mut::<Who>() {
         guard.confirm_roles(forwarded).await?;
         forwarded.clone()

@@ -1,12 +1,16 @@
 //! `telegraft.v1.Monitor`: what this host tells `telegraft logs`, `top`, `dev`, `machine explain`, `debug bundle` and the
 //! console.
 
-use telegraft_directory::Permission;
-use telegraft_proto::v1::{
-    Diagnosis, ExplainEntry, Explanation, GetActivity, GetDiagnosis, GetEntries, GetJournal, GetLogs, GetReplicas,
-    GetSamples, HostActivity, HostSamples, JournalPage, LogEntries, LogLines, ReplicaList, monitor_server::Monitor,
+use telegraft_directory::{Permission, check_machines};
+use telegraft_proto::{
+    Selector,
+    v1::{
+        Diagnosis, ExplainEntry, Explanation, GetActivity, GetDiagnosis, GetEntries, GetJournal, GetLogs, GetReplicas,
+        GetSamples, HostActivity, HostSamples, JournalItem, JournalPage, LogEntries, LogLines, ReplicaList,
+        journal_item::Item, log_line::Source, monitor_server::Monitor,
+    },
 };
-use telegraft_server_access::who::Who;
+use telegraft_server_access::who::{Scope, Who};
 use telegraft_server_base::refusal::Refusal;
 use telegraft_server_cluster::machines::Machines;
 use telegraft_server_data::{entries, explain};
@@ -21,6 +25,8 @@ const LINES_DEFAULT: usize = 100;
 const LINES_MAX: usize = 1_000;
 /// Maximum number of machines that a request may name: a page of a list.
 const NAMES_MAX: usize = 100;
+/// Maximum number of names and prefixes of a journal, with which each item of a page is compared.
+const SELECTORS_MAX: usize = 256;
 
 #[tonic::async_trait]
 impl Monitor for Service {
@@ -71,7 +77,29 @@ impl Monitor for Service {
     }
 
     async fn journal(&self, request: Request<GetJournal>) -> Result<Response<JournalPage>, Status> {
-        let page = journal::after(request.get_ref().cursor, &self.host.directory.current());
+        let (who, GetJournal { cursor, machines, only_errors }) = (Who::of(request.extensions()), request.get_ref());
+        if machines.is_empty() && !who.may_everywhere(&self.host, Permission::Sql) {
+            return Err(who.refusal(Permission::Sql, Scope::Cluster).into());
+        }
+        if machines.len() > SELECTORS_MAX {
+            return Err(Refusal::bad_call(format!("`machines` may have at most {SELECTORS_MAX} names")).into());
+        }
+        machines.iter().try_for_each(|one| check_machines(one)).map_err(Refusal::bad_call)?;
+        let mut page = journal::after(*cursor, &self.host.directory.current());
+        page.items.retain(|JournalItem { machine, item, .. }| {
+            let may = |permission| who.may(&self.host, permission, machine);
+            // A dropped machine has no name, and must not pass for `main`.
+            let is_named = !machine.is_empty() && machines.iter().any(|one| Selector(one).covers(machine));
+            match item {
+                _ if !is_named && !machines.is_empty() => false,
+                Some(Item::Line(line)) if *only_errors && line.level != "error" && line.source() != Source::Call => {
+                    false
+                }
+                Some(Item::Line(_)) => may(Permission::Inspect) || may(Permission::Sql),
+                // The messages of failures are a machine's data.
+                _ => may(Permission::Sql),
+            }
+        });
         Ok(Response::new(JournalPage { host_id: self.host.id(), ..page }))
     }
 

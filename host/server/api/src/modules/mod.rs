@@ -5,7 +5,7 @@ mod trial_report;
 use bytes::Bytes;
 use futures::{Stream, StreamExt as _};
 use telegraft_directory::{MAIN_NAME, Permission};
-use telegraft_machine::{ModuleRecord, trial::Candidate};
+use telegraft_machine::ModuleRecord;
 use telegraft_proto::{
     Selector,
     v1::{
@@ -18,11 +18,12 @@ use telegraft_server_access::who::Who;
 use telegraft_server_base::refusal::Refusal;
 use telegraft_server_cluster::{
     activations::{
-        cluster,
+        cluster, dry_runs,
         requests::{self, module_info},
     },
     machines::named::Named,
     operations::first_write::Awaited,
+    requester::Requester,
 };
 use telegraft_server_replica::routing::reads::read_blocking;
 use telegraft_server_rollouts::templates::cluster_module_info;
@@ -75,8 +76,20 @@ impl Modules for Service {
     }
 
     async fn dry_run(&self, request: Request<Streaming<TryModule>>) -> Result<Response<DryRunReport>, Status> {
-        let (of, who, first, stream) = self.begin_trial(request).await?;
-        let mut report = dry_run_report(of.trials.dry_run(self.candidate(&who, first, stream)).await?);
+        let (by, first, stream) = self.begin_trial(request).await?;
+        let of = if first.empty { None } else { Some(self.named(&by, Permission::Modules, &first.machine).await?) };
+        let mut candidate = dry_runs::prepare(&self.machines, &by, of.as_ref(), &first).await?;
+        let candidate = async {
+            if !first.stored {
+                candidate.bytes = self.tried_module(&by.who, first, stream).await?;
+            }
+            Ok::<_, Status>(candidate)
+        };
+        let Some(of) = of else {
+            let tried = self.machines.trial_room.dry_run_on_empty(self.host.clone(), candidate).await?;
+            return Ok(Response::new(dry_run_report(tried)));
+        };
+        let mut report = dry_run_report(of.trials.dry_run(candidate).await?);
         if report.refused.is_empty()
             && let Err(refusal) = of.readiness.check_space(&of.reader, (&report.name, report.schema)).await
         {
@@ -88,10 +101,16 @@ impl Modules for Service {
     type RehearseStream = ReceiverStream<Result<RehearsalEvent, Status>>;
 
     async fn rehearse(&self, request: Request<Streaming<TryModule>>) -> Result<Response<Self::RehearseStream>, Status> {
-        let (of, who, first, stream) = self.begin_trial(request).await?;
+        let (by, first, stream) = self.begin_trial(request).await?;
+        let of = self.named(&by, Permission::Modules, &first.machine).await?;
+        if dry_runs::has_options(&first) {
+            let message = "`returns`, `stored`, `empty`, `settings` and `limits` are only for dry runs";
+            return Err(Refusal::bad_call(message).into());
+        }
         requests::prepare_rehearsal(&of).await?;
         let asked = async {
-            let (last, candidate) = (first.last, self.candidate(&who, first, stream).await?);
+            let (last, reuse) = (first.last, first.reuse);
+            let candidate = requests::candidate(&self.host, self.tried_module(&by.who, first, stream).await?, reuse);
             if last == 0 {
                 let message = "`last`, the number of the newest writes to replay, must be at least 1";
                 return Err(Status::from(Refusal::bad_call(message)));
@@ -131,26 +150,26 @@ impl Modules for Service {
 }
 
 impl Service {
-    /// Reads the first message of a trial, which has its parameters, and finds its machine.
+    /// Reads the first message of a trial, which has its parameters.
     async fn begin_trial(
         &self,
         request: Request<Streaming<TryModule>>,
-    ) -> Result<(Named, Who, TryModule, Streaming<TryModule>), Status> {
+    ) -> Result<(Requester<'_>, TryModule, Streaming<TryModule>), Status> {
         // Check before the module's bytes are received: there may be many.
         self.machines.trial_room.check_free()?;
         let (by, mut stream) = self.open(request);
         let first = stream.message().await?.unwrap_or_default();
-        Ok((self.named(&by, Permission::Modules, &first.machine).await?, by.who, first, stream))
+        Ok((by, first, stream))
     }
 
     /// Receives the module of a trial.
-    async fn candidate(&self, who: &Who, first: TryModule, rest: Streaming<TryModule>) -> Result<Candidate, Status> {
+    async fn tried_module(&self, who: &Who, first: TryModule, rest: Streaming<TryModule>) -> Result<Bytes, Status> {
         let rest = parts(&first.machine, rest, |part| (part.machine, part.data));
         let mut bytes = requests::receive(&self.host, first.data, rest).await?;
         if !first.digest.is_empty() {
             bytes = self.machines.trial_room.tried.keep(who, &first.digest, bytes)?;
         }
-        Ok(requests::candidate(&self.host, bytes, first.reuse))
+        Ok(bytes)
     }
 }
 

@@ -13,7 +13,7 @@ use telegraft_proto::{
         AccessKind, Activate, Command, ModuleChunk, Remove, Rollback, StoreModule, command::Body,
         directory_command::Body as Change, rollback::Way,
     },
-    v1::RemovedModules,
+    v1::{ActivateModule, RemovedModules},
 };
 use telegraft_raft::Index;
 use telegraft_server_base::refusal::{Cause, ROLLBACK_NOTHING_BEFORE, Refusal};
@@ -190,11 +190,11 @@ impl Named {
     }
 
     /// Activates a module when all hosts have compiled it, if they have the disk space. A machine without limits gets `limits`.
-    /// Returns the activation's index.
+    /// Only the options of `asked` count. Returns the activation's index.
     pub async fn activate_module(
         &self,
         digest: Digest,
-        reuse: bool,
+        asked: &ActivateModule,
         limits: Limits,
         timeout: Option<Duration>,
     ) -> Result<Index, Refusal> {
@@ -212,7 +212,8 @@ impl Named {
             self.readiness.wait(digest, timeout).await;
             self.readiness.reserve_space(&self.reader, (&digest.0, &module.name, module.schema), timeout).await?;
         }
-        let activate = activation(&self.host, digest, reuse, limits);
+        let ActivateModule { reuse, returns, expected_index, .. } = *asked;
+        let activate = Activate { returns, expected_index, ..activation(&self.host, digest, reuse, limits) };
         Ok(self.change(Body::Activate(activate), self.writes.deadline(timeout)).await?.0)
     }
 

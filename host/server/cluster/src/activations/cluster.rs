@@ -4,10 +4,11 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use telegraft_directory::{Permission, ROLLOUTS_LEVEL, State, check_prefix, prefix_covers};
+use telegraft_directory::{Permission, ROLLOUTS_LEVEL, State, check_prefix};
 use telegraft_machine::Limits;
 use telegraft_ports::{Digest, cut};
 use telegraft_proto::{
+    Selector,
     internal::{ClusterModule, ModuleChunk, PrefixUpload, directory_command::Body},
     v1::UploadedModule,
 };
@@ -77,6 +78,24 @@ pub async fn find(
     by: &Requester<'_>,
     (text, target): (&str, &str),
 ) -> Result<ClusterModule, Refusal> {
+    let (digest, bytes) = find_bytes(machines, by, (text, target)).await?;
+    if !by.host.directory.current().has_module(&digest) {
+        store_in_directory(by.host, by.directory, &digest, bytes.clone(), by.timeout).await?;
+        // The caller goes on with this host's copy.
+        by.host.directory.until(by.deadline(), |state| state.has_module(&digest)).await;
+    }
+    let inspection = inspect(compiler.clone(), bytes).await?;
+    check_imports(by.host, &inspection).await?;
+    let Inspection { size, name, version, schema, .. } = inspection;
+    Ok(ClusterModule { digest: Bytes::copy_from_slice(&digest.0), size, name, version, schema, reuse: false })
+}
+
+/// Like [`find`], but only reads the module.
+pub(super) async fn find_bytes(
+    machines: &Machines,
+    by: &Requester<'_>,
+    (text, target): (&str, &str),
+) -> Result<(Digest, Bytes), Refusal> {
     let digits = text.to_ascii_lowercase();
     if digits.len() < PREFIX_DIGITS_MIN || !digits.bytes().all(|byte| byte.is_ascii_hexdigit()) {
         return Err(Refusal::bad_call(format!(
@@ -93,23 +112,34 @@ pub async fn find(
         // This host may be behind.
         by.host.confirmations.confirm().await;
     }
-    let [digest] = look()[..] else {
+    let (digest, bytes) = if let [digest] = look()[..] {
+        (digest, bytes_of(by.host, digest).await?)
+    } else if let Ok(digest) = digits.parse::<Digest>()
+        && let Some(bytes) = of_a_machine(machines, by, &digest)
+    {
+        (digest, bytes)
+    } else {
         let message = format!(
             "the cluster has no single module with the digest `{}` that you may use: give the module's file",
             cut(&digits, 64)
         );
         return Err(Refusal::new(Cause::NoSuchModule, message));
     };
-    let bytes = bytes_of(by.host, digest).await?;
     // It may have been stored before the cluster had its present signers.
     if !matches!(by.who, Who::Host) {
         let confirmed = by.host.confirmations.recent().await?;
         block_in_place(|| check_signature(&confirmed, &bytes))?;
     }
-    let inspection = inspect(compiler.clone(), bytes).await?;
-    check_imports(by.host, &inspection).await?;
-    let Inspection { size, name, version, schema, .. } = inspection;
-    Ok(ClusterModule { digest: Bytes::copy_from_slice(&digest.0), size, name, version, schema, reuse: false })
+    Ok((digest, bytes))
+}
+
+/// Reads a module from a machine on this host whose modules the caller manages. The first release kept them only there.
+fn of_a_machine(machines: &Machines, by: &Requester<'_>, digest: &Digest) -> Option<Bytes> {
+    let holder = machines.all().into_iter().find(|machine| {
+        machine.reader.module_digests().contains(digest)
+            && by.who.may(by.host, Permission::Modules, &by.host.machine_name(machine.group.id))
+    })?;
+    block_in_place(|| holder.reader.module_bytes(digest)).ok().map(Bytes::from)
 }
 
 /// Whether a module is one of `target`'s prefixes, or of machines whose modules the caller manages. To know a digest is not
@@ -118,8 +148,9 @@ fn may_use(machines: &Machines, state: &State, by: &Requester<'_>, digest: &Dige
     let manages = |name: &str| by.who.may(by.host, Permission::Modules, name);
     let mut holders = machines.all().into_iter().filter(|machine| machine.reader.module_digests().contains(digest));
     matches!(by.who, Who::Host)
-        || state.prefixes_with(digest).any(|prefix| prefix_covers(prefix, target) || manages(prefix))
+        || state.prefixes_with(digest).any(|prefix| Selector(prefix).covers(target) || manages(prefix))
         || holders.any(|machine| state.machines.get(&machine.group.id).is_some_and(|record| manages(&record.name)))
+        || (manages("*") && state.keeps_module(digest))
         // This host does not know the modules of the other machines.
         || (machines.some_are_elsewhere() && manages("*") && state.offers_module(digest))
 }

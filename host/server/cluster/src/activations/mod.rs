@@ -4,12 +4,14 @@
 //! |---|---|
 //! | `changes`, `names` | upload, activation, rollback and removal; how people name a module |
 //! | `cluster` | modules apart from any machine: uploads for a prefix, and how a machine gets one |
+//! | `dry_runs` | the options of dry runs |
 //! | `requests` | the steps of operators' requests |
 //! | `services` | the gRPC services of the active modules |
 //! | `unneeded` | the removal of modules from the directory, and of their compiled code |
 
 pub mod changes;
 pub mod cluster;
+pub mod dry_runs;
 pub mod names;
 pub mod requests;
 pub mod services;

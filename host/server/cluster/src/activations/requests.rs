@@ -31,6 +31,7 @@ use super::{
     names::{NAME_BYTES_SHOWN_MAX, label},
 };
 use crate::{
+    levels::RETURNS_LEVEL,
     machines::{Machines, beginning, named::Named},
     requester::Requester,
 };
@@ -98,6 +99,9 @@ pub async fn activate(
     asked: ActivateModule,
 ) -> Result<(Digest, Index), Refusal> {
     of.check_not_halted()?;
+    if asked.returns || asked.expected_index.is_some() {
+        by.check_level(RETURNS_LEVEL, "`returns` and `expected_index`").await?;
+    }
     let own = of.find(by.timeout, || of.module_by_digest(&asked.digest, "digest")).await;
     let lacks = match &own {
         Ok(digest) => of.module(*digest)?.is_none(),
@@ -116,8 +120,10 @@ pub async fn activate(
             of.until_current(by.deadline()).await.map(|()| digest)?
         }
     };
-    let activated = of.activate_module(digest, asked.reuse, by.host.initial_limits(), by.timeout);
-    Ok((digest, by.audited("module.activate", &asked.machine, &of.module_label(digest)?, activated).await?))
+    let activated = of.activate_module(digest, &asked, by.host.initial_limits(), by.timeout);
+    let (action, to) = if asked.returns { ("module.rollback", "to ") } else { ("module.activate", "") };
+    let detail = format!("{to}{}", of.module_label(digest)?);
+    Ok((digest, by.audited(action, &asked.machine, &detail, activated).await?))
 }
 
 /// Returns to the module that was active before. Returns which that is, and the machine's answer.
@@ -162,7 +168,15 @@ pub async fn prune(of: &Named, by: &Requester<'_>, asked: PruneModules) -> Resul
 pub fn candidate(host: &HostState, bytes: Bytes, reuse: bool) -> Candidate {
     let (limits, time_us) = (Some(host.initial_limits().into()), host.clock.now_us());
     let limits_grow = host.directory.current().level >= CALLS_LEVEL;
-    Candidate { bytes, reuse, limits, limits_grow, time_us, entropy: (rand::random(), rand::random()) }
+    Candidate {
+        bytes,
+        reuse,
+        limits,
+        limits_grow,
+        time_us,
+        entropy: (rand::random(), rand::random()),
+        ..Candidate::default()
+    }
 }
 
 /// Catches up if this host knows no active module, which a rehearsal needs.

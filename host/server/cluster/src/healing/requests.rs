@@ -112,7 +112,7 @@ pub async fn set_replicas(
             NotResized::NoHost(_) => Refusal::new(Cause::NotChanged, why.to_string()),
         })?;
     if !plan.moves.is_empty() {
-        follow(machines, by.who.actor(), Plan { machines: selector.clone(), ..plan }, by.deadline()).await?;
+        by.change_directory(Body::FollowPlan(Plan { machines: selector.clone(), ..plan })).await?;
     }
     let state = by.host.directory.current();
     let all = selected(&state, &selector);

@@ -125,7 +125,8 @@ impl Beginning {
         };
         let bytes = || read_blocking(|| reader.module_bytes(&record.digest)).map(Bytes::from);
         calls.replicate_module(&machines.directory.writes, (&head, self.limits), bytes, timeout).await?;
-        calls.activate_module(record.digest, record.reuse, self.limits, timeout).await.map(drop)
+        let options = ActivateModule { reuse: record.reuse, ..ActivateModule::default() };
+        calls.activate_module(record.digest, &options, self.limits, timeout).await.map(drop)
     }
 
     /// The same for a machine without a replica on this host.
@@ -158,7 +159,7 @@ impl Beginning {
         let mut modules = ModulesClient::new(channel);
         modules.upload(introduced(host, tokio_stream::iter(parts), timeout)).await?;
         let (digest, reuse) = (record.digest.to_string(), record.reuse);
-        let activate = ActivateModule { machine: name.to_owned(), digest, reuse };
+        let activate = ActivateModule { machine: name.to_owned(), digest, reuse, ..ActivateModule::default() };
         modules.activate(introduced(host, activate, timeout)).await.map(drop)
     }
 }

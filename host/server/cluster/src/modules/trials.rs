@@ -139,6 +139,26 @@ impl TrialRoom {
         self.with_folder(slot.map_err(|e| Refusal::defect("the place for exports is gone").caused_by(e))?).await
     }
 
+    /// Like [`Trials::dry_run`], on an empty database.
+    pub async fn dry_run_on_empty<E: From<Refusal>>(
+        self: &Arc<Self>,
+        host: Arc<HostState>,
+        candidate: impl Future<Output = Result<Candidate, E>>,
+    ) -> Result<DryRun, E> {
+        let (slot, room) = (self.slot.clone().try_acquire_owned().map_err(|_| busy())?, self.clone());
+        let candidate = receive(candidate).await?;
+        let run = move || {
+            let _slot = slot;
+            check_space(&host)?;
+            if room.all_run.load(Relaxed) {
+                room.clear_compiled();
+            }
+            trial::dry_run_on_empty(&room.compiler, (room.folder.as_path(), host.left_by_copies()), &candidate)
+                .map_err(refused)
+        };
+        Ok(tokio::task::spawn_blocking(run).await.map_err(panicked)??)
+    }
+
     /// Sets whether all machines of this host run.
     pub fn set_all_run(&self, all_run: bool) {
         self.all_run.store(all_run, Relaxed);
@@ -160,7 +180,13 @@ impl TrialRoom {
         let mut modules: Vec<_> = machines.iter().flat_map(|machine| machine.module_digests().to_vec()).collect();
         modules.extend(self.tried.digest());
         let directory = self.directory.borrow().clone();
-        modules.extend(directory.modules.keys().filter(|digest| directory.keeps_module(digest)));
+        // One that was uploaded for a prefix is tried before anything keeps it.
+        modules.extend(
+            directory
+                .modules
+                .keys()
+                .filter(|digest| directory.keeps_module(digest) || directory.prefixes_with(digest).next().is_some()),
+        );
         self.compiler.keep_only(&modules);
     }
 }
@@ -191,7 +217,7 @@ impl Trials {
     /// Tries an operator's statement. It waits for the slot, since a command may try one on many machines.
     pub async fn change(self: &Arc<Self>, sql: String) -> Result<Result<TriedRows, Rejection>, Refusal> {
         let (slot, trials) = (self.room.slot.clone().acquire_owned().await.map_err(|_| busy())?, self.clone());
-        tokio::task::spawn_blocking(move || trials.check_space()).await.map_err(panicked)??;
+        tokio::task::spawn_blocking(move || check_space(&trials.host)).await.map_err(panicked)??;
         let (time_us, entropy) = (self.host.clock.now_us(), rand::random());
         let run = move |trials: &Self, gone: &Cancellation| {
             trials.trial(&|| gone.is_canceled()).change(&sql, time_us, entropy)
@@ -277,7 +303,7 @@ impl Trials {
     /// Takes the host's slot for a trial.
     async fn admit(self: &Arc<Self>) -> Result<OwnedSemaphorePermit, Refusal> {
         let (slot, trials) = (self.room.slot.clone().try_acquire_owned().map_err(|_| busy())?, self.clone());
-        tokio::task::spawn_blocking(move || trials.check_space()).await.map_err(panicked)??;
+        tokio::task::spawn_blocking(move || check_space(&trials.host)).await.map_err(panicked)??;
         Ok(slot)
     }
 
@@ -304,27 +330,26 @@ impl Trials {
         }
         Trial { compiler: &self.room.compiler, live: &self.machine, folder: &self.room.folder, stop }
     }
+}
 
-    /// Refuses a trial on a disk that is nearly full.
-    fn check_space(&self) -> Result<(), Refusal> {
-        let data_dir = &self.host.settings.data_dir;
-        let failed = |what: String| Refusal::new(Cause::TrialFailed, what);
-        let free = free_bytes(data_dir).map_err(|error| {
-            failed(format!("the free space of {} cannot be read", data_dir.display())).caused_by(error)
-        })?;
-        let needed = SPACE_BYTES_MIN.saturating_add(self.host.left_by_copies());
-        if free >= needed {
-            return Ok(());
-        }
-        let message = format!(
-            "the trial needs {} MiB of free disk space in {} (with a reserve), but there are {} MiB: free some, or \
-             ask another host",
-            needed >> 20,
-            data_dir.display(),
-            free >> 20
-        );
-        Err(Refusal::new(Cause::TrialNoSpace, message))
+/// Refuses a trial on a disk that is nearly full.
+fn check_space(host: &HostState) -> Result<(), Refusal> {
+    let data_dir = &host.settings.data_dir;
+    let failed = |what: String| Refusal::new(Cause::TrialFailed, what);
+    let free = free_bytes(data_dir)
+        .map_err(|error| failed(format!("the free space of {} cannot be read", data_dir.display())).caused_by(error))?;
+    let needed = SPACE_BYTES_MIN.saturating_add(host.left_by_copies());
+    if free >= needed {
+        return Ok(());
     }
+    let message = format!(
+        "the trial needs {} MiB of free disk space in {} (with a reserve), but there are {} MiB: free some, or \
+         ask another host",
+        needed >> 20,
+        data_dir.display(),
+        free >> 20
+    );
+    Err(Refusal::new(Cause::TrialNoSpace, message))
 }
 
 /// Waits for the caller's module, for a limited time.

@@ -7,8 +7,9 @@ use std::{
 };
 
 use futures::Stream;
+use prost::Message as _;
 use telegraft_directory::{
-    CALLS_LEVEL, FORMER_NAMES_MAX, Permission, RESTORES_LEVEL, TEMPLATES_LEVEL, bad_name, has_replica,
+    CALLS_LEVEL, FORMER_NAMES_MAX, Permission, RESTORES_LEVEL, TEMPLATES_LEVEL, bad_name, command_of, has_replica,
 };
 use telegraft_machine::origin_id;
 use telegraft_proto::{
@@ -260,8 +261,9 @@ impl Operation {
 
     /// Has the directory change a machine. Returns the machine's record; it is empty if the reply has none.
     async fn change(&self, body: Change) -> Result<MachineRecord, Refusal> {
-        match self.machines.ask_directory(self.who.actor(), body.clone(), self.deadline()).await {
-            Ok(record) => Ok(record),
+        let command = command_of(self.who.actor(), String::new(), self.who.fence(), body.clone());
+        match self.machines.directory().writes.submit(command, self.deadline()).await {
+            Ok((_, reply)) => MachineRecord::decode(reply).map_err(|e| Refusal::undecodable("the directory's", e)),
             Err(refusal) => Err(self.explain(refusal, &body).await),
         }
     }

@@ -6,7 +6,7 @@ use std::collections::BTreeSet;
 use base64::{Engine as _, engine::general_purpose::STANDARD};
 use bytes::Bytes;
 use prost::Message as _;
-use telegraft_directory::{RESTORES_LEVEL, State, kind_name, records};
+use telegraft_directory::{RESTORES_LEVEL, REVISIONS_LEVEL, State, kind_name, records};
 use telegraft_ports::Digest;
 use telegraft_proto::{
     internal::{
@@ -80,7 +80,7 @@ pub async fn file(machines: &Machines, keys: &KeyFile, by: &Requester<'_>, survi
         let mut saved = saved(&host, &keys, &state)?;
         for digest in records::modules(&saved) {
             let unreadable =
-                |e| Refusal::new(Cause::ReadFailed, "the module of a template cannot be read").caused_by(e);
+                |e| Refusal::new(Cause::ReadFailed, "a module or a page of the cluster cannot be read").caused_by(e);
             saved.modules.push(files.bytes(&digest).map_err(unreadable)?.into());
         }
         Ok(records::encode(&saved))
@@ -120,7 +120,13 @@ pub async fn restore(
     let blank = || RestoreRecords { source: saved.name.clone(), replace, is_foreign, ..RestoreRecords::default() };
     let mut commands: Vec<_> =
         saved.access.chunks(BATCH).map(|some| RestoreRecords { access: some.to_vec(), ..blank() }).collect();
+    let projects: Vec<Rule> = saved.rules.extract_if(.., |rule| rule.kind() == RuleKind::Project).collect();
     commands.extend(saved.rules.chunks(BATCH).map(|some| RestoreRecords { rules: some.to_vec(), ..blank() }));
+    for project in projects {
+        let own = saved.revisions.iter().filter(|one| one.project == project.name && state.level >= REVISIONS_LEVEL);
+        let revisions = own.cloned().collect();
+        commands.push(RestoreRecords { rules: vec![project], revisions, ..blank() });
+    }
     commands.extend(saved.default_limits.map(|limits| RestoreRecords { default_limits: Some(limits), ..blank() }));
     for webhook in &saved.webhooks {
         match attached(by.host, (&keys, &state), is_own, webhook) {

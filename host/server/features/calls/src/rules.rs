@@ -5,7 +5,6 @@ use std::sync::Arc;
 
 use telegraft_config::settings::KeysRoute;
 use telegraft_directory::RESTORES_LEVEL;
-use telegraft_ports::chain;
 use telegraft_proto::{
     internal::{ChangeRules, Rule, RuleKind, SecretScheme},
     v1::{self, Destination, NewSecret, Secret},
@@ -13,20 +12,16 @@ use telegraft_proto::{
 use telegraft_server_base::refusal::{Cause, Refusal};
 use telegraft_server_cluster::{machines::Machines, requester::Requester};
 use telegraft_server_outside::{
-    addresses::Network,
-    destinations::{self, Pattern},
-    keys::{KeyFile, Keys, lacks_key},
+    destinations,
+    forms::{self, LISTED_MAX},
+    keys::{KeyFile, lacks_key},
     redaction::{SECRET_BYTES, check_secret},
 };
-
-/// Maximum number of networks of a destination, and of destinations of a secret. Each request examines them.
-const LISTED_MAX: usize = 16;
 
 /// Allows a destination, or replaces its networks.
 pub async fn allow(by: &Requester<'_>, asked: Destination) -> Result<Destination, Refusal> {
     let name = destinations::normal(&asked.pattern).map_err(Refusal::bad_call)?;
-    let network = |text: &str| text.parse::<Network>().map(|network| network.to_string()).map_err(str::to_owned);
-    let networks = normal_list(&asked.networks, "networks", network)?;
+    let networks = forms::networks(&asked.networks)?;
     let rule = Rule { machines: asked.machines, name, networks, ..Rule::default() };
     by.change_rules(putting(RuleKind::Destination, &rule)).await?;
     Ok(destination(&rule))
@@ -60,10 +55,7 @@ pub async fn set_secret(
 ) -> Result<Secret, Refusal> {
     let NewSecret { machines, name, value, destinations, scheme, for_routes } = asked;
     check_secret(&value).map_err(Refusal::bad_call)?;
-    let mut destinations = normal_list(&destinations, "destinations", destinations::normal)?;
-    if destinations.iter().any(|pattern| Pattern::of(pattern).is_any_host()) {
-        return Err(Refusal::bad_call("a secret cannot be bound to every host: a module could send it to its author"));
-    }
+    let mut destinations = forms::secret_destinations(&destinations)?;
     let directory = all.current_directory(by.deadline()).await?;
     let secrets = directory.rules_for_operators(RuleKind::Secret, None);
     let (known, mut replaces) = (secrets.into_iter().find(|one| one.machines == machines && one.name == name), None);
@@ -85,7 +77,7 @@ pub async fn set_secret(
         (destinations, replaces) = (known.destinations.clone(), Some(known.encrypted.clone()));
     }
     let rule = Rule { machines, name, destinations, scheme, set_us: by.host.clock.now_us(), ..Rule::default() };
-    let rule = encrypt(&*fresh_keys(keys).await?, rule, &value)?;
+    let rule = keys.fresh().await?.seal(rule, &value)?;
     by.change_rules(ChangeRules { replaces, ..putting(RuleKind::Secret, &rule) }).await?;
     Ok(secret(&rule))
 }
@@ -125,13 +117,12 @@ pub async fn remove_secret(by: &Requester<'_>, machines: String, name: String) -
 
 /// Encrypts all secrets with this host's first key. Returns those that had another one.
 pub async fn reencrypt(all: &Machines, keys: &Arc<KeyFile>, by: &Requester<'_>) -> Result<Vec<Secret>, Refusal> {
-    let (directory, keys, mut changed) =
-        (all.current_directory(by.deadline()).await?, fresh_keys(keys).await?, Vec::new());
+    let (directory, keys, mut changed) = (all.current_directory(by.deadline()).await?, keys.fresh().await?, Vec::new());
     let mut secrets = directory.rules_for_operators(RuleKind::Secret, None);
     secrets.retain(|old| Some(&*old.key_id) != keys.first_id());
     for old in secrets {
         let value = keys.decrypt(old).ok_or_else(|| Refusal::new(Cause::NotChanged, lacks_key(old)))?;
-        let new = encrypt(&keys, old.clone(), &value)?;
+        let new = keys.seal(old.clone(), &value)?;
         by.change_rules(ChangeRules { replaces: Some(old.encrypted.clone()), ..putting(RuleKind::Secret, &new) })
             .await?;
         changed.push(secret(&new));
@@ -154,33 +145,6 @@ pub fn secret(rule: &Rule) -> Secret {
         parameters,
     };
     Secret { machines, name, destinations, key_id, set_us, scheme: scheme.map(shown) }
-}
-
-/// The keys that the file has now: an operator may have just changed it.
-async fn fresh_keys(keys: &Arc<KeyFile>) -> Result<Arc<Keys>, Refusal> {
-    keys.reload().await.map_err(|error| Refusal::new(Cause::NotChanged, chain(&*error)))?;
-    Ok(keys.current())
-}
-
-fn encrypt(keys: &Keys, secret: Rule, value: &str) -> Result<Rule, Refusal> {
-    let message = "this host has no key for secrets: write one with `openssl rand -hex 32` to a file outside the data folder, \
-                   copy that to all hosts, and name it in their setting `secrets.key_file`";
-    keys.encrypt(secret, value).ok_or_else(|| Refusal::new(Cause::NotChanged, message))
-}
-
-/// Texts in their normal forms, sorted and each once.
-fn normal_list(
-    texts: &[String],
-    what: &str,
-    normal: impl Fn(&str) -> Result<String, String>,
-) -> Result<Vec<String>, Refusal> {
-    if texts.len() > LISTED_MAX {
-        return Err(Refusal::bad_call(format!("at most {LISTED_MAX} {what} can be given")));
-    }
-    let mut list = texts.iter().map(|text| normal(text)).collect::<Result<Vec<_>, _>>().map_err(Refusal::bad_call)?;
-    list.sort_unstable();
-    list.dedup();
-    Ok(list)
 }
 
 fn putting(kind: RuleKind, rule: &Rule) -> ChangeRules {

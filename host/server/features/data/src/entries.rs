@@ -105,6 +105,7 @@ fn describe(body: &Body) -> (&'static str, String) {
     match body {
         Body::Call(_) => ("write", String::new()),
         Body::ModuleChunk(chunk) => ("module", format!("{} {} ({})", chunk.name, chunk.version, short(&chunk.digest))),
+        Body::Activate(Activate { digest, returns: true, .. }) => ("rollback", format!("to {}", short(digest))),
         Body::Activate(Activate { digest, step: Some(step), .. }) => {
             ("activation", format!("{}, for rollout {}", short(digest), step.rollout))
         }

@@ -67,7 +67,7 @@ pub(super) fn refused(error: SelectError) -> Refusal {
         SelectError::Denied(_) => Refusal::bad_call(error.to_string()).because(STATEMENT_DENIED),
         SelectError::TooMuchWork(_) => Refusal::new(
             Cause::Rejected(tonic::Code::ResourceExhausted),
-            format!("{error}, or use `telegraft export --query`"),
+            format!("{error}, or use `telegraft export FILE --query SQL`"),
         ),
     }
 }

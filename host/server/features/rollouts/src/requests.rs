@@ -18,6 +18,7 @@ use telegraft_server_cluster::{
         cluster::{self, digest_of, permit_prefix},
         names::{PREFIX_DIGITS_MIN, label},
     },
+    levels::RETURNS_LEVEL,
     requester::Requester,
 };
 
@@ -31,15 +32,18 @@ const LISTED_MAX: usize = 8;
 
 /// Starts a rollout, or returns the open one that does the same.
 pub async fn start(worker: &Worker, by: &Requester<'_>, asked: StartRollout) -> Result<Rollout, Refusal> {
-    let StartRollout { machines, digest, reuse, max_failures, at_once, pause_after_first } = asked;
+    let StartRollout { machines, digest, reuse, max_failures, at_once, pause_after_first, returns } = asked;
     permit_prefix(by, &machines).await?;
+    if returns {
+        by.check_level(RETURNS_LEVEL, "rollouts that return to a module").await?;
+    }
     if at_once > AT_ONCE.1 {
         return Err(Refusal::bad_call(format!("`at_once` is {at_once}, at most {} are allowed", AT_ONCE.1)));
     }
     let module = cluster::find(&worker.machines, &worker.compiler, by, (&digest, &machines)).await?;
     let new = record(by, machines, ClusterModule { reuse, ..module });
     let at_once = if at_once == 0 { new.at_once } else { at_once };
-    begin(by, RolloutRecord { max_failures, at_once, pause_after_first, ..new }).await
+    begin(by, RolloutRecord { max_failures, at_once, pause_after_first, returns, ..new }).await
 }
 
 /// Has the directory start a rollout. If a stopped one does the same, that is resumed, with the machines that it has followed.
@@ -83,6 +87,7 @@ pub async fn revert(worker: &Worker, by: &Requester<'_>, asked: RevertMachines) 
     let back = Some(WayBack { of_all: true, discards });
     let is_its = |rollout: &&Arc<RolloutRecord>| {
         rollout.machines == machines
+            && !rollout.returns
             && rollout.module.as_ref() == Some(&module)
             && state.outside_prefix(rollout).next().is_none()
     };

@@ -8,6 +8,7 @@ use std::{
 
 use bytes::Bytes;
 use prost::Message as _;
+use telegraft_machine::trial::Candidate;
 use telegraft_ports::chain;
 use telegraft_proto::{
     Selector,
@@ -66,7 +67,7 @@ impl Worker {
             Some(Task::Compile(_)) => self.compile(&module_of(&*running()?)).await,
             Some(Task::DryRun(group) | Task::Step(group)) => match self.current(*group).await? {
                 None => Ok(RolloutTaskReply { is_busy: true, ..RolloutTaskReply::default() }),
-                Some(of) if matches!(asked.task, Some(Task::DryRun(_))) => dry_run(&of, &module_of(&*running()?)).await,
+                Some(of) if matches!(asked.task, Some(Task::DryRun(_))) => dry_run(&of, &*running()?).await,
                 Some(of) => self.step(&of, &*running()?).await,
             },
             None => Err(Refusal::bad_call("this version of Telegraft does not know the rollout's task")),
@@ -158,6 +159,7 @@ impl Worker {
             let digest = of.give_module(&self.machines.directory().writes, (&module, limits_of(of)?.1), None).await?;
             Body::Activate(Activate {
                 step: Some(step),
+                returns: rollout.returns,
                 ..activation(&of.host, digest, module.reuse, of.host.initial_limits())
             })
         };
@@ -184,10 +186,13 @@ fn last_refusal(of: &Named) -> Result<String, Refusal> {
     Ok(line.map(|line| line.detail.to_string()).unwrap_or_default())
 }
 
-async fn dry_run(of: &Named, module: &ClusterModule) -> Result<RolloutTaskReply, Refusal> {
+async fn dry_run(of: &Named, rollout: &RolloutRecord) -> Result<RolloutTaskReply, Refusal> {
     until_inherited(&of.host, &of.group, &of.reader, of.writes.deadline(None)).await?;
-    let read =
-        async { Ok::<_, Refusal>(candidate(&of.host, bytes_of(&of.host, digest_of(module)?).await?, module.reuse)) };
+    let module = module_of(rollout);
+    let read = async {
+        let bytes = bytes_of(&of.host, digest_of(&module)?).await?;
+        Ok::<_, Refusal>(Candidate { returns: rollout.returns, ..candidate(&of.host, bytes, module.reuse) })
+    };
     let rejection = of.trials.dry_run(read).await?.activation.refused;
     Ok(refused(rejection.map(|why| format!("in a dry run: {}", why.message())).unwrap_or_default()))
 }

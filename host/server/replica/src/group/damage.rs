@@ -43,7 +43,7 @@ impl Damage {
             _ => {
                 return format!(
                     "the machine's data was damaged again soon after it was rebuilt: check this host's disk and memory, and replace \
-                     this host if they are faulty. To rebuild the data once more, use `telegraft machine rebuild` ({why}); \
+                     this host if they are faulty. To rebuild the data once more, use `telegraft machine rebuild MACHINE` ({why}); \
                      see docs/operating/repair/damaged-data.md"
                 );
             }

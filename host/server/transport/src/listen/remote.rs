@@ -23,6 +23,11 @@ impl Remote {
         Self { address, is_on_peer_port: port.is_for_peers(), name, account: port.account() }
     }
 
+    /// Stands for the connection of the calls that a host makes to itself, which count for `account`.
+    pub fn of_this_host(account: Arc<Account>) -> Self {
+        Self { address: SocketAddr::from(([0, 0, 0, 0], 0)), is_on_peer_port: false, name: None, account }
+    }
+
     /// What the connection holds of the host's memory.
     pub fn account(&self) -> &Arc<Account> {
         &self.account

@@ -2,7 +2,6 @@
 
 use std::time::Instant;
 
-use reqwest::Url;
 use telegraft_directory::{
     DIRECTORY_GROUP, State, WEBHOOK_OPTIONS_LEVEL, lag_us, old_secret, progress_in, request_bytes,
 };
@@ -15,6 +14,7 @@ use telegraft_proto::{
 use telegraft_server_base::refusal::{Cause, Refusal};
 use telegraft_server_cluster::{machines::Machines, requester::Requester};
 use telegraft_server_member::host::state::HostState;
+use telegraft_server_outside::forms::webhook_urls;
 
 use super::delivery::is_held;
 use crate::subscriptions::{Events, Subscriptions};
@@ -33,7 +33,7 @@ pub async fn create(
     if request_bytes > 0 || omit_oversized {
         check_level(machines, by).await?;
     }
-    let (url, shown_url) = urls(&url)?;
+    let (url, shown_url) = webhook_urls(&url)?;
     let mut record = WebhookRecord {
         name,
         url,
@@ -179,20 +179,6 @@ fn described(
         omit_oversized: record.omit_oversized,
         old_secret_until_us: old_secret(record, host.clock.now_us()).map_or(0, |_| record.old_secret_until_us),
     }
-}
-
-/// A URL in its normal form, and the same without the parts that may be secret.
-///
-/// # Errors
-///
-/// Refuses a text that is not an HTTP URL.
-pub fn urls(text: &str) -> Result<(String, String), Refusal> {
-    let refusal = || Refusal::bad_call("a webhook's URL looks like https://HOST/PATH or http://HOST:PORT/PATH");
-    let url = Url::parse(text).map_err(|error| refusal().caused_by(error))?;
-    if !matches!(url.scheme(), "http" | "https") {
-        return Err(refusal());
-    }
-    Ok((url.to_string(), format!("{}{}", url.origin().ascii_serialization(), url.path())))
 }
 
 /// The position after which a new webhook begins. It is checked like that of a subscription.

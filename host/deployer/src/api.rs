@@ -1,0 +1,108 @@
+//! The calls of a cluster's API, over a connection or within a host. Owns their time limits, and that reads ask for the current
+//! state.
+
+use std::{
+    future::poll_fn,
+    sync::Arc,
+    task::{Context, Poll},
+    time::Duration,
+};
+
+use bytes::Bytes;
+use futures::{FutureExt as _, future::BoxFuture};
+use tonic::{
+    Extensions, Request, Response, Status,
+    body::Body,
+    metadata::{MetadataMap, MetadataValue},
+    transport::Channel,
+};
+use tower::Service;
+
+/// Time limits of a read, of a change, and of a call that may compile a module or migrate data.
+pub(crate) const READ: Duration = Duration::from_secs(10);
+pub(crate) const CHANGE: Duration = Duration::from_secs(30);
+pub(crate) const LONG: Duration = Duration::from_secs(600);
+/// Pause before anything is asked again.
+pub(crate) const PAUSE: Duration = Duration::from_millis(200);
+/// Number of machines that are asked at once. A host lets 16 calls inspect machines at a time, and others need some.
+pub(crate) const AT_ONCE: usize = 12;
+/// Maximum size of a reply, in bytes. The description of a module includes its descriptors.
+pub(crate) const REPLY_BYTES_MAX: usize = 64 << 20;
+/// Size of the parts of an upload, in bytes.
+const PART_BYTES: usize = 256 << 10;
+
+/// The response to a call, once its head is there.
+pub type Answer = BoxFuture<'static, Result<http::Response<Body>, Status>>;
+
+/// A cluster's API, for one caller. Cheap to clone.
+#[derive(Clone)]
+pub struct Api {
+    answer: Arc<dyn Fn(http::Request<Body>) -> Answer + Send + Sync>,
+    metadata: MetadataMap,
+    timeout: Option<Duration>,
+}
+
+impl Api {
+    /// The API whose calls a function answers.
+    pub fn new(answer: impl Fn(http::Request<Body>) -> Answer + Send + Sync + 'static) -> Self {
+        Self { answer: Arc::new(answer), metadata: MetadataMap::new(), timeout: None }
+    }
+
+    /// The API of a host. Each call gets the `metadata`, and the `timeout` instead of its usual one.
+    pub fn over(channel: Channel, metadata: MetadataMap, timeout: Option<Duration>) -> Self {
+        Self { metadata, timeout, ..Self::new(move |request| send(channel.clone(), request).boxed()) }
+    }
+
+    pub(crate) fn request<T>(&self, message: T, limit: Duration) -> Request<T> {
+        let mut request = Request::from_parts(self.metadata.clone(), Extensions::new(), message);
+        request.metadata_mut().insert("telegraft-consistency", MetadataValue::from_static("linearizable"));
+        request.set_timeout(self.timeout.unwrap_or(limit));
+        request
+    }
+
+    /// Waits for a reply. Within a host, no transport enforces the time limit.
+    pub(crate) async fn reply<T>(
+        &self,
+        call: BoxFuture<'_, Result<Response<T>, Status>>,
+        limit: Duration,
+    ) -> Result<T, Status> {
+        let reply = tokio::time::timeout(self.timeout.unwrap_or(limit), call).await;
+        reply.map_err(|_| Status::deadline_exceeded("no host has answered in time"))?.map(Response::into_inner)
+    }
+}
+
+async fn send(mut channel: Channel, request: http::Request<Body>) -> Result<http::Response<Body>, Status> {
+    let broken = |error: tonic::transport::Error| Status::from_error(Box::new(error));
+    poll_fn(|context| channel.poll_ready(context)).await.map_err(broken)?;
+    channel.call(request).await.map_err(broken)
+}
+
+impl Service<http::Request<Body>> for Api {
+    type Response = http::Response<Body>;
+    type Error = Status;
+    type Future = Answer;
+
+    fn poll_ready(&mut self, _: &mut Context<'_>) -> Poll<Result<(), Status>> {
+        Poll::Ready(Ok(()))
+    }
+
+    fn call(&mut self, request: http::Request<Body>) -> Answer {
+        (self.answer)(request)
+    }
+}
+
+/// Calls a method within a time limit, and waits for its reply.
+macro_rules! call {
+    ($api:expr, $limit:expr, $client:ident.$method:ident($message:expr)) => {{
+        let mut client = $client::new($api.clone()).max_decoding_message_size($crate::api::REPLY_BYTES_MAX);
+        $api.reply(Box::pin(client.$method($api.request($message, $limit))), $limit).await
+    }};
+}
+pub(crate) use call;
+
+/// The messages in which a file is sent; at least one.
+pub(crate) fn parts<T>(bytes: &Bytes, message: impl Fn(Bytes) -> T) -> futures::stream::Iter<std::vec::IntoIter<T>> {
+    let starts = (0..bytes.len().max(1)).step_by(PART_BYTES);
+    let all: Vec<T> = starts.map(|start| message(bytes.slice(start..bytes.len().min(start + PART_BYTES)))).collect();
+    futures::stream::iter(all)
+}

@@ -1,0 +1,159 @@
+//! The course of a deployment: observe, plan and make the steps, until a fresh plan is empty. No step is ever repeated from an old
+//! plan. Owns when a deployment has failed.
+
+use std::time::{Duration, Instant};
+
+use telegraft_deploy::{Observed, Plan, Step};
+use telegraft_proto::v1::{
+    GetRollout, Project, RevisionProgress, Rollout, revision_progress::State, rollout, rollouts_client::RolloutsClient,
+};
+use tonic::Status;
+
+use crate::{
+    api::{Api, PAUSE, READ, call},
+    failures::{is_outdated, passes},
+};
+
+/// Maximum number of plans that others may outdate. More mean that somebody undoes the steps.
+const PLANS_MAX: usize = 8;
+/// Longest pause after a failure that may pass.
+const PAUSE_MAX: Duration = Duration::from_secs(2);
+
+/// Who deploys a revision: the directory's leader, or the command line.
+pub trait Driver: Sync {
+    /// The cluster.
+    fn api(&self) -> &Api;
+    /// Observes the cluster, and plans what is left.
+    fn plan(&self) -> impl Future<Output = Result<(Observed, Plan), Status>> + Send;
+    /// Makes a step of the plan for what was `observed`, like [`Api::make`].
+    fn make(&self, step: Step, observed: &Observed) -> impl Future<Output = Result<Option<Rollout>, Status>> + Send;
+    /// Waits until the rollout with this number may have ended.
+    fn await_rollout(&self, number: u64) -> impl Future<Output = ()> + Send;
+    /// Takes the progress so far.
+    fn report(&self, progress: &RevisionProgress);
+}
+
+/// Continues a deployment from its `progress`, and returns how it has ended. It fails when the cluster refuses a step, or after
+/// trouble that has lasted for the `patience`.
+pub async fn drive(driver: &impl Driver, progress: RevisionProgress, patience: Duration) -> RevisionProgress {
+    let mut course = Course { driver, progress, fewest_left: u32::MAX, troubled_since: None, reverts: false };
+    let (mut plans, mut why) = (0, String::new());
+    while plans < PLANS_MAX {
+        match course.round().await {
+            Ok(true) => {
+                let steps = course.progress.steps_done;
+                return RevisionProgress {
+                    state: State::Done.into(),
+                    steps,
+                    steps_done: steps,
+                    ..RevisionProgress::default()
+                };
+            }
+            Ok(false) => {
+                (plans, why) = (plans + 1, "the step was made several times, and something else undoes it".to_owned())
+            }
+            Err(status) => {
+                why = status.message().to_owned();
+                if is_outdated(&status) {
+                    plans += 1;
+                } else if !passes(&status) || !course.endure(&why, patience).await {
+                    break;
+                }
+            }
+        }
+    }
+    RevisionProgress { state: State::Failed.into(), why, ..course.progress }
+}
+
+struct Course<'d, D> {
+    driver: &'d D,
+    progress: RevisionProgress,
+    /// The fewest steps that were ever left, and the first failure since then.
+    fewest_left: u32,
+    troubled_since: Option<Instant>,
+    /// Whether the step itself rolls its rollout back.
+    reverts: bool,
+}
+
+impl<D: Driver> Course<'_, D> {
+    /// Makes a plan and its steps. Returns whether it was empty.
+    async fn round(&mut self) -> Result<bool, Status> {
+        // A new plan would start it again, although it may have stopped or was canceled meanwhile.
+        if self.progress.rollout != 0 {
+            self.end_step().await?;
+        }
+        let (observed, Plan { steps, obstacles, record, .. }) = self.driver.plan().await?;
+        if !obstacles.is_empty() {
+            self.progress.step.clear();
+            return Err(Status::failed_precondition(obstacles.join("\n")));
+        }
+        let left = u32::try_from(steps.len()).unwrap_or(u32::MAX);
+        // A step may have been made although its reply or its report was lost.
+        self.progress.steps = self.progress.steps.max(self.progress.steps_done.saturating_add(left));
+        self.progress.steps_done = self.progress.steps - left;
+        if steps.is_empty() && !has_record(&observed, &record) {
+            self.driver.api().set_record(record).await?;
+        }
+        for step in steps {
+            self.progress.step = format!("{}: {}", step.target, step.text);
+            self.driver.report(&self.progress);
+            if let Some(rollout) = self.driver.make(step, &observed).await? {
+                (self.progress.rollout, self.reverts) = (rollout.number, rollout.rolls_back);
+                self.progress.why.clear();
+                self.driver.report(&self.progress);
+            }
+            self.end_step().await?;
+        }
+        Ok(left == 0)
+    }
+
+    /// Waits for the step's rollout, if it has one, and counts the step.
+    async fn end_step(&mut self) -> Result<(), Status> {
+        while self.progress.rollout != 0 {
+            let number = self.progress.rollout;
+            self.driver.await_rollout(number).await;
+            let now = call!(self.driver.api(), READ, RolloutsClient.get(GetRollout { number, with_outcomes: false }))?;
+            match now.state() {
+                rollout::State::Running => self.troubled_since = None,
+                rollout::State::Done => self.progress.rollout = 0,
+                rollout::State::RolledBack if self.reverts => self.progress.rollout = 0,
+                _ => return Err(unfinished(&now)),
+            }
+        }
+        self.progress.steps_done += 1;
+        self.progress.why.clear();
+        let left = self.progress.steps.saturating_sub(self.progress.steps_done);
+        if left < self.fewest_left {
+            (self.fewest_left, self.troubled_since) = (left, None);
+        }
+        Ok(())
+    }
+
+    /// Pauses after a failure that may pass. Returns whether to go on.
+    async fn endure(&mut self, why: &str, patience: Duration) -> bool {
+        let lasted = self.troubled_since.get_or_insert_with(Instant::now).elapsed();
+        if lasted < patience {
+            self.progress.why = why.to_owned();
+            self.driver.report(&self.progress);
+            tokio::time::sleep(lasted.clamp(PAUSE, PAUSE_MAX)).await;
+        }
+        lasted < patience
+    }
+}
+
+/// Whether the cluster has this record of a project. Its `revision` is the directory's business.
+pub(crate) fn has_record(observed: &Observed, record: &Project) -> bool {
+    let found = observed.projects.iter().find(|one| one.name == record.name);
+    found.is_some_and(|found| *record == Project { revision: record.revision, ..found.clone() })
+}
+
+fn unfinished(ended: &Rollout) -> Status {
+    let state = match ended.state() {
+        rollout::State::Paused => "paused",
+        rollout::State::Canceled => "canceled",
+        rollout::State::RolledBack => "rolled back",
+        _ => "stopped",
+    };
+    let why = if ended.why.is_empty() { String::new() } else { format!(": {}", ended.why) };
+    Status::failed_precondition(format!("rollout {} is {state}{why}", ended.number))
+}

@@ -1,0 +1,193 @@
+//! Deployments to a cluster below feature level 12, which the command line drives. The project's record stands in for revisions,
+//! and each module is sent when it is needed. Owns how machines return to a module without `returns`.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use bytes::Bytes;
+use telegraft_deploy::{Change, Derived, Observed, Plan, Step, derive, draft, has_migrated, machines_of, plan};
+use telegraft_directory::recorded_revisions;
+use telegraft_proto::{
+    Selector,
+    v1::{
+        ActivateModule, DeployPlan, DeployProject, HiddenValue, ListModules, PagePart, Project, RevertMachines,
+        Revision, RevisionProgress, RollbackModule, Rollout, StartRollout, TryModule, UploadModule,
+        modules_client::ModulesClient, projects_client::ProjectsClient, revision_progress::State,
+        rollouts_client::RolloutsClient,
+    },
+};
+use tonic::{Code, Status};
+
+use crate::{
+    api::{Api, CHANGE, LONG, PAUSE, READ, call, parts},
+    course::{Driver, drive, has_record},
+};
+
+/// What a manifest names by digests.
+#[derive(Default)]
+pub struct Files {
+    /// The modules, by digest.
+    pub modules: BTreeMap<String, Bytes>,
+    /// The encoded page; empty if there is none.
+    pub page: Bytes,
+}
+
+/// A deployment that is checked, and has not begun.
+pub struct Direct {
+    /// Its plan. No cluster stores its revision.
+    pub plan: DeployPlan,
+    api: Api,
+    project: String,
+    revision: Revision,
+    history: Vec<Revision>,
+    values: Vec<HiddenValue>,
+    files: Files,
+    /// The project's record while the steps are made, if the cluster lacks it.
+    claim: Option<Project>,
+}
+
+impl Direct {
+    /// Plans a deployment, with its dry runs, and changes nothing.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the request is not valid, or the cluster does not answer.
+    pub async fn prepare(api: Api, mut asked: DeployProject, files: Files) -> Result<Self, Status> {
+        let record = api.projects().await?.into_iter().find(|one| one.name == asked.project);
+        let history = record.as_ref().map(recorded_revisions).unwrap_or_default();
+        asked.expected = history.first().map_or(0, |newest| newest.number);
+        let drafted = draft(&asked, &history).map_err(|refused| Status::failed_precondition(refused.to_string()))?;
+        let observed = api.observe(&asked.project, &machines_of(&drafted)).await?;
+        let Derived { revision, mut plan, values, .. } =
+            derive(drafted, &history, &observed, &asked.values, &|_, _| String::new());
+        for trial in &mut plan.trials {
+            while let Some(TryModule { machine, digest, empty: false, returns: false, .. }) = trial.request() {
+                let Some(module) = files.modules.get(&digest) else { break };
+                trial.reports.push(api.dry_run(&TryModule { machine, digest, ..TryModule::default() }, module).await?);
+            }
+        }
+        plan.judge(asked.allow_edited_migrations, asked.for_dev);
+        for step in &plan.steps {
+            match way_back(&api, step, &observed).await {
+                Err(status) if status.code() == Code::FailedPrecondition => {
+                    plan.obstacles.push(status.message().to_owned())
+                }
+                way => _ = way?,
+            }
+        }
+        let claim = (!has_record(&observed, &plan.claim)).then(|| plan.claim.clone());
+        let plan = DeployPlan { revision: Some(revision.clone()), ..plan.shown() };
+        Ok(Self { plan, api, project: asked.project, revision, history, values, files, claim })
+    }
+
+    /// Makes the steps, and returns how the deployment has ended. `report` gets the progress before that.
+    pub async fn carry_out(&self, report: &(dyn Fn(&RevisionProgress) + Sync)) -> RevisionProgress {
+        let steps = u32::try_from(self.plan.steps.len()).unwrap_or(u32::MAX);
+        let begun = RevisionProgress { state: State::Running.into(), steps, ..RevisionProgress::default() };
+        if let Some(claim) = &self.claim
+            && let Err(status) = self.api.set_record(claim.clone()).await
+        {
+            return RevisionProgress { state: State::Failed.into(), why: status.message().to_owned(), ..begun };
+        }
+        drive(&Running { direct: self, report }, begun, READ).await
+    }
+
+    /// Uploads the file that a step needs.
+    async fn upload(&self, step: &Step) -> Result<(), Status> {
+        let Files { modules, page } = &self.files;
+        let digest = match &step.change {
+            Change::Activate(ActivateModule { digest, .. }) | Change::RollOut(StartRollout { digest, .. }) => digest,
+            Change::Template(template) => &template.module,
+            Change::Publish(_) if !page.is_empty() => {
+                let messages = parts(page, |data| PagePart { data });
+                return call!(self.api, LONG, ProjectsClient.upload_page(messages)).map(drop);
+            }
+            _ => return Ok(()),
+        };
+        let Some(module) = modules.get(digest) else { return Ok(()) };
+        let messages = parts(module, |data| UploadModule { machine: step.target.clone(), data });
+        call!(self.api, LONG, ModulesClient.upload(messages)).map(drop)
+    }
+}
+
+struct Running<'d> {
+    direct: &'d Direct,
+    report: &'d (dyn Fn(&RevisionProgress) + Sync),
+}
+
+impl Driver for Running<'_> {
+    fn api(&self) -> &Api {
+        &self.direct.api
+    }
+
+    async fn plan(&self) -> Result<(Observed, Plan), Status> {
+        let Direct { api, project, revision, history, values, .. } = self.direct;
+        let observed = api.observe(project, &machines_of(revision)).await?;
+        let planned = plan(revision, history, &observed, values);
+        Ok((observed, planned))
+    }
+
+    async fn make(&self, mut step: Step, observed: &Observed) -> Result<Option<Rollout>, Status> {
+        let api = self.api();
+        if let Some(from_digest) = way_back(api, &step, observed).await? {
+            if Selector(&step.target).is_prefix() {
+                let asked = RevertMachines { machines: step.target, from_digest, discard_since_activation: false };
+                return call!(api, CHANGE, RolloutsClient.revert(asked)).map(Some);
+            }
+            let asked = RollbackModule { machine: step.target, from_digest, discard_since_activation: false };
+            return call!(api, LONG, ModulesClient.rollback(asked)).map(|_| None);
+        }
+        self.direct.upload(&step).await?;
+        match &mut step.change {
+            Change::Activate(activation) => (activation.returns, activation.expected_index) = (false, None),
+            Change::RollOut(start) => start.returns = false,
+            _ => {}
+        }
+        api.make(&step.target, step.change).await
+    }
+
+    async fn await_rollout(&self, _: u64) {
+        tokio::time::sleep(PAUSE).await;
+    }
+
+    fn report(&self, progress: &RevisionProgress) {
+        (self.report)(progress);
+    }
+}
+
+/// The module from which a step's machines roll back, if that gives all of them the one to which it returns. `None` if a plain
+/// activation does. Fails with FAILED_PRECONDITION if neither does.
+async fn way_back(api: &Api, step: &Step, observed: &Observed) -> Result<Option<String>, Status> {
+    let (Change::Activate(ActivateModule { digest, returns: true, .. })
+    | Change::RollOut(StartRollout { digest, returns: true, .. })) = &step.change
+    else {
+        return Ok(None);
+    };
+    let (mut behind, mut earlier, mut is_exact) = (Vec::new(), None, true);
+    for (name, machine) in &observed.machines {
+        let Some(active) = machine.module.as_ref().filter(|_| Selector(&step.target).covers(name)) else { continue };
+        let listed = call!(api, READ, ModulesClient.list(ListModules { machine: name.clone() }))?;
+        earlier = earlier.or(listed.modules.into_iter().find(|one| one.digest == *digest));
+        if active.digest != *digest {
+            is_exact &= listed.rollback_digest == *digest;
+            behind.push((active, machine.downgrades));
+        }
+    }
+    let from: BTreeSet<&String> = behind.iter().map(|(active, _)| &active.digest).collect();
+    if let Some(earlier) = &earlier {
+        behind.retain(|(active, _)| active.name == earlier.name && active.schema > earlier.schema);
+        if behind.iter().any(|(_, downgrades)| !downgrades) {
+            return Err(Status::failed_precondition(has_migrated(&step.target)));
+        }
+    }
+    if is_exact && from.len() == 1 {
+        return Ok(from.into_iter().next().cloned());
+    }
+    if behind.is_empty() {
+        return Ok(None);
+    }
+    Err(Status::failed_precondition(format!(
+        "{} has had other modules since, or has new machines, so it can return only when all hosts of the cluster run this \
+         version: finish the upgrade first, or use `telegraft module rollback --machine '{0}'`",
+        step.target
+    )))
+}

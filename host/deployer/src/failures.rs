@@ -1,0 +1,61 @@
+//! What the failure of a call means for a deployment.
+
+use tonic::{Code, Status};
+use tonic_types::StatusExt as _;
+
+/// The reason that a host has given (docs/clients/errors.md); empty if the transport has failed.
+pub(crate) fn reason(status: &Status) -> String {
+    status.get_details_error_info().map(|info| info.reason).unwrap_or_default()
+}
+
+/// Whether a machine has halted on the host that was asked.
+pub(crate) fn is_halted(status: &Status) -> bool {
+    reason(status) == "HALTED"
+}
+
+/// Whether the same call may succeed later. A module may give its rejection any code.
+pub(crate) fn passes(status: &Status) -> bool {
+    let is_late = matches!(status.code(), Code::Unavailable | Code::DeadlineExceeded | Code::Cancelled);
+    match &*reason(status) {
+        "REJECTED" => false,
+        "OVERLOADED" | "READ_FAILED" | "STOPPING" => true,
+        "" => is_late || matches!(status.code(), Code::Unknown | Code::Internal),
+        _ => is_late,
+    }
+}
+
+/// Whether the cluster has changed since the plan was made, perhaps by an earlier attempt of the same step.
+pub(crate) fn is_outdated(status: &Status) -> bool {
+    let cause = status.get_details_error_info().and_then(|mut info| info.metadata.remove("cause"));
+    match cause.as_deref() {
+        Some("ACTIVATED_MEANWHILE") => true,
+        Some("MIGRATION_FAILED") => false,
+        _ => matches!(status.code(), Code::AlreadyExists | Code::NotFound),
+    }
+}
+
+/// The same failure, with the name of its machine.
+pub(crate) fn about(machine: &str, status: &Status) -> Status {
+    Status::with_details(status.code(), format!("{machine}: {}", status.message()), status.details().to_vec().into())
+}
+
+#[cfg(test)]
+mod tests {
+    use tonic_types::ErrorDetails;
+
+    use super::*;
+
+    #[test]
+    fn a_failed_migration_is_final_whichever_code_its_module_has_chosen() {
+        let verdict = |code, reason: &str, cause: &str| {
+            let details = ErrorDetails::with_error_info(reason, "telegraft", [("cause".to_owned(), cause.to_owned())]);
+            let status = about("m", &Status::with_error_details(code, "why", details));
+            (passes(&status), is_outdated(&status))
+        };
+        for code in [Code::Unavailable, Code::NotFound, Code::Aborted] {
+            assert_eq!(verdict(code, "REJECTED", "MIGRATION_FAILED"), (false, false));
+        }
+        assert_eq!(verdict(Code::Aborted, "REJECTED", "ACTIVATED_MEANWHILE"), (false, true));
+        assert_eq!(verdict(Code::ResourceExhausted, "OVERLOADED", ""), (true, false));
+    }
+}

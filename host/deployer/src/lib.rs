@@ -1,0 +1,29 @@
+//! Brings a cluster to a revision of a project. `telegraft-deploy` decides what to do. This crate observes the cluster and makes
+//! the steps, only through the public API: so each step is relayed, checked and audited like an operator's call.
+//!
+//! Hosts run it with their own services. The command line runs it only for a cluster that has no revisions yet.
+//!
+//! | file | owns |
+//! |---|---|
+//! | `api` | the calls and their time limits |
+//! | `failures` | which failures pass |
+//! | `observe` | the current state of a cluster |
+//! | `trials` | dry runs |
+//! | `steps` | how each change is made |
+//! | `course` | the loop of plans and steps, and when it gives up |
+//! | `direct` | deployments to a cluster below feature level 12 |
+
+#![forbid(unsafe_code)]
+#![warn(missing_docs)]
+
+mod api;
+mod course;
+mod direct;
+mod failures;
+mod observe;
+mod steps;
+mod trials;
+
+pub use api::{Answer, Api};
+pub use course::{Driver, drive};
+pub use direct::{Direct, Files};

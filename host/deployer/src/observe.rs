@@ -1,0 +1,120 @@
+//! Reads what a plan depends on. Owns that it has every change which was acknowledged before: an empty plan is a promise.
+
+use futures::{StreamExt as _, stream};
+use telegraft_deploy::{Machine, Observed};
+use telegraft_proto::{
+    Selector,
+    v1::{
+        AccessEntry, DescribeModule, GetDefaultLimits, GetLimits, GetPrefixSettings, GetSettings, Limits,
+        ListAccessEntries, ListDestinations, ListHosts, ListMachines, ListProjects, ListRollouts, ListSecrets,
+        ListTemplates, ListWebhooks, MachineInfo, MachineList, ModuleDescription, Project, Setting,
+        access_client::AccessClient, access_entry::Kind, cluster_client::ClusterClient,
+        destinations_client::DestinationsClient, machines_client::MachinesClient, modules_client::ModulesClient,
+        projects_client::ProjectsClient, rollouts_client::RolloutsClient, secrets_client::SecretsClient,
+        settings_client::SettingsClient, templates_client::TemplatesClient, webhooks_client::WebhooksClient,
+    },
+};
+use tonic::{Code, Status};
+
+use crate::{
+    api::{AT_ONCE, Api, READ, call},
+    failures::{about, is_halted, reason},
+};
+
+/// Number of machines on a page of their list.
+const PAGE: u32 = 1_000;
+
+impl Api {
+    /// Observes the cluster for a project with these names and prefixes. Only a host can add the hashes.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the directory or one of the machines does not answer.
+    pub async fn observe(&self, project: &str, selectors: &[String]) -> Result<Observed, Status> {
+        // This brings the host's directory up to date, from which it answers some of the other lists without asking.
+        let MachineList { mut machines, feature_level: level, .. } = self.machines("").await?;
+        let mut observed =
+            Observed { project: project.to_owned(), level, machine_count: machines.len(), ..self.records().await? };
+        machines.retain(|machine| selectors.iter().any(|own| Selector(own).covers(&machine.name)));
+        let mut described = stream::iter(machines).map(|machine| self.describe(machine)).buffered(AT_ONCE).boxed();
+        while let Some(machine) = described.next().await {
+            observed.machines.extend(machine?);
+        }
+        for name in selectors {
+            if Selector(name).is_prefix() {
+                let listed =
+                    call!(self, READ, SettingsClient.get_of_prefix(GetPrefixSettings { machines: name.clone() }))?;
+                observed.settings.insert(name.clone(), listed.settings);
+            } else if observed.machines.contains_key(name) {
+                let (settings, limits) = self.values(name).await.map_err(|status| about(name, &status))?;
+                observed.settings.insert(name.clone(), settings);
+                observed.limits.insert(name.clone(), limits);
+            }
+        }
+        Ok(observed)
+    }
+
+    async fn records(&self) -> Result<Observed, Status> {
+        let hosts = call!(self, READ, ClusterClient.hosts(ListHosts {}))?.hosts;
+        Ok(Observed {
+            hosts: hosts.iter().filter(|host| host.replicas > 0).count(),
+            default_limits: call!(self, READ, MachinesClient.default_limits(GetDefaultLimits {}))?
+                .limits
+                .unwrap_or_default(),
+            projects: self.projects().await?,
+            templates: call!(self, READ, TemplatesClient.list(ListTemplates {}))?.templates,
+            access: [self.access(Kind::Role).await?, self.access(Kind::Machine).await?].concat(),
+            destinations: call!(self, READ, DestinationsClient.list(ListDestinations::default()))?.destinations,
+            secrets: call!(self, READ, SecretsClient.list(ListSecrets::default()))?.secrets,
+            webhooks: call!(self, READ, WebhooksClient.list(ListWebhooks::default()))?.webhooks,
+            rollouts: call!(self, READ, RolloutsClient.list(ListRollouts {}))?.rollouts,
+            ..Observed::default()
+        })
+    }
+
+    pub(crate) async fn projects(&self) -> Result<Vec<Project>, Status> {
+        Ok(call!(self, READ, ProjectsClient.list(ListProjects {}))?.projects)
+    }
+
+    pub(crate) async fn access(&self, kind: Kind) -> Result<Vec<AccessEntry>, Status> {
+        Ok(call!(self, READ, AccessClient.list(ListAccessEntries { kind: kind.into() }))?.entries)
+    }
+
+    /// All machines whose names begin with a text.
+    pub(crate) async fn machines(&self, prefix: &str) -> Result<MachineList, Status> {
+        let (mut machines, mut page_token) = (Vec::new(), String::new());
+        loop {
+            let asked = ListMachines { prefix: prefix.to_owned(), limit: PAGE, page_token };
+            let mut page = call!(self, READ, MachinesClient.list(asked))?;
+            machines.append(&mut page.machines);
+            if page.next_page_token.is_empty() {
+                return Ok(MachineList { machines, ..page });
+            }
+            page_token = page.next_page_token;
+        }
+    }
+
+    /// A machine with its name; `None` if it has just been dropped.
+    async fn describe(
+        &self,
+        MachineInfo { name, replicas, .. }: MachineInfo,
+    ) -> Result<Option<(String, Machine)>, Status> {
+        let described = call!(self, READ, ModulesClient.describe(DescribeModule { machine: name.clone() }));
+        let ModuleDescription { module, downgrades, .. } = match described {
+            Ok(described) => described,
+            Err(status) if reason(&status) == "NO_MODULE" => ModuleDescription::default(),
+            Err(status) if status.code() == Code::NotFound => return Ok(None),
+            // Of a halted machine, that call only says that it is behind.
+            Err(status) => {
+                return Err(about(&name, &self.values(&name).await.err().filter(is_halted).unwrap_or(status)));
+            }
+        };
+        Ok(Some((name, Machine { replicas, module, downgrades })))
+    }
+
+    async fn values(&self, machine: &str) -> Result<(Vec<Setting>, Limits), Status> {
+        let settings = call!(self, READ, SettingsClient.get(GetSettings { machine: machine.to_owned() }))?.settings;
+        let limits = call!(self, READ, MachinesClient.limits(GetLimits { machine: machine.to_owned() }))?.limits;
+        Ok((settings, limits.unwrap_or_default()))
+    }
+}

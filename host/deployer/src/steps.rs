@@ -1,0 +1,132 @@
+//! How each change of a plan is made: by one or two of the cluster's own operations.
+
+use std::time::Instant;
+
+use futures::{StreamExt as _, TryStreamExt as _, stream};
+use telegraft_deploy::Change;
+use telegraft_proto::{
+    Selector,
+    v1::{
+        AccessEntry, AwaitSettings, ChangePrefixSettings, ChangeRollout, ChangeSettings, Project, RemoveAccessEntry,
+        RemoveWebhook, Rollout, SetMachineLimits, SetMachineReplicas, SetTemplate, Setting, StartRollout,
+        access_client::AccessClient, access_entry::Kind, change_rollout, destinations_client::DestinationsClient,
+        machines_client::MachinesClient, modules_client::ModulesClient, projects_client::ProjectsClient,
+        rollouts_client::RolloutsClient, secrets_client::SecretsClient, settings_client::SettingsClient,
+        templates_client::TemplatesClient, webhooks_client::WebhooksClient,
+    },
+};
+use tonic::{Code, Status};
+
+use crate::{
+    api::{AT_ONCE, Api, CHANGE, LONG, PAUSE, call},
+    failures::about,
+};
+
+impl Api {
+    /// Makes a change. Returns the rollout that completes it, if there is one.
+    ///
+    /// # Errors
+    ///
+    /// Returns the cluster's refusal.
+    pub async fn make(&self, target: &str, change: Change) -> Result<Option<Rollout>, Status> {
+        match change {
+            Change::Role(role) => _ = call!(self, CHANGE, AccessClient.set(role))?,
+            Change::Grants(added, removed) => self.grant(target, added, &removed).await?,
+            Change::Secret(secret) => _ = call!(self, CHANGE, SecretsClient.set(secret))?,
+            Change::SecretDestinations(..) => {
+                return Err(Status::failed_precondition(
+                    "only a host can keep a secret's value: run `telegraft secret set`",
+                ));
+            }
+            Change::Allow(destination) => _ = call!(self, CHANGE, DestinationsClient.allow(destination))?,
+            Change::Disallow(destination) => _ = call!(self, CHANGE, DestinationsClient.remove(destination))?,
+            Change::Settings(set, unset) => self.change_settings(target.to_owned(), set, unset).await?,
+            Change::Limits(limits) => {
+                let asked = SetMachineLimits { machine: target.to_owned(), limits: Some(limits) };
+                call!(self, CHANGE, MachinesClient.set_limits(asked))?;
+            }
+            Change::Template(template) => {
+                let changed = call!(self, LONG, TemplatesClient.set(template))?;
+                self.until_all_have(changed.machines, changed.version).await?;
+            }
+            Change::Create(machine) => _ = call!(self, CHANGE, MachinesClient.create(machine))?,
+            Change::Replicas(replicas) => self.resize(target, replicas).await?,
+            Change::Activate(activation) => _ = call!(self, LONG, ModulesClient.activate(activation))?,
+            Change::RollOut(start) => return self.roll_out(start).await,
+            Change::CancelRollout(number) => {
+                let asked =
+                    ChangeRollout { number, change: change_rollout::Change::Cancel.into(), ..ChangeRollout::default() };
+                call!(self, CHANGE, RolloutsClient.change(asked))?;
+            }
+            Change::Webhook(webhook) => _ = call!(self, CHANGE, WebhooksClient.create(webhook))?,
+            Change::RemoveWebhook(name) => _ = call!(self, CHANGE, WebhooksClient.remove(RemoveWebhook { name }))?,
+            Change::Publish(record) => self.set_record(*record).await?,
+        }
+        Ok(None)
+    }
+
+    pub(crate) async fn set_record(&self, record: Project) -> Result<(), Status> {
+        call!(self, CHANGE, ProjectsClient.set(record)).map(drop)
+    }
+
+    async fn grant(&self, machines: &str, added: Vec<String>, removed: &[String]) -> Result<(), Status> {
+        let (kind, name) = (Kind::Machine.into(), machines.to_owned());
+        let found = self.access(Kind::Machine).await?.into_iter().find(|entry| entry.name == name);
+        let mut grants = found.unwrap_or_default().grants;
+        grants.retain(|grant| !removed.contains(grant) && !added.contains(grant));
+        grants.extend(added);
+        if grants.is_empty() {
+            return call!(self, CHANGE, AccessClient.remove(RemoveAccessEntry { kind, name })).map(drop);
+        }
+        call!(self, CHANGE, AccessClient.set(AccessEntry { kind, name, grants, ..AccessEntry::default() })).map(drop)
+    }
+
+    async fn change_settings(&self, machines: String, set: Vec<Setting>, unset: Vec<String>) -> Result<(), Status> {
+        if !Selector(&machines).is_prefix() {
+            return call!(self, CHANGE, SettingsClient.change(ChangeSettings { machine: machines, set, unset }))
+                .map(drop);
+        }
+        let changed =
+            call!(self, CHANGE, SettingsClient.change_of_prefix(ChangePrefixSettings { machines, set, unset }))?;
+        self.until_all_have(changed.machines, changed.version).await
+    }
+
+    /// Waits until machines have a change of their prefix.
+    async fn until_all_have(&self, names: Vec<String>, version: u64) -> Result<(), Status> {
+        let waits = stream::iter(names).map(|name| self.until_it_has(name, version)).buffered(AT_ONCE).boxed();
+        waits.try_collect().await
+    }
+
+    async fn until_it_has(&self, machine: String, version: u64) -> Result<(), Status> {
+        match call!(self, CHANGE, SettingsClient.wait(AwaitSettings { machine: machine.clone(), version })) {
+            Err(status) if status.code() != Code::NotFound => Err(about(&machine, &status)),
+            _ => Ok(()),
+        }
+    }
+
+    /// Sets the number of replicas, and waits for them. The cluster completes a move that takes too long for that.
+    async fn resize(&self, machines: &str, replicas: u32) -> Result<(), Status> {
+        let (begun, mut asked) = (Instant::now(), SetMachineReplicas { machines: machines.to_owned(), replicas });
+        while call!(self, CHANGE, MachinesClient.set_replicas(asked.clone()))?.moving > 0 && begun.elapsed() < LONG {
+            // Asking for the number again would undo a later change.
+            asked.replicas = 0;
+            tokio::time::sleep(PAUSE).await;
+        }
+        Ok(())
+    }
+
+    /// A rollout changes the template too, when the module has passed the first machines.
+    async fn roll_out(&self, start: StartRollout) -> Result<Option<Rollout>, Status> {
+        if self.machines(Selector(&start.machines).stem()).await?.machines.is_empty() {
+            let template = SetTemplate {
+                machines: start.machines.clone(),
+                module: start.digest.clone(),
+                ..SetTemplate::default()
+            };
+            if call!(self, LONG, TemplatesClient.set(template))?.machines.is_empty() {
+                return Ok(None);
+            }
+        }
+        call!(self, LONG, RolloutsClient.start(start)).map(Some)
+    }
+}

@@ -1,0 +1,134 @@
+//! Finds what would refuse a step of a plan, before the first one is made. The directory's own rules decide about names and room:
+//! the steps are tried on a copy of its state.
+
+use prost::Message as _;
+use telegraft_deploy::{Change, Plan, Step};
+use telegraft_directory::{DIRECTORY_GROUP, State};
+use telegraft_ports::cut;
+use telegraft_proto::{
+    Selector,
+    internal::{
+        AccessKind, AccessRecord, ChangeRules, ChangeTemplate, CreateMachine, DropWebhook, Rule, RuleKind,
+        WebhookRecord, directory_command::Body,
+    },
+    v1::{AccessEntry, DeployProject, Destination, HiddenValue, NewSecret, NewWebhook, Setting, hidden_value::Kind},
+};
+use telegraft_server_base::refusal::Refusal;
+use telegraft_server_outside::{destinations, forms, keys::Keys, redaction::check_secret};
+
+use crate::hidden::rebinding;
+
+/// Maximum size of the request for a webhook that the API takes, in bytes.
+const REQUEST_BYTES_MAX: usize = 16 << 10;
+/// Maximum length of a name that an obstacle repeats, in bytes.
+const NAME_BYTES_SHOWN_MAX: usize = 128;
+
+/// Brings the destinations and URLs of a request into the forms that the cluster lists. Otherwise no plan would ever be empty.
+/// Fails with an obstacle.
+pub fn normalize(asked: &mut DeployProject) -> Result<(), String> {
+    let about =
+        |what: &str, name: &str, why: Refusal| format!("{what} {}: {}", cut(name, NAME_BYTES_SHOWN_MAX), why.told());
+    for entry in asked.manifest.iter_mut().flat_map(|manifest| &mut manifest.machines) {
+        for one in &mut entry.destinations {
+            one.pattern = destinations::normal(&one.pattern)?;
+            one.networks = forms::networks(&one.networks).map_err(|why| about("the destination", &one.pattern, why))?;
+        }
+        for one in &mut entry.secrets {
+            one.destinations =
+                forms::secret_destinations(&one.destinations).map_err(|why| about("the secret", &one.name, why))?;
+        }
+        for one in &mut entry.webhooks {
+            one.url = forms::webhook_urls(&one.url).map_err(|why| about("the webhook", &one.name, why))?.0;
+        }
+    }
+    for one in asked.values.iter_mut().filter(|one| one.kind() == Kind::WebhookUrl) {
+        let (whole, shown) = forms::webhook_urls(&one.value).map_err(|why| about("the webhook", &one.name, why))?;
+        let mut wanted =
+            asked.manifest.iter().flat_map(|manifest| &manifest.machines).flat_map(|entry| &entry.webhooks);
+        if wanted.any(|webhook| webhook.name == one.name && webhook.url != shown) {
+            return Err(about(
+                "the webhook",
+                &one.name,
+                Refusal::bad_call("its whole URL leads elsewhere than its `url`"),
+            ));
+        }
+        one.value = whole;
+    }
+    Ok(())
+}
+
+/// Adds an obstacle for each step that the directory would refuse. `given` are the hidden values of the request.
+pub fn rehearse(plan: &mut Plan, mut state: State, keys: &Keys, given: &[HiddenValue]) {
+    plan.obstacles.extend(state.conflict_of(&plan.record).filter(|why| !plan.obstacles.contains(why)));
+    for step @ Step { target, text, change, .. } in &plan.steps {
+        let tried = command(step, (&state, keys), given)
+            .and_then(|body| body.map_or(Ok(()), |body| state.try_command(body).map_err(Refusal::rejected)));
+        let Err(why) = tried.map_err(|refusal| refusal.told()) else { continue };
+        plan.obstacles.push(match change {
+            Change::Secret(NewSecret { name, .. }) | Change::SecretDestinations(name, _) => {
+                format!("the secret {name} of {target}: {why}")
+            }
+            _ => format!("{target}: cannot {text}: {why}"),
+        });
+    }
+}
+
+/// The directory's command for a step, as far as it decides about a refusal.
+fn command(step: &Step, (state, keys): (&State, &Keys), given: &[HiddenValue]) -> Result<Option<Body>, Refusal> {
+    let rules = |kind: RuleKind, put, remove| {
+        Body::ChangeRules(ChangeRules { kind: kind.into(), machines: step.target.clone(), put, remove, replaces: None })
+    };
+    let machines = step.target.clone();
+    Ok(Some(match step.change.clone() {
+        Change::Role(AccessEntry { name, permissions, .. }) => Body::PutAccess(AccessRecord {
+            kind: AccessKind::Role.into(),
+            name,
+            permissions,
+            ..AccessRecord::default()
+        }),
+        Change::Grants(grants, _) if !grants.is_empty() => Body::PutAccess(AccessRecord {
+            kind: AccessKind::Machine.into(),
+            name: machines,
+            grants,
+            ..AccessRecord::default()
+        }),
+        Change::Secret(NewSecret { name, value, destinations, .. }) => {
+            check_secret(&value).map_err(Refusal::bad_call)?;
+            let rule = keys.seal(Rule { machines, name, destinations, ..Rule::default() }, &value)?;
+            rules(RuleKind::Secret, vec![rule], Vec::new())
+        }
+        Change::SecretDestinations(name, to) => {
+            Body::ChangeRules(rebinding((state, keys), (&machines, &name), to, given)?)
+        }
+        Change::Allow(Destination { pattern: name, networks, .. }) => {
+            rules(RuleKind::Destination, vec![Rule { machines, name, networks, ..Rule::default() }], Vec::new())
+        }
+        Change::Settings(set, unset) if Selector(&machines).is_prefix() => {
+            let put = set.into_iter().map(|Setting { name, value, .. }| Rule { name, value, ..Rule::default() });
+            rules(RuleKind::Setting, put.collect(), unset)
+        }
+        Change::Template(set) => Body::ChangeTemplate(ChangeTemplate {
+            machines,
+            quota: set.quota,
+            replicas: set.replicas,
+            ..ChangeTemplate::default()
+        }),
+        // A first write may have created it since the plan was made.
+        Change::Create(new) if state.machine(&new.name).is_none() => {
+            Body::CreateMachine(CreateMachine { name: new.name, replicas: new.replicas, ..CreateMachine::default() })
+        }
+        Change::Webhook(new) if new.encoded_len() > REQUEST_BYTES_MAX => {
+            return Err(Refusal::bad_call(format!(
+                "its URL and its topics have at most {} KiB",
+                REQUEST_BYTES_MAX >> 10
+            )));
+        }
+        Change::Webhook(NewWebhook { name, secret, .. }) => {
+            let (group, machines) =
+                state.machine(&step.target).map_or((DIRECTORY_GROUP, machines), |own| (own.group, String::new()));
+            Body::CreateWebhook(WebhookRecord { name, secret, group, machines, ..WebhookRecord::default() })
+        }
+        Change::RemoveWebhook(name) => Body::DropWebhook(DropWebhook { name }),
+        _ => return Ok(None),
+    }))
+}

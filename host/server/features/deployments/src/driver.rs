@@ -1,0 +1,204 @@
+//! Drives the running revisions while this host leads the directory. Owns in whose name the steps are made, and how their
+//! progress reaches the directory.
+
+use std::{
+    collections::BTreeSet,
+    convert::Infallible,
+    time::{Duration, Instant},
+};
+
+use futures::{FutureExt as _, StreamExt as _, stream::FuturesUnordered};
+use prost::Message as _;
+use telegraft_deploy::{Change, Observed, Plan, Step, plan};
+use telegraft_deployer::{Api, Driver, drive};
+use telegraft_directory::State;
+use telegraft_ports::cut;
+use telegraft_proto::{
+    internal::{ReportRevision, RevisionFence, RevisionRun, Rule, directory_command::Body, rollout_record},
+    v1::{HiddenValue, Revision, RevisionProgress, Rollout},
+};
+use telegraft_server_access::who::Who;
+use telegraft_server_base::refusal::Refusal;
+use telegraft_server_cluster::{machines::Machines, requester::Requester};
+use tokio::{sync::watch, task::block_in_place, time::sleep};
+use tonic::Status;
+
+use crate::{
+    hidden::{Hasher, rebinding, unseal},
+    own_api::Deployments,
+};
+
+/// Pause before a report of progress, and before one is repeated. Most steps take less, and so need no entry for it.
+const REPORT_PAUSE: Duration = Duration::from_millis(100);
+/// Maximum length of the reason in a report, in bytes. The directory keeps no more.
+const WHY_BYTES_MAX: usize = 8 << 10;
+
+/// Sleeps while it has no revision to drive.
+pub async fn drive_revisions(deployments: &Deployments, machines: &Machines) {
+    let mut states = machines.shared().host.directory.subscribe();
+    let mut leadership = machines.directory().group.watch_leadership();
+    let (mut driven, mut drivers) = (BTreeSet::new(), FuturesUnordered::new());
+    loop {
+        let state = states.borrow_and_update().clone();
+        if machines.directory().group.leads() {
+            for record in state.running_revisions() {
+                let id = (record.project.clone(), record.number);
+                if driven.insert(id.clone()) {
+                    drivers.push(deploy(deployments, machines, id).boxed());
+                }
+            }
+        } else {
+            drivers.clear();
+            driven.clear();
+        }
+        drop(state);
+        tokio::select! {
+            biased;
+            changed = leadership.changed() => if changed.is_err() { return },
+            Some(ended) = drivers.next() => driven.retain(|id| *id != ended),
+            changed = states.changed() => if changed.is_err() { return },
+        }
+    }
+}
+
+/// Works until the revision with this project and number has ended, and returns these.
+async fn deploy(deployments: &Deployments, machines: &Machines, (project, number): (String, u64)) -> (String, u64) {
+    let mut states = machines.shared().host.directory.subscribe();
+    let work = async {
+        match Run::begin(deployments, machines, &project, number).await {
+            Some(run) => match run.finish().await {},
+            None => sleep(REPORT_PAUSE).await,
+        }
+    };
+    let ended = async { states.wait_for(|state| !state.is_running(&project, number)).await.is_ok() };
+    tokio::select! {
+        biased;
+        _ = ended => {}
+        () = work => {}
+    }
+    (project, number)
+}
+
+/// One revision, on the directory's leader.
+struct Run<'a> {
+    deployments: &'a Deployments,
+    project: &'a str,
+    revision: Revision,
+    history: Vec<Revision>,
+    sealed: Vec<Rule>,
+    /// Both act for the author.
+    by: Requester<'a>,
+    api: Api,
+    progress: watch::Sender<RevisionProgress>,
+}
+
+impl<'a> Run<'a> {
+    async fn begin(
+        deployments: &'a Deployments,
+        machines: &'a Machines,
+        project: &'a str,
+        number: u64,
+    ) -> Option<Self> {
+        let (host, directory) = (&*machines.shared().host, &machines.directory().writes);
+        // A new leader may not have applied the last reports of the one before.
+        let state = machines.current_directory(directory.deadline(None)).await.ok()?;
+        let record = state.running_revisions().find(|one| one.project == project && one.number == number)?;
+        let RevisionRun { actor, sealed } = record.run.clone()?;
+        let who = Who::of_revision(actor, RevisionFence { project: project.to_owned(), number });
+        Some(Self {
+            deployments,
+            project,
+            revision: state.revision(project, number)?,
+            history: state.revisions(project),
+            sealed,
+            api: deployments.api(who.clone()).ok()?,
+            by: Requester { who, timeout: None, host, directory },
+            progress: watch::Sender::default(),
+        })
+    }
+
+    /// Deploys the revision, and reports its end until this is dropped.
+    async fn finish(&self) -> Infallible {
+        let (project, number) = (self.project, self.revision.number);
+        tracing::info!(project, number, "this host drives a revision");
+        let (changes, begun) = (self.progress.subscribe(), self.revision.progress.clone().unwrap_or_default());
+        // One call may take that long, as when it waits for a migration.
+        let patience = self.by.host.settings.requests.timeout_max.saturating_mul(2);
+        let end = tokio::select! {
+            biased;
+            end = drive(self, begun, patience) => end,
+            never = self.keep_reporting(changes) => match never {},
+        };
+        tracing::info!(project, number, state = end.state().as_str_name(), "a revision has ended");
+        loop {
+            self.write(end.clone()).await;
+            sleep(REPORT_PAUSE).await;
+        }
+    }
+
+    async fn keep_reporting(&self, mut changes: watch::Receiver<RevisionProgress>) -> Infallible {
+        loop {
+            // The sender is a part of `self`.
+            let _ = changes.changed().await;
+            sleep(REPORT_PAUSE).await;
+            let progress = changes.borrow_and_update().clone();
+            if !self.write(progress).await {
+                changes.mark_changed();
+            }
+        }
+    }
+
+    /// Returns whether the directory has taken the progress.
+    async fn write(&self, progress: RevisionProgress) -> bool {
+        let progress = RevisionProgress {
+            changed_us: self.by.host.clock.now_us(),
+            why: cut(&progress.why, WHY_BYTES_MAX).to_owned(),
+            ..progress
+        };
+        let (project, number, progress) =
+            (self.project.to_owned(), self.revision.number, progress.encode_to_vec().into());
+        self.by.change_directory(Body::ReportRevision(ReportRevision { project, number, progress })).await.is_ok()
+    }
+
+    async fn values(&self) -> Result<Vec<HiddenValue>, Refusal> {
+        let mut keys = self.deployments.keys.current();
+        if self.sealed.iter().any(|rule| unseal(&keys, rule).is_err()) {
+            keys = self.deployments.keys.fresh().await?;
+        }
+        self.sealed.iter().map(|rule| unseal(&keys, rule)).collect()
+    }
+}
+
+impl Driver for Run<'_> {
+    fn api(&self) -> &Api {
+        &self.api
+    }
+
+    async fn plan(&self) -> Result<(Observed, Plan), Status> {
+        let values = self.values().await?;
+        let hasher = Hasher::new(self.deployments.keys.current(), self.project, Some(&self.revision));
+        let observed = hasher.observe(&self.api, self.by.host, &self.revision).await?;
+        let planned = block_in_place(|| plan(&self.revision, &self.history, &observed, &values));
+        Ok((observed, planned))
+    }
+
+    async fn make(&self, Step { target, change, .. }: Step, _: &Observed) -> Result<Option<Rollout>, Status> {
+        let Change::SecretDestinations(name, destinations) = change else {
+            return self.api.make(&target, change).await;
+        };
+        let (given, state, keys) =
+            (self.values().await?, self.by.host.directory.current(), self.deployments.keys.current());
+        self.by.change_rules(rebinding((&state, &keys), (&target, &name), destinations, &given)?).await?;
+        Ok(None)
+    }
+
+    async fn await_rollout(&self, number: u64) {
+        let is_over =
+            |state: &State| state.rollouts.get(&number).is_none_or(|one| one.state() != rollout_record::State::Running);
+        self.by.host.directory.until(Instant::now() + self.by.host.settings.requests.timeout_max, is_over).await;
+    }
+
+    fn report(&self, progress: &RevisionProgress) {
+        self.progress.send_if_modified(|known| std::mem::replace(known, progress.clone()) != *progress);
+    }
+}

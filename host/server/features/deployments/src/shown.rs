@@ -1,0 +1,99 @@
+//! What operators see of revisions: their list, what has drifted, and a host's warnings.
+
+use std::time::{Duration, Instant};
+
+use telegraft_deploy::{differences, rollback_target};
+use telegraft_directory::{REVISIONS_LEVEL, State};
+use telegraft_ports::cut;
+use telegraft_proto::{
+    internal::RuleKind,
+    v1::{DeployPlan, ListRevisions, Revision, RevisionList, revision_progress::State as Standing},
+};
+use telegraft_server_access::who::Who;
+use telegraft_server_base::refusal::{Cause, Refusal};
+use telegraft_server_cluster::{machines::Machines, requester::Requester};
+use tokio::task::block_in_place;
+
+use crate::{
+    hidden::{Hasher, for_reply},
+    own_api::Deployments,
+};
+
+/// How long a list waits for other progress than its caller knows.
+const WAIT_MAX: Duration = Duration::from_secs(3);
+/// Maximum length of a name that a refusal repeats, in bytes.
+const NAME_BYTES_SHOWN_MAX: usize = 128;
+
+/// Lists the revisions of a project.
+pub async fn list(machines: &Machines, by: &Requester<'_>, asked: ListRevisions) -> Result<RevisionList, Refusal> {
+    let (ListRevisions { project, number, known, since }, deadline) = (asked, by.deadline());
+    by.check_level(REVISIONS_LEVEL, "revisions").await?;
+    machines.current_directory(deadline).await?;
+    let has_news = |state: &State| {
+        !state.is_running(&project, number) || state.revision(&project, number).is_none_or(|one| one.progress != known)
+    };
+    let wait = WAIT_MAX.min(deadline.saturating_duration_since(Instant::now()) / 2);
+    by.host.directory.until(Instant::now() + wait, has_news).await;
+    let _turn = by.host.ports.bounds.begin_inspection().await?;
+    block_in_place(|| listed(&by.host.directory.current(), &project, number, since))
+}
+
+fn listed(state: &State, project: &str, number: u64, since: u64) -> Result<RevisionList, Refusal> {
+    let all = state.revisions(project);
+    let base = all.iter().find(|one| one.number == since);
+    if since != 0 && base.is_none() {
+        return Err(missing(&format!("revision {since}"), project));
+    }
+    let shown = |revision: &Revision| {
+        let before = base.or_else(|| all.iter().find(|one| one.number < revision.number));
+        let [was, is] =
+            [before, Some(revision)].map(|one| one.and_then(|one| one.manifest.clone()).unwrap_or_default());
+        // What came before the oldest one that is kept is unknown.
+        let differences = if before.is_some() || revision.number == 1 { differences(&was, &is) } else { Vec::new() };
+        for_reply(Revision { differences, ..revision.clone() })
+    };
+    Ok(RevisionList {
+        revisions: all.iter().filter(|one| number == 0 || one.number == number).map(shown).collect(),
+        served: state.project(project).map_or(0, |record| record.revision),
+        rollback_to: rollback_target(&all),
+    })
+}
+
+fn missing(what: &str, project: &str) -> Refusal {
+    Refusal::new(Cause::NoSuchTarget, format!("the cluster has no {what} of {}", cut(project, NAME_BYTES_SHOWN_MAX)))
+}
+
+/// Compares the newest revision of a project with the cluster.
+pub async fn drift(
+    deployments: &Deployments,
+    machines: &Machines,
+    by: &Requester<'_>,
+    project: &str,
+) -> Result<DeployPlan, Refusal> {
+    by.check_level(REVISIONS_LEVEL, "revisions").await?;
+    let history = machines.current_directory(by.deadline()).await?.revisions(project);
+    let newest = history.first().ok_or_else(|| missing("revision", project))?;
+    // The caller need not be allowed to list roles and grants: the steps name only those of the project.
+    let (api, hasher) = (deployments.api(Who::Host)?, Hasher::new(deployments.keys.current(), project, Some(newest)));
+    let observed = hasher.observe(&api, by.host, newest).await?;
+    let plan = block_in_place(|| telegraft_deploy::drift(newest, &history, &observed));
+    Ok(DeployPlan { revision: Some(for_reply(newest.clone())), ..plan.shown() })
+}
+
+/// A warning for each project whose newest revision waits or has failed.
+pub(crate) fn warnings(state: &State) -> Vec<String> {
+    let warning = |project: &str| {
+        let number = state.last_revision(project);
+        let progress = state.revision(project, number)?.progress?;
+        let what = match progress.state() {
+            Standing::Running => "waits",
+            Standing::Failed => "has failed",
+            Standing::Done | Standing::Unspecified => return None,
+        };
+        let (done, all, why) = (progress.steps_done, progress.steps, progress.why.lines().next()?);
+        Some(format!(
+            "revision {number} of the project {project} {what} after {done} of {all} steps: {why}. See `telegraft deploy --status`"
+        ))
+    };
+    state.rules_for_operators(RuleKind::Project, None).into_iter().filter_map(|rule| warning(&rule.name)).collect()
+}

@@ -1,0 +1,203 @@
+//! The way from a request to a stored revision. Owns its permissions: the driver is never refused, so the author must have all
+//! that any later plan may need. The API has checked `access` for the whole cluster, and the observations check `inspect`.
+
+use prost::Message as _;
+use telegraft_deploy::{Change, Derived, Observed, Plan, derive, draft, machines_of};
+use telegraft_directory::{Permission, REVISIONS_LEVEL, State};
+use telegraft_ports::Rejection;
+use telegraft_proto::{
+    Selector,
+    internal::{AccessKind, SubmitRevision, directory_command::Body},
+    v1::{DeployPlan, DeployProject, HiddenValue, Project, Revision, SetTemplate, StartRollout},
+};
+use telegraft_server_base::refusal::{Cause, Refusal};
+use telegraft_server_cluster::{activations::cluster, machines::Machines, requester::Requester};
+use telegraft_server_member::{calling::refusals, host::state::HostState};
+use tokio::task::block_in_place;
+
+use crate::{
+    checks,
+    hidden::{Hasher, for_reply, is_of_secret, seal},
+    own_api::Deployments,
+};
+
+/// Maximum size of a request's hidden values, in bytes. They share an entry of 1 MiB with the revision and what it owns.
+const VALUES_BYTES_MAX: usize = 256 << 10;
+
+/// One request for a deployment.
+pub struct Submission<'a> {
+    /// The feature.
+    pub deployments: &'a Deployments,
+    /// The machines that run on this host.
+    pub machines: &'a Machines,
+    /// The author.
+    pub by: Requester<'a>,
+    /// Says why the API would refuse a project's record.
+    pub check_record: fn(&HostState, &Project) -> Result<(), String>,
+    /// Takes what is being checked, for people.
+    pub tell: &'a (dyn Fn(String) + Sync),
+}
+
+impl Submission<'_> {
+    /// Checks the revision that is asked for, and has the directory store it. Returns its plan.
+    pub async fn run(self, mut asked: DeployProject) -> Result<DeployPlan, Refusal> {
+        self.by.check_level(REVISIONS_LEVEL, "revisions").await?;
+        if asked.values.iter().map(HiddenValue::encoded_len).sum::<usize>() > VALUES_BYTES_MAX {
+            let most = VALUES_BYTES_MAX >> 10;
+            return Err(Refusal::bad_call(format!(
+                "a deployment brings at most {most} KiB of secrets: use `telegraft secret set`"
+            )));
+        }
+        if let Err(obstacle) = block_in_place(|| checks::normalize(&mut asked)) {
+            return Ok(stopped_by(obstacle));
+        }
+        loop {
+            let history = self.history(&asked.project).await?;
+            if let Some(same) = history.iter().find(|one| one.id != 0 && one.id == asked.id) {
+                return Ok(DeployPlan { revision: Some(for_reply(same.clone())), ..DeployPlan::default() });
+            }
+            let drafted = block_in_place(|| draft(&asked, &history))
+                .map_err(|refused| Refusal::rejected(Rejection::module(refused.code(), refused.to_string())))?;
+            let checked = Box::pin(self.check(&asked, drafted, &history)).await;
+            // The checks may have seen the steps of another revision. The next round refuses this one, or finds that it is the same.
+            if self.history(&asked.project).await?.first() != history.first() {
+                continue;
+            }
+            return match checked {
+                Err(refusal) if refusal.cause == Cause::Halted => Ok(stopped_by(refusal.told())),
+                checked => self.store(asked, checked?).await,
+            };
+        }
+    }
+
+    async fn history(&self, project: &str) -> Result<Vec<Revision>, Refusal> {
+        Ok(self.machines.current_directory(self.by.deadline()).await?.revisions(project))
+    }
+
+    async fn check(
+        &self,
+        asked: &DeployProject,
+        mut drafted: Revision,
+        history: &[Revision],
+    ) -> Result<Derived, Refusal> {
+        let (host, api) = (self.by.host, self.deployments.api(self.by.who.clone())?);
+        self.permit(&drafted)?;
+        if asked.manifest.is_some() {
+            self.describe_modules(&mut drafted, history).await?;
+        }
+        let has_values = !asked.values.is_empty();
+        let keys = if has_values { self.deployments.keys.fresh().await? } else { self.deployments.keys.current() };
+        let hasher = Hasher::new(keys.clone(), &asked.project, asked.manifest.is_none().then_some(&drafted));
+        (self.tell)("comparing the project with the cluster".to_owned());
+        let observed = hasher.observe(&api, host, &drafted).await?;
+        let mut derived = block_in_place(|| {
+            let mut derived =
+                derive(drafted, history, &observed, &asked.values, &|kind, value| hasher.hash(kind, value.as_bytes()));
+            let plan = &mut derived.plan;
+            checks::rehearse(plan, State::clone(&host.directory.current()), &keys, &asked.values);
+            // The record is largest when it is published.
+            let Project { machines, owned, .. } = plan.claim.clone();
+            plan.obstacles.extend((self.check_record)(host, &Project { machines, owned, ..plan.record.clone() }).err());
+            plan.notes.extend(self.held(&observed).filter(|_| !plan.steps.is_empty()));
+            derived
+        });
+        self.check_prefixes(&derived.plan).await?;
+        api.try_plan(&mut derived.plan, self.tell).await.map_err(|status| refusals::of_status(&status))?;
+        derived.plan.judge(asked.allow_edited_migrations, asked.for_dev);
+        Ok(derived)
+    }
+
+    fn permit(&self, revision: &Revision) -> Result<(), Refusal> {
+        let state = self.by.host.directory.current();
+        for own in machines_of(revision) {
+            self.by.permit(Permission::Modules, &own)?;
+            self.by.permit(Permission::Machines, &own)?;
+            // A rollout that is resumed also changes the machines which it has followed to other names.
+            for open in state.rollouts.values().filter(|one| one.is_open() && Selector(&own).covers(&one.machines)) {
+                state.outside_prefix(open).try_for_each(|one| self.by.permit(Permission::Modules, &one.name))?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Fills in what the modules of a new manifest say of themselves. Refuses one that the author may not use.
+    async fn describe_modules(&self, revision: &mut Revision, history: &[Revision]) -> Result<(), Refusal> {
+        let described = |digest: &str| {
+            let entries = history.iter().flat_map(|one| &one.manifest).flat_map(|manifest| &manifest.machines);
+            entries.flat_map(|entry| &entry.module).find(|one| one.digest == digest && !one.name.is_empty()).cloned()
+        };
+        for entry in &mut revision.manifest.get_or_insert_default().machines {
+            let Some(module) = &mut entry.module else { continue };
+            (module.name, module.version, module.schema) = if let Some(known) = described(&module.digest) {
+                (known.name, known.version, known.schema)
+            } else {
+                let found =
+                    cluster::find(self.machines, self.machines.compiler(), &self.by, (&module.digest, &entry.machines))
+                        .await?;
+                (found.name, found.version, found.schema)
+            };
+        }
+        Ok(())
+    }
+
+    /// Checks the steps for prefixes. These take only a signed module, also if their machines have had it before.
+    async fn check_prefixes(&self, plan: &Plan) -> Result<(), Refusal> {
+        let has_signers = self.by.host.directory.current().access_for_operators(AccessKind::Signer).count() > 0;
+        for step in &plan.steps {
+            match &step.change {
+                Change::RollOut(StartRollout { digest, .. }) | Change::Template(SetTemplate { module: digest, .. })
+                    if has_signers && !digest.is_empty() =>
+                {
+                    cluster::find(self.machines, self.machines.compiler(), &self.by, (digest, &step.target)).await?;
+                }
+                // It may be one for machines that have left the project.
+                Change::CancelRollout(_) => self.by.permit(Permission::Modules, &step.target)?,
+                _ => {}
+            }
+        }
+        Ok(())
+    }
+
+    /// The note about held machines, as far as this host has their replicas. They take a deployment like all others.
+    fn held(&self, observed: &Observed) -> Option<String> {
+        let is_held = |name: &&String| self.machines.running_as(name).is_some_and(|one| one.call_summary().held);
+        let name = observed.machines.keys().find(is_held)?;
+        Some(format!(
+            "{name} is held, and sends no calls and no webhooks until `telegraft machine calls release --machine {name}`"
+        ))
+    }
+
+    async fn store(&self, asked: DeployProject, derived: Derived) -> Result<DeployPlan, Refusal> {
+        let Derived { mut revision, plan, mut values, is_new } = derived;
+        let shown = plan.shown();
+        if !plan.obstacles.is_empty() {
+            return Ok(shown);
+        }
+        if is_new && !asked.dry_run {
+            let now_us = self.by.host.clock.now_us();
+            (revision.author, revision.submitted_us) = (self.by.who.actor().unwrap_or_default().principal, now_us);
+            let progress = revision.progress.get_or_insert_default();
+            (progress.steps, progress.changed_us) = (u32::try_from(plan.steps.len()).unwrap_or(u32::MAX), now_us);
+            for step in &plan.steps {
+                if let Change::SecretDestinations(name, _) = &step.change {
+                    values.extend(asked.values.iter().find(|one| is_of_secret(one, &step.target, name)).cloned());
+                }
+            }
+            let keys = self.deployments.keys.current();
+            let submitted = SubmitRevision {
+                project: asked.project,
+                expected: asked.expected,
+                revision: revision.encode_to_vec().into(),
+                owned: plan.claim.owned,
+                sealed: values.iter().map(|value| seal(&keys, value)).collect::<Result<_, _>>()?,
+            };
+            let (_, reply) = self.by.change_directory(Body::SubmitRevision(submitted)).await?;
+            revision = Revision::decode(reply).map_err(|e| Refusal::undecodable("the directory's", e))?;
+        }
+        Ok(DeployPlan { revision: Some(for_reply(revision)), ..shown })
+    }
+}
+
+fn stopped_by(obstacle: String) -> DeployPlan {
+    DeployPlan { obstacles: vec![obstacle], ..DeployPlan::default() }
+}
