@@ -37,6 +37,9 @@ pub struct Built {
     pub size: u64,
     /// The SHA-256 of the component in hexadecimal, which identifies the module.
     pub digest: String,
+    /// A hash of all that it was built from, the same in any folder and at any time. It recognizes a module whose build is not
+    /// reproducible. Empty for Rust, where the digest does that, and if it is unknown.
+    pub inputs: String,
     /// The interfaces that the component imports.
     pub imports: Vec<String>,
     /// The interfaces that the component exports.
@@ -90,7 +93,7 @@ pub fn check(file: &Path) -> Result<Built, BuildError> {
         return Err(wrong(format!("it does not export {machine}; in Rust, add `telegraft_guest::module!`")));
     }
     let digest = Sha256::digest(&bytes).iter().map(|byte| format!("{byte:02x}")).collect();
-    Ok(Built { file: file.to_owned(), size: bytes.len() as u64, digest, imports, exports })
+    Ok(Built { file: file.to_owned(), size: bytes.len() as u64, digest, inputs: String::new(), imports, exports })
 }
 
 /// The full names of interfaces, and the plain names of other items.

@@ -56,23 +56,21 @@ impl Generated {
         hash.finalize().iter().map(|byte| format!("{byte:02x}")).collect()
     }
 
-    /// A digest of the files in a folder of `.telegraft`.
-    pub(crate) fn digest_of(&self, name: &str) -> Result<String, BuildError> {
-        let (mut waiting, mut lines) = (vec![self.path(name)], Vec::new());
-        while let Some(path) = waiting.pop() {
+    /// A digest of the files in a folder of `.telegraft`, wherever the project is. `counts` gets paths relative to that folder.
+    pub(crate) fn digest_of(&self, name: &str, counts: fn(&Path) -> bool) -> Result<String, BuildError> {
+        let (mut waiting, mut lines) = (vec![PathBuf::new()], Vec::new());
+        while let Some(place) = waiting.pop() {
+            let path = self.path(name).join(&place);
             if path.is_dir() {
                 let entries = fs::read_dir(&path).map_err(BuildError::at(&path))?.flatten();
-                waiting.extend(entries.map(|entry| entry.path()));
+                waiting.extend(entries.map(|entry| place.join(entry.file_name())).filter(|place| counts(place)));
             } else {
-                lines.push(format!(
-                    "{} {}",
-                    path.display(),
-                    Digest::of(&fs::read(&path).map_err(BuildError::at(&path))?)
-                ));
+                let content = fs::read(&path).map_err(BuildError::at(&path))?;
+                lines.push(format!("{} {}", place.display(), Digest::of(&content)));
             }
         }
         lines.sort();
-        Ok(self.digest(&lines.iter().map(String::as_str).collect::<Vec<_>>()))
+        Ok(Digest::of(lines.join("\0").as_bytes()).to_string())
     }
 
     /// Writes a file in `.telegraft`. Creates the file's folder if necessary.
@@ -138,6 +136,20 @@ mod tests {
 
         fs::rename(&project, folder.path().join("two")).unwrap();
         assert!(!Generated::of(&folder.path().join("two")).unwrap().is_made_from("venv", &["a", "b"]));
+    }
+
+    #[test]
+    fn the_digest_of_a_folder_follows_only_the_names_and_contents_of_its_files() {
+        let digest = |file: &str, text: &str| {
+            let project = tempfile::tempdir().unwrap();
+            let made = Generated::of(project.path()).unwrap();
+            made.write(&format!("sources/{file}"), text).unwrap();
+            made.write("sources/bin/tool", &project.path().to_string_lossy()).unwrap();
+            made.digest_of("sources", |place| place != Path::new("bin")).unwrap()
+        };
+        assert_eq!(digest("a/b.py", "one"), digest("a/b.py", "one"));
+        assert_ne!(digest("a/b.py", "one"), digest("a/b.py", "two"));
+        assert_ne!(digest("a/b.py", "one"), digest("c/b.py", "one"));
     }
 
     #[test]

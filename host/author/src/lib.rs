@@ -69,14 +69,16 @@ pub fn build_with(project: &Path, tools: &mut Tools, say: &mut dyn FnMut(&str)) 
     fs::create_dir_all(folder).map_err(BuildError::at(folder))?;
     // The file is hidden, and in the same folder so that the rename is atomic.
     let unfinished = folder.join(format!(".{}.unfinished.wasm", manifest.name));
-    let built = (match manifest.language {
-        Language::Rust => rust::build(project, &manifest, &unfinished, say),
-        Language::Python => python::build(project, &manifest, &unfinished, say),
+    let built = match manifest.language {
+        Language::Rust => rust::build(project, &manifest, &unfinished, say).and_then(|()| check(&unfinished)),
+        Language::Python => python::build(project, &manifest, &unfinished, say)
+            .and_then(|inputs| Ok(Built { inputs, ..check(&unfinished)? })),
         Language::Typescript | Language::Javascript => {
             javascript::build(project, &manifest, &unfinished, &mut tools.0, say)
+                .and_then(|()| check(&unfinished))
+                .and_then(|built| Ok(Built { inputs: javascript::inputs_of(project, &built.digest)?, ..built }))
         }
-    })
-    .and_then(|()| check(&unfinished));
+    };
     match built {
         Ok(built) => {
             fs::rename(&unfinished, &out).map_err(BuildError::at(&out))?;

@@ -66,34 +66,45 @@ const COMPONENT: &str = "component.wasm";
 const IMPORT_LIBRARY: &str =
     "import os, sys; sys.path.append(os.path.dirname(os.path.dirname(sys.prefix))); import telegraft";
 
-/// Builds the project's component into the file `out`. Reports progress to `say`, line by line.
+/// Builds the project's component into the file `out`. Reports progress to `say`, line by line. Returns a hash of all
+/// that it is built from.
 ///
 /// # Errors
 ///
 /// Fails if a tool is missing, or if a tool rejects the sources.
-pub fn build(project: &Path, manifest: &Manifest, out: &Path, say: &mut dyn FnMut(&str)) -> Result<(), BuildError> {
+pub fn build(project: &Path, manifest: &Manifest, out: &Path, say: &mut dyn FnMut(&str)) -> Result<String, BuildError> {
     let made = Generated::of(project)?;
     let main = main_of(project, manifest)?;
     let service = service::file_descriptor_set(project, manifest)?;
     prepare(project, &made, say)?;
     let version = manifest.version.as_deref().unwrap_or("0.0.0");
-    made.write("generated/telegraft_description.py", &description(&manifest.name, version, &main, &service))?;
+    let described = description(&manifest.name, version, &main, &service);
+    made.write("generated/telegraft_description.py", &described)?;
     made.write("generated/telegraft_main.py", MAIN)?;
     if !has_old_library(project) {
         write_services(project, manifest, &made, say)?;
     }
     made.copy_sources(project, "sources")?;
     // No two builds give the same bytes, and a deployment would take each for a new module.
-    let (sources, kept) = (made.digest_of("sources")?, made.path(COMPONENT));
+    let (sources, kept) = (made.digest_of("sources", |_| true)?, made.path(COMPONENT));
+    // `requirements.txt` need not pin their versions.
+    let packages = made.digest_of(GUEST_PACKAGES, is_of_package)?;
     let callees = Digest::of(&service::with_callees(project, manifest)?).to_string();
-    let inputs = [&*sources, &callees, MAIN, WRITE_SERVICES];
+    let inputs = [&*sources, &packages, &described, &callees, MAIN, WRITE_SERVICES];
     if !made.is_made_from(COMPONENT, &inputs) || !kept.is_file() {
         made.made_from(COMPONENT, &[])?;
         build_component(project, &made, &kept, say)?;
         made.made_from(COMPONENT, &inputs)?;
     }
     told(&made, NOTES).lines().for_each(say);
-    fs::copy(&kept, out).map(drop).map_err(BuildError::at(out))
+    fs::copy(&kept, out).map_err(BuildError::at(out))?;
+    Ok(Digest::of(inputs.join("\0").as_bytes()).to_string())
+}
+
+/// Whether an installed file is a package's own. Those that pip and Python add have times, and paths of this computer.
+fn is_of_package(place: &Path) -> bool {
+    let is_about = place.parent().and_then(Path::extension).is_some_and(|ending| ending == "dist-info");
+    place != Path::new("bin") && !place.ends_with("__pycache__") && (!is_about || place.ends_with("METADATA"))
 }
 
 fn build_component(project: &Path, made: &Generated, out: &Path, say: &mut dyn FnMut(&str)) -> Result<(), BuildError> {

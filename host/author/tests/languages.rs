@@ -336,6 +336,20 @@ fn a_module_in_rust_returns_every_form_of_message() -> Result<()> {
 }
 
 #[test]
+fn the_same_sources_in_another_folder_have_the_same_inputs_until_they_are_edited() -> Result<()> {
+    let inputs = |project: &Scaffolded| telegraft_author::build(&project.folder, &mut |_| {}).map(|built| built.inputs);
+    for (language, main) in [(Language::Typescript, "module.ts"), (Language::Python, "module.py")] {
+        let ((_folder, used), other) = (project(language)?, tempfile::tempdir()?);
+        let fresh = telegraft_author::new("poll", language, &other.path().join("clone"))?;
+        let first = inputs(&fresh)?;
+        ensure!(first.len() == 64 && inputs(&used)? == first, "{language}: {first}");
+        edit(&used, main, "CREATE TABLE polls", "create table polls")?;
+        ensure!(inputs(&used)? != first, "{language}");
+    }
+    Ok(())
+}
+
+#[test]
 fn the_poll_in_python_gives_the_same_answers_as_in_rust() -> Result<()> {
     check(
         Language::Python,

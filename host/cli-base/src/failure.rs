@@ -10,6 +10,7 @@ use tonic::{Code, Status, TimeoutExpired};
 use tonic_types::StatusExt;
 
 use crate::{
+    advice::for_machine,
     shown::{marked_lines, one_line},
     streams::stderr_line,
 };
@@ -107,12 +108,14 @@ impl Failure {
         self
     }
 
+    /// Names the machine in the commands that the message advises.
+    pub fn for_machine(self, machine: &str) -> Self {
+        Self { message: for_machine(&self.message, machine), ..self }
+    }
+
     /// Names the machine in the advice. If it has rejected an entry, adds its index, and the command that explains it.
     pub fn with_entry(mut self, machine: &str) -> Self {
-        if !matches!(machine, "" | "main") {
-            self.message =
-                self.message.replace(SEE_LOGS, &SEE_LOGS.replace("logs`", &format!("logs --machine {machine}`")));
-        }
+        self = self.for_machine(machine);
         if let Some(index) = self.details["index"].as_u64() {
             let command = explain_command(index, machine);
             self.message.push_str(&format!("\n  index: {index}; `{command}` shows what the module did"));
@@ -343,8 +346,8 @@ pub fn code_name(code: Code) -> &'static str {
 fn advice(code: Code, reason: &str, applied: &str, cause: &str) -> Option<&'static str> {
     match (reason, code) {
         ("NO_MODULE", _) if !["ROLLBACK_NOTHING_BEFORE", "REMOVE_UNKNOWN"].contains(&cause) => Some(
-            "name another machine with --machine (the default is `main`), or upload and activate a module: telegraft module \
-             activate FILE",
+            "name another machine with --machine (the default is `main`), or upload and activate a module: `telegraft module \
+             activate FILE`",
         ),
         ("NO_LEADER", _) if applied == "no" => Some(
             "try again; `telegraft status` shows whether a majority of the hosts is up. Without one, `telegraft backup --survivor` \
@@ -356,7 +359,7 @@ fn advice(code: Code, reason: &str, applied: &str, cause: &str) -> Option<&'stat
         _ if cause == "STATEMENT_INVALID" => Some("`telegraft sql --schema` lists the tables and their columns"),
         _ if cause == "STATEMENT_DENIED" => Some(
             "use a statement that reads the machine's own tables (docs/modules/sql.md; `telegraft sql --schema` lists them). To change \
-             data, call a method of the module: telegraft call METHOD. To repair it, use --write",
+             data, call a method of the module: `telegraft call METHOD`. To repair it, use --write",
         ),
         // The message says what to do.
         ("DISK_FULL" | "CLOCK_OFF", _) if applied == "no" => None,

@@ -2,7 +2,7 @@
 //!
 //! | modules | own |
 //! |---|---|
-//! | [`output`], [`shown`], [`streams`], [`failure`] | what a command prints, and its exit code |
+//! | [`output`], [`shown`], [`streams`], [`failure`], [`advice`] | what a command prints, and its exit code |
 //! | [`files`], [`signals`] | its files, and the signals that end it |
 //! | [`connect`], [`secure`], [`token`] | its connections to hosts, their TLS, and who it is |
 //! | [`operation`], [`cluster`], [`machines`], [`modules`], [`switch`], [`descriptors`] | calls that several commands make |
@@ -10,6 +10,7 @@
 
 #![forbid(unsafe_code)]
 
+pub mod advice;
 pub mod cert_folder;
 pub mod cluster;
 pub mod connect;

@@ -12,6 +12,7 @@ use tokio::time::sleep;
 use tonic::{Response, Status};
 
 use crate::{
+    advice::machine_flag,
     failure::Failure,
     streams::{is_stderr_json, stderr_line},
 };
@@ -54,10 +55,7 @@ impl Operation {
 
     /// Like [`Self::new`], for a change within a machine. An empty name means `main`.
     pub fn within(machine: &str, doing: &str, shown_by: &str) -> Self {
-        match machine {
-            "" => Self::new(doing, shown_by),
-            _ => Self::new(doing, &format!("{shown_by} --machine {machine}")),
-        }
+        Self::new(doing, &format!("{shown_by}{}", machine_flag(machine)))
     }
 
     /// A change with its own advice for an unknown outcome.

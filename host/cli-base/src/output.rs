@@ -8,6 +8,7 @@ use std::{
 
 use comfy_table::{Cell, CellAlignment, Color, Table, presets};
 use serde_json::Value;
+pub use telegraft_ports::sizes::grouped;
 
 use crate::{failure::Failure, shown::Shown, streams::stdout_line};
 
@@ -96,19 +97,6 @@ pub fn number(value: impl ToString) -> Cell {
 /// The first digits of a digest: enough to identify a module.
 pub fn short_digest(digest: &str) -> &str {
     digest.get(..12).unwrap_or(digest)
-}
-
-/// Formats a count with its digits in groups of three.
-pub fn grouped(number: u64) -> String {
-    let digits = number.to_string();
-    let mut text = String::with_capacity(digits.len() + digits.len() / 3);
-    for (position, digit) in digits.chars().enumerate() {
-        if position > 0 && (digits.len() - position).is_multiple_of(3) {
-            text.push(',');
-        }
-        text.push(digit);
-    }
-    text
 }
 
 /// Formats a count with its noun: `1 command`, `2,000 commands`.

@@ -38,7 +38,12 @@ enum Done<T> {
 ///
 /// Returns the cluster's refusal, or says that the outcome is unknown.
 pub async fn activate(connection: &Connection, digest: &str, reuse: bool) -> Result<ActivatedModule, Failure> {
-    let message = ActivateModule { machine: connection.machine.clone(), digest: digest.to_owned(), reuse };
+    let message = ActivateModule {
+        machine: connection.machine.clone(),
+        digest: digest.to_owned(),
+        reuse,
+        ..ActivateModule::default()
+    };
     let call = async { connection.modules().activate(connection.request_within(message, TIMEOUT)).await };
     let operation = Operation::within(&connection.machine, "activating the module", "machine history");
     let is_result = |entry: &HistoryEntry| {

@@ -65,6 +65,12 @@ pub(crate) fn build(
     tool::run(&mut command, "the build", GET_NODE, say)
 }
 
+/// The hash of all that the component with this digest was built from, as the library has noted it. Earlier libraries note none.
+pub(crate) fn inputs_of(project: &Path, digest: &str) -> Result<String, BuildError> {
+    let noted = fs::read_to_string(Generated::of(project)?.path("inputs")).unwrap_or_default();
+    Ok(noted.strip_prefix(digest).unwrap_or_default().trim().to_owned())
+}
+
 /// The manifest's `main`, by default `module.ts` or `module.js`.
 fn main_of(project: &Path, manifest: &Manifest) -> Result<PathBuf, BuildError> {
     let main = manifest.main.clone().unwrap_or_else(|| Path::new("module").with_extension(manifest.language.ending()));

@@ -6,6 +6,7 @@ use bytes::Bytes;
 use clap::Args;
 use serde_json::{Value, json};
 use telegraft_cli_base::{
+    advice::for_machine,
     connect::{Connection, Target},
     descriptors::{Method, Service},
     failure::{Failure, Kind, code_name},
@@ -336,7 +337,7 @@ async fn live(
                 json!({ "index": index, "rejected": { "code": code_name(code), "message": message } }).to_string()
             }
             (Some(Err(Error { code, message, .. })), false) => {
-                format!("index {index}: rejected with {}: {message}", code_name(code))
+                format!("index {index}: rejected with {}: {}", code_name(code), for_machine(&message, &target.machine))
             }
             (None, _) => continue,
         };

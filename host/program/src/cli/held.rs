@@ -42,7 +42,7 @@ impl AlarmHold {
     /// Prints the notice for people, after that of [`Held`].
     pub fn print(self, output: Output) {
         if self.hold_alarms {
-            output.line("note: no alarm fires until that release: `telegraft machine alarms` lists and cancels them.");
+            output.line("note: no alarm fires until that release: `telegraft machine alarms --machine NAME` lists and cancels them.");
         }
     }
 

@@ -4,6 +4,7 @@ mod access;
 mod backup;
 mod call;
 mod cluster;
+mod default_machine;
 mod details;
 mod dev;
 mod events;
@@ -125,7 +126,7 @@ enum Command {
     New(project::NewArgs),
     /// Run a whole cluster on this computer, for development
     Dev(dev::DevArgs),
-    /// Build a project, compare it with the cluster, and make the changes
+    /// Build a project and have the cluster deploy it, roll it back, or show its revisions
     Deploy(project::DeployArgs),
     /// Show every host of the cluster: role, term, commit, applied, lag, module
     Status(status::StatusArgs),
@@ -311,14 +312,14 @@ pub fn run(version: &'static str) -> ExitCode {
     let variable = std::env::var_os(connect::HOST_VARIABLE).unwrap_or_default();
     let hosts = connect::hosts_to_try(hosts_to_try, &variable.to_string_lossy());
     let timeout = Timeout(timeout);
-    let target = &Target { hosts, timeout, machine };
+    let target = &default_machine::chosen(Target { hosts, timeout, machine }, &matches);
     let result = match &command {
         Command::Serve(args) => serve::serve(args),
         Command::Config(args) => serve::config(args, output),
         Command::Certs(command) => certs::run(command, output),
         Command::Dev(args) => block_on(dev::run(args, timeout, output)),
         Command::New(args) => project::new(args, output),
-        Command::Deploy(args) => block_on(project::deploy(target, args, output)),
+        Command::Deploy(args) => block_on(project::deploy(target, matches.contains_id("hosts_to_try"), args, output)),
         Command::Status(args) => block_on(status::run(target, args, output)),
         Command::Top(args) => block_on(top::run(target, args, output)),
         Command::Logs(args) => block_on(logs::run(target, args, output)),
@@ -356,7 +357,7 @@ pub fn run(version: &'static str) -> ExitCode {
         Command::ManPages(args) => manual::man_pages(Cli::command(), args, output),
         Command::CompileModule => return telegraft_wasm::compile_for_parent(),
     };
-    let failed = result.err().map(|failure| failure.report(output.json));
+    let failed = result.err().map(|failure| default_machine::advised(failure, target, &matches).report(output.json));
     let incomplete = incomplete_output().map(|failure| failure.report(output.json));
     failed.or(incomplete).unwrap_or(ExitCode::SUCCESS)
 }

@@ -145,7 +145,7 @@ impl SqlArgs {
             _ => files::text(Path::new("-"))?,
         };
         if text.trim().is_empty() {
-            let message = "there is no statement\n  what to do: give one, for example telegraft sql \"SELECT 1\"; \
+            let message = "there is no statement\n  what to do: give one, for example `telegraft sql \"SELECT 1\"`; \
                            `telegraft sql --schema` lists the tables and their columns";
             return Err(Failure::usage(message));
         }

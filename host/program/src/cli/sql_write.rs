@@ -167,8 +167,7 @@ async fn dry_run(connection: &Connection, sql: &str) -> Result<TriedRows, Failur
 fn advised(mut failure: Failure, status: &Status) -> Failure {
     let is_limit = failure.details["limit"].as_str().is_some_and(|limit| !limit.is_empty());
     if is_limit && let Some((said, _)) = failure.message.split_once("\n  what to do: ") {
-        let advice =
-            "change fewer rows at once, or raise the limit with `telegraft machine limits --machine NAME --set`";
+        let advice = "change fewer rows at once, or raise the limit with `telegraft machine limits --set NAME=VALUE`";
         failure.message = format!("{said}\n  what to do: {advice}");
     } else if status.code() == Code::Unimplemented {
         failure.message.push_str("\n  what to do: upgrade all hosts to this version");

@@ -19,6 +19,7 @@ mod failures;
 pub mod init;
 mod list;
 mod moment;
+mod projects;
 mod put;
 mod records;
 pub mod salvage;

@@ -164,6 +164,9 @@ impl Report {
         if self.with(Added).chain(self.with(Replaced)).any(|record| record.kind == records::WEBHOOK) {
             output.line("the webhooks send nothing of a restored machine until it is released");
         }
+        for record in self.with(Replaced).chain(self.with(Same)).filter(|record| !record.reason.is_empty()) {
+            output.line(&one_line(&record.reason));
+        }
         let named = |record: &RestoredRecord| one_line(&format!("the {} {}", record.kind, record.name)).into_owned();
         let (differing, left_out): (Vec<_>, Vec<_>) = self.with(Kept).partition(|record| record.reason.is_empty());
         if !differing.is_empty() {

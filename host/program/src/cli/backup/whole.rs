@@ -23,6 +23,7 @@ use telegraft_proto::{
 use telegraft_restore::{
     moment::id_of,
     plan::{Plan, Planned, Source},
+    points::Point,
     records, replay,
     scratch::{scratch, written},
 };
@@ -32,6 +33,7 @@ use super::{
     choice::{command, init_command},
     failures::{failure_of, plain, unusable},
     moment::{self, Arriving},
+    projects,
     put::{Continues, Wanted, drop_leftover, interim_name, put, put_replayed, replayed},
     records::{NOT_SAVED, Report, listed},
 };
@@ -97,6 +99,8 @@ pub struct Restored<'p> {
     before: Before,
     /// What the restored machines disagree about with those that stay, for programs.
     disagreements: Vec<Value>,
+    /// The machines whose modules are not those of their projects, for programs; `None` if that is unknown.
+    mismatches: Option<Vec<Value>>,
     /// Whether the cluster holds new machines afterwards.
     holds_new_machines: bool,
     /// `None` unless records were restored.
@@ -213,16 +217,8 @@ pub async fn run<'p>(
     let lost = plan.lost.iter().filter(|_| options.machines);
     outcomes.failed.extend(lost.map(|(name, why)| (name.clone(), Failure::refused(failure_of(why).message))));
     let holds_new_machines = machines::standing(connection).await.is_ok_and(|cluster| cluster.holds_new_machines);
-    Ok(Restored {
-        plan,
-        options,
-        outcomes,
-        before,
-        disagreements,
-        holds_new_machines,
-        records: steps.map(|_| report),
-        rest,
-    })
+    let (mismatches, records) = (projects::compare(connection, plan).await, steps.map(|_| report));
+    Ok(Restored { plan, options, outcomes, before, disagreements, mismatches, holds_new_machines, records, rest })
 }
 
 /// Asks before these machines are replaced, and before records are.
@@ -298,6 +294,9 @@ async fn send_last(
             "warning: unless main is held, the webhooks of prefixes send the events of machines that were not restored at once. \
              If this cluster is a copy, remove them: see `telegraft webhook list`",
         );
+    }
+    if options.machines && matches!(plan.again.at, Some(Point::Time(_))) {
+        projects::fit(connection, &mut last).await?;
     }
     report.send(connection, &last, options.replace).await?;
     let mut missing: BTreeSet<&str> = plan.all_names().filter(|name| records::creates(&last, name)).collect();
@@ -409,6 +408,7 @@ impl Restored<'_> {
         result["records"] = self.records.as_ref().map(Report::json).into();
         result["possibly_old"] = self.plan.file.as_ref().is_some_and(|file| file.contents.is_possibly_old()).into();
         result["disagreements"] = self.plan.disagreements.iter().chain(&self.disagreements).cloned().collect();
+        result["differing_modules"] = json!(self.mismatches);
         (result["held"], result["holds_new_machines"]) = (false.into(), self.holds_new_machines.into());
         match self.groups() {
             Some(groups) => self.options.hold.added_to(self.held(&groups).added_to(result)),

@@ -10,10 +10,19 @@ use std::{
 };
 
 use serde_json::json;
-use telegraft_author::MANIFEST_FILE;
-use telegraft_cli_base::{connect::Target, failure::Failure, files, machines, output::Output, streams::stderr_line};
+use telegraft_cli_base::{
+    connect::{Connection, Target},
+    failure::Failure,
+    files, machines,
+    output::Output,
+    streams::stderr_line,
+};
 use telegraft_config::settings::TEST_USERS_FILE;
-use telegraft_proto::Selector;
+use telegraft_deploy::file::DEV;
+use telegraft_proto::{
+    Selector,
+    v1::{DeployPlan, DeployProject, DeployedModule},
+};
 
 use super::{
     changes::Changes,
@@ -21,10 +30,10 @@ use super::{
     watch::{prune, take_snapshots, wait_until_active},
 };
 use crate::cli::project::{
-    build::{Builder, clients, plain},
-    file::{DEV, ProjectFile},
-    plan::{self, Options, Plan},
-    steps::Change,
+    build::{Builder, generated, plain},
+    file::{load, mistake},
+    shown,
+    submit::{Submitted, submit},
 };
 
 /// Writes the grants of the test users, which the hosts read again when they change.
@@ -46,8 +55,8 @@ pub struct Application {
     builder: Arc<Mutex<Builder>>,
     /// The folders that builds write.
     generated: Vec<PathBuf>,
-    /// Whether the file has changed since the last deployment. A cluster does not tell the values of its secrets.
-    sets_secrets: bool,
+    /// What the last deployment has not taken from the file. People are told each of these once.
+    left_out: Vec<String>,
 }
 
 impl Application {
@@ -61,8 +70,7 @@ impl Application {
             changes,
             builder,
             generated: Vec::new(),
-
-            sets_secrets: true,
+            left_out: Vec::new(),
         }
     }
 
@@ -77,58 +85,46 @@ impl Application {
                     may_start_over = false;
                     start_over::run(&self.target, &edited, self.output).await.err().map(|failure| self.report(&failure));
                 }
-                changed = self.changes.next(&self.generated, self.output) => {
-                    may_start_over = starts_over;
-                    self.sets_secrets |= changed.iter().any(|path| path == Path::new(MANIFEST_FILE));
-                }
+                _ = self.changes.next(&self.generated, self.output) => may_start_over = starts_over,
             }
         }
     }
 
     async fn deploy(&mut self) -> Result<(), Failure> {
         let (begun, output) = (Instant::now(), self.output);
-        let file = ProjectFile::load(&self.folder, Some(DEV))?;
-        write_test_users(&self.data, &file.test_users()?)?;
+        let file = load(&self.folder, Some(DEV))?;
+        write_test_users(&self.data, &file.test_users().map_err(mistake)?)?;
         let modules = file.machines.values().filter_map(|machines| Some(plain(machines.module.as_ref()?.get_ref())));
         self.changes.include(modules.filter(|module| !self.folder.join(module).is_dir()).collect());
-        let page =
-            file.page.iter().map(toml::Spanned::get_ref).filter(|page| page.build.is_some()).map(|page| &page.folder);
-        self.generated = clients(&file)
-            .map(|(_, folder)| folder)
-            .chain(page)
-            .map(|folder| plain(folder))
-            .filter(|folder| !folder.as_os_str().is_empty())
-            .collect();
-        let builder = self.builder.clone();
-        let build = move || {
-            builder.lock().unwrap_or_else(PoisonError::into_inner).build(&file, output).map(|built| (file, built))
-        };
-        let (file, built) = tokio::task::spawn_blocking(build)
+        self.generated = generated(&file).filter(|folder| !folder.as_os_str().is_empty()).collect();
+        let (builder, name) = (self.builder.clone(), file.name.clone());
+        let build = move || builder.lock().unwrap_or_else(PoisonError::into_inner).build(&file, true, output);
+        let (wanted, files) = tokio::task::spawn_blocking(build)
             .await
             .map_err(|error| Failure::refused(format!("the build was aborted: {error}")))??;
-        let options = Options { sets_secrets: self.sets_secrets, is_dev: true, ..Options::default() };
-        let plan = plan::make(&self.target, &file, &built, options).await?;
+        for note in wanted.left_out.iter().filter(|note| !output.json && !self.left_out.contains(note)) {
+            output.line(&format!("note: {note}"));
+        }
+        self.left_out = wanted.left_out;
+        let asked = DeployProject {
+            project: name.clone(),
+            manifest: Some(wanted.manifest),
+            values: wanted.values,
+            environment: DEV.to_owned(),
+            // The cluster is this command's own, whatever was deployed to it meanwhile.
+            changes_environment: true,
+            for_dev: true,
+            ..DeployProject::default()
+        };
+        let mut submitted = submit(&self.target, asked, files, output).await?;
         if !output.json {
-            plan.print(output);
+            shown::print(&submitted.plan, output);
         }
-        plan::carry_out(&self.target, &plan, output).await?;
-        self.sets_secrets = false;
-        let (connection, mut swapped) = (self.target.connect().await?, Vec::new());
-        for step in plan.steps.iter().filter(|step| matches!(step.change, Change::Module(_))) {
-            let (prefix, digest) = (
-                Selector(&step.machines).prefix(),
-                built.modules.get(&step.machines).map_or("", |module| &module.digest),
-            );
-            let all = machines::all(&connection, prefix.unwrap_or(&step.machines))
-                .await?
-                .into_iter()
-                .map(|machine| machine.name);
-            for name in all.filter(|name| prefix.is_some() || *name == step.machines) {
-                wait_until_active(&self.target.hosts, &name, digest).await;
-                swapped.push(name);
-            }
-        }
-        self.announce(&file, &plan, begun)?;
+        submitted.finish(output).await?;
+        let connection = self.target.connect().await?;
+        let swapped = self.until_swapped(&connection, &submitted.plan).await?;
+        submitted.plan.notes.extend_from_slice(&self.left_out);
+        self.announce(&name, &submitted, begun)?;
         for name in swapped {
             prune(&connection.to_machine(&name), String::new(), output).await;
             take_snapshots(&self.target, &name).await;
@@ -136,15 +132,33 @@ impl Application {
         Ok(())
     }
 
-    fn announce(&self, file: &ProjectFile, plan: &Plan, begun: Instant) -> Result<(), Failure> {
+    /// Waits until all hosts run the modules that a plan has activated. Returns their machines.
+    async fn until_swapped(&self, connection: &Connection, plan: &DeployPlan) -> Result<Vec<String>, Failure> {
+        let mut swapped = Vec::new();
+        let modules = plan.revision.iter().filter_map(shown::deployment_of).flat_map(|deployment| &deployment.modules);
+        for DeployedModule { machines, digest } in modules {
+            let selector = Selector(machines);
+            if !plan.steps.iter().any(|step| step.action == "module" && selector.covers(&step.target)) {
+                continue;
+            }
+            let all = machines::all(connection, selector.stem()).await?.into_iter().map(|machine| machine.name);
+            for name in all.filter(|name| selector.covers(name)) {
+                wait_until_active(&self.target.hosts, &name, digest).await;
+                swapped.push(name);
+            }
+        }
+        Ok(swapped)
+    }
+
+    fn announce(&self, name: &str, submitted: &Submitted, begun: Instant) -> Result<(), Failure> {
         let seconds = begun.elapsed().as_secs_f64();
         if self.output.json {
-            let mut event = plan.to_json();
+            let mut event = shown::to_json(submitted);
             (event["event"], event["seconds"]) = ("deployed".into(), seconds.into());
             return self.output.json(&event);
         }
-        let place = plan.urls.first().map(|url| format!(" at {url}")).unwrap_or_default();
-        self.output.line(&format!("{} is up to date{place}, after {seconds:.1} s", file.name));
+        let place = shown::urls(submitted).first().map(|url| format!(" at {url}")).unwrap_or_default();
+        self.output.line(&format!("{name} is up to date{place}, after {seconds:.1} s"));
         Ok(())
     }
 

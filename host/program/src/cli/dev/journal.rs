@@ -8,6 +8,7 @@ use std::{
 use futures::future::join_all;
 use serde_json::{Value, json};
 use telegraft_cli_base::{
+    advice::for_machine,
     connect::{Connection, Target, Timeout},
     failure::{code_name, explain_command},
     output::{Output, grouped},
@@ -80,7 +81,7 @@ impl Journal {
     /// may have been killed on purpose.
     async fn fetch(&mut self) -> (Vec<JournalItem>, bool) {
         let pages = join_all(self.hosts.iter_mut().map(|(connection, cursor)| async move {
-            let request = connection.request(GetJournal { cursor: *cursor });
+            let request = connection.request(GetJournal { cursor: *cursor, ..GetJournal::default() });
             let page = monitor(connection).journal(request).await.ok()?.into_inner();
             *cursor = page.cursor;
             Some(page)
@@ -133,7 +134,8 @@ impl Journal {
 
     fn failure_text(&self, machine: &str, call: &FailedCall) -> Shown {
         let outcome = call.outcome.clone().unwrap_or_default();
-        let (code, why) = (code_name(Code::from_i32(outcome.code)), marked_lines(&outcome.message));
+        let (code, why) =
+            (code_name(Code::from_i32(outcome.code)), marked_lines(&for_machine(&outcome.message, machine)));
         let command = self.command(machine, call).map(|command| format!("\n  see: {command}")).unwrap_or_default();
         let text = format!("{}: {code}: {why}{command}", one_line(&call.method));
         self.text((machine, call.index, call.is_read), ("FAILED", true), &text)

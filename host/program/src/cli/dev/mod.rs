@@ -29,6 +29,7 @@ use telegraft_cli_base::{
     streams::stderr_line,
     token,
 };
+use telegraft_deploy::file::{DEV, ProjectFile};
 use telegraft_proto::v1::ModuleInfo;
 
 use self::{
@@ -39,7 +40,7 @@ use self::{
         SharedTools, Source, Watcher, active, ensure_active, is_worth_watching, wait_for_engine, wait_until_active,
     },
 };
-use super::project::file::{DEV, ProjectFile, is_application};
+use super::project::file::{is_application, load, mistake};
 use crate::cli::module::examples::Example;
 
 /// Difference between the ports of two hosts.
@@ -115,7 +116,7 @@ impl DevArgs {
             Some(PathBuf::from("."))
                 .filter(|here| self.module.is_none() && self.example.is_none() && is_application(here))
         };
-        self.project.clone().or_else(here).map(|place| ProjectFile::load(&place, Some(DEV))).transpose()
+        self.project.clone().or_else(here).map(|place| load(&place, Some(DEV))).transpose()
     }
 }
 
@@ -198,7 +199,7 @@ async fn stop_hosts(cluster: &mut LocalCluster) {
 /// Starts the hosts.
 fn start(args: &DevArgs, ports: &[Ports], project: Option<&ProjectFile>) -> Result<LocalCluster, Failure> {
     let (mut cluster, data) = (LocalCluster::prepare(&args.data, ports)?, absolute(&args.data));
-    write_test_users(&data, &project.map(ProjectFile::test_users).transpose()?.unwrap_or_default())?;
+    write_test_users(&data, &project.map(ProjectFile::test_users).transpose().map_err(mistake)?.unwrap_or_default())?;
     changes::forget_compiled(&data);
     let compiled = Some(data.join(changes::COMPILED)).filter(|_| telegraft_wasm::folder_of_tests().is_none());
     cluster.compiled = compiled.filter(|folder| fs::create_dir_all(folder).is_ok());

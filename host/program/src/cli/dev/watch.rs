@@ -33,7 +33,7 @@ use telegraft_proto::v1::{
 use super::{changes::Changes, start_over};
 use crate::cli::{
     many::some_of,
-    module::{author::build_with_progress, dry_runs, remove::prune_modules, trial},
+    module::{author::build_with_progress, dry_runs, remove::prune_modules},
 };
 
 /// Time limit for the followers to switch to the module. Each of them compiles it, which takes a while for a large one.
@@ -264,7 +264,7 @@ impl Watcher {
         if let Some(own) = active(connection).await?.filter(|own| own.digest != digest_of(bytes)) {
             // If the module is refused, its activation says why.
             let tried = dry_runs::Module::new(bytes.clone(), self.reuse).try_on(connection).await;
-            if let Some(edited) = tried.ok().as_ref().and_then(trial::edited) {
+            if let Some(edited) = tried.ok().as_ref().and_then(telegraft_deploy::edited) {
                 for machine in machines::all(connection, "").await? {
                     let has_it = active(&connection.to_machine(&machine.name))
                         .await?

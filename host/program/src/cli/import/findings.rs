@@ -5,6 +5,7 @@ use std::{collections::BTreeSet, env, error::Error, path::Path};
 use comfy_table::Cell;
 use serde_json::{Value, json};
 use telegraft_cli_base::{
+    advice::for_machine,
     failure::Failure,
     output::{Output, counted, grouped, number, quoted},
     shown::one_line,
@@ -120,8 +121,9 @@ pub fn print(report: &ImportReport, created: Option<&MachineInfo>, output: Outpu
     table.add_rows(tables.iter().map(|(name, rows)| [Cell::new(printable(name)), number(grouped(*rows))]));
     output.print_table(&table);
     output.line("");
-    notes.iter().for_each(|note| output.line(&format!("note: {}", one_line(note))));
-    output.line(&module.as_ref().map_or_else(|| NO_MODULE.to_owned(), taken));
+    let advise = |text: &str| output.line(&for_machine(text, created.map_or("", |machine| &machine.name)));
+    notes.iter().for_each(|note| advise(&format!("note: {}", one_line(note))));
+    advise(&module.as_ref().map_or_else(|| NO_MODULE.to_owned(), taken));
     let all = format!("{} in {}", counted(rows, "row"), counted(tables.len() as u64, "table"));
     output.line(&match created {
         Some(machine) => format!("created the machine {} with {all}", machine.name),

@@ -90,7 +90,7 @@ async fn totals(own: Connection) -> Result<Done, Failure> {
         0 => "has alarms, and none is parked".to_owned(),
         _ => counted(parked, "parked alarm"),
     };
-    let text = if held { format!("{text}; held until `telegraft machine calls release`") } else { text };
+    let text = if held { format!("{text}; held until `telegraft machine calls release --machine NAME`") } else { text };
     Ok(Done::new(text, json!({ "index": index, "count": count, "parked": parked, "held": held })))
 }
 

@@ -7,6 +7,7 @@ use clap::Args;
 use futures::future::join_all;
 use serde_json::{Value, json};
 use telegraft_cli_base::{
+    advice::for_machine,
     connect::{Connection, Target},
     descriptors::{Method, Service},
     failure::{Failure, code_name},
@@ -72,10 +73,11 @@ pub async fn run(target: &Target, args: &ExplainArgs, output: Output) -> Result<
     let mut entry = told.entry.take().unwrap_or_default();
     let methods: Vec<_> = Service::decode(&told.service).map(|service| service.methods().collect()).unwrap_or_default();
     let called = called_methods(&connection, &told.outputs, &methods).await;
-    let report = Report { told, outcome: entry.outcome.take().unwrap_or_default(), entry, methods, called };
+    let mut report = Report { told, outcome: entry.outcome.take().unwrap_or_default(), entry, methods, called };
     if output.json {
         return output.json(&report.json());
     }
+    report.outcome.message = for_machine(&report.outcome.message, &target.machine);
     report.print(output);
     Ok(())
 }

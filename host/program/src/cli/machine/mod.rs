@@ -12,17 +12,17 @@ mod resume;
 mod shrink;
 pub mod template;
 
-use std::str::FromStr;
-
 use clap::{Args, Subcommand};
 use serde_json::{Map, Value, json};
 use telegraft_cli_base::{
+    advice::machine_flag,
     connect::{Connection, Target},
     failure::Failure,
     operation::Operation,
     output::{Output, grouped, number, short_digest, time},
 };
-use telegraft_config::settings::{format_size, parse_size};
+pub use telegraft_ports::limit_names::Setting;
+use telegraft_ports::limit_names::{LIMITS, Limit, size};
 use telegraft_proto::v1::{
     DetailPart, GetDefaultLimits, GetHistory, GetLimits, HistoryEntry, Limits, MachineLimits, SetClusterLimits,
     SetMachineLimits, detail_part::Part,
@@ -182,129 +182,11 @@ pub struct HistoryArgs {
     limit: Option<u32>,
 }
 
-/// The unit of a limit's value.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Unit {
-    Count,
-    Bytes,
-}
-
-/// One limit with its name, its unit and its description.
-#[derive(Debug)]
-struct Limit {
-    name: &'static str,
-    unit: Unit,
-    bounds: &'static str,
-    of: fn(&Limits) -> u64,
-    set: fn(&mut Limits, u64),
-}
-
-macro_rules! limits {
-    ($($field:ident, $unit:ident, $bounds:literal;)+) => {
-        const LIMITS: &[Limit] = &[$(Limit {
-            name: stringify!($field),
-            unit: Unit::$unit,
-            bounds: $bounds,
-            of: |limits| limits.$field,
-            set: |limits, value| limits.$field = value,
-        }),+];
-    };
-}
-
-limits! { fuel, Count, "Wasm fuel of one call, about one unit per instruction";
-    memory_bytes, Bytes, "linear memory of one instance";
-    sql_steps, Count, "steps of SQLite's virtual machine in one call";
-    rows, Count, "rows of one query result";
-    result_bytes, Bytes, "one query result";
-    reply_bytes, Bytes, "one reply";
-    value_bytes, Bytes, "one value in a statement, a parameter or a row";
-    database_bytes, Bytes, "all rows of all the module's tables";
-    module_bytes, Bytes, "one module";
-}
-
-impl Limit {
-    fn text(&self, value: u64) -> String {
-        match self.unit {
-            Unit::Bytes => size(value),
-            Unit::Count => grouped(value),
-        }
-    }
-
-    /// The name and the value in a machine, with the default if that differs.
-    fn line(&self, of: &MachineLimits) -> String {
-        let [value, default] = [of.limits, of.default].map(|limits| (self.of)(&limits.unwrap_or_default()));
-        let default = if value == default { String::new() } else { format!(" (default: {})", self.text(default)) };
-        format!("{:<15} {}{default}", self.name, self.text(value))
-    }
-}
-
-/// Formats a size in the largest unit that divides it.
-fn size(bytes: u64) -> String {
-    if bytes < 1 << 10 { grouped(bytes) } else { format_size(bytes) }
-}
-
-/// The argument of `--set`: `NAME=VALUE`.
-#[derive(Clone, Debug)]
-pub struct Setting {
-    limit: &'static Limit,
-    value: u64,
-}
-
-impl Setting {
-    /// The limit's name.
-    pub fn name(&self) -> &'static str {
-        self.limit.name
-    }
-
-    /// Whether `limits` have this value.
-    pub fn is_in(&self, limits: &Limits) -> bool {
-        (self.limit.of)(limits) == self.value
-    }
-
-    /// Whether `limits` have any value for this limit.
-    pub fn is_set_in(&self, limits: &Limits) -> bool {
-        (self.limit.of)(limits) != 0
-    }
-
-    /// `NAME=VALUE`, for people.
-    pub fn text(&self) -> String {
-        format!("{}={}", self.limit.name, self.limit.text(self.value))
-    }
-
-    /// Sets its limit among `limits`.
-    pub fn put(&self, limits: &mut Limits) {
-        (self.limit.set)(limits, self.value);
-    }
-}
-
-impl FromStr for Setting {
-    type Err = String;
-
-    fn from_str(text: &str) -> Result<Self, String> {
-        let (name, value) = text
-            .split_once('=')
-            .ok_or_else(|| "write NAME=VALUE, for example fuel=500000000 or value_bytes=2MiB".to_owned())?;
-        let (name, value) = (name.trim(), value.trim());
-        if let Some(flag @ ("bytes" | "age")) = name.strip_prefix("events_") {
-            return Err(format!(
-                "{name} belongs to the window of events: use `telegraft machine events --{flag} {value}`"
-            ));
-        }
-        let limit = LIMITS.iter().find(|limit| limit.name == name).ok_or_else(|| {
-            let names: Vec<&str> = LIMITS.iter().map(|limit| limit.name).collect();
-            format!("there is no limit {name:?}; the limits are {}", names.join(", "))
-        })?;
-        let value = match limit.unit {
-            Unit::Bytes => parse_size(value)?,
-            Unit::Count => {
-                value.replace('_', "").parse().map_err(|_| format!("{value:?} is not a whole number greater than 0"))?
-            }
-        };
-        if value == 0 {
-            return Err(format!("{name} must be greater than 0"));
-        }
-        Ok(Self { limit, value })
-    }
+/// A limit's name and its value in a machine, with the default if that differs.
+fn limit_line(limit: &Limit, of: &MachineLimits) -> String {
+    let [value, default] = [of.limits, of.default].map(|limits| (limit.of)(&limits.unwrap_or_default()));
+    let default = if value == default { String::new() } else { format!(" (default: {})", limit.text(default)) };
+    format!("{:<15} {}{default}", limit.name, limit.text(value))
 }
 
 /// Runs a `machine` command.
@@ -331,7 +213,7 @@ pub async fn run(target: &Target, command: &MachineCommand, output: Output) -> R
             let request = GetHistory { machine: connection.machine.clone(), limit: args.limit.unwrap_or(0) };
             let history = connection.machines().history(connection.request(request)).await;
             let history = history.map_err(|status| Failure::of_read("getting the machine's history", &status))?;
-            print_history(&history.into_inner().entries, output)
+            print_history(&history.into_inner().entries, &target.machine, output)
         }
     }
 }
@@ -354,7 +236,7 @@ async fn limits(target: &Target, args: &LimitsArgs, output: Output) -> Result<()
             let (before, after) = change_limits(&own, args, wanted).await?;
             let lines = match &after {
                 Some(after) => changes(&args.set, &before, after, ""),
-                None => LIMITS.iter().map(|limit| limit.line(&before)).collect(),
+                None => LIMITS.iter().map(|limit| limit_line(limit, &before)).collect(),
             };
             Ok(Done::new(lines.join("\n"), limits_json(&after.unwrap_or(before))))
         };
@@ -464,13 +346,14 @@ fn used(bytes: u64, of: u64) -> String {
     format!("{} bytes ({percent}%)", grouped(bytes))
 }
 
-fn print_history(entries: &[HistoryEntry], output: Output) -> Result<(), Failure> {
+fn print_history(entries: &[HistoryEntry], machine: &str, output: Output) -> Result<(), Failure> {
     if output.json {
         let entries: Vec<Value> = entries.iter().map(entry_json).collect();
         return output.json(&json!({ "entries": entries }));
     }
     if entries.is_empty() {
-        output.line("the machine's history is empty; start with: telegraft module activate FILE");
+        let flag = machine_flag(machine);
+        output.line(&format!("the machine's history is empty; start with: telegraft module activate FILE{flag}"));
         return Ok(());
     }
     let mut table = output.table(&["index", "time", "what", "module", "schema", "writes", "engine", "detail"]);

@@ -6,6 +6,7 @@ use clap::Args;
 use indicatif::HumanBytes;
 use serde_json::{Value, json};
 use telegraft_cli_base::{
+    advice::machine_flag,
     connect::{Connection, Target},
     failure::{Failure, Kind},
     machines,
@@ -98,7 +99,7 @@ async fn shrink(connection: &Connection, places: Option<&Places>) -> Result<Done
     let (mut lines, replicas): (Vec<String>, Vec<Value>) = done.iter().map(|one| (line(one), to_json(one))).unzip();
     if failed.is_empty() {
         if done.iter().any(|one| one.after.is_some_and(|files| files.kept_bytes > 0)) {
-            let prune = "telegraft module prune --rollbacks 0";
+            let prune = format!("telegraft module prune --rollbacks 0{}", machine_flag(&connection.machine));
             lines.push(format!("the kept states have the rows from before activations; `{prune}` gives them up"));
         }
         return Ok(Done::new(lines.join("\n"), json!({ "machine": connection.machine, "replicas": replicas })));

@@ -9,6 +9,7 @@ const WITH_PREFIX: &[&str] = &[
     "backup",
     "destination",
     "grant",
+    "logs",
     "machine alarms",
     "machine backfills",
     "machine calls",
@@ -33,22 +34,33 @@ const WITH_PREFIX: &[&str] = &[
     "webhook",
 ];
 
+/// The words of a parsed command line's command, and the arguments of the last one.
+pub fn command_of(matches: &ArgMatches) -> (Vec<&str>, &ArgMatches) {
+    let (mut words, mut innermost) = (Vec::new(), matches);
+    while let Some((word, inner)) = innermost.subcommand() {
+        words.push(word);
+        innermost = inner;
+    }
+    (words, innermost)
+}
+
+/// Whether the command with these words takes a prefix.
+pub fn takes_prefix(words: &[&str]) -> bool {
+    WITH_PREFIX.iter().any(|command| words.starts_with(&command.split(' ').collect::<Vec<_>>()))
+}
+
 /// Checks the prefix of a parsed command line, if it has one.
 ///
 /// # Errors
 ///
 /// Fails if the prefix is malformed, or if the command takes none.
 pub fn check_prefix(matches: &ArgMatches) -> Result<(), Failure> {
-    let (mut words, mut innermost) = (Vec::new(), matches);
-    while let Some((word, inner)) = innermost.subcommand() {
-        words.push(word);
-        innermost = inner;
-    }
+    let (words, innermost) = command_of(matches);
     let starred = |id: &str| innermost.try_get_one::<String>(id).ok().flatten().filter(|value| value.contains('*'));
     // The commands for a machine as a whole also take its name as an argument.
     let argument = matches!(words[..], ["machine", _]).then(|| starred("name")).flatten();
     let Some(selector) = starred("machine").or(argument) else { return Ok(()) };
-    if WITH_PREFIX.iter().any(|command| words.starts_with(&command.split(' ').collect::<Vec<_>>())) {
+    if takes_prefix(&words) {
         return check_machines(selector).map_err(Failure::usage);
     }
     Err(Failure::usage(format!(

@@ -51,7 +51,7 @@ impl<T> Outcomes<T> {
         for (name, outcome) in all {
             match outcome {
                 Ok(value) => done.push((name, value)),
-                Err(failure) => failed.push((name, failure)),
+                Err(failure) => failed.push((name.clone(), failure.for_machine(&name))),
             }
         }
         Self { selector: selector.to_owned(), done, failed }

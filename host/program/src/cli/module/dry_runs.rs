@@ -11,21 +11,20 @@ use telegraft_cli_base::{
     connect::{Connection, Target},
     failure::{Failure, code_name},
     modules::digest_of,
-    output::{Output, counted, elapsed, grouped, short_digest},
-    shown::{marked_lines, one_line},
+    output::{Output, counted, elapsed, short_digest},
+    shown::marked_lines,
 };
+use telegraft_deploy::effects;
 use telegraft_proto::v1::{DryRunReport, TryModule};
 use tonic::Code;
 
-use super::trial::{dry_run_json, edited, request_dry_run};
+use super::trial::{dry_run_json, request_dry_run};
 use crate::cli::many::{Done, Selection};
 
 /// How long to wait for a host that runs another trial, unless `--timeout` sets another time.
 const PATIENCE: Duration = Duration::from_secs(60);
 /// Pause between two such attempts.
 const PAUSE: Duration = Duration::from_millis(250);
-/// Maximum number of the changes of a schema that the text names.
-const CHANGES_SHOWN_MAX: usize = 20;
 
 /// Tries an activation on a copy of each machine of the prefix.
 ///
@@ -105,26 +104,4 @@ fn verdict(report: &DryRunReport) -> Result<Done, Failure> {
         return Err(failure);
     }
     Ok(Done::new(format!("would be activated {}", effects(report).join("\n")), dry_run_json(report)))
-}
-
-/// What an activation that is not refused does, in lines. The first one continues a sentence about the activation.
-pub fn effects(report: &DryRunReport) -> Vec<String> {
-    let mut lines = vec![match (report.init_runs, report.from_schema) {
-        (true, None) => format!("as a new module, with schema version {}", report.schema),
-        (true, Some(from)) => format!("from schema version {from} to {}", report.schema),
-        (false, _) => format!("with the same schema version, {}", report.schema),
-    }];
-    let changes = &report.schema_changes;
-    lines.extend(
-        changes
-            .iter()
-            .take(CHANGES_SHOWN_MAX)
-            .map(|one| format!("{} {} {}", one.change, one.kind, one_line(&one.name))),
-    );
-    if let more @ 1.. = changes.len().saturating_sub(CHANGES_SHOWN_MAX) {
-        lines.push(format!("and {} more changes of the schema", grouped(more as u64)));
-    }
-    lines.extend(report.table_changes.iter().map(|rows| format!("changes rows of {}", one_line(&rows.table))));
-    lines.extend(edited(report).map(|edited| format!("warning: {edited}")));
-    lines
 }

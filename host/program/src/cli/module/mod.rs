@@ -15,6 +15,7 @@ use bytes::Bytes;
 use clap::{Args, Subcommand};
 use serde_json::{Value, json};
 use telegraft_cli_base::{
+    advice::machine_flag,
     connect::{Connection, Target},
     failure::Failure,
     files,
@@ -197,7 +198,7 @@ pub async fn run(target: &Target, command: &ModuleCommand, output: Output) -> Re
         ModuleCommand::Prune(args) => remove::prune(target, args, output).await,
         ModuleCommand::List => {
             let connection = target.connect().await?;
-            print_list(&list(&connection).await?, output)
+            print_list(&list(&connection).await?, &target.machine, output)
         }
     }
 }
@@ -246,8 +247,8 @@ fn print_uploaded(uploaded: &UploadedModule, machines: &str, output: Output) -> 
     let what = if uploaded.existed { "was already uploaded" } else { "uploaded" };
     output.line(&format!("{} {} {what} ({} bytes)", uploaded.name, uploaded.version, grouped(uploaded.size)));
     output.line(&format!("digest {}", uploaded.digest));
-    let prefix = if many::is_prefix(machines) { format!(" --machine '{machines}'") } else { String::new() };
-    output.line(&format!("activate it with: telegraft module activate {}{prefix}", short_digest(&uploaded.digest)));
+    let flag = machine_flag(machines);
+    output.line(&format!("activate it with: telegraft module activate {}{flag}", short_digest(&uploaded.digest)));
     Ok(())
 }
 
@@ -288,12 +289,13 @@ fn print_rolled_back(before: &[ModuleInfo], done: &RolledBack, output: Output) -
     Ok(())
 }
 
-fn print_list(modules: &[ModuleInfo], output: Output) -> Result<(), Failure> {
+fn print_list(modules: &[ModuleInfo], machine: &str, output: Output) -> Result<(), Failure> {
     if output.json {
         return output.json(&json!({ "modules": modules.iter().map(info_json).collect::<Vec<_>>() }));
     }
     if modules.is_empty() {
-        output.line("no module has been uploaded; upload one with: telegraft module upload FILE");
+        let flag = machine_flag(machine);
+        output.line(&format!("no module has been uploaded; upload one with: telegraft module upload FILE{flag}"));
         return Ok(());
     }
     let mut table =

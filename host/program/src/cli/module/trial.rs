@@ -18,9 +18,10 @@ use telegraft_cli_base::{
     shown::{Shown, marked_lines, one_line},
     token,
 };
+use telegraft_deploy::edited;
 use telegraft_proto::v1::{
-    DryRunReport, EditedMigration, RehearsalCost, RehearsalDifference, RehearsalEvent, RehearsalProgress,
-    RehearsalReport, RehearsedAnswer, RehearsedModule, TryModule, rehearsal_event::Event,
+    DryRunReport, RehearsalCost, RehearsalDifference, RehearsalEvent, RehearsalProgress, RehearsalReport,
+    RehearsedAnswer, RehearsedModule, TryModule, rehearsal_event::Event,
 };
 use tokio_stream::Stream;
 use tonic::{Code, Streaming};
@@ -496,24 +497,6 @@ fn print_differences(received: &Received, sides: &Sides, output: Output) {
         output.line("");
         output.line(&format!("and {} more (--json shows up to 1,000)", grouped(report.differing - shown)));
     }
-}
-
-/// Says which migration was edited after it ran, if one was.
-pub fn edited(report: &DryRunReport) -> Option<String> {
-    let EditedMigration { number, was, is } = report.edited_migration.as_ref()?;
-    let shown = |sql: &str| {
-        if sql.is_empty() {
-            "(no further statement)".to_owned()
-        } else {
-            one_line(&sql.split_whitespace().collect::<Vec<_>>().join(" ")).into_owned()
-        }
-    };
-    Some(format!(
-        "migration {number} of {} was edited after it ran, and a machine never runs it again. Put the change into a new migration\n  was: {}\n  is:  {}",
-        one_line(&report.name),
-        shown(was),
-        shown(is)
-    ))
 }
 
 #[cfg(test)]

@@ -1,7 +1,8 @@
-//! `telegraft logs`: what a machine's module logs, from all hosts. Owns that a line which every replica has is shown once.
+//! `telegraft logs`: what the modules of a machine or a prefix log, from all hosts. Owns that a line which every replica has is
+//! shown once.
 
 use std::{
-    collections::BTreeSet,
+    collections::{BTreeSet, VecDeque},
     time::{Duration, UNIX_EPOCH},
 };
 
@@ -10,11 +11,20 @@ use serde_json::json;
 use telegraft_cli_base::{
     connect::{Connection, Target},
     failure::Failure,
+    machines,
     output::{Output, counted},
     shown::{Shown, marked_lines},
     streams::{stderr_line, stdout_line},
 };
-use telegraft_proto::v1::{GetLogs, LogCursor, LogLine, LogLines, log_line::Source};
+use telegraft_directory::MAIN_NAME;
+use telegraft_proto::{
+    Selector,
+    v1::{
+        GetJournal, GetLogs, JournalCursor, JournalItem, LogCursor, LogLine, LogLines, journal_item::Item,
+        log_line::Source,
+    },
+};
+use tonic::Status;
 
 use super::each_host::{Asked, EachHost, WhichHosts, briefly, monitor, unless_all_failed};
 
@@ -24,6 +34,8 @@ const INTERVAL: Duration = Duration::from_millis(250);
 const TIMEOUT: Duration = Duration::from_secs(3);
 /// Maximum number of lines in a host's reply.
 const LINES_MAX: u32 = 1_000;
+/// Maximum number of pages of a host's journal that are fetched before any is shown: twice as many as it keeps.
+const PAGES_MAX: usize = 40;
 /// Number of lines of commands that are remembered as shown: twice as many as a host keeps.
 const SHOWN_MAX: usize = 20_000;
 
@@ -32,6 +44,7 @@ const SHOWN_MAX: usize = 20_000;
 #[command(after_help = "\
 Examples:
   telegraft logs --machine orders --follow
+  telegraft logs --machine 'venue/*'
   telegraft logs --json | jq -r 'select(.level == \"error\").text'
 
 Each host keeps the newest 10,000 lines of all its machines in memory. Every replica runs a command, but its lines are shown \
@@ -55,39 +68,65 @@ pub struct LogsArgs {
 #[derive(Default)]
 struct Known {
     cursor: Option<LogCursor>,
+    journal: Option<JournalCursor>,
     is_down: bool,
+}
+
+/// A line, and where it is from.
+struct Line {
+    host: u64,
+    machine: String,
+    logged: LogLine,
+}
+
+/// A host's new lines, and the position after them.
+#[derive(Default)]
+struct Fetched {
+    host_id: u64,
+    lines: Vec<Line>,
+    known: Known,
+    lost: u64,
+    has_more: bool,
 }
 
 /// Prints the newest lines, and with `--follow` all later ones.
 pub async fn run(target: &Target, args: &LogsArgs, output: Output) -> Result<(), Failure> {
     let mut all = EachHost::<Known>::find(target, &args.which).await?;
-    let (mut shown, mut is_first) = (BTreeSet::new(), true);
-    let ask = async |connection: &Connection, known: &Known| {
-        // Also the first time: lines that one host returns later must be known as old ones.
-        let asked = GetLogs { machine: target.machine.clone(), cursor: known.cursor, limit: LINES_MAX };
-        Ok(monitor(connection).logs(connection.request_within(asked, TIMEOUT)).await?.into_inner())
+    let (mut shown, mut order, mut is_first) = (BTreeSet::new(), VecDeque::new(), true);
+    let prefix = Selector(&target.machine).prefix();
+    if let Some(prefix) = prefix {
+        let list = async |connection: &Connection, _: &Known| Ok(machines::all(connection, prefix).await);
+        let lists = all.ask("cannot list the machines", list).await.into_iter().map(|listed| listed?).collect();
+        // Machines may be created while it follows.
+        if unless_all_failed(lists)?.iter().flatten().all(Vec::is_empty) && !args.follow {
+            return Err(Failure::refused(format!("no machine matches {prefix}*: see `telegraft machine list`")));
+        }
+    }
+    let ask = async |connection: &Connection, known: &Known| match prefix {
+        Some(_) => of_prefix(connection, &target.machine, known.journal).await,
+        None => of_machine(connection, &target.machine, known.cursor).await,
     };
     loop {
         let replies = all.ask("cannot get the lines", &ask).await;
         let replies = if is_first { unless_all_failed(replies)? } else { replies };
-        let has_more = replies.iter().flatten().any(|reply| reply.lines.len() == LINES_MAX as usize);
-        let mut lines: Vec<(u64, LogLine)> =
-            all.hosts.iter_mut().zip(replies).flat_map(|(host, reply)| take_in(host, reply)).collect();
-        // The log orders the lines, whatever the clocks say. A read comes after the command whose state it has read.
-        lines.sort_by_key(|(_, line)| {
-            let is_command = line.source() == Source::Command;
-            (line.index, !is_command, if is_command { line.position } else { 0 }, line.time_us)
-        });
-        lines.retain(|(_, line)| {
+        let has_more = replies.iter().flatten().any(|reply| reply.has_more);
+        let mut lines =
+            in_order(all.hosts.iter_mut().zip(replies).flat_map(|(host, reply)| take_in(host, reply)).collect());
+        lines.retain(|Line { machine, logged, .. }| {
+            if args.every_replica || logged.source() != Source::Command {
+                return true;
+            }
             // With the text, because a machine that is replaced uses its indexes again.
-            let key = || (line.index, line.position, line.text.clone());
-            args.every_replica || line.source() != Source::Command || shown.insert(key())
+            let key = (logged.index, logged.position, machine.clone(), logged.text.clone());
+            let is_new = shown.insert(key.clone());
+            order.extend(is_new.then_some(key));
+            is_new
         });
-        while shown.len() > SHOWN_MAX {
-            shown.pop_first();
+        for oldest in order.drain(..order.len().saturating_sub(SHOWN_MAX)) {
+            shown.remove(&oldest);
         }
         let old = if is_first { lines.len().saturating_sub(args.lines as usize) } else { 0 };
-        let is_written = lines.iter().skip(old).all(|(host, line)| stdout_line(&format_line(*host, line, output)));
+        let is_written = lines.iter().skip(old).all(|line| stdout_line(&format_line(line, prefix.is_some(), output)));
         // A closed pipe ends the command too.
         if !args.follow || !is_written {
             return Ok(());
@@ -99,10 +138,60 @@ pub async fn run(target: &Target, args: &LogsArgs, output: Output) -> Result<(),
     }
 }
 
-/// Returns the lines of a reply, each with the host's id. Says on stderr what is missing.
-fn take_in(host: &mut Asked<Known>, reply: Result<LogLines, Failure>) -> Vec<(u64, LogLine)> {
+async fn of_machine(connection: &Connection, machine: &str, cursor: Option<LogCursor>) -> Result<Fetched, Status> {
+    // Also the first time: lines that one host returns later must be known as old ones.
+    let asked = GetLogs { machine: machine.to_owned(), cursor, limit: LINES_MAX };
+    let LogLines { host_id, lines, cursor, lost } =
+        monitor(connection).logs(connection.request_within(asked, TIMEOUT)).await?.into_inner();
+    let (has_more, machine) = (lines.len() == LINES_MAX as usize, if machine.is_empty() { MAIN_NAME } else { machine });
+    let lines = lines.into_iter().map(|logged| Line { host: host_id, machine: machine.to_owned(), logged }).collect();
+    Ok(Fetched { host_id, lines, known: Known { cursor, ..Known::default() }, lost, has_more })
+}
+
+/// Reads a host's journal, which wakes no machine.
+async fn of_prefix(connection: &Connection, prefix: &str, journal: Option<JournalCursor>) -> Result<Fetched, Status> {
+    let mut all = Fetched { known: Known { journal, ..Known::default() }, ..Fetched::default() };
+    for _ in 0..PAGES_MAX {
+        let asked = GetJournal { cursor: all.known.journal, machines: vec![prefix.to_owned()], only_errors: false };
+        let page = monitor(connection).journal(connection.request_within(asked, TIMEOUT)).await?.into_inner();
+        (all.host_id, all.known.journal, all.has_more) = (page.host_id, page.cursor, page.more);
+        all.lost += page.lost;
+        for JournalItem { machine, item, .. } in page.items {
+            // A host of an earlier release returns the lines of all machines.
+            if let Some(Item::Line(logged)) = item.filter(|_| Selector(prefix).covers(&machine)) {
+                all.lines.push(Line { host: page.host_id, machine, logged });
+            }
+        }
+        if !all.has_more {
+            break;
+        }
+    }
+    Ok(all)
+}
+
+/// A machine's log orders its lines, whatever the clocks say. Times only interleave the machines.
+fn in_order(mut lines: Vec<Line>) -> Vec<Line> {
+    // A read comes after the command whose state it has read.
+    lines.sort_by_cached_key(|Line { machine, logged, .. }| {
+        let is_command = logged.source() == Source::Command;
+        (machine.clone(), logged.index, !is_command, if is_command { logged.position } else { 0 }, logged.time_us)
+    });
+    // From the end, since a replica that catches up gives old lines late times.
+    let mut timed: Vec<(u64, Line)> = Vec::with_capacity(lines.len());
+    for line in lines.into_iter().rev() {
+        let next = timed.last().filter(|(_, next)| next.machine == line.machine);
+        let time_us = next.map_or(u64::MAX, |(time_us, _)| *time_us).min(line.logged.time_us);
+        timed.push((time_us, line));
+    }
+    timed.reverse();
+    timed.sort_by_key(|(time_us, _)| *time_us);
+    timed.into_iter().map(|(_, line)| line).collect()
+}
+
+/// Returns the lines of a reply. Says on stderr what is missing.
+fn take_in(host: &mut Asked<Known>, reply: Result<Fetched, Failure>) -> Vec<Line> {
     let was_down = std::mem::replace(&mut host.known.is_down, reply.is_err());
-    let LogLines { host_id, lines, cursor, lost } = match reply {
+    let Fetched { host_id, lines, known, lost, .. } = match reply {
         Ok(reply) => reply,
         Err(failure) => {
             if !was_down {
@@ -111,18 +200,17 @@ fn take_in(host: &mut Asked<Known>, reply: Result<LogLines, Failure>) -> Vec<(u6
             return Vec::new();
         }
     };
-    host.known.cursor = cursor;
+    host.known = known;
     // A host without a replica passes on the reply of another one, which is asked anyway.
     if host.id != 0 && host.id != host_id {
         return Vec::new();
     }
     if lost > 0 {
-        stderr_line(format_args!(
-            "warning: host {host_id} has dropped {} before they were fetched",
-            counted(lost, "line")
-        ));
+        // A journal counts those of all machines.
+        let (bound, lost) = (if host.known.journal.is_some() { "up to " } else { "" }, counted(lost, "line"));
+        stderr_line(format_args!("warning: host {host_id} has dropped {bound}{lost} before they were fetched"));
     }
-    lines.into_iter().map(|line| (host_id, line)).collect()
+    lines
 }
 
 /// A time in microseconds since the Unix epoch, as RFC 3339 writes it.
@@ -132,7 +220,7 @@ pub fn time_text(time_us: u64) -> String {
     humantime::format_rfc3339_millis(UNIX_EPOCH + since_epoch).to_string()
 }
 
-fn format_line(host: u64, line: &LogLine, output: Output) -> Shown {
+fn format_line(Line { host, machine, logged: line }: &Line, is_of_many: bool, output: Output) -> Shown {
     let time = time_text(line.time_us);
     let source = match line.source() {
         Source::Command => "command",
@@ -144,6 +232,7 @@ fn format_line(host: u64, line: &LogLine, output: Output) -> Shown {
     if output.json {
         let line = json!({
             "time": time, "level": level, "host_id": host, "source": source, "index": index, "module": module, "text": text,
+            "machine": machine,
         });
         return Shown::new(line);
     }
@@ -151,6 +240,7 @@ fn format_line(host: u64, line: &LogLine, output: Output) -> Shown {
     let level =
         if matches!(&*line.level, "warn" | "error") { output.verdict(&level, false) } else { Shown::new(level) };
     let place = if line.source() == Source::Read { "read at" } else { "index" };
-    let rest = format!(" host {host}  {place} {index}  {}", marked_lines(text));
+    let machine = if is_of_many { format!(" {machine} ") } else { String::new() };
+    let rest = format!("{machine} host {host}  {place} {index}  {}", marked_lines(text));
     Shown::new(format_args!("{time} ")).and(&level).and(&Shown::new(rest))
 }

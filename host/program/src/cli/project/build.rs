@@ -17,13 +17,12 @@ use telegraft_cli_base::{
     output::Output,
     streams::stderr_line,
 };
-use telegraft_proto::v1::{self, DeployedModule, Deployment};
+use telegraft_deploy::file::{Built, Page, ProjectFile, Wanted};
+use telegraft_deployer::Files;
+use telegraft_proto::v1::{self, WantedModule};
 use telegraft_site::page;
 
-use super::{
-    check::route_method,
-    file::{Page, ProjectFile},
-};
+use super::file::{check, mistake, route_method, wanted};
 use crate::cli::module::{
     author::{build_with_progress, failure, with_progress},
     client::of_file,
@@ -31,22 +30,13 @@ use crate::cli::module::{
 
 /// A built module.
 #[derive(Clone)]
-pub struct Module {
-    /// Its folder or its file, as the project names it.
-    pub source: PathBuf,
-    pub bytes: Bytes,
-    pub digest: String,
+struct Module {
+    wanted: WantedModule,
+    bytes: Bytes,
     /// Empty unless routes or clients need them.
     descriptors: Bytes,
-}
-
-/// All that a deployment sends.
-pub struct Built {
-    /// By the name or the prefix of their machines.
-    pub modules: BTreeMap<String, Module>,
-    /// The encoded page; empty if there is none.
-    pub page: Bytes,
-    pub deployment: Deployment,
+    /// Whether each file in its folder is one of its sources.
+    takes_all_files: bool,
 }
 
 /// Builds a project again and again.
@@ -66,47 +56,34 @@ pub fn plain(path: &Path) -> PathBuf {
 
 impl Builder {
     /// Checks and builds a project. All modules are built, since they may import any file. One that has not changed keeps its digest.
-    pub fn build(&mut self, file: &ProjectFile, output: Output) -> Result<Built, Failure> {
-        let sources: BTreeMap<_, _> = file
-            .machines
-            .iter()
-            .filter_map(|(name, one)| Some((name.get_ref(), plain(one.module.as_ref()?.get_ref()))))
-            .collect();
+    pub fn build(&mut self, file: &ProjectFile, for_dev: bool, output: Output) -> Result<(Wanted, Files), Failure> {
         self.modules.clear();
-        file.check()?;
-        let mut modules = BTreeMap::new();
-        for (machines, source) in sources {
-            modules.insert(machines.clone(), self.module(file, source, output)?);
-        }
+        check(file)?;
+        let mut modules = self.all_modules(file, output)?;
         let descriptors = |machines: &str| modules.get(machines).map_or(&[][..], |module: &Module| &module.descriptors);
-        let routes = file.routes(|machines, method| route_method(descriptors(machines), method))?;
+        let routes = file.routes(|machines, method| route_method(descriptors(machines), method)).map_err(mistake)?;
         if file.folder.join("package.json").exists() && (file.page.is_some() || file.clients.typescript.is_some()) {
             with_progress("installing", output, |say| javascript::prepare(&file.folder, say))?;
         }
         self.write_clients(file)?;
-        let deployed = |(machines, module): (&String, &Module)| DeployedModule {
-            machines: machines.clone(),
-            digest: module.digest.clone(),
-        };
-        let mut deployment =
-            Deployment { routes, modules: modules.iter().map(deployed).collect(), ..Deployment::default() };
-        let mut encoded = Bytes::new();
-        if let Some(page) = &file.page {
-            let Page { fallback, values, .. } = page.get_ref();
-            encoded = build_page(file, page, output)?;
-            (deployment.page, deployment.fallback) = (digest_of(&encoded), fallback.clone().unwrap_or_default());
-            deployment.values =
-                serde_json::to_string(values).map_err(|error| file.error(page.span(), error.to_string()))?;
-            if deployment.values.contains("$__toml_private_datetime") {
-                return Err(
-                    file.error(page.span(), "JSON has no dates: put those among the page's `values` into quotes")
-                );
-            }
+        let page = file.page.as_ref().map(|page| build_page(file, page, output)).transpose()?;
+        if !for_dev {
+            // A fresh clone has got these folders only now. Without them, it would have other sources than any later build.
+            let has_output = |source: &Path| generated(file).any(|folder| folder.starts_with(source));
+            self.modules.retain(|source, module| !(module.takes_all_files && has_output(source)));
+            modules = self.all_modules(file, output)?;
         }
-        if file.page.is_some() || !deployment.routes.is_empty() || !file.domains.is_empty() {
-            deployment.domains = file.domains();
-        }
-        Ok(Built { modules, page: encoded, deployment })
+        let bytes = modules.values().map(|module| (module.wanted.digest.clone(), module.bytes.clone())).collect();
+        let modules = modules.into_iter().map(|(machines, module)| (machines, module.wanted)).collect();
+        let built = Built { modules, routes, page: page.as_deref().map(digest_of).unwrap_or_default() };
+        Ok((wanted(file, built, for_dev)?, Files { modules: bytes, page: page.unwrap_or_default() }))
+    }
+
+    /// The modules, by the name or the prefix of their machines.
+    fn all_modules(&mut self, file: &ProjectFile, output: Output) -> Result<BTreeMap<String, Module>, Failure> {
+        let sources =
+            file.machines.iter().filter_map(|(name, one)| Some((name, plain(one.module.as_ref()?.get_ref()))));
+        sources.map(|(name, source)| Ok((name.get_ref().clone(), self.module(file, source, output)?))).collect()
     }
 
     fn module(&mut self, file: &ProjectFile, source: PathBuf, output: Output) -> Result<Module, Failure> {
@@ -114,7 +91,7 @@ impl Builder {
             return Ok(module.clone());
         }
         let mut place = plain(&file.folder.join(&source));
-        let mut descriptors = Bytes::new();
+        let (mut descriptors, mut own_build, mut takes_all_files) = (Bytes::new(), None, false);
         if file.folder.join(&source).is_dir() {
             let folder = if place.as_os_str().is_empty() { PathBuf::from(".") } else { place };
             let manifest = Manifest::load(&folder).map_err(|error| failure(error, false))?;
@@ -125,7 +102,9 @@ impl Builder {
             if !output.json && !source.as_os_str().is_empty() {
                 stderr_line(format_args!("building {}", source.display()));
             }
-            place = build_with_progress(&folder, self.tools.entry(source.clone()).or_default(), output)?.file;
+            let built = build_with_progress(&folder, self.tools.entry(source.clone()).or_default(), output)?;
+            place = built.file.clone();
+            (own_build, takes_all_files) = (Some(built), manifest.language == Language::Python);
             if manifest.language != Language::Rust {
                 descriptors =
                     service::file_descriptor_set(&folder, &manifest).map_err(|error| failure(error, false))?.into();
@@ -135,7 +114,12 @@ impl Builder {
             descriptors = of_file(&place, output)?;
         }
         let bytes = read(&place)?;
-        let module = Module { source: source.clone(), digest: digest_of(&bytes), bytes, descriptors };
+        let digest = digest_of(&bytes);
+        // Another process may have replaced the file meanwhile.
+        let inputs = own_build.filter(|built| built.digest == digest).map(|built| built.inputs).unwrap_or_default();
+        let shown = if source.as_os_str().is_empty() { file.name.clone() } else { source.display().to_string() };
+        let wanted = WantedModule { digest, source: shown, inputs, ..WantedModule::default() };
+        let module = Module { wanted, bytes, descriptors, takes_all_files };
         self.modules.insert(source, module.clone());
         Ok(module)
     }
@@ -164,8 +148,15 @@ impl Builder {
     }
 }
 
+/// The folders that a build writes after the modules.
+pub fn generated(file: &ProjectFile) -> impl Iterator<Item = PathBuf> {
+    let page =
+        file.page.iter().map(toml::Spanned::get_ref).filter(|page| page.build.is_some()).map(|page| &page.folder);
+    clients(file).map(|(_, folder)| folder).chain(page).map(|folder| plain(folder))
+}
+
 /// The languages for which a project wants clients, with their folders.
-pub fn clients(file: &ProjectFile) -> impl Iterator<Item = (client::Language, &PathBuf)> {
+fn clients(file: &ProjectFile) -> impl Iterator<Item = (client::Language, &PathBuf)> {
     let wanted = &file.clients;
     let all = [
         (client::Language::Typescript, &wanted.typescript),
@@ -178,7 +169,7 @@ pub fn clients(file: &ProjectFile) -> impl Iterator<Item = (client::Language, &P
 /// Builds a page, and encodes its files.
 fn build_page(file: &ProjectFile, spanned: &toml::Spanned<Page>, output: Output) -> Result<Bytes, Failure> {
     let (Page { folder, build, fallback, .. }, wrong) =
-        (spanned.get_ref(), |why: String| file.error(spanned.span(), why));
+        (spanned.get_ref(), |why: String| mistake(file.error(spanned.span(), why)));
     if let Some(build) = build {
         let mut command = Command::new("sh");
         command.current_dir(&file.folder).arg("-c").arg(format!("PATH=\"$PWD/node_modules/.bin:$PATH\"\n{build}"));

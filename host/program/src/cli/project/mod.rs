@@ -2,23 +2,20 @@
 //!
 //! | file | owns |
 //! |---|---|
-//! | `file` | the keys of `telegraft.toml`, its environments, and the lines of its errors |
-//! | `check` | the rules of that file which need no cluster |
+//! | `file` | reading `telegraft.toml` |
 //! | `build` | the modules, the clients and the page |
-//! | `plan`, `plan_rules`, `plan_modules` | what differs between the project and the cluster, and what stops a deployment |
-//! | `rollback` | the plan that returns to the deployment before |
-//! | `steps` | the changes, and how each is made |
+//! | `submit` | the uploads, and the call that begins a deployment |
+//! | `revisions` | following a revision to its end |
+//! | `shown`, `status` | how plans and revisions are printed |
 
 pub mod build;
-mod check;
 pub mod file;
-pub mod plan;
-mod plan_modules;
-mod plan_rules;
-mod rollback;
-pub mod steps;
+mod revisions;
+pub mod shown;
+mod status;
+pub mod submit;
 
-use std::path::PathBuf;
+use std::{io::IsTerminal as _, path::PathBuf};
 
 use clap::Args;
 use serde_json::json;
@@ -26,10 +23,18 @@ use telegraft_cli_base::{
     connect::Target,
     failure::Failure,
     output::{Output, counted, quoted},
+    signals::StopSignals,
 };
+use telegraft_deploy::file::{Built, ProjectFile};
+use telegraft_deployer::Files;
+use telegraft_proto::v1::DeployProject;
 
-use self::{build::Builder, file::ProjectFile, plan::Options};
-use super::module::author;
+use self::{
+    build::Builder,
+    revisions::Revisions,
+    submit::{Submitted, has_revisions, needs_upgrade},
+};
+use super::{lifecycle::confirmed, module::author};
 
 /// `telegraft new`
 #[derive(Args, Debug)]
@@ -48,10 +53,11 @@ pub struct NewArgs {
 Examples:
   telegraft deploy --dry-run --host 10.0.0.1:7400
   telegraft deploy --env production --json
+  telegraft deploy --status
   telegraft deploy --rollback
 
-It is safe to repeat and to interrupt, drops no machine and no data, and changes only what the project owns. It needs the role \
-admin. docs/modules/projects.md has the keys of telegraft.toml.")]
+The cluster finishes a deployment even if this command ends. It drops no machine and no data, and changes only what the project \
+owns. It needs the role admin. docs/modules/projects.md has the keys of telegraft.toml.")]
 pub struct DeployArgs {
     /// Folder of the project, or its telegraft.toml
     #[arg(value_name = "DIR", default_value = ".")]
@@ -63,11 +69,20 @@ pub struct DeployArgs {
     #[arg(long)]
     dry_run: bool,
     /// Only check the file and build, as for tests and type checks; needs no cluster
-    #[arg(long, conflicts_with_all = ["dry_run", "rollback"])]
+    #[arg(long, conflicts_with_all = ["dry_run", "rollback", "revision", "change_environment"])]
     build_only: bool,
     /// Return to the modules, routes and page of the deployment before. Refused where that would lose data
     #[arg(long)]
     rollback: bool,
+    /// Return to all of this revision, with its settings; with --status, show only this one
+    #[arg(long, value_name = "N", conflicts_with = "rollback", value_parser = clap::value_parser!(u64).range(1..))]
+    revision: Option<u64>,
+    /// Change nothing: show the revisions, their differences and progress, and what has drifted
+    #[arg(long, conflicts_with_all = ["dry_run", "build_only", "rollback", "change_environment", "allow_edited_migrations"])]
+    status: bool,
+    /// Deploy although the cluster has another environment of the project, which this replaces
+    #[arg(long)]
+    change_environment: bool,
     /// Deploy although a migration was edited after it ran. The machines that have run it do not get the change
     #[arg(long, conflicts_with = "rollback")]
     allow_edited_migrations: bool,
@@ -93,52 +108,131 @@ pub fn new(args: &NewArgs, output: Output) -> Result<(), Failure> {
     Ok(())
 }
 
-/// Deploys a project.
-pub async fn deploy(target: &Target, args: &DeployArgs, output: Output) -> Result<(), Failure> {
+/// Deploys a project. `has_host_flag` says whether the hosts of `target` are from `--host`, which comes before those of the file.
+pub async fn deploy(target: &Target, has_host_flag: bool, args: &DeployArgs, output: Output) -> Result<(), Failure> {
     if !target.machine.is_empty() {
         return Err(Failure::usage("telegraft.toml names the machines of a deployment: leave --machine out"));
     }
-    let file = ProjectFile::load(&args.project, args.environment.as_deref())?;
+    let file = file::load(&args.project, args.environment.as_deref())?;
     if args.build_only {
-        let built = Builder::default().build(&file, output)?;
-        if output.json {
-            let modules: serde_json::Map<_, _> =
-                built.modules.into_iter().map(|(machines, module)| (machines, module.digest.into())).collect();
-            return output.json(&json!({ "name": file.name, "modules": modules, "page": built.deployment.page }));
-        }
-        output.line(&format!("{} is built", file.name));
-        return Ok(());
+        return build_only(&file, output);
+    }
+    let mut target = target.clone();
+    if !has_host_flag && !file.hosts.is_empty() {
+        target.hosts = file::hosts(&file)?;
     }
     // Before the build, which may take minutes.
-    plan::projects(&target.connect().await?).await?;
-    let plan = if args.rollback {
-        rollback::plan(target, &file.name).await?
+    let has_revisions = has_revisions(&target.connect().await?).await?;
+    if !has_revisions && (args.status || args.revision.is_some()) {
+        return Err(needs_upgrade(if args.status { "--status" } else { "--revision" }));
+    }
+    if args.status {
+        return status::run(&target, &file.name, args.revision, output).await;
+    }
+    let mut asked = DeployProject {
+        project: file.name.clone(),
+        rollback: args.rollback,
+        revision: args.revision.unwrap_or(0),
+        environment: args.environment.clone().unwrap_or_default(),
+        changes_environment: args.change_environment,
+        dry_run: args.dry_run,
+        allow_edited_migrations: args.allow_edited_migrations,
+        ..DeployProject::default()
+    };
+    let mut files = Files::default();
+    if args.revision.is_some() {
+        asked.values = file::wanted(&file, Built::default(), false)?.values;
+    } else if !args.rollback {
+        if has_revisions && !args.change_environment && !args.dry_run && !output.json && std::io::stdin().is_terminal()
+        {
+            asked.changes_environment = confirm_environment(&target, &asked).await?;
+        }
+        let (wanted, built) = Builder::default().build(&file, false, output)?;
+        (asked.manifest, asked.values, files) = (Some(wanted.manifest), wanted.values, built);
+    }
+    let (submitted, steps) = until_done(&target, asked, files, output).await?;
+    report(&file.name, args, &submitted, steps, output)
+}
+
+fn build_only(file: &ProjectFile, output: Output) -> Result<(), Failure> {
+    let built = Builder::default().build(file, false, output)?.0.manifest.deployment.unwrap_or_default();
+    if output.json {
+        let modules: serde_json::Map<_, _> =
+            built.modules.into_iter().map(|one| (one.machines, one.digest.into())).collect();
+        return output.json(&json!({ "name": file.name, "modules": modules, "page": built.page }));
+    }
+    output.line(&format!("{} is built", file.name));
+    Ok(())
+}
+
+/// Asks at the terminal if the cluster has another environment, which it would not replace otherwise. Returns whether it has.
+async fn confirm_environment(target: &Target, asked: &DeployProject) -> Result<bool, Failure> {
+    let newest = Revisions::of(target, &asked.project).await?.list().await?.revisions.into_iter().next();
+    let Some(has) = newest.and_then(|newest| newest.environment).filter(|has| *has != asked.environment) else {
+        return Ok(false);
+    };
+    let [has, gets] = [&has, &asked.environment]
+        .map(|name| if name.is_empty() { "without --env".to_owned() } else { format!("with --env {name}") });
+    let question = format!(
+        "This cluster has {} as deployed {has}. Deploying it {gets} replaces that, on the same data.\nType `yes`",
+        asked.project
+    );
+    if confirmed(&question, "yes") {
+        return Ok(true);
+    }
+    Err(Failure::refused("nothing was changed: type `yes`, or give --change-environment"))
+}
+
+/// Submits a deployment, prints its plan, and waits for its end or a signal. Also returns the number of its steps.
+async fn until_done(
+    target: &Target,
+    asked: DeployProject,
+    files: Files,
+    output: Output,
+) -> Result<(Submitted, u64), Failure> {
+    let (mut signals, is_dry_run) = (StopSignals::without_hangup()?, asked.dry_run);
+    let stopped = |then: &str| Failure::refused(format!("stopped by a signal; {then}"));
+    let if_left = if is_dry_run {
+        "nothing was changed"
     } else {
-        let built = Builder::default().build(&file, output)?;
-        let options = Options { allows_edits: args.allow_edited_migrations, ..Options::default() };
-        plan::make(target, &file, &built, options).await?
+        "the cluster continues if it has accepted the deployment: `telegraft deploy --status` shows that"
+    };
+    let mut submitted = tokio::select! {
+        submitted = submit::submit(target, asked, files, output) => submitted?,
+        () = signals.wait() => return Err(stopped(if_left)),
     };
     if !output.json {
-        plan.print(output);
+        shown::print(&submitted.plan, output);
     }
-    if !args.dry_run {
-        plan::carry_out(target, &plan, output).await?;
+    let (mut steps, if_left) = (submitted.plan.steps.len() as u64, submitted.if_left());
+    if !is_dry_run {
+        steps = tokio::select! {
+            steps = submitted.finish(output) => steps?,
+            () = signals.wait() => return Err(stopped(&if_left)),
+        };
     }
+    Ok((submitted, steps))
+}
+
+fn report(name: &str, args: &DeployArgs, submitted: &Submitted, steps: u64, output: Output) -> Result<(), Failure> {
     if output.json {
-        let mut shown = plan.to_json();
+        let mut shown = shown::to_json(submitted);
         shown["dry_run"] = args.dry_run.into();
+        if args.dry_run && submitted.is_new {
+            shown["revision"] = serde_json::Value::Null;
+        }
         return output.json(&shown);
     }
-    output.line(&match (plan.steps.len() as u64, args.dry_run) {
-        (0, _) => format!("{} is up to date", file.name),
-        (count, true) => format!("{}; nothing was changed", counted(count, "step")),
-        (count, false) => format!(
-            "{} is {}, after {}",
-            file.name,
-            if args.rollback { "rolled back" } else { "deployed" },
-            counted(count, "step")
-        ),
+    if let Some(number) = submitted.number().filter(|_| !args.dry_run && (submitted.is_new || args.revision.is_some()))
+    {
+        output.line(&format!("the cluster runs revision {number}"));
+    }
+    let done = if args.rollback { "rolled back" } else { "deployed" };
+    output.line(&match (steps, args.dry_run) {
+        (0, _) => format!("{name} is up to date"),
+        (_, true) => format!("{}; nothing was changed", counted(steps, "step")),
+        (_, false) => format!("{name} is {done}, after {}", counted(steps, "step")),
     });
-    plan.urls.iter().filter(|_| !args.dry_run).for_each(|url| output.line(&format!("it is at {url}")));
+    shown::urls(submitted).iter().filter(|_| !args.dry_run).for_each(|url| output.line(&format!("it is at {url}")));
     Ok(())
 }

@@ -203,6 +203,7 @@ pub async fn activate(
         max_failures: options.max_failures.unwrap_or(0),
         at_once: options.at_once.unwrap_or(0),
         pause_after_first: options.pause_after_first,
+        returns: false,
     };
     let request = connection.request_within(asked, START_TIMEOUT);
     let rollout = Operation::repeatable("starting the rollout").run(connection.rollouts().start(request)).await?;

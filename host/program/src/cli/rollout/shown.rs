@@ -2,6 +2,7 @@
 
 use serde_json::{Value, json};
 use telegraft_cli_base::{
+    advice::for_machine,
     failure::Failure,
     output::{Output, counted, grouped, number, short_digest, time},
     shown::{marked_lines, one_line},
@@ -29,7 +30,7 @@ pub fn doing(rollout: &Rollout) -> &'static str {
 }
 
 /// The name of a protobuf enum's value in JSON, such as `rolled-back`.
-fn key(name: &str) -> String {
+pub fn key(name: &str) -> String {
     name.split_once('_').map_or(name, |(_, rest)| rest).to_lowercase().replace('_', "-")
 }
 
@@ -114,7 +115,9 @@ pub fn print(rollout: &Rollout, output: Output) -> Result<(), Failure> {
             (Kind::Pending | Kind::Unspecified, _) => "not reached",
         };
         let machines = match has_failed(outcome) {
-            true => format!("{}\n  {}", outcome.machines.join(", "), marked_lines(&outcome.reason)),
+            true => {
+                format!("{}\n  {}", outcome.machines.join(", "), marked_lines(&for_machine(&outcome.reason, "NAME")))
+            }
             false => some_of(outcome.machines.iter().map(String::as_str)),
         };
         output.line(&format!("{} {what}: {machines}", counted(outcome.machines.len() as u64, "machine")));

@@ -81,12 +81,12 @@ async fn poll(target: &Target, mut known: Rollout, bar: &ProgressBar) -> Result<
 }
 
 /// Whether another host would say the same.
-fn is_final(status: &Status) -> bool {
+pub fn is_final(status: &Status) -> bool {
     matches!(status.code(), Code::NotFound | Code::PermissionDenied | Code::Unauthenticated)
 }
 
 /// Connections to the target's hosts, and then to the cluster's others if the caller may list them. There is at least one.
-async fn connections(target: &Target) -> Result<Vec<Connection>, Failure> {
+pub async fn connections(target: &Target) -> Result<Vec<Connection>, Failure> {
     let first = target.connect().await?;
     let others = cluster::hosts(&first).await.unwrap_or_default().into_iter().map(|host| host.client_address);
     let addresses = target.hosts.iter().cloned().chain(others.filter(|address| !target.hosts.contains(address)));

@@ -1,7 +1,7 @@
 // Makes the component: the engine, with a snapshot of its memory after the top level of the bundle has run.
 
 import { createHash } from "node:crypto";
-import { existsSync, readFileSync, renameSync, rmSync, writeFileSync } from "node:fs";
+import { existsSync, readFileSync, readdirSync, renameSync, rmSync, writeFileSync } from "node:fs";
 
 import { CAUGHT } from "../engine/mailbox.js";
 import { packageOf, translate, type Places } from "../engine/places.js";
@@ -83,6 +83,18 @@ function warnOfCaught(built: Uint8Array): void {
   }
 }
 
+/**
+ * Notes the component's digest with a hash of all that decides it. No two builds of the engine have the same bytes, so only that hash
+ * tells a deployment from another folder that the module is unchanged.
+ */
+function noteInputs(built: Uint8Array, code: string, places: Places): void {
+  const hash = (data: Uint8Array | string) => createHash("sha256").update(data).digest("hex");
+  const files = ["telegraft/build", "telegraft/engine"].flatMap((folder) => readdirSync(folder).map((name) => `${folder}/${name}`));
+  const tools = [WIT, ...files.filter((file) => /\/\w+\.ts$/.test(file)).sort()].map((file) => hash(readFileSync(file)));
+  const inputs = [tools, hash(code), places.files, [...places.renamed], hash(Buffer.from(places.table.buffer))];
+  writeFileSync(".telegraft/inputs", `${hash(built)} ${hash(JSON.stringify(inputs))}`);
+}
+
 export async function component(main: string): Promise<Uint8Array> {
   checkVersion();
   const bundled = await bundle(main);
@@ -98,6 +110,7 @@ export async function component(main: string): Promise<Uint8Array> {
         rmSync(REVERSIBLE, { force: true });
       }
       warnOfCaught(built);
+      noteInputs(built, code, places);
       return built;
     }
   }

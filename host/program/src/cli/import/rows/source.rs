@@ -166,10 +166,9 @@ impl Source {
             |max| format!("the row has {} bytes, and at most {} fit", grouped(row.bytes as u64), grouped(max));
         let (problem, advice) = match longest.map(|(value, _)| value.encoded_len() as u64) {
             None => return Ok(()),
-            Some(bytes) if bytes > value_bytes_max => (
-                too_long(value_bytes_max),
-                "raise the limit with `telegraft machine limits --machine NAME --set value_bytes=SIZE`",
-            ),
+            Some(bytes) if bytes > value_bytes_max => {
+                (too_long(value_bytes_max), "raise the limit with `telegraft machine limits --set value_bytes=SIZE`")
+            }
             Some(_) if row.bytes as u64 > request_bytes_max => (
                 too_long(request_bytes_max),
                 "raise the hosts' requests.payload_bytes_max; rows of 4 MiB or more can only come from a SQLite file",

@@ -1,0 +1,74 @@
+//! Puts a machine's name into the commands that a text advises. Their authors often cannot: a module does not know its machine, and
+//! a rejection is the same under every name.
+
+use telegraft_proto::Selector;
+
+/// The commands that are about the default machine unless they name another one.
+const OF_ONE_MACHINE: &[&str] = &[
+    "call",
+    "export",
+    "logs",
+    "machine alarms",
+    "machine backfills",
+    "machine calls",
+    "machine events",
+    "machine explain",
+    "machine history",
+    "machine limits",
+    "module activate",
+    "module list",
+    "module prune",
+    "module rollback",
+    "module upload",
+    "query",
+    "request",
+    "secret set",
+    "sql",
+    "watch",
+];
+
+/// The end of a command for a name or a prefix, with a space before it. Empty for the default machine.
+pub fn machine_flag(machines: &str) -> String {
+    match machines {
+        "" => String::new(),
+        _ if Selector(machines).is_prefix() => format!(" --machine '{machines}'"),
+        _ => format!(" --machine {machines}"),
+    }
+}
+
+/// Names `machine` in each command between backticks that needs a machine and has none. Not all of them take a prefix, so that
+/// becomes `NAME`.
+pub fn for_machine(text: &str, machine: &str) -> String {
+    const BEGINNING: &str = "`telegraft ";
+    let flag = machine_flag(if Selector(machine).is_prefix() { "NAME" } else { machine });
+    let named = |(place, part): (usize, &str)| match part.split_once('`') {
+        Some((command, rest)) if place > 0 && lacks_machine(command) => format!("{command}{flag}`{rest}"),
+        _ => part.to_owned(),
+    };
+    text.split(BEGINNING).enumerate().map(named).collect::<Vec<_>>().join(BEGINNING)
+}
+
+fn lacks_machine(command: &str) -> bool {
+    let is_it =
+        |known: &&str| command.strip_prefix(*known).is_some_and(|rest| rest.is_empty() || rest.starts_with(' '));
+    OF_ONE_MACHINE.iter().any(is_it) && !command.contains("--machine") && !command.contains("--defaults")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_commands_that_lack_their_machine_get_it() {
+        let text = "logs` fail: `telegraft logs` says why, and `telegraft sql --schema` what";
+        let named =
+            "logs` fail: `telegraft logs --machine a/b` says why, and `telegraft sql --schema --machine a/b` what";
+        assert_eq!(for_machine(text, "a/b"), named);
+        assert_eq!(for_machine(text, "a/*"), named.replace("a/b", "NAME"));
+        assert_eq!(for_machine(text, ""), text);
+        for complete in [named, "`telegraft machine list`", "`telegraft machine limits --defaults`", "`telegraft logs"]
+        {
+            assert_eq!(for_machine(complete, "c"), complete);
+        }
+    }
+}

@@ -1,0 +1,90 @@
+//! Asks a restored cluster for its active modules, and says where they are not those of its projects.
+
+use std::collections::BTreeSet;
+
+use serde_json::{Value, json};
+use telegraft_cli_base::{connect::Connection, failure::Failure, machines, modules::list, output::short_digest};
+use telegraft_directory::{project_of, rule_of};
+use telegraft_proto::{
+    Selector,
+    internal::ClusterRecords,
+    v1::{Deployment, ListProjects, Project},
+};
+use telegraft_restore::{
+    plan::Plan,
+    projects::{Active, Mismatch, may_be_newer, mismatches, module_of, one_earlier},
+};
+use tonic::Code;
+
+use super::failures::{plain, warn};
+use crate::cli::many::{Selection, some_of};
+
+/// The modules of a deployment's machines. Those that do not tell are left out, after a warning.
+async fn active_modules(connection: &Connection, deployment: &Deployment) -> Result<Active, Failure> {
+    let all = machines::selected(connection, "").await?.into_iter().map(|machine| machine.name);
+    let names: Vec<String> = all.filter(|name| module_of(deployment, name).is_some()).collect();
+    let named = deployment.modules.iter().map(|one| &one.machines).filter(|name| !Selector(name).is_prefix());
+    let mut active: Active =
+        named.filter(|name| !names.contains(name)).map(|name| (name.clone(), String::new())).collect();
+    let one = async |own: Connection| {
+        Ok(list(&own).await?.into_iter().find(|module| module.active).map(|module| module.digest).unwrap_or_default())
+    };
+    let asked = Selection::named(connection.to_machine(""), "*", names).each("listing the modules", one).await;
+    if let Some((_, why)) = asked.failed.first() {
+        let names = some_of(asked.failed.iter().map(|(name, _)| name.as_str()));
+        warn(&format!("the modules of {names} cannot be compared with their project: {}", why.message));
+    }
+    active.extend(asked.done);
+    Ok(active)
+}
+
+/// Takes the saved projects one deployment back whose records are newer than the restored machines.
+pub async fn fit(connection: &Connection, saved: &mut ClusterRecords) -> Result<(), Failure> {
+    for rule in &mut saved.rules {
+        if let Some(project) = project_of(rule).filter(may_be_newer)
+            && let Some(current) = &project.current
+            && let Some((earlier, closed)) = one_earlier(&project, &active_modules(connection, current).await?)
+        {
+            closed.as_deref().into_iter().for_each(warn);
+            *rule = rule_of(&earlier);
+        }
+    }
+    Ok(())
+}
+
+/// Warns of the machines that do not have the module of their project's served revision, and lists them for programs. Looks only at
+/// projects that have a machine of the plan. `None` if the cluster does not tell.
+pub async fn compare(connection: &Connection, plan: &Plan) -> Option<Vec<Value>> {
+    let compared = match connection.projects().list(connection.request(ListProjects {})).await {
+        Ok(listed) => compare_with(connection, plan, listed.into_inner().projects).await,
+        // Whoever restores a prefix need not see projects, and older hosts have none.
+        Err(status) if matches!(status.code(), Code::PermissionDenied | Code::Unimplemented) => return None,
+        Err(status) => Err(Failure::of_read("listing the projects", &status)),
+    };
+    compared.inspect_err(|why| warn(&format!("the projects were not compared with the modules: {}", why.message))).ok()
+}
+
+async fn compare_with(connection: &Connection, plan: &Plan, projects: Vec<Project>) -> Result<Vec<Value>, Failure> {
+    let is_planned = |current: &Deployment| plan.machines.iter().any(|one| module_of(current, &one.name).is_some());
+    let mut all = Vec::new();
+    for Project { name, current, revision, .. } in projects {
+        let Some(current) = current.filter(is_planned) else { continue };
+        let active = active_modules(connection, &current).await?;
+        let found = mismatches(&current, &active);
+        let served = if revision == 0 { name.clone() } else { format!("revision {revision} of {name}") };
+        for (active, wanted) in found.iter().map(|one| (one.active, one.wanted)).collect::<BTreeSet<_>>() {
+            let alike = found.iter().filter(|one| (one.active, one.wanted) == (active, wanted));
+            let names = some_of(alike.map(|one| one.machine).collect::<Vec<_>>().into_iter());
+            let active = if active.is_empty() { "none" } else { short_digest(active) };
+            warn(&plain(format!(
+                "the page and the routes of {served} belong to the module {}, but {active} is active in {names}. Run \
+                 `telegraft deploy` with the version that you want",
+                short_digest(wanted)
+            )));
+        }
+        all.extend(found.iter().map(|Mismatch { machine, active, wanted }| {
+            json!({ "project": name, "revision": revision, "machine": machine, "active": active, "wanted": wanted })
+        }));
+    }
+    Ok(all)
+}

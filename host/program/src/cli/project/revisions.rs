@@ -1,0 +1,151 @@
+//! Asks for a project's revisions, and follows one to its end, also through other hosts when one fails.
+
+use std::time::{Duration, Instant};
+
+use indicatif::{ProgressBar, ProgressStyle};
+use telegraft_cli_base::{
+    connect::{Connection, Target},
+    failure::Failure,
+    operation::Operation,
+    shown::one_line,
+    streams::{is_stderr_json, stderr_line},
+};
+use telegraft_proto::v1::{ListRevisions, Revision, RevisionList, RevisionProgress, revision_progress::State};
+use tonic::Status;
+
+use crate::cli::rollout::watch::{connections, is_final};
+
+/// Default deadline of a question. A host keeps it for some seconds while there is no news.
+const TIMEOUT: Duration = Duration::from_secs(20);
+/// Pause before the next host is asked.
+const PAUSE: Duration = Duration::from_millis(200);
+/// Time without any answer after which the command no longer follows a revision.
+const SILENCE_MAX: Duration = Duration::from_secs(60);
+
+/// A project in a cluster.
+pub struct Revisions {
+    project: String,
+    /// The first is the one to ask.
+    hosts: Vec<Connection>,
+}
+
+impl Revisions {
+    pub async fn of(target: &Target, project: &str) -> Result<Self, Failure> {
+        Ok(Self { project: project.to_owned(), hosts: connections(target).await? })
+    }
+
+    /// The host to ask.
+    pub fn host(&self) -> &Connection {
+        &self.hosts[0]
+    }
+
+    /// Turns to the next host, after a pause.
+    pub async fn leave_host(&mut self) {
+        self.hosts.rotate_left(1);
+        tokio::time::sleep(PAUSE).await;
+    }
+
+    /// A majority confirms the answer, so that a host which is behind or cut off cannot mislead.
+    async fn ask(&self, asked: ListRevisions) -> Result<RevisionList, Status> {
+        let waits = asked.known.is_some();
+        let mut request = self.host().request(ListRevisions { project: self.project.clone(), ..asked });
+        if waits {
+            request.set_timeout(self.host().timeout.usual().max(TIMEOUT));
+        }
+        Ok(self.host().projects().revisions(request).await?.into_inner())
+    }
+
+    /// Those that the cluster keeps, the newest first.
+    pub async fn list(&self) -> Result<RevisionList, Failure> {
+        let listed = self.ask(ListRevisions::default()).await;
+        listed.map_err(|status| Failure::of_read("listing the revisions", &status))
+    }
+
+    /// Those that the cluster keeps, the newest first, as soon as none of them runs.
+    pub async fn at_rest(&mut self) -> Result<Vec<Revision>, Failure> {
+        loop {
+            let all = self.list().await?.revisions;
+            let Some(running) = all.first().filter(|newest| progress_of(newest).state() == State::Running) else {
+                return Ok(all);
+            };
+            if !is_stderr_json() {
+                stderr_line(format_args!("waiting for revision {}, which is being deployed", running.number));
+            }
+            self.until_over(running).await?;
+        }
+    }
+
+    /// Waits until a revision no longer runs.
+    pub async fn until_over(&mut self, revision: &Revision) -> Result<RevisionProgress, Failure> {
+        let steps = Steps::new(&format!("revision {}", revision.number));
+        steps.operation.wait(self.follow(revision.number, progress_of(revision), &steps)).await
+    }
+
+    async fn follow(
+        &mut self,
+        number: u64,
+        mut known: RevisionProgress,
+        steps: &Steps,
+    ) -> Result<RevisionProgress, Failure> {
+        let mut answered = Instant::now();
+        while known.state() == State::Running {
+            steps.show(&known);
+            match self.ask(ListRevisions { number, known: Some(known.clone()), ..ListRevisions::default() }).await {
+                Ok(list) => {
+                    let gone = || Failure::refused(format!("the cluster no longer has revision {number}"));
+                    let now = progress_of(list.revisions.first().ok_or_else(gone)?);
+                    if now.state() == State::Running && !now.why.is_empty() && now.why != known.why && !is_stderr_json()
+                    {
+                        steps
+                            .bar
+                            .suspend(|| stderr_line(format_args!("revision {number} waits: {}", one_line(&now.why))));
+                    }
+                    (known, answered) = (now, Instant::now());
+                }
+                Err(status) if is_final(&status) || answered.elapsed() > SILENCE_MAX => {
+                    return Err(Failure::of_read("following the deployment", &status).after(&continues(number)));
+                }
+                Err(_) => self.leave_host().await,
+            }
+        }
+        Ok(known)
+    }
+}
+
+/// How far a revision has come.
+pub fn progress_of(revision: &Revision) -> RevisionProgress {
+    revision.progress.clone().unwrap_or_default()
+}
+
+/// What a command says that ends before its revision does.
+pub fn continues(number: u64) -> String {
+    format!("the cluster continues with revision {number}: `telegraft deploy --status` shows its progress")
+}
+
+/// Shows the steps of a deployment while its `operation` waits.
+pub struct Steps {
+    pub operation: Operation,
+    bar: ProgressBar,
+}
+
+impl Steps {
+    pub fn new(doing: &str) -> Self {
+        let bar = bar("{spinner} {pos} of {len} steps, {elapsed}: {wide_msg}");
+        Self { operation: Operation::repeatable(doing).with_bar(bar.clone()).counting("steps"), bar }
+    }
+
+    pub fn show(&self, progress: &RevisionProgress) {
+        self.bar.set_length(progress.steps.into());
+        self.bar.set_position(progress.steps_done.into());
+        self.bar.set_message(one_line(&progress.step).into_owned());
+    }
+}
+
+/// A line of progress for a terminal.
+pub fn bar(template: &str) -> ProgressBar {
+    let bar = if is_stderr_json() { ProgressBar::hidden() } else { ProgressBar::new(0) };
+    if let Ok(style) = ProgressStyle::with_template(template) {
+        bar.set_style(style);
+    }
+    bar
+}

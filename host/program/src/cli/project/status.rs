@@ -1,0 +1,124 @@
+//! `telegraft deploy --status`: a project's revisions, their differences and progress, and what has drifted.
+
+use serde_json::{Map, Value, json};
+use telegraft_cli_base::{
+    connect::{Connection, Target},
+    failure::Failure,
+    operation::Operation,
+    output::{Output, time},
+    shown::{marked_lines, one_line},
+};
+use telegraft_proto::v1::{DeployPlan, GetDrift, Revision, RevisionList, revision::Kind, revision_progress::State};
+
+use super::{
+    revisions::{Revisions, progress_of},
+    shown,
+    submit::CHECKS_TIMEOUT,
+};
+use crate::cli::rollout::shown::key;
+
+/// Maximum number of the differences of each revision in a list for people.
+const DIFFERENCES_SHOWN_MAX: usize = 8;
+
+/// Shows all revisions of a project and its drift, or `only` one revision.
+pub async fn run(target: &Target, name: &str, only: Option<u64>, output: Output) -> Result<(), Failure> {
+    let revisions = Revisions::of(target, name).await?;
+    let mut list = revisions.list().await?;
+    let absent = || Failure::refused(format!("the cluster has no project {name}: `telegraft deploy` puts it there"));
+    let newest = list.revisions.first().cloned().ok_or_else(absent)?;
+    if let Some(number) = only {
+        list.revisions.retain(|revision| revision.number == number);
+        if list.revisions.is_empty() {
+            return Err(Failure::refused(format!(
+                "the cluster keeps no revision {number} of {name}: `telegraft deploy --status` lists them"
+            )));
+        }
+    }
+    if !output.json {
+        let most = if only.is_some() { usize::MAX } else { DIFFERENCES_SHOWN_MAX };
+        list.revisions.iter().rev().for_each(|revision| print(revision, &list, most, output));
+    }
+    let compares = only.is_none() && progress_of(&newest).state() != State::Running;
+    let drift = if compares { drift(revisions.host(), name).await.map(Some) } else { Ok(None) };
+    // The revisions are printed even if a machine does not answer.
+    let found = drift.as_ref().ok().and_then(Option::as_ref);
+    if output.json {
+        let found = found.map(|plan| {
+            let mut shown = shown::plan_json(plan);
+            shown["obstacles"] = plan.obstacles.clone().into();
+            shown
+        });
+        let all: Vec<_> = list.revisions.iter().map(to_json).collect();
+        let [served, back] = [list.served, list.rollback_to].map(unless_zero);
+        output
+            .json(&json!({ "name": name, "revisions": all, "served": served, "rollback_to": back, "drift": found }))?;
+    } else if let Some(plan) = found {
+        print_drift(plan, newest.number, output);
+    }
+    drift.map(drop)
+}
+
+async fn drift(host: &Connection, name: &str) -> Result<DeployPlan, Failure> {
+    let doing = "comparing the cluster with the newest revision";
+    let request = host.request_within(GetDrift { project: name.to_owned() }, CHECKS_TIMEOUT);
+    let compared = Operation::repeatable(doing).wait(host.projects().drift(request)).await;
+    Ok(compared.map_err(|status| Failure::of_read(doing, &status))?.into_inner())
+}
+
+fn print_drift(plan: &DeployPlan, number: u64, output: Output) {
+    output.line(&if plan.steps.is_empty() && plan.obstacles.is_empty() {
+        format!("\nnothing has drifted from revision {number}")
+    } else {
+        format!("\nthe cluster differs from revision {number}; `telegraft deploy --revision {number}` would do this:")
+    });
+    shown::print(plan, output);
+    plan.obstacles.iter().for_each(|obstacle| output.line(&format!("obstacle: {obstacle}")));
+}
+
+fn print(revision: &Revision, list: &RevisionList, most: usize, output: Output) {
+    let (Revision { number, origin, author, differences, .. }, progress) = (revision, progress_of(revision));
+    let mut parts = vec![match revision.kind() {
+        Kind::Deployment | Kind::Unspecified => "deployment".to_owned(),
+        Kind::Rollback => format!("rollback to {origin}"),
+        Kind::Return => format!("return to {origin}"),
+        Kind::Recorded => "deployment by an older version".to_owned(),
+        Kind::Restored => "restore from a backup".to_owned(),
+    }];
+    parts.extend((!revision.environment().is_empty()).then(|| format!("environment {}", revision.environment())));
+    parts.extend((!author.is_empty()).then(|| format!("by {author}")));
+    parts.extend((revision.submitted_us > 0).then(|| time(revision.submitted_us)));
+    let mut marks = vec![key(progress.state().as_str_name())];
+    marks.extend((*number == list.served).then(|| "served".to_owned()));
+    marks.extend((*number == list.rollback_to).then(|| "target of --rollback".to_owned()));
+    output.line(&format!("revision {number} ({}): {}", marks.join(", "), one_line(&parts.join(", "))));
+    differences.iter().take(most).for_each(|line| output.line(&format!("    {}", one_line(line))));
+    if let more @ 1.. = differences.len().saturating_sub(most) {
+        output.line(&format!("    and {more} more: add --revision {number}"));
+    }
+    if progress.state() != State::Done {
+        let place = if progress.step.is_empty() { String::new() } else { format!(", up to \"{}\"", progress.step) };
+        output.line(&format!("  {} of {} steps were made{place}", progress.steps_done, progress.steps));
+        if !progress.why.is_empty() {
+            output.line(&format!("  {}", marked_lines(&progress.why)));
+        }
+        if progress.rollout > 0 {
+            output.line(&format!("  `telegraft rollout show {}` lists its machines", progress.rollout));
+        }
+    }
+}
+
+fn to_json(revision: &Revision) -> Value {
+    let (progress, deployment) = (progress_of(revision), shown::deployment_of(revision).cloned().unwrap_or_default());
+    let modules: Map<_, _> = deployment.modules.into_iter().map(|one| (one.machines, one.digest.into())).collect();
+    json!({
+        "revision": revision.number, "kind": key(revision.kind().as_str_name()), "origin": unless_zero(revision.origin),
+        "environment": revision.environment, "author": revision.author, "submitted_us": revision.submitted_us,
+        "modules": modules, "page": deployment.page, "differences": revision.differences,
+        "state": key(progress.state().as_str_name()), "steps_done": progress.steps_done, "steps": progress.steps,
+        "step": progress.step, "why": progress.why, "rollout": unless_zero(progress.rollout),
+    })
+}
+
+fn unless_zero(number: u64) -> Option<u64> {
+    (number > 0).then_some(number)
+}

@@ -1,0 +1,284 @@
+//! Hands a deployment to the cluster: uploads what that lacks, submits a revision, and waits for its end. A cluster that has no
+//! revisions yet gets the same steps from this process.
+
+use std::time::{Duration, Instant};
+
+use bytes::Bytes;
+use indicatif::ProgressBar;
+use telegraft_cli_base::{
+    advice::for_machine,
+    connect::{Connection, Target},
+    failure::{Failure, Kind},
+    machines,
+    modules::{UPLOAD_CHUNK_BYTES, UPLOAD_TIMEOUT, upload},
+    operation::Operation,
+    output::Output,
+    shown::{marked_lines, one_line},
+    token,
+};
+use telegraft_deployer::{Api, Direct, Files};
+use telegraft_directory::{RESTORES_LEVEL, REVISIONS_LEVEL};
+use telegraft_proto::{
+    Selector,
+    v1::{
+        DeployPlan, DeployProject, Manifest, PagePart, Revision, RevisionProgress, WantedModule,
+        revision_progress::State,
+    },
+};
+use tonic::Status;
+
+use super::revisions::{Revisions, Steps, bar, continues};
+use crate::cli::rollout;
+
+/// Default deadline of the checks, which try a migration on each machine.
+pub const CHECKS_TIMEOUT: Duration = Duration::from_secs(24 * 3600);
+/// How long a submission whose outcome is unknown is repeated.
+const PATIENCE: Duration = Duration::from_secs(30);
+
+/// Whether a cluster keeps revisions. Fails if it has no projects either.
+pub async fn has_revisions(connection: &Connection) -> Result<bool, Failure> {
+    match machines::standing(connection).await?.feature_level {
+        ..RESTORES_LEVEL => Err(needs_upgrade("a deployment")),
+        level => Ok(level >= REVISIONS_LEVEL),
+    }
+}
+
+/// The failure of something that a cluster's feature level does not allow.
+pub fn needs_upgrade(what: &str) -> Failure {
+    Failure::refused(format!("{what} needs all hosts of the cluster to run this version: finish the upgrade first"))
+}
+
+/// A deployment that has passed its checks.
+pub struct Submitted {
+    pub plan: DeployPlan,
+    /// Whether it changes the cluster, or would without a dry run.
+    pub is_new: bool,
+    /// The address of the host that was asked first.
+    pub address: String,
+    revisions: Revisions,
+    direct: Option<Direct>,
+}
+
+/// Checks and begins a deployment. A failure for edited migrations has their machines in the detail `edited`.
+pub async fn submit(
+    target: &Target,
+    mut asked: DeployProject,
+    files: Files,
+    output: Output,
+) -> Result<Submitted, Failure> {
+    let mut revisions = Revisions::of(target, &asked.project).await?;
+    let address = revisions.host().address.clone();
+    let (plan, is_new, direct) = if has_revisions(revisions.host()).await? {
+        let kept = revisions.at_rest().await?;
+        asked.expected = kept.first().map_or(0, |newest| newest.number);
+        asked.id = rand::random::<u64>().max(1);
+        if let Some(manifest) = &mut asked.manifest {
+            take_kept_modules(manifest, &kept);
+            upload_modules(revisions.host(), manifest, &kept, &files, output).await?;
+            if !asked.dry_run && !manifests(&kept).any(|kept| page_of(kept) == page_of(manifest)) {
+                upload_page(revisions.host(), &files.page).await?;
+            }
+        }
+        let plan = send(target, &mut revisions, &asked).await?;
+        let is_new = !plan.steps.is_empty() || plan.revision.as_ref().is_some_and(|revision| revision.id == asked.id);
+        (plan, is_new, None)
+    } else {
+        let api = Api::over(revisions.host().channel.clone(), token::request(()).into_parts().0, target.timeout.0);
+        let doing = "checking the deployment";
+        let prepared = Operation::repeatable(doing).wait(Box::pin(Direct::prepare(api, asked, files))).await;
+        let direct = prepared.map_err(|status| Failure::of_read(doing, &status))?;
+        (direct.plan.clone(), !direct.plan.steps.is_empty(), Some(direct))
+    };
+    if !plan.obstacles.is_empty() {
+        let mut failure = Failure::refused(format!("nothing was changed:\n{}", plan.obstacles.join("\n")));
+        (failure.details["obstacles"], failure.details["edited"]) = (plan.obstacles.into(), plan.edited.into());
+        return Err(failure);
+    }
+    Ok(Submitted { plan, is_new, address, revisions, direct })
+}
+
+impl Submitted {
+    /// The number of its revision, if the cluster has one.
+    pub fn number(&self) -> Option<u64> {
+        self.plan
+            .revision
+            .as_ref()
+            .map(|revision| revision.number)
+            .filter(|number| *number > 0 && self.direct.is_none())
+    }
+
+    /// What becomes of it without this process.
+    pub fn if_left(&self) -> String {
+        self.number().map_or_else(|| "the same command continues the deployment".to_owned(), continues)
+    }
+
+    /// Waits until the cluster runs it. Returns the number of its steps.
+    pub async fn finish(&mut self, output: Output) -> Result<u64, Failure> {
+        let end = match (&self.direct, &self.plan.revision) {
+            (Some(direct), _) => {
+                let steps = Steps::new("deploying");
+                let show = |progress: &RevisionProgress| steps.show(progress);
+                steps.operation.wait(Box::pin(direct.carry_out(&show))).await
+            }
+            (None, Some(revision)) => self.revisions.until_over(revision).await?,
+            (None, None) => return Err(Failure::refused("the host did not say which revision it deploys")),
+        };
+        match (end.state(), self.plan.steps.len()) {
+            // The answer to a repeated submission has no steps.
+            (State::Done, 0) if self.is_new => Ok(end.steps.into()),
+            (State::Done, steps) => Ok(steps as u64),
+            _ => Err(self.failure(&end, output).await),
+        }
+    }
+
+    async fn failure(&self, end: &RevisionProgress, output: Output) -> Failure {
+        let RevisionProgress { steps_done, steps, step, why, .. } = end;
+        let target = step.split_once(": ").map_or("", |(target, _)| target);
+        let why = &for_machine(why, target);
+        let what = self.number().map_or_else(|| "the deployment".to_owned(), |number| format!("revision {number}"));
+        let mut failure = Failure::refused(format!("{what} has failed: {}", marked_lines(why)));
+        (failure.details["steps_done"], failure.details["revision"]) = ((*steps_done).into(), self.number().into());
+        if end.rollout > 0
+            && let Ok(rollout) = rollout::watch::get(self.revisions.host(), end.rollout, true).await
+        {
+            failure.details["rollout"] = end.rollout.into();
+            failure.details["failed"] = rollout::shown::failure(&rollout).details["failed"].take();
+            if !output.json {
+                // Only JSON can fail to be printed.
+                let _ = rollout::shown::print(&rollout, output);
+            }
+        }
+        let place = if step.is_empty() { String::new() } else { format!(", up to \"{step}\"") };
+        failure.after(&format!("{steps_done} of {steps} steps were made{place}. The same command continues there"))
+    }
+}
+
+fn manifests(kept: &[Revision]) -> impl Iterator<Item = &Manifest> {
+    kept.iter().filter_map(|revision| revision.manifest.as_ref())
+}
+
+fn page_of(manifest: &Manifest) -> Option<&String> {
+    manifest.deployment.as_ref().map(|deployment| &deployment.page)
+}
+
+/// The modules of revisions, the newest first, each with its machines.
+fn modules(kept: &[Revision]) -> impl Iterator<Item = (&String, &WantedModule)> {
+    manifests(kept)
+        .flat_map(|manifest| &manifest.machines)
+        .filter_map(|one| Some((&one.machines, one.module.as_ref()?)))
+}
+
+/// Replaces each rebuilt module by the one that a revision has from the same sources.
+fn take_kept_modules(manifest: &mut Manifest, kept: &[Revision]) {
+    for wanted in &mut manifest.machines {
+        let Some(built) = wanted.module.as_mut().filter(|built| !built.inputs.is_empty()) else { continue };
+        let same = modules(kept).filter(|(_, has)| has.inputs == built.inputs || has.digest == built.digest);
+        // That of the same machines comes first.
+        let Some((_, has)) = same.min_by_key(|(machines, _)| **machines != wanted.machines) else { continue };
+        built.digest.clone_from(&has.digest);
+        let deployed = manifest.deployment.iter_mut().flat_map(|deployment| &mut deployment.modules);
+        deployed.filter(|one| one.machines == wanted.machines).for_each(|one| one.digest.clone_from(&has.digest));
+    }
+}
+
+async fn upload_modules(
+    host: &Connection,
+    manifest: &Manifest,
+    kept: &[Revision],
+    files: &Files,
+    output: Output,
+) -> Result<(), Failure> {
+    for (digest, bytes) in &files.modules {
+        // A module without a name is from an older command line, and perhaps only its machines have it.
+        let is_there = modules(kept).any(|(_, has)| has.digest == *digest && !has.name.is_empty());
+        let user =
+            manifest.machines.iter().find(|one| one.module.as_ref().is_some_and(|module| module.digest == *digest));
+        if let Some(user) = user.filter(|_| !is_there) {
+            let prefix = format!("{}*", Selector(&user.machines).stem());
+            upload(&host.to_machine(&prefix), bytes.clone(), !output.json)
+                .await
+                .map_err(|failure| Failure { message: format!("{}: {}", user.machines, failure.message), ..failure })?;
+        }
+    }
+    Ok(())
+}
+
+async fn upload_page(host: &Connection, page: &Bytes) -> Result<(), Failure> {
+    if page.is_empty() {
+        return Ok(());
+    }
+    let parts: Vec<_> = page.chunks(UPLOAD_CHUNK_BYTES).map(|part| PagePart { data: page.slice_ref(part) }).collect();
+    let request = host.request_within(futures::stream::iter(parts), UPLOAD_TIMEOUT);
+    Operation::repeatable("uploading the page").run(host.projects().upload_page(request)).await.map(drop)
+}
+
+/// Submits a revision. Its `id` makes it safe to ask the next host if one fails.
+async fn send(target: &Target, revisions: &mut Revisions, asked: &DeployProject) -> Result<DeployPlan, Failure> {
+    let mut first_failed = None;
+    loop {
+        let bar = bar("{spinner} checking, {elapsed}: {wide_msg}");
+        let operation = Operation::new("submitting the deployment", "deploy --status").with_bar(bar.clone());
+        let host = Connection::lasting(&revisions.host().address, target).map_err(Failure::usage)?;
+        let failure = match operation.wait(plan_of(&host, asked, &bar)).await {
+            Ok(plan) => return Ok(plan),
+            Err(status) if asked.dry_run => Failure::of_read("checking the deployment", &status),
+            Err(status) => operation.failure(&status),
+        };
+        let is_open = failure.kind == Kind::Unreachable || failure.details["applied"] == "unknown";
+        // After an unknown outcome, a host that cannot answer does not show that nothing has happened.
+        if !is_open && (first_failed.is_none() || failure.details["code"] != "UNAVAILABLE") {
+            return Err(failure);
+        }
+        let (since, first) = first_failed.unwrap_or((Instant::now(), failure));
+        if since.elapsed() > target.timeout.or(PATIENCE) {
+            return Err(first);
+        }
+        first_failed = Some((since, first));
+        revisions.leave_host().await;
+    }
+}
+
+async fn plan_of(host: &Connection, asked: &DeployProject, bar: &ProgressBar) -> Result<DeployPlan, Status> {
+    let mut request = host.request(asked.clone());
+    // `--timeout` is meant for one reply, and the checks wait for many.
+    request.set_timeout(CHECKS_TIMEOUT);
+    let mut events = host.projects().deploy(request).await?.into_inner();
+    while let Some(event) = events.message().await? {
+        if let Some(plan) = event.plan {
+            return Ok(plan);
+        }
+        bar.set_message(one_line(&event.progress).into_owned());
+    }
+    Err(Status::unavailable("the host has ended its answer without a plan"))
+}
+
+#[cfg(test)]
+mod tests {
+    use telegraft_proto::v1::{DeployedModule, Deployment, WantedMachines};
+
+    use super::*;
+
+    fn manifest(machines: &str, digest: &str, inputs: &str) -> Manifest {
+        let module = Some(WantedModule { digest: digest.into(), inputs: inputs.into(), ..WantedModule::default() });
+        let modules = vec![DeployedModule { machines: machines.into(), digest: digest.into() }];
+        Manifest {
+            machines: vec![WantedMachines { machines: machines.into(), module, ..WantedMachines::default() }],
+            deployment: Some(Deployment { modules, ..Deployment::default() }),
+            ..Manifest::default()
+        }
+    }
+
+    #[test]
+    fn only_a_module_from_the_same_sources_replaces_a_rebuilt_one() {
+        let kept = [("b", "4", "x"), ("a", "3", ""), ("a", "2", "x"), ("a", "1", "x")]
+            .map(|(machines, digest, inputs)| Some(manifest(machines, digest, inputs)))
+            .map(|manifest| Revision { manifest, ..Revision::default() });
+        for (built, inputs, deployed) in
+            [("9", "x", "2"), ("1", "x", "2"), ("3", "x", "3"), ("9", "y", "9"), ("9", "", "9")]
+        {
+            let mut new = manifest("a", built, inputs);
+            take_kept_modules(&mut new, &kept);
+            assert_eq!(new, manifest("a", deployed, inputs));
+        }
+    }
+}
