@@ -5,6 +5,7 @@ import { useEffect, useRef } from "preact/hooks";
 
 import type { CallerIdentity } from "../generated/telegraft/v1/telegraft_pb";
 import { CallError, originOf } from "./connect";
+import { defaultMachine } from "./default";
 import { useActive } from "./descriptors";
 import { Dialogs, announce, confirm } from "./dialogs";
 import { AlarmsPage } from "./pages/alarms";
@@ -19,16 +20,18 @@ import { MachinesPage } from "./pages/machines";
 import { MetricsPage } from "./pages/metrics";
 import { ModulesPage } from "./pages/modules";
 import { OutgoingPage } from "./pages/outgoing";
+import { ProjectsPage } from "./pages/projects";
 import { RolloutsPage } from "./pages/rollouts";
 import { Failure, Field, Heading, submitted } from "./parts";
-import { Link, pathOf, route } from "./route";
+import { Link, pathOf, route, setDefaultMachine } from "./route";
 import { hasToken, host, identity, keepConnected, probeFailure, signIn, signOut } from "./session";
-import { Store, useAction } from "./store";
+import { Store, useAction, useLoad } from "./store";
 
 /** The pages by their part of the URL: title, component, and the path of an icon. */
 const PAGES: Record<string, [string, FunctionComponent<{ machine: string }>, string]> = {
   cluster: ["Cluster", ClusterPage, "M6 2h4v4H6zM1.5 10h4v4h-4zM10.5 10h4v4h-4zM8 6v2M3.5 10V8h9v2"],
   machines: ["Machines", MachinesPage, "M2 2.5h12v4.5H2zM2 9h12v4.5H2zM4.5 4.75h.5M4.5 11.25h.5"],
+  projects: ["Projects", ProjectsPage, "M2 3h4.5L8 5h6v8H2z"],
   rollouts: ["Rollouts", RolloutsPage, "M2 3.5h11M2 8h7M2 12.5h3M11 10l2.5 2.5L11 15M8 12.5h5.5"],
   metrics: ["Metrics", MetricsPage, "M2 2v12h12M5 10l2.5-3.5 2.5 2L13.5 4"],
   machine: ["Overview", MachinePage, "M2 2h5v7H2zM9.5 2H14v3.5H9.5zM9.5 8H14v6H9.5zM2 11.5h5V14H2z"],
@@ -41,7 +44,7 @@ const PAGES: Record<string, [string, FunctionComponent<{ machine: string }>, str
   call: ["Call", CallPage, "M2.5 4l4 4-4 4M8.5 12.5h5"],
   chat: ["Chat", ChatPage, "M2 2.5h12V11H7l-3 3v-3H2z"],
 };
-const OF_CLUSTER = ["cluster", "machines", "rollouts", "metrics"];
+const OF_CLUSTER = ["cluster", "machines", "projects", "rollouts", "metrics"];
 
 const THEMES = ["system", "light", "dark"];
 const theme = new Store(localStorage.getItem("theme") ?? "system");
@@ -165,15 +168,24 @@ function Console() {
   useEffect(() => {
     document.title = [title, ...(OF_CLUSTER.includes(page) ? [] : [machine]), "Telegraft"].join(" · ");
   }, [page, machine]);
+  // Once for each user, so that the machine never changes under an open page.
+  const user =
+    who && !(who instanceof CallError) && (who.open || who.principal || who.grants.length)
+      ? `user ${who.principal}`
+      : "";
+  const { value: hasDefault } = useLoad(async () => {
+    if (user) setDefaultMachine(await defaultMachine());
+    return true;
+  }, [user]);
   if (!who) return <Connecting />;
   if (who instanceof CallError) return <SignIn refused={who} />;
-  if (!who.open && !who.principal && !who.grants.length) return <SignIn />;
+  if (!user) return <SignIn />;
   return (
     <div class={page === "chat" ? "frame whole" : "frame"}>
       <Bar who={who} />
       {page !== "chat" && <Navigation page={page} machine={machine} />}
       <main id="content" tabIndex={-1}>
-        <Page key={`${machine} ${who.principal}`} machine={machine} />
+        {hasDefault && <Page key={`${machine} ${who.principal}`} machine={machine} />}
       </main>
       <Dialogs />
     </div>

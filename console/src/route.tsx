@@ -4,19 +4,28 @@ import type { ComponentChildren } from "preact";
 
 import { Store } from "./store";
 
+/** The machine of a URL that names none. */
+let usual = "main";
+
 const current = () => ({
   page: location.pathname.split("/")[2] || "cluster",
-  machine: new URLSearchParams(location.search).get("machine") || "main",
+  machine: new URLSearchParams(location.search).get("machine") || usual,
   entry: BigInt(new URLSearchParams(location.search).get("entry")?.match(/^\d{1,19}$/)?.[0] ?? 0),
 });
 
 export const route = new Store(current());
 addEventListener("popstate", () => route.set(current()));
 
+export function setDefaultMachine(machine: string) {
+  usual = machine;
+  route.set(current());
+}
+
 export function pathOf(page: string, machine = route.value.machine, entry = 0n) {
-  const query = [machine !== "main" && `machine=${encodeURIComponent(machine)}`, entry && `entry=${entry}`].filter(
-    Boolean,
-  );
+  const query = [
+    (machine !== "main" || usual !== "main") && `machine=${encodeURIComponent(machine)}`,
+    entry && `entry=${entry}`,
+  ].filter(Boolean);
   return `/ui/${page}${query.length ? `?${query.join("&")}` : ""}`;
 }
 

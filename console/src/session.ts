@@ -124,6 +124,12 @@ export const askAt = <I extends DescMessage, O extends DescMessage>(
   request: MessageInitShape<I>,
 ) => unary<I, O>({ address, token, timeoutMs: PROBE_TIMEOUT_MS }, method, request);
 
+/** Makes one attempt of a read that may take long. */
+export const askPatiently = <I extends DescMessage, O extends DescMessage>(
+  method: Method<I, O>,
+  request: MessageInitShape<I>,
+) => attempt(target(60_000), (to) => unary<I, O>(to, method, request));
+
 function inDoubt({ code, message }: CallError) {
   return new CallError(code, `${message}. The change may have been made: check that before you repeat it`);
 }

@@ -42,8 +42,8 @@ export class Stage {
   /** What pages have called on their sockets, as ADDRESS/SERVICE/METHOD. */
   called = new Set();
 
-  /** Starts hosts with the chat on `main`. */
-  async start({ hosts, closed }) {
+  /** Starts hosts with the chat on `main`, unless that is to be `empty`. */
+  async start({ hosts, closed, empty }) {
     const address = (id, offset) => `127.0.0.1:${Number(BASE_PORT) + (id - 1) * 10 + offset}`;
     const ids = Array.from({ length: hosts }, (_, place) => place + 1);
     const tokenFile = join(this.folder, "admin.token");
@@ -75,8 +75,10 @@ export class Stage {
     this.run = run;
     await until(() => run("cluster", "init"));
     await this.untilAllVote();
-    const { digest } = JSON.parse((await until(() => run("module", "upload", modulePath("chat")))).stdout);
-    await until(() => run("module", "activate", digest));
+    if (!empty) {
+      const { digest } = JSON.parse((await until(() => run("module", "upload", modulePath("chat")))).stdout);
+      await until(() => run("module", "activate", digest));
+    }
     this.browser = await chromium.launch({
       executablePath: CHROMIUM,
       args: ["--disable-background-networking", "--no-proxy-server"],
