@@ -5,7 +5,7 @@ import assert from "node:assert/strict";
 import { execFile, spawn } from "node:child_process";
 import { createHmac } from "node:crypto";
 import { once } from "node:events";
-import { appendFileSync, mkdtempSync, readFileSync, rmSync, writeFileSync } from "node:fs";
+import { appendFileSync, cpSync, mkdtempSync, readFileSync, rmSync, writeFileSync } from "node:fs";
 import { tmpdir } from "node:os";
 import { join, resolve } from "node:path";
 import { createInterface } from "node:readline";
@@ -104,6 +104,14 @@ test("a change with a migration and routes is planned and deployed", PATIENCE, a
   for (const page of pages) await page.getByText("Newer polls").waitFor();
   await ask(pages[1], "Coffee?");
   await allSee("Coffee?");
+});
+
+test("a fresh clone of the same sources is no deployment", PATIENCE, async () => {
+  const clone = join(folder, "clone");
+  const built = [".telegraft", "polls.wasm", "page/dist", "page/generated"].map((name) => join(project, name));
+  cpSync(project, clone, { recursive: true, verbatimSymlinks: true, filter: (path) => !built.includes(path) });
+  const { steps, revision } = await telegraft("deploy", clone);
+  assert.deepEqual({ steps, revision }, { steps: [], revision: 2 });
 });
 
 test("what the providers' libraries sign is applied once, and nothing else", async () => {

@@ -5,6 +5,7 @@ PREVIOUS has the release's `telegraft`, `modules/` and `clients`, as the script 
 """
 
 import argparse
+import hashlib
 import json
 import shlex
 import shutil
@@ -29,6 +30,12 @@ MACHINES = {"main": 3, "orders": 3, "orders/eu": 3, "solo": 1}
 EXCHANGED = "exchanged"
 WRITERS_PER_MACHINE = 2
 LANGUAGES = ["rust", "python", "javascript", "typescript"]
+PROJECT = """name = "desk"
+page.folder = "page"
+machines.front.module = "desk.wasm"
+machines."team/*".module = "desk.wasm"
+machines."team/a" = {}
+"""
 # Commands that only read, so that both programs can run them.
 READS = """
 status --digest
@@ -143,6 +150,37 @@ def create_machines(cluster: Cluster) -> None:
     cluster.ask("call", "Run", json.dumps({"steps": steps}), "--machine", "signals")
     cluster.ask("machine", "create", EXCHANGED, "--from", "main")
     cluster.ask("call", "Put", '{"key": "kept"}', "--machine", EXCHANGED)
+
+
+def deploy(cluster: Cluster, program: Program, version: str, *flags: str) -> Any:
+    """Deploys a version of a project, or returns to it with `flags`. The machines and the page must then have it."""
+    folder = program.folder / "desk"
+    # An empty custom section, whose name is the version.
+    module = (program.folder / "echo.wasm").read_bytes() + b"\0\2\1" + version.encode()
+    if not flags:
+        (folder / "page").mkdir(parents=True, exist_ok=True)
+        (folder / "telegraft.toml").write_text(PROJECT)
+        (folder / "page/index.html").write_text(version)
+        (folder / "desk.wasm").write_bytes(module)
+    printed = cluster.ask("deploy", "desk", *flags, program=program)
+
+    def is_served() -> bool:
+        digests = [one["digest"] for machine in ("front", "team/a") for one in modules_of(cluster, machine)]
+        request = urllib.request.Request(f"http://{cluster.address(1)}/", headers={"host": "desk.localhost"})
+        with HTTP.open(request, timeout=PATIENCE_S) as page:
+            return bool(page.read().decode() == version) and digests == [hashlib.sha256(module).hexdigest()] * 2
+
+    until(f"version {version} after {program.path} deploy {flags}", is_served)
+    return printed
+
+
+def deploy_in_turns(cluster: Cluster, new: Program) -> None:
+    """Each command line rolls back what the other has deployed. The project has version A before and afterward."""
+    printed = []
+    for one, other in [(cluster.program, new), (new, cluster.program)]:
+        printed.append(set(keys(deploy(cluster, one, "B"))))
+        deploy(cluster, other, "A", "--rollback")
+    ensure(printed[0] <= printed[1], f"`telegraft --json deploy` no longer prints {sorted(printed[0] - printed[1])}")
 
 
 def exchange_snapshot(cluster: Cluster, receiver: int, program: Program) -> None:
@@ -298,7 +336,18 @@ def check(previous: Path, new: Program, port: int, skipped: list[str]) -> None:
     shutil.copytree(previous / "modules", new.folder, dirs_exist_ok=True)
     with Cluster(Program(previous / "telegraft", new.folder), 3, port, TABLES) as cluster:
         create_machines(cluster)
+        deploys = "projects" not in skipped and cluster.program.attempt("deploy", "--help").returncode == 0
+        if deploys:
+            say("both command lines deploy to the previous hosts")
+            deploy(cluster, new, "A")
+            deploy_in_turns(cluster, new)
+            deploy(cluster, cluster.program, "B")
         upgrade(cluster, new, "snapshots" not in skipped)
+        if deploys:
+            say("both command lines deploy to the new hosts")
+            until("revisions", lambda: cluster.ask("deploy", "desk", "--status", program=new))
+            deploy(cluster, new, "A", "--rollback")
+            deploy_in_turns(cluster, new)
         if "commands" not in skipped:
             say("the previous command line")
             check_commands(cluster, new)
@@ -315,7 +364,8 @@ def main() -> int:
     parser.add_argument("previous", type=Path, metavar="PREVIOUS")
     parser.add_argument("program", type=Path, metavar="PROGRAM", help="the new program")
     parser.add_argument("--port", type=int, default=17400, help="the first of nine free ports")
-    parser.add_argument("--skip", nargs="+", default=[], choices=["snapshots", "commands", *LANGUAGES, "clients"])
+    parts = ["snapshots", "projects", "commands", *LANGUAGES, "clients"]
+    parser.add_argument("--skip", nargs="+", default=[], choices=parts)
     arguments = parser.parse_args()
     previous, skipped = arguments.previous.absolute(), arguments.skip
     if "clients" not in skipped and not (previous / "clients").exists():

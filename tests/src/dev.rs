@@ -105,10 +105,11 @@ impl Dev {
         command.args(["--json", "dev"]).args(flags).arg(source).arg("--data").arg(folder.join("data"));
         command.args(["--hosts", &HOSTS.to_string(), "--base-port", &base_port.to_string()]);
         command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(errors);
+        process::prepare(&mut command);
         for (name, _) in std::env::vars_os() {
             // Remove cargo's variables too, so that the module does not use the tests' target folder.
             let name = name.to_string_lossy().into_owned();
-            if name.starts_with("TELEGRAFT_") || name.starts_with("CARGO") {
+            if name.starts_with("CARGO") {
                 command.env_remove(name);
             }
         }

@@ -66,15 +66,15 @@ impl Seen {
 /// An HTTP server that answers all requests with one status, which the test changes. With 429, it asks for a pause of ten
 /// minutes. A body above its limit gets the status that is its path, such as `/413`, or else a closed connection.
 #[derive(Clone)]
-struct Endpoint {
-    url: String,
+pub struct Endpoint {
+    pub url: String,
     status: Arc<AtomicU16>,
     limit: Arc<AtomicUsize>,
     seen: Arc<Mutex<Vec<Seen>>>,
 }
 
 impl Endpoint {
-    async fn start(tls: Option<TlsAcceptor>) -> Result<Self> {
+    pub async fn start(tls: Option<TlsAcceptor>) -> Result<Self> {
         let listener = TcpListener::bind("127.0.0.1:0").await?;
         let url = format!("{}://{}", if tls.is_some() { "https" } else { "http" }, listener.local_addr()?);
         let (status, limit) = (Arc::new(AtomicU16::new(204)), Arc::new(AtomicUsize::new(usize::MAX)));
@@ -115,7 +115,7 @@ impl Endpoint {
     }
 
     /// Waits until it has accepted so many events at a path. Like a real endpoint, it drops those that are not after the newest.
-    async fn events(&self, path: &str, count: usize) -> Result<Vec<Value>> {
+    pub async fn events(&self, path: &str, count: usize) -> Result<Vec<Value>> {
         until(&format!("{count} events at {path}"), 2 * PATIENCE, async || {
             let (mut events, mut newest) = (Vec::new(), (0, 0));
             for seen in self.seen().iter().filter(|seen| seen.path == path && seen.status == 204) {

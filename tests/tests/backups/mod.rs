@@ -4,6 +4,7 @@ mod disaster;
 mod ends;
 mod pipes;
 mod points;
+mod projects;
 mod safety;
 pub mod shared;
 mod site;

@@ -96,7 +96,7 @@ async fn a_migration_is_refused_before_the_log_if_any_replica_lacks_space() -> R
     cluster.wait_until_applied().await?;
     let (file, before) = (format!("{folder}/app.wasm"), history_of(&host).await?);
     let (activate, roll_out) = (["module", "activate", &file], ["module", "activate", &file, "--machine", "*"]);
-    for command in [&activate[..], &roll_out[..], &["deploy", &folder, "--allow-edited-migrations"][..]] {
+    for command in [&activate[..], &["deploy", &folder, "--allow-edited-migrations"][..], &roll_out[..]] {
         let ran = at(&host, command).await?;
         let said = format!("{}{}", ran.stdout, ran.stderr);
         ensure!(ran.code == 1 && said.contains(": host 3 needs 102") && said.contains("MiB and has 1025"), "{ran:?}");

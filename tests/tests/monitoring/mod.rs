@@ -5,6 +5,7 @@ mod alerts;
 mod calls;
 mod commands;
 mod health;
+mod machines;
 mod metrics;
 mod reference;
 mod traces;

@@ -27,7 +27,6 @@ async fn a_deployment_makes_what_differs_and_leaves_alone_what_it_does_not_own()
         "{planned:?}"
     );
     assert_eq!(desk.deploy("").await?, [""; 0]);
-    assert_eq!(desk.deploy("--env staging").await?, ["settings front"]);
 
     desk.run("setting set own=1 --machine front").await?;
     desk.run("destination allow https://own.example --machine team/*").await?;
@@ -62,7 +61,7 @@ async fn modules_and_the_page_advance_and_return_together_and_an_edited_migratio
     let desk = Desk::deployed(3).await?;
     desk.send(2, "POST /join/old", &[], "").await?;
     desk.edit(b'B')?;
-    assert_eq!(desk.deploy("").await?, ["module front", "module team/*", "publish desk"]);
+    assert_eq!(desk.deploy("").await?, ["module team/*", "module front", "publish desk"]);
     desk.serves(b'B').await?;
     assert_eq!(desk.version_of("old").await?, "B");
 

@@ -8,8 +8,11 @@ use telegraft_fixtures::inbox;
 use telegraft_tests::{
     dev::{Dev, DevPorts},
     http,
-    polling::PATIENCE,
+    polling::{PATIENCE, until},
+    process,
 };
+
+use super::{SECRET, SIGNATURE};
 
 const PROJECT: &str = r#"name = "desk"
 machines.main.module = "inbox.wasm"
@@ -54,6 +57,35 @@ async fn each_edit_is_deployed_and_an_edited_migration_starts_its_machines_over(
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn neither_a_secret_nor_a_webhook_of_production_is_taken() -> Result<()> {
+    let (folder, ports) = (tempfile::tempdir()?, DevPorts::reserve()?);
+    let project = folder.path().join("desk");
+    fs::create_dir(&project)?;
+    fs::write(project.join("inbox.wasm"), inbox(b'A', b'a'))?;
+    let file = r#"name = "desk"
+        routes."POST /hook" = { method = "Take", public = true, signature = { scheme = "github", secret = "hook" } }
+        [machines.main]
+        module = "inbox.wasm"
+        secrets.hook = { variable = "HOOK_KEY", dev = "SECRET" }
+        webhooks.paid.url = "https://production.invalid/paid""#;
+    fs::write(project.join("telegraft.toml"), file.replace("SECRET", SECRET))?;
+    process::set_variable("HOOK_KEY", "the-key-of-production");
+    let mut dev = Dev::start_with(&ports, &["--project"], &project, folder.path(), PATIENCE).await?;
+    let notes = dev.event("deployed", PATIENCE).await?["notes"].to_string();
+    ensure!(notes.contains("does not read HOOK_KEY") && notes.contains("leaves out the webhook paid"), "{notes}");
+    let headers = [("host", "desk.localhost"), ("x-hub-signature-256", SIGNATURE), ("x-github-delivery", "1")];
+    until("a request with the secret of `dev`", PATIENCE, async || {
+        let page = http::send(dev.address(1).parse()?, "POST /hook", &headers, "Hello, World!").await?;
+        ensure!(page.status == 201, "{page:?}");
+        Ok(())
+    })
+    .await?;
+    assert_eq!(dev.ask(1, &["webhook", "list"]).await?.json()?["webhooks"], json!([]));
+    ensure!(dev.stop().await?.success());
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_watched_module_reaches_templates_and_its_edited_migration_is_named() -> Result<()> {
     let (folder, ports) = (tempfile::tempdir()?, DevPorts::reserve()?);
     let module = folder.path().join("inbox.wasm");
@@ -62,7 +94,7 @@ async fn a_watched_module_reaches_templates_and_its_edited_migration_is_named() 
     dev.ask(1, &["template", "set", "t/*", "--module", &module.to_string_lossy()]).await?.json()?;
     fs::write(&module, inbox(b'B', b'a'))?;
     let digest = dev.event("swapped", PATIENCE).await?["module"]["digest"].to_string();
-    telegraft_tests::polling::until("the template's new module", PATIENCE, async || {
+    until("the template's new module", PATIENCE, async || {
         let listed = dev.ask(1, &["template", "list"]).await?.json()?.to_string();
         ensure!(listed.contains(&digest), "{digest}: {listed}");
         Ok(())

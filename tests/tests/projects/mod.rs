@@ -2,7 +2,9 @@
 
 mod deploys;
 mod dev;
+mod revisions;
 mod routes;
+mod webhooks;
 
 use std::fs;
 
@@ -17,6 +19,8 @@ use telegraft_tests::{
 use crate::access::closed::{ADMIN, Closed};
 
 const SECRET: &str = "It's a Secret to Everybody";
+/// GitHub's example: the signature of "Hello, World!" with that secret.
+const SIGNATURE: &str = "sha256=757107ea0eb2509fc211221cce984b8a37570b6d7586c22c46f4379c8b043e17";
 
 const PROJECT: &str = r#"name = "desk"
 domains = ["desk.test"]
@@ -124,8 +128,7 @@ impl Desk {
 
     /// Sends GitHub's example of a signed request, with an id.
     async fn hook(&self, host: u64, id: &str) -> Result<(u16, String)> {
-        let signature = "sha256=757107ea0eb2509fc211221cce984b8a37570b6d7586c22c46f4379c8b043e17";
-        let headers = [("x-hub-signature-256", signature), ("x-github-delivery", id)];
+        let headers = [("x-hub-signature-256", SIGNATURE), ("x-github-delivery", id)];
         self.send(host, "POST /hook", &headers, "Hello, World!").await.map(|page| (page.status, page.body))
     }
 

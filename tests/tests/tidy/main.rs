@@ -22,6 +22,7 @@ const RAFT_MAY_USE: &[&str] = &["bytes", "fastrand", "thiserror", "(proptest)"];
 const ASYNC_CRATES: &[&str] = &[
     "telegraft-config",
     "telegraft-backup",
+    "telegraft-deployer",
     "telegraft-restore",
     "telegraft-program",
     "telegraft-bench",

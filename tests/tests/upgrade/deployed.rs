@@ -30,8 +30,15 @@ async fn visit(host: &HostClient, visits: &Value) -> Result<()> {
 async fn check(release: &Release, host: &HostClient) -> Result<()> {
     let (reported, project) = (&release.reported["desk"], release.path("projects/desk"));
     visit(host, &reported["deployments"][1]).await?;
+    // They come with the feature level.
+    let status =
+        until("revisions", PATIENCE, async || at(host, &["--json", "deploy", &project, "--status"]).await?.json())
+            .await?;
+    ensure!(status["served"] == 2 && status["rollback_to"] == 1 && status["drift"]["steps"] == json!([]), "{status}");
     let plan = ask(host, "", &["deploy", &project, "--dry-run"]).await?;
     ensure!(plan["steps"] == json!([]), "the project has not changed: {plan}");
+    // A deployment of the same files keeps the rollback's target.
+    at(host, &["--json", "deploy", &project]).await?.json()?;
     at(host, &["--json", "deploy", &project, "--rollback"]).await?.json()?;
     visit(host, &reported["deployments"][0]).await?;
     // Both webhooks were delivered again, and have added no row. Send no new one: that removes receipts older than 30 days.

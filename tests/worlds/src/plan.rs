@@ -43,7 +43,7 @@ pub struct Plan {
     /// Draw no first writes, rollouts, imports, shrinking or deployments, as for a program that has none
     #[arg(long)]
     pub no_rollouts: bool,
-    /// Draw nothing that needs healing or shared chunks, as for a program below feature level 12
+    /// Draw nothing that needs healing, shared chunks or revisions, as for a program below feature level 12
     #[arg(long)]
     pub no_healing: bool,
     /// The program to run, such as that of a release [default: telegraft, beside this program]
@@ -132,6 +132,14 @@ pub enum Operation {
     Shrink,
     /// Interrupts a deployment and repeats it, while signed webhooks come several times; may restore their machine
     Deploy,
+    /// Rolls a deployment back, also a failed one, and after hotfixes and new machines
+    UndoDeploy,
+    /// Runs two deployments of one project at once
+    RaceDeploys,
+    /// Kills a deployment's command, and leaves its revision to the cluster
+    LeaveDeploy,
+    /// Restores a project from before its last deployment, which has closed a route
+    RestoreProject,
     /// Changes a row with `sql --write`
     SqlWrite,
     /// Activates a module whose migration fails, and then one whose migration works
@@ -218,6 +226,9 @@ pub enum Feature {
     RefusedMigration,
     LiveResult,
     InterruptedDeployment,
+    FailedRevision,
+    RefusedRevision,
+    LeftRevision,
     RestoredReceipts,
     FreshStream,
     EndedStream,
@@ -267,7 +278,17 @@ impl Operation {
             | O::HandOver => None,
             O::Endure | O::CloseRoute | O::Abandon | O::ReturnHost | O::PauseHealing | O::Replicas | O::Fill => None,
             O::RollBack | O::DamageChunk | O::LackSpace | O::OutdateModules | O::DamageLog => None,
+            O::UndoDeploy | O::RaceDeploys | O::LeaveDeploy | O::RestoreProject => None,
         }
+    }
+
+    /// Whether it deploys a project.
+    pub fn deploys(self) -> bool {
+        matches!(self, Self::Deploy | Self::CloseRoute) || self.needs_revisions()
+    }
+
+    fn needs_revisions(self) -> bool {
+        matches!(self, Self::UndoDeploy | Self::RaceDeploys | Self::LeaveDeploy | Self::RestoreProject)
     }
 
     /// Whether it ends with the return to a kept state.
@@ -308,10 +329,10 @@ impl Plan {
         }
         let is_missing = |one: Operation| {
             (self.no_rollouts && matches!(one, FirstWrites | Rollout | Import | Shrink | Deploy))
+                || ((self.no_rollouts || self.no_healing) && one.needs_revisions())
                 || (self.no_healing
                     && (matches!(one, Endure | CloseRoute | Replicas) || one.awaits_healing() || one.rolls_back()))
-                || (self.no_calls
-                    && (matches!(one, HandOver | Deploy | CloseRoute) || one.load().is_some_and(Load::has_calls)))
+                || (self.no_calls && (one == HandOver || one.deploys() || one.load().is_some_and(Load::has_calls)))
         };
         Operation::value_variants().iter().copied().filter(|operation| !is_missing(*operation)).collect()
     }

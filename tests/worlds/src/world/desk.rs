@@ -21,7 +21,7 @@ use crate::plan::Feature;
 
 const DOMAIN: &str = "desk.localhost";
 const SECRET: &str = "what-the-sender-signs-with";
-const VERSIONS: [u8; 2] = [b'A', b'B'];
+const VERSIONS: [u8; 3] = *b"ABC";
 const PROJECT: &str = r#"name = "desk"
 machines."desk/*" = { module = "inbox.wasm", settings.number = NUMBER, destinations = ["https://NUMBER.example"], secrets.hook = {} }
 machines."desk/a" = { calls = ["desk/NUMBER"] }
@@ -37,6 +37,11 @@ pub struct Desk {
     number: Cell<usize>,
     /// The id of each webhook, with the answer to it once there is one.
     sent: RefCell<BTreeMap<String, Option<String>>>,
+}
+
+/// The version of the module in the deployment with this number.
+pub fn letter(number: usize) -> u8 {
+    VERSIONS[number % VERSIONS.len()]
 }
 
 /// Calls a project's route, and returns the body of a success.
@@ -56,7 +61,7 @@ pub async fn send_signed(host: u8, domain: &str, secret: &str, id: &str) -> Resu
 }
 
 impl Desk {
-    /// Has the hosts compile both versions of the module.
+    /// Has the hosts compile all versions of the module.
     pub async fn compile(operator: &Operator) -> Result<()> {
         for version in VERSIONS {
             fs::write("inbox.wasm", inbox(version, b'a'))?;
@@ -70,7 +75,7 @@ impl Desk {
         self.number.set(self.number.get() + 1);
         let number = self.number.get().to_string();
         fs::create_dir_all("desk/page")?;
-        fs::write("desk/inbox.wasm", inbox(VERSIONS[self.number.get() % 2], b'a'))?;
+        fs::write("desk/inbox.wasm", inbox(letter(self.number.get()), b'a'))?;
         fs::write("desk/telegraft.toml", PROJECT.replace("NUMBER", &number))?;
         Ok(fs::write("desk/page/index.html", number)?)
     }
@@ -120,6 +125,7 @@ impl Desk {
             anyhow::Ok(())
         };
         episode.during_fault(async { tokio::try_join!(deploy, sender(), sender()) }).await??;
+        // It waits for a revision that an interrupted command has left.
         operator.insist("deploy desk").await?;
         self.check(episode, operator).await?;
         if stage.one_in(2) {
@@ -142,7 +148,7 @@ impl Desk {
             let is_current = async || {
                 let (page, shown) =
                     (send(host, DOMAIN, "GET /", &[], "").await?, send(host, DOMAIN, "GET /show", &[], "").await?);
-                let version = format!("version {}", char::from(VERSIONS[number % 2]));
+                let version = format!("version {}", char::from(letter(number)));
                 ensure!(page == number.to_string() && shown.contains(&version), "host {host}: {page}, {shown}");
                 Ok(())
             };

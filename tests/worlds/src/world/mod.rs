@@ -18,6 +18,7 @@
 //! | `imports.rs` | rows that the operator imports |
 //! | `desk.rs` | a project's deployments, and the webhooks that it gets |
 //! | `gate.rs` | a route that is closed, and a secret that is rotated |
+//! | `studio.rs`, `revisions.rs` | a project's versions, and its rollbacks, rival deployers and restores |
 //! | `idlers.rs` | idle machines, and what must hold while a fault lasts |
 //! | `shops.rs`, `till.rs` | machines that charge cards and sell tickets |
 //! | `outside.rs` | what these reach outside of the cluster |
@@ -48,11 +49,13 @@ mod operator;
 mod outside;
 mod repairs;
 mod restores;
+mod revisions;
 mod rollouts;
 mod script;
 mod shops;
 mod signals;
 mod stage;
+mod studio;
 mod tenants;
 mod till;
 mod trade;
@@ -80,11 +83,13 @@ use self::{
     operations::Operations,
     operator::Operator,
     outside::Outside,
+    revisions::Revisions,
     rollouts::Rollouts,
     script::Script,
     shops::{Expected, Pace, Shops},
     signals::Signals,
     stage::Stage,
+    studio::Studio,
     till::Till,
     trade::Trade,
     vault::Vault,
@@ -152,6 +157,7 @@ struct World {
     shops: Option<Rc<Shops>>,
     till: Till,
     desk: Desk,
+    studio: Studio,
     idlers: Idlers,
     operations: Operations,
     faults: Faults,
@@ -195,6 +201,7 @@ impl World {
             shops,
             till,
             desk,
+            studio: Studio::default(),
             idlers: Idlers::default(),
             operations,
             faults,
@@ -209,7 +216,7 @@ impl World {
         if plan.operations().contains(&Operation::Rollout) {
             Rollouts::compile(&self.operator).await?;
         }
-        if plan.operations().iter().any(|one| matches!(one, Operation::Deploy | Operation::CloseRoute)) {
+        if plan.operations().into_iter().any(Operation::deploys) {
             Desk::compile(&self.operator).await?;
         }
         if plan.operations().contains(&Operation::Migrate) {
@@ -243,6 +250,7 @@ impl World {
         };
         let healing = || Healing::prepare(episode, operator, &self.idlers);
         let vault = |replicas| Vault::prepare(episode, operator, replicas);
+        let revisions = || Revisions::prepare(episode, operator, &self.studio);
         match operation {
             Operation::Endure => self.idlers.endure(episode, operator).await?,
             Operation::CloseRoute => gate::close_route(episode, operator).await?,
@@ -257,6 +265,10 @@ impl World {
             Operation::LackSpace => vault(3).await?.lack_space().await?,
             Operation::OutdateModules => vault(1).await?.outdate_modules().await?,
             Operation::Deploy => self.desk.deploy(episode, operator).await?,
+            Operation::UndoDeploy => revisions().await?.undo().await?,
+            Operation::RaceDeploys => revisions().await?.race().await?,
+            Operation::LeaveDeploy => revisions().await?.leave().await?,
+            Operation::RestoreProject => revisions().await?.restore().await?,
             Operation::SqlWrite => repairs::write_sql(episode, operator).await?,
             Operation::Migrate => repairs::migrate(episode, operator).await?,
             Operation::Force => repairs::lose_majority(episode, operator, false).await?,

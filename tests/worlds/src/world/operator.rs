@@ -115,17 +115,28 @@ impl Operator {
 
     /// Does that, and kills the command if it takes longer than this.
     pub async fn interrupt(&self, host: u8, line: &str, after: Duration) -> Result<Ran> {
+        self.interrupt_when(host, line, &|taken| taken >= after).await
+    }
+
+    /// Does that as soon as `is_due`, which is told how long the command has run.
+    pub async fn interrupt_when(&self, host: u8, line: &str, is_due: &dyn Fn(Duration) -> bool) -> Result<Ran> {
         let mut command = Command::new(&self.program);
         command.args(["--host", &address(host)]).args(arguments(line)).env("TELEGRAFT_TOKEN", ADMIN_TOKEN);
-        self.execute(command, host, line, after).await
+        self.execute(command, host, line, is_due).await
     }
 
     /// Runs a command that works on the data folder of a host that is stopped.
     pub async fn beside(&self, host: u8, line: &str) -> Result<Value> {
-        self.execute(self.hosts.command(host, &arguments(line))?, host, line, COMMAND_TIME_MAX).await?.result()
+        self.execute(self.hosts.command(host, &arguments(line))?, host, line, &|_| false).await?.result()
     }
 
-    async fn execute(&self, mut command: Command, host: u8, line: &str, limit: Duration) -> Result<Ran> {
+    async fn execute(
+        &self,
+        mut command: Command,
+        host: u8,
+        line: &str,
+        is_due: &dyn Fn(Duration) -> bool,
+    ) -> Result<Ran> {
         self.stage.note(format_args!("$ telegraft {line} --host {}", address(host)));
         self.hosts.supply_modules()?;
         let (output, errors) = (tempfile::tempfile_in(".")?, tempfile::tempfile_in(".")?);
@@ -133,7 +144,7 @@ impl Operator {
         let mut process =
             command.stdin(Stdio::null()).stdout(output.try_clone()?).stderr(errors.try_clone()?).spawn()?;
         let (began, mut pause) = (Instant::now(), Duration::from_millis(1));
-        while process.try_wait()?.is_none() && began.elapsed() < limit {
+        while process.try_wait()?.is_none() && began.elapsed() < COMMAND_TIME_MAX && !is_due(began.elapsed()) {
             sleep(pause).await;
             pause = (began.elapsed() / 16).max(Duration::from_millis(1));
         }

@@ -114,8 +114,7 @@ impl Rollouts {
             self.operator.groups().await?;
             // A start that has failed has some seconds to take effect.
             self.stage.pause(10_000..10_001).await;
-            let listed = self.operator.insist("rollout list").await?;
-            newest = listed["rollouts"][0]["rollout"].as_u64().filter(|number| *number > self.ended.get());
+            newest = self.begun(None).await?.first().copied();
         }
         let newest = match newest {
             Some(number) => number,
@@ -126,7 +125,9 @@ impl Rollouts {
         };
         self.returned.take();
         // A start that was repeated after its rollout had ended has begun another one.
-        for number in (self.ended.replace(newest) + 1..=newest).rev() {
+        let begun = if newest == self.ended.get() + 1 { vec![newest] } else { self.begun(Some(newest)).await? };
+        self.ended.set(newest);
+        for number in begun.into_iter().filter(|number| *number <= newest) {
             self.complete(number, intent.goes_back).await?;
         }
         if !intent.goes_back {
@@ -134,6 +135,19 @@ impl Rollouts {
         }
         self.operator.until_healthy().await?;
         self.check(Some(intent)).await
+    }
+
+    /// The tenants' rollouts since the last episode, the newest first, from a host that has the `known` one. Deployments start others.
+    async fn begun(&self, known: Option<u64>) -> Result<Vec<u64>> {
+        let list = async || {
+            let listed = self.operator.run("rollout list").await?;
+            let own = objects(&listed["rollouts"]).filter(|one| one["selector"] == TENANTS);
+            let mut numbers: Vec<u64> = own.filter_map(|one| one["rollout"].as_u64()).collect();
+            ensure!(known.is_none_or(|known| numbers.contains(&known)), "{listed}");
+            numbers.retain(|number| *number > self.ended.get());
+            Ok(numbers)
+        };
+        self.stage.until("a rollout is not listed", list).await
     }
 
     /// Waits for the end of a rollout, or of its rollback. Resumes it if it is paused, or has stopped because of the fault.

@@ -1,0 +1,266 @@
+//! The operations on the [studio](super::studio): rollbacks, two deployers, a command that dies, and restores. Owns what the end of a
+//! command promises. Unless it has succeeded or was refused, its revision may still come, until another one is stored.
+
+use std::{cell::Cell, fs, time::Duration};
+
+use anyhow::{Context as _, Result, ensure};
+use serde_json::Value;
+use telegraft_fixtures::inbox;
+use telegraft_proto::v1::{
+    ChangeRollout, ListRollouts, change_rollout::Change, revision_progress::State, rollout,
+    rollouts_client::RolloutsClient,
+};
+use tokio::time::sleep;
+
+use super::{
+    desk::letter,
+    episode::Episode,
+    operator::{Operator, Ran, as_admin, channel},
+    studio::{Due, FRONT, Kept, Studio, TEAMS, revisions},
+};
+use crate::plan::{Fault, Feature};
+
+pub struct Revisions<'a> {
+    episode: &'a Episode<'a>,
+    operator: &'a Operator,
+    studio: &'a Studio,
+    /// The version that the cluster runs at the beginning, and its revision.
+    base: usize,
+    base_number: u64,
+}
+
+fn deploy(version: usize) -> String {
+    format!("deploy studio-{version}")
+}
+
+/// Whether a command has said that the cluster did not take its revision.
+fn is_refused(ran: &Ran) -> bool {
+    let said = ran.errors.lines().filter_map(|line| serde_json::from_str::<Value>(line).ok());
+    said.map(|mut line| line["error"].take())
+        .any(|error| error["obstacles"].is_array() || (error["code"] == "ABORTED" && error["applied"] != "unknown"))
+}
+
+/// Checks that a command which has succeeded names a finished revision with its version.
+fn check_success(ran: &Ran, version: usize, kept: &[Kept]) -> Result<()> {
+    let number = &ran.document["revision"];
+    let is_true = kept.iter().any(|one| *number == one.number && one.version == version && one.state == State::Done);
+    ensure!(!ran.is_done || is_true, "`{}` has succeeded with revision {number}, but there are {kept:?}", ran.line);
+    Ok(())
+}
+
+/// Cancels the teams' rollout, if one runs.
+async fn cancel_rollout(host: u8) -> Result<()> {
+    let mut rollouts = RolloutsClient::new(channel(host).await?);
+    let all = rollouts.list(as_admin(ListRollouts {})?).await?.into_inner().rollouts;
+    let running = all.iter().find(|one| one.machines == TEAMS && one.state() == rollout::State::Running);
+    let number = running.context("no rollout runs")?.number;
+    let cancel = ChangeRollout { number, change: Change::Cancel.into(), ..ChangeRollout::default() };
+    rollouts.change(as_admin(cancel)?).await?;
+    Ok(())
+}
+
+impl<'a> Revisions<'a> {
+    pub async fn prepare(episode: &'a Episode<'a>, operator: &'a Operator, studio: &'a Studio) -> Result<Self> {
+        let base = studio.edit()?;
+        let base_number = operator.insist(&deploy(base)).await?["revision"].as_u64().context("no revision")?;
+        if !studio.has_teams() {
+            studio.add_team(episode).await?;
+        }
+        studio.glance(episode.cast.subject, base).await?;
+        Ok(Self { episode, operator, studio, base, base_number })
+    }
+
+    /// Deploys a version, which may fail, and returns to the one before. Hotfixes and a new machine may come between.
+    pub async fn undo(&self) -> Result<()> {
+        let (Episode { stage, cast, .. }, Self { operator, studio, base, .. }) = (self.episode, self);
+        self.may_hotfix().await?;
+        let next = studio.edit()?;
+        if stage.one_in(2) && self.let_fail(next).await? {
+            stage.occurs(Feature::FailedRevision);
+        } else {
+            operator.insist(&deploy(next)).await?;
+        }
+        if stage.one_in(2) {
+            studio.add_team(self.episode).await?;
+        }
+        self.may_hotfix().await?;
+        let (flags, due) = match stage.one_in(3) {
+            true => (format!("--revision {}", self.base_number), Due::all_of(*base)),
+            false => ("--rollback".to_owned(), Due { setting: next, ..Due::all_of(*base) }),
+        };
+        let (line, before) = (format!("{} {flags}", deploy(next)), self.at_rest().await?);
+        let go_back = async {
+            let ran = self.may_interrupt(cast.terminal, &line).await?;
+            if ran.is_done {
+                studio.glance(cast.subject, *base).await?;
+            }
+            anyhow::Ok(ran)
+        };
+        let ran = self.episode.during_fault(go_back).await??;
+        let kept = self.at_rest().await?;
+        check_success(&ran, *base, &kept)?;
+        ensure!(!is_refused(&ran) || kept == before, "a refused rollback has left a revision: {kept:?}");
+        if !ran.is_done {
+            // If the cluster has finished it, a repetition must not go further back.
+            let repeat = async || match operator.attempt(cast.terminal, &line).await? {
+                again if again.errors.contains("no earlier deployment") => Ok(()),
+                again => again.result().map(drop),
+            };
+            stage.until("a rollback keeps failing", repeat).await?;
+        }
+        if stage.one_in(4) {
+            studio.add_team(self.episode).await?;
+        }
+        studio.check(self.episode, due).await
+    }
+
+    /// Two commands deploy different versions at about the same time. One may have the wrong environment.
+    pub async fn race(&self) -> Result<()> {
+        let Episode { stage, cast, .. } = self.episode;
+        let run = async |host: u8, flags: &str| {
+            let version = self.studio.edit()?;
+            stage.pause(0..stage.pick(&[1, 30, 500])).await;
+            anyhow::Ok((version, self.may_interrupt(host, &(deploy(version) + flags)).await?))
+        };
+        let flags = if stage.one_in(4) { " --env staging" } else { "" };
+        let both = async { tokio::try_join!(run(cast.terminal, ""), run(cast.subject, flags)) };
+        let (one, other) = self.episode.during_fault(both).await??;
+        if is_refused(&one.1) || is_refused(&other.1) {
+            stage.occurs(Feature::RefusedRevision);
+        }
+        self.judge(&[one, other]).await
+    }
+
+    /// Kills a command as soon as the cluster has its revision. Then the fault begins.
+    pub async fn leave(&self) -> Result<()> {
+        let Episode { stage, cast, .. } = self.episode;
+        let (version, is_stored) = (self.studio.edit()?, Cell::new(false));
+        let notice = async || {
+            let newest = revisions(cast.terminal).await?.swap_remove(0);
+            ensure!(newest.version == version, "the revision is not stored yet");
+            if newest.state == State::Running {
+                stage.occurs(Feature::LeftRevision);
+            }
+            is_stored.set(true);
+            Ok(())
+        };
+        let line = deploy(version);
+        let ran = self.beside(self.operator.interrupt_when(cast.terminal, &line, &|_| is_stored.get()), notice).await?;
+        self.episode.during_fault(stage.pause(0..2_000)).await?;
+        self.judge(&[(version, ran)]).await
+    }
+
+    /// Restores the machines and the records from before a deployment, which has closed a route. May then deploy and roll back.
+    pub async fn restore(&self) -> Result<()> {
+        let (Episode { stage, cast, .. }, Self { operator, studio, .. }) = (self.episode, self);
+        operator.insist("backup studio.tar").await?;
+        operator.insist(&deploy(studio.edit()?)).await?;
+        let parts = ["--all --machine studio/*", "--records"];
+        let with_fault = stage.pick(&parts);
+        for part in parts {
+            let line = format!("restore studio.tar {part} --replace --yes");
+            let first = operator.attempt(cast.terminal, &line);
+            let first = if part == with_fault { self.episode.during_fault(first).await?? } else { first.await? };
+            operator.follow(cast.terminal, first).await?;
+        }
+        fs::remove_file("studio.tar")?;
+        let restored = Due { is_open: false, ..Due::all_of(self.base) };
+        studio.check(self.episode, restored).await?;
+        if stage.one_in(3) {
+            let (number, next) = (self.at_rest().await?[0].number, studio.edit()?);
+            operator.insist(&deploy(next)).await?;
+            operator.insist(&format!("{} --revision {number}", deploy(next))).await?;
+            studio.check(self.episode, restored).await?;
+        }
+        Ok(())
+    }
+
+    /// After the fault, compares what the commands for some versions have said with what the cluster has made of them.
+    async fn judge(&self, commands: &[(usize, Ran)]) -> Result<()> {
+        let kept = loop {
+            let kept = self.at_rest().await?;
+            let checked = match kept[0].state {
+                State::Done => self.studio.check(self.episode, Due::all_of(kept[0].version)).await,
+                _ => Ok(()),
+            };
+            // A late revision explains a difference.
+            if checked.is_ok() || self.at_rest().await? == kept {
+                break checked.map(|()| kept)?;
+            }
+        };
+        // These leave each machine a majority that works.
+        let is_mild = matches!(self.episode.fault, Fault::Afterward | Fault::Reset | Fault::Kill | Fault::Power);
+        let mut is_over = kept[0].state == State::Done;
+        for (version, ran) in commands {
+            check_success(ran, *version, &kept)?;
+            let own: Vec<_> = kept.iter().filter(|one| one.version == *version).collect();
+            let most = usize::from(!is_refused(ran) && !ran.line.contains("--env"));
+            ensure!(own.len() <= most, "`{}` has left the revisions {own:?}: {}", ran.line, ran.errors);
+            ensure!(!is_mild || own.iter().all(|one| one.state == State::Done), "a revision has failed: {own:?}");
+            is_over &= own.len() == most;
+        }
+        if !is_over {
+            let next = self.studio.edit()?;
+            self.operator.insist(&deploy(next)).await?;
+            self.studio.check(self.episode, Due::all_of(next)).await?;
+        }
+        Ok(())
+    }
+
+    /// The revisions, once none runs.
+    async fn at_rest(&self) -> Result<Vec<Kept>> {
+        let Episode { stage, hosts, .. } = self.episode;
+        let has_ended = async || {
+            let kept = revisions(stage.pick(&hosts.members())).await?;
+            ensure!(kept.iter().all(|one| one.state != State::Running), "{kept:?}");
+            Ok(kept)
+        };
+        stage.until("a revision does not end", has_ended).await
+    }
+
+    async fn may_interrupt(&self, host: u8, line: &str) -> Result<Ran> {
+        let stage = self.episode.stage;
+        let after = if stage.one_in(4) { stage.draw(|rng| 1 << rng.u32(3..11)) } else { u64::MAX };
+        self.operator.interrupt(host, line, Duration::from_millis(after)).await
+    }
+
+    /// Sometimes gives a machine a module that is neither that of the first version nor that of the next.
+    async fn may_hotfix(&self) -> Result<()> {
+        if self.episode.stage.one_in(3) {
+            fs::write("hotfix.wasm", inbox(letter(self.base + 2), b'a'))?;
+            let machine = self.episode.stage.pick(&[FRONT, "studio/team/1"]);
+            self.operator.insist(&format!("module activate hotfix.wasm --machine {machine}")).await?;
+        }
+        Ok(())
+    }
+
+    /// Deploys a version, and tries to cancel its rollout. Returns whether that has made its revision fail.
+    async fn let_fail(&self, version: usize) -> Result<bool> {
+        let (host, line, is_canceled) = (self.episode.cast.terminal, deploy(version), Cell::new(false));
+        let cancel = async || cancel_rollout(host).await.map(|()| is_canceled.set(true));
+        let ran = self.beside(self.operator.attempt(host, &line), cancel).await?;
+        let kept = self.at_rest().await?;
+        check_success(&ran, version, &kept)?;
+        Ok(is_canceled.get() && kept[0].state == State::Failed)
+    }
+
+    /// Runs a command. Meanwhile, repeats an attempt until it succeeds, ever less often.
+    async fn beside(
+        &self,
+        command: impl Future<Output = Result<Ran>>,
+        mut attempt: impl AsyncFnMut() -> Result<()>,
+    ) -> Result<Ran> {
+        let (stage, began) = (self.episode.stage, self.episode.stage.now());
+        let attempts = async {
+            while attempt().await.is_err() {
+                sleep(Duration::from_millis(2) + (stage.now() - began) / 16).await;
+            }
+            std::future::pending::<Result<Ran>>().await
+        };
+        tokio::select! {
+            biased;
+            ran = command => ran,
+            never = attempts => never,
+        }
+    }
+}
