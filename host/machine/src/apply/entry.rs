@@ -63,7 +63,7 @@ fn body_hash(body: &Body) -> CallHash {
         Body::ModuleChunk(chunk) => call_hash(&[b"chunk", &chunk.encode_to_vec()]),
         // Leaves out what the proposing host stamps: a retry may come through a host of another version.
         Body::Activate(activate) => {
-            let asked = Activate { engine: String::new(), limits_grow: false, ..activate.clone() };
+            let asked = Activate { engine: String::new(), limits_grow: false, prunes: false, ..activate.clone() };
             call_hash(&[b"activate", &asked.encode_to_vec()])
         }
         Body::SetLimits(set) => call_hash(&[b"limits", &set.encode_to_vec()]),
@@ -89,5 +89,21 @@ fn body_hash(body: &Body) -> CallHash {
         Body::EndReuse(end) => call_hash(&[b"end reuse", &end.encode_to_vec()]),
         Body::Checkpoint(checkpoint) => call_hash(&[b"checkpoint", &checkpoint.encode_to_vec()]),
         Body::DigestReport(report) => call_hash(&[b"report", &report.encode_to_vec()]),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_hash_of_a_request_leaves_out_only_what_hosts_stamp() {
+        let activation = |stamps, returns| {
+            body_hash(&Body::Activate(Activate { limits_grow: stamps, prunes: stamps, returns, ..Activate::default() }))
+        };
+        assert_eq!(activation(true, false), activation(false, false));
+        assert_ne!(activation(true, false), activation(true, true));
+        let stamped = Rollback { limits_grow: true, compares: true, ..Rollback::default() };
+        assert_eq!(body_hash(&Body::Rollback(stamped)), body_hash(&Body::Rollback(Rollback::default())));
     }
 }
