@@ -151,8 +151,10 @@ pub(super) fn edit_schema(conn: &Connection, edit: impl FnOnce() -> rusqlite::Re
     let edited = conn.execute_batch("PRAGMA writable_schema = ON").and_then(|()| edit());
     let reset = conn.execute_batch("PRAGMA writable_schema = RESET");
     conn.set_db_config(DbConfig::SQLITE_DBCONFIG_DEFENSIVE, true)?;
+    // A failure may have ended the transaction, so nothing is written after one.
+    edited.and(reset)?;
     // Only after DDL do other connections read the schema again, and this one if the entry is undone.
-    edited.and(reset).and(conn.execute_batch("CREATE VIEW _telegraft_once AS SELECT 1; DROP VIEW _telegraft_once"))
+    conn.execute_batch("CREATE VIEW _telegraft_once AS SELECT 1; DROP VIEW _telegraft_once")
 }
 
 /// Unlike SQL, this tells 1 from 1.0, and 0.0 from -0.0.
@@ -193,4 +195,22 @@ fn bind(statement: &mut Statement<'_>, row: &Row<'_>) -> rusqlite::Result<()> {
 pub(super) fn execute(statement: &mut Statement<'_>, row: &Row<'_>) -> rusqlite::Result<()> {
     bind(statement, row)?;
     statement.raw_execute().map(drop)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn nothing_is_written_after_a_failed_edit_of_the_schema() {
+        let folder = tempfile::tempdir().unwrap();
+        let database = telegraft_sqlite::Database::open_writer(&folder.path().join("machine.db")).unwrap();
+        let conn = database.host();
+        let version = || conn.query_row("PRAGMA schema_version", [], |row| row.get::<_, i64>(0)).unwrap();
+        let before = version();
+        assert!(edit_schema(conn, || Err(rusqlite::Error::InvalidQuery)).is_err());
+        assert_eq!(version(), before);
+        edit_schema(conn, || Ok(())).unwrap();
+        assert!(version() > before);
+    }
 }
