@@ -48,6 +48,19 @@ pub(crate) fn is_done(revision: &Revision) -> bool {
     revision.progress.as_ref().is_some_and(|progress| progress.state() == Standing::Done)
 }
 
+/// Whether a revision knows more than modules, routes and page. A rollback from or to a recorded one does not, and has only the
+/// digests of modules, like that.
+#[must_use]
+pub fn is_whole(revision: &Revision) -> bool {
+    let machines = revision.manifest.iter().flat_map(|manifest| &manifest.machines);
+    let mut modules = machines.filter_map(|one| one.module.as_ref());
+    match revision.kind() {
+        Kind::Recorded => false,
+        Kind::Rollback => modules.all(|module| !module.name.is_empty() || !module.source.is_empty()),
+        _ => true,
+    }
+}
+
 impl State {
     /// The revisions that are kept of a project, the newest first.
     #[must_use]

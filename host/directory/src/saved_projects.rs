@@ -9,7 +9,12 @@ use telegraft_proto::{
 };
 use telegraft_site::closing;
 
-use crate::{projects::union, recorded::recorded_revisions, revisions::decoded, state::State};
+use crate::{
+    projects::union,
+    recorded::recorded_revisions,
+    revisions::{decoded, is_whole},
+    state::State,
+};
 
 /// The revisions that a backup has: those that are served, and the targets of their rollbacks.
 pub(crate) fn revisions(state: &State) -> Vec<RevisionRecord> {
@@ -40,10 +45,9 @@ pub(crate) fn restored(state: &State, project: &Project, saved: &[RevisionRecord
     let find = |number| saved.iter().find(|one| one.project == project.name && one.number == number).map(decoded);
     let Some(mut served) = find(project.revision) else { return recorded_revisions(project) };
     served.manifest.get_or_insert_default().deployment.clone_from(&project.current);
-    // The other kinds say that only modules, routes and page count.
-    if !matches!(served.kind(), Kind::Recorded | Kind::Rollback) {
-        (served.kind, served.origin) = (Kind::Restored.into(), served.number);
-    }
+    // It must not stay a rollback. Plans look past those, and would take the restored settings for changes by operators.
+    let (kind, origin) = if is_whole(&served) { (Kind::Restored, served.number) } else { (Kind::Recorded, 0) };
+    (served.kind, served.origin) = (kind.into(), origin);
     let target = find(served.before);
     let mut both: Vec<_> = [Revision { submitted_us: 0, ..served }].into_iter().chain(target).collect();
     let machines = both.iter_mut().flat_map(|one| &mut one.manifest).flat_map(|manifest| &mut manifest.machines);

@@ -38,9 +38,13 @@ fn deployment(version: u8) -> Deployment {
 }
 
 fn submit(project: &str, expected: u64, version: u8) -> Body {
+    submit_as(Kind::Deployment, project, expected, version)
+}
+
+fn submit_as(kind: Kind, project: &str, expected: u64, version: u8) -> Body {
     let machines = vec![WantedMachines { machines: project.into(), ..WantedMachines::default() }];
     let revision = Revision {
-        kind: Kind::Deployment.into(),
+        kind: kind.into(),
         environment: Some("staging".into()),
         manifest: Some(Manifest { machines, deployment: Some(deployment(version)), ..Manifest::default() }),
         before: expected,
@@ -163,4 +167,26 @@ fn a_restore_is_a_new_revision_that_reopens_nothing_and_is_not_driven() {
     run(state, 0, change(Vec::new(), vec!["desk".into()])).unwrap();
     assert_eq!(restore(state, &first, true), Became::Kept);
     assert!(records::as_of(saved(state), first, |_| {}).rules.is_empty());
+}
+
+#[test]
+fn a_restored_rollback_is_what_the_next_plan_begins_with() {
+    let state = &mut cluster(FEATURE_LEVEL);
+    deploy(state, 2);
+    run(state, 0, submit_as(Kind::Rollback, "desk", 1, 3)).unwrap();
+    run(state, 2, set(3)).unwrap();
+    run(state, 0, report(2, Standing::Done)).unwrap();
+    let rolled_back = saved(state);
+    deploy(state, 4);
+    assert_eq!(restore(state, &rolled_back, true), Became::Replaced);
+    let newest = state.revision("desk", 4).unwrap();
+    assert_eq!((newest.kind(), newest.origin), (Kind::Restored, 2));
+}
+
+#[test]
+fn a_year_of_deployments_leaves_ten_revisions_and_their_modules() {
+    let state = &mut cluster(FEATURE_LEVEL);
+    (1..30).cycle().take(365).for_each(|version| deploy(state, version));
+    let kept = state.modules.keys().filter(|digest| state.keeps_module(digest)).count();
+    assert_eq!((state.last_revision("desk"), state.revisions.len(), kept, state.endings.len()), (365, 10, 10, 1));
 }
