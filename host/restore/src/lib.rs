@@ -6,12 +6,14 @@
 //! | [`mod@file`], [`contents`], [`stream`], [`compression`] | reading and checking a backup |
 //! | [`points`], [`scheduled`] | the scheduled backups of one machine, and of a whole cluster |
 //! | [`plan`], [`records`] | the machines and the records that a restore begins with |
+//! | [`arrival`] | the machines that the receiving cluster keeps, and whether they fit the restored ones |
 //! | [`projects`] | whether a project's page and routes belong to the active modules |
 //! | [`moment`] | the state at which machines agree about the calls between them |
 //! | [`replay`], [`scratch`] | the state at a point, and its temporary files |
 
 #![forbid(unsafe_code)]
 
+pub mod arrival;
 pub mod compression;
 pub mod contents;
 pub mod error;

@@ -120,7 +120,7 @@ async fn begin_earlier(plan: &mut Plan, moment: &mut Moment, compiler: &Compiler
 }
 
 /// A running machine as a party.
-pub fn running(name: String, origins: Vec<u64>, ledger: Ledger) -> Party {
+pub(crate) fn running(name: String, origins: Vec<u64>, ledger: Ledger) -> Party {
     let timeline = Timeline::of_ledger(ledger, micros(SystemTime::now()));
     Party { name, origins, timeline, complete_us: u64::MAX, is_missing: false }
 }

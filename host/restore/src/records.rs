@@ -8,9 +8,18 @@ use telegraft_proto::{
     internal::{ClusterRecords, RuleKind, SavedWebhook},
 };
 
+use crate::plan::Plan;
+
+/// The records that are restored before the machines of a plan, and those after them. `None` if it has no records.
+pub fn steps(plan: &Plan) -> Option<[ClusterRecords; 2]> {
+    let mut saved = plan.records.clone()?;
+    fit_webhooks(&mut saved, &plan.machines.iter().map(|one| (one.group, (&*one.name, one.index))).collect());
+    Some(in_two_steps(saved))
+}
+
 /// Splits records into those that machines need from their start, and those that need the machines. Templates are among the
 /// latter: a client's write would create an empty machine in the place of one that is still to be restored.
-pub fn in_two_steps(mut saved: ClusterRecords) -> [ClusterRecords; 2] {
+fn in_two_steps(mut saved: ClusterRecords) -> [ClusterRecords; 2] {
     saved.tenures.clear();
     let last = ClusterRecords {
         endings: saved.endings.extract_if(.., |ending| records::needs_machines(ending)).collect(),
@@ -28,7 +37,7 @@ pub fn in_two_steps(mut saved: ClusterRecords) -> [ClusterRecords; 2] {
 
 /// Gives the positions of webhooks the names and the newest indexes that their machines have in the backup, by group. Events
 /// after that index will be other ones than the endpoint has had. Leaves out the webhooks of other machines.
-pub fn fit_webhooks(saved: &mut ClusterRecords, machines: &BTreeMap<u64, (&str, u64)>) {
+fn fit_webhooks(saved: &mut ClusterRecords, machines: &BTreeMap<u64, (&str, u64)>) {
     saved.webhooks.retain_mut(|webhook| {
         webhook.positions.retain_mut(|at| {
             let Some((name, index)) = machines.get(&at.group) else { return false };

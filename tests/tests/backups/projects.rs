@@ -56,11 +56,14 @@ async fn a_restore_gives_the_revision_of_its_moment_and_reopens_no_route() -> Re
     until_first_version_is_served(&copy).await?;
     copy.passed()?;
 
+    site.sh(&running, "telegraft backup b.tar").await?;
     let half = site.json(&running, "telegraft restore a.tar --records --replace --yes").await?;
     let differing = &half["differing_modules"][0];
     ensure!(differing["machine"] == "main" && differing["revision"] == 3, "{half}");
     let whole = site.json(&running, "telegraft restore a.tar --all --records --replace --yes").await?;
     ensure!(whole["differing_modules"] == json!([]), "{whole}");
     until_first_version_is_served(&running).await?;
+    let one = site.json(&running, "telegraft restore b.tar --into main --replace --yes").await?;
+    ensure!(one["differing_modules"] == half["differing_modules"], "{one} {half}");
     running.passed()
 }

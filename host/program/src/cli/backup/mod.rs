@@ -10,6 +10,7 @@
 //! | `whole`, `init` | that of a whole cluster: its steps, and a new cluster for it |
 //! | `moment` | the calls about which machines would disagree |
 //! | `behind` | the note about restored machines that lack their templates' modules |
+//! | `projects` | the warning about those that lack their projects' modules |
 //! | `salvage` | the recovery of a machine that has lost its majority |
 
 mod behind;
@@ -44,6 +45,7 @@ use telegraft_machine::origin_id;
 use telegraft_ports::{chain, input};
 use telegraft_proto::{Selector, v1::MachineInfo};
 use telegraft_restore::{
+    arrival::Arriving,
     file::{Backup, verify_file},
     plan::{Found, Plan, REPLICAS, origin_in, replicas_for},
     points::{Point, folder_of},
@@ -54,7 +56,6 @@ use telegraft_restore::{
 use self::{
     choice::ChoiceArgs,
     failures::{failure_of, warn},
-    moment::Arriving,
     put::{Continues, Wanted, drop_leftover, live_index, put, put_replayed, replayed},
     show::{choose, inspect, show},
     whole::Options,
@@ -303,8 +304,10 @@ async fn print(
 ) -> Result<(), Failure> {
     let machines = [restored];
     behind::note(connection, &machines).await;
-    let held = Held::One(&machines[0].name);
+    let name = &*machines[0].name;
+    let (held, mismatches) = (Held::One(name), projects::compare(connection, &[name], Selector(name)).await);
     if output.json {
+        result["differing_modules"] = json!(mismatches);
         result["machines"] = machines.iter().map(lifecycle::json_of).collect();
         return output.json(&hold.added_to(held.added_to(result)));
     }

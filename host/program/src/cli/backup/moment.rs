@@ -1,5 +1,5 @@
 //! Names the calls about which the machines of a restore would disagree: with each other, or with those that the cluster keeps.
-//! [`Moment`] decides; this file gets it the ledgers of running machines.
+//! [`telegraft_restore`] decides; this file gets it the ledgers of running machines.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -19,11 +19,12 @@ use telegraft_cli_base::{
 use telegraft_directory::MAIN_NAME;
 use telegraft_machine::{
     Exchanges, Ledger, inspect_backup, origin_id,
-    trial::{Disagreement, Discord, Moment, Party, Timeline},
+    trial::{Disagreement, Discord, Moment},
 };
 use telegraft_proto::v1::{ListCalls, calls_client::CallsClient};
 use telegraft_restore::{
-    moment::{self, Aligned, Progress, Shortened, of_backup, running},
+    arrival::{Arriving, Told, disagreements, have_calls},
+    moment::{self, Aligned, Progress, Shortened, of_backup},
     plan::Plan,
     points::time,
 };
@@ -92,18 +93,6 @@ pub async fn align(plan: &mut Plan, compiler: &Compiler, restored: BTreeMap<Stri
     plan.disagreements = report(&moment, &left, "no moment in the backups fits all machines");
 }
 
-/// A machine that is about to be restored.
-pub struct Arriving<'a> {
-    /// The name that it gets.
-    pub name: &'a str,
-    /// The name of the machine whose place it takes, or would take.
-    pub replaces: &'a str,
-    /// The number of its origin; 0 if that is unknown.
-    pub origin: u64,
-    /// Its calls.
-    pub timeline: &'a Timeline,
-}
-
 /// Compares machines that are about to be restored with those that the cluster keeps. Warns of what they disagree about, and returns
 /// that for programs.
 pub async fn compare(connection: &Connection, arriving: &[Arriving<'_>]) -> Vec<Value> {
@@ -116,31 +105,18 @@ pub async fn compare(connection: &Connection, arriving: &[Arriving<'_>]) -> Vec<
     let leaving = running(if let [only] = arriving { only.replaces } else { "" }, true).await;
     let leaving: BTreeMap<_, _> =
         ask(connection, leaving).await.0.into_iter().map(|(name, _, told)| (name, told)).collect();
-    let ledgers = arriving.iter().map(|one| one.timeline.ledger()).chain(leaving.values().map(|told| &told.ledger));
-    if ledgers.into_iter().all(|ledger| ledger.is_empty()) {
+    if !have_calls(arriving, &leaving) {
         return Vec::new();
     }
 
-    let party = |one: &Arriving<'_>| {
-        let origins =
-            [one.origin].into_iter().chain(leaving.get(one.replaces).map(|old| origin_id(&old.origin))).collect();
-        let (name, timeline) = (one.name.to_owned(), one.timeline.without_past());
-        Party { name, origins, complete_us: timeline.time_us(), timeline, is_missing: false }
-    };
-    let mut moment = Moment { parties: arriving.iter().map(party).collect() };
     let (staying, silent) = ask(connection, running("", false).await).await;
-    add_running(&mut moment, staying);
-    for (at, one) in arriving.iter().enumerate() {
-        leaving.get(one.replaces).inspect(|old| moment.replaces(at, &old.ledger));
-    }
     if !silent.is_empty() {
         let names = some_of(silent.iter().map(String::as_str));
         stderr_line(format_args!(
             "warning: these machines do not say which calls they have exchanged, and may disagree: {names}"
         ));
     }
-    let mut found = moment.disagreements();
-    found.retain(|one| (one.sender < arriving.len()) != (one.receiver < arriving.len()));
+    let (moment, found) = disagreements(arriving, &leaving, staying);
     let cause = match arriving {
         [copy] if copy.name != copy.replaces => {
             format!("in the place of {}, the backup would not fit the other machines", plain(copy.replaces))
@@ -150,24 +126,8 @@ pub async fn compare(connection: &Connection, arriving: &[Arriving<'_>]) -> Vec<
     report(&moment, &found, &cause)
 }
 
-/// Adds running machines. Of those that continue the same machine, only one counts: the others are copies to look at.
-fn add_running(moment: &mut Moment, mut all: Vec<(String, bool, Exchanges)>) {
-    let known = moment.parties.iter().flat_map(|party| party.origins.iter().copied());
-    let mut known: BTreeSet<u64> = known.chain(all.iter().map(|(.., told)| origin_id(&told.origin))).collect();
-    all.sort_by_key(|(_, is_held, _)| *is_held);
-    for (name, is_held, Exchanges { origin, source, ledger }) in all {
-        let mut origins = vec![origin_id(&origin)];
-        match origin_id(&source) {
-            source @ 1.. if known.insert(source) => origins.push(source),
-            1.. if is_held => continue,
-            _ => {}
-        }
-        moment.parties.push(running(name, origins, ledger));
-    }
-}
-
 /// Asks running machines for their ledgers, and whether they are held. Also returns the names of those that do not tell.
-async fn ask(connection: &Connection, names: Vec<String>) -> (Vec<(String, bool, Exchanges)>, Vec<String>) {
+async fn ask(connection: &Connection, names: Vec<String>) -> (Vec<Told>, Vec<String>) {
     let one = async |own: Connection| {
         let asked = ListCalls {
             machine: own.machine.clone(),

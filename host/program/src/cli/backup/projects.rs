@@ -10,22 +10,25 @@ use telegraft_proto::{
     internal::ClusterRecords,
     v1::{Deployment, ListProjects, Project},
 };
-use telegraft_restore::{
-    plan::Plan,
-    projects::{Active, Mismatch, may_be_newer, mismatches, module_of, one_earlier},
-};
+use telegraft_restore::projects::{Active, Mismatch, may_be_newer, mismatches, module_of, one_earlier};
 use tonic::Code;
 
 use super::failures::{plain, warn};
 use crate::cli::many::{Selection, some_of};
 
-/// The modules of a deployment's machines. Those that do not tell are left out, after a warning.
-async fn active_modules(connection: &Connection, deployment: &Deployment) -> Result<Active, Failure> {
-    let all = machines::selected(connection, "").await?.into_iter().map(|machine| machine.name);
-    let names: Vec<String> = all.filter(|name| module_of(deployment, name).is_some()).collect();
+/// The modules of a deployment's machines `among` these. Those that do not tell are left out, after a warning.
+async fn active_modules(
+    connection: &Connection,
+    deployment: &Deployment,
+    among: Selector<'_>,
+) -> Result<Active, Failure> {
+    let all = machines::selected(connection, among.stem()).await?.into_iter().map(|machine| machine.name);
+    let names: Vec<String> = all.filter(|name| among.covers(name) && module_of(deployment, name).is_some()).collect();
     let named = deployment.modules.iter().map(|one| &one.machines).filter(|name| !Selector(name).is_prefix());
-    let mut active: Active =
-        named.filter(|name| !names.contains(name)).map(|name| (name.clone(), String::new())).collect();
+    let mut active: Active = named
+        .filter(|name| among.covers(name) && !names.contains(name))
+        .map(|name| (name.clone(), String::new()))
+        .collect();
     let one = async |own: Connection| {
         Ok(list(&own).await?.into_iter().find(|module| module.active).map(|module| module.digest).unwrap_or_default())
     };
@@ -43,7 +46,8 @@ pub async fn fit(connection: &Connection, saved: &mut ClusterRecords) -> Result<
     for rule in &mut saved.rules {
         if let Some(project) = project_of(rule).filter(may_be_newer)
             && let Some(current) = &project.current
-            && let Some((earlier, closed)) = one_earlier(&project, &active_modules(connection, current).await?)
+            && let Some((earlier, closed)) =
+                one_earlier(&project, &active_modules(connection, current, Selector("*")).await?)
         {
             closed.as_deref().into_iter().for_each(warn);
             *rule = rule_of(&earlier);
@@ -53,10 +57,10 @@ pub async fn fit(connection: &Connection, saved: &mut ClusterRecords) -> Result<
 }
 
 /// Warns of the machines that do not have the module of their project's served revision, and lists them for programs. Looks only at
-/// projects that have a machine of the plan. `None` if the cluster does not tell.
-pub async fn compare(connection: &Connection, plan: &Plan) -> Option<Vec<Value>> {
+/// projects that have a `restored` machine, and at their machines `among` these. `None` if the cluster does not tell.
+pub async fn compare(connection: &Connection, restored: &[&str], among: Selector<'_>) -> Option<Vec<Value>> {
     let compared = match connection.projects().list(connection.request(ListProjects {})).await {
-        Ok(listed) => compare_with(connection, plan, listed.into_inner().projects).await,
+        Ok(listed) => compare_with(connection, restored, among, listed.into_inner().projects).await,
         // Whoever restores a prefix need not see projects, and older hosts have none.
         Err(status) if matches!(status.code(), Code::PermissionDenied | Code::Unimplemented) => return None,
         Err(status) => Err(Failure::of_read("listing the projects", &status)),
@@ -64,12 +68,17 @@ pub async fn compare(connection: &Connection, plan: &Plan) -> Option<Vec<Value>>
     compared.inspect_err(|why| warn(&format!("the projects were not compared with the modules: {}", why.message))).ok()
 }
 
-async fn compare_with(connection: &Connection, plan: &Plan, projects: Vec<Project>) -> Result<Vec<Value>, Failure> {
-    let is_planned = |current: &Deployment| plan.machines.iter().any(|one| module_of(current, &one.name).is_some());
+async fn compare_with(
+    connection: &Connection,
+    restored: &[&str],
+    among: Selector<'_>,
+    projects: Vec<Project>,
+) -> Result<Vec<Value>, Failure> {
+    let is_restored = |current: &Deployment| restored.iter().any(|name| module_of(current, name).is_some());
     let mut all = Vec::new();
     for Project { name, current, revision, .. } in projects {
-        let Some(current) = current.filter(is_planned) else { continue };
-        let active = active_modules(connection, &current).await?;
+        let Some(current) = current.filter(is_restored) else { continue };
+        let active = active_modules(connection, &current, among).await?;
         let found = mismatches(&current, &active);
         let served = if revision == 0 { name.clone() } else { format!("revision {revision} of {name}") };
         for (active, wanted) in found.iter().map(|one| (one.active, one.wanted)).collect::<BTreeSet<_>>() {

@@ -148,7 +148,7 @@ pub async fn drop_leftover(connection: &Connection, name: &str, after: u64) -> R
 }
 
 /// The name that a machine has until it replaces the machine `name`.
-pub fn interim_name(name: &str) -> String {
+fn interim_name(name: &str) -> String {
     format!("{name}{INTERIM_SUFFIX}")
 }
 

@@ -17,10 +17,12 @@ use telegraft_cli_base::{
 };
 use telegraft_directory::{MAIN_GROUP, MAIN_NAME, RESTORES_LEVEL, records::counts};
 use telegraft_proto::{
+    Selector,
     internal::ClusterRecords,
     v1::{ListCalls, ListModules, MachineInfo, calls_client::CallsClient},
 };
 use telegraft_restore::{
+    arrival::{Arriving, Before},
     moment::id_of,
     plan::{Plan, Planned, Source},
     points::Point,
@@ -32,9 +34,8 @@ use telegraft_wasm::Compiler;
 use super::{
     choice::{command, init_command},
     failures::{failure_of, plain, unusable},
-    moment::{self, Arriving},
-    projects,
-    put::{Continues, Wanted, drop_leftover, interim_name, put, put_replayed, replayed},
+    moment, projects,
+    put::{Continues, Wanted, drop_leftover, put, put_replayed, replayed},
     records::{NOT_SAVED, Report, listed},
 };
 use crate::cli::{
@@ -109,20 +110,6 @@ pub struct Restored<'p> {
     rest: Option<Failure>,
 }
 
-/// What a cluster has before a restore.
-struct Before {
-    /// The planned machines that it has, with data of their own, and their groups.
-    existing: BTreeMap<String, u64>,
-    /// Whether it has the `main` of a new cluster. That one does not count, because it can have no data before its first module.
-    has_empty_main: bool,
-    /// Whether it has machines that are not in the plan.
-    has_others: bool,
-    /// Its newest group.
-    last_group: u64,
-    /// Whether `cluster init --from` has created it, and has not restored `main` yet.
-    is_being_filled: bool,
-}
-
 /// Whether a cluster's machines include the `main` with which it began, and that has never had a module.
 pub async fn has_empty_main(connection: &Connection, all: &[MachineInfo]) -> bool {
     let request = connection.request(ListModules { machine: MAIN_NAME.to_owned() });
@@ -130,28 +117,13 @@ pub async fn has_empty_main(connection: &Connection, all: &[MachineInfo]) -> boo
         && connection.modules().list(request).await.is_ok_and(|listed| listed.get_ref().modules.is_empty())
 }
 
-impl Before {
-    async fn of(connection: &Connection, plan: &Plan) -> Result<Self, Failure> {
-        // A host that is behind may list a machine that was just replaced.
-        let mut all = machines::selected(connection, "").await?;
-        let last_group = all.iter().map(|machine| machine.group).max().unwrap_or(0);
-        let has_empty_main = has_empty_main(connection, &all).await;
-        let is_being_filled = has_empty_main && machines::standing(connection).await?.holds_new_machines;
-        let is_leftover = |name: &str| is_being_filled && name == interim_name(MAIN_NAME);
-        all.retain(|machine| !(is_leftover(&machine.name) || (has_empty_main && machine.name == MAIN_NAME)));
-        let planned: BTreeSet<&str> = plan.machines.iter().map(|machine| &*machine.name).collect();
-        let (existing, others): (Vec<_>, Vec<_>) =
-            all.into_iter().partition(|machine| planned.contains(&*machine.name));
-        let existing = existing.into_iter().map(|machine| (machine.name, machine.group)).collect();
-        Ok(Self { existing, has_empty_main, has_others: !others.is_empty(), last_group, is_being_filled })
-    }
-
-    /// Whether the cluster keeps the machine that it has under a planned name.
-    fn keeps(&self, name: &str, options: &Options<'_>) -> bool {
-        self.existing
-            .get(name)
-            .is_some_and(|group| !options.replace || options.continues.is_some_and(|last| *group > last))
-    }
+/// Asks what a cluster has before a restore.
+async fn look(connection: &Connection, plan: &Plan) -> Result<Before, Failure> {
+    // A host that is behind may list a machine that was just replaced.
+    let all = machines::selected(connection, "").await?;
+    let has_empty_main = has_empty_main(connection, &all).await;
+    let is_being_filled = has_empty_main && machines::standing(connection).await?.holds_new_machines;
+    Ok(Before::new(plan, all, has_empty_main, is_being_filled))
 }
 
 /// Restores what the plan has. It must be [aligned](moment::align) if that includes the machines.
@@ -169,9 +141,12 @@ pub async fn run<'p>(
             .after(&format!("To create a cluster from the backup, run `{}`", init_command(plan, options.hold.flag()))),
         false => failure.after(&options.how_to_continue(plan)),
     };
-    let before = Before::of(connection, plan).await.map_err(|failure| advised(failure, &options))?;
-    let wanted: Vec<&Planned> =
-        plan.machines.iter().filter(|one| options.machines && !before.keeps(&one.name, &options)).collect();
+    let before = look(connection, plan).await.map_err(|failure| advised(failure, &options))?;
+    let wanted: Vec<&Planned> = plan
+        .machines
+        .iter()
+        .filter(|one| options.machines && !before.keeps(&one.name, options.replace, options.continues))
+        .collect();
     let arriving = |one: &&'p Planned| Arriving {
         name: &one.name,
         replaces: &one.name,
@@ -181,13 +156,7 @@ pub async fn run<'p>(
     let disagreements = moment::compare(connection, &wanted.iter().map(arriving).collect::<Vec<_>>()).await;
     confirm(wanted.iter().map(|one| &*one.name).filter(|name| before.existing.contains_key(*name)).collect(), options)?;
 
-    let steps = plan.records.clone().filter(|_| options.records).map(|mut saved| {
-        records::fit_webhooks(
-            &mut saved,
-            &plan.machines.iter().map(|one| (one.group, (&*one.name, one.index))).collect(),
-        );
-        records::in_two_steps(saved)
-    });
+    let steps = options.records.then(|| records::steps(plan)).flatten();
     let mut report = Report::default();
     if let Some([first, _]) = &steps {
         let replace = options.replace && options.continues.is_none();
@@ -217,7 +186,9 @@ pub async fn run<'p>(
     let lost = plan.lost.iter().filter(|_| options.machines);
     outcomes.failed.extend(lost.map(|(name, why)| (name.clone(), Failure::refused(failure_of(why).message))));
     let holds_new_machines = machines::standing(connection).await.is_ok_and(|cluster| cluster.holds_new_machines);
-    let (mismatches, records) = (projects::compare(connection, plan).await, steps.map(|_| report));
+    let names: Vec<&str> = plan.machines.iter().map(|one| &*one.name).collect();
+    let among = Selector(if options.selector.is_empty() { "*" } else { options.selector });
+    let (mismatches, records) = (projects::compare(connection, &names, among).await, steps.map(|_| report));
     Ok(Restored { plan, options, outcomes, before, disagreements, mismatches, holds_new_machines, records, rest })
 }
 
@@ -396,12 +367,15 @@ impl Restored<'_> {
         self.outcomes.done.iter().map(|(_, (machine, _))| machine.clone()).collect()
     }
 
+    fn keeps(&self, name: &str) -> bool {
+        self.before.keeps(name, self.options.replace, self.options.continues)
+    }
+
     fn added_to(&self, mut result: Value) -> Value {
         let Outcomes { done, failed, .. } = &self.outcomes;
         let replaced: Vec<_> =
             done.iter().map(|(name, _)| name).filter(|name| self.before.existing.contains_key(*name)).collect();
-        let kept =
-            self.before.existing.keys().filter(|name| self.options.machines && self.before.keeps(name, &self.options));
+        let kept = self.before.existing.keys().filter(|name| self.options.machines && self.keeps(name));
         result["machines"] = done.iter().map(|(_, (machine, _))| lifecycle::json_of(machine)).collect();
         (result["replaced"], result["kept"]) = (json!(replaced), kept.map(String::as_str).collect());
         result["failed"] = failed.iter().map(|(name, why)| json!({ "machine": name, "error": why.details })).collect();
@@ -477,7 +451,7 @@ impl Restored<'_> {
                 (Some(index), true) => output.good(format!("replaced, at index {index}")),
                 (Some(index), false) => output.good(format!("restored at index {index}")),
                 (None, true) if !self.options.replace => output.bad("not restored: it exists"),
-                (None, true) if self.before.keeps(name, &self.options) => output.good("restored before"),
+                (None, true) if self.keeps(name) => output.good("restored before"),
                 (None, _) => output.bad("failed"),
             };
             let replicas = if name == MAIN_NAME { "all hosts".to_owned() } else { replicas.to_string() };
