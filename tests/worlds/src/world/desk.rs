@@ -141,7 +141,7 @@ impl Desk {
     /// Checks that the cluster has all of the newest deployment and nothing of older ones, and each webhook once.
     async fn check(&self, Episode { stage, hosts, .. }: &Episode<'_>, operator: &Operator) -> Result<()> {
         let (number, plan) = (self.number.get(), operator.insist("deploy desk --dry-run").await?);
-        ensure!(objects(&plan["steps"]).count() == 0, "a deployment has left steps: {plan}");
+        ensure!(plan["steps"].as_array().is_some_and(Vec::is_empty), "a deployment has left steps: {plan}");
         let allowed = operator.insist("destination list --machine desk/*").await?;
         ensure!(objects(&allowed["destinations"]).count() == 1, "a deployment has left a destination: {allowed}");
         for host in hosts.members() {

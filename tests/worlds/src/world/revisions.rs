@@ -36,7 +36,7 @@ fn deploy(version: usize) -> String {
 /// Whether a command has said that the cluster did not take its revision.
 fn is_refused(ran: &Ran) -> bool {
     let said = ran.errors.lines().filter_map(|line| serde_json::from_str::<Value>(line).ok());
-    said.map(|mut line| line["error"].take())
+    said.map(|line| line["error"].clone())
         .any(|error| error["obstacles"].is_array() || (error["code"] == "ABORTED" && error["applied"] != "unknown"))
 }
 
@@ -99,6 +99,7 @@ impl<'a> Revisions<'a> {
         let ran = self.episode.during_fault(go_back).await??;
         let kept = self.at_rest().await?;
         check_success(&ran, *base, &kept)?;
+        self.check_finished(&kept, before[0].number)?;
         ensure!(!is_refused(&ran) || kept == before, "a refused rollback has left a revision: {kept:?}");
         if !ran.is_done {
             // If the cluster has finished it, a repetition must not go further back.
@@ -164,6 +165,9 @@ impl<'a> Revisions<'a> {
             operator.follow(cast.terminal, first).await?;
         }
         fs::remove_file("studio.tar")?;
+        if stage.one_in(2) {
+            studio.add_team(self.episode).await?;
+        }
         let restored = Due { is_open: false, ..Due::all_of(self.base) };
         studio.check(self.episode, restored).await?;
         if stage.one_in(3) {
@@ -188,15 +192,13 @@ impl<'a> Revisions<'a> {
                 break checked.map(|()| kept)?;
             }
         };
-        // These leave each machine a majority that works.
-        let is_mild = matches!(self.episode.fault, Fault::Afterward | Fault::Reset | Fault::Kill | Fault::Power);
+        self.check_finished(&kept, self.base_number)?;
         let mut is_over = kept[0].state == State::Done;
         for (version, ran) in commands {
             check_success(ran, *version, &kept)?;
             let own: Vec<_> = kept.iter().filter(|one| one.version == *version).collect();
             let most = usize::from(!is_refused(ran) && !ran.line.contains("--env"));
             ensure!(own.len() <= most, "`{}` has left the revisions {own:?}: {}", ran.line, ran.errors);
-            ensure!(!is_mild || own.iter().all(|one| one.state == State::Done), "a revision has failed: {own:?}");
             is_over &= own.len() == most;
         }
         if !is_over {
@@ -204,6 +206,16 @@ impl<'a> Revisions<'a> {
             self.operator.insist(&deploy(next)).await?;
             self.studio.check(self.episode, Due::all_of(next)).await?;
         }
+        Ok(())
+    }
+
+    /// Checks that no revision `after` a number has failed. Each fault ends before a driver gives up, but a full disk refuses steps.
+    fn check_finished(&self, kept: &[Kept], after: u64) -> Result<()> {
+        let failed = kept.iter().find(|one| one.number > after && one.state != State::Done);
+        ensure!(
+            failed.is_none() || self.episode.fault == Fault::Full,
+            "a passing fault has ended a revision: {failed:?}"
+        );
         Ok(())
     }
 
