@@ -14,6 +14,7 @@
 //! | `sources/` | a copy of the project, without the output of tools |
 
 use std::{
+    collections::BTreeMap,
     env,
     ffi::OsString,
     fmt::Write as _,
@@ -247,6 +248,7 @@ fn prepare(project: &Path, made: &Generated, say: &mut dyn FnMut(&str)) -> Resul
     let (guest_file, guest) = requirements("requirements.txt")?;
     let interpreter = interpreter();
     let start = if has_old_library(project) { "" } else { IMPORT_LIBRARY };
+    let (build, guest) = (build + &named_files(&build_file), guest + &named_files(&guest_file));
     let texts = [&*interpreter.to_string_lossy(), &build, &guest, start, PREPARE_PACKAGES];
     let python = made.path("venv/bin/python");
     if made.is_made_from("python", &texts) && python.exists() {
@@ -267,6 +269,26 @@ fn prepare(project: &Path, made: &Generated, say: &mut dyn FnMut(&str)) -> Resul
     let lines = format!("{}\n{}\n{start}\n", packages.display(), generated.display());
     fs::write(&site, lines).map_err(BuildError::at(&site))?;
     made.made_from("python", &texts)
+}
+
+/// The digests of the files that requirements name, at any depth: further requirements, constraints and wheels.
+fn named_files(requirements: &Path) -> String {
+    let (mut waiting, mut found) = (vec![requirements.to_owned()], BTreeMap::new());
+    while let Some(file) = waiting.pop() {
+        let text = telegraft_ports::input::text(&file).unwrap_or_default();
+        let lines = text.lines().filter_map(|line| line.split('#').next());
+        for word in lines.flat_map(|line| line.split([' ', '\t', '='])) {
+            let name = ["-r", "-c", "file://"].into_iter().find_map(|start| word.strip_prefix(start)).unwrap_or(word);
+            if let Ok(named) = file.with_file_name(name).canonicalize()
+                && named.is_file()
+                && let Ok(content) = fs::read(&named)
+                && found.insert(named.clone(), Digest::of(&content).to_string()).is_none()
+            {
+                waiting.push(named);
+            }
+        }
+    }
+    found.into_values().collect()
 }
 
 /// Installs the component's packages.
@@ -367,4 +389,21 @@ fn description(name: &str, version: &str, main: &str, service: &[u8]) -> String 
     }
     text.push_str("\"\n");
     text
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_edit_of_a_file_that_requirements_include_is_noticed() {
+        let folder = tempfile::tempdir().unwrap();
+        let after = |name: &str, text: &str| {
+            fs::write(folder.path().join(name), text).unwrap();
+            named_files(&folder.path().join("requirements.txt"))
+        };
+        assert_eq!(after("requirements.txt", "a==1 # see requirements.txt\n-r more.txt"), "");
+        after("more.txt", "--constraint=lock.txt\n-rmore.txt");
+        assert_ne!(after("lock.txt", "b==1"), after("lock.txt", "b==2"));
+    }
 }
