@@ -1,11 +1,12 @@
-//! Puts a machine's name into the commands that a text advises. Their authors often cannot: a module does not know its machine, and
-//! a rejection is the same under every name.
+//! Puts a machine or a cluster into the commands that a text advises. Their authors often cannot: a module does not know its
+//! machine, and a rejection is the same under every name.
 
 use telegraft_proto::Selector;
 
 /// The commands that are about the default machine unless they name another one.
 const OF_ONE_MACHINE: &[&str] = &[
     "call",
+    "destination allow",
     "export",
     "logs",
     "machine alarms",
@@ -39,10 +40,15 @@ pub fn machine_flag(machines: &str) -> String {
 /// Names `machine` in each command between backticks that needs a machine and has none. Not all of them take a prefix, so that
 /// becomes `NAME`.
 pub fn for_machine(text: &str, machine: &str) -> String {
-    const BEGINNING: &str = "`telegraft ";
     let flag = machine_flag(if Selector(machine).is_prefix() { "NAME" } else { machine });
+    with_flags(text, |command| if lacks_machine(command) { flag.as_str() } else { "" })
+}
+
+/// Appends flags to each command between backticks. `flags_of` gets it without the program's name.
+pub fn with_flags<'f>(text: &str, flags_of: impl Fn(&str) -> &'f str) -> String {
+    const BEGINNING: &str = "`telegraft ";
     let named = |(place, part): (usize, &str)| match part.split_once('`') {
-        Some((command, rest)) if place > 0 && lacks_machine(command) => format!("{command}{flag}`{rest}"),
+        Some((command, rest)) if place > 0 => format!("{command}{}`{rest}", flags_of(command)),
         _ => part.to_owned(),
     };
     text.split(BEGINNING).enumerate().map(named).collect::<Vec<_>>().join(BEGINNING)

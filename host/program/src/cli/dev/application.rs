@@ -30,6 +30,7 @@ use super::{
     watch::{prune, take_snapshots, wait_until_active},
 };
 use crate::cli::project::{
+    advice::ClusterFlags,
     build::{Builder, generated, plain},
     file::{load, mistake},
     shown,
@@ -120,7 +121,7 @@ impl Application {
         if !output.json {
             shown::print(&submitted.plan, output);
         }
-        submitted.finish(output).await?;
+        submitted.finish(&ClusterFlags::default(), output).await?;
         let connection = self.target.connect().await?;
         let swapped = self.until_swapped(&connection, &submitted.plan).await?;
         submitted.plan.notes.extend_from_slice(&self.left_out);

@@ -25,7 +25,8 @@ pub fn is_application(folder: &Path) -> bool {
             .strip_prefix(key)
             .is_some_and(|rest| rest.starts_with([' ', '=', '.', ']']))
     };
-    text.lines().any(|line| APPLICATION_KEYS.iter().any(|key| begins(line, key)))
+    // A host's configuration may have the same file name, and has `hosts` too.
+    text.lines().any(|line| APPLICATION_KEYS.iter().any(|key| *key != "hosts" && begins(line, key)))
 }
 
 /// Reads the file of a project.
@@ -88,5 +89,19 @@ pub fn route_method(descriptors: &[u8], name: &str) -> Result<String, String> {
         }
         [] => Err(format!("its module has no method {name}")),
         _ => Err(format!("its module has several methods {name}: add the service, as in SERVICE/{name}")),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_configuration_of_a_host_is_no_application() {
+        let folder = tempfile::tempdir().unwrap();
+        for (text, expected) in [("[[hosts]]\nid = 1", false), ("hosts = []\n[machines.a]", true)] {
+            std::fs::write(folder.path().join(MANIFEST_FILE), text).unwrap();
+            assert_eq!(is_application(folder.path()), expected, "{text}");
+        }
     }
 }

@@ -7,7 +7,9 @@
 //! | `submit` | the uploads, and the call that begins a deployment |
 //! | `revisions` | following a revision to its end |
 //! | `shown`, `status` | how plans and revisions are printed |
+//! | `advice` | the cluster in the commands that they advise |
 
+pub mod advice;
 pub mod build;
 pub mod file;
 mod revisions;
@@ -30,6 +32,7 @@ use telegraft_deployer::Files;
 use telegraft_proto::v1::DeployProject;
 
 use self::{
+    advice::ClusterFlags,
     build::Builder,
     revisions::Revisions,
     submit::{Submitted, has_revisions, needs_upgrade},
@@ -117,17 +120,19 @@ pub async fn deploy(target: &Target, has_host_flag: bool, args: &DeployArgs, out
     if args.build_only {
         return build_only(&file, output);
     }
-    let mut target = target.clone();
+    let (mut target, mut flags) = (target.clone(), ClusterFlags::default());
     if !has_host_flag && !file.hosts.is_empty() {
         target.hosts = file::hosts(&file)?;
+        flags = ClusterFlags::new(&target.hosts, args.environment.as_deref());
     }
+    let advised = |failure: Failure| Failure { message: flags.add_to(&failure.message), ..failure };
     // Before the build, which may take minutes.
     let has_revisions = has_revisions(&target.connect().await?).await?;
     if !has_revisions && (args.status || args.revision.is_some()) {
         return Err(needs_upgrade(if args.status { "--status" } else { "--revision" }));
     }
     if args.status {
-        return status::run(&target, &file.name, args.revision, output).await;
+        return status::run(&target, &file.name, args.revision, &flags, output).await.map_err(advised);
     }
     let mut asked = DeployProject {
         project: file.name.clone(),
@@ -150,7 +155,7 @@ pub async fn deploy(target: &Target, has_host_flag: bool, args: &DeployArgs, out
         let (wanted, built) = Builder::default().build(&file, false, output)?;
         (asked.manifest, asked.values, files) = (Some(wanted.manifest), wanted.values, built);
     }
-    let (submitted, steps) = until_done(&target, asked, files, output).await?;
+    let (submitted, steps) = until_done(&target, asked, files, has_revisions, &flags, output).await.map_err(advised)?;
     report(&file.name, args, &submitted, steps, output)
 }
 
@@ -188,12 +193,16 @@ async fn until_done(
     target: &Target,
     asked: DeployProject,
     files: Files,
+    has_revisions: bool,
+    flags: &ClusterFlags,
     output: Output,
 ) -> Result<(Submitted, u64), Failure> {
     let (mut signals, is_dry_run) = (StopSignals::without_hangup()?, asked.dry_run);
     let stopped = |then: &str| Failure::refused(format!("stopped by a signal; {then}"));
     let if_left = if is_dry_run {
         "nothing was changed"
+    } else if !has_revisions {
+        "run the command again, which is safe"
     } else {
         "the cluster continues if it has accepted the deployment: `telegraft deploy --status` shows that"
     };
@@ -201,13 +210,14 @@ async fn until_done(
         submitted = submit::submit(target, asked, files, output) => submitted?,
         () = signals.wait() => return Err(stopped(if_left)),
     };
+    submitted.plan.notes.iter_mut().for_each(|note| *note = flags.add_to(note));
     if !output.json {
         shown::print(&submitted.plan, output);
     }
     let (mut steps, if_left) = (submitted.plan.steps.len() as u64, submitted.if_left());
     if !is_dry_run {
         steps = tokio::select! {
-            steps = submitted.finish(output) => steps?,
+            steps = submitted.finish(flags, output) => steps?,
             () = signals.wait() => return Err(stopped(&if_left)),
         };
     }

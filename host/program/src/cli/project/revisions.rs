@@ -4,6 +4,7 @@ use std::time::{Duration, Instant};
 
 use indicatif::{ProgressBar, ProgressStyle};
 use telegraft_cli_base::{
+    advice::for_machine,
     connect::{Connection, Target},
     failure::Failure,
     operation::Operation,
@@ -115,6 +116,11 @@ impl Revisions {
 /// How far a revision has come.
 pub fn progress_of(revision: &Revision) -> RevisionProgress {
     revision.progress.clone().unwrap_or_default()
+}
+
+/// Why a revision has failed or waits, with the machine of its step in the advice.
+pub fn why_of(progress: &RevisionProgress) -> String {
+    for_machine(&progress.why, progress.step.split_once(": ").map_or("", |(target, _)| target))
 }
 
 /// What a command says that ends before its revision does.

@@ -11,7 +11,8 @@ use telegraft_cli_base::{
 use telegraft_proto::v1::{DeployPlan, GetDrift, Revision, RevisionList, revision::Kind, revision_progress::State};
 
 use super::{
-    revisions::{Revisions, progress_of},
+    advice::ClusterFlags,
+    revisions::{Revisions, progress_of, why_of},
     shown,
     submit::CHECKS_TIMEOUT,
 };
@@ -21,7 +22,13 @@ use crate::cli::rollout::shown::key;
 const DIFFERENCES_SHOWN_MAX: usize = 8;
 
 /// Shows all revisions of a project and its drift, or `only` one revision.
-pub async fn run(target: &Target, name: &str, only: Option<u64>, output: Output) -> Result<(), Failure> {
+pub async fn run(
+    target: &Target,
+    name: &str,
+    only: Option<u64>,
+    flags: &ClusterFlags,
+    output: Output,
+) -> Result<(), Failure> {
     let revisions = Revisions::of(target, name).await?;
     let mut list = revisions.list().await?;
     let absent = || Failure::refused(format!("the cluster has no project {name}: `telegraft deploy` puts it there"));
@@ -36,7 +43,7 @@ pub async fn run(target: &Target, name: &str, only: Option<u64>, output: Output)
     }
     if !output.json {
         let most = if only.is_some() { usize::MAX } else { DIFFERENCES_SHOWN_MAX };
-        list.revisions.iter().rev().for_each(|revision| print(revision, &list, most, output));
+        list.revisions.iter().rev().for_each(|revision| print(revision, &list, most, flags, output));
     }
     let compares = only.is_none() && progress_of(&newest).state() != State::Running;
     let drift = if compares { drift(revisions.host(), name).await.map(Some) } else { Ok(None) };
@@ -53,7 +60,7 @@ pub async fn run(target: &Target, name: &str, only: Option<u64>, output: Output)
         output
             .json(&json!({ "name": name, "revisions": all, "served": served, "rollback_to": back, "drift": found }))?;
     } else if let Some(plan) = found {
-        print_drift(plan, newest.number, output);
+        print_drift(plan.clone(), newest.number, flags, output);
     }
     drift.map(drop)
 }
@@ -65,17 +72,19 @@ async fn drift(host: &Connection, name: &str) -> Result<DeployPlan, Failure> {
     Ok(compared.map_err(|status| Failure::of_read(doing, &status))?.into_inner())
 }
 
-fn print_drift(plan: &DeployPlan, number: u64, output: Output) {
+fn print_drift(mut plan: DeployPlan, number: u64, flags: &ClusterFlags, output: Output) {
+    plan.notes.iter_mut().chain(&mut plan.obstacles).for_each(|text| *text = flags.add_to(text));
     output.line(&if plan.steps.is_empty() && plan.obstacles.is_empty() {
         format!("\nnothing has drifted from revision {number}")
     } else {
-        format!("\nthe cluster differs from revision {number}; `telegraft deploy --revision {number}` would do this:")
+        let command = flags.add_to(&format!("`telegraft deploy --revision {number}`"));
+        format!("\nthe cluster differs from revision {number}; {command} would do this:")
     });
-    shown::print(plan, output);
+    shown::print(&plan, output);
     plan.obstacles.iter().for_each(|obstacle| output.line(&format!("obstacle: {obstacle}")));
 }
 
-fn print(revision: &Revision, list: &RevisionList, most: usize, output: Output) {
+fn print(revision: &Revision, list: &RevisionList, most: usize, flags: &ClusterFlags, output: Output) {
     let (Revision { number, origin, author, differences, .. }, progress) = (revision, progress_of(revision));
     let mut parts = vec![match revision.kind() {
         Kind::Deployment | Kind::Unspecified => "deployment".to_owned(),
@@ -99,10 +108,10 @@ fn print(revision: &Revision, list: &RevisionList, most: usize, output: Output) 
         let place = if progress.step.is_empty() { String::new() } else { format!(", up to \"{}\"", progress.step) };
         output.line(&format!("  {} of {} steps were made{place}", progress.steps_done, progress.steps));
         if !progress.why.is_empty() {
-            output.line(&format!("  {}", marked_lines(&progress.why)));
+            output.line(&format!("  {}", marked_lines(&flags.add_to(&why_of(&progress)))));
         }
         if progress.rollout > 0 {
-            output.line(&format!("  `telegraft rollout show {}` lists its machines", progress.rollout));
+            output.line(&flags.add_to(&format!("  `telegraft rollout show {}` lists its machines", progress.rollout)));
         }
     }
 }

@@ -6,7 +6,6 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use indicatif::ProgressBar;
 use telegraft_cli_base::{
-    advice::for_machine,
     connect::{Connection, Target},
     failure::{Failure, Kind},
     machines,
@@ -27,13 +26,18 @@ use telegraft_proto::{
 };
 use tonic::Status;
 
-use super::revisions::{Revisions, Steps, bar, continues};
+use super::{
+    advice::ClusterFlags,
+    revisions::{Revisions, Steps, bar, continues, why_of},
+};
 use crate::cli::rollout;
 
 /// Default deadline of the checks, which try a migration on each machine.
 pub const CHECKS_TIMEOUT: Duration = Duration::from_secs(24 * 3600);
 /// How long a submission whose outcome is unknown is repeated.
 const PATIENCE: Duration = Duration::from_secs(30);
+/// What comes before the obstacles of a deployment.
+const UNCHANGED: &str = "nothing was changed:\n";
 
 /// Whether a cluster keeps revisions. Fails if it has no projects either.
 pub async fn has_revisions(connection: &Connection) -> Result<bool, Failure> {
@@ -90,9 +94,7 @@ pub async fn submit(
         (direct.plan.clone(), !direct.plan.steps.is_empty(), Some(direct))
     };
     if !plan.obstacles.is_empty() {
-        let mut failure = Failure::refused(format!("nothing was changed:\n{}", plan.obstacles.join("\n")));
-        (failure.details["obstacles"], failure.details["edited"]) = (plan.obstacles.into(), plan.edited.into());
-        return Err(failure);
+        return Err(obstructed(plan));
     }
     Ok(Submitted { plan, is_new, address, revisions, direct })
 }
@@ -113,7 +115,7 @@ impl Submitted {
     }
 
     /// Waits until the cluster runs it. Returns the number of its steps.
-    pub async fn finish(&mut self, output: Output) -> Result<u64, Failure> {
+    pub async fn finish(&mut self, flags: &ClusterFlags, output: Output) -> Result<u64, Failure> {
         let end = match (&self.direct, &self.plan.revision) {
             (Some(direct), _) => {
                 let steps = Steps::new("deploying");
@@ -127,30 +129,35 @@ impl Submitted {
             // The answer to a repeated submission has no steps.
             (State::Done, 0) if self.is_new => Ok(end.steps.into()),
             (State::Done, steps) => Ok(steps as u64),
-            _ => Err(self.failure(&end, output).await),
+            _ => Err(self.failure(&end, flags, output).await),
         }
     }
 
-    async fn failure(&self, end: &RevisionProgress, output: Output) -> Failure {
-        let RevisionProgress { steps_done, steps, step, why, .. } = end;
-        let target = step.split_once(": ").map_or("", |(target, _)| target);
-        let why = &for_machine(why, target);
-        let what = self.number().map_or_else(|| "the deployment".to_owned(), |number| format!("revision {number}"));
-        let mut failure = Failure::refused(format!("{what} has failed: {}", marked_lines(why)));
-        (failure.details["steps_done"], failure.details["revision"]) = ((*steps_done).into(), self.number().into());
+    async fn failure(&self, end: &RevisionProgress, flags: &ClusterFlags, output: Output) -> Failure {
+        let mut failure = failure_of(self.number(), end);
         if end.rollout > 0
             && let Ok(rollout) = rollout::watch::get(self.revisions.host(), end.rollout, true).await
         {
             failure.details["rollout"] = end.rollout.into();
             failure.details["failed"] = rollout::shown::failure(&rollout).details["failed"].take();
             if !output.json {
-                // Only JSON can fail to be printed.
-                let _ = rollout::shown::print(&rollout, output);
+                rollout::shown::print_lines(&rollout, &|text| output.line(&flags.add_to(text)));
             }
         }
-        let place = if step.is_empty() { String::new() } else { format!(", up to \"{step}\"") };
-        failure.after(&format!("{steps_done} of {steps} steps were made{place}. The same command continues there"))
+        failure
     }
+}
+
+/// The failure of a deployment that has begun. Its details have the keys of a refused call.
+fn failure_of(number: Option<u64>, end: &RevisionProgress) -> Failure {
+    let RevisionProgress { steps_done, steps, step, .. } = end;
+    let what = number.map_or_else(|| "the deployment".to_owned(), |number| format!("revision {number}"));
+    let message = format!("{what} has failed: {}", marked_lines(&why_of(end)));
+    let refused = Failure::of_read(&what, &Status::failed_precondition(message.clone()));
+    let mut failure = Failure { message, ..refused };
+    (failure.details["steps_done"], failure.details["revision"]) = ((*steps_done).into(), number.into());
+    let place = if step.is_empty() { String::new() } else { format!(", up to \"{step}\"") };
+    failure.after(&format!("{steps_done} of {steps} steps were made{place}. The same command continues there"))
 }
 
 fn manifests(kept: &[Revision]) -> impl Iterator<Item = &Manifest> {
@@ -161,11 +168,15 @@ fn page_of(manifest: &Manifest) -> Option<&String> {
     manifest.deployment.as_ref().map(|deployment| &deployment.page)
 }
 
-/// The modules of revisions, the newest first, each with its machines.
+/// The modules that revisions keep in the cluster, the newest first, each with its machines. A rollback also names those of
+/// machines that it leaves alone, but does not keep them.
 fn modules(kept: &[Revision]) -> impl Iterator<Item = (&String, &WantedModule)> {
-    manifests(kept)
-        .flat_map(|manifest| &manifest.machines)
-        .filter_map(|one| Some((&one.machines, one.module.as_ref()?)))
+    manifests(kept).flat_map(|manifest| {
+        let named = manifest.machines.iter().filter_map(|one| Some((&one.machines, one.module.as_ref()?)));
+        named.filter(move |(_, module)| {
+            manifest.deployment.iter().flat_map(|deployment| &deployment.modules).any(|one| one.digest == module.digest)
+        })
+    })
 }
 
 /// Replaces each rebuilt module by the one that a revision has from the same sources.
@@ -214,20 +225,21 @@ async fn upload_page(host: &Connection, page: &Bytes) -> Result<(), Failure> {
 
 /// Submits a revision. Its `id` makes it safe to ask the next host if one fails.
 async fn send(target: &Target, revisions: &mut Revisions, asked: &DeployProject) -> Result<DeployPlan, Failure> {
-    let mut first_failed = None;
+    let mut first_failed: Option<(Instant, Failure)> = None;
     loop {
         let bar = bar("{spinner} checking, {elapsed}: {wide_msg}");
         let operation = Operation::new("submitting the deployment", "deploy --status").with_bar(bar.clone());
         let host = Connection::lasting(&revisions.host().address, target).map_err(Failure::usage)?;
         let failure = match operation.wait(plan_of(&host, asked, &bar)).await {
-            Ok(plan) => return Ok(plan),
+            Ok(plan) if plan.obstacles.is_empty() => return Ok(plan),
+            Ok(plan) => obstructed(plan),
             Err(status) if asked.dry_run => Failure::of_read("checking the deployment", &status),
             Err(status) => operation.failure(&status),
         };
         let is_open = failure.kind == Kind::Unreachable || failure.details["applied"] == "unknown";
         // After an unknown outcome, a host that cannot answer does not show that nothing has happened.
         if !is_open && (first_failed.is_none() || failure.details["code"] != "UNAVAILABLE") {
-            return Err(failure);
+            return Err(outcome(first_failed.filter(|_| !asked.dry_run).map(|(_, first)| first), failure));
         }
         let (since, first) = first_failed.unwrap_or((Instant::now(), failure));
         if since.elapsed() > target.timeout.or(PATIENCE) {
@@ -236,6 +248,19 @@ async fn send(target: &Target, revisions: &mut Revisions, asked: &DeployProject)
         first_failed = Some((since, first));
         revisions.leave_host().await;
     }
+}
+
+fn obstructed(plan: DeployPlan) -> Failure {
+    let mut failure = Failure::refused(format!("{UNCHANGED}{}", plan.obstacles.join("\n")));
+    (failure.details["obstacles"], failure.details["edited"]) = (plan.obstacles.into(), plan.edited.into());
+    failure
+}
+
+/// What a refusal means after an attempt whose outcome is `open`. That may still be stored, unless another revision has come first.
+fn outcome(open: Option<Failure>, refusal: Failure) -> Failure {
+    let Some(open) = open.filter(|_| refusal.details["code"] != "ABORTED") else { return refusal };
+    let why = refusal.details["message"].as_str().unwrap_or_default().trim_start_matches(UNCHANGED);
+    open.after(&format!("a later attempt was refused: {}", marked_lines(why)))
 }
 
 async fn plan_of(host: &Connection, asked: &DeployProject, bar: &ProgressBar) -> Result<DeployPlan, Status> {
@@ -266,6 +291,35 @@ mod tests {
             deployment: Some(Deployment { modules, ..Deployment::default() }),
             ..Manifest::default()
         }
+    }
+
+    #[test]
+    fn obstacles_do_not_settle_an_earlier_attempt() {
+        let full = || obstructed(DeployPlan { obstacles: vec!["no space".to_owned()], ..DeployPlan::default() });
+        let open = || Some(Failure::refused("not known"));
+        assert_eq!(outcome(None, full()).message, "nothing was changed:\nno space");
+        assert_eq!(outcome(open(), full()).message, "not known\n  note: a later attempt was refused: no space");
+        assert_eq!(
+            outcome(open(), Failure::of_read("submitting", &Status::aborted("late"))).details["code"],
+            "ABORTED"
+        );
+    }
+
+    #[test]
+    fn a_failed_step_has_the_keys_of_a_refused_call_and_names_its_machine() {
+        let (step, why) = ("shop: activate".to_owned(), "see `telegraft logs`".to_owned());
+        let failure = failure_of(Some(2), &RevisionProgress { step, why, ..RevisionProgress::default() });
+        assert_eq!(failure.kind.exit_code(), 1);
+        assert_eq!(failure.details["message"], "revision 2 has failed: see `telegraft logs --machine shop`");
+        for key in ["code", "reason", "leader", "applied", "cause", "limit", "steps_done", "note"] {
+            assert!(!failure.details[key].is_null(), "{key}");
+        }
+    }
+
+    #[test]
+    fn a_module_that_a_rollback_has_left_alone_does_not_count_as_kept() {
+        let left = Manifest { deployment: Some(Deployment::default()), ..manifest("a", "1", "x") };
+        assert_eq!(modules(&[Revision { manifest: Some(left), ..Revision::default() }]).count(), 0);
     }
 
     #[test]

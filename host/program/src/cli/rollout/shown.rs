@@ -93,8 +93,14 @@ pub fn print(rollout: &Rollout, output: Output) -> Result<(), Failure> {
         }
         return output.json(&report);
     }
+    print_lines(rollout, &|text| output.line(text));
+    Ok(())
+}
+
+/// Gives `line` the text of [`print()`] for people.
+pub fn print_lines(rollout: &Rollout, line: &dyn Fn(&str)) {
     let why = if rollout.why.is_empty() { String::new() } else { format!(": {}", one_line(&rollout.why)) };
-    output.line(&format!(
+    line(&format!(
         "rollout {} of {} for {} is {}{why}",
         rollout.number,
         module(rollout),
@@ -102,7 +108,7 @@ pub fn print(rollout: &Rollout, output: Output) -> Result<(), Failure> {
         state(rollout)
     ));
     if !rollout.first.is_empty() && !rollout.rolls_back {
-        output.line(&format!("tried first on {}", rollout.first.join(", ")));
+        line(&format!("tried first on {}", rollout.first.join(", ")));
     }
     for outcome in &rollout.outcomes {
         let what = match (outcome.kind(), rollout.rolls_back) {
@@ -120,13 +126,12 @@ pub fn print(rollout: &Rollout, output: Output) -> Result<(), Failure> {
             }
             false => some_of(outcome.machines.iter().map(String::as_str)),
         };
-        output.line(&format!("{} {what}: {machines}", counted(outcome.machines.len() as u64, "machine")));
+        line(&format!("{} {what}: {machines}", counted(outcome.machines.len() as u64, "machine")));
     }
-    print_left(rollout, output);
+    print_left(rollout, line);
     if let Some(advice) = advice(rollout) {
-        output.line(&advice);
+        line(&advice);
     }
-    Ok(())
 }
 
 /// Whether machines or templates still have the module after a rollback.
@@ -135,9 +140,9 @@ pub fn has_left_some(rollout: &Rollout) -> bool {
 }
 
 /// Names them. The advice is for one at a time: a command for the prefix would also change those that are right.
-fn print_left(rollout: &Rollout, output: Output) {
+fn print_left(rollout: &Rollout, line: &dyn Fn(&str)) {
     if !rollout.left_machines.is_empty() && rollout.state() == State::RolledBack {
-        output.line(&format!(
+        line(&format!(
             "still on this module: {}\n  They had it before, or were created or restored with it. For each, run `telegraft module \
              rollback --machine NAME --from {}`. If it has no earlier module, run `telegraft module activate FILE --machine NAME`",
             rollout.left_machines.join(", "),
@@ -145,7 +150,7 @@ fn print_left(rollout: &Rollout, output: Output) {
         ));
     }
     for machines in &rollout.left_templates {
-        output.line(&format!(
+        line(&format!(
             "the template of {machines} still gives this module to new machines\n  To change only that, run `telegraft template set \
              '{machines}' --module FILE --only-new` with the earlier module"
         ));

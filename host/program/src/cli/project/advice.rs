@@ -1,0 +1,45 @@
+//! Owns that advice stays in the cluster that a project's file names. Only `deploy` reads the file's `hosts`.
+
+use std::path::Path;
+
+use telegraft_cli_base::{advice::with_flags, output::quoted};
+
+/// The flags by which commands reach the cluster that a project's file names. By default there are none.
+#[derive(Default)]
+pub struct ClusterFlags {
+    of_deploy: String,
+    of_others: String,
+}
+
+impl ClusterFlags {
+    /// For the hosts that the file has in an environment.
+    pub fn new(hosts: &[String], environment: Option<&str>) -> Self {
+        let flag = |name: &str, value: &str| format!(" --{name} {}", quoted(Path::new(value)));
+        let of_deploy = environment.map(|name| flag("env", name)).unwrap_or_default();
+        Self { of_deploy, of_others: flag("host", &hosts.join(",")) }
+    }
+
+    /// Adds them to each command between backticks, which would otherwise go to another cluster.
+    pub fn add_to(&self, text: &str) -> String {
+        with_flags(text, |command| match command.split(' ').next() {
+            _ if command.contains("--host") => "",
+            Some("deploy") => self.of_deploy.as_str(),
+            _ => self.of_others.as_str(),
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn advice_stays_in_the_cluster_of_its_environment() {
+        let text = "`telegraft deploy --revision 3` or `telegraft module rollback --machine a`";
+        assert_eq!(
+            ClusterFlags::new(&["a:1".to_owned(), "b:2".to_owned()], Some("staging")).add_to(text),
+            "`telegraft deploy --revision 3 --env staging` or `telegraft module rollback --machine a --host a:1,b:2`"
+        );
+        assert_eq!(ClusterFlags::default().add_to(text), text);
+    }
+}
