@@ -1,18 +1,18 @@
 //! Revisions: the cluster checks and finishes them, and returns to earlier ones.
 
-use std::{fs, process::Stdio};
+use std::{fs, path::PathBuf, process::Stdio};
 
 use anyhow::{Context as _, Result, ensure};
 use serde_json::{Value, json};
 use telegraft_fixtures::inbox;
 use telegraft_tests::{
-    command::at,
+    command::{at, telegraft},
     host,
     polling::{PATIENCE, until},
     probe::{PROBE, Probe},
     process,
 };
-use tokio::{io::AsyncReadExt as _, process::Command, time::timeout};
+use tokio::process::Command;
 
 use super::{Desk, PROJECT};
 use crate::access::closed::{ADMIN, refused};
@@ -57,12 +57,71 @@ async fn mode(desk: &Desk) -> Result<Value> {
     Ok(desk.run("setting list --machine a").await?["settings"][0]["value"].take())
 }
 
+async fn until_active(desk: &Desk, version: &str) -> Result<()> {
+    until("the module on the first host", PATIENCE, async || {
+        let list = desk.run("module list --machine a").await?;
+        let active = list["modules"].as_array().into_iter().flatten().find(|one| one["active"] == true);
+        ensure!(active.is_some_and(|one| one["version"] == version), "{version}: {list}");
+        Ok(())
+    })
+    .await
+}
+
+fn token_flag(desk: &Desk) -> String {
+    format!("--token-file={}", desk.0.file("admin.token").display())
+}
+
+async fn sql(desk: &Desk, host: u64, arguments: &[&str]) -> Result<Value> {
+    let token = token_flag(desk);
+    at(desk.0.cluster.client(host)?, &[&["sql", "--json", token.as_str()], arguments].concat()).await?.json()
+}
+
+/// Creates the first machine after `main`, with one replica. Returns its host, and the files that keep the other hosts from
+/// starting it. A revision that gives it more replicas waits until these are removed.
+async fn create_blocked(desk: &Desk, name: &str) -> Result<(u64, Vec<PathBuf>)> {
+    desk.run(&format!("machine create {name} --replicas 1")).await?;
+    let (only, mut files) = (desk.0.host_of(name).await?, Vec::new());
+    for id in desk.0.cluster.ids().into_iter().filter(|id| *id != only) {
+        let file = desk.0.cluster.host(id)?.data_dir().join("machines/2");
+        fs::write(&file, "")?;
+        files.push(file);
+    }
+    Ok((only, files))
+}
+
+/// Waits until revision 2 has come to the replicas of that machine.
+async fn until_blocked(desk: &Desk) -> Result<()> {
+    until("the step for the replicas", 2 * PATIENCE, async || {
+        let status = desk.run("deploy FOLDER --status --revision 2").await?;
+        ensure!(listed(&status) == ["2 deployment running"] && status["served"] == 1, "{status}");
+        ensure!(status["revisions"][0]["step"].to_string().contains("change to 3 replicas"), "{status}");
+        Ok(())
+    })
+    .await
+}
+
+/// Waits until a host other than `before` is the last one that has begun to drive revision 2.
+async fn next_driver(desk: &Desk, before: Option<u64>) -> Result<u64> {
+    until("a host to drive the revision", PATIENCE, async || {
+        let mut lines = Vec::new();
+        for id in desk.0.cluster.ids() {
+            let output = desk.0.cluster.host(id)?.output()?;
+            let own = output.lines().filter(|line| line.contains("drives a revision") && line.contains("number=2"));
+            lines.extend(own.map(|line| (line.to_owned(), id)));
+        }
+        // Each line begins with its time.
+        lines.iter().max().map(|(_, id)| *id).filter(|id| Some(*id) != before).with_context(|| format!("{lines:?}"))
+    })
+    .await
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn another_environment_or_none_is_refused_until_it_is_confirmed() -> Result<()> {
     let desk = Desk::start(1).await?;
     let environments =
         ["production", "staging"].map(|name| format!("environments.{name}.machines.a.settings.mode = '{name}'\n"));
-    write_probe(&desk, PROBE, &environments.concat())?;
+    let hosts = format!("environments.staging.hosts = ['{}']", desk.0.cluster.client(1)?.address());
+    write_probe(&desk, PROBE, &(environments.concat() + &hosts))?;
     desk.deploy("--env production").await?;
     for flags in ["--env staging", "", "--dry-run", "--env staging --rollback"] {
         let ran = desk.0.run(1, ADMIN, &format!("deploy FOLDER {flags}")).await?;
@@ -72,7 +131,13 @@ async fn another_environment_or_none_is_refused_until_it_is_confirmed() -> Resul
     assert_eq!(desk.deploy("--env staging --change-environment").await?, ["settings a"]);
     refused(&desk.0.run(1, ADMIN, "deploy FOLDER --revision 1").await?, &["--change-environment"])?;
     assert_eq!(mode(&desk).await?, "staging");
-    let status = desk.run("deploy FOLDER --status").await?;
+    // The file's hosts come before those of the variable, which names a port that takes no commands.
+    let other = std::net::TcpListener::bind("127.0.0.1:0")?;
+    process::set_variable("TELEGRAFT_HOST", other.local_addr()?.to_string());
+    let (folder, token) = (desk.0.file("").display().to_string(), token_flag(&desk));
+    let status = telegraft(&["deploy", &folder, "--status", "--env=staging", "--json", "--timeout=20s", &token])
+        .await?
+        .json()?;
     assert_eq!(listed(&status), ["2 deployment done", "1 deployment done"]);
     assert_eq!(status["revisions"][1]["environment"], "production");
     desk.0.cluster.passed()
@@ -123,10 +188,7 @@ async fn a_rollback_downgrades_and_names_the_settings_that_only_a_numbered_revis
     let (init, downgrade) = ("ALTER TABLE t ADD COLUMN w", Some("ALTER TABLE t DROP COLUMN w"));
     write_probe(&desk, Probe { version: "2", schema: 2, init, downgrade, ..PROBE }, "")?;
     desk.deploy("--allow-edited-migrations").await?;
-    let (host, token) = (desk.0.cluster.client(1)?, format!("--token-file={}", desk.0.file("admin.token").display()));
-    let sql =
-        async |flag: &str, sql: &str| at(host, &["sql", flag, sql, "--machine=a", "--json", &token]).await?.json();
-    sql("--write", "UPDATE t SET k = 8").await?;
+    sql(&desk, 1, &["--machine=a", "--write", "UPDATE t SET k = 8"]).await?;
 
     desk.run("setting set mode=own --machine a").await?;
     let spared = desk.run("deploy FOLDER").await?;
@@ -138,7 +200,7 @@ async fn a_rollback_downgrades_and_names_the_settings_that_only_a_numbered_revis
 
     let back = desk.run("deploy FOLDER --rollback").await?;
     ensure!(back["notes"].to_string().contains("--revision 1` would set mode=1"), "{back}");
-    let rows = sql("--consistency=linearizable", "SELECT * FROM t").await?["rows"].take();
+    let rows = sql(&desk, 1, &["--machine=a", "--consistency=linearizable", "SELECT * FROM t"]).await?["rows"].take();
     assert_eq!((rows, mode(&desk).await?), (json!([{ "k": 8 }]), json!("own")));
     assert_eq!(desk.deploy("--revision 1").await?, ["settings a"]);
     assert_eq!(mode(&desk).await?, "1");
@@ -151,28 +213,64 @@ async fn a_rollback_downgrades_and_names_the_settings_that_only_a_numbered_revis
 
 #[tokio::test(flavor = "multi_thread")]
 async fn the_cluster_finishes_a_revision_without_its_command_and_its_leader() -> Result<()> {
-    let mut desk = Desk::deployed(3).await?;
+    let mut desk = Desk::start_with(3, "[telemetry]\nlog_level = \"info\"").await?;
+    let (_, blocks) = create_blocked(&desk, "front").await?;
+    desk.run("secret set hook --machine front --for-routes --file FOLDER/hook").await?;
+    desk.deploy("").await?;
     join(&desk, "old").await?;
+    fs::write(desk.0.file("telegraft.toml"), PROJECT.replace("[machines.front]", "[machines.front]\nreplicas = 3"))?;
     desk.edit(b'B')?;
     let mut command = Command::new(host::binary()?);
     process::prepare(command.as_std_mut());
     command.arg("deploy").arg(desk.0.file("")).arg(format!("--host={}", desk.0.cluster.client(2)?.address()));
-    command.arg("--timeout=20s").env("TELEGRAFT_TOKEN", ADMIN).stdin(Stdio::null()).stdout(Stdio::piped());
+    command.arg("--timeout=20s").env("TELEGRAFT_TOKEN", ADMIN).stdin(Stdio::null()).stdout(Stdio::null());
     let mut child = command.kill_on_drop(true).spawn()?;
-    // It prints the plan once the cluster has stored the revision.
-    timeout(2 * PATIENCE, child.stdout.as_mut().context("no output")?.read_u8()).await??;
-    child.start_kill()?;
-    // The founder leads the directory.
-    desk.0.cluster.kill(1)?;
+    until_blocked(&desk).await?;
+    child.kill().await?;
+    let leader = next_driver(&desk, None).await?;
+    desk.0.cluster.kill(leader)?;
+    let next = next_driver(&desk, Some(leader)).await?;
+    blocks.iter().try_for_each(fs::remove_file)?;
+    // It may have the only replica.
+    desk.0.cluster.host_mut(leader)?.start()?;
     until("the revision's end", 2 * PATIENCE, async || {
-        let status = desk.0.json(3, ADMIN, "deploy FOLDER --status").await?;
+        let status = desk.0.json(next, ADMIN, "deploy FOLDER --status").await?;
         ensure!(listed(&status) == ["2 deployment done", "1 deployment done"], "{status}");
         Ok(())
     })
     .await?;
-    desk.0.cluster.host_mut(1)?.start()?;
     desk.serves(b'B').await?;
-    assert_eq!(versions(&desk, &["old"]).await?, "BB");
+    until("the modules on the first host", PATIENCE, async || {
+        let found = versions(&desk, &["old"]).await?;
+        ensure!(found == "BB", "{found}");
+        Ok(())
+    })
+    .await?;
+    desk.0.cluster.passed()
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_rollback_undoes_a_deployment_that_has_failed_halfway() -> Result<()> {
+    let desk = Desk::start(3).await?;
+    let (only, blocks) = create_blocked(&desk, "b").await?;
+    write_probe(&desk, PROBE, "machines.b.module = 'a.wasm'")?;
+    desk.deploy("").await?;
+    write_probe(&desk, Probe { version: "2", ..PROBE }, "machines.b = { module = 'b.wasm', replicas = 3 }")?;
+    fs::write(desk.0.file("b.wasm"), Probe { schema: 2, init: "CREATE UNIQUE INDEX once ON t(v)", ..PROBE }.build()?)?;
+    // These rows come after the migration's dry run.
+    let spoil = async {
+        until_blocked(&desk).await?;
+        sql(&desk, only, &["--machine=b", "--write", "INSERT INTO t VALUES (1, 'same'), (2, 'same')"]).await?;
+        blocks.iter().try_for_each(fs::remove_file).context("unblocking")
+    };
+    let (ran, ()) = tokio::try_join!(desk.0.run(1, ADMIN, "deploy FOLDER --allow-edited-migrations"), spoil)?;
+    refused(&ran, &["revision 2 has failed", "UNIQUE"])?;
+    until_active(&desk, "2").await?;
+
+    assert_eq!(desk.deploy("--rollback").await?, ["rollback a"]);
+    until_active(&desk, PROBE.version).await?;
+    let status = desk.run("deploy FOLDER --status").await?;
+    assert_eq!(listed(&status), ["3 rollback done", "2 deployment failed", "1 deployment done"]);
     desk.0.cluster.passed()
 }
 
