@@ -39,7 +39,8 @@ pub async fn list(machines: &Machines, by: &Requester<'_>, asked: ListRevisions)
 }
 
 fn listed(state: &State, project: &str, number: u64, since: u64) -> Result<RevisionList, Refusal> {
-    let all = state.revisions(project);
+    // Before they are compared, because differences quote hashes.
+    let all: Vec<Revision> = state.revisions(project).into_iter().map(for_reply).collect();
     let base = all.iter().find(|one| one.number == since);
     if since != 0 && base.is_none() {
         return Err(missing(&format!("revision {since}"), project));
@@ -50,7 +51,7 @@ fn listed(state: &State, project: &str, number: u64, since: u64) -> Result<Revis
             [before, Some(revision)].map(|one| one.and_then(|one| one.manifest.clone()).unwrap_or_default());
         // What came before the oldest one that is kept is unknown.
         let differences = if before.is_some() || revision.number == 1 { differences(&was, &is) } else { Vec::new() };
-        for_reply(Revision { differences, ..revision.clone() })
+        Revision { differences, ..revision.clone() }
     };
     Ok(RevisionList {
         revisions: all.iter().filter(|one| number == 0 || one.number == number).map(shown).collect(),
@@ -96,4 +97,32 @@ pub(crate) fn warnings(state: &State) -> Vec<String> {
         ))
     };
     state.rules_for_operators(RuleKind::Project, None).into_iter().filter_map(|rule| warning(&rule.name)).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use prost::Message as _;
+    use telegraft_proto::{
+        internal::{DirectoryState, RevisionRecord},
+        v1::{Manifest, WantedMachines, WantedWebhook},
+    };
+
+    use super::*;
+
+    #[test]
+    fn no_difference_quotes_a_hash_that_has_no_key() {
+        let differences_with = |key: &str| {
+            let records = [(1, "aaaaaaaa"), (2, "bbbbbbbb")].map(|(number, digits)| {
+                let webhooks = vec![WantedWebhook { url_hash: format!("{key}:{digits}"), ..WantedWebhook::default() }];
+                let machines = vec![WantedMachines { webhooks, ..WantedMachines::default() }];
+                let manifest = Some(Manifest { machines, ..Manifest::default() });
+                let revision = Revision { number, manifest, ..Revision::default() }.encode_to_vec().into();
+                RevisionRecord { project: "shop".into(), number, revision, ..RevisionRecord::default() }
+            });
+            let state = State::from(DirectoryState { revisions: records.into(), ..DirectoryState::default() });
+            listed(&state, "shop", 2, 0).unwrap().revisions[0].differences.concat()
+        };
+        assert!(differences_with("0a0a0a0a").contains("bbbb"));
+        assert!(!differences_with("none").contains("bbbb"));
+    }
 }
