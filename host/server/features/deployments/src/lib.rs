@@ -7,6 +7,7 @@
 //! | `own_api` | the calls that this host makes to itself |
 //! | `hidden` | the hashes of hidden values, and how these reach the driver |
 //! | `checks` | what would refuse a step, before the first one is made |
+//! | `uploads` | that the files of a new revision outlast its checks |
 //! | `submission` | the way from a request to a stored revision, and its permissions |
 //! | `driver` | the running revisions, on the directory's leader |
 //! | `shown` | lists, drift and warnings |
@@ -19,6 +20,7 @@ mod hidden;
 mod own_api;
 pub mod shown;
 pub mod submission;
+mod uploads;
 
 use std::sync::Arc;
 

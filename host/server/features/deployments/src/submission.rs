@@ -19,6 +19,7 @@ use crate::{
     checks,
     hidden::{Hasher, for_reply, is_of_secret, seal},
     own_api::Deployments,
+    uploads,
 };
 
 /// Maximum size of a request's hidden values, in bytes. They share an entry of 1 MiB with the revision and what it owns.
@@ -102,7 +103,13 @@ impl Submission<'_> {
             derived
         });
         self.check_prefixes(&derived.plan).await?;
-        api.try_plan(&mut derived.plan, self.tell).await.map_err(|status| refusals::of_status(&status))?;
+        let Derived { plan, revision, .. } = &mut derived;
+        let tried = tokio::select! {
+            biased;
+            tried = api.try_plan(plan, self.tell) => tried,
+            never = uploads::keep(&self.by, revision) => match never {},
+        };
+        tried.map_err(|status| refusals::of_status(&status))?;
         derived.plan.judge(asked.allow_edited_migrations, asked.for_dev);
         Ok(derived)
     }
