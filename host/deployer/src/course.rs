@@ -7,7 +7,7 @@ use telegraft_deploy::{Observed, Plan, Step};
 use telegraft_proto::v1::{
     GetRollout, Project, RevisionProgress, Rollout, revision_progress::State, rollout, rollouts_client::RolloutsClient,
 };
-use tonic::Status;
+use tonic::{Code, Status};
 
 use crate::{
     api::{Api, PAUSE, READ, call},
@@ -15,7 +15,7 @@ use crate::{
 };
 
 /// Maximum number of plans that others may outdate. More mean that somebody undoes the steps.
-const PLANS_MAX: usize = 8;
+const PLANS_MAX: u32 = 8;
 /// Longest pause after a failure that may pass.
 const PAUSE_MAX: Duration = Duration::from_secs(2);
 
@@ -37,7 +37,7 @@ pub trait Driver: Sync {
 /// trouble that has lasted for the `patience`.
 pub async fn drive(driver: &impl Driver, progress: RevisionProgress, patience: Duration) -> RevisionProgress {
     let mut course = Course { driver, progress, fewest_left: u32::MAX, troubled_since: None, reverts: false };
-    let (mut plans, mut why) = (0, String::new());
+    let (mut plans, mut why) = (0_u32, String::new());
     while plans < PLANS_MAX {
         match course.round().await {
             Ok(true) => {
@@ -55,6 +55,8 @@ pub async fn drive(driver: &impl Driver, progress: RevisionProgress, patience: D
             Err(status) => {
                 why = status.message().to_owned();
                 if is_outdated(&status) {
+                    // The host that has answered may be behind.
+                    tokio::time::sleep(PAUSE * plans).await;
                     plans += 1;
                 } else if !passes(&status) || !course.endure(&why, patience).await {
                     break;
@@ -112,7 +114,12 @@ impl<D: Driver> Course<'_, D> {
         while self.progress.rollout != 0 {
             let number = self.progress.rollout;
             self.driver.await_rollout(number).await;
-            let now = call!(self.driver.api(), READ, RolloutsClient.get(GetRollout { number, with_outcomes: false }))?;
+            let now = call!(self.driver.api(), READ, RolloutsClient.get(GetRollout { number, with_outcomes: false }));
+            if now.as_ref().is_err_and(|status| status.code() == Code::NotFound) {
+                // The cluster forgets old rollouts. The next plan shows what this one has left.
+                self.progress.rollout = 0;
+            }
+            let now = now?;
             match now.state() {
                 rollout::State::Running => self.troubled_since = None,
                 rollout::State::Done => self.progress.rollout = 0,
@@ -156,4 +163,68 @@ fn unfinished(ended: &Rollout) -> Status {
     };
     let why = if ended.why.is_empty() { String::new() } else { format!(": {}", ended.why) };
     Status::failed_precondition(format!("rollout {} is {state}{why}", ended.number))
+}
+
+#[cfg(test)]
+mod tests {
+    use std::{
+        future::ready,
+        sync::atomic::{AtomicUsize, Ordering::Relaxed},
+    };
+
+    use telegraft_deploy::Change;
+
+    use super::*;
+
+    /// A cluster without rollouts, whose plans have one step until that was `tried` as often as `needed`.
+    struct Scripted {
+        api: Api,
+        needed: usize,
+        tried: AtomicUsize,
+        answer: Code,
+    }
+
+    impl Driver for Scripted {
+        fn api(&self) -> &Api {
+            &self.api
+        }
+
+        async fn plan(&self) -> Result<(Observed, Plan), Status> {
+            let (target, text, details, dry_runs) = Default::default();
+            let step = Step { target, text, details, dry_runs, change: Change::Replicas(3) };
+            let mut plan = Plan::default();
+            plan.steps.extend((self.tried.load(Relaxed) < self.needed).then_some(step));
+            Ok((Observed { projects: vec![Project::default()], ..Observed::default() }, plan))
+        }
+
+        async fn make(&self, _: Step, _: &Observed) -> Result<Option<Rollout>, Status> {
+            self.tried.fetch_add(1, Relaxed);
+            if self.answer == Code::Ok { Ok(None) } else { Err(Status::new(self.answer, "why")) }
+        }
+
+        async fn await_rollout(&self, _: u64) {}
+
+        fn report(&self, _: &RevisionProgress) {}
+    }
+
+    /// How a deployment ends that has waited for a `rollout`, and how often its step was tried.
+    async fn end(rollout: u64, needed: usize, answer: Code, patience: Duration) -> (State, usize) {
+        let api = Api::new(|_| Box::pin(ready(Err(Status::not_found("no such rollout")))));
+        let driver = Scripted { api, needed, tried: AtomicUsize::new(0), answer };
+        let end = drive(&driver, RevisionProgress { rollout, ..RevisionProgress::default() }, patience).await;
+        (end.state(), driver.tried.into_inner())
+    }
+
+    #[tokio::test]
+    async fn a_new_plan_follows_a_lost_reply_and_a_forgotten_rollout() {
+        assert_eq!(end(0, 1, Code::Unavailable, Duration::MAX).await, (State::Done, 1));
+        assert_eq!(end(7, 1, Code::Ok, Duration::ZERO).await, (State::Done, 1));
+    }
+
+    #[tokio::test]
+    async fn a_step_that_is_refused_unanswered_or_undone_ends_the_deployment() {
+        assert_eq!(end(0, usize::MAX, Code::InvalidArgument, Duration::MAX).await, (State::Failed, 1));
+        assert_eq!(end(0, usize::MAX, Code::DeadlineExceeded, Duration::ZERO).await, (State::Failed, 1));
+        assert_eq!(end(0, usize::MAX, Code::Ok, Duration::MAX).await, (State::Failed, PLANS_MAX as usize));
+    }
 }

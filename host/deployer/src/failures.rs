@@ -18,7 +18,7 @@ pub(crate) fn passes(status: &Status) -> bool {
     let is_late = matches!(status.code(), Code::Unavailable | Code::DeadlineExceeded | Code::Cancelled);
     match &*reason(status) {
         "REJECTED" => false,
-        "OVERLOADED" | "READ_FAILED" | "STOPPING" => true,
+        "OVERLOADED" | "READ_FAILED" | "STOPPING" | "WRITE_EXPIRED" => true,
         "" => is_late || matches!(status.code(), Code::Unknown | Code::Internal),
         _ => is_late,
     }
@@ -57,5 +57,6 @@ mod tests {
         }
         assert_eq!(verdict(Code::Aborted, "REJECTED", "ACTIVATED_MEANWHILE"), (false, true));
         assert_eq!(verdict(Code::ResourceExhausted, "OVERLOADED", ""), (true, false));
+        assert_eq!(verdict(Code::Aborted, "WRITE_EXPIRED", ""), (true, false));
     }
 }

@@ -18,7 +18,7 @@ use tonic::{Code, Status};
 
 use crate::{
     api::{AT_ONCE, Api, READ, call},
-    failures::{about, is_halted, reason},
+    failures::{about, is_halted, passes, reason},
 };
 
 /// Number of machines on a page of their list.
@@ -99,15 +99,20 @@ impl Api {
         &self,
         MachineInfo { name, replicas, .. }: MachineInfo,
     ) -> Result<Option<(String, Machine)>, Status> {
-        let described = call!(self, READ, ModulesClient.describe(DescribeModule { machine: name.clone() }));
+        let asked = DescribeModule { machine: name.clone() };
+        let mut described = call!(self, READ, ModulesClient.describe(asked.clone()));
+        if described.as_ref().is_err_and(|status| passes(status) && !is_halted(status)) {
+            // That call soon gives up, and only says that the host is behind. These wait for an election, and name a halt.
+            described = match self.values(&name).await {
+                Ok(_) => call!(self, READ, ModulesClient.describe(asked)),
+                Err(status) => Err(status),
+            };
+        }
         let ModuleDescription { module, downgrades, .. } = match described {
             Ok(described) => described,
             Err(status) if reason(&status) == "NO_MODULE" => ModuleDescription::default(),
             Err(status) if status.code() == Code::NotFound => return Ok(None),
-            // Of a halted machine, that call only says that it is behind.
-            Err(status) => {
-                return Err(about(&name, &self.values(&name).await.err().filter(is_halted).unwrap_or(status)));
-            }
+            Err(status) => return Err(about(&name, &status)),
         };
         Ok(Some((name, Machine { replicas, module, downgrades })))
     }
@@ -116,5 +121,30 @@ impl Api {
         let settings = call!(self, READ, SettingsClient.get(GetSettings { machine: machine.to_owned() }))?.settings;
         let limits = call!(self, READ, MachinesClient.limits(GetLimits { machine: machine.to_owned() }))?.limits;
         Ok((settings, limits.unwrap_or_default()))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::{
+        future::ready,
+        sync::atomic::{AtomicBool, Ordering::Relaxed},
+    };
+
+    use tonic::body::Body;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn a_machine_is_asked_again_after_its_election() {
+        let has_leader = AtomicBool::new(false);
+        let api = Api::new(move |_| {
+            // The frame of an empty message.
+            let reply = http::Response::builder().header("grpc-status", "0").body(Body::new("\0".repeat(5))).unwrap();
+            let answer = if has_leader.swap(true, Relaxed) { Ok(reply) } else { Err(Status::unavailable("behind")) };
+            Box::pin(ready(answer))
+        });
+        let described = api.describe(MachineInfo { name: "shop".into(), ..MachineInfo::default() }).await;
+        assert_eq!(described.unwrap(), Some(("shop".to_owned(), Machine::default())));
     }
 }
