@@ -41,7 +41,7 @@ fn listed(all: &[String]) -> String {
 }
 
 /// The key of a manifest's hashes, which are `KEY:DIGITS`. Those of different keys cannot be compared.
-fn key_of(manifest: &Manifest) -> Option<&str> {
+pub(crate) fn key_of(manifest: &Manifest) -> Option<&str> {
     let secrets = manifest.machines.iter().flat_map(|entry| &entry.secrets).map(|one| &one.value_hash);
     let webhooks = manifest.machines.iter().flat_map(|entry| &entry.webhooks).map(|one| &one.url_hash);
     secrets.chain(webhooks).find_map(|hash| Some(hash.split_once(':')?.0))

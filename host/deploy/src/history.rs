@@ -28,17 +28,6 @@ pub fn machines_of(revision: &Revision) -> Vec<String> {
     entries(revision).iter().map(|entry| entry.machines.clone()).collect()
 }
 
-/// Whether a revision knows more than modules, routes and page. A rollback from or to a recorded one does not, and has only the
-/// digests of modules, like that.
-pub(crate) fn is_whole(revision: &Revision) -> bool {
-    let mut modules = entries(revision).iter().filter_map(|entry| entry.module.as_ref());
-    match revision.kind() {
-        Kind::Recorded => false,
-        Kind::Rollback => modules.all(|module| !module.name.is_empty() || !module.source.is_empty()),
-        _ => true,
-    }
-}
-
 pub(crate) fn last_done(history: &[Revision]) -> Option<&Revision> {
     history.iter().find(|revision| state(revision) == State::Done)
 }

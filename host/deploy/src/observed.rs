@@ -41,7 +41,7 @@ pub struct Observed {
     pub secrets: Vec<Secret>,
     /// The webhooks.
     pub webhooks: Vec<Webhook>,
-    /// The rollouts. Only open ones matter.
+    /// The rollouts, also closed ones.
     pub rollouts: Vec<Rollout>,
     /// The keyed hashes of hidden values, by kind, machines and name as they are listed. One that is missing is not compared.
     pub hashes: BTreeMap<(Kind, String, String), String>,

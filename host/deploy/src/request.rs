@@ -1,5 +1,6 @@
 //! The revision that a request asks for. Owns that it follows the expected one, and that no environment replaces another unasked.
 
+use telegraft_directory::is_whole;
 use telegraft_ports::{Code, settings};
 use telegraft_proto::{
     Selector,
@@ -10,7 +11,7 @@ use telegraft_proto::{
 };
 
 use crate::{
-    history::{deployment, entries, entry, is_whole, last_done, rollback_target, state},
+    history::{deployment, entries, entry, last_done, rollback_target, state},
     manifest::check_manifest,
 };
 

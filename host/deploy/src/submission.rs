@@ -1,11 +1,13 @@
 //! What a new revision takes from the cluster: the values that it spares, and the hashes of hidden ones. Owns when none is needed.
 
+use telegraft_directory::is_whole;
 use telegraft_proto::v1::{
     HiddenValue, Manifest, Revision, hidden_value::Kind as Hidden, revision::Kind, revision_progress::State,
 };
 
 use crate::{
-    history::{is_whole, state},
+    differences::key_of,
+    history::state,
     observed::Observed,
     plan::{Plan, drift, first_plan, restoring},
     steps::{Change, Step},
@@ -52,9 +54,7 @@ pub fn derive(
         });
     }
     let is_same = |newest: &&Revision| {
-        state(newest) == State::Done
-            && newest.environment == revision.environment
-            && without_hashes(newest) == without_hashes(&revision)
+        state(newest) == State::Done && newest.environment == revision.environment && want_the_same(newest, &revision)
     };
     let is_needless = plan.steps.is_empty() && plan.obstacles.is_empty() && observed.projects.contains(&plan.record);
     let same = history.first().filter(|_| is_needless).filter(is_same).cloned();
@@ -118,11 +118,19 @@ fn needs(step: &Step, value: &HiddenValue) -> bool {
     is_secret == (value.kind() == Hidden::Secret) && step.target == value.machines && *name == value.name
 }
 
-/// An operator's rotation of a secret is no reason for a revision.
-fn without_hashes(revision: &Revision) -> Option<Manifest> {
-    let mut manifest = revision.manifest.clone();
-    each_hash(&mut manifest, |_, _, _, known| known.clear());
-    manifest
+/// An operator's rotation of a secret or of the cluster's key is no reason for a revision. All of a webhook's URL is in the file.
+fn want_the_same(one: &Revision, other: &Revision) -> bool {
+    let is_comparable = one.manifest.as_ref().and_then(key_of) == other.manifest.as_ref().and_then(key_of);
+    let [one, other] = [one, other].map(|revision| {
+        let mut manifest = revision.manifest.clone();
+        each_hash(&mut manifest, |kind, _, _, known| {
+            if kind != Hidden::WebhookUrl || !is_comparable {
+                known.clear();
+            }
+        });
+        manifest
+    });
+    one == other
 }
 
 /// The notes about what still differs from a revision after a rollback to it.

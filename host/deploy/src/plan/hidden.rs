@@ -68,9 +68,11 @@ impl Planner<'_> {
             }
         }
         for WantedSecret { name, .. } in self.past.entry(machines).iter().flat_map(|was| &was.secrets) {
-            if secret_in(Some(entry), name).is_none() && self.observed.secret(machines, name).is_some() {
+            let is_own = self.observed.secret(machines, name).is_some_and(|found| found.machines == *machines);
+            if is_own && secret_in(Some(entry), name).is_none() {
                 self.plan.notes.push(format!(
-                    "the secret {name} of {machines} is no longer in the project, and stays: see `telegraft secret remove`"
+                    "the secret {name} of {machines} is no longer in the project, and stays: see `telegraft secret remove {name} \
+                     --machine '{machines}'`"
                 ));
             }
         }
@@ -190,7 +192,7 @@ impl Planner<'_> {
                 &format!("the secret of the webhook {name}"),
                 differs,
                 is_edited,
-                &format!("webhook update {name}"),
+                &format!("webhook update {name} --secret-file FILE"),
             );
         } else if self.revision.for_dev || self.purpose == Purpose::Drift {
             self.plan.steps.push(removal(found));

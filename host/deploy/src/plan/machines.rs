@@ -126,7 +126,11 @@ impl<'a> Planner<'a> {
         if let Some((quota, replicas)) = self.changed_quota(entry, found) {
             let (most, each) = (counted(quota.into(), "machine"), counted(replicas.into(), "replica"));
             let none = "writes create no machines".to_owned();
-            let text = if quota == 0 { none.clone() } else { format!("writes create up to {most}, with {each} each") };
+            let text = match quota {
+                0 if found.is_some_and(|found| found.quota == 0) => format!("{each} for new machines"),
+                0 => none.clone(),
+                _ => format!("writes create up to {most}, with {each} each"),
+            };
             // Without a module, writes create nothing yet.
             if giving.is_some() && quota > found.map_or(0, |found| found.quota) {
                 let opening = SetTemplate { quota: Some(quota), replicas, ..SetTemplate::default() };
@@ -163,17 +167,14 @@ impl<'a> Planner<'a> {
         };
         let quota = chosen("quota", found.quota, entry.quota, |was| was.quota);
         let has = if found.replicas == 0 { REPLICAS_DEFAULT } else { found.replicas };
-        let replicas = match found.quota {
-            0 => entry.replicas,
-            _ => chosen("number of replicas of new machines", has, entry.replicas, |was| was.replicas),
-        };
+        let replicas = chosen("number of replicas of new machines", has, entry.replicas, |was| was.replicas);
         // An older command line always set the quota, and did not record that.
         let is_implied = self.purpose != Purpose::Drift
             && self.past.deployed.is_some_and(|was| was.kind() == Kind::Recorded)
             && self.past.entry(machines).is_some();
         let quota = quota.unwrap_or(if is_given_up || is_implied { 0 } else { found.quota });
         let replicas = self.possible(replicas.or(Some(has)));
-        (quota != found.quota || (quota > 0 && replicas != has)).then_some((quota, replicas))
+        (quota != found.quota || replicas != has).then_some((quota, replicas))
     }
 
     /// Gives the machines that exist the number of replicas that the file names. Those with a narrower entry are left to that.

@@ -19,7 +19,7 @@ use std::collections::BTreeSet;
 
 pub use planner::Plan;
 pub(crate) use planner::restoring;
-use telegraft_directory::project_conflict;
+use telegraft_directory::{is_whole, project_conflict};
 use telegraft_proto::{
     Selector,
     v1::{HiddenValue, Project, Revision, revision::Kind},
@@ -28,7 +28,7 @@ use telegraft_proto::{
 use self::planner::{Planner, Purpose};
 use crate::{
     differences::served,
-    history::{deployment, is_whole, machines_of},
+    history::{deployment, machines_of},
     observed::Observed,
     steps::{Change, Step},
 };

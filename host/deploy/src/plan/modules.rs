@@ -30,6 +30,10 @@ fn digest_of(module: Option<&ModuleInfo>) -> &str {
     module.map_or("", |module| &module.digest)
 }
 
+fn leads_to(rollout: &Rollout, modules: &[DeployedModule]) -> bool {
+    !rollout.rolls_back && modules.iter().any(|one| one.machines == rollout.machines && one.digest == rollout.digest)
+}
+
 /// Orders the places of a list so that each comes after those that it `needs`, as far as cycles allow.
 fn ordered(needs: &[Vec<usize>]) -> Vec<usize> {
     let (mut order, mut seen) = (Vec::new(), BTreeSet::new());
@@ -79,38 +83,52 @@ impl<'a> Planner<'a> {
         own.flat_map(|entry| &entry.grants).map(|grant| Selector(Grant::of(grant).machines.unwrap_or("*"))).collect()
     }
 
+    /// Whether a rollout is from one of the failed revisions just before this one.
+    fn is_left(&self, rollout: &Rollout) -> bool {
+        let earlier = self.history.iter().filter(|one| one.number < self.revision.number);
+        earlier.take_while(|one| state(one) == revision_progress::State::Failed).any(|one| {
+            one.progress.as_ref().is_some_and(|progress| progress.rollout == rollout.number)
+                || (leads_to(rollout, modules_of(one)) && !leads_to(rollout, modules_of(self.revision)))
+        })
+    }
+
+    /// Whether a step of such a rollout may still give a machine of a prefix another module. Canceling does not wait for steps, but
+    /// a machine refuses them once a later rollout has reached it.
+    fn may_get_late_step(&self, machines: &str) -> bool {
+        let all = &self.observed.rollouts;
+        let done = all.iter().filter(|one| one.state() == State::Done && Selector(&one.machines).covers(machines));
+        let fence = done.map(|one| one.number).max().unwrap_or(0);
+        let mut later = all.iter().filter(|one| one.number > fence && Selector(&one.machines).overlaps(machines));
+        self.purpose != Purpose::Drift
+            && self.observed.covered(machines).next().is_some()
+            && later.any(|one| self.is_left(one) && !leads_to(one, modules_of(self.revision)))
+    }
+
     /// Deals with the open rollouts of the project's machines. Returns the prefixes of those that do what the revision wants.
     fn rollouts(&mut self) -> Vec<&'a str> {
         let (wanted, mut joined) = (modules_of(self.revision), Vec::new());
-        let earlier = self.history.iter().filter(|one| one.number < self.revision.number);
-        let failed: Vec<_> = earlier.take_while(|one| state(one) == revision_progress::State::Failed).collect();
-        for rollout @ Rollout { number, machines, digest, rolls_back, .. } in &self.observed.rollouts {
+        for rollout @ Rollout { number, machines, .. } in &self.observed.rollouts {
             let standing = match rollout.state() {
                 State::Running => "running",
                 State::Paused => "paused",
                 State::Stopped => "stopped",
                 _ => continue,
             };
-            let is_in = |all: &[DeployedModule]| {
-                !rolls_back && all.iter().any(|one| one.machines == *machines && one.digest == *digest)
-            };
-            let is_left = failed.iter().any(|one| {
-                one.progress.as_ref().is_some_and(|progress| progress.rollout == *number)
-                    || (is_in(modules_of(one)) && !is_in(wanted))
-            });
             let is_in_the_way = wanted.iter().any(|one| Selector(&one.machines).overlaps(machines));
             // Such a cluster does not know which deployment has failed.
             let gives_way = self.observed.level < REVISIONS_LEVEL
                 && rollout.state() == State::Stopped
-                && !is_in(wanted)
+                && !leads_to(rollout, wanted)
                 && wanted.iter().any(|one| Selector(&one.machines).covers(machines));
-            if is_left || gives_way {
+            if self.is_left(rollout) || gives_way {
                 self.step(
                     machines,
                     format!("cancel rollout {number}, which is {standing}"),
                     Change::CancelRollout(*number),
                 );
-            } else if is_in(wanted) && (rollout.state() != State::Paused || self.purpose != Purpose::Submission) {
+            } else if leads_to(rollout, wanted)
+                && (rollout.state() != State::Paused || self.purpose != Purpose::Submission)
+            {
                 joined.push(machines.as_str());
             } else if is_in_the_way {
                 self.plan.obstacles.push(format!(
@@ -169,7 +187,7 @@ impl<'a> Planner<'a> {
         let created: Vec<&str> = self.created.iter().copied().filter(|name| Selector(machines).covers(name)).collect();
         let of_template = digest_of(observed.template(machines).and_then(|template| template.module.as_ref()));
         let is_new = self.template_limits.contains_key(&**machines) && of_template != digest;
-        let rolls_out = is_open || is_new || !behind.is_empty();
+        let rolls_out = is_open || is_new || !behind.is_empty() || self.may_get_late_step(machines);
         if rolls_out {
             let text = self.text("roll out", module, behind.keys().map(|(_, has)| *has).chain([of_template]));
             let (prefix, digest, returns) = (machines.clone(), digest.clone(), self.returns());

@@ -53,7 +53,7 @@ impl<'a> Planner<'a> {
         for WantedRole { name, .. } in self.past.deployed.map(roles).unwrap_or_default() {
             if wanted.iter().all(|role| role.name != *name) && self.access(Kind::Role, name).is_some() {
                 self.plan.notes.push(format!(
-                    "the role {name} is no longer in the project, and stays: see `telegraft role remove`"
+                    "the role {name} is no longer in the project, and stays: see `telegraft role remove {name}`"
                 ));
             }
         }

@@ -7,6 +7,7 @@ mod facts;
 mod history;
 mod keys;
 mod model;
+mod rare;
 
 use history::History;
 
