@@ -11,7 +11,7 @@ use tonic::{Code, Status};
 
 use crate::{
     api::{Api, PAUSE, READ, call},
-    failures::{is_outdated, passes},
+    failures::{failed, is_outdated, passes},
 };
 
 /// Maximum number of plans that others may outdate. More mean that somebody undoes the steps.
@@ -37,7 +37,8 @@ pub trait Driver: Sync {
 /// trouble that has lasted for the `patience`.
 pub async fn drive(driver: &impl Driver, progress: RevisionProgress, patience: Duration) -> RevisionProgress {
     let mut course = Course { driver, progress, fewest_left: u32::MAX, troubled_since: None, reverts: false };
-    let (mut plans, mut why) = (0_u32, String::new());
+    let undone = || Status::failed_precondition("the step was made several times, and something else undoes it");
+    let (mut plans, mut last) = (0_u32, undone());
     while plans < PLANS_MAX {
         match course.round().await {
             Ok(true) => {
@@ -49,22 +50,20 @@ pub async fn drive(driver: &impl Driver, progress: RevisionProgress, patience: D
                     ..RevisionProgress::default()
                 };
             }
-            Ok(false) => {
-                (plans, why) = (plans + 1, "the step was made several times, and something else undoes it".to_owned())
-            }
+            Ok(false) => (plans, last) = (plans + 1, undone()),
             Err(status) => {
-                why = status.message().to_owned();
-                if is_outdated(&status) {
+                last = status;
+                if is_outdated(&last) {
                     // The host that has answered may be behind.
                     tokio::time::sleep(PAUSE * plans).await;
                     plans += 1;
-                } else if !passes(&status) || !course.endure(&why, patience).await {
+                } else if !passes(&last) || !course.endure(last.message(), patience).await {
                     break;
                 }
             }
         }
     }
-    RevisionProgress { state: State::Failed.into(), why, ..course.progress }
+    failed(course.progress, &last)
 }
 
 struct Course<'d, D> {

@@ -20,6 +20,7 @@ use tonic::{Code, Status};
 use crate::{
     api::{Api, CHANGE, LONG, PAUSE, READ, call, parts},
     course::{Driver, drive, has_record},
+    failures::failed,
 };
 
 /// What a manifest names by digests.
@@ -86,7 +87,7 @@ impl Direct {
         if let Some(claim) = &self.claim
             && let Err(status) = self.api.set_record(claim.clone()).await
         {
-            return RevisionProgress { state: State::Failed.into(), why: status.message().to_owned(), ..begun };
+            return failed(begun, &status);
         }
         drive(&Running { direct: self, report }, begun, READ).await
     }

@@ -1,7 +1,11 @@
 //! What the failure of a call means for a deployment.
 
+use telegraft_proto::v1::{RevisionProgress, revision_progress::State};
 use tonic::{Code, Status};
-use tonic_types::StatusExt as _;
+use tonic_types::{ErrorDetail, StatusExt as _};
+
+/// Maximum size of the details that a failed revision keeps, in bytes.
+const DETAILS_BYTES_MAX: usize = 2 << 10;
 
 /// The reason that a host has given (docs/clients/errors.md); empty if the transport has failed.
 pub(crate) fn reason(status: &Status) -> String {
@@ -28,7 +32,7 @@ pub(crate) fn passes(status: &Status) -> bool {
 pub(crate) fn is_outdated(status: &Status) -> bool {
     let cause = status.get_details_error_info().and_then(|mut info| info.metadata.remove("cause"));
     match cause.as_deref() {
-        Some("ACTIVATED_MEANWHILE") => true,
+        Some("ACTIVATED_MEANWHILE" | "LATE_STEP") => true,
         Some("MIGRATION_FAILED") => false,
         _ => matches!(status.code(), Code::AlreadyExists | Code::NotFound),
     }
@@ -39,11 +43,39 @@ pub(crate) fn about(machine: &str, status: &Status) -> Status {
     Status::with_details(status.code(), format!("{machine}: {}", status.message()), status.details().to_vec().into())
 }
 
+/// The end of a deployment that has failed with a `status`.
+pub(crate) fn failed(progress: RevisionProgress, status: &Status) -> RevisionProgress {
+    // The original details repeat the message, which may be long.
+    let short = status
+        .get_details_error_info()
+        .map(|info| Status::with_error_details_vec(status.code(), "", [ErrorDetail::from(info)]));
+    let details = short.map(|short| short.details().to_vec()).filter(|details| details.len() <= DETAILS_BYTES_MAX);
+    RevisionProgress {
+        state: State::Failed.into(),
+        why: status.message().to_owned(),
+        code: status.code().into(),
+        details: details.unwrap_or_default().into(),
+        ..progress
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use tonic_types::ErrorDetails;
 
     use super::*;
+
+    #[test]
+    fn a_failed_deployment_keeps_the_code_and_details_of_a_bounded_size() {
+        let long = "x".repeat(DETAILS_BYTES_MAX);
+        for (limit, kept) in [("fuel", "REJECTED"), (long.as_str(), "")] {
+            let details =
+                ErrorDetails::with_error_info("REJECTED", "telegraft", [("limit".to_owned(), limit.to_owned())]);
+            let end = failed(RevisionProgress::default(), &Status::with_error_details(Code::Aborted, &long, details));
+            let status = Status::with_details(end.code.into(), end.why, end.details);
+            assert_eq!((status.code(), reason(&status).as_str()), (Code::Aborted, kept));
+        }
+    }
 
     #[test]
     fn a_failed_migration_is_final_whichever_code_its_module_has_chosen() {

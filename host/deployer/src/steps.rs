@@ -65,6 +65,18 @@ impl Api {
         Ok(None)
     }
 
+    /// Has a machine refuse the settings and limits that earlier revisions still have under way. Only a host can.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the machine exists, and does not answer.
+    pub async fn fence(&self, machine: &str) -> Result<(), Status> {
+        match self.change_settings(machine.to_owned(), Vec::new(), Vec::new()).await {
+            Err(status) if status.code() != Code::NotFound => Err(about(machine, &status)),
+            _ => Ok(()),
+        }
+    }
+
     pub(crate) async fn set_record(&self, record: Project) -> Result<(), Status> {
         call!(self, CHANGE, ProjectsClient.set(record)).map(drop)
     }

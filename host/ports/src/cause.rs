@@ -384,6 +384,8 @@ pub enum Cause {
     ReturnNoDowngrade { from: u32, to: u32, active: String },
     #[error("the active module has changed since the request: it was activated at index {at}, not {expected}")]
     ActivatedMeanwhile { at: u64, expected: u64 },
+    #[error("the step of a revision has come after a later one")]
+    LateStep,
 }
 
 fn activations(number: u64) -> &'static str {
@@ -455,6 +457,7 @@ impl Cause {
             | Self::KeyTooLong(_)
             | Self::RandomNames
             | Self::ActivatedMeanwhile { .. }
+            | Self::LateStep
             | Self::TransactionLost { .. } => Code::Aborted,
             Self::DeferredForeignKey
             | Self::NoModuleActive
@@ -546,6 +549,7 @@ impl Cause {
             Self::StatementMemory { .. } => "STATEMENT_MEMORY",
             Self::ReturnNoDowngrade { .. } => "RETURN_NO_DOWNGRADE",
             Self::ActivatedMeanwhile { .. } => "ACTIVATED_MEANWHILE",
+            Self::LateStep => "LATE_STEP",
         }
     }
 

@@ -187,7 +187,8 @@ fn examples_after(cause: &Cause) -> Vec<Cause> {
         Cause::RowRefused { .. } => vec![Cause::StatementMemory { max: 256 << 20 }],
         Cause::StatementMemory { .. } => vec![Cause::ReturnNoDowngrade { from: 1, to: 2, active: text("chat 2") }],
         Cause::ReturnNoDowngrade { .. } => vec![Cause::ActivatedMeanwhile { at: 300, expected: 2 }],
-        Cause::ActivatedMeanwhile { .. } => Vec::new(),
+        Cause::ActivatedMeanwhile { .. } => vec![Cause::LateStep],
+        Cause::LateStep => Vec::new(),
     }
 }
 

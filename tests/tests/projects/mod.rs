@@ -2,6 +2,7 @@
 
 mod deploys;
 mod dev;
+mod halts;
 mod revisions;
 mod routes;
 mod webhooks;

@@ -182,6 +182,9 @@ impl SqliteMachine {
     /// Runs an entry that is neither a write nor a result for a handler.
     fn run_other(&mut self, batch: &mut Batch, command: &Command, body: &Body) -> Result<Bytes, Ended> {
         let index = batch.meta().applied;
+        if let Some(turn) = command.turn {
+            self.core.take_turn(turn)?;
+        }
         match body {
             Body::Activate(Activate { step: Some(step), .. }) | Body::Rollback(Rollback { step: Some(step), .. }) => {
                 self.core.take_step(batch, step, body)

@@ -3,12 +3,14 @@
 //! The machine has a row for each recent rollout that has reached it. The highest turn of these rows is a fence: a driver that
 //! was deposed cannot undo what a rollback or a later rollout has done. A row also names the rollout's activation, so that
 //! exactly this one is rolled back, whether the directory has learned of it or not.
+//!
+//! One more row is a separate fence, for the settings and limits that revisions change.
 
 use bytes::Bytes;
 use prost::Message as _;
 use rusqlite::{Connection, OptionalExtension as _, params};
-use telegraft_ports::{Ended, MachineFault};
-use telegraft_proto::internal::{RolloutStep, TakenStep, command::Body, taken_step::Outcome};
+use telegraft_ports::{Cause, Ended, MachineFault};
+use telegraft_proto::internal::{RevisionTurn, RolloutStep, TakenStep, command::Body, taken_step::Outcome};
 use telegraft_raft::Index;
 
 use crate::{
@@ -21,6 +23,8 @@ use crate::{
 
 /// Number of rollouts whose rows are kept: more than the directory keeps of one prefix.
 const ROWS_MAX: i64 = 64;
+/// Key of the row for revisions. No rollout has a negative one.
+const REVISIONS_ROW: i64 = -1;
 
 /// What the machine knows of one rollout.
 #[derive(Clone, Copy, Default)]
@@ -70,6 +74,22 @@ impl Core {
         };
         write(self.conn()?, step, row)?;
         Ok(answer(row.outcome, &reply))
+    }
+
+    /// Refuses a revision's change that comes after a later one. Otherwise raises the fence, even if no value changes.
+    pub(crate) fn take_turn(&self, turn: RevisionTurn) -> Result<(), Ended> {
+        let conn = self.conn()?;
+        let taken = sql("the turn of a revision", || {
+            if !has_rollouts_table(conn)? {
+                conn.execute_batch(ROLLOUTS_TABLE)?;
+            }
+            conn.prepare_cached(
+                "INSERT INTO _telegraft_rollouts VALUES (?1, ?2, ?3, 0, 0) \
+                 ON CONFLICT DO UPDATE SET origin = ?2, turn = ?3 WHERE origin <> ?2 OR turn <= ?3",
+            )?
+            .execute([REVISIONS_ROW, turn.origin.cast_signed(), turn.index.cast_signed()])
+        })?;
+        if taken == 0 { Err(Cause::LateStep.into()) } else { Ok(()) }
     }
 
     /// Notes that an entry was refused, if it is a step. A migration that takes longer than its driver waits is not run again.
@@ -130,7 +150,9 @@ fn read(conn: &Connection, step: &RolloutStep) -> Result<(u64, Row), MachineFaul
         }
         let (rollout, origin) = (step.rollout.cast_signed(), step.origin.cast_signed());
         let fence: i64 = conn
-            .prepare_cached("SELECT coalesce(max(turn), 0) FROM _telegraft_rollouts WHERE origin = ?1")?
+            .prepare_cached(
+                "SELECT coalesce(max(turn), 0) FROM _telegraft_rollouts WHERE rollout >= 0 AND origin = ?1",
+            )?
             .query_row([origin], |row| row.get(0))?;
         let known = conn
             .prepare_cached("SELECT turn, outcome, at FROM _telegraft_rollouts WHERE rollout = ?1 AND origin = ?2")?
@@ -156,8 +178,8 @@ fn write(conn: &Connection, step: &RolloutStep, row: Row) -> Result<(), MachineF
         conn.prepare_cached("INSERT OR REPLACE INTO _telegraft_rollouts VALUES (?1, ?2, ?3, ?4, ?5)")?
             .execute(params![rollout, origin, turn, i32::from(row.outcome), at])?;
         conn.prepare_cached(
-            "DELETE FROM _telegraft_rollouts WHERE origin <> ?1 OR turn <= \
-             (SELECT turn FROM _telegraft_rollouts WHERE origin = ?1 ORDER BY turn DESC LIMIT 1 OFFSET ?2)",
+            "DELETE FROM _telegraft_rollouts WHERE rollout >= 0 AND (origin <> ?1 OR turn <= \
+             (SELECT turn FROM _telegraft_rollouts WHERE rollout >= 0 AND origin = ?1 ORDER BY turn DESC LIMIT 1 OFFSET ?2))",
         )?
         .execute([origin, ROWS_MAX])
         .map(drop)

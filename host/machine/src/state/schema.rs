@@ -12,7 +12,7 @@
 //! | `_telegraft_active` | the active module (one row, or none) |
 //! | `_telegraft_limits` | the limits (one row; none before the first activation) ([`super::limits`]) |
 //! | `_telegraft_activations` | the activations that can be rolled back, the newest on top ([`crate::modules::activations`]) |
-//! | `_telegraft_rollouts` | the last step of a rollout; created by the first one ([`crate::modules::steps`]) |
+//! | `_telegraft_rollouts` | the last step of a rollout, or of all revisions; created by the first one ([`crate::modules::steps`]) |
 //! | `_telegraft_history` | a line of the machine's history, by the index of its entry ([`super::history`]) |
 //! | `_telegraft_checkpoints` | a checkpoint, with its voters and the effect digest of this replica there; it is not part of the state digest ([`crate::agree::checkpoints`]) |
 //! | `_telegraft_reports` | a replica's report of a checkpoint |

@@ -1,10 +1,13 @@
 //! The steps of rollouts: repeated, late, and for machines that the rollout has not changed.
 
 use prost::Message;
-use telegraft_ports::Digest;
-use telegraft_proto::internal::{Activate, Rollback, RolloutStep, TakenStep, command::Body, taken_step::Outcome};
+use telegraft_ports::{Cause, Digest};
+use telegraft_proto::internal::{
+    Activate, ChangeSettings, Command, Limits, RevisionTurn, Rollback, RolloutStep, Setting, TakenStep, command::Body,
+    taken_step::Outcome,
+};
 
-use crate::probe::{PROBE, Probe, Rig, activation, call, whole};
+use crate::probe::{PROBE, Probe, Rig, activation, call, command, set, whole};
 
 /// A machine on which the first of three modules is active, and these.
 fn with_three() -> (Rig, [Vec<u8>; 3]) {
@@ -98,4 +101,35 @@ fn a_migration_that_was_refused_is_run_again_only_in_a_later_turn() {
     assert_eq!(take(&mut rig, body), (Outcome::Refused, "1".into()));
     let resumed = forth(&module, step(&rig, 1, 11));
     assert_eq!(take(&mut rig, resumed), (Outcome::Activated, "4".into()));
+}
+
+#[test]
+fn a_late_change_of_a_revision_is_refused_although_the_values_are_as_it_has_seen_them() {
+    let refusal = |rig: &mut Rig, origin, index, body| {
+        let command = Command { turn: Some(RevisionTurn { origin, index }), ..command(rig.next(), body) };
+        rig.command(command).err().map(|rejection| rejection.cause)
+    };
+    let mode = |value: &str| {
+        let set = vec![Setting { name: "mode".into(), value: value.into() }];
+        Body::ChangeSettings(ChangeSettings { set, unset: Vec::new() })
+    };
+    let (mut rig, [_, two, _]) = with_three();
+    for (index, value) in [(10, "a"), (20, "b"), (20, "b"), (30, "a")] {
+        assert_eq!(refusal(&mut rig, 7, index, mode(value)), None);
+    }
+    // Rollouts have their own fence.
+    let body = forth(&two, step(&rig, 1, 5));
+    assert_eq!(take(&mut rig, body), (Outcome::Activated, "2".into()));
+    let mut rig = rig.reopen();
+    for body in [mode("b"), set(Limits { database_bytes: 1 << 30, ..Limits::default() })] {
+        assert_eq!(refusal(&mut rig, 7, 20, body), Some(Cause::LateStep));
+    }
+    assert_eq!(refusal(&mut rig, 7, 40, Body::ChangeSettings(ChangeSettings::default())), None);
+    assert_eq!(refusal(&mut rig, 7, 30, mode("b")), Some(Cause::LateStep));
+    let values: Vec<_> = rig.reader.settings().unwrap().1.into_values().map(|(value, _)| value).collect();
+    assert_eq!(values, ["a"]);
+
+    // Neither an operator nor a recovered cluster is fenced.
+    rig.one(mode("c")).unwrap();
+    assert_eq!(refusal(&mut rig, 8, 1, mode("d")), None);
 }

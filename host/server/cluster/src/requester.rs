@@ -174,22 +174,14 @@ impl Requester<'_> {
         let is_named = self.who.identity().is_some() || self.host.settings.access.required;
         let actor = self.who.actor().filter(|_| is_named);
         if actor.is_none() {
-            self.check_fence().await?;
+            // The directory checks that itself for an action that it records.
+            check_fence(self.host, &self.who).await?;
             return work.await;
         }
         // The audit log is bounded, and this line outlasts a caller that floods it.
         let Actor { principal, address, .. } = actor.clone().unwrap_or_default();
         tracing::info!(principal, address, action, machine, detail, "audit");
         self.recorded(actor, (action, machine, detail), work).await
-    }
-
-    /// Refuses a step of a revision that may have ended. The directory does that itself for an action that it records.
-    async fn check_fence(&self) -> Result<(), Refusal> {
-        let Some(RevisionFence { project, number }) = self.who.fence() else { return Ok(()) };
-        if self.host.confirmations.confirm().await.is_some_and(|state| state.is_running(&project, number)) {
-            return Ok(());
-        }
-        Err(Refusal::new(Cause::NotCaughtUp, format!("no majority confirms that revision {number} is being deployed")))
     }
 
     /// Like [`Self::audited`], for an action whose `detail` may have a machine's data. The machine's history and the host's own
@@ -237,4 +229,14 @@ impl Requester<'_> {
         });
         result
     }
+}
+
+/// Refuses a step of a revision that may have ended. Returns an index of the directory at which it is being deployed, or `None`
+/// if the call is no step.
+pub(crate) async fn check_fence(host: &HostState, who: &Who) -> Result<Option<Index>, Refusal> {
+    let Some(RevisionFence { project, number }) = who.fence() else { return Ok(None) };
+    if let Some(state) = host.confirmations.confirm().await.filter(|state| state.is_running(&project, number)) {
+        return Ok(Some(state.index));
+    }
+    Err(Refusal::new(Cause::NotCaughtUp, format!("no majority confirms that revision {number} is being deployed")))
 }

@@ -24,7 +24,7 @@ use telegraft_proto::{
         revision_progress::State,
     },
 };
-use tonic::Status;
+use tonic::{Code, Status};
 
 use super::{
     advice::ClusterFlags,
@@ -153,8 +153,12 @@ fn failure_of(number: Option<u64>, end: &RevisionProgress) -> Failure {
     let RevisionProgress { steps_done, steps, step, .. } = end;
     let what = number.map_or_else(|| "the deployment".to_owned(), |number| format!("revision {number}"));
     let message = format!("{what} has failed: {}", marked_lines(&why_of(end)));
-    let refused = Failure::of_read(&what, &Status::failed_precondition(message.clone()));
-    let mut failure = Failure { message, ..refused };
+    let code = if end.code == 0 { Code::FailedPrecondition } else { Code::from(end.code) };
+    let refused = Failure::of_status(&what, &Status::with_details(code, "", end.details.clone()));
+    // The end of a revision comes from a host, so the cluster was reached.
+    let kind = if number.is_some() { Kind::Refused } else { refused.kind };
+    let mut failure = Failure { kind, message, ..refused };
+    failure.details["message"] = failure.message.as_str().into();
     (failure.details["steps_done"], failure.details["revision"]) = ((*steps_done).into(), number.into());
     let place = if step.is_empty() { String::new() } else { format!(", up to \"{step}\"") };
     failure.after(&format!("{steps_done} of {steps} steps were made{place}. The same command continues there"))
@@ -313,6 +317,21 @@ mod tests {
         assert_eq!(failure.details["message"], "revision 2 has failed: see `telegraft logs --machine shop`");
         for key in ["code", "reason", "leader", "applied", "cause", "limit", "steps_done", "note"] {
             assert!(!failure.details[key].is_null(), "{key}");
+        }
+    }
+
+    #[test]
+    fn a_failed_step_has_the_values_of_its_call() {
+        use tonic_types::{ErrorDetails, StatusExt as _};
+
+        let values = [("cause", "MIGRATION_FAILED"), ("limit", "fuel"), ("applied", "no"), ("leader", "one:7400")];
+        let metadata = values.map(|(key, value)| (key.to_owned(), value.to_owned()));
+        let info = ErrorDetails::with_error_info("REJECTED", "telegraft", metadata);
+        let status = Status::with_error_details(Code::ResourceExhausted, "", info);
+        let (code, details) = (status.code().into(), status.details().to_vec().into());
+        let failure = failure_of(Some(2), &RevisionProgress { code, details, ..RevisionProgress::default() });
+        for (key, value) in values.into_iter().chain([("code", "RESOURCE_EXHAUSTED"), ("reason", "REJECTED")]) {
+            assert_eq!(failure.details[key], value);
         }
     }
 

@@ -65,7 +65,10 @@ pub async fn forward<F: Future<Output = Response>>(
     };
     let headers = request.headers();
     // Most calls need no look at their messages.
-    let is_plain = !machines.some_are_elsewhere() && !is_introduced(headers) && !headers.contains_key(MACHINE_METADATA);
+    let is_plain = !machines.some_are_elsewhere()
+        && !is_introduced(headers)
+        && !headers.contains_key(MACHINE_METADATA)
+        && !is_step(&request);
     let response = if is_plain { next(request).await } else { Box::pin(answer(machines, request, next)).await };
     let revoked = |proven| {
         let permit = guard.permit(&proven);
@@ -92,7 +95,10 @@ async fn answer<F: Future<Output = Response>>(
     let Some(name) = name else { return next(request).await };
     let (host, uri) = (&machines.shared().host, request.uri().clone());
     let may_write = may_write(host, uri.path());
-    let mut response = match machines.next_hop(&name, hops, may_write).await {
+    // A client asks another host after a halt. The driver of a revision cannot.
+    let avoids_halt = hops < 2 && is_step(&request);
+    let hop = machines.next_hop(&name, hops, may_write).await;
+    let mut response = match hop.or_else(|| avoids_halt.then(|| machines.around_halt(&name)).flatten()) {
         None => next(request).await,
         Some(peer) if may_write && !comes_from_host => match shared::answer(machines, &peer, &name, request).await {
             Ok(response) => response,
@@ -109,6 +115,11 @@ async fn answer<F: Future<Output = Response>>(
         response.headers_mut().insert(HINT, hint);
     }
     response
+}
+
+/// Whether the driver of a revision makes the call.
+fn is_step(request: &Request) -> bool {
+    request.extensions().get::<Who>().is_some_and(|who| who.fence().is_some())
 }
 
 /// Whether a method may be a write, and so goes to the leader. The others are spread over the hosts with a replica.

@@ -12,6 +12,7 @@ use telegraft_proto::{
         modules_client::ModulesClient, settings_client::SettingsClient,
     },
 };
+use telegraft_server_access::who::Who;
 use telegraft_server_base::refusal::Refusal;
 use telegraft_server_member::{
     calling::{identity::introduced, refusals},
@@ -94,16 +95,22 @@ impl Beginning {
     }
 
     /// Gives a new machine the limits, the settings and the module.
-    pub async fn apply(mut self, machines: &Machines, name: &str, timeout: Option<Duration>) -> Result<(), Refusal> {
+    pub async fn apply(
+        mut self,
+        machines: &Machines,
+        who: &Who,
+        name: &str,
+        timeout: Option<Duration>,
+    ) -> Result<(), Refusal> {
         let of_template = machines.shared().host.directory.current().template_limits(name);
         if let Some((limits, _)) = &of_template {
             self.limits = Limits::from(limits).or(self.limits);
         }
         if let Some(peer) = machines.elsewhere(name, false) {
-            let applied = self.apply_elsewhere(&machines.shared().host, peer.channel.clone(), name, timeout).await;
+            let applied = self.apply_elsewhere(&machines.shared().host, who, peer.channel.clone(), name, timeout).await;
             return applied.map_err(|status| refusals::for_client(&status));
         }
-        let calls = machines.named(name).await?;
+        let calls = machines.named(name).await?.in_turn(who).await?;
         if !self.settings.is_empty() {
             let change = ChangeSettings { set: self.settings, unset: Vec::new() };
             settings::submit(&calls, change, calls.writes.deadline(timeout)).await?;
@@ -133,12 +140,17 @@ impl Beginning {
     async fn apply_elsewhere(
         self,
         host: &HostState,
+        who: &Who,
         channel: Channel,
         name: &str,
         timeout: Option<Duration>,
     ) -> Result<(), Status> {
         let limits = Some(to_client(self.limits));
-        let set = introduced(host, SetMachineLimits { machine: name.to_owned(), limits }, timeout);
+        let mut set = introduced(host, SetMachineLimits { machine: name.to_owned(), limits }, timeout);
+        // The default limits of a revision's new machine must not replace those of a later revision.
+        if who.fence().is_some() {
+            who.forward(set.metadata_mut());
+        }
         MachinesClient::new(channel.clone()).set_limits(set).await?;
         if !self.settings.is_empty() {
             let set = self.settings.into_iter().map(|Setting { name, value }| v1::Setting {

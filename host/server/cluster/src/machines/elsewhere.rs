@@ -94,6 +94,14 @@ impl Machines {
         peers.into_iter().min_by_key(|peer| (host.is_missed(peer.address.id), host.verdict(peer.address.id)))
     }
 
+    /// The leader of a machine that has halted on this host, if that is another host.
+    pub fn around_halt(&self, name: &str) -> Option<Arc<PeerState>> {
+        let host = &self.shared.host;
+        let replica = self.replica(host.directory.current().machine(name)?.group)?;
+        let leader = replica.group.leader();
+        host.peer(leader).filter(|_| leader != host.id() && replica.group.status.halted().is_some())
+    }
+
     /// Like [`Self::elsewhere`], for a call that may be a write: it goes straight to the host that probably leads.
     pub fn toward_leader(&self, name: &str, comes_from_host: bool) -> Option<Arc<PeerState>> {
         let (host, any) = (&self.shared.host, self.elsewhere(name, comes_from_host)?);

@@ -10,12 +10,14 @@ use std::{
 
 use bytes::Bytes;
 use telegraft_directory::State;
-use telegraft_proto::internal::{Command, Fence, MachineRecord};
+use telegraft_proto::internal::{Command, Fence, MachineRecord, RevisionTurn};
 use telegraft_raft::Index;
+use telegraft_server_access::who::Who;
 use telegraft_server_base::refusal::{Cause, Refusal};
 use telegraft_server_member::host::state::HostState;
 
 use super::{Machine, Machines, sealing};
+use crate::requester::check_fence;
 
 /// How long a call waits for a change of its machine's record that is under way. Usually that takes a few commits.
 const CHANGE_PATIENCE: Duration = Duration::from_millis(500);
@@ -32,6 +34,7 @@ pub struct Named {
     pub epoch: u64,
     awaits_copies: bool,
     named_at: u64,
+    turn: Option<RevisionTurn>,
 }
 
 impl Deref for Named {
@@ -43,12 +46,19 @@ impl Deref for Named {
 }
 
 impl Named {
+    /// This machine for the changes of a caller. If that is a revision, the machine refuses them once it has a later one's.
+    pub(crate) async fn in_turn(&self, who: &Who) -> Result<Self, Refusal> {
+        let origin = self.host.origin_number(self.group.id);
+        let turn = check_fence(&self.host, who).await?.map(|index| RevisionTurn { origin, index });
+        Ok(Self { turn, ..self.clone() })
+    }
+
     /// Gets a client's command applied. Returns its log index and the machine's answer.
     pub async fn submit(&self, command: Command, deadline: Instant) -> Result<(Index, Bytes), Refusal> {
         if self.awaits_copies {
             Box::pin(self.until_copied(deadline)).await?;
         }
-        self.writes.submit(Command { epoch: self.epoch, ..command }, deadline).await
+        self.writes.submit(Command { epoch: self.epoch, turn: self.turn, ..command }, deadline).await
     }
 
     /// Checks that everything which was read of the machine so far was read while it had its name.
@@ -171,7 +181,13 @@ impl Machines {
         };
         let machine = self.of_record(record).await?;
         Ok((
-            Named { machine, epoch: record.epoch, awaits_copies: record.awaits_copies, named_at: record.named_at },
+            Named {
+                machine,
+                epoch: record.epoch,
+                awaits_copies: record.awaits_copies,
+                named_at: record.named_at,
+                turn: None,
+            },
             record.sealing,
         ))
     }

@@ -30,6 +30,12 @@ pub fn of_machine(machine: &Named) -> Result<SettingList, Refusal> {
 /// Changes a machine's own settings. Returns all that its module sees afterwards.
 pub async fn change(machine: &Named, by: &Requester<'_>, asked: ChangeSettings) -> Result<SettingList, Refusal> {
     let ChangeSettings { machine: name, set, unset } = asked;
+    let machine = &machine.in_turn(&by.who).await?;
+    // A revision's empty change only raises the fence, so the audit log does not get it.
+    if by.who.fence().is_some() && set.is_empty() && unset.is_empty() {
+        submit(machine, internal::ChangeSettings::default(), by.deadline()).await?;
+        return of_machine(machine);
+    }
     check_change(&set, &unset)?;
     machine.check_not_halted()?;
     by.check_rules_level().await?;

@@ -100,13 +100,16 @@ impl Operation {
         self.until_it_runs(&created, Some(patience), |replica| replica.group.leader() != 0).await;
         let has_template = created.takes_module || host.directory.current().template_limits(&created.name).is_some();
         let (setup, done) = match (copied, Beginning::of_cluster(host)) {
-            (Some(copied), _) => (format!("like {from}"), copied.apply(&self.machines, &created.name, timeout).await),
+            (Some(copied), _) => {
+                (format!("like {from}"), copied.apply(&self.machines, &self.who, &created.name, timeout).await)
+            }
             _ if has_template => {
                 ("by its template".to_owned(), until_followed(&self.machines, &created, timeout).await)
             }
-            (None, Some(defaults)) => {
-                ("with the default limits".to_owned(), defaults.apply(&self.machines, &created.name, timeout).await)
-            }
+            (None, Some(defaults)) => (
+                "with the default limits".to_owned(),
+                defaults.apply(&self.machines, &self.who, &created.name, timeout).await,
+            ),
             (None, None) => return Ok(created),
         };
         if let Err(refusal) = done {

@@ -59,6 +59,7 @@ pub fn page(by: &Requester<'_>, prefix: &str, token: &str, limit: usize) -> (Vec
 pub async fn set_limits(calls: &Named, by: &Requester<'_>, asked: SetMachineLimits) -> Result<MachineLimits, Refusal> {
     calls.check_not_halted()?;
     let (limits, deadline) = (checked(asked.limits)?, by.deadline());
+    let calls = &calls.in_turn(&by.who).await?;
     let submitted = calls.change(Body::SetLimits(beginning::setting(calls, limits, deadline).await?), deadline);
     let (index, reply) = by.audited("machine.limits", &asked.machine, &limits_detail(&limits), submitted).await?;
     let in_force = internal::Limits::decode(reply).map_err(|e| Refusal::undecodable("the machine's", e))?;

@@ -9,18 +9,23 @@ use std::{
 
 use futures::{FutureExt as _, StreamExt as _, stream::FuturesUnordered};
 use prost::Message as _;
-use telegraft_deploy::{Change, Observed, Plan, Step, plan};
+use telegraft_deploy::{Change, Observed, Plan, Step, machines_of, plan};
 use telegraft_deployer::{Api, Driver, drive};
 use telegraft_directory::State;
 use telegraft_ports::cut;
 use telegraft_proto::{
+    Selector,
     internal::{ReportRevision, RevisionFence, RevisionRun, Rule, directory_command::Body, rollout_record},
-    v1::{HiddenValue, Revision, RevisionProgress, Rollout},
+    v1::{HiddenValue, Revision, RevisionProgress, Rollout, revision_progress},
 };
 use telegraft_server_access::who::Who;
 use telegraft_server_base::refusal::Refusal;
 use telegraft_server_cluster::{machines::Machines, requester::Requester};
-use tokio::{sync::watch, task::block_in_place, time::sleep};
+use tokio::{
+    sync::{OnceCell, watch},
+    task::block_in_place,
+    time::sleep,
+};
 use tonic::Status;
 
 use crate::{
@@ -90,6 +95,8 @@ struct Run<'a> {
     by: Requester<'a>,
     api: Api,
     progress: watch::Sender<RevisionProgress>,
+    /// Set when no machine is [`unfenced`] any more.
+    fenced: OnceCell<()>,
 }
 
 impl<'a> Run<'a> {
@@ -114,6 +121,7 @@ impl<'a> Run<'a> {
             api: deployments.api(who.clone()).ok()?,
             by: Requester { who, timeout: None, host, directory },
             progress: watch::Sender::default(),
+            fenced: OnceCell::new(),
         })
     }
 
@@ -160,6 +168,13 @@ impl<'a> Run<'a> {
         self.by.change_directory(Body::ReportRevision(ReportRevision { project, number, progress })).await.is_ok()
     }
 
+    async fn fence(&self) -> Result<(), Status> {
+        for machine in unfenced(&self.revision, &self.history) {
+            self.api.fence(&machine).await?;
+        }
+        Ok(())
+    }
+
     async fn values(&self) -> Result<Vec<HiddenValue>, Refusal> {
         let mut keys = self.deployments.keys.current();
         if self.sealed.iter().any(|rule| unseal(&keys, rule).is_err()) {
@@ -175,6 +190,7 @@ impl Driver for Run<'_> {
     }
 
     async fn plan(&self) -> Result<(Observed, Plan), Status> {
+        self.fenced.get_or_try_init(|| self.fence()).await?;
         let values = self.values().await?;
         let hasher = Hasher::new(self.deployments.keys.current(), self.project, Some(&self.revision));
         let observed = hasher.observe(&self.api, self.by.host, &self.revision).await?;
@@ -200,5 +216,51 @@ impl Driver for Run<'_> {
 
     fn report(&self, progress: &RevisionProgress) {
         self.progress.send_if_modified(|known| std::mem::replace(known, progress.clone()) != *progress);
+    }
+}
+
+/// The named machines of a revision whose previous one has failed. A change of that may be under way, and no step would
+/// raise the fence if the machine still has the wanted values.
+fn unfenced(revision: &Revision, history: &[Revision]) -> Vec<String> {
+    let mut failed = BTreeSet::new();
+    for earlier in history.iter().rev().filter(|one| one.number < revision.number) {
+        let is_done = earlier.progress.as_ref().is_some_and(|end| end.state() == revision_progress::State::Done);
+        for name in machines_of(earlier) {
+            if is_done {
+                failed.remove(&name);
+            } else {
+                failed.insert(name);
+            }
+        }
+    }
+    machines_of(revision).into_iter().filter(|name| !Selector(name).is_prefix() && failed.contains(name)).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use telegraft_proto::v1::{
+        Manifest, WantedMachines,
+        revision_progress::State::{Done, Failed, Running},
+    };
+
+    use super::*;
+
+    #[test]
+    fn the_machines_of_a_failed_revision_are_fenced_until_one_with_them_is_done() {
+        let wanted = |name: &str| WantedMachines { machines: name.to_owned(), ..WantedMachines::default() };
+        let history =
+            [(3, Running, "a b c t-*"), (2, Done, "a"), (1, Failed, "a b t-*")].map(|(number, state, names)| {
+                Revision {
+                    number,
+                    manifest: Some(Manifest {
+                        machines: names.split(' ').map(wanted).collect(),
+                        ..Manifest::default()
+                    }),
+                    progress: Some(RevisionProgress { state: state.into(), ..RevisionProgress::default() }),
+                    ..Revision::default()
+                }
+            });
+        assert_eq!(unfenced(&history[1], &history), ["a"]);
+        assert_eq!(unfenced(&history[0], &history), ["b"]);
     }
 }
