@@ -41,6 +41,7 @@ impl<'a> Arbitrary<'a> for Data {
             body: Some(body(u)?),
             expires_index: 0,
             epoch: 0,
+            turn: None,
             origin: u.int_in_range(0..=2)?,
             skipped: u.ratio(1, 16)?,
         };

@@ -37,6 +37,7 @@ fn deploy(version: usize) -> String {
 fn is_refused(ran: &Ran) -> bool {
     let said = ran.errors.lines().filter_map(|line| serde_json::from_str::<Value>(line).ok());
     said.map(|line| line["error"].clone())
+        .filter(|error| error["revision"].is_null())
         .any(|error| error["obstacles"].is_array() || (error["code"] == "ABORTED" && error["applied"] != "unknown"))
 }
 
