@@ -25,7 +25,7 @@ import { RolloutsPage } from "./pages/rollouts";
 import { Failure, Field, Heading, submitted } from "./parts";
 import { Link, pathOf, route, setDefaultMachine } from "./route";
 import { hasToken, host, identity, keepConnected, probeFailure, signIn, signOut } from "./session";
-import { Store, useAction, useLoad } from "./store";
+import { Store, useAction, useTask } from "./store";
 
 /** The pages by their part of the URL: title, component, and the path of an icon. */
 const PAGES: Record<string, [string, FunctionComponent<{ machine: string }>, string]> = {
@@ -165,18 +165,24 @@ const NotFound = () => <Heading title="No such page" about="Choose a page from t
 function Console() {
   const [{ page, machine }, who] = [route.use(), identity.use()];
   const [title, Page] = Object.hasOwn(PAGES, page) ? PAGES[page] : ["No such page", NotFound];
+  // These pages do not wait for the default machine, which takes seconds in a cluster that has trouble.
+  const isOfCluster = OF_CLUSTER.includes(page);
   useEffect(() => {
-    document.title = [title, ...(OF_CLUSTER.includes(page) ? [] : [machine]), "Telegraft"].join(" · ");
+    document.title = [title, !isOfCluster && machine, "Telegraft"].filter(Boolean).join(" · ");
   }, [page, machine]);
   // Once for each user, so that the machine never changes under an open page.
   const user =
     who && !(who instanceof CallError) && (who.open || who.principal || who.grants.length)
       ? `user ${who.principal}`
       : "";
-  const { value: hasDefault } = useLoad(async () => {
-    if (user) setDefaultMachine(await defaultMachine());
-    return true;
-  }, [user]);
+  useTask(
+    async (signal) => {
+      setDefaultMachine("");
+      const found = user && (await defaultMachine());
+      if (!signal.aborted) setDefaultMachine(found);
+    },
+    [user],
+  );
   if (!who) return <Connecting />;
   if (who instanceof CallError) return <SignIn refused={who} />;
   if (!user) return <SignIn />;
@@ -185,7 +191,9 @@ function Console() {
       <Bar who={who} />
       {page !== "chat" && <Navigation page={page} machine={machine} />}
       <main id="content" tabIndex={-1}>
-        {hasDefault && <Page key={`${machine} ${who.principal}`} machine={machine} />}
+        {(isOfCluster || machine) && (
+          <Page key={`${isOfCluster ? "" : machine} ${who.principal}`} machine={machine || "main"} />
+        )}
       </main>
       <Dialogs />
     </div>

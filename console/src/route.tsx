@@ -4,8 +4,8 @@ import type { ComponentChildren } from "preact";
 
 import { Store } from "./store";
 
-/** The machine of a URL that names none. */
-let usual = "main";
+/** The machine of a URL that names none; empty until that is known. */
+let usual = "";
 
 const current = () => ({
   page: location.pathname.split("/")[2] || "cluster",
@@ -23,7 +23,7 @@ export function setDefaultMachine(machine: string) {
 
 export function pathOf(page: string, machine = route.value.machine, entry = 0n) {
   const query = [
-    (machine !== "main" || usual !== "main") && `machine=${encodeURIComponent(machine)}`,
+    machine && (machine !== "main" || usual !== "main") && `machine=${encodeURIComponent(machine)}`,
     entry && `entry=${entry}`,
   ].filter(Boolean);
   return `/ui/${page}${query.length ? `?${query.join("&")}` : ""}`;

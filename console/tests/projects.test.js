@@ -38,6 +38,17 @@ test("the default machine is the project's, and main can still be chosen", async
   await seen(page.getByRole("navigation"), "Machine main");
 });
 
+test("pages of the cluster and of a named machine do not wait for the default", async () => {
+  await page.addInitScript(`new MutationObserver(() => {
+    window.wasBlank ||= document.querySelector("#content:empty") !== null;
+  }).observe(document, { childList: true, subtree: true })`);
+  for (const path of ["cluster", "machine?machine=front"]) {
+    await page.goto(`http://${stage.hosts[0].client}/ui/${path}`);
+    await seen(page.getByRole("navigation"), "Machine front");
+    assert.equal(await page.evaluate("window.wasBlank"), false, path);
+  }
+});
+
 test("revisions are listed with their differences, and drift is found on request", async () => {
   await visit(page, "Projects");
   await seen(card(page, "Revision 1"), "done");
@@ -50,6 +61,7 @@ test("revisions are listed with their differences, and drift is found on request
   await run("setting", "set", "greeting=other", "--machine", "front");
   await button(page, "Check for drift").click();
   await row(card(page, "Drift"), "greeting").waitFor();
+  await seen(card(page, "Drift"), "telegraft deploy --revision 2");
 });
 
 test("the errors of all of its machines are shown once, as text", async () => {
@@ -68,15 +80,16 @@ test("the errors of all of its machines are shown once, as text", async () => {
   await inspect(page, "projects");
 });
 
-test("another project is chosen, and shows its routes", async () => {
+test("another project is chosen, and shows its routes and errors, however many machines it names", async () => {
   const routes = [{ httpMethod: "POST", path: "/hook", machine: "other", method: "a.v1.A/Take", public: true }];
   await stage.call("telegraft.v1.Projects/Set", {
     name: "hooks",
-    machines: ["other"],
+    machines: ["other", ...Array.from({ length: 256 }, (_, place) => `spare/${place}`)],
     current: { domains: ["hooks.test"], routes },
   });
   await button(page, "hooks").click();
   await seen(row(card(page, "Routes"), "POST /hook"), "public");
   await seen(row(card(page, "Recent errors"), "other"), MARKUP);
+  assert.equal(await row(card(page, "Recent errors"), MARKUP).count(), 1);
   await inspect(page, "routes");
 });

@@ -17,6 +17,8 @@ import { useLoad } from "../store";
 const SHOWN_MAX = 50;
 /** Pages of one host in one round: twice as many as it keeps. */
 const PAGES_MAX = 40;
+/** The names and prefixes that a host takes in one request. */
+const SELECTORS_MAX = 256;
 
 interface Found {
   items: JournalItem[];
@@ -35,7 +37,7 @@ function keyOf(one: JournalItem) {
   return [group, item.value?.index, item.case === "line" && item.value.position, isOfEntry(one) || timeOf(one)].join();
 }
 
-/** A host of an earlier release returns everything. */
+/** A host of an earlier release returns everything, and `*` also selects the machines of others. */
 const isWanted = ({ machine, item }: JournalItem, machines: string[]) =>
   machines.some((one) => (one.endsWith("*") ? machine.startsWith(one.slice(0, -1)) : machine === one)) &&
   (item.case === "failure" || item.value?.level === "error" || item.value?.source === Source.CALL);
@@ -47,7 +49,7 @@ async function load(machines: string[], before?: Found): Promise<Found> {
     for (let pages = 0; pages < PAGES_MAX; pages++) {
       const page = await askAt(address, Monitor.method.journal, {
         cursor: cursors.get(hostId),
-        machines,
+        machines: machines.length > SELECTORS_MAX ? ["*"] : machines,
         onlyErrors: true,
       });
       cursors.set(hostId, page.cursor);

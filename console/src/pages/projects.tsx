@@ -10,7 +10,7 @@ import {
   type Project,
   type Revision,
 } from "../../generated/telegraft/v1/projects_pb";
-import { count, sentence, short, time } from "../format";
+import { count, short, time } from "../format";
 import { Badge, Card, Choice, Empty, Facts, Failure, Heading, Table, type Tone } from "../parts";
 import { Link } from "../route";
 import { ask, askPatiently } from "../session";
@@ -32,8 +32,8 @@ function kindOf({ kind, origin }: Revision) {
   const texts: Partial<Record<Kind, string>> = {
     [Kind.ROLLBACK]: `rollback to ${origin}`,
     [Kind.RETURN]: `return to ${origin}`,
-    [Kind.RECORDED]: "recorded",
-    [Kind.RESTORED]: "restored",
+    [Kind.RECORDED]: "deployment by an older version",
+    [Kind.RESTORED]: "restore from a backup",
   };
   return texts[kind] ?? "deployment";
 }
@@ -70,7 +70,7 @@ function Details({ revision }: { revision: Revision }) {
           ]}
         />
       )}
-      {open?.why && <p class={`notice ${open.state === State.FAILED ? "bad" : "warn"}`}>{sentence(open.why)}</p>}
+      {open?.why && <p class={`notice ${open.state === State.FAILED ? "bad" : "warn"}`}>{open.why}</p>}
       <Table
         label="Modules of the revision"
         rows={manifest?.machines ?? []}
@@ -118,7 +118,7 @@ function Drift({ project }: { project: string }) {
           : "A check compares the newest revision with the cluster, and wakes the project's machines."}
       </p>
       {found?.plan.obstacles.map((text) => (
-        <p class="notice bad">{sentence(text)}</p>
+        <p class="notice bad">{text}</p>
       ))}
       {found && (
         <Table
@@ -130,6 +130,12 @@ function Drift({ project }: { project: string }) {
             ["What would restore the revision", ({ text, details }) => linesOf([text, ...details]), "wide"],
           ]}
         />
+      )}
+      {!!found?.plan.steps.length && (
+        <p>
+          To make these changes, run <code>telegraft deploy --revision {String(found.plan.revision?.number)}</code> in
+          the project's folder.
+        </p>
       )}
       {found?.plan.notes.map((text) => (
         <p class="muted">{text}</p>
@@ -183,7 +189,8 @@ function Revisions({ project }: { project: string }) {
         />
       </Card>
       {shown && <Details revision={shown} />}
-      {newest && <Drift key={`${newest.number} ${newest.progress?.state}`} project={project} />}
+      {/* The remaining steps of a running revision are no drift. */}
+      {newest && newest.progress?.state !== State.RUNNING && <Drift key={String(newest.number)} project={project} />}
     </>
   );
 }
