@@ -72,10 +72,8 @@ impl<'h> Past<'h> {
         entry(self.deployed?, machines)
     }
 
-    /// Whether the file has had a value for some machines ever since it was last deployed.
-    pub fn always(&self, machines: &str, has: impl Fn(&WantedMachines) -> bool) -> bool {
-        !self.has_gap
-            && self.entry(machines).is_some_and(&has)
-            && self.failed.iter().all(|one| entry(one, machines).is_some_and(&has))
+    /// Whether the file has had a value ever since it was last deployed.
+    pub fn always(&self, has: impl Fn(&Revision) -> bool) -> bool {
+        !self.has_gap && self.deployed.is_some_and(&has) && self.failed.iter().copied().all(&has)
     }
 }

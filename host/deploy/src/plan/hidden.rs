@@ -8,7 +8,7 @@ use telegraft_proto::{
 };
 
 use super::{
-    planner::{Planner, Purpose},
+    planner::{Differing, Planner, Purpose},
     rules::same_items,
 };
 use crate::{
@@ -64,7 +64,7 @@ impl Planner<'_> {
             match self.observed.secret(machines, &wanted.name) {
                 Some(found) => self.present_secret(machines, wanted, found),
                 None if self.will_inherit(machines, wanted) => {}
-                None => self.set_secret(machines, wanted, "is missing"),
+                None => self.missing_secret(machines, wanted),
             }
         }
         for WantedSecret { name, .. } in self.past.entry(machines).iter().flat_map(|was| &was.secrets) {
@@ -89,6 +89,33 @@ impl Planner<'_> {
             && nearest.is_some_and(|new| destinations.is_empty() || same_items(&new.destinations, destinations))
     }
 
+    fn missing_secret(&mut self, machines: &str, wanted: &WantedSecret) {
+        let WantedSecret { name, destinations, variable, .. } = wanted;
+        let is_same = |was: &WantedMachines| {
+            secret_in(Some(was), name)
+                .is_some_and(|was| was.variable == *variable && same_items(&was.destinations, destinations))
+        };
+        if !self.spares_removal(machines, &format!("secret {name}"), is_same) {
+            self.set_secret(machines, wanted, "is missing");
+        }
+    }
+
+    fn secret_destinations(
+        &mut self,
+        machines: &str,
+        WantedSecret { name, destinations, .. }: &WantedSecret,
+        has: &[String],
+    ) {
+        let (what, has) = (&format!("list of destinations of the secret {name}"), &format!("[{}]", has.join(", ")));
+        let is_same = |was: &WantedMachines| {
+            secret_in(Some(was), name).is_some_and(|was| same_items(&was.destinations, destinations))
+        };
+        if !self.spares(&Differing { machines, what, has, is_initial: false }, is_same) {
+            let text = format!("set the destinations of the secret {name}: {}", destinations.join(", "));
+            self.step(machines, text, Change::SecretDestinations(name.clone(), destinations.clone()));
+        }
+    }
+
     fn present_secret(&mut self, machines: &str, wanted: &WantedSecret, found: &Secret) {
         let WantedSecret { name, destinations, variable, value_hash } = wanted;
         let (is_own, was) = (found.machines == machines, secret_in(self.past.entry(machines), name));
@@ -106,8 +133,7 @@ impl Planner<'_> {
         let what = format!("the secret {name} of {machines}");
         let failed = self.past.failed.iter().filter_map(|failed| secret_in(entry(failed, machines), name));
         if !fits {
-            let text = format!("set the destinations of the secret {name}: {}", destinations.join(", "));
-            self.step(machines, text, Change::SecretDestinations(name.clone(), destinations.clone()));
+            self.secret_destinations(machines, wanted, has);
         } else if self.purpose == Purpose::Submission
             && is_own
             && destinations.is_empty()
@@ -161,13 +187,34 @@ impl Planner<'_> {
         for wanted in &entry.webhooks {
             match listed.iter().find(|one| one.name == wanted.name) {
                 Some(found) => self.present_webhook(machines, wanted, found),
-                None => self.create_webhook(machines, wanted),
+                None => self.missing_webhook(machines, wanted),
             }
         }
         // It may have moved to other machines.
         given_up.retain(|name| self.entries.iter().flat_map(|entry| &entry.webhooks).all(|one| one.name != *name));
         self.removals
             .extend(listed.iter().filter(|one| one.machine == *machines && given_up.contains(&one.name)).map(removal));
+    }
+
+    fn missing_webhook(&mut self, machines: &str, wanted: &WantedWebhook) {
+        // Only the hash shows an edit of the URL's password or query.
+        let is_same = |was: &WantedWebhook| {
+            was.name == wanted.name
+                && !was.url_hash.is_empty()
+                && was.url_hash == wanted.url_hash
+                && was.secret_variable == wanted.secret_variable
+                && same_items(&was.topics, &wanted.topics)
+                && same_items(&was.prefixes, &wanted.prefixes)
+        };
+        let what = &format!("webhook {}", wanted.name);
+        // A restore removes the webhooks of the machines that it replaces.
+        let may_be_lost = !Selector(machines).is_prefix() && self.follows_restore_of(machines, what);
+        if may_be_lost
+            || !(self.is_set_up(machines)
+                && self.spares_removal(machines, what, |was| was.webhooks.iter().any(is_same)))
+        {
+            self.create_webhook(machines, wanted);
+        }
     }
 
     fn present_webhook(&mut self, machines: &str, wanted: &WantedWebhook, found: &Webhook) {

@@ -82,14 +82,20 @@ impl<'a> Planner<'a> {
             if wanted.is_none() && !given_up.iter().any(|name| name == limit.name) {
                 continue;
             }
+            let is_same = |was: &WantedMachines| value(limit, was.limits.as_ref()) == wanted;
             // The change of a template's limit replaces a machine's own.
             let (initial, is_replaced) = self.inherited(machines, limit);
             match (wanted, value(limit, has).filter(|_| is_prefix || !is_replaced)) {
-                (Some(wanted), None) => (limit.set)(&mut set, wanted),
+                (Some(wanted), None) => {
+                    let what = &format!("limit {}", limit.name);
+                    if !(is_prefix && self.is_set_up(machines) && self.spares_removal(machines, what, is_same)) {
+                        (limit.set)(&mut set, wanted);
+                    }
+                }
                 (Some(wanted), Some(has)) if has != wanted => {
                     let (what, is_initial) = (&format!("limit {}", limit.name), !is_prefix && has == initial);
                     let differing = Differing { machines, what, has: &limit.text(has), is_initial };
-                    if !self.spares(&differing, |was| value(limit, was.limits.as_ref()) == Some(wanted)) {
+                    if !self.spares(&differing, is_same) {
                         (limit.set)(&mut set, wanted);
                     }
                 }

@@ -9,7 +9,7 @@ use telegraft_proto::{
 };
 
 use crate::{
-    history::{Past, entries},
+    history::{Past, entries, entry},
     observed::{Observed, narrowness},
     steps::{Change, Step},
     trials::Trial,
@@ -177,6 +177,29 @@ impl<'a> Planner<'a> {
 
     /// Whether the cluster's value stays. `is_same` says whether an earlier version of the file has the value of this one.
     pub fn spares(&mut self, differing: &Differing<'_>, is_same: impl Fn(&WantedMachines) -> bool) -> bool {
+        self.spares_in_file(differing, |was| entry(was, differing.machines).is_some_and(&is_same))
+    }
+
+    /// Whether something that the cluster lacks stays removed.
+    pub fn spares_removal(&mut self, machines: &str, what: &str, is_same: impl Fn(&WantedMachines) -> bool) -> bool {
+        self.spares(&Differing { machines, what, has: "removed", is_initial: false }, is_same)
+    }
+
+    /// Whether a template exists, or a machine has a module. Otherwise it may have lost its settings and webhooks by being dropped.
+    pub fn is_set_up(&self, machines: &str) -> bool {
+        self.observed.template(machines).is_some()
+            || self.observed.machines.get(machines).is_some_and(|machine| machine.module.is_some())
+    }
+
+    /// Whether the last deployed revision comes from a backup, and does not spare a value.
+    pub fn follows_restore_of(&self, machines: &str, what: &str) -> bool {
+        self.past
+            .deployed
+            .is_some_and(|was| was.kind() == Kind::Restored && !was.spared.contains(&format!("{machines} {what}")))
+    }
+
+    /// Like [`Self::spares`], for a value in any part of the file.
+    pub fn spares_in_file(&mut self, differing: &Differing<'_>, is_same: impl Fn(&Revision) -> bool) -> bool {
         let Differing { machines, what, has, is_initial } = *differing;
         let key = format!("{machines} {what}");
         if self.purpose == Purpose::Progress {
@@ -184,7 +207,7 @@ impl<'a> Planner<'a> {
         }
         // A failed revision may have created the machine or the template, and got no further.
         let is_unfinished = is_initial && self.past.failed.iter().any(|failed| !failed.spared.contains(&key));
-        if !self.judges_edits() || is_unfinished || !self.past.always(machines, is_same) {
+        if !self.judges_edits() || is_unfinished || !self.past.always(is_same) {
             return false;
         }
         self.plan.notes.push(format!(

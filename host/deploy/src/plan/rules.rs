@@ -32,8 +32,18 @@ impl<'a> Planner<'a> {
         let mut own = self.own("role", "*", []);
         own.retain(|name| self.access(Kind::Role, name).is_some());
         for WantedRole { name, permissions } in wanted {
-            match self.access(Kind::Role, name) {
-                Some(found) if same_items(&found.permissions, permissions) => {}
+            let found = self.access(Kind::Role, name);
+            let has =
+                &found.map_or_else(|| "removed".to_owned(), |found| format!("[{}]", found.permissions.join(", ")));
+            let what = &format!("role {name}");
+            let differing = Differing { machines: project, what, has, is_initial: false };
+            let is_same = |was: &WantedRole| was.name == *name && same_items(&was.permissions, permissions);
+            if found.is_some_and(|found| same_items(&found.permissions, permissions))
+                || self.spares_in_file(&differing, |was| roles(was).iter().any(is_same))
+            {
+                continue;
+            }
+            match found {
                 Some(_) if !own.contains(name) => self.plan.obstacles.push(format!(
                     "the role {name} exists with other permissions, and is not the project's: choose another name"
                 )),
@@ -64,7 +74,12 @@ impl<'a> Planner<'a> {
         let listed: Vec<_> = self.observed.destinations.iter().filter(|one| one.machines == *machines).collect();
         let given_up = self.own("destination", machines, entry.destinations.iter().map(|one| &*one.pattern));
         for new in &entry.destinations {
-            if !listed.iter().any(|old| old.pattern == new.pattern && same_items(&old.networks, &new.networks)) {
+            let is_same = |old: &Destination| old.pattern == new.pattern && same_items(&old.networks, &new.networks);
+            let found = listed.iter().copied().find(|old| old.pattern == new.pattern);
+            let what = &format!("destination {}", new.pattern);
+            let has = if found.is_some() { "with other networks" } else { "removed" };
+            let differing = Differing { machines, what, has, is_initial: false };
+            if !found.is_some_and(is_same) && !self.spares(&differing, |was| was.destinations.iter().any(is_same)) {
                 let change = Change::Allow(Destination { machines: machines.clone(), ..new.clone() });
                 self.step(machines, format!("allow the destination {}", new.pattern), change);
             }
@@ -87,15 +102,14 @@ impl<'a> Planner<'a> {
             if let Some(called) = called.filter(|called| role == "write" && !is_own(called)) {
                 self.plan.notes.push(format!("{machines} may call {called}, which is not in the project"));
             }
-            let is_known = BUILT_IN_ROLES.iter().any(|(name, _)| *name == role)
-                || roles(self.revision).iter().any(|own| own.name == role)
-                || self.access(Kind::Role, role).is_some();
-            if !is_known {
-                self.plan.obstacles.push(format!("{machines}: there is no role {role}: add it to `roles`"));
+            if has.contains(grant)
+                || added.contains(grant)
+                || self.spares_removal(machines, &format!("grant {grant}"), |was| was.grants.contains(grant))
+            {
+                continue;
             }
-            if !has.contains(grant) && !added.contains(grant) {
-                added.push(grant.clone());
-            }
+            self.need_role(machines, role);
+            added.push(grant.clone());
         }
         let most = has.len() + added.len();
         if most > GRANTS_MAX + removed.len() {
@@ -109,6 +123,21 @@ impl<'a> Planner<'a> {
         }
         if !added.is_empty() {
             self.step(machines, format!("grant {}", added.join(", ")), Change::Grants(added, Vec::new()));
+        }
+    }
+
+    /// Refuses a grant of a role that will not exist.
+    fn need_role(&mut self, machines: &str, role: &str) {
+        let is_known = BUILT_IN_ROLES.iter().any(|(name, _)| *name == role)
+            || self.plan.steps.iter().any(|step| matches!(&step.change, Change::Role(new) if new.name == role))
+            || self.access(Kind::Role, role).is_some();
+        if !is_known {
+            let advice = if roles(self.revision).iter().any(|own| own.name == role) {
+                "an operator has removed it, see `telegraft role set`"
+            } else {
+                "add it to `roles`"
+            };
+            self.plan.obstacles.push(format!("{machines}: there is no role {role}: {advice}"));
         }
     }
 
@@ -126,12 +155,14 @@ impl<'a> Planner<'a> {
             (Vec::new(), self.own("setting", machines, entry.settings.iter().map(|one| &*one.name)));
         unset.retain(|name| has(name).is_some());
         for new in &entry.settings {
-            let stays = has(&new.name).is_some_and(|old| {
-                let (what, has) = (&format!("setting {}", new.name), &format!("{:.80}", printable(&old.value)));
-                old.value == new.value
-                    || self
-                        .spares(&Differing { machines, what, has, is_initial: false }, |was| was.settings.contains(new))
-            });
+            let what = &format!("setting {}", new.name);
+            let is_same = |was: &WantedMachines| was.settings.contains(new);
+            let stays = if let Some(old) = has(&new.name) {
+                let has = &format!("{:.80}", printable(&old.value));
+                old.value == new.value || self.spares(&Differing { machines, what, has, is_initial: false }, is_same)
+            } else {
+                self.is_set_up(machines) && self.spares_removal(machines, what, is_same)
+            };
             if !stays {
                 set.push(new.clone());
             }

@@ -108,6 +108,7 @@ impl History {
             "quota" => self.pick(&["0", "7"]).to_owned(),
             "limit" => self.pick(&["1000000", "4000"]).to_owned(),
             _ if self.rng.random_bool(0.3) => return self.operate(key, None),
+            "secret" if self.rng.random_bool(0.5) => format!("{}|https://own", hidden(&has).0),
             "secret" | "webhook" => format!("rotated|{}", hidden(&has).1),
             "setting" => self.pick(&["red", "green"]).to_owned(),
             "role" => "sql".to_owned(),
@@ -272,7 +273,9 @@ impl History {
         for (key, wanted) in new.wanted.iter().filter(|_| runs || serves) {
             let has = self.cluster.state.facts.get(key);
             let is_ready = match parts(key) {
-                (_, "setting" | "secret" | "destination" | "grant" | "webhook", _) => has.is_some(),
+                (_, "setting" | "secret" | "destination" | "grant" | "webhook", _) => {
+                    has.is_some() || self.stored[0].spared.contains(key)
+                }
                 (of, "module", _)
                     if serves || new.wanted.contains_key(&format!("{} grant write@{of}", step.target)) =>
                 {

@@ -23,6 +23,7 @@ fn each_edit_is_carried_out_or_refused_and_each_rollback_is_true() {
     let mut missing = vec![("stopped", "rollout")];
     missing.extend(keys.iter().flat_map(|key| ["add", "change", "remove"].map(|edit| (edit, key.as_str()))));
     missing.extend(["setting", "limit", "quota", "replicas"].map(|kind| ("spared", kind)));
+    missing.extend(["grant", "destination", "role", "secret"].map(|kind| ("spared", kind)));
     for kind in ["Deployment", "Rollback", "Return"] {
         missing.extend(["done", "failed", "refused"].map(|end| (kind, end)));
     }

@@ -106,6 +106,30 @@ impl Attempt<'_> {
         all.split_off(all.iter().rposition(|one| one.is_done).unwrap_or(0))
     }
 
+    /// Whether it deploys a file, and all of [`Self::files`] have had the same for a key.
+    fn is_unchanged(&self, key: &str, is_same: impl Fn(&str) -> bool) -> bool {
+        let files = self.files();
+        self.new.kind == Kind::Deployment
+            && files.first().is_some_and(|one| one.is_done)
+            && files.iter().all(|one| one.wanted.get(key).is_some_and(|was| is_same(was.as_str())))
+    }
+
+    /// Whether an operator's removal stays, or a change of a role, a destination or a secret's destinations.
+    fn spares_rule(&self, key: &str, wanted: &str) -> bool {
+        let (machines, kind, _) = parts(key);
+        let is_unchanged = self.is_unchanged(key, |was| was == wanted);
+        match (kind, self.before.get(key)) {
+            ("secret", Some(has)) => {
+                let form = hidden(wanted).1;
+                !form.is_empty() && hidden(has).1 != form && self.is_unchanged(key, |was| hidden(was).1 == form)
+            }
+            ("role" | "grant" | "destination" | "secret", has) => is_unchanged && has != Some(wanted),
+            // A machine that was dropped gets them again.
+            ("setting" | "webhook", None) => is_unchanged && self.before.get(&format!("{machines} module")).is_some(),
+            _ => false,
+        }
+    }
+
     /// The keys for which it must be refused, each with the value by which an operator makes way.
     pub fn obstacles(&self) -> Vec<(String, Option<String>)> {
         let (files, has_values, mut found) = (self.files(), self.new.kind == Kind::Deployment, Vec::new());
@@ -128,6 +152,7 @@ impl Attempt<'_> {
             let is_edited = has_values && !value.is_empty() && deployed.is_some_and(|was| hidden(was).0 != value);
             let had_form = files.iter().filter_map(|one| one.wanted.get(key)).any(|was| !hidden(was).1.is_empty());
             let remedy = match (kind, self.before.get(key).map(hidden)) {
+                (_, None) if self.spares_rule(key, wanted) => continue,
                 ("secret", None) if value.is_empty() || !has_values => Some(format!("manual|{form}")),
                 ("secret", Some((_, has))) if form.is_empty() && !has.is_empty() && had_form => None,
                 ("webhook", None) if !has_values && (!value.is_empty() || form.contains(['?', '@'])) => {
@@ -161,10 +186,12 @@ impl Attempt<'_> {
                 undo(&mut state, key);
                 continue;
             };
-            let may_spare = self.new.kind == Kind::Deployment
-                && matches!(kind, "setting" | "limit" | "quota" | "replicas")
-                && files.first().is_some_and(|one| one.is_done)
-                && files.iter().all(|one| one.wanted.get(key) == Some(wanted));
+            if self.spares_rule(key, wanted) {
+                spared.push(key.clone());
+                continue;
+            }
+            let may_spare = matches!(kind, "setting" | "limit" | "quota" | "replicas")
+                && self.is_unchanged(key, |was| was == wanted.as_str());
             let mut names =
                 if matches!(kind, "module" | "replicas") { state.covered(machines) } else { vec![machines.to_owned()] };
             names.retain(|name| kind != "entry" && (kind == "module" || name == machines || !self.new.has(name)));

@@ -1,7 +1,9 @@
 //! Histories that chance seldom plays, or that the model cannot tell apart.
 
 use telegraft_deploy::{Derived, Observed, Plan, derive, draft, drift, plan};
-use telegraft_proto::v1::{DeployProject, Revision, RevisionProgress, Rollout, revision_progress::State, rollout};
+use telegraft_proto::v1::{
+    DeployProject, Revision, RevisionProgress, Rollout, revision::Kind, revision_progress::State, rollout,
+};
 
 use crate::{author::File, cluster::Cluster, facts::PREFIX};
 
@@ -68,6 +70,36 @@ fn a_template_gets_its_replicas_before_it_has_a_quota() {
     let mut teams = Teams::deployed();
     teams.deploy("machines.team/*.replicas", "5");
     assert_eq!(teams.cluster.state.get("team/* replicas"), Some("5"));
+}
+
+#[test]
+fn what_an_operator_has_removed_returns_only_with_an_edit_or_a_numbered_revision() {
+    for (path, value, edited, key) in [
+        ("machines.team/*.webhooks.feed.url", "'https://a/in'", "'https://a/in?new'", "team/* webhook feed"),
+        ("machines.team/*.limits.rows", "2000", "3000", "team/* limit rows"),
+        ("machines.team/*.settings.color", "'red'", "'blue'", "team/* setting color"),
+        ("roles.clerk", "['read']", "['write']", "- role clerk"),
+    ] {
+        let mut teams = Teams::deployed();
+        teams.deploy(path, value);
+        teams.cluster.state.put(key, None, true);
+        teams.deploy(MODULE, "'b1'");
+        assert_eq!(teams.cluster.state.get(key), None, "{key}");
+        let back = teams.submit(DeployProject { revision: 3, ..DeployProject::default() });
+        assert_eq!(back.plan.steps.len(), 1, "{:?}", back.plan);
+        teams.deploy(path, edited);
+        assert!(teams.cluster.state.get(key).is_some(), "{key}");
+    }
+}
+
+#[test]
+fn a_webhook_that_a_restore_has_removed_with_its_machine_returns() {
+    let (mut teams, url) = (Teams::deployed(), "machines.team/vip.webhooks.feed.url");
+    teams.deploy(url, "'https://a/in'");
+    teams.cluster.state.put("team/vip webhook feed", None, true);
+    assert_eq!(actions(&teams.edit(url, "'https://a/in'").plan), [""; 0]);
+    teams.stored[0].set_kind(Kind::Restored);
+    assert_eq!(actions(&teams.edit(url, "'https://a/in'").plan), ["webhook"]);
 }
 
 #[test]
