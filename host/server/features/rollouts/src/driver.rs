@@ -80,10 +80,11 @@ async fn compile(turn: &Turn) -> bool {
     false
 }
 
-/// Returns why a host cannot compile the module. One that does not answer compiles it when it applies the first activation.
+/// Returns why a host cannot compile the module. One that does not answer, or whose disk has stalled, compiles it when it
+/// applies the first activation.
 async fn compile_on(turn: &Turn, id: NodeId) -> Option<String> {
     let begun = Instant::now();
-    while !turn.host().is_down(id) && begun.elapsed() < turn.host().settings.requests.timeout_max {
+    while !turn.host().is_missed(id) && begun.elapsed() < turn.host().settings.requests.timeout_max {
         if let Ok(reply) = turn.worker.ask(id, turn.id, Task::Compile(true)).await {
             return (!reply.refused.is_empty())
                 .then(|| format!("host {id} cannot compile the module: {}", reply.refused));

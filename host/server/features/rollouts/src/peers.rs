@@ -30,13 +30,15 @@ impl Worker {
     ) -> Result<RolloutTaskReply, Refusal> {
         let host = &self.machines.shared().host;
         let time = if matches!(task, Task::Survey(_)) { SURVEY_TIME_MAX } else { TASK_TIME_MAX };
+        // Other tasks may stall a disk themselves, and would do so again with each attempt.
+        let ends_at_stall = matches!(task, Task::Compile(_));
         let task = RolloutTask { directory_index: host.directory.current().index, number, turn, task: Some(task) };
         if id == host.id() {
             return Box::pin(self.carry_out(task)).await;
         }
         let silent = || Refusal::new(Cause::LeaderChanged, format!("host {id} does not answer"));
         let until_down = async {
-            while !host.is_down(id) {
+            while !(host.is_down(id) || (ends_at_stall && host.is_stalled(id))) {
                 tokio::time::sleep(INTERVAL).await;
             }
         };
@@ -59,7 +61,7 @@ impl Worker {
     /// The host to ask about a machine. After failures, its voters take turns: one replica may have halted.
     pub(super) fn host_for(&self, machine: &MachineRecord, failures: usize) -> NodeId {
         let host = &self.machines.shared().host;
-        let up: Vec<_> = machine.voters.iter().filter(|id| failures > 0 && !host.is_down(**id)).collect();
+        let up: Vec<_> = machine.voters.iter().filter(|id| failures > 0 && !host.is_missed(**id)).collect();
         match failures.checked_rem(up.len()) {
             Some(position) => *up[position],
             None => self.machines.elsewhere(&machine.name, false).map_or(host.id(), |peer| peer.address.id),
