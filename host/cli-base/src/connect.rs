@@ -18,7 +18,7 @@ use tonic::{
     Code, Request, Status,
     transport::{Channel, Endpoint},
 };
-use tonic_health::pb::{HealthCheckRequest, health_client::HealthClient};
+use tonic_health::pb::{HealthCheckRequest, health_check_response::ServingStatus, health_client::HealthClient};
 
 use crate::{
     failure::{Failure, Kind, PORT_MAY_BE_FULL, wrong_port},
@@ -85,6 +85,29 @@ impl Target {
     pub async fn connect(&self) -> Result<Connection, Failure> {
         let connection = Connection::to_any(&self.hosts, self.timeout).await?;
         Ok(Connection { machine: self.machine.clone(), ..connection })
+    }
+
+    /// Connects to another of the hosts that is ready, if the one at `address` is not, as with a stalled disk.
+    pub async fn instead_of(&self, address: &str) -> Option<Connection> {
+        if self.hosts.iter().all(|one| one == address) || self.if_ready(address).await.is_some() {
+            return None;
+        }
+        for other in &self.hosts {
+            if other != address
+                && let Some(connection) = self.if_ready(other).await
+            {
+                return Some(connection);
+            }
+        }
+        None
+    }
+
+    /// Asks over a new connection, because an upload may fill another.
+    async fn if_ready(&self, address: &str) -> Option<Connection> {
+        let connection = Connection::to(address, self.timeout).await.ok()?;
+        let mut health = HealthClient::new(connection.channel.clone());
+        let answer = tokio::time::timeout(TIMEOUT, health.check(HealthCheckRequest::default())).await.ok()?.ok()?;
+        (answer.get_ref().status() == ServingStatus::Serving).then(|| connection.to_machine(&self.machine))
     }
 }
 

@@ -4,7 +4,7 @@ use std::{fs, time::Duration};
 
 use telegraft_disk::Call;
 use telegraft_proto::kv::PutRequest;
-use telegraft_tests::{client::Session, http};
+use telegraft_tests::{client::Session, command::telegraft, http};
 
 use super::*;
 
@@ -58,6 +58,37 @@ async fn a_leader_whose_log_stalls_gives_way_says_so_and_still_serves_its_client
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_leader_whose_database_stalls_gives_way() -> Result<()> {
     a_stalled_leader_gives_way(Call::Write, "machine.db", "database").await
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_deployment_to_a_prefix_does_not_wait_for_a_stalled_host() -> Result<()> {
+    // A rollout waits this long for a host that is merely behind.
+    let tables = Plan::default().tables + "[requests]\ntimeout_max = \"10m\"\n";
+    let cluster = start(Plan { tables, ..Plan::default() }, "1h").await?;
+    replicas::create(&cluster, "shop/a", 3).await?;
+    let folder = cluster.folder()?.join("project");
+    fs::create_dir_all(&folder)?;
+    // A custom section gives the module another digest.
+    fs::write(folder.join("app.wasm"), [telegraft_modules::KV, [0_u8, 2, 1, b'n'].as_slice()].concat())?;
+    fs::write(folder.join("telegraft.toml"), "name = 'app'\nmachines.'shop/*'.module = 'app.wasm'")?;
+    cluster.host(3)?.disk()?.stall(Call::Sync, "")?;
+    until_status(&cluster, 1, false, "host 3 reports a stalled disk").await?;
+    until_written(&cluster, 1, "shop/a", "during").await?;
+    until("host 3 not to be ready", PATIENCE, async || {
+        ensure!(http::get(cluster.host(3)?.addresses().http, "/readyz").await?.status == 503);
+        Ok(())
+    })
+    .await?;
+    let hosts = format!("--host={},{}", cluster.client(3)?.address(), cluster.client(1)?.address());
+    let folder = folder.display().to_string();
+    let deployed =
+        tokio::time::timeout(4 * PATIENCE, telegraft(&["deploy", &folder, &hosts, "--json", "--timeout=30s"]))
+            .await??
+            .json()?;
+    ensure!(deployed["revision"] == 1, "{deployed}");
+    cluster.host(3)?.disk()?.resume()?;
+    until_status(&cluster, 1, true, "").await?;
+    cluster.passed()
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -32,12 +32,22 @@ pub struct Revisions {
 
 impl Revisions {
     pub async fn of(target: &Target, project: &str) -> Result<Self, Failure> {
-        Ok(Self { project: project.to_owned(), hosts: connections(target).await? })
+        let mut revisions = Self { project: project.to_owned(), hosts: connections(target).await? };
+        let ready = target.instead_of(&revisions.host().address).await;
+        if let Some(ready) = ready {
+            revisions.turn_to(ready);
+        }
+        Ok(revisions)
     }
 
     /// The host to ask.
     pub fn host(&self) -> &Connection {
         &self.hosts[0]
+    }
+
+    /// Asks this host from now on.
+    pub fn turn_to(&mut self, host: Connection) {
+        self.hosts.insert(0, host);
     }
 
     /// Turns to the next host, after a pause.
@@ -88,7 +98,7 @@ impl Revisions {
         mut known: RevisionProgress,
         steps: &Steps,
     ) -> Result<RevisionProgress, Failure> {
-        let mut answered = Instant::now();
+        let (mut answered, mut trouble) = (Instant::now(), None);
         while known.state() == State::Running {
             steps.show(&known);
             match self.ask(ListRevisions { number, known: Some(known.clone()), ..ListRevisions::default() }).await {
@@ -101,16 +111,26 @@ impl Revisions {
                             .bar
                             .suspend(|| stderr_line(format_args!("revision {number} waits: {}", one_line(&now.why))));
                     }
-                    (known, answered) = (now, Instant::now());
+                    (known, answered, trouble) = (now, Instant::now(), None);
                 }
-                Err(status) if is_final(&status) || answered.elapsed() > SILENCE_MAX => {
-                    return Err(Failure::of_read("following the deployment", &status).after(&continues(number)));
+                Err(status) => {
+                    let status = most_telling(trouble.take(), status);
+                    if is_final(&status) || answered.elapsed() > SILENCE_MAX {
+                        return Err(Failure::of_read("following the deployment", &status).after(&continues(number)));
+                    }
+                    trouble = Some(status);
+                    self.leave_host().await;
                 }
-                Err(_) => self.leave_host().await,
             }
         }
         Ok(known)
     }
+}
+
+/// A host's reason, such as a lost majority, says more than the silence of the next host.
+fn most_telling(earlier: Option<Status>, last: Status) -> Status {
+    let is_silence = last.details().is_empty() && !is_final(&last);
+    earlier.filter(|earlier| is_silence && !earlier.details().is_empty()).unwrap_or(last)
 }
 
 /// How far a revision has come.
@@ -154,4 +174,21 @@ pub fn bar(template: &str) -> ProgressBar {
         bar.set_style(style);
     }
     bar
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_silent_host_does_not_hide_the_reason_of_another() {
+        let said = |why: &str| Status::with_details(tonic::Code::Unavailable, why, vec![1_u8].into());
+        for (last, told) in [
+            (Status::unavailable("http2 error"), "no leader"),
+            (said("stopping"), "stopping"),
+            (Status::unauthenticated("expired"), "expired"),
+        ] {
+            assert_eq!(most_telling(Some(said("no leader")), last).message(), told);
+        }
+    }
 }

@@ -36,6 +36,8 @@ use crate::cli::rollout;
 pub const CHECKS_TIMEOUT: Duration = Duration::from_secs(24 * 3600);
 /// How long a submission whose outcome is unknown is repeated.
 const PATIENCE: Duration = Duration::from_secs(30);
+/// Interval at which the host of an upload is asked whether it is ready.
+const READINESS_INTERVAL: Duration = Duration::from_secs(5);
 /// What comes before the obstacles of a deployment.
 const UNCHANGED: &str = "nothing was changed:\n";
 
@@ -78,10 +80,15 @@ pub async fn submit(
         asked.id = rand::random::<u64>().max(1);
         if let Some(manifest) = &mut asked.manifest {
             take_kept_modules(manifest, &kept);
-            upload_modules(revisions.host(), manifest, &kept, &files, output).await?;
-            if !asked.dry_run && !manifests(&kept).any(|kept| page_of(kept) == page_of(manifest)) {
-                upload_page(revisions.host(), &files.page).await?;
-            }
+        }
+        let other = tokio::select! {
+            biased;
+            uploaded = Box::pin(upload_files(revisions.host(), &asked, &kept, &files, output)) => uploaded.map(|()| None)?,
+            other = Box::pin(until_replaced(target, &revisions.host().address)) => Some(other),
+        };
+        if let Some(other) = other {
+            revisions.turn_to(other);
+            Box::pin(upload_files(revisions.host(), &asked, &kept, &files, output)).await?;
         }
         let plan = send(target, &mut revisions, &asked).await?;
         let is_new = !plan.steps.is_empty() || plan.revision.as_ref().is_some_and(|revision| revision.id == asked.id);
@@ -194,6 +201,31 @@ fn take_kept_modules(manifest: &mut Manifest, kept: &[Revision]) {
         let deployed = manifest.deployment.iter_mut().flat_map(|deployment| &mut deployment.modules);
         deployed.filter(|one| one.machines == wanted.machines).for_each(|one| one.digest.clone_from(&has.digest));
     }
+}
+
+/// Waits until the host at `address` is not ready while another is, and returns that one. An upload's own deadline is long.
+async fn until_replaced(target: &Target, address: &str) -> Connection {
+    loop {
+        tokio::time::sleep(READINESS_INTERVAL).await;
+        if let Some(other) = target.instead_of(address).await {
+            return other;
+        }
+    }
+}
+
+async fn upload_files(
+    host: &Connection,
+    asked: &DeployProject,
+    kept: &[Revision],
+    files: &Files,
+    output: Output,
+) -> Result<(), Failure> {
+    let Some(manifest) = &asked.manifest else { return Ok(()) };
+    upload_modules(host, manifest, kept, files, output).await?;
+    if !asked.dry_run && !manifests(kept).any(|kept| page_of(kept) == page_of(manifest)) {
+        upload_page(host, &files.page).await?;
+    }
+    Ok(())
 }
 
 async fn upload_modules(
