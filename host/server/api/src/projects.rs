@@ -24,8 +24,7 @@ use telegraft_server_deployments::{OwnApi, shown, submission::Submission};
 use telegraft_server_member::host::state::HostState;
 use telegraft_server_transport::listen::Remote;
 use telegraft_site::{check_domain, page, route};
-use tokio::sync::mpsc;
-use tokio_stream::wrappers::ReceiverStream;
+use tokio::{sync::mpsc, time::timeout};
 use tonic::{Request, Response, Status, Streaming};
 
 use crate::{codec::aside, front::Front, service::Service, web::own_names};
@@ -34,6 +33,8 @@ use crate::{codec::aside, front::Front, service::Service, web::own_names};
 const PROJECT_BYTES_MAX: usize = 256 << 10;
 /// Time limit of each call of the directory for a new revision. That of the request is for all of its dry runs.
 const DIRECTORY_TIMEOUT: Duration = Duration::from_secs(15);
+/// Longest silence during the checks of a deployment. One dry run may take minutes, and nginx ends a call that is silent for 60 s.
+const SILENCE_MAX: Duration = Duration::from_secs(20);
 
 #[tonic::async_trait]
 impl Projects for Service {
@@ -100,7 +101,7 @@ impl Projects for Service {
             let _ = events.send(last.map_err(Status::from)).await;
         };
         let work = work.boxed().into_stream().filter_map(|()| ready(None));
-        Ok(Response::new(stream::select(ReceiverStream::new(received), work).boxed()))
+        Ok(Response::new(stream::select(never_silent(received, SILENCE_MAX), work).boxed()))
     }
 
     async fn revisions(&self, request: Request<ListRevisions>) -> Result<Response<RevisionList>, Status> {
@@ -112,6 +113,20 @@ impl Projects for Service {
         let (by, asked) = self.open(request);
         Ok(Response::new(shown::drift(&self.features.deployments, &self.machines, &by, &asked.project).await?))
     }
+}
+
+/// The events of a deployment, with its newest progress again after each `silence`.
+fn never_silent(
+    events: mpsc::Receiver<Result<DeployEvent, Status>>,
+    silence: Duration,
+) -> BoxStream<'static, Result<DeployEvent, Status>> {
+    stream::unfold((events, String::new()), move |(mut events, progress)| async move {
+        let again = Some(Ok(DeployEvent { progress, plan: None }));
+        let event = timeout(silence, events.recv()).await.unwrap_or(again)?;
+        let progress = event.as_ref().map(|event| event.progress.clone()).unwrap_or_default();
+        Some((event, (events, progress)))
+    })
+    .boxed()
 }
 
 /// This host's API for deployments. Their calls take the steps of those that another host has relayed.
@@ -146,4 +161,25 @@ fn check_project(host: &HostState, project: &Project) -> Result<(), String> {
         return Err("`page` must be a SHA-256 in hexadecimal, and `values` JSON".to_owned());
     }
     route::checked(routes, &project.machines).map(drop).map_err(|(place, why)| format!("route {}: {why}", place + 1))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn a_long_check_repeats_its_progress_until_the_plan() {
+        let (events, received) = mpsc::channel(1);
+        let mut sent = never_silent(received, Duration::from_millis(1));
+        let checking = DeployEvent { progress: "dry run on shop".to_owned(), plan: None };
+        events.send(Ok(checking.clone())).await.unwrap();
+        for _ in 0..3 {
+            assert_eq!(sent.next().await.unwrap().unwrap(), checking);
+        }
+        let last = DeployEvent { progress: String::new(), plan: Some(DeployPlan::default()) };
+        events.send(Ok(last.clone())).await.unwrap();
+        drop(events);
+        assert_eq!(sent.next().await.unwrap().unwrap(), last);
+        assert!(sent.next().await.is_none());
+    }
 }
