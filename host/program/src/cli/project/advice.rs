@@ -19,10 +19,15 @@ impl ClusterFlags {
         Self { of_deploy, of_others: flag("host", &hosts.join(",")) }
     }
 
-    /// Adds them to each command between backticks, which would otherwise go to another cluster.
+    /// Adds them to each command between backticks, which would otherwise go to another cluster. The file's hosts
+    /// override the variable, so advice to set that names them instead.
     pub fn add_to(&self, text: &str) -> String {
-        with_flags(text, |command| match command.split(' ').next() {
-            _ if command.contains("--host") => "",
+        if self.of_others.is_empty() {
+            return text.to_owned();
+        }
+        let text = text.replace("or TELEGRAFT_HOST", "or `hosts` in telegraft.toml");
+        with_flags(&text, |command| match command.split(' ').next() {
+            name if name == Some("dev") || command.contains("--host") => "",
             Some("deploy") => self.of_deploy.as_str(),
             _ => self.of_others.as_str(),
         })
@@ -39,6 +44,16 @@ mod tests {
         assert_eq!(
             ClusterFlags::new(&["a:1".to_owned(), "b:2".to_owned()], Some("staging")).add_to(text),
             "`telegraft deploy --revision 3 --env staging` or `telegraft module rollback --machine a --host a:1,b:2`"
+        );
+        assert_eq!(ClusterFlags::default().add_to(text), text);
+    }
+
+    #[test]
+    fn advice_names_no_variable_that_the_file_overrides() {
+        let text = "run `telegraft dev`, or name a host with --host ADDR or TELEGRAFT_HOST";
+        assert_eq!(
+            ClusterFlags::new(&["a:1".to_owned()], None).add_to(text),
+            "run `telegraft dev`, or name a host with --host ADDR or `hosts` in telegraft.toml"
         );
         assert_eq!(ClusterFlags::default().add_to(text), text);
     }

@@ -127,7 +127,7 @@ pub async fn deploy(target: &Target, has_host_flag: bool, args: &DeployArgs, out
     }
     let advised = |failure: Failure| Failure { message: flags.add_to(&failure.message), ..failure };
     // Before the build, which may take minutes.
-    let has_revisions = has_revisions(&target.connect().await?).await?;
+    let has_revisions = has_revisions(&target.connect().await.map_err(advised)?).await.map_err(advised)?;
     if !has_revisions && (args.status || args.revision.is_some()) {
         return Err(needs_upgrade(if args.status { "--status" } else { "--revision" }));
     }
