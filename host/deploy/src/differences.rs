@@ -1,15 +1,19 @@
-//! How two manifests differ, for people.
+//! How two revisions differ, for people.
 
 use std::collections::BTreeMap;
 
+use telegraft_directory::is_whole;
 use telegraft_ports::limit_names::LIMITS;
-use telegraft_proto::v1::{Deployment, Manifest, Route, WantedMachines};
+use telegraft_proto::v1::{Deployment, Manifest, Revision, Route, WantedMachines};
 
 use crate::words::{printable, short};
 
-/// What was added, changed and removed, one line each.
+/// What was added, changed and removed, one line each, as far as both revisions know it.
 #[must_use]
-pub fn differences(was: &Manifest, is: &Manifest) -> Vec<String> {
+pub fn differences(was: &Revision, is: &Revision) -> Vec<String> {
+    let are_whole = is_whole(was) && is_whole(is);
+    let manifests = [was, is].map(|revision| revision.manifest.clone().unwrap_or_default());
+    let [was, is] = &if are_whole { manifests } else { manifests.map(recorded_part) };
     let has_hashes = key_of(was) == key_of(is);
     let (old, new) = (facts(was, has_hashes), facts(is, has_hashes));
     let changed = new.iter().filter_map(|(what, value)| match old.get(what) {
@@ -20,6 +24,12 @@ pub fn differences(was: &Manifest, is: &Manifest) -> Vec<String> {
     let removed = old.keys().filter(|what| !new.contains_key(*what)).map(|what| format!("{what} is removed"));
     let [was, is] = [was, is].map(|manifest| manifest.deployment.clone().unwrap_or_default());
     changed.chain(removed).chain(served(&was, &is)).collect()
+}
+
+/// What an older command line records of a manifest.
+fn recorded_part(Manifest { machines, deployment, .. }: Manifest) -> Manifest {
+    let bare = |WantedMachines { machines, module, .. }| WantedMachines { machines, module, ..Default::default() };
+    Manifest { machines: machines.into_iter().map(bare).collect(), deployment, roles: Vec::new() }
 }
 
 fn facts(manifest: &Manifest, has_hashes: bool) -> BTreeMap<String, String> {
@@ -113,4 +123,26 @@ pub(crate) fn served(was: &Deployment, is: &Deployment) -> Vec<String> {
         was.routes.iter().filter(|old| !is_kept(old)).map(|old| format!("{} {} ends", old.http_method, old.path)),
     );
     lines
+}
+
+#[cfg(test)]
+mod tests {
+    use telegraft_proto::v1::revision::Kind;
+
+    use super::*;
+
+    #[test]
+    fn what_an_older_command_line_does_not_record_is_neither_new_nor_removed() {
+        let revision = |kind: Kind, quota| {
+            let machines = vec![WantedMachines { machines: "team/*".into(), quota, ..WantedMachines::default() }];
+            Revision {
+                kind: kind.into(),
+                manifest: Some(Manifest { machines, ..Manifest::default() }),
+                ..Revision::default()
+            }
+        };
+        let (whole, recorded) = (revision(Kind::Deployment, Some(10)), revision(Kind::Recorded, None));
+        assert_eq!(differences(&whole, &revision(Kind::Deployment, None)), ["team/*: the quota is removed"]);
+        assert!(differences(&whole, &recorded).is_empty() && differences(&recorded, &whole).is_empty());
+    }
 }

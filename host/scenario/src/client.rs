@@ -14,6 +14,7 @@ pub(crate) const CLIENTS: u64 = 0;
 
 /// A client's request.
 #[derive(Clone, Debug)]
+#[expect(clippy::large_enum_variant, reason = "most of them are writes")]
 pub(crate) enum Ask {
     /// A write: its description, the body of the log entry's command, and its caller.
     Write(String, Body, Option<Box<Caller>>),

@@ -47,10 +47,12 @@ fn listed(state: &State, project: &str, number: u64, since: u64) -> Result<Revis
     }
     let shown = |revision: &Revision| {
         let before = base.or_else(|| all.iter().find(|one| one.number < revision.number));
-        let [was, is] =
-            [before, Some(revision)].map(|one| one.and_then(|one| one.manifest.clone()).unwrap_or_default());
         // What came before the oldest one that is kept is unknown.
-        let differences = if before.is_some() || revision.number == 1 { differences(&was, &is) } else { Vec::new() };
+        let differences = match before {
+            Some(before) => differences(before, revision),
+            None if revision.number == 1 => differences(&Revision::default(), revision),
+            None => Vec::new(),
+        };
         Revision { differences, ..revision.clone() }
     };
     Ok(RevisionList {
