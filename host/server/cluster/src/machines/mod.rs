@@ -390,6 +390,8 @@ impl Machines {
             self.shared.groups.remove(group);
             self.trial_room.forget(group);
             machine.replica.stop();
+            // Its last writes may still be queued, and a replica that starts again must not read its log before them.
+            self.shared.log.flush();
         }
     }
 

@@ -45,8 +45,10 @@ enum Job {
     Write(LogWrite, Arc<Origin>),
     /// Removes the entries of a group up to an index.
     Compact(u64, Index),
-    /// Removes the whole log of a group, and tells that it is gone.
-    Remove(u64, Sender<()>),
+    /// Removes the whole log of a group.
+    Remove(u64),
+    /// Tells that all earlier jobs are done.
+    Flush(Sender<()>),
     Stop,
 }
 
@@ -102,8 +104,13 @@ impl LogThread {
     /// Removes the log of a group that has stopped, and waits until it is gone. Returns whether it is: it is not if the log
     /// thread has stopped. Then the host stops too, and removes the log at its next start.
     pub fn remove(&self, group: u64) -> bool {
+        self.jobs.send(Job::Remove(group)).is_ok() && self.flush()
+    }
+
+    /// Waits until readers of the log see all that was queued before. Returns `false` if the log thread has stopped.
+    pub fn flush(&self) -> bool {
         let (done, told) = channel();
-        self.jobs.send(Job::Remove(group, done)).is_ok() && told.recv().is_ok()
+        self.jobs.send(Job::Flush(done)).is_ok() && told.recv().is_ok()
     }
 
     /// Ends the thread after all queued writes.
@@ -134,7 +141,7 @@ impl GroupLog {
 
 fn run(mut writer: Box<dyn LogWriter>, inbox: &Receiver<Job>, synced: &dyn Fn(Duration)) -> Result<(), Fault> {
     let (mut writes, mut origins): (Vec<LogWrite>, Vec<(Arc<Origin>, usize)>) = (Vec::new(), Vec::new());
-    let (mut compacted, mut removed, mut stops) = (Vec::new(), Vec::new(), false);
+    let (mut compacted, mut removed, mut flushes, mut stops) = (Vec::new(), Vec::new(), Vec::new(), false);
     while !stops && let Ok(first) = inbox.recv() {
         for job in std::iter::once(first).chain(inbox.try_iter().take(APPENDS_PER_WRITE_MAX - 1)) {
             let (write, from) = match job {
@@ -143,8 +150,12 @@ fn run(mut writer: Box<dyn LogWriter>, inbox: &Receiver<Job>, synced: &dyn Fn(Du
                     compacted.push((group, through));
                     continue;
                 }
-                Job::Remove(group, done) => {
-                    removed.push((group, done));
+                Job::Remove(group) => {
+                    removed.push(group);
+                    continue;
+                }
+                Job::Flush(done) => {
+                    flushes.push(done);
                     continue;
                 }
                 Job::Stop => {
@@ -179,9 +190,11 @@ fn run(mut writer: Box<dyn LogWriter>, inbox: &Receiver<Job>, synced: &dyn Fn(Du
             let _wait = overdue::begin(Work::Log);
             writer.compact(group, through)?;
         }
-        for (group, done) in removed.drain(..) {
+        for group in removed.drain(..) {
             let _wait = overdue::begin(Work::Log);
             writer.remove(group)?;
+        }
+        for done in flushes.drain(..) {
             // The other side may have stopped.
             let _ = done.send(());
         }
@@ -214,6 +227,20 @@ mod tests {
         fn remove(&mut self, _: u64) -> Result<(), LogFault> {
             Ok(())
         }
+    }
+
+    #[test]
+    fn a_flush_waits_for_the_writes_of_a_group_that_has_stopped() {
+        let (batches, (faults, _)) = (Arc::<Mutex<Vec<Vec<u64>>>>::default(), mpsc::unbounded_channel());
+        let (log, thread) = LogThread::start(Box::new(Noting(batches.clone())), faults, |_| ()).unwrap();
+        for written in 1..=100 {
+            log.of_group(GroupState::new(3, 0), done_channel(Bell::default()).0).write(LogWrite::default());
+            assert!(log.flush());
+            assert_eq!(batches.lock().unwrap().len(), written);
+        }
+        log.stop();
+        thread.join().unwrap();
+        assert!(!log.flush());
     }
 
     #[test]
