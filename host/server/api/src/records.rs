@@ -15,8 +15,8 @@ impl Records for Service {
     type SaveStream = BoxStream<'static, Result<BackupPart, Status>>;
 
     async fn save(&self, request: Request<SaveRecords>) -> Result<Response<Self::SaveStream>, Status> {
-        let (by, SaveRecords { survivor }) = self.open(request);
-        let file = records::file(&self.machines, &self.features.backups.keys, &by, survivor).await?;
+        let (by, asked) = self.open(request);
+        let file = records::file(&self.machines, &self.features.backups.keys, &by, asked).await?;
         let parts: Vec<_> = file.chunks(PART_BYTES).map(|part| BackupPart { data: file.slice_ref(part) }).collect();
         Ok(Response::new(futures::stream::iter(parts).map(Ok).boxed()))
     }

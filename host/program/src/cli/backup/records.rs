@@ -43,7 +43,8 @@ fn client(connection: &Connection) -> RecordsClient<Channel> {
 /// Returns any other refusal.
 pub async fn fetch(connection: &Connection, survivor: bool) -> Result<Option<(Bytes, ClusterRecords)>, Failure> {
     let failed = |status| Failure::of_read("the backup of the cluster's records", &status);
-    let mut parts = match client(connection).save(connection.request(SaveRecords { survivor })).await {
+    let asked = SaveRecords { survivor, with_revisions: true };
+    let mut parts = match client(connection).save(connection.request(asked)).await {
         Ok(parts) => parts.into_inner(),
         Err(status) => {
             let why = match status.code() {

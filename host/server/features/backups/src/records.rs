@@ -13,7 +13,7 @@ use telegraft_proto::{
         AccessKind, AccessRecord, ClusterRecords, RestoreRecords, Rule, RuleKind, SavedPosition, SavedWebhook, SetHold,
         WebhookProgress, WebhookRecord, directory_command::Body,
     },
-    v1::{RestoredRecord, RestoredRecords, restored_record::Result as Became},
+    v1::{RestoredRecord, RestoredRecords, SaveRecords, restored_record::Result as Became},
 };
 use telegraft_server_base::refusal::{Cause, Refusal};
 use telegraft_server_cluster::{
@@ -72,12 +72,21 @@ fn decrypted(keys: &Keys, saved: &SavedWebhook) -> Option<WebhookRecord> {
 }
 
 /// The file with the present records and their modules. For a `survivor`, no majority confirms that they are current.
-pub async fn file(machines: &Machines, keys: &KeyFile, by: &Requester<'_>, survivor: bool) -> Result<Bytes, Refusal> {
+pub async fn file(
+    machines: &Machines,
+    keys: &KeyFile,
+    by: &Requester<'_>,
+    asked: SaveRecords,
+) -> Result<Bytes, Refusal> {
+    let SaveRecords { survivor, with_revisions } = asked;
     let state = if survivor { by.host.directory.current() } else { machines.current_directory(by.deadline()).await? };
     check_level(state.level, "a backup of the cluster's records")?;
     let (host, files, keys) = (machines.shared().host.clone(), machines.module_files().clone(), keys.current());
     let write = move || {
         let mut saved = saved(&host, &keys, &state)?;
+        if !with_revisions {
+            saved.revisions.clear();
+        }
         for digest in records::modules(&saved) {
             let unreadable =
                 |e| Refusal::new(Cause::ReadFailed, "a module or a page of the cluster cannot be read").caused_by(e);
