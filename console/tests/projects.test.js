@@ -70,7 +70,7 @@ test("the errors of all of its machines are shown once, as text", async () => {
   for (const machine of ["other", "front", "team/a"]) {
     const session = ["--client-id", "test", "--request-id", "1"];
     await until(() =>
-      assert.rejects(run("request", MARKUP, "--raw", "00", "--machine", machine, ...session), /REJECTED/),
+      assert.rejects(run("request", `a.v1.A/${MARKUP}`, "--raw", "00", "--machine", machine, ...session), /REJECTED/),
     );
   }
   const errors = card(page, "Recent errors");
