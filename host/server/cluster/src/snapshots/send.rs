@@ -129,7 +129,9 @@ async fn repair(machine: Arc<Machine>, index: Index, name: &str) {
     let (group, folder) = (machine.group.clone(), machine.snapshots.clone());
     let mut info = group.snapshots.offered(index).and_then(|snapshot| files_of(&snapshot.data));
     info.iter_mut().for_each(|info| info.files.retain(|file| file.name == name));
-    if blocking(move || Ok(info.is_none_or(|info| folder.can_be_opened(&info)))).await.is_ok_and(|is_sound| !is_sound) {
+    // It may have been removed since it was sent, together with its replica.
+    let is_damaged = move |info| folder.taken_at(index).is_some() && !folder.can_be_opened(&info);
+    if blocking(move || Ok(info.is_some_and(is_damaged))).await.unwrap_or(false) {
         tracing::error!(group = group.id, index, "a snapshot is damaged: a new one is taken");
         group.snapshots.withdraw(index);
     }
