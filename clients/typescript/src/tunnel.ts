@@ -50,7 +50,9 @@ export class Tunnel {
       await unlessAborted(this.#connecting, signal);
     }
     if (!this.#socket) return withoutRedirects(url, init);
-    return this.#socket.post({ path: new URL(`${url}`).pathname, headers: new Headers(init.headers), body, signal });
+    const headers = new Headers(init.headers);
+    headers.set("accept-encoding", typeof DecompressionStream === "undefined" ? "identity" : "gzip");
+    return expanded(await this.#socket.post({ path: new URL(`${url}`).pathname, headers, body, signal }));
   };
 
   /**
@@ -84,6 +86,13 @@ export class Tunnel {
       this.#closer.signal.removeEventListener("abort", abort);
     }
   }
+}
+
+/** Decompresses a response, as `fetch` does. */
+function expanded(response: Response): Response {
+  const { body, status, headers } = response;
+  if (!body || headers.get("content-encoding") !== "gzip") return response;
+  return new Response(body.pipeThrough(new DecompressionStream("gzip")), { status, headers });
 }
 
 async function bytesOf(body: BodyInit | null | undefined): Promise<Uint8Array> {
