@@ -7,7 +7,7 @@ use http::{Request, header};
 use libfuzzer_sys::fuzz_target;
 use prost::Message as _;
 use telegraft_proto::{route::RouteResponse, v1};
-use telegraft_site::{page, route};
+use telegraft_site::{page, page_headers::Headers, route};
 
 fuzz_target!(|input: &[u8]| {
     let whole = Bytes::copy_from_slice(input);
@@ -18,17 +18,17 @@ fuzz_target!(|input: &[u8]| {
 
     let text = String::from_utf8_lossy(input);
     let [path, machine, target, value] = text.splitn(4, '\n').collect::<Vec<_>>()[..] else { return };
-    let names = [header::ACCEPT, header::ACCEPT_ENCODING, header::IF_NONE_MATCH];
+    let names = [header::ACCEPT, header::ACCEPT_ENCODING, header::IF_NONE_MATCH, header::RANGE];
     let Ok(request) = names.iter().fold(Request::get(target), |request, name| request.header(name, value)).body(())
     else {
         return;
     };
     let (head, ()) = request.into_parts();
 
-    let files = ["index.html", "a/index.html", "a.js"]
+    let files = ["index.html", "a/index.html", "a.js", "b.html"]
         .map(|path| v1::PageFile { path: path.to_owned(), content: vec![b'a'; 99].into() });
     if let Some(place) = page::Page::new(files.into())
-        .get(&head.uri, &head.headers, "index.html")
+        .get(&head, "index.html", &Headers::default())
         .and_then(|mut one| one.headers_mut().remove(header::LOCATION))
     {
         assert!(!place.as_bytes().starts_with(b"//"), "{place:?} leads to another host");

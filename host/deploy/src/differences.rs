@@ -107,6 +107,14 @@ pub(crate) fn served(was: &Deployment, is: &Deployment) -> Vec<String> {
     if (&was.page, &was.fallback, &was.values) != (&is.page, &is.fallback, &is.values) {
         lines.push(if is.page.is_empty() { "no page".to_owned() } else { format!("the page {}", short(&is.page)) });
     }
+    for new in is.headers.iter().filter(|new| !was.headers.contains(new)) {
+        lines.push(printable(&format!("{} gets the header {}: {:.200}", new.files, new.name, new.value)));
+    }
+    for old in
+        was.headers.iter().filter(|old| !is.headers.iter().any(|new| new.files == old.files && new.name == old.name))
+    {
+        lines.push(printable(&format!("{} loses the header {}", old.files, old.name)));
+    }
     if was.domains != is.domains && !is.domains.is_empty() {
         lines.push(format!("under {}", is.domains.join(", ")));
     }

@@ -9,7 +9,7 @@ use telegraft_proto::{
     Selector, internal,
     v1::{Deployment, Manifest, WantedMachines, WantedRole},
 };
-use telegraft_site::{check_domain, route};
+use telegraft_site::{check_domain, page_headers::Headers, route};
 
 use crate::file::place_of;
 
@@ -91,7 +91,8 @@ fn check_role(WantedRole { name, permissions }: &WantedRole) -> Result<(), Strin
 }
 
 fn check_deployment(deployment: &Deployment, all: &[WantedMachines]) -> Result<(), String> {
-    let Deployment { domains, routes, page, values, modules, .. } = deployment;
+    let Deployment { domains, routes, page, values, modules, headers, .. } = deployment;
+    Headers::new(headers).map_err(|(_, why)| why)?;
     domains.iter().try_for_each(|domain| check_domain(domain))?;
     ensure(page.is_empty() || is_digest(page), "`page` must be a SHA-256 in hexadecimal")?;
     ensure(values.is_empty() || serde_json::from_str::<serde_json::Value>(values).is_ok(), "`values` must be JSON")?;

@@ -6,7 +6,9 @@
 //! | [`route`] | which routes are valid, which one a request has, and what its module sees and may answer |
 //! | `id` | a request's id in its body |
 //! | [`signature`] | the signatures of webhooks |
-//! | [`page`] | static files |
+//! | [`page`] | static files, and which one a request gets |
+//! | `page_file` | a file's content type, ranges and compression |
+//! | [`page_headers`] | a project's own headers for its files |
 //! | [`closing`] | the routes and domains that no restore reopens |
 
 #![forbid(unsafe_code)]
@@ -15,12 +17,29 @@
 pub mod closing;
 mod id;
 pub mod page;
+mod page_file;
+pub mod page_headers;
+#[cfg(test)]
+mod page_tests;
 pub mod path;
 pub mod route;
 pub mod signature;
 
 /// The path at which a page learns the addresses of the hosts, and its project's values.
 pub const CONFIG_PATH: &str = "/telegraft.json";
+
+/// The headers that no project sets. A cookie would never come back to it, and could reach the other projects of a domain.
+const NOT_SET: [&str; 9] = [
+    "connection",
+    "content-length",
+    "keep-alive",
+    "proxy-connection",
+    "set-cookie",
+    "te",
+    "trailer",
+    "transfer-encoding",
+    "upgrade",
+];
 
 /// Checks a name under which a project is served.
 ///

@@ -1,60 +1,24 @@
-//! A project's static files: which are valid, their content types, and the response to a request for one.
+//! A project's static files: which are valid, which one a request gets, and which outlast their deployment.
 
-use std::{collections::HashMap, io::Write as _};
+use std::{collections::HashMap, sync::Arc};
 
 use bytes::Bytes;
-use flate2::{Compression, write::GzEncoder};
-use http::{HeaderMap, HeaderValue, Response, StatusCode, header};
+use http::{HeaderMap, HeaderValue, Response, StatusCode, header, request::Parts};
 use prost::Message as _;
-use ring::digest::{SHA256, digest};
 use telegraft_proto::v1;
+
+use crate::{
+    page_file::{File, accepts, content_type, listed},
+    page_headers::Headers,
+};
 
 /// Maximum size of an encoded page, in bytes. Each host keeps it in memory.
 pub const BYTES_MAX: usize = 32 << 20;
 /// Maximum number of its files.
 pub const FILES_MAX: usize = 10_000;
 
-/// The content types of files that are compressed, by their endings.
-const PLAIN_TYPES: [(&str, &str); 15] = [
-    ("css", "text/css; charset=utf-8"),
-    ("csv", "text/csv; charset=utf-8"),
-    ("htm html", "text/html; charset=utf-8"),
-    ("ico", "image/x-icon"),
-    ("js mjs cjs", "text/javascript; charset=utf-8"),
-    ("json map", "application/json"),
-    ("md", "text/markdown; charset=utf-8"),
-    ("otf", "font/otf"),
-    ("svg", "image/svg+xml"),
-    ("ttf", "font/ttf"),
-    ("txt", "text/plain; charset=utf-8"),
-    ("vtt", "text/vtt; charset=utf-8"),
-    ("wasm", "application/wasm"),
-    ("webmanifest", "application/manifest+json"),
-    ("xml", "application/xml"),
-];
-/// Those of files that have their own compression.
-const PACKED_TYPES: [(&str, &str); 12] = [
-    ("avif", "image/avif"),
-    ("gif", "image/gif"),
-    ("jpg jpeg", "image/jpeg"),
-    ("mp3", "audio/mpeg"),
-    ("mp4", "video/mp4"),
-    ("pdf", "application/pdf"),
-    ("png", "image/png"),
-    ("webm", "video/webm"),
-    ("webp", "image/webp"),
-    ("woff", "font/woff"),
-    ("woff2", "font/woff2"),
-    ("zip", "application/zip"),
-];
-
-struct File {
-    content_type: &'static str,
-    /// A digest of the content, so it is the same on all hosts.
-    tag: String,
-    content: Bytes,
-    gzip: Option<Bytes>,
-}
+/// The header in which a browser says whether it navigates. It is sent only with TLS, and to this computer.
+const FETCH_MODE: &str = "sec-fetch-mode";
 
 /// The files of a page, ready to be served.
 pub struct Page(HashMap<String, File>);
@@ -90,81 +54,87 @@ impl Page {
     #[must_use]
     pub fn new(files: Vec<v1::PageFile>) -> Self {
         let prepared = |v1::PageFile { path, content }| {
-            let ending = path.rsplit_once('.').map(|(_, ending)| ending.to_ascii_lowercase()).unwrap_or_default();
-            let among = |types: &[(&str, &'static str)]| {
-                types.iter().find(|(endings, _)| endings.split(' ').any(|one| one == ending)).map(|row| row.1)
-            };
-            let plain = among(&PLAIN_TYPES);
-            let content_type = plain.or_else(|| among(&PACKED_TYPES)).unwrap_or("application/octet-stream");
-            let tag = crate::hex(digest(&SHA256, &content).as_ref().split_at(12).0);
-            let gzip = plain.and_then(|_| gzip(&content)).filter(|gzip| gzip.len() < content.len());
-            (path, File { content_type, tag, content, gzip })
+            let file = File::new(&path, content);
+            (path, file)
         };
         Self(files.into_iter().map(prepared).collect())
     }
 
+    /// What stays of an earlier page beside this one: the assets that neither this nor a `newer` result has. Together, all results
+    /// are within the bounds of one page.
+    #[must_use]
+    pub fn earlier(&self, files: Vec<v1::PageFile>, newer: &[Arc<Self>]) -> Self {
+        let sizes = newer.iter().flat_map(|page| &page.0).map(|(path, file)| path.len() + file.content.len());
+        let (count, mut bytes, mut kept) = (sizes.clone().count(), sizes.sum::<usize>(), Vec::new());
+        for v1::PageFile { path, content } in files {
+            let is_replaced = self.0.contains_key(&path) || newer.iter().any(|page| page.0.contains_key(&path));
+            let size = path.len() + content.len();
+            if is_asset(&path) && !is_replaced && bytes + size <= BYTES_MAX && count + kept.len() < FILES_MAX {
+                bytes += size;
+                // A decoded file shares its memory with its whole page.
+                kept.push(v1::PageFile { path, content: Bytes::copy_from_slice(&content) });
+            }
+        }
+        Self::new(kept)
+    }
+
     /// The response to a GET request; `None` if there is no such file. A navigation gets the `fallback` then.
     #[must_use]
-    pub fn get(&self, uri: &http::Uri, headers: &HeaderMap, fallback: &str) -> Option<Response<Bytes>> {
+    pub fn get(&self, request: &Parts, fallback: &str, own: &Headers) -> Option<Response<Bytes>> {
+        let Parts { uri, headers, .. } = request;
         let path = crate::path::decoded(uri.path().strip_prefix('/')?)?;
-        let is_folder = uri.path().ends_with('/');
-        if let Some(file) = self.0.get(&if is_folder { format!("{path}index.html") } else { path.clone() }) {
-            return Some(file.response(headers));
-        }
-        if self.0.contains_key(&format!("{path}/index.html")) {
-            // Its relative links need the slash.
-            let place = format!("{}/{}", uri.path(), uri.query().map(|query| format!("?{query}")).unwrap_or_default());
-            return Response::builder()
+        let file = |path: &str| Some(self.0.get(path)?.response(path, request, own));
+        // A document's relative links depend on the last slash.
+        let moved = |document: String, place: &str| {
+            self.0.get(&document)?;
+            let place = uri.query().map_or_else(|| place.to_owned(), |query| format!("{place}?{query}"));
+            Response::builder()
                 .status(StatusCode::TEMPORARY_REDIRECT)
                 .header(header::LOCATION, place)
                 .body(Bytes::new())
-                .ok();
+                .ok()
+        };
+        let found = match uri.path().strip_suffix('/') {
+            Some(bare) => {
+                file(&format!("{path}index.html")).or_else(|| moved(format!("{}.html", path.strip_suffix('/')?), bare))
+            }
+            None => file(&path)
+                .or_else(|| moved(format!("{path}/index.html"), &format!("{}/", uri.path())))
+                .or_else(|| file(&format!("{path}.html"))),
+        };
+        if found.is_some() || !(asks_for_document(headers) || may_follow_link(&path, headers)) {
+            return found;
         }
-        // A missing script or picture must not get a document.
-        let has_ending = path.rsplit('/').next().is_some_and(|last| last.contains('.'));
-        let is_navigation = !has_ending || listed(headers, &header::ACCEPT).any(|one| one.starts_with("text/html"));
-        self.0.get(fallback).filter(|_| is_navigation).map(|file| file.response(headers))
-    }
-}
-
-impl File {
-    fn response(&self, request: &HeaderMap) -> Response<Bytes> {
-        let accepts_gzip = listed(request, &header::ACCEPT_ENCODING).any(|one| {
-            let (name, weight) = one.split_once(';').unwrap_or((one, ""));
-            name.trim().eq_ignore_ascii_case("gzip")
-                && weight.trim().strip_prefix("q=").is_none_or(|weight| weight.parse() != Ok(0.0_f32))
-        });
-        let gzip = self.gzip.as_ref().filter(|_| accepts_gzip);
-        let tag = format!("\"{}{}\"", self.tag, if gzip.is_some() { "-gzip" } else { "" });
-        let mut response = Response::new(Bytes::new());
-        let mut set = |name, value| drop(response.headers_mut().insert(name, HeaderValue::from_static(value)));
-        // A cache asks again each time, so a deployment shows at once.
-        set(header::CACHE_CONTROL, "no-cache");
-        set(header::VARY, "accept-encoding");
-        if listed(request, &header::IF_NONE_MATCH).any(|known| known == "*" || known.trim_start_matches("W/") == tag) {
-            *response.status_mut() = StatusCode::NOT_MODIFIED;
-        } else {
-            set(header::CONTENT_TYPE, self.content_type);
-            set(header::X_CONTENT_TYPE_OPTIONS, "nosniff");
-            gzip.iter().for_each(|_| set(header::CONTENT_ENCODING, "gzip"));
-            *response.body_mut() = gzip.unwrap_or(&self.content).clone();
-        }
-        response.headers_mut().extend(HeaderValue::try_from(tag).map(|tag| (header::ETAG, tag)));
+        let mut response = file(fallback)?;
         response
+            .headers_mut()
+            .insert(header::VARY, HeaderValue::from_static("accept, accept-encoding, sec-fetch-mode"));
+        Some(response)
     }
 }
 
-/// The items of a header that is a list.
-fn listed<'h>(headers: &'h HeaderMap, name: &header::HeaderName) -> impl Iterator<Item = &'h str> + use<'h> {
-    headers
-        .get_all(name)
-        .into_iter()
-        .filter_map(|value| value.to_str().ok())
-        .flat_map(|value| value.split(','))
-        .map(str::trim)
+/// Whether a request says that it wants a document.
+#[must_use]
+pub fn asks_for_document(headers: &HeaderMap) -> bool {
+    headers.get(FETCH_MODE).is_some_and(|mode| mode == "navigate") || accepts(headers, &header::ACCEPT, "text/html")
 }
 
-fn gzip(content: &[u8]) -> Option<Bytes> {
-    let mut encoder = GzEncoder::new(Vec::new(), Compression::default());
-    encoder.write_all(content).and_then(|()| encoder.finish()).ok().map(Bytes::from)
+/// Whether nothing shows that a request is for data, a script or a picture. Crawlers and link previews often take any type.
+fn may_follow_link(path: &str, headers: &HeaderMap) -> bool {
+    let has_ending = path.rsplit('/').next().is_some_and(|last| last.contains('.'));
+    !has_ending
+        && !headers.contains_key(FETCH_MODE)
+        && listed(headers, &header::ACCEPT).all(|one| one.starts_with("*/*"))
+}
+
+/// Whether an [earlier](Page::earlier) page may answer a request. A removed service worker is not installed again.
+#[must_use]
+pub fn asks_for_asset(Parts { uri, headers, .. }: &Parts) -> bool {
+    is_asset(uri.path()) && !asks_for_document(headers) && !headers.contains_key("service-worker")
+}
+
+/// Whether a file is of a kind that bundlers rename with each change. Documents and data are removed on purpose.
+fn is_asset(path: &str) -> bool {
+    let own = content_type(path);
+    ["text/javascript", "text/css", "application/wasm", "font/", "image/"].iter().any(|kind| own.starts_with(kind))
 }

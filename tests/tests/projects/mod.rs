@@ -3,6 +3,7 @@
 mod deploys;
 mod dev;
 mod halts;
+mod pages;
 mod revisions;
 mod routes;
 mod webhooks;

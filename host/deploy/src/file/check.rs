@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use telegraft_directory::{BUILT_IN_ROLES, Grant, Permission, bad_name, check_machines};
 use telegraft_ports::{limit_names, settings, sizes::parse_size};
 use telegraft_proto::{Selector, v1};
-use telegraft_site::{check_domain, route, signature::Signature};
+use telegraft_site::{check_domain, page_headers::Headers, route, signature::Signature};
 use toml::{Spanned, Value};
 
 use super::{
@@ -67,6 +67,7 @@ impl ProjectFile {
             }
         }
         self.test_users()?;
+        self.page_headers()?;
         self.routes(|_, _| Ok("a.A/B".to_owned())).map(drop)
     }
 
@@ -170,6 +171,20 @@ impl ProjectFile {
     pub(super) fn patterns(&self, patterns: &[Spanned<String>]) -> Result<Vec<String>, FileError> {
         let all = patterns.iter().map(|one| self.at(one, (self.rules.pattern)(one.get_ref())));
         Ok(all.collect::<Result<BTreeSet<_>, _>>()?.into_iter().collect())
+    }
+
+    /// The headers of the page's files.
+    pub(super) fn page_headers(&self) -> Result<Vec<v1::PageHeader>, FileError> {
+        let (mut all, mut spans) = (Vec::new(), Vec::new());
+        for (files, headers) in self.page.iter().flat_map(|page| &page.get_ref().headers) {
+            for (key, value) in headers {
+                let name = key.get_ref().to_ascii_lowercase();
+                all.push(v1::PageHeader { files: files.get_ref().clone(), name, value: value.clone() });
+                spans.push(key.span());
+            }
+        }
+        Headers::new(&all).map_err(|(place, why)| self.error(spans.get(place).cloned().unwrap_or_default(), why))?;
+        Ok(all)
     }
 
     /// The grants of test users, by name. All have those of `*`.

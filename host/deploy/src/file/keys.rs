@@ -106,6 +106,9 @@ pub struct Page {
     pub fallback: Option<String>,
     #[serde(default)]
     pub values: toml::Table,
+    /// By the path or the prefix of their files, and by name.
+    #[serde(default)]
+    pub headers: Table<Table<String>>,
 }
 
 /// The folders for the generated clients.

@@ -79,6 +79,7 @@ impl ProjectFile {
         if let Some(page) = &self.page {
             let Page { fallback, values, .. } = page.get_ref();
             (deployment.page, deployment.fallback) = (built.page, fallback.clone().unwrap_or_default());
+            deployment.headers = self.page_headers()?;
             deployment.values =
                 serde_json::to_string(values).map_err(|error| self.error(page.span(), error.to_string()))?;
             if deployment.values.contains("$__toml_private_datetime") {

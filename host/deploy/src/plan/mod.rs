@@ -19,7 +19,7 @@ use std::collections::BTreeSet;
 
 pub use planner::Plan;
 pub(crate) use planner::restoring;
-use telegraft_directory::{is_whole, project_conflict};
+use telegraft_directory::{REVISIONS_LEVEL, is_whole, project_conflict};
 use telegraft_proto::{
     Selector,
     v1::{HiddenValue, Project, Revision, revision::Kind},
@@ -90,6 +90,10 @@ fn publish(planner: Planner<'_>, sets_all: bool) -> Plan {
         Project { machines: union(&before.machines, &names), owned: union(&before.owned, &owned), ..before.clone() };
     plan.record = Project { current: deployment(revision).cloned(), ..plan.claim.clone() };
     plan.obstacles.extend(observed.projects.iter().find_map(|other| project_conflict(&plan.record, other)));
+    if observed.level < REVISIONS_LEVEL && deployment(revision).is_some_and(|new| !new.headers.is_empty()) {
+        plan.obstacles
+            .push(format!("a page's `headers` need feature level {REVISIONS_LEVEL}: upgrade all hosts first"));
+    }
     if plan.record.current != before.current {
         plan.record.previous = before.current.clone().filter(|_| revision.kind() != Kind::Rollback);
         let [was, is] = [&before, &plan.record].map(|project| project.current.clone().unwrap_or_default());

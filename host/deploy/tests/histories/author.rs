@@ -54,6 +54,7 @@ routes.POST /{id}.rate = 1 | 2
 !page.folder = 'a' | 'b'
 page.build = 'c' | 'd'
 page.fallback = 'index.html' | 'app.html'
+page.headers./*.x-frame-options = 'deny' | 'sameorigin'
 page.values.title = 'Shop' | 'Store'
 clients.typescript = 'one' | 'two'
 clients.python = 'one' | 'two'

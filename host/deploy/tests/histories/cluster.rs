@@ -219,7 +219,7 @@ impl Cluster {
     }
 
     /// Notes what hosts serve, under the paths of the file.
-    fn serve(&mut self, Deployment { domains, routes, page, fallback, values, .. }: &Deployment) {
+    fn serve(&mut self, Deployment { domains, routes, page, fallback, values, headers, .. }: &Deployment) {
         self.state.facts.retain(|key, _| parts(key).1 != "serves");
         let mut put = |path: &str, value: &str| {
             if !["", "0", "false"].contains(&value) {
@@ -231,6 +231,7 @@ impl Cluster {
         put("page.folder", page.get(..1).unwrap_or_default());
         put("page.build", page.get(1..2).unwrap_or_default());
         put("page.fallback", fallback);
+        headers.iter().for_each(|one| put(&format!("page.headers.{}.{}", one.files, one.name), &one.value));
         put("page.values.title", values["title"].as_str().unwrap_or_default());
         for route in routes.iter().cloned() {
             let signature = route.signature.unwrap_or_default();

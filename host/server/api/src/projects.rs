@@ -23,7 +23,7 @@ use telegraft_server_cluster::activations::changes::{store_again, store_in_direc
 use telegraft_server_deployments::{OwnApi, shown, submission::Submission};
 use telegraft_server_member::host::state::HostState;
 use telegraft_server_transport::listen::Remote;
-use telegraft_site::{check_domain, page, route};
+use telegraft_site::{check_domain, page, page_headers::Headers, route};
 use tokio::{sync::mpsc, time::timeout};
 use tonic::{Request, Response, Status, Streaming};
 
@@ -50,6 +50,9 @@ impl Projects for Service {
         let project = Project { revision: 0, ..project };
         check_project(&self.host, &project).map_err(Refusal::bad_call)?;
         by.check_level(RESTORES_LEVEL, "projects").await?;
+        if project.current.iter().chain(&project.previous).any(|one| !one.headers.is_empty()) {
+            by.check_level(telegraft_directory::REVISIONS_LEVEL, "a page's headers").await?;
+        }
         let (kind, name) = (RuleKind::Project.into(), project.name.clone());
         let mut change = ChangeRules { kind, machines: "*".to_owned(), ..ChangeRules::default() };
         if project == (Project { name: name.clone(), ..Project::default() }) {
@@ -150,7 +153,8 @@ fn check_project(host: &HostState, project: &Project) -> Result<(), String> {
         ));
     }
     project.machines.iter().try_for_each(|machines| check_machines(machines))?;
-    let Some(Deployment { domains, routes, page, values, .. }) = &project.current else { return Ok(()) };
+    let Some(Deployment { domains, routes, page, values, headers, .. }) = &project.current else { return Ok(()) };
+    Headers::new(headers).map_err(|(_, why)| why)?;
     domains.iter().try_for_each(|domain| check_domain(domain))?;
     if let Some(name) = own_names(host).find(|name| domains.contains(name)) {
         return Err(format!("{name} is a name of the hosts and their console: a project needs a name of its own"));

@@ -19,7 +19,10 @@ use telegraft_cli_base::{
 };
 use telegraft_deploy::file::{Built, Page, ProjectFile, Wanted};
 use telegraft_deployer::Files;
-use telegraft_proto::v1::{self, WantedModule};
+use telegraft_proto::{
+    Selector,
+    v1::{self, WantedModule},
+};
 use telegraft_site::page;
 
 use super::file::{check, mistake, route_method, wanted};
@@ -168,7 +171,7 @@ fn clients(file: &ProjectFile) -> impl Iterator<Item = (client::Language, &PathB
 
 /// Builds a page, and encodes its files.
 fn build_page(file: &ProjectFile, spanned: &toml::Spanned<Page>, output: Output) -> Result<Bytes, Failure> {
-    let (Page { folder, build, fallback, .. }, wrong) =
+    let (Page { folder, build, .. }, wrong) =
         (spanned.get_ref(), |why: String| mistake(file.error(spanned.span(), why)));
     if let Some(build) = build {
         let mut command = Command::new("sh");
@@ -224,14 +227,33 @@ fn build_page(file: &ProjectFile, spanned: &toml::Spanned<Page>, output: Output)
             found.insert(name.to_owned(), Bytes::from(files::bytes(&path)?));
         }
     }
-    if let Some(missing) =
-        fallback.as_deref().filter(|name| !found.contains_key(*name)).or(found.is_empty().then_some("at all"))
-    {
-        return Err(wrong(format!("the page's folder {} has no file {missing}", folder.display())));
-    }
+    check_named_files(file, spanned, &found)?;
     let encoded = Bytes::from(
         v1::Page { files: found.into_iter().map(|(path, content)| v1::PageFile { path, content }).collect() }
             .encode_to_vec(),
     );
     page::decode(encoded.clone()).map_err(wrong).map(|_| encoded)
+}
+
+/// Checks that a page has the files that its keys name.
+fn check_named_files(
+    file: &ProjectFile,
+    page: &toml::Spanned<Page>,
+    found: &BTreeMap<String, Bytes>,
+) -> Result<(), Failure> {
+    let Page { folder, fallback, headers, .. } = page.get_ref();
+    let lacks = format!("the page's folder {} has no file", folder.display());
+    if let Some(missing) =
+        fallback.as_deref().filter(|name| !found.contains_key(*name)).or(found.is_empty().then_some("at all"))
+    {
+        return Err(mistake(file.error(page.span(), format!("{lacks} {missing}"))));
+    }
+    for key in headers.keys() {
+        let files = key.get_ref().as_str();
+        if !found.keys().any(|path| Selector(files.strip_prefix('/').unwrap_or(files)).covers(path)) {
+            let why = format!("{lacks} {files:?}: `headers` are for files, such as \"/index.html\" or \"/*\"");
+            return Err(mistake(file.error(key.span(), why)));
+        }
+    }
+    Ok(())
 }

@@ -9,26 +9,18 @@ use http_body_util::Full;
 use parking_lot::Mutex;
 use serde_json::{Value, json};
 use telegraft_directory::Edition;
-use telegraft_ports::chain;
 use telegraft_proto::v1::{Deployment, Project};
-use telegraft_server_base::refusal::{Cause, Refusal};
 use telegraft_server_cluster::machines::Machines;
 use telegraft_server_member::host::state::HostState;
-use telegraft_site::{
-    CONFIG_PATH,
-    page::{self, Page},
-    path::Params,
-    route,
-};
-use tokio::sync::OnceCell;
+use telegraft_site::{CONFIG_PATH, page, path::Params, route};
 use tonic::body::Body;
 
 use super::{
     failure::{Failure, response},
+    pages::Pages,
     routes::{Limited, with_body},
     socket,
 };
-use crate::codec::aside;
 
 /// The deployment of a project, as this host serves it.
 pub struct Site {
@@ -37,8 +29,7 @@ pub struct Site {
     /// In the order of their precedence.
     pub routes: Vec<Arc<Limited>>,
     deployment: Deployment,
-    /// Read at the first request.
-    page: OnceCell<Page>,
+    pages: Pages,
 }
 
 /// What a request under a project's domain asks for.
@@ -72,8 +63,17 @@ impl Sites {
         if !rules.has_rules_of(&directory) {
             let (before, own): (_, Vec<String>) = (std::mem::take(sites), own_names(&self.host).collect());
             for site in directory.projects().filter_map(|project| Site::of(project, &before)) {
-                let domains = site.deployment.domains.iter().filter(|domain| !own.contains(domain));
-                sites.extend(domains.map(|domain| (domain.clone(), site.clone())));
+                for domain in &site.deployment.domains {
+                    if own.contains(domain) {
+                        tracing::warn!(
+                            project = site.name,
+                            domain,
+                            "a host has this name, so the project is not served there"
+                        );
+                    } else {
+                        sites.insert(domain.clone(), site.clone());
+                    }
+                }
             }
             *rules = directory.edition();
         }
@@ -84,20 +84,21 @@ impl Sites {
     }
 }
 
-/// The names under which a host has its console. No project is served there.
+/// The names under which a host has its console. No project is served there. An allowed name is none of them if a project had it first.
 pub fn own_names(host: &HostState) -> impl Iterator<Item = String> + use<> {
-    let members: Vec<_> =
-        host.directory.current().present().filter_map(|member| name_in(&member.client_address)).collect();
-    members.into_iter().chain(host.settings.web.allowed_names.clone()).map(|name| name.to_ascii_lowercase())
+    let (directory, mut names) = (host.directory.current(), host.settings.web.allowed_names.clone());
+    for domain in directory.projects().filter_map(|project| project.current).flat_map(|served| served.domains) {
+        names.retain(|name| !name.eq_ignore_ascii_case(&domain));
+    }
+    names.extend(directory.present().filter_map(|member| name_in(&member.client_address)));
+    names.into_iter().map(|name| name.to_ascii_lowercase())
 }
 
 impl Site {
     /// A project's site. One that has not changed keeps its page, and what its routes have used of their rates.
     fn of(project: Project, before: &HashMap<String, Arc<Self>>) -> Option<Arc<Self>> {
-        let (name, deployment) = (project.name, project.current?);
-        if let Some(same) =
-            before.get(deployment.domains.first()?).filter(|site| site.name == name && site.deployment == deployment)
-        {
+        let (name, deployment) = (project.name.clone(), project.current.clone()?);
+        if let Some(same) = before.get(deployment.domains.first()?).filter(|site| site.pages.are_of(&project)) {
             return Some(same.clone());
         }
         let routes = route::checked(&deployment.routes, &project.machines).unwrap_or_else(|(_, why)| {
@@ -108,7 +109,7 @@ impl Site {
             name,
             routes: routes.into_iter().map(Limited::new).collect(),
             deployment,
-            page: OnceCell::new(),
+            pages: Pages::new(project),
         }))
     }
 
@@ -117,7 +118,8 @@ impl Site {
         let (path, query) = (request.uri().path(), request.uri().query().unwrap_or_default());
         let is_get = matches!(*request.method(), Method::GET | Method::HEAD);
         let has_service = matches!(path.split('/').collect::<Vec<_>>()[..], ["", service, method] if service.contains('.') && !method.contains('.'));
-        let is_call = has_service && (!is_get || query.split('&').any(|pair| pair.starts_with("encoding=")));
+        let may_be_call = has_service && (!is_get || query.split('&').any(|pair| pair.starts_with("encoding=")));
+        let is_call = may_be_call && (is_get || looks_like_call(request));
         if path == socket::PATH {
             return None;
         }
@@ -133,7 +135,7 @@ impl Site {
                 None => {}
             }
         }
-        (!is_call).then(|| {
+        (!may_be_call).then(|| {
             if others.is_empty() || (is_get && !self.deployment.page.is_empty()) {
                 Asked::File
             } else {
@@ -152,25 +154,31 @@ impl Site {
     /// Answers a request for a file.
     pub async fn file(&self, machines: &Machines, head: &http::request::Parts) -> Result<Response<Body>, Failure> {
         let not_found = || Failure::of_http(StatusCode::NOT_FOUND, "the project has no route or file for this request");
-        let digest = self
-            .deployment
-            .page
-            .parse()
-            .ok()
-            .filter(|_| matches!(head.method, Method::GET | Method::HEAD))
-            .ok_or_else(not_found)?;
-        let (files, project) = (machines.module_files().clone(), self.name.clone());
-        let read = move || {
-            let read = files.bytes(&digest).map_err(|fault| chain(&fault)).and_then(|bytes| page::decode(bytes.into()));
-            read.map(Page::new).map_err(|why| {
-                tracing::warn!(project, why, "a project's page cannot be served now");
-                Refusal::new(Cause::NotCaughtUp, "this host does not have the page now: try again")
-            })
-        };
-        let page = self.page.get_or_try_init(|| aside::run(usize::MAX, read)).await?;
-        page.get(&head.uri, &head.headers, &self.deployment.fallback)
-            .map(|file| with_body(file, &head.method))
-            .ok_or_else(not_found)
+        if !matches!(head.method, Method::GET | Method::HEAD) {
+            return Err(not_found());
+        }
+        // A monitor that misses a route by its HTTP method or by a slash must not get a document.
+        let paths = [head.uri.path(), head.uri.path().trim_end_matches('/')];
+        let misses_route = !page::asks_for_document(&head.headers)
+            && self.routes.iter().any(|one| paths.iter().any(|path| one.route.matches(path).is_some()));
+        let fallback = if misses_route { "" } else { self.deployment.fallback.as_str() };
+        self.pages.get(machines, head, fallback).await?.map(|file| with_body(file, &head.method)).ok_or_else(not_found)
+    }
+}
+
+/// Whether a request for `/a.b/c` is meant for a method, and not for a route such as `/{user}/follow`. Both may have plain JSON or a
+/// preflight request, and then the capital letter of a method decides.
+fn looks_like_call<B>(request: &Request<B>) -> bool {
+    let given = request.headers().get(header::CONTENT_TYPE).and_then(|value| value.to_str().ok());
+    let given = given.unwrap_or_default().to_ascii_lowercase();
+    let has_type = |start: &str| given.strip_prefix("application/").is_some_and(|rest| rest.starts_with(start));
+    let has_capital = request.uri().path().rsplit('/').next().is_some_and(|last| last.starts_with(char::is_uppercase));
+    let names_protocol = request.headers().contains_key("connect-protocol-version")
+        || ["proto", "connect+", "grpc"].into_iter().any(has_type);
+    match *request.method() {
+        Method::POST => names_protocol || (has_capital && has_type("json")),
+        Method::OPTIONS => has_capital,
+        _ => false,
     }
 }
 

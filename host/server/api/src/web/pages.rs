@@ -1,0 +1,126 @@
+//! This host's copy of a project's page, and of what open tabs still load from its earlier pages. Those are the pages that the
+//! directory keeps for rollbacks, so they need no state of their own, and end with their revisions.
+
+use std::sync::{Arc, OnceLock};
+
+use bytes::Bytes;
+use http::{Response, request::Parts};
+use telegraft_directory::State;
+use telegraft_ports::{Digest, chain};
+use telegraft_proto::v1::{PageFile, Project, revision_progress::State as Progress};
+use telegraft_server_base::refusal::{Cause, Refusal};
+use telegraft_server_cluster::machines::Machines;
+use telegraft_site::{
+    page::{self, Page},
+    page_headers::Headers,
+};
+use tokio::sync::OnceCell;
+
+use crate::codec::aside;
+
+/// A page in the directory, which is read when a request first needs it.
+struct Stored {
+    digest: Digest,
+    page: OnceCell<Arc<Page>>,
+}
+
+/// The pages of one deployment.
+pub struct Pages {
+    project: Project,
+    headers: Headers,
+    current: Option<Stored>,
+    /// The newest first.
+    earlier: OnceLock<Vec<Stored>>,
+}
+
+impl Pages {
+    /// Those of the deployment that a project serves.
+    pub fn new(project: Project) -> Self {
+        let served = project.current.clone().unwrap_or_default();
+        let (headers, current) = match Headers::new(&served.headers) {
+            Ok(headers) => (headers, Stored::new(&served.page)),
+            Err((_, why)) => {
+                tracing::error!(
+                    project = project.name,
+                    why,
+                    "a header is invalid, so this host does not serve the page"
+                );
+                (Headers::default(), None)
+            }
+        };
+        Self { project, headers, current, earlier: OnceLock::new() }
+    }
+
+    /// Whether a project still serves their deployment. After a rollback to it, other pages are the earlier ones.
+    pub fn are_of(&self, Project { name, revision, current, previous, .. }: &Project) -> bool {
+        let own = &self.project;
+        (name, revision, current, previous) == (&own.name, &own.revision, &own.current, &own.previous)
+    }
+
+    /// The response to a GET request; `None` if there is no such file.
+    pub async fn get(
+        &self,
+        machines: &Machines,
+        request: &Parts,
+        fallback: &str,
+    ) -> Result<Option<Response<Bytes>>, Refusal> {
+        let Some(current) = &self.current else { return Ok(None) };
+        let current = current.read(machines, &self.project.name, Page::new).await?;
+        let found = current.get(request, fallback, &self.headers);
+        if found.is_some() || !page::asks_for_asset(request) {
+            return Ok(found);
+        }
+        let (directory, mut newer) = (machines.shared().host.directory.current(), Vec::new());
+        for stored in self.earlier.get_or_init(|| earlier(&self.project, &directory)) {
+            // Its revision may be gone by now, and a backup may have lacked it.
+            if !directory.has_module(&stored.digest) {
+                continue;
+            }
+            let (current, known) = (current.clone(), newer.clone());
+            let page = stored.read(machines, &self.project.name, move |files| current.earlier(files, &known)).await?;
+            if let Some(found) = page.get(request, "", &self.headers) {
+                return Ok(Some(found));
+            }
+            newer.push(page);
+        }
+        Ok(None)
+    }
+}
+
+/// The other pages that a project has served under one of its present domains, the newest first.
+fn earlier(project: &Project, directory: &State) -> Vec<Stored> {
+    let (current, mut revisions) = (project.current.clone().unwrap_or_default(), directory.revisions(&project.name));
+    // The page of a failed revision may never have been public.
+    revisions.retain(|one| one.progress.as_ref().is_some_and(|progress| progress.state() == Progress::Done));
+    let (served, mut pages) = (revisions.into_iter().filter_map(|one| one.manifest?.deployment), Vec::new());
+    for one in project.previous.clone().into_iter().chain(served) {
+        let shares_domain = one.domains.iter().any(|domain| current.domains.contains(domain));
+        if shares_domain && one.page != current.page && !pages.contains(&one.page) {
+            pages.push(one.page);
+        }
+    }
+    pages.iter().map(String::as_str).filter_map(Stored::new).collect()
+}
+
+impl Stored {
+    fn new(digest: &str) -> Option<Self> {
+        Some(Self { digest: digest.parse().ok()?, page: OnceCell::new() })
+    }
+
+    async fn read(
+        &self,
+        machines: &Machines,
+        project: &str,
+        prepare: impl FnOnce(Vec<PageFile>) -> Page + Send + 'static,
+    ) -> Result<Arc<Page>, Refusal> {
+        let (files, project, digest) = (machines.module_files().clone(), project.to_owned(), self.digest);
+        let read = move || {
+            let read = files.bytes(&digest).map_err(|fault| chain(&fault)).and_then(|bytes| page::decode(bytes.into()));
+            read.map(prepare).map(Arc::new).map_err(|why| {
+                tracing::warn!(project, why, "a project's page cannot be served now");
+                Refusal::new(Cause::NotCaughtUp, "this host does not have the page now: try again")
+            })
+        };
+        self.page.get_or_try_init(|| aside::run(usize::MAX, read)).await.cloned()
+    }
+}

@@ -1,0 +1,130 @@
+//! One file of a page: its content type, and its response with revalidation, ranges and compression (RFC 9110, sections 12 to 14).
+
+use std::{io::Write as _, ops::RangeInclusive};
+
+use bytes::Bytes;
+use flate2::{Compression, write::GzEncoder};
+use http::{HeaderMap, HeaderName, HeaderValue, Method, Response, StatusCode, header, request::Parts};
+use http_range_header::{RangeUnsatisfiableError, parse_range_header};
+use ring::digest::{SHA256, digest};
+
+use crate::page_headers::Headers;
+
+/// The content type of a path, without a charset.
+pub fn content_type(path: &str) -> &'static str {
+    let name = path.rsplit('/').next().unwrap_or(path).to_ascii_lowercase();
+    // The library lacks these, or has an outdated type.
+    match name.rsplit_once('.').map_or("", |(_, ending)| ending) {
+        "" if name == "apple-app-site-association" => "application/json",
+        "cjs" | "mjs" => "text/javascript",
+        "m4a" => "audio/mp4",
+        "map" => "application/json",
+        "otf" => "font/otf",
+        "woff" => "font/woff",
+        "xml" => "application/xml",
+        ending => mime_guess::from_ext(ending).first_raw().unwrap_or("application/octet-stream"),
+    }
+}
+
+/// A file that is ready to be served.
+pub struct File {
+    content_type: String,
+    /// A digest of the content, so it is the same on all hosts.
+    tag: String,
+    pub content: Bytes,
+    gzip: Option<Bytes>,
+}
+
+impl File {
+    pub fn new(path: &str, content: Bytes) -> Self {
+        let kind = content_type(path);
+        let is_text = kind.starts_with("text/");
+        let is_plain = is_text || ["json", "xml", "wasm", "icon", "otf", "ttf"].iter().any(|end| kind.ends_with(end));
+        Self {
+            content_type: if is_text { format!("{kind}; charset=utf-8") } else { kind.to_owned() },
+            tag: crate::hex(digest(&SHA256, &content).as_ref().split_at(12).0),
+            gzip: is_plain.then(|| gzip(&content)).flatten().filter(|gzip| gzip.len() < content.len()),
+            content,
+        }
+    }
+
+    /// The response for this file, which has that `path` in its page.
+    pub fn response(&self, path: &str, request: &Parts, own: &Headers) -> Response<Bytes> {
+        let tag = |ending: &str| format!("\"{}{}{ending}\"", self.tag, own.tag);
+        let (range, length) = (self.range(request, &tag("")), self.content.len());
+        // A range counts the bytes of the file itself.
+        let gzip = self
+            .gzip
+            .as_ref()
+            .filter(|_| range == Ok(None) && accepts(&request.headers, &header::ACCEPT_ENCODING, "gzip"));
+        let (tag, mut headers) = (tag(if gzip.is_some() { "-gzip" } else { "" }), HeaderMap::new());
+        let mut set =
+            |name: HeaderName, value: &str| headers.extend(HeaderValue::try_from(value).map(|value| (name, value)));
+        // A cache asks again each time, so a deployment shows at once.
+        set(header::CACHE_CONTROL, "no-cache");
+        set(header::VARY, "accept-encoding");
+        set(header::ETAG, &tag);
+        let is_known = listed(&request.headers, &header::IF_NONE_MATCH)
+            .any(|one| one == "*" || one.trim_start_matches("W/") == tag);
+        let (status, body) = match range {
+            _ if is_known => (StatusCode::NOT_MODIFIED, Bytes::new()),
+            Ok(None) => (StatusCode::OK, gzip.unwrap_or(&self.content).clone()),
+            Ok(Some(range)) => {
+                set(header::CONTENT_RANGE, &format!("bytes {}-{}/{length}", range.start(), range.end()));
+                (StatusCode::PARTIAL_CONTENT, self.content.slice(range))
+            }
+            Err(_) => {
+                set(header::CONTENT_RANGE, &format!("bytes */{length}"));
+                (StatusCode::RANGE_NOT_SATISFIABLE, Bytes::new())
+            }
+        };
+        if status.is_success() {
+            set(header::ACCEPT_RANGES, "bytes");
+            set(header::CONTENT_TYPE, &self.content_type);
+            set(header::X_CONTENT_TYPE_OPTIONS, "nosniff");
+            gzip.iter().for_each(|_| set(header::CONTENT_ENCODING, "gzip"));
+        }
+        if !status.is_client_error() {
+            own.apply(path, &mut headers);
+        }
+        let mut response = Response::new(body);
+        *response.status_mut() = status;
+        *response.headers_mut() = headers;
+        response
+    }
+
+    /// The part that a request gets; `None` for the whole file. That also answers several ranges, a malformed one, and one of
+    /// an empty file, for which some CDNs ask.
+    fn range(&self, request: &Parts, tag: &str) -> Result<Option<RangeInclusive<usize>>, RangeUnsatisfiableError> {
+        let is_same = request.headers.get(header::IF_RANGE).is_none_or(|known| known == tag);
+        let counts = is_same && request.method == Method::GET && !self.content.is_empty();
+        let asked = request.headers.get(header::RANGE).and_then(|value| parse_range_header(value.to_str().ok()?).ok());
+        let Some(asked) = asked.filter(|ranges| counts && ranges.len() == 1) else { return Ok(None) };
+        let valid = asked.validate(self.content.len() as u64)?.pop();
+        Ok(valid.and_then(|range| Some(usize::try_from(*range.start()).ok()?..=usize::try_from(*range.end()).ok()?)))
+    }
+}
+
+/// The items of a header that is a list.
+pub fn listed<'h>(headers: &'h HeaderMap, name: &HeaderName) -> impl Iterator<Item = &'h str> + use<'h> {
+    headers
+        .get_all(name)
+        .into_iter()
+        .filter_map(|value| value.to_str().ok())
+        .flat_map(|value| value.split(','))
+        .map(str::trim)
+}
+
+/// Whether such a list names an item, with a weight above 0.
+pub fn accepts(headers: &HeaderMap, name: &HeaderName, item: &str) -> bool {
+    listed(headers, name).any(|one| {
+        let (name, weight) = one.split_once(';').unwrap_or((one, ""));
+        name.trim().eq_ignore_ascii_case(item)
+            && weight.trim().strip_prefix("q=").is_none_or(|weight| weight.parse() != Ok(0.0_f32))
+    })
+}
+
+fn gzip(content: &[u8]) -> Option<Bytes> {
+    let mut encoder = GzEncoder::new(Vec::new(), Compression::default());
+    encoder.write_all(content).and_then(|()| encoder.finish()).ok().map(Bytes::from)
+}

@@ -1,0 +1,89 @@
+//! A project's page through deployments and rollbacks.
+
+use std::fs;
+
+use anyhow::{Result, ensure};
+
+use super::{Desk, PROJECT};
+use crate::access::closed::{ADMIN, refused};
+
+const ADDED: &str = r#"
+[routes."POST /{user}/{action}"]
+machine = "front"
+method = "Take"
+public = true
+
+[page.headers]
+"/*".x-frame-options = "DENY"
+"/assets/*".cache-control = "max-age=60"
+"#;
+
+/// Deploys a version of the page, with a script and a table that no other version has.
+async fn deploy(desk: &Desk, version: u8) -> Result<()> {
+    let (assets, name) = (desk.0.file("page/assets"), char::from(version));
+    if assets.exists() {
+        fs::remove_dir_all(&assets)?;
+    }
+    fs::create_dir(&assets)?;
+    for path in ["index.html".to_owned(), format!("assets/{name}.js"), format!("assets/{name}.csv")] {
+        fs::write(desk.0.file("page").join(path), format!("page {name}"))?;
+    }
+    desk.deploy("").await?;
+    desk.serves(version).await
+}
+
+/// The versions whose file with this ending is served.
+async fn served(desk: &Desk, ending: &str) -> Result<String> {
+    let mut versions = String::new();
+    for name in ['A', 'B', 'C'] {
+        let got = desk.send(1, &format!("GET /assets/{name}.{ending}"), &[], "").await?;
+        let is_served = got.body == format!("page {name}");
+        ensure!((is_served || got.status == 404) && is_served == got.head.contains("max-age=60"), "{got:?}");
+        versions.extend(is_served.then_some(name));
+    }
+    Ok(versions)
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn open_tabs_keep_their_scripts_and_a_page_keeps_its_domain() -> Result<()> {
+    let (mut desk, file) = (Desk::start(1).await?, format!("{PROJECT}{ADDED}"));
+    desk.run("secret set hook --machine front --for-routes --file FOLDER/hook").await?;
+    fs::write(desk.0.file("telegraft.toml"), &file)?;
+    refused(&desk.0.run(1, ADMIN, "deploy FOLDER").await?, &["no file", "/assets/*"])?;
+    for version in *b"ABC" {
+        deploy(&desk, version).await?;
+    }
+    assert_eq!([served(&desk, "js").await?, served(&desk, "csv").await?], ["ABC", "C"]);
+    desk.deploy("--rollback").await?;
+    desk.serves(b'B').await?;
+    assert_eq!([served(&desk, "js").await?, served(&desk, "csv").await?], ["ABC", "B"]);
+
+    let part = desk.send(1, "GET /", &[("range", "bytes=-1")], "").await?;
+    ensure!(part.status == 206 && part.body == "B" && part.head.contains("x-frame-options: DENY"), "{part:?}");
+    let json = ("content-type", "application/json");
+    for (what, header, expected) in [
+        ("GET /orders", ("accept", "application/json"), 404),
+        ("GET /orders", ("accept", "*/*"), 200),
+        ("GET /hook", ("accept", "*/*"), 404),
+        ("GET /letters/", ("accept", "*/*"), 404),
+        ("GET /hook", ("accept", "text/html"), 200),
+        ("POST /Ada.Lovelace/follow", json, 201),
+        ("POST /ada.lovelace/Follow", ("content-type", "text/plain"), 201),
+        ("POST /telegraft.v1.Projects/List", json, 401),
+    ] {
+        let body = if header == json { "{}" } else { "" };
+        assert_eq!(desk.send(1, what, &[header], body).await?.status, expected, "{what} {header:?}");
+    }
+
+    desk.0.cluster.kill(1)?;
+    let host = desk.0.cluster.host_mut(1)?;
+    let settings = fs::read_to_string(host.config())?;
+    fs::write(host.config(), settings + "\n[web]\nallowed_names = [\"desk.test\", \"console.test\"]\n")?;
+    host.start()?;
+    desk.serves(b'B').await?;
+    deploy(&desk, b'D').await?;
+    assert_eq!(served(&desk, "js").await?, "ABC");
+    fs::write(desk.0.file("telegraft.toml"), file.replace("desk.test", "console.test"))?;
+    refused(&desk.0.run(1, ADMIN, "deploy FOLDER").await?, &["console.test is a name of the hosts"])?;
+    desk.0.cluster.passed()
+}
