@@ -42,9 +42,10 @@ pub fn derive(
     if revision.kind() == Kind::Rollback {
         plan.notes.extend(left_by_rollback(revision.origin, history, observed));
     } else {
-        // What no step sets keeps the value that it has.
+        // What no step sets keeps the value that it has. A removed secret does not take that of its prefix, so that it can return.
         each_hash(&mut revision.manifest, |kind, machines, name, known| {
-            if !values.iter().any(|one| is_for(one, kind, machines, name)) {
+            let is_removed = kind == Hidden::Secret && plan.spared.contains(&format!("{machines} secret {name}"));
+            if !is_removed && !values.iter().any(|one| is_for(one, kind, machines, name)) {
                 let secret = observed.secret(machines, name).filter(|_| kind == Hidden::Secret);
                 let has = observed.hash(kind, secret.map_or(machines, |secret| &secret.machines), name);
                 if !has.is_empty() {

@@ -4,7 +4,10 @@
 use telegraft_directory::REVISIONS_LEVEL;
 use telegraft_proto::{
     Selector,
-    v1::{NewSecret, NewWebhook, Secret, WantedMachines, WantedSecret, WantedWebhook, Webhook, hidden_value::Kind},
+    v1::{
+        NewSecret, NewWebhook, Revision, Secret, WantedMachines, WantedSecret, WantedWebhook, Webhook,
+        hidden_value::Kind,
+    },
 };
 
 use super::{
@@ -19,6 +22,26 @@ use crate::{
 
 fn secret_in<'e>(entry: Option<&'e WantedMachines>, name: &str) -> Option<&'e WantedSecret> {
     entry?.secrets.iter().find(|one| one.name == name)
+}
+
+fn webhook_in<'e>(entry: Option<&'e WantedMachines>, name: &str) -> Option<&'e WantedWebhook> {
+    entry?.webhooks.iter().find(|one| one.name == name)
+}
+
+/// Whether the hashes of two URLs have the same key. Only then do they show an edit of the password or the query.
+fn are_comparable(was: &WantedWebhook, is: &WantedWebhook) -> bool {
+    was.url_hash.split_once(':').zip(is.url_hash.split_once(':')).is_some_and(|(was, is)| was.0 == is.0)
+}
+
+/// Whether earlier machines have a webhook, as far as the cluster can tell.
+fn has_webhook(machines: Option<&WantedMachines>, wanted: &WantedWebhook) -> bool {
+    webhook_in(machines, &wanted.name).is_some_and(|was| {
+        was.url == wanted.url
+            && (was.url_hash == wanted.url_hash || !are_comparable(was, wanted))
+            && was.secret_variable == wanted.secret_variable
+            && same_items(&was.topics, &wanted.topics)
+            && same_items(&was.prefixes, &wanted.prefixes)
+    })
 }
 
 /// A URL's place, without the spellings that a cluster does not keep.
@@ -63,8 +86,8 @@ impl Planner<'_> {
         for wanted in &entry.secrets {
             match self.observed.secret(machines, &wanted.name) {
                 Some(found) => self.present_secret(machines, wanted, found),
-                None if self.will_inherit(machines, wanted) => {}
-                None => self.missing_secret(machines, wanted),
+                None if self.will_inherit(machines, wanted) || self.spares_secret(machines, wanted) => {}
+                None => self.set_secret(machines, wanted, "is missing"),
             }
         }
         for WantedSecret { name, .. } in self.past.entry(machines).iter().flat_map(|was| &was.secrets) {
@@ -89,15 +112,17 @@ impl Planner<'_> {
             && nearest.is_some_and(|new| destinations.is_empty() || same_items(&new.destinations, destinations))
     }
 
-    fn missing_secret(&mut self, machines: &str, wanted: &WantedSecret) {
-        let WantedSecret { name, destinations, variable, .. } = wanted;
+    /// Whether machines stay without a secret of their own, because the file has not changed it.
+    fn spares_secret(
+        &mut self,
+        machines: &str,
+        WantedSecret { name, destinations, variable, .. }: &WantedSecret,
+    ) -> bool {
         let is_same = |was: &WantedMachines| {
             secret_in(Some(was), name)
                 .is_some_and(|was| was.variable == *variable && same_items(&was.destinations, destinations))
         };
-        if !self.spares_removal(machines, &format!("secret {name}"), is_same) {
-            self.set_secret(machines, wanted, "is missing");
-        }
+        self.spares_removal(machines, &format!("secret {name}"), is_same)
     }
 
     fn secret_destinations(
@@ -125,9 +150,16 @@ impl Planner<'_> {
         let fits = destinations.is_empty() || same_items(has, destinations);
         let differs = self.differs(Kind::Secret, &found.machines, name, value_hash);
         let may_differ = differs.unwrap_or(self.purpose == Purpose::Submission);
-        let is_replaced = self.given(Kind::Secret, machines, name).is_some()
-            && (wider.is_some() || (self.revision.for_dev && may_differ));
+        let is_given = self.given(Kind::Secret, machines, name).is_some();
+        let is_replaced = is_given && (wider.is_some() || (self.revision.for_dev && may_differ));
         if is_replaced || !(fits || (is_own && self.observed.level >= REVISIONS_LEVEL)) {
+            // A stored revision no longer has the values that it spares.
+            if !is_own && (is_given || self.purpose == Purpose::Progress) && self.spares_secret(machines, wanted) {
+                return self.plan.notes.push(format!(
+                    "{machines} uses the secret {name} of {}: for one of its own, see `telegraft secret set`",
+                    found.machines
+                ));
+            }
             return self.set_secret(machines, wanted, "has other destinations");
         }
         let what = format!("the secret {name} of {machines}");
@@ -197,24 +229,36 @@ impl Planner<'_> {
     }
 
     fn missing_webhook(&mut self, machines: &str, wanted: &WantedWebhook) {
-        // Only the hash shows an edit of the URL's password or query.
-        let is_same = |was: &WantedWebhook| {
-            was.name == wanted.name
-                && !was.url_hash.is_empty()
-                && was.url_hash == wanted.url_hash
-                && was.secret_variable == wanted.secret_variable
-                && same_items(&was.topics, &wanted.topics)
-                && same_items(&was.prefixes, &wanted.prefixes)
-        };
-        let what = &format!("webhook {}", wanted.name);
-        // A restore removes the webhooks of the machines that it replaces.
-        let may_be_lost = !Selector(machines).is_prefix() && self.follows_restore_of(machines, what);
-        if may_be_lost
-            || !(self.is_set_up(machines)
-                && self.spares_removal(machines, what, |was| was.webhooks.iter().any(is_same)))
+        let (name, is_set_up) = (&wanted.name, self.is_set_up(machines));
+        if is_set_up && self.may_be_lost(machines, wanted) {
+            self.plan.obstacles.push(format!(
+                "the webhook {name} of {machines} is missing, and the cluster cannot tell whether the restore or an operator has \
+                 removed it: give it a new name in the file to create it again, or else remove it from the file"
+            ));
+        } else if !(is_set_up
+            && self.spares_removal(machines, &format!("webhook {name}"), |was| has_webhook(Some(was), wanted)))
         {
             self.create_webhook(machines, wanted);
+        } else if webhook_in(self.past.entry(machines), name).is_some_and(|was| !are_comparable(was, wanted)) {
+            self.plan.notes.push(format!(
+                "the webhook {name} stays removed even if its URL has a new password or query, which a new secrets key hides: \
+                 give it a new name to create it again"
+            ));
         }
+    }
+
+    /// Whether a restore may be why a webhook is missing that the file has had before.
+    fn may_be_lost(&self, machines: &str, wanted: &WantedWebhook) -> bool {
+        let name = &wanted.name;
+        if !self.judges_edits() || !self.follows_restore_of(machines, &format!("webhook {name}")) {
+            return false;
+        }
+        // A restore removes the webhooks of the machines that it replaces.
+        let is_replaced =
+            !Selector(machines).is_prefix() && self.past.always(|was| has_webhook(entry(was, machines), wanted));
+        // The project still owns what it has set between the backup and the restore.
+        let lacks = |was: &Revision| webhook_in(entry(was, machines), name).is_none();
+        is_replaced || (self.past.always(lacks) && self.before.owned.contains(&format!("webhook {machines} {name}")))
     }
 
     fn present_webhook(&mut self, machines: &str, wanted: &WantedWebhook, found: &Webhook) {

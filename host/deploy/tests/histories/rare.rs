@@ -15,6 +15,8 @@ struct Teams {
     file: File,
     cluster: Cluster,
     stored: Vec<Revision>,
+    /// The beginning of new hashes.
+    key: &'static str,
 }
 
 impl Teams {
@@ -29,22 +31,26 @@ impl Teams {
         self.cluster.observe("shop", &[PREFIX.to_owned()])
     }
 
-    fn submit(&self, asked: DeployProject) -> Derived {
+    fn prepare(&self, asked: DeployProject, observed: &Observed) -> Derived {
         let asked = DeployProject { project: "shop".into(), expected: self.stored.len() as u64, ..asked };
         let drafted = draft(&asked, &self.stored).unwrap();
-        let derived = derive(drafted, &self.stored, &self.observe(), &asked.values, &|_, value| value.to_owned());
+        derive(drafted, &self.stored, observed, &asked.values, &|_, value| format!("{}{value}", self.key))
+    }
+
+    fn submit(&self, asked: DeployProject) -> Derived {
+        let derived = self.prepare(asked, &self.observe());
         assert!(derived.plan.obstacles.is_empty(), "{:?}", derived.plan);
         derived
     }
 
+    fn request(&self) -> DeployProject {
+        let (_, wanted) = self.file.build(false).unwrap();
+        DeployProject { manifest: Some(wanted.manifest), values: wanted.values, ..DeployProject::default() }
+    }
+
     fn edit(&mut self, path: &'static str, value: &'static str) -> Derived {
         self.file.base.insert(path, value);
-        let (_, wanted) = self.file.build(false).unwrap();
-        self.submit(DeployProject {
-            manifest: Some(wanted.manifest),
-            values: wanted.values,
-            ..DeployProject::default()
-        })
+        self.submit(self.request())
     }
 
     fn store(&mut self, revision: Revision, state: State, rollout: u64) {
@@ -93,13 +99,61 @@ fn what_an_operator_has_removed_returns_only_with_an_edit_or_a_numbered_revision
 }
 
 #[test]
-fn a_webhook_that_a_restore_has_removed_with_its_machine_returns() {
+fn a_webhook_that_is_missing_after_a_restore_needs_a_decision() {
+    for is_in_backup in [true, false] {
+        let (mut teams, url) = (Teams::deployed(), "machines.team/vip.webhooks.feed.url");
+        teams.deploy(url, "'https://a/in'");
+        teams.cluster.state.put("team/vip webhook feed", None, true);
+        assert_eq!(actions(&teams.submit(teams.request()).plan), [""; 0]);
+        let saved = teams.stored[usize::from(!is_in_backup)].clone();
+        teams.store(Revision { number: 3, kind: Kind::Restored.into(), ..saved }, State::Done, 0);
+        let refused = teams.prepare(teams.request(), &teams.observe()).plan;
+        assert!(refused.obstacles.concat().contains("the webhook feed of team/vip is missing"), "{refused:?}");
+        teams.file.base.remove(url);
+        assert_eq!(actions(&teams.submit(teams.request()).plan), [""; 0]);
+        assert_eq!(actions(&teams.edit("machines.team/vip.webhooks.news.url", "'https://a/in'").plan), ["webhook"]);
+    }
+}
+
+#[test]
+fn a_removed_webhook_stays_so_with_a_new_key_and_after_a_restore_that_knows_it() {
     let (mut teams, url) = (Teams::deployed(), "machines.team/vip.webhooks.feed.url");
-    teams.deploy(url, "'https://a/in'");
+    teams.deploy(url, "'https://a/in?token'");
     teams.cluster.state.put("team/vip webhook feed", None, true);
-    assert_eq!(actions(&teams.edit(url, "'https://a/in'").plan), [""; 0]);
+    teams.key = "new:";
+    assert_eq!(actions(&teams.edit(url, "'https://b/in?token'").plan), ["webhook"]);
+    let same = teams.edit(url, "'https://a/in?token'").plan;
+    assert!(same.steps.is_empty() && same.notes.concat().contains("a new secrets key"), "{same:?}");
+    teams.deploy(MODULE, "'b1'");
     teams.stored[0].set_kind(Kind::Restored);
-    assert_eq!(actions(&teams.edit(url, "'https://a/in'").plan), ["webhook"]);
+    assert_eq!(actions(&teams.submit(teams.request()).plan), [""; 0]);
+    assert_eq!(actions(&teams.edit(url, "'https://a/in?other'").plan), ["webhook"]);
+}
+
+#[test]
+fn a_removed_secret_stays_so_although_its_prefix_has_one_of_that_name() {
+    for destinations in ["[]", "['https://a']"] {
+        let (mut teams, own) = (Teams::deployed(), "machines.team/vip.secrets.pay.variable");
+        teams.deploy("machines.team/*.secrets.pay.variable", "'PAY'");
+        teams.file.base.insert("machines.team/vip.secrets.pay.destinations", destinations);
+        teams.deploy(own, "'OWN'");
+        assert!(teams.cluster.state.facts.remove("team/vip secret pay").is_some());
+        teams.deploy(MODULE, "'b1'");
+        assert_eq!(teams.cluster.state.get("team/vip secret pay"), None);
+        let fresh = plan(&teams.stored[0], &teams.stored, &teams.observe(), &[]);
+        assert!(fresh.steps.is_empty() && fresh.obstacles.is_empty(), "{fresh:?}");
+        let back = teams.submit(DeployProject { revision: 4, manifest: None, ..teams.request() });
+        assert_eq!(actions(&back.plan), ["secret"]);
+        assert_eq!(actions(&teams.edit(own, "'OTHER'").plan), ["secret"]);
+    }
+}
+
+#[test]
+fn a_page_gets_no_headers_while_some_host_would_ignore_them() {
+    let mut teams = Teams::deployed();
+    teams.file.base.extend([("page.folder", "'a'"), ("page.headers./*.x-frame-options", "'deny'")]);
+    let refused = teams.prepare(teams.request(), &Observed { level: 11, ..teams.observe() }).plan;
+    assert!(refused.obstacles.concat().contains("`headers` need feature level 12"), "{refused:?}");
 }
 
 #[test]
