@@ -1,6 +1,7 @@
 //! Whole-cluster tests of the client port's protocols: Connect and gRPC-Web over both versions of HTTP here, hostile pages
 //! and clients in `hostile`, what gRPC clients expect in `grpc`, what the console needs in `console`, which machine a call
-//! reaches in `naming`, replicas that are `behind`, the WebSocket in `socket`, and `proxies`.
+//! reaches in `naming`, replicas that are `behind`, the WebSocket in `socket`, `proxies`, and one table for all
+//! `transports`.
 
 mod behind;
 mod console;
@@ -9,6 +10,7 @@ mod hostile;
 mod naming;
 mod proxies;
 mod socket;
+mod transports;
 pub mod wire;
 
 use anyhow::{Context, Result, ensure};

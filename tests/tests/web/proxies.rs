@@ -49,12 +49,12 @@ const DEFAULTS: &str = "
     server { listen 8480; location / { proxy_pass http://10.0.0.1:7400; } }";
 
 /// A running nginx. It ends when this is dropped.
-struct Nginx {
+pub struct Nginx {
     process: Child,
     /// The port with `grpc_pass`.
-    grpc: SocketAddr,
+    pub grpc: SocketAddr,
     /// The port with `proxy_pass`.
-    http: SocketAddr,
+    pub http: SocketAddr,
     _kept: (TempDir, PortBlock),
 }
 
@@ -67,7 +67,7 @@ impl Drop for Nginx {
 
 impl Nginx {
     /// Starts nginx in front of `host`, as a single process that uses only its own folder.
-    async fn start(setup: &str, host: SocketAddr) -> Result<Self> {
+    pub async fn start(setup: &str, host: SocketAddr) -> Result<Self> {
         let (folder, ports) = (tempfile::tempdir()?, PortBlock::reserve()?);
         let (grpc, http) = (ports.addresses(1).client, ports.addresses(1).http);
         let setup =

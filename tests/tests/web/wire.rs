@@ -36,8 +36,8 @@ pub async fn one_host(module: &[u8], tables: &str) -> Result<(Cluster, SocketAdd
 pub struct Call {
     method: Method,
     pub path: String,
-    headers: Vec<(&'static str, String)>,
-    body: Bytes,
+    pub headers: Vec<(&'static str, String)>,
+    pub body: Bytes,
 }
 
 impl Call {

@@ -115,6 +115,12 @@ impl Web {
         if console::is_for(&request) {
             return std::future::ready(Ok(console::answer(&request, &self.shared.browsers))).boxed();
         }
+        self.answer_method(request)
+    }
+
+    /// Like [`Self::answer_call`], with a confirmed directory if the request needs one. A socket's requests begin here, so they
+    /// reach no route past a proxy's rules for its path.
+    fn answer_method(&self, request: Request<Body>) -> Answer {
         if self.shared.browsers.rests_on_project(&request) {
             let web = self.clone();
             return Box::pin(async move {
@@ -150,8 +156,8 @@ impl Web {
         }
         if request.uri().path() == socket::PATH && self.shared.routes.is_some() {
             let web = self.clone();
-            let opened =
-                socket::open(request, move |request| admission::translated(request, |request| web.answer(request)));
+            let answer = move |request| admission::translated(request, |request| web.answer_method(request));
+            let opened = socket::open(request, answer);
             return std::future::ready(Ok(opened.unwrap_or_else(Failure::into_response))).boxed();
         }
         if !request.headers().contains_key(header::ORIGIN) {

@@ -132,9 +132,13 @@ async fn serve_client<S>(builder: Builder<TokioExecutor>, connection: Connection
 where
     S: Service<Request<Body>, Response = Response<Body>, Error = Infallible, Future: Send> + Clone + Send + 'static,
 {
-    let remote = connection.connect_info();
+    let (remote, for_upgrades) = (connection.connect_info(), closing.clone());
     let answer = service_fn(move |mut request: Request<hyper::body::Incoming>| {
         request.extensions_mut().insert(remote.clone());
+        // A WebSocket outlasts this function. With this, it learns of the host's stop, and the host waits for it.
+        if request.headers().contains_key(http::header::UPGRADE) {
+            request.extensions_mut().insert(for_upgrades.clone());
+        }
         routes.clone().oneshot(request.map(Body::new))
     });
     let mut served = pin!(builder.serve_connection_with_upgrades(TokioIo::new(connection), answer));
