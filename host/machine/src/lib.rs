@@ -136,7 +136,7 @@ pub use self::{
         reader::{MachineReader, calls_in_folder, check_folder},
         select::{SelectAnswer, SelectError, Selected},
         short::{Read, ReadAnswer},
-        subscription::{BadPosition, Position, Subscription},
+        subscription::{BadPosition, Position, Rewound, Subscription},
     },
     sending::{
         attempt::Attempt,

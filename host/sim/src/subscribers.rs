@@ -9,7 +9,7 @@ use std::collections::VecDeque;
 use bytes::Bytes;
 use fastrand::Rng;
 use prost::Message as _;
-use telegraft_machine::{EventRange, OutsideWindow, Position, Subscription};
+use telegraft_machine::{EventRange, OutsideWindow, Position, Rewound, Subscription};
 use telegraft_ports::{MachineFault, Rejection};
 use telegraft_proto::v1::TopicSelection;
 use telegraft_raft::NodeId;
@@ -175,7 +175,8 @@ impl Subscriber {
         };
         let Some(reader) = machine.reader() else { return Ok(None) };
         let rewound = reader.rewind(selected, after, &Default::default())?;
-        Ok(rewound.and_then(|rewound| rewound.map_err(|outside| self.skip(outside)).ok()))
+        // A host refuses to resume across a recheck. Streams are lost at random here, so any scenario with one would fail.
+        Ok(rewound.and_then(|rewound| rewound.map_err(|outside| self.skip(outside)).ok()).map(Rewound::assumed))
     }
 
     /// Sends a part of the events that the stream lacks, and that readers of the machine can see.

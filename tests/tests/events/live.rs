@@ -230,10 +230,11 @@ async fn a_removed_member_loses_its_subscription_and_its_writes_stay_out_of_the_
     let (signals, end) = rest(removed).await?;
     ensure!(signals.iter().map(|signal| &signal.text).eq(["allowed", "before"]), "{signals:?}");
     because(&end, Code::PermissionDenied, "REJECTED")?;
-    let (_, mut resumed) = listen(cluster.client(3)?, "", listening("ada", begins)).await?;
-    for stream in [&mut staying, &mut resumed] {
-        ensure!([next(stream).await?.text, next(stream).await?.text] == ["before", "after"]);
-    }
+    ensure!([next(&mut staying).await?.text, next(&mut staying).await?.text] == ["before", "after"]);
+    let across = watch(cluster.client(2)?, of_method("ada", begins)).await;
+    let told = refused(across, Code::OutOfRange, "POSITION_TOO_OLD")?;
+    let (_, mut resumed) = listen(cluster.client(3)?, "", listening("ada", &told["oldest"])).await?;
+    ensure!(next(&mut resumed).await?.text == "after");
 
     let mut refusals = Vec::new();
     for id in 1..=3 {

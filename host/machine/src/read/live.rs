@@ -6,7 +6,7 @@ use telegraft_raft::Index;
 
 use super::{
     reader::MachineReader,
-    subscription::{Position, Subscription},
+    subscription::{Position, Rewound, Subscription},
 };
 use crate::state::{
     live::{
@@ -77,9 +77,9 @@ impl MachineReader {
         selected: Subscription,
         to: Position,
         cancellation: &Cancellation,
-    ) -> Result<Option<Result<Subscription, OutsideWindow>>, MachineFault> {
+    ) -> Result<Option<Result<Rewound, OutsideWindow>>, MachineFault> {
         let (mut after, last) = (to.complete_through(), selected.position().index);
-        let mut rewind = selected.rewind(to);
+        let mut rewind = selected.clone().rewind(to);
         while after < last {
             if cancellation.is_canceled() {
                 return Ok(None);
@@ -94,7 +94,10 @@ impl MachineReader {
             range.entries.iter().for_each(|entry| rewind.see(entry));
             after = range.through;
         }
-        Ok(Some(Ok(rewind.end())))
+        match rewind.may_skip_to() {
+            Some(recheck) => self.rewind(selected, recheck, cancellation),
+            None => Ok(Some(Ok(rewind.end()))),
+        }
     }
 
     /// The settings and summaries of events and alarms, and the index at which they hold.

@@ -68,6 +68,8 @@ pub struct Subscription {
     prefixes: Vec<String>,
     /// The entry at which a module has made the selection, which then changes with that module's `follow` and `unfollow`.
     selected_at: Option<Index>,
+    /// The beginning of all topics of that module's method.
+    scope: String,
     needs_check: bool,
 }
 
@@ -76,7 +78,14 @@ impl Subscription {
     #[must_use]
     pub fn of_topics(topics: Vec<String>, prefixes: Vec<String>, after: Position) -> Self {
         let prefixes = if topics.is_empty() && prefixes.is_empty() { vec![String::new()] } else { prefixes };
-        Self { position: after, topics: topics.into_iter().collect(), prefixes, selected_at: None, needs_check: false }
+        Self {
+            position: after,
+            topics: topics.into_iter().collect(),
+            prefixes,
+            selected_at: None,
+            scope: String::new(),
+            needs_check: false,
+        }
     }
 
     /// The subscription that a module has selected for its streaming method, in a read at `index`. It begins after that entry.
@@ -88,6 +97,7 @@ impl Subscription {
             topics: selection.topics.into_iter().map(within).collect(),
             prefixes: selection.prefixes.into_iter().map(within).collect(),
             selected_at: Some(index),
+            scope: format!("{method}/"),
             needs_check: false,
         }
     }
@@ -158,7 +168,7 @@ impl Subscription {
 
     /// Begins to move back to an earlier position.
     pub(crate) fn rewind(self, to: Position) -> Rewind {
-        Rewind { subscription: self, to, settled: BTreeSet::new() }
+        Rewind { subscription: self, to, settled: BTreeSet::new(), has_messages: false, recheck: None }
     }
 }
 
@@ -168,6 +178,39 @@ fn after(entry: &EntryEvents, after: Position) -> impl Iterator<Item = (Position
     numbered.filter(move |(position, _)| *position > after)
 }
 
+/// A subscription that was moved back to an earlier position.
+#[derive(Debug)]
+pub struct Rewound {
+    subscription: Subscription,
+    /// The method's last recheck on the way, if any of its messages come before that. No event tells how a recheck has changed
+    /// a selection. Its topic does not tell whose it has changed either, since that may be the very topic that was lost.
+    unknown_before: Option<Position>,
+}
+
+impl Rewound {
+    /// The subscription, if its topics are known. `replaced` is the one that [needs a check](Subscription::needs_check) at
+    /// this position, unless the subscriber resumes.
+    ///
+    /// # Errors
+    ///
+    /// Returns the oldest position at which the topics are known.
+    pub fn known(self, replaced: Option<&Subscription>) -> Result<Subscription, Position> {
+        let Self { subscription: new, unknown_before } = self;
+        let Some(recheck) = unknown_before else { return Ok(new) };
+        // All rechecks of one entry see the same state.
+        let continues = replaced.is_some_and(|old| {
+            recheck.index == old.position.index || (old.topics == new.topics && old.prefixes == new.prefixes)
+        });
+        if continues { Ok(new) } else { Err(recheck) }
+    }
+
+    /// The subscription, on the assumption that only `follow` and `unfollow` have changed its topics.
+    #[must_use]
+    pub fn assumed(self) -> Subscription {
+        self.subscription
+    }
+}
+
 /// Finds the selection at an earlier position. The first change of a topic after that position tells whether the topic was
 /// selected there.
 pub(crate) struct Rewind {
@@ -175,13 +218,23 @@ pub(crate) struct Rewind {
     to: Position,
     /// The topics whose first change was seen.
     settled: BTreeSet<String>,
+    /// Whether a message of the method was seen.
+    has_messages: bool,
+    /// The method's last recheck, and whether one of its messages came before that.
+    recheck: Option<(Position, bool)>,
 }
 
 impl Rewind {
     /// Looks at the next entry after the earlier position.
     pub(crate) fn see(&mut self, entry: &EntryEvents) {
         let (until, now) = (self.subscription.position, &mut self.subscription);
-        for (_, event) in after(entry, self.to).filter(|(position, _)| *position <= until) {
+        for (position, event) in after(entry, self.to).filter(|(position, _)| *position <= until) {
+            match event.kind() {
+                _ if !event.topic.starts_with(&now.scope) => {}
+                Kind::Message => self.has_messages = true,
+                Kind::Unfollow if event.other == RECHECK => self.recheck = Some((position, self.has_messages)),
+                Kind::Follow | Kind::Unfollow => {}
+            }
             let is_link = event.kind() != Kind::Message && event.other != RECHECK;
             if !is_link || !now.selects(&event.topic) || !self.settled.insert(event.other.clone()) {
                 continue;
@@ -193,7 +246,13 @@ impl Rewind {
         }
     }
 
-    pub(crate) fn end(self) -> Subscription {
-        Subscription { position: self.to, ..self.subscription }
+    /// The position of the last recheck, if a subscriber misses nothing by beginning there.
+    pub(crate) fn may_skip_to(&self) -> Option<Position> {
+        self.recheck.and_then(|(position, follows_messages)| (!follows_messages).then_some(position))
+    }
+
+    pub(crate) fn end(self) -> Rewound {
+        let unknown_before = self.recheck.map(|(position, _)| position);
+        Rewound { subscription: Subscription { position: self.to, ..self.subscription }, unknown_before }
     }
 }

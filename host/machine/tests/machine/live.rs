@@ -190,34 +190,79 @@ fn the_window_keeps_the_newest_events_by_size_and_by_age() {
     assert_eq!((live.removed, topics(&[rig.all_events(live.removed)])), (index - 1, vec!["new".to_owned()]));
 }
 
+fn send(key: &str, text: &str) -> Action {
+    Action::Send(beacon::Send { key: key.to_owned(), text: text.to_owned() })
+}
+
+fn select(rig: &Rig) -> Subscription {
+    let request = ListenRequest { key: "me".to_owned(), ..ListenRequest::default() };
+    let (index, selection) = rig.reader.query(LISTEN, &request.encode_to_vec()).unwrap();
+    Subscription::of_method(LISTEN, TopicSelection::decode(selection.unwrap()).unwrap(), index)
+}
+
+fn select_at(rig: &Rig, at: Position, replaced: Option<&Subscription>) -> Result<Subscription, Position> {
+    rig.reader.rewind(select(rig), at, &Default::default()).unwrap().unwrap().unwrap().known(replaced)
+}
+
+/// The messages up to the end of the log, or up to a recheck.
+fn take(rig: &Rig, subscription: &mut Subscription) -> Vec<(Position, String)> {
+    let mut got = Vec::new();
+    for entry in rig.all_events(subscription.position().complete_through()).entries {
+        subscription.take(&entry, |at, event| got.push((at, Signal::decode(event.payload.clone()).unwrap().text)));
+    }
+    got
+}
+
+#[test]
+fn across_a_recheck_a_subscriber_gets_what_a_connected_one_got_or_an_error() {
+    let mut rig = beacon(false);
+    let both = || [send("red", "red"), send("blue", "blue")];
+    let recheck = |key: &str| Action::Recheck(key.to_owned());
+    // The second key is not in the new selection.
+    for key in ["me", "red"] {
+        rig.one(run([sql("DELETE FROM links"), sql("INSERT INTO links VALUES ('me', 'red')")])).unwrap();
+        let mut connected = select(&rig);
+        let first = connected.position();
+        rig.one(run(both())).unwrap();
+        let quiet = select(&rig).position();
+        rig.one(run([sql("UPDATE links SET other = 'blue'"), emit("unrelated", ""), recheck(key)])).unwrap();
+        rig.one(run(both())).unwrap();
+
+        let before = take(&rig, &mut connected);
+        let at = connected.position();
+        let mut moved = select_at(&rig, at, Some(&connected)).unwrap();
+        let after = take(&rig, &mut moved);
+        assert_eq!(before.iter().chain(&after).map(|(_, text)| &**text).collect::<Vec<_>>(), ["red", "blue"]);
+        assert_eq!(select_at(&rig, first, None), Err(at));
+        for position in [quiet, at] {
+            assert_eq!(take(&rig, &mut select_at(&rig, position, None).unwrap()), after);
+        }
+
+        // Further rechecks, before the host has run the function, end only a subscription whose selection differs.
+        for _ in 0..2 {
+            rig.one(run([recheck("me"), send("blue", "later")])).unwrap();
+        }
+        assert!(select_at(&rig, at, Some(&connected)).is_err());
+        assert!(take(&rig, &mut moved).is_empty() && moved.needs_check());
+        assert_eq!(take(&rig, &mut select_at(&rig, moved.position(), Some(&moved)).unwrap()).len(), 2);
+    }
+}
+
 #[test]
 fn a_subscription_resumes_at_any_position_with_the_topics_that_it_had_there() {
     let mut rig = beacon(false);
-    let send = |key: &str, text: &str| Action::Send(beacon::Send { key: key.to_owned(), text: text.to_owned() });
     let link = || Link { key: "me".to_owned(), other: "room".to_owned() };
-    let select = |rig: &Rig| {
-        let request = ListenRequest { key: "me".to_owned(), ..ListenRequest::default() };
-        let (index, selection) = rig.reader.query(LISTEN, &request.encode_to_vec()).unwrap();
-        Subscription::of_method(LISTEN, TopicSelection::decode(selection.unwrap()).unwrap(), index)
-    };
-    let take = |rig: &Rig, mut subscription: Subscription| {
-        let mut got: Vec<(Position, String)> = Vec::new();
-        for entry in rig.all_events(subscription.position().complete_through()).entries {
-            subscription.take(&entry, |at, event| got.push((at, Signal::decode(event.payload.clone()).unwrap().text)));
-        }
-        got
-    };
     let first = select(&rig);
     rig.one(run([send("room", "before"), send("me", "1"), Action::Follow(link()), send("room", "2")])).unwrap();
     rig.one(run([send("room", "3"), Action::Unfollow(link()), send("room", "away"), send("me", "4")])).unwrap();
     for ends in [run([Action::Follow(link()), send("room", "5")]), run([Action::Unfollow(link())])] {
         rig.one(ends).unwrap();
-        let all = take(&rig, first.clone());
+        let all = take(&rig, &mut first.clone());
         assert_eq!(all.iter().map(|(_, text)| &**text).collect::<Vec<_>>(), ["1", "2", "3", "4", "5"]);
         for (number, (at, _)) in all.iter().enumerate() {
             assert_eq!(at.to_string().parse(), Ok(*at));
-            let resumed = rig.reader.rewind(select(&rig), *at, &Default::default()).unwrap().unwrap().unwrap();
-            assert_eq!(take(&rig, resumed), all[number + 1..], "after {at}");
+            let mut resumed = select_at(&rig, *at, None).unwrap();
+            assert_eq!(take(&rig, &mut resumed), all[number + 1..], "after {at}");
         }
     }
 }

@@ -44,7 +44,7 @@ use telegraft_machine::{Position, Subscription};
 use telegraft_raft::Index;
 use telegraft_server_base::{
     process::faults::{Faults, spawn_task},
-    refusal::{Cause, INDEX_KEY, ORIGIN_KEY, Refusal, ended},
+    refusal::{Cause, INDEX_KEY, OLDEST_KEY, ORIGIN_KEY, Refusal, ended},
     telemetry::page::Page,
 };
 use telegraft_server_cluster::machines::{Feature, Machine, Machines, per_machine::PerMachine};
@@ -214,21 +214,31 @@ impl Events {
     }
 
     /// Moves a subscription that a module has just selected back to an earlier position, with the topics that it had there.
+    /// `replaced` is the one that a recheck has stopped there.
     ///
     /// # Errors
     ///
-    /// Fails if the position is outside the window, or if the events cannot be read before the deadline.
+    /// Fails if the position is outside the window, if its topics are unknown, or if the events cannot be read in time.
     pub async fn rewind(
         &self,
         selected: Subscription,
         to: Position,
+        replaced: Option<&Subscription>,
         deadline: Instant,
     ) -> Result<Subscription, Refusal> {
         if to == selected.position() {
             return Ok(selected);
         }
         let needed = selected.position().index;
-        self.stored.read(to, needed, deadline, move |reader, canceled| reader.rewind(selected, to, canceled)).await
+        let read =
+            self.stored.read(to, needed, deadline, move |reader, canceled| reader.rewind(selected, to, canceled));
+        read.await?.known(replaced).map_err(|oldest| {
+            let message = format!(
+                "the module has called `recheck` at {oldest}, so it is unknown which events after the position {to} were for this \
+                 subscriber: read the state again, and subscribe after the index of that read"
+            );
+            Refusal::new(Cause::PositionTooOld, message).with_metadata(OLDEST_KEY, oldest)
+        })
     }
 
     /// Begins a subscription after its position. `activated` is the index at which the module that has selected its topics was

@@ -24,8 +24,8 @@ use super::{
 /// most of them after 60 s.
 const SILENCE_MAX: Duration = Duration::from_secs(12);
 
-/// Has a module select the topics again, as of a position.
-pub(super) type Select = Box<dyn Fn(Position) -> BoxFuture<'static, Result<Subscription, Refusal>> + Send + Sync>;
+/// Has a module select the topics again, for a subscription that needs a check.
+pub(super) type Select = Box<dyn Fn(Subscription) -> BoxFuture<'static, Result<Subscription, Refusal>> + Send + Sync>;
 
 /// A subscription that has begun. It ends when this is dropped.
 pub struct Subscriber {
@@ -117,7 +117,7 @@ impl Subscriber {
     /// Looks at further entries. Returns whether progress is to be reported.
     async fn step(&mut self) -> Result<bool, Refusal> {
         if let Some(select) = self.select.as_ref().filter(|_| self.subscription.needs_check()) {
-            (self.subscription, self.queued_after) = (select(self.subscription.position()).await?, None);
+            (self.subscription, self.queued_after) = (select(self.subscription.clone()).await?, None);
             self.check_module()?;
         }
         if let Some(needed) = self.behind()? {

@@ -104,11 +104,11 @@ impl OfMethod {
         let (fields, activated) = stream_fields(calls, &method)?;
         let calls = calls.clone();
         let selector = Arc::new(Selector { events, calls, method, request, caller, weight, activated });
-        let subscription = selector.select(after, timeout).await?;
+        let subscription = selector.select(after, None, timeout).await?;
         let mut subscriber = selector.events.subscribe(subscription, Some(activated), deadline).await?;
-        subscriber.select = Some(Box::new(move |after| {
+        subscriber.select = Some(Box::new(move |old: Subscription| {
             let selector = selector.clone();
-            Box::pin(async move { selector.select(Some(after), None).await })
+            Box::pin(async move { selector.select(Some(old.position()), Some(&old), None).await })
         }));
         Ok((subscriber, fields.position))
     }
@@ -127,7 +127,12 @@ struct Selector {
 }
 
 impl Selector {
-    async fn select(&self, after: Option<Position>, timeout: Option<Duration>) -> Result<Subscription, Refusal> {
+    async fn select(
+        &self,
+        after: Option<Position>,
+        replaced: Option<&Subscription>,
+        timeout: Option<Duration>,
+    ) -> Result<Subscription, Refusal> {
         let (Self { events, calls, method, .. }, deadline) = (self, self.calls.writes.deadline(timeout));
         let (consistency, min_index) = match after {
             Some(after) => (Consistency::AtLeast.into(), after.index.max(1)),
@@ -155,7 +160,7 @@ impl Selector {
         )?;
         let subscription = Subscription::of_method(method, selection, reply.index);
         let after = after.unwrap_or(subscription.position());
-        events.rewind(subscription, after, deadline).await
+        events.rewind(subscription, after, replaced, deadline).await
     }
 }
 
