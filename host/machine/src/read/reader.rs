@@ -8,9 +8,10 @@ use std::{
 };
 
 use parking_lot::Mutex;
-use telegraft_ports::{Cancellation, Cause, Digest, MachineFault, ModuleStore, Opaque, Outcome, Queries};
+use telegraft_ports::{Cancellation, Cause, Code, Digest, MachineFault, ModuleStore, Opaque, Outcome, Queries};
 use telegraft_proto::{
     internal::{Caller, Remove},
+    route,
     v1::RemovedModules,
 };
 use telegraft_raft::Index;
@@ -407,7 +408,14 @@ impl Moment<'_> {
         self.view.instance.take().into_iter().for_each(|kept| self.inner.compiler.give_back(kept));
         database.begin_noting();
         let read = Ask::Query { method, payload, caller: caller.as_ref() };
-        let (database, outcome) = self.inner.outcome((database, &mut self.view), &read, self.cancellation)?;
+        // The read may have become live before the module had this method.
+        let lacks_route = caller.as_ref().is_none_or(|caller| caller.route.is_none())
+            && self.view.active.as_ref().is_some_and(|active| active.answers_route(method));
+        let (database, outcome) = if lacks_route {
+            (database, Err(Cause::Module { code: Code::InvalidArgument, message: route::only_by_route(method) }.into()))
+        } else {
+            self.inner.outcome((database, &mut self.view), &read, self.cancellation)?
+        };
         let database = self.database.insert(database);
         let marks = database.end_noting();
         // A statement that has run out of memory ends the transaction.

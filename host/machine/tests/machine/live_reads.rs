@@ -202,3 +202,16 @@ fn a_client_gets_its_results_together_and_misses_no_change_of_an_open_transactio
     (0..3).for_each(|_| live.tidy());
     assert_eq!(live.count(), 0);
 }
+
+#[test]
+fn a_live_read_never_runs_the_method_of_a_route_that_a_later_module_brings() {
+    let mut rig = Rig::empty();
+    let live = LiveReads::new(rig.reader.clone(), || {});
+    let client = live.add(vec![(Read { method: "inbox.v1.Inbox/List".to_owned(), ..read("") }, None)], 0);
+    rig.install(&telegraft_fixtures::inbox(b'A', b'a'), false);
+    let (sender, updates) = mpsc::channel();
+    live.ask(client, move |update| drop(sender.send(update)));
+    live.turn(&Cancellation::default(), || true).unwrap();
+    let refused = updates.try_recv().unwrap().unwrap().results.remove(0).2.unwrap_err();
+    assert!(refused.message().contains("answers an HTTP route"), "{refused:?}");
+}
