@@ -5,7 +5,7 @@
 //! |---|---|
 //! | `browsers` | which web pages may call: CORS, and the defense against DNS rebinding |
 //! | `console` | the console's files, at `/ui` |
-//! | `sites`, `routes` | the pages and the routes of projects, under their domains |
+//! | `sites`, `pages`, `routes` | the pages and the routes of projects, under their domains |
 //! | `head` | what the URL and the headers of a Connect request say |
 //! | `connect` | Connect's requests and responses, unary and streaming |
 //! | `methods` | finds a method's descriptor, on this host or on one that has the machine |
@@ -20,6 +20,7 @@ mod failure;
 mod head;
 mod inside;
 mod methods;
+mod pages;
 mod routes;
 mod sites;
 mod socket;
