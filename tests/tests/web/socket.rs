@@ -152,7 +152,7 @@ async fn a_socket_carries_calls_and_live_reads_of_allowed_pages() -> Result<()> 
     for (id, path) in (2..).zip(["/socket", "/telegraft.internal.v1.Peer/Raft"]) {
         ensure!(socket.call(id, Call::post(path, JSON, "{}")).await?.status >= 400);
     }
-    socket.call(4, Call::post("/ui", JSON, "{}")).await?.error(404, "invalid_argument", "must name a method")?;
+    socket.call(4, Call::post(RUN, JSON, "{}").with("origin", "http://other.example")).await?.reply()?;
 
     let with_host = SocketRequest { path: format!("http://app.example{RUN}"), ..Default::default() };
     for (kind, message, code) in [
