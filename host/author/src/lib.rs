@@ -76,7 +76,7 @@ pub fn build_with(project: &Path, tools: &mut Tools, say: &mut dyn FnMut(&str)) 
         Language::Typescript | Language::Javascript => {
             javascript::build(project, &manifest, &unfinished, &mut tools.0, say)
                 .and_then(|()| check(&unfinished))
-                .and_then(|built| Ok(Built { inputs: javascript::inputs_of(project, &built.digest)?, ..built }))
+                .and_then(|built| Ok(Built { inputs: javascript::inputs::of(project, &built.digest)?, ..built }))
         }
     };
     match built {

@@ -345,6 +345,16 @@ fn the_same_sources_in_another_folder_have_the_same_inputs_until_they_are_edited
         ensure!(first.len() == 64 && inputs(&used)? == first, "{language}: {first}");
         edit(&used, main, "CREATE TABLE polls", "create table polls")?;
         ensure!(inputs(&used)? != first, "{language}");
+        if language == Language::Typescript {
+            // As in the library of release e3f8f8e4, nothing writes the file.
+            for project in [&fresh, &used] {
+                edit(project, "telegraft/build/component.ts", ".telegraft/inputs", ".telegraft/unused")?;
+            }
+            let edited = inputs(&used)?;
+            ensure!(edited.len() == 64 && inputs(&fresh)? != edited, "an older library: {edited}");
+            edit(&fresh, main, "CREATE TABLE polls", "create table polls")?;
+            ensure!(inputs(&fresh)? == edited, "an older library");
+        }
     }
     Ok(())
 }

@@ -6,6 +6,7 @@
 //! `.telegraft` it writes `description.js` (name, version and service, from the manifest and the `.proto`).
 
 mod imported;
+pub(crate) mod inputs;
 mod older;
 pub(crate) mod packages;
 pub(crate) mod running;
@@ -17,7 +18,7 @@ use std::{
 };
 
 use self::{
-    packages::{GET_NODE, GET_PACKAGES, LOADER},
+    packages::{GET_NODE, GET_PACKAGES},
     running::{Running, SERVE},
 };
 use crate::{BuildError, Manifest, generated::Generated, service, tool};
@@ -50,25 +51,19 @@ pub(crate) fn build(
     let version = manifest.version.as_deref().unwrap_or("0.0.0");
     made.write("description.js", &description(&manifest.name, version, &service, &imported))?;
 
+    let out = std::path::absolute(out).map_err(BuildError::at(out))?;
     if ![BUILD, SERVE].iter().any(|file| project.join(file).is_file()) {
         let main = project.join(main).canonicalize().map_err(BuildError::at(project))?;
-        return older::build(project, &made, &main, out, say);
+        return older::build(&project.canonicalize().map_err(BuildError::at(project))?, &made, &main, &out, say);
     }
     say("Building a component from the engine and the module");
-    let out = std::path::absolute(out).map_err(BuildError::at(out))?;
     if project.join(SERVE).is_file() {
         let [main, out] = [&main, &out].map(|path| path.to_string_lossy());
         return Running::build(running, project, &serde_json::json!([manifest.language.as_str(), main, out]), say);
     }
-    let mut command = Command::new("node");
-    command.current_dir(project).args(["--import", LOADER, BUILD, manifest.language.as_str()]).arg(main).arg(out);
+    let mut command = inputs::noting(project, BUILD)?;
+    command.arg(manifest.language.as_str()).arg(main).arg(out);
     tool::run(&mut command, "the build", GET_NODE, say)
-}
-
-/// The hash of all that the component with this digest was built from, as the library has noted it. Earlier libraries note none.
-pub(crate) fn inputs_of(project: &Path, digest: &str) -> Result<String, BuildError> {
-    let noted = fs::read_to_string(Generated::of(project)?.path("inputs")).unwrap_or_default();
-    Ok(noted.strip_prefix(digest).unwrap_or_default().trim().to_owned())
 }
 
 /// The manifest's `main`, by default `module.ts` or `module.js`.
@@ -105,6 +100,8 @@ pub fn prepare(project: &Path, say: &mut dyn FnMut(&str)) -> Result<bool, BuildE
     let mut command = Command::new("npm");
     // Unlike `npm ci`, this keeps the packages that are there, and adds to the lock file what that lacks.
     command.current_dir(project).args(["install", "--no-audit", "--no-fund", "--loglevel=error"]);
+    // With NODE_ENV=production, npm would leave out the build's tools.
+    command.arg("--include=dev");
     tool::run(&mut command, GET_PACKAGES, GET_NODE, say)?;
     made.made_from("node", &[&package, &lock()]).map(|()| true)
 }

@@ -6,6 +6,7 @@ use std::{
     process::{Command, Stdio},
 };
 
+use super::inputs;
 use crate::{BuildError, component, generated::Generated, tool, wit_folder};
 
 const AGAIN: &str = "remove the project's folders .telegraft and node_modules, and build again";
@@ -16,7 +17,7 @@ const NOT_REVERSIBLE: i32 = 42;
 /// A script that tells whether the module can migrate its data back. Its argument is the bundle of the main file.
 const IS_REVERSIBLE: &str = "process.exit((await import(process.argv[1])).default.isReversible ? 0 : 42)";
 
-/// Builds the component of the source file `main` into the file `out`.
+/// Builds the component of the source file `main` into the file `out`. All paths are absolute.
 pub(super) fn build(
     project: &Path,
     made: &Generated,
@@ -27,6 +28,8 @@ pub(super) fn build(
     let tools = project.join("node_modules").join(".bin");
     let esbuild = |entry: &Path, bundle: &Path| {
         let mut command = Command::new(tools.join("esbuild"));
+        // The bundle names its files relative to this folder.
+        command.current_dir(project);
         command.arg(entry).args(["--bundle", "--format=esm", "--target=es2022", "--external:telegraft:*"]);
         command.arg(format!("--alias:telegraft-module={}", main.display()));
         command.arg(format!("--outfile={}", bundle.display()));
@@ -49,5 +52,6 @@ pub(super) fn build(
     command.arg(&bundle).arg("--wit").arg(wit_folder(project)).args(["--world-name", world]);
     // The component would import every interface that is not disabled, and hosts provide none of them.
     command.args(["--disable", "stdio", "random", "clocks", "http", "fetch-event", "--out"]).arg(out);
-    tool::run(&mut command, "componentize-js", AGAIN, say)
+    let (wit, lock) = (wit_folder(project).join("machine.wit"), project.join("package-lock.json"));
+    inputs::note(made, &[&bundle, &alone, &wit, &lock], out, || tool::run(&mut command, "componentize-js", AGAIN, say))
 }

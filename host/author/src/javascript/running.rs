@@ -8,7 +8,7 @@ use std::{
     process::{Child, Command, Stdio},
 };
 
-use super::packages::{GET_NODE, LOADER};
+use super::{inputs, packages::GET_NODE};
 use crate::{BuildError, Sources};
 
 /// The program, in a project.
@@ -26,15 +26,9 @@ pub(crate) struct Running {
 }
 
 impl Running {
-    fn start(project: &Path, library: Sources) -> std::io::Result<Self> {
+    fn start(mut command: Command, library: Sources) -> std::io::Result<Self> {
         let (output, writer) = std::io::pipe()?;
-        let mut command = Command::new("node");
-        command
-            .current_dir(project)
-            .args(["--import", LOADER, SERVE])
-            .stdin(Stdio::piped())
-            .stdout(writer.try_clone()?)
-            .stderr(writer);
+        command.stdin(Stdio::piped()).stdout(writer.try_clone()?).stderr(writer);
         Ok(Self { child: command.spawn()?, output: BufReader::new(output), library })
     }
 
@@ -48,7 +42,10 @@ impl Running {
         let (library, not_run) =
             (Sources::look(&project.join("telegraft"), None), |error| BuildError::not_run(TOOL, error, GET_NODE));
         kept.take_if(|running| running.library != library || !matches!(running.child.try_wait(), Ok(None)));
-        let mut running = kept.take().map_or_else(|| Self::start(project, library), Ok).map_err(not_run)?;
+        let mut running = match kept.take() {
+            Some(running) => running,
+            None => Self::start(inputs::noting(project, SERVE)?, library).map_err(not_run)?,
+        };
         // If it has ended, its output says why.
         let _ = running.child.stdin.as_ref().map(|mut input| writeln!(input, "{arguments}"));
         let (mut lines, mut line) = (Vec::new(), Vec::new());

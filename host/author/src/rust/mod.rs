@@ -4,11 +4,13 @@
 mod data;
 mod finish;
 mod linked;
+mod outside;
 mod places;
 mod stand_ins;
 mod unavailable;
 
 use std::{
+    collections::BTreeSet,
     env, fs,
     path::{Path, PathBuf},
     process::{Command, Stdio},
@@ -39,12 +41,29 @@ const STACK_WITH_CRATES_BYTES: u32 = 128 * 1024;
 pub fn build(project: &Path, _: &Manifest, out: &Path, say: &mut dyn FnMut(&str)) -> Result<(), BuildError> {
     require_target(project)?;
     let project = project.canonicalize().map_err(BuildError::at(project))?;
-    let Library { name, has_crates } = library_of(&project)?;
+    let core = compile(&project, say)?;
+    let bytes = fs::read(&core).map_err(BuildError::at(&core))?;
+    unavailable::warn(&project, &core.with_extension("d"), say);
+    let finished = finish::finish(&bytes).map_err(|why| BuildError::component(&core, why))?;
+    fs::write(out, component::encode(&finished, &core)?).map_err(BuildError::at(out))
+}
+
+/// Runs cargo in a canonical folder. Returns the file of the core module.
+fn compile(project: &Path, say: &mut dyn FnMut(&str)) -> Result<PathBuf, BuildError> {
+    let Library { name, has_crates, is_plain, workspace } = library_of(project)?;
     let target_folder = project.join("target");
-    let mut command = cargo(&project);
+    let mut command = cargo(project);
     command.args(["build", "--release", "--lib", "--target", TARGET, "--target-dir"]).arg(&target_folder);
+    let crates = if is_plain { BTreeSet::new() } else { outside::crates(cargo(project), project, TARGET) };
+    let mut all_flags = Vec::new();
+    if !crates.is_empty() {
+        outside::wrap_compiler(&mut command, &target_folder).map_err(BuildError::at(&target_folder))?;
+        all_flags.push(remap(&workspace, "/workspace"));
+        all_flags.extend(crates.iter().map(|(folder, name)| remap(folder, &format!("/crates/{name}"))));
+    }
+    all_flags.extend(flags(project, &target_folder, has_crates));
     // The flags are encoded because a path may contain a space. They apply only to the Wasm target.
-    command.env("CARGO_ENCODED_RUSTFLAGS", flags(&project, &target_folder, has_crates).join("\x1f"));
+    command.env("CARGO_ENCODED_RUSTFLAGS", all_flags.join("\x1f"));
     tool::run(&mut command, "cargo", GET_RUST, say).map_err(|mut error| {
         if let BuildError::ToolFailed { output, .. } = &mut error
             && let Some(advice) = advice(output)
@@ -54,12 +73,7 @@ pub fn build(project: &Path, _: &Manifest, out: &Path, say: &mut dyn FnMut(&str)
         }
         error
     })?;
-
-    let core = target_folder.join(TARGET).join("release").join(format!("{name}.wasm"));
-    let bytes = fs::read(&core).map_err(BuildError::at(&core))?;
-    unavailable::warn(&project, &core.with_extension("d"), say);
-    let finished = finish::finish(&bytes).map_err(|why| BuildError::component(&core, why))?;
-    fs::write(out, component::encode(&finished, &core)?).map_err(BuildError::at(out))
+    Ok(target_folder.join(TARGET).join("release").join(format!("{name}.wasm")))
 }
 
 /// What to do about a dependency that cargo's output blames. Cargo has no other form of this than its text.
@@ -127,6 +141,7 @@ fn require_target(project: &Path) -> Result<(), BuildError> {
 #[derive(Deserialize)]
 struct Metadata {
     packages: Vec<Package>,
+    workspace_root: PathBuf,
 }
 
 #[derive(Deserialize)]
@@ -141,6 +156,7 @@ struct Dependency {
     name: String,
     /// `None` unless it is only for tests or for the build script.
     kind: Option<String>,
+    path: Option<PathBuf>,
 }
 
 #[derive(Deserialize)]
@@ -160,6 +176,10 @@ struct Library {
     name: String,
     /// Whether it depends on more than Telegraft's library.
     has_crates: bool,
+    /// Whether it and its build script use only the project's copy of that library.
+    is_plain: bool,
+    /// The folder of its workspace.
+    workspace: PathBuf,
 }
 
 fn library_of(project: &Path) -> Result<Library, BuildError> {
@@ -177,7 +197,10 @@ fn library_of(project: &Path) -> Result<Library, BuildError> {
     let Package { targets, dependencies, .. } = package.ok_or_else(|| wrong("it defines no package".to_owned()))?;
     let has_crates = dependencies.iter().any(|it| it.kind.is_none() && it.name != "telegraft-guest");
     let library = targets.into_iter().find(|target| target.crate_types.iter().any(|kind| kind == "cdylib"));
-    library.map(|library| Library { name: library.name.replace('-', "_"), has_crates }).ok_or_else(|| {
+    let is_copy = |it: &Dependency| it.path.as_ref().is_some_and(|path| path.starts_with(project.join("telegraft")));
+    let is_plain = dependencies.iter().all(|it| it.kind.as_deref() == Some("dev") || is_copy(it));
+    let workspace = metadata.workspace_root;
+    library.map(|library| Library { name: library.name.replace('-', "_"), has_crates, is_plain, workspace }).ok_or_else(|| {
         wrong(
             "its library is not a cdylib, so no module can be built; add\n  [lib]\n  crate-type = [\"cdylib\", \"rlib\"]"
                 .to_owned(),
@@ -185,10 +208,13 @@ fn library_of(project: &Path) -> Result<Library, BuildError> {
     })
 }
 
+fn remap(from: &Path, to: &str) -> String {
+    format!("--remap-path-prefix={}={to}", from.display())
+}
+
 /// The compiler flags of the module. They remap paths, because paths in panic messages would give
 /// the same sources a different digest on each computer.
 fn flags(project: &Path, target_folder: &Path, has_crates: bool) -> Vec<String> {
-    let remap = |from: &Path, to: &str| format!("--remap-path-prefix={}={to}", from.display());
     let stack_bytes = if has_crates { STACK_WITH_CRATES_BYTES } else { STACK_BYTES };
     let mut flags = vec![format!("-Clink-arg=-zstack-size={stack_bytes}")];
     // These override the profile. The line tables are made from the debug information, which does not stay in the module.
@@ -206,6 +232,35 @@ fn flags(project: &Path, target_folder: &Path, has_crates: bool) -> Vec<String> 
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    /// The finished module of a new folder, whose crate uses `../near`, which uses `../far (1)`.
+    fn with_crates_outside(number: u8) -> Vec<u8> {
+        let folder = tempfile::tempdir().unwrap();
+        let root = folder.path().canonicalize().unwrap();
+        let module = "lib.crate-type = ['cdylib']\ndependencies.near.path = '../near'\n\
+                      profile.release = { lto = true, codegen-units = 1 }";
+        let far = format!("pub struct Far; pub fn at(n: usize) -> u8 {{ [1, {number}][n] }}");
+        let run = "#[unsafe(no_mangle)] fn run(n: usize, id: &mut std::any::TypeId) -> u8 { \
+                   *id = std::any::TypeId::of::<near::Far>(); near::at(n) }";
+        for (place, name, keys, source) in [
+            ("module", "module", module, run),
+            ("near", "near", "dependencies.far.path = '../far (1)'", "pub use far::*;"),
+            ("far (1)", "far", "", far.as_str()),
+        ] {
+            let manifest = format!("{keys}\n[package]\nname = '{name}'\nedition = '2024'\n[workspace]");
+            fs::create_dir_all(root.join(place).join("src")).unwrap();
+            fs::write(root.join(place).join("Cargo.toml"), manifest).unwrap();
+            fs::write(root.join(place).join("src/lib.rs"), source).unwrap();
+        }
+        finish::finish(&fs::read(compile(&root.join("module"), &mut |_| {}).unwrap()).unwrap()).unwrap()
+    }
+
+    #[test]
+    fn crates_outside_the_folder_give_the_same_module_in_a_clone_until_they_are_edited() {
+        let first = with_crates_outside(2);
+        assert!(with_crates_outside(2) == first);
+        assert!(with_crates_outside(3) != first);
+    }
 
     #[test]
     fn only_a_crate_from_a_registry_is_blamed() {
