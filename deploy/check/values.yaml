@@ -9,6 +9,14 @@ volumes: [{ name: cas, configMap: { name: cas } }]
 volumeMounts: [{ name: cas, mountPath: /run/cas }]
 listenAddress: 0.0.0.0
 storage: { size: 100Gi, className: fast }
+ingress:
+  enabled: true
+  domains: [shop.example.org, "*.example.net"]
+  tlsSecret: public
+  className: nginx
+  controllerNamespace: edge
+  annotations: { nginx.ingress.kubernetes.io/proxy-body-size: 8m }
+  serviceAnnotations: { example.org/scheme: https }
 networkPolicy: { clients: [], monitoring: [{ namespaceSelector: { matchLabels: { team: monitoring } } }] }
 antiAffinity: preferred
 resources: { limits: { memory: 8Gi } }

@@ -63,6 +63,24 @@ storage:
   # Empty: the default class.
   className: ""
 
+# Publishes the client port: pages, routes and calls. It needs access.adminTokenSecret. Add the controller's addresses to
+# the setting web.trusted_proxies, or routes take all callers for one.
+ingress:
+  enabled: false
+  # The `domains` of your projects.
+  domains: []
+  # The secret with their certificate. Empty: the controller's own.
+  tlsSecret: ""
+  # Empty: the default class.
+  className: ""
+  # The network policy admits this namespace. For a controller in the nodes' network, or a cloud's load balancer, also add
+  # an ipBlock to networkPolicy.clients.
+  controllerNamespace: ""
+  # The chart sets those for ingress-nginx, which checks the hosts' certificates only with its proxy-ssl annotations. Tell
+  # another controller to pass WebSockets, and to use HTTPS if the hosts have TLS. Some read that from the service.
+  annotations: {}
+  serviceAnnotations: {}
+
 networkPolicy:
   # Only the hosts may connect to the peer port. It has no effect if the network plugin does not enforce policies.
   enabled: true
@@ -76,6 +94,8 @@ networkPolicy:
 # required: no two hosts run on one node. preferred: they may, and the loss of that node may then stop the cluster.
 antiAffinity: required
 
+# A host takes limits.memory as its budget, and without it the whole node's memory. By default the limit is 4Gi, and the
+# setting machine.compile_memory_max is 3GiB. If you change the request, the limit or the setting memory_max, set both yourself.
 resources:
   requests:
     cpu: 500m

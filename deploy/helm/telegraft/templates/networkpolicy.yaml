@@ -20,6 +20,14 @@ spec:
         {{- with .Values.networkPolicy.clients }}
         {{- toYaml . | nindent 8 }}
         {{- end }}
+        {{- if (.Values.ingress).enabled }}
+        {{- with .Values.ingress.controllerNamespace }}
+        - namespaceSelector:
+            matchLabels: { kubernetes.io/metadata.name: {{ quote . }} }
+        {{- else }}
+        {{- fail "set ingress.controllerNamespace, or the network policy would keep the Ingress controller out" }}
+        {{- end }}
+        {{- end }}
     {{- /* A rule without sources would admit everyone. */}}
     {{- with .Values.networkPolicy.monitoring }}
     - ports: [{ port: 7402 }]

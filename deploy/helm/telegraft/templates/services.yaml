@@ -19,6 +19,9 @@ kind: Service
 metadata:
   name: {{ include "telegraft.name" . }}
   labels: {{- include "telegraft.labels" . | nindent 4 }}
+  {{- with (.Values.ingress).serviceAnnotations }}
+  annotations: {{- toYaml . | nindent 4 }}
+  {{- end }}
 spec:
   selector: {{- include "telegraft.hosts" . | nindent 4 }}
   ports:

@@ -1,6 +1,15 @@
 {{- $name := include "telegraft.name" . }}
 {{- $scheme := ternary "HTTP" "HTTPS" (empty (include "telegraft.hasTls" .)) }}
 {{- $listen := ternary "0.0.0.0" "[::]" (eq (toString .Values.listenAddress) "0.0.0.0") }}
+{{- /* As a default in values.yaml, the limit could be below a user's own request or budget. */}}
+{{- $resources := deepCopy (.Values.resources | default dict) }}
+{{- $settings := deepCopy (.Values.settings | default dict) }}
+{{- $hasOwn := or ($resources.limits).memory $settings.memory_max (regexMatch "TELEGRAFT_(MACHINE_COMPILE_)?MEMORY_MAX" (toJson .Values.env)) }}
+{{- if and (eq (toString ($resources.requests).memory) "1Gi") (not $hasOwn) }}
+{{- $_ := set $resources "limits" (merge (dict "memory" "4Gi") ($resources.limits | default dict)) }}
+{{- /* If the compiler exceeded the limit, Kubernetes would end the host too. */}}
+{{- $_ := merge $settings (dict "machine.compile_memory_max" "3GiB") }}
+{{- end }}
 {{- $domain := include "telegraft.domain" . -}}
 apiVersion: apps/v1
 kind: StatefulSet
@@ -76,7 +85,7 @@ spec:
               value: {{ join "," $join }}
             {{- include "telegraft.secretSettings" . | indent 12 }}
             {{- include "telegraft.credentials" . | indent 12 }}
-            {{- range $key, $value := .Values.settings }}
+            {{- range $key, $value := $settings }}
             - name: TELEGRAFT_{{ $key | replace "." "_" | upper }}
               {{- /* Helm reads numbers as fractions, and would print a large one with an exponent. */}}
               value: {{ ternary (int64 $value) $value (kindIs "float64" $value) | quote }}
@@ -106,7 +115,7 @@ spec:
             periodSeconds: 5
             timeoutSeconds: 5
             failureThreshold: 2
-          resources: {{- toYaml .Values.resources | nindent 12 }}
+          resources: {{- toYaml $resources | nindent 12 }}
           volumeMounts:
             - { name: data, mountPath: /var/lib/telegraft }
             - { name: tmp, mountPath: /tmp }
