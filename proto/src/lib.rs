@@ -43,6 +43,15 @@ pub mod route {
     /// The full name of [`RouteResponse`].
     pub const RESPONSE: &str = "telegraft.route.v1.RouteResponse";
 
+    /// Why a request is refused whose id belongs to another one. Machines reply with this text, so it decides results.
+    pub const REUSED_ID: &str = "this id was used for a different request: give each request an id of its own";
+
+    /// A machine's reply to such a request.
+    #[must_use]
+    pub fn reused_id() -> RouteResponse {
+        RouteResponse { status: 422, body: REUSED_ID.into(), ..RouteResponse::default() }
+    }
+
     /// The refusal of a client's direct call of such a method.
     #[must_use]
     pub fn only_by_route(method: &str) -> String {

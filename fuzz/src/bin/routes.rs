@@ -7,7 +7,7 @@ use http::{Request, header};
 use libfuzzer_sys::fuzz_target;
 use prost::Message as _;
 use telegraft_proto::{route::RouteResponse, v1};
-use telegraft_site::{page, page_headers::Headers, route};
+use telegraft_site::{delivery, page, page_headers::Headers, route};
 
 fuzz_target!(|input: &[u8]| {
     let whole = Bytes::copy_from_slice(input);
@@ -44,7 +44,7 @@ fuzz_target!(|input: &[u8]| {
         ..v1::Route::default()
     };
     for route in route::checked(&[of], &["team/*".to_owned(), "one".to_owned()]).unwrap_or_default() {
-        let _ = route.id(&head.headers, value.as_bytes(), "");
+        let _ = delivery::id(&route, &head, value.as_bytes());
         let Some(params) = route.matches(head.uri.path()) else { continue };
         if let Some(name) = route.machine(&params) {
             assert!(name == "one" || name.starts_with("team/"), "{name} is not the project's");

@@ -107,7 +107,7 @@ pub use roles::{ADMIN_ROLE, BUILT_IN_ROLES, Grant, Permission, REPAIR_LEVEL, che
 pub use rollout_outcomes::{Reached, Tally};
 pub use rollouts::{ROLLOUTS_LEVEL, does_the_same, prefixes_overlap, standing_name, unknown_rollout};
 pub use rotation::{ROTATION_LEVEL, token_life_us};
-pub use rules::{RULES_LEVEL, Rules};
+pub use rules::{RULES_LEVEL, Rules, SENDERS_LEVEL};
 pub use saved_projects::narrowed_project;
 pub use sealing::SEALING_LEVEL;
 pub use shares::{first_prefix, takes_room};

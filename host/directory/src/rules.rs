@@ -17,6 +17,9 @@ use crate::roles::{check_machines, patterns_of};
 
 /// The feature level from which on there are rules, grants of machines, and settings in machines.
 pub const RULES_LEVEL: u32 = 10;
+/// The feature level from which on a secret can keep its former value, routes have further schemes of signatures, and their receipts
+/// know their senders.
+pub const SENDERS_LEVEL: u32 = 12;
 
 /// Maximum number of settings, and their size in bytes; the same for destinations and secrets together. Each host has them in
 /// memory, and they are one message.
@@ -104,8 +107,9 @@ impl Rules {
 
     pub(crate) fn insert(&mut self, rule: Rule) {
         // Decoded bytes share their memory with the whole batch of entries.
-        let [encrypted, project] = [&rule.encrypted, &rule.project].map(|bytes| Bytes::copy_from_slice(bytes));
-        let rule = Rule { encrypted, project, ..rule };
+        let [encrypted, old_encrypted, project] =
+            [&rule.encrypted, &rule.old_encrypted, &rule.project].map(|bytes| Bytes::copy_from_slice(bytes));
+        let rule = Rule { encrypted, old_encrypted, project, ..rule };
         self.records.insert(id(rule.kind(), &rule.machines, &rule.name), Arc::new(rule));
     }
 

@@ -17,7 +17,7 @@
 //! - [`overdue`]: waits that take too long.
 //! - [`memory`]: the host's one budget of memory.
 //! - [`limits`], [`settings`]: the limits of machines, and the rules for their settings.
-//! - [`limit_names`], [`sizes`]: limits and sizes, as people write them.
+//! - [`limit_names`], [`sizes`], [`network`]: limits, sizes and ranges of addresses, as people write them.
 //! - [`opaque`]: a shared value that keeps builds short.
 //! - [`conf_state`]: the members of a group, to and from protobuf.
 //! - [`log`]: the durable log, [writing](LogWriter) and [reading](LogReader).
@@ -43,6 +43,7 @@ pub mod limits;
 pub mod log;
 pub mod machine;
 pub mod memory;
+pub mod network;
 pub mod node;
 pub mod opaque;
 pub mod outcome;

@@ -1,8 +1,25 @@
-//! Finds a request's id in a JSON body. It skips all else, because a parsed body would take many times its size.
+//! The ids of requests: their digests, and where they are in a JSON body. All else of that body is skipped, because a parsed one
+//! would take many times its size.
 
 use std::fmt;
 
+use ring::digest::{Context, SHA256};
 use serde::de::{DeserializeSeed, Deserializer, Error, IgnoredAny, MapAccess, Visitor};
+
+/// A digest of a list, of 16 bytes.
+pub(crate) fn digest(parts: impl IntoIterator<Item = impl AsRef<[u8]>>) -> Vec<u8> {
+    let mut digest = Context::new(&SHA256);
+    for part in parts {
+        digest.update(&(part.as_ref().len() as u64).to_le_bytes());
+        digest.update(part.as_ref());
+    }
+    digest.finish().as_ref().iter().copied().take(16).collect()
+}
+
+/// A shorter digest, for what is compared with only a few others.
+pub(crate) fn mark(parts: impl IntoIterator<Item = impl AsRef<[u8]>>) -> u32 {
+    digest(parts).first_chunk().copied().map_or(0, u32::from_le_bytes)
+}
 
 /// Reads the id under this key of an object. Without a key, it reads an id: an integer, or a text that is not empty.
 pub(crate) struct FieldOf<'k>(pub Option<&'k str>);

@@ -4,7 +4,8 @@
 //! |---|---|
 //! | [`path`] | the patterns of paths |
 //! | [`route`] | which routes are valid, which one a request has, and what its module sees and may answer |
-//! | `id` | a request's id in its body |
+//! | `id` | a request's id in its body, and digests |
+//! | [`delivery`] | what tells a repetition from a different request |
 //! | [`signature`] | the signatures of webhooks |
 //! | [`page`] | static files, and which one a request gets |
 //! | `page_file` | a file's content type, ranges and compression |
@@ -15,6 +16,7 @@
 #![warn(missing_docs)]
 
 pub mod closing;
+pub mod delivery;
 mod id;
 pub mod page;
 mod page_file;

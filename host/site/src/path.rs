@@ -73,6 +73,20 @@ impl Pattern {
         is_first && self.segments.len() == other.segments.len()
     }
 
+    /// Its segments, without their names.
+    pub(crate) fn shape(&self) -> impl Iterator<Item = &str> {
+        self.segments.iter().map(|segment| match segment {
+            Segment::Literal(text) => text.as_str(),
+            Segment::One => "{}",
+            Segment::Rest => "{*}",
+        })
+    }
+
+    /// All names, in the order of their segments.
+    pub(crate) fn names(&self) -> &[String] {
+        &self.names
+    }
+
     /// The names that stand for one segment each.
     pub fn single_names(&self) -> impl Iterator<Item = &str> {
         let count = self.segments.iter().filter(|segment| **segment == Segment::One).count();

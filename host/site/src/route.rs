@@ -1,9 +1,9 @@
 //! Routes: which are valid, which one a request has, what its module sees of it, and what the module may answer.
 
+use std::collections::BTreeSet;
+
 use bytes::Bytes;
-use http::{HeaderMap, HeaderName, HeaderValue, Response, header, request::Parts};
-use ring::digest::{Context, SHA256};
-use serde::de::DeserializeSeed as _;
+use http::{HeaderName, HeaderValue, Response, header, request::Parts};
 use telegraft_proto::{
     Selector,
     route::{RouteRequest, RouteResponse},
@@ -11,12 +11,15 @@ use telegraft_proto::{
 };
 
 use crate::{
-    CONFIG_PATH,
-    id::FieldOf,
+    CONFIG_PATH, NOT_SET,
+    id::mark,
     is_header,
     path::{Params, Pattern},
     signature::Signature,
 };
+
+/// The header in which a host gives a module the client's IP address, if the route lists it.
+pub const CLIENT_ADDRESS: &str = "telegraft-client-address";
 
 /// Maximum number of routes of a project. A request is compared with each.
 const ROUTES_MAX: usize = 256;
@@ -27,18 +30,6 @@ const BODY_BYTES: (u32, u32) = (256 << 10, 16 << 20);
 const PUBLIC_RATE: u32 = 100;
 /// The headers that no module sees, since a write's request stays in the log.
 const CREDENTIALS: [&str; 3] = ["authorization", "proxy-authorization", "cookie"];
-/// The headers that no module sets. A cookie would never come back to it, and could reach the other projects of a domain.
-const NOT_SET: [&str; 9] = [
-    "connection",
-    "content-length",
-    "keep-alive",
-    "proxy-connection",
-    "set-cookie",
-    "te",
-    "trailer",
-    "transfer-encoding",
-    "upgrade",
-];
 
 /// A valid route.
 #[derive(Clone, Debug)]
@@ -47,7 +38,11 @@ pub struct Route {
     pub of: v1::Route,
     /// How its requests are signed.
     pub signature: Option<Signature>,
-    pattern: Pattern,
+    pub(crate) pattern: Pattern,
+    /// Digests of its path's shape and of its module's method. A deployment usually keeps one of them.
+    pub(crate) marks: [u32; 2],
+    /// The further marks of the project's routes that could get the same requests under another path.
+    pub(crate) other_marks: Vec<u32>,
 }
 
 /// Checks the routes of a project that has these `machines`. Returns them in the order of their precedence.
@@ -68,7 +63,8 @@ pub fn checked(routes: &[v1::Route], machines: &[String]) -> Result<Vec<Route>, 
         all.push(route);
     }
     all.sort_by(|one, other| one.pattern.cmp(&other.pattern));
-    Ok(all)
+    let others: Vec<_> = all.iter().map(|route| route.marks_of_others(&all)).collect();
+    Ok(all.into_iter().zip(others).map(|(route, other_marks)| Route { other_marks, ..route }).collect())
 }
 
 /// The one of a project's `machines`, each a name or a prefix, that covers all machines which a route's `machine` may name. A
@@ -90,7 +86,8 @@ impl Route {
             return Err(format!("hosts answer {} themselves", of.path));
         }
         let (pattern, signature) = (Pattern::parse(&of.path)?, of.signature.as_ref().map(Signature::new).transpose()?);
-        let route = Self { of, signature, pattern };
+        let marks = [mark(pattern.shape()), mark([&of.method])];
+        let route = Self { of, signature, pattern, marks, other_marks: Vec::new() };
         let of = &route.of;
         let sample = route.pattern.single_names().map(|name| (name.to_owned(), "a".to_owned())).collect();
         if route.machine(&sample).is_none() {
@@ -135,6 +132,13 @@ impl Route {
             )),
             None => Ok(()),
         }
+    }
+
+    fn marks_of_others(&self, all: &[Self]) -> Vec<u32> {
+        let own = [&self.of.http_method, &self.of.id_header, &self.of.id_field];
+        let similar = all.iter().filter(|one| [&one.of.http_method, &one.of.id_header, &one.of.id_field] == own);
+        let marks: BTreeSet<u32> = similar.flat_map(|one| one.marks).collect();
+        marks.into_iter().filter(|one| !self.marks.contains(one)).collect()
     }
 
     /// Whether both have the same requests.
@@ -202,32 +206,6 @@ impl Route {
             headers: self.of.headers.iter().filter_map(joined).collect(),
             body,
         }
-    }
-
-    /// A digest of a request's id, which differs between methods and between callers. Empty if the route's requests have none.
-    ///
-    /// # Errors
-    ///
-    /// Says where the id is missing.
-    pub fn id(&self, headers: &HeaderMap, body: &[u8], principal: &str) -> Result<Vec<u8>, String> {
-        let id = match (&*self.of.id_header, &*self.of.id_field) {
-            ("", "") => return Ok(Vec::new()),
-            (name, "") => {
-                let id = headers.get(name).filter(|id| !id.is_empty());
-                id.ok_or_else(|| format!("the request needs its id in the header {name}"))?.as_bytes().to_vec()
-            }
-            (_, key) => {
-                let id = FieldOf(Some(key)).deserialize(&mut serde_json::Deserializer::from_slice(body)).ok().flatten();
-                id.ok_or_else(|| format!("the body must be a JSON object with the request's id in {key:?}"))?
-                    .into_bytes()
-            }
-        };
-        let mut digest = Context::new(&SHA256);
-        for part in [self.of.method.as_bytes(), principal.as_bytes(), &id] {
-            digest.update(&(part.len() as u64).to_le_bytes());
-            digest.update(part);
-        }
-        Ok(digest.finish().as_ref().iter().copied().take(16).collect())
     }
 }
 

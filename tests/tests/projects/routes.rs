@@ -8,7 +8,7 @@ use telegraft_tests::{
     polling::{PATIENCE, until},
 };
 
-use super::Desk;
+use super::{Desk, SIGNATURE};
 use crate::access::closed::{ADMIN, refused};
 
 #[tokio::test(flavor = "multi_thread")]
@@ -40,6 +40,114 @@ async fn a_signed_webhook_is_applied_once_and_a_forged_one_never_enters_the_log(
         });
         assert_eq!(answer.await?, (201, count.to_owned()));
     }
+    desk.0.cluster.passed()
+}
+
+const SENDERS: &str = r#"name = "desk"
+domains = ["desk.test"]
+machines.front = { module = "inbox.wasm", secrets.hook = {}, limits.sql_steps = 100000 }
+[routes]
+"POST /hook" = { method = "Take", public = true, signature = { scheme = "github", secret = "hook" } }
+"POST /twin" = { method = "Take", public = true, signature = { scheme = "github", secret = "hook" } }
+"POST /orders/{shop}" = { method = "Take", public = true, id_field = "id", body_bytes = "8MiB" }
+"GET /confirm" = { method = "Take", public = true, body_bytes = 1 }
+"GET /report" = { method = "Show" }
+"OPTIONS /report" = { method = "Show", public = true }
+"GET /letters" = { method = "List" }
+"GET /slow" = { method = "Show", public = true, rate = 1, headers = ["telegraft-client-address"] }
+"#;
+
+async fn check_receipts(desk: &Desk) -> Result<()> {
+    let post = async |path: &str, body: &str| {
+        let headers = [("x-hub-signature-256", SIGNATURE), ("x-github-delivery", "a")];
+        desk.send(1, &format!("POST {path}"), &headers, body).await.map(|page| format!("{} {}", page.status, page.body))
+    };
+    desk.run("setting set early=1 --machine front").await?;
+    assert_eq!(desk.hook(1, "a").await?.0, 404);
+    desk.run("setting unset early --machine front").await?;
+    let (order, event) = (r#"{"id": 1001}"#, "Hello, World!");
+    let requests = [("/hook", event), ("/twin", event), ("/orders/red", order), ("/orders/blue", order)];
+    for (count, (path, body)) in (1..).zip(requests) {
+        assert_eq!(post(path, body).await?, format!("201 {count}"));
+    }
+    ensure!(post("/orders/red", r#"{"id": 1001, "item": "ladder"}"#).await?.starts_with("422"));
+    let limited = post("/orders/red?endless", r#"{"id": 1}"#).await?;
+    ensure!(limited.starts_with("500") && limited.contains("resource_exhausted"), "{limited}");
+
+    let moved = |text: &str| text.replace("/orders", "/v2/orders").replace("/twin", "/other");
+    fs::write(desk.0.file("telegraft.toml"), moved(SENDERS).replace("Take", "Keep").replace("{shop}", "{store}"))?;
+    desk.deploy("").await?;
+    for (count, (path, body)) in (1..).zip(requests) {
+        assert_eq!(post(&moved(path), body).await?, format!("201 {count}"));
+    }
+    assert_eq!(desk.send(1, "HEAD /confirm", &[], "").await?.status, 405);
+    assert_eq!(desk.send(1, "GET /confirm", &[], "").await?.body, "5");
+    Ok(())
+}
+
+async fn check_rotation(desk: &Desk) -> Result<()> {
+    let set = async |flags: &str| desk.run(&format!("secret set hook --machine front --file FOLDER/{flags}")).await;
+    fs::write(desk.0.file("next"), "the-next-secret")?;
+    let kept = ("next --overlap 1h", 201);
+    for (flags, status) in [kept, kept, ("next", 401), ("next --overlap 1h", 401), ("hook --overlap 1h", 201)] {
+        set(flags).await?;
+        assert_eq!(desk.hook(1, "a").await?.0, status, "{flags}");
+    }
+    set("next --overlap 1s").await?;
+    until("the end of the overlap", PATIENCE, async || {
+        ensure!(desk.hook(1, "a").await?.0 == 401);
+        Ok(())
+    })
+    .await
+}
+
+async fn check_callers(desk: &Desk) -> Result<()> {
+    let token = format!("Bearer {ADMIN}");
+    for (what, token, status, is_readable) in [
+        ("GET /report?access-control-allow-origin=*", &*token, 200, true),
+        ("HEAD /report", &*token, 200, false),
+        ("GET /report", "Bearer wrong", 401, true),
+        ("GET /letters", &*token, 403, false),
+    ] {
+        let page = desk.send(1, what, &[("origin", "https://partner.example"), ("authorization", token)], "").await?;
+        assert_eq!((page.status, page.head.contains("access-control-allow-origin")), (status, is_readable), "{page:?}");
+    }
+    let from = async |client: &str| {
+        desk.send(1, "GET /slow", &[("x-forwarded-for", client), ("telegraft-client-address", "forged")], "").await
+    };
+    until("the end of the rate", PATIENCE, async || {
+        ensure!(from("192.0.2.1").await?.status == 429);
+        Ok(())
+    })
+    .await?;
+    let other = from("192.0.2.1, 192.0.2.2").await?;
+    ensure!(other.body.contains(r#"{"telegraft-client-address": "192.0.2.2"}"#), "{other:?}");
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn routes_tell_senders_apart_and_report_what_they_refuse() -> Result<()> {
+    let desk = Desk::start_with(1, "[web]\ntrusted_proxies = [\"127.0.0.0/8\"]").await?;
+    fs::write(desk.0.file("telegraft.toml"), SENDERS)?;
+    desk.run("secret set hook --machine front --for-routes --file FOLDER/hook").await?;
+    let plan = desk.run("deploy FOLDER").await?;
+    ensure!(plan["notes"].to_string().contains("requests.payload_bytes_max"), "{plan}");
+    check_receipts(&desk).await?;
+    check_rotation(&desk).await?;
+    check_callers(&desk).await?;
+    assert_eq!(desk.send(1, "GET /confirm", &[], "long").await?.status, 413);
+
+    let host = desk.0.cluster.host(1)?;
+    let metrics = http::get(host.addresses().http, "/metrics").await?.body;
+    for reason in ["signature", "access", "origin", "body", "rate", "id", "unknown", "failed"] {
+        let name = format!("telegraft_refused_total{{bound=\"route_{reason}\"}} ");
+        ensure!(metrics.lines().filter_map(|line| line.strip_prefix(&name)).any(|count| count != "0"), "{name}");
+    }
+    until("the line in the log", PATIENCE, async || {
+        ensure!(host.output()?.lines().any(|line| line.contains("POST /hook") && line.contains("does not fit")));
+        Ok(())
+    })
+    .await?;
     desk.0.cluster.passed()
 }
 

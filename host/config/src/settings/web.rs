@@ -2,6 +2,7 @@
 
 use http::uri::Authority;
 use serde::Serialize;
+use telegraft_ports::network::Network;
 
 /// The message in a host's log about a page that it has refused. `telegraft dev` looks for it.
 pub const REFUSED_ORIGIN: &str = "a web page was refused: if you trust it, add its origin to web.allowed_origins";
@@ -13,6 +14,8 @@ pub struct WebSettings {
     pub allowed_origins: Vec<String>,
     /// DNS names under which GET requests reach this host, in addition to those in the other settings.
     pub allowed_names: Vec<String>,
+    /// Networks of the proxies whose `x-forwarded-for` names the client of a route.
+    pub trusted_proxies: Vec<String>,
 }
 
 impl WebSettings {
@@ -32,7 +35,10 @@ impl WebSettings {
         let names = self.allowed_names.iter().filter(|one| *one != Self::ANY && !is_name(one)).map(|one| {
             ("web.allowed_names", format!("{one:?} is not a whole name without a port, such as db.example.com"))
         });
-        origins.chain(names).collect()
+        let proxies = self.trusted_proxies.iter().filter_map(|one| {
+            one.parse::<Network>().err().map(|why| ("web.trusted_proxies", format!("{one:?} is invalid: {why}")))
+        });
+        origins.chain(names).chain(proxies).collect()
     }
 }
 
@@ -53,7 +59,9 @@ mod tests {
     use super::*;
 
     fn count(origin: &str, name: &str) -> usize {
-        WebSettings { allowed_origins: vec![origin.into()], allowed_names: vec![name.into()] }.mistakes().len()
+        WebSettings { allowed_origins: vec![origin.into()], allowed_names: vec![name.into()], ..WebSettings::default() }
+            .mistakes()
+            .len()
     }
 
     #[test]

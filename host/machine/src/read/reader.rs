@@ -32,6 +32,7 @@ use crate::{
         keeper::SPACE_LEFT_BYTES,
         limits::{self, Limits},
         published::Published,
+        receipts,
         record::ModuleRecord,
         schema::{self, DATABASE_FILE, Meta, context},
     },
@@ -332,7 +333,9 @@ pub fn check_folder(compiler: &Compiler, modules: &dyn ModuleStore, folder: &Pat
     let level = schema::sql("the tables", || {
         let is_newer =
             telegraft_sqlite::has_settings(conn)? || schema::has_call_tables(conn)? || schema::has_marks_table(conn)?;
-        Ok(if schema::has_peer_tables(conn)? || schema::has_receipts_table(conn)? {
+        Ok(if receipts::has_deliveries(conn)? {
+            12
+        } else if schema::has_peer_tables(conn)? || schema::has_receipts_table(conn)? {
             11
         } else if is_newer {
             10

@@ -2,48 +2,144 @@
 //! longer than a session lasts. Only a write that succeeds gets one: after a failure, or a status that asks for it, the
 //! sender's next attempt must run.
 //!
+//! | written at | column `id` | column `reply` |
+//! |---|---|---|
+//! | feature level 11 | 16 bytes: a digest of the method, the principal and the request's id | a `RouteResponse` |
+//! | later levels | 32 bytes: `id` and `place` of the `RouteDelivery` | a `RouteReceipt` |
+//!
 //! The first receipt creates the table, so other machines have the file and the digests that they always had.
 
 use bytes::Bytes;
 use prost::Message as _;
 use rusqlite::{Connection, OptionalExtension as _, params};
 use telegraft_ports::MachineFault;
-use telegraft_proto::route::RouteResponse;
+use telegraft_proto::{
+    internal::{RouteDelivery, RouteReceipt},
+    route::{RouteResponse, reused_id},
+};
 
 use super::schema::{RECEIPTS_TABLE, has_receipts_table, sql};
 
 /// A receipt stays for this long, in microseconds, or until there are so many newer ones. Both decide results.
 const AGE_MAX_US: u64 = 30 * 24 * 3_600 * 1_000_000;
 const RECEIPTS_MAX: i64 = 1_000_000;
-/// Maximum bytes of a reply that is kept. Of a longer one, only the status is kept.
+/// Maximum bytes of a reply that is kept. Of a longer one, only the status and the header `location` are kept.
 const REPLY_BYTES_MAX: usize = 256;
+const LOCATION_BYTES_MAX: usize = 8 << 10;
+/// Maximum number of receipts with the same id at other URLs, among which that of a moved route is looked for.
+const PLACES_MAX: i64 = 256;
+const OLD_KEY_BYTES: usize = 16;
 
 const WHAT: &str = "the receipts of routes";
 
-/// The reply that the write with this id has got; `None` if none was applied.
-pub(crate) fn reply(conn: &Connection, id: &[u8]) -> Result<Option<Bytes>, MachineFault> {
+/// What a caller's `route` says; `None` for a key of feature level 11.
+fn delivery(route: &[u8]) -> Option<RouteDelivery> {
+    (route.len() > OLD_KEY_BYTES).then(|| RouteDelivery::decode(route).unwrap_or_default())
+}
+
+fn key(delivery: &RouteDelivery) -> Vec<u8> {
+    [&delivery.id[..], &delivery.place[..]].concat()
+}
+
+fn stored(conn: &Connection, key: &[u8]) -> rusqlite::Result<Option<Bytes>> {
+    let mut select = conn.prepare_cached("SELECT reply FROM _telegraft_receipts WHERE id = ?1")?;
+    select.query_row([key], |row| row.get::<_, Vec<u8>>(0).map(Bytes::from)).optional()
+}
+
+fn decoded(receipt: &[u8]) -> (RouteDelivery, Bytes) {
+    let RouteReceipt { delivery, reply } = RouteReceipt::decode(receipt).unwrap_or_default();
+    (delivery.unwrap_or_default(), reply)
+}
+
+/// Whether there are receipts of feature level 12. No older kind follows the first of them.
+pub(crate) fn has_deliveries(conn: &Connection) -> rusqlite::Result<bool> {
+    if !has_receipts_table(conn)? {
+        return Ok(false);
+    }
+    let mut newest = conn.prepare_cached("SELECT id FROM _telegraft_receipts ORDER BY number DESC LIMIT 1")?;
+    Ok(newest.query_row([], |row| row.get::<_, Vec<u8>>(0)).optional()?.is_some_and(|key| key.len() > OLD_KEY_BYTES))
+}
+
+/// The reply to a write whose caller has this `route`; `None` if it must run.
+pub(crate) fn reply(conn: &Connection, route: &[u8]) -> Result<Option<Bytes>, MachineFault> {
     sql(WHAT, || {
         if !has_receipts_table(conn)? {
             return Ok(None);
         }
-        let mut select = conn.prepare_cached("SELECT reply FROM _telegraft_receipts WHERE id = ?1")?;
-        select.query_row([id], |row| row.get::<_, Vec<u8>>(0).map(Bytes::from)).optional()
+        let Some(now) = delivery(route) else {
+            // Its host has not heard of the new level yet. This key would miss a newer receipt, so the sender must try again.
+            let later = || Bytes::from(RouteResponse { status: 503, ..RouteResponse::default() }.encode_to_vec());
+            return Ok(stored(conn, route)?.or(has_deliveries(conn)?.then(later)));
+        };
+        if let Some((then, reply)) = stored(conn, &key(&now))?.as_deref().map(decoded) {
+            return Ok(Some(if has_same_content(&then, &now) { reply } else { reused_id().encode_to_vec().into() }));
+        }
+        let mut elsewhere = conn
+            .prepare_cached("SELECT reply FROM _telegraft_receipts WHERE id > ?1 AND id <= ?2 ORDER BY id LIMIT ?3")?;
+        let last = [&now.id[..], &[u8::MAX; 16][..]].concat();
+        for receipt in elsewhere.query_map(params![&now.id[..], last, PLACES_MAX], |row| row.get::<_, Vec<u8>>(0))? {
+            let (then, reply) = decoded(&receipt?);
+            if has_moved(&then, &now) && has_same_content(&then, &now) {
+                return Ok(Some(reply));
+            }
+        }
+        for key in &now.old_keys {
+            if let Some(reply) = stored(conn, key)?.filter(|reply| last_answer(reply, now.is_retried).is_some()) {
+                return Ok(Some(reply));
+            }
+        }
+        Ok(None)
     })
 }
 
+/// A header counts only if both have it, because a deployment may choose other ones.
+fn has_same_content(then: &RouteDelivery, now: &RouteDelivery) -> bool {
+    let differs = |one: &u64| then.headers.iter().any(|other| one >> 32 == other >> 32 && one != other);
+    let is_same_event = now.signer.is_some() && now.signer == then.signer;
+    then.query == now.query && (is_same_event || then.body == now.body) && !now.headers.iter().any(differs)
+}
+
+/// Whether a deployment has replaced the route of `then` by that of `now`: neither was served beside the other.
+fn has_moved(then: &RouteDelivery, now: &RouteDelivery) -> bool {
+    let knows =
+        |one: &RouteDelivery, other: &RouteDelivery| other.route.iter().any(|mark| one.other_routes.contains(mark));
+    then.values == now.values && !knows(then, now) && !knows(now, then)
+}
+
+/// The response in a reply, unless its sender tries again after it.
+fn last_answer(reply: &[u8], is_retried: bool) -> Option<RouteResponse> {
+    let end = if is_retried { 300 } else { 500 };
+    RouteResponse::decode(reply).ok().filter(|response| response.status < end && response.status != 429)
+}
+
+/// The key and the value of a write's receipt, if it gets one.
+fn row_of(route: &[u8], reply: &[u8]) -> Option<(Vec<u8>, Vec<u8>)> {
+    let delivery = delivery(route);
+    let RouteResponse { status, headers, .. } =
+        last_answer(reply, delivery.as_ref().is_some_and(|one| one.is_retried))?;
+    // At most one header, since a map is encoded in any order.
+    let location = headers
+        .into_iter()
+        .filter(|(name, value)| {
+            delivery.is_some() && name.eq_ignore_ascii_case("location") && value.len() <= LOCATION_BYTES_MAX
+        })
+        .min();
+    let short = RouteResponse { status, headers: location.into_iter().collect(), ..RouteResponse::default() };
+    let reply = if reply.len() > REPLY_BYTES_MAX { short.encode_to_vec() } else { reply.to_vec() };
+    let Some(delivery) = delivery else { return Some((route.to_vec(), reply)) };
+    let key = key(&delivery);
+    let delivery = Some(RouteDelivery { id: Bytes::new(), place: Bytes::new(), old_keys: Vec::new(), ..delivery });
+    Some((key, RouteReceipt { delivery, reply: reply.into() }.encode_to_vec()))
+}
+
 /// Adds a receipt. Returns whether the table was created for it.
-pub(crate) fn add(conn: &Connection, id: &[u8], time_us: u64, reply: &[u8]) -> Result<bool, MachineFault> {
-    let status = RouteResponse::decode(reply).map_or(500, |response| response.status);
-    if status == 429 || status >= 500 {
-        return Ok(false);
-    }
-    let short = RouteResponse { status, ..RouteResponse::default() }.encode_to_vec();
+pub(crate) fn add(conn: &Connection, route: &[u8], time_us: u64, reply: &[u8]) -> Result<bool, MachineFault> {
+    let Some((id, reply)) = row_of(route, reply) else { return Ok(false) };
     sql(WHAT, || {
         let is_first = !has_receipts_table(conn)?;
         if is_first {
             conn.execute_batch(RECEIPTS_TABLE)?;
         }
-        let reply = if reply.len() > REPLY_BYTES_MAX { &short } else { reply };
         let number: i64 = conn
             .prepare_cached("INSERT INTO _telegraft_receipts(id, time_us, reply) VALUES (?1, ?2, ?3) RETURNING number")?
             .query_row(params![id, time_us.cast_signed(), reply], |row| row.get(0))?;
@@ -88,6 +184,76 @@ mod tests {
         assert_eq!(reply(&conn, b"a").unwrap().unwrap(), answer(201, 9));
         add(&conn, b"c", 6 + AGE_MAX_US, b"").unwrap();
         assert_eq!([b"a", b"b"].map(|id| reply(&conn, id).unwrap()), [None, Some(answer(422, 0))]);
+    }
+
+    fn first() -> RouteDelivery {
+        let [id, place] = [1_u8, 2].map(|byte| Bytes::from(vec![byte; 16]));
+        RouteDelivery {
+            id,
+            place,
+            route: vec![1, 2],
+            other_routes: vec![3],
+            headers: vec![7],
+            ..RouteDelivery::default()
+        }
+    }
+
+    fn with_status(status: u32) -> Vec<u8> {
+        RouteResponse { status, ..RouteResponse::default() }.encode_to_vec()
+    }
+
+    fn status_of(conn: &Connection, route: &[u8]) -> Option<u32> {
+        reply(conn, route).unwrap().map(|reply| RouteResponse::decode(reply).unwrap().status)
+    }
+
+    #[test]
+    fn only_the_same_request_is_a_repetition() {
+        let (conn, other) = (Connection::open_in_memory().unwrap(), || Bytes::from(vec![9_u8; 16]));
+        add(&conn, &RouteDelivery { signer: Some(1), ..first() }.encode_to_vec(), 1, &with_status(201)).unwrap();
+        let moved = || RouteDelivery { place: other(), route: vec![4, 5], ..first() };
+        for (again, expected) in [
+            (RouteDelivery { route: vec![4, 5], headers: vec![1 << 32], ..first() }, Some(201)),
+            (RouteDelivery { body: other(), signer: Some(1), ..first() }, Some(201)),
+            (RouteDelivery { body: other(), ..first() }, Some(422)),
+            (RouteDelivery { query: other(), ..first() }, Some(422)),
+            (RouteDelivery { headers: vec![8], ..first() }, Some(422)),
+            (RouteDelivery { id: other(), ..first() }, None),
+            (moved(), Some(201)),
+            (RouteDelivery { values: other(), ..moved() }, None),
+            (RouteDelivery { body: other(), signer: Some(2), ..moved() }, None),
+            (RouteDelivery { other_routes: vec![1], ..moved() }, None),
+            (RouteDelivery { route: vec![3, 2], other_routes: Vec::new(), ..moved() }, None),
+        ] {
+            assert_eq!(status_of(&conn, &again.encode_to_vec()), expected, "{again:?}");
+        }
+    }
+
+    #[test]
+    fn receipts_of_both_levels_count_unless_a_provider_retries() {
+        for (status, is_retried, counts) in
+            [(0, true, true), (303, true, false), (404, true, false), (404, false, true)]
+        {
+            let again =
+                RouteDelivery { is_retried, old_keys: vec!["x".into(), "old".into()], ..first() }.encode_to_vec();
+            for route in [&b"old"[..], &again[..]] {
+                let conn = Connection::open_in_memory().unwrap();
+                add(&conn, route, 1, &with_status(status)).unwrap();
+                assert_eq!(status_of(&conn, &again), counts.then_some(status));
+                assert_eq!(status_of(&conn, b"late"), (counts && route == again).then_some(503));
+            }
+        }
+    }
+
+    #[test]
+    fn a_long_reply_keeps_its_location() {
+        let (conn, route) = (Connection::open_in_memory().unwrap(), first().encode_to_vec());
+        let kept = RouteResponse {
+            status: 303,
+            headers: [("Location".to_owned(), "/a".repeat(300))].into(),
+            ..RouteResponse::default()
+        };
+        add(&conn, &route, 1, &RouteResponse { body: "moved".into(), ..kept.clone() }.encode_to_vec()).unwrap();
+        assert_eq!(reply(&conn, &route).unwrap().unwrap(), kept.encode_to_vec());
     }
 
     #[test]

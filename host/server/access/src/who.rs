@@ -90,11 +90,11 @@ impl Who {
     }
 
     /// This client, in a call through a route. `id` finds a digest of the request's id from the caller's name.
-    pub fn through_route<E>(self, id: impl FnOnce(&str) -> Result<Vec<u8>, E>) -> Result<Self, E> {
-        let Self::Client { identity, address, confirmation } = self else { return Ok(self) };
+    pub fn through_route(self, id: impl FnOnce(&str) -> Vec<u8>) -> Self {
+        let Self::Client { identity, address, confirmation } = self else { return self };
         let identity = identity.as_deref().cloned().unwrap_or_default();
-        let route = Some(id(principal(&identity))?.into());
-        Ok(Self::Client { identity: Some(Arc::new(Identity { route, ..identity })), address, confirmation })
+        let route = Some(id(principal(&identity)).into());
+        Self::Client { identity: Some(Arc::new(Identity { route, ..identity })), address, confirmation }
     }
 
     /// The caller of a request. It is anonymous unless it was authenticated.

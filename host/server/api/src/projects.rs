@@ -9,7 +9,7 @@ use futures::{
 };
 use prost::Message as _;
 use telegraft_deployer::Api;
-use telegraft_directory::{RESTORES_LEVEL, check_machines};
+use telegraft_directory::{RESTORES_LEVEL, SENDERS_LEVEL, check_machines};
 use telegraft_ports::Digest;
 use telegraft_proto::{
     internal::{ChangeRules, Rule, RuleKind},
@@ -164,7 +164,15 @@ fn check_project(host: &HostState, project: &Project) -> Result<(), String> {
     {
         return Err("`page` must be a SHA-256 in hexadecimal, and `values` JSON".to_owned());
     }
-    route::checked(routes, &project.machines).map(drop).map_err(|(place, why)| format!("route {}: {why}", place + 1))
+    let routes =
+        route::checked(routes, &project.machines).map_err(|(place, why)| format!("route {}: {why}", place + 1))?;
+    // An older host would serve none of the project's routes.
+    let is_newer = routes.iter().filter_map(|one| one.signature.as_ref()).any(|one| !one.is_of_level_11());
+    if is_newer && host.directory.current().level < SENDERS_LEVEL {
+        return Err("the schemes svix, slack and twilio need all hosts to run this version: finish the upgrade first"
+            .to_owned());
+    }
+    Ok(())
 }
 
 #[cfg(test)]

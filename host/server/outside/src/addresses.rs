@@ -1,29 +1,12 @@
 //! Which IP addresses a request may reach: public ones, and those of networks that an operator has named.
 
-use std::{
-    fmt,
-    net::{IpAddr, Ipv4Addr, Ipv6Addr},
-    str::FromStr,
-};
+use std::net::{IpAddr, Ipv6Addr};
 
-/// A range of addresses, such as `10.0.0.0/8`.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Network {
-    first: IpAddr,
-    bits: u32,
-}
-
-const fn v4([a, b, c, d]: [u8; 4], bits: u32) -> Network {
-    Network { first: IpAddr::V4(Ipv4Addr::new(a, b, c, d)), bits }
-}
-
-const fn v6([a, b]: [u16; 2], bits: u32) -> Network {
-    Network { first: IpAddr::V6(Ipv6Addr::new(a, b, 0, 0, 0, 0, 0, 0)), bits }
-}
+pub use telegraft_ports::network::Network;
+use telegraft_ports::network::{v4, v6};
 
 /// The addresses of this computer.
-pub const LOOPBACK: [Network; 2] =
-    [v4([127, 0, 0, 0], 8), Network { first: IpAddr::V6(Ipv6Addr::LOCALHOST), bits: 128 }];
+pub const LOOPBACK: [Network; 2] = [v4([127, 0, 0, 0], 8), Network::only(IpAddr::V6(Ipv6Addr::LOCALHOST))];
 
 /// The ranges that are not those of public servers (RFC 6890 and its updates), with their kinds.
 const SPECIAL: [(Network, &str); 22] = [
@@ -56,54 +39,6 @@ const RESERVED: &str = "reserved";
 const GLOBAL_UNICAST: Network = v6([0x2000, 0], 3);
 /// Addresses that a gateway translates to the IPv4 address in their last bytes (RFC 6052).
 const TRANSLATED: Network = v6([0x64, 0xff9b], 96);
-
-/// An address as a number whose highest bit is its first one, and its number of bits.
-fn number(address: IpAddr) -> (u128, u32) {
-    match address {
-        IpAddr::V4(address) => (u128::from(address.to_bits()) << 96, 32),
-        IpAddr::V6(address) => (address.to_bits(), 128),
-    }
-}
-
-impl Network {
-    fn contains(self, address: IpAddr) -> bool {
-        let ((first, size), (other, other_size)) = (number(self.first), number(address));
-        size == other_size && (first ^ other).leading_zeros() >= self.bits
-    }
-}
-
-impl From<IpAddr> for Network {
-    fn from(address: IpAddr) -> Self {
-        let first = address.to_canonical();
-        Self { first, bits: number(first).1 }
-    }
-}
-
-impl FromStr for Network {
-    type Err = &'static str;
-
-    fn from_str(text: &str) -> Result<Self, Self::Err> {
-        const FORM: &str = "a network looks like 10.0.0.0/8, fd00::/8 or 10.1.2.3";
-        let Some((first, bits)) = text.split_once('/') else {
-            return text.parse::<IpAddr>().map(Self::from).map_err(|_| FORM);
-        };
-        let (first, bits): (IpAddr, u32) = first.parse().ok().zip(bits.parse().ok()).ok_or(FORM)?;
-        let (number, size) = number(first);
-        if bits > size || first != first.to_canonical() {
-            return Err(FORM);
-        }
-        if number.checked_shl(bits).unwrap_or(0) != 0 {
-            return Err("a network is written with its first address, such as 10.0.0.0/8, not 10.1.2.3/8");
-        }
-        Ok(Self { first, bits })
-    }
-}
-
-impl fmt::Display for Network {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}/{}", self.first, self.bits)
-    }
-}
 
 /// The kind of an address that is not public.
 fn special(address: IpAddr) -> Option<&'static str> {

@@ -5,7 +5,7 @@
 //!
 //! An encrypted secret is a random nonce of 12 bytes, the value in ChaCha20-Poly1305 (RFC 8439), and the tag of 16 bytes. The
 //! associated data is the encoded record with only its machines, name and destinations, so none of them can be changed without
-//! the key.
+//! the key. A former value has the same form and key, and is bound to the machines, the name and its expiry.
 //!
 //! A keyed hash is an HMAC-SHA-256. Its key is the HMAC of the text `hash` under the key of the file.
 
@@ -69,6 +69,25 @@ impl Keys {
 
     /// Gives the record of a secret its value. `None` without a key, or if the system has no random numbers.
     pub fn encrypt(&self, secret: Rule, value: &str) -> Option<Rule> {
+        // A record has one key, so its former value moves along.
+        let old = self.decrypt_old(&secret);
+        self.with_old(self.encrypt_one(secret, value)?, old.as_deref())
+    }
+
+    /// Gives a record that these keys have just encrypted its former value, or none. Fails like [`Self::encrypt`].
+    pub fn with_old(&self, secret: Rule, old: Option<&str>) -> Option<Rule> {
+        let Some(old) = old else {
+            return Some(Rule { old_encrypted: Default::default(), old_expires_us: 0, ..secret });
+        };
+        Some(Rule { old_encrypted: self.encrypt_one(former(&secret), old)?.encrypted, ..secret })
+    }
+
+    /// The former value of a secret, also after its expiry.
+    pub fn decrypt_old(&self, secret: &Rule) -> Option<String> {
+        self.decrypt(&former(secret))
+    }
+
+    fn encrypt_one(&self, secret: Rule, value: &str) -> Option<Rule> {
         let ((id, key, _), mut nonce, mut bytes) = (self.0.first()?, [0; NONCE_LEN], value.as_bytes().to_vec());
         SystemRandom::new().fill(&mut nonce).ok()?;
         key.seal_in_place_append_tag(Nonce::assume_unique_for_key(nonce), binding(&secret), &mut bytes).ok()?;
@@ -126,6 +145,12 @@ fn key(line: &str) -> Option<(String, LessSafeKey, hmac::Key)> {
     let id = Digest::of(&bytes).to_string().chars().take(ID_DIGITS).collect();
     let for_hashes = hmac::Key::new(HMAC_SHA256, hmac::sign(&hmac::Key::new(HMAC_SHA256, &bytes), b"hash").as_ref());
     Some((id, LessSafeKey::new(UnboundKey::new(&CHACHA20_POLY1305, &bytes).ok()?), for_hashes))
+}
+
+/// A secret's former value as a record. No request goes to such a destination, so it cannot pass for a present one.
+fn former(secret: &Rule) -> Rule {
+    let Rule { machines, name, key_id, old_encrypted: encrypted, old_expires_us, .. } = secret.clone();
+    Rule { machines, name, key_id, encrypted, destinations: vec![format!("until {old_expires_us}")], ..Rule::default() }
 }
 
 fn binding(secret: &Rule) -> Aad<Vec<u8>> {
@@ -234,6 +259,16 @@ mod tests {
         ] {
             assert_eq!(keys(&old).decrypt(&changed), None);
         }
+    }
+
+    #[test]
+    fn a_former_value_moves_to_a_new_key_and_cannot_be_prolonged() {
+        let [old, new] = ["0a", "B1"].map(|byte| byte.repeat(32));
+        let [both, old, new] = [format!("{new}\n{old}"), old, new].map(|text| Keys::parse(&text).unwrap());
+        let secret = Rule { old_expires_us: 5, ..old.encrypt(Rule::default(), "present").unwrap() };
+        let moved = both.encrypt(old.with_old(secret, Some("former")).unwrap(), "present").unwrap();
+        assert_eq!([new.decrypt(&moved).unwrap(), new.decrypt_old(&moved).unwrap()], ["present", "former"]);
+        assert_eq!(new.decrypt_old(&Rule { old_expires_us: 6, ..moved }), None);
     }
 
     #[test]

@@ -28,12 +28,23 @@ impl Inbox for InboxModule {
         if cx.setting("closed").is_some() {
             return Err(Failure::failed_precondition("the inbox is closed"));
         }
+        if cx.setting("early").is_some() {
+            return Ok(answer(404, String::new()));
+        }
+        if request.query.contains_key("endless") {
+            let endless = "WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n) SELECT count(*) FROM n";
+            let _: (i64,) = cx.query_one(endless, params![])?;
+        }
         cx.execute(
             "INSERT INTO letters (body) VALUES (?1)",
             params![String::from_utf8_lossy(&request.body).into_owned()],
         )?;
         let (count,): (i64,) = cx.query_one("SELECT count(*) FROM letters", params![])?;
         Ok(answer(201, count.to_string()))
+    }
+
+    fn keep(cx: &Command<'_>, request: RouteRequest) -> Result<RouteResponse, Failure> {
+        Self::take(cx, request)
     }
 
     fn list(cx: &Query<'_>, _: RouteRequest) -> Result<RouteResponse, Failure> {

@@ -1,4 +1,5 @@
-//! A project. Its deployments are interrupted and repeated, while a sender delivers each signed webhook several times.
+//! A project. Its deployments are interrupted and repeated, while two senders deliver each signed webhook several times. Both use
+//! the same ids. Each deployment gives the route another method, and another name for its path's value.
 
 use std::{
     cell::{Cell, RefCell},
@@ -25,7 +26,7 @@ const VERSIONS: [u8; 3] = *b"ABC";
 const PROJECT: &str = r#"name = "desk"
 machines."desk/*" = { module = "inbox.wasm", settings.number = NUMBER, destinations = ["https://NUMBER.example"], secrets.hook = {} }
 machines."desk/a" = { calls = ["desk/NUMBER"] }
-routes."POST /hook" = { machine = "desk/a", method = "Take", public = true, signature = { scheme = "standard", secret = "hook" } }
+routes."POST /hook/{senderNUMBER}" = { machine = "desk/a", method = "METHOD", public = true, signature = { scheme = "standard", secret = "hook" } }
 routes."GET /letters" = { machine = "desk/a", method = "List", public = true }
 routes."GET /show" = { machine = "desk/a", method = "Show", public = true }
 page.folder = "page"
@@ -51,13 +52,14 @@ pub async fn send(host: u8, domain: &str, what: &str, headers: &[(&str, &str)], 
     Ok(page.body)
 }
 
-/// Sends a webhook whose body is its id.
-pub async fn send_signed(host: u8, domain: &str, secret: &str, id: &str) -> Result<String> {
+/// Sends a webhook whose body is `SENDER/ID`.
+pub async fn send_signed(host: u8, domain: &str, secret: &str, body: &str) -> Result<String> {
+    let (sender, id) = body.split_once('/').unwrap_or_default();
     let time = SystemTime::UNIX_EPOCH.elapsed()?.as_secs().to_string();
-    let tag = telegraft_site::signature::standard(secret.as_bytes(), id, &time, id.as_bytes());
+    let tag = telegraft_site::signature::standard(secret.as_bytes(), id, &time, body.as_bytes());
     let signature = format!("v1,{}", STANDARD.encode(tag));
     let headers = [("webhook-id", id), ("webhook-timestamp", &time), ("webhook-signature", &signature)];
-    send(host, domain, "POST /hook", &headers, id).await
+    send(host, domain, &format!("POST /hook/{sender}"), &headers, body).await
 }
 
 impl Desk {
@@ -76,7 +78,8 @@ impl Desk {
         let number = self.number.get().to_string();
         fs::create_dir_all("desk/page")?;
         fs::write("desk/inbox.wasm", inbox(letter(self.number.get()), b'a'))?;
-        fs::write("desk/telegraft.toml", PROJECT.replace("NUMBER", &number))?;
+        let method = ["Take", "Keep"][self.number.get() % 2];
+        fs::write("desk/telegraft.toml", PROJECT.replace("NUMBER", &number).replace("METHOD", method))?;
         Ok(fs::write("desk/page/index.html", number)?)
     }
 
@@ -120,13 +123,25 @@ impl Desk {
         let sender = async || {
             for place in 0..4 {
                 stage.pause(0..300).await;
-                let _ = self.deliver(stage.pick(&hosts.members()), &format!("{}-{place}", self.number.get())).await?;
+                let id = format!("{}/{}-{}", place % 2, self.number.get(), place / 2);
+                let _ = self.deliver(stage.pick(&hosts.members()), &id).await?;
             }
             anyhow::Ok(())
         };
         episode.during_fault(async { tokio::try_join!(deploy, sender(), sender()) }).await??;
         // It waits for a revision that an interrupted command has left.
         operator.insist("deploy desk").await?;
+        if stage.one_in(2) {
+            // This webhook gets 404, so its retry must run.
+            operator.insist("setting set early=1 --machine desk/a").await?;
+            let _ = self.deliver(stage.pick(&hosts.members()), &format!("early/{}", self.number.get())).await?;
+            operator.insist("setting unset early --machine desk/a").await?;
+        }
+        if stage.one_in(2) {
+            // The senders keep the former value.
+            fs::write("hook.next", "what-the-senders-do-not-have-yet")?;
+            operator.insist("secret set hook --machine desk/* --overlap 30d --file hook.next").await?;
+        }
         self.check(episode, operator).await?;
         if stage.one_in(2) {
             operator.insist("backup desk.tar --machine desk/a").await?;

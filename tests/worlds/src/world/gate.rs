@@ -19,7 +19,7 @@ const OLD_SECRET: &str = "the-secret-that-has-leaked";
 const SET_SECRET: &str = "secret set hook --machine gate --for-routes --file gate.secret";
 const PROJECT: &str = r#"name = "gate"
 machines.gate = { module = "inbox.wasm", secrets.hook = {} }
-routes."POST /hook" = { method = "Take", public = true, signature = { scheme = "standard", secret = "hook" } }
+routes."POST /hook/{sender}" = { method = "Take", public = true, signature = { scheme = "standard", secret = "hook" } }
 "#;
 const OPEN_ROUTE: &str = r#"routes."GET /show" = { method = "Show", public = true }"#;
 
@@ -32,7 +32,7 @@ fn write_files(route: &str, secret: &str) -> Result<()> {
 
 /// Calls the route without a token, and sends a new webhook with the old secret.
 async fn knock(host: u8, now: Duration) -> (Result<String>, Result<String>) {
-    let id = format!("{host}-{}", now.as_micros());
+    let id = format!("gate/{host}-{}", now.as_micros());
     tokio::join!(send(host, DOMAIN, "GET /show", &[], ""), send_signed(host, DOMAIN, OLD_SECRET, &id))
 }
 

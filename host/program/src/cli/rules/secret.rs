@@ -15,6 +15,7 @@ use telegraft_cli_base::{
     operation::Operation,
     output::{Output, counted},
 };
+use telegraft_config::settings::parse_duration;
 use telegraft_ports::input;
 use telegraft_proto::v1::{ListSecrets, NewSecret, ReencryptSecrets, RemoveSecret, Secret, SecretScheme};
 
@@ -47,6 +48,9 @@ The value is never an argument, which other users could see. The machines also n
         /// It checks the signatures of routes, and so needs no destination
         #[arg(long)]
         for_routes: bool,
+        /// For how long routes also accept signatures with the former value
+        #[arg(long, value_name = "TIME", value_parser = parse_duration, default_value = "0s")]
+        overlap: Duration,
         /// File with the value, or - for standard input
         #[arg(long, value_name = "FILE", default_value = "-")]
         file: PathBuf,
@@ -97,7 +101,7 @@ pub async fn run(target: &Target, command: &SecretCommand, output: Output) -> Re
     let (machines, connection) = connect(target).await?;
     let mut secrets = connection.secrets();
     let (described, told) = match command {
-        SecretCommand::Set { name, destinations, for_routes, file, scheme } => {
+        SecretCommand::Set { name, destinations, for_routes, overlap, file, scheme } => {
             let new = NewSecret {
                 machines,
                 name: name.clone(),
@@ -105,14 +109,21 @@ pub async fn run(target: &Target, command: &SecretCommand, output: Output) -> Re
                 destinations: destinations.clone(),
                 scheme: scheme.scheme(),
                 for_routes: *for_routes,
+                overlap_s: overlap.as_secs(),
             };
             let set = Operation::repeatable("setting the secret").run(secrets.set(connection.request(new))).await?;
+            if overlap.as_secs() > 0 && set.old_expires_us == 0 {
+                return Err(Failure::usage(
+                    "the secret is set, but this host's release knows no overlap: the former value has ended",
+                ));
+            }
+            let users = if set.destinations.is_empty() { "routes".to_owned() } else { set.destinations.join(", ") };
             (
                 to_json(&set),
                 format!(
-                    "the secret {name} of {} is set, for {}",
+                    "the secret {name} of {} is set, for {users}{}",
                     set.machines,
-                    if set.destinations.is_empty() { "routes".to_owned() } else { set.destinations.join(", ") }
+                    overlap_text(set.old_expires_us)
                 ),
             )
         }
@@ -145,6 +156,13 @@ pub async fn run(target: &Target, command: &SecretCommand, output: Output) -> Re
     Ok(())
 }
 
+fn overlap_text(old_expires_us: u64) -> String {
+    match old_expires_us {
+        0 => String::new(),
+        end => format!(" (the former value: until {})", time_text(end)),
+    }
+}
+
 /// Reads a value, without the end of its line.
 fn value(file: &Path) -> Result<String, Failure> {
     if input::is_dash(file) && io::stdin().is_terminal() {
@@ -168,13 +186,14 @@ fn print_list(secrets: &[Secret], output: Output) -> Result<(), Failure> {
         return Ok(());
     }
     let mut table = output.table(&["machines", "secret", "destinations", "set", "key", "sent as"]);
-    for Secret { machines, name, destinations, key_id, set_us, scheme } in secrets {
+    for Secret { machines, name, destinations, key_id, set_us, scheme, old_expires_us } in secrets {
         let sent = match scheme {
             None => "its value".to_owned(),
             Some(scheme) if scheme.basic => "Basic".to_owned(),
             Some(scheme) => format!("token of {} from {}", scheme.client_id, scheme.token_url),
         };
-        table.add_row([machines, name, &destinations.join(", "), &time_text(*set_us), key_id, &sent]);
+        let set = time_text(*set_us) + &overlap_text(*old_expires_us);
+        table.add_row([machines, name, &destinations.join(", "), &set, key_id, &sent]);
     }
     output.print_table(&table);
     Ok(())
@@ -184,12 +203,13 @@ fn list_json(secrets: &[Secret]) -> Value {
     json!({ "secrets": secrets.iter().map(to_json).collect::<Vec<_>>() })
 }
 
-fn to_json(Secret { machines, name, destinations, key_id, set_us, scheme }: &Secret) -> Value {
+fn to_json(Secret { machines, name, destinations, key_id, set_us, scheme, old_expires_us }: &Secret) -> Value {
     let oauth = scheme.as_ref().filter(|scheme| !scheme.basic).map(|SecretScheme { token_url, client_id, parameters, .. }| {
         json!({ "token_url": token_url, "client_id": client_id, "parameters": parameters })
     });
     json!({
         "machines": machines, "name": name, "destinations": destinations, "key_id": key_id, "set": time_text(*set_us),
         "basic": scheme.as_ref().is_some_and(|scheme| scheme.basic), "oauth": oauth,
+        "old_expires": (*old_expires_us > 0).then(|| time_text(*old_expires_us)),
     })
 }

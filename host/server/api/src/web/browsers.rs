@@ -46,7 +46,7 @@ pub struct Browsers {
 impl Browsers {
     /// Takes them from the settings. The names include those that the settings have for other purposes.
     pub fn new(settings: &Settings, host: Option<Arc<HostState>>) -> Self {
-        let WebSettings { allowed_origins, allowed_names } = &settings.web;
+        let WebSettings { allowed_origins, allowed_names, .. } = &settings.web;
         let own = settings.hosts.iter().map(|host| host.client.as_str()).chain([settings.client_address.as_str()]);
         let of_pages = allowed_origins.iter().filter_map(|origin| Some(origin.split_once("://")?.1));
         let known = own.chain(of_pages).filter_map(name_in).chain(["localhost".to_owned()]);

@@ -6,6 +6,7 @@
 //! | `browsers` | which web pages may call: CORS, and the defense against DNS rebinding |
 //! | `console` | the console's files, at `/ui` |
 //! | `sites`, `pages`, `routes` | the pages and the routes of projects, under their domains |
+//! | `rates` | each caller's share of a route's rate, and its address behind proxies |
 //! | `head` | what the URL and the headers of a Connect request say |
 //! | `connect` | Connect's requests and responses, unary and streaming |
 //! | `methods` | finds a method's descriptor, on this host or on one that has the machine |
@@ -21,6 +22,7 @@ mod head;
 mod inside;
 mod methods;
 mod pages;
+mod rates;
 mod routes;
 mod sites;
 mod socket;
@@ -33,7 +35,7 @@ use std::{
 };
 
 use futures::{FutureExt as _, TryFutureExt as _};
-use http::{HeaderValue, Method, Request, Response, StatusCode, Version, header};
+use http::{HeaderValue, Method, Request, Response, StatusCode, Version, header, request::Parts};
 use http_body_util::BodyExt as _;
 use telegraft_config::settings::Settings;
 use telegraft_server_base::{admission::bounds::Bound, status::fit_for_proxies};
@@ -177,23 +179,28 @@ impl Web {
         let Shared { browsers, header_bytes_max, .. } = &*self.shared;
         let routes = self.routes()?;
         check_headers(&request, *header_bytes_max)?;
+        if !matches!(asked, Asked::Route(..)) && !matches!(*request.method(), Method::GET | Method::HEAD) {
+            routes.note(Bound::RouteUnknown, &site.name, None, "no route has its method and its path");
+        }
         Ok(match asked {
-            Asked::Route(..) => {
+            Asked::Route(limited, _) => {
                 let directory = match self.confirmed().await {
                     Ok(directory) => directory,
-                    Err(failure) => return Ok(routes::with_pause(failure.into_response())),
+                    Err(failure) => return Ok(routes.refuse(Bound::RouteFailed, &site.name, &limited.route, failure)),
                 };
                 // The confirmation covers only what is read after it.
                 let Some((site, Asked::Route(limited, params))) = self.asked_of_site(&request) else {
-                    return Err(Failure::of_http(StatusCode::NOT_FOUND, "the project no longer has this route"));
+                    let gone = Failure::of_http(StatusCode::NOT_FOUND, "the project no longer has this route");
+                    return Ok(routes.refuse(Bound::RouteUnknown, &site.name, &limited.route, gone));
                 };
-                // An open host asks for no token, so any page could call the route.
-                if !limited.route.of.public {
-                    browsers.check(&request, Some(&directory))?;
-                }
-                routes
-                    .answer(self.inside(), Found { directory, project: site.name.clone(), limited, params }, request)
-                    .await
+                let check_page = |head: &Parts, directory: &Confirmed| {
+                    browsers.check(&Request::from_parts(head.clone(), ()), Some(directory))
+                };
+                let has_preflight = site.routes.iter().any(|one| {
+                    one.route.of.http_method == "OPTIONS" && one.route.matches(request.uri().path()).is_some()
+                });
+                let found = Found { directory, project: site.name.clone(), limited, params, has_preflight };
+                routes.answer(self.inside(), found, &check_page, request).await
             }
             Asked::Config => site.config(
                 &browsers.members().iter().map(ToString::to_string).collect::<Vec<_>>(),

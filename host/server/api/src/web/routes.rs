@@ -1,12 +1,12 @@
 //! Answers a request for a route: checks its caller or its signature, its size and its rate, and only then makes the gRPC call that
-//! stands for it. That call has none of the request's headers. Owns how much of its rate each route has used.
+//! stands for it. That call has none of the request's headers. Counts and logs what it refuses.
 
 use std::{
+    collections::BTreeSet,
     sync::{
-        Arc,
+        Arc, OnceLock,
         atomic::{AtomicU64, Ordering::Relaxed},
     },
-    time::Duration,
 };
 
 use bytes::Bytes;
@@ -15,27 +15,42 @@ use http_body::Body as _;
 use http_body_util::{BodyExt as _, Full, LengthLimitError};
 use parking_lot::Mutex;
 use prost::Message as _;
-use telegraft_directory::Permission;
-use telegraft_proto::{MACHINE_METADATA, internal::RuleKind, route::RouteResponse};
+use telegraft_directory::{Permission, SENDERS_LEVEL};
+use telegraft_ports::network::Network;
+use telegraft_proto::{
+    MACHINE_METADATA,
+    internal::RuleKind,
+    route::{REUSED_ID, RouteResponse, reused_id},
+    v1::{CallReply, Consistency, ReadCall},
+};
 use telegraft_server_access::{
-    credentials::Credentials,
+    credentials::{CERTIFICATE_PROOF, Credentials},
     guard::Guard,
+    test_users,
     who::{Scope, Who},
 };
-use telegraft_server_base::refusal::{Cause, Refusal};
+use telegraft_server_base::{
+    admission::bounds::Bound,
+    refusal::{CAUSE_KEY, Cause, Refusal},
+};
 use telegraft_server_cluster::machines::Machines;
 use telegraft_server_member::host::confirmations::Confirmed;
 use telegraft_server_outside::keys::{KeyFile, lacks_key};
 use telegraft_server_transport::listen::Remote;
 use telegraft_site::{
+    delivery,
     path::Params,
-    route::{self, Route},
-    signature,
+    route::{self, CLIENT_ADDRESS, Route},
 };
 use tokio::time::Instant;
-use tonic::{Status, body::Body};
+use tonic::{Code, Status, body::Body};
+use tonic_types::StatusExt as _;
 
-use super::{failure::Failure, inside::Inside};
+use super::{
+    failure::Failure,
+    inside::Inside,
+    rates::{Sender, Used, client_address},
+};
 use crate::{
     codec::metadata::{CLIENT_ID, CONSISTENCY, REQUEST_ID},
     codec::{
@@ -44,32 +59,62 @@ use crate::{
     },
 };
 
+/// Refuses a request that may come from a hostile web page.
+pub type PageCheck<'a> = &'a (dyn Fn(&Parts, &Confirmed) -> Result<(), Failure> + Sync);
+
 /// A route, and what it has used of its rate on this host.
 pub struct Limited {
     /// The route.
     pub route: Route,
-    /// When the requests so far are paid for. A second's worth may come at once.
-    paid_at: Mutex<Instant>,
+    used: Mutex<Used>,
+    former_methods: OnceLock<Vec<String>>,
 }
 
 impl Limited {
     /// A route that has had no requests.
     pub fn new(route: Route) -> Arc<Self> {
-        Arc::new(Self { route, paid_at: Mutex::new(Instant::now()) })
+        Arc::new(Self { route, used: Mutex::new(Used::new(Instant::now())), former_methods: OnceLock::new() })
     }
 
-    fn count(&self) -> Result<(), Failure> {
+    fn count(&self, sender: Sender) -> Result<(), Refused> {
         let Some(rate) = self.route.rate() else { return Ok(()) };
-        let (now, second, mut paid_at) = (Instant::now(), Duration::from_secs(1), self.paid_at.lock());
-        let next = now.max(*paid_at) + second / rate;
-        if next > now + second {
-            return Err(Failure::from(Status::resource_exhausted(format!(
-                "this route takes {rate} requests per second: try again"
-            ))));
+        if self.used.lock().admit(rate, sender, Instant::now()) {
+            return Ok(());
         }
-        *paid_at = next;
-        Ok(())
+        let message = format!("this route takes {rate} requests per second: try again");
+        Err(Refused(Bound::RouteRate, Status::resource_exhausted(message).into()))
     }
+
+    /// The other methods that the route has in its project's revisions. Receipts of feature level 11 depend on their names.
+    fn former_methods(&self, directory: &Confirmed, project: &str) -> &[String] {
+        self.former_methods.get_or_init(|| {
+            let (own, revisions) = (&self.route.of, directory.revisions(project));
+            let routes = revisions.into_iter().filter_map(|one| one.manifest?.deployment).flat_map(|one| one.routes);
+            let same = routes.filter(|one| one.http_method == own.http_method && one.path == own.path);
+            let methods: BTreeSet<String> = same.map(|one| one.method).collect();
+            methods.into_iter().filter(|method| *method != own.method).collect()
+        })
+    }
+}
+
+/// A request that no module has seen, and the reason under which it is counted.
+struct Refused(Bound, Failure);
+
+impl Refused {
+    /// Counts a refusal under `bound`, unless the host is at fault.
+    fn new(bound: Bound, failure: impl Into<Failure>) -> Self {
+        let failure: Failure = failure.into();
+        Self(if failure.status.code() == Code::Unavailable { Bound::RouteFailed } else { bound }, failure)
+    }
+}
+
+/// A request that has passed all checks.
+struct Admitted {
+    who: Who,
+    machine: String,
+    remote: Option<Remote>,
+    /// The encoded `RouteRequest`.
+    payload: Bytes,
 }
 
 /// The route that a request asks for.
@@ -82,6 +127,8 @@ pub struct Found {
     pub limited: Arc<Limited>,
     /// The values in the path.
     pub params: Params,
+    /// Whether the path has a route for OPTIONS, and so is meant for pages of other origins.
+    pub has_preflight: bool,
 }
 
 /// What routes need of a host.
@@ -91,6 +138,8 @@ pub struct Routes {
     /// Checks callers.
     pub guard: Guard,
     keys: Arc<KeyFile>,
+    /// `web.trusted_proxies`.
+    proxies: Vec<Network>,
     /// The client id and the last request id of the writes. With a session, the host can repeat one after a change of the leader.
     session: (u64, AtomicU64),
 }
@@ -98,83 +147,195 @@ pub struct Routes {
 impl Routes {
     /// `keys` decrypt the secrets of signatures.
     pub fn new(machines: Arc<Machines>, guard: Guard, keys: Arc<KeyFile>) -> Self {
-        Self { machines, guard, keys, session: (rand::random(), AtomicU64::new(0)) }
+        let proxies =
+            machines.shared().host.settings.web.trusted_proxies.iter().filter_map(|one| one.parse().ok()).collect();
+        Self { machines, guard, keys, proxies, session: (rand::random(), AtomicU64::new(0)) }
+    }
+
+    /// Counts a refused request, and logs some. The log has the route's pattern, since a path may hold a secret.
+    pub fn note(&self, bound: Bound, project: &str, route: Option<&Route>, why: &str) {
+        let route = route.map(|Route { of, .. }| format!(" for {} {}", of.http_method, of.path.escape_debug()));
+        let line = format!("a request to {project}{} was refused: {why:?}", route.unwrap_or_default());
+        self.machines.shared().host.ports.bounds.count(bound, &line);
+    }
+
+    /// Answers a request that no module has seen. Such an answer has no data, so any page may read it.
+    pub fn refuse(&self, bound: Bound, project: &str, route: &Route, failure: Failure) -> Response<Body> {
+        self.note(bound, project, Some(route), failure.status.message());
+        let response = with_pause(failure.without_details().into_response());
+        if bound == Bound::RouteOrigin { response } else { for_any_page(response) }
     }
 
     /// Answers a request for a route.
-    pub async fn answer(&self, inside: Inside, route: Found, request: Request<Body>) -> Response<Body> {
-        let answer = self.try_answer(inside, route, request).await;
-        with_pause(answer.unwrap_or_else(|failure| failure.without_details().into_response()))
-    }
-
-    async fn try_answer(
+    pub async fn answer(
         &self,
         inside: Inside,
-        Found { directory, project, limited, params }: Found,
+        found: Found,
+        check_page: PageCheck<'_>,
         request: Request<Body>,
-    ) -> Result<Response<Body>, Failure> {
-        let ((head, body), route) = (request.into_parts(), &limited.route);
-        let unknown = || Failure::from(Status::not_found("the path names no machine"));
-        let machine = route.machine(&params).ok_or_else(unknown)?;
-        let who = self.caller(&head, (&directory, &project), route, &machine).await?;
+    ) -> Response<Body> {
+        let (project, route, method) = (&found.project, &found.limited.route, request.method().clone());
+        let admitted = match self.admit(&inside, &found, check_page, request).await {
+            Ok(admitted) => admitted,
+            Err(Refused(bound, failure)) => return self.refuse(bound, project, route, failure),
+        };
+        let (is_head, is_shared) = (method == Method::HEAD, is_for_any_page(&found, &admitted.who));
+        let wrong = |why| Status::internal(format!("the module has run, but its reply is no HTTP response: {why}"));
+        let answer = match self.call(inside, route, admitted, is_head).await.map(RouteResponse::decode) {
+            Ok(Ok(reply)) if reply == reused_id() => {
+                let failure = Failure::of_http(StatusCode::UNPROCESSABLE_ENTITY, REUSED_ID);
+                return self.refuse(Bound::RouteId, project, route, failure);
+            }
+            Ok(reply) => reply.map_err(|error| error.to_string()).and_then(route::response).map_err(wrong),
+            Err(status) if is_head && status.code() == Code::Unimplemented => {
+                let failure = Failure::of_http(StatusCode::METHOD_NOT_ALLOWED, "HEAD runs no write: use GET");
+                let mut response = self.refuse(Bound::RouteUnknown, project, route, failure);
+                response.headers_mut().insert(header::ALLOW, HeaderValue::from_static("GET"));
+                return response;
+            }
+            Err(status) => Err(status),
+        };
+        with_pause(match answer {
+            Ok(response) => with_body(response, &method),
+            // A module's message may have data, which only the holder of a token may read from any page.
+            Err(status) if is_shared => for_any_page(self.failed(project, route, status)),
+            Err(status) => self.failed(project, route, status),
+        })
+    }
+
+    /// The response to a call that has failed.
+    fn failed(&self, project: &str, route: &Route, status: Status) -> Response<Body> {
+        let (reason, mut metadata) =
+            status.get_details_error_info().map(|info| (info.reason, info.metadata)).unwrap_or_default();
+        let (code, cause) = (status.code(), metadata.remove(CAUSE_KEY).unwrap_or_default());
+        let mut response = Failure::from(status).without_details().into_response();
+        if cause != "MODULE" {
+            let bound = if code == Code::PermissionDenied { Bound::RouteAccess } else { Bound::RouteFailed };
+            self.note(bound, project, Some(route), format!("{code:?} {reason} {cause}").trim_end());
+            // The module has trapped or reached a limit. No pause helps, and the sender is not at fault.
+            if reason == "REJECTED" && matches!(code, Code::ResourceExhausted | Code::Aborted) {
+                *response.status_mut() = StatusCode::INTERNAL_SERVER_ERROR;
+            }
+        }
+        response
+    }
+
+    async fn admit(
+        &self,
+        inside: &Inside,
+        found: &Found,
+        check_page: PageCheck<'_>,
+        request: Request<Body>,
+    ) -> Result<Admitted, Refused> {
+        let ((mut head, body), limited) = (request.into_parts(), &found.limited);
+        let (route, remote) = (&limited.route, head.extensions.get::<Remote>().cloned());
+        let unknown = || Refused::new(Bound::RouteUnknown, Status::not_found("the path names no machine"));
+        let machine = route.machine(&found.params).ok_or_else(unknown)?;
+        let who = self.caller(&head, found, &machine).await.map_err(|why| Refused::new(Bound::RouteAccess, why))?;
+        // Any page could use an open host, an anonymous role or the browser's certificate.
+        if !route.of.public && !is_for_any_page(found, &who) {
+            check_page(&head, &found.directory).map_err(|failure| Refused(Bound::RouteOrigin, failure))?;
+        }
+        let address = remote.as_ref().map(|remote| client_address(remote.address().ip(), &head.headers, &self.proxies));
+        let shown = address.and_then(|address| HeaderValue::try_from(address.to_string()).ok());
+        head.headers.insert(CLIENT_ADDRESS, shown.unwrap_or(HeaderValue::from_static("")));
         // Those who cannot sign must not use up the rate of a route with signatures.
         if route.signature.is_none() {
-            limited.count()?;
+            let actor = who.identity().and_then(|identity| identity.actor.as_ref()).filter(|_| !route.of.public);
+            limited.count(actor.map_or(Sender::new("", address), |actor| Sender::new(&actor.principal, None)))?;
         }
         let of_host =
             usize::try_from(self.machines.shared().host.settings.requests.payload_bytes_max).unwrap_or(usize::MAX);
-        let body = read(&inside, body, route.body_bytes().min(of_host)).await?;
-        // The body may have taken long.
-        let directory = self.machines.shared().host.confirmations.recent().await?;
-        let (secret, method, remote) =
-            (self.secret(&directory, route, &machine)?, head.method.clone(), head.extensions.get::<Remote>().cloned());
-        let (now, checked) = (self.machines.shared().host.clock.now_us() / 1_000_000, limited.clone());
-        let (who, message) = aside::run(body.len(), move || {
-            let route = &checked.route;
-            if let Some(signature) = &route.signature {
-                let verified = secret.map_or(Err(signature::WRONG.to_owned()), |secret| {
-                    signature.verify(&secret, &head.headers, &body, now)
-                });
-                verified.map_err(|why| Refusal::new(Cause::Unauthenticated, why))?;
-            }
-            let who =
-                who.through_route(|principal| route.id(&head.headers, &body, principal)).map_err(Refusal::bad_call)?;
-            Ok::<_, Refusal>((who, framed(PLAIN, &route.request(&head, params, body).encode_to_vec())))
-        })
-        .await?;
+        let body = read(inside, body, route.body_bytes().min(of_host))
+            .await
+            .map_err(|failure| Refused(Bound::RouteBody, failure))?;
+        let (who, payload) = self.verify(found, &machine, who, head, body).await.map_err(|refusal| {
+            let bound = if refusal.cause == Cause::Unauthenticated { Bound::RouteSignature } else { Bound::RouteId };
+            Refused::new(bound, refusal)
+        })?;
         if route.signature.is_some() {
-            limited.count()?;
+            // A provider sends for all of its customers from the same addresses.
+            limited.count(Sender::new(&machine, address))?;
         }
         if !route.of.creates && self.machines.directory_with(&machine).await.machine(&machine).is_none() {
             return Err(unknown());
         }
-        let call = Request::post(format!("/{}", route.of.method))
-            .header(MACHINE_METADATA, machine)
-            .header(CONSISTENCY, "linearizable")
-            .header(CLIENT_ID, format!("route-{:016x}", self.session.0))
-            .header(REQUEST_ID, self.session.1.fetch_add(1, Relaxed) + 1)
-            .extension(who);
+        Ok(Admitted { who, machine, remote, payload })
+    }
+
+    /// Checks a request's signature and its id. Returns its caller with that id, and what the module gets.
+    async fn verify(
+        &self,
+        found: &Found,
+        machine: &str,
+        who: Who,
+        head: Parts,
+        body: Bytes,
+    ) -> Result<(Who, Bytes), Refusal> {
+        let (limited, project, params) = (found.limited.clone(), found.project.clone(), found.params.clone());
+        // The body may have taken long.
+        let directory = self.machines.shared().host.confirmations.recent().await?;
+        let now_us = self.machines.shared().host.clock.now_us();
+        let secrets = self.secrets(&directory, &limited.route, machine, now_us)?;
+        aside::run(body.len(), move || {
+            let route = &limited.route;
+            if let Some(signature) = &route.signature {
+                let verified = signature.verify(&secrets, &head, &body, now_us / 1_000_000);
+                verified.map_err(|why| Refusal::new(Cause::Unauthenticated, why))?;
+            }
+            let id = delivery::id(route, &head, &body).map_err(Refusal::bad_call)?;
+            let request = route.request(&head, params, body);
+            let who = who.through_route(|principal| match &id {
+                None => Vec::new(),
+                Some(id) if directory.level < SENDERS_LEVEL => delivery::old_key(&route.of.method, principal, id),
+                Some(id) => {
+                    let former = limited.former_methods(&directory, &project);
+                    delivery::describe(route, former, &request, principal, id).encode_to_vec()
+                }
+            });
+            Ok((who, Bytes::from(request.encode_to_vec())))
+        })
+        .await
+    }
+
+    /// Calls the route's method. A call that `only_reads` fails with UNIMPLEMENTED if that is a write.
+    async fn call(&self, inside: Inside, route: &Route, admitted: Admitted, only_reads: bool) -> Result<Bytes, Status> {
+        let (Admitted { who, machine, remote, payload }, method) = (admitted, route.of.method.clone());
+        let call = Request::builder().header(MACHINE_METADATA, machine.as_str()).extension(who);
+        let (call, message) = if only_reads {
+            let read = ReadCall {
+                machine,
+                method,
+                payload,
+                consistency: Consistency::Linearizable.into(),
+                ..ReadCall::default()
+            };
+            (call.uri("/telegraft.v1.Telegraft/ClientQuery"), Bytes::from(read.encode_to_vec()))
+        } else {
+            let call = call
+                .header(CONSISTENCY, "linearizable")
+                .header(CLIENT_ID, format!("route-{:016x}", self.session.0))
+                .header(REQUEST_ID, self.session.1.fetch_add(1, Relaxed) + 1);
+            (call.uri(format!("/{method}")), payload)
+        };
         let (mut call, ()) = call
             .body(())
             .map_err(|error| Refusal::defect("a route's call cannot be made").caused_by(error))?
             .into_parts();
         remote.map(|remote| call.extensions.insert(remote));
-        let reply = reply_of(inside.call(call, Body::new(Full::new(message))).await).await?;
-        let response = RouteResponse::decode(reply).map_err(|error| error.to_string()).and_then(route::response);
-        let wrong = |why| Status::internal(format!("the module has run, but its reply is no HTTP response: {why}"));
-        Ok(with_body(response.map_err(wrong)?, &method))
+        let body = Body::new(Full::new(framed(PLAIN, &message)));
+        drop(message);
+        let reply = reply_of(inside.call(call, body).await).await?;
+        if only_reads {
+            return Ok(CallReply::decode(reply).map_err(|error| Refusal::undecodable("the machine's", error))?.payload);
+        }
+        Ok(reply)
     }
 
-    async fn caller(
-        &self,
-        head: &Parts,
-        (directory, project): (&Confirmed, &str),
-        route: &Route,
-        machine: &str,
-    ) -> Result<Who, Refusal> {
+    async fn caller(&self, head: &Parts, found: &Found, machine: &str) -> Result<Who, Refusal> {
         let address = head.extensions.get::<Remote>().map(Remote::address);
-        if route.of.public {
-            return Ok(Who::of_route(directory, project, address));
+        if found.limited.route.of.public {
+            return Ok(Who::of_route(&found.directory, &found.project, address));
         }
         let credentials =
             Credentials::of(&head.headers, head.extensions.get::<Remote>().and_then(Remote::certificate_name));
@@ -182,21 +343,45 @@ impl Routes {
         self.guard.check(&who, Permission::Describe, Scope::Machine(machine)).map(|()| who)
     }
 
-    /// The secret of a route's signature; `None` if there is none for this machine.
-    fn secret(&self, directory: &Confirmed, route: &Route, machine: &str) -> Result<Option<String>, Refusal> {
+    /// The values with which a route's requests for this machine may be signed.
+    fn secrets(
+        &self,
+        directory: &Confirmed,
+        route: &Route,
+        machine: &str,
+        now_us: u64,
+    ) -> Result<Vec<String>, Refusal> {
         let name = route.of.signature.as_ref().map(|signature| &signature.secret);
         let Some(secret) = name.and_then(|name| directory.rules.nearest(RuleKind::Secret, machine, name)) else {
-            return Ok(None);
+            return Ok(Vec::new());
         };
-        self.keys.current().decrypt(secret).map(Some).ok_or_else(|| {
+        let keys = self.keys.current();
+        let value = keys.decrypt(secret).ok_or_else(|| {
             tracing::debug!(why = lacks_key(secret), "a signature cannot be checked");
             Refusal::new(Cause::NotCaughtUp, "this host cannot check the signature now: `telegraft status` says why")
-        })
+        })?;
+        Ok([value].into_iter().chain(keys.decrypt_old(secret).filter(|_| now_us < secret.old_expires_us)).collect())
     }
 }
 
+/// Whether a request has a valid token, which a hostile page cannot know. It could guess that of a test user. A proxy may add a token
+/// to each request, so the project must also have asked for other origins.
+fn is_for_any_page(found: &Found, who: &Who) -> bool {
+    let is_asked = found.has_preflight && !found.limited.route.of.public;
+    let actor = who.identity().and_then(|identity| identity.actor.as_ref()).filter(|_| is_asked);
+    actor.is_some_and(|actor| ![CERTIFICATE_PROOF, test_users::PROOF].contains(&actor.proof.as_str()))
+}
+
+/// Lets pages of all origins read a response, unless the browser has added credentials of its own to the request.
+fn for_any_page(mut response: Response<Body>) -> Response<Body> {
+    for name in [header::ACCESS_CONTROL_ALLOW_ORIGIN, header::ACCESS_CONTROL_EXPOSE_HEADERS] {
+        response.headers_mut().insert(name, HeaderValue::from_static("*"));
+    }
+    response
+}
+
 /// Says when to try again, if a response asks for that.
-pub fn with_pause(mut response: Response<Body>) -> Response<Body> {
+fn with_pause(mut response: Response<Body>) -> Response<Body> {
     if matches!(response.status(), StatusCode::TOO_MANY_REQUESTS | StatusCode::SERVICE_UNAVAILABLE) {
         response.headers_mut().entry(header::RETRY_AFTER).or_insert(HeaderValue::from(1));
     }

@@ -64,10 +64,26 @@ pub enum Bound {
     Subscribers,
     /// `events.slow_time`.
     SlowSubscriber,
+    /// A route's request has a wrong signature.
+    RouteSignature,
+    /// Its caller has no valid token, or lacks a permission.
+    RouteAccess,
+    /// It may come from a web page that is not allowed.
+    RouteOrigin,
+    /// Its body is too large, or does not arrive.
+    RouteBody,
+    /// It exceeds the route's rate.
+    RouteRate,
+    /// Its id is missing, or belongs to a different request.
+    RouteId,
+    /// There is no such route or machine.
+    RouteUnknown,
+    /// The cluster cannot run it, or its module traps or reaches a limit.
+    RouteFailed,
 }
 
 /// All bounds, with their names in metrics.
-const NAMES: [(Bound, &str); 17] = [
+const NAMES: [(Bound, &str); 25] = [
     (Bound::Memory, "memory"),
     (Bound::ConnectionMemory, "connection_memory"),
     (Bound::QueueTime, "queue_time"),
@@ -85,6 +101,14 @@ const NAMES: [(Bound, &str); 17] = [
     (Bound::PeerMessage, "peer_message"),
     (Bound::Subscribers, "subscribers"),
     (Bound::SlowSubscriber, "slow_subscriber"),
+    (Bound::RouteSignature, "route_signature"),
+    (Bound::RouteAccess, "route_access"),
+    (Bound::RouteOrigin, "route_origin"),
+    (Bound::RouteBody, "route_body"),
+    (Bound::RouteRate, "route_rate"),
+    (Bound::RouteId, "route_id"),
+    (Bound::RouteUnknown, "route_unknown"),
+    (Bound::RouteFailed, "route_failed"),
 ];
 
 /// The refusals of one bound.

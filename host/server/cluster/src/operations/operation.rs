@@ -181,7 +181,7 @@ impl Operation {
         let needed =
             checked.map_err(|e| Refusal::bad_call("this host cannot run the machine in the backup").caused_by(e))?;
         let mut level = host.directory.current().level;
-        if level < RESTORES_LEVEL {
+        if level < RESTORES_LEVEL.max(needed) {
             level = self.machines.current_directory(self.deadline()).await?.level;
         }
         // Hosts of an earlier release would have other digests, and halt at a change of these tables.

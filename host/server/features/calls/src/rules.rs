@@ -4,7 +4,7 @@
 use std::sync::Arc;
 
 use telegraft_config::settings::KeysRoute;
-use telegraft_directory::RESTORES_LEVEL;
+use telegraft_directory::{RESTORES_LEVEL, SENDERS_LEVEL};
 use telegraft_proto::{
     internal::{ChangeRules, Rule, RuleKind, SecretScheme},
     v1::{self, Destination, NewSecret, Secret},
@@ -14,9 +14,12 @@ use telegraft_server_cluster::{machines::Machines, requester::Requester};
 use telegraft_server_outside::{
     destinations,
     forms::{self, LISTED_MAX},
-    keys::{KeyFile, lacks_key},
+    keys::{KeyFile, Keys, lacks_key},
     redaction::{SECRET_BYTES, check_secret},
 };
+
+/// Maximum time for which routes accept a secret's former value.
+const OVERLAP_DAYS_MAX: u64 = 30;
 
 /// Allows a destination, or replaces its networks.
 pub async fn allow(by: &Requester<'_>, asked: Destination) -> Result<Destination, Refusal> {
@@ -53,7 +56,7 @@ pub async fn set_secret(
     by: &Requester<'_>,
     asked: NewSecret,
 ) -> Result<Secret, Refusal> {
-    let NewSecret { machines, name, value, destinations, scheme, for_routes } = asked;
+    let NewSecret { machines, name, value, destinations, scheme, for_routes, overlap_s } = asked;
     check_secret(&value).map_err(Refusal::bad_call)?;
     let mut destinations = forms::secret_destinations(&destinations)?;
     let directory = all.current_directory(by.deadline()).await?;
@@ -77,9 +80,33 @@ pub async fn set_secret(
         (destinations, replaces) = (known.destinations.clone(), Some(known.encrypted.clone()));
     }
     let rule = Rule { machines, name, destinations, scheme, set_us: by.host.clock.now_us(), ..Rule::default() };
-    let rule = keys.fresh().await?.seal(rule, &value)?;
+    let keys = keys.fresh().await?;
+    let mut rule = keys.seal(rule, &value)?;
+    if overlap_s > 0 {
+        by.check_level(SENDERS_LEVEL, "overlaps of secrets").await?;
+        // A machine's first secret of its own follows that of its prefix.
+        let covering = directory.rules_for_operators(RuleKind::Secret, Some(&rule.machines));
+        let before = covering.into_iter().rfind(|one| one.name == rule.name);
+        rule = overlapping(&keys, rule, &value, before, overlap_s)?;
+        replaces = known.map(|known| known.encrypted.clone());
+    }
     by.change_rules(ChangeRules { replaces, ..putting(RuleKind::Secret, &rule) }).await?;
     Ok(secret(&rule))
+}
+
+/// Lets a `new` secret, which has this `value`, keep the value from `before`.
+fn overlapping(keys: &Keys, new: Rule, value: &str, before: Option<&Rule>, overlap_s: u64) -> Result<Rule, Refusal> {
+    if overlap_s > OVERLAP_DAYS_MAX * 24 * 3_600 {
+        return Err(Refusal::bad_call(format!("an overlap lasts at most {OVERLAP_DAYS_MAX} days")));
+    }
+    let before =
+        before.ok_or_else(|| Refusal::bad_call("these machines have no such secret yet, so nothing can overlap"))?;
+    let present = keys.decrypt(before).ok_or_else(|| Refusal::new(Cause::NotChanged, lacks_key(before)))?;
+    // A repeated command must not end the overlap that it has begun.
+    let running = keys.decrypt_old(before).filter(|_| present == value && new.set_us < before.old_expires_us);
+    let (old, old_expires_us) = (running.unwrap_or(present), new.set_us + overlap_s * 1_000_000);
+    keys.with_old(Rule { old_expires_us, ..new }, Some(&old))
+        .ok_or_else(|| Refusal::defect("the system has no random numbers"))
 }
 
 fn check_scheme(
@@ -137,14 +164,14 @@ pub fn destination(rule: &Rule) -> Destination {
 
 /// A secret for clients, without its value.
 pub fn secret(rule: &Rule) -> Secret {
-    let Rule { machines, name, destinations, key_id, set_us, scheme, .. } = rule.clone();
+    let Rule { machines, name, destinations, key_id, set_us, scheme, old_expires_us, .. } = rule.clone();
     let shown = |SecretScheme { basic, token_url, client_id, parameters }| v1::SecretScheme {
         basic,
         token_url,
         client_id,
         parameters,
     };
-    Secret { machines, name, destinations, key_id, set_us, scheme: scheme.map(shown) }
+    Secret { machines, name, destinations, key_id, set_us, scheme: scheme.map(shown), old_expires_us }
 }
 
 fn putting(kind: RuleKind, rule: &Rule) -> ChangeRules {

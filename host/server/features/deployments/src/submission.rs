@@ -39,6 +39,16 @@ pub struct Submission<'a> {
     pub tell: &'a (dyn Fn(String) + Sync),
 }
 
+/// A note for each route that allows larger bodies than this host takes.
+fn oversized(project: &Project, bytes_max: u64) -> Vec<String> {
+    let routes = project.current.iter().flat_map(|deployment| &deployment.routes);
+    let advice = "whatever its `body_bytes`: raise requests.payload_bytes_max on all hosts";
+    routes
+        .filter(|route| u64::from(route.body_bytes) > bytes_max)
+        .map(|route| format!("{} {} takes at most {bytes_max} bytes, {advice}", route.http_method, route.path))
+        .collect()
+}
+
 impl Submission<'_> {
     /// Checks the revision that is asked for, and has the directory store it. Returns its plan.
     pub async fn run(self, mut asked: DeployProject) -> Result<DeployPlan, Refusal> {
@@ -99,6 +109,7 @@ impl Submission<'_> {
             // The record is largest when it is published.
             let Project { machines, owned, .. } = plan.claim.clone();
             plan.obstacles.extend((self.check_record)(host, &Project { machines, owned, ..plan.record.clone() }).err());
+            plan.notes.extend(oversized(&plan.record, host.settings.requests.payload_bytes_max));
             plan.notes.extend(self.held(&observed).filter(|_| !plan.steps.is_empty()));
             derived
         });

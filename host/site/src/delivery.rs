@@ -1,0 +1,143 @@
+//! What a machine gets to recognize the repetition of a request. Receipts keep these digests for weeks, so they must not change.
+
+use http::request::Parts;
+use serde::de::DeserializeSeed as _;
+use telegraft_proto::{internal::RouteDelivery, route::RouteRequest};
+
+use crate::{
+    id::{FieldOf, digest, mark},
+    route::{CLIENT_ADDRESS, Route},
+    signature::Signature,
+};
+
+/// The headers that may differ between the attempts of one request.
+const OF_ATTEMPT: [&str; 8] =
+    [CLIENT_ADDRESS, "date", "forwarded", "traceparent", "user-agent", "x-forwarded-for", "x-real-ip", "x-request-id"];
+
+/// The id of a request, if it has one.
+///
+/// # Errors
+///
+/// Says where the id is missing.
+pub fn id(route: &Route, head: &Parts, body: &[u8]) -> Result<Option<Vec<u8>>, String> {
+    match (&*route.of.id_header, &*route.of.id_field) {
+        ("", "") => Ok(None),
+        (name, "") => {
+            let id = head.headers.get(name).filter(|id| !id.is_empty());
+            Ok(Some(id.ok_or_else(|| format!("the request needs its id in the header {name}"))?.as_bytes().to_vec()))
+        }
+        (_, key) => match FieldOf(Some(key)).deserialize(&mut serde_json::Deserializer::from_slice(body)) {
+            Ok(Some(id)) => Ok(Some(id.into_bytes())),
+            // Slack's commands, and its check of a new URL, are not events.
+            _ if route.signature == Some(Signature::Slack) && has_signed_id(route) => Ok(None),
+            _ => Err(format!("the body must be a JSON object with the request's id in {key:?}")),
+        },
+    }
+}
+
+/// Whether the id is the one that the provider gives to an event, and signs. A retry may then have another body.
+fn has_signed_id(Route { of, signature, .. }: &Route) -> bool {
+    let source = (of.id_header.as_str(), of.id_field.as_str());
+    signature.as_ref().is_some_and(|one| *one != Signature::Github && one.usual_id() == source)
+}
+
+/// The key of a receipt at feature level 11.
+#[must_use]
+pub fn old_key(method: &str, principal: &str, id: &[u8]) -> Vec<u8> {
+    digest([method.as_bytes(), principal.as_bytes(), id])
+}
+
+/// Describes a request with an id. The route had the `former_methods` in earlier deployments.
+#[must_use]
+pub fn describe(
+    route: &Route,
+    former_methods: &[String],
+    request: &RouteRequest,
+    principal: &str,
+    id: &[u8],
+) -> RouteDelivery {
+    let of = &route.of;
+    // The principal of a public route has the project's name.
+    let sender = if of.public { "" } else { principal };
+    let segments = request.path.split('/').map(|part| crate::path::decoded(part).unwrap_or_default());
+    let values = route.pattern.names().iter().filter_map(|name| request.params.get(name));
+    // A signature covers none of these headers, and providers count their attempts in them.
+    let compared =
+        request.headers.iter().filter(|(name, _)| of.signature.is_none() && !OF_ATTEMPT.contains(&name.as_str()));
+    let mut headers: Vec<u64> =
+        compared.map(|(name, value)| (u64::from(mark([name])) << 32) | u64::from(mark([value]))).collect();
+    headers.sort_unstable();
+    RouteDelivery {
+        id: digest([sender.as_bytes(), id]).into(),
+        place: digest([of.http_method.clone()].into_iter().chain(segments)).into(),
+        values: digest([&of.http_method, &of.id_header, &of.id_field].into_iter().chain(values)).into(),
+        query: digest([&request.raw_query]).into(),
+        body: digest([&request.body]).into(),
+        headers,
+        signer: of.signature.as_ref().filter(|_| has_signed_id(route)).map(|one| mark([&one.secret])),
+        route: route.marks.to_vec(),
+        other_routes: route.other_marks.clone(),
+        is_retried: of.signature.is_some(),
+        old_keys: [&of.method]
+            .into_iter()
+            .chain(former_methods)
+            .map(|one| old_key(one, principal, id).into())
+            .collect(),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use bytes::Bytes;
+    use http::Request;
+    use telegraft_proto::v1;
+
+    use super::*;
+    use crate::route::checked;
+
+    fn route(path: &str, method: &str) -> v1::Route {
+        let [http_method, path, machine, method, id_field] = ["POST", path, "a", method, "event_id"].map(str::to_owned);
+        v1::Route { http_method, path, machine, method, id_field, public: true, ..v1::Route::default() }
+    }
+
+    fn sent(routes: &[v1::Route], target: &str, principal: &str) -> RouteDelivery {
+        let (head, ()) = Request::post(target).body(()).unwrap().into_parts();
+        let all = checked(routes, &["a".to_owned()]).unwrap();
+        let (route, params) = all.iter().find_map(|one| Some((one, one.matches(target)?))).unwrap();
+        describe(route, &["a.A/Former".to_owned()], &route.request(&head, params, Bytes::new()), principal, b"1")
+    }
+
+    #[test]
+    fn a_key_depends_on_the_sender_and_the_url_but_on_no_name_in_the_project() {
+        let first = sent(&[route("/in/{shop}", "a.A/Former")], "/in/red", "route:one");
+        for path in ["/in/{store}", "/in/red", "/{*all}"] {
+            let again = sent(&[route(path, "b.B/New")], "/in/%72ed", "route:two");
+            assert_eq!((&again.id, &again.place), (&first.id, &first.place), "{path}");
+        }
+        let blue = sent(&[route("/in/{shop}", "b.B/New")], "/in/blue", "route:one");
+        assert!(blue.place != first.place && blue.values != first.values);
+        assert_eq!(blue.old_keys[1], first.old_keys[0]);
+        let private = [v1::Route { public: false, ..route("/in", "a.A/B") }];
+        assert_ne!(sent(&private, "/in", "ada").id, sent(&private, "/in", "bob").id);
+    }
+
+    #[test]
+    fn a_delivery_names_the_paths_of_routes_that_share_its_method() {
+        let both = [route("/a", "a.A/B"), route("/b", "a.A/B")];
+        assert_eq!(sent(&both, "/a", "").other_routes, [sent(&both, "/b", "").route[0]]);
+    }
+
+    #[test]
+    fn only_slack_may_leave_out_the_id() {
+        let (head, ()) = Request::new(()).into_parts();
+        for (scheme, expected) in [("slack", Some(None)), ("github", None)] {
+            let signature =
+                Some(v1::RouteSignature { scheme: scheme.into(), secret: "s".into(), header: String::new() });
+            let all = checked(&[v1::Route { signature, ..route("/", "a.A/B") }], &["a".to_owned()]).unwrap();
+            assert_eq!(id(&all[0], &head, br#"{"event_id": "Ev1"}"#), Ok(Some(b"Ev1".to_vec())));
+            for body in [r#"{"type": "url_verification"}"#, "command=%2Fhelp"] {
+                assert_eq!(id(&all[0], &head, body.as_bytes()).ok(), expected, "{scheme} {body}");
+            }
+        }
+    }
+}
