@@ -34,6 +34,6 @@ if (isMainThread) {
 export const load: LoadHook = async (url, context, next) => {
   const loaded = await next(url, context);
   const source = /\/telegraft\/build\/\w+\.ts$/.test(url) && typeof loaded.source === "string" ? loaded.source : "";
-  const name = /^async function (bundle|component)\(main\)/m.exec(source)?.[1];
+  const name = /^async function (bundle|component)\(\w+\)/m.exec(source)?.[1];
   return name ? { ...loaded, source: `${name} = $noting.${name}(${name});${source}` } : loaded;
 };
