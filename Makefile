@@ -66,11 +66,12 @@ release-check: ## Every check that .ci/run leaves out, with one line for each; c
 	@tools/release-check $(TARGET_DIR)/release-check $(or $(ONLY),$(RELEASE_CHECKS))
 
 CHROMIUM ?= chromium
+WITH_BROWSER = PATH="$$PATH:$(abspath $(TARGET_DIR))/nginx/usr/sbin" CHROMIUM=$$(command -v $(CHROMIUM))
 
 .PHONY: test-web
-test-web: setup-web modules ## Call a cluster with curl, Connect's clients and a page in Chromium (needs Node.js)
+test-web: setup-web setup-nginx modules ## Call a cluster with curl, Connect's clients and a page in Chromium (needs Node.js)
 	cd tests/browser && npm ci --ignore-scripts --no-audit --no-fund
-	TELEGRAFT_BIN=$(BIN)/telegraft MODULES=$(MODULES) CHROMIUM=$$(command -v $(CHROMIUM)) node --test --test-concurrency=1 tests/browser/*.test.js
+	TELEGRAFT_BIN=$(BIN)/telegraft MODULES=$(MODULES) $(WITH_BROWSER) node --test --test-concurrency=1 tests/browser/*.test.js
 
 SHOP = cd examples/shop && export PATH="$(abspath $(BIN)):$$PATH" && npm ci --no-audit --no-fund --loglevel=error \
   && telegraft module update venue >/dev/null && telegraft module update loyalty >/dev/null
@@ -80,8 +81,8 @@ shop: setup-node programs ## The ticket shop of examples/shop; stays up until Ct
 	$(SHOP) && { node --import tsx provider.ts & trap "kill $$! 2>/dev/null || true" EXIT; trap : INT; telegraft dev; }
 
 .PHONY: shop-check
-shop-check: setup-web programs ## Check the shop's types, test its modules, and use it in Chromium [SCREENSHOTS=DIR] (needs Node.js)
-	$(SHOP) && telegraft deploy --build-only && npm test && npm run test:scenario && CHROMIUM=$$(command -v $(CHROMIUM)) npm run test:browser
+shop-check: setup-web setup-nginx programs ## Check the shop's types, test its modules, and use it in Chromium [SCREENSHOTS=DIR] (needs Node.js)
+	$(SHOP) && telegraft deploy --build-only && npm test && npm run test:scenario && $(WITH_BROWSER) npm run test:browser
 
 FOLLOW = TELEGRAFT_BIN=$(abspath $(BIN))/telegraft python3 tests/manual/run.py
 

@@ -1,9 +1,9 @@
-// The application of `telegraft new`, deployed to three hosts with TLS and access control, and used in Chromium. The tests continue
-// each other. Its webhooks are signed by the providers' own libraries.
+// The application of `telegraft new`, deployed to three hosts with TLS and access control, and used in Chromium, which reaches
+// only nginx. The tests continue each other. Its webhooks are signed by the providers' own libraries.
 
 import assert from "node:assert/strict";
 import { execFile, spawn } from "node:child_process";
-import { createHmac } from "node:crypto";
+import { createHmac, randomBytes } from "node:crypto";
 import { once } from "node:events";
 import { appendFileSync, cpSync, mkdtempSync, readFileSync, rmSync, writeFileSync } from "node:fs";
 import { tmpdir } from "node:os";
@@ -12,10 +12,13 @@ import { createInterface } from "node:readline";
 import { after, before, test } from "node:test";
 import { promisify } from "node:util";
 
+import { Code } from "@connectrpc/connect";
 import { sign as signForGithub } from "@octokit/webhooks-methods";
 import { chromium } from "playwright-core";
 import { Webhook } from "standardwebhooks";
 import Stripe from "stripe";
+
+import { startInternet } from "./internet.js";
 
 const { CHROMIUM, BASE_PORT = "7600" } = process.env;
 const TELEGRAFT_BIN = resolve(process.env.TELEGRAFT_BIN);
@@ -24,18 +27,26 @@ const SECRET = `whsec_${Buffer.from("the secret of all four senders").toString("
 const folder = mkdtempSync(join(tmpdir(), "telegraft-application-"));
 const project = join(folder, "polls");
 const run = promisify(execFile);
-let cluster, described, browser, pages;
+let cluster, described, internet, browser, pages, token, readersToken;
+let reloads = 0;
 
 async function telegraft(...words) {
   const { hosts, tls, token_file } = described;
   const flags = ["--host", hosts.map(({ client }) => client).join(), "--ca", tls.ca, "--token-file", token_file];
-  return JSON.parse((await run(TELEGRAFT_BIN, [...words, "--json", ...flags], { cwd: project, env: { ...process.env, HOOK: SECRET } })).stdout);
+  return JSON.parse((await run(TELEGRAFT_BIN, [...words, "--json", ...flags], { cwd: project, env: { ...process.env, HOOK: SECRET, NODE_ENV: "production" } })).stdout);
 }
 
 function edit(file, from, to) {
   const text = readFileSync(join(project, file), "utf8");
   assert.ok(text.includes(from), `${file} lacks ${from}`);
   writeFileSync(join(project, file), text.replace(from, to));
+}
+
+async function open(url, token) {
+  const page = await browser.newPage();
+  page.setDefaultTimeout(60_000);
+  await page.goto(`${url}/some/path#${token}`);
+  return page.on("load", () => reloads++);
 }
 
 async function ask(page, question) {
@@ -45,8 +56,11 @@ async function ask(page, question) {
 
 async function allSee(name) {
   for (const page of pages) {
-    const heading = page.getByRole("heading", { name, exact: true });
-    await heading.waitFor().catch(async () => assert.fail(`${page.url()} lacks ${name}: ${await page.innerText("body")}`));
+    // A question that is only being sent has no options.
+    const poll = page.locator("section", { has: page.getByRole("heading", { name, exact: true }) });
+    await poll.getByRole("button", { name: "yes" }).waitFor().catch(async () => assert.fail(`${page.url()} lacks ${name}: ${await page.innerText("body")}`));
+    // React empties the form when the write has returned.
+    await page.waitForFunction(() => !document.querySelector("input").value);
   }
 }
 
@@ -58,12 +72,18 @@ before(async () => {
   await run(TELEGRAFT_BIN, ["new", "polls", project]);
   // The page takes a real token instead of a test user.
   edit("page/main.tsx", '{ testUser: "ada" }', "{ token: location.hash.slice(1) || undefined }");
+  appendFileSync(join(project, "page/main.tsx"), "Object.assign(window, { client, polls });\n");
   await telegraft("deploy");
-  browser = await chromium.launch({ executablePath: CHROMIUM, args: ["--disable-background-networking", "--no-proxy-server", "--ignore-certificate-errors"] });
+  ({ token } = await telegraft("token", "create", "ada", "--role", "write@polls"));
+  readersToken = (await telegraft("token", "create", "grace", "--role", "read@polls")).token;
+  const [servers, port] = [described.hosts.map(({ client }) => client), Number(BASE_PORT) + 50];
+  internet = await startInternet({ telegraft: TELEGRAFT_BIN, domain: "polls.localhost", port, servers, hostsHaveTls: true, http2: true });
+  browser = await chromium.launch({ executablePath: CHROMIUM, args: internet.chromiumArgs });
 }, PATIENCE);
 
 after(async () => {
   await browser?.close();
+  await internet?.close();
   if (cluster?.kill("SIGINT")) await once(cluster, "exit");
   rmSync(folder, { recursive: true });
 });
@@ -73,19 +93,33 @@ test("the project passes its own checks", PATIENCE, async () => {
 });
 
 test("any host serves the page, which is live for those who have a token", PATIENCE, async () => {
-  const { token } = await telegraft("token", "create", "ada", "--role", "write@polls");
-  const open = async (host, token) => {
-    const page = await browser.newPage();
-    page.setDefaultTimeout(60_000);
-    await page.goto(`https://polls.localhost:${Number(BASE_PORT) + 10 * host}/some/path#${token}`);
-    return page;
-  };
-  pages = [await open(0, token), await open(1, token)];
+  pages = [await open(internet.url, token), await open(internet.slowUrl, token)];
+  for (const hosts = new Set(); hosts.size < 3; ) {
+    const [status, host] = await pages[0].evaluate(() => fetch("/", { cache: "no-store" }).then((it) => [it.status, it.headers.get("x-upstream")]));
+    assert.equal(status, 200);
+    hosts.add(host);
+  }
   await ask(pages[0], "Tea?");
   await allSee("Tea?");
-  const stranger = await open(2, "");
+  const stranger = await open(internet.url, "");
   await stranger.getByRole("alert").getByText("token").waitFor();
   assert.equal(await stranger.getByText("Tea?").count(), 0);
+  await stranger.close();
+});
+
+test("the hosts' own addresses never answer the browser", async () => {
+  const outcome = (host) => fetch(`https://${host}`, { mode: "no-cors", signal: AbortSignal.timeout(1000) }).then(() => "answered", ({ name }) => name);
+  const outcomes = await Promise.all(described.hosts.map(({ client }) => pages[0].evaluate(outcome, client)));
+  assert.deepEqual(outcomes, Array(3).fill("TimeoutError"));
+});
+
+test("a write that takes seconds at 750 kbit/s is sent once", PATIENCE, async () => {
+  const [question, before] = [randomBytes(375_000).toString("base64"), internet.slowBytesSent()];
+  const answer = await pages[1].evaluate((question) => window.polls.createPoll({ question }).catch((error) => error.rawMessage), question);
+  // Only the module says this.
+  assert.match(answer, /question must have 1 to 200 bytes/);
+  const sent = internet.slowBytesSent() - before;
+  assert.ok(sent > 375_000 && sent < 1.25 * question.length, `${sent} bytes were sent`);
 });
 
 test("a change with a migration and routes is planned and deployed", PATIENCE, async () => {
@@ -137,10 +171,38 @@ test("what the providers' libraries sign is applied once, and nothing else", asy
   assert.deepEqual(rows, [{ hooks: 3 + 3 }]);
 });
 
-test("the pages go on when the leader, which served one of them, is killed", PATIENCE, async () => {
+test("open pages follow the deployment of another module", PATIENCE, async () => {
+  reloads = 0;
+  edit("module.ts", "question: row.question", 'question: row.question.replace("Tea", "Green tea")');
+  await telegraft("deploy");
+  await allSee("Green tea?");
+});
+
+test("a write that begins while nginx is down shows at once, and is applied once", PATIENCE, async () => {
+  await internet.restartNginx(async () => {
+    await ask(pages[0], "Juice?");
+    await pages[0].getByRole("heading", { name: "Juice?" }).waitFor();
+  });
+  await allSee("Juice?");
+  const { rows } = await telegraft("sql", "SELECT 1 FROM polls WHERE question = 'Juice?'", "--machine", "polls", "--consistency", "linearizable");
+  assert.equal(rows.length, 1);
+});
+
+test("the pages go on when the leader is killed", PATIENCE, async () => {
   const transfer = () => telegraft("cluster", "transfer-leader", "--to", "1", "--machine", "polls");
   await transfer().catch(transfer).catch(transfer);
   process.kill(described.hosts[0].pid, "SIGKILL");
   await ask(pages[0], "Water?");
   await allSee("Water?");
+});
+
+test("after a logout the same tab shows nothing, and the next user has only their own rights", PATIENCE, async () => {
+  const [page] = pages;
+  await page.evaluate(() => window.client.changeUser(undefined));
+  await page.getByRole("alert").getByText("token").waitFor();
+  assert.equal(await page.locator("section").count(), 0);
+  await page.evaluate((token) => window.client.changeUser(token), readersToken);
+  await allSee("Water?");
+  const code = await page.evaluate(() => window.polls.createPoll({ question: "Milk?", options: ["yes", "no"] }).catch((error) => error.code));
+  assert.deepEqual({ code, reloads }, { code: Code.PermissionDenied, reloads: 0 });
 });

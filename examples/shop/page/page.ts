@@ -1,6 +1,6 @@
 // The shop's page. It calls the cluster itself, and shows only what its live reads tell it.
 
-import { ConnectError, createClient } from "@connectrpc/connect";
+import { Code, ConnectError, createClient } from "@connectrpc/connect";
 
 import { connectPage } from "./generated/client/index.js";
 import { Loyalty } from "./generated/loyalty_pb.js";
@@ -79,7 +79,9 @@ function showCheckout() {
 }
 
 function showProblem(error: unknown) {
-  byId("problem").textContent = ConnectError.from(error).rawMessage;
+  const { code, rawMessage } = ConnectError.from(error);
+  // A change of the customer cancels the calls of the earlier one.
+  if (code !== Code.Canceled) byId("problem").textContent = rawMessage;
 }
 
 function attempt(call: Promise<unknown>) {
@@ -87,7 +89,14 @@ function attempt(call: Promise<unknown>) {
   call.catch(showProblem);
 }
 
-byId("choice").onchange = () => byId<HTMLFormElement>("choice").submit();
+byId("venue").onchange = () => byId<HTMLFormElement>("choice").submit();
+byId("customer").onchange = () => {
+  cluster.changeUser(`test-user:${valueOf("customer")}`);
+  for (const id of ["seats", "orders", "balance", "problem"]) byId(id).replaceChildren();
+  byId<HTMLFormElement>("checkout").reset();
+  showCheckout();
+  history.replaceState(null, "", `?venue=${valueOf("venue")}&customer=${valueOf("customer")}`);
+};
 byId("checkout").onsubmit = (event) => {
   event.preventDefault();
   const [guest, card, points] = [valueOf("guest"), valueOf("card"), Number(valueOf("points"))];

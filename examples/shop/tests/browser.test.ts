@@ -1,25 +1,30 @@
-// The whole shop: `telegraft dev` with access control, the provider, and two customers in Chromium. The tests continue
-// each other. CHROMIUM names the browser, and SCREENSHOTS a folder for pictures of the page.
+// The whole shop: `telegraft dev` with access control, the provider, and two customers in Chromium, who reach only nginx.
+// The tests continue each other. CHROMIUM names the browser, and SCREENSHOTS a folder for pictures of the page.
 
 import assert from "node:assert/strict";
 import { execFileSync, spawn } from "node:child_process";
 import { once } from "node:events";
-import { mkdtempSync, rmSync } from "node:fs";
+import { cpSync, mkdtempSync, readFileSync, rmSync, symlinkSync, writeFileSync } from "node:fs";
 import { tmpdir } from "node:os";
-import { join } from "node:path";
+import { join, resolve } from "node:path";
 import { createInterface } from "node:readline";
 import { after, before, test } from "node:test";
 
 import { chromium, type Browser, type Page } from "playwright-core";
 
+import { startInternet } from "../../../tests/browser/internet.js";
+
 const { CHROMIUM = "/usr/bin/chromium", SCREENSHOTS, BASE_PORT = "7800" } = process.env;
-const ADDRESS = /up to date at (\S+),/;
+const HOSTS = [0, 10, 20].map((offset) => `127.0.0.1:${Number(BASE_PORT) + offset}`);
 const PATIENCE = { timeout: 300_000 };
 
-const data = mkdtempSync(join(tmpdir(), "telegraft-shop-"));
+// A test edits the project's file, so this is a copy. It shares the modules and the packages.
+const project = mkdtempSync(join(tmpdir(), "telegraft-shop-"));
+for (const name of ["telegraft.toml", "tsconfig.json", "page"]) cpSync(name, join(project, name), { recursive: true });
+for (const name of ["venue", "loyalty", "node_modules"]) symlinkSync(resolve(name), join(project, name));
 const stdio: ["ignore", "pipe", "inherit"] = ["ignore", "pipe", "inherit"];
 const env = { ...process.env, TELEGRAFT_ACCESS_REQUIRED: "true" };
-const shop = spawn("telegraft", ["dev", "--data", data, "--base-port", BASE_PORT], { stdio, env });
+const shop = spawn("telegraft", ["dev", "--base-port", BASE_PORT], { cwd: project, stdio, env });
 const provider = spawn(process.execPath, ["--import", "tsx", "provider.ts", BASE_PORT], { stdio });
 const closed = once(shop, "close");
 const output = createInterface(shop.stdout);
@@ -45,30 +50,33 @@ async function telegraft(command: string) {
 
 const pageErrors: Error[] = [];
 let browser: Browser | undefined;
+let internet: Awaited<ReturnType<typeof startInternet>>;
 let ada: Page;
 let grace: Page;
 
 before(async () => {
-  const url = await printed(ADDRESS);
-  browser = await chromium.launch({
-    executablePath: CHROMIUM,
-    args: ["--disable-background-networking", "--no-proxy-server"],
-  });
+  await printed(/(up to date at)/);
+  // All tabs are at the first host until it is killed.
+  const servers = HOSTS.map((host, place) => (place ? `${host} backup` : host));
+  const port = Number(BASE_PORT) + 50;
+  internet = await startInternet({ telegraft: "telegraft", domain: "shop.localhost", port, servers });
+  browser = await chromium.launch({ executablePath: CHROMIUM, args: internet.chromiumArgs });
   [ada, grace] = [await browser.newPage(), await browser.newPage()];
   for (const page of [ada, grace]) {
     page.setDefaultTimeout(60_000);
     page.on("pageerror", (error) => pageErrors.push(error));
-    await page.goto(url);
   }
-  await Promise.all([grace.waitForURL(/customer=grace/), grace.getByLabel("Customer").selectOption("grace")]);
+  // Grace has 750 kbit/s.
+  await Promise.all([ada.goto(internet.url), grace.goto(`${internet.slowUrl}?customer=grace`)]);
 }, PATIENCE);
 
 after(async () => {
   await browser?.close();
+  await internet?.close();
   provider.kill();
   shop.kill("SIGINT");
   assert.deepEqual([await closed, pageErrors], [[0, null], []]);
-  rmSync(data, { recursive: true });
+  rmSync(project, { recursive: true });
 });
 
 const seat = (page: Page, name: string) => page.getByRole("button", { name, exact: true });
@@ -154,11 +162,24 @@ test("ten tabs of one browser are live, and block no write", PATIENCE, async () 
   context.on("weberror", (failure) => pageErrors.push(failure.error()));
   while (tabs.length < 10) {
     const tab = await context.newPage();
-    await tab.goto(`${await printed(ADDRESS)}?venue=club&customer=${tabs.length % 2 ? "grace" : "ada"}`);
+    await tab.goto(`${internet.url}?venue=club&customer=${tabs.length % 2 ? "grace" : "ada"}`);
     await seat(tab, `C5, ${tabs.length % 2 ? "sold" : "yours"}`).waitFor();
+    tab.on("load", () => pageErrors.push(new Error("a tab was loaded again")));
     tabs.push(tab);
   }
   await hold(9, "A1");
+});
+
+test("they stay open through a deployment", PATIENCE, async () => {
+  const file = join(project, "telegraft.toml");
+  writeFileSync(file, readFileSync(file, "utf8").replace("price_cents = 1800", "price_cents = 2100"));
+  await printed(/shop is up to date[^]*(shop is up to date)/);
+  for (const tab of tabs) await sees(tab, "free, $21.00");
+});
+
+test("they catch up after a restart of nginx", PATIENCE, async () => {
+  await internet.restartNginx(() => telegraft("setting set price_cents=2200 --machine venue/club"));
+  for (const tab of tabs) await sees(tab, "free, $22.00");
 });
 
 test("they go on when their host, the leader, is killed", PATIENCE, async () => {
@@ -169,4 +190,16 @@ test("they go on when their host, the leader, is killed", PATIENCE, async () => 
   await hold(0, "A2");
   await hold(9, "A3");
   await seat(tabs[0], "A1, free").waitFor();
+});
+
+test("after a change of the customer, a tab shows and does nothing as the earlier one", PATIENCE, async () => {
+  const [tab] = tabs;
+  await tab.getByLabel("Name on the ticket").fill("Ada");
+  await tab.getByLabel("Customer").selectOption("grace");
+  assert.doesNotMatch(await tab.innerText("body"), /ticket for Ada|79 points|A2: held|Seat A2/);
+  await sees(tab, "500 points");
+  assert.equal(await tab.getByLabel("Name on the ticket").inputValue(), "");
+  await seat(tab, "A4, free").click();
+  await seat(tabs[1], "A4, yours").waitFor();
+  await seat(tabs[2], "A4, held").waitFor();
 });

@@ -1,12 +1,13 @@
-// The page. It calls the cluster itself, and shows only what its live read tells it.
+// The page. It calls the cluster itself, and shows what its live read tells it.
 
+import { create } from "@bufbuild/protobuf";
 import { ConnectError, createClient } from "@connectrpc/connect";
 import { useState } from "react";
 import { createRoot } from "react-dom/client";
 
 import { connectPage } from "./generated/client/index.js";
 import { useLive } from "./generated/client/react.js";
-import { Polls } from "./generated/poll_pb.js";
+import { PollSchema, Polls } from "./generated/poll_pb.js";
 
 // Under `telegraft dev` the user is ada, or the one that ?as=NAME names. Elsewhere, pass your login's `token`.
 const { client, values, testUser } = await connectPage({ testUser: "ada" });
@@ -24,8 +25,13 @@ function App() {
     );
 
   async function ask(form: FormData) {
+    const question = String(form.get("question"));
     const options = String(form.get("options")).split(",");
-    await attempt(polls.createPoll({ question: String(form.get("question")), options: options.map((text) => text.trim()) }));
+    // The question shows at once, and disappears if the write fails.
+    const optimistic = machine.withOptimistic(Polls.method.listPolls, (reply) => {
+      reply.polls.unshift(create(PollSchema, { pollId: `new ${reply.polls.length}`, question }));
+    });
+    await attempt(createClient(Polls, optimistic).createPoll({ question, options: options.map((text) => text.trim()) }));
   }
 
   return (
