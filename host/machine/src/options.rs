@@ -49,6 +49,11 @@ pub fn is_first_engine(name: &str) -> bool {
     name.ends_with(", settings 3")
 }
 
+/// Whether this is the name of the engine of the release e3f8f8e4, the first with a bound on the memory of a write's statement.
+pub(crate) fn is_first_bounded_engine(name: &str) -> bool {
+    name.ends_with(", settings 18")
+}
+
 /// What a machine must know of a running host, which changes over time.
 pub trait Surroundings: fmt::Debug + Send + Sync {
     /// Whether all hosts of the cluster know states that share chunks. Until then, each is a whole database.
@@ -131,6 +136,6 @@ mod tests {
     #[test]
     fn the_engine_s_name_has_all_of_its_parts() {
         let (sqlite, processor) = (rusqlite::version(), telegraft_wasm::PROCESSOR);
-        assert_eq!(engine_name(), format!("wasmtime 48.0.12, sqlite {sqlite}, {processor}, settings 18"));
+        assert_eq!(engine_name(), format!("wasmtime 48.0.12, sqlite {sqlite}, {processor}, settings 19"));
     }
 }

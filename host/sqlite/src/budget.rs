@@ -4,8 +4,9 @@
 //!
 //! A write's bound decides results, so it counts only *long* blocks. These hold values and sorts, and are the same on every
 //! replica. Everything that depends on the layout of pages or on the state of caches is shorter: the pages, their hash table, the
-//! space for balancing a tree, and the part of a journal that is in memory. Short values are bounded by their number instead
-//! ([`Bound::admits`]), and [temporary tables](crate::temporary) by their sizes. All blocks draw on the host's [budget](telegraft_ports::memory).
+//! space for balancing a tree, and the part of a journal that is in memory. Short blocks are added to the same sum by what the
+//! statement's [program](crate::footprint), its [frames](crate::frames) and its [temporary tables](crate::temporary) can hold. All
+//! blocks draw on the host's [budget](telegraft_ports::memory).
 
 use std::{
     cell::Cell,
@@ -18,12 +19,10 @@ use std::{
 use rusqlite::ffi::{self, sqlite3_mem_methods};
 use telegraft_ports::memory::{self, HOST, Task};
 
-use crate::{answer::sqlite_error, temporary};
+use crate::{answer::sqlite_error, footprint::SHORT_BYTES_MAX, temporary};
 
 /// The memory of one statement, in bytes. Decides results.
 pub const STATEMENT_BYTES_MAX: u32 = 256 << 20;
-/// The largest block that is not long, in bytes: the hash table of a writer's full page cache. Decides results.
-const SHORT_BYTES_MAX: i64 = 128 << 10;
 /// Bytes that are drawn on the host's budget at once. The first ones are free.
 const DRAWN_BYTES: i64 = 1 << 20;
 
@@ -33,13 +32,14 @@ pub(crate) struct Bound {
     /// `None` if it has only the host's budget.
     pub bytes: Option<u32>,
     pub task: Task,
+    /// Whether it counts what programs can hold.
+    pub counts_programs: bool,
 }
 
 impl Bound {
-    /// Whether a statement may run that has so many values at once, each within this reach.
-    pub(crate) fn admits(self, values: u64, reach: i32) -> bool {
-        let short = values.saturating_mul(i64::from(reach).min(SHORT_BYTES_MAX).unsigned_abs());
-        self.task == Task::Read || self.bytes.is_none_or(|bytes| short <= bytes.into())
+    /// Whether so many bytes are within it.
+    pub(crate) fn admits(self, counted: i64) -> bool {
+        self.bytes.is_none_or(|bytes| counted <= bytes.into())
     }
 
     /// What a block of this size counts.
@@ -76,7 +76,7 @@ impl Budget {
     fn admits(&mut self, old: i64, new: i64) -> bool {
         let more = self.bound.of(new) - self.bound.of(old);
         let lacking = self.all + new - old - self.drawn - DRAWN_BYTES;
-        let exceeded = if more > 0 && self.bound.bytes.is_some_and(|bytes| self.counted + more > bytes.into()) {
+        let exceeded = if more > 0 && !self.bound.admits(self.counted + more) {
             Exceeded::Bound
         } else if lacking <= 0 || new <= old {
             return true;
@@ -114,7 +114,7 @@ static SYSTEM: OnceLock<System> = OnceLock::new();
     reason = "SQLite's interface to allocators is one of C functions; rusqlite has no safe form of it"
 )]
 pub fn enable_memory_budgets() {
-    temporary::install(count_table);
+    temporary::install(count_short);
     let mut theirs = MaybeUninit::<sqlite3_mem_methods>::uninit();
     // SAFETY: no other thread uses SQLite yet, and once it is initialized, it refuses both calls. The first one fills the
     // structure if it succeeds, and the second one copies it. (<https://www.sqlite.org/c3ref/config.html>)
@@ -135,19 +135,21 @@ pub fn enable_memory_budgets() {
     }
 }
 
-/// Calls `run`, which steps through a statement. Also returns what it has exceeded; then its result does not count.
-pub(crate) fn within<T>(bound: Bound, run: impl FnOnce() -> T) -> (T, Option<Exceeded>) {
+/// Calls `run`, which steps through a statement, with `reserved` bytes counted from the start. Also returns what it has exceeded;
+/// then its result does not count.
+pub(crate) fn within<T>(bound: Bound, reserved: i64, run: impl FnOnce() -> T) -> (T, Option<Exceeded>) {
     /// Ends the budget, also in a panic.
     struct End;
     impl Drop for End {
         fn drop(&mut self) {
-            temporary::set_counting(false);
+            temporary::set_counting(None);
             BUDGET.take().inspect(|budget| memory::shrink(budget.drawn.unsigned_abs()));
         }
     }
     let _running = HOST.run(bound.task);
-    BUDGET.set(Some(Budget { bound, counted: 0, all: 0, drawn: 0, refuses: true, exceeded: None }));
-    temporary::set_counting(bound.task == Task::Entry);
+    BUDGET.set(Some(Budget { bound, counted: reserved, all: 0, drawn: 0, refuses: true, exceeded: None }));
+    let opening_bytes = if bound.counts_programs { temporary::OPENING_BYTES } else { 0 };
+    temporary::set_counting((bound.task == Task::Entry).then_some(opening_bytes));
     let _end = End;
     let result = run();
     (result, BUDGET.get().and_then(|budget| budget.exceeded))
@@ -183,6 +185,22 @@ impl Drop for Held {
     }
 }
 
+/// Short blocks that a function keeps, and that its program does not show. They count until this is dropped.
+pub(crate) struct HeldShort(i64);
+
+impl HeldShort {
+    pub(crate) fn new(bytes: usize) -> Self {
+        let counts = BUDGET.get().is_some_and(|budget| budget.bound.counts_programs || budget.bound.task == Task::Read);
+        Self(i64::try_from(bytes).ok().filter(|bytes| counts && count_short(*bytes)).unwrap_or(0))
+    }
+}
+
+impl Drop for HeldShort {
+    fn drop(&mut self) {
+        count_short(-self.0);
+    }
+}
+
 /// Whether this thread may replace a block by one of another size. Notes it if that exceeds its budget.
 fn admits(old: i64, new: i64) -> bool {
     let Some(mut budget) = BUDGET.get() else { return true };
@@ -191,10 +209,10 @@ fn admits(old: i64, new: i64) -> bool {
     fits || !budget.refuses
 }
 
-/// Counts more or fewer bytes of a temporary table toward the bound, unless that exceeds it.
-fn count_table(more: i64) -> bool {
+/// Counts more or fewer bytes of short blocks toward the bound, unless that exceeds it.
+pub(crate) fn count_short(more: i64) -> bool {
     let Some(mut budget) = BUDGET.get() else { return true };
-    let fits = more <= 0 || budget.bound.bytes.is_none_or(|bytes| budget.counted + more <= bytes.into());
+    let fits = more <= 0 || budget.bound.admits(budget.counted + more);
     if fits {
         budget.counted += more
     } else {

@@ -27,6 +27,7 @@ use crate::{
     effects::Effects,
     errors::fault,
     files::{file_fault, sync_dir, with_suffix},
+    footprint::Reserve,
     limits::SqlLimits,
     lookups::Key,
     marks::Used,
@@ -38,7 +39,7 @@ use crate::{
 };
 
 /// Maximum number of compiled statements that are cached per connection.
-const STATEMENTS_CACHED: usize = 256;
+pub(crate) const STATEMENTS_CACHED: usize = 256;
 
 /// Page cache of the writing connection, in KiB. Decides results: it is the memory that a sort has before it writes to
 /// temporary files, which costs steps.
@@ -86,6 +87,8 @@ pub(crate) struct Transaction {
     pub(crate) schema_changed: bool,
     /// See [`Database::ignore_pages`].
     pub(crate) ignores_pages: bool,
+    /// See [`Database::ignore_programs`].
+    pub(crate) ignores_programs: bool,
 }
 
 /// State that lives as long as a guest's call.
@@ -143,6 +146,8 @@ pub(crate) struct Schema {
     pub(crate) has_settings: Option<bool>,
     /// What statements use, by their texts.
     pub(crate) uses: HashMap<String, Uses>,
+    /// What the programs of cached statements can hold, by their texts.
+    pub(crate) reserves: HashMap<String, Reserve>,
     /// Bytes of the compiled statements that were added to the cache.
     pub(crate) compiled_bytes: u64,
 }
@@ -407,6 +412,12 @@ impl Database {
     /// Sets the bound on the memory of a guest's statement, in bytes. It is [`STATEMENT_BYTES_MAX`] at first, and decides results.
     pub fn bound_statements(&mut self, bytes: Option<u32>) {
         self.statement_bytes_max = bytes;
+    }
+
+    /// Sets whether that bound leaves out what [programs can hold](crate::footprint), for the next calls of the open transaction.
+    /// Only for entries of an engine that did so.
+    pub fn ignore_programs(&mut self, ignores: bool) {
+        self.transaction.ignores_programs = ignores;
     }
 
     /// Rolls back the open transaction, if an error has not done so already.

@@ -24,7 +24,8 @@
 //! | `value`, `limits`, `bounds`, `names` | values and errors, the limits of a call, constant bounds, names in SQL |
 //! | `stack`, `heap` | the stack that a guest's SQL needs; the memory that SQLite has freed |
 //! | [`files`], `answer`, `tables` | database files on disk; the results of SQL functions; the kind of a table |
-//! | `budget`, `temporary` | the bounds on the memory of a statement |
+//! | `vdbe`, `footprint` | SQLite's compiled programs; the memory that one can hold |
+//! | `budget`, `temporary`, `frames` | the bounds on the memory of a statement |
 //! | `background`, `pace` | work that leaves the disk to others: long copies; WAL checkpoints |
 //! | `image`, `watched` | a database file that does not change; which chunks of a file are written, and overlays |
 //! | [`checksums`] | a checksum in each page of a file |
@@ -63,6 +64,8 @@ mod cost;
 mod effects;
 mod errors;
 pub mod files;
+mod footprint;
+mod frames;
 mod functions;
 mod heap;
 mod image;
@@ -82,6 +85,7 @@ mod tables;
 mod temporary;
 mod trace;
 mod value;
+mod vdbe;
 mod wal;
 mod watched;
 
@@ -111,7 +115,7 @@ pub use wal::CHECKPOINT_BYTES;
 pub use watched::Watched;
 
 /// Version of this crate's results. Raised with every change that could change a result; a part of the engine's name.
-pub const SETTINGS: u32 = 8;
+pub const SETTINGS: u32 = 9;
 
 /// The version of the compiled-in SQLite; a part of the engine's name.
 #[must_use]

@@ -21,6 +21,9 @@ use rusqlite::ffi::{self, sqlite3_pcache as Cache, sqlite3_pcache_methods2 as Me
 
 /// The size from which SQLite keeps a temporary table in a file, in bytes. Decides results.
 const CACHE_BYTES_MAX: i64 = 2 << 20;
+/// What a temporary table needs besides its pages, in bytes: 20 pages that SQLite allocates in advance, or later the headers of
+/// all. Decides results.
+pub(crate) const OPENING_BYTES: i64 = 160 << 10;
 
 /// SQLite's own page cache, and what takes the bytes of temporary tables or refuses them.
 struct Inner {
@@ -32,8 +35,12 @@ struct Inner {
 
 static INNER: OnceLock<Inner> = OnceLock::new();
 
-/// By the address of each cache: the size of its pages, and the bytes that it counts.
-type Tables = BTreeMap<usize, (i64, i64)>;
+/// The temporary tables of a statement.
+struct Tables {
+    /// By the address of each cache: the size of its pages, and the bytes that it counts.
+    caches: BTreeMap<usize, (i64, i64)>,
+    opening_bytes: i64,
+}
 
 thread_local! {
     /// `None` unless this thread runs a statement of a write.
@@ -59,9 +66,9 @@ pub(crate) fn install(count: fn(i64) -> bool) {
     }
 }
 
-/// Says whether this thread counts from now on, and forgets the tables so far.
-pub(crate) fn set_counting(counts: bool) {
-    TABLES.set(counts.then(Tables::new));
+/// Says whether this thread counts from now on, with so many bytes for each table besides its pages. Forgets the tables so far.
+pub(crate) fn set_counting(opening_bytes: Option<i64>) {
+    TABLES.set(opening_bytes.map(|opening_bytes| Tables { caches: BTreeMap::new(), opening_bytes }));
 }
 
 /// A connection may be closed while its thread ends.
@@ -73,15 +80,15 @@ unsafe extern "C" fn create(page_bytes: c_int, extra: c_int, purgeable: c_int) -
     let Some(inner) = INNER.get() else { return ptr::null_mut() };
     // SAFETY: the arguments are SQLite's, passed on unchanged.
     let cache = unsafe { (inner.create)(page_bytes, extra, purgeable) };
-    with_tables(|tables| tables.insert(cache.addr(), (page_bytes.into(), 0)));
+    with_tables(|tables| tables.caches.insert(cache.addr(), (page_bytes.into(), 0)));
     cache
 }
 
 unsafe extern "C" fn fetch(cache: *mut Cache, number: c_uint, creates: c_int) -> *mut Page {
     let Some(inner) = INNER.get() else { return ptr::null_mut() };
     let fits = with_tables(|tables| {
-        let (page_bytes, counted) = tables.get_mut(&cache.addr())?;
-        let more = (i64::from(number) * *page_bytes).min(CACHE_BYTES_MAX) - *counted;
+        let (page_bytes, counted) = tables.caches.get_mut(&cache.addr())?;
+        let more = tables.opening_bytes + (i64::from(number) * *page_bytes).min(CACHE_BYTES_MAX) - *counted;
         (more > 0).then(|| (inner.count)(more).then(|| *counted += more).is_some())
     });
     // SAFETY: as above. Without a page, SQLite ends the statement for lack of memory.
@@ -90,7 +97,7 @@ unsafe extern "C" fn fetch(cache: *mut Cache, number: c_uint, creates: c_int) ->
 
 unsafe extern "C" fn destroy(cache: *mut Cache) {
     let Some(inner) = INNER.get() else { return };
-    with_tables(|tables| tables.remove(&cache.addr()).map(|(_, counted)| (inner.count)(-counted)));
+    with_tables(|tables| tables.caches.remove(&cache.addr()).map(|(_, counted)| (inner.count)(-counted)));
     // SAFETY: as above.
     unsafe { (inner.destroy)(cache) }
 }

@@ -1,11 +1,18 @@
-//! What bounds the memory of statements: the budget of a read, and the sample of a dry run. This is a program of its own, because
-//! budgets must be enabled before SQLite is first used.
+//! What bounds the memory of statements: the bounds of reads and writes, and the sample of a dry run. This is a program of its own,
+//! because budgets must be enabled before SQLite is first used.
 
 use std::sync::Once;
 
-use rusqlite::{Row, Statement};
+use parking_lot::{Mutex, MutexGuard};
+use proptest::{
+    prop_assert,
+    test_runner::{Config, RngSeed, TestRunner},
+};
+use rusqlite::{Row, Statement, ffi};
 use telegraft_ports::{Cancellation, Cause, Ended, Rejection};
-use telegraft_sqlite::{Database, Sink, SqlEnd, SqlLimits, Stamp, column, enable_memory_budgets};
+use telegraft_sqlite::{
+    Database, STATEMENT_BYTES_MAX, Sink, SqlEnd, SqlLimits, Stamp, Value, column, enable_memory_budgets,
+};
 
 const LIMITS: SqlLimits = SqlLimits {
     sql_steps: 1 << 62,
@@ -37,6 +44,12 @@ fn created(schema: &str) -> (tempfile::TempDir, Database) {
     (folder, writer)
 }
 
+/// SQLite measures its memory for the whole process, so the tests take turns.
+fn turn() -> MutexGuard<'static, ()> {
+    static TURN: Mutex<()> = Mutex::new(());
+    TURN.lock()
+}
+
 fn is_over<T>(ended: &Result<T, SqlEnd>) -> bool {
     matches!(ended, Err(SqlEnd::Ended(Ended::Rejected(Rejection { cause: Cause::StatementMemory { .. } }))))
 }
@@ -48,6 +61,7 @@ fn numbers(count: u32) -> String {
 
 #[test]
 fn a_read_ends_at_its_budget_however_it_gets_there_and_a_long_one_does_not() {
+    let _turn = turn();
     let (folder, _writer) = created("CREATE TABLE t(x); INSERT INTO t VALUES (hex(zeroblob(500000)))");
     let mut reader = Database::open_reader(&folder.path().join("a.db")).unwrap();
     reader.bound_statements(Some(32 << 20));
@@ -84,6 +98,7 @@ fn a_read_ends_at_its_budget_however_it_gets_there_and_a_long_one_does_not() {
 
 #[test]
 fn a_sample_has_the_first_changes_of_a_table_that_is_changed_last() {
+    let _turn = turn();
     let (_folder, mut writer) = created("CREATE TABLE a(x); CREATE TABLE b(x)");
     writer.begin().unwrap();
     writer.effects().begin(i64::MAX);
@@ -98,11 +113,15 @@ fn a_sample_has_the_first_changes_of_a_table_that_is_changed_last() {
 
 /// Runs a write in a transaction that is then rolled back.
 fn tried(writer: &mut Database, bound: u32, sql: &str) -> Result<u64, SqlEnd> {
+    tried_with(writer, bound, |writer| writer.execute(sql, &[]))
+}
+
+fn tried_with<T>(writer: &mut Database, bound: u32, write: impl FnOnce(&mut Database) -> T) -> T {
     writer.bound_statements(Some(bound));
     writer.begin().expect("a transaction");
     writer.effects().begin(i64::MAX);
     writer.enter_guest(&LIMITS, &Stamp::default(), Some(0));
-    let ended = writer.execute(sql, &[]);
+    let ended = write(writer);
     writer.leave_guest();
     writer.roll_back().expect("a rollback");
     ended
@@ -122,6 +141,7 @@ fn copies(value: &str, columns: usize, levels: usize) -> String {
 
 #[test]
 fn a_write_ends_at_its_bound_with_long_values_and_with_many_short_ones() {
+    let _turn = turn();
     let (_folder, mut writer) = created(TABLES);
     for sql in [copies("x || x || x || x || x", 20, 3), copies("substr(x, 1, 30000)", 200, 10)] {
         let ended = tried(&mut writer, 32 << 20, &sql);
@@ -130,21 +150,222 @@ fn a_write_ends_at_its_bound_with_long_values_and_with_many_short_ones() {
     }
 }
 
+/// The lowest bound that admits a write.
+fn least(writer: &mut Database, sql: &str) -> u32 {
+    let (mut over, mut fits) = (0_u32, 64 << 20);
+    while over + 1 < fits {
+        let bound = over.midpoint(fits);
+        if is_over(&tried(writer, bound, sql)) { over = bound } else { fits = bound }
+    }
+    fits
+}
+
 #[test]
 fn a_write_needs_the_same_bytes_whatever_the_pages_and_the_caches_are_like() {
+    let _turn = turn();
     let sql = format!("{} INSERT INTO u SELECT i * 7919 % 1000, quote(x) || i FROM n, t ORDER BY -i", numbers(40));
-    let least = |writer: &mut Database| {
-        let (mut over, mut fits) = (0_u32, 64 << 20);
-        while over + 1 < fits {
-            let bound = over.midpoint(fits);
-            if is_over(&tried(writer, bound, &sql)) { over = bound } else { fits = bound }
-        }
-        fits
-    };
     let (_folder, mut fresh) = created(TABLES);
     let filled = format!("{} INSERT INTO u SELECT i % 1000, zeroblob(i % 3000) FROM n", numbers(20_000));
     let (_other, mut used) = created(&format!("{TABLES}; {filled}; DELETE FROM u WHERE rowid % 3 = 0"));
-    let needed = least(&mut fresh);
+    let needed = least(&mut fresh, &sql);
     assert!((8 << 20..32 << 20).contains(&needed), "{needed}");
-    assert_eq!(least(&mut used), needed);
+    assert_eq!(least(&mut used, &sql), needed);
+}
+
+/// Joins `count` copies of a text, each with its number for `#`.
+fn repeated(text: &str, count: u32, between: &str) -> String {
+    (0..count).map(|number| text.replace('#', &number.to_string())).collect::<Vec<_>>().join(between)
+}
+
+/// A table in which each row is the child of the one before, and has a text of so many bytes.
+fn chain(rows: u32, bytes: u32) -> String {
+    format!(
+        "CREATE TABLE chain(id INTEGER PRIMARY KEY, parent REFERENCES chain ON DELETE CASCADE, x);
+         CREATE INDEX by_parent ON chain(parent);
+         {} INSERT INTO chain SELECT i, nullif(i - 1, 0), hex(zeroblob({bytes} / 2)) FROM n",
+        numbers(rows)
+    )
+}
+
+/// Ways to get a value from the text `x`, which is also a JSON document.
+const VALUES: [&str; 12] = [
+    "x",
+    "x || #",
+    "upper(x)",
+    "printf('%s#', x)",
+    "json_array(x, #)",
+    "(x || ' ') ->> '$'",
+    "(SELECT x FROM t AS other WHERE rowid > -#)",
+    "(SELECT group_concat(substr(x, key + 1)) FROM json_each('[#]'))",
+    "(SELECT value FROM json_each(x))",
+    "x IN (SELECT x FROM t WHERE rowid > -#)",
+    "(SELECT max(x) FROM t GROUP BY rowid % 2 + #)",
+    "(SELECT last_value(x) OVER (ORDER BY rowid + #) FROM t)",
+];
+
+/// A schema, and a write that holds such a value many times.
+fn holding(shape: u32, value: &str, width: u32, depth: u32) -> (String, String) {
+    let columns = repeated(&format!("{value} AS c#"), width, ", ");
+    let row = format!("SELECT {columns} FROM t");
+    match shape {
+        0 | 1 => {
+            let long = if shape == 0 { "0" } else { "hex(zeroblob(200000))" };
+            let inner = format!("SELECT {columns}, {long} FROM t");
+            let outer = (0..depth).fold(inner, |inner, _| format!("SELECT * FROM ({inner} LIMIT 1 OFFSET 0)"));
+            (String::new(), outer)
+        }
+        2 => {
+            let compared = format!("(SELECT {columns}) IS ({})", repeated("-1", width, ","));
+            (
+                String::new(),
+                format!(
+                    "SELECT 1 FROM (SELECT x FROM t LIMIT 1 OFFSET 0) WHERE {}",
+                    repeated(&compared, depth, " OR ")
+                ),
+            )
+        }
+        3 => {
+            let level = |at: u32| {
+                let next = format!("INSERT INTO v{} VALUES (0);", at + 1);
+                let body = if at < depth / 2 { next.repeat(2) } else { format!("{row};") };
+                format!(
+                    "CREATE VIEW v{at} AS SELECT 0; CREATE TRIGGER r{at} INSTEAD OF INSERT ON v{at} BEGIN {body} END;"
+                )
+            };
+            ((0..=depth / 2).map(level).collect(), "INSERT INTO v0 VALUES (0)".to_owned())
+        }
+        _ => (
+            format!("{}; CREATE TRIGGER r AFTER DELETE ON chain BEGIN {row}; END", chain(depth * 2, 0)),
+            "DELETE FROM chain WHERE id = 1".to_owned(),
+        ),
+    }
+}
+
+/// Also returns the most bytes that SQLite has had in addition meanwhile.
+#[allow(unsafe_code, reason = "rusqlite has no safe form of SQLite's statistics")]
+fn measured<T>(run: impl FnOnce() -> T) -> (T, u32) {
+    // SAFETY: these functions take only numbers.
+    let peak = |resets| unsafe { ffi::sqlite3_memory_highwater(resets) };
+    peak(1);
+    let before = peak(0);
+    (run(), u32::try_from(peak(0) - before).expect("less than 4 GiB"))
+}
+
+/// Each write first runs without a bound. No bound below its measured peak may admit it, and it must end within that bound.
+#[test]
+fn the_peak_of_an_admitted_write_is_within_its_bound() {
+    /// The database's pages and its journal, which are not a part of the bound.
+    const PAGES_BYTES: u32 = 256 << 10;
+    let _turn = turn();
+    let config = Config { cases: 100, rng_seed: RngSeed::Fixed(1), failure_persistence: None, ..Config::default() };
+    let lengths = proptest::sample::select(&[10, 2_000, 8_100, 32_700, 120_000][..]);
+    let writes = (0..5_u32, proptest::sample::select(&VALUES[..]), lengths, 2..40_u32, 1..8_u32);
+    let checked = TestRunner::new(config).run(&writes, |(shape, value, bytes, width, depth)| {
+        let (schema, sql) = holding(shape, value, width, depth);
+        let (_folder, mut writer) = created(&format!(
+            "PRAGMA synchronous = OFF; {TABLES}; UPDATE t SET x = json_quote(substr(x, 1, {bytes})); {schema}"
+        ));
+        let (_, compiling) = measured(|| tried(&mut writer, 0, &sql));
+        let (ended, peak) = measured(|| tried(&mut writer, u32::MAX, &sql));
+        prop_assert!(ended.is_ok() && peak > 0, "{ended:?}");
+        let running = peak.saturating_sub(compiling + PAGES_BYTES);
+        for bound in [running, running / 2] {
+            let (ended, peak) = measured(|| tried(&mut writer, bound, &sql));
+            prop_assert!(is_over(&ended), "{bound} admits a peak of {peak}: {ended:?}");
+            prop_assert!(peak <= bound + compiling + PAGES_BYTES, "{bound} ends it only at {peak}");
+        }
+        Ok(())
+    });
+    checked.unwrap();
+}
+
+#[test]
+fn the_default_bound_ends_rows_without_tables_and_the_check_of_a_new_column_early() {
+    let _turn = turn();
+    let (_folder, mut writer) = created(&format!("{TABLES}; UPDATE t SET x = substr(x, 1, 120000)"));
+    let call = format!("max({})", repeated("x", 31, ",") + ",1");
+    let check = format!("ALTER TABLE t ADD COLUMN y CHECK ({} IS NOT NULL)", repeated(&call, 100, "+"));
+    for sql in [holding(2, "x", 500, 8).1, check] {
+        let (ended, peak) = measured(|| {
+            tried_with(&mut writer, STATEMENT_BYTES_MAX, |writer| {
+                writer.enter_guest(&LIMITS, &Stamp::default(), Some(128 << 10));
+                writer.execute(&sql, &[])
+            })
+        });
+        assert!(is_over(&ended) && peak < 16 << 20, "{sql:.80}: {ended:?} at {peak}");
+    }
+}
+
+#[test]
+fn compiled_patterns_count_while_they_are_kept() {
+    let _turn = turn();
+    let (_folder, mut writer) = created(TABLES);
+    let mut run = |sql: &str, bytes| {
+        tried_with(&mut writer, 4 << 20, |writer| writer.execute(sql, &[Value::Text("a".repeat(bytes))]))
+    };
+    let many = format!("SELECT 1 FROM t WHERE {}", repeated("rowid LIKE ?1", 200, " OR "));
+    assert!(run(&many, 10).is_ok() && is_over(&run(&many, 900)));
+    run(&format!("{} SELECT 1 FROM n WHERE i LIKE ?1 || i", numbers(200)), 900).unwrap();
+}
+
+#[test]
+fn frames_count_the_same_whatever_the_connection_has_run_before() {
+    let _turn = turn();
+    let (schema, sql) = holding(4, "(SELECT 'many' || count(*) FROM u)", 5, 10);
+    let (folder, mut warm) = created(&format!("{TABLES}; {schema}"));
+    let [without_keys, needed] = [false, true].map(|on| {
+        warm.host().pragma_update(None, "foreign_keys", on).unwrap();
+        warm.host().flush_prepared_statement_cache();
+        least(&mut warm, &sql)
+    });
+    assert!(needed > 5 * without_keys, "{needed} and {without_keys}");
+    for bound in [needed / 2, needed - 1, needed] {
+        let mut fresh = Database::open_writer(&folder.path().join("a.db")).unwrap();
+        let [warm, fresh] = [&mut warm, &mut fresh].map(|writer| {
+            tried_with(writer, bound, |writer| (is_over(&writer.execute(&sql, &[])), writer.leave_guest().sql_steps))
+        });
+        assert!(warm == fresh && warm.0 == (bound < needed), "{bound}: {warm:?} and {fresh:?}");
+    }
+    let replayed = tried_with(&mut warm, 1, |writer| {
+        writer.ignore_programs(true);
+        writer.execute(&sql, &[])
+    });
+    assert_eq!(replayed.unwrap(), 1);
+}
+
+#[test]
+fn large_ordinary_writes_are_within_the_default_bound() {
+    let _turn = turn();
+    let logged =
+        "CREATE TRIGGER r AFTER DELETE ON chain BEGIN INSERT INTO u VALUES (old.id, json_object('x', old.x)); END";
+    let children =
+        repeated("CREATE TABLE c#(id REFERENCES chain ON DELETE CASCADE); INSERT INTO c# VALUES (1)", 100, ";");
+    let wide = format!("CREATE TABLE w({}); INSERT INTO w DEFAULT VALUES", repeated("c#", 500, ","));
+    let deletion = || "DELETE FROM chain WHERE id = 1".to_owned();
+    let batch = |row, rows| format!("INSERT INTO u VALUES {}", repeated(row, rows, ","));
+    let texts = |count, bytes| vec![Value::Text("1".repeat(bytes)); count];
+    for (schema, sql, params) in [
+        (format!("{}; {logged}", chain(990, 100)), deletion(), vec![]),
+        (format!("{}; {logged}", chain(50, 40_000)), deletion(), vec![]),
+        (format!("{}; {logged}; {children}", chain(1, 500_000)), deletion(), vec![]),
+        (wide, "UPDATE w SET c499 = ? RETURNING *".to_owned(), texts(1, 500_000)),
+        (String::new(), batch("(#, ?)", 5_000), [texts(4_999, 10), texts(1, 500_000)].concat()),
+        (String::new(), batch("(lower(?), json(?))", 3_000), texts(6_000, 50)),
+        (String::new(), batch("(#, json(?))", 500), [texts(499, 10), texts(1, 500_000)].concat()),
+        (String::new(), format!("DELETE FROM u WHERE k IN ({})", repeated("?", 30_000, ",")), texts(30_000, 36)),
+        (
+            String::new(),
+            format!("UPDATE t SET x = CASE rowid {} END", repeated("WHEN ? THEN ?", 3_000, " ")),
+            texts(6_000, 36),
+        ),
+        (
+            format!("{}; {logged}", chain(900, 100)),
+            format!("DELETE FROM chain WHERE id IN (1, {})", repeated("?", 1_000, ",")),
+            texts(1_000, 36),
+        ),
+    ] {
+        let (_folder, mut writer) = created(&format!("{TABLES}; {schema}"));
+        let ended = tried_with(&mut writer, STATEMENT_BYTES_MAX, |writer| writer.execute(&sql, &params));
+        assert!(ended.is_ok(), "{sql:.80} with {schema:.400}: {ended:?}");
+    }
 }

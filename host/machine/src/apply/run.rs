@@ -22,7 +22,7 @@ use super::{
 use crate::{
     agree::chain::{self, hash_schema},
     core::{Core, batch::Batch},
-    options::engine_name,
+    options::{engine_name, is_first_bounded_engine},
     state::{
         calls::{received::Mark, results::Unhandled},
         history::{self, Happened},
@@ -108,7 +108,9 @@ impl SqliteMachine {
         self.core.database_mut()?.ignore_pages(command.origin != 0);
         // A copy that replays the archive of an earlier engine must allow what that has allowed.
         let is_own = self.core.options().engine == engine_name();
-        self.core.database_mut()?.bound_statements(is_own.then_some(STATEMENT_BYTES_MAX));
+        let is_bounded = is_own || is_first_bounded_engine(&self.core.options().engine);
+        self.core.database_mut()?.bound_statements(is_bounded.then_some(STATEMENT_BYTES_MAX));
+        self.core.database_mut()?.ignore_programs(!is_own);
         let work = self.core.begin_work(batch, command, body)?;
         let room = batch.limits().database_bytes.saturating_sub(batch.meta().data_bytes);
         self.core.database()?.effects().begin(i64::try_from(room).unwrap_or(i64::MAX));

@@ -43,7 +43,7 @@ pub(crate) struct Definitions {
     /// The views and triggers, which ALTER TABLE compiles.
     compiled: Vec<Compiled>,
     /// Cached costs, by the text of the statement.
-    known: HashMap<String, (u64, u64)>,
+    known: HashMap<String, u64>,
     longest_token: usize,
 }
 
@@ -160,14 +160,12 @@ impl Definitions {
         &self.compiled
     }
 
-    /// The cost of compiling a statement, in steps, in addition to its text ([`of_text`]), and the number of the columns of all its
-    /// SELECTs; `None` if it is too complex.
-    pub(crate) fn steps(&mut self, sql: &str) -> Option<(u64, u64)> {
+    /// The cost of compiling a statement, in steps, in addition to its text ([`of_text`]); `None` if it is too complex.
+    pub(crate) fn steps(&mut self, sql: &str) -> Option<u64> {
         if let Some(known) = self.known.get(sql) {
             return Some(*known);
         }
-        let work = self.statement(sql);
-        let measured = (steps(work)?, work.values);
+        let measured = steps(self.statement(sql))?;
         if of_text(sql) <= COMPILING_STEPS_CACHED_MAX {
             if self.known.len() >= KNOWN_MAX {
                 self.known.clear();

@@ -53,13 +53,11 @@ pub(super) struct Work {
     pub(super) steps: u64,
     /// Depth of the deepest expression after SQLite has replaced names by expressions. SQLite's recursion is as deep.
     pub(super) levels: u64,
-    /// Number of the columns of all SELECTs.
-    pub(super) values: u64,
 }
 
 impl Work {
     /// The work of a text that is too complex to be compiled.
-    const ENDLESS: Work = Work { bytes: u64::MAX, steps: 0, levels: 0, values: 0 };
+    const ENDLESS: Work = Work { bytes: u64::MAX, steps: 0, levels: 0 };
 
     /// The work of a text with this length, and no other work.
     pub(super) fn of_bytes(bytes: u64) -> Work {
@@ -74,7 +72,6 @@ impl Work {
         self.bytes = self.bytes.saturating_add(more.bytes);
         self.steps = self.steps.saturating_add(more.steps);
         self.levels = self.levels.max(more.levels);
-        self.values = self.values.saturating_add(more.values);
     }
 }
 
@@ -138,9 +135,8 @@ pub(super) struct Relation {
     /// The work of compiling it at each place that names it.
     pub(super) work: Work,
     columns: Columns,
-    /// Number of the columns that a name is looked up in, and of its own.
+    /// Number of the columns that a name is looked up in.
     width: u64,
-    outputs: u64,
     /// Number of tables that it adds to a join.
     joined: u64,
     /// Number of SELECTs that it combines with UNION and similar operators.
@@ -155,7 +151,6 @@ impl Relation {
         self.columns.add_all(&other.columns);
         Relation {
             width: self.width.max(other.width),
-            outputs: self.outputs.max(other.outputs),
             joined: self.joined.max(other.joined),
             terms: self.terms.saturating_add(other.terms),
             branches: self.branches.saturating_add(other.branches),
@@ -271,14 +266,7 @@ impl Reader<'_> {
             self.scope.seen.add(name, size);
         }
         self.measure(definitions);
-        Relation {
-            columns: mem::take(&mut self.scope.seen),
-            width,
-            outputs: width,
-            joined: 1,
-            terms: 1,
-            ..Relation::default()
-        }
+        Relation { columns: mem::take(&mut self.scope.seen), width, joined: 1, terms: 1, ..Relation::default() }
     }
 
     /// Measures a statement, or a query in parentheses.
@@ -294,7 +282,6 @@ impl Reader<'_> {
             bytes: self.work.bytes.saturating_sub(begun.bytes),
             steps: self.work.steps.saturating_sub(begun.steps),
             levels: self.work.levels,
-            values: self.work.values.saturating_sub(begun.values),
         };
         self.work.levels = work.levels.max(begun.levels);
         Relation { work, ..query }
@@ -360,9 +347,6 @@ impl Reader<'_> {
         for (_, item) in &lists {
             self.column(item, &sources, &mut select);
         }
-        select.outputs = outputs(&lists, &others, &tables);
-        // The terms of a UNION of literals share their places, which count for what reads them.
-        self.work.add(Work { values: if tables.is_empty() { 0 } else { select.outputs }, ..Work::default() });
         self.width = self.width.saturating_add(select.width).saturating_add(lists.len() as u64);
         // Names in the other clauses may also refer to the SELECT's own columns.
         self.scope.seen.add_all(&select.columns);
@@ -538,18 +522,6 @@ impl Reader<'_> {
         }
         names
     }
-}
-
-/// The number of columns that a SELECT has, from its list or its VALUES.
-fn outputs(list: &[(Clause, Vec<&Part<'_>>)], others: &[(Clause, Vec<&Part<'_>>)], tables: &[Arc<Relation>]) -> u64 {
-    let widths = || tables.iter().map(|table| table.outputs);
-    let listed = list.iter().map(|(_, item)| match item[..] {
-        [star] if star.is_sign(b'*') => widths().fold(0, u64::saturating_add),
-        [.., star] if star.is_sign(b'*') => widths().max().unwrap_or(0),
-        _ => 1,
-    });
-    let row = others.iter().filter(|(clause, _)| *clause == Clause::Values).find_map(|(_, item)| item.first()?.group());
-    listed.chain(row.map(|row| row.split(|part| part.is_sign(b',')).count() as u64)).fold(0, u64::saturating_add)
 }
 
 /// Splits the definitions of the WINDOW clause, with their names, from a SELECT. SQLite copies a definition to each

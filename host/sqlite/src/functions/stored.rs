@@ -15,6 +15,7 @@ use rusqlite::{Connection, Error as SqlError, ffi, types::ValueRef};
 use crate::{
     answer::{Answer, sqlite_error},
     budget,
+    vdbe::Vdbe,
 };
 
 /// The bits of an instruction's `p5` for the condition of a partial index, a generated column, and the expression of an index.
@@ -24,27 +25,8 @@ const STORED: u16 = 0x02 | 0x08 | 0x20;
 #[repr(C)]
 struct Call {
     before: [*const c_void; 3],
-    program: *const Program,
+    program: *const Vdbe,
     instruction: c_int,
-}
-
-/// The beginning of `Vdbe`.
-#[repr(C)]
-struct Program {
-    links: [*const c_void; 4],
-    counts: [c_int; 6],
-    totals: [i64; 6],
-    arrays: [*const c_void; 4],
-    instructions: *const Instruction,
-}
-
-/// `VdbeOp`, in `vdbe.h`.
-#[repr(C)]
-struct Instruction {
-    codes: [u8; 2],
-    p5: u16,
-    operands: [c_int; 3],
-    p4: *const c_void,
 }
 
 /// Answers a call from its arguments, and from whether its value is stored.
@@ -96,7 +78,9 @@ unsafe fn is_stored(context: *const ffi::sqlite3_context) -> bool {
     // SAFETY: the structures begin with these fields. A call has no program only while the planner estimates its value.
     unsafe {
         let Call { program, instruction, .. } = *context.cast::<Call>();
-        program.as_ref().is_none_or(|program| (*program.instructions.offset(instruction as isize)).p5 & STORED != 0)
+        program
+            .as_ref()
+            .is_none_or(|vdbe| vdbe.program().instructions[instruction.unsigned_abs() as usize].p5 & STORED != 0)
     }
 }
 

@@ -16,6 +16,7 @@ use super::{
 };
 use crate::{
     answer::{Answer, too_big},
+    budget::HeldShort,
     call::GuestCall,
 };
 
@@ -30,6 +31,8 @@ const FOUND_PER_STEP: u64 = 2;
 
 /// Maximum length of a pattern in SQLite, in bytes.
 const PATTERN_BYTES_MAX: usize = 50_000;
+/// The most bytes that a compiled pattern has for each byte of its text. Decides results.
+const COMPILED_PER_BYTE: usize = 48;
 
 pub(super) fn register(conn: &Connection, call: &Arc<GuestCall>, name: &str, arguments: i32) -> rusqlite::Result<()> {
     let call = Arc::clone(call);
@@ -199,11 +202,12 @@ fn matched(
     // The cost is the same whether the pattern is compiled now or was cached.
     charge_comparisons(call, pattern.len() as u64)?;
     charge_bytes(call, subject.len())?;
+    let compiled = || (compile(&pattern, escape), HeldShort::new(pattern.len() * COMPILED_PER_BYTE));
     let pattern = match escape {
         // SQLite caches the pattern if it stays the same from row to row.
-        None => ctx.get_or_create_aux(0, |_| Ok::<_, rusqlite::Error>(compile(&pattern, None)))?,
-        escape => Arc::new(compile(&pattern, escape)),
+        None => ctx.get_or_create_aux(0, |_| Ok::<_, rusqlite::Error>(compiled()))?,
+        Some(_) => Arc::new(compiled()),
     };
-    let matched = pattern.matches(&subject, |comparisons| charge_comparisons(call, comparisons))?;
+    let matched = pattern.0.matches(&subject, |comparisons| charge_comparisons(call, comparisons))?;
     Ok(Answer::Integer(i64::from(matched)))
 }

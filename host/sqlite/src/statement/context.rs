@@ -9,14 +9,16 @@ use telegraft_ports::{Cause, MachineFault, cause::Limit, memory::Task};
 use crate::{
     bounds::{DEFINITION_BYTES, SCHEMA_BYTES_MAX, VALUE_BYTES_HOST},
     budget::{Bound, Exceeded},
-    connection::{Call, Database, Schema, SchemaSize, Transaction},
+    connection::{Call, Database, STATEMENTS_CACHED, Schema, SchemaSize, Transaction},
     cost::{
         compiling::{Definitions, names},
         keys::Keys,
         offsets::{self, Offsets},
     },
     errors::{SqlEnd, ends, fault, over},
+    footprint::Reserve,
     policy::{Mode, Policy},
+    vdbe::read_compiled,
 };
 
 /// The parts of a [`Database`] that statements use.
@@ -37,11 +39,12 @@ impl<'d> Context<'d> {
             return Err(SqlEnd::Ended(MachineFault::new("a guest's statement was run outside of its call").into()));
         };
         let task = if database.policy.mode() == Mode::Read { Task::Read } else { Task::Entry };
+        let counts_programs = task == Task::Entry && !database.transaction.ignores_programs;
         Ok(Context {
             conn: &database.conn,
             policy: &database.policy,
             writable: database.writable,
-            bound: Bound { bytes: database.statement_bytes_max, task },
+            bound: Bound { bytes: database.statement_bytes_max, task, counts_programs },
             schema: &mut database.schema,
             transaction: &mut database.transaction,
             call,
@@ -88,8 +91,30 @@ impl<'d> Context<'d> {
     }
 
     /// Notes that a compiled statement of so many bytes stays in the cache.
-    pub(super) fn cached(&mut self, bytes: i32) {
+    pub(super) fn cached(&mut self, sql: &str, bytes: i32) {
         self.schema.compiled_bytes += u64::from(bytes.unsigned_abs());
+        // The same text has another program without foreign keys.
+        self.schema.reserves.remove(sql.trim());
+    }
+
+    /// What counts toward the bound before the statement runs that was just prepared from this text.
+    pub(super) fn reserve(&mut self, sql: &str, is_cached: bool) -> Result<Reserve, SqlEnd> {
+        if !self.bound.counts_programs {
+            return Ok(Reserve::default());
+        }
+        let known = &mut self.schema.reserves;
+        if is_cached && let Some(reserve) = known.get(sql.trim()) {
+            return Ok(*reserve);
+        }
+        let reserve = read_compiled(self.conn, sql, Reserve::of);
+        let reserve = reserve.ok_or_else(|| SqlEnd::Ended(MachineFault::new("a statement has no program").into()))?;
+        if is_cached {
+            if known.len() >= STATEMENTS_CACHED {
+                known.clear();
+            }
+            known.insert(sql.trim().to_owned(), reserve);
+        }
+        Ok(reserve)
     }
 
     /// Why a value or a row is too long.

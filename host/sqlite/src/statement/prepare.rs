@@ -9,6 +9,7 @@ use crate::{
     bounds::{COMPILING_STEPS_CACHED_MAX, SQL_BYTES_MAX},
     cost::{compiling::of_text, reach::REACH_MIN, tokens::Part},
     errors::{SqlEnd, ends},
+    footprint::Reserve,
     names::refuse_text,
     policy,
     value::StoreError,
@@ -38,8 +39,8 @@ pub(super) struct Prepared<'d> {
     pub(super) kind: Kind,
     /// The longest offset of the tables that it may use.
     pub(super) offset: i64,
-    /// Number of the columns of all its SELECTs, each of which can hold a value.
-    pub(super) values: u64,
+    /// What its program counts toward the bound on its memory.
+    pub(super) reserve: Reserve,
 }
 
 impl<'d> Prepared<'d> {
@@ -54,7 +55,7 @@ impl<'d> Prepared<'d> {
         context.check_steps()?;
         // Charge before SQLite sees the statement, so that the cost is the same if it fails to compile or comes from
         // the cache.
-        let Some((reached, values)) = context.definitions()?.steps(sql) else {
+        let Some(reached) = context.definitions()?.steps(sql) else {
             return Err(SqlEnd::Guest(StoreError::Denied(policy::TOO_COMPLEX.to_owned())));
         };
         context.charge_compiling(reached);
@@ -74,7 +75,8 @@ impl<'d> Prepared<'d> {
         let read_only = statement.readonly() && !is_idle;
         let kind = Kind { read_only, ddl, makes_index: ddl && context.policy.makes_index() };
         let offset = context.offset(sql)?;
-        let mut prepared = Prepared { statement: Some(statement), keep: false, kind, offset, values };
+        let mut prepared =
+            Prepared { statement: Some(statement), keep: false, kind, offset, reserve: Reserve::default() };
         // The authorizer does not see a statement that a write has left in the cache.
         if !kind.read_only && context.is_in_short_read() {
             return Err(ends(Cause::QueryCanceled));
@@ -98,8 +100,9 @@ impl<'d> Prepared<'d> {
             && text + reached <= COMPILING_STEPS_CACHED_MAX
             && planning == 0;
         if prepared.keep && prepared.statement().get_status(StatementStatus::Run) == 0 {
-            context.cached(prepared.statement().get_status(StatementStatus::MemUsed));
+            context.cached(sql, prepared.statement().get_status(StatementStatus::MemUsed));
         }
+        prepared.reserve = context.reserve(sql, prepared.keep)?;
         Ok(prepared)
     }
 

@@ -19,6 +19,7 @@ use crate::{
     },
     effects::SoFar,
     errors::{SqlEnd, fault},
+    frames,
 };
 
 /// SQLite's message for a violated constraint whose text is longer than the reach.
@@ -115,7 +116,8 @@ fn step(
     reach: i32,
 ) -> Result<Stepped, SqlEnd> {
     let kind = prepared.kind;
-    if !context.bound.admits(prepared.values, reach) {
+    let reserved = prepared.reserve.bytes(reach);
+    if !context.bound.admits(reserved) {
         return Ok(Stepped { taken: Ok(()), failed: None, exceeded: Some(Exceeded::Bound) });
     }
     // DDL writes no row into an existing index: a table that it creates from a query has none.
@@ -124,12 +126,16 @@ fn step(
         context.policy.effects().keep_to(Some((keys, reach > KEY_BYTES_MAX)));
     }
     let offset = prepared.offset;
+    let has_frames = context.bound.counts_programs && (kind.ddl || prepared.reserve.has_subprograms());
     let statement = prepared.statement();
     sink.begin(statement);
     // Steps are counted from here to `end_steps`. The counter is at zero, because it was reset when it was last read.
     let limit = context.limit_values(reach);
     context.policy.begin_steps(context.steps_left(), reach, offset);
-    let (stepped, exceeded) = budget::within(context.bound, || take_rows(statement, sink));
+    let (stepped, exceeded) = budget::within(context.bound, reserved, || {
+        let mut run = || take_rows(statement, sink);
+        if has_frames { frames::counted(context.conn, reach, run) } else { run() }
+    });
     let charged = context.policy.end_steps();
     drop(limit);
     context.policy.effects().keep_to(None);

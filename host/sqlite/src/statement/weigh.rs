@@ -3,7 +3,7 @@
 use super::{
     context::Context,
     ddl::{QUOTED_BYTES, name_bytes, refuse_alteration, refuse_index},
-    prepare::Kind,
+    prepare::Prepared,
 };
 use crate::{
     cost::{
@@ -15,20 +15,28 @@ use crate::{
     value::{StoreError, Value},
 };
 
+/// Parameters are taken for a batch if together they are longer than so many of the longest one. Decides results.
+const BATCH_PARAMETERS: usize = 64;
+
 /// The first reach of a statement: at least `least`, unless it is DDL. `definition_bytes` is the length of the longest
 /// definition in the schema.
 pub(super) fn weigh(
     context: &mut Context<'_>,
-    kind: Kind,
+    prepared: &Prepared<'_>,
     sql: &str,
     params: &[Value],
     definition_bytes: usize,
     least: i32,
 ) -> Result<i32, SqlEnd> {
-    let passed = params.iter().map(bytes).sum();
+    let (kind, passed) = (prepared.kind, params.iter().map(bytes).sum());
     if !kind.ddl {
-        let in_schema = context.definitions()?.longest_token();
-        return Ok(reach::reach(in_schema.max(literal(sql)).max(passed), context.call.value_bytes).max(least));
+        let written = context.definitions()?.longest_token().max(literal(sql));
+        let reach_for = |bytes: usize| reach::reach(written.max(bytes), context.call.value_bytes).max(least);
+        // All parameters may become one row. But those of a large batch do not, and their sum would use up its memory.
+        let (longest, reserve) = (params.iter().map(bytes).max().unwrap_or(0), prepared.reserve);
+        let is_batch = !context.bound.admits(2 * reserve.bytes(reach_for(passed)))
+            || (reserve.has_subprograms() && passed > longest * BATCH_PARAMETERS);
+        return Ok(reach_for(if is_batch { longest } else { passed }));
     }
     let restart_reach = context.call.restart_reach.unwrap_or(REACH_MIN);
     let reach = if kind.makes_index {

@@ -1,0 +1,192 @@
+//! Reads SQLite's compiled programs (<https://www.sqlite.org/opcode.html>). The only public interface to them is EXPLAIN, which
+//! compiles a statement again and cannot tell which part of it runs. So this file declares the beginnings of the structures in
+//! `vdbe.h` and `vdbeInt.h`. Cargo.toml pins the version of SQLite that has them, and a test compares what is read with EXPLAIN.
+
+#![allow(unsafe_code, reason = "SQLite has no interface to these structures")]
+
+use std::{
+    ffi::{CStr, c_int, c_void},
+    ptr, slice,
+};
+
+use rusqlite::{Connection, ffi};
+
+/// Declares opcodes, and their names for the test.
+macro_rules! opcodes {
+    ($($name:ident = $number:literal),* $(,)?) => {
+        /// The opcodes that this crate tells apart.
+        pub(crate) mod op {
+            $(pub(crate) const $name: u8 = $number;)*
+            #[cfg(test)]
+            pub(super) const ALL: &[(&str, u8)] = &[$((stringify!($name), $name)),*];
+        }
+    };
+}
+
+opcodes! {
+    PURE_FUNC = 66, FUNCTION = 67, STRING = 74, BLOB = 78, VARIABLE = 79, MOVE = 80, COPY = 81, S_COPY = 82, COLUMN = 95,
+    MAKE_RECORD = 98, CONCAT = 112, OPEN_READ = 113, STRING8 = 118, SORTER_OPEN = 120, SORTER_DATA = 134, ROW_DATA = 135,
+    PARAM = 158, AGG_STEP = 163, AGG_STEP1 = 164, AGG_VALUE = 165, V_OPEN = 174, V_COLUMN = 177,
+}
+
+/// Kinds of an instruction's fourth operand.
+const P4_INT32: i8 = -3;
+const P4_SUBPROGRAM: i8 = -4;
+
+/// The beginning of `Vdbe`, which a `sqlite3_stmt` is. While a subprogram runs, the fields are those of its frame.
+#[repr(C)]
+pub(crate) struct Vdbe {
+    links: [*const c_void; 4],
+    parameters: c_int,
+    registers: c_int,
+    cursors: c_int,
+    state: [c_int; 3],
+    totals: [i64; 6],
+    first_register: *const c_void,
+    arrays: [*const c_void; 3],
+    instructions: *const Instruction,
+    length: c_int,
+}
+
+/// The beginning of `SubProgram`: a trigger, or the action of a foreign key.
+#[repr(C)]
+struct SubProgram {
+    instructions: *const Instruction,
+    length: c_int,
+    registers: c_int,
+    cursors: c_int,
+}
+
+/// `VdbeOp`.
+#[repr(C)]
+pub(crate) struct Instruction {
+    pub(crate) opcode: u8,
+    p4_kind: i8,
+    pub(crate) p5: u16,
+    pub(crate) operands: [c_int; 3],
+    p4: Operand,
+}
+
+#[repr(C)]
+union Operand {
+    number: c_int,
+    pointer: *const c_void,
+}
+
+/// A statement's own program, or a subprogram.
+#[derive(Clone, Copy)]
+pub(crate) struct Program<'p> {
+    pub(crate) instructions: &'p [Instruction],
+    /// Each cursor has one of them.
+    pub(crate) registers: u32,
+    pub(crate) cursors: u32,
+}
+
+impl Vdbe {
+    /// The program that runs, or else the statement's own.
+    pub(crate) fn program(&self) -> Program<'_> {
+        // SAFETY: only SQLite makes this structure, and a compiled statement owns so many instructions.
+        let instructions = unsafe { slice::from_raw_parts(self.instructions, self.length.unsigned_abs() as usize) };
+        Program { instructions, registers: self.registers.unsigned_abs(), cursors: self.cursors.unsigned_abs() }
+    }
+
+    /// Tells the running frame from all others of this run.
+    pub(crate) fn frame(&self) -> usize {
+        self.first_register.addr()
+    }
+}
+
+impl Instruction {
+    /// The subprogram that it calls.
+    pub(crate) fn called(&self) -> Option<Program<'_>> {
+        // SAFETY: the kind says what the operand is. The statement owns its subprograms.
+        (self.p4_kind == P4_SUBPROGRAM).then(|| unsafe {
+            let SubProgram { instructions, length, registers, cursors } = *self.p4.pointer.cast::<SubProgram>();
+            Program {
+                instructions: slice::from_raw_parts(instructions, length.unsigned_abs() as usize),
+                registers: (registers + cursors.max(1)).unsigned_abs(),
+                cursors: cursors.unsigned_abs(),
+            }
+        })
+    }
+
+    /// Its fourth operand, if that is a number.
+    pub(crate) fn number(&self) -> Option<c_int> {
+        // SAFETY: the kind says what the operand is.
+        (self.p4_kind == P4_INT32).then(|| unsafe { self.p4.number })
+    }
+
+    /// The literal text that it loads. `String8` turns itself into `String` when it first runs.
+    pub(crate) fn text(&self) -> Option<&CStr> {
+        // SAFETY: the operand of these opcodes is a text that ends with a NUL.
+        matches!(self.opcode, op::STRING8 | op::STRING).then(|| unsafe { CStr::from_ptr(self.p4.pointer.cast()) })
+    }
+}
+
+/// Reads the program of the statement that was last compiled from `sql`, which must still exist. `read` must not use the
+/// connection. rusqlite does not pass on a statement's address, so this searches for its text.
+pub(crate) fn read_compiled<T>(conn: &Connection, sql: &str, read: impl FnOnce(Program<'_>) -> T) -> Option<T> {
+    // rusqlite trims the text, and SQLite keeps it up to the end of its first statement.
+    let sql = sql.trim().as_bytes();
+    let (mut statement, mut found, mut longest) = (ptr::null_mut(), None, 0);
+    // SAFETY: the connection is open, and none of its statements changes meanwhile. The newest one comes first.
+    unsafe {
+        while longest < sql.len() {
+            statement = ffi::sqlite3_next_stmt(conn.handle(), statement);
+            if statement.is_null() {
+                break;
+            }
+            let text = ffi::sqlite3_sql(statement);
+            let text = if text.is_null() { &[][..] } else { CStr::from_ptr(text).to_bytes() };
+            if text.len() > longest && sql.starts_with(text) {
+                (found, longest) = (Some(statement), text.len());
+            }
+        }
+        found.map(|statement| read((*statement.cast::<Vdbe>()).program()))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeMap;
+
+    use super::*;
+
+    #[test]
+    fn a_program_is_read_as_explain_shows_it() {
+        let conn = Connection::open_in_memory().unwrap();
+        let schema = "CREATE TABLE t(a, b, c AS (abs(a))); CREATE INDEX i ON t(b);
+            CREATE TRIGGER r AFTER INSERT ON t BEGIN SELECT new.a; END";
+        conn.execute_batch(schema).unwrap();
+        let sql = "WITH RECURSIVE n(i) AS (SELECT 'one' UNION SELECT x'00' FROM n)
+            INSERT INTO t SELECT upper(i) || ?, sum(count(*)) OVER () FROM n, json_each('[1]') LEFT JOIN t GROUP BY value, a
+            UNION ALL SELECT * FROM (SELECT a, b FROM t ORDER BY b, a LIMIT 9); -- more";
+        let mut explain = conn.prepare(&format!("EXPLAIN {sql}")).unwrap();
+        let shown = explain.query_map([0], |row| Ok((row.get(1)?, [row.get(2)?, row.get(3)?, row.get(4)?])));
+        let shown: Vec<(String, [c_int; 3])> = shown.unwrap().map(Result::unwrap).collect();
+        let mut statement = conn.prepare(sql).unwrap();
+        let _shorter = conn.prepare(sql.split_once("UNION ALL").unwrap().0).unwrap();
+        let listed = |program: Program<'_>| {
+            let called = program.instructions.iter().find_map(Instruction::called).unwrap();
+            assert!(program.instructions.iter().any(|one| one.text() == Some(c"one")));
+            program.instructions.iter().chain(called.instructions).map(|one| (one.opcode, one.operands)).collect()
+        };
+        let fresh: Vec<_> = read_compiled(&conn, sql, listed).unwrap();
+        assert!(fresh.iter().map(|one| one.1).eq(shown.iter().map(|one| one.1)));
+
+        statement.execute([0]).unwrap();
+        let mut numbers = BTreeMap::new();
+        for (((name, _), before), after) in shown.iter().zip(fresh).zip(read_compiled(&conn, sql, listed).unwrap()) {
+            numbers.insert(name.to_uppercase(), before.0);
+            match &**name {
+                _ if before.0 == after.0 => None,
+                "String8" => numbers.insert("STRING".to_owned(), after.0),
+                "AggStep" => numbers.insert("AGGSTEP1".to_owned(), after.0),
+                _ => panic!("{name} changes when it runs"),
+            };
+        }
+        for (name, number) in op::ALL {
+            assert_eq!(numbers.get(&name.replace('_', "")), Some(number), "{name}");
+        }
+    }
+}
