@@ -401,7 +401,7 @@ setup: setup-rust setup-wasm setup-cxx setup-libclang ## Install what the build 
 	@if grep -qs '^# Written by `make`' .cargo/config.toml; then rm -f .cargo/config.toml .cargo/rustc-wrapper; fi
 
 .PHONY: setup-tests
-setup-tests: setup setup-nextest setup-nginx setup-curl
+setup-tests: setup setup-nextest setup-nginx setup-pebble setup-curl
 	@if ! type python3 xz >/dev/null 2>&1; then \
 	  $(call install,Python or xz,python3 xz-utils,or put them on the PATH.); \
 	fi
@@ -506,6 +506,17 @@ setup-nginx:
 	  echo "Unpacking nginx into $(TARGET_DIR)/nginx."; \
 	  mkdir -p "$(TARGET_DIR)/nginx"; cd "$(TARGET_DIR)/nginx"; \
 	  apt-get download nginx || { $(APT) update && apt-get download nginx; }; \
+	  for package in *.deb; do dpkg-deb --extract "$$package" .; rm "$$package"; done; \
+	fi
+
+# Like nginx. It is the tests' ACME server.
+.PHONY: setup-pebble
+setup-pebble:
+	@if ! command -v pebble-challtestsrv >/dev/null && ! test -x "$(TARGET_DIR)/pebble/usr/bin/pebble"; then \
+	  command -v apt-get >/dev/null || { echo "Put pebble on the PATH: https://github.com/letsencrypt/pebble" >&2; exit 1; }; \
+	  echo "Unpacking pebble into $(TARGET_DIR)/pebble."; \
+	  mkdir -p "$(TARGET_DIR)/pebble"; cd "$(TARGET_DIR)/pebble"; \
+	  apt-get download pebble || { $(APT) update && apt-get download pebble; }; \
 	  for package in *.deb; do dpkg-deb --extract "$$package" .; rm "$$package"; done; \
 	fi
 

@@ -203,6 +203,16 @@ groups:
           summary: "A certificate or a CA of the {{ $labels.port }} port of {{ $labels.instance }} expires within 14 days, or has expired."
           description: "`telegraft status` names the file. Replace it; no restart is needed."
 
+      # A renewal is due when a third of the certificate's life is left.
+      - alert: TelegraftRenewalFailing
+        expr: max by (job) (telegraft_tls_certificates_due) > 0
+        for: 1h
+        labels:
+          severity: warning
+        annotations:
+          summary: "{{ $labels.job }} cannot get or renew a public certificate."
+          description: "`telegraft status` names the domain, its expiry and the CA's answer."
+
       # All hosts report the cluster's tokens.
       - alert: TelegraftTokenExpiring
         expr: max by (job) (telegraft_tokens_expiring + telegraft_tokens_expired) > 0

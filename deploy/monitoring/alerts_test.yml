@@ -260,6 +260,19 @@ tests:
         eval_time: 27m
         exp_samples: [{labels: '{alertname="TelegraftCertificateExpiring"}', value: 2}]
 
+  - name: a renewal that stays due for an hour raises one alert for all hosts
+    interval: 1m
+    input_series:
+      - {series: 'telegraft_tls_certificates_due{job="telegraft",instance="a"}', values: '1 0x8 1x70'}
+      - {series: 'telegraft_tls_certificates_due{job="telegraft",instance="b"}', values: '1 0x8 1x70'}
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 65m
+        exp_samples: []
+      - expr: *firing
+        eval_time: 75m
+        exp_samples: [{labels: '{alertname="TelegraftRenewalFailing"}', value: 1}]
+
   - name: a token raises one alert for all hosts, which lasts beyond its expiry
     interval: 1m
     input_series:

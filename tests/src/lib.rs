@@ -16,6 +16,7 @@ pub mod client;
 pub mod cluster;
 pub mod command;
 pub mod dev;
+pub mod handshake;
 pub mod host;
 pub mod http;
 pub mod issuer;

@@ -304,22 +304,39 @@ pub fn hosts_to_try(flags: Vec<String>, variable: &str) -> Vec<String> {
     if listed.is_empty() { vec![DEFAULT_HOST.to_owned()] } else { listed }
 }
 
-/// Parses an address, `name:port`, with or without `http://` or `https://`.
+/// Parses an address, `name:port`, with or without `http://` or `https://`. The latter turns on TLS for this process, and
+/// needs no port.
 ///
 /// # Errors
 ///
 /// Returns a message that says what an address must look like.
 pub fn endpoint(address: &str) -> Result<Endpoint, String> {
-    let wrong = || format!("{address:?} is not an address: write HOST:PORT, for example 127.0.0.1:7400");
-    if address.starts_with(HTTPS) && !secure::is_on() {
-        return Err("TLS needs the CA of the hosts' certificates: give its file with --ca FILE".to_owned());
+    let endpoint = parse(address)?;
+    if address.starts_with(HTTPS) {
+        secure::demand()?;
     }
+    Ok(endpoint)
+}
+
+/// The port of an address, which need not be called.
+///
+/// # Errors
+///
+/// As for [`endpoint`].
+pub fn port_of(address: &str) -> Result<u16, String> {
+    Ok(parse(address)?.uri().port_u16().unwrap_or_default())
+}
+
+fn parse(address: &str) -> Result<Endpoint, String> {
+    let wrong = || format!("{address:?} is not an address: write HOST:PORT, for example 127.0.0.1:7400");
     let bare = address.strip_prefix("http://").or(address.strip_prefix(HTTPS)).unwrap_or(address).trim_end_matches('/');
-    let (name, port) = bare.rsplit_once(':').ok_or_else(wrong)?;
+    let is_https = address.starts_with(HTTPS);
+    let usual = (is_https && !bare.contains('/')).then_some((bare, "443"));
+    let (name, port) = bare.rsplit_once(':').or(usual).ok_or_else(wrong)?;
     if name.is_empty() || port.parse::<u16>().map_or(true, |port| port == 0) {
         return Err(wrong());
     }
-    Ok(Endpoint::from_shared(format!("http://{bare}")).map_err(|_| wrong())?.tcp_nodelay(true))
+    Ok(Endpoint::from_shared(format!("http://{name}:{port}")).map_err(|_| wrong())?.tcp_nodelay(true))
 }
 
 /// The text of the innermost cause: "Connection refused" is more helpful than "transport error". If the connection was
@@ -361,6 +378,7 @@ mod tests {
         for address in ["localhost:7400", "http://10.0.0.1:7400/", "[::1]:7400"] {
             assert!(endpoint(address).is_ok(), "{address:?}");
         }
+        assert_eq!(["https://a.test/", "https://a.test:8443"].map(port_of), [Ok(443), Ok(8443)]);
     }
 
     #[tokio::test]

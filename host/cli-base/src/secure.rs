@@ -2,6 +2,7 @@
 //! connections share one configuration.
 
 use std::{
+    net::SocketAddr,
     path::{Path, PathBuf},
     sync::{Arc, OnceLock},
     time::Duration,
@@ -27,11 +28,16 @@ use crate::{
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 
 static CONFIG: OnceLock<Arc<ClientConfig>> = OnceLock::new();
+/// Set if that configuration trusts the system's CAs.
+static IS_PUBLIC: OnceLock<()> = OnceLock::new();
+/// The first address with a DNS name that a host has proven. All hosts have the certificate of a public name, so the others can
+/// prove it too, to a caller without the cluster's own CA.
+static PROVEN: OnceLock<String> = OnceLock::new();
 
 /// The files with which the command line uses TLS.
 #[derive(Args, Clone, Debug, Default)]
 pub struct TlsFlags {
-    /// Connect with TLS, and trust the CAs in this file
+    /// Connect with TLS, and trust the CAs in this file [default for an https:// address: the system's CAs]
     #[arg(long = "ca", global = true, value_name = "FILE", env = "TELEGRAFT_CA")]
     tls_ca: Option<String>,
     /// Client certificate to present to hosts; needs --key and --ca
@@ -100,6 +106,21 @@ fn trust(ca: &Path, identity: Option<(&Path, &Path)>) -> Result<(), Failure> {
     Ok(())
 }
 
+/// Makes all connections of this process use TLS. Unless the flags have named CAs, it trusts those of the system.
+pub(crate) fn demand() -> Result<(), String> {
+    if !is_on() {
+        let config = credentials::of_public_client().map_err(|error| format!("{error}: give one with --ca FILE"))?;
+        CONFIG.get_or_init(|| config);
+        IS_PUBLIC.get_or_init(|| ());
+    }
+    Ok(())
+}
+
+/// Whether this process calls the cluster by a public name, and so may be outside of its network.
+pub fn is_public() -> bool {
+    IS_PUBLIC.get().is_some()
+}
+
 /// Whether this process connects with TLS.
 pub fn is_on() -> bool {
     CONFIG.get().is_some()
@@ -116,10 +137,25 @@ pub async fn open_stream(address: String) -> Result<Stream, DialError> {
 
 async fn stream_within(address: String, timeout: Duration) -> Result<Stream, DialError> {
     let socket = dial::socket(&address, timeout).await?;
-    match CONFIG.get() {
-        Some(config) => Ok(dial::handshake(socket, &address, config.clone(), timeout).await?.0),
-        None => Ok(Stream::Plain(socket)),
-    }
+    let Some(config) = CONFIG.get() else { return Ok(Stream::Plain(socket)) };
+    let has_name = address.parse::<SocketAddr>().is_err();
+    let name = PROVEN.get().filter(|_| is_public() && !has_name).unwrap_or(&address);
+    let error = match dial::handshake(socket, name, config.clone(), timeout).await {
+        Ok((stream, _)) => {
+            if has_name {
+                PROVEN.get_or_init(|| address.clone());
+            }
+            return Ok(stream);
+        }
+        Err(error) => error,
+    };
+    let is_unknown = matches!(
+        error,
+        HandshakeError::Untrusted(CertificateError::UnknownIssuer | CertificateError::NotValidForNameContext { .. })
+    );
+    let Some(proven) = PROVEN.get().filter(|proven| is_unknown && *proven != name) else { return Err(error.into()) };
+    let socket = dial::socket(&address, timeout).await?;
+    Ok(dial::handshake(socket, proven, config.clone(), timeout).await.map_err(|_| error)?.0)
 }
 
 /// Connects to an endpoint, with TLS if that is on. `timeout` applies to connecting, and again to the handshake.
@@ -146,6 +182,12 @@ pub fn advice(error: &HandshakeError) -> Option<&'static str> {
     use AlertDescription::{CertificateRequired, NoApplicationProtocol};
     use CertificateError::{BadSignature, ExpiredContext, NotValidForNameContext, NotValidYetContext, UnknownIssuer};
     Some(match error {
+        HandshakeError::Plaintext | HandshakeError::Closed if is_public() => {
+            "if this cluster is meant to run without TLS, leave out https://"
+        }
+        HandshakeError::Untrusted(UnknownIssuer | BadSignature) if is_public() => {
+            "use a name that has a public certificate, or give the cluster's client-ca.pem with --ca FILE"
+        }
         HandshakeError::Plaintext | HandshakeError::Closed => {
             "if this cluster is meant to run without TLS, leave out --ca and TELEGRAFT_CA"
         }

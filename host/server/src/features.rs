@@ -7,6 +7,7 @@ use telegraft_server_access::issuers::Issuers;
 use telegraft_server_api::Features;
 use telegraft_server_backups::Backups;
 use telegraft_server_calls::Calls;
+use telegraft_server_certificates::Certificates;
 use telegraft_server_cluster::{healing::Healing, machines::Feature};
 use telegraft_server_deployments::Deployments;
 use telegraft_server_events::{alarms::Alarms, subscriptions::Subscriptions, webhooks::Webhooks};
@@ -24,11 +25,13 @@ pub fn create(
     let subscriptions = Subscriptions::new(settings);
     let calls = Calls::new(keys.clone(), http.clone());
     let deployments = Deployments::new(keys.clone());
+    let certificates = Certificates::new(keys.clone());
     let backups = Backups::new(settings, keys)?;
     let all: Vec<Arc<dyn Feature>> = vec![
         Arc::new(Healing::default()),
         backups.clone(),
         Arc::new(Access(issuers)),
+        certificates,
         Arc::new(Rollouts),
         deployments.clone(),
         subscriptions.clone(),

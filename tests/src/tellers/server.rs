@@ -102,6 +102,9 @@ impl Request {
     pub async fn read(socket: &mut BufReader<TcpStream>) -> Result<Self> {
         let (mut headers, mut line) = (BTreeMap::new(), String::new());
         socket.read_line(&mut line).await?;
+        if line.starts_with("GET ") || line.starts_with("HEAD ") {
+            headers.insert("content-length".to_owned(), "0".to_owned());
+        }
         let path = std::mem::take(&mut line).split(' ').nth(1).context("no request")?.to_owned();
         while socket.read_line(&mut line).await? > "\r\n".len() {
             headers.extend(line.split_once(':').map(|(name, value)| (name.to_lowercase(), value.trim().to_owned())));

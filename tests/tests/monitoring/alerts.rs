@@ -187,6 +187,23 @@ async fn check_dashboard(prometheus: &Prometheus) -> Result<()> {
     Ok(())
 }
 
+/// Gives host 1 a domain for a while, and a CA that never answers.
+async fn lack_a_certificate(cluster: &mut Cluster, prometheus: &mut Prometheus) -> Result<()> {
+    let (ca, keys) = (std::net::TcpListener::bind("127.0.0.1:0")?, cluster.folder()?.join("secrets.key"));
+    fs::write(&keys, "ab".repeat(32))?;
+    let (usual, url) = (fs::read_to_string(cluster.host(1)?.config())?, format!("https://{}", ca.local_addr()?));
+    let with_domain =
+        format!("{usual}\n[tls.acme]\nurl = {url:?}\ndomains = ['shop.test']\n[secrets]\nkey_file = {keys:?}\n");
+    let mut restart = async |settings: &str| {
+        fs::write(cluster.host(1)?.config(), settings)?;
+        cluster.host_mut(1)?.terminate(PATIENCE)?;
+        cluster.start_host(1).await?;
+        cluster.wait_for_leader().await.map(drop)
+    };
+    prometheus.fires(&["RenewalFailing"], async || restart(&with_domain).await).await?;
+    restart(&usual).await
+}
+
 async fn break_logins(cluster: &Cluster, issuer: &IssuerSite, prometheus: &mut Prometheus) -> Result<()> {
     let create = ["--json", "token", "create", "brief", "--role", "read", "--expires", "1s"];
     prometheus.fires(&["TokenExpiring"], async || at(cluster.client(1)?, &create).await?.json().map(drop)).await?;
@@ -258,6 +275,7 @@ async fn break_hosts(cluster: &mut Cluster, prometheus: &mut Prometheus) -> Resu
         Ok(())
     };
     prometheus.fires(&["FrequentElections"], stall_leaders).await?;
+    lack_a_certificate(cluster, prometheus).await?;
 
     let database = cluster.host(3)?.data_dir().join("machines/1/machine.db");
     let stop = async || cluster.host_mut(3)?.terminate(PATIENCE).map(drop);

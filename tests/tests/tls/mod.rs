@@ -1,8 +1,10 @@
 //! Whole-cluster tests of TLS (docs/operating/tls.md), with certificates from `telegraft certs`.
 
+mod acme;
 mod certs;
 mod clients;
 mod peers;
+mod public;
 mod renewal;
 mod roles;
 mod site;

@@ -162,6 +162,8 @@ pub enum Operation {
     Endure,
     /// Closes a public route, and rotates the secret of another
     CloseRoute,
+    /// Does nothing while a certificate is due, and its CA works, hangs or limits its rate; may copy the cluster
+    Certify,
     /// Does nothing while hosts die for good, one after another
     Abandon,
     /// Starts a host again whose replicas have been moved
@@ -278,7 +280,7 @@ impl Operation {
             | O::HandOver => None,
             O::Endure | O::CloseRoute | O::Abandon | O::ReturnHost | O::PauseHealing | O::Replicas | O::Fill => None,
             O::RollBack | O::DamageChunk | O::LackSpace | O::OutdateModules | O::DamageLog => None,
-            O::UndoDeploy | O::RaceDeploys | O::LeaveDeploy | O::RestoreProject => None,
+            O::UndoDeploy | O::RaceDeploys | O::LeaveDeploy | O::RestoreProject | O::Certify => None,
         }
     }
 
@@ -332,6 +334,7 @@ impl Plan {
                 || ((self.no_rollouts || self.no_healing) && one.needs_revisions())
                 || (self.no_healing
                     && (matches!(one, Endure | CloseRoute | Replicas) || one.awaits_healing() || one.rolls_back()))
+                || ((self.no_calls || self.no_healing) && one == Operation::Certify)
                 || (self.no_calls && (one == HandOver || one.deploys() || one.load().is_some_and(Load::has_calls)))
         };
         Operation::value_variants().iter().copied().filter(|operation| !is_missing(*operation)).collect()

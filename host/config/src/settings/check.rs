@@ -44,6 +44,10 @@ pub(super) fn check(settings: &Settings) -> Vec<Finding> {
     listeners(settings, &mut findings);
     hosts(settings, &mut findings);
     settings.tls.mistakes().into_iter().for_each(|(key, message)| findings.push(&[key], message));
+    if !settings.tls.acme.domains.is_empty() && settings.secrets.key_file.as_os_str().is_empty() {
+        let message = "must be set together with tls.acme.domains: it encrypts the certificates' keys".to_owned();
+        findings.push(&["secrets.key_file"], message);
+    }
     times(settings, &mut findings);
     bounds(settings, &mut findings);
     settings.access.broken_rules().into_iter().for_each(|(key, why)| findings.push(&[key], why));

@@ -82,6 +82,11 @@ keys! {
     "tls.http.key", tls.http.key, path, "FILE", "Private key of tls.http.cert";
     "tls.http.ca", tls.http.ca, path, "FILE", "If set, the HTTP port requires a certificate of one of these CAs";
     "tls.http.plaintext", tls.http.plaintext, plaintext, "MODE", "Connections without TLS to an HTTP port that has it: refuse or accept";
+    "tls.public.certs", tls.public.certs, texts, "FILE,…", "Certificates that the client port presents to those who ask for one of their names";
+    "tls.public.keys", tls.public.keys, texts, "FILE,…", "Private keys of tls.public.certs, in the same order";
+    "tls.acme.url", tls.acme.url, text, "URL", "ACME directory of the CA that signs tls.acme.domains; naming it accepts its terms of service";
+    "tls.acme.domains", tls.acme.domains, texts, "NAME,…", "Public names whose certificates the cluster orders and renews; the same on all hosts";
+    "tls.acme.retry_time", tls.acme.retry_time, duration, "TIME", "Time from a first attempt to order a certificate to the second; it doubles six times";
     "access.required", access.required, boolean, "BOOL", "Calls need a permission; false: everyone may do everything";
     "access.anonymous", access.anonymous, texts, "GRANT,…", "Grants of every caller, even one without credentials: ROLE, ROLE@MACHINE or ROLE@PREFIX*";
     "access.admin_token_file", access.admin_token_file, path, "FILE", "File with a token that has the role admin";

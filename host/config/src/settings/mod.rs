@@ -32,7 +32,7 @@ pub use load::{Loaded, Mistake, Mistakes, Origin, Sources, load};
 pub use outside::{DestinationSettings, SecretSettings};
 pub use overload::OverloadSettings;
 pub use telemetry::{LogFormat, TelemetrySettings};
-pub use tls::{Plaintext, PortTlsSettings, TlsSettings, host_files};
+pub use tls::{AcmeSettings, Plaintext, PortTlsSettings, PublicSettings, TlsSettings, host_files};
 pub use units::{format_duration, format_roughly, format_size, parse_duration, parse_size};
 pub use web::{REFUSED_ORIGIN, WebSettings};
 

@@ -5,9 +5,11 @@ use std::{
     time::Duration,
 };
 
+use rustls::pki_types::DnsName;
 use serde::Serialize;
+use telegraft_ports::settings::NAME_BYTES_MAX;
 
-use super::units;
+use super::{issuers::KeysRoute, units};
 
 /// The files in a host's folder of certificates, which `telegraft certs create` writes and `tls.folder` names.
 pub mod host_files {
@@ -37,6 +39,38 @@ pub struct TlsSettings {
     pub peer: PortTlsSettings,
     /// The port for metrics and health.
     pub http: PortTlsSettings,
+    /// The client port's certificates for public names, from files.
+    pub public: PublicSettings,
+    /// Those that the cluster orders.
+    pub acme: AcmeSettings,
+}
+
+/// The files of the certificates for public names.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
+pub struct PublicSettings {
+    /// The certificates, each followed by those of intermediate CAs.
+    pub certs: Vec<String>,
+    /// Their private keys, in the same order.
+    pub keys: Vec<String>,
+}
+
+/// The certificates that the cluster orders by ACME (RFC 8555).
+#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+pub struct AcmeSettings {
+    /// The URL of the CA's directory. There is no default.
+    pub url: String,
+    /// The names, each of which gets a certificate of its own.
+    pub domains: Vec<String>,
+    /// Time from a first attempt to the second. It doubles with each further one.
+    #[serde(serialize_with = "units::serialize_duration")]
+    pub retry_time: Duration,
+}
+
+impl Default for AcmeSettings {
+    fn default() -> Self {
+        // So the first hour has five attempts, as many as Let's Encrypt lets fail.
+        Self { url: String::new(), domains: Vec::new(), retry_time: Duration::from_secs(120) }
+    }
 }
 
 /// TLS on one port. An empty path is not set.
@@ -74,6 +108,8 @@ impl Default for TlsSettings {
             client: PortTlsSettings::default(),
             peer: PortTlsSettings::default(),
             http: PortTlsSettings::default(),
+            public: PublicSettings::default(),
+            acme: AcmeSettings::default(),
         }
     }
 }
@@ -147,6 +183,33 @@ impl TlsSettings {
         if http.ca().is_some() && http.plaintext != Plaintext::Refuse {
             found.push(("tls.http.plaintext", "must be refuse, because tls.http.ca requires certificates".to_owned()));
         }
+        found.extend(self.public_mistakes(client));
+        found
+    }
+
+    fn public_mistakes(&self, client: &PortTlsSettings) -> Vec<(&'static str, String)> {
+        let (Self { public, acme, .. }, mut found) = (self, Vec::new());
+        if !client.is_on() && public.certs.len() + acme.domains.len() > 0 {
+            let why = "must be set beside a public certificate: the host needs another one for its own address";
+            found.push(("tls.folder", why.to_owned()));
+        }
+        if public.certs.len() != public.keys.len() {
+            found.push(("tls.public.keys", "must have one file for each of tls.public.certs".to_owned()));
+        }
+        if !acme.domains.is_empty() && KeysRoute::of(&acme.url).is_none() {
+            found.push(("tls.acme.url", "must be the https URL of a CA's ACME directory".to_owned()));
+        }
+        if !(1..=3_600).contains(&acme.retry_time.as_secs()) {
+            found.push(("tls.acme.retry_time", "must be 1s to 1h".to_owned()));
+        }
+        let is_domain = |name: &str| {
+            let is_normal = !name.ends_with('.') && name == name.to_ascii_lowercase();
+            is_normal && name.len() <= NAME_BYTES_MAX && DnsName::try_from(name).is_ok()
+        };
+        if let Some(bad) = acme.domains.iter().find(|name| !is_domain(name)) {
+            let rule = format!("DNS names of at most {NAME_BYTES_MAX} lowercase ASCII characters, without wildcards");
+            found.push(("tls.acme.domains", format!("must be {rule}, but has {bad:?}")));
+        }
         found
     }
 }
@@ -172,6 +235,21 @@ mod tests {
             (tls.folder, tls.require_client_cert, tls.client.plaintext) = ("tls".into(), true, Plaintext::Accept);
         };
         assert_eq!(keys(required_and_open), ["tls.client.plaintext"]);
+    }
+
+    #[test]
+    fn a_domain_needs_a_named_ca_and_a_form_that_it_can_check() {
+        let of = |url: &str, domain: &str| {
+            keys(|tls| (tls.folder, tls.acme.url, tls.acme.domains) = ("tls".into(), url.into(), vec![domain.into()]))
+        };
+        assert!(of("https://ca.test/dir", "xn--bcher-kva.test").is_empty());
+        for url in ["", "http://ca.test/dir", "ca.test"] {
+            assert_eq!(of(url, "a.test"), ["tls.acme.url"], "{url}");
+        }
+        for domain in ["", "*.a.test", "A.test", "a.test.", "a.test:443", "10.0.0.1", "bücher.test"] {
+            assert_eq!(of("https://ca.test/dir", domain), ["tls.acme.domains"], "{domain}");
+        }
+        assert_eq!(keys(|tls| tls.public.certs = vec!["a.pem".into()]), ["tls.folder", "tls.public.keys"]);
     }
 
     #[test]

@@ -8,6 +8,7 @@ use std::{
 };
 
 use anyhow::{Context as _, anyhow, ensure};
+use rcgen::{CertificateParams, CustomExtension, KeyPair};
 use rustls::{
     ClientConfig, DigitallySignedStruct, Error, RootCertStore, ServerConfig, SignatureScheme,
     client::{
@@ -15,7 +16,7 @@ use rustls::{
         danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier},
     },
     crypto::CryptoProvider,
-    pki_types::{CertificateDer, ServerName, UnixTime},
+    pki_types::{CertificateDer, PrivatePkcs8KeyDer, ServerName, UnixTime},
     server::{NoServerSessionStorage, WebPkiClientVerifier, danger::ClientCertVerifier},
     sign::{CertifiedKey, SingleCertAndKey},
     version::TLS13,
@@ -26,6 +27,8 @@ use super::pem::{Facts, Pem};
 /// The names of HTTP's versions in ALPN (RFC 7301).
 const HTTP_2: &[u8] = b"h2";
 const HTTP_1: &[u8] = b"http/1.1";
+/// The protocol with which a CA checks who has a domain (RFC 8737).
+pub const ACME_TLS: &[u8] = b"acme-tls/1";
 
 /// Whom a port serves.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -50,6 +53,29 @@ pub struct Files {
     pub key: Pem,
     /// The CAs of those who connect, and their revocation lists.
     pub ca: Option<Pem>,
+    /// The certificates for public names, each with its key.
+    pub public: Vec<(Pem, Pem)>,
+}
+
+/// A certificate that the client port presents to those who ask for one of its names.
+#[derive(Clone)]
+pub struct Public {
+    /// What it says.
+    pub facts: Facts,
+    presented: Arc<SingleCertAndKey>,
+}
+
+impl Public {
+    /// Checks a certificate with its key. One that has expired passes.
+    ///
+    /// # Errors
+    ///
+    /// Fails if either is damaged, if they do not belong together, or if no client could ask for the certificate.
+    pub fn new(cert: &Pem, key: &Pem) -> anyhow::Result<Self> {
+        let (_, facts) = cert.first()?;
+        ensure!(!facts.domains.is_empty(), "{} has no DNS name among its alternative names", cert.path.display());
+        Ok(Self { facts, presented: presented(cert, key)? })
+    }
 }
 
 /// What a port presents, and whom it trusts.
@@ -64,6 +90,10 @@ pub struct Credentials {
     pub own: Facts,
     /// What the certificates of the CAs say.
     pub authorities: Vec<Facts>,
+    /// The certificates for public names, in the order of their files.
+    pub public: Vec<Public>,
+    /// Like `server`, but it asks for no optional certificate: a browser would show its user a dialog.
+    for_public: ServerConfig,
     verifier: Option<Arc<dyn ClientCertVerifier>>,
 }
 
@@ -83,30 +113,33 @@ impl Credentials {
             None if is_optional || audience == Audience::Monitoring => (None, Vec::new()),
             None => return Err(anyhow!("certificates are required, but there is no CA to verify them")),
         };
-        let builder = ServerConfig::builder_with_provider(provider());
-        let builder = match audience {
-            Audience::Peers => builder.with_protocol_versions(&[&TLS13])?,
-            _ => builder.with_safe_default_protocol_versions()?,
-        };
-        let mut server = builder
-            .with_client_cert_verifier(verifier.clone().unwrap_or_else(WebPkiClientVerifier::no_client_auth))
-            .with_cert_resolver(presented.clone());
-        server.session_storage = Arc::new(NoServerSessionStorage {});
-        server.send_tls13_tickets = 0;
-        server.alpn_protocols = match audience {
-            Audience::Clients { .. } => vec![HTTP_2.to_vec(), HTTP_1.to_vec()],
-            Audience::Peers => vec![HTTP_2.to_vec()],
-            Audience::Monitoring => vec![HTTP_1.to_vec()],
-        };
+        let for_public = server(audience, verifier.clone().filter(|_| !is_optional), presented.clone())?;
+        let server = Arc::new(server(audience, verifier.clone(), presented.clone())?);
         let dialer = match &verifier {
             Some(verifier) if audience == Audience::Peers => Some(peer_dialer(verifier.clone(), presented)?),
             _ => None,
         };
-        let credentials = Self { files, server: Arc::new(server), dialer, own, authorities, verifier };
+        let public = files.public.iter().map(|(cert, key)| Public::new(cert, key)).collect::<anyhow::Result<_>>()?;
+        let credentials = Self { files, server, dialer, own, authorities, public, for_public, verifier };
         if audience == Audience::Peers {
             credentials.check_own()?;
         }
         Ok(credentials)
+    }
+
+    /// The public certificate for a name. A wildcard takes no name from the port's own certificate.
+    pub fn public_for(&self, name: &str) -> Option<&Public> {
+        let exact = self.public.iter().find(|one| one.facts.names(name));
+        exact.or_else(|| self.public.iter().find(|one| one.facts.covers(name) && !self.own.covers(name)))
+    }
+
+    /// For accepting a connection to a public name. Until that has a certificate, the port presents its own.
+    pub fn for_public(&self, public: Option<&Public>) -> Arc<ServerConfig> {
+        let mut config = self.for_public.clone();
+        if let Some(public) = public {
+            config.cert_resolver = public.presented.clone();
+        }
+        Arc::new(config)
     }
 
     /// Verifies a chain of certificates that another side has presented, as of the time `at`.
@@ -154,6 +187,58 @@ pub fn of_client(ca: &Pem, identity: Option<(&Pem, &Pem)>) -> anyhow::Result<Arc
         Some((cert, key)) => builder.with_client_cert_resolver(presented(cert, key)?),
         None => builder.with_no_client_auth(),
     }))
+}
+
+/// The configuration of a client that trusts the system's CAs, or those that `SSL_CERT_FILE` names.
+///
+/// # Errors
+///
+/// Fails if there are none.
+pub fn of_public_client() -> anyhow::Result<Arc<ClientConfig>> {
+    let mut roots = RootCertStore::empty();
+    roots.add_parsable_certificates(rustls_native_certs::load_native_certs().certs);
+    ensure!(!roots.is_empty(), "this computer has no list of public CAs");
+    let builder = ClientConfig::builder_with_provider(provider()).with_safe_default_protocol_versions()?;
+    Ok(for_grpc(builder.with_root_certificates(roots).with_no_client_auth()))
+}
+
+/// For answering a CA's challenge (RFC 8737, section 3). It verifies no client, so its connections must serve nothing.
+///
+/// # Errors
+///
+/// Fails if the domain is not ASCII, or if the system has no random numbers.
+pub fn of_challenge(domain: &str, digest: &[u8; 32]) -> anyhow::Result<Arc<ServerConfig>> {
+    let (mut params, key) = (CertificateParams::new([domain.to_owned()])?, KeyPair::generate()?);
+    params.custom_extensions.push(CustomExtension::new_acme_identifier(digest));
+    let signer = provider().key_provider.load_private_key(PrivatePkcs8KeyDer::from(key.serialize_der()).into())?;
+    // `from_der` would refuse the critical extension.
+    let certified = CertifiedKey::new(vec![params.self_signed(&key)?.der().clone()], signer);
+    let mut config = server(Audience::Clients { need_certificates: false }, None, Arc::new(certified.into()))?;
+    config.alpn_protocols = vec![ACME_TLS.to_vec()];
+    Ok(Arc::new(config))
+}
+
+fn server(
+    audience: Audience,
+    verifier: Option<Arc<dyn ClientCertVerifier>>,
+    presented: Arc<SingleCertAndKey>,
+) -> anyhow::Result<ServerConfig> {
+    let builder = ServerConfig::builder_with_provider(provider());
+    let builder = match audience {
+        Audience::Peers => builder.with_protocol_versions(&[&TLS13])?,
+        _ => builder.with_safe_default_protocol_versions()?,
+    };
+    let mut server = builder
+        .with_client_cert_verifier(verifier.unwrap_or_else(WebPkiClientVerifier::no_client_auth))
+        .with_cert_resolver(presented);
+    server.session_storage = Arc::new(NoServerSessionStorage {});
+    server.send_tls13_tickets = 0;
+    server.alpn_protocols = match audience {
+        Audience::Clients { .. } => vec![HTTP_2.to_vec(), HTTP_1.to_vec()],
+        Audience::Peers => vec![HTTP_2.to_vec()],
+        Audience::Monitoring => vec![HTTP_1.to_vec()],
+    };
+    Ok(server)
 }
 
 #[expect(deprecated, reason = "it lacks post-quantum algorithms, but the other provider takes minutes to compile")]

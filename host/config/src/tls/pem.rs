@@ -10,7 +10,7 @@ use std::{
 use anyhow::{Context as _, anyhow, ensure};
 use rustls::pki_types::{CertificateDer, CertificateRevocationListDer, PrivateKeyDer, pem::PemObject as _};
 use telegraft_ports::input;
-use x509_parser::time::ASN1Time;
+use x509_parser::{extensions::GeneralName, time::ASN1Time};
 
 /// Maximum size of a file, in bytes: several times a system's list of public CAs.
 const FILE_BYTES_MAX: u64 = 4 << 20;
@@ -38,6 +38,11 @@ impl Pem {
         ensure!(length as u64 <= FILE_BYTES_MAX, "{} has more than {} MiB", path.display(), FILE_BYTES_MAX >> 20);
         // Comments between the blocks may be in any encoding.
         Ok(Self { path: path.to_owned(), bytes: input::decode(&bytes).map_or(bytes, String::into_bytes) })
+    }
+
+    /// Content that is in no file. Messages call it `name`.
+    pub fn named(name: &str, text: &str) -> Self {
+        Self { path: name.into(), bytes: text.into() }
     }
 
     /// The file's bytes.
@@ -100,6 +105,8 @@ impl Pem {
 pub struct Facts {
     /// The subject's common name. `None` unless there is exactly one, of printable text.
     pub name: Option<Arc<str>>,
+    /// The subject's DNS names, in lowercase.
+    pub domains: Vec<String>,
     /// When the certificate becomes valid.
     pub begins: SystemTime,
     /// When the certificate expires.
@@ -118,13 +125,30 @@ impl Facts {
         let name = names.next().filter(|_| names.next().is_none()).and_then(|name| name.as_str().ok());
         let is_usable = |name: &&str| (1..=NAME_BYTES_MAX).contains(&name.len()) && !name.contains(char::is_control);
         let time = |time: ASN1Time| UNIX_EPOCH + Duration::from_secs(u64::try_from(time.timestamp()).unwrap_or(0));
+        let others = parsed.subject_alternative_name().ok().flatten();
+        let domains = others.iter().flat_map(|names| &names.value.general_names).filter_map(|name| match name {
+            GeneralName::DNSName(name) => Some(name.to_ascii_lowercase()),
+            _ => None,
+        });
+        let domains = domains.collect();
         Some(Self {
+            domains,
             name: name.filter(is_usable).map(Arc::from),
             begins: time(parsed.validity().not_before),
             expires: time(parsed.validity().not_after),
             public_key: parsed.public_key().subject_public_key.data.to_vec(),
             may_serve: parsed.extended_key_usage().ok()?.is_none_or(|usage| usage.value.server_auth),
         })
+    }
+
+    /// Whether it has exactly this DNS name.
+    pub fn names(&self, domain: &str) -> bool {
+        self.domains.iter().any(|own| own == domain)
+    }
+
+    /// Whether it has this DNS name, or a wildcard for its first label.
+    pub fn covers(&self, domain: &str) -> bool {
+        self.names(domain) || domain.split_once('.').is_some_and(|(_, parent)| self.names(&format!("*.{parent}")))
     }
 
     /// The name under which a host with this certificate is known to the others.

@@ -5,9 +5,11 @@
 //! | `listen` | the listening sockets, TLS handshakes, and the settings of HTTP/2 |
 //! | `connections` | the number of connections, and how file descriptors are divided |
 //! | `port_tls` | the current certificates of each port |
+//! | `names` | which certificate answers a requested name |
 
 #![deny(unsafe_code)]
 
 pub mod connections;
 pub mod listen;
+pub mod names;
 pub mod port_tls;

@@ -1,6 +1,7 @@
 //! The TLS of one port: its current certificates, their reloading when the files change, and their warnings.
 
 use std::{
+    path::Path,
     sync::{
         Arc, OnceLock,
         atomic::{
@@ -15,7 +16,7 @@ use anyhow::{Context as _, ensure};
 use arc_swap::ArcSwap;
 use parking_lot::Mutex;
 use telegraft_config::{
-    settings::{Plaintext, PortTlsSettings, TlsSettings, format_roughly},
+    settings::{Plaintext, PortTlsSettings, PublicSettings, TlsSettings, format_roughly},
     tls::{
         credentials::{Audience, Credentials, Files},
         pem::{Facts, Pem, date},
@@ -24,6 +25,8 @@ use telegraft_config::{
 use telegraft_ports::chain;
 use telegraft_server_base::process::watched::{Unusable, watch};
 use tokio::runtime::{Builder, Handle, Runtime};
+
+use crate::names::Names;
 
 /// How long the files must have been the same before they are used.
 const SETTLING: Duration = Duration::from_millis(500);
@@ -42,6 +45,9 @@ pub struct PortTls {
     pub audience: Audience,
     /// The port's files, and what it does about plaintext.
     pub settings: PortTlsSettings,
+    /// The certificates that the cluster has ordered. Only the client port has these, and `public` ones.
+    pub names: Names,
+    public: PublicSettings,
     failed_handshakes: AtomicU64,
     plaintext_connections: AtomicU64,
     /// The threads on which handshakes run.
@@ -69,7 +75,7 @@ pub type AllPorts = [Option<Arc<PortTls>>; 3];
 /// Fails if a file cannot be used. The message names it.
 pub fn start(settings: &TlsSettings) -> anyhow::Result<AllPorts> {
     let load = |port, audience, of_port: PortTlsSettings| {
-        let loaded = of_port.is_on().then(|| PortTls::load(port, audience, of_port, settings.expiry_alarm));
+        let loaded = of_port.is_on().then(|| PortTls::load(port, audience, of_port, settings));
         loaded.transpose().with_context(|| format!("the {port} port cannot use TLS"))
     };
     let [client, peer, http] = settings.ports();
@@ -107,9 +113,18 @@ fn follow(all: &AllPorts) {
     }
 }
 
-fn read(settings: &PortTlsSettings) -> anyhow::Result<Files> {
+fn read(settings: &PortTlsSettings, public: &PublicSettings) -> anyhow::Result<Files> {
     let ca = settings.ca().map(Pem::read).transpose()?;
-    Ok(Files { cert: Pem::read(&settings.cert)?, key: Pem::read(&settings.key)?, ca })
+    let pair = |(cert, key): (&String, &String)| anyhow::Ok((Pem::read(Path::new(cert))?, Pem::read(Path::new(key))?));
+    let public = public.certs.iter().zip(&public.keys).map(pair).collect::<anyhow::Result<_>>()?;
+    Ok(Files { cert: Pem::read(&settings.cert)?, key: Pem::read(&settings.key)?, ca, public })
+}
+
+/// The certificates that a port presents from files, with their paths.
+fn presented(credentials: &Credentials) -> impl Iterator<Item = (&Path, &Facts)> {
+    let public = credentials.files.public.iter().zip(&credentials.public);
+    let public = public.map(|((cert, _), public)| (cert.path.as_path(), &public.facts));
+    [(credentials.files.cert.path.as_path(), &credentials.own)].into_iter().chain(public)
 }
 
 impl PortTls {
@@ -117,17 +132,23 @@ impl PortTls {
         port: &'static str,
         audience: Audience,
         settings: PortTlsSettings,
-        expiry_alarm: Duration,
+        all: &TlsSettings,
     ) -> anyhow::Result<Arc<Self>> {
+        let (public, names) = match audience {
+            Audience::Clients { .. } => (all.public.clone(), Names::new(&all.acme.domains)),
+            Audience::Peers | Audience::Monitoring => (PublicSettings::default(), Names::new(&[])),
+        };
         Ok(Arc::new(Self {
-            current: ArcSwap::from_pointee(Credentials::new(read(&settings)?, audience)?),
+            current: ArcSwap::from_pointee(Credentials::new(read(&settings, &public)?, audience)?),
             port,
             audience,
             settings,
+            names,
+            public,
             failed_handshakes: AtomicU64::new(0),
             plaintext_connections: AtomicU64::new(0),
             threads: handshake_threads()?,
-            expiry_alarm,
+            expiry_alarm: all.expiry_alarm,
             reloads: AtomicU64::new(0),
             seen: Mutex::default(),
             broken: Unusable::default(),
@@ -138,6 +159,11 @@ impl PortTls {
     /// What the port presents now, and whom it trusts.
     pub fn current(&self) -> Arc<Credentials> {
         self.current.load_full()
+    }
+
+    /// When the first of the certificates expires that the port presents from files.
+    pub fn expires(&self) -> Option<SystemTime> {
+        presented(&self.current()).map(|(_, facts)| facts.expires).min()
     }
 
     /// Number of reloads since the start. [`current`](Self::current) is at least that new afterwards.
@@ -174,7 +200,7 @@ impl PortTls {
 
     /// Reloads the files if they have changed, and have stayed the same for a moment: they are not written all at once.
     fn follow_files(&self, all: &AllPorts) {
-        let files = read(&self.settings).map_err(|error| chain(&*error));
+        let files = read(&self.settings, &self.public).map_err(|error| chain(&*error));
         let mut seen = self.seen.lock();
         seen.take_if(|(before, _)| *before != files);
         if seen.get_or_insert_with(|| (files.clone(), Instant::now())).1.elapsed() < SETTLING {
@@ -194,9 +220,9 @@ impl PortTls {
         let new = Credentials::new(files, self.audience)?;
         let (cert, now) = (self.settings.cert.display(), SystemTime::now());
         // A change of the CAs alone must take effect, whatever the state of the port's own certificate.
-        if new.own != old.own {
-            ensure!(new.own.begins <= now, "{cert} is not valid before {}", date(new.own.begins));
-            ensure!(new.own.expires > now, "{cert} expired at {}", date(new.own.expires));
+        for ((path, facts), _) in presented(&new).zip(presented(&old)).filter(|(new, old)| new != old) {
+            ensure!(facts.begins <= now, "{} is not valid before {}", path.display(), date(facts.begins));
+            ensure!(facts.expires > now, "{} expired at {}", path.display(), date(facts.expires));
         }
         let (name, known) = (new.own.name.as_deref().unwrap_or_default(), old.own.name.as_deref().unwrap_or_default());
         ensure!(
@@ -244,7 +270,8 @@ impl PortTls {
     /// Logs the certificates that expire soon or have expired: when that begins, and then once a day.
     fn warn_of_expiry(&self) {
         let (current, now) = (self.current(), SystemTime::now());
-        let due = [&current.own].into_iter().chain(&current.authorities).filter(|facts| self.expiry(facts).is_some());
+        let all = presented(&current).map(|(_, facts)| facts).chain(&current.authorities);
+        let due = all.filter(|facts| self.expiry(facts).is_some());
         let due: Vec<Expiry> = due.map(|facts| (facts.expires, facts.expires <= now)).collect();
         let mut warned = self.warned.lock();
         if warned.as_ref().is_none_or(|(before, at)| *before != due || at.elapsed() >= WARNING_INTERVAL) {
@@ -270,7 +297,11 @@ impl PortTls {
                 self.settings.ca.display()
             ))
         });
-        own.into_iter().chain(authorities).collect()
+        let public = presented(&current).skip(1).filter_map(|(path, facts)| {
+            let when = self.expiry(facts)?;
+            Some(format!("the public certificate {} {when}: replace it (docs/operating/tls.md)", path.display()))
+        });
+        own.into_iter().chain(public).chain(authorities).collect()
     }
 
     /// Describes that the port accepts plaintext, if it should not stay so.

@@ -35,6 +35,10 @@ pub const ADMIN_TOKEN: &str = "the-admin-token-of-a-simulated-world";
 pub const REVOCATION_TIME: Duration = Duration::from_secs(3);
 /// `heal.after` in the worlds that [heal soon](Script::heals_soon).
 pub const HEAL_AFTER: Duration = Duration::from_secs(5);
+/// The cluster's public name, its CA's address, and `tls.acme.retry_time`, in the worlds that order certificates.
+pub const DOMAIN: &str = "shop.test";
+pub const CA_ADDRESS: &str = "127.0.2.9:8000";
+pub const RETRY_TIME: Duration = Duration::from_secs(3);
 /// The free space of a host that is filling: between `disk.free_min` and `disk.free_alarm`.
 const FILLING_FREE_BYTES: u64 = 700 << 20;
 /// Number of entries for which machines remember a session.
@@ -131,6 +135,20 @@ fn settings(stage: &Stage) -> Vec<(&'static str, String)> {
     ]
 }
 
+/// Settings with which hosts order certificates. Their clients stay without TLS.
+fn acme_settings() -> Result<[(&'static str, String); 6]> {
+    let own = rcgen::generate_simple_self_signed(["host.test".to_owned()])?;
+    fs::write("host.pem", own.cert.pem() + &own.signing_key.serialize_pem())?;
+    Ok([
+        ("TELEGRAFT_TLS_CLIENT_CERT", "host.pem".to_owned()),
+        ("TELEGRAFT_TLS_CLIENT_KEY", "host.pem".to_owned()),
+        ("TELEGRAFT_TLS_CLIENT_PLAINTEXT", "accept".to_owned()),
+        ("TELEGRAFT_TLS_ACME_URL", format!("http://{CA_ADDRESS}/directory")),
+        ("TELEGRAFT_TLS_ACME_DOMAINS", DOMAIN.to_owned()),
+        ("TELEGRAFT_TLS_ACME_RETRY_TIME", format!("{}s", RETRY_TIME.as_secs())),
+    ])
+}
+
 /// Copies a folder. No other process runs meanwhile, so the copy is like the snapshot of a disk.
 fn copy(from: &Path, to: &Path) -> Result<()> {
     fs::create_dir_all(to)?;
@@ -154,6 +172,9 @@ impl Hosts {
         if !plan.no_calls {
             fs::write("secrets.key", "ab".repeat(32))?;
             settings.push(("TELEGRAFT_SECRETS_KEY_FILE", "secrets.key".to_owned()));
+        }
+        if script.plays(Operation::Certify) {
+            settings.extend(acme_settings()?);
         }
         if script.heals_soon() {
             settings.push(("TELEGRAFT_HEAL_AFTER", format!("{}s", HEAL_AFTER.as_secs())));

@@ -18,6 +18,7 @@
 //! | `imports.rs` | rows that the operator imports |
 //! | `desk.rs` | a project's deployments, and the webhooks that it gets |
 //! | `gate.rs` | a route that is closed, and a secret that is rotated |
+//! | `authority.rs`, `certificates.rs` | a CA, and the cluster's orders there |
 //! | `studio.rs`, `revisions.rs` | a project's versions, and its rollbacks, rival deployers and restores |
 //! | `idlers.rs` | idle machines, and what must hold while a fault lasts |
 //! | `shops.rs`, `till.rs` | machines that charge cards and sell tickets |
@@ -31,7 +32,9 @@
 //! | `healing.rs` | those in which the cluster moves replicas by itself |
 
 mod advice;
+mod authority;
 mod cast;
+mod certificates;
 mod clients;
 mod copies;
 mod desk;
@@ -72,6 +75,7 @@ use telegraft_proto::kv::GetRequest;
 use tokio::task::LocalSet;
 
 use self::{
+    authority::Authority,
     clients::Clients,
     desk::Desk,
     episode::Episode,
@@ -141,6 +145,9 @@ async fn play(plan: &Plan, stage: Rc<Stage>) -> Result<()> {
         shops.check(Expected::Exact).await?;
     }
     world.operator.until_healthy().await?;
+    if let Some(authority) = world.authority.as_ref().filter(|_| !losing.is_empty()) {
+        certificates::until_renewed(authority).await?;
+    }
     world.hosts.check_output()
 }
 
@@ -149,6 +156,7 @@ struct World {
     hosts: Rc<Hosts>,
     operator: Operator,
     outside: Rc<Outside>,
+    authority: Option<Rc<Authority>>,
     clients: Rc<Clients>,
     money: Money,
     signals: Option<Rc<Signals>>,
@@ -173,6 +181,10 @@ impl World {
         let operator = Operator::new(&stage, &hosts, plan.program()?);
         operator.create_cluster().await.context("creating the cluster")?;
         let (clients, outside) = (Clients::new(&stage, &hosts), Outside::start(&stage).await?);
+        let authority = match script.plays(Operation::Certify) {
+            true => Some(Authority::start(&stage, &hosts, &outside).await?),
+            false => None,
+        };
         let money =
             Money::start(&stage, &hosts, &operator, script.has(Load::Tellers)).await.context("creating the tellers")?;
         let shops = match script.has(Load::Shops) {
@@ -194,6 +206,7 @@ impl World {
             hosts,
             operator,
             outside,
+            authority,
             clients,
             money,
             signals,
@@ -254,6 +267,9 @@ impl World {
         match operation {
             Operation::Endure => self.idlers.endure(episode, operator).await?,
             Operation::CloseRoute => gate::close_route(episode, operator).await?,
+            Operation::Certify => {
+                certificates::certify(episode, operator, self.authority.as_deref().context("there is no CA")?).await?;
+            }
             Operation::Abandon => healing().await?.abandon(operations).await?,
             Operation::ReturnHost => healing().await?.return_host(false).await?,
             Operation::PauseHealing => healing().await?.return_host(true).await?,

@@ -18,6 +18,7 @@ use telegraft_cli_base::{
     modules::info_json,
     operation::Operation,
     output::{Output, grouped, number, short_digest},
+    secure,
 };
 use telegraft_directory::MAIN_NAME;
 use telegraft_proto::v1::{CallSummary, HostStatus, MachineStatus, Role};
@@ -206,6 +207,8 @@ struct Verdict {
     passing: usize,
     /// The id of each host, and whether it is drained, by its address.
     listed: BTreeMap<String, (u64, bool)>,
+    /// The hosts that run, and that a caller by a public name cannot reach.
+    unchecked: BTreeSet<u64>,
     /// Descriptions of what an operator should know, although it is not a problem by itself.
     notes: Vec<String>,
     /// The kind of failure; `None` if there is no problem.
@@ -252,6 +255,13 @@ impl Verdict {
             match &one.answer {
                 Err(why) => match self.listed.get(&one.address) {
                     Some((id, true)) => self.notes.push(format!("host {id} is drained, and does not answer")),
+                    Some((id, _)) if secure::is_public() && members::is_connected(&answers, *id) => {
+                        self.unchecked.insert(*id);
+                        self.notes.push(format!(
+                            "host {id} is connected to the cluster, but cannot be checked from here, at {}: {why}",
+                            one.address
+                        ));
+                    }
                     _ => self.troubles.push(format!(
                         "{} cannot be reached (docs/operating/repair/host-stops.md): {why}",
                         one.address
@@ -532,7 +542,11 @@ fn row(one: &Seen, verdict: &Verdict, output: Output) -> Vec<Cell> {
             let listed = verdict.listed.get(&one.address);
             let mut row = vec![listed.map_or_else(|| Cell::new("?"), |(id, _)| number(*id)), Cell::new(&one.address)];
             row.extend((0..7).map(|_| empty()));
-            row.push(if matches!(listed, Some((_, true))) { Cell::new("drained") } else { output.bad("unreachable") });
+            row.push(match listed {
+                Some((_, true)) => Cell::new("drained"),
+                Some((id, _)) if verdict.unchecked.contains(id) => Cell::new("not checked"),
+                _ => output.bad("unreachable"),
+            });
             return row;
         }
         Ok(status) => status,

@@ -4,7 +4,7 @@ use std::path::Path;
 
 use prost_reflect::DescriptorPool;
 use telegraft_author::{APPLICATION_KEYS, MANIFEST_FILE, MODULE_KEYS, check_name, project_of};
-use telegraft_cli_base::{connect::endpoint, failure::Failure, files, shown::one_line};
+use telegraft_cli_base::{connect::port_of, failure::Failure, files, shown::one_line};
 use telegraft_deploy::file::{Built, FileError, ProjectFile, Rules, Wanted};
 use telegraft_proto::route::{REQUEST, RESPONSE};
 use telegraft_server_outside::{addresses::Network, destinations};
@@ -62,7 +62,7 @@ pub fn check(file: &ProjectFile) -> Result<(), Failure> {
 /// The addresses of the cluster that the file names.
 pub fn hosts(file: &ProjectFile) -> Result<Vec<String>, Failure> {
     let checked = |host: &toml::Spanned<String>| {
-        endpoint(host.get_ref()).map(|_| host.get_ref().clone()).map_err(|why| mistake(file.error(host.span(), why)))
+        port_of(host.get_ref()).map(|_| host.get_ref().clone()).map_err(|why| mistake(file.error(host.span(), why)))
     };
     file.hosts.iter().map(checked).collect()
 }

@@ -1,7 +1,7 @@
 //! Prints the plans of deployments, for people and as JSON.
 
 use serde_json::{Value, json};
-use telegraft_cli_base::{output::Output, secure};
+use telegraft_cli_base::{connect::port_of, output::Output, secure};
 use telegraft_proto::v1::{DeployPlan, DeployStep, Deployment, MachineDryRun, Revision};
 
 use super::submit::Submitted;
@@ -45,7 +45,7 @@ pub fn deployment_of(revision: &Revision) -> Option<&Deployment> {
 /// Where the routes and the page of a deployment are.
 pub fn urls(submitted: &Submitted) -> Vec<String> {
     let scheme = if secure::is_on() { "https" } else { "http" };
-    let port = submitted.address.trim_end_matches('/').rsplit(':').next().unwrap_or_default();
+    let port = port_of(&submitted.address).unwrap_or_default();
     let domains = submitted.plan.revision.iter().filter_map(deployment_of).flat_map(|deployment| &deployment.domains);
     domains.map(|domain| format!("{scheme}://{domain}:{port}/")).collect()
 }

@@ -20,15 +20,15 @@ use hyper_util::{
     rt::{TokioExecutor, TokioIo},
     server::conn::auto,
 };
-use rustls::pki_types::CertificateDer;
-use telegraft_config::tls::{pem::Facts, stream::Stream};
+use rustls::{pki_types::CertificateDer, server::Acceptor};
+use telegraft_config::tls::{credentials::ACME_TLS, pem::Facts, stream::Stream};
 use telegraft_ports::chain;
 use tokio::{
     io::{AsyncReadExt as _, AsyncWriteExt as _},
     net::TcpStream,
     task::{AbortHandle, JoinSet},
 };
-use tokio_rustls::TlsAcceptor;
+use tokio_rustls::{LazyConfigAcceptor, server::TlsStream};
 
 use super::remote::Remote;
 use crate::{
@@ -174,11 +174,11 @@ impl Handshake {
             return None;
         }
         let reloads = self.tls.reloads();
-        let stream = match TlsAcceptor::from(self.tls.current().server.clone()).accept(socket).into_fallible().await {
-            Ok(stream) => stream,
+        let stream = match self.accept(socket).await {
+            Ok(stream) => stream?,
             Err((error, socket)) => {
                 report(&error.to_string());
-                close_gently(socket).await;
+                close_gently(socket?).await;
                 return None;
             }
         };
@@ -191,6 +191,24 @@ impl Handshake {
             remote: Remote::new(self.address, &self.port, name),
             presented: (!presented.chain.is_empty()).then(|| Box::new(presented)),
         })
+    }
+
+    /// Completes TLS with the certificate for the requested name. Returns `None` after it has answered a CA's challenge.
+    async fn accept(&self, socket: TcpStream) -> Result<Option<TlsStream<TcpStream>>, (io::Error, Option<TcpStream>)> {
+        let mut acceptor = LazyConfigAcceptor::new(Acceptor::default(), socket);
+        let begun = (&mut acceptor).await;
+        let begun = begun.map_err(|error| (error, acceptor.take_io()))?;
+        let name = begun.client_hello().server_name().unwrap_or_default().trim_end_matches('.').to_ascii_lowercase();
+        let is_ca = begun.client_hello().alpn().is_some_and(|offered| offered.eq([ACME_TLS]));
+        let challenge = if is_ca { self.tls.names.challenge(&name).await } else { None };
+        let config = challenge.unwrap_or_else(|| self.tls.names.choose(&self.tls.current(), &name));
+        let stream = begun.into_stream(config).into_fallible().await;
+        let mut stream = stream.map_err(|(error, socket)| (error, Some(socket)))?;
+        if is_ca {
+            let _ = stream.shutdown().await;
+            return Ok(None);
+        }
+        Ok(Some(stream))
     }
 
     /// The name in a verified certificate. On the peer port there must be one.

@@ -14,6 +14,11 @@ pub fn is_drained(host: &HostInfo) -> bool {
     host.state() == HostState::Draining && host.votes == 0
 }
 
+/// Whether a host has a stream to one of those that have answered.
+pub fn is_connected(answers: &[&HostStatus], id: u64) -> bool {
+    answers.iter().flat_map(|status| &status.hosts).any(|host| host.host_id == id && host.connected)
+}
+
 /// Describes the hosts that should be members with their votes, and are not.
 pub fn missing_hosts(answers: &[&HostStatus]) -> Vec<String> {
     let Some(best) = best_informed(answers) else { return Vec::new() };

@@ -1,0 +1,111 @@
+//! Begins the attempts that are due while this host leads the directory, one at a time, and records their outcomes. An attempt
+//! outlasts its host's leadership, because a CA issues only a few certificates for a name in a week.
+
+use std::{
+    panic::AssertUnwindSafe,
+    time::{Duration, Instant},
+};
+
+use anyhow::{Context as _, Result, anyhow};
+use futures::FutureExt as _;
+use instant_acme::Key;
+use telegraft_directory::{MAIN_GROUP, State};
+use telegraft_ports::chain;
+use telegraft_server_base::process::beat;
+use tokio::time::{sleep, timeout};
+
+use crate::{
+    link::Link,
+    order::order,
+    record::Record,
+    store::{Store, secret, secrets},
+};
+
+/// The feature level from which on every host answers challenges.
+const CHALLENGES_LEVEL: u32 = 12;
+/// Interval at which the records are looked at, and at which an outcome is stored again.
+pub const INTERVAL: Duration = Duration::from_secs(1);
+/// How long an empty cluster waits. `cluster init --from` creates one, and only then marks it as a copy.
+const EMPTY_TIME: Duration = Duration::from_secs(30);
+/// Time limit of an attempt, unless the next one may begin earlier.
+const ATTEMPT_TIME_MAX: Duration = Duration::from_secs(300);
+
+/// Why the cluster orders nothing.
+pub fn hindrance(state: &State) -> Option<&'static str> {
+    if state.holds_new_machines {
+        return Some("this cluster is a copy, and orders none before its release");
+    }
+    (state.level < CHALLENGES_LEVEL).then_some("the cluster orders none before all hosts run this version")
+}
+
+/// Runs as long as the host.
+pub async fn drive(store: Store) {
+    let started = Instant::now();
+    loop {
+        beat::wait(INTERVAL).await;
+        for domain in &store.settings().domains {
+            let state = store.machines.shared().host.directory.current();
+            let is_empty = state.last_group <= MAIN_GROUP && secrets(&state).next().is_none();
+            if (is_empty && started.elapsed() < EMPTY_TIME) || wanted(&store, &state, domain).is_none() {
+                continue;
+            }
+            match begin(&store, domain).await {
+                Ok((record, pause)) => attempt(&store, domain, record, pause.min(ATTEMPT_TIME_MAX)).await,
+                Err(error) => tracing::debug!(domain, error = chain(&*error), "no order of a certificate has begun"),
+            }
+        }
+    }
+}
+
+/// The record of a domain for which this host should begin an attempt.
+fn wanted(store: &Store, state: &State, domain: &str) -> Option<Record> {
+    if !store.machines.directory().group.leads() || hindrance(state).is_some() {
+        return None;
+    }
+    store.open(secret(state, domain)).ok().filter(|record| record.wants_attempt(&store.settings().url, store.now_s()))
+}
+
+/// Records that an attempt begins. Returns the time until the next one.
+async fn begin(store: &Store, domain: &str) -> Result<(Record, Duration)> {
+    let (state, writes) = (store.current().await?, &store.machines.directory().writes);
+    let mut record = wanted(store, &state, domain).context("it is no longer wanted")?;
+    if record.account.is_empty() {
+        // CAs limit new accounts too.
+        let other = secrets(&state).find_map(|other| store.open(Some(other)).ok());
+        record.account = match other {
+            Some(other) => other.account,
+            None => Key::generate_pkcs8()?.1.secret_pkcs8_der().to_vec(),
+        };
+    }
+    let pause = record.begin(store.settings(), store.now_s());
+    // Not forwarded: a domain's first record would overwrite that of a newer leader.
+    let stored = writes.submit_here(store.putting(&state, domain, &record)?, writes.deadline(None)).await;
+    stored.context("this host no longer leads")??;
+    Ok((record, pause))
+}
+
+async fn attempt(store: &Store, domain: &str, mut record: Record, limit: Duration) {
+    tracing::info!(domain, attempt = record.attempts, "ordering a certificate");
+    let link = Link::to(&store.settings().url);
+    // The library panics at a malformed URL in a CA's directory.
+    let ordered = AssertUnwindSafe(order(store, link.clone(), domain, &record)).catch_unwind();
+    let outcome = match timeout(limit, ordered).await {
+        Ok(Ok(outcome)) => outcome,
+        Ok(Err(_)) => Err(anyhow!("the CA's answer is malformed")),
+        Err(_) => Err(anyhow!("the CA has not completed the order within {} s", limit.as_secs())),
+    };
+    match outcome {
+        Ok(certificate) => {
+            record.succeed(certificate, store.settings());
+            tracing::info!(domain, "the CA has issued a certificate");
+        }
+        Err(error) => {
+            record.fail(&chain(&*error), store.now_s() + link.asked_pause_s());
+            tracing::warn!(domain, why = record.failure.as_str(), "the order of a certificate has failed");
+        }
+    }
+    while let Err(error) = store.update(domain, &record).await {
+        tracing::debug!(domain, error = chain(&*error), "the outcome of an order is not stored yet");
+        sleep(INTERVAL).await;
+    }
+}

@@ -1,0 +1,111 @@
+//! Gives this host's client port the certificates and challenges of the directory, and says which certificates are due.
+
+use std::{
+    collections::BTreeMap,
+    sync::Arc,
+    time::{Duration, Instant, UNIX_EPOCH},
+};
+
+use anyhow::Result;
+use bytes::Bytes;
+use parking_lot::Mutex;
+use telegraft_config::tls::{credentials::of_challenge, pem::date};
+use telegraft_directory::State;
+use telegraft_ports::chain;
+use telegraft_server_base::process::beat;
+use telegraft_server_transport::names::{Names, Ordered};
+
+use crate::{
+    driver::{INTERVAL, hindrance},
+    record::{Certificate, Record},
+    store::{Store, secret},
+};
+
+/// Interval at which the log has the warnings, while there are any.
+const WARNING_INTERVAL: Duration = Duration::from_secs(3_600);
+
+/// A warning for each domain whose certificate is due.
+#[derive(Default)]
+pub struct Served(Mutex<Vec<String>>);
+
+/// The record that the port has of a domain, and its encrypted form.
+#[derive(Default)]
+struct Known {
+    record: Record,
+    encrypted: Option<Bytes>,
+}
+
+impl Served {
+    pub fn warnings(&self) -> Vec<String> {
+        self.0.lock().clone()
+    }
+
+    /// Runs as long as the host. The keys of secrets and the time change without a new state, so it also polls.
+    pub async fn follow(self: Arc<Self>, store: Store) {
+        let host = &store.machines.shared().host;
+        let Some(tls) = host.ports.client.tls() else { return };
+        let (mut states, mut quiet_since) = (host.directory.subscribe(), Instant::now());
+        let mut all: BTreeMap<String, Known> =
+            store.settings().domains.iter().map(|domain| (domain.clone(), Known::default())).collect();
+        loop {
+            let state = states.borrow_and_update().clone();
+            let mut warnings = Vec::new();
+            for (domain, known) in &mut all {
+                let warning = match known.follow(&store, &state, domain, &tls.names) {
+                    Ok(()) => warning(&store, &state, &known.record),
+                    Err(error) => Some(format!("cannot be loaded: {}", chain(&*error))),
+                };
+                warnings
+                    .extend(warning.map(|text| format!("the certificate of {domain} {text} (docs/operating/tls.md)")));
+            }
+            if warnings.is_empty() || quiet_since.elapsed() >= WARNING_INTERVAL {
+                quiet_since = Instant::now();
+                warnings.iter().for_each(|warning| tracing::warn!("{warning}"));
+            }
+            *self.0.lock() = warnings;
+            tokio::select! {
+                changed = states.changed() => if changed.is_err() { return },
+                () = beat::wait(INTERVAL) => {}
+            }
+        }
+    }
+}
+
+impl Known {
+    /// After a failure, the port keeps what it has.
+    fn follow(&mut self, store: &Store, state: &State, domain: &str, names: &Names) -> Result<()> {
+        let secret = secret(state, domain);
+        let encrypted = secret.map(|secret| secret.encrypted.clone());
+        if encrypted != self.encrypted {
+            let record = store.open(secret)?;
+            let certificate = record.certificate.as_ref().map(Certificate::public).transpose()?;
+            let challenge = record.challenge.map(|digest| of_challenge(domain, &digest)).transpose()?;
+            names.present(domain, Ordered { certificate, challenge });
+            *self = Self { record, encrypted };
+        }
+        Ok(())
+    }
+}
+
+/// Says what is wrong with a certificate that is due, and what happens next.
+fn warning(store: &Store, state: &State, record: &Record) -> Option<String> {
+    let now_s = store.now_s();
+    if !record.is_due(&store.settings().url, now_s) {
+        return None;
+    }
+    let at = |seconds| date(UNIX_EPOCH.checked_add(Duration::from_secs(seconds)).unwrap_or(UNIX_EPOCH));
+    let standing = match &record.certificate {
+        None => "is missing".to_owned(),
+        Some(one) if one.expires_s <= now_s => format!("expired at {}", at(one.expires_s)),
+        Some(one) => format!("is due for renewal, and expires at {}", at(one.expires_s)),
+    };
+    let next = at(record.next_s);
+    Some(match (hindrance(state), record.failure.as_str()) {
+        (Some(why), _) => format!("{standing}: {why}"),
+        _ if record.attempts == 0 => {
+            format!("{standing}: an order begins soon, if all hosts have these `tls.acme` settings")
+        }
+        (None, "") => format!("{standing}: an order has begun, and is repeated at {next} if necessary"),
+        (None, why) => format!("{standing}: an order has failed, and is repeated at {next}: {why}"),
+    })
+}

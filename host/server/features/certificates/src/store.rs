@@ -1,0 +1,94 @@
+//! Keeps each domain's record as a secret of the directory. It has no destination, and belongs to a name that no machine can have.
+
+use std::sync::Arc;
+
+use anyhow::{Context as _, Result, ensure};
+use telegraft_config::settings::AcmeSettings;
+use telegraft_directory::{State, command};
+use telegraft_proto::internal::{ChangeRules, Command, Rule, RuleKind, directory_command::Body};
+use telegraft_server_cluster::machines::Machines;
+use telegraft_server_outside::keys::KeyFile;
+
+use crate::record::Record;
+
+/// What the secrets have in the place of a machine's name.
+const OWNER: &str = "_acme";
+
+/// Reads and writes records.
+#[derive(Clone)]
+pub struct Store {
+    pub machines: Arc<Machines>,
+    pub keys: Arc<KeyFile>,
+}
+
+/// The secrets of all domains.
+pub fn secrets(state: &State) -> impl Iterator<Item = &Rule> {
+    state.rules_for_operators(RuleKind::Secret, Some(OWNER)).into_iter().filter(|secret| secret.machines == OWNER)
+}
+
+/// The secret of a domain.
+pub fn secret<'s>(state: &'s State, domain: &str) -> Option<&'s Rule> {
+    secrets(state).find(|secret| secret.name == domain)
+}
+
+impl Store {
+    pub fn settings(&self) -> &AcmeSettings {
+        &self.machines.shared().host.settings.tls.acme
+    }
+
+    pub fn now_s(&self) -> u64 {
+        self.machines.shared().host.clock.now_us() / 1_000_000
+    }
+
+    /// The directory's state, as a majority confirms it.
+    pub async fn current(&self) -> Result<Arc<State>> {
+        let state = self.machines.current_directory(self.machines.directory().writes.deadline(None)).await?;
+        // Or a change could undo `telegraft secret reencrypt`. If the file is broken, its earlier keys stay in use.
+        let _ = self.keys.reload().await;
+        Ok(state)
+    }
+
+    /// The record in a secret; an empty one if there is none.
+    pub fn open(&self, secret: Option<&Rule>) -> Result<Record> {
+        let Some(secret) = secret else { return Ok(Record::default()) };
+        // The parser's errors may quote a key.
+        self.keys.current().decrypt(secret).and_then(|text| serde_json::from_str(&text).ok()).with_context(|| {
+            let Rule { name, key_id, .. } = secret;
+            format!(
+                "this host cannot read its secret, which needs the key {key_id} in `secrets.key_file`. If that is lost, \
+                 `telegraft secret remove {name} --machine {OWNER}` has the cluster order another"
+            )
+        })
+    }
+
+    /// The command that stores a record, unless the domain's secret in `state` has changed.
+    pub fn putting(&self, state: &State, domain: &str, record: &Record) -> Result<Command> {
+        let set_us = self.machines.shared().host.clock.now_us();
+        let rule = Rule { machines: OWNER.to_owned(), name: domain.to_owned(), set_us, ..Rule::default() };
+        Ok(command(Body::ChangeRules(ChangeRules {
+            kind: RuleKind::Secret.into(),
+            machines: OWNER.to_owned(),
+            put: vec![self.keys.current().seal(rule, &serde_json::to_string(record)?)?],
+            replaces: secret(state, domain).map(|old| old.encrypted.clone()),
+            ..ChangeRules::default()
+        })))
+    }
+
+    /// Stores the progress of an attempt, through whichever host leads. Returns `false` if a later attempt has begun, or if the
+    /// secret was removed.
+    pub async fn update(&self, domain: &str, record: &Record) -> Result<bool> {
+        let (state, writes) = (self.current().await?, &self.machines.directory().writes);
+        if self.open(secret(&state, domain))?.began_s != record.began_s {
+            return Ok(false);
+        }
+        writes.submit(self.putting(&state, domain, record)?, writes.deadline(None)).await?;
+        Ok(true)
+    }
+
+    /// Has all hosts answer a challenge.
+    pub async fn publish(&self, domain: &str, record: &Record, digest: [u8; 32]) -> Result<()> {
+        let record = Record { challenge: Some(digest), ..record.clone() };
+        ensure!(self.update(domain, &record).await?, "another attempt has begun");
+        Ok(())
+    }
+}

@@ -1,0 +1,52 @@
+//! Chooses a handshake's certificate by the name that the client asks for.
+
+use std::{collections::BTreeMap, sync::Arc, time::Duration};
+
+use rustls::ServerConfig;
+use telegraft_config::tls::credentials::{Credentials, Public};
+use tokio::{sync::watch, time::timeout};
+
+/// How long a CA's handshake waits for its challenge. The CA may be faster than this host's copy of the directory.
+const CHALLENGE_WAIT_MAX: Duration = Duration::from_secs(5);
+
+/// What a host presents for a domain whose certificate the cluster orders.
+#[derive(Default)]
+pub struct Ordered {
+    /// The newest certificate.
+    pub certificate: Option<Public>,
+    /// The answer to the CA's challenge, during an order.
+    pub challenge: Option<Arc<ServerConfig>>,
+}
+
+/// The domains whose certificates the cluster orders.
+pub struct Names(watch::Sender<BTreeMap<String, Ordered>>);
+
+impl Names {
+    pub(crate) fn new(domains: &[String]) -> Self {
+        Self(watch::Sender::new(domains.iter().map(|domain| (domain.clone(), Ordered::default())).collect()))
+    }
+
+    /// Replaces what new connections to a domain get.
+    pub fn present(&self, domain: &str, ordered: Ordered) {
+        self.0.send_modify(|all| {
+            all.insert(domain.to_owned(), ordered);
+        });
+    }
+
+    /// The configuration for a client. Files serve a domain until its first order is complete.
+    pub(crate) fn choose(&self, credentials: &Credentials, name: &str) -> Arc<ServerConfig> {
+        let all = self.0.borrow();
+        match (all.get(name), credentials.public_for(name)) {
+            (None, None) => credentials.server.clone(),
+            (ordered, of_file) => credentials.for_public(ordered.and_then(|one| one.certificate.as_ref()).or(of_file)),
+        }
+    }
+
+    /// The configuration for a CA that checks a name. `None` if no order is under way.
+    pub(crate) async fn challenge(&self, name: &str) -> Option<Arc<ServerConfig>> {
+        let mut changes = self.0.subscribe();
+        let known = changes.wait_for(|all| all.get(name).is_none_or(|one| one.challenge.is_some()));
+        let all = timeout(CHALLENGE_WAIT_MAX, known).await.ok()?.ok()?;
+        all.get(name)?.challenge.clone()
+    }
+}
