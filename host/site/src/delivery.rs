@@ -1,11 +1,14 @@
 //! What a machine gets to recognize the repetition of a request. Receipts keep these digests for weeks, so they must not change.
 
+use std::collections::BTreeSet;
+
 use http::request::Parts;
 use serde::de::DeserializeSeed as _;
-use telegraft_proto::{internal::RouteDelivery, route::RouteRequest};
+use telegraft_proto::{internal::RouteDelivery, route::RouteRequest, v1};
 
 use crate::{
     id::{FieldOf, digest, mark},
+    path::Pattern,
     route::{CLIENT_ADDRESS, Route},
     signature::Signature,
 };
@@ -41,6 +44,27 @@ fn has_signed_id(Route { of, signature, .. }: &Route) -> bool {
     signature.as_ref().is_some_and(|one| *one != Signature::Github && one.usual_id() == source)
 }
 
+/// Who vouches for a request's id, if a signature covers the id but not the path. Any id but an event's holds only for its body.
+fn signer(route: &Route, body_digest: &[u8]) -> Option<u32> {
+    let secret = route.of.signature.as_ref()?.secret.as_bytes();
+    if has_signed_id(route) {
+        return Some(mark([secret]));
+    }
+    (!route.of.id_field.is_empty() && route.signature != Some(Signature::Twilio)).then(|| mark([secret, body_digest]))
+}
+
+/// The other methods that have answered a route's URLs, among the routes of `earlier` deployments.
+#[must_use]
+pub fn former_methods(route: &Route, earlier: impl IntoIterator<Item = v1::Route>) -> Vec<String> {
+    let is_former = |one: &v1::Route| {
+        one.http_method == route.of.http_method
+            && one.method != route.of.method
+            && Pattern::parse(&one.path).is_ok_and(|pattern| pattern.is_like(&route.pattern))
+    };
+    let methods: BTreeSet<String> = earlier.into_iter().filter(is_former).map(|one| one.method).collect();
+    methods.into_iter().collect()
+}
+
 /// The key of a receipt at feature level 11.
 #[must_use]
 pub fn old_key(method: &str, principal: &str, id: &[u8]) -> Vec<u8> {
@@ -67,14 +91,15 @@ pub fn describe(
     let mut headers: Vec<u64> =
         compared.map(|(name, value)| (u64::from(mark([name])) << 32) | u64::from(mark([value]))).collect();
     headers.sort_unstable();
+    let body = digest([&request.body]);
     RouteDelivery {
         id: digest([sender.as_bytes(), id]).into(),
         place: digest([of.http_method.clone()].into_iter().chain(segments)).into(),
         values: digest([&of.http_method, &of.id_header, &of.id_field].into_iter().chain(values)).into(),
         query: digest([&request.raw_query]).into(),
-        body: digest([&request.body]).into(),
+        signer: signer(route, &body),
+        body: body.into(),
         headers,
-        signer: of.signature.as_ref().filter(|_| has_signed_id(route)).map(|one| mark([&one.secret])),
         route: route.marks.to_vec(),
         other_routes: route.other_marks.clone(),
         is_retried: of.signature.is_some(),
@@ -90,7 +115,6 @@ pub fn describe(
 mod tests {
     use bytes::Bytes;
     use http::Request;
-    use telegraft_proto::v1;
 
     use super::*;
     use crate::route::checked;
@@ -125,6 +149,24 @@ mod tests {
     fn a_delivery_names_the_paths_of_routes_that_share_its_method() {
         let both = [route("/a", "a.A/B"), route("/b", "a.A/B")];
         assert_eq!(sent(&both, "/a", "").other_routes, [sent(&both, "/b", "").route[0]]);
+    }
+
+    #[test]
+    fn a_former_method_is_found_under_other_names_of_the_values() {
+        let now = checked(&[route("/in/{store}", "a.A/New")], &["a".to_owned()]).unwrap();
+        let earlier = [route("/in/{shop}", "a.A/Former"), route("/out/{store}", "a.A/Other"), now[0].of.clone()];
+        assert_eq!(former_methods(&now[0], earlier), ["a.A/Former"]);
+    }
+
+    #[test]
+    fn an_id_in_a_signed_body_has_a_signer() {
+        for (scheme, expected) in [("slack", Some(true)), ("github", Some(false)), ("twilio", None)] {
+            let signature =
+                Some(v1::RouteSignature { scheme: scheme.into(), secret: "s".into(), header: String::new() });
+            let all = checked(&[v1::Route { signature, ..route("/", "a.A/B") }], &["a".to_owned()]).unwrap();
+            let fits_other_bodies = signer(&all[0], b"one").map(|one| Some(one) == signer(&all[0], b"other"));
+            assert_eq!(fits_other_bodies, expected, "{scheme}");
+        }
     }
 
     #[test]

@@ -333,7 +333,9 @@ impl Plan {
             (self.no_rollouts && matches!(one, FirstWrites | Rollout | Import | Shrink | Deploy))
                 || ((self.no_rollouts || self.no_healing) && one.needs_revisions())
                 || (self.no_healing
-                    && (matches!(one, Endure | CloseRoute | Replicas) || one.awaits_healing() || one.rolls_back()))
+                    && (matches!(one, Endure | Deploy | CloseRoute | Replicas)
+                        || one.awaits_healing()
+                        || one.rolls_back()))
                 || ((self.no_calls || self.no_healing) && one == Operation::Certify)
                 || (self.no_calls && (one == HandOver || one.deploys() || one.load().is_some_and(Load::has_calls)))
         };

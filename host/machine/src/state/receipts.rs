@@ -77,11 +77,16 @@ pub(crate) fn reply(conn: &Connection, route: &[u8]) -> Result<Option<Bytes>, Ma
         let mut elsewhere = conn
             .prepare_cached("SELECT reply FROM _telegraft_receipts WHERE id > ?1 AND id <= ?2 ORDER BY id LIMIT ?3")?;
         let last = [&now.id[..], &[u8::MAX; 16][..]].concat();
+        let mut is_refused = false;
         for receipt in elsewhere.query_map(params![&now.id[..], last, PLACES_MAX], |row| row.get::<_, Vec<u8>>(0))? {
             let (then, reply) = decoded(&receipt?);
             if has_moved(&then, &now) && has_same_content(&then, &now) {
                 return Ok(Some(reply));
             }
+            is_refused |= is_replayed(&then, &now);
+        }
+        if is_refused {
+            return Ok(Some(reused_id().encode_to_vec().into()));
         }
         for key in &now.old_keys {
             if let Some(reply) = stored(conn, key)?.filter(|reply| last_answer(reply, now.is_retried).is_some()) {
@@ -104,6 +109,12 @@ fn has_moved(then: &RouteDelivery, now: &RouteDelivery) -> bool {
     let knows =
         |one: &RouteDelivery, other: &RouteDelivery| other.route.iter().any(|mark| one.other_routes.contains(mark));
     then.values == now.values && !knows(then, now) && !knows(now, then)
+}
+
+/// Whether the same route or method gets one signed message under a second path. Anyone who has seen it could have sent that.
+fn is_replayed(then: &RouteDelivery, now: &RouteDelivery) -> bool {
+    let is_same_message = now.signer.is_some() && now.signer == then.signer && now.body == then.body;
+    is_same_message && now.route.iter().any(|mark| then.route.contains(mark))
 }
 
 /// The response in a reply, unless its sender tries again after it.
@@ -223,6 +234,24 @@ mod tests {
             (RouteDelivery { body: other(), signer: Some(2), ..moved() }, None),
             (RouteDelivery { other_routes: vec![1], ..moved() }, None),
             (RouteDelivery { route: vec![3, 2], other_routes: Vec::new(), ..moved() }, None),
+        ] {
+            assert_eq!(status_of(&conn, &again.encode_to_vec()), expected, "{again:?}");
+        }
+    }
+
+    #[test]
+    fn a_signed_message_does_not_run_again_under_another_path() {
+        let (conn, other) = (Connection::open_in_memory().unwrap(), || Bytes::from(vec![9_u8; 16]));
+        add(&conn, &RouteDelivery { signer: Some(1), ..first() }.encode_to_vec(), 1, &with_status(201)).unwrap();
+        let replayed = || RouteDelivery { place: other(), values: other(), signer: Some(1), ..first() };
+        for (again, expected) in [
+            (replayed(), Some(422)),
+            (RouteDelivery { query: other(), ..replayed() }, Some(422)),
+            (RouteDelivery { route: vec![3, 2], ..replayed() }, Some(422)),
+            (RouteDelivery { route: vec![4, 2], values: Bytes::new(), ..replayed() }, Some(201)),
+            (RouteDelivery { route: vec![3, 5], ..replayed() }, None),
+            (RouteDelivery { signer: Some(2), ..replayed() }, None),
+            (RouteDelivery { body: other(), ..replayed() }, None),
         ] {
             assert_eq!(status_of(&conn, &again.encode_to_vec()), expected, "{again:?}");
         }

@@ -1,12 +1,9 @@
 //! Answers a request for a route: checks its caller or its signature, its size and its rate, and only then makes the gRPC call that
 //! stands for it. That call has none of the request's headers. Counts and logs what it refuses.
 
-use std::{
-    collections::BTreeSet,
-    sync::{
-        Arc, OnceLock,
-        atomic::{AtomicU64, Ordering::Relaxed},
-    },
+use std::sync::{
+    Arc, OnceLock,
+    atomic::{AtomicU64, Ordering::Relaxed},
 };
 
 use bytes::Bytes;
@@ -88,11 +85,9 @@ impl Limited {
     /// The other methods that the route has in its project's revisions. Receipts of feature level 11 depend on their names.
     fn former_methods(&self, directory: &Confirmed, project: &str) -> &[String] {
         self.former_methods.get_or_init(|| {
-            let (own, revisions) = (&self.route.of, directory.revisions(project));
+            let revisions = directory.revisions(project);
             let routes = revisions.into_iter().filter_map(|one| one.manifest?.deployment).flat_map(|one| one.routes);
-            let same = routes.filter(|one| one.http_method == own.http_method && one.path == own.path);
-            let methods: BTreeSet<String> = same.map(|one| one.method).collect();
-            methods.into_iter().filter(|method| *method != own.method).collect()
+            delivery::former_methods(&self.route, routes)
         })
     }
 }

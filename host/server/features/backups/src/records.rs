@@ -6,7 +6,7 @@ use std::collections::BTreeSet;
 use base64::{Engine as _, engine::general_purpose::STANDARD};
 use bytes::Bytes;
 use prost::Message as _;
-use telegraft_directory::{RESTORES_LEVEL, REVISIONS_LEVEL, State, kind_name, records};
+use telegraft_directory::{RESTORES_LEVEL, REVISIONS_LEVEL, SENDERS_LEVEL, State, kind_name, records};
 use telegraft_ports::Digest;
 use telegraft_proto::{
     internal::{
@@ -122,6 +122,10 @@ pub async fn restore(
     let knows_endings = state.level >= RESTORES_LEVEL;
     if !knows_endings {
         restored.records = leave_out_revoked(&mut saved, &state, is_own);
+    }
+    // Older hosts would drop a secret's former value, and so have another directory.
+    for rule in saved.rules.iter_mut().filter(|_| state.level < SENDERS_LEVEL) {
+        (rule.old_encrypted, rule.old_expires_us) = (Bytes::new(), 0);
     }
     // A role must exist before it is granted.
     saved.access.sort_by_key(|record| record.kind() != AccessKind::Role);
