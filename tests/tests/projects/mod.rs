@@ -6,6 +6,7 @@ mod halts;
 mod pages;
 mod revisions;
 mod routes;
+mod socket;
 mod webhooks;
 
 use std::fs;

@@ -9,7 +9,7 @@ mod grpc;
 mod hostile;
 mod naming;
 mod proxies;
-mod socket;
+pub mod socket;
 mod transports;
 pub mod wire;
 

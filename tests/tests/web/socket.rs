@@ -32,9 +32,14 @@ pub struct Socket(BufReader<TcpStream>);
 impl Socket {
     /// Sends the handshake of RFC 6455's example. Also returns the head of the response.
     pub async fn open(host: SocketAddr, more: &str) -> Result<(Self, String)> {
+        Self::open_under(&host.to_string(), host, more).await
+    }
+
+    /// Like [`Self::open`], with `name` in the header `Host`.
+    pub async fn open_under(name: &str, host: SocketAddr, more: &str) -> Result<(Self, String)> {
         let (mut stream, mut head) = (BufReader::new(TcpStream::connect(host).await?), String::new());
         let upgrade = "Upgrade: websocket\r\nConnection: Upgrade\r\nSec-WebSocket-Version: 13\r\nSec-WebSocket-Key: dGhlIHNhbXBsZSBub25jZQ==";
-        stream.write_all(format!("GET /socket HTTP/1.1\r\nHost: {host}\r\n{upgrade}\r\n{more}\r\n").as_bytes()).await?;
+        stream.write_all(format!("GET /socket HTTP/1.1\r\nHost: {name}\r\n{upgrade}\r\n{more}\r\n").as_bytes()).await?;
         while !head.ends_with("\r\n\r\n") {
             ensure!(timeout(PATIENCE, stream.read_line(&mut head)).await?? > 0, "{head}");
         }
