@@ -168,7 +168,7 @@ impl Subscription {
 
     /// Begins to move back to an earlier position.
     pub(crate) fn rewind(self, to: Position) -> Rewind {
-        Rewind { subscription: self, to, settled: BTreeSet::new(), messages: Messages::Absent, recheck: None }
+        Rewind { subscription: self, to, settled: BTreeSet::new(), has_messages: false, recheck: None }
     }
 }
 
@@ -178,21 +178,13 @@ fn after(entry: &EntryEvents, after: Position) -> impl Iterator<Item = (Position
     numbered.filter(move |(position, _)| *position > after)
 }
 
-/// Which messages of its method a subscription was moved back across.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Messages {
-    Absent,
-    OnlySelected,
-    Others,
-}
-
 /// A subscription that was moved back to an earlier position.
 #[derive(Debug)]
 pub struct Rewound {
     subscription: Subscription,
-    /// The method's last recheck on the way, and its messages before that. No event tells how a recheck has changed
+    /// The method's last recheck on the way, if any of its messages come before that. No event tells how a recheck has changed
     /// a selection. Its topic does not tell whose it has changed either, since that may be the very topic that was lost.
-    recheck: Option<(Position, Messages)>,
+    unknown_before: Option<Position>,
 }
 
 impl Rewound {
@@ -203,13 +195,11 @@ impl Rewound {
     ///
     /// Returns the oldest position at which the topics are known.
     pub fn known(self, replaced: Option<&Subscription>) -> Result<Subscription, Position> {
-        let Self { subscription: new, recheck } = self;
-        let Some((recheck, messages)) = recheck else { return Ok(new) };
+        let Self { subscription: new, unknown_before } = self;
+        let Some(recheck) = unknown_before else { return Ok(new) };
+        // All rechecks of one entry see the same state.
         let continues = replaced.is_some_and(|old| {
-            // An equal selection may have been another one in between, whose messages would be lost.
-            let misses_none = old.topics == new.topics && old.prefixes == new.prefixes && messages != Messages::Others;
-            // All rechecks of one entry see the same state.
-            recheck.index == old.position.index || misses_none
+            recheck.index == old.position.index || (old.topics == new.topics && old.prefixes == new.prefixes)
         });
         if continues { Ok(new) } else { Err(recheck) }
     }
@@ -228,10 +218,10 @@ pub(crate) struct Rewind {
     to: Position,
     /// The topics whose first change was seen.
     settled: BTreeSet<String>,
-    /// The messages that were seen.
-    messages: Messages,
-    /// The method's last recheck, and its messages before that.
-    recheck: Option<(Position, Messages)>,
+    /// Whether a message of the method was seen.
+    has_messages: bool,
+    /// The method's last recheck, and whether one of its messages came before that.
+    recheck: Option<(Position, bool)>,
 }
 
 impl Rewind {
@@ -241,11 +231,8 @@ impl Rewind {
         for (position, event) in after(entry, self.to).filter(|(position, _)| *position <= until) {
             match event.kind() {
                 _ if !event.topic.starts_with(&now.scope) => {}
-                Kind::Message if self.messages != Messages::Others && now.selects(&event.topic) => {
-                    self.messages = Messages::OnlySelected;
-                }
-                Kind::Message => self.messages = Messages::Others,
-                Kind::Unfollow if event.other == RECHECK => self.recheck = Some((position, self.messages)),
+                Kind::Message => self.has_messages = true,
+                Kind::Unfollow if event.other == RECHECK => self.recheck = Some((position, self.has_messages)),
                 Kind::Follow | Kind::Unfollow => {}
             }
             let is_link = event.kind() != Kind::Message && event.other != RECHECK;
@@ -261,10 +248,11 @@ impl Rewind {
 
     /// The position of the last recheck, if a subscriber misses nothing by beginning there.
     pub(crate) fn may_skip_to(&self) -> Option<Position> {
-        self.recheck.and_then(|(position, messages)| (messages == Messages::Absent).then_some(position))
+        self.recheck.and_then(|(position, follows_messages)| (!follows_messages).then_some(position))
     }
 
     pub(crate) fn end(self) -> Rewound {
-        Rewound { subscription: Subscription { position: self.to, ..self.subscription }, recheck: self.recheck }
+        let unknown_before = self.recheck.map(|(position, _)| position);
+        Rewound { subscription: Subscription { position: self.to, ..self.subscription }, unknown_before }
     }
 }

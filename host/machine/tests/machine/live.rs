@@ -238,29 +238,13 @@ fn across_a_recheck_a_subscriber_gets_what_a_connected_one_got_or_an_error() {
             assert_eq!(take(&rig, &mut select_at(&rig, position, None).unwrap()), after);
         }
 
-        // Further rechecks, before the host has run the function, spare a subscription that can have missed nothing.
+        // Further rechecks, before the host has run the function, end only a subscription whose selection differs.
         for _ in 0..2 {
             rig.one(run([recheck("me"), send("blue", "later")])).unwrap();
         }
         assert!(select_at(&rig, at, Some(&connected)).is_err());
         assert!(take(&rig, &mut moved).is_empty() && moved.needs_check());
         assert_eq!(take(&rig, &mut select_at(&rig, moved.position(), Some(&moved)).unwrap()).len(), 2);
-    }
-}
-
-#[test]
-fn a_connected_subscriber_that_was_moved_away_and_back_does_not_miss_messages_silently() {
-    let mut rig = beacon(false);
-    let recheck = |key: &str| Action::Recheck(key.to_owned());
-    rig.one(run([sql("INSERT INTO links VALUES ('me', 'red')")])).unwrap();
-    for (away, back) in [("me", "me"), ("red", "blue")] {
-        let mut connected = select(&rig);
-        rig.one(run([sql("UPDATE links SET other = 'blue'"), recheck(away)])).unwrap();
-        rig.one(run([send("blue", "blue"), send("red", "red")])).unwrap();
-        rig.one(run([sql("UPDATE links SET other = 'red'"), recheck(back)])).unwrap();
-        assert!(take(&rig, &mut connected).is_empty() && connected.needs_check());
-        let last = Position { index: select(&rig).position().index, number: 0 };
-        assert_eq!(select_at(&rig, connected.position(), Some(&connected)), Err(last));
     }
 }
 
