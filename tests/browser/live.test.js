@@ -33,8 +33,19 @@ async function bundle(name) {
   const absWorkingDir = fileURLToPath(new URL(".", import.meta.url));
   const packages = ["@bufbuild/protobuf", "@connectrpc/connect", "@connectrpc/connect-web", "react"];
   const alias = Object.fromEntries(packages.map((name) => [name, name]));
-  const built = await build({ entryPoints: [name], absWorkingDir, alias, bundle: true, format: "esm", write: false });
+  const options = { absWorkingDir, alias, external: ["node:*"], bundle: true, format: "esm", write: false };
+  const built = await build({ entryPoints: [name], ...options });
   return built.outputFiles[0].text;
+}
+
+/** Runs a script in Node.js, which must end by itself. */
+async function inNode(name, words, timeout) {
+  const script = join(data, name.replace(/js$/, "mjs"));
+  writeFileSync(script, await bundle(name));
+  const flags = globalThis.WebSocket ? [] : ["--experimental-websocket"];
+  const env = { ...process.env, NODE_TEST_CONTEXT: undefined };
+  const ran = run(process.execPath, [...flags, script, ...words], { env, timeout });
+  return (await ran.catch((error) => assert.fail(`${error.message}\n${error.stdout}`))).stdout;
 }
 
 before(
@@ -258,14 +269,15 @@ test("a live read fails while its machine is gone, and starts over with the next
 });
 
 test("Node.js ends after `close`, also if a host is down", async () => {
-  const script = join(data, "live-node.mjs");
-  writeFileSync(script, await bundle("live-node.js"));
   const down = net.createServer((socket) => socket.destroy());
   await once(down.listen(0, "127.0.0.1").unref(), "listening");
-  const flags = globalThis.WebSocket ? [] : ["--experimental-websocket"];
   const addresses = [`127.0.0.1:${down.address().port}`, hosts[0]];
-  const { stdout } = await run(process.execPath, [...flags, script, ...addresses], { timeout: 30_000 });
-  assert.equal(stdout, "ready\nfailed\n");
+  assert.equal(await inNode("live-node.js", addresses, 30_000), "ready\nfailed\n");
+});
+
+test("bad links, a change of the user, and the hooks", async () => {
+  const create = async (name) => (await telegraft("token", "create", name, "--role", "write@main")).stdout.trim();
+  assert.match(await inNode("live-links.js", [hosts[0], await create("ada"), await create("grace")], 300_000), /fail 0/);
 });
 
 test("a live read never goes back while its host, the leader, is killed", async (t) => {

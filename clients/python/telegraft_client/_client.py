@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import copy
 import dataclasses
 import enum
@@ -11,19 +12,21 @@ import os
 import random
 import time
 import uuid
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Iterator
 
 import grpc
 from google.protobuf.message import Message
 
 from . import _wire as wire
-from ._error import Applied, Error, is_transient
+from ._error import Applied, Error, is_answer, is_transient
 from ._forks import GATE
-from ._host import PAUSES, Host
+from ._host import PAUSES, REMEMBERED, Host, Limit
 from ._live import LiveReads
+from ._place import Place
 from ._reply import Reply, decoded
 from ._subscription import Event, Subscription
 from ._token import Token, Tokens
+from ._uplink import Uplink
 
 # Number of log entries after which a write expires: half of those for which a machine remembers sessions.
 _EXPIRY_ENTRIES = 32_768
@@ -42,9 +45,19 @@ class Consistency(enum.Enum):
 
 
 @dataclasses.dataclass
+class _Time:
+    """The time of one attempt."""
+
+    begun: float
+    limit: float
+    # Of the whole call.
+    deadline: float
+
+
+@dataclasses.dataclass
 class _Machine:
     name: str
-    host: Host
+    place: Place
     index: int = 0
     # Names the log of the index; empty until a host has named it.
     origin: str = ""
@@ -96,7 +109,8 @@ class Client:
                 needs its own time limit.
             tls: Connects with TLS; the result of `grpc.ssl_channel_credentials`.
             timeout: Time limit of a call with all its retries, in seconds.
-            attempt_timeout: Time limit of a call's first attempt, in seconds. It doubles after each slow attempt.
+            attempt_timeout: Time limit of a call's first attempt, in seconds. It doubles after each slow attempt. Large
+                calls get time to be sent in addition.
             stream: Sends calls in one stream for each host, which is cheaper for hosts if there are many at a time.
         """
         self._tokens = Tokens(token)
@@ -106,7 +120,8 @@ class Client:
         self._timeout, self._attempt_timeout, self._stream = timeout, attempt_timeout, stream
         self._consistency = Consistency.AT_LEAST
         self._client_id, self._request_ids = uuid.uuid4().hex, itertools.count(1)
-        self._machine = _Machine("", self._hosts[0])
+        self._machine = _Machine("", Place(self._hosts, self._hosts[0]))
+        self._uplink = Uplink()
         # Where the machines' leaders were last found. All views share it.
         self._leaders: dict[str, Host] = {}
         # Gets the indexes of the replies to this view's reads.
@@ -114,9 +129,9 @@ class Client:
 
     def machine(self, name: str) -> Client:
         """Creates a client of another machine, on the same connections. Keep it: it has an index of its own."""
-        leader = self._leaders.get(name)
-        host = self._machine.host if leader is None or leader.has_failed_lately() else leader
-        return self._with(_machine=_Machine(name, host), _read_indexes=None)
+        place = Place(self._hosts, self._machine.place.host)
+        place.approach(self._leaders.get(name))
+        return self._with(_machine=_Machine(name, place), _read_indexes=None)
 
     def with_consistency(self, consistency: Consistency) -> Client:
         """A view of this client whose reads have this consistency. The default is `AT_LEAST`, with `index`."""
@@ -138,8 +153,8 @@ class Client:
 
     @property
     def host(self) -> str:
-        """The address of the host that gets the next call."""
-        return self._machine.host.address
+        """The address of the host that gets the next call, unless it has failed."""
+        return self._machine.place.host.address
 
     def write(self, method: str, request: Message, reply: type[Reply]) -> Reply:
         """Has a write applied once. `method` is a full name, such as `kv.v1.Kv/Put`.
@@ -210,9 +225,10 @@ class Client:
         # The token of the newest attempt that was not in doubt.
         sent_with, was_refused = None, False
         while True:
+            host, is_sent = self._machine.place.choose(deadline), False
             token = self._token(deadline, in_doubt)
-            begun, host, is_sent = time.monotonic(), self._machine.host, False
-            until = min(deadline, begun + limit)
+            begun = time.monotonic()
+            until = _Time(begun, limit, deadline)
             try:
                 # Once an attempt may have been applied, all further ones must expire with it, in the same log.
                 if in_doubt:
@@ -220,11 +236,13 @@ class Client:
                 else:
                     self._prepare(call, host, token, until)
                     sent_with = token
-                host, is_sent = self._machine.host, True
-                reply = host.send(call, self._stream, token, until)
+                host, is_sent = self._machine.place.host, True
+                with self._sending(call.ByteSize(), until) as extended:
+                    reply = host.send(call, self._stream, token, extended)
                 self._machine.observe(reply.index, reply.origin)
                 return reply
             except Error as error:
+                host.note(is_answer(error))
                 # A refusal speaks of one attempt. Only the machine, which knows the session, speaks of all.
                 if not is_write or not (is_sent or in_doubt):
                     error.applied = Applied.NO
@@ -249,6 +267,13 @@ class Client:
             pause = min(pause * 2, PAUSES[1])
             time.sleep(wait)
 
+    @contextlib.contextmanager
+    def _sending(self, size: int, until: _Time) -> Iterator[Limit]:
+        """While large calls may still be on their way, a request is given up only if its host is gone and there is another."""
+        with self._uplink.sending(size) as allowance:
+            deadline = min(until.deadline, until.begun + until.limit + allowance)
+            yield Limit(deadline, until.limit if allowance and len(self._hosts) > 1 else None)
+
     def _token(self, deadline: float, in_doubt: bool) -> Token:
         try:
             return self._tokens.get(deadline)
@@ -256,18 +281,18 @@ class Client:
             error.applied = Applied.UNKNOWN if in_doubt else Applied.NO
             raise
 
-    def _check_principal(self, host: Host, token: Token, sent_with: Token, deadline: float) -> None:
+    def _check_principal(self, host: Host, token: Token, sent_with: Token, until: _Time) -> None:
         """Another principal has other sessions, so the machine would take a write that is in doubt for a new one."""
         if token.principal is None:
-            self._locate(host, token, deadline)
+            self._locate(host, token, until)
         if token.principal != sent_with.principal:
             message = "the new token is that of another principal, which cannot repeat the write"
             raise Error(grpc.StatusCode.UNAUTHENTICATED, message, Applied.UNKNOWN)
 
-    def _prepare(self, call, host: Host, token: Token, deadline: float) -> None:
+    def _prepare(self, call, host: Host, token: Token, until: _Time) -> None:
         """Gives a call the client's index and its origin."""
         if isinstance(call, wire.WriteCall):
-            self._locate(host, token, deadline)
+            self._locate(host, token, until)
             index, call.origin = self._machine.seen()
             call.expires_index = index + _EXPIRY_ENTRIES
             return
@@ -276,11 +301,12 @@ class Client:
         is_any = self._consistency is Consistency.AT_LEAST and not call.min_index
         call.consistency = (Consistency.LOCAL if is_any else self._consistency).value
 
-    def _locate(self, host: Host, token: Token, deadline: float) -> None:
+    def _locate(self, host: Host, token: Token, until: _Time) -> None:
         """Asks for the leader, a recent index and the token's principal, unless it has done so lately."""
         if time.monotonic() - self._machine.located_at < _LOCATION_AGE_MAX and token.principal is not None:
             return
-        location = host.locate(self._machine.name, token, deadline)
+        with self._sending(0, until) as extended:
+            location = host.locate(self._machine.name, token, extended)
         if token.principal is None:
             token.principal = location.principal
         self._machine.observe(location.index, location.origin)
@@ -288,20 +314,20 @@ class Client:
         self._machine.located_at = time.monotonic()
 
     def _move_on(self, failed: Host, error: Error) -> None:
-        """Chooses the host for the attempt after a failed one."""
+        """Takes in a failed attempt."""
         # These are not the host's fault, and another host would only forward the write to the same leader.
         if error.reason not in ("OVERLOADED", "WRITE_EXPIRED", "OTHER_ORIGIN"):
             failed.fail()
-            # Concurrent calls move on only once.
-            if self._machine.host is failed:
-                self._machine.host = self._hosts[(self._hosts.index(failed) + 1) % len(self._hosts)]
+            self._machine.place.leave(failed)
             self._machine.located_at = -math.inf
         self._follow(error.metadata.get("leader", ""))
 
     def _follow(self, leader: str) -> None:
-        """Sends calls to the leader, if it is one of the client's hosts: the token must go nowhere else."""
+        """Sends calls to the leader once it has answered, if it is one of the client's hosts: the token must go nowhere else."""
         for host in self._hosts:
             if host.address == leader and not host.has_failed_lately():
                 if len(self._leaders) >= _MACHINES_MAX and self._machine.name not in self._leaders:
                     self._leaders.clear()
-                self._machine.host = self._leaders[self._machine.name] = host
+                self._leaders[self._machine.name] = host
+                host.probe(REMEMBERED)
+                self._machine.place.approach(host)

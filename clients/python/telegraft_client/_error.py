@@ -78,6 +78,11 @@ def of_rpc(failed: grpc.RpcError) -> Error:
     return of_status(failed.code(), failed.details() or "", details)
 
 
+def is_answer(error: Error) -> bool:
+    """Whether the address has answered. A proxy's report that it reaches no host does not count."""
+    return bool(error.reason) or not is_transient(error)
+
+
 def is_transient(error: Error) -> bool:
     """Whether another attempt may have another result."""
     match error.reason:

@@ -7,12 +7,12 @@ import re
 import threading
 import time
 from collections.abc import Iterator
-from typing import Any
+from typing import Any, NamedTuple
 
 import grpc
 
 from . import _wire as wire
-from ._error import Applied, Error, of_rpc
+from ._error import Applied, Error, is_answer, of_rpc
 from ._forks import GATE
 from ._stream import Stream
 from ._token import Token
@@ -21,8 +21,9 @@ from ._token import Token
 PAUSES = (0.02, 1.0)
 # Larger calls are sent separately: one that is too large for the host would end the stream for all others.
 _STREAMED_BYTES_MAX = 32 << 10
-# How many seconds after a failure a host is not chosen for being the leader.
-_AVOIDED = 30
+# How many seconds an answer or a failure counts.
+REMEMBERED = 30
+_PROBE_TIMEOUT = 10
 _CHANNEL = {
     "grpc.max_receive_message_length": 64 << 20,
     # Pings find connections that have broken silently.
@@ -37,6 +38,14 @@ _CHANNEL = {
 }
 
 
+class Limit(NamedTuple):
+    """What ends a request."""
+
+    deadline: float
+    # With this, it ends earlier if the host leaves a probe unanswered for so many seconds.
+    silence: float | None
+
+
 class _Connection:
     """A channel, and its methods."""
 
@@ -46,8 +55,9 @@ class _Connection:
 
     def __init__(self, address: str, tls: grpc.ChannelCredentials | None) -> None:
         _Connection._idle = _Connection._idle or grpc.insecure_channel(address)
-        options = list(_CHANNEL.items())
-        self.channel = grpc.secure_channel(address, tls, options) if tls else grpc.insecure_channel(address, options)
+        self.channel = _channel(address, tls, _CHANNEL)
+        # A second connection, on which a probe does not wait behind large calls. It is opened on first use.
+        self.aside = _channel(address, tls, {**_CHANNEL, "grpc.use_local_subchannel_pool": 1})
         self.locate = _method(self.channel.unary_unary, "Locate", wire.MachineLocation)
         self.write = _method(self.channel.unary_unary, "ClientRequest", wire.CallReply)
         self.read = _method(self.channel.unary_unary, "ClientQuery", wire.CallReply)
@@ -71,18 +81,22 @@ class Host:
         self._tls = tls
         self._connection: _Connection | None = None
         self._is_closed = False
-        self._failed_at = -math.inf
+        self._answered_at = self._failed_at = self._probed_at = -math.inf
+        # Whether the last attempt has ended without an answer.
+        self.is_silent = False
+        # The process in which a thread runs a probe.
+        self._probing: int | None = None
         GATE.add(self)
 
-    def locate(self, machine: str, token: Token, deadline: float):
+    def locate(self, machine: str, token: Token, limit: Limit):
         with self._attempt() as connection:
-            return self._unary(connection.locate, wire.LocateMachine(machine=machine), token, deadline)
+            return self._unary(connection, connection.locate, wire.LocateMachine(machine=machine), token, limit)
 
-    def send(self, call, streamed: bool, token: Token, deadline: float):
+    def send(self, call, streamed: bool, token: Token, limit: Limit):
         with self._attempt() as connection:
-            if not streamed or call.ByteSize() > _STREAMED_BYTES_MAX:
+            if not streamed or limit.silence or call.ByteSize() > _STREAMED_BYTES_MAX:
                 method = connection.write if isinstance(call, wire.WriteCall) else connection.read
-                return self._unary(method, call, token, deadline)
+                return self._unary(connection, method, call, token, limit)
             with GATE.lock:
                 if connection.stream is None or connection.stream.end or connection.stream_token is not token:
                     if connection.stream is not None:
@@ -91,7 +105,9 @@ class Host:
                     connection.stream = Stream(lambda calls: connection.open(calls, metadata=token.metadata))
                     connection.stream_token = token
                 stream = connection.stream
-            return stream.send(call, deadline)
+            reply = stream.send(call, limit.deadline)
+            self.note(True)
+            return reply
 
     def watch(self, asked, token: Token):
         """Opens a stream of events, which its `cancel` ends."""
@@ -122,7 +138,9 @@ class Host:
         timer.daemon = True
         timer.start()
         try:
-            return self.next_message(stream)
+            first = self.next_message(stream)
+            self.note(True)
+            return first
         except Error as error:
             if error.code is grpc.StatusCode.CANCELLED and time.monotonic() >= deadline:
                 error.code, error.message = grpc.StatusCode.DEADLINE_EXCEEDED, f"{self.address}: no answer in time"
@@ -130,11 +148,33 @@ class Host:
         finally:
             timer.cancel()
 
+    def note(self, is_answered: bool) -> None:
+        """Takes in the end of an attempt."""
+        self._answered_at, self.is_silent = time.monotonic() if is_answered else -math.inf, not is_answered
+
+    def answers(self) -> bool:
+        return time.monotonic() - self._answered_at < REMEMBERED
+
+    def is_probing(self, age: float) -> bool:
+        """Whether a probe that is younger than `age` waits for its answer."""
+        return self._probing == os.getpid() and time.monotonic() - self._probed_at < age
+
+    def probe(self, interval: float) -> None:
+        """Begins a probe, unless the host answers, or another probe is running or has begun within `interval`."""
+        with GATE.lock:
+            if self.answers() or self._probing == os.getpid() or time.monotonic() - self._probed_at < interval:
+                return
+            self._probing, self._probed_at = os.getpid(), time.monotonic()
+        threading.Thread(target=self._probe, daemon=True).start()
+
+    def is_usable(self) -> bool:
+        return not (self._is_closed or self.has_lost_threads())
+
     def fail(self) -> None:
         self._failed_at = time.monotonic()
 
     def has_failed_lately(self) -> bool:
-        return time.monotonic() - self._failed_at < _AVOIDED
+        return time.monotonic() - self._failed_at < REMEMBERED
 
     def has_lost_threads(self) -> bool:
         """Whether the process has forked without Python's hooks, which would have ended this host's streams."""
@@ -152,12 +192,27 @@ class Host:
             if self._connection is not None and not self.has_lost_threads():
                 connection, self._connection = self._connection, None
                 connection.channel.close()
+                connection.aside.close()
 
-    def _unary(self, method, request, token: Token, deadline: float):
+    def _probe(self) -> None:
         try:
-            return method(request, timeout=deadline - time.monotonic(), metadata=token.metadata)
+            with contextlib.suppress(Error), self._attempt() as connection:
+                if _answers_within(connection.channel, _PROBE_TIMEOUT):
+                    self.note(True)
+        finally:
+            self._probing = None
+
+    def _unary(self, connection: _Connection, method, request, token: Token, limit: Limit):
+        options = {"timeout": limit.deadline - time.monotonic(), "metadata": token.metadata}
+        try:
+            if limit.silence:
+                reply = _unless_gone(method.future(request, **options), connection.aside, limit.silence)
+            else:
+                reply = method(request, **options)
         except grpc.RpcError as failed:
             raise of_rpc(failed) from None
+        self.note(True)
+        return reply
 
     def _check_threads(self) -> None:
         if self.has_lost_threads():
@@ -190,6 +245,32 @@ class Host:
         except ValueError as closed:
             # This is how grpc reports a closed channel.
             raise Error(grpc.StatusCode.UNAVAILABLE, "the connection was closed", Applied.NO) from closed
+
+
+def _channel(address: str, tls: grpc.ChannelCredentials | None, settings: dict[str, int]) -> grpc.Channel:
+    options = list(settings.items())
+    return grpc.secure_channel(address, tls, options) if tls else grpc.insecure_channel(address, options)
+
+
+def _answers_within(channel: grpc.Channel, seconds: float) -> bool:
+    """Sends a request that needs no token. Any answer will do."""
+    try:
+        channel.unary_unary("/grpc.health.v1.Health/Check")(b"", timeout=seconds)
+    except grpc.RpcError as failed:
+        return is_answer(of_rpc(failed))
+    return True
+
+
+def _unless_gone(reply: grpc.Future, aside: grpc.Channel, silence: float) -> Any:
+    """Waits for a reply while the host answers probes. That tells a host that is gone from a slow link."""
+    try:
+        while True:
+            with contextlib.suppress(grpc.FutureTimeoutError):
+                return reply.result(silence / 4)
+            if not _answers_within(aside, silence) and not reply.done():
+                raise Error(grpc.StatusCode.DEADLINE_EXCEEDED, "no answer in time", Applied.UNKNOWN)
+    finally:
+        reply.cancel()
 
 
 def _method(kind, name: str, reply, service: str = "Telegraft"):

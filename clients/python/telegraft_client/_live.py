@@ -57,7 +57,7 @@ class LiveReads:
     """
 
     def __init__(self, client: Client) -> None:
-        self._client, self._host = client, client._machine.host
+        self._client, self._host = client, client._machine.place.host
         self._reads: list[LiveRead[Any]] = []
         self._feed: Feed | None = None
         self._index = 0

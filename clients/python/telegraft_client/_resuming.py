@@ -8,8 +8,9 @@ import threading
 import time
 from typing import TYPE_CHECKING, Any
 
-from ._error import Applied, Error, is_transient
+from ._error import Applied, Error, is_answer, is_transient
 from ._host import PAUSES, Host
+from ._place import Place
 from ._token import Token
 
 if TYPE_CHECKING:
@@ -20,10 +21,14 @@ class Resuming(abc.ABC):
     """What subscriptions and live reads share. One thread receives, and any may close."""
 
     def __init__(self, client: Client, host: Host) -> None:
-        self._client, self._host, self._closed = client, host, threading.Event()
+        self._client, self._place, self._closed = client, Place(client._hosts, host), threading.Event()
         self._stream: Any = None
         # The token that has opened the stream.
         self._token: Token | None = None
+
+    @property
+    def _host(self) -> Host:
+        return self._place.host
 
     def close(self) -> None:
         """Ends the stream. Another thread may call this to end an iteration."""
@@ -59,6 +64,9 @@ class Resuming(abc.ABC):
         deadline = time.monotonic() + self._client._timeout
         limit, pause, was_refused = self._client._attempt_timeout, PAUSES[0], False
         while not self._closed.is_set():
+            self._place.choose(deadline, self._closed.is_set)
+            if self._closed.is_set():
+                break
             self._token = self._client._tokens.get(deadline)
             begun = time.monotonic()
             try:
@@ -80,12 +88,13 @@ class Resuming(abc.ABC):
             self._closed.wait(wait)
 
     def _move_on(self, error: Error) -> None:
-        """Chooses the next host. Raises the error if no host would answer otherwise."""
+        """Leaves the host. Raises the error if no host would answer otherwise."""
         error.applied = Applied.NO
         if not is_transient(error):
             raise error
-        hosts = self._client._hosts
-        self._host = hosts[(hosts.index(self._host) + 1) % len(hosts)]
+        if not self._closed.is_set():
+            self._host.note(is_answer(error))
+            self._place.leave(self._host)
 
     def _drop_stream(self) -> None:
         # Canceling the stream, as its destructor does too, could hang.

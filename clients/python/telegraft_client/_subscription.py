@@ -46,7 +46,7 @@ class Subscription(Resuming, Generic[Item]):
     """
 
     def __init__(self, client: Client, asked, decode: Callable[..., Item]) -> None:
-        super().__init__(client, client._machine.host)
+        super().__init__(client, client._machine.place.host)
         self._asked, self._decode, self._origin = asked, decode, ""
         self._open()
 

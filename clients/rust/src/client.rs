@@ -5,7 +5,7 @@ use std::{
     num::NonZeroU64,
     sync::{
         Arc, Mutex,
-        atomic::{AtomicU64, AtomicUsize, Ordering::Relaxed},
+        atomic::{AtomicU64, Ordering::Relaxed},
     },
     time::Duration,
 };
@@ -23,8 +23,11 @@ use crate::{
     host::{Host, channel},
     leaders::Leaders,
     lock::locked,
+    place::Place,
+    reach::REMEMBERED,
     seen::Seen,
     token::{Token, Tokens},
+    uplink::Uplink,
 };
 
 /// Number of log entries after which a write expires: half of those for which a machine remembers sessions.
@@ -49,7 +52,8 @@ pub struct Options {
     pub tls: Option<ClientTlsConfig>,
     /// Time limit of a call with all its retries; 30 s by default.
     pub timeout: Duration,
-    /// Time limit of a call's first attempt; 2 s by default. It doubles after each slow attempt.
+    /// Time limit of a call's first attempt; 2 s by default. It doubles after each slow attempt. Large calls get time to
+    /// be sent in addition.
     pub attempt_timeout: Duration,
     /// Sends calls in one stream for each host, which is cheaper if there are many at a time.
     pub stream: bool,
@@ -91,6 +95,7 @@ pub(crate) struct Cluster {
     pub options: Options,
     pub tokens: Tokens,
     leaders: Arc<Leaders>,
+    uplink: Uplink,
     client_id: String,
     last_request_id: AtomicU64,
 }
@@ -98,7 +103,15 @@ pub(crate) struct Cluster {
 impl Cluster {
     fn new(hosts: Vec<Host>, options: Options, tokens: Tokens, leaders: Arc<Leaders>) -> Arc<Self> {
         let client_id = format!("{:032x}", rand::random::<u128>());
-        Arc::new(Self { hosts, options, tokens, leaders, client_id, last_request_id: AtomicU64::new(0) })
+        Arc::new(Self {
+            hosts,
+            options,
+            tokens,
+            leaders,
+            uplink: Uplink::default(),
+            client_id,
+            last_request_id: AtomicU64::new(0),
+        })
     }
 }
 
@@ -111,12 +124,20 @@ struct Calling {
     sent_with: Option<Arc<Token>>,
 }
 
+/// The time of one attempt.
+#[derive(Clone, Copy)]
+struct Time {
+    begun: Instant,
+    limit: Duration,
+    /// Of the whole call.
+    deadline: Instant,
+}
+
 #[derive(Default)]
 pub(crate) struct Machine {
     pub name: String,
     pub seen: Mutex<Seen>,
-    /// Position of the host that gets the calls.
-    host: AtomicUsize,
+    place: Mutex<Place>,
     located_at: Mutex<Option<Instant>>,
 }
 
@@ -132,9 +153,12 @@ impl Client {
     ///
     /// Outside a tokio runtime.
     pub fn new(hosts: impl IntoIterator<Item = impl AsRef<str>>, options: Options) -> Result<Self, OptionsError> {
-        let open = |address: &str| Ok((address.to_owned(), channel(address, options.tls.as_ref())?));
+        let tls = options.tls.as_ref();
+        let open = |address: &str| -> Result<Host, OptionsError> {
+            Ok(Host::new(address.to_owned(), channel(address, tls)?, channel(address, tls)?))
+        };
         let hosts: Vec<_> = hosts.into_iter().map(|address| open(address.as_ref())).collect::<Result<_, _>>()?;
-        Self::with_channels(hosts, options)
+        Self::of_hosts(hosts, options)
     }
 
     /// Like [`Client::new`], over the caller's own channels, for example with another connector. [`Options::tls`] has no
@@ -147,8 +171,12 @@ impl Client {
         hosts: impl IntoIterator<Item = (String, Channel)>,
         options: Options,
     ) -> Result<Self, OptionsError> {
+        let hosts = hosts.into_iter().map(|(name, channel)| Host::new(name, channel.clone(), channel));
+        Self::of_hosts(hosts.collect(), options)
+    }
+
+    fn of_hosts(hosts: Vec<Host>, options: Options) -> Result<Self, OptionsError> {
         let tokens = Tokens::fixed(options.token.as_deref())?;
-        let hosts: Vec<Host> = hosts.into_iter().map(|(name, channel)| Host::new(name, channel)).collect();
         if hosts.is_empty() {
             return Err(OptionsError::NoHosts);
         }
@@ -178,9 +206,8 @@ impl Client {
 
     /// Creates a client of another machine, on the same connections. Keep it: it has an index of its own.
     pub fn machine(&self, name: &str) -> Self {
-        let leader = self.cluster.leaders.of(name).filter(|at| !self.cluster.hosts[*at].has_failed_lately());
-        let host = AtomicUsize::new(leader.unwrap_or_else(|| self.machine.host.load(Relaxed)));
-        let machine = Arc::new(Machine { name: name.to_owned(), host, ..Machine::default() });
+        let place = Mutex::new(Place::at(self.current().0).toward(self.cluster.leaders.of(name), &self.cluster.hosts));
+        let machine = Arc::new(Machine { name: name.to_owned(), place, ..Machine::default() });
         Self { machine, oldest_read: None, ..self.clone() }
     }
 
@@ -234,7 +261,7 @@ impl Client {
         }
     }
 
-    /// The address of the host that gets the next call.
+    /// The address of the host that gets the next call, unless it has failed.
     pub fn host(&self) -> &str {
         &self.current().1.address
     }
@@ -243,7 +270,8 @@ impl Client {
     /// address has no effect.
     pub fn prefer(&self, address: &str) {
         if let Some(position) = self.cluster.hosts.iter().position(|host| host.address == address) {
-            self.machine.host.store(position, Relaxed);
+            self.cluster.hosts[position].reach.forget_silence();
+            *locked(&self.machine.place) = Place::at(position);
         }
     }
 
@@ -302,17 +330,22 @@ impl Client {
         self.timeout.min(TIMEOUT_MAX)
     }
 
+    pub(crate) fn retry_time(&self) -> Duration {
+        (self.time_limit() / 10).min(RETRY_TIME)
+    }
+
     async fn call(&self, call: Call) -> Result<CallReply, Error> {
         let deadline = Instant::now() + self.time_limit();
         let (mut limit, mut pause) = (self.cluster.options.attempt_timeout.min(TIMEOUT_MAX), PAUSES.0);
-        let retry_time = (self.time_limit() / 10).min(RETRY_TIME);
+        let retry_time = self.retry_time();
         let mut calling = Calling { call, in_doubt: false, sent_with: None };
         let (mut previous, mut was_refused) = (None, false);
         loop {
+            self.choose(if self.retries { deadline - retry_time } else { Instant::now() }).await;
             let applied = if calling.in_doubt { Applied::Unknown } else { Applied::No };
             let token = self.cluster.tokens.get(deadline).await.map_err(|error| Error { applied, ..error })?;
             let begun = Instant::now();
-            let (host, mut error) = match self.attempt(&mut calling, &token, deadline.min(begun + limit)).await {
+            let (host, mut error) = match self.attempt(&mut calling, &token, Time { begun, limit, deadline }).await {
                 Ok(reply) => {
                     self.observe_in(&reply.origin, reply.index);
                     return Ok(reply);
@@ -365,14 +398,14 @@ impl Client {
         &self,
         calling: &mut Calling,
         token: &Arc<Token>,
-        deadline: Instant,
+        time: Time,
     ) -> Result<CallReply, (usize, Error)> {
         let Calling { call, in_doubt, sent_with } = calling;
         match call {
             // Once an attempt may have been applied, all further ones must expire with it, in the same log.
             Call::Write(_) if *in_doubt => {
                 if token.principal.get().is_none() {
-                    self.locate(token, deadline).await?;
+                    self.locate(token, time).await?;
                 }
                 // Another principal has other sessions, so the machine would take the write for a new one.
                 if sent_with.as_ref().is_some_and(|before| before.principal != token.principal) {
@@ -381,7 +414,7 @@ impl Client {
                 }
             }
             Call::Write(write) => {
-                self.locate(token, deadline).await?;
+                self.locate(token, time).await?;
                 *sent_with = Some(token.clone());
                 let Seen { index, origin } = self.seen();
                 (write.expires_index, write.origin) = (index.saturating_add(self.expiry_entries), origin);
@@ -395,17 +428,42 @@ impl Client {
             }
         }
         let (position, host) = self.current();
-        host.send(call.clone(), self.cluster.options.stream, token, deadline).await.map_err(|error| (position, error))
+        let (Call::Write(WriteCall { payload, .. }) | Call::Read(ReadCall { payload, .. })) = &*call;
+        let _sending = self.cluster.uplink.send(payload.len());
+        let (deadline, gone) = self.ends(host, time);
+        tokio::select! {
+            biased;
+            reply = host.send(call.clone(), self.cluster.options.stream, token, deadline) => {
+                reply.map_err(|error| (position, error))
+            }
+            error = gone => Err((position, error)),
+        }
+    }
+
+    /// The deadline of a request, and what ends it earlier. While large calls may still be on their way, it is given up only
+    /// if its host is gone and there is another one.
+    fn ends<'a>(&self, host: &'a Host, time: Time) -> (Instant, impl Future<Output = Error> + use<'a>) {
+        let allowance = self.cluster.uplink.allowance();
+        let is_watched = !allowance.is_zero() && self.cluster.hosts.len() > 1;
+        let gone = async move {
+            if is_watched { Box::pin(host.gone(time.limit)).await } else { std::future::pending().await }
+        };
+        (time.deadline.min(time.begun + time.limit + allowance), gone)
     }
 
     /// Asks for the leader, a recent index and the token's principal, unless it has done so lately.
-    async fn locate(&self, token: &Token, deadline: Instant) -> Result<(), (usize, Error)> {
+    async fn locate(&self, token: &Token, time: Time) -> Result<(), (usize, Error)> {
         let is_recent = locked(&self.machine.located_at).is_some_and(|at| at.elapsed() < LOCATION_AGE_MAX);
         if is_recent && token.principal.get().is_some() {
             return Ok(());
         }
         let (position, host) = self.current();
-        let location = host.locate(&self.machine.name, token, deadline).await;
+        let (deadline, gone) = self.ends(host, time);
+        let location = tokio::select! {
+            biased;
+            location = host.locate(&self.machine.name, token, deadline) => location,
+            error = gone => Err(error),
+        };
         let location = location.map_err(|error| (position, Error { applied: Applied::No, ..error }))?;
         self.observe_in(&location.origin, location.index);
         self.follow(&location.leader);
@@ -414,32 +472,47 @@ impl Client {
         Ok(())
     }
 
-    /// Chooses the host for the attempt after a failed one.
+    /// Chooses the host of the next attempt.
+    async fn choose(&self, until: Instant) {
+        let before = *locked(&self.machine.place);
+        let chosen = before.chosen(&self.cluster.hosts, until).await;
+        let mut place = locked(&self.machine.place);
+        // Concurrent calls move on only once.
+        if chosen != before && place.host == before.host {
+            *place = chosen;
+        }
+    }
+
+    /// Takes in a failed attempt.
     fn move_on(&self, failed: usize, error: &Error) {
         // These are not the host's fault, and another host would only forward the write to the same leader.
         if !matches!(error.reason.as_str(), "OVERLOADED" | "WRITE_EXPIRED" | "OTHER_ORIGIN") {
             let hosts = &self.cluster.hosts;
-            hosts[failed].fail();
-            // Concurrent calls move on only once.
-            let _ = self.machine.host.compare_exchange(failed, (failed + 1) % hosts.len(), Relaxed, Relaxed);
+            hosts[failed].reach.fail();
             *locked(&self.machine.located_at) = None;
+            let mut place = locked(&self.machine.place);
+            if place.host == failed {
+                place.leave(hosts);
+            }
         }
         if let Some(leader) = error.metadata.get("leader") {
             self.follow(leader);
         }
     }
 
-    /// Sends calls to the leader, if it is one of the client's hosts: the token must go nowhere else.
+    /// Sends calls to the leader once it has answered, if it is one of the client's hosts: the token must go nowhere else.
     fn follow(&self, leader: &str) {
-        let is_usable = |host: &Host| host.address == leader && !host.has_failed_lately();
+        let is_usable = |host: &Host| host.address == leader && !host.reach.has_failed_lately();
         if let Some(position) = self.cluster.hosts.iter().position(is_usable) {
             self.cluster.leaders.note(&self.machine.name, position);
-            self.machine.host.store(position, Relaxed);
+            self.cluster.hosts[position].reach.probe(REMEMBERED);
+            let mut place = locked(&self.machine.place);
+            *place = place.toward(Some(position), &self.cluster.hosts);
         }
     }
 
     pub(crate) fn current(&self) -> (usize, &Host) {
-        let position = self.machine.host.load(Relaxed);
+        let position = locked(&self.machine.place).host;
         (position, &self.cluster.hosts[position])
     }
 }

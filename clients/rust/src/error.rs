@@ -83,6 +83,11 @@ impl Error {
         std::iter::successors(self.source(), |&cause| cause.source()).any(|cause| cause.is::<ConnectError>())
     }
 
+    /// Whether the address has answered. A proxy's report that it reaches no host does not count.
+    pub(crate) fn is_answer(&self) -> bool {
+        !self.reason.is_empty() || !self.is_transient()
+    }
+
     /// Whether another attempt may have another result. The client has already made such attempts until its time limit.
     pub fn is_transient(&self) -> bool {
         use Code::{Aborted, Cancelled, DeadlineExceeded, Internal, Unavailable, Unknown};

@@ -10,7 +10,7 @@ use telegraft_proto::v1::{
     CallReply, Event, LiveReads, LiveResults, LocateMachine, MachineLocation, WatchEvents, events_client::EventsClient,
     stream_call::Call, telegraft_client::TelegraftClient,
 };
-use tokio::time::{Instant, timeout_at};
+use tokio::time::{Instant, sleep, timeout_at};
 use tonic::{
     Code, Request, Response, Status, Streaming,
     transport::{Channel, ClientTlsConfig, Endpoint},
@@ -19,6 +19,7 @@ use tonic::{
 use crate::{
     error::{Applied, Error, OptionsError},
     lock::locked,
+    reach::{Reach, answers_within},
     stream::{Stream, ended},
     token::Token,
 };
@@ -29,8 +30,6 @@ const REPLY_BYTES_MAX: usize = 65 << 20;
 const STREAMED_BYTES_MAX: usize = 32 << 10;
 /// Interval of pings, and their time limit. They find connections that have broken silently.
 const KEEPALIVE: Duration = Duration::from_secs(10);
-/// How long after a failure a host is not chosen for being the leader.
-const AVOIDED: Duration = Duration::from_secs(30);
 
 /// One host. Connects on first use, and again after the connection has broken.
 pub(crate) struct Host {
@@ -38,7 +37,9 @@ pub(crate) struct Host {
     service: TelegraftClient<Channel>,
     events: EventsClient<Channel>,
     stream: Mutex<Option<(Arc<Stream>, Arc<Token>)>>,
-    failed_at: Mutex<Option<Instant>>,
+    pub reach: Reach,
+    /// A second connection, on which a probe does not wait behind large calls.
+    aside: Channel,
 }
 
 /// A channel to an address, which connects on first use.
@@ -58,20 +59,28 @@ pub(crate) fn channel(address: &str, tls: Option<&ClientTlsConfig>) -> Result<Ch
 }
 
 impl Host {
-    pub fn new(address: String, channel: Channel) -> Self {
+    pub fn new(address: String, channel: Channel, aside: Channel) -> Self {
         Self {
             address,
             service: TelegraftClient::new(channel.clone()).max_decoding_message_size(REPLY_BYTES_MAX),
-            events: EventsClient::new(channel).max_decoding_message_size(REPLY_BYTES_MAX),
+            events: EventsClient::new(channel.clone()).max_decoding_message_size(REPLY_BYTES_MAX),
             stream: Mutex::default(),
-            failed_at: Mutex::default(),
+            reach: Reach::new(channel),
+            aside,
         }
     }
 
     /// The same connection, for a client with other tokens, which needs its own stream.
     pub fn for_other_tokens(&self) -> Self {
         let (address, service, events) = (self.address.clone(), self.service.clone(), self.events.clone());
-        Self { address, service, events, stream: Mutex::default(), failed_at: Mutex::default() }
+        Self {
+            address,
+            service,
+            events,
+            stream: Mutex::default(),
+            reach: self.reach.clone(),
+            aside: self.aside.clone(),
+        }
     }
 
     pub async fn locate(&self, machine: &str, token: &Token, deadline: Instant) -> Result<MachineLocation, Error> {
@@ -116,12 +125,19 @@ impl Host {
         self.until(deadline, open).await
     }
 
-    pub fn fail(&self) {
-        *locked(&self.failed_at) = Some(Instant::now());
+    /// Returns when the host has left a probe unanswered for `limit`. That tells a host that is gone from a slow link.
+    pub async fn gone(&self, limit: Duration) -> Error {
+        loop {
+            sleep(limit / 4).await;
+            if !answers_within(self.aside.clone(), limit).await {
+                self.reach.note(false);
+                return self.late();
+            }
+        }
     }
 
-    pub fn has_failed_lately(&self) -> bool {
-        locked(&self.failed_at).is_some_and(|at| at.elapsed() < AVOIDED)
+    fn late(&self) -> Error {
+        Error::new(Code::DeadlineExceeded, format!("{}: no answer in time", self.address), Applied::Unknown)
     }
 
     /// The stream to this host. Opens one if there is none with this token. The one before ends with its last call.
@@ -135,12 +151,11 @@ impl Host {
     /// Ends an attempt at its deadline: a paused host neither answers nor closes the connection. Names this host in
     /// errors that are not its answer.
     async fn until<T>(&self, deadline: Instant, attempt: impl Future<Output = Result<T, Error>>) -> Result<T, Error> {
-        let late = || Error::new(Code::DeadlineExceeded, "no answer in time", Applied::Unknown);
-        timeout_at(deadline, attempt).await.unwrap_or_else(|_| Err(late())).map_err(|error| match &*error.reason {
+        let outcome = timeout_at(deadline, attempt).await.unwrap_or_else(|_| Err(self.late()));
+        self.reach.note(outcome.as_ref().err().is_none_or(Error::is_answer));
+        outcome.map_err(|error| match &*error.reason {
             // This is how the transport reports the same deadline.
-            "" if deadline <= Instant::now() => {
-                Error { message: format!("{}: no answer in time", self.address), ..late() }
-            }
+            "" if deadline <= Instant::now() => self.late(),
             "" => Error { message: format!("{}: {}", self.address, error.message), ..error },
             _ => error,
         })

@@ -14,11 +14,14 @@ mod host;
 mod leaders;
 mod live;
 mod lock;
+mod place;
+mod reach;
 mod route;
 mod seen;
 mod stream;
 mod subscription;
 mod token;
+mod uplink;
 
 pub use client::{Client, Options, WriteId};
 pub use error::{Applied, Error, OptionsError};

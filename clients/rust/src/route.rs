@@ -8,24 +8,24 @@ use crate::{
     client::{Client, PAUSES, TIMEOUT_MAX},
     error::{Applied, Error},
     host::Opening,
+    place::Place,
     token::Token,
 };
 
 pub(crate) struct Route {
     pub client: Client,
-    /// The host that has the stream, or is asked next.
-    host: usize,
+    place: Place,
     /// The end of the pause after a stream. A wait that is dropped does not begin it again.
     resume_at: Instant,
 }
 
 impl Route {
     pub fn new(client: &Client) -> Self {
-        Self { client: client.clone(), host: client.current().0, resume_at: Instant::now() }
+        Self { client: client.clone(), place: Place::at(client.current().0), resume_at: Instant::now() }
     }
 
     pub fn address(&self) -> &str {
-        &self.client.cluster.hosts[self.host].address
+        &self.client.cluster.hosts[self.place.host].address
     }
 
     /// Opens a stream at the first host that accepts it within the client's time limit. Also returns the token that has opened it.
@@ -39,11 +39,18 @@ impl Route {
         let cluster = self.client.cluster.clone();
         let deadline = Instant::now() + self.client.time_limit();
         let (mut limit, mut pause) = (cluster.options.attempt_timeout.min(TIMEOUT_MAX), PAUSES.0);
-        let (first_host, mut was_slow, mut was_refused) = (self.host, false, false);
+        let (mut slow_hosts, mut was_refused) = (Vec::new(), false);
         loop {
+            self.place = self.place.chosen(&cluster.hosts, deadline - self.client.retry_time()).await;
+            let host = self.place.host;
+            // Only when a host is asked again, so that a few frozen ones do not use up the time.
+            if slow_hosts.contains(&host) {
+                limit = (limit * 2).min(TIMEOUT_MAX);
+                slow_hosts.clear();
+            }
             let token = cluster.tokens.get(deadline).await?;
             let begun = Instant::now();
-            let error = match cluster.hosts[self.host].open(asked.clone(), &token, deadline.min(begun + limit)).await {
+            let error = match cluster.hosts[host].open(asked.clone(), &token, deadline.min(begun + limit)).await {
                 Ok((first, stream)) => return Ok((first, stream, token)),
                 Err(error) => error,
             };
@@ -58,10 +65,8 @@ impl Route {
             if deadline.saturating_duration_since(Instant::now()) <= wait {
                 return Err(error);
             }
-            was_slow |= begun.elapsed() >= limit / 2;
-            // Only after all hosts were asked, so that a few frozen ones do not use up the time.
-            if self.host == first_host && std::mem::take(&mut was_slow) {
-                limit = (limit * 2).min(TIMEOUT_MAX);
+            if begun.elapsed() >= limit / 2 {
+                slow_hosts.push(host);
             }
             pause = (pause * 2).min(PAUSES.1);
             sleep(wait).await;
@@ -74,13 +79,15 @@ impl Route {
         if self.client.cluster.tokens.replaces(token, &error) { Ok(error) } else { self.move_on(error) }
     }
 
-    /// Chooses the next host. Fails if no host would answer otherwise.
+    /// Leaves the host. Fails if no host would answer otherwise.
     fn move_on(&mut self, error: Error) -> Result<Error, Error> {
         let error = Error { applied: Applied::No, ..error };
         if !error.is_transient() {
             return Err(error);
         }
-        self.host = (self.host + 1) % self.client.cluster.hosts.len();
+        let hosts = &self.client.cluster.hosts;
+        hosts[self.place.host].reach.note(error.is_answer());
+        self.place.leave(hosts);
         Ok(error)
     }
 }

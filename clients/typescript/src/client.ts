@@ -12,15 +12,19 @@ import {
 } from "@bufbuild/protobuf";
 import { MethodOptions_IdempotencyLevel as Idempotency } from "@bufbuild/protobuf/wkt";
 import { Code, type StreamResponse, type Transport, type UnaryResponse } from "@connectrpc/connect";
-import { failed, isTransient, TelegraftError, told } from "./error.js";
+import { canceled, failed, isTransient, TelegraftError, told } from "./error.js";
 import { fetchTransport } from "./fetch.js";
-import { type Attempt, Host, PAUSES_MS, sleep } from "./host.js";
+import { type Attempt, Host, PAUSES_MS, REMEMBERED_MS } from "./host.js";
+import { Kept } from "./kept.js";
 import { LiveSet } from "./live.js";
-import type { LiveRead } from "./read.js";
+import { Place } from "./place.js";
+import type { Edit, LiveRead } from "./read.js";
 import { Seen } from "./seen.js";
 import { type Source, Subscription } from "./subscription.js";
-import { type FreshToken, type Token, Tokens } from "./token.js";
+import type { FreshToken, Token } from "./token.js";
 import { Tunnel } from "./tunnel.js";
+import { User } from "./user.js";
+import { sleep } from "./wait.js";
 import type { Call, CallReply, Event } from "./wire.js";
 
 /** Number of log entries after which a write expires: half of those for which a machine remembers sessions. */
@@ -43,15 +47,17 @@ export interface Options {
   /**
    * A bearer token or JWT. Without `tls`, anyone on the network can read it. A function is called before the first call,
    * and whenever a host refuses the token; calls and subscriptions then continue with the new one. They fail if the
-   * function does, or if the new token is refused too.
+   * function does, or if the new token is refused too. After a login or a logout, call `changeUser`.
    */
   token?: string | FreshToken;
   /** Connects with TLS. */
   tls?: boolean;
   /** Time limit of a call with all its retries, unless the call has its own `timeoutMs`; 30,000 by default. */
   timeoutMs?: number;
-  /** Time limit of a call's first attempt; 2,000 by default. It doubles after each slow attempt. */
+  /** Time limit of a call's first attempt; 2,000 by default. It doubles after each slow attempt. Large calls get more. */
   attemptTimeoutMs?: number;
+  /** Sends writes to the first address while it works, such as a load balancer's, instead of to the leader. */
+  preferFirst?: boolean;
   /** Creates the transport to one host. The default speaks the Connect protocol with `fetch`. */
   transport?: (baseUrl: string) => Transport;
   /** Sends calls in one stream for each host, which is cheaper for hosts. Needs gRPC as the `transport`, and so Node.js. */
@@ -87,20 +93,32 @@ interface Cluster {
   leaders: Map<string, Host>;
   tunnels: Tunnel[];
   options: Options;
-  tokens: Tokens;
-  clientId: string;
-  lastRequestId: bigint;
+  machines: Kept<Machine>;
+  user: User;
+  generation: number;
   isClosed: boolean;
   subscriptions: Set<{ close(): void }>;
+}
+
+/** What the clients of one machine share. */
+interface Machine {
+  machine: string;
+  place: Place;
+  seen: Seen;
+  locatedAt: number;
+  live?: LiveSet;
+  clients: Partial<Record<Consistency, Client>>;
 }
 
 /** A client of one machine, and a transport for the services of its module: `createClient(Service, client)`. */
 export class Client implements Transport {
   private readonly cluster: Cluster;
-  private readonly state: { machine: string; host: Host; seen: Seen; locatedAt: number; live?: LiveSet };
+  private readonly state: Machine;
   private readonly consistency: Consistency = "at-least";
   /** Gets the index of each reply to this view's reads. */
   private readonly onRead?: (index: bigint) => void;
+  /** What this view's writes show at once. */
+  private readonly edits: Edit[] = [];
 
   /** Creates a client of the machine `main`. `hosts` are client addresses, such as `127.0.0.1:7400`. */
   constructor(hosts: readonly string[], options: Options = {}) {
@@ -108,36 +126,64 @@ export class Client implements Transport {
     if (wrong !== undefined)
       throw new TypeError(`"${wrong}" is not an address: write HOST:PORT, for example 127.0.0.1:7400`);
     if (hosts.length === 0) throw new TypeError("a client needs the address of at least one host");
-    const tokens = new Tokens(options.token);
+    const user = new User(options.token);
     if (options.stream && !options.transport)
       throw new TypeError("`stream` needs gRPC as the `transport`: see the README");
     if (options.socket && options.transport) throw new TypeError("`socket` works only without a `transport`");
     const urls = hosts.map((address) => `${options.tls ? "https" : "http"}://${address}`);
     const hasSockets = (options.socket ?? IS_BROWSER) && !options.transport && "WebSocket" in globalThis;
     const tunnels = hasSockets ? urls.map((url) => Tunnel.acquire(url)) : [];
-    const transports = urls.map((url, at) => options.transport?.(url) ?? fetchTransport(url, tunnels[at]?.fetch));
-    const all = hosts.map((address, at) => new Host(address, transports[at]));
-    // `crypto.randomUUID` is missing in pages that were loaded without TLS.
-    const clientId = Array.from(crypto.getRandomValues(new Uint32Array(4)), (part) => part.toString(16)).join("-");
-    // Only `tokens` keeps the token, in a field that is not printed.
+    const [{ transport }, uplink] = [options, { bytes: 0, hasOneHost: hosts.length === 1 }];
+    const connect = (at: number): Transport => transport?.(urls[at]) ?? fetchTransport(urls[at], tunnels[at]?.fetch);
+    const all = hosts.map((address, at) => new Host(address, () => connect(at), tunnels[at], uplink));
+    // Only `user` keeps the token, in a field that is not printed.
     options = { ...options, token: undefined };
     const subscriptions: Cluster["subscriptions"] = new Set();
-    const session = { tokens, clientId, lastRequestId: 0n };
-    this.cluster = { hosts: all, leaders: new Map(), tunnels, options, ...session, isClosed: false, subscriptions };
-    this.state = { machine: "", host: all[0], seen: new Seen(), locatedAt: -Infinity };
+    const known = { leaders: new Map(), machines: new Kept<Machine>() };
+    this.cluster = { hosts: all, ...known, tunnels, options, user, generation: 0, isClosed: false, subscriptions };
+    this.state = this.stateOf("", all[0]);
   }
 
-  /** Creates a client of another machine, on the same connections. Keep it: it has an index of its own. */
+  /** The client of a machine, on the same connections. It has an index of its own, and is the same one while it is kept. */
   machine(name: string): Client {
-    const leader = this.cluster.leaders.get(name);
-    const host = leader && !leader.hasFailedLately() ? leader : this.state.host;
-    const state = { machine: name, host, seen: new Seen(), locatedAt: -Infinity };
-    return this.with({ state, onRead: undefined });
+    return this.plain(this.stateOf(name, this.state.place.host), this.consistency);
   }
 
   /** A view of this client whose reads have this consistency. The default is `at-least`, with `index`. */
   withConsistency(consistency: Consistency): Client {
-    return this.with({ consistency });
+    return this.onRead || this.edits.length > 0 ? this.with({ consistency }) : this.plain(this.state, consistency);
+  }
+
+  /**
+   * A view of this client whose writes show at once in its live reads of `method`. `edit` changes a copy of each result as
+   * the write will. It runs again for newer results, until they include the write, or the write has failed.
+   */
+  withOptimistic<I extends DescMessage, O extends DescMessage>(
+    method: DescMethodUnary<I, O>,
+    edit: (reply: MessageShape<O>, request: MessageShape<I>) => void,
+  ): Client {
+    const apply: Edit["apply"] = (reply, request) => edit(reply as MessageShape<O>, fromBinary(method.input, request));
+    return this.with({ edits: [...this.edits, { method: nameOfRead(method), apply }] });
+  }
+
+  /**
+   * Continues with another user's token, or without one; so do the clients of all other machines. Calls and subscriptions
+   * that are under way are canceled. Live reads forget their results at once, and begin again.
+   */
+  changeUser(token: string | FreshToken | undefined): void {
+    const { user, hosts, subscriptions, machines, isClosed } = this.cluster;
+    this.cluster.user = new User(token);
+    this.cluster.generation++;
+    user.leave();
+    for (const subscription of subscriptions) subscription.close();
+    if (!isClosed) for (const host of hosts) host.changeUser();
+    const notices = machines.values().map((state) => state.live?.changeUser(this.with({ state }).source({})));
+    for (const notify of notices) notify?.();
+  }
+
+  /** Counts the calls of `changeUser`. What a page has kept from a lower number is another user's. */
+  get generation(): number {
+    return this.cluster.generation;
   }
 
   /**
@@ -153,9 +199,9 @@ export class Client implements Transport {
     this.state.seen.observe(index, "");
   }
 
-  /** The address of the host that gets the next call. */
+  /** The address of the host that gets the next call, unless it has failed. */
   get host(): string {
-    return this.state.host.address;
+    return this.state.place.host.address;
   }
 
   /**
@@ -178,19 +224,17 @@ export class Client implements Transport {
     input: MessageInitShape<I>,
   ): Promise<UnaryResponse<I, O>> {
     const payload = toBinary(method.input, create(method.input, input));
+    const { user } = this.cluster;
     const to = { machine: this.state.machine, method: `${method.parent.typeName}/${method.name}`, payload, origin: "" };
     const call: Call =
       method.idempotency === Idempotency.NO_SIDE_EFFECTS
         ? { read: { ...to, consistency: 0, minIndex: 0n } }
-        : {
-            write: {
-              ...to,
-              clientId: this.cluster.clientId,
-              requestId: ++this.cluster.lastRequestId,
-              expiresIndex: 0n,
-            },
-          };
-    const reply = await this.call(call, { deadline: performance.now() + this.limitMs(timeoutMs), signal, header });
+        : { write: { ...to, clientId: user.clientId, requestId: ++user.lastRequestId, expiresIndex: 0n } };
+    const deadline = performance.now() + this.limitMs(timeoutMs);
+    const calling = user.run(signal, (signal) => this.call(call, user, { deadline, signal, header }));
+    if (call.write && this.edits.length > 0) this.liveSet().expect(this.edits, calling);
+    const reply = await calling;
+    if (user.hasLeft) throw canceled("call", call.write ? "yes" : "no");
     if (call.read) this.onRead?.(reply.index);
     try {
       const message = fromBinary(method.output, reply.payload);
@@ -210,9 +254,7 @@ export class Client implements Transport {
     method: DescMethodUnary<I, O>,
     input: MessageInitShape<I>,
   ): LiveRead<MessageShape<O>> {
-    const name = `${method.parent.typeName}/${method.name}`;
-    if (method.methodKind !== "unary" || method.idempotency !== Idempotency.NO_SIDE_EFFECTS)
-      throw new TypeError(`${name} is not a read, so it cannot be live`);
+    const name = nameOfRead(method);
     const payload = toBinary(method.input, create(method.input, input));
     return this.liveSet().store({ method: name, payload, decode: (reply) => fromBinary(method.output, reply) });
   }
@@ -260,10 +302,25 @@ export class Client implements Transport {
   ): Promise<StreamResponse<I, O>> {
     if (method.methodKind !== "server_streaming")
       throw failed("a module's method takes one request, not a stream", Code.Unimplemented, "no");
+    const { user } = this.cluster;
     const { value } = await input[Symbol.asyncIterator]().next();
+    if (user.hasLeft) throw canceled("subscription");
     const message = await this.subscribe(method, value, { signal, timeoutMs, headers });
     const header = new Headers({ "telegraft-position": message.position });
     return { stream: true, service: method.parent, method, message, header, trailer: new Headers() };
+  }
+
+  private stateOf(machine: string, host: Host): Machine {
+    return this.cluster.machines.get(machine, () => {
+      const place = new Place(this.cluster.hosts, host);
+      place.approach(this.cluster.leaders.get(machine));
+      return { machine, place, seen: new Seen(), locatedAt: -Infinity, clients: {} };
+    });
+  }
+
+  /** The same object each time, so that a component can ask for it in each rendering. */
+  private plain(state: Machine, consistency: Consistency): Client {
+    return (state.clients[consistency] ??= this.with({ state, consistency, onRead: undefined, edits: [] }));
   }
 
   private liveSet(): LiveSet {
@@ -271,18 +328,18 @@ export class Client implements Transport {
   }
 
   private source({ signal, timeoutMs, headers }: SubscribeOptions): Source {
-    const { hosts, options, subscriptions } = this.cluster;
+    const { hosts, options, subscriptions, user } = this.cluster;
     return {
       reporting: (onRead) => this.with({ onRead }),
       seen: this.state.seen,
       hosts,
-      first: this.state.host,
-      tokens: this.cluster.tokens.unlessIn(headers),
+      first: this.state.place.host,
+      tokens: user.tokens.unlessIn(headers),
       timeoutMs: this.limitMs(timeoutMs),
       attemptTimeoutMs: options.attemptTimeoutMs ?? 2_000,
       subscriptions,
       signal,
-      isCanceled: () => signal?.aborted || this.cluster.isClosed,
+      isCanceled: () => signal?.aborted || this.cluster.isClosed || user.hasLeft,
       header: headers,
     };
   }
@@ -297,20 +354,22 @@ export class Client implements Transport {
     return Object.assign(Object.create(Client.prototype), this, changes);
   }
 
-  private async call(call: Call, whole: Attempt): Promise<CallReply> {
+  private async call(call: Call, user: User, whole: Attempt): Promise<CallReply> {
     let [limit, pause, inDoubt] = [this.cluster.options.attemptTimeoutMs ?? 2_000, PAUSES_MS[0], false];
     const isCanceled = () => whole.signal?.aborted || this.cluster.isClosed;
-    const tokens = this.cluster.tokens.unlessIn(whole.header);
+    const tokens = user.tokens.unlessIn(whole.header);
     // The token of the newest attempt that was not in doubt.
     let sentWith: Token | undefined;
     let wasRefused = false;
     while (!isCanceled()) {
+      await this.state.place.choose(whole.deadline, whole.signal);
+      if (isCanceled()) break;
       const token = await tokens.get(whole.deadline, whole.signal).catch((error: TelegraftError) => {
         throw told(Object.assign(error, { applied: inDoubt ? "unknown" : "no" }));
       });
       const begun = performance.now();
-      const attempt = { ...whole, deadline: Math.min(whole.deadline, begun + limit) };
-      let [host, isSent] = [this.state.host, false];
+      const attempt = { ...whole, deadline: Math.min(whole.deadline, begun + limit), latest: whole.deadline };
+      let [host, isSent] = [this.state.place.host, false];
       try {
         if (call.write && (!inDoubt || token.principal === undefined)) await this.locate(host, token, attempt);
         if (isCanceled()) break;
@@ -323,7 +382,7 @@ export class Client implements Transport {
           const message = "the new token is that of another principal, which cannot repeat the write";
           throw new TelegraftError(message, Code.Unauthenticated);
         }
-        [host, isSent] = [this.state.host, true];
+        [host, isSent] = [this.state.place.host, true];
         const reply = await host.send(call, this.cluster.options.stream ?? false, token, attempt);
         this.state.seen.observe(reply.index, reply.origin);
         return reply;
@@ -333,6 +392,7 @@ export class Client implements Transport {
         if (call.read || (!isSent && !inDoubt)) error.applied = "no";
         else if (inDoubt && error.applied === "no" && error.reason !== "REJECTED") error.applied = "unknown";
         inDoubt = error.applied !== "no";
+        if (user.hasLeft) throw canceled("call", error.applied);
         this.state.seen.learn((call.write ?? call.read).origin, error);
         // A new token gets one chance.
         const hadChance: boolean = wasRefused;
@@ -349,7 +409,7 @@ export class Client implements Transport {
         await sleep(wait, whole.signal);
       }
     }
-    throw failed("the call was canceled, or the client is closed", Code.Canceled, inDoubt ? "unknown" : "no");
+    throw canceled("call", inDoubt ? "unknown" : "no");
   }
 
   /** Gives a call the client's index and its origin. */
@@ -371,26 +431,32 @@ export class Client implements Transport {
     this.state.locatedAt = performance.now();
   }
 
-  /** Chooses the host for the attempt after a failed one. */
+  /** Takes in a failed attempt. */
   private moveOn(failed: Host, error: TelegraftError): void {
     // These are not the host's fault, and another host would only forward the write to the same leader.
     if (!["OVERLOADED", "WRITE_EXPIRED", "OTHER_ORIGIN"].includes(error.reason)) {
-      const { hosts } = this.cluster;
       failed.fail();
-      // Concurrent calls move on only once.
-      if (this.state.host === failed) this.state.host = hosts[(hosts.indexOf(failed) + 1) % hosts.length];
+      this.state.place.leave(failed);
       this.state.locatedAt = -Infinity;
     }
     this.follow(error.info.leader);
   }
 
-  /** Sends calls to the leader, if it is one of the client's hosts: the token must go nowhere else. */
+  /** Sends calls to the leader once it has answered, if it is one of the client's hosts: the token must go nowhere else. */
   private follow(leader: string | undefined): void {
-    const { hosts, leaders } = this.cluster;
-    const host = hosts.find((host) => host.address === leader && !host.hasFailedLately());
-    if (!host) return;
+    const { hosts, leaders, options } = this.cluster;
+    const host = options.preferFirst ? hosts[0] : hosts.find((host) => host.address === leader);
+    if (!host || host.hasFailedLately()) return;
     if (leaders.size >= MACHINES_MAX && !leaders.has(this.state.machine)) leaders.clear();
     leaders.set(this.state.machine, host);
-    this.state.host = host;
+    host.probe(REMEMBERED_MS);
+    this.state.place.approach(host);
   }
+}
+
+function nameOfRead(method: DescMethodUnary): string {
+  const name = `${method.parent.typeName}/${method.name}`;
+  if (method.methodKind !== "unary" || method.idempotency !== Idempotency.NO_SIDE_EFFECTS)
+    throw new TypeError(`${name} is not a read, so it cannot be live`);
+  return name;
 }

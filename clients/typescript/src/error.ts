@@ -80,6 +80,16 @@ export function isTransient(error: TelegraftError): boolean {
   return error.reason === "" ? OF_TRANSPORTS.includes(error.code) : error.code === Code.Unavailable;
 }
 
+/** Whether the address has answered. A proxy's report that it reaches no host does not count. */
+export function isAnswer(error: TelegraftError): boolean {
+  return error.reason !== "" || !isTransient(error);
+}
+
+/** For a call, a subscription or a wait that the client has given up. */
+export function canceled(what: string, applied: Applied = "no"): TelegraftError {
+  return failed(`the ${what} was canceled, the client is closed, or its user has changed`, Code.Canceled, applied);
+}
+
 /** An error of the library itself. */
 export function failed(message: string, code: Code, applied: Applied): TelegraftError {
   return told(Object.assign(new TelegraftError(message, code), { applied }));

@@ -2,45 +2,80 @@
 
 import type { DescMethod, DescMethodStreaming, DescMethodUnary } from "@bufbuild/protobuf";
 import { Code, ConnectError, type Transport } from "@connectrpc/connect";
-import { ofFailure, TelegraftError } from "./error.js";
+import { isAnswer, ofFailure, TelegraftError } from "./error.js";
 import { Stream } from "./stream.js";
 import type { Token } from "./token.js";
-import { eventMethods, methods } from "./wire.js";
+import type { Tunnel } from "./tunnel.js";
+import { sleep } from "./wait.js";
+import { eventMethods, healthCheck, methods } from "./wire.js";
 import type { Call, CallReply, Event, LiveReads, LiveResults, Messages, WatchEvents } from "./wire.js";
 
 /** The pause after the first failed attempt, and the longest one. Each is twice as long as the one before. */
 export const PAUSES_MS = [20, 1_000];
 /** Larger calls are sent separately: one that is too large for the host would end the stream for all others. */
 const STREAMED_BYTES_MAX = 32 << 10;
-/** How long after a failure a host is not chosen for being the leader. */
-const AVOIDED_MS = 30_000;
+/** How long an answer or a failure counts. */
+export const REMEMBERED_MS = 30_000;
+const PROBE_TIMEOUT_MS = 10_000;
+/** Larger calls get the time that they need on a link of 64 kbit/s, and so do those that wait behind them. */
+const LARGE_BYTES = 16 << 10;
+const BYTES_PER_MS = 8;
+/** An attempt does not end within this time after a part of a large response, which may be its own. */
+const BUSY_MS = 3_000;
+
+/** What the hosts of a client share. */
+export interface Uplink {
+  /** Of the large calls that are under way. */
+  bytes: number;
+  hasOneHost: boolean;
+}
 
 /** What ends an attempt, and the caller's own headers. */
 export interface Attempt {
   deadline: number;
+  /** Up to when `deadline` may be postponed while the link is busy. */
+  latest?: number;
   signal: AbortSignal | undefined;
   header: HeadersInit | undefined;
 }
 
 /** One stream of events or of live results. It cannot be used after an error. */
 export interface Watch<Message = Event> {
-  next(deadline: number): Promise<Message>;
+  next(deadline: number, latest?: number): Promise<Message>;
   close(): void;
 }
 
 /** One host. */
 export class Host {
+  /** Whether the last attempt has ended without an answer. */
+  isSilent = false;
+  isClosed = false;
+  readonly #connect: () => Transport;
   readonly #transport: Transport;
+  /** A second connection, on which a probe does not wait behind large calls. */
+  #aside?: Transport;
+  readonly #tunnel: Tunnel | undefined;
+  readonly #uplink: Uplink;
   #stream?: Stream;
   /** The token that has opened the stream. */
   #streamToken?: Token;
   #failedAt = -Infinity;
+  #answeredAt = -Infinity;
+  #probedAt = -Infinity;
+  #probing?: AbortController;
 
   constructor(
     readonly address: string,
-    transport: Transport,
+    connect: () => Transport,
+    tunnel: Tunnel | undefined,
+    uplink: Uplink,
   ) {
-    this.#transport = transport;
+    [this.#connect, this.#transport, this.#tunnel, this.#uplink] = [connect, connect(), tunnel, uplink];
+  }
+
+  /** Whether requests go through a socket, which checks its connection itself. */
+  get hasSocket(): boolean {
+    return this.#tunnel?.socket !== undefined;
   }
 
   locate(machine: string, token: Token, attempt: Attempt): Promise<Messages["MachineLocation"]> {
@@ -48,17 +83,24 @@ export class Host {
   }
 
   send(call: Call, streamed: boolean, token: Token, attempt: Attempt): Promise<CallReply> {
+    const { length } = (call.write ?? call.read).payload;
+    const counted = length < LARGE_BYTES ? 0 : length;
+    this.#uplink.bytes += counted;
+    return this.#send(call, streamed, token, attempt).finally(() => (this.#uplink.bytes -= counted));
+  }
+
+  #send(call: Call, streamed: boolean, token: Token, attempt: Attempt): Promise<CallReply> {
     const message = call.write ?? call.read;
     // The calls of a stream have no headers of their own.
     if (!streamed || attempt.header || message.payload.length > STREAMED_BYTES_MAX) {
       return this.#unary(call.write ? methods.clientRequest : methods.clientQuery, message, token, attempt);
     }
-    return this.#until(attempt, (signal) => {
+    return this.#attempt(attempt, (signal, deadline) => {
       if (!this.#stream || this.#stream.hasEnded || this.#streamToken !== token) {
         this.#stream?.retire();
         [this.#stream, this.#streamToken] = [new Stream(this.address, this.#transport, token.header()), token];
       }
-      return this.#stream.send(call, attempt.deadline, signal);
+      return this.#stream.send(call, deadline, signal);
     });
   }
 
@@ -75,10 +117,37 @@ export class Host {
   }
 
   hasFailedLately(): boolean {
-    return performance.now() - this.#failedAt < AVOIDED_MS;
+    return performance.now() - this.#failedAt < REMEMBERED_MS;
+  }
+
+  answers(): boolean {
+    return performance.now() - this.#answeredAt < REMEMBERED_MS;
+  }
+
+  /** Whether a probe that is younger than `ageMs` waits for its answer. */
+  isProbing(ageMs: number): boolean {
+    return this.#probing !== undefined && performance.now() - this.#probedAt < ageMs;
+  }
+
+  /** Begins a probe, unless the host answers, or another probe is running or has begun within `intervalMs`. */
+  probe(intervalMs: number): void {
+    if (this.isClosed || this.#probing || this.answers() || performance.now() - this.#probedAt < intervalMs) return;
+    [this.#probing, this.#probedAt] = [new AbortController(), performance.now()];
+    void this.#answersWithin(this.#transport, PROBE_TIMEOUT_MS, this.#probing.signal).then((answers) => {
+      this.#probing = undefined;
+      if (answers) this.#note(true);
+    });
+  }
+
+  /** Ends the connections that belong to a user. */
+  changeUser(): void {
+    this.#stream?.close();
+    this.#tunnel?.renew();
   }
 
   close(): void {
+    this.isClosed = true;
+    this.#probing?.abort();
     this.#stream?.close();
   }
 
@@ -87,7 +156,7 @@ export class Host {
     const messages = this.#messages(method as DescMethodStreaming, asked, header, canceler.signal);
     const next = async () => (await messages.next()).value as Message;
     return {
-      next: (deadline) => this.#until({ deadline, signal: canceler.signal, header }, next),
+      next: (deadline, latest) => this.#attempt({ deadline, latest, signal: canceler.signal, header }, next),
       close: () => canceler.abort(),
     };
   }
@@ -99,25 +168,70 @@ export class Host {
   }
 
   #unary<T>(method: DescMethod, request: {}, token: Token, attempt: Attempt): Promise<T> {
-    return this.#until(attempt, async (signal) => {
-      const [timeoutMs, header] = [
-        Math.max(1, Math.floor(attempt.deadline - performance.now())),
-        token.header(attempt.header),
-      ];
-      return (await this.#transport.unary(method as DescMethodUnary, signal, timeoutMs, header, request)).message as T;
+    return this.#attempt(attempt, async (signal, deadline) => {
+      const [timeoutMs, header] = [Math.max(1, Math.floor(deadline - performance.now())), token.header(attempt.header)];
+      // Connect's own timer would also end a response that is still arriving.
+      if (this.#tunnel) header.set("connect-timeout-ms", `${timeoutMs}`);
+      const reply = this.#transport.unary(method as DescMethodUnary, signal, this.#tunnel ? 0 : timeoutMs, header, request);
+      return (await reply).message as T;
     });
   }
 
+  #note(isAnswered: boolean): void {
+    [this.#answeredAt, this.isSilent] = [isAnswered ? performance.now() : -Infinity, !isAnswered];
+  }
+
+  /** Sends a request that needs no token. Any answer will do. */
+  #answersWithin(transport: Transport, limitMs: number, signal: AbortSignal): Promise<boolean> {
+    const check = (signal: AbortSignal) => transport.unary(healthCheck as DescMethodUnary, signal, 0, undefined, {});
+    return this.#until({ deadline: performance.now() + limitMs, signal, header: undefined }, check).then(() => true, isAnswer);
+  }
+
+  /** While large calls may still be on their way, an attempt is given up only if the host is gone and there is another. */
+  async #attempt<T>(attempt: Attempt, run: (signal: AbortSignal, deadline: number) => Promise<T>): Promise<T> {
+    const deadline = Math.min(attempt.latest ?? attempt.deadline, attempt.deadline + this.#uplink.bytes / BYTES_PER_MS);
+    const watch = deadline > attempt.deadline && !this.#uplink.hasOneHost ? new AbortController() : undefined;
+    const gone = watch && this.#gone(attempt.deadline - performance.now(), watch.signal);
+    try {
+      const answer = await this.#until({ ...attempt, deadline }, (signal) => run(signal, deadline), gone);
+      this.#note(true);
+      return answer;
+    } catch (error) {
+      if (!attempt.signal?.aborted) this.#note(isAnswer(error as TelegraftError));
+      throw error;
+    } finally {
+      watch?.abort();
+    }
+  }
+
+  /** Resolves when the host has left a probe unanswered for `limitMs`. That tells a host that is gone from a slow link. */
+  async #gone(limitMs: number, signal: AbortSignal): Promise<void> {
+    for (;;) {
+      await sleep(limitMs / 4, signal);
+      if (signal.aborted) return;
+      if (this.hasSocket) continue;
+      if (!(await this.#answersWithin((this.#aside ??= this.#connect()), limitMs, signal)) && !this.hasSocket) return;
+    }
+  }
+
   /** Ends an attempt at its deadline, whatever the transport does: a paused host neither answers nor closes the connection. */
-  async #until<T>({ deadline, signal }: Attempt, run: (signal: AbortSignal) => Promise<T>): Promise<T> {
+  async #until<T>(attempt: Attempt, run: (signal: AbortSignal) => Promise<T>, gone?: Promise<void>): Promise<T> {
+    const { deadline, latest = deadline, signal } = attempt;
     const canceler = new AbortController();
     const ended = new Promise<never>((_, reject) => (canceler.signal.onabort = () => reject(canceler.signal.reason)));
     const cancel = () => canceler.abort(new ConnectError("the call was canceled", Code.Canceled));
     const expire = () => canceler.abort(new ConnectError("no answer in time", Code.DeadlineExceeded));
-    const timer = setTimeout(expire, deadline - performance.now());
+    const expireUnlessBusy = () => {
+      const leftMs = Math.min(latest, (this.#tunnel?.socket?.busyAt ?? -Infinity) + BUSY_MS) - performance.now();
+      if (leftMs > 0) timer = setTimeout(expireUnlessBusy, leftMs);
+      else expire();
+    };
+    let timer = setTimeout(expireUnlessBusy, deadline - performance.now());
+    void gone?.then(expire);
     signal?.addEventListener("abort", cancel);
     try {
-      return await Promise.race([ended, run(canceler.signal)]);
+      if (signal?.aborted) cancel();
+      return await (signal?.aborted ? ended : Promise.race([ended, run(canceler.signal)]));
     } catch (failure) {
       throw failure instanceof TelegraftError ? failure : ofFailure(failure, this.address);
     } finally {
@@ -129,16 +243,4 @@ export class Host {
 
 async function* only<T>(message: T) {
   yield message;
-}
-
-export function sleep(ms: number, signal: AbortSignal | undefined): Promise<void> {
-  return new Promise((resolve) => {
-    const wake = () => {
-      clearTimeout(timer);
-      signal?.removeEventListener("abort", wake);
-      resolve();
-    };
-    const timer = setTimeout(wake, ms);
-    signal?.addEventListener("abort", wake);
-  });
 }

@@ -7,7 +7,7 @@
 
 export { Client, type Consistency, type Options, type SubscribeOptions, type Topics } from "./client.js";
 export { type Applied, TelegraftError } from "./error.js";
-export { connectPage, type Page } from "./page.js";
+export { connectPage, type Page, type PageOptions } from "./page.js";
 export type { LiveRead, LiveState } from "./read.js";
 export type { Subscription, Update } from "./subscription.js";
 export type { FreshToken } from "./token.js";

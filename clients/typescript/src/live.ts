@@ -1,12 +1,15 @@
 // The live reads of one client on one machine: their one stream, and when it is opened again (docs/clients/live.md).
 
 import { Code } from "@connectrpc/connect";
-import { failed, isTransient, TelegraftError } from "./error.js";
-import { type Host, PAUSES_MS, sleep } from "./host.js";
-import { type Asked, type LiveRead, LOADING, type LiveState, Read } from "./read.js";
+import { canceled, failed, isTransient, TelegraftError } from "./error.js";
+import { PAUSES_MS } from "./host.js";
+import { Place } from "./place.js";
+import { type Asked, type Edit, type LiveRead, LOADING, type LiveState, Read } from "./read.js";
 import type { Source } from "./subscription.js";
 import type { Token } from "./token.js";
-import type { LiveResults } from "./wire.js";
+import { sleep, unlessAborted } from "./wait.js";
+import { onWake } from "./wake.js";
+import type { CallReply, LiveResults } from "./wire.js";
 
 /** A host sends a message at least every 25 s. */
 const SILENCE_MS = 35_000;
@@ -15,6 +18,17 @@ const REFUSED_PAUSE_MS = 10_000;
 
 /** Ends a call of `synced`. */
 type Waiter = (error?: TelegraftError) => void;
+
+/** A write that is shown before the results include it. */
+interface Expected {
+  edits: Edit[];
+  /** Its index is higher than this one. */
+  after: bigint;
+  /** Known once it has returned. */
+  index?: bigint;
+  /** Resolves when it has returned or failed. */
+  settled: Promise<void>;
+}
 
 /** What the attempts since the last working stream have in common. */
 interface Attempts {
@@ -27,10 +41,11 @@ interface Attempts {
 /** The live reads of a client. It has a stream and timers only while one of them has a listener. */
 export class LiveSet {
   readonly #machine: string;
-  readonly #source: Source;
+  #source: Source;
   readonly #reads = new Map<string, Read>();
   readonly #waiters = new Set<Waiter>();
-  #host: Host;
+  readonly #expected = new Set<Expected>();
+  readonly #place: Place;
   /** The reads of the newest stream, in the order of its request. */
   #streamed: Read[] = [];
   /** Where their results hold. */
@@ -44,7 +59,7 @@ export class LiveSet {
   #pauseMs = PAUSES_MS[0];
 
   constructor(machine: string, source: Source) {
-    [this.#machine, this.#source, this.#host] = [machine, source, source.first];
+    [this.#machine, this.#source, this.#place] = [machine, source, new Place(source.hosts, source.first)];
   }
 
   store<Reply>(asked: Asked): LiveRead<Reply> {
@@ -68,7 +83,7 @@ export class LiveSet {
   /** Resolves when each read that has a listener has a result that reflects the client's index. */
   synced(timeoutMs: number, signal: AbortSignal | undefined): Promise<void> {
     return new Promise((resolve, reject) => {
-      if (signal?.aborted || this.#source.isCanceled()) return reject(canceled());
+      if (signal?.aborted || this.#source.isCanceled()) return reject(canceled("wait"));
       if (this.#isSynced()) return resolve();
       const waiter: Waiter = (error) => {
         this.#waiters.delete(waiter);
@@ -77,13 +92,39 @@ export class LiveSet {
         if (error) reject(error);
         else resolve();
       };
-      const cancel = () => waiter(canceled());
+      const cancel = () => waiter(canceled("wait"));
       const expire = () => waiter(failed("the live reads have not caught up in time", Code.DeadlineExceeded, "no"));
       const timer = setTimeout(expire, timeoutMs);
       signal?.addEventListener("abort", cancel);
       this.#waiters.add(waiter);
       this.#reviewSoon();
     });
+  }
+
+  /** Shows `edits` until the results include `write`, or it has failed. */
+  expect(edits: Edit[], write: Promise<CallReply>): void {
+    const drop = (): void => {
+      if (this.#expected.delete(expected)) this.#show([]);
+    };
+    const confirm = ({ index }: CallReply): void => {
+      expected.index = index;
+      // A write that changes no result causes no message.
+      this.synced(this.#source.timeoutMs, undefined).then(drop, drop);
+    };
+    const expected: Expected = { edits, after: this.#source.seen.index, settled: write.then(confirm, drop) };
+    this.#expected.add(expected);
+    this.#show([]);
+  }
+
+  /** Forgets all results, and reads again as another user. Returns the function that tells the listeners. */
+  changeUser(source: Source): () => void {
+    const reads = [...this.#reads.values()];
+    this.#source = source;
+    this.#expected.clear();
+    this.#turn?.abort();
+    for (const read of reads) read.forget();
+    for (const waiter of this.#waiters) waiter(canceled("wait"));
+    return () => reads.forEach((read) => read.notify());
   }
 
   /** For `Client.close`. */
@@ -120,17 +161,21 @@ export class LiveSet {
 
   async #run(): Promise<void> {
     this.#source.subscriptions.add(this);
-    const attempts = this.#newAttempts();
+    // Plain requests cannot check their connection, so the stream begins again.
+    const stopWaking = onWake(() => this.#place.host.hasSocket || this.#turn?.abort());
+    let [source, attempts] = [this.#source, this.#newAttempts()];
     for (;;) {
+      if (source !== this.#source) [source, attempts] = [this.#source, this.#newAttempts()];
       for (const [key, read] of this.#reads) if (read.listeners.size === 0) this.#reads.delete(key);
       this.#streamed = this.#wanted();
       if (this.#streamed.length === 0 || this.#source.isCanceled()) break;
       this.#turn = new AbortController();
       await this.#attempt(attempts, this.#turn.signal);
     }
+    stopWaking();
     this.#turn = undefined;
     this.#source.subscriptions.delete(this);
-    if (this.#source.isCanceled()) this.#fail(canceled(), this.#unfailed());
+    if (this.#source.isCanceled()) this.#fail(canceled("wait"), this.#unfailed());
     else for (const waiter of this.#waiters) waiter();
   }
 
@@ -142,9 +187,12 @@ export class LiveSet {
   /** Follows one stream to its end, and pauses if it has failed. */
   async #attempt(attempts: Attempts, signal: AbortSignal): Promise<void> {
     const { seen, tokens, timeoutMs } = this.#source;
+    this.#isOpening = true;
+    // Reads that have not failed yet must learn of a failure in time.
+    await this.#place.choose(this.#unfailed().length > 0 ? attempts.deadline : performance.now() + timeoutMs, signal);
+    if (signal.aborted) return;
     const [begun, waiters] = [performance.now(), [...this.#waiters]];
     let [token, origin]: [Token | undefined, string] = [undefined, seen.origin];
-    this.#isOpening = true;
     try {
       token = await tokens.get(begun + timeoutMs, signal);
       origin = seen.origin;
@@ -176,36 +224,56 @@ export class LiveSet {
     // The indexes of results from another log mean nothing in this one.
     if (origin !== this.#origin) for (const read of this.#streamed) read.digest = undefined;
     const reads = this.#streamed.map(({ asked: { method, payload }, digest }) => ({ method, payload, digest }));
-    const stream = this.#host.live({ machine: this.#machine, reads, minIndex, origin }, token);
+    const stream = this.#place.host.live({ machine: this.#machine, reads, minIndex, origin }, token);
     signal.addEventListener("abort", stream.close);
     try {
-      const first = await stream.next(performance.now() + limitMs);
+      const first = await stream.next(performance.now() + limitMs, performance.now() + limitMs + SILENCE_MS);
+      await this.#settled(first, signal);
+      signal.throwIfAborted();
       [this.#origin, this.#isOpening] = [first.origin, false];
       this.#take(first);
       for (const waiter of waiters) waiter();
       this.#reviewSoon();
       for (;;) {
+        const message = await stream.next(performance.now() + SILENCE_MS);
+        await this.#settled(message, signal);
         signal.throwIfAborted();
-        this.#take(await stream.next(performance.now() + SILENCE_MS));
+        this.#take(message);
       }
     } finally {
       stream.close();
     }
   }
 
+  /** Waits for the writes that a message may include. Without their indexes, an edit could count twice. */
+  async #settled({ index, results }: LiveResults, signal: AbortSignal): Promise<void> {
+    const isChanged = ({ method }: Edit): boolean => results.some(({ read }) => this.#streamed[read].asked.method === method);
+    const writes = [...this.#expected].filter(({ after, edits }) => after < index && edits.some(isChanged));
+    if (writes.length > 0) await unlessAborted(Promise.all(writes.map(({ settled }) => settled)), signal);
+  }
+
+  /** Applies the edits of the expected writes. Tells the listeners of what that changes, and of `taken`. */
+  #show(taken: Read[]): void {
+    const edits = [...this.#expected].flatMap(({ edits }) => edits);
+    const edited = [...this.#reads.values()].filter((read) => read.show(edits));
+    for (const read of new Set([...taken, ...edited])) read.notify();
+  }
+
   /** No listener runs before all reads have their new results. */
   #take({ index, results }: LiveResults): void {
     this.#index = index;
     this.#source.seen.observe(index, this.#origin);
-    for (const result of results) this.#streamed[result.read].take(result, index, this.#host.address);
-    for (const result of results) this.#streamed[result.read].notify();
+    for (const result of results) this.#streamed[result.read].take(result, index, this.#place.host.address);
+    for (const write of this.#expected) if (write.index !== undefined && write.index <= index) this.#expected.delete(write);
+    this.#show(results.map(({ read }) => this.#streamed[read]));
     if (this.#waiters.size > 0 && this.#isSynced()) for (const waiter of this.#waiters) waiter();
   }
 
-  /** Chooses the next host, and tells the reads of a failure that lasts. Returns the pause before the next attempt. */
+  /** Leaves the host, and tells the reads of a failure that lasts. Returns the pause before the next attempt. */
   #moveOn(error: TelegraftError, attempts: Attempts): number {
-    const { hosts } = this.#source;
-    if (error.reason !== "OTHER_ORIGIN") this.#host = hosts[(hosts.indexOf(this.#host) + 1) % hosts.length];
+    // Every host would refuse the same caller.
+    const isOfCaller = error.code === Code.Unauthenticated || error.code === Code.PermissionDenied;
+    if (error.reason !== "OTHER_ORIGIN" && !isOfCaller) this.#place.leave(this.#place.host);
     this.#isOpening = error.reason === "OTHER_ORIGIN" || isTransient(error);
     if (!this.#isOpening) {
       this.#fail(error, this.#streamed);
@@ -223,8 +291,4 @@ export class LiveSet {
     for (const waiter of this.#waiters) waiter(error);
     for (const read of reads) read.notify();
   }
-}
-
-function canceled(): TelegraftError {
-  return failed("the wait was canceled, or the client is closed", Code.Canceled, "no");
 }

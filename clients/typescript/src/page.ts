@@ -13,6 +13,13 @@ interface Config {
   dev: boolean;
 }
 
+/** The settings of `connectPage`. */
+export interface PageOptions extends Options {
+  testUser?: string;
+  /** The addresses to try when the page's own fails; by default those of all hosts. */
+  hosts?: readonly string[];
+}
+
 /** A page's connection to its cluster. */
 export interface Page {
   /** A client of the machine `main`. */
@@ -25,16 +32,22 @@ export interface Page {
 
 async function config(): Promise<Config> {
   const response = await fetch("/telegraft.json");
-  if (!response.ok) throw new Error(`/telegraft.json has the status ${response.status}: do the hosts serve this page?`);
-  return response.json() as Promise<Config>;
+  // A development server answers unknown paths with its page.
+  const said = response.ok ? ((await response.json().catch(() => null)) as Config | null) : null;
+  if (said && Array.isArray(said.hosts)) return said;
+  throw new Error(
+    `/telegraft.json ${response.ok ? "is not a host's answer" : `has the status ${response.status}`}: do the hosts serve this page? ` +
+      "Another server, such as Vite's, must pass /telegraft* and the WebSocket /socket on to a host, and be opened under " +
+      "the project's domain, such as NAME.localhost",
+  );
 }
 
 /**
- * Connects to the cluster that has served this page: at the page's own address first, and then at each host's. Under
+ * Connects to the cluster that has served this page: at the page's own address, and while that fails, at a host's. Under
  * `telegraft dev`, the page is loaded again when it has changed, and calls are made as a test user instead of with
  * `token`: the one that `?as=NAME` has named in this tab, or else `testUser`.
  */
-export async function connectPage({ testUser, ...options }: Options & { testUser?: string } = {}): Promise<Page> {
+export async function connectPage({ testUser, hosts: others, ...options }: PageOptions = {}): Promise<Page> {
   const { hosts, values, page, dev } = await config();
   const tls = location.protocol === "https:";
   let user: string | undefined;
@@ -46,6 +59,7 @@ export async function connectPage({ testUser, ...options }: Options & { testUser
     setInterval(() => config().then(reloadIfOld, () => {}), RELOAD_INTERVAL_MS);
   }
   const own = `${location.hostname}:${location.port || (tls ? 443 : 80)}`;
-  const client = new Client([own, ...hosts], { tls, ...options, ...(user && { token: `test-user:${user}` }) });
+  const addresses = [...new Set([own, ...(others ?? hosts)])];
+  const client = new Client(addresses, { tls, preferFirst: true, ...options, ...(user && { token: `test-user:${user}` }) });
   return { client, values, testUser: user?.split(":")[0] };
 }

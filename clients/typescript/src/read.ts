@@ -32,17 +32,27 @@ export interface Asked {
   decode(reply: Uint8Array): unknown;
 }
 
+/** What a write is expected to do to the results of a method. */
+export interface Edit {
+  method: string;
+  /** Changes a copy of the reply to `request`. */
+  apply(reply: unknown, request: Uint8Array): void;
+}
+
 /** What equal live reads share. */
 export class Read {
   readonly listeners = new Set<() => void>();
   state: LiveState<unknown> = LOADING;
   /** Of the result in `state`. Without it, a host sends the result again. */
   digest?: Uint8Array;
+  /** The reply as the host has sent it, and the edits that `state` has in addition. */
+  #payload: Uint8Array = new Uint8Array();
+  #edits: Edit[] = [];
 
   constructor(readonly asked: Asked) {}
 
   take({ digest, payload, failure }: LiveResult, index: bigint, address: string): void {
-    this.digest = digest;
+    [this.digest, this.#payload, this.#edits] = [digest, payload, []];
     if (failure) {
       const error = Object.assign(ofCallFailure(failure, address), { applied: "no" });
       this.state = { status: "rejected", error, index };
@@ -55,21 +65,40 @@ export class Read {
     }
   }
 
+  /** Shows the result with these edits, and no others. Returns whether the state has changed. */
+  show(all: Edit[]): boolean {
+    const { state } = this;
+    if (state.status === "loading" || state.status === "rejected" || state.value === undefined) return false;
+    const edits = all.filter(({ method }) => method === this.asked.method);
+    if (edits.length === this.#edits.length && edits.every((edit, at) => edit === this.#edits[at])) return false;
+    // Fields of bytes are views of what is decoded.
+    const value = this.asked.decode(new Uint8Array(this.#payload));
+    for (const edit of edits) reporting(() => edit.apply(value, this.asked.payload));
+    [this.state, this.#edits] = [{ ...state, value }, edits];
+    return true;
+  }
+
+  forget(): void {
+    [this.state, this.digest, this.#payload, this.#edits] = [LOADING, undefined, new Uint8Array(), []];
+  }
+
   fail(error: TelegraftError): void {
     this.digest = undefined;
     this.state = { status: "failed", value: this.state.value, error, index: this.state.index };
   }
 
   notify(): void {
-    for (const listener of [...this.listeners]) {
-      try {
-        if (this.listeners.has(listener)) listener();
-      } catch (error) {
-        // It is reported like that of an event's listener, and the others still get their turn.
-        queueMicrotask(() => {
-          throw error;
-        });
-      }
-    }
+    for (const listener of [...this.listeners]) if (this.listeners.has(listener)) reporting(listener);
+  }
+}
+
+/** Runs a function of the page. Its error is reported like that of an event's listener, and others still get their turn. */
+function reporting(run: () => void): void {
+  try {
+    run();
+  } catch (error) {
+    queueMicrotask(() => {
+      throw error;
+    });
   }
 }

@@ -1,16 +1,20 @@
 // Many HTTP requests on one WebSocket (proto/telegraft/v1/socket.proto). Matches the parts of responses with them.
 
+import { onWake } from "./wake.js";
 import { decode, encode, type Messages } from "./wire.js";
 
-const PART_BYTES = 64 << 10;
-/** A large body waits while this much is unsent, so that other requests get their turn. */
-const UNSENT_BYTES_MAX = 256 << 10;
-const UNSENT_POLL_MS = 5;
+/** A probe follows whenever so much was sent. Its answer shows that the bytes have arrived, which no buffer's size does. */
+const PART_BYTES = 32 << 10;
+/** Large bodies wait while so many probes are unanswered, so that other requests get their turn. */
+const PROBES_MAX = 8;
+/** From this size on, a body or a message takes time on a slow link. */
+const LARGE_BYTES = 4 << 10;
 /** A WebSocket cannot make its peer wait, so a response fails when its reader is this far behind. */
 const UNREAD_BYTES_MAX = 16 << 20;
 /** Scripts see no pings. So if a request is followed by silence, a probe asks whether the host is slow or gone. */
 const PROBE_AFTER_MS = 2_000;
 const PROBE_TIMEOUT_MS = 8_000;
+const WAKE_TIMEOUT_MS = 4_000;
 const PROBE_PATH = "/grpc.health.v1.Health/Check";
 
 /** A POST request. */
@@ -30,8 +34,16 @@ interface Exchange {
 /** One open WebSocket. When it breaks, its requests fail like those of `fetch` on a broken connection. */
 export class Socket {
   hasEnded = false;
+  /** When a part of a large response has last arrived. */
+  busyAt = -Infinity;
   readonly #socket: WebSocket;
   readonly #exchanges = new Map<bigint, Exchange>();
+  readonly #probes = new Set<bigint>();
+  /** The bodies that wait for the answer to a probe. */
+  readonly #waiting: (() => void)[] = [];
+  readonly #stopWaking = onWake(() => this.#check());
+  #unprobedBytes = 0;
+  #isChecking = false;
   #lastId = 0n;
   #isRetired = false;
   #silence?: ReturnType<typeof setTimeout>;
@@ -110,16 +122,16 @@ export class Socket {
     const pairs: { key: string; value: string }[] = [];
     headers.forEach((value, key) => pairs.push({ key, value }));
     for (let at = 0; this.#exchanges.has(id); at += PART_BYTES) {
-      const end = at + PART_BYTES >= body.length;
-      this.#send({ id, ...(at === 0 && { path, headers: pairs }), body: body.subarray(at, at + PART_BYTES), end });
-      this.#expectAnswer();
-      if (end) return;
-      if (this.#socket.bufferedAmount <= UNSENT_BYTES_MAX) continue;
-      while (this.#socket.bufferedAmount > UNSENT_BYTES_MAX) {
-        await new Promise((wake) => setTimeout(wake, UNSENT_POLL_MS));
+      while (body.length >= LARGE_BYTES && this.#probes.size >= PROBES_MAX) {
+        await new Promise<void>((wake) => this.#waiting.push(wake));
         if (!this.#exchanges.has(id)) return;
       }
-      this.#noteLife();
+      const end = at + PART_BYTES >= body.length;
+      this.#send({ id, ...(at === 0 && { path, headers: pairs }), body: body.subarray(at, at + PART_BYTES), end });
+      this.#unprobedBytes += Math.min(PART_BYTES, body.length - at);
+      if (this.#unprobedBytes >= PART_BYTES) this.#probe();
+      this.#expectAnswer();
+      if (end) return;
     }
   }
 
@@ -132,6 +144,9 @@ export class Socket {
     try {
       const part = decode("SocketResponse", new Uint8Array(data));
       this.#exchanges.get(part.id)?.take(part);
+      if (data.byteLength >= LARGE_BYTES) this.busyAt = performance.now();
+      if (this.#probes.delete(part.id)) for (const wake of this.#waiting.splice(0)) wake();
+      if (this.#probes.size > 0 && !this.hasEnded) this.#expectAnswer();
     } catch (error) {
       this.#end(`the host has sent a malformed message: ${error}`);
     }
@@ -139,14 +154,30 @@ export class Socket {
 
   #expectAnswer(): void {
     this.#silence ??= setTimeout(() => {
-      // Any answer will do, so nothing waits for this one.
-      const headers = [{ key: "content-type", value: "application/proto" }];
-      this.#send({ id: ++this.#lastId, path: PROBE_PATH, headers, end: true });
+      this.#probe();
       this.#silence = setTimeout(() => this.#end("the connection has gone silent"), PROBE_TIMEOUT_MS);
     }, PROBE_AFTER_MS);
   }
 
+  /** Several events come with one waking, and the first one counts. */
+  #check(): void {
+    if (this.#isChecking) return;
+    this.#isChecking = true;
+    this.#probe();
+    clearTimeout(this.#silence);
+    this.#silence = setTimeout(() => this.#end("the connection has gone silent"), WAKE_TIMEOUT_MS);
+  }
+
+  /** Any answer will do. */
+  #probe(): void {
+    const [id, headers] = [++this.#lastId, [{ key: "content-type", value: "application/proto" }]];
+    this.#unprobedBytes = 0;
+    this.#probes.add(id);
+    this.#send({ id, path: PROBE_PATH, headers, end: true });
+  }
+
   #noteLife(): void {
+    this.#isChecking = false;
     clearTimeout(this.#silence);
     this.#silence = undefined;
   }
@@ -155,6 +186,7 @@ export class Socket {
     if (this.hasEnded) return;
     this.hasEnded = true;
     clearTimeout(this.#silence);
+    this.#stopWaking();
     this.#socket.close();
     for (const exchange of this.#exchanges.values()) exchange.fail(new TypeError(why));
   }

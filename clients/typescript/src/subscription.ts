@@ -2,10 +2,13 @@
 
 import { Code } from "@connectrpc/connect";
 import type { Client } from "./client.js";
-import { failed, isTransient, TelegraftError } from "./error.js";
-import { type Host, PAUSES_MS, sleep, type Watch } from "./host.js";
+import { canceled, failed, isTransient, TelegraftError } from "./error.js";
+import { type Host, PAUSES_MS, type Watch } from "./host.js";
+import { Place } from "./place.js";
 import type { Seen } from "./seen.js";
 import type { Token, Tokens } from "./token.js";
+import { sleep } from "./wait.js";
+import { onWake } from "./wake.js";
 import type { Event, WatchEvents } from "./wire.js";
 
 /** What `withState` yields: a state, which replaces everything before it, or the next event after the state. */
@@ -22,7 +25,7 @@ export interface Source {
   tokens: Tokens;
   timeoutMs: number;
   attemptTimeoutMs: number;
-  /** Those that the client closes when it is closed. */
+  /** Those that the client closes when it is closed, or its user changes. */
   subscriptions: Set<{ close(): void }>;
   signal: AbortSignal | undefined;
   isCanceled(): boolean;
@@ -42,7 +45,9 @@ export class Subscription<Item> implements AsyncIterable<Item> {
   readonly #decode: (event: Event) => Item;
   readonly #closer = new AbortController();
   readonly #close = () => this.close();
-  #host: Host;
+  readonly #place: Place;
+  /** Plain requests cannot check their connection, so the stream begins again. */
+  readonly #stopWaking = onWake(() => this.#place.host.hasSocket || this.#dropStream());
   #stream?: Watch;
   /** The token that has opened the stream. */
   #token?: Token;
@@ -50,7 +55,8 @@ export class Subscription<Item> implements AsyncIterable<Item> {
   #origin = "";
 
   private constructor(source: Source, asked: WatchEvents, decode: (event: Event) => Item) {
-    [this.#source, this.#asked, this.#decode, this.#host] = [source, asked, decode, source.first];
+    [this.#source, this.#asked, this.#decode] = [source, asked, decode];
+    this.#place = new Place(source.hosts, source.first);
     source.subscriptions.add(this);
     source.signal?.addEventListener("abort", this.#close);
     if (source.isCanceled()) this.close();
@@ -81,6 +87,7 @@ export class Subscription<Item> implements AsyncIterable<Item> {
   close(): void {
     this.#source.subscriptions.delete(this);
     this.#source.signal?.removeEventListener("abort", this.#close);
+    this.#stopWaking();
     this.#closer.abort();
     this.#dropStream();
   }
@@ -142,6 +149,7 @@ export class Subscription<Item> implements AsyncIterable<Item> {
     const indexes: bigint[] = [];
     const { origin } = this.#source.seen;
     const state = await read(this.#source.reporting((index) => indexes.push(index)));
+    this.#checkCanceled();
     // The replies may come from two machines.
     if (this.#source.seen.origin !== origin) return this.#readState(read);
     if (indexes.length === 0) {
@@ -169,6 +177,7 @@ export class Subscription<Item> implements AsyncIterable<Item> {
         await sleep((PAUSES_MS[0] * (1 + Math.random())) / 2, this.#closer.signal);
         continue;
       }
+      if (this.#closer.signal.aborted) break;
       this.#pass(event.position);
       if (event.topic !== "") yield this.#decode(event);
     }
@@ -179,6 +188,8 @@ export class Subscription<Item> implements AsyncIterable<Item> {
     const deadline = performance.now() + this.#source.timeoutMs;
     let [limit, pause, wasRefused] = [this.#source.attemptTimeoutMs, PAUSES_MS[0], false];
     while (!this.#closer.signal.aborted) {
+      await this.#place.choose(deadline, this.#closer.signal);
+      if (this.#closer.signal.aborted) return;
       this.#token = await this.#source.tokens.get(deadline, this.#closer.signal).catch((error) => {
         if (!this.#closer.signal.aborted) throw error;
         return undefined;
@@ -186,8 +197,8 @@ export class Subscription<Item> implements AsyncIterable<Item> {
       if (!this.#token || this.#closer.signal.aborted) return;
       const begun = performance.now();
       try {
-        this.#stream = this.#host.watch({ ...this.#asked }, this.#token, this.#source.header);
-        const first = await this.#stream.next(Math.min(deadline, begun + limit));
+        this.#stream = this.#place.host.watch({ ...this.#asked }, this.#token, this.#source.header);
+        const first = await this.#stream.next(Math.min(deadline, begun + limit), deadline);
         this.#origin = first.origin ?? "";
         return this.#pass(first.position);
       } catch (failure) {
@@ -208,20 +219,19 @@ export class Subscription<Item> implements AsyncIterable<Item> {
     }
   }
 
-  /** Chooses the next host. Throws the error if no host would answer otherwise. */
+  /** Leaves the host. Throws the error if no host would answer otherwise. */
   #moveOn(error: unknown): TelegraftError {
+    const wasDropped = !this.#stream;
     this.#dropStream();
     if (!(error instanceof TelegraftError)) throw error;
     error.applied = "no";
     if (!isTransient(error)) throw error;
-    const { hosts } = this.#source;
-    this.#host = hosts[(hosts.indexOf(this.#host) + 1) % hosts.length];
+    if (!wasDropped) this.#place.leave(this.#place.host);
     return error;
   }
 
   #checkCanceled(): void {
-    if (this.#source.isCanceled())
-      throw failed("the subscription was canceled, or the client is closed", Code.Canceled, "no");
+    if (this.#source.isCanceled()) throw canceled("subscription");
   }
 
   #dropStream(): void {

@@ -2,6 +2,7 @@
 
 import { withoutRedirects } from "./fetch.js";
 import { Socket } from "./socket.js";
+import { unlessAborted } from "./wait.js";
 
 /** Time limit of each step of connecting. Browsers delay a WebSocket by up to 5 s after others have failed. */
 const STEP_TIMEOUT_MS = 6_000;
@@ -18,6 +19,7 @@ export class Tunnel {
   #socket?: Socket;
   #connecting?: Promise<void>;
   #hasFailed = false;
+  #renewals = 0;
   #refusedAt = -Infinity;
 
   private constructor(origin: string) {
@@ -38,6 +40,18 @@ export class Tunnel {
     tunnels.delete(this.#origin);
     this.#closer.abort();
     this.#socket?.retire();
+  }
+
+  /** The socket, if one is open. */
+  get socket(): Socket | undefined {
+    return this.#socket?.hasEnded ? undefined : this.#socket;
+  }
+
+  /** Gives later requests a new socket. A proxy may have tied the present one to a user, by the cookie of its handshake. */
+  renew(): void {
+    this.#renewals++;
+    this.#socket?.retire();
+    this.#socket = undefined;
   }
 
   /** Only for POST requests to this host, with the URL as the first argument. */
@@ -61,11 +75,18 @@ export class Tunnel {
    */
   async #connect(): Promise<void> {
     const url = `${this.#origin}/socket`;
-    const open = () => this.#step((signal) => Socket.open(url.replace(/^http/, "ws"), signal));
+    const open = async (): Promise<Socket | undefined> => {
+      const renewals = this.#renewals;
+      const socket = await this.#step((signal) => Socket.open(url.replace(/^http/, "ws"), signal));
+      if (renewals === this.#renewals) return socket;
+      socket?.retire();
+      return open();
+    };
     if (!this.#hasFailed) this.#socket = await open();
     if (!this.#socket) {
       this.#hasFailed = true;
-      await this.#step((signal) => fetch(url, { method: "HEAD", mode: "no-cors", cache: "no-store", signal }));
+      const head = await this.#step((signal) => fetch(url, { method: "HEAD", mode: "no-cors", cache: "no-store", signal }));
+      if ([502, 503, 504].includes(head.status)) throw new TypeError(`the proxy reaches no host (${head.status})`);
       this.#socket = await open();
     }
     this.#hasFailed = !this.#socket;
@@ -97,13 +118,4 @@ function expanded(response: Response): Response {
 
 async function bytesOf(body: BodyInit | null | undefined): Promise<Uint8Array> {
   return new Uint8Array(await new Response(body).arrayBuffer());
-}
-
-function unlessAborted(step: Promise<void>, signal: AbortSignal | undefined): Promise<void> {
-  return new Promise((resolve, reject) => {
-    const abort = () => reject(signal?.reason);
-    if (signal?.aborted) abort();
-    signal?.addEventListener("abort", abort);
-    void step.then(resolve, reject).finally(() => signal?.removeEventListener("abort", abort));
-  });
 }

@@ -1,4 +1,4 @@
-// The parts of telegraft.v1 and google.rpc that the library uses.
+// The parts of telegraft.v1, grpc.health.v1 and google.rpc that the library uses.
 
 import { create, createFileRegistry, type DescMessage, fromBinary, toBinary } from "@bufbuild/protobuf";
 import {
@@ -153,9 +153,20 @@ const file = {
   ],
 };
 
-const registry = createFileRegistry(create(FileDescriptorSetSchema, { file: [file] }));
+const health = {
+  name: "health.proto",
+  package: "grpc.health.v1",
+  syntax: "proto3",
+  messageType: [{ name: "Empty" }],
+  service: [
+    { name: "Health", method: [{ name: "Check", inputType: ".grpc.health.v1.Empty", outputType: ".grpc.health.v1.Empty" }] },
+  ],
+};
+
+const registry = createFileRegistry(create(FileDescriptorSetSchema, { file: [file, health] }));
 
 export const methods = registry.getService("telegraft.v1.Telegraft")!.method;
+export const healthCheck = registry.getService("grpc.health.v1.Health")!.method.check;
 export const eventMethods = registry.getService("telegraft.v1.Events")!.method;
 
 export function encode<Name extends keyof Messages>(name: Name, message: Messages[Name]): Uint8Array<ArrayBuffer> {

@@ -24,6 +24,7 @@ use tonic::Code;
 use crate::{
     driver::Driver,
     kv::{GetReply, GetRequest},
+    links,
     proxy::{Proxy, RETRY_DELAY, TOKEN},
     subscriptions, tokens,
 };
@@ -47,6 +48,7 @@ pub async fn all(driver: &Driver, cluster: &mut Cluster) -> Result<()> {
     }
     a_write_that_reaches_no_host_is_not_applied(driver).await?;
     writes_go_to_the_leader(driver, cluster).await?;
+    links::all(driver, cluster).await?;
     each_machine_has_its_own_index(driver, cluster).await?;
     clients_continue_when_their_name_gets_another_machine(driver, cluster).await?;
     a_first_write_creates_its_machine(driver, cluster).await?;
@@ -133,18 +135,16 @@ async fn a_write_that_reaches_no_host_is_not_applied(driver: &Driver) -> Result<
 }
 
 async fn writes_go_to_the_leader(driver: &Driver, cluster: &mut Cluster) -> Result<()> {
-    let mut round = 0;
-    // The leader may change meanwhile.
+    // A client moves once the leader has answered its probe. The leader may change meanwhile.
     until("a client that has moved to the leader", PATIENCE, async || {
-        round += 1;
         let leader = cluster.wait_for_leader().await?.id;
         let leader = cluster.client(leader)?.address().to_string();
         let mut hosts = addresses(cluster);
         hosts.sort_by_key(|host| *host == leader);
-        let answer = driver.put(&json!({ "hosts": hosts, "stream": false, "name": round }), "leader").await?;
+        let answer = driver.put(&json!({ "hosts": hosts, "stream": false, "name": "writer" }), "leader").await?;
         ensure!(answer["version"].is_u64() && answer["host"] == leader, "{answer}");
         // Each call has a new client of the machine, made from one that is at a follower. A read does not look for the leader.
-        let parent = json!({ "hosts": hosts, "stream": false, "name": format!("parent {round}") });
+        let parent = json!({ "hosts": hosts, "stream": false, "name": "parent" });
         for put in [true, false] {
             let answer = driver.call(json!({ "client": parent, "anew": "main", "key": "leader", "put": put })).await?;
             ensure!(answer["version"].is_u64() && answer["host"] == leader, "{answer}");

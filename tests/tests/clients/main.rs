@@ -7,6 +7,7 @@ mod checks;
 mod command_line;
 mod driver;
 mod kv;
+mod links;
 mod proxy;
 mod subscriptions;
 mod tokens;

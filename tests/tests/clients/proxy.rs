@@ -53,14 +53,20 @@ pub struct Seen {
 pub struct Proxy {
     pub address: String,
     host: HostClient,
+    leader: Option<String>,
     seen: Arc<Mutex<Vec<Seen>>>,
 }
 
 impl Proxy {
     /// Starts a proxy, which runs until the test ends.
     pub async fn start(host: HostClient) -> Result<Self> {
+        Self::naming(host, None).await
+    }
+
+    /// Like [`Self::start`], with another address for the leader.
+    pub async fn naming(host: HostClient, leader: Option<String>) -> Result<Self> {
         let listener = TcpListener::bind("127.0.0.1:0").await?;
-        let proxy = Self { address: listener.local_addr()?.to_string(), host, seen: Arc::default() };
+        let proxy = Self { address: listener.local_addr()?.to_string(), host, leader, seen: Arc::default() };
         let server = Server::builder().add_service(TelegraftServer::new(proxy.clone()));
         tokio::spawn(server.serve_with_incoming(TcpListenerStream::new(listener)));
         Ok(proxy)
@@ -126,12 +132,13 @@ impl Telegraft for Proxy {
         self.pass(Call::Read(read), token, false).await.map(Response::new)
     }
 
-    /// Names the real leader, which the client must not call: it is not one of its hosts.
+    /// By default, names the real leader, which the client must not call: it is not one of its hosts.
     async fn locate(&self, request: Request<LocateMachine>) -> Result<Response<MachineLocation>, Status> {
         let (token, asked) = authorized(request)?;
         let location = TelegraftClient::new(self.host.channel()).locate(asked).await?.into_inner();
         let principal = token.split_once('/').unwrap_or_default().1.to_owned();
-        Ok(Response::new(MachineLocation { principal, ..location }))
+        let leader = self.leader.clone().unwrap_or_else(|| location.leader.clone());
+        Ok(Response::new(MachineLocation { principal, leader, ..location }))
     }
 
     type ClientStreamStream = Pin<Box<dyn Stream<Item = Result<StreamReply, Status>> + Send>>;

@@ -1,0 +1,71 @@
+//! The choice of a host. Calls and streams move only to a host that has answered.
+
+use std::time::Duration;
+
+use tokio::time::{Instant, sleep};
+
+use crate::host::Host;
+
+/// How long a host that has failed, but answers, waits for the probes of the others before it is tried again.
+const HEAD_START: Duration = Duration::from_millis(250);
+/// The shortest and the longest interval of a host's probes while none answers. Their results are checked ten times as often.
+const PROBE_INTERVALS: (Duration, Duration) = (Duration::from_millis(20), Duration::from_secs(1));
+
+/// Where the calls of a machine go, or one stream. Hosts are positions in the client's list.
+#[derive(Clone, Copy, Default, PartialEq, Eq)]
+pub(crate) struct Place {
+    pub host: usize,
+    /// Whether `host` has failed, so that the next attempt prefers another one.
+    is_left: bool,
+    /// Replaces `host` when it answers.
+    leader: Option<usize>,
+}
+
+impl Place {
+    pub fn at(host: usize) -> Self {
+        Self { host, ..Self::default() }
+    }
+
+    /// Moves to the leader, now or when it has answered.
+    pub fn toward(self, leader: Option<usize>, hosts: &[Host]) -> Self {
+        match leader.filter(|leader| !hosts[*leader].reach.has_failed_lately()) {
+            Some(leader) if hosts[leader].reach.answers() => Self::at(leader),
+            leader => Self { leader, ..self },
+        }
+    }
+
+    /// Takes in a failure of the host. The probes run during the pause before the next attempt.
+    pub fn leave(&mut self, hosts: &[Host]) {
+        self.is_left = true;
+        if hosts.len() > 1 {
+            hosts.iter().for_each(|host| host.reach.probe(PROBE_INTERVALS.0));
+        }
+    }
+
+    /// The place of the next attempt. If no host answers before `until`, it has the same host.
+    pub async fn chosen(self, hosts: &[Host], until: Instant) -> Self {
+        let place = self.toward(self.leader, hosts);
+        let stays = hosts.len() == 1 || !(place.is_left || hosts[place.host].reach.is_silent());
+        let host = if stays { place.host } else { next(hosts, place.host, until).await };
+        Self { host, is_left: false, ..place }
+    }
+}
+
+/// The first host after `failed` that answers, which may be that one itself.
+async fn next(hosts: &[Host], failed: usize, until: Instant) -> usize {
+    let others: Vec<usize> = (failed + 1..hosts.len()).chain(0..failed).collect();
+    let begun = Instant::now();
+    loop {
+        if let Some(other) = others.iter().find(|other| hosts[**other].reach.answers()) {
+            return *other;
+        }
+        let waited = begun.elapsed();
+        let is_early = waited < HEAD_START && others.iter().any(|other| hosts[*other].reach.is_probing(HEAD_START));
+        if (hosts[failed].reach.answers() && !is_early) || Instant::now() >= until {
+            return failed;
+        }
+        let interval = (waited / 2).clamp(PROBE_INTERVALS.0, PROBE_INTERVALS.1);
+        hosts.iter().for_each(|host| host.reach.probe(interval));
+        sleep((interval / 10).min(until.saturating_duration_since(Instant::now()))).await;
+    }
+}

@@ -1,0 +1,74 @@
+//! What every client library must do with addresses that never answer, and on a slow link.
+
+use std::{
+    net::SocketAddr,
+    sync::{
+        Arc,
+        atomic::{AtomicUsize, Ordering::Relaxed},
+    },
+    time::Duration,
+};
+
+use anyhow::{Result, ensure};
+use serde_json::json;
+use telegraft_tests::cluster::Cluster;
+use tokio::{
+    io::{AsyncReadExt as _, AsyncWriteExt as _},
+    net::{TcpListener, TcpStream},
+};
+
+use crate::{
+    driver::Driver,
+    proxy::{Proxy, TOKEN},
+};
+
+/// Runs all checks on a cluster with the key-value module, which rejects long keys.
+pub async fn all(driver: &Driver, cluster: &Cluster) -> Result<()> {
+    let host = cluster.client(1)?;
+    let listeners = [TcpListener::bind("127.0.0.1:0").await?, TcpListener::bind("127.0.0.1:0").await?];
+    let silent = [listeners[0].local_addr()?.to_string(), listeners[1].local_addr()?.to_string()];
+
+    // One attempt at the silent leader, or at the next host after a failure, would use up the call's time.
+    let proxy = Proxy::naming(host.clone(), Some(silent[1].clone())).await?;
+    let hosts = [&proxy.address, &silent[0], &silent[1]];
+    let client = json!({ "hosts": hosts, "stream": false, "token": TOKEN, "grpc": true, "attempt_ms": 3_600_000 });
+    let answer = driver.put(&client, "lost lost:balancer").await?;
+    ensure!(answer["version"] == 1 && answer["host"] == proxy.address, "{answer}");
+
+    // So would the time that a large call gets, if it were spent at a host that is gone.
+    let address = host.address().to_string();
+    let client = json!({ "hosts": [&silent[0], &address], "stream": false, "attempt_ms": 300 });
+    let answer = driver.get(&client, &"k".repeat(900_000)).await?;
+    ensure!(answer["reason"] == "REJECTED", "{answer}");
+
+    let (link, carried) = slow_link(host.address()).await?;
+    let client = json!({ "hosts": [link], "stream": false, "attempt_ms": 300 });
+    let answer = driver.put(&client, &"k".repeat(400_000)).await?;
+    ensure!(answer["reason"] == "REJECTED" && carried.load(Relaxed) < 420_000, "{answer} after {carried:?} bytes");
+    Ok(())
+}
+
+/// An address that passes at most 400 KB/s on to a host, and the number of those bytes.
+async fn slow_link(host: SocketAddr) -> Result<(String, Arc<AtomicUsize>)> {
+    let (listener, carried) = (TcpListener::bind("127.0.0.1:0").await?, Arc::<AtomicUsize>::default());
+    let link = (listener.local_addr()?.to_string(), carried.clone());
+    tokio::spawn(async move {
+        while let Ok((near, _)) = listener.accept().await {
+            tokio::spawn(carry(near, host, carried.clone()));
+        }
+    });
+    Ok(link)
+}
+
+async fn carry(near: TcpStream, host: SocketAddr, carried: Arc<AtomicUsize>) -> Result<()> {
+    let (mut requests, mut to_client) = near.into_split();
+    let (mut replies, mut to_host) = TcpStream::connect(host).await?.into_split();
+    tokio::spawn(async move { tokio::io::copy(&mut replies, &mut to_client).await });
+    let mut buffer = vec![0; 8_000];
+    while let bytes @ 1.. = requests.read(&mut buffer).await? {
+        carried.fetch_add(bytes, Relaxed);
+        to_host.write_all(&buffer[..bytes]).await?;
+        tokio::time::sleep(Duration::from_millis(20)).await;
+    }
+    Ok(())
+}
