@@ -17,12 +17,13 @@ const TEXT_BYTES_MAX: usize = 256;
 /// The usual and the highest number of messages in a reply.
 const LIMITS: (u32, u32) = (20, 100);
 
-const BEST_OF_MY_CHATS: &str = "SELECT m.id, m.chat, m.sender, users.name, m.content, m.time_us, m.entry, \
-    coalesce(edited_us, 0) AS edited_us, coalesce(expires_us, 0) AS expires_us FROM ( \
-    SELECT chat, time_us, entry, rank FROM text_search(messages_text, ?2, ?3) \
-    WHERE chat IN (SELECT chat FROM members WHERE user = ?1) ORDER BY rank DESC, entry DESC LIMIT ?4) AS best \
-    CROSS JOIN messages AS m USING (chat, time_us, entry) CROSS JOIN users ON users.id = m.sender \
-    LEFT JOIN details ON details.id = m.id ORDER BY best.rank DESC, best.entry DESC";
+const BEST_OF_MY_CHATS: &str = "SELECT chat, time_us, entry FROM text_search(messages_text, ?2, ?3) \
+    WHERE chat IN (SELECT chat FROM members WHERE user = ?1) ORDER BY rank DESC, entry DESC LIMIT ?4";
+/// A statement of its own, because a long message would make each step of the search more expensive.
+const MESSAGE: &str = "SELECT m.id, m.chat, m.sender, users.name, m.content, m.time_us, m.entry, \
+    coalesce(edited_us, 0) AS edited_us, coalesce(expires_us, 0) AS expires_us \
+    FROM messages AS m CROSS JOIN users ON users.id = m.sender LEFT JOIN details ON details.id = m.id \
+    WHERE m.chat = ?1 AND m.time_us = ?2 AND m.entry = ?3";
 
 fn is_indexed(cx: &Query<'_>) -> Result<bool, Failure> {
     match cx.query_rows("SELECT 1 FROM messages_text LIMIT 0", params![]) {
@@ -90,7 +91,8 @@ pub fn find_messages(cx: &Query<'_>, request: FindMessagesRequest) -> Result<Fin
     }
     let mode = if request.phrase { "phrase" } else { "prefix" };
     let mut messages = Vec::new();
-    for row in cx.query_as::<Message>(BEST_OF_MY_CHATS, params![user, text, mode, limit])? {
+    for (chat, time_us, entry) in cx.query_as::<(Uuid, u64, u64)>(BEST_OF_MY_CHATS, params![user, text, mode, limit])? {
+        let Some(row) = cx.query_as::<Message>(MESSAGE, params![chat, time_us, entry])?.pop() else { continue };
         let message = ChatMessage::from(row);
         let pieces = "SELECT value FROM json_each(text_snippet(?1, ?2, ?3))";
         let snippet = cx.query_as::<(String,)>(pieces, params![message.content, text, mode])?;

@@ -22,7 +22,7 @@ use rusqlite::{
     limits::Limit,
     types::{ToSqlOutput, ValueRef},
 };
-use telegraft_guest_text::Rewritten;
+use telegraft_guest_text::{Rewritten, Rules::Latest};
 
 use self::{functions::Rules, outputs::Outputs, references::KeysOff};
 use crate::{Context, Failure, Param, Rows, Store, StoreError, Value, output::Output};
@@ -159,7 +159,7 @@ impl MemoryStore {
         nothing: T,
         run: impl Fn(&mut Statement<'_>) -> Result<T, StoreError>,
     ) -> Result<T, StoreError> {
-        match self.rules.as_host(|| telegraft_guest_text::rewrite(&self.connection, sql)) {
+        match self.rules.as_host(|| telegraft_guest_text::rewrite(&self.connection, sql, Latest)) {
             Ok(None) => self.run_plain(sql, run),
             Ok(Some(Rewritten::Search(sql))) => self.run_plain(&sql, run),
             Ok(Some(Rewritten::Changes(changes))) => {

@@ -70,7 +70,9 @@ impl Rules {
         })?;
         for function in &telegraft_guest_text::FUNCTIONS {
             let flags = flags | FunctionFlags::SQLITE_DETERMINISTIC;
-            connection.create_scalar_function(function.name, -1, flags, function.answer)?;
+            connection.create_scalar_function(function.name, -1, flags, move |call| {
+                function.answer(call, telegraft_guest_text::Rules::Latest)
+            })?;
         }
         for &(name, original, before, times) in DATES {
             let shared = Arc::clone(&rules);

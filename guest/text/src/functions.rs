@@ -13,7 +13,12 @@ use rusqlite::{
     types::{Value, ValueRef},
 };
 
-use crate::words::split;
+use crate::{
+    keys::{distinct, indexed_bytes, list},
+    long::LIFT,
+    rules::Rules,
+    words::{split, split_with_variants},
+};
 
 /// Bytes of a row's texts that are split into words.
 const TEXT_BYTES_MAX: usize = 1 << 20;
@@ -21,47 +26,106 @@ const TEXT_BYTES_MAX: usize = 1 << 20;
 const QUERY_WORDS_MAX: usize = 64;
 /// Number of a snippet's words, unless the call says otherwise.
 const SNIPPET_WORDS: usize = 16;
-/// Bytes that are split for one step, and bytes that are searched for one step.
-const SPLIT_BYTES_PER_STEP: u64 = 2;
-const SEARCHED_BYTES_PER_STEP: u64 = 64;
+/// Bytes that a snippet shows of one word, or of what stands between two.
+const STRETCH_BYTES_MAX: usize = 256;
+/// The function whose result the triggers add to an index, or remove from it.
+pub const KEYS: &str = "text_keys";
 
 /// A function of SQL. It takes any number of arguments, and is deterministic.
 pub struct Function {
     /// Its name.
     pub name: &'static str,
-    /// The cost of a call, in SQL steps.
-    pub steps: fn(&Context<'_>) -> u64,
-    /// Its result.
-    pub answer: fn(&Context<'_>) -> Result<Value>,
+    steps: fn(&Call<'_>) -> u64,
+    answer: fn(&Call<'_>) -> Result<Value>,
 }
 
 /// All functions. Modules call only `text_snippet` themselves.
-pub const FUNCTIONS: [Function; 6] = [
-    Function { name: "text_keys", steps: splitting, answer: keys },
-    Function { name: "text_query", steps: splitting, answer: |call| query(call, 0).map(Value::Text) },
+pub const FUNCTIONS: [Function; 11] = [
+    Function { name: KEYS, steps: splitting, answer: keys },
+    Function { name: LIFT, steps: |_| 0, answer: |_| Ok(Value::Null) },
+    Function { name: "text_query", steps: splitting, answer: |call| query(call, 0, Rules::First).map(Value::Text) },
+    Function { name: "text_query2", steps: splitting, answer: |call| query(call, 0, Rules::Latest).map(Value::Text) },
     Function { name: "text_rank", steps: searching, answer: rank },
-    Function { name: "text_snippet", steps: |call| 2 * splitting(call), answer: snippet },
+    Function { name: "text_rank_of", steps: searching, answer: rank },
+    Function { name: "text_snippet", steps: marking, answer: snippet },
+    Function { name: "text_snippet_of", steps: marking, answer: snippet },
     Function { name: "text_terms", steps: splitting, answer: terms },
-    Function { name: "text_words", steps: splitting, answer: words },
+    Function { name: "text_words", steps: splitting, answer: |call| words(call, Rules::First) },
+    Function { name: "text_words2", steps: splitting, answer: |call| words(call, Rules::Latest) },
 ];
 
-fn bytes<'c>(call: &'c Context<'_>, at: usize) -> &'c [u8] {
-    if at < call.len() { call.get_raw(at).as_bytes().unwrap_or_default() } else { &[] }
+impl Function {
+    /// The cost of a call in an engine with these rules, in SQL steps.
+    #[must_use]
+    pub fn steps(&self, context: &Context<'_>, engine: Rules) -> u64 {
+        (self.steps)(&self.call(context, engine))
+    }
+
+    /// The result of a call in an engine with these rules.
+    ///
+    /// # Errors
+    ///
+    /// If an argument is wrong.
+    pub fn answer(&self, context: &Context<'_>, engine: Rules) -> Result<Value> {
+        (self.answer)(&self.call(context, engine))
+    }
+
+    fn call<'c>(&self, context: &'c Context<'c>, engine: Rules) -> Call<'c> {
+        Call { context, engine, is_lifted: self.name.ends_with("_of") }
+    }
 }
 
-fn splitting(call: &Context<'_>) -> u64 {
-    (0..call.len()).map(|at| bytes(call, at).len() as u64).sum::<u64>() / SPLIT_BYTES_PER_STEP
+struct Call<'c> {
+    context: &'c Context<'c>,
+    engine: Rules,
+    /// Whether the first argument stands last, after that of [`LIFT`].
+    is_lifted: bool,
 }
 
-fn searching(call: &Context<'_>) -> u64 {
+impl Call<'_> {
+    fn len(&self) -> usize {
+        self.context.len().saturating_sub(self.is_lifted.into())
+    }
+
+    /// Where an argument stands; `None` if it is missing.
+    fn place(&self, at: usize) -> Option<usize> {
+        (at < self.len()).then(|| at.checked_sub(self.is_lifted.into()).unwrap_or(self.len()))
+    }
+
+    fn value(&self, at: usize) -> Option<ValueRef<'_>> {
+        self.place(at).map(|place| self.context.get_raw(place))
+    }
+}
+
+fn bytes<'c>(call: &'c Call<'_>, at: usize) -> &'c [u8] {
+    call.value(at).and_then(|value| value.as_bytes().ok()).unwrap_or_default()
+}
+
+fn splitting(call: &Call<'_>) -> u64 {
+    let bytes_per_step = if call.engine == Rules::First { 2 } else { 8 };
+    (0..call.len()).map(|at| bytes(call, at).len() as u64).sum::<u64>() / bytes_per_step
+}
+
+fn searching(call: &Call<'_>) -> u64 {
+    let bytes_per_step = if call.engine == Rules::First { 64 } else { 512 };
     let (words, query) = (bytes(call, 0), bytes(call, 1));
     let lines = query.split(|byte| *byte == b'\n').count();
-    (lines as u64 * words.len() as u64 + query.len() as u64) / SEARCHED_BYTES_PER_STEP + lines as u64
+    (lines as u64 * words.len() as u64 + query.len() as u64) / bytes_per_step + lines as u64
+}
+
+/// A snippet splits its text, and searches it for each line of the query. The default limit suffices for 20 of the longest.
+fn marking(call: &Call<'_>) -> u64 {
+    if call.engine == Rules::First {
+        return 2 * splitting(call);
+    }
+    let lines = query(call, 1, call.engine).map_or(0, |query| query.lines().count());
+    let text = bytes(call, 0).len() as u64;
+    text / 16 + lines as u64 * text / 256 + bytes(call, 1).len() as u64
 }
 
 /// An argument as text. It is empty if it is missing, NULL or a blob.
-fn text<'c>(call: &'c Context<'_>, at: usize) -> Cow<'c, str> {
-    match (at < call.len()).then(|| call.get_raw(at)) {
+fn text<'c>(call: &'c Call<'_>, at: usize) -> Cow<'c, str> {
+    match call.value(at) {
         Some(ValueRef::Text(text)) => {
             str::from_utf8(text).map_or_else(|_| String::from_utf8_lossy(text), Cow::Borrowed)
         }
@@ -76,33 +140,33 @@ fn head(text: &str, bytes: usize) -> &str {
 }
 
 /// `text_words(column, …)`: the words of a row.
-fn words(call: &Context<'_>) -> Result<Value> {
+fn words(call: &Call<'_>, rules: Rules) -> Result<Value> {
     let (mut words, mut left) = (String::new(), TEXT_BYTES_MAX);
     for at in 0..call.len() {
         words.push_str(if at == 0 { " " } else { "\n " });
         let text = text(call, at);
-        split(head(&text, left), |word| words.extend([&word.text, " "]));
+        split_with_variants(head(&text, left), rules, |word| words.extend([&word.text, " "]));
         left = left.saturating_sub(text.len());
+    }
+    if call.engine == Rules::Latest {
+        words.truncate(indexed_bytes(&words));
     }
     Ok(Value::Text(words))
 }
 
-/// `text_keys(words)`: each word once, as a JSON array. No word has a character that JSON escapes.
-fn keys(call: &Context<'_>) -> Result<Value> {
-    let words = text(call, 0);
-    let distinct: BTreeSet<&str> = words.split_ascii_whitespace().collect();
-    let joined = Vec::from_iter(distinct).join("\",\"");
-    Ok(Value::Text(if joined.is_empty() { "[]".to_owned() } else { format!("[\"{joined}\"]") }))
+/// `text_keys(words)`: each word once, as a JSON array.
+fn keys(call: &Call<'_>) -> Result<Value> {
+    Ok(Value::Text(list(&Vec::from_iter(distinct(&text(call, 0))))))
 }
 
 /// `text_query(search, mode)`: the query for these two arguments, of which the first is at this place.
-fn query(call: &Context<'_>, at: usize) -> Result<String> {
+fn query(call: &Call<'_>, at: usize, rules: Rules) -> Result<String> {
     let mode = text(call, at + 1);
     if !matches!(&*mode, "" | "words" | "prefix" | "phrase") {
         return Err(Error::UserFunctionError("the mode of a search is 'words', 'prefix' or 'phrase'".into()));
     }
     let (mut query, mut count) = (String::new(), 0);
-    split(head(&text(call, at), TEXT_BYTES_MAX), |word| {
+    split(head(&text(call, at), TEXT_BYTES_MAX), rules, |word| {
         count += 1;
         let before = match count {
             1 => " ",
@@ -120,7 +184,7 @@ fn query(call: &Context<'_>, at: usize) -> Result<String> {
 }
 
 /// `text_terms(query)`: for each word of a query, the first and the last key of the index that it stands for, as a JSON object.
-fn terms(call: &Context<'_>) -> Result<Value> {
+fn terms(call: &Call<'_>) -> Result<Value> {
     let query = text(call, 0);
     let range = |word: &str| match word.strip_suffix(' ') {
         Some(whole) => format!("\"{whole}\":\"{whole}\""),
@@ -132,7 +196,7 @@ fn terms(call: &Context<'_>) -> Result<Value> {
 
 /// `text_rank(words, query)`: NULL unless the row matches. Like BM25, a repetition counts less each time, and less in a long
 /// text. It uses no statistics of the table, which would tell of rows that the caller may not see.
-fn rank(call: &Context<'_>) -> Result<Value> {
+fn rank(call: &Call<'_>) -> Result<Value> {
     let (words, query, mut rank) = (text(call, 0), text(call, 1), 0.0);
     for run in query.lines() {
         let mut score = 0.0;
@@ -149,12 +213,13 @@ fn rank(call: &Context<'_>) -> Result<Value> {
 }
 
 /// `text_snippet(text, search, mode, words)`: a JSON array with pieces of the text, of which every second was found.
-fn snippet(call: &Context<'_>) -> Result<Value> {
-    let (text, query) = (text(call, 0), query(call, 1)?);
-    let wanted: Option<u32> = if call.len() > 3 { call.get(3)? } else { None };
+fn snippet(call: &Call<'_>) -> Result<Value> {
+    let (text, query) = (text(call, 0), query(call, 1, call.engine)?);
+    let wanted: Option<u32> = call.place(3).map_or(Ok(None), |place| call.context.get(place))?;
     let wanted = wanted.map_or(SNIPPET_WORDS, |wanted| wanted.max(1) as usize);
     let text = head(&text, TEXT_BYTES_MAX);
-    let places = found_in(text, &query);
+    let places = found_in(text, &query, call.engine);
+    let bytes_max = if call.engine == Rules::First { usize::MAX } else { STRETCH_BYTES_MAX };
     let first = places.iter().position(|(_, is_found)| *is_found).unwrap_or(0);
     let from = first.saturating_sub(wanted / 4).min(places.len().saturating_sub(wanted));
     let shown = &places[from..places.len().min(from + wanted)];
@@ -168,22 +233,22 @@ fn snippet(call: &Context<'_>) -> Result<Value> {
         if was_found && !is_found {
             pieces.push(String::new());
         }
-        append(&mut pieces, &text[at..start]);
+        append(&mut pieces, &text[at..start], bytes_max);
         if *is_found && !was_found {
             pieces.push(String::new());
         }
-        append(&mut pieces, &text[start..end]);
+        append(&mut pieces, &text[start..end], bytes_max);
         (at, was_found) = (end, *is_found);
     }
     pieces.extend(was_found.then(String::new));
-    append(&mut pieces, if is_cut { "…" } else { &text[at..] });
+    append(&mut pieces, if is_cut { "…" } else { &text[at..] }, bytes_max);
     Ok(Value::Text(format!("[\"{}\"]", pieces.join("\",\""))))
 }
 
 /// The place of each word of a text, and whether it is a part of a query's line.
-fn found_in(text: &str, query: &str) -> Vec<(Range<usize>, bool)> {
+fn found_in(text: &str, query: &str, rules: Rules) -> Vec<(Range<usize>, bool)> {
     let (mut words, mut starts, mut places) = (String::from(" "), Vec::new(), Vec::new());
-    split(text, |word| {
+    split_with_variants(text, rules, |word| {
         starts.push(words.len());
         places.push((word.place.clone(), false));
         words.extend([&word.text, " "]);
@@ -199,13 +264,19 @@ fn found_in(text: &str, query: &str) -> Vec<(Range<usize>, bool)> {
             places[within].iter_mut().for_each(|(_, is_found)| *is_found = true);
         }
     }
+    // The variants follow the first empty word. Each stands for the words within its place.
+    let variants = places.split_off(places.iter().position(|(place, _)| place.is_empty()).unwrap_or(places.len()));
+    for (variant, _) in variants.iter().filter(|(_, is_found)| *is_found) {
+        let [first, end] = [variant.start, variant.end].map(|at| places.partition_point(|(place, _)| place.start < at));
+        places[first..end].iter_mut().for_each(|(_, is_found)| *is_found = true);
+    }
     places
 }
 
-/// Adds a text to the last piece, as JSON has it.
-fn append(pieces: &mut [String], text: &str) {
+/// Adds the first bytes of a text to the last piece, as JSON has it.
+fn append(pieces: &mut [String], text: &str, bytes_max: usize) {
     let Some(piece) = pieces.last_mut() else { return };
-    for character in text.chars() {
+    for character in head(text, bytes_max).chars().chain((text.len() > bytes_max).then_some('…')) {
         match character {
             '"' | '\\' | ..' ' => drop(write!(piece, "\\u{:04x}", u32::from(character))),
             _ => piece.push(character),

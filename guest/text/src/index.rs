@@ -7,10 +7,16 @@
 //! | the view `NAME` | the keys of all rows. An UPDATE of it indexes these rows |
 //!
 //! The triggers on the indexed table read the row again, because a trigger of the module may have changed it before they run.
+//! The function that they call for its words tells the rules of the index.
+
+use std::collections::BTreeSet;
 
 use rusqlite::{Connection, OptionalExtension as _};
 
-use crate::tokens::{Token, quote, tokens};
+use crate::{
+    rules::Rules,
+    tokens::{Token, quote, tokens},
+};
 
 const USAGE: &str =
     "write CREATE TEXT INDEX [IF NOT EXISTS] name ON table (column, …) [DEFERRED], or DROP TEXT INDEX [IF EXISTS] name";
@@ -20,6 +26,8 @@ const COLUMNS_MAX: usize = 32;
 const ENDINGS: [&str; 8] = ["", "_rows", "_words", "_added", "_removed", "_build", "_insert", "_update"];
 /// The columns that stand beside those of the key.
 const OWN_COLUMNS: [&str; 4] = ["in_index", "rank", "text_row", "text_words"];
+/// The bytes of texts at which the groups of long rows begin and end. Each group is indexed by a statement of its own.
+const LENGTHS: [i64; 6] = [1_500, 6_000, 24_000, 96_000, 384_000, i64::MAX];
 
 /// Why an index cannot be created or dropped.
 #[derive(Debug)]
@@ -66,7 +74,7 @@ impl Changes {
 }
 
 /// The changes for `sql`; `None` unless it creates or drops a text index, also by dropping its table.
-pub(crate) fn changes(conn: &Connection, sql: &str) -> Result<Option<Changes>, Error> {
+pub(crate) fn changes(conn: &Connection, sql: &str, rules: Rules) -> Result<Option<Changes>, Error> {
     let mut tokens = tokens(sql).skip_while(|token| token.is(";"));
     let Some(verb) = tokens.next().filter(|verb| verb.is("create") || verb.is("drop")) else { return Ok(None) };
     let Some(kind) = tokens.next() else { return Ok(None) };
@@ -88,16 +96,15 @@ pub(crate) fn changes(conn: &Connection, sql: &str) -> Result<Option<Changes>, E
     let is_optional = all.len() > condition.len() && condition.iter().zip(&all).all(|(word, token)| token.is(word));
     let (name, rest) = all[if is_optional { condition.len() } else { 0 }..].split_first().ok_or_else(usage)?;
     let name = name.name().ok_or_else(usage)?;
-    let undo = if verb.is("create") { removal(&name) } else { Vec::new() };
     let statements = match (verb.is("create"), exists(conn, &name)?) {
         (false, _) if !rest.is_empty() => return Err(usage()),
-        (true, false) => Index::declared(conn, name, rest)?.creation(),
+        (true, false) => return Index::declared(conn, name, rest, rules)?.changes(conn).map(Some),
         (false, true) => removal(&name),
         _ if is_optional => Vec::new(),
         (true, true) => return Err(Error::Invalid(format!("the text index {name} exists already"))),
         (false, false) => return Err(Error::Invalid(format!("no such text index: {name}"))),
     };
-    Ok(Some(Changes { statements, undo }))
+    Ok(Some(Changes { statements, undo: Vec::new() }))
 }
 
 /// The name in what follows DROP TABLE or DROP INDEX.
@@ -144,6 +151,13 @@ fn exists(conn: &Connection, name: &str) -> rusqlite::Result<bool> {
     conn.query_row(sql, [name], |row| row.get(0))
 }
 
+/// The names of the indexes that have the latest rules, in lower case.
+pub(crate) fn with_latest_rules(conn: &Connection) -> rusqlite::Result<BTreeSet<String>> {
+    let sql = "SELECT lower(tbl_name) FROM sqlite_schema \
+        WHERE type = 'trigger' AND name = tbl_name || '_build' AND instr(sql, ', text_words' || ?1 || '(')";
+    conn.prepare_cached(sql)?.query_map([Rules::Latest.suffix()], |row| row.get(0))?.collect()
+}
+
 fn removal(name: &str) -> Vec<String> {
     let triggers = [("TRIGGER", "_insert"), ("TRIGGER", "_update")];
     let objects = triggers.into_iter().chain([("VIEW", ""), ("TABLE", "_rows"), ("TABLE", "_words")]);
@@ -158,11 +172,12 @@ struct Index {
     /// The columns of the key, each with its type and its collation.
     key: Vec<(String, String)>,
     is_deferred: bool,
+    rules: Rules,
 }
 
 impl Index {
     /// Reads what follows the index's name.
-    fn declared(conn: &Connection, name: String, rest: &[Token<'_>]) -> Result<Self, Error> {
+    fn declared(conn: &Connection, name: String, rest: &[Token<'_>], rules: Rules) -> Result<Self, Error> {
         let is_deferred = rest.last().is_some_and(|last| last.is("deferred"));
         let [on, table, open, list @ .., close] = &rest[..rest.len() - usize::from(is_deferred)] else {
             return Err(usage());
@@ -189,12 +204,50 @@ impl Index {
             }
             columns.push(quote(&column));
         }
-        Ok(Self { name, key: key_of(conn, &table)?, table: quote(&table), columns, is_deferred })
+        Ok(Self { name, key: key_of(conn, &table)?, table: quote(&table), columns, is_deferred, rules })
     }
 
     /// A text for each column of the key, with `between` between them.
     fn each(&self, between: &str, text: impl Fn(&str) -> String) -> String {
         self.key.iter().map(|(column, _)| text(column)).collect::<Vec<_>>().join(between)
+    }
+
+    /// The statement that indexes rows, without its condition.
+    fn addition(&self) -> String {
+        let (rows, key) = (quote(&format!("{}_rows", self.name)), self.each(", ", str::to_owned));
+        let words = format!("text_words{}({})", self.rules.suffix(), self.columns.join(", "));
+        format!("INSERT INTO {rows} ({key}, text_words) SELECT {key}, {words} FROM {} WHERE", self.table)
+    }
+
+    /// Creates the index, and adds the table's rows.
+    fn changes(&self, conn: &Connection) -> Result<Changes, Error> {
+        let (mut statements, mut undo, add, table) =
+            (self.creation(), removal(&self.name), self.addition(), &self.table);
+        let present =
+            if self.is_deferred { "0".to_owned() } else { self.each(" AND ", |column| format!("{column} NOT NULL")) };
+        if self.is_deferred
+            || self.rules == Rules::First
+            || !conn.prepare(&format!("SELECT 1 FROM {table}"))?.exists([])?
+        {
+            statements.push(format!("{add} {present}"));
+            return Ok(Changes { statements, undo });
+        }
+        // A statement pays for its longest row in each step. So long rows are listed first, and then read by their keys.
+        let (long, key) = (quote(&format!("{}_build", self.name)), self.each(", ", str::to_owned));
+        let lengths: Vec<_> = self.columns.iter().map(|column| format!("ifnull(octet_length({column}), 0)")).collect();
+        let (bytes, short) = (lengths.join(" + "), LENGTHS[0]);
+        statements.extend([
+            format!("{add} {present} AND {bytes} < {short}"),
+            format!("CREATE TABLE {long} (rank, {key}, PRIMARY KEY (rank, {key})) WITHOUT ROWID"),
+            format!("INSERT INTO {long} SELECT {bytes}, {key} FROM {table} WHERE {bytes} >= {short} AND {present}"),
+        ]);
+        for (from, to) in LENGTHS.iter().zip(&LENGTHS[1..]) {
+            statements
+                .push(format!("{add} ({key}) IN (SELECT {key} FROM {long} WHERE rank >= {from} AND rank < {to})"));
+        }
+        statements.push(format!("DROP TABLE {long}"));
+        undo.push(format!("DROP TABLE IF EXISTS {long}"));
+        Ok(Changes { statements, undo })
     }
 
     fn creation(&self) -> Vec<String> {
@@ -204,10 +257,7 @@ impl Index {
         let declared =
             self.key.iter().map(|(column, kind)| format!("{column} {kind} NOT NULL, ")).collect::<Vec<_>>().concat();
         let is = |one: &str, other: &str| self.each(" AND ", |column| format!("{one}.{column} = {other}.{column}"));
-        let add = format!(
-            "INSERT INTO {rows} ({key}, text_words) SELECT {key}, text_words({}) FROM {table} WHERE",
-            columns.join(", ")
-        );
+        let add = self.addition();
         let trigger = |ending: &str, when: String, sides: &[&str]| {
             let any = |of: &str| sides.iter().map(|side| is(of, side)).collect::<Vec<_>>().join(" OR ");
             let body = format!("DELETE FROM {rows} WHERE {}; {add} {};", any(&rows), any(table));
@@ -218,8 +268,6 @@ impl Index {
             .map(|column| format!("OLD.{column} IS NOT NEW.{column} COLLATE BINARY"))
             .collect::<Vec<_>>()
             .join(" OR ");
-        let present =
-            if self.is_deferred { "0".to_owned() } else { self.each(" AND ", |column| format!("{column} NOT NULL")) };
         vec![
             format!(
                 "CREATE TABLE {rows} (text_row INTEGER PRIMARY KEY, {declared}text_words TEXT NOT NULL, UNIQUE ({key}), \
@@ -245,7 +293,6 @@ impl Index {
             trigger("_build", format!("INSTEAD OF UPDATE ON {view}"), &["OLD"]),
             trigger("_insert", format!("AFTER INSERT ON {table}"), &["NEW"]),
             trigger("_update", format!("AFTER UPDATE ON {table} WHEN {changed}"), &["OLD", "NEW"]),
-            format!("{add} {present}"),
         ]
     }
 }

@@ -1,20 +1,26 @@
 //! Text indexes (docs/modules/search.md). They are ordinary tables and triggers, so a store needs only two things: it registers
 //! the [`FUNCTIONS`], and runs what [`rewrite`] returns instead of a module's statement.
 //!
-//! Indexes hold the results of this crate. A change of how texts are split needs a migration of them.
+//! Indexes hold the results of this crate. A change of how texts are split needs new [`Rules`].
 
 #![forbid(unsafe_code)]
 #![warn(missing_docs)]
 
 mod functions;
 mod index;
+mod keys;
+mod long;
+mod rules;
 mod search;
+mod spellings;
 mod tokens;
 mod words;
 
-pub use functions::{FUNCTIONS, Function};
+pub use functions::{FUNCTIONS, Function, KEYS};
 pub use index::{Changes, Error};
-pub use search::expanded;
+pub use keys::{ROWS_ENDING, changes_of_keys, words_of_row};
+pub use long::LIFT;
+pub use rules::Rules;
 
 /// What stands for one statement of a module.
 #[derive(Debug)]
@@ -25,11 +31,35 @@ pub enum Rewritten {
     Changes(Changes),
 }
 
-/// What stands for `sql`; `None` if it does not concern a text index.
+/// What stands for `sql` in an engine with these rules; `None` if it does not concern a text index.
 ///
 /// # Errors
 ///
-/// If it creates or drops an index and cannot do so, or if the schema cannot be read.
-pub fn rewrite(conn: &rusqlite::Connection, sql: &str) -> Result<Option<Rewritten>, Error> {
-    Ok(index::changes(conn, sql)?.map(Rewritten::Changes).or_else(|| expanded(sql).map(Rewritten::Search)))
+/// If it creates or drops an index and cannot do so, or those of [`expanded`].
+pub fn rewrite(conn: &rusqlite::Connection, sql: &str, rules: Rules) -> Result<Option<Rewritten>, Error> {
+    let search = expanded(conn, sql, rules)?.map(Rewritten::Search);
+    Ok(index::changes(conn, sql, rules)?.map(Rewritten::Changes).or(search))
+}
+
+/// The statement with its searches and snippets written out; `None` if it has none.
+///
+/// # Errors
+///
+/// If it names [`LIFT`], or if the schema cannot be read.
+pub fn expanded(conn: &rusqlite::Connection, sql: &str, rules: Rules) -> Result<Option<String>, Error> {
+    if !tokens::mentions(sql, "text_") {
+        return Ok(None);
+    }
+    if tokens::mentions(sql, LIFT) {
+        return Err(Error::Invalid(format!("the name {LIFT} is reserved for text indexes")));
+    }
+    // An import runs each stored definition as a module's statement.
+    let is_stored = tokens::tokens(sql).find(|token| !token.is(";")).is_some_and(|verb| verb.is("create"));
+    let lifts = rules == Rules::Latest && !is_stored;
+    let with_snippets = if lifts { long::with_snippets(sql) } else { None };
+    let sql = with_snippets.as_deref().unwrap_or(sql);
+    if !tokens::mentions(sql, search::NAME) {
+        return Ok(with_snippets);
+    }
+    Ok(search::written_out(sql, &index::with_latest_rules(conn)?, lifts).or(with_snippets))
 }

@@ -1,20 +1,31 @@
 //! Writes out `text_search(index, …)` as a subquery. That takes the rows with the rarest word of the search from the index, and
 //! compares the words of each with the whole search.
 
-use crate::tokens::{Token, quote, tokens};
+use std::collections::BTreeSet;
 
-const NAME: &str = "text_search";
+use crate::{
+    long,
+    rules::Rules,
+    tokens::{Token, quote, tokens},
+};
+
+pub(crate) const NAME: &str = "text_search";
 /// Number of a word's rows at which counting them ends.
 const COUNTED_MAX: u32 = 1_000;
-/// What stands before the arguments of the search.
-const BEFORE: &str = "(WITH text_asked(query) AS MATERIALIZED (SELECT text_query(";
+/// What stands before the suffix of the rules and the arguments of the search.
+const BEFORE: &str = "(WITH text_asked(query) AS MATERIALIZED (SELECT text_query";
 
 /// What stands after them. Of words with many rows, the rarest is the one whose counted rows reach farthest. The OFFSET
 /// keeps SQLite from computing each rank twice.
-fn after(index: &str) -> String {
+fn after(index: &str, lifts: bool) -> String {
+    let rank = if lifts {
+        format!("text_rank_of(text_asked.query,{})", long::passed("r.text_words"))
+    } else {
+        "text_rank(r.text_words, text_asked.query)".to_owned()
+    };
     let (rows, words) = (quote(&format!("{index}_rows")), quote(&format!("{index}_words")));
     format!(
-        ")) SELECT * FROM (SELECT r.*, text_rank(r.text_words, text_asked.query) AS rank FROM text_asked CROSS JOIN {rows} AS r \
+        ")) SELECT * FROM (SELECT r.*, {rank} AS rank FROM text_asked CROSS JOIN {rows} AS r \
          WHERE r.text_row IN (SELECT w.text_row FROM (SELECT key, value FROM text_asked, json_each(text_terms(query)) \
          ORDER BY (SELECT (count(1) << 48) - (key = value) * ifnull(max(text_row), 0) \
          FROM (SELECT text_row FROM {words} WHERE word BETWEEN key AND value LIMIT {COUNTED_MAX})) LIMIT 1) \
@@ -29,23 +40,19 @@ fn search_at(tokens: &[Token<'_>]) -> Option<(String, usize)> {
     Some((is_search.then(|| index.name())??, comma.at + 1))
 }
 
-/// The statement with its searches written out; `None` if it has none.
-#[must_use]
-pub fn expanded(sql: &str) -> Option<String> {
-    let names_it =
-        |at: usize| sql.get(at.checked_sub(4)?..)?.get(..NAME.len()).filter(|name| name.eq_ignore_ascii_case(NAME));
-    sql.match_indices('_').find_map(|(at, _)| names_it(at))?;
-
+/// The statement with its searches written out; `None` if it has none. `latest` are the indexes with the latest rules, in lower case.
+pub(crate) fn written_out(sql: &str, latest: &BTreeSet<String>, lifts: bool) -> Option<String> {
     let tokens: Vec<Token<'_>> = tokens(sql).collect();
     let (mut text, mut copied, mut depth, mut open) = (String::new(), 0, 0_i64, Vec::new());
     for (number, token) in tokens.iter().enumerate() {
         depth += i64::from(token.is("(")) - i64::from(token.is(")"));
         if let Some((index, end)) = search_at(&tokens[number..]) {
-            text.extend([sql.get(copied..tokens[number + 1].at)?, BEFORE]);
+            let rules = if latest.contains(&index.to_ascii_lowercase()) { Rules::Latest } else { Rules::First };
+            text.extend([sql.get(copied..tokens[number + 1].at)?, BEFORE, rules.suffix(), "("]);
             open.push((depth, index));
             copied = end;
         } else if let Some((_, index)) = open.pop_if(|(around, _)| token.is(")") && *around == depth) {
-            text.extend([sql.get(copied..token.at)?, &after(&index)]);
+            text.extend([sql.get(copied..token.at)?, &after(&index, lifts)]);
             copied = token.at + 1;
         }
     }

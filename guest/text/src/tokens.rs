@@ -36,6 +36,12 @@ pub(crate) fn quote(name: &str) -> String {
     format!("\"{}\"", name.replace('"', "\"\""))
 }
 
+/// Whether a name that begins with `text_` occurs anywhere in a statement, in any case.
+pub(crate) fn mentions(sql: &str, name: &str) -> bool {
+    let around = |at: usize| sql.get(at.checked_sub("text".len())?..)?.get(..name.len());
+    sql.match_indices('_').any(|(at, _)| around(at).is_some_and(|found| found.eq_ignore_ascii_case(name)))
+}
+
 /// The length of what `rest` begins with, and whether that is a token.
 fn measure(rest: &str, first: char) -> (usize, bool) {
     let through = |from: usize, last: &str| rest[from..].find(last).map_or(rest.len(), |at| from + at + last.len());

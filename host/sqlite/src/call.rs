@@ -5,8 +5,9 @@ use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 
 use parking_lot::Mutex;
 use rusqlite::Error as SqlError;
+use telegraft_guest_text::Rules;
 
-use crate::{cost::meter::Meter, stamp::EntrySource};
+use crate::{cost::meter::Meter, postponed::Postponed, stamp::EntrySource};
 
 /// The shared state of the current call. One per connection. Fields are atomic only because functions and hooks must be
 /// `Send`; one thread uses them at a time.
@@ -16,6 +17,10 @@ pub(crate) struct GuestCall {
     pub(crate) meter: Meter,
     /// The source of the functions' answers.
     pub(crate) entry: EntrySource,
+    /// The rows whose words the running statement has left out of text indexes.
+    pub(crate) postponed: Postponed,
+    /// Whether the call is replayed for an engine with the first rules for texts.
+    pub(crate) has_first_text_rules: AtomicBool,
     /// Why a statement was refused, for a message that says more than "not authorized".
     denied: Mutex<Option<String>>,
     is_denied: AtomicBool,
@@ -25,6 +30,15 @@ impl GuestCall {
     /// The state for a read-only connection, whose statements may be canceled.
     pub(crate) fn of_queries() -> GuestCall {
         GuestCall { meter: Meter::of_queries(), ..GuestCall::default() }
+    }
+
+    pub(crate) fn text_rules(&self) -> Rules {
+        if self.has_first_text_rules.load(Relaxed) { Rules::First } else { Rules::Latest }
+    }
+
+    /// Whether the words of text indexes are postponed, because they would cost more in the running statement.
+    pub(crate) fn postpones(&self) -> bool {
+        self.meter.is_counting() && self.meter.weight() > 1 && self.text_rules() == Rules::Latest
     }
 
     /// Records why the statement is refused. Only the first reason is kept.

@@ -22,6 +22,7 @@
 //! | module | what it is |
 //! |---|---|
 //! | `value`, `limits`, `bounds`, `names` | values and errors, the limits of a call, constant bounds, names in SQL |
+//! | `postponed` | the words of long texts, which enter their index after the statement |
 //! | `stack`, `heap` | the stack that a guest's SQL needs; the memory that SQLite has freed |
 //! | [`files`], `answer`, `tables` | database files on disk; the results of SQL functions; the kind of a table |
 //! | `vdbe`, `footprint` | SQLite's compiled programs; the memory that one can hold |
@@ -77,6 +78,7 @@ mod outputs;
 mod pace;
 mod pinned;
 mod policy;
+mod postponed;
 mod settings;
 mod stack;
 mod stamp;

@@ -108,9 +108,10 @@ impl SqliteMachine {
         self.core.database_mut()?.ignore_pages(command.origin != 0);
         // A copy that replays the archive of an earlier engine must allow what that has allowed.
         let is_own = self.core.options().engine == engine_name();
-        let is_bounded = is_own || is_first_bounded_engine(&self.core.options().engine);
-        self.core.database_mut()?.bound_statements(is_bounded.then_some(STATEMENT_BYTES_MAX));
+        let is_first_bounded = is_first_bounded_engine(&self.core.options().engine);
+        self.core.database_mut()?.bound_statements((is_own || is_first_bounded).then_some(STATEMENT_BYTES_MAX));
         self.core.database_mut()?.ignore_programs(!is_own);
+        self.core.database_mut()?.use_first_text_rules(is_first_bounded);
         let work = self.core.begin_work(batch, command, body)?;
         let room = batch.limits().database_bytes.saturating_sub(batch.meta().data_bytes);
         self.core.database()?.effects().begin(i64::try_from(room).unwrap_or(i64::MAX));

@@ -1,10 +1,11 @@
 //! Text indexes: what they find, and that they follow every change of their tables.
 
+use telegraft_machine::MachineOptions;
 use telegraft_ports::Queries as _;
 
 use crate::{
     live_reads::Dice,
-    probe::{Rig, call, message},
+    probe::{PROBE, Rig, call, message},
 };
 
 fn rig(statements: &[&str]) -> Rig {
@@ -103,6 +104,19 @@ fn an_index_never_outlasts_its_table_or_its_key_and_is_created_whole_or_not_at_a
     for table in ["n", "x", "x_rows", "x_words", "y", "y_rows", "y_words"] {
         let (_, outcome) = rig.reader.query("q", format!("SELECT 1 FROM {table}").as_bytes()).unwrap();
         assert!(message(&outcome).contains("no such table"), "{table}");
+    }
+}
+
+#[test]
+fn the_replay_of_an_earlier_engine_creates_the_index_that_it_has_created() {
+    let earlier = MachineOptions { engine: "earlier, settings 18".to_owned(), ..MachineOptions::default() };
+    for (options, expected) in [(earlier, "۴"), (MachineOptions::default(), "4")] {
+        let mut rig = Rig::empty().reopen_with(options);
+        rig.install(&PROBE.build(), false);
+        for sql in ["CREATE TEXT INDEX x ON t (v)", "INSERT INTO t (v) VALUES ('۴')"] {
+            rig.one(call("q", sql)).unwrap();
+        }
+        assert_eq!(rig.text("SELECT word FROM x_words"), expected);
     }
 }
 

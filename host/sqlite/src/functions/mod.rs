@@ -27,6 +27,7 @@ mod json;
 mod math;
 mod pattern;
 mod scalar;
+mod search;
 mod stored;
 mod text;
 
@@ -283,13 +284,7 @@ pub(crate) fn install(conn: &Connection, call: &Arc<GuestCall>) -> rusqlite::Res
             register_refused(conn, call, name, arguments)?;
         }
     }
-    for function in &telegraft_guest_text::FUNCTIONS {
-        let flags = FunctionFlags::SQLITE_UTF8 | FunctionFlags::SQLITE_INNOCUOUS | FunctionFlags::SQLITE_DETERMINISTIC;
-        let call = Arc::clone(call);
-        scalar::scalar(conn, function.name, -1, flags, move |ctx| {
-            call.meter.charge((function.steps)(ctx)).and_then(|()| (function.answer)(ctx))
-        })?;
-    }
+    search::register(conn, call)?;
     // These are registered even if SQLite is built without them.
     math::register(conn, call)
 }

@@ -423,6 +423,9 @@ fn hook(conn: &mut Connection, policy: Policy) -> rusqlite::Result<Arc<Policy>> 
         let cost = p.effects.see(table, case);
         p.call.meter.add(cost.steps);
         p.call.meter.may_read_at(cost.offset);
+        if p.call.postpones() {
+            p.call.postponed.see(table, case);
+        }
     }))?;
     let p = Arc::clone(&policy);
     conn.update_hook(Some(move |_action, _database: &str, _table: &str, rowid: i64| {

@@ -26,7 +26,7 @@ impl Database {
         if !first.is_some_and(|first| BEGINNINGS.iter().any(|word| first.is(word))) {
             return Err(other());
         }
-        let expanded = telegraft_guest_text::expanded(sql);
+        let expanded = self.expanded(sql)?;
         let mut prepared = Prepared::new(&mut Context::of(self)?, expanded.as_deref().unwrap_or(sql))?;
         let has = prepared.statement().parameter_count();
         if prepared.kind.read_only {

@@ -23,6 +23,7 @@
 //! | `judge` | decides its result |
 //! | `created` | refuses a view or a trigger that no module may use |
 //! | `generated` | refuses a generated column that fails for rows of its table |
+//! | `text` | writes the words that it has left out of text indexes |
 //!
 //! All of them share `context`, the parts of the [`Database`] that they use; `classify` converts SQLite's errors.
 //! Guards clean up after a statement: they discard its compiled form unless it may be cached, and restore the host's
@@ -43,6 +44,7 @@ mod references;
 mod rows;
 mod run;
 mod stream;
+mod text;
 mod uses;
 mod violations;
 mod weigh;
@@ -67,10 +69,10 @@ use self::{
 use crate::{
     connection::{Database, SchemaSize},
     cost::{compiling::of_text, reach::REACH_MIN},
-    errors::{SqlEnd, fault},
+    errors::SqlEnd,
     names::refuse_text,
     policy::Mode,
-    value::{Rows, StoreError, Value},
+    value::{Rows, Value},
 };
 
 /// The cost of looking up the table of a text index, in steps.
@@ -133,7 +135,7 @@ impl Database {
     /// Runs one statement to its end, or those that stand for it if it concerns a text index. Returns the number of rows that
     /// it changed.
     fn run(&mut self, sql: &str, params: &[Value], sink: &mut impl Sink) -> Result<u64, SqlEnd> {
-        match self.policy.as_host(|| telegraft_guest_text::rewrite(&self.conn, sql)) {
+        match self.policy.as_host(|| telegraft_guest_text::rewrite(&self.conn, sql, self.policy.call.text_rules())) {
             Ok(None) => self.run_plain(sql, params, sink),
             // What is said about the host's tables must not depend on whether they exist.
             _ if refuse_text(sql).is_some() => self.run_plain(sql, params, sink),
@@ -144,10 +146,7 @@ impl Database {
                 context.charge(TEXT_INDEX_STEPS + cost);
                 context.charge_compiling(of_text(sql));
                 context.check_steps()?;
-                let rewritten = rewritten.map_err(|error| match error {
-                    telegraft_guest_text::Error::Invalid(why) => SqlEnd::Guest(StoreError::Invalid(why)),
-                    telegraft_guest_text::Error::Sqlite(e) => SqlEnd::Ended(fault("cannot read the schema", e).into()),
-                })?;
+                let rewritten = rewritten.map_err(text::refusal)?;
                 let Some(Rewritten::Changes(changes)) = rewritten else { return Ok(0) };
                 let run = |sql: &str| self.run_plain(sql, params, sink).map(drop);
                 changes.run(run, |end| matches!(end, SqlEnd::Guest(_))).map(|()| 0)
@@ -156,6 +155,14 @@ impl Database {
     }
 
     fn run_plain(&mut self, sql: &str, params: &[Value], sink: &mut impl Sink) -> Result<u64, SqlEnd> {
+        let ended = self.run_alone(sql, params, sink);
+        // A failed statement may leave rows behind (INSERT OR FAIL).
+        let indexed = if matches!(ended, Ok(_) | Err(SqlEnd::Guest(_))) { self.index_postponed() } else { Ok(()) };
+        self.policy.call.postponed.clear();
+        indexed.and(ended)
+    }
+
+    fn run_alone(&mut self, sql: &str, params: &[Value], sink: &mut impl Sink) -> Result<u64, SqlEnd> {
         let mut reach = REACH_MIN;
         let ended = loop {
             match self.run_statement(sql, params, sink, reach) {
@@ -200,7 +207,7 @@ impl Database {
         };
         let altered = context.policy.altered();
         prepared.check_names()?;
-        let reach = weigh(&mut context, kind, sql, params, schema.longest, least)?;
+        let reach = weigh(&mut context, &prepared, sql, params, schema.longest, least)?;
         let ran = run(&mut context, prepared, sink, reach)?;
         drop(off);
         match ran.then {

@@ -11,7 +11,8 @@ impl Database {
     /// Runs a read's statement, and gives each row to the sink. It begins with the longest reach, so it never begins again.
     pub fn stream(&mut self, sql: &str, sink: &mut impl Sink) -> Result<(), SqlEnd> {
         let reach = Context::of(self)?.call.value_bytes;
-        self.run_statement(telegraft_guest_text::expanded(sql).as_deref().unwrap_or(sql), &[], sink, reach).map(drop)
+        let expanded = self.expanded(sql)?;
+        self.run_statement(expanded.as_deref().unwrap_or(sql), &[], sink, reach).map(drop)
     }
 
     /// Interrupts the host's statements once `cancellation` is canceled. The connection counts no steps from here on, so it must

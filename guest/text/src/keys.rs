@@ -1,0 +1,71 @@
+//! The keys of an index: the distinct words of each row.
+
+use std::collections::BTreeSet;
+
+use crate::tokens::quote;
+
+/// What follows an index's name in that of the table with its rows.
+pub const ROWS_ENDING: &str = "_rows";
+/// Maximum number of a row's keys. Replacing them all takes less than half of the default limit of steps.
+const KEYS_MAX: usize = 30_000;
+/// Maximum bytes of a row's words. With the row's key they fit into a value of the default limit.
+const WORDS_BYTES_MAX: usize = (1 << 20) - (16 << 10);
+/// Maximum bytes of the keys that one statement changes. Steps cost more from 2 KiB on.
+const LIST_BYTES_MAX: usize = 1_900;
+
+/// Each word once.
+pub(crate) fn distinct(words: &str) -> BTreeSet<&str> {
+    words.split_ascii_whitespace().collect()
+}
+
+/// A JSON array. No word has a character that JSON escapes.
+pub(crate) fn list(keys: &[&str]) -> String {
+    if keys.is_empty() { "[]".to_owned() } else { format!("[\"{}\"]", keys.join("\",\"")) }
+}
+
+/// The length of the part of a row's words that is indexed.
+pub(crate) fn indexed_bytes(words: &str) -> usize {
+    if words.len() <= KEYS_MAX {
+        return words.len();
+    }
+    let (mut keys, mut bytes) = (BTreeSet::new(), 0);
+    for word in words.split_inclusive(' ') {
+        keys.extend(word.split_ascii_whitespace());
+        if keys.len() > KEYS_MAX || bytes + word.len() > WORDS_BYTES_MAX {
+            break;
+        }
+        bytes += word.len();
+    }
+    bytes
+}
+
+/// The statement that reads the words of an index's row `?1`.
+#[must_use]
+pub fn words_of_row(index: &str) -> String {
+    format!("SELECT text_words FROM {} WHERE text_row = ?1", quote(&format!("{index}{ROWS_ENDING}")))
+}
+
+/// The statements that do the work of an index's triggers for its row `?1`, whose words have changed. Each must run for each of
+/// its values for `?2`, which are short.
+#[must_use]
+pub fn changes_of_keys(index: &str, before: &str, after: &str) -> [(String, Vec<String>); 2] {
+    let (words, before, after) = (quote(&format!("{index}_words")), distinct(before), distinct(after));
+    let removal = format!("DELETE FROM {words} WHERE word IN (SELECT value FROM json_each(?2)) AND text_row = ?1");
+    let addition = format!("INSERT INTO {words} SELECT value, ?1 FROM json_each(?2)");
+    [(removal, lists(before.difference(&after).copied())), (addition, lists(after.difference(&before).copied()))]
+}
+
+fn lists<'k>(keys: impl Iterator<Item = &'k str>) -> Vec<String> {
+    let (mut lists, mut next, mut bytes) = (Vec::new(), Vec::new(), 0);
+    for key in keys {
+        let more = key.len() + "\"\",".len();
+        if bytes + more > LIST_BYTES_MAX {
+            lists.push(list(&std::mem::take(&mut next)));
+            bytes = 0;
+        }
+        next.push(key);
+        bytes += more;
+    }
+    lists.extend((!next.is_empty()).then(|| list(&next)));
+    lists
+}

@@ -1,0 +1,69 @@
+//! The rows of text indexes whose words are written after the running statement.
+//!
+//! Each step of a statement pays for its longest value ([`crate::cost::reach`]), so an index's triggers would cost the number of a
+//! text's words times its length. In such a statement they get no keys. Their row is noted instead, with the words that it had at
+//! first. Ordinary statements with short values then write the difference to the words that it has in the end. That is right
+//! whether the statement has succeeded, was undone, or has begun again.
+
+use std::collections::{BTreeMap, btree_map::Entry};
+
+use parking_lot::Mutex;
+use rusqlite::hooks::PreUpdateCase;
+use telegraft_guest_text::ROWS_ENDING;
+
+/// Bytes from which no more rows are noted, and their triggers do the work. Decides results.
+const BYTES_MAX: usize = 32 << 20;
+/// Bytes that a row counts in addition to its texts.
+const ROW_BYTES: usize = 128;
+
+/// The name of an index, and the number of a row in it.
+type Row = (String, i64);
+
+/// The noted rows of one statement. The mutex is needed only because hooks and functions must be `Send`.
+#[derive(Debug, Default)]
+pub(crate) struct Postponed(Mutex<Noted>);
+
+#[derive(Debug, Default)]
+struct Noted {
+    /// The row whose trigger runs next, and whether it is new.
+    last: Option<(Row, bool)>,
+    /// The words that the index has of each row.
+    rows: BTreeMap<Row, String>,
+    bytes: usize,
+}
+
+impl Postponed {
+    /// Sees a row change; called by the hook.
+    pub(crate) fn see(&self, table: &str, case: &PreUpdateCase) {
+        let Some(index) = table.strip_suffix(ROWS_ENDING) else { return };
+        self.0.lock().last = match case {
+            PreUpdateCase::Insert(new) => Some(((index.to_owned(), new.get_new_row_id()), true)),
+            PreUpdateCase::Delete(old) => Some(((index.to_owned(), old.get_old_row_id()), false)),
+            PreUpdateCase::Update { .. } | PreUpdateCase::Unknown => None,
+        };
+    }
+
+    /// Notes the row that was just added or removed with these words. Returns whether it has done so.
+    pub(crate) fn note(&self, words: &str) -> bool {
+        let noted = &mut *self.0.lock();
+        let Some((row, is_new)) = noted.last.take() else { return false };
+        if let Entry::Vacant(place) = noted.rows.entry(row) {
+            if noted.bytes >= BYTES_MAX {
+                return false;
+            }
+            let before = if is_new { "" } else { words };
+            noted.bytes += ROW_BYTES + place.key().0.len() + before.len();
+            place.insert(before.to_owned());
+        }
+        true
+    }
+
+    /// Takes a noted row, with the words that its index has of it.
+    pub(crate) fn pop(&self) -> Option<(Row, String)> {
+        self.0.lock().rows.pop_first()
+    }
+
+    pub(crate) fn clear(&self) {
+        *self.0.lock() = Noted::default();
+    }
+}

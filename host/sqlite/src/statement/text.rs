@@ -1,0 +1,54 @@
+//! What text indexes need around a statement: its searches written out, and the words that it has [postponed](crate::postponed).
+
+use std::sync::atomic::Ordering::Relaxed;
+
+use telegraft_guest_text::{Error, changes_of_keys, expanded, words_of_row};
+
+use super::{
+    context::Context,
+    rows::{Collected, SteppedOver},
+};
+use crate::{
+    connection::Database,
+    errors::{SqlEnd, fault},
+    limits::SqlLimits,
+    value::{StoreError, Value},
+};
+
+/// Bytes of a row's words that are compared with its earlier ones for one step. Decides results.
+const COMPARED_BYTES_PER_STEP: usize = 16;
+
+pub(super) fn refusal(error: Error) -> SqlEnd {
+    match error {
+        Error::Invalid(why) => SqlEnd::Guest(StoreError::Invalid(why)),
+        Error::Sqlite(e) => SqlEnd::Ended(fault("cannot read the schema", e).into()),
+    }
+}
+
+impl Database {
+    /// Sets whether text indexes have the results and the costs of the release e3f8f8e4, to replay its log.
+    pub fn use_first_text_rules(&mut self, uses: bool) {
+        self.policy.call.has_first_text_rules.store(uses, Relaxed);
+    }
+
+    /// The statement with its searches written out; `None` if it has none.
+    pub(super) fn expanded(&self, sql: &str) -> Result<Option<String>, SqlEnd> {
+        self.policy.as_host(|| expanded(&self.conn, sql, self.policy.call.text_rules())).map_err(refusal)
+    }
+
+    /// Writes the postponed words, by statements that are checked and charged like the guest's own.
+    pub(super) fn index_postponed(&mut self) -> Result<(), SqlEnd> {
+        while let Some(((index, row), before)) = self.policy.call.postponed.pop() {
+            let mut found = Collected::new(SqlLimits { rows: 1, result_bytes: u64::MAX, ..SqlLimits::default() });
+            self.run_alone(&words_of_row(&index), &[Value::Integer(row)], &mut found)?;
+            let after = if let [Value::Text(words)] = &found.rows.values[..] { words.as_str() } else { "" };
+            Context::of(self)?.charge((after.len() / COMPARED_BYTES_PER_STEP) as i64);
+            for (sql, lists) in changes_of_keys(&index, &before, after) {
+                for keys in lists {
+                    self.run_alone(&sql, &[Value::Integer(row), Value::Text(keys)], &mut SteppedOver)?;
+                }
+            }
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,162 @@
+//! What long texts cost in a text index, and that an index keeps its rules.
+
+use telegraft_ports::{Ended, Limits};
+use telegraft_sqlite::{Database, Rows, SqlEnd, Stamp, Value};
+use tempfile::TempDir;
+
+const INDEX: &str = "CREATE TEXT INDEX i ON t (title, body)";
+const ADD: &str = "INSERT INTO t (title, body) VALUES ('Log', ?1)";
+const TICKETS: &str = "WITH n(k) AS (SELECT 1 UNION ALL SELECT k + 1 FROM n LIMIT 2000) \
+    INSERT INTO t (title, body) SELECT 'Printer is stuck', 'It shows an error' FROM n";
+
+struct Desk {
+    database: Database,
+    _folder: TempDir,
+}
+
+impl Desk {
+    fn new() -> Desk {
+        let folder = tempfile::tempdir().unwrap();
+        let mut desk = Desk { database: Database::open_writer(&folder.path().join("db")).unwrap(), _folder: folder };
+        desk.steps("CREATE TABLE t (id INTEGER PRIMARY KEY, title, body)", &[]);
+        desk
+    }
+
+    fn indexed(has_first_rules: bool) -> Desk {
+        let mut desk = Desk::new();
+        desk.database.use_first_text_rules(has_first_rules);
+        desk.steps(INDEX, &[]);
+        desk.database.use_first_text_rules(false);
+        desk
+    }
+
+    /// Runs a statement as a call with the default limits. Also returns its steps.
+    fn run(&mut self, sql: &str, texts: &[&str]) -> (Result<Rows, SqlEnd>, u64) {
+        let params: Vec<_> = texts.iter().map(|text| Value::Text((*text).to_owned())).collect();
+        let (database, mut reach) = (&mut self.database, None);
+        loop {
+            database.begin().unwrap();
+            database.effects().begin(i64::MAX);
+            database.enter_guest(&Limits::DEFAULT.into(), &Stamp::default(), reach);
+            let (rows, end) = (database.query(sql, &params), database.leave_guest());
+            if matches!(rows, Err(SqlEnd::Ended(_))) { database.roll_back() } else { database.commit() }.unwrap();
+            if !matches!(rows, Err(SqlEnd::Ended(Ended::Again))) {
+                return (rows, end.sql_steps);
+            }
+            reach = end.restart_reach;
+        }
+    }
+
+    fn steps(&mut self, sql: &str, texts: &[&str]) -> u64 {
+        let (rows, steps) = self.run(sql, texts);
+        rows.unwrap_or_else(|end| panic!("{sql}: {end:?}"));
+        println!("{steps} steps: {sql}");
+        steps
+    }
+
+    fn found(&mut self, search: &str) -> usize {
+        self.run("SELECT id FROM text_search(I, ?1)", &[search]).0.unwrap().values.len()
+    }
+
+    /// Compares the index's keys with the words of its rows.
+    fn check(&self) {
+        let all = |from: &str| -> Option<String> {
+            let sql = format!("SELECT group_concat(text_row || ' ' || word ORDER BY word, text_row) FROM {from}");
+            self.database.host().query_row(&sql, [], |row| row.get(0)).unwrap()
+        };
+        assert!(
+            all("i_words") == all("(SELECT text_row, value AS word FROM i_rows, json_each(text_keys(text_words)))")
+        );
+    }
+}
+
+/// A text of this length, with at most so many distinct words.
+fn text(bytes: usize, words: usize) -> String {
+    (0..).flat_map(|number| format!("w{} ", number % words).into_bytes()).take(bytes).map(char::from).collect()
+}
+
+#[test]
+fn a_text_costs_its_length_and_can_be_edited_and_deleted() {
+    for has_first_rules in [true, false] {
+        let mut desk = Desk::indexed(has_first_rules);
+        for (bytes, words) in [(40_000, 1_500), (140_000, 1_000), (600_000, 400), (1_040_000, usize::MAX)] {
+            let added = desk.steps(ADD, &[&text(bytes, words)]);
+            desk.steps(ADD, &["a later row"]);
+            let edited = desk.steps("UPDATE t SET title = 'Printer' WHERE id = 1", &[]);
+            assert_eq!(desk.found("printer w399"), 1);
+            desk.check();
+            let deleted = desk.steps("DELETE FROM t", &[]);
+            assert!(added.max(edited).max(deleted) < 3 * bytes as u64, "{bytes}: {added} {edited} {deleted}");
+            desk.check();
+        }
+    }
+    // The words of this text are longer than a value may be.
+    Desk::indexed(false).steps(ADD, &[&"닭 ".repeat(90_000)]);
+}
+
+#[test]
+fn the_index_has_what_a_long_statement_leaves_however_it_ends() {
+    let mut desk = Desk::indexed(false);
+    for (sql, succeeds, rows) in [
+        ("INSERT INTO t VALUES (1, 'a', ?1), (1, 'b', '')", false, 0),
+        ("INSERT OR FAIL INTO t VALUES (1, 'a', ?1), (1, 'b', '')", false, 1),
+        ("REPLACE INTO t VALUES (1, 'c', ?1), (1, 'd', 'short'), (2, 'e', ?1)", true, 1),
+        ("UPDATE t SET id = 3, body = ?1", false, 1),
+        ("UPDATE t SET body = body || body || body || ' ' || ?1", true, 2),
+        ("DELETE FROM t WHERE body <> ?1 RETURNING CAST(x'ff' AS TEXT)", false, 2),
+    ] {
+        assert_eq!(desk.run(sql, &[&text(5_000, 900)]).0.is_ok(), succeeds, "{sql}");
+        assert_eq!(desk.found("w899"), rows, "{sql}");
+        desk.check();
+    }
+}
+
+#[test]
+fn a_long_row_does_not_make_the_others_more_expensive() {
+    const SEARCH: &str = "SELECT t.id, title, text_snippet(body, ?1, 'prefix') \
+        FROM text_search(i, ?1, 'prefix') AS found CROSS JOIN t USING (id) ORDER BY found.rank DESC LIMIT 20";
+    let mut desk = Desk::indexed(true);
+    desk.steps(TICKETS, &[]);
+    let before = desk.steps(SEARCH, &["printer"]);
+    desk.steps(ADD, &[&format!("printer {}", text(1_000_000, 100))]);
+    assert!(desk.steps(SEARCH, &["printer"]) < before + 2_500);
+    desk.steps("INSERT INTO t VALUES (0, 'Printer', ?1)", &[&format!("printer {}", "x".repeat(40_000))]);
+
+    desk.steps("DROP TEXT INDEX i", &[]);
+    desk.steps(INDEX, &[]);
+    desk.check();
+    assert_eq!(desk.found("printer"), 2_002);
+    let (rows, steps) = desk.run(SEARCH, &["printer"]);
+    let rows = rows.unwrap();
+    assert!(steps < before + 6_000, "{steps} after {before}");
+    assert_eq!((&rows.values[0], &*rows.columns[2]), (&Value::Integer(0), "text_snippet(body, ?1, 'prefix')"));
+}
+
+#[test]
+fn only_the_column_of_a_snippet_is_read_beyond_the_reach() {
+    let mut desk = Desk::new();
+    desk.steps(TICKETS, &[]);
+    desk.steps(ADD, &[&text(20_000, 10)]);
+    let cheap = desk.steps("SELECT text_snippet(body, 'a') FROM t", &[]);
+    for sql in [
+        "SELECT text_snippet(body, 'a'), length(body) FROM t",
+        "SELECT text_snippet(body, 'a') FROM (SELECT upper(body) AS body FROM t)",
+    ] {
+        assert!(desk.steps(sql, &[]) > 10 * cheap, "{sql}");
+    }
+    assert!(matches!(desk.run("SELECT \"Text_Index_Lifts_Limit\"(99999)", &[]).0, Err(SqlEnd::Guest(_))));
+}
+
+#[test]
+fn an_index_keeps_its_spellings_until_it_is_rebuilt() {
+    let mut desk = Desk::indexed(true);
+    desk.steps(ADD, &["м\u{2bc}ясо 서울 iPhone을 O’Brien"]);
+    let searches = ["м\u{2bc}ясо", "서울", "brien", "м'ясо", "iphone", "obrien"];
+    assert_eq!(searches.map(|search| desk.found(search)), [1, 1, 1, 0, 0, 0]);
+    for sql in ["DROP TEXT INDEX i", INDEX, "ALTER TABLE t RENAME TO u"] {
+        desk.steps(sql, &[]);
+    }
+    assert_eq!(searches.map(|search| desk.found(search)), [1; 6]);
+    let marked = desk.run("SELECT text_snippet(u.body, 'obrien', 'words', 2) AS s FROM u", &[]).0.unwrap();
+    assert_eq!(marked.values, [Value::Text(r#"["…","O’Brien",""]"#.to_owned())]);
+}
