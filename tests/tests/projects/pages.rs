@@ -1,8 +1,8 @@
-//! A project's page through deployments and rollbacks.
+//! A project's page through deployments, rollbacks and restores.
 
 use std::fs;
 
-use anyhow::{Result, ensure};
+use anyhow::{Context as _, Result, ensure};
 
 use super::{Desk, PROJECT};
 use crate::access::closed::{ADMIN, refused};
@@ -38,10 +38,49 @@ async fn served(desk: &Desk, ending: &str) -> Result<String> {
     for name in ['A', 'B', 'C'] {
         let got = desk.send(1, &format!("GET /assets/{name}.{ending}"), &[], "").await?;
         let is_served = got.body == format!("page {name}");
-        ensure!((is_served || got.status == 404) && is_served == got.head.contains("max-age=60"), "{got:?}");
+        let exists = is_served || (got.status == 200 && got.body.is_empty());
+        ensure!((exists || got.status == 404) && exists == got.head.contains("max-age=60"), "{got:?}");
         versions.extend(is_served.then_some(name));
     }
     Ok(versions)
+}
+
+/// Gives the module's method `Keep` the name `keep`.
+fn lower_method(desk: &Desk) -> Result<()> {
+    let mut module = fs::read(desk.0.file("inbox.wasm"))?;
+    let at = module.windows(6).position(|part| part == b"\x04Keep\x12").context("no descriptor has Keep")?;
+    module[at + 1] = b'k';
+    Ok(fs::write(desk.0.file("inbox.wasm"), module)?)
+}
+
+/// Checks that `POST /{user}/{action}` yields only to a method that exists, and that a stranger cannot tell which do.
+async fn methods_come_first(desk: &Desk) -> Result<()> {
+    let token = format!("Bearer {ADMIN}");
+    let all = [("authorization", &*token), ("telegraft-machine", "front"), ("content-type", "application/json")];
+    for (method, headers, is_route) in
+        [("keep", &all[..], false), ("follow", &all[..], true), ("keep", &all[1..], true)]
+    {
+        let got = desk.send(1, &format!("POST /inbox.v1.Inbox/{method}"), headers, "{}").await?;
+        ensure!((got.status == 201) == is_route, "{method}: {got:?}");
+    }
+    Ok(())
+}
+
+/// Checks that a withdrawn script stays so, and that another ends with its revision. The cluster has five, and serves D after B.
+async fn earlier_scripts_end(desk: &Desk) -> Result<()> {
+    desk.run("backup FOLDER/all.tar").await?;
+    fs::write(desk.0.file("page/assets/B.js"), "")?;
+    desk.deploy("").await?;
+    deploy(desk, b'E').await?;
+    assert_eq!(served(desk, "js").await?, "AC");
+    desk.run("restore FOLDER/all.tar --records --replace --yes").await?;
+    desk.serves(b'D').await?;
+    assert_eq!(served(desk, "js").await?, "AC");
+    for version in *b"FGH" {
+        deploy(desk, version).await?;
+    }
+    assert_eq!(served(desk, "js").await?, "C");
+    Ok(())
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -49,6 +88,7 @@ async fn open_tabs_keep_their_scripts_and_a_page_keeps_its_domain() -> Result<()
     let (mut desk, file) = (Desk::start(1).await?, format!("{PROJECT}{ADDED}"));
     desk.run("secret set hook --machine front --for-routes --file FOLDER/hook").await?;
     fs::write(desk.0.file("telegraft.toml"), &file)?;
+    lower_method(&desk)?;
     refused(&desk.0.run(1, ADMIN, "deploy FOLDER").await?, &["no file", "/assets/*"])?;
     for version in *b"ABC" {
         deploy(&desk, version).await?;
@@ -74,6 +114,7 @@ async fn open_tabs_keep_their_scripts_and_a_page_keeps_its_domain() -> Result<()
         let body = if header == json { "{}" } else { "" };
         assert_eq!(desk.send(1, what, &[header], body).await?.status, expected, "{what} {header:?}");
     }
+    methods_come_first(&desk).await?;
 
     desk.0.cluster.kill(1)?;
     let host = desk.0.cluster.host_mut(1)?;
@@ -83,6 +124,7 @@ async fn open_tabs_keep_their_scripts_and_a_page_keeps_its_domain() -> Result<()
     desk.serves(b'B').await?;
     deploy(&desk, b'D').await?;
     assert_eq!(served(&desk, "js").await?, "ABC");
+    earlier_scripts_end(&desk).await?;
     fs::write(desk.0.file("telegraft.toml"), file.replace("desk.test", "console.test"))?;
     refused(&desk.0.run(1, ADMIN, "deploy FOLDER").await?, &["console.test is a name of the hosts"])?;
     desk.0.cluster.passed()

@@ -138,6 +138,26 @@ impl Methods {
         Ok(Found { method, module: Some(module) })
     }
 
+    /// Whether a request's path names a method of a module that its caller may see.
+    ///
+    /// # Errors
+    ///
+    /// Fails if that cannot be told now.
+    pub async fn has(self: &Arc<Self>, request: &Parts, inside: Inside) -> Result<bool, Refusal> {
+        use Cause::{BadCall, Denied, NoSuchTarget, NotServed, Unauthenticated};
+
+        let Ok(machine) = naming::in_metadata(&request.headers) else { return Ok(false) };
+        // The request has not been admitted, so a module on this host is described by a call too.
+        let elsewhere = Some(Box::new((request.clone(), inside)));
+        let module = Module { methods: self.clone(), machine: machine.to_owned(), elsewhere };
+        match module.method(request.uri.path().trim_start_matches('/')).await {
+            Err(refusal) if matches!(refusal.cause, NotServed | NoSuchTarget | BadCall | Unauthenticated | Denied) => {
+                Ok(false)
+            }
+            found => found.map(|_| true),
+        }
+    }
+
     /// Finds a method of a machine that has a replica on this host, or that a first write would create.
     async fn here(&self, machine: &str, method: &str, catches_up: bool) -> Result<MethodDescriptor, Refusal> {
         let starting = || Refusal::new(Cause::NoCluster, "this host runs no machines yet");

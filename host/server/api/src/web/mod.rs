@@ -176,7 +176,7 @@ impl Web {
         asked: Asked,
         request: Request<Body>,
     ) -> Result<Response<Body>, Failure> {
-        let Shared { browsers, header_bytes_max, .. } = &*self.shared;
+        let Shared { browsers, methods, header_bytes_max, .. } = &*self.shared;
         let routes = self.routes()?;
         check_headers(&request, *header_bytes_max)?;
         if !matches!(asked, Asked::Route(..)) && !matches!(*request.method(), Method::GET | Method::HEAD) {
@@ -184,6 +184,13 @@ impl Web {
         }
         Ok(match asked {
             Asked::Route(limited, _) => {
+                let (head, body) = request.into_parts();
+                let is_call = sites::may_hide_method(&limited, &head) && methods.has(&head, self.inside()).await?;
+                let request = Request::from_parts(head, body);
+                if is_call {
+                    let Ok(response) = self.answer_method(request).await;
+                    return Ok(response);
+                }
                 let directory = match self.confirmed().await {
                     Ok(directory) => directory,
                     Err(failure) => return Ok(routes.refuse(Bound::RouteFailed, &site.name, &limited.route, failure)),

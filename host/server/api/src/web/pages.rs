@@ -93,7 +93,8 @@ fn earlier(project: &Project, directory: &State) -> Vec<Stored> {
     // The page of a failed revision may never have been public.
     revisions.retain(|one| one.progress.as_ref().is_some_and(|progress| progress.state() == Progress::Done));
     let (served, mut pages) = (revisions.into_iter().filter_map(|one| one.manifest?.deployment), Vec::new());
-    for one in project.previous.clone().into_iter().chain(served) {
+    // Without revisions there is only the previous page. After a restore it may be older than one that withdraws a file.
+    for one in served.chain(project.previous.clone()) {
         let shares_domain = one.domains.iter().any(|domain| current.domains.contains(domain));
         if shares_domain && one.page != current.page && !pages.contains(&one.page) {
             pages.push(one.page);

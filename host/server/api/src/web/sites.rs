@@ -4,7 +4,7 @@
 use std::{collections::HashMap, sync::Arc};
 
 use bytes::Bytes;
-use http::{HeaderValue, Method, Request, Response, StatusCode, header, uri::Authority};
+use http::{HeaderMap, HeaderValue, Method, Request, Response, StatusCode, header, request::Parts, uri::Authority};
 use http_body_util::Full;
 use parking_lot::Mutex;
 use serde_json::{Value, json};
@@ -117,8 +117,7 @@ impl Site {
     pub fn asked<B>(&self, request: &Request<B>) -> Option<Asked> {
         let (path, query) = (request.uri().path(), request.uri().query().unwrap_or_default());
         let is_get = matches!(*request.method(), Method::GET | Method::HEAD);
-        let has_service = matches!(path.split('/').collect::<Vec<_>>()[..], ["", service, method] if service.contains('.') && !method.contains('.'));
-        let may_be_call = has_service && (!is_get || query.split('&').any(|pair| pair.starts_with("encoding=")));
+        let may_be_call = has_service(path) && (!is_get || query.split('&').any(|pair| pair.starts_with("encoding=")));
         let is_call = may_be_call && (is_get || looks_like_call(request));
         if path == socket::PATH {
             return None;
@@ -152,7 +151,7 @@ impl Site {
     }
 
     /// Answers a request for a file.
-    pub async fn file(&self, machines: &Machines, head: &http::request::Parts) -> Result<Response<Body>, Failure> {
+    pub async fn file(&self, machines: &Machines, head: &Parts) -> Result<Response<Body>, Failure> {
         let not_found = || Failure::of_http(StatusCode::NOT_FOUND, "the project has no route or file for this request");
         if !matches!(head.method, Method::GET | Method::HEAD) {
             return Err(not_found());
@@ -166,20 +165,36 @@ impl Site {
     }
 }
 
-/// Whether a request for `/a.b/c` is meant for a method, and not for a route such as `/{user}/follow`. Both may have plain JSON or a
-/// preflight request, and then the capital letter of a method decides.
+fn has_service(path: &str) -> bool {
+    matches!(path.split('/').collect::<Vec<_>>()[..], ["", service, method] if service.contains('.') && !method.contains('.'))
+}
+
+fn has_type(headers: &HeaderMap, start: &str) -> bool {
+    let given = headers.get(header::CONTENT_TYPE).and_then(|value| value.to_str().ok()).unwrap_or_default();
+    given.to_ascii_lowercase().strip_prefix("application/").is_some_and(|rest| rest.starts_with(start))
+}
+
+/// Whether a request for `/a.b/c` shows that it is meant for a method, and not for a route such as `/{user}/follow`.
 fn looks_like_call<B>(request: &Request<B>) -> bool {
-    let given = request.headers().get(header::CONTENT_TYPE).and_then(|value| value.to_str().ok());
-    let given = given.unwrap_or_default().to_ascii_lowercase();
-    let has_type = |start: &str| given.strip_prefix("application/").is_some_and(|rest| rest.starts_with(start));
+    let headers = request.headers();
     let has_capital = request.uri().path().rsplit('/').next().is_some_and(|last| last.starts_with(char::is_uppercase));
-    let names_protocol = request.headers().contains_key("connect-protocol-version")
-        || ["proto", "connect+", "grpc"].into_iter().any(has_type);
+    let names_protocol = headers.contains_key("connect-protocol-version")
+        || ["proto", "connect+", "grpc"].into_iter().any(|start| has_type(headers, start));
+    let announced = headers.get(header::ACCESS_CONTROL_REQUEST_HEADERS).and_then(|value| value.to_str().ok());
+    let announces = |part: &str| announced.is_some_and(|names| names.contains(part));
     match *request.method() {
-        Method::POST => names_protocol || (has_capital && has_type("json")),
-        Method::OPTIONS => has_capital,
+        Method::POST => names_protocol || (has_capital && has_type(headers, "json")),
+        Method::OPTIONS => has_capital || ["telegraft-", "connect-", "grpc-"].into_iter().any(announces),
         _ => false,
     }
+}
+
+/// Whether a request that matches a route is a call instead, if the module has a method of that name.
+pub fn may_hide_method(Limited { route, .. }: &Limited, request: &Parts) -> bool {
+    route.of.path.starts_with("/{")
+        && request.method == Method::POST
+        && has_type(&request.headers, "json")
+        && has_service(request.uri.path())
 }
 
 /// The refusal of a request whose path has only routes with these HTTP `methods`.
