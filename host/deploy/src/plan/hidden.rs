@@ -11,7 +11,7 @@ use telegraft_proto::{
 };
 
 use super::{
-    planner::{Differing, Planner, Purpose},
+    planner::{Differing, Planner, Purpose, restoring},
     rules::same_items,
 };
 use crate::{
@@ -231,10 +231,12 @@ impl Planner<'_> {
     fn missing_webhook(&mut self, machines: &str, wanted: &WantedWebhook) {
         let (name, is_set_up) = (&wanted.name, self.is_set_up(machines));
         if is_set_up && self.may_be_lost(machines, wanted) {
-            self.plan.obstacles.push(format!(
-                "the webhook {name} of {machines} is missing, and the cluster cannot tell whether the restore or an operator has \
-                 removed it: give it a new name in the file to create it again, or else remove it from the file"
+            // A refusal would hold up the fix that follows a restore.
+            self.plan.notes.push(format!(
+                "the webhook {name} of {machines} is missing and gets no events: the restore or an operator has removed it. {}",
+                restoring(self.revision.number)
             ));
+            self.plan.spared.push(format!("{machines} webhook {name}"));
         } else if !(is_set_up
             && self.spares_removal(machines, &format!("webhook {name}"), |was| has_webhook(Some(was), wanted)))
         {

@@ -99,7 +99,7 @@ fn what_an_operator_has_removed_returns_only_with_an_edit_or_a_numbered_revision
 }
 
 #[test]
-fn a_webhook_that_is_missing_after_a_restore_needs_a_decision() {
+fn a_webhook_that_is_missing_after_a_restore_stops_no_deployment_and_returns_on_request() {
     for is_in_backup in [true, false] {
         let (mut teams, url) = (Teams::deployed(), "machines.team/vip.webhooks.feed.url");
         teams.deploy(url, "'https://a/in'");
@@ -107,11 +107,14 @@ fn a_webhook_that_is_missing_after_a_restore_needs_a_decision() {
         assert_eq!(actions(&teams.submit(teams.request()).plan), [""; 0]);
         let saved = teams.stored[usize::from(!is_in_backup)].clone();
         teams.store(Revision { number: 3, kind: Kind::Restored.into(), ..saved }, State::Done, 0);
-        let refused = teams.prepare(teams.request(), &teams.observe()).plan;
-        assert!(refused.obstacles.concat().contains("the webhook feed of team/vip is missing"), "{refused:?}");
-        teams.file.base.remove(url);
-        assert_eq!(actions(&teams.submit(teams.request()).plan), [""; 0]);
-        assert_eq!(actions(&teams.edit("machines.team/vip.webhooks.news.url", "'https://a/in'").plan), ["webhook"]);
+        let told = teams.submit(teams.request()).plan;
+        assert!(told.notes.concat().contains("the webhook feed of team/vip is missing"), "{told:?}");
+        teams.deploy(MODULE, "'b1'");
+        assert_eq!(teams.cluster.state.get("team/vip webhook feed"), None);
+        let fresh = plan(&teams.stored[0], &teams.stored, &teams.observe(), &[]);
+        assert!(fresh.steps.is_empty() && fresh.obstacles.is_empty(), "{fresh:?}");
+        let back = teams.submit(DeployProject { revision: 4, ..DeployProject::default() });
+        assert_eq!(actions(&back.plan), ["webhook"]);
     }
 }
 
