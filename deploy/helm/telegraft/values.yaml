@@ -96,6 +96,7 @@ antiAffinity: required
 
 # A host takes limits.memory as its budget, and without it the whole node's memory. By default the limit is 4Gi, and the
 # setting machine.compile_memory_max is 3GiB. If you change the request, the limit or the setting memory_max, set both yourself.
+# `helm upgrade` adds neither to hosts that have no limit.
 resources:
   requests:
     cpu: 500m

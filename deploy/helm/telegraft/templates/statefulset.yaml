@@ -5,7 +5,14 @@
 {{- $resources := deepCopy (.Values.resources | default dict) }}
 {{- $settings := deepCopy (.Values.settings | default dict) }}
 {{- $hasOwn := or ($resources.limits).memory $settings.memory_max (regexMatch "TELEGRAFT_(MACHINE_COMPILE_)?MEMORY_MAX" (toJson .Values.env)) }}
-{{- if and (eq (toString ($resources.requests).memory) "1Gi") (not $hasOwn) }}
+{{- /* Hosts that have run without a limit may need more. */}}
+{{- $mayLimit := .Release.IsInstall }}
+{{- range dig "spec" "template" "spec" "containers" (list) (lookup "apps/v1" "StatefulSet" .Release.Namespace $name) }}
+{{- if eq .name "host" }}
+{{- $mayLimit = not (empty ((.resources).limits).memory) }}
+{{- end }}
+{{- end }}
+{{- if and $mayLimit (eq (toString ($resources.requests).memory) "1Gi") (not $hasOwn) }}
 {{- $_ := set $resources "limits" (merge (dict "memory" "4Gi") ($resources.limits | default dict)) }}
 {{- /* If the compiler exceeded the limit, Kubernetes would end the host too. */}}
 {{- $_ := merge $settings (dict "machine.compile_memory_max" "3GiB") }}
