@@ -57,7 +57,8 @@ fn compile(project: &Path, say: &mut dyn FnMut(&str)) -> Result<PathBuf, BuildEr
     let crates = if is_plain { BTreeSet::new() } else { outside::crates(cargo(project), project, TARGET) };
     let mut all_flags = Vec::new();
     if !crates.is_empty() {
-        outside::wrap_compiler(&mut command, &target_folder).map_err(BuildError::at(&target_folder))?;
+        let own = ["RUSTC_WRAPPER", "CARGO_BUILD_RUSTC_WRAPPER"].into_iter().find_map(env::var_os).unwrap_or_default();
+        outside::wrap_compiler(&mut command, &target_folder, own.as_ref()).map_err(BuildError::at(&target_folder))?;
         all_flags.push(remap(&workspace, "/workspace"));
         all_flags.extend(crates.iter().map(|(folder, name)| remap(folder, &format!("/crates/{name}"))));
     }

@@ -5,7 +5,6 @@
 
 use std::{
     collections::BTreeSet,
-    env,
     fs::{self, Permissions},
     io,
     os::unix::fs::PermissionsExt as _,
@@ -29,8 +28,8 @@ pub(super) fn crates(mut cargo: Command, project: &Path, target: &str) -> BTreeS
     printed.lines().filter_map(local).filter(|(folder, _)| !folder.starts_with(project)).collect()
 }
 
-/// Lets `cargo` run the compiler through the script, which is kept in `folder`.
-pub(super) fn wrap_compiler(cargo: &mut Command, folder: &Path) -> io::Result<()> {
+/// Lets `cargo` run the compiler through the script, which is kept in `folder`. That runs the user's `own` wrapper, if any.
+pub(super) fn wrap_compiler(cargo: &mut Command, folder: &Path, own: &Path) -> io::Result<()> {
     let file = folder.join("rustc.sh");
     // Another build may be running it.
     if fs::read_to_string(&file).ok().as_deref() != Some(WRAPPER) {
@@ -38,6 +37,24 @@ pub(super) fn wrap_compiler(cargo: &mut Command, folder: &Path) -> io::Result<()
         fs::write(&file, WRAPPER)?;
     }
     fs::set_permissions(&file, Permissions::from_mode(0o755))?;
-    cargo.env("OUTER_RUSTC_WRAPPER", env::var_os("RUSTC_WRAPPER").unwrap_or_default()).env("RUSTC_WRAPPER", file);
+    // A path is relative to cargo's folder, but the compiler runs in others too. A bare name is a command.
+    let base = cargo.get_current_dir().filter(|_| own.components().count() > 1);
+    let own = base.map_or_else(|| own.to_owned(), |base| base.join(own));
+    cargo.env("OUTER_RUSTC_WRAPPER", own).env("RUSTC_WRAPPER", file);
     Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_wrapper_of_the_user_gets_the_compiler_in_any_folder() {
+        for (own, expected) in [("", "a\n"), ("echo", "echo a\n"), ("./echo", "echo a\n")] {
+            let (folder, mut cargo) = (tempfile::tempdir().unwrap(), Command::new("sh"));
+            cargo.current_dir("/bin").args(["-c", "cd / && sh \"$RUSTC_WRAPPER\" echo a"]);
+            wrap_compiler(&mut cargo, folder.path(), Path::new(own)).unwrap();
+            assert_eq!(cargo.output().unwrap().stdout, expected.as_bytes(), "{own}");
+        }
+    }
 }
