@@ -16,7 +16,7 @@ use telegraft_tests::{
     process,
 };
 
-use super::site::{Site, text};
+use super::site::{Site, failed, text};
 
 const DOMAIN: &str = "shop.test";
 
@@ -90,9 +90,12 @@ async fn a_cluster_orders_and_renews_one_certificate_and_reports_a_failing_ca() 
     site.create().await?;
     site.ask(1, &["machine", "create", "shop"]).await?.json()?;
     site.wait_for_status(1, "is missing: an order has failed").await?;
+    failed(&site.ask(1, &["machine", "create", "_acme"]).await?, 1, &["begins with a letter or a digit"])?;
     drop(hanging);
 
     let programs = pebble(&site, ca, &ports)?;
+    // The pause has grown meanwhile. Without the secret, there is none.
+    site.ask(1, &["secret", "remove", DOMAIN, "--machine", "_acme"]).await?.json()?;
     let first = shared(&site, None).await?;
     ensure!(shared(&site, Some(&first)).await?.asks, "the public name needs no client certificate");
 

@@ -45,8 +45,9 @@ async fn the_requested_name_chooses_the_certificate() -> Result<()> {
     };
     failed(&by_name(third.port(), "whoami").await?, 3, &["requires a client certificate"])?;
     until("a status by the public name", PATIENCE, async || {
-        let notes = by_name(first.port(), "status").await?.json()?["notes"].to_string();
-        ensure!(notes.contains("host 3 is connected") && !notes.contains("host 2 is connected"), "{notes}");
+        let status = by_name(first.port(), "status").await?;
+        failed(&status, 1, &["host 3 is connected to the cluster, but cannot be checked"])?;
+        ensure!(!status.stdout.contains("host 2 is connected") && !status.stdout.contains("be reached"), "{status:?}");
         Ok(())
     })
     .await?;
@@ -56,6 +57,7 @@ async fn the_requested_name_chooses_the_certificate() -> Result<()> {
     site.wait_for_status(1, "host 1: the public certificate").await?;
     let renewed = Handshake::with(first, "localhost", "h2").await?;
     ensure!(renewed != before);
+    let intact = fs::read(&cert)?;
     fs::write(&cert, "")?;
     site.wait_for_status(1, "host 1: the client port keeps its old certificates").await?;
     ensure!(Handshake::with(first, "localhost", "h2").await? == renewed);
@@ -63,5 +65,9 @@ async fn the_requested_name_chooses_the_certificate() -> Result<()> {
     site.cluster.kill(3)?;
     let is_missed = async || failed(&by_name(first.port(), "status").await?, 1, &["cannot be reached"]);
     until("a dead host in the status", PATIENCE, is_missed).await?;
+    site.configure(3, 3, &keys)?;
+    fs::write(&cert, intact)?;
+    site.cluster.host_mut(3)?.start()?;
+    until("all hosts by the public name", PATIENCE, async || by_name(first.port(), "status").await?.json()).await?;
     site.cluster.passed()
 }

@@ -127,18 +127,20 @@ impl Credentials {
         Ok(credentials)
     }
 
-    /// The public certificate for a name. A wildcard takes no name from the port's own certificate.
-    pub fn public_for(&self, name: &str) -> Option<&Public> {
-        let exact = self.public.iter().find(|one| one.facts.names(name));
-        exact.or_else(|| self.public.iter().find(|one| one.facts.covers(name) && !self.own.covers(name)))
+    /// The public certificate for a name: the `ordered` one, unless it has expired and a file's has not. A wildcard takes no name
+    /// from the port's own certificate.
+    fn public_for<'a>(&'a self, name: &str, ordered: Option<&'a Public>) -> Option<&'a Public> {
+        let exact = self.public.iter().filter(|one| one.facts.names(name));
+        let covering = self.public.iter().filter(|one| one.facts.covers(name) && !self.own.covers(name));
+        let now = SystemTime::now();
+        ordered.into_iter().chain(exact).chain(covering).min_by_key(|one| one.facts.expires <= now)
     }
 
-    /// For accepting a connection to a public name. Until that has a certificate, the port presents its own.
-    pub fn for_public(&self, public: Option<&Public>) -> Arc<ServerConfig> {
+    /// For accepting a connection to a name, for which the cluster may have `ordered` a certificate.
+    pub fn server_for(&self, name: &str, ordered: Option<&Public>) -> Arc<ServerConfig> {
+        let Some(public) = self.public_for(name, ordered) else { return self.server.clone() };
         let mut config = self.for_public.clone();
-        if let Some(public) = public {
-            config.cert_resolver = public.presented.clone();
-        }
+        config.cert_resolver = public.presented.clone();
         Arc::new(config)
     }
 
@@ -330,5 +332,33 @@ impl ServerCertVerifier for AnyHost {
 
     fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
         self.0.supported_verify_schemes()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn pair(name: &str, expiry_year: i32) -> (Pem, Pem) {
+        let (mut params, key) = (CertificateParams::new([name.to_owned()]).unwrap(), KeyPair::generate().unwrap());
+        params.not_after = rcgen::date_time_ymd(expiry_year, 1, 1);
+        (Pem::named(name, &params.self_signed(&key).unwrap().pem()), Pem::named(name, &key.serialize_pem()))
+    }
+
+    #[test]
+    fn a_name_gets_its_first_valid_public_certificate_or_the_usual_handshake() {
+        let ((cert, key), public) = (pair("host.a.test", 3000), vec![pair("*.a.test", 3000)]);
+        let audience = Audience::Clients { need_certificates: false };
+        let port = Credentials::new(Files { cert, key, ca: None, public }, audience).unwrap();
+        for (name, expiry_year, expected) in
+            [("shop.a.test", 3000, "shop.a.test"), ("shop.a.test", 2000, "*.a.test"), ("b.test", 2000, "b.test")]
+        {
+            let (cert, key) = pair(name, expiry_year);
+            let ordered = Public::new(&cert, &key).unwrap();
+            assert_eq!(port.public_for(name, Some(&ordered)).unwrap().facts.domains, [expected]);
+        }
+        for name in ["host.a.test", "b.test", ""] {
+            assert!(Arc::ptr_eq(&port.server_for(name, None), &port.server), "{name}");
+        }
     }
 }

@@ -33,13 +33,10 @@ impl Names {
         });
     }
 
-    /// The configuration for a client. Files serve a domain until its first order is complete.
+    /// The configuration for a client.
     pub(crate) fn choose(&self, credentials: &Credentials, name: &str) -> Arc<ServerConfig> {
         let all = self.0.borrow();
-        match (all.get(name), credentials.public_for(name)) {
-            (None, None) => credentials.server.clone(),
-            (ordered, of_file) => credentials.for_public(ordered.and_then(|one| one.certificate.as_ref()).or(of_file)),
-        }
+        credentials.server_for(name, all.get(name).and_then(|one| one.certificate.as_ref()))
     }
 
     /// The configuration for a CA that checks a name. `None` if no order is under way.

@@ -257,7 +257,8 @@ impl Verdict {
                     Some((id, true)) => self.notes.push(format!("host {id} is drained, and does not answer")),
                     Some((id, _)) if secure::is_public() && members::is_connected(&answers, *id) => {
                         self.unchecked.insert(*id);
-                        self.notes.push(format!(
+                        // Only a host itself reports a halted replica, a stalled disk or its digests.
+                        self.troubles.push(format!(
                             "host {id} is connected to the cluster, but cannot be checked from here, at {}: {why}",
                             one.address
                         ));
