@@ -8,6 +8,7 @@ use telegraft_ports::{Ended, MachineFault};
 use telegraft_sqlite::{Database, KEY_BYTES_MAX, SqlEnd, SqlLimits, Stamp, StoreError, Value, quote};
 
 use super::{
+    compare::compare,
     report::{ImportError, ImportReport, Remedy},
     source::{Object, Source},
 };
@@ -182,6 +183,9 @@ impl Filler<'_> {
                 (self.progress)(&table.name, count);
             }
         }
+        if refused.is_empty() {
+            compare(source, self.to.host(), &table.name, self.report)?;
+        }
         for (remedy, Refused { count, first }) in refused {
             let more = if count > 1 { format!(" (and {} more)", count - 1) } else { String::new() };
             self.report.refuse(table.id(), format!("{first}{more}"), remedy);
@@ -300,4 +304,81 @@ fn read_row(row: &Row<'_>, values: &mut Vec<Value>, places: &mut [&str]) -> rusq
         });
     }
     Ok(has_bad_text)
+}
+
+#[cfg(test)]
+mod tests {
+    use rusqlite::Connection;
+
+    use super::*;
+
+    /// The notes and problems of a file. Its schema then says `new` for `old`, as if another SQLite had computed its values.
+    fn findings(script: &str, (old, new): (&str, &str)) -> Vec<String> {
+        let folder = tempfile::tempdir().unwrap();
+        let path = folder.path().join("app.db");
+        let conn = Connection::open(&path).unwrap();
+        conn.execute_batch(&format!("PRAGMA synchronous = OFF; {script}; PRAGMA writable_schema = ON")).unwrap();
+        conn.execute("UPDATE sqlite_schema SET sql = replace(sql, ?1, ?2)", [old, new]).unwrap();
+        let (source, mut found) = (&Source::open(&path, &[]).unwrap(), ImportReport::default());
+        let to = &mut Database::open_writer(&folder.path().join("new.db")).unwrap();
+        to.host().execute_batch("CREATE TABLE _telegraft_meta(x)").unwrap();
+        to.begin().unwrap();
+        let (limits, stamp, report) = (Limits::DEFAULT, Stamp::default(), &mut found);
+        Filler { source, to, limits, stamp, allows_orphans: false, progress: &|_, _| (), report }.fill().unwrap();
+        found.notes.into_iter().chain(found.problems.into_iter().map(|problem| problem.why)).collect()
+    }
+
+    #[test]
+    fn a_stored_value_that_changes_is_named_with_its_row() {
+        for (rest, row) in
+            [(")", "key 2"), (", PRIMARY KEY (net)) WITHOUT ROWID", "key 19.9"), (", rowid, _rowid_, oid)", "row 2")]
+        {
+            let script = format!(
+                "CREATE TABLE prices(net REAL, label TEXT AS (round(net * 1.19, 9) || ' EUR') STORED {rest};
+                 INSERT INTO prices(net) VALUES (0), (19.9)"
+            );
+            let change = r#""23.681 EUR" becomes "23.680999999999997 EUR""#;
+            assert_eq!(
+                findings(&script, ("round(net * 1.19, 9)", "(net * 1.19)")),
+                [format!("the import changes values of prices.label (rows: 1): {change} at {row}")]
+            );
+        }
+    }
+
+    #[test]
+    fn a_row_that_a_conflict_would_drop_is_a_problem() {
+        for (clause, first) in [("IGNORE", 2), ("REPLACE", 1)] {
+            let script = format!(
+                "CREATE TABLE t(a, b AS (a * 1) STORED UNIQUE ON CONFLICT {clause});
+                 INSERT INTO t SELECT value FROM json_each('[0, 1, 2, 3, 4, 5, 6]')"
+            );
+            let why = findings(&script, ("* 1", "* 0")).pop().unwrap();
+            assert!(
+                why.contains("would drop rows")
+                    && why.contains(&format!("(rows: 6): key {first};"))
+                    && why.ends_with('…'),
+                "{why}"
+            );
+        }
+    }
+
+    #[test]
+    fn other_values_stay_in_every_encoding_except_half_a_surrogate_pair() {
+        for (encoding, half) in [("UTF-8", None), ("UTF-16le", Some("3dd84100")), ("UTF-16be", Some("d83d0041"))] {
+            let script = format!(
+                "PRAGMA encoding = '{encoding}'; CREATE TABLE t(a, b REAL AS (a) STORED, c AS (a || 1));
+                 INSERT INTO t VALUES (5.0), (-0.0), (9e999), (''), (x''), (x'4100'), ('a' || char(0) || '😀'), (NULL);
+                 CREATE TABLE u(k COLLATE NOCASE, v, PRIMARY KEY (k COLLATE BINARY DESC)) WITHOUT ROWID;
+                 INSERT INTO u VALUES ('a', 1), ('A', 2), ('Ā', CAST(x'{}' AS TEXT));
+                 CREATE INDEX by_v ON u(v); ALTER TABLE u ADD COLUMN later REAL DEFAULT 1",
+                half.unwrap_or("41")
+            );
+            let found = findings(&script, ("", ""));
+            assert_eq!(found.len(), usize::from(half.is_some()), "{found:?}");
+            assert!(
+                half.is_none_or(|half| found[0].contains(&format!("u.v (rows: 1): x'{half}' becomes"))),
+                "{found:?}"
+            );
+        }
+    }
 }

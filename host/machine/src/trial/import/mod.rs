@@ -4,9 +4,11 @@
 //! |---|---|
 //! | `source` | the file, which is only read |
 //! | `fill` | the copy of its objects and rows, under the rules of a module's SQL |
+//! | `compare` | which stored values the copy has changed |
 //! | `shape` | whether a module's migrations would create the same schema |
 //! | `report` | what was found |
 
+mod compare;
 mod fill;
 mod report;
 mod shape;

@@ -101,7 +101,8 @@ fn normalized(sql: &str) -> String {
         let is_habit = letter.is_whitespace() || "\"`[];".contains(letter);
         if is_in_text { Some(letter) } else { (!is_habit).then(|| letter.to_ascii_lowercase()) }
     });
-    letters.collect()
+    // A text index keeps the rules that it was built with.
+    letters.collect::<String>().replace(",text_words2(", ",text_words(")
 }
 
 #[cfg(test)]

@@ -77,6 +77,9 @@ pub(super) fn objects(conn: &Connection) -> rusqlite::Result<Vec<Object>> {
     select.query_map([], object)?.collect()
 }
 
+/// Reads a unit of UTF-16.
+pub(super) type ByteOrder = fn([u8; 2]) -> u16;
+
 /// An open file.
 pub(super) struct Source {
     pub conn: Connection,
@@ -136,6 +139,35 @@ impl Source {
         };
         let stored = all.iter().filter(|(_, is_stored)| *is_stored).map(|(name, _)| quote(name));
         Ok((rowid.map(str::to_owned).into_iter().chain(stored).collect(), rowid.is_some()))
+    }
+
+    /// The names of the columns whose values are in the file: all but the virtual ones.
+    pub(super) fn stored_columns(&self, table: &str) -> rusqlite::Result<Vec<String>> {
+        let mut select = self.conn.prepare("SELECT name FROM pragma_table_xinfo(?1) WHERE hidden <> 2")?;
+        select.query_map([table], |row| row.get(0))?.collect()
+    }
+
+    /// The expressions by which a row of the table is found. There are none if columns hide all names of its row id.
+    pub(super) fn key(&self, table: &str) -> rusqlite::Result<Vec<String>> {
+        if let (mut columns, true) = self.columns(table)? {
+            columns.truncate(1);
+            return Ok(columns);
+        }
+        let mut select = self.conn.prepare("SELECT name, coll FROM pragma_index_xinfo(?1) WHERE key")?;
+        let parts = select.query_map([table], |row| <(String, String)>::try_from(row))?;
+        parts
+            .map(|part| part.map(|(name, collation)| format!("{} COLLATE {}", quote(&name), quote(&collation))))
+            .collect()
+    }
+
+    /// `None` if the file's texts are in UTF-8.
+    pub(super) fn utf16(&self) -> rusqlite::Result<Option<ByteOrder>> {
+        let encoding: String = self.conn.pragma_query_value(None, "encoding", |row| row.get(0))?;
+        Ok(match &*encoding {
+            "UTF-16le" => Some(u16::from_le_bytes),
+            "UTF-16be" => Some(u16::from_be_bytes),
+            _ => None,
+        })
     }
 
     /// The highest id that AUTOINCREMENT has given a row of the table.
