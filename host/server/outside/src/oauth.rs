@@ -1,8 +1,12 @@
 //! The access tokens of secrets that are OAuth clients (RFC 6749, 4.4). A host fetches them when it needs them, and has them only in
 //! its memory.
+//!
+//! Some token servers take a client's credentials only by Basic authentication, some only in the body, and many refuse a request
+//! with both (2.3.1). So a host tries one way after the other, and begins with the one that has last worked.
 
 use std::{
     collections::HashMap,
+    fmt::{self, Display},
     sync::Arc,
     time::{Duration, Instant},
 };
@@ -24,7 +28,7 @@ use crate::{
     redaction::MARK,
 };
 
-/// Time limit of a request for a token.
+/// Time limit of each request for a token.
 const TIMEOUT: Duration = Duration::from_secs(15);
 /// How long a token is used if its server does not say, and at most.
 const LIFE: (Duration, Duration) = (Duration::from_mins(5), Duration::from_hours(24));
@@ -48,7 +52,29 @@ pub struct Login {
     name: String,
     /// Tells it from other secrets, and from its own earlier values.
     id: Bytes,
-    request: Attempt,
+    /// The request with the credentials in its header, and the one with them in its body.
+    basic: Attempt,
+    in_body: Attempt,
+}
+
+/// A token and how long it may be used, or the final refusal of a token server.
+type Outcome = Result<(String, Duration), Refusal>;
+
+/// The status of a response without a token, and which of the [`ERRORS`] it has.
+struct Refusal(StatusCode, Option<&'static str>);
+
+impl Refusal {
+    /// Whether the server may have missed the credentials. Servers say that in many ways, even with the status 200.
+    fn may_concern_credentials(&self) -> bool {
+        !self.0.is_redirection() && self.0 != StatusCode::NOT_FOUND && self.1 != Some("invalid_scope")
+    }
+}
+
+impl Display for Refusal {
+    fn fmt(&self, to: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(to, "{}", self.0)?;
+        self.1.map_or(Ok(()), |error| write!(to, " ({error})"))
+    }
 }
 
 impl Login {
@@ -60,30 +86,67 @@ impl Login {
         (url, reach): (Url, Reach),
     ) -> Self {
         let encoded = |text: &str| form_urlencoded::byte_serialize(text.as_bytes()).collect::<String>();
-        let basic = STANDARD.encode(format!("{}:{}", encoded(&scheme.client_id), encoded(secret)));
-        let mut headers = HeaderMap::from_iter([
+        let credentials = STANDARD.encode(format!("{}:{}", encoded(&scheme.client_id), encoded(secret)));
+        let headers = HeaderMap::from_iter([
             (CONTENT_TYPE, HeaderValue::from_static("application/x-www-form-urlencoded")),
             (ACCEPT, HeaderValue::from_static("application/json")),
         ]);
-        if let Ok(mut value) = HeaderValue::try_from(format!("Basic {basic}")) {
+        let request = |own: &[(&str, &str)]| {
+            let given = scheme.parameters.iter().filter_map(|pair| pair.split_once('='));
+            let mut form = form_urlencoded::Serializer::new(String::new());
+            form.append_pair("grant_type", "client_credentials");
+            form.extend_pairs(given.filter(|(name, _)| own.iter().all(|(other, _)| other != name)));
+            let (url, headers, body) = (url.clone(), headers.clone(), form.extend_pairs(own).finish().into());
+            Attempt {
+                method: Method::POST,
+                url,
+                headers,
+                body,
+                timeout: TIMEOUT,
+                reach: reach.clone(),
+                wants_content: true,
+            }
+        };
+        let (mut basic, in_body) =
+            (request(&[]), request(&[("client_id", &scheme.client_id), ("client_secret", secret)]));
+        if let Ok(mut value) = HeaderValue::try_from(format!("Basic {credentials}")) {
             value.set_sensitive(true);
-            headers.insert(AUTHORIZATION, value);
+            basic.headers.insert(AUTHORIZATION, value);
         }
-        let mut form = form_urlencoded::Serializer::new(String::new());
-        form.append_pair("grant_type", "client_credentials");
-        let body = form.extend_pairs(scheme.parameters.iter().filter_map(|pair| pair.split_once('='))).finish().into();
-        let request =
-            Attempt { method: Method::POST, url, headers, body, timeout: TIMEOUT, reach, wants_content: true };
-        Self { name: name.to_owned(), id, request }
+        Self { name: name.to_owned(), id, basic, in_body }
     }
 
-    /// Returns a new token, and how long it may be used.
-    async fn fetch(&self, client: &Client) -> Result<(String, Duration), Failure> {
-        let told = |why: &dyn std::fmt::Display| format!("the secret {} has got no access token: {why}", self.name);
-        let response = client.send(self.request.clone()).await.map_err(|failure| match failure {
-            Failure::Refused(why) => Failure::Refused(told(&why)),
-            Failure::NotNow(why) => Failure::NotNow(told(&why)),
-            other => Failure::NotConnected(told(&other)),
+    fn told(&self, why: &dyn Display) -> String {
+        format!("the secret {} has got no access token: {why}", self.name)
+    }
+
+    /// Returns a new token, and how long it may be used. `in_body` says where the credentials go first, and then where they worked.
+    async fn fetch(&self, client: &Client, in_body: &mut bool) -> Result<(String, Duration), Failure> {
+        let first = match self.ask(client, *in_body).await? {
+            Ok(token) => return Ok(token),
+            Err(refusal) => refusal,
+        };
+        let mut why = format!("its token server answers {first}, without one");
+        if first.may_concern_credentials() {
+            match self.ask(client, !*in_body).await? {
+                Ok(token) => {
+                    *in_body = !*in_body;
+                    return Ok(token);
+                }
+                Err(second) if *in_body => why = format!("{why}, and {second} to Basic authentication"),
+                Err(second) => why = format!("{why}, and {second} to credentials in the body"),
+            }
+        }
+        Err(Failure::Refused(format!("{}; see `telegraft secret list`", self.told(&why))))
+    }
+
+    /// Sends one request.
+    async fn ask(&self, client: &Client, in_body: bool) -> Result<Outcome, Failure> {
+        let request = if in_body { &self.in_body } else { &self.basic };
+        let response = client.send(request.clone()).await.map_err(|failure| match failure {
+            Failure::Refused(why) => Failure::Refused(self.told(&why)),
+            Failure::NotNow(why) => Failure::NotNow(self.told(&why)),
+            other => Failure::NotConnected(self.told(&other)),
         })?;
         let (status, answer) = (response.status, serde_json::from_slice::<Value>(&response.body).unwrap_or_default());
         let is_valid = |token: &&str| {
@@ -91,25 +154,27 @@ impl Login {
         };
         if let Some(token) = answer["access_token"].as_str().filter(is_valid).filter(|_| status.is_success()) {
             let seconds = answer["expires_in"].as_u64().or_else(|| answer["expires_in"].as_str()?.parse().ok());
-            return Ok((
-                token.to_owned(),
-                seconds.map_or(LIFE.0, |seconds| Duration::from_secs(seconds).min(LIFE.1) / 10 * 9),
-            ));
+            let life = seconds.map_or(LIFE.0, |seconds| Duration::from_secs(seconds).min(LIFE.1) / 10 * 9);
+            return Ok(Ok((token.to_owned(), life)));
         }
-        let error = ERRORS.iter().find(|error| answer["error"] == **error).map(|error| format!(" ({error})"));
-        let why = told(&format!("its token server answers {status}{}, without one", error.unwrap_or_default()));
-        let may_pass =
-            status.is_server_error() || matches!(status, StatusCode::TOO_MANY_REQUESTS | StatusCode::REQUEST_TIMEOUT);
-        Err(if may_pass {
-            Failure::NotConnected(why)
-        } else {
-            Failure::Refused(format!("{why}; see `telegraft secret list`"))
-        })
+        let refusal = Refusal(status, ERRORS.into_iter().find(|error| answer["error"] == *error));
+        if status.is_server_error() || matches!(status, StatusCode::TOO_MANY_REQUESTS | StatusCode::REQUEST_TIMEOUT) {
+            return Err(Failure::NotConnected(self.told(&format!("its token server answers {refusal}, without one"))));
+        }
+        Ok(Err(refusal))
     }
 }
 
-/// What a token server has last answered, and until when that is used.
-type Answer = tokio::sync::Mutex<Option<(Result<String, Failure>, Instant)>>;
+/// What a host knows of a secret's token server.
+#[derive(Default)]
+struct Known {
+    /// What it has last answered, and until when that is used.
+    last: Option<(Result<String, Failure>, Instant)>,
+    /// Whether it has last taken the credentials in the body.
+    in_body: bool,
+}
+
+type Answer = tokio::sync::Mutex<Known>;
 
 /// The tokens of a host.
 #[derive(Default)]
@@ -130,23 +195,23 @@ impl Tokens {
                 let has_expired = |answer: &Answer| {
                     answer
                         .try_lock()
-                        .is_ok_and(|answer| answer.as_ref().is_none_or(|(_, until)| *until <= Instant::now()))
+                        .is_ok_and(|answer| answer.last.as_ref().is_none_or(|(_, until)| *until <= Instant::now()))
                 };
                 all.retain(|_, answer| !has_expired(answer));
             }
             all.entry(login.id.clone()).or_default().clone()
         };
         let mut answer = answer.lock().await;
-        if let Some((known, until)) = &*answer
+        if let Some((known, until)) = &answer.last
             && Instant::now() < *until
             && !known.as_ref().is_ok_and(|token| refused.contains(token))
         {
             return known.clone().map(|token| (token, false));
         }
-        let fetched = login.fetch(client).await;
+        let fetched = login.fetch(client, &mut answer.in_body).await;
         let life = fetched.as_ref().map_or(FAILURE_LIFE, |(_, life)| *life);
         let fetched = fetched.map(|(token, _)| token);
-        *answer = Some((fetched.clone(), Instant::now() + life));
+        answer.last = Some((fetched.clone(), Instant::now() + life));
         fetched.map(|token| (token, true))
     }
 }

@@ -67,6 +67,14 @@ async fn serve(mut socket: BufReader<TcpStream>, heads: Arc<Mutex<Vec<String>>>)
                 ("200 OK", format!(r#"{{"access_token": "the-token-{}", "expires_in": 3600}}"#, count("POST /token")))
             }
             "/token" => ("400 Bad Request", r#"{"error": "invalid_scope"}"#.to_owned()),
+            "/token/body" if head.contains("authorization:") => {
+                ("400 Bad Request", r#"{"message": "no client"}"#.to_owned())
+            }
+            "/token/body" if sent == b"grant_type=client_credentials&client_id=shop&client_secret=a%2Bb%26c%3Dd+e" => {
+                ("200 OK", r#"{"access_token": "the-short-token", "expires_in": 0}"#.to_owned())
+            }
+            "/token/body" => ("401 Unauthorized", r#"{"error": "invalid_client"}"#.to_owned()),
+            "/token/busy" => ("429 Too Many Requests", String::new()),
             "/revoked" if head.contains("the-token-1") => ("401 Unauthorized", String::new()),
             "/headers" => (&*many, String::new()),
             "/more-headers" => (&*too_many, String::new()),
@@ -274,4 +282,29 @@ async fn an_oauth_client_shares_its_token_hides_it_and_replaces_one_that_is_refu
     assert!(
         matches!(call("/", "wrong").await, Err(Failure::Refused(why)) if why.contains("400 Bad Request (invalid_scope)"))
     );
+}
+
+#[tokio::test]
+async fn an_oauth_client_moves_its_credentials_to_the_body_if_basic_is_refused() {
+    let server = Server::start().await;
+    let client = |path: &str| {
+        let (token_url, parameters) = (server.get("127.0.0.1", path).url, vec!["client_id=shop".to_owned()]);
+        Some(SecretScheme { token_url, client_id: "shop".into(), parameters, basic: false })
+    };
+    let secrets = [
+        ("api", "a+b&c=d e", client("/token/body")),
+        ("wrong", VALUE, client("/token/body")),
+        ("busy", VALUE, client("/token/busy")),
+    ];
+    let host = with_secrets(&server, &secrets);
+    let call = |secret| echoed(&host, server.get("127.0.0.1", "/"), ("authorization", "Bearer ", secret));
+    // The token expires at once, and the next one takes a single request.
+    for requests in [3, 5] {
+        assert!(call("api").await.unwrap().contains("Bearer [secret]\r\n"));
+        assert_eq!(server.requests(), requests);
+    }
+    let both = "400 Bad Request, without one, and 401 Unauthorized (invalid_client) to credentials in the body";
+    assert!(matches!(call("wrong").await, Err(Failure::Refused(why)) if why.contains(both) && !why.contains(VALUE)));
+    assert!(matches!(call("busy").await, Err(Failure::NotConnected(_))));
+    assert_eq!(server.requests(), 8);
 }
