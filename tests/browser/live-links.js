@@ -13,6 +13,7 @@ import { createConnectTransport } from "@connectrpc/connect-web";
 import { createElement, StrictMode, useLayoutEffect } from "react";
 import { createRoot } from "react-dom/client";
 
+import { fetchTransport, withoutRedirects } from "../../clients/typescript/src/fetch.ts";
 import { Client, connectPage } from "../../clients/typescript/src/index.ts";
 import { useLive, usePages } from "../../clients/typescript/src/react.ts";
 import { describe } from "./calls.js";
@@ -119,9 +120,12 @@ test("a large request is sent once on a slow link, while other calls wait behind
 test("a large reply is not asked for again while it arrives", async (t) => {
   for (const name of "abcdefgh")
     await direct.put({ key: `reply/${name}`, value: crypto.getRandomValues(new Uint8Array(60_000)) });
-  const slow = await link(t, 150);
-  assert.equal(keysOf(await createClient(Kv, connect(t, [slow.address])).scan({ prefix: "reply/" })), "abcdefgh");
-  assert.ok(slow.down < 600_000, `${slow.down}`);
+  const check = async (socket) => {
+    const slow = await link(t, 150);
+    assert.equal(keysOf(await createClient(Kv, connect(t, [slow.address], { socket })).scan({ prefix: "reply/" })), "abcdefgh");
+    assert.ok(slow.down < 600_000, `${slow.down} with socket: ${socket}`);
+  };
+  await Promise.all([true, false].map(check));
 });
 
 for (const socket of [true, false])
@@ -217,6 +221,31 @@ test("a list grows by pages, and has no gap when rows move between them", async 
     assert.equal(shown.at(-1).hasMore, !text.endsWith("f"));
   }
   assert.deepEqual(texts(), ["", ...steps.map(([, text]) => text)]);
+});
+
+test("a list grows and advances although its head changes before each page arrives", async (t) => {
+  let [head, isBusy] = [99_999, true];
+  const prepend = () => direct.put({ key: `busy/${--head}` });
+  for (let row = 0; row < 6; row++) await prepend();
+  const writing = async (url, init) => {
+    if (isBusy) await prepend();
+    return withoutRedirects(url, init);
+  };
+  const transport = (baseUrl) => fetchTransport(baseUrl, writing);
+  const client = connect(t, [host], { socket: false, transport, attemptTimeoutMs });
+  const next = ({ nextPageToken: pageToken }) => pageToken && { pageToken };
+  const { shown } = mount(t, () => usePages(client, Kv.method.scan, { prefix: "busy/", limit: 2 }, next));
+  const rows = (list) => list?.value?.flatMap(({ items }) => items.map(({ key }) => Number(key.slice(5)))) ?? [];
+  for (const count of [2, 4]) {
+    await until(() => rows(shown.at(-1)).length === count);
+    shown.at(-1).loadMore();
+  }
+  await until(() => rows(shown.at(-1)).length === 6);
+  const passed = head;
+  await until(() => rows(shown.at(-1))[0] < passed);
+  isBusy = false;
+  await until(() => rows(shown.at(-1))[0] === head && !shown.at(-1).isStale);
+  for (const list of shown.map(rows)) assert.ok(list.every((row, at) => row === list[0] + at), `${list}`);
 });
 
 test("a write shows at once, counts once if its result comes before its reply, and is undone if it fails", async (t) => {

@@ -340,8 +340,9 @@ impl Client {
         let retry_time = self.retry_time();
         let mut calling = Calling { call, in_doubt: false, sent_with: None };
         let (mut previous, mut was_refused) = (None, false);
+        let latest = deadline - retry_time;
         loop {
-            self.choose(if self.retries { deadline - retry_time } else { Instant::now() }).await;
+            self.choose(if self.retries { latest } else { latest.min(Instant::now() + limit) }).await;
             let applied = if calling.in_doubt { Applied::Unknown } else { Applied::No };
             let token = self.cluster.tokens.get(deadline).await.map_err(|error| Error { applied, ..error })?;
             let begun = Instant::now();

@@ -13,7 +13,6 @@ import {
 import { MethodOptions_IdempotencyLevel as Idempotency } from "@bufbuild/protobuf/wkt";
 import { Code, type StreamResponse, type Transport, type UnaryResponse } from "@connectrpc/connect";
 import { canceled, failed, isTransient, TelegraftError, told } from "./error.js";
-import { fetchTransport } from "./fetch.js";
 import { type Attempt, Host, PAUSES_MS, REMEMBERED_MS } from "./host.js";
 import { Kept } from "./kept.js";
 import { LiveSet } from "./live.js";
@@ -133,9 +132,8 @@ export class Client implements Transport {
     const urls = hosts.map((address) => `${options.tls ? "https" : "http"}://${address}`);
     const hasSockets = (options.socket ?? IS_BROWSER) && !options.transport && "WebSocket" in globalThis;
     const tunnels = hasSockets ? urls.map((url) => Tunnel.acquire(url)) : [];
-    const [{ transport }, uplink] = [options, { bytes: 0, hasOneHost: hosts.length === 1 }];
-    const connect = (at: number): Transport => transport?.(urls[at]) ?? fetchTransport(urls[at], tunnels[at]?.fetch);
-    const all = hosts.map((address, at) => new Host(address, () => connect(at), tunnels[at], uplink));
+    const uplink = { bytes: 0, hasOneHost: hosts.length === 1 };
+    const all = hosts.map((address, at) => new Host(address, urls[at], options.transport, tunnels[at], uplink));
     // Only `user` keeps the token, in a field that is not printed.
     options = { ...options, token: undefined };
     const subscriptions: Cluster["subscriptions"] = new Set();

@@ -3,6 +3,7 @@
 import type { DescMethod, DescMethodStreaming, DescMethodUnary } from "@bufbuild/protobuf";
 import { Code, ConnectError, type Transport } from "@connectrpc/connect";
 import { isAnswer, ofFailure, TelegraftError } from "./error.js";
+import { fetchTransport, withProgress } from "./fetch.js";
 import { Stream } from "./stream.js";
 import type { Token } from "./token.js";
 import type { Tunnel } from "./tunnel.js";
@@ -52,6 +53,7 @@ export class Host {
   isClosed = false;
   readonly #connect: () => Transport;
   readonly #transport: Transport;
+  readonly #usesFetch: boolean;
   /** A second connection, on which a probe does not wait behind large calls. */
   #aside?: Transport;
   readonly #tunnel: Tunnel | undefined;
@@ -62,15 +64,20 @@ export class Host {
   #failedAt = -Infinity;
   #answeredAt = -Infinity;
   #probedAt = -Infinity;
+  /** When a part of a large reply has last arrived. */
+  #busyAt = -Infinity;
   #probing?: AbortController;
 
   constructor(
     readonly address: string,
-    connect: () => Transport,
+    url: string,
+    transport: ((baseUrl: string) => Transport) | undefined,
     tunnel: Tunnel | undefined,
     uplink: Uplink,
   ) {
-    [this.#connect, this.#transport, this.#tunnel, this.#uplink] = [connect, connect(), tunnel, uplink];
+    const fetch = withProgress(() => (this.#busyAt = performance.now()), tunnel?.fetch);
+    this.#connect = () => transport?.(url) ?? fetchTransport(url, fetch);
+    [this.#transport, this.#usesFetch, this.#tunnel, this.#uplink] = [this.#connect(), !transport, tunnel, uplink];
   }
 
   /** Whether requests go through a socket, which checks its connection itself. */
@@ -171,8 +178,8 @@ export class Host {
     return this.#attempt(attempt, async (signal, deadline) => {
       const [timeoutMs, header] = [Math.max(1, Math.floor(deadline - performance.now())), token.header(attempt.header)];
       // Connect's own timer would also end a response that is still arriving.
-      if (this.#tunnel) header.set("connect-timeout-ms", `${timeoutMs}`);
-      const reply = this.#transport.unary(method as DescMethodUnary, signal, this.#tunnel ? 0 : timeoutMs, header, request);
+      if (this.#usesFetch) header.set("connect-timeout-ms", `${timeoutMs}`);
+      const reply = this.#transport.unary(method as DescMethodUnary, signal, this.#usesFetch ? 0 : timeoutMs, header, request);
       return (await reply).message as T;
     });
   }
@@ -222,7 +229,8 @@ export class Host {
     const cancel = () => canceler.abort(new ConnectError("the call was canceled", Code.Canceled));
     const expire = () => canceler.abort(new ConnectError("no answer in time", Code.DeadlineExceeded));
     const expireUnlessBusy = () => {
-      const leftMs = Math.min(latest, (this.#tunnel?.socket?.busyAt ?? -Infinity) + BUSY_MS) - performance.now();
+      const busyAt = this.#tunnel?.socket?.busyAt ?? this.#busyAt;
+      const leftMs = Math.min(latest, busyAt + BUSY_MS) - performance.now();
       if (leftMs > 0) timer = setTimeout(expireUnlessBusy, leftMs);
       else expire();
     };

@@ -3,11 +3,21 @@
 import { type LiveRead, type LiveState, LOADING } from "./read.js";
 
 /** The state of a list. `value` has the reply for each page. */
-export type PagesState<Reply> = LiveState<Reply[]> & { hasMore?: boolean };
+export type PagesState<Reply> = LiveState<Reply[]> & { hasMore?: boolean; isStale?: boolean };
+
+/** Pages, each of which begins where the one before ends. Only the last one may lack a result. */
+interface Chain<Reply> {
+  reads: LiveRead<Reply>[];
+  pages: LiveState<Reply>[];
+  hasMore: boolean;
+  /** Whether a page has an earlier result than its read. */
+  isStale: boolean;
+}
 
 /**
  * A store for one listener and one user. Each page begins where the current result of the one before ends, and all live reads advance
- * together, so a list that is `ready` has no gap and no row twice. It is `loading` while any page is.
+ * together, so a list that is `ready` has no gap and no row twice. While a page loads, those before it keep their ends: if
+ * these move all the time, the list would otherwise never be complete. Such a list is stale, and the next one begins to load.
  */
 export class Paged<Reply> {
   readonly #first: LiveRead<Reply>;
@@ -18,7 +28,7 @@ export class Paged<Reply> {
   #count = 1;
   /** The number of pages in the last complete list, if it had more. */
   #extendable = 0;
-  #pages: LiveState<Reply>[] = [];
+  #chain: Chain<Reply> = { reads: [], pages: [], hasMore: false, isStale: false };
   #state: PagesState<Reply> = LOADING;
   #isUpdating = false;
 
@@ -45,20 +55,36 @@ export class Paged<Reply> {
 
   readonly #update = (): void => {
     if (this.#isUpdating || !this.#listener) return;
-    const reads: LiveRead<Reply>[] = [];
-    let next: LiveRead<Reply> | undefined = this.#first;
-    while (next && reads.length < this.#count) {
-      reads.push(next);
-      const value: Reply | undefined = next.get().value;
-      next = value === undefined ? undefined : this.#after(value);
-    }
-    this.#follow(reads);
-    const pages = reads.map((read) => read.get());
-    if (pages.length !== this.#pages.length || pages.some((page, at) => page !== this.#pages[at]))
-      [this.#pages, this.#state] = [pages, joined(pages, next !== undefined)];
-    if (this.#state.status === "ready") this.#extendable = next ? pages.length : 0;
+    this.#take(this.#walk());
+    if (this.#chain.isStale && !isLoading(this.#chain)) this.#take(this.#walk());
+    this.#follow(this.#chain.reads);
     this.#listener();
   };
+
+  #walk(): Chain<Reply> {
+    const held = isLoading(this.#chain) ? this.#chain : undefined;
+    const chain: Chain<Reply> = { reads: [], pages: [], hasMore: false, isStale: false };
+    let next: LiveRead<Reply> | undefined = this.#first;
+    for (let at = 0; next && at < this.#count; at++) {
+      chain.reads.push(next);
+      let page: LiveState<Reply> = next.get();
+      next = page.value === undefined ? undefined : this.#after(page.value);
+      if (next && held?.reads[at + 1] && held.reads[at + 1].key !== next.key)
+        [page, next, chain.isStale] = [held.pages[at], held.reads[at + 1], true];
+      chain.pages.push(page);
+    }
+    return { ...chain, hasMore: next !== undefined };
+  }
+
+  #take(chain: Chain<Reply>): void {
+    const [{ pages }, before] = [chain, this.#chain.pages];
+    this.#chain = chain;
+    if (pages.length === before.length && pages.every((page, at) => page === before[at])) return;
+    const state = joined(chain);
+    if (state.status === "ready") this.#extendable = chain.hasMore ? pages.length : 0;
+    // A stale list stays until the next one is complete, but not through a change of the user, when the first page loads again.
+    if (!(this.#state.isStale && state.status === "loading" && pages.length > 1)) this.#state = state;
+  }
 
   #follow(reads: LiveRead<Reply>[]): void {
     this.#isUpdating = true;
@@ -69,7 +95,11 @@ export class Paged<Reply> {
   }
 }
 
-function joined<Reply>(pages: LiveState<Reply>[], hasMore: boolean): PagesState<Reply> {
+function isLoading({ pages }: Chain<unknown>): boolean {
+  return pages.at(-1)?.status === "loading";
+}
+
+function joined<Reply>({ pages, hasMore, isStale }: Chain<Reply>): PagesState<Reply> {
   const value = pages.flatMap((page) => (page.value === undefined ? [] : [page.value]));
   let index = 0n;
   for (const page of pages) {
@@ -77,5 +107,5 @@ function joined<Reply>(pages: LiveState<Reply>[], hasMore: boolean): PagesState<
     if (page.status !== "ready") return page;
     if (page.index > index) index = page.index;
   }
-  return { status: "ready", value, index, hasMore };
+  return { status: "ready", value, index, hasMore, ...(isStale && { isStale }) };
 }

@@ -55,7 +55,7 @@ export function useLive<I extends DescMessage, O extends DescMessage>(
 
 /**
  * Like `useLive`, for a list that grows by pages. `next` returns the fields of the request for the page after a reply, or
- * nothing after the last one. The list stays while pages load, and never has a gap. Another request begins with one page.
+ * nothing after the last one. The list stays while pages load, and has no gap. Another request begins with one page.
  */
 export function usePages<I extends DescMessage, O extends DescMessage>(
   client: Client,

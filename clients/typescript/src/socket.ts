@@ -1,5 +1,6 @@
 // Many HTTP requests on one WebSocket (proto/telegraft/v1/socket.proto). Matches the parts of responses with them.
 
+import { SLOW_BYTES } from "./fetch.js";
 import { onWake } from "./wake.js";
 import { decode, encode, type Messages } from "./wire.js";
 
@@ -7,8 +8,6 @@ import { decode, encode, type Messages } from "./wire.js";
 const PART_BYTES = 32 << 10;
 /** Large bodies wait while so many probes are unanswered, so that other requests get their turn. */
 const PROBES_MAX = 8;
-/** From this size on, a body or a message takes time on a slow link. */
-const LARGE_BYTES = 4 << 10;
 /** A WebSocket cannot make its peer wait, so a response fails when its reader is this far behind. */
 const UNREAD_BYTES_MAX = 16 << 20;
 /** Scripts see no pings. So if a request is followed by silence, a probe asks whether the host is slow or gone. */
@@ -122,7 +121,7 @@ export class Socket {
     const pairs: { key: string; value: string }[] = [];
     headers.forEach((value, key) => pairs.push({ key, value }));
     for (let at = 0; this.#exchanges.has(id); at += PART_BYTES) {
-      while (body.length >= LARGE_BYTES && this.#probes.size >= PROBES_MAX) {
+      while (body.length >= SLOW_BYTES && this.#probes.size >= PROBES_MAX) {
         await new Promise<void>((wake) => this.#waiting.push(wake));
         if (!this.#exchanges.has(id)) return;
       }
@@ -144,7 +143,7 @@ export class Socket {
     try {
       const part = decode("SocketResponse", new Uint8Array(data));
       this.#exchanges.get(part.id)?.take(part);
-      if (data.byteLength >= LARGE_BYTES) this.busyAt = performance.now();
+      if (data.byteLength >= SLOW_BYTES) this.busyAt = performance.now();
       if (this.#probes.delete(part.id)) for (const wake of this.#waiting.splice(0)) wake();
       if (this.#probes.size > 0 && !this.hasEnded) this.#expectAnswer();
     } catch (error) {

@@ -11,7 +11,8 @@ use std::{
 
 use anyhow::{Result, ensure};
 use serde_json::json;
-use telegraft_tests::cluster::Cluster;
+use telegraft_client::{Client, Options};
+use telegraft_tests::{cluster::Cluster, polling::PATIENCE};
 use tokio::{
     io::{AsyncReadExt as _, AsyncWriteExt as _},
     net::{TcpListener, TcpStream},
@@ -19,6 +20,7 @@ use tokio::{
 
 use crate::{
     driver::Driver,
+    kv::{GetReply, GetRequest},
     proxy::{Proxy, TOKEN},
 };
 
@@ -45,6 +47,19 @@ pub async fn all(driver: &Driver, cluster: &Cluster) -> Result<()> {
     let client = json!({ "hosts": [link], "stream": false, "attempt_ms": 300 });
     let answer = driver.put(&client, &"k".repeat(400_000)).await?;
     ensure!(answer["reason"] == "REJECTED" && carried.load(Relaxed) < 420_000, "{answer} after {carried:?} bytes");
+    Ok(())
+}
+
+/// Only the library for Rust has calls without retries.
+pub async fn a_single_attempt_avoids_the_host_that_has_failed(cluster: &Cluster) -> Result<()> {
+    let broken = TcpListener::bind("127.0.0.1:0").await?;
+    let hosts = [broken.local_addr()?.to_string(), cluster.client(1)?.address().to_string()];
+    tokio::spawn(async move { while broken.accept().await.is_ok() {} });
+    let client = Client::new(&hosts, Options { attempt_timeout: PATIENCE, ..Options::default() })?.without_retries();
+    for reason in ["", "REJECTED"] {
+        let outcome = client.read::<GetReply>("kv.v1.Kv/Get", &GetRequest::default()).await;
+        ensure!(outcome.as_ref().is_err_and(|error| error.reason == reason), "{outcome:?}");
+    }
     Ok(())
 }
 

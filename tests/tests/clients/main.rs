@@ -147,6 +147,7 @@ async fn the_rust_library_applies_each_write_once() -> Result<()> {
         ensure!(lines.contains(&line), "the README's example has a line that is not tested: {line}");
     }
     example_in_rust(addresses(&cluster)).await?;
+    links::a_single_attempt_avoids_the_host_that_has_failed(&cluster).await?;
     checks::all(&Driver::rust(), &mut cluster).await?;
     cluster.passed()
 }
