@@ -18,6 +18,7 @@ impl Desk {
     fn new() -> Desk {
         let folder = tempfile::tempdir().unwrap();
         let mut desk = Desk { database: Database::open_writer(&folder.path().join("db")).unwrap(), _folder: folder };
+        desk.database.host().execute_batch("CREATE TABLE _telegraft_meta(applied)").unwrap();
         desk.steps("CREATE TABLE t (id INTEGER PRIMARY KEY, title, body)", &[]);
         desk
     }
@@ -50,7 +51,6 @@ impl Desk {
     fn steps(&mut self, sql: &str, texts: &[&str]) -> u64 {
         let (rows, steps) = self.run(sql, texts);
         rows.unwrap_or_else(|end| panic!("{sql}: {end:?}"));
-        println!("{steps} steps: {sql}");
         steps
     }
 
