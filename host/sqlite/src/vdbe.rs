@@ -113,7 +113,7 @@ impl Instruction {
     /// Its fourth operand, if that is a number.
     pub(crate) fn number(&self) -> Option<c_int> {
         // SAFETY: the kind says what the operand is.
-        (self.p4_kind == P4_INT32).then(|| unsafe { self.p4.number })
+        if self.p4_kind == P4_INT32 { Some(unsafe { self.p4.number }) } else { None }
     }
 
     /// The literal text that it loads. `String8` turns itself into `String` when it first runs.

@@ -1,7 +1,10 @@
 //! What bounds the memory of statements: the bounds of reads and writes, and the sample of a dry run. This is a program of its own,
 //! because budgets must be enabled before SQLite is first used.
 
-use std::sync::Once;
+use std::{
+    panic,
+    sync::{Once, mpsc},
+};
 
 use parking_lot::{Mutex, MutexGuard};
 use proptest::{
@@ -294,6 +297,19 @@ fn the_default_bound_ends_rows_without_tables_and_the_check_of_a_new_column_earl
         });
         assert!(is_over(&ended) && peak < 16 << 20, "{sql:.80}: {ended:?} at {peak}");
     }
+}
+
+/// rusqlite catches the panics of a hook, so only the process's panic hook sees them.
+#[test]
+fn a_bound_that_is_reached_while_a_changed_row_is_read_causes_no_panic() {
+    let _turn = turn();
+    let (_folder, mut writer) = created(TABLES);
+    let ((sender, panics), usual) = (mpsc::channel(), panic::take_hook());
+    panic::set_hook(Box::new(move |panic| drop(sender.send(panic.to_string()))));
+    let needed = least(&mut writer, "INSERT INTO u SELECT 1, x FROM t");
+    panic::set_hook(usual);
+    assert_eq!(panics.try_recv().ok(), None);
+    assert!(needed < 4 << 20, "{needed}");
 }
 
 #[test]

@@ -16,6 +16,7 @@ use rusqlite::{
 };
 
 use crate::{
+    budget,
     call::GuestCall,
     cost::meter::STEPS_PER_TICK,
     effects::Effects,
@@ -420,12 +421,16 @@ fn hook(conn: &mut Connection, policy: Policy) -> rusqlite::Result<Arc<Policy>> 
     // entry that uses it is undone. This hook does not see tables without row ids, nor virtual tables.
     let p = Arc::clone(&policy);
     conn.preupdate_hook(Some(move |_action, _database: &str, table: &str, case: &PreUpdateCase| {
-        let cost = p.effects.see(table, case);
-        p.call.meter.add(cost.steps);
-        p.call.meter.may_read_at(cost.offset);
-        if p.call.postpones() {
-            p.call.postponed.see(table, case);
-        }
+        // A hook cannot fail, but the budget remembers that it was exceeded.
+        let _ = budget::unrefused(|| {
+            let cost = p.effects.see(table, case);
+            p.call.meter.add(cost.steps);
+            p.call.meter.may_read_at(cost.offset);
+            if p.call.postpones() {
+                p.call.postponed.see(table, case);
+            }
+            Ok(())
+        });
     }))?;
     let p = Arc::clone(&policy);
     conn.update_hook(Some(move |_action, _database: &str, _table: &str, rowid: i64| {
