@@ -24,6 +24,9 @@ pub(crate) struct Footprint {
     values: i64,
     /// Number of those that a function builds, in a block that may be twice as long.
     built: i64,
+    /// Number of those that are only ever a parameter, and the most instructions that load the same parameter.
+    parameters: i64,
+    loads: i64,
     /// Bytes that do not depend on the reach.
     fixed: i64,
 }
@@ -54,12 +57,13 @@ impl Footprint {
         let Program { instructions, registers, cursors } = program;
         let [mut values, mut built, mut read] = [registers, registers, cursors].map(Places::new);
         let mut fixed = i64::from(registers) * REGISTER_BYTES + i64::from(cursors) * CURSOR_BYTES;
-        let (mut calls, mut documents) = (0, 0);
+        let (mut calls, mut documents, mut loaded) = (0, 0, Vec::new());
         for instruction in instructions {
             let [p1, p2, p3] = instruction.operands;
             match instruction.opcode {
+                op::VARIABLE => loaded.push((p1, p2)),
                 // A shallow copy becomes a real one when a function converts it.
-                op::VARIABLE | op::PARAM | op::S_COPY | op::ROW_DATA | op::SORTER_DATA => values.fill(p2, 1),
+                op::PARAM | op::S_COPY | op::ROW_DATA | op::SORTER_DATA => values.fill(p2, 1),
                 op::COPY => values.fill(p2, p3 + 1),
                 op::MOVE => values.fill(p2, p3),
                 op::CONCAT | op::MAKE_RECORD => values.fill(p3, 1),
@@ -83,7 +87,19 @@ impl Footprint {
             fixed += 1;
         }
         documents += DOCUMENTS_CACHED.min(calls);
-        Self { values: values.count + read.count + 2 * documents, built: built.count + documents, fixed }
+        let others = values.count;
+        for &(_, register) in &loaded {
+            values.fill(register, 1);
+        }
+        loaded.sort_unstable();
+        let loads = loaded.chunk_by(|one, next| one.0 == next.0).map(<[_]>::len).max().unwrap_or(0);
+        Self {
+            values: values.count + read.count + 2 * documents,
+            built: built.count + documents,
+            parameters: values.count - others,
+            loads: (loads as u64).cast_signed(),
+            fixed,
+        }
     }
 
     /// Its bytes within this reach.
@@ -97,6 +113,8 @@ impl Footprint {
             values: self.values.max(other.values),
             built: self.built.max(other.built),
             fixed: self.fixed.max(other.fixed),
+            // A subprogram has no parameters.
+            ..Self::default()
         }
     }
 }
@@ -107,6 +125,8 @@ pub(crate) struct Reserve {
     own: Footprint,
     /// The largest of its subprograms, because the [frame](crate::frames) that exceeds the bound cannot be stopped at once.
     called: Option<Footprint>,
+    /// Bytes of all parameters of this run.
+    pub(crate) passed: usize,
 }
 
 impl Reserve {
@@ -121,12 +141,15 @@ impl Reserve {
                 }
             }
         }
-        Self { own: Footprint::of(program), called }
+        Self { own: Footprint::of(program), called, passed: 0 }
     }
 
     /// Its bytes within this reach.
     pub(crate) fn bytes(self, reach: i32) -> i64 {
-        self.own.bytes(reach) + self.called.unwrap_or_default().bytes(reach)
+        // The lengths of parameters are known, so a long one does not make the others count as long.
+        let by_reach = self.own.parameters * i64::from(reach).min(SHORT_BYTES_MAX);
+        let by_length = self.own.loads.saturating_mul((self.passed as u64).cast_signed());
+        self.own.bytes(reach) - (by_reach - by_length).max(0) + self.called.unwrap_or_default().bytes(reach)
     }
 
     /// Whether the statement may run triggers, or actions of foreign keys.

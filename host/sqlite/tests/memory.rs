@@ -313,6 +313,20 @@ fn a_bound_that_is_reached_while_a_changed_row_is_read_causes_no_panic() {
 }
 
 #[test]
+fn a_parameter_counts_by_its_length_at_each_place_that_has_it() {
+    let _turn = turn();
+    let (_folder, mut writer) = created(TABLES);
+    let mut run = |column: &str, params: &[Value]| {
+        let sql = format!("SELECT {}", repeated(column, 500, ","));
+        tried_with(&mut writer, 4 << 20, |writer| writer.execute(&sql, params))
+    };
+    let texts = |count, bytes| vec![Value::Text("a".repeat(bytes)); count];
+    run("? AS c#", &[texts(499, 10), texts(1, 40_000)].concat()).unwrap();
+    assert!(is_over(&run("? AS c#", &texts(500, 40_000))));
+    assert!(is_over(&run("?1 AS c#", &texts(1, 40_000))));
+}
+
+#[test]
 fn compiled_patterns_count_while_they_are_kept() {
     let _turn = turn();
     let (_folder, mut writer) = created(TABLES);
@@ -367,7 +381,7 @@ fn large_ordinary_writes_are_within_the_default_bound() {
         (wide, "UPDATE w SET c499 = ? RETURNING *".to_owned(), texts(1, 500_000)),
         (String::new(), batch("(#, ?)", 5_000), [texts(4_999, 10), texts(1, 500_000)].concat()),
         (String::new(), batch("(lower(?), json(?))", 3_000), texts(6_000, 50)),
-        (String::new(), batch("(#, json(?))", 500), [texts(499, 10), texts(1, 500_000)].concat()),
+        (String::new(), batch("(#, json(?))", 1_500), [texts(1_499, 10), texts(1, 500_000)].concat()),
         (String::new(), format!("DELETE FROM u WHERE k IN ({})", repeated("?", 30_000, ",")), texts(30_000, 36)),
         (
             String::new(),

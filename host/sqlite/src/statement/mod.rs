@@ -207,7 +207,7 @@ impl Database {
         };
         let altered = context.policy.altered();
         prepared.check_names()?;
-        let reach = weigh(&mut context, &prepared, sql, params, schema.longest, least)?;
+        let reach = weigh(&mut context, &mut prepared, sql, params, schema.longest, least)?;
         let ran = run(&mut context, prepared, sink, reach)?;
         drop(off);
         match ran.then {

@@ -19,16 +19,17 @@ use crate::{
 const BATCH_PARAMETERS: usize = 64;
 
 /// The first reach of a statement: at least `least`, unless it is DDL. `definition_bytes` is the length of the longest
-/// definition in the schema.
+/// definition in the schema. Also tells the statement's reserve how long the parameters are.
 pub(super) fn weigh(
     context: &mut Context<'_>,
-    prepared: &Prepared<'_>,
+    prepared: &mut Prepared<'_>,
     sql: &str,
     params: &[Value],
     definition_bytes: usize,
     least: i32,
 ) -> Result<i32, SqlEnd> {
     let (kind, passed) = (prepared.kind, params.iter().map(bytes).sum());
+    prepared.reserve.passed = passed;
     if !kind.ddl {
         let written = context.definitions()?.longest_token().max(literal(sql));
         let reach_for = |bytes: usize| reach::reach(written.max(bytes), context.call.value_bytes).max(least);
