@@ -151,11 +151,11 @@ fn exists(conn: &Connection, name: &str) -> rusqlite::Result<bool> {
     conn.query_row(sql, [name], |row| row.get(0))
 }
 
-/// The names of the indexes that have the latest rules, in lower case.
-pub(crate) fn with_latest_rules(conn: &Connection) -> rusqlite::Result<BTreeSet<String>> {
+/// The names of the indexes that have the first rules, in lower case.
+pub(crate) fn with_first_rules(conn: &Connection) -> rusqlite::Result<BTreeSet<String>> {
     let sql = "SELECT lower(tbl_name) FROM sqlite_schema \
-        WHERE type = 'trigger' AND name = tbl_name || '_build' AND instr(sql, ', text_words' || ?1 || '(')";
-    conn.prepare_cached(sql)?.query_map([Rules::Latest.suffix()], |row| row.get(0))?.collect()
+        WHERE type = 'trigger' AND name = tbl_name || '_build' AND instr(sql, ', text_words(')";
+    conn.prepare_cached(sql)?.query_map([], |row| row.get(0))?.collect()
 }
 
 fn removal(name: &str) -> Vec<String> {

@@ -61,5 +61,5 @@ pub fn expanded(conn: &rusqlite::Connection, sql: &str, rules: Rules) -> Result<
     if !tokens::mentions(sql, search::NAME) {
         return Ok(with_snippets);
     }
-    Ok(search::written_out(sql, &index::with_latest_rules(conn)?, lifts).or(with_snippets))
+    Ok(search::written_out(sql, &index::with_first_rules(conn)?, rules, lifts).or(with_snippets))
 }

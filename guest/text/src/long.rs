@@ -31,6 +31,8 @@ fn has_tcl_parameter(tokens: &[Token<'_>]) -> bool {
 /// the snippet of a name.
 fn snippet(sql: &str, call: &[Token<'_>], next: &Token<'_>) -> Option<String> {
     let (column, comma) = match call.get(2..)? {
+        // Parameters are numbered in their order, so none may move.
+        [name, ..] if name.text.starts_with('$') => return None,
         [name, comma, ..] if comma.is(",") => (name.name().map(|_| name.text.to_owned())?, comma),
         [table, dot, name, comma, ..] if dot.is(".") && comma.is(",") => {
             (table.name().and(name.name()).map(|_| format!("{}.{}", table.text, name.text))?, comma)

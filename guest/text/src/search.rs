@@ -40,14 +40,15 @@ fn search_at(tokens: &[Token<'_>]) -> Option<(String, usize)> {
     Some((is_search.then(|| index.name())??, comma.at + 1))
 }
 
-/// The statement with its searches written out; `None` if it has none. `latest` are the indexes with the latest rules, in lower case.
-pub(crate) fn written_out(sql: &str, latest: &BTreeSet<String>, lifts: bool) -> Option<String> {
+/// The statement with its searches written out; `None` if it has none. `first` are the indexes with the first rules, in lower case.
+/// All others have those of the engine, also one that a view names before it is created.
+pub(crate) fn written_out(sql: &str, first: &BTreeSet<String>, engine: Rules, lifts: bool) -> Option<String> {
     let tokens: Vec<Token<'_>> = tokens(sql).collect();
     let (mut text, mut copied, mut depth, mut open) = (String::new(), 0, 0_i64, Vec::new());
     for (number, token) in tokens.iter().enumerate() {
         depth += i64::from(token.is("(")) - i64::from(token.is(")"));
         if let Some((index, end)) = search_at(&tokens[number..]) {
-            let rules = if latest.contains(&index.to_ascii_lowercase()) { Rules::Latest } else { Rules::First };
+            let rules = if first.contains(&index.to_ascii_lowercase()) { Rules::First } else { engine };
             text.extend([sql.get(copied..tokens[number + 1].at)?, BEFORE, rules.suffix(), "("]);
             open.push((depth, index));
             copied = end;

@@ -160,3 +160,18 @@ fn an_index_keeps_its_spellings_until_it_is_rebuilt() {
     let marked = desk.run("SELECT text_snippet(u.body, 'obrien', 'words', 2) AS s FROM u", &[]).0.unwrap();
     assert_eq!(marked.values, [Value::Text(r#"["…","O’Brien",""]"#.to_owned())]);
 }
+
+#[test]
+fn a_view_may_be_created_before_its_index() {
+    let mut desk = Desk::new();
+    desk.steps("CREATE VIEW v AS SELECT id FROM text_search(i, '서울')", &[]);
+    desk.steps(INDEX, &[]);
+    desk.steps(ADD, &["서울"]);
+    assert_eq!(desk.run("SELECT id FROM v", &[]).0.unwrap().values, [Value::Integer(1)]);
+}
+
+#[test]
+fn the_parameters_of_a_snippet_keep_their_order() {
+    let marked = Desk::new().run("SELECT text_snippet($text, $search) AS s", &["a b c", "b"]).0.unwrap();
+    assert_eq!(marked.values, [Value::Text(r#"["a ","b"," c"]"#.to_owned())]);
+}

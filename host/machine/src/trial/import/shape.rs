@@ -101,13 +101,20 @@ fn normalized(sql: &str) -> String {
         let is_habit = letter.is_whitespace() || "\"`[];".contains(letter);
         if is_in_text { Some(letter) } else { (!is_habit).then(|| letter.to_ascii_lowercase()) }
     });
-    // A text index keeps the rules that it was built with.
-    letters.collect::<String>().replace(",text_words2(", ",text_words(")
+    // A text index keeps the rules that it was built with, and so does a view or trigger that searches it.
+    letters.collect::<String>().replace(",text_words2(", ",text_words(").replace("text_query2(", "text_query(")
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn the_rules_of_a_text_index_are_no_difference() {
+        for sql in ["SELECT id, text_words2(body) FROM t", "SELECT text_query2('a')"] {
+            assert_eq!(normalized(sql), normalized(&sql.replace('2', "")));
+        }
+    }
 
     fn differences(module: &str, file: &str) -> Vec<String> {
         let shape = |schema| {
