@@ -6,14 +6,14 @@ use std::collections::BTreeSet;
 use base64::{Engine as _, engine::general_purpose::STANDARD};
 use bytes::Bytes;
 use prost::Message as _;
-use telegraft_directory::{RESTORES_LEVEL, REVISIONS_LEVEL, SENDERS_LEVEL, State, kind_name, records};
+use telegraft_directory::{RESTORES_LEVEL, REVISIONS_LEVEL, SENDERS_LEVEL, State, kind_name, project_of, records};
 use telegraft_ports::Digest;
 use telegraft_proto::{
     internal::{
         AccessKind, AccessRecord, ClusterRecords, RestoreRecords, Rule, RuleKind, SavedPosition, SavedWebhook, SetHold,
         WebhookProgress, WebhookRecord, directory_command::Body,
     },
-    v1::{RestoredRecord, RestoredRecords, SaveRecords, restored_record::Result as Became},
+    v1::{Deployment, RestoredRecord, RestoredRecords, SaveRecords, restored_record::Result as Became},
 };
 use telegraft_server_base::refusal::{Cause, Refusal};
 use telegraft_server_cluster::{
@@ -21,6 +21,7 @@ use telegraft_server_cluster::{
 };
 use telegraft_server_member::host::state::HostState;
 use telegraft_server_outside::keys::{KeyFile, Keys};
+use telegraft_site::signature::Signature;
 use tokio::task::spawn_blocking;
 
 /// Maximum number of records in one entry. The directory counts all rules for each that it takes.
@@ -123,10 +124,7 @@ pub async fn restore(
     if !knows_endings {
         restored.records = leave_out_revoked(&mut saved, &state, is_own);
     }
-    // Older hosts would drop a secret's former value, and so have another directory.
-    for rule in saved.rules.iter_mut().filter(|_| state.level < SENDERS_LEVEL) {
-        (rule.old_encrypted, rule.old_expires_us) = (Bytes::new(), 0);
-    }
+    restored.records.extend(leave_out_newer(&mut saved.rules, state.level));
     // A role must exist before it is granted.
     saved.access.sort_by_key(|record| record.kind() != AccessKind::Role);
     let is_foreign = knows_endings && !is_own;
@@ -188,6 +186,34 @@ fn leave_out_revoked(saved: &mut ClusterRecords, state: &State, is_own: bool) ->
     left_out.map(kept).collect()
 }
 
+/// Takes out of rules what some hosts of a cluster at this feature level may not know. Returns the refused projects.
+fn leave_out_newer(rules: &mut Vec<Rule>, level: u32) -> Vec<RestoredRecord> {
+    if level >= SENDERS_LEVEL {
+        return Vec::new();
+    }
+    // Older hosts would drop a secret's former value, and so have another directory.
+    for rule in &mut *rules {
+        (rule.old_encrypted, rule.old_expires_us) = (Bytes::new(), 0);
+    }
+    // They would serve the page without its headers, or none of the routes.
+    let is_newer = |one: &Deployment| {
+        let mut schemes = one.routes.iter().filter_map(|route| Signature::new(route.signature.as_ref()?).ok());
+        !one.headers.is_empty() || schemes.any(|scheme| !scheme.is_of_level_11())
+    };
+    let left_out = rules.extract_if(.., |rule| {
+        project_of(rule).is_some_and(|project| project.current.iter().chain(&project.previous).any(is_newer))
+    });
+    let refused = |rule: Rule| RestoredRecord {
+        kind: "project".to_owned(),
+        name: format!("{} of {}", rule.name, rule.machines),
+        result: Became::Refused.into(),
+        reason: format!(
+            "a page's headers and the schemes svix, slack and twilio need feature level {SENDERS_LEVEL}: upgrade all hosts first"
+        ),
+    };
+    left_out.map(refused).collect()
+}
+
 /// The record and the positions of a webhook for the machines that have its machines' names here, or why there are none.
 /// `is_own` if it comes from this cluster.
 fn attached(
@@ -221,4 +247,38 @@ fn attached(
         record.origin = host.origin(record.group);
     }
     Ok((record, positions))
+}
+
+#[cfg(test)]
+mod tests {
+    use telegraft_directory::rule_of;
+    use telegraft_proto::v1::{PageHeader, Project, Route, RouteSignature};
+
+    use super::*;
+
+    fn signed(scheme: &str) -> Deployment {
+        let signature = RouteSignature { scheme: scheme.to_owned(), secret: "hook".to_owned(), header: String::new() };
+        Deployment { routes: vec![Route { signature: Some(signature), ..Route::default() }], ..Deployment::default() }
+    }
+
+    #[test]
+    fn a_restore_brings_nothing_that_an_older_host_would_ignore() {
+        let project =
+            |current, previous| rule_of(&Project { name: "desk".to_owned(), current, previous, ..Project::default() });
+        let known = project(Some(signed("stripe")), None);
+        let secret = Rule { kind: RuleKind::Secret.into(), ..Rule::default() };
+        let rotated = Rule { old_encrypted: Bytes::from_static(b"old"), old_expires_us: 1, ..secret.clone() };
+        let with_headers = Deployment { headers: vec![PageHeader::default()], ..Deployment::default() };
+        for newer in [signed("svix"), signed("slack"), signed("twilio"), with_headers] {
+            let all = [known.clone(), project(Some(newer.clone()), None), project(None, Some(newer)), rotated.clone()];
+            let mut rules = all.to_vec();
+            assert!(leave_out_newer(&mut rules, SENDERS_LEVEL).is_empty());
+            assert_eq!(rules, all);
+
+            let refused = leave_out_newer(&mut rules, RESTORES_LEVEL);
+            let results: Vec<_> = refused.iter().map(|one| (&*one.name, one.result())).collect();
+            assert_eq!(results, [("desk of *", Became::Refused); 2]);
+            assert_eq!(rules, [known.clone(), secret.clone()]);
+        }
+    }
 }
