@@ -53,16 +53,23 @@ fn signer(route: &Route, body_digest: &[u8]) -> Option<u32> {
     (!route.of.id_field.is_empty() && route.signature != Some(Signature::Twilio)).then(|| mark([secret, body_digest]))
 }
 
-/// The other methods that have answered a route's URLs, among the routes of `earlier` deployments.
+/// The other methods that a route has had, also under former paths. `earlier` has the routes of each deployment, the newest first.
 #[must_use]
-pub fn former_methods(route: &Route, earlier: impl IntoIterator<Item = v1::Route>) -> Vec<String> {
-    let is_former = |one: &v1::Route| {
-        one.http_method == route.of.http_method
-            && one.method != route.of.method
-            && Pattern::parse(&one.path).is_ok_and(|pattern| pattern.is_like(&route.pattern))
-    };
-    let methods: BTreeSet<String> = earlier.into_iter().filter(is_former).map(|one| one.method).collect();
-    methods.into_iter().collect()
+pub fn former_methods(route: &Route, earlier: impl IntoIterator<Item = Vec<v1::Route>>) -> Vec<String> {
+    let (mut paths, mut methods) = (vec![route.pattern.clone()], BTreeSet::from([route.of.method.clone()]));
+    for routes in earlier {
+        let routes: Vec<(Pattern, String)> = routes
+            .into_iter()
+            .filter(|one| one.http_method == route.of.http_method)
+            .filter_map(|one| Some((Pattern::parse(&one.path).ok()?, one.method)))
+            .collect();
+        if let Some((_, method)) = paths.iter().find_map(|known| routes.iter().find(|(path, _)| path.is_like(known))) {
+            methods.insert(method.clone());
+        } else if let Some((path, _)) = routes.iter().find(|(_, method)| methods.contains(method)) {
+            paths.push(path.clone());
+        }
+    }
+    methods.into_iter().filter(|method| *method != route.of.method).collect()
 }
 
 /// The key of a receipt at feature level 11.
@@ -154,8 +161,16 @@ mod tests {
     #[test]
     fn a_former_method_is_found_under_other_names_of_the_values() {
         let now = checked(&[route("/in/{store}", "a.A/New")], &["a".to_owned()]).unwrap();
-        let earlier = [route("/in/{shop}", "a.A/Former"), route("/out/{store}", "a.A/Other"), now[0].of.clone()];
-        assert_eq!(former_methods(&now[0], earlier), ["a.A/Former"]);
+        let earlier = vec![route("/out/{store}", "a.A/Other"), route("/in/{shop}", "a.A/Former")];
+        assert_eq!(former_methods(&now[0], [vec![now[0].of.clone()], earlier]), ["a.A/Former"]);
+    }
+
+    #[test]
+    fn a_former_method_is_found_under_a_former_path_but_not_under_another_routes() {
+        let now = checked(&[route("/new", "a.A/New")], &["a".to_owned()]).unwrap();
+        let (renamed, first) = (route("/old", "a.A/New"), vec![route("/old", "a.A/Former")]);
+        assert_eq!(former_methods(&now[0], [vec![renamed.clone()], first.clone()]), ["a.A/Former"]);
+        assert!(former_methods(&now[0], [vec![renamed, now[0].of.clone()], first]).is_empty());
     }
 
     #[test]

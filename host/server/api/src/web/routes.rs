@@ -86,7 +86,7 @@ impl Limited {
     fn former_methods(&self, directory: &Confirmed, project: &str) -> &[String] {
         self.former_methods.get_or_init(|| {
             let revisions = directory.revisions(project);
-            let routes = revisions.into_iter().filter_map(|one| one.manifest?.deployment).flat_map(|one| one.routes);
+            let routes = revisions.into_iter().filter_map(|one| one.manifest?.deployment).map(|one| one.routes);
             delivery::former_methods(&self.route, routes)
         })
     }
