@@ -86,7 +86,7 @@ pub async fn file(
     let write = move || {
         let mut saved = saved(&host, &keys, &state)?;
         if !with_revisions {
-            saved.revisions.clear();
+            fit_older_command_line(&mut saved);
         }
         for digest in records::modules(&saved) {
             let unreadable =
@@ -96,6 +96,18 @@ pub async fn file(
         Ok(records::encode(&saved))
     };
     spawn_blocking(write).await.map_err(|e| Refusal::defect("saving the records panicked").caused_by(e))?
+}
+
+/// A command line that does not ask for revisions refuses a file with any field that is as new as they are.
+fn fit_older_command_line(saved: &mut ClusterRecords) {
+    saved.revisions.clear();
+    drop_former_values(&mut saved.rules);
+}
+
+fn drop_former_values(rules: &mut [Rule]) {
+    for rule in rules {
+        (rule.old_encrypted, rule.old_expires_us) = (Bytes::new(), 0);
+    }
 }
 
 /// Restores the records in a file. With `replace`, also those that the cluster has in another form.
@@ -192,9 +204,7 @@ fn leave_out_newer(rules: &mut Vec<Rule>, level: u32) -> Vec<RestoredRecord> {
         return Vec::new();
     }
     // Older hosts would drop a secret's former value, and so have another directory.
-    for rule in &mut *rules {
-        (rule.old_encrypted, rule.old_expires_us) = (Bytes::new(), 0);
-    }
+    drop_former_values(rules);
     // They would serve the page without its headers, or none of the routes.
     let is_newer = |one: &Deployment| {
         let mut schemes = one.routes.iter().filter_map(|route| Signature::new(route.signature.as_ref()?).ok());
@@ -259,6 +269,15 @@ mod tests {
     fn signed(scheme: &str) -> Deployment {
         let signature = RouteSignature { scheme: scheme.to_owned(), secret: "hook".to_owned(), header: String::new() };
         Deployment { routes: vec![Route { signature: Some(signature), ..Route::default() }], ..Deployment::default() }
+    }
+
+    #[test]
+    fn an_older_command_line_gets_a_secret_without_its_former_value() {
+        let secret = Rule { kind: RuleKind::Secret.into(), encrypted: Bytes::from_static(b"new"), ..Rule::default() };
+        let rotated = Rule { old_encrypted: Bytes::from_static(b"old"), old_expires_us: 1, ..secret.clone() };
+        let mut saved = ClusterRecords { rules: vec![rotated], ..ClusterRecords::default() };
+        fit_older_command_line(&mut saved);
+        assert_eq!(saved.rules, [secret]);
     }
 
     #[test]
