@@ -89,10 +89,15 @@ async fn check_rotation(desk: &Desk) -> Result<()> {
     let set = async |flags: &str| desk.run(&format!("secret set hook --machine front --file FOLDER/{flags}")).await;
     fs::write(desk.0.file("next"), "the-next-secret")?;
     let kept = ("next --overlap 1h", 201);
-    for (flags, status) in [kept, kept, ("next", 401), ("next --overlap 1h", 401), ("hook --overlap 1h", 201)] {
+    for (flags, status) in [kept, kept, ("next", 401)] {
         set(flags).await?;
         assert_eq!(desk.hook(1, "a").await?.0, status, "{flags}");
     }
+    let late = desk.0.run(1, ADMIN, "secret set hook --machine front --file FOLDER/next --overlap 1h").await?;
+    refused(&late, &["any former one has ended"])?;
+    assert_eq!(desk.hook(1, "a").await?.0, 401);
+    set("hook --overlap 1h").await?;
+    assert_eq!(desk.hook(1, "a").await?.0, 201);
     set("next --overlap 1s").await?;
     until("the end of the overlap", PATIENCE, async || {
         ensure!(desk.hook(1, "a").await?.0 == 401);

@@ -104,6 +104,11 @@ fn overlapping(keys: &Keys, new: Rule, value: &str, before: Option<&Rule>, overl
     let present = keys.decrypt(before).ok_or_else(|| Refusal::new(Cause::NotChanged, lacks_key(before)))?;
     // A repeated command must not end the overlap that it has begun.
     let running = keys.decrypt_old(before).filter(|_| present == value && new.set_us < before.old_expires_us);
+    if present == value && running.is_none() {
+        return Err(Refusal::bad_call(
+            "the secret already has this value, and any former one has ended: to accept both, first set the former one again",
+        ));
+    }
     let (old, old_expires_us) = (running.unwrap_or(present), new.set_us + overlap_s * 1_000_000);
     keys.with_old(Rule { old_expires_us, ..new }, Some(&old))
         .ok_or_else(|| Refusal::defect("the system has no random numbers"))
