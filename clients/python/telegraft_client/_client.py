@@ -18,7 +18,7 @@ import grpc
 from google.protobuf.message import Message
 
 from . import _wire as wire
-from ._error import Applied, Error, is_answer, is_transient
+from ._error import Applied, Error, SlowReplyError, is_answer, is_transient
 from ._forks import GATE
 from ._host import PAUSES, REMEMBERED, Host, Limit
 from ._live import LiveReads
@@ -52,6 +52,8 @@ class _Time:
     limit: float
     # Of the whole call.
     deadline: float
+    # Whether the attempt before has ended within its reply. grpc cannot extend a deadline, so this one gets all the time.
+    is_slow: bool
 
 
 @dataclasses.dataclass
@@ -223,12 +225,12 @@ class Client:
         deadline = time.monotonic() + self._timeout
         limit, pause, in_doubt = self._attempt_timeout, PAUSES[0], False
         # The token of the newest attempt that was not in doubt.
-        sent_with, was_refused = None, False
+        sent_with, was_refused, is_slow = None, False, False
         while True:
             host, is_sent = self._machine.place.choose(deadline), False
             token = self._token(deadline, in_doubt)
             begun = time.monotonic()
-            until = _Time(begun, limit, deadline)
+            until = _Time(begun, limit, deadline, is_slow)
             try:
                 # Once an attempt may have been applied, all further ones must expire with it, in the same log.
                 if in_doubt:
@@ -242,7 +244,8 @@ class Client:
                 self._machine.observe(reply.index, reply.origin)
                 return reply
             except Error as error:
-                host.note(is_answer(error))
+                is_slow = isinstance(error, SlowReplyError)
+                host.note(is_slow or is_answer(error))
                 # A refusal speaks of one attempt. Only the machine, which knows the session, speaks of all.
                 if not is_write or not (is_sent or in_doubt):
                     error.applied = Applied.NO
@@ -269,8 +272,9 @@ class Client:
 
     @contextlib.contextmanager
     def _sending(self, size: int, until: _Time) -> Iterator[Limit]:
-        """While large calls may still be on their way, a request is given up only if its host is gone and there is another."""
-        with self._uplink.sending(size) as allowance:
+        """While large calls or replies may be under way, a request is given up only if its host is gone and there is another."""
+        with self._uplink.sending(size) as for_requests:
+            allowance = math.inf if until.is_slow else for_requests
             deadline = min(until.deadline, until.begun + until.limit + allowance)
             yield Limit(deadline, until.limit if allowance and len(self._hosts) > 1 else None)
 

@@ -50,6 +50,10 @@ class Error(Exception):
         return Error, dataclasses.astuple(self)
 
 
+class SlowReplyError(Error):
+    """The deadline has passed while the reply was arriving."""
+
+
 def of_status(code: Code, message: str, details: bytes) -> Error:
     """`details` is an encoded google.rpc.Status."""
     error = Error(code, message, Applied.UNKNOWN)

@@ -12,7 +12,7 @@ from typing import Any, NamedTuple
 import grpc
 
 from . import _wire as wire
-from ._error import Applied, Error, is_answer, of_rpc
+from ._error import Applied, Error, SlowReplyError, is_answer, of_rpc
 from ._forks import GATE
 from ._stream import Stream
 from ._token import Token
@@ -32,6 +32,9 @@ _CHANNEL = {
     # Recent versions of grpc use this instead, which is a minute by default.
     "grpc.http2.ping_timeout_ms": 10_000,
     "grpc.http2.max_pings_without_data": 0,
+    # The window is fixed. The pings that would size it wait behind a large reply on a slow link, and so end the connection.
+    "grpc.http2.bdp_probe": 0,
+    "grpc.http2.lookahead_bytes": 4 << 20,
     # By default, a host that is back would be ignored for up to two minutes.
     "grpc.initial_reconnect_backoff_ms": 100,
     "grpc.max_reconnect_backoff_ms": 1_000,
@@ -132,21 +135,19 @@ class Host:
             except grpc.RpcError as failed:
                 raise of_rpc(failed) from None
 
-    def first_message(self, stream, deadline: float):
-        """Like `next_message`, with a time limit. That of grpc would be for the whole stream."""
-        timer = threading.Timer(deadline - time.monotonic(), stream.cancel)
-        timer.daemon = True
-        timer.start()
+    def first_message(self, stream: Any, deadline: float, latest: float) -> Any:
+        """Like `next_message`. The host must accept the stream by `deadline`, and the message must be complete by `latest`."""
         try:
-            first = self.next_message(stream)
+            with _canceled_at(deadline, stream):
+                stream.initial_metadata()
+            with _canceled_at(latest, stream):
+                first = self.next_message(stream)
             self.note(True)
             return first
         except Error as error:
             if error.code is grpc.StatusCode.CANCELLED and time.monotonic() >= deadline:
                 error.code, error.message = grpc.StatusCode.DEADLINE_EXCEEDED, f"{self.address}: no answer in time"
             raise
-        finally:
-            timer.cancel()
 
     def note(self, is_answered: bool) -> None:
         """Takes in the end of an attempt."""
@@ -210,7 +211,10 @@ class Host:
             else:
                 reply = method(request, **options)
         except grpc.RpcError as failed:
-            raise of_rpc(failed) from None
+            error = of_rpc(failed)
+            if error.code is grpc.StatusCode.DEADLINE_EXCEEDED and not error.reason and failed.initial_metadata():
+                error = SlowReplyError(error.code, "the reply has not arrived completely in time", error.applied)
+            raise error from None
         self.note(True)
         return reply
 
@@ -250,6 +254,18 @@ class Host:
 def _channel(address: str, tls: grpc.ChannelCredentials | None, settings: dict[str, int]) -> grpc.Channel:
     options = list(settings.items())
     return grpc.secure_channel(address, tls, options) if tls else grpc.insecure_channel(address, options)
+
+
+@contextlib.contextmanager
+def _canceled_at(deadline: float, stream: Any) -> Iterator[None]:
+    """Limits the time of a wait. The limit of grpc would be for the whole stream."""
+    timer = threading.Timer(deadline - time.monotonic(), stream.cancel)
+    timer.daemon = True
+    timer.start()
+    try:
+        yield
+    finally:
+        timer.cancel()
 
 
 def _answers_within(channel: grpc.Channel, seconds: float) -> bool:

@@ -71,7 +71,7 @@ class Resuming(abc.ABC):
             begun = time.monotonic()
             try:
                 stream = self._stream = self._call(self._token)
-                return self._begin(self._host.first_message(stream, min(deadline, begun + limit)))
+                return self._begin(self._host.first_message(stream, min(deadline, begun + limit), deadline))
             except Error as error:
                 self._drop_stream()
                 # A new token gets one chance.

@@ -20,7 +20,7 @@ use tonic::{
 
 use crate::{
     error::{Applied, Error, OptionsError},
-    host::{Host, channel},
+    host::{Host, Limit, channel},
     leaders::Leaders,
     lock::locked,
     place::Place,
@@ -53,7 +53,7 @@ pub struct Options {
     /// Time limit of a call with all its retries; 30 s by default.
     pub timeout: Duration,
     /// Time limit of a call's first attempt; 2 s by default. It doubles after each slow attempt. Large calls get time to
-    /// be sent in addition.
+    /// be sent in addition, and a reply that has begun may take until `timeout`.
     pub attempt_timeout: Duration,
     /// Sends calls in one stream for each host, which is cheaper if there are many at a time.
     pub stream: bool,
@@ -112,6 +112,11 @@ impl Cluster {
             client_id,
             last_request_id: AtomicU64::new(0),
         })
+    }
+
+    /// A reply that has begun is given up early only if there is another host.
+    pub fn limit(&self, attempt: Instant, call: Instant, silence: Duration) -> Limit {
+        Limit { attempt, call, silence: (self.hosts.len() > 1).then_some(silence) }
     }
 }
 
@@ -432,9 +437,10 @@ impl Client {
         let (Call::Write(WriteCall { payload, .. }) | Call::Read(ReadCall { payload, .. })) = &*call;
         let _sending = self.cluster.uplink.send(payload.len());
         let (deadline, gone) = self.ends(host, time);
+        let limit = self.cluster.limit(deadline, time.deadline, time.limit);
         tokio::select! {
             biased;
-            reply = host.send(call.clone(), self.cluster.options.stream, token, deadline) => {
+            reply = host.send(call.clone(), self.cluster.options.stream, token, limit) => {
                 reply.map_err(|error| (position, error))
             }
             error = gone => Err((position, error)),

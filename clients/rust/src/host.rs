@@ -1,6 +1,7 @@
 //! The connection to one host, and single attempts of calls.
 
 use std::{
+    future::pending,
     sync::{Arc, Mutex},
     time::Duration,
 };
@@ -10,13 +11,14 @@ use telegraft_proto::v1::{
     CallReply, Event, LiveReads, LiveResults, LocateMachine, MachineLocation, WatchEvents, events_client::EventsClient,
     stream_call::Call, telegraft_client::TelegraftClient,
 };
-use tokio::time::{Instant, sleep, timeout_at};
+use tokio::time::{Instant, sleep, sleep_until, timeout_at};
 use tonic::{
     Code, Request, Response, Status, Streaming,
     transport::{Channel, ClientTlsConfig, Endpoint},
 };
 
 use crate::{
+    arrival::Arrival,
     error::{Applied, Error, OptionsError},
     lock::locked,
     reach::{Reach, answers_within},
@@ -31,11 +33,22 @@ const STREAMED_BYTES_MAX: usize = 32 << 10;
 /// Interval of pings, and their time limit. They find connections that have broken silently.
 const KEEPALIVE: Duration = Duration::from_secs(10);
 
+/// What ends an attempt.
+#[derive(Clone, Copy)]
+pub(crate) struct Limit {
+    /// By when the reply must have begun.
+    pub attempt: Instant,
+    /// By when it must be complete.
+    pub call: Instant,
+    /// With this, the attempt ends in between if the host leaves a probe unanswered for so long.
+    pub silence: Option<Duration>,
+}
+
 /// One host. Connects on first use, and again after the connection has broken.
 pub(crate) struct Host {
     pub address: String,
     service: TelegraftClient<Channel>,
-    events: EventsClient<Channel>,
+    channel: Channel,
     stream: Mutex<Option<(Arc<Stream>, Arc<Token>)>>,
     pub reach: Reach,
     /// A second connection, on which a probe does not wait behind large calls.
@@ -63,7 +76,7 @@ impl Host {
         Self {
             address,
             service: TelegraftClient::new(channel.clone()).max_decoding_message_size(REPLY_BYTES_MAX),
-            events: EventsClient::new(channel.clone()).max_decoding_message_size(REPLY_BYTES_MAX),
+            channel: channel.clone(),
             stream: Mutex::default(),
             reach: Reach::new(channel),
             aside,
@@ -72,11 +85,11 @@ impl Host {
 
     /// The same connection, for a client with other tokens, which needs its own stream.
     pub fn for_other_tokens(&self) -> Self {
-        let (address, service, events) = (self.address.clone(), self.service.clone(), self.events.clone());
+        let (address, service, channel) = (self.address.clone(), self.service.clone(), self.channel.clone());
         Self {
             address,
             service,
-            events,
+            channel,
             stream: Mutex::default(),
             reach: self.reach.clone(),
             aside: self.aside.clone(),
@@ -85,21 +98,17 @@ impl Host {
 
     pub async fn locate(&self, machine: &str, token: &Token, deadline: Instant) -> Result<MachineLocation, Error> {
         let request = request(LocateMachine { machine: machine.to_owned() }, token, Some(deadline));
-        self.until(deadline, async { message(self.service.clone().locate(request).await) }).await
+        let location = async { message(self.service.clone().locate(request).await) };
+        self.noted(timeout_at(deadline, location).await.unwrap_or_else(|_| Err(self.late())), deadline)
     }
 
-    pub async fn send(
-        &self,
-        call: Call,
-        streamed: bool,
-        token: &Arc<Token>,
-        deadline: Instant,
-    ) -> Result<CallReply, Error> {
+    pub async fn send(&self, call: Call, streamed: bool, token: &Arc<Token>, limit: Limit) -> Result<CallReply, Error> {
         let bytes = match &call {
             Call::Write(write) => write.encoded_len(),
             Call::Read(read) => read.encoded_len(),
         };
-        let mut service = self.service.clone();
+        let (arrival, deadline) = (Arrival::on(&self.channel), limit.attempt);
+        let mut service = TelegraftClient::new(arrival.clone()).max_decoding_message_size(REPLY_BYTES_MAX);
         let reply = async {
             match call {
                 call if streamed && bytes <= STREAMED_BYTES_MAX => self.stream(token).send(call, deadline).await,
@@ -107,7 +116,7 @@ impl Host {
                 Call::Read(read) => message(service.client_query(request(read, token, Some(deadline))).await),
             }
         };
-        self.until(deadline, reply).await
+        self.until(limit, &arrival, reply).await
     }
 
     /// Opens a stream, and waits for its first message.
@@ -115,14 +124,15 @@ impl Host {
         &self,
         asked: A,
         token: &Token,
-        deadline: Instant,
+        limit: Limit,
     ) -> Result<(A::Message, Streaming<A::Message>), Error> {
-        let request = request(asked, token, None);
+        let (request, arrival) = (request(asked, token, None), Arrival::on(&self.channel));
+        let events = EventsClient::new(arrival.clone()).max_decoding_message_size(REPLY_BYTES_MAX);
         let open = async {
-            let mut stream = message(A::call(self.events.clone(), request).await)?;
+            let mut stream = message(A::call(events, request).await)?;
             Ok((next_message(&mut stream).await?, stream))
         };
-        self.until(deadline, open).await
+        self.until(limit, &arrival, open).await
     }
 
     /// Returns when the host has left a probe unanswered for `limit`. That tells a host that is gone from a slow link.
@@ -148,10 +158,31 @@ impl Host {
         stream.get_or_insert_with(|| (open(), token.clone())).0.clone()
     }
 
-    /// Ends an attempt at its deadline: a paused host neither answers nor closes the connection. Names this host in
-    /// errors that are not its answer.
-    async fn until<T>(&self, deadline: Instant, attempt: impl Future<Output = Result<T, Error>>) -> Result<T, Error> {
-        let outcome = timeout_at(deadline, attempt).await.unwrap_or_else(|_| Err(self.late()));
+    /// Ends an attempt at its limit: a paused host neither answers nor closes the connection.
+    async fn until<T>(
+        &self,
+        limit: Limit,
+        arrival: &Arrival,
+        attempt: impl Future<Output = Result<T, Error>>,
+    ) -> Result<T, Error> {
+        let gone = async {
+            sleep_until(limit.attempt).await;
+            match limit.silence {
+                _ if !arrival.has_begun() => self.late(),
+                Some(silence) => Box::pin(self.gone(silence)).await,
+                None => pending().await,
+            }
+        };
+        let outcome = tokio::select! {
+            biased;
+            outcome = timeout_at(limit.call, attempt) => outcome.unwrap_or_else(|_| Err(self.late())),
+            error = gone => Err(error),
+        };
+        self.noted(outcome, if arrival.has_begun() { limit.call } else { limit.attempt })
+    }
+
+    /// Takes in the end of an attempt. Names this host in errors that are not its answer.
+    fn noted<T>(&self, outcome: Result<T, Error>, deadline: Instant) -> Result<T, Error> {
         self.reach.note(outcome.as_ref().err().is_none_or(Error::is_answer));
         outcome.map_err(|error| match &*error.reason {
             // This is how the transport reports the same deadline.
@@ -167,7 +198,7 @@ pub(crate) trait Opening: Clone + Send + Sync {
     type Message: Send;
 
     fn call(
-        events: EventsClient<Channel>,
+        events: EventsClient<Arrival>,
         request: Request<Self>,
     ) -> impl Future<Output = Opened<Self::Message>> + Send;
 }
@@ -177,7 +208,7 @@ type Opened<M> = Result<Response<Streaming<M>>, Status>;
 impl Opening for WatchEvents {
     type Message = Event;
 
-    async fn call(mut events: EventsClient<Channel>, request: Request<Self>) -> Opened<Event> {
+    async fn call(mut events: EventsClient<Arrival>, request: Request<Self>) -> Opened<Event> {
         events.watch(request).await
     }
 }
@@ -185,7 +216,7 @@ impl Opening for WatchEvents {
 impl Opening for LiveReads {
     type Message = LiveResults;
 
-    async fn call(mut events: EventsClient<Channel>, request: Request<Self>) -> Opened<LiveResults> {
+    async fn call(mut events: EventsClient<Arrival>, request: Request<Self>) -> Opened<LiveResults> {
         events.live(request).await
     }
 }

@@ -8,6 +8,7 @@
 #![warn(missing_docs)]
 #![allow(clippy::result_large_err, reason = "a failed call costs far more than copying its error")]
 
+mod arrival;
 mod client;
 mod error;
 mod host;

@@ -50,7 +50,8 @@ impl Route {
             }
             let token = cluster.tokens.get(deadline).await?;
             let begun = Instant::now();
-            let error = match cluster.hosts[host].open(asked.clone(), &token, deadline.min(begun + limit)).await {
+            let ends = cluster.limit(deadline.min(begun + limit), deadline, limit);
+            let error = match cluster.hosts[host].open(asked.clone(), &token, ends).await {
                 Ok((first, stream)) => return Ok((first, stream, token)),
                 Err(error) => error,
             };

@@ -1,6 +1,7 @@
 //! What every client library must do with addresses that never answer, and on a slow link.
 
 use std::{
+    hash::{BuildHasher as _, RandomState},
     net::SocketAddr,
     sync::{
         Arc,
@@ -12,15 +13,21 @@ use std::{
 use anyhow::{Result, ensure};
 use serde_json::json;
 use telegraft_client::{Client, Options};
-use telegraft_tests::{cluster::Cluster, polling::PATIENCE};
+use telegraft_tests::{
+    cluster::Cluster,
+    polling::{PATIENCE, until},
+};
 use tokio::{
     io::{AsyncReadExt as _, AsyncWriteExt as _},
-    net::{TcpListener, TcpStream},
+    net::{
+        TcpListener, TcpStream,
+        tcp::{OwnedReadHalf, OwnedWriteHalf},
+    },
 };
 
 use crate::{
     driver::Driver,
-    kv::{GetReply, GetRequest},
+    kv::{GetReply, GetRequest, KvClient, PutRequest},
     proxy::{Proxy, TOKEN},
 };
 
@@ -47,7 +54,21 @@ pub async fn all(driver: &Driver, cluster: &Cluster) -> Result<()> {
     let client = json!({ "hosts": [link], "stream": false, "attempt_ms": 300 });
     let answer = driver.put(&client, &"k".repeat(400_000)).await?;
     ensure!(answer["reason"] == "REJECTED" && carried.load(Relaxed) < 420_000, "{answer} after {carried:?} bytes");
-    Ok(())
+    a_slow_reply_is_sent_at_most_twice(driver, host.address()).await
+}
+
+async fn a_slow_reply_is_sent_at_most_twice(driver: &Driver, host: SocketAddr) -> Result<()> {
+    let value = (0..8_000_u32).flat_map(|n| RandomState::new().hash_one(n).to_le_bytes()).collect();
+    let writer = KvClient(Client::new([host.to_string()], Options { timeout: PATIENCE, ..Options::default() })?);
+    writer.put(PutRequest { key: "large".to_owned(), value }).await?;
+    // A busy host may miss the first attempt's limit.
+    until("a slow reply", PATIENCE, async || {
+        let (link, carried) = slow_link(host).await?;
+        let answer = driver.get(&json!({ "hosts": [link], "stream": false, "attempt_ms": 300 }), "large").await?;
+        ensure!(answer["version"] == 1 && carried.load(Relaxed) < 150_000, "{answer} after {carried:?} bytes");
+        Ok(())
+    })
+    .await
 }
 
 /// Only the library for Rust has calls without retries.
@@ -63,7 +84,7 @@ pub async fn a_single_attempt_avoids_the_host_that_has_failed(cluster: &Cluster)
     Ok(())
 }
 
-/// An address that passes at most 400 KB/s on to a host, and the number of those bytes.
+/// An address that passes at most 400 KB/s on to a host and 50 KB/s back, and the number of those bytes.
 async fn slow_link(host: SocketAddr) -> Result<(String, Arc<AtomicUsize>)> {
     let (listener, carried) = (TcpListener::bind("127.0.0.1:0").await?, Arc::<AtomicUsize>::default());
     let link = (listener.local_addr()?.to_string(), carried.clone());
@@ -76,13 +97,17 @@ async fn slow_link(host: SocketAddr) -> Result<(String, Arc<AtomicUsize>)> {
 }
 
 async fn carry(near: TcpStream, host: SocketAddr, carried: Arc<AtomicUsize>) -> Result<()> {
-    let (mut requests, mut to_client) = near.into_split();
-    let (mut replies, mut to_host) = TcpStream::connect(host).await?.into_split();
-    tokio::spawn(async move { tokio::io::copy(&mut replies, &mut to_client).await });
-    let mut buffer = vec![0; 8_000];
-    while let bytes @ 1.. = requests.read(&mut buffer).await? {
+    let (requests, to_client) = near.into_split();
+    let (replies, to_host) = TcpStream::connect(host).await?.into_split();
+    tokio::spawn(pass(replies, to_client, 1_000, carried.clone()));
+    pass(requests, to_host, 8_000, carried).await
+}
+
+async fn pass(mut from: OwnedReadHalf, mut to: OwnedWriteHalf, step: usize, carried: Arc<AtomicUsize>) -> Result<()> {
+    let mut buffer = vec![0; step];
+    while let bytes @ 1.. = from.read(&mut buffer).await? {
         carried.fetch_add(bytes, Relaxed);
-        to_host.write_all(&buffer[..bytes]).await?;
+        to.write_all(&buffer[..bytes]).await?;
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
     Ok(())
