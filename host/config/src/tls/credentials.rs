@@ -73,7 +73,11 @@ impl Public {
     /// Fails if either is damaged, if they do not belong together, or if no client could ask for the certificate.
     pub fn new(cert: &Pem, key: &Pem) -> anyhow::Result<Self> {
         let (_, facts) = cert.first()?;
-        ensure!(!facts.domains.is_empty(), "{} has no DNS name among its alternative names", cert.path.display());
+        ensure!(
+            !facts.domains.is_empty(),
+            "the first certificate in {} has no DNS name among its alternative names: the domain's must precede those of CAs",
+            cert.path.display()
+        );
         Ok(Self { facts, presented: presented(cert, key)? })
     }
 }
@@ -343,6 +347,18 @@ mod tests {
         let (mut params, key) = (CertificateParams::new([name.to_owned()]).unwrap(), KeyPair::generate().unwrap());
         params.not_after = rcgen::date_time_ymd(expiry_year, 1, 1);
         (Pem::named(name, &params.self_signed(&key).unwrap().pem()), Pem::named(name, &key.serialize_pem()))
+    }
+
+    #[test]
+    fn a_chain_is_complete_however_its_files_were_joined() {
+        let ((cert, key), (ca, _)) = (pair("a.test", 3000), pair("ca.test", 3000));
+        let chain = [cert.first().unwrap().0, ca.first().unwrap().0];
+        let parts = [&cert, &ca, &key].map(|pem| str::from_utf8(pem.bytes()).unwrap().trim());
+        for text in [parts.concat(), parts.join("\n").replace('\n', "\r\n  ")] {
+            let joined = Pem::named("joined", &text);
+            assert_eq!(joined.certificates().unwrap(), chain);
+            assert_eq!(Public::new(&joined, &joined).unwrap().facts.domains, ["a.test"]);
+        }
     }
 
     #[test]

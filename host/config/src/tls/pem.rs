@@ -50,6 +50,13 @@ impl Pem {
         &self.bytes
     }
 
+    /// The content with each block at the start of a line, because the parser skips any other without an error. Joining files
+    /// that lack their last line break gives such blocks, and so does pasting from YAML.
+    fn lines(&self) -> Vec<u8> {
+        let text = String::from_utf8_lossy(&self.bytes).replace("----------BEGIN ", "-----\n-----BEGIN ");
+        text.lines().map(str::trim).collect::<Vec<_>>().join("\n").into_bytes()
+    }
+
     /// The first certificate, with what it says.
     ///
     /// # Errors
@@ -67,7 +74,7 @@ impl Pem {
     ///
     /// Fails if there is none, or if the file is damaged.
     pub fn certificates(&self) -> anyhow::Result<Vec<CertificateDer<'static>>> {
-        let all: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(&self.bytes).collect();
+        let all: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(&self.lines()).collect();
         // The parser's errors quote the file, which may also have a key.
         let all = all.map_err(|_| anyhow!(self.damaged()))?;
         ensure!(!all.is_empty(), "{} has no certificate in PEM format", self.path.display());
@@ -80,7 +87,7 @@ impl Pem {
     ///
     /// Fails if the file is damaged.
     pub fn revocation_lists(&self) -> anyhow::Result<Vec<CertificateRevocationListDer<'static>>> {
-        let all: Result<Vec<_>, _> = CertificateRevocationListDer::pem_slice_iter(&self.bytes).collect();
+        let all: Result<Vec<_>, _> = CertificateRevocationListDer::pem_slice_iter(&self.lines()).collect();
         all.map_err(|_| anyhow!(self.damaged()))
     }
 
@@ -90,7 +97,7 @@ impl Pem {
     ///
     /// Fails if there is none that is not encrypted.
     pub fn key(&self) -> anyhow::Result<PrivateKeyDer<'static>> {
-        PrivateKeyDer::from_pem_slice(&self.bytes)
+        PrivateKeyDer::from_pem_slice(&self.lines())
             .map_err(|_| anyhow!("{} has no private key in PEM format without a password", self.path.display()))
     }
 
