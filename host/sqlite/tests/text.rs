@@ -11,13 +11,13 @@ const TICKETS: &str = "WITH n(k) AS (SELECT 1 UNION ALL SELECT k + 1 FROM n LIMI
 
 struct Desk {
     database: Database,
-    _folder: TempDir,
+    folder: TempDir,
 }
 
 impl Desk {
     fn new() -> Desk {
         let folder = tempfile::tempdir().unwrap();
-        let mut desk = Desk { database: Database::open_writer(&folder.path().join("db")).unwrap(), _folder: folder };
+        let mut desk = Desk { database: Database::open_writer(&folder.path().join("db")).unwrap(), folder };
         desk.database.host().execute_batch("CREATE TABLE _telegraft_meta(applied)").unwrap();
         desk.steps("CREATE TABLE t (id INTEGER PRIMARY KEY, title, body)", &[]);
         desk
@@ -130,6 +130,27 @@ fn a_long_row_does_not_make_the_others_more_expensive() {
     let rows = rows.unwrap();
     assert!(steps < before + 6_000, "{steps} after {before}");
     assert_eq!((&rows.values[0], &*rows.columns[2]), (&Value::Integer(0), "text_snippet(body, ?1, 'prefix')"));
+}
+
+#[test]
+fn a_search_in_a_read_does_not_pay_for_a_long_text_before_the_last_column() {
+    const SEARCH: &str = "SELECT t.id, created_at, text_snippet(body, 'printer') FROM text_search(i, 'printer') AS found \
+        CROSS JOIN t USING (id) WHERE created_at > 0 ORDER BY found.rank DESC LIMIT 20";
+    let read = |desk: &Desk, sql: &str| {
+        let mut reader = Database::open_reader(&desk.folder.path().join("db")).unwrap();
+        reader.enter_guest(&Limits::DEFAULT.into(), &Stamp::default(), None);
+        reader.query(sql, &[]).unwrap();
+        reader.leave_guest().sql_steps
+    };
+    let mut desk = Desk::new();
+    for sql in ["ALTER TABLE t ADD COLUMN created_at DEFAULT 1", INDEX, TICKETS] {
+        desk.steps(sql, &[]);
+    }
+    let before = read(&desk, SEARCH);
+    desk.steps(ADD, &[&format!("printer {}", text(200_000, 100))]);
+    assert!(read(&desk, SEARCH) < before + 1_000);
+    // A write cannot be canceled, so only its steps bound its time.
+    assert!(desk.steps(SEARCH, &[]) > 5 * before);
 }
 
 #[test]

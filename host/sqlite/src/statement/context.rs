@@ -4,6 +4,7 @@
 use std::sync::Arc;
 
 use rusqlite::{Connection, limits::Limit as SqliteLimit};
+use telegraft_guest_text::LIFT;
 use telegraft_ports::{Cause, MachineFault, cause::Limit, memory::Task};
 
 use crate::{
@@ -177,9 +178,10 @@ impl<'d> Context<'d> {
         Ok(self.schema.offsets.get_or_insert_default())
     }
 
-    /// The longest offset of the tables that a statement may use.
+    /// The longest offset of the tables that a statement may use. A search on a read-only connection has none, or one long text
+    /// would multiply the cost of all rows that it finds. Such a read can be canceled, which bounds its time instead.
     pub(super) fn offset(&mut self, sql: &str) -> Result<i64, SqlEnd> {
-        if self.offsets()?.is_empty() {
+        if self.offsets()?.is_empty() || (!self.writable && sql.contains(LIFT)) {
             return Ok(0);
         }
         let used = self.definitions()?.used(sql);
