@@ -53,6 +53,10 @@ async fn kill_leader(cluster: &mut Cluster) -> Result<()> {
     let other = cluster.client(leader % 3 + 1)?.clone();
     until_listed(&other, |listed| listed["backfills"][0]["rows_done"].as_i64() > Some(0)).await?;
     cluster.kill(leader)?;
+    // Each part has a time limit of its own, because a busy computer may need longer for the whole.
+    for (position, rows) in [(0, ORDERS / 2), (0, ORDERS), (1, ORDERS / 2)] {
+        until_listed(&other, |listed| listed["backfills"][position]["rows_done"].as_i64() >= Some(rows)).await?;
+    }
     let listed = until_listed(&other, |listed| listed["backfills"][1]["state"] == "failing").await?;
     let [totals, lines] = [0, 1].map(|position| &listed["backfills"][position]);
     ensure!(totals["state"] == "done" && totals["rows_done"] == ORDERS && totals["rows_total"] == ORDERS, "{listed}");
