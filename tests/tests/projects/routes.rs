@@ -1,6 +1,9 @@
 //! What hosts answer under a project's names.
 
-use std::{fs, time::Duration};
+use std::{
+    fs,
+    time::{Duration, Instant},
+};
 
 use anyhow::{Result, ensure};
 use telegraft_tests::{
@@ -77,11 +80,15 @@ async fn check_receipts(desk: &Desk) -> Result<()> {
     let moved = |text: &str| text.replace("/orders", "/v2/orders").replace("/twin", "/other");
     fs::write(desk.0.file("telegraft.toml"), moved(SENDERS).replace("Take", "Keep").replace("{shop}", "{store}"))?;
     desk.deploy("").await?;
-    for (count, (path, body)) in (1..).zip(requests) {
-        assert_eq!(post(&moved(path), body).await?, format!("201 {count}"));
+    assert_eq!(post("/hook", event).await?, "201 1");
+    // These routes could as well be unrelated ones. The count below shows that none of them runs.
+    for (path, body) in requests.into_iter().skip(1) {
+        let answer = post(&moved(path), body).await?;
+        ensure!(answer.starts_with("422"), "{path}: {answer}");
     }
     assert_eq!(desk.send(1, "HEAD /confirm", &[], "").await?.status, 405);
     assert_eq!(desk.send(1, "GET /confirm", &[], "").await?.body, "5");
+    assert_eq!(post("/v2/orders/red", r#"{"id": 1001, "item": "ladder"}"#).await?, "201 6");
     Ok(())
 }
 
@@ -137,9 +144,13 @@ async fn routes_tell_senders_apart_and_report_what_they_refuse() -> Result<()> {
     desk.run("secret set hook --machine front --for-routes --file FOLDER/hook").await?;
     let plan = desk.run("deploy FOLDER").await?;
     ensure!(plan["notes"].to_string().contains("requests.payload_bytes_max"), "{plan}");
+    let started = Instant::now();
     check_receipts(&desk).await?;
     check_rotation(&desk).await?;
     check_callers(&desk).await?;
+    for _ in 0..50 {
+        assert_eq!(desk.hook(1, "a").await?.0, 401);
+    }
     assert_eq!(desk.send(1, "GET /confirm", &[], "long").await?.status, 413);
 
     let host = desk.0.cluster.host(1)?;
@@ -148,11 +159,15 @@ async fn routes_tell_senders_apart_and_report_what_they_refuse() -> Result<()> {
         let name = format!("telegraft_refused_total{{bound=\"route_{reason}\"}} ");
         ensure!(metrics.lines().filter_map(|line| line.strip_prefix(&name)).any(|count| count != "0"), "{name}");
     }
-    until("the line in the log", PATIENCE, async || {
-        ensure!(host.output()?.lines().any(|line| line.contains("POST /hook") && line.contains("does not fit")));
-        Ok(())
+    // Each reason gets a line every 10 seconds, so the flood does not hide the refusal after it.
+    let logged = until("the last refusal in the log", PATIENCE, async || {
+        let log = host.output()?;
+        ensure!(log.lines().any(|line| line.contains("GET /confirm") && line.contains("takes bodies of at most")));
+        Ok(log.lines().filter(|line| line.contains("POST /hook") && line.contains("does not fit")).count())
     })
     .await?;
+    let lines_max = 1 + usize::try_from(started.elapsed().as_secs() / 10)?;
+    ensure!((1..=lines_max).contains(&logged), "{logged} lines instead of 1 to {lines_max}");
     desk.0.cluster.passed()
 }
 

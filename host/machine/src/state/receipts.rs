@@ -7,6 +7,9 @@
 //! | feature level 11 | 16 bytes: a digest of the method, the principal and the request's id | a `RouteResponse` |
 //! | later levels | 32 bytes: `id` and `place` of the `RouteDelivery` | a `RouteReceipt` |
 //!
+//! A request that may or may not be a repetition is refused: running it could apply a write twice, and the stored reply could
+//! acknowledge one that never ran.
+//!
 //! The first receipt creates the table, so other machines have the file and the digests that they always had.
 
 use bytes::Bytes;
@@ -71,8 +74,9 @@ pub(crate) fn reply(conn: &Connection, route: &[u8]) -> Result<Option<Bytes>, Ma
             let later = || Bytes::from(RouteResponse { status: 503, ..RouteResponse::default() }.encode_to_vec());
             return Ok(stored(conn, route)?.or(has_deliveries(conn)?.then(later)));
         };
+        let refusal = || Bytes::from(reused_id().encode_to_vec());
         if let Some((then, reply)) = stored(conn, &key(&now))?.as_deref().map(decoded) {
-            return Ok(Some(if has_same_content(&then, &now) { reply } else { reused_id().encode_to_vec().into() }));
+            return Ok(Some(if has_same_content(&then, &now) { reply } else { refusal() }));
         }
         let mut elsewhere = conn
             .prepare_cached("SELECT reply FROM _telegraft_receipts WHERE id > ?1 AND id <= ?2 ORDER BY id LIMIT ?3")?;
@@ -80,32 +84,40 @@ pub(crate) fn reply(conn: &Connection, route: &[u8]) -> Result<Option<Bytes>, Ma
         let mut is_refused = false;
         for receipt in elsewhere.query_map(params![&now.id[..], last, PLACES_MAX], |row| row.get::<_, Vec<u8>>(0))? {
             let (then, reply) = decoded(&receipt?);
-            if has_moved(&then, &now) && has_same_content(&then, &now) {
+            let may_repeat = may_have_moved(&then, &now) && has_same_content(&then, &now);
+            // Whatever became of the route, this method has had this very event. The last mark is the method's.
+            if may_repeat && has_same_signer(&then, &now) && then.route.last() == now.route.last() {
                 return Ok(Some(reply));
             }
-            is_refused |= is_replayed(&then, &now);
+            is_refused |= may_repeat || is_replayed(&then, &now);
         }
         if is_refused {
-            return Ok(Some(reused_id().encode_to_vec().into()));
+            return Ok(Some(refusal()));
         }
-        for key in &now.old_keys {
+        for (number, key) in now.old_keys.iter().enumerate() {
             if let Some(reply) = stored(conn, key)?.filter(|reply| last_answer(reply, now.is_retried).is_some()) {
-                return Ok(Some(reply));
+                // The further keys are of former methods, which may have been renamed or replaced.
+                return Ok(Some(if number == 0 { reply } else { refusal() }));
             }
         }
         Ok(None)
     })
 }
 
+/// Whether one provider vouches for both ids, which then name one event.
+fn has_same_signer(then: &RouteDelivery, now: &RouteDelivery) -> bool {
+    now.signer.is_some() && now.signer == then.signer
+}
+
 /// A header counts only if both have it, because a deployment may choose other ones.
 fn has_same_content(then: &RouteDelivery, now: &RouteDelivery) -> bool {
     let differs = |one: &u64| then.headers.iter().any(|other| one >> 32 == other >> 32 && one != other);
-    let is_same_event = now.signer.is_some() && now.signer == then.signer;
+    let is_same_event = has_same_signer(then, now);
     then.query == now.query && (is_same_event || then.body == now.body) && !now.headers.iter().any(differs)
 }
 
-/// Whether a deployment has replaced the route of `then` by that of `now`: neither was served beside the other.
-fn has_moved(then: &RouteDelivery, now: &RouteDelivery) -> bool {
+/// Whether neither route was served beside the other. A moved route looks like that, and so does an unrelated new one.
+fn may_have_moved(then: &RouteDelivery, now: &RouteDelivery) -> bool {
     let knows =
         |one: &RouteDelivery, other: &RouteDelivery| other.route.iter().any(|mark| one.other_routes.contains(mark));
     then.values == now.values && !knows(then, now) && !knows(now, then)
@@ -113,7 +125,7 @@ fn has_moved(then: &RouteDelivery, now: &RouteDelivery) -> bool {
 
 /// Whether the same route or method gets one signed message under a second path. Anyone who has seen it could have sent that.
 fn is_replayed(then: &RouteDelivery, now: &RouteDelivery) -> bool {
-    let is_same_message = now.signer.is_some() && now.signer == then.signer && now.body == then.body;
+    let is_same_message = has_same_signer(then, now) && now.body == then.body;
     is_same_message && now.route.iter().any(|mark| then.route.contains(mark))
 }
 
@@ -229,7 +241,11 @@ mod tests {
             (RouteDelivery { query: other(), ..first() }, Some(422)),
             (RouteDelivery { headers: vec![8], ..first() }, Some(422)),
             (RouteDelivery { id: other(), ..first() }, None),
-            (moved(), Some(201)),
+            (moved(), Some(422)),
+            (RouteDelivery { route: vec![4, 2], ..moved() }, Some(422)),
+            (RouteDelivery { signer: Some(1), ..moved() }, Some(422)),
+            (RouteDelivery { route: vec![4, 2], signer: Some(2), ..moved() }, Some(422)),
+            (RouteDelivery { route: vec![4, 2], signer: Some(1), ..moved() }, Some(201)),
             (RouteDelivery { values: other(), ..moved() }, None),
             (RouteDelivery { body: other(), signer: Some(2), ..moved() }, None),
             (RouteDelivery { other_routes: vec![1], ..moved() }, None),
@@ -263,7 +279,7 @@ mod tests {
             [(0, true, true), (303, true, false), (404, true, false), (404, false, true)]
         {
             let again =
-                RouteDelivery { is_retried, old_keys: vec!["x".into(), "old".into()], ..first() }.encode_to_vec();
+                RouteDelivery { is_retried, old_keys: vec!["old".into(), "x".into()], ..first() }.encode_to_vec();
             for route in [&b"old"[..], &again[..]] {
                 let conn = Connection::open_in_memory().unwrap();
                 add(&conn, route, 1, &with_status(status)).unwrap();
@@ -271,6 +287,14 @@ mod tests {
                 assert_eq!(status_of(&conn, b"late"), (counts && route == again).then_some(503));
             }
         }
+    }
+
+    #[test]
+    fn an_old_receipt_of_a_former_method_refuses_its_id() {
+        let conn = Connection::open_in_memory().unwrap();
+        add(&conn, b"former", 1, &with_status(201)).unwrap();
+        let again = RouteDelivery { old_keys: vec!["own".into(), "former".into()], ..first() };
+        assert_eq!(status_of(&conn, &again.encode_to_vec()), Some(422));
     }
 
     #[test]

@@ -178,7 +178,8 @@ impl Routes {
         let wrong = |why| Status::internal(format!("the module has run, but its reply is no HTTP response: {why}"));
         let answer = match self.call(inside, route, admitted, is_head).await.map(RouteResponse::decode) {
             Ok(Ok(reply)) if reply == reused_id() => {
-                let failure = Failure::of_http(StatusCode::UNPROCESSABLE_ENTITY, REUSED_ID);
+                let why = format!("{REUSED_ID}. If this is a retry to a changed route, its first attempt has run");
+                let failure = Failure::of_http(StatusCode::UNPROCESSABLE_ENTITY, why);
                 return self.refuse(Bound::RouteId, project, route, failure);
             }
             Ok(reply) => reply.map_err(|error| error.to_string()).and_then(route::response).map_err(wrong),
