@@ -160,7 +160,7 @@ pub enum Operation {
     HandOver,
     /// Does nothing while the fault lasts, beside idle machines with streams
     Endure,
-    /// Closes a public route, and rotates the secret of another
+    /// Closes a public route beside a flooded one, and rotates secrets with and without an overlap; may copy the cluster
     CloseRoute,
     /// Does nothing while a certificate is due, and its CA works, hangs or limits its rate; may copy the cluster
     Certify,
@@ -235,6 +235,11 @@ pub enum Feature {
     FreshStream,
     EndedStream,
     ClosedRoute,
+    SharedRate,
+    UsedOverlap,
+    SocketCall,
+    KeptSocket,
+    ClosedSocket,
     SurvivedDeaths,
     RegainedShare,
     ShedReplica,

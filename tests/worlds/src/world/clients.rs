@@ -70,15 +70,17 @@ pub fn connect(stage: &Stage, hosts: &[u8], token: &str) -> Result<Client> {
     Ok(Client::new(hosts.iter().copied().map(address), options)?.with_expiry(SESSION_ENTRIES / 2))
 }
 
-fn put(value: u64) -> PutRequest {
+pub fn put(value: u64) -> PutRequest {
     PutRequest { key: KEY.to_owned(), value: value.to_be_bytes().to_vec().into() }
+}
+
+pub fn content(reply: &GetReply) -> Content {
+    Content { value: reply.value[..].try_into().map_or(u64::MAX, u64::from_be_bytes), version: reply.version }
 }
 
 async fn get(client: &Client) -> Result<Content, Error> {
     match client.read::<GetReply>("kv.v1.Kv/Get", &GetRequest { key: KEY.to_owned() }).await {
-        Ok(GetReply { value, version }) => {
-            Ok(Content { value: value[..].try_into().map_or(u64::MAX, u64::from_be_bytes), version })
-        }
+        Ok(reply) => Ok(content(&reply)),
         Err(error) if error.code == Code::NotFound && error.reason == "REJECTED" => Ok(Content::default()),
         Err(error) => Err(error),
     }
@@ -210,7 +212,11 @@ impl Clients {
         Ok(())
     }
 
-    fn next_value(&self) -> u64 {
+    pub fn is_over(&self) -> bool {
+        self.is_over.get()
+    }
+
+    pub fn next_value(&self) -> u64 {
         self.last_value.set(self.last_value.get() + 1);
         self.last_value.get()
     }

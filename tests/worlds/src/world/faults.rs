@@ -84,6 +84,9 @@ impl Faults {
         let change = |weather| drop(hosts.wires.weather.send_replace(weather));
         let both_ways = outward.clone().flat_map(|(a, b)| [(a, b), (b, a)]).collect();
         self.harm.replace(Harm::of(fault, members, few.len()));
+        if matches!(fault, Fault::Pause | Fault::Stall | Fault::SlowDisk) {
+            hosts.delayed_until.set(Duration::MAX);
+        }
         match fault {
             Fault::Afterward => {}
             Fault::Split => change(Weather { cut: both_ways, delay_ms: 2 }),
@@ -138,6 +141,7 @@ impl Faults {
         self.clients.hurry(BUSY_AFTERWARD);
         self.hosts.wires.weather.send_replace(Weather::default());
         self.hosts.resume_disks()?;
+        self.hosts.delayed_until.set(self.hosts.delayed_until.get().min(self.stage.now()));
         for host in self.hosts.members() {
             self.hosts.set_full(host, false)?;
             self.hosts.signal(host, Signal::SIGCONT)?;

@@ -1,4 +1,5 @@
-//! The *gate*: a project whose public route the operator closes during a fault, and whose secret is rotated.
+//! The *gate*: a project whose public route the operator closes during a fault, and whose secrets are rotated. Another of its
+//! routes is flooded.
 
 use std::{fs, time::Duration};
 
@@ -11,6 +12,9 @@ use super::{
     episode::Episode,
     hosts::REVOCATION_TIME,
     operator::Operator,
+    outside::Outside,
+    overlap::Overlap,
+    stage::Stage,
 };
 use crate::plan::Feature;
 
@@ -18,9 +22,13 @@ const DOMAIN: &str = "gate.localhost";
 const OLD_SECRET: &str = "the-secret-that-has-leaked";
 const SET_SECRET: &str = "secret set hook --machine gate --for-routes --file gate.secret";
 const PROJECT: &str = r#"name = "gate"
-machines.gate = { module = "inbox.wasm", secrets.hook = {} }
+machines.gate = { module = "inbox.wasm", secrets.hook = {}, secrets.overlap = {} }
 routes."POST /hook/{sender}" = { method = "Take", public = true, signature = { scheme = "standard", secret = "hook" } }
+routes."POST /hook/overlap" = { method = "Keep", public = true, signature = { scheme = "standard", secret = "overlap" } }
+routes."GET /letters" = { method = "List", public = true, rate = 2 }
 "#;
+/// The rate of `/letters`.
+const RATE: u64 = 2;
 const OPEN_ROUTE: &str = r#"routes."GET /show" = { method = "Show", public = true }"#;
 
 fn write_files(route: &str, secret: &str) -> Result<()> {
@@ -36,9 +44,43 @@ async fn knock(host: u8, now: Duration) -> (Result<String>, Result<String>) {
     tokio::join!(send(host, DOMAIN, "GET /show", &[], ""), send_signed(host, DOMAIN, OLD_SECRET, &id))
 }
 
-/// What a command has taken back must stop working on every host, while the fault lasts.
-pub async fn close_route(episode: &Episode<'_>, operator: &Operator) -> Result<()> {
-    let Episode { stage, hosts, cast, .. } = episode;
+/// One caller behind a proxy exceeds a route's rate. A fault may fail the request of another one, but the rate may not.
+async fn flood(stage: &Stage, host: u8) -> Result<()> {
+    let ask = move |caller: &'static str| async move {
+        send(host, DOMAIN, "GET /letters", &[("x-forwarded-for", caller)], "").await
+    };
+    let is_limited =
+        |answer: &Result<String>| answer.as_ref().is_err_and(|error| error.to_string().contains("requests per second"));
+    let (mut requests, began) = (JoinSet::new(), stage.now());
+    for _ in 0..5 * RATE {
+        requests.spawn_local(ask("192.0.2.1"));
+    }
+    let answers = requests.join_all().await;
+    let (served, taken) = (answers.iter().flatten().count() as u64, stage.now().saturating_sub(began));
+    // A route may be two seconds ahead of its rate.
+    ensure!(served <= RATE * (taken.as_secs() + 3), "host {host} has served {served} of a flood in {taken:.1?}");
+    let other = ask("192.0.2.2").await;
+    ensure!(!is_limited(&other), "one caller has used up a route's rate at host {host}");
+    if other.is_ok() && answers.iter().any(is_limited) {
+        stage.occurs(Feature::SharedRate);
+    }
+    Ok(())
+}
+
+/// Opens the gate, and closes it while an overlap runs out.
+pub async fn close_route(episode: &Episode<'_>, operator: &Operator, outside: &Outside) -> Result<()> {
+    open(episode, operator).await?;
+    if !episode.hosts.knows_proxies() {
+        return close(episode, operator).await;
+    }
+    let overlap = Overlap::begin(episode, operator, outside, DOMAIN).await?;
+    tokio::try_join!(Box::pin(close(episode, operator)), overlap.watch())?;
+    overlap.finish(operator).await
+}
+
+/// Deploys the open route. A host that serves it has both secrets, and has used nothing of the rates.
+async fn open(Episode { stage, hosts, .. }: &Episode<'_>, operator: &Operator) -> Result<()> {
+    Overlap::prepare(operator).await?;
     write_files(OPEN_ROUTE, OLD_SECRET)?;
     operator.insist(SET_SECRET).await?;
     operator.insist("deploy gate").await?;
@@ -49,6 +91,12 @@ pub async fn close_route(episode: &Episode<'_>, operator: &Operator) -> Result<(
         };
         stage.until("a host does not serve the deployment", is_open).await?;
     }
+    Ok(())
+}
+
+/// What a command has taken back must stop working on every host, while the fault lasts.
+async fn close(episode: &Episode<'_>, operator: &Operator) -> Result<()> {
+    let Episode { stage, hosts, cast, .. } = episode;
     let needs_token = hosts.requires_access() && stage.one_in(2);
     write_files(
         &if needs_token { OPEN_ROUTE.replace("true", "false") } else { String::new() },
@@ -56,6 +104,9 @@ pub async fn close_route(episode: &Episode<'_>, operator: &Operator) -> Result<(
     )?;
 
     episode.with_fault(stage.pause(0..4_000)).await?;
+    if hosts.knows_proxies() {
+        flood(stage, stage.pick(&hosts.members())).await?;
+    }
     let is_closed = operator.attempt(cast.terminal, "deploy gate").await?.is_done;
     let is_rotated = operator.attempt(cast.terminal, SET_SECRET).await?.is_done;
     sleep(REVOCATION_TIME).await;

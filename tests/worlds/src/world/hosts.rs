@@ -33,6 +33,8 @@ pub const COMPILED: &str = "modules";
 pub const ADMIN_TOKEN: &str = "the-admin-token-of-a-simulated-world";
 /// The time within which a revocation must take effect on all hosts.
 pub const REVOCATION_TIME: Duration = Duration::from_secs(3);
+/// By how much a host's wall clock may be wrong.
+pub const CLOCK_ERROR_MS: i64 = 2_000;
 /// `heal.after` in the worlds that [heal soon](Script::heals_soon).
 pub const HEAL_AFTER: Duration = Duration::from_secs(5);
 /// The cluster's public name, its CA's address, and `tls.acme.retry_time`, in the worlds that order certificates.
@@ -85,6 +87,8 @@ pub struct Hosts {
     pub engine: Cell<u32>,
     /// After a loss of the cluster, the host that begins the next one, and so joins nobody.
     pub founder: Cell<Option<u8>>,
+    /// The end of the last fault that may have delayed a host's timers; the maximum while it lasts.
+    pub delayed_until: Cell<Duration>,
 }
 
 /// The address at which clients call a host.
@@ -173,6 +177,9 @@ impl Hosts {
             fs::write("secrets.key", "ab".repeat(32))?;
             settings.push(("TELEGRAFT_SECRETS_KEY_FILE", "secrets.key".to_owned()));
         }
+        if !plan.no_healing {
+            settings.push(("TELEGRAFT_WEB_TRUSTED_PROXIES", "127.0.0.0/8".to_owned()));
+        }
         if script.plays(Operation::Certify) {
             settings.extend(acme_settings()?);
         }
@@ -213,6 +220,7 @@ impl Hosts {
             members,
             engine,
             founder,
+            delayed_until: Cell::default(),
         });
         hosts.begin_new_backups()?;
         for _ in 0..size {
@@ -226,6 +234,11 @@ impl Hosts {
 
     pub fn requires_access(&self) -> bool {
         self.settings.contains(&("TELEGRAFT_ACCESS_REQUIRED", "true".to_owned()))
+    }
+
+    /// Whether the program is of feature level 12, which knows proxies and the overlaps of secrets.
+    pub fn knows_proxies(&self) -> bool {
+        self.settings.iter().any(|(name, _)| *name == "TELEGRAFT_WEB_TRUSTED_PROXIES")
     }
 
     /// See [`Script::heals_soon`].
@@ -389,7 +402,8 @@ impl Hosts {
         }
         command.env("TELEGRAFT_TEST_CONDITIONS", conditions_file(host));
         command.envs(self.zone(host).map(|zone| ("TELEGRAFT_ZONE", zone.to_string())));
-        let ahead_ms = if self.stage.one_in(4) { self.stage.draw(|rng| rng.i64(-2_000..2_000)) } else { 0 };
+        let ahead_ms =
+            if self.stage.one_in(4) { self.stage.draw(|rng| rng.i64(-CLOCK_ERROR_MS..CLOCK_ERROR_MS)) } else { 0 };
         command.env(ADDRESS_VARIABLE, format!("127.0.0.{host}")).env(CLOCK_VARIABLE, ahead_ms.to_string());
         self.stage.note(format_args!("host {host} starts, with its clock {ahead_ms} ms ahead"));
         let process = command.stdin(Stdio::null()).stdout(output.try_clone()?).stderr(output).spawn()?;

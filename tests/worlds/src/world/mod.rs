@@ -10,6 +10,7 @@
 //! | `operator.rs` | the commands that are run |
 //! | `advice.rs` | what follows one that has failed |
 //! | `clients.rs` | the calls, and their history |
+//! | `tabs.rs` | calls through WebSockets, and idle sockets |
 //! | `signals.rs` | alarms, a subscription and a webhook |
 //! | `watchers.rs` | live reads |
 //! | `money.rs` | machines that call each other and an HTTP server |
@@ -17,7 +18,7 @@
 //! | `rollouts.rs` | the changes of their modules |
 //! | `imports.rs` | rows that the operator imports |
 //! | `desk.rs` | a project's deployments, and the webhooks that it gets |
-//! | `gate.rs` | a route that is closed, and a secret that is rotated |
+//! | `gate.rs`, `overlap.rs` | routes that are flooded and closed, and secrets that are rotated |
 //! | `authority.rs`, `certificates.rs` | a CA, and the cluster's orders there |
 //! | `studio.rs`, `revisions.rs` | a project's versions, and its rollbacks, rival deployers and restores |
 //! | `idlers.rs` | idle machines, and what must hold while a fault lasts |
@@ -50,6 +51,7 @@ mod money;
 mod operations;
 mod operator;
 mod outside;
+mod overlap;
 mod repairs;
 mod restores;
 mod revisions;
@@ -59,6 +61,7 @@ mod shops;
 mod signals;
 mod stage;
 mod studio;
+mod tabs;
 mod tenants;
 mod till;
 mod trade;
@@ -194,6 +197,9 @@ impl World {
         let operations =
             Operations::prepare(&stage, &hosts, &operator, &clients, &money, script.has(Load::Names)).await;
         let operations = operations.context("creating the machines")?;
+        if script.has(Load::Names) && hosts.knows_proxies() {
+            stage.spawn(tabs::browse(stage.clone(), hosts.clone(), clients.clone()));
+        }
         let signals =
             if script.has(Load::Signals) { Some(Signals::start(&stage, &hosts, &operator).await?) } else { None };
         let admin = clients::connect(&stage, &hosts.members(), hosts::ADMIN_TOKEN)?;
@@ -266,7 +272,7 @@ impl World {
         let revisions = || Revisions::prepare(episode, operator, &self.studio);
         match operation {
             Operation::Endure => self.idlers.endure(episode, operator).await?,
-            Operation::CloseRoute => gate::close_route(episode, operator).await?,
+            Operation::CloseRoute => gate::close_route(episode, operator, outside).await?,
             Operation::Certify => {
                 certificates::certify(episode, operator, self.authority.as_deref().context("there is no CA")?).await?;
             }
