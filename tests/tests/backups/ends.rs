@@ -152,3 +152,35 @@ async fn a_backup_folder_a_log_file_and_a_key_file_that_hang_hold_up_nothing_els
     until("the scheduled backup", PATIENCE, async || archived(&folder, "main").await).await?;
     cluster.passed()
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_snapshot_that_ends_during_a_drop_leaves_the_data_to_the_running_replica() -> Result<()> {
+    let mut cluster = Cluster::prepare(Plan { hosts: 1, ..Plan::default() }).await?;
+    let host = cluster.host_mut(1)?;
+    host.simulate_disk()?;
+    let (folder, disk) = (host.data_dir().join("machines/2"), host.disk()?);
+    cluster.start_all().await?;
+    cluster.install(telegraft_modules::KV).await?;
+    run(&cluster, 1, &["machine", "create", "orders", "--from", "main"]).await?;
+    let put = ["call", "kv.v1.Kv/Put", r#"{"key":"last"}"#, "--machine", "orders", "--timeout", "2s"];
+    until("a write", PATIENCE, async || run(&cluster, 1, &put).await).await?;
+
+    disk.stall(telegraft_disk::Call::Sync, "machines/2/snapshots")?;
+    let snapshot = at(cluster.client(1)?, &["machine", "snapshot", "--machine", "orders", "--timeout", "5m"]);
+    let meanwhile = async {
+        let has_files = async || fs::read_dir(folder.join("snapshots/new"))?.next().context("no file").map(drop);
+        until("a snapshot that hangs", PATIENCE, has_files).await?;
+        // The replica cannot stop before this write is applied.
+        disk.stall(telegraft_disk::Call::Write, "machines/2/machine.db")?;
+        at(cluster.client(1)?, &put).await?;
+        run(&cluster, 1, &["machine", "drop", "orders", "--yes"]).await?;
+        anyhow::Ok(disk.stall(telegraft_disk::Call::Sync, "no file")?)
+    };
+    tokio::try_join!(snapshot, meanwhile)?;
+    // This one gets its turn when the other has ended.
+    run(&cluster, 1, &["machine", "snapshot"]).await?;
+    ensure!(folder.join("machine.db").exists());
+    disk.resume()?;
+    until("the removal", PATIENCE, async || (!folder.exists()).then_some(()).context("the data is there")).await?;
+    cluster.passed()
+}

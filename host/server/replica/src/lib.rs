@@ -232,6 +232,7 @@ impl Replica {
         let running = self.running.lock().take();
         if let Some(running) = running {
             running.stop();
+            self.group.status.note_stop();
         }
     }
 }

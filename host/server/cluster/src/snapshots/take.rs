@@ -175,9 +175,11 @@ async fn take_and_compact(machines: &Arc<Machines>, machine: &Machine) -> Result
     }
     let group = machine.group.id;
     if !machines.shared().host.directory.current().machines.contains_key(&group) {
-        // It was dropped meanwhile.
-        let machines = machines.clone();
-        let _ = spawn_blocking(move || machines.remove_data(group)).await;
+        // It was dropped meanwhile. A replica that still runs needs its data, which goes when it has stopped.
+        if machine.group.status.has_stopped() && machines.replica(group).is_none() {
+            let machines = machines.clone();
+            let _ = spawn_blocking(move || machines.remove_data(group)).await;
+        }
         return Ok(None);
     }
     taken

@@ -82,6 +82,8 @@ pub struct Conditions {
     missing_since: Option<Instant>,
     has_forked: bool,
     has_unusable_data: bool,
+    /// Whether the replica has stopped, so that its files may be gone.
+    has_stopped: bool,
     /// The newest reason for these two. It replaces the machine's own.
     found: Option<Why>,
 }
@@ -172,7 +174,7 @@ impl StatusWatch {
     /// first call runs `why`, which says what was found, and must not ask for this status.
     pub fn halt_for_data(&self, why: impl FnOnce() -> String) {
         self.conditions.send_if_modified(|now| {
-            if now.has_unusable_data {
+            if now.has_unusable_data || now.has_stopped {
                 return false;
             }
             let (group, why) = (self.group, why());
@@ -180,6 +182,16 @@ impl StatusWatch {
             (now.has_unusable_data, now.found) = (true, Some(why.into()));
             true
         });
+    }
+
+    /// Records that the replica has stopped. What a late read or snapshot then misses is no damage.
+    pub(crate) fn note_stop(&self) {
+        self.conditions.send_modify(|now| now.has_stopped = true);
+    }
+
+    /// Whether the replica has stopped, and applies nothing more.
+    pub fn has_stopped(&self) -> bool {
+        self.conditions.borrow().has_stopped
     }
 
     /// The current status.
@@ -314,6 +326,14 @@ mod tests {
             status.record(report);
             assert!(!changes.has_changed().unwrap());
         }
+    }
+
+    #[test]
+    fn files_that_are_missed_after_a_stop_are_no_damage() {
+        let status = StatusWatch::new(1);
+        status.note_stop();
+        status.halt_for_data(|| unreachable!("nothing is to be rebuilt"));
+        assert!(!status.has_unusable_data());
     }
 
     #[tokio::test]
