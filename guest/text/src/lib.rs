@@ -45,21 +45,20 @@ pub fn rewrite(conn: &rusqlite::Connection, sql: &str, rules: Rules) -> Result<O
 ///
 /// # Errors
 ///
-/// If it names [`LIFT`], or if the schema cannot be read.
+/// If it names [`LIFT`] other than as this function writes it, or if the schema cannot be read.
 pub fn expanded(conn: &rusqlite::Connection, sql: &str, rules: Rules) -> Result<Option<String>, Error> {
     if !tokens::mentions(sql, "text_") {
         return Ok(None);
     }
-    if tokens::mentions(sql, LIFT) {
+    let lifts = rules == Rules::Latest;
+    // An import runs each stored view and trigger as a module's statement.
+    if tokens::mentions(sql, LIFT) && !(lifts && long::is_well_formed(sql)) {
         return Err(Error::Invalid(format!("the name {LIFT} is reserved for text indexes")));
     }
-    // An import runs each stored definition as a module's statement.
-    let is_stored = tokens::tokens(sql).find(|token| !token.is(";")).is_some_and(|verb| verb.is("create"));
-    let lifts = rules == Rules::Latest && !is_stored;
     let with_snippets = if lifts { long::with_snippets(sql) } else { None };
     let sql = with_snippets.as_deref().unwrap_or(sql);
     if !tokens::mentions(sql, search::NAME) {
         return Ok(with_snippets);
     }
-    Ok(search::written_out(sql, &index::with_first_rules(conn)?, rules, lifts).or(with_snippets))
+    Ok(search::written_out(sql, &index::with_first_rules(conn)?, rules).or(with_snippets))
 }

@@ -5,14 +5,14 @@
 //! the column happens in between: SQLite measures only a stored column without loading it, so a name that stands for a long
 //! expression has exceeded the limit before.
 
-use crate::tokens::{Token, mentions, quote, tokens};
+use crate::tokens::{Token, mentions, occurrences, quote, tokens};
 
-/// The function that announces the length of the next argument. A module's statement must not have this name.
+/// The function that announces the length of the next argument. A module's statement may have it only as this crate writes it.
 pub const LIFT: &str = "text_index_lifts_limit";
 const SNIPPET: &str = "text_snippet";
-/// The keywords that end the columns of a SELECT.
-const AFTER_COLUMNS: [&str; 10] =
-    ["from", "where", "group", "having", "window", "order", "limit", "union", "except", "intersect"];
+/// The tokens that end the columns of a SELECT.
+const AFTER_COLUMNS: [&str; 11] =
+    ["from", "where", "group", "having", "window", "order", "limit", "union", "except", "intersect", ";"];
 
 /// The last two arguments of a function that takes this column.
 pub(crate) fn passed(column: &str) -> String {
@@ -27,18 +27,24 @@ fn has_tcl_parameter(tokens: &[Token<'_>]) -> bool {
         .any(|three| three[2].is("(") && (three[..2].iter().any(is_sign) || three[1].text.starts_with('$')))
 }
 
+/// The column that these tokens begin with, and the number of its tokens.
+fn column(tokens: &[Token<'_>]) -> Option<(String, usize)> {
+    match tokens {
+        // Parameters are numbered in their order, so none may move.
+        [name, ..] if name.text.starts_with('$') => None,
+        [table, dot, name, ..] if dot.is(".") => {
+            table.name().and(name.name()).map(|_| (format!("{}.{}", table.text, name.text), 3))
+        }
+        [name, ..] => name.name().map(|_| (name.text.to_owned(), 1)),
+        [] => None,
+    }
+}
+
 /// What stands for a call that begins a column of a result, and is followed by `next`. `None` unless it is the whole column, and
 /// the snippet of a name.
 fn snippet(sql: &str, call: &[Token<'_>], next: &Token<'_>) -> Option<String> {
-    let (column, comma) = match call.get(2..)? {
-        // Parameters are numbered in their order, so none may move.
-        [name, ..] if name.text.starts_with('$') => return None,
-        [name, comma, ..] if comma.is(",") => (name.name().map(|_| name.text.to_owned())?, comma),
-        [table, dot, name, comma, ..] if dot.is(".") && comma.is(",") => {
-            (table.name().and(name.name()).map(|_| format!("{}.{}", table.text, name.text))?, comma)
-        }
-        _ => return None,
-    };
+    let (column, length) = column(call.get(2..)?)?;
+    let comma = call.get(2 + length).filter(|comma| comma.is(","))?;
     let (start, close) = (call.first()?.at, call.last()?.at);
     // A column without an alias is named by its text.
     let alias = match next {
@@ -49,30 +55,60 @@ fn snippet(sql: &str, call: &[Token<'_>], next: &Token<'_>) -> Option<String> {
     Some(format!("{SNIPPET}_of({},{}){alias}", &sql[comma.at + 1..close], passed(&column)))
 }
 
-/// The statement in which snippets take their columns in this way; `None` if it has no such snippet.
-pub(crate) fn with_snippets(sql: &str) -> Option<String> {
-    let tokens: Vec<Token<'_>> = mentions(sql, SNIPPET).then(|| tokens(sql).collect())?;
-    let (mut text, mut copied, mut is_in_columns, mut open) = (String::new(), 0, false, Vec::new());
+/// The calls that begin a column of a result, each with the token after it, in the order of their ends.
+fn calls<'t, 's>(tokens: &'t [Token<'s>]) -> Vec<(&'t [Token<'s>], Token<'s>)> {
+    let (mut calls, mut is_in_columns, mut open) = (Vec::new(), false, Vec::new());
     for (number, token) in tokens.iter().enumerate() {
         if token.is("(") {
             open.push((number, std::mem::take(&mut is_in_columns)));
         } else if token.is(")") {
-            let (first, was_in_columns) = open.pop()?;
+            let Some((first, was_in_columns)) = open.pop() else { return Vec::new() };
             is_in_columns = was_in_columns;
-            if let [.., before, name] = &tokens[..first]
+            if let [.., before, _] = &tokens[..first]
                 && is_in_columns
-                && name.is(SNIPPET)
-                && name.at >= copied
                 && ["select", "distinct", "all", ","].iter().any(|word| before.is(word))
-                && let Some(call) =
-                    tokens.get(number + 1).and_then(|next| snippet(sql, &tokens[first - 1..=number], next))
+                && let Some(next) = tokens.get(number + 1)
             {
-                text.extend([&sql[copied..name.at], &call]);
-                copied = token.at + 1;
+                calls.push((&tokens[first - 1..=number], *next));
             }
         } else {
             is_in_columns = token.is("select") || (is_in_columns && !AFTER_COLUMNS.iter().any(|word| token.is(word)));
         }
     }
-    (copied > 0 && !has_tcl_parameter(&tokens)).then(|| text + &sql[copied..])
+    if has_tcl_parameter(tokens) { Vec::new() } else { calls }
+}
+
+/// The statement in which snippets take their columns in this way; `None` if it has no such snippet.
+pub(crate) fn with_snippets(sql: &str) -> Option<String> {
+    let tokens: Vec<Token<'_>> = mentions(sql, SNIPPET).then(|| tokens(sql).collect())?;
+    let (mut text, mut copied) = (String::new(), 0);
+    for (call, next) in calls(&tokens) {
+        if let [name, .., close] = call
+            && name.is(SNIPPET)
+            && name.at >= copied
+            && let Some(lifted) = snippet(sql, call, &next)
+        {
+            text.extend([&sql[copied..name.at], &lifted]);
+            copied = close.at + 1;
+        }
+    }
+    (copied > 0).then(|| text + &sql[copied..])
+}
+
+/// Whether a call is one that sets the limit again, and ends with the arguments of [`passed`].
+fn takes_column(call: &[Token<'_>]) -> bool {
+    let [name, inside @ .., _] = call else { return false };
+    let ends_with = |length: usize| {
+        let (column, _) = column(&inside[inside.len().checked_sub(length)?..])?;
+        let text = format!(",{}", passed(&column));
+        let wanted: Vec<&str> = tokens(&text).map(|token| token.text).collect();
+        Some(inside[inside.len().checked_sub(wanted.len())?..].iter().map(|token| token.text).eq(wanted))
+    };
+    (name.is("text_rank_of") || name.is("text_snippet_of")) && [1, 3].map(ends_with).contains(&Some(true))
+}
+
+/// Whether each [`LIFT`] of a statement stands as this crate writes it: in such a call that is a whole column of a result.
+pub(crate) fn is_well_formed(sql: &str) -> bool {
+    let tokens: Vec<Token<'_>> = tokens(sql).collect();
+    calls(&tokens).iter().filter(|(call, next)| next.is("as") && takes_column(call)).count() == occurrences(sql, LIFT)
 }

@@ -17,8 +17,8 @@ const BEFORE: &str = "(WITH text_asked(query) AS MATERIALIZED (SELECT text_query
 
 /// What stands after them. Of words with many rows, the rarest is the one whose counted rows reach farthest. The OFFSET
 /// keeps SQLite from computing each rank twice.
-fn after(index: &str, lifts: bool) -> String {
-    let rank = if lifts {
+fn after(index: &str, engine: Rules) -> String {
+    let rank = if engine == Rules::Latest {
         format!("text_rank_of(text_asked.query,{})", long::passed("r.text_words"))
     } else {
         "text_rank(r.text_words, text_asked.query)".to_owned()
@@ -42,7 +42,7 @@ fn search_at(tokens: &[Token<'_>]) -> Option<(String, usize)> {
 
 /// The statement with its searches written out; `None` if it has none. `first` are the indexes with the first rules, in lower case.
 /// All others have those of the engine, also one that a view names before it is created.
-pub(crate) fn written_out(sql: &str, first: &BTreeSet<String>, engine: Rules, lifts: bool) -> Option<String> {
+pub(crate) fn written_out(sql: &str, first: &BTreeSet<String>, engine: Rules) -> Option<String> {
     let tokens: Vec<Token<'_>> = tokens(sql).collect();
     let (mut text, mut copied, mut depth, mut open) = (String::new(), 0, 0_i64, Vec::new());
     for (number, token) in tokens.iter().enumerate() {
@@ -53,7 +53,7 @@ pub(crate) fn written_out(sql: &str, first: &BTreeSet<String>, engine: Rules, li
             open.push((depth, index));
             copied = end;
         } else if let Some((_, index)) = open.pop_if(|(around, _)| token.is(")") && *around == depth) {
-            text.extend([sql.get(copied..token.at)?, &after(&index, lifts)]);
+            text.extend([sql.get(copied..token.at)?, &after(&index, engine)]);
             copied = token.at + 1;
         }
     }

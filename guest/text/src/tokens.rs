@@ -36,10 +36,15 @@ pub(crate) fn quote(name: &str) -> String {
     format!("\"{}\"", name.replace('"', "\"\""))
 }
 
-/// Whether a name that begins with `text_` occurs anywhere in a statement, in any case.
-pub(crate) fn mentions(sql: &str, name: &str) -> bool {
+/// How often a name that begins with `text_` occurs anywhere in a statement, in any case.
+pub(crate) fn occurrences(sql: &str, name: &str) -> usize {
     let around = |at: usize| sql.get(at.checked_sub("text".len())?..)?.get(..name.len());
-    sql.match_indices('_').any(|(at, _)| around(at).is_some_and(|found| found.eq_ignore_ascii_case(name)))
+    sql.match_indices('_').filter(|(at, _)| around(*at).is_some_and(|found| found.eq_ignore_ascii_case(name))).count()
+}
+
+/// Whether such a name occurs.
+pub(crate) fn mentions(sql: &str, name: &str) -> bool {
+    occurrences(sql, name) > 0
 }
 
 /// The length of what `rest` begins with, and whether that is a token.

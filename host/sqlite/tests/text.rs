@@ -146,11 +146,55 @@ fn a_search_in_a_read_does_not_pay_for_a_long_text_before_the_last_column() {
     for sql in ["ALTER TABLE t ADD COLUMN created_at DEFAULT 1", INDEX, TICKETS] {
         desk.steps(sql, &[]);
     }
-    let before = read(&desk, SEARCH);
+    desk.steps(&format!("CREATE VIEW v AS {SEARCH}"), &[]);
+    let [before, in_view] = [SEARCH, "SELECT * FROM v"].map(|sql| read(&desk, sql));
     desk.steps(ADD, &[&format!("printer {}", text(200_000, 100))]);
     assert!(read(&desk, SEARCH) < before + 1_000);
+    assert!(read(&desk, "SELECT * FROM v") < in_view + 1_000);
     // A write cannot be canceled, so only its steps bound its time.
     assert!(desk.steps(SEARCH, &[]) > 5 * before);
+}
+
+#[test]
+fn views_and_triggers_do_not_pay_for_a_long_row_and_can_be_created_from_their_stored_text() {
+    const SEARCH: &str = "SELECT t.id, text_snippet(body, 'printer') FROM text_search(i, 'printer') AS found \
+        CROSS JOIN t USING (id) ORDER BY found.rank DESC LIMIT 20";
+    const USES: [&str; 2] = ["SELECT * FROM v", "INSERT INTO asked VALUES (1)"];
+    let mut desk = Desk::indexed(false);
+    for sql in [TICKETS, "CREATE TABLE asked (n)", "CREATE TABLE hits (id, snippet)"] {
+        desk.steps(sql, &[]);
+    }
+    desk.steps(&format!("CREATE VIEW v AS {SEARCH}"), &[]);
+    desk.steps(&format!("CREATE TRIGGER g AFTER INSERT ON asked BEGIN INSERT INTO hits {SEARCH}; END"), &[]);
+    let before = USES.map(|sql| desk.steps(sql, &[]));
+    desk.steps(ADD, &[&format!("printer {}", text(40_000, 100))]);
+    desk.steps("ALTER TABLE t RENAME body TO \"the text\"", &[]);
+    for (kind, name) in [("VIEW", "v"), ("TRIGGER", "g")] {
+        let sql = "SELECT sql FROM sqlite_schema WHERE name = ?1";
+        let stored: String = desk.database.host().query_row(sql, [name], |row| row.get(0)).unwrap();
+        desk.steps(&format!("DROP {kind} {name}"), &[]);
+        desk.steps(&stored, &[]);
+    }
+    for (sql, before) in USES.into_iter().zip(before) {
+        let steps = desk.steps(sql, &[]);
+        assert!(steps < before + 4_000, "{sql}: {steps} after {before}");
+    }
+}
+
+#[test]
+fn a_module_cannot_lift_the_limit_for_anything_but_the_column() {
+    let mut desk = Desk::new();
+    for (columns, is_allowed) in [
+        ("text_rank_of('a', #(octet_length(body)), body) AS r", true),
+        ("text_rank_of('a', #(octet_length(body)), title) AS r", false),
+        ("text_rank_of('a', #(octet_length(body)), body || body) AS r", false),
+        ("text_rank_of(#(99999), #(octet_length(body)), body) AS r", false),
+        ("text_rank_of('a' ORDER BY #(octet_length(body)), body) AS r", false),
+        ("max('a', #(octet_length(body)), body) AS r", false),
+    ] {
+        let sql = format!("SELECT {} FROM t", columns.replace('#', "text_index_lifts_limit"));
+        assert_eq!(desk.run(&sql, &[]).0.is_ok(), is_allowed, "{sql}");
+    }
 }
 
 #[test]

@@ -19,7 +19,7 @@ use crate::{
     errors::{SqlEnd, ends, fault, over},
     footprint::Reserve,
     policy::{Mode, Policy},
-    vdbe::read_compiled,
+    vdbe::{Program, read_compiled},
 };
 
 /// The parts of a [`Database`] that statements use.
@@ -103,19 +103,24 @@ impl<'d> Context<'d> {
         if !self.bound.counts_programs {
             return Ok(Reserve::default());
         }
-        let known = &mut self.schema.reserves;
-        if is_cached && let Some(reserve) = known.get(sql.trim()) {
+        if is_cached && let Some(reserve) = self.schema.reserves.get(sql.trim()) {
             return Ok(*reserve);
         }
-        let reserve = read_compiled(self.conn, sql, Reserve::of);
-        let reserve = reserve.ok_or_else(|| SqlEnd::Ended(MachineFault::new("a statement has no program").into()))?;
+        let reserve = self.read_program(sql, Reserve::of)?;
         if is_cached {
+            let known = &mut self.schema.reserves;
             if known.len() >= STATEMENTS_CACHED {
                 known.clear();
             }
             known.insert(sql.trim().to_owned(), reserve);
         }
         Ok(reserve)
+    }
+
+    /// Reads the program of the statement that was just prepared from this text.
+    pub(super) fn read_program<T>(&self, sql: &str, read: impl FnOnce(Program<'_>) -> T) -> Result<T, SqlEnd> {
+        let found = read_compiled(self.conn, sql, read);
+        found.ok_or_else(|| SqlEnd::Ended(MachineFault::new("a statement has no program").into()))
     }
 
     /// Why a value or a row is too long.
@@ -181,10 +186,13 @@ impl<'d> Context<'d> {
     /// The longest offset of the tables that a statement may use. A search on a read-only connection has none, or one long text
     /// would multiply the cost of all rows that it finds. Such a read can be canceled, which bounds its time instead.
     pub(super) fn offset(&mut self, sql: &str) -> Result<i64, SqlEnd> {
-        if self.offsets()?.is_empty() || (!self.writable && sql.contains(LIFT)) {
+        if self.offsets()?.is_empty() {
             return Ok(0);
         }
         let used = self.definitions()?.used(sql);
+        if !self.writable && used.contains(LIFT) {
+            return Ok(0);
+        }
         let offsets = self.offsets()?;
         Ok(used.iter().map(|table| offsets.of(table)).max().unwrap_or_default())
     }
