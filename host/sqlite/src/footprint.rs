@@ -1,10 +1,14 @@
 //! The most memory that a compiled program can hold in short blocks, which a write's [bound](crate::budget) cannot count as they
 //! are allocated. Each register that an instruction fills with a text or a blob counts as the longest value of the statement's
-//! reach. A program is the same on every replica, as its steps are. Everything here decides results.
+//! reach, unless its [length](crate::lengths) is known. A program is the same on every replica, as its steps are. Everything here
+//! decides results.
 
 use std::{collections::BTreeSet, ffi::c_int};
 
-use crate::vdbe::{Instruction, Program, op};
+use crate::{
+    lengths,
+    vdbe::{Instruction, Program, op},
+};
 
 /// The largest block that is not long, in bytes: the hash table of a writer's full page cache.
 pub(crate) const SHORT_BYTES_MAX: i64 = 128 << 10;
@@ -16,6 +20,8 @@ const CURSOR_BYTES: i64 = 9 << 10;
 const COLUMN_BYTES: i64 = 8;
 /// Number of documents that the JSON functions of a program keep, each as a text and in parsed form.
 const DOCUMENTS_CACHED: i64 = 4;
+/// Number of values up to which a program counts too little to be worth measuring for each run.
+const FEW_VALUES: i64 = 256;
 
 /// What one frame of a program can hold.
 #[derive(Clone, Copy, Debug, Default)]
@@ -24,9 +30,6 @@ pub(crate) struct Footprint {
     values: i64,
     /// Number of those that a function builds, in a block that may be twice as long.
     built: i64,
-    /// Number of those that are only ever a parameter, and the most instructions that load the same parameter.
-    parameters: i64,
-    loads: i64,
     /// Bytes that do not depend on the reach.
     fixed: i64,
 }
@@ -51,32 +54,30 @@ impl Places {
     }
 }
 
+/// The registers that a program fills, and those of them whose values a function builds.
+fn filled(program: Program<'_>) -> [Places; 2] {
+    let [mut values, mut built] = [program.registers; 2].map(Places::new);
+    for instruction in program.instructions {
+        let (first, count) = instruction.filled();
+        values.fill(first, count);
+        built.fill(first, instruction.builds().into());
+    }
+    [values, built]
+}
+
 impl Footprint {
     /// Measures a program, without those that it calls. It is the same before and after a run.
     pub(crate) fn of(program: Program<'_>) -> Self {
         let Program { instructions, registers, cursors } = program;
-        let [mut values, mut built, mut read] = [registers, registers, cursors].map(Places::new);
+        let ([values, built], mut read) = (filled(program), Places::new(cursors));
         let mut fixed = i64::from(registers) * REGISTER_BYTES + i64::from(cursors) * CURSOR_BYTES;
-        let (mut calls, mut documents, mut loaded) = (0, 0, Vec::new());
+        let (mut calls, mut documents) = (0, 0);
         for instruction in instructions {
-            let [p1, p2, p3] = instruction.operands;
+            let [p1, ..] = instruction.operands;
+            calls += i64::from(instruction.builds());
             match instruction.opcode {
-                op::VARIABLE => loaded.push((p1, p2)),
-                // A shallow copy becomes a real one when a function converts it.
-                op::PARAM | op::S_COPY | op::ROW_DATA | op::SORTER_DATA => values.fill(p2, 1),
-                op::COPY => values.fill(p2, p3 + 1),
-                op::MOVE => values.fill(p2, p3),
-                op::CONCAT | op::MAKE_RECORD => values.fill(p3, 1),
-                op::COLUMN => {
-                    values.fill(p3, 1);
-                    // A cursor caches a value too.
-                    read.fill(p1, 1);
-                }
-                op::FUNCTION | op::PURE_FUNC | op::AGG_STEP | op::AGG_STEP1 | op::AGG_VALUE | op::V_COLUMN => {
-                    values.fill(p3, 1);
-                    built.fill(p3, 1);
-                    calls += 1;
-                }
+                // A cursor caches a value too.
+                op::COLUMN => read.fill(p1, 1),
                 op::V_OPEN => documents += 1,
                 op::OPEN_READ => fixed += i64::from(instruction.number().unwrap_or(0)) * COLUMN_BYTES,
                 op::SORTER_OPEN => fixed += SHORT_BYTES_MAX,
@@ -87,19 +88,7 @@ impl Footprint {
             fixed += 1;
         }
         documents += DOCUMENTS_CACHED.min(calls);
-        let others = values.count;
-        for &(_, register) in &loaded {
-            values.fill(register, 1);
-        }
-        loaded.sort_unstable();
-        let loads = loaded.chunk_by(|one, next| one.0 == next.0).map(<[_]>::len).max().unwrap_or(0);
-        Self {
-            values: values.count + read.count + 2 * documents,
-            built: built.count + documents,
-            parameters: values.count - others,
-            loads: (loads as u64).cast_signed(),
-            fixed,
-        }
+        Self { values: values.count + read.count + 2 * documents, built: built.count + documents, fixed }
     }
 
     /// Its bytes within this reach.
@@ -113,8 +102,6 @@ impl Footprint {
             values: self.values.max(other.values),
             built: self.built.max(other.built),
             fixed: self.fixed.max(other.fixed),
-            // A subprogram has no parameters.
-            ..Self::default()
         }
     }
 }
@@ -125,8 +112,9 @@ pub(crate) struct Reserve {
     own: Footprint,
     /// The largest of its subprograms, because the [frame](crate::frames) that exceeds the bound cannot be stopped at once.
     called: Option<Footprint>,
-    /// Bytes of all parameters of this run.
-    pub(crate) passed: usize,
+    /// The values of `own` whose lengths are known in this run, and the bytes of their blocks.
+    known: Footprint,
+    known_bytes: i64,
 }
 
 impl Reserve {
@@ -141,15 +129,32 @@ impl Reserve {
                 }
             }
         }
-        Self { own: Footprint::of(program), called, passed: 0 }
+        Self { own: Footprint::of(program), called, ..Self::default() }
+    }
+
+    /// Whether it has enough values for [`Reserve::narrow`] to matter.
+    pub(crate) fn is_large(self) -> bool {
+        self.own.values > FEW_VALUES
+    }
+
+    /// Counts values by their lengths where those follow from the lengths of the parameters. Only once for a run.
+    pub(crate) fn narrow(&mut self, program: Program<'_>, parameters: &[i64]) {
+        let [values, built] = filled(program);
+        let kinds = values.is_filled.into_iter().zip(built.is_filled);
+        for ((is_filled, is_built), length) in kinds.zip(lengths::of_registers(program, parameters)) {
+            let block = if is_built { 2 * length } else { length };
+            if is_filled && block < SHORT_BYTES_MAX {
+                self.known.values += 1;
+                self.known.built += i64::from(is_built);
+                self.known_bytes += block;
+            }
+        }
     }
 
     /// Its bytes within this reach.
     pub(crate) fn bytes(self, reach: i32) -> i64 {
-        // The lengths of parameters are known, so a long one does not make the others count as long.
-        let by_reach = self.own.parameters * i64::from(reach).min(SHORT_BYTES_MAX);
-        let by_length = self.own.loads.saturating_mul((self.passed as u64).cast_signed());
-        self.own.bytes(reach) - (by_reach - by_length).max(0) + self.called.unwrap_or_default().bytes(reach)
+        let saved = (self.known.bytes(reach) - self.known_bytes).max(0);
+        self.own.bytes(reach) - saved + self.called.unwrap_or_default().bytes(reach)
     }
 
     /// Whether the statement may run triggers, or actions of foreign keys.

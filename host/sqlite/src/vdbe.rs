@@ -5,7 +5,8 @@
 #![allow(unsafe_code, reason = "SQLite has no interface to these structures")]
 
 use std::{
-    ffi::{CStr, c_int, c_void},
+    ffi::{CStr, c_char, c_int, c_void},
+    ops::RangeInclusive,
     ptr, slice,
 };
 
@@ -24,14 +25,20 @@ macro_rules! opcodes {
 }
 
 opcodes! {
-    PURE_FUNC = 66, FUNCTION = 67, STRING = 74, BLOB = 78, VARIABLE = 79, MOVE = 80, COPY = 81, S_COPY = 82, COLUMN = 95,
-    MAKE_RECORD = 98, CONCAT = 112, OPEN_READ = 113, STRING8 = 118, SORTER_OPEN = 120, SORTER_DATA = 134, ROW_DATA = 135,
-    PARAM = 158, AGG_STEP = 163, AGG_STEP1 = 164, AGG_VALUE = 165, V_OPEN = 174, V_COLUMN = 177,
+    JUMP = 14, PURE_FUNC = 66, FUNCTION = 67, INTEGER = 72, STRING = 74, BLOB = 78, VARIABLE = 79, MOVE = 80, COPY = 81,
+    S_COPY = 82, COLUMN = 95, MAKE_RECORD = 98, CONCAT = 112, OPEN_READ = 113, STRING8 = 118, SORTER_OPEN = 120,
+    SORTER_DATA = 134, ROW_DATA = 135, PARAM = 158, AGG_STEP = 163, AGG_STEP1 = 164, AGG_VALUE = 165, V_OPEN = 174, V_COLUMN = 177,
 }
+
+/// The opcodes that SQLite marks as jumps: from `VFilter` to `Filter`.
+const JUMPS: RangeInclusive<u8> = 6..=65;
+/// `SequenceTest`, `SeekScan` and `SorterCompare`, which jump too.
+const OTHER_JUMPS: [u8; 3] = [121, 125, 133];
 
 /// Kinds of an instruction's fourth operand.
 const P4_INT32: i8 = -3;
 const P4_SUBPROGRAM: i8 = -4;
+const P4_FUNCCTX: i8 = -14;
 
 /// The beginning of `Vdbe`, which a `sqlite3_stmt` is. While a subprogram runs, the fields are those of its frame.
 #[repr(C)]
@@ -55,6 +62,26 @@ struct SubProgram {
     length: c_int,
     registers: c_int,
     cursors: c_int,
+}
+
+/// The beginning of `sqlite3_context`: one call of a function.
+#[repr(C)]
+struct FunctionCall {
+    result: *const c_void,
+    function: *const FuncDef,
+    links: [*const c_void; 2],
+    state: [c_int; 2],
+    flags: [u8; 2],
+    arguments: u16,
+}
+
+/// The beginning of `FuncDef`.
+#[repr(C)]
+struct FuncDef {
+    arguments: i16,
+    flags: u32,
+    links: [*const c_void; 6],
+    name: *const c_char,
 }
 
 /// `VdbeOp`.
@@ -107,6 +134,46 @@ impl Instruction {
                 registers: (registers + cursors.max(1)).unsigned_abs(),
                 cursors: cursors.unsigned_abs(),
             }
+        })
+    }
+
+    /// The first register that it may fill with a text or a blob other than a literal, and the number of such registers.
+    pub(crate) fn filled(&self) -> (c_int, c_int) {
+        let [_, p2, p3] = self.operands;
+        match self.opcode {
+            // A shallow copy becomes a real one when a function converts it.
+            op::VARIABLE | op::PARAM | op::S_COPY | op::ROW_DATA | op::SORTER_DATA => (p2, 1),
+            op::COPY => (p2, p3 + 1),
+            op::MOVE => (p2, p3),
+            op::CONCAT | op::MAKE_RECORD | op::COLUMN => (p3, 1),
+            _ => (p3, self.builds().into()),
+        }
+    }
+
+    /// The operands that may be addresses to jump to. A return leads to one of these, or to the instruction after a jump. Other
+    /// operands may differ between replicas, such as the numbers of pages and of runs.
+    pub(crate) fn jumps(&self) -> &[c_int] {
+        match self.opcode {
+            op::JUMP => &self.operands,
+            opcode if JUMPS.contains(&opcode) || OTHER_JUMPS.contains(&opcode) => &self.operands[1..],
+            _ => &[],
+        }
+    }
+
+    /// Whether a function builds the value that it fills a register with.
+    pub(crate) fn builds(&self) -> bool {
+        matches!(
+            self.opcode,
+            op::FUNCTION | op::PURE_FUNC | op::AGG_STEP | op::AGG_STEP1 | op::AGG_VALUE | op::V_COLUMN
+        )
+    }
+
+    /// The name of the function that it calls, and the number of arguments. An aggregate has them only once it has run.
+    pub(crate) fn function(&self) -> Option<(&CStr, c_int)> {
+        // SAFETY: the kind says what the operand is. A function and its name last as long as the connection.
+        (self.p4_kind == P4_FUNCCTX).then(|| unsafe {
+            let call = &*self.p4.pointer.cast::<FunctionCall>();
+            (CStr::from_ptr((*call.function).name), c_int::from(call.arguments))
         })
     }
 
@@ -169,6 +236,7 @@ mod tests {
         let listed = |program: Program<'_>| {
             let called = program.instructions.iter().find_map(Instruction::called).unwrap();
             assert!(program.instructions.iter().any(|one| one.text() == Some(c"one")));
+            assert!(program.instructions.iter().any(|one| one.function() == Some((c"upper", 1))));
             program.instructions.iter().chain(called.instructions).map(|one| (one.opcode, one.operands)).collect()
         };
         let fresh: Vec<_> = read_compiled(&conn, sql, listed).unwrap();

@@ -323,7 +323,10 @@ fn a_parameter_counts_by_its_length_at_each_place_that_has_it() {
     let texts = |count, bytes| vec![Value::Text("a".repeat(bytes)); count];
     run("? AS c#", &[texts(499, 10), texts(1, 40_000)].concat()).unwrap();
     assert!(is_over(&run("? AS c#", &texts(500, 40_000))));
-    assert!(is_over(&run("?1 AS c#", &texts(1, 40_000))));
+    run("upper(trim(?)) AS c#", &[texts(499, 10), texts(1, 40_000)].concat()).unwrap();
+    for column in ["?1", "upper(?1 || #)", "trim(coalesce(?1, #))", "hex(zeroblob(length(?1) + #))"] {
+        assert!(is_over(&run(&format!("{column} AS c#"), &texts(1, 40_000))), "{column}");
+    }
 }
 
 #[test]
@@ -381,7 +384,9 @@ fn large_ordinary_writes_are_within_the_default_bound() {
         (wide, "UPDATE w SET c499 = ? RETURNING *".to_owned(), texts(1, 500_000)),
         (String::new(), batch("(#, ?)", 5_000), [texts(4_999, 10), texts(1, 500_000)].concat()),
         (String::new(), batch("(lower(?), json(?))", 3_000), texts(6_000, 50)),
-        (String::new(), batch("(#, json(?))", 1_500), [texts(1_499, 10), texts(1, 500_000)].concat()),
+        (String::new(), batch("(trim(?), lower(? || 'x'))", 3_000), [texts(5_999, 10), texts(1, 500_000)].concat()),
+        (String::new(), batch("(#, json(?))", 3_000), [texts(2_999, 10), texts(1, 500_000)].concat()),
+        (String::new(), batch("(date(#), json_object('a', ?))", 3_000), [texts(2_999, 10), texts(1, 40_000)].concat()),
         (String::new(), format!("DELETE FROM u WHERE k IN ({})", repeated("?", 30_000, ",")), texts(30_000, 36)),
         (
             String::new(),

@@ -28,13 +28,17 @@ pub(super) fn weigh(
     definition_bytes: usize,
     least: i32,
 ) -> Result<i32, SqlEnd> {
-    let (kind, passed) = (prepared.kind, params.iter().map(bytes).sum());
-    prepared.reserve.passed = passed;
+    let (kind, passed) = (prepared.kind, params.iter().map(bytes).sum::<usize>());
+    let reserve = prepared.reserve;
+    if reserve.is_large() {
+        let lengths: Vec<i64> = params.iter().map(|param| (bytes(param) as u64).cast_signed()).collect();
+        context.read_program(sql, |program| prepared.reserve.narrow(program, &lengths))?;
+    }
     if !kind.ddl {
         let written = context.definitions()?.longest_token().max(literal(sql));
         let reach_for = |bytes: usize| reach::reach(written.max(bytes), context.call.value_bytes).max(least);
         // All parameters may become one row. But those of a large batch do not, and their sum would use up its memory.
-        let (longest, reserve) = (params.iter().map(bytes).max().unwrap_or(0), prepared.reserve);
+        let longest = params.iter().map(bytes).max().unwrap_or(0);
         let is_batch = !context.bound.admits(2 * reserve.bytes(reach_for(passed)))
             || (reserve.has_subprograms() && passed > longest * BATCH_PARAMETERS);
         return Ok(reach_for(if is_batch { longest } else { passed }));

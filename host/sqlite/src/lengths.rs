@@ -1,0 +1,95 @@
+//! The longest value that can flow to each register of a program, so that one long value does not make a whole batch count as
+//! long in its [footprint](crate::footprint). Parameters and literals have known lengths, and so has what some functions make of
+//! them. All else may be long. Everything here decides results.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    ffi::c_int,
+};
+
+use crate::vdbe::{Instruction, Program, op};
+
+/// The length of a value of which nothing is known, in bytes. SQLite has no longer one.
+const UNKNOWN: i64 = 1 << 31;
+/// More bytes than the text of a number or a date has.
+const NUMBER_BYTES: i64 = 64;
+/// Number of stretches through which a value is followed.
+const PASSES: usize = 4;
+
+/// How many times longer than all its arguments the result of a function can be, unless it is a number or a date.
+fn growth(function: &str) -> Option<i64> {
+    match function {
+        "abs" | "date" | "datetime" | "instr" | "julianday" | "length" | "octet_length" | "random" | "round"
+        | "time" | "unixepoch" => Some(0),
+        "concat" | "lower" | "ltrim" | "max" | "min" | "nullif" | "rtrim" | "substr" | "substring" | "trim"
+        | "unhex" | "upper" => Some(1),
+        "hex" | "quote" => Some(2),
+        // JSON has six bytes for a control character.
+        "->" | "->>" | "json" | "json_array" | "json_object" | "json_quote" | "jsonb" => Some(8),
+        "strftime" => Some(16),
+        _ => None,
+    }
+}
+
+fn at(lengths: &[i64], place: c_int) -> i64 {
+    usize::try_from(place).ok().and_then(|place| lengths.get(place)).copied().unwrap_or(UNKNOWN)
+}
+
+/// The first register that an instruction loads or fills, and their number. One that has any does not jump.
+fn targets(instruction: &Instruction) -> (c_int, c_int) {
+    let is_literal = matches!(instruction.opcode, op::INTEGER | op::BLOB | op::STRING | op::STRING8);
+    if is_literal { (instruction.operands[1], 1) } else { instruction.filled() }
+}
+
+/// The longest value that an instruction puts into the `nth` of its registers.
+fn written(instruction: &Instruction, nth: c_int, register: impl Fn(c_int) -> i64, parameters: &[i64]) -> Option<i64> {
+    let [p1, p2, _] = instruction.operands;
+    Some(match instruction.opcode {
+        op::INTEGER => NUMBER_BYTES,
+        op::BLOB => p1.into(),
+        op::VARIABLE => at(parameters, p1 - 1),
+        op::COPY | op::S_COPY => register(p1 + nth),
+        op::CONCAT => register(p1) + register(p2),
+        op::FUNCTION | op::PURE_FUNC => {
+            let (name, count) = instruction.function()?;
+            growth(name.to_str().ok()?)? * (p2..p2 + count).map(register).sum::<i64>() + NUMBER_BYTES
+        }
+        _ => (instruction.text()?.count_bytes() as u64).cast_signed(),
+    })
+}
+
+/// The addresses at which *stretches* begin: instructions that can run only one after the other.
+fn stretches(program: Program<'_>) -> BTreeSet<c_int> {
+    let mut starts = BTreeSet::<c_int>::new();
+    for (address, instruction) in (0_i32..).zip(program.instructions).filter(|(_, one)| targets(one).1 == 0) {
+        starts.insert(address + 1);
+        starts.extend(instruction.jumps());
+    }
+    starts
+}
+
+/// The lengths by register, for parameters of these lengths. A register has what its stretch has put there, or else the longest
+/// value that the pass before has found for it. So the result of each pass holds, in whatever order the stretches run.
+pub(crate) fn of_registers(program: Program<'_>, parameters: &[i64]) -> Vec<i64> {
+    let starts = stretches(program);
+    (0..PASSES).fold(Vec::new(), |before: Vec<i64>, _| {
+        let mut lengths = vec![NUMBER_BYTES; program.registers as usize + 1];
+        let mut recent = BTreeMap::<c_int, i64>::new();
+        for (address, instruction) in (0..).zip(program.instructions) {
+            if starts.contains::<c_int>(&address) {
+                recent.clear();
+            }
+            let (first, count) = targets(instruction);
+            for nth in 0..count {
+                let register = |place: c_int| recent.get(&place).copied().unwrap_or_else(|| at(&before, place));
+                let bytes = written(instruction, nth, register, parameters).unwrap_or(UNKNOWN);
+                let bytes = bytes.clamp(NUMBER_BYTES, UNKNOWN);
+                recent.insert(first + nth, bytes);
+                if let Some(length) = lengths.get_mut((first + nth).unsigned_abs() as usize) {
+                    *length = bytes.max(*length);
+                }
+            }
+        }
+        lengths
+    })
+}
