@@ -21,8 +21,6 @@ pub(crate) struct GuestCall {
     pub(crate) postponed: Postponed,
     /// Whether the call is replayed for an engine with the first rules for texts.
     pub(crate) has_first_text_rules: AtomicBool,
-    /// Whether a search may read a column beyond the reach: only if no expression can pass for one.
-    pub(crate) may_lift: AtomicBool,
     /// Why a statement was refused, for a message that says more than "not authorized".
     denied: Mutex<Option<String>>,
     is_denied: AtomicBool,

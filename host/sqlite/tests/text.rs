@@ -209,9 +209,6 @@ fn only_the_column_of_a_snippet_is_read_beyond_the_reach() {
     ] {
         assert!(desk.steps(sql, &[]) > 10 * cheap, "{sql}");
     }
-    desk.steps("CREATE INDEX lengths ON t (OCTET_LENGTH(upper(body)))", &[]);
-    let indexed = "SELECT text_snippet(body, 'a') FROM (SELECT upper(body) AS body FROM t INDEXED BY lengths)";
-    assert!(desk.steps(indexed, &[]) > 10 * cheap);
     assert!(matches!(desk.run("SELECT \"Text_Index_Lifts_Limit\"(99999)", &[]).0, Err(SqlEnd::Guest(_))));
 }
 

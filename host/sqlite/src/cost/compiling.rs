@@ -45,8 +45,6 @@ pub(crate) struct Definitions {
     /// Cached costs, by the text of the statement.
     known: HashMap<String, u64>,
     longest_token: usize,
-    /// Whether an index may have the length of an expression, which SQLite then knows without computing that.
-    pub(crate) may_index_lengths: bool,
 }
 
 /// The triggers and tables that a write to a table may reach.
@@ -91,8 +89,7 @@ impl Definitions {
 
     fn of(all: &[Definition]) -> Definitions {
         let longest_token = all.iter().map(|definition| longest_token(&definition.sql)).max().unwrap_or_default();
-        let may_index_lengths = all.iter().any(may_index_length);
-        let mut schema = Definitions { longest_token, may_index_lengths, ..Definitions::default() };
+        let mut schema = Definitions { longest_token, ..Definitions::default() };
         let of_kind = |kind: &'static str| all.iter().filter(move |definition| definition.kind == kind);
         let mut bytes: BTreeMap<&str, u64> = BTreeMap::new();
         for Definition { table, sql, .. } in of_kind("table") {
@@ -236,12 +233,6 @@ pub(crate) fn of_text(sql: &str) -> u64 {
 /// Length of the longest name or literal in a text, in bytes.
 pub(crate) fn longest_token(sql: &str) -> usize {
     Tokens::of(sql).map(|token| token.bytes()).max().unwrap_or_default()
-}
-
-/// Whether a definition has `octet_length` in an index, or beside a generated column.
-fn may_index_length(definition: &Definition) -> bool {
-    let has = |word: &str| Tokens::of(&definition.sql).any(|token| token.name().is_some_and(|name| name == word));
-    (definition.kind == "index" || (definition.kind == "table" && has("as"))) && has("octet_length")
 }
 
 /// Whether the statement may change rows.

@@ -31,7 +31,7 @@ pub(super) fn register(conn: &Connection, call: &Arc<GuestCall>) -> rusqlite::Re
             match (function.name, ctx.len()) {
                 (LIFT, 1) => {
                     let bytes = ctx.get_raw(0).as_i64().unwrap_or_default().unsigned_abs();
-                    if bytes > reach && call.may_lift.load(Relaxed) {
+                    if bytes > reach {
                         is_lifted.store(true, Relaxed);
                         limit_values(ctx, bytes)?;
                     }

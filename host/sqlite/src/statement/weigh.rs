@@ -1,7 +1,5 @@
 //! Chooses the first reach of a statement, and refuses DDL that no reach suffices for.
 
-use std::sync::atomic::Ordering::Relaxed;
-
 use super::{
     context::Context,
     ddl::{QUOTED_BYTES, name_bytes, refuse_alteration, refuse_index},
@@ -36,8 +34,6 @@ pub(super) fn weigh(
         let lengths: Vec<i64> = params.iter().map(|param| (bytes(param) as u64).cast_signed()).collect();
         context.read_program(sql, |program| prepared.reserve.narrow(program, &lengths))?;
     }
-    let may_lift = !kind.ddl && !context.definitions()?.may_index_lengths;
-    context.policy.call.may_lift.store(may_lift, Relaxed);
     if !kind.ddl {
         let written = context.definitions()?.longest_token().max(literal(sql));
         let reach_for = |bytes: usize| reach::reach(written.max(bytes), context.call.value_bytes).max(least);
