@@ -173,7 +173,7 @@ async fn a_snapshot_that_ends_during_a_drop_leaves_the_data_to_the_running_repli
         // The replica cannot stop before this write is applied.
         disk.stall(telegraft_disk::Call::Write, "machines/2/machine.db")?;
         at(cluster.client(1)?, &put).await?;
-        run(&cluster, 1, &["machine", "drop", "orders", "--yes"]).await?;
+        run(&cluster, 1, &["machine", "drop", "orders", "--yes", "--force"]).await?;
         anyhow::Ok(disk.stall(telegraft_disk::Call::Sync, "no file")?)
     };
     tokio::try_join!(snapshot, meanwhile)?;
