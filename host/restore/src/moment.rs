@@ -22,7 +22,7 @@ use crate::{
 /// Number of machines that are replayed at a time. Each needs space for a copy of its data.
 const AT_ONCE: usize = 4;
 
-/// Maximum number of times that a machine's replay begins with an earlier backup.
+/// Maximum number of times that a machine's replay begins with an earlier backup, unless the restore is continued.
 const EARLIER_BACKUPS_MAX: usize = 2;
 
 /// What [`align`] tells its caller.
@@ -33,6 +33,8 @@ pub enum Progress {
     ReadAll,
     /// The calls of this machine cannot be compared.
     Unreadable(String, Error),
+    /// This machine is ahead of others, but an earlier backup of it cannot be used.
+    Unusable(String, Error),
 }
 
 /// What [`align`] has found.
@@ -78,7 +80,13 @@ pub async fn align(
     add_missing(&mut moment, plan);
 
     for _ in 0..EARLIER_BACKUPS_MAX {
-        begin_earlier(plan, &mut moment, compiler, tell).await;
+        begin_earlier(plan, &mut moment, 1, compiler, tell).await;
+    }
+    // The machines that the first attempt has not replaced may have written any number of backups since. Each try replays all the
+    // log after its backup, so the steps double.
+    let mut steps = 2_usize;
+    while plan.is_continued && !restored.is_empty() && begin_earlier(plan, &mut moment, steps, compiler, tell).await {
+        steps = steps.saturating_mul(2);
     }
     let (left, former_names) = (moment.settle(), moment.former_names());
 
@@ -102,21 +110,46 @@ pub async fn align(
     Aligned { moment, left, shortened }
 }
 
-/// Replays those machines from an earlier backup whose newest one is ahead of the archives of others.
-async fn begin_earlier(plan: &mut Plan, moment: &mut Moment, compiler: &Compiler, tell: &dyn Fn(Progress)) {
-    let mut ahead = BTreeMap::<usize, bool>::new();
+/// Replays those machines from an earlier backup whose newest one is ahead of the archives of others. Returns whether it has
+/// tried any.
+async fn begin_earlier(
+    plan: &mut Plan,
+    moment: &mut Moment,
+    steps: usize,
+    compiler: &Compiler,
+    tell: &dyn Fn(Progress),
+) -> bool {
+    let (mut ahead, mut has_changed) = (BTreeMap::<usize, bool>::new(), false);
     for one in moment.settle().into_iter().filter(|one| one.discord != Discord::MaybeNotGiven) {
         *ahead.entry(one.ahead_and_behind().0).or_default() |= !one.is_guessed;
     }
     for (at, is_sure) in ahead {
-        if let Some(machine) = plan.machines.get_mut(at).filter(|_| moment.parties[at].timeline.index() > 0)
-            && let Source::Archive(replay) = &mut machine.source
-            // The backup may be ahead of the machine's own archive too.
-            && (replay.begin_earlier() || (is_sure && replay.end_before_backup()))
-        {
-            moment.parties[at] = party_of(machine, None, compiler, plan.horizon.complete_us, tell).await;
+        let Some(machine) = plan.machines.get_mut(at).filter(|_| moment.parties[at].timeline.index() > 0) else {
+            continue;
+        };
+        let Source::Archive(replay) = &mut machine.source else { continue };
+        let before = replay.clone();
+        // The backup may be ahead of the machine's own archive too.
+        let is_earlier = if steps == 1 {
+            replay.begin_earlier(1) || (is_sure && replay.end_before_backup())
+        } else {
+            is_sure && replay.begin_earlier(steps)
+        };
+        if !is_earlier {
+            continue;
         }
+        let fallback = before.without_backup_of(replay);
+        match timeline_of(machine, None, compiler).await {
+            Ok(timeline) => moment.parties[at].timeline = timeline,
+            // The others must still fit the machine, which its newer backup can restore.
+            Err(why) => {
+                machine.source = Source::Archive(fallback);
+                tell(Progress::Unusable(machine.name.clone(), why));
+            }
+        }
+        has_changed = true;
     }
+    has_changed
 }
 
 /// A running machine as a party.

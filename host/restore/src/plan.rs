@@ -96,6 +96,8 @@ pub struct Plan {
     pub place: PathBuf,
     /// What chooses the same again.
     pub again: Choice,
+    /// Whether it continues a restore that replaces machines from scheduled backups.
+    pub is_continued: bool,
     /// The backup, unless the machines come from scheduled ones.
     pub file: Option<Backup>,
     /// The machines.
@@ -175,8 +177,19 @@ impl Plan {
         let (chosen, others): (Vec<_>, Vec<_>) = info.machines.iter().partition(|saved| saved.name.starts_with(prefix));
         let machines = chosen.into_iter().map(planned).collect();
         let others = others.into_iter().map(|saved| saved.name.clone()).collect();
-        let (again, lost, disagreements) = Default::default();
-        let plan = Self { place, again, file: Some(backup), machines, lost, others, records, horizon, disagreements };
+        let (again, is_continued, lost, disagreements) = Default::default();
+        let plan = Self {
+            place,
+            again,
+            is_continued,
+            file: Some(backup),
+            machines,
+            lost,
+            others,
+            records,
+            horizon,
+            disagreements,
+        };
         Ok(Found::Cluster(Box::new(plan.unless_empty(prefix)?)))
     }
 
@@ -234,7 +247,9 @@ impl Plan {
         let origin = Some(written.cluster.to_owned());
         let again = Choice { at: time_us.map(Point::Time), origin, partial: choice.partial, continued: None };
         let (place, disagreements) = (folder.name.clone(), Vec::new());
-        Self { place, again, file: None, machines, lost, others, records, horizon, disagreements }.unless_empty(prefix)
+        let is_continued = choice.continued.is_some();
+        Self { place, again, is_continued, file: None, machines, lost, others, records, horizon, disagreements }
+            .unless_empty(prefix)
     }
 
     fn unless_empty(self, prefix: &str) -> Result<Self, Error> {

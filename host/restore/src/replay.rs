@@ -103,16 +103,22 @@ impl Replay {
         Self { followed: Some(origin_id(self.origin())), ..self.clone() }
     }
 
-    /// Lets it end at an earlier entry.
+    /// Lets it end at an earlier entry, and begin with the newest backup up to that: hosts remove the oldest first.
     pub fn end_at(&mut self, index: Index) {
         (self.point, self.through) = (Point::Index(index), index);
+        if let Some(newer) =
+            self.past.backups.iter().rfind(|kept| (self.backup.index + 1..=index).contains(&kept.index))
+        {
+            self.backup = newer.clone();
+        }
     }
 
-    /// Lets it begin with the backup before its own, if the archive leads from there. Returns whether it does.
-    pub fn begin_earlier(&mut self) -> bool {
+    /// Lets it begin up to `steps` backups before its own, if the archive leads from there. Returns whether it does.
+    pub fn begin_earlier(&mut self, steps: usize) -> bool {
         let leads_here =
             |kept: &&Kept| kept.index < self.backup.index && end_of(&self.past.segments, kept.index) >= self.through;
-        self.past.backups.iter().rev().find(leads_here).cloned().map(|earlier| self.backup = earlier).is_some()
+        let found = self.past.backups.iter().rev().filter(leads_here).take(steps).last();
+        found.cloned().map(|earlier| self.backup = earlier).is_some()
     }
 
     /// Lets it begin with the backup before its own, and end where the archive ends after that one. Returns whether it does: not if
@@ -130,6 +136,13 @@ impl Replay {
             self.end_at(end);
         }
         is_near
+    }
+
+    /// Keeps it from ever beginning with the backup of the `other` one.
+    #[must_use]
+    pub fn without_backup_of(mut self, other: &Self) -> Self {
+        self.past.backups.retain(|kept| kept.index != other.backup.index);
+        self
     }
 
     /// The backup with which it begins.

@@ -1,6 +1,7 @@
 //! A copy disturbs nobody, a restore is one moment, and it takes nothing back. The simulator of whole hosts checks the same under faults.
 
 use std::{
+    collections::BTreeSet,
     fs,
     sync::atomic::{AtomicBool, Ordering::Relaxed},
 };
@@ -154,6 +155,45 @@ async fn a_restore_names_the_calls_that_do_not_fit_and_continues_without_replaci
     site.sh(&cluster, &format!("{} --yes", ended["release"].as_str().context("no release")?)).await?;
     let total = money(&site, &cluster).await?;
     ensure!(total == 100, "the banks have {total}");
+    cluster.passed()
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_restore_that_continues_several_backups_later_finds_the_moment_of_its_first_machines() -> Result<()> {
+    let site = Site::new().await?;
+    let cluster = site.first_host_with(1, true, "interval = \"1s\"\nkept = 100").await?;
+    site.sh(&cluster, &format!("{BANKS}; telegraft module activate kv.wasm; telegraft token create shop --role read"))
+        .await?;
+    site.sh(&cluster, &transfer("a", "c", 1)).await?;
+    money(&site, &cluster).await?;
+    site.until_saved(&cluster, 1).await?;
+    let backups = || -> Result<BTreeSet<_>> {
+        let files = fs::read_dir(site.file("backups/bank+c"))?.flatten().map(|file| file.path());
+        Ok(files.filter(|file| file.extension().is_some_and(|it| it == "tar")).collect())
+    };
+    let add_backups = async |count: usize| {
+        let due = backups()?.len() + count;
+        until("further backups", PATIENCE, async || {
+            site.sh(&cluster, "telegraft call teller.v1.Teller/Deposit '{}' --machine bank/c").await?;
+            ensure!(backups()?.len() >= due, "too few");
+            Ok(())
+        })
+        .await
+    };
+    add_backups(3).await?;
+    // This is how a failure leaves the cluster: `bank/a` is restored, and `bank/c` has since had a call of its predecessor.
+    site.sh(&cluster, &format!("telegraft backup a.tar --machine bank/a; {}", transfer("a", "c", 3))).await?;
+    money(&site, &cluster).await?;
+    site.sh(&cluster, "telegraft restore a.tar --into bank/a --replace --yes").await?;
+    add_backups(4).await?;
+    // The restore does not need the oldest backup.
+    fs::write(backups()?.first().context("no backup")?, "damaged")?;
+    let ended =
+        site.json(&cluster, "telegraft restore backups --all --machine 'bank/*' --replace --continue 4 --yes").await?;
+    ensure!(ended["disagreements"] == json!([]), "{ended}");
+    site.sh(&cluster, "telegraft machine calls release --machine 'bank/*' --yes").await?;
+    let total = money(&site, &cluster).await?;
+    ensure!(total == 0, "the banks have {total}");
     cluster.passed()
 }
 

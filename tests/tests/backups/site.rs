@@ -88,10 +88,15 @@ impl Site {
 
     /// Starts the first host of a cluster that does not exist yet.
     pub async fn first_host(&self, hosts: u64, has_key: bool) -> Result<Cluster> {
+        self.first_host_with(hosts, has_key, "").await
+    }
+
+    /// The same, with further lines of the table `backups`.
+    pub async fn first_host_with(&self, hosts: u64, has_key: bool, schedule: &str) -> Result<Cluster> {
         let [admin, backups, key] = ["admin.token", "backups", "secrets.key"].map(|name| self.file(name));
         let secrets = if has_key { format!("[secrets]\nkey_file = {key:?}\n") } else { String::new() };
         let tables = format!(
-            "[access]\nrequired = true\nadmin_token_file = {admin:?}\n[backups]\nfolder = {backups:?}\nlog_interval = \"1s\"\n{secrets}"
+            "[access]\nrequired = true\nadmin_token_file = {admin:?}\n[backups]\nfolder = {backups:?}\nlog_interval = \"1s\"\n{schedule}\n{secrets}"
         );
         let mut cluster = Cluster::prepare(Plan { hosts, tables, ..Plan::default() }).await?;
         cluster.host_mut(1)?.start()?;

@@ -1,5 +1,7 @@
 //! Restores and drops of the [shops](super::shops), and restores of records, in a cluster that keeps running.
 
+use std::{fs, path::PathBuf};
+
 use anyhow::{Result, ensure};
 use serde_json::Value;
 use telegraft_proto::teller::Done;
@@ -27,6 +29,7 @@ impl Trade<'_> {
             operator.run(&format!("machine create {SOLO} --module kv.wasm --replicas 1")).await?;
             extras.push(SOLO);
         }
+        let earlier = self.backups_of_shops();
         let place = self.save(" --machine shop/*").await?;
         if place == CLUSTER_FILE && stage.one_in(2) {
             operator.run(&format!("restore {place} --machine {} --into {COPY}", SHOPS[0])).await?;
@@ -46,7 +49,9 @@ impl Trade<'_> {
             shops.set_pace(Pace::Calm);
             first
         };
+        let later = self.backups_of_shops();
         let first = episode.during_fault(restore).await??;
+        let is_done = first.is_done;
 
         let mut replaced = operator.groups().await?;
         replaced.retain(|name, group| {
@@ -62,12 +67,38 @@ impl Trade<'_> {
         let restored = restored?;
         ensure!(after.keys().eq(before.keys()), "a restore has changed the machines {before:?} to {after:?}");
         stage.occurs(if place == CLUSTER_FILE { Feature::RestoredFile } else { Feature::RestoredArchive });
-        self.release(&restored).await?;
-        shops.check(Expected::Exact).await?;
+        // A shop that is still to be replaced keeps writing backups, and those that lead to the others' moment may be gone. The newest
+        // one from before `save` is sure to lead there, or else the shop's first.
+        let is_outlived = |one: &Value| {
+            let is_result = one["kind"].as_str().is_some_and(|kind| kind.ends_with("not-given"));
+            let ahead = one[if is_result { "sender" } else { "receiver" }].as_str().and_then(|shop| before.get(shop));
+            let is_its =
+                |file: &&PathBuf| ahead.is_some_and(|group| file.to_string_lossy().contains(&format!(".{group}-")));
+            let sure = earlier.iter().filter(is_its).max().or_else(|| later.iter().filter(is_its).min());
+            !is_done && !replaced.is_empty() && sure.is_some_and(|file| !file.exists())
+        };
+        let disagreements: Vec<_> = objects(&restored["disagreements"]).collect();
+        if !disagreements.is_empty() && disagreements.into_iter().all(is_outlived) {
+            stage.occurs(Feature::NamedDisagreement);
+            outside.is_all_held.set(false);
+            operator.release(&restored).await?;
+            shops.check(Expected::Anything).await?;
+        } else {
+            self.release(&restored).await?;
+            shops.check(Expected::Exact).await?;
+        }
         for name in extras {
             operator.insist(&format!("machine drop {name} --yes")).await?;
         }
         Ok(())
+    }
+
+    /// The files of the shops' scheduled backups. Each name has the time, and then the group.
+    fn backups_of_shops(&self) -> Vec<PathBuf> {
+        let Some(folder) = self.episode.hosts.backups() else { return Vec::new() };
+        let folders = SHOPS.into_iter().flat_map(|shop| fs::read_dir(format!("{folder}/{}", shop.replace('/', "+"))));
+        let files = folders.flatten().flatten().map(|file| file.path());
+        files.filter(|file| file.extension().is_some_and(|it| it == "tar")).collect()
     }
 
     /// Releases what a restore of all shops has printed. It must have found a moment for them.

@@ -76,6 +76,9 @@ pub async fn align(plan: &mut Plan, compiler: &Compiler, restored: BTreeMap<Stri
         Progress::Unreadable(name, why) => {
             warn(&format!("the calls of {} cannot be compared: {}", plain(name), failure_of(why)))
         }
+        Progress::Unusable(name, why) => {
+            warn(&format!("an earlier backup of {} cannot be used: {}", plain(name), failure_of(why)))
+        }
     };
     let Aligned { moment, left, shortened } = moment::align(plan, compiler, restored, &show).await;
     let line = |Shortened { name, entries, from_us }| {
@@ -172,7 +175,8 @@ fn report(moment: &Moment, found: &[Disagreement], cause: &str) -> Vec<Value> {
     if !found.is_empty() {
         stderr_line(format_args!(
             "warning: {cause}:{}\n  Only one side has the effects of such a call, such as half of a transfer. Correct the data before \
-             you release the machines, or restore all that call each other with --all, from one backup of this version",
+             you release the machines, or restore all that call each other with --all, from one backup or time before \
+             these calls",
             lines(&texts)
         ));
     }
