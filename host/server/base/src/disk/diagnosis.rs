@@ -47,6 +47,13 @@ fn try_disk(folder: &Path) -> io::Result<()> {
     file.sync_all()
 }
 
+/// The errors of a failing disk, or of a damaged file system.
+const FAILING: &[Errno] = &[
+    Errno::EIO,
+    #[cfg(target_os = "linux")]
+    Errno::EUCLEAN,
+];
+
 /// Describes an error of the disk, and what to do about it.
 fn describe(error: &io::Error) -> String {
     let known = error.raw_os_error().map(Errno::from_raw);
@@ -60,7 +67,7 @@ fn describe(error: &io::Error) -> String {
         Some(Errno::EROFS) => {
             "is read-only, which the system does to a failing disk: check it, and start this host when it can be written"
         }
-        Some(Errno::EIO | Errno::EUCLEAN) => {
+        Some(errno) if FAILING.contains(&errno) => {
             "is failing: check it. On another disk the host needs the steps of docs/operating/repair/lost-host.md"
         }
         Some(Errno::EMFILE | Errno::ENFILE) => {
