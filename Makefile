@@ -24,6 +24,7 @@ PROFILED := $(TARGET_DIR)/pgo/telegraft
 SHIPPED := $(if $(filter 1,$(PGO)),$(PROFILED),$(OPTIMIZED))
 MODULES := $(TARGET_DIR)/modules
 WASM_TARGET := wasm32-unknown-unknown
+MACOS := aarch64-apple-darwin
 # With any example, the dependencies get the features that they have in the tests, so the program is not compiled a second time.
 AS_FOR_TESTS := --example disk_preload
 
@@ -66,8 +67,8 @@ test-slow: setup-tests setup-node setup-venv announce ## The tests that `make te
 
 # The checks that .ci/run leaves out, the quick ones first. `call-defects` is last, because builds after it compile most crates again.
 RELEASE_CHECKS := docs lint-docs lint-workflow audit alerts-check test-web test-console tutorial-check recipes-check files-check \
-  sim faults test-slow test-steps upgrade-check sim-defects sim-hosts-defects fuzz optimized-check dist-check package-check \
-  image-check chart-check install-check call-defects
+  sim faults test-slow test-steps upgrade-check sim-defects sim-hosts-defects fuzz macos-check optimized-check dist-check \
+  package-check image-check chart-check install-check call-defects
 
 .PHONY: release-check
 release-check: ## Every check that .ci/run leaves out, with one line for each; continues where it stopped [ONLY="audit fuzz"]
@@ -137,6 +138,10 @@ optimized-check: setup-tests setup-package shipped ## Run the hostile modules an
 	$(CARGO) build --workspace $(TESTED) --test cluster
 	TELEGRAFT_BIN=$(abspath $(SHIPPED)) $(if $(FOREIGN),tools/dist/emulate $(SHIPPED)) $(NEXTEST) --test cluster $(ARGS) \
 	  --ignore-default-filter --run-ignored all --filterset 'test(/^(hostile|sql|upgrade::builds)::/)'
+
+.PHONY: macos-check
+macos-check: announce setup-zig setup-macos ## Check the program's Rust for macOS, and compile its C and C++, without linking
+	$(WITH_ZIG) cargo-zigbuild check --locked --keep-going --package telegraft-program --target $(MACOS)
 
 .PHONY: measured
 measured: shipped
@@ -599,6 +604,10 @@ setup-zig: setup-rust setup-venv
 	@test -x $(DIST)/tools/bin/pip || python3 -m venv $(DIST)/tools
 	@$(DIST)/tools/bin/pip install --quiet --disable-pip-version-check ziglang==0.15.2 cargo-zigbuild==0.24.1 wheel==0.48.0
 	@test -d "$$(rustc --print sysroot)/lib/rustlib/$(ARCH)-unknown-linux-gnu" || rustup target add $(ARCH)-unknown-linux-gnu
+
+.PHONY: setup-macos
+setup-macos: setup-rust
+	@test -d "$$(rustc --print sysroot)/lib/rustlib/$(MACOS)" || rustup target add $(MACOS)
 
 # The program writes its own man pages and completions, so one for another processor needs an emulator.
 .PHONY: setup-package
