@@ -231,6 +231,20 @@ async fn no_restore_brings_back_what_a_cluster_or_its_predecessor_has_removed() 
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_terminated_restore_says_how_to_continue() -> Result<()> {
+    let site = Site::new().await?;
+    let cluster = site.first_host(1, true).await?;
+    site.sh(&cluster, &format!("{BANKS}; telegraft backup --machine 'bank/*' banks.tar")).await?;
+    // The note comes just before the first machine. The restore may still end before the signal arrives.
+    let lines = r#"mkfifo errors; "$0" restore banks.tar --all --replace --yes --timeout 60s 2>errors &
+        exec <errors; while read -r line; do case $line in *interrupted*) break ;; esac; done
+        kill $! || true; cat >&2; wait $!"#;
+    let ran = site.try_sh(&cluster, lines).await?;
+    ensure!(ran.code == 0 || (ran.code == 1 && ran.stderr.contains("To continue, run")), "{ran:?}");
+    cluster.passed()
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_advice_of_an_interrupted_init_completes_the_cluster() -> Result<()> {
     let site = Site::new().await?;
     let lost = site.first_host(1, true).await?;

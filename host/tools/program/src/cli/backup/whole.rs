@@ -13,6 +13,7 @@ use telegraft_cli_base::{
     failure::Failure,
     machines,
     output::{Output, counted, grouped},
+    signals::StopSignals,
     streams::stderr_line,
 };
 use telegraft_directory::{MAIN_GROUP, MAIN_NAME, RESTORES_LEVEL, records::counts};
@@ -162,6 +163,7 @@ pub async fn run<'p>(
         let replace = options.replace && options.continues.is_none();
         report.send(connection, first, replace).await.map_err(|failure| advised(failure, &options))?;
     }
+    let mut signals = StopSignals::without_hangup()?;
     let leftovers_after = options.continues.or((before.is_being_filled && !options.replace).then_some(MAIN_GROUP));
     if options.replace && options.machines {
         options.continues = options.continues.or(Some(before.last_group));
@@ -181,7 +183,7 @@ pub async fn run<'p>(
     let (mut outcomes, rest) = tokio::select! {
         restored = restore => restored,
         // So that the temporary copies of the data are removed.
-        Ok(()) = tokio::signal::ctrl_c() => return Err(advised(Failure::refused("interrupted"), &options)),
+        () = signals.wait() => return Err(advised(Failure::refused("interrupted"), &options)),
     };
     let lost = plan.lost.iter().filter(|_| options.machines);
     outcomes.failed.extend(lost.map(|(name, why)| (name.clone(), Failure::refused(failure_of(why).message))));
