@@ -91,6 +91,9 @@ impl Trial {
         } else {
             step.details.extend(self.reports.iter().take(1).flat_map(breaking));
         }
+        if self.request.returns && self.reports.first().is_some_and(|first| self.lowers_schema(first)) {
+            step.details.push("runs the downgrades of its migrations: what they drop is lost".to_owned());
+        }
         for (machine, mut report) in self.machines.into_iter().zip(self.reports) {
             report.service.clear();
             step.dry_runs.push(MachineDryRun { machine, report: Some(report) });

@@ -198,6 +198,8 @@ async fn a_rollback_downgrades_and_names_the_settings_that_only_a_numbered_revis
     let shown = desk.0.run(1, ADMIN, "deploy FOLDER --status --revision 2").await?;
     ensure!(shown.stdout.contains("a: the setting mode changes from 1 to 2"), "{shown:?}");
 
+    let planned = desk.0.run(1, ADMIN, "deploy FOLDER --rollback --dry-run").await?;
+    ensure!(planned.stdout.contains("runs the downgrades"), "{planned:?}");
     let back = desk.run("deploy FOLDER --rollback").await?;
     ensure!(back["notes"].to_string().contains("--revision 1` would set mode=1"), "{back}");
     let rows = sql(&desk, 1, &["--machine=a", "--consistency=linearizable", "SELECT * FROM t"]).await?["rows"].take();

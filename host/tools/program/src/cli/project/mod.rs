@@ -89,7 +89,7 @@ pub struct DeployArgs {
     /// Only check the file and build, as for tests and type checks; needs no cluster
     #[arg(long, conflicts_with_all = ["dry_run", "rollback", "revision", "change_environment"])]
     build_only: bool,
-    /// Return to the modules, routes and page of the deployment before. Refused where that would lose data
+    /// Return to the modules, routes and page of the deployment before. Runs downgrades, which may delete data
     #[arg(long)]
     rollback: bool,
     /// Return to all of this revision, with its settings; with --status, show only this one
