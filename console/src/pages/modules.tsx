@@ -66,8 +66,8 @@ function rollBack(machine: string, module: ModuleInfo, before: ModuleInfo, done:
     body: (
       <>
         <p>
-          {named(before)}, which was active before it, becomes active again. If that would lose data, the rollback is
-          refused, and says how much.
+          {named(before)}, which was active before it, becomes active again. Migrations are undone by their downgrades,
+          which may delete data. If one has no downgrade, the rollback is refused.
         </p>
         <label class="check">
           <input type="checkbox" name="discard" /> If necessary, discard all writes since the activation

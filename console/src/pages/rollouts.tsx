@@ -99,8 +99,9 @@ function Controls({ rollout, done }: { rollout: Rollout; done: () => void }) {
       body: (
         <>
           <p>
-            Each machine of {machines} that it has changed to {named(rollout)} returns to its previous module. One that
-            would lose data refuses.
+            Each machine of {machines} that it has changed to {named(rollout)} returns to its previous module.
+            Migrations are undone by their downgrades, which may delete data. If one has no downgrade, the machine
+            refuses.
           </p>
           <label class="check">
             <input type="checkbox" name="discard" /> Discard all of their writes since the activation
