@@ -204,6 +204,8 @@ async fn a_rollback_downgrades_and_names_the_settings_that_only_a_numbered_revis
     ensure!(back["notes"].to_string().contains("--revision 1` would set mode=1"), "{back}");
     let rows = sql(&desk, 1, &["--machine=a", "--consistency=linearizable", "SELECT * FROM t"]).await?["rows"].take();
     assert_eq!((rows, mode(&desk).await?), (json!([{ "k": 8 }]), json!("own")));
+    let forward = desk.0.run(1, ADMIN, "deploy FOLDER --revision 2 --dry-run").await?;
+    ensure!(forward.stdout.contains("return from") && !forward.stdout.contains("roll back"), "{forward:?}");
     assert_eq!(desk.deploy("--revision 1").await?, ["settings a"]);
     assert_eq!(mode(&desk).await?, "1");
     refused(&desk.0.run(1, ADMIN, "deploy FOLDER --revision 9").await?, &["no revision 9"])?;
