@@ -3,6 +3,7 @@
 use std::{fs, os::unix::fs::symlink, time::Duration};
 
 use telegraft_disk::Call;
+use telegraft_tests::host::CACHE;
 
 use super::*;
 
@@ -289,5 +290,49 @@ async fn a_command_that_waits_for_replicas_does_not_undo_a_later_one() -> Result
     until_voters(&cluster, "a", |now| now == [only]).await?;
     cluster.kill(only)?;
     until_status(&cluster, only % 3 + 1, false, "has the only replica of a: start it").await?;
+    cluster.passed()
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_voter_that_still_compiles_fails_the_status_and_gets_no_leadership() -> Result<()> {
+    let cluster = start(Plan { hosts: 2, ..Plan::default() }, "1h").await?;
+    // Only the replicas of a machine compile its module.
+    let module = cluster.folder()?.join("chat.wasm");
+    fs::write(&module, telegraft_modules::CHAT)?;
+    let cache = |id| cluster.host(id).map(|host| host.data_dir().join(CACHE));
+    let names = |id| anyhow::Ok(fs::read_dir(cache(id)?)?.flatten().map(|file| file.file_name()).collect::<Vec<_>>());
+    let before = [names(1)?, names(2)?].concat();
+    run(&cluster, 1, &format!("machine create chat --module {} --replicas 1 --timeout 30s", module.display()))
+        .await?
+        .json()?;
+    let old = until_voters(&cluster, "chat", |_| true).await?[0];
+    let new = 3 - old;
+    // Whoever loads the compiled module waits at this pipe, as for a long compilation.
+    let name = names(old)?.into_iter().find(|name| !before.contains(name)).context("nothing was compiled")?;
+    let pipe = cache(new)?.join(name);
+    nix::unistd::mkfifo(&pipe, nix::sys::stat::Mode::S_IRWXU)?;
+
+    let (waits, drain) = (format!("host {new} cannot lead chat yet"), format!("cluster drain {old} --timeout 60s"));
+    let meanwhile = async {
+        until("the vote", PATIENCE, async || {
+            let status = cluster.client(old)?.status(false).await?;
+            ensure!(status.machines.iter().any(|it| it.machine == "chat" && it.voters.contains(&new)), "{status:?}");
+            Ok(())
+        })
+        .await?;
+        // This asks for a second, in which a leader looks for a successor several times.
+        let status = run(&cluster, old, "status --machine chat").await?;
+        let output = cluster.host(old)?.output()?;
+        let end = fs::OpenOptions::new().read(true).write(true).open(&pipe)?;
+        fs::remove_file(&pipe)?;
+        drop(end);
+        let attempt = output.lines().find(|line| line.contains("transferring leadership") && line.contains("group=2"));
+        ensure!(attempt.is_none(), "writes waited for a transfer: {attempt:?}");
+        ensure!(status.code == 1 && status.stdout.contains(&waits), "{status:?}");
+        Ok(())
+    };
+    let (drained, ()) = tokio::try_join!(run(&cluster, old, &drain), meanwhile)?;
+    drained.json()?;
+    until_voters(&cluster, "chat", |now| now == [new]).await?;
     cluster.passed()
 }

@@ -132,6 +132,7 @@ impl<'m> Report<'m> {
         MachineStatus {
             voters: voters.into_iter().collect(),
             wanted_voters: record.map(|record| record.voters.clone()).unwrap_or_default(),
+            cannot_lead_yet: group.applied_ahead() < group.positions.members.get(),
             machine: self.machines.shared().host.machine_name(group.id),
             role: role.into(),
             leader_id: leadership.leader,

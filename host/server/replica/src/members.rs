@@ -225,13 +225,15 @@ async fn is_current(groups: &Groups) -> bool {
     matches!(answer, Ok(Ok(Answer::Outcome(ReadOutcome::At { .. }))))
 }
 
-/// How far the machines of the other voters have applied, without those that have halted. A replica does not campaign before it
-/// has applied all changes of members, and all writes wait during each attempt to transfer leadership to it.
+/// How far the machines of those other voters have applied that can lead. A replica does not campaign before it has applied all
+/// changes of members, and all writes wait during each attempt to transfer leadership to it. A new one compiles its module first.
 async fn successors(host: &Arc<HostState>, group: &Arc<GroupState>, node: &NodeHandle) -> BTreeMap<NodeId, Index> {
     let transfers = Transfers::new(host.clone(), group.clone(), node.clone());
     let others = group.members().voters.into_iter().filter(|id| *id != host.id() && !host.is_missed(*id));
     let answers = futures::future::join_all(others.map(|id| transfers.condition(id))).await.into_iter().flatten();
-    answers.filter(|(_, other)| !other.halted).map(|(id, other)| (id, other.applied_index)).collect()
+    let needed = group.positions.members.get();
+    let able = answers.filter(|(_, other)| !other.halted && other.applied_index >= needed);
+    able.map(|(id, other)| (id, other.applied_index)).collect()
 }
 
 /// The next step. A learner counts as one without any entry until it has that at `needed`.

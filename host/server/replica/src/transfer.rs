@@ -251,6 +251,7 @@ impl Transfers {
     /// Transfers leadership to a voter, if its machine runs and has kept up. Does not wait for the result.
     pub async fn offer_to(&self, id: NodeId) {
         let needed = self.group.applied_ahead().saturating_sub(OFFER_LAG_MAX).max(1);
+        let needed = needed.max(self.group.positions.members.get());
         let has_kept_up = |(_, other): (NodeId, ConditionReply)| !other.halted && other.applied_index >= needed;
         if self.group.match_index(id) >= needed && self.condition(id).await.is_some_and(has_kept_up) {
             let _ = self.node.hand_over(Some(id)).await;

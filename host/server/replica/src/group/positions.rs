@@ -51,6 +51,8 @@ pub struct Positions {
     pub last: Figure,
     /// Index of the newest committed entry.
     pub commit: Figure,
+    /// Index of the entry, or snapshot, that put the group's members into effect. A replica can lead once it has applied that.
+    pub members: Figure,
     /// Index up to which the machine's state is known to survive a power loss.
     pub durable: Figure,
     /// On the leader: the size of the entries that it has proposed and not applied yet, in bytes.

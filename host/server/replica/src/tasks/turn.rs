@@ -366,6 +366,7 @@ impl<S: LogReader> Turn<S> {
     fn publish(&mut self) {
         if self.members_since != Some(self.node.conf_index()) {
             self.members_since = Some(self.node.conf_index());
+            self.group.positions.members.set(self.node.conf_index());
             self.group.set_members(self.node.raft().conf_state());
         }
         let raft = self.node.raft();

@@ -686,6 +686,7 @@ fn machine_json(machine: &MachineStatus, commit: u64) -> Value {
         "changes_engine": machine.changes_engine, "effect_digest": machine.effect_digest,
         "verified_index": machine.verified_index, "engine": machine.engine, "alarms": machine.alarms,
         "troubles": machine.troubles, "voters": machine.voters, "wanted_voters": machine.wanted_voters, "calls": calls,
+        "cannot_lead_yet": machine.cannot_lead_yet,
     })
 }
 

@@ -94,6 +94,13 @@ pub fn missing_votes(answers: &[&HostStatus], replicas: &[(u64, &MachineStatus)]
         if replica.is_none() {
             return Some(format!("host {id} has not started its replica of {name} yet"));
         }
+        // One that has halted has a message of its own.
+        if replica.is_some_and(|replica| replica.cannot_lead_yet && replica.halted.is_empty()) {
+            return Some(format!(
+                "host {id} cannot lead {name} yet, because it is still compiling the module or applying the log: stop no other \
+                 host until it can; see docs/operating/hosts.md"
+            ));
+        }
         let is_cut_off = best.role() == Role::Leader && best.peers.iter().any(|it| it.host_id == *id && !it.connected);
         is_cut_off.then(|| {
             format!("host {id} is not connected to host {best_id}, which leads; see docs/operating/repair/no-leader.md")

@@ -289,6 +289,8 @@ fn every_replica_that_should_vote_must_run_and_vote() {
     };
     assert_eq!(troubles(&[1, 2], host(2, Role::Follower, 3, 10)), "");
     assert!(troubles(&[1], host(2, Role::Learner, 3, 10)).starts_with("host 2 does not vote for main yet"));
+    let compiling = with(host(2, Role::Follower, 3, 2), |machine| machine.cannot_lead_yet = true);
+    assert!(troubles(&[1, 2], compiling).starts_with("host 2 cannot lead main yet"));
     assert!(troubles(&[1, 2, 3], host(2, Role::Follower, 3, 10)).starts_with("host 3 has yet to give up its vote"));
     let mut starting = host(2, Role::Follower, 3, 10);
     starting.answer.as_mut().unwrap().machines.clear();
