@@ -245,6 +245,34 @@ async fn a_terminated_restore_says_how_to_continue() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_terminated_restore_leaves_no_temporary_files() -> Result<()> {
+    let site = Site::new().await?;
+    let mut cluster = site.first_host(1, true).await?;
+    site.sh(&cluster, &format!("{BANKS}; telegraft backup all.tar")).await?;
+    until("a scheduled backup", PATIENCE, async || {
+        site.sh(&cluster, "telegraft restore backups --machine main --at latest --into copy").await
+    })
+    .await?;
+    for command in [
+        "restore backups --machine main --at latest --into copy --replace --yes",
+        "restore all.tar --all --replace --yes",
+        "cluster init --from all.tar",
+    ] {
+        // No command can end, because the host answers nothing. Each one's first calls run out of time.
+        cluster.host_mut(1)?.pause()?;
+        let lines = format!(
+            r#"mkdir tmp; TMPDIR=$PWD/tmp "$0" {command} --timeout 3s &
+            while kill -0 $! && test -z "$(ls -A tmp)"; do sleep 0.02; done
+            kill $!; wait $! || true; rmdir tmp"#
+        );
+        let ran = site.try_sh(&cluster, &lines).await?;
+        cluster.host_mut(1)?.resume()?;
+        ensure!(ran.code == 0 && ran.stderr.contains("interrupted"), "{command}: {ran:?}");
+    }
+    cluster.passed()
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_advice_of_an_interrupted_init_completes_the_cluster() -> Result<()> {
     let site = Site::new().await?;
     let lost = site.first_host(1, true).await?;
@@ -256,6 +284,10 @@ async fn the_advice_of_an_interrupted_init_completes_the_cluster() -> Result<()>
         "telegraft cluster init --from a.tar; telegraft restore all.tar --machine main --into main.restored",
     )
     .await?;
+    let status = site.try_sh(&cluster, "telegraft status").await?.stdout;
+    ensure!(status.contains("machines may be missing: first run it again"), "{status}");
+    let again = site.try_sh(&cluster, "telegraft cluster init --from all.tar").await?;
+    ensure!(again.stderr.contains("To continue, run `telegraft restore all.tar --all --records`"), "{again:?}");
     let told = site.sh(&cluster, "telegraft restore all.tar --all --records").await?;
     ensure!(told.contains("all machines are held") && !told.contains("--replace"), "{told}");
 

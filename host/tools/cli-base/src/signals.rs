@@ -37,6 +37,24 @@ impl StopSignals {
     }
 }
 
+/// Runs long `work`, and drops it at SIGINT or SIGTERM, so that its temporary files are removed. Fails with `stopped` then, unless
+/// `work` ends at the signal by itself. It must not block its thread, since the signals no longer end the process.
+///
+/// # Errors
+///
+/// Those of `work` and of [`StopSignals::without_hangup`], and `stopped`.
+pub async fn unless_stopped<T>(
+    work: impl Future<Output = Result<T, Failure>>,
+    stopped: impl FnOnce() -> Failure,
+) -> Result<T, Failure> {
+    let mut signals = StopSignals::without_hangup()?;
+    tokio::select! {
+        biased;
+        done = work => done,
+        () = signals.wait() => Err(stopped()),
+    }
+}
+
 fn on(kind: SignalKind) -> Result<Signal, Failure> {
     signal(kind).map_err(|error| Failure::refused(format!("cannot install signal handlers: {error}")))
 }

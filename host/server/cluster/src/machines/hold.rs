@@ -101,6 +101,7 @@ impl Hold {
 /// The warning of a cluster that holds its new machines.
 pub fn warning(state: &State) -> Option<String> {
     let text = "this cluster is a copy, so each new machine is held. If the original no longer runs, end that with `telegraft \
-                machine calls release --machine main`";
+                machine calls release --machine main`. If `cluster init --from` was interrupted, machines may be missing: first \
+                run it again, and it says how to continue";
     state.holds_new_machines.then(|| text.to_owned())
 }

@@ -167,7 +167,7 @@ pub fn checked(file: &Path) -> Result<Bytes, Failure> {
 /// Returns the cluster's refusal.
 pub async fn rename(target: &Target, args: &RenameArgs, output: Output) -> Result<(), Failure> {
     if args.replace && !args.yes {
-        confirm_replacement(&args.to)?;
+        confirm_replacement(&args.to).await?;
     }
     let connection = target.connect().await?;
     if args.replace {
@@ -185,9 +185,9 @@ pub async fn rename(target: &Target, args: &RenameArgs, output: Output) -> Resul
 }
 
 /// Has the user confirm that a machine is replaced by another one.
-pub fn confirm_replacement(name: &str) -> Result<(), Failure> {
+pub async fn confirm_replacement(name: &str) -> Result<(), Failure> {
     let question = format!("This permanently removes the data that the machine {name} has now.\nType its name");
-    match confirmed(&question, name) {
+    match confirmed_in_background(question, name.to_owned()).await {
         true => Ok(()),
         false => Err(Failure::refused(format!("{name} was not replaced: type its name, or give --yes"))),
     }
@@ -388,6 +388,11 @@ pub fn confirmed(question: &str, expected: &str) -> bool {
     let mut answer = String::new();
     let _ = input.read_line(&mut answer);
     answer.trim() == expected
+}
+
+/// Like [`confirmed`], for a command that handles signals meanwhile.
+pub async fn confirmed_in_background(question: String, expected: String) -> bool {
+    tokio::task::spawn_blocking(move || confirmed(&question, &expected)).await.unwrap_or(false)
 }
 
 pub fn print(machines: &[MachineInfo], output: Output) -> Result<(), Failure> {

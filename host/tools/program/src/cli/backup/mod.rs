@@ -39,6 +39,7 @@ use telegraft_cli_base::{
     files, machines,
     operation::Operation,
     output::Output,
+    signals::unless_stopped,
     streams::stderr_line,
 };
 use telegraft_machine::origin_id;
@@ -178,6 +179,11 @@ pub async fn backup(target: &Target, args: &BackupArgs, output: Output) -> Resul
 ///
 /// Returns the cluster's refusal, or why the file cannot be used.
 pub async fn restore(target: &Target, args: &RestoreArgs, output: Output) -> Result<(), Failure> {
+    let stopped = || Failure::refused("interrupted: `telegraft machine list` shows whether anything was restored");
+    unless_stopped(Box::pin(restore_chosen(target, args, output)), stopped).await
+}
+
+async fn restore_chosen(target: &Target, args: &RestoreArgs, output: Output) -> Result<(), Failure> {
     match (&args.into, args.choice.at) {
         (None, _) if !args.all && !args.records => Err(Failure::usage(
             "say what to restore: --into NAME for one machine, --all for all of them or those of --machine 'PREFIX*', or --records",
@@ -230,7 +236,7 @@ async fn restore_file(target: &Target, into: &str, args: &RestoreArgs, output: O
     let replaces = if args.replace { Some(into) } else { saved.map(|saved| &*saved.name) };
     let disagreements = moment::compare_backup(&connection, backup.content_of(saved), (into, replaces), origin).await;
     if args.replace && !args.yes {
-        lifecycle::confirm_replacement(into)?;
+        lifecycle::confirm_replacement(into).await?;
     }
     let replicas = args.replicas.or(saved.map(|saved| replicas_for(&saved.name, saved.replicas))).unwrap_or(REPLICAS);
     let wanted = Wanted { origin, ..Wanted::new(into, replicas, args.hold) };
@@ -255,7 +261,7 @@ async fn restore_point(
         warn_of_unarchived(&connection, into, newest).await;
     }
     if args.replace && !args.yes {
-        lifecycle::confirm_replacement(into)?;
+        lifecycle::confirm_replacement(into).await?;
     }
     // The replay may take long.
     if !args.replace && lifecycle::find(&connection, into).await?.is_some() {
@@ -265,28 +271,16 @@ async fn restore_point(
         (temporary_compiler()?, scratch().map_err(failure_of)?, &replay.origin().to_owned());
     let wanted = Wanted { origin, ..Wanted::new(into, args.replicas.unwrap_or(REPLICAS), args.hold) };
     let original = folder.file_name().map(|name| machine_of(&name.to_string_lossy())).unwrap_or_default();
-    let restore = async {
-        let mut state = replayed(replay, compiler, &scratch, true).await?;
-        state.follow_calls(0).map_err(|why| Failure::refused(chain(&why)))?;
-        let (replaces, timeline) = (if args.replace { into } else { &original }, &state.take_timeline());
-        let disagreements =
-            moment::compare(&connection, &[Arriving { name: into, replaces, origin: origin_id(origin), timeline }])
-                .await;
-        if !disagreements.is_empty() && args.replace && !args.yes {
-            lifecycle::confirm_replacement(into)?;
-        }
-        Ok::<_, Failure>((
-            put_replayed(&connection, (state, &scratch, newest), wanted, args.replace, args.force).await?,
-            disagreements,
-        ))
-    };
-    let ((restored, at, index), disagreements) = tokio::select! {
-        restored = restore => restored?,
-        // So that the temporary copies of the data are removed.
-        Ok(()) = tokio::signal::ctrl_c() => {
-            return Err(Failure::refused("interrupted: `telegraft machine list` shows whether the machine was restored"));
-        }
-    };
+    let mut state = replayed(replay, compiler, &scratch, true).await?;
+    state.follow_calls(0).map_err(|why| Failure::refused(chain(&why)))?;
+    let (replaces, timeline) = (if args.replace { into } else { &original }, &state.take_timeline());
+    let disagreements =
+        moment::compare(&connection, &[Arriving { name: into, replaces, origin: origin_id(origin), timeline }]).await;
+    if !disagreements.is_empty() && args.replace && !args.yes {
+        lifecycle::confirm_replacement(into).await?;
+    }
+    let (restored, at, index) =
+        put_replayed(&connection, (state, &scratch, newest), wanted, args.replace, args.force).await?;
     if !output.json {
         output.line(&format!("restored the state at {at}; the log continues after index {index}"));
     }

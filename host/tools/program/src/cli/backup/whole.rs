@@ -155,7 +155,8 @@ pub async fn run<'p>(
         timeline: &one.timeline,
     };
     let disagreements = moment::compare(connection, &wanted.iter().map(arriving).collect::<Vec<_>>()).await;
-    confirm(wanted.iter().map(|one| &*one.name).filter(|name| before.existing.contains_key(*name)).collect(), options)?;
+    confirm(wanted.iter().map(|one| &*one.name).filter(|name| before.existing.contains_key(*name)).collect(), options)
+        .await?;
 
     let steps = options.records.then(|| records::steps(plan)).flatten();
     let mut report = Report::default();
@@ -182,7 +183,7 @@ pub async fn run<'p>(
     };
     let (mut outcomes, rest) = tokio::select! {
         restored = restore => restored,
-        // So that the temporary copies of the data are removed.
+        // The caller ends at these signals too, but cannot say how to continue.
         () = signals.wait() => return Err(advised(Failure::refused("interrupted"), &options)),
     };
     let lost = plan.lost.iter().filter(|_| options.machines);
@@ -195,7 +196,7 @@ pub async fn run<'p>(
 }
 
 /// Asks before these machines are replaced, and before records are.
-fn confirm(replaced: Vec<&str>, options: Options<'_>) -> Result<(), Failure> {
+async fn confirm(replaced: Vec<&str>, options: Options<'_>) -> Result<(), Failure> {
     let machines = (!replaced.is_empty()).then(|| {
         let (count, names) = (counted(replaced.len() as u64, "machine"), some_of(replaced.into_iter()));
         format!("This permanently removes the present data of {count}: {names}.\n")
@@ -206,7 +207,7 @@ fn confirm(replaced: Vec<&str>, options: Options<'_>) -> Result<(), Failure> {
     if !options.replace
         || options.yes
         || question.is_empty()
-        || lifecycle::confirmed(&format!("{question}Type `all`"), "all")
+        || lifecycle::confirmed_in_background(format!("{question}Type `all`"), "all".to_owned()).await
     {
         return Ok(());
     }

@@ -15,6 +15,7 @@ use telegraft_cli_base::{
     files::{self, Destination},
     operation::Operation,
     output::{Output, quoted},
+    signals::StopSignals,
     streams::stderr_line,
 };
 use telegraft_machine::inspect_backup;
@@ -25,10 +26,7 @@ use telegraft_restore::{
     file::{Backup, place},
     stream,
 };
-use tokio::{
-    signal::unix::{SignalKind, signal},
-    task::spawn_blocking,
-};
+use tokio::task::spawn_blocking;
 
 use super::{
     cluster::{self, TIMEOUT},
@@ -110,17 +108,14 @@ pub async fn run(source: Source<'_>, file: &Path, asked: Option<Compression>, ou
 /// Writes a backup to a file. An existing one is replaced only by a complete one.
 async fn write(source: Source<'_>, how: Compression, file: PathBuf) -> Result<(Contents, Vec<String>), Failure> {
     let failed = |e: anyhow::Error| Failure::usage(format!("cannot write {}: {e:#}", file.display()));
-    // Not SIGHUP: a handler would undo `nohup`.
-    let on = |kind| signal(kind).map_err(|error| Failure::refused(format!("cannot install signal handlers: {error}")));
-    let (mut interrupt, mut terminate) = (on(SignalKind::interrupt())?, on(SignalKind::terminate())?);
+    let mut signals = StopSignals::without_hangup()?;
     let interrupted = || Err(Failure::refused("interrupted before the backup was complete"));
     let (location, name) = place(&file).map_err(failure_of)?;
     let draft_name = format!("{name}.part");
     let scratch = env::temp_dir();
     let draft = tokio::select! {
         draft = location.begin(&draft_name, (&scratch, 0)) => draft.map_err(failed)?,
-        _ = interrupt.recv() => return interrupted(),
-        _ = terminate.recv() => return interrupted(),
+        () = signals.wait() => return interrupted(),
     };
     let write = async {
         let lacking = receive(source, how, &draft).await?;
@@ -132,8 +127,7 @@ async fn write(source: Source<'_>, how: Compression, file: PathBuf) -> Result<(C
     };
     let written = tokio::select! {
         written = write => written,
-        _ = interrupt.recv() => interrupted(),
-        _ = terminate.recv() => interrupted(),
+        () = signals.wait() => interrupted(),
     };
     if written.is_err() {
         draft.discard().await;

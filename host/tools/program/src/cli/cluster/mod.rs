@@ -19,6 +19,7 @@ use telegraft_cli_base::{
     failure::{Failure, in_one_line},
     operation::Operation,
     output::{Output, counted, number},
+    signals::unless_stopped,
     streams::stderr_line,
 };
 use telegraft_proto::v1::{
@@ -174,15 +175,20 @@ pub async fn run(target: &Target, command: &ClusterCommand, output: Output) -> R
             print_init(&created, output)
         }
         ClusterCommand::Init(InitArgs { name, from: Some(place), restored, .. }) => {
-            let beginning = Beginning::of(place, restored).await?;
-            let created = match init(&connection, name.clone()).await {
-                Ok(created) => created,
-                Err(failure) => return Err(beginning.advise(failure, &connection).await),
+            let restore = async {
+                let beginning = Beginning::of(place, restored).await?;
+                let created = match init(&connection, name.clone()).await {
+                    Ok(created) => created,
+                    Err(failure) => return Err(beginning.advise(failure, &connection).await),
+                };
+                if !output.json {
+                    print_init(&created, output)?;
+                }
+                beginning.fill(until_it_serves(target).await, init_json(&created), output).await
             };
-            if !output.json {
-                print_init(&created, output)?;
-            }
-            beginning.fill(until_it_serves(target).await, init_json(&created), output).await
+            let stopped =
+                "interrupted: run the command again. If it has created the cluster, it then says how to continue";
+            unless_stopped(Box::pin(restore), || Failure::refused(stopped)).await
         }
         ClusterCommand::Hosts => print_hosts(&hosts(&connection).await?, output),
         ClusterCommand::Drain(HostArgs { id }) => change(&connection, *id, Change::Drain, output).await,

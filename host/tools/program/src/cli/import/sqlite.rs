@@ -189,7 +189,7 @@ async fn must_replace(connection: &Connection, name: &str, args: &SqliteArgs) ->
         backup::projects::warn_of_lost_files(connection, name).await;
     }
     if exists && !args.yes {
-        lifecycle::confirm_replacement(name)?;
+        lifecycle::confirm_replacement(name).await?;
     }
     Ok(exists)
 }
