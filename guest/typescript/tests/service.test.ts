@@ -39,6 +39,14 @@ function has(proto: string, part: string): void {
   assert.ok(proto.includes(part), `${part} is not in ${proto}`);
 }
 
+test("each scalar type of protobuf is declared by its own name", () => {
+  const integers = ["int", "uint", "sint", "fixed", "sfixed"].flatMap((kind) => [`${kind}32`, `${kind}64`]);
+  for (const type of ["string", "bytes", "bool", "float", "double", ...integers]) {
+    const declare = v[type as keyof typeof v] as () => Declared;
+    has(build(START, method("put", { item: declare() })).proto, `{ ${type} item = 1; }`);
+  }
+});
+
 test("through random edits, a field keeps its number, and no other gets it", () => {
   let [seed, lock] = [1, START];
   const draw = (count: number) => (seed = (seed * 48271) % 2147483647) % count;
