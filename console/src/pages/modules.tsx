@@ -67,7 +67,7 @@ function rollBack(machine: string, module: ModuleInfo, before: ModuleInfo, done:
       <>
         <p>
           {named(before)}, which was active before it, becomes active again. Migrations are undone by their downgrades,
-          which may delete data. If one has no downgrade, the rollback is refused.
+          which may delete data. If a migration has none, the rollback is refused.
         </p>
         <label class="check">
           <input type="checkbox" name="discard" /> If necessary, discard all writes since the activation

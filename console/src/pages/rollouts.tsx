@@ -100,7 +100,7 @@ function Controls({ rollout, done }: { rollout: Rollout; done: () => void }) {
         <>
           <p>
             Each machine of {machines} that it has changed to {named(rollout)} returns to its previous module.
-            Migrations are undone by their downgrades, which may delete data. If one has no downgrade, the machine
+            Migrations are undone by their downgrades, which may delete data. If a migration has none, the machine
             refuses.
           </p>
           <label class="check">
