@@ -145,8 +145,8 @@ impl<'a> Planner<'a> {
         let to = short(&module.digest);
         if self.returns() && !from.is_empty() {
             let from: Vec<_> = from.into_iter().map(|digest| short(digest).to_owned()).collect();
-            let verb = if self.revision.kind() == Kind::Rollback { "roll back" } else { "return" };
-            return format!("{verb} from {} to {to}", some_of(&from));
+            let back = if self.revision.kind() == Kind::Rollback { "roll back" } else { "return" };
+            return format!("{back} from {} to {to}", some_of(&from));
         }
         let wanted = entry(self.revision, &module.machines).and_then(|entry| entry.module.as_ref());
         let source = wanted.map(|wanted| &wanted.source).filter(|source| !source.is_empty());
