@@ -19,6 +19,8 @@ use tonic::{
 };
 use tonic_types::StatusExt;
 
+use crate::polling::stretched;
+
 /// How long an attempt of a write may take before the next host is tried.
 pub const ATTEMPT: Duration = Duration::from_secs(3);
 
@@ -86,7 +88,7 @@ impl HostClient {
     /// Those of the call, and DEADLINE_EXCEEDED if it takes longer than a second (a minute with
     /// `digest`).
     pub async fn status(&self, digest: bool) -> Result<HostStatus, Status> {
-        let within = Duration::from_secs(if digest { 60 } else { 1 });
+        let within = stretched(Duration::from_secs(if digest { 60 } else { 1 }));
         let mut client = ClusterClient::new(self.channel());
         answered(within, client.status(GetStatus { digest, ..GetStatus::default() })).await
     }
@@ -127,7 +129,7 @@ impl HostClient {
     ///
     /// Those of the call.
     pub async fn query(&self, call: ReadCall, within: Duration) -> Result<CallReply, Status> {
-        let mut request = tonic::Request::new(call);
+        let (mut request, within) = (tonic::Request::new(call), stretched(within));
         request.set_timeout(within);
         let mut client = TelegraftClient::new(self.channel()).max_decoding_message_size(MESSAGE_BYTES_MAX);
         answered(within + Duration::from_secs(1), client.client_query(request)).await
@@ -214,7 +216,7 @@ impl Session {
 ///
 /// An error that a retry could not change; otherwise the last attempt's error.
 pub async fn write(hosts: &[HostClient], first: usize, call: WriteCall, within: Duration) -> Result<CallReply, Status> {
-    let names = names("a write", hosts);
+    let (names, within) = (names("a write", hosts), stretched(within));
     let client = client(&names, hosts, within)?.machine(&call.machine).with_timeout(within);
     client.prefer(&names[first % names.len()]);
     let id = NonZeroU64::new(call.request_id).map(|request_id| WriteId { client_id: call.client_id, request_id });

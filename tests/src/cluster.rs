@@ -15,7 +15,7 @@ use crate::{
     host::{HostProcess, HostSettings},
     namespaces::Namespaces,
     network::Network,
-    polling::{INTERVAL, PATIENCE, until},
+    polling::{INTERVAL, PATIENCE, stretched, until},
     ports::{Addresses, PortBlock},
 };
 
@@ -543,11 +543,11 @@ pub async fn upload_once(client: &HostClient, machine: &str, bytes: &[u8]) -> Re
 
 /// Repeats a call while a retry may succeed.
 async fn again<T>(mut attempt: impl AsyncFnMut() -> Result<T, Status>) -> Result<T, Status> {
-    let begun = std::time::Instant::now();
+    let (begun, within) = (std::time::Instant::now(), stretched(PATIENCE));
     loop {
-        let late = |_| Err(Status::deadline_exceeded(format!("the host has not answered within {PATIENCE:?}")));
-        match tokio::time::timeout(PATIENCE, attempt()).await.unwrap_or_else(late) {
-            Err(status) if may_try_again(&status) && begun.elapsed() < PATIENCE => tokio::time::sleep(INTERVAL).await,
+        let late = |_| Err(Status::deadline_exceeded(format!("the host has not answered within {within:?}")));
+        match tokio::time::timeout(within, attempt()).await.unwrap_or_else(late) {
+            Err(status) if may_try_again(&status) && begun.elapsed() < within => tokio::time::sleep(INTERVAL).await,
             answer => return answer,
         }
     }

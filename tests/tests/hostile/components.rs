@@ -13,6 +13,7 @@ use telegraft_modules::CHAT;
 use telegraft_tests::{
     client::reason,
     cluster::{Cluster, Plan, upload_once},
+    polling::stretched,
 };
 use tonic::Code;
 use wit_component::{ComponentEncoder, StringEncoding, embed_component_metadata};
@@ -367,10 +368,10 @@ async fn bad_components_are_refused_while_clients_are_served() -> Result<()> {
         let Sample { what, bytes, refused } = made;
         let before = served.counts();
         let id = u64::try_from(number % 3)? + 1;
-        let begun = std::time::Instant::now();
-        let answer = tokio::time::timeout(CHECK_WITHIN, upload_once(cluster.client(id)?, "", &bytes)).await;
+        let (begun, within) = (std::time::Instant::now(), stretched(CHECK_WITHIN));
+        let answer = tokio::time::timeout(within, upload_once(cluster.client(id)?, "", &bytes)).await;
         println!("{what}: {} bytes, {} ms", bytes.len(), begun.elapsed().as_millis());
-        let answer = answer.with_context(|| format!("{what}: host {id} still checks it after {CHECK_WITHIN:?}"))?;
+        let answer = answer.with_context(|| format!("{what}: host {id} still checks it after {within:?}"))?;
         match answer {
             Ok(uploaded) => {
                 ensure!(refused.is_empty(), "{what} was accepted");

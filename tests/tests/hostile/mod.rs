@@ -16,7 +16,7 @@ use telegraft_tests::{
     client::HostClient,
     cluster::{Agreement, Cluster, Plan},
     host::CACHE,
-    polling::until,
+    polling::{stretched, until},
 };
 use tonic::Status;
 
@@ -41,6 +41,11 @@ database_bytes = "32MiB"
 # A checkpoint advances the machine's time, and would change the digest that a replay is compared
 # with.
 digest_interval = "1h"
+# The test's own deadlines decide, which are longer under an emulator.
+query_time_max = "0s"
+
+[requests]
+timeout_max = "1h"
 
 [telemetry]
 log_level = "info"
@@ -238,7 +243,7 @@ fn logs_are_bounded_and_not_forged(cluster: &Cluster) -> Result<()> {
 async fn replay(cluster: &mut Cluster, before: &Agreement, killed: bool) -> Result<()> {
     for id in cluster.ids() {
         let host = cluster.host_mut(id)?;
-        let status = host.terminate(Duration::from_secs(20))?;
+        let status = host.terminate(stretched(Duration::from_secs(20)))?;
         ensure!(status.success(), "host {id} ended with {status}");
         for file in ["machine.db", "machine.db-wal", "machine.db-shm"] {
             let file = host.data_dir().join("machines/1").join(file);
