@@ -313,26 +313,29 @@ async fn a_voter_that_still_compiles_fails_the_status_and_gets_no_leadership() -
     nix::unistd::mkfifo(&pipe, nix::sys::stat::Mode::S_IRWXU)?;
 
     let (waits, drain) = (format!("host {new} cannot lead chat yet"), format!("cluster drain {old} --timeout 60s"));
-    let meanwhile = async {
-        until("the vote", PATIENCE, async || {
-            let status = cluster.client(old)?.status(false).await?;
-            ensure!(status.machines.iter().any(|it| it.machine == "chat" && it.voters.contains(&new)), "{status:?}");
-            Ok(())
-        })
-        .await?;
-        // This asks for a second, in which a leader looks for a successor several times.
-        let status = run(&cluster, old, "status --machine chat").await?;
+    let has_tried = || {
         let output = cluster.host(old)?.output()?;
-        let end = fs::OpenOptions::new().read(true).write(true).open(&pipe)?;
+        anyhow::Ok(output.lines().any(|line| line.contains("transferring leadership group=2")))
+    };
+    let meanwhile = async {
+        let told = until("the status", PATIENCE, async || {
+            let status = run(&cluster, old, "status --machine chat").await?;
+            ensure!(status.code == 1 && status.stdout.contains(&waits), "{status:?}");
+            Ok(())
+        });
+        let told = told.await;
+        // A leader with a full disk looks for a successor too, twice a second.
+        cluster.host(old)?.simulate("free_bytes = 300_000_000")?;
+        until_status(&cluster, old, false, "disk.free_min").await?;
+        tokio::time::sleep(Duration::from_secs(1)).await;
+        ensure!(!has_tried()?, "writes have waited for a transfer");
+        let _end = fs::OpenOptions::new().read(true).write(true).open(&pipe)?;
         fs::remove_file(&pipe)?;
-        drop(end);
-        let attempt = output.lines().find(|line| line.contains("transferring leadership") && line.contains("group=2"));
-        ensure!(attempt.is_none(), "writes waited for a transfer: {attempt:?}");
-        ensure!(status.code == 1 && status.stdout.contains(&waits), "{status:?}");
-        Ok(())
+        told
     };
     let (drained, ()) = tokio::try_join!(run(&cluster, old, &drain), meanwhile)?;
     drained.json()?;
     until_voters(&cluster, "chat", |now| now == [new]).await?;
+    ensure!(has_tried()?, "the log does not show the transfer");
     cluster.passed()
 }

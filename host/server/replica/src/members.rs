@@ -225,15 +225,12 @@ async fn is_current(groups: &Groups) -> bool {
     matches!(answer, Ok(Ok(Answer::Outcome(ReadOutcome::At { .. }))))
 }
 
-/// How far the machines of those other voters have applied that can lead. A replica does not campaign before it has applied all
-/// changes of members, and all writes wait during each attempt to transfer leadership to it. A new one compiles its module first.
+/// How far the machines of those other voters have applied that can lead.
 async fn successors(host: &Arc<HostState>, group: &Arc<GroupState>, node: &NodeHandle) -> BTreeMap<NodeId, Index> {
     let transfers = Transfers::new(host.clone(), group.clone(), node.clone());
     let others = group.members().voters.into_iter().filter(|id| *id != host.id() && !host.is_missed(*id));
     let answers = futures::future::join_all(others.map(|id| transfers.condition(id))).await.into_iter().flatten();
-    let needed = group.positions.members.get();
-    let able = answers.filter(|(_, other)| !other.halted && other.applied_index >= needed);
-    able.map(|(id, other)| (id, other.applied_index)).collect()
+    answers.filter(|(_, other)| transfers.can_lead(other)).map(|(id, other)| (id, other.applied_index)).collect()
 }
 
 /// The next step. A learner counts as one without any entry until it has that at `needed`.

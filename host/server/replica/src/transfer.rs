@@ -216,7 +216,7 @@ impl Transfers {
             peers.keys().filter(|id| voters.contains(id) && (is_halted || is_fit(id))).map(|id| self.condition(*id));
         let mut others: Vec<(NodeId, ConditionReply)> =
             futures::future::join_all(asked).await.into_iter().flatten().collect();
-        others.retain(|(_, other)| !other.halted || (is_halted && other.awaits_engine && !may_set_engine));
+        others.retain(|(_, other)| self.can_lead(other) || (is_halted && other.awaits_engine && !may_set_engine));
         others.sort_unstable_by_key(|(id, other)| {
             (other.halted, !is_fit(id), std::cmp::Reverse(other.applied_index), *id)
         });
@@ -251,8 +251,7 @@ impl Transfers {
     /// Transfers leadership to a voter, if its machine runs and has kept up. Does not wait for the result.
     pub async fn offer_to(&self, id: NodeId) {
         let needed = self.group.applied_ahead().saturating_sub(OFFER_LAG_MAX).max(1);
-        let needed = needed.max(self.group.positions.members.get());
-        let has_kept_up = |(_, other): (NodeId, ConditionReply)| !other.halted && other.applied_index >= needed;
+        let has_kept_up = |(_, other): (NodeId, ConditionReply)| self.can_lead(&other) && other.applied_index >= needed;
         if self.group.match_index(id) >= needed && self.condition(id).await.is_some_and(has_kept_up) {
             let _ = self.node.hand_over(Some(id)).await;
         }
@@ -271,6 +270,12 @@ impl Transfers {
             }
         }
         is_known.then_some(false)
+    }
+
+    /// Whether another voter would take leadership. It does not campaign before it has applied all changes of members, and a new
+    /// one compiles its module first. All writes wait during each attempt to transfer leadership.
+    pub(crate) fn can_lead(&self, other: &ConditionReply) -> bool {
+        !other.halted && other.applied_index >= self.group.positions.members.get()
     }
 
     /// The condition of another host's machine. `None` if the host does not answer.
