@@ -116,7 +116,9 @@ impl Found {
     /// Opens a backup. Reads the description of a plain file, and with `verify` checks all of it.
     async fn at(file: &Path, verify: bool) -> Result<Self, Error> {
         if input::is_dash(file) || file.metadata().is_ok_and(|found| !found.is_file() && !found.is_dir()) {
-            let stream = input::open(file).map_err(|error| not_read(file, error))?;
+            // Opening a named pipe waits for its writer.
+            let name = file.to_owned();
+            let stream = in_background(move || input::open(&name).map_err(|error| not_read(&name, error))).await?;
             if stream.is_terminal() {
                 return Err(not_read(file, io::Error::other("it is a terminal: pipe the backup in, or name its file")));
             }

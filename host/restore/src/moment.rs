@@ -220,12 +220,10 @@ pub async fn of_backup(backup: Content) -> Result<Timeline, Error> {
     if has_none(&backup).await? {
         return Ok(Timeline::default());
     }
-    // The reading thread does not own the folder: an interrupted command ends without waiting for it.
     let folder = scratch()?;
-    let path = folder.path().to_owned();
     let read = move |backup| {
-        read_backup(backup, Some((&path, 0)))?;
-        anyhow::Ok(Timeline::of_folder(&path)?)
+        read_backup(backup, Some((folder.path(), 0)))?;
+        anyhow::Ok(Timeline::of_folder(folder.path())?)
     };
     backup.read(read).await.and_then(|timeline| timeline).map_err(|why| unusable(&why))
 }

@@ -253,16 +253,19 @@ async fn a_terminated_restore_leaves_no_temporary_files() -> Result<()> {
         site.sh(&cluster, "telegraft restore backups --machine main --at latest --into copy").await
     })
     .await?;
-    for command in [
-        "restore backups --machine main --at latest --into copy --replace --yes",
-        "restore all.tar --all --replace --yes",
-        "cluster init --from all.tar",
+    site.sh(&cluster, "mkfifo pipe").await?;
+    // Each gets its signal when it has a file at this depth. Nobody opens the pipe for writing.
+    for (command, depth) in [
+        ("restore backups --machine main --at latest --into copy --replace --yes", 3),
+        ("restore all.tar --all --replace --yes", 2),
+        ("restore pipe --into copy", 1),
+        ("cluster init --from all.tar", 2),
     ] {
         // No command can end, because the host answers nothing. Each one's first calls run out of time.
         cluster.host_mut(1)?.pause()?;
         let lines = format!(
             r#"mkdir tmp; TMPDIR=$PWD/tmp "$0" {command} --timeout 3s &
-            while kill -0 $! && test -z "$(ls -A tmp)"; do sleep 0.02; done
+            while kill -0 $! && test -z "$(find tmp -mindepth {depth})"; do sleep 0.02; done
             kill $!; wait $! || true; rmdir tmp"#
         );
         let ran = site.try_sh(&cluster, &lines).await?;
@@ -285,17 +288,22 @@ async fn the_advice_of_an_interrupted_init_completes_the_cluster() -> Result<()>
     )
     .await?;
     let status = site.try_sh(&cluster, "telegraft status").await?.stdout;
-    ensure!(status.contains("machines may be missing: first run it again"), "{status}");
+    ensure!(status.contains("machines may be missing: repeat that command first"), "{status}");
     let again = site.try_sh(&cluster, "telegraft cluster init --from all.tar").await?;
     ensure!(again.stderr.contains("To continue, run `telegraft restore all.tar --all --records`"), "{again:?}");
     let told = site.sh(&cluster, "telegraft restore all.tar --all --records").await?;
     ensure!(told.contains("all machines are held") && !told.contains("--replace"), "{told}");
 
     let running = site.first_host(1, true).await?;
-    let again = site.try_sh(&running, "telegraft cluster init; telegraft cluster init --from all.tar").await?;
+    site.sh(&lost, "telegraft backup --machine main main.tar").await?;
+    site.sh(&running, "telegraft cluster init; telegraft restore main.tar --into main.restored").await?;
+    let again = site.try_sh(&running, "telegraft cluster init --from main.tar").await?;
+    ensure!(again.stderr.contains("To continue, run `telegraft restore main.tar --into main --replace"), "{again:?}");
+    site.sh(&running, "telegraft machine drop main.restored --yes").await?;
+    let again = site.try_sh(&running, "telegraft cluster init --from all.tar").await?;
     ensure!(again.stderr.contains("To continue, run `telegraft restore all.tar --all --records`"), "{again:?}");
     let told = site.sh(&running, "telegraft restore all.tar --all").await?;
-    ensure!(told.contains("the restored machines are held") && told.contains("--groups 2-5"), "{told}");
+    ensure!(told.contains("the restored machines are held") && told.contains("--groups 3-6"), "{told}");
     running.passed().and(cluster.passed()).and(lost.passed())
 }
 

@@ -100,8 +100,8 @@ impl Hold {
 
 /// The warning of a cluster that holds its new machines.
 pub fn warning(state: &State) -> Option<String> {
-    let text = "this cluster is a copy, so each new machine is held. If the original no longer runs, end that with `telegraft \
-                machine calls release --machine main`. If `cluster init --from` was interrupted, machines may be missing: first \
-                run it again, and it says how to continue";
+    let text = "this cluster is a copy, so each new machine is held. If `cluster init --from` did not finish, machines may be \
+                missing: repeat that command first. If the original no longer runs, end the hold with `telegraft machine calls \
+                release --machine main`";
     state.holds_new_machines.then(|| text.to_owned())
 }

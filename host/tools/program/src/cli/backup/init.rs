@@ -14,6 +14,7 @@ use telegraft_directory::{MAIN_GROUP, MAIN_NAME};
 use telegraft_restore::{
     file::Backup,
     plan::{Found, Plan, REPLICAS},
+    scheduled::INTERIM_SUFFIX,
 };
 use telegraft_wasm::Compiler;
 use tempfile::TempDir;
@@ -74,7 +75,8 @@ impl<'a> Beginning<'a> {
     pub async fn advise(&self, failure: Failure, connection: &Connection) -> Failure {
         let connection = connection.to_machine("");
         let Ok(standing) = machines::standing(&connection).await else { return failure };
-        let all = machines::all(&connection, "").await.unwrap_or_default();
+        let mut all = machines::all(&connection, "").await.unwrap_or_default();
+        all.retain(|machine| machine.name.strip_suffix(INTERIM_SUFFIX) != Some(MAIN_NAME));
         let is_empty = all.len() == 1 && has_empty_main(&connection, &all).await;
         if is_empty || (standing.holds_new_machines && matches!(self.found, Found::Cluster(_))) {
             return failure.after(&format!("an interrupted command may have created it. {}", self.how_to_continue()));

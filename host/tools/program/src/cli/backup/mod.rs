@@ -39,7 +39,7 @@ use telegraft_cli_base::{
     files, machines,
     operation::Operation,
     output::Output,
-    signals::unless_stopped,
+    signals::{StopSignals, unless_stopped},
     streams::stderr_line,
 };
 use telegraft_machine::origin_id;
@@ -344,7 +344,9 @@ async fn restore_all(target: &Target, args: &RestoreArgs, output: Output) -> Res
         moment::align(&mut plan, &compiler, restored).await;
     }
     let restored = whole::run(&connection, (&plan, &compiler), options).await?;
-    behind::note(&connection, &restored.machines()).await;
+    // This asks about each machine. A signal must not cost the report.
+    let (machines, mut signals) = (restored.machines(), StopSignals::without_hangup()?);
+    tokio::select! { biased; () = behind::note(&connection, &machines) => {}, () = signals.wait() => {} }
     restored.report(json!({}), true, output)
 }
 
