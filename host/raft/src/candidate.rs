@@ -32,6 +32,8 @@ impl<S: Storage> Raft<S> {
         self.election_elapsed = self.election_elapsed.saturating_add(1);
         if self.is_promotable() && self.election_elapsed >= self.randomized_election_ticks {
             self.election_elapsed = 0;
+            // Even if it may not campaign. The new timer would renew the silent leader's lease, and it would refuse all votes.
+            self.leader = 0;
             self.campaign();
         }
     }
