@@ -17,6 +17,10 @@ const KEPT_MAX: usize = 8;
 /// itself.
 pub(crate) const PATIENCE: Duration = Duration::from_secs(1);
 
+/// Number of threads that compile one module at a time: one at idle priority, and one for all who need it now. A host that
+/// joins may need it for hundreds of machines at once.
+const THREADS_MAX: u32 = 2;
+
 /// The most recently needed modules. `T` is the result for a module: that it can be instantiated, or why not.
 pub(crate) struct Modules<T> {
     /// The newest last.
@@ -102,13 +106,14 @@ impl<T: Clone> Slot<T> {
     }
 
     /// The result for the module if it is compiled. Otherwise waits up to `patience` for a thread that is compiling it,
-    /// and then gives the task to the caller.
+    /// and then gives the task to the caller, unless another thread has taken it that way.
     pub(crate) fn claim(self: &Arc<Self>, patience: Duration) -> Turn<T> {
         let since = Instant::now();
         let mut state = self.state.lock();
         loop {
             match &mut *state {
                 State::Done(outcome) => return Turn::Done(outcome.clone()),
+                State::Claimed(THREADS_MAX..) => self.changed.wait(&mut state),
                 State::Claimed(1..) if since.elapsed() < patience => {
                     let left = patience.saturating_sub(since.elapsed());
                     self.changed.wait_for(&mut state, left);
@@ -217,6 +222,16 @@ mod tests {
         assert!(!modules.is_compiling(&digest));
         assert_eq!(slow.fill(2), 1);
         assert_eq!(done(modules.slot(&digest).claim(PATIENCE)), 1);
+    }
+
+    #[test]
+    fn further_threads_wait_for_the_two_that_compile_however_long_it_takes() {
+        let slot = Modules::default().slot(&Digest([7; 32]));
+        let (_slow, urgent) = (taken(slot.claim(PATIENCE)), taken(slot.claim(Duration::ZERO)));
+        let waiting = thread::spawn(move || done(slot.claim(Duration::ZERO)));
+        thread::sleep(Duration::from_millis(50));
+        let _ = urgent.fill(1);
+        assert_eq!(waiting.join().unwrap(), 1);
     }
 
     #[test]
