@@ -376,19 +376,23 @@ impl Verdict {
 
     /// Names the other machines that have problems.
     fn look_at_others(&mut self, seen: &[Seen]) {
-        let mut may_pass = true;
-        let in_trouble = |name: &&str| {
+        let (mut may_pass, mut others, mut leaderless) = (true, Vec::new(), Vec::new());
+        for name in names(seen).filter(|name| *name != self.machine).collect::<BTreeSet<&str>>() {
             let mut other = Self::default();
             other.look_at_machine(seen, name);
             may_pass &= other.troubles.len() == other.passing;
-            other.troubles.iter().any(|trouble| !self.troubles.contains(trouble))
-        };
-        let all: BTreeSet<&str> = names(seen).filter(|name| *name != self.machine).collect();
-        let others: Vec<&str> = all.into_iter().filter(in_trouble).collect();
+            if other.troubles.iter().any(|trouble| !self.troubles.contains(trouble)) {
+                others.push(name);
+                leaderless.extend(other.leader.is_none().then_some(name));
+            }
+        }
         let Some(first) = others.first() else { return };
         let named = first_of(&others);
         self.troubles.push(format!("other machines have problems: {named}; see `telegraft status --machine {first}`"));
         self.passing += usize::from(may_pass);
+        if !leaderless.is_empty() {
+            self.notes.push(format!("these machines have no leader, so their writes wait: {}", first_of(&leaderless)));
+        }
         // One reason for each is enough to act on.
         for name in others.iter().take(OTHERS_NAMED) {
             let replicas = || seen.iter().filter_map(|one| one.machine(name));

@@ -213,6 +213,17 @@ fn the_machine_that_is_named_is_shown_and_others_in_trouble_are_mentioned() {
 }
 
 #[test]
+fn other_machines_without_a_leader_are_named() {
+    let main_leads = |id, role| {
+        with_other(host(id, role, 3, 10), "orders", |machine| {
+            (machine.role, machine.leader_id) = (Role::Candidate.into(), 0);
+        })
+    };
+    let verdict = Verdict::of(&[main_leads(1, Role::Leader), main_leads(2, Role::Follower)], MAIN_NAME);
+    assert_eq!(verdict.notes, ["these machines have no leader, so their writes wait: orders"]);
+}
+
+#[test]
 fn the_warnings_of_other_machines_are_shown_once_and_those_of_many_are_counted() {
     let warn = |seen, number| with_other(seen, &format!("v{number}"), |machine| machine.alarms = vec!["stuck".into()]);
     let seen = [(1, Role::Leader), (2, Role::Follower)].map(|(id, role)| (1..=8).fold(host(id, role, 3, 10), warn));
