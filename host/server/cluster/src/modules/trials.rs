@@ -407,8 +407,8 @@ impl Drop for CancelOnDrop {
 }
 
 fn busy() -> Refusal {
-    let message = "another trial is running on this host, which runs one at a time to leave resources to the \
-                   machine: wait until it has ended, or ask another host";
+    let message = "another trial or a backup is running on this host, which runs one at a time to leave resources to \
+                   the machine: wait until it has ended, or ask another host";
     Refusal::new(Cause::Overloaded, message)
 }
 
