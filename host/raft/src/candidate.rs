@@ -19,9 +19,13 @@ impl<S: Storage> Raft<S> {
     /// Starts an election now, if this node may: it is not the leader, is a voter, and has applied every committed
     /// configuration change.
     pub fn campaign(&mut self) {
+        self.campaign_if_allowed(self.first_campaign());
+    }
+
+    fn first_campaign(&self) -> Campaign {
         // Class 34: no pre-vote, so the node does not learn that a leader already exists.
         let asks = self.config.pre_vote && !defects::active(Defect::NoPreVote);
-        self.campaign_if_allowed(if asks { Campaign::PreElection } else { Campaign::Election });
+        if asks { Campaign::PreElection } else { Campaign::Election }
     }
 
     pub(crate) fn campaign_for_transfer(&mut self) {
@@ -30,23 +34,29 @@ impl<S: Storage> Raft<S> {
 
     pub(crate) fn tick_election(&mut self) {
         self.election_elapsed = self.election_elapsed.saturating_add(1);
-        if self.is_promotable() && self.election_elapsed >= self.randomized_election_ticks {
+        self.campaign_pause = self.campaign_pause.saturating_sub(1);
+        if !self.is_promotable() || self.election_elapsed < self.randomized_election_ticks || self.campaign_pause > 0 {
+            return;
+        }
+        if self.campaign_if_allowed(self.first_campaign()) {
             self.election_elapsed = 0;
-            // Even if it may not campaign. The new timer would renew the silent leader's lease, and it would refuse all votes.
-            self.leader = 0;
-            self.campaign();
+        } else {
+            // The timer keeps running. A new one would renew the silent leader's lease, and this node would ignore candidates.
+            self.campaign_pause = self.randomized_election_ticks;
         }
     }
 
-    fn campaign_if_allowed(&mut self, campaign: Campaign) {
+    /// Returns whether an election has begun.
+    fn campaign_if_allowed(&mut self, campaign: Campaign) -> bool {
         // A committed change that is not yet applied here could mean a different set of voters than this node would
         // ask.
         // Class 14: it asks the voters it knows of.
         let ahead = || self.log.has_unapplied_conf_change() && !defects::active(Defect::CampaignsWithUnappliedChange);
         if self.role == Role::Leader || !self.is_promotable() || ahead() {
-            return;
+            return false;
         }
         self.hold_election(campaign);
+        true
     }
 
     fn hold_election(&mut self, campaign: Campaign) {

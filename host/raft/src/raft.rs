@@ -47,6 +47,8 @@ pub struct Raft<S: Storage> {
     pub(crate) catch_up: Option<CatchUp>,
     pub(crate) catch_up_bytes: u64,
     pub(crate) election_elapsed: u32,
+    /// Ticks until a node that was not allowed to campaign checks that again, which reads the log.
+    pub(crate) campaign_pause: u32,
     pub(crate) heartbeat_elapsed: u32,
     pub(crate) randomized_election_ticks: u32,
     rng: fastrand::Rng,
@@ -99,6 +101,7 @@ impl<S: Storage> Raft<S> {
             pending_conf_index: 0,
             uncommitted_bytes: 0,
             election_elapsed: 0,
+            campaign_pause: 0,
             heartbeat_elapsed: 0,
             randomized_election_ticks: config.election_ticks,
             rng: fastrand::Rng::with_seed(config.seed),
