@@ -49,6 +49,7 @@ impl StopSignals {
 
 /// Runs the `work` of a command, and ends it at SIGINT or SIGTERM without leaving its temporary files. Fails with `stopped` then,
 /// unless `work` ends at the signal by itself. It must not block its thread, since the signals no longer end the process.
+/// Nothing may follow it in the process, whose folder for temporary files is gone then.
 ///
 /// # Errors
 ///

@@ -13,12 +13,12 @@ use telegraft_ports::Digest;
 /// Maximum number of modules that are kept in memory.
 const KEPT_MAX: usize = 8;
 
-/// How long a thread that needs a module waits for another thread that is compiling it, before it compiles the module
-/// itself.
+/// How long a thread that needs a module waits for the first thread that is compiling it, before it compiles the module
+/// too.
 pub(crate) const PATIENCE: Duration = Duration::from_secs(1);
 
-/// Number of threads that compile one module at a time: one at idle priority, and one for all who need it now. A host that
-/// joins may need it for hundreds of machines at once.
+/// Number of threads that compile one module at a time: two, since the first may have idle priority. A host that joins
+/// may need it for hundreds of machines at once.
 const THREADS_MAX: u32 = 2;
 
 /// The most recently needed modules. `T` is the result for a module: that it can be instantiated, or why not.

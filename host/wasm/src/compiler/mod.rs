@@ -204,7 +204,8 @@ impl Compiler {
     }
 
     /// Returns the compiled module with this digest: from memory, from the cache folder, or compiled at normal priority
-    /// from the bytes that `load` returns. If another thread is compiling it, waits briefly for that.
+    /// from the bytes that `load` returns. If another thread is compiling it, waits briefly for that, and if two are,
+    /// until one ends.
     ///
     /// The outer error is that of `load`. The inner error is a property of the bytes, the same on every host, unless it
     /// [is of this host](BadModule::is_of_this_host).
