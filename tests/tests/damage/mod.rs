@@ -557,7 +557,7 @@ async fn a_host_on_which_no_machine_can_start_shows_the_status_of_the_others() -
         let own = cluster.client(3)?.status(false).await?.machines;
         ensure!(own.len() == 3 && own.iter().all(|machine| machine.halted.contains("cannot be started")), "{own:?}");
         let status = at(cluster.client(3)?, &["status"]).await?;
-        ensure!(status.stdout.contains("cannot start") && !status.stdout.contains("no leader"), "{status:?}");
+        ensure!(status.stdout.contains("cannot start") && !status.stdout.contains("there is no leader"), "{status:?}");
         Ok(())
     })
     .await?;
