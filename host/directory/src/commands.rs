@@ -24,7 +24,7 @@ use crate::{
 /// The level of the directory's commands and of log entries that this version understands. A cluster uses only what all
 /// of its hosts understand, so that hosts of two versions keep equal replicas. Raise it with each new command or field
 /// that older versions do not know.
-pub const FEATURE_LEVEL: u32 = 12;
+pub const FEATURE_LEVEL: u32 = 13;
 /// The feature level from which on a checkpoint names the voters, so that the reports of learners do not count.
 pub const VOTERS_LEVEL: u32 = 10;
 /// The feature level from which on a replaced host leaves a vacancy.
