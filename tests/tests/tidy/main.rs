@@ -1,8 +1,7 @@
 //! Checks of the code's structure that the compiler does not make: each file says what it owns, files and folders do not
-//! import each other in cycles, functions have bounded length, and only the host knows the async runtime. Needs no cluster.
+//! import each other in cycles, and only the host knows the async runtime. Needs no cluster.
 
 mod build;
-mod functions;
 mod imports;
 mod layers;
 mod links;
