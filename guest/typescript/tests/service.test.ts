@@ -196,6 +196,8 @@ test("a lock keeps its line ends, a checkout during the build counts, and a loss
   assert.equal(said.callCount(), 0);
   await derive(() => rmSync(LOCK));
   assert.match(String(said.calls[0].arguments[0]), /service.lock is missing/);
+  await derive(() => writeFileSync(LOCK, "\n"));
+  assert.match(String(said.calls[1].arguments[0]), /service.lock is empty/);
 });
 
 test("a reply follows its function's type, after each edit", (context) => {

@@ -55,8 +55,11 @@ export async function deriveService({ name, load }: { name: string; main: string
   const [before, stem] = [String(lock), name.replaceAll("-", "_")];
   lock.service ||= `${stem}.v1.${capital(camel(stem))}`;
 
-  if (text === undefined && existsSync(`.telegraft/${PROTO}`)) {
-    console.error(`warning: ${LOCK} is missing, so fields are numbered anew. If the module was ever deployed, restore the file`);
+  // No build writes an empty file, so that has lost its lines even in a fresh clone.
+  const isEmpty = text?.trim() === "";
+  if (isEmpty || (text === undefined && existsSync(`.telegraft/${PROTO}`))) {
+    const loss = isEmpty ? "empty" : "missing";
+    console.error(`warning: ${LOCK} is ${loss}, so fields are numbered anew. If the module was ever deployed, restore the file`);
   }
   const proto = protoOf(methods, lock);
   const lost = isAdopted ? proto.unused.map((it) => `the written service has ${it}, but the derived one does not`) : [];
