@@ -5,6 +5,8 @@ use crate::message::{CAMPAIGN_TRANSFER, Message, MessageKind};
 use crate::quorum::VoteResult;
 use crate::raft::Raft;
 use crate::storage::Storage;
+use crate::timeouts::QuorumGrace;
+use crate::tracker::Election;
 use crate::types::Role;
 
 /// The reason for an election.
@@ -33,11 +35,20 @@ impl<S: Storage> Raft<S> {
     }
 
     pub(crate) fn tick_election(&mut self) {
-        self.election_elapsed = self.election_elapsed.saturating_add(1);
-        self.campaign_pause = self.campaign_pause.saturating_sub(1);
-        if !self.is_promotable() || self.election_elapsed < self.randomized_election_ticks || self.campaign_pause > 0 {
+        // No other node has heard of the vote yet, so the election has had no chance to succeed.
+        if self.leader == 0 && self.is_storing_vote() && self.adapts_timeouts() {
             return;
         }
+        self.election_elapsed = self.election_elapsed.saturating_add(1);
+        self.campaign_pause = self.campaign_pause.saturating_sub(1);
+        if let Some(election) = &mut self.election {
+            election.voting_ticks = election.voting_ticks.saturating_add(1);
+        }
+        let timeout_ticks = self.backoff.timeout_ticks(self.randomized_election_ticks);
+        if !self.is_promotable() || self.election_elapsed < timeout_ticks || self.campaign_pause > 0 {
+            return;
+        }
+        self.backoff.expire();
         if self.campaign_if_allowed(self.first_campaign()) {
             self.election_elapsed = 0;
         } else {
@@ -89,14 +100,19 @@ impl<S: Storage> Raft<S> {
 
     fn become_pre_candidate(&mut self) {
         // Neither the term nor the vote changes: no election has started yet.
-        self.tracker.reset_votes();
+        // An election of this term stays open, because its votes may only be waiting for slow disks.
+        if !self.adapts_timeouts() {
+            self.election = None;
+        }
+        self.tracker.reset_pre_votes();
         self.leader = 0;
         self.role = Role::PreCandidate;
     }
 
     fn become_candidate(&mut self) {
         self.reset(self.term + 1);
-        self.vote = self.config.id;
+        self.vote_for(self.config.id);
+        self.election = Some(Election::default());
         self.role = Role::Candidate;
     }
 
@@ -110,8 +126,8 @@ impl<S: Storage> Raft<S> {
             MessageKind::PreVoteResponse | MessageKind::VoteResponse if self.learn_of_change(&m) => {}
             // This pre-vote was granted for a term that has begun since, so it does not count for the next one.
             MessageKind::PreVoteResponse if !m.reject && m.term != self.term + 1 => {}
-            MessageKind::PreVoteResponse if self.role == Role::PreCandidate => self.count_vote(&m),
-            MessageKind::VoteResponse if self.role == Role::Candidate => self.count_vote(&m),
+            MessageKind::PreVoteResponse if self.role == Role::PreCandidate => self.count_pre_vote(&m),
+            MessageKind::VoteResponse => self.count_vote(&m),
             _ => {}
         }
     }
@@ -141,13 +157,28 @@ impl<S: Storage> Raft<S> {
         is_news
     }
 
+    fn count_pre_vote(&mut self, m: &Message) {
+        match self.tracker.count_pre_vote(m.from, !m.reject) {
+            VoteResult::Won => self.hold_election(Campaign::Election),
+            VoteResult::Lost => self.become_follower(self.term, 0),
+            VoteResult::Pending => {}
+        }
+    }
+
+    /// Counts a vote of the current term, also if the node has become a pre-candidate since. That is safe, because a
+    /// pre-candidate has the term, the vote and the log that it had as a candidate. Anything that changes them closes
+    /// the election, and so do a victory and a restart.
     fn count_vote(&mut self, m: &Message) {
-        self.tracker.record_vote(m.from, !m.reject);
-        match (self.tracker.vote_result(), self.role) {
-            (VoteResult::Won, Role::PreCandidate) => self.hold_election(Campaign::Election),
-            (VoteResult::Won, _) => self.become_leader(),
-            (VoteResult::Lost, _) => self.become_follower(self.term, 0),
-            (VoteResult::Pending, _) => {}
+        let Some(election) = &mut self.election else { return };
+        match election.count(m.from, !m.reject, &self.tracker.configuration) {
+            VoteResult::Won => {
+                self.quorum_grace = QuorumGrace::after_election(election.voting_ticks, self.config.election_ticks);
+                self.become_leader();
+            }
+            // The pre-votes are for the next term, which this node may still win.
+            VoteResult::Lost if self.role == Role::PreCandidate => self.election = None,
+            VoteResult::Lost => self.become_follower(self.term, 0),
+            VoteResult::Pending => {}
         }
     }
 }

@@ -32,14 +32,14 @@ pub struct Config {
     /// This node's id; not 0.
     pub id: NodeId,
     /// Number of ticks without a message from a leader after which an election may start. Each timeout is drawn from
-    /// `election_ticks..2 * election_ticks`.
+    /// `election_ticks..2 * election_ticks`, and doubles with each failed election until a leader is known.
     pub election_ticks: u32,
     /// Number of ticks between a leader's heartbeats; less than `election_ticks`.
     pub heartbeat_ticks: u32,
     /// Whether a node asks if it could win an election before it enters a new term (thesis §9.6).
     pub pre_vote: bool,
-    /// Whether a leader steps down if it has not heard from a quorum for `election_ticks`. Voters then refuse votes
-    /// while they hear from a leader (thesis §6.2, §4.2.3).
+    /// Whether a leader steps down if it has not heard from a quorum for `election_ticks`, or longer on slow links.
+    /// Voters then refuse votes while they hear from a leader (thesis §6.2, §4.2.3).
     pub check_quorum: bool,
     /// Maximum bytes of entries in one append message. At least one entry is sent.
     pub message_bytes_max: u64,

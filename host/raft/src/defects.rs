@@ -56,6 +56,7 @@ pub enum Defect {
     SnapshotOfStaleTerm,
     ArrivedSnapshotRemoved,
     QuiescentWithoutMember,
+    FixedTimeouts,
 }
 
 #[cfg(feature = "defects")]

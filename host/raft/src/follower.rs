@@ -5,6 +5,7 @@ use crate::defects::{self, Defect};
 use crate::message::{Message, MessageKind};
 use crate::raft::Raft;
 use crate::storage::Storage;
+use crate::timeouts::ElectionBackoff;
 use crate::types::{Entry, Index, NodeId, ReadState, Role, Snapshot, Term};
 
 impl<S: Storage> Raft<S> {
@@ -36,6 +37,7 @@ impl<S: Storage> Raft<S> {
 
     /// Handles a message from the leader of this term, which this node follows.
     pub(crate) fn hear_leader(&mut self, m: Message) {
+        self.backoff = ElectionBackoff::default();
         match m.kind {
             MessageKind::Append => self.handle_append(&m),
             MessageKind::Heartbeat => {

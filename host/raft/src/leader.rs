@@ -13,6 +13,7 @@ use crate::quorum;
 use crate::raft::Raft;
 use crate::read_only::ReadRequest;
 use crate::storage::Storage;
+use crate::timeouts::ElectionBackoff;
 use crate::types::{Entry, EntryKind, Index, NodeId, Role, payloads_size};
 
 impl<S: Storage> Raft<S> {
@@ -20,6 +21,7 @@ impl<S: Storage> Raft<S> {
         self.reset(self.term);
         self.leader = self.config.id;
         self.role = Role::Leader;
+        self.backoff = ElectionBackoff::default();
         if let Some(me) = self.tracker.progress.get_mut(&self.config.id) {
             me.become_replicate();
             me.set_recently_active(true);
@@ -60,7 +62,8 @@ impl<S: Storage> Raft<S> {
         self.heartbeat_elapsed = 0;
     }
 
-    /// Steps down if no quorum was heard from since the last check (thesis §6.2).
+    /// Steps down if no quorum was heard from since the last check that passed (thesis §6.2), unless the responses may
+    /// still be on their way.
     fn check_quorum(&mut self) {
         let me = self.config.id;
         if let Some(progress) = self.tracker.progress.get_mut(&me) {
@@ -69,9 +72,13 @@ impl<S: Storage> Raft<S> {
         // Class 34: a leader that hears from no quorum keeps leading, and keeps the nodes that hear it from electing
         // another one.
         if !self.tracker.quorum_active() && !defects::active(Defect::NoPreVote) {
-            self.become_follower(self.term, 0);
+            let may_continue = self.quorum_grace.fail() && self.adapts_timeouts();
+            if !may_continue {
+                self.become_follower(self.term, 0);
+            }
             return;
         }
+        self.quorum_grace.pass();
         for (id, progress) in &mut self.tracker.progress {
             progress.begin_interval();
             progress.set_recently_active(*id == me);

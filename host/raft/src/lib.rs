@@ -24,6 +24,11 @@
 //! a node that returns from a partition disrupts nobody. With *check-quorum* (thesis §6.2) a leader that does not hear
 //! from a majority steps down, and in turn nobody votes while it hears from a leader (§4.2.3).
 //!
+//! **Slow disks and links.** The paper assumes that an election takes much less than the election timeout. Here it may
+//! take longer. The timer stands still while a node stores its vote. A candidate whose timeout expires keeps counting the
+//! votes of its term while it asks for pre-votes. Each election that fails doubles the timeout, until a leader is known.
+//! And a new leader waits for a quorum's responses at least twice as long as it has waited for the votes.
+//!
 //! **Replication** (Raft §5.3). The leader orders the proposals and sends them to the followers. Every append names the
 //! entry before it; a follower that does not hold that entry refuses, and says where to look (its last entry that can
 //! match, and its term), so that a long divergence is skipped one term at a time. Once a follower's matching index is
@@ -84,8 +89,8 @@
 //!
 //! `step.rs` validates messages and compares terms; `follower.rs`, `candidate.rs`, `leader.rs` and `replication.rs`
 //! (which brings followers up to date) decide; `raft.rs` hands out work; `log.rs` and `unstable.rs` keep the log;
-//! `quorum.rs`, `tracker.rs` and `confchange.rs` count and change the members; [`invariants`] states what must always
-//! hold.
+//! `quorum.rs`, `tracker.rs` and `confchange.rs` count and change the members; `timeouts.rs` adapts the timeouts;
+//! [`invariants`] states what must always hold.
 //!
 //! # Caveats
 //!
@@ -126,6 +131,7 @@ mod ready;
 mod replication;
 mod step;
 mod storage;
+mod timeouts;
 mod tracker;
 mod types;
 mod unstable;

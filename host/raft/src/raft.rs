@@ -17,7 +17,8 @@ use crate::progress::Progress;
 use crate::read_only::ReadRounds;
 use crate::ready::{AppendTicket, PeerProgress, Ready, StableMark, Status};
 use crate::storage::{Storage, StorageError};
-use crate::tracker::{Configuration, Tracker};
+use crate::timeouts::{ElectionBackoff, QuorumGrace};
+use crate::tracker::{Configuration, Election, Tracker};
 use crate::types::{ConfState, HardState, Index, NodeId, ReadState, Role, SoftState, Term};
 
 /// One node of a Raft group: a state machine over messages and ticks.
@@ -51,12 +52,21 @@ pub struct Raft<S: Storage> {
     pub(crate) campaign_pause: u32,
     pub(crate) heartbeat_elapsed: u32,
     pub(crate) randomized_election_ticks: u32,
+    pub(crate) backoff: ElectionBackoff,
+    pub(crate) quorum_grace: QuorumGrace,
+    /// The election that this node has begun in the current term, until it is decided.
+    pub(crate) election: Option<Election>,
     rng: fastrand::Rng,
     pub(crate) messages: Vec<Message>,
     messages_after_append: Vec<Message>,
     ready_soft_state: SoftState,
     ready_hard_state: HardState,
+    /// The sequence number of the newest ticket that was handed out.
     tickets: u64,
+    /// The sequence number of the newest ticket that was returned.
+    persisted_tickets: u64,
+    /// The sequence number of the ticket with which this node's newest vote becomes durable.
+    vote_ticket: u64,
 }
 
 impl<S: Storage> Raft<S> {
@@ -104,12 +114,17 @@ impl<S: Storage> Raft<S> {
             campaign_pause: 0,
             heartbeat_elapsed: 0,
             randomized_election_ticks: config.election_ticks,
+            backoff: ElectionBackoff::default(),
+            quorum_grace: QuorumGrace::default(),
+            election: None,
             rng: fastrand::Rng::with_seed(config.seed),
             messages: Vec::new(),
             messages_after_append: Vec::new(),
             ready_soft_state: soft_state,
             ready_hard_state: hard_state,
             tickets: 0,
+            persisted_tickets: 0,
+            vote_ticket: 0,
             config,
         };
         let term = raft.term;
@@ -189,6 +204,7 @@ impl<S: Storage> Raft<S> {
 
     /// Reports that everything in the ticket's [`Ready`], and in all earlier ones, is durable.
     pub fn persisted(&mut self, ticket: AppendTicket) {
+        self.persisted_tickets = ticket.sequence;
         for message in ticket.self_messages {
             self.step_own(message);
         }
@@ -366,7 +382,8 @@ impl<S: Storage> Raft<S> {
         let ticks = self.config.election_ticks;
         self.randomized_election_ticks = ticks + self.rng.u32(0..ticks);
         self.lead_transferee = 0;
-        self.tracker.reset_votes();
+        self.election = None;
+        self.tracker.reset_pre_votes();
         let (me, last_index) = (self.config.id, self.log.last_index());
         for (id, progress) in &mut self.tracker.progress {
             let matched = if *id == me { last_index } else { 0 };
@@ -375,6 +392,22 @@ impl<S: Storage> Raft<S> {
         self.pending_conf_index = 0;
         self.uncommitted_bytes = 0;
         self.rounds.reset();
+    }
+
+    /// Gives this term's vote to `candidate`. The next `Ready` stores it.
+    pub(crate) fn vote_for(&mut self, candidate: NodeId) {
+        self.vote = candidate;
+        self.vote_ticket = self.tickets + 1;
+    }
+
+    /// Whether this node has voted, and the vote is not durable yet.
+    pub(crate) fn is_storing_vote(&self) -> bool {
+        self.persisted_tickets < self.vote_ticket
+    }
+
+    /// Whether timeouts adapt to slow disks and links. Class 107: they do not.
+    pub(crate) fn adapts_timeouts(&self) -> bool {
+        !defects::active(Defect::FixedTimeouts)
     }
 
     pub(crate) fn message(&self, kind: MessageKind, to: NodeId) -> Message {

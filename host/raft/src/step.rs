@@ -24,6 +24,10 @@ impl<S: Storage> Raft<S> {
         if m.kind.is_termless() {
             return self.step_termless(m);
         }
+        let is_voting = matches!(m.kind, MessageKind::Vote | MessageKind::VoteResponse);
+        if is_voting && self.leader == 0 && self.adapts_timeouts() {
+            self.backoff.hear_voter();
+        }
         if m.term < self.term {
             self.answer_stale(&m);
             return Ok(());
@@ -153,7 +157,7 @@ impl<S: Storage> Raft<S> {
             self.send(Message { term: m.term, ..answer });
             if !pre {
                 self.election_elapsed = 0;
-                self.vote = m.from;
+                self.vote_for(m.from);
             }
         } else {
             self.send(self.with_commit(Message { reject: true, ..answer }));

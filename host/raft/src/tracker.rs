@@ -73,17 +73,34 @@ impl Configuration {
     }
 }
 
-/// The configuration, the members' progress, and the votes of the current election.
+/// The election of a candidate, in its current term.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Election {
+    /// Whether each voter that has responded has granted its vote.
+    votes: BTreeMap<NodeId, bool>,
+    /// Ticks since the candidate's own vote became durable, which is when its requests leave.
+    pub voting_ticks: u32,
+}
+
+impl Election {
+    /// Counts a vote, and returns the result so far. A second vote of the same voter changes nothing.
+    pub fn count(&mut self, voter: NodeId, is_granted: bool, configuration: &Configuration) -> VoteResult {
+        self.votes.entry(voter).or_insert(is_granted);
+        configuration.vote_result(|id| self.votes.get(&id).copied())
+    }
+}
+
+/// The configuration, the members' progress, and the responses to the current round of pre-votes.
 #[derive(Clone, Debug)]
 pub(crate) struct Tracker {
     pub configuration: Configuration,
     pub progress: ProgressMap,
-    votes: BTreeMap<NodeId, bool>,
+    pre_votes: BTreeMap<NodeId, bool>,
 }
 
 impl Tracker {
     pub fn new(configuration: Configuration, progress: ProgressMap) -> Self {
-        Tracker { configuration, progress, votes: BTreeMap::new() }
+        Tracker { configuration, progress, pre_votes: BTreeMap::new() }
     }
 
     /// Whether `id` is the group's only voter.
@@ -92,17 +109,14 @@ impl Tracker {
         !configuration.is_joint() && configuration.voters.len() == 1 && configuration.voters.contains(&id)
     }
 
-    pub fn reset_votes(&mut self) {
-        self.votes.clear();
+    pub fn reset_pre_votes(&mut self) {
+        self.pre_votes.clear();
     }
 
-    /// Counts a vote; a second vote of the same voter changes nothing.
-    pub fn record_vote(&mut self, id: NodeId, granted: bool) {
-        self.votes.entry(id).or_insert(granted);
-    }
-
-    pub fn vote_result(&self) -> VoteResult {
-        self.configuration.vote_result(|id| self.votes.get(&id).copied())
+    /// Counts a pre-vote, and returns the result so far. A second response of the same voter changes nothing.
+    pub fn count_pre_vote(&mut self, voter: NodeId, is_granted: bool) -> VoteResult {
+        self.pre_votes.entry(voter).or_insert(is_granted);
+        self.configuration.vote_result(|id| self.pre_votes.get(&id).copied())
     }
 
     pub fn committed_index(&self) -> Index {

@@ -4,3 +4,4 @@ mod arbitrary;
 mod cluster;
 mod decisions;
 mod faults;
+mod slowness;
