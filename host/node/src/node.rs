@@ -27,7 +27,7 @@ pub struct NodeConfig {
     pub pending_writes_max: usize,
     /// Maximum number of waiting reads; further ones are refused as overload.
     pub pending_reads_max: usize,
-    /// Ticks after which a read is requested from the leader again, because the request or its response must have been
+    /// Ticks after which a read is requested from the leader again, because the request or its response may have been
     /// lost.
     pub read_again_ticks: u32,
     /// How long a leader answers reads without asking a quorum, after it has proven that it leads. `None`: it asks for
@@ -275,7 +275,7 @@ impl<S: Storage, R: Responder> Node<S, R> {
                 self.raft.tick();
                 self.leases.tick();
                 self.wake_missed_leader(ports);
-                if let Some(token) = self.reads.tick(now, self.config.read_again_ticks) {
+                if let Some(token) = self.reads.tick(self.config.read_again_ticks) {
                     self.raft.read_index(token);
                 }
             }

@@ -17,7 +17,7 @@ use crate::pending::{ReadOutcome, Responder};
 /// A request to the leader for all reads that arrived in one turn.
 struct Asked<R> {
     number: u64,
-    /// Ticks since the request was sent.
+    /// Ticks since the request, or a newer one that covers it, was last repeated or sent.
     age_ticks: u32,
     asked_at: Duration,
     readers: Vec<R>,
@@ -58,10 +58,6 @@ impl<R: Responder> Reads<R> {
             let number = last.number;
             return self.token(number);
         }
-        self.ask_again(now, readers)
-    }
-
-    fn ask_again(&mut self, now: Duration, readers: Vec<R>) -> Bytes {
         // Class 7: when no request is pending, tokens start over.
         if defects::active(Defect::ReadRoundsReused) && self.asked.is_empty() {
             self.last_number = 0;
@@ -75,23 +71,33 @@ impl<R: Responder> Reads<R> {
         [self.incarnation.to_be_bytes(), number.to_be_bytes()].concat().into()
     }
 
-    /// Counts a tick. If requests are `again_after_ticks` old, they or their responses were lost: their readers are
-    /// requested again under one new token, which is returned. A late response to an old token finds no reader.
-    pub(crate) fn tick(&mut self, now: Duration, again_after_ticks: u32) -> Option<Bytes> {
+    /// Counts a tick. Once the oldest request is `again_after_ticks` old, it or its response may have been lost. Then this
+    /// returns the token of the newest request, to be sent again: its response confirms all of them.
+    ///
+    /// The token stays the same, because on a slow link the first response may still be on its way.
+    pub(crate) fn tick(&mut self, again_after_ticks: u32) -> Option<Bytes> {
         for asked in &mut self.asked {
             asked.age_ticks += 1;
         }
-        let overdue = self.asked.iter().take_while(|asked| asked.age_ticks >= again_after_ticks).count();
-        let readers: Vec<R> = self.asked.drain(..overdue).flat_map(|asked| asked.readers).collect();
-        (!readers.is_empty()).then(|| self.ask_again(now, readers))
+        if self.asked.front()?.age_ticks < again_after_ticks {
+            return None;
+        }
+        for asked in &mut self.asked {
+            asked.age_ticks = 0;
+        }
+        Some(self.token(self.last_number))
     }
 
-    /// Records that the leader confirmed a request. Returns when the request was made.
+    /// Records that the leader confirmed a request. Returns when the request was first made.
+    ///
+    /// That confirms the older requests too: their reads began before this request, so its index covers all writes that
+    /// they must see.
     pub(crate) fn confirmed(&mut self, state: &ReadState) -> Option<Duration> {
-        let found = self.asked.iter().position(|asked| self.token(asked.number) == state.context);
-        let asked = found.and_then(|at| self.asked.remove(at))?;
-        self.confirmed.entry(state.index).or_default().extend(asked.readers);
-        Some(asked.asked_at)
+        let position = self.asked.iter().position(|asked| self.token(asked.number) == state.context)?;
+        let asked_at = self.asked[position].asked_at;
+        let readers = self.asked.drain(..=position).flat_map(|asked| asked.readers);
+        self.confirmed.entry(state.index).or_default().extend(readers);
+        Some(asked_at)
     }
 
     /// Adds reads that need no request, and only wait until `index` is applied.
@@ -156,21 +162,29 @@ mod tests {
     }
 
     #[test]
-    fn a_response_to_an_earlier_run_or_an_overdue_request_finds_no_reader() {
+    fn a_response_to_an_earlier_run_finds_no_reader() {
         let answers = Answers::default();
         let earlier = Reads::<Note>::new(6).token(1);
         let mut reads = Reads::new(7);
-        let first = reads.ask(NOW, vec![Note(1, answers.clone())]);
+        reads.ask(NOW, vec![Note(1, answers.clone())]);
         reads.confirmed(&ReadState { index: 1, context: earlier });
-        assert_eq!(reads.tick(NOW, 2), None);
-        let second = reads.tick(NOW, 2).expect("it is overdue");
-        assert_ne!(first, second);
-        reads.confirmed(&ReadState { index: 1, context: first });
         reads.applied(9);
         assert!(answers.borrow().is_empty());
-        reads.confirmed(&ReadState { index: 2, context: second });
+    }
+
+    #[test]
+    fn a_late_response_confirms_its_own_reads_and_older_ones_but_no_newer_ones() {
+        let answers = Answers::default();
+        let mut reads = Reads::new(7);
+        let [_, second, third] = [1, 2, 3].map(|number| reads.ask(NOW, vec![Note(number, answers.clone())]));
+        for _ in 0..3 {
+            assert_eq!(reads.tick(2), None);
+            assert_eq!(reads.tick(2), Some(third.clone()));
+        }
+        reads.confirmed(&ReadState { index: 1, context: second });
         reads.applied(9);
-        assert_eq!(*answers.borrow(), [(1, ReadOutcome::At { index: 9 })]);
+        assert_eq!(*answers.borrow(), [(1, ReadOutcome::At { index: 9 }), (2, ReadOutcome::At { index: 9 })]);
+        assert_eq!(reads.len(), 1);
     }
 
     #[test]
