@@ -26,11 +26,12 @@ pub enum Counted {
     RolledBack,
     KeptStatePutBack,
     RowChangeReceived,
+    SlowElection,
 }
 
 impl Counted {
     /// Everything that is counted, with its name in reports.
-    pub const ALL: [(Counted, &str); 20] = [
+    pub const ALL: [(Counted, &str); 21] = [
         (Self::Compaction, "compactions"),
         (Self::SnapshotWritten, "snapshots kept as files"),
         (Self::SnapshotStreamed, "snapshots streamed"),
@@ -51,6 +52,7 @@ impl Counted {
         (Self::RolledBack, "modules rolled back"),
         (Self::KeptStatePutBack, "kept states put back"),
         (Self::RowChangeReceived, "row changes received"),
+        (Self::SlowElection, "leaders elected on slow disks or links"),
     ];
 }
 

@@ -73,6 +73,7 @@ pub const FOUND_HERE: &[Class] = &[
         "a group becomes quiescent without a member that is behind, and does not know that it votes",
         Defect::QuiescentWithoutMember,
     ))),
+    class(107, "elections time out before slow disks have stored the votes, again and again", Defect::FixedTimeouts),
 ];
 
 /// Finds the class whose defect has this name.

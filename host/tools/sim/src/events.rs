@@ -27,6 +27,9 @@ impl World {
             self.run_period()?;
             self.restore_backups()?;
         }
+        if self.play_slow_election()? {
+            self.run_period()?;
+        }
         if self.upgrade.is_some() {
             self.counts.raise(Counted::EngineChanged);
         }

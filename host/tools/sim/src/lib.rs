@@ -27,6 +27,7 @@
 //! | `world.rs`, `events.rs`, `phases.rs` | the state, with the event queue and time; the processing of events; healing and convergence |
 //! | `faults.rs` | the effects of faults and of operators' actions |
 //! | `second.rs`, `counts.rs` | the second period of faults, with one subject; how often the rarer things happen |
+//! | `slow_election.rs` | a last period, in which the leader dies while disks or links stay slow |
 //! | `fetches.rs`, `backups.rs` | snapshots as files, and their streams; backups, and the machines restored from them |
 //! | `repair.rs`, `upgrade.rs` | damaged data, quarantine and repair; two engines, and machines that wait for another host's state |
 //! | `process.rs`, `stages.rs` | one node: its disks, node loop, log and machine stage; what each stage does when it is due |
@@ -72,6 +73,7 @@ pub mod second;
 pub mod settings;
 #[cfg(feature = "campaigns")]
 pub mod shrink;
+mod slow_election;
 mod stages;
 pub mod subscribers;
 pub mod trace;

@@ -31,13 +31,15 @@ type Links = BTreeSet<(NodeId, NodeId)>;
 pub struct Network {
     cuts: BTreeMap<usize, Links>,
     conditions: BTreeMap<usize, Conditions>,
+    /// The time that each message takes in addition.
+    latency: Micros,
     rng: Rng,
 }
 
 impl Network {
     /// Creates a network in good conditions.
     pub fn new(seed: u64) -> Self {
-        Network { cuts: BTreeMap::new(), conditions: BTreeMap::new(), rng: Rng::with_seed(seed ^ 0x4e7) }
+        Network { cuts: BTreeMap::new(), conditions: BTreeMap::new(), latency: 0, rng: Rng::with_seed(seed ^ 0x4e7) }
     }
 
     /// Cuts links until [`Network::restore`] with the same key.
@@ -50,6 +52,11 @@ impl Network {
         self.conditions.insert(key, conditions);
     }
 
+    /// Delays each message by `latency`, until [`Network::restore_all`].
+    pub fn set_latency(&mut self, latency: Micros) {
+        self.latency = latency;
+    }
+
     /// Undoes the cuts and conditions that were set with a key.
     pub fn restore(&mut self, key: usize) {
         self.cuts.remove(&key);
@@ -60,6 +67,7 @@ impl Network {
     pub fn restore_all(&mut self) {
         self.cuts.clear();
         self.conditions.clear();
+        self.latency = 0;
     }
 
     /// Whether messages from one node to another can arrive at all.
@@ -96,7 +104,7 @@ impl Network {
         let max = self.now().delay_max;
         // Most delays are short, and some up to the maximum, so that messages overtake each other.
         let span = if self.rng.u8(..8) == 0 { max } else { max / 4 };
-        self.rng.u64(DELAY_MIN..=DELAY_MIN + span)
+        self.latency + self.rng.u64(DELAY_MIN..=DELAY_MIN + span)
     }
 
     fn now(&self) -> Conditions {

@@ -183,6 +183,8 @@ pub struct Process {
     pub paused_until: Micros,
     /// Maximum duration of a sync.
     pub disk_delay_max: Micros,
+    /// The time that each sync takes in addition.
+    pub sync_delay: Micros,
     /// Maximum time that the machine needs for a batch.
     pub machine_delay_max: Micros,
     /// The time until which disk and machine are slow.
@@ -237,6 +239,7 @@ impl Process {
             answers: Answers::default(),
             paused_until: 0,
             disk_delay_max: DISK_DELAY,
+            sync_delay: 0,
             machine_delay_max: MACHINE_DELAY,
             slow_until: 0,
             full_until: 0,
@@ -349,6 +352,7 @@ impl Process {
         self.paused_until = self.paused_until.min(now);
         self.down_until = self.down_until.min(now);
         self.disk_delay_max = DISK_DELAY;
+        self.sync_delay = 0;
         self.machine_delay_max = MACHINE_DELAY;
         self.disk.set_full(false);
     }

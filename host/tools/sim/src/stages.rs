@@ -150,7 +150,7 @@ impl World {
         let batch: Vec<_> = running.writes.drain(..count).collect();
         running.writing = count;
         let incarnation = process.incarnation;
-        let delay = self.rng.u64(100..=process.disk_delay_max);
+        let delay = process.sync_delay + self.rng.u64(100..=process.disk_delay_max);
         match process.disk.write(&batch) {
             Ok(()) => {
                 self.after(delay, Event::LogDone(node, incarnation));
