@@ -88,12 +88,6 @@ impl Reader {
             ["export", ..] => self.exports += &format!("{line}\n"),
             ["telegraft", "dev", ..] => self.printed = self.start_dev(&line).await?,
             ["kill", ..] => self.kill_leader(&line).await?,
-            // These change the computer. `make install-check` runs the installation.
-            ["sudo", "apt-get", "install", ..] | ["rustup", "target", "add", _] => {}
-            ["cargo", "install", ..] => {
-                let check = fs::read_to_string(in_repository("tests/install/check"))?;
-                ensure!(check.contains(&line.replace("URL", "\"$url\"")), "`make install-check` does not run this");
-            }
             ["make", task] => {
                 let makefile = fs::read_to_string(in_repository("Makefile"))?;
                 ensure!(makefile.contains(&format!("\n{task}:")), "the Makefile has no such task");
@@ -140,6 +134,16 @@ async fn follow(page: &str) -> Result<()> {
         }
     }
     ensure!(reader.dev.is_some(), "{page} starts no cluster");
+    Ok(())
+}
+
+/// The installation changes the computer, so only `make install-check` runs it.
+#[test]
+fn the_check_of_the_installation_runs_the_manuals_command() -> Result<()> {
+    let page = fs::read_to_string(in_repository("docs/operating/install.md"))?;
+    let command = page.lines().find(|line| line.starts_with("cargo install")).context("the page has no command")?;
+    let check = fs::read_to_string(in_repository("tests/install/check"))?;
+    ensure!(check.contains(&command.replace("URL", "\"$url\"")), "`make install-check` does not run: {command}");
     Ok(())
 }
 
