@@ -1,5 +1,6 @@
 //! The library for `LD_PRELOAD`. It replaces the C library's functions with which RocksDB, SQLite and Rust's standard
-//! library change files, and lets the [`Disk`] record and judge the calls in the host's data folder. Its own calls pass.
+//! library change files or measure free space, and lets the [`Disk`] record and judge the calls in the host's data folder.
+//! Its own calls pass.
 //!
 //! Exporting a function under the C library's name is `unsafe`: each has the signature and the contract of the one that it
 //! replaces on 64-bit Linux, and makes the same system call.
@@ -9,7 +10,7 @@
 use std::{
     cell::Cell,
     ffi::{CStr, OsStr, c_char, c_int, c_long, c_uint, c_void},
-    fs::{self, File},
+    fs::{self, File, Metadata},
     io::{self, Seek as _},
     mem::{self, ManuallyDrop},
     os::{fd::FromRawFd as _, unix::ffi::OsStrExt as _},
@@ -19,7 +20,9 @@ use std::{
 };
 
 use libc::{AT_FDCWD, syscall};
-use telegraft_disk::{Call, Change, DATA_VARIABLE, Disk, FileKind, Verdict};
+use telegraft_disk::{
+    BLOCK_BYTES, Call, Change, DATA_VARIABLE, Disk, FILE_SYSTEM_ID, FileKind, Verdict, file_bytes, writable_bytes,
+};
 
 /// How often a call that waits looks whether the disk has resumed.
 const DELAY_STEP: Duration = Duration::from_millis(50);
@@ -31,9 +34,45 @@ thread_local! {
     static IS_INSIDE: Cell<bool> = const { Cell::new(false) };
 }
 
+/// What the host's files take of a disk that has a capacity. Measuring that for each write would be slow.
+struct Usage {
+    /// The last measurement plus the growth since then. Removals are not subtracted, so it is never too small.
+    bytes_max: Option<u64>,
+}
+
+impl Usage {
+    fn measure(&mut self, disk: &Disk) -> u64 {
+        *self.bytes_max.insert(disk.used_bytes())
+    }
+
+    /// How many of a write's bytes fit on the disk.
+    fn fitting_bytes(&mut self, disk: &Disk, file: &Metadata, offset: u64, bytes: usize) -> io::Result<usize> {
+        let Some(capacity) = disk.capacity()? else {
+            self.bytes_max = None;
+            return Ok(bytes);
+        };
+        let fitting_with = |used_bytes| {
+            let writable = writable_bytes(file, offset, capacity.saturating_sub(used_bytes));
+            bytes.min(usize::try_from(writable).unwrap_or(usize::MAX))
+        };
+        if self.bytes_max.is_some_and(|used_bytes| fitting_with(used_bytes) == bytes) {
+            return Ok(bytes);
+        }
+        Ok(fitting_with(self.measure(disk)))
+    }
+
+    /// Adds the growth of a file since it had the metadata `before`.
+    fn add_growth(&mut self, file: &File, before: &Metadata) -> io::Result<()> {
+        if let Some(bytes_max) = &mut self.bytes_max {
+            *bytes_max += file_bytes(&file.metadata()?).saturating_sub(file_bytes(before));
+        }
+        Ok(())
+    }
+}
+
 /// Makes a change and its record one step for the other threads.
-fn lock() -> MutexGuard<'static, ()> {
-    static LOCK: Mutex<()> = Mutex::new(());
+fn lock() -> MutexGuard<'static, Usage> {
+    static LOCK: Mutex<Usage> = Mutex::new(Usage { bytes_max: None });
     LOCK.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
@@ -112,7 +151,7 @@ fn write_file(fd: c_int, offset: Option<i64>, bytes: usize, real: impl FnOnce(us
     let Some((disk, kind, path, mut file)) = on_disk(fd) else { return real(bytes) };
     simulate(|| {
         wait(disk, Call::Write, &path)?;
-        let _alone = lock();
+        let mut usage = lock();
         let (verdict, metadata) = (disk.judge(kind, Call::Write)?, file.metadata()?);
         let bytes = if verdict == Verdict::Shorten { bytes.div_ceil(2) } else { bytes };
         // SAFETY: takes no pointer.
@@ -122,9 +161,18 @@ fn write_file(fd: c_int, offset: Option<i64>, bytes: usize, real: impl FnOnce(us
             Some(offset) => offset.cast_unsigned(),
             None => file.stream_position()?,
         };
+        let fitting_bytes =
+            if disk.takes_space(&path) { usage.fitting_bytes(disk, &metadata, offset, bytes)? } else { bytes };
         carry_out(verdict, || {
-            disk.unsynced(&metadata)?.record(&file, Change::Write { offset, bytes: bytes as u64 })?;
-            Ok(answer(real(bytes)))
+            // Like a real disk, this one stores the part of a write that fits, and fails when the rest is sent.
+            if fitting_bytes == 0 && bytes > 0 {
+                disk.note_refused_write()?;
+                return Ok(Err(libc::ENOSPC));
+            }
+            disk.unsynced(&metadata)?.record(&file, Change::Write { offset, bytes: fitting_bytes as u64 })?;
+            let answer = answer(real(fitting_bytes));
+            usage.add_growth(&file, &metadata)?;
+            Ok(answer)
         })
     })
 }
@@ -164,6 +212,34 @@ fn change_name(call: Call, folder: c_int, name: &CStr, real: impl FnOnce() -> c_
         drop(alone);
         carry_out(verdict, || Ok(answer(real())))
     })
+}
+
+/// Puts the capacity and the free space into the real disk's description, if `path` is on a disk that has a capacity.
+fn describe_space(path: &Path, description: &mut libc::statvfs) -> io::Result<()> {
+    let Some(disk) = DISK.as_ref() else { return Ok(()) };
+    let Some(capacity) = disk.capacity()? else { return Ok(()) };
+    if path.canonicalize().is_ok_and(|path| disk.takes_space(&path)) {
+        let free_blocks = capacity.saturating_sub(lock().measure(disk)) / BLOCK_BYTES;
+        description.f_fsid = FILE_SYSTEM_ID;
+        description.f_frsize = BLOCK_BYTES;
+        description.f_bsize = BLOCK_BYTES;
+        description.f_blocks = capacity / BLOCK_BYTES;
+        description.f_bfree = free_blocks;
+        description.f_bavail = free_blocks;
+    }
+    Ok(())
+}
+
+#[unsafe(no_mangle)]
+unsafe extern "C" fn statvfs(path: *const c_char, description: *mut libc::statvfs) -> c_int {
+    // SAFETY: the caller's path is a C string, and its place is valid. On 64-bit Linux, `statvfs64` is the same function.
+    unsafe {
+        if libc::statvfs64(path, description.cast()) != 0 {
+            return -1;
+        }
+        let path = Path::new(OsStr::from_bytes(CStr::from_ptr(path).to_bytes()));
+        simulate(|| describe_space(path, &mut *description).map(|()| Ok(0))) as c_int
+    }
 }
 
 #[unsafe(no_mangle)]

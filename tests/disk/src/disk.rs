@@ -6,6 +6,8 @@
 //! | `failpoint` | the call, the failure, and the number of such calls that still succeed: `log-wal/sync EIO 2` |
 //! | `hit` | exists when the failure has happened |
 //! | `delay-sync`, `delay-write` | the milliseconds that such a call waits, and a text that its path must contain: `400 log/` |
+//! | `capacity` | the size of the disk in bytes, if it has one |
+//! | `refused` | exists when a write has not fitted into that size |
 //! | `unsynced/INODE-BIRTH` | the unsynced changes of a file, whatever its name is by now |
 
 use std::{
@@ -20,6 +22,7 @@ use fastrand::Rng;
 
 use crate::{
     failpoint::{Call, Failpoint, Failure, FileKind},
+    space,
     unsynced::{Loss, Unsynced},
 };
 
@@ -28,6 +31,8 @@ pub const DATA_VARIABLE: &str = "SIMULATED_DISK";
 
 const FAILPOINT_FILE: &str = "failpoint";
 const HIT_FILE: &str = "hit";
+const CAPACITY_FILE: &str = "capacity";
+const REFUSED_FILE: &str = "refused";
 const UNSYNCED_FOLDER: &str = "unsynced";
 
 /// What happens to a call.
@@ -112,6 +117,58 @@ impl Disk {
 
     fn delay_file(&self, call: Call) -> PathBuf {
         self.state.join(format!("delay-{call:?}").to_lowercase())
+    }
+
+    /// Gives the disk a size. From then on, the host's free space is that size minus what its files take, and a write
+    /// that needs more fails with ENOSPC. The host may be running.
+    pub fn set_capacity(&self, bytes: u64) -> io::Result<()> {
+        let new = self.state.join("capacity.new");
+        fs::write(&new, bytes.to_string())?;
+        fs::rename(new, self.state.join(CAPACITY_FILE))
+    }
+
+    /// Gives the disk the size at which so many bytes are free now.
+    pub fn leave_free(&self, bytes: u64) -> io::Result<()> {
+        self.set_capacity(self.used_bytes() + bytes)
+    }
+
+    /// Lets the host see the real disk again.
+    pub fn remove_capacity(&self) -> io::Result<()> {
+        let files = [CAPACITY_FILE, REFUSED_FILE].map(|name| self.state.join(name));
+        files.iter().filter(|file| file.exists()).try_for_each(fs::remove_file)
+    }
+
+    /// The size of the disk in bytes, if it has one.
+    pub fn capacity(&self) -> io::Result<Option<u64>> {
+        match fs::read_to_string(self.state.join(CAPACITY_FILE)) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
+            text => text?.parse().map(Some).map_err(io::Error::other),
+        }
+    }
+
+    /// The space that the host's files take. Only the host itself also counts the removed files that it has open.
+    pub fn used_bytes(&self) -> u64 {
+        space::folder_bytes(&self.data) + space::removed_bytes(&self.data)
+    }
+
+    /// The free space, if the disk has a size.
+    pub fn free_bytes(&self) -> io::Result<Option<u64>> {
+        Ok(self.capacity()?.map(|capacity| capacity.saturating_sub(self.used_bytes())))
+    }
+
+    /// Whether the file with this canonical path counts toward the disk's size.
+    pub fn takes_space(&self, path: &Path) -> bool {
+        path.strip_prefix(&self.data).is_ok_and(space::takes_space)
+    }
+
+    /// Records that a write of the host has not fitted.
+    pub fn note_refused_write(&self) -> io::Result<()> {
+        fs::write(self.state.join(REFUSED_FILE), "")
+    }
+
+    /// Whether a write has failed with ENOSPC because of the disk's size.
+    pub fn has_refused_write(&self) -> bool {
+        self.state.join(REFUSED_FILE).exists()
     }
 
     /// Drops unsynced changes; what remains is durable. The host must not be running.

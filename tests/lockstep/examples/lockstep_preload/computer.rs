@@ -7,10 +7,11 @@ use std::{
 };
 
 use libc::{off_t, pid_t, sched_param};
+use telegraft_disk::FILE_SYSTEM_ID;
 
 use crate::turns::{is_simulated, schedule, sleep};
 
-/// The size of every disk, in bytes. Half of it is free.
+/// The size of every disk to which `tests/disk` gives no capacity, in bytes. Half of it is free.
 const DISK_BYTES: u64 = 1 << 40;
 /// The longest usual time of a sync, in nanoseconds.
 const SYNC_NS_MAX: u64 = 2_000_000;
@@ -62,7 +63,7 @@ extern "C" fn fallocate(fd: c_int, mode: c_int, offset: off_t, bytes: off_t) -> 
 #[unsafe(no_mangle)]
 unsafe extern "C" fn statvfs(path: *const c_char, disk: *mut libc::statvfs) -> c_int {
     let result = unsafe { real!(statvfs(*const c_char, *mut libc::statvfs) -> c_int)(path, disk) };
-    if result == 0 {
+    if result == 0 && unsafe { (*disk).f_fsid } != FILE_SYSTEM_ID {
         let disk = unsafe { &mut *disk };
         disk.f_blocks = DISK_BYTES / disk.f_frsize;
         (disk.f_bfree, disk.f_bavail) = (disk.f_blocks / 2, disk.f_blocks / 2);
