@@ -1,4 +1,5 @@
-# Runs .ci/run for each change. For a tag, or on request, it also makes and checks the files of a release. It publishes nothing.
+# Runs .ci/run for each change. For a tag, or on request, it also makes and checks the files of a release, and attaches
+# them to the run. It publishes nothing.
 name: CI
 
 on:
@@ -32,6 +33,17 @@ jobs:
           node-version: 22
       - name: Make room for the build
         run: sudo rm -rf /usr/local/lib/android /usr/share/dotnet
+      - name: Keep the crates' sources, the compiled RocksDB, and the tools that `make` installs
+        uses: actions/cache@v4
+        with:
+          # The build folder is left out, because all caches of a repository share 10 GB.
+          path: |
+            ~/.cargo/registry/index
+            ~/.cargo/registry/cache
+            ~/.cache/telegraft/rocksdb
+            ~/.cache/telegraft/tools
+          key: test-${{ runner.arch }}-${{ hashFiles('Cargo.lock', 'Makefile', 'host/log/rocksdb-sys/**') }}
+          restore-keys: test-${{ runner.arch }}-
       - run: .ci/run
 
   dist:
@@ -49,4 +61,10 @@ jobs:
       - uses: actions/setup-node@v5
         with:
           node-version: 22
+      # Without a cache, so that a release contains nothing that another run has built.
       - run: make dist dist-check
+      - uses: actions/upload-artifact@v4
+        with:
+          name: telegraft-${{ runner.arch }}
+          path: target/package
+          if-no-files-found: error
