@@ -66,6 +66,7 @@ fn stricter(then: &Route, now: &Route) -> v1::Route {
         route.headers.retain(|header| header != signature.header());
         // The sender that signs also says where the id is.
         (route.id_header, route.id_field) = (now.of.id_header.clone(), now.of.id_field.clone());
+        route.retry_match.clone_from(&now.of.retry_match);
     }
     if now.body_bytes() < then.body_bytes() {
         route.body_bytes = now.of.body_bytes;

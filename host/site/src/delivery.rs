@@ -4,18 +4,33 @@ use std::collections::BTreeSet;
 
 use http::request::Parts;
 use serde::de::DeserializeSeed as _;
-use telegraft_proto::{internal::RouteDelivery, route::RouteRequest, v1};
+use telegraft_proto::{
+    internal::{RouteDelivery, route_delivery::RetryMatch},
+    route::RouteRequest,
+    v1,
+};
 
 use crate::{
+    attempts::{self, StableContent},
     id::{FieldOf, digest, mark},
     path::Pattern,
     route::{CLIENT_ADDRESS, Route},
     signature::Signature,
 };
 
+/// The feature level from which on machines follow a route's `retry_match`. Older hosts treat every route as `exact`, and would drop
+/// that key from a project.
+pub const RETRY_MATCH_LEVEL: u32 = 13;
+
 /// The headers that may differ between the attempts of one request.
 const OF_ATTEMPT: [&str; 8] =
     [CLIENT_ADDRESS, "date", "forwarded", "traceparent", "user-agent", "x-forwarded-for", "x-real-ip", "x-request-id"];
+
+/// Whether a deployment needs [`RETRY_MATCH_LEVEL`].
+#[must_use]
+pub fn sets_retry_match(deployment: &v1::Deployment) -> bool {
+    deployment.routes.iter().any(|route| !route.retry_match.is_empty())
+}
 
 /// The id of a request, if it has one.
 ///
@@ -115,6 +130,24 @@ pub fn describe(
             .chain(former_methods)
             .map(|one| old_key(one, principal, id).into())
             .collect(),
+        ..RouteDelivery::default()
+    }
+}
+
+/// Adds to a request's description what the route's `retry_match` needs. Only for a cluster of [`RETRY_MATCH_LEVEL`].
+pub fn add_retry_match(delivery: &mut RouteDelivery, route: &Route, request: &RouteRequest) {
+    delivery.set_retry_match(route.retry_match);
+    delivery.sibling_routes.clone_from(&route.sibling_marks);
+    if route.retry_match != RetryMatch::Content {
+        return;
+    }
+    let content = StableContent::of(&request.raw_query, &request.body);
+    delivery.stable_content = content.digest.into();
+    delivery.counts_attempts = content.counts_attempts;
+    for name in request.headers.keys().filter(|name| attempts::is_counter(name)) {
+        let name_mark = u64::from(mark([name]));
+        delivery.headers.retain(|header| header >> 32 != name_mark);
+        delivery.counts_attempts = true;
     }
 }
 
@@ -156,6 +189,20 @@ mod tests {
     fn a_delivery_names_the_paths_of_routes_that_share_its_method() {
         let both = [route("/a", "a.A/B"), route("/b", "a.A/B")];
         assert_eq!(sent(&both, "/a", "").other_routes, [sent(&both, "/b", "").route[0]]);
+    }
+
+    #[test]
+    fn a_header_that_counts_attempts_is_compared_only_by_an_exact_route() {
+        for (retry_match, compared_headers) in [("", 1), ("exact", 2)] {
+            let headers = vec!["x-attempt".to_owned(), "x-topic".to_owned()];
+            let definition = v1::Route { headers, retry_match: retry_match.into(), ..route("/", "a.A/B") };
+            let all = checked(&[definition], &["a".to_owned()]).unwrap();
+            let sent = Request::post("/").header("x-attempt", "2").header("x-topic", "paid").body(()).unwrap();
+            let request = all[0].request(&sent.into_parts().0, crate::path::Params::new(), Bytes::new());
+            let mut delivery = describe(&all[0], &[], &request, "", b"1");
+            add_retry_match(&mut delivery, &all[0], &request);
+            assert_eq!(delivery.headers.len(), compared_headers, "{retry_match:?}");
+        }
     }
 
     #[test]

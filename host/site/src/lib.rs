@@ -5,6 +5,7 @@
 //! | [`path`] | the patterns of paths |
 //! | [`route`] | which routes are valid, which one a request has, and what its module sees and may answer |
 //! | `id` | a request's id in its body, and digests |
+//! | `attempts` | a request's content without the fields that count its attempts |
 //! | [`delivery`] | what tells a repetition from a different request |
 //! | [`signature`] | the signatures of webhooks |
 //! | [`page`] | static files, and which one a request gets |
@@ -17,6 +18,7 @@
 #![forbid(unsafe_code)]
 #![warn(missing_docs)]
 
+mod attempts;
 pub mod closing;
 pub mod delivery;
 pub mod files;

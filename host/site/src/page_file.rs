@@ -58,7 +58,10 @@ impl File {
             .gzip
             .as_ref()
             .filter(|_| range == Ok(None) && accepts(&request.headers, &header::ACCEPT_ENCODING, "gzip"));
+        let plain_tag = tag("");
         let (tag, mut headers) = (tag(if gzip.is_some() { "-gzip" } else { "" }), HeaderMap::new());
+        // A client that knows the uncompressed file may get the same file compressed.
+        let is_expected = is_expected(&request.headers, &tag) || is_expected(&request.headers, &plain_tag);
         let mut set =
             |name: HeaderName, value: &str| headers.extend(HeaderValue::try_from(value).map(|value| (name, value)));
         // A cache asks again each time, so a deployment shows at once.
@@ -66,6 +69,7 @@ impl File {
         set(header::VARY, "accept-encoding");
         set(header::ETAG, &tag);
         let (status, body) = match range {
+            _ if !is_expected => (StatusCode::PRECONDITION_FAILED, Bytes::new()),
             _ if is_known(&request.headers, &tag) => (StatusCode::NOT_MODIFIED, Bytes::new()),
             Ok(None) => (StatusCode::OK, gzip.unwrap_or(&self.content).clone()),
             Ok(Some(range)) => {
@@ -101,6 +105,12 @@ pub fn range(request: &Parts, tag: &str, size: u64) -> Result<Option<Range<u64>>
     let asked = request.headers.get(header::RANGE).and_then(|value| parse_range_header(value.to_str().ok()?).ok());
     let Some(asked) = asked.filter(|ranges| counts && ranges.len() == 1) else { return Ok(None) };
     Ok(asked.validate(size)?.pop().map(|range| *range.start()..*range.end() + 1))
+}
+
+/// Whether a client accepts the file with this tag: it has sent no `If-Match`, or one that names the file. A weak tag names none
+/// (RFC 9110, section 13.1.1).
+pub fn is_expected(headers: &HeaderMap, tag: &str) -> bool {
+    !headers.contains_key(header::IF_MATCH) || listed(headers, &header::IF_MATCH).any(|one| one == "*" || one == tag)
 }
 
 /// Whether a client has the file with this tag already.

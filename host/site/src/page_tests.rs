@@ -110,6 +110,29 @@ fn a_download_resumes_only_with_the_same_uncompressed_file() {
 }
 
 #[test]
+fn a_request_for_another_version_of_a_file_gets_412() {
+    let [old, new] = [500, 501].map(|bytes| Page::new(vec![sized("a.txt", bytes)]));
+    let plain = header(&get(&old, "/a.txt").unwrap(), "etag");
+    let packed = header(&get(&old, "/a.txt|accept-encoding: gzip").unwrap(), "etag");
+    for (page, headers, expected) in [
+        (&old, format!("range: bytes=400-|if-match: {plain}"), 206),
+        (&old, format!("range: bytes=400-|if-match: \"other\", {plain}"), 206),
+        (&new, "range: bytes=400-|if-match: *".to_owned(), 206),
+        (&new, format!("range: bytes=400-|if-match: {plain}"), 412),
+        (&old, format!("range: bytes=400-|if-match: W/{plain}"), 412),
+        // The range would not continue the compressed bytes.
+        (&old, format!("range: bytes=400-|if-match: {packed}"), 412),
+        (&old, format!("if-match: {packed}"), 200),
+        (&old, format!("if-match: {plain}"), 200),
+        (&new, format!("if-match: {plain}|if-none-match: *"), 412),
+    ] {
+        let got = get(page, &format!("/a.txt|accept-encoding: gzip|{headers}")).unwrap();
+        assert_eq!(got.status().as_u16(), expected, "{headers}");
+        assert_eq!(got.body().is_empty(), expected == 412, "{headers}");
+    }
+}
+
+#[test]
 fn a_file_has_its_content_type() {
     for (path, expected) in [
         ("a.WAV", "audio/wav"),

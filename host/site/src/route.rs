@@ -6,6 +6,7 @@ use bytes::Bytes;
 use http::{HeaderName, HeaderValue, Response, header, request::Parts};
 use telegraft_proto::{
     Selector,
+    internal::route_delivery::RetryMatch,
     route::{RouteRequest, RouteResponse},
     v1,
 };
@@ -43,6 +44,10 @@ pub struct Route {
     pub(crate) marks: [u32; 2],
     /// The further marks of the project's routes that could get the same requests under another path.
     pub(crate) other_marks: Vec<u32>,
+    /// The marks of the paths of those routes that also have the same module's method.
+    pub(crate) sibling_marks: Vec<u32>,
+    /// What a retry must have in common with the first attempt.
+    pub(crate) retry_match: RetryMatch,
 }
 
 /// Checks the routes of a project that has these `machines`. Returns them in the order of their precedence.
@@ -63,8 +68,12 @@ pub fn checked(routes: &[v1::Route], machines: &[String]) -> Result<Vec<Route>, 
         all.push(route);
     }
     all.sort_by(|one, other| one.pattern.cmp(&other.pattern));
-    let others: Vec<_> = all.iter().map(|route| route.marks_of_others(&all)).collect();
-    Ok(all.into_iter().zip(others).map(|(route, other_marks)| Route { other_marks, ..route }).collect())
+    let with_marks = |route: &Route| Route {
+        other_marks: route.marks_of_others(&all),
+        sibling_marks: route.marks_of_siblings(&all),
+        ..route.clone()
+    };
+    Ok(all.iter().map(with_marks).collect())
 }
 
 /// The one of a project's `machines`, each a name or a prefix, that covers all machines which a route's `machine` may name. A
@@ -77,6 +86,19 @@ pub fn owner<'m>(machine: &str, machines: &'m [String]) -> Option<&'m String> {
     machines.iter().find(|one| *one == machine).or_else(by_prefix)
 }
 
+fn retry_match_of(route: &v1::Route) -> Result<RetryMatch, String> {
+    let has_id = !route.id_header.is_empty() || !route.id_field.is_empty();
+    if !has_id && !route.retry_match.is_empty() {
+        return Err("`retry_match` needs requests with an id: add `id_header` or `id_field`".to_owned());
+    }
+    match route.retry_match.as_str() {
+        "" | "content" => Ok(RetryMatch::Content),
+        "id" => Ok(RetryMatch::Id),
+        "exact" => Ok(RetryMatch::Exact),
+        other => Err(format!("`retry_match` is \"content\", \"id\" or \"exact\", not {other:.100?}")),
+    }
+}
+
 impl Route {
     fn new(of: v1::Route, machines: &[String]) -> Result<Self, String> {
         if !HTTP_METHODS.contains(&&*of.http_method) {
@@ -87,7 +109,9 @@ impl Route {
         }
         let (pattern, signature) = (Pattern::parse(&of.path)?, of.signature.as_ref().map(Signature::new).transpose()?);
         let marks = [mark(pattern.shape()), mark([&of.method])];
-        let route = Self { of, signature, pattern, marks, other_marks: Vec::new() };
+        let retry_match = retry_match_of(&of)?;
+        let route =
+            Self { of, signature, pattern, marks, other_marks: Vec::new(), sibling_marks: Vec::new(), retry_match };
         let of = &route.of;
         let sample = route.pattern.single_names().map(|name| (name.to_owned(), "a".to_owned())).collect();
         if route.machine(&sample).is_none() {
@@ -134,9 +158,21 @@ impl Route {
         }
     }
 
+    /// Whether a request for the `other` route would be valid for this one, and have the same id.
+    fn has_ids_like(&self, other: &Self) -> bool {
+        self.of.http_method == other.of.http_method
+            && self.of.id_header == other.of.id_header
+            && self.of.id_field == other.of.id_field
+    }
+
+    fn marks_of_siblings(&self, all: &[Self]) -> Vec<u32> {
+        let siblings = all.iter().filter(|one| self.has_ids_like(one) && one.of.method == self.of.method);
+        let path_marks = siblings.map(|one| one.marks[0]);
+        path_marks.filter(|path_mark| !self.marks.contains(path_mark)).collect()
+    }
+
     fn marks_of_others(&self, all: &[Self]) -> Vec<u32> {
-        let own = [&self.of.http_method, &self.of.id_header, &self.of.id_field];
-        let similar = all.iter().filter(|one| [&one.of.http_method, &one.of.id_header, &one.of.id_field] == own);
+        let similar = all.iter().filter(|one| self.has_ids_like(one));
         let marks: BTreeSet<u32> = similar.flat_map(|one| one.marks).collect();
         marks.into_iter().filter(|one| !self.marks.contains(one)).collect()
     }
@@ -285,6 +321,17 @@ mod tests {
             assert!(check(&[v1::Route { headers: vec![name.into()], ..signed.clone() }]).is_err(), "{name}");
         }
         assert!(check(&[v1::Route { method: "telegraft.v1.Machines/Drop".into(), ..signed }]).is_err());
+    }
+
+    #[test]
+    fn retry_match_needs_an_id_and_a_known_value() {
+        let with = |id_field: &str, retry_match: &str| {
+            check(&[v1::Route { id_field: id_field.into(), retry_match: retry_match.into(), ..route("/", "main") }])
+        };
+        assert_eq!(with("id", "").unwrap()[0].retry_match, RetryMatch::Content);
+        assert_eq!(with("id", "exact").unwrap()[0].retry_match, RetryMatch::Exact);
+        assert!(with("id", "body").unwrap_err().1.contains("not \"body\""));
+        assert!(with("", "id").unwrap_err().1.contains("add `id_header` or `id_field`"));
     }
 
     #[test]

@@ -28,6 +28,8 @@ const TEXT_BYTES_MAX: usize = 255;
 /// What a user's id begins with, and the number of bytes that follow in hexadecimal.
 const ID_PREFIX: &str = "sign-in/";
 const ID_BYTES: usize = 16;
+const ALLOW_RULE: &str =
+    "`allow` must list who may sign in: \"ada@example.com\", \"*@example.com\", or \"*\" for anyone";
 
 /// The id of an issuer's user. A provider's name is no part of it, because that may pass to another issuer.
 #[must_use]
@@ -93,6 +95,9 @@ pub fn check_provider(provider: &SignInProvider) -> Result<(), String> {
         return Err(format!("a provider's name has 1 to {NAME_BYTES_MAX} lowercase letters, digits, '-' or '_'"));
     }
     let tenant = issuer.strip_prefix("https://login.microsoftonline.com/").and_then(|path| path.split('/').next());
+    if let Some(entry) = allow.iter().find(|one| !is_pattern(one)) {
+        return Err(format!("the provider {name}: {entry:.100?} is no address or pattern. {ALLOW_RULE}"));
+    }
     let why = if !is_issuer(issuer) {
         "`issuer` must be an https URL without a password or a query (http only on loopback)"
     } else if matches!(tenant, Some("common" | "organizations" | "consumers")) {
@@ -101,8 +106,8 @@ pub fn check_provider(provider: &SignInProvider) -> Result<(), String> {
         "GitHub needs issuer = \"https://github.com\", and `secret_variable`"
     } else if !is_word(client_id) {
         "`client_id` must be the id that the provider has given the application"
-    } else if allow.is_empty() || !allow.iter().all(|one| is_pattern(one)) {
-        "`allow` must list who may sign in: \"ada@example.com\", \"*@example.com\", or \"*\" for anyone"
+    } else if allow.is_empty() {
+        ALLOW_RULE
     } else if scopes.len() > LIST_MAX || !scopes.iter().all(|one| is_word(one)) {
         "`scopes` must be a short list of single words"
     } else {

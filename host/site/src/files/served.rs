@@ -6,7 +6,7 @@ use std::ops::Range;
 use http::{HeaderName, HeaderValue, Response, StatusCode, header, request::Parts};
 
 use super::offer::{UNKNOWN, plain_type};
-use crate::page_file::{is_known, range};
+use crate::page_file::{is_expected, is_known, range};
 
 /// A file that a link names.
 pub struct Served<'f> {
@@ -39,6 +39,7 @@ impl Served<'_> {
         );
         set(header::X_CONTENT_TYPE_OPTIONS, "nosniff");
         let (status, bytes) = match range(request, &tag, size) {
+            _ if !is_expected(&request.headers, &tag) => (StatusCode::PRECONDITION_FAILED, 0..0),
             _ if is_known(&request.headers, &tag) => (StatusCode::NOT_MODIFIED, 0..0),
             Ok(None) => (StatusCode::OK, 0..size),
             Ok(Some(part)) => {

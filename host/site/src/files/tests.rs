@@ -65,6 +65,8 @@ fn a_player_gets_the_range_that_it_asks_for() {
     assert_eq!(get(10, &[("range", "bytes=10-")]).0, 416);
     assert_eq!(get(10, &[("range", "bytes=4-"), ("if-range", "\"other\"")]), (200, 0..10));
     assert_eq!(get(10, &[("if-none-match", "W/\"ab\"")]).0, 304);
+    assert_eq!(get(10, &[("range", "bytes=4-"), ("if-match", "\"ab\"")]), (206, 4..10));
+    assert_eq!(get(10, &[("range", "bytes=4-"), ("if-match", "\"other\"")]), (412, 0..0));
     assert_eq!(get(0, &[("range", "bytes=0-")]).0, 200);
 }
 
