@@ -200,11 +200,12 @@ groups:
           summary: "The clock of {{ $labels.instance }} is {{ $value }} s from those of the other hosts."
           description: "Synchronize it with NTP. Beyond clock.max_offset the host does not lead."
 
-      # Lower the 14 days if your certificates live shorter than a month.
+      # A short-lived certificate always expires within 14 days, so it counts only in the last quarter of its life.
       - alert: TelegraftCertificateExpiring
         expr: >-
-          telegraft_tls_certificate_expiry_timestamp_seconds - time() < 14 * 86400
-          or telegraft_tls_ca_expiry_timestamp_seconds - time() < 14 * 86400
+          (telegraft_tls_certificate_expiry_timestamp_seconds - time() < 14 * 86400
+          or telegraft_tls_ca_expiry_timestamp_seconds - time() < 14 * 86400)
+          unless telegraft_tls_certificates_expiring == 0
         for: 5m
         labels:
           severity: warning

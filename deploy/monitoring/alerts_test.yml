@@ -276,6 +276,20 @@ tests:
         eval_time: 27m
         exp_samples: [{labels: '{alertname="TelegraftCertificateExpiring"}', value: 2}]
 
+  - name: a certificate of six days raises an alert only in the last quarter of its life
+    interval: 1m
+    input_series:
+      # The test begins at the time 0: this is a day and a half, and 10 minutes.
+      - {series: 'telegraft_tls_certificate_expiry_timestamp_seconds{job="telegraft",instance="a",port="client"}', values: '130200x20'}
+      - {series: 'telegraft_tls_certificates_expiring{job="telegraft",instance="a",port="client"}', values: '0x10 1x9'}
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 10m
+        exp_samples: []
+      - expr: *firing
+        eval_time: 17m
+        exp_samples: [{labels: '{alertname="TelegraftCertificateExpiring"}', value: 1}]
+
   - name: a renewal that stays due for an hour raises one alert for all hosts
     interval: 1m
     input_series:

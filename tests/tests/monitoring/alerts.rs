@@ -166,7 +166,7 @@ async fn every_panel_has_data_and_every_alert_is_fired_by_a_fault() -> Result<()
     prometheus.fires(&["BackupFailing"], lose_backups).await?;
     let lose_certificate = async || Ok(fs::remove_dir_all(certs.join("hosts/a"))?);
     prometheus.fires(&["TlsFilesBroken"], lose_certificate).await?;
-    prometheus.fires(&["CertificateExpiring"], async || with_certificate(&certs, "1d").await.map(drop)).await?;
+    prometheus.fires(&["CertificateExpiring"], async || with_certificate(&certs, "10m").await.map(drop)).await?;
     break_logins(&cluster, &issuer, &mut prometheus).await?;
     park_an_alarm(&cluster, &mut prometheus).await?;
     stop_a_rollout(&cluster, &mut prometheus).await?;

@@ -109,11 +109,22 @@ async fn changed_files_take_effect_without_a_restart_unless_they_are_broken() ->
     };
     ensure!(left("client").await? > 364 * 86_400 && !site.ask(1, &["status"]).await?.stdout.contains("expires"));
 
+    // A fresh certificate is not about to expire, however short its life is.
     fs::rename(&own, &old)?;
+    certs(&site.certs, &["create", "--for-host", "host-1=127.0.0.1", "--valid-for", "6d"]).await?.json()?;
+    until("the certificate of six days", PATIENCE, async || {
+        ensure!(left("client").await? <= 6 * 86_400);
+        Ok(())
+    })
+    .await?;
+    ensure!(site.metric(1, "certificates_expiring", "client").await? == 0);
+
+    fs::remove_dir_all(&own)?;
     certs(&site.certs, &["create", "--for-host", "host-1=127.0.0.1", "--valid-for", "10m"]).await?.json()?;
     for port in ["client", "peer", "http"] {
         site.wait_for_status(1, &format!("the certificate of the {port} port expires in")).await?;
         ensure!(left(port).await? <= 600);
+        ensure!(site.metric(1, "certificates_expiring", port).await? == 1);
         site.cluster.host(1)?.until_logged(&format!("the certificate of the {port} port expires in")).await?;
     }
 

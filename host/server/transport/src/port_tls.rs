@@ -281,7 +281,8 @@ impl PortTls {
         }
     }
 
-    fn expiring(&self) -> Vec<String> {
+    /// Describes each certificate and CA that has expired, or is due for a warning by `tls.expiry_alarm` and by its life.
+    pub fn expiring(&self) -> Vec<String> {
         let (current, port) = (self.current(), self.port);
         let own = self.expiry(&current.own).map(|when| {
             format!(

@@ -8,13 +8,18 @@ use telegraft_server_transport::{connections::Ports, port_tls::PortTls};
 /// A metric of each port: name, help text and value.
 type Row = (&'static str, &'static str, fn(&PortTls) -> Option<u64>);
 
-const ROWS: [Row; 6] = [
+const ROWS: [Row; 7] = [
     ("certificate_expiry_timestamp_seconds", "When the first of the port's certificates from files expires.", |tls| {
         tls.expires().map(seconds)
     }),
     ("ca_expiry_timestamp_seconds", "When the first of the CAs that the port trusts expires.", |tls| {
         tls.current().authorities.iter().map(|ca| seconds(ca.expires)).min()
     }),
+    (
+        "certificates_expiring",
+        "Certificates and CAs of the port that expire within tls.expiry_alarm, and are in the last quarter of their life.",
+        |tls| Some(tls.expiring().len() as u64),
+    ),
     ("files_broken", "1 while the port's files cannot be used, so that it keeps older certificates.", |tls| {
         Some(tls.is_broken().into())
     }),
