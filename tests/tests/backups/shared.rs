@@ -272,6 +272,42 @@ async fn an_idle_machine_gets_a_new_backup_when_a_shared_file_is_lost() -> Resul
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_idle_machine_gets_a_new_backup_when_its_newest_one_is_empty_or_cut_short() -> Result<()> {
+    let folder = tempfile::tempdir()?;
+    let cluster = one_host(folder.path(), 50).await?;
+    let main = folder.path().join("main");
+    next_backup(&cluster, &main).await?;
+    let newest = || backups_in(&main)?.pop().context("there is none");
+    for left_bytes in [0, 1_540] {
+        File::options().write(true).open(newest()?)?.set_len(left_bytes)?;
+        let verify = async || expect(&["backup", "verify", &newest()?.to_string_lossy()], 0, "undamaged").await;
+        until("a sound backup", PATIENCE, verify).await?;
+    }
+    cluster.passed()
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_lost_module_of_a_template_is_written_again_although_no_record_changes() -> Result<()> {
+    let folder = tempfile::tempdir()?;
+    let sources = tempfile::tempdir()?;
+    let cluster = one_host(folder.path(), 50).await?;
+    // No machine has this module, so only the template needs its file.
+    fs::write(sources.path().join("chat.wasm"), telegraft_modules::CHAT)?;
+    let set = "telegraft template set --json --machine 'room/*' --module chat.wasm";
+    shell(cluster.client(1)?, sources.path(), set).await?.json()?;
+    let written_module = async || {
+        let mut modules = files(&folder.path().join("_cluster"), ".wasm").into_keys();
+        modules.find(|file| fs::read(file).is_ok_and(|bytes| bytes == telegraft_modules::CHAT)).context("it is missing")
+    };
+    for _ in 0..2 {
+        // The first removal may still precede the records.
+        fs::remove_file(until("the module", PATIENCE, &written_module).await?)?;
+    }
+    until("the module to be written again", PATIENCE, &written_module).await?;
+    cluster.passed()
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_location_with_recipes_shares_without_its_marker_and_is_read_through_a_link() -> Result<()> {
     let (folder, outside) = (tempfile::tempdir()?, tempfile::tempdir()?);
     let (mut cluster, main) = (one_host(folder.path(), 50).await?, folder.path().join("main"));

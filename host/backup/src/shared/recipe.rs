@@ -193,11 +193,22 @@ impl Needs {
     ///
     /// If it cannot be read.
     pub async fn of(content: Content) -> anyhow::Result<Self> {
+        Ok(Self::of_usable(content).await?.unwrap_or_default())
+    }
+
+    /// Like [`Self::of`], but `None` if the recipe is damaged, or if the file has none and cannot be a whole backup by its size.
+    ///
+    /// # Errors
+    ///
+    /// If it cannot be read.
+    pub async fn of_usable(content: Content) -> anyhow::Result<Option<Self>> {
         if !has_recipe(&content).await? {
-            return Ok(Self::default());
+            // An archive consists of whole blocks. The description alone takes two, and the end of the archive two more.
+            let may_be_whole = content.bytes > 4 * BLOCK as u64 && content.bytes.is_multiple_of(BLOCK as u64);
+            return Ok(may_be_whole.then(Self::default));
         }
         let file = content.whole(FILE_BYTES_MAX).await?;
-        Ok(spawn_blocking(move || Self::decode(message_in(&file)?).ok()).await?.unwrap_or_default())
+        Ok(spawn_blocking(move || Self::decode(message_in(&file)?).ok()).await?)
     }
 
     /// See [`Recipe::modules`].

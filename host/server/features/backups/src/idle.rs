@@ -1,4 +1,4 @@
-//! Notices that the newest backup of an unchanged machine has lost a shared file. No next backup would.
+//! Notices that the newest backup of an unchanged machine has lost a shared file, or its own content. No next backup would.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -24,13 +24,13 @@ pub struct Idle {
 }
 
 impl Idle {
-    /// Whether the files that a group's newest backup needs are listed, or were within `backups.interval`.
+    /// Whether a group's newest backup can be read and the files that it needs are listed, now or within `backups.interval`.
     pub async fn is_complete(&self, host: &HostState, group: u64, place: &Place, newest: &str) -> anyhow::Result<bool> {
         let interval = host.settings.backups.interval;
         if self.complete.lock().get(&group).is_some_and(|at| at.elapsed() < interval) {
             return Ok(true);
         }
-        let needs = Needs::of(place.location.read(newest).await?).await?;
+        let Some(needs) = Needs::of_usable(place.location.read(newest).await?).await? else { return Ok(false) };
         if !needs.packs.is_empty() {
             let packs = Packs::list(place).await?;
             if !needs.packs.iter().all(|pack| packs.has(pack)) {

@@ -125,7 +125,12 @@ async fn write(
         gist(found) == present
             && found.webhooks.iter().zip(&now.webhooks).all(|(one, other)| one.positions == other.positions)
     };
-    if before.as_ref().is_some_and(|(_, found)| found.index > now.index || is_there(found)) {
+    if before.as_ref().is_some_and(|(_, found)| found.index > now.index) {
+        return Ok(Some(present));
+    }
+    // Also if the records are there, because a module may have been lost since they were written.
+    write_missing_modules(&place, machines, &listed, &now).await?;
+    if before.as_ref().is_some_and(|(_, found)| is_there(found)) {
         return Ok(Some(present));
     }
     let time_us = host.clock.now_us();
@@ -138,16 +143,29 @@ async fn write(
             changed_us.max(file.since_us.saturating_add(1))
         }
     };
-    for digest in records::modules(&now) {
-        let (name, modules) = (module_file(&cluster, &digest.to_string()), machines.module_files().clone());
-        if listed.iter().all(|file| file.name != name) {
-            put(&place, &host, &name, spawn_blocking(move || modules.bytes(&digest)).await??.into()).await?;
-        }
-    }
     let file = Recorded { cluster, index: now.index, time_us, since_us };
     put(&place, &host, &file.name(), spawn_blocking(move || records::encode(&now)).await?).await?;
     files.push(file);
     prune(&place, &host, &listed, &files).await.map(|()| Some(present))
+}
+
+/// Writes the modules that the `saved` records name, unless they are `listed` in the place.
+async fn write_missing_modules(
+    place: &Location,
+    machines: &Machines,
+    listed: &[Listed],
+    saved: &ClusterRecords,
+) -> anyhow::Result<()> {
+    let host = &machines.shared().host;
+    for digest in records::modules(saved) {
+        let name = module_file(&host.cluster_prefix(), &digest.to_string());
+        if listed.iter().all(|file| file.name != name) {
+            let modules = machines.module_files().clone();
+            let module = spawn_blocking(move || modules.bytes(&digest)).await??;
+            put(place, host, &name, module.into()).await?;
+        }
+    }
+    Ok(())
 }
 
 /// The newest file that is not damaged.
