@@ -4,6 +4,8 @@
 
 use std::{borrow::Cow, error::Error, fmt, iter::successors, sync::Arc};
 
+use crate::anchor;
+
 /// An error, and what to do about it: a link between the error and what it causes. [`chain`] puts the advice last, after
 /// all causes.
 #[derive(Debug, thiserror::Error)]
@@ -50,7 +52,7 @@ pub fn chain(error: &(dyn Error + 'static)) -> String {
             None => said.push_str(&format!(": {link}")),
         }
     }
-    said + &advice
+    anchor::with_names(&(said + &advice)).into_owned()
 }
 
 #[cfg(test)]

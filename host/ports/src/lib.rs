@@ -14,6 +14,7 @@
 //! - [`digest`]: the SHA-256 that names a module.
 //! - [`input`]: reads the files that people give to Telegraft.
 //! - [`disk`]: the free space of a disk.
+//! - [`anchor`]: paths that keep leading to one folder.
 //! - [`parent`]: ties a process to its parent.
 //! - [`overdue`]: waits that take too long.
 //! - [`memory`]: the host's one budget of memory.
@@ -30,6 +31,7 @@
 #![forbid(unsafe_code)]
 #![warn(missing_docs)]
 
+pub mod anchor;
 pub mod cancel;
 pub mod cause;
 pub mod chain;

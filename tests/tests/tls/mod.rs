@@ -3,6 +3,7 @@
 mod acme;
 mod certs;
 mod clients;
+mod disks;
 mod peers;
 mod public;
 mod renewal;

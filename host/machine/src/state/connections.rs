@@ -14,7 +14,7 @@ use std::{
 };
 
 use parking_lot::{Mutex, MutexGuard, RwLock, RwLockReadGuard, RwLockWriteGuard};
-use telegraft_ports::MachineFault;
+use telegraft_ports::{MachineFault, anchor::FolderId};
 use telegraft_raft::Index;
 use telegraft_sqlite::Database;
 use telegraft_states::{EXTENSION, Effort, Image, Pinned};
@@ -64,6 +64,8 @@ impl Idle {
 /// The connections of readers. The writing half shares them, to close them all when it replaces the database.
 pub(crate) struct Connections {
     path: PathBuf,
+    /// The folder in which the writer has opened the database; `None` if the disk did not tell.
+    writers_folder: Option<FolderId>,
     keeper: Arc<Keeper>,
     /// Locked for reading by each read while it has a connection.
     gate: RwLock<()>,
@@ -79,7 +81,17 @@ impl Connections {
     /// Keeps up to `idle_max` idle connections to the keeper's database.
     pub(crate) fn new(keeper: Arc<Keeper>, idle_max: usize) -> Self {
         let (gate, idle, closed, waits) = Default::default();
-        Connections { path: keeper.dir().join(DATABASE_FILE), keeper, gate, idle, idle_max, closed, waits }
+        let writers_folder = FolderId::at(keeper.dir()).ok();
+        Connections {
+            path: keeper.dir().join(DATABASE_FILE),
+            writers_folder,
+            keeper,
+            gate,
+            idle,
+            idle_max,
+            closed,
+            waits,
+        }
     }
 
     /// The database file.
@@ -168,9 +180,30 @@ impl Connections {
         };
         let (database, view) = match found {
             Some(found) => found,
-            None => (Box::new(Database::open_reader(&self.path)?), None),
+            None => (Box::new(self.open()?), None),
         };
         Ok(Taken { database, view, since })
+    }
+
+    /// Opens a connection to the writer's database, and to no other one that has got its path.
+    fn open(&self) -> Result<Database, MachineFault> {
+        // The first check keeps SQLite from creating files in another folder. The second one covers a change in between.
+        self.check_folder()?;
+        let database = Database::open_reader(&self.path)?;
+        self.check_folder()?;
+        Ok(database)
+    }
+
+    fn check_folder(&self) -> Result<(), MachineFault> {
+        let folder = self.keeper.dir();
+        match (self.writers_folder, FolderId::at(folder)) {
+            (Some(of_writer), Ok(reached)) if reached != of_writer => Err(MachineFault::new(format!(
+                "another folder has taken the place of {} while the machine was running: put its own folder back; see \
+                 docs/operating/repair/wrong-disk.md",
+                folder.display()
+            ))),
+            _ => Ok(()),
+        }
     }
 
     /// Returns a connection, for the next read, if the host's budget has room for it.

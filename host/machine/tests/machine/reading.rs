@@ -9,7 +9,7 @@ use std::{
     time::Duration,
 };
 
-use telegraft_machine::{Limits, open};
+use telegraft_machine::{Limits, MachineOptions, open};
 use telegraft_ports::{Cancellation, Code, Machine, Queries, chain};
 use telegraft_proto::internal;
 use telegraft_wasm::CompilerOptions;
@@ -198,6 +198,27 @@ impl Rig {
     fn machine_index(&self) -> u64 {
         self.reader.applied_index()
     }
+}
+
+#[test]
+fn a_read_fails_rather_than_see_another_folder_that_has_got_the_machines_path() {
+    let parent = tempfile::tempdir().unwrap();
+    let [own, other, hidden] = ["own", "other", "hidden"].map(|name| parent.path().join(name));
+    for folder in [&own, &other] {
+        std::fs::create_dir(folder).unwrap();
+    }
+    drop(Rig::at(&other));
+    let mut rig = Rig::with(MachineOptions { idle_readers_max: 0, ..MachineOptions::default() }, &own);
+    rig.install(&PROBE.build(), false);
+
+    std::fs::rename(&own, &hidden).unwrap();
+    std::fs::rename(&other, &own).unwrap();
+    let fault = rig.reader.modules().unwrap_err();
+    assert!(chain(&fault).contains("another folder has taken the place"), "{fault:?}");
+
+    std::fs::rename(&own, &other).unwrap();
+    std::fs::rename(&hidden, &own).unwrap();
+    assert_eq!(rig.reader.modules().unwrap().len(), 1);
 }
 
 #[test]

@@ -12,7 +12,7 @@ use std::{
 
 use sha2::{Digest as _, Sha256};
 use telegraft_config::settings::IssuerSettings;
-use telegraft_ports::chain;
+use telegraft_ports::{anchor, chain};
 use telegraft_server_base::{disk::files::replace_file, process::backoff::Backoff};
 use tokio::{
     sync::watch,
@@ -121,7 +121,9 @@ impl Fetched {
         tokio::spawn(async move {
             let mut stored: Arc<str> = Arc::default();
             while let Ok(text) = changes.wait_for(|state| state.text != stored).await.map(|state| state.text.clone()) {
-                let (folder, name) = file.clone();
+                // This task was prepared before the data folder was locked.
+                let folder = anchor::resolve(&file.0);
+                let name = file.1.clone();
                 stored = text.clone();
                 if let Ok(Err(error)) = spawn_blocking(move || replace_file(&folder, &name, &&*text)).await {
                     tracing::warn!(file = file.1, %error, "cannot store an issuer's keys for the next start");
@@ -181,7 +183,8 @@ impl Fetched {
         if !self.state.borrow().text.is_empty() {
             return None;
         }
-        let text: String = serde_json::from_slice(&tokio::fs::read(self.file.0.join(&self.file.1)).await.ok()?).ok()?;
+        let path = anchor::resolve(&self.file.0.join(&self.file.1));
+        let text: String = serde_json::from_slice(&tokio::fs::read(path).await.ok()?).ok()?;
         Keys::parse_any(&text).ok().map(|keys| (text, keys))
     }
 }

@@ -2,6 +2,7 @@
 
 use std::{collections::HashMap, fs};
 
+use telegraft_ports::anchor;
 use telegraft_server_base::telemetry::recent::RecentLines;
 use telegraft_server_cluster::machines::Machines;
 
@@ -27,7 +28,7 @@ const REMOVED: &str = "(removed)";
 pub fn files(machines: &Machines) -> HashMap<String, String> {
     let settings = toml::Value::try_from(&machines.shared().host.settings).and_then(|mut settings| {
         remove_secrets("", &mut settings);
-        toml::to_string(&settings)
+        toml::to_string(&settings).map(|text| anchor::with_names(&text).into_owned())
     });
     let system = SYSTEM_FILES.iter().filter_map(|path| Some(format!("# {path}\n{}\n", fs::read_to_string(path).ok()?)));
     let files = [

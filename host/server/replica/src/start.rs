@@ -9,7 +9,7 @@ use telegraft_directory::ModuleFiles;
 use telegraft_log::KEEP_DATA;
 use telegraft_machine::{MachineOptions, MachineReader, SqliteMachine};
 use telegraft_node::{Beginning, NodeConfig, UnusableLog};
-use telegraft_ports::{LogReader, LogWrite};
+use telegraft_ports::{LogReader, LogWrite, anchor};
 use telegraft_raft::{Config, Index, NodeId, ReadOnly};
 pub use telegraft_server_base::disk::{LOG_FOLDER, MACHINES_FOLDER};
 use telegraft_server_member::folder::identity::Identity;
@@ -84,7 +84,7 @@ pub fn refuse_unidentified_data(data_dir: &Path) -> anyhow::Result<()> {
 
 /// The files of the directory's modules in a data folder.
 pub fn module_files(data_dir: &Path) -> ModuleFiles {
-    ModuleFiles::of(&data_dir.join(DIRECTORY_FOLDER))
+    ModuleFiles::of(&anchor::resolve(&data_dir.join(DIRECTORY_FOLDER)))
 }
 
 /// Opens the machine in the folder `path`, which is created if it does not exist.

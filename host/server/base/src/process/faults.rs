@@ -33,6 +33,9 @@ pub enum Fault {
     /// Another process runs as this host. The text says what to do.
     #[error("{0}")]
     Duplicate(String),
+    /// The data folder's path leads to another folder than at the start. The text says what to do.
+    #[error("{0}")]
+    Displaced(String),
     /// A thread or a task panicked, which is a bug in Telegraft.
     #[error("the {0} panicked: this is a bug in Telegraft; please report it, with the trace above")]
     Panic(String),

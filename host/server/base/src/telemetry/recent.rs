@@ -3,6 +3,7 @@
 use std::{collections::VecDeque, io};
 
 use parking_lot::Mutex;
+use telegraft_ports::anchor;
 use tracing::{Level, Metadata};
 
 /// Maximum number of lines.
@@ -30,7 +31,8 @@ impl RecentLines {
 
 impl io::Write for RecentLines {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        let line = String::from_utf8_lossy(&bytes[..bytes.len().min(LINE_BYTES_MAX)]).trim_end().to_owned();
+        let line = String::from_utf8_lossy(&bytes[..bytes.len().min(LINE_BYTES_MAX)]);
+        let line = anchor::with_names(line.trim_end()).into_owned();
         let mut lines = LINES.lock();
         if lines.len() == LINES_MAX {
             lines.pop_front();

@@ -10,7 +10,10 @@ use std::{
 };
 
 use parking_lot::{Condvar, Mutex};
-use telegraft_ports::overdue::{self, Work};
+use telegraft_ports::{
+    anchor,
+    overdue::{self, Work},
+};
 use tracing::Level;
 use tracing_appender::non_blocking::{ErrorCounter, NonBlocking, NonBlockingBuilder, WorkerGuard};
 use tracing_subscriber::fmt::writer::{BoxMakeWriter, MakeWriterExt as _};
@@ -92,7 +95,7 @@ struct Stderr(File);
 impl Write for Stderr {
     fn write(&mut self, line: &[u8]) -> io::Result<usize> {
         let _wait = overdue::begin(Work::Stderr);
-        let written = self.0.write_all(line);
+        let written = self.0.write_all(anchor::with_names(&String::from_utf8_lossy(line)).as_bytes());
         PROGRESS.lock().written += 1;
         WRITTEN.notify_all();
         written.map(|()| line.len())

@@ -14,7 +14,7 @@ use std::{
 use anyhow::{Context as _, bail, ensure};
 use prost::Message as _;
 use telegraft_directory::{DIRECTORY_GROUP, Directory};
-use telegraft_ports::{FaultKind, Machine as _, WaitsFor, chain, conf_state};
+use telegraft_ports::{FaultKind, Machine as _, WaitsFor, anchor, chain, conf_state};
 use telegraft_proto::internal::{DirectoryState, RaftSnapshot, SnapshotRequest};
 use telegraft_raft::{Index, NodeId, Snapshot, SnapshotMeta, Storage};
 use telegraft_server_member::{calling::client::Call, host::state::HostState};
@@ -45,7 +45,7 @@ impl Machines {
         withheld: &Arc<Withheld>,
         log: &dyn Storage,
     ) -> anyhow::Result<Directory> {
-        let folder = host.settings.data_dir.join(DIRECTORY_FOLDER);
+        let folder = anchor::resolve(&host.settings.data_dir.join(DIRECTORY_FOLDER));
         fs::create_dir_all(&folder).with_context(|| format!("cannot create {}", folder.display()))?;
         let open = || {
             let (host, withheld) = (host.clone(), withheld.clone());
@@ -163,7 +163,7 @@ pub async fn catch_up(machines: Arc<Machines>) {
         // If this fails, the next start tries again.
         let _ = machines.clear_dropped(&machines.withheld.newest());
         machines.withheld.release(host);
-        let folder = host.settings.data_dir.join(DIRECTORY_FOLDER);
+        let folder = anchor::resolve(&host.settings.data_dir.join(DIRECTORY_FOLDER));
         if fs::remove_file(folder.join(REBUILDING)).is_ok() {
             tracing::info!("the cluster's directory is rebuilt");
             // Otherwise a power loss would make the next start wait for a majority.

@@ -7,7 +7,7 @@
 use std::{fs, io, path::Path, sync::Arc, time::Duration};
 
 use anyhow::Context as _;
-use telegraft_ports::chain;
+use telegraft_ports::{anchor, chain};
 use telegraft_proto::internal::MembersRequest;
 use telegraft_server_base::{
     disk::files::replace_file,
@@ -21,7 +21,7 @@ use telegraft_server_member::{
         identity::channel,
         refusals,
     },
-    folder::identity::Identity,
+    folder::{advice::replace_command, identity::Identity},
     host::state::HostState,
 };
 use tokio::task::spawn_blocking;
@@ -99,13 +99,16 @@ fn advice(host: &HostState, original: &str) -> String {
     format!(
         "this data folder is a duplicate, and stays out of its cluster: host {} was running at {original} at the same time. To \
          make a separate cluster of it, stop this process, and run `telegraft cluster recover --copy`. If this is the real host \
-         after all, stop both processes, remove {}, and start this one again; see docs/operating/repair/copied-disk.md",
+         after all, stop both processes, remove {}, and start this one again. If it is an old copy, and the real data is lost, \
+         stop this process, and run {}; see docs/operating/repair/copied-disk.md",
         host.id(),
-        host.settings.data_dir.join(FILE).display()
+        anchor::name_of(&host.settings.data_dir.join(FILE)).display(),
+        replace_command(&host.settings.data_dir, host.other_client_address().as_deref())
     )
 }
 
-fn mark(data_dir: &Path, original: &str) {
+/// Keeps a data folder from serving, because its member was running at the peer address `original` with another one.
+pub(super) fn mark(data_dir: &Path, original: &str) {
     if let Err(error) = replace_file(data_dir, FILE, &original) {
         tracing::error!(%error, "the file `{FILE}` cannot be written: do not start this process again");
     }

@@ -8,12 +8,14 @@ use std::{collections::BTreeMap, fmt, sync::Arc, time::Duration};
 use anyhow::{Context as _, bail, ensure};
 use telegraft_config::settings::{HostAddress, LogKind, Plaintext, Settings};
 use telegraft_directory::FEATURE_LEVEL;
+use telegraft_ports::anchor;
 use telegraft_proto::internal::{HostRecord, JoinReply, JoinRequest};
 use telegraft_raft::NodeId;
 use telegraft_server_base::process::signals::Stop;
 use telegraft_server_member::{
     calling::identity::timing,
     folder::{
+        advice::RUNBOOK,
         folder_lock::FolderLock,
         identity::{Id, Identity, Membership},
     },
@@ -21,6 +23,7 @@ use telegraft_server_member::{
 use telegraft_server_transport::connections::Port;
 
 use super::{
+    displaced,
     join_request::Candidate,
     newcomer::{ALONE, CreateRequest, Newcomer, Requests},
 };
@@ -118,7 +121,7 @@ pub async fn become_member(
         tracing::warn!("{ALONE}");
     } else {
         // Write the folder's id first: the cluster may admit this folder without this host learning of it.
-        lock.create(&settings.data_dir)?;
+        lock.create()?;
         keep(settings, &folder)?;
         newcomer.waits_because("this host is not a member yet: it is asking the others".to_owned());
     }
@@ -127,14 +130,15 @@ pub async fn become_member(
             () = stop.wait() => return Ok(None),
             () = newcomer.report_waiting(Duration::ZERO) => continue,
             reply = join(&request, &candidates, newcomer) => break (membership(settings, reply)?, None),
-            restart = until_mounted(settings), if !candidates.is_empty() => return Err(restart.into()),
+            () = displaced::until_replaced() => return Err(Restart.into()),
+            () = until_used(lock) => return Err(Restart.into()),
             Some(why) = requests.expected.recv() => {
                 ensure!(lock.has_folder(), "the data folder {} does not exist: {why}", settings.data_dir.display());
                 // The configuration of a cluster's first host names no others.
                 if let Some(caller) = newcomer.caller().filter(|_| knows_callers && candidates.is_empty()) {
                     candidates.push(Candidate::new(&caller, peer_port)?);
                     folder.join.push(caller);
-                    check_unused(settings)?;
+                    check_unused(lock)?;
                     keep(settings, &folder)?;
                 }
                 continue;
@@ -148,8 +152,8 @@ pub async fn become_member(
         }
     };
     let identity = Identity { member: Some(member.clone()), join: Vec::new(), ..folder };
-    lock.create(&settings.data_dir)?;
-    check_unused(settings)?;
+    lock.create()?;
+    check_unused(lock)?;
     keep(settings, &identity)?;
     tracing::info!(host = member.host_id, cluster = member.cluster, id = %member.cluster_id, "this host is a member");
     if let Some(answer) = answer {
@@ -159,19 +163,18 @@ pub async fn become_member(
     Ok(Some(identity))
 }
 
-/// Fails if a member's data has appeared in the data folder, as on a disk that was mounted late.
-fn check_unused(settings: &Settings) -> Result<(), Restart> {
-    match Identity::read(&settings.data_dir) {
+/// Fails if a member's data has appeared at the data folder's path: it was copied there, or its disk was mounted late.
+fn check_unused(lock: &FolderLock) -> Result<(), Restart> {
+    match Identity::read(&anchor::name_of(lock.path())) {
         Ok(Some(Identity { member: Some(_), .. })) => Err(Restart),
         _ => Ok(()),
     }
 }
 
-async fn until_mounted(settings: &Settings) -> Restart {
-    while check_unused(settings).is_ok() {
+async fn until_used(lock: &FolderLock) {
+    while check_unused(lock).is_ok() {
         tokio::time::sleep(PAUSE).await;
     }
-    Restart
 }
 
 /// Refuses a data folder that belongs to another host than the one in the settings.
@@ -188,8 +191,8 @@ pub fn check_folder(settings: &Settings, member: &Membership) -> anyhow::Result<
     }
     let configured = if settings.host_id == 0 { String::new() } else { format!("host {} of ", settings.host_id) };
     bail!(
-        "the data folder {} belongs to host {} of cluster `{}`, but the settings are those of {configured}cluster `{}`: correct \
-         `data_dir`, or the configuration. Nothing was changed",
+        "the data folder {} belongs to host {} of cluster `{}`, but the settings are those of {configured}cluster `{}`: mount \
+         this host's own disk, or correct `data_dir` or the configuration; see {RUNBOOK}. Nothing was changed",
         settings.data_dir.display(),
         member.host_id,
         member.cluster,
@@ -200,7 +203,7 @@ pub fn check_folder(settings: &Settings, member: &Membership) -> anyhow::Result<
 /// Writes the file `identity`, unless the host keeps its log in memory.
 pub fn keep(settings: &Settings, identity: &Identity) -> anyhow::Result<()> {
     match settings.log {
-        LogKind::Rocksdb => identity.write(&settings.data_dir),
+        LogKind::Rocksdb => identity.write(&anchor::resolve(&settings.data_dir)),
         LogKind::Memory => Ok(()),
     }
 }

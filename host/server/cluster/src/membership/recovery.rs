@@ -32,7 +32,11 @@ use telegraft_raft::{
     SnapshotMeta, Storage as _, Term,
 };
 use telegraft_server_access::credentials::now_us;
-use telegraft_server_member::folder::identity::{self, Id, Identity, Membership, Recovery};
+use telegraft_server_member::folder::{
+    advice::RUNBOOK,
+    identity::{self, Id, Identity, Membership, Recovery},
+    subfolders,
+};
 use telegraft_server_replica::{
     given_up,
     integrity::{damaged_log, forks},
@@ -107,7 +111,11 @@ impl Survivor {
         };
         check_folder(&settings, &member)?;
         let path = data_dir.join(LOG_FOLDER);
-        ensure!(path.exists(), "{} is missing: this host cannot continue the cluster. {KEEP_DATA}", path.display());
+        ensure!(
+            !subfolders::is_absent(data_dir, LOG_FOLDER),
+            "{} is missing: this host cannot continue the cluster. {KEEP_DATA}",
+            path.display()
+        );
         let (logs, writer) = telegraft_log::open(&path, telegraft_log::Options::default())?;
         let (state, directory) = read_directory(&settings, &logs)?;
         ensure!(
@@ -195,6 +203,8 @@ pub struct OldData {
     pub host_id: NodeId,
     /// The id of its cluster.
     pub cluster_id: String,
+    /// The peer address with which the host has last run, if the folder says so.
+    pub peer_address: Option<String>,
     data_dir: PathBuf,
 }
 
@@ -205,21 +215,34 @@ impl OldData {
     ///
     /// Fails if the host runs, or if the folder is not that of a member of a cluster.
     pub fn inspect(data_dir: &Path) -> anyhow::Result<Self> {
-        let Some(member) = Identity::read(data_dir)?.and_then(|identity| identity.member) else {
+        let Some(Identity { member: Some(member), last_address, .. }) = Identity::read(data_dir)? else {
             bail!("{} has no data of a cluster's member: start the host", data_dir.display());
         };
+        for name in [LOG_FOLDER, DIRECTORY_FOLDER, MACHINES_FOLDER] {
+            ensure!(
+                !subfolders::is_mount_point(data_dir, name),
+                "{} is a mount point, which cannot be set aside: unmount it, and repeat this command; see {RUNBOOK}. Nothing was \
+                 changed",
+                data_dir.join(name).display()
+            );
+        }
         let log = data_dir.join(LOG_FOLDER);
-        if log.exists()
+        if !subfolders::is_absent(data_dir, LOG_FOLDER)
             && let Err(error @ OpenError::Locked { .. }) = telegraft_log::open(&log, telegraft_log::Options::default())
         {
             return Err(error.into());
         }
-        Ok(Self::of(&member, data_dir))
+        Ok(Self { peer_address: last_address, ..Self::of(&member, data_dir) })
     }
 
     /// The data of a member that has not opened it.
     pub(super) fn of(member: &Membership, data_dir: &Path) -> Self {
-        Self { host_id: member.host_id, cluster_id: member.cluster_id.to_string(), data_dir: data_dir.to_owned() }
+        Self {
+            host_id: member.host_id,
+            cluster_id: member.cluster_id.to_string(),
+            peer_address: None,
+            data_dir: data_dir.to_owned(),
+        }
     }
 
     /// Moves everything that belongs to the member into a folder within the data folder, and returns that. The host then starts

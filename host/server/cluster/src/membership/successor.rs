@@ -4,10 +4,12 @@
 //! No file may be open for that. So the process that finds the damage notes it in the file `identity`, and ends with [`Restart`].
 //! The note counts for one start, because an operator may have removed the cause before the next. A host that can still serve does
 //! so until the cluster is ready to do without it.
+//!
+//! A host takes the same way if it starts with the data of a member that the cluster has replaced by itself, as when a disk returns
+//! after the host has booted without it.
 
 use std::{
     fs,
-    os::unix::fs::MetadataExt as _,
     path::Path,
     sync::Arc,
     time::{Duration, Instant},
@@ -20,7 +22,10 @@ use telegraft_ports::chain;
 use telegraft_proto::internal::{HostClaim, JoinRequest, join_reply::Verdict};
 use telegraft_server_base::process::beat;
 use telegraft_server_member::{
-    folder::identity::{FoundDamage, Identity},
+    folder::{
+        identity::{FoundDamage, Identity},
+        subfolders,
+    },
     host::state::HostState,
 };
 use telegraft_server_replica::{
@@ -43,13 +48,15 @@ const INTERVAL: Duration = Duration::from_secs(2);
 const PAUSE: Duration = Duration::from_millis(500);
 /// How long a host that could still serve stays away for its removal. Longer than the cluster's check may take.
 const ABSENCE_MAX: Duration = Duration::from_secs(25);
+/// Why a host sets its data aside if the cluster has replaced it meanwhile.
+const RETURNED_LATE: &str = "its data was missing for too long";
 
 /// Turns the error of a start into [`Restart`] if the log is damaged or missing, and the cluster may replace this host.
 pub fn after_failed_start(host: &HostState, identity: &Identity, error: anyhow::Error) -> anyhow::Error {
     let data_dir = &host.settings.data_dir;
     let reason = if error.chain().any(|cause| matches!(cause.downcast_ref(), Some(OpenError::Corrupt { .. }))) {
         "its log is damaged"
-    } else if identity.has_log && matches!(data_dir.join(LOG_FOLDER).try_exists(), Ok(false)) {
+    } else if identity.has_log && subfolders::is_absent(data_dir, LOG_FOLDER) {
         "its log is missing"
     } else {
         return error;
@@ -70,12 +77,15 @@ pub fn after_failed_start(host: &HostState, identity: &Identity, error: anyhow::
     }
 }
 
-/// Waits until the log of this running host is damaged, and the cluster can do without it. Then it must stop, and start again.
+/// Waits until the log of this running host is damaged or its member is removed, and the cluster lets it join as a new host. Then it
+/// must stop, and start again.
 pub async fn until_due(machines: &Arc<Machines>) {
     let (host, mut said) = (&machines.shared().host, String::new());
     loop {
         beat::wait(if said.is_empty() { machines.scan_interval(INTERVAL) } else { INTERVAL }).await;
-        let Some(reason) = machines.damage_to_log().await else { continue };
+        let removal = host.removal();
+        let reason = if removal.is_some() { Some(RETURNED_LATE.to_owned()) } else { machines.damage_to_log().await };
+        let Some(reason) = reason else { continue };
         let found = FoundDamage { reason, start_error: None, hosts: others(host, Some(&host.directory.current())) };
         let attempt = async {
             let (checked, data_dir) = (host.clone(), host.settings.data_dir.clone());
@@ -93,7 +103,10 @@ pub async fn until_due(machines: &Arc<Machines>) {
         };
         let Err(why) = attempt.await.map_err(|why| chain(&*why)) else { return };
         if why != said {
-            tracing::warn!("this host has a damaged log: {why}");
+            match removal {
+                Some(removal) => tracing::error!("{removal}. It does not join again by itself: {why}"),
+                None => tracing::warn!("this host has a damaged log: {why}"),
+            }
             said = why;
         }
     }
@@ -108,7 +121,7 @@ pub async fn until_due(machines: &Arc<Machines>) {
 pub async fn give_way(host: &HostState, found: FoundDamage, newcomer: &Newcomer) -> anyhow::Result<()> {
     let (data_dir, begun) = (&host.settings.data_dir, Instant::now());
     note(data_dir, None)?;
-    let has_log = || data_dir.join(LOG_FOLDER).exists();
+    let has_log = || !subfolders::is_absent(data_dir, LOG_FOLDER);
     let (had_log, what) = (has_log(), found.start_error.as_ref().unwrap_or(&found.reason));
     let say = |why: &str| {
         let text = format!("this host waits to be replaced ({why}): {what}");
@@ -192,7 +205,7 @@ fn stored_directory(data_dir: &Path) -> Option<Arc<State>> {
 fn check_folder(host: &HostState) -> anyhow::Result<()> {
     let data_dir = &host.settings.data_dir;
     // An attempt to fill this folder may have been interrupted.
-    let (own, disk) = (format!("{ASIDE}{}", host.id()), fs::metadata(data_dir)?.dev());
+    let own = format!("{ASIDE}{}", host.id());
     for file in fs::read_dir(data_dir)? {
         let file = file?;
         let (name, path) = (file.file_name().to_string_lossy().into_owned(), file.path());
@@ -203,8 +216,8 @@ fn check_folder(host: &HostState) -> anyhow::Result<()> {
         );
         ensure!(!name.starts_with(forks::RECORD), "a log has forked, and may have writes that the others lack");
         if [LOG_FOLDER, DIRECTORY_FOLDER, MACHINES_FOLDER].contains(&&*name) {
-            let folder = file.metadata()?;
-            ensure!(!folder.is_symlink() && folder.dev() == disk, "{} is a link or a mount point", path.display());
+            let is_elsewhere = path.is_symlink() || subfolders::is_mount_point(data_dir, &name);
+            ensure!(!is_elsewhere, "{} is a link or a mount point", path.display());
         }
     }
     Ok(())

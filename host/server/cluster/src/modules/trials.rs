@@ -346,7 +346,7 @@ fn check_space(host: &HostState) -> Result<(), Refusal> {
         "the trial needs {} MiB of free disk space in {} (with a reserve), but there are {} MiB: free some, or \
          ask another host",
         needed >> 20,
-        data_dir.display(),
+        telegraft_ports::anchor::name_of(data_dir).display(),
         free >> 20
     );
     Err(Refusal::new(Cause::TrialNoSpace, message))

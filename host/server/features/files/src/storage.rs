@@ -16,6 +16,7 @@ use telegraft_backup::{
     streams::{self, Writer},
 };
 use telegraft_config::settings::TEST_USERS_FILE;
+use telegraft_ports::anchor;
 use telegraft_proto::{
     internal::RuleKind,
     v1::{FileStorage, Project},
@@ -53,7 +54,8 @@ pub fn check_host(host: &HostState, storage: &FileStorage) -> Result<(), &'stati
 fn folders(host: &HostState) -> Option<PathBuf> {
     block_in_place(|| {
         let data = host.settings.data_dir.as_path();
-        let of_dev = data.ancestors().nth(2).filter(|folder| folder.join(TEST_USERS_FILE).exists());
+        let configured = anchor::name_of(data);
+        let of_dev = configured.ancestors().nth(2).filter(|folder| folder.join(TEST_USERS_FILE).exists());
         let all = of_dev.unwrap_or(data).join("files");
         (of_dev.is_some() || all.is_symlink() || host.directory.current().present().count() == 1).then_some(all)
     })

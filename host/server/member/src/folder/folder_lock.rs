@@ -1,17 +1,26 @@
 //! The lock that keeps other hosts out of a data folder. The log has a lock too, but a host writes its identity before it has a log.
+//!
+//! The lock belongs to an open folder, not to a path. So the host reaches its files through the [anchor](telegraft_ports::anchor) of
+//! that folder, and can neither read nor write a folder that gets the same path later.
 
 use std::{
     fs::{self, File, TryLockError},
     io,
-    path::Path,
+    path::{Path, PathBuf},
+    sync::Arc,
 };
 
 use anyhow::{Context as _, bail};
+use telegraft_ports::anchor::AnchoredFolder;
 
 use super::identity::Identity;
 
-/// Locks a data folder from the time that it exists until this value is dropped, or the process ends.
-pub struct FolderLock(Option<File>);
+/// Locks a data folder from the time that it exists until the process ends.
+pub struct FolderLock {
+    data_dir: PathBuf,
+    /// `None` until the folder exists.
+    locked: Option<Arc<AnchoredFolder>>,
+}
 
 impl FolderLock {
     /// Locks the folder if it exists.
@@ -22,7 +31,9 @@ impl FolderLock {
     pub fn of(data_dir: &Path) -> anyhow::Result<Self> {
         let folder = match File::open(data_dir) {
             Ok(folder) => folder,
-            Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Self(None)),
+            Err(error) if error.kind() == io::ErrorKind::NotFound => {
+                return Ok(Self { data_dir: data_dir.to_owned(), locked: None });
+            }
             Err(error) => return Err(error).with_context(|| format!("cannot open {}", data_dir.display())),
         };
         match folder.try_lock() {
@@ -31,12 +42,19 @@ impl FolderLock {
             // Some network file systems cannot lock folders. The log's lock remains.
             Err(TryLockError::Error(error)) => tracing::warn!(%error, "the data folder cannot be locked"),
         }
-        Ok(Self(Some(folder)))
+        let locked =
+            AnchoredFolder::keep(folder, data_dir).with_context(|| format!("cannot open {}", data_dir.display()))?;
+        Ok(Self { data_dir: data_dir.to_owned(), locked: Some(locked) })
+    }
+
+    /// The path for all access to the data folder. It changes when the folder is [created](Self::create).
+    pub fn path(&self) -> &Path {
+        self.locked.as_deref().map_or(self.data_dir.as_path(), AnchoredFolder::path)
     }
 
     /// Whether the folder existed at the start, or has been created since.
     pub fn has_folder(&self) -> bool {
-        self.0.is_some()
+        self.locked.is_some()
     }
 
     /// Creates and locks the folder, if it did not exist at the start.
@@ -44,12 +62,13 @@ impl FolderLock {
     /// # Errors
     ///
     /// Fails if it cannot be created, or if another host has taken it meanwhile.
-    pub fn create(&mut self, data_dir: &Path) -> anyhow::Result<()> {
-        if self.0.is_none() {
+    pub fn create(&mut self) -> anyhow::Result<()> {
+        if self.locked.is_none() {
+            let data_dir = &self.data_dir.clone();
             fs::create_dir_all(data_dir)
                 .with_context(|| format!("cannot create the data folder {}", data_dir.display()))?;
             *self = Self::of(data_dir)?;
-            if Identity::read(data_dir)?.is_some() {
+            if Identity::read(self.path())?.is_some() {
                 bail!(
                     "the data folder {} did not exist when this host started, and now has a host's data. If it is this host's, \
                      as on a disk that was mounted late, start the host again. Nothing was changed",
@@ -76,17 +95,17 @@ mod tests {
     fn a_folder_that_appears_later_is_not_taken_from_its_host() {
         let parent = tempfile::tempdir().unwrap();
         let folder = parent.path().join("data");
-        let [mut first, mut second, mut third] = [(); 3].map(|()| FolderLock::of(&folder).unwrap());
+        let [mut first, mut second] = [(); 2].map(|()| FolderLock::of(&folder).unwrap());
         assert!(!folder.exists());
-        first.create(&folder).unwrap();
-        Identity::new().write(&folder).unwrap();
-        first.create(&folder).unwrap();
-        assert!(second.create(&folder).unwrap_err().to_string().contains("another process"));
+        first.create().unwrap();
+        Identity::new().write(first.path()).unwrap();
+        first.create().unwrap();
+        assert!(second.create().unwrap_err().to_string().contains("another process"));
         assert!(FolderLock::of(&folder).is_err());
 
-        // A new folder, because a child process of another test may hold the first lock for a moment.
         let late = parent.path().join("late");
+        let mut third = FolderLock::of(&late).unwrap();
         Identity::new().write(&late).unwrap();
-        assert!(third.create(&late).unwrap_err().to_string().contains("mounted late"));
+        assert!(third.create().unwrap_err().to_string().contains("mounted late"));
     }
 }

@@ -32,6 +32,8 @@ pub struct Outsiders {
     duplicates: Callers<(NodeId, String)>,
     /// The address of the original, once another host has refused this process as a duplicate.
     original: watch::Sender<Option<String>>,
+    /// The client address of the host that has last refused this process because its member was removed.
+    removal_witness: Mutex<Option<String>>,
 }
 
 impl Outsiders {
@@ -70,6 +72,16 @@ impl Outsiders {
     /// Waits until this process is refused as a duplicate, and returns the address of the original.
     pub async fn until_refused(&self) -> Option<String> {
         self.original.subscribe().wait_for(Option::is_some).await.ok()?.clone()
+    }
+
+    /// Records that the host with this client address has refused this process because its member was removed.
+    pub fn was_refused_as_removed(&self, client_address: &str) {
+        *self.removal_witness.lock() = Some(client_address.to_owned());
+    }
+
+    /// The client address of a host that knows that this host was removed; `None` if no host has said so.
+    pub fn removal_witness(&self) -> Option<String> {
+        self.removal_witness.lock().clone()
     }
 
     /// Describes the duplicates that have lately been refused.

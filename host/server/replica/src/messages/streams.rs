@@ -16,7 +16,7 @@ use telegraft_proto::internal::{HostState as Standing, RaftFrame, RaftFrames};
 use telegraft_raft::{MessageKind, NodeId};
 use telegraft_server_base::{
     process::backoff::Backoff,
-    refusal::{Cause, ORIGINAL_KEY, Refusal},
+    refusal::{Cause, ORIGINAL_KEY, REMOVED_KEY, Refusal},
 };
 use telegraft_server_member::{
     calling::{
@@ -209,6 +209,9 @@ impl Sender {
                 self.peer.refuses(&refusal.message);
                 if let Some(original) = refusal.metadata.get(ORIGINAL_KEY) {
                     self.host.outsiders.was_refused_for(original);
+                }
+                if refusal.metadata.contains_key(REMOVED_KEY) {
+                    self.host.outsiders.was_refused_as_removed(&self.peer.address.client);
                 }
             }
             if let Some(error @ HandshakeError::Refused(_)) = status.source().and_then(HandshakeError::within) {

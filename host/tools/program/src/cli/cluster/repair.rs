@@ -12,7 +12,7 @@ use telegraft_cli_base::{
     output::{Output, grouped},
 };
 use telegraft_ports::chain;
-use telegraft_proto::v1::{MachineStatus, RebuildMachine, change_host::Change};
+use telegraft_proto::v1::{HostInfo, MachineStatus, RebuildMachine, change_host::Change};
 use telegraft_server::recovery::OldData;
 
 use super::carry_out;
@@ -100,16 +100,21 @@ async fn replace(target: &Target, args: &RepairArgs, output: Output) -> Result<(
     if status.cluster_id != old.cluster_id || status.host_id == id {
         return Err(Failure::usage(format!("name another host of the cluster of host {id} with --host")));
     }
-    let question =
-        format!("Host {id} leaves the cluster {}, and joins again as a new host.\nType its id", status.cluster);
-    if !args.yes && !confirmed(&question, &id.to_string()) {
+    let hosts = hosts(&connection).await?;
+    let leaving = member_to_remove(&old, &hosts);
+    let named = leaving.unwrap_or(id);
+    let mut question =
+        format!("Host {named} leaves the cluster {}, and joins again as a new host.\nType its id", status.cluster);
+    if named != id {
+        question
+            .insert_str(0, &format!("This folder has the data of host {id}, whose place host {named} has taken.\n"));
+    }
+    if !args.yes && !confirmed(&question, &named.to_string()) {
         return Err(Failure::refused("nothing was changed: type the host's id, or give --yes"));
     }
-    let hosts = hosts(&connection).await?;
-    // An earlier attempt may have removed it.
-    if hosts.iter().any(|host| host.host_id == id) {
+    if let Some(leaving) = leaving {
         // The new host cannot have been started yet.
-        carry_out(&connection, (id, Change::Replace), Duration::ZERO, output).await?;
+        carry_out(&connection, (leaving, Change::Replace), Duration::ZERO, output).await?;
     }
     let aside = old.set_aside().map_err(failed)?;
     let join = hosts.iter().find(|host| host.host_id == status.host_id).map_or("", |host| &host.peer_address);
@@ -121,5 +126,19 @@ async fn replace(target: &Target, args: &RepairArgs, output: Output) -> Result<(
          `--join {join}` unless its configuration names other hosts. It joins under a new id, and copies the data.",
         aside.display()
     ));
+    if named != id {
+        output.line(&format!(
+            "Host {named}, which ran at the same address without this data, is no longer a member either."
+        ));
+    }
     Ok(())
+}
+
+/// The member whose place the host needs in order to join again. Usually that is the owner of the old data. If the host has run
+/// without its disk, it has become another member meanwhile, at the same address. `None` if an earlier attempt has removed it.
+fn member_to_remove(old: &OldData, hosts: &[HostInfo]) -> Option<u64> {
+    let is_stopped_successor =
+        |host: &&HostInfo| !host.connected && old.peer_address.as_ref() == Some(&host.peer_address);
+    let owner = hosts.iter().find(|host| host.host_id == old.host_id);
+    owner.or_else(|| hosts.iter().find(is_stopped_successor)).map(|host| host.host_id)
 }
