@@ -56,8 +56,14 @@ pub fn run(plan: &Plan) -> Result<()> {
     // Templates, imports and shrinking came with rollouts.
     let no_rollouts = plan.no_rollouts || !has_command(&plan.program()?, &["rollout"])?;
     let no_healing = plan.no_healing || !has_command(&plan.program()?, &["cluster", "healing"])?;
-    let plan =
-        &Plan { no_calls: plan.no_calls || !has_calls(&plan.program()?)?, no_rollouts, no_healing, ..plan.clone() };
+    let no_deferrals = plan.no_deferrals || no_healing || !has_command(&plan.program()?, &["deploy", "--cancel"])?;
+    let plan = &Plan {
+        no_calls: plan.no_calls || !has_calls(&plan.program()?)?,
+        no_rollouts,
+        no_healing,
+        no_deferrals,
+        ..plan.clone()
+    };
     if plan.no_calls {
         println!("the modules of these worlds make no calls");
     }

@@ -46,6 +46,9 @@ pub struct Plan {
     /// Draw nothing that needs healing, shared chunks or revisions, as for a program below feature level 12
     #[arg(long)]
     pub no_healing: bool,
+    /// Draw no deferred machines, canceled revisions or rolling restarts, as for a program below feature level 13
+    #[arg(long)]
+    pub no_deferrals: bool,
     /// The program to run, such as that of a release [default: telegraft, beside this program]
     #[arg(long, value_name = "FILE", env = "TELEGRAFT_BIN")]
     pub program: Option<PathBuf>,
@@ -186,10 +189,32 @@ pub enum Operation {
     PauseHealing,
     /// Starts a host whose log is damaged or missing
     DamageLog,
+    /// Replaces a host that has started without its disk, and then mounts that disk
+    MountLate,
     /// Changes the number of replicas of a machine or a prefix; may restore one
     Replicas,
     /// Does nothing while a host runs short of space
     Fill,
+    /// Does nothing while syncs are slow, on one host or on all, and a leader dies
+    SlowElection,
+    /// Does nothing while a host cannot start a replica, and later another host dies
+    BreakReplica,
+    /// Does nothing while a host dies soon after each start, and later another one dies
+    CrashLoop,
+    /// Deploys and rolls back beside a replica that cannot start, or beside a host in a crash loop
+    DeployBesideBroken,
+    /// Creates machines while the hosts of one zone restart
+    RestartZone,
+    /// Asks for a migration that copies a table, on disks that have too little room for the copy
+    MigrateTightly,
+    /// Does nothing while another program fills disks, during such a migration or a large write
+    RunOutOfSpace,
+    /// Deploys without a machine that has no majority; may roll back before the machine returns
+    DeferMachine,
+    /// Cancels a revision while it runs, and returns to the one before
+    CancelDeploy,
+    /// Restarts hosts behind a load balancer, each as soon as `status --may-stop` allows it
+    RollingRestart,
     /// Replaces all machines that pay each other, from a file or from scheduled backups
     RestoreShops,
     /// Replaces one of them by its backup
@@ -269,6 +294,15 @@ pub enum Feature {
     RemovedFile,
     RestoredDeletedFile,
     EndedLogin,
+    ElectedSlowly,
+    ReplacedBrokenReplica,
+    ReachedZone,
+    RefusedLargeMigration,
+    WaitedForSpace,
+    ReachedDeferredMachine,
+    CanceledRevision,
+    AllowedStop,
+    RefusedStop,
 }
 
 impl Load {
@@ -291,6 +325,7 @@ impl Operation {
                 Some(Load::Names)
             }
             O::Drain | O::Resize | O::Move | O::Replace | O::Clone | O::Upgrade => Some(Load::Names),
+            O::MountLate => Some(Load::Names),
             O::RenameTellers => Some(Load::Tellers),
             O::RestoreShops | O::RestoreShop | O::DropShop | O::RestoreRecords => Some(Load::Shops),
             O::CopyMachine | O::CopyCluster | O::CopyDisk | O::LoseCluster | O::RecoverCluster => Some(Load::Shops),
@@ -309,6 +344,8 @@ impl Operation {
             }
             O::UndoDeploy | O::RaceDeploys | O::LeaveDeploy | O::RestoreProject | O::Certify => None,
             O::Attach | O::RestoreFiles | O::CopyFiles | O::SignIn => None,
+            O::SlowElection | O::BreakReplica | O::CrashLoop | O::DeployBesideBroken | O::RestartZone => None,
+            O::MigrateTightly | O::RunOutOfSpace | O::DeferMachine | O::CancelDeploy | O::RollingRestart => None,
         }
     }
 
@@ -319,6 +356,7 @@ impl Operation {
 
     fn needs_revisions(self) -> bool {
         matches!(self, Self::UndoDeploy | Self::RaceDeploys | Self::LeaveDeploy | Self::RestoreProject)
+            || matches!(self, Self::DeployBesideBroken | Self::DeferMachine | Self::CancelDeploy)
             || self.has_users()
     }
 
@@ -332,9 +370,25 @@ impl Operation {
         matches!(self, Self::RollBack | Self::DamageChunk | Self::LackSpace | Self::OutdateModules)
     }
 
+    /// Whether it gives disks a capacity.
+    pub fn limits_space(self) -> bool {
+        matches!(self, Self::MigrateTightly | Self::RunOutOfSpace)
+    }
+
+    /// Whether a replica fails in it while its host runs. Healing avoids such a host for a long time.
+    pub fn breaks_replica(self) -> bool {
+        matches!(self, Self::BreakReplica | Self::DeployBesideBroken | Self::DeferMachine | Self::RunOutOfSpace)
+    }
+
+    /// Whether it uses commands that came with feature level 13.
+    fn needs_level_13(self) -> bool {
+        matches!(self, Self::DeferMachine | Self::CancelDeploy | Self::RollingRestart)
+    }
+
     /// Whether it waits for the cluster to move replicas by itself.
     pub fn awaits_healing(self) -> bool {
         matches!(self, Self::Abandon | Self::ReturnHost | Self::PauseHealing | Self::Fill | Self::DamageLog)
+            || matches!(self, Self::BreakReplica | Self::CrashLoop | Self::RestartZone)
     }
 
     /// Whether its checks need a cluster in which no replicas move at its beginning.
@@ -342,6 +396,8 @@ impl Operation {
         self.awaits_healing()
             || self.rolls_back()
             || matches!(self, Self::Force | Self::RecoverMachine | Self::Endure | Self::Replicas | Self::Differ)
+            || matches!(self, Self::SlowElection | Self::DeployBesideBroken | Self::DeferMachine | Self::RollingRestart)
+            || self.limits_space()
     }
 
     /// Whether any machine may lose acknowledged writes in it.
@@ -368,8 +424,11 @@ impl Plan {
                 || ((self.no_rollouts || self.no_healing) && one.needs_revisions())
                 || (self.no_healing
                     && (matches!(one, Endure | Deploy | CloseRoute | Replicas | Operation::Crowd | Operation::Differ)
+                        || one == Operation::SlowElection
+                        || one.limits_space()
                         || one.awaits_healing()
                         || one.rolls_back()))
+                || (self.no_deferrals && one.needs_level_13())
                 || ((self.no_calls || self.no_healing) && matches!(one, Operation::Certify | Operation::Evict))
                 || (self.no_calls && (one == HandOver || one.deploys() || one.load().is_some_and(Load::has_calls)))
         };
@@ -389,6 +448,7 @@ impl Plan {
             && !self.no_calls
             && !self.no_rollouts
             && !self.no_healing
+            && !self.no_deferrals
     }
 
     /// The arguments that, with a seed and a program, decide what happens in a world.
@@ -398,6 +458,7 @@ impl Plan {
         arguments.extend(self.no_calls.then(|| "--no-calls".to_owned()));
         arguments.extend(self.no_rollouts.then(|| "--no-rollouts".to_owned()));
         arguments.extend(self.no_healing.then(|| "--no-healing".to_owned()));
+        arguments.extend(self.no_deferrals.then(|| "--no-deferrals".to_owned()));
         arguments.extend(self.hosts.map(|hosts| format!("--hosts={hosts}")));
         arguments.extend(self.operations.iter().map(|operation| format!("--operations={}", name(operation))));
         arguments.extend(self.faults.iter().map(|fault| format!("--faults={}", name(fault))));

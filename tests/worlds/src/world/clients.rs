@@ -63,6 +63,13 @@ pub fn connect(stage: &Stage, hosts: &[u8], token: &str) -> Result<Client> {
     Ok(Client::new(hosts.iter().copied().map(address), options)?.with_expiry(SESSION_ENTRIES / 2))
 }
 
+/// Creates a client of one host that gives each call a single attempt of this length.
+pub fn connect_for_attempts(stage: &Stage, host: u8, timeout: Duration) -> Result<Client> {
+    let token = Some(ADMIN_TOKEN.to_owned());
+    let options = Options { token, timeout, attempt_timeout: timeout, stream: stage.one_in(3), tls: None };
+    Ok(Client::new([address(host)], options)?.with_expiry(SESSION_ENTRIES / 2))
+}
+
 async fn get(client: &Client) -> Result<Content, Error> {
     match client.read::<GetReply>("kv.v1.Kv/Get", &GetRequest { key: KEY.to_owned() }).await {
         Ok(reply) => Ok(content(&reply)),

@@ -141,7 +141,6 @@ impl Faults {
         self.clients.hurry(BUSY_AFTERWARD);
         self.hosts.wires.weather.send_replace(Weather::default());
         self.hosts.resume_disks()?;
-        self.hosts.delayed_until.set(self.hosts.delayed_until.get().min(self.stage.now()));
         for host in self.hosts.members() {
             self.hosts.set_full(host, false)?;
             self.hosts.signal(host, Signal::SIGCONT)?;

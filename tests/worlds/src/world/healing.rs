@@ -3,19 +3,21 @@
 use std::{fs, time::Duration};
 
 use anyhow::{Result, ensure};
+use telegraft_proto::v1::Role;
 use tokio::time::sleep;
 
 use super::{
+    breakage::{Breakage, Victim},
     episode::Episode,
     hosts::{HEAL_AFTER, data},
-    idlers::{IDLERS, Idlers},
+    idlers::{IDLERS, Idlers, RECOVERY},
     operations::Operations,
-    operator::{Operator, Voters},
+    operator::{Operator, Voters, replicas_at},
 };
 use crate::plan::Feature;
 
 /// The cluster waits longer after a fault that has hidden many hosts, and moves at a bounded rate.
-const HEALING_TIME_MAX: Duration = Duration::from_secs(90);
+pub const HEALING_TIME_MAX: Duration = Duration::from_secs(90);
 
 pub struct Healing<'a> {
     episode: &'a Episode<'a>,
@@ -48,7 +50,7 @@ impl<'a> Healing<'a> {
         let (with_fault, mut dead) = (stage.draw(|rng| rng.usize(..deaths)), Vec::new());
         for death in 0..deaths {
             let host = stage.pick(&hosts.members());
-            self.lose(host)?;
+            hosts.take_out(host)?;
             dead.push(host);
             self.idlers.write_all(self.episode).await?;
             if death == with_fault {
@@ -78,7 +80,7 @@ impl<'a> Healing<'a> {
             operator.insist("cluster healing pause").await?;
         }
         let (before, is_disturbed_away) = (operator.settled_voters().await?, is_paused || stage.one_in(2));
-        self.lose(cast.subject)?;
+        hosts.take_out(cast.subject)?;
         if is_disturbed_away {
             self.disturb().await?;
         }
@@ -90,8 +92,7 @@ impl<'a> Healing<'a> {
         }
         self.until_redundant(&[id]).await?;
         self.idlers.write_all(self.episode).await?;
-        hosts.members.borrow_mut().push(cast.subject);
-        hosts.run(cast.subject)?;
+        hosts.bring_back(cast.subject)?;
         if !is_disturbed_away {
             self.disturb().await?;
         }
@@ -176,10 +177,59 @@ impl<'a> Healing<'a> {
         self.idlers.check(self.episode).await
     }
 
-    /// Kills a host, which the end of a fault does not start again.
-    fn lose(&self, host: u8) -> Result<()> {
-        self.episode.hosts.members.borrow_mut().retain(|member| *member != host);
-        self.episode.hosts.kill(host)
+    /// A replica is broken, and nobody acts. If a host is free, the machine must get another, and then survive a death.
+    pub async fn replace_broken(&self, breakage: Breakage) -> Result<()> {
+        let Episode { stage, hosts, .. } = self.episode;
+        let machine = stage.pick(&IDLERS);
+        let victim = Victim::draw(self.operator, machine).await?;
+        let replicas = self.before[machine].len();
+        let has_free_host = hosts.members().len() > replicas;
+        let checks = async {
+            let is_reported = async || match self.working_hosts(machine).await {
+                // The cluster may be done before `status` is asked.
+                Ok(working) if working.len() == replicas => Ok(()),
+                _ => self.operator.sees_trouble(stage.pick(&hosts.members())).await,
+            };
+            stage.pause(1_000..2_000).await;
+            stage.within(RECOVERY, "`status` does not report a fault", is_reported).await?;
+            self.idlers.write_all(self.episode).await?;
+            self.disturb().await?;
+            if !has_free_host {
+                return self.idlers.write_all(self.episode).await;
+            }
+            let is_replaced = async || {
+                let working = self.working_hosts(machine).await?;
+                ensure!(working.len() == replicas, "{machine} works only on the hosts {working:?}");
+                Ok(working)
+            };
+            let working = stage.within(HEALING_TIME_MAX, "a broken replica is not replaced", is_replaced).await?;
+            if breakage == Breakage::CrashLoop {
+                self.until_redundant(&[victim.host_id]).await?;
+            }
+            stage.occurs(Feature::ReplacedBrokenReplica);
+            let dead = stage.pick(&working);
+            hosts.take_out(dead)?;
+            self.idlers.write_all(self.episode).await?;
+            self.idlers.check(self.episode).await?;
+            hosts.bring_back(dead)
+        };
+        victim.while_broken(self.episode, breakage, checks).await?;
+        self.idlers.check(self.episode).await
+    }
+
+    /// The members whose replicas of a machine run and vote, and know of no further change of its voters.
+    async fn working_hosts(&self, machine: &str) -> Result<Vec<u8>> {
+        let mut working = Vec::new();
+        for host in self.episode.hosts.members() {
+            for mut replica in replicas_at(host).await?.into_iter().filter(|replica| replica.machine == machine) {
+                replica.voters.sort_unstable();
+                let runs = replica.halted.is_empty() && matches!(replica.role(), Role::Leader | Role::Follower);
+                if runs && replica.voters == replica.wanted_voters {
+                    working.push(host);
+                }
+            }
+        }
+        Ok(working)
     }
 
     /// Plays the fault at about the time at which the cluster acts.

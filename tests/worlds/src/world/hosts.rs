@@ -14,7 +14,7 @@ use std::{
 
 use anyhow::{Context as _, Result, bail, ensure};
 use nix::sys::signal::Signal;
-use telegraft_disk::{DATA_VARIABLE, Disk, Loss};
+use telegraft_disk::{Call, DATA_VARIABLE, Disk, Loss};
 use telegraft_lockstep::{ADDRESS_VARIABLE, CLOCK_VARIABLE};
 use telegraft_process::{Process, log_to};
 
@@ -63,6 +63,8 @@ struct Host {
     /// Whether it is a cluster of its own, which joins nobody and writes no backups.
     is_apart: bool,
     is_filling: bool,
+    /// How much longer each sync takes, also between faults.
+    sync_delay: Duration,
 }
 
 pub struct Hosts {
@@ -97,6 +99,11 @@ pub struct Hosts {
 /// The address at which clients call a host.
 pub fn address(host: u8) -> String {
     format!("127.0.0.{host}:7400")
+}
+
+/// The address of a host's health checks.
+pub fn http_address(host: u8) -> String {
+    format!("127.0.0.{host}:7402")
 }
 
 /// A host's data folder.
@@ -193,6 +200,11 @@ impl Hosts {
         if script.episodes.iter().any(|(operation, _)| operation.has_users()) {
             fs::create_dir(FILES)?;
         }
+        if script.plays(Operation::RollingRestart) {
+            // On loopback addresses, hosts expect no load balancer.
+            settings.push(("TELEGRAFT_SHUTDOWN_DELAY", "1s".to_owned()));
+            settings.push(("TELEGRAFT_SHUTDOWN_GRACE", "10s".to_owned()));
+        }
         if script.heals_soon() {
             settings.push(("TELEGRAFT_HEAL_AFTER", format!("{}s", HEAL_AFTER.as_secs())));
         }
@@ -206,7 +218,7 @@ impl Hosts {
             settings.push(("TELEGRAFT_BACKUPS_LOG_INTERVAL", stage.pick(&["500ms", "1s"]).to_owned()));
         }
         let (program, expiry_entries) = (plan.program()?, if plan.no_expiry { 1 << 20 } else { SESSION_ENTRIES / 2 });
-        let zones = if script.is_large() { stage.pick(&[0, 3, 3, 4]) } else { 0 };
+        let zones = stage.pick(script.zones());
         stage.note(format_args!("{size} hosts in {zones} zones with {settings:?}"));
         let (stage, backups, (all, members, engine, founder)) =
             (stage.clone(), Cell::new(has_backups.then_some(0)), Default::default());
@@ -333,9 +345,28 @@ impl Hosts {
         self.set_full(host, false)
     }
 
-    /// Ends the stalls and delays of all disks.
+    /// Makes each sync of these hosts take so much longer, also between faults. Zero ends that.
+    pub fn slow_disks(&self, hosts: &[u8], sync_delay: Duration) -> Result<()> {
+        self.stage.note(format_args!("the syncs of the hosts {hosts:?} take {sync_delay:?} longer"));
+        for host in hosts {
+            self.with(*host, |host| host.sync_delay = sync_delay);
+        }
+        self.resume_disks()
+    }
+
+    /// Ends the stalls and delays of all disks, except those of [`Self::slow_disks`].
     pub fn resume_disks(&self) -> Result<()> {
-        self.all.borrow().keys().try_for_each(|host| Ok(disk(*host)?.resume()?))
+        let mut delayed_until = self.delayed_until.get().min(self.stage.now());
+        for (number, host) in self.all.borrow().iter() {
+            let disk = disk(*number)?;
+            disk.resume()?;
+            if !host.sync_delay.is_zero() {
+                disk.slow(Call::Sync, host.sync_delay, "")?;
+                delayed_until = Duration::MAX;
+            }
+        }
+        self.delayed_until.set(delayed_until);
+        Ok(())
     }
 
     /// Gives a host that does not run a new disk.
@@ -412,7 +443,7 @@ impl Hosts {
                 .args(["--join", &others.join(",")])
                 .envs(self.backups().map(|folder| ("TELEGRAFT_BACKUPS_FOLDER", folder)));
         }
-        command.args(["--client-listen", &address(host), "--http-listen", &format!("127.0.0.{host}:7402")]);
+        command.args(["--client-listen", &address(host), "--http-listen", &http_address(host)]);
         command.args(["--peer-listen", &listening(host), "--peer-address", &announced(host)]);
         if let engine @ 1.. = self.with(host, |host| host.engine) {
             command.args(["--test-engine", &format!("version {engine}")]);
@@ -437,6 +468,18 @@ impl Hosts {
     pub fn kill(&self, host: u8) -> Result<()> {
         self.stage.note(format_args!("host {host} is killed"));
         Ok(self.with(host, |host| host.process.kill())?)
+    }
+
+    /// Kills a host, and no longer counts it as a member. So the end of a fault does not start it again.
+    pub fn take_out(&self, host: u8) -> Result<()> {
+        self.members.borrow_mut().retain(|member| *member != host);
+        self.kill(host)
+    }
+
+    /// Starts a host that was taken out, and counts it as a member again.
+    pub fn bring_back(&self, host: u8) -> Result<()> {
+        self.members.borrow_mut().push(host);
+        self.run(host)
     }
 
     /// Kills a host, and drops what it has not synced.

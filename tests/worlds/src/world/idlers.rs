@@ -15,7 +15,7 @@ use tokio::task::{JoinHandle, spawn_local};
 use tonic::Streaming;
 
 use super::{
-    clients::{PUT, connect},
+    clients::{PUT, connect, connect_for_attempts},
     episode::Episode,
     faults::Harm,
     hosts::ADMIN_TOKEN,
@@ -28,9 +28,27 @@ use crate::plan::{Fault, Feature};
 
 pub const IDLERS: [&str; 5] = ["idle/a", "idle/b", "idle/c", "idle/d", "idle/e"];
 /// The time within which a machine takes writes again, and a stream then shows them or ends.
-const RECOVERY: Duration = Duration::from_secs(20);
+pub const RECOVERY: Duration = Duration::from_secs(20);
 /// Time limit of one write. A leader with a slow disk exceeds it.
 const WRITE_TIME_MAX: Duration = Duration::from_millis(400);
+
+/// How long a machine with a healthy majority may take for a write.
+#[derive(Clone, Copy)]
+pub struct Patience {
+    /// Time limit of one attempt.
+    attempt: Duration,
+    /// The time within which an attempt must succeed.
+    pub recovery: Duration,
+}
+
+impl Patience {
+    pub const USUAL: Self = Self { attempt: WRITE_TIME_MAX, recovery: RECOVERY };
+
+    /// For a majority whose syncs take so long. A write waits for a few, and an election for a few in each round.
+    pub fn with_sync_time(sync_time: Duration) -> Self {
+        Self { attempt: WRITE_TIME_MAX + 6 * sync_time, recovery: RECOVERY + 25 * sync_time }
+    }
+}
 
 #[derive(Default)]
 pub struct Idlers {
@@ -78,13 +96,19 @@ async fn open_streams(stage: &Stage, host: u8, mark: &str) -> Result<Vec<Stream>
     Ok(streams)
 }
 
-fn new_mark(stage: &Stage) -> String {
+/// A text by which a write is recognized.
+pub fn new_mark(stage: &Stage) -> String {
     format!("mark-{:012}", stage.now().as_micros())
 }
 
-/// Writes to `main`, which all hosts store.
-async fn write_main(stage: &Stage, hosts: &[u8]) -> Result<()> {
-    let client = connect(stage, &[stage.pick(hosts)], ADMIN_TOKEN)?.with_timeout(WRITE_TIME_MAX);
+/// Writes to `main`, which all hosts store, through any of these hosts.
+pub async fn write_main(stage: &Stage, hosts: &[u8], patience: Patience) -> Result<()> {
+    let write = async || try_main(stage, hosts, patience).await;
+    stage.within(patience.recovery, "a machine with a healthy majority takes no write", write).await
+}
+
+async fn try_main(stage: &Stage, hosts: &[u8], patience: Patience) -> Result<()> {
+    let client = connect_for_attempts(stage, stage.pick(hosts), patience.attempt)?;
     let request = PutRequest { key: "idlers".to_owned(), ..PutRequest::default() };
     client.write::<PutReply>(PUT, &request).await.map(drop).context("writing to main")
 }
@@ -102,11 +126,18 @@ impl Idlers {
     }
 
     /// Sets an alarm that fires at once, and so puts its name into a read's result and into an event.
-    async fn write(&self, stage: &Stage, hosts: &[u8], name: &'static str, mark: &str) -> Result<()> {
+    pub async fn write(
+        &self,
+        stage: &Stage,
+        hosts: &[u8],
+        name: &'static str,
+        mark: &str,
+        patience: Patience,
+    ) -> Result<()> {
         let set = script(Action::SetAlarm(SetAlarm { name: mark.to_owned(), at_us: 1, ..SetAlarm::default() }));
         let write = async || {
             let host = stage.pick(hosts);
-            let client = connect(stage, &[host], ADMIN_TOKEN)?.machine(name).with_timeout(WRITE_TIME_MAX);
+            let client = connect_for_attempts(stage, host, patience.attempt)?.machine(name);
             let written = client.write::<Done>("beacon.v1.Beacon/Run", &set).await;
             stage.note(format_args!(
                 "a write to {name} at host {host}: {:?}",
@@ -114,7 +145,7 @@ impl Idlers {
             ));
             written.with_context(|| format!("writing to {name} at host {host}"))
         };
-        stage.within(RECOVERY, "a machine with a healthy majority takes no write", write).await?;
+        stage.within(patience.recovery, "a machine with a healthy majority takes no write", write).await?;
         self.written.borrow_mut().push((name, mark.to_owned()));
         Ok(())
     }
@@ -122,7 +153,7 @@ impl Idlers {
     /// Writes to each idler through the members.
     pub async fn write_all(&self, Episode { stage, hosts, .. }: &Episode<'_>) -> Result<()> {
         for name in IDLERS {
-            self.write(stage, &hosts.members(), name, &new_mark(stage)).await?;
+            self.write(stage, &hosts.members(), name, &new_mark(stage), Patience::USUAL).await?;
         }
         Ok(())
     }
@@ -166,11 +197,10 @@ impl Idlers {
         // The directory has the voters of `main`, and hosts need it to confirm names.
         let serves = |name: &str| has_majority(name) && has_majority("main");
         for name in IDLERS.into_iter().filter(|name| serves(name)) {
-            self.write(stage, &untouched, name, &mark).await?;
+            self.write(stage, &untouched, name, &mark, Patience::USUAL).await?;
         }
         if serves("main") {
-            let write = async || write_main(stage, &untouched).await;
-            stage.within(RECOVERY, "a machine with a healthy majority takes no write", write).await?;
+            write_main(stage, &untouched, Patience::USUAL).await?;
         }
         let are_fresh = async || {
             let stale = streams.iter().filter(|stream| serves(stream.machine) && !stream.task.is_finished());
@@ -188,7 +218,7 @@ impl Idlers {
         if is_evident {
             let fails = async || {
                 // Only a disk that has work shows its fault.
-                let _ = write_main(stage, &untouched).await;
+                let _ = try_main(stage, &untouched, Patience::USUAL).await;
                 operator.sees_trouble(stage.pick(&untouched)).await
             };
             stage.within(RECOVERY, "`status` does not report a fault", fails).await?;

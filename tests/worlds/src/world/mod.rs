@@ -35,10 +35,17 @@
 //! | `evictions.rs` | those in which a module drops a machine |
 //! | `vault.rs` | those on kept states and old modules |
 //! | `healing.rs` | those in which the cluster moves replicas by itself |
+//! | `breakage.rs` | replicas that cannot start, and hosts in a crash loop |
+//! | `late_mount.rs` | a disk that is mounted after its host was replaced |
+//! | `elections.rs` | a leader's death on slow disks |
+//! | `zones.rs` | machines that are created while a zone restarts |
+//! | `growth.rs` | a machine that outgrows its disks |
+//! | `restarts.rs` | rolling restarts behind a load balancer |
 
 mod advice;
 mod attachments;
 mod authority;
+mod breakage;
 mod cabinet;
 mod cast;
 mod certificates;
@@ -48,14 +55,17 @@ mod crowd;
 mod desk;
 mod differing;
 mod disasters;
+mod elections;
 mod episode;
 mod evictions;
 mod faults;
 mod gate;
+mod growth;
 mod healing;
 mod hosts;
 mod idlers;
 mod imports;
+mod late_mount;
 mod lobby;
 mod money;
 mod operations;
@@ -63,6 +73,7 @@ mod operator;
 mod outside;
 mod overlap;
 mod repairs;
+mod restarts;
 mod restores;
 mod revisions;
 mod rollouts;
@@ -78,6 +89,7 @@ mod trade;
 mod vault;
 mod watchers;
 mod wires;
+mod zones;
 
 use std::{fs, rc::Rc, time::Duration};
 
@@ -91,10 +103,12 @@ use tokio::task::LocalSet;
 use self::{
     attachments::Attachments,
     authority::Authority,
+    breakage::Breakage,
     clients::Clients,
     desk::Desk,
     episode::Episode,
     faults::Faults,
+    growth::Growth,
     healing::Healing,
     hosts::Hosts,
     idlers::Idlers,
@@ -263,6 +277,9 @@ impl World {
         if plan.operations().into_iter().any(Operation::rolls_back) {
             vault::create(&self.operator, 3).await?;
         }
+        if plan.operations().into_iter().any(Operation::limits_space) {
+            growth::create(&self.operator).await?;
+        }
         Ok(())
     }
 
@@ -292,6 +309,7 @@ impl World {
         let attachments = || Attachments::prepare(episode, operator);
         match operation {
             Operation::Endure => self.idlers.endure(episode, operator).await?,
+            Operation::MountLate => late_mount::play(episode, operator, operations, &self.idlers).await?,
             Operation::Crowd => crowd::play(episode, operator).await?,
             Operation::Differ => differing::play(episode, operator).await?,
             Operation::CloseRoute => gate::close_route(episode, operator, outside).await?,
@@ -304,6 +322,16 @@ impl World {
             Operation::Replicas => healing().await?.change_replicas().await?,
             Operation::Fill => healing().await?.fill().await?,
             Operation::DamageLog => healing().await?.damage_log().await?,
+            Operation::BreakReplica => healing().await?.replace_broken(Breakage::Unstartable).await?,
+            Operation::CrashLoop => healing().await?.replace_broken(Breakage::CrashLoop).await?,
+            Operation::SlowElection => elections::play(episode, operator, &self.idlers).await?,
+            Operation::RestartZone => zones::play(episode, operator).await?,
+            Operation::DeployBesideBroken => revisions().await?.beside_broken().await?,
+            Operation::DeferMachine => revisions().await?.defer().await?,
+            Operation::CancelDeploy => revisions().await?.cancel().await?,
+            Operation::MigrateTightly => Growth::prepare(episode, operator).await?.migrate_tightly().await?,
+            Operation::RunOutOfSpace => Growth::prepare(episode, operator).await?.run_out_of_space().await?,
+            Operation::RollingRestart => restarts::play(episode, operator, &self.idlers).await?,
             Operation::RollBack => vault(3).await?.roll_back().await?,
             Operation::DamageChunk => vault(3).await?.damage_chunk().await?,
             Operation::LackSpace => vault(3).await?.lack_space().await?,

@@ -232,6 +232,13 @@ impl Operator {
         self.stage.until("a move of replicas does not end", async || self.voters().await).await
     }
 
+    /// The hosts that vote in a machine, once no replica moves.
+    pub async fn hosts_of(&self, machine: &str) -> Result<Vec<u8>> {
+        let voters =
+            self.settled_voters().await?.remove(machine).with_context(|| format!("{machine} has no voters"))?;
+        Ok(self.ids().await?.into_iter().filter(|(_, id)| voters.contains(id)).map(|(host, _)| host).collect())
+    }
+
     /// Waits until the hosts that an earlier episode has lost have their shares, for an operation that relies on the placement.
     pub async fn until_healed(&self) -> Result<()> {
         let is_healed = async || {

@@ -13,10 +13,13 @@ use telegraft_proto::v1::{
 use tokio::time::sleep;
 
 use super::{
+    breakage::{Breakage, Victim},
     desk::letter,
     episode::Episode,
-    operator::{Operator, Ran, as_admin, channel},
-    studio::{Due, FRONT, Kept, Studio, TEAMS, revisions},
+    idlers::RECOVERY,
+    operator::{Operator, Ran, as_admin, channel, objects},
+    studio::{Due, FIRST_TEAM, FRONT, Kept, Studio, TEAMS, revisions},
+    wires::Weather,
 };
 use crate::plan::{Fault, Feature};
 
@@ -180,6 +183,118 @@ impl<'a> Revisions<'a> {
         Ok(())
     }
 
+    /// Deploys and rolls back while one replica of a machine is broken. The fault meets the deployment.
+    pub async fn beside_broken(&self) -> Result<()> {
+        let Self { episode, operator, studio, .. } = self;
+        let Episode { stage, hosts, .. } = episode;
+        let victim = Victim::draw(operator, FIRST_TEAM).await?;
+        let breakage = stage.pick(&[Breakage::Unstartable, Breakage::Unstartable, Breakage::CrashLoop]);
+        let next = studio.edit()?;
+        let checks = async {
+            studio.check_answers(episode).await?;
+            // Where the cluster heals soon, the replica may already have a successor.
+            if !hosts.heals_soon() {
+                let status_fails = async || operator.sees_trouble(stage.pick(&hosts.members())).await;
+                stage.within(RECOVERY, "`status` does not report a fault", status_fails).await?;
+            }
+            let line = deploy(next);
+            if episode.during_fault(operator.run(&line)).await?.is_err() {
+                stage.until("a broken replica blocks a deployment", async || operator.run(&line).await).await?;
+            }
+            studio.check(episode, Due::all_of(next)).await?;
+            let line = format!("{line} --revision {}", self.base_number);
+            stage.until("a broken replica blocks a rollback", async || operator.run(&line).await).await?;
+            studio.check_answers(episode).await
+        };
+        victim.while_broken(episode, breakage, checks).await?;
+        self.at_rest().await?;
+        studio.check(episode, Due::all_of(self.base)).await
+    }
+
+    /// Deploys while a machine has no majority, and leaves that machine for later. The fault meets the deployment.
+    pub async fn defer(&self) -> Result<()> {
+        let Self { episode, operator, studio, .. } = self;
+        let Episode { stage, cast, .. } = episode;
+        let voters = operator.hosts_of(FIRST_TEAM).await?;
+        let mut victims = Vec::new();
+        for host in &voters[..=voters.len() / 2] {
+            victims.push(Victim::at(operator, FIRST_TEAM, *host).await?);
+        }
+        victims.iter().try_for_each(|victim| victim.hide_folder(episode))?;
+        let next = studio.edit()?;
+        if stage.one_in(3) {
+            let before = self.at_rest().await?;
+            let ran = operator.attempt(cast.terminal, &deploy(next)).await?;
+            ensure!(!ran.is_done, "a deployment has succeeded without a machine that was not deferred");
+            ensure!(self.at_rest().await? == before, "a refused deployment has left a revision");
+        }
+        let line = format!("{} --defer {FIRST_TEAM}", deploy(next));
+        if episode.during_fault(operator.run(&line)).await?.is_err() {
+            stage.until("a deferred machine blocks a deployment", async || operator.run(&line).await).await?;
+        }
+        let has_front = async || studio.check_route(episode, "GET /front", next).await;
+        stage.until("a deployment has not reached the other machines", has_front).await?;
+        let shown = operator.insist(&format!("{} --status", deploy(next))).await?;
+        let is_owed = objects(&shown["owed"]).any(|debt| debt["machine"] == FIRST_TEAM);
+        ensure!(is_owed, "`deploy --status` does not name a deferred machine: {shown}");
+
+        let mut due_version = next;
+        if stage.one_in(3) {
+            let rollback = format!("{line} --revision {}", self.base_number);
+            stage.until("a deferred machine blocks a rollback", async || operator.run(&rollback).await).await?;
+            due_version = self.base;
+        }
+        victims.iter().try_for_each(|victim| victim.return_folder(episode))?;
+        let has_caught_up = async || {
+            let shown = operator.run(&format!("{} --status", deploy(next))).await?;
+            ensure!(objects(&shown["owed"]).next().is_none(), "it still owes {}", shown["owed"]);
+            Ok(())
+        };
+        operator.until_healthy().await?;
+        stage.until("a revision does not reach a deferred machine", has_caught_up).await?;
+        stage.occurs(Feature::ReachedDeferredMachine);
+        studio.check(episode, Due::all_of(due_version)).await
+    }
+
+    /// Cancels a revision as soon as the cluster has it, during the fault. No late step may undo the rollback that follows.
+    pub async fn cancel(&self) -> Result<()> {
+        let Self { episode, operator, studio, .. } = self;
+        let Episode { stage, hosts, cast, .. } = episode;
+        let next = studio.edit()?;
+        let line = deploy(next);
+        let has_ended = Cell::new(false);
+        let deployment = async {
+            let ran = operator.attempt(cast.terminal, &line).await;
+            has_ended.set(true);
+            ran
+        };
+        let cancellation = async {
+            let began = stage.now();
+            while !has_ended.get() && !revisions(cast.subject).await.is_ok_and(|kept| kept[0].version == next) {
+                sleep(Duration::from_millis(2) + (stage.now() - began) / 16).await;
+            }
+            operator.attempt(cast.subject, &format!("{line} --cancel")).await
+        };
+        // On fast links, a revision would be done before the second command has started.
+        hosts.wires.weather.send_replace(Weather { delay_ms: stage.pick(&[5, 15]), ..Weather::default() });
+        let (deployed, canceled) = episode.during_fault(async { tokio::try_join!(deployment, cancellation) }).await??;
+        let kept = self.at_rest().await?;
+        check_success(&deployed, next, &kept)?;
+        if canceled.is_done {
+            ensure!(kept[0].state == State::Failed, "a revision was canceled, but there are {kept:?}");
+            stage.occurs(Feature::CanceledRevision);
+        }
+        if kept[0].version == next {
+            operator.insist(&format!("{line} --revision {}", self.base_number)).await?;
+            stage.pause(0..2_000).await;
+            return studio.check(episode, Due::all_of(self.base)).await;
+        }
+        // The revision may still come, until another one is stored.
+        let last = studio.edit()?;
+        operator.insist(&deploy(last)).await?;
+        studio.check(episode, Due::all_of(last)).await
+    }
+
     /// After the fault, compares what the commands for some versions have said with what the cluster has made of them.
     async fn judge(&self, commands: &[(usize, Ran)]) -> Result<()> {
         let kept = loop {
@@ -241,7 +356,7 @@ impl<'a> Revisions<'a> {
     async fn may_hotfix(&self) -> Result<()> {
         if self.episode.stage.one_in(3) {
             fs::write("hotfix.wasm", inbox(letter(self.base + 2), b'a'))?;
-            let machine = self.episode.stage.pick(&[FRONT, "studio/team/1"]);
+            let machine = self.episode.stage.pick(&[FRONT, FIRST_TEAM]);
             self.operator.insist(&format!("module activate hotfix.wasm --machine {machine}")).await?;
         }
         Ok(())

@@ -14,7 +14,8 @@ const LARGE_RARITY: u32 = 8;
 pub struct Script {
     /// Number of hosts at the beginning.
     pub hosts: u8,
-    /// Those that lose acknowledged writes come last, because only the shops' checks allow for that.
+    /// Those that lose acknowledged writes come last, because only the shops' checks allow for that. Those that break
+    /// replicas come just before them if the cluster heals soon, because it then moves replicas at unforeseen times.
     pub episodes: Vec<(Operation, Fault)>,
     loads: Vec<Load>,
 }
@@ -24,6 +25,10 @@ fn some_of<T>(stage: &Stage, mut all: Vec<T>, most: usize) -> Vec<T> {
     stage.draw(|rng| rng.shuffle(&mut all));
     all.truncate(stage.draw(|rng| rng.usize(1..=most)));
     all
+}
+
+fn needs_quick_healing((operation, fault): &(Operation, Fault)) -> bool {
+    operation.awaits_healing() || *fault == Fault::Lost
 }
 
 impl Script {
@@ -39,7 +44,8 @@ impl Script {
         // It has the hosts compile dozens of modules.
         let repeated = episodes.iter_mut().filter(|(operation, _)| *operation == Operation::OutdateModules).skip(1);
         repeated.for_each(|(operation, _)| *operation = Operation::RollBack);
-        episodes.sort_by_key(|(operation, _)| operation.loses_writes());
+        let heals_soon = episodes.iter().any(needs_quick_healing);
+        episodes.sort_by_key(|(operation, _)| (operation.loses_writes(), heals_soon && operation.breaks_replica()));
 
         let is_needed = |load| {
             episodes
@@ -50,7 +56,8 @@ impl Script {
         let possible = possible.filter(|load| !(plan.no_calls && load.has_calls()));
         let loads = possible.filter(|load| is_needed(*load) || stage.one_in(load.rarity())).collect();
         let needs_five = episodes.iter().any(|(operation, _)| {
-            matches!(operation, Operation::RecoverMachine | Operation::Crowd) || operation.awaits_healing()
+            matches!(operation, Operation::RecoverMachine | Operation::Crowd | Operation::DeployBesideBroken)
+                || operation.awaits_healing()
         });
         let hosts = plan.hosts.unwrap_or(if needs_five || stage.one_in(3) { 5 } else { 3 });
         let is_large = plan.hosts.is_none() && stage.one_in(LARGE_RARITY);
@@ -70,10 +77,22 @@ impl Script {
         self.hosts >= 7
     }
 
+    /// The numbers of zones from which the world draws; 0 stands for hosts without zones.
+    pub fn zones(&self) -> &'static [u8] {
+        if self.plays(Operation::RestartZone) {
+            // With more zones than replicas, a machine could do without the one that restarts.
+            &[3]
+        } else if self.is_large() {
+            &[0, 3, 3, 4]
+        } else {
+            &[0]
+        }
+    }
+
     /// The numbers of replicas that the machines which clients call by name may have. A single one needs its disk, and its host.
     pub fn replicas(&self) -> &'static [u8] {
         let needs_two = |(operation, fault): &(Operation, Fault)| {
-            *operation == Operation::Replace
+            matches!(operation, Operation::Replace | Operation::MountLate)
                 || operation.loses_writes()
                 || operation.awaits_healing()
                 || matches!(fault, Fault::Afterward | Fault::Forget)
@@ -87,13 +106,15 @@ impl Script {
 
     /// Whether the cluster moves the replicas of a missing host within seconds.
     pub fn heals_soon(&self) -> bool {
-        self.episodes.iter().any(|(operation, fault)| operation.awaits_healing() || *fault == Fault::Lost)
+        self.episodes.iter().any(needs_quick_healing)
     }
 
     /// Whether a disk may stall, or lose what was not synced. Keeping track of that takes time.
     pub fn simulates_disks(&self) -> bool {
         let needs_it = |fault| matches!(fault, Fault::Power | Fault::Blackout | Fault::Stall | Fault::SlowDisk);
-        self.plays(Operation::RollBack) || self.episodes.iter().any(|(_, fault)| needs_it(*fault))
+        self.plays(Operation::RollBack)
+            || self.plays(Operation::SlowElection)
+            || self.episodes.iter().any(|(operation, fault)| operation.limits_space() || needs_it(*fault))
     }
 
     /// Whether an operation can use scheduled backups.

@@ -17,12 +17,15 @@ use super::{
     desk::{letter, send},
     episode::Episode,
     hosts::address,
+    idlers::RECOVERY,
     operator::{as_admin, channel},
 };
 
 /// The machine that the file names, and the prefix of those that writes create.
 pub const FRONT: &str = "studio/front";
 pub const TEAMS: &str = "studio/team/*";
+/// The first of those.
+pub const FIRST_TEAM: &str = "studio/team/1";
 /// More would only make a world slower.
 const TEAMS_MAX: usize = 3;
 /// Time limit of a host's answer.
@@ -127,6 +130,27 @@ impl Studio {
         let what = format!("POST /team/{}", self.teams.get());
         let write = async || send(stage.pick(&hosts.members()), DOMAIN, &what, &[], "").await;
         stage.until("a write creates no machine", write).await.map(drop)
+    }
+
+    /// Checks that each member answers a write and a read of the first team's machine, whether it has a replica or not.
+    pub async fn check_answers(&self, Episode { stage, hosts, .. }: &Episode<'_>) -> Result<()> {
+        for host in hosts.members() {
+            for what in ["POST /team/1", "GET /team/1"] {
+                let call = async || send(host, DOMAIN, what, &[], "").await.with_context(|| format!("host {host}"));
+                stage.within(RECOVERY, "a host does not answer for a machine with a healthy majority", call).await?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Fails unless a read through a route shows the module of this version.
+    pub async fn check_route(
+        &self,
+        Episode { stage, hosts, .. }: &Episode<'_>,
+        what: &str,
+        version: usize,
+    ) -> Result<()> {
+        check_module(what, &send(stage.pick(&hosts.members()), DOMAIN, what, &[], "").await?, version)
     }
 
     /// A read of each machine.

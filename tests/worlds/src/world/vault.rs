@@ -242,8 +242,7 @@ impl Vault<'_> {
 
     /// The hosts that have it.
     async fn voters(&self) -> Result<Vec<u8>> {
-        let voters = self.operator.settled_voters().await?.remove(VAULT).context("the vault has no voters")?;
-        Ok(self.operator.ids().await?.into_iter().filter(|(_, id)| voters.contains(id)).map(|(host, _)| host).collect())
+        self.operator.hosts_of(VAULT).await
     }
 
     /// Repeats a command while another module is active.
