@@ -4,23 +4,43 @@
 use std::{convert::Infallible, sync::Arc, time::Duration};
 
 use axum::body::Body;
+use futures::FutureExt as _;
 use telegraft_proto::v1::{CallReply, stream_call::Call, telegraft_client::TelegraftClient};
 use telegraft_server_access::who::Who;
 use telegraft_server_base::admission::memory::Weight;
-use telegraft_server_cluster::machines::Machines;
+use telegraft_server_cluster::machines::{
+    Machines,
+    failover::{Attempt, Effect, Failover},
+};
 use telegraft_server_member::peers::peer::PeerState;
 use tonic::{Request, Status};
 
 use crate::relay::{outgoing, shared};
 
-/// Forwards a call to a host that has its machine.
+/// Forwards a call to the host `first`, and to other replicas of its machine if that fails.
 pub async fn forward(
     machines: &Machines,
-    peer: Arc<PeerState>,
+    first: Arc<PeerState>,
     (who, weight): (Who, Weight),
     call: Call,
     timeout: Option<Duration>,
 ) -> Result<CallReply, Status> {
+    let (name, effect) = match &call {
+        Call::Write(write) => (&write.machine, Effect::Change),
+        Call::Read(read) => (&read.machine, Effect::Read),
+    };
+    let send = |attempt: Attempt| send_once(machines, attempt, who.clone(), weight, call.clone()).boxed();
+    Failover::new(machines, name, effect, timeout).run(first, send).await
+}
+
+async fn send_once(
+    machines: &Machines,
+    attempt: Attempt,
+    who: Who,
+    weight: Weight,
+    call: Call,
+) -> Result<CallReply, Status> {
+    let Attempt { peer, timeout, .. } = attempt;
     if let Call::Write(write) = &call
         && let Some(answer) = shared::write(machines, &peer, (&who, weight), write, timeout).await
     {

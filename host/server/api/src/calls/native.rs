@@ -25,6 +25,7 @@ use crate::{
         unary,
     },
     events::subscriptions::{Form, POSITION_METADATA, respond},
+    relay::outgoing::MUST_BE_READ,
     request::{message_bytes_max, timeout},
 };
 
@@ -60,14 +61,19 @@ impl NativeService {
         let timeout = timeout(request.metadata().as_ref());
         let (who, host) = (Who::of(request.extensions()), &self.machines.shared().host);
         let machine = text(request.metadata(), MACHINE_METADATA)?.unwrap_or_default();
+        let must_be_read = request.metadata().contains_key(MUST_BE_READ);
         let calls = match self.machines.named_for_calls(machine).await {
             Ok(calls) => calls,
+            Err(refusal) if must_be_read => return Err(refusal.into()),
             Err(refusal) => {
                 let machine = machine.to_owned();
                 return Box::pin(self.answer_missed((machine, method), request, refusal, weight)).await.map(response);
             }
         };
         let is_query = calls.is_query(&method, timeout).await?;
+        if must_be_read && !is_query {
+            return Err(Refusal::bad_call("the method is a write, which another replica may have applied").into());
+        }
         let caller = who.calling(host, if is_query { Permission::Read } else { Permission::Write }, machine)?;
         if is_query && calls.is_subscription(&method) {
             let end = timeout.and_then(|time| Instant::now().checked_add(time));

@@ -249,7 +249,7 @@ async fn carry_out(
     };
     let permission = if matches!(call, Call::Write(_)) { Permission::Write } else { Permission::Read };
     let caller = who.calling(&machines.shared().host, permission, machine)?;
-    if machines.some_are_elsewhere()
+    if machines.may_forward()
         && let Some(peer) = match permission {
             Permission::Write => machines.toward_leader(machine, false),
             _ => machines.elsewhere(machine, false),

@@ -3,5 +3,6 @@
 
 mod lost;
 pub mod outgoing;
+mod recording;
 mod replies;
 pub mod shared;

@@ -1,18 +1,26 @@
 //! Calls to machines that have no replica on this host. They are forwarded as they are, over the connections between hosts,
-//! to a host that has one, and so are the answers. Writes try the `shared` stream first.
+//! to a host that has one, and so are the answers. Writes try the `shared` stream first. [`Failover`] decides when a call goes
+//! to another replica.
 
 use std::sync::Arc;
 
 use axum::{body::Body, extract::Request, response::Response};
-use futures::future::poll_fn;
+use futures::{FutureExt as _, future::poll_fn};
 use http::{HeaderMap, HeaderValue};
+use prost_reflect::prost_types::method_options::IdempotencyLevel;
 use telegraft_proto::MACHINE_METADATA;
 use telegraft_server_access::{guard::Guard, who::Who};
 use telegraft_server_base::{
     refusal::{Cause, Refusal},
     telemetry::context::Context,
 };
-use telegraft_server_cluster::{machines::Machines, modules::descriptors};
+use telegraft_server_cluster::{
+    machines::{
+        Machines,
+        failover::{Attempt, Effect, Failover},
+    },
+    modules::descriptors,
+};
 use telegraft_server_events::subscriptions::Subscriptions;
 use telegraft_server_member::{
     calling::{
@@ -26,14 +34,16 @@ use telegraft_server_transport::listen::Stopped;
 use tonic::{Status, metadata::MetadataMap};
 use tower::Service as _;
 
-use super::{lost, replies, shared};
+use super::{lost, recording::Recording, replies, shared};
 use crate::{
     checks::{
         admission::{account_of, pass_weight_on},
         guard::admit,
         naming,
     },
+    codec::frames::HEAD_BYTES,
     events::{delivery, subscriptions::POSITION_METADATA},
+    request::{message_bytes_max, set_timeout, timeout},
 };
 
 /// The services that only hosts may call. A client's call of them is never forwarded: it would arrive on the peer port with
@@ -46,6 +56,14 @@ const AGAIN: &str = "telegraft-forwarded-again";
 /// Metadata of the answer to a forwarded call, for the forwarding host's hints: [`READ`], or `GROUP:HOST` if another host may lead.
 const HINT: &str = "telegraft-forwarded-hint";
 const READ: &str = "read";
+/// Metadata of a call of a module's method that another replica may have carried out already. It is refused unless it is a read.
+pub const MUST_BE_READ: &str = "telegraft-forwarded-read";
+/// The feature level from which all hosts obey [`MUST_BE_READ`].
+const REPEATED_READS_LEVEL: u32 = 13;
+
+/// In the extensions of a call that this host makes to itself, for a deployment.
+#[derive(Clone, Copy)]
+pub struct OwnCall;
 
 /// Forwards a call that the guard admits, if this host does not answer those of its machine.
 pub async fn forward<F: Future<Output = Response>>(
@@ -65,10 +83,10 @@ pub async fn forward<F: Future<Output = Response>>(
     };
     let headers = request.headers();
     // Most calls need no look at their messages.
-    let is_plain = !machines.some_are_elsewhere()
+    let is_plain = !machines.may_forward()
         && !is_introduced(headers)
         && !headers.contains_key(MACHINE_METADATA)
-        && !is_step(&request);
+        && !is_of_deployment(&request);
     let response = if is_plain { next(request).await } else { Box::pin(answer(machines, request, next)).await };
     let revoked = |proven| {
         let permit = guard.permit(&proven);
@@ -95,21 +113,24 @@ async fn answer<F: Future<Output = Response>>(
     let Some(name) = name else { return next(request).await };
     let (host, uri) = (&machines.shared().host, request.uri().clone());
     let may_write = may_write(host, uri.path());
-    // A client asks another host after a halt. The driver of a revision cannot.
-    let avoids_halt = hops < 2 && is_step(&request);
-    let hop = machines.next_hop(&name, hops, may_write).await;
-    let mut response = match hop.or_else(|| avoids_halt.then(|| machines.around_halt(&name)).flatten()) {
+    let mut hop = machines.next_hop(&name, hops, may_write).await;
+    // A client asks another host after a halt. A deployment cannot.
+    let is_of_deployment = is_of_deployment(&request);
+    if hop.is_none() && hops < 2 && is_of_deployment {
+        hop = machines.around_halt(&name);
+    }
+    // An operator who asks this host about a machine must learn that its replica cannot start.
+    if hop.is_none() && hops == 0 && (is_of_deployment || is_of_application(uri.path())) {
+        hop = machines.around_failed_start(&name);
+    }
+    let mut response = match hop {
         None => next(request).await,
-        Some(peer) if may_write && !comes_from_host => match shared::answer(machines, &peer, &name, request).await {
-            Ok(response) => response,
-            Err(request) => relay(request, &peer, host).await,
-        },
-        Some(peer) => {
-            if comes_from_host {
-                request.headers_mut().insert(AGAIN, HeaderValue::from_static("1"));
-            }
+        // The host that the client has called tries the other replicas.
+        Some(peer) if comes_from_host => {
+            request.headers_mut().insert(AGAIN, HeaderValue::from_static("1"));
             relay(request, &peer, host).await
         }
+        Some(peer) => relay_to_any(machines, &name, peer, request).boxed().await,
     };
     if comes_from_host && let Some(hint) = hint(machines, &name, uri.path()) {
         response.headers_mut().insert(HINT, hint);
@@ -117,9 +138,68 @@ async fn answer<F: Future<Output = Response>>(
     response
 }
 
-/// Whether the driver of a revision makes the call.
-fn is_step(request: &Request) -> bool {
-    request.extensions().get::<Who>().is_some_and(|who| who.fence().is_some())
+/// Forwards a client's call to the host `first`, and to other replicas if that fails.
+async fn relay_to_any(machines: &Machines, name: &str, first: Arc<PeerState>, request: Request) -> Response {
+    let host = &*machines.shared().host;
+    let (head, body) = request.into_parts();
+    let charge = match account_of(&head.extensions) {
+        Ok(account) => account.empty_charge(),
+        Err(refusal) => return Status::from(refusal).into_http(),
+    };
+    let recording = Recording::new(body, message_bytes_max(&host.settings).saturating_add(HEAD_BYTES), charge);
+    let may_write = may_write(host, head.uri.path());
+    let send = |attempt: Attempt| {
+        let mut request = Request::from_parts(head.clone(), recording.replay());
+        if let Some(time_left) = attempt.timeout {
+            set_timeout(request.headers_mut(), time_left);
+        }
+        if attempt.must_be_read {
+            request.headers_mut().insert(MUST_BE_READ, HeaderValue::from_static("1"));
+        }
+        async move {
+            if !may_write || attempt.must_be_read {
+                return relay(request, &attempt.peer, host).await;
+            }
+            match shared::answer(machines, &attempt.peer, name, request).await {
+                Ok(response) => response,
+                Err(request) => relay(request, &attempt.peer, host).await,
+            }
+        }
+        .boxed()
+    };
+    let is_whole = || recording.is_whole();
+    let failover = Failover::new(machines, name, effect(host, head.uri.path()), timeout(&head.headers));
+    failover.only_while(&is_whole).run(first, send).await
+}
+
+/// Whether a host makes the call to check or to drive a revision.
+fn is_of_deployment(request: &Request) -> bool {
+    let extensions = request.extensions();
+    extensions.get::<OwnCall>().is_some() || extensions.get::<Who>().is_some_and(|who| who.fence().is_some())
+}
+
+/// Whether a method is one that applications call: a write, a read or a subscription, or one that describes these.
+fn is_of_application(path: &str) -> bool {
+    match path.strip_prefix("/telegraft.v1.") {
+        Some(method) => {
+            method.starts_with("Telegraft/") || matches!(method, "Events/Watch" | "Events/Live" | "Modules/Describe")
+        }
+        None => true,
+    }
+}
+
+/// What a method may do to its machine.
+fn effect(host: &HostState, path: &str) -> Effect {
+    let is_read = match descriptors::method(&descriptors::POOL, path.trim_start_matches('/')) {
+        Some(own) => {
+            let options = own.method_descriptor_proto().options.as_ref();
+            matches!(path.strip_prefix(EVENTS), Some("Watch" | "Live"))
+                || options.is_some_and(|options| options.idempotency_level() == IdempotencyLevel::NoSideEffects)
+        }
+        // The hint may be from another machine or an earlier module, so the receiver has to check it.
+        None => host.hints.is_read(path) && host.directory.current().level >= REPEATED_READS_LEVEL,
+    };
+    if is_read { Effect::Read } else { Effect::Change }
 }
 
 /// Whether a method may be a write, and so goes to the leader. The others are spread over the hosts with a replica.

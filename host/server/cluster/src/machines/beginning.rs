@@ -4,6 +4,7 @@
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
+use futures::FutureExt as _;
 use telegraft_machine::{Limits, MachineReader, ModuleRecord, SettingSource};
 use telegraft_proto::{
     internal::{self, ChangeSettings, ModuleChunk, SetLimits, Setting, command::Body},
@@ -21,7 +22,13 @@ use telegraft_server_member::{
 use telegraft_server_replica::routing::reads::read_blocking;
 use tonic::{Status, transport::Channel};
 
-use super::{Machine, Machines, inheritance::until_inherited, limits::to_client, settings};
+use super::{
+    Machine, Machines,
+    failover::{Attempt, Effect, Failover},
+    inheritance::until_inherited,
+    limits::to_client,
+    settings,
+};
 
 /// Bytes of a module in one message to another host.
 const UPLOAD_BYTES: usize = 256 << 10;
@@ -107,7 +114,12 @@ impl Beginning {
             self.limits = Limits::from(limits).or(self.limits);
         }
         if let Some(peer) = machines.elsewhere(name, false) {
-            let applied = self.apply_elsewhere(&machines.shared().host, who, peer.channel.clone(), name, timeout).await;
+            let host = &*machines.shared().host;
+            // Each attempt repeats all changes, which is harmless: they set values.
+            let send = |attempt: Attempt| {
+                self.apply_elsewhere(host, who, attempt.peer.channel.clone(), name, attempt.timeout).boxed()
+            };
+            let applied = Failover::new(machines, name, Effect::Change, timeout).run(peer, send).await;
             return applied.map_err(|status| refusals::for_client(&status));
         }
         let calls = machines.named(name).await?.in_turn(who).await?;
@@ -138,7 +150,7 @@ impl Beginning {
 
     /// The same for a machine without a replica on this host.
     async fn apply_elsewhere(
-        self,
+        &self,
         host: &HostState,
         who: &Who,
         channel: Channel,
@@ -153,7 +165,7 @@ impl Beginning {
         }
         MachinesClient::new(channel.clone()).set_limits(set).await?;
         if !self.settings.is_empty() {
-            let set = self.settings.into_iter().map(|Setting { name, value }| v1::Setting {
+            let set = self.settings.iter().cloned().map(|Setting { name, value }| v1::Setting {
                 name,
                 value,
                 source: String::new(),
@@ -161,7 +173,7 @@ impl Beginning {
             let change = v1::ChangeSettings { machine: name.to_owned(), set: set.collect(), unset: Vec::new() };
             SettingsClient::new(channel.clone()).change(introduced(host, change, timeout)).await?;
         }
-        let Some((record, reader)) = self.module else { return Ok(()) };
+        let Some((record, reader)) = &self.module else { return Ok(()) };
         let bytes = read_blocking(|| reader.module_bytes(&record.digest))?;
         let parts: Vec<_> = bytes.chunks(UPLOAD_BYTES).map(|part| part.to_vec().into()).collect();
         let parts = parts.into_iter().map({

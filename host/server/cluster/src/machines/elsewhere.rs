@@ -8,6 +8,7 @@ use std::{
 
 use telegraft_directory::{GroupMembers, State, has_replica, is_everywhere};
 use telegraft_proto::internal::MachineRecord;
+use telegraft_raft::NodeId;
 use telegraft_server_base::refusal::{Cause, Refusal};
 use telegraft_server_member::peers::{liveness::Verdict, peer::PeerState};
 use telegraft_server_replica::{Replica, integrity::forks};
@@ -60,7 +61,12 @@ impl Machines {
         self.some_are_elsewhere.load(SeqCst) || is_new_one(host.directory.current())
     }
 
-    /// The host to which a call of the machine is forwarded. `None` if this host answers it: it votes in the machine's group, or
+    /// Whether this host may have to forward a call: it lacks a replica of some machine, or cannot start one.
+    pub fn may_forward(&self) -> bool {
+        self.some_are_elsewhere() || !self.failed.lock().is_empty()
+    }
+
+    /// The host to which a call of the machine is forwarded first. `None` if this host answers it: it votes in the machine's group, or
     /// the machine does not exist. If the call comes from another host, only the leader is better than this one. An empty name
     /// stands for `main`, which every host answers.
     pub fn elsewhere(&self, name: &str, comes_from_host: bool) -> Option<Arc<PeerState>> {
@@ -91,7 +97,32 @@ impl Machines {
         // Spread the calls of this host's clients over the hosts that have the machine.
         let start = usize::try_from(host.id()).unwrap_or_default() % peers.len();
         peers.rotate_left(start);
-        peers.into_iter().min_by_key(|peer| (host.is_missed(peer.address.id), host.verdict(peer.address.id)))
+        self.healthiest(record.group, peers)
+    }
+
+    /// The host to which a call of the machine goes after those that were `tried` have failed it.
+    pub(super) fn other_replica(&self, name: &str, tried: &[NodeId]) -> Option<Arc<PeerState>> {
+        let host = &self.shared.host;
+        let directory = host.directory.current();
+        let record = directory.machine(name)?;
+        let untried = record.voters.iter().filter(|id| !tried.contains(id) && **id != host.id() && !host.is_down(**id));
+        self.healthiest(record.group, untried.filter_map(|id| host.peer(*id)).collect())
+    }
+
+    /// The first of the hosts whose replicas are most likely to answer. If all have failed recently, they take turns.
+    fn healthiest(&self, group: u64, peers: Vec<Arc<PeerState>>) -> Option<Arc<PeerState>> {
+        let host = &self.shared.host;
+        peers.into_iter().min_by_key(|peer| {
+            let id = peer.address.id;
+            let verdict = host.verdict(id);
+            (host.is_missed(id), verdict >= Verdict::Suspect, host.is_stopping(id), host.hints.failed_at(group, id), verdict)
+        })
+    }
+
+    /// A host that has a machine whose replica cannot be started on this one.
+    pub fn around_failed_start(&self, name: &str) -> Option<Arc<PeerState>> {
+        let group = self.shared.host.directory.current().machine(name)?.group;
+        self.failed(group).and_then(|_| self.other_replica(name, &[]))
     }
 
     /// The leader of a machine that has halted on this host, if that is another host.
@@ -109,6 +140,8 @@ impl Machines {
         // With a replica, this host knows better.
         let record = directory.machine(name).filter(|record| self.replica(record.group).is_none());
         let leader = record.and_then(|record| host.hints.leader(record)).filter(|id| host.verdict(*id) == Verdict::Up);
+        // A host that is stopping has passed its leadership on, and a call that reaches it as it ends would be lost.
+        let leader = leader.filter(|id| !host.is_stopping(*id));
         leader.and_then(|id| host.peer(id)).or(Some(any))
     }
 

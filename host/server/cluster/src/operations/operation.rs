@@ -6,7 +6,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use futures::Stream;
+use futures::{FutureExt as _, Stream};
 use prost::Message as _;
 use telegraft_directory::{
     CALLS_LEVEL, FORMER_NAMES_MAX, Permission, RESTORES_LEVEL, TEMPLATES_LEVEL, bad_name, command_of, has_replica,
@@ -36,8 +36,14 @@ use crate::{
     activations::changes::{check_restored_module, store_in_directory},
     levels::{check_at_least, check_level},
     machines::{
-        Machines, beginning::Beginning, inheritance::until_inherited, named::until_record, rebuild::COPY_TIME_MAX,
-        restores::Restored, sealing,
+        Machines,
+        beginning::Beginning,
+        failover::{Attempt, Effect, Failover},
+        inheritance::until_inherited,
+        named::until_record,
+        rebuild::COPY_TIME_MAX,
+        restores::Restored,
+        sealing,
     },
 };
 
@@ -341,12 +347,20 @@ async fn until_followed(
         until_inherited(host, &machine.group, &machine.reader, deadline).await?;
         return machine.until_set_up(deadline).await;
     };
-    let waited = if created.takes_module {
-        let request = introduced(host, DescribeModule { machine }, timeout);
-        ModulesClient::new(peer.channel.clone()).max_decoding_message_size(usize::MAX).describe(request).await.map(drop)
-    } else {
-        let request = introduced(host, AwaitSettings { machine, version: 0 }, timeout);
-        SettingsClient::new(peer.channel.clone()).wait(request).await.map(drop)
+    let send = |attempt: Attempt| {
+        let machine = machine.clone();
+        let channel = attempt.peer.channel.clone();
+        async move {
+            if created.takes_module {
+                let request = introduced(host, DescribeModule { machine }, attempt.timeout);
+                ModulesClient::new(channel).max_decoding_message_size(usize::MAX).describe(request).await.map(drop)
+            } else {
+                let request = introduced(host, AwaitSettings { machine, version: 0 }, attempt.timeout);
+                SettingsClient::new(channel).wait(request).await.map(drop)
+            }
+        }
+        .boxed()
     };
+    let waited = Failover::new(machines, &machine, Effect::Read, timeout).run(peer, send).await;
     waited.map_err(|status| refusals::for_client(&status))
 }

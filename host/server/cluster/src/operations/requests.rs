@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use futures::FutureExt as _;
 use prost::Message as _;
 use telegraft_directory::{Permission, limits_detail};
 use telegraft_machine::Limits;
@@ -18,6 +19,7 @@ use telegraft_server_replica::routing::reads::read_blocking;
 use crate::{
     machines::{
         Machines, beginning,
+        failover::{Attempt, Effect, Failover},
         limits::{answer, checked},
         named::Named,
     },
@@ -34,9 +36,12 @@ pub async fn create_elsewhere(
         return Ok(None);
     }
     let Some(peer) = machines.elsewhere(&asked.from, false) else { return Ok(None) };
-    let mut request = introduced(by.host, asked.clone(), by.timeout);
-    by.who.forward(request.metadata_mut());
-    let created = MachinesClient::new(peer.channel.clone()).create(request).await;
+    let send = |attempt: Attempt| {
+        let mut request = introduced(by.host, asked.clone(), attempt.timeout);
+        by.who.forward(request.metadata_mut());
+        async move { MachinesClient::new(attempt.peer.channel.clone()).create(request).await }.boxed()
+    };
+    let created = Failover::new(machines, &asked.from, Effect::Change, by.timeout).run(peer, send).await;
     let created = created.map_err(|status| refusals::for_client(&status))?.into_inner();
     // The client may send its next call to this host.
     by.host.directory.until(by.deadline(), |state| state.machines.contains_key(&created.group)).await;

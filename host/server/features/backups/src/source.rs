@@ -28,7 +28,7 @@ use telegraft_server_cluster::{
 };
 use telegraft_server_member::{
     calling::{identity::introduced, refusals},
-    host::state::HostState,
+    host::{hints::ReplicaFailure, state::HostState},
 };
 use tokio::sync::{OwnedSemaphorePermit, mpsc};
 use tonic::{Code, Streaming, transport::Channel};
@@ -85,9 +85,15 @@ impl Source {
                     newest => newest,
                 })
             }
-            Self::Elsewhere(_, channel) => {
+            Self::Elsewhere(id, channel) => {
                 let request = introduced(host, GetLimits { machine: name.to_owned() }, None);
                 let limits = MachinesClient::new(channel.clone()).limits(request).await;
+                if limits.is_err()
+                    && let Some(record) = host.directory.current().machine(name)
+                {
+                    // The next attempt of the backup then asks another replica.
+                    host.hints.note_failure(record.group, *id, ReplicaFailure::Unreachable);
+                }
                 limits.map(|limits| limits.into_inner().index).map_err(|status| refusals::of_status(&status))
             }
         }

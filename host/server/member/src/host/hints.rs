@@ -1,7 +1,10 @@
-//! What the answers to forwarded calls have told of the machines that have no replica here: who leads them, and which methods are
-//! reads. A hint that is missing or outdated only costs a hop.
+//! What the answers to forwarded calls have told of the machines that have no replica here: who leads them, which replicas have
+//! failed, and which methods are reads. A hint that is missing or outdated only costs a hop or an attempt.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    time::{Duration, Instant},
+};
 
 use parking_lot::Mutex;
 use telegraft_directory::{State, first_leader};
@@ -11,12 +14,46 @@ use telegraft_raft::NodeId;
 /// Number of reads at which all are forgotten, and the length of a path, in bytes, above which it is not remembered.
 const READS_MAX: usize = 4_096;
 const PATH_BYTES_MAX: usize = 256;
+/// How long a replica is avoided after a failure. Then one call finds out whether it works again.
+const FAILURE_MEMORY: Duration = Duration::from_secs(30);
+
+/// How a replica on another host has failed a call.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum ReplicaFailure {
+    /// Its host has said that it cannot serve the machine.
+    Refused,
+    /// The connection to its host, or that host's connection to the leader, has failed.
+    Unreachable,
+    /// It has not answered in time.
+    Late,
+}
+
+#[derive(Clone, Copy)]
+struct NotedLeader {
+    id: NodeId,
+    noted_at: Instant,
+}
+
+#[derive(Clone, Copy)]
+struct NotedFailure {
+    failure: ReplicaFailure,
+    noted_at: Instant,
+}
+
+#[derive(Default)]
+struct Failures {
+    /// By group and host.
+    newest: BTreeMap<(u64, NodeId), NotedFailure>,
+    /// The number of entries above which the expired ones are removed.
+    sweep_above: usize,
+}
 
 /// The hints of one host.
 #[derive(Default)]
 pub struct Hints {
     /// By group.
-    leaders: Mutex<BTreeMap<u64, NodeId>>,
+    leaders: Mutex<BTreeMap<u64, NotedLeader>>,
+    failures: Mutex<Failures>,
     reads: Mutex<BTreeSet<String>>,
 }
 
@@ -24,16 +61,49 @@ impl Hints {
     /// Records who leads a machine. Forgets dropped machines before they outnumber the others.
     pub fn note_leader(&self, group: u64, leader: NodeId, directory: &State) {
         let mut leaders = self.leaders.lock();
-        leaders.insert(group, leader);
+        leaders.insert(group, NotedLeader { id: leader, noted_at: Instant::now() });
         if leaders.len() > 2 * directory.machines.len() {
             leaders.retain(|group, _| directory.machines.contains_key(group));
         }
     }
 
-    /// The host that probably leads a machine: the last one that was named, or else its first leader.
+    /// The host that probably leads a machine: the last one that was named, or else its first leader. `None` if that host has
+    /// failed a call since. If it still leads, the next answer of another replica names it again.
     pub fn leader(&self, record: &MachineRecord) -> Option<NodeId> {
         let named = self.leaders.lock().get(&record.group).copied();
-        named.or_else(|| first_leader(&record.first_voters, record.group)).filter(|id| record.voters.contains(id))
+        let id = named.map(|named| named.id).or_else(|| first_leader(&record.first_voters, record.group))?;
+        let has_failed_since = self.failed_at(record.group, id) > named.map(|named| named.noted_at);
+        (record.voters.contains(&id) && !has_failed_since).then_some(id)
+    }
+
+    /// Records that the replica of a group on the host `id` has failed a call.
+    pub fn note_failure(&self, group: u64, id: NodeId, failure: ReplicaFailure) {
+        let mut failures = self.failures.lock();
+        failures.newest.insert((group, id), NotedFailure { failure, noted_at: Instant::now() });
+        if failures.newest.len() > failures.sweep_above {
+            failures.newest.retain(|_, noted| noted.noted_at.elapsed() < FAILURE_MEMORY);
+            failures.sweep_above = 2 * failures.newest.len();
+        }
+    }
+
+    /// Records that a replica has answered a call, so it is no longer avoided.
+    pub fn note_answer(&self, group: u64, id: NodeId) {
+        self.failures.lock().newest.remove(&(group, id));
+    }
+
+    /// When a replica has last failed a call, if that was recently.
+    pub fn failed_at(&self, group: u64, id: NodeId) -> Option<Instant> {
+        self.recent_failure(group, id).map(|noted| noted.noted_at)
+    }
+
+    /// Whether the host of a replica has recently said that it cannot serve the machine.
+    pub fn has_refused(&self, group: u64, id: NodeId) -> bool {
+        self.recent_failure(group, id).is_some_and(|noted| noted.failure == ReplicaFailure::Refused)
+    }
+
+    fn recent_failure(&self, group: u64, id: NodeId) -> Option<NotedFailure> {
+        let noted = self.failures.lock().newest.get(&(group, id)).copied();
+        noted.filter(|noted| noted.noted_at.elapsed() < FAILURE_MEMORY)
     }
 
     /// Records that the method with this path is a read.
