@@ -1,10 +1,12 @@
 //! Whole-cluster tests of projects: `deploy`, `dev`, routes and pages.
 
+mod deferrals;
 mod deploys;
 mod dev;
 mod files;
 mod halts;
 mod pages;
+mod retries;
 mod revisions;
 mod routes;
 mod sign_in;

@@ -8,7 +8,8 @@
 //! | later levels | 32 bytes: `id` and `place` of the `RouteDelivery` | a `RouteReceipt` |
 //!
 //! A request that may or may not be a repetition is refused: running it could apply a write twice, and the stored reply could
-//! acknowledge one that never ran.
+//! acknowledge one that never ran. The `retry_match` of a delivery says how much may differ. Entries of feature level 12 lack it,
+//! and so have the rules of `Exact`, which must not change.
 //!
 //! The first receipt creates the table, so other machines have the file and the digests that they always had.
 
@@ -17,7 +18,7 @@ use prost::Message as _;
 use rusqlite::{Connection, OptionalExtension as _, params};
 use telegraft_ports::MachineFault;
 use telegraft_proto::{
-    internal::{RouteDelivery, RouteReceipt},
+    internal::{RouteDelivery, RouteReceipt, route_delivery::RetryMatch},
     route::{RouteResponse, reused_id},
 };
 
@@ -85,8 +86,7 @@ pub(crate) fn reply(conn: &Connection, route: &[u8]) -> Result<Option<Bytes>, Ma
         for receipt in elsewhere.query_map(params![&now.id[..], last, PLACES_MAX], |row| row.get::<_, Vec<u8>>(0))? {
             let (then, reply) = decoded(&receipt?);
             let may_repeat = may_have_moved(&then, &now) && has_same_content(&then, &now);
-            // Whatever became of the route, this method has had this very event. The last mark is the method's.
-            if may_repeat && has_same_signer(&then, &now) && then.route.last() == now.route.last() {
+            if is_retry_under_another_path(&then, &now, may_repeat) {
                 return Ok(Some(reply));
             }
             is_refused |= may_repeat || is_replayed(&then, &now);
@@ -112,8 +112,43 @@ fn has_same_signer(then: &RouteDelivery, now: &RouteDelivery) -> bool {
 /// A header counts only if both have it, because a deployment may choose other ones.
 fn has_same_content(then: &RouteDelivery, now: &RouteDelivery) -> bool {
     let differs = |one: &u64| then.headers.iter().any(|other| one >> 32 == other >> 32 && one != other);
+    let has_same_headers = !now.headers.iter().any(differs);
     let is_same_event = has_same_signer(then, now);
-    then.query == now.query && (is_same_event || then.body == now.body) && !now.headers.iter().any(differs)
+    let is_same_message = then.query == now.query && (is_same_event || then.body == now.body);
+    match now.retry_match() {
+        RetryMatch::Exact => has_same_headers && is_same_message,
+        RetryMatch::Content => has_same_headers && (is_same_message || differs_only_in_attempt(then, now)),
+        RetryMatch::Id => true,
+    }
+}
+
+/// Whether the sender counts its attempts, and has changed nothing else. Its first attempt may lack the counter.
+fn differs_only_in_attempt(then: &RouteDelivery, now: &RouteDelivery) -> bool {
+    (then.counts_attempts || now.counts_attempts) && then.stable_content == now.stable_content
+}
+
+/// Whether a request gets the reply of a receipt from another path. It `may_repeat` that one if it has the same content, and its
+/// route may have moved.
+fn is_retry_under_another_path(then: &RouteDelivery, now: &RouteDelivery, may_repeat: bool) -> bool {
+    // The last mark of a route is that of its module's method.
+    if then.route.last() != now.route.last() {
+        return false;
+    }
+    match now.retry_match() {
+        // Whatever became of the route, its method has had this very event if one provider vouches for both ids.
+        RetryMatch::Exact => may_repeat && has_same_signer(then, now),
+        RetryMatch::Content => may_repeat && (has_same_signer(then, now) || is_only_moved_route(then, now)),
+        RetryMatch::Id => then.values == now.values,
+    }
+}
+
+/// Whether all other routes of the method have kept their paths. If several have moved, nothing says which one became which, and
+/// the first request for one could be answered from the receipt of another.
+fn is_only_moved_route(then: &RouteDelivery, now: &RouteDelivery) -> bool {
+    let has_siblings_of = |one: &RouteDelivery, other: &RouteDelivery| {
+        other.sibling_routes.iter().all(|mark| one.other_routes.contains(mark))
+    };
+    has_siblings_of(then, now) && has_siblings_of(now, then)
 }
 
 /// Whether neither route was served beside the other. A moved route looks like that, and so does an unrelated new one.
@@ -252,6 +287,74 @@ mod tests {
             (RouteDelivery { route: vec![3, 2], other_routes: Vec::new(), ..moved() }, None),
         ] {
             assert_eq!(status_of(&conn, &again.encode_to_vec()), expected, "{again:?}");
+        }
+    }
+
+    /// A request as a host of feature level 13 describes it by default.
+    fn by_content() -> RouteDelivery {
+        RouteDelivery { retry_match: RetryMatch::Content.into(), stable_content: "order".into(), ..first() }
+    }
+
+    /// The status that `again` gets after `earlier` has got 201.
+    fn status_after(earlier: &RouteDelivery, again: &RouteDelivery) -> Option<u32> {
+        let conn = Connection::open_in_memory().unwrap();
+        add(&conn, &earlier.encode_to_vec(), 1, &with_status(201)).unwrap();
+        status_of(&conn, &again.encode_to_vec())
+    }
+
+    #[test]
+    fn a_moved_route_gets_the_first_response_from_the_receipts_of_both_levels() {
+        let moved = || RouteDelivery { place: vec![9_u8; 16].into(), route: vec![4, 2], ..by_content() };
+        for earlier in [first(), by_content()] {
+            for (again, expected) in [
+                (moved(), Some(201)),
+                (RouteDelivery { sibling_routes: vec![3], ..moved() }, Some(201)),
+                (RouteDelivery { sibling_routes: vec![6], ..moved() }, Some(422)),
+                (RouteDelivery { route: vec![4, 5], ..moved() }, Some(422)),
+                (RouteDelivery { retry_match: RetryMatch::Exact.into(), ..moved() }, Some(422)),
+                (RouteDelivery { body: "other".into(), stable_content: "other".into(), ..moved() }, None),
+                (RouteDelivery { values: "other".into(), ..moved() }, None),
+                (RouteDelivery { other_routes: vec![1], ..moved() }, None),
+            ] {
+                assert_eq!(status_after(&earlier, &again), expected, "{again:?} after {earlier:?}");
+            }
+        }
+        let with_removed_sibling = RouteDelivery { sibling_routes: vec![6], ..by_content() };
+        assert_eq!(status_after(&with_removed_sibling, &moved()), Some(422));
+    }
+
+    #[test]
+    fn a_retry_may_differ_only_in_the_fields_of_its_attempt() {
+        let retry = || RouteDelivery { body: "second".into(), counts_attempts: true, ..by_content() };
+        for (again, expected) in [
+            (retry(), Some(201)),
+            (RouteDelivery { query: "second".into(), ..retry() }, Some(201)),
+            (RouteDelivery { stable_content: "refund".into(), ..retry() }, Some(422)),
+            (RouteDelivery { counts_attempts: false, ..retry() }, Some(422)),
+            (RouteDelivery { headers: vec![8], ..retry() }, Some(422)),
+            (RouteDelivery { retry_match: RetryMatch::Exact.into(), ..retry() }, Some(422)),
+        ] {
+            assert_eq!(status_after(&by_content(), &again), expected, "{again:?}");
+        }
+        // A receipt of feature level 12 has only the digest of the whole body.
+        assert_eq!(status_after(&first(), &retry()), Some(422));
+    }
+
+    #[test]
+    fn a_route_that_matches_by_id_shares_its_ids_with_the_other_paths_of_its_method() {
+        let changed =
+            || RouteDelivery { retry_match: RetryMatch::Id.into(), body: "other".into(), headers: vec![8], ..first() };
+        let beside =
+            || RouteDelivery { place: vec![9_u8; 16].into(), route: vec![3, 2], other_routes: vec![1], ..changed() };
+        for earlier in [first(), by_content()] {
+            for (again, expected) in [
+                (changed(), Some(201)),
+                (beside(), Some(201)),
+                (RouteDelivery { values: "other".into(), ..beside() }, None),
+                (RouteDelivery { route: vec![3, 5], ..beside() }, None),
+            ] {
+                assert_eq!(status_after(&earlier, &again), expected, "{again:?} after {earlier:?}");
+            }
         }
     }
 

@@ -17,7 +17,7 @@ use telegraft_ports::network::Network;
 use telegraft_proto::{
     MACHINE_METADATA,
     internal::RuleKind,
-    route::{REUSED_ID, RouteResponse, reused_id},
+    route::{RouteResponse, reused_id},
     v1::{CallReply, Consistency, ReadCall},
 };
 use telegraft_server_access::{
@@ -36,7 +36,7 @@ use telegraft_server_outside::keys::lacks_key;
 use telegraft_server_signin::browser;
 use telegraft_server_transport::listen::Remote;
 use telegraft_site::{
-    delivery,
+    delivery::{self, RETRY_MATCH_LEVEL},
     path::Params,
     route::{self, CLIENT_ADDRESS, Route},
 };
@@ -57,6 +57,11 @@ use crate::{
         frames::{Frames, PLAIN, framed},
     },
 };
+
+/// What a sender is told whose id belongs to another request. A retry must keep its id, or it would be applied twice.
+const REUSED_ID_ADVICE: &str = "this id was used for a different request, so this one has not run. If it is a new request, \
+    give it an id of its own. If it is a retry, its first attempt has run: do not send it with another id. A route accepts \
+    retries that differ if it has retry_match = \"id\"";
 
 /// Refuses a request that may come from a hostile web page.
 pub type PageCheck<'a> = &'a (dyn Fn(&Parts, &Confirmed) -> Result<(), Failure> + Sync);
@@ -186,8 +191,7 @@ impl Routes {
         let wrong = |why| Status::internal(format!("the module has run, but its reply is no HTTP response: {why}"));
         let answer = match self.call(inside, route, admitted, is_head).await.map(RouteResponse::decode) {
             Ok(Ok(reply)) if reply == reused_id() => {
-                let why = format!("{REUSED_ID}. If this is a retry to a changed route, its first attempt has run");
-                let failure = Failure::of_http(StatusCode::UNPROCESSABLE_ENTITY, why);
+                let failure = Failure::of_http(StatusCode::UNPROCESSABLE_ENTITY, REUSED_ID_ADVICE);
                 return self.refuse(Bound::RouteId, project, route, failure);
             }
             Ok(reply) => reply.map_err(|error| error.to_string()).and_then(route::response).map_err(wrong),
@@ -295,7 +299,11 @@ impl Routes {
                 Some(id) if directory.level < SENDERS_LEVEL => delivery::old_key(&route.of.method, principal, id),
                 Some(id) => {
                     let former = limited.former_methods(&directory, &project);
-                    delivery::describe(route, former, &request, principal, id).encode_to_vec()
+                    let mut described = delivery::describe(route, former, &request, principal, id);
+                    if directory.level >= RETRY_MATCH_LEVEL {
+                        delivery::add_retry_match(&mut described, route, &request);
+                    }
+                    described.encode_to_vec()
                 }
             });
             Ok((who, Bytes::from(request.encode_to_vec())))

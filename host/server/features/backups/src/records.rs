@@ -21,7 +21,10 @@ use telegraft_server_cluster::{
 };
 use telegraft_server_member::host::state::HostState;
 use telegraft_server_outside::keys::{KeyFile, Keys};
-use telegraft_site::signature::Signature;
+use telegraft_site::{
+    delivery::{RETRY_MATCH_LEVEL, sets_retry_match},
+    signature::Signature,
+};
 use tokio::task::spawn_blocking;
 
 /// Maximum number of records in one entry. The directory counts all rules for each that it takes.
@@ -200,29 +203,42 @@ fn leave_out_revoked(saved: &mut ClusterRecords, state: &State, is_own: bool) ->
 
 /// Takes out of rules what some hosts of a cluster at this feature level may not know. Returns the refused projects.
 fn leave_out_newer(rules: &mut Vec<Rule>, level: u32) -> Vec<RestoredRecord> {
-    if level >= SENDERS_LEVEL {
-        return Vec::new();
+    let mut refused = Vec::new();
+    if level < SENDERS_LEVEL {
+        // Older hosts would drop a secret's former value, and so have another directory.
+        drop_former_values(rules);
+        // They would serve the page without its headers, or none of the routes.
+        let is_newer = |one: &Deployment| {
+            let mut schemes = one.routes.iter().filter_map(|route| Signature::new(route.signature.as_ref()?).ok());
+            !one.headers.is_empty()
+                || one.sign_in.is_some()
+                || one.files.is_some()
+                || schemes.any(|scheme| !scheme.is_of_level_11())
+        };
+        let features = "sign-in, files, a page's headers and the schemes svix, slack and twilio";
+        refused.extend(leave_out_projects(rules, is_newer, features, SENDERS_LEVEL));
     }
-    // Older hosts would drop a secret's former value, and so have another directory.
-    drop_former_values(rules);
-    // They would serve the page without its headers, or none of the routes.
-    let is_newer = |one: &Deployment| {
-        let mut schemes = one.routes.iter().filter_map(|route| Signature::new(route.signature.as_ref()?).ok());
-        !one.headers.is_empty()
-            || one.sign_in.is_some()
-            || one.files.is_some()
-            || schemes.any(|scheme| !scheme.is_of_level_11())
-    };
+    if level < RETRY_MATCH_LEVEL {
+        refused.extend(leave_out_projects(rules, sets_retry_match, "routes with `retry_match`", RETRY_MATCH_LEVEL));
+    }
+    refused
+}
+
+/// Takes out of rules the projects with a deployment that uses `features` of a higher level. Returns their refusals.
+fn leave_out_projects(
+    rules: &mut Vec<Rule>,
+    uses_features: impl Fn(&Deployment) -> bool,
+    features: &str,
+    needed_level: u32,
+) -> Vec<RestoredRecord> {
     let left_out = rules.extract_if(.., |rule| {
-        project_of(rule).is_some_and(|project| project.current.iter().chain(&project.previous).any(is_newer))
+        project_of(rule).is_some_and(|project| project.current.iter().chain(&project.previous).any(&uses_features))
     });
     let refused = |rule: Rule| RestoredRecord {
         kind: "project".to_owned(),
         name: format!("{} of {}", rule.name, rule.machines),
         result: Became::Refused.into(),
-        reason: format!(
-            "sign-in, files, a page's headers and the schemes svix, slack and twilio need feature level {SENDERS_LEVEL}: upgrade all hosts first"
-        ),
+        reason: format!("{features} need feature level {needed_level}: upgrade all hosts first"),
     };
     left_out.map(refused).collect()
 }
@@ -281,6 +297,16 @@ mod tests {
         let mut saved = ClusterRecords { rules: vec![rotated], ..ClusterRecords::default() };
         fit_older_command_line(&mut saved);
         assert_eq!(saved.rules, [secret]);
+    }
+
+    #[test]
+    fn a_project_with_retry_match_is_restored_only_when_all_hosts_know_that_key() {
+        let routes = vec![Route { retry_match: "id".to_owned(), ..Route::default() }];
+        let current = Some(Deployment { routes, ..Deployment::default() });
+        let mut rules = vec![rule_of(&Project { name: "desk".to_owned(), current, ..Project::default() })];
+        assert!(leave_out_newer(&mut rules, RETRY_MATCH_LEVEL).is_empty());
+        assert_eq!(leave_out_newer(&mut rules, SENDERS_LEVEL)[0].result(), Became::Refused);
+        assert!(rules.is_empty());
     }
 
     #[test]
