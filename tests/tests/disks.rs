@@ -11,8 +11,9 @@ use std::{
 };
 
 use anyhow::{Context, Result, ensure};
+use telegraft_proto::v1::ListHosts;
 use telegraft_tests::{
-    cluster::Cluster,
+    cluster::{Cluster, Plan},
     command::{Ran, at, telegraft},
     polling::{PATIENCE, until},
 };
@@ -71,6 +72,15 @@ pub fn mount(disk: &Path, path: &Path, hidden: &Path) -> Result<()> {
     Ok(fs::rename(disk, path)?)
 }
 
+/// Mounts a disk over the data folder of [`HOST`], which runs. The host is paused meanwhile, so that it cannot see the moment between
+/// the two renames, which a real mount does not have.
+fn mount_under_host(cluster: &mut Cluster, disk: &Path, hidden: &Path) -> Result<()> {
+    let host = cluster.host_mut(HOST)?;
+    host.pause()?;
+    mount(disk, &host.data_dir(), hidden)?;
+    host.resume()
+}
+
 /// Moves the folder at `path` to `disk`, and leaves an empty mount point.
 pub fn unmount(path: &Path, disk: &Path) -> Result<()> {
     fs::rename(path, disk)?;
@@ -116,12 +126,24 @@ fn until_stopped(cluster: &mut Cluster, why: &str) -> Result<String> {
     Ok(last_line)
 }
 
-/// Runs the command `telegraft host repair` exactly as a message prints it, and confirms it.
-async fn run_printed_repair(message: &str) -> Result<()> {
+/// Runs the command `telegraft host repair` exactly as a message prints it, and confirms it. [`HOST`] must have ended.
+async fn try_printed_repair(cluster: &Cluster, message: &str) -> Result<Ran> {
+    for id in [1, 2] {
+        until("the others to miss the host", PATIENCE, async || {
+            let hosts = cluster.client(id)?.cluster().hosts(ListHosts {}).await?.into_inner().hosts;
+            ensure!(hosts.iter().filter(|host| host.connected).count() == 2, "{hosts:?}");
+            Ok(())
+        })
+        .await?;
+    }
     let quoted = message.split('`').find(|part| part.starts_with("telegraft host repair"));
     let command = quoted.with_context(|| format!("no command in: {message}"))?;
     let arguments: Vec<&str> = command.split(' ').skip(1).chain(["--yes", "--json"]).collect();
-    until(command, PATIENCE, async || telegraft(&arguments).await?.json()).await.map(drop)
+    telegraft(&arguments).await
+}
+
+async fn run_printed_repair(cluster: &Cluster, message: &str) -> Result<()> {
+    until("the repair", PATIENCE, async || try_printed_repair(cluster, message).await?.json()).await.map(drop)
 }
 
 /// Starts [`HOST`] without its disk, and returns the place of the disk.
@@ -145,7 +167,8 @@ async fn replace(cluster: &mut Cluster) -> Result<()> {
 async fn a_disk_that_is_mounted_before_the_host_has_joined_is_used_at_once() -> Result<()> {
     let mut cluster = start().await?;
     let disk = boot_without_disk(&mut cluster).await?;
-    mount(&disk, &cluster.host(HOST)?.data_dir(), &cluster.folder()?.join("hidden"))?;
+    let hidden = cluster.folder()?.join("hidden");
+    mount_under_host(&mut cluster, &disk, &hidden)?;
     until_member(&mut cluster, HOST).await?;
     cluster.passed()
 }
@@ -169,13 +192,14 @@ async fn a_disk_that_is_mounted_over_a_replaced_host_is_not_touched_and_one_comm
     let disk = boot_without_disk(&mut cluster).await?;
     replace(&mut cluster).await?;
     let data = cluster.host(HOST)?.data_dir();
+    let hidden = cluster.folder()?.join("hidden");
     let on_disk = contents(&disk)?;
 
-    mount(&disk, &data, &cluster.folder()?.join("hidden"))?;
+    mount_under_host(&mut cluster, &disk, &hidden)?;
     let message = until_stopped(&mut cluster, "The outdated data of host 3 is there now")?;
     ensure!(contents(&data)? == on_disk, "the host has changed a disk that it had not locked");
 
-    run_printed_repair(&message).await?;
+    run_printed_repair(&cluster, &message).await?;
     cluster.start_host(HOST).await?;
     until_member(&mut cluster, 5).await?;
     ensure!(data.join("replaced-3/log").exists(), "the old data was not kept");
@@ -198,7 +222,7 @@ async fn a_host_that_starts_with_the_disk_of_a_replaced_member_prints_one_comman
     })
     .await?;
     cluster.kill(HOST)?;
-    run_printed_repair(&message).await?;
+    run_printed_repair(&cluster, &message).await?;
     cluster.start_host(HOST).await?;
     until_member(&mut cluster, 5).await?;
     cluster.passed()
@@ -215,12 +239,16 @@ async fn the_printed_command_changes_nothing_while_a_machine_needs_the_hidden_fo
     for name in ["a", "b", "c"] {
         at(cluster.client(1)?, &["--json", "machine", "create", name, "--replicas", "1"]).await?.json()?;
     }
-    mount(&disk, &data, &hidden)?;
-    until_stopped(&mut cluster, "host repair --replace")?;
+    mount_under_host(&mut cluster, &disk, &hidden)?;
+    let message = until_stopped(&mut cluster, "host repair --replace")?;
 
-    let folder = data.to_string_lossy();
-    let refused = at(cluster.client(1)?, &["host", "repair", "--replace", "--yes", "--data-dir", &folder]).await?;
-    ensure!(refused.code == 1 && !data.join("replaced-3").exists(), "{refused:?}");
+    until("the refusal", PATIENCE, async || {
+        let refused = try_printed_repair(&cluster, &message).await?;
+        ensure!(refused.code == 1 && format!("{refused:?}").contains("no majority without host 4"), "{refused:?}");
+        Ok(())
+    })
+    .await?;
+    ensure!(!data.join("replaced-3").exists(), "the data was set aside");
     mount(&hidden, &data, &disk)?;
     cluster.start_host(HOST).await?;
     until_served(&cluster, "early").await?;
@@ -310,22 +338,20 @@ async fn an_older_copy_that_displaces_a_running_hosts_folder_stays_out_after_a_r
     let mut cluster = start().await?;
     let data = cluster.host(HOST)?.data_dir();
     let copy = cluster.folder()?.join("copy");
+    let hidden = cluster.folder()?.join("hidden");
     cluster.kill(HOST)?;
     copy_folder(&data, &copy)?;
     cluster.start_host(HOST).await?;
     until_member(&mut cluster, HOST).await?;
 
-    // The host must see the copy, and not the moment in which the path leads nowhere.
-    cluster.host_mut(HOST)?.pause()?;
-    mount(&copy, &data, &cluster.folder()?.join("hidden"))?;
-    cluster.host_mut(HOST)?.resume()?;
+    mount_under_host(&mut cluster, &copy, &hidden)?;
     until_stopped(&mut cluster, "A copy of it is there now")?;
     cluster.host_mut(HOST)?.start()?;
     until_waiting(&cluster, HOST, "this data folder is a duplicate").await?;
     let message = cluster.client(HOST)?.status(false).await?.waiting;
 
     cluster.kill(HOST)?;
-    run_printed_repair(&message).await?;
+    run_printed_repair(&cluster, &message).await?;
     cluster.start_host(HOST).await?;
     until_member(&mut cluster, 4).await?;
     cluster.passed()
@@ -370,21 +396,71 @@ async fn a_host_does_not_start_while_the_disk_of_a_subfolder_is_missing_or_anoth
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_host_rebuilds_its_machines_without_their_disk_and_catches_up_when_that_returns() -> Result<()> {
+async fn a_host_rebuilds_its_databases_without_their_disk_and_catches_up_when_that_returns() -> Result<()> {
     let mut cluster = start().await?;
-    let machines = cluster.host(HOST)?.data_dir().join("machines");
     let disk = cluster.folder()?.join("disk");
-    cluster.kill(HOST)?;
-    unmount(&machines, &disk)?;
-    cluster.start_host(HOST).await?;
-    write(&cluster, "late").await?;
-    until_served(&cluster, "late").await?;
+    for name in ["machines", "directory"] {
+        let subfolder = cluster.host(HOST)?.data_dir().join(name);
+        cluster.kill(HOST)?;
+        unmount(&subfolder, &disk)?;
+        cluster.start_host(HOST).await?;
+        write(&cluster, name).await?;
+        until_served(&cluster, name).await?;
 
-    let on_disk = contents(&disk)?;
-    mount(&disk, &machines, &cluster.folder()?.join("hidden"))?;
-    until_stopped(&mut cluster, "no longer leads to the folder")?;
-    ensure!(contents(&machines)? == on_disk, "the host has changed a disk that it had not opened");
-    cluster.start_host(HOST).await?;
-    until_served(&cluster, "late").await?;
+        let on_disk = contents(&disk)?;
+        mount(&disk, &subfolder, &cluster.folder()?.join(format!("hidden-{name}")))?;
+        until_stopped(&mut cluster, "no longer leads to the folder")?;
+        ensure!(contents(&subfolder)? == on_disk, "the host has changed a disk that it had not opened");
+        cluster.start_host(HOST).await?;
+        until_served(&cluster, name).await?;
+    }
+    cluster.passed()
+}
+
+/// Starts two hosts, and lets [`HOST`] and a fourth one join, whose settings name neither their ids nor the other hosts.
+async fn start_with_joined_hosts() -> Result<Cluster> {
+    let mut cluster = Cluster::start_with(Plan { hosts: 2, ..Plan::default() }).await?;
+    cluster.install(telegraft_modules::KV).await?;
+    for count in [3, 4] {
+        cluster.join(1)?;
+        until("the new member", PATIENCE, async || cluster.machine(count).await).await?;
+    }
+    Ok(cluster)
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn hosts_without_ids_in_their_settings_serve_current_data_from_swapped_disks() -> Result<()> {
+    let mut cluster = start_with_joined_hosts().await?;
+    let data = cluster.host(HOST)?.data_dir();
+    let other_data = cluster.host(4)?.data_dir();
+    let disk = cluster.folder()?.join("disk");
+    write(&cluster, "before").await?;
+    cluster.kill(HOST)?;
+    cluster.kill(4)?;
+    mount(&other_data, &data, &disk)?;
+    fs::rename(&disk, &other_data)?;
+
+    cluster.start_all().await?;
+    write(&cluster, "after").await?;
+    until_served(&cluster, "before").await?;
+    until_served(&cluster, "after").await?;
+    ensure!(cluster.client(HOST)?.status(false).await?.host_id == 4);
+    cluster.passed()
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_host_that_has_created_its_missing_folder_uses_the_disk_that_is_mounted_over_it() -> Result<()> {
+    let mut cluster = start_with_joined_hosts().await?;
+    let disk = cluster.folder()?.join("disk");
+    let hidden = cluster.folder()?.join("hidden");
+    cluster.kill(HOST)?;
+    fs::rename(cluster.host(HOST)?.data_dir(), &disk)?;
+    cluster.host_mut(HOST)?.start()?;
+    until_waiting(&cluster, HOST, "run `telegraft cluster replace 3`").await?;
+    write(&cluster, "meanwhile").await?;
+
+    mount_under_host(&mut cluster, &disk, &hidden)?;
+    until_served(&cluster, "meanwhile").await?;
+    ensure!(cluster.client(HOST)?.status(false).await?.host_id == HOST);
     cluster.passed()
 }

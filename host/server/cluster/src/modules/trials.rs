@@ -23,7 +23,7 @@ use telegraft_machine::{
     MachineReader,
     trial::{self, Candidate, DryRun, Explained, Rehearsal, RehearsalEvent, Trial, TrialError, TrialFolder},
 };
-use telegraft_ports::{Cancellation, MachineFault, Rejection, free_bytes};
+use telegraft_ports::{Cancellation, FaultKind, MachineFault, Rejection, free_bytes};
 use telegraft_proto::v1::TriedRows;
 use telegraft_raft::{Index, Storage};
 use telegraft_server_base::refusal::{Cause, Refusal};
@@ -41,6 +41,8 @@ use tokio::{
 
 use super::tried::TriedModule;
 
+/// The folder of all trials, in the data folder.
+pub(super) const TRIALS_FOLDER: &str = "trials";
 /// Time limit for receiving the caller's module.
 const RECEIVE_TIME_MAX: Duration = Duration::from_secs(60);
 /// Maximum number of a rehearsal's reports that wait for the caller.
@@ -89,7 +91,7 @@ pub struct TrialRoom {
 impl TrialRoom {
     /// Creates the slot, and removes the files that trials of an earlier process left.
     pub fn new(host: &HostState, compiler: Compiler) -> anyhow::Result<Self> {
-        let folder = host.settings.data_dir.join("trials");
+        let folder = host.settings.data_dir.join(TRIALS_FOLDER);
         TrialFolder::clear_leftovers(&folder)
             .with_context(|| format!("cannot remove {}, left by a trial", folder.display()))?;
         let slot = Arc::new(Semaphore::new(1));
@@ -438,6 +440,10 @@ fn refused(error: TrialError) -> Refusal {
         | TrialError::NoSnapshot { .. }
         | TrialError::Damaged { .. }
         | TrialError::NoCommands { .. } => Refusal::new(Cause::TrialNotPossible, error.to_string()),
+        TrialError::Fault(fault) if fault.kind == FaultKind::NoSpace => {
+            let message = "the disk has no room for the trial, the machine is untouched";
+            Refusal::new(Cause::TrialNoSpace, message).caused_by(fault)
+        }
         TrialError::Log(_) | TrialError::Fault(_) => {
             Refusal::new(Cause::TrialFailed, "the trial failed, the machine is untouched").caused_by(error)
         }
