@@ -1,8 +1,10 @@
 //! Whole-cluster tests of what a cluster does without an operator (docs/operating/healing.md).
 
+mod failing;
 mod rejoining;
 mod replicas;
 mod stalls;
+mod zones;
 
 use anyhow::{Context, Result, ensure};
 use serde_json::Value;
@@ -14,6 +16,11 @@ use telegraft_tests::{
 
 /// Starts hosts on simulated disks, with the key-value module. A busy computer causes no elections among them.
 async fn start(plan: Plan, heal_after: &str) -> Result<Cluster> {
+    start_in_zones(plan, heal_after, "").await
+}
+
+/// Like [`start`], with a letter for the zone of each host.
+async fn start_in_zones(plan: Plan, heal_after: &str, zones: &str) -> Result<Cluster> {
     let tables = format!(
         "{}[raft]\nelection_min = \"1s\"\nelection_max = \"2s\"\n[heal]\nafter = {heal_after:?}\n",
         plan.tables
@@ -22,6 +29,10 @@ async fn start(plan: Plan, heal_after: &str) -> Result<Cluster> {
     for id in cluster.ids() {
         cluster.host_mut(id)?.simulate_disk()?;
         cluster.host(id)?.simulate("")?;
+    }
+    for (id, zone) in (1..).zip(zones.chars()) {
+        let file = cluster.host(id)?.config();
+        std::fs::write(&file, format!("zone = \"{zone}\"\n{}", std::fs::read_to_string(&file)?))?;
     }
     cluster.start_all().await?;
     cluster.install(telegraft_modules::KV).await?;

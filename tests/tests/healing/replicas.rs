@@ -14,7 +14,7 @@ pub async fn create(cluster: &Cluster, name: &str, replicas: u32) -> Result<Vec<
 }
 
 /// Waits until a machine's leader has the voters that it should have, and these are as `wanted`.
-async fn until_voters(cluster: &Cluster, name: &str, wanted: impl Fn(&[u64]) -> bool) -> Result<Vec<u64>> {
+pub async fn until_voters(cluster: &Cluster, name: &str, wanted: impl Fn(&[u64]) -> bool) -> Result<Vec<u64>> {
     until(&format!("the voters of {name}"), 2 * PATIENCE, async || {
         let mut leaders = Vec::new();
         for host in cluster.clients() {
@@ -30,7 +30,7 @@ async fn until_voters(cluster: &Cluster, name: &str, wanted: impl Fn(&[u64]) -> 
     .await
 }
 
-async fn until_audited(cluster: &Cluster, id: u64, texts: &[&str]) -> Result<()> {
+pub async fn until_audited(cluster: &Cluster, id: u64, texts: &[&str]) -> Result<()> {
     until("the audit log", PATIENCE, async || {
         let audit = run(cluster, id, "audit").await?.stdout;
         ensure!(texts.iter().all(|text| audit.contains(text)), "{audit}");

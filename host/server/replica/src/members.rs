@@ -176,7 +176,7 @@ async fn permit<'m>(host: &HostState, group: &GroupState, moves: &'m Moves) -> O
 }
 
 /// Whether this host leads a machine that is to get another voter, although it has as many as it should, and none that is
-/// to leave is down.
+/// to leave is down, lost or far behind.
 fn is_unhurried(host: &HostState, group: &GroupState) -> bool {
     let directory = host.directory.current();
     let Some(record) = directory.machines.get(&group.id).filter(|record| group.leads() && !is_everywhere(record))
@@ -184,7 +184,9 @@ fn is_unhurried(host: &HostState, group: &GroupState) -> bool {
         return false;
     };
     let voters = group.members().voters;
-    let is_replaced = |id: &NodeId| !record.voters.contains(id) && host.is_missed(*id);
+    let is_failing =
+        |id: &NodeId| host.is_missed(*id) || directory.lost_hosts.contains(id) || group.change.is_late(*id);
+    let is_replaced = |id: &NodeId| !record.voters.contains(id) && is_failing(id);
     voters != record.voters && voters.len() >= record.voters.len() && !voters.iter().any(is_replaced)
 }
 

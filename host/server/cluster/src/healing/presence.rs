@@ -6,7 +6,10 @@ use std::{
     time::Duration,
 };
 
+use telegraft_directory::planner::HostHistory;
 use telegraft_raft::NodeId;
+
+use super::tally::Tally;
 
 /// The part of `heal.after` within which hosts vanish together, and for which a host must be low on space: a fifth.
 const SHORT_PART: u32 = 5;
@@ -14,26 +17,39 @@ const SHORT_PART: u32 = 5;
 /// the others would copy much for nothing.
 const MANY_FACTOR: u32 = 6;
 
-/// Whether something holds, and for how long that has been so.
-#[derive(Clone, Copy, Default)]
-struct Spell(bool, Duration);
+/// One look at an active host.
+pub(super) struct Sighting {
+    pub id: NodeId,
+    /// Whether it is down or stalled.
+    pub is_missed: bool,
+    pub is_low_on_space: bool,
+    /// How often it has connected after it was down.
+    pub return_count: u64,
+}
 
-impl Spell {
-    fn after(self, time: Duration, holds: bool) -> Self {
-        Self(holds, if holds == self.0 { self.1 + time } else { Duration::ZERO })
-    }
+/// Why a host should count as lost.
+#[derive(Debug, PartialEq, Eq)]
+pub(super) enum Absence {
+    /// It is missed now, and has been for so long.
+    Missed(Duration),
+    /// It keeps stopping or stalling.
+    Flapping,
+}
 
-    fn length(self, holds: bool) -> Option<Duration> {
-        (self.0 == holds).then_some(self.1)
-    }
+/// What is known of one host.
+#[derive(Clone, Copy)]
+struct HostTimes {
+    outages: Tally,
+    /// For how long it has been low on space; `None` if it is not.
+    low_for: Option<Duration>,
+    return_count: u64,
 }
 
 /// What one host has seen of the active hosts.
-pub struct Presence {
+pub(super) struct Presence {
     /// `heal.after`.
     after: Duration,
-    /// Whether each one is missed, and whether it is low on space.
-    hosts: BTreeMap<NodeId, (Spell, Spell)>,
+    hosts: BTreeMap<NodeId, HostTimes>,
 }
 
 impl Presence {
@@ -41,45 +57,74 @@ impl Presence {
         Self { after, hosts: BTreeMap::new() }
     }
 
-    /// Lets `time` pass. `hosts` says of each one whether it is missed, and whether it is low on space.
-    pub fn advance(&mut self, time: Duration, hosts: impl Iterator<Item = (NodeId, bool, bool)>) {
-        let next = hosts.map(|(id, is_missed, is_low)| {
-            let (missed, low) = self.hosts.get(&id).copied().unwrap_or_default();
-            (id, (missed.after(time, is_missed), low.after(time, is_low && !is_missed)))
-        });
-        self.hosts = next.collect();
+    /// Lets `time` pass, at the end of which the hosts are as in these `sightings`.
+    pub fn advance(&mut self, time: Duration, sightings: impl Iterator<Item = Sighting>) {
+        let mut before = std::mem::take(&mut self.hosts);
+        for Sighting { id, is_missed, is_low_on_space, return_count } in sightings {
+            let unknown = HostTimes { outages: Tally::new(self.after), low_for: None, return_count };
+            let mut times = before.remove(&id).unwrap_or(unknown);
+            if times.return_count != return_count && !time.is_zero() {
+                times.outages.add_unseen_failure();
+            }
+            times.return_count = return_count;
+            times.outages.advance(time, is_missed);
+            times.low_for = if is_low_on_space && !is_missed {
+                Some(times.low_for.map_or(Duration::ZERO, |low_for| low_for + time))
+            } else {
+                None
+            };
+            self.hosts.insert(id, times);
+        }
     }
 
-    /// The hosts that have been missed for long enough to be `lost` too, and for how long.
-    pub fn gone(&self, lost: &BTreeSet<NodeId>) -> Vec<(NodeId, Duration)> {
-        let counted = self.hosts.iter().filter(|(id, _)| !lost.contains(id));
-        let missed: Vec<_> =
-            counted.clone().filter_map(|(id, (missed, _))| Some((*id, missed.length(true)?))).collect();
-        let is_due = |(_, time): &(NodeId, Duration)| {
-            let together = missed.iter().filter(|(_, other)| other.abs_diff(*time) <= self.after / SHORT_PART).count();
-            let are_many = together > (counted.clone().count() / 3).max(1);
-            *time >= self.after.saturating_mul(if are_many { MANY_FACTOR } else { 1 })
+    /// The hosts that have been missed for long enough to be `lost` too.
+    pub fn gone(&self, lost: &BTreeSet<NodeId>) -> Vec<(NodeId, Absence)> {
+        let counted: Vec<(NodeId, Tally)> =
+            self.hosts.iter().filter(|(id, _)| !lost.contains(*id)).map(|(id, times)| (*id, times.outages)).collect();
+        let patience = |hosts_alike: usize| {
+            let are_many = hosts_alike > (counted.len() / 3).max(1);
+            self.after.saturating_mul(if are_many { MANY_FACTOR } else { 1 })
         };
-        missed.iter().copied().filter(is_due).collect()
+        let vanished_with = |length: Duration| {
+            let lengths = counted.iter().filter_map(|(_, outages)| outages.failing_for());
+            lengths.filter(|other| other.abs_diff(length) <= self.after / SHORT_PART).count()
+        };
+        // If half of the hosts keep failing, the cause is the network or a machine, and no host is better than another.
+        let flapping_count = self.select(|times| times.outages.is_flapping()).len();
+        let sums_count = 2 * flapping_count < self.hosts.len();
+        let absence = |outages: &Tally| match outages.failing_for() {
+            Some(length) if length >= patience(vanished_with(length)) => Some(Absence::Missed(length)),
+            _ if outages.is_flapping() => {
+                (sums_count && outages.total() >= patience(flapping_count)).then_some(Absence::Flapping)
+            }
+            Some(length) if sums_count && outages.total() >= patience(vanished_with(length)) => {
+                Some(Absence::Missed(outages.total()))
+            }
+            _ => None,
+        };
+        counted.iter().filter_map(|(id, outages)| Some((*id, absence(outages)?))).collect()
     }
 
-    /// Those of these hosts that have been there without a break for long enough to get replicas.
-    pub fn steady(&self, ids: &BTreeSet<NodeId>) -> Vec<NodeId> {
-        let is_steady =
-            |id: &NodeId| self.hosts.get(id).is_some_and(|(missed, _)| missed.length(false) >= Some(self.after));
-        ids.iter().copied().filter(is_steady).collect()
+    /// The hosts that have been missed for `heal.after`, in one outage or in many.
+    pub fn long_missed(&self) -> Vec<NodeId> {
+        self.select(|times| times.outages.is_lasting()).into_iter().collect()
     }
 
-    /// Those of the `owed` hosts that can take their share. One that is low on space would count as served without any.
-    pub fn receptive(&self, owed: &BTreeSet<NodeId>) -> Vec<NodeId> {
-        let has_space = |id: &NodeId| self.hosts.get(id).is_some_and(|(_, low)| !low.0);
-        self.steady(owed).into_iter().filter(has_space).collect()
+    /// What the planner must know. Of the `owed` hosts it gets those that can take their share: one that is low on space would
+    /// count as served without any.
+    pub fn history(&self, owed: &BTreeSet<NodeId>, is_upgrading: bool) -> HostHistory {
+        let receptive = self.select(|times| times.outages.is_steady() && times.low_for.is_none());
+        HostHistory {
+            steady: self.select(|times| times.outages.is_steady()),
+            flapping: self.select(|times| times.outages.is_flapping()),
+            filling: self.select(|times| times.low_for >= Some(self.after / SHORT_PART)),
+            owed: receptive.intersection(owed).copied().collect(),
+            is_upgrading,
+        }
     }
 
-    /// The hosts that have been low on space for long enough to shed replicas.
-    pub fn filling(&self) -> Vec<NodeId> {
-        let filling = self.hosts.iter().filter(|(_, (_, low))| low.length(true) >= Some(self.after / SHORT_PART));
-        filling.map(|(id, _)| *id).collect()
+    fn select(&self, is_meant: impl Fn(&HostTimes) -> bool) -> BTreeSet<NodeId> {
+        self.hosts.iter().filter(|(_, times)| is_meant(times)).map(|(id, _)| *id).collect()
     }
 }
 
@@ -87,27 +132,63 @@ impl Presence {
 mod tests {
     use super::*;
 
+    const SECOND: Duration = Duration::from_secs(1);
+
+    fn sighting(id: NodeId, is_missed: bool) -> Sighting {
+        Sighting { id, is_missed, is_low_on_space: false, return_count: 0 }
+    }
+
     /// Lets seconds pass in a cluster of five hosts. Returns those that are gone then.
     fn pass(presence: &mut Presence, seconds: u32, missed: &[NodeId]) -> Vec<NodeId> {
         for _ in 0..seconds {
-            presence.advance(Duration::from_secs(1), (1..=5).map(|id| (id, missed.contains(&id), false)));
+            presence.advance(SECOND, (1..=5).map(|id| sighting(id, missed.contains(&id))));
         }
         presence.gone(&BTreeSet::new()).into_iter().map(|(id, _)| id).collect()
     }
 
     #[test]
-    fn a_host_that_comes_and_goes_is_neither_gone_nor_steady() {
-        let mut presence = Presence::new(Duration::from_secs(10));
-        for _ in 0..5 {
-            assert!(pass(&mut presence, 9, &[1]).is_empty() && pass(&mut presence, 9, &[]).is_empty());
-            assert_eq!(presence.steady(&[1, 2].into()), [2]);
+    fn a_host_that_comes_and_goes_is_gone_until_it_has_stayed() {
+        let mut presence = Presence::new(10 * SECOND);
+        assert!(pass(&mut presence, 9, &[1]).is_empty() && pass(&mut presence, 2, &[]).is_empty());
+        assert_eq!(pass(&mut presence, 9, &[1]), [1]);
+        pass(&mut presence, 2, &[]);
+        pass(&mut presence, 9, &[1]);
+        assert_eq!(pass(&mut presence, 2, &[]), [1], "it is up for the moment");
+        let history = presence.history(&BTreeSet::new(), false);
+        assert!(history.flapping.contains(&1) && !history.steady.contains(&1));
+        assert!(pass(&mut presence, 10, &[]).is_empty());
+        assert!(presence.history(&BTreeSet::new(), false).steady.contains(&1));
+    }
+
+    #[test]
+    fn restarts_count_although_the_host_is_never_seen_down() {
+        let mut presence = Presence::new(300 * SECOND);
+        for second in 0..100 {
+            let restarts = |id| if id == 1 { second / 5 } else { 0 };
+            presence.advance(SECOND, (1..=5).map(|id| Sighting { return_count: restarts(id), ..sighting(id, false) }));
         }
-        assert_eq!(pass(&mut presence, 11, &[1]), [1]);
+        assert_eq!(presence.gone(&BTreeSet::new()), [(1, Absence::Flapping)]);
+    }
+
+    #[test]
+    fn rolling_restarts_lose_no_host() {
+        let mut presence = Presence::new(300 * SECOND);
+        for id in (1..=5).cycle().take(15) {
+            assert!(pass(&mut presence, 60, &[id]).is_empty() && pass(&mut presence, 5, &[]).is_empty());
+        }
+    }
+
+    #[test]
+    fn no_host_is_lost_for_flapping_if_most_of_them_do() {
+        let mut presence = Presence::new(10 * SECOND);
+        for _ in 0..100 {
+            assert!(pass(&mut presence, 4, &[1, 2, 3]).is_empty() && pass(&mut presence, 2, &[]).is_empty());
+        }
     }
 
     #[test]
     fn only_hosts_that_vanish_together_are_given_more_time() {
-        let mut presence = Presence::new(Duration::from_secs(10));
+        let mut presence = Presence::new(10 * SECOND);
         assert!(pass(&mut presence, 60, &[1, 2]).is_empty());
         assert_eq!(pass(&mut presence, 1, &[1, 2]), [1, 2]);
         assert!(pass(&mut presence, 5, &[3]).is_empty());

@@ -39,7 +39,7 @@ async fn survey_for(
     deadline: Instant,
 ) -> Result<(Arc<State>, Survey), Refusal> {
     let directory = &machines.shared().host.directory;
-    let (survey, _) = survey::take(machines).await;
+    let survey = survey::take(machines).await;
     let back = |id: &NodeId| HostFinding { host_id: *id, reason: "it is up while hosts are changed".to_owned() };
     let returned: Vec<_> =
         directory.current().lost_hosts.iter().filter(|id| survey.hosts.contains_key(id)).map(back).collect();
@@ -104,7 +104,7 @@ pub async fn set_replicas(
     if !Selector(&selector).is_prefix() && state.machine(&selector).is_none() {
         return Err(by.host.unknown_machine(&selector));
     }
-    let (survey, _) = survey::take(machines).await;
+    let survey = survey::take(machines).await;
     let changed = if replicas == 0 { Vec::new() } else { selected(&state, &selector) };
     let plan =
         block_in_place(|| Planner::new(&state, &survey).resize(&changed, replicas)).map_err(|why| match why {

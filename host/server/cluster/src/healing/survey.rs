@@ -1,13 +1,18 @@
-//! Asks all hosts what the planner must know: their disk space, whom they miss, and the groups that they lead or cannot start.
+//! Asks all hosts what the planner must know: their health and disk space, whom they miss, the groups that they lead, and the
+//! replicas that fail.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 
-use telegraft_directory::planner::{Room, Survey};
-use telegraft_proto::internal::{LedGroup, SurveyReply, SurveyRequest};
+use telegraft_directory::planner::{MissedHosts, Room, Survey};
+use telegraft_proto::internal::{
+    HostHealth, LedGroup, ReplicaFailure, SurveyReply, SurveyRequest,
+    replica_failure::{Cause, Stage},
+};
 use telegraft_raft::NodeId;
 use telegraft_server_base::disk::space::Level;
-use telegraft_server_member::calling::client::Call;
+use telegraft_server_member::{calling::client::Call, host::condition};
 
+use super::health;
 use crate::machines::Machines;
 
 /// This host's answer. It comes from memory.
@@ -28,37 +33,53 @@ pub fn answer(machines: &Machines) -> SurveyReply {
             leader: host.id(),
         }
     });
+    let failures = host.findings.failures();
+    let unstarted = failures.iter().filter(|failure| failure.cause() == Cause::CannotStart);
     SurveyReply {
         room_bytes: beyond(Level::Low),
         usable_bytes: beyond(Level::Full),
         missed: host.peer_ids().into_iter().filter(|id| host.is_missed(*id)).collect(),
         groups: groups.collect(),
-        unstarted: host.unstarted.groups(),
+        unstarted: unstarted.map(|failure| failure.group).collect(),
+        failures,
+        long_missed: host.findings.long_missed(),
+        health: health::of_this_host(machines).into(),
     }
 }
 
-/// Asks the hosts that are up. Also returns whom each of them misses.
-pub async fn take(machines: &Machines) -> (Survey, BTreeMap<NodeId, Vec<NodeId>>) {
+/// Asks the hosts that are up.
+pub async fn take(machines: &Machines) -> Survey {
     let host = &machines.shared().host;
     let ask = |id| async move { Some((id, Call::to(host, id).survey(SurveyRequest {}).await.ok()?)) };
     let asked = host.peer_ids().into_iter().filter(|id| !host.is_missed(*id)).map(ask);
     let replies = futures::future::join_all(asked).await;
     let own = (!host.delays.is_stalled()).then(|| (host.id(), answer(machines)));
-    let (mut survey, mut misses) = (Survey::default(), BTreeMap::new());
+    let mut survey = Survey::default();
     for (id, reply) in replies.into_iter().flatten().chain(own) {
-        survey.hosts.insert(id, Room { before_warning: reply.room_bytes, usable: reply.usable_bytes });
-        misses.insert(id, reply.missed);
-        survey.unstarted.insert(id, reply.unstarted.into_iter().collect());
-        for led in reply.groups {
-            if survey.groups.get(&led.group).is_none_or(|known| known.term < led.term) {
-                survey.groups.insert(led.group, led);
-            }
+        add_reply(&mut survey, id, reply);
+        // A host below feature level 13 tells of its disk, links and clock only in its condition.
+        if host.peer(id).is_some_and(|peer| !condition::is_fit(host, &peer)) {
+            survey.health.insert(id, HostHealth::Unfit);
         }
     }
-    // A host may be unable to read from its log that it votes. And without a leader, no move waits for it.
-    survey.unstarted.retain(|id, groups| {
-        groups.retain(|group| survey.groups.get(group).is_some_and(|led| !led.voters.contains(id)));
-        !groups.is_empty()
-    });
-    (survey, misses)
+    survey
+}
+
+fn add_reply(survey: &mut Survey, id: NodeId, reply: SurveyReply) {
+    survey.hosts.insert(id, Room { before_warning: reply.room_bytes, usable: reply.usable_bytes });
+    survey.health.insert(id, reply.health());
+    survey.missed.insert(id, MissedHosts { now: reply.missed, for_long: reply.long_missed });
+    if reply.failures.is_empty() {
+        // Only a host below feature level 13 has `unstarted` groups without their failures.
+        let cause = Cause::CannotStart.into();
+        for group in reply.unstarted {
+            survey.add_failure(ReplicaFailure { group, host: id, cause, stage: Stage::Recent.into() });
+        }
+    }
+    reply.failures.into_iter().for_each(|failure| survey.add_failure(failure));
+    for led in reply.groups {
+        if survey.groups.get(&led.group).is_none_or(|known| known.term < led.term) {
+            survey.groups.insert(led.group, led);
+        }
+    }
 }

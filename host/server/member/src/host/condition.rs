@@ -134,7 +134,7 @@ pub fn of(host: &HostState, pause: Duration) -> HostCondition {
         disk_ms: Some(u32::try_from(host.delays.disk_time().as_millis()).unwrap_or(u32::MAX)),
         disk_stalled: host.delays.is_stalled(),
         held_up: host.delays.is_held_up(),
-        has_unstarted: host.unstarted.exist(),
+        has_unstarted: host.findings.need_healing(),
         leads: leading.leads.filter(|_| !host.delays.is_shy()),
         clock_us: host.clock.now_us(),
         stretch: host.peers.own_stretch(),
@@ -154,8 +154,8 @@ pub fn heard(host: &HostState, peer: &PeerState, condition: &HostCondition) {
 
 /// Whether another host may get this one's leadership.
 pub fn is_fit(host: &HostState, peer: &PeerState) -> bool {
-    let HostCondition { disk_full, disk_stalled, held_up, .. } = peer.condition();
-    !(disk_full || disk_stalled || held_up) && peer.clock().is_none_or(|clock| !is_off(host, clock))
+    let HostCondition { disk_full, disk_stalled, held_up, stopping, .. } = peer.condition();
+    !(disk_full || disk_stalled || held_up || stopping) && peer.clock().is_none_or(|clock| !is_off(host, clock))
 }
 
 fn is_off(host: &HostState, clock: Origin) -> bool {

@@ -15,8 +15,8 @@ use telegraft_server_base::{
 use telegraft_server_transport::connections::Ports;
 
 use super::{
-    confirmations::Confirmations, delays::Delays, directory::DirectoryCopy, hints::Hints, leading::Leading,
-    outsiders::Outsiders, unstarted::Unstarted,
+    confirmations::Confirmations, delays::Delays, directory::DirectoryCopy, findings::Findings, hints::Hints,
+    leading::Leading, outsiders::Outsiders,
 };
 use crate::{
     clock::HostClock,
@@ -55,8 +55,8 @@ pub struct HostState {
     pub space: Space,
     /// What is overdue or slow.
     pub delays: Delays,
-    /// The replicas that it keeps failing to start.
-    pub unstarted: Unstarted,
+    /// The replicas and hosts that it has seen failing.
+    pub findings: Findings,
     /// This host's clock.
     pub clock: HostClock,
     /// How much this host leads, and whether it should.
@@ -67,7 +67,7 @@ pub struct HostState {
 
 thread_safe!(
     HostState: settings, folder_id, member, address, started, directory, confirmations, peers, outsiders, ports,
-    space, delays, unstarted, clock, leading, hints
+    space, delays, findings, clock, leading, hints
 );
 
 /// The number that stands for an origin in entries. Never 0.
@@ -99,7 +99,7 @@ impl HostState {
             ports,
             space: Space::default(),
             delays: Delays::default(),
-            unstarted: Unstarted::default(),
+            findings: Findings::default(),
             clock: HostClock::default(),
             leading: Leading::default(),
             hints: Hints::default(),
@@ -198,12 +198,16 @@ impl HostState {
         liveness.verdict(Instant::now(), self.settings.raft.election_min, load)
     }
 
-    /// The hosts that a new machine should avoid: those that could not store its writes, and those that are low on disk space if
-    /// enough others, and one of their zone, are not.
+    /// The hosts that a new machine should avoid: those that could not store its writes or are held up, and those that are low on
+    /// disk space if enough others, and one of their zone, are not.
     pub fn suspects(&self) -> Vec<NodeId> {
         let directory = self.directory.current();
-        let is_unable =
-            |id| self.verdict(id) >= Verdict::Suspect || self.is_stalled(id) || self.space_of(id) >= Level::Full;
+        let is_unable = |id| {
+            self.verdict(id) >= Verdict::Suspect
+                || self.is_stalled(id)
+                || self.is_held_up(id)
+                || self.space_of(id) >= Level::Full
+        };
         let (good, mut others): (Vec<_>, Vec<_>) =
             directory.active().partition(|host| !is_unable(host.id) && self.space_of(host.id) == Level::Enough);
         let has_choice = good.len() >= REPLICAS_DEFAULT as usize;
@@ -223,6 +227,24 @@ impl HostState {
             self.delays.is_stalled()
         } else {
             self.peer(id).is_some_and(|peer| peer.condition().disk_stalled)
+        }
+    }
+
+    /// Whether a host says that its disk or its links are far slower than those of the others.
+    fn is_held_up(&self, id: NodeId) -> bool {
+        if id == self.id() {
+            self.delays.is_held_up()
+        } else {
+            self.peer(id).is_some_and(|peer| peer.condition().held_up)
+        }
+    }
+
+    /// Whether a host says that it has been told to stop. It still answers for a while.
+    pub fn is_stopping(&self, id: NodeId) -> bool {
+        if id == self.id() {
+            self.leading.is_stopping()
+        } else {
+            self.peer(id).is_some_and(|peer| peer.condition().stopping)
         }
     }
 

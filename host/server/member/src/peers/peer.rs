@@ -34,6 +34,8 @@ pub struct PeerState {
     pub for_clients: Channel,
     /// What the next frames to the peer say about replicas.
     pub digests: WaitingDigests,
+    /// The time of the last call that the peer has answered from memory. Zero until one was measured.
+    pub round_trip: Mutex<Duration>,
     /// Shared with the states of the peer's earlier addresses, because the streams that it has opened stay.
     heard: Arc<Mutex<Heard>>,
     /// Told when the peer opens a stream after it was down. Shared like `heard`.
@@ -52,6 +54,8 @@ struct Heard {
     condition: HostCondition,
     /// Whether its disk has stalled, and the groups in which it falls behind will be woken afterward.
     is_excused: bool,
+    /// How often it has opened a stream after it was down.
+    return_count: u64,
     clock: Option<Origin>,
 }
 
@@ -64,6 +68,7 @@ impl PeerState {
             engine: Arc::default(),
             condition: HostCondition::default(),
             is_excused: false,
+            return_count: 0,
             clock: None,
         };
         let heard = Arc::new(Mutex::new(heard));
@@ -74,6 +79,7 @@ impl PeerState {
             channel,
             for_clients,
             digests: WaitingDigests::default(),
+            round_trip: Mutex::default(),
             heard,
             returns,
             is_away: false.into(),
@@ -98,9 +104,15 @@ impl PeerState {
         if was_down {
             // The clocks are then compared with its next frame.
             heard.clock = None;
+            heard.return_count += 1;
             self.returns.notify_waiters();
         }
         was_down
+    }
+
+    /// How often the peer has opened a stream after it was down. It shows restarts that are too quick to be seen otherwise.
+    pub fn return_count(&self) -> u64 {
+        self.heard.lock().return_count
     }
 
     /// Ends when the peer opens a stream after it was down, counted from this call.

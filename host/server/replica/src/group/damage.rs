@@ -108,6 +108,11 @@ impl Damage {
         self.state.lock().found.len()
     }
 
+    /// When the data of any machine was last found damaged.
+    pub fn last_found(&self) -> Option<Instant> {
+        self.state.lock().found.values().map(|(found_at, _)| *found_at).max()
+    }
+
     /// Describes the damage since the host's start. `None` if there was none. `name` returns the name of a machine.
     pub fn describe(&self, name: impl Fn(u64) -> String) -> Option<String> {
         let state = self.state.lock();

@@ -1,10 +1,11 @@
 //! The replicas that move to other hosts from the groups that this host leads. Owns how many move at a time, and how fast. A move is
-//! *urgent* if its machine lacks a replica, or replaces one on a host that is down. The others share one rate (`machine.move_rate_max`),
+//! *urgent* if its machine lacks a replica, or replaces one that is down or far behind. The others share one rate (`machine.move_rate_max`),
 //! for entries and for snapshots.
 
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
+use telegraft_raft::NodeId;
 use tokio::sync::{Notify, Semaphore, SemaphorePermit};
 
 /// Maximum number of urgent moves at a time, and of the others.
@@ -67,18 +68,28 @@ pub struct Paced {
     pub is_paused: bool,
 }
 
-/// The state of a change of one group's members. Only `members` writes it.
+/// The state of a change of one group's members. `members` writes it, and healing names the late voters.
 #[derive(Default)]
 pub struct MemberChange {
     /// Notified when the group's members change, or its record in the directory.
     pub(crate) may_be_due: Notify,
     pub(crate) paced: Mutex<Option<Paced>>,
+    late_voters: Mutex<Vec<NodeId>>,
 }
 
 impl MemberChange {
     /// On the leader: how a new voter gets its data, if that is sent at the host's limited rate.
     pub fn paced(&self) -> Option<Paced> {
         *self.paced.lock()
+    }
+
+    /// On the leader: records the voters whose logs are far behind. A move that replaces one of them is urgent.
+    pub fn set_late_voters(&self, voters: Vec<NodeId>) {
+        *self.late_voters.lock() = voters;
+    }
+
+    pub(crate) fn is_late(&self, voter: NodeId) -> bool {
+        self.late_voters.lock().contains(&voter)
     }
 }
 

@@ -53,6 +53,8 @@ pub struct Positions {
     pub commit: Figure,
     /// Index of the entry, or snapshot, that put the group's members into effect. A replica can lead once it has applied that.
     pub members: Figure,
+    /// Index that the machine must apply before it counts as caught up; 0 while it keeps up.
+    pub apply_due: Figure,
     /// Index up to which the machine's state is known to survive a power loss.
     pub durable: Figure,
     /// On the leader: the size of the entries that it has proposed and not applied yet, in bytes.
@@ -102,6 +104,16 @@ impl Positions {
     /// Whether a write of a client or of another host is not answered yet.
     pub fn has_unanswered_writes(&self) -> bool {
         self.forwarded.get() > 0 || self.pending.get() > 0
+    }
+
+    /// Sets [`Self::apply_due`].
+    pub fn set_apply_due(&self, index: Index) {
+        self.apply_due.set(index);
+    }
+
+    /// Whether a machine that has applied this index is still catching up, after a restart or because it has fallen far behind.
+    pub fn lacks_due_entries(&self, applied: Index) -> bool {
+        applied < self.apply_due.get().min(self.commit.get())
     }
 
     /// Records that the log's entries up to `through` are removed. An idle node would not notice.

@@ -351,7 +351,7 @@ async fn confirm(
     loop {
         let now = *leadership.borrow_and_update();
         if deadline <= Instant::now() {
-            return Err(not_confirmed(host, now));
+            return Err(not_confirmed(host, group, now));
         }
         let answer = match node.read(deadline) {
             Ok(receiver) => timeout_at(deadline.into(), receiver).await,
@@ -368,21 +368,31 @@ async fn confirm(
                 let _ = timeout_at(pause.into(), leadership.changed()).await;
             }
             Ok(Err(_)) => return Err(stopping()),
-            Ok(Ok(Answer::Expired)) | Err(_) => return Err(not_confirmed(host, *leadership.borrow())),
+            Ok(Ok(Answer::Expired)) | Err(_) => return Err(not_confirmed(host, group, *leadership.borrow())),
         }
     }
 }
 
-fn not_confirmed(host: &HostState, leadership: Leadership) -> Refusal {
-    let (cause, message) = match leadership.leader {
-        0 => (Cause::NoLeader, "no leader was known until the deadline: is a majority of the hosts up and connected?"),
-        _ => (
-            Cause::NotCaughtUp,
-            "no majority confirmed the linearizable read before the deadline: ask another host, \
-             or read LOCAL",
-        ),
+/// The refusal of a linearizable read that the node has not confirmed in time. The node also waits until this replica has applied
+/// the confirmed index, so a replica that is behind must not blame the majority.
+fn not_confirmed(host: &HostState, group: &GroupState, leadership: Leadership) -> Refusal {
+    let refusal = if leadership.leader == 0 {
+        let message = "no leader was known until the deadline: is a majority of the hosts up and connected?";
+        Refusal::new(Cause::NoLeader, message)
+    } else if group.apply_lag() > 0 {
+        let applied = group.applied_ahead();
+        let commit = group.positions.commit.get();
+        let message = format!(
+            "this host has applied {applied} of {commit} committed entries, and did not catch up before the deadline: ask \
+             another host, or read LOCAL"
+        );
+        Refusal::new(Cause::NotCaughtUp, message)
+    } else {
+        let message =
+            "no majority confirmed the linearizable read before the deadline: ask another host, or read LOCAL";
+        Refusal::new(Cause::NotCaughtUp, message)
     };
-    Refusal::new(cause, message).with_leader(&host.client_address(leadership.leader))
+    refusal.with_leader(&host.client_address(leadership.leader))
 }
 
 /// The time at which a read that a thread began at `begun` must end.
@@ -452,6 +462,18 @@ mod tests {
             let told = receiver.try_recv().unwrap().unwrap_err();
             assert_eq!(Refusal::unread(told).cause.code(), code);
             assert_eq!(group.positions.reads_failed.get(), 1);
+        }
+    }
+
+    #[test]
+    fn a_replica_that_is_behind_does_not_blame_the_majority_for_a_late_read() {
+        let host = HostState::alone(Settings::default());
+        let group = GroupState::new(1, 15);
+        let leadership = Leadership { leader: 2, ..group.leadership() };
+        for (commit, expected) in [(15, "no majority confirmed"), (149, "has applied 15 of 149 committed entries")] {
+            group.positions.commit.set(commit);
+            let message = chain(&not_confirmed(&host, &group, leadership));
+            assert!(message.contains(expected), "{message}");
         }
     }
 

@@ -1,0 +1,203 @@
+//! The plans that no operator has asked for. Owns which replicas are replaced, which move for other reasons, and how many at a time.
+
+use std::{cmp::Reverse, collections::BTreeSet};
+
+use telegraft_proto::internal::{
+    HostHealth, MachineRecord, Plan,
+    replica_failure::{Cause, Stage},
+};
+use telegraft_raft::NodeId;
+
+use super::{Planner, goal, survey::HostHistory};
+use crate::{placement::voters_of, state::is_everywhere};
+
+/// Maximum number of machines that are repaired at a time.
+pub(super) const REPAIRS_MAX: usize = 64;
+/// Maximum number of machines that move for another reason.
+const OTHER_MOVES_MAX: usize = 8;
+
+/// A replica that should be replaced.
+struct Defect {
+    host: NodeId,
+    /// What is wrong, as it follows "host N" in the audit log.
+    reason: &'static str,
+    /// Whether the replica still helps to commit entries, so that only a sound host would be better.
+    is_useful: bool,
+}
+
+impl Planner<'_> {
+    /// The next moves of healing. First they replace the replicas that fail. Then they complete the numbers of voters, relieve the
+    /// hosts that fill up, separate zones, and give their share to the hosts that are owed one.
+    #[must_use]
+    pub fn heal(mut self, history: &HostHistory) -> Plan {
+        let state = self.state;
+        let survey = self.survey;
+        self.health.extend(history.flapping.iter().map(|id| (*id, HostHealth::Unfit)));
+        let all_machines = state.machines.values().map(|machine| &**machine);
+        let mut machines: Vec<&MachineRecord> = all_machines.filter(|machine| survey.has_majority(machine)).collect();
+        // A move to a host that is gone, full or failing takes nothing, and must not keep its own repair waiting.
+        let moving: Vec<&MachineRecord> = machines.iter().copied().filter(|machine| survey.advances(machine)).collect();
+        let repairing = moving.iter().filter(|machine| !self.has_only_sound_voters(machine, history)).count();
+
+        // First those that all hosts need, and then those with the fewest voters to spare.
+        machines.sort_by_cached_key(|machine| {
+            let sound = machine.voters.iter().filter(|id| survey.is_sound(**id, machine)).count();
+            (!is_everywhere(machine), sound.saturating_sub(machine.voters.len() / 2))
+        });
+        for machine in &machines {
+            if repairing + self.moves.len() < REPAIRS_MAX || is_everywhere(machine) {
+                self.repair(machine, history);
+            }
+        }
+
+        let is_complete =
+            moving.is_empty() && !state.machines.values().any(|machine| goal::is_short(&self.hosts, machine));
+        let may_get_share = |id: &NodeId| !history.is_upgrading && self.health_of(*id) == HostHealth::Sound;
+        let owed: Vec<NodeId> = history.owed.iter().copied().filter(may_get_share).collect();
+        machines.retain(|machine| survey.has_arrived(machine) && machine.voters.iter().all(|id| survey.works(*id)));
+        self.improve(machines, history, &owed, OTHER_MOVES_MAX.saturating_sub(moving.len()));
+
+        let all_are_there = state.active().all(|host| survey.works(host.id) || state.lost_hosts.contains(&host.id));
+        let served = if is_complete && all_are_there && self.moves.is_empty() { owed } else { Vec::new() };
+        Plan { served, is_automatic: true, moves: self.moves.into_values().collect(), ..Plan::default() }
+    }
+
+    /// Adds moves that are no repairs, until the plan has `moves_max`. The `machines` are at rest, and all their hosts work.
+    fn improve(&mut self, mut machines: Vec<&MachineRecord>, history: &HostHistory, owed: &[NodeId], moves_max: usize) {
+        let may_move = |planner: &Self, machine: &MachineRecord| {
+            planner.moves.len() < moves_max && !planner.moves.contains_key(&machine.group)
+        };
+        // The largest machines free the most space.
+        machines.sort_by_key(|machine| Reverse(self.survey.bytes(machine)));
+        for machine in &machines {
+            if may_move(self, machine)
+                && goal::is_short(&self.hosts, machine)
+                && let Some(voters) = self.fitted(machine, machine.replicas, HostHealth::Doubtful)
+            {
+                self.add(machine, voters, "there are enough hosts again".to_owned());
+            }
+            if may_move(self, machine) && !is_everywhere(machine) {
+                self.shed(machine, &history.filling);
+            }
+        }
+        // The remaining moves can wait until a machine is well. The smallest ones end soonest.
+        machines.retain(|machine| self.has_only_sound_voters(machine, history));
+        machines.reverse();
+        for machine in &machines {
+            if may_move(self, machine) && !history.is_upgrading {
+                self.separate_zones(machine, &history.steady);
+            }
+        }
+        for machine in &machines {
+            // An only copy does not go to a host that has just failed.
+            let may_be_shared = machine.voters.len() > 1 && !is_everywhere(machine);
+            if may_move(self, machine) && may_be_shared && !owed.is_empty() {
+                self.spread(machine, |id| owed.contains(&id));
+            }
+        }
+    }
+
+    fn has_only_sound_voters(&self, machine: &MachineRecord, history: &HostHistory) -> bool {
+        let is_sound = |id: &NodeId| self.survey.is_sound(*id, machine) && !history.flapping.contains(id);
+        self.survey.voters(machine).iter().all(is_sound)
+    }
+
+    /// Replaces the replicas that have defects. One for which no host is free stays, in case it recovers. But if three of five are
+    /// left and the others are of no use, the three continue alone, and so survive another loss.
+    fn repair(&mut self, machine: &MachineRecord, history: &HostHistory) {
+        let mut defects: Vec<Defect> =
+            machine.voters.iter().filter_map(|id| self.defect(*id, machine, history)).collect();
+        if defects.is_empty() {
+            return;
+        }
+        defects.sort_by_key(|defect| defect.is_useful);
+        let has_defect = |id: &NodeId| defects.iter().any(|defect| defect.host == *id);
+        let mut voters: Vec<NodeId> = machine.voters.iter().copied().filter(|id| !has_defect(id)).collect();
+        let mut unreplaced = Vec::new();
+        for defect in &defects {
+            let last_resort = if defect.is_useful { HostHealth::Sound } else { HostHealth::Doubtful };
+            match self.target(machine, &voters, last_resort) {
+                Some(successor) => voters.push(successor),
+                None => unreplaced.push(defect),
+            }
+        }
+        let continue_alone = voters.len() >= 3
+            && voters.len() == voters_of(machine.replicas as usize, self.hosts.available(&voters))
+            && unreplaced.iter().all(|defect| !defect.is_useful);
+        if !continue_alone {
+            voters.extend(unreplaced.iter().map(|defect| defect.host));
+        }
+        let replaced = defects.iter().filter(|defect| !voters.contains(&defect.host));
+        let reasons: Vec<String> = replaced.map(|defect| format!("host {} {}", defect.host, defect.reason)).collect();
+        if !reasons.is_empty() && self.survey.is_majority(&voters, machine) {
+            self.add(machine, voters, reasons.join(" and "));
+        }
+    }
+
+    /// Why a host should not have its replica of a machine any more. A replica that does not vote yet is given up sooner.
+    fn defect(&self, host: NodeId, machine: &MachineRecord, history: &HostHistory) -> Option<Defect> {
+        let survey = self.survey;
+        let votes = survey.voters(machine).contains(&host);
+        let is_lost = self.state.lost_hosts.contains(&host);
+        let is_flapping = history.flapping.contains(&host);
+        if is_lost && !is_flapping && !survey.works(host) {
+            return Some(Defect { host, reason: "is lost", is_useful: false });
+        }
+        if !votes && survey.is_full(host) {
+            return Some(Defect { host, reason: "is full", is_useful: false });
+        }
+        if votes && !survey.has_sound_majority(machine, &history.flapping) {
+            return None;
+        }
+        let reason = if is_lost && is_flapping {
+            "keeps stopping or stalling"
+        } else if let Some(failure) = survey.failure(host, machine) {
+            if votes && failure.stage() != Stage::Lasting {
+                return None;
+            }
+            reason_for(failure.cause())?
+        } else if history.steady.contains(&host) && survey.is_cut_off_from_leader(host, machine) {
+            "is cut off from its leader"
+        } else {
+            return None;
+        };
+        // A host that is down for the moment may be back before its successor votes.
+        let is_useful = votes && (survey.takes_part(host, machine) || !survey.works(host));
+        Some(Defect { host, reason, is_useful })
+    }
+
+    /// Moves a replica from a host that still lacks space, unless more voters would then share a zone.
+    fn shed(&mut self, machine: &MachineRecord, filling: &BTreeSet<NodeId>) {
+        let lacks_space =
+            |id: &NodeId| filling.contains(id) && self.rooms.get(id).is_some_and(|room| room.before_warning < 0);
+        let exchange = machine.voters.iter().copied().filter(lacks_space).find_map(|from| {
+            let others: Vec<NodeId> = machine.voters.iter().copied().filter(|id| *id != from).collect();
+            let to = self.best(&others, |id| id != from && self.is_good_target(id, machine, &others))?;
+            (self.hosts.neighbors(to, &others) <= self.hosts.neighbors(from, &others)).then_some((from, to))
+        });
+        if let Some((from, to)) = exchange {
+            self.exchange(machine, from, to, format!("host {from} is low on disk space"));
+        }
+    }
+
+    /// Moves a voter that shares its zone to one of the `steady` hosts, if fewer share one then.
+    fn separate_zones(&mut self, machine: &MachineRecord, steady: &BTreeSet<NodeId>) {
+        let avoided = self.all_but(|id| steady.contains(&id) && self.is_good_target(id, machine, &machine.voters));
+        if let Some((from, to)) = goal::move_to_other_zone(&self.hosts, &machine.voters, &avoided) {
+            self.exchange(machine, from, to, format!("host {to} is in another zone"));
+        }
+    }
+}
+
+/// The reason for replacing a replica that fails. `None` if it must stay: what has halted it could halt or crash its successor too,
+/// and an operator may need its data to find out why.
+fn reason_for(cause: Cause) -> Option<&'static str> {
+    match cause {
+        Cause::Halted => None,
+        Cause::CannotStart => Some("cannot start it"),
+        Cause::Quarantined => Some("cannot use its log"),
+        Cause::DamagedData => Some("keeps damaging its data"),
+        Cause::LacksSpace => Some("lacks the disk space for it"),
+        Cause::NoProgress => Some("makes no progress with it"),
+    }
+}

@@ -1,0 +1,66 @@
+//! The goal of placement: each machine has as many voters as the hosts allow, and as few of them as possible share a zone. Owns
+//! how the records differ from that. It reads only the records, so a comparison asks no host and wakes no machine.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use telegraft_proto::internal::MachineRecord;
+use telegraft_raft::NodeId;
+
+use crate::{candidates::Candidates, placement::voters_of, state::State};
+
+/// The fewest voters that can survive the loss of a zone.
+const VOTERS_MIN: usize = 3;
+
+/// Whether a machine lacks a voter, or could have its voters in more zones if one went to a host of the `targets`.
+#[must_use]
+pub fn is_missed(state: &State, targets: &BTreeSet<NodeId>) -> bool {
+    let hosts = Candidates::of(state);
+    let is_avoided = |id: &NodeId| !targets.contains(id) || state.lost_hosts.contains(id);
+    let avoided: Vec<NodeId> = state.active().map(|host| host.id).filter(is_avoided).collect();
+    let differs = |machine: &MachineRecord| {
+        is_short(&hosts, machine) || move_to_other_zone(&hosts, &machine.voters, &avoided).is_some()
+    };
+    state.machines.values().any(|machine| differs(machine))
+}
+
+/// The machines that have a majority of their voters in one zone, although the active hosts that are `usable` could hold them so
+/// that no zone has one.
+pub fn in_one_zone(state: &State, usable: impl Fn(NodeId) -> bool) -> Vec<&MachineRecord> {
+    let mut zone_sizes = BTreeMap::<&str, usize>::new();
+    for host in state.active().filter(|host| usable(host.id)) {
+        *zone_sizes.entry(&host.zone).or_default() += 1;
+    }
+    // With two zones, one of them always has the majority.
+    if zone_sizes.len() < VOTERS_MIN {
+        return Vec::new();
+    }
+    let zone = |id: &NodeId| state.hosts.get(id).map(|host| &host.zone);
+    let is_needless = |machine: &&MachineRecord| {
+        let voters = &machine.voters;
+        let minority = voters.len() / 2;
+        let has_majority = |id: &NodeId| voters.iter().filter(|other| zone(other) == zone(id)).count() > minority;
+        let places: usize = zone_sizes.values().map(|hosts| minority.min(*hosts)).sum();
+        voters.len() >= VOTERS_MIN && places >= voters.len() && voters.iter().any(has_majority)
+    };
+    state.machines.values().map(|machine| &**machine).filter(is_needless).collect()
+}
+
+/// Whether a machine has fewer voters than the hosts allow.
+pub(super) fn is_short(hosts: &Candidates, machine: &MachineRecord) -> bool {
+    machine.voters.len() < voters_of(machine.replicas as usize, hosts.available(&machine.voters))
+}
+
+/// From which host to which a voter should move, so that fewer share a zone. Each such move lowers the number of pairs in one zone,
+/// so they come to an end.
+pub(super) fn move_to_other_zone(
+    hosts: &Candidates,
+    voters: &[NodeId],
+    avoided: &[NodeId],
+) -> Option<(NodeId, NodeId)> {
+    if voters.iter().all(|id| hosts.neighbors(*id, voters) == 0) {
+        return None;
+    }
+    let (from, to) = hosts.best_move(voters, avoided)?;
+    let others: Vec<NodeId> = voters.iter().copied().filter(|id| *id != from).collect();
+    (hosts.neighbors(to, &others) < hosts.neighbors(from, &others)).then_some((from, to))
+}

@@ -1,0 +1,111 @@
+//! What `telegraft status` and the metrics say about healing, and about machines that are less safe than they could be.
+
+use std::time::Duration;
+
+use telegraft_config::settings::{format_duration, format_roughly};
+use telegraft_directory::{DIRECTORY_GROUP, HEALING_LEVEL, State, is_everywhere, planner::goal};
+use telegraft_proto::internal::MachineRecord;
+use telegraft_raft::NodeId;
+use telegraft_server_member::host::state::HostState;
+
+/// How long `telegraft status` mentions a move.
+const MENTIONED_FOR: Duration = Duration::from_secs(3 * 86_400);
+
+/// The notes about the whole cluster.
+pub(super) fn of_cluster(host: &HostState) -> Vec<String> {
+    let state = host.directory.current();
+    let mut notes = Vec::new();
+    if state.is_healing_paused {
+        let paused = "healing is paused, so the replicas of a lost host are not replaced: run `telegraft cluster healing resume`";
+        notes.push(paused.to_owned());
+    }
+    for &id in &state.lost_hosts {
+        notes.push(if state.is_healing_paused {
+            format!("host {id} was lost before the pause, and gets no replicas")
+        } else if host.is_missed(id) {
+            describe_loss(&state, id)
+        } else {
+            let after = format_duration(host.settings.heal.after);
+            format!(
+                "host {id} was lost, and is back: it gets replicas again when it has stayed for {after} (heal.after)"
+            )
+        });
+    }
+    notes.extend(describe_zones(host, &state));
+    notes.extend(describe_newest_move(host, &state));
+    notes.extend(describe_single_replicas(&state));
+    // Such a host may be unable to confirm the caller's token, and to say so itself.
+    let stalled = host.peer_ids().into_iter().filter(|id| host.is_stalled(*id) && !host.is_down(*id));
+    notes.extend(stalled.map(|id| format!("host {id} reports a stalled disk; see docs/operating/healing.md")));
+    if state.level < HEALING_LEVEL && state.active().any(|one| host.is_missed(one.id)) {
+        notes.push("the replicas of a missing host are not replaced until all hosts are upgraded".to_owned());
+    }
+    notes
+}
+
+/// The machines whose majority is in one zone although it need not be. A lost host counts as a place for them once it is back.
+pub(super) fn in_one_zone<'s>(host: &HostState, state: &'s State) -> Vec<&'s MachineRecord> {
+    goal::in_one_zone(state, |id| !state.lost_hosts.contains(&id) || !host.is_missed(id))
+}
+
+fn describe_zones(host: &HostState, state: &State) -> Option<String> {
+    let named = name_first(in_one_zone(host, state).into_iter())?;
+    let after = format_duration(host.settings.heal.after);
+    Some(format!(
+        "a majority of the voters is in one zone, whose loss would stop {named}. Healing moves a voter to another zone when a \
+         healthy host with disk space has been up there for {after} (heal.after), except during a pause or an upgrade; see \
+         docs/operating/healing.md"
+    ))
+}
+
+fn describe_newest_move(host: &HostState, state: &State) -> Option<String> {
+    let newest = state.newest_move()?;
+    let age = Duration::from_secs(host.clock.now_us().saturating_sub(newest.time_us) / 1_000_000);
+    (age < MENTIONED_FOR).then(|| {
+        format!(
+            "the cluster has moved replicas by itself, last {} ago: {} {}. `telegraft audit` has them all",
+            format_roughly(age),
+            newest.target,
+            newest.detail
+        )
+    })
+}
+
+/// The first of these machines, and the number of the others. `None` if there is none.
+fn name_first<'s>(mut machines: impl Iterator<Item = &'s MachineRecord>) -> Option<String> {
+    let first = machines.next()?;
+    let name = if first.group == DIRECTORY_GROUP { "the directory" } else { first.name.as_str() };
+    Some(match machines.count() {
+        0 => name.to_owned(),
+        more => format!("{name} and {more} more"),
+    })
+}
+
+/// Like [`name_first`], for the machines of a kind in the order of their names.
+fn name_some(state: &State, is_meant: impl Fn(&MachineRecord) -> bool) -> Option<String> {
+    name_first(state.named("", None).map(|machine| &**machine).filter(|machine| is_meant(machine)))
+}
+
+fn describe_loss(state: &State, id: NodeId) -> String {
+    if let Some(ended) = name_some(state, |machine| machine.voters == [id]) {
+        return format!(
+            "host {id} is lost, and has the only replica of {ended}: start it if you can. Otherwise these need their backups; see docs/operating/repair/lost-host.md"
+        );
+    }
+    let except = name_some(state, |machine| machine.voters.contains(&id))
+        .map(|left| format!(", so far except for {left}: each needs its majority, and a further host with disk space"));
+    format!(
+        "host {id} is lost, and its replicas go to other hosts{}. If it will not return, add a host and run `telegraft cluster remove {id}`; see docs/operating/healing.md",
+        except.unwrap_or_default()
+    )
+}
+
+/// In a cluster of one host, this would be no news.
+fn describe_single_replicas(state: &State) -> Option<String> {
+    state.active().nth(1)?;
+    let runs = |machine: &MachineRecord| machine.voters.iter().any(|id| !state.lost_hosts.contains(id));
+    let single = name_some(state, |machine| machine.replicas == 1 && !is_everywhere(machine) && runs(machine))?;
+    Some(format!(
+        "the loss of one host would end the machines with one replica: {single}. `telegraft machine replicas 3 --machine NAME` adds two, and so does `replicas = 3` in a project"
+    ))
+}

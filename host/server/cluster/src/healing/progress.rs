@@ -1,0 +1,276 @@
+//! Checks whether replicas work: this host's own, and the others in the groups that it leads. Owns how old a commit may be that a
+//! replica has not stored or applied. Its age is counted in checks, so neither the rate of writes nor a pause of this host matters.
+//!
+//! A check reads only what the groups have published, so it wakes none.
+
+use std::{
+    collections::{BTreeMap, VecDeque},
+    sync::Arc,
+    time::Duration,
+};
+
+use parking_lot::Mutex;
+use telegraft_config::settings::format_duration;
+use telegraft_ports::WaitsFor;
+use telegraft_proto::internal::{replica_failure::Cause, replica_standing::Halt};
+use telegraft_raft::{Index, NodeId};
+use telegraft_server_base::process::beat;
+use telegraft_server_member::host::state::HostState;
+use telegraft_server_replica::group::{state::GroupState, status::ReplicaStatus};
+
+use super::failures::{Failures, Observation, Placement, ReplicaId};
+use crate::machines::{Machine, Machines};
+
+/// Interval of the checks.
+const INTERVAL: Duration = Duration::from_secs(3);
+/// Number of intervals in which each replica must store and apply a committed entry.
+const INTERVALS_MAX: u8 = 5;
+/// Time after the last part of a snapshot in which its receiver counts as installing it.
+const INSTALL_TIME: Duration = Duration::from_secs(60);
+/// The due index of a replica that has restarted, until it knows what was committed without it.
+const ALL_ENTRIES: Index = Index::MAX;
+
+/// Where a replica was at one check.
+#[derive(Clone, Copy)]
+struct Sample {
+    commit: Index,
+    /// The newest entry that it had stored or applied.
+    position: Index,
+}
+
+/// The latest checks at which a replica was behind, oldest first.
+#[derive(Default)]
+struct Lag(VecDeque<Sample>);
+
+impl Lag {
+    fn add(&mut self, sample: Sample) {
+        if self.0.len() > INTERVALS_MAX.into() {
+            self.0.pop_front();
+        }
+        self.0.push_back(sample);
+    }
+
+    /// The index that the replica must have by now.
+    fn due(&self) -> Index {
+        self.0.iter().rev().nth(INTERVALS_MAX.into()).map_or(0, |sample| sample.commit)
+    }
+
+    /// What is wrong with the replica; `None` if it is in time.
+    fn judge(&self) -> Option<Observation> {
+        let oldest = self.0.front()?;
+        let newest = self.0.back()?;
+        let gap = |sample: &Sample| sample.commit.saturating_sub(sample.position);
+        if newest.position >= self.due() {
+            None
+        } else if gap(newest) < gap(oldest) {
+            Some(Observation::Recovers)
+        } else {
+            Some(Observation::Fails(Cause::NoProgress))
+        }
+    }
+}
+
+/// The replicas that were behind at the last check. For this host's own that means applying, and for the others storing.
+#[derive(Default)]
+pub(super) struct Progress(Mutex<BTreeMap<ReplicaId, Lag>>);
+
+impl Progress {
+    /// Checks as long as the host runs, and publishes the failures in the host's findings.
+    pub async fn watch(self: Arc<Self>, machines: Arc<Machines>) {
+        let host = &machines.shared().host;
+        let mut failures = Failures::new(host.settings.heal.after);
+        loop {
+            let interval = machines.scan_interval(INTERVAL);
+            beat::wait(interval).await;
+            let observations = self.check(&machines);
+            if is_isolated(&machines) {
+                continue;
+            }
+            let state = host.directory.current();
+            failures.advance(interval, &observations, |replica| match state.machines.get(&replica.group) {
+                Some(record) if record.voters.contains(&replica.host) => Placement::Wanted,
+                Some(_) => Placement::Replaced,
+                None => Placement::Dropped,
+            });
+            host.findings.set_failures(failures.report());
+        }
+    }
+
+    fn check(&self, machines: &Machines) -> BTreeMap<ReplicaId, Observation> {
+        let mut lags = self.0.lock();
+        let mut check = Check {
+            machines,
+            host: &machines.shared().host,
+            earlier_lags: std::mem::take(&mut *lags),
+            lags: BTreeMap::new(),
+            observations: BTreeMap::new(),
+        };
+        check.failed_starts();
+        for replica in machines.replicas() {
+            check.own_replica(&replica.group);
+            if replica.group.leads() {
+                check.followers(&replica.group);
+            }
+        }
+        *lags = check.lags;
+        check.observations
+    }
+
+    /// Names the voters of a machine whose logs are too far behind now.
+    pub fn describe(&self, Machine { host, group, .. }: &Machine) -> Vec<String> {
+        let lags = self.0.lock();
+        let of_group = ReplicaId { group: group.id, host: 0 }..=ReplicaId { group: group.id, host: NodeId::MAX };
+        let late = lags.range(of_group).filter(|(replica, lag)| {
+            should_follow(host, replica.host)
+                && group.progress(replica.host).is_some_and(|index| index < lag.due())
+                && group.members().voters.contains(&replica.host)
+        });
+        late.map(|(replica, _)| {
+            format!(
+                "host {} lacks entries that were committed more than {} ago: unless it is catching up after an outage, check \
+                 the network between the two hosts; see docs/operating/healing.md",
+                replica.host,
+                format_duration(INTERVAL * INTERVALS_MAX.into())
+            )
+        })
+        .collect()
+    }
+}
+
+/// Has a replica that starts with data count as behind until it has applied all that is committed.
+pub(super) fn note_start(group: &GroupState) {
+    if group.applied_index() > 0 {
+        group.positions.set_apply_due(ALL_ENTRIES);
+    }
+}
+
+/// Whether this host is without the others. What it sees then says nothing about them, nor about its own replicas.
+pub(super) fn is_isolated(machines: &Machines) -> bool {
+    let directory = &machines.directory().group;
+    directory.leader() == 0 || directory.is_cut_off(&machines.shared().host)
+}
+
+/// One check of all replicas.
+struct Check<'m> {
+    machines: &'m Machines,
+    host: &'m HostState,
+    earlier_lags: BTreeMap<ReplicaId, Lag>,
+    lags: BTreeMap<ReplicaId, Lag>,
+    observations: BTreeMap<ReplicaId, Observation>,
+}
+
+impl Check<'_> {
+    fn failed_starts(&mut self) {
+        for group in self.machines.all_failed().into_keys() {
+            let crashes_host = self.machines.standing(group).is_some_and(|standing| standing.halt() == Halt::Unopened);
+            let cause = if crashes_host { Cause::Halted } else { Cause::CannotStart };
+            self.observations.insert(ReplicaId { group, host: self.host.id() }, Observation::Fails(cause));
+        }
+    }
+
+    fn own_replica(&mut self, group: &GroupState) {
+        let replica = ReplicaId { group: group.id, host: self.host.id() };
+        let observation = match group.status.now() {
+            ReplicaStatus::Runs | ReplicaStatus::Unsettled(_) => self.applying(replica, group),
+            _ if group.status.has_forked() => Some(Observation::Fails(Cause::Quarantined)),
+            ReplicaStatus::Waits(WaitsFor::Data, _) => Some(Observation::Recovers),
+            ReplicaStatus::Waits(..) => None,
+            ReplicaStatus::Unusable(_) => Some(Observation::Fails(Cause::DamagedData)),
+            _ if group.status.lacks_space() => Some(Observation::Fails(Cause::LacksSpace)),
+            _ => Some(Observation::Fails(Cause::Halted)),
+        };
+        self.observations.extend(observation.map(|observation| (replica, observation)));
+    }
+
+    /// Judges how one of this host's machines applies its log, and tells `telegraft status` whether it is catching up.
+    fn applying(&mut self, replica: ReplicaId, group: &GroupState) -> Option<Observation> {
+        let sample = Sample { commit: group.positions.commit.get(), position: group.applied_ahead() };
+        // All replicas take long for a migration.
+        let is_behind = sample.position < sample.commit && !group.is_migrating();
+        let observation = if is_behind { self.continue_lag(replica, Some(sample)).judge() } else { None };
+        let due = group.positions.apply_due.get();
+        let knows_commit = group.leader() != 0 || group.is_quiescent();
+        if due != ALL_ENTRIES || knows_commit {
+            let is_catching_up = sample.position < due || observation.is_some();
+            group.positions.set_apply_due(if is_catching_up { sample.commit } else { 0 });
+        }
+        observation
+    }
+
+    /// Judges the logs of the voters of a group that this host leads, and of the learners that are to vote.
+    fn followers(&mut self, group: &GroupState) {
+        let commit = group.positions.commit.get();
+        let members = group.members();
+        let mut late_voters = Vec::new();
+        for &id in members.voters.iter().chain(&members.learners) {
+            let position = group.match_index(id);
+            if id == self.host.id() || position >= commit {
+                continue;
+            }
+            let votes = members.voters.contains(&id);
+            let is_installing = group.snapshots.last_sent(id).is_some_and(|sent_at| sent_at.elapsed() < INSTALL_TIME);
+            let needs_snapshot = is_installing || position + 1 < group.positions.first.get();
+            // A new replica's first copy takes as long as its size and the rate of moves require.
+            let is_copying = needs_snapshot || position == 0 || group.change.paced().is_some();
+            let is_to_vote = || group.wanted_voters(self.host).is_some_and(|wanted| wanted.contains(&id));
+            if !votes && (is_copying || !is_to_vote()) {
+                continue;
+            }
+            let replica = ReplicaId { group: group.id, host: id };
+            if !should_follow(self.host, id) {
+                // A bad link also breaks connections, which must not start the count again.
+                self.continue_lag(replica, None);
+                self.observations.insert(replica, Observation::Excused);
+                continue;
+            }
+            let Some(observation) = self.continue_lag(replica, Some(Sample { commit, position })).judge() else {
+                continue;
+            };
+            if votes {
+                late_voters.push(id);
+                self.observations.insert(replica, if needs_snapshot { Observation::Recovers } else { observation });
+            } else if observation != Observation::Recovers {
+                self.observations.insert(replica, observation);
+            }
+        }
+        group.change.set_late_voters(late_voters);
+    }
+
+    /// Keeps the lag of a replica that is still behind.
+    fn continue_lag(&mut self, replica: ReplicaId, sample: Option<Sample>) -> &Lag {
+        let mut lag = self.earlier_lags.remove(&replica).unwrap_or_default();
+        if let Some(sample) = sample {
+            lag.add(sample);
+        }
+        self.lags.entry(replica).or_insert(lag)
+    }
+}
+
+/// A host that is down, stalled or in an upgrade is reported as such.
+fn should_follow(host: &HostState, id: NodeId) -> bool {
+    host.peer(id).is_some_and(|peer| peer.has_same_engine()) && !host.is_missed(id)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// The verdict after six checks, between which the commit index and the replica advance by so many entries.
+    fn judge(first_gap: Index, committed: Index, stored: Index) -> Option<Observation> {
+        let mut lag = Lag::default();
+        for check in 0..6 {
+            assert_eq!(lag.judge(), None, "nothing is due at first");
+            lag.add(Sample { commit: first_gap + check * committed, position: check * stored });
+        }
+        lag.judge()
+    }
+
+    #[test]
+    fn a_replica_fails_if_it_lacks_old_commits_and_does_not_gain() {
+        let fails = Some(Observation::Fails(Cause::NoProgress));
+        assert_eq!(judge(1, 0, 0), fails);
+        assert_eq!(judge(1_000, 100, 50), fails);
+        assert_eq!(judge(1_000, 100, 150), Some(Observation::Recovers));
+        assert_eq!(judge(1_000, 9_000, 9_000), None, "a busy replica is always a little behind");
+    }
+}
