@@ -4,6 +4,8 @@
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
+use telegraft_disk::Slot;
+use telegraft_proto::v1::WriteCall;
 use telegraft_tests::{
     chat::{self, Member},
     client::reason,
@@ -11,6 +13,7 @@ use telegraft_tests::{
     command::{Ran, at},
     http,
     polling::{PATIENCE, until},
+    probe::{self, PROBE, Probe, RUN},
 };
 use tonic::Code;
 
@@ -169,5 +172,154 @@ async fn a_follower_whose_disk_is_nearly_exhausted_takes_no_more_writes_and_catc
     set_free(&cluster, follower, ENOUGH).await?;
     cluster.wait_for_agreement().await?;
     tokio::time::timeout(Duration::from_secs(10), chat::send(cluster.clients(), 0, &alice, "last")).await??;
+    cluster.passed()
+}
+
+const MIB: u64 = 1 << 20;
+/// `disk.free_min` of [`cluster_with_data`], and the reserve that follows from it.
+const FREE_MIN_BYTES: u64 = 256 * MIB;
+const RESERVE_BYTES: u64 = FREE_MIN_BYTES / 4;
+/// A statement that needs 24 MiB: the 12 of the table `t` in the write-ahead log, and again in the database.
+const COPY_ALL: &str = "CREATE TABLE copied AS SELECT * FROM t";
+
+/// Starts three hosts whose disks can be given a size. The machine `main` has 12 MiB and a snapshot, and `other` is empty.
+async fn cluster_with_data() -> Result<Cluster> {
+    let tables = Plan::default().tables + "[disk]\nfree_alarm = \"256MiB\"\nfree_min = \"256MiB\"\n";
+    let mut cluster = Cluster::prepare(Plan { tables, ..Plan::default() }).await?;
+    for id in cluster.ids() {
+        cluster.host_mut(id)?.simulate_disk()?;
+    }
+    cluster.start_all().await?;
+    cluster.install(&PROBE.build()?).await?;
+    run(&cluster, 1, &["machine", "create", "other", "--module", &module_file(&cluster, &PROBE)?], 0).await?;
+    let megabyte = "WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n LIMIT 256) \
+                    INSERT INTO t(v) SELECT hex(zeroblob(2000)) FROM n";
+    for _ in 0..12 {
+        probe::write(cluster.client(1)?, RUN, megabyte).await?;
+    }
+    cluster.wait_until_applied().await?;
+    for id in cluster.ids() {
+        run(&cluster, id, &["machine", "snapshot"], 0).await?;
+    }
+    until_wals_are_short(&cluster).await?;
+    Ok(cluster)
+}
+
+fn module_file(cluster: &Cluster, probe: &Probe) -> Result<String> {
+    let path = cluster.folder()?.join(format!("schema-{}.wasm", probe.schema));
+    std::fs::write(&path, probe.build()?)?;
+    Ok(path.display().to_string())
+}
+
+async fn until_wals_are_short(cluster: &Cluster) -> Result<()> {
+    until("short write-ahead logs", PATIENCE, async || {
+        for id in cluster.ids() {
+            let wal = cluster.host(id)?.data_dir().join("machines/1/machine.db-wal");
+            let bytes = std::fs::metadata(wal).map_or(0, |file| file.len());
+            ensure!(bytes <= 8 * MIB, "that of host {id} has {bytes} bytes");
+        }
+        Ok(())
+    })
+    .await
+}
+
+async fn until_written(cluster: &Cluster, machine: &str, sql: &str) -> Result<()> {
+    let payload = sql.to_owned().into();
+    let call = WriteCall { machine: machine.to_owned(), method: RUN.to_owned(), payload, ..WriteCall::default() };
+    until("a write", PATIENCE, async || Ok(cluster.client(1)?.write(call.clone(), PATIENCE).await.map(drop)?)).await
+}
+
+/// Writes a row to the machine `other`, and waits until the replica of a host has it.
+async fn until_other_runs(cluster: &Cluster, id: u64, text: &str) -> Result<()> {
+    until_written(cluster, "other", &format!("INSERT INTO t(v) VALUES ('{text}')")).await?;
+    until("the row", PATIENCE, async || {
+        let rows = run(cluster, id, &["sql", "SELECT v FROM t", "--machine", "other"], 0).await?;
+        ensure!(rows.stdout.contains(text), "{rows:?}");
+        Ok(())
+    })
+    .await
+}
+
+/// Waits until `main` has halted on a host for lack of space. Returns the bytes that it asks for.
+async fn until_waiting(cluster: &Cluster, id: u64) -> Result<u64> {
+    until("the machine to wait", PATIENCE, async || {
+        let halted = cluster.machine(id).await?.halted;
+        let (before, _) =
+            halted.split_once(" MiB of free disk space").with_context(|| format!("halted: {halted:?}"))?;
+        Ok(before.rsplit(' ').next().unwrap_or_default().parse::<u64>()? * MIB)
+    })
+    .await
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_migration_is_admitted_by_what_it_writes_on_the_fullest_replica() -> Result<()> {
+    let mut cluster = cluster_with_data().await?;
+    cluster.host(3)?.disk()?.leave_free(FREE_MIN_BYTES + 16 * MIB)?;
+    let cheap = module_file(&cluster, &Probe { schema: 2, init: "ALTER TABLE t ADD COLUMN extra", ..PROBE })?;
+    run(&cluster, 1, &["module", "activate", &cheap], 0).await?;
+
+    let copying = module_file(&cluster, &Probe { schema: 3, init: COPY_ALL, ..PROBE })?;
+    for command in [&["module", "activate", &copying][..], &["module", "activate", &copying, "--machine", "ma*"]] {
+        let refused = run(&cluster, 1, command, 1).await?;
+        ensure!(format!("{}{}", refused.stdout, refused.stderr).contains("host 3 needs"), "{refused:?}");
+    }
+    // Here the dry run itself finds no room.
+    cluster.host(3)?.disk()?.leave_free(FREE_MIN_BYTES + 8 * MIB)?;
+    let refused = run(&cluster, 3, &["module", "activate", &copying], 1).await?;
+    ensure!(refused.stderr.contains("a dry run has used up"), "{refused:?}");
+
+    cluster.host(3)?.disk()?.leave_free(FREE_MIN_BYTES + 36 * MIB)?;
+    run(&cluster, 3, &["module", "activate", &copying], 0).await?;
+    cluster.wait_for_agreement().await?;
+    until_wals_are_short(&cluster).await?;
+    cluster.passed()
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_write_that_outgrows_a_disk_makes_only_that_replica_wait_even_after_a_restart() -> Result<()> {
+    let mut cluster = cluster_with_data().await?;
+    let disk = cluster.host(3)?.disk()?;
+    disk.leave_free(RESERVE_BYTES + 18 * MIB)?;
+    until_written(&cluster, "main", "CREATE TABLE IF NOT EXISTS copied AS SELECT * FROM t").await?;
+    until_waiting(&cluster, 3).await?;
+    until_other_runs(&cluster, 3, "meanwhile").await?;
+
+    cluster.kill(3)?;
+    cluster.start_host(3).await?;
+    let needed = until_waiting(&cluster, 3).await?;
+    ensure!((24 * MIB..30 * MIB).contains(&(needed - RESERVE_BYTES)), "it asks for {needed} bytes");
+    until_other_runs(&cluster, 3, "after the restart").await?;
+    until("its log to stop growing", PATIENCE, async || {
+        until_written(&cluster, "main", "INSERT INTO t(v) VALUES ('without host 3')").await?;
+        ensure!(cluster.machine(3).await?.last_index + 5 < cluster.machine(1).await?.commit_index);
+        Ok(())
+    })
+    .await?;
+    // The steps of the runbook.
+    run(&cluster, 3, &["module", "prune", "--rollbacks", "0", "--machine", "other"], 0).await?;
+    run(&cluster, 3, &["machine", "shrink", "other"], 0).await?;
+    run(&cluster, 3, &["machine", "drop", "other", "--yes"], 0).await?;
+
+    disk.leave_free(needed + MIB)?;
+    cluster.wait_for_agreement().await?;
+    until_wals_are_short(&cluster).await?;
+    ensure!(!disk.has_refused_write(), "the disk was full");
+    cluster.passed()
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_disk_that_refuses_a_write_without_warning_stops_no_host() -> Result<()> {
+    let mut cluster = Cluster::prepare(Plan { hosts: 1, ..Plan::default() }).await?;
+    let system = cluster.host(1)?.system()?;
+    cluster.start_all().await?;
+    cluster.install(&PROBE.build()?).await?;
+    system.set(Slot::TemporaryFilesFull, 1)?;
+    let spilling = "CREATE TABLE counted AS WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n LIMIT 4000) \
+                    SELECT count(*) AS n FROM (SELECT DISTINCT hex(zeroblob(400)) || i FROM n)";
+    ensure!(probe::write(cluster.client(1)?, RUN, spilling).await.is_err());
+    until_waiting(&cluster, 1).await?;
+    system.set(Slot::TemporaryFilesFull, 0)?;
+    // The entry was not rejected, so its table is there.
+    until_written(&cluster, "main", "DELETE FROM counted").await?;
     cluster.passed()
 }

@@ -45,7 +45,9 @@ pub fn open_with(
     dir: &Path,
     options: MachineOptions,
 ) -> Result<(SqliteMachine, MachineReader), MachineFault> {
-    open_kept_by(compiler, Keeper::new(dir)?, options)
+    let keeper = Keeper::new(dir)?;
+    keeper.file().room().set_limit(options.space_limit());
+    open_kept_by(compiler, keeper, options)
 }
 
 /// Opens the machine in a keeper's folder.
@@ -122,7 +124,10 @@ fn open_here(
     let (dir, keeping) = (keeper.dir(), Keeping(Arc::clone(keeper)));
     beside::clear_leftovers(dir)?;
     keeper.resume(&options)?;
-    let database = schema::open(&dir.join(DATABASE_FILE))?;
+    let mut database = schema::open(&dir.join(DATABASE_FILE))?;
+    // The host may have stopped during a large transaction.
+    database.cut_wal()?;
+    keeper.file().room().measure_wal();
     if checkpoints::is_ignored(dir) {
         tracing::warn!(
             file = checkpoints::IGNORE_FILE,

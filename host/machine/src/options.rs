@@ -9,6 +9,7 @@ use std::{
 
 use telegraft_ports::ModuleStore;
 use telegraft_raft::Index;
+use telegraft_sqlite::SpaceLimit;
 
 use crate::crashes::{Failpoint, Stop};
 
@@ -54,6 +55,12 @@ pub(crate) fn is_first_bounded_engine(name: &str) -> bool {
     name.ends_with(", settings 18")
 }
 
+/// Whether this is the name of the engine of the release 0.5.0, which estimates the memory of a write's statement and never
+/// measures it.
+pub(crate) fn is_estimating_engine(name: &str) -> bool {
+    name.ends_with(", settings 19")
+}
+
 /// What a machine must know of a running host, which changes over time.
 pub trait Surroundings: fmt::Debug + Send + Sync {
     /// Whether all hosts of the cluster know states that share chunks. Until then, each is a whole database.
@@ -71,6 +78,12 @@ pub struct MachineOptions {
     /// Returns how many bytes this user can still write on the disk that holds a path: as the system reports it, except
     /// in tests of full disks.
     pub free_bytes: fn(&Path) -> io::Result<u64>,
+    /// The disk space that the machine's large transactions must leave free for the log, in bytes. With 0, only a full disk
+    /// stops them.
+    pub reserve_bytes: u64,
+    /// The free disk space with which the host takes clients' writes, in bytes. A machine that waits for space does not
+    /// continue at the price of the other machines' writes.
+    pub writable_bytes: u64,
     /// Whether the compiler forgets the modules that this machine removes. False for a copy, which may apply old
     /// entries with the compiler of the live machine.
     pub forgets_modules: bool,
@@ -100,6 +113,16 @@ impl MachineOptions {
     pub(crate) fn shares_chunks(&self) -> bool {
         self.host.as_ref().is_none_or(|host| host.shares_chunks())
     }
+
+    /// The limit of the machine's live database. Small transactions may use most of the reserve: a host whose disk is that full
+    /// takes no clients' writes, and must still apply the entries that free space.
+    pub(crate) fn space_limit(&self) -> SpaceLimit {
+        SpaceLimit {
+            left_by_large: self.reserve_bytes,
+            left_by_small: self.reserve_bytes / 4,
+            free_bytes: self.free_bytes,
+        }
+    }
 }
 
 impl Default for MachineOptions {
@@ -108,6 +131,8 @@ impl Default for MachineOptions {
         MachineOptions {
             engine: engine_name().to_owned(),
             free_bytes: telegraft_ports::free_bytes,
+            reserve_bytes: 0,
+            writable_bytes: 0,
             forgets_modules: true,
             idle_readers_max: IDLE_READERS_MAX,
             checkpoint_bytes: None,
@@ -136,6 +161,6 @@ mod tests {
     #[test]
     fn the_engine_s_name_has_all_of_its_parts() {
         let (sqlite, processor) = (rusqlite::version(), telegraft_wasm::PROCESSOR);
-        assert_eq!(engine_name(), format!("wasmtime 48.0.12, sqlite {sqlite}, {processor}, settings 19"));
+        assert_eq!(engine_name(), format!("wasmtime 48.0.12, sqlite {sqlite}, {processor}, settings 20"));
     }
 }

@@ -8,14 +8,16 @@ use crate::chain::Advised;
 /// The error that caused a fault.
 type Source = Arc<dyn Error + Send + Sync>;
 
-/// The consequence of a machine's fault. While entries are applied, every fault stops the host, except for the last two kinds.
+/// The consequence of a machine's fault. While entries are applied, every fault stops the host, except for the last three kinds.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum FaultKind {
     /// Only this read fails; others may succeed.
     #[default]
     Other,
-    /// The host has no disk space, memory or files left at the moment.
+    /// The host has no memory or files left at the moment.
     Exhausted,
+    /// The disk has no room for a write. A read fails, and the machine waits until there is room.
+    NoSpace,
     /// A call needs more memory than this host gives it. A read fails, and the machine halts before such an entry.
     Oversized,
     /// The machine's data is damaged, so nothing that is read from it can be trusted. It is rebuilt.

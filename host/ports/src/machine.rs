@@ -175,6 +175,26 @@ pub trait Machine: Send {
         None
     }
 
+    /// Whether the machine is halted because the disk has no room for its next entries. That may follow a fault of the kind
+    /// [`NoSpace`](crate::FaultKind::NoSpace), which loses the open transaction. It continues when it is opened again.
+    fn lacks_space(&self) -> bool {
+        false
+    }
+
+    /// Whether the machine's files take disk space that [`Machine::shrink_files`] could give back. Cheap.
+    fn has_oversized_files(&self) -> bool {
+        false
+    }
+
+    /// Takes a step toward giving that space back. Call it from time to time while no entries come.
+    ///
+    /// # Errors
+    ///
+    /// Only for faults of this host.
+    fn shrink_files(&mut self) -> Result<(), MachineFault> {
+        Ok(())
+    }
+
     /// The module that this host must have before the next entry can be applied; `None` if none is missing. Pass the
     /// remaining entries to [`Machine::apply`] again when it is in the [`ModuleStore`].
     fn missing(&self) -> Option<Digest> {

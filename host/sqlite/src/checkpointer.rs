@@ -16,6 +16,8 @@
 //! | finishing | blocked | reads have kept the WAL from beginning at its start for [`FINISHING_COMMITS`] |
 //! | finishing, blocked | idle | the WAL has begun from its start |
 //!
+//! Without commits, [`Checkpointer::shrink`] has a thread copy the pages, and then empties the WAL's file.
+//!
 //! If no thread can be had, the writer goes on to finishing at [`Sizes::max`], and so copies all pages itself.
 //!
 //! No state is needed after a crash: until the WAL begins from its start it has every page that was copied, and SQLite syncs the
@@ -157,6 +159,32 @@ impl Checkpointer {
             State::Idle | State::Blocked(_) => {}
         }
         Ok(false)
+    }
+
+    /// Takes the next step toward an empty WAL while the writer is idle. Returns whether the WAL is empty, which makes all commits
+    /// durable. `conn` must not wait for locks.
+    ///
+    /// # Errors
+    ///
+    /// As for [`Self::after_commit`].
+    pub(crate) fn shrink(&mut self, conn: &Connection) -> Result<bool, MachineFault> {
+        if matches!(&self.state, State::Copying(copier, _) if !copier.has_ended()) {
+            return Ok(false);
+        }
+        self.wait()?;
+        let (_, pages, copied) = checkpoint(conn, "NOOP")?;
+        if pages - copied > self.sizes.step() {
+            if let Some(copier) = self.start_copier(conn, 0) {
+                self.state = State::Copying(copier, Some(Attempt { pages, copied }));
+            }
+            return Ok(false);
+        }
+        let (is_blocked, pages, _) = checkpoint(conn, "TRUNCATE")?;
+        let is_empty = !is_blocked && pages == 0;
+        if is_empty {
+            self.state = State::Idle;
+        }
+        Ok(is_empty)
     }
 
     /// Whether the thread has ended. The sooner the writer commits then, the fewer pages it has to copy itself.

@@ -9,7 +9,7 @@
 //! reason statements are dropped from the cache after every change of the schema, and the schema is reloaded, outside
 //! the count, after every rollback in a transaction that has changed it (SQLite then discards it entirely).
 
-use std::{cell::RefCell, collections::HashMap, fs::File, path::Path, sync::Arc};
+use std::{cell::RefCell, collections::HashMap, fs::File, path::Path, sync::Arc, time::Duration};
 
 use rusqlite::{Connection, Error as SqlError, ErrorCode, OpenFlags, config::DbConfig, ffi, limits::Limit};
 use telegraft_ports::{
@@ -43,7 +43,7 @@ use crate::{
     stamp::Stamp,
     stored_files::Linker,
     trace::Trace,
-    wal::{Job, checkpoint},
+    wal::{Job, checkpoint, checkpoint_or_fail, cut_unused_end},
 };
 
 /// Maximum number of compiled statements that are cached per connection.
@@ -62,6 +62,9 @@ const CONNECTION_BYTES: u64 = 128 << 10;
 
 /// Page cache of each reading connection, in KiB.
 const CACHE_KIB_READER: i32 = 8 << 10;
+
+/// How long a connection waits for a lock.
+const LOCK_PATIENCE: Duration = Duration::from_secs(10);
 
 /// A SQLite connection with the hooks that limit and record a guest's statements.
 pub struct Database {
@@ -101,6 +104,8 @@ pub(crate) struct Transaction {
     pub(crate) ignores_pages: bool,
     /// See [`Database::ignore_programs`].
     pub(crate) ignores_programs: bool,
+    /// See [`Database::only_estimate_programs`].
+    pub(crate) estimates_programs: bool,
 }
 
 /// State that lives as long as a guest's call.
@@ -242,7 +247,7 @@ impl Database {
 
     fn set_up(mut conn: Connection, writable: bool) -> rusqlite::Result<Database> {
         // A WAL checkpoint of the writer may block a reader for a moment.
-        conn.busy_timeout(std::time::Duration::from_secs(10))?;
+        conn.busy_timeout(LOCK_PATIENCE)?;
         conn.pragma_update(None, "cache_size", -(if writable { CACHE_KIB_WRITER } else { CACHE_KIB_READER }))?;
         if writable {
             // This opens the unused database `temp`. Otherwise some statement would, on some replicas, and each later
@@ -288,8 +293,8 @@ impl Database {
     /// A WAL checkpoint that moves all frames syncs the WAL before it writes the first page to the database file, and
     /// syncs the database file before it reports success (<https://www.sqlite.org/c3ref/wal_checkpoint_v2.html>, on
     /// PASSIVE; <https://www.sqlite.org/wal.html>, "Checkpointing"). With `synchronous=NORMAL`, commits sync nothing,
-    /// so only this checkpoint makes them durable. If a reader still needs frames of an older state, the WAL checkpoint
-    /// does not fail: it ends early, and may not have synced anything. In that case frames are left, and the WAL itself
+    /// so only this checkpoint makes them durable. If a reader still needs frames of an older state, or the disk has no room,
+    /// the WAL checkpoint does not fail: it ends early, and may not have synced anything. In that case frames are left, and the WAL itself
     /// is synced here. This is sufficient, because SQLite recovers the commits from the WAL after a power loss.
     pub fn make_durable(&mut self) -> Result<(), MachineFault> {
         self.await_checkpointer()?;
@@ -311,7 +316,7 @@ impl Database {
     /// reading.
     pub fn empty_wal(&mut self) -> Result<(), MachineFault> {
         self.await_checkpointer()?;
-        let (busy, frames, moved) = checkpoint(&self.conn, "TRUNCATE")?;
+        let (busy, frames, moved) = checkpoint_or_fail(&self.conn, "TRUNCATE")?;
         if busy || frames != 0 || moved != 0 {
             return Err(MachineFault::new(format!(
                 "the WAL could not be emptied ({moved} of {frames} frames moved): another process uses the file; one \
@@ -347,12 +352,33 @@ impl Database {
     ///
     /// If that failed earlier. The database must not be used any more.
     pub fn shorten_wal(&mut self, checkpoint_bytes: u64) -> Result<bool, MachineFault> {
-        // If the file cannot be opened again, for example for lack of descriptors, the writer copies all pages.
-        let run_job = |path: &Path, job: &Job| {
-            Database::open_wal(path, OpenFlags::empty()).ok().map(|other| job.run(&other.conn)).transpose()
-        };
-        let start = || Checkpointer::new(&self.conn, checkpoint_bytes, run_job);
+        let start = || Checkpointer::new(&self.conn, checkpoint_bytes, Database::run_checkpoint_job);
         self.checkpointer.get_or_insert_with(start).after_commit(&self.conn)
+    }
+
+    /// Call this from time to time while nothing is written, until it returns true: then the WAL's file is empty, and all commits
+    /// survive a power loss. A thread copies the pages, as for [`Self::shorten_wal`], and no read is waited for.
+    ///
+    /// # Errors
+    ///
+    /// As for [`Self::shorten_wal`].
+    pub fn shrink_wal(&mut self, checkpoint_bytes: u64) -> Result<bool, MachineFault> {
+        let set_patience = |time| self.conn.busy_timeout(time).map_err(|e| fault("cannot set a time limit", e));
+        let start = || Checkpointer::new(&self.conn, checkpoint_bytes, Database::run_checkpoint_job);
+        set_patience(Duration::ZERO)?;
+        let is_empty = self.checkpointer.get_or_insert_with(start).shrink(&self.conn)?;
+        set_patience(LOCK_PATIENCE)?;
+        Ok(is_empty)
+    }
+
+    /// Gives back the disk space of the WAL's pages that belong to no commit. No transaction may be open.
+    pub fn cut_wal(&mut self) -> Result<(), MachineFault> {
+        cut_unused_end(&self.conn)
+    }
+
+    /// If the file cannot be opened again, for example for lack of descriptors, the writer copies all pages.
+    fn run_checkpoint_job(path: &Path, job: &Job) -> Result<Option<i64>, MachineFault> {
+        Database::open_wal(path, OpenFlags::empty()).ok().map(|other| job.run(&other.conn)).transpose()
     }
 
     fn await_checkpointer(&mut self) -> Result<(), MachineFault> {
@@ -443,6 +469,12 @@ impl Database {
     /// Only for entries of an engine that did so.
     pub fn ignore_programs(&mut self, ignores: bool) {
         self.transaction.ignores_programs = ignores;
+    }
+
+    /// Sets whether programs count by their estimate without being [measured](crate::frames), for the next calls of the open
+    /// transaction. Only for entries of an engine that did so.
+    pub fn only_estimate_programs(&mut self, only_estimates: bool) {
+        self.transaction.estimates_programs = only_estimates;
     }
 
     /// Rolls back the open transaction, if an error has not done so already.

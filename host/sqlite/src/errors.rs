@@ -61,6 +61,7 @@ pub fn fault(doing: &str, error: SqlError) -> MachineFault {
 }
 
 fn advice(error: &SqlError) -> (FaultKind, Option<Cow<'static, str>>) {
+    const NO_SPACE: &str = "The disk is full: free some space";
     const NO_MEMORY: &str = "This host is out of memory: give it more, or let it run fewer reads at a time";
     let (kind, advice) = match error.sqlite_error_code() {
         Some(ErrorCode::DatabaseCorrupt | ErrorCode::NotADatabase) => {
@@ -68,7 +69,11 @@ fn advice(error: &SqlError) -> (FaultKind, Option<Cow<'static, str>>) {
             let advice = format!("The database is damaged{}: {REBUILD}", page.unwrap_or_default());
             return (FaultKind::Damaged, Some(advice.into()));
         }
-        Some(ErrorCode::DiskFull) => (FaultKind::Exhausted, "The disk is full: free some space"),
+        Some(ErrorCode::DiskFull) => (FaultKind::NoSpace, NO_SPACE),
+        // The index of the WAL could not grow.
+        Some(ErrorCode::SystemIoFailure) if error.sqlite_extended_error_code() == Some(ffi::SQLITE_IOERR_SHMSIZE) => {
+            (FaultKind::NoSpace, NO_SPACE)
+        }
         Some(ErrorCode::OutOfMemory) => (FaultKind::Exhausted, NO_MEMORY),
         Some(ErrorCode::SystemIoFailure) if error.sqlite_extended_error_code() == Some(ffi::SQLITE_IOERR_NOMEM) => {
             (FaultKind::Exhausted, NO_MEMORY)
@@ -110,7 +115,8 @@ mod tests {
     #[test]
     fn a_fault_says_whether_the_host_lacks_something_or_the_data_is_damaged() {
         for (code, kind, advice) in [
-            (ffi::SQLITE_FULL, FaultKind::Exhausted, "free some space"),
+            (ffi::SQLITE_FULL, FaultKind::NoSpace, "free some space"),
+            (ffi::SQLITE_IOERR_SHMSIZE, FaultKind::NoSpace, "free some space"),
             (ffi::SQLITE_NOMEM, FaultKind::Exhausted, "out of memory"),
             (ffi::SQLITE_IOERR_NOMEM, FaultKind::Exhausted, "out of memory"),
             (ffi::SQLITE_IOERR, FaultKind::Other, "the disk or its file system failed"),

@@ -6,7 +6,7 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use telegraft_ports::{Advised, MachineFault};
+use telegraft_ports::{Advised, FaultKind, MachineFault};
 
 /// Suffixes of the files that SQLite may leave next to a database file.
 const SUFFIXES: [&str; 4] = ["", "-wal", "-shm", "-journal"];
@@ -39,5 +39,8 @@ pub fn sync_dir(dir: &Path) -> Result<(), MachineFault> {
 /// The fault for a file that could not be used.
 pub fn file_fault(doing: &str, path: &Path, error: io::Error) -> MachineFault {
     let advice = "Check the disk's free space, its health and this user's permissions";
-    MachineFault::new(format!("cannot {doing} {}", path.display())).caused_by(Advised::new(error, advice))
+    let is_full = matches!(error.kind(), io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded);
+    // A failed sync may have lost earlier writes, so waiting for space would not be enough.
+    let kind = if is_full && doing != "sync" { FaultKind::NoSpace } else { FaultKind::Other };
+    MachineFault::new(format!("cannot {doing} {}", path.display())).of_kind(kind).caused_by(Advised::new(error, advice))
 }

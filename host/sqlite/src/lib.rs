@@ -29,6 +29,7 @@
 //! | `budget`, `temporary`, `frames` | the bounds on the memory of a statement |
 //! | `background`, `pace` | work that leaves the disk to others: long copies; WAL checkpoints |
 //! | `image`, `watched` | a database file that does not change; which chunks of a file are written, and overlays |
+//! | `anchored` | paths that SQLite must not resolve |
 //! | [`checksums`] | a checksum in each page of a file |
 //! | `cost` | the cost of a statement: its compilation, steps by the length of values, temporary files, keys |
 //! | `errors` | SQLite's errors: whether the statement or the host caused them |
@@ -54,6 +55,7 @@
 #![warn(missing_docs)]
 #![allow(rustdoc::private_intra_doc_links)]
 
+mod anchored;
 mod answer;
 mod background;
 mod bounds;
@@ -83,6 +85,7 @@ mod pace;
 mod pinned;
 mod policy;
 mod postponed;
+mod room;
 mod settings;
 mod shared;
 mod stack;
@@ -97,6 +100,7 @@ mod vdbe;
 mod wal;
 mod watched;
 
+pub use anchored::follow_anchors;
 pub use background::{Background, sync_in_steps};
 pub use bounds::SQL_BYTES_MAX;
 pub use budget::{STATEMENT_BYTES_MAX, enable_memory_budgets};
@@ -113,6 +117,7 @@ pub use marks::{EVERYTHING, Mark, mark_of_links};
 pub use names::quote;
 pub use outputs::{CHANGES_PREFIX, ChangedRow, NAME_BYTES_MAX, Output, Outputs};
 pub use pinned::{Pinned, Position, Taken};
+pub use room::{CountingTemporaryFiles, Demand, Room, SpaceLimit};
 pub use settings::has_settings;
 pub use stack::{STACK_BYTES, THREAD_STACK_BYTES, on_large_stack};
 pub use stamp::Stamp;
@@ -124,7 +129,7 @@ pub use wal::CHECKPOINT_BYTES;
 pub use watched::Watched;
 
 /// Version of this crate's results. Raised with every change that could change a result; a part of the engine's name.
-pub const SETTINGS: u32 = 9;
+pub const SETTINGS: u32 = 10;
 
 /// The version of the compiled-in SQLite; a part of the engine's name.
 #[must_use]

@@ -3,7 +3,7 @@
 
 use std::{
     ffi::{c_char, c_int, c_void},
-    fs::File,
+    fs::{self, File},
     io,
     path::Path,
     sync::{
@@ -13,7 +13,7 @@ use std::{
 };
 
 use rusqlite::{Connection, ffi};
-use telegraft_ports::MachineFault;
+use telegraft_ports::{FaultKind, MachineFault};
 
 use crate::{
     background::write_range,
@@ -135,7 +135,7 @@ impl Job {
         if let Some(wal) = paced.conn().path().map(|path| with_suffix(Path::new(path), "-wal"))
             && let Ok(file) = File::open(&wal)
         {
-            self.write_back(&file, paced.pace()).map_err(|e| file_fault("write", &wal, e))?;
+            self.write_back(&file, paced.pace()).map_err(|e| file_fault("sync", &wal, e))?;
         }
         let (_, _, copied) = checkpoint(paced.conn(), "PASSIVE")?;
         paced.sync().map_err(|e| fault("cannot sync the database file", e))?;
@@ -158,8 +158,42 @@ impl Job {
 }
 
 /// Runs a WAL checkpoint. Returns whether it was blocked, the number of frames in the WAL, and how many of them are in the
-/// database file.
+/// database file. A disk without room blocks it as a long read does: the WAL keeps all commits, and a later one copies them.
 pub(crate) fn checkpoint(conn: &Connection, mode: &str) -> Result<(bool, i64, i64), MachineFault> {
+    match checkpoint_or_fail(conn, mode) {
+        Err(fault) if fault.kind == FaultKind::NoSpace => {
+            let (_, frames, moved) = checkpoint_or_fail(conn, "NOOP")?;
+            Ok((true, frames, moved))
+        }
+        ended => ended,
+    }
+}
+
+/// Cuts off the end of the WAL's file that no commit needs, such as the pages of a transaction that was undone. SQLite would keep
+/// it for later ones. This needs no disk space, and no read is in its way. `conn` must be the only writer, and have no transaction.
+pub(crate) fn cut_unused_end(conn: &Connection) -> Result<(), MachineFault> {
+    /// Bytes before the first frame, and before the page in each frame.
+    const HEAD_BYTES: i64 = 32;
+    const FRAME_HEAD_BYTES: i64 = 24;
+    let Some(path) = conn.path().map(|path| with_suffix(Path::new(path), "-wal")) else { return Ok(()) };
+    let file_bytes = fs::metadata(&path).map_or(0, |file| file.len());
+    if file_bytes == 0 {
+        return Ok(());
+    }
+    let (_, frames, _) = checkpoint_or_fail(conn, "NOOP")?;
+    let page_bytes = conn.query_row("PRAGMA page_size -- _telegraft_", [], |row| row.get::<_, i64>(0));
+    let page_bytes = page_bytes.map_err(|e| fault("cannot ask for the size of a page", e))?;
+    let used_bytes = (HEAD_BYTES + frames * (FRAME_HEAD_BYTES + page_bytes)).unsigned_abs();
+    if file_bytes <= used_bytes {
+        return Ok(());
+    }
+    // Closing this descriptor releases no locks: SQLite has none on the WAL.
+    let cut = File::options().write(true).open(&path).and_then(|file| file.set_len(used_bytes));
+    cut.map_err(|e| file_fault("cut", &path, e))
+}
+
+/// Like [`checkpoint`], but a disk without room is an error.
+pub(crate) fn checkpoint_or_fail(conn: &Connection, mode: &str) -> Result<(bool, i64, i64), MachineFault> {
     let sql = format!("PRAGMA wal_checkpoint({mode}) -- _telegraft_");
     let row = conn.query_row(&sql, [], |row| Ok((row.get::<_, i64>(0)? != 0, row.get(1)?, row.get(2)?)));
     let (busy, frames, moved) = row.map_err(|e| fault("a WAL checkpoint failed", e))?;

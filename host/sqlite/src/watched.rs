@@ -16,15 +16,13 @@ use std::{
 };
 
 use parking_lot::Mutex;
-use telegraft_ports::{MachineFault, free_bytes};
+use telegraft_ports::MachineFault;
 
 use crate::{
     files::{file_fault, remove_database},
     image::{CHUNK_BYTES, Image},
+    room::Room,
 };
-
-/// Number of writes between two looks at the free disk space.
-const WRITES_PER_LOOK: u64 = 256;
 
 /// The watched files, by the names that SQLite gives them.
 static ALL: Mutex<BTreeMap<PathBuf, Weak<Watched>>> = Mutex::new(BTreeMap::new());
@@ -46,10 +44,7 @@ pub struct Watched {
     path: PathBuf,
     base: Option<Arc<dyn Image>>,
     writes: Mutex<Writes>,
-    /// The disk space that its writes must leave free, or 0.
-    left: AtomicU64,
-    /// Number of writes since that was set.
-    counted: AtomicU64,
+    room: Arc<Room>,
     /// Locked while a commit is pinned, so that a later pin has a later time.
     pub(crate) pinning: Mutex<()>,
 }
@@ -88,8 +83,13 @@ impl Watched {
     }
 
     fn register(path: PathBuf, base: Option<Arc<dyn Image>>) -> Arc<Watched> {
-        let (writes, left, counted, pinning) = Default::default();
-        let watched = Arc::new(Watched { path: path.clone(), base, writes, left, counted, pinning });
+        let watched = Arc::new(Watched {
+            path: path.clone(),
+            base,
+            writes: Mutex::default(),
+            room: Room::new(path.clone()),
+            pinning: Mutex::default(),
+        });
         ALL.lock().insert(path, Arc::downgrade(&watched));
         watched
     }
@@ -115,17 +115,10 @@ impl Watched {
         self.writes.lock().known_since = tick();
     }
 
-    /// Has writes to the file and its WAL fail as on a full disk, while no more than `bytes` are free.
-    pub fn leave_free(&self, bytes: u64) {
-        self.left.store(bytes, SeqCst);
-    }
-
-    /// Whether the next write may be made.
-    pub(crate) fn has_room(&self) -> bool {
-        let left = self.left.load(SeqCst);
-        left == 0
-            || !self.counted.fetch_add(1, SeqCst).is_multiple_of(WRITES_PER_LOOK)
-            || !free_bytes(&self.path).is_ok_and(|free| free <= left)
+    /// The disk space that the file, its WAL and its temporary files may take.
+    #[must_use]
+    pub fn room(&self) -> &Arc<Room> {
+        &self.room
     }
 
     /// Notices whether another file has got the name. Called for each new connection.
@@ -170,6 +163,9 @@ impl Drop for Watched {
 
 /// The path without symbolic links, as SQLite passes it to its layers.
 fn resolved(path: &Path) -> Result<PathBuf, MachineFault> {
+    if let Some(anchored) = crate::anchored::full_path(path) {
+        return Ok(anchored);
+    }
     let (folder, name) = (path.parent().unwrap_or(path), path.file_name().unwrap_or_default());
     let found = path.canonicalize().or_else(|_| folder.canonicalize().map(|folder| folder.join(name)));
     found.map_err(|e| file_fault("find", folder, e))

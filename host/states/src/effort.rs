@@ -30,6 +30,12 @@ impl<'a> Effort<'a> {
         Effort { left: 0, stop: &|| false, background: None, read: 0, written: 0 }
     }
 
+    /// The same work, if it leaves `left` bytes of the disk free.
+    #[must_use]
+    pub fn leaving(self, left: u64) -> Self {
+        Effort { left, ..self }
+    }
+
     /// Counts bytes that were read.
     ///
     /// # Errors
@@ -78,5 +84,5 @@ pub fn check_space(path: &Path, bytes: u64, left: u64) -> Result<(), MachineFaul
     }
     let (needed, free) = (needed >> 20, free >> 20);
     let message = format!("a snapshot needs {needed} MiB of free disk space, and there are {free}: free some");
-    Err(MachineFault::new(message).of_kind(FaultKind::Exhausted))
+    Err(MachineFault::new(message).of_kind(FaultKind::NoSpace))
 }

@@ -4,7 +4,7 @@
 //! restart the host continues at this entry if the cause is gone.
 
 use prost::Message;
-use telegraft_ports::{Digest, MachineFault, WaitsFor, chain};
+use telegraft_ports::{Digest, FaultKind, MachineFault, WaitsFor, anchor, chain};
 use telegraft_proto::internal::{Activate, Command, Rollback, caller::Kind, command::Body, rollback::Way};
 use telegraft_raft::Index;
 use telegraft_sqlite::{Image as _, REBUILD};
@@ -120,9 +120,14 @@ impl Core {
         if let Some(why) = self.cannot_prepare(&rollback.digest)? {
             return Ok(Some(why.into()));
         }
-        let check = || self.keeper().check_index(top.at, self.keeper().image(top.at)?);
-        if rollback.way() != Way::KeptState || check().is_ok() {
+        if rollback.way() != Way::KeptState {
             return Ok(None);
+        }
+        match self.keeper().image(top.at).and_then(|image| self.keeper().check_index(top.at, image)) {
+            Ok(()) => return Ok(None),
+            // That says nothing about the kept state.
+            Err(fault) if fault.kind == FaultKind::NoSpace => return Err(fault),
+            Err(_) => {}
         }
         // Checked last, because it calls the module.
         let next = now.meta.applied + 1;
@@ -204,7 +209,7 @@ impl Core {
                  and the machine continues with that entry",
                 active.label,
                 needed.div_ceil(1 << 20),
-                self.dir().display(),
+                anchor::name_of(self.dir()).display(),
                 free >> 20
             ),
             waits_for: None,

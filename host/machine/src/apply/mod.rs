@@ -102,7 +102,15 @@ impl Machine for SqliteMachine {
 
     fn restore(&mut self, snapshot: &Snapshot) -> Result<(), MachineFault> {
         self.make_visible()?;
-        on_large_stack(|| self.restore_watched(snapshot, |_, _| ()))
+        // What the last transaction has written says nothing about the space that this needs.
+        self.core.keeper().file().room().begin_transaction();
+        let restored = on_large_stack(|| self.restore_watched(snapshot, |_, _| ()));
+        if let Err(fault) = &restored
+            && fault.kind == FaultKind::NoSpace
+        {
+            self.core.poison(fault);
+        }
+        restored
     }
 
     fn restored_from(&self) -> Option<SnapshotMeta> {
@@ -115,6 +123,19 @@ impl Machine for SqliteMachine {
 
     fn waits_for(&self) -> Option<WaitsFor> {
         self.core.waits_for()
+    }
+
+    fn lacks_space(&self) -> bool {
+        self.core.lacks_space()
+    }
+
+    fn has_oversized_files(&self) -> bool {
+        self.core.has_long_wal()
+    }
+
+    fn shrink_files(&mut self) -> Result<(), MachineFault> {
+        self.make_visible()?;
+        on_large_stack(|| self.core.shrink_wal()).inspect_err(|fault| self.core.poison(fault))
     }
 
     fn missing(&self) -> Option<Digest> {
@@ -139,6 +160,7 @@ impl Machine for SqliteMachine {
 impl SqliteMachine {
     fn apply_batch(&mut self, entries: &[Entry], end: Option<Instant>) -> Result<(Vec<Outcome>, bool), MachineFault> {
         self.core.sound()?;
+        let _counting = self.core.keeper().file().room().count_temporary_files();
         on_large_stack(|| self.core.reopen().and_then(|()| self.apply_while_open(entries, end)))
             .inspect_err(|fault| self.core.poison(fault))
     }

@@ -12,6 +12,7 @@
 //! methods that are named after what happens.
 
 pub(crate) mod batch;
+mod space;
 
 use std::{mem, path::Path, sync::Arc};
 
@@ -192,7 +193,9 @@ impl Core {
         let Some(database) = std::mem::take(&mut self.open).database else { return Ok(()) };
         self.loaded.sessions = Sessions::default();
         self.connections.keep_none();
-        database.close()
+        database.close()?;
+        self.keeper().file().room().measure_wal();
+        Ok(())
     }
 
     /// Opens the database again, if it was closed.
@@ -362,11 +365,14 @@ impl Core {
         self.fault.clone().map_or(Ok(()), Err)
     }
 
-    /// Makes the machine refuse all work from here on.
+    /// Makes the machine refuse all work from here on. If it only lacks disk space, it also halts, and says how much it needs.
     pub(crate) fn poison(&mut self, fault: &MachineFault) {
-        self.fault = Some(fault.clone());
+        let is_first = self.fault.replace(fault.clone()).is_none();
         // Dropping the database releases the file's lock and rolls back the open transaction.
-        self.open = Open::default();
+        let database = mem::take(&mut self.open).database;
+        if is_first && fault.kind == FaultKind::NoSpace {
+            self.wait_for_space(fault, database);
+        }
     }
 }
 
@@ -375,6 +381,7 @@ impl Core {
     /// Begins a transaction on the state of the last commit.
     pub(crate) fn begin(&mut self) -> Result<Batch, MachineFault> {
         self.connections.begin_writing();
+        self.keeper().file().room().begin_transaction();
         self.database_mut()?.begin()?;
         // This begins the marking of rows for a new listener, which has no older state.
         self.tell_changes(self.committed());

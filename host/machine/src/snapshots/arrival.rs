@@ -4,6 +4,7 @@
 use std::{
     fs,
     path::{Path, PathBuf},
+    time::Duration,
 };
 
 #[cfg(doc)]
@@ -30,6 +31,8 @@ use crate::{
 const INCOMING_FOLDER: &str = "incoming";
 /// Folder of complete snapshots from another host, each in a folder named after its index.
 const ARRIVED_FOLDER: &str = "arrived";
+/// Time without a new part after which a transfer is given up. A leader offers its snapshot again much sooner.
+const ABANDONED_AFTER: Duration = Duration::from_secs(3_600);
 
 /// Whether the bytes at `path` are those of a snapshot's file.
 ///
@@ -61,6 +64,19 @@ impl SnapshotFolder {
         Ok(())
     }
 
+    /// Removes the files of a transfer that nobody has continued, because the replica has caught up from a log.
+    ///
+    /// # Errors
+    ///
+    /// If one cannot be removed.
+    pub fn clear_abandoned_incoming(&self) -> Result<(), MachineFault> {
+        let Ok(entries) = fs::read_dir(self.machine.join(INCOMING_FOLDER)) else { return Ok(()) };
+        let age = |entry: fs::DirEntry| entry.metadata().ok()?.modified().ok()?.elapsed().ok();
+        // The first files of a long transfer are old, so the newest one decides.
+        let youngest = entries.flatten().map(|entry| age(entry).unwrap_or_default()).min();
+        if youngest.is_some_and(|age| age >= ABANDONED_AFTER) { self.clear_incoming(&[]) } else { Ok(()) }
+    }
+
     /// Moves the complete files of a snapshot, given in the order of `info`, to where [`Machine::restore`] finds them. Checks
     /// that they are a state that `live` can continue with, and compiles its module, so that the restoration cannot fail
     /// because of them. Compares no digests.
@@ -83,7 +99,8 @@ impl SnapshotFolder {
                 }
             }
             if info.files.iter().all(|file| file.name != DATABASE_FILE) {
-                Plain::write(&*self.store().open(&list)?, &database, &mut Effort::at_once())?;
+                let mut effort = Effort::at_once().leaving(live.options().reserve_bytes);
+                Plain::write(&*self.store().open(&list)?, &database, &mut effort)?;
             }
             let database = checked(&database, info.index)?;
             live.check(&database)?;

@@ -178,6 +178,12 @@ impl Keeper {
         }
     }
 
+    /// The most disk space that the first state which is only pinned still needs, in bytes.
+    pub(crate) fn unwritten_bytes(&self, options: &MachineOptions) -> u64 {
+        let first = self.unwritten.lock().states.values().next().cloned();
+        first.map_or(0, |pinned| self.bytes_to_keep(&pinned, options, 0).unwrap_or_else(|_| pinned.bytes()))
+    }
+
     /// Keeps the last commit for the activation at `at`.
     pub(crate) fn keep(self: &Arc<Self>, at: Index, options: &MachineOptions) -> Result<(), MachineFault> {
         let keep = || {

@@ -13,7 +13,7 @@ use telegraft_proto::internal::{
     Activate, ChangeSettings, Command, InheritSettings, Limits, ModuleChunk, SetLimits, Setting, command::Body,
 };
 use telegraft_raft::{Entry, EntryKind, Index};
-use telegraft_sqlite::TableChanges;
+use telegraft_sqlite::{Demand, TableChanges};
 use telegraft_wasm::{Cost, Inspection};
 
 use super::{
@@ -62,6 +62,8 @@ pub struct Activation {
     pub cost: Cost,
     /// How long its entry took, with the kept state and the commit. Writes wait so long.
     pub wait: Duration,
+    /// What its entry has written to the disk.
+    pub demand: Demand,
 }
 
 /// Uploads and activates the candidate with the next entries, whose time is `time_us`. If `limits` are given, they hold
@@ -114,6 +116,7 @@ pub(super) fn activate(
         let begun = Instant::now();
         let outcome = apply_one(machine, &command)?;
         done.wait = begun.elapsed();
+        done.demand = machine.core().keeper().file().room().demand();
         if let Err(rejection) = outcome {
             done.refused = Some(rejection);
             break;

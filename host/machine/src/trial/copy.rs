@@ -3,7 +3,7 @@
 use std::{collections::BTreeMap, path::Path, sync::Arc};
 
 use telegraft_ports::MachineFault;
-use telegraft_sqlite::fault;
+use telegraft_sqlite::{SpaceLimit, fault};
 use telegraft_states::{Effort, fork};
 use telegraft_wasm::Compiler;
 
@@ -41,7 +41,7 @@ impl Trial<'_> {
             }
             None => Keeper::new(dir)?,
         };
-        keeper.file().leave_free(self.left());
+        leave_free(&keeper, self.left());
         Ok(keeper)
     }
 
@@ -56,6 +56,12 @@ impl Trial<'_> {
     }
 }
 
+/// Has the writes of a trial's machine fail where only `bytes` of the disk are free.
+pub(super) fn leave_free(keeper: &Keeper, bytes: u64) {
+    let limit = SpaceLimit { left_by_large: bytes, left_by_small: bytes, free_bytes: telegraft_ports::free_bytes };
+    keeper.file().room().set_limit(limit);
+}
+
 /// Opens a machine whose state need not survive a crash.
 pub(super) fn open_unsynced(
     compiler: &Compiler,
@@ -65,7 +71,9 @@ pub(super) fn open_unsynced(
     unsynced(open_kept_by(compiler.clone(), Keeper::new(dir)?, options)?)
 }
 
-fn unsynced((machine, reader): (SqliteMachine, MachineReader)) -> Result<(SqliteMachine, MachineReader), MachineFault> {
+pub(super) fn unsynced(
+    (machine, reader): (SqliteMachine, MachineReader),
+) -> Result<(SqliteMachine, MachineReader), MachineFault> {
     let unsynced = machine.core().conn()?.execute_batch("PRAGMA synchronous = OFF -- _telegraft_");
     unsynced.map_err(|e| fault("cannot open the copy", e))?;
     Ok((machine, reader))

@@ -11,7 +11,7 @@ use telegraft_wasm::{Compiler, Inspection};
 
 use super::{
     candidate::{self, Activation, Candidate},
-    copy::open_unsynced,
+    copy::{leave_free, open_unsynced},
     edited::Comparison,
     setup::{Trial, TrialError, TrialFolder, give_up_if},
 };
@@ -53,7 +53,7 @@ pub fn dry_run_on_empty(
     let folder = TrialFolder::new(parent)?;
     let options = MachineOptions { forgets_modules: false, ..MachineOptions::default() };
     let (mut machine, _) = open_unsynced(compiler, folder.path(), options)?;
-    machine.core().keeper().file().leave_free(left_bytes);
+    leave_free(machine.core().keeper(), left_bytes);
     let activation =
         candidate::activate(&mut machine, candidate, &inspection, candidate.time_us, candidate.other_limits)?;
     Ok(DryRun { inspection, activation, index: 0, database_bytes: 0, copy_time, compile_time, edited: None })

@@ -3,6 +3,7 @@
 //! upload, the activation) at the indexes that they would have. Nothing is simulated, and nothing is replicated.
 //!
 //! - [`Trial::dry_run`]: the activation on a copy of the live state; [`dry_run_on_empty`] needs no machine.
+//! - [`Trial::migration_size`]: the disk space that such an activation needs.
 //! - [`Trial::change`]: an operator's statement on such a copy.
 //! - [`Trial::rehearse`]: the newest writes of the log, replayed by the modules that were active and by the new one, on
 //!   two copies of the state before them.
@@ -30,6 +31,7 @@ mod explain;
 mod forward;
 mod import;
 mod live_check;
+mod migration_size;
 mod moment;
 mod past;
 mod rehearse;
@@ -39,6 +41,8 @@ mod setup;
 mod shrink;
 mod timeline;
 mod window;
+
+pub use telegraft_sqlite::Demand;
 
 pub use self::{
     candidate::{Activation, Candidate},

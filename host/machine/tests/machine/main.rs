@@ -37,6 +37,7 @@ mod select;
 mod sessions;
 mod short_reads;
 mod snapshots;
+mod space;
 mod stack;
 mod states;
 mod steps;

@@ -40,6 +40,9 @@ pub const ORIGIN_KEY: &str = "origin";
 /// Key in the metadata of [`Cause::NoMember`] if the caller is certainly the duplicate of a member. Its value is that one's address.
 pub const ORIGINAL_KEY: &str = "original";
 
+/// Key in the metadata of [`Cause::NoMember`] if the calling host was removed from the cluster. Its value is that host's id.
+pub const REMOVED_KEY: &str = "removed";
+
 /// Key of the oldest position after which a stream can begin, in the metadata of [`Cause::PositionTooOld`].
 pub const OLDEST_KEY: &str = "oldest";
 
@@ -386,7 +389,7 @@ impl Refusal {
     pub fn unread(fault: MachineFault) -> Self {
         let cause = match fault.kind {
             FaultKind::Damaged => Cause::Halted,
-            FaultKind::Exhausted | FaultKind::Oversized => Cause::ReadExhausted,
+            FaultKind::Exhausted | FaultKind::NoSpace | FaultKind::Oversized => Cause::ReadExhausted,
             FaultKind::Other => Cause::ReadFailed,
         };
         Self::new(cause, "this host cannot read its machine now (ask another host)").caused_by(fault)

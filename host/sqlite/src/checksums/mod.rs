@@ -11,7 +11,8 @@
 //! is the default of the process, so that no connection can write a page without its checksum. Pages in the write-ahead log
 //! are checked by `wal`. Neither results nor charges depend on the layout of pages.
 //!
-//! The layer also reports the writes to a [`Watched`] file, and reads the holes of an overlay from its image.
+//! The layer also reports the writes to a [`Watched`] file, refuses those for which that has no [room](crate::Room), and reads the
+//! holes of an overlay from its image.
 
 #![allow(
     unsafe_code,
@@ -20,6 +21,7 @@
 
 mod gather;
 mod layer;
+mod temporary;
 mod wal;
 
 use std::{
@@ -186,7 +188,7 @@ pub fn register() -> c_int {
     })
 }
 
-/// Opens a file as the system does. Database files and their write-ahead logs get our methods.
+/// Opens a file as the system does. Database files, their write-ahead logs and temporary files get our methods.
 unsafe extern "C" fn open(
     vfs: *mut sqlite3_vfs,
     name: sqlite3_filename,
@@ -202,11 +204,17 @@ unsafe extern "C" fn open(
         if code == ffi::SQLITE_OK && flags & ffi::SQLITE_OPEN_WAL != 0 {
             return wal::watch(name, file);
         }
+        if code == ffi::SQLITE_OK && flags & temporary::KINDS != 0 {
+            temporary::watch(file);
+            return code;
+        }
         if code != ffi::SQLITE_OK || flags & ffi::SQLITE_OPEN_MAIN_DB == 0 {
             return code;
         }
         let Some(system) = (*file).pMethods.as_ref() else { return ffi::SQLITE_CANTOPEN };
         let ours = sqlite3_io_methods {
+            // Version 3 adds `xFetch`. With it, `mmap_size` would let SQLite read pages past their checksums and past an overlay.
+            iVersion: system.iVersion.min(2),
             xRead: Some(read),
             xWrite: Some(write),
             xSync: Some(sync),
@@ -259,7 +267,7 @@ fn code_of(fault: &MachineFault) -> c_int {
 
 /// Records a write that is about to be made. In an overlay, first copies the rest of its chunk with `write`.
 fn before_write(watched: &Watched, (offset, bytes): (u64, usize), write: impl Fn(&[u8], i64) -> c_int) -> c_int {
-    if !watched.has_room() {
+    if !watched.room().admits_page(offset, bytes as u64, watched.base().is_some()) {
         return ffi::SQLITE_FULL;
     }
     for number in chunks_of(offset, bytes) {

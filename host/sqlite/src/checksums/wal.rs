@@ -21,7 +21,7 @@ use super::{
     gather,
     layer::{Damaged, FRAME_HEAD_BYTES, PAGE_BYTES, place},
 };
-use crate::watched::Watched;
+use crate::{room::Frame, watched::Watched};
 
 /// Bytes before the first frame.
 const HEAD_BYTES: usize = 32;
@@ -49,6 +49,23 @@ fn page_in(bytes: &[u8], offset: i64) -> Option<(usize, &[u8])> {
     let head = [0, FRAME_HEAD_BYTES].into_iter().find(|head| bytes.len() == head + PAGE_BYTES)?;
     let start = (usize::try_from(offset).ok()? + head).checked_sub(HEAD_BYTES + FRAME_HEAD_BYTES)?;
     start.is_multiple_of(FRAME_BYTES).then_some((start / FRAME_BYTES, bytes.get(head..)?))
+}
+
+/// The frame whose header these bytes of the file are. A header begins with the number of its page, and with the number of the
+/// database's pages if the frame is a commit.
+fn frame_of_header(bytes: &[u8], offset: i64) -> Option<Frame> {
+    if bytes.len() != FRAME_HEAD_BYTES {
+        return None;
+    }
+    let &[page_number, committed_pages, ..] = bytes.as_chunks::<4>().0 else { return None };
+    let is_commit = committed_pages != [0; 4];
+    let pages = u32::from_be_bytes(if is_commit { committed_pages } else { page_number });
+    Some(Frame {
+        offset: offset.unsigned_abs(),
+        bytes: FRAME_BYTES as u64,
+        database_bytes: u64::from(pages) * PAGE_BYTES as u64,
+        is_commit,
+    })
 }
 
 impl Sums {
@@ -144,7 +161,7 @@ unsafe extern "C" fn read(file: *mut sqlite3_file, to: *mut c_void, amount: c_in
     code
 }
 
-/// Writes through [`gather`], and remembers the checksum of a page.
+/// Writes through [`gather`] if there is room, and remembers the checksum of a page.
 unsafe extern "C" fn write(
     file: *mut sqlite3_file,
     from: *const c_void,
@@ -155,11 +172,14 @@ unsafe extern "C" fn write(
     // SAFETY: SQLite passes an open file and a buffer of this length.
     unsafe {
         let bytes = slice::from_raw_parts(from.cast::<u8>(), usize::try_from(amount).unwrap_or(0));
+        let sums = &*place::<Arc<Sums>>(file);
+        // A header is written before its page, so a commit that is refused here leaves no valid commit frame.
+        if let Some(frame) = frame_of_header(bytes, offset)
+            && sums.database.upgrade().is_some_and(|database| !database.room().admits_frame(&frame))
+        {
+            return ffi::SQLITE_FULL;
+        }
         if let Some((frame, page)) = page_in(bytes, offset) {
-            let sums = &*place::<Arc<Sums>>(file);
-            if sums.database.upgrade().is_some_and(|database| !database.has_room()) {
-                return ffi::SQLITE_FULL;
-            }
             sums.record(frame, page);
         }
         gather::write(bytes, offset, |bytes, offset| write_now(file, bytes, offset))

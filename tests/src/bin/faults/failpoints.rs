@@ -74,9 +74,13 @@ pub async fn hit(cluster: &mut Cluster, point: Point, failure: Failure, host: u6
 }
 
 /// Whether a host cannot continue after this, because an entry is not stored or not applied (ARCHITECTURE.md, invariants 6
-/// and 7).
-fn must_stop(Failpoint { file, call, .. }: Failpoint) -> bool {
-    matches!((file, call), (FileKind::LogWal, Call::Write | Call::Sync) | (FileKind::DatabaseWal, Call::Write))
+/// and 7). A machine that only lacks space waits.
+fn must_stop(Failpoint { file, call, failure }: Failpoint) -> bool {
+    match (file, call) {
+        (FileKind::LogWal, Call::Write | Call::Sync) => true,
+        (FileKind::DatabaseWal, Call::Write) => failure != Failure::NoSpace,
+        _ => false,
+    }
 }
 
 /// Brings an occasion about again and again. Returns only with an error.

@@ -90,9 +90,11 @@ impl Modules for Service {
             let tried = self.machines.trial_room.dry_run_on_empty(self.host.clone(), candidate).await?;
             return Ok(Response::new(dry_run_report(tried)));
         };
-        let mut report = dry_run_report(of.trials.dry_run(candidate).await?);
+        let tried = of.trials.dry_run(candidate).await?;
+        let demand = tried.activation.demand;
+        let mut report = dry_run_report(tried);
         if report.refused.is_empty()
-            && let Err(refusal) = of.readiness.check_space(&of.reader, (&report.name, report.schema)).await
+            && let Err(refusal) = of.readiness.check_space(&of.reader, (&report.name, report.schema), demand).await
         {
             (report.refused, report.refused_code) = (refusal.told(), Code::ResourceExhausted.into());
         }

@@ -115,6 +115,16 @@ impl Space {
         Level::Reserve.limit(settings)
     }
 
+    /// The free space that a machine's large transactions must leave, in bytes, so that the log always has room.
+    pub fn left_by_machines(settings: &DiskSettings) -> u64 {
+        Level::Reserve.limit(settings)
+    }
+
+    /// The free space with which a host takes clients' writes, even if it has refused them before, in bytes.
+    pub fn needed_by_writes(settings: &DiskSettings) -> u64 {
+        settings.free_min.saturating_add(settings.free_min / RECOVERY_PART)
+    }
+
     /// Describes the level and what follows from it, with what to do. `None` if there is enough space.
     pub fn describe(&self, settings: &DiskSettings) -> Option<String> {
         let (alarm, min) = (format_size(settings.free_alarm), format_size(settings.free_min));

@@ -7,7 +7,7 @@ use anyhow::bail;
 use telegraft_machine::{CHECKPOINT_BYTES, Failpoint, MachineOptions, REMEMBERED, Surroundings, engine_name};
 use telegraft_proto::internal::MachineRecord;
 use telegraft_raft::Index;
-use telegraft_server_base::process::simulated::Simulated;
+use telegraft_server_base::{disk::space::Space, process::simulated::Simulated};
 use telegraft_server_member::host::state::HostState;
 use telegraft_server_replica::process::crashes::Work;
 use telegraft_server_transport::connections;
@@ -54,6 +54,8 @@ impl Machines {
             session_entries: Simulated::at_start().session_entries.unwrap_or(REMEMBERED),
             failpoint: failpoint(),
             free_bytes: room::free_bytes,
+            reserve_bytes: Space::left_by_machines(&host.settings.disk),
+            writable_bytes: Space::needed_by_writes(&host.settings.disk),
             ..MachineOptions::default()
         })
     }

@@ -1,7 +1,15 @@
 //! Finds the replicas that have halted for lack of disk space, and have enough now. `follow` starts them again.
 
-use std::{io, path::Path, sync::Arc, time::Duration};
+use std::{
+    collections::BTreeMap,
+    io,
+    path::Path,
+    sync::Arc,
+    time::{Duration, Instant},
+};
 
+use parking_lot::Mutex;
+use telegraft_raft::Index;
 use telegraft_server_base::process::{beat, simulated::Simulated};
 use tokio::task::spawn_blocking;
 
@@ -9,6 +17,48 @@ use super::{Machine, Machines};
 
 /// Interval at which to look for such replicas.
 const INTERVAL: Duration = Duration::from_secs(2);
+/// The longest pause between two attempts at the same entry.
+const PAUSE_MAX: Duration = Duration::from_secs(300);
+/// The pause ends early when the free space has grown by this part: an eighth.
+const GROWTH_PART: u64 = 8;
+
+/// By group, the newest attempt to continue.
+static ATTEMPTS: Mutex<BTreeMap<u64, Attempt>> = Mutex::new(BTreeMap::new());
+
+/// A replica that waits for disk space.
+struct WaitingReplica {
+    group: u64,
+    needed_bytes: u64,
+    applied: Index,
+}
+
+/// A start of a replica that seemed to have room. It may fail nevertheless, for example because of a quota, or because SQLite's
+/// temporary files are on another disk.
+#[derive(Clone, Copy)]
+struct Attempt {
+    applied: Index,
+    free_bytes: u64,
+    at: Instant,
+    /// The time before the next attempt, if nothing changes.
+    pause: Duration,
+}
+
+impl Attempt {
+    /// The attempt that follows `last`; `None` if it would only repeat that one too soon.
+    fn after(last: Option<&Attempt>, applied: Index, free_bytes: u64, now: Instant) -> Option<Attempt> {
+        let mut attempt = Attempt { applied, free_bytes, at: now, pause: INTERVAL };
+        if let Some(last) = last
+            && last.applied == applied
+            && free_bytes.saturating_sub(last.free_bytes) <= last.free_bytes / GROWTH_PART
+        {
+            if now < last.at + last.pause {
+                return None;
+            }
+            attempt.pause = (last.pause * 2).min(PAUSE_MAX);
+        }
+        Some(attempt)
+    }
+}
 
 /// The free space for a machine's folder, in bytes.
 pub(super) fn free_bytes(folder: &Path) -> io::Result<u64> {
@@ -18,16 +68,20 @@ pub(super) fn free_bytes(folder: &Path) -> io::Result<u64> {
 impl Machines {
     /// Waits until halted replicas have the space that they need, and returns their groups.
     pub(super) async fn until_room(self: Arc<Self>) -> Vec<u64> {
-        // A replica that is also damaged must not begin again with its data.
-        let need = |machine: &Arc<Machine>| {
-            Some((machine.reader.needed_bytes().filter(|_| !machine.group.status.has_ended())?, machine.group.id))
+        let waiting_replica = |machine: &Arc<Machine>| {
+            // A replica that is also damaged must not begin again with its data.
+            if machine.group.status.has_ended() {
+                return None;
+            }
+            let needed_bytes = machine.reader.needed_bytes()?;
+            Some(WaitingReplica { group: machine.group.id, needed_bytes, applied: machine.reader.applied_index() })
         };
         loop {
             beat::wait(self.scan_interval(INTERVAL)).await;
-            let needs: Vec<_> = self.all().iter().filter_map(need).collect();
+            let waiting: Vec<_> = self.all().iter().filter_map(waiting_replica).collect();
             let machines = self.clone();
-            if !needs.is_empty()
-                && let Ok(groups) = spawn_blocking(move || machines.fitting(needs)).await
+            if !waiting.is_empty()
+                && let Ok(groups) = spawn_blocking(move || machines.fitting(waiting)).await
                 && !groups.is_empty()
             {
                 return groups;
@@ -36,13 +90,45 @@ impl Machines {
     }
 
     /// The groups whose needs fit on the disk together, beginning with the smallest.
-    fn fitting(&self, mut needs: Vec<(u64, u64)>) -> Vec<u64> {
-        needs.sort_unstable();
-        let mut total = 0_u64;
-        let fitting = needs.into_iter().take_while(|(bytes, group)| {
-            total = total.saturating_add(*bytes);
-            free_bytes(&self.machine_folder(*group)).is_ok_and(|free| free >= total)
-        });
-        fitting.map(|(_, group)| group).collect()
+    fn fitting(&self, mut waiting: Vec<WaitingReplica>) -> Vec<u64> {
+        waiting.sort_unstable_by_key(|replica| (replica.needed_bytes, replica.group));
+        let now = Instant::now();
+        let mut attempts = ATTEMPTS.lock();
+        attempts.retain(|_, attempt| now < attempt.at + 2 * PAUSE_MAX);
+        let mut promised_bytes = 0_u64;
+        let mut groups = Vec::new();
+        for replica in waiting {
+            let free = free_bytes(&self.machine_folder(replica.group)).unwrap_or(0);
+            if free >= promised_bytes.saturating_add(replica.needed_bytes)
+                && let Some(attempt) = Attempt::after(attempts.get(&replica.group), replica.applied, free, now)
+            {
+                attempts.insert(replica.group, attempt);
+                promised_bytes += replica.needed_bytes;
+                groups.push(replica.group);
+            }
+        }
+        groups
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn attempts_that_change_nothing_become_rare_until_there_is_more_room_or_progress() {
+        let begun = Instant::now();
+        let mut last = Attempt::after(None, 7, 800, begun).unwrap();
+        let mut seconds_of_attempts = Vec::new();
+        for second in 1..1_000 {
+            if let Some(attempt) = Attempt::after(Some(&last), 7, 800, begun + Duration::from_secs(second)) {
+                seconds_of_attempts.push(second);
+                last = attempt;
+            }
+        }
+        assert_eq!(seconds_of_attempts, [2, 6, 14, 30, 62, 126, 254, 510, 810]);
+        assert!(Attempt::after(Some(&last), 7, 900, last.at).is_none());
+        assert!(Attempt::after(Some(&last), 7, 901, last.at).is_some());
+        assert!(Attempt::after(Some(&last), 8, 800, last.at).is_some());
     }
 }

@@ -4,6 +4,9 @@
 //!
 //! It also asks the replicas whether their disks have room, and has them compile what they have no code for. A host that does not
 //! answer, or whose disk has stalled, stops nothing.
+//!
+//! The replicas are first asked for so much room that any usual migration fits. Only if one lacks that, this host
+//! [measures](super::measurement) the migration, and asks again for what it really needs.
 
 use std::{
     collections::BTreeSet,
@@ -12,9 +15,9 @@ use std::{
 };
 
 use bytes::Bytes;
-use telegraft_machine::MachineReader;
+use telegraft_machine::{MachineReader, trial::Demand};
 use telegraft_ports::Digest;
-use telegraft_proto::internal::{ConditionReply, ConditionRequest};
+use telegraft_proto::internal::{ConditionReply, ConditionRequest, MigrationSize};
 use telegraft_raft::{Index, NodeId};
 use telegraft_server_base::{
     process::backoff::Backoff,
@@ -24,7 +27,7 @@ use telegraft_server_member::{calling::client::Call, host::state::HostState};
 use telegraft_server_replica::group::state::GroupState;
 use telegraft_wasm::Compiler;
 
-use super::{compiled, space};
+use super::{compiled, measurement::Measurer, space};
 
 /// Longest interval at which the other hosts are asked. It is shorter at first: they often have the module already.
 const INTERVAL: Duration = Duration::from_millis(50);
@@ -36,6 +39,18 @@ const PATIENCE_MAX: Duration = Duration::from_secs(600);
 const ANSWER_PATIENCE: Duration = Duration::from_secs(5);
 /// Pause before asking again for disk space that other machines have reserved.
 const SPACE_PAUSE: Duration = Duration::from_secs(1);
+/// How long one attempt to reserve disk space waits for the dry run that measures the migration.
+const MEASUREMENT_PATIENCE: Duration = Duration::from_secs(5);
+
+/// The result of an attempt to reserve disk space for an activation, unless it is refused.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Admission {
+    Granted,
+    /// The migrations of other machines need the space for now.
+    Occupied,
+    /// The migration is still being measured.
+    Measuring,
+}
 
 /// When a wait for other hosts ends that begins now.
 fn end_of_patience(timeout: Option<Duration>) -> Instant {
@@ -48,12 +63,14 @@ pub struct Readiness {
     host: Arc<HostState>,
     group: Arc<GroupState>,
     compiler: Compiler,
+    measurer: Measurer,
 }
 
 impl Readiness {
     /// Creates the check. The first part of this file explains it.
     pub fn new(host: Arc<HostState>, group: Arc<GroupState>, compiler: Compiler) -> Self {
-        Self { host, group, compiler }
+        let measurer = Measurer::new(host.clone(), compiler.clone());
+        Self { host, group, compiler, measurer }
     }
 
     /// Waits until neither this host nor any other that answers is still compiling the module, but at most half of the
@@ -74,72 +91,111 @@ impl Readiness {
         tracing::info!(%digest, "activating a module that a host may still be compiling");
     }
 
-    /// Refuses the activation of a module with this name and schema version if a replica lacks the disk space for it. Reserves
-    /// nothing.
-    pub async fn check_space(&self, machine: &MachineReader, (name, schema): (&str, u32)) -> Result<(), Refusal> {
-        self.try_reserve_space(machine, (&[], name, schema), None).await.map(drop)
+    /// Refuses the activation of a module with this name and schema version if a replica lacks the disk space for it. `demand` is
+    /// what its dry run has written. Reserves nothing.
+    pub async fn check_space(
+        &self,
+        machine: &MachineReader,
+        (name, schema): (&str, u32),
+        demand: Demand,
+    ) -> Result<(), Refusal> {
+        if !migrates(machine, name, schema) {
+            return Ok(());
+        }
+        let request = ConditionRequest { migration: Some(migration_size(demand)), ..space_request(&[], name, schema) };
+        admission_by(&self.shortages(machine, request, None).await).map(drop)
     }
 
-    /// Like [`Self::try_reserve_space`], but waits for other machines.
+    /// Like [`Self::try_reserve_space`], but waits for other machines, and as long as the migration is being measured.
     pub async fn reserve_space(
         &self,
         machine: &MachineReader,
         module: (&[u8], &str, u32),
         timeout: Option<Duration>,
     ) -> Result<(), Refusal> {
-        let until = end_of_patience(timeout);
-        while !self.try_reserve_space(machine, module, timeout).await? {
-            if Instant::now() >= until {
-                let message = "the free disk space is reserved for the migrations of other machines. Nothing was changed: try \
-                               again when they have ended";
-                return Err(Refusal::new(Cause::DiskFull, message));
+        let mut until = end_of_patience(timeout);
+        loop {
+            match self.admit(machine, module, timeout).await? {
+                Admission::Granted => return Ok(()),
+                Admission::Measuring => until = end_of_patience(timeout),
+                Admission::Occupied if Instant::now() < until => tokio::time::sleep(SPACE_PAUSE).await,
+                Admission::Occupied => {
+                    let message = "the free disk space is reserved for the migrations of other machines. Nothing was \
+                                   changed: try again when they have ended";
+                    return Err(Refusal::new(Cause::DiskFull, message));
+                }
             }
-            tokio::time::sleep(SPACE_PAUSE).await;
         }
-        Ok(())
     }
 
-    /// Has the replicas reserve the disk space for activating a module, or only look if `digest` is empty. Returns false if other
-    /// machines have reserved it for now, and refuses if it is lacking even without them.
+    /// Has the replicas reserve the disk space for activating a module. Returns false if that must be tried again soon: other
+    /// machines have reserved the space, or the migration is still being measured. Refuses if the space is lacking in any case.
     pub async fn try_reserve_space(
+        &self,
+        machine: &MachineReader,
+        module: (&[u8], &str, u32),
+        timeout: Option<Duration>,
+    ) -> Result<bool, Refusal> {
+        Ok(self.admit(machine, module, timeout).await? == Admission::Granted)
+    }
+
+    async fn admit(
         &self,
         machine: &MachineReader,
         (digest, name, schema): (&[u8], &str, u32),
         timeout: Option<Duration>,
-    ) -> Result<bool, Refusal> {
-        let Some(active) =
-            machine.active().filter(|active| active.record.name != name || active.record.schema < schema)
-        else {
-            return Ok(true);
+    ) -> Result<Admission, Refusal> {
+        // The machine refuses a malformed digest.
+        let Ok(module) = Digest::try_from(digest) else { return Ok(Admission::Granted) };
+        if !migrates(machine, name, schema) {
+            return Ok(Admission::Granted);
+        }
+        let request = space_request(digest, name, schema);
+        let presuming = ConditionRequest { presumes_migration: true, ..request.clone() };
+        if self.shortages(machine, presuming, timeout).await.is_empty() {
+            return Ok(Admission::Granted);
+        }
+        let group = self.group.id;
+        let measuring = self.measurer.measure(group, machine, module);
+        let Ok(demand) = tokio::time::timeout(MEASUREMENT_PATIENCE, measuring).await else {
+            return Ok(Admission::Measuring);
         };
-        let request = |name: &str, module_schema| ConditionRequest {
-            module: Bytes::copy_from_slice(digest),
-            module_name: name.to_owned(),
-            module_schema,
-            ..ConditionRequest::default()
-        };
-        let replies =
-            self.ask_replicas(machine, request(name, schema), space::time_for(machine.data_bytes()), timeout).await;
-        if replies.iter().all(|(_, reply)| reply.needed_bytes == 0) {
-            return Ok(true);
+        if demand.is_some_and(|demand| !demand.is_complete) {
+            if space::reserved_by_others(group) > 0 {
+                return Ok(Admission::Occupied);
+            }
+            return Err(too_little_space(&format!(
+                "host {} has {} MiB, and a dry run has used up what is above disk.free_min there. A migration that copies a \
+                 table needs twice the size of that table, and the machine has {} MiB of data",
+                self.host.id(),
+                self.host.space.free_bytes() >> 20,
+                machine.data_bytes().div_ceil(1 << 20)
+            )));
         }
-        if !digest.is_empty() {
-            // The active schema needs nothing, so this ends the reservations. Two machines could otherwise wait for each other.
-            self.ask_replicas(machine, request(&active.record.name, active.record.schema), space::time_for(0), timeout)
-                .await;
+        let measured = ConditionRequest { migration: demand.map(migration_size), ..request };
+        admission_by(&self.shortages(machine, measured, timeout).await)
+    }
+
+    /// Asks the replicas for disk space, and returns the replies of those that lack it. Then none keeps a reservation: two machines
+    /// could otherwise wait for each other.
+    async fn shortages(
+        &self,
+        machine: &MachineReader,
+        request: ConditionRequest,
+        timeout: Option<Duration>,
+    ) -> Vec<(NodeId, ConditionReply)> {
+        let digest = request.module.clone();
+        let mut replies = self.ask_replicas(machine, request, space::time_for(machine.data_bytes()), timeout).await;
+        replies.retain(|(_, reply)| reply.needed_bytes > 0);
+        if !replies.is_empty()
+            && !digest.is_empty()
+            && let Some(active) = machine.active()
+        {
+            // The active schema needs nothing, so this ends the reservations.
+            let release = space_request(&digest, &active.record.name, active.record.schema);
+            self.ask_replicas(machine, release, space::time_for(0), timeout).await;
         }
-        let lacking = replies.iter().filter(|(_, reply)| reply.needed_bytes > reply.free_bytes).map(|(id, reply)| {
-            format!("host {id} needs {} MiB and has {}", reply.needed_bytes.div_ceil(1 << 20), reply.free_bytes >> 20)
-        });
-        let lacking = lacking.collect::<Vec<_>>().join(", ");
-        if lacking.is_empty() {
-            return Ok(false);
-        }
-        let message = format!(
-            "there is too little free disk space to keep the state before the migration, with a reserve: {lacking}. Nothing \
-             was changed: free some, and try again (docs/operating/repair/full-disk.md)"
-        );
-        Err(Refusal::new(Cause::DiskFull, message))
+        replies
     }
 
     /// Has the replicas begin to compile a module, unless they have its code. Returns whether one is compiling it.
@@ -185,10 +241,9 @@ impl Readiness {
             compiled::begin(&self.compiler, machine, digest).await;
         }
         if !request.module_name.is_empty() {
-            let module = (request.module_name.clone(), request.module_schema);
-            let shortage =
-                space::shortage(&self.host, (self.group.id, machine), module, !request.module.is_empty()).await;
-            (reply.needed_bytes, reply.free_bytes) = shortage.unwrap_or_default();
+            let shortage = space::shortage(&self.host, machine, request).await.unwrap_or_default();
+            reply.needed_bytes = shortage.needed_bytes;
+            reply.free_bytes = shortage.free_bytes;
         }
         reply
     }
@@ -249,6 +304,49 @@ impl Readiness {
     }
 }
 
+/// Whether activating a module with this name and schema version runs a migration on data.
+fn migrates(machine: &MachineReader, name: &str, schema: u32) -> bool {
+    machine.active().is_some_and(|active| active.record.name != name || active.record.schema < schema)
+}
+
+/// The request for the disk space of an activation. With an empty `digest`, it reserves nothing.
+fn space_request(digest: &[u8], name: &str, module_schema: u32) -> ConditionRequest {
+    ConditionRequest {
+        module: Bytes::copy_from_slice(digest),
+        module_name: name.to_owned(),
+        module_schema,
+        ..ConditionRequest::default()
+    }
+}
+
+fn migration_size(demand: Demand) -> MigrationSize {
+    MigrationSize {
+        wal_bytes: demand.wal_bytes,
+        temporary_bytes: demand.temporary_bytes,
+        database_bytes: demand.database_bytes,
+    }
+}
+
+/// Decides by the replies of the replicas that lack space. Refuses if one lacks it even without the migrations of other machines.
+fn admission_by(shortages: &[(NodeId, ConditionReply)]) -> Result<Admission, Refusal> {
+    let lacking = shortages.iter().filter(|(_, reply)| reply.needed_bytes > reply.free_bytes).map(|(id, reply)| {
+        format!("host {id} needs {} MiB and has {}", reply.needed_bytes.div_ceil(1 << 20), reply.free_bytes >> 20)
+    });
+    let lacking = lacking.collect::<Vec<_>>();
+    if !lacking.is_empty() {
+        return Err(too_little_space(&lacking.join(", ")));
+    }
+    Ok(if shortages.is_empty() { Admission::Granted } else { Admission::Occupied })
+}
+
+fn too_little_space(details: &str) -> Refusal {
+    let message = format!(
+        "there is too little free disk space for the migration and the state before it, with a reserve: {details}. Nothing \
+         was changed: free some, and try again (docs/operating/repair/full-disk.md)"
+    );
+    Refusal::new(Cause::DiskFull, message)
+}
+
 #[cfg(test)]
 mod tests {
     use std::net::SocketAddr;
@@ -259,8 +357,8 @@ mod tests {
         AttemptsReply, AttemptsRequest, ConditionReply, DeliverReply, DeliverRequest, FileTask, FileTaskReply,
         ForwardReply, ForwardRequest, JoinReply, JoinRequest, LogEndsReply, LogEndsRequest, MembersReply,
         MembersRequest, NeededModulesReply, NeededModulesRequest, RaftEnd, RaftFrames, ReadReply, ReadRequest,
-        RolloutTask, RolloutTaskReply, ServicesReply, ServicesRequest, SnapshotChunk, SnapshotInfo, SnapshotRequest,
-        StateForRequest, SurveyReply, SurveyRequest, TransferReply, TransferRequest,
+        ReplicasReply, ReplicasRequest, RolloutTask, RolloutTaskReply, ServicesReply, ServicesRequest, SnapshotChunk,
+        SnapshotInfo, SnapshotRequest, StateForRequest, SurveyReply, SurveyRequest, TransferReply, TransferRequest,
         peer_server::{Peer, PeerServer},
     };
     use telegraft_wasm::CompilerOptions;
@@ -374,6 +472,10 @@ mod tests {
         }
 
         async fn log_ends(&self, _: Request<LogEndsRequest>) -> Result<Response<LogEndsReply>, Status> {
+            Err(Status::unimplemented("not asked for"))
+        }
+
+        async fn replicas(&self, _: Request<ReplicasRequest>) -> Result<Response<ReplicasReply>, Status> {
             Err(Status::unimplemented("not asked for"))
         }
 

@@ -1,5 +1,5 @@
-//! Whether this host's disk has room for the state that an activation keeps. A replica without it would halt at the entry, and
-//! since hosts have similar disks, all of them would.
+//! Whether this host's disk has room for an activation: for the state that it keeps, and for the writes of its migration. A replica
+//! without it would halt at the entry, and since hosts have similar disks, all of them would.
 
 use std::{
     collections::BTreeMap,
@@ -7,58 +7,77 @@ use std::{
 };
 
 use parking_lot::Mutex;
-use telegraft_machine::MachineReader;
+use telegraft_machine::{MachineReader, trial::Demand};
 use telegraft_ports::{chain, free_bytes};
+use telegraft_proto::internal::{ConditionRequest, MigrationSize};
 use telegraft_server_base::{disk::MACHINES_FOLDER, process::simulated::Simulated};
 use telegraft_server_member::host::state::HostState;
+use telegraft_server_replica::start::database_bytes;
 use tokio::task::spawn_blocking;
 
 use crate::levels::CHUNKS_LEVEL;
 
 /// What a machine's need includes besides its state, in bytes.
 const MARGIN_BYTES: u64 = 32 << 20;
-/// A state of up to so many bytes may take a host below `disk.free_min`, as a write may.
+/// An activation that writes up to so many bytes may take a host below `disk.free_min`, as a write may.
 const SMALL_BYTES: u64 = 1 << 20;
+/// A migration that is not measured is presumed to need so many times the size of the database. That is enough to write all data
+/// twice, both to the write-ahead log and to the database file.
+const PRESUMED_COPIES: u64 = 4;
+/// What must be free besides for such a migration, in bytes, because even that of an empty machine may create data.
+const PRESUMED_MARGIN_BYTES: u64 = 256 << 20;
 /// Bytes per second at which a slow host reads or stores a state, and the time that it may take for the smallest one.
 const BYTES_PER_SECOND: u64 = 16 << 20;
 const TIME_MIN: Duration = Duration::from_secs(5);
 
-/// By group, the bytes of the states that were admitted, and until when the disk may not show them. A rollout migrates many
-/// machines at once.
-static ADMITTED: Mutex<BTreeMap<u64, (u64, Instant)>> = Mutex::new(BTreeMap::new());
+/// By group, the activations that were admitted. A rollout migrates many machines at once.
+static RESERVATIONS: Mutex<BTreeMap<u64, Reservation>> = Mutex::new(BTreeMap::new());
+
+/// The disk space of an activation that the disk may not show yet.
+struct Reservation {
+    /// The bytes that it is known to need.
+    bytes: u64,
+    /// The bytes that its migration is only presumed to need. They make other migrations be measured, and hold up none.
+    presumed_bytes: u64,
+    until: Instant,
+}
+
+/// The free bytes that an activation needs, and those that there are. If they are equal, the activation must wait for the
+/// migrations of other machines.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Shortage {
+    pub needed_bytes: u64,
+    pub free_bytes: u64,
+}
 
 /// How long a host may take to read or store so many bytes.
 pub fn time_for(bytes: u64) -> Duration {
     TIME_MIN + Duration::from_secs(bytes / BYTES_PER_SECOND)
 }
 
-/// The free bytes that activating a module with this name and schema version needs, and those that there are. `None` if they
-/// suffice, or are unknown.
+/// The bytes that the activations of other machines are known to need soon.
+pub fn reserved_by_others(group: u64) -> u64 {
+    sum_of_others(&RESERVATIONS.lock(), group, false)
+}
+
+/// What this host lacks for the activation in a request. `None` if it has room, or if that is unknown.
 ///
-/// With `reserves`, the need replaces the machine's reservation. If only those of other machines are in the way, the result
-/// needs no more than is free.
-pub async fn shortage(
-    host: &HostState,
-    (group, machine): (u64, &MachineReader),
-    (name, schema): (String, u32),
-    reserves: bool,
-) -> Option<(u64, u64)> {
+/// If the request has the module's digest, the need replaces the machine's reservation.
+pub async fn shortage(host: &HostState, machine: &MachineReader, request: &ConditionRequest) -> Option<Shortage> {
+    let group = request.group;
     let folder = host.settings.data_dir.join(MACHINES_FOLDER).join(group.to_string());
-    let (machine, free_min) = (machine.clone(), host.settings.disk.free_min);
+    let settings = host.settings.clone();
     let shares_chunks = host.directory.current().level >= CHUNKS_LEVEL;
-    let look = move || -> anyhow::Result<Option<(u64, u64)>> {
-        let free = Simulated::now().free_bytes.map_or_else(|| free_bytes(&folder), Ok)?;
-        let reserved = if reserves { of_others(&mut ADMITTED.lock(), group) } else { 0 };
-        let room = free.saturating_sub(free_min).saturating_sub(reserved);
-        // All data counts as changed if it fits. Such an estimate must leave room for the next machine.
-        let Some(state) = machine.bytes_to_activate((&name, schema), room / 2)?.checked_sub(MARGIN_BYTES) else {
-            return Ok(None);
+    let machine = machine.clone();
+    let request = request.clone();
+    let look = move || -> anyhow::Result<Option<Shortage>> {
+        let disk = Disk {
+            free_bytes: Simulated::now().free_bytes.map_or_else(|| free_bytes(&folder), Ok)?,
+            free_min: settings.disk.free_min,
+            database_bytes: database_bytes(&settings, group),
+            shares_chunks,
         };
-        let left = if state > SMALL_BYTES { free_min.max(MARGIN_BYTES) } else { MARGIN_BYTES };
-        let needed = left.saturating_add(state);
-        let changed = machine.changed_bytes().filter(|_| shares_chunks).map_or(state, |changed| changed.min(state));
-        let fits = needed <= free && (!reserves || reserve(&mut ADMITTED.lock(), group, changed, free - left));
-        Ok((!fits).then_some((needed, free)))
+        disk.shortage(&machine, &request)
     };
     spawn_blocking(look).await.ok()?.unwrap_or_else(|error| {
         tracing::warn!(group, error = %chain(&*error), "the disk space that an activation needs is unknown");
@@ -66,18 +85,78 @@ pub async fn shortage(
     })
 }
 
-/// Reserves `bytes` for a group, if the reservations of others leave them of `room`.
-fn reserve(admitted: &mut BTreeMap<u64, (u64, Instant)>, group: u64, bytes: u64, room: u64) -> bool {
-    let fits = of_others(admitted, group).saturating_add(bytes) <= room;
-    if fits && bytes > SMALL_BYTES {
-        admitted.insert(group, (bytes, Instant::now() + time_for(bytes)));
-    }
-    fits
+/// The disk of one replica.
+struct Disk {
+    free_bytes: u64,
+    free_min: u64,
+    /// The size of the replica's database file.
+    database_bytes: u64,
+    shares_chunks: bool,
 }
 
-/// Ends the reservation of `group`, and returns the bytes that other machines are about to store.
-fn of_others(admitted: &mut BTreeMap<u64, (u64, Instant)>, group: u64) -> u64 {
+impl Disk {
+    fn shortage(&self, machine: &MachineReader, request: &ConditionRequest) -> anyhow::Result<Option<Shortage>> {
+        let group = request.group;
+        let reserves = !request.module.is_empty();
+        if reserves {
+            let now = Instant::now();
+            RESERVATIONS.lock().retain(|other, reservation| *other != group && reservation.until > now);
+        }
+        let room = self.free_bytes.saturating_sub(self.free_min).saturating_sub(reserved_by_others(group));
+        // All data counts as changed if it fits. Such an estimate must leave room for the next machine.
+        let state_with_margin = machine.bytes_to_activate((&request.module_name, request.module_schema), room / 2)?;
+        let Some(state_bytes) = state_with_margin.checked_sub(MARGIN_BYTES) else { return Ok(None) };
+        let measured_bytes = request.migration.map_or(0, |size| self.needed_by(size));
+        let mut presumed_bytes = 0;
+        let mut left_bytes = MARGIN_BYTES;
+        if request.presumes_migration {
+            presumed_bytes = self.database_bytes.max(machine.data_bytes()).saturating_mul(PRESUMED_COPIES);
+            left_bytes = self.free_min.saturating_add(PRESUMED_MARGIN_BYTES);
+        } else if state_bytes.saturating_add(measured_bytes) > SMALL_BYTES {
+            left_bytes = self.free_min.max(MARGIN_BYTES);
+        }
+        let migration_bytes = measured_bytes.saturating_add(presumed_bytes);
+        let needed_bytes = left_bytes.saturating_add(state_bytes).saturating_add(migration_bytes);
+        let changed_bytes = if self.shares_chunks { machine.changed_bytes() } else { None };
+        let stored_bytes = changed_bytes.map_or(state_bytes, |changed| changed.min(state_bytes));
+        let bytes = stored_bytes.saturating_add(measured_bytes);
+
+        let mut reservations = RESERVATIONS.lock();
+        let of_others = if reserves { sum_of_others(&reservations, group, request.presumes_migration) } else { 0 };
+        // Their migrations may be using space at this moment that they give back.
+        if needed_bytes > self.free_bytes.saturating_add(of_others) {
+            return Ok(Some(Shortage { needed_bytes, free_bytes: self.free_bytes }));
+        }
+        let with_others = left_bytes.saturating_add(of_others).saturating_add(bytes).saturating_add(presumed_bytes);
+        if needed_bytes.max(with_others) > self.free_bytes {
+            return Ok(Some(Shortage { needed_bytes, free_bytes: needed_bytes }));
+        }
+        if reserves && bytes.saturating_add(presumed_bytes) > SMALL_BYTES {
+            let until = Instant::now() + time_for(bytes.max(presumed_bytes / PRESUMED_COPIES));
+            let bytes = if bytes > SMALL_BYTES { bytes } else { 0 };
+            reservations.insert(group, Reservation { bytes, presumed_bytes, until });
+        }
+        Ok(None)
+    }
+
+    /// The bytes that this replica needs for a migration that was measured on any replica. Its file may have fewer free pages
+    /// than that one's, but cannot grow by more than the pages that are written.
+    fn needed_by(&self, size: MigrationSize) -> u64 {
+        let demand = Demand {
+            wal_bytes: size.wal_bytes,
+            temporary_bytes: size.temporary_bytes,
+            database_bytes: size.database_bytes.min(self.database_bytes.saturating_add(size.wal_bytes)),
+            is_complete: true,
+        };
+        demand.needed_bytes(self.database_bytes)
+    }
+}
+
+/// The bytes that other machines than that of `group` are about to store.
+fn sum_of_others(reservations: &BTreeMap<u64, Reservation>, group: u64, counts_presumed: bool) -> u64 {
     let now = Instant::now();
-    admitted.retain(|other, (_, until)| *other != group && *until > now);
-    admitted.values().map(|(bytes, _)| bytes).sum()
+    let others = reservations.iter().filter(|(other, reservation)| **other != group && reservation.until > now);
+    let bytes_of =
+        |reservation: &Reservation| reservation.bytes + if counts_presumed { reservation.presumed_bytes } else { 0 };
+    others.map(|(_, reservation)| bytes_of(reservation)).sum()
 }

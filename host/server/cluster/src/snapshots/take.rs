@@ -48,12 +48,19 @@ const KEPT: usize = 2;
 /// The most snapshots in one pass that only release modules. A rollout makes those of all machines due together, and long logs
 /// must not wait for them.
 const RELEASING_MAX: usize = 8;
+/// Interval at which the files of abandoned transfers are looked for.
+const CLEARING_INTERVAL: Duration = Duration::from_secs(600);
 
 /// Takes snapshots when they are due, as long as the host runs.
 pub async fn keep_logs_short(machines: Arc<Machines>) {
     let (mut failed, mut published) = (BTreeMap::<u64, Instant>::new(), BTreeMap::new());
+    let mut cleared_at = Instant::now();
     loop {
         beat::wait(machines.scan_interval(INTERVAL)).await;
+        if cleared_at.elapsed() >= CLEARING_INTERVAL {
+            clear_abandoned_transfers(&machines).await;
+            cleared_at = Instant::now();
+        }
         failed.retain(|_, at| at.elapsed() < RETRY_PAUSE);
         let mut releasing = 0;
         for machine in machines.all() {
@@ -100,6 +107,16 @@ pub async fn keep_logs_short(machines: Arc<Machines>) {
                 tracing::warn!(group, error = %chain(&error), "no snapshot could be taken: the log keeps growing");
                 failed.insert(group, Instant::now());
             }
+        }
+    }
+}
+
+async fn clear_abandoned_transfers(machines: &Machines) {
+    for machine in machines.all() {
+        if let Err(error) = in_folder(&machine, SnapshotFolder::clear_abandoned_incoming).await
+            && !machine.group.folder.is_closed()
+        {
+            tracing::warn!(group = machine.group.id, error = %chain(&error), "a partial snapshot cannot be removed");
         }
     }
 }

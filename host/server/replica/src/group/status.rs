@@ -68,6 +68,8 @@ struct Report {
     halted: Option<Why>,
     /// What it waits for. Then it is halted too.
     waits_for: Option<WaitsFor>,
+    /// Whether it has halted until the disk has room for it.
+    lacks_space: bool,
     /// The module that this host must have before it can continue.
     missing: Option<Digest>,
     /// The checkpoint at which replicas differ while no digest has a majority.
@@ -132,7 +134,13 @@ impl StatusWatch {
     pub(crate) fn observe(&self, machine: &dyn Machine) {
         let waits_for = machine.waits_for();
         let halted = waits_for.as_ref().map(WaitsFor::to_string).or_else(|| machine.halted()).map(Why::from);
-        self.record(Report { halted, waits_for, missing: machine.missing(), unsettled: machine.unsettled() });
+        self.record(Report {
+            halted,
+            waits_for,
+            lacks_space: machine.lacks_space(),
+            missing: machine.missing(),
+            unsettled: machine.unsettled(),
+        });
     }
 
     fn record(&self, report: Report) {
@@ -207,6 +215,11 @@ impl StatusWatch {
     /// What the machine waits for.
     pub fn waits_for(&self) -> Option<WaitsFor> {
         self.conditions.borrow().report.waits_for.clone()
+    }
+
+    /// Whether the machine has halted for lack of disk space. Its replica is started again when there is enough.
+    pub fn lacks_space(&self) -> bool {
+        self.conditions.borrow().report.lacks_space
     }
 
     /// Whether the log has forked or is damaged, even if the machine also waits.

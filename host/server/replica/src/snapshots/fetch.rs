@@ -16,7 +16,7 @@ use std::{
 use anyhow::{Context as _, ensure};
 use parking_lot::Mutex;
 use telegraft_directory::DIRECTORY_GROUP;
-use telegraft_machine::{SnapshotFolder, files_of, has_arrived_intact, in_files};
+use telegraft_machine::{SnapshotFolder, check_space, files_of, has_arrived_intact, in_files};
 use telegraft_node::Input;
 use telegraft_ports::{MachineFault, chain, conf_state};
 use telegraft_proto::internal::{SnapshotFile, SnapshotInfo, SnapshotRequest};
@@ -80,6 +80,10 @@ impl Fetches {
     pub fn begin(&self, group: u64, message: Message) {
         let Some(node) = self.groups.get(group) else { return };
         node.group().snapshots.announced();
+        // The machine could not restore it, and its files would take the space that the machine waits for.
+        if node.group().status.lacks_space() {
+            return;
+        }
         let Some(running) = self.enter(group) else { return };
         let this = self.clone();
         tokio::spawn(async move {
@@ -131,7 +135,8 @@ impl Fetches {
 
     /// The snapshots of a group's machine.
     fn folder(&self, group: u64) -> SnapshotFolder {
-        SnapshotFolder::of(&self.host.settings.data_dir.join(MACHINES_FOLDER).join(group.to_string()))
+        let machines = telegraft_ports::anchor::resolve(&self.host.settings.data_dir.join(MACHINES_FOLDER));
+        SnapshotFolder::of(&machines.join(group.to_string()))
     }
 
     /// Lets the fetching of a group's snapshot begin; `None` while one is being fetched for this group, or too many are.
@@ -264,6 +269,9 @@ impl Fetches {
                 // A module that is being stored may have grown since.
                 let missing = usize::try_from(bytes - offset).unwrap_or(usize::MAX);
                 let data = part.data.get(..missing).unwrap_or(&part.data);
+                // Other files may have grown since the space for the whole snapshot was checked.
+                let left = Space::left_by_snapshots_of_others(&self.host.settings.disk);
+                block_in_place(|| check_space(path, data.len() as u64, left))?;
                 file.write_all(data).await?;
                 // Otherwise the write could outlive this attempt, and land in the middle of the next one.
                 file.flush().await?;

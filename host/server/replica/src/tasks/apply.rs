@@ -16,12 +16,12 @@ use prost::Message as _;
 use telegraft_directory::DIRECTORY_GROUP;
 use telegraft_machine::CommitPolicy;
 use telegraft_node::{AppliedEntry, Backlog, Due};
-use telegraft_ports::{Machine, MachineFault, ReadsNeed};
+use telegraft_ports::{FaultKind, Machine, MachineFault, ReadsNeed};
 use telegraft_proto::{
     internal::{Command, command::Body},
     v1::log_line::Source,
 };
-use telegraft_raft::{Entry, EntryKind, Snapshot};
+use telegraft_raft::{Entry, EntryKind, Index, Snapshot};
 use telegraft_server_base::{
     process::faults::Fault,
     telemetry::{histogram::micros, meters::METERS},
@@ -57,7 +57,11 @@ const VERIFICATION_BYTES_MAX: usize = 128;
 /// independently of the machine's group.
 const MODULE_PAUSE: Duration = Duration::from_millis(10);
 
-/// Runs the machine's task until `MachineWork` can no longer arrive.
+/// Time without an entry after which a machine gives back the disk space that its files do not need, and between the steps of that.
+const SHRINK_PAUSE: Duration = Duration::from_secs(2);
+
+/// Runs the machine's task until `MachineWork` can no longer arrive, or the disk has no room for the machine's writes. Then only
+/// this replica halts, until the host starts it again.
 pub async fn apply_loop(
     machine: Box<dyn Machine>,
     receiver: mpsc::UnboundedReceiver<MachineWork>,
@@ -67,10 +71,28 @@ pub async fn apply_loop(
     observers: Observers,
     (open, place): (OpenMachines, Option<Place>),
 ) -> Result<(), Fault> {
-    let (backlog, commit_due) = (Backlog::default(), None);
-    let mut applier = Applier { machine, done, group, proposals, observers, open, place, backlog, commit_due };
-    let (group, mut inbox) = (applier.group.clone(), Inbox { returned: VecDeque::new(), receiver });
+    let applier = Applier {
+        machine,
+        done,
+        group: group.clone(),
+        proposals,
+        observers,
+        open,
+        place,
+        backlog: Backlog::default(),
+        commit_due: None,
+        shrink_due: None,
+    };
+    match do_work(applier, Inbox { returned: VecDeque::new(), receiver }).await {
+        Err(Fault::Machine(fault)) if fault.kind == FaultKind::NoSpace && group.status.lacks_space() => Ok(()),
+        ended => ended,
+    }
+}
+
+async fn do_work(mut applier: Applier, mut inbox: Inbox) -> Result<(), Fault> {
+    let group = applier.group.clone();
     loop {
+        applier.plan_shrinking();
         let work = tokio::select! {
             biased;
             asked = group.files.asked() => {
@@ -87,6 +109,10 @@ pub async fn apply_loop(
             }
             Some(()) = OptionFuture::from(applier.commit_due.as_mut().map(|due| &mut due.timer)) => {
                 applier.show_if_old()?;
+                continue;
+            }
+            Some(()) = OptionFuture::from(applier.shrink_due.as_mut().map(|due| &mut due.timer)) => {
+                applier.shrink_if_idle().await?;
                 continue;
             }
             () = tokio::time::sleep(MODULE_PAUSE), if applier.machine.missing().is_some() => MachineWork::Apply(Vec::new()),
@@ -170,6 +196,24 @@ struct Applier {
     backlog: Backlog,
     /// `None` if no transaction is open.
     commit_due: Option<CommitDue>,
+    /// `None` unless the machine's files are larger than necessary.
+    shrink_due: Option<ShrinkDue>,
+}
+
+impl Drop for Applier {
+    /// Publishes the halt that a lack of disk space has caused, whichever work has found it.
+    fn drop(&mut self) {
+        if self.machine.lacks_space() {
+            self.group.status.observe(self.machine.as_ref());
+        }
+    }
+}
+
+/// When the machine's files are shrunk, if no entry comes until then.
+struct ShrinkDue {
+    timer: Pin<Box<Sleep>>,
+    /// The applied index when the timer was set.
+    applied: Index,
 }
 
 /// When the open transaction reaches its age limit.
@@ -215,6 +259,25 @@ impl Applier {
                 self.show()?;
                 self.group.positions.durable.set(self.machine.make_durable()?);
             }
+        }
+        Ok(())
+    }
+
+    /// Sets the timer for shrinking the machine's files, if that is necessary.
+    fn plan_shrinking(&mut self) {
+        if self.shrink_due.is_none() && self.machine.has_oversized_files() && !self.group.status.has_ended() {
+            let timer = Box::pin(tokio::time::sleep(SHRINK_PAUSE));
+            self.shrink_due = Some(ShrinkDue { timer, applied: self.machine.applied_index() });
+        }
+    }
+
+    /// Shrinks the files of an idle machine. The commits of a busy one keep them short.
+    async fn shrink_if_idle(&mut self) -> Result<(), Fault> {
+        let is_idle = self.shrink_due.take().is_some_and(|due| due.applied == self.machine.applied_index());
+        if is_idle && self.machine.has_oversized_files() && !self.group.status.has_ended() {
+            self.enter().await;
+            self.show()?;
+            self.machine.shrink_files()?;
         }
         Ok(())
     }

@@ -159,6 +159,16 @@ pub struct Turn<S: LogReader> {
 }
 
 impl<S: LogReader> Turn<S> {
+    /// Whether clients' writes may be added to this host's log of the group.
+    fn has_room_for_calls(&self) -> bool {
+        match self.host.space.level() {
+            Level::Enough => true,
+            // The log of a halted machine cannot be compacted. It must not use up the space that the other machines need.
+            Level::Low | Level::Full => !self.group.status.lacks_space(),
+            Level::Reserve => self.group.id == DIRECTORY_GROUP,
+        }
+    }
+
     /// Takes a turn whenever there is work, until `stop` is set.
     ///
     /// # Errors
@@ -177,7 +187,7 @@ impl<S: LogReader> Turn<S> {
                 self.leave_consensus();
                 self.inbox.retain(|input| !matches!(input, Input::Peer(_)));
             }
-            if self.host.space.level() == Level::Reserve && self.group.id != DIRECTORY_GROUP {
+            if !self.has_room_for_calls() {
                 self.inbox.retain(|input| !matches!(input, Input::Peer(message) if adds_calls(message)));
             }
             if self.inbox.is_empty() {
@@ -381,6 +391,9 @@ impl<S: LogReader> Turn<S> {
                 METERS.elections.add(u64::from(stands));
                 let is_new = leadership.leader != 0 && (new_term || published.leader != leadership.leader);
                 METERS.leader_changes.add(u64::from(is_new));
+                if published.leader != 0 && leadership.leader == 0 {
+                    *self.group.leader_lost_at.lock() = Some(std::time::Instant::now());
+                }
                 let Leadership { role, leader, term } = leadership;
                 tracing::info!(group = self.group.id, ?role, leader, term, "leadership");
                 *published = leadership;

@@ -1,0 +1,89 @@
+//! Reports the growth of a writer's temporary files to the [`Room`] of its database. They hold sorts, temporary tables, and the
+//! old pages with which an entry can be undone, so they can be as large as the data.
+
+use std::{
+    ffi::{CStr, OsStr, c_int, c_void},
+    os::unix::ffi::OsStrExt as _,
+    path::Path,
+    ptr,
+    sync::{Arc, OnceLock},
+};
+
+use rusqlite::ffi::{self, sqlite3_file, sqlite3_int64, sqlite3_io_methods};
+
+use super::layer::place;
+use crate::room::Room;
+
+/// The kinds of temporary files (<https://www.sqlite.org/tempfiles.html>).
+pub(super) const KINDS: c_int = ffi::SQLITE_OPEN_TEMP_DB
+    | ffi::SQLITE_OPEN_TRANSIENT_DB
+    | ffi::SQLITE_OPEN_TEMP_JOURNAL
+    | ffi::SQLITE_OPEN_SUBJOURNAL;
+
+/// The system's methods for these files, and ours.
+static METHODS: OnceLock<(&sqlite3_io_methods, sqlite3_io_methods)> = OnceLock::new();
+
+/// What the [`place`] of a temporary file has.
+struct TemporaryFile {
+    /// `None` for the file of a read, which its SQL steps bound.
+    room: Option<Arc<Room>>,
+    bytes: u64,
+}
+
+/// Gives a temporary file that the system has just opened our methods. The system has one set for all files without locks.
+///
+/// # Safety
+///
+/// SQLite must have allocated the file for this layer.
+pub(super) unsafe fn watch(file: *mut sqlite3_file) {
+    // SAFETY: an open file has methods, which live forever. `close` drops what is written here.
+    unsafe {
+        let Some(system) = (*file).pMethods.as_ref() else { return };
+        let ours = sqlite3_io_methods { xWrite: Some(write), xClose: Some(close), ..*system };
+        let (known, ours) = METHODS.get_or_init(|| (system, ours));
+        if ptr::eq(*known, system) {
+            place::<TemporaryFile>(file).write(TemporaryFile { room: Room::of_this_thread(), bytes: 0 });
+            (*file).pMethods = ours;
+        }
+    }
+}
+
+/// The folder of the temporary files, if this process has chosen one.
+fn folder() -> Option<&'static Path> {
+    // SAFETY: the variable is written at most once, before any connection exists, and its text lives forever.
+    unsafe {
+        let name = ffi::sqlite3_temp_directory;
+        (!name.is_null()).then(|| Path::new(OsStr::from_bytes(CStr::from_ptr(name).to_bytes())))
+    }
+}
+
+/// Writes as the system does, if there is room.
+unsafe extern "C" fn write(
+    file: *mut sqlite3_file,
+    from: *const c_void,
+    amount: c_int,
+    offset: sqlite3_int64,
+) -> c_int {
+    let Some(writes) = METHODS.get().and_then(|(system, _)| system.xWrite) else { return ffi::SQLITE_IOERR_WRITE };
+    // SAFETY: `watch` has written the value, and SQLite uses a file on one thread at a time.
+    let temporary = unsafe { &mut *place::<TemporaryFile>(file) };
+    let end = offset.unsigned_abs() + u64::from(amount.unsigned_abs());
+    let growth = end.saturating_sub(temporary.bytes);
+    temporary.bytes += growth;
+    if growth > 0 && temporary.room.as_ref().is_some_and(|room| !room.admits_temporary(growth, folder())) {
+        return ffi::SQLITE_FULL;
+    }
+    // SAFETY: the arguments are SQLite's, passed on unchanged.
+    unsafe { writes(file, from, amount, offset) }
+}
+
+unsafe extern "C" fn close(file: *mut sqlite3_file) -> c_int {
+    // SAFETY: `watch` has written the value, and SQLite closes a file once.
+    let temporary = unsafe { place::<TemporaryFile>(file).read() };
+    if let Some(room) = temporary.room {
+        room.release_temporary(temporary.bytes);
+    }
+    let closes = METHODS.get().and_then(|(system, _)| system.xClose);
+    // SAFETY: the argument is SQLite's, passed on unchanged.
+    closes.map_or(ffi::SQLITE_IOERR_CLOSE, |closes| unsafe { closes(file) })
+}
