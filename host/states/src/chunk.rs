@@ -40,6 +40,10 @@ pub fn pack(chunk: &[u8]) -> Result<Vec<u8>, MachineFault> {
 /// The chunk with this stored form and this hash; `None` if it is damaged.
 #[must_use]
 pub fn unpack(stored: &[u8], expected: &Hash) -> Option<Vec<u8>> {
-    let chunk = DECOMPRESSOR.with_borrow_mut(|zstd| zstd.decompress(stored, CHUNK_BYTES)).ok()?;
-    (hash(&chunk) == *expected).then_some(chunk)
+    unpack_unchecked(stored).filter(|chunk| hash(chunk) == *expected)
+}
+
+/// What a stored form decompresses to, which may be wrong if it is damaged.
+pub(crate) fn unpack_unchecked(stored: &[u8]) -> Option<Vec<u8>> {
+    DECOMPRESSOR.with_borrow_mut(|zstd| zstd.decompress(stored, CHUNK_BYTES)).ok()
 }

@@ -44,6 +44,11 @@ pub(crate) struct Gaps {
 }
 
 impl Gaps {
+    /// The gaps of a file that may be used up to `end`.
+    pub(crate) fn none_before(end: u64) -> Self {
+        Gaps { within: BTreeSet::new(), end }
+    }
+
     /// Takes the smallest gap that has room, or the end. Returns the offset.
     pub(crate) fn take(&mut self, bytes: u64) -> u64 {
         let Some(&(size, offset)) = self.within.range((bytes, 0)..).next() else {

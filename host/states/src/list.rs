@@ -64,6 +64,15 @@ pub(crate) struct List {
     pub places: Vec<Place>,
 }
 
+/// The result of reading a list's file.
+pub(crate) enum Loaded {
+    Sound(List, Id),
+    /// It is missing, or has wrong bytes.
+    Damaged,
+    /// The disk has failed to read it, and may succeed later.
+    Unreadable(MachineFault),
+}
+
 impl List {
     pub(crate) fn encoded_bytes(&self) -> u64 {
         (HEAD_BYTES + self.places.len() * PLACE_BYTES + size_of::<Id>()) as u64
@@ -116,6 +125,15 @@ impl List {
         patiently(path, || List::decode(&mut File::open(path)?))
     }
 
+    /// Like [`List::load`], but tells a list that the disk cannot read from one that is damaged or missing.
+    pub(crate) fn try_load(path: &Path) -> Result<Loaded, MachineFault> {
+        match with_retries(|| List::decode(&mut File::open(path)?)) {
+            Ok((list, id)) => Ok(Loaded::Sound(list, id)),
+            Err(error) if is_disk_error(&error) => Ok(Loaded::Unreadable(file_fault("read", path, error))),
+            Err(error) => if_sound::<()>(Err(unreadable(path, error))).map(|_| Loaded::Damaged),
+        }
+    }
+
     /// Replaces the file at `path`, durably.
     pub(crate) fn save(&self, path: &Path) -> Result<Id, MachineFault> {
         let new = with_suffix(path, ".new");
@@ -144,16 +162,24 @@ pub(crate) fn unreadable(path: &Path, error: io::Error) -> MachineFault {
 }
 
 /// Reads from a file that a state needs. What the disk fails to read three times is damaged, as by a bad sector.
-pub(crate) fn patiently<T>(path: &Path, mut read: impl FnMut() -> io::Result<T>) -> Result<T, MachineFault> {
-    for pause_ms in [100, 1_000, 0] {
+pub(crate) fn patiently<T>(path: &Path, read: impl FnMut() -> io::Result<T>) -> Result<T, MachineFault> {
+    with_retries(read).map_err(|error| {
+        if is_disk_error(&error) { damaged(path, "the disk cannot read it") } else { unreadable(path, error) }
+    })
+}
+
+fn with_retries<T>(mut read: impl FnMut() -> io::Result<T>) -> io::Result<T> {
+    for pause_ms in [100, 1_000] {
         match read() {
-            Err(error) if error.raw_os_error() == Some(Errno::EIO as i32) => {
-                thread::sleep(Duration::from_millis(pause_ms))
-            }
-            read => return read.map_err(|e| unreadable(path, e)),
+            Err(error) if is_disk_error(&error) => thread::sleep(Duration::from_millis(pause_ms)),
+            result => return result,
         }
     }
-    Err(damaged(path, "the disk cannot read it"))
+    read()
+}
+
+fn is_disk_error(error: &io::Error) -> bool {
+    error.raw_os_error() == Some(Errno::EIO as i32)
 }
 
 /// `None` in place of something that is damaged or missing.

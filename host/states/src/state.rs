@@ -59,6 +59,14 @@ impl State {
         self.list.places.get(number).is_some_and(|place| place.hash == chunk::hash(chunk))
     }
 
+    /// What is stored for a chunk, even if that does not fit its hash; `None` if it cannot be read or decompressed.
+    pub(crate) fn unchecked_chunk(&self, number: usize) -> Option<Vec<u8>> {
+        let place = self.list.places.get(number)?;
+        let mut stored = vec![0; place.bytes as usize];
+        self.file.read_exact_at(&mut stored, place.offset).ok()?;
+        chunk::unpack_unchecked(&stored)
+    }
+
     /// Whether both states read a chunk from the same bytes of the disk.
     pub(crate) fn shares(&self, other: &State, number: usize) -> bool {
         self.path == other.path && self.list.places.get(number) == other.list.places.get(number)

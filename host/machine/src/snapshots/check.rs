@@ -20,7 +20,7 @@ use crate::{read::reader::MachineReader, state::kept_files};
 pub struct CheckedPart {
     /// Number of chunks in the largest of the databases.
     pub chunks: usize,
-    /// Number of damaged chunks that were written again from the live database.
+    /// Number of damaged chunks that were written again from a sound copy.
     pub mended: usize,
     /// Whether the newest snapshot or a kept state remains damaged. A new snapshot replaces the first. For the second it fails,
     /// which has the replica rebuilt from another one.
@@ -102,6 +102,19 @@ impl SnapshotFolder {
         }
         let chunks = states.iter().map(|state| state.chunks()).fold(pinned.chunks(), usize::max);
         Ok(CheckedPart { chunks, mended: checked.mended, needs_snapshot })
+    }
+
+    /// Whether a machine whose log begins at `first_index` has a snapshot to be rebuilt from. Mends the snapshots first, also from
+    /// the `live` database if the machine is open.
+    ///
+    /// # Errors
+    ///
+    /// If the snapshots cannot be listed.
+    pub fn can_rebuild(&self, live: Option<&MachineReader>, first_index: Index) -> Result<bool, MachineFault> {
+        // A database that cannot be pinned is too damaged to read.
+        let pinned = live.and_then(|live| live.connections().pin().ok());
+        self.mend(pinned.as_deref())?;
+        Ok(self.usable(first_index)?.is_some())
     }
 
     /// Opens these kept states, and those of all snapshots. Any of them may be removed meanwhile.

@@ -26,10 +26,11 @@ use telegraft_proto::internal::{SnapshotFile, SnapshotInfo};
 use telegraft_raft::Index;
 use telegraft_sqlite::{
     Background, Database,
-    files::{file_fault, remove_database, sync_dir, with_suffix},
+    files::{file_fault, sync_dir},
 };
-use telegraft_states::{Bundle, EXTENSION, Effort, Image, Plain, State, Store, check_space};
+use telegraft_states::{Bundle, EXTENSION, Effort, Image, Pinned, Plain, State, Store, check_space};
 
+use super::aside::{self, DAMAGED_FOLDER};
 use crate::state::{
     kept_files,
     schema::{self, DATABASE_FILE},
@@ -44,8 +45,6 @@ const IN_FILES: &[u8; 8] = b"TGFILES1";
 const SNAPSHOTS_FOLDER: &str = "snapshots";
 /// Folder for the copy of a snapshot that replaces a missing database.
 const REBUILT_FOLDER: &str = "rebuilt";
-/// Folder for a damaged database, in the machine's folder.
-const DAMAGED_FOLDER: &str = "damaged";
 /// File that describes a snapshot.
 const INFO_FILE: &str = "info";
 
@@ -222,32 +221,18 @@ impl SnapshotFolder {
         self.set_database_aside()
     }
 
-    /// Moves the machine's database out of the way, so that it can be rebuilt. The first one is kept until the machine's next
-    /// snapshot; others are removed.
+    /// Moves the machine's database out of the way, so that it can be rebuilt. It stays a source of chunks until the machine's next
+    /// snapshot.
     ///
     /// # Errors
     ///
     /// If a file cannot be moved or removed.
     pub fn set_database_aside(&self) -> Result<(), MachineFault> {
-        let (database, damaged) = (self.machine.join(DATABASE_FILE), self.machine.join(DAMAGED_FOLDER));
-        if damaged.join(DATABASE_FILE).exists() || !database.exists() {
-            remove_database(&database)?;
-            return sync_dir(&self.machine);
-        }
-        fs::create_dir_all(&damaged).map_err(|e| file_fault("make the folder", &damaged, e))?;
-        // The database comes first: without its WAL it could be taken for an undamaged one.
-        for suffix in ["", "-wal", "-shm"] {
-            let from = with_suffix(&database, suffix);
-            match fs::rename(&from, with_suffix(&damaged.join(DATABASE_FILE), suffix)) {
-                Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(file_fault("move", &from, error)),
-                _ => {}
-            }
-        }
-        sync_dir(&self.machine)
+        aside::move_database(&self.machine, &self.store)
     }
 
     /// Gives a machine whose database is missing the state of a snapshot, so that a log that begins at `first_index` can bring
-    /// it up to date. Uses the oldest one: if this replica differs from the others, it began to most probably after that.
+    /// it up to date. First mends the snapshots, and then uses the oldest one: if this replica differs from the others, it began to most probably after that.
     /// Returns the snapshot's index. `None` if the database exists and is not empty, or if no snapshot can be used: then the machine begins without
     /// data, and needs the log from its beginning or the state of another host.
     ///
@@ -255,18 +240,42 @@ impl SnapshotFolder {
     ///
     /// If a file cannot be written or removed.
     pub fn rebuild(&self, first_index: Index) -> Result<Option<Index>, MachineFault> {
-        let database = self.machine.join(DATABASE_FILE);
         if !self.machine.exists() || self.has_database() {
             return Ok(None);
         }
         // An old WAL would be used for the new file.
-        remove_database(&database)?;
+        self.set_database_aside()?;
+        self.mend(None)?;
         // Applying the log again brings back old pages, whose chunks may be the damaged ones.
         self.store.begin_anew()?;
         let Some(info) = self.usable(first_index)? else { return Ok(None) };
         self.install(&info)?;
+        aside::remove_surplus(&self.machine)?;
         tracing::info!(index = info.index, "the missing database is rebuilt from a snapshot and the log");
         Ok(Some(info.index))
+    }
+
+    /// Mends the chunks of all snapshots from whatever has a sound copy: the `live` database, those that were set aside, and the
+    /// other snapshots and kept states. What remains damaged is found when a snapshot is [chosen](SnapshotFolder::usable).
+    pub(super) fn mend(&self, live: Option<&Pinned>) -> Result<(), MachineFault> {
+        let snapshots = self.list()?;
+        let states: Vec<_> = snapshots.iter().flat_map(|info| self.states_of(info).unwrap_or_default()).collect();
+        if states.is_empty() {
+            return Ok(());
+        }
+        let folder = self.machine.display();
+        let databases = aside::closed_databases(&self.machine, &self.folder());
+        match self.store.check_with(&states, live, &databases, 0..usize::MAX, &mut Effort::at_once()) {
+            Ok(checked) if checked.mended == 0 => {}
+            Ok(checked) => {
+                tracing::error!(%folder, mended = checked.mended, "chunks of snapshots were damaged: check this disk");
+            }
+            // Another snapshot, or another host, may still have the data.
+            Err(fault) => {
+                tracing::error!(%folder, error = %chain(&fault), "the check of the snapshots has met a fault")
+            }
+        }
+        Ok(())
     }
 
     /// Whether the machine's database exists. SQLite would take an empty file for a new database.

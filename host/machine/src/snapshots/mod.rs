@@ -1,6 +1,7 @@
 //! Snapshots: a machine's whole state, in files, and its restoration on another replica.
 
 pub(crate) mod arrival;
+mod aside;
 pub mod backup;
 pub(crate) mod beside;
 pub(crate) mod check;

@@ -181,3 +181,65 @@ fn an_activation_needs_room_only_for_the_changes_also_after_a_start() {
     other.restore(&rig.take_as_sent()).unwrap();
     assert_eq!(other.digest(), rig.digest());
 }
+
+/// A folder with what a killed host leaves of a machine with a snapshot, and that snapshot's index. The database and the snapshot
+/// are damaged in different places.
+fn damaged_twice() -> (tempfile::TempDir, u64) {
+    fn copy(from: &Path, to: &Path) {
+        fs::create_dir_all(to).unwrap();
+        for file in fs::read_dir(from).unwrap().map(|file| file.unwrap().path()) {
+            let place = to.join(file.file_name().unwrap());
+            if file.is_dir() { copy(&file, &place) } else { fs::copy(&file, place).map(drop).unwrap() }
+        }
+    }
+    let mut rig = filled(true);
+    migrate(&mut rig);
+    let snapshots = SnapshotFolder::of(&rig.dir);
+    let info = snapshots.take(&rig.reader, 0).unwrap().unwrap();
+    snapshots.complete(&info).unwrap();
+    let folder = tempfile::tempdir().unwrap();
+    copy(&rig.dir, folder.path());
+    for (name, at) in [("machine.db", 100), ("states/chunks-1", 500_000)] {
+        let mut bytes = fs::read(folder.path().join(name)).unwrap();
+        bytes[at] ^= 0x55;
+        fs::write(folder.path().join(name), bytes).unwrap();
+    }
+    (folder, info.index)
+}
+
+#[test]
+fn a_rebuild_takes_chunks_from_the_old_database_wherever_it_was_killed() {
+    for moved in [&[][..], &["machine.db"], &["machine.db", "machine.db-wal"]] {
+        let (folder, index) = damaged_twice();
+        let snapshots = SnapshotFolder::of(folder.path());
+        let damaged = folder.path().join("damaged");
+        fs::create_dir(&damaged).unwrap();
+        moved.iter().for_each(|name| fs::rename(folder.path().join(name), damaged.join(name)).unwrap());
+        if moved.is_empty() {
+            snapshots.set_database_aside().unwrap();
+        }
+        assert_eq!(snapshots.rebuild(index + 1).unwrap(), Some(index), "{moved:?}");
+        assert_eq!(telegraft_machine::check_database(folder.path()).unwrap(), index);
+        assert!(damaged.join("machine.db-wal").exists());
+    }
+}
+
+#[test]
+fn old_databases_stay_until_a_rebuild_succeeds() {
+    let (folder, index) = damaged_twice();
+    let snapshots = SnapshotFolder::of(folder.path());
+    let damaged = folder.path().join("damaged");
+    let later =
+        || (1..=4).filter(|number| damaged.join(format!("later-{number}/machine.db")).exists()).collect::<Vec<_>>();
+    snapshots.set_database_aside().unwrap();
+    for _ in 0..4 {
+        // No snapshot fits this log.
+        assert_eq!(snapshots.rebuild(index + 100).unwrap(), None);
+        fs::write(folder.path().join("machine.db"), "another one").unwrap();
+        snapshots.set_database_aside().unwrap();
+    }
+    assert_eq!((later(), kept_forms(&damaged).len()), (vec![1, 2, 3, 4], 1));
+    assert_eq!(snapshots.rebuild(index + 1).unwrap(), Some(index));
+    assert_eq!(later(), [3, 4]);
+    assert!(damaged.join("machine.db").exists());
+}

@@ -10,6 +10,7 @@
 //! before their list gets its name, and a list's removal is synced before its chunks are freed. So a crash only leaves garbage.
 
 mod check;
+mod copies;
 mod sweep;
 mod write;
 

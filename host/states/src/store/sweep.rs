@@ -1,4 +1,5 @@
-//! Frees the chunks that no state uses.
+//! Frees the chunks that no state uses. While the disk cannot read one of the lists, it is unknown which chunks those are. Then
+//! nothing is freed, and new chunks go to the end of their file.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -17,8 +18,8 @@ use telegraft_sqlite::{
 use super::{EXTENSION, Files, Store, entries};
 use crate::{
     effort::Effort,
-    gaps::{Used, erase},
-    list::{Id, List, if_sound},
+    gaps::{Gaps, Used, erase},
+    list::{Id, List, Loaded},
 };
 
 /// What states need.
@@ -28,6 +29,15 @@ struct Found {
     lists: BTreeSet<Id>,
     /// The folders from which lists may have been removed.
     folders: Vec<PathBuf>,
+    /// Why a list could not be read.
+    unreadable: Option<MachineFault>,
+}
+
+/// How a sweep has ended, if it has left the gaps of the files known.
+pub(super) enum Swept {
+    Completely,
+    /// It has freed nothing, because a list could not be read.
+    NotAtAll(MachineFault),
 }
 
 impl Found {
@@ -40,11 +50,16 @@ impl Found {
                 self.add_folder(&path)?;
             } else if path.extension().is_some_and(|extension| extension == EXTENSION)
                 && !id_of(&path).is_some_and(|id| self.lists.contains(&id))
-                // Nothing can read a damaged list, so it needs no chunks.
-                && let Some((list, id)) = if_sound(List::load(&path))?
             {
-                self.lists.insert(id);
-                self.used.entry(list.file).or_default().add(&list);
+                match List::try_load(&path)? {
+                    Loaded::Sound(list, id) => {
+                        self.lists.insert(id);
+                        self.used.entry(list.file).or_default().add(&list);
+                    }
+                    // Nothing can read a damaged list, so it needs no chunks.
+                    Loaded::Damaged => {}
+                    Loaded::Unreadable(fault) => self.unreadable = Some(fault),
+                }
             }
         }
         Ok(())
@@ -74,7 +89,10 @@ impl Store {
     ///
     /// If a file cannot be read or written.
     pub fn sweep(&self, effort: &mut Effort<'_>) -> Result<(), MachineFault> {
-        self.sweep_locked(&mut *self.lock(effort)?, effort)
+        match self.sweep_locked(&mut *self.lock(effort)?, effort)? {
+            Swept::Completely => Ok(()),
+            Swept::NotAtAll(fault) => Err(fault),
+        }
     }
 
     /// Whether chunks are being written or freed, so that a sweep would have to wait.
@@ -83,9 +101,28 @@ impl Store {
         self.files.is_locked()
     }
 
-    pub(super) fn sweep_locked(&self, files: &mut Files, effort: &mut Effort<'_>) -> Result<(), MachineFault> {
+    /// An unreadable list is no error here, and does not count as garbage. It must not hold up the new snapshot that replaces it.
+    pub(super) fn sweep_locked(&self, files: &mut Files, effort: &mut Effort<'_>) -> Result<Swept, MachineFault> {
         self.has_garbage.store(false, SeqCst);
-        self.find().and_then(|found| self.free(found, files, effort)).inspect_err(|_| self.note_garbage())
+        let swept = self.find().and_then(|mut found| match found.unreadable.take() {
+            None => self.free(found, files, effort).map(|()| Swept::Completely),
+            Some(fault) => self.spare_all(found, files).map(|()| Swept::NotAtAll(fault)),
+        });
+        swept.inspect_err(|_| self.note_garbage())
+    }
+
+    /// Takes all bytes of all files of chunks for used.
+    fn spare_all(&self, found: Found, files: &mut Files) -> Result<(), MachineFault> {
+        let mut ends: BTreeMap<u64, u64> =
+            found.used.into_iter().map(|(number, used)| (number, used.into_gaps().end)).collect();
+        for number in self.numbers()? {
+            let path = self.chunks_path(number);
+            let bytes = fs::metadata(&path).map_err(|e| file_fault("read the size of", &path, e))?.len();
+            let end = ends.entry(number).or_default();
+            *end = bytes.max(*end);
+        }
+        *files = ends.into_iter().map(|(number, end)| (number, Gaps::none_before(end))).collect();
+        Ok(())
     }
 
     fn find(&self) -> Result<Found, MachineFault> {

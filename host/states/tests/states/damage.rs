@@ -3,9 +3,10 @@
 use std::{fs, sync::Arc};
 
 use fastrand::Rng;
-use telegraft_states::{Bundle, Checked, Effort, Plain, State};
+use telegraft_ports::FaultKind;
+use telegraft_states::{Bundle, Checked, Effort, Image as _, Plain, State};
 
-use crate::live::{KEYS, Live, compare, noise, put};
+use crate::live::{DATABASE, KEYS, Live, WAL, checkpoint, compare, noise, put};
 
 const CHUNKS: &str = "states/chunks-1";
 
@@ -105,4 +106,107 @@ fn a_bundle_with_a_flipped_bit_is_refused() {
         flip(&live, "bundle", at);
     }
     assert!(Bundle::is_intact(&live.path("bundle"), &id).unwrap());
+}
+
+/// Changes the first byte of this part of a file.
+fn flip_part(live: &Live, name: &str, part: &[u8]) {
+    let at = fs::read(live.path(name)).unwrap().windows(part.len()).position(|window| window == part).unwrap();
+    flip(live, name, at);
+}
+
+/// Checks a state without the live database, and with a copy of it that is named `old.db`.
+fn check_with_old(live: &Live, state: &Arc<State>) -> Checked {
+    let states = [state.clone()];
+    live.store.check_with(&states, None, &[live.path("old.db")], 0..usize::MAX, &mut Effort::at_once()).unwrap()
+}
+
+#[test]
+fn a_check_mends_all_later_chunks_before_it_reports_a_damaged_page() {
+    let (mut live, secret) = with_secret(&mut Rng::with_seed(6));
+    let (state, copy) = (live.take("1.state"), live.copy());
+    live.while_closed(|_| {});
+    flip(&live, DATABASE, 50_000);
+    flip_part(&live, CHUNKS, &secret);
+    let states = [state];
+    let fault = live.store.check(&states, Some(&live.pin()), 0..5, &mut Effort::at_once()).unwrap_err();
+    assert_eq!(fault.kind, FaultKind::Damaged);
+    compare(&*states[0], &copy).unwrap();
+}
+
+#[test]
+fn a_chunk_is_mended_from_a_state_that_has_its_own_copy() {
+    let (live, secret) = with_secret(&mut Rng::with_seed(7));
+    let (first, copy) = (live.take("1.state"), live.copy());
+    live.store.begin_anew().unwrap();
+    live.take("2.state");
+    delete_secret(&live);
+    flip_part(&live, CHUNKS, &secret);
+    assert_eq!(check(&live, std::slice::from_ref(&first)).mended, 1);
+    compare(&*first, &copy).unwrap();
+}
+
+#[test]
+fn a_chunk_is_mended_from_a_database_that_is_damaged_in_another_of_its_pages() {
+    let (live, secret) = with_secret(&mut Rng::with_seed(8));
+    let (state, copy) = (live.take("1.state"), live.copy());
+    let at = copy.windows(secret.len()).position(|window| window == secret).unwrap();
+    fs::write(live.path("old.db"), &copy).unwrap();
+    flip_part(&live, CHUNKS, &secret);
+    flip(&live, "old.db", at);
+    assert_eq!(check_with_old(&live, &state), Checked { damaged: [0].into(), ..Checked::default() });
+
+    flip(&live, "old.db", at);
+    flip(&live, "old.db", at ^ 4_096);
+    assert_eq!(check_with_old(&live, &state), Checked { mended: 1, ..Checked::default() });
+    compare(&*state, &copy).unwrap();
+}
+
+#[test]
+fn a_chunk_is_mended_from_an_old_frame_of_a_wal() {
+    let (live, secret) = with_secret(&mut Rng::with_seed(9));
+    let (state, copy) = (live.take("1.state"), live.copy());
+    delete_secret(&live);
+    fs::copy(live.path(DATABASE), live.path("old.db")).unwrap();
+    fs::copy(live.path(WAL), live.path("old.db-wal")).unwrap();
+    let at = find(&live, &secret).unwrap();
+    let mut chunks = fs::read(live.path(CHUNKS)).unwrap();
+    chunks[at - 20_000..at + 20_000].fill(0);
+    fs::write(live.path(CHUNKS), chunks).unwrap();
+    assert!(check_with_old(&live, &state).damaged.is_empty());
+    compare(&*state, &copy).unwrap();
+}
+
+#[test]
+fn a_damaged_page_is_found_by_a_connection_that_asks_for_a_memory_map() {
+    let (mut live, secret) = with_secret(&mut Rng::with_seed(10));
+    checkpoint(&live.writer, "TRUNCATE");
+    flip_part(&live, DATABASE, &secret);
+    live.while_closed(|_| {});
+    live.writer.pragma_update(None, "mmap_size", 1 << 30).unwrap();
+    let read = live.writer.query_row("SELECT max(hex(v)) FROM t", [], |row| row.get::<_, String>(0));
+    assert_eq!(read.err().and_then(|error| error.sqlite_error_code()), Some(rusqlite::ErrorCode::DatabaseCorrupt));
+}
+
+#[cfg(target_os = "linux")]
+#[test]
+fn no_chunk_is_freed_or_overwritten_while_the_disk_cannot_read_a_list() {
+    let mut rng = Rng::with_seed(11);
+    let (live, secret) = with_secret(&mut rng);
+    let copy = live.copy();
+    assert_eq!(live.take("old.state").bytes(), copy.len() as u64);
+    delete_secret(&live);
+    live.take("new.state");
+    // Reading the first page of this process's own memory gives EIO.
+    fs::rename(live.path("old.state"), live.path("hidden")).unwrap();
+    std::os::unix::fs::symlink("/proc/self/mem", live.path("old.state")).unwrap();
+    let fault = live.store.sweep(&mut Effort::at_once()).unwrap_err();
+    assert!(fault.kind != FaultKind::Damaged && fault.to_string().contains("old.state"), "{fault}");
+    put(&live.writer, 0, &noise(&mut rng, 200_000));
+    compare(&*live.take("newer.state"), &live.copy()).unwrap();
+
+    fs::rename(live.path("hidden"), live.path("old.state")).unwrap();
+    compare(&*live.store.open(&live.path("old.state")).unwrap(), &copy).unwrap();
+    fs::remove_file(live.path("old.state")).unwrap();
+    live.sweep();
+    assert_eq!(find(&live, &secret), None);
 }

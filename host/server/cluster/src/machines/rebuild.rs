@@ -68,8 +68,8 @@ impl Machines {
     }
 
     /// Replaces the data of a machine that does not run by that of a snapshot up to the index `trusted`. Without one, the machine
-    /// begins empty. The old data and the other snapshots are kept until the machine's next snapshot: the other hosts may have
-    /// the same problem.
+    /// begins empty. The old data and the other snapshots are kept until the machine's next snapshot: they may have the only sound
+    /// copy of a chunk, and the other hosts may have the same problem.
     fn replace_data(&self, record: &MachineRecord, trusted: Index) -> anyhow::Result<()> {
         let snapshots = SnapshotFolder::of(&self.machine_folder(record.group));
         // A single replica has no better source.
@@ -170,12 +170,18 @@ fn check(machines: &Machines, record: &MachineRecord) -> Result<Index, Refusal> 
     };
     let snapshots = SnapshotFolder::of(&machines.machine_folder(record.group));
     let first_index = machines.first_index(record.group).map_err(failed)?;
-    let lacks_snapshot = || snapshots.usable(first_index).map(|found| found.is_none()).map_err(|e| failed(e.into()));
-    if record.voters == [machines.shared.host.id()] && first_index > 1 && lacks_snapshot()? {
+    let machine = machines.of_group(record.group);
+    let live = machine.as_ref().map(|machine| &machine.reader);
+    let has_snapshot = || snapshots.can_rebuild(live, first_index).map_err(|e| failed(e.into()));
+    if record.voters == [machines.shared.host.id()] && first_index > 1 && !has_snapshot()? {
         return refuse("this host has the only replica, and no usable snapshot: its data cannot be rebuilt".to_owned());
     }
-    let Some(machine) = machines.of_group(record.group) else { return Ok(Index::MAX) };
+    let Some(machine) = &machine else { return Ok(Index::MAX) };
     match machine.group.status.now() {
+        // An earlier rebuild has failed, and the missing chunks have turned up since.
+        ReplicaStatus::Waits(WaitsFor::Data, _) if !machine.group.status.has_forked() && has_snapshot()? => {
+            Ok(Index::MAX)
+        }
         ReplicaStatus::Waits(wait, _) => refuse(format!("new data would not help: {wait}")),
         ReplicaStatus::Forked(_) => {
             let why = "the log of this host has forked or is damaged, so its data cannot be rebuilt. While the host \
