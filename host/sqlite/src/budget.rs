@@ -5,8 +5,8 @@
 //! A write's bound decides results, so it counts only *long* blocks. These hold values and sorts, and are the same on every
 //! replica. Everything that depends on the layout of pages or on the state of caches is shorter: the pages, their hash table, the
 //! space for balancing a tree, and the part of a journal that is in memory. Short blocks are added to the same sum by what the
-//! statement's [program](crate::footprint), its [frames](crate::frames) and its [temporary tables](crate::temporary) can hold. All
-//! blocks draw on the host's [budget](telegraft_ports::memory).
+//! statement's [programs](crate::frames) and its [temporary tables](crate::temporary) hold. All blocks
+//! draw on the host's [budget](telegraft_ports::memory).
 
 use std::{
     cell::Cell,
@@ -32,11 +32,26 @@ pub(crate) struct Bound {
     /// `None` if it has only the host's budget.
     pub bytes: Option<u32>,
     pub task: Task,
-    /// Whether it counts what programs can hold.
-    pub counts_programs: bool,
+    pub programs: Programs,
+}
+
+/// How the short blocks of a statement's programs count.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Programs {
+    /// Not by their programs: in a read, where all blocks count as they are allocated, and for the engine of the release e3f8f8e4.
+    Ignored,
+    /// By their [estimate](crate::footprint) alone, for the engine of the release 0.5.0.
+    Estimated,
+    /// By the lower of that and their [measurement](crate::frames).
+    Measured,
 }
 
 impl Bound {
+    /// Whether it counts what programs hold.
+    pub(crate) fn counts_programs(self) -> bool {
+        self.programs != Programs::Ignored
+    }
+
     /// Whether so many bytes are within it.
     pub(crate) fn admits(self, counted: i64) -> bool {
         self.bytes.is_none_or(|bytes| counted <= bytes.into())
@@ -148,7 +163,7 @@ pub(crate) fn within<T>(bound: Bound, reserved: i64, run: impl FnOnce() -> T) ->
     }
     let _running = HOST.run(bound.task);
     BUDGET.set(Some(Budget { bound, counted: reserved, all: 0, drawn: 0, refuses: true, exceeded: None }));
-    let opening_bytes = if bound.counts_programs { temporary::OPENING_BYTES } else { 0 };
+    let opening_bytes = if bound.counts_programs() { temporary::OPENING_BYTES } else { 0 };
     temporary::set_counting((bound.task == Task::Entry).then_some(opening_bytes));
     let _end = End;
     let result = run();
@@ -190,7 +205,8 @@ pub(crate) struct HeldShort(i64);
 
 impl HeldShort {
     pub(crate) fn new(bytes: usize) -> Self {
-        let counts = BUDGET.get().is_some_and(|budget| budget.bound.counts_programs || budget.bound.task == Task::Read);
+        let counts =
+            BUDGET.get().is_some_and(|budget| budget.bound.counts_programs() || budget.bound.task == Task::Read);
         Self(i64::try_from(bytes).ok().filter(|bytes| counts && count_short(*bytes)).unwrap_or(0))
     }
 }

@@ -1,7 +1,7 @@
 //! The most memory that a compiled program can hold in short blocks, which a write's [bound](crate::budget) cannot count as they
 //! are allocated. Each register that an instruction fills with a text or a blob counts as the longest value of the statement's
-//! reach, unless its [length](crate::lengths) is known. A program is the same on every replica, as its steps are. Everything here
-//! decides results.
+//! reach, unless its [length](crate::lengths) is known. Where this *estimate* is large, the registers are
+//! [measured](crate::frames) too. A program is the same on every replica, as its steps are. Everything here decides results.
 
 use std::{collections::BTreeSet, ffi::c_int};
 
@@ -14,12 +14,14 @@ use crate::{
 pub(crate) const SHORT_BYTES_MAX: i64 = 128 << 10;
 /// A register with the text of a number, in bytes.
 const REGISTER_BYTES: i64 = 96;
-/// A cursor with the longest key, which it saves when its index changes, in bytes.
-const CURSOR_BYTES: i64 = 9 << 10;
+/// The longest key, which an open cursor saves when its index changes, in bytes.
+pub(crate) const CURSOR_KEY_BYTES: i64 = 8 << 10;
+/// A cursor with that key, in bytes.
+const CURSOR_BYTES: i64 = CURSOR_KEY_BYTES + (1 << 10);
 /// What a cursor has for each column of its table, in bytes.
 const COLUMN_BYTES: i64 = 8;
 /// Number of documents that the JSON functions of a program keep, each as a text and in parsed form.
-const DOCUMENTS_CACHED: i64 = 4;
+pub(crate) const DOCUMENTS_CACHED: i64 = 4;
 /// Number of values up to which a program counts too little to be worth measuring for each run.
 const FEW_VALUES: i64 = 256;
 
@@ -65,6 +67,18 @@ fn filled(program: Program<'_>) -> [Places; 2] {
     [values, built]
 }
 
+/// The number of each register that a program fills, and whether a function may build its value.
+pub(crate) fn filled_registers(program: Program<'_>) -> impl Iterator<Item = (usize, bool)> + use<> {
+    let [values, built] = filled(program);
+    let kinds = values.is_filled.into_iter().zip(built.is_filled).enumerate();
+    kinds.filter_map(|(number, (is_filled, is_built))| is_filled.then_some((number, is_built)))
+}
+
+/// The largest short block for a value of at most this length, in bytes.
+pub(crate) fn block_bytes(length: i64, is_built: bool) -> i64 {
+    (if is_built { 2 * length } else { length }).min(SHORT_BYTES_MAX)
+}
+
 impl Footprint {
     /// Measures a program, without those that it calls. It is the same before and after a run.
     pub(crate) fn of(program: Program<'_>) -> Self {
@@ -93,8 +107,13 @@ impl Footprint {
 
     /// Its bytes within this reach.
     pub(crate) fn bytes(self, reach: i32) -> i64 {
-        let [copied, built] = [1, 2].map(|factor| (i64::from(reach) * factor).min(SHORT_BYTES_MAX));
-        self.fixed + (self.values - self.built) * copied + self.built * built
+        let copied_bytes = (self.values - self.built) * block_bytes(reach.into(), false);
+        self.fixed + copied_bytes + self.built * block_bytes(reach.into(), true)
+    }
+
+    /// Its bytes without any value.
+    pub(crate) fn fixed_bytes(self) -> i64 {
+        self.fixed
     }
 
     fn max(self, other: Self) -> Self {
@@ -139,11 +158,10 @@ impl Reserve {
 
     /// Counts values by their lengths where those follow from the lengths of the parameters. Only once for a run.
     pub(crate) fn narrow(&mut self, program: Program<'_>, parameters: &[i64]) {
-        let [values, built] = filled(program);
-        let kinds = values.is_filled.into_iter().zip(built.is_filled);
-        for ((is_filled, is_built), length) in kinds.zip(lengths::of_registers(program, parameters)) {
-            let block = if is_built { 2 * length } else { length };
-            if is_filled && block < SHORT_BYTES_MAX {
+        let lengths = lengths::of_registers(program, parameters);
+        for (number, is_built) in filled_registers(program) {
+            let block = block_bytes(lengths[number], is_built);
+            if block < SHORT_BYTES_MAX {
                 self.known.values += 1;
                 self.known.built += i64::from(is_built);
                 self.known_bytes += block;
@@ -153,8 +171,18 @@ impl Reserve {
 
     /// Its bytes within this reach.
     pub(crate) fn bytes(self, reach: i32) -> i64 {
+        self.own_bytes(reach) + self.called_bytes(reach)
+    }
+
+    /// The part of the statement's own program.
+    pub(crate) fn own_bytes(self, reach: i32) -> i64 {
         let saved = (self.known.bytes(reach) - self.known_bytes).max(0);
-        self.own.bytes(reach) - saved + self.called.unwrap_or_default().bytes(reach)
+        self.own.bytes(reach) - saved
+    }
+
+    /// The part of its largest subprogram.
+    pub(crate) fn called_bytes(self, reach: i32) -> i64 {
+        self.called.unwrap_or_default().bytes(reach)
     }
 
     /// Whether the statement may run triggers, or actions of foreign keys.

@@ -1,12 +1,29 @@
-//! Counts the programs that a write's statement starts toward its [bound](crate::budget).
+//! Counts the short blocks of a write's running statement toward its [bound](crate::budget).
 //!
 //! A trigger or the action of a foreign key gets a *frame* of registers for each chain of calls that leads to it, and keeps it
 //! until the statement ends. Actions may be recursive, so the rows decide how many frames there are. SQLite's trace
 //! (<https://www.sqlite.org/c3ref/trace_v2.html>) reports the beginning of each program, at the same step on every replica.
+//!
+//! There are two upper bounds on what the frames hold, and the lower one counts. The *estimate* takes each value for as long as
+//! the statement's reach ([`crate::footprint`]). It costs nothing, and nearly all statements fit with it. The *measurement* reads
+//! the real sizes from the registers, so that one long value does not make all others count as long.
+//!
+//! | module | what it is |
+//! |---|---|
+//! | `registers` | what the registers and cursors of a frame hold now |
+//! | `paths` | how much a program can load before SQLite next calls the host |
+//! | `outline` | the bytes of one frame, from these two |
+//! | `measurement` | the sum over all frames, kept current as they begin and end |
 
 #![allow(unsafe_code, reason = "rusqlite does not pass on the statement that is traced")]
 
+mod measurement;
+mod outline;
+mod paths;
+mod registers;
+
 use std::{
+    cell::RefCell,
     collections::BTreeSet,
     ffi::{c_int, c_uint, c_void},
     ptr,
@@ -14,58 +31,142 @@ use std::{
 
 use rusqlite::{Connection, ffi};
 
+pub(crate) use self::measurement::{Measurement, STEPS_PER_MEASUREMENT};
 use crate::{budget, footprint::Footprint, vdbe::Vdbe};
 
 /// What SQLite's own statements within DDL may hold without counting, in bytes. It is more than those need that read the schema,
 /// which depend on the connection's history. Decides results.
 const INNER_BYTES_FREE: i64 = 4 << 20;
 
-/// What a run has started so far.
-struct Started {
+/// The frames of one run of a statement.
+pub(crate) struct Frames(RefCell<Count>);
+
+struct Count {
     reach: i32,
     /// The guest's statement, which is traced first.
-    statement: *mut c_void,
+    statement: *mut ffi::sqlite3_stmt,
+    /// The addresses of the subprograms' frames.
     frames: BTreeSet<usize>,
     /// Bytes of the largest of SQLite's own statements, such as the check of a new column's constraint.
-    inner: i64,
+    inner_bytes: i64,
+    estimated_bytes: i64,
+    measurement: Option<Measurement>,
+    /// What the budget has been told.
+    counted_bytes: i64,
 }
 
-/// Calls `run`, which steps through a statement with this reach. Interrupts it if a program exceeds its bound.
-pub(crate) fn counted<T>(conn: &Connection, reach: i32, run: impl FnOnce() -> T) -> T {
-    /// Ends the trace, also in a panic.
-    struct End<'c>(&'c Connection);
-    impl Drop for End<'_> {
-        fn drop(&mut self) {
-            // SAFETY: the connection is open.
-            unsafe { ffi::sqlite3_trace_v2(self.0.handle(), 0, None, ptr::null_mut()) };
+impl Frames {
+    /// Prepares the count for a statement with this reach, whose estimate is `reserved_bytes` before it runs.
+    pub(crate) fn new(reach: i32, reserved_bytes: i64, measurement: Option<Measurement>) -> Self {
+        let mut count = Count {
+            reach,
+            statement: ptr::null_mut(),
+            frames: BTreeSet::new(),
+            inner_bytes: INNER_BYTES_FREE,
+            estimated_bytes: reserved_bytes,
+            measurement,
+            counted_bytes: 0,
+        };
+        count.counted_bytes = count.lower_bytes();
+        Self(RefCell::new(count))
+    }
+
+    /// The bytes that count now. The budget must begin with them.
+    pub(crate) fn counted_bytes(&self) -> i64 {
+        self.0.borrow().counted_bytes
+    }
+
+    /// Calls `run`, which steps through the statement. Interrupts it if a program begins that exceeds the bound.
+    pub(crate) fn traced<T>(&self, conn: &Connection, run: impl FnOnce() -> T) -> T {
+        /// Ends the trace, also in a panic.
+        struct End<'c>(&'c Connection);
+        impl Drop for End<'_> {
+            fn drop(&mut self) {
+                // SAFETY: the connection is open.
+                unsafe { ffi::sqlite3_trace_v2(self.0.handle(), 0, None, ptr::null_mut()) };
+            }
+        }
+        let _end = End(conn);
+        let frames = ptr::from_ref(self).cast_mut().cast();
+        // SAFETY: the connection is open, and `self` outlives the trace.
+        unsafe { ffi::sqlite3_trace_v2(conn.handle(), ffi::SQLITE_TRACE_STMT, Some(program_begins), frames) };
+        run()
+    }
+
+    /// Measures the frames again. Returns whether the statement is still within its bound. With a measurement, SQLite's progress
+    /// handler must call this every [`STEPS_PER_MEASUREMENT`], within [`Frames::traced`].
+    pub(crate) fn measure(&self) -> bool {
+        let count = &mut *self.0.borrow_mut();
+        // SQLite also calls the handler after the statement has ended, when its frames are gone.
+        // SAFETY: the statement is null, which is not busy, or the one that is being traced.
+        if unsafe { ffi::sqlite3_stmt_busy(count.statement) } == 0 {
+            return true;
+        }
+        if let Some(measurement) = &mut count.measurement {
+            // SAFETY: the statement runs and waits for this call, and the measurement has seen only this run.
+            unsafe { measurement.continue_in(&*count.statement.cast::<Vdbe>(), count.estimated_bytes) };
+        }
+        count.tell_budget()
+    }
+}
+
+impl Count {
+    fn lower_bytes(&self) -> i64 {
+        let measured_bytes = self.measurement.as_ref().and_then(Measurement::bytes);
+        measured_bytes.map_or(self.estimated_bytes, |bytes| bytes.min(self.estimated_bytes))
+    }
+
+    /// Returns whether the statement is still within its bound.
+    fn tell_budget(&mut self) -> bool {
+        let bytes = self.lower_bytes();
+        let fits = budget::count_short(bytes - self.counted_bytes);
+        if fits {
+            self.counted_bytes = bytes;
+        }
+        fits
+    }
+
+    /// Counts the program that begins.
+    ///
+    /// # Safety
+    ///
+    /// `statement` runs, and waits for this call.
+    unsafe fn begin(&mut self, statement: *mut ffi::sqlite3_stmt) {
+        // SAFETY: the caller ensures it.
+        let vdbe = unsafe { &*statement.cast::<Vdbe>() };
+        let reach = self.reach;
+        let estimate = || Footprint::of(vdbe.program()).bytes(reach);
+        if self.statement.is_null() {
+            self.statement = statement;
+        } else if self.statement != statement {
+            let more_bytes = (estimate() - self.inner_bytes).max(0);
+            self.inner_bytes += more_bytes;
+            self.estimated_bytes += more_bytes;
+            return;
+        } else if self.frames.insert(vdbe.first_register().addr()) {
+            self.estimated_bytes += estimate();
+        }
+        if let Some(measurement) = &mut self.measurement {
+            // SAFETY: as above, and the measurement has seen only this run of this statement.
+            unsafe { measurement.begin_frame(vdbe, self.estimated_bytes) };
         }
     }
-    let mut started = Started { reach, statement: ptr::null_mut(), frames: BTreeSet::new(), inner: INNER_BYTES_FREE };
-    let _end = End(conn);
-    // SAFETY: the connection is open, and `started` outlives the trace.
-    unsafe { ffi::sqlite3_trace_v2(conn.handle(), ffi::SQLITE_TRACE_STMT, Some(traced), (&raw mut started).cast()) };
-    run()
 }
 
-unsafe extern "C" fn traced(_event: c_uint, started: *mut c_void, statement: *mut c_void, _text: *mut c_void) -> c_int {
-    // SAFETY: SQLite passes the pointer from `counted`, and a statement that waits for this call.
-    let (started, vdbe) = unsafe { (&mut *started.cast::<Started>(), &*statement.cast::<Vdbe>()) };
-    let bytes = || Footprint::of(vdbe.program()).bytes(started.reach);
-    let more = if started.statement.is_null() {
-        started.statement = statement;
-        0
-    } else if started.statement != statement {
-        let more = (bytes() - started.inner).max(0);
-        started.inner += more;
-        more
-    } else if started.frames.insert(vdbe.frame()) {
-        bytes()
-    } else {
-        0
-    };
-    if !budget::count_short(more) {
-        // SAFETY: the connection is open. SQLite notices this before it begins another frame, and forgets it with the statement.
-        unsafe { ffi::sqlite3_interrupt(ffi::sqlite3_db_handle(statement.cast())) };
+unsafe extern "C" fn program_begins(
+    _event: c_uint,
+    frames: *mut c_void,
+    statement: *mut c_void,
+    _text: *mut c_void,
+) -> c_int {
+    // SAFETY: SQLite passes the pointer from `traced`, and a statement that waits for this call, so its connection is open.
+    unsafe {
+        let mut count = (*frames.cast::<Frames>()).0.borrow_mut();
+        count.begin(statement.cast());
+        if !count.tell_budget() {
+            // SQLite notices this before it begins another frame, and forgets it with the statement.
+            ffi::sqlite3_interrupt(ffi::sqlite3_db_handle(statement.cast()));
+        }
     }
     0
 }

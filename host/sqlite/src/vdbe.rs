@@ -28,6 +28,8 @@ opcodes! {
     JUMP = 14, PURE_FUNC = 66, FUNCTION = 67, INTEGER = 72, STRING = 74, BLOB = 78, VARIABLE = 79, MOVE = 80, COPY = 81,
     S_COPY = 82, COLUMN = 95, MAKE_RECORD = 98, CONCAT = 112, OPEN_READ = 113, STRING8 = 118, SORTER_OPEN = 120,
     SORTER_DATA = 134, ROW_DATA = 135, PARAM = 158, AGG_STEP = 163, AGG_STEP1 = 164, AGG_VALUE = 165, V_OPEN = 174, V_COLUMN = 177,
+    INIT = 8, GOTO = 9, GOSUB = 10, INIT_COROUTINE = 11, YIELD = 12, NOT = 19, SORTER_NEXT = 37, PREV = 38, NEXT = 39, OR = 43,
+    AND = 44, ROW_SET_READ = 47, PROGRAM = 49, V_NEXT = 64, RETURN = 68, END_COROUTINE = 69, HALT = 71,
 }
 
 /// The opcodes that SQLite marks as jumps: from `VFilter` to `Filter`.
@@ -50,7 +52,9 @@ pub(crate) struct Vdbe {
     state: [c_int; 3],
     totals: [i64; 6],
     first_register: *const c_void,
-    arrays: [*const c_void; 3],
+    arguments: *const c_void,
+    first_cursor: *const c_void,
+    first_parameter: *const c_void,
     instructions: *const Instruction,
     length: c_int,
 }
@@ -109,6 +113,32 @@ pub(crate) struct Program<'p> {
     pub(crate) cursors: u32,
 }
 
+/// A [`Program`] that is kept while SQLite runs it, and changes its instructions.
+#[derive(Clone, Copy)]
+pub(crate) struct StoredProgram {
+    instructions: *const [Instruction],
+    registers: u32,
+    cursors: u32,
+}
+
+impl Program<'_> {
+    pub(crate) fn stored(self) -> StoredProgram {
+        StoredProgram { instructions: self.instructions, registers: self.registers, cursors: self.cursors }
+    }
+}
+
+impl StoredProgram {
+    /// The program.
+    ///
+    /// # Safety
+    ///
+    /// Its statement exists, and takes no step while the result is used.
+    pub(crate) unsafe fn get<'p>(self) -> Program<'p> {
+        // SAFETY: the caller ensures it.
+        Program { instructions: unsafe { &*self.instructions }, registers: self.registers, cursors: self.cursors }
+    }
+}
+
 impl Vdbe {
     /// The program that runs, or else the statement's own.
     pub(crate) fn program(&self) -> Program<'_> {
@@ -117,9 +147,14 @@ impl Vdbe {
         Program { instructions, registers: self.registers.unsigned_abs(), cursors: self.cursors.unsigned_abs() }
     }
 
-    /// Tells the running frame from all others of this run.
-    pub(crate) fn frame(&self) -> usize {
-        self.first_register.addr()
+    /// The registers of the running frame. Their address tells it from all others of this run.
+    pub(crate) fn first_register(&self) -> *const c_void {
+        self.first_register
+    }
+
+    /// The pointers to the cursors of the running frame.
+    pub(crate) fn first_cursor(&self) -> *const c_void {
+        self.first_cursor
     }
 }
 
@@ -158,6 +193,12 @@ impl Instruction {
             opcode if JUMPS.contains(&opcode) || OTHER_JUMPS.contains(&opcode) => &self.operands[1..],
             _ => &[],
         }
+    }
+
+    /// Its second operand, if that is an address to jump to. Three operators lie among the opcodes that jump.
+    pub(crate) fn branch(&self) -> Option<c_int> {
+        let is_operator = matches!(self.opcode, op::NOT | op::OR | op::AND);
+        (!is_operator && !self.jumps().is_empty()).then_some(self.operands[1])
     }
 
     /// Whether a function builds the value that it fills a register with.
@@ -252,6 +293,14 @@ mod tests {
                 "AggStep" => numbers.insert("AGGSTEP1".to_owned(), after.0),
                 _ => panic!("{name} changes when it runs"),
             };
+        }
+        for sql in ["SELECT NOT a, a OR b, a AND b FROM t ORDER BY rowid DESC", "DELETE FROM t WHERE a RETURNING a"] {
+            let mut explain = conn.prepare(&format!("EXPLAIN {sql}")).unwrap();
+            let names = explain.query_map([], |row| row.get::<_, String>(1)).unwrap();
+            let names: Vec<String> = names.map(|name| name.unwrap().to_uppercase()).collect();
+            let _statement = conn.prepare(sql).unwrap();
+            let opcodes = |program: Program<'_>| program.instructions.iter().map(|one| one.opcode).collect::<Vec<_>>();
+            numbers.extend(names.into_iter().zip(read_compiled(&conn, sql, opcodes).unwrap()));
         }
         for (name, number) in op::ALL {
             assert_eq!(numbers.get(&name.replace('_', "")), Some(number), "{name}");

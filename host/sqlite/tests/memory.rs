@@ -206,6 +206,16 @@ const VALUES: [&str; 12] = [
     "(SELECT last_value(x) OVER (ORDER BY rowid + #) FROM t)",
 ];
 
+/// A trigger of `chain` that loads a value, and then replaces it by a short one. Its register keeps the block.
+fn watching(time: &str, value: &str) -> String {
+    format!(
+        "CREATE TRIGGER r {time} DELETE ON chain BEGIN
+         SELECT old.x || 1, {}, {} FROM (SELECT x FROM t UNION ALL SELECT '1'); END",
+        value.replace('#', "1"),
+        value.replace('#', "2"),
+    )
+}
+
 /// A schema, and a write that holds such a value many times.
 fn holding(shape: u32, value: &str, width: u32, depth: u32) -> (String, String) {
     let columns = repeated(&format!("{value} AS c#"), width, ", ");
@@ -237,6 +247,22 @@ fn holding(shape: u32, value: &str, width: u32, depth: u32) -> (String, String) 
             };
             ((0..=depth / 2).map(level).collect(), "INSERT INTO v0 VALUES (0)".to_owned())
         }
+        5 => {
+            let row = format!("(#, length((SELECT {value} FROM t)))");
+            (String::new(), format!("INSERT INTO u VALUES {}", repeated(&row, width * depth, ",")))
+        }
+        6 => (
+            format!(
+                "{}; UPDATE chain SET x = (SELECT x FROM t); {}",
+                chain(width * depth, 0),
+                watching("BEFORE", value)
+            ),
+            "DELETE FROM chain WHERE id = 1".to_owned(),
+        ),
+        7 => (
+            format!("{}; {}", chain(width * depth, 0), watching("AFTER", value)),
+            "DELETE FROM chain WHERE id = 1".to_owned(),
+        ),
         _ => (
             format!("{}; CREATE TRIGGER r AFTER DELETE ON chain BEGIN {row}; END", chain(depth * 2, 0)),
             "DELETE FROM chain WHERE id = 1".to_owned(),
@@ -260,9 +286,9 @@ fn the_peak_of_an_admitted_write_is_within_its_bound() {
     /// The database's pages and its journal, which are not a part of the bound.
     const PAGES_BYTES: u32 = 256 << 10;
     let _turn = turn();
-    let config = Config { cases: 100, rng_seed: RngSeed::Fixed(1), failure_persistence: None, ..Config::default() };
+    let config = Config { cases: 160, rng_seed: RngSeed::Fixed(1), failure_persistence: None, ..Config::default() };
     let lengths = proptest::sample::select(&[10, 2_000, 8_100, 32_700, 120_000][..]);
-    let writes = (0..5_u32, proptest::sample::select(&VALUES[..]), lengths, 2..40_u32, 1..8_u32);
+    let writes = (0..8_u32, proptest::sample::select(&VALUES[..]), lengths, 2..40_u32, 1..8_u32);
     let checked = TestRunner::new(config).run(&writes, |(shape, value, bytes, width, depth)| {
         let (schema, sql) = holding(shape, value, width, depth);
         let (_folder, mut writer) = created(&format!(
@@ -402,5 +428,128 @@ fn large_ordinary_writes_are_within_the_default_bound() {
         let (_folder, mut writer) = created(&format!("{TABLES}; {schema}"));
         let ended = tried_with(&mut writer, STATEMENT_BYTES_MAX, |writer| writer.execute(&sql, &params));
         assert!(ended.is_ok(), "{sql:.80} with {schema:.400}: {ended:?}");
+    }
+}
+
+/// Makes the first row of `chain` long.
+const ONE_LONG_ROW: &str = "UPDATE chain SET x = replace(hex(zeroblob(5000)), '00', 'a word, ') WHERE id = 1";
+
+/// A table of 15 columns whose deleted rows are recorded, with one row for each row of `chain`. Its name ends with `#`.
+fn audited_table() -> String {
+    let columns = repeated("c# DEFAULT 'short'", 14, ",");
+    let pairs = repeated("'c#', old.c#", 14, ",");
+    format!(
+        "CREATE TABLE part#(owner REFERENCES chain ON DELETE CASCADE, {columns}); CREATE INDEX by_owner# ON part#(owner);
+         INSERT INTO part#(owner, c0) SELECT id, x FROM chain;
+         CREATE TRIGGER audit# AFTER DELETE ON part# BEGIN INSERT INTO u VALUES (old.owner, json_object({pairs})); END"
+    )
+}
+
+/// A write that looks up a text of `chain` for each of so many rows.
+fn lookups(rows: u32) -> String {
+    format!("INSERT INTO u VALUES {}", repeated("(#, (SELECT x FROM chain WHERE id = #))", rows, ","))
+}
+
+/// Runs a write with the default bound. Returns its steps, or `None` if it exceeds the bound.
+fn steps_within_bound(writer: &mut Database, is_only_estimated: bool, sql: &str) -> Option<u64> {
+    tried_with(writer, STATEMENT_BYTES_MAX, |writer| {
+        writer.only_estimate_programs(is_only_estimated);
+        let ended = writer.execute(sql, &[]);
+        assert!(ended.is_ok() || is_over(&ended), "{sql:.80}: {ended:?}");
+        ended.ok().map(|_| writer.leave_guest().sql_steps)
+    })
+}
+
+#[test]
+fn one_long_value_does_not_make_the_short_ones_count_as_long() {
+    let _turn = turn();
+    let deletion = || "DELETE FROM chain WHERE id = 1".to_owned();
+    let audit = |time| {
+        format!(
+            "CREATE TRIGGER r {time} DELETE ON chain BEGIN INSERT INTO u VALUES (old.id, json_object('x', old.x)); END"
+        )
+    };
+    let unique = "DROP INDEX by_parent; CREATE UNIQUE INDEX by_parent ON chain(parent)";
+    for (rows, schema, sql) in [
+        (990, audit("AFTER"), deletion()),
+        (990, audit("BEFORE"), deletion()),
+        (990, format!("{unique}; {}", audit("AFTER")), deletion()),
+        (1, repeated(&audited_table(), 60, ";"), deletion()),
+        (300, repeated(&audited_table(), 2, ";"), deletion()),
+        (1_000, String::new(), lookups(1_000)),
+        (1_000, "CREATE TRIGGER r AFTER INSERT ON u BEGIN SELECT new.v || 1; END".to_owned(), lookups(1_000)),
+    ] {
+        let (_folder, mut writer) = created(&format!("{TABLES}; {}; {ONE_LONG_ROW}; {schema}", chain(rows, 6)));
+        assert!(steps_within_bound(&mut writer, false, &sql).is_some(), "{sql:.80} with {schema:.200}");
+        assert!(
+            steps_within_bound(&mut writer, true, &sql).is_none(),
+            "the estimate admits {sql:.80} with {schema:.200}"
+        );
+    }
+}
+
+#[test]
+fn a_long_thread_with_a_text_index_is_deleted_whole() {
+    let _turn = turn();
+    let (_folder, mut writer) = created(&format!("{TABLES}; {}; {ONE_LONG_ROW}", chain(990, 6)));
+    let left = tried_with(&mut writer, STATEMENT_BYTES_MAX, |writer| {
+        writer.enter_guest(&LIMITS, &Stamp::default(), Some(128 << 10));
+        writer.execute("CREATE TEXT INDEX words ON chain (x)", &[])?;
+        writer.execute("DELETE FROM chain WHERE id = 1", &[])?;
+        writer.query("SELECT id FROM chain", &[])
+    });
+    assert!(left.unwrap().values.is_empty());
+}
+
+#[test]
+fn a_write_is_admitted_with_most_of_its_bound_in_use_and_rejected_beyond_it() {
+    let _turn = turn();
+    // Each lookup and each level of the cascade holds 100,000 bytes until the statement ends.
+    let trigger = "CREATE TRIGGER r AFTER DELETE ON chain BEGIN SELECT length(old.x); END";
+    let (_folder, mut writer) = created(&format!("{TABLES}; {}; {trigger}", chain(700, 100_000)));
+    let deletion = |rows: u32| format!("DELETE FROM chain WHERE id = 701 - {rows}");
+    for (fitting, exceeding) in [(lookups(450), lookups(700)), (deletion(200), deletion(700))] {
+        assert!(tried(&mut writer, 64 << 20, &fitting).is_ok(), "{fitting:.80}");
+        assert!(is_over(&tried(&mut writer, 64 << 20, &exceeding)), "{exceeding:.80}");
+    }
+}
+
+#[test]
+fn measuring_changes_no_steps() {
+    let _turn = turn();
+    let schema = format!("{TABLES}; {}; {ONE_LONG_ROW}; {}", chain(20, 6), repeated(&audited_table(), 1, ";"));
+    let (_folder, mut writer) = created(&schema);
+    for sql in ["DELETE FROM chain WHERE id = 1".to_owned(), lookups(400)] {
+        let estimated = steps_within_bound(&mut writer, true, &sql);
+        assert!(estimated.is_some());
+        assert_eq!(steps_within_bound(&mut writer, false, &sql), estimated);
+    }
+}
+
+#[test]
+fn a_measured_write_needs_the_same_bytes_whatever_the_pages_and_the_caches_are_like() {
+    let _turn = turn();
+    let lengths = "UPDATE chain SET x = hex(zeroblob(id * id * 37 % 9000))";
+    let schema = format!("{TABLES}; {}; {lengths}; {ONE_LONG_ROW}; {}", chain(60, 6), watching("AFTER", "upper(x)"));
+    let schema = format!("{schema}; UPDATE t SET x = substr(x, 1, 5000)");
+    let (folder, mut warm) = created(&schema);
+    let filled = format!("{} INSERT INTO u SELECT i % 100, zeroblob(i % 3000) FROM n", numbers(3_000));
+    let (_other, mut scattered) = created(&format!("{schema}; {filled}; DELETE FROM u WHERE rowid % 3 = 0"));
+    // These take the connection's small blocks.
+    for number in 0..100 {
+        tried(&mut scattered, u32::MAX, &format!("SELECT {number}, x FROM chain WHERE id = 2")).unwrap();
+    }
+    for sql in ["DELETE FROM chain WHERE id = 1".to_owned(), lookups(300)] {
+        let needed = least(&mut warm, &sql);
+        assert!(needed < 32 << 20, "{needed}");
+        for bound in [needed / 2, needed - 1, needed] {
+            let mut fresh = Database::open_writer(&folder.path().join("a.db")).unwrap();
+            let ends = [&mut warm, &mut fresh, &mut scattered].map(|writer| {
+                tried_with(writer, bound, |writer| {
+                    (is_over(&writer.execute(&sql, &[])), writer.leave_guest().sql_steps)
+                })
+            });
+            assert!(ends.iter().all(|end| *end == ends[0]) && ends[0].0 == (bound < needed), "{bound}: {ends:?}");
+        }
     }
 }

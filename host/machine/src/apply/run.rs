@@ -22,7 +22,7 @@ use super::{
 use crate::{
     agree::chain::{self, hash_schema},
     core::{Core, batch::Batch},
-    options::{engine_name, is_first_bounded_engine},
+    options::{engine_name, is_estimating_engine, is_first_bounded_engine},
     state::{
         calls::{received::Mark, results::Unhandled},
         history::{self, Happened},
@@ -106,12 +106,7 @@ impl SqliteMachine {
         }
         // Entries have an origin from feature level 10 on, and only then can replicas be shrunk.
         self.core.database_mut()?.ignore_pages(command.origin != 0);
-        // A copy that replays the archive of an earlier engine must allow what that has allowed.
-        let is_own = self.core.options().engine == engine_name();
-        let is_first_bounded = is_first_bounded_engine(&self.core.options().engine);
-        self.core.database_mut()?.bound_statements((is_own || is_first_bounded).then_some(STATEMENT_BYTES_MAX));
-        self.core.database_mut()?.ignore_programs(!is_own);
-        self.core.database_mut()?.use_first_text_rules(is_first_bounded);
+        self.core.use_rules_of_engine()?;
         let work = self.core.begin_work(batch, command, body)?;
         let room = batch.limits().database_bytes.saturating_sub(batch.meta().data_bytes);
         self.core.database()?.effects().begin(i64::try_from(room).unwrap_or(i64::MAX));
@@ -274,6 +269,20 @@ fn log_refused_outputs(ended: &Ended) {
 }
 
 impl Core {
+    /// A copy that replays the archive of an earlier engine must allow what that has allowed, and reject what it has rejected.
+    fn use_rules_of_engine(&mut self) -> Result<(), MachineFault> {
+        let engine = &self.options().engine;
+        let is_first_bounded = is_first_bounded_engine(engine);
+        let is_estimating = is_estimating_engine(engine);
+        let counts_programs = is_estimating || engine == engine_name();
+        let database = self.database_mut()?;
+        database.bound_statements((counts_programs || is_first_bounded).then_some(STATEMENT_BYTES_MAX));
+        database.ignore_programs(!counts_programs);
+        database.only_estimate_programs(is_estimating);
+        database.use_first_text_rules(is_first_bounded);
+        Ok(())
+    }
+
     fn begin_work<'a>(
         &mut self,
         batch: &mut Batch,

@@ -153,3 +153,20 @@ fn a_machine_without_a_module_has_no_engine() {
     rig.install(&PROBE.build(), false);
     assert_eq!(rig.engine(), NEW);
 }
+
+#[test]
+fn a_replay_of_the_release_0_5_0_rejects_what_its_estimate_of_memory_has_rejected() {
+    let lookups: Vec<String> = (1..=1_000).map(|key| format!("((SELECT v FROM texts WHERE k = {key}))")).collect();
+    let insertion = format!("INSERT INTO texts (v) VALUES {}", lookups.join(","));
+    for (engine, fits) in [("earlier, settings 18", true), ("earlier, settings 19", false), (engine_name(), true)] {
+        let mut rig =
+            Rig::empty().reopen_with(MachineOptions { engine: engine.to_owned(), ..MachineOptions::default() });
+        rig.install(&PROBE.build(), false);
+        rig.one(call("exec", "CREATE TABLE texts (k INTEGER PRIMARY KEY, v)")).unwrap();
+        rig.one(call("exec", "INSERT INTO texts VALUES (1, hex(zeroblob(20000)))")).unwrap();
+        match rig.one(call("exec", &insertion)) {
+            Ok(_) => assert!(fits, "{engine}"),
+            Err(rejection) => assert!(!fits && rejection.to_string().contains("256 MiB"), "{engine}: {rejection}"),
+        }
+    }
+}

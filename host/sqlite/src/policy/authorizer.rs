@@ -15,10 +15,10 @@ use rusqlite::{
     hooks::{AuthAction, AuthContext, Authorization, PreUpdateCase},
 };
 
+use super::ticks::{self, Ticks};
 use crate::{
     budget,
     call::GuestCall,
-    cost::meter::STEPS_PER_TICK,
     effects::Effects,
     functions,
     names::{is_reserved, reserved},
@@ -195,10 +195,17 @@ impl Policy {
         self.rowid_max.load(Relaxed)
     }
 
-    /// The progress handler. Returns true to interrupt the statement.
-    fn tick(&self) -> bool {
-        // Steps outside a guest's statement (loading the schema, say) depend on the connection's history.
-        self.call.meter.is_counting() && (self.call.meter.tick() || self.effects.outgrown())
+    /// Calls `run`, which steps through a statement of this policy's connection. Has `measure` called between the ticks too, and
+    /// interrupts the statement if that returns false.
+    #[allow(unsafe_code, reason = "see `ticks`")]
+    pub(crate) fn while_measuring<T>(
+        &self,
+        conn: &Connection,
+        measure: &dyn Fn() -> bool,
+        run: impl FnOnce() -> T,
+    ) -> T {
+        // SAFETY: a policy exists only behind the `Arc` that its connection's hooks share.
+        unsafe { ticks::while_measuring(conn, self, measure, run) }
     }
 
     /// Runs the host's own statements in the middle of a guest's call.
@@ -389,6 +396,13 @@ fn may_write(action: &AuthAction<'_>) -> bool {
     )
 }
 
+impl Ticks for Policy {
+    fn tick(&self) -> bool {
+        // Steps outside a guest's statement (loading the schema, say) depend on the connection's history.
+        self.call.meter.is_counting() && (self.call.meter.tick() || self.effects.outgrown())
+    }
+}
+
 /// Installs all hooks on a new connection, in [`Mode::Host`].
 pub(crate) fn install(conn: &mut Connection) -> rusqlite::Result<Arc<Policy>> {
     hook(conn, Policy::default())
@@ -415,8 +429,11 @@ fn hook(conn: &mut Connection, policy: Policy) -> rusqlite::Result<Arc<Policy>> 
     functions::install(conn, &policy.call)?;
     let p = Arc::clone(&policy);
     conn.authorizer(Some(move |ctx: AuthContext<'_>| p.authorize(&ctx)))?;
-    let p = Arc::clone(&policy);
-    conn.progress_handler(STEPS_PER_TICK as i32, Some(move || p.tick()))?;
+    #[allow(unsafe_code, reason = "see `ticks`")]
+    // SAFETY: the connection's other hooks keep the policy alive.
+    unsafe {
+        ticks::install(conn, &*policy);
+    }
     // After the largest row id, SQLite draws row ids from its own random generator, which cannot be replaced. So the
     // entry that uses it is undone. This hook does not see tables without row ids, nor virtual tables.
     let p = Arc::clone(&policy);
@@ -447,6 +464,7 @@ mod tests {
     use telegraft_ports::Cancellation;
 
     use super::*;
+    use crate::cost::meter::STEPS_PER_TICK;
     use crate::cost::reach::REACH_MIN;
 
     /// Runs an endless statement. Returns how it ended, and after how many steps.

@@ -9,7 +9,7 @@ use telegraft_ports::{Cause, MachineFault, cause::Limit, memory::Task};
 
 use crate::{
     bounds::{DEFINITION_BYTES, SCHEMA_BYTES_MAX, VALUE_BYTES_HOST},
-    budget::{Bound, Exceeded},
+    budget::{Bound, Exceeded, Programs},
     connection::{Call, Database, STATEMENTS_CACHED, Schema, SchemaSize, Transaction},
     cost::{
         compiling::{Definitions, names},
@@ -40,12 +40,18 @@ impl<'d> Context<'d> {
             return Err(SqlEnd::Ended(MachineFault::new("a guest's statement was run outside of its call").into()));
         };
         let task = if database.policy.mode() == Mode::Read { Task::Read } else { Task::Entry };
-        let counts_programs = task == Task::Entry && !database.transaction.ignores_programs;
+        let programs = if task != Task::Entry || database.transaction.ignores_programs {
+            Programs::Ignored
+        } else if database.transaction.estimates_programs {
+            Programs::Estimated
+        } else {
+            Programs::Measured
+        };
         Ok(Context {
             conn: &database.conn,
             policy: &database.policy,
             writable: database.writable,
-            bound: Bound { bytes: database.statement_bytes_max, task, counts_programs },
+            bound: Bound { bytes: database.statement_bytes_max, task, programs },
             schema: &mut database.schema,
             transaction: &mut database.transaction,
             call,
@@ -100,7 +106,7 @@ impl<'d> Context<'d> {
 
     /// What counts toward the bound before the statement runs that was just prepared from this text.
     pub(super) fn reserve(&mut self, sql: &str, is_cached: bool) -> Result<Reserve, SqlEnd> {
-        if !self.bound.counts_programs {
+        if !self.bound.counts_programs() {
             return Ok(Reserve::default());
         }
         if is_cached && let Some(reserve) = self.schema.reserves.get(sql.trim()) {

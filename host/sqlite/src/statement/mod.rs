@@ -215,7 +215,7 @@ impl Database {
         let altered = context.policy.altered();
         prepared.check_names()?;
         let reach = weigh(&mut context, &mut prepared, sql, params, schema.longest, least)?;
-        let ran = run(&mut context, prepared, sink, reach)?;
+        let ran = run(&mut context, prepared, sql, params, sink, reach)?;
         drop(off);
         match ran.then {
             Then::Done => {

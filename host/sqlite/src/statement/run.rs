@@ -9,6 +9,7 @@ use super::{
     context::Context,
     prepare::{Kind, Prepared},
     rows::Sink,
+    weigh::measurement,
 };
 use crate::{
     budget::{self, Exceeded},
@@ -19,7 +20,8 @@ use crate::{
     },
     effects::SoFar,
     errors::{SqlEnd, fault},
-    frames,
+    frames::{Frames, Measurement},
+    value::Value,
 };
 
 /// SQLite's message for a violated constraint whose text is longer than the reach.
@@ -71,10 +73,12 @@ impl Before {
     }
 }
 
-/// Runs the statement to its end, beginning with this reach, and drops it.
+/// Runs the statement to its end, beginning with this reach, and drops it. It was prepared from `sql`, and has these parameters.
 pub(super) fn run(
     context: &mut Context<'_>,
     mut prepared: Prepared<'_>,
+    sql: &str,
+    params: &[Value],
     sink: &mut impl Sink,
     mut reach: i32,
 ) -> Result<Ran, SqlEnd> {
@@ -88,7 +92,8 @@ pub(super) fn run(
     let message_bytes = context.schema_size()?.longest.saturating_mul(2);
     let message_reach = reach::reach(message_bytes, context.call.value_bytes.min(KEY_BYTES_MAX));
     let (stepped, then) = loop {
-        let stepped = step(context, &mut prepared, sink, reach)?;
+        let measurement = measurement(context, &prepared, sql, params, reach)?;
+        let stepped = step(context, &mut prepared, sink, reach, measurement)?;
         match after(context, (kind, guarded), (reach, message_reach), &before, &stepped) {
             ControlFlow::Continue(longer) => reach = longer,
             ControlFlow::Break(then) => break (stepped, then),
@@ -114,9 +119,12 @@ fn step(
     prepared: &mut Prepared<'_>,
     sink: &mut impl Sink,
     reach: i32,
+    measurement: Option<Measurement>,
 ) -> Result<Stepped, SqlEnd> {
     let kind = prepared.kind;
-    let reserved = prepared.reserve.bytes(reach);
+    let is_measured = measurement.is_some();
+    let frames = Frames::new(reach, prepared.reserve.bytes(reach), measurement);
+    let reserved = frames.counted_bytes();
     if !context.bound.admits(reserved) {
         return Ok(Stepped { taken: Ok(()), failed: None, exceeded: Some(Exceeded::Bound) });
     }
@@ -126,7 +134,7 @@ fn step(
         context.policy.effects().keep_to(Some((keys, reach > KEY_BYTES_MAX)));
     }
     let (offset, allowance) = (prepared.offset, if prepared.searches { context.allowance() } else { 0 });
-    let has_frames = context.bound.counts_programs && (kind.ddl || prepared.reserve.has_subprograms());
+    let has_frames = context.bound.counts_programs() && (kind.ddl || prepared.reserve.has_subprograms());
     let statement = prepared.statement();
     sink.begin(statement);
     // Steps are counted from here to `end_steps`. The counter is at zero, because it was reset when it was last read.
@@ -136,7 +144,13 @@ fn step(
     meter.allow(allowance);
     let (stepped, exceeded) = budget::within(context.bound, reserved, || {
         let mut run = || take_rows(statement, sink);
-        if has_frames { frames::counted(context.conn, reach, run) } else { run() }
+        if is_measured {
+            frames.traced(context.conn, || context.policy.while_measuring(context.conn, &|| frames.measure(), run))
+        } else if has_frames {
+            frames.traced(context.conn, run)
+        } else {
+            run()
+        }
     });
     let charged = context.policy.end_steps();
     drop(limit);

@@ -1,4 +1,4 @@
-//! Chooses the first reach of a statement, and refuses DDL that no reach suffices for.
+//! Chooses the first reach of a statement, refuses DDL that no reach suffices for, and decides whether memory is measured.
 
 use super::{
     context::Context,
@@ -6,12 +6,14 @@ use super::{
     prepare::Prepared,
 };
 use crate::{
+    budget::Programs,
     cost::{
         compiling::longest_token,
         keys::KEY_BYTES_MAX,
         reach::{self, REACH_MIN},
     },
     errors::SqlEnd,
+    frames::Measurement,
     value::{StoreError, Value},
 };
 
@@ -31,8 +33,7 @@ pub(super) fn weigh(
     let (kind, passed) = (prepared.kind, params.iter().map(bytes).sum::<usize>());
     let reserve = prepared.reserve;
     if reserve.is_large() {
-        let lengths: Vec<i64> = params.iter().map(|param| (bytes(param) as u64).cast_signed()).collect();
-        context.read_program(sql, |program| prepared.reserve.narrow(program, &lengths))?;
+        context.read_program(sql, |program| prepared.reserve.narrow(program, &lengths(params)))?;
     }
     if !kind.ddl {
         let written = context.definitions()?.longest_token().max(literal(sql));
@@ -61,6 +62,33 @@ pub(super) fn weigh(
         context.check_steps()?;
     }
     Ok(reach)
+}
+
+/// The measurement for a run with this reach; `None` if the estimate of the statement's memory counts alone.
+pub(super) fn measurement(
+    context: &Context<'_>,
+    prepared: &Prepared<'_>,
+    sql: &str,
+    params: &[Value],
+    reach: i32,
+) -> Result<Option<Measurement>, SqlEnd> {
+    let Some(bound_bytes) = context.bound.bytes else { return Ok(None) };
+    // DDL and the check of foreign keys run statements of SQLite's own, whose steps would move the readings.
+    let has_inner_statements = prepared.kind.ddl || context.policy.checks_keys();
+    // Within the smallest reach, all values are small, and those are never measured.
+    if context.bound.programs != Programs::Measured || has_inner_statements || reach <= REACH_MIN {
+        return Ok(None);
+    }
+    let Some(mut measurement) = Measurement::new(prepared.reserve, reach, bound_bytes) else { return Ok(None) };
+    if measurement.has_large_program() {
+        context.read_program(sql, |program| measurement.outline_own_program(program, &lengths(params)))?;
+    }
+    Ok(Some(measurement))
+}
+
+/// The lengths of parameters, in bytes.
+fn lengths(params: &[Value]) -> Vec<i64> {
+    params.iter().map(|param| (bytes(param) as u64).cast_signed()).collect()
 }
 
 /// Maximum length of the statement's literals, in bytes.

@@ -1,0 +1,185 @@
+//! Reads what the registers and cursors of a running statement hold. Like [`crate::vdbe`], it declares structures of `vdbeInt.h`.
+//!
+//! Only the program puts values there, so what is read at a given step is the same on every replica, except for the sizes of
+//! blocks below [`SMALL_BYTES_MAX`].
+
+use std::{
+    ffi::{c_int, c_void},
+    slice,
+};
+
+use rusqlite::ffi;
+
+use crate::{footprint::SHORT_BYTES_MAX, vdbe::Vdbe};
+
+/// The size up to which a register's block may differ between replicas, in bytes. It depends on what the connection's pool of
+/// small blocks has left, and on whether a value lies within one page. Decides results.
+pub(super) const SMALL_BYTES_MAX: i64 = 4 << 10;
+
+/// Flags of a register.
+const TEXT_OR_BLOB: u16 = 0x0012;
+const ENDS_WITH_ZEROS: u16 = 0x0400;
+const HAS_DESTRUCTOR: u16 = 0x1000;
+const IS_AGGREGATE: u16 = 0x8000;
+
+/// The bit of a cursor that says that it has a cache.
+const HAS_CACHE: u8 = 1 << 4;
+
+/// `Mem`.
+#[repr(C)]
+pub(super) struct Register {
+    number: Number,
+    value: *mut c_void,
+    length: c_int,
+    flags: u16,
+    kinds: [u8; 2],
+    connection: *const c_void,
+    /// The size of its own block, which it keeps when it gets a shorter value.
+    buffer_bytes: c_int,
+    serial_type: u32,
+    buffer: *const c_void,
+    /// The address of the function that frees `value`.
+    destructor: usize,
+}
+
+#[repr(C)]
+union Number {
+    real: f64,
+    zeros: c_int,
+}
+
+/// The beginning of `VdbeCursor`.
+#[repr(C)]
+struct Cursor {
+    kinds: [u8; 5],
+    bits: u8,
+    seek_hit: u16,
+    state: [u64; 12],
+    /// The beginning of `VdbeTxtBlbCache`: the last value of more than 4,000 bytes that was read, or null.
+    cache: *const *mut u64,
+}
+
+/// `VdbeFrame`, which lies directly before a subprogram's registers.
+#[repr(C)]
+struct FrameHead {
+    links: [*const c_void; 3],
+    callers_registers: *const Register,
+    state: [u64; 10],
+}
+
+/// A block's size if it is short. The allocator counts the others.
+fn if_short(bytes: i64) -> i64 {
+    if bytes > SHORT_BYTES_MAX { 0 } else { bytes }
+}
+
+impl Register {
+    /// The bytes of its short blocks. `is_built` says whether a function may have built its value. Returns `None` while it has the
+    /// state of an aggregate function, which only that function can read.
+    pub(super) fn short_bytes(&self, is_built: bool) -> Option<i64> {
+        if self.flags & IS_AGGREGATE != 0 {
+            return None;
+        }
+        let buffer_bytes = if_short(self.buffer_bytes.into());
+        if self.flags & TEXT_OR_BLOB == 0 {
+            return Some(buffer_bytes);
+        }
+        let length = i64::from(self.length);
+        if self.flags & HAS_DESTRUCTOR == 0 {
+            // Many instructions turn a reference to another value into a copy, or write out a blob's zeros. So both count already.
+            // SAFETY: the flag says what the number is.
+            let zeros = if self.flags & ENDS_WITH_ZEROS == 0 { 0 } else { unsafe { self.number.zeros } };
+            return Some(buffer_bytes.max(if_short(length + i64::from(zeros))));
+        }
+        let free: unsafe extern "C" fn(*mut c_void) = ffi::sqlite3_free;
+        let value_bytes = if self.destructor == free as usize {
+            // SAFETY: what this function frees is a block of SQLite's allocator.
+            if_short(unsafe { ffi::sqlite3_msize(self.value) }.cast_signed())
+        } else if is_built {
+            // A JSON text is built in a block that doubles.
+            (2 * if_short(length)).min(SHORT_BYTES_MAX)
+        } else {
+            if_short(length)
+        };
+        Some(buffer_bytes + value_bytes)
+    }
+}
+
+impl Cursor {
+    /// The bytes of the short value that only its cache holds.
+    fn short_bytes(&self) -> i64 {
+        if self.bits & HAS_CACHE == 0 {
+            return 0;
+        }
+        // SAFETY: the bit says that there is a cache. Its value is an `RCStr`: a block of SQLite's allocator that has the number of
+        // its holders before the text.
+        let bytes = unsafe {
+            let text = *self.cache;
+            if text.is_null() || *text.sub(1) > 1 {
+                return 0;
+            }
+            ffi::sqlite3_msize(text.sub(1).cast()).cast_signed()
+        };
+        if bytes > SMALL_BYTES_MAX { if_short(bytes) } else { 0 }
+    }
+}
+
+/// Where a frame has its registers and cursors. They stay there until the statement ends.
+#[derive(Clone, Copy)]
+pub(super) struct Frame {
+    registers: *const Register,
+    register_count: usize,
+    cursors: *const *const Cursor,
+    cursor_count: usize,
+}
+
+impl Frame {
+    /// The frame that runs.
+    pub(super) fn of(vdbe: &Vdbe) -> Self {
+        let program = vdbe.program();
+        Self {
+            registers: vdbe.first_register().cast(),
+            register_count: program.registers as usize,
+            cursors: vdbe.first_cursor().cast(),
+            cursor_count: program.cursors as usize,
+        }
+    }
+
+    /// Tells it from all other frames of this run.
+    pub(super) fn address(self) -> usize {
+        self.registers.addr()
+    }
+
+    /// The address of the frame that calls it.
+    ///
+    /// # Safety
+    ///
+    /// It is a subprogram's, and its statement runs.
+    pub(super) unsafe fn caller(self) -> usize {
+        // SAFETY: SQLite allocates the head and the registers as one block.
+        unsafe { (*self.registers.cast::<FrameHead>().sub(1)).callers_registers.addr() }
+    }
+
+    /// Its registers.
+    ///
+    /// # Safety
+    ///
+    /// Its statement runs, and takes no step while the result is used.
+    pub(super) unsafe fn registers(&self) -> &[Register] {
+        if self.register_count == 0 {
+            return &[];
+        }
+        // SAFETY: the caller ensures that they exist.
+        unsafe { slice::from_raw_parts(self.registers, self.register_count) }
+    }
+
+    /// The bytes of the short values that only its cursors hold.
+    ///
+    /// # Safety
+    ///
+    /// Its statement runs, and waits for this call.
+    pub(super) unsafe fn cached_bytes(self) -> i64 {
+        // SAFETY: the frame has so many pointers. That of a closed cursor is null.
+        let cursor = |number| unsafe { (*self.cursors.add(number)).as_ref() };
+        (0..self.cursor_count).filter_map(cursor).map(Cursor::short_bytes).sum()
+    }
+}
