@@ -1,6 +1,11 @@
 //! What a project's revisions say, and to which of them a rollback returns.
 
-use telegraft_proto::v1::{Deployment, Revision, WantedMachines, WantedRole, revision::Kind, revision_progress::State};
+use telegraft_proto::{
+    Selector,
+    v1::{DeployedModule, Deployment, Revision, WantedMachines, WantedRole, revision::Kind, revision_progress::State},
+};
+
+use crate::observed::narrowness;
 
 pub(crate) fn state(revision: &Revision) -> State {
     revision.progress.as_ref().map_or(State::Unspecified, |progress| progress.state())
@@ -26,6 +31,28 @@ pub(crate) fn deployment(revision: &Revision) -> Option<&Deployment> {
 #[must_use]
 pub fn machines_of(revision: &Revision) -> Vec<String> {
     entries(revision).iter().map(|entry| entry.machines.clone()).collect()
+}
+
+pub(crate) fn modules_of(revision: &Revision) -> &[DeployedModule] {
+    deployment(revision).map_or(&[], |deployment| &deployment.modules)
+}
+
+/// The module that a revision gives a machine: its own, or else that of the longest prefix.
+pub(crate) fn module_for<'r>(revision: &'r Revision, machine: &str) -> Option<&'r DeployedModule> {
+    let covering = modules_of(revision).iter().filter(|one| Selector(&one.machines).covers(machine));
+    covering.max_by_key(|one| narrowness(&one.machines))
+}
+
+/// The deferred machines that a revision has not reached, although it is done.
+pub fn owed_machines(revision: &Revision) -> impl Iterator<Item = &str> {
+    revision.progress.iter().flat_map(|progress| &progress.owed).map(|owed| &*owed.machine)
+}
+
+/// The revisions before `number` that are done, and that a machine has missed since the last one reached it, the newest first.
+/// For a prefix, each of them has missed some of its machines.
+pub(crate) fn missed<'h>(number: u64, history: &'h [Revision], machines: &str) -> Vec<&'h Revision> {
+    let done = history.iter().filter(|one| one.number < number && state(one) == State::Done);
+    done.take_while(|one| owed_machines(one).any(|name| Selector(machines).covers(name))).collect()
 }
 
 pub(crate) fn last_done(history: &[Revision]) -> Option<&Revision> {
@@ -58,8 +85,21 @@ pub(crate) struct Past<'h> {
 
 impl<'h> Past<'h> {
     pub fn before(number: u64, history: &'h [Revision]) -> Self {
+        Self::with_done_before(number, history, number)
+    }
+
+    /// The past of what is stored in some machines themselves. The revisions that they have missed count as failed, so that the
+    /// values which they still have from before are not taken for an operator's.
+    pub fn of_machines(number: u64, history: &'h [Revision], machines: &str) -> Self {
+        let first_missed = missed(number, history, machines).last().map_or(number, |one| one.number);
+        Self::with_done_before(number, history, first_missed)
+    }
+
+    /// The past of the revision `number`, in which only revisions below `done_before` count as done.
+    fn with_done_before(number: u64, history: &'h [Revision], done_before: u64) -> Self {
         let earlier = || history.iter().filter(|one| one.number < number);
-        let deployed = earlier().find(|one| state(one) == State::Done && one.kind() != Kind::Rollback);
+        let deployed =
+            earlier().find(|one| one.number < done_before && state(one) == State::Done && one.kind() != Kind::Rollback);
         let since = deployed.map_or(0, |one| one.number);
         let mut failed: Vec<_> = earlier().filter(|one| one.number > since).collect();
         let has_gap = since + 1 + (failed.len() as u64) < number;

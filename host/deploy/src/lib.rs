@@ -5,6 +5,8 @@
 //! from the cluster's state, so the plan after an interruption has just the rest, and an empty one means success. A *history* is
 //! the revisions that the cluster keeps of a project, the newest first.
 //!
+//! A revision may *defer* machines. Its plans then leave them out, and [`catch_up`] plans for each of them afterward.
+//!
 //! | module | owns |
 //! |---|---|
 //! | [`mod@file`] | `telegraft.toml`, from its text to a manifest |
@@ -33,11 +35,12 @@ mod trials;
 mod words;
 
 pub use differences::differences;
-pub use history::{machines_of, rollback_target};
+pub use history::{machines_of, owed_machines, rollback_target};
 pub use manifest::check_manifest;
 pub use observed::{Machine, Observed};
-pub use plan::{Plan, drift, plan};
+pub use plan::{Plan, catch_up, drift, plan};
 pub use request::{Refused, draft};
 pub use steps::{Change, Step};
 pub use submission::{Derived, derive};
 pub use trials::{Trial, edited, effects, has_migrated};
+pub use words::some_of;

@@ -29,7 +29,10 @@ fn once<'n>(what: &str, mut names: impl Iterator<Item = &'n String>) -> Result<(
 ///
 /// Says which rule it breaks.
 pub fn check_manifest(manifest: &Manifest) -> Result<(), String> {
-    let too_large = format!("a project has at most {} KiB: give its machines a prefix", REVISION_BYTES_MAX >> 10);
+    let too_large = format!(
+        "a project has at most {} KiB: shorten its page's `values`, its `allow` lists or its settings, or give many machines one prefix",
+        REVISION_BYTES_MAX >> 10
+    );
     ensure(manifest.encoded_len() <= REVISION_BYTES_MAX, too_large)?;
     let Manifest { machines: all, roles, deployment } = manifest;
     once("name", all.iter().map(|entry| &entry.machines))?;

@@ -1,6 +1,9 @@
 //! A cluster's state as plain data, in the forms that its API lists.
 
-use std::{collections::BTreeMap, ops::Bound};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    ops::Bound,
+};
 
 use telegraft_proto::{
     Selector,
@@ -25,6 +28,8 @@ pub struct Observed {
     pub default_limits: Limits,
     /// The machines that the names and prefixes of [`machines_of`](crate::machines_of) cover, by name.
     pub machines: BTreeMap<String, Machine>,
+    /// Further such machines, which exist and were not asked. A plan leaves their modules, settings, limits and replicas alone.
+    pub deferred: BTreeSet<String>,
     /// The settings of exactly these names and prefixes, with their sources.
     pub settings: BTreeMap<String, Vec<Setting>>,
     /// The limits of exactly these names.

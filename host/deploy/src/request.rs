@@ -1,5 +1,7 @@
 //! The revision that a request asks for. Owns that it follows the expected one, and that no environment replaces another unasked.
 
+use std::collections::BTreeSet;
+
 use telegraft_directory::is_whole;
 use telegraft_ports::{Code, settings};
 use telegraft_proto::{
@@ -14,6 +16,9 @@ use crate::{
     history::{deployment, entries, entry, last_done, rollback_target, state},
     manifest::check_manifest,
 };
+
+/// Maximum number of machines that a revision defers. Each report about one of them lists all.
+const DEFERRED_MAX: usize = 1_000;
 
 /// Why a request gets no revision.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -84,6 +89,8 @@ pub fn draft(asked: &DeployProject, history: &[Revision]) -> Result<Revision, Re
         manifest,
         for_dev: asked.for_dev,
         id: asked.id,
+        deferred: Vec::from_iter(BTreeSet::from_iter(asked.defer.iter().cloned())),
+        allow_edited_migrations: asked.allow_edited_migrations && !asked.defer.is_empty(),
         progress: Some(RevisionProgress { state: State::Running.into(), ..RevisionProgress::default() }),
         ..Revision::default()
     };
@@ -97,6 +104,9 @@ fn check(asked: &DeployProject) -> Result<(), String> {
     settings::check_name(&asked.project).map_err(|rule| format!("`project`: {rule}"))?;
     if asked.environment.len() > settings::NAME_BYTES_MAX || asked.environment.chars().any(char::is_control) {
         return Err(format!("the name of an environment has at most {} printable bytes", settings::NAME_BYTES_MAX));
+    }
+    if asked.defer.len() > DEFERRED_MAX {
+        return Err(format!("a deployment defers at most {DEFERRED_MAX} machines"));
     }
     match (&asked.manifest, asked.rollback, asked.revision) {
         (Some(manifest), false, 0) => check_manifest(manifest),

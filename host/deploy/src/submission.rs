@@ -7,7 +7,7 @@ use telegraft_proto::v1::{
 
 use crate::{
     differences::{key_of, newly_allowed, newly_former, newly_granted},
-    history::{deployment, state},
+    history::{deployment, owed_machines, state},
     observed::Observed,
     plan::{Plan, drift, first_plan, restoring},
     steps::{Change, Step},
@@ -58,7 +58,10 @@ pub fn derive(
         });
     }
     let is_same = |newest: &&Revision| {
-        state(newest) == State::Done && newest.environment == revision.environment && want_the_same(newest, &revision)
+        state(newest) == State::Done
+            && newest.environment == revision.environment
+            && want_the_same(newest, &revision)
+            && owes_the_same(newest, &revision)
     };
     let is_needless = plan.steps.is_empty() && plan.obstacles.is_empty() && observed.projects.contains(&plan.record);
     let same = history.first().filter(|_| is_needless).filter(is_same).cloned();
@@ -120,6 +123,12 @@ fn needs(step: &Step, value: &HiddenValue) -> bool {
         _ => return false,
     };
     is_secret == (value.kind() == Hidden::Secret) && step.target == value.machines && *name == value.name
+}
+
+/// Whether the newest revision is still to reach exactly those machines that a new one would defer.
+fn owes_the_same(newest: &Revision, new: &Revision) -> bool {
+    let is_given_up = newest.progress.as_ref().is_some_and(|progress| progress.canceled);
+    !is_given_up && owed_machines(newest).eq(new.deferred.iter().map(String::as_str))
 }
 
 /// An operator's rotation of a secret or of the cluster's key is no reason for a revision. All of a webhook's URL is in the file.

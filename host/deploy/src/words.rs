@@ -13,7 +13,9 @@ pub(crate) fn short(digest: &str) -> &str {
     digest.get(..12).unwrap_or(digest)
 }
 
-pub(crate) fn some_of(names: &[String]) -> String {
+/// Names machines, but only the first ones of many.
+#[must_use]
+pub fn some_of(names: &[String]) -> String {
     match names.split_at(names.len().min(NAMED_MAX)) {
         (all, []) => all.join(", "),
         (first, more) => format!("{} and {} more", first.join(", "), grouped(more.len() as u64)),

@@ -2,6 +2,7 @@
 //! state.
 
 use std::{
+    collections::BTreeSet,
     future::poll_fn,
     sync::Arc,
     task::{Context, Poll},
@@ -40,17 +41,25 @@ pub struct Api {
     answer: Arc<dyn Fn(http::Request<Body>) -> Answer + Send + Sync>,
     metadata: MetadataMap,
     timeout: Option<Duration>,
+    /// The machines that are neither asked nor waited for.
+    pub(crate) deferred: Arc<BTreeSet<String>>,
 }
 
 impl Api {
     /// The API whose calls a function answers.
     pub fn new(answer: impl Fn(http::Request<Body>) -> Answer + Send + Sync + 'static) -> Self {
-        Self { answer: Arc::new(answer), metadata: MetadataMap::new(), timeout: None }
+        Self { answer: Arc::new(answer), metadata: MetadataMap::new(), timeout: None, deferred: Arc::default() }
     }
 
     /// The API of a host. Each call gets the `metadata`, and the `timeout` instead of its usual one.
     pub fn over(channel: Channel, metadata: MetadataMap, timeout: Option<Duration>) -> Self {
         Self { metadata, timeout, ..Self::new(move |request| send(channel.clone(), request).boxed()) }
+    }
+
+    /// This API for a deployment that leaves some machines for later.
+    #[must_use]
+    pub fn deferring(self, machines: impl IntoIterator<Item = String>) -> Self {
+        Self { deferred: Arc::new(machines.into_iter().collect()), ..self }
     }
 
     pub(crate) fn request<T>(&self, message: T, limit: Duration) -> Request<T> {

@@ -10,12 +10,15 @@ use telegraft_proto::v1::{
 use tonic::{Code, Status};
 
 use crate::{
-    api::{Api, PAUSE, READ, call},
+    api::{Api, LONG, PAUSE, READ, call},
     failures::{failed, is_outdated, passes},
 };
 
 /// Maximum number of plans that others may outdate. More mean that somebody undoes the steps.
-const PLANS_MAX: u32 = 8;
+pub(crate) const PLANS_MAX: u32 = 8;
+/// Maximum number of the steps that a progress lists as made, and the length of each. Every report has them all.
+const MADE_LISTED_MAX: usize = 100;
+const MADE_CHARACTERS_MAX: usize = 200;
 /// Longest pause after a failure that may pass.
 const PAUSE_MAX: Duration = Duration::from_secs(2);
 
@@ -83,7 +86,7 @@ impl<D: Driver> Course<'_, D> {
         if self.progress.rollout != 0 {
             self.end_step().await?;
         }
-        let (observed, Plan { steps, obstacles, record, .. }) = self.driver.plan().await?;
+        let (observed, Plan { steps, obstacles, record, resized, .. }) = self.driver.plan().await?;
         if !obstacles.is_empty() {
             self.progress.step.clear();
             return Err(Status::failed_precondition(obstacles.join("\n")));
@@ -91,9 +94,15 @@ impl<D: Driver> Course<'_, D> {
         let left = u32::try_from(steps.len()).unwrap_or(u32::MAX);
         // A step may have been made although its reply or its report was lost.
         self.progress.steps = self.progress.steps.max(self.progress.steps_done.saturating_add(left));
+        if self.progress.steps - left > self.progress.steps_done {
+            self.list_as_made();
+        }
         self.progress.steps_done = self.progress.steps - left;
-        if steps.is_empty() && !has_record(&observed, &record) {
-            self.driver.api().set_record(record).await?;
+        if steps.is_empty() {
+            self.await_replicas(&resized).await?;
+            if !has_record(&observed, &record) {
+                self.driver.api().set_record(record).await?;
+            }
         }
         for step in steps {
             self.progress.step = format!("{}: {}", step.target, step.text);
@@ -106,6 +115,17 @@ impl<D: Driver> Course<'_, D> {
             self.end_step().await?;
         }
         Ok(left == 0)
+    }
+
+    /// Waits until some names and prefixes have their replicas. The step that has asked for these may have been made by an
+    /// earlier leader or revision, which did not see the end of it.
+    async fn await_replicas(&mut self, resized: &[String]) -> Result<(), Status> {
+        for machines in resized {
+            self.progress.step = format!("{machines}: wait for the replicas");
+            self.driver.report(&self.progress);
+            self.driver.api().resize(machines, 0, LONG).await?;
+        }
+        Ok(())
     }
 
     /// Waits for the step's rollout, if it has one, and counts the step.
@@ -127,12 +147,21 @@ impl<D: Driver> Course<'_, D> {
             }
         }
         self.progress.steps_done += 1;
+        self.list_as_made();
         self.progress.why.clear();
         let left = self.progress.steps.saturating_sub(self.progress.steps_done);
         if left < self.fewest_left {
             (self.fewest_left, self.troubled_since) = (left, None);
         }
         Ok(())
+    }
+
+    /// Moves the step that was under way to the list of those that were made.
+    fn list_as_made(&mut self) {
+        let step = std::mem::take(&mut self.progress.step);
+        if !step.is_empty() && self.progress.made.len() < MADE_LISTED_MAX {
+            self.progress.made.push(step.chars().take(MADE_CHARACTERS_MAX).collect());
+        }
     }
 
     /// Pauses after a failure that may pass. Returns whether to go on.

@@ -28,6 +28,11 @@ pub(crate) fn passes(status: &Status) -> bool {
     }
 }
 
+/// Whether the failure of a call of one machine means that none of its replicas can answer now.
+pub(crate) fn is_out_of_reach(status: &Status) -> bool {
+    passes(status) && reason(status) != "OVERLOADED"
+}
+
 /// Whether the cluster has changed since the plan was made, perhaps by an earlier attempt of the same step.
 pub(crate) fn is_outdated(status: &Status) -> bool {
     let cause = status.get_details_error_info().and_then(|mut info| info.metadata.remove("cause"));

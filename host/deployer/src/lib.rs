@@ -11,12 +11,14 @@
 //! | `trials` | dry runs |
 //! | `steps` | how each change is made |
 //! | `course` | the loop of plans and steps, and when it gives up |
+//! | `catch_up` | the same for one machine that a revision has deferred |
 //! | `direct` | deployments to a cluster below feature level 12 |
 
 #![forbid(unsafe_code)]
 #![warn(missing_docs)]
 
 mod api;
+mod catch_up;
 mod course;
 mod direct;
 mod failures;
@@ -25,5 +27,7 @@ mod steps;
 mod trials;
 
 pub use api::{Answer, Api};
+pub use catch_up::Setback;
 pub use course::{Driver, drive};
 pub use direct::{Direct, Files};
+pub use observe::Observation;

@@ -1,5 +1,7 @@
 //! Reads what a plan depends on. Owns that it has every change which was acknowledged before: an empty plan is a promise.
 
+use std::collections::BTreeMap;
+
 use futures::{StreamExt as _, stream};
 use telegraft_deploy::{Machine, Observed};
 use telegraft_proto::{
@@ -18,11 +20,31 @@ use tonic::{Code, Status};
 
 use crate::{
     api::{AT_ONCE, Api, READ, call},
-    failures::{about, is_halted, passes, reason},
+    failures::{about, is_halted, is_out_of_reach, passes, reason},
 };
 
 /// Number of machines on a page of their list.
 const PAGE: u32 = 1_000;
+
+/// What was seen of a cluster in which some machines may not answer.
+pub struct Observation {
+    /// It lacks these machines, so it is only good for a plan if there are none.
+    pub observed: Observed,
+    /// The failure of each of them, by name.
+    pub unreachable: BTreeMap<String, Status>,
+}
+
+impl Observation {
+    /// Notes a machine's failure, or returns it if it does not mean that the machine is out of reach.
+    fn note_failure(&mut self, machine: String, status: Status) -> Result<(), Status> {
+        if !is_out_of_reach(&status) {
+            return Err(status);
+        }
+        self.observed.machines.remove(&machine);
+        self.unreachable.insert(machine, status);
+        Ok(())
+    }
+}
 
 impl Api {
     /// Observes the cluster for a project with these names and prefixes. Only a host can add the hashes.
@@ -31,27 +53,48 @@ impl Api {
     ///
     /// Fails if the directory or one of the machines does not answer.
     pub async fn observe(&self, project: &str, selectors: &[String]) -> Result<Observed, Status> {
+        let Observation { observed, unreachable } = self.observe_reachable(project, selectors).await?;
+        unreachable.into_values().next().map_or(Ok(observed), Err)
+    }
+
+    /// Like [`Self::observe`], but finds all machines that do not answer.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the directory does not answer, or a machine refuses the caller.
+    pub async fn observe_reachable(&self, project: &str, selectors: &[String]) -> Result<Observation, Status> {
         // This brings the host's directory up to date, from which it answers some of the other lists without asking.
         let MachineList { mut machines, feature_level: level, .. } = self.machines("").await?;
         let mut observed =
             Observed { project: project.to_owned(), level, machine_count: machines.len(), ..self.records().await? };
         machines.retain(|machine| selectors.iter().any(|own| Selector(own).covers(&machine.name)));
-        let mut described = stream::iter(machines).map(|machine| self.describe(machine)).buffered(AT_ONCE).boxed();
-        while let Some(machine) = described.next().await {
-            observed.machines.extend(machine?);
+        let deferred = machines.extract_if(.., |machine| self.deferred.contains(&machine.name));
+        observed.deferred = deferred.map(|machine| machine.name).collect();
+        let mut seen = Observation { observed, unreachable: BTreeMap::new() };
+        let describe = |machine: MachineInfo| async move { (machine.name.clone(), self.describe(machine).await) };
+        let mut described = stream::iter(machines).map(describe).buffer_unordered(AT_ONCE).boxed();
+        while let Some((name, machine)) = described.next().await {
+            match machine {
+                Ok(machine) => seen.observed.machines.extend(machine),
+                Err(status) => seen.note_failure(name, status)?,
+            }
         }
         for name in selectors {
             if Selector(name).is_prefix() {
                 let listed =
                     call!(self, READ, SettingsClient.get_of_prefix(GetPrefixSettings { machines: name.clone() }))?;
-                observed.settings.insert(name.clone(), listed.settings);
-            } else if observed.machines.contains_key(name) {
-                let (settings, limits) = self.values(name).await.map_err(|status| about(name, &status))?;
-                observed.settings.insert(name.clone(), settings);
-                observed.limits.insert(name.clone(), limits);
+                seen.observed.settings.insert(name.clone(), listed.settings);
+            } else if seen.observed.machines.contains_key(name) {
+                match self.values(name).await {
+                    Ok((settings, limits)) => {
+                        seen.observed.settings.insert(name.clone(), settings);
+                        seen.observed.limits.insert(name.clone(), limits);
+                    }
+                    Err(status) => seen.note_failure(name.clone(), about(name, &status))?,
+                }
             }
         }
-        Ok(observed)
+        Ok(seen)
     }
 
     async fn records(&self) -> Result<Observed, Status> {

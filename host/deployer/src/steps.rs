@@ -1,6 +1,6 @@
 //! How each change of a plan is made: by one or two of the cluster's own operations.
 
-use std::time::Instant;
+use std::time::Duration;
 
 use futures::{StreamExt as _, TryStreamExt as _, stream};
 use telegraft_deploy::Change;
@@ -15,6 +15,7 @@ use telegraft_proto::{
         templates_client::TemplatesClient, webhooks_client::WebhooksClient,
     },
 };
+use tokio::time::Instant;
 use tonic::{Code, Status};
 
 use crate::{
@@ -50,7 +51,7 @@ impl Api {
                 self.until_all_have(changed.machines, changed.version).await?;
             }
             Change::Create(machine) => _ = call!(self, CHANGE, MachinesClient.create(machine))?,
-            Change::Replicas(replicas) => self.resize(target, replicas).await?,
+            Change::Replicas(replicas) => self.resize(target, replicas, LONG).await?,
             Change::Activate(activation) => _ = call!(self, LONG, ModulesClient.activate(activation))?,
             Change::RollOut(start) => return self.roll_out(start).await.map(Some),
             Change::CancelRollout(number) => {
@@ -65,7 +66,7 @@ impl Api {
         Ok(None)
     }
 
-    /// Has a machine refuse the settings and limits that earlier revisions still have under way. Only a host can.
+    /// Has a machine refuse the settings, limits and activations that earlier revisions still have under way. Only a host can.
     ///
     /// # Errors
     ///
@@ -104,27 +105,42 @@ impl Api {
     }
 
     /// Waits until machines have a change of their prefix.
-    async fn until_all_have(&self, names: Vec<String>, version: u64) -> Result<(), Status> {
+    async fn until_all_have(&self, mut names: Vec<String>, version: u64) -> Result<(), Status> {
+        // A machine takes such a change by itself when it is back.
+        names.retain(|name| !self.deferred.contains(name));
         let waits = stream::iter(names).map(|name| self.until_it_has(name, version)).buffered(AT_ONCE).boxed();
         waits.try_collect().await
     }
 
-    async fn until_it_has(&self, machine: String, version: u64) -> Result<(), Status> {
+    pub(crate) async fn until_it_has(&self, machine: String, version: u64) -> Result<(), Status> {
         match call!(self, CHANGE, SettingsClient.wait(AwaitSettings { machine: machine.clone(), version })) {
             Err(status) if status.code() != Code::NotFound => Err(about(&machine, &status)),
             _ => Ok(()),
         }
     }
 
-    /// Sets the number of replicas, and waits for them. The cluster completes a move that takes too long for that.
-    async fn resize(&self, machines: &str, replicas: u32) -> Result<(), Status> {
-        let (begun, mut asked) = (Instant::now(), SetMachineReplicas { machines: machines.to_owned(), replicas });
-        while call!(self, CHANGE, MachinesClient.set_replicas(asked.clone()))?.moving > 0 && begun.elapsed() < LONG {
+    /// Sets the number of replicas unless it is 0, and waits until the machines have theirs. Fails if that exceeds the `patience`.
+    pub(crate) async fn resize(&self, machines: &str, replicas: u32, patience: Duration) -> Result<(), Status> {
+        let started_at = Instant::now();
+        let mut asked = SetMachineReplicas { machines: machines.to_owned(), replicas };
+        loop {
+            let reached = call!(self, CHANGE, MachinesClient.set_replicas(asked.clone()))?;
+            if reached.moving == 0 {
+                return Ok(());
+            }
+            if started_at.elapsed() >= patience {
+                return Err(Status::failed_precondition(format!(
+                    "{machines}: {} of {} machines still lack replicas, or have too many, after {} minutes. The cluster keeps \
+                     moving them: see `telegraft status`, and deploy again",
+                    reached.moving,
+                    reached.machines,
+                    patience.as_secs() / 60
+                )));
+            }
             // Asking for the number again would undo a later change.
             asked.replicas = 0;
             tokio::time::sleep(PAUSE).await;
         }
-        Ok(())
     }
 
     /// A rollout changes the template too, when the module has passed the first machines. Without any, it only has the hosts
@@ -139,5 +155,25 @@ impl Api {
             call!(self, LONG, TemplatesClient.set(template))?;
         }
         call!(self, LONG, RolloutsClient.start(start))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::future::ready;
+
+    use tonic::body::Body;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn replicas_that_do_not_arrive_in_time_fail_the_step() {
+        let api = Api::new(|_| {
+            // The frame of a `MachineReplicas` with one machine, which is moving.
+            let frame = "\0\0\0\0\x04\x08\x01\x10\x01".to_owned();
+            Box::pin(ready(Ok(http::Response::builder().header("grpc-status", "0").body(Body::new(frame)).unwrap())))
+        });
+        let failure = api.resize("shop", 5, Duration::ZERO).await.unwrap_err();
+        assert!(failure.message().starts_with("shop: 1 of 1 machines still lack replicas"), "{failure:?}");
     }
 }

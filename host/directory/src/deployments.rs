@@ -1,25 +1,34 @@
 //! How the deployment of a revision begins and ends. Owns that a project has one at a time, and that no step of it counts once
 //! it has ended.
+//!
+//! A revision that defers machines ends in two parts. It is done when all others have it, and the next one may follow. Until one
+//! does, it *owes* the deferred machines, and its steps still count.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 use imbl::ordmap::DiffItem;
 use prost::Message as _;
-use telegraft_ports::{Code, Outcome, Rejection, cut};
+use telegraft_ports::{Code, Digest, Outcome, Rejection, cut};
 use telegraft_proto::{
-    internal::{Actor, AuditRecord, ReportRevision, RevisionFence, RevisionRecord, RevisionRun, SubmitRevision},
-    v1::{Project, Revision, RevisionProgress, revision::Kind, revision_progress::State as Standing},
+    internal::{
+        Actor, AuditRecord, ChangeRollout, ReportRevision, RevisionFence, RevisionRecord, RevisionRun, RolloutRecord,
+        SubmitRevision, rollout_record,
+    },
+    v1::{OwedMachine, Project, Revision, RevisionProgress, revision::Kind, revision_progress::State as Standing},
 };
 
 use crate::{
     projects::union,
-    revisions::{self, BYTES_MAX, REVISION_BYTES_MAX, decoded, deployment_of},
+    revisions::{self, BYTES_MAX, DEFERRALS_LEVEL, REVISION_BYTES_MAX, decoded, deployment_of},
+    rollouts,
     state::{REVISIONS_LEVEL, State},
 };
 
 /// Maximum length of each text of a revision's progress, in bytes. Longer ones are cut.
 const TEXT_BYTES_MAX: usize = 8 << 10;
+/// The same for the reason of each owed machine. Those of a thousand machines fit into one entry.
+pub const OWED_REASON_BYTES_MAX: usize = 640;
 
 fn refuse<T>(code: Code, message: impl Into<String>) -> Result<T, Rejection> {
     Err(Rejection::module(code, message))
@@ -40,6 +49,10 @@ pub(crate) fn submit(state: &mut State, submitted: SubmitRevision, actor: Option
     let Ok(mut revision) = Revision::decode(revision) else {
         return refuse(Code::InvalidArgument, "the revision is malformed");
     };
+    if state.level < DEFERRALS_LEVEL {
+        // An older host drops these fields, and all replicas must store the same.
+        revision = Revision { deferred: Vec::new(), allow_edited_migrations: false, ..revision };
+    }
     let kept = state.revisions(&name);
     if let Some(same) = kept.iter().find(|one| one.id != 0 && one.id == revision.id) {
         return Ok(same.encode_to_vec().into());
@@ -86,29 +99,107 @@ fn check_content(state: &State, revision: &Revision, kept: &[Revision]) -> Resul
     }
 }
 
-/// Notes the progress of a revision. Its hidden values go when it ends.
+/// Notes the progress of a revision, or its cancellation.
 pub(crate) fn report(state: &mut State, ReportRevision { project, number, progress }: ReportRevision) -> Outcome {
-    let Some(record) = state.revision_record(&project, number).filter(|record| record.run.is_some()).cloned() else {
-        return Err(ended(&RevisionFence { project, number }));
-    };
+    let record = state.revision_record(&project, number).filter(|_| state.takes_steps_of(&project, number)).cloned();
+    let Some(record) = record else { return Err(ended(&RevisionFence { project, number })) };
     let progress = RevisionProgress::decode(progress).ok();
-    let Some(mut progress) = progress.filter(|progress| progress.state() != Standing::Unspecified) else {
+    let Some(mut reported) = progress.filter(|progress| progress.state() != Standing::Unspecified) else {
         return refuse(Code::InvalidArgument, "the progress is malformed");
     };
-    for text in [&mut progress.step, &mut progress.why] {
+    for text in [&mut reported.step, &mut reported.why] {
         *text = cut(text, TEXT_BYTES_MAX).to_owned();
     }
+    if state.level < DEFERRALS_LEVEL {
+        // An older host drops these fields, and all replicas must store the same.
+        reported = RevisionProgress { made: Vec::new(), owed: Vec::new(), canceled: false, ..reported };
+    }
+    let revision = decoded(&record);
+    let progress = if reported.canceled {
+        cancel(state, &revision, reported)
+    } else if record.run.is_some() {
+        with_debts(state, &revision, reported)
+    } else if reported.state() == Standing::Done {
+        with_fewer_debts(&revision, &reported)
+    } else {
+        return Err(ended(&RevisionFence { project, number }));
+    };
+    store_progress(state, record, revision, progress);
+    Ok(Bytes::new())
+}
+
+/// Stores a revision's progress. Its hidden values go when it ends.
+fn store_progress(state: &mut State, record: RevisionRecord, revision: Revision, progress: RevisionProgress) {
+    let project = record.project.clone();
     let standing = progress.state();
     if standing == Standing::Done {
-        state.mark_served(&project, number);
+        state.mark_served(&project, record.number);
     }
-    let revision = Revision { progress: Some(progress), ..decoded(&record) }.encode_to_vec().into();
-    let run = record.run.filter(|_| standing == Standing::Running);
-    state.put_revision(RevisionRecord { revision, run, ..record });
+    let actor = record.run.as_ref().or(record.catch_up.as_ref()).and_then(|run| run.actor.clone());
+    let is_owing = !progress.owed.is_empty() && !progress.canceled;
+    let catch_up = is_owing.then(|| RevisionRun { actor, sealed: Vec::new() });
+    let run = if standing == Standing::Running { record.run } else { None };
+    let revision = Revision { progress: Some(progress), ..revision }.encode_to_vec().into();
+    state.put_revision(RevisionRecord { revision, run, catch_up, ..record });
     if standing != Standing::Running {
         state.prune_revisions(&project);
     }
-    Ok(Bytes::new())
+}
+
+/// The progress of a revision that has been running. From when it is done, it owes those deferred machines that still exist.
+fn with_debts(state: &State, revision: &Revision, reported: RevisionProgress) -> RevisionProgress {
+    let mut owed = Vec::new();
+    if reported.state() == Standing::Done {
+        let existing = revision.deferred.iter().filter(|name| state.machine(name).is_some());
+        owed.extend(existing.map(|name| OwedMachine { machine: name.clone(), why: String::new() }));
+    }
+    RevisionProgress { owed, ..reported }
+}
+
+/// The progress of a revision that owes machines. No report adds one, so reports may cross, or come from a deposed leader.
+fn with_fewer_debts(revision: &Revision, reported: &RevisionProgress) -> RevisionProgress {
+    let mut progress = revision.progress.clone().unwrap_or_default();
+    let reasons: BTreeMap<&str, &str> = reported.owed.iter().map(|one| (&*one.machine, &*one.why)).collect();
+    progress.owed.retain_mut(|owed| {
+        let Some(why) = reasons.get(&*owed.machine) else { return false };
+        if !why.is_empty() {
+            cut(why, OWED_REASON_BYTES_MAX).clone_into(&mut owed.why);
+        }
+        true
+    });
+    RevisionProgress { changed_us: reported.changed_us, ..progress }
+}
+
+/// The progress of a revision that is canceled: what its driver has last reported, with the reason and the time of the `order`.
+/// Also cancels its rollout, which would otherwise continue without it.
+fn cancel(state: &mut State, revision: &Revision, order: RevisionProgress) -> RevisionProgress {
+    let known = revision.progress.clone().unwrap_or_default();
+    let mut progress = RevisionProgress { canceled: true, why: order.why, changed_us: order.changed_us, ..known };
+    if progress.state() == Standing::Done {
+        return progress;
+    }
+    progress.set_state(Standing::Failed);
+    // The driver may have started a rollout, and not reported its number yet.
+    let is_own = |rollout: &RolloutRecord| rollout.number == progress.rollout || carries_out(rollout, revision);
+    let open = state.rollouts.values().filter(|rollout| rollout.is_open() && is_own(rollout));
+    let numbers: Vec<u64> = open.map(|rollout| rollout.number).collect();
+    for number in numbers {
+        let canceled = rollout_record::State::Canceled.into();
+        let change =
+            ChangeRollout { number, state: canceled, time_us: progress.changed_us, ..ChangeRollout::default() };
+        if rollouts::change(state, &change).is_ok() {
+            progress.rollout = number;
+        }
+    }
+    progress
+}
+
+/// Whether a rollout gives the machines of one of a revision's prefixes their module.
+fn carries_out(rollout: &RolloutRecord, revision: &Revision) -> bool {
+    let Some(module) = rollout.module.as_ref().filter(|_| rollout.back.is_none()) else { return false };
+    let is_its_module = |digest: &str| digest.parse::<Digest>().is_ok_and(|digest| digest.0 == *module.digest);
+    let mut wanted = deployment_of(revision).into_iter().flat_map(|deployment| &deployment.modules);
+    wanted.any(|one| one.machines == rollout.machines && is_its_module(&one.digest))
 }
 
 /// Gives the revisions that an action has made of a project's record its author and its time.
@@ -129,15 +220,26 @@ pub(crate) fn sign(before: &State, state: &mut State, action: &AuditRecord) {
 
 /// The action, the target and the details for the audit log, if a deployment has begun or ended.
 pub(crate) fn describe(before: &State, after: &State) -> Option<(&'static str, String, String)> {
-    let record = before.revisions.diff(&after.revisions).find_map(|change| match change {
+    let changed = before.revisions.diff(&after.revisions).filter_map(|change| match change {
         DiffItem::Add(_, record) => Some(record),
-        DiffItem::Update { new: (_, record), .. } if record.run.is_none() => Some(record),
+        DiffItem::Update { old: (_, old), new: (_, record) } if record.run.is_none() => {
+            (old.run.is_some() || record.catch_up.is_none()).then_some(record)
+        }
         _ => None,
-    })?;
+    });
+    // A new revision also changes the one that it supersedes.
+    let record = changed.max_by_key(|record| record.number)?;
     let revision = decoded(record);
     let (number, progress) = (revision.number, revision.progress.as_ref()?);
     let (action, detail) = match (progress.state(), revision.kind()) {
+        (Standing::Done, _) if progress.canceled => ("revision.cancel", format!(", for {}", owed_names(progress))),
+        (Standing::Done, _) if !progress.owed.is_empty() => {
+            ("revision.finish", format!(", except for {}", owed_names(progress)))
+        }
         (Standing::Done, _) => ("revision.finish", String::new()),
+        (Standing::Failed, _) if progress.canceled => {
+            ("revision.cancel", format!(", after {} of {} steps", progress.steps_done, progress.steps))
+        }
         (Standing::Failed, _) => {
             ("revision.fail", format!(", after {} of {} steps", progress.steps_done, progress.steps))
         }
@@ -147,4 +249,11 @@ pub(crate) fn describe(before: &State, after: &State) -> Option<(&'static str, S
         _ => ("revision.submit", format!(", for {}", revision.environment())),
     };
     Some((action, record.project.clone(), format!("revision {number}{detail}")))
+}
+
+fn owed_names(progress: &RevisionProgress) -> String {
+    match progress.owed.as_slice() {
+        [only] => only.machine.clone(),
+        several => format!("{} machines", several.len()),
+    }
 }

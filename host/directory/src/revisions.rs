@@ -15,6 +15,9 @@ use crate::state::State;
 /// Maximum size of a revision, in bytes. A restore has two of them and their project in one entry, of at most 1 MiB.
 pub const REVISION_BYTES_MAX: usize = 360 << 10;
 
+/// The feature level from which on a revision can defer machines, lists the steps that it has made, and can be canceled.
+pub const DEFERRALS_LEVEL: u32 = 13;
+
 /// Size of all revisions beyond which a project keeps only those that it needs, in bytes. Each host has them in memory.
 pub(crate) const BYTES_MAX: usize = 32 << 20;
 /// Number of a project's newest revisions that are kept.
@@ -85,6 +88,23 @@ impl State {
         self.revision_record(project, number).is_some_and(|record| record.run.is_some())
     }
 
+    /// The revisions that are done, and still have to reach some machines; at most one of each project.
+    pub fn owing_revisions(&self) -> impl Iterator<Item = &RevisionRecord> {
+        self.revisions.values().map(Arc::as_ref).filter(|record| record.catch_up.is_some())
+    }
+
+    /// Whether a revision is done, and still has to reach some machines.
+    #[must_use]
+    pub fn is_owing(&self, project: &str, number: u64) -> bool {
+        self.revision_record(project, number).is_some_and(|record| record.catch_up.is_some())
+    }
+
+    /// Whether the steps of a revision still count.
+    #[must_use]
+    pub fn takes_steps_of(&self, project: &str, number: u64) -> bool {
+        self.is_running(project, number) || self.is_owing(project, number)
+    }
+
     pub(crate) fn revision_record(&self, project: &str, number: u64) -> Option<&RevisionRecord> {
         self.revisions.get(&(project.to_owned(), number)).map(Arc::as_ref)
     }
@@ -106,12 +126,16 @@ impl State {
         self.revisions.values().map(|record| record.encoded_len()).sum()
     }
 
-    /// Stores a revision, and keeps those of its files that the cluster has.
+    /// Stores a revision, and keeps those of its files that the cluster has. It supersedes what the one before still owes.
     pub(crate) fn add_revision(&mut self, project: &str, revision: &Revision, run: Option<RevisionRun>) {
+        let superseded = self.owing_revisions().find(|record| record.project == project).cloned();
+        if let Some(superseded) = superseded {
+            self.put_revision(RevisionRecord { catch_up: None, ..superseded });
+        }
         let claimed = files(revision).into_iter().filter(|digest| self.claim_module(&digest.0).is_ok());
         let files = claimed.map(|digest| Bytes::copy_from_slice(&digest.0)).collect();
         let (project, number, revision) = (project.to_owned(), revision.number, revision.encode_to_vec().into());
-        self.put_revision(RevisionRecord { project, number, revision, files, run });
+        self.put_revision(RevisionRecord { project, number, revision, files, run, catch_up: None });
     }
 
     pub(crate) fn put_revision(&mut self, record: RevisionRecord) {

@@ -91,12 +91,14 @@ pub struct Tally {
 }
 
 impl State {
-    /// The machines of a rollout with their outcomes: those that have its prefix, by name, and then those that had it.
+    /// The machines of a rollout with their outcomes: those that have its prefix, by name, and then those that had it. Those that
+    /// its revision has deferred are not among them.
     pub fn reached<'s>(
         &'s self,
         rollout: &'s RolloutRecord,
     ) -> impl Iterator<Item = (&'s Arc<MachineRecord>, Reached<'s>)> {
         let all = self.named(Selector(&rollout.machines).stem(), None).chain(self.outside_prefix(rollout));
+        let all = all.filter(move |machine| rollout.deferred.binary_search(&machine.group).is_err());
         // Machines that have come after its end are not its own.
         let is_over = matches!(rollout.state(), Standing::Done | Standing::RolledBack);
         let all = all.map(|machine| (machine, Reached::of(rollout.outcomes.as_ref(), machine.group)));

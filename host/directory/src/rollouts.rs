@@ -64,6 +64,9 @@ pub(crate) fn start(state: &mut State, asked: RolloutRecord) -> Outcome {
     let RolloutRecord { max_failures, at_once, started_us: time_us, .. } = asked;
     if let Some(same) = state.rollouts.values().find(|known| known.is_open() && does_the_same(known, &asked)) {
         let mut same = RolloutRecord::clone(same);
+        same.deferred.extend(&asked.deferred);
+        same.deferred.sort_unstable();
+        same.deferred.dedup();
         if same.state() == Standing::Stopped {
             (same.max_failures, same.at_once) = (max_failures, at_once);
             same.pause_after_first = asked.pause_after_first;
@@ -185,6 +188,8 @@ fn roll_back(state: &mut State, rollout: &mut RolloutRecord, back: WayBack, time
         let spared: BTreeSet<u64> = others.map(|(machine, _)| machine.group).filter(stays).collect();
         rollout.spared = spared.into_iter().collect();
     }
+    // The revision may have reached them since.
+    rollout.deferred.clear();
     // Each machine says again what has become of it.
     (rollout.back, rollout.outcomes) = (Some(WayBack { of_all, ..back }), None);
     resume(state, rollout, time_us);

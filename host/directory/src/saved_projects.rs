@@ -22,8 +22,11 @@ pub(crate) fn revisions(state: &State) -> Vec<RevisionRecord> {
     for Project { name, revision: served, .. } in state.projects() {
         let target = state.revision(&name, served).map_or(0, |served| served.before);
         for record in [served, target].into_iter().filter_map(|number| state.revision_record(&name, number)) {
-            let revision = Revision { progress: None, ..decoded(record) }.encode_to_vec().into();
-            saved.push(RevisionRecord { revision, run: None, ..record.clone() });
+            let revision =
+                Revision { progress: None, deferred: Vec::new(), allow_edited_migrations: false, ..decoded(record) }
+                    .encode_to_vec()
+                    .into();
+            saved.push(RevisionRecord { revision, run: None, catch_up: None, ..record.clone() });
         }
     }
     saved

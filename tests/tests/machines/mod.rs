@@ -1,6 +1,7 @@
 //! Whole-cluster tests of machines, apart from their modules' data: replicated limits, history, rollbacks, removed
 //! modules, one module version per call, streams, the detection of differing replicas, and crashes.
 
+mod broken_replicas;
 mod crashes;
 mod deployments;
 mod differing;

@@ -18,7 +18,7 @@ use super::{Desk, PROJECT};
 use crate::access::closed::{ADMIN, refused};
 
 /// The number, kind and state of each revision that `--status` lists.
-fn listed(status: &Value) -> Vec<String> {
+pub(super) fn listed(status: &Value) -> Vec<String> {
     let all = status["revisions"].as_array().into_iter().flatten();
     all.map(|one| format!("{} {} {}", one["revision"], one["kind"], one["state"]).replace('"', "")).collect()
 }
@@ -71,14 +71,14 @@ fn token_flag(desk: &Desk) -> String {
     format!("--token-file={}", desk.0.file("admin.token").display())
 }
 
-async fn sql(desk: &Desk, host: u64, arguments: &[&str]) -> Result<Value> {
+pub(super) async fn sql(desk: &Desk, host: u64, arguments: &[&str]) -> Result<Value> {
     let token = token_flag(desk);
     at(desk.0.cluster.client(host)?, &[&["sql", "--json", token.as_str()], arguments].concat()).await?.json()
 }
 
 /// Creates the first machine after `main`, with one replica. Returns its host, and the files that keep the other hosts from
 /// starting it. A revision that gives it more replicas waits until these are removed.
-async fn create_blocked(desk: &Desk, name: &str) -> Result<(u64, Vec<PathBuf>)> {
+pub(super) async fn create_blocked(desk: &Desk, name: &str) -> Result<(u64, Vec<PathBuf>)> {
     desk.run(&format!("machine create {name} --replicas 1")).await?;
     let (only, mut files) = (desk.0.host_of(name).await?, Vec::new());
     for id in desk.0.cluster.ids().into_iter().filter(|id| *id != only) {
@@ -90,7 +90,7 @@ async fn create_blocked(desk: &Desk, name: &str) -> Result<(u64, Vec<PathBuf>)> 
 }
 
 /// Waits until revision 2 has come to the replicas of that machine.
-async fn until_blocked(desk: &Desk) -> Result<()> {
+pub(super) async fn until_blocked(desk: &Desk) -> Result<()> {
     until("the step for the replicas", 2 * PATIENCE, async || {
         let status = desk.run("deploy FOLDER --status --revision 2").await?;
         ensure!(listed(&status) == ["2 deployment running"] && status["served"] == 1, "{status}");

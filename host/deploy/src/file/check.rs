@@ -283,6 +283,7 @@ impl ProjectFile {
             signature,
             id_header: id_header.to_ascii_lowercase(),
             id_field: id_field.to_owned(),
+            retry_match: route.retry_match.clone(),
             creates: route.creates,
             body_bytes: body_bytes.map_or(0, |bytes| u32::try_from(bytes.max(1)).unwrap_or(u32::MAX)),
             rate: route.rate.map_or(0, u32::from),

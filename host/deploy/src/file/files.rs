@@ -1,6 +1,6 @@
 //! Turns `[files]` into what hosts serve. Owns its defaults, and that `telegraft dev` takes no bucket of production.
 
-use std::collections::BTreeMap;
+use std::{collections::BTreeMap, time::Duration};
 
 use telegraft_ports::sizes::parse_size;
 use telegraft_proto::{
@@ -8,12 +8,14 @@ use telegraft_proto::{
     v1::{FileStorage, UploadMethod},
 };
 use telegraft_site::files;
-use toml::Value;
+use toml::{Spanned, Value};
 
 use super::{
     keys::Files,
     project::{FileError, ProjectFile},
 };
+
+const DAY: Duration = Duration::from_hours(24);
 
 impl ProjectFile {
     /// The full names of the methods that allow uploads, by their machines. `method` is as for [`Self::routes`].
@@ -80,28 +82,32 @@ impl ProjectFile {
         for_dev: bool,
     ) -> Result<Option<FileStorage>, FileError> {
         let Some(keys) = &self.files else { return Ok(None) };
-        let storage = self
-            .storage_of(keys.get_ref(), for_dev)
-            .map_err(|why| self.error(keys.span(), format!("[files]: {why}")))?;
+        let storage = self.storage_of(keys.get_ref(), for_dev)?;
         let allow = methods.clone().into_iter().map(|(machines, method)| UploadMethod { machines, method });
         Ok(Some(FileStorage { allow: allow.collect(), ..storage }))
     }
 
-    fn storage_of(&self, keys: &Files, for_dev: bool) -> Result<FileStorage, String> {
-        let size = |given: &Option<Value>, usual: u64| match given {
-            None => Ok(usual),
-            Some(Value::String(text)) => parse_size(text),
-            Some(other) => parse_size(&other.to_string()),
+    fn storage_of(&self, keys: &Files, for_dev: bool) -> Result<FileStorage, FileError> {
+        let size = |given: &Option<Spanned<Value>>, usual: u64| {
+            let Some(given) = given else { return Ok(usual) };
+            let bytes = match given.get_ref() {
+                Value::String(text) => parse_size(text),
+                other => parse_size(&other.to_string()),
+            };
+            bytes.map_err(|why| self.error(given.span(), format!("[files]: {why}")))
         };
-        let millis = |given: &Option<String>, usual: &str| {
-            let time = (self.rules.duration)(given.as_deref().unwrap_or(usual));
+        let millis = |given: &Option<Spanned<String>>, usual: Duration| {
+            let time = given.as_ref().map_or(Ok(usual), |given| {
+                (self.rules.duration)(given.get_ref())
+                    .map_err(|why| self.error(given.span(), format!("[files]: {why}")))
+            });
             time.map(|time| u64::try_from(time.as_millis()).unwrap_or(u64::MAX))
         };
         let mut storage = FileStorage {
             size_max: size(&keys.size_max, 100 << 20)?,
             quota: size(&keys.quota, 10 << 30)?,
-            keep_deleted_ms: millis(&keys.keep_deleted, "7d")?,
-            attach_within_ms: millis(&keys.attach_within, "1d")?,
+            keep_deleted_ms: millis(&keys.keep_deleted, 7 * DAY)?,
+            attach_within_ms: millis(&keys.attach_within, DAY)?,
             former_clusters: keys.former_clusters.clone(),
             ..FileStorage::default()
         };

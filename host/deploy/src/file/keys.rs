@@ -85,6 +85,7 @@ pub struct Route {
     pub signature: Option<Signature>,
     pub id_header: Option<String>,
     pub id_field: Option<String>,
+    pub retry_match: String,
     pub creates: bool,
     pub body_bytes: Option<Value>,
     pub rate: Option<std::num::NonZeroU32>,
@@ -143,10 +144,10 @@ pub struct Provider {
 pub struct Files {
     /// The methods that allow uploads, by their machines.
     pub allow: Table<String>,
-    pub size_max: Option<toml::Value>,
-    pub quota: Option<toml::Value>,
-    pub keep_deleted: Option<String>,
-    pub attach_within: Option<String>,
+    pub size_max: Option<Spanned<toml::Value>>,
+    pub quota: Option<Spanned<toml::Value>>,
+    pub keep_deleted: Option<Spanned<String>>,
+    pub attach_within: Option<Spanned<String>>,
     pub folder: Option<String>,
     pub bucket: String,
     pub endpoint: Option<String>,

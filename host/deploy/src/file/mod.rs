@@ -7,6 +7,7 @@
 //! | `check` | the rules that need no cluster |
 //! | `sign_in` | `[sign_in]` as the rules that hosts serve |
 //! | `files` | the same of `[files]` |
+//! | `warnings` | valid values that are probably mistakes |
 //! | `manifest` | what a deployment submits, and what `telegraft dev` leaves out of it |
 
 mod check;
@@ -17,6 +18,7 @@ mod project;
 mod sign_in;
 #[cfg(test)]
 mod tests;
+mod warnings;
 
 pub use keys::{
     Clients, Destination, Dev, Files, Keys, Machines, Page, Provider, Route, Secret, SignIn, Signature, Table, Webhook,

@@ -86,7 +86,7 @@ impl ProjectFile {
 
     fn read(&self, environment: Option<&str>) -> Result<Keys, FileError> {
         let wrong = |error: toml::de::Error| self.error(error.span().unwrap_or_default(), error.message());
-        let mut table = DeTable::parse(&self.text).map_err(wrong)?;
+        let mut table = DeTable::parse(&self.text).map_err(|error| self.syntax_error(&error))?;
         let is_module = table.get_ref().contains_key("language");
         self.rules.module_keys.iter().filter(|_| is_module).for_each(|key| drop(table.get_mut().remove(*key)));
         let environments = match table.get_mut().remove("environments").map(|all| (all.span(), all.into_inner())) {
@@ -127,6 +127,18 @@ impl ProjectFile {
             return Err(FileError { place: None, why });
         }
         Ok(chosen.0)
+    }
+
+    /// Names a space in the line that TOML does not take for one. Text from a web page may have these, and no editor shows them.
+    fn syntax_error(&self, cause: &toml::de::Error) -> FileError {
+        let error = self.error(cause.span().unwrap_or_default(), cause.message());
+        let line = error.place.as_ref().and_then(|(_, number)| self.text.lines().nth(number - 1)).unwrap_or_default();
+        let Some(space) = line.chars().find(|letter| letter.is_whitespace() && !letter.is_ascii()) else {
+            return error;
+        };
+        let why =
+            format!("{}. This line has the special space U+{:04X}: type a plain one", error.why, u32::from(space));
+        FileError { why, ..error }
     }
 
     /// The error for a mistake at a place of the file.

@@ -127,6 +127,40 @@ fn mistakes_in_sign_in_are_refused() {
 }
 
 #[test]
+fn probable_mistakes_are_accepted_with_a_warning() {
+    let files = "[files]\nallow.shop = 'MayUpload'\nfolder = 'uploads'\nsize_max = '25MiB'\nkeep_deleted = '1d'\n";
+    let text = format!("{SIGN_IN}{files}");
+    let warnings =
+        |text: &str| ProjectFile::parse(".".into(), format!("{SHOP}{text}"), None, &RULES).unwrap().warnings();
+    assert!(warnings(&text).is_empty());
+    for (right, wrong, why) in [
+        ("*@A.test", "ada@a.test;", "\"ada@a.test;\" in `allow`"),
+        ("*@A.test", "mailto:ada@a.test", "lets nobody in"),
+        ("id.test/a", "id.test/.well-known/openid-configuration", "hosts add it"),
+        ("'ID'", "'GOCSPX-4fT9'", "name of an environment variable"),
+        ("'25MiB'", "25", "is 25 bytes"),
+        ("'1d'", "'1m'", "means minutes"),
+    ] {
+        let changed = text.replace(right, wrong);
+        let [warning] = &warnings(&changed)[..] else { panic!("{wrong} needs one warning") };
+        assert!(warning.why.contains(why) && !warning.why.contains("GOCSPX"), "{warning}");
+        // The durations of these tests are days.
+        assert!(right == "'1d'" || file(&changed, None).is_ok(), "{wrong}");
+    }
+}
+
+#[test]
+fn a_mistake_is_shown_at_its_own_line_and_with_its_value() {
+    let files = "[files]\nallow.shop = 'MayUpload'\nfolder = 'uploads'\nquota = '5 GB'\n";
+    let error = file(files, None).err().unwrap();
+    assert_eq!(error.place, Some(("telegraft.toml".into(), SHOP.lines().count() + 4)));
+    let error = file(&SIGN_IN.replace("'*@A.test'", "'ada@a.test', 'bob'"), None).err().unwrap();
+    assert!(error.why.contains("\"bob\" is no address"), "{error}");
+    let error = file("replicas\u{a0}= 3\n", None).err().unwrap();
+    assert!(error.why.contains("U+00A0"), "{error}");
+}
+
+#[test]
 fn the_secret_of_a_bucket_follows_its_region() {
     let files = "secrets.key.destinations = ['https://s3.us-east-1.amazonaws.com']\n\
                  [files]\nallow.shop = 'MayUpload'\nbucket = 's3://shop'\nsecret = 'key'\n";

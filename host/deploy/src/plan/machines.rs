@@ -5,11 +5,12 @@ use telegraft_directory::{HEALING_LEVEL, MACHINES_MAX, MAIN_NAME, REPLICAS_DEFAU
 use telegraft_ports::limit_names::{LIMITS, Limit};
 use telegraft_proto::{
     Selector,
-    v1::{CreateMachine, Limits, SetTemplate, Template, WantedMachines, revision::Kind},
+    v1::{CreateMachine, Limits, Revision, SetTemplate, Template, WantedMachines, revision::Kind},
 };
 
 use super::planner::{Differing, Planner, Purpose};
 use crate::{
+    history::entry,
     observed::narrowness,
     steps::{Change, Step},
     words::{counted, some_of},
@@ -32,6 +33,11 @@ fn template_step(machines: &str, parts: &[String], change: SetTemplate) -> Step 
     Step::new(machines, format!("set the template: {}", parts.join(", ")), change)
 }
 
+fn replicas_step(machines: &str, replicas: u32) -> Step {
+    let text = format!("change to {}, and remove any further copies", counted(replicas.into(), "replica"));
+    Step::new(machines, text, Change::Replicas(replicas))
+}
+
 impl<'a> Planner<'a> {
     /// A machine grows to its number as hosts join. The cluster of `telegraft dev` gets no more hosts.
     fn possible(&self, replicas: Option<u32>) -> u32 {
@@ -44,7 +50,7 @@ impl<'a> Planner<'a> {
 
     pub(super) fn machine(&mut self, entry: &'a WantedMachines) {
         let (name, replicas) = (&entry.machines, self.possible(entry.replicas));
-        if self.observed.machines.contains_key(name) {
+        if self.observed.machines.contains_key(name) || self.observed.deferred.contains(name) {
             return;
         }
         self.created.insert(name);
@@ -193,6 +199,14 @@ impl<'a> Planner<'a> {
         }
         let Some(replicas) = entry.replicas.filter(|_| !self.revision.for_dev) else { return };
         let (owners, mut own) = (self.owners(machines), Vec::new());
+        // One call serves the whole prefix, unless it has machines that it must leave alone.
+        let is_all_own = owners.values().all(|owner| *owner == machines)
+            && !self.observed.deferred.iter().any(|name| Selector(machines).covers(name));
+        if self.changes_replicas(entry) {
+            let names = owners.iter().filter(|(name, owner)| **owner == machines && **name != MAIN_NAME);
+            let names: Vec<String> = names.map(|(name, _)| (*name).to_owned()).collect();
+            self.plan.resized.extend(if is_all_own && !names.is_empty() { vec![machines.to_owned()] } else { names });
+        }
         for (name, _) in self.observed.covered(machines).filter(|(_, machine)| machine.replicas != replicas) {
             if name == MAIN_NAME {
                 self.plan.notes.push(format!("{MAIN_NAME} keeps its replicas: it has one on every host"));
@@ -211,10 +225,32 @@ impl<'a> Planner<'a> {
                 .notes
                 .push(format!("{machines} keeps the number of its replicas until all hosts are upgraded"));
         }
-        if owners.values().all(|owner| *owner == machines) {
+        if is_all_own {
             own = vec![machines.to_owned()];
         }
-        let text = format!("change to {}, and remove any further copies", counted(replicas.into(), "replica"));
-        self.plan.steps.extend(own.iter().map(|name| Step::new(name, text.clone(), Change::Replicas(replicas))));
+        self.plan.steps.extend(own.iter().map(|name| replicas_step(name, replicas)));
+    }
+
+    /// Like [`Self::replicas`], for one machine that has missed revisions.
+    pub(super) fn replicas_of(&mut self, name: &str) {
+        let Some(entry) = self.covering(name).pop().filter(|_| name != MAIN_NAME && !self.revision.for_dev) else {
+            return;
+        };
+        let Some(replicas) = entry.replicas else { return };
+        if self.changes_replicas(entry) {
+            self.plan.resized.push(name.to_owned());
+        }
+        let differs = self.observed.machines.get(name).is_some_and(|machine| machine.replicas != replicas);
+        let differing = Differing { machines: &entry.machines, what: "number of replicas", has: "", is_initial: false };
+        if differs && !self.spares(&differing, |was| was.replicas == entry.replicas) {
+            // It comes last, because copying a machine may take long.
+            self.removals.push(replicas_step(name, replicas));
+        }
+    }
+
+    /// Whether an entry's number of replicas is not one that has been deployed.
+    fn changes_replicas(&self, wanted: &WantedMachines) -> bool {
+        let has_same = |was: &Revision| entry(was, &wanted.machines).is_some_and(|was| was.replicas == wanted.replicas);
+        self.observed.level >= HEALING_LEVEL && !self.past.always(has_same)
     }
 }

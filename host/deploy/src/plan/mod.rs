@@ -8,7 +8,9 @@
 //! | `hidden` | secrets and webhooks |
 //! | `machines` | machines, templates, limits and replicas |
 //! | `modules` | activations, rollouts, and their dry runs |
+//! | `deferrals` | the machines that a revision leaves for later, and those that have missed earlier ones |
 
+mod deferrals;
 mod hidden;
 mod machines;
 mod modules;
@@ -28,7 +30,7 @@ use telegraft_proto::{
 use self::planner::{Planner, Purpose};
 use crate::{
     differences::served,
-    history::{deployment, machines_of},
+    history::{deployment, machines_of, module_for},
     observed::Observed,
     steps::{Change, Step},
 };
@@ -43,6 +45,26 @@ pub fn plan(revision: &Revision, history: &[Revision], observed: &Observed, valu
 #[must_use]
 pub fn drift(revision: &Revision, history: &[Revision], observed: &Observed) -> Plan {
     make(Planner::new(Purpose::Drift, revision, history, observed, &[]))
+}
+
+/// What is left to do for a `machine` that a revision has deferred. `observed` needs only that machine. If it has been dropped,
+/// nothing is left.
+#[must_use]
+pub fn catch_up(revision: &Revision, history: &[Revision], observed: &Observed, machine: &str) -> Plan {
+    let mut planner = Planner::new(Purpose::CatchUp, revision, history, observed, &[]);
+    if observed.machines.contains_key(machine) {
+        planner.catch_up_values(machine);
+        if let Some(module) = module_for(revision, machine) {
+            planner.repeat_missed_downgrades(machine, module);
+            planner.activate(machine, module);
+        }
+    }
+    let given_up = planner.given_up_by_catching_up();
+    let Planner { before, removals, mut plan, .. } = planner;
+    plan.steps.extend(removals);
+    plan.record = before;
+    plan.record.owned.retain(|key| !given_up.contains(key));
+    plan
 }
 
 /// The plan of a revision that is not stored yet.
@@ -70,19 +92,23 @@ fn make(mut planner: Planner<'_>) -> Plan {
                 planner.template(entry);
             } else {
                 planner.machine(entry);
-                planner.settings(entry);
-                planner.limits(entry);
+                planner.own_values(entry);
             }
-            planner.replicas(entry);
+            planner.within_machines(&entry.machines, |planner| planner.replicas(entry));
         }
         planner.entries.clone().into_iter().for_each(|entry| planner.webhooks(entry));
+    } else {
+        let observed = planner.observed;
+        observed.machines.keys().for_each(|name| planner.catch_up_values(name));
     }
     planner.modules();
+    planner.check_deferred();
     publish(planner, sets_all)
 }
 
 /// Ends a plan with the project's record and the removals.
 fn publish(planner: Planner<'_>, sets_all: bool) -> Plan {
+    let given_up = planner.given_up_by_catching_up();
     let Planner { revision, observed, before, owned, removals, mut plan, .. } = planner;
     let (names, owned) = (machines_of(revision), Vec::from_iter(owned));
     let union =
@@ -110,6 +136,7 @@ fn publish(planner: Planner<'_>, sets_all: bool) -> Plan {
         plan.steps.push(Step { details, ..Step::new(&before.name, text.to_owned(), change) });
     }
     plan.steps.extend(removals);
+    plan.record.owned.retain(|key| !given_up.contains(key));
     if sets_all {
         let left = before.machines.iter().filter(|name| !names.contains(name));
         plan.notes.extend(left.map(|name| format!("{name} is no longer in the project, and stays as it is")));

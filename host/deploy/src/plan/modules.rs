@@ -15,16 +15,12 @@ use telegraft_proto::{
 
 use super::planner::{Planner, Purpose};
 use crate::{
-    history::{deployment, entry, state},
+    history::{entry, missed, module_for, modules_of, state},
     observed::Machine,
     steps::Change,
     trials::Trial,
     words::{printable, short, some_of},
 };
-
-fn modules_of(revision: &Revision) -> &[DeployedModule] {
-    deployment(revision).map_or(&[], |deployment| &deployment.modules)
-}
 
 fn digest_of(module: Option<&ModuleInfo>) -> &str {
     module.map_or("", |module| &module.digest)
@@ -66,6 +62,7 @@ impl<'a> Planner<'a> {
         let needs: Vec<_> =
             (0..all.len()).map(|from| Vec::from_iter((0..all.len()).filter(|to| waits(from, *to)))).collect();
         for module in ordered(&needs).into_iter().map(|place| all[place].1) {
+            self.repeat_missed_downgrades(&module.machines, module);
             if Selector(&module.machines).is_prefix() {
                 self.roll_out(module, joined.contains(&&*module.machines));
             } else {
@@ -153,7 +150,57 @@ impl<'a> Planner<'a> {
         format!("{verb} {} ({to})", printable(source.unwrap_or(&self.observed.project)))
     }
 
-    fn activate(&mut self, name: &str, module: &DeployedModule) {
+    /// Has the machines of a name or a prefix run the downgrades of rollbacks that they have missed, before they get `module`.
+    /// That may have another migration with the number of one that a rollback has undone on all other machines.
+    pub(super) fn repeat_missed_downgrades(&mut self, machines: &'a str, module: &DeployedModule) {
+        let observed = self.observed;
+        for (name, machine) in observed.covered(machines) {
+            let Some(active) = machine.module.as_ref().filter(|active| active.digest != module.digest) else {
+                continue;
+            };
+            let Some(earlier) = self.missed_downgrade(name, active).filter(|_| machine.downgrades) else { continue };
+            if earlier.digest == module.digest && self.returns() {
+                continue;
+            }
+            let activation = ActivateModule {
+                machine: name.to_owned(),
+                digest: earlier.digest.clone(),
+                returns: true,
+                expected_index: Some(active.activated_index),
+                ..ActivateModule::default()
+            };
+            let text = format!(
+                "roll back from {} to {}, as the other machines have",
+                short(&active.digest),
+                short(&earlier.digest)
+            );
+            self.step(name, text, Change::Activate(activation));
+            self.trial((name, name), earlier, vec![name.to_owned()], Some(machine));
+            if let Some(trial) = self.plan.trials.last_mut() {
+                trial.request.returns = true;
+            }
+            self.downgraded.insert(name);
+        }
+    }
+
+    /// The module with the lowest schema version to which a machine has missed a return from its `active` one.
+    fn missed_downgrade(&self, name: &str, active: &ModuleInfo) -> Option<&'a DeployedModule> {
+        let has_active = |one: &&Revision| module_for(one, name).is_some_and(|module| module.digest == active.digest);
+        let last_with_active = self.history.iter().find(has_active)?.number;
+        let mut missed = missed(self.revision.number, self.history, name);
+        missed.retain(|one| one.number > last_with_active && matches!(one.kind(), Kind::Rollback | Kind::Return));
+        let lower = missed.into_iter().filter_map(|revision| {
+            let module = module_for(revision, name)?;
+            let described = entry(revision, &module.machines)?.module.as_ref()?;
+            (described.name == active.name && described.schema < active.schema).then_some((described.schema, module))
+        });
+        lower.min_by_key(|(schema, _)| *schema).map(|(_, module)| module)
+    }
+
+    pub(super) fn activate(&mut self, name: &str, module: &DeployedModule) {
+        if self.observed.deferred.contains(name) {
+            return;
+        }
         let found = self.observed.machines.get(name);
         let active = found.and_then(|machine| machine.module.as_ref());
         if found.is_none() && !self.created.contains(name) {
@@ -168,7 +215,9 @@ impl<'a> Planner<'a> {
             machine: name.to_owned(),
             digest: module.digest.clone(),
             returns: self.returns(),
-            expected_index: Some(active.map_or(0, |active| active.activated_index)),
+            // The index of the downgrade's activation is not known yet.
+            expected_index: (!self.downgraded.contains(name))
+                .then(|| active.map_or(0, |active| active.activated_index)),
             ..ActivateModule::default()
         };
         self.step(name, self.text("activate", module, [digest_of(active)]), Change::Activate(activation));
@@ -237,10 +286,12 @@ impl<'a> Planner<'a> {
         &mut self,
         (target, owner): (&str, &str),
         module: &DeployedModule,
-        machines: Vec<String>,
+        mut machines: Vec<String>,
         first: Option<&Machine>,
     ) {
-        if self.purpose != Purpose::Submission {
+        // A dry run would begin with the data from before the downgrade.
+        machines.retain(|name| !self.downgraded.contains(name.as_str()));
+        if machines.is_empty() || !matches!(self.purpose, Purpose::Submission | Purpose::CatchUp) {
             return;
         }
         let (digest, empty, mut limits) = (module.digest.clone(), first.is_none(), Limits::default());

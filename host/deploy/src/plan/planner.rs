@@ -26,6 +26,11 @@ pub struct Plan {
     pub obstacles: Vec<String>,
     /// The machines in which a migration was edited.
     pub edited: Vec<String>,
+    /// The machines that are obstacles because they do not answer.
+    pub unreachable: Vec<String>,
+    /// The names and prefixes whose number of replicas the revision changes. It is not done before they have these, which no
+    /// observation shows.
+    pub resized: Vec<String>,
     /// The dry runs that are needed before the first change.
     pub trials: Vec<Trial>,
     /// The project's record before the first step. It claims all that they may set.
@@ -62,7 +67,8 @@ impl Plan {
     #[must_use]
     pub fn shown(&self) -> DeployPlan {
         let [notes, obstacles, edited] = [&self.notes, &self.obstacles, &self.edited].map(Vec::clone);
-        DeployPlan { steps: self.steps.iter().map(Step::shown).collect(), notes, obstacles, edited, revision: None }
+        let steps = self.steps.iter().map(Step::shown).collect();
+        DeployPlan { steps, notes, obstacles, edited, unreachable: self.unreachable.clone(), revision: None }
     }
 }
 
@@ -75,6 +81,8 @@ pub(super) enum Purpose {
     Progress,
     /// It spares nothing.
     Drift,
+    /// It is for one deferred machine, and makes the decisions and the dry runs that the submission could not.
+    CatchUp,
 }
 
 /// A plan that is being made.
@@ -100,6 +108,11 @@ pub(super) struct Planner<'a> {
     /// The steps that let writes create machines, and wait for their module.
     pub openings: Vec<Step>,
     pub removals: Vec<Step>,
+    /// The machines that get the settings and limits of revisions which they have missed. Whether the planner is at one of them.
+    pub caught_up: Vec<&'a str>,
+    pub is_catching_up: bool,
+    /// The machines that first make up for a rollback which they have missed.
+    pub downgraded: BTreeSet<&'a str>,
     pub plan: Plan,
 }
 
@@ -142,12 +155,23 @@ impl<'a> Planner<'a> {
             template_limits: templates.collect(),
             openings: Vec::new(),
             removals: Vec::new(),
+            caught_up: Vec::new(),
+            is_catching_up: false,
+            downgraded: BTreeSet::new(),
             plan: Plan::default(),
         }
     }
 
     pub fn step(&mut self, target: &str, text: String, change: Change) {
         self.plan.steps.push(Step::new(target, text, change));
+    }
+
+    /// Plans what is stored in some machines themselves, for which only the revisions that have reached them count as deployed.
+    pub fn within_machines(&mut self, machines: &str, plan: impl FnOnce(&mut Self)) {
+        let own_past = Past::of_machines(self.revision.number, self.history, machines);
+        let project_past = std::mem::replace(&mut self.past, own_past);
+        plan(self);
+        self.past = project_past;
     }
 
     /// The entries that apply to a name or a prefix, the widest first.
@@ -190,6 +214,7 @@ impl<'a> Planner<'a> {
     /// Whether a template exists, or a machine has a module. Otherwise it may have lost its settings and webhooks by being dropped.
     pub fn is_set_up(&self, machines: &str) -> bool {
         self.observed.template(machines).is_some()
+            || self.observed.deferred.contains(machines)
             || self.observed.machines.get(machines).is_some_and(|machine| machine.module.is_some())
     }
 
@@ -204,6 +229,11 @@ impl<'a> Planner<'a> {
     pub fn spares_in_file(&mut self, differing: &Differing<'_>, is_same: impl Fn(&Revision) -> bool) -> bool {
         let Differing { machines, what, has, is_initial } = *differing;
         let key = format!("{machines} {what}");
+        // No submission has seen this value, so none has decided about it.
+        if self.is_catching_up {
+            let overwrites = self.revision.kind() == Kind::Return || self.revision.for_dev;
+            return !overwrites && !is_initial && self.past.always(is_same);
+        }
         if self.purpose == Purpose::Progress {
             return self.revision.spared.contains(&key);
         }

@@ -43,6 +43,7 @@ routes.POST /{id}.rate = 1 | 2
 !routes.PUT /hook.method = 'a.A/One'
 !routes.PUT /hook.public = true
 !routes.PUT /hook.id_header = 'x-id' | 'x-key'
+routes.PUT /hook.retry_match = 'id' | 'exact'
 !routes.PUT /hook.signature.scheme = 'stripe' | 'github'
 !routes.PUT /hook.signature.secret = 'sign' | 'pay'
 !routes.PUT /mac.machine = 'shop'

@@ -1,5 +1,7 @@
 //! A stand-in for the hosts: shows its state to the planner, and makes steps. A hidden value is its own hash.
 
+use std::collections::BTreeSet;
+
 use telegraft_deploy::{Change, Observed, Step, file::place_of};
 use telegraft_directory::REVISIONS_LEVEL;
 use telegraft_ports::limit_names::LIMITS;
@@ -16,6 +18,8 @@ pub struct Cluster {
     pub record: Option<Project>,
     /// The one that a failure has left open.
     pub rollout: Option<Rollout>,
+    /// The machines that the running revision leaves for later.
+    pub deferred: BTreeSet<String>,
 }
 
 fn list(text: &str) -> Vec<String> {
@@ -100,8 +104,10 @@ impl Cluster {
         }
         LIMITS.iter().for_each(|limit| set_limit(&mut seen.default_limits, limit.name, DEFAULT_LIMIT));
         seen.machines.retain(|name, _| entries.iter().any(|entry| covers(entry, name)));
-        seen.settings.retain(|name, _| entries.contains(name));
-        seen.limits.retain(|name, _| entries.contains(name));
+        seen.deferred = seen.machines.keys().filter(|name| self.deferred.contains(*name)).cloned().collect();
+        seen.machines.retain(|name, _| !self.deferred.contains(name));
+        seen.settings.retain(|name, _| entries.contains(name) && !self.deferred.contains(name));
+        seen.limits.retain(|name, _| entries.contains(name) && !self.deferred.contains(name));
         seen.templates.extend(self.state.exists(PREFIX).then_some(template));
         seen.projects.extend(self.record.clone());
         seen.rollouts.extend(self.rollout.clone());
@@ -148,17 +154,21 @@ impl Cluster {
             }
             Change::Replicas(count) => {
                 for name in self.state.covered(target).iter().filter(|name| *name != PREFIX) {
+                    assert!(!self.deferred.contains(name), "{name} cannot move while it is away");
                     self.set(&format!("{name} replicas"), count);
                 }
             }
             Change::Activate(asked) => {
                 let active = self.state.get(&format!("{target} module")).map(module).unwrap_or_default();
-                assert_eq!(asked.expected_index, Some(active.activated_index));
+                // Only the activation after a missed downgrade cannot know its index.
+                assert!(asked.expected_index.is_none_or(|index| index == active.activated_index));
                 self.activate(&asked.machine, &asked.digest, asked.returns);
             }
             Change::RollOut(asked) => {
                 assert!(self.rollout.take().is_none_or(|open| open.digest == asked.digest), "another rollout is open");
-                self.state.covered(target).iter().for_each(|name| self.activate(name, &asked.digest, asked.returns));
+                let mut reached = self.state.covered(target);
+                reached.retain(|name| !self.deferred.contains(name));
+                reached.iter().for_each(|name| self.activate(name, &asked.digest, asked.returns));
             }
             Change::CancelRollout(number) => assert_eq!(self.rollout.take().map(|open| open.number), Some(*number)),
             Change::Webhook(new) => {
@@ -264,6 +274,7 @@ impl Cluster {
                 ("signature.header", signature.header),
                 ("id_header", route.id_header),
                 ("id_field", route.id_field),
+                ("retry_match", route.retry_match),
                 ("creates", route.creates.to_string()),
                 ("body_bytes", route.body_bytes.to_string()),
                 ("rate", route.rate.to_string()),

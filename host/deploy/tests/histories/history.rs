@@ -260,6 +260,12 @@ impl History {
             self.log.push("  the rollout stops halfway".into());
             self.seen.insert("stopped rollout".into());
             progress.rollout = revision.number;
+            progress.canceled = self.rng.random_bool(0.3);
+            if progress.canceled {
+                self.log.push("  an operator cancels the revision, and with it the rollout".into());
+                self.seen.insert("canceled rollout".into());
+                self.cluster.rollout = None;
+            }
         }
         self.stored[0].progress = Some(progress);
         succeeds

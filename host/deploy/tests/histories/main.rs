@@ -3,6 +3,7 @@
 
 mod author;
 mod cluster;
+mod deferrals;
 mod facts;
 mod history;
 mod keys;
@@ -20,7 +21,7 @@ fn each_edit_is_carried_out_or_refused_and_each_rollback_is_true() {
     let number = |name, default: u64| std::env::var(name).map_or(default, |text| text.parse().unwrap());
     let (first, seeds, keys) = (number("DEPLOY_SEED", 0), number("DEPLOY_SEEDS", SEEDS), keys::all());
     assert!(keys.iter().any(|key| key == "routes.*.signature.header"), "{keys:?}");
-    let mut missing = vec![("stopped", "rollout")];
+    let mut missing = vec![("stopped", "rollout"), ("canceled", "rollout")];
     missing.extend(keys.iter().flat_map(|key| ["add", "change", "remove"].map(|edit| (edit, key.as_str()))));
     missing.extend(["setting", "limit", "quota", "replicas"].map(|kind| ("spared", kind)));
     missing.extend(["grant", "destination", "role", "secret"].map(|kind| ("spared", kind)));

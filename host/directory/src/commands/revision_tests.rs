@@ -2,12 +2,12 @@
 
 use telegraft_proto::{
     internal::{
-        ChangeRules, ClusterRecords, DirectoryState, ReportRevision, RestoreRecords, RevisionFence, Rule, RuleKind,
-        SubmitRevision,
+        ChangeRules, ClusterModule, ClusterRecords, DirectoryState, ReportRevision, RestoreRecords, RevisionFence,
+        RolloutRecord, Rule, RuleKind, SubmitRevision, rollout_record,
     },
     v1::{
-        DeployedModule, Deployment, Manifest, Project, RestoredRecords, Revision, RevisionProgress, WantedMachines,
-        restored_record::Result as Became, revision::Kind, revision_progress::State as Standing,
+        DeployedModule, Deployment, Manifest, OwedMachine, Project, RestoredRecords, Revision, RevisionProgress,
+        WantedMachines, restored_record::Result as Became, revision::Kind, revision_progress::State as Standing,
     },
 };
 
@@ -111,6 +111,87 @@ fn one_revision_runs_at_a_time_and_its_late_steps_are_refused() {
     }
     let actions: Vec<_> = state.audit.after(0).map(|record| &*record.action).collect();
     assert_eq!((actions, state.running_revisions().count()), (vec!["revision.submit", "revision.fail"], 0));
+}
+
+fn report_of(number: u64, progress: &RevisionProgress) -> Body {
+    Body::ReportRevision(ReportRevision { project: "desk".into(), number, progress: progress.encode_to_vec().into() })
+}
+
+fn cancel(number: u64) -> Body {
+    report_of(
+        number,
+        &RevisionProgress { state: Standing::Failed.into(), canceled: true, ..RevisionProgress::default() },
+    )
+}
+
+fn owing(number: u64, names: &[&str]) -> Body {
+    let owed = names.iter().map(|name| OwedMachine { machine: (*name).to_owned(), why: String::new() }).collect();
+    report_of(number, &RevisionProgress { state: Standing::Done.into(), owed, ..RevisionProgress::default() })
+}
+
+fn progress(state: &State, number: u64) -> RevisionProgress {
+    state.revision("desk", number).unwrap().progress.unwrap()
+}
+
+/// A cluster whose revision 1 is done, and owes the machines `a` and `b`. It has also deferred one that was dropped.
+fn with_debts() -> State {
+    let mut state = cluster(FEATURE_LEVEL);
+    for (group, name) in [(2, "a"), (3, "b")] {
+        state.put_machine(MachineRecord { group, name: name.into(), ..MachineRecord::default() });
+    }
+    let Body::SubmitRevision(mut submitted) = submit("desk", 0, 1) else { unreachable!() };
+    let deferred = ["a", "b", "dropped"].map(String::from).into();
+    submitted.revision = Revision { deferred, ..Revision::decode(submitted.revision).unwrap() }.encode_to_vec().into();
+    run(&mut state, 0, Body::SubmitRevision(submitted)).unwrap();
+    run(&mut state, 1, owing(1, &["a", "b", "dropped"])).unwrap();
+    state
+}
+
+#[test]
+fn debts_only_shrink_and_the_steps_of_a_revision_count_until_they_are_paid() {
+    let state = &mut with_debts();
+    assert_eq!((progress(state, 1).owed.len(), state.is_owing("desk", 1)), (2, true));
+    assert_eq!(State::from(DirectoryState::from(&*state)), *state);
+    assert_eq!(run(state, 1, report(1, Standing::Failed)), Err(Code::Aborted));
+    run(state, 1, owing(1, &["b"])).unwrap();
+    run(state, 1, set(1)).unwrap();
+    // This report has crossed the one before.
+    run(state, 1, owing(1, &["a"])).unwrap();
+    assert!(progress(state, 1).owed.is_empty());
+    assert_eq!(run(state, 1, set(1)), Err(Code::Aborted));
+}
+
+#[test]
+fn a_newer_revision_or_a_cancellation_ends_the_steps_for_deferred_machines() {
+    for (order, action) in [(submit("desk", 1, 2), "revision.submit"), (cancel(1), "revision.cancel")] {
+        let state = &mut with_debts();
+        run(state, 0, order).unwrap();
+        assert_eq!(state.audit.after(0).last().unwrap().action, action);
+        assert_eq!(run(state, 1, set(1)), Err(Code::Aborted));
+        assert_eq!((progress(state, 1).state(), progress(state, 1).owed.len()), (Standing::Done, 2));
+    }
+}
+
+#[test]
+fn a_cancellation_keeps_the_progress_ends_an_unreported_rollout_and_refuses_late_steps() {
+    let state = &mut cluster(FEATURE_LEVEL);
+    run(state, 0, submit("desk", 0, 1)).unwrap();
+    run(state, 1, report(1, Standing::Running)).unwrap();
+    for (number, version) in [(4, 1), (5, 2)] {
+        let module = Some(ClusterModule { digest: vec![version; 32].into(), ..ClusterModule::default() });
+        let running = rollout_record::State::Running.into();
+        let rollout =
+            RolloutRecord { number, machines: "desk".into(), module, state: running, ..RolloutRecord::default() };
+        state.rollouts.insert(number, rollout.into());
+    }
+    run(state, 0, cancel(1)).unwrap();
+    let end = progress(state, 1);
+    assert_eq!((end.state(), end.canceled, end.steps, end.rollout), (Standing::Failed, true, 3, 4));
+    assert_eq!([4, 5].map(|number| state.rollouts[&number].is_open()), [false, true]);
+    for late in [set(1), report(1, Standing::Done)] {
+        assert_eq!(run(state, 1, late), Err(Code::Aborted));
+    }
+    run(state, 0, submit_as(Kind::Rollback, "desk", 1, 2)).unwrap();
 }
 
 #[test]

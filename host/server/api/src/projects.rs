@@ -14,20 +14,20 @@ use telegraft_ports::Digest;
 use telegraft_proto::{
     internal::{ChangeRules, Rule, RuleKind},
     v1::{
-        DeployEvent, DeployPlan, DeployProject, Deployment, GetDrift, ListProjects, ListRevisions, PagePart, Project,
-        ProjectList, RevisionList, UploadedPage, projects_server::Projects,
+        CancelRevision, DeployEvent, DeployPlan, DeployProject, Deployment, GetDrift, ListProjects, ListRevisions,
+        PagePart, Project, ProjectList, Revision, RevisionList, UploadedPage, projects_server::Projects,
     },
 };
 use telegraft_server_base::{admission::memory::Account, refusal::Refusal};
 use telegraft_server_cluster::activations::changes::{store_again, store_in_directory};
-use telegraft_server_deployments::{OwnApi, shown, submission::Submission};
+use telegraft_server_deployments::{OwnApi, cancellation, shown, submission::Submission};
 use telegraft_server_member::host::state::HostState;
 use telegraft_server_transport::listen::Remote;
-use telegraft_site::{check_domain, files, page, page_headers::Headers, route, sign_in};
+use telegraft_site::{check_domain, delivery, files, page, page_headers::Headers, route, sign_in};
 use tokio::{sync::mpsc, time::timeout};
 use tonic::{Request, Response, Status, Streaming};
 
-use crate::{codec::aside, front::Front, service::Service, web::own_names};
+use crate::{codec::aside, front::Front, relay::outgoing::OwnCall, service::Service, web::own_names};
 
 /// Maximum size of a project's record, in bytes. Each host has it in memory.
 const PROJECT_BYTES_MAX: usize = 256 << 10;
@@ -113,6 +113,11 @@ impl Projects for Service {
         Ok(Response::new(stream::select(never_silent(received, SILENCE_MAX), work).boxed()))
     }
 
+    async fn cancel(&self, request: Request<CancelRevision>) -> Result<Response<Revision>, Status> {
+        let (by, asked) = self.open(request);
+        Ok(Response::new(cancellation::cancel(&self.machines, &by, asked).await?))
+    }
+
     async fn revisions(&self, request: Request<ListRevisions>) -> Result<Response<RevisionList>, Status> {
         let (by, asked) = self.open(request);
         Ok(Response::new(shown::list(&self.machines, &by, asked).await?))
@@ -146,6 +151,7 @@ pub fn own_api(host: &HostState, front: Front) -> OwnApi {
         Api::new(move |mut request| {
             request.extensions_mut().insert(who.clone());
             request.extensions_mut().insert(remote.clone());
+            request.extensions_mut().insert(OwnCall);
             front.call(request).map(|Ok(response)| Ok(response)).boxed()
         })
     })
@@ -154,11 +160,15 @@ pub fn own_api(host: &HostState, front: Front) -> OwnApi {
 fn check_project(host: &HostState, project: &Project) -> Result<(), String> {
     if project.encoded_len() > PROJECT_BYTES_MAX {
         return Err(format!(
-            "the record of a project has at most {} KiB: give its machines a prefix",
+            "the record of a project has at most {} KiB: shorten its page's `values` or its `allow` lists, or give many machines one prefix",
             PROJECT_BYTES_MAX >> 10
         ));
     }
     project.machines.iter().try_for_each(|machines| check_machines(machines))?;
+    let has_retry_match = project.current.iter().chain(&project.previous).any(delivery::sets_retry_match);
+    if has_retry_match && host.directory.current().level < delivery::RETRY_MATCH_LEVEL {
+        return Err("`retry_match` needs all hosts to run this version: finish the upgrade first".to_owned());
+    }
     let Some(Deployment { domains, routes, page, values, headers, .. }) = &project.current else { return Ok(()) };
     if let Some(rules) = project.current.as_ref().and_then(|served| served.sign_in.as_ref()) {
         sign_in::check(rules)?;

@@ -235,7 +235,7 @@ impl Requester<'_> {
 /// if the call is no step.
 pub(crate) async fn check_fence(host: &HostState, who: &Who) -> Result<Option<Index>, Refusal> {
     let Some(RevisionFence { project, number }) = who.fence() else { return Ok(None) };
-    if let Some(state) = host.confirmations.confirm().await.filter(|state| state.is_running(&project, number)) {
+    if let Some(state) = host.confirmations.confirm().await.filter(|state| state.takes_steps_of(&project, number)) {
         return Ok(Some(state.index));
     }
     Err(Refusal::new(Cause::NotCaughtUp, format!("no majority confirms that revision {number} is being deployed")))

@@ -95,7 +95,7 @@ fn need_of_own(method: &str) -> Option<Need> {
         ("Destinations", "Allow" | "Remove") | ("Secrets", "Set" | "Remove" | "Reencrypt") => OfCluster(Access),
         ("Destinations" | "Secrets", "List") => OfCluster(Inspect),
         // A project makes methods public, and its pages may call the cluster.
-        ("Projects", "Set" | "UploadPage" | "Deploy") => OfCluster(Access),
+        ("Projects", "Set" | "UploadPage" | "Deploy" | "Cancel") => OfCluster(Access),
         ("Projects", "List" | "Revisions" | "Drift") => OfCluster(Inspect),
         ("Records", "Save" | "Restore") => OfCluster(Access),
         ("Access", "Audit") => OfCluster(Audit),

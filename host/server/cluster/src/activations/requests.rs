@@ -120,6 +120,8 @@ pub async fn activate(
             of.until_current(by.deadline()).await.map(|()| digest)?
         }
     };
+    // The activation may wait long for the compiler. If its revision is canceled meanwhile, it must not undo the next one.
+    let of = &of.in_turn(&by.who).await?;
     let activated = of.activate_module(digest, &asked, by.host.initial_limits(), by.timeout);
     let (action, to) = if asked.returns { ("module.rollback", "to ") } else { ("module.activate", "") };
     let detail = format!("{to}{}", of.module_label(digest)?);

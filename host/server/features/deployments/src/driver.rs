@@ -9,31 +9,32 @@ use std::{
 
 use futures::{FutureExt as _, StreamExt as _, stream::FuturesUnordered};
 use prost::Message as _;
-use telegraft_deploy::{Change, Observed, Plan, Step, machines_of, plan};
+use telegraft_deploy::{Change, Observed, Plan, Step, machines_of, owed_machines, plan};
 use telegraft_deployer::{Api, Driver, drive};
-use telegraft_directory::State;
+use telegraft_directory::{DEFERRALS_LEVEL, State};
 use telegraft_ports::cut;
 use telegraft_proto::{
     Selector,
     internal::{ReportRevision, RevisionFence, RevisionRun, Rule, directory_command::Body, rollout_record},
-    v1::{HiddenValue, Revision, RevisionProgress, Rollout, revision_progress},
+    v1::{HiddenValue, OwedMachine, Revision, RevisionProgress, Rollout, revision_progress},
 };
 use telegraft_server_access::who::Who;
 use telegraft_server_base::refusal::Refusal;
 use telegraft_server_cluster::{machines::Machines, requester::Requester};
 use tokio::{
-    sync::{OnceCell, watch},
+    sync::{Mutex, OnceCell, watch},
     task::block_in_place,
     time::sleep,
 };
 use tonic::Status;
 
 use crate::{
+    catching_up::CatchUp,
     hidden::{Hasher, rebinding, unseal},
     own_api::Deployments,
 };
 
-/// Pause before a report of progress, and before one is repeated. Most steps take less, and so need no entry for it.
+/// Pause before a report of progress within a step, and before one is repeated.
 const REPORT_PAUSE: Duration = Duration::from_millis(100);
 /// Maximum length of the reason in a report, in bytes. The directory keeps no more.
 const WHY_BYTES_MAX: usize = 8 << 10;
@@ -46,7 +47,7 @@ pub async fn drive_revisions(deployments: &Deployments, machines: &Machines) {
     loop {
         let state = states.borrow_and_update().clone();
         if machines.directory().group.leads() {
-            for record in state.running_revisions() {
+            for record in state.running_revisions().chain(state.owing_revisions()) {
                 let id = (record.project.clone(), record.number);
                 if driven.insert(id.clone()) {
                     drivers.push(deploy(deployments, machines, id).boxed());
@@ -66,20 +67,30 @@ pub async fn drive_revisions(deployments: &Deployments, machines: &Machines) {
     }
 }
 
-/// Works until the revision with this project and number has ended, and returns these.
+/// Works until the revision with this project and number has ended, or owes no more if it was done. Returns these.
 async fn deploy(deployments: &Deployments, machines: &Machines, (project, number): (String, u64)) -> (String, u64) {
     let mut states = machines.shared().host.directory.subscribe();
-    let work = async {
+    let run = async {
         match Run::begin(deployments, machines, &project, number).await {
             Some(run) => match run.finish().await {},
             None => sleep(REPORT_PAUSE).await,
         }
     };
-    let ended = async { states.wait_for(|state| !state.is_running(&project, number)).await.is_ok() };
+    let catch_up = async {
+        if let Some(catch_up) = CatchUp::begin(deployments, machines, &project, number).await {
+            catch_up.finish().await;
+        }
+        sleep(REPORT_PAUSE).await;
+    };
+    let is_owing = states.borrow().is_owing(&project, number);
+    let lasts =
+        |state: &State| if is_owing { state.is_owing(&project, number) } else { state.is_running(&project, number) };
+    let ended = async { states.wait_for(|state| !lasts(state)).await.is_ok() };
     tokio::select! {
         biased;
         _ = ended => {}
-        () = work => {}
+        () = run, if !is_owing => {}
+        () = catch_up, if is_owing => {}
     }
     (project, number)
 }
@@ -95,6 +106,8 @@ struct Run<'a> {
     by: Requester<'a>,
     api: Api,
     progress: watch::Sender<RevisionProgress>,
+    /// The progress that the directory has. Its lock keeps an older report from overtaking a newer one.
+    stored: Mutex<RevisionProgress>,
     /// Set when no machine is [`unfenced`] any more.
     fenced: OnceCell<()>,
 }
@@ -112,13 +125,15 @@ impl<'a> Run<'a> {
         let record = state.running_revisions().find(|one| one.project == project && one.number == number)?;
         let RevisionRun { actor, sealed } = record.run.clone()?;
         let who = Who::of_revision(actor, RevisionFence { project: project.to_owned(), number });
+        let revision = state.revision(project, number)?;
         Some(Self {
             deployments,
             project,
-            revision: state.revision(project, number)?,
+            api: deployments.api(who.clone()).ok()?.deferring(revision.deferred.clone()),
+            revision,
             history: state.revisions(project),
             sealed,
-            api: deployments.api(who.clone()).ok()?,
+            stored: Mutex::default(),
             by: Requester { who, timeout: None, host, directory },
             progress: watch::Sender::default(),
             fenced: OnceCell::new(),
@@ -132,11 +147,16 @@ impl<'a> Run<'a> {
         let (changes, begun) = (self.progress.subscribe(), self.revision.progress.clone().unwrap_or_default());
         // One call may take that long, as when it waits for a migration.
         let patience = self.by.host.settings.requests.timeout_max.saturating_mul(2);
-        let end = tokio::select! {
+        let mut end = tokio::select! {
             biased;
             end = drive(self, begun, patience) => end,
             never = self.keep_reporting(changes) => match never {},
         };
+        if end.state() == revision_progress::State::Done {
+            // This report may be repeated, and a later one that lacks a machine means that the machine was reached.
+            let owed = |name: &String| OwedMachine { machine: name.clone(), why: String::new() };
+            end.owed = self.revision.deferred.iter().map(owed).collect();
+        }
         tracing::info!(project, number, state = end.state().as_str_name(), "a revision has ended");
         loop {
             self.write(end.clone()).await;
@@ -149,15 +169,29 @@ impl<'a> Run<'a> {
             // The sender is a part of `self`.
             let _ = changes.changed().await;
             sleep(REPORT_PAUSE).await;
-            let progress = changes.borrow_and_update().clone();
-            if !self.write(progress).await {
+            changes.mark_unchanged();
+            if !self.store_progress().await {
                 changes.mark_changed();
             }
         }
     }
 
+    /// Returns whether the directory has the newest progress.
+    async fn store_progress(&self) -> bool {
+        let mut stored = self.stored.lock().await;
+        let newest = self.progress.borrow().clone();
+        if *stored != newest && !self.write(newest.clone()).await {
+            return false;
+        }
+        *stored = newest;
+        true
+    }
+
     /// Returns whether the directory has taken the progress.
-    async fn write(&self, progress: RevisionProgress) -> bool {
+    async fn write(&self, mut progress: RevisionProgress) -> bool {
+        if !self.can_be_canceled() {
+            progress.made.clear();
+        }
         let progress = RevisionProgress {
             changed_us: self.by.host.clock.now_us(),
             why: cut(&progress.why, WHY_BYTES_MAX).to_owned(),
@@ -166,6 +200,10 @@ impl<'a> Run<'a> {
         let (project, number, progress) =
             (self.project.to_owned(), self.revision.number, progress.encode_to_vec().into());
         self.by.change_directory(Body::ReportRevision(ReportRevision { project, number, progress })).await.is_ok()
+    }
+
+    fn can_be_canceled(&self) -> bool {
+        self.by.host.directory.current().level >= DEFERRALS_LEVEL
     }
 
     async fn fence(&self) -> Result<(), Status> {
@@ -199,6 +237,10 @@ impl Driver for Run<'_> {
     }
 
     async fn make(&self, Step { target, change, .. }: Step, _: &Observed) -> Result<Option<Rollout>, Status> {
+        // A cancellation reports what the directory knows, so no step may begin before the directory has heard of it.
+        if self.can_be_canceled() && !self.store_progress().await {
+            return Err(Status::unavailable("the directory has not taken the revision's progress"));
+        }
         let Change::SecretDestinations(name, destinations) = change else {
             return self.api.make(&target, change).await;
         };
@@ -219,21 +261,22 @@ impl Driver for Run<'_> {
     }
 }
 
-/// The named machines of a revision whose previous one has failed. A change of that may be under way, and no step would
-/// raise the fence if the machine still has the wanted values.
+/// The machines of a revision that the previous one has left unfinished: its named ones if it has failed, or else those that it
+/// owes. A change of that revision may be under way, and no step would raise the fence if the machine still has the wanted state.
 fn unfenced(revision: &Revision, history: &[Revision]) -> Vec<String> {
-    let mut failed = BTreeSet::new();
+    let covers = |selectors: &[String], name: &str| selectors.iter().any(|own| Selector(own).covers(name));
+    let mut unfinished = BTreeSet::<String>::new();
     for earlier in history.iter().rev().filter(|one| one.number < revision.number) {
-        let is_done = earlier.progress.as_ref().is_some_and(|end| end.state() == revision_progress::State::Done);
-        for name in machines_of(earlier) {
-            if is_done {
-                failed.remove(&name);
-            } else {
-                failed.insert(name);
-            }
+        let selectors = machines_of(earlier);
+        if earlier.progress.as_ref().is_some_and(|end| end.state() == revision_progress::State::Done) {
+            unfinished.retain(|name| !covers(&selectors, name));
+            unfinished.extend(owed_machines(earlier).map(str::to_owned));
+        } else {
+            unfinished.extend(selectors.into_iter().filter(|name| !Selector(name).is_prefix()));
         }
     }
-    machines_of(revision).into_iter().filter(|name| !Selector(name).is_prefix() && failed.contains(name)).collect()
+    let selectors = machines_of(revision);
+    unfinished.into_iter().filter(|name| covers(&selectors, name) && !revision.deferred.contains(name)).collect()
 }
 
 #[cfg(test)]

@@ -61,9 +61,13 @@ impl<'p> Hasher<'p> {
 
     /// Observes the cluster for a revision, with the hashes of its machines' values.
     pub async fn observe(&self, api: &Api, host: &HostState, revision: &Revision) -> Result<Observed, Refusal> {
+        let observed = api.observe(self.project, &machines_of(revision)).await;
+        Ok(self.add_hashes(observed.map_err(|status| refusals::of_status(&status))?, host, revision))
+    }
+
+    /// Completes what was observed for a revision with the hashes of the cluster's hidden values.
+    pub fn add_hashes(&self, mut observed: Observed, host: &HostState, revision: &Revision) -> Observed {
         let selectors = machines_of(revision);
-        let mut observed =
-            api.observe(self.project, &selectors).await.map_err(|status| refusals::of_status(&status))?;
         let mut add = |kind, machines: &str, name: &str, value: &[u8]| {
             observed.hashes.insert((kind, machines.to_owned(), name.to_owned()), self.hash(kind, value));
         };
@@ -82,7 +86,7 @@ impl<'p> Hasher<'p> {
                 add(Kind::WebhookSecret, state.webhook_source(webhook), &webhook.name, &webhook.secret);
             }
         });
-        Ok(observed)
+        observed
     }
 }
 

@@ -10,10 +10,14 @@
 //! | `uploads` | that the files of a new revision outlast its checks |
 //! | `submission` | the way from a request to a stored revision, and its permissions |
 //! | `driver` | the running revisions, on the directory's leader |
+//! | `catching_up` | the machines that a revision still owes, on the directory's leader |
+//! | `cancellation` | an operator's order to end a revision |
 //! | `shown` | lists, drift and warnings |
 
 #![deny(unsafe_code)]
 
+pub mod cancellation;
+mod catching_up;
 mod checks;
 mod driver;
 mod hidden;

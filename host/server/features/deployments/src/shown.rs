@@ -2,12 +2,12 @@
 
 use std::time::{Duration, Instant};
 
-use telegraft_deploy::{differences, rollback_target};
+use telegraft_deploy::{differences, owed_machines, rollback_target, some_of};
 use telegraft_directory::{REVISIONS_LEVEL, State};
 use telegraft_ports::cut;
 use telegraft_proto::{
     internal::RuleKind,
-    v1::{DeployPlan, ListRevisions, Revision, RevisionList, revision_progress::State as Standing},
+    v1::{DeployPlan, ListRevisions, Revision, RevisionList, RevisionProgress, revision_progress::State as Standing},
 };
 use telegraft_server_access::who::Who;
 use telegraft_server_base::refusal::{Cause, Refusal};
@@ -78,18 +78,21 @@ pub async fn drift(
     let newest = history.first().ok_or_else(|| missing("revision", project))?;
     // The caller need not be allowed to list roles and grants: the steps name only those of the project.
     let (api, hasher) = (deployments.api(Who::Host)?, Hasher::new(deployments.keys.current(), project, Some(newest)));
+    let api = api.deferring(owed_machines(newest).map(str::to_owned));
     let observed = hasher.observe(&api, by.host, newest).await?;
     let plan = block_in_place(|| telegraft_deploy::drift(newest, &history, &observed));
     Ok(DeployPlan { revision: Some(for_reply(newest.clone())), ..plan.shown() })
 }
 
-/// A warning for each project whose newest revision waits or has failed.
+/// A warning for each project whose newest revision waits, has failed, or has not reached all machines.
 pub(crate) fn warnings(state: &State) -> Vec<String> {
     let warning = |project: &str| {
         let number = state.last_revision(project);
         let progress = state.revision(project, number)?.progress?;
         let what = match progress.state() {
             Standing::Running => "waits",
+            Standing::Done if state.is_owing(project, number) => return Some(debt_warning(project, number, &progress)),
+            Standing::Failed if progress.canceled => "has ended",
             Standing::Failed => "has failed",
             Standing::Done | Standing::Unspecified => return None,
         };
@@ -99,6 +102,16 @@ pub(crate) fn warnings(state: &State) -> Vec<String> {
         ))
     };
     state.rules_for_operators(RuleKind::Project, None).into_iter().filter_map(|rule| warning(&rule.name)).collect()
+}
+
+fn debt_warning(project: &str, number: u64, progress: &RevisionProgress) -> String {
+    let names: Vec<String> = progress.owed.iter().map(|owed| owed.machine.clone()).collect();
+    let reason = progress.owed.iter().find_map(|owed| owed.why.lines().next());
+    let outlook = reason.map_or_else(|| ", and keeps trying".to_owned(), |why| format!(": {why}"));
+    format!(
+        "revision {number} of the project {project} has not reached {}{outlook}. See `telegraft deploy --status`",
+        some_of(&names)
+    )
 }
 
 #[cfg(test)]

@@ -3,7 +3,8 @@
 
 use prost::Message as _;
 use telegraft_deploy::{Change, Derived, Observed, Plan, derive, draft, machines_of};
-use telegraft_directory::{Permission, REVISIONS_LEVEL, State};
+use telegraft_deployer::Observation;
+use telegraft_directory::{DEFERRALS_LEVEL, Permission, REVISIONS_LEVEL, State};
 use telegraft_ports::Rejection;
 use telegraft_proto::{
     Selector,
@@ -24,6 +25,9 @@ use crate::{
 
 /// Maximum size of a request's hidden values, in bytes. They share an entry of 1 MiB with the revision and what it owns.
 const VALUES_BYTES_MAX: usize = 256 << 10;
+
+/// Maximum number of unreachable machines whose failures a refusal quotes. Its advice names all.
+const FAILURES_SHOWN_MAX: usize = 10;
 
 /// One request for a deployment.
 pub struct Submission<'a> {
@@ -59,6 +63,9 @@ impl Submission<'_> {
                 "a deployment brings at most {most} KiB of secrets: use `telegraft secret set`"
             )));
         }
+        if !asked.defer.is_empty() {
+            self.by.check_level(DEFERRALS_LEVEL, "deferred machines").await?;
+        }
         if let Err(obstacle) = block_in_place(|| checks::normalize(&mut asked)) {
             return Ok(stopped_by(obstacle));
         }
@@ -91,7 +98,8 @@ impl Submission<'_> {
         mut drafted: Revision,
         history: &[Revision],
     ) -> Result<Derived, Refusal> {
-        let (host, api) = (self.by.host, self.deployments.api(self.by.who.clone())?);
+        let host = self.by.host;
+        let api = self.deployments.api(self.by.who.clone())?.deferring(drafted.deferred.clone());
         self.permit(&drafted)?;
         if asked.manifest.is_some() {
             self.describe_modules(&mut drafted, history).await?;
@@ -100,7 +108,13 @@ impl Submission<'_> {
         let keys = if has_values { self.deployments.keys.fresh().await? } else { self.deployments.keys.current() };
         let hasher = Hasher::new(keys.clone(), &asked.project, asked.manifest.is_none().then_some(&drafted));
         (self.tell)("comparing the project with the cluster".to_owned());
-        let observed = hasher.observe(&api, host, &drafted).await?;
+        let observation = api.observe_reachable(&asked.project, &machines_of(&drafted)).await;
+        let observation = observation.map_err(|status| refusals::of_status(&status))?;
+        if !observation.unreachable.is_empty() {
+            let plan = out_of_reach(&observation);
+            return Ok(Derived { revision: drafted, plan, values: Vec::new(), is_new: false });
+        }
+        let observed = hasher.add_hashes(observation.observed, host, &drafted);
         let mut derived = block_in_place(|| {
             let mut derived =
                 derive(drafted, history, &observed, &asked.values, &|kind, value| hasher.hash(kind, value.as_bytes()));
@@ -214,6 +228,25 @@ impl Submission<'_> {
         }
         Ok(DeployPlan { revision: Some(for_reply(revision)), ..shown })
     }
+}
+
+/// The plan of a deployment that some machines stop, because they do not answer.
+fn out_of_reach(observation: &Observation) -> Plan {
+    let Observation { observed, unreachable } = observation;
+    let mut plan = Plan::default();
+    plan.unreachable.extend(unreachable.keys().cloned());
+    plan.obstacles.extend(unreachable.values().take(FAILURES_SHOWN_MAX).map(|status| status.message().to_owned()));
+    let to_defer: Vec<&str> = observed.deferred.iter().chain(unreachable.keys()).map(String::as_str).collect();
+    let subject = match unreachable.len() {
+        1 => "this machine does not answer".to_owned(),
+        count => format!("{count} machines do not answer"),
+    };
+    plan.obstacles.push(if observed.level < DEFERRALS_LEVEL {
+        format!("{subject}. A deployment can leave machines for later (--defer) when all hosts run this version")
+    } else {
+        format!("{subject}. To change all others now, and the rest when it is back, add --defer {}", to_defer.join(","))
+    });
+    plan
 }
 
 fn stopped_by(obstacle: String) -> DeployPlan {

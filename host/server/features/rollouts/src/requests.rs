@@ -43,7 +43,18 @@ pub async fn start(worker: &Worker, by: &Requester<'_>, asked: StartRollout) -> 
     let module = cluster::find(&worker.machines, &worker.compiler, by, (&digest, &machines)).await?;
     let new = record(by, machines, ClusterModule { reuse, ..module });
     let at_once = if at_once == 0 { new.at_once } else { at_once };
-    begin(by, RolloutRecord { max_failures, at_once, pause_after_first, returns, ..new }).await
+    let deferred = deferred_groups(by, &new.machines);
+    begin(by, RolloutRecord { max_failures, at_once, pause_after_first, returns, deferred, ..new }).await
+}
+
+/// The groups of the machines of a prefix that a rollout leaves out, because it is a step of a revision that defers them. Sorted.
+fn deferred_groups(by: &Requester<'_>, prefix: &str) -> Vec<u64> {
+    let state = by.host.directory.current();
+    let revision = by.who.fence().and_then(|fence| state.revision(&fence.project, fence.number)).unwrap_or_default();
+    let names = revision.deferred.iter().filter(|name| Selector(prefix).covers(name));
+    let mut groups: Vec<u64> = names.filter_map(|name| state.machine(name)).map(|machine| machine.group).collect();
+    groups.sort_unstable();
+    groups
 }
 
 /// Has the directory start a rollout. If a stopped one does the same, that is resumed, with the machines that it has followed.

@@ -6,11 +6,13 @@
 //! | `build` | the modules, the clients and the page |
 //! | `submit` | the uploads, and the call that begins a deployment |
 //! | `revisions` | following a revision to its end |
+//! | `cancel` | ending a revision early |
 //! | `shown`, `status` | how plans and revisions are printed |
 //! | `advice` | the cluster in the commands that they advise |
 
 pub mod advice;
 pub mod build;
+mod cancel;
 pub mod esbuild;
 pub mod file;
 pub mod page;
@@ -31,15 +33,19 @@ use telegraft_cli_base::{
     signals::StopSignals,
     streams::stderr_line,
 };
-use telegraft_deploy::file::{Built, ProjectFile};
+use telegraft_deploy::{
+    file::{Built, ProjectFile},
+    some_of,
+};
 use telegraft_deployer::Files;
+use telegraft_directory::{DEFERRALS_LEVEL, REVISIONS_LEVEL};
 use telegraft_proto::v1::{DeployProject, GetIdentity};
 
 use self::{
     advice::ClusterFlags,
     build::Builder,
     revisions::Revisions,
-    submit::{Submitted, has_revisions, needs_upgrade},
+    submit::{Submitted, feature_level, needs_upgrade},
 };
 use super::{lifecycle::confirmed, module::author};
 
@@ -73,6 +79,8 @@ Examples:
   telegraft deploy --env production --json
   telegraft deploy --status
   telegraft deploy --rollback
+  telegraft deploy --rollback --defer team/7,team/12
+  telegraft deploy --cancel
 
 The cluster finishes a deployment even if this command ends. It drops no machine and no data, and changes only what the project \
 owns. It needs the role admin. docs/modules/projects.md has the keys of telegraft.toml.")]
@@ -98,6 +106,15 @@ pub struct DeployArgs {
     /// Change nothing: show the revisions, their differences and progress, and what has drifted
     #[arg(long, conflicts_with_all = ["dry_run", "build_only", "rollback", "change_environment", "allow_edited_migrations"])]
     status: bool,
+    /// Leave these machines for later, as when they do not answer. The cluster brings them to the revision when they are back
+    #[arg(long, value_name = "MACHINE", value_delimiter = ',', conflicts_with_all = ["status", "build_only"])]
+    defer: Vec<String>,
+    /// End the revision that is being deployed, and show what it has changed. If it is done, give up its deferred machines
+    #[arg(long, conflicts_with_all = [
+        "dry_run", "build_only", "rollback", "revision", "status", "defer", "change_environment", "allow_edited_migrations",
+        "allow_breaking_changes",
+    ])]
+    cancel: bool,
     /// Deploy although the cluster has another environment of the project, which this replaces
     #[arg(long)]
     change_environment: bool,
@@ -152,9 +169,11 @@ pub async fn deploy(target: &Target, has_host_flag: bool, args: &DeployArgs, out
     }
     let advised = |failure: Failure| Failure { message: flags.add_to(&failure.message), ..failure };
     // Before the build, which may take minutes.
-    let has_revisions = has_revisions(&target.connect().await.map_err(advised)?).await.map_err(advised)?;
-    if !has_revisions && (args.status || args.revision.is_some()) {
-        return Err(needs_upgrade(if args.status { "--status" } else { "--revision" }));
+    let level = feature_level(&target.connect().await.map_err(advised)?).await.map_err(advised)?;
+    check_level(args, level)?;
+    let has_revisions = level >= REVISIONS_LEVEL;
+    if args.cancel {
+        return cancel::run(&target, &file.name, &flags, output).await.map_err(advised);
     }
     if args.status {
         return status::run(&target, &file.name, args.revision, &flags, output).await.map_err(advised);
@@ -167,6 +186,7 @@ pub async fn deploy(target: &Target, has_host_flag: bool, args: &DeployArgs, out
         changes_environment: args.change_environment,
         dry_run: args.dry_run,
         allow_edited_migrations: args.allow_edited_migrations,
+        defer: args.defer.clone(),
         ..DeployProject::default()
     };
     let mut files = Files::default();
@@ -186,6 +206,18 @@ pub async fn deploy(target: &Target, has_host_flag: bool, args: &DeployArgs, out
     }
     let (submitted, steps) = until_done(&target, asked, files, has_revisions, &flags, output).await.map_err(advised)?;
     report(&file.name, args, &submitted, steps, output)
+}
+
+/// Refuses the flags that the cluster's feature level lacks. An older host would ignore some of them.
+fn check_level(args: &DeployArgs, level: u32) -> Result<(), Failure> {
+    let flags = [
+        ("--status", args.status, REVISIONS_LEVEL),
+        ("--revision", args.revision.is_some(), REVISIONS_LEVEL),
+        ("--defer", !args.defer.is_empty(), DEFERRALS_LEVEL),
+        ("--cancel", args.cancel, DEFERRALS_LEVEL),
+    ];
+    let lacking = flags.into_iter().find(|(_, is_given, needed_level)| *is_given && level < *needed_level);
+    lacking.map_or(Ok(()), |(flag, ..)| Err(needs_upgrade(flag)))
 }
 
 /// Names the environments that a command without `--env` leaves out.
@@ -295,6 +327,11 @@ fn report(name: &str, args: &DeployArgs, submitted: &Submitted, steps: u64, outp
     }
     let done = if args.rollback { "rolled back" } else { "deployed" };
     output.line(&match (steps, args.dry_run) {
+        (_, false) if !submitted.owed.is_empty() => format!(
+            "{name} is {done} except for {}, after {}. The cluster does the rest by itself when it can",
+            some_of(&submitted.owed),
+            counted(steps, "step")
+        ),
         (0, _) => format!("{name} is up to date"),
         (_, true) => format!("{}; nothing was changed", counted(steps, "step")),
         (_, false) => format!("{name} is {done}, after {}", counted(steps, "step")),

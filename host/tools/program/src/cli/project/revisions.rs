@@ -80,7 +80,8 @@ impl Revisions {
                 return Ok(all);
             };
             if !is_stderr_json() {
-                stderr_line(format_args!("waiting for revision {}, which is being deployed", running.number));
+                let number = running.number;
+                stderr_line(format_args!("waiting for revision {number}, which is being deployed (--cancel ends it)"));
             }
             self.until_over(running).await?;
         }

@@ -34,6 +34,7 @@ pub fn plan_json(plan: &DeployPlan) -> Value {
 pub fn to_json(submitted: &Submitted) -> Value {
     let mut shown = plan_json(&submitted.plan);
     (shown["urls"], shown["revision"]) = (urls(submitted).into(), submitted.number().into());
+    shown["owed"] = submitted.owed.clone().into();
     shown
 }
 

@@ -8,7 +8,9 @@ use telegraft_cli_base::{
     output::{Output, time},
     shown::{marked_lines, one_line},
 };
-use telegraft_proto::v1::{DeployPlan, GetDrift, Revision, RevisionList, revision::Kind, revision_progress::State};
+use telegraft_proto::v1::{
+    DeployPlan, GetDrift, Revision, RevisionList, RevisionProgress, revision::Kind, revision_progress::State,
+};
 
 use super::{
     advice::ClusterFlags,
@@ -43,7 +45,10 @@ pub async fn run(
     }
     if !output.json {
         let most = if only.is_some() { usize::MAX } else { DIFFERENCES_SHOWN_MAX };
-        list.revisions.iter().rev().for_each(|revision| print(revision, &list, most, flags, output));
+        for revision in list.revisions.iter().rev() {
+            print(revision, &list, most, flags, output);
+            print_owed(&progress_of(revision), revision.number == newest.number, output);
+        }
     }
     let compares = only.is_none() && progress_of(&newest).state() != State::Running;
     let drift = if compares { drift(revisions.host(), name).await.map(Some) } else { Ok(None) };
@@ -57,8 +62,11 @@ pub async fn run(
         });
         let all: Vec<_> = list.revisions.iter().map(to_json).collect();
         let [served, back] = [list.served, list.rollback_to].map(unless_zero);
-        output
-            .json(&json!({ "name": name, "revisions": all, "served": served, "rollback_to": back, "drift": found }))?;
+        let newest_progress = progress_of(&newest);
+        let owed = if newest_progress.canceled { Vec::new() } else { owed_json(&newest_progress) };
+        output.json(&json!({
+            "name": name, "revisions": all, "served": served, "rollback_to": back, "drift": found, "owed": owed,
+        }))?;
     } else if let Some(plan) = found {
         print_drift(plan.clone(), newest.number, flags, output);
     }
@@ -96,7 +104,7 @@ fn print(revision: &Revision, list: &RevisionList, most: usize, flags: &ClusterF
     parts.extend((!revision.environment().is_empty()).then(|| format!("environment {}", revision.environment())));
     parts.extend((!author.is_empty()).then(|| format!("by {author}")));
     parts.extend((revision.submitted_us > 0).then(|| time(revision.submitted_us)));
-    let mut marks = vec![key(progress.state().as_str_name())];
+    let mut marks = vec![state_name(&progress)];
     marks.extend((*number == list.served).then(|| "served".to_owned()));
     marks.extend((*number == list.rollback_to).then(|| "target of --rollback".to_owned()));
     output.line(&format!("revision {number} ({}): {}", marks.join(", "), one_line(&parts.join(", "))));
@@ -107,6 +115,7 @@ fn print(revision: &Revision, list: &RevisionList, most: usize, flags: &ClusterF
     if progress.state() != State::Done {
         let place = if progress.step.is_empty() { String::new() } else { format!(", up to \"{}\"", progress.step) };
         output.line(&format!("  {} of {} steps were made{place}", progress.steps_done, progress.steps));
+        print_made(&progress, most, output);
         if !progress.why.is_empty() {
             output.line(&format!("  {}", marked_lines(&flags.add_to(&why_of(&progress)))));
         }
@@ -116,15 +125,58 @@ fn print(revision: &Revision, list: &RevisionList, most: usize, flags: &ClusterF
     }
 }
 
-fn to_json(revision: &Revision) -> Value {
+/// Lists up to `most` of the steps that a revision has made.
+pub fn print_made(progress: &RevisionProgress, most: usize, output: Output) {
+    let listed = &progress.made[..progress.made.len().min(most)];
+    listed.iter().for_each(|step| output.line(&format!("    {}", one_line(step))));
+    let unlisted = (progress.steps_done as usize).saturating_sub(listed.len());
+    if unlisted > 0 && !listed.is_empty() {
+        output.line(&format!("    and {unlisted} more"));
+    }
+}
+
+/// Names the deferred machines that a revision has not reached, and says what becomes of them.
+fn print_owed(progress: &RevisionProgress, is_newest: bool, output: Output) {
+    if progress.owed.is_empty() {
+        return;
+    }
+    let outlook = if progress.canceled {
+        one_line(&progress.why).into_owned()
+    } else if is_newest {
+        "the cluster keeps trying".to_owned()
+    } else {
+        "the next revision has superseded it".to_owned()
+    };
+    let names: Vec<&str> = progress.owed.iter().map(|owed| &*owed.machine).collect();
+    output.line(&format!("  it has not reached {}: {outlook}", one_line(&names.join(", "))));
+    for owed in progress.owed.iter().filter(|owed| !owed.why.is_empty()) {
+        output.line(&format!("    {}", marked_lines(&owed.why)));
+    }
+}
+
+fn state_name(progress: &RevisionProgress) -> String {
+    if progress.canceled && progress.state() == State::Failed {
+        "canceled".to_owned()
+    } else {
+        key(progress.state().as_str_name())
+    }
+}
+
+fn owed_json(progress: &RevisionProgress) -> Vec<Value> {
+    progress.owed.iter().map(|owed| json!({ "machine": owed.machine, "why": owed.why })).collect()
+}
+
+/// A revision for programs.
+pub fn to_json(revision: &Revision) -> Value {
     let (progress, deployment) = (progress_of(revision), shown::deployment_of(revision).cloned().unwrap_or_default());
     let modules: Map<_, _> = deployment.modules.into_iter().map(|one| (one.machines, one.digest.into())).collect();
     json!({
         "revision": revision.number, "kind": key(revision.kind().as_str_name()), "origin": unless_zero(revision.origin),
         "environment": revision.environment, "author": revision.author, "submitted_us": revision.submitted_us,
         "modules": modules, "page": deployment.page, "differences": revision.differences,
-        "state": key(progress.state().as_str_name()), "steps_done": progress.steps_done, "steps": progress.steps,
+        "state": state_name(&progress), "steps_done": progress.steps_done, "steps": progress.steps,
         "step": progress.step, "why": progress.why, "rollout": unless_zero(progress.rollout),
+        "made": progress.made, "canceled": progress.canceled, "deferred": revision.deferred, "owed": owed_json(&progress),
     })
 }
 

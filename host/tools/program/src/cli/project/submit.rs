@@ -24,6 +24,7 @@ use telegraft_proto::{
         revision_progress::State,
     },
 };
+use telegraft_site::delivery::{RETRY_MATCH_LEVEL, sets_retry_match};
 use tonic::{Code, Status};
 
 use super::{
@@ -41,11 +42,11 @@ const READINESS_INTERVAL: Duration = Duration::from_secs(5);
 /// What comes before the obstacles of a deployment.
 const UNCHANGED: &str = "nothing was changed:\n";
 
-/// Whether a cluster keeps revisions. Fails if it has no projects either.
-pub async fn has_revisions(connection: &Connection) -> Result<bool, Failure> {
+/// The feature level of a cluster. Fails if that has no projects.
+pub async fn feature_level(connection: &Connection) -> Result<u32, Failure> {
     match machines::standing(connection).await?.feature_level {
         ..RESTORES_LEVEL => Err(needs_upgrade("a deployment")),
-        level => Ok(level >= REVISIONS_LEVEL),
+        level => Ok(level),
     }
 }
 
@@ -61,6 +62,8 @@ pub struct Submitted {
     pub is_new: bool,
     /// The address of the host that was asked first.
     pub address: String,
+    /// The deferred machines that it had not reached when it was done.
+    pub owed: Vec<String>,
     revisions: Revisions,
     direct: Option<Direct>,
 }
@@ -74,7 +77,14 @@ pub async fn submit(
 ) -> Result<Submitted, Failure> {
     let mut revisions = Revisions::of(target, &asked.project).await?;
     let address = revisions.host().address.clone();
-    let (plan, is_new, direct) = if has_revisions(revisions.host()).await? {
+    // An older host would deploy the routes without this key, and say nothing.
+    let deployment = asked.manifest.as_ref().and_then(|manifest| manifest.deployment.as_ref());
+    if deployment.is_some_and(sets_retry_match)
+        && machines::standing(revisions.host()).await?.feature_level < RETRY_MATCH_LEVEL
+    {
+        return Err(needs_upgrade("`retry_match`"));
+    }
+    let (plan, is_new, direct) = if feature_level(revisions.host()).await? >= REVISIONS_LEVEL {
         let kept = revisions.at_rest().await?;
         asked.expected = kept.first().map_or(0, |newest| newest.number);
         asked.id = rand::random::<u64>().max(1);
@@ -103,7 +113,7 @@ pub async fn submit(
     if !plan.obstacles.is_empty() {
         return Err(obstructed(plan));
     }
-    Ok(Submitted { plan, is_new, address, revisions, direct })
+    Ok(Submitted { plan, is_new, address, owed: Vec::new(), revisions, direct })
 }
 
 impl Submitted {
@@ -132,6 +142,7 @@ impl Submitted {
             (None, Some(revision)) => self.revisions.until_over(revision).await?,
             (None, None) => return Err(Failure::refused("the host did not say which revision it deploys")),
         };
+        self.owed = end.owed.iter().map(|owed| owed.machine.clone()).collect();
         match (end.state(), self.plan.steps.len()) {
             // The answer to a repeated submission has no steps.
             (State::Done, 0) if self.is_new => Ok(end.steps.into()),
@@ -159,7 +170,8 @@ impl Submitted {
 fn failure_of(number: Option<u64>, end: &RevisionProgress) -> Failure {
     let RevisionProgress { steps_done, steps, step, .. } = end;
     let what = number.map_or_else(|| "the deployment".to_owned(), |number| format!("revision {number}"));
-    let message = format!("{what} has failed: {}", marked_lines(&why_of(end)));
+    let verb = if end.canceled { "has ended" } else { "has failed" };
+    let message = format!("{what} {verb}: {}", marked_lines(&why_of(end)));
     let code = if end.code == 0 { Code::FailedPrecondition } else { Code::from(end.code) };
     let refused = Failure::of_status(&what, &Status::with_details(code, "", end.details.clone()));
     // The end of a revision comes from a host, so the cluster was reached.
@@ -167,6 +179,7 @@ fn failure_of(number: Option<u64>, end: &RevisionProgress) -> Failure {
     let mut failure = Failure { kind, message, ..refused };
     failure.details["message"] = failure.message.as_str().into();
     (failure.details["steps_done"], failure.details["revision"]) = ((*steps_done).into(), number.into());
+    failure.details["canceled"] = end.canceled.into();
     let place = if step.is_empty() { String::new() } else { format!(", up to \"{step}\"") };
     failure.after(&format!("{steps_done} of {steps} steps were made{place}. The same command continues there"))
 }
@@ -289,6 +302,7 @@ async fn send(target: &Target, revisions: &mut Revisions, asked: &DeployProject)
 fn obstructed(plan: DeployPlan) -> Failure {
     let mut failure = Failure::refused(format!("{UNCHANGED}{}", plan.obstacles.join("\n")));
     (failure.details["obstacles"], failure.details["edited"]) = (plan.obstacles.into(), plan.edited.into());
+    failure.details["unreachable"] = plan.unreachable.into();
     failure
 }
 

@@ -1,0 +1,80 @@
+//! Brings one machine to a revision that has deferred it. Owns that the machine first gets the dry runs that the revision's
+//! submission could not make.
+
+use telegraft_deploy::{Change, catch_up};
+use telegraft_proto::v1::{DeployProject, Revision};
+use tonic::Status;
+
+use crate::{
+    api::{Api, LONG},
+    course::{PLANS_MAX, has_record},
+    failures::{is_outdated, passes},
+};
+
+/// Why a machine has not got a revision yet.
+#[derive(Debug)]
+pub enum Setback {
+    /// It does not answer, or has changed meanwhile.
+    Transient(Status),
+    /// It refuses the revision, for this reason.
+    Refused(String),
+}
+
+impl From<Status> for Setback {
+    fn from(status: Status) -> Self {
+        if passes(&status) || is_outdated(&status) {
+            Self::Transient(status)
+        } else {
+            Self::Refused(status.message().to_owned())
+        }
+    }
+}
+
+impl Api {
+    /// Makes the steps of a revision for one `machine`, until a fresh plan is empty. Only a host can.
+    ///
+    /// # Errors
+    ///
+    /// Fails at the first call or check that does. The next attempt continues from the machine's state.
+    pub async fn catch_up(
+        &self,
+        project: &str,
+        revision: &Revision,
+        history: &[Revision],
+        machine: &str,
+    ) -> Result<(), Setback> {
+        // The limits of a template replace the machine's own, so they must come first.
+        self.until_it_has(machine.to_owned(), 0).await?;
+        self.fence(machine).await?;
+        let allowances =
+            DeployProject { allow_edited_migrations: revision.allow_edited_migrations, ..DeployProject::default() };
+        let selectors = [machine.to_owned()];
+        for _ in 0..PLANS_MAX {
+            let observed = self.observe(project, &selectors).await?;
+            let mut plan = catch_up(revision, history, &observed, machine);
+            self.try_plan(&mut plan, &|_| {}).await?;
+            plan.judge(&allowances);
+            if !plan.obstacles.is_empty() {
+                return Err(Setback::Refused(plan.obstacles.join("\n")));
+            }
+            if plan.steps.is_empty() {
+                for name in &plan.resized {
+                    self.resize(name, 0, LONG).await?;
+                }
+                if !has_record(&observed, &plan.record) {
+                    self.set_record(plan.record).await?;
+                }
+                return Ok(());
+            }
+            for step in plan.steps {
+                let activates = matches!(step.change, Change::Activate(_));
+                self.make(&step.target, step.change).await?;
+                // After the downgrade of a missed rollback, the next plan has the dry run of the revision's own module.
+                if activates {
+                    break;
+                }
+            }
+        }
+        Err(Setback::Refused("its steps were made several times, and something else undoes them".to_owned()))
+    }
+}

@@ -1,0 +1,60 @@
+//! An operator's order to end a revision. The directory carries it out in one entry, so it needs neither the revision's driver
+//! nor any of its machines.
+
+use prost::Message as _;
+use telegraft_deploy::machines_of;
+use telegraft_directory::{DEFERRALS_LEVEL, Permission};
+use telegraft_ports::cut;
+use telegraft_proto::{
+    internal::{ReportRevision, directory_command::Body},
+    v1::{CancelRevision, Revision, RevisionProgress, revision_progress::State},
+};
+use telegraft_server_base::refusal::{Cause, Refusal};
+use telegraft_server_cluster::{machines::Machines, requester::Requester};
+
+use crate::hidden::for_reply;
+
+/// Maximum length of a name that a refusal repeats, in bytes.
+const NAME_BYTES_SHOWN_MAX: usize = 128;
+
+/// Cancels a revision, unless that has been done. Returns it with the steps that it has made.
+pub async fn cancel(machines: &Machines, by: &Requester<'_>, asked: CancelRevision) -> Result<Revision, Refusal> {
+    by.check_level(DEFERRALS_LEVEL, "cancellations of revisions").await?;
+    let revision = current(machines, by, &asked).await?;
+    // The revision's rollout ends with it.
+    machines_of(&revision).iter().try_for_each(|own| by.permit(Permission::Modules, own))?;
+    let principal = by.who.actor().unwrap_or_default().principal;
+    let order = RevisionProgress {
+        state: State::Failed.into(),
+        canceled: true,
+        why: if principal.is_empty() {
+            "an operator has canceled it".to_owned()
+        } else {
+            format!("{principal} has canceled it")
+        },
+        changed_us: by.host.clock.now_us(),
+        ..RevisionProgress::default()
+    };
+    let report =
+        ReportRevision { project: asked.project.clone(), number: asked.number, progress: order.encode_to_vec().into() };
+    match by.change_directory(Body::ReportRevision(report)).await {
+        // A rejection means that the revision has ended, perhaps by an earlier attempt of this call.
+        Ok(_) | Err(Refusal { cause: Cause::Rejected(_), .. }) => {}
+        Err(refusal) => return Err(refusal),
+    }
+    let revision = current(machines, by, &asked).await.map_err(Refusal::in_doubt)?;
+    if revision.progress.as_ref().is_some_and(|progress| progress.canceled) {
+        return Ok(for_reply(revision));
+    }
+    let message =
+        format!("revision {} of {} has already ended: see `telegraft deploy --status`", asked.number, asked.project);
+    Err(Refusal::new(Cause::NotChanged, message))
+}
+
+async fn current(machines: &Machines, by: &Requester<'_>, asked: &CancelRevision) -> Result<Revision, Refusal> {
+    let state = machines.current_directory(by.deadline()).await?;
+    state.revision(&asked.project, asked.number).ok_or_else(|| {
+        let project = cut(&asked.project, NAME_BYTES_SHOWN_MAX);
+        Refusal::new(Cause::NoSuchTarget, format!("the cluster has no revision {} of {project}", asked.number))
+    })
+}

@@ -1,0 +1,69 @@
+//! `telegraft deploy --cancel`: ends a project's newest revision, and gives an account of what it has changed.
+
+use telegraft_cli_base::{
+    connect::{Connection, Target},
+    failure::Failure,
+    operation::Operation,
+    output::Output,
+    shown::one_line,
+};
+use telegraft_deploy::{owed_machines, some_of};
+use telegraft_proto::v1::{CancelRevision, Revision, revision_progress::State};
+
+use super::{
+    advice::ClusterFlags,
+    revisions::{Revisions, progress_of},
+    status,
+};
+use crate::cli::rollout;
+
+/// Cancels the newest revision of a project. If that has been canceled already, gives the same account again.
+pub async fn run(target: &Target, name: &str, flags: &ClusterFlags, output: Output) -> Result<(), Failure> {
+    let revisions = Revisions::of(target, name).await?;
+    let newest = revisions.list().await?.revisions.into_iter().next();
+    let newest = newest.ok_or_else(|| Failure::refused(format!("the cluster has no project {name}")))?;
+    let host = revisions.host();
+    let request = host.request(CancelRevision { project: name.to_owned(), number: newest.number });
+    let canceled = Operation::repeatable("canceling the revision").run(host.projects().cancel(request)).await?;
+    if output.json {
+        return output.json(&status::to_json(&canceled));
+    }
+    if progress_of(&canceled).state() == State::Done {
+        print_given_up(&canceled, flags, output);
+    } else {
+        print_account(host, &canceled, flags, output).await;
+    }
+    Ok(())
+}
+
+fn print_given_up(revision: &Revision, flags: &ClusterFlags, output: Output) {
+    let names: Vec<String> = owed_machines(revision).map(str::to_owned).collect();
+    output.line(&format!(
+        "revision {} stays deployed, but no longer tries to reach {}",
+        revision.number,
+        some_of(&names)
+    ));
+    output.line(&flags.add_to("the next `telegraft deploy` includes all machines again"));
+}
+
+async fn print_account(host: &Connection, revision: &Revision, flags: &ClusterFlags, output: Output) {
+    let progress = progress_of(revision);
+    output.line(&format!(
+        "revision {} is canceled, after {} of {} steps",
+        revision.number, progress.steps_done, progress.steps
+    ));
+    if !progress.made.is_empty() {
+        output.line("these changes stay:");
+        status::print_made(&progress, usize::MAX, output);
+    }
+    if !progress.step.is_empty() {
+        output.line("this step was under way, and may have been made in part or in full:");
+        output.line(&format!("    {}", one_line(&progress.step)));
+    }
+    if progress.rollout > 0
+        && let Ok(rollout) = rollout::watch::get(host, progress.rollout, true).await
+    {
+        rollout::shown::print_lines(&rollout, &|text| output.line(&flags.add_to(text)));
+    }
+    output.line(&flags.add_to("`telegraft deploy --status` shows what is left, and where a rollback would lead"));
+}
