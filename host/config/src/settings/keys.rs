@@ -162,10 +162,12 @@ keys! {
     "backups.kept", backups.kept, small, "N", "Backups that are kept of each machine";
     "backups.log_interval", backups.log_interval, duration, "TIME", "Time after which new log entries are archived beside the backups, for `restore --at`; 0s: never";
     "backups.whole_files", backups.whole_files, boolean_or_auto, "MODE", "Write each backup and segment as a complete file, which shares no data with others: true, false, or auto (only where an earlier release has written backups)";
-    "disk.free_alarm", disk.free_alarm, size, "SIZE", "Free disk space below which the host raises a warning, and its replicas move to hosts with more";
+    "disk.free_alarm", disk.free_alarm, size, "SIZE", "Free disk space below which the host raises a warning, and its replicas move to hosts with more; by default twice disk.free_min if that is above 1GiB";
     "disk.free_min", disk.free_min, size, "SIZE", "Free disk space below which clients' writes are refused, unless a majority of the hosts has more";
     "clock.max_offset", clock.max_offset, duration, "TIME", "Largest difference between this host's clock and the median of the hosts' clocks while it leads";
     "heal.after", heal.after, duration, "TIME", "Time without a host after which its replicas move to other hosts, and for which it must be back to get its share again";
+    "shutdown.delay", shutdown.delay, duration, "TIME", "Time for which a host that is told to stop fails /readyz and keeps serving, so that load balancers notice; by default 5s unless client_listen and peer_listen are on loopback";
+    "shutdown.grace", shutdown.grace, duration, "TIME", "Time in which calls under way may end after shutdown.delay; by default 10s unless client_listen and peer_listen are on loopback";
     "web.allowed_origins", web.allowed_origins, texts, "ORIGIN,…", "Origins of the web pages that may call this host, such as https://app.example.com; *: all";
     "web.allowed_names", web.allowed_names, texts, "NAME,…", "Further DNS names under which GET requests may reach the client port; *: all";
     "web.trusted_proxies", web.trusted_proxies, texts, "NETWORK,…", "Proxies whose x-forwarded-for names the client of a route, such as 10.0.0.0/8";

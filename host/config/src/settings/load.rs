@@ -138,6 +138,11 @@ pub fn load(sources: &Sources) -> Result<Loaded, Mistakes> {
         mistakes.push(Mistake { key: "memory_max".to_owned(), message });
     }
     settings.fit_to_memory(|key| origins.contains_key(key));
+    settings.fit_shutdown_to_network(|key| origins.contains_key(key));
+    // The warning must come before writes are refused.
+    if !origins.contains_key("disk.free_alarm") && settings.disk.free_min > settings.disk.free_alarm {
+        settings.disk.free_alarm = settings.disk.free_min.saturating_mul(2);
+    }
     // An invalid value leaves the default in place, so findings about that key would be misleading.
     mistakes.extend(
         check::check(&settings).into_iter().filter(|found| !found.keys.iter().any(|key| refused.contains(key))).map(
@@ -302,6 +307,27 @@ mod tests {
         let loaded = load(&Sources::default()).unwrap();
         assert_eq!(loaded.settings, Settings::default());
         assert!(loaded.origins.is_empty() && loaded.warnings.is_empty());
+    }
+
+    #[test]
+    fn only_a_host_that_other_computers_reach_delays_its_stop_by_default() {
+        let seconds = |text| {
+            let shutdown = from(text, &[], &[]).unwrap().settings.shutdown;
+            [shutdown.delay.as_secs(), shutdown.grace.as_secs()]
+        };
+        assert_eq!(seconds(""), [0, 1]);
+        assert_eq!(seconds("client_listen = '0.0.0.0:7400'"), [5, 10]);
+        assert_eq!(seconds("peer_listen = '10.0.0.1:7401'"), [5, 10]);
+        assert_eq!(seconds("peer_listen = '10.0.0.1:7401'\nshutdown.delay = '0s'"), [0, 10]);
+        assert_eq!(seconds("shutdown.delay = '30s'"), [30, 1]);
+    }
+
+    #[test]
+    fn the_default_of_the_disk_alarm_stays_above_the_minimum() {
+        let alarm_gib = |text| from(text, &[], &[]).unwrap().settings.disk.free_alarm >> 30;
+        assert_eq!(alarm_gib("disk.free_min = '1GiB'"), 1);
+        assert_eq!(alarm_gib("disk.free_min = '3GiB'"), 6);
+        assert_eq!(only_mistake("disk.free_min = '3GiB'\ndisk.free_alarm = '2GiB'").0, "disk.free_alarm");
     }
 
     #[test]

@@ -14,6 +14,7 @@ mod load;
 mod memory;
 mod outside;
 mod overload;
+mod shutdown;
 mod telemetry;
 mod tls;
 mod units;
@@ -31,6 +32,7 @@ pub use keys::{KEYS, Key};
 pub use load::{Loaded, Mistake, Mistakes, Origin, Sources, load};
 pub use outside::{DestinationSettings, SecretSettings};
 pub use overload::OverloadSettings;
+pub use shutdown::ShutdownSettings;
 pub use telemetry::{LogFormat, TelemetrySettings};
 pub use tls::{AcmeSettings, Plaintext, PortTlsSettings, PublicSettings, TlsSettings, host_files};
 pub use units::{format_duration, format_roughly, format_size, parse_duration, parse_size};
@@ -92,6 +94,8 @@ pub struct Settings {
     pub clock: ClockSettings,
     /// How the cluster restores its redundancy.
     pub heal: HealSettings,
+    /// How this host stops.
+    pub shutdown: ShutdownSettings,
     /// Which web pages may call this host.
     pub web: WebSettings,
     /// The host's log output, metrics and traces.
@@ -464,6 +468,7 @@ impl Default for Settings {
             disk: DiskSettings { free_alarm: 1024 * MIB, free_min: 512 * MIB },
             clock: ClockSettings { max_offset: Duration::from_secs(10) },
             heal: HealSettings { after: Duration::from_secs(300) },
+            shutdown: ShutdownSettings::default(),
             web: WebSettings::default(),
             telemetry: TelemetrySettings::default(),
             hosts: Vec::new(),
