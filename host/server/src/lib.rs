@@ -1,4 +1,4 @@
-//! A running host. This crate starts and stops it (`lifecycle`), and wires the crates in the folders below it, which are its
+//! A running host. This crate starts and stops it (`lifecycle`, `shutdown`), and wires the crates in the folders below it, which are its
 //! layers and its `features`. ARCHITECTURE.md has a picture of them. `log_filter` knows their released names.
 //!
 //! There are two kinds of failure. A *refusal* is the answer to one call; it has a typed cause, and only the API returns it as a
@@ -6,9 +6,11 @@
 
 #![deny(unsafe_code)]
 
+mod data_folder;
 mod features;
 mod lifecycle;
 mod log_filter;
+mod shutdown;
 
 pub use telegraft_server_access::jwt::{Claimed as ClaimedByJwt, Keys as JwtKeys};
 pub use telegraft_server_base::telemetry::{recent::RecentLines, stderr::stderr_for_log};

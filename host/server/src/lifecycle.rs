@@ -4,14 +4,13 @@ use std::{
     path::{Path, PathBuf},
     sync::Arc,
     thread::JoinHandle,
-    time::{Duration, Instant},
+    time::Duration,
 };
 
 use anyhow::{Context as _, bail};
 use futures::FutureExt as _;
 use telegraft_config::settings::{LogKind, Settings};
-use telegraft_log::KEEP_DATA;
-use telegraft_ports::{LogWriter, chain, memory::HOST};
+use telegraft_ports::{chain, memory::HOST};
 use telegraft_proto::internal::{FoundCluster, HostRecord, SnapshotInfo, directory_command::Body};
 use telegraft_server_access::{credentials::Authenticator, guard::Guard};
 use telegraft_server_api::{ForOthers, Services, waiting::Waiting, web::Web};
@@ -30,17 +29,18 @@ use telegraft_server_base::{
 use telegraft_server_cluster::{
     activations::unneeded,
     balance,
-    machines::{Logs, Machines, copies, directory_data, directory_log, engines, follow, restores, sealing},
+    machines::{Machines, copies, directory_data, directory_log, engines, follow, restores, sealing},
     membership::{
-        duplicates,
+        displaced, duplicates,
         hosts::Hosts,
-        joining::{Restart, become_member, check_folder, keep, own_address, record},
+        joining::{Restart, become_member, check_folder, own_address, record},
         migration,
         newcomer::Newcomer,
         successor,
     },
     modules::instances,
     snapshots::{check, take},
+    stop_check::startup,
 };
 use telegraft_server_member::{
     calling::{certificate_names, round_trips},
@@ -77,9 +77,12 @@ use tokio::{
     sync::{mpsc, watch},
 };
 
-use crate::features;
+use crate::{
+    data_folder::{change_identity, open_log, open_subfolders},
+    features, shutdown,
+};
 
-/// How long calls under way may take to end when the host is told to stop, after leadership was transferred.
+/// How long calls under way may take to end after a fault, and how long the last steps of any stop may take.
 const STOP_GRACE: Duration = Duration::from_secs(1);
 /// How long the machines may take to apply their queued entries when the host stops. The log keeps the rest.
 const APPLY_GRACE: Duration = Duration::from_secs(5);
@@ -101,6 +104,7 @@ pub fn serve(settings: Settings) -> anyhow::Result<()> {
     }
     HOST.set_total(settings.memory_budget());
     telegraft_machine::keep_less_memory();
+    telegraft_machine::follow_anchors();
     if settings.overload.urgent_threads {
         priority::allow();
     }
@@ -137,7 +141,7 @@ async fn bind_ports(settings: &Settings) -> anyhow::Result<[[TcpListener; 3]; 2]
     Ok([[client.0, peer.0, http.0], [client.1, peer.1, http.1]])
 }
 
-async fn run(settings: Settings) -> anyhow::Result<()> {
+async fn run(mut settings: Settings) -> anyhow::Result<()> {
     raise_open_files();
     let mut stop = Stop::listen().context("cannot listen for signals")?;
     let (authenticator, keys) = read_credentials(&settings).await?;
@@ -146,6 +150,8 @@ async fn run(settings: Settings) -> anyhow::Result<()> {
     let [[client, peer, http], listeners] = bind_ports(&settings).await?;
     let ports = Arc::new(Ports::new(&settings).with_tls(&settings)?);
     let mut lock = FolderLock::of(&settings.data_dir)?;
+    // From here on, no disk that is mounted at the configured path can take the locked folder's place.
+    settings.data_dir = lock.path().to_owned();
     if settings.log == LogKind::Memory {
         start::forget(&settings.data_dir)?;
     }
@@ -167,6 +173,8 @@ async fn run(settings: Settings) -> anyhow::Result<()> {
     let Some((member, identity)) = identity.and_then(|known| Some((known.member.clone()?, known))) else {
         return Ok(());
     };
+    // The folder may have been created only now.
+    settings.data_dir = lock.path().to_owned();
     check_folder(&settings, &member)?;
     if identity.recovery.as_ref().is_some_and(|recovery| !recovery.is_prepared) {
         bail!("`telegraft cluster recover` was interrupted on this host: run it again");
@@ -181,6 +189,7 @@ async fn run(settings: Settings) -> anyhow::Result<()> {
     tokio::select! {
         () = stop.wait() => return Ok(()),
         checked = stay_out_if_unfit(&host, &identity, &newcomer) => checked?,
+        () = displaced::until_replaced() => return Err(Restart.into()),
     }
     waiting.leave_peer_port().await;
     let host = Host::start(host.clone(), (authenticator, keys), &identity, faults)
@@ -263,12 +272,13 @@ impl Host {
     ) -> anyhow::Result<Self> {
         let settings = &host.settings;
         telegraft_machine::keep_temporary_files_in(&settings.data_dir);
+        open_subfolders(&host)?;
         let crashes = watch_crashes(&settings.data_dir)?;
         authenticator.issuers.store_keys();
         let compiler = instances::start(settings, &faults)?;
         start_telemetry(&host, &faults)?;
         let damage = Arc::<Damage>::default();
-        let (logs, writer) = open_log(settings, damage.clone(), identity.has_log)?;
+        let (logs, writer) = open_log(&host, damage.clone(), identity.has_log)?;
         let timed = host.clone();
         let (log, log_thread) = LogThread::start(writer, faults.clone(), move |time| timed.delays.synced(time))?;
         let groups = Groups::default();
@@ -277,6 +287,7 @@ impl Host {
         spawn_task("idle machines", faults.clone(), pools.open.clone().close_idle());
         spawn_task("records", faults.clone(), members::watch_directory(host.clone(), groups.clone()));
         spawn_task("condition", faults.clone(), condition::watch(host.clone()));
+        spawn_task("data folder", faults.clone(), displaced::stop_when_displaced(host.clone(), faults.clone()));
         spawn_task("duplicate", faults.clone(), duplicates::stop_when_refused(host.clone(), faults.clone()));
         let lost = identity.recovery.as_ref().map_or(&[][..], |recovery| &recovery.lost_hosts);
         let roster = Roster::start(host.clone(), groups.clone(), faults.clone(), lost);
@@ -372,13 +383,28 @@ impl Host {
             tokio::spawn(listen::serve_http(monitoring, router, stopped)),
         ];
         log_start(host);
+        spawn_task("startup", self.faults.clone(), startup::advance(machines.clone()));
 
-        let (fault, restarts) = tokio::select! {
+        let (mut fault, restarts) = tokio::select! {
             () = told.wait() => (None, false),
             fault = faults.recv() => (fault, false),
             () = successor::until_due(machines) => (None, true),
             () = systemd::report_serving(host.id(), &host.member.cluster, || machines.not_ready()) => (None, false),
         };
+        if fault.is_none() {
+            let report = async {
+                if !restarts {
+                    systemd::report_stopping().await;
+                }
+            };
+            let delay = async {
+                tokio::select! {
+                    () = shutdown::delay(host, &told) => None,
+                    fault = faults.recv() => fault,
+                }
+            };
+            (fault, ()) = tokio::join!(delay, report);
+        }
         if matches!(fault, Some(Fault::Log(_))) {
             machines.replicas().iter().for_each(|replica| replica.end_turns());
         }
@@ -394,24 +420,20 @@ impl Host {
             ),
         }
         host.leading.stop();
-        if !restarts {
+        if fault.is_some() {
             systemd::report_stopping().await;
         }
         // The host serves as usual until other hosts lead its groups.
-        let led = fault.is_none() && hand_over(machines).await;
+        let led = fault.is_none() && shutdown::hand_over(machines).await;
         // Calls under way may end. They need the connections to the peers, whose streams never end by themselves.
         drop(stop);
         features.subscriptions.close();
         let ended = async {
             futures::future::join_all(servers).await;
-            if led {
-                answer_forwarded(host, machines).await;
-            }
-            while !self.services.for_others.is_idle() {
-                tokio::time::sleep(INTERVAL).await;
-            }
+            shutdown::answer_forwarded(&self.services, led).await;
         };
-        let _ = tokio::time::timeout(STOP_GRACE, ended).await;
+        let grace = if fault.is_none() { host.settings.shutdown.grace } else { STOP_GRACE };
+        let _ = tokio::time::timeout(grace, ended).await;
         if fault.is_none() {
             Archiver::new(&features.backups, machines).before_stop().await;
         }
@@ -468,34 +490,6 @@ fn start_telemetry(host: &Arc<HostState>, faults: &Faults) -> anyhow::Result<()>
     Ok(())
 }
 
-/// Opens the log of all groups. If the host has had a log that is now missing, fails instead of creating a new one: the
-/// lost log had votes and acknowledged writes.
-fn open_log(settings: &Settings, damage: Arc<Damage>, has_log: bool) -> anyhow::Result<(Logs, Box<dyn LogWriter>)> {
-    if settings.log == LogKind::Memory {
-        let (store, writer) = telegraft_log::memory();
-        return Ok((Logs::Memory(store), Box::new(writer)));
-    }
-    let path = settings.data_dir.join(start::LOG_FOLDER);
-    if has_log && !path.exists() {
-        bail!(
-            "{} is missing: this host has lost writes that it acknowledged, and must not vote any more. {KEEP_DATA}",
-            path.display()
-        );
-    }
-    let (store, mut writer) = telegraft_log::open(&path, telegraft_log::Options::default())?;
-    writer.on_damaged_table(move |found| damage.report_log_table(found));
-    if !has_log {
-        change_identity(settings, |known| known.has_log = true)?;
-    }
-    Ok((Logs::Durable(store), Box::new(writer)))
-}
-
-fn change_identity(settings: &Settings, change: impl FnOnce(&mut Identity)) -> anyhow::Result<()> {
-    let mut identity = Identity::read(&settings.data_dir)?.context("the file `identity` is gone")?;
-    change(&mut identity);
-    keep(settings, &identity)
-}
-
 /// The first command of the directory, which creates the cluster.
 fn create_cluster(host: &HostState, own: HostRecord) -> Body {
     let (member, settings) = (&host.member, &host.settings);
@@ -515,13 +509,6 @@ fn create_cluster(host: &HostState, own: HostRecord) -> Body {
     })
 }
 
-/// Transfers the leadership of all groups that this host leads. Returns whether there were any.
-async fn hand_over(machines: &Machines) -> bool {
-    let replicas = machines.replicas();
-    let handed = replicas.iter().map(|replica| replica.transfers.before_stop());
-    futures::future::join_all(handed).await.into_iter().any(|led| led)
-}
-
 /// Converts a fault to an error, with a diagnosis of the disk if the disk may be the cause.
 async fn explained(fault: Fault, data_dir: &Path) -> anyhow::Error {
     let of_disk = matches!(fault, Fault::Log(_) | Fault::Machine(_) | Fault::Node(_));
@@ -530,21 +517,5 @@ async fn explained(fault: Fault, data_dir: &Path) -> anyhow::Error {
     match found {
         Some(found) => fault.context(found),
         None => fault,
-    }
-}
-
-/// Waits until all writes that other hosts forwarded to this one are answered, and no more have arrived for as long as
-/// those hosts need to learn of the new leader.
-async fn answer_forwarded(host: &HostState, machines: &Machines) {
-    let is_busy = || machines.replicas().iter().any(|replica| replica.group.positions.has_unanswered_writes());
-    let arrived = || machines.replicas().iter().map(|replica| replica.group.positions.all_forwarded.get()).sum::<u64>();
-    let (mut quiet_since, mut seen) = (Instant::now(), arrived());
-    while quiet_since.elapsed() < host.settings.raft.heartbeat {
-        // A host that does not lead answers at once, so such a write is hardly ever seen under way.
-        let before = std::mem::replace(&mut seen, arrived());
-        if is_busy() || seen != before {
-            quiet_since = Instant::now();
-        }
-        tokio::time::sleep(INTERVAL).await;
     }
 }

@@ -6,7 +6,7 @@ use std::{
     io,
     sync::{
         Arc, OnceLock,
-        atomic::{AtomicU64, Ordering::Relaxed},
+        atomic::{AtomicBool, AtomicU64, Ordering::Relaxed},
     },
     time::{Duration, Instant},
 };
@@ -145,13 +145,23 @@ pub struct Port {
     refused: AtomicU64,
     logged: Mutex<Option<Instant>>,
     tls: OnceLock<Arc<PortTls>>,
+    keeps_alive: AtomicBool,
 }
 
 impl Port {
     /// Creates a port without connections.
     fn within(bounds: &Arc<Bounds>, name: &'static str, max: u64) -> Arc<Self> {
         let (open, refused, logged, tls) = Default::default();
-        Arc::new(Self { name, max, bounds: bounds.clone(), open, refused, logged, tls })
+        Arc::new(Self {
+            name,
+            max,
+            bounds: bounds.clone(),
+            open,
+            refused,
+            logged,
+            tls,
+            keeps_alive: AtomicBool::new(true),
+        })
     }
 
     /// Creates a port with the default bounds, for tests.
@@ -173,6 +183,16 @@ impl Port {
     /// Whether this is the port for other hosts.
     pub fn is_for_peers(&self) -> bool {
         self.name == PEER
+    }
+
+    /// From now on, has each response of HTTP/1.1 close its connection, because the port is about to close.
+    pub fn end_keep_alive(&self) {
+        self.keeps_alive.store(false, Relaxed);
+    }
+
+    /// Whether a connection of HTTP/1.1 may carry further requests.
+    pub fn keeps_alive(&self) -> bool {
+        self.keeps_alive.load(Relaxed)
     }
 
     /// Number of open connections.

@@ -7,11 +7,11 @@ use telegraft_config::tls::dial::HandshakeError;
 use telegraft_proto::{
     MACHINE_METADATA,
     v1::{
-        GetStatus, HostStatus, access_client::AccessClient, cluster_client::ClusterClient, data_client::DataClient,
-        destinations_client::DestinationsClient, events_client::EventsClient, machines_client::MachinesClient,
-        modules_client::ModulesClient, projects_client::ProjectsClient, rollouts_client::RolloutsClient,
-        secrets_client::SecretsClient, settings_client::SettingsClient, templates_client::TemplatesClient,
-        webhooks_client::WebhooksClient,
+        GetStatus, HostStatus, StopCheck, access_client::AccessClient, cluster_client::ClusterClient,
+        data_client::DataClient, destinations_client::DestinationsClient, events_client::EventsClient,
+        machines_client::MachinesClient, modules_client::ModulesClient, projects_client::ProjectsClient,
+        rollouts_client::RolloutsClient, secrets_client::SecretsClient, settings_client::SettingsClient,
+        templates_client::TemplatesClient, webhooks_client::WebhooksClient,
     },
 };
 use tonic::{
@@ -45,6 +45,9 @@ pub const TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Default deadline of a status with digests, for which a host reads all data.
 const DIGEST_TIMEOUT: Duration = Duration::from_secs(24 * 3600);
+
+/// Default deadline of the check whether a host may stop, for which the host may ask all others several times.
+const STOP_CHECK_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Maximum size of a reply, in bytes. The description of a module includes its descriptors, so it may be large.
 const ANSWER_BYTES_MAX: usize = 64 << 20;
@@ -288,8 +291,23 @@ impl Connection {
     /// Returns the gRPC status of a failed call.
     pub async fn status(&self, digest: bool) -> Result<HostStatus, Status> {
         let mut client = ClusterClient::new(self.channel.clone()).max_decoding_message_size(ANSWER_BYTES_MAX);
-        let asked = GetStatus { digest, digest_of: self.machine.clone() };
+        let asked = GetStatus { digest, digest_of: self.machine.clone(), may_stop: None };
         Ok(client.status(self.request_within(asked, if digest { DIGEST_TIMEOUT } else { TIMEOUT })).await?.into_inner())
+    }
+
+    /// Asks whether the host `leaving` may stop now, or with 0 any one host. `None` if the host's version has no such check.
+    ///
+    /// # Errors
+    ///
+    /// Returns the gRPC status of a failed call.
+    pub async fn stop_check(&self, leaving: u64) -> Result<Option<StopCheck>, Status> {
+        let mut client = ClusterClient::new(self.channel.clone()).max_decoding_message_size(ANSWER_BYTES_MAX);
+        let asked = GetStatus { may_stop: Some(leaving), ..GetStatus::default() };
+        let status = client.status(self.request_within(asked, STOP_CHECK_TIMEOUT)).await?.into_inner();
+        if status.waiting.is_empty() {
+            return Ok(status.stop_check);
+        }
+        Ok(Some(StopCheck { may_stop: false, obstacles: vec![status.waiting], notes: Vec::new() }))
     }
 }
 

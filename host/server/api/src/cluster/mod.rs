@@ -12,9 +12,9 @@ use telegraft_proto::v1::{
     InitializedCluster, ListHosts, TransferLeadership, TransferredLeadership, change_host::Change as WireChange,
     cluster_server::Cluster,
 };
-use telegraft_server_access::who::Who;
+use telegraft_server_access::who::{Scope, Who};
 use telegraft_server_base::refusal::{Cause, Refusal};
-use telegraft_server_cluster::{healing, membership::hosts::Change};
+use telegraft_server_cluster::{healing, membership::hosts::Change, stop_check};
 use telegraft_server_monitoring::status::{Report, host_infos};
 use telegraft_server_replica::transfer::Transferred;
 use tonic::{Request, Response, Status};
@@ -24,7 +24,16 @@ use crate::service::Service;
 #[tonic::async_trait]
 impl Cluster for Service {
     async fn status(&self, request: Request<GetStatus>) -> Result<Response<HostStatus>, Status> {
-        Ok(Response::new(Report::of(&self.machines).status(&Who::of(request.extensions()), request.get_ref()).await?))
+        let who = Who::of(request.extensions());
+        let Some(leaving) = request.get_ref().may_stop else {
+            return Ok(Response::new(Report::of(&self.machines).status(&who, request.get_ref()).await?));
+        };
+        // The answer may name any machine.
+        if !who.may_everywhere(&self.host, Permission::Inspect) {
+            return Err(who.refusal(Permission::Inspect, Scope::Cluster).into());
+        }
+        let check = stop_check::check(&self.machines, (leaving != 0).then_some(leaving)).await?;
+        Ok(Response::new(HostStatus { host_id: self.host.id(), stop_check: Some(check), ..HostStatus::default() }))
     }
 
     async fn transfer_leader(

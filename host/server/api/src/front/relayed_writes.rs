@@ -14,6 +14,7 @@ use telegraft_server_cluster::{
     from_peers::{Answer, FromPeer},
     machines::Machine,
 };
+use telegraft_server_member::host::leading::Phase;
 
 use super::observed;
 
@@ -34,7 +35,7 @@ pub async fn submit<F: Future<Output = ()> + Send>(
         return reply(None).await;
     }
     // No other host takes over, so writes would keep coming until some are cut off.
-    if machine.host.leading.is_stopping() && machine.group.members().voters == [machine.host.id()] {
+    if machine.host.leading.phase() == Phase::Closing && machine.group.members().voters == [machine.host.id()] {
         let message = "the only host of this machine is stopping: try again when it runs";
         return reply(Some(Err(Refusal::new(Cause::Stopping, message)))).await;
     }

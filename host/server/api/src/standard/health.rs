@@ -66,6 +66,8 @@ impl Reporter {
 
     /// Updates the health at every [`HEALTH_INTERVAL`], forever.
     pub async fn run(self) {
+        let mut phase = self.machines.shared().host.leading.watch_phase();
+        let mut startup = self.machines.startup.subscribe();
         loop {
             // Damage can replace it.
             let main = self.machines.main();
@@ -75,7 +77,11 @@ impl Reporter {
                 let Some((mut leadership, mut status)) = watched else { return std::future::pending().await };
                 tokio::select! { _ = leadership.changed() => {}, _ = status.changed() => {} }
             };
-            let _ = tokio::time::timeout_at(beat::next(self.machines.scan_interval(HEALTH_INTERVAL)), changed).await;
+            tokio::select! {
+                _ = tokio::time::timeout_at(beat::next(self.machines.scan_interval(HEALTH_INTERVAL)), changed) => {}
+                _ = phase.changed() => {}
+                _ = startup.changed() => {}
+            }
         }
     }
 
@@ -84,7 +90,7 @@ impl Reporter {
         let own = self.own.iter().map(|name| (name.clone(), of_host));
         // Thousands of machines may have the same module.
         let mut modules = BTreeMap::new();
-        let serves = self.machines.check_directory().is_ok();
+        let serves = self.machines.check_directory().is_ok() && !self.machines.shared().host.leading.is_stopping();
         for machine in self.machines.all() {
             if let Some(active) = machine.reader.active() {
                 let (_, status) = modules.entry(active.record.digest).or_insert((active, ServingStatus::NotServing));

@@ -1,23 +1,30 @@
 //! Whether the host was told to stop (SIGTERM, SIGINT). Listens for the signals from the beginning, so that none is
-//! lost. A second signal ends the process at once.
+//! lost. A further signal ends the process at once, unless the host waits for one to cut its delay short.
 
-use std::io;
+use std::{io, sync::Arc};
 
 use nix::sys::signal::Signal;
+use parking_lot::Mutex;
 use tokio::{
     signal::unix::{SignalKind, signal},
-    sync::watch,
+    sync::{oneshot, watch},
 };
 
 /// Notifies of the host's stop. Cheap to clone.
 #[derive(Clone)]
-pub struct Stop(watch::Receiver<bool>);
+pub struct Stop {
+    told: watch::Receiver<bool>,
+    /// Takes the next further signal, which then does not end the process.
+    listener: Arc<Mutex<Option<oneshot::Sender<()>>>>,
+}
 
 impl Stop {
     /// Starts listening for the signals. Must be called within the runtime.
     pub fn listen() -> io::Result<Self> {
         let (mut terminate, mut interrupt) = (signal(SignalKind::terminate())?, signal(SignalKind::interrupt())?);
         let (told, stop) = watch::channel(false);
+        let stop = Self { told: stop, listener: Arc::default() };
+        let listener = stop.listener.clone();
         tokio::spawn(async move {
             loop {
                 let signal = tokio::select! {
@@ -25,19 +32,31 @@ impl Stop {
                     Some(()) = interrupt.recv() => Signal::SIGINT,
                     else => return,
                 };
-                if told.send_replace(true) {
+                let is_first = !told.send_replace(true);
+                if is_first {
+                    continue;
+                }
+                let is_taken = listener.lock().take().is_some_and(|listener| listener.send(()).is_ok());
+                if !is_taken {
                     tracing::warn!(%signal, "a second signal ends this host at once");
                     // The status with which shells report an end by this signal.
                     exit_at_once(128 + signal as i32);
                 }
             }
         });
-        Ok(Self(stop))
+        Ok(stop)
     }
 
     /// Waits until the host is told to stop.
     pub async fn wait(&mut self) {
-        let _ = self.0.wait_for(|told| *told).await;
+        let _ = self.told.wait_for(|told| *told).await;
+    }
+
+    /// Resolves at the next signal after the first. Until the result is dropped, that signal does not end the process.
+    pub fn further_signal(&self) -> oneshot::Receiver<()> {
+        let (sender, receiver) = oneshot::channel();
+        *self.listener.lock() = Some(sender);
+        receiver
     }
 }
 

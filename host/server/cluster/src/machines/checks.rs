@@ -1,4 +1,5 @@
-//! What the machines of this host say of its health: their checks, and the state of their logs.
+//! What the machines of this host say of its health: their checks, how far they have come since the start, and the
+//! state of their logs.
 
 use std::sync::Arc;
 
@@ -7,20 +8,62 @@ use telegraft_server_replica::group::checks::Check;
 
 use super::{Logs, Machines};
 
+/// How far a host's replicas have come since its start, and what they wait for. It never goes back, so a machine that breaks later
+/// does not take its hosts out of service.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Startup {
+    /// Calls of some machines would wait or fail on this host.
+    Starting(String),
+    /// The host can answer calls, but the next host of a rolling restart must not stop yet.
+    CatchingUp(String),
+    /// Nothing waits for this host.
+    Done,
+}
+
+impl Default for Startup {
+    fn default() -> Self {
+        Self::Starting("this host is starting its machines".to_owned())
+    }
+}
+
 impl Machines {
     /// The checks of a machine on this host; `None` if no machine has this name.
     pub fn checks(&self, name: &str) -> Option<Vec<Check>> {
-        let checks = self.checks_of_machine(name);
-        let Some(why) = self.directory_quarantine() else { return checks };
-        // Such a directory does not know which machines exist.
-        Some(checks.into_iter().flatten().chain([("directory", Some(why))]).collect())
+        let of_machine = self.checks_of_machine(name);
+        let quarantine = self.directory_quarantine();
+        // A quarantined directory does not know which machines exist.
+        if of_machine.is_none() && quarantine.is_none() {
+            return None;
+        }
+        let stopping = self.shared.host.leading.is_stopping().then(|| "this host is stopping".to_owned());
+        let mut checks = vec![("host", stopping)];
+        checks.extend(of_machine.into_iter().flatten());
+        if quarantine.is_some() {
+            checks.push(("directory", quarantine));
+        }
+        Some(checks)
+    }
+
+    /// The checks of this host as a whole: those of `main`, and after a start those of its other machines.
+    pub fn checks_of_host(&self) -> Vec<Check> {
+        let mut checks = self.checks(MAIN_NAME).unwrap_or_default();
+        if let Startup::Starting(why) = &*self.startup.borrow() {
+            checks.push(("machines", Some(why.clone())));
+        }
+        checks
+    }
+
+    /// Why this host should not get requests now; `None` if it is ready.
+    pub fn not_ready(&self) -> Option<String> {
+        self.checks_of_host().into_iter().find_map(|(_, why)| why)
     }
 
     /// If a machine's replicas are on other hosts, this one forwards its calls, and only knows whether it reaches them.
     fn checks_of_machine(&self, name: &str) -> Option<Vec<Check>> {
         let host = &self.shared.host;
         let Some(record) = host.directory.current().machine(name).cloned() else {
-            return (name == MAIN_NAME).then(|| vec![("started", self.not_ready())]);
+            return (name == MAIN_NAME)
+                .then(|| vec![("started", Some("the machine main is being started".to_owned()))]);
         };
         if let Some(machine) = self.of_group(record.group) {
             return Some([("started", None)].into_iter().chain(machine.group.checks(host)).collect());
@@ -34,7 +77,9 @@ impl Machines {
         let all = record.voters.len();
         let why =
             (reached <= all / 2).then(|| format!("{reached} of the machine's {all} hosts are connected to this one"));
-        Some(vec![("forwarding", why)])
+        let refuses = |id: &u64| host.is_down(*id) || host.hints.has_refused(record.group, *id);
+        let refused = || "all of the machine's hosts have refused its calls recently".to_owned();
+        Some(vec![("forwarding", why.or_else(|| record.voters.iter().all(refuses).then(refused)))])
     }
 
     /// Waits until a table of the log turns out to be damaged, and then has the logs checked: RocksDB does not say whose entries

@@ -1,7 +1,5 @@
 //! How much this host leads, and whether it should lead at all. Other hosts hear of that with its Raft messages.
 
-use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
-
 use parking_lot::Mutex;
 use telegraft_proto::internal::HostCondition;
 use tokio::sync::watch;
@@ -22,18 +20,33 @@ impl Led {
     }
 }
 
+/// How far a host is in its stop.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Phase {
+    /// It has not been told to stop.
+    Running,
+    /// Its health checks fail and other hosts take over its groups, but it still answers every call (`shutdown.delay`).
+    Delaying,
+    /// It is closing its ports, and finishing the calls under way.
+    Closing,
+}
+
 /// This host as a leader.
 pub struct Leading {
     /// As of a moment ago.
     led: Mutex<Led>,
-    stopping: AtomicBool,
+    phase: watch::Sender<Phase>,
     /// Whether other hosts should lead instead of this one.
     unfit: watch::Sender<bool>,
 }
 
 impl Default for Leading {
     fn default() -> Self {
-        Self { led: Mutex::new(Led { groups: 0, load: u32::MAX }), stopping: false.into(), unfit: Default::default() }
+        Self {
+            led: Mutex::new(Led { groups: 0, load: u32::MAX }),
+            phase: watch::Sender::new(Phase::Running),
+            unfit: Default::default(),
+        }
     }
 }
 
@@ -46,21 +59,39 @@ impl Leading {
     /// The part of this host's condition that says what it leads.
     pub fn condition(&self) -> HostCondition {
         let Led { groups, load } = *self.led.lock();
-        HostCondition { leads: (!self.is_stopping()).then_some(groups), load: Some(load), ..HostCondition::default() }
+        let stopping = self.is_stopping();
+        HostCondition { leads: (!stopping).then_some(groups), load: Some(load), stopping, ..HostCondition::default() }
     }
 
-    /// Records that this host stops. From now on it must not get leadership.
+    /// Records that this host stops after a delay, in which its groups pass their leadership on.
+    pub fn begin_delay(&self) {
+        self.phase.send_replace(Phase::Delaying);
+        self.set_unfit(true);
+    }
+
+    /// Records that this host stops now. From now on it must not get leadership.
     pub fn stop(&self) {
-        self.stopping.store(true, Relaxed);
+        self.phase.send_replace(Phase::Closing);
     }
 
-    /// Whether this host stops.
+    /// How far this host is in its stop.
+    pub fn phase(&self) -> Phase {
+        *self.phase.borrow()
+    }
+
+    /// A receiver that is notified when the phase changes.
+    pub fn watch_phase(&self) -> watch::Receiver<Phase> {
+        self.phase.subscribe()
+    }
+
+    /// Whether this host stops, now or after its delay.
     pub fn is_stopping(&self) -> bool {
-        self.stopping.load(Relaxed)
+        self.phase() != Phase::Running
     }
 
     /// Records whether other hosts should lead instead of this one. Its groups then pass their leadership on.
     pub fn set_unfit(&self, is_unfit: bool) {
+        let is_unfit = is_unfit || self.phase() == Phase::Delaying;
         self.unfit.send_if_modified(|unfit| std::mem::replace(unfit, is_unfit) != is_unfit);
     }
 

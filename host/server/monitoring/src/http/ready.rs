@@ -1,32 +1,57 @@
-//! `/readyz`: whether this host should get requests. Owns its parameters, and the lines of its answer.
+//! `/readyz`: whether this host should get requests, or with `may_stop` whether a host may stop. Owns its parameters, and the lines of its answer.
 
 use std::{
     fmt::Write as _,
+    sync::Arc,
     time::{Duration, Instant},
 };
 
 use axum::http::StatusCode;
 use telegraft_config::settings::{format_duration, parse_duration};
 use telegraft_directory::{DIRECTORY_GROUP, MAIN_NAME};
-use telegraft_server_cluster::machines::Machines;
-use telegraft_server_replica::group::checks::Check;
+use telegraft_raft::NodeId;
+use telegraft_server_cluster::{
+    machines::Machines,
+    stop_check::{self, startup},
+};
 
 /// Time limit of `sync`, unless `timeout` sets another.
 const SYNC_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The parameters of a request.
 #[derive(Debug, PartialEq, Eq)]
-struct Asked {
+struct Parameters {
     verbose: bool,
     sync: bool,
     timeout: Duration,
-    machine: String,
+    /// `None` asks about the host as a whole.
+    machine: Option<String>,
+    may_stop: Option<Leaving>,
 }
 
-impl Asked {
+/// The host that `may_stop` asks about.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Leaving {
+    AnyHost,
+    Host(NodeId),
+}
+
+impl Leaving {
+    fn of(value: &str) -> Result<Self, String> {
+        if value.is_empty() {
+            return Ok(Self::AnyHost);
+        }
+        value
+            .parse()
+            .map(Self::Host)
+            .map_err(|_| format!("`may_stop` takes no value, or a host's id, but not {value:?}"))
+    }
+}
+
+impl Parameters {
     /// Reads a query. An unknown parameter is an error: a probe with a misspelled `sync` would pass too early.
     fn of(query: &str) -> Result<Self, String> {
-        let mut asked = Self { verbose: false, sync: false, timeout: SYNC_TIMEOUT, machine: MAIN_NAME.to_owned() };
+        let mut asked = Self { verbose: false, sync: false, timeout: SYNC_TIMEOUT, machine: None, may_stop: None };
         for (name, value) in form_urlencoded::parse(query.as_bytes()) {
             let switch = || match &*value {
                 "" | "1" | "true" => Ok(true),
@@ -37,29 +62,41 @@ impl Asked {
                 "verbose" => asked.verbose = switch()?,
                 "sync" => asked.sync = switch()?,
                 "timeout" => asked.timeout = parse_duration(&value)?,
-                "machine" => asked.machine = value.to_string(),
+                "machine" => asked.machine = Some(value.to_string()),
+                "may_stop" => asked.may_stop = Some(Leaving::of(&value)?),
                 other => {
-                    return Err(format!("there is no parameter {other:?}: use verbose, sync, timeout and machine"));
+                    return Err(format!(
+                        "there is no parameter {other:?}: use verbose, sync, timeout, machine and may_stop"
+                    ));
                 }
             }
+        }
+        if asked.may_stop.is_some() && asked.machine.is_some() {
+            return Err("`may_stop` is about all machines: leave out `machine`".to_owned());
         }
         Ok(asked)
     }
 }
 
 /// The status and the text of the answer to a request with this query.
-pub async fn answer(machines: &Machines, query: &str) -> (StatusCode, String) {
-    let asked = match Asked::of(query) {
+pub async fn answer(machines: &Arc<Machines>, query: &str) -> (StatusCode, String) {
+    let asked = match Parameters::of(query) {
         Ok(asked) => asked,
         Err(why) => return (StatusCode::BAD_REQUEST, format!("{why}\n")),
     };
+    if let Some(leaving) = asked.may_stop {
+        return answer_may_stop(machines, leaving).await;
+    }
     // First, so that the other checks see the host after it has caught up.
     let synced = if asked.sync { Some(("sync", sync(machines, &asked).await.err())) } else { None };
-    let Some(of_machine) = machines.checks(&asked.machine) else {
-        return (StatusCode::NOT_FOUND, format!("there is no machine {:?}\n", asked.machine));
+    let mut checks = match &asked.machine {
+        None => machines.checks_of_host(),
+        Some(name) => match machines.checks(name) {
+            Some(checks) => checks,
+            None => return (StatusCode::NOT_FOUND, format!("there is no machine {name:?}\n")),
+        },
     };
-    let stopping = machines.shared().host.leading.is_stopping().then(|| "this host is stopping".to_owned());
-    let checks: Vec<Check> = [("host", stopping)].into_iter().chain(of_machine).chain(synced).collect();
+    checks.extend(synced);
     let mut text = String::new();
     for (name, why) in checks.iter().filter(|_| asked.verbose) {
         let _ = match why {
@@ -73,8 +110,28 @@ pub async fn answer(machines: &Machines, query: &str) -> (StatusCode, String) {
     }
 }
 
-/// Waits until this host has applied all that was committed before, in the directory and in the machine.
-async fn sync(machines: &Machines, asked: &Asked) -> Result<(), String> {
+async fn answer_may_stop(machines: &Arc<Machines>, leaving: Leaving) -> (StatusCode, String) {
+    let id = match leaving {
+        Leaving::AnyHost => None,
+        Leaving::Host(id) => Some(id),
+    };
+    let check = match stop_check::check(machines, id).await {
+        Ok(check) => check,
+        Err(refusal) => return (StatusCode::NOT_FOUND, format!("{}\n", refusal.message)),
+    };
+    let mut text = String::new();
+    for note in &check.notes {
+        let _ = writeln!(text, "note: {note}");
+    }
+    for obstacle in &check.obstacles {
+        let _ = writeln!(text, "not yet: {obstacle}");
+    }
+    if check.may_stop { (StatusCode::OK, text + "ok\n") } else { (StatusCode::SERVICE_UNAVAILABLE, text) }
+}
+
+/// Waits until this host has applied all that was committed before, in the directory and in the machine. If no machine is named,
+/// also waits until all its other replicas have caught up since its start.
+async fn sync(machines: &Machines, asked: &Parameters) -> Result<(), String> {
     let host = &machines.shared().host;
     let timeout = asked.timeout.min(host.settings.requests.timeout_max);
     let deadline = Instant::now() + timeout;
@@ -95,8 +152,11 @@ async fn sync(machines: &Machines, asked: &Asked) -> Result<(), String> {
     };
     machines.check_directory().map_err(|refusal| refusal.message)?;
     until_current(DIRECTORY_GROUP, "the directory").await?;
-    match machines.running_as(&asked.machine) {
-        Some(machine) => until_current(machine.group.id, "the machine").await,
-        None => Ok(()),
+    if let Some(machine) = machines.running_as(asked.machine.as_deref().unwrap_or(MAIN_NAME)) {
+        until_current(machine.group.id, "the machine").await?;
     }
+    if asked.machine.is_none() {
+        startup::until_done(machines, deadline).await?;
+    }
+    Ok(())
 }

@@ -15,6 +15,10 @@ const READY_LAG_MAX: u64 = 10_000;
 /// How long a read waits for a replica that has applied nothing yet.
 const FIRST_STATE_PATIENCE: Duration = Duration::from_secs(2);
 
+/// Time for which a host stays ready during an election. Calls wait for the new leader meanwhile. All hosts lose their leader in the
+/// same moment, also in a planned transfer, so failing at once would leave a load balancer without any host.
+const ELECTION_PATIENCE: Duration = Duration::from_secs(2);
+
 /// The name of a check, and why it fails; `None` if it passes.
 pub type Check = (&'static str, Option<String>);
 
@@ -68,6 +72,12 @@ impl GroupState {
             && !self.has_quorum(is_heard)
     }
 
+    /// Whether the group has lost its leader only a moment ago, and has the voters to elect another.
+    fn expects_leader_soon(&self, host: &HostState) -> bool {
+        let lost_at = *self.leader_lost_at.lock();
+        lost_at.is_some_and(|lost_at| lost_at.elapsed() < ELECTION_PATIENCE) && !self.is_cut_off(host)
+    }
+
     /// All checks that apply now. The first one that fails is the most likely cause of the others' failure.
     pub fn checks(&self, host: &HostState) -> Vec<Check> {
         if self.is_served_elsewhere(host) {
@@ -75,7 +85,8 @@ impl GroupState {
         }
         let (leader, lag) = (if self.is_cut_off(host) { 0 } else { self.leader() }, self.apply_lag());
         let cannot_follow = |doubt: &Contradiction| doubt.by_leader && (leader == 0 || leader == doubt.from);
-        let no_leader = || (leader == 0).then(|| host.peers.refused().unwrap_or_else(|| "no leader is known".into()));
+        let lacks_leader = leader == 0 && !self.expects_leader_soon(host);
+        let no_leader = || lacks_leader.then(|| host.peers.refused().unwrap_or_else(|| "no leader is known".into()));
         // All replicas migrate at once, so no other host would be ready either, also for the other machines.
         let lags = (lag > READY_LAG_MAX && !self.is_migrating())
             .then(|| format!("{lag} committed entries are not applied yet"));

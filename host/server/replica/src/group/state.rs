@@ -61,6 +61,8 @@ pub struct GroupState {
     pub resumption: Resumption,
     /// The group's leadership.
     pub(crate) leadership: watch::Sender<Leadership>,
+    /// When this host last stopped knowing a leader.
+    pub(crate) leader_lost_at: Mutex<Option<Instant>>,
     /// Index of the newest applied entry that reads can see.
     pub(crate) applied: watch::Sender<Index>,
     /// The newer entries, which the machine has applied but not committed.
@@ -106,7 +108,7 @@ pub struct GroupState {
 thread_safe!(
     GroupState: id, resumption, leadership, applied, ahead, status, replacement, gate, write_queue, read_queue,
     quiescent, members, doubts, positions, files, folder, snapshots, change, is_electing, gives_way, match_indexes,
-    logger, damage, digests
+    logger, damage, digests, leader_lost_at
 );
 
 impl GroupState {
@@ -122,6 +124,7 @@ impl GroupState {
             id,
             resumption,
             leadership: watch::Sender::new(Leadership { role: Role::Follower, leader: 0, term: 0 }),
+            leader_lost_at: Mutex::default(),
             applied: watch::Sender::new(applied),
             ahead: Ahead::default(),
             status: StatusWatch::new(id),

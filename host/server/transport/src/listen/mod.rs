@@ -5,7 +5,7 @@ mod handshakes;
 mod incoming;
 mod remote;
 
-use std::{convert::Infallible, net::SocketAddr, os::fd::AsFd as _, pin::pin, time::Duration};
+use std::{convert::Infallible, net::SocketAddr, os::fd::AsFd as _, pin::pin, sync::Arc, time::Duration};
 
 use anyhow::Context as _;
 use axum::{
@@ -13,8 +13,8 @@ use axum::{
     middleware::{Next, from_fn},
     response::IntoResponse as _,
 };
-use futures::StreamExt as _;
-use http::{Request, Response, StatusCode, Version};
+use futures::{StreamExt as _, TryFutureExt as _};
+use http::{HeaderValue, Request, Response, StatusCode, Version, header::CONNECTION};
 use hyper::service::service_fn;
 use hyper_util::{
     rt::{TokioExecutor, TokioIo, TokioTimer},
@@ -36,6 +36,7 @@ pub use self::{
     incoming::{Incoming, Silence},
     remote::Remote,
 };
+use crate::connections::Port;
 
 /// Interval at which a silent client's connection is probed, and time limit for the client's answer.
 const CLIENT_KEEP_ALIVE: Duration = Duration::from_secs(20);
@@ -93,12 +94,13 @@ where
     S: Service<Request<Body>, Response = Response<Body>, Error = Infallible, Future: Send> + Clone + Send + 'static,
 {
     let (builder, closing) = (client_transport(&incoming), watch::Sender::new(()));
+    let port = incoming.port.clone();
     // The port is closed at the end of this block.
     {
         let mut connections = pin!(incoming.into_stream().take_until(until(stopped)));
         while let Some(connection) = connections.next().await {
             let connection = connection.context("the client API failed")?;
-            tokio::spawn(serve_client(builder.clone(), connection, routes.clone(), closing.subscribe()));
+            tokio::spawn(serve_client(builder.clone(), port.clone(), connection, routes.clone(), closing.subscribe()));
         }
     }
     closing.send_replace(());
@@ -128,8 +130,13 @@ fn client_transport(incoming: &Incoming) -> Builder<TokioExecutor> {
 }
 
 /// Serves one connection. After a change of `closing`, it takes no new calls.
-async fn serve_client<S>(builder: Builder<TokioExecutor>, connection: Connection, routes: S, mut closing: Stopped)
-where
+async fn serve_client<S>(
+    builder: Builder<TokioExecutor>,
+    port: Arc<Port>,
+    connection: Connection,
+    routes: S,
+    mut closing: Stopped,
+) where
     S: Service<Request<Body>, Response = Response<Body>, Error = Infallible, Future: Send> + Clone + Send + 'static,
 {
     let (remote, for_upgrades) = (connection.connect_info(), closing.clone());
@@ -139,7 +146,16 @@ where
         if request.headers().contains_key(http::header::UPGRADE) {
             request.extensions_mut().insert(for_upgrades.clone());
         }
-        routes.clone().oneshot(request.map(Body::new))
+        let port = port.clone();
+        let version = request.version();
+        routes.clone().oneshot(request.map(Body::new)).map_ok(move |mut response| {
+            // HTTP/1.1 cannot close an idle connection without the risk that a request is on its way. HTTP/2 has GOAWAY for that.
+            let is_upgrade = response.status() == StatusCode::SWITCHING_PROTOCOLS;
+            if version < Version::HTTP_2 && !is_upgrade && !port.keeps_alive() {
+                response.headers_mut().insert(CONNECTION, HeaderValue::from_static("close"));
+            }
+            response
+        })
     });
     let mut served = pin!(builder.serve_connection_with_upgrades(TokioIo::new(connection), answer));
     let ended = tokio::select! {
@@ -172,10 +188,14 @@ pub async fn serve_peers(incoming: Incoming, routes: Routes) -> anyhow::Result<(
 
 /// Serves metrics and health until the host stops.
 pub async fn serve_http(incoming: Incoming, router: Router, stopped: Stopped) -> anyhow::Result<()> {
-    // With HTTP/2, each of the port's few connections could have hundreds of requests under way.
-    let router = router.layer(from_fn(async |request: axum::extract::Request, next: Next| match request.version() {
-        Version::HTTP_2 => (StatusCode::HTTP_VERSION_NOT_SUPPORTED, "this port serves HTTP/1.1\n").into_response(),
-        _ => next.run(request).await,
+    // With HTTP/2, each of the port's few connections could have hundreds of requests under way. The plain health check is
+    // answered at once, and Caddy makes it with HTTP/2 if it passes gRPC to the host.
+    let router = router.layer(from_fn(async |request: axum::extract::Request, next: Next| {
+        let is_plain_check = request.uri().path() == "/readyz" && request.uri().query().is_none();
+        if request.version() == Version::HTTP_2 && !is_plain_check {
+            return (StatusCode::HTTP_VERSION_NOT_SUPPORTED, "this port serves HTTP/1.1\n").into_response();
+        }
+        next.run(request).await
     }));
     axum::serve(incoming.replacing_oldest(), router)
         .with_graceful_shutdown(until(stopped))

@@ -1,0 +1,83 @@
+//! Answers whether a host may stop now, for all machines and the directory. `/readyz?may_stop` and `telegraft status --may-stop`
+//! show the answer, and a host that has just started uses the same assessment for its readiness.
+//!
+//! | file | owns |
+//! |---|---|
+//! | `reports` | what each host says of its replicas, and how it is asked |
+//! | `assessment` | which voters can be relied on, and which hosts a machine cannot do without; no I/O |
+//! | `answer` | the answer in words |
+//! | `startup` | when a host that has started becomes ready |
+//!
+//! The check reserves nothing: two callers may both be told that a host may stop. It costs one linearizable read of the directory
+//! and a few calls of each host, and wakes no machine.
+
+mod answer;
+mod assessment;
+pub mod reports;
+pub mod startup;
+
+use std::{
+    sync::Arc,
+    time::{Duration, Instant},
+};
+
+use telegraft_proto::v1::StopCheck;
+use telegraft_raft::NodeId;
+use telegraft_server_base::refusal::{Cause, Refusal};
+use tokio::task::spawn_blocking;
+
+use self::assessment::{Assessment, Targets};
+use crate::machines::Machines;
+
+/// Time limit for confirming that this host knows all machines.
+const DIRECTORY_TIMEOUT: Duration = Duration::from_secs(2);
+/// The pauses after which the hosts are asked again while a voter is behind. The voters of a busy machine always lack its newest
+/// entries, so they only have to reach what was committed when the check began.
+const CATCH_UP_PAUSES: [Duration; 3] = [Duration::from_millis(100), Duration::from_millis(400), Duration::from_secs(1)];
+
+/// Whether the host `leaving` may stop now. Without an id, the answer holds for any one host.
+///
+/// # Errors
+///
+/// Fails if the cluster has no such host.
+pub async fn check(machines: &Arc<Machines>, leaving: Option<NodeId>) -> Result<StopCheck, Refusal> {
+    let assessment = match assess(machines).await {
+        Ok(assessment) => assessment,
+        Err(why) => return Ok(StopCheck { may_stop: false, obstacles: vec![why], notes: Vec::new() }),
+    };
+    let directory = machines.shared().host.directory.current();
+    if let Some(id) = leaving
+        && !directory.present().any(|host| host.id == id)
+    {
+        return Err(Refusal::new(Cause::NoSuchTarget, format!("there is no host {id}: see `telegraft status`")));
+    }
+    Ok(answer::of(&assessment, leaving))
+}
+
+/// Asks all hosts, and assesses all groups. The error says why this host cannot do that.
+async fn assess(machines: &Arc<Machines>) -> Result<Assessment, String> {
+    machines.check_directory().map_err(|refusal| refusal.message)?;
+    let directory = machines.current_directory(Instant::now() + DIRECTORY_TIMEOUT).await.map_err(|_| {
+        "no majority confirms that this host knows all machines: start the hosts that are down, or ask another host"
+            .to_owned()
+    })?;
+    let mut pauses = CATCH_UP_PAUSES.into_iter();
+    let mut first_targets = None;
+    loop {
+        let reports = reports::collect(machines, &directory).await;
+        let directory = directory.clone();
+        // There may be thousands of groups, which must not delay Raft's messages.
+        let assessed = spawn_blocking(move || {
+            let groups = || directory.machines.values().map(|record| &**record);
+            let targets = first_targets.unwrap_or_else(|| Targets::of(groups(), &reports));
+            let assessment = Assessment::of(groups(), &reports, &targets, directory.vacancies().collect());
+            (assessment, targets)
+        });
+        let (assessment, targets) = assessed.await.map_err(|_| "this host is stopping".to_owned())?;
+        first_targets = Some(targets);
+        match pauses.next() {
+            Some(pause) if assessment.has_voter_behind() => tokio::time::sleep(pause).await,
+            _ => return Ok(assessment),
+        }
+    }
+}
