@@ -3,7 +3,14 @@ replicas: 5
 image: { pullPolicy: Always, pullSecrets: [{ name: registry }] }
 tls: { hostsSecret: hosts, clientSecret: client }
 access: { adminTokenSecret: admin }
-settings: { raft.heartbeat: 100ms, raft.pre_vote: true, snapshots.entries: 1000000 }
+settings:
+  raft.heartbeat: 100ms
+  raft.pre_vote: true
+  snapshots.entries: 1000000
+  shutdown.delay: 45s
+  web.trusted_proxies: [10.42.0.0/16, 10.43.0.0/16]
+waitForMachines: false
+terminationGracePeriodSeconds: 120
 env: [{ name: AWS_SECRET_ACCESS_KEY, valueFrom: { secretKeyRef: { name: backups, key: secret } } }]
 volumes: [{ name: cas, configMap: { name: cas } }]
 volumeMounts: [{ name: cas, mountPath: /run/cas }]

@@ -14,7 +14,8 @@ x-program: &program
 x-host: &host
   <<: *program
   restart: unless-stopped
-  stop_grace_period: 30s
+  # For shutdown.delay, shutdown.grace, and the last writes to the disk.
+  stop_grace_period: 45s
   healthcheck:
     # The image has no HTTP client.
     test: >-

@@ -39,8 +39,16 @@ access:
   # The secret whose key `token` has the admin token. With it, calls need credentials.
   adminTokenSecret: ""
 
-# Settings of all hosts, by their keys in `telegraft config`, for example `raft.heartbeat: 100ms`.
+# Settings of all hosts, by their keys in `telegraft config`, for example `raft.heartbeat: 100ms` or
+# `web.trusted_proxies: [10.42.0.0/16]`. The chart sets shutdown.delay to 10s, unless you set it.
 settings: {}
+
+# Whether a pod that has started is ready only when all its machines can do without the next host. That holds up updates and
+# evictions. Turn it off to update a cluster although a replica is broken.
+waitForMachines: true
+
+# The time after which Kubernetes kills a host that is stopping: at least shutdown.delay + shutdown.grace + 20.
+terminationGracePeriodSeconds: 60
 
 # Further environment variables of the hosts, in the form of a container's `env`; for example credentials of S3.
 env: []
@@ -76,8 +84,9 @@ ingress:
   # The network policy admits this namespace. For a controller in the nodes' network, or a cloud's load balancer, also add
   # an ipBlock to networkPolicy.clients.
   controllerNamespace: ""
-  # The chart sets those for ingress-nginx, which checks the hosts' certificates only with its proxy-ssl annotations. Tell
-  # another controller to pass WebSockets, and to use HTTPS if the hosts have TLS. Some read that from the service.
+  # The chart sets those for ingress-nginx, which checks the hosts' certificates only with its proxy-ssl annotations, and for
+  # Traefik, which needs a ServersTransport to trust them (docs/operating/containers.md). Tell another controller to pass
+  # WebSockets, and to use HTTPS if the hosts have TLS. Some read that from the service.
   annotations: {}
   serviceAnnotations: {}
 

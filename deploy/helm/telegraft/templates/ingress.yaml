@@ -8,7 +8,7 @@
 {{- if not .Values.ingress.domains }}
 {{- fail "set ingress.domains to the `domains` of your projects" }}
 {{- end }}
-{{- /* As in docs/operating/proxies.md. Other controllers ignore these. */}}
+{{- /* As in docs/operating/proxies.md. Other controllers ignore these. Traefik reads its own from the service. */}}
 {{- $annotations := dict
   "nginx.ingress.kubernetes.io/backend-protocol" (ternary "HTTP" "HTTPS" (empty (include "telegraft.hasTls" .)))
   "nginx.ingress.kubernetes.io/proxy-body-size" "0"

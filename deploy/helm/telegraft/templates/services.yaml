@@ -19,7 +19,11 @@ kind: Service
 metadata:
   name: {{ include "telegraft.name" . }}
   labels: {{- include "telegraft.labels" . | nindent 4 }}
-  {{- with (.Values.ingress).serviceAnnotations }}
+  {{- $annotations := dict }}
+  {{- if and (.Values.ingress).enabled (include "telegraft.hasTls" .) }}
+  {{- $_ := set $annotations "traefik.ingress.kubernetes.io/service.serversscheme" "https" }}
+  {{- end }}
+  {{- with mergeOverwrite $annotations ((.Values.ingress).serviceAnnotations | default dict) }}
   annotations: {{- toYaml . | nindent 4 }}
   {{- end }}
 spec:

@@ -17,6 +17,14 @@
 {{- /* If the compiler exceeded the limit, Kubernetes would end the host too. */}}
 {{- $_ := merge $settings (dict "machine.compile_memory_max" "3GiB") }}
 {{- end }}
+{{- /* Kubernetes sends SIGTERM while it only begins to remove the pod from the service. */}}
+{{- if not (or (hasKey $settings "shutdown.delay") (contains "TELEGRAFT_SHUTDOWN_DELAY" (toJson .Values.env))) }}
+{{- $_ := set $settings "shutdown.delay" "10s" }}
+{{- end }}
+{{- $readiness := "/readyz?sync&timeout=3s" }}
+{{- if eq (toString .Values.waitForMachines) "false" }}
+{{- $readiness = print $readiness "&machine=main" }}
+{{- end }}
 {{- $domain := include "telegraft.domain" . -}}
 apiVersion: apps/v1
 kind: StatefulSet
@@ -42,7 +50,7 @@ spec:
       {{- with .Values.serviceAccountName }}
       serviceAccountName: {{ . | quote }}
       {{- end }}
-      terminationGracePeriodSeconds: 60
+      terminationGracePeriodSeconds: {{ .Values.terminationGracePeriodSeconds | default 60 }}
       affinity:
         podAntiAffinity:
           {{- if eq .Values.antiAffinity "required" }}
@@ -94,8 +102,12 @@ spec:
             {{- include "telegraft.credentials" . | indent 12 }}
             {{- range $key, $value := $settings }}
             - name: TELEGRAFT_{{ $key | replace "." "_" | upper }}
+              {{- if kindIs "slice" $value }}
+              value: {{ join "," $value | quote }}
+              {{- else }}
               {{- /* Helm reads numbers as fractions, and would print a large one with an exponent. */}}
               value: {{ ternary (int64 $value) $value (kindIs "float64" $value) | quote }}
+              {{- end }}
             {{- end }}
             {{- with .Values.env }}
             {{- toYaml . | nindent 12 }}
@@ -116,9 +128,11 @@ spec:
             periodSeconds: 10
             timeoutSeconds: 5
             failureThreshold: 6
-          # Ready: the host has applied what was committed when it was asked. An update waits for that.
+          # Ready: the host has applied what was committed when it was asked. After a start, it also waits until no machine
+          # needs the next host in its place, which holds up updates and evictions. `/readyz?may_stop` is no readiness probe:
+          # with one host down, it fails on all pods.
           readinessProbe:
-            httpGet: { path: "/readyz?sync&timeout=3s", port: http, scheme: {{ $scheme }} }
+            httpGet: { path: {{ quote $readiness }}, port: http, scheme: {{ $scheme }} }
             periodSeconds: 5
             timeoutSeconds: 5
             failureThreshold: 2
