@@ -382,7 +382,7 @@ impl Operation {
 
     /// Whether it uses commands that came with feature level 13.
     fn needs_level_13(self) -> bool {
-        matches!(self, Self::DeferMachine | Self::CancelDeploy | Self::RollingRestart)
+        matches!(self, Self::DeferMachine | Self::CancelDeploy | Self::RollingRestart | Self::MountLate)
     }
 
     /// Whether it waits for the cluster to move replicas by itself.
