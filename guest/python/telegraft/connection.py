@@ -1,24 +1,47 @@
 """`MemoryStore.connection`: the methods of `sqlite3` that tests of earlier releases use."""
 
+import contextlib
+import functools
 import itertools
 import re
 import sqlite3
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from typing import Any
+from typing import Any, Protocol
 
-from . import Store, StoreError
+from . import StoreError
 
 _TOKEN = re.compile(r"""--[^\n]*|/\*.*?(?:\*/|\Z)|('[^']*'|"[^"]*"|`[^`]*`|\[[^\]]*\]|[:@]?[\w$]+|[^\s;])""", re.DOTALL)
 _ERRORS = {"constraint": sqlite3.IntegrityError, "too-large": sqlite3.DataError}
 
 _Params = Sequence[Any] | Mapping[str, Any]
+_RowFactory = Callable[[Any, tuple[Any, ...]], Any]
+
+
+class _Store(Protocol):
+    """What a connection needs of `MemoryStore`."""
+
+    def execute(self, sql: str, *params: object) -> int: ...
+
+    def rows(self, sql: str, *params: object) -> tuple[list[str], list[tuple[Any, ...]]]: ...
+
+    def last_rowid(self) -> int: ...
+
+
+class ConnectionSettings:
+    """What a test has set on a store's connection. The store keeps these, because keeping the connection would make a cycle, and
+    its database would outlast it."""
+
+    def __init__(self) -> None:
+        self.row_factory: _RowFactory | None = None
 
 
 class Cursor:
     """Runs a statement to its end, and keeps its rows."""
 
-    def __init__(self, store: Store) -> None:
+    def __init__(self, store: _Store, row_factory: _RowFactory | None) -> None:
         self._store = store
+        self.row_factory = row_factory
+        self.lastrowid: int | None = None
         self._rows: Iterator[Any] = iter(())
         self.description: tuple[tuple[Any, ...], ...] | None = None
         self.rowcount = -1
@@ -27,7 +50,12 @@ class Cursor:
         return self
 
     def __next__(self) -> Any:
-        return next(self._rows)
+        row = next(self._rows)
+        if self.row_factory is None:
+            return row
+        needs_real_cursor = isinstance(self.row_factory, type) and issubclass(self.row_factory, sqlite3.Row)
+        columns = tuple(column[0] for column in self.description or ())
+        return self.row_factory(_cursor_with(columns) if needs_real_cursor else self, row)
 
     def execute(self, sql: str, params: _Params = ()) -> "Cursor":
         tokens = [token for token in _TOKEN.findall(sql) if token]
@@ -40,6 +68,8 @@ class Cursor:
         elif words:
             columns, rows = _run(self._store.rows, sql, params)
             self._rows, self.description = iter(rows), tuple((name, *[None] * 6) for name in columns) or None
+        if words and words[0] in ("insert", "replace"):
+            self.lastrowid = self._store.last_rowid()
         return self
 
     def executemany(self, sql: str, rows: Iterable[_Params]) -> "Cursor":
@@ -70,11 +100,20 @@ class Cursor:
 class Connection:
     """Each statement is a transaction, unless the test runs BEGIN."""
 
-    # To set `row_factory`, for example, is an error instead of having no effect.
-    __slots__ = ("_store",)
+    # To set `text_factory`, for example, is an error instead of having no effect.
+    __slots__ = ("_settings", "_store")
 
-    def __init__(self, store: Store) -> None:
+    def __init__(self, store: _Store, settings: ConnectionSettings) -> None:
         self._store = store
+        self._settings = settings
+
+    @property
+    def row_factory(self) -> _RowFactory | None:
+        return self._settings.row_factory
+
+    @row_factory.setter
+    def row_factory(self, factory: _RowFactory | None) -> None:
+        self._settings.row_factory = factory
 
     def __enter__(self) -> "Connection":  # noqa: PYI034 (Python 3.10 has no Self)
         return self
@@ -83,7 +122,7 @@ class Connection:
         self._end("ROLLBACK" if kind else "COMMIT")
 
     def cursor(self) -> Cursor:
-        return Cursor(self._store)
+        return Cursor(self._store, self.row_factory)
 
     def execute(self, sql: str, params: _Params = ()) -> Cursor:
         return self.cursor().execute(sql, params)
@@ -106,6 +145,14 @@ class Connection:
     def _end(self, sql: str) -> None:
         # The savepoint begins a transaction if none is open.
         self.execute("SAVEPOINT ending").execute(sql)
+
+
+@functools.lru_cache(maxsize=64)
+def _cursor_with(columns: tuple[str, ...]) -> sqlite3.Cursor:
+    """A cursor of Python's own SQLite with these columns. `sqlite3.Row` takes its names from no other kind."""
+    names = ", ".join('NULL AS "' + name.replace('"', '""') + '"' for name in columns)
+    with contextlib.closing(sqlite3.connect(":memory:")) as connection:
+        return connection.execute(f"SELECT {names} WHERE 0")
 
 
 def _run(run: Callable[..., Any], sql: str, params: Sequence[Any]) -> Any:

@@ -7,7 +7,7 @@ from typing import Any
 
 from . import Failure, Store, StoreError
 from .calls import HostCallback
-from .connection import Connection
+from .connection import Connection, ConnectionSettings
 from .http import HostRequest
 from .pending import Pending, PendingRequest, PendingWrite
 from .process import Database
@@ -34,13 +34,14 @@ class MemoryStore(Store):
         #: The calls of the current entry.
         self.made: list[Pending] = []
         self._time_us = 0
+        self._connection_settings = ConnectionSettings()
         # Whether the module runs. A test's own statements have higher limits, and may use what is denied to modules.
         self._is_in_module = False
 
     @property
     def connection(self) -> Connection:
         """Deprecated: use `rows` and `execute`."""
-        return Connection(self)
+        return Connection(self, self._connection_settings)
 
     def _ask(self, name: str, *arguments: object) -> list[Any]:
         for limit, value in self.limits.items() - self._database.limits.items():
@@ -66,6 +67,10 @@ class MemoryStore(Store):
     def rows(self, sql: str, *params: object) -> tuple[list[str], list[tuple[Any, ...]]]:
         width, *values = self._run("query", sql, params)
         return values[:width], list(zip(*[iter(values[width:])] * width, strict=True))
+
+    def last_rowid(self) -> int:
+        """For `connection`. A module has no such method, and uses RETURNING."""
+        return int(self._ask("last-rowid")[0])
 
     def emit(self, topic: str, payload: bytes = b"") -> None:
         self._ask("emit", topic, payload)

@@ -15,6 +15,7 @@
 //! | `execute` | SQL, parameters | the number of changed rows |
 //! | `query`, `select` | SQL, parameters | the number of columns, their names, all values |
 //! | `inspect` | SQL, parameters | the same, without the rules for modules |
+//! | `last-rowid` | | the rowid of the last inserted row, which no SQL function gives |
 //! | `prepare` | SQL | the number of parameters, the names of the columns |
 //! | `emit`, `set-alarm` | topic or name, payload | |
 //! | `follow` | two topics | |

@@ -145,6 +145,11 @@ impl Store {
         self.database(false).map_err(failed)?.inspect(sql, params, limits).map(flattened)
     }
 
+    pub(crate) fn last_rowid(&mut self) -> Answer {
+        let database = self.database(false).map_err(failed)?;
+        Ok(vec![Value::Integer(database.host().last_insert_rowid())])
+    }
+
     /// Adds a file that a write can attach, and returns the id that it gets.
     pub(crate) fn upload(&mut self, file: StoredFile) -> Answer {
         if self.call.is_some() {

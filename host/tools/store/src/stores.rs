@@ -115,6 +115,7 @@ fn ask(store: &mut Store, name: &str, mut given: Arguments) -> Result<Answer> {
                 ..StoredFile::default()
             }));
         }
+        "last-rowid" => return Ok(store.last_rowid()),
         "inspect" => return Ok(store.inspect(&given.text()?, given.0.as_slice())),
         _ => return Ok(store.run(Step::parse(name, given)?)),
     };

@@ -221,6 +221,7 @@ class Statements(unittest.TestCase):
         self.assertIn(("tasks",), store.connection.execute("SELECT name FROM sqlite_schema").fetchall())
         self.check_first(store)
         self.check_connection(store.connection)
+        self.check_row_ids_and_factories(store)
 
     def check_connection(self, connection):
         with connection:
@@ -230,6 +231,18 @@ class Statements(unittest.TestCase):
             connection.executescript("BEGIN; UPDATE old SET b = 0; UPDATE old SET a = 0")
         cursor = connection.cursor().execute("SELECT a, b FROM old")
         self.assertEqual((cursor.description[1][0], cursor.fetchmany(5)), ("b", [("x;y", 1), ("z", 2)]))
+
+    def check_row_ids_and_factories(self, store):
+        store.connection.execute("CREATE TABLE letters (id INTEGER PRIMARY KEY, body TEXT)")
+        store.connection.execute("CREATE TEXT INDEX letters_text ON letters (body)")
+        self.assertEqual(store.connection.execute("INSERT INTO letters VALUES (41, 'many other words')").lastrowid, 41)
+        self.assertEqual(store.connection.execute("INSERT INTO letters (body) VALUES (?)", ["hello"]).lastrowid, 42)
+        select = "SELECT id, body FROM letters WHERE id = 42"
+        store.connection.row_factory = sqlite3.Row
+        self.assertEqual(dict(store.connection.execute(select).fetchone()), {"id": 42, "body": "hello"})
+        store.connection.row_factory = lambda cursor, row: (cursor.description[1][0], row[1])
+        self.assertEqual(store.connection.execute(select).fetchall(), [("body", "hello")])
+        self.assertEqual(store.first(select), (42, "hello"))
 
     def check_first(self, store):
         endless = "WITH RECURSIVE c(n) AS (VALUES (1) UNION ALL SELECT n + 1 FROM c) SELECT n FROM c"
