@@ -4,7 +4,7 @@ use std::path::Path;
 
 use prost_reflect::{DescriptorPool, MethodDescriptor};
 use telegraft_author::{APPLICATION_KEYS, MANIFEST_FILE, MODULE_KEYS, check_name, project_of};
-use telegraft_cli_base::{connect::port_of, failure::Failure, files, shown::one_line};
+use telegraft_cli_base::{connect::port_of, failure::Failure, files, shown::one_line, streams::stderr_line};
 use telegraft_config::settings::parse_duration;
 use telegraft_deploy::file::{Built, FileError, ProjectFile, Rules, Wanted};
 use telegraft_proto::route::{REQUEST, RESPONSE};
@@ -53,9 +53,12 @@ pub fn mistake(FileError { place, why }: FileError) -> Failure {
     failure
 }
 
-/// Checks all that needs neither a cluster nor built modules.
+/// Checks all that needs neither a cluster nor built modules, and warns of probable mistakes.
 pub fn check(file: &ProjectFile) -> Result<(), Failure> {
     file.check().map_err(mistake)?;
+    for warning in file.warnings() {
+        stderr_line(format_args!("warning: {}", mistake(warning).message));
+    }
     let mut modules = file.machines.values().filter_map(|machines| machines.module.as_ref());
     let Some(missing) = modules.find(|module| !file.folder.join(module.get_ref()).exists()) else { return Ok(()) };
     let why = format!("{} does not exist: name a module's folder, or a .wasm file", missing.get_ref().display());
