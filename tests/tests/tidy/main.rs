@@ -2,6 +2,7 @@
 //! import each other in cycles, and only the host knows the async runtime. Needs no cluster.
 
 mod build;
+mod excerpts;
 mod imports;
 mod layers;
 mod links;
