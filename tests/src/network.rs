@@ -24,8 +24,9 @@ use tokio::{
         TcpListener, TcpStream,
         tcp::{OwnedReadHalf, OwnedWriteHalf},
     },
-    sync::{OnceCell, watch},
+    sync::{OnceCell, mpsc, watch},
     task::{JoinSet, spawn_blocking},
+    time::Instant,
 };
 
 /// Number of bytes that a proxy reads at once.
@@ -56,6 +57,8 @@ struct Wires {
     narrow: watch::Sender<BTreeSet<u64>>,
     /// The directions that crawl.
     slow: watch::Sender<BTreeSet<Direction>>,
+    /// The time that all bytes take, once the links are distant.
+    latency: watch::Sender<Option<Duration>>,
     /// The ids of the hosts' processes.
     processes: Arc<Mutex<BTreeMap<u64, Arc<AtomicU32>>>>,
 }
@@ -92,6 +95,11 @@ impl Network {
     /// Limits each connection to 2 kB a second in these directions.
     pub fn crawl(&self, directions: impl IntoIterator<Item = Direction>) {
         self.wires.slow.send_modify(|slow| slow.extend(directions));
+    }
+
+    /// Lets all bytes take this time from now on, as between continents. Nothing ends that, and no other fault applies.
+    pub fn make_distant(&self, latency: Duration) {
+        self.wires.latency.send_replace(Some(latency));
     }
 
     /// Ends all cuts.
@@ -190,6 +198,10 @@ async fn pump(
 ) -> Result<()> {
     let mut buffer = vec![0; BUFFER_BYTES];
     loop {
+        let latency = *link.wires.latency.borrow();
+        if let Some(latency) = latency {
+            return pump_with_latency(from, to, latency).await;
+        }
         let read = from.read(&mut buffer).await;
         link.until_open(|caller| [direction(caller)]).await?;
         if read.as_ref().is_ok_and(|length| *length > SMALL_BYTES) && !link.wires.narrow.borrow().is_empty() {
@@ -210,6 +222,27 @@ async fn pump(
             }
         }
     }
+}
+
+/// Copies bytes until the sender has closed its end. Each piece takes `latency`, and many are on their way at once.
+async fn pump_with_latency(mut from: OwnedReadHalf, mut to: OwnedWriteHalf, latency: Duration) -> Result<()> {
+    let (sender, mut on_their_way) = mpsc::unbounded_channel();
+    let read = async move {
+        let mut buffer = vec![0; BUFFER_BYTES];
+        while let Ok(length @ 1..) = from.read(&mut buffer).await {
+            sender.send((Instant::now() + latency, buffer[..length].to_vec()))?;
+        }
+        anyhow::Ok(())
+    };
+    let write = async move {
+        while let Some((arrival, piece)) = on_their_way.recv().await {
+            tokio::time::sleep_until(arrival).await;
+            to.write_all(&piece).await?;
+        }
+        anyhow::Ok(to.shutdown().await?)
+    };
+    tokio::try_join!(read, write)?;
+    Ok(())
 }
 
 #[cfg(test)]

@@ -11,11 +11,13 @@ use std::{
 };
 
 use anyhow::{Result, ensure};
+use telegraft_disk::Call;
 use telegraft_proto::v1::Role;
 use telegraft_tests::{
     chat,
     client::HostClient,
-    cluster::{Cluster, machine_of},
+    cluster::{Cluster, Plan, machine_of},
+    command::at,
     polling::{PATIENCE, until},
 };
 use tokio::task::JoinHandle;
@@ -139,7 +141,7 @@ async fn a_paused_leader_is_replaced_and_follows_after_it_resumes() -> Result<()
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_single_host_is_its_own_majority() -> Result<()> {
-    let mut cluster = Cluster::start_with(telegraft_tests::cluster::Plan { hosts: 1, ..Default::default() }).await?;
+    let mut cluster = Cluster::start_with(Plan { hosts: 1, ..Default::default() }).await?;
     cluster.install(telegraft_modules::CHAT).await?;
     let alice = chat::user_in_chat(cluster.clients(), "alice").await?;
     chat::send(cluster.clients(), 0, &alice, "to myself").await?;
@@ -148,5 +150,52 @@ async fn a_single_host_is_its_own_majority() -> Result<()> {
     cluster.wait_for_leader().await?;
     cluster.wait_until_applied().await?;
     ensure!(chat::read_all(cluster.client(1)?, &alice.user, 0).await?.len() == 1);
+    cluster.passed()
+}
+
+/// Waits until a write through one host is seen by a linearizable read through another.
+async fn write_and_read(cluster: &Cluster, writer: u64, reader: u64) -> Result<()> {
+    let put = ["call", "kv.v1.Kv/Put", r#"{"key":"color","value":"cmVk"}"#, "--json"];
+    until("a write", 2 * PATIENCE, async || at(cluster.client(writer)?, &put).await?.json()).await?;
+    let get = ["call", "kv.v1.Kv/Get", r#"{"key":"color"}"#, "--consistency", "linearizable", "--json"];
+    let reply = until("a read", 2 * PATIENCE, async || at(cluster.client(reader)?, &get).await?.json()).await?;
+    ensure!(reply.to_string().contains("cmVk"), "{reply}");
+    Ok(())
+}
+
+/// The two hosts of three that are not `leader`.
+fn followers_of(leader: u64) -> [u64; 2] {
+    [leader % 3 + 1, (leader + 1) % 3 + 1]
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_majority_elects_a_leader_although_a_vote_takes_longer_to_store_than_the_timeout() -> Result<()> {
+    let mut cluster = Cluster::prepare(Plan::default()).await?;
+    for id in cluster.ids() {
+        cluster.host_mut(id)?.simulate_disk()?;
+    }
+    cluster.start_all().await?;
+    cluster.install(telegraft_modules::KV).await?;
+    let leader = cluster.wait_for_leader().await?.id;
+    let [fast, slow] = followers_of(leader);
+
+    cluster.host(slow)?.disk()?.slow(Call::Sync, Duration::from_millis(700), "log/")?;
+    cluster.kill(leader)?;
+    write_and_read(&cluster, fast, slow).await?;
+    cluster.passed()
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_majority_elects_a_leader_and_reads_although_a_round_trip_takes_longer_than_the_timeout() -> Result<()> {
+    let mut cluster = Cluster::start_with(Plan { network: true, ..Plan::default() }).await?;
+    cluster.install(telegraft_modules::KV).await?;
+    let leader = cluster.wait_for_leader().await?.id;
+    let [first, second] = followers_of(leader);
+
+    cluster.network()?.make_distant(Duration::from_millis(250));
+    cluster.kill(leader)?;
+    // One of these reads is on the new leader, and the other on its follower.
+    write_and_read(&cluster, first, second).await?;
+    write_and_read(&cluster, second, first).await?;
     cluster.passed()
 }

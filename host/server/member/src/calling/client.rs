@@ -10,12 +10,15 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Extensions, Request, Status, Streaming, metadata::MetadataMap, transport::Channel};
 
 use super::identity::{STARTING_KEY, add_identity};
-use crate::host::state::HostState;
+use crate::{host::state::HostState, peers::peer::PeerState};
 
 /// Time limit for an answer that a leader or a write waits for, and that another host could give instead.
 pub const AT_ONCE: Duration = Duration::from_millis(500);
 /// Time limit for an answer from the other host's memory.
 pub const SOON: Duration = Duration::from_secs(2);
+
+/// Maximum time by which a slow link extends a time limit. A link that is slower than this loses its connections anyway.
+const LINK_ALLOWANCE_MAX: Duration = Duration::from_secs(2);
 
 /// Maximum size of an answer without a machine's data, in bytes.
 const SMALL: usize = 4 << 20;
@@ -43,12 +46,23 @@ pub struct Call {
     metadata: MetadataMap,
     /// Replaces the method's time limit.
     timeout: Option<Duration>,
+    /// Is added to the time limit. Otherwise no call would ever succeed over a link whose round trip exceeds that limit.
+    link_allowance: Duration,
 }
 
 impl Call {
     /// A call to a member of the cluster. It fails if that is not known.
     pub fn to(host: &HostState, id: NodeId) -> Self {
-        Self::new(host, host.peer(id).map(|peer| peer.channel.clone()))
+        match host.peer(id) {
+            Some(peer) => Self::to_peer(host, &peer),
+            None => Self::new(host, None),
+        }
+    }
+
+    /// A call to a peer, at the address that it has in this state.
+    pub fn to_peer(host: &HostState, peer: &PeerState) -> Self {
+        let link_allowance = LINK_ALLOWANCE_MAX.min(*peer.round_trip.lock() * 2);
+        Self { link_allowance, ..Self::new(host, Some(peer.channel.clone())) }
     }
 
     /// A call over a particular connection.
@@ -58,13 +72,13 @@ impl Call {
 
     /// A call by a host that has no identity yet.
     pub fn anonymous(channel: Channel) -> Self {
-        Self { channel: Some(channel), metadata: MetadataMap::new(), timeout: None }
+        Self { channel: Some(channel), metadata: MetadataMap::new(), timeout: None, link_allowance: Duration::ZERO }
     }
 
     fn new(host: &HostState, channel: Option<Channel>) -> Self {
         let mut metadata = MetadataMap::new();
         add_identity(&mut metadata, host);
-        Self { channel, metadata, timeout: None }
+        Self { channel, metadata, timeout: None, link_allowance: Duration::ZERO }
     }
 
     /// Sets another time limit than the method's.
@@ -90,7 +104,8 @@ macro_rules! methods {
                     let channel = self.channel.ok_or(Failure::Unknown)?;
                     let mut client = PeerClient::new(channel).max_decoding_message_size($bytes_max);
                     let request = Request::from_parts(self.metadata, Extensions::default(), message);
-                    let answer = tokio::time::timeout(self.timeout.unwrap_or($timeout), client.$name(request)).await;
+                    let timeout = self.timeout.unwrap_or($timeout).saturating_add(self.link_allowance);
+                    let answer = tokio::time::timeout(timeout, client.$name(request)).await;
                     Ok(answer.map_err(|_| Failure::TimedOut)??.into_inner())
                 })
             }
@@ -106,6 +121,7 @@ methods! {
     survey(wire::SurveyRequest) -> wire::SurveyReply, SOON, SMALL;
     members(wire::MembersRequest) -> wire::MembersReply, SOON, SMALL;
     log_ends(wire::LogEndsRequest) -> wire::LogEndsReply, SOON, SMALL;
+    replicas(wire::ReplicasRequest) -> wire::ReplicasReply, SOON, LARGE;
     // The callers of these two ask the hosts in turn, or leave out those that do not answer.
     state_for(wire::StateForRequest) -> wire::SnapshotInfo, Duration::from_secs(1), SMALL;
     services(wire::ServicesRequest) -> wire::ServicesReply, Duration::from_secs(1), LARGE;

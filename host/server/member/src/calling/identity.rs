@@ -11,7 +11,7 @@ use telegraft_config::settings::{HostAddress, Settings, format_duration};
 use telegraft_directory::{FEATURE_LEVEL, NotMember};
 use telegraft_machine::engine_name;
 use telegraft_raft::{Index, NodeId};
-use telegraft_server_base::refusal::{Cause, Refusal};
+use telegraft_server_base::refusal::{Cause, REMOVED_KEY, Refusal};
 use telegraft_server_transport::listen::{CONNECTION_WINDOW_BYTES, STREAM_WINDOW_BYTES};
 use tonic::{
     Request,
@@ -22,8 +22,9 @@ use tonic::{
 use super::dial::Callee;
 use crate::{host::state::HostState, peers::heartbeats};
 
-/// Time limit for connecting to a peer.
-pub const CONNECT_TIMEOUT: Duration = Duration::from_millis(500);
+/// Time limit for connecting to a peer, and so the longest round trip of a usable link. It ends before TCP would repeat a lost
+/// first packet, after a second.
+pub const CONNECT_TIMEOUT: Duration = Duration::from_millis(900);
 /// Interval at which a silent connection is probed while it has a call or a stream, and time limit for the answer. In a large
 /// cluster, the interval is that of the heartbeats between strangers.
 const KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(1);
@@ -108,7 +109,8 @@ fn endpoint(address: &str, callee: &Callee) -> anyhow::Result<Endpoint> {
 
 /// The refusal for a host that was removed from the cluster.
 pub fn removed(id: NodeId) -> Refusal {
-    Refusal::new(Cause::NoMember, format!("host {id} was removed from the cluster: stop it"))
+    let message = format!("host {id} was removed from the cluster: stop it");
+    Refusal::new(Cause::NoMember, message).with_metadata(REMOVED_KEY, id)
 }
 
 /// The timing settings that must be equal on all hosts, as text. A leader's lease depends on how long the others wait

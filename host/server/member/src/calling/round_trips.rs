@@ -1,4 +1,4 @@
-//! Measures round trips to the other hosts, for metrics: the time of a call that the peer answers from memory.
+//! Measures round trips to the other hosts, for metrics and for the time limits of calls: the time of a call that the peer answers from memory.
 
 use std::{
     ops::Bound::{Excluded, Unbounded},
@@ -39,7 +39,15 @@ pub async fn measure(host: Arc<HostState>) {
 async fn measure_one(host: &HostState, id: NodeId) {
     let request = ConditionRequest { group: DIRECTORY_GROUP, ..ConditionRequest::default() };
     let (call, begun) = (Call::to(host, id).within(TIMEOUT), Instant::now());
-    if matches!(call.condition(request).await, Ok(_) | Err(Failure::TimedOut)) {
-        METERS.record_round_trip(id, begun.elapsed());
+    let answer = call.condition(request).await;
+    let round_trip = begun.elapsed();
+    if matches!(answer, Ok(_) | Err(Failure::TimedOut)) {
+        METERS.record_round_trip(id, round_trip);
+    }
+    // A host that does not answer at all must not be waited for any longer than before.
+    if answer.is_ok()
+        && let Some(peer) = host.peer(id)
+    {
+        *peer.round_trip.lock() = round_trip;
     }
 }

@@ -118,7 +118,7 @@ impl Forward {
 async fn forward_to(host: Arc<HostState>, peer: Arc<PeerState>, mut jobs: mpsc::Receiver<Job>) {
     while let Some(first) = jobs.recv().await {
         let (requests, stream) = mpsc::channel(REQUESTS_UNDER_WAY_MAX);
-        let opened = Call::over(&host, peer.channel.clone()).forward(ReceiverStream::new(stream)).await.ok();
+        let opened = Call::to_peer(&host, &peer).forward(ReceiverStream::new(stream)).await.ok();
         if let Some(replies) = opened {
             Exchange::new(requests).carry(first, replies, &mut jobs).await;
             continue;
