@@ -300,11 +300,12 @@ sim-hosts: announce ## Run clusters of the real program in simulated time: make 
 	@$(BIN)/sim-hosts --seeds $(SEEDS) $(if $(FIRST),--first $(FIRST)) $(ARGS)
 
 .PHONY: sim-hosts-defects
-sim-hosts-defects: announce ## Show that sim-hosts finds the known bugs of the releases 021b4586, 9eb2c300 and e3f8f8e4, which are built from git once
+sim-hosts-defects: announce ## Show that sim-hosts finds the known bugs of the releases 021b4586, 9eb2c300, e3f8f8e4 and b9b6c73f, which are built from git once
 	@$(CARGO) build --workspace $(SIM_HOSTS)
 	CARGO=$(CARGO) tests/releases/build 021b4586 $(BUILT_RELEASES)/021b4586 $(TARGET_DIR)
 	CARGO=$(CARGO) tests/releases/build 9eb2c300 $(BUILT_RELEASES)/9eb2c300 $(TARGET_DIR)
 	CARGO=$(CARGO) tests/releases/build e3f8f8e4 $(BUILT_RELEASES)/e3f8f8e4 $(TARGET_DIR)
+	CARGO=$(CARGO) tests/releases/build b9b6c73f $(BUILT_RELEASES)/b9b6c73f $(TARGET_DIR)
 	tests/worlds/defects $(BIN)/sim-hosts $(BUILT_RELEASES)
 
 .PHONY: sim-replay
@@ -343,7 +344,7 @@ call-defects: announce ## Build programs that lose and double a module's call, a
 	CARGO=$(CARGO) tests/defects/find $(BIN)
 
 # The releases, the oldest first. Each has a folder in tests/releases (docs/operating/releases.md).
-RELEASES := 21d23c1 021b4586 9eb2c300 e3f8f8e4
+RELEASES := 21d23c1 021b4586 9eb2c300 e3f8f8e4 b9b6c73f
 # PREVIOUS may name a folder with a build of the newest one. Otherwise that is built from git, once.
 BUILT_RELEASES := $(CACHE)/releases
 BUILT_RELEASE := $(BUILT_RELEASES)/$(lastword $(RELEASES))
@@ -442,7 +443,7 @@ setup: setup-rust setup-wasm setup-cxx setup-libclang ## Install what the build 
 	@if grep -qs '^# Written by `make`' .cargo/config.toml; then rm -f .cargo/config.toml .cargo/rustc-wrapper; fi
 
 .PHONY: setup-tests
-setup-tests: setup setup-nextest setup-nginx setup-pebble setup-curl
+setup-tests: setup setup-nextest setup-nginx setup-caddy setup-pebble setup-curl
 	@if ! type python3 xz >/dev/null 2>&1; then \
 	  $(call install,Python or xz,python3 xz-utils,or put them on the PATH.); \
 	fi
@@ -560,6 +561,17 @@ setup-nginx:
 	  echo "Unpacking nginx into $(TARGET_DIR)/nginx."; \
 	  mkdir -p "$(TARGET_DIR)/nginx"; cd "$(TARGET_DIR)/nginx"; \
 	  apt-get download nginx || { $(APT) update && apt-get download nginx; }; \
+	  for package in *.deb; do dpkg-deb --extract "$$package" .; rm "$$package"; done; \
+	fi
+
+# Like nginx. It is the tests' load balancer.
+.PHONY: setup-caddy
+setup-caddy:
+	@if ! command -v caddy >/dev/null && ! test -x "$(TARGET_DIR)/caddy/usr/bin/caddy"; then \
+	  command -v apt-get >/dev/null || { echo "Put caddy on the PATH: https://caddyserver.com" >&2; exit 1; }; \
+	  echo "Unpacking caddy into $(TARGET_DIR)/caddy."; \
+	  mkdir -p "$(TARGET_DIR)/caddy"; cd "$(TARGET_DIR)/caddy"; \
+	  apt-get download caddy || { $(APT) update && apt-get download caddy; }; \
 	  for package in *.deb; do dpkg-deb --extract "$$package" .; rm "$$package"; done; \
 	fi
 

@@ -121,7 +121,7 @@ fn check_turn(state: &State, body: &Body, fence: Option<&RevisionFence>) -> Resu
     if state.cluster_id.is_empty() && !matches!(body, Body::FoundCluster(_)) {
         return refuse(Code::FailedPrecondition, "the cluster has not been created");
     }
-    match fence.filter(|fence| !state.is_running(&fence.project, fence.number)) {
+    match fence.filter(|fence| !state.takes_steps_of(&fence.project, fence.number)) {
         // What has begun in time gets its outcome.
         Some(fence) if !matches!(body, Body::EndAction(_)) => Err(deployments::ended(fence)),
         _ => Ok(()),

@@ -10,6 +10,7 @@
 //! | `snapshots` | taking and sending snapshots, compaction of logs |
 //! | `membership`, `balance` | the hosts of the cluster; how leaders are spread over them |
 //! | `healing` | when the planner runs, and what it is told |
+//! | `stop_check` | whether a host may stop now; when one that has started is ready |
 //! | `switches` | which switches for tests are on |
 //! | `from_peers` | which commands a leader takes from other hosts, and their submission |
 //! | `requester`, `levels` | the requests of operators, and their records in the audit log; what needs all hosts to be upgraded |
@@ -27,4 +28,5 @@ pub mod modules;
 pub mod operations;
 pub mod requester;
 pub mod snapshots;
+pub mod stop_check;
 pub mod switches;

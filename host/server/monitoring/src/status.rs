@@ -132,7 +132,8 @@ impl<'m> Report<'m> {
         MachineStatus {
             voters: voters.into_iter().collect(),
             wanted_voters: record.map(|record| record.voters.clone()).unwrap_or_default(),
-            cannot_lead_yet: group.applied_ahead() < group.positions.members.get(),
+            cannot_lead_yet: group.applied_ahead() < group.positions.members.get()
+                || group.positions.lacks_due_entries(group.applied_ahead()),
             machine: self.machines.shared().host.machine_name(group.id),
             role: role.into(),
             leader_id: leadership.leader,

@@ -4,14 +4,11 @@
 use telegraft_directory::DIRECTORY_GROUP;
 use telegraft_machine::MachineReader;
 use telegraft_server_base::{admission::pressure, disk::space::Level};
-use telegraft_server_member::{
-    calling::certificate_names,
-    host::{condition, state::HostState},
-};
+use telegraft_server_cluster::healing::health;
+use telegraft_server_member::{calling::certificate_names, host::state::HostState};
 use telegraft_server_replica::{
     Shared,
     group::{damage::Damage, doubts, state::GroupState, status::ReplicaStatus},
-    integrity::damaged_log,
     machine_time,
 };
 
@@ -42,21 +39,11 @@ pub fn troubles(
     reported: Vec<String>,
 ) -> Vec<String> {
     let doubt = group.doubts.current().as_ref().map(doubts::describe);
-    let full = host.ports.all().into_iter().filter(|port| port.open() >= port.max).map(|port| {
-        format!(
-            "the {} port has {} connections and refuses more: {}; see docs/operating/cluster.md",
-            port.name,
-            port.max,
-            port.advice()
-        )
-    });
     // A halted machine does not learn whether the difference was settled.
     let unsettled = match group.status.now() {
         ReplicaStatus::Unsettled(why) => Some(why.to_string()),
         _ => None,
     };
-    let space = host.space.describe(&host.settings.disk).filter(|_| host.space.is_full());
-    let clock = condition::clock_off(host, host.clock.now_us());
     let moves = group.moves_here(host);
     let of_group = doubt
         .into_iter()
@@ -64,16 +51,12 @@ pub fn troubles(
         .chain(unsettled)
         .chain(group.status.lacks_module())
         .chain(machine_time::trouble(machine));
-    let refused = host.peers.refused().or_else(|| certificate_names::trouble(host));
+    let refused = host.removal().or_else(|| host.peers.refused()).or_else(|| certificate_names::trouble(host));
     refused
         .into_iter()
         .chain(of_group)
         .chain(reported)
-        .chain(damaged_log::trouble(damage))
-        .chain(full)
-        .chain(space)
-        .chain(clock)
-        .chain(host.delays.problems().into_values())
+        .chain(health::troubles(host, damage).into_iter().map(|trouble| trouble.text))
         .collect()
 }
 

@@ -7,6 +7,7 @@
 //! | `hold` | what a copy of a machine may do before its release |
 //! | `per_machine`, `problems` | a feature's state of each machine; what it reports to operators |
 //! | `follow`, `elsewhere`, `group_members` | starts and stops as the directory changes; machines that have no replica here, and their members |
+//! | `failover` | when a forwarded call goes to another replica |
 //! | `named`, `sealing` | a machine that a call has found by its name; how a machine loses its name |
 //! | `calls`, `record`, `methods` | the checks that every write and read passes, and what is recorded of it; which methods the active module has |
 //! | `setup`, `template_services` | how a new machine gets its template's module; the methods that it will have |
@@ -23,13 +24,14 @@
 mod applied_log;
 pub mod beginning;
 pub mod calls;
-mod checks;
+pub mod checks;
 mod confirm;
 pub mod copies;
 pub mod directory_data;
 pub mod directory_log;
 mod elsewhere;
 pub mod engines;
+pub mod failover;
 pub mod follow;
 pub mod for_peers;
 mod frozen;
@@ -73,7 +75,7 @@ use telegraft_log::{MemoryStore, Store};
 use telegraft_machine::{ActiveModule, SnapshotFolder};
 use telegraft_ports::{LogReader, MachineFault, chain};
 use telegraft_proto::internal::{MachineRecord, SnapshotInfo};
-use telegraft_raft::{Index, Storage as _};
+use telegraft_raft::Index;
 use telegraft_server_base::{
     process::{
         faults::{Faults, spawn_task},
@@ -161,13 +163,6 @@ pub trait Feature: Send + Sync {
     }
 }
 
-/// A replica that could not be started.
-struct FailedStart {
-    why: String,
-    /// Whether this host is known to be a voter already.
-    votes: bool,
-}
-
 /// All machines that run on this host, and what they share.
 pub struct Machines {
     pub(crate) shared: Shared,
@@ -186,15 +181,17 @@ pub struct Machines {
     some_are_elsewhere: AtomicBool,
     last_noted: AtomicU64,
     /// Why machines could not be started on this host, by group.
-    failed: Mutex<BTreeMap<u64, FailedStart>>,
+    failed: Mutex<BTreeMap<u64, String>>,
     withheld: Arc<Withheld>,
+    /// How far the replicas have come since this host's start.
+    pub startup: tokio::sync::watch::Sender<checks::Startup>,
     pub(crate) template_services: TemplateServices,
     features: Vec<Arc<dyn Feature>>,
 }
 
 thread_safe!(
     Machines: shared, logs, compiler, modules, read_threads, trial_room, snapshot_turn,
-    checkpoint_turn, directory, running, some_are_elsewhere, last_noted, failed, withheld, template_services, features
+    checkpoint_turn, directory, running, some_are_elsewhere, last_noted, failed, withheld, startup, template_services, features
 );
 
 impl Machines {
@@ -232,6 +229,7 @@ impl Machines {
             last_noted: AtomicU64::new(0),
             failed: Mutex::default(),
             withheld,
+            startup: Default::default(),
             template_services: TemplateServices::default(),
             features,
         };
@@ -261,8 +259,7 @@ impl Machines {
         let (machines, of) = (self.clone(), record.clone());
         let started = spawn_blocking(move || prepare(&machines, &of).and_then(|()| machines.start_one(&of)));
         let Err(error) = started.await.unwrap_or_else(|panic| Err(panic.into())) else { return true };
-        let machines = self.clone();
-        let _ = spawn_blocking(move || machines.set_failed(&record, chain(&*error))).await;
+        self.set_failed(&record, chain(&*error));
         false
     }
 
@@ -282,27 +279,15 @@ impl Machines {
         started.with_context(|| format!("the machine {}", record.name))
     }
 
-    /// Records why a machine does not run on this host. Reads the disk.
+    /// Records why a machine does not run on this host.
     fn set_failed(&self, record: &MachineRecord, why: String) {
-        let (group, votes) = (record.group, self.has_stored_vote(record).unwrap_or(false));
+        let group = record.group;
         self.shared.groups.forget(group);
         let mut failed = self.failed.lock();
-        if failed.get(&group).is_none_or(|known| known.why != why) {
+        if failed.get(&group) != Some(&why) {
             tracing::error!("a machine cannot be started on this host, which will try again: {why}");
         }
-        failed.insert(group, FailedStart { why, votes });
-    }
-
-    /// Whether this host is a voter of a machine that does not run, according to its log.
-    fn has_stored_vote(&self, record: &MachineRecord) -> anyhow::Result<bool> {
-        let host = &self.shared.host;
-        let (_, members) = match &self.logs {
-            Logs::Durable(logs) => logs.group_lazily(record.group)?.initial_state()?,
-            Logs::Memory(logs) => logs.group(record.group).initial_state()?,
-        };
-        let is_new = members.voters.is_empty() && GivenUp::read(&host.settings.data_dir, record.group)?.is_none();
-        let voters = if is_new { &record.first_voters } else { &members.voters };
-        Ok(voters.contains(&host.id()))
+        failed.insert(group, why);
     }
 
     fn start_machine<S: LogReader>(
@@ -440,7 +425,7 @@ impl Machines {
     }
 
     fn folder(&self) -> PathBuf {
-        self.shared.host.settings.data_dir.join(MACHINES_FOLDER)
+        telegraft_ports::anchor::resolve(&self.shared.host.settings.data_dir.join(MACHINES_FOLDER))
     }
 
     fn machine_folder(&self, group: u64) -> PathBuf {
@@ -585,14 +570,6 @@ impl Machines {
         }
     }
 
-    /// Why this host should not get requests now; `None` if it is ready.
-    pub fn not_ready(&self) -> Option<String> {
-        match self.main() {
-            Some(main) => main.group.not_ready(&main.host).or_else(|| self.directory_quarantine()),
-            None => Some(self.main_failed().unwrap_or_else(|| "the machine main is being started".to_owned())),
-        }
-    }
-
     /// Why the machine `main` could not be started on this host.
     pub fn main_failed(&self) -> Option<String> {
         self.failed(self.main_group()?)
@@ -608,7 +585,7 @@ impl Machines {
     /// Describes the machines that could not be started on this host. `None` if there are none.
     pub fn not_started(&self) -> Option<String> {
         let failed = self.failed.lock();
-        let why = &failed.values().next()?.why;
+        let why = failed.values().next()?;
         Some(format!(
             "{} of this host's machines cannot be started, among them {why}; see docs/operating/repair/halted-machine.md",
             failed.len()
@@ -617,17 +594,12 @@ impl Machines {
 
     /// The machines that could not be started on this host: their groups, and why.
     pub fn all_failed(&self) -> BTreeMap<u64, String> {
-        self.failed.lock().iter().map(|(group, failed)| (*group, failed.why.clone())).collect()
-    }
-
-    /// Those of them in which this host does not vote yet, so that a move may be waiting for it.
-    pub(crate) fn failed_without_vote(&self) -> Vec<u64> {
-        self.failed.lock().iter().filter(|(_, failed)| !failed.votes).map(|(group, _)| *group).collect()
+        self.failed.lock().clone()
     }
 
     /// Why a machine could not be started on this host.
     pub fn failed(&self, group: u64) -> Option<String> {
-        self.failed.lock().get(&group).map(|failed| failed.why.clone())
+        self.failed.lock().get(&group).cloned()
     }
 
     /// Whether a group runs on this host, or is about to.
