@@ -73,12 +73,13 @@ fn format_record() -> Vec<u8> {
 
 fn copy_files(from: &Path, to: &Path) -> io::Result<()> {
     fs::create_dir(to)?;
-    for item in fs::read_dir(std::path::absolute(from)?)? {
+    for item in fs::read_dir(from)? {
         let item = item?;
         let (file, new) = (item.path(), to.join(item.file_name()));
         if file.extension().is_some_and(|ending| ending == "sst") {
             // RocksDB never changes a table. A hard link would fail if the log has a disk of its own.
-            symlink(file, new)?;
+            // The link may outlast this process, and an anchor would not.
+            symlink(std::path::absolute(telegraft_ports::anchor::name_of(&file))?, new)?;
         } else if file.is_file() {
             fs::copy(file, new)?;
         }
