@@ -469,13 +469,19 @@ fn one_long_value_does_not_make_the_short_ones_count_as_long() {
             "CREATE TRIGGER r {time} DELETE ON chain BEGIN INSERT INTO u VALUES (old.id, json_object('x', old.x)); END"
         )
     };
+    let wide = format!(
+        "{}; CREATE TRIGGER r AFTER DELETE ON chain BEGIN INSERT INTO u VALUES (old.id, json_array(old.x, {})); END",
+        repeated("ALTER TABLE chain ADD COLUMN c# DEFAULT 'short'", 30, ";"),
+        repeated("old.c#", 30, ","),
+    );
     let unique = "DROP INDEX by_parent; CREATE UNIQUE INDEX by_parent ON chain(parent)";
     for (rows, schema, sql) in [
         (990, audit("AFTER"), deletion()),
         (990, audit("BEFORE"), deletion()),
+        (990, wide, deletion()),
         (990, format!("{unique}; {}", audit("AFTER")), deletion()),
         (1, repeated(&audited_table(), 60, ";"), deletion()),
-        (300, repeated(&audited_table(), 2, ";"), deletion()),
+        (990, repeated(&audited_table(), 2, ";"), deletion()),
         (1_000, String::new(), lookups(1_000)),
         (1_000, "CREATE TRIGGER r AFTER INSERT ON u BEGIN SELECT new.v || 1; END".to_owned(), lookups(1_000)),
     ] {

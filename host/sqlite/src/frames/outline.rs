@@ -80,7 +80,7 @@ impl Outline {
         let registers = unsafe { frame.registers() };
         let excess = |watched: &Watched| {
             let held_bytes = registers.get(watched.number).and_then(|register| register.short_bytes(watched.is_built));
-            held_bytes.unwrap_or(watched.bytes_max).clamp(SMALL_BYTES_MAX, watched.bytes_max) - SMALL_BYTES_MAX
+            held_bytes.unwrap_or(watched.bytes_max).min(watched.bytes_max) - SMALL_BYTES_MAX
         };
         let kept_bytes = self.kept_bytes + self.watched.iter().map(excess).sum::<i64>();
         // SAFETY: as above.

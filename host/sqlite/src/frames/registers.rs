@@ -1,7 +1,7 @@
 //! Reads what the registers and cursors of a running statement hold. Like [`crate::vdbe`], it declares structures of `vdbeInt.h`.
 //!
 //! Only the program puts values there, so what is read at a given step is the same on every replica, except for the sizes of
-//! blocks below [`SMALL_BYTES_MAX`].
+//! small blocks. Those are [rounded up](rounded).
 
 use std::{
     ffi::{c_int, c_void},
@@ -12,9 +12,11 @@ use rusqlite::ffi;
 
 use crate::{footprint::SHORT_BYTES_MAX, vdbe::Vdbe};
 
-/// The size up to which a register's block may differ between replicas, in bytes. It depends on what the connection's pool of
-/// small blocks has left, and on whether a value lies within one page. Decides results.
-pub(super) const SMALL_BYTES_MAX: i64 = 4 << 10;
+/// The size of the blocks in a connection's pool (<https://www.sqlite.org/malloc.html#lookaside>), in bytes. Whether a smaller
+/// value gets one depends on what the connection has run before. Decides results.
+pub(super) const SMALL_BYTES_MAX: i64 = 1_200;
+/// The size of a page. The block of a shorter value depends on whether the value lies within one page. Decides results.
+const PAGE_BYTES: i64 = 4 << 10;
 
 /// Flags of a register.
 const TEXT_OR_BLOB: u16 = 0x0012;
@@ -72,23 +74,28 @@ fn if_short(bytes: i64) -> i64 {
     if bytes > SHORT_BYTES_MAX { 0 } else { bytes }
 }
 
+/// The bytes that count for a register's blocks of this size.
+fn rounded(bytes: i64) -> i64 {
+    if bytes <= SMALL_BYTES_MAX { SMALL_BYTES_MAX } else { bytes.max(PAGE_BYTES) }
+}
+
 impl Register {
-    /// The bytes of its short blocks. `is_built` says whether a function may have built its value. Returns `None` while it has the
-    /// state of an aggregate function, which only that function can read.
+    /// The bytes of its short blocks, which are at least [`SMALL_BYTES_MAX`]. `is_built` says whether a function may have built its
+    /// value. Returns `None` while it has the state of an aggregate function, which only that function can read.
     pub(super) fn short_bytes(&self, is_built: bool) -> Option<i64> {
         if self.flags & IS_AGGREGATE != 0 {
             return None;
         }
         let buffer_bytes = if_short(self.buffer_bytes.into());
         if self.flags & TEXT_OR_BLOB == 0 {
-            return Some(buffer_bytes);
+            return Some(rounded(buffer_bytes));
         }
         let length = i64::from(self.length);
         if self.flags & HAS_DESTRUCTOR == 0 {
             // Many instructions turn a reference to another value into a copy, or write out a blob's zeros. So both count already.
             // SAFETY: the flag says what the number is.
             let zeros = if self.flags & ENDS_WITH_ZEROS == 0 { 0 } else { unsafe { self.number.zeros } };
-            return Some(buffer_bytes.max(if_short(length + i64::from(zeros))));
+            return Some(rounded(buffer_bytes.max(if_short(length + i64::from(zeros)))));
         }
         let free: unsafe extern "C" fn(*mut c_void) = ffi::sqlite3_free;
         let value_bytes = if self.destructor == free as usize {
@@ -100,12 +107,12 @@ impl Register {
         } else {
             if_short(length)
         };
-        Some(buffer_bytes + value_bytes)
+        Some(rounded(buffer_bytes + value_bytes))
     }
 }
 
 impl Cursor {
-    /// The bytes of the short value that only its cache holds.
+    /// The bytes of the short value that only its cache holds. The room for a cursor's key covers one of up to a page.
     fn short_bytes(&self) -> i64 {
         if self.bits & HAS_CACHE == 0 {
             return 0;
@@ -119,7 +126,7 @@ impl Cursor {
             }
             ffi::sqlite3_msize(text.sub(1).cast()).cast_signed()
         };
-        if bytes > SMALL_BYTES_MAX { if_short(bytes) } else { 0 }
+        if bytes > PAGE_BYTES { if_short(bytes) } else { 0 }
     }
 }
 
