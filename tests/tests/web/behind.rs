@@ -88,18 +88,15 @@ async fn a_replica_that_is_behind_gives_an_error_that_clients_retry() -> Result<
     let prefix = described["module"]["digest"].as_str().and_then(|digest| digest.get(..12)).context("no digest")?;
 
     let mut checks = JoinSet::new();
-    for id in [behind, outside] {
-        // A newer module might have this field.
-        let unknown_field = Call::json(PUT, &json!({"new": 1}));
-        for call in calls_of_beacon(prefix)
-            .into_iter()
-            .chain([unknown_field])
-            .filter(|call| id == behind || call.path.starts_with("/telegraft.v1."))
-        {
-            checks.spawn(check_unavailable(call.with("telegraft-machine", "old"), cluster.client(id)?.address()));
-        }
+    // A newer module might have this field.
+    let unknown_field = Call::json(PUT, &json!({"new": 1}));
+    for call in calls_of_beacon(prefix).into_iter().chain([unknown_field]) {
+        checks.spawn(check_unavailable(call.with("telegraft-machine", "old"), cluster.client(behind)?.address()));
     }
     checks.join_all().await.into_iter().collect::<Result<()>>()?;
+    // The host without a replica does not pass that error on, but asks another replica.
+    let query = Call::json("/telegraft.v1.Telegraft/ClientQuery", &json!({"method": TRY}));
+    query.with("telegraft-machine", "old").send(host).await?.reply()?;
 
     // Without a majority, it cannot know that `main` has no module, or that a machine does not exist.
     cluster.cut(others.iter().flat_map(|id| [(*id, behind), (behind, *id)]))?;
