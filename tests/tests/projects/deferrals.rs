@@ -134,6 +134,9 @@ async fn a_fix_reaches_deferred_machines_when_they_are_back_also_under_another_l
     write(&tenants.desk, SECOND)?;
     let advice = format!("--defer {}", tenants.on_weak_host.join(","));
     refused(&tenants.run("deploy FOLDER --allow-edited-migrations").await?, &["nothing was changed", &advice])?;
+    let refusal: Value = serde_json::from_str(&tenants.run("deploy FOLDER --revision 1 --json").await?.stderr)?;
+    let error = &refusal["error"];
+    ensure!(error["code"] == "UNAVAILABLE" && error["unreachable"] == json!(tenants.on_weak_host), "{error}");
     let misspelled = format!("deploy FOLDER --allow-edited-migrations {advice} --defer t/none");
     refused(&tenants.run(&misspelled).await?, &["t/none cannot be deferred"])?;
 

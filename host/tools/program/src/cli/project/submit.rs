@@ -302,6 +302,13 @@ async fn send(target: &Target, revisions: &mut Revisions, asked: &DeployProject)
 fn obstructed(plan: DeployPlan) -> Failure {
     let mut failure = Failure::refused(format!("{UNCHANGED}{}", plan.obstacles.join("\n")));
     (failure.details["obstacles"], failure.details["edited"]) = (plan.obstacles.into(), plan.edited.into());
+    if !plan.unreachable.is_empty() {
+        // Scripts tell by the keys of a refused call that a later attempt may succeed.
+        let refusal = [("code", "UNAVAILABLE"), ("reason", "NO_LEADER"), ("applied", "no")];
+        for (key, value) in refusal.into_iter().chain(["leader", "cause", "limit"].map(|key| (key, ""))) {
+            failure.details[key] = value.into();
+        }
+    }
     failure.details["unreachable"] = plan.unreachable.into();
     failure
 }
