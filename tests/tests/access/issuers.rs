@@ -118,8 +118,10 @@ async fn a_host_follows_the_keys_of_its_issuers_and_outlasts_their_failures() ->
     let host = logins.closed.cluster.host_mut(1)?;
     // The host uses a new key before it has stored it.
     until("the stored key", PATIENCE, async || {
-        let mut texts =
-            fs::read_dir(host.data_dir())?.flatten().filter_map(|file| fs::read_to_string(file.path()).ok());
+        let files = fs::read_dir(host.data_dir())?.flatten().map(|file| file.path());
+        // A file that ends in `.new` is still being written, and the next start ignores it.
+        let stored = files.filter(|file| file.extension().is_some_and(|ending| ending == "json"));
+        let mut texts = stored.filter_map(|file| fs::read_to_string(file).ok());
         ensure!(texts.any(|text| text.contains(&BASE64.encode(pair(2).public_key()))), "no file has it");
         Ok(())
     })
