@@ -3,9 +3,9 @@
 
 BUILT has the release's `telegraft` and `modules/`. OUT gets:
 
-    files.tar.xz    one/, three/, tenants/, desk/: the data folders of a cluster each, its scheduled backups and its archive;
+    files.tar.xz    one/, three/, tenants/, desk/, papers/: the data folders of a cluster each, its scheduled backups and archive;
                     machine.tar and cluster.tar: backups of the three hosts; tenants.tar, desk.tar: those of these clusters;
-                    projects/: a new project in each language, and the deployed one
+                    projects/: a new project in each language, and the deployed ones
     reported.json   commands with their output, which tests/tests/upgrade repeats with the current program
 """
 
@@ -19,12 +19,14 @@ import socket
 import tarfile
 import tempfile
 import threading
+import time
 import urllib.request
 from http.server import BaseHTTPRequestHandler, HTTPServer
 from pathlib import Path
 from typing import Any, ClassVar
 
 from hosts import HTTP, Cluster, Program, ensure, until
+from sign_in import Browser, Provider
 
 # The data folders keep their addresses, which hosts try until they have found each other. No test listens on this one.
 IP = "127.77.0.1"
@@ -43,6 +45,19 @@ routes."POST /hook" = { method = "Take", public = true, signature = { scheme = "
 routes."GET /show" = { method = "Show", public = true }
 page.folder = "page"
 """
+PAPERS = """name = "papers"
+domains = ["papers.test"]
+machines.docs = { module = "orders.wasm", settings = { revision = "NUMBER" } }
+page.folder = "page"
+files = { allow = { docs = "MayUpload" }, folder = "uploads" }
+[sign_in]
+grants = ["write@docs"]
+days = 90
+providers.work = { issuer = "ISSUER", client_id = "papers", allow = ["*@work.test"] }
+"""
+# The table `bulk` fills several chunks. A backup keeps up to 64 KiB of them in its own file, and only more in a pack.
+BULK_ROWS = 36
+BULK_SUMMARY = "SELECT id, note, hex(substr(noise, 1, 8)) AS head, hex(substr(noise, -8)) AS tail FROM bulk ORDER BY id"
 SEARCH = "SELECT id, rank FROM text_search(notes_text, 'cafe') AS found ORDER BY id"
 Report = dict[str, Any]
 
@@ -336,6 +351,112 @@ def of_desk(cluster: Cluster, modules: Path) -> Report:
     return reported
 
 
+def deploy_papers(cluster: Cluster, modules: Path, issuer: str, number: int) -> list[Report]:
+    """Deploys a revision, which has its number in its page and in a setting. Returns a report of the settings."""
+    project = cluster.program.folder.parent / "projects/papers"
+    (project / "page").mkdir(parents=True, exist_ok=True)
+    (project / "telegraft.toml").write_text(PAPERS.replace("ISSUER", issuer).replace("NUMBER", str(number)))
+    (project / "page/index.html").write_text(f"page {number}")
+    shutil.copy(modules / "orders.wasm", project)
+    cluster.ask("deploy", "../projects/papers")
+    return [report(cluster, "setting", "list", machine="docs")]
+
+
+def signed_in(cluster: Cluster, user: str) -> Browser:
+    browser = Browser(cluster.address(1), "papers.test")
+    until(f"the login of {user}", lambda: browser.sign_in(user))
+    return browser
+
+
+def end_logins(cluster: Cluster) -> list[str]:
+    """Ends one login of Ada, and all logins of Bob. Returns their cookies."""
+    laptop = signed_in(cluster, "ada")
+    phone = signed_in(cluster, "bob")
+    cookies = [laptop.cookie_header(), phone.cookie_header()]
+    laptop.send("POST", "/_telegraft/sign-out")
+    cluster.ask("token", "revoke", phone.session()["user"]["id"], "--logins-of", "papers")
+    for cookie in cookies:
+        session = json.loads(laptop.send("POST", "/_telegraft/session", headers={"cookie": cookie}))
+        ensure(not session.get("user"), f"a login has not ended: {session}")
+    return cookies
+
+
+def upload(cluster: Cluster, browser: Browser) -> Report:
+    """Has a user upload a file, and attaches it."""
+    content = "The minutes of the meeting"
+    headers = {"authorization": f"Bearer {browser.session()['token']}", "content-type": "text/plain"}
+    path = "/_telegraft/files?machine=docs&name=minutes.txt"
+    uploaded = json.loads(until("an upload", lambda: browser.send("POST", path, content, headers)))
+    cluster.ask("call", "orders.v1.Papers/Attach", json.dumps({"id": uploaded["id"]}), "--machine", "docs")
+    listed = cluster.ask("call", "orders.v1.Papers/List", "--consistency", "linearizable", "--machine", "docs")
+    return {"content": content, "listed": listed["reply"]["papers"][0]}
+
+
+def change_bulk(cluster: Cluster, row: int, note: str) -> list[Report]:
+    """Changes one row, and so only a few chunks. Returns a report of the table."""
+    cluster.ask("sql", "--write", f"UPDATE bulk SET note = '{note}' WHERE id = {row}")
+    return [report(cluster, "sql", BULK_SUMMARY, "--consistency", "linearizable", machine="main")]
+
+
+def backups_of_main(cluster: Cluster) -> set[str]:
+    return {path.name for path in cluster.program.folder.glob("backups/main/*.tar")}
+
+
+def back_up_main(cluster: Cluster) -> str:
+    """Restarts the host with a short interval, until it has written a backup of `main`. Returns the file's name."""
+    earlier = backups_of_main(cluster)
+    usual_tables = cluster.tables
+    for tables in (usual_tables.replace("[backups]\n", '[backups]\ninterval = "1s"\n'), usual_tables):
+        cluster.stop(1)
+        cluster.tables = tables
+        cluster.start(1)
+        cluster.wait_until_healthy()
+        until("a backup", lambda: backups_of_main(cluster) != earlier)
+    (name,) = backups_of_main(cluster) - earlier
+    return name
+
+
+def fill_with_chunks(cluster: Cluster, modules: Path) -> Report:
+    """Gives `main` a kept state, snapshots and two backups, which share most of their chunks."""
+    cluster.ask("module", "activate", modules / "beacon.wasm")
+    numbers = f"WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n WHERE i < {BULK_ROWS})"
+    statements = [
+        "CREATE TABLE bulk (id INTEGER PRIMARY KEY, note TEXT, noise BLOB)",
+        f"{numbers} INSERT INTO bulk SELECT i, '', randomblob(2000) FROM n",
+    ]
+    run(cluster, "main", *({"sql": statement} for statement in statements))
+    kept = {"machine": "main", "reports": change_bulk(cluster, 1, "kept")}
+    cluster.ask("module", "activate", modules / "kv.wasm")
+    backups = []
+    for row in (2, BULK_ROWS):
+        reports = change_bulk(cluster, row, "backed up")
+        cluster.ask("machine", "snapshot", "main")
+        backups.append({"reports": reports, "name": back_up_main(cluster)})
+    main = change_bulk(cluster, BULK_ROWS // 2, "after the backups")
+    wait_until_archived(cluster, int(cluster.ask("call", "Put", '{"key": "a"}')["index"]))
+    # A test rebuilds the database from this snapshot. Another engine could apply no entry that follows it.
+    cluster.ask("machine", "snapshot", "main")
+    group = next(one["group"] for one in cluster.ask("machine", "list")["machines"] if one["name"] == "main")
+    folder = f"host-1/data/machines/{group}"
+    for pattern in (f"{folder}/kept-*.state", f"{folder}/snapshots/*/*.state", "backups/main/chunks-*/*"):
+        ensure(any(cluster.program.folder.glob(pattern)), f"the release has written no {pattern}")
+    return {"kept": kept, "backups": backups, "main": main, "main_group": group}
+
+
+def of_papers(cluster: Cluster, modules: Path, issuer: str) -> Report:
+    """One host with two revisions of a project that has logins and a file. Its states and backups share chunks."""
+    create_with_key(cluster)
+    first_settings = deploy_papers(cluster, modules, issuer, 1)
+    deploy_papers(cluster, modules, issuer, 2)
+    browser = signed_in(cluster, "ada")
+    logins = {"cookie": browser.cookie_header(), "user": browser.session()["user"], "ended_cookies": end_logins(cluster)}
+    reported = {"hosts": 1, "first_settings": first_settings, "logins": logins, "file": upload(cluster, browser)}
+    reported |= fill_with_chunks(cluster, modules)
+    cluster.stop(1)
+    # The tests set their host's clock to this time, at which the login and the file's link are valid.
+    return reported | {"time_s": int(time.time()) + 1}
+
+
 def pack(folder: Path, to: Path) -> None:
     """Writes the stored files, without compiled modules, RocksDB's own log, and the names of their owner."""
     patterns = ["*.tar", "*/backups/**/*", "*/host-*/data/**/*", "*/secrets.key", "projects/**/*"]
@@ -356,20 +477,22 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("built", type=Path, metavar="BUILT")
     parser.add_argument("out", type=Path, metavar="OUT")
-    parser.add_argument("--port", type=int, default=17400, help="the first of ten free ports")
+    parser.add_argument("--port", type=int, default=17400, help="the first of eleven free ports")
     arguments = parser.parse_args()
     built, port = arguments.built.absolute(), arguments.port
     threading.Thread(target=HTTPServer((IP, port + 9), Endpoint).serve_forever, daemon=True).start()
     threading.Thread(target=HTTPServer(SHOP, Busy).serve_forever, daemon=True).start()
     with tempfile.TemporaryDirectory() as name:
         folder, reported = Path(name), {}
-        for name, size in (("one", 1), ("three", 3), ("tenants", 1), ("desk", 1)):
+        for name, size in (("one", 1), ("three", 3), ("tenants", 1), ("desk", 1), ("papers", 1)):
             (folder / name / "backups").mkdir(parents=True)
             with Cluster(Program(built / "telegraft", folder / name), size, port, TABLES, IP) as cluster:
                 if name == "tenants":
                     reported[name] = of_tenants(cluster, built / "modules")
                 elif name == "desk":
                     reported[name] = of_desk(cluster, built / "modules")
+                elif name == "papers":
+                    reported[name] = of_papers(cluster, built / "modules", Provider.start(IP, port + 10))
                 elif size == 1:
                     reported[name] = of_one_host(cluster, built / "modules")
                 else:

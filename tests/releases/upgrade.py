@@ -312,16 +312,22 @@ def modules_of(cluster: Cluster, machine: str) -> list[dict[str, Any]]:
     return [module for module in cluster.ask("module", "list", "--machine", machine)["modules"] if module["active"]]
 
 
+def shares_backups(cluster: Cluster) -> bool:
+    """Whether the hosts write backups that share data. They do so in a folder that was new to a release of level 12 or later."""
+    return (cluster.program.folder / "backups/_cluster/shared-files").exists()
+
+
 def check_archive(cluster: Cluster, new: Program, writers: list[Writer]) -> None:
     """Replays the entries of both releases from the first backup."""
     index = cluster.ask("call", "Put", '{"key": "last"}')["index"]
     archived = lambda: json.loads(new.run("--json", "backup", "list", "backups/main"))["ranges"][0]
     until("the last write in the archive", lambda: archived()["to"]["index"] >= index)
     later = archived()["backups"][1:]
-    shutil.copytree(new.folder / "backups/main", new.folder / "archive", ignore=shutil.ignore_patterns(*later, "unf*"))
-    shared = [*new.folder.glob("backups/*/chunks-*"), *new.folder.glob("backups/_cluster/shared-files")]
-    ensure(not shared, f"the earlier release's folder no longer gets whole files: {shared}")
-    ran = new.attempt(f"--host={cluster.address(1)}", "restore", "archive", "--at", index, "--into", "replayed")
+    # Shared backups and segments have their modules in `_cluster`.
+    for name in ("main", "_cluster"):
+        left_out = shutil.ignore_patterns(*later, "unf*")
+        shutil.copytree(new.folder / "backups" / name, new.folder / "archive" / name, ignore=left_out)
+    ran = new.attempt(f"--host={cluster.address(1)}", "restore", "archive/main", "--at", index, "--into", "replayed")
     ensure(ran.returncode == 0 and "warning" not in ran.stderr, ran)
     for writer in writers:
         get = ["call", "Get", json.dumps({"key": writer.key}), "--machine", "replayed", "--consistency", "linearizable"]
@@ -391,7 +397,9 @@ def check(previous: Path, new: Program, port: int, skipped: list[str]) -> None:
             deploy(cluster, new, "A")
             deploy_in_turns(cluster, new)
             deploy(cluster, cluster.program, "B")
+        shared_before = shares_backups(cluster)
         upgrade(cluster, new, "snapshots" not in skipped)
+        ensure(shares_backups(cluster) == shared_before, "the upgrade has changed the form of the backups in their folder")
         if deploys:
             say("both command lines deploy to the new hosts")
             until("revisions", lambda: cluster.ask("deploy", "desk", "--status", program=new))

@@ -1,5 +1,7 @@
 //! Uses what a release has left in its cluster `desk`: two deployments of a project, a route's receipts, and a text index.
 
+use std::{fs, path::Path};
+
 use anyhow::{Context as _, Result, ensure};
 use serde_json::{Value, json};
 use telegraft_tests::{
@@ -27,6 +29,18 @@ async fn visit(host: &HostClient, visits: &Value) -> Result<()> {
     Ok(())
 }
 
+/// Moves the webhook's route, and repeats a delivery under the new path. The release's receipt must answer it.
+async fn check_moved_route(host: &HostClient, project: &str, visits: &Value) -> Result<()> {
+    let file = Path::new(project).join("telegraft.toml");
+    let original = fs::read_to_string(&file)?;
+    fs::write(&file, original.replace("POST /hook", "POST /moved"))?;
+    at(host, &["--json", "deploy", project]).await?.json()?;
+    fs::write(&file, original)?;
+    let mut delivery = items(visits)?.iter().find(|one| one["request"] == "POST /hook").context("no webhook")?.clone();
+    delivery["request"] = "POST /moved".into();
+    visit(host, &json!([delivery])).await
+}
+
 async fn check(release: &Release, host: &HostClient) -> Result<()> {
     let (reported, project) = (&release.reported["desk"], release.path("projects/desk"));
     visit(host, &reported["deployments"][1]).await?;
@@ -41,6 +55,7 @@ async fn check(release: &Release, host: &HostClient) -> Result<()> {
     at(host, &["--json", "deploy", &project]).await?.json()?;
     at(host, &["--json", "deploy", &project, "--rollback"]).await?.json()?;
     visit(host, &reported["deployments"][0]).await?;
+    check_moved_route(host, &project, &reported["deployments"][0]).await?;
     // Both webhooks were delivered again, and have added no row. Send no new one: that removes receipts older than 30 days.
     compare(host, "front", &reported["front"]).await?;
 

@@ -69,16 +69,7 @@ impl Release {
             fs::rename(self.path(&format!("{name}/host-{id}/data")), host.data_dir())?;
             host.start()?;
         }
-        until("all machines on this engine", 2 * PATIENCE, async || {
-            for host in cluster.clients() {
-                for machine in host.status(false).await?.machines {
-                    let engine = machine.module.map(|module| module.engine);
-                    ensure!(engine == Some(machine.engine), "{}: {engine:?}, {}", machine.machine, machine.halted);
-                }
-            }
-            at(cluster.client(1)?, &["--json", "status", "--digest"]).await?.json()
-        })
-        .await?;
+        wait_for_engine(&cluster).await?;
         Ok(cluster)
     }
 
@@ -121,6 +112,20 @@ impl Release {
         ensure!(found, "no segment has the write {point}");
         Ok(())
     }
+}
+
+/// Waits until the hosts serve all machines on this program's engine, and have equal data.
+pub async fn wait_for_engine(cluster: &Cluster) -> Result<()> {
+    until("all machines on this engine", 2 * PATIENCE, async || {
+        for host in cluster.clients() {
+            for machine in host.status(false).await?.machines {
+                let engine = machine.module.map(|module| module.engine);
+                ensure!(engine == Some(machine.engine), "{}: {engine:?}, {}", machine.machine, machine.halted);
+            }
+        }
+        at(cluster.client(1)?, &["--json", "status", "--digest"]).await?.json().map(drop)
+    })
+    .await
 }
 
 fn run(command: &mut Command) -> Result<()> {

@@ -3,7 +3,7 @@
 use std::{fs, path::Path};
 
 use anyhow::{Context as _, Result, ensure};
-use serde_json::Value;
+use serde_json::{Value, json};
 use telegraft_tests::{
     client::HostClient,
     command::telegraft,
@@ -42,7 +42,11 @@ async fn take_call(call: &Value) -> Result<()> {
 async fn finish(host: &HostClient, reported: &Value) -> Result<()> {
     compare(host, "", &reported["records"]).await?;
     compare(host, "main", &reported["main"]).await?;
-    ask(host, "*", &["machine", "calls", "release", "--yes"]).await?;
+    let released = ask(host, "*", &["machine", "calls", "release", "--yes"]).await?;
+    // From 0.5.0 on, a backup says that a machine was held already. Such a machine is released only by its name.
+    if released["held_before"] == json!(["held"]) {
+        ask(host, "held", &["machine", "calls", "release", "--yes"]).await?;
+    }
     take_call(&reported["call"]).await?;
     until("the results of both calls", PATIENCE, async || {
         let (main, held) =
