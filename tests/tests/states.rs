@@ -175,9 +175,12 @@ async fn a_damaged_chunk_is_mended_from_the_database_or_else_from_another_host()
     cluster.host(1)?.until_logged("mended=1 lost_states=0").await?;
     ensure!(fs::read(&chunks)? == sound && !cluster.host(1)?.output()?.contains("rebuilt"));
 
-    // Now neither its database nor its log has those rows.
+    // Now neither its database nor its log has those rows, and no old frame of the database's WAL.
     change(&cluster, 250).await?;
     take_snapshots(&cluster, 3).await?;
+    ensure!(cluster.host_mut(1)?.terminate(PATIENCE)?.success());
+    fs::write(file(&cluster, 1, "machine.db-wal")?, "")?;
+    cluster.start_host(1).await?;
     damage()?;
     cluster.host(1)?.until_logged("state restored from a snapshot").await?;
     cluster.wait_for_agreement().await?;

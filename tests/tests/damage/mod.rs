@@ -2,6 +2,7 @@
 //! another host, and never answers from damaged data.
 
 mod kept;
+mod twice;
 
 use std::{
     fs,

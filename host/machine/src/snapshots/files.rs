@@ -15,7 +15,7 @@ use std::{
     io::{self, Read},
     path::{Path, PathBuf},
     sync::Arc,
-    time::SystemTime,
+    time::{Duration, SystemTime},
 };
 
 use bytes::{Bytes, BytesMut};
@@ -70,13 +70,21 @@ pub fn files_of(data: &Bytes) -> Option<SnapshotInfo> {
 pub struct SnapshotFolder {
     pub(super) machine: PathBuf,
     store: Arc<Store>,
+    /// The disk space that a rebuild must leave free, in bytes.
+    reserve_bytes: u64,
 }
 
 impl SnapshotFolder {
     /// The snapshots of the machine in the folder `machine`.
     #[must_use]
     pub fn of(machine: &Path) -> SnapshotFolder {
-        SnapshotFolder { machine: machine.to_owned(), store: Store::of(machine) }
+        SnapshotFolder { machine: machine.to_owned(), store: Store::of(machine), reserve_bytes: 0 }
+    }
+
+    /// The same snapshots, whose [rebuild](Self::rebuild) leaves so much disk space free for the log.
+    #[must_use]
+    pub fn with_reserve(self, reserve_bytes: u64) -> SnapshotFolder {
+        SnapshotFolder { reserve_bytes, ..self }
     }
 
     pub(super) fn folder(&self) -> PathBuf {
@@ -245,6 +253,7 @@ impl SnapshotFolder {
         }
         // An old WAL would be used for the new file.
         self.set_database_aside()?;
+        self.check_space_to_rebuild(first_index)?;
         self.mend(None)?;
         // Applying the log again brings back old pages, whose chunks may be the damaged ones.
         self.store.begin_anew()?;
@@ -253,6 +262,31 @@ impl SnapshotFolder {
         aside::remove_surplus(&self.machine)?;
         tracing::info!(index = info.index, "the missing database is rebuilt from a snapshot and the log");
         Ok(Some(info.index))
+    }
+
+    /// Fails if the disk has no room for the database of any snapshot that the log can follow. The host repeats a rebuild every few
+    /// seconds, so this comes before the snapshots are read.
+    fn check_space_to_rebuild(&self, first_index: Index) -> Result<(), MachineFault> {
+        let snapshots = self.list()?.into_iter().filter(|info| first_index > 1 && info.index + 1 >= first_index);
+        let Some(database_bytes) = snapshots.map(|info| info.database_bytes).min() else { return Ok(()) };
+        match self.check_space(database_bytes, self.reserve_bytes) {
+            Err(fault) if fault.kind == FaultKind::NoSpace => {
+                let message = format!(
+                    "rebuilding the machine's data needs {} MiB of free disk space. Nothing is lost: make room, and the \
+                     rebuild continues by itself; see docs/operating/repair/full-disk.md",
+                    database_bytes.saturating_add(self.reserve_bytes).div_ceil(1 << 20)
+                );
+                Err(MachineFault::new(message).of_kind(FaultKind::NoSpace))
+            }
+            checked => checked,
+        }
+    }
+
+    /// How long ago a rebuild has last set files aside; `None` if there are none. The next snapshot removes them.
+    #[must_use]
+    pub fn age_of_replaced_data(&self) -> Option<Duration> {
+        let changed_at = fs::metadata(self.machine.join(DAMAGED_FOLDER)).ok()?.modified().ok()?;
+        Some(changed_at.elapsed().unwrap_or_default())
     }
 
     /// Mends the chunks of all snapshots from whatever has a sound copy: the `live` database, those that were set aside, and the
@@ -362,7 +396,8 @@ impl SnapshotFolder {
         // The database comes last: without it, this begins again.
         sync_dir(&self.machine)?;
         let database = kept_files::open(&self.store, &from.join(DATABASE_FILE))?;
-        Plain::write(&*database, &self.machine.join(DATABASE_FILE), &mut Effort::at_once())
+        let mut effort = Effort::at_once().leaving(self.reserve_bytes);
+        Plain::write(&*database, &self.machine.join(DATABASE_FILE), &mut effort)
     }
 
     /// Links a state into another folder, and returns its path there.

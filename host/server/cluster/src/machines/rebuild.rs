@@ -14,7 +14,10 @@ use telegraft_machine::{MachineOptions, MachineReader, SnapshotFolder, SqliteMac
 use telegraft_ports::WaitsFor;
 use telegraft_proto::internal::MachineRecord;
 use telegraft_raft::{Index, Storage};
-use telegraft_server_base::refusal::{Cause, Refusal};
+use telegraft_server_base::{
+    disk::space::Space,
+    refusal::{Cause, Refusal},
+};
 use telegraft_server_replica::{group::status::ReplicaStatus, integrity::damaged_log};
 use tokio::task::spawn_blocking;
 
@@ -71,7 +74,8 @@ impl Machines {
     /// begins empty. The old data and the other snapshots are kept until the machine's next snapshot: they may have the only sound
     /// copy of a chunk, and the other hosts may have the same problem.
     fn replace_data(&self, record: &MachineRecord, trusted: Index) -> anyhow::Result<()> {
-        let snapshots = SnapshotFolder::of(&self.machine_folder(record.group));
+        let reserve_bytes = Space::left_by_machines(&self.shared.host.settings.disk);
+        let snapshots = SnapshotFolder::of(&self.machine_folder(record.group)).with_reserve(reserve_bytes);
         // A single replica has no better source.
         snapshots.set_data_aside(if record.voters.len() > 1 { trusted } else { Index::MAX })?;
         snapshots.rebuild(self.first_index(record.group)?)?;
