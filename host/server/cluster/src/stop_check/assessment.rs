@@ -63,6 +63,17 @@ pub struct HostReport {
 /// The reports of the hosts that answer.
 pub type Reports = BTreeMap<NodeId, HostReport>;
 
+/// Lets each replica that is in an election keep the leader of its `earlier` report. Among thousands of groups, some are almost
+/// always transferring their leadership, so it suffices that a replica has heard from a leader once during a check.
+pub fn remember_leaders(reports: &mut Reports, earlier: &Reports) {
+    for (id, host) in reports {
+        for replica in host.replicas.values_mut().filter(|replica| replica.leader == 0) {
+            let before = earlier.get(id).and_then(|host| host.replicas.get(&replica.group));
+            replica.leader = before.map_or(0, |before| before.leader);
+        }
+    }
+}
+
 /// The index that the voters of each group must reach.
 pub struct Targets(BTreeMap<u64, Index>);
 
@@ -142,10 +153,10 @@ impl Assessment {
         }
     }
 
-    /// Whether a voter only lacks entries, which it may have in a moment.
-    pub fn has_voter_behind(&self) -> bool {
+    /// Whether a voter only lacks entries or a leader, which it may have in a moment.
+    pub fn has_passing_shortcoming(&self) -> bool {
         let mut shortcomings = self.weak_groups.iter().flat_map(|group| group.shortcomings.values());
-        shortcomings.any(|shortcoming| *shortcoming == Shortcoming::Behind)
+        shortcomings.any(|shortcoming| matches!(shortcoming, Shortcoming::Behind | Shortcoming::NoLeader))
     }
 }
 
@@ -276,6 +287,16 @@ mod tests {
             fault(&mut reports);
             assert_eq!(needed_hosts(&[1, 2, 3], &reports), [1, 2], "{reports:?}");
         }
+    }
+
+    #[test]
+    fn only_a_replica_that_lacks_a_leader_in_every_report_blocks_a_stop() {
+        let mut earlier = sound(&[1, 2, 3]);
+        replica(&mut earlier, 3).leader = 0;
+        let mut reports = earlier.clone();
+        replica(&mut reports, 2).leader = 0;
+        remember_leaders(&mut reports, &earlier);
+        assert_eq!(needed_hosts(&[1, 2, 3], &reports), [1, 2]);
     }
 
     #[test]

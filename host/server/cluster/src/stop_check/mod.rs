@@ -26,12 +26,12 @@ use telegraft_raft::NodeId;
 use telegraft_server_base::refusal::{Cause, Refusal};
 use tokio::task::spawn_blocking;
 
-use self::assessment::{Assessment, Targets};
+use self::assessment::{Assessment, Reports, Targets, remember_leaders};
 use crate::machines::Machines;
 
 /// Time limit for confirming that this host knows all machines.
 const DIRECTORY_TIMEOUT: Duration = Duration::from_secs(2);
-/// The pauses after which the hosts are asked again while a voter is behind. The voters of a busy machine always lack its newest
+/// The pauses after which the hosts are asked again while a voter lags. The voters of a busy machine always lack its newest
 /// entries, so they only have to reach what was committed when the check began.
 const CATCH_UP_PAUSES: [Duration; 3] = [Duration::from_millis(100), Duration::from_millis(400), Duration::from_secs(1)];
 
@@ -63,20 +63,23 @@ async fn assess(machines: &Arc<Machines>) -> Result<Assessment, String> {
     })?;
     let mut pauses = CATCH_UP_PAUSES.into_iter();
     let mut first_targets = None;
+    let mut earlier_reports = Reports::new();
     loop {
-        let reports = reports::collect(machines, &directory).await;
+        let mut reports = reports::collect(machines, &directory).await;
         let directory = directory.clone();
         // There may be thousands of groups, which must not delay Raft's messages.
         let assessed = spawn_blocking(move || {
+            remember_leaders(&mut reports, &earlier_reports);
             let groups = || directory.machines.values().map(|record| &**record);
             let targets = first_targets.unwrap_or_else(|| Targets::of(groups(), &reports));
             let assessment = Assessment::of(groups(), &reports, &targets, directory.vacancies().collect());
-            (assessment, targets)
+            (assessment, targets, reports)
         });
-        let (assessment, targets) = assessed.await.map_err(|_| "this host is stopping".to_owned())?;
+        let (assessment, targets, reports) = assessed.await.map_err(|_| "this host is stopping".to_owned())?;
         first_targets = Some(targets);
+        earlier_reports = reports;
         match pauses.next() {
-            Some(pause) if assessment.has_voter_behind() => tokio::time::sleep(pause).await,
+            Some(pause) if assessment.has_passing_shortcoming() => tokio::time::sleep(pause).await,
             _ => return Ok(assessment),
         }
     }
