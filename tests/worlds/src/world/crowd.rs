@@ -41,7 +41,8 @@ struct Crowd<'a> {
 pub async fn play(episode: &Episode<'_>, operator: &Operator) -> Result<()> {
     let Episode { stage, hosts, cast, .. } = episode;
     let ids = operator.ids().await?;
-    let late = (hosts.members().len() > 3 && stage.one_in(2)).then(|| ids[&cast.subject]);
+    // Balancing avoids a host that has found damage.
+    let late = (hosts.members().len() > 3 && !hosts.has_damage() && stage.one_in(2)).then(|| ids[&cast.subject]);
     if let Some(id) = late {
         operator.insist(&format!("cluster drain {id}")).await?;
     }

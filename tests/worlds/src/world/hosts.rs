@@ -83,6 +83,8 @@ pub struct Hosts {
     zones: u8,
     /// See [`Script::replicas`].
     replicas: &'static [u8],
+    /// See [`Script::used_memory_gib`].
+    used_memory_gib: &'static [u64],
     /// The number in the name of the folder of scheduled backups, if there are any. Each new cluster gets another.
     backups: Cell<Option<u32>>,
     all: RefCell<BTreeMap<u8, Host>>,
@@ -237,6 +239,7 @@ impl Hosts {
             has_damage: Cell::new(false),
             zones,
             replicas: script.replicas(),
+            used_memory_gib: script.used_memory_gib(),
             backups,
             all,
             members,
@@ -316,8 +319,7 @@ impl Hosts {
             format!("nodes_per_stretch = {}", self.stage.pick(&[2, 100, 100, 100, 100, 100])),
             format!("checkpoint_bytes = {}", self.stage.pick(&[100_000, 1_000_000, 100_000_000])),
             format!("fresh_instances = {}", self.stage.one_in(3)),
-            // Of the budget in `settings`: little, and so much that caches shrink, or that work waits.
-            format!("used_bytes = {}", self.stage.pick(&[1_u64, 1, 1, 1, 4, 6]) << 30),
+            format!("used_bytes = {}", self.stage.pick(self.used_memory_gib) << 30),
         ];
         if !self.check_intervals_ms.is_empty() {
             conditions.push(format!("check_interval_ms = {}", self.stage.pick(self.check_intervals_ms)));
@@ -534,6 +536,11 @@ impl Hosts {
             }
             restarting.into_iter().try_for_each(|host| self.run(host))?;
         }
+    }
+
+    /// Whether the world has damaged any host's files.
+    pub fn has_damage(&self) -> bool {
+        self.has_damage.get()
     }
 
     /// Announces damage to a host's files. Copies and snapshots may carry it to the others.

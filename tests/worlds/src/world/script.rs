@@ -104,6 +104,17 @@ impl Script {
         }
     }
 
+    /// The GiB of memory that a host may use of its 8: little, or so much that caches shrink, or that work waits.
+    pub fn used_memory_gib(&self) -> &'static [u64] {
+        // A host whose work waits gets replicas only as a last resort, and these operations expect moves to any host.
+        let expects_moves = |operation: Operation| operation.awaits_healing() || operation == Operation::Crowd;
+        if self.episodes.iter().any(|(operation, _)| expects_moves(*operation)) {
+            &[1, 1, 4]
+        } else {
+            &[1, 1, 1, 1, 4, 6]
+        }
+    }
+
     /// Whether the cluster moves the replicas of a missing host within seconds.
     pub fn heals_soon(&self) -> bool {
         self.episodes.iter().any(needs_quick_healing)
