@@ -2,7 +2,7 @@
 //! and removes those that no machine needs.
 
 use std::{
-    fs,
+    fs, io,
     path::{Path, PathBuf},
     sync::Arc,
     time::Duration,
@@ -12,14 +12,14 @@ use anyhow::Context as _;
 use bytes::Bytes;
 use futures::{Stream, TryStreamExt as _};
 use telegraft_machine::{calls_in_folder, check_space, found, mark_unreleased, read_backup};
-use telegraft_ports::Digest;
+use telegraft_ports::{Digest, anchor};
 use telegraft_proto::{
     internal::{MachineRecord, Source},
     v1::RestoreMachine,
 };
 use telegraft_server_base::refusal::{Cause, Refusal};
 use telegraft_server_member::host::state::HostState;
-use telegraft_server_replica::Replica;
+use telegraft_server_replica::{Replica, start::MACHINES_FOLDER};
 use tokio::{io::AsyncWriteExt as _, task::spawn_blocking, time::Instant};
 
 use super::hold;
@@ -42,13 +42,14 @@ const REPLACED_INDEX_MAX: u64 = 1 << 52;
 /// # Errors
 ///
 /// If they are missing or cannot be moved.
-pub fn place(data_dir: &Path, record: &MachineRecord, folder: &Path) -> anyhow::Result<()> {
+pub fn place(host: &HostState, record: &MachineRecord, folder: &Path) -> anyhow::Result<()> {
     let machines = folder.parent().unwrap_or(folder);
-    let from = data_dir.join(RESTORES_FOLDER).join(&record.restored);
+    let from = host.settings.data_dir.join(RESTORES_FOLDER).join(&record.restored);
     if !folder.exists() && from.exists() {
         fs::create_dir_all(machines)?;
-        fs::rename(&from, folder).with_context(|| format!("cannot move {} to {}", from.display(), folder.display()))?;
-        fs::File::open(machines)?.sync_all()?;
+        let draft = drafts_folder(host).join(&record.restored);
+        move_folder(&from, folder, &draft, host.left_by_copies())
+            .with_context(|| format!("cannot move {} to {}", from.display(), folder.display()))?;
     }
     let name = &record.name;
     anyhow::ensure!(
@@ -59,10 +60,54 @@ pub fn place(data_dir: &Path, record: &MachineRecord, folder: &Path) -> anyhow::
     Ok(())
 }
 
+/// The folder for unfinished copies, if the machines are on another disk than the rest of the data folder.
+fn drafts_folder(host: &HostState) -> PathBuf {
+    anchor::resolve(&host.settings.data_dir.join(MACHINES_FOLDER)).join(RESTORES_FOLDER)
+}
+
+/// Moves a folder durably. To another disk it is copied by way of `draft`, so that a crash leaves no machine with a part of its
+/// files. A copy leaves `left_bytes` of that disk free.
+fn move_folder(from: &Path, to: &Path, draft: &Path, left_bytes: u64) -> anyhow::Result<()> {
+    let sync_destination = || fs::File::open(to.parent().unwrap_or(to))?.sync_all();
+    match fs::rename(from, to) {
+        Err(error) if error.kind() == io::ErrorKind::CrossesDevices => {}
+        renamed => return Ok(renamed.and_then(|()| sync_destination())?),
+    }
+    if draft.exists() {
+        fs::remove_dir_all(draft)?;
+    }
+    if let Err(error) = copy_durably(from, draft, left_bytes) {
+        // The next attempt begins again, and the other machines may need the space until then.
+        let _ = fs::remove_dir_all(draft);
+        return Err(error);
+    }
+    fs::rename(draft, to)?;
+    sync_destination()?;
+    Ok(fs::remove_dir_all(from)?)
+}
+
+fn copy_durably(from: &Path, to: &Path, left_bytes: u64) -> anyhow::Result<()> {
+    fs::create_dir_all(to)?;
+    for entry in fs::read_dir(from)? {
+        let entry = entry?;
+        let metadata = entry.metadata()?;
+        let copy = to.join(entry.file_name());
+        if metadata.is_dir() {
+            copy_durably(&entry.path(), &copy, left_bytes)?;
+        } else {
+            check_space(to, metadata.len(), left_bytes)?;
+            fs::copy(entry.path(), &copy)?;
+            fs::File::open(&copy)?.sync_all()?;
+        }
+    }
+    Ok(fs::File::open(to)?.sync_all()?)
+}
+
 /// Removes the backups that are there now, before the first request, and from which no machine was created.
 pub fn remove_unused(host: Arc<HostState>, directory: Arc<Replica>) -> impl Future<Output = ()> {
-    let folder = host.settings.data_dir.join(RESTORES_FOLDER);
-    let there: Vec<PathBuf> = fs::read_dir(folder).into_iter().flatten().flatten().map(|entry| entry.path()).collect();
+    let folders = [host.settings.data_dir.join(RESTORES_FOLDER), drafts_folder(&host)];
+    let listings = folders.iter().filter_map(|folder| fs::read_dir(folder).ok());
+    let there: Vec<PathBuf> = listings.flatten().flatten().map(|entry| entry.path()).collect();
     async move {
         if there.is_empty() {
             return;
@@ -210,4 +255,32 @@ fn unpack(
     (restored.source, restored.former_name) =
         (Source { origin: info.origin, index: after.max(info.index), ..Source::default() }, info.machine);
     Ok(restored)
+}
+
+#[cfg(test)]
+#[cfg(target_os = "linux")]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_restored_state_reaches_a_folder_of_machines_on_another_disk() {
+        let data_disk = tempfile::tempdir().unwrap();
+        // This is a file system of its own that needs no privileges.
+        let other_disk = tempfile::tempdir_in("/dev/shm").unwrap();
+        let from = data_disk.path().join("backup");
+        let to = other_disk.path().join("2");
+        let draft = other_disk.path().join("restores/backup");
+        fs::create_dir_all(from.join("snapshots")).unwrap();
+        fs::write(from.join("snapshots/info"), "state").unwrap();
+
+        let error = move_folder(&from, &to, &draft, u64::MAX).unwrap_err();
+        assert!(error.to_string().contains("free disk space"), "{error}");
+        assert!(from.exists() && !to.exists() && !draft.exists());
+
+        fs::create_dir_all(draft.join("left by a crash")).unwrap();
+        move_folder(&from, &to, &draft, 0).unwrap();
+        assert_eq!(fs::read_to_string(to.join("snapshots/info")).unwrap(), "state");
+        assert_eq!(fs::read_dir(&to).unwrap().count(), 1);
+        assert!(!from.exists() && !draft.exists());
+    }
 }
