@@ -2,7 +2,7 @@
 
 use std::fs;
 
-use anyhow::{Context as _, Result, ensure};
+use anyhow::{Context as _, Result, bail, ensure};
 use telegraft_proto::v1::MachineStatus;
 use telegraft_tests::{
     cluster::{Cluster, Plan},
@@ -58,6 +58,23 @@ async fn a_dead_host_forbids_another_stop_and_takes_no_other_host_out_of_service
     for id in [1, 2] {
         until_page(&cluster, id, PROBE, 200, "ok").await?;
     }
+    cluster.passed()
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_host_may_not_stop_while_the_others_reach_only_it() -> Result<()> {
+    let mut cluster = Cluster::start_with(Plan { network: true, ..Plan::default() }).await?;
+    until_page(&cluster, 1, MAY_STOP, 200, "ok").await?;
+    // Only a group's two followers can lose their link without any other sign.
+    let hub = cluster.wait_for_leader().await?.id;
+    let others: Vec<u64> = cluster.ids().into_iter().filter(|id| *id != hub).collect();
+    let [one, other] = others[..] else { bail!("the cluster does not have three hosts") };
+    cluster.network()?.cut([(one, other), (other, one)]);
+    let question = format!("{MAY_STOP}={hub}");
+    until_page(&cluster, hub, &question, 503, &format!("hosts {one} and {other} cannot reach each other")).await?;
+
+    cluster.network()?.heal();
+    until_page(&cluster, hub, &question, 200, "ok").await?;
     cluster.passed()
 }
 

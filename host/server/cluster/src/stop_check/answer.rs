@@ -1,11 +1,11 @@
 //! Puts an assessment into words. The answer has one line for each host and shortcoming, however many machines there are.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use telegraft_proto::v1::StopCheck;
 use telegraft_raft::NodeId;
 
-use super::assessment::{Assessment, Shortcoming, WeakGroup};
+use super::assessment::{Assessment, Link, Shortcoming, WeakGroup};
 
 /// Maximum number of machines that a line names.
 const NAMES_MAX: usize = 3;
@@ -16,7 +16,12 @@ pub fn of(assessment: &Assessment, leaving: Option<NodeId>) -> StopCheck {
         Some(id) => group.needed_hosts.contains(&id),
         None => !group.needed_hosts.is_empty(),
     };
-    let mut obstacles = describe_shortcomings(assessment.weak_groups.iter().filter(is_blocking));
+    let blocking: Vec<&WeakGroup> = assessment.weak_groups.iter().filter(is_blocking).collect();
+    let mut obstacles = describe_shortcomings(blocking.iter().copied());
+    let broken_links: BTreeSet<Link> = blocking.iter().flat_map(|group| &group.broken_links).copied().collect();
+    for (one, other) in broken_links {
+        obstacles.push(format!("hosts {one} and {other} cannot reach each other"));
+    }
 
     let is_concerned = |group: &&WeakGroup| leaving.is_none_or(|id| group.voters.contains(&id));
     let pausing: Vec<&WeakGroup> =

@@ -56,6 +56,8 @@ pub struct HostReport {
     pub replicas: BTreeMap<u64, ReplicaReport>,
     /// Whether it has not caught up since its start.
     pub is_catching_up: bool,
+    /// The hosts that it takes to be down. Older hosts do not report them.
+    pub unreachable_hosts: Vec<NodeId>,
     /// What concerns all of its replicas.
     pub shortcoming: Option<Shortcoming>,
 }
@@ -93,7 +95,10 @@ impl Targets {
     }
 }
 
-/// A group that has a voter with a shortcoming, or too few voters to do without one.
+/// Two hosts, the one with the lower id first.
+pub type Link = (NodeId, NodeId);
+
+/// A group that has a voter with a shortcoming, a broken link, or too few voters to do without one.
 #[derive(Debug)]
 pub struct WeakGroup {
     /// The name of the machine, or "the directory".
@@ -102,7 +107,9 @@ pub struct WeakGroup {
     pub voters: BTreeSet<NodeId>,
     /// The voters that cannot be relied on.
     pub shortcomings: BTreeMap<NodeId, Shortcoming>,
-    /// The hosts that must not stop until the shortcomings are gone.
+    /// The pairs of voters that cannot reach each other, although both may hear from the leader.
+    pub broken_links: BTreeSet<Link>,
+    /// The hosts that must not stop until the shortcomings and the broken links are gone.
     pub needed_hosts: BTreeSet<NodeId>,
     /// Whether a replica without a shortcoming runs the machine.
     pub is_served: bool,
@@ -184,7 +191,8 @@ fn assess_group(record: &MachineRecord, reports: &Reports, target: Index) -> Opt
         };
         shortcomings.extend(shortcoming.map(|shortcoming| (*id, shortcoming)));
     }
-    if shortcomings.is_empty() && voters.len() >= REDUNDANT_VOTERS_MIN {
+    let broken_links = broken_links(reports, &voters);
+    if shortcomings.is_empty() && broken_links.is_empty() && voters.len() >= REDUNDANT_VOTERS_MIN {
         return None;
     }
 
@@ -195,13 +203,28 @@ fn assess_group(record: &MachineRecord, reports: &Reports, target: Index) -> Opt
         shortcomings.extend(voters.iter().filter(|id| waits(id)).map(|id| (*id, Shortcoming::Halted)));
     }
     let name = if record.group == DIRECTORY_GROUP { "the directory".to_owned() } else { record.name.clone() };
-    let mut group = WeakGroup { name, voters, shortcomings, needed_hosts: BTreeSet::new(), is_served };
+    let mut group = WeakGroup { name, voters, shortcomings, broken_links, needed_hosts: BTreeSet::new(), is_served };
     group.needed_hosts = if group.changes_engine() {
         group.voters.clone()
     } else {
-        configurations.into_iter().flat_map(|voters| needed_for_majority(voters, &group.shortcomings)).collect()
+        configurations.into_iter().flat_map(|voters| needed_for_majority(voters, &group)).collect()
     };
     Some(group)
+}
+
+/// The pairs of voters that both answer this check, while at least one takes the other to be down.
+fn broken_links(reports: &Reports, voters: &BTreeSet<NodeId>) -> BTreeSet<Link> {
+    let mut links = BTreeSet::new();
+    for (id, host) in reports.iter().filter(|(id, _)| voters.contains(id)) {
+        let unreachable =
+            host.unreachable_hosts.iter().filter(|other| voters.contains(other) && reports.contains_key(other));
+        links.extend(unreachable.map(|other| link(*id, *other)));
+    }
+    links
+}
+
+fn link(one: NodeId, other: NodeId) -> Link {
+    (one.min(other), one.max(other))
 }
 
 fn shortcoming_of_replica(host: &HostReport, group: u64, has_vote: bool, target: Index) -> Option<Shortcoming> {
@@ -225,12 +248,16 @@ fn shortcoming_of_replica(host: &HostReport, group: u64, has_vote: bool, target:
     }
 }
 
-/// The voters without which the reliable ones are no majority. A voter is left out if all others are reliable: then its group has
-/// fewer than three voters, and waiting would not help.
-fn needed_for_majority(voters: &[NodeId], shortcomings: &BTreeMap<NodeId, Shortcoming>) -> Vec<NodeId> {
+/// The voters without which no reliable voter could be elected. A voter is left out if all others are reliable and connected: then
+/// its group has fewer than three voters, and waiting would not help.
+fn needed_for_majority(voters: &[NodeId], group: &WeakGroup) -> Vec<NodeId> {
     let is_needed = |leaving: &NodeId| {
-        let reliable_others = voters.iter().filter(|id| *id != leaving && !shortcomings.contains_key(id)).count();
-        reliable_others <= voters.len() / 2 && reliable_others + 1 < voters.len()
+        let reliable_others = || voters.iter().filter(|id| *id != leaving && !group.shortcomings.contains_key(id));
+        let votes_for = |candidate: &NodeId| {
+            reliable_others().filter(|id| !group.broken_links.contains(&link(*candidate, **id))).count()
+        };
+        let most_votes = reliable_others().map(votes_for).max().unwrap_or(0);
+        most_votes <= voters.len() / 2 && most_votes + 1 < voters.len()
     };
     voters.iter().copied().filter(is_needed).collect()
 }
@@ -256,7 +283,13 @@ mod tests {
             voters_outgoing: Vec::new(),
         };
         let replicas = BTreeMap::from([(GROUP, replica)]);
-        let host = HostReport { detail: Detail::Complete, replicas, is_catching_up: false, shortcoming: None };
+        let host = HostReport {
+            detail: Detail::Complete,
+            replicas,
+            is_catching_up: false,
+            unreachable_hosts: Vec::new(),
+            shortcoming: None,
+        };
         voters.iter().map(|id| (*id, host.clone())).collect()
     }
 
@@ -297,6 +330,20 @@ mod tests {
         replica(&mut reports, 2).leader = 0;
         remember_leaders(&mut reports, &earlier);
         assert_eq!(needed_hosts(&[1, 2, 3], &reports), [1, 2]);
+    }
+
+    #[test]
+    fn a_host_is_needed_if_the_others_cannot_elect_a_leader_over_their_links() {
+        let mut reports = sound(&[1, 2, 3]);
+        reports.get_mut(&3).unwrap().unreachable_hosts = vec![2];
+        assert_eq!(needed_hosts(&[1, 2, 3], &reports), [1]);
+
+        let voters = [1, 2, 3, 4, 5];
+        let mut reports = sound(&voters);
+        reports.get_mut(&3).unwrap().unreachable_hosts = vec![4, 5];
+        assert_eq!(needed_hosts(&voters, &reports), [0; 0]);
+        reports.get_mut(&2).unwrap().unreachable_hosts = vec![4, 5];
+        assert_eq!(needed_hosts(&voters, &reports), [1]);
     }
 
     #[test]

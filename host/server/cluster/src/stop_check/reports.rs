@@ -30,7 +30,8 @@ pub async fn own(machines: &Arc<Machines>) -> Option<ReplicasReply> {
         let activity = Activity::CannotStart.into();
         replicas.extend(failed.map(|group| ReplicaReport { group, activity, ..ReplicaReport::default() }));
         let is_catching_up = *machines.startup.borrow() != Startup::Done;
-        ReplicasReply { replicas, is_catching_up }
+        let unreachable_hosts = host.peer_ids().into_iter().filter(|id| host.is_down(*id)).collect();
+        ReplicasReply { replicas, is_catching_up, unreachable_hosts }
     });
     reply.await.ok()
 }
@@ -94,6 +95,7 @@ fn complete(reply: ReplicasReply) -> HostReport {
         detail: Detail::Complete,
         replicas: reply.replicas.into_iter().map(|replica| (replica.group, replica)).collect(),
         is_catching_up: reply.is_catching_up,
+        unreachable_hosts: reply.unreachable_hosts,
         shortcoming: None,
     }
 }
@@ -106,8 +108,13 @@ async fn ask_peer(host: &HostState, id: NodeId, directory: &State) -> Option<Hos
         Err(_) => return None,
     }
     let groups: Vec<u64> = directory.machines.keys().copied().collect();
-    let mut report =
-        HostReport { detail: Detail::LogEnds, replicas: BTreeMap::new(), is_catching_up: false, shortcoming: None };
+    let mut report = HostReport {
+        detail: Detail::LogEnds,
+        replicas: BTreeMap::new(),
+        is_catching_up: false,
+        unreachable_hosts: Vec::new(),
+        shortcoming: None,
+    };
     match Call::to(host, id).log_ends(LogEndsRequest { groups: groups.clone() }).await {
         Ok(reply) => {
             for (group, last_index) in groups.into_iter().zip(reply.last_indexes) {
