@@ -203,6 +203,21 @@ async fn a_disk_that_is_mounted_over_a_replaced_host_is_not_touched_and_one_comm
     cluster.start_host(HOST).await?;
     until_member(&mut cluster, 5).await?;
     ensure!(data.join("replaced-3/log").exists(), "the old data was not kept");
+
+    // The next boot without the disk finds the data of host 4 in the mount point. Host 5 must not be given up for that.
+    cluster.kill(HOST)?;
+    mount(&hidden, &data, &disk)?;
+    cluster.start_host(HOST).await?;
+    until("the advice", PATIENCE, async || {
+        let troubles = cluster.machine(HOST).await?.troubles.join("\n");
+        ensure!(troubles.contains("If its disk is not mounted, mount that"), "{troubles}");
+        Ok(())
+    })
+    .await?;
+    mount_under_host(&mut cluster, &disk, &hidden)?;
+    until_stopped(&mut cluster, "The data of host 5 is there now, which has replaced host 4. Leave it there")?;
+    cluster.start_host(HOST).await?;
+    until_member(&mut cluster, 5).await?;
     cluster.passed()
 }
 

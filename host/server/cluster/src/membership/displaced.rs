@@ -39,6 +39,8 @@ enum Occupant {
     OwnCopy,
     /// The data of a removed member of this cluster.
     RemovedMember(NodeId),
+    /// The data of a member that has run at this address, while the cluster has removed this host.
+    Successor(NodeId),
     /// Data that another host may still need.
     OtherHost(Membership),
 }
@@ -88,6 +90,11 @@ fn prepare_stop(host: &HostState, folder: &AnchoredFolder) -> String {
                 "The outdated data of host {removed} is there now, which was removed from the cluster. To continue on this disk, \
                  run {replace}"
             ),
+            Occupant::Successor(successor) => {
+                format!(
+                    "The data of host {successor} is there now, which has replaced host {id}. Leave it there, and start the host"
+                )
+            }
             Occupant::OtherHost(other) => {
                 format!("The data of host {} of cluster `{}` is there now. {put_back}", other.host_id, other.cluster)
             }
@@ -103,16 +110,22 @@ fn prepare_stop(host: &HostState, folder: &AnchoredFolder) -> String {
 }
 
 fn occupant(host: &HostState, data_dir: &Path) -> Occupant {
-    let Ok(Some(Identity { folder_id, member: Some(member), .. })) = Identity::read(data_dir) else {
+    let Ok(Some(Identity { folder_id, member: Some(member), last_address, .. })) = Identity::read(data_dir) else {
         return Occupant::Nothing;
     };
     let directory = host.directory.current();
     let is_removed = member.cluster_id == host.member.cluster_id
         && directory.hosts.get(&member.host_id).is_some_and(|record| record.state() == Standing::Removed);
+    let is_successor = member.cluster_id == host.member.cluster_id
+        && member.host_id > host.id()
+        && last_address.as_ref() == Some(&host.address.peer)
+        && host.outsiders.removal_witness().is_some();
     if folder_id == host.folder_id {
         Occupant::OwnCopy
     } else if is_removed {
         Occupant::RemovedMember(member.host_id)
+    } else if is_successor {
+        Occupant::Successor(member.host_id)
     } else {
         Occupant::OtherHost(member)
     }

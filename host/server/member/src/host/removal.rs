@@ -8,7 +8,8 @@ impl HostState {
     pub fn removal(&self) -> Option<String> {
         let witness = self.outsiders.removal_witness()?;
         Some(format!(
-            "host {} was removed from the cluster: stop it. To let it join again as a new host, then run {}; see {RUNBOOK}",
+            "host {} was removed from the cluster: stop it. If its disk is not mounted, mount that, and start it again. Otherwise, \
+             to let it join again as a new host, run {}; see {RUNBOOK}",
             self.id(),
             replace_command(&self.settings.data_dir, Some(&witness))
         ))
