@@ -153,7 +153,8 @@ impl<'p> Planner<'p> {
             voters.retain(|id| *id != worst);
         }
         while voters.len() < wanted {
-            voters.push(self.target(machine, &voters, last_resort)?);
+            let target = self.target(machine, &voters, last_resort);
+            voters.push(target.or_else(|| self.former_host(machine, &voters, last_resort))?);
         }
         Some(voters)
     }
@@ -179,6 +180,17 @@ impl<'p> Planner<'p> {
         let sound = choices.into_iter().flatten().min_by_key(|id| self.hosts.neighbors(*id, voters));
         let worse = [HostHealth::Doubtful, HostHealth::Unfit];
         sound.or_else(|| worse.into_iter().filter(|health| *health <= last_resort).find_map(best_with))
+    }
+
+    /// A host that the machine has left because its replica failed there, for a voter that would otherwise be missing. The cause
+    /// may have been repaired since. It must not replace a replica that fails, or the machine would alternate between two hosts.
+    fn former_host(&self, machine: &MachineRecord, voters: &[NodeId], last_resort: HostHealth) -> Option<NodeId> {
+        self.best(voters, |id| {
+            !machine.voters.contains(&id)
+                && self.survey.failure(id, machine).is_none()
+                && self.rooms.get(&id).is_some_and(|room| room.usable >= self.survey.needed(machine))
+                && self.health_among(id, voters) <= last_resort
+        })
     }
 
     fn best(&self, voters: &[NodeId], may_get: impl Fn(NodeId) -> bool) -> Option<NodeId> {

@@ -116,7 +116,11 @@ impl Planner<'_> {
         let mut unreplaced = Vec::new();
         for defect in &defects {
             let last_resort = if defect.is_useful { HostHealth::Sound } else { HostHealth::Doubtful };
-            match self.target(machine, &voters, last_resort) {
+            let mut successor = self.target(machine, &voters, last_resort);
+            if successor.is_none() && !defect.is_useful && !self.survey.works(defect.host) {
+                successor = self.former_host(machine, &voters, last_resort);
+            }
+            match successor {
                 Some(successor) => voters.push(successor),
                 None => unreplaced.push(defect),
             }

@@ -96,9 +96,11 @@ impl World {
                 let group = planned.group;
                 let new_voters: Vec<NodeId> =
                     planned.to.iter().copied().filter(|id| !self.voters[&group].contains(id)).collect();
+                let lacks_voter =
+                    planned.from.len() < planned.to.len() || planned.from.iter().any(|id| self.lost.contains(id));
                 for id in new_voters.iter().filter(|id| !planned.from.contains(id)) {
                     assert!(!self.unfit.contains(id) && !self.lost.contains(id), "{planned:?}");
-                    assert!(!self.tried.contains(&(group, *id)), "{planned:?}");
+                    assert!(lacks_voter || !self.tried.contains(&(group, *id)), "{planned:?}");
                 }
                 if new_voters.iter().all(|id| self.is_sound(group, *id)) {
                     let margin_before = self.margin(group);

@@ -276,6 +276,27 @@ fn healing_never_chooses_an_unfit_host_and_a_doubtful_one_only_for_a_missing_vot
 }
 
 #[test]
+fn a_machine_returns_to_a_host_on_which_it_has_failed_only_for_a_voter_that_no_other_host_can_take() {
+    for (zones, expected) in [("aaaa", [2, 3, 4]), ("aaaaa", [2, 3, 5])] {
+        let mut state = cluster(zones, &[3]);
+        let mut reports = survey(&state, &[1]);
+        fail(&mut reports, 2, 4, Cause::CannotStart, Stage::Past);
+        assert_eq!(Planner::new(&state, &reports).vacate(1).moves[0].to, expected);
+        state.lost_hosts.insert(1);
+        assert_eq!(planned(&state, &reports, &steady(&state)), [expected]);
+    }
+
+    let state = cluster("aaaaa", &[3]);
+    let mut reports = survey(&state, &[]);
+    fail(&mut reports, 2, 4, Cause::CannotStart, Stage::Past);
+    fail(&mut reports, 2, 5, Cause::CannotStart, Stage::Past);
+    let resized = Planner::new(&state, &reports).resize(&[&state.machines[&2]], 5).unwrap();
+    assert_eq!(resized.moves[0].to, [1, 2, 3, 4, 5]);
+    fail(&mut reports, 2, 1, Cause::CannotStart, Stage::Lasting);
+    assert!(planned(&state, &reports, &steady(&state)).is_empty(), "it would alternate between the hosts");
+}
+
+#[test]
 fn three_of_five_continue_alone_only_if_the_others_are_of_no_use() {
     let mut state = cluster("aaaaa", &[5]);
     state.lost_hosts.insert(1);
