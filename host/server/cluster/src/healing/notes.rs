@@ -92,8 +92,9 @@ fn describe_loss(state: &State, id: NodeId) -> String {
             "host {id} is lost, and has the only replica of {ended}: start it if you can. Otherwise these need their backups; see docs/operating/repair/lost-host.md"
         );
     }
-    let except = name_some(state, |machine| machine.voters.contains(&id))
-        .map(|left| format!(", so far except for {left}: each needs its majority, and a further host with disk space"));
+    let except = name_some(state, |machine| machine.voters.contains(&id)).map(|left| {
+        format!(", so far except for {left}: each needs its majority, and a further healthy host with disk space")
+    });
     format!(
         "host {id} is lost, and its replicas go to other hosts{}. If it will not return, add a host and run `telegraft cluster remove {id}`; see docs/operating/healing.md",
         except.unwrap_or_default()

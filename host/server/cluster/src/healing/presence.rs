@@ -89,13 +89,14 @@ impl Presence {
             let lengths = counted.iter().filter_map(|(_, outages)| outages.failing_for());
             lengths.filter(|other| other.abs_diff(length) <= self.after / SHORT_PART).count()
         };
-        // If half of the hosts keep failing, the cause is the network or a machine, and no host is better than another.
-        let flapping_count = self.select(|times| times.outages.is_flapping()).len();
-        let sums_count = 2 * flapping_count < self.hosts.len();
+        // If half of the hosts keep failing, they share the cause, and no host is better than another. Their sums do not grow in
+        // step, so the first host to reach the limit must not look like the only one.
+        let unstable_count = self.select(|times| times.outages.is_unstable()).len();
+        let sums_count = 2 * unstable_count < self.hosts.len();
         let absence = |outages: &Tally| match outages.failing_for() {
             Some(length) if length >= patience(vanished_with(length)) => Some(Absence::Missed(length)),
             _ if outages.is_flapping() => {
-                (sums_count && outages.total() >= patience(flapping_count)).then_some(Absence::Flapping)
+                (sums_count && outages.total() >= patience(unstable_count)).then_some(Absence::Flapping)
             }
             Some(length) if sums_count && outages.total() >= patience(vanished_with(length)) => {
                 Some(Absence::Missed(outages.total()))
@@ -183,6 +184,14 @@ mod tests {
         let mut presence = Presence::new(10 * SECOND);
         for _ in 0..100 {
             assert!(pass(&mut presence, 4, &[1, 2, 3]).is_empty() && pass(&mut presence, 2, &[]).is_empty());
+        }
+    }
+
+    #[test]
+    fn no_host_is_lost_if_all_of_them_stall_in_turns() {
+        let mut presence = Presence::new(300 * SECOND);
+        for id in (1..=5).cycle().take(200) {
+            assert!(pass(&mut presence, 3, &[id]).is_empty() && pass(&mut presence, 5, &[]).is_empty());
         }
     }
 

@@ -83,6 +83,11 @@ impl Tally {
         self.earlier >= self.after && self.spell < self.after
     }
 
+    /// Whether it flaps or is on the way to that: the failures that have ended count for more than a single one can.
+    pub fn is_unstable(&self) -> bool {
+        self.earlier > self.after / LONGEST_PART && self.spell < self.after
+    }
+
     /// Whether it has worked for `heal.after` without a break.
     pub fn is_steady(&self) -> bool {
         self.working_for() >= self.after
