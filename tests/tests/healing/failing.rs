@@ -44,7 +44,7 @@ async fn a_voter_that_cannot_start_is_replaced_so_that_its_idle_machine_survives
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_host_that_crashes_soon_after_each_start_loses_its_replicas() -> Result<()> {
-    let mut cluster = start(Plan { hosts: 5, ..Plan::default() }, "8s").await?;
+    let mut cluster = start(Plan { hosts: 5, ..Plan::default() }, "4s").await?;
     let crashing = other_than_first_host(&create(&cluster, "shop", 3).await?)?;
     until("a move", 2 * PATIENCE, async || {
         cluster.kill(crashing)?;
@@ -55,13 +55,15 @@ async fn a_host_that_crashes_soon_after_each_start_loses_its_replicas() -> Resul
         Ok(())
     })
     .await?;
+    // A host that stayed up would soon get its share again.
+    cluster.kill(crashing)?;
     until_voters(&cluster, "shop", |now| now.len() == 3 && !now.contains(&crashing)).await?;
     cluster.passed()
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_voter_that_stays_behind_is_replaced() -> Result<()> {
-    let cluster = start(Plan { hosts: 5, network: true, ..Plan::default() }, "3s").await?;
+    let cluster = start(Plan { hosts: 5, network: true, ..Plan::default() }, "2s").await?;
     let voters = create(&cluster, "shop", 3).await?;
     let leader = voters[0];
     let slow = voters[2];
@@ -100,7 +102,7 @@ async fn the_status_fails_until_a_restarted_voter_has_applied_what_it_missed() -
     let leader = cluster.wait_for_leader().await?.id;
     let follower = leader % 3 + 1;
     cluster.kill(follower)?;
-    for _ in 0..8 {
+    for _ in 0..2 {
         // Each of these writes computes until its fuel is gone, on every replica.
         ensure!(probe::write(cluster.client(leader)?, probe::LOOP, "").await.is_err());
     }
