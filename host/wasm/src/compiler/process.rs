@@ -4,7 +4,10 @@
 use std::{
     ffi::OsString,
     io::{self, Seek, Write},
-    os::unix::process::{CommandExt, ExitStatusExt},
+    os::unix::{
+        fs::MetadataExt as _,
+        process::{CommandExt, ExitStatusExt},
+    },
     path::PathBuf,
     process::{Child, Command, ExitStatus},
     thread,
@@ -12,6 +15,7 @@ use std::{
 };
 
 use nix::sys::signal::Signal;
+use telegraft_ports::anchor;
 use tempfile::NamedTempFile;
 
 use super::{
@@ -126,7 +130,7 @@ impl CompilerProcess {
                 (wasm.len() >= MODULE_BYTES_MIN)
                     .then(|| cache.functions())
                     .flatten()
-                    .map(|folder| (FUNCTIONS_VARIABLE, folder)),
+                    .map(|folder| (FUNCTIONS_VARIABLE, path_for_child(folder, is_dumpable()))),
             )
             .stdin(input)
             .stdout(output.as_file().try_clone()?)
@@ -181,6 +185,18 @@ impl CompilerProcess {
             "{most} s of CPU time (to allow more, raise machine.compile_time_max on every host)"
         ))
     }
+}
+
+/// The path by which a child reaches a folder. Linux lets a child use this process's [anchors](anchor) only if this process is
+/// dumpable, which it is not if `setcap` has given the program a capability (proc_pid_fd(5)).
+fn path_for_child(folder: PathBuf, is_dumpable: bool) -> PathBuf {
+    if is_dumpable { folder } else { anchor::name_of(&folder) }
+}
+
+/// Linux gives the list of open files to root if a process is not dumpable.
+fn is_dumpable() -> bool {
+    let owner_of = |path: &str| std::fs::metadata(path).map(|metadata| metadata.uid()).ok();
+    owner_of("/proc/self/fd") == owner_of("/proc/self")
 }
 
 fn not_run(error: io::Error) -> BadModule {
@@ -249,6 +265,15 @@ mod tests {
         let refusal = compiled("sleep", &["600"], Duration::from_millis(20)).unwrap_err();
         assert!(matches!(refusal, BadModule::TooExpensive(_)), "{refusal}");
         assert!(begun.elapsed() < Duration::from_secs(300));
+    }
+
+    #[test]
+    fn the_child_of_a_process_that_is_not_dumpable_gets_an_ordinary_path() {
+        let folder = tempfile::tempdir().unwrap();
+        let handle = std::fs::File::open(folder.path()).unwrap();
+        let anchored = anchor::AnchoredFolder::keep(handle, folder.path()).unwrap().path().join("functions");
+        assert_eq!(path_for_child(anchored.clone(), true), anchored);
+        assert_eq!(path_for_child(anchored, false), folder.path().join("functions"));
     }
 
     #[test]
