@@ -16,6 +16,8 @@ const WRITE_BYTES: usize = 64 << 10;
 /// Bytes that are not written yet, and their place in the file.
 #[derive(Default)]
 struct Gathered {
+    /// The address of SQLite's handle of that file.
+    file_address: usize,
     bytes: Vec<u8>,
     offset: i64,
 }
@@ -55,17 +57,21 @@ impl Drop for Gathering {
     }
 }
 
-/// Writes what is gathered, so that it can be read. Returns SQLite's code, as `to_file` does.
-pub(super) fn flush(to_file: impl Fn(&[u8], i64) -> c_int) -> c_int {
+/// Writes what is gathered for a file, so that it can be read. Returns SQLite's code, as `to_file` does.
+///
+/// The bytes of another file stay. When a dry run's commit fails, its rollback reads the live machine's WAL, which must not get
+/// them.
+pub(super) fn flush(file_address: usize, to_file: impl Fn(&[u8], i64) -> c_int) -> c_int {
     let Some(mut gathered) = take() else { return SQLITE_OK };
-    let code = gathered.flush(to_file);
+    let code = if gathered.file_address == file_address { gathered.flush(to_file) } else { SQLITE_OK };
     GATHERED.set(Some(gathered));
     code
 }
 
 /// Writes bytes at an offset, now or with later ones. Returns SQLite's code, as `to_file` does.
-pub(super) fn write(bytes: &[u8], offset: i64, to_file: impl Fn(&[u8], i64) -> c_int) -> c_int {
+pub(super) fn write(file_address: usize, bytes: &[u8], offset: i64, to_file: impl Fn(&[u8], i64) -> c_int) -> c_int {
     let Some(mut gathered) = take() else { return to_file(bytes, offset) };
+    gathered.file_address = file_address;
     if offset != gathered.offset + gathered.bytes.len() as i64 || gathered.bytes.len() >= WRITE_BYTES {
         let code = gathered.flush(&to_file);
         if code != SQLITE_OK {
@@ -103,7 +109,7 @@ mod tests {
         let frames = (1..=40).flat_map(|frame| [vec![u8::from(frame == 40); FRAME_HEAD_BYTES], vec![7; PAGE_BYTES]]);
         let mut offset = 0;
         for bytes in std::iter::once(vec![1; 32]).chain(frames) {
-            let code = write(&bytes, offset, to_file);
+            let code = write(1, &bytes, offset, to_file);
             if code != SQLITE_OK {
                 return (code, writes.take());
             }
@@ -119,6 +125,21 @@ mod tests {
             assert_eq!(commit(failing), (SQLITE_FULL, writes[..failing].to_vec()));
         }
         assert_eq!(commit(0), (SQLITE_OK, writes));
+    }
+
+    #[test]
+    fn a_read_of_another_file_does_not_write_the_gathered_bytes_there() {
+        let _gathering = Gathering::begin();
+        let written_bytes = Cell::new(0);
+        let to_file = |bytes: &[u8], _: i64| {
+            written_bytes.set(written_bytes.get() + bytes.len());
+            SQLITE_OK
+        };
+        assert_eq!(write(1, &[7; PAGE_BYTES], 56, to_file), SQLITE_OK);
+        assert_eq!(flush(2, to_file), SQLITE_OK);
+        assert_eq!(written_bytes.get(), 0);
+        assert_eq!(flush(1, to_file), SQLITE_OK);
+        assert_eq!(written_bytes.get(), PAGE_BYTES);
     }
 
     #[test]

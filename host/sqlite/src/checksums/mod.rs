@@ -21,6 +21,7 @@
 
 mod gather;
 mod layer;
+mod quota;
 mod temporary;
 mod wal;
 
@@ -337,8 +338,10 @@ unsafe extern "C" fn write(
     // SAFETY: SQLite passes an open file and a buffer of this length. The copy has the same length.
     unsafe {
         let bytes = slice::from_raw_parts(from.cast::<u8>(), usize::try_from(amount).unwrap_or(0));
+        let write = |bytes: &[u8], at| {
+            quota::code_of_write(file, writes(file, bytes.as_ptr().cast(), bytes.len() as c_int, at))
+        };
         if let Some(watched) = &(*place::<Known>(file)).watched {
-            let write = |chunk: &[u8], at| writes(file, chunk.as_ptr().cast(), chunk.len() as c_int, at);
             let code = before_write(watched, (offset.unsigned_abs(), bytes.len()), write);
             if code != ffi::SQLITE_OK {
                 return code;
@@ -347,9 +350,9 @@ unsafe extern "C" fn write(
         match page_of(file, bytes, offset).zip(<[u8; PAGE_BYTES]>::try_from(bytes).ok()) {
             Some((number, mut page)) => {
                 seal_page(number, &mut page);
-                writes(file, page.as_ptr().cast(), amount, offset)
+                write(&page, offset)
             }
-            None => writes(file, from, amount, offset),
+            None => write(bytes, offset),
         }
     }
 }

@@ -11,7 +11,7 @@ use std::{
 
 use rusqlite::ffi::{self, sqlite3_file, sqlite3_int64, sqlite3_io_methods};
 
-use super::layer::place;
+use super::{layer::place, quota};
 use crate::room::Room;
 
 /// The kinds of temporary files (<https://www.sqlite.org/tempfiles.html>).
@@ -74,7 +74,7 @@ unsafe extern "C" fn write(
         return ffi::SQLITE_FULL;
     }
     // SAFETY: the arguments are SQLite's, passed on unchanged.
-    unsafe { writes(file, from, amount, offset) }
+    unsafe { quota::code_of_write(file, writes(file, from, amount, offset)) }
 }
 
 unsafe extern "C" fn close(file: *mut sqlite3_file) -> c_int {

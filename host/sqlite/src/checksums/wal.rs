@@ -20,6 +20,7 @@ use telegraft_ports::overdue;
 use super::{
     gather,
     layer::{Damaged, FRAME_HEAD_BYTES, PAGE_BYTES, place},
+    quota,
 };
 use crate::{room::Frame, watched::Watched};
 
@@ -146,7 +147,7 @@ unsafe extern "C" fn read(file: *mut sqlite3_file, to: *mut c_void, amount: c_in
     let _wait = overdue::begin_for_database();
     // SAFETY: the arguments are SQLite's, passed on unchanged. The system fills the whole buffer, after a short read with zeros.
     let (code, bytes, sums) = unsafe {
-        let flushed = gather::flush(|bytes, offset| write_now(file, bytes, offset));
+        let flushed = gather::flush(file.addr(), |bytes, offset| write_now(file, bytes, offset));
         let code = if flushed == ffi::SQLITE_OK { reads(file, to, amount, offset) } else { flushed };
         if code != ffi::SQLITE_OK && code != ffi::SQLITE_IOERR_SHORT_READ {
             return code;
@@ -182,7 +183,7 @@ unsafe extern "C" fn write(
         if let Some((frame, page)) = page_in(bytes, offset) {
             sums.record(frame, page);
         }
-        gather::write(bytes, offset, |bytes, offset| write_now(file, bytes, offset))
+        gather::write(file.addr(), bytes, offset, |bytes, offset| write_now(file, bytes, offset))
     }
 }
 
@@ -195,5 +196,5 @@ unsafe fn write_now(file: *mut sqlite3_file, bytes: &[u8], offset: i64) -> c_int
     let writes = METHODS.get().and_then(|(system, _)| system.xWrite);
     let (Some(writes), Ok(amount)) = (writes, c_int::try_from(bytes.len())) else { return ffi::SQLITE_IOERR_WRITE };
     // SAFETY: the file is open, and the buffer has this length.
-    unsafe { writes(file, bytes.as_ptr().cast(), amount, offset) }
+    unsafe { quota::code_of_write(file, writes(file, bytes.as_ptr().cast(), amount, offset)) }
 }
