@@ -41,21 +41,34 @@ pub(super) struct Measurer {
     newest: Arc<Mutex<Option<Measurement>>>,
 }
 
-struct Measurement {
+/// The migration that a dry run measures.
+#[derive(Clone, Copy)]
+struct Migration {
     module: Digest,
-    /// The index of the activation that was active then.
+    /// The index of the activation that is active before it.
     activated: Option<u64>,
     data_bytes: u64,
+}
+
+struct Measurement {
+    migration: Migration,
     ended_at: Instant,
-    demand: Demand,
+    /// `None` if the dry run has failed for another reason than disk space.
+    demand: Option<Demand>,
+    /// Whether a caller has got this result.
+    is_delivered: bool,
 }
 
 impl Measurement {
-    fn is_current(&self, machine: &MachineReader, module: Digest) -> bool {
-        self.module == module
-            && self.activated == activated_index(machine)
-            && self.data_bytes.abs_diff(machine.data_bytes()) <= self.data_bytes / CHANGE_PART
-            && self.ended_at.elapsed() < KEPT_TIME
+    /// Whether this is the result for a migration. Callers wait only briefly and then ask again, so each result is delivered at
+    /// least once. Otherwise a long dry run would be repeated forever if it fails, or if the data grows meanwhile.
+    fn answers(&self, migration: Migration) -> bool {
+        let measured = self.migration;
+        let is_same = measured.module == migration.module && measured.activated == migration.activated;
+        // After a dry run without room, the next caller may have made some.
+        let is_reusable = self.demand.is_some_and(|demand| demand.is_complete)
+            && measured.data_bytes.abs_diff(migration.data_bytes) <= measured.data_bytes / CHANGE_PART;
+        is_same && self.ended_at.elapsed() < KEPT_TIME && (is_reusable || !self.is_delivered)
     }
 }
 
@@ -68,7 +81,12 @@ impl Measurer {
     /// this future is dropped, and the next call gets its result.
     pub(super) async fn measure(&self, group: u64, machine: &MachineReader, module: Digest) -> Option<Demand> {
         let mut newest = Arc::clone(&self.newest).lock_owned().await;
-        if !newest.as_ref().is_some_and(|measurement| measurement.is_current(machine, module)) {
+        let migration = Migration {
+            module,
+            activated: machine.active().map(|active| active.record.activated_index),
+            data_bytes: machine.data_bytes(),
+        };
+        if !newest.as_ref().is_some_and(|measurement| measurement.answers(migration)) {
             let turn = TURN.acquire().await.ok()?;
             let measurer = self.clone();
             let machine = machine.clone();
@@ -77,23 +95,19 @@ impl Measurer {
                 let measured = measurer.dry_run(group, &machine, module).inspect_err(|error| {
                     tracing::warn!(group, error = %chain(error), "the disk space that a migration needs is unknown");
                 });
-                *newest = measured.ok();
+                let demand = measured.ok();
+                *newest = Some(Measurement { migration, ended_at: Instant::now(), demand, is_delivered: false });
                 newest
             };
             newest = spawn_blocking(run).await.ok()?;
         }
-        let demand = newest.as_ref()?.demand;
-        if !demand.is_complete {
-            // The next caller may have made room.
-            *newest = None;
-        }
-        Some(demand)
+        let measurement = newest.as_mut()?;
+        measurement.is_delivered = true;
+        measurement.demand
     }
 
-    fn dry_run(&self, group: u64, machine: &MachineReader, module: Digest) -> Result<Measurement, TrialError> {
+    fn dry_run(&self, group: u64, machine: &MachineReader, module: Digest) -> Result<Demand, TrialError> {
         let host = &self.host;
-        let activated = activated_index(machine);
-        let data_bytes = machine.data_bytes();
         let candidate = Candidate {
             bytes: Bytes::from(machine.module_bytes(&module)?),
             limits_grow: host.directory.current().level >= CALLS_LEVEL,
@@ -106,10 +120,27 @@ impl Measurer {
         let left_bytes = host.settings.disk.free_min.saturating_add(CLEARANCE_BYTES + space::reserved_by_others(group));
         let demand = trial.migration_size(&candidate, left_bytes)?;
         tracing::info!(group, ?demand, "a dry run has measured the disk space of a migration");
-        Ok(Measurement { module, activated, data_bytes, ended_at: Instant::now(), demand })
+        Ok(demand)
     }
 }
 
-fn activated_index(machine: &MachineReader) -> Option<u64> {
-    machine.active().map(|active| active.record.activated_index)
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn each_result_is_delivered_once_and_only_a_complete_one_for_the_same_data_again() {
+        let migration = Migration { module: Digest::of(b"next"), activated: Some(7), data_bytes: 1_600 };
+        let grown = Migration { data_bytes: 1_800, ..migration };
+        let another = Migration { module: Digest::of(b"another"), ..migration };
+        let complete = Demand { is_complete: true, ..Demand::default() };
+        for (demand, is_reusable) in [(Some(complete), true), (Some(Demand::default()), false), (None, false)] {
+            let mut measurement = Measurement { migration, ended_at: Instant::now(), demand, is_delivered: false };
+            assert!(measurement.answers(migration) && measurement.answers(grown), "{demand:?}");
+            assert!(!measurement.answers(another), "{demand:?}");
+            measurement.is_delivered = true;
+            assert_eq!(measurement.answers(migration), is_reusable, "{demand:?}");
+            assert!(!measurement.answers(grown), "{demand:?}");
+        }
+    }
 }
