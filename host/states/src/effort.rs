@@ -63,7 +63,18 @@ impl<'a> Effort<'a> {
         }
         self.written = 0;
         Background::write_back(file).map_err(|e| file_fault("write", path, e))?;
-        self.check_space(path, STEP_BYTES as u64)
+        // The whole need is unknown here, and that of one step would look as if almost nothing were missing.
+        self.check_space(path, STEP_BYTES as u64).map_err(|fault| match fault.kind {
+            FaultKind::NoSpace => {
+                let message = format!(
+                    "a copy of the machine's data has used up the free disk space above the {} MiB that must stay free: free \
+                     some",
+                    self.left >> 20
+                );
+                MachineFault::new(message).of_kind(FaultKind::NoSpace)
+            }
+            _ => fault,
+        })
     }
 
     pub(crate) fn check_space(&self, path: &Path, bytes: u64) -> Result<(), MachineFault> {
@@ -82,7 +93,24 @@ pub fn check_space(path: &Path, bytes: u64, left: u64) -> Result<(), MachineFaul
     if free >= needed {
         return Ok(());
     }
-    let (needed, free) = (needed >> 20, free >> 20);
-    let message = format!("a snapshot needs {needed} MiB of free disk space, and there are {free}: free some");
+    let message = format!(
+        "a snapshot needs {} MiB of free disk space, and there are {}: free some",
+        needed.div_ceil(1 << 20),
+        free >> 20
+    );
     Err(MachineFault::new(message).of_kind(FaultKind::NoSpace))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn work_that_runs_out_of_space_halfway_names_no_need() {
+        let file = tempfile::NamedTempFile::new().unwrap();
+        let mut effort = Effort::at_once().leaving(1 << 60);
+        let fault = effort.has_written((file.as_file(), file.path()), STEP_BYTES).unwrap_err();
+        assert_eq!(fault.kind, FaultKind::NoSpace);
+        assert!(fault.to_string().contains("has used up the free disk space"), "{fault}");
+    }
 }

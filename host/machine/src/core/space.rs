@@ -54,9 +54,19 @@ impl Core {
         }
         needed_bytes += self.keeper().unwritten_bytes(options) + SLACK_BYTES;
         let need = if demand.is_complete { "They need" } else { "The machine tries again with" };
+        // Without this figure, an operator would make room in many small steps.
+        let rewrite_bytes = options.reserve_bytes + 2 * self.committed().meta.data_bytes + SLACK_BYTES;
+        let outlook = if !demand.is_complete && rewrite_bytes > needed_bytes {
+            format!(
+                " If they rewrite all of the machine's data, they need about {} MiB.",
+                rewrite_bytes.div_ceil(1 << 20)
+            )
+        } else {
+            String::new()
+        };
         let why = format!(
-            "the disk has no room for the entries from {} on. {need} {} MiB of free disk space in {}, and there are {}. Nothing \
-             is lost: make room, and the machine continues by itself; see docs/operating/repair/full-disk.md",
+            "the disk has no room for the entries from {} on. {need} {} MiB of free disk space in {}, and there are {}.{outlook} \
+             Nothing is lost: make room, and the machine continues by itself; see docs/operating/repair/full-disk.md",
             self.committed().meta.applied + 1,
             needed_bytes.div_ceil(1 << 20),
             anchor::name_of(self.dir()).display(),

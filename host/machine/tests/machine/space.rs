@@ -123,6 +123,40 @@ fn a_transaction_that_fits_only_into_the_wal_is_not_committed_and_knows_its_need
 }
 
 #[test]
+fn a_machine_that_does_not_know_its_need_names_that_of_rewriting_all_data() {
+    let mut rig = filled(&[]);
+    leave_free(&rig, RESERVE_BYTES + 2 * MIB);
+    apply_without_room(&mut rig, &call("exec", COPY_ALL));
+    let why = rig.machine.halted().unwrap();
+    let (_, rest) = why.split_once("they need about ").unwrap_or_else(|| panic!("{why}"));
+    let mebibytes: u64 = rest.split(' ').next().unwrap().parse().unwrap();
+    let mut rig = rig.reopen_with(options());
+    leave_free(&rig, mebibytes * MIB);
+    rig.one(call("exec", COPY_ALL)).unwrap();
+}
+
+#[test]
+fn writes_that_were_answered_in_an_undone_transaction_have_the_same_results_again() {
+    let insert = |row: u32| call("exec", format!("INSERT INTO t(v) VALUES ({row} || hex(randomblob(8)))"));
+    let bodies = [insert(1), insert(2), call("exec", "UPDATE big SET v = lower(v)")];
+    let mut never_full = filled(&[]);
+    let expected = never_full.batch(bodies.clone());
+
+    let mut rig = filled(&[]);
+    let first_index = rig.next();
+    assert_eq!(rig.ahead(bodies[..2].to_vec()), expected[..2]);
+    assert!(rig.machine.visible_index() < first_index, "they are committed already");
+    leave_free(&rig, RESERVE_BYTES + 2 * MIB);
+    apply_without_room(&mut rig, &bodies[2]);
+    let mut rig = rig.reopen_with(options());
+    assert_eq!(rig.next(), first_index);
+    leave_free(&rig, 2 * RESERVE_BYTES);
+    assert_eq!(rig.batch(bodies), expected);
+    assert_eq!(rig.digest(), never_full.digest());
+    assert_eq!(rig.reader.effect_digest(), never_full.reader.effect_digest());
+}
+
+#[test]
 fn a_waiting_machine_asks_for_so_much_that_the_others_keep_their_writes() {
     let writable_bytes = RESERVE_BYTES + 15 * MIB;
     let mut rig = filled(&[]).reopen_with(MachineOptions { writable_bytes, ..options() });
