@@ -1,7 +1,7 @@
 //! Whole-cluster tests of disks that become full: clients' writes are refused in time, everything else continues, and no
 //! host stops.
 
-use std::time::Duration;
+use std::{os::unix::fs::FileExt as _, time::Duration};
 
 use anyhow::{Context, Result, ensure};
 use telegraft_disk::Slot;
@@ -321,5 +321,60 @@ async fn a_disk_that_refuses_a_write_without_warning_stops_no_host() -> Result<(
     system.set(Slot::TemporaryFilesFull, 0)?;
     // The entry was not rejected, so its table is there.
     until_written(&cluster, "main", "DELETE FROM counted").await?;
+    cluster.passed()
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_rebuild_waits_for_space_and_its_old_files_go_without_a_write() -> Result<()> {
+    const REBUILD_NEEDS: &str = "rebuilding the machine's data needs";
+    let mut cluster = cluster_with_data().await?;
+    // A host must keep running even if its only machine cannot be started.
+    run(&cluster, 3, &["machine", "drop", "other", "--yes"], 0).await?;
+    probe::write(cluster.client(1)?, RUN, "INSERT INTO t(v) VALUES ('for the second snapshot')").await?;
+    cluster.wait_until_applied().await?;
+    run(&cluster, 3, &["machine", "snapshot"], 0).await?;
+    until("a compacted log", PATIENCE, async || {
+        let page = http::get(cluster.host(3)?.addresses().http, "/metrics").await?.body;
+        let first = page.lines().find_map(|line| line.strip_prefix("telegraft_raft_first_index{machine=\"main\"} "));
+        ensure!(first.context("no first index")? != "1");
+        Ok(())
+    })
+    .await?;
+    let disk = cluster.host(3)?.disk()?;
+    let damaged = cluster.host(3)?.data_dir().join("machines/1/damaged");
+    let until_removed = async || {
+        until("the old files to go", PATIENCE, async || {
+            ensure!(!damaged.exists());
+            Ok(())
+        })
+        .await
+    };
+
+    // The new database would fit, but only into the log's reserve.
+    disk.leave_free(RESERVE_BYTES + 4 * MIB)?;
+    let refused = run(&cluster, 3, &["machine", "rebuild"], 1).await?;
+    ensure!(refused.stderr.contains(REBUILD_NEEDS) && !damaged.exists(), "{refused:?}");
+    ensure!(cluster.host_mut(3)?.terminate(PATIENCE)?.success());
+    let database = std::fs::File::options().write(true).open(damaged.with_file_name("machine.db"))?;
+    database.write_all_at(b"no database", 0)?;
+    // It may have a sound copy of that page.
+    std::fs::write(damaged.with_file_name("machine.db-wal"), "")?;
+    disk.leave_free(RESERVE_BYTES + 4 * MIB)?;
+    cluster.host_mut(3)?.start()?;
+    cluster.host(3)?.until_logged(REBUILD_NEEDS).await?;
+    ensure!(damaged.join("machine.db").exists());
+    // That is less than `disk.free_alarm`.
+    disk.leave_free(RESERVE_BYTES + 60 * MIB)?;
+    until_removed().await?;
+
+    disk.leave_free(4 * FREE_MIN_BYTES)?;
+    cluster.host(3)?.until_logged("there is enough disk space again").await?;
+    cluster.wait_for_agreement().await?;
+    run(&cluster, 3, &["machine", "rebuild"], 0).await?;
+    cluster.wait_for_agreement().await?;
+    let two_days_ago = std::time::SystemTime::now() - Duration::from_secs(48 * 3_600);
+    std::fs::File::open(&damaged).context("the old files went at once")?.set_modified(two_days_ago)?;
+    until_removed().await?;
+    ensure!(!disk.has_refused_write(), "the disk was full");
     cluster.passed()
 }

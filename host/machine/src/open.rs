@@ -72,7 +72,7 @@ pub fn open_or_rebuild(
     first_index: Index,
     options: &MachineOptions,
 ) -> Result<(SqliteMachine, MachineReader, bool), MachineFault> {
-    let snapshots = SnapshotFolder::of(dir);
+    let snapshots = SnapshotFolder::of(dir).with_reserve(options.reserve_bytes);
     let mut installed = snapshots.rebuild(first_index)?;
     let mut is_damaged = installed.is_some();
     let (mut machine, reader) = loop {

@@ -253,7 +253,15 @@ impl SnapshotFolder {
         }
         // An old WAL would be used for the new file.
         self.set_database_aside()?;
-        self.check_space_to_rebuild(first_index)?;
+        // The host repeats a rebuild every few seconds, so this comes before the snapshots are read.
+        if let Some(needed_bytes) = self.unmet_need_of_rebuild(first_index)? {
+            let message = format!(
+                "rebuilding the machine's data needs {} MiB of free disk space. Nothing is lost: make room, and the rebuild \
+                 continues by itself; see docs/operating/repair/full-disk.md",
+                needed_bytes.div_ceil(1 << 20)
+            );
+            return Err(MachineFault::new(message).of_kind(FaultKind::NoSpace));
+        }
         self.mend(None)?;
         // Applying the log again brings back old pages, whose chunks may be the damaged ones.
         self.store.begin_anew()?;
@@ -264,21 +272,19 @@ impl SnapshotFolder {
         Ok(Some(info.index))
     }
 
-    /// Fails if the disk has no room for the database of any snapshot that the log can follow. The host repeats a rebuild every few
-    /// seconds, so this comes before the snapshots are read.
-    fn check_space_to_rebuild(&self, first_index: Index) -> Result<(), MachineFault> {
+    /// The free disk space that a rebuild needs, in bytes, if the disk has less. Reads none of the snapshots' data.
+    ///
+    /// # Errors
+    ///
+    /// If the snapshots cannot be listed, or the disk does not say what is free.
+    pub fn unmet_need_of_rebuild(&self, first_index: Index) -> Result<Option<u64>, MachineFault> {
         let snapshots = self.list()?.into_iter().filter(|info| first_index > 1 && info.index + 1 >= first_index);
-        let Some(database_bytes) = snapshots.map(|info| info.database_bytes).min() else { return Ok(()) };
+        let Some(database_bytes) = snapshots.map(|info| info.database_bytes).min() else { return Ok(None) };
         match self.check_space(database_bytes, self.reserve_bytes) {
             Err(fault) if fault.kind == FaultKind::NoSpace => {
-                let message = format!(
-                    "rebuilding the machine's data needs {} MiB of free disk space. Nothing is lost: make room, and the \
-                     rebuild continues by itself; see docs/operating/repair/full-disk.md",
-                    database_bytes.saturating_add(self.reserve_bytes).div_ceil(1 << 20)
-                );
-                Err(MachineFault::new(message).of_kind(FaultKind::NoSpace))
+                Ok(Some(database_bytes.saturating_add(self.reserve_bytes)))
             }
-            checked => checked,
+            checked => checked.map(|()| None),
         }
     }
 

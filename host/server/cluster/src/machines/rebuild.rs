@@ -64,7 +64,10 @@ impl Machines {
         }
         let _turn = self.snapshot_turn().await;
         let replace = move |machines: &Self, record: &MachineRecord| {
-            machines.stop_one(group);
+            // After a failed attempt nothing runs. Stopping would forget its reason, which would then be logged again and again.
+            if machines.replica(group).is_some() || machines.failed(group).is_none() {
+                machines.stop_one(group);
+            }
             machines.replace_data(record, trusted).inspect_err(|_| machines.shared.damage.again(group, trusted))
         };
         self.start_after(record, replace).await
@@ -172,8 +175,17 @@ fn check(machines: &Machines, record: &MachineRecord) -> Result<Index, Refusal> 
     let failed = |error: anyhow::Error| {
         Refusal::new(Cause::ReadFailed, "the log and the snapshots cannot be read").caused_by(error)
     };
-    let snapshots = SnapshotFolder::of(&machines.machine_folder(record.group));
+    let reserve_bytes = Space::left_by_machines(&machines.shared.host.settings.disk);
+    let snapshots = SnapshotFolder::of(&machines.machine_folder(record.group)).with_reserve(reserve_bytes);
     let first_index = machines.first_index(record.group).map_err(failed)?;
+    // The replica would be stopped, and could not start again.
+    if let Some(needed_bytes) = snapshots.unmet_need_of_rebuild(first_index).map_err(|e| failed(e.into()))? {
+        return refuse(format!(
+            "rebuilding the machine's data needs {} MiB of free disk space, because the old data is kept: free some, and try \
+             again (docs/operating/repair/full-disk.md)",
+            needed_bytes.div_ceil(1 << 20)
+        ));
+    }
     let machine = machines.of_group(record.group);
     let live = machine.as_ref().map(|machine| &machine.reader);
     let has_snapshot = || snapshots.can_rebuild(live, first_index).map_err(|e| failed(e.into()));

@@ -3,7 +3,7 @@
 //! can begin there. It begins earlier while its archive lacks entries.
 
 use std::{
-    collections::BTreeMap,
+    collections::{BTreeMap, BTreeSet},
     sync::{Arc, Weak},
     time::{Duration, Instant},
 };
@@ -50,11 +50,15 @@ const KEPT: usize = 2;
 const RELEASING_MAX: usize = 8;
 /// Interval at which the files of abandoned transfers are looked for.
 const CLEARING_INTERVAL: Duration = Duration::from_secs(600);
+/// How long the data that a rebuild has replaced stays for an operator to examine, if the disk has space and no snapshot is due.
+const REPLACED_DATA_KEPT: Duration = Duration::from_secs(24 * 3_600);
 
 /// Takes snapshots when they are due, as long as the host runs.
 pub async fn keep_logs_short(machines: Arc<Machines>) {
     let (mut failed, mut published) = (BTreeMap::<u64, Instant>::new(), BTreeMap::new());
     let mut cleared_at = Instant::now();
+    // The groups that may have data which a rebuild has replaced. A rebuild always starts its machine again.
+    let mut rebuilt = BTreeSet::new();
     loop {
         beat::wait(machines.scan_interval(INTERVAL)).await;
         if cleared_at.elapsed() >= CLEARING_INTERVAL {
@@ -68,7 +72,8 @@ pub async fn keep_logs_short(machines: Arc<Machines>) {
             // A machine may have stopped and started since.
             let started = Arc::downgrade(&machine.group);
             let before: Option<Weak<GroupState>> = published.insert(group, started.clone());
-            if !before.is_some_and(|before| before.ptr_eq(&started))
+            let has_started = !before.is_some_and(|before| before.ptr_eq(&started));
+            if has_started
                 && let Err(error) = publish_newest(&machine).await
                 && !machine.group.folder.is_closed()
             {
@@ -85,8 +90,20 @@ pub async fn keep_logs_short(machines: Arc<Machines>) {
                 tracing::warn!(group, error = %chain(&error), "the space of old states cannot be freed");
                 failed.insert(group, Instant::now());
             }
+            let mut frees_replaced_data = false;
+            if has_started || rebuilt.contains(&group) {
+                match age_of_replaced_data(&machine).await {
+                    Some(age) => {
+                        rebuilt.insert(group);
+                        frees_replaced_data = is_replaced_data_due(&machine, age);
+                    }
+                    None => {
+                        rebuilt.remove(&group);
+                    }
+                }
+            }
             let forgets = machine.group.snapshots.takes_forget();
-            let is_pressing = forgets || is_due(&machines, &machine);
+            let is_pressing = forgets || frees_replaced_data || is_due(&machines, &machine);
             let releases = !is_pressing && releasing < RELEASING_MAX && releases_modules(&machine);
             if !(is_pressing || releases) || failed.contains_key(&group) {
                 continue;
@@ -96,7 +113,7 @@ pub async fn keep_logs_short(machines: Arc<Machines>) {
             // A client may have asked for one meanwhile.
             let taken = match forgets {
                 true => forget_modules(&machines, &machine).await,
-                false if is_due(&machines, &machine) || releases_modules(&machine) => {
+                false if frees_replaced_data || is_due(&machines, &machine) || releases_modules(&machine) => {
                     take_and_compact(&machines, &machine).await.map(drop)
                 }
                 false => Ok(()),
@@ -109,6 +126,20 @@ pub async fn keep_logs_short(machines: Arc<Machines>) {
             }
         }
     }
+}
+
+async fn age_of_replaced_data(machine: &Machine) -> Option<Duration> {
+    in_folder(machine, |folder| Ok(folder.age_of_replaced_data())).await.ok().flatten()
+}
+
+/// Whether a snapshot is to be taken only because it removes the data that a rebuild has replaced so long ago. The rebuild has
+/// succeeded when the replica has applied all that its leader has committed.
+fn is_replaced_data_due(machine: &Machine, age: Duration) -> bool {
+    let group = &machine.group;
+    let has_caught_up = group.status.now() == ReplicaStatus::Runs
+        && group.leader() != 0
+        && group.applied_index() >= group.positions.commit.get().max(1);
+    has_caught_up && (age >= REPLACED_DATA_KEPT || machine.host.space.level() >= Level::Low)
 }
 
 async fn clear_abandoned_transfers(machines: &Machines) {
@@ -134,7 +165,10 @@ pub async fn take_now(machines: &Arc<Machines>, machine: Arc<Machine>) -> Result
     let taking = tokio::spawn(async move {
         let _turn = turn;
         let newest = in_folder(&machine, SnapshotFolder::list).await?.pop();
-        if let Some(info) = newest.filter(|info| info.index == machine.group.applied_index()) {
+        if let Some(info) = newest.filter(|info| info.index == machine.group.applied_index())
+            // Only a new snapshot removes that.
+            && age_of_replaced_data(&machine).await.is_none()
+        {
             return Ok(Some((info, true)));
         }
         for _ in 0..ATTEMPTS_MAX {
