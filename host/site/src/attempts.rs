@@ -23,7 +23,7 @@ const DIGEST_BYTES: usize = 16;
 pub(crate) struct StableContent {
     /// A digest of the query and the body, without the fields of an attempt.
     pub digest: Vec<u8>,
-    /// Whether one of those fields counts the attempts. Without such a field, a time may well be content.
+    /// Whether one of those fields counts the attempts, and is not zero or false. Without such a field, a time may well be content.
     pub counts_attempts: bool,
 }
 
@@ -32,7 +32,7 @@ impl StableContent {
     pub fn of(raw_query: &str, body: &[u8]) -> Self {
         let mut hasher = ContentHasher { context: Context::new(&SHA256), counts_attempts: false };
         for (name, value) in form_urlencoded::parse(raw_query.as_bytes()) {
-            if !hasher.skips(&name) {
+            if !hasher.skips(&name, is_zero(&value)) {
                 hasher.add(b'?', name.as_bytes());
                 hasher.add(b'=', value.as_bytes());
             }
@@ -52,6 +52,11 @@ impl StableContent {
 /// Whether a field or a header with this name counts a sender's attempts.
 pub(crate) fn is_counter(name: &str) -> bool {
     has_counter_words(&words_of(name))
+}
+
+/// Whether the value of a counter says that there was no earlier attempt.
+pub(crate) fn is_zero(value: &str) -> bool {
+    ["", "0", "false"].iter().any(|zero| value.eq_ignore_ascii_case(zero))
 }
 
 fn has_counter_words(words: &[String]) -> bool {
@@ -91,11 +96,12 @@ impl ContentHasher {
         self.context.update(bytes);
     }
 
-    /// Whether the field with this name belongs to one attempt. Notes a counter.
-    fn skips(&mut self, name: &str) -> bool {
+    /// Whether the field with this name belongs to one attempt. Notes a counter, unless it `is_zero`: two requests that both say
+    /// that they are no retry are different ones if their times differ.
+    fn skips(&mut self, name: &str, is_zero: bool) -> bool {
         let words = words_of(name);
         if has_counter_words(&words) {
-            self.counts_attempts = true;
+            self.counts_attempts |= !is_zero;
             return true;
         }
         SENDING_TIMES.iter().any(|time| words == *time)
@@ -112,8 +118,13 @@ struct JsonValue<'a> {
 impl JsonValue<'_> {
     /// Only a scalar can be the field of an attempt. An object under such a name is content.
     fn add_scalar(mut self, kind: u8, bytes: &[u8]) {
+        // The bytes of the number zero, of `false` and of `null` are all zero.
+        let is_zero = match kind {
+            b's' => str::from_utf8(bytes).is_ok_and(is_zero),
+            _ => bytes.iter().all(|byte| *byte == 0),
+        };
         if let Some(key) = self.key
-            && self.hasher.skips(key)
+            && self.hasher.skips(key, is_zero)
         {
             return;
         }
@@ -220,6 +231,15 @@ mod tests {
             assert!(content.counts_attempts, "{retry}");
         }
         assert!(!StableContent::of("", br#"{"timestamp": 5}"#).counts_attempts);
+    }
+
+    #[test]
+    fn a_request_that_says_that_it_is_no_retry_counts_no_attempts() {
+        for (value, expected) in [("false", false), ("0", false), ("null", false), ("\"0\"", false), ("1", true)] {
+            let body = format!(r#"{{"retry": {value}, "timestamp": 5}}"#);
+            assert_eq!(StableContent::of("", body.as_bytes()).counts_attempts, expected, "{body}");
+        }
+        assert!(!StableContent::of("retry=false", b"").counts_attempts);
     }
 
     #[test]

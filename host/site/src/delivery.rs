@@ -144,10 +144,10 @@ pub fn add_retry_match(delivery: &mut RouteDelivery, route: &Route, request: &Ro
     let content = StableContent::of(&request.raw_query, &request.body);
     delivery.stable_content = content.digest.into();
     delivery.counts_attempts = content.counts_attempts;
-    for name in request.headers.keys().filter(|name| attempts::is_counter(name)) {
+    for (name, value) in request.headers.iter().filter(|(name, _)| attempts::is_counter(name)) {
         let name_mark = u64::from(mark([name]));
         delivery.headers.retain(|header| header >> 32 != name_mark);
-        delivery.counts_attempts = true;
+        delivery.counts_attempts |= !attempts::is_zero(value);
     }
 }
 
