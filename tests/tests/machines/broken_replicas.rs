@@ -1,4 +1,4 @@
-//! Calls of a machine of which one replica cannot start or hangs, through hosts that have to forward them.
+//! Calls of a machine of which one replica cannot start, has halted or hangs, through hosts that have to forward them.
 
 use std::fs;
 
@@ -9,7 +9,7 @@ use telegraft_modules::KV;
 use telegraft_proto::{
     MACHINE_METADATA,
     kv::{GetReply, GetRequest, PutReply, PutRequest, kv_client::KvClient},
-    v1::{Consistency, GetLimits, ListHosts, ReadCall, WriteCall},
+    v1::{Consistency, GetLimits, ListHosts, ReadCall, WriteCall, stream_call::Call},
 };
 use telegraft_tests::{
     client::{HostClient, decoded},
@@ -167,6 +167,37 @@ async fn a_host_whose_own_replica_cannot_start_forwards_calls_and_deploys() -> R
         call_once(orders.cluster.client(3)?, kind).await.context(kind)?;
     }
     orders.deploy(3, 1).await?;
+    orders.cluster.passed()
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_host_whose_own_replica_has_halted_forwards_the_calls_of_applications() -> Result<()> {
+    let mut orders = Orders::deployed(3).await?;
+    orders.cluster.kill(3)?;
+    orders.cluster.host(3)?.simulate("crash_on = \"boom\"\ncrash_by = \"abort\"")?;
+    orders.cluster.host_mut(3)?.start()?;
+    orders.cluster.client(1)?.write(put("ready"), PATIENCE).await?;
+    until("crashes to halt the machine", 3 * PATIENCE, async || {
+        let host = orders.cluster.host_mut(3)?;
+        if !host.is_running() {
+            host.end();
+            host.start()?;
+        }
+        orders.cluster.client(1)?.write(put("boom"), PATIENCE).await?;
+        let machines = orders.cluster.client(3)?.status(false).await?.machines;
+        ensure!(machines.iter().any(|one| one.machine == NAME && !one.halted.is_empty()), "{machines:?}");
+        Ok(())
+    })
+    .await?;
+    let host = orders.cluster.client(3)?.clone();
+    until("a read", PATIENCE, async || call_once(&host, "read").await).await?;
+    for kind in KINDS.into_iter().filter(|kind| *kind != "command") {
+        call_once(&host, kind).await.context(kind)?;
+    }
+    CallStream::open(&host).await?.call(Call::Read(get("ready"))).await??;
+    // An operator still learns of the halt.
+    let refused = at(&host, &["setting", "set", "round=9", "--machine", NAME]).await?;
+    ensure!(refused.stderr.contains("HALTED"), "{refused:?}");
     orders.cluster.passed()
 }
 

@@ -65,7 +65,7 @@ use self::{
         forks::{self, Forks},
     },
     process::crashes::Crashes,
-    routing::{forward::Forward, reads::until_linearizable, writes::Writes},
+    routing::{forward::Forward, halts, reads::until_linearizable, writes::Writes},
     tasks::{Parts, Pools, Tasks, log::LogThread, observers::Observers, open::OpenMachines, reader::GroupReader},
     transfer::Transfers,
 };
@@ -179,6 +179,7 @@ impl Replica {
             spawn_task("proposals", faults.clone(), proposals),
             spawn_task("members", faults.clone(), follow),
             spawn_task("unfit", faults.clone(), transfers.clone().pass_on_while_unfit()),
+            spawn_task("halts", faults.clone(), halts::announce(host.clone(), group.clone())),
             spawn_task("forks", faults.clone(), forks.clone().examine_in_doubt()),
         ];
         let behind_until = given_up.map_or(0, |old| old.log_index);

@@ -254,6 +254,7 @@ async fn carry_out(
             Permission::Write => machines.toward_leader(machine, false),
             _ => machines.elsewhere(machine, false),
         }
+        .or_else(|| machines.around_broken_replica(machine))
     {
         return forward(machines, peer, (who, weight), call, timeout).boxed().await;
     }

@@ -114,14 +114,14 @@ async fn answer<F: Future<Output = Response>>(
     let (host, uri) = (&machines.shared().host, request.uri().clone());
     let may_write = may_write(host, uri.path());
     let mut hop = machines.next_hop(&name, hops, may_write).await;
-    // A client asks another host after a halt. A deployment cannot.
+    // A deployment passes any halt, because it cannot ask another host.
     let is_of_deployment = is_of_deployment(&request);
     if hop.is_none() && hops < 2 && is_of_deployment {
         hop = machines.around_halt(&name);
     }
-    // An operator who asks this host about a machine must learn that its replica cannot start.
+    // An operator who asks this host about a machine must learn that its replica is broken.
     if hop.is_none() && hops == 0 && (is_of_deployment || is_of_application(uri.path())) {
-        hop = machines.around_failed_start(&name);
+        hop = machines.around_broken_replica(&name);
     }
     let mut response = match hop {
         None => next(request).await,

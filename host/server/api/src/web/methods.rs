@@ -131,7 +131,9 @@ impl Methods {
             return Ok(Found { method: None, module: None });
         }
         let machine = naming::in_metadata(&request.headers)?.to_owned();
-        let is_elsewhere = self.machines.as_ref().is_some_and(|machines| machines.elsewhere(&machine, false).is_some());
+        let is_elsewhere = self.machines.as_ref().is_some_and(|machines| {
+            machines.elsewhere(&machine, false).is_some() || machines.around_broken_replica(&machine).is_some()
+        });
         let elsewhere = is_elsewhere.then(|| Box::new((request.clone(), inside.clone())));
         let module = Module { methods: self.clone(), machine, elsewhere };
         let method = if is_elsewhere { Some(module.method(&head.method).await?) } else { None };

@@ -61,9 +61,9 @@ impl Machines {
         self.some_are_elsewhere.load(SeqCst) || is_new_one(host.directory.current())
     }
 
-    /// Whether this host may have to forward a call: it lacks a replica of some machine, or cannot start one.
+    /// Whether this host may have to forward a call: it lacks a replica of some machine, cannot start one, or has halted one.
     pub fn may_forward(&self) -> bool {
-        self.some_are_elsewhere() || !self.failed.lock().is_empty()
+        self.some_are_elsewhere() || !self.failed.lock().is_empty() || self.shared.host.hints.has_own_halt()
     }
 
     /// The host to which a call of the machine is forwarded first. `None` if this host answers it: it votes in the machine's group, or
@@ -115,14 +115,29 @@ impl Machines {
         peers.into_iter().min_by_key(|peer| {
             let id = peer.address.id;
             let verdict = host.verdict(id);
-            (host.is_missed(id), verdict >= Verdict::Suspect, host.is_stopping(id), host.hints.failed_at(group, id), verdict)
+            (
+                host.is_missed(id),
+                verdict >= Verdict::Suspect,
+                host.is_stopping(id),
+                host.hints.failed_at(group, id),
+                verdict,
+            )
         })
     }
 
-    /// A host that has a machine whose replica cannot be started on this one.
-    pub fn around_failed_start(&self, name: &str) -> Option<Arc<PeerState>> {
-        let group = self.shared.host.directory.current().machine(name)?.group;
-        self.failed(group).and_then(|_| self.other_replica(name, &[]))
+    /// Another host that has a machine whose replica on this one cannot be started, or has halted.
+    ///
+    /// A halted `main` is not passed by. It fails this host's health checks, so clients and balancers leave the host.
+    pub fn around_broken_replica(&self, name: &str) -> Option<Arc<PeerState>> {
+        let directory = self.shared.host.directory.current();
+        let record = directory.machine(name)?;
+        // A replica that waits for something has its reads answered by other hosts itself.
+        let has_halted = |replica: Arc<Replica>| {
+            replica.group.status.halted().is_some() && replica.group.status.waits_for().is_none()
+        };
+        let is_broken = self.failed(record.group).is_some()
+            || (!is_everywhere(record) && self.replica(record.group).is_some_and(has_halted));
+        if is_broken { self.other_replica(name, &[]) } else { None }
     }
 
     /// The leader of a machine that has halted on this host, if that is another host.

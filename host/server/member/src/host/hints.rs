@@ -1,5 +1,6 @@
 //! What the answers to forwarded calls have told of the machines that have no replica here: who leads them, which replicas have
-//! failed, and which methods are reads. A hint that is missing or outdated only costs a hop or an attempt.
+//! failed, and which methods are reads. Also whether one of this host's own replicas is halted. A hint that is missing or outdated
+//! only costs a hop or an attempt.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -16,6 +17,8 @@ const READS_MAX: usize = 4_096;
 const PATH_BYTES_MAX: usize = 256;
 /// How long a replica is avoided after a failure. Then one call finds out whether it works again.
 const FAILURE_MEMORY: Duration = Duration::from_secs(30);
+/// How often a halted replica repeats [`Hints::note_own_halt`]. That is forgotten like any other failure.
+pub const HALT_REMINDER_INTERVAL: Duration = Duration::from_secs(10);
 
 /// How a replica on another host has failed a call.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -55,6 +58,7 @@ pub struct Hints {
     leaders: Mutex<BTreeMap<u64, NotedLeader>>,
     failures: Mutex<Failures>,
     reads: Mutex<BTreeSet<String>>,
+    own_halt_noted_at: Mutex<Option<Instant>>,
 }
 
 impl Hints {
@@ -99,6 +103,16 @@ impl Hints {
     /// Whether the host of a replica has recently said that it cannot serve the machine.
     pub fn has_refused(&self, group: u64, id: NodeId) -> bool {
         self.recent_failure(group, id).is_some_and(|noted| noted.failure == ReplicaFailure::Refused)
+    }
+
+    /// Records that some replica on this host is halted.
+    pub fn note_own_halt(&self) {
+        *self.own_halt_noted_at.lock() = Some(Instant::now());
+    }
+
+    /// Whether some replica on this host may be halted. It is faster than asking each of them.
+    pub fn has_own_halt(&self) -> bool {
+        self.own_halt_noted_at.lock().is_some_and(|noted_at| noted_at.elapsed() < FAILURE_MEMORY)
     }
 
     fn recent_failure(&self, group: u64, id: NodeId) -> Option<NotedFailure> {
