@@ -24,6 +24,8 @@ const STATES: Partial<Record<State, [string, Tone]>> = {
 };
 
 function stateOf({ progress }: Revision) {
+  if (progress?.state === State.FAILED && progress.canceled) return <Badge tone="warn">canceled</Badge>;
+  if (progress?.owed.length) return <Badge tone="warn">done in part</Badge>;
   const [text, tone] = STATES[progress?.state ?? State.UNSPECIFIED] ?? ["unknown", "plain"];
   return <Badge tone={tone}>{text}</Badge>;
 }
@@ -70,7 +72,20 @@ function Details({ revision }: { revision: Revision }) {
           ]}
         />
       )}
-      {open?.why && <p class={`notice ${open.state === State.FAILED ? "bad" : "warn"}`}>{open.why}</p>}
+      {open?.why && (
+        <p class={`notice ${open.state === State.FAILED && !open.canceled ? "bad" : "warn"}`}>{open.why}</p>
+      )}
+      {!!progress?.owed.length && (
+        <Table
+          label="Deferred machines"
+          rows={progress.owed}
+          empty="None."
+          columns={[
+            ["Not reached", ({ machine }) => machinesOf(machine)],
+            ["Why", ({ why }) => why || "It was deferred.", "wide"],
+          ]}
+        />
+      )}
       <Table
         label="Modules of the revision"
         rows={manifest?.machines ?? []}
