@@ -48,6 +48,21 @@ pub fn owed_machines(revision: &Revision) -> impl Iterator<Item = &str> {
     revision.progress.iter().flat_map(|progress| &progress.owed).map(|owed| &*owed.machine)
 }
 
+/// The machines that the last finished revision has not reached, and that nothing will reach before the next deployment: it was
+/// canceled, or the revision that took over has failed.
+#[must_use]
+pub fn machines_left_behind(history: &[Revision]) -> Vec<String> {
+    let has_stopped = history.first().is_some_and(|newest| state(newest) == State::Failed || is_canceled(newest));
+    match last_done(history) {
+        Some(done) if has_stopped => owed_machines(done).map(str::to_owned).collect(),
+        _ => Vec::new(),
+    }
+}
+
+pub(crate) fn is_canceled(revision: &Revision) -> bool {
+    revision.progress.as_ref().is_some_and(|progress| progress.canceled)
+}
+
 /// The revisions before `number` that are done, and that a machine has missed since the last one reached it, the newest first.
 /// For a prefix, each of them has missed some of its machines.
 pub(crate) fn missed<'h>(number: u64, history: &'h [Revision], machines: &str) -> Vec<&'h Revision> {

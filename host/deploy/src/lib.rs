@@ -35,7 +35,7 @@ mod trials;
 mod words;
 
 pub use differences::differences;
-pub use history::{machines_of, owed_machines, rollback_target};
+pub use history::{machines_left_behind, machines_of, owed_machines, rollback_target};
 pub use manifest::check_manifest;
 pub use observed::{Machine, Observed};
 pub use plan::{Plan, catch_up, drift, plan};

@@ -108,6 +108,9 @@ fn check(asked: &DeployProject) -> Result<(), String> {
     if asked.defer.len() > DEFERRED_MAX {
         return Err(format!("a deployment defers at most {DEFERRED_MAX} machines"));
     }
+    if asked.defer.iter().any(|name| name.is_empty() || Selector(name).is_prefix()) {
+        return Err("name each deferred machine in full: an empty name or a prefix cannot be deferred".to_owned());
+    }
     match (&asked.manifest, asked.rollback, asked.revision) {
         (Some(manifest), false, 0) => check_manifest(manifest),
         (None, true, 0) | (None, false, 1..) => Ok(()),

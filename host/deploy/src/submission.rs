@@ -7,7 +7,7 @@ use telegraft_proto::v1::{
 
 use crate::{
     differences::{key_of, newly_allowed, newly_former, newly_granted},
-    history::{deployment, owed_machines, state},
+    history::{deployment, is_canceled, owed_machines, state},
     observed::Observed,
     plan::{Plan, drift, first_plan, restoring},
     steps::{Change, Step},
@@ -127,8 +127,7 @@ fn needs(step: &Step, value: &HiddenValue) -> bool {
 
 /// Whether the newest revision is still to reach exactly those machines that a new one would defer.
 fn owes_the_same(newest: &Revision, new: &Revision) -> bool {
-    let is_given_up = newest.progress.as_ref().is_some_and(|progress| progress.canceled);
-    !is_given_up && owed_machines(newest).eq(new.deferred.iter().map(String::as_str))
+    !is_canceled(newest) && owed_machines(newest).eq(new.deferred.iter().map(String::as_str))
 }
 
 /// An operator's rotation of a secret or of the cluster's key is no reason for a revision. All of a webhook's URL is in the file.

@@ -4,11 +4,13 @@ use std::fs;
 
 use anyhow::{Context as _, Result, ensure};
 use serde_json::{Value, json};
+use telegraft_proto::v1::{DeployProject, projects_client::ProjectsClient};
 use telegraft_tests::{
     command::Ran,
     polling::{PATIENCE, until},
     probe::{PROBE, Probe},
 };
+use tonic::{Code, Request};
 
 use super::{
     Desk,
@@ -139,6 +141,24 @@ async fn a_fix_reaches_deferred_machines_when_they_are_back_also_under_another_l
     ensure!(error["code"] == "UNAVAILABLE" && error["unreachable"] == json!(tenants.on_weak_host), "{error}");
     let misspelled = format!("deploy FOLDER --allow-edited-migrations {advice} --defer t/none");
     refused(&tenants.run(&misspelled).await?, &["t/none cannot be deferred"])?;
+    refused(&tenants.run("deploy FOLDER --defer t/*").await?, &["a prefix cannot be deferred"])?;
+    // A client of an earlier release does not ask for the list of these machines.
+    let mut request = Request::new(DeployProject {
+        project: "desk".to_owned(),
+        revision: 1,
+        expected: 1,
+        ..DeployProject::default()
+    });
+    request.metadata_mut().insert("authorization", format!("Bearer {ADMIN}").parse()?);
+    let channel = tenants.desk.0.cluster.client(tenants.operator_host)?.channel();
+    let mut events = ProjectsClient::new(channel).deploy(request).await?.into_inner();
+    let status = loop {
+        match events.message().await {
+            Ok(event) => ensure!(event.is_some(), "the call has not failed"),
+            Err(status) => break status,
+        }
+    };
+    ensure!(status.code() == Code::Unavailable, "{status:?}");
 
     let deployed = tenants.deploy_without_them("--allow-edited-migrations").await?;
     ensure!(deployed["revision"] == 2 && deployed["owed"] == json!(tenants.on_weak_host), "{deployed}");
@@ -214,7 +234,8 @@ async fn a_deferred_machine_that_refuses_its_migration_stays_owed_until_it_is_dr
 
     let given_up = tenants.json("deploy FOLDER --cancel").await?;
     ensure!(given_up["state"] == "done" && given_up["owed"][0]["machine"] == "t/1", "{given_up}");
-    tenants.until_owed(&[]).await?;
+    let status = tenants.until_owed(&[]).await?;
+    ensure!(status["left_behind"] == json!(["t/1"]) && status["drift"]["steps"] != json!([]), "{status}");
     tenants.until_active(&["t/1".to_owned()], "2").await?;
     refused(&tenants.run("deploy FOLDER --allow-edited-migrations").await?, &["t/1 would refuse", "already exists"])?;
     tenants.desk.0.cluster.passed()
@@ -260,5 +281,48 @@ async fn a_canceled_revision_names_its_changes_and_makes_way_for_a_rollback() ->
         blocks.iter().try_for_each(fs::remove_file).context("unblocking")
     };
     tokio::try_join!(desk.deploy(""), unblock)?;
+    desk.0.cluster.passed()
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn machines_that_a_canceled_revision_has_taken_over_are_reported_until_a_deployment_reaches_them() -> Result<()> {
+    let mut desk = Desk::start(3).await?;
+    let (kept_host, _) = create_blocked(&desk, "b").await?;
+    desk.run("machine create a --replicas 1").await?;
+    let weak_host = desk.0.host_of("a").await?;
+    ensure!(weak_host != kept_host, "both machines are on host {weak_host}");
+    let write = |desk: &Desk, mode: u32, replicas: u32| {
+        let first = format!("machines.a = {{ module = 'a.wasm', settings.mode = '{mode}' }}");
+        let second = format!("machines.b = {{ module = 'a.wasm', replicas = {replicas} }}");
+        fs::write(desk.0.file("telegraft.toml"), format!("name = 'desk'\n{first}\n{second}"))
+    };
+    fs::write(desk.0.file("a.wasm"), FIRST.build()?)?;
+    write(&desk, 1, 1)?;
+    desk.deploy("").await?;
+    desk.0.cluster.kill(weak_host)?;
+    write(&desk, 2, 1)?;
+    until("the deferral", PATIENCE, async || desk.0.json(kept_host, ADMIN, "deploy FOLDER --defer a").await).await?;
+
+    write(&desk, 2, 3)?;
+    let cancel = until("the cancellation", 2 * PATIENCE, async || {
+        let status = desk.0.json(kept_host, ADMIN, "deploy FOLDER --status --revision 3").await?;
+        ensure!(listed(&status) == ["3 deployment running"], "{status}");
+        desk.0.json(kept_host, ADMIN, "deploy FOLDER --cancel").await
+    });
+    tokio::try_join!(desk.0.run(kept_host, ADMIN, "deploy FOLDER --defer a"), cancel)?;
+    let status = desk.0.json(kept_host, ADMIN, "deploy FOLDER --status").await?;
+    ensure!(status["owed"] == json!([]) && status["left_behind"] == json!(["a"]), "{status}");
+    until("the warning", PATIENCE, async || {
+        let shown = desk.0.run(kept_host, ADMIN, "status").await?;
+        ensure!(format!("{shown:?}").contains("the project desk has left a behind"), "{shown:?}");
+        Ok(())
+    })
+    .await?;
+
+    desk.0.cluster.host_mut(weak_host)?.start()?;
+    write(&desk, 2, 1)?;
+    until("a deployment", 2 * PATIENCE, async || desk.0.json(kept_host, ADMIN, "deploy FOLDER").await).await?;
+    assert_eq!(desk.0.json(kept_host, ADMIN, "setting list --machine a").await?["settings"][0]["value"], "2");
+    assert_eq!(desk.0.json(kept_host, ADMIN, "deploy FOLDER --status").await?["left_behind"], json!([]));
     desk.0.cluster.passed()
 }

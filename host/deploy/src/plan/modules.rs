@@ -15,7 +15,7 @@ use telegraft_proto::{
 
 use super::planner::{Planner, Purpose};
 use crate::{
-    history::{entry, missed, module_for, modules_of, state},
+    history::{entry, is_canceled, missed, module_for, modules_of, state},
     observed::Machine,
     steps::Change,
     trials::Trial,
@@ -187,9 +187,12 @@ impl<'a> Planner<'a> {
     fn missed_downgrade(&self, name: &str, active: &ModuleInfo) -> Option<&'a DeployedModule> {
         let has_active = |one: &&Revision| module_for(one, name).is_some_and(|module| module.digest == active.digest);
         let last_with_active = self.history.iter().find(has_active)?.number;
-        let mut missed = missed(self.revision.number, self.history, name);
-        missed.retain(|one| one.number > last_with_active && matches!(one.kind(), Kind::Rollback | Kind::Return));
-        let lower = missed.into_iter().filter_map(|revision| {
+        // A downgrade deletes data. After an operator has given the machine up, an ordinary deployment must not do that.
+        let still_owed =
+            missed(self.revision.number, self.history, name).into_iter().take_while(|one| !is_canceled(one));
+        let returns = still_owed
+            .filter(|one| one.number > last_with_active && matches!(one.kind(), Kind::Rollback | Kind::Return));
+        let lower = returns.filter_map(|revision| {
             let module = module_for(revision, name)?;
             let described = entry(revision, &module.machines)?.module.as_ref()?;
             (described.name == active.name && described.schema < active.schema).then_some((described.schema, module))

@@ -329,3 +329,18 @@ fn a_dropped_machine_is_not_created_again_by_catching_up() {
     shop.drop_machine("shop");
     assert!(shop.catch_up().is_empty() && !shop.cluster.state.exists("shop"));
 }
+
+#[test]
+fn a_deployment_does_not_make_up_for_a_rollback_that_an_operator_has_given_up() {
+    let mut shop = Shop::deployed();
+    shop.deploy(&[(SHOP_MODULE, "'c2'")]);
+    shop.away.insert("shop".into());
+    shop.roll_back();
+    shop.stored[0].progress.as_mut().unwrap().canceled = true;
+    shop.away.clear();
+    shop.file.base.insert(SHOP_MODULE, "'d2'");
+    let steps = shop.submit(shop.request()).unwrap().plan.steps;
+    let activations = steps.iter().filter(|step| matches!(step.change, Change::Activate(_)));
+    let texts: Vec<&str> = activations.map(|step| &*step.text).collect();
+    assert!(texts.len() == 1 && texts[0].starts_with("activate"), "{texts:?}");
+}

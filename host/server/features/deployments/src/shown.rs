@@ -2,7 +2,8 @@
 
 use std::time::{Duration, Instant};
 
-use telegraft_deploy::{differences, owed_machines, rollback_target, some_of};
+use telegraft_deploy::{differences, machines_left_behind, machines_of, owed_machines, rollback_target, some_of};
+use telegraft_deployer::Observation;
 use telegraft_directory::{REVISIONS_LEVEL, State};
 use telegraft_ports::cut;
 use telegraft_proto::{
@@ -12,6 +13,7 @@ use telegraft_proto::{
 use telegraft_server_access::who::Who;
 use telegraft_server_base::refusal::{Cause, Refusal};
 use telegraft_server_cluster::{machines::Machines, requester::Requester};
+use telegraft_server_member::calling::refusals;
 use tokio::task::block_in_place;
 
 use crate::{
@@ -74,14 +76,34 @@ pub async fn drift(
     project: &str,
 ) -> Result<DeployPlan, Refusal> {
     by.check_level(REVISIONS_LEVEL, "revisions").await?;
-    let history = machines.current_directory(by.deadline()).await?.revisions(project);
+    let state = machines.current_directory(by.deadline()).await?;
+    let history = state.revisions(project);
     let newest = history.first().ok_or_else(|| missing("revision", project))?;
     // The caller need not be allowed to list roles and grants: the steps name only those of the project.
     let (api, hasher) = (deployments.api(Who::Host)?, Hasher::new(deployments.keys.current(), project, Some(newest)));
-    let api = api.deferring(owed_machines(newest).map(str::to_owned));
-    let observed = hasher.observe(&api, by.host, newest).await?;
+    let is_owing = state.is_owing(project, newest.number);
+    let api = if is_owing { api.deferring(owed_machines(newest).map(str::to_owned)) } else { api };
+    let observation = api.observe_reachable(project, &machines_of(newest)).await;
+    let Observation { mut observed, unreachable } = observation.map_err(|status| refusals::of_status(&status))?;
+    for (name, status) in unreachable {
+        // A machine that the revision has left behind is compared only if it is back.
+        if !has_not_reached(newest, &name) {
+            return Err(refusals::of_status(&status));
+        }
+        observed.deferred.insert(name);
+    }
+    let observed = hasher.add_hashes(observed, by.host, newest);
     let plan = block_in_place(|| telegraft_deploy::drift(newest, &history, &observed));
     Ok(DeployPlan { revision: Some(for_reply(newest.clone())), ..plan.shown() })
+}
+
+/// Whether a revision has deferred a machine, and has not reached it since.
+fn has_not_reached(revision: &Revision, machine: &str) -> bool {
+    if revision.progress.as_ref().is_some_and(|progress| progress.state() == Standing::Done) {
+        owed_machines(revision).any(|owed| owed == machine)
+    } else {
+        revision.deferred.iter().any(|deferred| deferred == machine)
+    }
 }
 
 /// A warning for each project whose newest revision waits, has failed, or has not reached all machines.
@@ -101,7 +123,30 @@ pub(crate) fn warnings(state: &State) -> Vec<String> {
             "revision {number} of the project {project} {what} after {done} of {all} steps: {why}. See `telegraft deploy --status`"
         ))
     };
-    state.rules_for_operators(RuleKind::Project, None).into_iter().filter_map(|rule| warning(&rule.name)).collect()
+    let mut warnings = Vec::new();
+    for rule in state.rules_for_operators(RuleKind::Project, None) {
+        warnings.extend(warning(&rule.name));
+        warnings.extend(left_behind_warning(state, &rule.name));
+    }
+    warnings
+}
+
+fn left_behind_warning(state: &State, project: &str) -> Option<String> {
+    // Reading all revisions is slow, and the newest one of most projects shows that there is nothing to find.
+    let progress = state.revision(project, state.last_revision(project))?.progress?;
+    if progress.state() != Standing::Failed && !progress.canceled {
+        return None;
+    }
+    let mut names = machines_left_behind(&state.revisions(project));
+    names.retain(|name| state.machine(name).is_some());
+    if names.is_empty() {
+        return None;
+    }
+    Some(format!(
+        "the project {project} has left {} behind: the cluster no longer tries to reach deferred machines until the next \
+         `telegraft deploy`",
+        some_of(&names)
+    ))
 }
 
 fn debt_warning(project: &str, number: u64, progress: &RevisionProgress) -> String {

@@ -110,7 +110,11 @@ impl Submission<'_> {
         (self.tell)("comparing the project with the cluster".to_owned());
         let observation = api.observe_reachable(&asked.project, &machines_of(&drafted)).await;
         let observation = observation.map_err(|status| refusals::of_status(&status))?;
-        if !observation.unreachable.is_empty() {
+        if let Some(first_failure) = observation.unreachable.values().next() {
+            // Older clients tell by the code that a later attempt may succeed.
+            if !asked.list_unreachable {
+                return Err(refusals::of_status(first_failure));
+            }
             let plan = out_of_reach(&observation);
             return Ok(Derived { revision: drafted, plan, values: Vec::new(), is_new: false });
         }

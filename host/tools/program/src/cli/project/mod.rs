@@ -187,6 +187,7 @@ pub async fn deploy(target: &Target, has_host_flag: bool, args: &DeployArgs, out
         dry_run: args.dry_run,
         allow_edited_migrations: args.allow_edited_migrations,
         defer: args.defer.clone(),
+        list_unreachable: true,
         ..DeployProject::default()
     };
     let mut files = Files::default();

@@ -8,6 +8,7 @@ use telegraft_cli_base::{
     output::{Output, time},
     shown::{marked_lines, one_line},
 };
+use telegraft_deploy::machines_left_behind;
 use telegraft_proto::v1::{
     DeployPlan, GetDrift, Revision, RevisionList, RevisionProgress, revision::Kind, revision_progress::State,
 };
@@ -35,6 +36,7 @@ pub async fn run(
     let mut list = revisions.list().await?;
     let absent = || Failure::refused(format!("the cluster has no project {name}: `telegraft deploy` puts it there"));
     let newest = list.revisions.first().cloned().ok_or_else(absent)?;
+    let left_behind = machines_left_behind(&list.revisions);
     if let Some(number) = only {
         list.revisions.retain(|revision| revision.number == number);
         if list.revisions.is_empty() {
@@ -48,6 +50,10 @@ pub async fn run(
         for revision in list.revisions.iter().rev() {
             print(revision, &list, most, flags, output);
             print_owed(&progress_of(revision), revision.number == newest.number, output);
+        }
+        if !left_behind.is_empty() {
+            let names = one_line(&left_behind.join(", ")).into_owned();
+            output.line(&flags.add_to(&format!("left behind until the next `telegraft deploy`: {names}")));
         }
     }
     let compares = only.is_none() && progress_of(&newest).state() != State::Running;
@@ -66,6 +72,7 @@ pub async fn run(
         let owed = if newest_progress.canceled { Vec::new() } else { owed_json(&newest_progress) };
         output.json(&json!({
             "name": name, "revisions": all, "served": served, "rollback_to": back, "drift": found, "owed": owed,
+            "left_behind": left_behind,
         }))?;
     } else if let Some(plan) = found {
         print_drift(plan.clone(), newest.number, flags, output);
