@@ -377,7 +377,7 @@ fn frames_count_the_same_whatever_the_connection_has_run_before() {
         warm.host().flush_prepared_statement_cache();
         least(&mut warm, &sql)
     });
-    assert!(needed > 5 * without_keys, "{needed} and {without_keys}");
+    assert!(needed > 4 * without_keys, "{needed} and {without_keys}");
     for bound in [needed / 2, needed - 1, needed] {
         let mut fresh = Database::open_writer(&folder.path().join("a.db")).unwrap();
         let [warm, fresh] = [&mut warm, &mut fresh].map(|writer| {
@@ -557,5 +557,38 @@ fn a_measured_write_needs_the_same_bytes_whatever_the_pages_and_the_caches_are_l
             });
             assert!(ends.iter().all(|end| *end == ends[0]) && ends[0].0 == (bound < needed), "{bound}: {ends:?}");
         }
+    }
+}
+
+#[test]
+fn what_a_cached_statement_has_referred_to_does_not_count_in_its_next_run() {
+    let _turn = turn();
+    let (_folder, mut writer) = created(TABLES);
+    // A much longer text would not be cached.
+    let sql = format!("SELECT {} FROM t", repeated("iif(oid=?1,?2,0)", 200, ","));
+    let mut run = |bound, rowid| {
+        let params = [Value::Integer(rowid), Value::Text("a".repeat(100_000))];
+        tried_with(&mut writer, bound, |writer| writer.execute(&sql, &params))
+    };
+    run(16 << 20, 0).expect("a newly compiled statement that loads no text");
+    run(u32::MAX, 1).expect("a run that loads the text into each column");
+    run(16 << 20, 0).expect("the first run again");
+}
+
+#[test]
+fn a_cascade_of_short_values_counts_no_cursors_and_sorts_of_programs_that_have_ended() {
+    let _turn = turn();
+    let tree = format!(
+        "CREATE TABLE tree(id INTEGER PRIMARY KEY, a REFERENCES tree ON DELETE CASCADE, b REFERENCES tree ON DELETE CASCADE);
+         CREATE INDEX by_a ON tree(a); CREATE INDEX by_b ON tree(b);
+         {} INSERT INTO tree SELECT i, iif(i % 2 = 0, i / 2, NULL), iif(i % 2 = 1, nullif(i / 2, 0), NULL) FROM n",
+        numbers(4_000)
+    );
+    let sorts = repeated("INSERT INTO t SELECT k FROM u ORDER BY v + #;", 3, " ");
+    let sorting = format!("{}; CREATE TRIGGER r AFTER DELETE ON chain BEGIN {sorts} END", chain(990, 6));
+    for (schema, sql) in [(tree, "DELETE FROM tree WHERE id = 1"), (sorting, "DELETE FROM chain WHERE id = 1")] {
+        let (_folder, mut writer) = created(&format!("{TABLES}; {schema}"));
+        assert!(steps_within_bound(&mut writer, false, sql).is_some(), "{sql}");
+        assert!(steps_within_bound(&mut writer, true, sql).is_none(), "the estimate admits {sql}");
     }
 }

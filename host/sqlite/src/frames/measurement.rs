@@ -17,7 +17,7 @@ use std::{
 
 use super::{outline::Outline, paths::Paths, registers::Frame};
 use crate::{
-    footprint::{Footprint, Reserve},
+    footprint::Reserve,
     vdbe::{Program, StoredProgram, Vdbe},
 };
 
@@ -31,7 +31,6 @@ const ESTIMATED_SHARE: u32 = 8;
 struct Tracked {
     frame: Frame,
     program: StoredProgram,
-    estimated_bytes: i64,
     /// Whether its program runs, or waits for a subprogram.
     is_running: bool,
     /// Its part of the sum.
@@ -112,15 +111,13 @@ impl Measurement {
         if !is_own {
             // SAFETY: only the first frame is no subprogram's.
             self.return_to(unsafe { frame.caller() });
+        } else if self.own_outline.is_some() {
+            // SAFETY: the first frame is the statement's own, and it begins now.
+            unsafe { frame.forget_earlier_run() };
         }
         let tracked = self.frames.entry(frame.address()).or_insert_with(|| Tracked {
             frame,
             program: vdbe.program().stored(),
-            estimated_bytes: if is_own {
-                self.reserve.own_bytes(self.reach)
-            } else {
-                Footprint::of(vdbe.program()).bytes(self.reach)
-            },
             is_running: true,
             counted_bytes: if is_own { self.frames_bytes } else { 0 },
         });
@@ -137,6 +134,10 @@ impl Measurement {
     ///
     /// As for [`Measurement::begin_frame`].
     pub(super) unsafe fn continue_in(&mut self, vdbe: &Vdbe, estimated_bytes: i64) {
+        // The estimate grows only when a frame begins, and its caller then shows which frames have ended.
+        if !self.is_needed {
+            return;
+        }
         let address = Frame::of(vdbe).address();
         // Otherwise this frame is about to begin, which is reported next.
         if self.frames.get(&address).is_some_and(|tracked| tracked.is_running) {
@@ -155,7 +156,7 @@ impl Measurement {
             self.changed.insert(innermost);
             self.frames.entry(innermost).and_modify(|tracked| tracked.is_running = false);
         }
-        self.changed.extend(self.stack.last());
+        self.changed.insert(address);
     }
 
     /// # Safety
@@ -168,7 +169,8 @@ impl Measurement {
         }
         for address in mem::take(&mut self.changed) {
             let Some(tracked) = self.frames.get_mut(&address) else { continue };
-            let outline = if self.stack.first() == Some(&address) {
+            let is_own = self.stack.first() == Some(&address);
+            let outline = if is_own {
                 let Some(outline) = &self.own_outline else { continue };
                 outline
             } else {
@@ -177,8 +179,9 @@ impl Measurement {
                 let outline = || Outline::of(program, self.reach, &[], Paths::FromReturnToEnd);
                 &*self.outlines.entry(program.instructions.as_ptr().addr()).or_insert_with(outline)
             };
+            let bytes_max = if is_own { self.reserve.own_bytes(self.reach) } else { outline.estimated_bytes };
             // SAFETY: the caller ensures it.
-            let bytes = unsafe { outline.bytes(tracked.frame, tracked.is_running) }.min(tracked.estimated_bytes);
+            let bytes = unsafe { outline.bytes(tracked.frame, tracked.is_running) }.min(bytes_max);
             self.frames_bytes += bytes - mem::replace(&mut tracked.counted_bytes, bytes);
             self.step_bytes = self.step_bytes.max(outline.step_bytes);
         }

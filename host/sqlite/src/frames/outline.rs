@@ -6,7 +6,7 @@ use super::{
     registers::{Frame, SMALL_BYTES_MAX},
 };
 use crate::{
-    footprint::{self, CURSOR_KEY_BYTES, DOCUMENTS_CACHED, Footprint, block_bytes},
+    footprint::{self, CURSOR_KEY_BYTES, DOCUMENTS_CACHED, Footprint, SHORT_BYTES_MAX, block_bytes},
     lengths,
     vdbe::{Instruction, Program, op},
 };
@@ -24,10 +24,12 @@ pub(super) struct Outline {
     watched: Vec<Watched>,
     /// What a frame has until the statement ends, if all its values are small.
     kept_bytes: i64,
-    /// What it may have in addition until its program ends: the keys of cursors, JSON documents, and what it loads unseen.
+    /// What it may have in addition until its program ends: the keys of cursors, sorts, JSON documents, and what it loads unseen.
     running_bytes: i64,
     /// The most that one instruction loads.
     pub(super) step_bytes: i64,
+    /// What the estimate counts for one frame of a subprogram.
+    pub(super) estimated_bytes: i64,
 }
 
 impl Outline {
@@ -35,8 +37,12 @@ impl Outline {
     /// along these `paths`.
     pub(super) fn of(program: Program<'_>, reach: i32, parameters: &[i64], paths: Paths) -> Self {
         let lengths = lengths::of_registers(program, parameters);
-        let key_bytes = i64::from(program.cursors) * CURSOR_KEY_BYTES;
-        let mut kept_bytes = Footprint::of(program).fixed_bytes() - key_bytes;
+        let footprint = Footprint::of(program);
+        let sorts = program.instructions.iter().filter(|instruction| instruction.opcode == op::SORTER_OPEN);
+        let sort_bytes: i64 = sorts.map(|_| SHORT_BYTES_MAX).sum();
+        // These are freed when the cursors are closed.
+        let cursor_bytes = i64::from(program.cursors) * CURSOR_KEY_BYTES + sort_bytes;
+        let mut kept_bytes = footprint.fixed_bytes() - cursor_bytes;
         let mut watched = Vec::new();
         // For each register, how far its value can exceed a small one.
         let mut excess_bytes = vec![0; lengths.len()];
@@ -57,10 +63,11 @@ impl Outline {
         Self {
             watched,
             kept_bytes,
-            running_bytes: key_bytes
+            running_bytes: cursor_bytes
                 + documents(program) * document_bytes
                 + paths::heaviest(program, &loaded_bytes, paths),
             step_bytes: loaded_bytes.into_iter().max().unwrap_or(0),
+            estimated_bytes: footprint.bytes(reach),
         }
     }
 

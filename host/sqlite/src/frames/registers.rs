@@ -19,6 +19,7 @@ pub(super) const SMALL_BYTES_MAX: i64 = 1_200;
 const PAGE_BYTES: i64 = 4 << 10;
 
 /// Flags of a register.
+const UNDEFINED: u16 = 0;
 const TEXT_OR_BLOB: u16 = 0x0012;
 const ENDS_WITH_ZEROS: u16 = 0x0400;
 const HAS_DESTRUCTOR: u16 = 0x1000;
@@ -164,6 +165,19 @@ impl Frame {
     pub(super) unsafe fn caller(self) -> usize {
         // SAFETY: SQLite allocates the head and the registers as one block.
         unsafe { (*self.registers.cast::<FrameHead>().sub(1)).callers_registers.addr() }
+    }
+
+    /// Empties its registers. When a statement ends, SQLite frees their blocks, but leaves the lengths of the values that they only
+    /// refer to. Those would count in the next run, on the replicas that have the statement in their cache.
+    ///
+    /// # Safety
+    ///
+    /// It is the statement's own, whose first instruction waits for this call.
+    pub(super) unsafe fn forget_earlier_run(self) {
+        for number in 0..self.register_count {
+            // SAFETY: the register exists and owns nothing yet. A newly compiled statement has the same flags.
+            unsafe { (*self.registers.cast_mut().add(number)).flags = UNDEFINED };
+        }
     }
 
     /// Its registers.

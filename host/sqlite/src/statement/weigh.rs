@@ -75,8 +75,7 @@ pub(super) fn measurement(
     let Some(bound_bytes) = context.bound.bytes else { return Ok(None) };
     // DDL and the check of foreign keys run statements of SQLite's own, whose steps would move the readings.
     let has_inner_statements = prepared.kind.ddl || context.policy.checks_keys();
-    // Within the smallest reach, a measurement would gain little, and would slow down every write with a trigger.
-    if context.bound.programs != Programs::Measured || has_inner_statements || reach <= REACH_MIN {
+    if context.bound.programs != Programs::Measured || has_inner_statements {
         return Ok(None);
     }
     let Some(mut measurement) = Measurement::new(prepared.reserve, reach, bound_bytes) else { return Ok(None) };
