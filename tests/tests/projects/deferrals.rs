@@ -285,7 +285,8 @@ async fn a_canceled_revision_names_its_changes_and_makes_way_for_a_rollback() ->
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn machines_that_a_canceled_revision_has_taken_over_are_reported_until_a_deployment_reaches_them() -> Result<()> {
+async fn machines_that_an_unfinished_revision_has_taken_over_are_reported_until_a_deployment_reaches_them() -> Result<()>
+{
     let mut desk = Desk::start(3).await?;
     let (kept_host, _) = create_blocked(&desk, "b").await?;
     desk.run("machine create a --replicas 1").await?;
@@ -304,10 +305,13 @@ async fn machines_that_a_canceled_revision_has_taken_over_are_reported_until_a_d
     until("the deferral", PATIENCE, async || desk.0.json(kept_host, ADMIN, "deploy FOLDER --defer a").await).await?;
 
     write(&desk, 2, 3)?;
-    let cancel = until("the cancellation", 2 * PATIENCE, async || {
+    // The revision fails if the cluster knows that a host is down. Otherwise it waits for the blocked replicas.
+    let cancel = until("the end of the revision", 2 * PATIENCE, async || {
         let status = desk.0.json(kept_host, ADMIN, "deploy FOLDER --status --revision 3").await?;
-        ensure!(listed(&status) == ["3 deployment running"], "{status}");
-        desk.0.json(kept_host, ADMIN, "deploy FOLDER --cancel").await
+        if listed(&status) != ["3 deployment failed"] {
+            desk.0.json(kept_host, ADMIN, "deploy FOLDER --cancel").await?;
+        }
+        Ok(())
     });
     tokio::try_join!(desk.0.run(kept_host, ADMIN, "deploy FOLDER --defer a"), cancel)?;
     let status = desk.0.json(kept_host, ADMIN, "deploy FOLDER --status").await?;
