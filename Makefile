@@ -178,6 +178,11 @@ bench-healing: measured ## A stalled disk, then two dead hosts of five, under lo
 	@$(CARGO) build --workspace $(AS_FOR_TESTS)
 	python3 benches/healing.py $(SHIPPED) --preload $(BIN)/examples/libdisk_preload.so --data $(TARGET_DIR)/bench $(ARGS)
 
+.PHONY: bench-failover
+bench-failover: measured ## The first write after the leader's death, with slow syncs on one disk or on all [ARGS="OTHER_PROGRAM --turns 5"]
+	@$(CARGO) build --workspace $(AS_FOR_TESTS)
+	python3 -B benches/failover.py $(SHIPPED) $(ARGS) --preload $(BIN)/examples/libdisk_preload.so --data $(TARGET_DIR)/bench
+
 .PHONY: bench-size
 bench-size: measured ## Migrations, snapshots, backups and a new replica of a large machine [ARGS="--megabytes 3000" or "--deployments 365"]
 	python3 -B benches/size.py $(SHIPPED) --data $(TARGET_DIR)/bench $(ARGS)

@@ -39,6 +39,13 @@ impl<E: fmt::Debug + fmt::Display> Error for Root<E> {}
 /// [advice](Advised) among them.
 #[must_use]
 pub fn chain(error: &(dyn Error + 'static)) -> String {
+    anchor::with_names(&chain_verbatim(error)).into_owned()
+}
+
+/// Like [`chain`], but leaves [anchors](anchor) as they are. For a text that replicas store: it must not depend on the host, even
+/// if a module has put something into it that looks like one host's anchor.
+#[must_use]
+pub fn chain_verbatim(error: &(dyn Error + 'static)) -> String {
     let (mut said, mut advice) = (String::new(), String::new());
     for link in successors(Some(error), |&link| link.source()) {
         // A source that is shared is a link of its own type, in which the error is.
@@ -52,7 +59,7 @@ pub fn chain(error: &(dyn Error + 'static)) -> String {
             None => said.push_str(&format!(": {link}")),
         }
     }
-    anchor::with_names(&(said + &advice)).into_owned()
+    said + &advice
 }
 
 #[cfg(test)]
@@ -72,6 +79,17 @@ mod tests {
             chain(&outer),
             "machine: no copy: machine: cannot write a.db: the disk is full. Free some space. Try another host"
         );
+    }
+
+    #[test]
+    #[cfg(target_os = "linux")]
+    fn a_verbatim_chain_does_not_depend_on_the_folders_of_this_host() {
+        let folder = tempfile::tempdir().unwrap();
+        let anchored =
+            anchor::AnchoredFolder::keep(std::fs::File::open(folder.path()).unwrap(), folder.path()).unwrap();
+        let error = io::Error::other(anchored.path().display().to_string());
+        assert_eq!(chain(&error), folder.path().display().to_string());
+        assert_eq!(chain_verbatim(&error), anchored.path().display().to_string());
     }
 
     #[test]

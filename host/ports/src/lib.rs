@@ -57,7 +57,7 @@ pub mod sizes;
 
 pub use cancel::Cancellation;
 pub use cause::Cause;
-pub use chain::{Advised, Root, chain};
+pub use chain::{Advised, Root, chain, chain_verbatim};
 pub use code::Code;
 pub use digest::{BadDigest, Digest};
 pub use disk::free_bytes;

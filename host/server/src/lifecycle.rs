@@ -33,7 +33,7 @@ use telegraft_server_cluster::{
     membership::{
         displaced, duplicates,
         hosts::Hosts,
-        joining::{Restart, become_member, check_folder, own_address, record},
+        joining::{Restart, become_member, check_folder, own_address, record, until_folder_replaced},
         migration,
         newcomer::Newcomer,
         successor,
@@ -189,7 +189,7 @@ async fn run(mut settings: Settings) -> anyhow::Result<()> {
     tokio::select! {
         () = stop.wait() => return Ok(()),
         checked = stay_out_if_unfit(&host, &identity, &newcomer) => checked?,
-        () = displaced::until_replaced() => return Err(Restart.into()),
+        () = until_folder_replaced() => return Err(Restart.into()),
     }
     waiting.leave_peer_port().await;
     let host = Host::start(host.clone(), (authenticator, keys), &identity, faults)

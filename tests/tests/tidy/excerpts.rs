@@ -20,7 +20,8 @@ fn each_excerpt_in_the_manual_is_a_part_of_its_file() -> Result<()> {
     for (page, path) in files()?.into_iter().filter(|(name, _)| name.ends_with(".md")) {
         let text = fs::read_to_string(path)?;
         for after_mark in text.split("\n<!-- excerpt of ").skip(1) {
-            let (source, rest) = after_mark.split_once(" -->\n```").with_context(|| format!("{page}: no code block"))?;
+            let (source, rest) =
+                after_mark.split_once(" -->\n```").with_context(|| format!("{page}: no code block"))?;
             let block_lines = rest.lines().skip(1).take_while(|line| *line != "```");
             let excerpt = without_indentation(block_lines);
             let source_text = fs::read_to_string(root().join(source)).with_context(|| format!("{page}: {source}"))?;

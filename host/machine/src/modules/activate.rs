@@ -4,7 +4,7 @@ use bytes::Bytes;
 use telegraft_ports::{
     Cause, Digest, Ended, FaultKind, MachineFault, Rejection,
     cause::{Flaw, Limit, Migration},
-    chain, cut,
+    chain, chain_verbatim, cut,
 };
 use telegraft_proto::internal::{Activate, command::Body};
 use telegraft_raft::Index;
@@ -204,6 +204,6 @@ fn unusable(digest: &Digest, bad: BadModule) -> Ended {
         BadModule::BadDescription(..) => Flaw::BadDescription,
         BadModule::TooLarge { .. } => Flaw::TooLarge,
     };
-    Cause::ModuleUnusable { digest: digest.to_string(), flaw, details: cut(&chain(&bad), DETAILS_BYTES_MAX).to_owned() }
-        .into()
+    let details = cut(&chain_verbatim(&bad), DETAILS_BYTES_MAX).to_owned();
+    Cause::ModuleUnusable { digest: digest.to_string(), flaw, details }.into()
 }

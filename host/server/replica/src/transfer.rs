@@ -250,9 +250,6 @@ impl Transfers {
 
     /// Transfers leadership to a voter, if its machine runs and has kept up. Does not wait for the result.
     pub async fn offer_to(&self, id: NodeId) {
-        if !self.is_quick_to_take_over(id) {
-            return;
-        }
         let needed = self.group.applied_ahead().saturating_sub(OFFER_LAG_MAX).max(1);
         let has_kept_up = |(_, other): (NodeId, ConditionReply)| self.can_lead(&other) && other.applied_index >= needed;
         if self.group.match_index(id) >= needed && self.condition(id).await.is_some_and(has_kept_up) {
@@ -262,7 +259,7 @@ impl Transfers {
 
     /// Whether a transfer to this voter would end within an election timeout. It needs a sync there, and then one here. If that
     /// takes longer, this leader resumes its writes, and the transfer turns into a long election without any leader.
-    fn is_quick_to_take_over(&self, id: NodeId) -> bool {
+    pub fn is_quick_to_take_over(&self, id: NodeId) -> bool {
         let peer_disk_ms = self.host.peer(id).and_then(|peer| peer.condition().disk_ms).unwrap_or(0);
         let sync_time = self.host.delays.disk_time() + Duration::from_millis(peer_disk_ms.into());
         sync_time < self.host.settings.raft.election_min

@@ -14,9 +14,9 @@ use prost::Message as _;
 use telegraft_proto::internal::{
     AttemptsReply, AttemptsRequest, ConditionReply, ConditionRequest, DeliverReply, DeliverRequest, FileTask,
     FileTaskReply, ForwardRequest, JoinReply, JoinRequest, LogEndsReply, LogEndsRequest, MembersReply, MembersRequest,
-    NeededModulesReply, NeededModulesRequest, RaftEnd, RaftFrames, ReadReply, ReadRequest, RolloutTask,
-    RolloutTaskReply, ServicesReply, ServicesRequest, SnapshotInfo, SnapshotRequest, StateForRequest, SurveyReply,
-    SurveyRequest, TransferReply, TransferRequest, peer_server::Peer,
+    NeededModulesReply, NeededModulesRequest, RaftEnd, RaftFrames, ReadReply, ReadRequest, ReplicasReply,
+    ReplicasRequest, RolloutTask, RolloutTaskReply, ServicesReply, ServicesRequest, SnapshotInfo, SnapshotRequest,
+    StateForRequest, SurveyReply, SurveyRequest, TransferReply, TransferRequest, peer_server::Peer,
 };
 use telegraft_server_base::admission::memory::CALL_BYTES;
 use telegraft_server_calls::{receiving, requests::PAGE_MAX};
@@ -26,6 +26,7 @@ use telegraft_server_cluster::{
     healing::survey,
     machines::{engines, for_peers},
     snapshots::send,
+    stop_check,
 };
 use telegraft_server_files::tasks::carry_out;
 use telegraft_server_member::calling::identity::{engine, identify};
@@ -121,6 +122,12 @@ impl Peer for Services {
     async fn log_ends(&self, request: Request<LogEndsRequest>) -> Result<Response<LogEndsReply>, Status> {
         identify(request.metadata(), &self.host)?;
         Ok(Response::new(for_peers::log_ends(&self.machines, &request.get_ref().groups)))
+    }
+
+    async fn replicas(&self, request: Request<ReplicasRequest>) -> Result<Response<ReplicasReply>, Status> {
+        identify(request.metadata(), &self.host)?;
+        let reply = stop_check::reports::own(&self.machines).await;
+        reply.map(Response::new).ok_or_else(|| Status::unavailable("this host is stopping"))
     }
 
     async fn survey(&self, request: Request<SurveyRequest>) -> Result<Response<SurveyReply>, Status> {

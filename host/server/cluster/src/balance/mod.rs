@@ -87,7 +87,9 @@ pub async fn spread(machines: Arc<Machines>) {
         let pause = INTERVAL / 2 / u32::try_from(transfers.len()).unwrap_or(u32::MAX).max(1);
         let offers = (0..).zip(transfers).map(|(number, (replica, id))| async move {
             tokio::time::sleep(pause * number).await;
-            replica.transfers.offer_to(id).await;
+            if replica.transfers.is_quick_to_take_over(id) {
+                replica.transfers.offer_to(id).await;
+            }
         });
         futures::future::join_all(offers).await;
     }

@@ -6,25 +6,7 @@ use std::sync::Arc;
 use telegraft_directory::{DIRECTORY_GROUP, MAIN_NAME, has_replica};
 use telegraft_server_replica::group::checks::Check;
 
-use super::{Logs, Machines};
-
-/// How far a host's replicas have come since its start, and what they wait for. It never goes back, so a machine that breaks later
-/// does not take its hosts out of service.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Startup {
-    /// Calls of some machines would wait or fail on this host.
-    Starting(String),
-    /// The host can answer calls, but the next host of a rolling restart must not stop yet.
-    CatchingUp(String),
-    /// Nothing waits for this host.
-    Done,
-}
-
-impl Default for Startup {
-    fn default() -> Self {
-        Self::Starting("this host is starting its machines".to_owned())
-    }
-}
+use super::{Logs, Machines, startup::Startup};
 
 impl Machines {
     /// The checks of a machine on this host; `None` if no machine has this name.

@@ -19,12 +19,13 @@
 //! | `confirm` | the directory's current state, and its answers to commands |
 //! | `withheld`, `frozen` | a directory that is too old, or quarantined |
 //! | `applied_log`, `checks` | a log as it was applied; the checks of `/readyz`, and of logs after damage |
+//! | `startup` | how far the replicas have come since this host's start |
 //! | `for_peers` | what other hosts ask about replicas |
 
 mod applied_log;
 pub mod beginning;
 pub mod calls;
-pub mod checks;
+mod checks;
 mod confirm;
 pub mod copies;
 pub mod directory_data;
@@ -53,6 +54,7 @@ mod room;
 pub mod sealing;
 pub mod settings;
 mod setup;
+pub mod startup;
 mod template_services;
 mod withheld;
 
@@ -73,7 +75,7 @@ use parking_lot::{Mutex, RwLock};
 use telegraft_directory::{DIRECTORY_GROUP, MAIN_GROUP, MAIN_NAME, ModuleFiles, State, Stored, has_replica};
 use telegraft_log::{MemoryStore, Store};
 use telegraft_machine::{ActiveModule, SnapshotFolder};
-use telegraft_ports::{LogReader, MachineFault, chain};
+use telegraft_ports::{FaultKind, LogReader, MachineFault, chain};
 use telegraft_proto::internal::{MachineRecord, SnapshotInfo};
 use telegraft_raft::Index;
 use telegraft_server_base::{
@@ -184,7 +186,7 @@ pub struct Machines {
     failed: Mutex<BTreeMap<u64, String>>,
     withheld: Arc<Withheld>,
     /// How far the replicas have come since this host's start.
-    pub startup: tokio::sync::watch::Sender<checks::Startup>,
+    pub startup: tokio::sync::watch::Sender<startup::Startup>,
     pub(crate) template_services: TemplateServices,
     features: Vec<Arc<dyn Feature>>,
 }
@@ -242,7 +244,7 @@ impl Machines {
             && let Err(error) = machines.start_one(main)
         {
             // A damaged module is set aside when it is read, and then fetched.
-            ensure!(!has_all() || machines.has_others_than_main(), error);
+            ensure!(!has_all() || machines.has_others_than_main() || is_lack_of_space(&error), error);
             machines.set_failed(main, chain(&*error));
         }
         let machines = Arc::new(machines);
@@ -305,7 +307,7 @@ impl Machines {
                 return Ok(());
             }
         } else if !record.restored.is_empty() && record.first_voters == [host.id()] && log.last_index() == 0 {
-            restores::place(&host.settings.data_dir, record, &folder)?;
+            restores::place(host, record, &folder)?;
         }
         let blame = Blame::begin(record.group, record.resumed(), Work::Open);
         let options = self.options_for(record, log.last_index())?;
@@ -662,4 +664,9 @@ fn remove_folder(folder: &Path) -> anyhow::Result<()> {
         }
         _ => Ok(()),
     }
+}
+
+/// Whether a machine could not be started only because the disk has no room for it. The host then runs, and tries again.
+fn is_lack_of_space(error: &anyhow::Error) -> bool {
+    error.downcast_ref::<MachineFault>().is_some_and(|fault| fault.kind == FaultKind::NoSpace)
 }

@@ -9,7 +9,6 @@ use std::{
 };
 
 use parking_lot::Mutex;
-use telegraft_ports::{FaultKind, MachineFault};
 use telegraft_raft::Index;
 use telegraft_server_base::process::{beat, simulated::Simulated};
 use tokio::task::spawn_blocking;
@@ -64,11 +63,6 @@ impl Attempt {
 /// The free space for a machine's folder, in bytes.
 pub(super) fn free_bytes(folder: &Path) -> io::Result<u64> {
     Simulated::now().free_bytes.map_or_else(|| telegraft_ports::free_bytes(folder), Ok)
-}
-
-/// Whether a machine could not be started only because the disk has no room for it. The host then runs, and tries again.
-pub(super) fn is_lack_of_space(error: &anyhow::Error) -> bool {
-    error.downcast_ref::<MachineFault>().is_some_and(|fault| fault.kind == FaultKind::NoSpace)
 }
 
 impl Machines {

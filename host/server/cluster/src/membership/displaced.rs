@@ -45,14 +45,6 @@ enum Occupant {
     OtherHost(Membership),
 }
 
-/// Waits until another folder has taken the place of the data folder. A host that does not serve yet then starts again.
-pub async fn until_replaced() {
-    let is_replaced = || anchor::first_displaced().is_some_and(|folder| folder.opened_as().exists());
-    while !spawn_blocking(is_replaced).await.unwrap_or(false) {
-        beat::wait(INTERVAL).await;
-    }
-}
-
 /// Stops the host when its data folder, or one of the folders in it, is displaced.
 pub async fn stop_when_displaced(host: Arc<HostState>, faults: Faults) {
     loop {

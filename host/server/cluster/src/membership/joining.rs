@@ -11,7 +11,7 @@ use telegraft_directory::FEATURE_LEVEL;
 use telegraft_ports::anchor;
 use telegraft_proto::internal::{HostRecord, JoinReply, JoinRequest};
 use telegraft_raft::NodeId;
-use telegraft_server_base::process::signals::Stop;
+use telegraft_server_base::process::{beat, signals::Stop};
 use telegraft_server_member::{
     calling::identity::timing,
     folder::{
@@ -21,15 +21,17 @@ use telegraft_server_member::{
     },
 };
 use telegraft_server_transport::connections::Port;
+use tokio::task::spawn_blocking;
 
 use super::{
-    displaced,
     join_request::Candidate,
     newcomer::{ALONE, CreateRequest, Newcomer, Requests},
 };
 
 /// Pause between two rounds of requests to all known hosts.
 const PAUSE: Duration = Duration::from_millis(250);
+/// Interval at which a host that does not serve yet checks the path of its data folder.
+const FOLDER_CHECK_INTERVAL: Duration = Duration::from_millis(500);
 
 /// The error with which a host ends if its program must start again, because its data folder has changed or is about to.
 #[derive(Debug)]
@@ -130,7 +132,7 @@ pub async fn become_member(
             () = stop.wait() => return Ok(None),
             () = newcomer.report_waiting(Duration::ZERO) => continue,
             reply = join(&request, &candidates, newcomer) => break (membership(settings, reply)?, None),
-            () = displaced::until_replaced() => return Err(Restart.into()),
+            () = until_folder_replaced() => return Err(Restart.into()),
             () = until_used(lock) => return Err(Restart.into()),
             Some(why) = requests.expected.recv() => {
                 ensure!(lock.has_folder(), "the data folder {} does not exist: {why}", settings.data_dir.display());
@@ -198,6 +200,14 @@ pub fn check_folder(settings: &Settings, member: &Membership) -> anyhow::Result<
         member.cluster,
         settings.cluster
     )
+}
+
+/// Waits until another folder has taken the place of the data folder. A host that does not serve yet then starts again.
+pub async fn until_folder_replaced() {
+    let is_replaced = || anchor::first_displaced().is_some_and(|folder| folder.opened_as().exists());
+    while !spawn_blocking(is_replaced).await.unwrap_or(false) {
+        beat::wait(FOLDER_CHECK_INTERVAL).await;
+    }
 }
 
 /// Writes the file `identity`, unless the host keeps its log in memory.

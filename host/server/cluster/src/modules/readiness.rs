@@ -160,7 +160,14 @@ impl Readiness {
         let Ok(demand) = tokio::time::timeout(MEASUREMENT_PATIENCE, measuring).await else {
             return Ok(Admission::Measuring);
         };
-        if demand.is_some_and(|demand| !demand.is_complete) {
+        // The presumed need does not fit, so a migration of unknown size could fill every replica's disk.
+        let Some(demand) = demand else {
+            return Err(too_little_space(&format!(
+                "the migration may not fit, and the dry run that measures it has failed; the log of host {} says why",
+                self.host.id()
+            )));
+        };
+        if !demand.is_complete {
             if space::reserved_by_others(group) > 0 {
                 return Ok(Admission::Occupied);
             }
@@ -172,7 +179,7 @@ impl Readiness {
                 machine.data_bytes().div_ceil(1 << 20)
             )));
         }
-        let measured = ConditionRequest { migration: demand.map(migration_size), ..request };
+        let measured = ConditionRequest { migration: Some(migration_size(demand)), ..request };
         admission_by(&self.shortages(machine, measured, timeout).await)
     }
 

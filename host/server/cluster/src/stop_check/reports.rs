@@ -18,7 +18,7 @@ use tokio::task::spawn_blocking;
 use tonic::Code;
 
 use super::assessment::{Detail, HostReport, Reports, Shortcoming};
-use crate::machines::{Machines, checks::Startup};
+use crate::machines::{Machines, startup::Startup};
 
 /// This host's report. `None` if the process is ending.
 pub async fn own(machines: &Arc<Machines>) -> Option<ReplicasReply> {

@@ -18,7 +18,7 @@ use super::{
     answer,
     assessment::{Assessment, Shortcoming},
 };
-use crate::machines::{Machines, checks::Startup};
+use crate::machines::{Machines, startup::Startup};
 
 /// The pauses between two looks, in a host with few machines.
 const FIRST_PAUSE: Duration = Duration::from_millis(20);

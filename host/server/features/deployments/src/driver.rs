@@ -19,7 +19,7 @@ use telegraft_proto::{
     v1::{HiddenValue, OwedMachine, Revision, RevisionProgress, Rollout, revision_progress},
 };
 use telegraft_server_access::who::Who;
-use telegraft_server_base::refusal::Refusal;
+use telegraft_server_base::refusal::{Cause, Refusal};
 use telegraft_server_cluster::{machines::Machines, requester::Requester};
 use tokio::{
     sync::{Mutex, OnceCell, watch},
@@ -239,7 +239,7 @@ impl Driver for Run<'_> {
     async fn make(&self, Step { target, change, .. }: Step, _: &Observed) -> Result<Option<Rollout>, Status> {
         // A cancellation reports what the directory knows, so no step may begin before the directory has heard of it.
         if self.can_be_canceled() && !self.store_progress().await {
-            return Err(Status::unavailable("the directory has not taken the revision's progress"));
+            return Err(Refusal::new(Cause::NoLeader, "the directory has not taken the revision's progress").into());
         }
         let Change::SecretDestinations(name, destinations) = change else {
             return self.api.make(&target, change).await;

@@ -1,5 +1,6 @@
 //! `telegraft status`: shows all hosts of the cluster, and whether the cluster is healthy.
 
+mod may_stop;
 mod members;
 mod memory;
 
@@ -62,6 +63,9 @@ pub struct StatusArgs {
     /// Also show what holds each host's memory
     #[arg(long)]
     memory: bool,
+    /// Only check whether any one host, or the host with this id, may stop now; exits with 0 if so
+    #[arg(long, value_name = "ID", conflicts_with_all = ["digest", "memory"], value_parser = clap::value_parser!(u64).range(1..))]
+    may_stop: Option<Option<u64>>,
 }
 
 /// The reply from one address, or why there is none.
@@ -93,6 +97,10 @@ fn order(name: &str) -> (bool, &str) {
 
 /// Asks the given hosts and their peers, and prints their replies.
 pub async fn run(target: &Target, args: &StatusArgs, output: Output) -> Result<(), Failure> {
+    if let Some(leaving) = args.may_stop {
+        let addresses = if args.hosts.is_empty() { &target.hosts } else { &args.hosts };
+        return may_stop::run(target, addresses, leaving, output).await;
+    }
     let machine = if target.machine.is_empty() { MAIN_NAME } else { &target.machine };
     let begun = Instant::now();
     let (mut seen, mut verdict) = loop {
