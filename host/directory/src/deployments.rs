@@ -101,7 +101,8 @@ fn check_content(state: &State, revision: &Revision, kept: &[Revision]) -> Resul
 
 /// Notes the progress of a revision, or its cancellation.
 pub(crate) fn report(state: &mut State, ReportRevision { project, number, progress }: ReportRevision) -> Outcome {
-    let record = state.revision_record(&project, number).filter(|_| state.takes_steps_of(&project, number)).cloned();
+    let takes_steps = state.takes_steps_of(&project, number);
+    let record = if takes_steps { state.revision_record(&project, number).cloned() } else { None };
     let Some(record) = record else { return Err(ended(&RevisionFence { project, number })) };
     let progress = RevisionProgress::decode(progress).ok();
     let Some(mut reported) = progress.filter(|progress| progress.state() != Standing::Unspecified) else {
@@ -196,7 +197,10 @@ fn cancel(state: &mut State, revision: &Revision, order: RevisionProgress) -> Re
 
 /// Whether a rollout gives the machines of one of a revision's prefixes their module.
 fn carries_out(rollout: &RolloutRecord, revision: &Revision) -> bool {
-    let Some(module) = rollout.module.as_ref().filter(|_| rollout.back.is_none()) else { return false };
+    if rollout.back.is_some() {
+        return false;
+    }
+    let Some(module) = &rollout.module else { return false };
     let is_its_module = |digest: &str| digest.parse::<Digest>().is_ok_and(|digest| digest.0 == *module.digest);
     let mut wanted = deployment_of(revision).into_iter().flat_map(|deployment| &deployment.modules);
     wanted.any(|one| one.machines == rollout.machines && is_its_module(&one.digest))

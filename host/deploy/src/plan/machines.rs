@@ -233,9 +233,10 @@ impl<'a> Planner<'a> {
 
     /// Like [`Self::replicas`], for one machine that has missed revisions.
     pub(super) fn replicas_of(&mut self, name: &str) {
-        let Some(entry) = self.covering(name).pop().filter(|_| name != MAIN_NAME && !self.revision.for_dev) else {
+        if name == MAIN_NAME || self.revision.for_dev {
             return;
-        };
+        }
+        let Some(entry) = self.covering(name).pop() else { return };
         let Some(replicas) = entry.replicas else { return };
         if self.changes_replicas(entry) {
             self.plan.resized.push(name.to_owned());

@@ -158,7 +158,10 @@ impl<'a> Planner<'a> {
             let Some(active) = machine.module.as_ref().filter(|active| active.digest != module.digest) else {
                 continue;
             };
-            let Some(earlier) = self.missed_downgrade(name, active).filter(|_| machine.downgrades) else { continue };
+            if !machine.downgrades {
+                continue;
+            }
+            let Some(earlier) = self.missed_downgrade(name, active) else { continue };
             if earlier.digest == module.digest && self.returns() {
                 continue;
             }

@@ -28,7 +28,7 @@ pub(crate) const STEPS_PER_MEASUREMENT: i32 = 25;
 const ESTIMATED_SHARE: u32 = 8;
 
 /// A frame that has begun.
-struct Tracked {
+struct FrameState {
     frame: Frame,
     program: StoredProgram,
     /// Whether its program runs, or waits for a subprogram.
@@ -50,7 +50,7 @@ pub(crate) struct Measurement {
     /// The outlines of subprograms, by their addresses.
     outlines: BTreeMap<usize, Outline>,
     /// All frames, by their addresses.
-    frames: BTreeMap<usize, Tracked>,
+    frames: BTreeMap<usize, FrameState>,
     /// The running frames, from the statement's own to the innermost one.
     stack: Vec<usize>,
     /// The frames that have run since they were last read.
@@ -115,7 +115,7 @@ impl Measurement {
             // SAFETY: the first frame is the statement's own, and it begins now.
             unsafe { frame.forget_earlier_run() };
         }
-        let tracked = self.frames.entry(frame.address()).or_insert_with(|| Tracked {
+        let tracked = self.frames.entry(frame.address()).or_insert_with(|| FrameState {
             frame,
             program: vdbe.program().stored(),
             is_running: true,

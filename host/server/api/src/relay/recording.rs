@@ -22,12 +22,12 @@ struct Source {
     body: Body,
     has_ended: bool,
     /// All that was read of the body. `None` if that was too much, or if the body has failed.
-    recorded: Option<Recorded>,
+    recorded: Option<BodyCopy>,
     /// The number of the newest reader. Only that one may continue to read the body.
     newest_reader: u32,
 }
 
-struct Recorded {
+struct BodyCopy {
     bytes: Vec<u8>,
     bytes_max: usize,
     messages: Messages,
@@ -35,7 +35,7 @@ struct Recorded {
     charge: Charge,
 }
 
-impl Recorded {
+impl BodyCopy {
     /// Returns whether there was room.
     fn add(&mut self, data: &[u8]) -> bool {
         let total_bytes = self.bytes.len() + data.len();
@@ -79,7 +79,7 @@ impl Source {
 impl Recording {
     /// Records up to `bytes_max` of a body, as far as the `charge` can grow.
     pub fn new(body: Body, bytes_max: usize, charge: Charge) -> Self {
-        let recorded = Recorded { bytes: Vec::new(), bytes_max, messages: Messages::default(), charge };
+        let recorded = BodyCopy { bytes: Vec::new(), bytes_max, messages: Messages::default(), charge };
         Self(Arc::new(Mutex::new(Source { body, has_ended: false, recorded: Some(recorded), newest_reader: 0 })))
     }
 
