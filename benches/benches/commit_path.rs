@@ -107,7 +107,9 @@ fn apply_to_machines(criterion: &mut Criterion) {
     let mut group = criterion.benchmark_group("apply_machines");
     group.throughput(Throughput::Elements(CLIENTS));
     for count in [1, 8, 1_000] {
-        let (first, mut machines, mut next) = (LazyCell::new(|| Chat::new(false, 0)), Vec::new(), 0);
+        let first = LazyCell::new(|| Chat::new(false, 0));
+        let mut machines = Vec::new();
+        let mut next = 0;
         let batch = (CLIENTS / count as u64).max(1);
         group.bench_function(BenchmarkId::from_parameter(count), |bencher| {
             machines.resize_with(count, || first.another());
@@ -151,7 +153,8 @@ fn one_client(criterion: &mut Criterion) {
         while write().is_none() {}
         group.bench_function("on_leader", |bencher| bencher.iter(|| write().expect("the same leader")));
         thread::scope(|scope| {
-            let ((call, calls), (reply, replies)) = (channel(), channel());
+            let (call, calls) = channel();
+            let (reply, replies) = channel();
             scope.spawn(move || calls.iter().try_for_each(|()| reply.send(write())));
             let forwarded = || call.send(()).ok().and_then(|()| replies.recv().ok()?);
             group.bench_function("on_follower", |bencher| bencher.iter(|| forwarded().expect("the same leader")));
@@ -174,7 +177,8 @@ fn plain_tables(chat: &Chat) -> String {
 fn message_floor(criterion: &mut Criterion) {
     const ROWS_PER_COMMIT: i64 = 4_600;
     const SETTINGS: &str = "PRAGMA cache_size = -65536; PRAGMA wal_autocheckpoint = 8000; PRAGMA synchronous = OFF";
-    let (chat, content) = (Chat::new(false, 1), "x".repeat(200));
+    let chat = Chat::new(false, 1);
+    let content = "x".repeat(200);
     let mut group = criterion.benchmark_group("message_floor");
     group.throughput(Throughput::Elements(1));
     for chats in [64, 256] {

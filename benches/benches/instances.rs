@@ -79,7 +79,8 @@ fn polls(criterion: &mut Criterion) {
             while polls.index <= count {
                 polls.call(&restoring, &CREATE, true);
             }
-            let ((expected, _), mut restored) = (polls.call(&creating, &ask, false), false);
+            let (expected, _) = polls.call(&creating, &ask, false);
+            let mut restored = false;
             for _ in 0..20 {
                 let called;
                 (called, restored) = polls.call(&restoring, &ask, false);

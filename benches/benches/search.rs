@@ -51,7 +51,8 @@ fn run(database: &mut Database, sql: &str, params: &[Value]) -> Result<(Vec<Valu
 
 /// Creates the tables and writes all messages. Prints what a write costs.
 fn filled(path: &std::path::Path, statements: &[&str], name: &str) -> Result<Database> {
-    let (mut database, mut steps) = (Database::open_writer(path)?, 0);
+    let mut database = Database::open_writer(path)?;
+    let mut steps = 0;
     database.begin()?;
     statements.iter().try_for_each(|sql| run(&mut database, sql, &[]).map(drop))?;
     let begun = Instant::now();
@@ -120,8 +121,8 @@ fn main() -> Result<()> {
             return Err(format!("{name}: FTS5 finds other rows").into());
         }
         let steps = search("ORDER BY rank DESC LIMIT 20")?.1;
-        let (time, other) =
-            (median(|| search("ORDER BY rank DESC LIMIT 20"))?, median(|| fts5(&query, "ORDER BY rank LIMIT 20"))?);
+        let time = median(|| search("ORDER BY rank DESC LIMIT 20"))?;
+        let other = median(|| fts5(&query, "ORDER BY rank LIMIT 20"))?;
         println!(
             "{name:26} {:>6} {steps:>9} {time:>9.0?} {other:>9.0?} {:>6.1}",
             rows.len(),

@@ -35,7 +35,8 @@ fn load(leader: &Mailbox, clients: usize, messages: &[Entry]) -> Vec<Duration> {
     let (answer, answers) = channel();
     let write = |number: usize| nodes::write(leader, messages[number % messages.len()].data.clone(), &answer);
     (0..clients).for_each(write);
-    let (mut latencies, begun) = (Vec::new(), Instant::now());
+    let mut latencies = Vec::new();
+    let begun = Instant::now();
     while begun.elapsed() < MEASURED {
         latencies.extend(answers.recv().expect("an answer"));
         write(latencies.len());

@@ -27,7 +27,8 @@ impl Member {
     /// INVALID_ARGUMENT for a bad id, NOT_FOUND for an unknown user or chat, PERMISSION_DENIED if the caller may not act
     /// as the user, or the user is not in the chat.
     pub fn acting(cx: &Query<'_>, user_id: &str, chat_id: &str) -> Result<Self, Failure> {
-        let (user, chat) = (parse_id("user_id", user_id)?, parse_id("chat_id", chat_id)?);
+        let user = parse_id("user_id", user_id)?;
+        let chat = parse_id("chat_id", chat_id)?;
         require_self(cx, &user)?;
         let Some(member) = Self::find(cx, &user, &chat)? else {
             require_chat(cx, &chat)?;
@@ -56,7 +57,8 @@ impl Member {
 
     /// Tells the chat of a change of this member.
     pub fn announce(&self, cx: &Command<'_>, what: fn(ChatUser) -> What) {
-        let (user_id, name) = (self.user.to_string(), self.name.clone());
+        let user_id = self.user.to_string();
+        let name = self.name.clone();
         events::tell_chat(
             cx,
             &self.chat,
@@ -148,7 +150,8 @@ pub fn leave_chat(cx: &Command<'_>, request: LeaveChatRequest) -> Result<Done, F
 }
 
 pub fn set_role(cx: &Command<'_>, request: SetRoleRequest) -> Result<Done, Failure> {
-    let (chat, role) = (parse_id("chat_id", &request.chat_id)?, request.role());
+    let chat = parse_id("chat_id", &request.chat_id)?;
+    let role = request.role();
     let user = parse_id("member_id", &request.member_id)?;
     if role == Role::Unspecified {
         return Err(Failure::invalid_argument("role must be ROLE_MEMBER, ROLE_MODERATOR or ROLE_OWNER"));

@@ -81,7 +81,9 @@ pub fn send_message(cx: &Command<'_>, request: SendMessageRequest) -> Result<Sen
     let sender = parse_id("user_id", &request.user_id)?;
     let chat = parse_id("chat_id", &request.chat_id)?;
     checks::content(&request.content)?;
-    let (id, time_us, entry) = (cx.new_id(), cx.now_us(), cx.index());
+    let id = cx.new_id();
+    let time_us = cx.now_us();
+    let entry = cx.index();
     let mut message = Stored { id, chat, sender, time_us, entry, expires_us: 0 };
     let written = cx.execute(
         "INSERT INTO messages (chat, time_us, entry, id, sender, content) \

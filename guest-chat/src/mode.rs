@@ -81,7 +81,8 @@ mod tests {
 
     /// The failure codes of every method, called as the user ada, who is in `chat`.
     fn as_ada(machine: &mut TestMachine<Chat>, ada: &str, chat: &str) -> [Option<FailureCode>; 7] {
-        let (user_id, chat_id) = (|| ada.to_owned(), || chat.to_owned());
+        let user_id = || ada.to_owned();
+        let chat_id = || chat.to_owned();
         let search = SearchMessagesRequest { user_id: user_id(), words: "x".into(), ..Default::default() };
         let message = SendMessageRequest { user_id: user_id(), chat_id: chat_id(), content: "x".into() };
         let failures = [
@@ -110,7 +111,8 @@ mod tests {
         let request = CreateChatRequest { creator_id: ada.clone(), title: "t".into() };
         let chat = machine.command(|cx| Chat::create_chat(cx, request)).unwrap().chat_id;
         let allowed = [Some(FailureCode::AlreadyExists), None, None, None, None, None, None];
-        let (bob, admin) = (|| Caller::token("bob").with_role("write"), || Caller::token("root").with_role("admin"));
+        let bob = || Caller::token("bob").with_role("write");
+        let admin = || Caller::token("root").with_role("admin");
         assert_eq!(as_ada(machine.call_as(bob()), &ada, &chat), allowed);
 
         assert_eq!(machine.command(|cx| set(cx, true)).unwrap_err().code, FailureCode::PermissionDenied);

@@ -44,7 +44,8 @@ pub fn count_message(cx: &Command<'_>, member: &Member, rules: &Rules) -> Result
     if rules.rate_messages == 0 {
         return Ok(());
     }
-    let (now_us, window_us) = (cx.now_us(), rules.rate_window_us);
+    let now_us = cx.now_us();
+    let window_us = rules.rate_window_us;
     let sql = "SELECT since_us, written FROM rates WHERE chat = ?1 AND user = ?2";
     let window: Option<(u64, u32)> = cx.query_optional(sql, params![member.chat, member.user])?;
     let (since_us, written) = window.filter(|(since_us, _)| now_us < since_us + window_us).unwrap_or((now_us, 0));

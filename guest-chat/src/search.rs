@@ -57,8 +57,10 @@ pub fn remove(cx: &Command<'_>) -> Result<(), Failure> {
 /// Adds the next older messages to the index. After a failure it takes fewer, since they may have exceeded a limit.
 pub fn step(cx: &Command<'_>, alarm: &Alarm) -> Result<(), Failure> {
     let ([chat, place], _) = alarm.payload.as_chunks() else { return Ok(()) };
-    let (chat, place) = (Uuid::from_bytes(*chat), u128::from_be_bytes(*place));
-    let (time_us, entry) = ((place >> 64) as u64, place as u64);
+    let chat = Uuid::from_bytes(*chat);
+    let place = u128::from_be_bytes(*place);
+    let time_us = (place >> 64) as u64;
+    let entry = place as u64;
     let rows = (STEP_MESSAGES >> (2 * alarm.failures.min(4))).max(1);
     let next = "SELECT chat, time_us, entry FROM messages WHERE (chat, time_us, entry) > (?1, ?2, ?3) ORDER BY 1, 2, 3 LIMIT ?4";
     let Some(last) = cx.query_as::<(Uuid, u64, u64)>(next, params![chat, time_us, entry, rows])?.pop() else {
@@ -77,7 +79,8 @@ pub fn step(cx: &Command<'_>, alarm: &Alarm) -> Result<(), Failure> {
 ///
 /// INVALID_ARGUMENT for a bad id or limit, or a long text; NOT_FOUND for an unknown user; FAILED_PRECONDITION without the index.
 pub fn find_messages(cx: &Query<'_>, request: FindMessagesRequest) -> Result<FindMessagesReply, Failure> {
-    let (user, text) = (parse_id("user_id", &request.user_id)?, request.text);
+    let user = parse_id("user_id", &request.user_id)?;
+    let text = request.text;
     if text.len() > TEXT_BYTES_MAX {
         return Err(Failure::invalid_argument(format!("text has {} bytes: it may have {TEXT_BYTES_MAX}", text.len())));
     }

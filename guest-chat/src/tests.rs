@@ -86,7 +86,8 @@ impl Machine {
     /// Reads all pages of a listing. Also returns their sizes.
     fn all_messages(&self, user: &str, after_us: u64, limit: u32) -> (Vec<ChatMessage>, Vec<usize>) {
         let mut request = GetMessagesRequest { user_id: user.into(), after_us, limit, page_token: String::new() };
-        let (mut messages, mut sizes) = (Vec::new(), Vec::new());
+        let mut messages = Vec::new();
+        let mut sizes = Vec::new();
         loop {
             let page = self.messages(&request).unwrap();
             sizes.push(page.messages.len());
@@ -217,7 +218,8 @@ fn a_chat_needs_a_known_creator_who_becomes_a_member() {
 #[test]
 fn joining_twice_is_reported() {
     let mut machine = Machine::new();
-    let (ada, bob) = (machine.user("ada"), machine.user("bob"));
+    let ada = machine.user("ada");
+    let bob = machine.user("bob");
     let chat = machine.chat(&ada);
     assert!(!machine.join(&ada, &chat).unwrap());
     assert!(machine.join(&bob, &chat).unwrap());
@@ -235,7 +237,8 @@ fn joining_twice_is_reported() {
 #[test]
 fn only_members_write() {
     let mut machine = Machine::new();
-    let (ada, bob) = (machine.user("ada"), machine.user("bob"));
+    let ada = machine.user("ada");
+    let bob = machine.user("bob");
     let chat = machine.chat(&ada);
     refused(machine.send(&bob, &chat, "hi"), FailureCode::PermissionDenied, "is not in chat");
     refused(machine.send(&some_id(), &chat, "hi"), FailureCode::NotFound, "no user");
@@ -278,8 +281,11 @@ fn content_has_1_to_4096_bytes() {
 #[test]
 fn messages_come_from_all_chats_of_the_user_and_no_other() {
     let mut machine = Machine::new();
-    let (ada, bob) = (machine.user("ada"), machine.user("bob"));
-    let (first, second, foreign) = (machine.chat(&ada), machine.chat(&ada), machine.chat(&bob));
+    let ada = machine.user("ada");
+    let bob = machine.user("bob");
+    let first = machine.chat(&ada);
+    let second = machine.chat(&ada);
+    let foreign = machine.chat(&bob);
     for (number, (user, chat)) in
         [(&ada, &first), (&bob, &foreign), (&ada, &second), (&ada, &first)].into_iter().enumerate()
     {
@@ -349,7 +355,8 @@ fn a_page_has_100_messages_by_default_and_ends_early_if_they_are_long() {
 #[test]
 fn bad_page_requests_are_refused() {
     let mut machine = Machine::new();
-    let (ada, bob) = (machine.user("ada"), machine.user("bob"));
+    let ada = machine.user("ada");
+    let bob = machine.user("bob");
     let chat = machine.chat(&ada);
     machine.join(&bob, &chat).unwrap();
     for _ in 0..3 {
@@ -396,8 +403,11 @@ fn bad_page_requests_are_refused() {
 #[test]
 fn a_search_finds_words_in_all_chats_of_the_user_newest_first() {
     let mut machine = Machine::new();
-    let (ada, bob) = (machine.user("ada"), machine.user("bob"));
-    let (first, second, foreign) = (machine.chat(&ada), machine.chat(&ada), machine.chat(&bob));
+    let ada = machine.user("ada");
+    let bob = machine.user("bob");
+    let first = machine.chat(&ada);
+    let second = machine.chat(&ada);
+    let foreign = machine.chat(&bob);
     for (user, chat, content) in [
         (&ada, &first, "The Rust compiler"),
         (&bob, &foreign, "rust elsewhere"),
@@ -489,7 +499,9 @@ fn members_are_listed_by_name_page_by_page() {
     machine.join(&outsider, &other).unwrap();
     names.sort_unstable();
     for limit in [1, 2, 3, 6, 7, 8] {
-        let (mut listed, mut pages, mut token) = (Vec::new(), 0, String::new());
+        let mut listed = Vec::new();
+        let mut pages = 0;
+        let mut token = String::new();
         loop {
             let page = machine.members(&chat, limit, &token).unwrap();
             assert!(page.users.len() <= limit as usize);

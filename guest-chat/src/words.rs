@@ -21,7 +21,8 @@ impl Words {
     ///
     /// INVALID_ARGUMENT if there are no words, too many, or too long ones.
     pub fn parse(text: &str) -> Result<Self, Failure> {
-        let (bytes, count) = (text.len(), text.split_whitespace().count());
+        let bytes = text.len();
+        let count = text.split_whitespace().count();
         let message = if count == 0 {
             format!("words is empty: it must have 1 to {WORDS_MAX} words")
         } else if bytes > WORDS_BYTES_MAX {

@@ -103,8 +103,10 @@ async fn serve(socket: TcpStream, served: Arc<AtomicU64>) -> Option<()> {
 impl Loads {
     /// Starts the server, and sets the templates.
     pub async fn new(cluster: &Cluster) -> Result<Arc<Self>> {
-        let (listener, served) = (TcpListener::bind("127.0.0.1:0").await?, Arc::<AtomicU64>::default());
-        let (url, counted) = (format!("http://{}/", listener.local_addr()?), served.clone());
+        let listener = TcpListener::bind("127.0.0.1:0").await?;
+        let served = Arc::<AtomicU64>::default();
+        let url = format!("http://{}/", listener.local_addr()?);
+        let counted = served.clone();
         tokio::spawn(async move {
             while let Ok((socket, _)) = listener.accept().await {
                 tokio::spawn(serve(socket, counted.clone()));
@@ -146,7 +148,8 @@ impl Loads {
     }
 
     async fn read(&self, turn: usize, machine: String, method: &str, payload: &'static str) -> Result<()> {
-        let (method, consistency) = (method.to_owned(), Consistency::Local.into());
+        let method = method.to_owned();
+        let consistency = Consistency::Local.into();
         let call = ReadCall { machine, method, payload: payload.into(), consistency, ..ReadCall::default() };
         Ok(self.hosts[turn % self.hosts.len()].query(call, PATIENCE).await.map(drop)?)
     }
@@ -175,7 +178,8 @@ impl Loads {
             let machines = self.hosts[0].status(false).await?.machines;
             Ok::<_, anyhow::Error>(machines.iter().find(|one| one.machine == "fetch/0").context("no replica")?.term)
         };
-        let (before, begun) = (term().await?, Instant::now());
+        let before = term().await?;
+        let begun = Instant::now();
         self.fetch(0, 400).await?;
         Ok(
             json!({ "requests": self.served.load(Relaxed), "elections": term().await? - before, "seconds": begun.elapsed().as_secs() }),

@@ -50,7 +50,8 @@ async fn main() -> Result<()> {
     cluster.start_all().await?;
     cluster.wait_for_members(3).await?;
     cluster.install(&PROBE.build()?).await?;
-    let (peaks, loads) = (Peaks::watch(&cluster)?, Loads::new(&cluster).await?);
+    let peaks = Peaks::watch(&cluster)?;
+    let loads = Loads::new(&cluster).await?;
     peaks.report("responses", loads.fetch_at_once().await?);
     loads.create_machines().await?;
     peaks.report("quiet", writes(cluster.clients(), QUIET).await?);
@@ -89,7 +90,8 @@ impl Peaks {
             processes: cluster.ids().into_iter().map(process).collect::<Result<_>>()?,
             anonymous: Arc::default(),
         };
-        let (processes, peaks) = (this.processes.clone(), this.anonymous.clone());
+        let processes = this.processes.clone();
+        let peaks = this.anonymous.clone();
         thread::spawn(move || {
             loop {
                 for (process, peak) in processes.iter().zip(&*peaks) {
@@ -113,12 +115,14 @@ impl Peaks {
 
 /// Writes to `main` for this long. A latency includes the retries.
 async fn writes(hosts: &[HostClient], time: Duration) -> Result<Value> {
-    let (begun, mut clients) = (Instant::now(), JoinSet::new());
+    let begun = Instant::now();
+    let mut clients = JoinSet::new();
     for (client, hosts) in std::iter::repeat_n(hosts.to_vec(), CLIENTS).enumerate() {
         clients.spawn(async move {
             let mut times = Vec::new();
             while begun.elapsed() < time {
-                let (sent, payload) = (Instant::now(), "INSERT INTO t(v) VALUES ('timed')".into());
+                let sent = Instant::now();
+                let payload = "INSERT INTO t(v) VALUES ('timed')".into();
                 let call = WriteCall { method: RUN.to_owned(), payload, ..WriteCall::default() };
                 write(&hosts, client, call, PATIENCE).await.context("the well-behaved machine")?;
                 times.push(sent.elapsed());

@@ -34,7 +34,8 @@ pub fn set(name: &str, in_us: u64, then: Vec<Step>) -> Step {
 ///
 /// If the write is rejected, or no host answers.
 pub async fn run(hosts: &[HostClient], machine: &str, steps: Vec<Step>) -> Result<Done> {
-    let (mut session, script) = (Session::with_machine("alarms", machine), Script { steps });
+    let mut session = Session::with_machine("alarms", machine);
+    let script = Script { steps };
     Ok(session.write(hosts, 0, "beacon.v1.Beacon/Run", &script, PATIENCE).await?.message)
 }
 
@@ -103,7 +104,8 @@ pub fn set_clocks_ahead(cluster: &Cluster, seconds: u64) -> Result<()> {
 ///
 /// If the alarm is not tried again.
 pub async fn park(cluster: &Cluster, machine: &str) -> Result<Vec<(u32, u64)>> {
-    let (mut planned, mut failures) = (Vec::new(), 0);
+    let mut planned = Vec::new();
+    let mut failures = 0;
     loop {
         let alarm = until("a further attempt", PATIENCE, async || {
             let alarm = list(cluster.client(1)?, machine).await?.alarms.into_iter().next().context("no alarm")?;

@@ -129,7 +129,8 @@ impl HostClient {
     ///
     /// Those of the call.
     pub async fn query(&self, call: ReadCall, within: Duration) -> Result<CallReply, Status> {
-        let (mut request, within) = (tonic::Request::new(call), stretched(within));
+        let mut request = tonic::Request::new(call);
+        let within = stretched(within);
         request.set_timeout(within);
         let mut client = TelegraftClient::new(self.channel()).max_decoding_message_size(MESSAGE_BYTES_MAX);
         answered(within + Duration::from_secs(1), client.client_query(request)).await
@@ -216,7 +217,8 @@ impl Session {
 ///
 /// An error that a retry could not change; otherwise the last attempt's error.
 pub async fn write(hosts: &[HostClient], first: usize, call: WriteCall, within: Duration) -> Result<CallReply, Status> {
-    let (names, within) = (names("a write", hosts), stretched(within));
+    let names = names("a write", hosts);
+    let within = stretched(within);
     let client = client(&names, hosts, within)?.machine(&call.machine).with_timeout(within);
     client.prefer(&names[first % names.len()]);
     let id = NonZeroU64::new(call.request_id).map(|request_id| WriteId { client_id: call.client_id, request_id });

@@ -139,7 +139,8 @@ impl Cluster {
         };
         let mut network = plan.network.then(Network::default);
         let mut listen: Vec<(u64, Addresses)> = (1..).zip(addresses).collect();
-        let (mut namespaces, mut files) = (plan.namespaces.then(Namespaces::default), BTreeMap::new());
+        let mut namespaces = plan.namespaces.then(Namespaces::default);
+        let mut files = BTreeMap::new();
         for (id, addresses) in &mut listen {
             files.insert(*id, namespaces.as_mut().map(|all| all.add(*id, addresses)).transpose()?);
         }
@@ -543,7 +544,8 @@ pub async fn upload_once(client: &HostClient, machine: &str, bytes: &[u8]) -> Re
 
 /// Repeats a call while a retry may succeed.
 async fn again<T>(mut attempt: impl AsyncFnMut() -> Result<T, Status>) -> Result<T, Status> {
-    let (begun, within) = (std::time::Instant::now(), stretched(PATIENCE));
+    let begun = std::time::Instant::now();
+    let within = stretched(PATIENCE);
     loop {
         let late = |_| Err(Status::deadline_exceeded(format!("the host has not answered within {within:?}")));
         match tokio::time::timeout(within, attempt()).await.unwrap_or_else(late) {
@@ -565,8 +567,11 @@ fn leader_of(seen: &BTreeMap<u64, MachineStatus>, size: usize) -> Option<Leader>
 fn describe(machines: &BTreeMap<u64, MachineStatus>) -> String {
     let mut text = String::new();
     for (id, machine) in machines {
-        let (role, leader) = (machine.role().as_str_name(), machine.leader_id);
-        let (last, commit, applied) = (machine.last_index, machine.commit_index, machine.applied_index);
+        let role = machine.role().as_str_name();
+        let leader = machine.leader_id;
+        let last = machine.last_index;
+        let commit = machine.commit_index;
+        let applied = machine.applied_index;
         let _ = write!(
             text,
             "[host {id}: {role}, term {}, follows {leader}, last {last}, committed {commit}, applied {applied}] ",

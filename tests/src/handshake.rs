@@ -46,7 +46,8 @@ impl Handshake {
             .with_custom_certificate_verifier(observer.clone())
             .with_client_cert_resolver(observer.clone());
         config.alpn_protocols = vec![protocol.into()];
-        let (name, socket) = (ServerName::try_from(name.to_owned())?, TcpStream::connect(address).await?);
+        let name = ServerName::try_from(name.to_owned())?;
+        let socket = TcpStream::connect(address).await?;
         let stream = TlsConnector::from(Arc::new(config)).connect(name, socket).await?;
         let certificate = stream.get_ref().1.peer_certificates().and_then(<[_]>::first).context("no certificate")?;
         Ok(Self { certificate: certificate.to_vec(), asks: observer.is_asked.load(Relaxed) })

@@ -493,7 +493,8 @@ impl HostProcess {
     ///
     /// Like [`HostProcess::exhaust_open_files`].
     pub fn set_open_files(&self, max: u64) -> Result<()> {
-        let (process, limit) = (format!("--pid={}", self.pid()?), format!("--nofile={max}:"));
+        let process = format!("--pid={}", self.pid()?);
+        let limit = format!("--nofile={max}:");
         let status = Command::new("prlimit").args([process, limit]).status().context("running prlimit")?;
         ensure!(status.success(), "prlimit: {status}");
         Ok(())

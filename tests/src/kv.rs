@@ -38,7 +38,8 @@ pub fn content(reply: &GetReply) -> Content {
 ///
 /// If a page cannot be read.
 pub async fn scan(client: &Client, prefix: &str) -> Result<Vec<KeyValue>> {
-    let (client, mut all) = (client.with_consistency(Consistency::Linearizable), Vec::new());
+    let client = client.with_consistency(Consistency::Linearizable);
+    let mut all = Vec::new();
     let mut request = ScanRequest { prefix: prefix.to_owned(), limit: 1_000, page_token: String::new() };
     loop {
         let page: ScanReply = client.read("kv.v1.Kv/Scan", &request).await?;

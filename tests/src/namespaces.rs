@@ -89,14 +89,16 @@ impl Namespaces {
         let mut keeper = Command::new("unshare");
         keeper.args(["--net", "sleep", "infinity"]);
         let keeper = process::spawn(keeper).context("starting unshare")?;
-        let (process, file) = (keeper.id(), PathBuf::from(format!("/proc/{}/ns/net", keeper.id())));
+        let process = keeper.id();
+        let file = PathBuf::from(format!("/proc/{}/ns/net", keeper.id()));
         self.keepers.push((id, keeper));
         let begun = Instant::now();
         while fs::read_link(&file)? == fs::read_link("/proc/self/ns/net")? {
             ensure!(begun.elapsed() < PATIENCE, "host {id} gets no namespace");
             thread::sleep(INTERVAL);
         }
-        let (router, own) = (address(id, 1), address(id, 2));
+        let router = address(id, 1);
+        let own = address(id, 2);
         ip(&format!("link add name host{id} up type veth peer name eth0 netns {process}"))?;
         ip(&format!("address add {router}/24 dev host{id}"))?;
         let inside = format!(

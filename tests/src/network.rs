@@ -72,7 +72,8 @@ impl Network {
     pub fn connect(&mut self, id: u64, listens: SocketAddr) -> Result<SocketAddr> {
         let listener = std::net::TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).context("opening a proxy's port")?;
         listener.set_nonblocking(true)?;
-        let (address, listener) = (listener.local_addr()?, TcpListener::from_std(listener)?);
+        let address = listener.local_addr()?;
+        let listener = TcpListener::from_std(listener)?;
         self.proxies.spawn(self.wires.clone().accept(id, listener, listens));
         Ok(address)
     }
@@ -133,7 +134,8 @@ impl Wires {
         let host = TcpStream::connect(listens).await?;
         caller.set_nodelay(true)?;
         host.set_nodelay(true)?;
-        let ((from_caller, to_caller), (from_host, to_host)) = (caller.into_split(), host.into_split());
+        let (from_caller, to_caller) = caller.into_split();
+        let (from_host, to_host) = host.into_split();
         let requests = pump(from_caller, to_host, &link, |from| (from, to));
         let replies = pump(from_host, to_caller, &link, |from| (to, from));
         // Find the caller meanwhile, so that a cut between other hosts does not delay this connection.
@@ -172,7 +174,8 @@ struct Link {
 impl Link {
     /// The host that has opened the connection. Finding it takes milliseconds, in which other connections must continue.
     async fn caller(&self) -> Result<u64> {
-        let (wires, (caller, proxy)) = (self.wires.clone(), self.ends);
+        let wires = self.wires.clone();
+        let (caller, proxy) = self.ends;
         self.from
             .get_or_try_init(|| async move { spawn_blocking(move || wires.owner(caller, proxy)).await? })
             .await

@@ -26,7 +26,8 @@ pub fn stretched(limit: Duration) -> Duration {
 ///
 /// The last attempt's error, with `what` as context.
 pub async fn until<T>(what: &str, within: Duration, mut attempt: impl AsyncFnMut() -> Result<T>) -> Result<T> {
-    let (begun, within) = (Instant::now(), stretched(within));
+    let begun = Instant::now();
+    let within = stretched(within);
     loop {
         let missing = match attempt().await {
             Ok(value) => return Ok(value),

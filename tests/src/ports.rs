@@ -112,7 +112,8 @@ mod tests {
 
     #[test]
     fn two_blocks_share_no_port() -> Result<()> {
-        let (one, other) = (PortBlock::reserve()?, PortBlock::reserve()?);
+        let one = PortBlock::reserve()?;
+        let other = PortBlock::reserve()?;
         assert!(one.first.abs_diff(other.first) >= PORTS_PER_BLOCK, "{} and {}", one.first, other.first);
         Ok(())
     }

@@ -81,7 +81,8 @@ impl Provider {
         for (name, value) in claims.as_object().into_iter().flatten() {
             all[name] = value.clone();
         }
-        let (path, state) = (asked["redirect_uri"].splitn(4, '/').last().unwrap_or_default(), &asked["state"]);
+        let path = asked["redirect_uri"].splitn(4, '/').last().unwrap_or_default();
+        let state = &asked["state"];
         let code = format!("the-code-{state}");
         let callback = format!("/{path}?state={state}&code={code}");
         self.codes().insert(code, (asked, all));
@@ -106,7 +107,8 @@ impl Provider {
     }
 
     async fn answer(self, stream: TcpStream) -> Result<()> {
-        let (mut stream, mut head) = (BufReader::new(stream), String::new());
+        let mut stream = BufReader::new(stream);
+        let mut head = String::new();
         while stream.read_line(&mut head).await? > 2 {}
         let length = head.lines().find_map(|line| line.strip_prefix("content-length: ")?.parse::<usize>().ok());
         let mut body = vec![0; length.unwrap_or(0)];
@@ -149,7 +151,8 @@ impl Browser {
 
     /// Sends a request of the page, such as `POST /path`, and takes the cookies of its response.
     pub async fn send(&mut self, host: SocketAddr, what: &str) -> Result<Page> {
-        let (origin, cookies) = (format!("https://{}", self.domain), self.cookies.join("; "));
+        let origin = format!("https://{}", self.domain);
+        let cookies = self.cookies.join("; ");
         let headers = [("host", &*self.domain), ("origin", &*origin), ("cookie", &*cookies)];
         let page = http::send(host, what, &headers, "").await?;
         for (pair, _) in page.head.lines().filter_map(|line| line.strip_prefix("set-cookie: ")?.split_once(';')) {

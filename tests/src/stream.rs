@@ -26,7 +26,8 @@ pub struct CallStream {
 
 /// A write with a session, so that the host retries it after an election.
 pub fn write(machine: &str, method: &str, message: &impl Message, request_id: u64) -> Call {
-    let (payload, client_id) = (message.encode_to_vec().into(), "stream".to_owned());
+    let payload = message.encode_to_vec().into();
+    let client_id = "stream".to_owned();
     Call::Write(WriteCall {
         machine: machine.into(),
         method: method.into(),

@@ -215,8 +215,8 @@ async fn a_restore_holds_alarms_across_restarts_until_the_machine_is_released() 
         let listed = json(&cluster, &format!("machine alarms --machine {machine}")).await?;
         ensure!(listed["held"] == true && listed["count"] == 4, "{listed}");
     }
-    let (status, table) =
-        (command(&cluster, "status").await?, command(&cluster, "machine alarms --machine held/1").await?);
+    let status = command(&cluster, "status").await?;
+    let table = command(&cluster, "machine alarms --machine held/1").await?;
     ensure!(status.code == 0 && status.stdout.contains("alarms (4 set) are held"), "{status:?}");
     ensure!(table.stdout.contains("calls release --machine held/1"), "{table:?}");
 

@@ -69,7 +69,8 @@ async fn a_rewritten_component_is_swapped_on_every_host_and_its_data_is_kept() -
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn lines_and_failed_calls_are_printed_once_and_every_machine_of_the_module_is_updated() -> Result<()> {
     let folder = tempfile::tempdir()?;
-    let (module, probe) = (folder.path().join("module.wasm"), folder.path().join("probe.wasm"));
+    let module = folder.path().join("module.wasm");
+    let probe = folder.path().join("probe.wasm");
     fs::write(&module, BEACON)?;
     fs::write(&probe, PROBE.build()?)?;
     let ports = DevPorts::reserve()?;
@@ -116,7 +117,8 @@ async fn project(name: &str) -> Result<(File, PathBuf)> {
     fs::create_dir_all(&root)?;
     let lock = File::create(root.join("lock"))?;
     lock.lock()?;
-    let (project, kept) = (root.join("project"), root.join("kept"));
+    let project = root.join("project");
+    let kept = root.join("kept");
     if project.join("target").exists() {
         fs::rename(project.join("target"), &kept)?;
     }
@@ -211,7 +213,8 @@ async fn older_versions_are_removed_but_for_those_of_the_newest_rollbacks() -> R
 async fn a_project_is_rebuilt_and_swapped_when_its_sources_change_and_its_data_is_kept() -> Result<()> {
     let (_lock, project) = project("ship-poll").await?;
     let folder = tempfile::tempdir()?;
-    let (manifest, library) = (project.join("Cargo.toml"), project.join("src/lib.rs"));
+    let manifest = project.join("Cargo.toml");
+    let library = project.join("src/lib.rs");
     let ports = DevPorts::reserve()?;
     let mut dev = Dev::start(&ports, &project, folder.path(), BUILD).await?;
     let introduced = dev.introduction["module"].clone();
@@ -306,7 +309,8 @@ async fn mistakes_of_an_author_are_reported_with_exit_code_2() -> Result<()> {
 
 #[tokio::test]
 async fn dev_starts_again_with_a_machine_that_is_not_on_every_host() -> Result<()> {
-    let (folder, ports) = (tempfile::tempdir()?, DevPorts::reserve()?);
+    let folder = tempfile::tempdir()?;
+    let ports = DevPorts::reserve()?;
     let module = folder.path().join("kv.wasm");
     fs::write(&module, KV)?;
     for name in ["first", "second"] {

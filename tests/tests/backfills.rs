@@ -82,7 +82,8 @@ async fn a_backfill_handles_each_row_once_although_its_leader_is_killed_and_clie
     run(cluster.clients(), "", [create, fill].map(|sql| step(Action::Sql(sql))).into()).await?;
     cluster.install(telegraft_fixtures::ORDERS).await?;
 
-    let (hosts, has_ended) = (cluster.clients().to_vec(), AtomicBool::new(false));
+    let hosts = cluster.clients().to_vec();
+    let has_ended = AtomicBool::new(false);
     let mut session = Session::new("client");
     let write = async {
         let mut writes = 0;

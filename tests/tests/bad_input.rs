@@ -181,7 +181,8 @@ async fn third_host(cluster: &Cluster) -> Result<Caller> {
     let identity = std::fs::read_to_string(cluster.host(3)?.data_dir().join("identity"))?;
     let identity: serde_json::Value = serde_json::from_str(&identity)?;
     let folder = identity["folder_id"].as_str().context("no folder_id")?.to_owned();
-    let (id, addresses) = (cluster.client(1)?.status(false).await?.cluster_id, cluster.host(3)?.addresses());
+    let id = cluster.client(1)?.status(false).await?.cluster_id;
+    let addresses = cluster.host(3)?.addresses();
     Ok(Caller { cluster: Some(id), from: Some("3"), folder: Some(folder), addresses })
 }
 
@@ -189,7 +190,8 @@ async fn third_host(cluster: &Cluster) -> Result<Caller> {
 fn peer_request<T>(message: T, caller: &Caller) -> Result<Request<T>> {
     let mut request = Request::new(message);
     let Caller { cluster, from, folder, addresses } = caller;
-    let (client, peer) = (addresses.client.to_string(), addresses.peer.to_string());
+    let client = addresses.client.to_string();
+    let peer = addresses.peer.to_string();
     let pairs = [
         ("telegraft-cluster", cluster.as_deref()),
         ("telegraft-from", *from),

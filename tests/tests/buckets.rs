@@ -195,7 +195,8 @@ async fn a_point_is_restored_from_a_bucket_with_object_lock() -> Result<()> {
     cluster.install(telegraft_modules::CHAT).await?;
     let alice = chat::user_in_chat(cluster.clients(), "alice").await?;
     let index = chat::send(cluster.clients(), 0, &alice, "archived").await?.index.to_string();
-    let (host, main) = (cluster.client(1)?, format!("{PLACE}/main"));
+    let host = cluster.client(1)?;
+    let main = format!("{PLACE}/main");
     let restore = ["restore", &main, "--at", &index, "--into", "copy"];
     until("the restoration", PATIENCE, async || expect(at(host, &restore), 0, "restored the state").await).await?;
     expect(at(host, &["--machine", "copy", "sql", "SELECT content FROM messages"]), 0, "archived").await?;
@@ -234,7 +235,8 @@ async fn the_upload_of_a_host_that_was_killed_is_aborted() -> Result<()> {
     store.server.accept_parts(true);
     cluster.start_host(writer).await?;
     until("a backup, and no other upload", PATIENCE, async || {
-        let (backups, uploads) = (store.backups("main")?, store.uploads()?);
+        let backups = store.backups("main")?;
+        let uploads = store.uploads()?;
         ensure!(store.has_large_backup()? && uploads.is_empty(), "{backups:?} {uploads:?}");
         Ok(())
     })
@@ -248,7 +250,8 @@ async fn uploads_and_downloads_outlast_the_refusals_that_pass() -> Result<()> {
     let mut cluster = Cluster::start_with(Plan { hosts: 1, ..Plan::default() }).await?;
     store.server.rules().demands_checksums = true;
     store.server.rules().limits_writes = true;
-    let (small, large) = ("s3://backups/small.tar", "s3://backups/large.tar");
+    let small = "s3://backups/small.tar";
+    let large = "s3://backups/large.tar";
     // More refusals than `object_store` itself would accept. The last pauses are long enough to be reported.
     store.server.rules().refuse("PUT /backups/small.tar", 6, StatusCode::SERVICE_UNAVAILABLE, "SlowDown");
     expect(at(cluster.client(1)?, &["backup", small]), 0, "waiting for the object store").await?;

@@ -68,14 +68,16 @@ impl Tellers {
     }
 
     async fn write(&self, machine: &str, method: &str, request: &impl Message) -> Result<Done> {
-        let (machine, method) = (machine.to_owned(), format!("teller.v1.Teller/{method}"));
+        let machine = machine.to_owned();
+        let method = format!("teller.v1.Teller/{method}");
         let call = WriteCall { machine, method, payload: request.encode_to_vec().into(), ..WriteCall::default() };
         Ok(decoded(write(std::slice::from_ref(self.cluster.client(self.host)?), 0, call, PATIENCE).await?)?.message)
     }
 
     async fn read<T: Message + Default>(&self, machine: &str, method: &str, request: &impl Message) -> Result<T> {
-        let (machine, method, payload) =
-            (machine.to_owned(), format!("teller.v1.Teller/{method}"), request.encode_to_vec().into());
+        let machine = machine.to_owned();
+        let method = format!("teller.v1.Teller/{method}");
+        let payload = request.encode_to_vec().into();
         let call =
             ReadCall { machine, method, payload, consistency: Consistency::Linearizable.into(), ..ReadCall::default() };
         Ok(decoded(self.cluster.client(self.host)?.query(call, PATIENCE).await?)?.message)
@@ -215,7 +217,8 @@ async fn a_restored_machine_is_held_and_repeats_nothing(tellers: &Tellers) -> Re
         tellers.until_totals(machine, |totals| totals.awaited == 0).await?;
         tellers.until_totals("bank", |totals| totals.credits == after).await?;
     }
-    let (repeated, new) = (tellers.result("second", early).await?, tellers.result("second", late).await?);
+    let repeated = tellers.result("second", early).await?;
+    let new = tellers.result("second", late).await?;
     ensure!(repeated.code == 0 || repeated.may_have_arrived, "{repeated:?}");
     ensure!(CreditReply::decode(new.body)?.machine == "second");
     Ok(())
@@ -245,7 +248,8 @@ async fn a_sender_is_renamed_and_dropped(tellers: &Tellers) -> Result<()> {
 
 async fn a_loop_does_not_starve_clients(tellers: &Tellers) -> Result<()> {
     let bounce = BounceRequest { machines: vec!["main".to_owned(), "bank".to_owned()], count: 0, endless: true };
-    let (method, request) = ("teller.v1.Teller/Bounce".to_owned(), bounce.encode_to_vec().into());
+    let method = "teller.v1.Teller/Bounce".to_owned();
+    let request = bounce.encode_to_vec().into();
     let loops = MachineCall { machine: "bank".to_owned(), method, request, repeats: 999, without_callback: true };
     tellers.write("main", "Call", &loops).await?;
     tellers.until_totals("main", |totals| totals.bounces > 0).await?;
@@ -283,7 +287,8 @@ static IS_BUSY: AtomicBool = AtomicBool::new(true);
 
 /// Answers one request without a body. The first one of `/hang` gets no answer.
 async fn serve(stream: TcpStream, seen: Arc<watch::Sender<Seen>>) -> Result<()> {
-    let (mut lines, mut key) = (BufReader::new(stream).lines(), String::new());
+    let mut lines = BufReader::new(stream).lines();
+    let mut key = String::new();
     let path =
         lines.next_line().await?.and_then(|line| line.split(' ').nth(1).map(str::to_owned)).context("no request")?;
     while let Some(line) = lines.next_line().await?.filter(|line| !line.is_empty()) {
@@ -304,7 +309,8 @@ async fn serve(stream: TcpStream, seen: Arc<watch::Sender<Seen>>) -> Result<()> 
 
 /// Starts a server. Returns its URL without a path, and what it sees.
 async fn server() -> Result<(String, watch::Receiver<Seen>)> {
-    let (listener, seen) = (TcpListener::bind("127.0.0.1:0").await?, Arc::new(watch::Sender::default()));
+    let listener = TcpListener::bind("127.0.0.1:0").await?;
+    let seen = Arc::new(watch::Sender::default());
     let served = (format!("http://{}", listener.local_addr()?), seen.subscribe());
     tokio::spawn(async move {
         while let Ok((stream, _)) = listener.accept().await {
@@ -381,7 +387,8 @@ async fn operators_see_and_change_calls_that_wait(tellers: &mut Tellers, url: &s
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_request_is_sent_with_one_key_and_its_result_is_applied_once() -> Result<()> {
-    let (mut tellers, (url, mut seen)) = (Tellers::start().await?, server().await?);
+    let mut tellers = Tellers::start().await?;
+    let (url, mut seen) = server().await?;
     let hanging = tellers.write("main", "Request", &post(format!("{url}/hang"))).await?;
     tokio::time::timeout(PATIENCE, seen.wait_for(|seen| seen.contains_key("/hang"))).await??;
     let retried = at(tellers.cluster.client(1)?, &["machine", "calls", "retry", "1"]).await?;

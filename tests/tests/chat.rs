@@ -82,7 +82,8 @@ impl Listener {
 /// Creates a chat of three users. Also returns the index of the last entry.
 async fn three_in_a_chat(cluster: &Cluster) -> Result<(Vec<Member>, u64)> {
     let ada = chat::user_in_chat(cluster.clients(), "ada").await?;
-    let (mut members, mut index) = (vec![ada.clone()], 0);
+    let mut members = vec![ada.clone()];
+    let mut index = 0;
     for name in ["bob", "eve"] {
         let user = chat::create_user(cluster.clients(), 0, name).await?.message.user_id;
         let member = Member { user, chat: ada.chat.clone() };
@@ -99,7 +100,8 @@ async fn talk(
     member: Member,
     killed: watch::Receiver<bool>,
 ) -> Result<Vec<String>> {
-    let (mut ids, mut left) = (Vec::new(), MESSAGES);
+    let mut ids = Vec::new();
+    let mut left = MESSAGES;
     while left > 0 {
         left -= usize::from(*killed.borrow());
         ids.push(chat::send(&hosts, first, &member, &format!("message {}", ids.len())).await?.message.message_id);
@@ -112,7 +114,9 @@ async fn everyone_sees_every_message_once_and_in_the_same_order_although_the_lea
     let mut cluster = Cluster::start_with_chat().await?;
     let (members, start) = three_in_a_chat(&cluster).await?;
     let (killed, _) = watch::channel(false);
-    let (mut talkers, mut listeners, mut counts) = (JoinSet::new(), JoinSet::new(), Vec::new());
+    let mut talkers = JoinSet::new();
+    let mut listeners = JoinSet::new();
+    let mut counts = Vec::new();
     for (host, member) in members.iter().enumerate() {
         let (heard, count) = watch::channel(0);
         counts.push(count);
@@ -149,7 +153,9 @@ async fn a_message_expires_and_a_reminder_comes_once_although_the_leader_is_kill
     const IN_US: u64 = 1_000_000;
     let mut cluster = Cluster::start_with_chat().await?;
     let (members, _) = three_in_a_chat(&cluster).await?;
-    let (ada, hosts, mut session) = (&members[0], cluster.clients().to_vec(), Session::new("ada"));
+    let ada = &members[0];
+    let hosts = cluster.clients().to_vec();
+    let mut session = Session::new("ada");
     let set_rules = async |session: &mut Session, expire_after_us| {
         let rules = Some(Rules { expire_after_us, ..Rules::default() });
         let request = SetRulesRequest { user_id: ada.user.clone(), chat_id: ada.chat.clone(), rules };
@@ -187,9 +193,11 @@ async fn change(hosts: &[HostClient], method: &str, request: &impl prost::Messag
 async fn roles_rules_edits_markers_and_leaving_continue_after_the_leader_is_killed() -> Result<()> {
     let mut cluster = Cluster::start_with_chat().await?;
     let (members, start) = three_in_a_chat(&cluster).await?;
-    let (hosts, [ada, bob, eve]) = (cluster.clients().to_vec(), [0, 1, 2].map(|number| &members[number]));
+    let hosts = cluster.clients().to_vec();
+    let [ada, bob, eve] = [0, 1, 2].map(|number| &members[number]);
     let ids = |member: &Member| (member.user.clone(), member.chat.clone());
-    let ((user_id, chat_id), role) = (ids(ada), Role::Moderator.into());
+    let (user_id, chat_id) = ids(ada);
+    let role = Role::Moderator.into();
     change(&hosts, "SetRole", &SetRoleRequest { user_id, chat_id, member_id: bob.user.clone(), role }).await?;
     let (user_id, chat_id) = ids(ada);
     let rules = Some(Rules { rate_messages: 1, rate_window_us: 3_600_000_000, ..Rules::default() });

@@ -221,10 +221,12 @@ async fn chat_by_hand(first: &str, second: &str) -> Result<()> {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_cluster_is_run_by_hand_from_upload_to_message() -> Result<()> {
     let mut cluster = Cluster::start().await?;
-    let (chat_file, kv_file) = (cluster.folder()?.join("chat.wasm"), cluster.folder()?.join("kv.wasm"));
+    let chat_file = cluster.folder()?.join("chat.wasm");
+    let kv_file = cluster.folder()?.join("kv.wasm");
     fs::write(&chat_file, CHAT)?;
     fs::write(&kv_file, KV)?;
-    let (chat_file, kv_file) = (chat_file.to_string_lossy().into_owned(), kv_file.to_string_lossy().into_owned());
+    let chat_file = chat_file.to_string_lossy().into_owned();
+    let kv_file = kv_file.to_string_lossy().into_owned();
     let first = cluster.client(1)?.address().to_string();
     let second = cluster.client(2)?.address().to_string();
 
@@ -303,7 +305,8 @@ async fn bench(module: &[u8], arguments: &str) -> Result<Vec<Value>> {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_benchmark_counts_the_writes_that_a_given_cluster_has_applied() -> Result<()> {
     let cluster = Cluster::start_with(Plan { hosts: 1, ..Plan::default() }).await?;
-    let (host, mut written) = (cluster.client(1)?.address().to_string(), 0);
+    let host = cluster.client(1)?.address().to_string();
+    let mut written = 0;
     for (scenario, preload) in [("throttle --rate 50 --to leader", 0), ("stream --sessions", 300)] {
         let runs = bench(CHAT, &format!("{scenario} --clients 2 --preload {preload} --hosts {host}")).await?;
         written += preload + runs[0]["operations"].as_u64().context("no operations")?;
@@ -351,7 +354,8 @@ async fn the_benchmark_of_the_bank_fails_on_a_wrong_reply_and_on_a_wrong_sum() -
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_benchmark_drops_its_machines_from_a_given_cluster_and_no_others() -> Result<()> {
     let cluster = Cluster::start_with(Plan { hosts: 1, ..Plan::default() }).await?;
-    let (client, host) = (cluster.client(1)?, cluster.client(1)?.address().to_string());
+    let client = cluster.client(1)?;
+    let host = cluster.client(1)?.address().to_string();
     let count = async || {
         anyhow::Ok(at(client, &["--json", "machine", "list"]).await?.json()?["machines"].as_array().map(Vec::len))
     };
@@ -445,7 +449,8 @@ async fn the_benchmark_compares_calls_with_writes() -> Result<()> {
 async fn commands_say_what_they_have_done_and_what_they_have_not() -> Result<()> {
     let mut cluster = Cluster::start_with(Plan { hosts: 1, ..Plan::default() }).await?;
     cluster.install(KV).await?;
-    let (host, folder) = (cluster.client(1)?, cluster.folder()?);
+    let host = cluster.client(1)?;
+    let folder = cluster.folder()?;
     let run = async |line: &str| at(host, &line.split(' ').collect::<Vec<_>>()).await;
     // The last one is a valid component, which only a host refuses.
     for (name, bytes) in [("text", &b"no module"[..]), ("cut", &KV[..KV.len() / 2]), ("empty", &KV[..8])] {

@@ -19,7 +19,8 @@ async fn with_a_copy() -> Result<Cluster> {
     // With a host that cannot answer, the new process is not admitted before it gets the copy.
     cluster.join(3)?;
     cluster.kill(COPY)?;
-    let (from, to) = (cluster.host(3)?.data_dir(), cluster.host(COPY)?.data_dir());
+    let from = cluster.host(3)?.data_dir();
+    let to = cluster.host(COPY)?.data_dir();
     fs::remove_dir_all(&to)?;
     ensure!(Command::new("cp").arg("-a").args([&from, &to]).status()?.success());
     let config = cluster.host(COPY)?.config();

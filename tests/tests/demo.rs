@@ -22,7 +22,8 @@ fn demo(arguments: &[&str]) -> Command {
 async fn started_up_to(word: &str) -> Result<(Child, Vec<SocketAddr>, String)> {
     let mut child = demo(&[]).spawn()?;
     let mut lines = BufReader::new(child.stdout.take().context("no output")?).lines();
-    let (mut addresses, mut folder) = (Vec::new(), String::new());
+    let mut addresses = Vec::new();
+    let mut folder = String::new();
     loop {
         let line = timeout(PATIENCE, lines.next_line()).await.context("the demo prints nothing")??;
         let line = line.with_context(|| format!("the demo ended before it printed {word:?}"))?;
@@ -54,7 +55,8 @@ async fn ports_are_free(addresses: &[SocketAddr]) -> Result<()> {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_demo_checks_what_it_shows_and_ends_by_itself() -> Result<()> {
     let output = timeout(Duration::from_secs(180), demo(&["--check"]).output()).await.context("it does not end")??;
-    let (said, errors) = (String::from_utf8_lossy(&output.stdout), String::from_utf8_lossy(&output.stderr));
+    let said = String::from_utf8_lossy(&output.stdout);
+    let errors = String::from_utf8_lossy(&output.stderr);
     ensure!(output.status.success(), "{}\n{said}\n{errors}", output.status);
     ensure!(said.contains("All checks passed") && errors.is_empty(), "{said}\n{errors}");
     Ok(())

@@ -31,7 +31,8 @@ struct Watch {
 impl Watch {
     fn begin(hosts: &[HostClient]) -> Self {
         let over = Arc::new(AtomicBool::new(false));
-        let (hosts, stop) = (hosts.to_vec(), Arc::clone(&over));
+        let hosts = hosts.to_vec();
+        let stop = Arc::clone(&over);
         let claims = tokio::spawn(async move {
             let mut claims: BTreeMap<u64, BTreeSet<u64>> = BTreeMap::new();
             while !stop.load(Ordering::Relaxed) {

@@ -194,11 +194,13 @@ async fn writes_wait_for_a_leader_and_succeed_when_one_is_elected() -> Result<()
     let alice = chat::user_in_chat(cluster.clients(), "alice").await?;
     let leader = cluster.wait_for_leader().await?.id;
     let others: Vec<u64> = cluster.ids().into_iter().filter(|id| *id != leader).collect();
-    let (follower, other) = (others[0], others[1]);
+    let follower = others[0];
+    let other = others[1];
     cluster.kill(leader)?;
     cluster.kill(other)?;
     // A call to a host without a leader, with a long deadline. It is one attempt, without retries.
-    let (client, call) = (cluster.client(follower)?.clone(), write_of(&alice, "patience", "waiting-client", 1));
+    let client = cluster.client(follower)?.clone();
+    let call = write_of(&alice, "patience", "waiting-client", 1);
     let waiting = tokio::spawn(async move { client.request(call, Duration::from_secs(25)).await });
     until("the follower to notice that there is no leader", PATIENCE, async || {
         let machine = cluster.machine(follower).await?;

@@ -209,7 +209,8 @@ async fn a_host_with_a_quarantined_directory_serves_only_its_rescue_until_it_is_
     let mut cluster = Cluster::start().await?;
     cluster.install(telegraft_modules::KV).await?;
     cluster.wait_until_applied().await?;
-    let (data, file) = (cluster.host(3)?.data_dir(), cluster.folder()?.join("backup.tar"));
+    let data = cluster.host(3)?.data_dir();
+    let file = cluster.folder()?.join("backup.tar");
     let backup = format!("backup {}", file.display());
     cluster.kill(3)?;
     fs::write(data.join("forked-0"), "the directory has lost entries. Replace the host")?;

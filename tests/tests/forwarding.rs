@@ -242,7 +242,8 @@ async fn a_host_that_was_cut_off_does_not_retry_a_write_whose_session_is_forgott
     let mut cluster = Cluster::start_with(Plan { network: true, tables: tables.to_owned(), ..Plan::default() }).await?;
     cluster.install(KV).await?;
     let leader = cluster.wait_for_leader().await?.id;
-    let (follower, third) = (leader % 3 + 1, (leader + 1) % 3 + 1);
+    let follower = leader % 3 + 1;
+    let third = (leader + 1) % 3 + 1;
     let host = cluster.client(follower)?.clone();
     let mut stream = CallStream::open(&host).await?;
     answered(&cluster, follower, &put_of("first", 0)).await?;
@@ -253,7 +254,8 @@ async fn a_host_that_was_cut_off_does_not_retry_a_write_whose_session_is_forgott
         let host = host.clone();
         tokio::spawn(async move { host.request(call, LONG).await })
     };
-    let (unary, lasting) = (send(put_of("unary", 0)), send(put_of("lasting", u64::MAX)));
+    let unary = send(put_of("unary", 0));
+    let lasting = send(put_of("lasting", u64::MAX));
     stream.send(Call::Write(put_of("streamed", 0)), LONG);
     let keys = ["unary", "lasting", "streamed"];
     for key in keys {

@@ -153,7 +153,8 @@ async fn a_machine_that_has_halted_for_lack_of_space_resumes_when_there_is_some(
 async fn a_follower_whose_disk_is_nearly_exhausted_takes_no_more_writes_and_catches_up_later() -> Result<()> {
     let (mut cluster, alice) = cluster().await?;
     let leader = cluster.wait_for_leader().await?.id;
-    let (follower, other) = (leader % 3 + 1, (leader + 1) % 3 + 1);
+    let follower = leader % 3 + 1;
+    let other = (leader + 1) % 3 + 1;
     cluster.wait_until_applied().await?;
     set_free(&cluster, follower, RESERVE).await?;
     let last = cluster.machine(follower).await?.last_index;

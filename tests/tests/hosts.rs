@@ -27,7 +27,8 @@ async fn waiting(cluster: &Cluster, id: u64) -> Result<String> {
 fn refuses_to_start(cluster: &mut Cluster, id: u64, why: &str) -> Result<()> {
     let host = cluster.host_mut(id)?;
     host.start()?;
-    let (ended, said) = (host.wait_for_end(PATIENCE)?, host.tail(3));
+    let ended = host.wait_for_end(PATIENCE)?;
+    let said = host.tail(3);
     ensure!(!ended.success() && said.contains("does not exist") && said.contains(why), "{ended}: {said}");
     ensure!(!host.data_dir().exists(), "host {id} has created its data folder");
     Ok(())
@@ -70,7 +71,8 @@ async fn an_acknowledged_write_survives_a_host_that_lost_its_data() -> Result<()
     ensure!(alone.code == 1 && alone.stderr.contains("2 of the 3 voters"), "{alone:?}");
     ensure!(cluster.machine(3).await?.leader_id == 0, "host 3 has a leader without a majority");
     let read = format!("{{\"userId\": \"{}\"}}", alice.user);
-    let (host, consistency) = (cluster.client(3)?.address().to_string(), "--consistency=linearizable");
+    let host = cluster.client(3)?.address().to_string();
+    let consistency = "--consistency=linearizable";
     let stale =
         telegraft(&["--host", &host, "--timeout", "1s", "call", "chat.v1.Chat/GetMessages", &read, consistency])
             .await?;
@@ -269,7 +271,8 @@ pub async fn until_waiting(cluster: &Cluster, id: u64, why: &str) -> Result<()> 
 async fn an_address_proves_nothing_and_a_disk_may_be_mounted_late() -> Result<()> {
     let tables = Plan::default().tables + "[heal]\nafter = \"1s\"\n";
     let mut cluster = Cluster::start_with(Plan { tables, ..Plan::default() }).await?;
-    let (data, disk) = (cluster.host(3)?.data_dir(), cluster.folder()?.join("disk"));
+    let data = cluster.host(3)?.data_dir();
+    let disk = cluster.folder()?.join("disk");
     cluster.kill(3)?;
     fs::rename(&data, &disk)?;
     fs::create_dir(&data)?;
@@ -287,7 +290,8 @@ async fn a_host_with_the_data_of_another_cluster_answers_no_reads() -> Result<()
     let mut cluster = Cluster::start_with_chat().await?;
     let alice = chat::user_in_chat(cluster.clients(), "alice").await?;
     cluster.wait_until_applied().await?;
-    let (third, aside) = (cluster.host(3)?.data_dir(), cluster.folder()?.join("aside"));
+    let third = cluster.host(3)?.data_dir();
+    let aside = cluster.folder()?.join("aside");
     for id in cluster.ids() {
         cluster.kill(id)?;
     }
@@ -343,7 +347,8 @@ async fn a_first_host_without_its_folder_creates_no_second_cluster() -> Result<(
     cluster.join(1)?;
     cluster.wait_for_members(2).await?;
     cluster.kill(1)?;
-    let (folder, unmounted) = (cluster.host(1)?.data_dir(), cluster.folder()?.join("unmounted"));
+    let folder = cluster.host(1)?.data_dir();
+    let unmounted = cluster.folder()?.join("unmounted");
     fs::rename(&folder, &unmounted)?;
     refuses_to_start(&mut cluster, 1, "has a member at this host's address")?;
     // A mount point without its disk is an empty folder.

@@ -157,7 +157,8 @@ async fn an_old_leader_never_shows_an_old_state(kind: &str) -> Result<()> {
 
         let mut reads = tokio::task::JoinSet::new();
         let read = |reads: &mut tokio::task::JoinSet<_>| {
-            let (host, alice) = (paused.clone(), alice.clone());
+            let host = paused.clone();
+            let alice = alice.clone();
             reads.spawn(async move { count(&host, &alice, Duration::from_secs(5)).await });
         };
         (0..8).for_each(|_| read(&mut reads));

@@ -364,7 +364,8 @@ async fn more_idle_machines_than_are_woken_at_once_get_new_leaders_and_catch_up_
 
     cluster.heal()?;
     until("host 3 to have all entries", PATIENCE, async || {
-        let (theirs, own) = (cluster.client(1)?.status(false).await?, cluster.client(3)?.status(false).await?);
+        let theirs = cluster.client(1)?.status(false).await?;
+        let own = cluster.client(3)?.status(false).await?;
         let behind =
             theirs.machines.iter().zip(&own.machines).filter(|(theirs, own)| theirs.last_index > own.last_index);
         ensure!(behind.count() == 0);

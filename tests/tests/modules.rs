@@ -149,7 +149,8 @@ async fn the_key_value_module_keeps_its_contract() -> Result<()> {
     let removal = DeleteRequest { key: "a/2".to_owned() };
     let removed = session.write::<DeleteReply>(&hosts, 0, DELETE, &removal, PATIENCE).await?;
     ensure!(removed.message.existed);
-    let (mut keys, mut token) = (Vec::new(), String::new());
+    let mut keys = Vec::new();
+    let mut token = String::new();
     loop {
         let request = ScanRequest { prefix: "a/".to_owned(), limit: 1, page_token: token };
         let page: ScanReply = hosts[1].read(SCAN, &request, removed.index).await?.message;
@@ -230,7 +231,8 @@ async fn a_swap_under_load_happens_at_one_index_and_keeps_the_data() -> Result<(
     };
     let swaps = swaps.await;
     over.store(true, Ordering::Relaxed);
-    let (chatted, kept) = (chatting.await??, putting.await??);
+    let chatted = chatting.await??;
+    let kept = putting.await??;
     let (to_kv, to_chat) = swaps?;
 
     println!(
@@ -292,7 +294,8 @@ async fn a_host_that_missed_the_swap_switches_after_its_restart() -> Result<()> 
 /// This host may use only 1 MiB of memory to compile, so every module exhausts its compiler.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_module_that_one_host_cannot_compile_is_refused_there_and_halts_no_other_host() -> Result<()> {
-    let (poor, other) = (1, 2);
+    let poor = 1;
+    let other = 2;
     let mut cluster = Cluster::start_with_chat().await?;
     let config = cluster.host(poor)?.config();
     let settings = fs::read_to_string(&config)?;

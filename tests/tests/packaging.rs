@@ -45,7 +45,8 @@ impl Service {
 
     /// Skips messages until one contains `text`, and returns that one.
     async fn says(&self, text: &str) -> Result<String> {
-        let (mut seen, mut bytes) = (Vec::new(), [0; 4096]);
+        let mut seen = Vec::new();
+        let mut bytes = [0; 4096];
         let found = tokio::time::timeout(PATIENCE, async {
             loop {
                 let length = self.messages.recv(&mut bytes).await?;
@@ -69,7 +70,8 @@ async fn init_once(ports: &PortBlock, timeout: &str) -> Result<Ran> {
 
 #[tokio::test]
 async fn systemd_never_waits_for_a_cluster_and_learns_what_the_host_waits_for() -> Result<()> {
-    let (folder, ports) = (tempfile::tempdir()?, PortBlock::reserve()?);
+    let folder = tempfile::tempdir()?;
+    let ports = PortBlock::reserve()?;
     let mut one = Service::start(folder.path(), &ports, 1, &[])?;
     let alone = one.says("READY=1").await?;
     ensure!(alone.contains("STATUS=this host belongs to no cluster yet"), "{alone}");
@@ -99,11 +101,13 @@ async fn systemd_never_waits_for_a_cluster_and_learns_what_the_host_waits_for() 
 
 #[tokio::test]
 async fn init_once_creates_no_second_cluster_with_a_host_that_lost_its_data() -> Result<()> {
-    let (folder, ports) = (tempfile::tempdir()?, PortBlock::reserve()?);
+    let folder = tempfile::tempdir()?;
+    let ports = PortBlock::reserve()?;
     let start = |id| Service::start(folder.path(), &ports, id, &[1, 2]);
     let wrong = telegraft(&["cluster", "init", "--once", "--host", "no-port"]).await?;
     ensure!(wrong.code == 2 && wrong.stderr.contains("is not an address"), "{wrong:?}");
-    let (one, two) = (start(1)?, start(2)?);
+    let one = start(1)?;
+    let two = start(2)?;
     let created = init_once(&ports, "30s").await?.json()?;
     ensure!(created["created"] == true && created["host_id"] == 1, "{created}");
     two.says("host 2 of the cluster telegraft is ready").await?;

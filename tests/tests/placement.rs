@@ -218,7 +218,8 @@ async fn replicas_move_and_return_and_no_write_is_lost() -> Result<()> {
     // Each host drains in turn, so that each replica leaves and returns.
     for round in 0..5 {
         let (_, voters) = placed(&cluster, "orders").await?;
-        let (leaves, other) = (*voters.first().context("none")?, *voters.last().context("none")?);
+        let leaves = *voters.first().context("none")?;
+        let other = *voters.last().context("none")?;
         let returns = all.difference(&voters).copied().next().context("all vote")?;
         let drained = run(&cluster, other, &["cluster", "drain", &leaves.to_string()]).await?;
         ensure!(drained.code == 0, "{drained:?}");
@@ -319,7 +320,8 @@ async fn move_slowly(values: u32, by_snapshot: bool) -> Result<()> {
     // A slow computer can only make it take longer.
     ensure!(begun.elapsed() > Duration::from_secs(4), "{:?}", begun.elapsed());
     get(&cluster, id, "large", "small", "linearizable").await?;
-    let (host, arrived) = (cluster.host(id)?, "a snapshot has arrived");
+    let host = cluster.host(id)?;
+    let arrived = "a snapshot has arrived";
     if by_snapshot {
         host.until_logged(arrived).await?;
     } else {
@@ -411,7 +413,8 @@ async fn a_replica_does_not_begin_to_move_to_a_host_that_is_down() -> Result<()>
     run(&cluster, 1, &["machine", "create", "orders", "--module", &key_value_module(&cluster)?]).await?.json()?;
     put(&cluster, 1, "orders", "before").await?;
     run(&cluster, 1, &["cluster", "transfer-leader", "--to", "1", "--machine", "orders"]).await?.json()?;
-    let (id, (group, _)) = (join(&mut cluster).await?, placed(&cluster, "orders").await?);
+    let id = join(&mut cluster).await?;
+    let (group, _) = placed(&cluster, "orders").await?;
     cluster.kill(id)?;
     // The drain waits for that host.
     let operator = cluster.client(1)?.clone();

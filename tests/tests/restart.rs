@@ -184,7 +184,8 @@ async fn tear_logs(cluster: &mut Cluster, round: u64) -> Result<()> {
         let payload = PutRequest { key, value: vec![7; 50_000].into() }.encode_to_vec().into();
         WriteCall { method: "kv.v1.Kv/Put".to_owned(), payload, ..WriteCall::default() }
     };
-    let (host, kept) = (cluster.client(1)?, put(format!("kept-{round}")));
+    let host = cluster.client(1)?;
+    let kept = put(format!("kept-{round}"));
     host.write(kept, PATIENCE).await?;
     let disks = cluster.ids().into_iter().map(|id| cluster.host(id)?.disk()).collect::<Result<Vec<_>>>()?;
     let failpoint = Failpoint { file: FileKind::LogWal, call: Call::Sync, failure: Failure::KillBefore };

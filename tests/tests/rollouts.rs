@@ -71,7 +71,8 @@ impl Operator {
 
     /// Writes once, without a retry.
     async fn write(&self, machine: &str, sql: &str) -> Result<()> {
-        let (machine, payload) = (machine.to_owned(), sql.to_owned().into());
+        let machine = machine.to_owned();
+        let payload = sql.to_owned().into();
         self.host
             .request(WriteCall { machine, method: RUN.to_owned(), payload, ..Default::default() }, PATIENCE)
             .await?;
@@ -265,7 +266,8 @@ async fn a_rollout_and_its_command_survive_the_death_of_the_leader() -> Result<(
         [1, 2].into_iter().find(drives).context("none")
     })
     .await?;
-    let (first, other) = (cluster.client(driver)?.clone(), cluster.client(3 - driver)?.clone());
+    let first = cluster.client(driver)?.clone();
+    let other = cluster.client(3 - driver)?.clone();
     let watch = format!("rollout watch 1 --host {}", other.address());
     let watcher = Operator { host: first, ..operator.clone() };
     // Its host may die before it has the first answer.

@@ -233,7 +233,8 @@ async fn compact_directory(cluster: &Cluster, id: u64) -> Result<()> {
     let mut changes = 0;
     while metric(cluster, id, "telegraft_directory_first_index").await? <= ENTRIES {
         ensure!(changes < 20 * ENTRIES, "the log is not compacted");
-        let (from, to) = (format!("m{changes}"), format!("m{}", changes + 1));
+        let from = format!("m{changes}");
+        let to = format!("m{}", changes + 1);
         let change = if changes == 0 { vec!["machine", "create", &to] } else { vec!["machine", "rename", &from, &to] };
         let changed = at(cluster.client(id)?, &change).await?;
         ensure!(changed.code == 0, "{changed:?}");
@@ -246,7 +247,8 @@ async fn compact_directory(cluster: &Cluster, id: u64) -> Result<()> {
 async fn write_to(host: HostClient, machine: String, numbers: Range<u64>) -> Result<()> {
     for number in numbers {
         let payload = CreateUserRequest { name: format!("user {number}") }.encode_to_vec().into();
-        let (machine, method) = (machine.clone(), "chat.v1.Chat/CreateUser".to_owned());
+        let machine = machine.clone();
+        let method = "chat.v1.Chat/CreateUser".to_owned();
         host.request(WriteCall { machine, method, payload, ..WriteCall::default() }, PATIENCE).await?;
     }
     Ok(())
@@ -277,7 +279,8 @@ async fn a_host_that_needs_snapshots_of_everything_gets_them() -> Result<()> {
             let names = machines.iter().filter(|machine| machine.machine.starts_with("chat-"));
             anyhow::Ok(names.map(|one| (one.machine.clone(), one.applied_index)).collect::<BTreeMap<_, _>>())
         };
-        let (leading, behind) = (applied(1).await?, applied(3).await?);
+        let leading = applied(1).await?;
+        let behind = applied(3).await?;
         ensure!(leading.len() == names.len() && leading == behind, "{leading:?}\n{behind:?}");
         Ok(())
     })
@@ -425,7 +428,8 @@ async fn a_slow_transfer_is_resumed_and_the_restored_host_sends_its_state_as_a_l
         compact_beyond(&cluster, id, seen + 32).await?;
     }
 
-    let (begun, incoming) = (Instant::now(), cluster.host(3)?.data_dir().join("machines/1/incoming"));
+    let begun = Instant::now();
+    let incoming = cluster.host(3)?.data_dir().join("machines/1/incoming");
     cluster.host_mut(3)?.start()?;
     until("a part of the snapshot", PATIENCE, async || {
         ensure!(std::fs::read_dir(&incoming)?.flatten().any(|file| file.metadata().is_ok_and(|file| file.len() > 0)));

@@ -45,7 +45,8 @@ async fn change(cluster: &Cluster, last: u32) -> Result<()> {
 
 /// The beginnings of all rows, as a host has them.
 async fn rows(cluster: &Cluster, id: u64) -> Result<Vec<u8>> {
-    let (host, sql) = (cluster.client(id)?, "SELECT group_concat(substr(v, 1, 4)) FROM t");
+    let host = cluster.client(id)?;
+    let sql = "SELECT group_concat(substr(v, 1, 4)) FROM t";
     until("the rows", PATIENCE, async || {
         Ok(probe::read(host, sql, Consistency::Linearizable, 0).await?.payload.to_vec())
     })
@@ -99,7 +100,8 @@ async fn a_later_snapshot_a_dry_run_and_a_migration_touch_a_twentieth_of_the_dat
     // The rows leave the WAL with the second one, so the third reads them again.
     take_snapshots(&cluster, 3).await?;
 
-    let (mut before, mut costs) = (traffic(&cluster)?, Vec::new());
+    let mut before = traffic(&cluster)?;
+    let mut costs = Vec::new();
     let mut count = |what: &'static str| {
         let after = traffic(&cluster)?;
         costs.push((what, after[0] - before[0], after[1] - before[1]));
@@ -193,7 +195,8 @@ async fn a_damaged_chunk_is_mended_from_the_database_or_else_from_another_host()
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_new_replica_fetches_less_than_its_data_and_can_return_to_each_kept_state() -> Result<()> {
     const MEGABYTES: u64 = 4;
-    let (mut cluster, mut kept) = (prepare(1).await?, Vec::new());
+    let mut cluster = prepare(1).await?;
+    let mut kept = Vec::new();
     fill(&mut cluster, MEGABYTES).await?;
     for module in [SECOND, THIRD] {
         kept.push(rows(&cluster, 1).await?);

@@ -66,7 +66,8 @@ async fn insist(host: &HostClient, command: &[&str]) -> Result<()> {
 
 /// Runs a command while `victim` has a failpoint, and starts that host again. Returns whether the failpoint was hit.
 async fn run_with_kill(cluster: &mut Cluster, (operator, command): (u64, &[&str]), victim: u64) -> Result<bool> {
-    let (client, disk) = (cluster.client(operator)?.clone(), cluster.host(victim)?.disk()?);
+    let client = cluster.client(operator)?.clone();
+    let disk = cluster.host(victim)?.disk()?;
     let mut run = std::pin::pin!(insist(&client, command));
     let mut is_done = false;
     while !disk.is_hit() && !is_done {
@@ -101,7 +102,8 @@ fn wipe(cluster: &mut Cluster, id: u64) -> Result<()> {
 async fn try_step(cluster: &mut Cluster, verb: Verb, victim: u64, (kill, spared): (Failpoint, u32)) -> Result<bool> {
     let operator = cluster.client(OPERATOR)?.clone();
     let id = &*cluster.client(SUBJECT)?.status(false).await?.host_id.to_string();
-    let (create, drop) = (["machine", "create", "new"], ["machine", "drop", "new", "--yes"]);
+    let create = ["machine", "create", "new"];
+    let drop = ["machine", "drop", "new", "--yes"];
     let (before, command, after): (&[&str], &[&str], &[&str]) = match verb {
         Create => (&[], &create, &drop),
         Rename => (&["machine", "create", "old"], &["machine", "rename", "old", "new"], &drop),
@@ -150,7 +152,8 @@ async fn try_step(cluster: &mut Cluster, verb: Verb, victim: u64, (kill, spared)
 
 /// Writes keys until it is stopped. Returns how many were acknowledged.
 async fn write_keys(hosts: Vec<HostClient>, mut stop: oneshot::Receiver<()>) -> Result<usize> {
-    let (mut session, mut count) = (Session::with_machine("steps", "orders"), 0);
+    let mut session = Session::with_machine("steps", "orders");
+    let mut count = 0;
     while tokio::time::timeout(Duration::from_millis(250), &mut stop).await.is_err() {
         let put = PutRequest { key: count.to_string(), value: "kept".into() };
         session.write::<PutReply>(&hosts, count, "kv.v1.Kv/Put", &put, PATIENCE).await?;
@@ -163,7 +166,8 @@ async fn write_keys(hosts: Vec<HostClient>, mut stop: oneshot::Receiver<()>) -> 
 async fn has_keys(host: &HostClient, count: usize) -> Result<()> {
     for key in 0..count {
         let payload = prost::Message::encode_to_vec(&GetRequest { key: key.to_string() }).into();
-        let (machine, method) = ("orders".to_owned(), "kv.v1.Kv/Get".to_owned());
+        let machine = "orders".to_owned();
+        let method = "kv.v1.Kv/Get".to_owned();
         let read = ReadCall {
             machine,
             method,
@@ -248,7 +252,9 @@ async fn a_move_survives_a_kill_of_its_receiver_at_each_of_its_steps() -> Result
     let (stop, stopped) = oneshot::channel();
     let writer = tokio::spawn(write_keys(cluster.clients()[..2].to_vec(), stopped));
     let (failpoints, steps) = kills(&[FileKind::LogWal, FileKind::Database, FileKind::DatabaseWal]);
-    let (mut from, mut to, mut hits) = (SUBJECT, fourth, 0);
+    let mut from = SUBJECT;
+    let mut to = fourth;
+    let mut hits = 0;
     for kill in failpoints {
         for spared in 0..steps {
             let id = cluster.client(from)?.status(false).await?.host_id.to_string();

@@ -240,7 +240,9 @@ async fn a_single_host_cannot_transfer_its_leadership_and_stops_anyway() -> Resu
 async fn a_stopped_leader_transfers_first_and_no_client_of_another_host_sees_an_error() -> Result<()> {
     let mut cluster = Cluster::start_with_chat().await?;
     let alice = chat::user_in_chat(cluster.clients(), "alice").await?;
-    let (mut written, mut doubtful, mut transferred_first) = (0, 0, 0);
+    let mut written = 0;
+    let mut doubtful = 0;
+    let mut transferred_first = 0;
     for round in 0..4 {
         let old = cluster.wait_for_leader().await?;
         cluster.wait_until_applied().await?;

@@ -62,7 +62,9 @@ struct Rehearsed {
 
 async fn rehearse(host: &HostClient, bytes: &[u8], last: u64) -> Result<Rehearsed, Status> {
     let mut events = begin_rehearsal(host, bytes, last).await?;
-    let (mut differences, mut modules, mut stages) = (Vec::new(), Vec::new(), Vec::new());
+    let mut differences = Vec::new();
+    let mut modules = Vec::new();
+    let mut stages = Vec::new();
     while let Some(RehearsalEvent { event }) = events.message().await? {
         match event {
             Some(Event::Progress(progress)) => stages.push(progress.stage),
@@ -156,7 +158,8 @@ async fn check_rehearsals(hosts: &[HostClient]) -> Result<()> {
     let order = ["compiling", "rebuilding the state", "copying the state", "replaying"];
     ensure!(same.stages == order, "{:?}", same.stages);
     ensure!(same.modules.len() == 1 && same.modules[0].0 == "1.0.0", "{:?}", same.modules);
-    let (before, after) = (same.report.before.context("a cost")?, same.report.after.context("a cost")?);
+    let before = same.report.before.context("a cost")?;
+    let after = same.report.after.context("a cost")?;
     ensure!(before.replies == 150 && after.replies == 150, "{before:?} {after:?}");
     ensure!(
         before.fuel > 0 && (before.fuel, before.sql_steps) == (after.fuel, after.sql_steps),
@@ -174,8 +177,8 @@ async fn check_rehearsals(hosts: &[HostClient]) -> Result<()> {
     let found = rehearse(&hosts[2], &other, 50).await?;
     ensure!((found.report.commands, found.report.differing, found.differences.len()) == (50, 50, 50));
     for difference in &found.differences {
-        let (before, after) =
-            (difference.before.clone().context("before")?, difference.after.clone().context("after")?);
+        let before = difference.before.clone().context("before")?;
+        let after = difference.after.clone().context("after")?;
         ensure!(before.reply == b"1.0.0"[..] && after.reply == b"2.0.0"[..], "{difference:?}");
         ensure!(difference.method == RUN && before.fuel > 0 && after.time_ns > 0, "{difference:?}");
     }
@@ -187,7 +190,8 @@ async fn trials_under_load_report_correctly_and_change_nothing() -> Result<()> {
     let mut cluster = Cluster::start().await?;
     cluster.install(&PROBE.build()?).await?;
     let hosts = cluster.clients().to_vec();
-    let (over, written) = (Arc::new(AtomicBool::new(false)), Arc::new(AtomicU64::new(0)));
+    let over = Arc::new(AtomicBool::new(false));
+    let written = Arc::new(AtomicU64::new(0));
     let loading = tokio::spawn(load(over.clone(), hosts.clone(), written.clone()));
     let enough = |wanted: u64| {
         let written = written.clone();
@@ -431,7 +435,8 @@ async fn the_command_line_shows_whether_an_activation_is_safe() -> Result<()> {
         fs::write(&path, bytes)?;
         Ok(path.to_string_lossy().into_owned())
     };
-    let (kv, chat) = (file("kv.wasm", KV)?, file("chat.wasm", CHAT)?);
+    let kv = file("kv.wasm", KV)?;
+    let chat = file("chat.wasm", CHAT)?;
     let failing = Probe { name: "kv", schema: 9, init: "INSERT INTO nowhere VALUES(1)", ..PROBE };
     let failing = file("failing.wasm", &failing.build()?)?;
     let address = hosts[0].address().to_string();

@@ -77,12 +77,14 @@ impl Endpoint {
     pub async fn start(tls: Option<TlsAcceptor>) -> Result<Self> {
         let listener = TcpListener::bind("127.0.0.1:0").await?;
         let url = format!("{}://{}", if tls.is_some() { "https" } else { "http" }, listener.local_addr()?);
-        let (status, limit) = (Arc::new(AtomicU16::new(204)), Arc::new(AtomicUsize::new(usize::MAX)));
+        let status = Arc::new(AtomicU16::new(204));
+        let limit = Arc::new(AtomicUsize::new(usize::MAX));
         let endpoint = Self { url, status, limit, seen: Arc::default() };
         let serving = endpoint.clone();
         tokio::spawn(async move {
             while let Ok((socket, _)) = listener.accept().await {
-                let (endpoint, tls) = (serving.clone(), tls.clone());
+                let endpoint = serving.clone();
+                let tls = tls.clone();
                 tokio::spawn(async move {
                     match tls {
                         Some(tls) => endpoint.serve(tls.accept(socket).await.ok()?).await,
@@ -101,7 +103,8 @@ impl Endpoint {
 
     async fn answer(&self, request: Request<Incoming>) -> Result<Response<Full<Bytes>>> {
         let (head, body) = request.into_parts();
-        let (path, body) = (head.uri.to_string(), body.collect().await?.to_bytes());
+        let path = head.uri.to_string();
+        let body = body.collect().await?.to_bytes();
         let fits = body.len() <= self.limit.load(Relaxed);
         let status = if fits { self.status.load(Relaxed) } else { path[1..].parse()? };
         self.seen().push(Seen { path, headers: head.headers, body, status, at: Instant::now() });
@@ -117,7 +120,8 @@ impl Endpoint {
     /// Waits until it has accepted so many events at a path. Like a real endpoint, it drops those that are not after the newest.
     pub async fn events(&self, path: &str, count: usize) -> Result<Vec<Value>> {
         until(&format!("{count} events at {path}"), 2 * PATIENCE, async || {
-            let (mut events, mut newest) = (Vec::new(), (0, 0));
+            let mut events = Vec::new();
+            let mut newest = (0, 0);
             for seen in self.seen().iter().filter(|seen| seen.path == path && seen.status == 204) {
                 let body: Value = serde_json::from_slice(&seen.body)?;
                 ensure!(body["origin"].as_str().is_some_and(|origin| !origin.is_empty()), "{body}");
@@ -165,7 +169,8 @@ fn sql(statement: &str) -> Step {
 }
 
 async fn write(cluster: &Cluster, steps: impl Into<Vec<Step>>) -> Result<Done> {
-    let (mut session, script) = (Session::new("webhooks"), Script { steps: steps.into() });
+    let mut session = Session::new("webhooks");
+    let script = Script { steps: steps.into() };
     Ok(session.write(cluster.clients(), 0, "beacon.v1.Beacon/Run", &script, PATIENCE).await?.message)
 }
 
@@ -202,9 +207,11 @@ fn directory_index(cluster: &Cluster, host: u64) -> Result<i64> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn an_endpoint_gets_all_events_in_order_while_it_fails_and_the_leader_is_killed() -> Result<()> {
-    let (mut cluster, endpoint) = (Cluster::start().await?, Endpoint::start(None).await?);
+    let mut cluster = Cluster::start().await?;
+    let endpoint = Endpoint::start(None).await?;
     cluster.install(telegraft_modules::BEACON).await?;
-    let (secret, path) = (cluster.folder()?.join("secret"), "/in?key=hidden");
+    let secret = cluster.folder()?.join("secret");
+    let path = "/in?key=hidden";
     fs::write(&secret, format!("{SECRET}\n"))?;
     write(&cluster, [send("before")]).await?;
     let create = format!("webhook create signals {}{path} --prefix beacon.v1.Beacon/Listen/ --json", endpoint.url);
@@ -294,7 +301,8 @@ async fn batches_are_bounded_and_decoded_and_go_only_to_a_verified_endpoint() ->
     }
 
     let events = endpoint.events("/all", 42).await?;
-    let (change, undecodable) = (&events[0], &events[1]);
+    let change = &events[0];
+    let undecodable = &events[1];
     ensure!(change["type"] == "telegraft.v1.RowChange" && change["payload"]["kind"] == "KIND_INSERT", "{change}");
     ensure!(undecodable["payload_base64"] == "/w==" && undecodable["payload"].is_null(), "{undecodable}");
     assert_eq!(events[41]["position"], format!("{}.39", last.index));
@@ -319,7 +327,8 @@ async fn batches_are_bounded_and_decoded_and_go_only_to_a_verified_endpoint() ->
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_webhook_stops_at_a_gap_and_ends_with_its_machine() -> Result<()> {
-    let (cluster, endpoint) = (one_host().await?, Endpoint::start(None).await?);
+    let cluster = one_host().await?;
+    let endpoint = Endpoint::start(None).await?;
     let create =
         async |rest: &str| run(&cluster, 1, &format!("webhook create {}", rest.replace("URL", &endpoint.url))).await;
     let window = ConfigureEvents { events_bytes: 4 << 10, ..ConfigureEvents::default() };
@@ -334,8 +343,8 @@ async fn a_webhook_stops_at_a_gap_and_ends_with_its_machine() -> Result<()> {
     write(&cluster, [send("after the gap")]).await?;
     // The loss is reported while the endpoint still fails.
     let stopped = listed(&cluster, 1, "late", |webhook| fails_with(webhook, "left the machine's window")).await?;
-    let (status, metrics) =
-        (run(&cluster, 1, "status").await?, get(cluster.host(1)?.addresses().http, "/metrics").await?.body);
+    let status = run(&cluster, 1, "status").await?;
+    let metrics = get(cluster.host(1)?.addresses().http, "/metrics").await?.body;
     ensure!(status.code == 1 && status.stdout.contains("! host 1: the webhook late has stopped"), "{status:?}");
     ensure!(
         stopped["stopped"] == true && metrics.contains("telegraft_webhook_stopped{webhook=\"late\"} 1"),
@@ -375,7 +384,8 @@ async fn a_webhook_stops_at_a_gap_and_ends_with_its_machine() -> Result<()> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn requests_shrink_until_the_endpoint_takes_them() -> Result<()> {
-    let (cluster, endpoint) = (one_host().await?, Endpoint::start(None).await?);
+    let cluster = one_host().await?;
+    let endpoint = Endpoint::start(None).await?;
     endpoint.limit.store(8 << 10, Relaxed);
     let names = ["413", "500", "closes", "sized"];
     for (name, option) in names.into_iter().zip(["--json", "--json", "--json", "--json --request-size 2KiB"]) {
@@ -420,7 +430,8 @@ async fn requests_shrink_until_the_endpoint_takes_them() -> Result<()> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn an_endpoint_can_ask_for_a_pause_or_for_the_end() -> Result<()> {
-    let (mut cluster, endpoint) = (one_host().await?, Endpoint::start(None).await?);
+    let mut cluster = one_host().await?;
+    let endpoint = Endpoint::start(None).await?;
     run(&cluster, 1, &format!("webhook create in {}/in --json", endpoint.url)).await?.json()?;
     endpoint.status.store(429, Relaxed);
     write(&cluster, [send("first")]).await?;
@@ -454,8 +465,10 @@ async fn an_endpoint_can_ask_for_a_pause_or_for_the_end() -> Result<()> {
 #[tokio::test(flavor = "multi_thread")]
 async fn two_secrets_sign_while_they_overlap() -> Result<()> {
     const KEY: &str = "the key that follows the first";
-    let (cluster, endpoint) = (one_host().await?, Endpoint::start(None).await?);
-    let (file, next) = (cluster.folder()?.join("secret"), format!("whsec_{}", STANDARD.encode(KEY)));
+    let cluster = one_host().await?;
+    let endpoint = Endpoint::start(None).await?;
+    let file = cluster.folder()?.join("secret");
+    let next = format!("whsec_{}", STANDARD.encode(KEY));
     let with_secret = async |command: &str, secret: &str| {
         fs::write(&file, secret)?;
         run(&cluster, 1, &format!("webhook {command} --json --secret-file {}", file.display())).await?.json()
@@ -489,14 +502,16 @@ async fn two_secrets_sign_while_they_overlap() -> Result<()> {
 
 /// Has a machine send a signal. If it is the first write, it creates the machine.
 async fn signal(cluster: &Cluster, machine: &str, steps: impl Into<Vec<Step>>) -> Result<Done> {
-    let (mut session, script) = (Session::with_machine("webhooks", machine), Script { steps: steps.into() });
+    let mut session = Session::with_machine("webhooks", machine);
+    let script = Script { steps: steps.into() };
     Ok(session.write(cluster.clients(), 0, "beacon.v1.Beacon/Run", &script, PATIENCE).await?.message)
 }
 
 /// Waits until the endpoint has accepted exactly these signals, by machine. Each machine must have its own origin.
 async fn until_signals(endpoint: &Endpoint, expected: Value) -> Result<()> {
     until("the signals of all machines", 2 * PATIENCE, async || {
-        let (mut signals, mut origins) = (BTreeMap::<String, Vec<Value>>::new(), BTreeMap::new());
+        let mut signals = BTreeMap::<String, Vec<Value>>::new();
+        let mut origins = BTreeMap::new();
         for seen in endpoint.seen().iter().filter(|seen| seen.status == 204) {
             let body: Value = serde_json::from_slice(&seen.body)?;
             let machine = body["machine"].as_str().context("no machine")?.to_owned();
@@ -515,7 +530,8 @@ async fn until_signals(endpoint: &Endpoint, expected: Value) -> Result<()> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn the_webhook_of_a_prefix_has_a_position_in_each_present_and_future_machine() -> Result<()> {
-    let (mut cluster, endpoint) = (Cluster::start().await?, Endpoint::start(None).await?);
+    let mut cluster = Cluster::start().await?;
+    let endpoint = Endpoint::start(None).await?;
     let file = cluster.folder()?.join("beacon.wasm");
     fs::write(&file, telegraft_modules::BEACON)?;
     let set = format!("template set v* --module {} --create-on-write --quota 9 --json", file.display());

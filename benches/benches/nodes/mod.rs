@@ -94,7 +94,8 @@ fn node(id: NodeId, folder: &std::path::Path) -> (Node<RocksReader, Client>, Roc
 
 /// Starts the threads of a node's log and machine, which report to `own`.
 fn stages<'s>(scope: &'s Scope<'s, '_>, mut writer: RocksWriter, own: &'s Mailbox, peers: &[Mailbox]) -> Channels {
-    let ((log, writes), (machine, committed)) = (channel(), channel::<Vec<Entry>>());
+    let (log, writes) = channel();
+    let (machine, committed) = channel::<Vec<Entry>>();
     scope.spawn(move || {
         for writes in batches(writes) {
             writer.write(&writes).expect("a write");

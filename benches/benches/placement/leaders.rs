@@ -40,7 +40,10 @@ impl Leaders {
         let rng = &mut StdRng::seed_from_u64(state.index);
         let mut led = self.elect(state, restarted, rng);
         let before: Vec<usize> = led.values().map(Vec::len).collect();
-        let (begun, mut rounds, mut quiet, mut moved) = (Instant::now(), 0, 0, 0);
+        let begun = Instant::now();
+        let mut rounds = 0;
+        let mut quiet = 0;
+        let mut moved = 0;
         while quiet < QUIET_ROUNDS {
             assert!(rounds < ROUNDS_MAX, "the leaders do not settle");
             let now = round(&mut led, rng);
@@ -51,7 +54,8 @@ impl Leaders {
         let after = || led.values().map(Vec::len);
         let least: usize = after().zip(before).map(|(after, before)| after.saturating_sub(before)).sum();
         let ratio = if least == 0 { String::new() } else { format!("{:.2}", moved as f64 / least as f64) };
-        let (fewest, most) = (after().min().unwrap(), after().max().unwrap());
+        let fewest = after().min().unwrap();
+        let most = after().max().unwrap();
         format!("{} | {each:.0?} | {moved} | {ratio} | {fewest} to {most}", rounds - quiet)
     }
 }

@@ -72,7 +72,8 @@ impl Cluster {
 
     /// Applies a command, and returns whether it has moved replicas.
     fn change(&mut self, body: Body) -> bool {
-        let (before, moved) = (self.state.machines.clone(), self.moved);
+        let before = self.state.machines.clone();
+        let moved = self.moved;
         self.apply(body);
         for change in before.diff(&self.state.machines) {
             if let imbl::ordmap::DiffItem::Update { old: (_, old), new: (_, new) } = change {
@@ -110,14 +111,17 @@ impl Cluster {
             format!("{:.1} MiB in {:.1?}", bytes as f64 / f64::from(1 << 20), begun.elapsed())
         };
         let project = telegraft_proto::v1::Project { name: "app".into(), ..Default::default() }.encode_to_vec().into();
-        let (kind, put) = (RuleKind::Project.into(), vec![Rule { name: "app".into(), project, ..Rule::default() }]);
+        let kind = RuleKind::Project.into();
+        let put = vec![Rule { name: "app".into(), project, ..Rule::default() }];
         self.apply(Body::ChangeRules(ChangeRules { kind, machines: "*".into(), put, ..ChangeRules::default() }));
-        let (before, begun) = (encode(&self.state), Instant::now());
+        let before = encode(&self.state);
+        let begun = Instant::now();
         for user in 0..ENDINGS {
             let principal = format!("sign-in/{user:032x}");
             self.apply(Body::EndLogins(EndLogins { project: "app".into(), principal, ..EndLogins::default() }));
         }
-        let (each, after) = (begun.elapsed() / ENDINGS, encode(&self.state));
+        let each = begun.elapsed() / ENDINGS;
+        let after = encode(&self.state);
         println!("\n{ENDINGS} endings of logins: {each:.0?} for each, a snapshot of {after} instead of {before}");
     }
 
@@ -129,7 +133,8 @@ impl Cluster {
         let after = votes(&self.state);
         let least: usize =
             after.iter().map(|(id, votes)| votes.saturating_sub(before.get(id).copied().unwrap_or(0))).sum();
-        let (fewest, most) = (after.values().min().unwrap(), after.values().max().unwrap());
+        let fewest = after.values().min().unwrap();
+        let most = after.values().max().unwrap();
         let Self { commands, time, moved, .. } = *self;
         let leaders = self.leaders.balance(&self.state, None);
         println!(
@@ -141,9 +146,11 @@ impl Cluster {
 }
 
 fn run(hosts: u64, machines: u64, zones: u64) {
-    let (mut cluster, resident) = (Cluster::default(), resident_kib());
+    let mut cluster = Cluster::default();
+    let resident = resident_kib();
     cluster.state.is_unlimited = true;
-    let (cluster_id, name) = ("1".repeat(32), "large".to_owned());
+    let cluster_id = "1".repeat(32);
+    let name = "large".to_owned();
     cluster.apply(Body::FoundCluster(FoundCluster { cluster_id, name, hosts: vec![host(1, 1)], founder: 1 }));
     (2..=hosts).for_each(|id| cluster.apply(Body::AdmitHost(AdmitHost { host: Some(host(id, id % zones)) })));
     let begun = Instant::now();
@@ -153,7 +160,8 @@ fn run(hosts: u64, machines: u64, zones: u64) {
             ..CreateMachine::default()
         }));
     }
-    let (each, memory) = (begun.elapsed().div_f64(machines as f64), resident_kib().saturating_sub(resident) >> 10);
+    let each = begun.elapsed().div_f64(machines as f64);
+    let memory = resident_kib().saturating_sub(resident) >> 10;
     let snapshot = DirectoryState::from(&cluster.state).encoded_len() as f64 / f64::from(1 << 20);
     println!(
         "\n{hosts} hosts in {zones} zones, {machines} machines: {each:.0?} for a creation, {memory} MiB more memory, a snapshot of {snapshot:.1} MiB"

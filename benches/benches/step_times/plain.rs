@@ -27,11 +27,13 @@ pub fn seconds_per_unit(path: &Path, sql: &str) -> Result<[f64; 2], Box<dyn Erro
     if sql.contains("?1") {
         statement.raw_bind_parameter(1, fraction())?;
     }
-    let (begun, pages) = (cpu_time()?, pages_read(&conn));
+    let begun = cpu_time()?;
+    let pages = pages_read(&conn);
     let mut rows = statement.raw_query();
     while let Ok(Some(_)) = rows.next() {}
     drop(rows);
-    let (seconds, pages) = (cpu_time()? - begun, pages_read(&conn) - pages);
+    let seconds = cpu_time()? - begun;
+    let pages = pages_read(&conn) - pages;
     let steps = f64::from(statement.get_status(StatementStatus::VmStep)).max(1.0);
     Ok([seconds / steps, seconds / (steps + f64::from(pages))])
 }
@@ -39,7 +41,8 @@ pub fn seconds_per_unit(path: &Path, sql: &str) -> Result<[f64; 2], Box<dyn Erro
 /// Number of pages that the connection has asked its cache for.
 fn pages_read(conn: &Connection) -> i32 {
     let of = |counter| {
-        let (mut current, mut highest) = (0, 0);
+        let mut current = 0;
+        let mut highest = 0;
         // SAFETY: the handle is that of an open connection, which outlives the call and is used by no other thread; the
         // two numbers are written only during the call. (<https://www.sqlite.org/c3ref/db_status.html>; rusqlite has no
         // safe form of it.)

@@ -42,7 +42,8 @@ impl Service<http::Request<Body>> for Arrival {
     }
 
     fn call(&mut self, request: http::Request<Body>) -> Self::Future {
-        let (response, has_begun) = (self.channel.call(request), self.has_begun.clone());
+        let response = self.channel.call(request);
+        let has_begun = self.has_begun.clone();
         Box::pin(async move {
             let response = response.await;
             has_begun.store(response.is_ok(), Relaxed);

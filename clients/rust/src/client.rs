@@ -61,7 +61,8 @@ pub struct Options {
 
 impl Default for Options {
     fn default() -> Self {
-        let (timeout, attempt_timeout) = (Duration::from_secs(30), Duration::from_secs(2));
+        let timeout = Duration::from_secs(30);
+        let attempt_timeout = Duration::from_secs(2);
         Self { token: None, tls: None, timeout, attempt_timeout, stream: false }
     }
 }
@@ -185,8 +186,11 @@ impl Client {
         if hosts.is_empty() {
             return Err(OptionsError::NoHosts);
         }
-        let (timeout, cluster) = (options.timeout, Cluster::new(hosts, options, tokens, Arc::default()));
-        let (machine, consistency, expiry_entries) = (Arc::default(), Consistency::AtLeast, EXPIRY_ENTRIES);
+        let timeout = options.timeout;
+        let cluster = Cluster::new(hosts, options, tokens, Arc::default());
+        let machine = Arc::default();
+        let consistency = Consistency::AtLeast;
+        let expiry_entries = EXPIRY_ENTRIES;
         Ok(Self { cluster, machine, consistency, timeout, expiry_entries, retries: true, oldest_read: None })
     }
 
@@ -302,7 +306,8 @@ impl Client {
             Some(id) => (id.client_id, id.request_id.get()),
             None => (self.cluster.client_id.clone(), self.cluster.last_request_id.fetch_add(1, Relaxed) + 1),
         };
-        let (machine, method) = (self.machine.name.clone(), method.to_owned());
+        let machine = self.machine.name.clone();
+        let method = method.to_owned();
         self.call(Call::Write(WriteCall { machine, method, payload, client_id, request_id, ..WriteCall::default() }))
             .await
     }
@@ -341,10 +346,12 @@ impl Client {
 
     async fn call(&self, call: Call) -> Result<CallReply, Error> {
         let deadline = Instant::now() + self.time_limit();
-        let (mut limit, mut pause) = (self.cluster.options.attempt_timeout.min(TIMEOUT_MAX), PAUSES.0);
+        let mut limit = self.cluster.options.attempt_timeout.min(TIMEOUT_MAX);
+        let mut pause = PAUSES.0;
         let retry_time = self.retry_time();
         let mut calling = Calling { call, in_doubt: false, sent_with: None };
-        let (mut previous, mut was_refused) = (None, false);
+        let mut previous = None;
+        let mut was_refused = false;
         let latest = deadline - retry_time;
         loop {
             self.choose(if self.retries { latest } else { latest.min(Instant::now() + limit) }).await;

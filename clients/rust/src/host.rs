@@ -85,7 +85,9 @@ impl Host {
 
     /// The same connection, for a client with other tokens, which needs its own stream.
     pub fn for_other_tokens(&self) -> Self {
-        let (address, service, channel) = (self.address.clone(), self.service.clone(), self.channel.clone());
+        let address = self.address.clone();
+        let service = self.service.clone();
+        let channel = self.channel.clone();
         Self {
             address,
             service,
@@ -107,7 +109,8 @@ impl Host {
             Call::Write(write) => write.encoded_len(),
             Call::Read(read) => read.encoded_len(),
         };
-        let (arrival, deadline) = (Arrival::on(&self.channel), limit.attempt);
+        let arrival = Arrival::on(&self.channel);
+        let deadline = limit.attempt;
         let mut service = TelegraftClient::new(arrival.clone()).max_decoding_message_size(REPLY_BYTES_MAX);
         let reply = async {
             match call {
@@ -126,7 +129,8 @@ impl Host {
         token: &Token,
         limit: Limit,
     ) -> Result<(A::Message, Streaming<A::Message>), Error> {
-        let (request, arrival) = (request(asked, token, None), Arrival::on(&self.channel));
+        let request = request(asked, token, None);
+        let arrival = Arrival::on(&self.channel);
         let events = EventsClient::new(arrival.clone()).max_decoding_message_size(REPLY_BYTES_MAX);
         let open = async {
             let mut stream = message(A::call(events, request).await)?;

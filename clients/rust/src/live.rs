@@ -134,7 +134,8 @@ impl LiveReads {
         };
         self.seen.index = message.index;
         self.route.client.observe_in(&self.seen.origin, message.index);
-        let (has_changed, mut reads) = (!message.results.is_empty(), self.reads.values_mut().collect::<Vec<_>>());
+        let has_changed = !message.results.is_empty();
+        let mut reads = self.reads.values_mut().collect::<Vec<_>>();
         for LiveResult { read, digest, outcome } in message.results {
             let Some((read, result)) = reads.get_mut(read as usize) else { continue };
             read.digest = digest;
@@ -148,7 +149,8 @@ impl LiveReads {
 
     /// Opens the stream, and returns its first message; `None` if the client has started over with another machine.
     async fn open(&mut self) -> Result<Option<LiveResults>, Error> {
-        let (Seen { index, origin }, machine) = (self.route.client.seen(), self.route.client.machine.name.clone());
+        let Seen { index, origin } = self.route.client.seen();
+        let machine = self.route.client.machine.name.clone();
         let min_index = if origin == self.seen.origin { index.max(self.seen.index) } else { index };
         let reads = self.reads.values().map(|(read, _)| read.clone()).collect();
         match self.route.open(&v1::LiveReads { machine, reads, min_index, origin: origin.clone() }).await {

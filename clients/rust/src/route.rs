@@ -38,8 +38,10 @@ impl Route {
         }
         let cluster = self.client.cluster.clone();
         let deadline = Instant::now() + self.client.time_limit();
-        let (mut limit, mut pause) = (cluster.options.attempt_timeout.min(TIMEOUT_MAX), PAUSES.0);
-        let (mut slow_hosts, mut was_refused) = (Vec::new(), false);
+        let mut limit = cluster.options.attempt_timeout.min(TIMEOUT_MAX);
+        let mut pause = PAUSES.0;
+        let mut slow_hosts = Vec::new();
+        let mut was_refused = false;
         loop {
             self.place = self.place.chosen(&cluster.hosts, deadline - self.client.retry_time()).await;
             let host = self.place.host;

@@ -63,7 +63,8 @@ impl Client {
         after: &str,
         position: fn(&mut M) -> &mut String,
     ) -> Result<Subscription<M>, Error> {
-        let (method, request) = (method.to_owned(), request.encode_to_vec().into());
+        let method = method.to_owned();
+        let request = request.encode_to_vec().into();
         let asked = WatchEvents { method, request, after: after.to_owned(), ..WatchEvents::default() };
         let decode = move |event: Event| {
             let mut message = M::decode(event.payload)?;
@@ -155,7 +156,8 @@ impl<M> Subscription<M> {
                     }
                 }
                 Err(error) => {
-                    let (host, token) = (self.route.address().to_owned(), token.clone());
+                    let host = self.route.address().to_owned();
+                    let token = token.clone();
                     self.stream = None;
                     return Ok(Step::Ended(host, self.route.ended(&token, error)?));
                 }
@@ -263,7 +265,8 @@ where
         }
         let (state, index, origin) = loop {
             // The client's own index is not that of the reply if it has other calls.
-            let (oldest, origin) = (Arc::new(AtomicU64::new(u64::MAX)), self.events.route.client.seen().origin);
+            let oldest = Arc::new(AtomicU64::new(u64::MAX));
+            let origin = self.events.route.client.seen().origin;
             let state =
                 (self.read)(Client { oldest_read: Some(oldest.clone()), ..self.events.route.client.clone() }).await?;
             // Otherwise the replies may come from two machines.

@@ -89,7 +89,8 @@ fn a_new_version_is_activated_and_rolled_back() {
 
 #[test]
 fn two_machines_give_the_same_answers_to_the_same_calls() {
-    let (mut one, mut other) = (TestMachine::<GreetingsModule>::new(), TestMachine::<GreetingsModule>::new());
+    let mut one = TestMachine::<GreetingsModule>::new();
+    let mut other = TestMachine::<GreetingsModule>::new();
     for name in ["ada", "bob", "ada"] {
         assert_eq!(greet(&mut one, name).unwrap(), greet(&mut other, name).unwrap());
     }
@@ -99,7 +100,8 @@ fn two_machines_give_the_same_answers_to_the_same_calls() {
 #[test]
 fn entries_are_numbered_and_time_advances() {
     let mut machine = TestMachine::<GreetingsModule>::new();
-    let (index, time_us) = (machine.context().index, machine.context().time_us);
+    let index = machine.context().index;
+    let time_us = machine.context().time_us;
     assert_eq!(index, 1);
     machine.advance(std::time::Duration::from_secs(5));
     greet(&mut machine, "ada").unwrap();

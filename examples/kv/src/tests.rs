@@ -18,13 +18,15 @@ impl Machine {
     }
 
     fn apply<Reply: Message + Default>(&self, method: &str, request: &impl Message) -> Result<Reply, Failure> {
-        let (method, request) = (format!("kv.v1.Kv/{method}"), request.encode_to_vec());
+        let method = format!("kv.v1.Kv/{method}");
+        let request = request.encode_to_vec();
         let reply = self.0.entry(|store| Kv::apply(store, &CONTEXT, &method, &request))?;
         Ok(Reply::decode(reply.as_slice()).unwrap())
     }
 
     fn query<Reply: Message + Default>(&self, method: &str, request: &impl Message) -> Result<Reply, Failure> {
-        let (method, request) = (format!("kv.v1.Kv/{method}"), request.encode_to_vec());
+        let method = format!("kv.v1.Kv/{method}");
+        let request = request.encode_to_vec();
         let reply = self.0.read(|store| Kv::query(store, &CONTEXT, &method, &request))?;
         Ok(Reply::decode(reply.as_slice()).unwrap())
     }
@@ -55,7 +57,9 @@ impl Machine {
 
     /// The keys of all pages, and the pages' sizes.
     fn keys(&self, prefix: &str, limit: u32) -> (Vec<String>, Vec<usize>) {
-        let (mut keys, mut sizes, mut token) = (Vec::new(), Vec::new(), String::new());
+        let mut keys = Vec::new();
+        let mut sizes = Vec::new();
+        let mut token = String::new();
         loop {
             let page = self.scan(prefix, limit, &token).unwrap();
             sizes.push(page.items.len());

@@ -102,7 +102,8 @@ fn polls_have_rules() {
 fn votes_have_rules_and_refused_ones_write_nothing() {
     let mut machine = Machine::new();
     let id = create(&mut machine, "?", &["a", "b"]).unwrap();
-    let (invalid, not_found) = (FailureCode::InvalidArgument, FailureCode::NotFound);
+    let invalid = FailureCode::InvalidArgument;
+    let not_found = FailureCode::NotFound;
     refused(vote(&mut machine, "nothing", "", 9), invalid, "voter must have 1 to 64 bytes");
     refused(vote(&mut machine, &id, &"x".repeat(65), 0), invalid, "voter must have 1 to 64 bytes");
     for unknown in ["", "x", &id.to_uppercase()] {

@@ -78,7 +78,8 @@ impl proto::Teller for Teller {
 
     fn credit(cx: &Command<'_>, request: CreditRequest) -> Result<CreditReply, Failure> {
         refuse_if(request.reject)?;
-        let (machine, number) = (cx.caller().machine().unwrap_or_default(), request.number);
+        let machine = cx.caller().machine().unwrap_or_default();
+        let number = request.number;
         let last: u64 = cx.query_value("SELECT number FROM senders WHERE machine = ?1", params![machine])?.unwrap_or(0);
         if number != 0 && number != last + 1 {
             let kind = match number.cmp(&last) {
@@ -93,7 +94,8 @@ impl proto::Teller for Teller {
             "INSERT INTO senders VALUES (?1, ?2, 1) ON CONFLICT DO UPDATE SET number = ?2, credits = credits + 1",
             params![machine, number.max(last)],
         )?;
-        let (balance, roles) = (add(cx, request.amount)?, cx.caller().roles.clone());
+        let balance = add(cx, request.amount)?;
+        let roles = cx.caller().roles.clone();
         Ok(CreditReply { balance, machine: machine.to_owned(), roles, index: cx.index() })
     }
 
@@ -132,7 +134,8 @@ impl proto::Teller for Teller {
     }
 
     fn call(cx: &Command<'_>, call: MachineCall) -> Result<Done, Failure> {
-        let (method, request) = (Method::new(&call.method), Encoded(call.request));
+        let method = Method::new(&call.method);
+        let request = Encoded(call.request);
         repeat(cx, call.repeats, (!call.without_callback).then_some(0), |ticket| {
             if call.without_callback {
                 cx.call(&call.machine, &method, &request);

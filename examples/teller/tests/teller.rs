@@ -218,7 +218,8 @@ fn a_loop_of_calls_takes_time() -> Result<(), Failure> {
 
 #[test]
 fn with_faults_money_is_kept_and_each_request_has_one_key() -> Result<(), Failure> {
-    let (mut repetitions, mut orders) = (0, BTreeSet::new());
+    let mut repetitions = 0;
+    let mut orders = BTreeSet::new();
     for seed in (0..10).chain(0..10) {
         let mut network = network(TestNetwork::with_seed(seed));
         let keys = Rc::new(RefCell::new(BTreeMap::<String, Vec<String>>::new()));

@@ -49,7 +49,8 @@ enum Content<'a> {
 const NAME_BYTES_MAX: usize = 100;
 
 fn archive(index: Option<u64>, files: &[File<'_>]) -> Vec<u8> {
-    let (mut described, mut entries) = (Vec::new(), Vec::new());
+    let mut described = Vec::new();
+    let mut entries = Vec::new();
     for File { name, content, bytes, kind, described: is_described } in files {
         let content = match content {
             Content::Database(damage) => damaged(damage),
@@ -100,7 +101,8 @@ fn archive(index: Option<u64>, files: &[File<'_>]) -> Vec<u8> {
 
 /// A cluster's backup that has a machine's twice. Its contents may name a wrong `entry` for the second.
 fn in_a_cluster(backup: &[u8], entry: Option<u64>) -> std::io::Result<Vec<u8>> {
-    let (mut file, mut machines) = (Vec::new(), Vec::new());
+    let mut file = Vec::new();
+    let mut machines = Vec::new();
     let mut writer =
         ClusterWriter::begin(&mut file, entry.map(|_| &b"records"[..]), entry.is_some_and(|entry| entry % 2 == 1))?;
     for (name, entry) in [("a", None), ("b", entry)] {

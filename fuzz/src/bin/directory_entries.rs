@@ -52,7 +52,8 @@ fn body(u: &mut Unstructured<'_>) -> Result<Body> {
         7 => Body::DropMachine(DropMachine { name: name(u)?, sealed: None, group: 0 }),
         8 => Body::RenameMachine(RenameMachine { name: name(u)?, to: name(u)?, replace: u.arbitrary()?, sealed: None }),
         9 | 10 => {
-            let (from, to) = (u.int_in_range(0..=MODULE.len())?, u.int_in_range(0..=MODULE.len())?);
+            let from = u.int_in_range(0..=MODULE.len())?;
+            let to = u.int_in_range(0..=MODULE.len())?;
             let data = Bytes::from_static(MODULE.get(from..to).unwrap_or_default());
             let size = if u.ratio(7, 8)? { MODULE.len() as u64 } else { u.arbitrary()? };
             let offset = if u.ratio(7, 8)? { from as u64 } else { u.arbitrary()? };
@@ -100,7 +101,8 @@ fn logins(u: &mut Unstructured<'_>) -> Result<Body> {
     let name = text(u, &["a", "b"])?;
     if u.ratio(1, 4)? {
         let project = telegraft_proto::v1::Project { name: name.clone(), ..Default::default() }.encode_to_vec().into();
-        let (kind, put) = (RuleKind::Project.into(), vec![Rule { name, project, ..Rule::default() }]);
+        let kind = RuleKind::Project.into();
+        let put = vec![Rule { name, project, ..Rule::default() }];
         return Ok(Body::ChangeRules(ChangeRules { kind, machines: "*".into(), put, ..ChangeRules::default() }));
     }
     let only = if u.arbitrary()? { Some(LoginId { index: id(u)?, random: id(u)? }) } else { None };
@@ -123,7 +125,9 @@ fn restoration(u: &mut Unstructured<'_>) -> Result<Body> {
 }
 
 fn creation(u: &mut Unstructured<'_>) -> Result<Body> {
-    let (name, replicas, founder) = (name(u)?, u.int_in_range(0..=6)?, id(u)?);
+    let name = name(u)?;
+    let replicas = u.int_in_range(0..=6)?;
+    let founder = id(u)?;
     let restored = if founder == 0 { String::new() } else { u.arbitrary()? };
     let (down, by_write, own_module, alarm_hold) = u.arbitrary()?;
     let source =
@@ -183,7 +187,8 @@ fn rollout(u: &mut Unstructured<'_>) -> Result<Body> {
         ChangeRollout, ClusterModule, FailedMachines, PrefixUpload, ReportRollout, RolloutOutcomes, RolloutRecord,
         WayBack,
     };
-    let (machines, number) = (text(u, &["*", "a*", "m*"])?, id(u)?);
+    let machines = text(u, &["*", "a*", "m*"])?;
+    let number = id(u)?;
     let back = u.arbitrary::<Option<(bool, bool)>>()?.map(|(of_all, discards)| WayBack { of_all, discards });
     Ok(match u.int_in_range(0..=3)? {
         0 => Body::NoteUpload(PrefixUpload { machines, digest: digest(u)? }),
@@ -201,7 +206,8 @@ fn rollout(u: &mut Unstructured<'_>) -> Result<Body> {
             let failed =
                 vec![FailedMachines { groups: vec![id(u)?], reason: name(u)?, are_unavailable: u.arbitrary()? }];
             let outcomes = Some(RolloutOutcomes { changed: vec![id(u)?], unchanged: vec![id(u)?], failed });
-            let (turn, stage) = (u.int_in_range(0..=32)?, u.int_in_range(0..=5)?);
+            let turn = u.int_in_range(0..=32)?;
+            let stage = u.int_in_range(0..=5)?;
             Body::ReportRollout(ReportRollout { number, turn, outcomes, stage, ..ReportRollout::default() })
         }
     })

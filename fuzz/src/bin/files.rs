@@ -26,7 +26,8 @@ fuzz_target!(|input: &[u8]| {
     assert!(response.body().start <= response.body().end && response.body().end <= size);
     if response.status().is_success() {
         let text = |name: &str| response.headers()[name].to_str().expect("ASCII");
-        let (kind, disposition) = (text("content-type"), text("content-disposition"));
+        let kind = text("content-type");
+        let disposition = text("content-disposition");
         let is_passive = ["image/", "audio/", "video/", "text/plain;"].iter().any(|start| kind.starts_with(start));
         assert!(disposition.starts_with("attachment;") || (is_passive && !kind.ends_with("+xml")));
         assert_eq!(disposition.matches(['"', ';']).count(), 4);

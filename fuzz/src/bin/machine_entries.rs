@@ -51,7 +51,8 @@ impl<'a> Arbitrary<'a> for Data {
 }
 
 fn caller(u: &mut Unstructured<'_>) -> Result<Caller> {
-    let (principal, roles) = (text(u, &["", "ada"])?, vec![text(u, &["admin"])?]);
+    let principal = text(u, &["", "ada"])?;
+    let roles = vec![text(u, &["admin"])?];
     Ok(Caller {
         principal,
         kind: u.int_in_range(0..=3)?,
@@ -68,7 +69,9 @@ fn body(u: &mut Unstructured<'_>) -> Result<Body> {
             let digest = if u.ratio(7, 8)? { Bytes::copy_from_slice(&Digest::of(&data).0) } else { digest(u)? };
             let size = if u.ratio(7, 8)? { data.len() as u64 } else { u.arbitrary()? };
             let offset = if u.ratio(7, 8)? { 0 } else { u.arbitrary()? };
-            let (name, version, schema) = (u.arbitrary()?, u.arbitrary()?, u.arbitrary()?);
+            let name = u.arbitrary()?;
+            let version = u.arbitrary()?;
+            let schema = u.arbitrary()?;
             Body::ModuleChunk(ModuleChunk {
                 digest,
                 size,
@@ -83,7 +86,10 @@ fn body(u: &mut Unstructured<'_>) -> Result<Body> {
         }
         1 | 2 => {
             let limits = if u.arbitrary()? { Some(limits(u)?) } else { None };
-            let (digest, reuse, engine, only_first) = (digest(u)?, u.arbitrary()?, engine(u)?, u.ratio(1, 8)?);
+            let digest = digest(u)?;
+            let reuse = u.arbitrary()?;
+            let engine = engine(u)?;
+            let only_first = u.ratio(1, 8)?;
             Body::Activate(Activate {
                 digest,
                 reuse,
@@ -109,11 +115,13 @@ fn body(u: &mut Unstructured<'_>) -> Result<Body> {
             voter_ids: (1..=u.int_in_range(0..=5)?).collect(),
         }),
         8 => {
-            let (index, host_id) = (u.int_in_range(0..=20)?, u.int_in_range(0..=5)?);
+            let index = u.int_in_range(0..=20)?;
+            let host_id = u.int_in_range(0..=5)?;
             Body::DigestReport(DigestReport { index, host_id, digest: digest(u)? })
         }
         9 => {
-            let (keep, rollbacks) = (u.int_in_range(0..=3)?, u.arbitrary()?);
+            let keep = u.int_in_range(0..=3)?;
+            let rollbacks = u.arbitrary()?;
             Body::Remove(Remove { digest: digest(u)?, keep, rollbacks, name: text(u, &["", "probe"])? })
         }
         10 => Body::SetEngine(SetEngine { engine: engine(u)? }),
@@ -133,7 +141,9 @@ fn body(u: &mut Unstructured<'_>) -> Result<Body> {
 }
 
 fn of_files(u: &mut Unstructured<'_>) -> Result<Option<Change>> {
-    let (id, size, lasts_us) = (text(u, &["a", "b"])?, number(u)?, number(u)?);
+    let id = text(u, &["a", "b"])?;
+    let size = number(u)?;
+    let lasts_us = number(u)?;
     Ok(Some(match u.int_in_range(0..=6)? {
         0 | 1 => Change::Reserve(ReserveFile { id, size, lasts_us, quota_bytes: number(u)?, ..ReserveFile::default() }),
         2 => Change::Commit(CommitFile { id, size, lasts_us, ..CommitFile::default() }),
@@ -173,7 +183,9 @@ fn call(u: &mut Unstructured<'_>, methods: &[&str]) -> Result<Call> {
 
 /// An entry that concerns the calls of this machine, or those of another one.
 fn of_calls(u: &mut Unstructured<'_>) -> Result<Body> {
-    let (stream, generation, id) = (number(u)?, number(u)?, number(u)?);
+    let stream = number(u)?;
+    let generation = number(u)?;
+    let id = number(u)?;
     Ok(match u.int_in_range(0..=8)? {
         0 => {
             let ended = EndedCall {
@@ -185,11 +197,13 @@ fn of_calls(u: &mut Unstructured<'_>) -> Result<Body> {
         }
         1 => Body::HandleResult(HandleResult {}),
         2 => {
-            let (receiver, doubted_through) = (number(u)?, number(u)?);
+            let receiver = number(u)?;
+            let doubted_through = number(u)?;
             Body::SetRoute(SetRoute { stream, generation, receiver, first: id, doubted_through })
         }
         3 => {
-            let (state, destination) = (u.int_in_range(0..=4)?, text(u, &["", "a"])?);
+            let state = u.int_in_range(0..=4)?;
+            let destination = text(u, &["", "a"])?;
             Body::AmendCalls(AmendCalls { id, state, destination, cancel: u.arbitrary()? })
         }
         4 => Body::Release(Release {}),
@@ -229,7 +243,10 @@ fn digest(u: &mut Unstructured<'_>) -> Result<Bytes> {
 
 fn step(u: &mut Unstructured<'_>) -> Result<Option<telegraft_proto::internal::RolloutStep>> {
     let mut small = || u.int_in_range(0..=8);
-    let (rollout, turn, origin, activated) = (small()?, small()?, small()? / 8, small()?);
+    let rollout = small()?;
+    let turn = small()?;
+    let origin = small()? / 8;
+    let activated = small()?;
     let step = telegraft_proto::internal::RolloutStep { rollout, turn, origin, activated, of_all: u.arbitrary()? };
     Ok(u.arbitrary::<bool>()?.then_some(step))
 }

@@ -12,7 +12,8 @@ use telegraft_proto::internal::{CreateMachine, FoundCluster, HostRecord, directo
 
 /// A directory with some machines.
 static DIRECTORY: LazyLock<State> = LazyLock::new(|| {
-    let (folder, state) = (folder(), Arc::new(Mutex::new(State::default())));
+    let folder = folder();
+    let state = Arc::new(Mutex::new(State::default()));
     let seen = Arc::clone(&state);
     let mut directory =
         Directory::open(folder.path(), move |state| *seen.lock().unwrap() = state.clone()).expect("a new directory");

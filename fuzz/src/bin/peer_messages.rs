@@ -42,7 +42,8 @@ fn number(u: &mut Unstructured<'_>) -> Result<u64> {
 }
 
 fn message(u: &mut Unstructured<'_>) -> Result<RaftMessage> {
-    let (index, log_term) = (number(u)?, number(u)?);
+    let index = number(u)?;
+    let log_term = number(u)?;
     let mut entries = Vec::new();
     for offset in 0..u.int_in_range(0..=3)? {
         // Entries that do not follow each other are refused at once.

@@ -48,7 +48,8 @@ static HOST: LazyLock<SocketAddr> = LazyLock::new(|| {
 
 fuzz_target!(|input: &[u8]| {
     let end = input.windows(2).position(|pair| pair == b"\n\n").unwrap_or(input.len());
-    let (head, body) = (&input[..end], input.get(end + 2..).unwrap_or_default());
+    let head = &input[..end];
+    let body = input.get(end + 2..).unwrap_or_default();
     let mut request: Vec<u8> = head.split(|byte| *byte == b'\n').flat_map(|line| [line, b"\r\n"].concat()).collect();
     request.extend(format!("content-length: {}\r\nconnection: close\r\n\r\n", body.len()).bytes());
     request.extend(body);

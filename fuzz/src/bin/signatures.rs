@@ -20,7 +20,8 @@ fuzz_target!(|input: &[u8]| {
     for name in ["webhook-id", "svix-id", "host"] {
         head.headers.insert(name, id.clone());
     }
-    let (secrets, plain) = ([SECRET.to_owned()], Signature::Hmac("x-signature".to_owned()));
+    let secrets = [SECRET.to_owned()];
+    let plain = Signature::Hmac("x-signature".to_owned());
     let named = [Signature::Standard, Signature::Svix, Signature::Stripe, Signature::Github, Signature::Slack];
     for scheme in named.into_iter().chain([Signature::Twilio, plain]) {
         head.headers.insert(HeaderName::try_from(scheme.header()).expect("a name"), given.clone());

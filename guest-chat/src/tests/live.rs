@@ -201,7 +201,8 @@ fn a_subscriber_hears_a_chat_exactly_while_it_is_a_member_and_resumes_at_any_pos
 #[test]
 fn a_message_is_one_event_with_what_a_read_returns_but_the_name() {
     let mut world = World::new();
-    let (mut bob, before) = (world.subscribe("bob", "").unwrap(), world.machine.events().len());
+    let mut bob = world.subscribe("bob", "").unwrap();
+    let before = world.machine.events().len();
     world.send("ada", "hello").unwrap();
     assert_eq!(world.machine.events().len(), before + 1);
     let read = world.newest("bob", 0, "").unwrap().messages.remove(0);

@@ -12,7 +12,8 @@ fn older_messages_are_indexed_in_steps_and_the_index_can_be_dropped() {
     let mut machine = TestMachine::<Chat>::new();
     let user: CreateUserReply =
         machine.apply("chat.v1.Chat/CreateUser", &CreateUserRequest { name: "ada".into() }).unwrap();
-    let (user_id, title) = (user.user_id, "tea".into());
+    let user_id = user.user_id;
+    let title = "tea".into();
     let chat: CreateChatReply =
         machine.apply("chat.v1.Chat/CreateChat", &CreateChatRequest { creator_id: user_id.clone(), title }).unwrap();
     for number in 0..300 {

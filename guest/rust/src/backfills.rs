@@ -153,7 +153,8 @@ fn unfinished(query: &Query<'_>) -> Result<Vec<Progress>, Failure> {
         Err(StoreError::Invalid(_)) => return Ok(Vec::new()),
         rows => rows?.values,
     };
-    let (mut values, mut all) = (values.into_iter(), Vec::new());
+    let mut values = values.into_iter();
+    let mut all = Vec::new();
     while let Some(Value::Text(name)) = values.next() {
         all.push(Progress { name, phase: crate::column(2, &mut values)?, step_rows: crate::column(3, &mut values)? });
     }

@@ -49,7 +49,8 @@ impl Command<'_> {
         handler: &Handler<V, Reply>,
         value: &V,
     ) {
-        let (request, value) = (&request.encoded(), value.encode_to_vec());
+        let request = &request.encoded();
+        let value = value.encode_to_vec();
         self.output(Output::Write {
             machine,
             method: method.name,

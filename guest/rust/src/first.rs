@@ -10,7 +10,9 @@ pub(crate) fn limited(sql: &str) -> Cow<'_, str> {
 
 /// Where the last token ends, if a LIMIT can follow it.
 fn end_of_select(sql: &[u8]) -> Option<usize> {
-    let (mut at, mut end, mut depth) = (0, 0, 0_i32);
+    let mut at = 0;
+    let mut end = 0;
+    let mut depth = 0_i32;
     while at < sql.len() {
         let token = first_token(&sql[at..]);
         at += token.len();

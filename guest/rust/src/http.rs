@@ -61,7 +61,8 @@ pub struct Retry {
 impl HttpRequest {
     /// A request without headers and without a body.
     pub fn new(method: impl Into<String>, url: impl Into<String>) -> Self {
-        let (method, url) = (method.into(), url.into());
+        let method = method.into();
+        let url = url.into();
         Self { method, url, headers: Vec::new(), body: Vec::new(), timeout: Duration::ZERO, retry: Retry::default() }
     }
 

@@ -273,8 +273,8 @@ impl TestNetwork {
         flight.attempts += 1;
         let is_conflict = response.as_ref().is_some_and(|it| it.status == 409 && it.is_repeated())
             && self.now_us - *flight.conflict_us.get_or_insert(self.now_us) < micros(CONFLICT_TIME);
-        let (retry, or) =
-            (&request.retry, |time: Duration, default| micros(if time.is_zero() { default } else { time }));
+        let retry = &request.retry;
+        let or = |time: Duration, default| micros(if time.is_zero() { default } else { time });
         let taken_us = if is_lost || response.is_some() { 0 } else { or(request.timeout, TIMEOUT) };
         let doubled_us = or(retry.first_pause, FIRST_PAUSE).saturating_mul(1 << (flight.attempts - 1).min(32));
         let asked = response.as_ref().and_then(|response| response.header("retry-after")?.parse().ok());

@@ -153,7 +153,8 @@ mod tests {
 
     #[test]
     fn plain_values_become_parameters_in_order() {
-        let (name, id) = (String::from("ada"), Uuid::from_u128(7));
+        let name = String::from("ada");
+        let id = Uuid::from_u128(7);
         let expected = [
             Param::Blob(id.as_bytes()),
             Param::Text("ada"),

@@ -149,7 +149,8 @@ impl Bucket {
             .clone()
             .build()
             .map_err(|e| anyhow!("cannot be used with the AWS_… variables of the environment: {}", innermost(&e)))?;
-        let (store, builder) = (Arc::new(store), Arc::new(builder));
+        let store = Arc::new(store);
+        let builder = Arc::new(builder);
         Ok(Self { store, builder, checksummed: Arc::default(), name: name.into(), prefix, outage: Awaited::AnyOutage })
     }
 
@@ -182,7 +183,8 @@ impl Bucket {
             .with_disable_bulk_delete(true)
             .with_http_connector(Connector(Some(client)));
         let store = builder.clone().build().map_err(|e| anyhow!("the bucket cannot be used: {}", innermost(&e)))?;
-        let (store, builder) = (Arc::new(store), Arc::new(builder));
+        let store = Arc::new(store);
+        let builder = Arc::new(builder);
         Ok(Self {
             store,
             builder,
@@ -231,7 +233,8 @@ impl Bucket {
 
     /// The last parts of all keys with the prefix, as they arrive.
     pub(crate) fn names(&self) -> BoxStream<'static, anyhow::Result<String>> {
-        let (bucket, objects) = (self.clone(), self.store.list(Some(&self.prefix)));
+        let bucket = self.clone();
+        let objects = self.store.list(Some(&self.prefix));
         let names = objects.map_ok(|object| object.location.filename().unwrap_or_default().to_owned());
         names.map_err(move |error| bucket.failed("list", &bucket.prefix, &error)).boxed()
     }
@@ -317,7 +320,9 @@ impl Bucket {
     async fn put(&self, key: &Path, content: PutPayload) -> anyhow::Result<()> {
         let has_checksum = self.checksummed.get().is_some();
         let put = || {
-            let (store, key, content) = (self.writer().clone(), key.clone(), content.clone());
+            let store = self.writer().clone();
+            let key = key.clone();
+            let content = content.clone();
             signed_aside(async move { store.put(&key, content).await })
         };
         let put = patiently(self.outage, put).await;
@@ -387,14 +392,16 @@ impl Bucket {
     ///
     /// If the file cannot be read, or the store refuses it or cannot be reached.
     pub async fn send(&self, upload: &Upload, file: File, sent: &(dyn Fn(u64) + Sync)) -> anyhow::Result<()> {
-        let (bytes, file) = (file.metadata()?.len(), Arc::new(file));
+        let bytes = file.metadata()?.len();
+        let file = Arc::new(file);
         let part_bytes = PART_BYTES.max(bytes.div_ceil(PARTS_MAX));
         let send = |number: u64| {
             let file = file.clone();
             async move {
                 let at = number * part_bytes;
                 let part = spawn_blocking(move || read_part(&file, at, part_bytes.min(bytes - at))).await??;
-                let (size, number) = (part.len() as u64, usize::try_from(number)?);
+                let size = part.len() as u64;
+                let number = usize::try_from(number)?;
                 let part = self.send_part(upload, number, part).await?;
                 sent(size);
                 anyhow::Ok(part)
@@ -407,9 +414,13 @@ impl Bucket {
 
     /// Sends one part of an upload. They count from 0.
     pub(crate) async fn send_part(&self, upload: &Upload, number: usize, part: Vec<u8>) -> anyhow::Result<PartId> {
-        let (key, part) = (&Path::parse(&upload.key)?, PutPayload::from(part));
+        let key = &Path::parse(&upload.key)?;
+        let part = PutPayload::from(part);
         let put = || {
-            let (store, key, id, part) = (self.writer().clone(), key.clone(), upload.id.clone(), part.clone());
+            let store = self.writer().clone();
+            let key = key.clone();
+            let id = upload.id.clone();
+            let part = part.clone();
             signed_aside(async move { store.put_part(&key, &id, number, part).await })
         };
         patiently(self.outage, put).await.map_err(|error| self.failed("write", key, &error))
@@ -442,7 +453,8 @@ impl Bucket {
 
     /// Some bytes of an object, as they arrive; `None` if it is missing.
     pub(crate) async fn stream(&self, name: &str, range: Range<u64>) -> anyhow::Result<Option<Chunks>> {
-        let (bucket, key) = (self.clone(), self.key(name));
+        let bucket = self.clone();
+        let key = self.key(name);
         let options = GetOptions::new().with_range(Some(GetRange::Bounded(range)));
         let found = patiently(self.outage, || self.store.get_opts(&key, options.clone())).await;
         match found {
@@ -616,7 +628,9 @@ impl Object {
     async fn fetch(&mut self, awaited: Awaited) -> anyhow::Result<()> {
         let range = self.read..self.bytes.min(self.end).min(self.read + PART_BYTES);
         let options = GetOptions::new().with_range(Some(GetRange::Bounded(range))).with_if_match(self.tag.clone());
-        let (store, key, options) = (&self.bucket.store, &self.key, &options);
+        let store = &self.bucket.store;
+        let key = &self.key;
+        let options = &options;
         let get = || async move {
             let found = store.get_opts(key, options.clone()).await?;
             Ok((found.meta.clone(), found.bytes().await?))

@@ -410,11 +410,13 @@ impl Draft {
     /// If too little disk space would remain.
     fn check_space(&self, bytes: usize) -> io::Result<()> {
         let Some((folder, left)) = &self.reserve else { return Ok(()) };
-        let (free, needed) = (free_bytes(folder)?, left.saturating_add(bytes as u64));
+        let free = free_bytes(folder)?;
+        let needed = left.saturating_add(bytes as u64);
         if free >= needed {
             return Ok(());
         }
-        let (free, left) = (free >> 20, left >> 20);
+        let free = free >> 20;
+        let left = left >> 20;
         let why =
             format!("{} has {free} MiB of free disk space, of which {left} MiB must remain free", folder.display());
         Err(io::Error::new(io::ErrorKind::StorageFull, why))
@@ -459,7 +461,8 @@ impl Draft {
     ///
     /// If the location cannot be written.
     pub async fn finish(&self, name: &str, sent: &(dyn Fn(u64) + Sync)) -> anyhow::Result<()> {
-        let (file, draft) = (self.file.clone(), &self.name);
+        let file = self.file.clone();
+        let draft = &self.name;
         let bucket = match &self.location {
             Location::Bucket(bucket) => bucket,
             Location::Folder(folder) => {
@@ -473,7 +476,8 @@ impl Draft {
                 return in_folder(finish).await?;
             }
         };
-        let (bytes, file) = (file.metadata()?.len(), file.try_clone()?);
+        let bytes = file.metadata()?.len();
+        let file = file.try_clone()?;
         if bytes <= PART_BYTES {
             bucket.send_whole(name, file).await?;
             sent(bytes);
@@ -553,7 +557,8 @@ impl Content {
     pub async fn next(&mut self, max: usize) -> anyhow::Result<Bytes> {
         match &mut self.source {
             Source::File(file, left) => {
-                let (file, at) = (file.clone(), left.start);
+                let file = file.clone();
+                let at = left.start;
                 let wanted = usize::try_from(left.end.saturating_sub(at)).map_or(max, |left| left.min(max));
                 let read = move || {
                     let mut part = vec![0; wanted];

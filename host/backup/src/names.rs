@@ -109,7 +109,8 @@ impl Recorded {
     /// The file with this name; `None` for other files.
     pub fn named(name: &str) -> Option<Self> {
         let (cluster, numbers) = name.strip_suffix(".records")?.split_once('-')?;
-        let (cluster, mut numbers) = (cluster.to_owned(), numbers.split('-').map(|number| number.parse().ok()));
+        let cluster = cluster.to_owned();
+        let mut numbers = numbers.split('-').map(|number| number.parse().ok());
         let found = Self { cluster, index: numbers.next()??, time_us: numbers.next()??, since_us: numbers.next()?? };
         (found.name() == name).then_some(found)
     }

@@ -35,7 +35,8 @@ pub async fn patiently<T, F>(awaited: Awaited, request: impl Fn() -> F) -> objec
 where
     F: Future<Output = object_store::Result<T>>,
 {
-    let (begun, mut pause) = (Instant::now(), PAUSE_FIRST);
+    let begun = Instant::now();
+    let mut pause = PAUSE_FIRST;
     let patience = if awaited == Awaited::ShortOutage { SHORT_PATIENCE } else { PATIENCE };
     loop {
         let error = match request().await {
@@ -62,7 +63,8 @@ pub fn wait_quietly() {
 
 /// Says why nothing happens: in a host's log, or on the stderr of a command, which has none.
 fn report(why: &str, left: Duration) {
-    let (why, left) = (why.replace(char::is_control, " "), left.as_secs());
+    let why = why.replace(char::is_control, " ");
+    let left = left.as_secs();
     let line = format!("waiting for the object store, at most {left} s more: {why}");
     if tracing::dispatcher::get_default(|log| log.is::<NoSubscriber>()) {
         if !IS_QUIET.load(Relaxed) {

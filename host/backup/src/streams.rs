@@ -122,9 +122,11 @@ fn create_durably(folder: PathBuf) -> io::Result<()> {
 pub async fn read(location: &Location, name: &str, range: Range<u64>) -> anyhow::Result<Option<Chunks>> {
     if let Location::Bucket(bucket) = location {
         let first = bucket.stream(name, range.clone()).await?;
-        let (bucket, name) = (bucket.clone(), name.to_owned());
+        let bucket = bucket.clone();
+        let name = name.to_owned();
         let open = move |rest: Range<u64>| {
-            let (bucket, name) = (bucket.clone(), name.clone());
+            let bucket = bucket.clone();
+            let name = name.clone();
             async move { bucket.stream(&name, rest).await }
         };
         return Ok(first.map(|first| resumed(first, range, open)));

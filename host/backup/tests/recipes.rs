@@ -23,10 +23,14 @@ fn archive(entries: &[(&str, &[u8])]) -> Vec<u8> {
 
 #[tokio::test]
 async fn each_day_uploads_little_and_the_packs_stay_about_as_large_as_the_data() {
-    let (folder, mut rng) = (tempfile::tempdir().unwrap(), SmallRng::seed_from_u64(1));
-    let (packs, file) = (folder.path().join("chunks-a.1"), folder.path().join("day.tar"));
+    let folder = tempfile::tempdir().unwrap();
+    let mut rng = SmallRng::seed_from_u64(1);
+    let packs = folder.path().join("chunks-a.1");
+    let file = folder.path().join("day.tar");
     fs::create_dir(&packs).unwrap();
-    let (mut data, mut recipe, mut whole) = (vec![0_u8; CHUNKS * CHUNK_BYTES + 77], Recipe::default(), Vec::new());
+    let mut data = vec![0_u8; CHUNKS * CHUNK_BYTES + 77];
+    let mut recipe = Recipe::default();
+    let mut whole = Vec::new();
     rng.fill(&mut data[..]);
     let uploaded = Cell::new(0);
     let upload = |file| {
@@ -41,12 +45,13 @@ async fn each_day_uploads_little_and_the_packs_stay_about_as_large_as_the_data()
         let mut packer = Packer::new((&recipe, &usable), &|_| true, &upload);
         whole.chunks(rng.random_range(5_000..90_000)).for_each(|part| packer.write_all(part).unwrap());
         recipe = packer.finish("a.1".to_owned(), 1).unwrap();
-        let (percent, stored) =
-            (uploaded.take() * 100 / data.len(), recipe.packs.iter().map(|pack| pack.bytes).sum::<u64>());
+        let percent = uploaded.take() * 100 / data.len();
+        let stored = recipe.packs.iter().map(|pack| pack.bytes).sum::<u64>();
         assert!(percent < if day == 0 { 101 } else { 5 }, "day {day}: {percent}%");
         assert!(stored < data.len() as u64 * 5 / 2, "day {day}: {stored}");
     }
-    let (location, mut written) = (Location::Folder(folder.path().to_owned()), Vec::new());
+    let location = Location::Folder(folder.path().to_owned());
+    let mut written = Vec::new();
     recipe.write(&mut written).and_then(|()| fs::write(&file, &written)).unwrap();
     let content = open_backup(&location, "day.tar").await.unwrap();
     assert!(content.section(20_000, 50_000).whole(u64::MAX).await.unwrap() == whole[20_000..70_000]);
@@ -59,7 +64,8 @@ async fn each_day_uploads_little_and_the_packs_stay_about_as_large_as_the_data()
 
 #[test]
 fn the_packs_of_small_additions_are_merged() {
-    let (mut data, mut recipe) = (vec![0_u8; (CHUNKS + 40) * CHUNK_BYTES], Recipe::default());
+    let mut data = vec![0_u8; (CHUNKS + 40) * CHUNK_BYTES];
+    let mut recipe = Recipe::default();
     SmallRng::seed_from_u64(1).fill(&mut data[..]);
     for day in 0..40 {
         let whole = archive(&[("backup.json", b"{}"), ("machine.db", &data[..(CHUNKS + day) * CHUNK_BYTES])]);

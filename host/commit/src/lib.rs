@@ -84,7 +84,8 @@ mod tests {
         for (line, place) in [(commit, ""), ("pack-refs --all", ""), ("checkout --detach", ""), ("worktree add b", "b")]
         {
             git(root, line);
-            let (checkout, mut sources) = (root.join(place), Vec::new());
+            let checkout = root.join(place);
+            let mut sources = Vec::new();
             assert_eq!(checked_out(&checkout, &mut sources).unwrap(), git(&checkout, "rev-parse HEAD")[..DIGITS]);
             let contents = || sources.iter().map(|path| fs::read(path).ok()).collect::<Vec<_>>();
             let before = contents();

@@ -16,7 +16,8 @@ pub fn differences(was: &Revision, is: &Revision) -> Vec<String> {
     let manifests = [was, is].map(|revision| revision.manifest.clone().unwrap_or_default());
     let [was, is] = &if are_whole { manifests } else { manifests.map(recorded_part) };
     let has_hashes = key_of(was) == key_of(is);
-    let (old, new) = (facts(was, has_hashes), facts(is, has_hashes));
+    let old = facts(was, has_hashes);
+    let new = facts(is, has_hashes);
     let changed = new.iter().filter_map(|(what, value)| match old.get(what) {
         None if value.is_empty() => Some(format!("{what} is new")),
         None => Some(format!("{what} is new: {value:.200}")),
@@ -221,8 +222,8 @@ mod tests {
     #[test]
     fn a_plan_says_when_uploads_end_and_when_files_go_sooner() {
         let allow = vec![UploadMethod { machines: "main".into(), method: "a.A/B".into() }];
-        let (more, less) =
-            (FileStorage { allow, keep_deleted_ms: 2, ..FileStorage::default() }, FileStorage::default());
+        let more = FileStorage { allow, keep_deleted_ms: 2, ..FileStorage::default() };
+        let less = FileStorage::default();
         assert_eq!(files(Some(&less), Some(&more))[1..], ["a.A/B allows uploads to main"]);
         let lines = files(Some(&more), Some(&less));
         assert!(lines[1].contains("no longer allows") && lines[2].contains("REMOVED sooner"), "{lines:?}");
@@ -263,7 +264,8 @@ mod tests {
                 ..Revision::default()
             }
         };
-        let (whole, recorded) = (revision(Kind::Deployment, Some(10)), revision(Kind::Recorded, None));
+        let whole = revision(Kind::Deployment, Some(10));
+        let recorded = revision(Kind::Recorded, None);
         assert_eq!(differences(&whole, &revision(Kind::Deployment, None)), ["team/*: the quota is removed"]);
         assert!(differences(&whole, &recorded).is_empty() && differences(&recorded, &whole).is_empty());
     }

@@ -56,7 +56,9 @@ impl Refused {
 /// See [`Refused`].
 pub fn draft(asked: &DeployProject, history: &[Revision]) -> Result<Revision, Refused> {
     check(asked).map_err(Refused::Invalid)?;
-    let (project, newest, done) = (&asked.project, history.first(), last_done(history));
+    let project = &asked.project;
+    let newest = history.first();
+    let done = last_done(history);
     let has = newest.and_then(|newest| newest.environment.as_ref());
     let named = Some(&asked.environment).filter(|name| asked.manifest.is_some() || !name.is_empty());
     check_environment(asked, has, named)?;
@@ -132,7 +134,8 @@ fn check_environment(asked: &DeployProject, has: Option<&String>, new: Option<&S
 }
 
 fn origin<'h>(asked: &DeployProject, history: &'h [Revision]) -> Result<&'h Revision, Refused> {
-    let (project, number) = (&asked.project, if asked.rollback { rollback_target(history) } else { asked.revision });
+    let project = &asked.project;
+    let number = if asked.rollback { rollback_target(history) } else { asked.revision };
     history.iter().find(|one| one.number == number).ok_or_else(|| {
         Refused::NoTarget(match number {
             0 => format!(

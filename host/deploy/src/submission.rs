@@ -92,7 +92,9 @@ fn each_hash(manifest: &mut Option<Manifest>, mut visit: impl FnMut(Hidden, &str
 
 /// Fills in the hashes of a new manifest, and returns their values. An earlier manifest takes only values that have its hashes.
 fn hashed(revision: &mut Revision, given: &[HiddenValue], hash: &dyn Fn(Hidden, &str) -> String) -> Vec<HiddenValue> {
-    let (is_new, mut offered, mut taken) = (revision.kind() == Kind::Deployment, given.to_vec(), Vec::new());
+    let is_new = revision.kind() == Kind::Deployment;
+    let mut offered = given.to_vec();
+    let mut taken = Vec::new();
     offered.retain(|one| !one.value.is_empty());
     // Most URLs have no hidden part.
     for entry in revision.manifest.iter().flat_map(|manifest| &manifest.machines) {

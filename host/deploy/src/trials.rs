@@ -66,7 +66,9 @@ impl Trial {
     pub(crate) fn obstacle(&self) -> Option<String> {
         let first = self.reports.first()?;
         if let Some(active) = self.has.module.as_ref().filter(|active| self.is_foreign && active.name != first.name) {
-            let (these, has, new) = (some_of(&self.machines), &active.name, &first.name);
+            let these = some_of(&self.machines);
+            let has = &active.name;
+            let new = &first.name;
             return Some(format!(
                 "{these}: the active module is {has}, not {new}, and the project has never had this machine: choose another name"
             ));

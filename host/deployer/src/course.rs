@@ -41,7 +41,8 @@ pub trait Driver: Sync {
 pub async fn drive(driver: &impl Driver, progress: RevisionProgress, patience: Duration) -> RevisionProgress {
     let mut course = Course { driver, progress, fewest_left: u32::MAX, troubled_since: None, reverts: false };
     let undone = || Status::failed_precondition("the step was made several times, and something else undoes it");
-    let (mut plans, mut last) = (0_u32, undone());
+    let mut plans = 0_u32;
+    let mut last = undone();
     while plans < PLANS_MAX {
         match course.round().await {
             Ok(true) => {

@@ -163,7 +163,9 @@ async fn way_back(api: &Api, step: &Step, observed: &Observed) -> Result<Option<
     else {
         return Ok(None);
     };
-    let (mut behind, mut earlier, mut is_exact) = (Vec::new(), None, true);
+    let mut behind = Vec::new();
+    let mut earlier = None;
+    let mut is_exact = true;
     for (name, machine) in &observed.machines {
         let Some(active) = machine.module.as_ref().filter(|_| Selector(&step.target).covers(name)) else { continue };
         let listed = call!(api, READ, ModulesClient.list(ListModules { machine: name.clone() }))?;

@@ -125,7 +125,8 @@ impl Api {
 
     /// All machines whose names begin with a text.
     pub(crate) async fn machines(&self, prefix: &str) -> Result<MachineList, Status> {
-        let (mut machines, mut page_token) = (Vec::new(), String::new());
+        let mut machines = Vec::new();
+        let mut page_token = String::new();
         loop {
             let asked = ListMachines { prefix: prefix.to_owned(), limit: PAGE, page_token };
             let mut page = call!(self, READ, MachinesClient.list(asked))?;

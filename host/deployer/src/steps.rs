@@ -83,7 +83,8 @@ impl Api {
     }
 
     async fn grant(&self, machines: &str, added: Vec<String>, removed: &[String]) -> Result<(), Status> {
-        let (kind, name) = (Kind::Machine.into(), machines.to_owned());
+        let kind = Kind::Machine.into();
+        let name = machines.to_owned();
         let found = self.access(Kind::Machine).await?.into_iter().find(|entry| entry.name == name);
         let mut grants = found.unwrap_or_default().grants;
         grants.retain(|grant| !removed.contains(grant) && !added.contains(grant));

@@ -38,7 +38,8 @@ impl Api {
 
     /// Makes one dry run. The `module` is sent only to a host that lacks it.
     pub(crate) async fn dry_run(&self, head: &TryModule, module: &Bytes) -> Result<DryRunReport, Status> {
-        let (begun, mut sent) = (Instant::now(), Bytes::new());
+        let begun = Instant::now();
+        let mut sent = Bytes::new();
         loop {
             let messages = parts(&sent, |data| TryModule { data, ..head.clone() });
             let status = match call!(self, LONG, ModulesClient.dry_run(messages)) {

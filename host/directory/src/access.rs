@@ -150,7 +150,8 @@ impl Access {
         if kind == AccessKind::Role
             && let Some(holder) = self.records.values().find(has_role)
         {
-            let (kind, holder) = (kind_name(holder.kind()), &holder.name);
+            let kind = kind_name(holder.kind());
+            let holder = &holder.name;
             let message = format!("the {kind} {holder} has the role {name}, so the role cannot be removed");
             return Err(Rejection::module(Code::FailedPrecondition, message));
         }
@@ -192,7 +193,8 @@ impl Access {
     }
 
     fn check(&self, record: &AccessRecord) -> Result<(), Rejection> {
-        let (kind, name) = (record.kind(), &record.name);
+        let kind = record.kind();
+        let name = &record.name;
         // What a record of the kind has: grants, permissions, a key.
         let (grants, permissions, key) = match kind {
             AccessKind::Unspecified => return invalid("`kind` is missing or unknown"),
@@ -281,12 +283,15 @@ mod tests {
     use super::*;
 
     fn token(name: &str, grant: &str, key: u8) -> AccessRecord {
-        let (name, grants, key) = (name.into(), vec![grant.into()], vec![key; KEY_BYTES].into());
+        let name = name.into();
+        let grants = vec![grant.into()];
+        let key = vec![key; KEY_BYTES].into();
         AccessRecord { kind: AccessKind::Token.into(), name, grants, key, ..AccessRecord::default() }
     }
 
     fn role(name: &str, permission: &str) -> AccessRecord {
-        let (name, permissions) = (name.into(), vec![permission.into()]);
+        let name = name.into();
+        let permissions = vec![permission.into()];
         AccessRecord { kind: AccessKind::Role.into(), name, permissions, ..AccessRecord::default() }
     }
 
@@ -306,7 +311,8 @@ mod tests {
         let mut access = Access::default();
         access.put(token("ada", "read", 1)).unwrap();
         for key in [2, 3] {
-            let (name, key) = ("ada".into(), vec![key; KEY_BYTES].into());
+            let name = "ada".into();
+            let key = vec![key; KEY_BYTES].into();
             let rotation = RotateToken { name, key, overlap_s: 60, keeps_older: Some(false), ..RotateToken::default() };
             access.rotate(&rotation).unwrap();
         }

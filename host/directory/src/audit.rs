@@ -75,7 +75,8 @@ impl AuditLog {
     fn remove_one(&mut self) {
         let largest = self.by_actor.iter().min_by_key(|(_, numbers)| (Reverse(numbers.len()), numbers.get_min()));
         let Some((actor, numbers)) = largest else { return };
-        let (actor, (oldest, rest)) = (actor.clone(), numbers.without_min());
+        let actor = actor.clone();
+        let (oldest, rest) = numbers.without_min();
         if rest.is_empty() {
             self.by_actor.remove(&actor);
         } else {

@@ -28,7 +28,8 @@ pub(crate) struct Candidates {
 
 impl Candidates {
     pub(crate) fn of(state: &State) -> Self {
-        let (mut positions, mut zones) = (BTreeMap::new(), Vec::<Vec<_>>::new());
+        let mut positions = BTreeMap::new();
+        let mut zones = Vec::<Vec<_>>::new();
         // Two voters would both be needed, also after a lost host has returned. So as many lost hosts are offered as make three.
         let lacking = (3 + state.lost_hosts.len()).saturating_sub(state.active().count());
         let is_offered = |id| state.lost_hosts.iter().skip(lacking).all(|lost| *lost != id);
@@ -159,7 +160,8 @@ mod tests {
             voters in btree_set(1..10_u64, 0..6),
             down in vec(1..10_u64, 0..6),
         ) {
-            let (mut state, voters) = (State::default(), Vec::from_iter(voters));
+            let mut state = State::default();
+            let voters = Vec::from_iter(voters);
             for (id, (zone, votes, standing)) in (1..).zip(hosts) {
                 let standing = if standing == 0 { HostState::Draining } else { HostState::Active };
                 state.put_host(HostRecord { id, zone: zone.to_string(), state: standing.into(), ..HostRecord::default() });

@@ -94,7 +94,9 @@ fn stored_of_rules(file: &Connection) -> rusqlite::Result<u128> {
 fn sum_of(file: &Connection, table: &str, query: &str, parameters: impl Params) -> rusqlite::Result<u128> {
     let mut statement = file.prepare_cached(query)?;
     let columns = statement.column_count();
-    let (mut rows, mut sum, mut bytes) = (statement.query(parameters)?, 0_u128, Vec::new());
+    let mut rows = statement.query(parameters)?;
+    let mut sum = 0_u128;
+    let mut bytes = Vec::new();
     while let Some(row) = rows.next()? {
         table.as_bytes().clone_into(&mut bytes);
         for column in 0..columns {

@@ -162,7 +162,8 @@ fn found_cluster(state: &mut State, found: FoundCluster) -> Outcome {
         let joins = if host.id == founder { HostState::Active } else { HostState::Invited };
         state.put_host(HostRecord { state: joins.into(), ..host });
     }
-    let (first_voters, voters) = (vec![founder], vec![founder]);
+    let first_voters = vec![founder];
+    let voters = vec![founder];
     let system = MachineRecord {
         group: DIRECTORY_GROUP,
         replicas: DIRECTORY_REPLICAS,
@@ -262,7 +263,8 @@ fn set_host_state(state: &mut State, set: &SetHostState) -> Outcome {
         let ids: Vec<String> = state.present().map(|host| host.id.to_string()).collect();
         return refuse(Code::NotFound, format!("there is no host {id} (there are {})", ids.join(", ")));
     };
-    let (from, to) = (host.state(), set.state());
+    let from = host.state();
+    let to = set.state();
     let others = state.active().any(|host| host.id != id);
     match (from, to) {
         (_, HostState::Unspecified | HostState::Invited) => {

@@ -24,7 +24,8 @@ pub fn after_report(machine: &MachineRecord, report: &ReportVoters) -> Option<Ma
     if machine.voters_so_far.is_empty() {
         return None;
     }
-    let (has, wanted) = (report.voters.len(), machine.voters.len());
+    let has = report.voters.len();
+    let wanted = machine.voters.len();
     let is_enough = has >= wanted || (report.others_are_down && has > wanted / 2);
     let voters_so_far = if has >= wanted { Vec::new() } else { report.voters.clone() };
     let after = MachineRecord { voters_so_far, awaits_copies: machine.awaits_copies && !is_enough, ..machine.clone() };
@@ -44,7 +45,8 @@ mod tests {
 
     #[test]
     fn a_restored_machine_waits_for_all_voters_that_are_up_and_for_a_majority() {
-        let (voters, voters_so_far) = (vec![1, 2, 3], vec![1]);
+        let voters = vec![1, 2, 3];
+        let voters_so_far = vec![1];
         let restored = MachineRecord { voters, voters_so_far, awaits_copies: true, ..MachineRecord::default() };
         let after = |machine: &MachineRecord, voters: &[NodeId], others_are_down| {
             after_report(machine, &ReportVoters { group: 0, voters: voters.to_vec(), others_are_down })

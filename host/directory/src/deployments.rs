@@ -66,7 +66,8 @@ pub(crate) fn submit(state: &mut State, submitted: SubmitRevision, actor: Option
     check_content(state, &revision, &kept)?;
     let known = state.project(&name).unwrap_or_default();
     let wanted = revision.manifest.iter().flat_map(|manifest| &manifest.machines).map(|one| one.machines.clone());
-    let (machines, owned) = (union(&known.machines, wanted), union(&known.owned, owned));
+    let machines = union(&known.machines, wanted);
+    let owned = union(&known.owned, owned);
     let claim = Project { name: name.clone(), machines, owned, ..known };
     if let Some(why) = state.conflict_of(&Project { current: deployment_of(&revision).cloned(), ..claim.clone() }) {
         return refuse(Code::AlreadyExists, why);
@@ -234,7 +235,8 @@ pub(crate) fn describe(before: &State, after: &State) -> Option<(&'static str, S
     // A new revision also changes the one that it supersedes.
     let record = changed.max_by_key(|record| record.number)?;
     let revision = decoded(record);
-    let (number, progress) = (revision.number, revision.progress.as_ref()?);
+    let number = revision.number;
+    let progress = revision.progress.as_ref()?;
     let (action, detail) = match (progress.state(), revision.kind()) {
         (Standing::Done, _) if progress.canceled => ("revision.cancel", format!(", for {}", owed_names(progress))),
         (Standing::Done, _) if !progress.owed.is_empty() => {

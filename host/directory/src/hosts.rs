@@ -87,7 +87,8 @@ impl GroupMembers {
     /// The members that the group should have.
     #[must_use]
     pub fn wanted(record: &MachineRecord) -> Self {
-        let (voters, learners) = (record.voters.clone(), record.learners.clone());
+        let voters = record.voters.clone();
+        let learners = record.learners.clone();
         Self { group: record.group, members: ConfState { voters, learners, ..ConfState::default() } }
     }
 
@@ -171,7 +172,8 @@ impl State {
         }
         for GroupMembers { group, members } in groups {
             let voters = &members.voters;
-            let (needed, up) = (voters.len() / 2 + 1, voters.iter().filter(|voter| is_up(**voter)).count());
+            let needed = voters.len() / 2 + 1;
+            let up = voters.iter().filter(|voter| is_up(**voter)).count();
             if !voters.contains(&id) || up >= needed {
                 continue;
             }
@@ -200,9 +202,12 @@ impl State {
         let changed = after.machines.values().filter(|record| self.machines.get(&record.group) != Some(record));
         for record in changed {
             let (up, down): (Vec<NodeId>, Vec<NodeId>) = record.voters.iter().partition(|voter| is_up(**voter));
-            let (voters, needed) = (record.voters.len(), record.voters.len() / 2 + 1);
+            let voters = record.voters.len();
+            let needed = record.voters.len() / 2 + 1;
             if let Some(first) = down.first().filter(|_| up.len() < needed) {
-                let (name, up, down) = (described(record), up.len(), *first);
+                let name = described(record);
+                let up = up.len();
+                let down = *first;
                 return Err(RefusedChange::LeavesNoMajority { id, name, voters, needed, up, down });
             }
         }

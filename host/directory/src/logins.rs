@@ -149,7 +149,8 @@ mod tests {
 
     #[test]
     fn an_ending_in_a_full_directory_changes_three_rows() {
-        let (mut logins, count) = (Logins::default(), USERS_MAX as u64);
+        let mut logins = Logins::default();
+        let count = USERS_MAX as u64;
         for index in 1..=count {
             logins.put(EndedLogins { project: "a".into(), principal: index.to_string(), index, ..Default::default() });
         }

@@ -131,7 +131,8 @@ impl Directory {
         check_level(&state)?;
         let modules = ModuleFiles::of(folder);
         on_change(&state);
-        let (halted, on_change) = (None, Box::new(on_change));
+        let halted = None;
+        let on_change = Box::new(on_change);
         Ok(Self { file, checksum, modules, state, applied, restored_from, halted, awaits_data: false, on_change })
     }
 
@@ -197,7 +198,8 @@ impl Directory {
     ) -> Result<(), MachineFault> {
         next.index = applied;
         let saved = self.file.transaction_with_behavior(TransactionBehavior::Immediate).and_then(|transaction| {
-            let (old, by_number) = (&self.state, |number: &u64| number.cast_signed());
+            let old = &self.state;
+            let by_number = |number: &u64| number.cast_signed();
             let mut rows = Rows { file: &transaction, checksum: self.checksum };
             save_hosts(&mut rows, old, &next)?;
             save_records(&mut rows, "machines", [&old.machines, &next.machines], by_number)?;
@@ -253,7 +255,9 @@ impl Machine for Directory {
     }
 
     fn apply(&mut self, entries: &[Entry]) -> Result<Vec<Outcome>, MachineFault> {
-        let (mut next, mut applied, mut outcomes) = (self.state.clone(), self.applied, Vec::new());
+        let mut next = self.state.clone();
+        let mut applied = self.applied;
+        let mut outcomes = Vec::new();
         let mut written = BTreeSet::new();
         for entry in entries {
             if entry.index <= self.applied {
@@ -438,7 +442,8 @@ fn save_hosts(rows: &mut Rows<'_>, old: &State, new: &State) -> rusqlite::Result
 
 /// Writes new and changed modules, and deletes removed ones.
 fn save_modules(rows: &mut Rows<'_>, old: &State, new: &State) -> rusqlite::Result<()> {
-    let (modules, retired) = (("modules", "digest"), ("retired", "digest"));
+    let modules = ("modules", "digest");
+    let retired = ("retired", "digest");
     for change in old.modules.diff(&new.modules) {
         let (digest, module) = match change {
             DiffItem::Add(digest, module) | DiffItem::Update { new: (digest, module), .. } => (digest, Some(module)),
@@ -471,7 +476,8 @@ fn modules(file: &Connection) -> rusqlite::Result<OrdMap<Digest, StoredModule>> 
 
 /// The stored bytes of a module, from the directory's log up to the index `applied`. `None` if the log does not have them.
 fn bytes_in(log: &dyn Storage, digest: &Digest, module: &StoredModule, applied: Index) -> Option<Vec<u8>> {
-    let (mut bytes, mut next) = (Vec::new(), module.first);
+    let mut bytes = Vec::new();
+    let mut next = module.first;
     while (bytes.len() as u64) < module.stored {
         let entries = log.entries(next, applied + 1, READ_BYTES).ok()?;
         next = entries.last()?.index + 1;

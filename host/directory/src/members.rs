@@ -157,7 +157,8 @@ mod tests {
 
     #[test]
     fn a_host_is_replaced_in_two_steps_with_three_voters_throughout() {
-        let (now, wanted) = (conf(&[1, 2, 3], &[]), members(&[1, 3, 4], &[]));
+        let now = conf(&[1, 2, 3], &[]);
+        let wanted = members(&[1, 3, 4], &[]);
         let learning = after(&now, &next_change(&now, &wanted, |_| false).unwrap());
         assert_eq!(learning, conf(&[1, 2, 3], &[4]));
         assert_eq!(next_change(&learning, &wanted, |_| false), None);
@@ -174,7 +175,8 @@ mod tests {
 
     #[test]
     fn a_voter_stays_while_the_others_have_no_majority_that_is_up() {
-        let (now, wanted) = (conf(&[1, 2, 3], &[]), members(&[1, 3], &[2]));
+        let now = conf(&[1, 2, 3], &[]);
+        let wanted = members(&[1, 3], &[2]);
         let step = |id, down| {
             let match_index = |other| (other != down).then_some(7);
             Leader { id, members: &now, last_index: 7, match_index: &match_index, applied: &|_| Some(7) }
@@ -187,7 +189,8 @@ mod tests {
 
     #[test]
     fn no_voter_that_is_up_leaves_if_that_takes_the_margin_while_another_is_down() {
-        let (now, match_index) = (conf(&[1, 2, 3, 4, 5], &[]), |id| (id != 4).then_some(7));
+        let now = conf(&[1, 2, 3, 4, 5], &[]);
+        let match_index = |id| (id != 4).then_some(7);
         let leader = Leader { id: 1, members: &now, last_index: 7, match_index: &match_index, applied: &|_| Some(7) };
         assert_eq!(leader.next_step(&members(&[1, 2, 4], &[3, 5])), None);
         assert!(leader.next_step(&members(&[1, 2, 3], &[4, 5])).is_some());
@@ -195,7 +198,8 @@ mod tests {
 
     #[test]
     fn a_leader_that_leaves_prefers_the_machine_that_is_furthest_and_promotes_first_if_nobody_can_lead() {
-        let (now, wanted) = (conf(&[1, 2, 3], &[4]), members(&[1, 2, 4], &[]));
+        let now = conf(&[1, 2, 3], &[4]);
+        let wanted = members(&[1, 2, 4], &[]);
         let step = |one, two| {
             let applied = |id| if id == 1 { one } else { two };
             Leader { id: 3, members: &now, last_index: 7, match_index: &|_| Some(7), applied: &applied }

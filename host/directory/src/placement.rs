@@ -112,7 +112,8 @@ pub(crate) fn balance(state: &mut State) -> usize {
 
 fn balance_one(state: &mut State, group: u64, hosts: &mut Candidates) -> usize {
     let Some(machine) = state.machines.get(&group).cloned() else { return 0 };
-    let (mut voters, mut moved) = (machine.voters.clone(), 0);
+    let mut voters = machine.voters.clone();
+    let mut moved = 0;
     while moved < (voters.len().saturating_sub(1) / 2).max(1)
         && let Some((from, to)) = hosts.best_move(&voters, &[])
     {

@@ -25,7 +25,8 @@ pub fn project_of(rule: &Rule) -> Option<Project> {
 /// The rule of a project.
 #[must_use]
 pub fn rule_of(project: &Project) -> Rule {
-    let (name, project) = (project.name.clone(), project.encode_to_vec().into());
+    let name = project.name.clone();
+    let project = project.encode_to_vec().into();
     Rule { kind: RuleKind::Project.into(), machines: "*".to_owned(), name, project, ..Rule::default() }
 }
 
@@ -88,7 +89,8 @@ impl State {
 
     /// Stores a project's record, and leaves its revisions alone.
     pub(crate) fn put_project(&mut self, project: &Project) -> Outcome {
-        let (kind, put) = (RuleKind::Project.into(), vec![rule_of(project)]);
+        let kind = RuleKind::Project.into();
+        let put = vec![rule_of(project)];
         self.store_rules(ChangeRules { kind, machines: "*".to_owned(), put, ..ChangeRules::default() })
     }
 
@@ -102,7 +104,8 @@ impl State {
         let mut next = self.clone();
         let reply = next.store_rules(change)?;
         for name in &names {
-            let (known, fence) = (self.project(name).unwrap_or_default(), fence.filter(|own| own.project == *name));
+            let known = self.project(name).unwrap_or_default();
+            let fence = fence.filter(|own| own.project == *name);
             if fence.is_none() {
                 self.check_at_rest(name)?;
             }

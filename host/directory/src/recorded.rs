@@ -57,7 +57,8 @@ impl State {
             number
         };
         let mut revisions = revisions.into_iter();
-        let (served, target) = (revisions.next(), revisions.next());
+        let served = revisions.next();
+        let target = revisions.next();
         let before = target.map_or(0, |target| {
             let same = kept.iter().find(|one| is_done(one) && deployment_of(one) == deployment_of(&target));
             same.map_or_else(|| append(target, 0), |same| same.number)

@@ -125,7 +125,8 @@ impl Restoration<'_> {
         let TemplateRecord { machines, module, limits, quota, replicas, .. } = template;
         self.one((TEMPLATE, machines.clone()), is_same, |state| {
             state.templates.remove(&machines);
-            let (prefix, quota) = (machines.clone(), Some(quota));
+            let prefix = machines.clone();
+            let quota = Some(quota);
             let change = ChangeTemplate { machines, module, limits, quota, replicas, ..ChangeTemplate::default() };
             templates::change(state, change).map(|_| templates::keep_limits(state, &prefix, state.index + 1))
         });
@@ -198,7 +199,8 @@ mod tests {
     use super::*;
 
     fn token(name: &str, grant: &str, key: u8) -> AccessRecord {
-        let (name, grants) = (name.into(), vec![grant.into()]);
+        let name = name.into();
+        let grants = vec![grant.into()];
         let [key, old_key] = [key, key + 1].map(|byte| vec![byte; 32].into());
         AccessRecord { kind: AccessKind::Token.into(), name, grants, key, old_key, ..AccessRecord::default() }
     }

@@ -134,7 +134,9 @@ impl State {
         }
         let claimed = files(revision).into_iter().filter(|digest| self.claim_module(&digest.0).is_ok());
         let files = claimed.map(|digest| Bytes::copy_from_slice(&digest.0)).collect();
-        let (project, number, revision) = (project.to_owned(), revision.number, revision.encode_to_vec().into());
+        let project = project.to_owned();
+        let number = revision.number;
+        let revision = revision.encode_to_vec().into();
         self.put_revision(RevisionRecord { project, number, revision, files, run, catch_up: None });
     }
 
@@ -150,7 +152,8 @@ impl State {
 
     /// Forgets a project's old revisions. However many have failed, a plan finds what was last deployed, and a rollback its target.
     pub(crate) fn prune_revisions(&mut self, project: &str) {
-        let (all, served) = (self.revisions(project), self.project(project).map_or(0, |record| record.revision));
+        let all = self.revisions(project);
+        let served = self.project(project).map_or(0, |record| record.revision);
         let finished = || all.iter().filter(|one| is_done(one));
         let starts = [all.first(), all.iter().find(|one| one.number == served), finished().next()];
         let mut needed: BTreeSet<u64> = starts.into_iter().flatten().flat_map(|one| [one.number, one.before]).collect();

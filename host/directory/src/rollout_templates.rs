@@ -29,7 +29,8 @@ pub(crate) fn hand_over(state: &mut State, rollout: &mut RolloutRecord) {
 /// back, this includes templates that got it from another rollout.
 pub(crate) fn take_back(state: &mut State, rollout: &mut RolloutRecord) {
     let digest = |module: &Option<ClusterModule>| module.as_ref().map(|module| module.digest.clone());
-    let (own, of_all) = (digest(&rollout.module), rollout.back.is_some_and(|back| back.of_all));
+    let own = digest(&rollout.module);
+    let of_all = rollout.back.is_some_and(|back| back.of_all);
     let others = state.rollouts.values().rev().filter(|other| of_all && digest(&other.module) == own);
     let mut replaced = std::mem::take(&mut rollout.templates);
     let mut left = replaced.clone();

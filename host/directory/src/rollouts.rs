@@ -110,7 +110,8 @@ fn to_replace(state: &State, rollout: &RolloutRecord) -> Result<Vec<Arc<RolloutR
             && prefix_covers(&rollout.machines, &other.machines)
     };
     if let Some(other) = overlapping.iter().find(|other| !gives_way(other)) {
-        let (number, standing) = (other.number, standing_name(other.state()));
+        let number = other.number;
+        let standing = standing_name(other.state());
         let message = format!(
             "rollout {number} for {} is {standing}: let it finish, or end it with `telegraft rollout cancel {number}`",
             other.machines
@@ -134,7 +135,8 @@ fn replace(state: &mut State, replaced: Vec<Arc<RolloutRecord>>, by: u64, time_u
 
 /// Pauses, resumes, rolls back or cancels a rollout.
 pub(crate) fn change(state: &mut State, change: &ChangeRollout) -> Outcome {
-    let (number, time_us) = (change.number, change.time_us);
+    let number = change.number;
+    let time_us = change.time_us;
     let Some(rollout) = state.rollouts.get(&number) else { return refuse(Code::NotFound, unknown_rollout(number)) };
     let mut rollout = RolloutRecord::clone(rollout);
     rollout.max_failures = change.max_failures.unwrap_or(rollout.max_failures);
@@ -289,7 +291,8 @@ fn put(state: &mut State, rollout: RolloutRecord) -> Bytes {
 
 /// What the audit log records of a command that has changed a rollout's state: the action, its target, and the details.
 pub(crate) fn describe(before: &State, after: &State, number: u64) -> Option<(String, String, String)> {
-    let (old, new) = (before.rollouts.get(&number), after.rollouts.get(&number)?);
+    let old = before.rollouts.get(&number);
+    let new = after.rollouts.get(&number)?;
     let action = match new.state() {
         _ if old.is_some_and(|old| (old.state, old.turn) == (new.state, new.turn)) => return None,
         Standing::Running if new.back.is_some() && old.is_none_or(|old| !old.is_open() || old.back != new.back) => {

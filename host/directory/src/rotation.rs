@@ -16,7 +16,8 @@ pub fn token_life_us(token: &AccessRecord) -> Option<u64> {
 
 /// A token after its rotation. No former secret works longer than it would have without it.
 pub(crate) fn rotated(token: &AccessRecord, rotation: &RotateToken) -> Result<AccessRecord, Rejection> {
-    let (name, now_us) = (&token.name, rotation.issued_us);
+    let name = &token.name;
+    let now_us = rotation.issued_us;
     let refuse = |message| Err(Rejection::module(Code::FailedPrecondition, message));
     let after = |seconds: u64| now_us.saturating_add(seconds.saturating_mul(1_000_000));
     let expires_us = match (rotation.valid_s, token_life_us(token)) {
@@ -45,7 +46,8 @@ pub(crate) fn rotated(token: &AccessRecord, rotation: &RotateToken) -> Result<Ac
             ));
         }
     };
-    let (old_key, old_expires_us) = (old_key.clone(), until_us.min(after(rotation.overlap_s)));
+    let old_key = old_key.clone();
+    let old_expires_us = until_us.min(after(rotation.overlap_s));
     Ok(AccessRecord {
         key: rotation.key.clone(),
         issued_us: now_us,

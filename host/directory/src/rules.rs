@@ -122,12 +122,14 @@ impl Rules {
 
     /// Applies the command of the entry at `index`, completely or not at all.
     pub(crate) fn change(&mut self, index: Index, change: ChangeRules) -> Outcome {
-        let (kind, ChangeRules { machines, put, remove, replaces, .. }) = (change.kind(), change);
+        let kind = change.kind();
+        let ChangeRules { machines, put, remove, replaces, .. } = change;
         check_machines(&machines).map_err(invalid)?;
         let mut next = self.clone();
         for name in &remove {
             if next.records.remove(&id(kind, &machines, name)).is_none() && kind != RuleKind::Setting {
-                let (kind, name) = (kind_name(kind), cut(name, NAME_BYTES_SHOWN_MAX));
+                let kind = kind_name(kind);
+                let name = cut(name, NAME_BYTES_SHOWN_MAX);
                 let message =
                     format!("there is no {kind} {name:?} for exactly {machines}: see `telegraft {kind} list`");
                 return Err(Rejection::module(Code::NotFound, message));
@@ -196,7 +198,8 @@ impl Rules {
 
 /// The action, the target and the details of a change, for the audit log. They have no value of a secret or a setting.
 pub(crate) fn describe(before: &Rules, change: &ChangeRules) -> (String, String, String) {
-    let (kind, machines) = (change.kind(), &change.machines);
+    let kind = change.kind();
+    let machines = &change.machines;
     let is_same_value = |new: &Rule| before.get(kind, machines, &new.name).is_some_and(|old| old.set_us == new.set_us);
     let verb = match (kind, change.put.first()) {
         (RuleKind::Setting, _) => "change",
@@ -241,7 +244,8 @@ mod tests {
 
     #[test]
     fn settings_that_fill_their_room_leave_that_of_secrets() {
-        let (mut rules, large) = (Rules::default(), "v".repeat(settings::VALUE_BYTES_MAX));
+        let mut rules = Rules::default();
+        let large = "v".repeat(settings::VALUE_BYTES_MAX);
         let mut fill = |kind| {
             let change = |number| put(kind, &format!("a/{number}/*"), &["1", "2", "3", "4"], &large);
             (0..).take_while(|number| rules.change(1, change(*number)).is_ok()).count()
@@ -251,7 +255,8 @@ mod tests {
 
     #[test]
     fn a_refused_change_changes_nothing() {
-        let (mut rules, large) = (Rules::default(), "v".repeat(settings::VALUE_BYTES_MAX));
+        let mut rules = Rules::default();
+        let large = "v".repeat(settings::VALUE_BYTES_MAX);
         rules.change(1, put(RuleKind::Setting, "a/b/*", &["1", "2", "3", "4", "5", "6"], &large)).unwrap();
         rules.change(2, put(RuleKind::Secret, "a", &["key"], "")).unwrap();
         let before = rules.clone();

@@ -104,7 +104,8 @@ pub(crate) fn change(state: &mut State, change: ChangeTemplate) -> Outcome {
     check(state, &change)?;
     let ChangeTemplate { machines, module, limits, unset_limits, quota, replicas } = change;
     let old = state.templates.get(&machines).map(|old| TemplateRecord::clone(old)).unwrap_or_default();
-    let (set, unset) = (limits.unwrap_or_default(), unset_limits.unwrap_or_default());
+    let set = limits.unwrap_or_default();
+    let unset = unset_limits.unwrap_or_default();
     let before = if unset == Limits::default() { Vec::new() } else { limits_set_at(state, &machines) };
     let changed = |old: Option<Limits>, new: Limits| {
         let kept = old.unwrap_or_default().zip(unset, |old, unset| if unset == 0 { old } else { 0 });
@@ -218,13 +219,16 @@ mod tests {
         let mut state = State::default();
         state.put_machine(MachineRecord { group: 2, name: "a/1".into(), ..MachineRecord::default() });
         let none = Limits::default();
-        let (rows, fuel) = (Limits { rows: 5, ..none }, Limits { fuel: 5, ..none });
+        let rows = Limits { rows: 5, ..none };
+        let fuel = Limits { fuel: 5, ..none };
         let steps =
             [("*", rows, none), ("a*", fuel, none), ("a/*", rows, none), ("a/*", fuel, none), ("a/1*", rows, none)];
         let unsets = [("a*", none, fuel), ("a/*", none, rows)];
         for (machines, set, unset) in steps.into_iter().chain(unsets) {
             state.index += 1;
-            let (machines, limits, unset_limits) = (machines.into(), Some(set), Some(unset));
+            let machines = machines.into();
+            let limits = Some(set);
+            let unset_limits = Some(unset);
             change(&mut state, ChangeTemplate { machines, limits, unset_limits, ..ChangeTemplate::default() }).unwrap();
         }
         assert_eq!(state.machines[&2].limits_after, 0, "nothing is uncovered yet");

@@ -21,7 +21,8 @@ impl<'s> Changes<'s> {
     fn after(state: &'s State, number: u64) -> Self {
         let mut changes = Self::default();
         for record in state.audit.after(number) {
-            let (name, new_name) = (Some(&*record.target), record.detail.split([' ', ',']).nth(1));
+            let name = Some(&*record.target);
+            let new_name = record.detail.split([' ', ',']).nth(1);
             let (lost, given) = match &*record.action {
                 "machine.create" | "machine.restore" => (None, name),
                 "machine.drop" => (name, None),
@@ -46,7 +47,8 @@ pub fn continued(before: Option<&ClusterRecords>, state: &State, now_us: u64) ->
     let changes = Changes::after(state, before.map_or(0, |before| before.last_audit));
     let mut present: BTreeMap<_, _> =
         state.named("", None).map(|one| ((&*one.name, one.group), one.replicas)).collect();
-    let (mut ended, mut lasting) = (Vec::new(), Vec::new());
+    let mut ended = Vec::new();
+    let mut lasting = Vec::new();
     for tenure in before.iter().flat_map(|before| &before.tenures) {
         if tenure.until_us > 0 {
             ended.push(tenure.clone());
@@ -89,7 +91,9 @@ mod tests {
     use super::*;
 
     fn note(state: &mut State, time_us: u64, action: &str, target: &str, detail: &str) {
-        let (action, target, detail) = (action.into(), target.into(), detail.into());
+        let action = action.into();
+        let target = target.into();
+        let detail = detail.into();
         state.audit.append(AuditRecord { time_us, action, target, detail, ..AuditRecord::default() });
     }
 

@@ -107,7 +107,8 @@ fn encode_fields<'m, 'j: 'm>(
     members: impl Iterator<Item = &'m (std::borrow::Cow<'j, str>, Json<'j>)>,
     depth: usize,
 ) -> Result<Vec<u8>, Mismatch> {
-    let (mut given, mut oneofs) = (BTreeMap::new(), BTreeMap::new());
+    let mut given = BTreeMap::new();
+    let mut oneofs = BTreeMap::new();
     for (name, json) in members {
         let (field, oneof) = match message.get_field_by_json_name(name).or_else(|| message.get_field_by_name(name)) {
             Some(field) => (field!(field), field.containing_oneof()),
@@ -213,14 +214,16 @@ impl Field {
         depth: usize,
         out: &mut Vec<u8>,
     ) -> Result<(), Mismatch> {
-        let (keys, values) = (Self::numbered(entry, 1)?, Self::numbered(entry, 2)?);
+        let keys = Self::numbered(entry, 1)?;
+        let values = Self::numbered(entry, 2)?;
         let mut entries = BTreeMap::new();
         for (name, json) in members {
             let key = match (&keys.kind, name.parse()) {
                 (Kind::Bool, Ok(truth)) => Json::Bool(truth),
                 _ => Json::Text(name.as_ref().into()),
             };
-            let (mut of_key, mut of_value) = (Vec::new(), Vec::new());
+            let mut of_key = Vec::new();
+            let mut of_value = Vec::new();
             let written = keys.write(&key, depth, &mut of_key).and_then(|()| values.write(json, depth, &mut of_value));
             written.map_err(|mismatch| mismatch.within(name))?;
             entries.insert(of_key, of_value);

@@ -73,7 +73,8 @@ impl<'j> Reader<'j> {
                 "recursion limit exceeded: there are more than {DEPTH_MAX} levels"
             )));
         }
-        let (mut elements, mut members) = (Vec::new(), Vec::new());
+        let mut elements = Vec::new();
+        let mut members = Vec::new();
         while !self.takes(if is_list { "]" } else { "}" }) {
             match is_list {
                 true => elements.push(self.value(depth + 1)?),
@@ -97,7 +98,9 @@ impl<'j> Reader<'j> {
     }
 
     fn text(&mut self) -> Result<Cow<'j, str>, Mismatch> {
-        let (bytes, mut end, mut has_escapes) = (self.0.as_bytes(), 1, false);
+        let bytes = self.0.as_bytes();
+        let mut end = 1;
+        let mut has_escapes = false;
         while let Some(byte) = bytes.get(end).filter(|byte| **byte != b'"') {
             has_escapes |= *byte == b'\\';
             end += if *byte == b'\\' { 2 } else { 1 };

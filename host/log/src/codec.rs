@@ -162,7 +162,9 @@ pub(crate) fn encode_hard_state(key: &[u8], hard_state: &HardState) -> Vec<u8> {
 
 pub(crate) fn decode_hard_state(key: &[u8], value: &[u8]) -> Result<HardState, String> {
     let mut body = open_seal(key, value)?;
-    let (term, vote, commit) = (u64_of(&mut body)?, u64_of(&mut body)?, u64_of(&mut body)?);
+    let term = u64_of(&mut body)?;
+    let vote = u64_of(&mut body)?;
+    let commit = u64_of(&mut body)?;
     at_end(body)?;
     Ok(HardState { term, vote, commit })
 }
@@ -177,7 +179,8 @@ pub(crate) fn encode_position(key: &[u8], position: Position) -> Vec<u8> {
 
 pub(crate) fn decode_position(key: &[u8], value: &[u8]) -> Result<Position, String> {
     let mut body = open_seal(key, value)?;
-    let (index, term) = (u64_of(&mut body)?, u64_of(&mut body)?);
+    let index = u64_of(&mut body)?;
+    let term = u64_of(&mut body)?;
     at_end(body)?;
     Ok(Position { index, term })
 }
@@ -191,7 +194,8 @@ pub(crate) fn encode_conf_state(key: &[u8], conf: &ConfAt) -> Vec<u8> {
 
 pub(crate) fn decode_conf_state(key: &[u8], value: &[u8]) -> Result<ConfAt, String> {
     let mut body = open_seal(key, value)?;
-    let (index, conf_state) = (u64_of(&mut body)?, conf_of(&mut body)?);
+    let index = u64_of(&mut body)?;
+    let conf_state = conf_of(&mut body)?;
     at_end(body)?;
     Ok(ConfAt { index, conf_state })
 }
@@ -207,7 +211,8 @@ pub(crate) fn encode_snapshot(key: &[u8], meta: &SnapshotMeta) -> Vec<u8> {
 
 pub(crate) fn decode_snapshot(key: &[u8], value: &[u8]) -> Result<SnapshotMeta, String> {
     let mut body = open_seal(key, value)?;
-    let (index, term) = (u64_of(&mut body)?, u64_of(&mut body)?);
+    let index = u64_of(&mut body)?;
+    let term = u64_of(&mut body)?;
     let conf_state = conf_of(&mut body)?;
     at_end(body)?;
     Ok(SnapshotMeta { conf_state, index, term })
@@ -249,7 +254,8 @@ fn open_seal<'a>(key: &[u8], value: &'a [u8]) -> Result<&'a [u8], String> {
     let (body, crc) = value
         .split_last_chunk::<CRC_BYTES>()
         .ok_or_else(|| format!("{} bytes are too few for a record", value.len()))?;
-    let (stored, computed) = (u32::from_be_bytes(*crc), crc32c::crc32c_append(crc32c::crc32c(key), body));
+    let stored = u32::from_be_bytes(*crc);
+    let computed = crc32c::crc32c_append(crc32c::crc32c(key), body);
     if stored != computed {
         return Err(format!("its checksum is {stored:08x}, but its bytes have {computed:08x}"));
     }

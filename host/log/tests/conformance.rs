@@ -418,7 +418,8 @@ fn only_an_open_group_is_written(logs: impl Logs, mut writer: impl LogWriter) {
 }
 
 fn a_group_has_one_log(logs: impl Logs, mut writer: impl LogWriter) {
-    let (first, second) = (logs.open(1), logs.open(1));
+    let first = logs.open(1);
+    let second = logs.open(1);
     writer.write(&[of(1, write(entries(1..=2, 1), hard(1, 0, 0)))]).unwrap();
     assert_eq!(all(&first), entries(1..=2, 1));
     assert_eq!(all(&second), entries(1..=2, 1));

@@ -37,7 +37,9 @@ fn next(state: &mut u64) -> u64 {
 fn child() {
     let Some(folder) = std::env::var_os(FOLDER_VARIABLE) else { return };
     let (store, mut writer) = open_store(Path::new(&folder));
-    let (reader, _twin, mut removed) = (store.open(GROUP), store.open(TWIN), store.open(REMOVED));
+    let reader = store.open(GROUP);
+    let _twin = store.open(TWIN);
+    let mut removed = store.open(REMOVED);
     let (mut hard_state, _) = reader.initial_state().unwrap();
     let mut random = 0x9e37_79b9 + reader.last_index() * 31 + hard_state.term;
     println!("\nopened");
@@ -125,7 +127,9 @@ fn follow(line: &str, promised: &mut Promised) -> bool {
 
 fn verify(folder: &Path, promised: &Promised) {
     let (store, _writer) = open_store(folder);
-    let (reader, twin, removed) = (store.open(GROUP), store.open(TWIN), store.open(REMOVED));
+    let reader = store.open(GROUP);
+    let twin = store.open(TWIN);
+    let removed = store.open(REMOVED);
     let (hard_state, _) = reader.initial_state().unwrap();
     assert!(reader.last_index() >= promised.last, "{promised:?}, but the log ends at {}", reader.last_index());
     assert!(hard_state.term >= promised.term && hard_state.commit >= promised.commit, "{hard_state:?} {promised:?}");

@@ -45,10 +45,13 @@ pub(crate) fn load(
         }
         None => None,
     };
-    let (inherited, calls, files) = (Inherited::read(conn)?, Calls::read(conn)?, FileTotals::read(conn)?);
+    let inherited = Inherited::read(conn)?;
+    let calls = Calls::read(conn)?;
+    let files = FileTotals::read(conn)?;
     let committed =
         Volatile { meta, active, limits, inherited, live: Live::read(conn)?, calls, files, fence: fence::read(conn)? };
-    let (restored_from, halted) = (restored_from(conn)?, checkpoints::halted(conn)?.map(Halt::from));
+    let restored_from = restored_from(conn)?;
+    let halted = checkpoints::halted(conn)?.map(Halt::from);
     check_published(conn)?;
     Ok(Loaded { committed, sessions, restored_from, halted })
 }

@@ -78,7 +78,8 @@ pub fn open_or_rebuild(
     let (mut machine, reader) = loop {
         match open_with(compiler.clone(), dir, options.clone()) {
             Err(fault) if fault.kind == FaultKind::Damaged && (installed.is_some() || !is_damaged) => {
-                let (folder, error) = (dir.display(), chain(&fault));
+                let folder = dir.display();
+                let error = chain(&fault);
                 tracing::error!(%folder, error, "the machine's data is damaged, and is rebuilt");
                 is_damaged = true;
                 if let Some(index) = installed {
@@ -121,7 +122,8 @@ fn open_here(
     keeper: &Arc<Keeper>,
     options: MachineOptions,
 ) -> Result<(SqliteMachine, MachineReader), MachineFault> {
-    let (dir, keeping) = (keeper.dir(), Keeping(Arc::clone(keeper)));
+    let dir = keeper.dir();
+    let keeping = Keeping(Arc::clone(keeper));
     beside::clear_leftovers(dir)?;
     keeper.resume(&options)?;
     let mut database = schema::open(&dir.join(DATABASE_FILE))?;

@@ -37,7 +37,8 @@ pub fn rename_engine(suffix: &str) {
 }
 
 fn real_engine_name() -> String {
-    let (wasmtime, sqlite) = (telegraft_wasm::WASMTIME, telegraft_sqlite::version());
+    let wasmtime = telegraft_wasm::WASMTIME;
+    let sqlite = telegraft_sqlite::version();
     // Each number only ever rises, so no two versions have the same sum.
     let settings = telegraft_wasm::SETTINGS + telegraft_sqlite::SETTINGS + SETTINGS;
     format!("wasmtime {wasmtime}, sqlite {sqlite}, {}, settings {settings}", telegraft_wasm::PROCESSOR)
@@ -160,7 +161,8 @@ mod tests {
     /// Activations record the name, and a host with another name halts, so it must not change by accident.
     #[test]
     fn the_engine_s_name_has_all_of_its_parts() {
-        let (sqlite, processor) = (rusqlite::version(), telegraft_wasm::PROCESSOR);
+        let sqlite = rusqlite::version();
+        let processor = telegraft_wasm::PROCESSOR;
         assert_eq!(engine_name(), format!("wasmtime 48.0.12, sqlite {sqlite}, {processor}, settings 20"));
     }
 }

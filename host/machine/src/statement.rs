@@ -38,7 +38,8 @@ impl Statement<'_> {
         let more = meta.data_bytes.saturating_mul(STEPS_PER_DATA_BYTE);
         let more = more.saturating_add((self.values.len() as u64).saturating_mul(STEPS_PER_PARAMETER));
         let sql_steps = limits.sql_steps.saturating_add(more).min(Limits::MAX.sql_steps);
-        let (limits, mut restart_reach) = (SqlLimits { sql_steps, ..SqlLimits::from(*limits) }, None);
+        let limits = SqlLimits { sql_steps, ..SqlLimits::from(*limits) };
+        let mut restart_reach = None;
         loop {
             database.enter_guest(&limits, &context(meta).stamp(), restart_reach);
             let changed = self.run_rows(database);
@@ -63,7 +64,8 @@ impl Statement<'_> {
             SqlEnd::Ended(ended) => ended,
         })?;
         // A deferred foreign key may be violated until a later row comes.
-        let (mut changed, mut violated_since) = (0, None);
+        let mut changed = 0;
+        let mut violated_since = None;
         let mut rows = self.values.chunks(width.max(1));
         for row in 0..self.rows {
             changed += database.execute(self.sql, rows.next().unwrap_or_default()).map_err(|end| of_row(row, end))?;

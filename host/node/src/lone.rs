@@ -68,7 +68,9 @@ impl LoneWrites {
     /// all have had it.
     pub(crate) fn announce<S: Storage>(&mut self, raft: &Raft<S>, ports: &mut impl Ports) -> bool {
         let Some(Round { told, held }) = &mut self.round else { return false };
-        let (me, last, progress) = (raft.id(), raft.last_index(), raft.status().progress);
+        let me = raft.id();
+        let last = raft.last_index();
+        let progress = raft.status().progress;
         for (id, member) in &progress {
             if *id != me && member.match_index == last && !told.contains(id) {
                 ports.send(quiescence::last_heartbeat(me, *id, raft.term(), last));

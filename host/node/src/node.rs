@@ -302,7 +302,8 @@ impl<S: Storage, R: Responder> Node<S, R> {
             self.leases.transfer_begun(self.raft.term());
         }
         let Message { from, kind, index, .. } = message;
-        let (is_last, is_empty) = (quiescence::is_last_heartbeat(&message), message.entries.is_empty());
+        let is_last = quiescence::is_last_heartbeat(&message);
+        let is_empty = message.entries.is_empty();
         let committed = self.raft.commit_index();
         match self.raft.step(message) {
             Ok(()) if is_last && self.raft.leader() == from && self.is_idle() => self.quiescence.begin(),
@@ -335,7 +336,9 @@ impl<S: Storage, R: Responder> Node<S, R> {
 
     /// Wakes a quiescent leader when a voter would campaign, if this node is not a voter.
     fn wake_missed_leader(&mut self, ports: &mut impl Ports) {
-        let (me, term, members) = (self.raft.id(), self.raft.term(), self.raft.configuration());
+        let me = self.raft.id();
+        let term = self.raft.term();
+        let members = self.raft.configuration();
         if term > 0 && !members.is_voter(me) && self.quiescence.misses_leader(self.config.election_ticks) {
             members.all_voters().into_iter().for_each(|voter| ports.send(quiescence::wake_up(me, voter, term)));
         }
@@ -348,7 +351,8 @@ impl<S: Storage, R: Responder> Node<S, R> {
 
     /// Makes the whole group quiescent, if a quorum responds, and each member has the whole log or may be left out.
     fn quiesce_the_group(&mut self, ports: &mut impl Ports) {
-        let (me, last) = (self.raft.id(), self.raft.last_index());
+        let me = self.raft.id();
+        let last = self.raft.last_index();
         if !self.is_idle() || self.raft.applied_index() < last || self.raft.configuration().is_joint() {
             return;
         }

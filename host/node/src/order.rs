@@ -188,7 +188,8 @@ mod tests {
 
     #[test]
     fn the_machine_waits_for_the_writes_before_a_barrier_and_no_others() {
-        let (mut order, mut ports) = (Order::default(), Handed::default());
+        let mut order = Order::default();
+        let mut ports = Handed::default();
         order.persist(LogWrite::default(), Promises::default(), &mut ports);
         order.apply(entries(1), &mut ports);
         order.persist(LogWrite::default(), Promises::default(), &mut ports);
@@ -206,7 +207,8 @@ mod tests {
 
     #[test]
     fn the_log_waits_for_a_restoration() {
-        let (mut order, mut ports) = (Order::default(), Handed::default());
+        let mut order = Order::default();
+        let mut ports = Handed::default();
         let meta = SnapshotMeta { index: 9, ..SnapshotMeta::default() };
         order.persist(LogWrite::default(), Promises::default(), &mut ports);
         order.raise_barrier();
@@ -223,7 +225,8 @@ mod tests {
 
     #[test]
     fn the_log_is_given_a_snapshot_only_after_its_restoration() {
-        let (mut order, mut ports) = (Order::default(), Handed::default());
+        let mut order = Order::default();
+        let mut ports = Handed::default();
         for index in [5, 9] {
             let meta = SnapshotMeta { index, ..SnapshotMeta::default() };
             order.restore(Snapshot { meta: meta.clone(), ..Snapshot::default() }, &mut ports);

@@ -205,7 +205,8 @@ mod tests {
 
     #[test]
     fn a_write_beyond_an_applied_entry_of_a_later_term_is_replaced() {
-        let (answers, mut pending) = (Answers::default(), Pending::new());
+        let answers = Answers::default();
+        let mut pending = Pending::new();
         pending.add(6, 1, Note(1, answers.clone()));
         pending.add(7, 2, Note(2, answers.clone()));
         pending.applied(4, 1, ok());

@@ -25,7 +25,8 @@ impl Promised {
     ///
     /// Fails if the log cannot be read.
     pub fn of(log: &impl Storage, earlier: Option<Self>) -> Result<Self, StorageError> {
-        let (earlier, last) = (earlier.unwrap_or_default(), log.last_index());
+        let earlier = earlier.unwrap_or_default();
+        let last = log.last_index();
         Ok(Self {
             term: earlier.term.max(log.initial_state()?.0.term),
             last_entry: earlier.last_entry.max((log.term(last)?, last)),

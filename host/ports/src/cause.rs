@@ -623,7 +623,8 @@ mod tests {
     #[test]
     fn what_is_encoded_is_decoded() {
         let inner = Cause::LimitReached { limit: Limit::ReplyBytes, max: 5, actual: Some(9) };
-        let (migration, label) = (Migration::Init, "chat 2".to_owned());
+        let migration = Migration::Init;
+        let label = "chat 2".to_owned();
         let cause = Cause::MigrationFailed { migration, label, cause: Box::new(inner) };
         let encoded = cause.encode();
         assert_eq!(Cause::decode(&encoded), Some(cause));
@@ -648,7 +649,8 @@ mod tests {
     #[test]
     fn a_migration_is_refused_for_what_went_wrong_in_it() {
         let inner = Cause::LimitReached { limit: Limit::Rows, max: 7, actual: None };
-        let (migration, label) = (Migration::Downgrade, "a 1".to_owned());
+        let migration = Migration::Downgrade;
+        let label = "a 1".to_owned();
         let cause = Cause::MigrationFailed { migration, label, cause: Box::new(inner.clone()) };
         assert_eq!((cause.code(), cause.limit()), (inner.code(), Some(Limit::Rows)));
         assert_eq!(cause.to_string(), format!("the downgrade by module a 1 failed: {inner}"));

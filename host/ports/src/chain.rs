@@ -46,7 +46,8 @@ pub fn chain(error: &(dyn Error + 'static)) -> String {
 /// if a module has put something into it that looks like one host's anchor.
 #[must_use]
 pub fn chain_verbatim(error: &(dyn Error + 'static)) -> String {
-    let (mut said, mut advice) = (String::new(), String::new());
+    let mut said = String::new();
+    let mut advice = String::new();
     for link in successors(Some(error), |&link| link.source()) {
         // A source that is shared is a link of its own type, in which the error is.
         let link: &(dyn Error + 'static) = match link.downcast_ref::<Arc<dyn Error + Send + Sync>>() {

@@ -89,7 +89,8 @@ impl FromStr for Setting {
         let (name, value) = text
             .split_once('=')
             .ok_or_else(|| "write NAME=VALUE, for example fuel=500000000 or value_bytes=2MiB".to_owned())?;
-        let (name, value) = (name.trim(), value.trim());
+        let name = name.trim();
+        let value = value.trim();
         if let Some(flag @ ("bytes" | "age")) = name.strip_prefix("events_") {
             return Err(format!(
                 "{name} belongs to the window of events: use `telegraft machine events --{flag} {value}`"

@@ -44,7 +44,8 @@ impl Network {
     /// Whether it has an address, which is in its canonical form.
     #[must_use]
     pub fn contains(self, address: IpAddr) -> bool {
-        let ((first, size), (other, other_size)) = (number(self.first), number(address));
+        let (first, size) = number(self.first);
+        let (other, other_size) = number(address);
         size == other_size && (first ^ other).leading_zeros() >= self.bits
     }
 }

@@ -89,7 +89,8 @@ all!(
 #[rustfmt::skip]
 fn examples_after(cause: &Cause) -> Vec<Cause> {
     let text = |text: &str| text.to_owned();
-    let (digest, below) = ("ab".repeat(32), "cd".repeat(32));
+    let digest = "ab".repeat(32);
+    let below = "cd".repeat(32);
     let reached = |limit, actual| Cause::LimitReached { limit, max: 300, actual };
     let failed = |migration| {
         let inner = Cause::LimitReached { limit: Limit::SqlSteps, max: 300, actual: None };
@@ -145,7 +146,9 @@ fn examples_after(cause: &Cause) -> Vec<Cause> {
         }
         Cause::Trapped { .. } => vec![Cause::RowIdMax],
         Cause::RowIdMax => {
-            let (computed, table, index) = (text("t_by_length"), text("t"), text("t_by_k"));
+            let computed = text("t_by_length");
+            let table = text("t");
+            let index = text("t_by_k");
             let keys = [
                 LongKey::Computed { table: table.clone(), index: computed, max: 8192 },
                 LongKey::Row { table: table.clone(), bytes: 8193, max: 8192 },
@@ -158,7 +161,8 @@ fn examples_after(cause: &Cause) -> Vec<Cause> {
         }
         Cause::RandomNames => vec![Cause::TransactionLost { sqlite: text("UNIQUE constraint failed: t.k") }],
         Cause::TransactionLost { .. } => {
-            let (engine, own) = (text("wasmtime 1"), text("wasmtime 2"));
+            let engine = text("wasmtime 1");
+            let own = text("wasmtime 2");
             vec![Cause::OtherEngine { label: text("chat 2"), engine, own }]
         }
         Cause::OtherEngine { .. } => vec![Cause::ReferencesLost { table: text("book"), parent: text("author") }],
@@ -259,7 +263,9 @@ fn every_cause_is_as_the_golden_file_has_it() {
             hex
         });
         assert_eq!(Cause::decode(&cause.encode()).as_ref(), Some(&cause));
-        let (number, name, code) = (number(&cause), cause.name(), cause.code());
+        let number = number(&cause);
+        let name = cause.name();
+        let code = cause.code();
         writeln!(lines, "\n{number} {name} {code:?} {}\n{hex}\n{cause}", code as i32).unwrap();
     }
     if std::env::var_os("UPDATE_GOLDENFILES").is_some_and(|value| value == "1") {

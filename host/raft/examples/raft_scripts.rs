@@ -40,7 +40,9 @@ fn main() -> ExitCode {
     }
     // A panic of the core is reported with its script; the default hook would print it a second time.
     std::panic::set_hook(Box::new(|_| {}));
-    let (mut passed, mut failed, mut directives) = (0_usize, 0_usize, 0_usize);
+    let mut passed = 0_usize;
+    let mut failed = 0_usize;
+    let mut directives = 0_usize;
     for script in scripts {
         let outcome = interpreter::run_file(&script);
         directives += outcome.as_ref().map_or(0, |outcome| outcome.directives);

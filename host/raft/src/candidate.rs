@@ -79,7 +79,8 @@ impl<S: Storage> Raft<S> {
             self.become_candidate();
             (MessageKind::Vote, MessageKind::VoteResponse, self.term)
         };
-        let (index, log_term) = (self.log.last_index(), self.log.last_term());
+        let index = self.log.last_index();
+        let log_term = self.log.last_term();
         if self.log.fault().is_some() {
             return;
         }

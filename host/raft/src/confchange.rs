@@ -298,7 +298,8 @@ impl Changer<'_> {
         if self.configuration.voters.is_empty() {
             return Err(ConfChangeError::NoVoters);
         }
-        let (mut next, mut progress) = (self.configuration.clone(), self.progress.clone());
+        let mut next = self.configuration.clone();
+        let mut progress = self.progress.clone();
         next.voters_outgoing = next.voters.clone();
         next.auto_leave = auto_leave;
         self.change_members(&mut next, &mut progress, changes)?;
@@ -313,7 +314,8 @@ impl Changer<'_> {
         if !self.configuration.is_joint() {
             return Err(ConfChangeError::NotJoint);
         }
-        let (mut next, mut progress) = (self.configuration.clone(), self.progress.clone());
+        let mut next = self.configuration.clone();
+        let mut progress = self.progress.clone();
         for id in std::mem::take(&mut next.learners_next) {
             next.learners.insert(id);
             if let Some(member) = progress.get_mut(&id) {
@@ -337,7 +339,8 @@ impl Changer<'_> {
         if self.configuration.is_joint() {
             return Err(ConfChangeError::SimpleInJoint);
         }
-        let (mut next, mut progress) = (self.configuration.clone(), self.progress.clone());
+        let mut next = self.configuration.clone();
+        let mut progress = self.progress.clone();
         self.change_members(&mut next, &mut progress, changes)?;
         if next.voters.symmetric_difference(&self.configuration.voters).count() > 1 {
             return Err(ConfChangeError::TooManyVoters);

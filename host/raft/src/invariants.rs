@@ -79,7 +79,8 @@ pub fn check<S: Storage>(raft: &Raft<S>) -> Result<(), Violation> {
 }
 
 fn check_configuration<S: Storage>(raft: &Raft<S>) -> Result<(), Violation> {
-    let (id, configuration) = (raft.id(), raft.configuration());
+    let id = raft.id();
+    let configuration = raft.configuration();
     let numbers = || format!("{configuration:?}");
     let no_learner_votes = configuration.learners.iter().all(|learner| !configuration.is_voter(*learner));
     ensure(no_learner_votes, id, "no learner votes", numbers)?;

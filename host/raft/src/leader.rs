@@ -232,7 +232,8 @@ impl<S: Storage> Raft<S> {
         let me = self.config.id;
         // Class 16: a removed leader still counts itself among the voters.
         if defects::active(Defect::RemovedLeaderCountsItself) && !self.tracker.configuration.is_voter(me) {
-            let (mut voters, durable) = (self.tracker.configuration.voters.clone(), self.log.unstable.offset() - 1);
+            let mut voters = self.tracker.configuration.voters.clone();
+            let durable = self.log.unstable.offset() - 1;
             voters.insert(me);
             let of = |id| self.tracker.progress.get(&id).map(Progress::match_index);
             index = quorum::majority_committed(&voters, &|id| if id == me { Some(durable) } else { of(id) });

@@ -37,7 +37,8 @@ pub fn majority_vote(voters: &BTreeSet<NodeId>, vote: &dyn Fn(NodeId) -> Option<
         return VoteResult::Won;
     }
     let needed = voters.len() / 2 + 1;
-    let (mut granted, mut missing) = (0, 0);
+    let mut granted = 0;
+    let mut missing = 0;
     for id in voters {
         match vote(*id) {
             Some(true) => granted += 1,

@@ -164,7 +164,8 @@ impl<S: Storage> Raft<S> {
 
     /// Takes the accumulated work. It is not handed out again.
     pub fn ready(&mut self) -> Ready {
-        let (soft_state, hard_state) = (self.soft_state(), self.hard_state());
+        let soft_state = self.soft_state();
+        let hard_state = self.hard_state();
         let entries = self.log.unstable.next_entries().to_vec();
         let snapshot = self.log.unstable.next_snapshot().cloned();
         let committed_entries = self.log.take_committed_entries(!self.config.async_storage_writes);
@@ -384,7 +385,8 @@ impl<S: Storage> Raft<S> {
         self.lead_transferee = 0;
         self.election = None;
         self.tracker.reset_pre_votes();
-        let (me, last_index) = (self.config.id, self.log.last_index());
+        let me = self.config.id;
+        let last_index = self.log.last_index();
         for (id, progress) in &mut self.tracker.progress {
             let matched = if *id == me { last_index } else { 0 };
             *progress = Progress::at_new_term(matched, last_index + 1, progress.is_learner());

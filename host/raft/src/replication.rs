@@ -75,7 +75,8 @@ impl<S: Storage> Raft<S> {
         if entries.is_empty() && !even_empty {
             return false;
         }
-        let (count, bytes) = (entries.len() as u64, payloads_size(&entries));
+        let count = entries.len() as u64;
+        let bytes = payloads_size(&entries);
         self.catch_up_bytes += if limit.is_some() { bytes } else { 0 };
         let commit = self.log.committed();
         let message = self.message(MessageKind::Append, to);
@@ -171,7 +172,8 @@ impl<S: Storage> Raft<S> {
     }
 
     pub(crate) fn handle_heartbeat_response(&mut self, m: &Message) {
-        let (first_index, last_index) = (self.log.first_index(), self.log.last_index());
+        let first_index = self.log.first_index();
+        let last_index = self.log.last_index();
         let Some(progress) = self.tracker.progress.get_mut(&m.from) else { return };
         progress.set_recently_active(true);
         // Class 20: a full window waits for the acknowledgement of the messages that filled it, which may have been

@@ -53,7 +53,8 @@ impl Unstable {
     /// The entries of `low..high` that are in the tail.
     pub fn range(&self, low: Index, high: Index) -> &[Entry] {
         let at = |index: Index| (index.saturating_sub(self.offset)).min(self.entries.len() as u64) as usize;
-        let (from, to) = (at(low), at(high));
+        let from = at(low);
+        let to = at(high);
         &self.entries[from.min(to)..to]
     }
 

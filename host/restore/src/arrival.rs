@@ -75,7 +75,8 @@ pub fn disagreements(
     let party = |one: &Arriving<'_>| {
         let origins =
             [one.origin].into_iter().chain(leaving.get(one.replaces).map(|old| origin_id(&old.origin))).collect();
-        let (name, timeline) = (one.name.to_owned(), one.timeline.without_past());
+        let name = one.name.to_owned();
+        let timeline = one.timeline.without_past();
         Party { name, origins, complete_us: timeline.time_us(), timeline, is_missing: false }
     };
     let mut moment = Moment { parties: arriving.iter().map(party).collect() };

@@ -61,7 +61,8 @@ impl Backup {
         let copy = NamedTempFile::new().map_err(|error| stream::not_copied(&error))?;
         let mut content = open(copy.path()).await?;
         // Without a name, the system removes it when this process ends.
-        let (copy, name) = (copy.into_file(), file.to_owned());
+        let copy = copy.into_file();
+        let name = file.to_owned();
         let unpack = move || {
             let contents = stream::verify(&name, from, Some(&copy))?;
             Ok((contents, copy.metadata().map_err(|error| stream::not_copied(&error))?.len()))
@@ -124,7 +125,8 @@ impl Found {
             }
             return Ok(Self::Stream(Box::new(stream)));
         }
-        let (content, file) = (open(file).await?, file.to_owned());
+        let content = open(file).await?;
+        let file = file.to_owned();
         let describe = move |mut reader: Reader| {
             let head = reader.peek().map_err(|error| refused(&file, &error.into()))?;
             if Compression::of_content(head).map_err(|error| not_read(&file, error))? != Compression::None {

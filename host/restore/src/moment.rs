@@ -65,7 +65,8 @@ pub async fn align(
     restored: BTreeMap<String, Ledger>,
     tell: &dyn Fn(Progress),
 ) -> Aligned {
-    let (file, horizon) = (plan.file.as_ref(), &plan.horizon);
+    let file = plan.file.as_ref();
+    let horizon = &plan.horizon;
     let parties = stream::iter(&plan.machines).map(async |machine| {
         let party = match restored.get(&machine.name) {
             Some(ledger) => running(machine.name.clone(), vec![id_of(machine)], ledger.clone()),
@@ -88,7 +89,8 @@ pub async fn align(
     while plan.is_continued && !restored.is_empty() && begin_earlier(plan, &mut moment, steps, compiler, tell).await {
         steps = steps.saturating_mul(2);
     }
-    let (left, former_names) = (moment.settle(), moment.former_names());
+    let left = moment.settle();
+    let former_names = moment.former_names();
 
     let mut shortened = Vec::new();
     for (((machine, party), end), names) in plan.machines.iter_mut().zip(&moment.parties).zip(ends).zip(former_names) {
@@ -119,7 +121,8 @@ async fn begin_earlier(
     compiler: &Compiler,
     tell: &dyn Fn(Progress),
 ) -> bool {
-    let (mut ahead, mut has_changed) = (BTreeMap::<usize, bool>::new(), false);
+    let mut ahead = BTreeMap::<usize, bool>::new();
+    let mut has_changed = false;
     for one in moment.settle().into_iter().filter(|one| one.discord != Discord::MaybeNotGiven) {
         *ahead.entry(one.ahead_and_behind().0).or_default() |= !one.is_guessed;
     }
@@ -234,7 +237,8 @@ fn add_missing(moment: &mut Moment, plan: &Plan) {
     for origin in moment.peers() {
         let group = origin & u64::from(u32::MAX);
         if origin == origin_beside(any, group) && (group > horizon.last_group || horizon.unsaved.contains(&group)) {
-            let (name, complete_us) = (format!("a machine without a backup (group {group})"), horizon.time_us);
+            let name = format!("a machine without a backup (group {group})");
+            let complete_us = horizon.time_us;
             moment.parties.push(Party {
                 name,
                 origins: vec![origin],

@@ -72,7 +72,9 @@ pub struct Planned {
 
 impl Planned {
     fn new(name: String, (group, origin): (u64, String), replicas: u32, index: u64, source: Source) -> Self {
-        let (replicas, timeline, former_names) = (replicas_for(&name, replicas), Timeline::default(), Vec::new());
+        let replicas = replicas_for(&name, replicas);
+        let timeline = Timeline::default();
+        let former_names = Vec::new();
         Self { name, group, replicas, index, source, origin, timeline, former_names }
     }
 }
@@ -164,14 +166,16 @@ impl Plan {
     async fn of_file(backup: Backup, prefix: &str, warn: Warn) -> Result<Found, Error> {
         backup.warn_if_old(warn);
         let Contents::Cluster(info) = &backup.contents else { return Ok(Found::Machine(Box::new(backup))) };
-        let (place, records) = (backup.file.clone(), backup.records().await?);
+        let place = backup.file.clone();
+        let records = backup.records().await?;
         let planned = |saved: &SavedMachine| {
             let origin = (saved.group, origin_in(saved, records.as_ref()));
             Planned::new(saved.name.clone(), origin, saved.replicas, saved.index, Source::File(saved.clone()))
         };
         let groups =
             info.machines.iter().map(|saved| saved.group).chain(records.as_ref().map(|records| records.last_group));
-        let (time_us, last_group) = (info.time_us, groups.max().unwrap_or(0));
+        let time_us = info.time_us;
+        let last_group = groups.max().unwrap_or(0);
         let complete_us = if info.has_one_moment { u64::MAX } else { time_us };
         let horizon = Horizon { time_us, complete_us, last_group, unsaved: Vec::new() };
         let (chosen, others): (Vec<_>, Vec<_>) = info.machines.iter().partition(|saved| saved.name.starts_with(prefix));
@@ -226,7 +230,8 @@ impl Plan {
         let (unsaved, saved): (Vec<_>, Vec<_>) = listed.into_iter().partition(|(_, pasts)| pasts.is_empty());
         let planned = stream::iter(saved)
             .map(async |(tenure, pasts)| (tenure.name.clone(), plan_one(tenure, pasts, point).await));
-        let (mut machines, mut lost) = (Vec::new(), Vec::new());
+        let mut machines = Vec::new();
+        let mut lost = Vec::new();
         for (name, planned) in planned.buffered(LISTED_AT_ONCE).collect::<Vec<_>>().await {
             match planned {
                 Ok(planned) => machines.push(planned),
@@ -236,7 +241,8 @@ impl Plan {
         if !lost.is_empty() && !choice.partial {
             return Err(Error::Unreachable(lost));
         }
-        let (end_us, groups) = (time_us.unwrap_or(newest_us), unsaved.iter().map(|(tenure, _)| tenure.group).collect());
+        let end_us = time_us.unwrap_or(newest_us);
+        let groups = unsaved.iter().map(|(tenure, _)| tenure.group).collect();
         let complete_us = end_us.saturating_sub(ARCHIVE_LAG_US);
         let horizon =
             Horizon { time_us: end_us, complete_us, last_group: written.last_group(time_us), unsaved: groups };
@@ -246,7 +252,8 @@ impl Plan {
         // The new cluster may write to this place too.
         let origin = Some(written.cluster.to_owned());
         let again = Choice { at: time_us.map(Point::Time), origin, partial: choice.partial, continued: None };
-        let (place, disagreements) = (folder.name.clone(), Vec::new());
+        let place = folder.name.clone();
+        let disagreements = Vec::new();
         let is_continued = choice.continued.is_some();
         Self { place, again, is_continued, file: None, machines, lost, others, records, horizon, disagreements }
             .unless_empty(prefix)
@@ -269,7 +276,8 @@ impl Plan {
 
     /// The names of all machines that the cluster had, whether or not they are planned.
     pub fn all_names(&self) -> impl Iterator<Item = &str> {
-        let (planned, lost) = (self.machines.iter().map(|one| &one.name), self.lost.iter().map(|(name, _)| name));
+        let planned = self.machines.iter().map(|one| &one.name);
+        let lost = self.lost.iter().map(|(name, _)| name);
         planned.chain(lost).chain(&self.others).map(String::as_str)
     }
 }
@@ -287,6 +295,7 @@ async fn plan_one(tenure: Tenure, pasts: Vec<(&str, Past)>, point: Point) -> Res
             break;
         }
     }
-    let (Tenure { name, group, replicas, .. }, replay) = (tenure, found?);
+    let Tenure { name, group, replicas, .. } = tenure;
+    let replay = found?;
     Ok(Planned::new(name, (group, replay.origin().to_owned()), replicas, index, Source::Archive(replay)))
 }

@@ -202,7 +202,8 @@ impl Past {
 
     /// The ranges of states that can be restored, the oldest first, and the errors of the backups that were left out.
     pub async fn ranges(&self) -> (Vec<(Moment, Moment)>, Vec<String>) {
-        let (mut ranges, mut errors) = (Vec::<(Moment, Moment)>::new(), Vec::new());
+        let mut ranges = Vec::<(Moment, Moment)>::new();
+        let mut errors = Vec::new();
         for kept in &self.backups {
             if ranges.last().is_none_or(|(_, to)| to.index < kept.index) {
                 match self.range_from(kept).await {
@@ -216,7 +217,8 @@ impl Past {
 
     /// The ranges, as further lines of an error.
     pub async fn describe(&self) -> String {
-        let (origin, (ranges, errors)) = (&self.origin, self.ranges().await);
+        let origin = &self.origin;
+        let (ranges, errors) = self.ranges().await;
         let ranges = ranges.iter().map(|(from, to)| format!("\n  origin {origin} has {from} to {to}"));
         ranges.chain(errors.iter().map(|why| format!("\n  origin {origin}: {why}"))).collect()
     }

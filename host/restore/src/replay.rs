@@ -160,7 +160,8 @@ impl Replay {
     ///
     /// If a segment cannot be used.
     pub async fn log_exchanges_calls(&self) -> anyhow::Result<Option<bool>> {
-        let (mut files, mut index) = (self.clone(), self.backup.index);
+        let mut files = self.clone();
+        let mut index = self.backup.index;
         while index < self.through {
             let segment = files.segment_with(index + 1).await?;
             if segment.exchanges_calls() {
@@ -209,7 +210,9 @@ impl Replay {
         tell: impl Fn(Progress) + Clone + Send + 'static,
     ) -> anyhow::Result<RollForward> {
         tell(Progress::Stage("reading the backup"));
-        let (to, unpacked, from) = (folder.to_owned(), folder.to_owned(), self.backup.index);
+        let to = folder.to_owned();
+        let unpacked = folder.to_owned();
+        let from = self.backup.index;
         let content = self.beginning().await?;
         let info = content.read(move |backup| read_backup(backup, Some((&to, 0)))).await?;
         let info = info.map_err(|bad| self.past.unusable(&self.backup, bad))?;
@@ -227,7 +230,8 @@ impl Replay {
             {
                 self.through = later - 1;
             }
-            let (through, tell) = (self.through, tell.clone());
+            let through = self.through;
+            let tell = tell.clone();
             let apply = move || state.apply(&segment, through, &|index| tell(Progress::Applied(index - from)));
             state = spawn_blocking(apply).await?.map_err(|stopped| stopped.why)?;
         }
@@ -319,7 +323,8 @@ pub async fn of_file(
     (compiler, folder): (Compiler, &Path),
     follows: bool,
 ) -> anyhow::Result<RollForward> {
-    let (to, unpacked) = (folder.to_owned(), folder.to_owned());
+    let to = folder.to_owned();
+    let unpacked = folder.to_owned();
     let info = file.content_of(Some(saved)).read(move |backup| read_backup(backup, Some((&to, 0)))).await??;
     let mut state = spawn_blocking(move || RollForward::open(&compiler, &unpacked, info)).await??;
     if follows {

@@ -199,7 +199,8 @@ impl Written<'_> {
     ///
     /// If they cannot be listed.
     pub async fn pasts(&self, group: u64) -> anyhow::Result<Vec<(&str, Past)>> {
-        let (origin, mut pasts) = (format!("{}.{group}", self.cluster), Vec::new());
+        let origin = format!("{}.{group}", self.cluster);
+        let mut pasts = Vec::new();
         for (name, backups) in self.backups.get(&group).into_iter().flatten() {
             let location = machine_in(&self.folder.location, name);
             let segments = segments_after(&archive_in(&location, &origin), 0).await?;
@@ -293,8 +294,8 @@ mod tests {
             [("a+old", 2, 10), ("a+new", 2, 30), ("main", 3, 10), ("main", 4, 30), ("x y", 5, 10)]
         {
             let taken = SystemTime::UNIX_EPOCH + Duration::from_secs(second);
-            let (folder, kept) =
-                (root.path().join(folder), Kept { taken, origin: format!("0a1b2c3d.{group}"), index: second });
+            let folder = root.path().join(folder);
+            let kept = Kept { taken, origin: format!("0a1b2c3d.{group}"), index: second };
             fs::create_dir_all(&folder).unwrap();
             fs::write(folder.join(kept.name()), "").unwrap();
         }

@@ -112,7 +112,9 @@ pub(crate) fn of_serial(text: &str) -> Option<String> {
     let (days, fraction) = text.split_once(['.', ',']).unwrap_or((text, "0"));
     let days = number(days).filter(|days| (1_000..100_000).contains(days) && is_digits(fraction))?;
     let seconds = (format!("0.{fraction}").parse::<f64>().ok()? * f64::from(DAY_SECONDS)).round() as u32;
-    let (mut year, mut month, mut day) = (1899, 12, 30 + days + seconds / DAY_SECONDS);
+    let mut year = 1899;
+    let mut month = 12;
+    let mut day = 30 + days + seconds / DAY_SECONDS;
     while day > days_in(year, month) {
         day -= days_in(year, month);
         (year, month) = (year + month / 12, month % 12 + 1);
@@ -167,7 +169,8 @@ fn time_of_day(text: &str) -> Option<String> {
     let (clock, half) = text.split_at(text.find(char::is_alphabetic).unwrap_or(text.len()));
     let (clock, fraction) = clock.trim_end().split_once(['.', ',']).unwrap_or((clock.trim_end(), ""));
     let mut parts = clock.split(':');
-    let (hour, minute) = (number(parts.next()?)?, number(parts.next()?)?);
+    let hour = number(parts.next()?)?;
+    let minute = number(parts.next()?)?;
     let second = parts.next().map_or(Some(0), number)?;
     let hour = match &*half.to_ascii_lowercase() {
         "" => hour,

@@ -11,7 +11,9 @@ use telegraft_rows::{
 fn table(definition: &str) -> Vec<Column> {
     let column = |text: &str| {
         let (name, declared) = text.split_once(' ').unwrap_or((text, ""));
-        let (name, kind, has) = (name.to_owned(), Kind::of(declared), |sign| declared.contains(sign));
+        let name = name.to_owned();
+        let kind = Kind::of(declared);
+        let has = |sign| declared.contains(sign);
         Column {
             name,
             kind,
@@ -202,7 +204,8 @@ fn an_empty_value_is_null_unless_the_column_refuses_that() {
 
 #[test]
 fn a_number_with_two_meanings_needs_a_flag_or_another_number_of_its_column() {
-    let (none, with) = (Options::default(), |decimal| Options { decimal: Some(decimal), ..Options::default() });
+    let none = Options::default();
+    let with = |decimal| Options { decimal: Some(decimal), ..Options::default() };
     let reals = [
         ("1,234", "line 2, column 1 (v): \"1,234\" is ambiguous: it may be 1234 or 1.234…--decimal comma"),
         ("1.234", "is ambiguous…--decimal point"),
@@ -242,7 +245,8 @@ fn a_number_with_two_meanings_needs_a_flag_or_another_number_of_its_column() {
 #[test]
 fn a_late_decimal_comma_does_not_change_what_a_point_means() {
     let file = |rows_between| format!("n,v\n1,1.234\n{}3,\"1,5\"\n4,1.234\n", "2,7\n".repeat(rows_between));
-    let (early, late) = (file(0), file(1_000));
+    let early = file(0);
+    let late = file(1_000);
     let cases =
         [(&*early, "1 1234 | 3 1.5 | 4 1234"), (&*late, "line 1003, column 2 (v)…not a number with a decimal point")];
     check(Format::Csv, "n INTEGER, v REAL", &Options::default(), &cases);
@@ -250,7 +254,8 @@ fn a_late_decimal_comma_does_not_change_what_a_point_means() {
 
 #[test]
 fn a_date_keeps_its_last_space_through_an_export() {
-    let (columns, date) = (table("d DATE"), Value::Text("2024-01-31 10:00 ".to_owned()));
+    let columns = table("d DATE");
+    let date = Value::Text("2024-01-31 10:00 ".to_owned());
     for format in [Format::Csv, Format::JsonLines] {
         let file = written(&columns, &[vec![date.clone()]], Style { format, is_exact: false, has_bom: false });
         assert_eq!(rows(&file[..], format, &columns, &Options::default()).unwrap(), [[Some(date.clone())]]);
@@ -327,10 +332,12 @@ fn notes(file: &str, definition: &str, options: &Options) -> String {
 
 #[test]
 fn what_postgresql_and_mysql_write_is_read() {
-    let (plain, columns) = (Options::default(), "n INTEGER, t TEXT");
+    let plain = Options::default();
+    let columns = "n INTEGER, t TEXT";
     let quoting =
         |has_quotes, has_escapes| Options { quoting: Some(Quoting { has_quotes, has_escapes }), ..Options::default() };
-    let (escaped, inches) = ("n\tt\n\\N\ta\\tb\\\\N\n2\t\\\\N\n3\t\n", "t\tn\n\"a\t1\nb\t2\n12\"\t3\n");
+    let escaped = "n\tt\n\\N\ta\\tb\\\\N\n2\t\\\\N\n3\t\n";
+    let inches = "t\tn\n\"a\t1\nb\t2\n12\"\t3\n";
     check(
         Format::Csv,
         columns,
@@ -555,7 +562,8 @@ fn whatever_is_written_is_read_back() {
             let file = written(&columns, &given, Style { format, is_exact, has_bom: seed % 2 == 0 });
             let read = rows(&file[..], format, &columns, &Options { is_exact, ..Options::default() });
             // Unlike `==`, the text tells 0.0 from -0.0.
-            let (read, file) = (format!("{read:?}"), String::from_utf8_lossy(&file));
+            let read = format!("{read:?}");
+            let file = String::from_utf8_lossy(&file);
             assert_eq!(read, format!("Ok({expected:?})"), "seed {seed}, exact: {is_exact}, {columns:?}\n{file}");
         }
     }

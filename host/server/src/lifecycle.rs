@@ -321,7 +321,8 @@ impl Host {
         let own = record(settings, &host.address, host.folder_id);
         let creation = (host.id() == host.member.founder && identity.recovery.is_none())
             .then(|| create_cluster(&host, own.clone()));
-        let (started, known) = (machines.clone(), hosts.clone().keep_known(own, creation));
+        let started = machines.clone();
+        let known = hosts.clone().keep_known(own, creation);
         spawn_task("known", faults.clone(), async move {
             // The founder would take a withheld directory for one that it has yet to create.
             started.until_directory_is_published().await;
@@ -338,7 +339,8 @@ impl Host {
     /// Removes the hosts from the directory that were given up by `telegraft cluster recover`.
     fn finish_recovery(&self, recovery: Recovery) {
         let Services { host, hosts, .. } = &self.services;
-        let (host, hosts) = (host.clone(), hosts.clone());
+        let host = host.clone();
+        let hosts = hosts.clone();
         spawn_task("recovery", self.faults.clone(), async move {
             hosts.remove_lost(&recovery.lost_hosts).await;
             if let Err(error) = change_identity(&host.settings, |known| known.recovery = None) {
@@ -492,7 +494,8 @@ fn start_telemetry(host: &Arc<HostState>, faults: &Faults) -> anyhow::Result<()>
 
 /// The first command of the directory, which creates the cluster.
 fn create_cluster(host: &HostState, own: HostRecord) -> Body {
-    let (member, settings) = (&host.member, &host.settings);
+    let member = &host.member;
+    let settings = &host.settings;
     let own =
         HostRecord { certificate_name: certificate_names::own(host).as_deref().unwrap_or_default().into(), ..own };
     let others = settings.hosts.iter().filter(|host| host.id != member.host_id).map(|host| HostRecord {

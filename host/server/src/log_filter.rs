@@ -62,7 +62,8 @@ pub fn with_present_targets(filter: &str) -> String {
         return all;
     }
     for (released, present) in MOVED {
-        let (released, present) = (format!("{RELEASED}{released}"), format!("{PRESENT}{present}"));
+        let released = format!("{RELEASED}{released}");
+        let present = format!("{PRESENT}{present}");
         let covering = given.iter().filter(|(target, _)| released.starts_with(target) || present.starts_with(target));
         // Each row gets a level, or it would have that of the folder into which it has moved.
         let level = covering.max_by_key(|(target, _)| target.len()).map_or("off", |(_, level)| level);
@@ -92,8 +93,9 @@ mod tests {
 
     #[test]
     fn a_released_filter_selects_the_same_files() {
-        let (streams, follow, restores) =
-            ("replica::messages::streams", "cluster::machines::follow", "cluster::machines::restores");
+        let streams = "replica::messages::streams";
+        let follow = "cluster::machines::follow";
+        let restores = "cluster::machines::restores";
         for (filter, expected) in [
             ("info", [false, false, false]),
             ("h2=error, debug", [true, true, true]),

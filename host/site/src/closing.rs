@@ -26,7 +26,9 @@ pub fn narrow(then: &mut Project, now: &Project) -> Vec<String> {
         closed.extend((earlier.files != Some(old)).then(|| "files".to_owned()));
     }
     let all = |routes: &[v1::Route]| checked(routes, &["*".to_owned()]).unwrap_or_default();
-    let (old, new, mut guards) = (all(&earlier.routes), all(&newest.routes), Vec::new());
+    let old = all(&earlier.routes);
+    let new = all(&newest.routes);
+    let mut guards = Vec::new();
     earlier.routes.retain_mut(|route| {
         let left = old.iter().find(|one| one.of == *route).and_then(|own| {
             let same = new.iter().find(|one| one.is_like(own))?;
@@ -139,7 +141,8 @@ mod tests {
 
     #[test]
     fn a_newer_route_stays_if_it_guards_a_part_of_an_earlier_one() {
-        let (wide, guard) = (open("/files/{*path}"), v1::Route { public: false, ..open("/files/secret/{name}") });
+        let wide = open("/files/{*path}");
+        let guard = v1::Route { public: false, ..open("/files/secret/{name}") };
         let apart = v1::Route { public: false, ..open("/admin") };
         let elsewhere = v1::Route { machine: "b".into(), ..guard.clone() };
         assert!(narrowed(&[&wide], &[&wide, &elsewhere]).is_empty());

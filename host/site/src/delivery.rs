@@ -71,7 +71,8 @@ fn signer(route: &Route, body_digest: &[u8]) -> Option<u32> {
 /// The other methods that a route has had, also under former paths. `earlier` has the routes of each deployment, the newest first.
 #[must_use]
 pub fn former_methods(route: &Route, earlier: impl IntoIterator<Item = Vec<v1::Route>>) -> Vec<String> {
-    let (mut paths, mut methods) = (vec![route.pattern.clone()], BTreeSet::from([route.of.method.clone()]));
+    let mut paths = vec![route.pattern.clone()];
+    let mut methods = BTreeSet::from([route.of.method.clone()]);
     for routes in earlier {
         let routes: Vec<(Pattern, String)> = routes
             .into_iter()
@@ -215,7 +216,8 @@ mod tests {
     #[test]
     fn a_former_method_is_found_under_a_former_path_but_not_under_another_routes() {
         let now = checked(&[route("/new", "a.A/New")], &["a".to_owned()]).unwrap();
-        let (renamed, first) = (route("/old", "a.A/New"), vec![route("/old", "a.A/Former")]);
+        let renamed = route("/old", "a.A/New");
+        let first = vec![route("/old", "a.A/Former")];
         assert_eq!(former_methods(&now[0], [vec![renamed.clone()], first.clone()]), ["a.A/Former"]);
         assert!(former_methods(&now[0], [vec![renamed, now[0].of.clone()], first]).is_empty());
     }

@@ -66,7 +66,9 @@ impl Page {
     #[must_use]
     pub fn earlier(&self, files: Vec<v1::PageFile>, newer: &[Arc<Self>]) -> Self {
         let sizes = newer.iter().flat_map(|page| &page.0).map(|(path, file)| path.len() + file.content.len());
-        let (count, mut bytes, mut kept) = (sizes.clone().count(), sizes.sum::<usize>(), Vec::new());
+        let count = sizes.clone().count();
+        let mut bytes = sizes.sum::<usize>();
+        let mut kept = Vec::new();
         for v1::PageFile { path, content } in files {
             let is_replaced = self.0.contains_key(&path) || newer.iter().any(|page| page.0.contains_key(&path));
             let size = path.len() + content.len();

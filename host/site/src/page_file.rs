@@ -59,7 +59,8 @@ impl File {
             .as_ref()
             .filter(|_| range == Ok(None) && accepts(&request.headers, &header::ACCEPT_ENCODING, "gzip"));
         let plain_tag = tag("");
-        let (tag, mut headers) = (tag(if gzip.is_some() { "-gzip" } else { "" }), HeaderMap::new());
+        let tag = tag(if gzip.is_some() { "-gzip" } else { "" });
+        let mut headers = HeaderMap::new();
         // A client that knows the uncompressed file may get the same file compressed.
         let is_expected = is_expected(&request.headers, &tag) || is_expected(&request.headers, &plain_tag);
         let mut set =

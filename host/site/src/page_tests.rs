@@ -189,7 +189,8 @@ fn headers_follow_the_served_file_and_the_narrowest_one_wins() {
 
 #[test]
 fn earlier_pages_keep_only_the_missing_assets_that_fit() {
-    let (kept, gone) = ("a.js a.css a.woff a.png a.wasm", "same.js a.html a.csv a.json a.js.map a.pdf robots.txt");
+    let kept = "a.js a.css a.woff a.png a.wasm";
+    let gone = "same.js a.html a.csv a.json a.js.map a.pdf robots.txt";
     let current = Page::new(files("same.js"));
     let newer = [Arc::new(current.earlier([files(kept), files(gone)].concat(), &[]))];
     let has = |page: &Page, path: &str| get(page, &format!("/{path}")).is_some();

@@ -96,7 +96,8 @@ impl Pattern {
     /// The values in a request's path; `None` if it does not match.
     #[must_use]
     pub fn matches(&self, path: &str) -> Option<Params> {
-        let (mut rest, mut values) = (path.strip_prefix('/'), Vec::new());
+        let mut rest = path.strip_prefix('/');
+        let mut values = Vec::new();
         for segment in &self.segments {
             let (first, after) = match rest?.split_once('/') {
                 Some((first, after)) if *segment != Segment::Rest => (first, Some(after)),

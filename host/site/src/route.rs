@@ -107,7 +107,8 @@ impl Route {
         if [CONFIG_PATH, "/socket"].contains(&&*of.path) {
             return Err(format!("hosts answer {} themselves", of.path));
         }
-        let (pattern, signature) = (Pattern::parse(&of.path)?, of.signature.as_ref().map(Signature::new).transpose()?);
+        let pattern = Pattern::parse(&of.path)?;
+        let signature = of.signature.as_ref().map(Signature::new).transpose()?;
         let marks = [mark(pattern.shape()), mark([&of.method])];
         let retry_match = retry_match_of(&of)?;
         let route =
@@ -232,7 +233,8 @@ impl Route {
                 head.headers.get_all(name).iter().map(|value| String::from_utf8_lossy(value.as_bytes())).collect();
             (!values.is_empty()).then(|| (name.clone(), values.join(", ")))
         };
-        let (method, path) = (self.of.http_method.clone(), head.uri.path().to_owned());
+        let method = self.of.http_method.clone();
+        let path = head.uri.path().to_owned();
         RouteRequest {
             method,
             path,
@@ -285,7 +287,8 @@ mod tests {
     use super::*;
 
     fn route(path: &str, machine: &str) -> v1::Route {
-        let (http_method, method) = ("POST".to_owned(), "a.v1.A/Hook".to_owned());
+        let http_method = "POST".to_owned();
+        let method = "a.v1.A/Hook".to_owned();
         v1::Route { http_method, path: path.into(), machine: machine.into(), method, ..v1::Route::default() }
     }
 

@@ -173,7 +173,8 @@ fn sign(key: &[u8], before: &str, body: &[u8]) -> hmac::Tag {
 fn twilio(secrets: &[String], head: &Parts, body: &[u8], tag_bytes: usize) -> Option<Vec<hmac::Tag>> {
     let address: Authority =
         head.uri.authority().cloned().or_else(|| head.headers.get(HOST)?.to_str().ok()?.parse().ok())?;
-    let (name, target) = (address.host(), head.uri.path_and_query()?);
+    let name = address.host();
+    let target = head.uri.path_and_query()?;
     // The URL has the digest of a body that is not a form.
     let form = match target.query().unwrap_or_default().split('&').find_map(|pair| pair.strip_prefix("bodySHA256=")) {
         Some(given) => {

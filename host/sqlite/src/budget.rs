@@ -139,7 +139,10 @@ pub fn enable_memory_budgets() {
         }
         let theirs = theirs.assume_init();
         let system = || {
-            let (malloc, realloc, free, size) = (theirs.xMalloc?, theirs.xRealloc?, theirs.xFree?, theirs.xSize?);
+            let malloc = theirs.xMalloc?;
+            let realloc = theirs.xRealloc?;
+            let free = theirs.xFree?;
+            let size = theirs.xSize?;
             SYSTEM.set(System { malloc, realloc, free, size }).ok()
         };
         if system().is_some() {

@@ -110,7 +110,8 @@ pub(crate) struct Checkpointer {
 impl Checkpointer {
     /// Replaces SQLite's own checkpoints on this connection. The result must live until the connection is closed.
     pub(crate) fn new(conn: &Connection, checkpoint_bytes: u64, run_job: RunJob) -> Checkpointer {
-        let (sizes, length) = (Sizes::of(checkpoint_bytes), Length::watch(conn));
+        let sizes = Sizes::of(checkpoint_bytes);
+        let length = Length::watch(conn);
         Checkpointer { state: State::Idle, sizes, length, run_job, was_outrun: false }
     }
 
@@ -200,9 +201,11 @@ impl Checkpointer {
     }
 
     fn start_copier(&self, conn: &Connection, new: i64) -> Option<Copier> {
-        let (path, slot) = (PathBuf::from(conn.path()?), Slot::take()?);
+        let path = PathBuf::from(conn.path()?);
+        let slot = Slot::take()?;
         let hurries = self.was_outrun || new >= self.sizes.hurry() || !slot.may_pause;
-        let (hurry, run_job) = (Arc::new(AtomicBool::new(hurries)), self.run_job);
+        let hurry = Arc::new(AtomicBool::new(hurries));
+        let run_job = self.run_job;
         let job = Job { sizes: self.sizes, length: self.length.clone(), hurry: hurry.clone() };
         // The connection reads the guest's schema, which needs a large stack.
         let thread = thread::Builder::new().name("tg-checkpoint".to_owned()).stack_size(THREAD_STACK_BYTES);

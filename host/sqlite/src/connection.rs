@@ -602,7 +602,8 @@ impl Database {
 
     /// The current value of one of the connection's counters.
     pub(crate) fn status(&self, counter: i32) -> Option<i32> {
-        let (mut current, mut highest) = (0, 0);
+        let mut current = 0;
+        let mut highest = 0;
         // SAFETY: the handle is that of an open connection, which outlives the call and is used by
         // no other thread; the two numbers are written only during the call.
         // (<https://www.sqlite.org/c3ref/db_status.html>; rusqlite has no safe form of it.)
@@ -687,7 +688,8 @@ mod tests {
 
     #[test]
     fn the_wal_and_the_page_cache_stay_small_while_the_writer_writes() {
-        let (_turn, folder) = (TURN.lock(), tempfile::tempdir().unwrap());
+        let _turn = TURN.lock();
+        let folder = tempfile::tempdir().unwrap();
         let path = folder.path().join("machine.db");
         let mut database = Database::open_writer(&path).unwrap();
         write(&mut database, 60);
@@ -700,8 +702,10 @@ mod tests {
 
     #[test]
     fn commits_are_made_durable_while_a_thread_copies_pages() {
-        let (_turn, folder) = (TURN.lock(), tempfile::tempdir().unwrap());
-        let (path, copy) = (folder.path().join("machine.db"), folder.path().join("copy.db"));
+        let _turn = TURN.lock();
+        let folder = tempfile::tempdir().unwrap();
+        let path = folder.path().join("machine.db");
+        let copy = folder.path().join("copy.db");
         let mut database = Database::open_writer(&path).unwrap();
         // The last one starts the thread.
         write(&mut database, 11);

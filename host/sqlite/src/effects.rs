@@ -280,7 +280,8 @@ impl Effects {
     /// The effects so far, to which the next statement may have to be undone.
     pub(crate) fn so_far(&self) -> SoFar {
         let recorder = self.recorder();
-        let (grown, listed) = (recorder.entry.grown, recorder.entry.outputs.rows.len());
+        let grown = recorder.entry.grown;
+        let listed = recorder.entry.outputs.rows.len();
         SoFar { rows_seen: recorder.rows_seen, grown, tables: recorder.tables.clone(), listed }
     }
 
@@ -528,7 +529,8 @@ pub(crate) fn table_size(conn: &Connection, table: &str, steps_max: i64) -> rusq
     let mut statement = conn.prepare(&format!("SELECT {names} FROM main.{} /* _telegraft_ */", quote(table)))?;
     let columns = statement.column_count();
     let mut rows = statement.query([])?;
-    let (mut count, mut bytes) = (0_i64, 0_i64);
+    let mut count = 0_i64;
+    let mut bytes = 0_i64;
     loop {
         let row = match rows.next() {
             Ok(Some(row)) => row,
@@ -540,7 +542,8 @@ pub(crate) fn table_size(conn: &Connection, table: &str, steps_max: i64) -> rusq
             Err(error) => return Err(error),
         };
         count += 1;
-        let (begun, mut value) = (bytes, 0);
+        let begun = bytes;
+        let mut value = 0;
         bytes += 8;
         for column in 0..columns {
             value = match row.get_ref(column)? {

@@ -83,9 +83,11 @@ impl Footprint {
     /// Measures a program, without those that it calls. It is the same before and after a run.
     pub(crate) fn of(program: Program<'_>) -> Self {
         let Program { instructions, registers, cursors } = program;
-        let ([values, built], mut read) = (filled(program), Places::new(cursors));
+        let [values, built] = filled(program);
+        let mut read = Places::new(cursors);
         let mut fixed = i64::from(registers) * REGISTER_BYTES + i64::from(cursors) * CURSOR_BYTES;
-        let (mut calls, mut documents) = (0, 0);
+        let mut calls = 0;
+        let mut documents = 0;
         for instruction in instructions {
             let [p1, ..] = instruction.operands;
             calls += i64::from(instruction.builds());
@@ -139,7 +141,9 @@ pub(crate) struct Reserve {
 impl Reserve {
     /// Measures a statement's program.
     pub(crate) fn of(program: Program<'_>) -> Self {
-        let (mut pending, mut seen, mut called) = (vec![program], BTreeSet::new(), None::<Footprint>);
+        let mut pending = vec![program];
+        let mut seen = BTreeSet::new();
+        let mut called = None::<Footprint>;
         while let Some(caller) = pending.pop() {
             for callee in caller.instructions.iter().filter_map(Instruction::called) {
                 if seen.insert(callee.instructions.as_ptr()) {

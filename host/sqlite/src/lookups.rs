@@ -64,7 +64,8 @@ struct Finder {
 
 /// The keys by which a statement looks up rows, for those of `tables` that it uses in no other way. Ignores what views use.
 pub(crate) fn lookups(sql: &str, tables: &Tables) -> BTreeMap<String, Vec<Key>> {
-    let (mut finder, names) = (Finder::default(), names(sql));
+    let mut finder = Finder::default();
+    let names = names(sql);
     // A name after WITH may hide a table. `Part` drops `main.`, which may be an alias.
     let parts = Part::all(sql).filter(|_| !names.contains("with") && !names.contains("main"));
     if let Some(nodes) = parts.and_then(|parts| finder.read(&parts)) {
@@ -78,7 +79,8 @@ pub(crate) fn lookups(sql: &str, tables: &Tables) -> BTreeMap<String, Vec<Key>> 
 impl Finder {
     /// Numbers the parameters, and counts the names. `None` if a parameter has a name.
     fn read(&mut self, parts: &[Part<'_>]) -> Option<Vec<Node>> {
-        let (mut nodes, mut parts) = (Vec::new(), parts.iter().peekable());
+        let mut nodes = Vec::new();
+        let mut parts = parts.iter().peekable();
         while let Some(part) = parts.next() {
             if let Some(name) = part.name().filter(|_| !parts.peek().is_some_and(|next| next.is_sign(b'.'))) {
                 *self.mentions.entry(name).or_default() += 1;
@@ -141,7 +143,8 @@ fn keys_of<'n>(select: &'n [Node], tables: &Tables) -> Option<BTreeMap<usize, (&
     let sources: Vec<(&str, &str)> =
         items.map_while(source).take_while(|(table, _)| tables.contains_key(*table)).collect();
 
-    let (mut keys, mut open_betweens) = (BTreeMap::new(), 0);
+    let mut keys = BTreeMap::new();
+    let mut open_betweens = 0;
     let ends_term = |node: &Node| {
         open_betweens += i64::from(node.is_any(&["between"]));
         let is_and = node.is_any(&["and"]);

@@ -38,7 +38,8 @@ const VALUE_BYTES_MAX: usize = 128;
 const NAME_BYTES_MAX: usize = 126;
 
 fn hash(kind: u8, table: &str, value: impl Iterator<Item = u8>) -> Mark {
-    let (mut bytes, mut length) = ([0_u8; NAME_BYTES_MAX + 2 + VALUE_BYTES_MAX], 0_usize);
+    let mut bytes = [0_u8; NAME_BYTES_MAX + 2 + VALUE_BYTES_MAX];
+    let mut length = 0_usize;
     let table = table.bytes().take(NAME_BYTES_MAX).map(|byte| byte.to_ascii_lowercase());
     table.chain([0xff, kind]).chain(value.take(VALUE_BYTES_MAX)).for_each(|byte| {
         bytes[length] = byte;

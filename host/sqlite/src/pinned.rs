@@ -139,7 +139,8 @@ impl Pinned {
     }
 
     fn new(file: &Arc<Watched>, reader: Reader, taken: Taken) -> rusqlite::Result<Pinned> {
-        let (mut frames, mut region) = (BTreeMap::new(), reader.region(0)?);
+        let mut frames = BTreeMap::new();
+        let mut region = reader.region(0)?;
         for frame in 1..=if taken.position.is_copied { 0 } else { taken.position.frames } {
             let word = frame as usize - 1 + HEADER_WORDS;
             if word.is_multiple_of(REGION_FRAMES) {
@@ -247,7 +248,8 @@ impl Image for Pinned {
         if !to.is_empty() && offset.saturating_add(to.len() as u64) > self.bytes() {
             return Err(MachineFault::new("a page lies beyond the end of its database").of_kind(FaultKind::Damaged));
         }
-        let (reader, mut page) = (self.reader.lock(), vec![0; self.page_bytes]);
+        let reader = self.reader.lock();
+        let mut page = vec![0; self.page_bytes];
         let reader = reader.as_ref().ok_or_else(ended)?;
         while !to.is_empty() {
             let within = (offset % self.page_bytes as u64) as usize;
@@ -318,8 +320,10 @@ impl Reader {
         let region = self.region(0)?;
         let header = || -> [u32; 2 * COMMIT_WORDS] { std::array::from_fn(|word| region[word].load(SeqCst)) };
         let before = header();
-        let (pages, copied) = (self.pragma("page_count")?, region[COPIED_WORD].load(SeqCst));
-        let (salts, frames) = ([before[SALTS_WORD], before[SALTS_WORD + 1]], before[FRAMES_WORD]);
+        let pages = self.pragma("page_count")?;
+        let copied = region[COPIED_WORD].load(SeqCst);
+        let salts = [before[SALTS_WORD], before[SALTS_WORD + 1]];
+        let frames = before[FRAMES_WORD];
         let is_steady = before == header() && before[..COMMIT_WORDS] == before[COMMIT_WORDS..];
         Ok(is_steady.then_some(Position { salts, frames, is_copied: copied >= frames, pages }))
     }
@@ -350,7 +354,8 @@ impl Reader {
 
     /// A region of the WAL's index.
     fn region(&self, number: usize) -> rusqlite::Result<&[AtomicU32]> {
-        let ((file, methods), mut start) = (self.file(ffi::SQLITE_FCNTL_FILE_POINTER)?, ptr::null_mut());
+        let (file, methods) = self.file(ffi::SQLITE_FCNTL_FILE_POINTER)?;
+        let mut start = ptr::null_mut();
         // SAFETY: the file is passed to its own method. A region is aligned, and stays mapped until the connection is closed.
         unsafe {
             check(methods.xShmMap.map(|maps| maps(file, number as c_int, REGION_BYTES as c_int, 0, &raw mut start)))?;

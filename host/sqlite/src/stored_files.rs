@@ -131,7 +131,8 @@ pub fn total(conn: &Connection, state: FileState) -> Result<(u64, u64)> {
 pub fn put(conn: &Connection, file: &StoredFile) -> Result<()> {
     remove(conn, &file.id)?;
     let StoredFile { id, name, content_type, sha256, uploader, location, .. } = file;
-    let (state, time_us) = (file.state as i64, ordered(file.time_us));
+    let state = file.state as i64;
+    let time_us = ordered(file.time_us);
     let [at, reserved, attached, size] =
         [file.index, file.reserved_index, file.attached_index, file.size].map(u64::cast_signed);
     let values =

@@ -145,7 +145,8 @@ mod tests {
 
     #[test]
     fn a_trace_keeps_both_ends_of_a_long_call_and_the_beginnings_of_large_values() {
-        let (mut trace, large) = (Trace::default(), vec![Value::Text("é".repeat(1_000)); 300]);
+        let mut trace = Trace::default();
+        let large = vec![Value::Text("é".repeat(1_000)); 300];
         let result = Rows { columns: vec!["a".to_owned(); 10], values: large.clone() };
         for _ in 0..1_000 {
             trace.add(("SELECT", &large), &Ok(0), Some(&result), 7);

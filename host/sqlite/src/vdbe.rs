@@ -236,7 +236,9 @@ impl Instruction {
 pub(crate) fn read_compiled<T>(conn: &Connection, sql: &str, read: impl FnOnce(Program<'_>) -> T) -> Option<T> {
     // rusqlite trims the text, and SQLite keeps it up to the end of its first statement.
     let sql = sql.trim().as_bytes();
-    let (mut statement, mut found, mut longest) = (ptr::null_mut(), None, 0);
+    let mut statement = ptr::null_mut();
+    let mut found = None;
+    let mut longest = 0;
     // SAFETY: the connection is open, and none of its statements changes meanwhile. The newest one comes first.
     unsafe {
         while longest < sql.len() {

@@ -166,7 +166,8 @@ fn resolved(path: &Path) -> Result<PathBuf, MachineFault> {
     if let Some(anchored) = crate::anchored::full_path(path) {
         return Ok(anchored);
     }
-    let (folder, name) = (path.parent().unwrap_or(path), path.file_name().unwrap_or_default());
+    let folder = path.parent().unwrap_or(path);
+    let name = path.file_name().unwrap_or_default();
     let found = path.canonicalize().or_else(|_| folder.canonicalize().map(|folder| folder.join(name)));
     found.map_err(|e| file_fault("find", folder, e))
 }

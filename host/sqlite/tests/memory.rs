@@ -155,7 +155,8 @@ fn a_write_ends_at_its_bound_with_long_values_and_with_many_short_ones() {
 
 /// The lowest bound that admits a write.
 fn least(writer: &mut Database, sql: &str) -> u32 {
-    let (mut over, mut fits) = (0_u32, 64 << 20);
+    let mut over = 0_u32;
+    let mut fits = 64 << 20;
     while over + 1 < fits {
         let bound = over.midpoint(fits);
         if is_over(&tried(writer, bound, sql)) { over = bound } else { fits = bound }
@@ -330,7 +331,8 @@ fn the_default_bound_ends_rows_without_tables_and_the_check_of_a_new_column_earl
 fn a_bound_that_is_reached_while_a_changed_row_is_read_causes_no_panic() {
     let _turn = turn();
     let (_folder, mut writer) = created(TABLES);
-    let ((sender, panics), usual) = (mpsc::channel(), panic::take_hook());
+    let (sender, panics) = mpsc::channel();
+    let usual = panic::take_hook();
     panic::set_hook(Box::new(move |panic| drop(sender.send(panic.to_string()))));
     let needed = least(&mut writer, "INSERT INTO u SELECT 1, x FROM t");
     panic::set_hook(usual);

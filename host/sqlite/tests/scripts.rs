@@ -84,7 +84,8 @@ fn run(blocks: &[Block], way: Way) -> Result<(String, Runner), String> {
 
 /// Describes the first lines that differ; `None` if the texts are equal.
 fn difference(expected: &str, found: &str) -> Option<String> {
-    let (mut expected, mut found) = (expected.lines(), found.lines());
+    let mut expected = expected.lines();
+    let mut found = found.lines();
     for number in 1.. {
         match (expected.next(), found.next()) {
             (None, None) => break,

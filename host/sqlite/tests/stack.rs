@@ -135,7 +135,8 @@ fn the_worst_chains_that_are_admitted_need_less_than_half_of_the_stack() {
 #[test]
 fn chains_of_generated_columns_need_less_than_half_of_the_stack() {
     on_half_of_the_stack(|database| {
-        let (mut all_answered, mut all_refused) = (0, 0);
+        let mut all_answered = 0;
+        let mut all_refused = 0;
         for links in (1..=38).map(|fifties| fifties * 50 - 1) {
             for expression in ["x", "x + 1", "abs(x)", "CASE WHEN x THEN 1 END"] {
                 match answers(database, &generated(links, expression)) {

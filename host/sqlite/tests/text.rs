@@ -34,12 +34,14 @@ impl Desk {
     /// Runs a statement as a call with the default limits. Also returns its steps.
     fn run(&mut self, sql: &str, texts: &[&str]) -> (Result<Rows, SqlEnd>, u64) {
         let params: Vec<_> = texts.iter().map(|text| Value::Text((*text).to_owned())).collect();
-        let (database, mut reach) = (&mut self.database, None);
+        let database = &mut self.database;
+        let mut reach = None;
         loop {
             database.begin().unwrap();
             database.effects().begin(i64::MAX);
             database.enter_guest(&Limits::DEFAULT.into(), &Stamp::default(), reach);
-            let (rows, end) = (database.query(sql, &params), database.leave_guest());
+            let rows = database.query(sql, &params);
+            let end = database.leave_guest();
             if matches!(rows, Err(SqlEnd::Ended(_))) { database.roll_back() } else { database.commit() }.unwrap();
             if !matches!(rows, Err(SqlEnd::Ended(Ended::Again))) {
                 return (rows, end.sql_steps);

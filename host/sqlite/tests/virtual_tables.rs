@@ -88,7 +88,8 @@ fn search(rows: i64) -> Result<(u64, i64)> {
 
 #[test]
 fn a_full_text_query_reads_lists_of_any_length_in_the_same_number_of_steps() -> Result<()> {
-    let (few, many) = (search(1_000)?, search(10_000)?);
+    let few = search(1_000)?;
+    let many = search(10_000)?;
     assert_eq!(few.0, many.0, "steps");
     assert!(many.1 > 5 * few.1, "{} and {} bytes", few.1, many.1);
     Ok(())

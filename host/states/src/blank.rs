@@ -81,7 +81,8 @@ impl Blank {
             return Err(damaged(1));
         }
         let roles = vec![Role::Unknown; (image.bytes() / page_bytes as u64) as usize + 1];
-        let (usable, has_checksums) = (page_bytes - usize::from(header[20]), says_checksums(&header));
+        let usable = page_bytes - usize::from(header[20]);
+        let has_checksums = says_checksums(&header);
         let mut blank = Blank { image, page_bytes, usable, has_checksums, roles };
         for root in [1].iter().chain(roots) {
             blank.walk_tree(*root as usize, 0, effort)?;
@@ -211,7 +212,8 @@ fn node_of(number: usize, page: &[u8]) -> Option<Node> {
     let end = pointers + 2 * number_at(page, head + 3, 2)?;
     let starts = page.get(pointers..end)?.as_chunks().0.iter();
     let cells = starts.map(|start| cell_at(page, kind, u16::from_be_bytes(*start).into())).collect::<Option<_>>()?;
-    let (mut structure, mut block) = (Vec::new(), number_at(page, head + 1, 2)?);
+    let mut structure = Vec::new();
+    let mut block = number_at(page, head + 1, 2)?;
     while block != 0 {
         structure.push(block..block + 4);
         block = number_at(page.get(block..block + 4)?, 0, 2).filter(|next| *next == 0 || *next > block)?;

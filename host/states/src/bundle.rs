@@ -51,7 +51,8 @@ impl Bundle {
     /// The id and the size of the bundle of these states. Bundles with equal ids have equal bytes.
     #[must_use]
     pub fn describe(states: &Labeled) -> ([u8; 32], u64) {
-        let (mut id, mut bytes) = (blake3::Hasher::new(), HEAD_BYTES);
+        let mut id = blake3::Hasher::new();
+        let mut bytes = HEAD_BYTES;
         for (at, (label, state)) in states.iter().enumerate() {
             id.update(&label.to_le_bytes()).update(&state.id);
             let earlier = || states[..at].iter().map(|(_, state)| &state.list);
@@ -71,7 +72,8 @@ impl Bundle {
     pub fn new(states: &Labeled) -> Bundle {
         let mut head = [&Bundle::describe(states).0[..], &[states.len() as u8]].concat();
         let mut bytes = HEAD_BYTES + states.iter().map(|(_, state)| state.list.encoded_bytes()).sum::<u64>();
-        let (mut lists, mut runs) = (Vec::<List>::new(), Vec::<Run>::new());
+        let mut lists = Vec::<List>::new();
+        let mut runs = Vec::<Run>::new();
         for (label, state) in states {
             let moved = |(number, place): (usize, &Place)| {
                 same(lists.iter(), number, place).unwrap_or_else(|| {
@@ -136,7 +138,9 @@ fn same<'a>(lists: impl Iterator<Item = &'a List>, number: usize, place: &Place)
 
 fn read_head(path: &Path) -> Result<(Id, Vec<(List, Id)>), MachineFault> {
     let read = || {
-        let (mut file, mut id, mut count) = (File::open(path)?, Id::default(), [0]);
+        let mut file = File::open(path)?;
+        let mut id = Id::default();
+        let mut count = [0];
         file.read_exact(&mut id)?;
         file.read_exact(&mut count)?;
         io::Result::Ok((id, (0..count[0]).map(|_| List::decode(&mut file)).collect::<io::Result<Vec<_>>>()?))

@@ -43,7 +43,8 @@ impl Plain {
     ///
     /// If the image cannot be read, or the file cannot be written.
     pub fn write(image: &dyn Image, path: &Path, effort: &mut Effort<'_>) -> Result<(), MachineFault> {
-        let (folder, new) = (path.parent().unwrap_or(path), with_suffix(path, ".new"));
+        let folder = path.parent().unwrap_or(path);
+        let new = with_suffix(path, ".new");
         let failed = |error| file_fault("write", path, error);
         let mut file = File::create(&new).map_err(failed)?;
         let mut write = || {
@@ -77,7 +78,8 @@ pub(crate) fn by_chunks(
     mut read: impl FnMut(usize, usize, &mut [u8]) -> Result<(), MachineFault>,
 ) -> Result<(), MachineFault> {
     while !to.is_empty() {
-        let (number, within) = ((offset / CHUNK_BYTES as u64) as usize, (offset % CHUNK_BYTES as u64) as usize);
+        let number = (offset / CHUNK_BYTES as u64) as usize;
+        let within = (offset % CHUNK_BYTES as u64) as usize;
         let part;
         (part, to) = to.split_at_mut(to.len().min(CHUNK_BYTES - within));
         offset += part.len() as u64;
@@ -99,7 +101,8 @@ struct Fork {
 ///
 /// If the commit cannot be read, or the file cannot be written.
 pub fn fork(pinned: &Pinned, effort: &mut Effort<'_>) -> Result<Arc<dyn Image>, MachineFault> {
-    let (path, changed) = (with_suffix(pinned.file().path(), ".fork"), pinned.changed_from_base());
+    let path = with_suffix(pinned.file().path(), ".fork");
+    let changed = pinned.changed_from_base();
     let failed = |error| file_fault("write", &path, error);
     let file = File::create_new(&path).and_then(|file| fs::remove_file(&path).map(|()| file)).map_err(failed)?;
     for number in (0..changed.len()).filter(|number| changed[*number]) {

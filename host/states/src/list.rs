@@ -53,7 +53,8 @@ impl Place {
 
     fn decode(encoded: &[u8]) -> Option<Place> {
         let (hash, rest) = encoded.split_first_chunk()?;
-        let (offset, bytes) = (u64::from_le_bytes(*rest.first_chunk()?), u32::from_le_bytes(*rest.last_chunk()?));
+        let offset = u64::from_le_bytes(*rest.first_chunk()?);
+        let bytes = u32::from_le_bytes(*rest.last_chunk()?);
         (offset < OFFSET_MAX && bytes as usize <= STORED_BYTES_MAX).then_some(Place { hash: *hash, offset, bytes })
     }
 }
@@ -79,8 +80,8 @@ impl List {
     }
 
     pub(crate) fn encode(&self, to: &mut impl Write) -> io::Result<Id> {
-        let (mut hasher, mut step) =
-            (blake3::Hasher::new(), [MAGIC, self.file.to_le_bytes(), self.bytes.to_le_bytes()].concat());
+        let mut hasher = blake3::Hasher::new();
+        let mut step = [MAGIC, self.file.to_le_bytes(), self.bytes.to_le_bytes()].concat();
         for place in &self.places {
             step.extend_from_slice(&place.hash);
             step.extend_from_slice(&place.offset.to_le_bytes());
@@ -98,7 +99,8 @@ impl List {
 
     /// Reads a list, and nothing after it.
     pub(crate) fn decode(from: &mut impl Read) -> io::Result<(List, Id)> {
-        let (mut hasher, mut head) = (blake3::Hasher::new(), [[0; 8]; HEAD_BYTES / 8]);
+        let mut hasher = blake3::Hasher::new();
+        let mut head = [[0; 8]; HEAD_BYTES / 8];
         from.read_exact(head.as_flattened_mut())?;
         hasher.update(head.as_flattened());
         let mut list =

@@ -29,8 +29,8 @@ impl Image for InMemory {
 }
 
 fn blank(file: &[u8], roots: &[u32]) -> Result<Vec<u8>, MachineFault> {
-    let (blank, mut bytes) =
-        (Blank::new(Arc::new(InMemory(file.into())), roots, &mut Effort::at_once())?, file.to_vec());
+    let blank = Blank::new(Arc::new(InMemory(file.into())), roots, &mut Effort::at_once())?;
+    let mut bytes = file.to_vec();
     blank.read(0, &mut bytes).map(|()| bytes)
 }
 
@@ -104,12 +104,14 @@ fn a_blank_database_has_the_same_rows_and_no_byte_of_deleted_ones() {
 
 #[test]
 fn damage_is_an_error_and_gets_no_new_checksum() {
-    let (folder, mut rng) = (tempfile::tempdir().unwrap(), Rng::with_seed(1));
+    let folder = tempfile::tempdir().unwrap();
+    let mut rng = Rng::with_seed(1);
     let (mut sealed, roots) = create(&folder.path().join("sealed.db"), None, 1, 10);
     sealed[roots[0] as usize * 4096 - 9] ^= 1;
     assert_eq!(blank(&sealed, &roots).map(drop).unwrap_err().kind, FaultKind::Damaged);
 
-    let ((file, roots), mut refused) = (create(&folder.path().join("plain.db"), Some(512), 1, 10), 0);
+    let (file, roots) = create(&folder.path().join("plain.db"), Some(512), 1, 10);
+    let mut refused = 0;
     for _ in 0..2000 {
         let mut damaged = file.clone();
         for within in [rng.usize(..24), rng.usize(..512)] {

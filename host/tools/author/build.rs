@@ -140,7 +140,8 @@ fn main() -> Result<(), Box<dyn Error>> {
 
 /// A page of the manual for a project, which has none of the other pages. Of links to those, only the text stays.
 fn without_links_to_files(page: &str) -> String {
-    let (mut parts, is_file) = (page.split("]("), |target: &str| target.contains(".md") || target.starts_with("../"));
+    let mut parts = page.split("](");
+    let is_file = |target: &str| target.contains(".md") || target.starts_with("../");
     let mut copy = parts.next().unwrap_or_default().to_owned();
     for part in parts {
         match (part.split_once(')'), copy.rfind('[')) {
@@ -208,7 +209,8 @@ fn workspace_of(root: &Path, files: &[(String, PathBuf)]) -> Result<String, Box<
     let workspace = ours.get("workspace").and_then(toml::Value::as_table).ok_or("no [workspace]")?;
     let offered = workspace.get("dependencies").and_then(toml::Value::as_table).ok_or("no [workspace.dependencies]")?;
 
-    let (mut members, mut inherited) = (Vec::new(), BTreeSet::new());
+    let mut members = Vec::new();
+    let mut inherited = BTreeSet::new();
     for (place, path) in files.iter().filter(|(place, _)| place.ends_with("/Cargo.toml")) {
         let folder = place.trim_end_matches("/Cargo.toml");
         members.push(toml::Value::from(folder));

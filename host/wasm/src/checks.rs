@@ -49,7 +49,8 @@ pub(crate) fn named(descriptors: &[u8], pool: &DescriptorPool) -> Result<HashMap
             && one.kind() == Kind::String
             && one.containing_message().full_name() == "google.protobuf.MethodOptions"
     });
-    let (numbers, mut checks) = (options.map(|option| option.number()).collect::<Vec<_>>(), HashMap::new());
+    let numbers = options.map(|option| option.number()).collect::<Vec<_>>();
+    let mut checks = HashMap::new();
     if numbers.is_empty() {
         return Ok(checks);
     }

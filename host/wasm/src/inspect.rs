@@ -356,7 +356,8 @@ fn check_files(files: &[FileDescriptorProto]) -> Result<(), BadModule> {
     }
     let by_name: HashMap<&str, &FileDescriptorProto> = files.iter().map(|file| (file.name(), file)).collect();
     for file in files {
-        let (mut count, mut next) = (0, vec![file]);
+        let mut count = 0;
+        let mut next = vec![file];
         while let Some(file) = next.pop() {
             let names = file.public_dependency.iter().filter_map(|at| file.dependency.get(usize::try_from(*at).ok()?));
             next.extend(names.filter_map(|name| by_name.get(name.as_str())));
@@ -401,7 +402,8 @@ pub fn decode_service(bytes: &[u8]) -> Result<Service, BadModule> {
             let query = options.is_some_and(|o| {
                 o.idempotency_level() == prost_reflect::prost_types::method_options::IdempotencyLevel::NoSideEffects
             });
-            let (input, output) = (method.input().full_name().to_owned(), method.output().full_name().to_owned());
+            let input = method.input().full_name().to_owned();
+            let output = method.output().full_name().to_owned();
             methods.push(Method { name, input, output, query: query || stream.is_some(), stream });
         }
     }

@@ -287,7 +287,8 @@ impl Guest {
         let (call, answer) = self.call(Some(database), |store, exports| exports.ask(store, ctx, ask));
         let answer = match answer {
             Ok(Ok(reply)) if reply.len() as u64 > reply_bytes_max => {
-                let (limit, actual) = (Limit::ReplyBytes, Some(reply.len() as u64));
+                let limit = Limit::ReplyBytes;
+                let actual = Some(reply.len() as u64);
                 Err(Cause::LimitReached { limit, max: reply_bytes_max, actual }.into())
             }
             Ok(Ok(reply)) => Ok(Bytes::from(reply)),
@@ -318,7 +319,8 @@ impl Guest {
         database: Option<Box<Database>>,
         run: impl FnOnce(&mut Store<GuestState>, &mut Exports) -> wasmtime::Result<R>,
     ) -> (Call, Result<R, Ended>) {
-        let (fuel, call) = (self.store.data().limits.fuel, Call { database, ..Call::default() });
+        let fuel = self.store.data().limits.fuel;
+        let call = Call { database, ..Call::default() };
         // Set the fuel here, after instantiation, whose cost does not count toward the limit.
         if let Err(error) = self.store.set_fuel(fuel) {
             return (call, Err(engine_fault(error).into()));

@@ -180,7 +180,8 @@ fn has_room_for_stack() -> bool {
 fn log(module: &Arc<str>, level: Level, message: &str, to_host_log: bool) {
     let text = printable(message);
     if to_host_log {
-        let (module, line) = (&**module, || text.replace('\n', "\\n"));
+        let module = &**module;
+        let line = || text.replace('\n', "\\n");
         match level {
             Level::Debug => tracing::debug!(target: "telegraft::guest", module, "{}", cut(&line(), LINE_BYTES_MAX)),
             Level::Info => tracing::info!(target: "telegraft::guest", module, "{}", cut(&line(), LINE_BYTES_MAX)),

@@ -41,7 +41,8 @@ pub(crate) struct Functions {
 impl Functions {
     fn of(pre: &InstancePre<GuestState>, contract: Contract, digest: &Digest) -> wasmtime::Result<Self> {
         let find = |interface: &str, name: &str| {
-            let (component, interface) = (pre.component(), contract.name(interface));
+            let component = pre.component();
+            let interface = contract.name(interface);
             let within = component.get_export_index(None, interface.as_str());
             let missing = || wasmtime::Error::msg(format!("its export `{interface}` has no `{name}`"));
             within.and_then(|within| component.get_export_index(Some(&within), name)).ok_or_else(missing)
@@ -72,7 +73,8 @@ impl Prepared {
     /// Fails if a function of the interface `machine` is missing.
     pub(crate) fn new(digest: Digest, pre: InstancePre<GuestState>, interfaces: Interfaces) -> wasmtime::Result<Self> {
         let Interfaces { contract, imports, exports } = interfaces;
-        let (functions, known) = (Arc::new(Functions::of(&pre, contract, &digest)?), Arc::default());
+        let functions = Arc::new(Functions::of(&pre, contract, &digest)?);
+        let known = Arc::default();
         Ok(Self { digest, pre: Opaque::new(pre), functions, imports: imports.into(), exports: exports.into(), known })
     }
 

@@ -122,7 +122,8 @@ impl Origin {
     /// Restores an instance whose calls have all returned, and returns how many bytes of memory are its own. With `None` it must be
     /// dropped.
     pub(crate) fn restore(&mut self, store: &mut Store, pages: &Pages) -> Option<usize> {
-        let (mut own_bytes, in_vain_bytes) = (0, &mut self.in_vain_bytes);
+        let mut own_bytes = 0;
+        let in_vain_bytes = &mut self.in_vain_bytes;
         self.restores += 1;
         let trims = self.restores == TRIM_AT;
         for ((func, at_first), image) in self.parts.iter_mut().zip(&self.image.memories) {

@@ -92,13 +92,15 @@ mod tests {
 
     #[test]
     fn a_waiter_that_is_canceled_gets_no_slot_and_leaves_it_to_the_next() {
-        let (slots, never) = (Slots::new(1), Cancellation::default());
+        let slots = Slots::new(1);
+        let never = Cancellation::default();
         std::thread::scope(|scope| {
             // Returns the slot if this test fails, so that the thread ends.
             let _taken = slots.take(&never).unwrap();
             let cancellation = Cancellation::default();
             let (send, answered) = std::sync::mpsc::channel();
-            let (slots, canceled) = (&slots, cancellation.clone());
+            let slots = &slots;
+            let canceled = cancellation.clone();
             scope.spawn(move || send.send(slots.take(&canceled).is_some()).unwrap());
             assert!(answered.recv_timeout(CANCELED_LOOK * 5).is_err(), "no slot is free");
             cancellation.cancel();

@@ -42,7 +42,8 @@ impl Stack {
     }
 
     fn of_functions<'a>(functions: impl Iterator<Item = (&'a str, Option<usize>)>) -> Option<Stack> {
-        let (mut frames, mut has_sources) = (Vec::new(), false);
+        let mut frames = Vec::new();
+        let mut has_sources = false;
         for (name, offset) in functions {
             has_sources |= name.contains('\n');
             let in_table = offset.and_then(|offset| look_up(name, offset));
@@ -72,7 +73,8 @@ pub(crate) fn without_stack(error: wasmtime::Error) -> wasmtime::Error {
 
 /// The frames of an instruction, the innermost first; `None` if the table in `name` does not have them.
 fn look_up(name: &str, offset: usize) -> Option<Vec<&str>> {
-    let (lines, key) = (name.lines().collect::<Vec<_>>(), format!("{offset}:"));
+    let lines = name.lines().collect::<Vec<_>>();
+    let key = format!("{offset}:");
     let mut number: usize = lines.get(1)?.split(' ').find_map(|entry| entry.strip_prefix(&key))?.parse().ok()?;
     let mut frames = Vec::new();
     while number >= 2 && frames.len() < FRAMES_MAX {

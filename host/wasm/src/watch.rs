@@ -92,7 +92,8 @@ pub(crate) fn begin(index: u64, is_write: bool) -> Option<Instant> {
 pub(crate) fn end(begun: Instant, module: &Arc<str>, method: &str, fuel: u64) {
     WATCHING.with_borrow_mut(|watching| {
         let Some(Watching { slow_after, index, seen }) = watching else { return };
-        let (index, time) = (index.take().unwrap_or_default(), begun.elapsed());
+        let index = index.take().unwrap_or_default();
+        let time = begun.elapsed();
         spent::add(Spent { index, fuel, time });
         if time >= *slow_after && seen.slow.len() < SLOW_CALLS_MAX {
             seen.slow.push(SlowCall { index, module: Arc::clone(module), method: method.to_owned(), time, fuel });
@@ -133,7 +134,8 @@ mod tests {
     use super::*;
 
     fn write(index: u64, lines: usize) {
-        let (module, begun) = (Arc::from("a 1"), begin(index, true));
+        let module = Arc::from("a 1");
+        let begun = begin(index, true);
         (0..lines).for_each(|_| line("info", &module, "text"));
         begun.into_iter().for_each(|begun| end(begun, &module, "a/B", 7));
     }

@@ -60,7 +60,8 @@ impl Server {
     pub async fn start(bucket: &str, secret: &str) -> Result<Self> {
         let folder = tempfile::tempdir()?;
         std::fs::create_dir(folder.path().join(bucket))?;
-        let (secret, accepts_parts) = (watch::Sender::new(secret.to_owned()), watch::Sender::new(true));
+        let secret = watch::Sender::new(secret.to_owned());
+        let accepts_parts = watch::Sender::new(true);
         let files = s3s_fs::FileSystem::new(folder.path()).map_err(|error| anyhow!("{error:?}"))?;
         let mut service = S3ServiceBuilder::new(files);
         service.set_auth(Keys(secret.subscribe()));
@@ -104,9 +105,12 @@ async fn serve(
     rules: Arc<Mutex<Rules>>,
 ) {
     while let Ok((socket, _)) = listener.accept().await {
-        let (service, accepts_parts, rules) = (service.clone(), accepts_parts.clone(), rules.clone());
+        let service = service.clone();
+        let accepts_parts = accepts_parts.clone();
+        let rules = rules.clone();
         let answer = service_fn(move |request: Request<Incoming>| {
-            let (service, mut accepts_parts) = (service.clone(), accepts_parts.clone());
+            let service = service.clone();
+            let mut accepts_parts = accepts_parts.clone();
             let refusal = rules.lock().unwrap_or_else(PoisonError::into_inner).judge(&request);
             let is_ignored = rules.lock().unwrap_or_else(PoisonError::into_inner).ignores(&request);
             async move {

@@ -152,7 +152,8 @@ fn write_file(fd: c_int, offset: Option<i64>, bytes: usize, real: impl FnOnce(us
     simulate(|| {
         wait(disk, Call::Write, &path)?;
         let mut usage = lock();
-        let (verdict, metadata) = (disk.judge(kind, Call::Write)?, file.metadata()?);
+        let verdict = disk.judge(kind, Call::Write)?;
+        let metadata = file.metadata()?;
         let bytes = if verdict == Verdict::Shorten { bytes.div_ceil(2) } else { bytes };
         // SAFETY: takes no pointer.
         let appends = unsafe { libc::fcntl(fd, libc::F_GETFL) } & libc::O_APPEND != 0;
@@ -182,8 +183,10 @@ fn sync_file(fd: c_int, real: impl FnOnce() -> c_long) -> c_long {
     let Some((disk, kind, path, file)) = on_disk(fd) else { return real() };
     simulate(|| {
         wait(disk, Call::Sync, &path)?;
-        let (metadata, alone) = (file.metadata()?, lock());
-        let (verdict, position) = (disk.judge(kind, Call::Sync)?, disk.unsynced(&metadata)?.position());
+        let metadata = file.metadata()?;
+        let alone = lock();
+        let verdict = disk.judge(kind, Call::Sync)?;
+        let position = disk.unsynced(&metadata)?.position();
         drop(alone);
         carry_out(verdict, || {
             let answer = answer(real());
@@ -201,7 +204,8 @@ fn change_name(call: Call, folder: c_int, name: &CStr, real: impl FnOnce() -> c_
     let find = || {
         let folder = if folder == AT_FDCWD { ".".to_owned() } else { format!("/proc/self/fd/{folder}") };
         let path = PathBuf::from(folder).join(OsStr::from_bytes(name.to_bytes()));
-        let (disk, path) = (DISK.as_ref()?, path.parent()?.canonicalize().ok()?.join(path.file_name()?));
+        let disk = DISK.as_ref()?;
+        let path = path.parent()?.canonicalize().ok()?.join(path.file_name()?);
         // The removal of a file that does not exist must not count as a hit.
         Some((disk, disk.kind(&path).filter(|_| call != Call::Remove || path.exists())?))
     };

@@ -47,7 +47,8 @@ extern "C" fn load() {
     let Some(path) = std::env::var_os(SYSTEM_VARIABLE) else { return };
     let file = File::options().read(true).write(true).open(path);
     let file = file.unwrap_or_else(|error| panic!("the simulated system has no file: {error}"));
-    let (bytes, access) = (size_of::<[AtomicI64; Slot::COUNT]>(), libc::PROT_READ | libc::PROT_WRITE);
+    let bytes = size_of::<[AtomicI64; Slot::COUNT]>();
+    let access = libc::PROT_READ | libc::PROT_WRITE;
     // SAFETY: the file has these bytes, any bytes are numbers, and the mapping is aligned and is never removed.
     let slots = unsafe {
         let mapped = libc::mmap(ptr::null_mut(), bytes, access, libc::MAP_SHARED, file.as_raw_fd(), 0);
@@ -79,7 +80,8 @@ fn is_named(fd: c_int, part: &str) -> bool {
 
 /// Whether this thread gets no block of so many bytes. Allocates nothing.
 fn lacks_memory(bytes: usize) -> bool {
-    let (limit, mut name) = (get(Slot::ReadAllocationBytes), [0_u8; 16]);
+    let limit = get(Slot::ReadAllocationBytes);
+    let mut name = [0_u8; 16];
     if limit == 0 || (bytes as u64) < limit.cast_unsigned() {
         return false;
     }

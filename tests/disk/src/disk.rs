@@ -182,7 +182,8 @@ impl Disk {
 
     /// All files in the data folder, in the order of their kinds and paths. The host must not be running.
     pub fn files(&self) -> io::Result<Vec<(FileKind, PathBuf)>> {
-        let (mut folders, mut files) = (vec![self.data.clone()], Vec::new());
+        let mut folders = vec![self.data.clone()];
+        let mut files = Vec::new();
         // A new host may have been killed before it has created its folder.
         folders.retain(|folder| folder.exists());
         while let Some(folder) = folders.pop() {

@@ -204,16 +204,19 @@ mod tests {
 
     /// All that power losses leave of the synced file `ab` after these steps.
     fn outcomes(steps: &[Step], loss: Loss) -> io::Result<Vec<String>> {
-        let (folder, mut found) = (tempfile::tempdir()?, BTreeSet::new());
+        let folder = tempfile::tempdir()?;
+        let mut found = BTreeSet::new();
         let path = folder.path().join("file");
         let unsynced = || Unsynced::open(&folder.path().join("records"));
         for seed in 0..if loss == Loss::All { 1 } else { 100 } {
-            let (file, mut position) = (File::create(&path)?, 0);
+            let file = File::create(&path)?;
+            let mut position = 0;
             file.write_all_at(&sectors("ab"), 0)?;
             for step in steps {
                 match *step {
                     Write(sector, letters) | Announce(sector, letters) => {
-                        let (offset, bytes) = ((sector * SECTOR_BYTES) as u64, sectors(letters));
+                        let offset = (sector * SECTOR_BYTES) as u64;
+                        let bytes = sectors(letters);
                         unsynced()?.record(&file, Change::Write { offset, bytes: bytes.len() as u64 })?;
                         file.write_all_at(if matches!(step, Write(..)) { &bytes } else { &[] }, offset)?;
                     }

@@ -71,8 +71,14 @@ impl Schedule {
     /// A run with one process, whose only thread has the place 0 and the turn.
     #[must_use]
     pub fn new(seed: u64, pid: i32) -> Self {
-        let (threads, processes) = ([Thread::default(); THREADS_MAX], [Process::default(); PROCESSES_MAX]);
-        let (turns, digest, now_ns, running, starting, threads_end) = (0, 0, 0, 0, 0, 0);
+        let threads = [Thread::default(); THREADS_MAX];
+        let processes = [Process::default(); PROCESSES_MAX];
+        let turns = 0;
+        let digest = 0;
+        let now_ns = 0;
+        let running = 0;
+        let starting = 0;
+        let threads_end = 0;
         let mut new = Self { turns, digest, now_ns, random: seed, running, starting, threads_end, threads, processes };
         new.add_process(pid, 0);
         new
@@ -170,7 +176,8 @@ impl Schedule {
 
     /// Gives the turn to a random one of the threads that can run soonest, and returns its place. `None` if all wait forever.
     pub fn next_turn(&mut self) -> Option<usize> {
-        let (mut soonest, mut count) = (u64::MAX, 0);
+        let mut soonest = u64::MAX;
+        let mut count = 0;
         for (_, due_ns) in self.due() {
             if due_ns < soonest {
                 (soonest, count) = (due_ns, 0);

@@ -146,7 +146,8 @@ impl Books {
 
     /// Returns the number of credits.
     fn money_is_kept(&self, outcomes: &Outcomes<'_>) -> Result<usize> {
-        let (mut change, mut counts) = (-(0..TELLERS).map(opening).sum::<i64>(), Vec::new());
+        let mut change = -(0..TELLERS).map(opening).sum::<i64>();
+        let mut counts = Vec::new();
         for Account { name, totals, .. } in self.accounts.values() {
             let is_own =
                 |outcome: &&Outcome| matches!(outcome, Outcome::Credited(by, _) if *by == opening_of(totals.balance));
@@ -221,7 +222,8 @@ mod tests {
         let response = |call| Ended { call, status: 200, body: call_name("x", call).into(), ..Ended::default() };
         let missed = Ended { call: 3, code: Code::NotFound as u32, ..Ended::default() };
         let account = |teller: usize, change, credits, results: Vec<Ended>| {
-            let (balance, calls) = (opening(teller) + change, results.len() as u64);
+            let balance = opening(teller) + change;
+            let calls = results.len() as u64;
             let totals = Totals { balance, calls, credits, ..Totals::default() };
             (teller.to_string(), Account { name: NAMES[teller], totals, results })
         };

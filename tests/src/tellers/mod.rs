@@ -120,12 +120,14 @@ impl Tellers {
     /// If a machine takes no write.
     pub async fn start(&mut self, pause_max: Duration, journal: Journal) -> Result<()> {
         for (teller, client) in self.clients[..TELLERS].iter().enumerate() {
-            let (client, deposit) =
-                (client.with_timeout(Duration::from_secs(60)), DepositRequest { amount: opening(teller) });
+            let client = client.with_timeout(Duration::from_secs(60));
+            let deposit = DepositRequest { amount: opening(teller) };
             client.write::<Done>("teller.v1.Teller/Deposit", &deposit).await.context("a new teller takes no write")?;
         }
         for (name, client) in NAMES.into_iter().zip(self.clients.clone()) {
-            let (url, orders, journal) = (self.server.url(), self.orders.clone(), journal.clone());
+            let url = self.server.url();
+            let orders = self.orders.clone();
+            let journal = journal.clone();
             let writer = Writer { name, client, url, rng: self.rng.fork(), orders, journal };
             self.writers.spawn(writer.run(pause_max, self.signal.subscribe()));
         }
@@ -150,7 +152,8 @@ impl Tellers {
     /// If there is no such moment yet.
     pub async fn books(&self) -> Result<Books> {
         ensure!(self.signal.is_closed(), "a client still writes");
-        let (before, mut accounts) = (self.totals().await?, BTreeMap::new());
+        let before = self.totals().await?;
+        let mut accounts = BTreeMap::new();
         for (origin, (name, totals)) in before.clone() {
             let Totals { awaited, calls, .. } = totals;
             ensure!(awaited == 0, "{awaited} of the {calls} calls of {} have no result", NAMES[name]);
@@ -201,7 +204,8 @@ struct Writer {
 
 impl Writer {
     async fn run(mut self, pause_max: Duration, mut signal: watch::Receiver<bool>) {
-        let (mut number, mut hurried) = (0, 0);
+        let mut number = 0;
+        let mut hurried = 0;
         while !*signal.borrow() {
             number += 1;
             self.write(format!("{}#{number}", self.name)).await;
@@ -215,7 +219,8 @@ impl Writer {
 
     /// Has the machine make some calls. Sometimes the write fails afterward, and then none may be sent.
     async fn write(&mut self, label: String) {
-        let (repeats, fail) = (self.rng.u32(..CALLS_MAX), self.rng.u8(..16) == 0);
+        let repeats = self.rng.u32(..CALLS_MAX);
+        let fail = self.rng.u8(..16) == 0;
         let (kind, method, payload) = if self.rng.u8(..3) == 0 {
             let request = HttpCall {
                 url: self.url.clone(),
@@ -230,7 +235,8 @@ impl Writer {
             };
             (Kind::Request { label }, "teller.v1.Teller/Request", request.encode_to_vec())
         } else {
-            let (to, reject) = (NAMES[self.rng.usize(..NAMES.len())], self.rng.u8(..8) == 0);
+            let to = NAMES[self.rng.usize(..NAMES.len())];
+            let reject = self.rng.u8(..8) == 0;
             let request =
                 TransferRequest { to: to.to_owned(), amount: self.rng.i64(1..AMOUNT_MAX), reject, repeats, fail };
             (Kind::Transfer { to, reject }, "teller.v1.Teller/Transfer", request.encode_to_vec())

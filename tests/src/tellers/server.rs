@@ -41,7 +41,8 @@ pub struct Server {
 impl Server {
     pub async fn start(address: SocketAddr, mut rng: Rng) -> Result<Self> {
         let listener = TcpListener::bind(address).await.with_context(|| format!("listening on {address}"))?;
-        let (address, keys) = (listener.local_addr()?, Arc::<Mutex<Keys>>::default());
+        let address = listener.local_addr()?;
+        let keys = Arc::<Mutex<Keys>>::default();
         let noted = keys.clone();
         let accept = async move {
             let mut connections = JoinSet::new();
@@ -67,10 +68,8 @@ async fn serve(socket: TcpStream, keys: Arc<Mutex<Keys>>, mut rng: Rng) -> Resul
     let mut socket = BufReader::new(socket);
     loop {
         let request = Request::read(&mut socket).await?;
-        let (name, key) = (
-            call_name(&request.body, request.header(CALL_HEADER).parse()?),
-            request.header("idempotency-key").to_owned(),
-        );
+        let name = call_name(&request.body, request.header(CALL_HEADER).parse()?);
+        let key = request.header("idempotency-key").to_owned();
         keys.lock().unwrap_or_else(PoisonError::into_inner).entry(name.clone()).or_default().insert(key);
         let (status, delay_ms) = match rng.u8(..32) {
             0..2 => return Ok(()),
@@ -100,7 +99,8 @@ impl Request {
     ///
     /// If the connection ends before that.
     pub async fn read(socket: &mut BufReader<TcpStream>) -> Result<Self> {
-        let (mut headers, mut line) = (BTreeMap::new(), String::new());
+        let mut headers = BTreeMap::new();
+        let mut line = String::new();
         socket.read_line(&mut line).await?;
         if line.starts_with("GET ") || line.starts_with("HEAD ") {
             headers.insert("content-length".to_owned(), "0".to_owned());

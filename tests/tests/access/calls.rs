@@ -66,8 +66,8 @@ async fn a_machine_needs_a_grant_and_the_data_of_its_calls_needs_sql() -> Result
     let request = json!({ "url": url, "headers": [{ "name": "a", "value": "private" }], "body": "cHJpdmF0ZQ==" });
     closed.json(1, ADMIN, &format!("call teller.v1.Teller/Request {request}")).await?;
     closed.json(1, ADMIN, "role set observer --permissions inspect").await?;
-    let (observer, mut calls) =
-        (closed.token("observer --role observer").await?, CallsClient::new(closed.cluster.client(1)?.channel()));
+    let observer = closed.token("observer --role observer").await?;
+    let mut calls = CallsClient::new(closed.cluster.client(1)?.channel());
     for (token, private) in [(ADMIN, 3), (&observer, 0)] {
         let list = format!("{:?}", calls.list(with_token(token, ListCalls::default())?).await?.into_inner());
         ensure!(list.contains("/pay") && list.matches("private").count() == private, "{list}");

@@ -91,7 +91,8 @@ impl Logins {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_host_follows_the_keys_of_its_issuers_and_outlasts_their_failures() -> Result<()> {
     let site = IssuerSite::start().await?;
-    let (users, url) = (format!("{}/users/", site.url), &site.url);
+    let users = format!("{}/users/", site.url);
+    let url = &site.url;
     site.serve("/staff", &set(&[9])).await;
     let staff = |audience, more| {
         format!(
@@ -171,7 +172,8 @@ async fn each_issuer_has_its_own_principals_keys_and_grants(logins: &Logins) -> 
 async fn an_unknown_key_causes_few_fetches(logins: &Logins) -> Result<()> {
     logins.site.serve("/users/keys", &set(&[2])).await;
     until("the new key", PATIENCE, async || logins.who(&logins.user(2)).await).await?;
-    let (begun, before) = (Instant::now(), logins.site.requests("/users/keys").await);
+    let begun = Instant::now();
+    let before = logins.site.requests("/users/keys").await;
     // The host has verified the first of these before.
     for key in [1].into_iter().chain(100..150) {
         ensure!(logins.who(&logins.user(key)).await.is_err(), "the key {key} is accepted");

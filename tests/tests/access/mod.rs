@@ -249,7 +249,8 @@ async fn a_jwt_counts_only_with_the_right_key_issuer_audience_and_time() -> Resu
     }
 
     // A broken file changes nothing. A key that is withdrawn ends its JWTs, also those that were verified before.
-    let (by_rsa, by_ed25519) = (text(&cases["accepted"]["RS256"]), text(&cases["accepted"]["EdDSA"]));
+    let by_rsa = text(&cases["accepted"]["RS256"]);
+    let by_ed25519 = text(&cases["accepted"]["EdDSA"]);
     fs::write(closed.file("keys.json"), "{\"keys\": [")?;
     until("the host to report the file", PATIENCE, async || {
         ensure!(fs::read_to_string(closed.cluster.host(1)?.log_file())?.contains("earlier content stays valid"));
@@ -270,8 +271,8 @@ async fn a_module_knows_who_writes_and_who_reads_through_any_host() -> Result<()
     let closed = Closed::start(3, "", &[]).await?;
     fs::write(closed.file("chat.wasm"), telegraft_modules::CHAT)?;
     closed.json(1, ADMIN, "machine create chat --replicas 1 --module FOLDER/chat.wasm").await?;
-    let (ada, bob) =
-        (closed.token("ada --role write@chat").await?, closed.token("bob --role write --role admin@main").await?);
+    let ada = closed.token("ada --role write@chat").await?;
+    let bob = closed.token("bob --role write --role admin@main").await?;
     let call = async |host, token, line: &str| {
         closed.run(host, token, &format!("call chat.v1.Chat/{line} --machine chat --json")).await
     };

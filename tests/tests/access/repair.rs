@@ -8,7 +8,8 @@ async fn a_statement_that_writes_needs_repair_and_the_rows_of_its_dry_run_need_s
     closed.json(1, ADMIN, "module activate FOLDER/kv.wasm").await?;
     closed.json(1, ADMIN, PUT).await?;
     closed.json(1, ADMIN, "role set fixer --permissions repair").await?;
-    let (author, fixer) = (closed.token("author --role author").await?, closed.token("fixer --role fixer@main").await?);
+    let author = closed.token("author --role author").await?;
+    let fixer = closed.token("fixer --role fixer@main").await?;
     let delete = "sql --write DELETE/**/FROM/**/pairs";
     let dry_run = format!("{delete} --dry-run");
     for line in [delete, &dry_run] {
@@ -29,7 +30,8 @@ async fn a_statement_that_writes_needs_repair_and_the_rows_of_its_dry_run_need_s
 
 /// `author` has only `sql` of the two, and `fixer` only `repair`. The table `pairs` has one row, before and after.
 async fn an_export_needs_sql_and_an_import_needs_repair(closed: &Closed, author: &str, fixer: &str) -> Result<()> {
-    let (export, import) = ("export FOLDER/pairs.csv --table pairs", "import FOLDER/pairs.csv --on-conflict skip");
+    let export = "export FOLDER/pairs.csv --table pairs";
+    let import = "import FOLDER/pairs.csv --on-conflict skip";
     for line in [export, "export FOLDER/main.db"] {
         refused(&closed.run(1, fixer, line).await?, &["PERMISSION_DENIED", "`sql`"])?;
     }

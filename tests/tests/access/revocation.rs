@@ -33,7 +33,8 @@ async fn a_webhook_waits_while_no_majority_confirms_it() -> Result<()> {
     let mut closed = Closed::start(2, "revocation_time = \"1s\"", &[("key", "the-secret-of-the-webhook")]).await?;
     std::fs::write(closed.file("beacon.wasm"), telegraft_modules::BEACON)?;
     closed.json(1, ADMIN, "machine create solo --replicas 1 --module FOLDER/beacon.wasm").await?;
-    let (host, endpoint) = (closed.host_of("solo").await?, TcpListener::bind("127.0.0.1:0").await?);
+    let host = closed.host_of("solo").await?;
+    let endpoint = TcpListener::bind("127.0.0.1:0").await?;
     let create =
         format!("webhook create mail http://{} --machine solo --secret-file FOLDER/key", endpoint.local_addr()?);
     closed.json(host, ADMIN, &create).await?;

@@ -10,7 +10,8 @@ async fn a_tenant_rolls_out_only_its_own_modules_to_its_own_machines() -> Result
     for name in ["a/1", "a/2", "b/1"] {
         closed.json(1, ADMIN, &format!("machine create {name}")).await?;
     }
-    let (ada, bob) = (closed.token("ada --role author@a/*").await?, closed.token("bob --role author@b/*").await?);
+    let ada = closed.token("ada --role author@a/*").await?;
+    let bob = closed.token("bob --role author@b/*").await?;
     let first = closed.json(1, &ada, "module activate FOLDER/kv.wasm --machine a/1").await?;
     let digest = first["module"]["digest"].as_str().context("no digest")?;
     closed.json(1, &ada, &format!("module activate {digest} --machine a/2")).await?;

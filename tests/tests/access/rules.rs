@@ -134,7 +134,8 @@ async fn secrets_are_kept_encrypted_and_change_their_key(closed: &Closed, old_ke
 /// Answers one request without a body. Returns its header `authorization`, which the response repeats.
 async fn answer(server: &TcpListener) -> Result<String> {
     let (stream, _) = tokio::time::timeout(PATIENCE, server.accept()).await??;
-    let (mut lines, mut found) = (BufReader::new(stream).lines(), String::new());
+    let mut lines = BufReader::new(stream).lines();
+    let mut found = String::new();
     while let Some(line) = lines.next_line().await?.filter(|line| !line.is_empty()) {
         found.extend(line.strip_prefix("authorization: "));
     }
@@ -172,7 +173,8 @@ async fn hides(closed: &Closed, line: &str, expected: &str) -> Result<()> {
 }
 
 async fn a_secret_reaches_only_its_server(closed: &Closed) -> Result<()> {
-    let (bound, other) = (TcpListener::bind("127.0.0.1:0").await?, TcpListener::bind("127.0.0.1:0").await?);
+    let bound = TcpListener::bind("127.0.0.1:0").await?;
+    let other = TcpListener::bind("127.0.0.1:0").await?;
     let [url, elsewhere] = [bound.local_addr()?, other.local_addr()?].map(|address| format!("http://{address}"));
     closed.json(1, ADMIN, "destination allow http://127.0.0.1:* --machine v/1").await?;
     for (file, value) in ["first", "second"].into_iter().zip(VALUES) {
@@ -225,7 +227,8 @@ async fn destinations_and_grants_are_listed(closed: &Closed) -> Result<()> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn operators_give_machines_settings_secrets_destinations_and_grants() -> Result<()> {
-    let (key, second) = ("a1".repeat(32), format!("\u{feff}{}\r\n", VALUES[1]));
+    let key = "a1".repeat(32);
+    let second = format!("\u{feff}{}\r\n", VALUES[1]);
     let files = [("secrets.key", &*key), ("first", VALUES[0]), ("second", &*second)];
     let mut closed = Closed::start(3, "[secrets]\nkey_file = \"FOLDER/secrets.key\"", &files).await?;
     fs::write(closed.file("teller.wasm"), telegraft_modules::TELLER)?;

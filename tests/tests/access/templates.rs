@@ -54,7 +54,8 @@ async fn post(closed: &Closed, host: u64, token: &str, (machine, method): (&str,
          content-length: {}\r\n\r\n{body}",
         body.len()
     );
-    let (mut stream, mut response) = (TcpStream::connect(address).await?, String::new());
+    let mut stream = TcpStream::connect(address).await?;
+    let mut response = String::new();
     stream.write_all(request.as_bytes()).await?;
     stream.read_to_string(&mut response).await?;
     Ok(response)
@@ -89,7 +90,8 @@ async fn a_wrong_template_is_refused(closed: &Closed) -> Result<()> {
     ] {
         refused(&closed.run(1, ADMIN, &format!("template {line}")).await?, &[words])?;
     }
-    let (author, operator) = (closed.token("a --role author@t/*").await?, closed.token("o --role operator@t/*").await?);
+    let author = closed.token("a --role author@t/*").await?;
+    let operator = closed.token("o --role operator@t/*").await?;
     for (token, line) in [
         (&author, "t/* --limit rows=5"),
         (&operator, "t* --limit rows=5"),
@@ -102,7 +104,8 @@ async fn a_wrong_template_is_refused(closed: &Closed) -> Result<()> {
 }
 
 async fn only_a_valid_write_of_a_permitted_caller_creates(closed: &Closed, signup: &str) -> Result<()> {
-    let (writer, valid) = (closed.token("w --role write@t/*").await?, || deposit("t/none"));
+    let writer = closed.token("w --role write@t/*").await?;
+    let valid = || deposit("t/none");
     for (token, call, code) in [
         (&*writer, valid(), Code::NotFound),
         (signup, deposit("u/1"), Code::PermissionDenied),
@@ -136,8 +139,8 @@ async fn only_a_valid_write_of_a_permitted_caller_creates(closed: &Closed, signu
 async fn every_path_creates_a_machine_that_has_everything(closed: &Closed, signup: &str) -> Result<()> {
     let mut writes = JoinSet::new();
     for host in [1, 2, 3, 1, 2, 3] {
-        let (mut client, request) =
-            (TelegraftClient::new(closed.cluster.client(host)?.channel()), patient(signup, "t/race", deposit(""))?);
+        let mut client = TelegraftClient::new(closed.cluster.client(host)?.channel());
+        let request = patient(signup, "t/race", deposit(""))?;
         writes.spawn(async move { client.client_request(request).await });
     }
     writes.join_all().await.into_iter().try_for_each(|answer| answer.map(drop))?;

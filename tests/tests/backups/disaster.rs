@@ -102,7 +102,8 @@ async fn a_cluster_with_a_hundred_machines_comes_back_by_the_runbook() -> Result
     let url = &site.url;
     site.sh(&lost, &format!("URL={url}\n{SETUP}")).await?;
     let [shop, leaked] = ["shop", "leaked"].map(|name| fs::read_to_string(site.file(&format!("{name}.token"))));
-    let (shop, leaked) = (shop?, leaked?);
+    let shop = shop?;
+    let leaked = leaked?;
     write_to_venues(&lost, &shop, 0).await?;
     site.until_saved(&lost, 2).await?;
     // These are only in the archived logs.
@@ -121,7 +122,8 @@ async fn a_cluster_with_a_hundred_machines_comes_back_by_the_runbook() -> Result
         ensure!([WEBHOOK_SECRET, "in-the-url", shop.trim()].iter().all(|secret| !text.contains(secret)));
     }
 
-    let (mut cluster, mut exported) = (site.first_host(3, true).await?, String::new());
+    let mut cluster = site.first_host(3, true).await?;
+    let mut exported = String::new();
     for block in runbook()? {
         if block.contains("release") {
             site.sh(&cluster, &emit("held")).await?;

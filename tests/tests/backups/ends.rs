@@ -74,18 +74,21 @@ async fn the_rest_of_a_log_is_archived_before_a_drop_a_replacement_a_move_and_a_
     };
 
     // The host that is asked has no replica.
-    let (index, other) = (write(&cluster, folder, "solo").await?, host_of("solo").context("no host")? % 3 + 1);
+    let index = write(&cluster, folder, "solo").await?;
+    let other = host_of("solo").context("no host")? % 3 + 1;
     let dropped = run(&cluster, other, &["machine", "drop", "solo", "--yes"]).await?;
     ensure!(archived(folder, "solo").await? >= index && dropped.stderr.is_empty(), "{dropped:?}");
     until_in_segment(folder, "solo", index).await?;
 
-    let (index, file) = (write(&cluster, folder, "orders").await?, format!("{}/other.tar", folder.display()));
+    let index = write(&cluster, folder, "orders").await?;
+    let file = format!("{}/other.tar", folder.display());
     until("a backup", PATIENCE, async || run(&cluster, 1, &["backup", &file, "--machine", "main"]).await).await?;
     let replaced = run(&cluster, 1, &["restore", &file, "--into", "orders", "--replace", "--yes"]).await?;
     ensure!(archived(folder, "orders").await? >= index && !replaced.stderr.contains("warning"), "{replaced:?}");
     until_in_segment(folder, "orders", index).await?;
 
-    let (index, from) = (write(&cluster, folder, "moved").await?, host_of("moved").context("no host")?);
+    let index = write(&cluster, folder, "moved").await?;
+    let from = host_of("moved").context("no host")?;
     run(&cluster, 1, &["cluster", "drain", &from.to_string()]).await?;
     // A host keeps its replicas while it is drained.
     run(&cluster, 1, &["cluster", "resume", &from.to_string()]).await?;
@@ -105,7 +108,8 @@ async fn a_drop_and_a_stop_say_what_they_cannot_archive() -> Result<()> {
     let folder = all.path().join("backups");
     fs::create_dir(&folder)?;
     let mut cluster = start(1, &folder, &[("orders", "1")]).await?;
-    let (of_orders, of_main) = (write(&cluster, &folder, "orders").await?, write(&cluster, &folder, "main").await?);
+    let of_orders = write(&cluster, &folder, "orders").await?;
+    let of_main = write(&cluster, &folder, "main").await?;
     // As if its disk were no longer mounted.
     fs::rename(&folder, all.path().join("away"))?;
     let dropped = run(&cluster, 1, &["machine", "drop", "orders", "--yes"]).await?;
@@ -133,7 +137,8 @@ async fn a_backup_folder_a_log_file_and_a_key_file_that_hang_hold_up_nothing_els
     let host = cluster.host_mut(1)?;
     host.simulate_disk()?;
     // Only files in the data folder can be stalled.
-    let (mount, disk) = (host.data_dir().join("mount"), host.disk()?);
+    let mount = host.data_dir().join("mount");
+    let disk = host.disk()?;
     symlink(mount.join("stderr"), host.log_file()).and_then(|()| fs::create_dir_all(&mount))?;
     // Otherwise the write of this file would hang, before any backup.
     fs::create_dir(mount.join("_cluster")).and_then(|()| fs::write(mount.join("_cluster/shared-files"), ""))?;
@@ -164,7 +169,8 @@ async fn a_snapshot_that_ends_during_a_drop_leaves_the_data_to_the_running_repli
     let mut cluster = Cluster::prepare(Plan { hosts: 1, ..Plan::default() }).await?;
     let host = cluster.host_mut(1)?;
     host.simulate_disk()?;
-    let (folder, disk) = (host.data_dir().join("machines/2"), host.disk()?);
+    let folder = host.data_dir().join("machines/2");
+    let disk = host.disk()?;
     cluster.start_all().await?;
     cluster.install(telegraft_modules::KV).await?;
     run(&cluster, 1, &["machine", "create", "orders", "--from", "main"]).await?;
@@ -198,7 +204,8 @@ async fn the_folder_of_a_dropped_machine_outlasts_the_work_in_it() -> Result<()>
     let mut cluster = Cluster::prepare(Plan { hosts: 1, ..Plan::default() }).await?;
     let host = cluster.host_mut(1)?;
     host.simulate_disk()?;
-    let (folder, disk) = (host.data_dir().join("machines/2"), host.disk()?);
+    let folder = host.data_dir().join("machines/2");
+    let disk = host.disk()?;
     cluster.start_all().await?;
     cluster.install(telegraft_modules::KV).await?;
     let create = async |name: &str| {

@@ -169,7 +169,8 @@ async fn backups_are_written_at_intervals() -> Result<()> {
     // All hosts share the folder. Two of them have no replica of this machine.
     let created = at(cluster.client(1)?, &["machine", "create", "a/solo", "--replicas", "1", "--from", "main"]).await?;
     ensure!(created.code == 0, "{created:?}");
-    let (main, solo) = (folder.path().join("main"), folder.path().join("a+solo"));
+    let main = folder.path().join("main");
+    let solo = folder.path().join("a+solo");
     until("the first backups", PATIENCE, async || {
         ensure!(!backups_in(&main)?.is_empty() && !backups_in(&solo)?.is_empty());
         Ok(())

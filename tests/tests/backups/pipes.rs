@@ -38,8 +38,10 @@ async fn succeed(host: &HostClient, folder: &Path, line: &str) -> Result<String>
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_backup_is_compressed_by_its_name_and_read_by_its_content() -> Result<()> {
-    let (cluster, folder) = (start().await?, tempfile::tempdir()?);
-    let (host, here) = (cluster.client(1)?, folder.path());
+    let cluster = start().await?;
+    let folder = tempfile::tempdir()?;
+    let host = cluster.client(1)?;
+    let here = folder.path();
     let run = async |line: &str| succeed(host, here, line).await;
     run("telegraft backup all.tar.zst; telegraft backup --machine main one.tgz").await?;
     // As an earlier release has written it.
@@ -68,7 +70,8 @@ async fn a_backup_is_compressed_by_its_name_and_read_by_its_content() -> Result<
         ensure!(until("the data", PATIENCE, async || run(&read).await).await? == "\"v\"\n\"saved\"\n");
     }
 
-    let (last, xz) = (packed.len() - 1, b"\xfd7zXZ\0\0".to_vec());
+    let last = packed.len() - 1;
+    let xz = b"\xfd7zXZ\0\0".to_vec();
     let wrong_length = [&packed[..last], &[packed[last] ^ 1]].concat();
     for (bytes, why) in
         [(packed[..last / 2].to_vec(), "gzip"), (wrong_length, "gzip"), (xz, "`xz -dc`"), (Vec::new(), "is empty")]
@@ -84,8 +87,10 @@ async fn a_backup_is_compressed_by_its_name_and_read_by_its_content() -> Result<
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn links_and_pipes_are_written_through_and_an_interrupted_backup_leaves_no_file() -> Result<()> {
-    let (mut cluster, folder) = (start().await?, tempfile::tempdir()?);
-    let (host, here) = (cluster.client(1)?, folder.path());
+    let mut cluster = start().await?;
+    let folder = tempfile::tempdir()?;
+    let host = cluster.client(1)?;
+    let here = folder.path();
     for line in [
         "mkdir far; ln -s far/real.tar link; telegraft backup link; test -L link; telegraft backup verify far/real.tar",
         "mkfifo fifo; telegraft backup fifo & telegraft backup verify fifo; wait $!; test -p fifo",
@@ -95,7 +100,8 @@ async fn links_and_pipes_are_written_through_and_an_interrupted_backup_leaves_no
     ] {
         succeed(host, here, line).await?;
     }
-    let (real, part) = (here.join("far/real.tar"), here.join("far/real.tar.part"));
+    let real = here.join("far/real.tar");
+    let part = here.join("far/real.tar.part");
     ensure!(fs::metadata(&real)?.permissions().mode() & 0o777 == 0o600);
     let address = host.address().to_string();
     let (_, closed) = io::pipe()?;
@@ -117,9 +123,11 @@ async fn links_and_pipes_are_written_through_and_an_interrupted_backup_leaves_no
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_backup_without_a_damaged_kept_state_is_written_and_fails() -> Result<()> {
-    let (mut cluster, folder) = (start().await?, tempfile::tempdir()?);
+    let mut cluster = start().await?;
+    let folder = tempfile::tempdir()?;
     let index = cluster.install(telegraft_modules::KV).await?.index;
-    let (host, here) = (cluster.client(1)?, folder.path());
+    let host = cluster.client(1)?;
+    let here = folder.path();
     for line in ["telegraft backup whole.tar", "telegraft backup --machine main main.tar"] {
         let ran = shell(host, here, line).await?;
         ensure!(ran.code == 0 && ran.stderr.contains("the data of main from before an activation"), "{line}: {ran:?}");

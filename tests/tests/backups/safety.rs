@@ -35,8 +35,8 @@ fn transfer(from: &str, to: &str, count: u32) -> String {
 async fn money(site: &Site, cluster: &Cluster) -> Result<i64> {
     let select = "telegraft sql --machine 'bank/*' --consistency linearizable 'SELECT balance, (SELECT count(*) FROM awaited) AS n FROM totals'";
     until("the results", PATIENCE, async || {
-        let (first, rows) =
-            (site.json(cluster, select).await?["rows"].take(), site.json(cluster, select).await?["rows"].take());
+        let first = site.json(cluster, select).await?["rows"].take();
+        let rows = site.json(cluster, select).await?["rows"].take();
         let all = rows.as_array().context("no rows")?;
         ensure!(first == rows && all.iter().all(|row| row["n"] == 0), "{rows}");
         Ok(all.iter().filter_map(|row| row["balance"].as_i64()).sum())
@@ -47,7 +47,8 @@ async fn money(site: &Site, cluster: &Cluster) -> Result<i64> {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn copies_send_nothing_until_their_release_and_then_repeat_nothing() -> Result<()> {
     let site = Site::new().await?;
-    let (original, url) = (site.first_host(1, true).await?, &site.url);
+    let original = site.first_host(1, true).await?;
+    let url = &site.url;
     let sell = |topic, machine| format!("{} --machine {machine}", emit(topic));
     let setup = format!(
                 "telegraft cluster init; telegraft module activate beacon.wasm
@@ -94,10 +95,8 @@ async fn a_file_and_archives_that_are_written_during_transfers_restore_all_money
     site.sh(&lost, &format!("{BANKS}; telegraft module activate kv.wasm; telegraft token create shop --role read"))
         .await?;
     site.until_saved(&lost, 1).await?;
-    let (is_saved, round) = (
-        AtomicBool::new(false),
-        [("a", "b"), ("b", "c"), ("c", "a")].map(|(from, to)| transfer(from, to, 40)).join(" &\n") + " & wait",
-    );
+    let is_saved = AtomicBool::new(false);
+    let round = [("a", "b"), ("b", "c"), ("c", "a")].map(|(from, to)| transfer(from, to, 40)).join(" &\n") + " & wait";
     let pay = async {
         while !is_saved.load(Relaxed) {
             site.sh(&lost, &round).await?;
@@ -201,7 +200,8 @@ async fn a_restore_that_continues_several_backups_later_finds_the_moment_of_its_
 async fn no_restore_brings_back_what_a_cluster_or_its_predecessor_has_removed() -> Result<()> {
     const LISTS: &str = "for kind in token grant signer destination secret webhook; do telegraft $kind list; done";
     let site = Site::new().await?;
-    let (lost, url) = (site.first_host(1, true).await?, &site.url);
+    let lost = site.first_host(1, true).await?;
+    let url = &site.url;
     let lines = format!(
         "telegraft cluster init; telegraft module activate beacon.wasm; telegraft token create leaked --role admin
         telegraft grant set leaked --role admin; telegraft signer add leaked signer.pem; telegraft webhook create leaked {url}

@@ -79,7 +79,8 @@ pub async fn check_sharing(location: &str, folder: &Path, hosts: u64) -> Result<
     for key in 0..VALUES {
         put(&cluster, &key.to_string(), noise(key, VALUE_BYTES)).await?;
     }
-    let (main, data) = (folder.join("main"), VALUES * VALUE_BYTES as u64);
+    let main = folder.join("main");
+    let data = VALUES * VALUE_BYTES as u64;
     let next = async || anyhow::Ok(format!("{location}/main/{}", next_backup(&cluster, &main).await?));
     next().await?;
     let before = files(&main, "");
@@ -90,7 +91,8 @@ pub async fn check_sharing(location: &str, folder: &Path, hosts: u64) -> Result<
 
     let outside = tempfile::tempdir()?;
     let copy = outside.path().join("copy.tar");
-    let (path, secret) = (&*copy.to_string_lossy(), &noise(0, VALUE_BYTES)[30_000..30_016]);
+    let path = &*copy.to_string_lossy();
+    let secret = &noise(0, VALUE_BYTES)[30_000..30_016];
     fs::copy(backups_in(&main)?.pop().context("no backup")?, &copy)?;
     expect(&["backup", "verify", path], 2, "--from").await?;
     let piped = shell(cluster.client(1)?, outside.path(), "cat copy.tar | telegraft backup verify -").await?;
@@ -137,8 +139,10 @@ async fn hosts_upload_only_what_has_changed_or_was_lost() -> Result<()> {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_location_has_each_module_once_and_only_while_a_file_names_it() -> Result<()> {
-    let (folder, outside) = (tempfile::tempdir()?, tempfile::tempdir()?);
-    let (folder, here) = (folder.path(), outside.path());
+    let folder = tempfile::tempdir()?;
+    let outside = tempfile::tempdir()?;
+    let folder = folder.path();
+    let here = outside.path();
     let tables = format!("[backups]\nfolder = {folder:?}\ninterval = \"1s\"\nlog_interval = \"200ms\"\n");
     let mut cluster = Cluster::start_with(Plan { hosts: 1, tables, ..Plan::default() }).await?;
     until("the first backup", PATIENCE, async || backups_in(&folder.join("main"))?.pop().context("none")).await?;
@@ -205,8 +209,10 @@ async fn a_location_with_earlier_backups_keeps_whole_files_also_when_those_are_g
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_backup_that_is_removed_while_it_is_read_keeps_its_chunks() -> Result<()> {
     let folder = tempfile::tempdir()?;
-    let (cluster, main) = (one_host(folder.path(), 1).await?, folder.path().join("main"));
-    let (first, read) = (main.join(next_backup(&cluster, &main).await?), main.join("read"));
+    let cluster = one_host(folder.path(), 1).await?;
+    let main = folder.path().join("main");
+    let first = main.join(next_backup(&cluster, &main).await?);
+    let read = main.join("read");
     // What a restore has in its memory.
     fs::copy(&first, &read)?;
     put(&cluster, "large", noise(1, VALUE_BYTES)).await?;
@@ -218,7 +224,8 @@ async fn a_backup_that_is_removed_while_it_is_read_keeps_its_chunks() -> Result<
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn backups_continue_after_a_kill_in_the_middle_of_one_and_status_names_damage() -> Result<()> {
     let folder = tempfile::tempdir()?;
-    let (mut cluster, main) = (one_host(folder.path(), 50).await?, folder.path().join("main"));
+    let mut cluster = one_host(folder.path(), 50).await?;
+    let main = folder.path().join("main");
     next_backup(&cluster, &main).await?;
     // The upload of the module, which is compared first, waits for this pipe.
     let (module, _) = files(folder.path(), ".wasm").pop_first().context("no module")?;
@@ -256,7 +263,8 @@ async fn backups_continue_after_a_kill_in_the_middle_of_one_and_status_names_dam
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_idle_machine_gets_a_new_backup_when_a_shared_file_is_lost() -> Result<()> {
     let folder = tempfile::tempdir()?;
-    let (cluster, main) = (one_host(folder.path(), 50).await?, folder.path().join("main"));
+    let cluster = one_host(folder.path(), 50).await?;
+    let main = folder.path().join("main");
     next_backup(&cluster, &main).await?;
     for kind in [".pack", ".wasm"] {
         let lost = files(folder.path(), kind);
@@ -309,11 +317,14 @@ async fn the_lost_module_of_a_template_is_written_again_although_no_record_chang
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_location_with_recipes_shares_without_its_marker_and_is_read_through_a_link() -> Result<()> {
-    let (folder, outside) = (tempfile::tempdir()?, tempfile::tempdir()?);
-    let (mut cluster, main) = (one_host(folder.path(), 50).await?, folder.path().join("main"));
+    let folder = tempfile::tempdir()?;
+    let outside = tempfile::tempdir()?;
+    let mut cluster = one_host(folder.path(), 50).await?;
+    let main = folder.path().join("main");
     next_backup(&cluster, &main).await?;
     cluster.kill(1)?;
-    let (marker, link) = (folder.path().join("_cluster/shared-files"), outside.path().join("link"));
+    let marker = folder.path().join("_cluster/shared-files");
+    let link = outside.path().join("link");
     fs::remove_file(&marker)?;
     cluster.start_host(1).await?;
     std::os::unix::fs::symlink(&main, &link)?;
@@ -326,7 +337,8 @@ async fn a_location_with_recipes_shares_without_its_marker_and_is_read_through_a
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_files_of_a_replaced_machine_stay_and_may_be_removed() -> Result<()> {
     let folder = tempfile::tempdir()?;
-    let (cluster, main) = (one_host(folder.path(), 50).await?, folder.path().join("main"));
+    let cluster = one_host(folder.path(), 50).await?;
+    let main = folder.path().join("main");
     let old = next_backup(&cluster, &main).await?;
     let origin = old.rsplit('-').nth(1).context("no origin")?;
     let ran =

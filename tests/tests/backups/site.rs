@@ -53,8 +53,10 @@ impl Site {
         ] {
             fs::write(folder.path().join(name), content)?;
         }
-        let (listener, topics) = (TcpListener::bind("127.0.0.1:0").await?, Arc::<Mutex<Vec<String>>>::default());
-        let (url, seen) = (format!("http://{}", listener.local_addr()?), topics.clone());
+        let listener = TcpListener::bind("127.0.0.1:0").await?;
+        let topics = Arc::<Mutex<Vec<String>>>::default();
+        let url = format!("http://{}", listener.local_addr()?);
+        let seen = topics.clone();
         tokio::spawn(async move {
             while let Ok((socket, _)) = listener.accept().await {
                 let seen = seen.clone();

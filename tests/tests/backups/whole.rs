@@ -105,10 +105,12 @@ async fn check_offline(path: &str) -> Result<()> {
 
 /// Checks that a file is refused if it is cut off, lacks a machine, or has a flipped bit.
 async fn check_damage(file: &Path) -> Result<()> {
-    let (whole, bad) = (std::fs::read(file)?, file.with_extension("bad"));
+    let whole = std::fs::read(file)?;
+    let bad = file.with_extension("bad");
     let last = |text: &str| whole.windows(text.len()).rposition(|it| it == text.as_bytes()).context("not in the file");
     let first = |text: &str| whole.windows(text.len()).position(|it| it == text.as_bytes()).context("not in the file");
-    let (third, contents) = (first("machines/3.tar")?, first("contents.json")?);
+    let third = first("machines/3.tar")?;
+    let contents = first("contents.json")?;
     let flipped = |at: usize| [&whole[..at], &[whole[at] ^ 1], &whole[at + 1..]].concat();
     let cases = [
         (whole[..whole.len() / 2].to_vec(), "is the file complete?"),

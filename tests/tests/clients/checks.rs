@@ -176,7 +176,8 @@ async fn each_machine_has_its_own_index(driver: &Driver, cluster: &mut Cluster) 
 
 /// The same client creates the machine again after it was dropped.
 async fn a_first_write_creates_its_machine(driver: &Driver, cluster: &Cluster) -> Result<()> {
-    let (host, file) = (cluster.client(1)?, cluster.folder()?.join("kv.wasm"));
+    let host = cluster.client(1)?;
+    let file = cluster.folder()?.join("kv.wasm");
     fs::write(&file, telegraft_modules::KV)?;
     let set =
         ["template", "set", "new/*", "--create-on-write", "--quota", "1", "--replicas", "1", "--json", "--module"];
@@ -227,11 +228,15 @@ async fn clients_continue_when_their_name_gets_another_machine(driver: &Driver, 
 }
 
 async fn each_write_is_applied_once_while_leaders_fail(driver: &Driver, cluster: &mut Cluster) -> Result<()> {
-    let (stop, counts) = (Arc::new(AtomicBool::new(false)), Arc::<[AtomicU64; WRITERS]>::default());
+    let stop = Arc::new(AtomicBool::new(false));
+    let counts = Arc::<[AtomicU64; WRITERS]>::default();
     let mut writers = JoinSet::new();
     for writer in 0..WRITERS {
-        let (driver, stop, counts) = (driver.clone(), stop.clone(), counts.clone());
-        let (client, key) = (json!({ "hosts": addresses(cluster), "stream": writer % 2 == 1 }), format!("{writer}"));
+        let driver = driver.clone();
+        let stop = stop.clone();
+        let counts = counts.clone();
+        let client = json!({ "hosts": addresses(cluster), "stream": writer % 2 == 1 });
+        let key = format!("{writer}");
         writers.spawn(async move {
             while !stop.load(Relaxed) {
                 let count = counts[writer].load(Relaxed) + 1;

@@ -36,9 +36,11 @@ async fn version(host: &HostClient, key: &str) -> Result<Value> {
 async fn a_write_whose_reply_is_lost_is_applied_once() -> Result<()> {
     let mut cluster = Cluster::start_with(Plan { hosts: 1, ..Plan::default() }).await?;
     cluster.install(telegraft_modules::KV).await?;
-    let (host, token) = (cluster.client(1)?, cluster.folder()?.join("token"));
+    let host = cluster.client(1)?;
+    let token = cluster.folder()?.join("token");
     fs::write(&token, TOKEN)?;
-    let (proxy, token) = (Proxy::start(host.clone()).await?, token.to_string_lossy());
+    let proxy = Proxy::start(host.clone()).await?;
+    let token = token.to_string_lossy();
     let run = async |key: &str, more: &[&str]| {
         proxy.take_seen().await;
         let mut arguments = put(&proxy.address, key);

@@ -84,7 +84,8 @@ impl Driver {
         call["timeout_ms"] = call["timeout_ms"].as_u64().unwrap_or(PATIENCE.as_secs() * 1_000).into();
         match self {
             Self::Rust(clients, subscriptions) => {
-                let (mut clients, name) = (clients.lock().await, call["client"].to_string());
+                let mut clients = clients.lock().await;
+                let name = call["client"].to_string();
                 if !clients.contains_key(&name) {
                     clients.insert(name.clone(), connect(&call["client"])?);
                 }
@@ -209,7 +210,8 @@ async fn subscribe(
         return Ok(position);
     }
     let mut updates = signals.resume(&stored, move |client| {
-        let (beacon, write) = (BeaconClient(client), script(&key, &["while reading"]));
+        let beacon = BeaconClient(client);
+        let write = script(&key, &["while reading"]);
         async move {
             let index = beacon.r#try(Script::default()).await?.index;
             beacon.run(write).await.map(|_| index)

@@ -86,7 +86,8 @@ pub async fn a_single_attempt_avoids_the_host_that_has_failed(cluster: &Cluster)
 
 /// An address that passes at most 400 KB/s on to a host and 50 KB/s back, and the number of those bytes.
 async fn slow_link(host: SocketAddr) -> Result<(String, Arc<AtomicUsize>)> {
-    let (listener, carried) = (TcpListener::bind("127.0.0.1:0").await?, Arc::<AtomicUsize>::default());
+    let listener = TcpListener::bind("127.0.0.1:0").await?;
+    let carried = Arc::<AtomicUsize>::default();
     let link = (listener.local_addr()?.to_string(), carried.clone());
     tokio::spawn(async move {
         while let Ok((near, _)) = listener.accept().await {

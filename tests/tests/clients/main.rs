@@ -83,7 +83,8 @@ impl Project {
 
     /// Commits these files of the working tree to a repository of their own, and returns its URL as pip and npm take it.
     async fn publish(&self, paths: &[&str]) -> Result<String> {
-        let (origin, tree) = (self.path("origin").display().to_string(), in_repository("").display().to_string());
+        let origin = self.path("origin").display().to_string();
+        let tree = in_repository("").display().to_string();
         self.run("git", &["init", "--quiet", "--bare", &origin]).await?;
         let git = ["-C", &tree, "--git-dir", &origin, "--work-tree", ".", "-c", "commit.gpgsign=false"];
         self.run("git", &[&git[..], &["add", "--", ".gitignore"], paths].concat()).await?;
@@ -94,7 +95,8 @@ impl Project {
 
     /// Generates the stubs of the active module, of a module with every form of message and name, and of one with a subscription.
     async fn generate(&self, cluster: &Cluster, language: &str, out: &str) -> Result<()> {
-        let (telegraft, host) = (host::binary()?, cluster.client(1)?.address().to_string());
+        let telegraft = host::binary()?;
+        let host = cluster.client(1)?.address().to_string();
         for source in [&["--host", &host][..], &["mirror.wasm"], &["beacon.wasm"]] {
             self.run(&telegraft, &[&["module", "client", "--language", language, "--out", out], source].concat())
                 .await?;
@@ -131,7 +133,8 @@ async fn example_in_rust(hosts: Vec<String>) -> Result<()> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn the_rust_library_applies_each_write_once() -> Result<()> {
-    let (project, mut cluster) = (Project::new()?, cluster_with_kv().await?);
+    let project = Project::new()?;
+    let mut cluster = cluster_with_kv().await?;
     project.generate(&cluster, "rust", ".").await?;
     for (file, compiled) in [("kv.rs", include_str!("kv.rs")), ("beacon.rs", include_str!("beacon.rs"))] {
         let generated = fs::read_to_string(project.path(file))?;
@@ -225,7 +228,8 @@ async fn the_typescript_library_applies_each_write_once() -> Result<()> {
 #[test]
 fn the_package_at_the_top_is_that_of_the_typescript_library() -> Result<()> {
     let read = |file| anyhow::Ok(serde_json::from_slice::<serde_json::Value>(&fs::read(in_repository(file))?)?);
-    let (top, library) = (read("package.json")?, read("clients/typescript/package.json")?);
+    let top = read("package.json")?;
+    let library = read("clients/typescript/package.json")?;
     for key in ["name", "version", "license", "engines", "dependencies", "peerDependencies"] {
         assert_eq!(top[key], library[key], "{key}");
     }
@@ -256,7 +260,8 @@ async fn every_host_refuses_a_write_that_has_expired() -> Result<()> {
 async fn an_index_from_before_a_restore_is_refused_with_its_origin_and_reached_without() -> Result<()> {
     let mut cluster = Cluster::start_with(Plan { hosts: 1, ..Plan::default() }).await?;
     cluster.install(telegraft_modules::KV).await?;
-    let (host, file) = (cluster.client(1)?, cluster.folder()?.join("main.tar").display().to_string());
+    let host = cluster.client(1)?;
+    let file = cluster.folder()?.join("main.tar").display().to_string();
     let kv = || native::kv_client::KvClient::new(host.channel());
     let put = async |expires_index: &str| {
         let mut request = Request::new(native::PutRequest { key: "a".to_owned(), ..Default::default() });
@@ -275,7 +280,8 @@ async fn an_index_from_before_a_restore_is_refused_with_its_origin_and_reached_w
     }
     let undone = put("0").await??;
     let said = |key| anyhow::Ok(undone.metadata().get(key).context(key)?.to_str()?);
-    let (index, origin) = (said("telegraft-index")?.parse::<u64>()?, said("telegraft-origin")?);
+    let index = said("telegraft-index")?.parse::<u64>()?;
+    let origin = said("telegraft-origin")?;
     at(host, &["restore", &file, "--into", "main", "--replace", "--yes", "--json"]).await?.json()?;
 
     let current = TelegraftClient::new(host.channel()).locate(LocateMachine::default()).await?.into_inner().origin;

@@ -147,9 +147,11 @@ impl Telegraft for Proxy {
         &self,
         request: Request<Streaming<StreamCall>>,
     ) -> Result<Response<Self::ClientStreamStream>, Status> {
-        let (proxy, (token, calls)) = (self.clone(), authorized(request)?);
+        let proxy = self.clone();
+        let (token, calls) = authorized(request)?;
         Ok(Response::new(Box::pin(calls.then(move |call| {
-            let (proxy, token) = (proxy.clone(), token.clone());
+            let proxy = proxy.clone();
+            let token = token.clone();
             async move {
                 let StreamCall { id, call, .. } = call?;
                 let outcome = match proxy.pass(call.ok_or_else(|| Status::internal("no call"))?, token, true).await {

@@ -145,7 +145,8 @@ async fn the_state_is_read_again_when_the_position_is_too_old(both: &Both<'_>, c
 }
 
 async fn the_state_is_read_again_after_a_restore(both: &Both<'_>, cluster: &Cluster) -> Result<()> {
-    let (host, file) = (cluster.client(2)?, cluster.folder()?.join("beacon.tar").display().to_string());
+    let host = cluster.client(2)?;
+    let file = cluster.folder()?.join("beacon.tar").display().to_string();
     at(host, &["backup", &file, "--machine", MACHINE, "--json"]).await?.json()?;
     both.subscribe("restored", "state", "d", "").await?;
     // The library's client sees indexes that the restored machine does not have.

@@ -65,7 +65,8 @@ fn flip_in_place(file: &Path, part: &[u8]) -> Result<bool> {
 
 /// Sends messages until all hosts have compacted their logs. Returns how many.
 async fn send_until_compacted(cluster: &Cluster, alice: &Member) -> Result<usize> {
-    let (mut sent, begun) = (0, std::time::Instant::now());
+    let mut sent = 0;
+    let begun = std::time::Instant::now();
     for id in 1..=3 {
         while metric(cluster, id, "telegraft_raft_first_index{machine=\"main\"}").await? <= 1 {
             ensure!(begun.elapsed() < PATIENCE, "host {id} keeps its log");
@@ -118,7 +119,8 @@ async fn damaged_and_lost_data_is_rebuilt() -> Result<()> {
     // While the host runs: reads find the damage, and are refused until the data is rebuilt.
     let leader = cluster.wait_for_leader().await?.id;
     overwrite(&machine_folder(&cluster, leader)?.join("machine.db"), 0)?;
-    let (mut written, mut wrong) = (0, None);
+    let mut written = 0;
+    let mut wrong = None;
     until("the damage to be found and repaired", PATIENCE, async || {
         // With a new entry, readers do not answer from their caches.
         let user = chat::create_user(cluster.clients(), 0, &format!("user {written}")).await;
@@ -232,7 +234,8 @@ async fn the_only_replica_can_be_backed_up_although_its_log_is_damaged() -> Resu
 /// Writes a value to a machine of host 1.
 async fn put(cluster: &Cluster, machine: &str, value: &[u8]) -> Result<()> {
     let payload = PutRequest { key: "key".to_owned(), value: value.to_vec().into() }.encode_to_vec().into();
-    let (method, machine) = ("kv.v1.Kv/Put".to_owned(), machine.to_owned());
+    let method = "kv.v1.Kv/Put".to_owned();
+    let machine = machine.to_owned();
     let put = WriteCall { method, machine, payload, ..WriteCall::default() };
     cluster.client(1)?.write(put, PATIENCE).await?;
     Ok(())
@@ -250,7 +253,8 @@ async fn a_host_continues_if_a_damaged_table_of_its_log_cannot_be_merged() -> Re
     }
     // Tables overlap only if they have entries of both machines. A new log has no check after its start, so only a merge finds
     // the damage.
-    let (mut is_flipped, filler) = (false, vec![0; 65_000]);
+    let mut is_flipped = false;
+    let filler = vec![0; 65_000];
     for round in 0.. {
         ensure!(round < 200, "no merge has found the damage");
         put(&cluster, "main", b"small").await?;

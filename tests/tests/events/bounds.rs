@@ -102,7 +102,8 @@ async fn a_subscriber_whose_queue_is_full_continues_from_the_database() -> Resul
 async fn a_subscriber_that_does_not_read_is_disconnected_with_its_position() -> Result<()> {
     let cluster = start(one_host("[events]\nslow_time = \"2s\"\n")).await?;
     let host = cluster.client(1)?;
-    let (slow, mut idle) = (narrow(host, topics(&["t"], "")).await?, narrow(host, topics(&["quiet"], "")).await?);
+    let slow = narrow(host, topics(&["t"], "")).await?;
+    let mut idle = narrow(host, topics(&["quiet"], "")).await?;
     let mut positions = Vec::new();
     for _ in 0..20 {
         positions.extend(burst("", cluster.clients(), 2).await?);

@@ -37,13 +37,15 @@ async fn a_subscription_needs_a_permission_and_ends_with_its_token() -> Result<(
     fs::write(closed.file("beacon.wasm"), telegraft_modules::BEACON)?;
     closed.json(1, ADMIN, "machine create far --replicas 1 --module FOLDER/beacon.wasm").await?;
     closed.json(1, ADMIN, "role set analyst --permissions sql").await?;
-    let (reader, analyst) =
-        (closed.token("reader --role read@far").await?, closed.token("a --role analyst@far").await?);
+    let reader = closed.token("reader --role read@far").await?;
+    let analyst = closed.token("a --role analyst@far").await?;
     let watch = async |id: u64, token: &str, asked: WatchEvents| -> Result<Result<Streaming<Event>, Status>> {
         let request = with_token(token, WatchEvents { machine: "far".into(), ..asked })?;
         Ok(EventsClient::new(closed.cluster.client(id)?.channel()).watch(request).await.map(|reply| reply.into_inner()))
     };
-    let (mut of_reader, mut own, mut of_analyst) = (Vec::new(), Vec::new(), Vec::new());
+    let mut of_reader = Vec::new();
+    let mut own = Vec::new();
+    let mut of_analyst = Vec::new();
     for id in 1..=3 {
         of_analyst.push(until("the token", PATIENCE, async || Ok(watch(id, &analyst, topics(&[], "")).await??)).await?);
         of_reader.push(watch(id, &reader, of_method("k", "")).await??);
@@ -97,8 +99,10 @@ async fn a_host_without_a_replica_passes_subscriptions_on_in_all_protocols() -> 
         .await?
         .json()?;
     let near = owner(&at(cluster.client(1)?, &["machine", "list", "far", "--json"]).await?.json()?)?;
-    let (other, hosts) = (near % 3 + 1, [cluster.client(near)?.clone()]);
-    let (host, far) = (cluster.client(other)?.clone(), |asked| WatchEvents { machine: "far".into(), ..asked });
+    let other = near % 3 + 1;
+    let hosts = [cluster.client(near)?.clone()];
+    let host = cluster.client(other)?.clone();
+    let far = |asked| WatchEvents { machine: "far".into(), ..asked };
     let (_, mut own) = until("the machine", PATIENCE, async || listen(&host, "far", listening("k", "")).await).await?;
     let index = write_to("far", &hosts, [send("k", "hello")]).await?;
     let signal = Signal { position: format!("{index}.0"), key: "k".into(), text: "hello".into() };
@@ -119,7 +123,8 @@ async fn a_host_without_a_replica_passes_subscriptions_on_in_all_protocols() -> 
 
 /// Subscribes to the machine `far` over Connect and gRPC-Web, and expects its one signal.
 async fn over_web(host: SocketAddr, signal: &Signal) -> Result<()> {
-    let (listen, binary) = (&format!("/{LISTEN}"), framed(0, &listening("k", 0).encode_to_vec()));
+    let listen = &format!("/{LISTEN}");
+    let binary = framed(0, &listening("k", 0).encode_to_vec());
     let call = |path: &str, kind, body: Vec<u8>| Call::post(path, kind, body).with(MACHINE_METADATA, "far");
     // Only its deadline ends a stream. A busy computer may need a longer one for the first message.
     let mut time_ms = 150;

@@ -42,15 +42,18 @@ async fn changed(page: &mut LiveReads) -> Result<u64> {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn live_reads_advance_together_across_a_failover_and_end_for_a_removed_member() -> Result<()> {
     let mut cluster = Cluster::start_with_chat().await?;
-    let (ada, stranger) =
-        (chat::user_in_chat(cluster.clients(), "ada").await?, chat::user_in_chat(cluster.clients(), "zed").await?);
+    let ada = chat::user_in_chat(cluster.clients(), "ada").await?;
+    let stranger = chat::user_in_chat(cluster.clients(), "zed").await?;
     let bob =
         Member { user: chat::create_user(cluster.clients(), 0, "bob").await?.message.user_id, chat: ada.chat.clone() };
     chat::join(cluster.clients(), 0, &bob).await?;
-    let (writer, reader, leader) = (client_of(&cluster)?, client_of(&cluster)?, cluster.wait_for_leader().await?.id);
+    let writer = client_of(&cluster)?;
+    let reader = client_of(&cluster)?;
+    let leader = cluster.wait_for_leader().await?.id;
     reader.prefer(&cluster.client(leader)?.address().to_string());
     let mut page = reader.live();
-    let (user_id, chat_id) = (bob.user.clone(), bob.chat.clone());
+    let user_id = bob.user.clone();
+    let chat_id = bob.chat.clone();
     let asked = GetChatMessagesRequest { user_id: user_id.clone(), chat_id: chat_id.clone(), ..Default::default() };
     let messages = page.add::<GetMessagesReply>("chat.v1.Chat/GetChatMessages", &asked);
     let mut index = changed(&mut page).await?;
@@ -110,8 +113,8 @@ async fn live_reads_advance_together_across_a_failover_and_end_for_a_removed_mem
 async fn a_search_is_live_and_finds_older_messages_but_not_those_of_other_chats() -> Result<()> {
     let mut cluster = Cluster::start_with(one_host("")).await?;
     cluster.install(telegraft_modules::CHAT).await?;
-    let (ada, zed) =
-        (chat::user_in_chat(cluster.clients(), "ada").await?, chat::user_in_chat(cluster.clients(), "zed").await?);
+    let ada = chat::user_in_chat(cluster.clients(), "ada").await?;
+    let zed = chat::user_in_chat(cluster.clients(), "zed").await?;
     let client = client_of(&cluster)?;
     say(&client, &ada, "Meet me at the Café").await?;
     say(&client, &zed, "a secret cafe").await?;
@@ -162,8 +165,8 @@ async fn live_reads_need_a_permission_pass_through_other_hosts_and_end_with_thei
     let closed = Closed::start(3, "", &[]).await?;
     fs::write(closed.file("beacon.wasm"), telegraft_modules::BEACON)?;
     closed.json(1, ADMIN, "machine create far --replicas 1 --module FOLDER/beacon.wasm").await?;
-    let (reader, other) =
-        (closed.token("reader --role read@far").await?, closed.token("other --role read@main").await?);
+    let reader = closed.token("reader --role read@far").await?;
+    let other = closed.token("other --role read@main").await?;
     let asked = |reads: Vec<LiveRead>| v1::LiveReads { machine: "far".into(), reads, ..Default::default() };
     let open = async |id: u64, token: &str, asked: v1::LiveReads| -> Result<Result<Streaming<LiveResults>, Status>> {
         Ok(EventsClient::new(closed.cluster.client(id)?.channel())
@@ -258,7 +261,8 @@ async fn a_removed_member_loses_its_subscription_and_its_writes_stay_out_of_the_
 
 /// A live read and a subscription at a host.
 async fn streams_at(cluster: &Cluster, id: u64) -> Result<(Streaming<LiveResults>, Streaming<v1::Event>)> {
-    let (host, asked) = (cluster.client(id)?, v1::LiveReads { reads: vec![admitting("a")], ..Default::default() });
+    let host = cluster.client(id)?;
+    let asked = v1::LiveReads { reads: vec![admitting("a")], ..Default::default() };
     let mut live = EventsClient::new(host.channel()).live(asked).await?.into_inner();
     next(&mut live).await?;
     Ok((live, watch(host, topics(&["t"], "")).await?))
@@ -286,13 +290,14 @@ async fn fresh_or_ended(host: &HostClient, streams: (Streaming<LiveResults>, Str
 async fn streams_of_an_idle_machine_are_fresh_or_end_behind_one_failed_link() -> Result<()> {
     let mut cluster = start(Plan { network: true, ..Plan::default() }).await?;
     let leader = cluster.wait_for_leader().await?.id;
-    let (behind, next_leader) = (leader % 3 + 1, (leader + 1) % 3 + 1);
+    let behind = leader % 3 + 1;
+    let next_leader = (leader + 1) % 3 + 1;
     let streams = streams_at(&cluster, behind).await?;
     cluster.cut([(behind, next_leader), (next_leader, behind)])?;
     // Open streams keep no group awake.
     until_metric(&cluster, behind, "telegraft_machines_quiescent", 1).await?;
-    let (host, transfer) =
-        (cluster.client(leader)?, format!("telegraft cluster transfer-leader --to {next_leader} --json"));
+    let host = cluster.client(leader)?;
+    let transfer = format!("telegraft cluster transfer-leader --to {next_leader} --json");
     until("the transfer", PATIENCE, async || shell(host, &cluster.folder()?, &transfer).await?.json()).await?;
     fresh_or_ended(host, streams).await?;
     cluster.passed()
@@ -304,8 +309,8 @@ async fn a_host_whose_streams_have_ended_as_stale_resumes_no_live_read_until_it_
     let streams = streams_at(&cluster, 3).await?;
     cluster.cut([(1, 3), (2, 3)])?;
     fresh_or_ended(cluster.client(1)?, streams).await?;
-    let (host, asked) =
-        (cluster.client(3)?, v1::LiveReads { reads: vec![admitting("a")], min_index: 1, ..Default::default() });
+    let host = cluster.client(3)?;
+    let asked = v1::LiveReads { reads: vec![admitting("a")], min_index: 1, ..Default::default() };
     let resume = async || anyhow::Ok(EventsClient::new(host.channel()).live(asked.clone()).await?);
     ensure!(resume().await.is_err(), "a stale host has resumed a live read");
     cluster.heal()?;
@@ -319,7 +324,8 @@ async fn streams_are_fresh_or_end_on_a_host_whose_database_has_stalled() -> Resu
     cluster.host_mut(3)?.simulate_disk()?;
     cluster.start_all().await?;
     cluster.install(telegraft_modules::BEACON).await?;
-    let (streams, disk) = (streams_at(&cluster, 3).await?, cluster.host(3)?.disk()?);
+    let streams = streams_at(&cluster, 3).await?;
+    let disk = cluster.host(3)?.disk()?;
     disk.stall(telegraft_disk::Call::Write, "machine.db")?;
     fresh_or_ended(cluster.client(1)?, streams).await?;
     disk.resume()?;

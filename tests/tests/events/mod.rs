@@ -74,7 +74,8 @@ async fn a_method_s_stream_follows_its_selection_and_resumes_with_the_one_that_i
     let mut cluster = start(one_host("")).await?;
     let host = &cluster.client(1)?.clone();
     let (begins, mut live) = listen(host, "", listening("me", "")).await?;
-    let (follow, unfollow) = (|other| Action::Follow(link("me", other)), |other| Action::Unfollow(link("me", other)));
+    let follow = |other| Action::Follow(link("me", other));
+    let unfollow = |other| Action::Unfollow(link("me", other));
     for actions in [
         vec![send("x", "no"), send("me", "1")],
         vec![send("x", "no"), follow("x"), send("x", "2")],
@@ -141,7 +142,8 @@ async fn watched(host: &HostClient, line: &str) -> Result<Vec<Value>> {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_command_line_sets_the_row_feed_and_decodes_events() -> Result<()> {
     let cluster = start(one_host("")).await?;
-    let (host, sql) = (cluster.client(1)?, |sql: &str| Action::Sql(sql.to_owned()));
+    let host = cluster.client(1)?;
+    let sql = |sql: &str| Action::Sql(sql.to_owned());
     write(&cluster, [sql("INSERT INTO links VALUES ('not', 'watched')")]).await?;
     let set = at(host, &["machine", "events", "--add-table", "links", "--age", "2h", "--json"]).await?.json()?;
     ensure!(set["tables"] == json!(["links"]) && set["events_age_us"] == 7_200_000_000_u64, "{set}");

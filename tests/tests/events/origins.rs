@@ -14,7 +14,8 @@ use super::beacon::*;
 /// Checks that all kinds of subscribers are refused after `stale`, although the log has passed it. Returns a position that is
 /// accepted.
 async fn refuses(cluster: &Cluster, stale: &str) -> Result<String> {
-    let (host, (index, old)) = (cluster.client(1)?, stale.split_once('@').context("no origin")?);
+    let host = cluster.client(1)?;
+    let (index, old) = stale.split_once('@').context("no origin")?;
     let mut newest = 0;
     while newest <= index.parse()? {
         newest = write(cluster, [emit("t", "other")]).await?;
@@ -36,7 +37,8 @@ async fn refuses(cluster: &Cluster, stale: &str) -> Result<String> {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_position_with_its_origin_is_refused_after_a_restore_and_after_a_recovery() -> Result<()> {
     let mut cluster = start(one_host("")).await?;
-    let (host, file) = (cluster.client(1)?.clone(), cluster.folder()?.join("main.tar").display().to_string());
+    let host = cluster.client(1)?.clone();
+    let file = cluster.folder()?.join("main.tar").display().to_string();
     at(&host, &["backup", &file, "--json"]).await?.json()?;
     let undone = write(&cluster, [emit("t", "undone")]).await?;
     let origin = next(&mut watch(&host, topics(&["t"], "")).await?).await?.origin;
@@ -63,7 +65,8 @@ async fn a_position_with_its_origin_is_refused_after_a_restore_and_after_a_recov
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_rollback_that_discards_writes_ends_the_subscriptions_of_topics() -> Result<()> {
     let cluster = start(one_host("")).await?;
-    let (host, file) = (cluster.client(1)?, cluster.folder()?.join("kv.wasm"));
+    let host = cluster.client(1)?;
+    let file = cluster.folder()?.join("kv.wasm");
     let mut stream = watch(host, topics(&["t"], "")).await?;
     write(&cluster, [emit("t", "kept")]).await?;
     ensure!(texts(&mut stream, 1).await? == ["kept"]);

@@ -23,7 +23,8 @@ const WRITES: usize = 60;
 
 /// Collects all events, at one host after the other. It also moves on after every seventh event. `count` is their number so far.
 async fn collect(hosts: Vec<HostClient>, first: usize, after: u64, count: &Sender<usize>) -> Vec<Event> {
-    let (mut all, mut after) = (Vec::new(), after.to_string());
+    let mut all = Vec::new();
+    let mut after = after.to_string();
     for host in hosts.iter().cycle().skip(first) {
         let Ok(mut stream) = watch(host, topics(&["t"], &after)).await else { continue };
         while let Ok(Some(event)) = stream.message().await {
@@ -47,10 +48,12 @@ async fn collect(hosts: Vec<HostClient>, first: usize, after: u64, count: &Sende
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn subscribers_resume_at_other_hosts_after_a_kill_without_a_gap_or_a_duplicate() -> Result<()> {
     let mut cluster = start(Plan::default()).await?;
-    let (leader, hosts) = (cluster.wait_for_leader().await?.id, cluster.clients().to_vec());
+    let leader = cluster.wait_for_leader().await?.id;
+    let hosts = cluster.clients().to_vec();
     let after = write(&cluster, [emit("t", "before")]).await?;
     let mut command = Command::new(host::binary()?);
-    let (address, count) = (cluster.client(leader)?.address(), 2 * WRITES);
+    let address = cluster.client(leader)?.address();
+    let count = 2 * WRITES;
     command.args(format!("watch t --json --host {address} --timeout 20s --after {after} --count {count}").split(' '));
     command.stdout(Stdio::piped()).stderr(Stdio::piped()).kill_on_drop(true);
     process::prepare(command.as_std_mut());
@@ -99,7 +102,8 @@ async fn a_host_that_is_cut_off_ends_its_streams_and_then_serves_the_events_of_a
     let tables = "[snapshots]\nentries = 20\n".to_owned();
     let mut cluster = start(Plan { network: true, tables, ..Plan::default() }).await?;
     let away = cluster.wait_for_leader().await?.id % 3 + 1;
-    let (host, others) = (cluster.client(away)?.clone(), cluster.ids().into_iter().filter(|id| *id != away));
+    let host = cluster.client(away)?.clone();
+    let others = cluster.ids().into_iter().filter(|id| *id != away);
     let hosts = others.clone().map(|id| cluster.client(id).cloned()).collect::<Result<Vec<_>>>()?;
     let before = write(&cluster, [emit("t", "before")]).await?;
     let stream = watch(&host, topics(&["t"], before)).await?;

@@ -13,7 +13,8 @@ fn lose_log(cluster: &mut Cluster, id: u64) -> Result<()> {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_machine_without_a_majority_holds_up_only_the_hosts_that_may_have_its_data() -> Result<()> {
     let mut cluster = start(Plan::default(), "1s").await?;
-    let (holder, other) = (create(&cluster, "a", 1).await?[0], create(&cluster, "b", 1).await?[0]);
+    let holder = create(&cluster, "a", 1).await?[0];
+    let other = create(&cluster, "b", 1).await?[0];
     ensure!(holder != other);
     let folder = cluster.host(holder)?.data_dir().join("machines/2");
     cluster.kill(holder)?;

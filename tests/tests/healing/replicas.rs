@@ -252,7 +252,8 @@ async fn the_number_of_replicas_changes_for_a_name_or_a_prefix() -> Result<()> {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_project_that_began_on_one_host_grows_with_the_cluster_and_follows_its_file() -> Result<()> {
     let mut cluster = start(Plan { hosts: 1, ..Plan::default() }, "5m").await?;
-    let (folder, host) = (tempfile::tempdir()?, cluster.client(1)?.clone());
+    let folder = tempfile::tempdir()?;
+    let host = cluster.client(1)?.clone();
     fs::write(folder.path().join("kv.wasm"), telegraft_modules::KV)?;
     let deploy = async |replicas: u32| {
         let machines = "[machines.usual]\nmodule = \"kv.wasm\"\n[machines.asked]\nmodule = \"kv.wasm\"";
@@ -312,7 +313,8 @@ async fn a_voter_that_still_compiles_fails_the_status_and_gets_no_leadership() -
     let pipe = cache(new)?.join(name);
     nix::unistd::mkfifo(&pipe, nix::sys::stat::Mode::S_IRWXU)?;
 
-    let (waits, drain) = (format!("host {new} cannot lead chat yet"), format!("cluster drain {old} --timeout 60s"));
+    let waits = format!("host {new} cannot lead chat yet");
+    let drain = format!("cluster drain {old} --timeout 60s");
     let has_tried = || {
         let output = cluster.host(old)?.output()?;
         anyhow::Ok(output.lines().any(|line| line.contains("transferring leadership group=2")))

@@ -368,7 +368,8 @@ async fn bad_components_are_refused_while_clients_are_served() -> Result<()> {
         let Sample { what, bytes, refused } = made;
         let before = served.counts();
         let id = u64::try_from(number % 3)? + 1;
-        let (begun, within) = (std::time::Instant::now(), stretched(CHECK_WITHIN));
+        let begun = std::time::Instant::now();
+        let within = stretched(CHECK_WITHIN);
         let answer = tokio::time::timeout(within, upload_once(cluster.client(id)?, "", &bytes)).await;
         println!("{what}: {} bytes, {} ms", bytes.len(), begun.elapsed().as_millis());
         let answer = answer.with_context(|| format!("{what}: host {id} still checks it after {within:?}"))?;

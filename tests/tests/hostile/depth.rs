@@ -13,7 +13,8 @@ use super::components::component_of;
 
 /// The greatest depth at which a call succeeds. There it calls no import (0), selects (1), or reads a setting (2).
 async fn deepest(host: &HostClient, writes: bool, import: u8) -> Result<u32> {
-    let (mut fits, mut too_deep) = (0_u32, 1 << 16);
+    let mut fits = 0_u32;
+    let mut too_deep = 1 << 16;
     while fits + 1 < too_deep {
         let depth = fits.midpoint(too_deep);
         let method = "depth.v1.Depth/Down".to_owned();

@@ -63,7 +63,9 @@ impl Honest {
         let reads: Vec<Arc<AtomicU64>> = hosts.iter().map(|_| Arc::default()).collect();
         let writes: Arc<AtomicU64> = Arc::default();
         let readers = hosts.iter().zip(&reads).map(|(host, count)| {
-            let (host, count, over) = (host.clone(), Arc::clone(count), Arc::clone(&over));
+            let host = host.clone();
+            let count = Arc::clone(count);
+            let over = Arc::clone(&over);
             tokio::spawn(async move {
                 while !over.load(Relaxed) {
                     read(&host).await?;
@@ -75,7 +77,9 @@ impl Honest {
         });
         let readers = readers.collect();
         let writer = {
-            let (hosts, count, over) = (hosts.to_vec(), Arc::clone(&writes), Arc::clone(&over));
+            let hosts = hosts.to_vec();
+            let count = Arc::clone(&writes);
+            let over = Arc::clone(&over);
             let session = format!("honest-{}", self.sessions);
             tokio::spawn(async move {
                 let mut written = 0;

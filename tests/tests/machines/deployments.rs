@@ -50,7 +50,8 @@ async fn old_modules_go_by_themselves_and_all_rollbacks_and_the_recent_past_stay
     // A module's file is removed two times this limit after the last log has stopped needing it.
     let tables = "[requests]\ntimeout = \"3s\"\ntimeout_max = \"3s\"\n".to_owned();
     let mut cluster = Cluster::start_with(Plan { hosts: 1, tables, ..Plan::default() }).await?;
-    let (host, waiting) = (cluster.client(1)?.clone(), cluster.upload(1, &build(200)?).await?.digest);
+    let host = cluster.client(1)?.clone();
+    let waiting = cluster.upload(1, &build(200)?).await?.digest;
     let mut builds = Vec::new();
     for number in 0..50 {
         builds.push(install(&mut cluster, number).await?);
@@ -91,11 +92,14 @@ async fn a_migration_is_refused_before_the_log_if_any_replica_lacks_space() -> R
     let migrating = |schema| Probe { schema, init: "", ..PROBE }.build();
     // A small state is no reason.
     cluster.install(&migrating(2)?).await?;
-    let (host, folder) = (cluster.client(1)?.clone(), project(&cluster, &migrating(3)?)?);
+    let host = cluster.client(1)?.clone();
+    let folder = project(&cluster, &migrating(3)?)?;
     fill(&host, 3).await?;
     cluster.wait_until_applied().await?;
-    let (file, before) = (format!("{folder}/app.wasm"), history_of(&host).await?);
-    let (activate, roll_out) = (["module", "activate", &file], ["module", "activate", &file, "--machine", "*"]);
+    let file = format!("{folder}/app.wasm");
+    let before = history_of(&host).await?;
+    let activate = ["module", "activate", &file];
+    let roll_out = ["module", "activate", &file, "--machine", "*"];
     for command in [&activate[..], &["deploy", &folder, "--allow-edited-migrations"][..], &roll_out[..]] {
         let ran = at(&host, command).await?;
         let said = format!("{}{}", ran.stdout, ran.stderr);
@@ -120,7 +124,8 @@ async fn machines_take_turns_if_there_is_space_for_one_migration_at_a_time() -> 
                 SELECT hex(zeroblob(50000)) AS v FROM n";
     let filled = Probe { init, ..PROBE }.build()?;
     cluster.install(&filled).await?;
-    let (host, file) = (cluster.client(1)?.clone(), project(&cluster, &filled)? + "/app.wasm");
+    let host = cluster.client(1)?.clone();
+    let file = project(&cluster, &filled)? + "/app.wasm";
     at(&host, &["--json", "machine", "create", "other"]).await?.json()?;
     at(&host, &["--json", "module", "activate", &file, "--machine", "other"]).await?.json()?;
     project(&cluster, &Probe { schema: 2, init: "", ..PROBE }.build()?)?;
@@ -138,7 +143,8 @@ async fn neither_migrations_nor_digests_need_a_host_whose_disk_has_stalled() -> 
     cluster.start_all().await?;
     install(&mut cluster, 0).await?;
     let leader = cluster.wait_for_leader().await?.id;
-    let (host, stalled) = (cluster.client(leader)?.clone(), leader % 3 + 1);
+    let host = cluster.client(leader)?.clone();
+    let stalled = leader % 3 + 1;
     cluster.host(stalled)?.disk()?.stall(telegraft_disk::Call::Sync, "")?;
     let digest = cluster.upload(leader, &Probe { schema: 2, init: "", ..PROBE }.build()?).await?.digest;
     until("the host to be left out", PATIENCE, async || {

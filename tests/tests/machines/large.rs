@@ -47,7 +47,8 @@ fn has_erased_rows(file: &Path) -> Result<bool> {
 async fn a_large_machine_is_migrated_backed_up_and_shrunk_while_it_serves() -> Result<()> {
     let mut cluster = Cluster::start_with(Plan::default()).await?;
     cluster.install(&PROBE.build()?).await?;
-    let (host, folder) = (cluster.client(1)?.clone(), cluster.folder()?);
+    let host = cluster.client(1)?.clone();
+    let folder = cluster.folder()?;
     let run = async |line: &str| at(&host, &line.split(' ').collect::<Vec<_>>()).await;
     for _ in 0..3 {
         write(&host, RUN, ROWS).await?;
@@ -72,7 +73,8 @@ async fn a_large_machine_is_migrated_backed_up_and_shrunk_while_it_serves() -> R
     run(&format!("--json backup --machine main {}", backup.display())).await?.json()?;
     ensure!(!has_erased_rows(&backup)?);
 
-    let (is_over, written) = (Cell::new(false), Cell::new(0));
+    let is_over = Cell::new(false);
+    let written = Cell::new(0);
     let writes = async {
         while !is_over.get() {
             write(&host, RUN, "INSERT INTO t(v) VALUES ('meanwhile')").await?;

@@ -31,7 +31,8 @@ async fn a_host_that_is_too_small_for_an_entry_halts_its_replica_until_it_has_mo
     let mut cluster = Cluster::start().await?;
     cluster.install(&PROBE.build()?).await?;
     let small = cluster.wait_for_leader().await?.id % 3 + 1;
-    let (file, large) = (cluster.host(small)?.config(), cluster.client(small % 3 + 1)?.clone());
+    let file = cluster.host(small)?.config();
+    let large = cluster.client(small % 3 + 1)?.clone();
     let settings = fs::read_to_string(&file)?;
     let restart = async |cluster: &mut Cluster, budget: &str| {
         cluster.kill(small)?;
@@ -66,7 +67,8 @@ async fn a_host_that_is_too_small_for_an_entry_halts_its_replica_until_it_has_mo
 async fn the_third_kill_in_one_large_entry_halts_its_machine() -> Result<()> {
     let mut cluster = Cluster::start_with(Plan { hosts: 1, ..Plan::default() }).await?;
     cluster.install(&PROBE.build()?).await?;
-    let (host, listed) = (cluster.client(1)?.clone(), cluster.host(1)?.data_dir().join("large-entries"));
+    let host = cluster.client(1)?.clone();
+    let listed = cluster.host(1)?.data_dir().join("large-entries");
     at(&host, &["machine", "limits", "--set", "sql_steps=1000000000", "--json"]).await?.json()?;
     let endless =
         holding(150, "(WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n) SELECT max(i) FROM n)");
@@ -96,7 +98,8 @@ async fn a_host_that_is_short_of_memory_says_so_and_refuses_only_large_calls() -
     cluster.host(1)?.simulate("")?;
     cluster.start_all().await?;
     cluster.install(&PROBE.build()?).await?;
-    let (host, large) = (cluster.client(1)?.clone(), format!("INSERT INTO t(v) VALUES ('{}')", "x".repeat(200_000)));
+    let host = cluster.client(1)?.clone();
+    let large = format!("INSERT INTO t(v) VALUES ('{}')", "x".repeat(200_000));
     cluster.host(1)?.simulate(&format!("used_bytes = {}", 1_u64 << 50))?;
     until("a warning", PATIENCE, async || {
         let status = at(&host, &["status"]).await?;

@@ -76,7 +76,8 @@ async fn limits_set_through_one_host_apply_on_all_and_survive_a_restart() -> Res
         let limits = limits_of(host).await?;
         let now = limits.limits.context("no limits")?;
         ensure!((now.fuel, now.value_bytes) == (123_000_000, 3 << 20), "{limits:?}");
-        let (max, default) = (limits.max.context("no max")?, limits.default.context("no default")?);
+        let max = limits.max.context("no max")?;
+        let default = limits.default.context("no default")?;
         ensure!(now.fuel < max.fuel && default.database_bytes <= max.database_bytes, "{limits:?}");
     }
 
@@ -366,7 +367,8 @@ async fn calls_in_flight_at_a_swap_are_answered_by_exactly_one_version() -> Resu
     );
     let active = history;
 
-    let (mut judged, mut by_version) = (0, HashMap::<String, usize>::new());
+    let mut judged = 0;
+    let mut by_version = HashMap::<String, usize>::new();
     for (caller, task) in callers.into_iter().enumerate() {
         let reads = caller % 4 == 3;
         for (index, version) in task.await?? {
@@ -424,7 +426,8 @@ async fn a_rollback_without_an_earlier_module_is_refused_on_the_command_line() -
         .and_then(|module| module["digest"].as_str().map(str::to_owned))
         .context("the upload")?;
     let refused = at(cluster.client(1)?, &["module", "rollback", "--from", &digest]).await?;
-    let (first, then) = ("the active module is probe 1.0.0", "there is no earlier module to roll back to");
+    let first = "the active module is probe 1.0.0";
+    let then = "there is no earlier module to roll back to";
     let places = [first, then].map(|words| refused.stderr.find(words));
     ensure!(refused.code == 1 && places[0].is_some() && places[0] < places[1], "{refused:?}");
     let listed = at(cluster.client(1)?, &["module", "list"]).await?;

@@ -34,7 +34,8 @@ async fn put(host: &HostClient, machine: &str) -> Result<CallReply, Status> {
 }
 
 async fn get(host: &HostClient, machine: &str) -> Result<CallReply, Status> {
-    let (method, payload) = ("kv.v1.Kv/Get".into(), GetRequest { key: "k".into() }.encode_to_vec().into());
+    let method = "kv.v1.Kv/Get".into();
+    let payload = GetRequest { key: "k".into() }.encode_to_vec().into();
     let consistency = Consistency::Linearizable.into();
     host.query(ReadCall { machine: machine.into(), method, payload, consistency, ..ReadCall::default() }, WITHIN).await
 }
@@ -86,7 +87,8 @@ async fn a_host_that_misses_a_renaming_does_not_serve_the_old_name() -> Result<(
         }
     }
     // The fence is not in the way of a trial, of a restart, or of a machine that is restored from this one.
-    let (folder, mut cluster) = (cluster.folder()?, cluster);
+    let folder = cluster.folder()?;
+    let mut cluster = cluster;
     std::fs::write(folder.join("kv.wasm"), telegraft_modules::KV)?;
     run(&cluster, 1, &format!("module activate {}/kv.wasm --dry-run --machine a", folder.display())).await?.json()?;
     run(&cluster, 1, &format!("backup {}/a.tar --machine a", folder.display())).await?.json()?;

@@ -60,7 +60,8 @@ async fn a_change_without_a_reply_has_an_unknown_outcome_and_its_own_advice() ->
 async fn an_activation_and_a_rollback_wait_longer_than_the_host() -> Result<()> {
     let tables = "[requests]\ntimeout = \"300ms\"\ntimeout_max = \"300ms\"\n".to_owned();
     let cluster = Cluster::start_with(Plan { hosts: 1, tables, ..Plan::default() }).await?;
-    let (host, folder) = (cluster.client(1)?, cluster.folder()?);
+    let host = cluster.client(1)?;
+    let folder = cluster.folder()?;
     let address = host.address().to_string();
     let run =
         async |arguments: &[&str]| telegraft(&[&["--json", "--host", &address], arguments].concat()).await?.json();

@@ -173,7 +173,8 @@ async fn a_machine_that_is_down_stops_no_other(them: &mut Venues) -> Result<()> 
     let list = them.json("machine list --machine v/2", 0).await?;
     let lost = list["machines"][0]["voters"][0].as_u64().context("no voter")?;
     them.0.kill(lost)?;
-    let (them, host) = (&*them, lost % 3 + 1);
+    let them = &*them;
+    let host = lost % 3 + 1;
     let list = them.run_at(host, "machine list v/ --json").await?.json()?;
     ensure!(list["machines"][0]["module"]["name"] == "probe", "{list}");
     ensure!(list["machines"][1]["answered"] == false && list["machines"][1]["database_bytes"].is_null(), "{list}");

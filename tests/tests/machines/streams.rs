@@ -11,7 +11,8 @@ fn put(machine: &str, bytes: usize, request_id: u64) -> Call {
 }
 
 fn get(machine: &str, min_index: u64) -> Call {
-    let (payload, consistency) = (GetRequest { key: "k".into() }.encode_to_vec().into(), Consistency::AtLeast.into());
+    let payload = GetRequest { key: "k".into() }.encode_to_vec().into();
+    let consistency = Consistency::AtLeast.into();
     Call::Read(ReadCall {
         machine: machine.into(),
         method: "kv.v1.Kv/Get".into(),
@@ -67,8 +68,8 @@ async fn each_call_of_a_stream_is_answered_on_its_own() -> Result<()> {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_client_that_reads_no_replies_holds_up_only_its_own_calls() -> Result<()> {
     let cluster = with_kv(1).await?;
-    let (mut unread, mut other) =
-        (CallStream::open(cluster.client(1)?).await?, CallStream::open(cluster.client(1)?).await?);
+    let mut unread = CallStream::open(cluster.client(1)?).await?;
+    let mut other = CallStream::open(cluster.client(1)?).await?;
     let index = other.call(put("", 65_000, 1)).await??.index;
     // 100 MB of replies, and a write behind them.
     for _ in 0..1_500 {

@@ -19,14 +19,17 @@ async fn text_from_a_module_stays_text_and_json_keeps_its_value() -> Result<()> 
     let steps = |step: Value| json!({ "steps": [step] }).to_string();
     let send = steps(json!({ "send": { "key": "k", "text": HOSTILE } }));
     at(host, &["--json", "call", "Run", &send]).await?.json()?;
-    let (fail, select) = (steps(json!({ "fail": HOSTILE })), format!("SELECT '{HOSTILE}' AS v"));
+    let fail = steps(json!({ "fail": HOSTILE }));
+    let select = format!("SELECT '{HOSTILE}' AS v");
     for (arguments, value) in [
         (&["call", "Run", &fail][..], "/error/message"),
         (&["watch", "--after", "0", "--count", "1"], "/message/text"),
         (&["sql", &select], "/rows/0/v"),
     ] {
-        let (plain, json) = (at(host, arguments).await?, at(host, &[arguments, &["--json"]].concat()).await?);
-        let (plain, json) = (plain.stdout + &plain.stderr, if json.code == 0 { json.stdout } else { json.stderr });
+        let plain = at(host, arguments).await?;
+        let json = at(host, &[arguments, &["--json"]].concat()).await?;
+        let plain = plain.stdout + &plain.stderr;
+        let json = if json.code == 0 { json.stdout } else { json.stderr };
         for text in [&plain, &json] {
             ensure!(text.contains("title") && !text.contains("\nforged"), "{arguments:?}: {text:?}");
             ensure!(!text.contains(['\u{1b}', '\u{7}', '\u{9b}', '\u{202e}', '\r']), "{arguments:?}: {text:?}");
@@ -56,7 +59,8 @@ const READERS: [(&str, &str); 8] = [
 async fn files_as_windows_saves_them_give_the_results_of_the_clean_ones() -> Result<()> {
     let mut cluster = Cluster::start_with(Plan { hosts: 1, ..Plan::default() }).await?;
     cluster.install(telegraft_modules::BEACON).await?;
-    let (host, folder) = (cluster.client(1)?, tempfile::tempdir()?);
+    let host = cluster.client(1)?;
+    let folder = tempfile::tempdir()?;
     let write = |name: &str, bytes: &[u8]| fs::write(folder.path().join(name), bytes);
     let run = async |file: &str, line: &str| {
         let ran = shell(host, folder.path(), &format!("F={file}; {line}")).await?;

@@ -46,7 +46,8 @@ fn section<'a>(help: &'a str, heading: &str) -> (Vec<&'a str>, Vec<&'a str>) {
 
 #[tokio::test]
 async fn the_reference_has_every_command() -> Result<()> {
-    let (mut page, mut waiting) = (COMMANDS.to_owned(), vec![vec!["telegraft".to_owned()]]);
+    let mut page = COMMANDS.to_owned();
+    let mut waiting = vec![vec!["telegraft".to_owned()]];
     while let Some(words) = waiting.pop() {
         let arguments: Vec<&str> = words.iter().skip(1).map(String::as_str).chain(["--help"]).collect();
         let mut help = printed(&arguments).await?;
@@ -70,7 +71,9 @@ async fn the_reference_has_every_command() -> Result<()> {
 
 #[tokio::test]
 async fn the_reference_has_every_setting() -> Result<()> {
-    let (mut page, mut table, mut meaning) = (format!("{SETTINGS}{TABLE}"), String::new(), None);
+    let mut page = format!("{SETTINGS}{TABLE}");
+    let mut table = String::new();
+    let mut meaning = None;
     for line in printed(&["config"]).await?.lines() {
         if let Some(comment) = line.strip_prefix("# ") {
             meaning = Some(pages::cell(comment));

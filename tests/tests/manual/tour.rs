@@ -103,7 +103,8 @@ impl Reader {
 
     fn sees(&self, line: &str) -> Result<()> {
         let words = |text: &str| text.split_whitespace().collect::<Vec<_>>().join(" ");
-        let (wanted, printed) = (self.with_own_ports(line), words(&self.printed));
+        let wanted = self.with_own_ports(line);
+        let printed = words(&self.printed);
         let rest = wanted.split('…').try_fold(printed.as_str(), |rest, part| Some(rest.split_once(&words(part))?.1));
         rest.map(drop).with_context(|| format!("the command has printed:\n{}", self.printed))
     }
@@ -119,7 +120,8 @@ impl Drop for Reader {
 }
 
 async fn follow(page: &str) -> Result<()> {
-    let (ports, folder) = (DevPorts::reserve()?, tempfile::tempdir()?);
+    let ports = DevPorts::reserve()?;
+    let folder = tempfile::tempdir()?;
     let mut reader = Reader { ports, folder, exports: String::new(), dev: None, printed: String::new() };
     let mut block = "";
     let text = fs::read_to_string(in_repository(page))?;

@@ -29,7 +29,8 @@ async fn rolls_back(old: &Old, cluster: &mut Cluster) -> Result<()> {
         let module = old.expected["modules"].as_array()?.iter().find(|module| module["name"] == name)?;
         module["digest"].as_str()
     };
-    let (chat, kv) = (digest("chat").context("no chat")?, digest("kv").context("no kv")?);
+    let chat = digest("chat").context("no chat")?;
+    let kv = digest("kv").context("no kv")?;
     insist(&host, &["module", "rollback", "--from", kv]).await?;
     old.answers("messages", &host).await?;
     insist(&host, &["module", "rollback", "--from", chat]).await?;
@@ -108,7 +109,9 @@ async fn three_hosts_become_an_ordinary_cluster_also_if_one_comes_late() -> Resu
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn dev_continues_with_its_old_folder() -> Result<()> {
-    let (old, folder, ports) = (Old::named("three-hosts-power-loss")?, tempfile::tempdir()?, DevPorts::reserve()?);
+    let old = Old::named("three-hosts-power-loss")?;
+    let folder = tempfile::tempdir()?;
+    let ports = DevPorts::reserve()?;
     old.unpack(&folder.path().join("data"))?;
     let module = folder.path().join("kv.wasm");
     std::fs::write(&module, telegraft_modules::KV)?;

@@ -105,7 +105,9 @@ impl Old {
             self.answers("keys", cluster.client(*id)?).await?;
         }
         for (session, id) in self.list("sessions")?.iter().zip(live.iter().cycle()) {
-            let (host, arguments, old) = (cluster.client(*id)?, arguments(session)?, &session["answer"]);
+            let host = cluster.client(*id)?;
+            let arguments = arguments(session)?;
+            let old = &session["answer"];
             until("the old answer", PATIENCE, async || {
                 let ran = at(host, &[&["--json"], &arguments[..]].concat()).await?;
                 let new: Value = serde_json::from_str(if ran.code == 0 { &ran.stdout } else { &ran.stderr })?;

@@ -35,7 +35,8 @@ struct Prometheus {
 
 impl Prometheus {
     fn start(cluster: &Cluster) -> Result<Self> {
-        let (folder, rules) = (cluster.folder()?, fs::read_to_string(shipped("alerts.yml"))?);
+        let folder = cluster.folder()?;
+        let rules = fs::read_to_string(shipped("alerts.yml"))?;
         let at_once: Vec<&str> = rules.lines().filter(|line| !line.trim_start().starts_with("for:")).collect();
         fs::write(folder.join("alerts.yml"), at_once.join("\n"))?;
         let targets = cluster.ids().into_iter().map(|id| Ok(cluster.host(id)?.addresses().http.to_string()));
@@ -193,9 +194,11 @@ async fn check_dashboard(prometheus: &Prometheus) -> Result<()> {
 
 /// Gives host 1 a domain for a while, and a CA that never answers.
 async fn lack_a_certificate(cluster: &mut Cluster, prometheus: &mut Prometheus) -> Result<()> {
-    let (ca, keys) = (std::net::TcpListener::bind("127.0.0.1:0")?, cluster.folder()?.join("secrets.key"));
+    let ca = std::net::TcpListener::bind("127.0.0.1:0")?;
+    let keys = cluster.folder()?.join("secrets.key");
     fs::write(&keys, "ab".repeat(32))?;
-    let (usual, url) = (fs::read_to_string(cluster.host(1)?.config())?, format!("https://{}", ca.local_addr()?));
+    let usual = fs::read_to_string(cluster.host(1)?.config())?;
+    let url = format!("https://{}", ca.local_addr()?);
     let with_domain =
         format!("{usual}\n[tls.acme]\nurl = {url:?}\ndomains = ['shop.test']\n[secrets]\nkey_file = {keys:?}\n");
     let mut restart = async |settings: &str| {
@@ -244,7 +247,8 @@ async fn stop_a_rollout(cluster: &Cluster, prometheus: &mut Prometheus) -> Resul
 
 /// Makes a read live that runs for seconds, until it has used up its steps.
 async fn delay_a_live_read(cluster: &Cluster, prometheus: &mut Prometheus) -> Result<()> {
-    let (host, module) = (cluster.client(1)?, cluster.folder()?.join("late.wasm"));
+    let host = cluster.client(1)?;
+    let module = cluster.folder()?.join("late.wasm");
     fs::write(&module, PROBE.build()?)?;
     at(host, &["--json", "machine", "create", "late", "--module", &module.to_string_lossy()]).await?.json()?;
     at(host, &["--json", "machine", "limits", "--machine", "late", "--set", "sql_steps=400000000"]).await?.json()?;
@@ -338,7 +342,8 @@ async fn break_hosts(cluster: &mut Cluster, prometheus: &mut Prometheus) -> Resu
 
 /// Starts host 3, which does not lead, with a copy of its data folder that lacks an entry that it has acknowledged.
 async fn put_back_an_old_copy(cluster: &mut Cluster) -> Result<()> {
-    let (data, copy) = (cluster.host(3)?.data_dir(), cluster.folder()?.join("copy"));
+    let data = cluster.host(3)?.data_dir();
+    let copy = cluster.folder()?.join("copy");
     cluster.host_mut(3)?.terminate(PATIENCE)?;
     ensure!(Command::new("cp").arg("-a").args([&data, &copy]).status().await?.success());
     cluster.start_host(3).await?;

@@ -98,7 +98,8 @@ async fn a_release_waits_for_what_pending_calls_need(them: &Restored<'_>) -> Res
     // The call that needs a secret is on the second page.
     them.json(r#"call Request {"url":"URL","repeats":999,"withoutCallback":true} --machine copy"#).await?;
     them.json(r#"call Request {"url":"URL","headers":[{"name":"a","secret":"pay"}]} --machine copy"#).await?;
-    let (release, secret) = ("machine calls release --machine copy", r#"copy has no secret "pay""#);
+    let release = "machine calls release --machine copy";
+    let secret = r#"copy has no secret "pay""#;
     them.says(release, 1, &[secret, "cancel --pending --machine copy"]).await?;
     them.json("destination remove URL --machine copy").await?;
     them.says(release, 1, &[secret, &format!("destination allow '{}' --machine copy", them.url)]).await?;

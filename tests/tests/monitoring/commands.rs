@@ -54,10 +54,8 @@ async fn the_log_has_request_ids_slow_calls_and_slow_commands() -> Result<()> {
         for id in [other, owner] {
             ensure!(find(id, "call", "request_id", "order-7")?["milliseconds"].is_number());
         }
-        let (call, command) = (
-            find(owner, "slow call", "request_id", "order-7")?,
-            find(owner, "slow command", "method", "kv.v1.Kv/Put")?,
-        );
+        let call = find(owner, "slow call", "request_id", "order-7")?;
+        let command = find(owner, "slow command", "method", "kv.v1.Kv/Put")?;
         ensure!(call["machine"] == "solo" && call["kind"] == "write" && call["method"] == "kv.v1.Kv/Put", "{call}");
         ensure!(command["machine"] == "solo" && command["fuel"].as_u64() > Some(0), "{command}");
         Ok(())
@@ -126,7 +124,8 @@ async fn top_shows_hosts_and_machines_and_sorts_by_keys() -> Result<()> {
     };
     let seeing = until("the writes to show", PATIENCE, async || {
         let top = at(&host, &["--json", "top", "--interval", "500ms"]).await?.json()?;
-        let (hosts, busiest) = (&top["hosts"], &top["machines"][0]);
+        let hosts = &top["hosts"];
+        let busiest = &top["machines"][0];
         ensure!(hosts[0]["writes_per_second"].as_f64() > Some(0.0) && hosts[2]["reachable"] == false, "{top}");
         ensure!(busiest["name"] == "main" && busiest["entries_per_second"].as_f64() > Some(0.0), "{top}");
         ensure!(busiest["database_bytes"].as_u64() > Some(50_000) && top["machines"][1]["name"] == "aardvark", "{top}");
@@ -139,7 +138,8 @@ async fn top_shows_hosts_and_machines_and_sorts_by_keys() -> Result<()> {
     let mut command = Command::new("script");
     command.args(["-qec", &format!("stty rows 20 cols 160; exec {top}"), "/dev/null"]).env("SHELL", "/bin/sh");
     let mut child = spawn(command)?;
-    let (mut keys, mut screen) = (child.stdin.take().context("no input")?, child.stdout.take().context("no output")?);
+    let mut keys = child.stdin.take().context("no input")?;
+    let mut screen = child.stdout.take().context("no output")?;
     for (order, upper, lower, key) in [("data", "main", "aardvark", b"n"), ("name", "aardvark", "main", b"q")] {
         let mut frame = Vec::new();
         while !frame.ends_with(b"q quit") {
@@ -172,7 +172,8 @@ async fn a_bundle_has_all_hosts_that_answer_and_nothing_of_the_machines_data() -
     cluster.host(1)?.until_logged("flood 7").await?;
     cluster.kill(3)?;
 
-    let (folder, file) = (cluster.folder()?, cluster.folder()?.join("bundle.tar.gz").display().to_string());
+    let folder = cluster.folder()?;
+    let file = cluster.folder()?.join("bundle.tar.gz").display().to_string();
     let written = at(&host, &["--json", "debug", "bundle", &file]).await?.json()?;
     ensure!(written["hosts"] == serde_json::json!([1, 2]) && written["missing"][0]["host_id"] == 3, "{written}");
     ensure!(at(&host, &["debug", "bundle", &file]).await?.code == 1, "it replaces no file");

@@ -30,7 +30,8 @@ async fn the_reference_has_every_metric() -> Result<()> {
     let cluster = start(&tables, telegraft_modules::KV).await?;
     at(cluster.client(1)?, &["--json", "webhook", "create", "idle", "http://127.0.0.1:1"]).await?.json()?;
     let rows = until("a sample of each metric", PATIENCE, async || {
-        let (page, mut rows) = (get(&cluster, 1, "/metrics").await?.body, BTreeMap::new());
+        let page = get(&cluster, 1, "/metrics").await?.body;
+        let mut rows = BTreeMap::new();
         for late in ["telegraft_peer_round_trip_seconds_count{", "telegraft_webhook_failing{", "telegraft_raft_term{"] {
             ensure!(page.contains(late), "no {late}");
         }

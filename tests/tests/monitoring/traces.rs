@@ -60,7 +60,8 @@ impl Collector {
 
 /// Starts a collector and a cluster that traces one in so many calls.
 async fn start_traced(one_in: u64) -> Result<(Cluster, Collector)> {
-    let (socket, collector) = (TcpListener::bind("127.0.0.1:0").await?, Collector::default());
+    let socket = TcpListener::bind("127.0.0.1:0").await?;
+    let collector = Collector::default();
     let tables =
         format!("[telemetry]\ntrace_endpoint = \"http://{}\"\ntrace_one_in = {one_in}\n", socket.local_addr()?);
     let service = TraceServiceServer::new(collector.clone());
@@ -102,7 +103,8 @@ async fn a_trace_follows_a_write_from_the_client_to_every_replica() -> Result<()
 async fn a_host_without_a_replica_sends_a_write_on_its_stream_to_the_leader() -> Result<()> {
     let (cluster, collector) = start_traced(0).await?;
     let owner = create_machine(&cluster, "solo", 1).await?[0];
-    let (other, mut number) = (owner % 3 + 1, 0_u8);
+    let other = owner % 3 + 1;
+    let mut number = 0_u8;
     // A write goes by itself while the leader's directory is behind.
     until("a whole trace", 2 * PATIENCE, async || {
         number += 1;

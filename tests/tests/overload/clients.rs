@@ -51,7 +51,8 @@ async fn put(host: &HostClient, bytes: usize) -> Result<()> {
 
 /// A large read that waits: for an index that never comes, or for a leader.
 fn waiting_read(consistency: Consistency) -> ReadCall {
-    let (method, payload) = ("kv.v1.Kv/Get".into(), vec![0; 200_000].into());
+    let method = "kv.v1.Kv/Get".into();
+    let payload = vec![0; 200_000].into();
     ReadCall { method, payload, consistency: consistency.into(), min_index: u64::MAX, ..ReadCall::default() }
 }
 
@@ -63,7 +64,8 @@ async fn flood(cluster: &Cluster, read: ReadCall, compressed: bool) -> Result<(S
     }
     let mut calls = JoinSet::new();
     for _ in 0..40 {
-        let (mut client, mut request) = (client.clone(), Request::new(read.clone()));
+        let mut client = client.clone();
+        let mut request = Request::new(read.clone());
         request.set_timeout(LONG);
         calls.spawn(async move { client.client_query(request).await.err() });
     }
@@ -182,8 +184,10 @@ async fn a_client_that_neither_reads_nor_finishes_loses_its_calls_and_its_connec
     // 13 MB of replies by gRPC, and more by Connect.
     let refused = async |bound: &str| metric(&cluster, 1, &format!("refused_total{{bound=\"{bound}\"}}")).await;
     for (kind, body) in [("application/grpc", framed_get()?), ("application/json", br#"{"key":"k"}"#.to_vec())] {
-        let (without_room, unread) = (refused("connection_memory").await?, refused("unread_reply").await?);
-        let (deaf, mut calls) = (Deaf::connect(host.address()).await?, Vec::new());
+        let without_room = refused("connection_memory").await?;
+        let unread = refused("unread_reply").await?;
+        let deaf = Deaf::connect(host.address()).await?;
+        let mut calls = Vec::new();
         for _ in 0..200 {
             calls.push(deaf.call(GET, kind, &body, true).await?);
         }
@@ -230,7 +234,8 @@ async fn open_streams(address: SocketAddr, allowed: u32, further: u32) -> Result
     for expected in streams.skip(allowed as usize) {
         let reset = loop {
             let [length @ .., kind] = timeout(PATIENCE, socket.read_u32()).await??.to_be_bytes();
-            let (_flags, stream) = (socket.read_u8().await?, socket.read_u32().await?);
+            let _flags = socket.read_u8().await?;
+            let stream = socket.read_u32().await?;
             let mut payload = vec![0; length.iter().fold(0, |all, byte| (all << 8) + usize::from(*byte))];
             socket.read_exact(&mut payload).await?;
             if kind == RST_STREAM {

@@ -42,10 +42,13 @@ async fn writes_that_would_wait_too_long_are_refused_and_the_others_are_answered
         probe::write(host, RUN, SLOW).await?;
         one = one.min(begun.elapsed());
     }
-    let (refused, answered) = (Arc::new(AtomicU64::new(0)), Arc::new(AtomicU64::new(0)));
+    let refused = Arc::new(AtomicU64::new(0));
+    let answered = Arc::new(AtomicU64::new(0));
     let mut clients = JoinSet::<Result<()>>::new();
     for _ in 0..300 {
-        let (host, refused, answered) = (host.clone(), refused.clone(), answered.clone());
+        let host = host.clone();
+        let refused = refused.clone();
+        let answered = answered.clone();
         clients.spawn(async move {
             loop {
                 let write = WriteCall { method: RUN.to_owned(), payload: SLOW.into(), ..WriteCall::default() };
@@ -62,7 +65,8 @@ async fn writes_that_would_wait_too_long_are_refused_and_the_others_are_answered
         });
     }
     let enough = until("answers under overload", PATIENCE * 4, async || {
-        let (refused, answered) = (refused.load(Relaxed), answered.load(Relaxed));
+        let refused = refused.load(Relaxed);
+        let answered = answered.load(Relaxed);
         ensure!(answered >= 100, "{answered} writes were answered, and {refused} refused; one takes {one:?}");
         Ok(())
     });

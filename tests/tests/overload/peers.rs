@@ -33,7 +33,8 @@ const MAIN: u64 = 1;
 async fn impostor<T>(cluster: &Cluster, from: u64, to: u64, message: T) -> Result<(PeerClient<Channel>, Request<T>)> {
     let identity = std::fs::read_to_string(cluster.host(from)?.data_dir().join("identity"))?;
     let identity: serde_json::Value = serde_json::from_str(&identity)?;
-    let (addresses, mut request) = (cluster.host(from)?.addresses(), Request::new(message));
+    let addresses = cluster.host(from)?.addresses();
+    let mut request = Request::new(message);
     for (key, value) in [
         ("telegraft-cluster", cluster.client(to)?.status(false).await?.cluster_id),
         ("telegraft-from", from.to_string()),

@@ -97,7 +97,9 @@ async fn the_threads_of_consensus_keep_the_normal_priority_where_that_is_permitt
     let mut host = process::spawn(command)?;
     let found = until("the priorities", PATIENCE, async || {
         let [log, io, apply] = ["tg-log", "tg-io", "tg-apply"].map(|name| nice_values(host.id(), name));
-        let (log, io, apply) = (log?, io?, apply?);
+        let log = log?;
+        let io = io?;
+        let apply = apply?;
         ensure!(
             log == [urgent].into() && io.contains(&urgent) && apply == [lowered].into(),
             "{log:?} {io:?} {apply:?}"
@@ -138,7 +140,8 @@ async fn a_host_serves_although_nobody_reads_its_log() -> Result<()> {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn probes_are_answered_while_somebody_holds_all_connections_for_monitoring() -> Result<()> {
     let cluster = Cluster::start_with(Plan { hosts: 1, ..Plan::default() }).await?;
-    let (address, mut held) = (cluster.host(1)?.addresses().http, Vec::new());
+    let address = cluster.host(1)?.addresses().http;
+    let mut held = Vec::new();
     for _ in 0..40 {
         let mut stream = TcpStream::connect(address).await?;
         stream.write_all(b"GET /li").await?;

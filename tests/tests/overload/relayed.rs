@@ -41,7 +41,8 @@ async fn replies_that_are_not_read_count_for_their_client_and_stall_no_other_rel
     // Longer than the test, so that no connection is closed.
     let tables = "[overload]\ntransfer_time = \"1h\"\n".to_owned();
     let (cluster, has) = with_one_replica(tables).await?;
-    let (relays, host) = (3 - has, cluster.client(3 - has)?);
+    let relays = 3 - has;
+    let host = cluster.client(3 - has)?;
     for key in "abcdefghijk".chars() {
         let payload = PutRequest { key: key.into(), value: vec![7; VALUE_BYTES].into() }.encode_to_vec().into();
         let put = WriteCall { machine: MACHINE.into(), method: "kv.v1.Kv/Put".into(), payload, ..WriteCall::default() };
@@ -52,7 +53,8 @@ async fn replies_that_are_not_read_count_for_their_client_and_stall_no_other_rel
 
     // Each kind has more than the 16 MiB that are the window of other connections between hosts.
     let backup = framed(&BackupMachine { machine: MACHINE.into(), ..BackupMachine::default() })?;
-    let (deaf, mut unread) = (Deaf::connect(host.address()).await?, Vec::new());
+    let deaf = Deaf::connect(host.address()).await?;
+    let mut unread = Vec::new();
     for (path, body, calls) in
         [("/telegraft.v1.Telegraft/ClientQuery", framed(&get)?, 300), ("/telegraft.v1.Machines/Backup", backup, 22)]
     {
@@ -89,7 +91,8 @@ async fn heavy_clients_of_a_relaying_host_leave_room_for_its_light_ones() -> Res
     let waits = framed(&ReadCall { consistency: Consistency::AtLeast.into(), min_index: 1 << 40, ..get.clone() })?;
     let mut held = Vec::new();
     for _ in 0..2 {
-        let (mut deaf, mut calls) = (Deaf::connect(host.address()).await?, Vec::new());
+        let mut deaf = Deaf::connect(host.address()).await?;
+        let mut calls = Vec::new();
         deaf.time_limit = Some("60S");
         for _ in 0..900 {
             calls.push(deaf.call("/telegraft.v1.Telegraft/ClientQuery", "application/grpc", &waits, true).await?);

@@ -33,7 +33,8 @@ async fn start() -> Result<Cluster> {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_read_without_disk_space_or_memory_fails_alone() -> Result<()> {
     let mut cluster = start().await?;
-    let (host, system) = (cluster.client(1)?, cluster.host(1)?.system()?);
+    let host = cluster.client(1)?;
+    let system = cluster.host(1)?.system()?;
     let read = async |sql| probe::read(host, sql, Consistency::Local, 0).await;
     let faults = [(Slot::TemporaryFilesFull, 1, "disk is full"), (Slot::ReadAllocationBytes, 1 << 20, "out of memory")];
     for (failed, (slot, value, words)) in (1..).zip(faults) {
@@ -67,7 +68,8 @@ async fn history_limits_and_lists_wait_for_a_slow_disk_outside_the_io_threads() 
     /// The calls that a host lets read at once.
     const AT_ONCE: usize = 16;
     let cluster = start().await?;
-    let (host, system) = (cluster.client(1)?, cluster.host(1)?.system()?);
+    let host = cluster.client(1)?;
+    let system = cluster.host(1)?.system()?;
     // After a write, no connection trusts its cache.
     let index = probe::write(host, RUN, INSERT).await?.index;
     until("the write to be visible", PATIENCE, async || {

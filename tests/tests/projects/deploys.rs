@@ -102,7 +102,8 @@ async fn a_rollback_that_would_lose_data_is_refused_before_its_first_step() -> R
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_backup_has_the_routes_the_page_and_the_ids_of_requests() -> Result<()> {
-    let (lost, desk) = (Desk::deployed(1).await?, Desk::start(1).await?);
+    let lost = Desk::deployed(1).await?;
+    let desk = Desk::start(1).await?;
     assert_eq!(lost.hook(1, "first").await?, (201, "1".to_owned()));
     let file = desk.0.file("all.tar");
     lost.run(&format!("backup {}", file.display())).await?;
@@ -135,7 +136,8 @@ async fn the_file_may_be_saved_by_any_editor_and_its_errors_have_lines() -> Resu
     };
     fs::create_dir(folder.path().join("page"))?;
     fs::write(folder.path().join("page/index.html"), "")?;
-    let (clean, windows) = (build(PROJECT.into()).await?.json()?, format!("\u{feff}{}", PROJECT.replace('\n', "\r\n")));
+    let clean = build(PROJECT.into()).await?.json()?;
+    let windows = format!("\u{feff}{}", PROJECT.replace('\n', "\r\n"));
     for saved in [windows.clone().into(), windows.encode_utf16().flat_map(u16::to_le_bytes).collect()] {
         assert_eq!(build(saved).await?.json()?, clean);
     }

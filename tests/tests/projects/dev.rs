@@ -23,15 +23,17 @@ routes."GET /{team}" = { machine = "team/{team}", method = "Show" }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn each_edit_is_deployed_and_an_edited_migration_starts_its_machines_over() -> Result<()> {
-    let (folder, ports) = (tempfile::tempdir()?, DevPorts::reserve()?);
+    let folder = tempfile::tempdir()?;
+    let ports = DevPorts::reserve()?;
     let project = folder.path().join("desk");
-    let (module, file) = (project.join("inbox.wasm"), project.join("telegraft.toml"));
+    let module = project.join("inbox.wasm");
+    let file = project.join("telegraft.toml");
     fs::create_dir(&project)?;
     fs::write(&module, inbox(b'A', b'a'))?;
     fs::write(&file, PROJECT)?;
     let mut dev = Dev::start_with(&ports, &["--start-over", "--project"], &project, folder.path(), PATIENCE).await?;
-    let (address, headers) =
-        (dev.address(1).parse()?, [("host", "desk.localhost"), ("authorization", "Bearer test-user:ada")]);
+    let address = dev.address(1).parse()?;
+    let headers = [("host", "desk.localhost"), ("authorization", "Bearer test-user:ada")];
     let send = async |what: &str| anyhow::Ok(http::send(address, what, &headers, "").await?.body);
     dev.event("deployed", PATIENCE).await?;
     assert_eq!(send("POST /old").await?, "1");
@@ -72,7 +74,8 @@ async fn each_edit_is_deployed_and_an_edited_migration_starts_its_machines_over(
 
 #[tokio::test(flavor = "multi_thread")]
 async fn neither_a_secret_nor_a_webhook_of_production_is_taken() -> Result<()> {
-    let (folder, ports) = (tempfile::tempdir()?, DevPorts::reserve()?);
+    let folder = tempfile::tempdir()?;
+    let ports = DevPorts::reserve()?;
     let project = folder.path().join("desk");
     fs::create_dir(&project)?;
     fs::write(project.join("inbox.wasm"), inbox(b'A', b'a'))?;
@@ -101,7 +104,8 @@ async fn neither_a_secret_nor_a_webhook_of_production_is_taken() -> Result<()> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_watched_module_reaches_templates_and_its_edited_migration_is_named() -> Result<()> {
-    let (folder, ports) = (tempfile::tempdir()?, DevPorts::reserve()?);
+    let folder = tempfile::tempdir()?;
+    let ports = DevPorts::reserve()?;
     let module = folder.path().join("inbox.wasm");
     fs::write(&module, inbox(b'A', b'a'))?;
     let mut dev = Dev::start(&ports, &module, folder.path(), PATIENCE).await?;

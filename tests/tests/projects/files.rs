@@ -68,9 +68,12 @@ fn text<'v>(value: &'v Value, key: &str) -> &'v str {
 
 impl Papers {
     async fn start() -> Result<Self> {
-        let (server, backups) = (Server::start("files", SECRET).await?, tempfile::tempdir()?);
+        let server = Server::start("files", SECRET).await?;
+        let backups = tempfile::tempdir()?;
         let url = format!("http://{}", server.address());
-        let (project, key, secret) = (PROJECT.replace("SERVER", &url), "ab".repeat(32), format!("telegraft:{SECRET}"));
+        let project = PROJECT.replace("SERVER", &url);
+        let key = "ab".repeat(32);
+        let secret = format!("telegraft:{SECRET}");
         let settings = format!(
             "[secrets]\nkey_file = \"FOLDER/key\"\n[backups]\nfolder = \"{}\"\ninterval = \"1s\"\nkept = 100",
             backups.path().display()
@@ -235,7 +238,8 @@ async fn check_failures(papers: &Papers) -> Result<()> {
 
 /// Hosts have the names of the uploads so far, but neither their bytes nor the bucket's key.
 fn check_data_folders(papers: &Papers) -> Result<()> {
-    let (large, mut has_name) = ("x".repeat(1 << 10), false);
+    let large = "x".repeat(1 << 10);
+    let mut has_name = false;
     for host in 1..=3 {
         for path in files_below(papers.hosts.cluster.host(host)?.data_dir()) {
             // A running host may have removed it.
@@ -262,8 +266,10 @@ async fn check_import(papers: &Papers) -> Result<()> {
 }
 
 async fn check_removal(papers: &Papers) -> Result<()> {
-    let (shared, last) = (papers.attach(1, "shared").await?, papers.attach(1, "last").await?);
-    let (foreign, folder) = (json!({ "id": "f".repeat(32) }), papers.server.folder().join("files/papers/0badc0de.2"));
+    let shared = papers.attach(1, "shared").await?;
+    let last = papers.attach(1, "last").await?;
+    let foreign = json!({ "id": "f".repeat(32) });
+    let folder = papers.server.folder().join("files/papers/0badc0de.2");
     fs::create_dir(&folder)?;
     fs::write(folder.join(text(&foreign, "id")), "foreign")?;
     let saved = papers.hosts.run(1, ADMIN, "backup --machine docs FOLDER/docs.tar").await?;
@@ -305,7 +311,8 @@ async fn check_successor(mut papers: Papers) -> Result<()> {
     papers.edit("quota = 4\nattach_within = \"2s\"", "")?;
     papers.run("deploy FOLDER").await?;
     let kept = papers.attach(1, "kept").await?;
-    let (project, key) = (fs::read_to_string(papers.hosts.file("telegraft.toml"))?, "ab".repeat(32));
+    let project = fs::read_to_string(papers.hosts.file("telegraft.toml"))?;
+    let key = "ab".repeat(32);
     let files = [("telegraft.toml", project.as_str()), ("key", key.as_str())];
     let successor = Closed::start(1, "[secrets]\nkey_file = \"FOLDER/key\"", &files).await?;
     fs::write(successor.file("orders.wasm"), telegraft_fixtures::ORDERS)?;
@@ -352,7 +359,8 @@ async fn a_download_from_a_silent_bucket_fails_before_a_proxy_gives_up_on_the_ho
     let papers = Papers::start().await?;
     let file = papers.attach(1, "late").await?;
     papers.server.rules().ignored = Some(text(&file, "id").to_owned());
-    let (mut stream, mut answer) = (TcpStream::connect(papers.address(1)?).await?, String::new());
+    let mut stream = TcpStream::connect(papers.address(1)?).await?;
+    let mut answer = String::new();
     let request = format!("GET {} HTTP/1.1\r\nhost: papers.test\r\nconnection: close\r\n\r\n", text(&file, "link"));
     stream.write_all(request.as_bytes()).await?;
     // nginx waits for a minute.

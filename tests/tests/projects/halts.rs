@@ -32,7 +32,8 @@ async fn a_host_whose_replica_has_halted_drives_a_revision_to_its_end() -> Resul
     cluster.host(3)?.simulate("crash_on = \"boom\"\ncrash_by = \"abort\"")?;
     cluster.start_all().await?;
     cluster.wait_for_members(3).await?;
-    let (folder, first) = (tempfile::tempdir()?, cluster.client(1)?.clone());
+    let folder = tempfile::tempdir()?;
+    let first = cluster.client(1)?.clone();
     fs::write(folder.path().join("kv.wasm"), KV)?;
     let path = folder.path().display().to_string();
     let deploy = async |round: u64| {

@@ -20,7 +20,8 @@ public = true
 
 /// Deploys a version of the page, with a script and a table that no other version has.
 async fn deploy(desk: &Desk, version: u8) -> Result<()> {
-    let (assets, name) = (desk.0.file("page/assets"), char::from(version));
+    let assets = desk.0.file("page/assets");
+    let name = char::from(version);
     if assets.exists() {
         fs::remove_dir_all(&assets)?;
     }
@@ -85,7 +86,8 @@ async fn earlier_scripts_end(desk: &Desk) -> Result<()> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn open_tabs_keep_their_scripts_and_a_page_keeps_its_domain() -> Result<()> {
-    let (mut desk, file) = (Desk::start(1).await?, format!("{PROJECT}{ADDED}"));
+    let mut desk = Desk::start(1).await?;
+    let file = format!("{PROJECT}{ADDED}");
     desk.run("secret set hook --machine front --for-routes --file FOLDER/hook").await?;
     fs::write(desk.0.file("telegraft.toml"), &file)?;
     lower_method(&desk)?;

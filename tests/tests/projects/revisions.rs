@@ -80,7 +80,8 @@ pub(super) async fn sql(desk: &Desk, host: u64, arguments: &[&str]) -> Result<Va
 /// starting it. A revision that gives it more replicas waits until these are removed.
 pub(super) async fn create_blocked(desk: &Desk, name: &str) -> Result<(u64, Vec<PathBuf>)> {
     desk.run(&format!("machine create {name} --replicas 1")).await?;
-    let (only, mut files) = (desk.0.host_of(name).await?, Vec::new());
+    let only = desk.0.host_of(name).await?;
+    let mut files = Vec::new();
     for id in desk.0.cluster.ids().into_iter().filter(|id| *id != only) {
         let file = desk.0.cluster.host(id)?.data_dir().join("machines/2");
         fs::write(&file, "")?;
@@ -134,7 +135,8 @@ async fn another_environment_or_none_is_refused_until_it_is_confirmed() -> Resul
     // The file's hosts come before those of the variable, which names a port that takes no commands.
     let other = std::net::TcpListener::bind("127.0.0.1:0")?;
     process::set_variable("TELEGRAFT_HOST", other.local_addr()?.to_string());
-    let (folder, token) = (desk.0.file("").display().to_string(), token_flag(&desk));
+    let folder = desk.0.file("").display().to_string();
+    let token = token_flag(&desk);
     let status = telegraft(&["deploy", &folder, "--status", "--env=staging", "--json", "--timeout=20s", &token])
         .await?
         .json()?;
@@ -185,7 +187,8 @@ async fn a_rollback_downgrades_and_names_the_settings_that_only_a_numbered_revis
     let init = "CREATE TABLE t AS SELECT 7 AS k";
     write_probe(&desk, Probe { version: "1", init, ..PROBE }, "")?;
     desk.deploy("").await?;
-    let (init, downgrade) = ("ALTER TABLE t ADD COLUMN w", Some("ALTER TABLE t DROP COLUMN w"));
+    let init = "ALTER TABLE t ADD COLUMN w";
+    let downgrade = Some("ALTER TABLE t DROP COLUMN w");
     write_probe(&desk, Probe { version: "2", schema: 2, init, downgrade, ..PROBE }, "")?;
     desk.deploy("--allow-edited-migrations").await?;
     sql(&desk, 1, &["--machine=a", "--write", "UPDATE t SET k = 8"]).await?;
@@ -283,7 +286,8 @@ async fn of_two_deployments_at_once_one_waits_or_is_refused() -> Result<()> {
     let desk = Desk::deployed(1).await?;
     join(&desk, "old").await?;
     let deploy = async |version: u8| {
-        let (name, folder) = (char::from(version), desk.0.file(&version.to_string()));
+        let name = char::from(version);
+        let folder = desk.0.file(&version.to_string());
         fs::create_dir_all(folder.join("page"))?;
         fs::write(folder.join("telegraft.toml"), PROJECT)?;
         fs::write(folder.join("inbox.wasm"), inbox(version, b'a'))?;

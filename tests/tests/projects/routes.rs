@@ -68,7 +68,8 @@ async fn check_receipts(desk: &Desk) -> Result<()> {
     desk.run("setting set early=1 --machine front").await?;
     assert_eq!(desk.hook(1, "a").await?.0, 404);
     desk.run("setting unset early --machine front").await?;
-    let (order, event) = (r#"{"id": 1001}"#, "Hello, World!");
+    let order = r#"{"id": 1001}"#;
+    let event = "Hello, World!";
     let requests = [("/hook", event), ("/twin", event), ("/orders/red", order), ("/orders/blue", order)];
     for (count, (path, body)) in (1..).zip(requests) {
         assert_eq!(post(path, body).await?, format!("201 {count}"));

@@ -62,7 +62,8 @@ async fn end_of(mut live: Streaming<LiveResults>) -> Result<Status> {
 
 impl Office {
     async fn start() -> Result<Self> {
-        let (desk, provider) = (Desk::start(3).await?, Provider::start("127.0.0.1:0").await?);
+        let desk = Desk::start(3).await?;
+        let provider = Provider::start("127.0.0.1:0").await?;
         fs::write(desk.0.file("orders.wasm"), telegraft_fixtures::ORDERS)?;
         fs::write(desk.0.file("client"), CLIENT_SECRET)?;
         desk.run(&format!(
@@ -109,7 +110,8 @@ impl Office {
     }
 
     async fn check_refusals(&self) -> Result<()> {
-        let (mut browser, host) = (Browser::new("desk.test"), self.hosts[0]);
+        let mut browser = Browser::new("desk.test");
+        let host = self.hosts[0];
         for (claim, value, why) in [
             ("email_verified", json!(false), "has not verified"),
             ("email", json!("ada@homework.test"), "may not sign in"),
@@ -148,7 +150,9 @@ impl Office {
     }
 
     async fn check_tabs(&self) -> Result<()> {
-        let (mut browser, host, mut callbacks) = (Browser::new("desk.test"), self.hosts[2], Vec::new());
+        let mut browser = Browser::new("desk.test");
+        let host = self.hosts[2];
+        let mut callbacks = Vec::new();
         for tab in 0..12 {
             let url = browser.begin(host, &format!("return_to=/tab{tab}")).await?;
             callbacks.push(format!("GET {}", self.provider.consent(&url, user("ada"))?));
@@ -183,7 +187,8 @@ impl Office {
 
     async fn check_endings(&self) -> Result<()> {
         let host = self.hosts[0];
-        let ((laptop, id, token), (mut phone, ..)) = (self.signed_in("bob").await?, self.signed_in("bob").await?);
+        let (laptop, id, token) = self.signed_in("bob").await?;
+        let (mut phone, ..) = self.signed_in("bob").await?;
         let live = until("a live read", PATIENCE, async || self.live_read(&token).await).await?;
         assert_eq!(laptop.clone().send(host, SIGN_OUT).await?.status, 200);
         refused(&self.desk.0.run(1, &token, "whoami").await?, &["the login has ended"])?;
@@ -197,7 +202,8 @@ impl Office {
         until_ended(&phone, self.hosts[1]).await?;
 
         let (again, _, token) = self.signed_in("bob").await?;
-        let (bearer, body) = (format!("Bearer {token}"), json!({ "user": id }).to_string());
+        let bearer = format!("Bearer {token}");
+        let body = json!({ "user": id }).to_string();
         let headers = [("authorization", &*bearer), ("content-type", "application/json"), (MACHINE_METADATA, "orders")];
         let page = self.desk.send(2, "POST /orders.v1.Papers/EndLogins", &headers, &body).await?;
         ensure!(page.status == 200, "{page:?}");
@@ -210,7 +216,8 @@ impl Office {
     /// Returns a browser whose login lasts, and one whose login has ended.
     async fn check_restores(&self) -> Result<[Browser; 2]> {
         let host = self.hosts[0];
-        let (mut kept, ended) = (self.signed_in("ada").await?.0, self.signed_in("ada").await?.0);
+        let mut kept = self.signed_in("ada").await?.0;
+        let ended = self.signed_in("ada").await?.0;
         let removed = self.signed_in("eve").await?.0;
         self.desk.run("backup FOLDER/all.tar").await?;
         let saved = String::from_utf8_lossy(&fs::read(self.desk.0.file("all.tar"))?).into_owned();
@@ -258,13 +265,15 @@ async fn a_login_works_on_any_host_until_it_is_ended_and_no_restore_revives_it()
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_user_whom_the_id_token_allows_signs_in_although_user_info_is_refused() -> Result<()> {
-    let (desk, provider) = (Desk::start(1).await?, Provider::refusing_user_info("127.0.0.1:0").await?);
+    let desk = Desk::start(1).await?;
+    let provider = Provider::refusing_user_info("127.0.0.1:0").await?;
     let (project, _) = PROJECT.split_once("providers.").context("no provider")?;
     let line = provider.toml("work").replace("'*'", "'*@work.test'");
     fs::write(desk.0.file("orders.wasm"), telegraft_fixtures::ORDERS)?;
     fs::write(desk.0.file("telegraft.toml"), format!("{project}{line}"))?;
     desk.deploy("").await?;
-    let (mut browser, host) = (Browser::new("desk.test"), desk.0.cluster.client(1)?.address());
+    let mut browser = Browser::new("desk.test");
+    let host = desk.0.cluster.client(1)?.address();
     until("sign-in", PATIENCE, async || Browser::new("desk.test").session(host).await).await?;
 
     let page = browser.sign_in([host; 2], &provider, json!({"sub": "bob"})).await?;
@@ -278,8 +287,10 @@ async fn a_user_whom_the_id_token_allows_signs_in_although_user_info_is_refused(
 
 #[tokio::test(flavor = "multi_thread")]
 async fn status_names_a_provider_that_is_down_but_not_one_that_refuses_a_code() -> Result<()> {
-    let (desk, ports) = (Desk::start(1).await?, PortBlock::reserve()?);
-    let (address, host) = (ports.addresses(1).client, desk.0.cluster.client(1)?.address());
+    let desk = Desk::start(1).await?;
+    let ports = PortBlock::reserve()?;
+    let address = ports.addresses(1).client;
+    let host = desk.0.cluster.client(1)?.address();
     let (project, _) = PROJECT.split_once("providers.").context("no provider")?;
     let line = format!("providers.work = {{ issuer = 'http://{address}', client_id = 'public', allow = ['*'] }}");
     fs::write(desk.0.file("orders.wasm"), telegraft_fixtures::ORDERS)?;
@@ -287,7 +298,8 @@ async fn status_names_a_provider_that_is_down_but_not_one_that_refuses_a_code() 
     desk.deploy("").await?;
     until("sign-in", PATIENCE, async || Browser::new("desk.test").session(host).await).await?;
 
-    let (mut browser, note) = (Browser::new("desk.test"), format!("sign-ins fail at http://{address}/"));
+    let mut browser = Browser::new("desk.test");
+    let note = format!("sign-ins fail at http://{address}/");
     assert_eq!(browser.send(host, "POST /_telegraft/sign-in").await?.status, 503);
     let status = format!("{:?}", desk.0.run(1, ADMIN, "status").await?);
     ensure!(status.contains(&note), "{status}");
@@ -302,7 +314,8 @@ async fn status_names_a_provider_that_is_down_but_not_one_that_refuses_a_code() 
 
 #[tokio::test(flavor = "multi_thread")]
 async fn deploy_warns_of_sign_in_on_hosts_that_let_anyone_in() -> Result<()> {
-    let (desk, provider) = (Desk::start(1).await?, Provider::start("127.0.0.1:0").await?);
+    let desk = Desk::start(1).await?;
+    let provider = Provider::start("127.0.0.1:0").await?;
     let open = Cluster::start_with(Plan { hosts: 1, ..Plan::default() }).await?;
     let (project, _) = PROJECT.split_once("providers.").context("no provider")?;
     let (plain, _) = PROJECT.split_once("[sign_in]").context("no sign-in")?;

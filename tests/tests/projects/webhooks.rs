@@ -27,7 +27,8 @@ webhooks.paid = { url = "URL/hook?channel=hushed-old", secret_variable = "HOOK_K
 
 /// Emits an event as soon as the machine has its module.
 async fn emit_first(desk: &Desk) -> Result<()> {
-    let (address, token) = (desk.0.cluster.client(1)?.address(), format!("Bearer {ADMIN}"));
+    let address = desk.0.cluster.client(1)?.address();
+    let token = format!("Bearer {ADMIN}");
     let host = address.to_string();
     let headers = [
         ("host", &*host),
@@ -46,7 +47,8 @@ async fn emit_first(desk: &Desk) -> Result<()> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_webhook_gets_the_first_event_and_its_hidden_parts_are_compared_but_never_shown() -> Result<()> {
-    let (desk, endpoint) = (Desk::start(1).await?, Endpoint::start(None).await?);
+    let desk = Desk::start(1).await?;
+    let endpoint = Endpoint::start(None).await?;
     let file = PROJECT.replace("URL", &endpoint.url.replace("//", "//ada:hushed-password@"));
     fs::write(desk.0.file("telegraft.toml"), &file)?;
     fs::write(desk.0.file("beacon.wasm"), telegraft_modules::BEACON)?;

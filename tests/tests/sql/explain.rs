@@ -45,7 +45,8 @@ async fn entry(host: &HostClient, is_wanted: impl Fn(&LogEntry) -> bool) -> Resu
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_entry_is_explained_through_every_host_and_nothing_changes() -> Result<()> {
     let cluster = Cluster::start().await?;
-    let (host, module) = (cluster.client(1)?, cluster.folder()?.join("beacon.wasm"));
+    let host = cluster.client(1)?;
+    let module = cluster.folder()?.join("beacon.wasm");
     fs::write(&module, telegraft_modules::BEACON)?;
     let create = ["--json", "machine", "create", MACHINE, "--replicas", "1", "--module", &module.to_string_lossy()];
     at(host, &create).await?.json()?;

@@ -99,7 +99,8 @@ async fn an_export_that_is_imported_again_gives_equal_rows() -> Result<()> {
     desk.expect("export second.db --machine copy", 0, &["109 rows"]).await?;
     let rows = |file, table| desk.values(file, &format!("SELECT rowid, i, r, t, d, a FROM {table}"));
     for (file, table) in [("first.db", "csv"), ("first.db", "jsonl"), ("first.db", "exact"), ("second.db", "odd")] {
-        let (expected, found) = (rows("first.db", "odd")?, rows(file, table)?);
+        let expected = rows("first.db", "odd")?;
+        let found = rows(file, table)?;
         ensure!(found == expected && found.len() == 27, "{table} in {file}: {found:?}, not {expected:?}");
     }
     let text = |text: &str| vec![vec![Sql::Text(text.to_owned())]];

@@ -62,8 +62,10 @@ fn has(ran: &Ran, code: i32, parts: &[&str]) -> Result<()> {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_sqlite_file_becomes_a_machine_or_all_its_problems_are_named() -> Result<()> {
-    let (mut cluster, folder) = (Cluster::start().await?, tempfile::tempdir()?);
-    let (host, folder) = (cluster.client(2)?, folder.path());
+    let mut cluster = Cluster::start().await?;
+    let folder = tempfile::tempdir()?;
+    let host = cluster.client(2)?;
+    let folder = folder.path();
     a_file_in_use_arrives_as_it_is(host, folder).await?;
     problems_leave_no_machine(host, folder).await?;
     a_module_takes_the_schema(host, folder).await?;

@@ -34,15 +34,20 @@ const MORE_VALUES: &str = r#"('\N'), ('\x00'), ('t'), ('no'), ('null'), ('20-11-
 
 /// A random table: its definition after the name, and the statement that fills the table `TABLE`.
 fn table(random: &mut Rng) -> (String, String) {
-    let (mut columns, mut values) = (Vec::new(), Vec::new());
+    let mut columns = Vec::new();
+    let mut values = Vec::new();
     for at in 0..random.usize(1..6) {
         let mut pick = |from: &[&'static str]| from[random.usize(..from.len())];
-        let (name, declared, constraint) = (pick(&NAMES), pick(&TYPES), pick(&CONSTRAINTS));
+        let name = pick(&NAMES);
+        let declared = pick(&TYPES);
+        let constraint = pick(&CONSTRAINTS);
         columns.push(format!("'{name}{at}' {declared} {constraint}"));
-        let (step, first) = (random.usize(1..50), random.usize(..50));
+        let step = random.usize(1..50);
+        let first = random.usize(..50);
         values.push(format!("(SELECT v FROM v WHERE n = (i * {step} + {first}) % (SELECT count(*) FROM v))"));
     }
-    let (rows, has_key) = (random.usize(..40), random.bool());
+    let rows = random.usize(..40);
+    let has_key = random.bool();
     if has_key {
         // Rows refer to later ones.
         columns.extend(

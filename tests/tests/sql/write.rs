@@ -172,7 +172,8 @@ async fn a_batch_is_applied_only_where_its_mark_is_and_the_mark_follows_the_rows
     let again = ImportRows { machine: "copy".to_owned(), ..users((0, 1), &[("again", 1)]) };
     ensure!(!data.import(again.clone()).await?.get_ref().applied);
     // What is meant for `main` does not run in another machine.
-    let (origin, sql) = (progress.origin, "DELETE FROM posts".to_owned());
+    let origin = progress.origin;
+    let sql = "DELETE FROM posts".to_owned();
     let change = ChangeRows { machine: "copy".to_owned(), sql, origin: origin.clone(), ..ChangeRows::default() };
     for refused in [data.import(ImportRows { origin, ..again }).await.err(), data.change(change).await.err()] {
         ensure!(refused.as_ref().is_some_and(|status| status.message().contains("another log")), "{refused:?}");

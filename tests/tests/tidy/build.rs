@@ -31,7 +31,8 @@ fn sources<'a>(package: &Package, target: &Value, all: &'a [(String, String)]) -
 
 #[test]
 fn no_target_with_tests_has_them_turned_off() -> Result<()> {
-    let (all, mut wrong) = (rust_files()?, Vec::new());
+    let all = rust_files()?;
+    let mut wrong = Vec::new();
     for package in packages()? {
         let programs = package.manifest.get("bin").and_then(Value::as_array).into_iter().flatten();
         for target in programs.chain(package.manifest.get("lib")) {
@@ -48,7 +49,8 @@ fn no_target_with_tests_has_them_turned_off() -> Result<()> {
 
 #[test]
 fn each_file_beside_the_root_of_a_test_program_is_in_one() -> Result<()> {
-    let (all, mut wrong) = (rust_files()?, Vec::new());
+    let all = rust_files()?;
+    let mut wrong = Vec::new();
     for package in packages()? {
         let folder = package.folder.join("tests");
         let Ok(main) = fs::read_to_string(folder.join("main.rs")) else { continue };
@@ -80,7 +82,8 @@ fn each_crate_has_its_level_of_optimization_in_the_quick_build() -> Result<()> {
 
 #[test]
 fn an_edit_of_the_machine_compiles_no_crate_that_does_not_run_it() -> Result<()> {
-    let (packages, mut users) = (packages()?, BTreeSet::from(["telegraft-machine".to_owned()]));
+    let packages = packages()?;
+    let mut users = BTreeSet::from(["telegraft-machine".to_owned()]);
     while let Some(next) =
         packages.iter().find(|package| !users.contains(&package.name) && !package.dependencies.is_disjoint(&users))
     {

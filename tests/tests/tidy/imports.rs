@@ -59,7 +59,8 @@ impl Crate {
     fn cycles(&self) -> Vec<Vec<String>> {
         let reach: BTreeMap<&String, BTreeSet<&String>> =
             self.uses.keys().map(|file| (file, self.reached_from(file))).collect();
-        let (mut cycles, mut seen) = (Vec::new(), BTreeSet::new());
+        let mut cycles = Vec::new();
+        let mut seen = BTreeSet::new();
         for file in self.uses.keys() {
             let mutual = |other: &&String| {
                 reach[file].contains(*other) && reach.get(*other).is_some_and(|from| from.contains(file))
@@ -103,7 +104,8 @@ impl Crate {
     }
 
     fn reached_from<'a>(&'a self, file: &'a String) -> BTreeSet<&'a String> {
-        let (mut reached, mut next) = (BTreeSet::new(), vec![file]);
+        let mut reached = BTreeSet::new();
+        let mut next = vec![file];
         while let Some(file) = next.pop() {
             next.extend(self.uses.get(file).into_iter().flatten().filter(|used| reached.insert(*used)));
         }
@@ -323,7 +325,8 @@ impl<'ast> Visit<'ast> for Reader {
 
 #[test]
 fn files_and_folders_do_not_use_each_other_in_cycles() -> Result<()> {
-    let (mut files, mut folders) = (Vec::new(), Vec::new());
+    let mut files = Vec::new();
+    let mut folders = Vec::new();
     for package in packages()? {
         let found = Crate::read(package.folder.strip_prefix(root())?)?;
         for cycle in found.cycles() {
@@ -356,7 +359,8 @@ fn the_files_of_the_clients_do_not_import_each_other_in_cycles() -> Result<()> {
         for entry in fs::read_dir(root().join(folder))? {
             let path = entry?.path();
             if path.extension().is_some_and(|extension| extension == "ts" || extension == "py") {
-                let (name, text) = (path.file_stem().unwrap_or_default().to_string_lossy(), fs::read_to_string(&path)?);
+                let name = path.file_stem().unwrap_or_default().to_string_lossy();
+                let text = fs::read_to_string(&path)?;
                 uses.insert(name.into_owned(), text.lines().flat_map(siblings).map(str::to_owned).collect());
             }
         }

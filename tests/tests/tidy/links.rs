@@ -35,7 +35,8 @@ fn root() -> PathBuf {
 /// All Markdown files with their paths from the root.
 fn markdown() -> Result<Vec<(String, String)>> {
     let root = root();
-    let (mut found, mut folders) = (Vec::new(), vec![root.clone()]);
+    let mut found = Vec::new();
+    let mut folders = vec![root.clone()];
     while let Some(folder) = folders.pop() {
         for entry in fs::read_dir(&folder).with_context(|| format!("reading {}", folder.display()))? {
             let path = entry?.path();
@@ -153,7 +154,8 @@ fn broken(root: &Path, from: &str, text: &str, target: &str) -> Option<String> {
 #[test]
 fn every_link_within_the_repository_leads_somewhere() -> Result<()> {
     let root = root();
-    let (mut wrong, mut count) = (Vec::new(), 0);
+    let mut wrong = Vec::new();
+    let mut count = 0;
     for (name, text) in markdown()?.iter().filter(|(name, _)| !name.starts_with(TEMPLATES)) {
         for Link { line, target } in links(text) {
             count += 1;

@@ -17,7 +17,8 @@ pub fn root() -> PathBuf {
 /// All hand-written files with their paths from the root.
 pub fn files() -> Result<Vec<(String, PathBuf)>> {
     let root = root();
-    let (mut found, mut folders) = (Vec::new(), vec![root.clone()]);
+    let mut found = Vec::new();
+    let mut folders = vec![root.clone()];
     while let Some(folder) = folders.pop() {
         for entry in fs::read_dir(&folder).with_context(|| format!("reading {}", folder.display()))? {
             let path = entry?.path();

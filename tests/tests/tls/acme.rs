@@ -45,8 +45,10 @@ impl Drop for Program {
 
 /// Starts a CA that finds every name at host 3, and whose certificates last for seconds.
 fn pebble(site: &Site, address: SocketAddr, ports: &PortBlock) -> Result<[Program; 2]> {
-    let (dns, management) = (ports.addresses(2).client.to_string(), ports.addresses(2).http.to_string());
-    let (file, port) = (site.cluster.folder()?.join("pebble.json"), site.cluster.host(3)?.addresses().client.port());
+    let dns = ports.addresses(2).client.to_string();
+    let management = ports.addresses(2).http.to_string();
+    let file = site.cluster.folder()?.join("pebble.json");
+    let port = site.cluster.host(3)?.addresses().client.port();
     let settings = json!({ "pebble": {
         "listenAddress": address, "tlsPort": port, "httpPort": port, "certificateValidityPeriod": 9,
         "certificate": site.of_host(4).join("server.pem"), "privateKey": site.of_host(4).join("server.key"),
@@ -74,8 +76,10 @@ async fn shared(site: &Site, old: Option<&Handshake>) -> Result<Handshake> {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_cluster_orders_and_renews_one_certificate_and_reports_a_failing_ca() -> Result<()> {
-    let (mut site, ports) = (Site::prepare(3).await?, PortBlock::reserve()?);
-    let (ca, key_file) = (ports.addresses(1).client, site.cluster.folder()?.join("secrets.key"));
+    let mut site = Site::prepare(3).await?;
+    let ports = PortBlock::reserve()?;
+    let ca = ports.addresses(1).client;
+    let key_file = site.cluster.folder()?.join("secrets.key");
     let [old_key, new_key] = ["ab", "cd"].map(|digits| digits.repeat(32));
     fs::write(&key_file, &old_key)?;
     // A CA has no client certificate.

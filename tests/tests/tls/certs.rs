@@ -51,8 +51,11 @@ async fn certificates_are_added_later_and_never_overwritten() -> Result<()> {
 
 #[tokio::test]
 async fn a_host_does_not_start_with_files_that_are_wrong_or_unsafe() -> Result<()> {
-    let (folder, ports) = (tempfile::tempdir()?, PortBlock::reserve()?);
-    let (root, data, at) = (folder.path().join("certs"), folder.path().join("data"), ports.addresses(1));
+    let folder = tempfile::tempdir()?;
+    let ports = PortBlock::reserve()?;
+    let root = folder.path().join("certs");
+    let data = folder.path().join("data");
+    let at = ports.addresses(1);
     certs(&root, &["create"]).await?.json()?;
     // SEC 1: the version, a private key of 66 bytes, and the name of the curve P-521.
     let p521 =
@@ -89,9 +92,11 @@ async fn a_host_does_not_start_with_files_that_are_wrong_or_unsafe() -> Result<(
 
 #[tokio::test]
 async fn dev_runs_with_tls_and_access_control_and_the_benchmark_connects_to_it() -> Result<()> {
-    let (folder, ports) = (tempfile::tempdir()?, PortBlock::reserve()?);
-    let (module, printed, address) =
-        (folder.path().join("chat.wasm"), folder.path().join("dev.out"), ports.addresses(1).client);
+    let folder = tempfile::tempdir()?;
+    let ports = PortBlock::reserve()?;
+    let module = folder.path().join("chat.wasm");
+    let printed = folder.path().join("dev.out");
+    let address = ports.addresses(1).client;
     fs::write(&module, telegraft_modules::CHAT)?;
     let mut command = Command::new(host::binary()?);
     command.args(["dev", "--json", "--tls", "--hosts", "1", "--base-port", &address.port().to_string()]);

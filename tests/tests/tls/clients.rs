@@ -25,7 +25,9 @@ const LIST: [&str; 2] = ["machine", "list"];
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_client_that_is_refused_is_told_why() -> Result<()> {
     let mut site = Site::beside(Cluster::start_with(Plan { hosts: 1, ..Plan::default() }).await?).await?;
-    let (ca, at, other) = (site.client_ca(), site.cluster.host(1)?.addresses(), site.cluster.folder()?.join("other"));
+    let ca = site.client_ca();
+    let at = site.cluster.host(1)?.addresses();
+    let other = site.cluster.folder()?.join("other");
     certs(&other, &["create"]).await?.json()?;
     certs(&site.certs, &["create", "--for-client", "brief", "--valid-for", "1s"]).await?.json()?;
     failed(&site.ask(1, &LIST).await?, 3, &["does not use TLS", "leave out --ca"])?;
@@ -101,7 +103,8 @@ async fn unfinished_handshakes_keep_no_client_out_and_end() -> Result<()> {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn changed_files_take_effect_without_a_restart_unless_they_are_broken() -> Result<()> {
     let site = Site::start(1).await?;
-    let (own, old) = (site.of_host(1), site.certs.join("old"));
+    let own = site.of_host(1);
+    let old = site.certs.join("old");
     let left = async |port| {
         let expiry =
             UNIX_EPOCH + Duration::from_secs(site.metric(1, "certificate_expiry_timestamp_seconds", port).await?);

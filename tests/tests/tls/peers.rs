@@ -35,7 +35,9 @@ fn identity(cluster: &Cluster, id: u64) -> Result<Value> {
 
 /// A request with exactly the metadata of host 2, but for the id.
 fn claiming<T>(cluster: &Cluster, id: u64, message: T) -> Result<Request<T>> {
-    let (known, addresses, mut request) = (identity(cluster, 2)?, cluster.host(2)?.addresses(), Request::new(message));
+    let known = identity(cluster, 2)?;
+    let addresses = cluster.host(2)?.addresses();
+    let mut request = Request::new(message);
     for (key, value) in [
         ("telegraft-cluster", known["member"]["cluster_id"].as_str().context("no cluster")?),
         ("telegraft-folder", known["folder_id"].as_str().context("no folder")?),
@@ -64,9 +66,11 @@ fn refused<T: std::fmt::Debug>(answer: Result<T, Status>, why: &str) -> Result<(
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn only_the_certificate_of_a_member_speaks_as_that_member() -> Result<()> {
     let mut site = Site::start(3).await?;
-    let (cluster, other) = (&site.cluster, site.cluster.folder()?.join("other"));
+    let cluster = &site.cluster;
+    let other = site.cluster.folder()?.join("other");
     certs(&other, &["create"]).await?.json()?;
-    let (target, ca) = (cluster.host(1)?.addresses().peer, site.certs.join("peer-ca.pem"));
+    let target = cluster.host(1)?.addresses().peer;
+    let ca = site.certs.join("peer-ca.pem");
     let with = |stem: &Path| channel(target, &ca, Some(stem));
     let of_host = |id| with(&site.of_host(id).join("peer"));
     speak(cluster, of_host(2)?, 2).await?.context("the true certificate with the same metadata")?;
@@ -87,7 +91,8 @@ async fn only_the_certificate_of_a_member_speaks_as_that_member() -> Result<()> 
 
     // Host 3 tries to take over the record of host 2, and to get a second vote. What it says about its name does not count.
     let stolen = identity(cluster, 2)?["folder_id"].as_str().context("no folder")?.to_owned();
-    let (of_host_2, elsewhere) = (cluster.host(2)?.addresses().peer.to_string(), "127.0.0.1:2".to_owned());
+    let of_host_2 = cluster.host(2)?.addresses().peer.to_string();
+    let elsewhere = "127.0.0.1:2".to_owned();
     for (folder_id, peer_address, why) in [
         (stolen.clone(), of_host_2, "must have the name `host-2`"),
         (stolen, elsewhere.clone(), "host 2 has this data folder"),

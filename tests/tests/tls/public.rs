@@ -24,7 +24,8 @@ async fn the_requested_name_chooses_the_certificate() -> Result<()> {
     site.configure(3, 3, &format!("{keys}\nrequire_client_cert = true"))?;
     site.create().await?;
 
-    let (first, third) = (site.cluster.host(1)?.addresses().client, site.cluster.host(3)?.addresses().client);
+    let first = site.cluster.host(1)?.addresses().client;
+    let third = site.cluster.host(3)?.addresses().client;
     let names = [
         ("localhost", true),
         ("A.Shop.test", true),

@@ -46,7 +46,9 @@ async fn a_renewal_leaves_out_what_is_revoked_or_foreign_and_names_a_failed_deli
     let [root, other] = ["certs", "other"].map(|name| folder.path().join(name));
     certs(&root, &["create"]).await?.json()?;
     certs(&other, &["create"]).await?.json()?;
-    let (foreign, revoked, usual) = ("hosts/host-2/server.pem", "clients/admin/client.pem", "hosts/host-1/peer.pem");
+    let foreign = "hosts/host-2/server.pem";
+    let revoked = "clients/admin/client.pem";
+    let usual = "hosts/host-1/peer.pem";
     let read = |file: &str| fs::read_to_string(root.join(file));
     fs::copy(other.join(foreign), root.join(foreign))?;
     certs(&root, &["revoke", text(&root.join(revoked))]).await?.json()?;

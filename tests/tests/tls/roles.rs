@@ -10,7 +10,9 @@ async fn a_certificate_has_the_roles_that_were_granted_to_its_name() -> Result<(
     site.configure(1, 1, "[access]\nrequired = true\nadmin_certificates = [\"alice\"]")?;
     site.create().await?;
     certs(&site.certs, &["create", "--for-client", "bob"]).await?.json()?;
-    let (bob, ca, list) = (site.certs.join("clients/bob/client"), site.client_ca(), ["machine", "list"]);
+    let bob = site.certs.join("clients/bob/client");
+    let ca = site.client_ca();
+    let list = ["machine", "list"];
     failed(&site.bare(1, &["machine", "list", "--ca", text(&ca)]).await?, 1, &["UNAUTHENTICATED"])?;
     failed(&site.ask_as(&bob, 1, &list).await?, 1, &["PERMISSION_DENIED"])?;
     site.ask(1, &["grant", "set", "bob", "--role", "operator"]).await?.json()?;

@@ -128,7 +128,9 @@ impl Site {
 
     /// Runs the command line with the certificate `{stem}.pem` and its key.
     pub async fn ask_as(&self, stem: &Path, id: u64, arguments: &[&str]) -> Result<Ran> {
-        let (ca, cert, key) = (self.client_ca(), stem.with_extension("pem"), stem.with_extension("key"));
+        let ca = self.client_ca();
+        let cert = stem.with_extension("pem");
+        let key = stem.with_extension("key");
         self.bare(id, &[&["--json", "--ca", text(&ca), "--cert", text(&cert), "--key", text(&key)], arguments].concat())
             .await
     }
@@ -189,7 +191,8 @@ impl Site {
 
     /// The value of `telegraft_tls_{name}` for a port.
     pub async fn metric(&self, id: u64, name: &str, port: &str) -> Result<u64> {
-        let (page, series) = (self.https(id, "/metrics").await?, format!("telegraft_tls_{name}{{port=\"{port}\"}} "));
+        let page = self.https(id, "/metrics").await?;
+        let series = format!("telegraft_tls_{name}{{port=\"{port}\"}} ");
         Ok(page
             .lines()
             .find_map(|line| line.strip_prefix(&series))
@@ -202,7 +205,8 @@ impl Site {
 pub fn channel(address: SocketAddr, ca: &Path, stem: Option<&Path>) -> Result<Channel> {
     let mut tls = ClientTlsConfig::new().ca_certificate(Certificate::from_pem(fs::read(ca)?));
     if let Some(stem) = stem {
-        let (cert, key) = (fs::read(stem.with_extension("pem"))?, fs::read(stem.with_extension("key"))?);
+        let cert = fs::read(stem.with_extension("pem"))?;
+        let key = fs::read(stem.with_extension("key"))?;
         tls = tls.identity(Identity::from_pem(cert, key));
     }
     Ok(Endpoint::from_shared(format!("https://{address}"))?.tls_config(tls)?.timeout(PATIENCE).connect_lazy())

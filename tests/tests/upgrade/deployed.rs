@@ -42,7 +42,8 @@ async fn check_moved_route(host: &HostClient, project: &str, visits: &Value) -> 
 }
 
 async fn check(release: &Release, host: &HostClient) -> Result<()> {
-    let (reported, project) = (&release.reported["desk"], release.path("projects/desk"));
+    let reported = &release.reported["desk"];
+    let project = release.path("projects/desk");
     visit(host, &reported["deployments"][1]).await?;
     // They come with the feature level.
     let status =
@@ -74,7 +75,8 @@ async fn deployments_receipts_and_a_text_index_go_on() -> Result<()> {
     let all: Vec<_> = Release::all()?.into_iter().filter(|release| release.reported["desk"].is_object()).collect();
     ensure!(!all.is_empty(), "no release has deployments");
     for release in all {
-        let (cluster, reported) = (release.start("desk").await?, &release.reported["desk"]);
+        let cluster = release.start("desk").await?;
+        let reported = &release.reported["desk"];
         let host = cluster.client(1)?;
         check(&release, host).await.context("from the data folder")?;
         let replayed = release.restore("desk", host, &reported["index"], "replayed").await?;

@@ -58,7 +58,10 @@ impl Load {
         let (stop, sent) = <(Arc<AtomicBool>, Arc<AtomicUsize>)>::default();
         let hosts = cluster.clients().to_vec();
         let clients = (0..hosts.len() * 2).map(|number| {
-            let (stop, sent, alice, hosts) = (stop.clone(), sent.clone(), alice.clone(), hosts.clone());
+            let stop = stop.clone();
+            let sent = sent.clone();
+            let alice = alice.clone();
+            let hosts = hosts.clone();
             tokio::spawn(async move {
                 let mut own = Sent::default();
                 for message in 0.. {

@@ -54,7 +54,8 @@ impl Release {
     /// The settings for a cluster of the release, or for one that its backups are restored in.
     pub fn plan(&self, name: &str) -> Result<Plan> {
         let hosts = self.reported[name]["hosts"].as_u64().context("no hosts")?;
-        let (mut plan, key) = (Plan { hosts, ..Plan::default() }, self.path(&format!("{name}/secrets.key")));
+        let mut plan = Plan { hosts, ..Plan::default() };
+        let key = self.path(&format!("{name}/secrets.key"));
         if Path::new(&key).exists() {
             plan.tables += &format!("[secrets]\nkey_file = {key:?}\n");
         }
@@ -91,7 +92,8 @@ impl Release {
 
     /// Changes the write of a point in the archive, so that its replay has other effects than it had on the hosts.
     fn change(&self, name: &str, point: &Value) -> Result<()> {
-        let (key, mut found) = (point["key"].as_str().context("no key")?.as_bytes(), false);
+        let key = point["key"].as_str().context("no key")?.as_bytes();
+        let mut found = false;
         let folders = fs::read_dir(self.path(&format!("{name}/backups/main")))?.flatten().map(|file| file.path());
         for segment in folders.filter_map(|folder| fs::read_dir(folder).ok()).flatten() {
             let path = segment?.path();
@@ -169,7 +171,8 @@ pub async fn ask(host: &HostClient, machine: &str, arguments: &[&str]) -> Result
 pub async fn compare(host: &HostClient, machine: &str, reports: &Value) -> Result<()> {
     for report in items(reports)? {
         let arguments: Vec<&str> = items(&report["arguments"])?.iter().filter_map(Value::as_str).collect();
-        let (new, old) = (ask(host, machine, &arguments).await?, &report["output"]);
+        let new = ask(host, machine, &arguments).await?;
+        let old = &report["output"];
         let may_grow = arguments.iter().any(|word| GROWING.contains(word));
         ensure!(has(&new, old, may_grow), "{arguments:?} of {machine:?}:\nthe release: {old}\nnow: {new}");
         if let Some(old) = report["position"].as_str() {
@@ -213,7 +216,8 @@ pub async fn compare_kept_state(host: &HostClient, kept: &Value) -> Result<()> {
 
 /// Has a host take snapshots until the whole database that the release has kept is a list of chunks.
 async fn convert_kept_state(cluster: &Cluster, id: u64, kept: &Value) -> Result<()> {
-    let (host, machine) = (cluster.client(id)?, kept["machine"].as_str().context("no machine")?);
+    let host = cluster.client(id)?;
+    let machine = kept["machine"].as_str().context("no machine")?;
     let listed = ask(host, "", &["machine", "list"]).await?;
     let record = items(&listed["machines"])?.iter().find(|one| one["name"] == machine).context("it is not listed")?;
     let folder = cluster.host(id)?.data_dir().join(format!("machines/{}", record["group"]));
@@ -241,7 +245,8 @@ async fn the_data_folder_of_one_host_opens() -> Result<()> {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_data_folders_of_three_hosts_open() -> Result<()> {
     for release in Release::all()? {
-        let (cluster, reported) = (release.start("three").await?, &release.reported["three"]);
+        let cluster = release.start("three").await?;
+        let reported = &release.reported["three"];
         // This host had crashed, and lacks the last write. The digests have shown that the others have the same data.
         let host = cluster.client(3)?;
         compare(host, "", &reported["directory"]).await?;
@@ -264,7 +269,8 @@ async fn backups_are_restored_in_a_new_cluster_and_serve_writes() -> Result<()> 
     for release in Release::all()? {
         let mut cluster = Cluster::prepare(Plan { hosts: 1, ..Plan::default() }).await?;
         cluster.host_mut(1)?.start()?;
-        let (host, reported) = (cluster.client(1)?, &release.reported["three"]);
+        let host = cluster.client(1)?;
+        let reported = &release.reported["three"];
         until("the host to answer", PATIENCE, async || Ok(host.status(false).await?)).await?;
         at(host, &["--json", "cluster", "init", "--from", &release.path("cluster.tar")]).await?.json()?;
         compare_and_write(host, &reported["backups"]).await?;

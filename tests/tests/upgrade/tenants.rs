@@ -29,7 +29,8 @@ fn releases() -> Result<Vec<Release>> {
 async fn take_call(call: &Value) -> Result<()> {
     let listener = TcpListener::bind(call["address"].as_str().context("no address")?).await?;
     let (socket, _) = timeout(PATIENCE, listener.accept()).await.context("the pending call does not come")??;
-    let (mut socket, mut head) = (BufReader::new(socket), String::new());
+    let mut socket = BufReader::new(socket);
+    let mut head = String::new();
     while socket.read_line(&mut head).await? > "\r\n".len() {}
     for (header, recorded) in [("idempotency-key", "key"), ("authorization", "authorization")] {
         let line = format!("{header}: {}", call[recorded].as_str().context("not recorded")?);
@@ -49,9 +50,10 @@ async fn finish(host: &HostClient, reported: &Value) -> Result<()> {
     }
     take_call(&reported["call"]).await?;
     until("the results of both calls", PATIENCE, async || {
-        let (main, held) =
-            (ask(host, "main", &["call", "GetTotals"]).await?, ask(host, "held", &["call", "GetTotals"]).await?);
-        let (main, held) = (&main["reply"], &held["reply"]);
+        let main = ask(host, "main", &["call", "GetTotals"]).await?;
+        let held = ask(host, "held", &["call", "GetTotals"]).await?;
+        let main = &main["reply"];
+        let held = &held["reply"];
         ensure!(main["balance"] == "12" && main["credits"] == "1" && main["results"] == "1", "{main}");
         // Its copy of the HTTP call was canceled.
         ensure!(held["results"] == "2", "{held}");

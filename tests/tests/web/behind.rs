@@ -50,10 +50,12 @@ fn calls_of_beacon(prefix: &str) -> Vec<Call> {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_replica_that_is_behind_gives_an_error_that_clients_retry() -> Result<()> {
     let cluster = Cluster::start_with(Plan { hosts: 5, network: true, ..Plan::default() }).await?;
-    let (kv, beacon) = (cluster.folder()?.join("kv.wasm"), cluster.folder()?.join("beacon.wasm"));
+    let kv = cluster.folder()?.join("kv.wasm");
+    let beacon = cluster.folder()?.join("beacon.wasm");
     std::fs::write(&kv, KV)?;
     std::fs::write(&beacon, BEACON)?;
-    let (kv, beacon) = (kv.to_string_lossy(), beacon.to_string_lossy());
+    let kv = kv.to_string_lossy();
+    let beacon = beacon.to_string_lossy();
     at(cluster.client(1)?, &["--json", "machine", "create", "old", "--module", &kv]).await?.json()?;
     let list = Call::json("/telegraft.v1.Machines/List", &json!({"prefix": "old"}));
     let list = list.send(cluster.client(1)?.address()).await?.reply()?;
@@ -61,7 +63,8 @@ async fn a_replica_that_is_behind_gives_an_error_that_clients_retry() -> Result<
     let (voters, others): (Vec<u64>, Vec<u64>) =
         cluster.ids().into_iter().partition(|id| voters.contains(&id.to_string().into()));
     // The host without a replica relays to this one, except for what may be a write.
-    let (outside, behind) = (others[0], voters[others[0] as usize % voters.len()]);
+    let outside = others[0];
+    let behind = voters[others[0] as usize % voters.len()];
     let current: Vec<u64> = voters.into_iter().filter(|id| *id != behind).collect();
     let scan = Call::get("/kv.v1.Kv/Scan", &json!({})).with("telegraft-machine", "old");
     for id in [behind, outside] {
@@ -71,8 +74,8 @@ async fn a_replica_that_is_behind_gives_an_error_that_clients_retry() -> Result<
 
     let transfer = ["--json", "cluster", "transfer-leader", "--to", &behind.to_string(), "--machine", "old"];
     until("a transfer", PATIENCE, async || at(cluster.client(behind)?, &transfer).await?.json()).await?;
-    let (put, host) =
-        (Call::json(PUT, &json!({"key": "k"})).with("telegraft-machine", "old"), cluster.client(outside)?.address());
+    let put = Call::json(PUT, &json!({"key": "k"})).with("telegraft-machine", "old");
+    let host = cluster.client(outside)?.address();
     let write = async || put.clone().with("connect-timeout-ms", "1000").send(host).await?.reply();
     until("a write", PATIENCE, &write).await?;
 
@@ -100,7 +103,8 @@ async fn a_replica_that_is_behind_gives_an_error_that_clients_retry() -> Result<
 
     // Without a majority, it cannot know that `main` has no module, or that a machine does not exist.
     cluster.cut(others.iter().flat_map(|id| [(*id, behind), (behind, *id)]))?;
-    let (mut checks, host) = (JoinSet::new(), cluster.client(behind)?.address());
+    let mut checks = JoinSet::new();
+    let host = cluster.client(behind)?.address();
     let describe = Call::json("/telegraft.v1.Modules/Describe", &json!({}));
     for call in calls_of_beacon(prefix).into_iter().chain([describe, scan_of("new")]) {
         checks.spawn(check_unavailable(call, host));
@@ -126,7 +130,8 @@ async fn a_host_that_is_cut_off_from_the_directory_answers_forwarded_calls_in_ti
     let list = at(cluster.client(1)?, &["--json", "machine", "list", "solo"]).await?.json()?;
     let behind = list["machines"][0]["voters"][0].as_u64().context("no voter")?;
     cluster.cut([1, 2, 3, 5].into_iter().flat_map(|id| [(id, behind), (behind, id)]))?;
-    let (outside, change) = (cluster.client(4)?, ["--json", "template", "set", "other/*", "--replicas", "1"]);
+    let outside = cluster.client(4)?;
+    let change = ["--json", "template", "set", "other/*", "--replicas", "1"];
     until("a change of the directory", PATIENCE, async || at(outside, &change).await?.json()).await?;
     let put =
         Call::json(PUT, &json!({"key": "k"})).with("telegraft-machine", "solo").with("connect-timeout-ms", "1000");

@@ -60,7 +60,8 @@ async fn the_console_is_public_and_only_its_own_origins_may_call() -> Result<()>
     let advice = format!("leads to port {}", first.client.port());
     ensure!(mapped.status == 404 && String::from_utf8_lossy(&mapped.body).contains(&advice), "{mapped:?}");
 
-    let (own, port) = (first.client.to_string(), second.client.port());
+    let own = first.client.to_string();
+    let port = second.client.port();
     for (origin, called, status) in [
         (format!("http://{own}"), own.as_str(), 401),
         (format!("http://{}", second.client), &own, 401),

@@ -30,7 +30,8 @@ use super::{
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_client_that_compresses_gets_large_replies_compressed() -> Result<()> {
     let (cluster, host) = one_host(KV, "").await?;
-    let (channel, value) = (cluster.client(1)?.channel(), b"red ".repeat(10_000));
+    let channel = cluster.client(1)?.channel();
+    let value = b"red ".repeat(10_000);
     for (name, encoding) in [("gzip", CompressionEncoding::Gzip), ("zstd", CompressionEncoding::Zstd)] {
         let mut sends = KvClient::new(channel.clone()).send_compressed(encoding);
         sends.put(PutRequest { key: name.into(), value: value.clone().into() }).await?;

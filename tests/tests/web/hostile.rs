@@ -28,7 +28,8 @@ fn preflight(origin: &str) -> Call {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn by_default_no_web_page_can_write_or_read() -> Result<()> {
     let (cluster, host) = one_host(KV, "").await?;
-    let (write, read) = (Call::json(PUT, &json!({"key": "a"})), Call::get("/kv.v1.Kv/Scan", &json!({})));
+    let write = Call::json(PUT, &json!({"key": "a"}));
+    let read = Call::get("/kv.v1.Kv/Scan", &json!({}));
     let framed_put = |content_type| Call::post(PUT, content_type, framed(0, &put("a", b"")));
     let rebound = format!("evil.example:{}", host.port());
     let same_origin = |call: Call| call.with("host", &rebound).with("origin", &format!("http://{rebound}"));
@@ -169,7 +170,8 @@ async fn tokens_count_on_every_host_and_a_stranger_learns_nothing_about_a_module
         let send = async |call: Call, token: &str| {
             call.with("telegraft-machine", "solo").with("authorization", &format!("Bearer {token}")).send(host).await
         };
-        let (write, read) = (Call::json(PUT, &json!({"key": "a"})), Call::get(GET, &json!({"key": "a"})));
+        let write = Call::json(PUT, &json!({"key": "a"}));
+        let read = Call::get(GET, &json!({"key": "a"}));
         until("a write", PATIENCE, async || send(write.clone(), &writer).await?.reply()).await?;
         send(read.clone(), &writer).await?.reply()?;
         let web = Call::post(PUT, "application/grpc-web", framed(0, &put("a", b"")));

@@ -79,7 +79,8 @@ async fn json_reaches_a_module_with_sessions_and_errors_have_details() -> Result
 async fn a_wrong_request_is_told_what_is_wrong() -> Result<()> {
     let (cluster, host) = one_host(KV, "").await?;
     let valid = Call::json(PUT, &json!({"key": "a"}));
-    let (invalid, unimplemented) = ("invalid_argument", "unimplemented");
+    let invalid = "invalid_argument";
+    let unimplemented = "unimplemented";
     let cases = [
         (Call::json(PUT, &json!({"kye": "a"})), 400, invalid, "kv.v1.PutRequest {key, value}: unrecognized field"),
         (Call::post(PUT, "application/json", "{} {}"), 400, invalid, "trailing characters"),
@@ -241,7 +242,8 @@ async fn requests_and_large_replies_are_compressed() -> Result<()> {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn every_host_serves_every_protocol_also_without_a_replica() -> Result<()> {
     let cluster = Cluster::start().await?;
-    let (kv, chat) = (cluster.folder()?.join("kv.wasm"), cluster.folder()?.join("chat.wasm"));
+    let kv = cluster.folder()?.join("kv.wasm");
+    let chat = cluster.folder()?.join("chat.wasm");
     std::fs::write(&kv, KV)?;
     std::fs::write(&chat, CHAT)?;
     let create = ["--json", "machine", "create", "solo", "--replicas", "1", "--module", &*kv.to_string_lossy()];

@@ -65,7 +65,8 @@ fn methods() -> Result<Vec<Method>> {
 impl Method {
     /// Calls the method in each protocol. Returns the text of each answer, wherever the protocol has that of an error.
     async fn call(&self, host: SocketAddr, in_headers: &[&str], in_field: &str) -> Result<Vec<String>> {
-        let (mut binary, mut json) = (Vec::new(), json!({}));
+        let mut binary = Vec::new();
+        let mut json = json!({});
         prost::encoding::string::encode(1, &in_field.to_owned(), &mut binary);
         json[&self.field] = in_field.into();
         // These are checked before the machine is looked for.

@@ -68,8 +68,10 @@ impl Drop for Nginx {
 impl Nginx {
     /// Starts nginx in front of `host`, as a single process that uses only its own folder.
     pub async fn start(setup: &str, host: SocketAddr) -> Result<Self> {
-        let (folder, ports) = (tempfile::tempdir()?, PortBlock::reserve()?);
-        let (grpc, http) = (ports.addresses(1).client, ports.addresses(1).http);
+        let folder = tempfile::tempdir()?;
+        let ports = PortBlock::reserve()?;
+        let grpc = ports.addresses(1).client;
+        let http = ports.addresses(1).http;
         let setup =
             setup.replace("listen 8400", &format!("listen {grpc}")).replace("listen 8480", &format!("listen {http}"));
         let setup = (1..=3).fold(setup, |setup, id| setup.replace(&format!("10.0.0.{id}:7400"), &host.to_string()));

@@ -37,7 +37,8 @@ impl Socket {
 
     /// Like [`Self::open`], with `name` in the header `Host`.
     pub async fn open_under(name: &str, host: SocketAddr, more: &str) -> Result<(Self, String)> {
-        let (mut stream, mut head) = (BufReader::new(TcpStream::connect(host).await?), String::new());
+        let mut stream = BufReader::new(TcpStream::connect(host).await?);
+        let mut head = String::new();
         let upgrade = "Upgrade: websocket\r\nConnection: Upgrade\r\nSec-WebSocket-Version: 13\r\nSec-WebSocket-Key: dGhlIHNhbXBsZSBub25jZQ==";
         stream.write_all(format!("GET /socket HTTP/1.1\r\nHost: {name}\r\n{upgrade}\r\n{more}\r\n").as_bytes()).await?;
         while !head.ends_with("\r\n\r\n") {
@@ -95,7 +96,9 @@ impl Socket {
 
     /// What is left of the response with this id.
     async fn response(&mut self, id: u64) -> Result<Answer> {
-        let (mut status, mut headers, mut body) = (0, HeaderMap::new(), Vec::<u8>::new());
+        let mut status = 0;
+        let mut headers = HeaderMap::new();
+        let mut body = Vec::<u8>::new();
         loop {
             let part = self.next().await?;
             if part.id == id {

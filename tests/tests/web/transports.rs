@@ -106,7 +106,9 @@ async fn a_call_gets_the_same_headers_checks_limits_compression_and_metrics_by_e
     let closed = Closed::start(1, "", &[]).await?;
     closed.json(1, ADMIN, "machine create acme --replicas 1 --module FOLDER/kv.wasm").await?;
     let stranger = format!("Bearer {}", closed.token("stranger --role read@main").await?);
-    let (admin, value, long) = (format!("Bearer {ADMIN}"), b"red ".repeat(1_000), "k".repeat(1 << 20));
+    let admin = format!("Bearer {ADMIN}");
+    let value = b"red ".repeat(1_000);
+    let long = "k".repeat(1 << 20);
     let nginx = Nginx::start(SETUP, closed.cluster.client(1)?.address()).await?;
     let write = Call::post(PUT, "application/proto", put("key", &value)).with("authorization", &admin);
     until("a write", PATIENCE, async || {

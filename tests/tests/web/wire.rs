@@ -88,7 +88,8 @@ impl Call {
         for (name, value) in self.headers {
             request = request.header(name, value);
         }
-        let (stream, body) = (TokioIo::new(TcpStream::connect(to).await?), Full::new(self.body));
+        let stream = TokioIo::new(TcpStream::connect(to).await?);
+        let body = Full::new(self.body);
         Ok(if version == Version::HTTP_2 {
             let (mut sender, connection) = http2::handshake(TokioExecutor::new(), stream).await?;
             tokio::spawn(connection);

@@ -71,7 +71,8 @@ pub fn run(plan: &Plan) -> Result<()> {
     let parent = if has_memory { MEMORY.0.into() } else { std::env::temp_dir() };
     let folder = tempfile::Builder::new().prefix("sim-hosts-").tempdir_in(parent)?;
     let first = plan.first.unwrap_or_else(|| fastrand::u64(..1_000_000_000));
-    let (began, (begun, passed, failed, tally, has_expected)) = (Instant::now(), Default::default());
+    let began = Instant::now();
+    let (begun, passed, failed, tally, has_expected) = Default::default();
     let campaign =
         Campaign { plan, folder: folder.path().to_owned(), began, first, begun, passed, failed, tally, has_expected };
 
@@ -86,7 +87,8 @@ pub fn run(plan: &Plan) -> Result<()> {
         })
     });
     let failures = campaign.failed.into_inner().unwrap_or_else(PoisonError::into_inner);
-    let (passed, failed) = (campaign.passed.into_inner(), failures.len());
+    let passed = campaign.passed.into_inner();
+    let failed = failures.len();
     let tally = campaign.tally.into_inner().unwrap_or_else(PoisonError::into_inner);
     println!(
         "{}\n{passed} passed and {failed} failed from the seed {first} on, in {:.0?}",
@@ -182,10 +184,12 @@ impl Campaign<'_> {
             folder.join("lockstep"),
             seed,
         )?;
-        let (mut child, mut seen) = (command.spawn()?, (0, Instant::now()));
+        let mut child = command.spawn()?;
+        let mut seen = (0, Instant::now());
         loop {
             thread::sleep(INTERVAL);
-            let (status, progress) = (child.try_wait()?, run.progress()?);
+            let status = child.try_wait()?;
+            let progress = run.progress()?;
             if let Some(status) = status {
                 let said = fs::read_to_string(folder.join("failure"))?;
                 let failure = if said.is_empty() { format!("the world has ended with {status}") } else { said };

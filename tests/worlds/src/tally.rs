@@ -31,7 +31,8 @@ impl Tally {
 
     /// A table with a row for each operation that was played and a column for each fault, and a line with the features.
     pub fn table(&self) -> String {
-        let (faults, mut table) = (names::<Fault>(), String::new());
+        let faults = names::<Fault>();
+        let mut table = String::new();
         let mut row = |head: &str, cells: Vec<String>| {
             let cells = cells.iter().zip(&faults).map(|(cell, fault)| format!("{cell:>0$}", fault.len()));
             let _ = writeln!(table, "{head:16} {}", cells.collect::<Vec<_>>().join(" "));
@@ -49,7 +50,8 @@ impl Tally {
 
     /// The operations, faults and features that no world has had.
     pub fn missing(&self) -> Vec<String> {
-        let (operations, faults) = (names::<Operation>(), names::<Fault>());
+        let operations = names::<Operation>();
+        let faults = names::<Fault>();
         let unplayed = operations.iter().filter(|one| faults.iter().all(|fault| self.met(one, fault) == 0));
         let unmet = faults.iter().filter(|fault| operations.iter().all(|one| self.met(one, fault) == 0));
         let features = names::<Feature>().into_iter().filter(|one| !self.0.contains_key(one));

@@ -17,7 +17,8 @@ fn digests() -> Vec<String> {
 
 #[test]
 fn the_same_seed_gives_the_same_turns_and_another_one_gives_others() {
-    let (first, again) = (digests(), digests());
+    let first = digests();
+    let again = digests();
     assert_eq!(first, again);
     assert_ne!(first[0], first[1]);
 }

@@ -76,7 +76,8 @@ impl Descriptors {
         let sources = compiler.files().filter_map(|file| file.path().map(Path::to_owned)).collect();
 
         let unreadable = |error: prost::DecodeError| Error::Generate(error.into());
-        let (mut set, mut all) = (EncodedSet::default(), EncodedSet::default());
+        let mut set = EncodedSet::default();
+        let mut all = EncodedSet::default();
         for file in compiler.descriptor_pool().files() {
             let encoded = file.encode_to_vec();
             if own.iter().any(|name| name == file.name()) {

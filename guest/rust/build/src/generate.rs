@@ -33,7 +33,8 @@ impl ServiceGenerator for Generator {
             write_dispatch(&service, self.own.len(), buf);
             write_streams(&service, &self.streams, buf);
         } else {
-            let (name, dispatcher) = (&service.proto_name, dispatcher(&service.name));
+            let name = &service.proto_name;
+            let dispatcher = dispatcher(&service.name);
             push(
                 buf,
                 format_args!("/// The writes of `{name}`, for calls.\n#[allow(dead_code)]\npub struct {dispatcher};\n"),
@@ -63,7 +64,8 @@ fn write_trait(service: &Service, buf: &mut String) {
     push(buf, format_args!("pub trait {} {{\n", service.name));
     for method in &service.methods {
         method.comments.append_with_indent(1, buf);
-        let (name, request) = (&method.name, &method.input_type);
+        let name = &method.name;
+        let request = &method.input_type;
         let reply = if method.server_streaming { "::telegraft_guest::Selection" } else { &method.output_type };
         let (call, context) = if is_read(method) { ("query", "Query") } else { ("command", "Command") };
         push(
@@ -78,7 +80,8 @@ fn write_trait(service: &Service, buf: &mut String) {
 }
 
 fn write_dispatch(service: &Service, services: usize, buf: &mut String) {
-    let (name, dispatcher) = (&service.name, dispatcher(&service.name));
+    let name = &service.name;
+    let dispatcher = dispatcher(&service.name);
     push(
         buf,
         format_args!(
@@ -99,7 +102,9 @@ fn write_streams(service: &Service, streams: &BTreeMap<String, StreamFields>, bu
     for method in &service.methods {
         let path = full_name(service, method);
         let Some(StreamFields { after, position }) = streams.get(&path) else { continue };
-        let (dispatcher, request, item) = (dispatcher(&service.name), &method.input_type, &method.output_type);
+        let dispatcher = dispatcher(&service.name);
+        let request = &method.input_type;
+        let item = &method.output_type;
         let name = constant(method);
         push(
             buf,
@@ -117,8 +122,10 @@ fn write_streams(service: &Service, streams: &BTreeMap<String, StreamFields>, bu
 fn write_methods(service: &Service, buf: &mut String) {
     push(buf, format_args!("#[allow(dead_code)]\nimpl {} {{\n", dispatcher(&service.name)));
     for method in service.methods.iter().filter(|method| !is_read(method) && !method.client_streaming) {
-        let (path, name) = (full_name(service, method), constant(method));
-        let (request, reply) = (&method.input_type, &method.output_type);
+        let path = full_name(service, method);
+        let name = constant(method);
+        let request = &method.input_type;
+        let reply = &method.output_type;
         push(
             buf,
             format_args!(
@@ -159,7 +166,9 @@ fn write_function(
     }
     buf.push_str("        ::core::option::Option::Some(match method {\n");
     for method in methods {
-        let (path, name, (start, blanks)) = (full_name(service, method), &method.name, HANDLER_LINE);
+        let path = full_name(service, method);
+        let name = &method.name;
+        let (start, blanks) = HANDLER_LINE;
         let line = format!("{start}{}::{}{:blanks$}", service.name, name.trim_start_matches("r#"), "");
         push(
             buf,

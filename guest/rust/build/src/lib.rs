@@ -175,7 +175,8 @@ impl Builder {
         write(generate::DESCRIPTORS_FILE, &descriptors.encoded)?;
         let mut config = prost_build::Config::new();
         config.prost_path("::telegraft_guest::prost").prost_types_path("::telegraft_guest::prost_types");
-        let (own, streams) = (service::names(&descriptors.files), service::streams(&descriptors.files));
+        let own = service::names(&descriptors.files);
+        let streams = service::streams(&descriptors.files);
         config.service_generator(Box::new(Generator { own, streams }));
         let mut files = service::with_callable(&descriptors).map_err(|error| Error::Generate(error.into()))?;
         make_fields_distinct(&mut files.file);

@@ -197,7 +197,8 @@ fn check_names(
     for (number, method) in service.method.iter().enumerate() {
         let same = |other: &&MethodDescriptorProto| snake(other.name()) == snake(method.name());
         if let Some(other) = service.method.iter().take(number).find(same) {
-            let (first, second) = (other.name(), method.name());
+            let first = other.name();
+            let second = method.name();
             return Err(format!(
                 "the methods {first} and {second} of {name} would have the same function name in Rust: rename one"
             ));

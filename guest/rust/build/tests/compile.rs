@@ -121,8 +121,8 @@ fn an_extended_message_is_described_and_refused_for_rust() {
              service Tests {{ rpc A(Ask) returns (Reply); }}"
         )
     };
-    let (own, nested) =
-        ("extend Ask { optional string c = 100; }", "message D { extend Ask { optional string c = 100; } }");
+    let own = "extend Ask { optional string c = 100; }";
+    let nested = "message D { extend Ask { optional string c = 100; } }";
     for extension in [own, nested] {
         let text = error(&proto(extension));
         assert!(text.contains("test.proto: the field c extends the message test.v1.Ask: "), "{text}");

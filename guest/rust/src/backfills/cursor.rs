@@ -51,7 +51,8 @@ impl<'a> Cursor<'a> {
     /// Makes the next `rows` the batch, or all that are left. Returns their number.
     pub(super) fn select(&self, rows: u32) -> Result<u64, Failure> {
         let Self { command, table, key, .. } = self;
-        let (from, last) = (self.compared(">=", "from"), self.compared("<=", "last"));
+        let from = self.compared(">=", "from");
+        let last = self.compared("<=", "last");
         let sql = format!(
             "REPLACE INTO {KEYS} SELECT 'through', {key} FROM {table} WHERE {from} AND {last} ORDER BY {key} LIMIT 1 OFFSET ?1"
         );
@@ -76,7 +77,8 @@ impl<'a> Cursor<'a> {
 
     /// Goes to the first row after the batch. Returns whether there is one.
     pub(super) fn advance(&self) -> Result<bool, Failure> {
-        let (after, last) = (self.compared(">", "through"), self.compared("<=", "last"));
+        let after = self.compared(">", "through");
+        let last = self.compared("<=", "last");
         self.mark("from", &format!("WHERE {after} AND {last} ORDER BY {} LIMIT 1", self.key))
     }
 

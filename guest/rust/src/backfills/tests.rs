@@ -179,7 +179,8 @@ fn mistakes_refuse_the_activation() {
         assert!(refusal.message.contains(words), "{refusal:?}");
     }
     // Another module's backfills are left alone.
-    let (mut machine, other) = (filled().upgrade::<Sheets<2>>().unwrap(), [Migration::new(TABLE).backfills(&[GOOD])]);
+    let mut machine = filled().upgrade::<Sheets<2>>().unwrap();
+    let other = [Migration::new(TABLE).backfills(&[GOOD])];
     let refusal = machine.command(|cx| migrate("m", cx, None, &other)).unwrap_err();
     assert!(refusal.message.contains("the backfill visits is unfinished"), "{refusal:?}");
 }

@@ -241,7 +241,8 @@ fn statements_have_the_results_of_a_host() {
     store.begin(&CONTEXT);
     let listed = include_str!("../../../../host/tools/author/tests/statements.json").lines();
     for (sql, expected) in listed.filter_map(|line| line.strip_prefix("  \"")?.rsplit_once("\": ")) {
-        let (sql, expected) = (sql.replace('\\', ""), expected.trim_end_matches(','));
+        let sql = sql.replace('\\', "");
+        let expected = expected.trim_end_matches(',');
         let outcome = store.entry(|store| {
             if sql.starts_with("SELECT") {
                 Ok(store.all::<(i64,)>(&sql, &[])?[0].0)

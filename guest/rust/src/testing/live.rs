@@ -325,7 +325,8 @@ mod tests {
     #[test]
     fn a_call_that_breaks_a_bound_fails_and_has_no_outputs() {
         type Write = fn(&Command<'_>);
-        let (aborted, exhausted) = (Some(FailureCode::Aborted), Some(FailureCode::ResourceExhausted));
+        let aborted = Some(FailureCode::Aborted);
+        let exhausted = Some(FailureCode::ResourceExhausted);
         let writes: [(Write, _); 9] = [
             (|cx| cx.emit("", &[]), aborted),
             (|cx| cx.emit(&"x".repeat(257), &[]), aborted),

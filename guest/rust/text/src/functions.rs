@@ -108,7 +108,8 @@ fn splitting(call: &Call<'_>) -> u64 {
 
 fn searching(call: &Call<'_>) -> u64 {
     let bytes_per_step = if call.engine == Rules::First { 64 } else { 512 };
-    let (words, query) = (bytes(call, 0), bytes(call, 1));
+    let words = bytes(call, 0);
+    let query = bytes(call, 1);
     let lines = query.split(|byte| *byte == b'\n').count();
     (lines as u64 * words.len() as u64 + query.len() as u64) / bytes_per_step + lines as u64
 }
@@ -141,7 +142,8 @@ fn head(text: &str, bytes: usize) -> &str {
 
 /// `text_words(column, …)`: the words of a row.
 fn words(call: &Call<'_>, rules: Rules) -> Result<Value> {
-    let (mut words, mut left) = (String::new(), TEXT_BYTES_MAX);
+    let mut words = String::new();
+    let mut left = TEXT_BYTES_MAX;
     for at in 0..call.len() {
         words.push_str(if at == 0 { " " } else { "\n " });
         let text = text(call, at);
@@ -165,7 +167,8 @@ fn query(call: &Call<'_>, at: usize, rules: Rules) -> Result<String> {
     if !matches!(&*mode, "" | "words" | "prefix" | "phrase") {
         return Err(Error::UserFunctionError("the mode of a search is 'words', 'prefix' or 'phrase'".into()));
     }
-    let (mut query, mut count) = (String::new(), 0);
+    let mut query = String::new();
+    let mut count = 0;
     split(head(&text(call, at), TEXT_BYTES_MAX), rules, |word| {
         count += 1;
         let before = match count {
@@ -197,7 +200,9 @@ fn terms(call: &Call<'_>) -> Result<Value> {
 /// `text_rank(words, query)`: NULL unless the row matches. Like BM25, a repetition counts less each time, and less in a long
 /// text. It uses no statistics of the table, which would tell of rows that the caller may not see.
 fn rank(call: &Call<'_>) -> Result<Value> {
-    let (words, query, mut rank) = (text(call, 0), text(call, 1), 0.0);
+    let words = text(call, 0);
+    let query = text(call, 1);
+    let mut rank = 0.0;
     for run in query.lines() {
         let mut score = 0.0;
         for (place, column) in words.split('\n').enumerate().filter(|(_, column)| column.len() >= run.len()) {
@@ -214,7 +219,8 @@ fn rank(call: &Call<'_>) -> Result<Value> {
 
 /// `text_snippet(text, search, mode, words)`: a JSON array with pieces of the text, of which every second was found.
 fn snippet(call: &Call<'_>) -> Result<Value> {
-    let (text, query) = (text(call, 0), query(call, 1, call.engine)?);
+    let text = text(call, 0);
+    let query = query(call, 1, call.engine)?;
     let wanted: Option<u32> = call.place(3).map_or(Ok(None), |place| call.context.get(place))?;
     let wanted = wanted.map_or(SNIPPET_WORDS, |wanted| wanted.max(1) as usize);
     let text = head(&text, TEXT_BYTES_MAX);
@@ -226,10 +232,12 @@ fn snippet(call: &Call<'_>) -> Result<Value> {
     let is_cut = from + shown.len() < places.len();
 
     let mut at = shown.first().filter(|_| from > 0).map_or(0, |(place, _)| place.start);
-    let (mut pieces, mut was_found) = (vec![String::from(if from > 0 { "…" } else { "" })], false);
+    let mut pieces = vec![String::from(if from > 0 { "…" } else { "" })];
+    let mut was_found = false;
     for (place, is_found) in shown {
         // One character may have several words, which then have the same place.
-        let (start, end) = (place.start.max(at), place.end.max(at));
+        let start = place.start.max(at);
+        let end = place.end.max(at);
         if was_found && !is_found {
             pieces.push(String::new());
         }
@@ -247,7 +255,9 @@ fn snippet(call: &Call<'_>) -> Result<Value> {
 
 /// The place of each word of a text, and whether it is a part of a query's line.
 fn found_in(text: &str, query: &str, rules: Rules) -> Vec<(Range<usize>, bool)> {
-    let (mut words, mut starts, mut places) = (String::from(" "), Vec::new(), Vec::new());
+    let mut words = String::from(" ");
+    let mut starts = Vec::new();
+    let mut places = Vec::new();
     split_with_variants(text, rules, |word| {
         starts.push(words.len());
         places.push((word.place.clone(), false));
@@ -255,7 +265,8 @@ fn found_in(text: &str, query: &str, rules: Rules) -> Vec<(Range<usize>, bool)> 
     });
     for run in query.lines().collect::<BTreeSet<_>>() {
         // The last space of a match is the first one of the next.
-        let (part, is_whole) = (run.trim_end_matches(' '), run.ends_with(' '));
+        let part = run.trim_end_matches(' ');
+        let is_whole = run.ends_with(' ');
         for (at, _) in
             words.match_indices(part).filter(|(at, _)| !is_whole || words[at + part.len()..].starts_with(' '))
         {

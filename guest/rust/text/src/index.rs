@@ -214,15 +214,18 @@ impl Index {
 
     /// The statement that indexes rows, without its condition.
     fn addition(&self) -> String {
-        let (rows, key) = (quote(&format!("{}_rows", self.name)), self.each(", ", str::to_owned));
+        let rows = quote(&format!("{}_rows", self.name));
+        let key = self.each(", ", str::to_owned);
         let words = format!("text_words{}({})", self.rules.suffix(), self.columns.join(", "));
         format!("INSERT INTO {rows} ({key}, text_words) SELECT {key}, {words} FROM {} WHERE", self.table)
     }
 
     /// Creates the index, and adds the table's rows.
     fn changes(&self, conn: &Connection) -> Result<Changes, Error> {
-        let (mut statements, mut undo, add, table) =
-            (self.creation(), removal(&self.name), self.addition(), &self.table);
+        let mut statements = self.creation();
+        let mut undo = removal(&self.name);
+        let add = self.addition();
+        let table = &self.table;
         let present =
             if self.is_deferred { "0".to_owned() } else { self.each(" AND ", |column| format!("{column} NOT NULL")) };
         if self.is_deferred
@@ -233,9 +236,11 @@ impl Index {
             return Ok(Changes { statements, undo });
         }
         // A statement pays for its longest row in each step. So long rows are listed first, and then read by their keys.
-        let (long, key) = (quote(&format!("{}_build", self.name)), self.each(", ", str::to_owned));
+        let long = quote(&format!("{}_build", self.name));
+        let key = self.each(", ", str::to_owned);
         let lengths: Vec<_> = self.columns.iter().map(|column| format!("ifnull(octet_length({column}), 0)")).collect();
-        let (bytes, short) = (lengths.join(" + "), LENGTHS[0]);
+        let bytes = lengths.join(" + ");
+        let short = LENGTHS[0];
         statements.extend([
             format!("{add} {present} AND {bytes} < {short}"),
             format!("CREATE TABLE {long} (rank, {key}, PRIMARY KEY (rank, {key})) WITHOUT ROWID"),
@@ -253,7 +258,10 @@ impl Index {
     fn creation(&self) -> Vec<String> {
         let Self { table, columns, .. } = self;
         let object = |ending: &str| quote(&format!("{}{ending}", self.name));
-        let (view, rows, words, key) = (object(""), object("_rows"), object("_words"), self.each(", ", str::to_owned));
+        let view = object("");
+        let rows = object("_rows");
+        let words = object("_words");
+        let key = self.each(", ", str::to_owned);
         let declared =
             self.key.iter().map(|(column, kind)| format!("{column} {kind} NOT NULL, ")).collect::<Vec<_>>().concat();
         let is = |one: &str, other: &str| self.each(" AND ", |column| format!("{one}.{column} = {other}.{column}"));

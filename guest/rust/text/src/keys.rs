@@ -28,7 +28,8 @@ pub(crate) fn indexed_bytes(words: &str) -> usize {
     if words.len() <= KEYS_MAX {
         return words.len();
     }
-    let (mut keys, mut bytes) = (BTreeSet::new(), 0);
+    let mut keys = BTreeSet::new();
+    let mut bytes = 0;
     for word in words.split_inclusive(' ') {
         keys.extend(word.split_ascii_whitespace());
         if keys.len() > KEYS_MAX || bytes + word.len() > WORDS_BYTES_MAX {
@@ -49,14 +50,18 @@ pub fn words_of_row(index: &str) -> String {
 /// its values for `?2`, which are short.
 #[must_use]
 pub fn changes_of_keys(index: &str, before: &str, after: &str) -> [(String, Vec<String>); 2] {
-    let (words, before, after) = (quote(&format!("{index}_words")), distinct(before), distinct(after));
+    let words = quote(&format!("{index}_words"));
+    let before = distinct(before);
+    let after = distinct(after);
     let removal = format!("DELETE FROM {words} WHERE word IN (SELECT value FROM json_each(?2)) AND text_row = ?1");
     let addition = format!("INSERT INTO {words} SELECT value, ?1 FROM json_each(?2)");
     [(removal, lists(before.difference(&after).copied())), (addition, lists(after.difference(&before).copied()))]
 }
 
 fn lists<'k>(keys: impl Iterator<Item = &'k str>) -> Vec<String> {
-    let (mut lists, mut next, mut bytes) = (Vec::new(), Vec::new(), 0);
+    let mut lists = Vec::new();
+    let mut next = Vec::new();
+    let mut bytes = 0;
     for key in keys {
         let more = key.len() + "\"\",".len();
         if bytes + more > LIST_BYTES_MAX {

@@ -45,7 +45,8 @@ fn column(tokens: &[Token<'_>]) -> Option<(String, usize)> {
 fn snippet(sql: &str, call: &[Token<'_>], next: &Token<'_>) -> Option<String> {
     let (column, length) = column(call.get(2..)?)?;
     let comma = call.get(2 + length).filter(|comma| comma.is(","))?;
-    let (start, close) = (call.first()?.at, call.last()?.at);
+    let start = call.first()?.at;
+    let close = call.last()?.at;
     // A column without an alias is named by its text.
     let alias = match next {
         _ if next.is("as") => String::new(),
@@ -57,7 +58,9 @@ fn snippet(sql: &str, call: &[Token<'_>], next: &Token<'_>) -> Option<String> {
 
 /// The calls that begin a column of a result, each with the token after it, in the order of their ends.
 fn calls<'t, 's>(tokens: &'t [Token<'s>]) -> Vec<(&'t [Token<'s>], Token<'s>)> {
-    let (mut calls, mut is_in_columns, mut open) = (Vec::new(), false, Vec::new());
+    let mut calls = Vec::new();
+    let mut is_in_columns = false;
+    let mut open = Vec::new();
     for (number, token) in tokens.iter().enumerate() {
         if token.is("(") {
             open.push((number, std::mem::take(&mut is_in_columns)));
@@ -81,7 +84,8 @@ fn calls<'t, 's>(tokens: &'t [Token<'s>]) -> Vec<(&'t [Token<'s>], Token<'s>)> {
 /// The statement in which snippets take their columns in this way; `None` if it has no such snippet.
 pub(crate) fn with_snippets(sql: &str) -> Option<String> {
     let tokens: Vec<Token<'_>> = mentions(sql, SNIPPET).then(|| tokens(sql).collect())?;
-    let (mut text, mut copied) = (String::new(), 0);
+    let mut text = String::new();
+    let mut copied = 0;
     for (call, next) in calls(&tokens) {
         if let [name, .., close] = call
             && name.is(SNIPPET)

@@ -23,7 +23,8 @@ fn after(index: &str, engine: Rules) -> String {
     } else {
         "text_rank(r.text_words, text_asked.query)".to_owned()
     };
-    let (rows, words) = (quote(&format!("{index}_rows")), quote(&format!("{index}_words")));
+    let rows = quote(&format!("{index}_rows"));
+    let words = quote(&format!("{index}_words"));
     format!(
         ")) SELECT * FROM (SELECT r.*, {rank} AS rank FROM text_asked CROSS JOIN {rows} AS r \
          WHERE r.text_row IN (SELECT w.text_row FROM (SELECT key, value FROM text_asked, json_each(text_terms(query)) \
@@ -44,7 +45,10 @@ fn search_at(tokens: &[Token<'_>]) -> Option<(String, usize)> {
 /// All others have those of the engine, also one that a view names before it is created.
 pub(crate) fn written_out(sql: &str, first: &BTreeSet<String>, engine: Rules) -> Option<String> {
     let tokens: Vec<Token<'_>> = tokens(sql).collect();
-    let (mut text, mut copied, mut depth, mut open) = (String::new(), 0, 0_i64, Vec::new());
+    let mut text = String::new();
+    let mut copied = 0;
+    let mut depth = 0_i64;
+    let mut open = Vec::new();
     for (number, token) in tokens.iter().enumerate() {
         depth += i64::from(token.is("(")) - i64::from(token.is(")"));
         if let Some((index, end)) = search_at(&tokens[number..]) {

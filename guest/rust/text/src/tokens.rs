@@ -73,7 +73,8 @@ pub(crate) fn tokens(sql: &str) -> impl Iterator<Item = Token<'_>> {
     let mut end = 0;
     iter::from_fn(move || {
         loop {
-            let (at, rest) = (end, &sql[end..]);
+            let at = end;
+            let rest = &sql[end..];
             let (length, is_token) = measure(rest, rest.chars().next()?);
             end += length;
             if is_token {

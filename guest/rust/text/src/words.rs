@@ -165,7 +165,9 @@ pub(crate) fn split(text: &str, rules: Rules, take: impl FnMut(&Word)) {
 /// Like [`split`], and then for each word with apostrophes once more, without them. These come after an empty word, so that they
 /// are part of no phrase.
 pub(crate) fn split_with_variants(text: &str, rules: Rules, mut take: impl FnMut(&Word)) {
-    let (mut variants, mut whole, mut parts) = (Vec::new(), Word::default(), 0);
+    let mut variants = Vec::new();
+    let mut whole = Word::default();
+    let mut parts = 0;
     split(text, rules, |word| {
         take(word);
         let between = text.get(whole.place.end..word.place.start).unwrap_or_default();

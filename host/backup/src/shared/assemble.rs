@@ -39,7 +39,8 @@ pub async fn open_backup(location: &Location, name: &str) -> anyhow::Result<Cont
         Found::Damaged => bail!("the backup {name} is damaged or incomplete"),
         Found::Recipe(recipe) => recipe,
     };
-    let (mut ends, mut bytes) = (Vec::new(), 0);
+    let mut ends = Vec::new();
+    let mut bytes = 0;
     for part in &recipe.parts {
         bytes += part.bytes;
         ends.push(bytes);
@@ -105,8 +106,8 @@ impl Assembled {
             by_pack.entry(chunk.pack).or_default().push((number, chunk.clone()));
         }
         let fetches: Vec<_> = by_pack.into_iter().map(|(pack, chunks)| self.fetch(pack, chunks)).collect();
-        let (mut fetches, mut plain) =
-            (stream::iter(fetches).buffer_unordered(PACKS_AT_ONCE), vec![Vec::new(); positions.len()]);
+        let mut fetches = stream::iter(fetches).buffer_unordered(PACKS_AT_ONCE);
+        let mut plain = vec![Vec::new(); positions.len()];
         while let Some(fetched) = fetches.next().await {
             fetched?.into_iter().for_each(|(number, chunk)| plain[number] = chunk);
         }
@@ -120,7 +121,8 @@ impl Assembled {
             Some(pack) => {
                 let start = chunks.iter().map(|(_, chunk)| chunk.range().start).min().unwrap_or(0);
                 let end = chunks.iter().map(|(_, chunk)| chunk.range().end).max().unwrap_or(0);
-                let (packs, name) = (packs_in(&self.location, &self.recipe.origin), pack.name());
+                let packs = packs_in(&self.location, &self.recipe.origin);
+                let name = pack.name();
                 let content = packs.read_range(&name, start..end).await.context(NEEDS_FOLDER)?;
                 (name, start, content)
             }

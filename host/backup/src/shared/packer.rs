@@ -132,7 +132,8 @@ impl<'a> Packer<'a> {
             return Ok((Next::Header, 0));
         }
         let header = tar::Header::from_byte_slice(header);
-        let (name, bytes) = (String::from_utf8_lossy(&header.path_bytes()).into_owned(), header.entry_size()?);
+        let name = String::from_utf8_lossy(&header.path_bytes()).into_owned();
+        let bytes = header.entry_size()?;
         // The description can be read without any other file.
         if self.recipe.parts.is_empty() {
             return Ok((Next::Literal, u64::from(u32::try_from(bytes)?).next_multiple_of(BLOCK as u64)));
@@ -142,7 +143,8 @@ impl<'a> Packer<'a> {
     }
 
     fn add_chunk(&mut self, plain: &[u8]) -> anyhow::Result<()> {
-        let (hash, new) = (chunk::hash(plain), self.recipe.chunks.len() as u32);
+        let hash = chunk::hash(plain);
+        let new = self.recipe.chunks.len() as u32;
         let position = *self.positions.entry(hash).or_insert(new);
         self.part.chunks.push(position);
         if position == new {

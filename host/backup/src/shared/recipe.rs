@@ -153,7 +153,8 @@ impl Recipe {
     ///
     /// Those of `to`.
     pub fn write(&self, to: impl Write) -> io::Result<()> {
-        let (mut archive, mut message) = (tar::Builder::new(to), self.encode_to_vec());
+        let mut archive = tar::Builder::new(to);
+        let mut message = self.encode_to_vec();
         message.extend(chunk::hash(&message));
         for (name, content) in [("backup.json", DESCRIPTION), ("recipe.bin", &message[..])] {
             let mut header = tar::Header::new_gnu();
@@ -255,11 +256,13 @@ impl Pack {
 impl Chunk {
     /// Appends a chunk with this hash to the `content` of a pack.
     pub fn store(plain: &[u8], hash: &chunk::Hash, (pack, content): (u32, &mut Vec<u8>)) -> anyhow::Result<Self> {
-        let (key, mut stored) = (rand::random::<u128>().to_le_bytes(), chunk::pack(plain)?);
+        let key = rand::random::<u128>().to_le_bytes();
+        let mut stored = chunk::pack(plain)?;
         cipher(&key)
             .and_then(|(key, nonce)| key.seal_in_place_append_tag(nonce, Aad::empty(), &mut stored).ok())
             .context("a chunk cannot be encrypted")?;
-        let (offset, bytes) = (content.len() as u32, stored.len() as u32);
+        let offset = content.len() as u32;
+        let bytes = stored.len() as u32;
         content.extend_from_slice(&stored);
         Ok(Self { hash: hash.into(), key: key.into(), pack, offset, bytes })
     }

@@ -91,7 +91,8 @@ fn identity(settings: &Settings, findings: &mut Findings) {
             format!("must be 1 to {CLUSTER_NAME_MAX} letters (a-z, A-Z), digits, '-', '_' or '.', but is {name:?}"),
         );
     }
-    let (id, hosts) = (settings.host_id, &settings.hosts);
+    let id = settings.host_id;
+    let hosts = &settings.hosts;
     if !hosts.is_empty() && !hosts.iter().any(|host| host.id == id) {
         let known: Vec<String> = hosts.iter().map(|host| host.id.to_string()).collect();
         let known = known.join(", ");
@@ -192,7 +193,8 @@ fn times(settings: &Settings, findings: &mut Findings) {
     } else {
         for (key, time) in [("raft.heartbeat", raft.heartbeat), ("raft.election_min", raft.election_min)] {
             if time.is_zero() || time.as_nanos() % raft.tick.as_nanos() != 0 {
-                let (time, tick) = (format_duration(time), format_duration(raft.tick));
+                let time = format_duration(time);
+                let tick = format_duration(raft.tick);
                 findings.push(&[key, "raft.tick"], format!("must be a multiple of raft.tick ({tick}), but is {time}"));
             } else if time.as_nanos() / raft.tick.as_nanos() > 1_000_000 {
                 findings.push(&[key, "raft.tick"], "is more than a million ticks".into());
@@ -200,7 +202,8 @@ fn times(settings: &Settings, findings: &mut Findings) {
         }
     }
     if raft.election_min <= raft.heartbeat {
-        let (election, heartbeat) = (format_duration(raft.election_min), format_duration(raft.heartbeat));
+        let election = format_duration(raft.election_min);
+        let heartbeat = format_duration(raft.heartbeat);
         findings.push(
             &["raft.election_min", "raft.heartbeat"],
             format!("must be longer than raft.heartbeat ({heartbeat}), ideally three times as long, but is {election}"),
@@ -218,13 +221,15 @@ fn times(settings: &Settings, findings: &mut Findings) {
     }
     let interval = settings.machine.digest_interval;
     if !interval.is_zero() && interval < DIGEST_INTERVAL_MIN {
-        let (least, interval) = (format_duration(DIGEST_INTERVAL_MIN), format_duration(interval));
+        let least = format_duration(DIGEST_INTERVAL_MIN);
+        let interval = format_duration(interval);
         findings
             .push(&["machine.digest_interval"], format!("must be 0s (never) or at least {least}, but is {interval}"));
     }
     let query = settings.machine.query_time_max;
     if !query.is_zero() && query < QUERY_TIME_MIN {
-        let (least, query) = (format_duration(QUERY_TIME_MIN), format_duration(query));
+        let least = format_duration(QUERY_TIME_MIN);
+        let query = format_duration(query);
         findings.push(
             &["machine.query_time_max"],
             format!("must be 0s (only the client's deadline applies) or at least {least}, but is {query}"),
@@ -232,7 +237,8 @@ fn times(settings: &Settings, findings: &mut Findings) {
     }
     let compile = settings.machine.compile_time_max;
     if compile < COMPILE_TIME_MIN {
-        let (least, compile) = (format_duration(COMPILE_TIME_MIN), format_duration(compile));
+        let least = format_duration(COMPILE_TIME_MIN);
+        let compile = format_duration(compile);
         findings.push(&["machine.compile_time_max"], format!("must be at least {least}, but is {compile}"));
     }
     let requests = &settings.requests;
@@ -274,8 +280,10 @@ fn lease(settings: &Settings, findings: &mut Findings) {
 }
 
 fn bounds(settings: &Settings, findings: &mut Findings) {
-    let (raft, requests, machine, snapshots) =
-        (&settings.raft, &settings.requests, &settings.machine, &settings.snapshots);
+    let raft = &settings.raft;
+    let requests = &settings.requests;
+    let machine = &settings.machine;
+    let snapshots = &settings.snapshots;
     let numbers: [(&'static str, u64, u64, u64); 25] = [
         ("raft.message_bytes_max", raft.message_bytes_max, 1024, 64 << 20),
         ("raft.inflight_messages_max", raft.inflight_messages_max as u64, 1, 65_536),
@@ -323,7 +331,8 @@ fn bounds(settings: &Settings, findings: &mut Findings) {
 }
 
 fn disk(disk: &DiskSettings, findings: &mut Findings) {
-    let (alarm, min) = (format_size(disk.free_alarm), format_size(disk.free_min));
+    let alarm = format_size(disk.free_alarm);
+    let min = format_size(disk.free_min);
     if disk.free_min < DISK_FREE_MIN {
         let least = format_size(DISK_FREE_MIN);
         findings.push(
@@ -340,7 +349,8 @@ fn disk(disk: &DiskSettings, findings: &mut Findings) {
 
 fn clock(max_offset: Duration, findings: &mut Findings) {
     if max_offset < CLOCK_OFFSET_MIN {
-        let (least, offset) = (format_duration(CLOCK_OFFSET_MIN), format_duration(max_offset));
+        let least = format_duration(CLOCK_OFFSET_MIN);
+        let offset = format_duration(max_offset);
         findings.push(&["clock.max_offset"], format!("must be at least {least}, but is {offset}"));
     }
 }

@@ -75,7 +75,8 @@ impl IssuerSettings {
     /// Every broken rule, with the key that has it for the issuer without a name.
     pub(super) fn broken_rules(&self) -> Vec<(&'static str, String)> {
         const URL: &str = "an https URL without a password (http only on loopback)";
-        let (has_file, has_url) = (!self.keys_file.as_os_str().is_empty(), !self.keys_url.is_empty());
+        let has_file = !self.keys_file.as_os_str().is_empty();
+        let has_url = !self.keys_url.is_empty();
         let mut broken: Vec<_> = broken_grants(&self.grants).map(|why| ("access.jwt_grants", why)).collect();
         for (key, value) in [("access.jwt_issuer", &self.issuer), ("access.jwt_audience", &self.audience)] {
             if value.is_empty() {
@@ -89,7 +90,8 @@ impl IssuerSettings {
         }
         let can_discover = KeysRoute::of(&self.issuer).is_some() && !self.issuer.contains(['?', '#']);
         if !(has_file || has_url || can_discover || self.issuer.is_empty()) {
-            let (url, file) = (self.key("keys_url"), self.key("keys_file"));
+            let url = self.key("keys_url");
+            let file = self.key("keys_file");
             broken.push((
                 "access.jwt_issuer",
                 format!("must be {URL} and without a query, unless {url} or {file} is set"),

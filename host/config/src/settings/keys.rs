@@ -370,7 +370,9 @@ fn host_of_toml(value: &toml::Value) -> Result<HostAddress, Vec<String>> {
             None
         }
     };
-    let (id, client, peer) = (field("id"), field("client"), field("peer"));
+    let id = field("id");
+    let client = field("client");
+    let peer = field("peer");
     let mut read = |name: &str, result: Result<String, String>| match result {
         Ok(text) => text,
         Err(message) => {

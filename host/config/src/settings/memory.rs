@@ -27,7 +27,8 @@ impl Settings {
     pub(super) fn fit_to_memory(&mut self, is_set: impl Fn(&str) -> bool) {
         let total = self.memory_budget().max(BUDGET_MIN);
         if !is_set("overload.memory_max") {
-            let (overload, share) = (&mut self.overload, Holder::Waiting.share_of(total));
+            let overload = &mut self.overload;
+            let share = Holder::Waiting.share_of(total);
             if !is_set("overload.connection_memory_max") {
                 let least = self.requests.payload_bytes_max.saturating_mul(2).saturating_add(MIB);
                 overload.connection_memory_max = overload.connection_memory_max.min(least.max(share / 3 / MIB * MIB));
@@ -48,7 +49,8 @@ impl Settings {
 /// The computer's memory, or the lowest limit of this process's control groups (cgroups(7)), in bytes.
 fn available(root: &Path) -> Option<u64> {
     let read = |path: &Path| fs::read_to_string(root.join(path)).unwrap_or_default();
-    let (memory, groups) = (read("proc/meminfo".as_ref()), read("proc/self/cgroup".as_ref()));
+    let memory = read("proc/meminfo".as_ref());
+    let groups = read("proc/self/cgroup".as_ref());
     let kibibytes =
         memory.lines().find_map(|line| line.strip_prefix("MemTotal:")?.split_whitespace().next()?.parse().ok());
     let mut limits: Vec<u64> = kibibytes.map(|kibibytes: u64| kibibytes << 10).into_iter().collect();

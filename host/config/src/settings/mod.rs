@@ -109,7 +109,8 @@ impl Settings {
     /// Lists the ways in which these settings let strangers on the network control the cluster.
     pub fn exposures(&self) -> Vec<String> {
         let [client, peer, _] = self.tls.ports();
-        let (clients, peers) = (self.client_listen, self.peer_listen);
+        let clients = self.client_listen;
+        let peers = self.peer_listen;
         let in_plaintext = |port: &PortTlsSettings, address: SocketAddr| {
             !address.ip().is_loopback() && (!port.is_on() || port.plaintext != Plaintext::Refuse)
         };

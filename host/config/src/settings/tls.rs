@@ -188,7 +188,8 @@ impl TlsSettings {
     }
 
     fn public_mistakes(&self, client: &PortTlsSettings) -> Vec<(&'static str, String)> {
-        let (Self { public, acme, .. }, mut found) = (self, Vec::new());
+        let Self { public, acme, .. } = self;
+        let mut found = Vec::new();
         if !client.is_on() && public.certs.len() + acme.domains.len() > 0 {
             let why = "must be set beside a public certificate: the host needs another one for its own address";
             found.push(("tls.folder", why.to_owned()));

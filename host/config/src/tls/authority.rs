@@ -86,7 +86,8 @@ impl Authority {
     /// Fails if a file is damaged, if the key is not that of the certificate, or if the CA has expired.
     pub fn open(file: Pem, key: &Pem) -> anyhow::Result<Self> {
         let (certificate, facts) = file.first()?;
-        let (path, key_path) = (file.path.display(), key.path.display());
+        let path = file.path.display();
+        let key_path = key.path.display();
         let pair = KeyPair::try_from(&key.key()?).with_context(|| format!("the key {key_path} cannot be used"))?;
         ensure!(pair.public_key_raw() == facts.public_key, "{key_path} is not the key of the CA {path}");
         ensure!(facts.expires > SystemTime::now(), "the CA {path} expired at {}", date(facts.expires));

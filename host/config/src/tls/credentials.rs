@@ -214,7 +214,8 @@ pub fn of_public_client() -> anyhow::Result<Arc<ClientConfig>> {
 ///
 /// Fails if the domain is not ASCII, or if the system has no random numbers.
 pub fn of_challenge(domain: &str, digest: &[u8; 32]) -> anyhow::Result<Arc<ServerConfig>> {
-    let (mut params, key) = (CertificateParams::new([domain.to_owned()])?, KeyPair::generate()?);
+    let mut params = CertificateParams::new([domain.to_owned()])?;
+    let key = KeyPair::generate()?;
     params.custom_extensions.push(CustomExtension::new_acme_identifier(digest));
     let signer = provider().key_provider.load_private_key(PrivatePkcs8KeyDer::from(key.serialize_der()).into())?;
     // `from_der` would refuse the critical extension.
@@ -259,8 +260,10 @@ fn for_grpc(mut config: ClientConfig) -> Arc<ClientConfig> {
 }
 
 fn presented(cert: &Pem, key: &Pem) -> anyhow::Result<Arc<SingleCertAndKey>> {
-    let (cert_path, key_path) = (cert.path.display(), key.path.display());
-    let (certificates, provider) = (cert.certificates()?, provider());
+    let cert_path = cert.path.display();
+    let key_path = key.path.display();
+    let certificates = cert.certificates()?;
+    let provider = provider();
     // The library's error names ECDSA as a whole, also for a curve that it lacks.
     ensure!(
         provider.key_provider.load_private_key(key.key()?).is_ok(),
@@ -276,7 +279,8 @@ fn presented(cert: &Pem, key: &Pem) -> anyhow::Result<Arc<SingleCertAndKey>> {
 
 /// The verifier of those who connect, and what the certificates of its CAs say.
 fn verifier(ca: &Pem, is_optional: bool) -> anyhow::Result<(Arc<dyn ClientCertVerifier>, Vec<Facts>)> {
-    let (mut roots, mut authorities) = (RootCertStore::empty(), Vec::new());
+    let mut roots = RootCertStore::empty();
+    let mut authorities = Vec::new();
     for certificate in ca.certificates()? {
         authorities.push(Facts::of(&certificate).with_context(|| ca.damaged())?);
         roots.add(certificate).with_context(|| ca.damaged())?;
@@ -344,14 +348,16 @@ mod tests {
     use super::*;
 
     fn pair(name: &str, expiry_year: i32) -> (Pem, Pem) {
-        let (mut params, key) = (CertificateParams::new([name.to_owned()]).unwrap(), KeyPair::generate().unwrap());
+        let mut params = CertificateParams::new([name.to_owned()]).unwrap();
+        let key = KeyPair::generate().unwrap();
         params.not_after = rcgen::date_time_ymd(expiry_year, 1, 1);
         (Pem::named(name, &params.self_signed(&key).unwrap().pem()), Pem::named(name, &key.serialize_pem()))
     }
 
     #[test]
     fn a_chain_is_complete_however_its_files_were_joined() {
-        let ((cert, key), (ca, _)) = (pair("a.test", 3000), pair("ca.test", 3000));
+        let (cert, key) = pair("a.test", 3000);
+        let (ca, _) = pair("ca.test", 3000);
         let chain = [cert.first().unwrap().0, ca.first().unwrap().0];
         let parts = [&cert, &ca, &key].map(|pem| str::from_utf8(pem.bytes()).unwrap().trim());
         for text in [parts.concat(), parts.join("\n").replace('\n', "\r\n  ")] {
@@ -363,7 +369,8 @@ mod tests {
 
     #[test]
     fn a_name_gets_its_first_valid_public_certificate_or_the_usual_handshake() {
-        let ((cert, key), public) = (pair("host.a.test", 3000), vec![pair("*.a.test", 3000)]);
+        let (cert, key) = pair("host.a.test", 3000);
+        let public = vec![pair("*.a.test", 3000)];
         let audience = Audience::Clients { need_certificates: false };
         let port = Credentials::new(Files { cert, key, ca: None, public }, audience).unwrap();
         for (name, expiry_year, expected) in

@@ -177,7 +177,8 @@ impl ProjectFile {
 
     /// The headers of the page's files.
     pub(super) fn page_headers(&self) -> Result<Vec<v1::PageHeader>, FileError> {
-        let (mut all, mut spans) = (Vec::new(), Vec::new());
+        let mut all = Vec::new();
+        let mut spans = Vec::new();
         for (files, headers) in self.page.iter().flat_map(|page| &page.get_ref().headers) {
             for (key, value) in headers {
                 let name = key.get_ref().to_ascii_lowercase();

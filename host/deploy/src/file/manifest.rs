@@ -185,7 +185,8 @@ impl Hider<'_> {
     }
 
     fn hide(&mut self, kind: Kind, machines: &str, name: &str, value: Option<String>) {
-        let (machines, name) = (machines.to_owned(), name.to_owned());
+        let machines = machines.to_owned();
+        let name = name.to_owned();
         self.values.extend(value.map(|value| HiddenValue { kind: kind.into(), machines, name, value }));
     }
 }

@@ -178,8 +178,8 @@ impl ProjectFile {
 
     /// The names under which the project is served. `telegraft dev` always has one on loopback.
     pub fn domains(&self) -> Vec<String> {
-        let (local, mut all): (_, Vec<_>) =
-            (format!("{}.localhost", self.name), self.domains.iter().map(|one| one.get_ref().clone()).collect());
+        let local = format!("{}.localhost", self.name);
+        let mut all: Vec<_> = self.domains.iter().map(|one| one.get_ref().clone()).collect();
         if all.is_empty() || (self.is_for_dev && !all.contains(&local)) {
             all.insert(0, local);
         }

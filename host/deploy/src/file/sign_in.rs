@@ -27,7 +27,8 @@ impl ProjectFile {
     /// The rules of sign-in, with all providers. A secret needs machines, so those of the clients go to the first ones.
     pub(super) fn sign_in_rules(&self) -> Result<Option<SignInRules>, FileError> {
         let Some(keys) = &self.sign_in else { return Ok(None) };
-        let (machines, mut providers) = (self.machine_names(), Vec::new());
+        let machines = self.machine_names();
+        let mut providers = Vec::new();
         for (name, one) in &keys.providers {
             let provider = SignInProvider {
                 name: name.get_ref().clone(),

@@ -131,7 +131,8 @@ impl Planner<'_> {
         WantedSecret { name, destinations, .. }: &WantedSecret,
         has: &[String],
     ) {
-        let (what, has) = (&format!("list of destinations of the secret {name}"), &format!("[{}]", has.join(", ")));
+        let what = &format!("list of destinations of the secret {name}");
+        let has = &format!("[{}]", has.join(", "));
         let is_same = |was: &WantedMachines| {
             secret_in(Some(was), name).is_some_and(|was| same_items(&was.destinations, destinations))
         };
@@ -143,7 +144,8 @@ impl Planner<'_> {
 
     fn present_secret(&mut self, machines: &str, wanted: &WantedSecret, found: &Secret) {
         let WantedSecret { name, destinations, variable, value_hash } = wanted;
-        let (is_own, was) = (found.machines == machines, secret_in(self.past.entry(machines), name));
+        let is_own = found.machines == machines;
+        let was = secret_in(self.past.entry(machines), name);
         // An earlier step may give the secret of a prefix other destinations.
         let wider = secret_in(entry(self.revision, &found.machines), name).filter(|_| !is_own);
         let has = wider.map(|wider| &wider.destinations).filter(|all| !all.is_empty()).unwrap_or(&found.destinations);
@@ -214,7 +216,8 @@ impl Planner<'_> {
     }
 
     pub(super) fn webhooks(&mut self, entry: &WantedMachines) {
-        let (machines, listed) = (&entry.machines, &self.observed.webhooks);
+        let machines = &entry.machines;
+        let listed = &self.observed.webhooks;
         let mut given_up = self.own("webhook", machines, entry.webhooks.iter().map(|one| &*one.name));
         for wanted in &entry.webhooks {
             match listed.iter().find(|one| one.name == wanted.name) {
@@ -229,7 +232,8 @@ impl Planner<'_> {
     }
 
     fn missing_webhook(&mut self, machines: &str, wanted: &WantedWebhook) {
-        let (name, is_set_up) = (&wanted.name, self.is_set_up(machines));
+        let name = &wanted.name;
+        let is_set_up = self.is_set_up(machines);
         if is_set_up && self.may_be_lost(machines, wanted) {
             // A refusal would hold up the fix that follows a restore.
             self.plan.notes.push(format!(
@@ -307,7 +311,8 @@ impl Planner<'_> {
         let obstacle = match (self.value(Kind::WebhookUrl, machines, &name), secret) {
             (Some(url), Some(secret)) => {
                 let text = format!("create the webhook {name}, to {place}");
-                let (machine, secret) = (machines.to_owned(), secret.into());
+                let machine = machines.to_owned();
+                let secret = secret.into();
                 let new = NewWebhook { machine, name, url, topics, prefixes, secret, ..NewWebhook::default() };
                 return self.step(machines, text, Change::Webhook(new));
             }

@@ -49,7 +49,8 @@ impl<'a> Planner<'a> {
     }
 
     pub(super) fn machine(&mut self, entry: &'a WantedMachines) {
-        let (name, replicas) = (&entry.machines, self.possible(entry.replicas));
+        let name = &entry.machines;
+        let replicas = self.possible(entry.replicas);
         if self.observed.machines.contains_key(name) || self.observed.deferred.contains(name) {
             return;
         }
@@ -79,10 +80,12 @@ impl<'a> Planner<'a> {
 
     /// The limits to set for a machine or a template that `has` these, and those among them that have left the file.
     fn changed_limits(&mut self, entry: &'a WantedMachines, has: Option<&Limits>) -> (Limits, Vec<&'static Limit>) {
-        let (machines, is_prefix) = (&*entry.machines, Selector(&entry.machines).is_prefix());
+        let machines = &*entry.machines;
+        let is_prefix = Selector(&entry.machines).is_prefix();
         let named = LIMITS.iter().filter(|limit| value(limit, entry.limits.as_ref()).is_some());
         let given_up = self.own("limit", machines, named.map(|limit| limit.name));
-        let (mut set, mut undone) = (Limits::default(), Vec::new());
+        let mut set = Limits::default();
+        let mut undone = Vec::new();
         for limit in LIMITS {
             let wanted = value(limit, entry.limits.as_ref());
             if wanted.is_none() && !given_up.iter().any(|name| name == limit.name) {
@@ -99,7 +102,8 @@ impl<'a> Planner<'a> {
                     }
                 }
                 (Some(wanted), Some(has)) if has != wanted => {
-                    let (what, is_initial) = (&format!("limit {}", limit.name), !is_prefix && has == initial);
+                    let what = &format!("limit {}", limit.name);
+                    let is_initial = !is_prefix && has == initial;
                     let differing = Differing { machines, what, has: &limit.text(has), is_initial };
                     if !self.spares(&differing, is_same) {
                         (limit.set)(&mut set, wanted);
@@ -124,7 +128,8 @@ impl<'a> Planner<'a> {
     }
 
     pub(super) fn template(&mut self, entry: &'a WantedMachines) {
-        let (machines, found) = (&*entry.machines, self.observed.template(&entry.machines));
+        let machines = &*entry.machines;
+        let found = self.observed.template(&entry.machines);
         let (set, undone) = self.changed_limits(entry, found.and_then(|found| found.limits.as_ref()));
         self.template_limits.entry(machines).or_default();
         let wider = self.observed.templates.iter().filter(|one| Selector(&one.machines).covers(machines));
@@ -134,9 +139,11 @@ impl<'a> Planner<'a> {
                 "{machines}: the template's module has {size} bytes: deploy a smaller one before you lower module_bytes"
             ));
         }
-        let (mut change, mut parts) = (SetTemplate { limits: Some(set), ..SetTemplate::default() }, texts(&set));
+        let mut change = SetTemplate { limits: Some(set), ..SetTemplate::default() };
+        let mut parts = texts(&set);
         if let Some((quota, replicas)) = self.changed_quota(entry, found) {
-            let (most, each) = (counted(quota.into(), "machine"), counted(replicas.into(), "replica"));
+            let most = counted(quota.into(), "machine");
+            let each = counted(replicas.into(), "replica");
             let none = "writes create no machines".to_owned();
             let text = match quota {
                 0 if found.is_some_and(|found| found.quota == 0) => format!("{each} for new machines"),
@@ -198,7 +205,8 @@ impl<'a> Planner<'a> {
                 .push(format!("{machines} keeps the number of its replicas, which the file no longer names"));
         }
         let Some(replicas) = entry.replicas.filter(|_| !self.revision.for_dev) else { return };
-        let (owners, mut own) = (self.owners(machines), Vec::new());
+        let owners = self.owners(machines);
+        let mut own = Vec::new();
         // One call serves the whole prefix, unless it has machines that it must leave alone.
         let is_all_own = owners.values().all(|owner| *owner == machines)
             && !self.observed.deferred.iter().any(|name| Selector(machines).covers(name));

@@ -110,7 +110,8 @@ fn make(mut planner: Planner<'_>) -> Plan {
 fn publish(planner: Planner<'_>, sets_all: bool) -> Plan {
     let given_up = planner.given_up_by_catching_up();
     let Planner { revision, observed, before, owned, removals, mut plan, .. } = planner;
-    let (names, owned) = (machines_of(revision), Vec::from_iter(owned));
+    let names = machines_of(revision);
+    let owned = Vec::from_iter(owned);
     let union =
         |one: &[String], other: &[String]| Vec::from_iter(one.iter().chain(other).cloned().collect::<BTreeSet<_>>());
     plan.claim =

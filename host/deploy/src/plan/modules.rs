@@ -32,7 +32,8 @@ fn leads_to(rollout: &Rollout, modules: &[DeployedModule]) -> bool {
 
 /// Orders the places of a list so that each comes after those that it `needs`, as far as cycles allow.
 fn ordered(needs: &[Vec<usize>]) -> Vec<usize> {
-    let (mut order, mut seen) = (Vec::new(), BTreeSet::new());
+    let mut order = Vec::new();
+    let mut seen = BTreeSet::new();
     let mut open: Vec<_> = (0..needs.len()).rev().map(|place| (place, false)).collect();
     while let Some((place, is_ready)) = open.pop() {
         if is_ready {
@@ -103,7 +104,8 @@ impl<'a> Planner<'a> {
 
     /// Deals with the open rollouts of the project's machines. Returns the prefixes of those that do what the revision wants.
     fn rollouts(&mut self) -> Vec<&'a str> {
-        let (wanted, mut joined) = (modules_of(self.revision), Vec::new());
+        let wanted = modules_of(self.revision);
+        let mut joined = Vec::new();
         for rollout @ Rollout { number, machines, .. } in &self.observed.rollouts {
             let standing = match rollout.state() {
                 State::Running => "running",
@@ -231,9 +233,11 @@ impl<'a> Planner<'a> {
     }
 
     fn roll_out(&mut self, module: &'a DeployedModule, is_open: bool) {
-        let (DeployedModule { machines, digest }, observed) = (module, self.observed);
+        let DeployedModule { machines, digest } = module;
+        let observed = self.observed;
         // Those that lack the module, by their entry and the module that they have.
-        let (owners, mut behind) = (self.owners(machines), BTreeMap::<_, (&Machine, Vec<String>)>::new());
+        let owners = self.owners(machines);
+        let mut behind = BTreeMap::<_, (&Machine, Vec<String>)>::new();
         for (name, machine) in observed.covered(machines) {
             let key = (owners.get(name).copied().unwrap_or(machines), digest_of(machine.module.as_ref()));
             if key.1 != digest {
@@ -246,7 +250,9 @@ impl<'a> Planner<'a> {
         let rolls_out = is_open || is_new || !behind.is_empty() || self.may_get_late_step(machines);
         if rolls_out {
             let text = self.text("roll out", module, behind.keys().map(|(_, has)| *has).chain([of_template]));
-            let (prefix, digest, returns) = (machines.clone(), digest.clone(), self.returns());
+            let prefix = machines.clone();
+            let digest = digest.clone();
+            let returns = self.returns();
             self.step(
                 machines,
                 text,
@@ -300,7 +306,9 @@ impl<'a> Planner<'a> {
         if machines.is_empty() || !matches!(self.purpose, Purpose::Submission | Purpose::CatchUp) {
             return;
         }
-        let (digest, empty, mut limits) = (module.digest.clone(), first.is_none(), Limits::default());
+        let digest = module.digest.clone();
+        let empty = first.is_none();
+        let mut limits = Limits::default();
         let mut request =
             TryModule { digest, stored: true, empty, returns: self.returns() && !empty, ..TryModule::default() };
         for entry in self.covering(owner) {
@@ -320,7 +328,8 @@ impl<'a> Planner<'a> {
         let had: Vec<_> =
             self.before.machines.iter().map(|own| Selector(own)).filter(|own| own.overlaps(owner)).collect();
         let is_foreign = !machines.iter().all(|name| had.iter().any(|own| own.covers(name)));
-        let (target, has) = (target.to_owned(), first.cloned().unwrap_or_default());
+        let target = target.to_owned();
+        let has = first.cloned().unwrap_or_default();
         self.plan.trials.push(Trial { machines, reports: Vec::new(), target, request, has, is_foreign });
     }
 }

@@ -181,7 +181,8 @@ impl<'a> Planner<'a> {
 
     /// The narrowest entry of each machine of a name or a prefix.
     pub fn owners(&self, machines: &str) -> BTreeMap<&'a str, &'a str> {
-        let (observed, mut owners) = (self.observed, BTreeMap::new());
+        let observed = self.observed;
+        let mut owners = BTreeMap::new();
         for &entry in self.entries.iter().filter(|entry| Selector(machines).covers(&entry.machines)) {
             owners.extend(observed.covered(&entry.machines).map(|(name, _)| (name, &*entry.machines)));
         }

@@ -27,7 +27,8 @@ impl<'a> Planner<'a> {
     }
 
     pub(super) fn roles(&mut self) {
-        let (wanted, project) = (roles(self.revision), &self.observed.project);
+        let wanted = roles(self.revision);
+        let project = &self.observed.project;
         // A role that has left the file stays the project's, so that it can come back with other permissions.
         let mut own = self.own("role", "*", []);
         own.retain(|name| self.access(Kind::Role, name).is_some());
@@ -50,7 +51,9 @@ impl<'a> Planner<'a> {
                 _ => {
                     own.push(name.clone());
                     let text = format!("set the role {name}: [{}]", permissions.join(", "));
-                    let (kind, name, permissions) = (Kind::Role.into(), name.clone(), permissions.clone());
+                    let kind = Kind::Role.into();
+                    let name = name.clone();
+                    let permissions = permissions.clone();
                     self.step(
                         project,
                         text,
@@ -93,8 +96,8 @@ impl<'a> Planner<'a> {
     pub(super) fn grants(&mut self, entry: &WantedMachines) {
         let machines = &entry.machines;
         let has = self.access(Kind::Machine, machines).map_or(&[][..], |found| &found.grants);
-        let (mut added, mut removed) =
-            (Vec::new(), self.own("grant", machines, entry.grants.iter().map(String::as_str)));
+        let mut added = Vec::new();
+        let mut removed = self.own("grant", machines, entry.grants.iter().map(String::as_str));
         removed.retain(|grant| has.contains(grant));
         for grant in &entry.grants {
             let Grant { role, machines: called } = Grant::of(grant);
@@ -158,12 +161,13 @@ impl<'a> Planner<'a> {
     }
 
     pub(super) fn settings(&mut self, entry: &'a WantedMachines) {
-        let (machines, is_prefix) = (&*entry.machines, Selector(&entry.machines).is_prefix());
+        let machines = &*entry.machines;
+        let is_prefix = Selector(&entry.machines).is_prefix();
         let listed = self.observed.settings.get(machines).map_or(&[][..], Vec::as_slice);
         let is_own = |one: &&Setting| one.source == if is_prefix { machines } else { "own" };
         let has = |name: &str| listed.iter().filter(is_own).find(|one| one.name == name);
-        let (mut set, mut unset) =
-            (Vec::new(), self.own("setting", machines, entry.settings.iter().map(|one| &*one.name)));
+        let mut set = Vec::new();
+        let mut unset = self.own("setting", machines, entry.settings.iter().map(|one| &*one.name));
         unset.retain(|name| has(name).is_some());
         for new in &entry.settings {
             let what = &format!("setting {}", new.name);

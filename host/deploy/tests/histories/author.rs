@@ -156,7 +156,8 @@ impl File {
 
     pub fn edit(&mut self, rng: &mut SmallRng) {
         let key = KEYS.choose(rng).unwrap();
-        let (path, value) = (key.path.as_str(), *key.values.choose(rng).unwrap());
+        let path = key.path.as_str();
+        let value = *key.values.choose(rng).unwrap();
         match rng.random_range(0..10) {
             0..3 if path != "machines.shop.module" => self.remove(key),
             3 if self.base.contains_key(path) => _ = self.live.insert(path, value),
@@ -205,7 +206,8 @@ impl File {
         built.upload_methods = file.upload_methods(|_, method| Ok(method.to_owned()))?;
         for (machines, folder) in file.machines.iter().filter_map(|(name, keys)| Some((name, keys.module.as_ref()?))) {
             let source = folder.get_ref().display().to_string();
-            let (digest, schema) = (source.repeat(32), source[1..].parse().unwrap());
+            let digest = source.repeat(32);
+            let schema = source[1..].parse().unwrap();
             let module = WantedModule { digest, schema, source, name: "shop".into(), ..WantedModule::default() };
             built.modules.insert(machines.get_ref().clone(), module);
         }

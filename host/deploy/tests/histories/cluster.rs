@@ -27,7 +27,8 @@ fn list(text: &str) -> Vec<String> {
 }
 
 fn module(name: &str) -> ModuleInfo {
-    let (schema, activated_index) = (name[1..].parse().unwrap(), u64::from_str_radix(name, 16).unwrap());
+    let schema = name[1..].parse().unwrap();
+    let activated_index = u64::from_str_radix(name, 16).unwrap();
     ModuleInfo { digest: name.repeat(32), name: "shop".into(), schema, activated_index, ..ModuleInfo::default() }
 }
 
@@ -38,7 +39,8 @@ fn set_limit(limits: &mut Limits, name: &str, value: &str) {
 /// Adds a fact that the directory has, other than the template's.
 fn show_rule(seen: &mut Observed, key: &str, value: &str) {
     let (machines, kind, name) = parts(key);
-    let (machines, name) = (machines.to_owned(), name.to_owned());
+    let machines = machines.to_owned();
+    let name = name.to_owned();
     let mut hash = |kind, value: &str| seen.hashes.insert((kind, machines.clone(), name.clone()), value.to_owned());
     match kind {
         "role" => {
@@ -59,7 +61,10 @@ fn show_rule(seen: &mut Observed, key: &str, value: &str) {
             let [secret, url, topics, prefixes] = Vec::from_iter(value.split('|'))[..] else { panic!("{value}") };
             hash(Hidden::WebhookUrl, url);
             hash(Hidden::WebhookSecret, secret);
-            let (url, topics, prefixes, signed) = (place_of(url), list(topics), list(prefixes), !secret.is_empty());
+            let url = place_of(url);
+            let topics = list(topics);
+            let prefixes = list(prefixes);
+            let signed = !secret.is_empty();
             seen.webhooks.push(Webhook {
                 machine: machines,
                 name,
@@ -172,8 +177,9 @@ impl Cluster {
             }
             Change::CancelRollout(number) => assert_eq!(self.rollout.take().map(|open| open.number), Some(*number)),
             Change::Webhook(new) => {
-                let (secret, topics, prefixes) =
-                    (String::from_utf8_lossy(&new.secret), new.topics.join(","), new.prefixes.join(","));
+                let secret = String::from_utf8_lossy(&new.secret);
+                let topics = new.topics.join(",");
+                let prefixes = new.prefixes.join(",");
                 put("webhook", &new.name, Some(&format!("{secret}|{}|{topics}|{prefixes}", new.url)));
             }
             Change::RemoveWebhook(name) => put("webhook", name, None),
@@ -193,7 +199,8 @@ impl Cluster {
             .rev()
             .step_by(2)
             .for_each(|name| self.activate(name, &asked.digest, asked.returns));
-        let (digest, state) = (asked.digest.clone(), rollout::State::Stopped.into());
+        let digest = asked.digest.clone();
+        let state = rollout::State::Stopped.into();
         self.rollout = Some(Rollout { number, machines: PREFIX.into(), digest, state, ..Rollout::default() });
         true
     }
@@ -286,7 +293,8 @@ impl Cluster {
 }
 
 fn keys_of_files(storage: &telegraft_proto::v1::FileStorage) -> [(&'static str, String); 11] {
-    let (storage, days) = (storage.clone(), |ms: u64| format!("{}d", ms / 86_400_000));
+    let storage = storage.clone();
+    let days = |ms: u64| format!("{}d", ms / 86_400_000);
     [
         ("allow.shop", storage.allow.into_iter().map(|one| one.method).collect()),
         ("bucket", storage.bucket),

@@ -48,7 +48,8 @@ fn edits(was: &Values, is: &Values) -> Vec<[&'static str; 3]> {
 impl History {
     pub fn play(seed: u64) -> Self {
         let mut rng = SmallRng::seed_from_u64(seed);
-        let (file, log) = (File::new(&mut rng), vec![format!("the history of DEPLOY_SEED={seed}:")]);
+        let file = File::new(&mut rng);
+        let log = vec![format!("the history of DEPLOY_SEED={seed}:")];
         let (deployed, cluster, stored, model, seen) = Default::default();
         let mut history = Self { rng, file, deployed, cluster, stored, model, log, seen };
         history.deploy();
@@ -206,7 +207,8 @@ impl History {
             assert!(matches!(draft(asked, &self.stored), Err(Refused::Environment(_))), "it has another environment");
             asked.changes_environment = true;
         }
-        let (derived, before) = (self.prepare(asked, &self.stored).unwrap(), self.cluster.state.clone());
+        let derived = self.prepare(asked, &self.stored).unwrap();
+        let before = self.cluster.state.clone();
         let obstacles = Attempt { new: &new, history: &self.model, before: &before }.obstacles();
         self.log.extend(derived.plan.obstacles.iter().map(|why| format!("  refused: {why}")));
         assert_eq!(derived.plan.obstacles.is_empty(), obstacles.is_empty(), "the model's obstacles are {obstacles:?}");
@@ -295,7 +297,8 @@ impl History {
     }
 
     fn check_success(&mut self, new: &Revision, before: &State, notes: &[String]) {
-        let (state, newest) = (&self.cluster.state, &self.stored[0]);
+        let state = &self.cluster.state;
+        let newest = &self.stored[0];
         let (expected, spared) = Attempt { new, history: &self.model, before }.outcome(state);
         for key in expected.keys().chain(state.facts.keys()) {
             assert_eq!(state.facts.get(key), expected.get(key), "{key} in the cluster, and in the model");
@@ -326,6 +329,7 @@ impl History {
 
 fn request(file: &File, is_live: bool) -> DeployProject {
     let (project, wanted) = file.build(is_live).unwrap();
-    let (manifest, environment) = (Some(wanted.manifest), if is_live { "live" } else { "" }.to_owned());
+    let manifest = Some(wanted.manifest);
+    let environment = if is_live { "live" } else { "" }.to_owned();
     DeployProject { project, manifest, environment, values: wanted.values, ..DeployProject::default() }
 }

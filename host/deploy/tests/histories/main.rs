@@ -19,7 +19,9 @@ const SEEDS_MAX: u64 = 400;
 #[test]
 fn each_edit_is_carried_out_or_refused_and_each_rollback_is_true() {
     let number = |name, default: u64| std::env::var(name).map_or(default, |text| text.parse().unwrap());
-    let (first, seeds, keys) = (number("DEPLOY_SEED", 0), number("DEPLOY_SEEDS", SEEDS), keys::all());
+    let first = number("DEPLOY_SEED", 0);
+    let seeds = number("DEPLOY_SEEDS", SEEDS);
+    let keys = keys::all();
     assert!(keys.iter().any(|key| key == "routes.*.signature.header"), "{keys:?}");
     let mut missing = vec![("stopped", "rollout"), ("canceled", "rollout")];
     missing.extend(keys.iter().flat_map(|key| ["add", "change", "remove"].map(|edit| (edit, key.as_str()))));

@@ -39,7 +39,8 @@ pub fn wanted(values: &Values) -> Facts {
     let text = |path: &str| values.get(path).map(|value| words(value).join(",")).unwrap_or_default();
     let mut facts = Facts::new();
     for (path, value) in values {
-        let (split, all) = (Vec::from_iter(path.split('.')), words(value));
+        let split = Vec::from_iter(path.split('.'));
+        let all = words(value);
         let beside = |key: &str| text(&format!("{}.{key}", path.rsplit_once('.').unwrap().0));
         let mut put = |key: String, value: String| drop(facts.insert(key, value));
         if let ["machines", of, ..] = split[..] {
@@ -99,7 +100,8 @@ pub fn wanted(values: &Values) -> Facts {
 
 /// The place of the revision to which a rollback returns. A history has the oldest revision first.
 pub fn rollback_target(history: &[Revision]) -> Option<usize> {
-    let (newest, done) = (history.last()?, history.iter().rposition(|one| one.is_done)?);
+    let newest = history.last()?;
+    let done = history.iter().rposition(|one| one.is_done)?;
     let code = history[done].code();
     if newest.kind == Kind::Rollback && !newest.is_done {
         return newest.origin;
@@ -151,7 +153,9 @@ impl Attempt<'_> {
 
     /// The keys for which it must be refused, each with the value by which an operator makes way.
     pub fn obstacles(&self) -> Vec<(String, Option<String>)> {
-        let (files, has_values, mut found) = (self.files(), self.new.kind == Kind::Deployment, Vec::new());
+        let files = self.files();
+        let has_values = self.new.kind == Kind::Deployment;
+        let mut found = Vec::new();
         for (key, wanted) in &self.new.wanted {
             let (machines, kind, _) = parts(key);
             if kind == "module" {
@@ -205,7 +209,9 @@ impl Attempt<'_> {
     /// The state after its success, and the keys that it spares. After a failure, a cluster cannot always know who has set a
     /// value. So an operator's may then stay or go, and `after` says which.
     pub fn outcome(&self, after: &State) -> (Facts, Vec<String>) {
-        let (files, mut state, mut spared) = (self.files(), self.before.clone(), Vec::new());
+        let files = self.files();
+        let mut state = self.before.clone();
+        let mut spared = Vec::new();
         state.facts.retain(|key, _| parts(key).1 != "serves");
         let mut keys = std::collections::BTreeSet::from_iter(self.new.wanted.keys());
         keys.extend(files.iter().flat_map(|one| one.wanted.keys()).filter(|key| self.new.has(parts(key).0)));

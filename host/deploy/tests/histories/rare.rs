@@ -101,7 +101,8 @@ fn what_an_operator_has_removed_returns_only_with_an_edit_or_a_numbered_revision
 #[test]
 fn a_webhook_that_is_missing_after_a_restore_stops_no_deployment_and_returns_on_request() {
     for is_in_backup in [true, false] {
-        let (mut teams, url) = (Teams::deployed(), "machines.team/vip.webhooks.feed.url");
+        let mut teams = Teams::deployed();
+        let url = "machines.team/vip.webhooks.feed.url";
         teams.deploy(url, "'https://a/in'");
         teams.cluster.state.put("team/vip webhook feed", None, true);
         assert_eq!(actions(&teams.submit(teams.request()).plan), [""; 0]);
@@ -120,7 +121,8 @@ fn a_webhook_that_is_missing_after_a_restore_stops_no_deployment_and_returns_on_
 
 #[test]
 fn a_removed_webhook_stays_so_with_a_new_key_and_after_a_restore_that_knows_it() {
-    let (mut teams, url) = (Teams::deployed(), "machines.team/vip.webhooks.feed.url");
+    let mut teams = Teams::deployed();
+    let url = "machines.team/vip.webhooks.feed.url";
     teams.deploy(url, "'https://a/in?token'");
     teams.cluster.state.put("team/vip webhook feed", None, true);
     teams.key = "new:";
@@ -136,7 +138,8 @@ fn a_removed_webhook_stays_so_with_a_new_key_and_after_a_restore_that_knows_it()
 #[test]
 fn a_removed_secret_stays_so_although_its_prefix_has_one_of_that_name() {
     for destinations in ["[]", "['https://a']"] {
-        let (mut teams, own) = (Teams::deployed(), "machines.team/vip.secrets.pay.variable");
+        let mut teams = Teams::deployed();
+        let own = "machines.team/vip.secrets.pay.variable";
         teams.deploy("machines.team/*.secrets.pay.variable", "'PAY'");
         teams.file.base.insert("machines.team/vip.secrets.pay.destinations", destinations);
         teams.deploy(own, "'OWN'");
@@ -161,7 +164,8 @@ fn a_page_gets_no_headers_while_some_host_would_ignore_them() {
 
 #[test]
 fn a_new_query_is_a_revision_although_an_operator_has_already_replaced_the_webhook() {
-    let (mut teams, url) = (Teams::deployed(), "machines.team/*.webhooks.feed.url");
+    let mut teams = Teams::deployed();
+    let url = "machines.team/*.webhooks.feed.url";
     teams.deploy(url, "'https://a/in?old'");
     teams.cluster.state.put("team/* webhook feed", Some("|https://a/in?new||"), true);
     teams.deploy(url, "'https://a/in?new'");

@@ -23,7 +23,8 @@ fn cluster(level: u32) -> State {
 /// Applies a command; as a step of a revision of `desk`, unless `number` is 0.
 fn run(state: &mut State, number: u64, body: Body) -> Result<Bytes, Code> {
     let fence = (number > 0).then(|| RevisionFence { project: "desk".into(), number });
-    let (before, command) = (state.clone(), DirectoryCommand { body: Some(body), fence, ..Default::default() });
+    let before = state.clone();
+    let command = DirectoryCommand { body: Some(body), fence, ..Default::default() };
     let outcome = apply(state, command.clone()).unwrap();
     let mut reply = outcome.inspect_err(|_| assert_eq!(*state, before)).map_err(|refused| refused.code())?;
     actions::record(&before, state, command, 7, &mut reply);
@@ -51,7 +52,8 @@ fn submit_as(kind: Kind, project: &str, expected: u64, version: u8) -> Body {
         id: version.into(),
         ..Revision::default()
     };
-    let (project, revision) = (project.into(), revision.encode_to_vec().into());
+    let project = project.into();
+    let revision = revision.encode_to_vec().into();
     Body::SubmitRevision(SubmitRevision { project, expected, revision, ..SubmitRevision::default() })
 }
 
@@ -61,7 +63,8 @@ fn change(put: Vec<Rule>, remove: Vec<String>) -> Body {
 }
 
 fn set(version: u8) -> Body {
-    let (current, previous) = (Some(deployment(version)), (version > 1).then(|| deployment(version - 1)));
+    let current = Some(deployment(version));
+    let previous = (version > 1).then(|| deployment(version - 1));
     change(vec![rule_of(&Project { name: "desk".into(), current, previous, ..Project::default() })], Vec::new())
 }
 
@@ -214,7 +217,8 @@ fn a_record_that_a_command_line_has_set_becomes_revisions() {
     let state = &mut cluster(RESTORES_LEVEL);
     run(state, 0, set(2)).unwrap();
     assert_eq!(history(state), (0, vec![]));
-    let (of_release, new) = (saved(state), &mut cluster(FEATURE_LEVEL));
+    let of_release = saved(state);
+    let new = &mut cluster(FEATURE_LEVEL);
     state.raise_level(FEATURE_LEVEL);
     assert_eq!(history(state), (2, vec![(2, 1), (1, 0)]));
     assert_eq!((restore(new, &of_release, false), history(new)), (Became::Added, history(state)));
@@ -233,7 +237,8 @@ fn a_restore_is_a_new_revision_that_reopens_nothing_and_is_not_driven() {
     let first = saved(state);
     run(state, 0, submit("desk", 1, 2)).unwrap();
     run(state, 2, set(2)).unwrap();
-    let (running, new) = (saved(state), &mut cluster(FEATURE_LEVEL));
+    let running = saved(state);
+    let new = &mut cluster(FEATURE_LEVEL);
     assert_eq!((restore(new, &running, false), history(new)), (Became::Added, history(state)));
     assert_eq!(new.running_revisions().count(), 0);
     assert_eq!(restore(state, &first, true), Became::Refused);

@@ -60,7 +60,9 @@ fn set(state: &mut State, number: u64, to: Standing, back: Option<WayBack>) -> R
 fn tell(state: &mut State, rollout: &RolloutRecord, stage: Stage, all: &[(&str, Reached<'_>)]) -> Standing {
     let mut outcomes = RolloutOutcomes::default();
     all.iter().for_each(|(name, reached)| reached.add_to(&mut outcomes, state.machine(name).unwrap().group));
-    let (number, turn, outcomes) = (rollout.number, rollout.turn, Some(outcomes));
+    let number = rollout.number;
+    let turn = rollout.turn;
+    let outcomes = Some(outcomes);
     let report = ReportRollout { number, turn, outcomes, stage: stage.into(), ..ReportRollout::default() };
     run(state, Body::ReportRollout(report)).unwrap();
     state.rollouts[&number].state()
@@ -137,7 +139,8 @@ fn templates_get_the_module_after_the_first_machines_and_lose_it_in_a_rollback()
 
 #[test]
 fn the_module_of_an_open_rollout_is_not_removed() {
-    let (mut state, digest) = (cluster(), Digest::of(b"new"));
+    let mut state = cluster();
+    let digest = Digest::of(b"new");
     let remove = |state: &mut State, retired| {
         run(state, Body::RemoveModule(RemoveModule { digest: module("new").digest, retired })).unwrap();
         state.modules.get(&digest).map(|module| module.retired)

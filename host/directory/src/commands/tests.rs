@@ -284,7 +284,8 @@ fn a_replaced_host_whose_vote_is_missing_leaves_a_vacancy_until_a_host_joins_or_
 fn first_writes_create_one_machine_for_a_name_and_no_more_than_the_quota() {
     use telegraft_proto::internal::{ChangeTemplate, ClusterModule, DirectoryState};
 
-    let (mut state, digest) = (new_cluster(), Bytes::from(vec![7; 32]));
+    let mut state = new_cluster();
+    let digest = Bytes::from(vec![7; 32]);
     let write = |state: &mut State, name: &str| {
         let create = CreateMachine { name: name.into(), by_write: true, ..CreateMachine::default() };
         let created = run(state, Body::CreateMachine(create)).map_err(|refused| refused.code())?;

@@ -70,7 +70,8 @@ fn a_revision_still_runs_after_a_restart() {
 }
 
 fn chunk(index: Index, from: usize, to: usize) -> Entry {
-    let (digest, data) = (Digest::of(MODULE).0.to_vec().into(), Bytes::copy_from_slice(&MODULE[from..to]));
+    let digest = Digest::of(MODULE).0.to_vec().into();
+    let data = Bytes::copy_from_slice(&MODULE[from..to]);
     entry(index, Body::StoreModule(StoreModule { digest, size: MODULE.len() as u64, offset: from as u64, data }))
 }
 
@@ -142,7 +143,8 @@ fn a_module_is_removed_unless_it_was_stored_again() {
 
 #[test]
 fn a_snapshot_is_the_same_state_elsewhere() {
-    let (from, to) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+    let from = tempfile::tempdir().unwrap();
+    let to = tempfile::tempdir().unwrap();
     let (mut directory, state) = open(from.path());
     directory.apply(&[entries(), vec![chunk(6, 0, 9)]].concat()).unwrap();
     let conf_state = ConfState { voters: vec![1, 2], ..ConfState::default() };
@@ -197,14 +199,16 @@ fn is_damaged(folder: &Path, state: &State) -> bool {
 }
 
 fn setting(index: Index) -> Entry {
-    let (kind, put) = (RuleKind::Setting.into(), vec![Rule { name: "color".into(), ..Rule::default() }]);
+    let kind = RuleKind::Setting.into();
+    let put = vec![Rule { name: "color".into(), ..Rule::default() }];
     entry(index, Body::ChangeRules(ChangeRules { kind, machines: "*".into(), put, ..ChangeRules::default() }))
 }
 
 #[test]
 fn rules_are_in_snapshots_and_in_the_file_with_a_checksum_of_their_own() {
     let folder = tempfile::tempdir().unwrap();
-    let ((bytes, state), path) = (written(folder.path()), Directory::file(folder.path()));
+    let (bytes, state) = written(folder.path());
+    let path = Directory::file(folder.path());
     assert_eq!((state.rules.settings("orders").len(), state.rules.settings_version), (1, 8));
     assert_eq!(State::from(DirectoryState::from(&state)).rules, state.rules);
     assert!(!is_damaged(folder.path(), &state));
@@ -228,7 +232,8 @@ fn written(folder: &Path) -> (Vec<u8>, State) {
 #[test]
 fn a_flipped_bit_or_a_truncation_is_noticed_or_harmless() {
     let folder = tempfile::tempdir().unwrap();
-    let ((bytes, state), path) = (written(folder.path()), Directory::file(folder.path()));
+    let (bytes, state) = written(folder.path());
+    let path = Directory::file(folder.path());
     let used = (0..bytes.len()).filter(|at| *at < 100 || (bytes[*at] != 0 && at % 7 == 0));
     for at in used {
         let mut flipped = bytes.clone();
@@ -245,7 +250,8 @@ fn a_flipped_bit_or_a_truncation_is_noticed_or_harmless() {
 #[test]
 fn a_lost_or_outdated_row_is_noticed() {
     let folder = tempfile::tempdir().unwrap();
-    let ((bytes, state), path) = (written(folder.path()), Directory::file(folder.path()));
+    let (bytes, state) = written(folder.path());
+    let path = Directory::file(folder.path());
     for change in ["DELETE FROM machines WHERE id = 2", "DELETE FROM retired", "UPDATE modules SET stored = 9"] {
         fs::write(&path, &bytes).unwrap();
         Connection::open(&path).unwrap().execute(change, []).unwrap();

@@ -364,7 +364,8 @@ proptest! {
         let zones: String = zones.iter().map(|zone| char::from(b'a' + zone)).collect();
         let mut state = cluster(&zones, &replicas.iter().map(|half| 2 * half + 1).collect::<Vec<_>>());
         for down in history {
-            let (before, found) = (state.clone(), survey(&state, &down));
+            let before = state.clone();
+            let found = survey(&state, &down);
             heal(&mut state, &down);
             for (old, new) in before.machines.values().zip(state.machines.values()) {
                 if found.is_majority(&old.voters, old) {

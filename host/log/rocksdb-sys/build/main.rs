@@ -88,7 +88,8 @@ fn sources() -> Result<PathBuf> {
         manifest.display(),
         String::from_utf8_lossy(&ran.stderr)
     );
-    let (metadata, version): (Value, _) = (serde_json::from_slice(&ran.stdout)?, env::var("CARGO_PKG_VERSION")?);
+    let metadata: Value = serde_json::from_slice(&ran.stdout)?;
+    let version = env::var("CARGO_PKG_VERSION")?;
     let mut packages = metadata["packages"].as_array().into_iter().flatten();
     let found = packages.find(|package| package["name"] == "librocksdb-sys" && package["version"] == *version);
     let path = found.and_then(|package| package["manifest_path"].as_str());

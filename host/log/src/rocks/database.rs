@@ -169,7 +169,9 @@ fn prepare_folder(path: &Path) -> Result<bool, OpenError> {
         }
         Err(error) => return Err(io_error(path, "reading the folder's metadata")(error)),
     }
-    let (mut current, mut data, mut foreign) = (false, None, None);
+    let mut current = false;
+    let mut data = None;
+    let mut foreign = None;
     for item in fs::read_dir(path).map_err(io_error(path, "listing the folder"))? {
         let name = item.map_err(io_error(path, "listing the folder"))?.file_name().to_string_lossy().into_owned();
         if name == "CURRENT" {

@@ -75,7 +75,8 @@ fn copy_files(from: &Path, to: &Path) -> io::Result<()> {
     fs::create_dir(to)?;
     for item in fs::read_dir(from)? {
         let item = item?;
-        let (file, new) = (item.path(), to.join(item.file_name()));
+        let file = item.path();
+        let new = to.join(item.file_name());
         if file.extension().is_some_and(|ending| ending == "sst") {
             // RocksDB never changes a table. A hard link would fail if the log has a disk of its own.
             // The link may outlast this process, and an anchor would not.

@@ -77,7 +77,8 @@ impl Stored<'_> {
             let anything = others || entries::exist(self.database, self.group).map_err(|e| self.unreadable(e))?;
             return if anything { Err(self.corrupt("the record of the log's start is missing")) } else { Ok(None) };
         };
-        let (hard_state, conf) = (hard_state.unwrap_or_default(), conf.unwrap_or_default());
+        let hard_state = hard_state.unwrap_or_default();
+        let conf = conf.unwrap_or_default();
         Ok(Some(LogMeta { hard_state, conf, start, last: start, snapshot }))
     }
 

@@ -136,7 +136,8 @@ impl Storage for RocksReader {
         }
         let _undisturbed = self.log.undisturbed();
         check_range(&self.log.view().meta, low, high)?;
-        let (mut entries, mut limit) = (Vec::new(), ByteLimit::new(max_bytes));
+        let mut entries = Vec::new();
+        let mut limit = ByteLimit::new(max_bytes);
         entries::scan(&self.log.database, self.log.group, low, Some(high), |entry| {
             let fits = limit.admits(&entry);
             if fits {

@@ -65,7 +65,10 @@ enum Parsed<'a> {
 
 /// Reads a file up to its first flaw.
 pub(super) fn read(bytes: &[u8]) -> Intact<'_> {
-    let (mut writes, mut first, mut end, mut offset) = (Vec::new(), None, 0, 0);
+    let mut writes = Vec::new();
+    let mut first = None;
+    let mut end = 0;
+    let mut offset = 0;
     while end < bytes.len() {
         let (reason, look) = match parse(bytes, offset) {
             Parsed::Padding(len) => {
@@ -150,7 +153,8 @@ fn has_hole(bytes: &[u8], offset: usize) -> bool {
     let end = (offset + len).min((offset + 1).next_multiple_of(BLOCK_BYTES)).min(bytes.len());
     let zeros_at_end = bytes.iter().rev().take_while(|byte| **byte == 0).count();
     let is_missing = |sector: usize| {
-        let (from, to) = (offset.max(sector * SECTOR_BYTES), bytes.len().min((sector + 1) * SECTOR_BYTES));
+        let from = offset.max(sector * SECTOR_BYTES);
+        let to = bytes.len().min((sector + 1) * SECTOR_BYTES);
         bytes[from..to].iter().all(|byte| *byte == 0)
     };
     (zeros_at_end >= ZEROS_AT_END_MIN && bytes.len() - zeros_at_end < end)
@@ -160,9 +164,11 @@ fn has_hole(bytes: &[u8], offset: usize) -> bool {
 /// A file with these writes, and the offsets of its records.
 #[cfg(test)]
 pub(super) fn file(writes: &[Vec<u8>]) -> (Vec<u8>, Vec<usize>) {
-    let (mut bytes, mut starts) = (Vec::new(), Vec::new());
+    let mut bytes = Vec::new();
+    let mut starts = Vec::new();
     for write in writes {
-        let (mut left, mut begun) = (write.as_slice(), false);
+        let mut left = write.as_slice();
+        let mut begun = false;
         while !left.is_empty() {
             let room = BLOCK_BYTES - bytes.len() % BLOCK_BYTES;
             if room < HEADER_BYTES {
@@ -207,7 +213,8 @@ mod tests {
         let ends = [0, BLOCK_BYTES - 3, starts[4], starts[5], bytes.len()];
         let near_starts = starts.iter().flat_map(|start| start.saturating_sub(5)..start + 10);
         for cut in (0..bytes.len()).step_by(997).chain(near_starts).chain([bytes.len()]) {
-            let (intact, writes) = (read(&bytes[..cut]), ends.iter().rposition(|end| *end <= cut).unwrap());
+            let intact = read(&bytes[..cut]);
+            let writes = ends.iter().rposition(|end| *end <= cut).unwrap();
             assert_eq!((intact.writes.len(), intact.end), (writes, ends[writes]), "truncated at {cut}");
             assert_eq!(look(&bytes[..cut]), (cut > intact.end).then_some(Look::Incomplete), "truncated at {cut}");
         }

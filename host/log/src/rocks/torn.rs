@@ -29,7 +29,8 @@ impl TornEnd {
 
     /// Removes the end from its file, durably.
     pub(super) fn cut_off(&self) -> io::Result<()> {
-        let (offset, bytes) = (self.offset, self.bytes.len());
+        let offset = self.offset;
+        let bytes = self.bytes.len();
         tracing::warn!(file = %self.file.display(), offset, bytes, "an incomplete write at the end of the log is dropped");
         let file = File::options().write(true).open(&self.file)?;
         file.set_len(offset)?;
@@ -49,8 +50,10 @@ pub(super) fn find(folder: &Path) -> Result<Vec<TornEnd>, OpenError> {
     // Their size is limited by `Options::wal_bytes_max`, in practice to a few memtables.
     let read = |(number, path): (u64, PathBuf)| fs::read(&path).map(|bytes| wal::File { number, path, bytes });
     let files = write_ahead_files(folder).and_then(|files| files.into_iter().map(read).collect::<io::Result<Vec<_>>>());
-    let (files, synced) = (files.map_err(unreadable)?, Synced::read(folder).map_err(unreadable)?);
-    let (manifest, oldest) = (manifest::current(folder), files.first().map(|file| file.number));
+    let files = files.map_err(unreadable)?;
+    let synced = Synced::read(folder).map_err(unreadable)?;
+    let manifest = manifest::current(folder);
+    let oldest = files.first().map(|file| file.number);
 
     let lengths = wal::lengths_to_keep(&files, synced, manifest == Some(synced.manifest));
     let lengths = lengths.map_err(|damage| OpenError::corrupt(folder, damage))?;

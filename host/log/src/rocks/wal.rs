@@ -109,7 +109,8 @@ pub(super) fn lengths_to_keep(files: &[File], synced: Synced, records_syncs: boo
         let file = format!("{:06}.log", synced.file).into();
         return Err(Damage { file, offset: 0, reason: "the file is missing", lost: BTreeMap::new() });
     }
-    let (mut lengths, mut next_sequence) = (vec![0; files.len()], None);
+    let mut lengths = vec![0; files.len()];
+    let mut next_sequence = None;
     for (at, file) in files.iter().enumerate() {
         let intact = records::read(&file.bytes);
         lengths[at] = intact.end;

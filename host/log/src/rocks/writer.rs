@@ -55,7 +55,8 @@ struct Change {
 
 impl RocksWriter {
     pub(super) fn new(store: Store, recorder: Recorder, tail_cache_bytes: usize) -> Self {
-        let (cached, tables) = (Cached::new(tail_cache_bytes), Tables::Merged);
+        let cached = Cached::new(tail_cache_bytes);
+        let tables = Tables::Merged;
         Self { store, cached, poison: None, unsynced: false, recorder, value: Vec::new(), tables, report: None }
     }
 
@@ -77,7 +78,8 @@ impl RocksWriter {
     fn try_write(&mut self, writes: &[LogWrite]) -> Result<(), LogFault> {
         let data_bytes: usize = writes.iter().flat_map(|write| &write.entries).map(|entry| entry.data.len() + 64).sum();
         let mut batch = self.new_batch(data_bytes);
-        let (mut changes, mut must_sync) = (Vec::new(), false);
+        let mut changes = Vec::new();
+        let mut must_sync = false;
         each_group(writes, |group, part| {
             let log = self.store.opened(group).ok_or_else(not_open)?;
             let view = log.view();
@@ -221,7 +223,8 @@ impl RocksWriter {
     /// The deletion record must cover more entries than up to `last`, so that the file that contains it is not removed.
     /// Without that record, older entries in other files would reappear.
     fn remove_files(&self, group: u64, first: Index, last: Index) {
-        let (from, to) = (codec::entry_key(group, first), codec::entry_key(group, last));
+        let from = codec::entry_key(group, first);
+        let to = codec::entry_key(group, last);
         if let Ok(Err(error)) = self.store.database.hold().db().map(|db| db.delete_file_in_range(from, to)) {
             tracing::warn!(%error, group, last, "files of deleted entries could not be removed yet");
         }

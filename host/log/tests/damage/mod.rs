@@ -176,7 +176,8 @@ fn a_damaged_table_that_cannot_be_merged_does_not_stop_the_logs() {
         let (store, mut writer) = open_store(&path);
         let (report, reported) = mpsc::channel();
         writer.on_damaged_table(move |found| report.send(found).unwrap());
-        let (damaged, other) = (store.group_lazily(GROUP).unwrap(), store.open(OTHER));
+        let damaged = store.group_lazily(GROUP).unwrap();
+        let other = store.open(OTHER);
         assert_eq!(other.last_index(), last);
         // Each table gets entries of both groups, so the tables overlap.
         let mut append = || {

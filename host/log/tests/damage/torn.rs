@@ -220,7 +220,8 @@ fn zeros_in_place_of_synced_changes_of_the_list_of_files_are_damage() {
     // This opening leaves one write-ahead file, which the writes replace.
     let options = telegraft_log::Options { wal_bytes_max: 100_000, ..small() };
     let (store, mut writer) = telegraft_log::open(folder.path(), options).unwrap();
-    let (log, before) = (store.open(GROUP), Image::of(folder.path()).newest("MANIFEST").len());
+    let log = store.open(GROUP);
+    let before = Image::of(folder.path()).newest("MANIFEST").len();
     (2..=40).for_each(|index| writer.write(&[append(index, 30_000)]).unwrap());
     drop((store, log, writer));
     assert!(!files(folder.path(), "sst").is_empty());

@@ -133,7 +133,10 @@ fn reports(conn: &Connection, at: Index) -> Result<BTreeMap<u64, EffectDigest>, 
 }
 
 fn judge(noted: &Noted, before: &BTreeMap<u64, EffectDigest>, after: &BTreeMap<u64, EffectDigest>) -> Judgment {
-    let (at, voters, own, votes) = (noted.at, noted.voters, &noted.own, noted.votes(after));
+    let at = noted.at;
+    let voters = noted.voters;
+    let own = &noted.own;
+    let votes = noted.votes(after);
     let differ = |reports: &BTreeMap<u64, EffectDigest>| {
         let first = reports.values().next();
         reports.values().any(|digest| Some(digest) != first)

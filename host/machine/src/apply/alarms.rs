@@ -39,7 +39,9 @@ impl Core {
 
     /// Postpones or parks the alarm whose entry was rejected and undone.
     pub(super) fn postpone_alarm(&self, batch: &mut Batch, rejection: &Rejection) -> Result<(), MachineFault> {
-        let (conn, index, now_us) = (self.conn()?, batch.meta().applied, batch.meta().time_us);
+        let conn = self.conn()?;
+        let index = batch.meta().applied;
+        let now_us = batch.meta().time_us;
         let Some(alarm) = batch.now().live.due_alarm(conn, now_us)? else { return Ok(()) };
         let attempts = Attempts::failed(alarm.failures, now_us, rejection);
         batch.live_mut().postpone(conn, &alarm.name, &attempts)?;
@@ -52,7 +54,8 @@ impl Core {
     }
 
     pub(super) fn change_alarms(&self, batch: &mut Batch, change: &ChangeAlarms) -> Result<Bytes, Ended> {
-        let (conn, now_us) = (self.conn()?, batch.meta().time_us);
+        let conn = self.conn()?;
+        let now_us = batch.meta().time_us;
         let names = match &*change.name {
             "" => {
                 let parked = batch.now().live.list_alarms(conn, &AlarmKey::FIRST_PARKED, CHANGED_MAX)?;

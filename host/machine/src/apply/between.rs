@@ -86,8 +86,10 @@ impl SqliteMachine {
 
     /// Gives the waiting reads a turn.
     pub(super) fn answer_short_reads(&mut self) -> Result<ReadsNeed, MachineFault> {
-        let (begun, mut has_declined) = (Instant::now(), false);
-        let (mut now, end) = (begun, self.short_reads.lock().begin_turn(begun));
+        let begun = Instant::now();
+        let mut has_declined = false;
+        let mut now = begun;
+        let end = self.short_reads.lock().begin_turn(begun);
         while now < end {
             let Some((read, answer)) = self.short_reads.lock().pop() else { break };
             if self.open.is_none() || !self.short_reads.lock().admits(&read, now) {
@@ -116,7 +118,8 @@ impl SqliteMachine {
 impl Core {
     /// Calls a fresh instance with the allowance of a short read. Returns an error unless the guest has returned.
     fn ask_short(&mut self, batch: &Batch, active: &ActiveModule, read: &Ask<'_>) -> Result<Outcome, Ended> {
-        let (mut limits, context) = (active.limits, context(batch.meta()));
+        let mut limits = active.limits;
+        let context = context(batch.meta());
         (limits.fuel, limits.sql_steps) = (limits.fuel.min(FUEL_MAX), limits.sql_steps.min(SQL_STEPS_MAX));
         let mut guest = self.compiler().fresh(&active.prepared, limits.into(), active.label.clone())?;
         let mut database = self.lend_database()?;
@@ -148,7 +151,8 @@ mod tests {
         let compiler = Compiler::new(CompilerOptions::new(folder.path().join("cache"))).unwrap();
         let digest = bytes::Bytes::copy_from_slice(&Digest::of(telegraft_modules::KV).0);
         let data = bytes::Bytes::from_static(telegraft_modules::KV);
-        let (size, put) = (data.len() as u64, "kv.v1.Kv/Put".to_owned());
+        let size = data.len() as u64;
+        let put = "kv.v1.Kv/Put".to_owned();
         let bodies = [
             Body::ModuleChunk(ModuleChunk { digest: digest.clone(), size, data, ..Default::default() }),
             Body::Activate(Activate { digest, ..Default::default() }),

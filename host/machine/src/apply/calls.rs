@@ -101,7 +101,8 @@ impl Core {
         ended: Unhandled,
         outcome: Outcome,
     ) -> Result<Outcome, MachineFault> {
-        let (index, call) = (batch.meta().applied, ended.call.id);
+        let index = batch.meta().applied;
+        let call = ended.call.id;
         let Err(rejection) = outcome else { return Ok(Ok(call.to_string().into())) };
         let attempts = Attempts::failed(ended.failures, batch.meta().time_us, &rejection);
         let grown = batch.calls_mut().keep_result(self.conn()?, ended, &attempts)?;
@@ -132,7 +133,8 @@ impl Core {
             self.end_call(batch, ended)?;
         }
         if let Some((destination, why)) = failures.first() {
-            let (index, count) = (batch.meta().applied, failures.len());
+            let index = batch.meta().applied;
+            let count = failures.len();
             tracing::warn!(target: "telegraft::guest", index, count, destination, why, "calls without a handler have failed");
         }
         Ok(Bytes::new())
@@ -182,7 +184,8 @@ impl Core {
 
     /// Retries or cancels calls. `origin` is that of the command.
     pub(super) fn amend_calls(&mut self, batch: &mut Batch, amend: &AmendCalls, origin: u64) -> Result<Bytes, Ended> {
-        let (meta, state) = (*batch.meta(), CallState::try_from(amend.state).unwrap_or_default());
+        let meta = *batch.meta();
+        let state = CallState::try_from(amend.state).unwrap_or_default();
         let filter = CallFilter { id: amend.id, state, destination: amend.destination.clone() };
         // A retry of pending calls changes no row.
         let limit = if state == CallState::Pending && !amend.cancel { usize::MAX } else { CHANGED_MAX };
@@ -208,7 +211,8 @@ impl Core {
     }
 
     fn cancel_call(&mut self, batch: &mut Batch, id: u64) -> Result<(), MachineFault> {
-        let (conn, calls) = (self.conn()?, &batch.now().calls);
+        let conn = self.conn()?;
+        let calls = &batch.now().calls;
         let Some(call) = calls.head(conn, id)? else { return Ok(()) };
         let route = stream_of(&call).map(|stream| Calls::route(conn, stream)).transpose()?;
         let may_have_arrived = route.is_none_or(|route| calls.may_have_arrived(id, route));

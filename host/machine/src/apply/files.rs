@@ -36,7 +36,9 @@ const FILES: &str = "the files";
 
 impl Core {
     pub(super) fn change_files(&mut self, batch: &mut Batch, change: &ChangeFiles) -> Result<Bytes, Ended> {
-        let (conn, entry, has_tables) = (self.conn()?, batch.entry(), batch.now().files.has_tables);
+        let conn = self.conn()?;
+        let entry = batch.entry();
+        let has_tables = batch.now().files.has_tables;
         let done = |()| Outcome::Done;
         let outcome = match change.change.as_ref().ok_or(Cause::MalformedEntry)? {
             Change::Reserve(asked) => self.reserve_file(batch, asked)?,
@@ -67,13 +69,15 @@ impl Core {
             sql(FILES, || conn.execute_batch(stored_files::TABLES))?;
             self.database_mut()?.host_schema_changed();
         }
-        let (conn, (index, time_us)) = (self.conn()?, batch.entry());
+        let conn = self.conn()?;
+        let (index, time_us) = batch.entry();
         // What has expired takes no quota, however seldom hosts look for it.
         sql(FILES, || expire(conn, (index, time_us)))?;
         if let Some(known) = sql(FILES, || stored_files::get(conn, &id))? {
             return Ok(if known.state == FileState::Reserved { Outcome::Done } else { Outcome::Gone });
         }
-        let (totals, max) = (FileTotals::read(conn)?, batch.limits().database_bytes);
+        let totals = FileTotals::read(conn)?;
+        let max = batch.limits().database_bytes;
         if totals.used_bytes().saturating_add(size) > quota_bytes {
             return Ok(Outcome::OverQuota);
         }

@@ -199,7 +199,8 @@ impl SqliteMachine {
     fn apply_again(&mut self) -> Result<(), MachineFault> {
         let mut run = self.open.take().unwrap_or_default();
         let Some(mut batch) = run.batch.take() else { return Ok(()) };
-        let (through, (again, first)) = (batch.meta().applied, run.since_begin());
+        let through = batch.meta().applied;
+        let (again, first) = run.since_begin();
         if self.replay(&mut batch, again, first, through)? {
             run.batch = Some(batch);
         } else {
@@ -215,7 +216,8 @@ impl SqliteMachine {
     /// WAL checkpoint.
     /// Returns the entry that needs a missing module, and that module.
     fn apply_transaction(&mut self, run: &mut Run, slice: &mut Slice) -> Result<Option<(Index, Digest)>, MachineFault> {
-        let (mut halting, mut missing) = (None, None);
+        let mut halting = None;
+        let mut missing = None;
         let ends = loop {
             let Some(entry) = run.next_entry(slice) else {
                 // The end of reuse is proposed at the commit.

@@ -49,7 +49,8 @@ impl Core {
     /// Stores the events of an entry that has succeeded, and removes old ones. Called after the entry's savepoint, in which
     /// SQLite would copy each page before it changes it.
     pub(super) fn store_events(&mut self, batch: &mut Batch, events: Vec<StoredEvent>) -> Result<(), MachineFault> {
-        let (index, time_us) = (batch.meta().applied, batch.meta().time_us);
+        let index = batch.meta().applied;
+        let time_us = batch.meta().time_us;
         let before = batch.now().live.bytes_used;
         if !events.is_empty() {
             let stored = batch.live_mut().append(self.conn()?, (index, time_us), events)?;
@@ -67,7 +68,10 @@ impl Core {
 
     /// Sets and cancels the alarms among a guest's outputs. Returns the others.
     fn store_alarms(&self, batch: &mut Batch, outputs: Vec<Output>, origin: u64) -> Result<Produced, Ended> {
-        let (conn, mut events, mut calls, mut grown) = (self.conn()?, Vec::new(), Vec::new(), 0);
+        let conn = self.conn()?;
+        let mut events = Vec::new();
+        let mut calls = Vec::new();
+        let mut grown = 0;
         let meta = *batch.meta();
         let change = |kind: Kind, topic, other| StoredEvent { topic, other, kind: kind.into(), payload: Bytes::new() };
         for output in outputs {
@@ -88,7 +92,8 @@ impl Core {
             }
         }
         if grown > 0 {
-            let (max, in_all) = (batch.limits().database_bytes, grown + self.database()?.effects().grown());
+            let max = batch.limits().database_bytes;
+            let in_all = grown + self.database()?.effects().grown();
             if in_all > 0 && batch.meta().data_bytes.saturating_add_signed(in_all) > max {
                 return Err(Cause::LimitReached { limit: Limit::DatabaseBytes, max, actual: None }.into());
             }
@@ -144,8 +149,10 @@ fn changes(
         payload: change.encode_to_vec().into(),
         ..StoredEvent::default()
     };
-    let (mut events, mut known) = (Vec::new(), BTreeMap::<String, Vec<String>>::new());
-    let (mut unlisted, mut bytes) = (unlisted.clone(), 0);
+    let mut events = Vec::new();
+    let mut known = BTreeMap::<String, Vec<String>>::new();
+    let mut unlisted = unlisted.clone();
+    let mut bytes = 0;
     for ChangedRow { table, old, new } in rows {
         // After DDL the name may be that of a view, whose columns SQLite may be unable to find.
         if unlisted.contains(&table) {
@@ -165,7 +172,9 @@ fn changes(
             (_, None) => Delete,
             _ => Update,
         };
-        let (columns, old, new) = (columns.to_vec(), values(old), values(new));
+        let columns = columns.to_vec();
+        let old = values(old);
+        let new = values(new);
         events.push(event(RowChange { table, kind: kind.into(), columns, old, new }));
     }
     let reset = |table| event(RowChange { table, kind: Reset.into(), ..RowChange::default() });

@@ -54,8 +54,8 @@ impl Core {
         if !(values.len() as u64).is_multiple_of(entry.rows) {
             return Err(Cause::MalformedEntry.into());
         }
-        let (begun, statement) =
-            (self.costs().begin(), Statement { sql: &entry.sql, rows: entry.rows, values: &values });
+        let begun = self.costs().begin();
+        let statement = Statement { sql: &entry.sql, rows: entry.rows, values: &values };
         let run = |database: &mut Database| statement.run(database, batch.meta(), &batch.limits());
         let database = self.database_mut()?;
         let Ran { changed, sql_steps } =
@@ -71,7 +71,8 @@ impl Core {
 
     fn move_mark(&mut self, batch: &Batch, moved: &MoveMark, changed: u64) -> Result<ImportMark, MachineFault> {
         let meta = batch.meta();
-        let (position, state) = (moved.to, moved.state.clone());
+        let position = moved.to;
+        let state = moved.state.clone();
         let mark = ImportMark { position, state, changed, index: meta.applied, time_us: meta.time_us };
         if marks::write(self.conn()?, &moved.table, &moved.id, &mark)? {
             self.database_mut()?.host_schema_changed();

@@ -143,7 +143,8 @@ impl SqliteMachine {
         body: &Body,
         work: &Work<'_>,
     ) -> Result<Applied, MachineFault> {
-        let (index, before) = (batch.meta().applied, batch.now().clone());
+        let index = batch.meta().applied;
+        let before = batch.now().clone();
         self.core.execute("SAVEPOINT _telegraft_entry")?;
         let Ran { result, reused, worn } = match work.ask(command) {
             Some(ask) => match self.run_call(batch, &ask)? {
@@ -219,7 +220,8 @@ impl SqliteMachine {
     /// Runs a write or a handler of a result, in a reused instance if the machine allows that. Breaks if the open transaction is lost.
     fn run_call(&mut self, batch: &mut Batch, ask: &Ask<'_>) -> Result<ControlFlow<Applied, Ran>, MachineFault> {
         let index = batch.meta().applied;
-        let (mut reused, mut worn) = (false, false);
+        let mut reused = false;
+        let mut worn = false;
         let result = match self.audit(batch, index, ask)? {
             Audit::Lost { rejection, worn } => {
                 return self.lost_by_reuse(index, rejection, worn).map(ControlFlow::Break);
@@ -354,7 +356,8 @@ impl Core {
             Body::RunSql(_) => "a statement",
             _ => "a change of the machine",
         };
-        let (module, detail) = (batch.active().map(|active| &active.record), format!("{what} that crashed the hosts"));
+        let module = batch.active().map(|active| &active.record);
+        let detail = format!("{what} that crashed the hosts");
         history::add(self.conn()?, batch.meta(), Happened::EntrySkipped, module, detail)?;
         Ok(Cause::Skipped.into())
     }

@@ -77,7 +77,8 @@ impl Core {
             self.database_mut()?.host_schema_changed();
         }
         settings::write(self.conn()?, after)?;
-        let (before, after) = (settings::seen(before), settings::seen(after));
+        let before = settings::seen(before);
+        let after = settings::seen(after);
         let names: BTreeSet<&String> = before.keys().chain(after.keys()).collect();
         let changed = names.into_iter().filter_map(|name| match (before.get(name), after.get(name)) {
             (Some((old, _)), Some((new, _))) if old == new => None,

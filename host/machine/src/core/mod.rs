@@ -343,7 +343,8 @@ impl Core {
 
     /// Tells live reads what has changed up to the state `now`. Rows are only marked while somebody listens.
     fn tell_changes(&self, now: &Volatile) {
-        let (listener, database) = (self.published.change_listener(now.meta.applied), self.open.database.as_deref());
+        let listener = self.published.change_listener(now.meta.applied);
+        let database = self.open.database.as_deref();
         let marks = database.and_then(|database| database.effects().take_marks(listener.is_some()));
         let is_same = now.active.as_ref().map(Arc::as_ptr) == self.active().map(Arc::as_ptr)
             && !database.is_some_and(Database::has_changed_schema);

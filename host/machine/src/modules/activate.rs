@@ -51,7 +51,8 @@ impl Core {
             return self.return_to(batch, activate, (&*current, active), last);
         }
         if let Some(last) = last.filter(|last| *last > record.schema) {
-            let (name, version) = (record.name.clone(), record.version.clone());
+            let name = record.name.clone();
+            let version = record.version.clone();
             return Err(Cause::SchemaOlder { name, version, schema: record.schema, last }.into());
         }
         if last.is_none() {
@@ -101,7 +102,9 @@ impl Core {
             return Err(Cause::ModuleUnknown { digest: digest.to_string() }.into());
         };
         if record.size > limits.module_bytes {
-            let (limit, max, actual) = (Limit::ModuleBytes, limits.module_bytes, Some(record.size));
+            let limit = Limit::ModuleBytes;
+            let max = limits.module_bytes;
+            let actual = Some(record.size);
             return Err(Cause::LimitReached { limit, max, actual }.into());
         }
         let prepared =

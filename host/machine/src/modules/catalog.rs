@@ -96,7 +96,8 @@ fn take_chunk(conn: &Connection, at: Index, bytes_max: u64, chunk: &ModuleChunk)
         return Err(Cause::UploadSize { size: chunk.size, max: MODULE_BYTES_MAX }.into());
     }
     if chunk.size > bytes_max {
-        let (limit, actual) = (Limit::ModuleBytes, Some(chunk.size));
+        let limit = Limit::ModuleBytes;
+        let actual = Some(chunk.size);
         return Err(Cause::LimitReached { limit, max: bytes_max, actual }.into());
     }
     if count(conn, "_telegraft_modules")? >= MODULES_MAX {
@@ -122,7 +123,9 @@ fn take_chunk(conn: &Connection, at: Index, bytes_max: u64, chunk: &ModuleChunk)
         }
         Some((size, received)) if chunk.offset == received && chunk.size == size => received,
         Some((size, received)) => {
-            let (digest, offset, said) = (digest.to_string(), chunk.offset, chunk.size);
+            let digest = digest.to_string();
+            let offset = chunk.offset;
+            let said = chunk.size;
             return Err(Cause::UploadOutOfOrder { digest, received, size, offset, said }.into());
         }
         None => {

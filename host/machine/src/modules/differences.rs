@@ -24,7 +24,8 @@ fn all_columns(conn: &Connection, table: &str) -> rusqlite::Result<Vec<String>> 
 
 /// A name of the table's row id; `None` if it has no row ids, or columns hide all their names.
 fn rowid_name(conn: &Connection, table: &str) -> rusqlite::Result<Option<&'static str>> {
-    let (all, has_ids) = (all_columns(conn, table)?, !is_without_rowid(conn, table)?);
+    let all = all_columns(conn, table)?;
+    let has_ids = !is_without_rowid(conn, table)?;
     Ok(ROWID_NAMES.into_iter().find(|rowid| has_ids && !all.iter().any(|name| name.eq_ignore_ascii_case(rowid))))
 }
 
@@ -103,7 +104,8 @@ impl<'a> Staying<'a> {
             define(self.sql)?;
         }
         let columns = written_columns(kept, self.name)?;
-        let (key, list) = (self.key(kept, &columns)?, columns.join(", "));
+        let key = self.key(kept, &columns)?;
+        let list = columns.join(", ");
         let all = format!("SELECT {list} FROM {table} NOT INDEXED");
         // All deletions come first, so that no restored row meets its unique value in another one. A query's current row may be
         // deleted (<https://www.sqlite.org/isolation.html>).
@@ -132,7 +134,8 @@ impl<'a> Staying<'a> {
         // The key may have another collation than its column.
         let mut select = kept.prepare("SELECT name, coll FROM pragma_index_xinfo(?1) WHERE key")?;
         let parts = select.query_map([self.name], |row| {
-            let (name, collation) = (quote(&row.get::<_, String>(0)?), quote(&row.get::<_, String>(1)?));
+            let name = quote(&row.get::<_, String>(0)?);
+            let collation = quote(&row.get::<_, String>(1)?);
             let place = columns.iter().position(|column| *column == name).ok_or(rusqlite::Error::InvalidQuery)?;
             Ok(format!("{name} = ?{} COLLATE {collation}", place + 1))
         })?;

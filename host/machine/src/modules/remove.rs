@@ -76,7 +76,8 @@ impl Core {
     /// Removes the obsolete modules for an activation that is on the stack, if it asks for that. Returns the text of its line in
     /// the history: `said`, and their digests, from which hosts learn which files a log needs.
     pub(super) fn remove_obsolete(&self, activate: &Activate, said: String) -> Result<Detail, MachineFault> {
-        let (conn, mut parts) = (self.conn()?, vec![words(said)]);
+        let conn = self.conn()?;
+        let mut parts = vec![words(said)];
         if !activate.prunes {
             return Ok(Detail(parts));
         }
@@ -103,7 +104,8 @@ fn one(conn: &Connection, digest: &[u8]) -> Result<Unneeded, Ended> {
     let Some(module) = catalog::module(conn, &digest)? else {
         return Err(Cause::RemoveUnknown { digest: digest.to_string() }.into());
     };
-    let (label, digest) = (format!("{} {}", module.name, module.version), digest.to_string());
+    let label = format!("{} {}", module.name, module.version);
+    let digest = digest.to_string();
     if module.active {
         return Err(Cause::RemoveActive { label, digest }.into());
     }

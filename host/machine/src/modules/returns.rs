@@ -26,7 +26,8 @@ impl Core {
         (current, target): (&ActiveModule, ActiveModule),
         last: u32,
     ) -> Result<Bytes, Ended> {
-        let (record, index) = (&target.record, target.record.activated_index);
+        let record = &target.record;
+        let index = target.record.activated_index;
         let data = if last == record.schema {
             "unchanged"
         } else if current.record.name == record.name && current.prepared.downgrades() {

@@ -90,7 +90,8 @@ impl Core {
             return Err(Cause::RollbackNoModule.into());
         };
         if !rollback.from.is_empty() && rollback.from != current.record.digest.0.as_slice() {
-            let (active, digest) = (current.label.to_string(), current.record.digest.to_string());
+            let active = current.label.to_string();
+            let digest = current.record.digest.to_string();
             return Err(Cause::RollbackFromAnother { active, digest, meant: named(&rollback.from) }.into());
         }
         let mut activations = self.activations()?.into_iter();
@@ -98,7 +99,8 @@ impl Core {
             return Err(Cause::RollbackNothingBefore { active: current.label.to_string() }.into());
         };
         if rollback.digest != below.digest.0.as_slice() {
-            let (active, below) = (current.label.to_string(), below.digest.to_string());
+            let active = current.label.to_string();
+            let below = below.digest.to_string();
             return Err(Cause::RollbackToAnother { active, below }.into());
         }
         if rollback.way() == Way::KeptState && !top.kept {
@@ -117,7 +119,10 @@ impl Core {
         lost: u64,
     ) -> Result<(), Ended> {
         if current.record.name != to.name || !current.prepared.downgrades() {
-            let (from, to, at, active) = (to.schema, current.record.schema, top.at, current.label.to_string());
+            let from = to.schema;
+            let to = current.record.schema;
+            let at = top.at;
+            let active = current.label.to_string();
             return Err(match top.kept {
                 true => Cause::RollbackDiscards { from, to, at, active, commands: lost },
                 false => Cause::RollbackNoDowngrade { from, to, at, active },

@@ -148,7 +148,8 @@ fn read(conn: &Connection, step: &RolloutStep) -> Result<(u64, Row), MachineFaul
         if !has_rollouts_table(conn)? {
             return Ok((0, Row::default()));
         }
-        let (rollout, origin) = (step.rollout.cast_signed(), step.origin.cast_signed());
+        let rollout = step.rollout.cast_signed();
+        let origin = step.origin.cast_signed();
         let fence: i64 = conn
             .prepare_cached(
                 "SELECT coalesce(max(turn), 0) FROM _telegraft_rollouts WHERE rollout >= 0 AND origin = ?1",

@@ -109,10 +109,12 @@ impl MachineReader {
         self.read(|database, meta| {
             let calls = Calls::read(database.host())?;
             let CallTotals { pending, oldest_us, results, parked, .. } = calls.totals;
-            let (handling, oldest_us) = (results.saturating_sub(parked), oldest_us.unwrap_or(0));
+            let handling = results.saturating_sub(parked);
+            let oldest_us = oldest_us.unwrap_or(0);
             let mut list =
                 CallList { pending, handling, parked, oldest_us, index: meta.applied, ..CallList::default() };
-            let (mut last, mut bytes) = (after, 0);
+            let mut last = after;
+            let mut bytes = 0;
             // One more shows whether there is another page.
             for (id, state) in calls.select(database.host(), filter, after, limit.saturating_add(1))? {
                 if list.calls.len() == limit || bytes >= PAGE_BYTES_MAX {

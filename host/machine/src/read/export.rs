@@ -169,7 +169,8 @@ fn open_copy(path: &Path, cancellation: Cancellation) -> rusqlite::Result<Databa
 
 /// Copies the module's tables and their counters. Returns all its definitions, and the number of rows.
 fn copy_tables(from: &Connection, to: &Connection) -> rusqlite::Result<(Vec<Object>, u64)> {
-    let (objects, before) = (kept::objects(from)?, to.total_changes());
+    let objects = kept::objects(from)?;
+    let before = to.total_changes();
     for Object { name, sql, .. } in objects.iter().filter(|object| object.kind == "table") {
         to.execute_batch(sql)?;
         kept::copy_rows(from, to, name)?;
@@ -208,7 +209,8 @@ impl Sink for ToFile<'_> {
                 Sql::Real(real) => ValueRef::Real(real),
                 Sql::Blob(blob) => ValueRef::Blob(blob),
                 Sql::Text(text) => ValueRef::Text(str::from_utf8(text).map_err(|_| {
-                    let (place, name) = (self.rows, row.as_ref().column_name(column).unwrap_or_default());
+                    let place = self.rows;
+                    let name = row.as_ref().column_name(column).unwrap_or_default();
                     SqlEnd::Guest(StoreError::Invalid(format!(
                         "the text in column {name} of row {place} is not UTF-8: select it with CAST(… AS BLOB), or export \
                          a SQLite file"

@@ -78,7 +78,8 @@ impl MachineReader {
         to: Position,
         cancellation: &Cancellation,
     ) -> Result<Option<Result<Rewound, OutsideWindow>>, MachineFault> {
-        let (mut after, last) = (to.complete_through(), selected.position().index);
+        let mut after = to.complete_through();
+        let last = selected.position().index;
         let mut rewind = selected.clone().rewind(to);
         while after < last {
             if cancellation.is_canceled() {

@@ -128,9 +128,11 @@ struct Turn<'t> {
 impl Turn<'_> {
     /// Runs a read. Also returns its marks, and the time with which it counts.
     fn run(&mut self, moment: &mut Moment<'_>, read: &Read) -> Result<(Outcome, Vec<Mark>, Duration), LiveEnd> {
-        let (begun, (_, steps_before)) = ((self.clock)(), moment.shared_statements());
+        let begun = (self.clock)();
+        let (_, steps_before) = moment.shared_statements();
         let (outcome, marks) = moment.run(read).map_err(LiveEnd::Fault)?.ok_or(LiveEnd::Canceled)?;
-        let (time, (shared_statements, steps)) = ((self.clock)().saturating_sub(begun), moment.shared_statements());
+        let time = (self.clock)().saturating_sub(begun);
+        let (shared_statements, steps) = moment.shared_statements();
         // Another run may have paid for its slow statement, which it would have to run itself if they were in different lanes.
         let saved = Duration::from_nanos((steps - steps_before).saturating_mul(STEP_NS)).min(self.longest);
         self.longest = self.longest.max(time);
@@ -262,7 +264,8 @@ impl LiveReads {
     /// Passes the changes to a lane's table. Keeps those after the entry `index`, for the reads that are about to run there.
     /// Returns [`Heard::dropped`].
     fn take_changes(&self, lane: LiveLane, index: Index) -> Index {
-        let (mut heard, now) = (self.heard[lane as usize].lock(), Instant::now());
+        let mut heard = self.heard[lane as usize].lock();
+        let now = Instant::now();
         let marks = mem::take(&mut heard.marks);
         for (&mark, &(through, _)) in &marks {
             if through > index {
@@ -336,8 +339,9 @@ impl LiveReads {
         let mut table = self.table(lane);
         let Some(id) = table.due.pop_front() else { return Ok(false) };
         let Some(client) = table.clients.get(&id) else { return Ok(true) };
-        let (reads, is_early, is_misplaced) =
-            (client.reads.clone(), client.index > moment.index(), client.is_misplaced);
+        let reads = client.reads.clone();
+        let is_early = client.index > moment.index();
+        let is_misplaced = client.is_misplaced;
         drop(table);
         let begins_late = turn.longest > SLICE;
         let mut found = if is_early || is_misplaced { Ok(None) } else { self.differences(moment, &reads, turn) };

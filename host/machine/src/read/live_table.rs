@@ -246,7 +246,8 @@ impl<R> Table<R> {
     /// Drops the results, and the reads without clients, that nothing has happened to since the last call. Returns whether a further
     /// call may drop more.
     pub fn tidy(&mut self) -> bool {
-        let (mut unused, mut has_more) = (Vec::new(), false);
+        let mut unused = Vec::new();
+        let mut has_more = false;
         for (name, shared) in &mut self.reads {
             if std::mem::replace(&mut shared.is_idle, true) {
                 shared.run.iter_mut().for_each(|run| run.outcome = None);

@@ -206,7 +206,8 @@ impl MachineReader {
         if self.active().is_none() || last.is_some_and(|last| last >= schema) {
             return Ok(0);
         }
-        let (pinned, room) = (self.connections().pin()?, room.saturating_sub(SPACE_LEFT_BYTES));
+        let pinned = self.connections().pin()?;
+        let room = room.saturating_sub(SPACE_LEFT_BYTES);
         Ok(self.connections().keeper().bytes_to_keep(&pinned, self.options(), room)?.saturating_add(SPACE_LEFT_BYTES))
     }
 
@@ -537,7 +538,8 @@ impl Inner {
             database.link_with(linker);
         }
         loop {
-            let (kept, fresh) = (view.instance.take(), || active.fresh(&self.compiler));
+            let kept = view.instance.take();
+            let fresh = || active.fresh(&self.compiler);
             let was_kept = kept.is_some();
             let mut guest = match kept.map_or_else(fresh, Ok) {
                 Ok(guest) => guest,

@@ -86,7 +86,9 @@ impl MachineReader {
     /// Only for failures of the host.
     pub fn columns(&self) -> Result<(Index, Selected), MachineFault> {
         self.read(|database, meta| {
-            let (mut values, mut bytes, mut complete) = (Vec::new(), 0, true);
+            let mut values = Vec::new();
+            let mut bytes = 0;
+            let mut complete = true;
             let mut read = || {
                 let mut statement = database.host().prepare(COLUMNS)?;
                 let mut rows = statement.query([])?;

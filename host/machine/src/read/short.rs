@@ -137,7 +137,8 @@ mod tests {
 
     #[test]
     fn a_long_method_is_tried_again_after_a_pause() {
-        let (mut reads, now) = (ShortReads::default(), Instant::now());
+        let mut reads = ShortReads::default();
+        let now = Instant::now();
         reads.was_long("a", now);
         assert!(!reads.admits(&read("a"), now) && reads.admits(&read("b"), now));
         assert!(reads.admits(&read("a"), now + PAUSE));
@@ -161,7 +162,8 @@ mod tests {
 
     #[test]
     fn a_turn_is_as_long_as_the_batch_before_it_unless_that_was_slow() {
-        let (mut reads, now) = (ShortReads::default(), Instant::now());
+        let mut reads = ShortReads::default();
+        let now = Instant::now();
         reads.applied(now, now + 5 * MS);
         assert_eq!([reads.begin_turn(now), reads.begin_turn(now)], [now + 5 * MS, now + TURN_MIN]);
         assert!(reads.admits(&read("a"), now));
@@ -171,7 +173,8 @@ mod tests {
 
     #[test]
     fn the_queue_is_bounded() {
-        let (mut reads, read) = (ShortReads::default(), read("a"));
+        let mut reads = ShortReads::default();
+        let read = read("a");
         (0..2 * WAITING_MAX).for_each(|_| reads.push(&read, Box::new(|_, _| ())));
         assert_eq!(iter::from_fn(|| reads.pop()).count(), WAITING_MAX);
     }

@@ -227,7 +227,8 @@ pub(crate) struct Rewind {
 impl Rewind {
     /// Looks at the next entry after the earlier position.
     pub(crate) fn see(&mut self, entry: &EntryEvents) {
-        let (until, now) = (self.subscription.position, &mut self.subscription);
+        let until = self.subscription.position;
+        let now = &mut self.subscription;
         for (position, event) in after(entry, self.to).filter(|(position, _)| *position <= until) {
             match event.kind() {
                 _ if !event.topic.starts_with(&now.scope) => {}

@@ -44,7 +44,9 @@ impl Shipment {
         holder: Result<Option<Holder>, (FailureCode, String)>,
         exists: impl Fn(u64) -> bool,
     ) -> DropStep {
-        let (first, routed, name) = (self.slots.first().map_or(0, |slot| slot.id), self.route.receiver, &self.name);
+        let first = self.slots.first().map_or(0, |slot| slot.id);
+        let routed = self.route.receiver;
+        let name = &self.name;
         let may_be_sent = self.is_inherited || (routed != 0 && first <= self.sent_through);
         let fail = |code: FailureCode, why: String| DropStep::End(self.ended(code.failure(why, may_be_sent)));
         let spare = |why: &str| fail(FailureCode::Aborted, format!("the machine {name} is not dropped: {why}"));

@@ -182,7 +182,9 @@ impl Lanes {
         let name = self.turns.pop(now_us)?;
         let lane = self.lanes.get_mut(&name)?;
         let (&first, &head) = lane.waiting.first_key_value()?;
-        let (stream, mut slots, mut bytes) = (head.stream, Vec::new(), 0);
+        let stream = head.stream;
+        let mut slots = Vec::new();
+        let mut bytes = 0;
         for (&id, queued) in lane.waiting.iter().take(SHIPMENT_CALLS_MAX) {
             if (id != first && !queued.may_follow(&head)) || bytes >= SHIPMENT_BYTES_MAX {
                 break;

@@ -267,9 +267,10 @@ impl Requests {
     }
 
     pub fn attempts(&self, id: u64) -> Option<CallAttempts> {
-        let (waiting, in_flight) = (self.calls.get(&id)?, self.in_flight.contains_key(&id));
-        let (failure, due_us) =
-            (waiting.failure.as_deref().unwrap_or_default().to_owned(), if in_flight { 0 } else { waiting.due_us });
+        let waiting = self.calls.get(&id)?;
+        let in_flight = self.in_flight.contains_key(&id);
+        let failure = waiting.failure.as_deref().unwrap_or_default().to_owned();
+        let due_us = if in_flight { 0 } else { waiting.due_us };
         Some(CallAttempts { id, failures: waiting.retries.failures, failure, due_us, in_flight })
     }
 }

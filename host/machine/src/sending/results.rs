@@ -97,7 +97,8 @@ impl Results {
     /// Takes the next entries, unless others are being proposed.
     pub fn take(&mut self, now_us: u64) -> Option<Vec<EndCalls>> {
         self.next_us().filter(|next_us| *next_us <= now_us)?;
-        let (mut round, mut bytes) = (Vec::new(), 0);
+        let mut round = Vec::new();
+        let mut bytes = 0;
         while round.len() < ROUND_ENTRIES_MAX
             && bytes < ROUND_BYTES_MAX
             && let Some(entry) = self.entries.pop_front()

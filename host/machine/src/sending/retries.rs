@@ -68,7 +68,8 @@ impl Retries {
     /// Those of a request that is repeated until it gets a status from 200 to 299.
     #[must_use]
     pub fn until_accepted(pauses: Pauses) -> Self {
-        let (statuses, conflicts) = (None, (0, 0));
+        let statuses = None;
+        let conflicts = (0, 0);
         Self {
             pauses,
             attempts_max: 0,

@@ -93,7 +93,8 @@ impl Shipment {
     /// not write there. `exists` says whether a group exists.
     pub fn step(&self, receiver: Result<Receiver, (FailureCode, String)>, exists: impl Fn(u64) -> bool) -> Step {
         let route = |receiver, doubted_through| {
-            let (generation, first) = (self.route.generation + 1, self.slots.first().map_or(0, |slot| slot.id));
+            let generation = self.route.generation + 1;
+            let first = self.slots.first().map_or(0, |slot| slot.id);
             Step::Route(SetRoute { stream: self.stream, generation, receiver, first, doubted_through })
         };
         let wanted = receiver.as_ref().map_or(0, |receiver| receiver.group);
@@ -139,7 +140,8 @@ impl Shipment {
     }
 
     fn deliveries(&self, with_calls: bool) -> Vec<Delivery> {
-        let (mut previous, mut settled_below) = (self.previous, self.settled_below);
+        let mut previous = self.previous;
+        let mut settled_below = self.settled_below;
         let calls = self.slots.iter().filter_map(|slot| {
             let call = slot.call.as_ref()?;
             let Some(Target::Write(write)) = &call.target else { return None };
@@ -161,7 +163,9 @@ impl Shipment {
 /// The receiver's entry for one call of a request.
 #[must_use]
 pub fn command_of(request: &DeliverRequest, delivery: &Delivery) -> Command {
-    let (epoch, caller, body) = (request.epoch, request.caller.clone(), Some(Body::Delivery(delivery.clone())));
+    let epoch = request.epoch;
+    let caller = request.caller.clone();
+    let body = Some(Body::Delivery(delivery.clone()));
     Command { epoch, caller, body, ..Command::default() }
 }
 

@@ -90,7 +90,8 @@ impl SnapshotFolder {
         clear_arrived(&self.machine, through)?;
         let folder = self.machine.join(ARRIVED_FOLDER).join(info.index.to_string());
         fs::create_dir_all(&folder).map_err(|e| file_fault("make the folder", &folder, e))?;
-        let (database, list) = (folder.join(DATABASE_FILE), list_in(&folder, 0));
+        let database = folder.join(DATABASE_FILE);
+        let list = list_in(&folder, 0);
         let unpack = || {
             for (SnapshotFile { name, .. }, from) in info.files.iter().zip(files) {
                 match &**name {
@@ -127,8 +128,10 @@ pub(super) fn clear_arrived(dir: &Path, through: Index) -> Result<(), MachineFau
 
 /// Moves the files of a snapshot that has arrived: the database to `database`, the kept states to their places in `dir`.
 pub(super) fn move_arrived(dir: &Path, index: Index, database: &Path) -> Result<(), MachineFault> {
-    let (arrived, store) = (dir.join(ARRIVED_FOLDER).join(index.to_string()), Store::of(dir));
-    let (from, list) = (arrived.join(DATABASE_FILE), list_in(&arrived, 0));
+    let arrived = dir.join(ARRIVED_FOLDER).join(index.to_string());
+    let store = Store::of(dir);
+    let from = arrived.join(DATABASE_FILE);
+    let list = list_in(&arrived, 0);
     fs::rename(&from, database).map_err(|e| file_fault("rename", &from, e))?;
     kept_files::complete_in(&arrived)?.iter().try_for_each(|(_, file)| kept_files::move_to(&store, file, dir))?;
     if list.exists() {

@@ -307,7 +307,8 @@ fn write_archive(
 ) -> Result<BackupInfo, MachineFault> {
     // The live machine may have other modules by now.
     let copy = Database::open_reader(database)?;
-    let (modules, meta) = (catalog::modules(copy.host())?, schema::read_meta(copy.host())?);
+    let modules = catalog::modules(copy.host())?;
+    let meta = schema::read_meta(copy.host())?;
     let active = catalog::active(copy.host())?;
     let active = active.and_then(|active| modules.iter().find(|record| record.digest == active.digest));
     for ModuleRecord { digest, size, .. } in &modules {

@@ -74,7 +74,8 @@ impl SnapshotFolder {
         chunks: Range<usize>,
         stop: &dyn Fn() -> bool,
     ) -> Result<CheckedPart, MachineFault> {
-        let (pinned, folder) = (live.connections().pin()?, self.machine.display());
+        let pinned = live.connections().pin()?;
+        let folder = self.machine.display();
         live.connections().keeper().wait()?;
         let Stored { states, owners, mut damaged } = self.stored(live, &indexes_of(&pinned)?.1)?;
         let checked = self.store().check(&states, Some(&pinned), chunks, &mut Effort::in_background(0, stop))?;
@@ -85,7 +86,8 @@ impl SnapshotFolder {
             tracing::error!(%folder, "the database has changed unseen, so a new snapshot compares all of it: does another program write to it?");
         }
         if checked.mended > 0 || !checked.damaged.is_empty() {
-            let (mended, lost_states) = (checked.mended, checked.damaged.len());
+            let mended = checked.mended;
+            let lost_states = checked.damaged.len();
             tracing::error!(%folder, mended, lost_states, "chunks of snapshots or kept states were damaged: check this disk");
         }
         damaged.extend(checked.damaged.iter().filter_map(|at| owners.get(*at)).cloned());
@@ -119,7 +121,8 @@ impl SnapshotFolder {
 
     /// Opens these kept states, and those of all snapshots. Any of them may be removed meanwhile.
     fn stored(&self, live: &MachineReader, kept_at: &[Index]) -> Result<Stored, MachineFault> {
-        let (mut stored, snapshots) = (Stored::default(), self.list()?);
+        let mut stored = Stored::default();
+        let snapshots = self.list()?;
         for &at in kept_at {
             let path = kept_files::in_either_form(kept_files::path(&self.machine, at));
             let lacks = |info: &SnapshotInfo| kept_files::is_lost(&kept_files::path(&self.folder_at(info.index), at));

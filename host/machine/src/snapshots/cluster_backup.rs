@@ -185,8 +185,11 @@ impl<W: Write> ClusterWriter<W> {
             return Err(io::Error::other("the host's answer has another size than it describes"));
         };
         self.sums += &sum_line(Digest(hasher.finalize().into()), &machine_entry(self.entries));
-        let (name, module, origin) = (info.machine.clone(), info.module.clone(), info.origin.clone());
-        let (index, entry) = (info.index, self.entries);
+        let name = info.machine.clone();
+        let module = info.module.clone();
+        let origin = info.origin.clone();
+        let index = info.index;
+        let entry = self.entries;
         Ok((info, SavedMachine { name, replicas, index, module, entry, bytes, origin, ..SavedMachine::default() }))
     }
 
@@ -295,11 +298,13 @@ fn walk<R: Read>(entries: tar::Entries<'_, R>, verify: bool) -> Result<ClusterIn
     }
     // The name of each entry, and its SHA-256 if it was read.
     let mut sums = vec![(FIRST_ENTRY.to_owned(), Some(Digest::of(&first)))];
-    let (mut records_at, mut places, mut logs) = (None, Vec::new(), Vec::new());
+    let mut records_at = None;
+    let mut places = Vec::new();
+    let mut logs = Vec::new();
     let contents = loop {
         let entry = next()?;
-        let (name, place) =
-            (String::from_utf8_lossy(&entry.path_bytes()).into_owned(), (entry.raw_file_position(), entry.size()));
+        let name = String::from_utf8_lossy(&entry.path_bytes()).into_owned();
+        let place = (entry.raw_file_position(), entry.size());
         let digest = if name == RECORDS_ENTRY && format != FORMAT && sums.len() == 1 {
             records_at = Some(place);
             verify.then(|| digest_of(entry)).transpose()?

@@ -340,7 +340,8 @@ impl SnapshotFolder {
     ///
     /// If its folder cannot be moved.
     pub(crate) fn set_aside(&self, index: Index) -> Result<(), MachineFault> {
-        let (from, damaged) = (self.folder_at(index), self.machine.join(DAMAGED_FOLDER));
+        let from = self.folder_at(index);
+        let damaged = self.machine.join(DAMAGED_FOLDER);
         let to = damaged.join(index.to_string());
         remove_folder(&to)?;
         let moved = fs::create_dir_all(&damaged).and_then(|()| self.store.moving(|| fs::rename(&from, &to)));
@@ -389,7 +390,8 @@ impl SnapshotFolder {
 
     /// Copies a snapshot to the place of the machine's state.
     fn install(&self, info: &SnapshotInfo) -> Result<(), MachineFault> {
-        let (from, new) = (self.folder_at(info.index), self.machine.join(REBUILT_FOLDER));
+        let from = self.folder_at(info.index);
+        let new = self.machine.join(REBUILT_FOLDER);
         remove_folder(&new)?;
         fs::create_dir_all(&new).map_err(|e| file_fault("make the folder", &new, e))?;
         for (_, file) in kept_files::complete_in(&from)? {
@@ -455,7 +457,9 @@ pub(super) fn file_digest(path: &Path) -> Result<[u8; 32], MachineFault> {
 /// The SHA-256 of a file. Calls `pause` between the steps.
 fn digest_in_steps(path: &Path, mut pause: impl FnMut()) -> Result<[u8; 32], MachineFault> {
     let mut digest = || {
-        let (mut file, mut hasher, mut buffer) = (File::open(path)?, Sha256::new(), vec![0; DIGEST_STEP_BYTES]);
+        let mut file = File::open(path)?;
+        let mut hasher = Sha256::new();
+        let mut buffer = vec![0; DIGEST_STEP_BYTES];
         loop {
             match file.read(&mut buffer)? {
                 0 => return io::Result::Ok(hasher.finalize().into()),

@@ -70,7 +70,8 @@ impl Images {
     ///
     /// If it cannot be read.
     pub fn of_snapshot(snapshots: &SnapshotFolder, index: Index) -> Result<Images, MachineFault> {
-        let (folder, store) = (snapshots.folder_at(index), snapshots.store());
+        let folder = snapshots.folder_at(index);
+        let store = snapshots.store();
         let database = kept_files::open(store, &folder.join(DATABASE_FILE))?;
         let kept = |(at, _)| (at, kept_files::open(store, &kept_files::path(&folder, at)).ok());
         Ok(Images { index, database, kept: kept_files::complete_in(&folder)?.into_iter().map(kept).collect() })

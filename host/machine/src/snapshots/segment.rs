@@ -87,8 +87,8 @@ impl Segment {
             .map_err(|e| MachineFault::new(format!("the log cannot be read from entry {first} on")).caused_by(e))?;
         let previous = (first > log.first_index()).then(|| log.entries(first - 1, first, FULL_BYTES).ok()?.pop());
         let previous = previous.flatten().map(|entry| Digest::of(&command_of(entry)));
-        let (mut segment, mut bytes) =
-            (Self { first, previous, commands: Vec::new(), modules: Vec::new(), shared: Vec::new() }, 0);
+        let mut segment = Self { first, previous, commands: Vec::new(), modules: Vec::new(), shared: Vec::new() };
+        let mut bytes = 0;
         for entry in entries {
             let command = command_of(entry);
             if let Some(Body::ModuleChunk(ModuleChunk { digest, stored: true, .. })) = decoded(&command).body
@@ -134,7 +134,8 @@ impl Segment {
         let first = rest.try_get_i64().ok().filter(|first| *first > 0)?.unsigned_abs();
         let previous = take_part(&mut rest)?;
         let previous = if previous.is_empty() { None } else { Some(Digest::try_from(&*previous).ok()?) };
-        let (commands, modules) = (take_parts(&mut rest)?, take_parts(&mut rest)?);
+        let commands = take_parts(&mut rest)?;
+        let modules = take_parts(&mut rest)?;
         let shared = if format == SHARED_FORMAT { take_parts(&mut rest)? } else { Vec::new() };
         let shared = shared.iter().map(|digest| Digest::try_from(&**digest).ok()).collect::<Option<_>>()?;
         (!commands.is_empty() && rest.is_empty()).then_some(Self { first, previous, commands, modules, shared })

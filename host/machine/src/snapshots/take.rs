@@ -114,7 +114,8 @@ impl SnapshotFolder {
         }
         *keeper.lost.lock() = lost;
         drop(newer);
-        let (states, mut files) = (self.states_in(to)?, all_described(to, &kept_at)?);
+        let states = self.states_in(to)?;
+        let mut files = all_described(to, &kept_at)?;
         if !states.is_empty() {
             let (id, bytes) = Bundle::describe(&states);
             files.insert(0, SnapshotFile { name: BUNDLE.to_owned(), bytes, sha256: Bytes::copy_from_slice(&id) });
@@ -130,7 +131,8 @@ impl SnapshotFolder {
         newer: &mut Option<Arc<State>>,
         effort: &mut Effort<'_>,
     ) -> Result<(), MachineFault> {
-        let (keeper, plain) = (live.connections().keeper(), kept_files::path(&self.machine, at));
+        let keeper = live.connections().keeper();
+        let plain = kept_files::path(&self.machine, at);
         if plain.exists() && !kept_files::is_lost(&plain) {
             // New hashes would hide its damage.
             let image = keeper.checked(at)?;

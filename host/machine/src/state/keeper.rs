@@ -141,7 +141,8 @@ impl Keeper {
     }
 
     fn register(&self, pinned: Pinned) -> Arc<Pinned> {
-        let (pinned, mut pins) = (Arc::new(pinned), self.pins.lock());
+        let pinned = Arc::new(pinned);
+        let mut pins = self.pins.lock();
         pins.retain(|pin| pin.strong_count() > 0);
         pins.push(Arc::downgrade(&pinned));
         pinned
@@ -187,7 +188,8 @@ impl Keeper {
     /// Keeps the last commit for the activation at `at`.
     pub(crate) fn keep(self: &Arc<Self>, at: Index, options: &MachineOptions) -> Result<(), MachineFault> {
         let keep = || {
-            let (pinned, path) = (self.pin()?, kept_files::path(&self.dir, at));
+            let pinned = self.pin()?;
+            let path = kept_files::path(&self.dir, at);
             if self.file.base().is_some() {
                 self.forks.lock().insert(at, fork(&pinned, &mut Effort::at_once())?);
                 return Ok(());
@@ -260,7 +262,8 @@ impl Keeper {
     ) -> Result<(), MachineFault> {
         // The state may use most of the reserve: until it is written, the WAL only grows.
         let left = options.host.as_ref().map_or(0, |host| host.left_by_trials() / 4).max(SPACE_LEFT_BYTES / 2);
-        let (keeper, mut unwritten) = (Arc::downgrade(self), self.unwritten.lock());
+        let keeper = Arc::downgrade(self);
+        let mut unwritten = self.unwritten.lock();
         let job = unwritten.job + 1;
         unwritten.states.insert(at, pinned);
         unwritten.left = left;
@@ -272,7 +275,8 @@ impl Keeper {
 
     /// Runs a job of the queue. Returns the pause before its next turn, if states are left.
     fn take_turn(&self, job: u64) -> Option<Duration> {
-        let (begun, mut unwritten) = (Instant::now(), self.unwritten.lock());
+        let begun = Instant::now();
+        let mut unwritten = self.unwritten.lock();
         if unwritten.job != job {
             return None;
         }
@@ -384,7 +388,8 @@ impl Keeper {
 
     /// Checks that an image is the state before the activation at `at`. Reads all of it only if it is small.
     pub(crate) fn check_index(&self, at: Index, image: Arc<dyn Image>) -> Result<(), MachineFault> {
-        let (bytes, opened) = (image.bytes(), self.open(image)?);
+        let bytes = image.bytes();
+        let opened = self.open(image)?;
         on_large_stack(|| {
             // With a module's SQL functions: the check computes generated columns, which may use them.
             let kept = Database::open_reader(opened.path())?;
@@ -399,7 +404,8 @@ impl Keeper {
 
     /// Like [`Keeper::image`], after reading all of it in the background.
     pub(crate) fn checked(&self, at: Index) -> Result<Arc<dyn Image>, MachineFault> {
-        let (image, plain) = (self.image(at)?, kept_files::path(&self.dir, at));
+        let image = self.image(at)?;
+        let plain = kept_files::path(&self.dir, at);
         if let Ok(file) = File::open(&plain) {
             check_pages(file, &plain)?;
         } else {

@@ -87,7 +87,8 @@ mod tests {
     #[test]
     fn jobs_take_turns_and_one_that_pauses_holds_up_no_other() {
         static QUEUE: Queue = Queue::new("test", 1);
-        let ((release, released), (report, reports)) = (channel(), channel());
+        let (release, released) = channel();
+        let (report, reports) = channel();
         QUEUE.add(move || released.recv().unwrap()).unwrap();
         for (name, mut pause) in [('a', Some(Duration::ZERO)), ('b', None)] {
             let report = report.clone();

@@ -266,7 +266,8 @@ mod tests {
 
     #[test]
     fn only_the_same_request_is_a_repetition() {
-        let (conn, other) = (Connection::open_in_memory().unwrap(), || Bytes::from(vec![9_u8; 16]));
+        let conn = Connection::open_in_memory().unwrap();
+        let other = || Bytes::from(vec![9_u8; 16]);
         add(&conn, &RouteDelivery { signer: Some(1), ..first() }.encode_to_vec(), 1, &with_status(201)).unwrap();
         let moved = || RouteDelivery { place: other(), route: vec![4, 5], ..first() };
         for (again, expected) in [
@@ -360,7 +361,8 @@ mod tests {
 
     #[test]
     fn a_signed_message_does_not_run_again_under_another_path() {
-        let (conn, other) = (Connection::open_in_memory().unwrap(), || Bytes::from(vec![9_u8; 16]));
+        let conn = Connection::open_in_memory().unwrap();
+        let other = || Bytes::from(vec![9_u8; 16]);
         add(&conn, &RouteDelivery { signer: Some(1), ..first() }.encode_to_vec(), 1, &with_status(201)).unwrap();
         let replayed = || RouteDelivery { place: other(), values: other(), signer: Some(1), ..first() };
         for (again, expected) in [
@@ -402,7 +404,8 @@ mod tests {
 
     #[test]
     fn a_long_reply_keeps_its_location() {
-        let (conn, route) = (Connection::open_in_memory().unwrap(), first().encode_to_vec());
+        let conn = Connection::open_in_memory().unwrap();
+        let route = first().encode_to_vec();
         let kept = RouteResponse {
             status: 303,
             headers: [("Location".to_owned(), "/a".repeat(300))].into(),

@@ -181,7 +181,8 @@ impl Sessions {
             )?;
             let mut rows = statement.query([applied.saturating_sub(REMEMBERED) as i64])?;
             while let Some(row) = rows.next()? {
-                let (at, client) = (row.get::<_, i64>(0)? as u64, row.get::<_, String>(1)?);
+                let at = row.get::<_, i64>(0)? as u64;
+                let client = row.get::<_, String>(1)?;
                 sessions.remember(at, &client, row.get::<_, i64>(2)? as u64);
                 sessions.long.add(at, row.get::<_, u32>(3)? as usize);
             }
@@ -243,7 +244,9 @@ impl Sessions {
         outcome: &Outcome,
         database_bytes: u64,
     ) -> Result<(), MachineFault> {
-        let (client, call, request) = (&*request.session, &request.call, request.number);
+        let client = &*request.session;
+        let call = &request.call;
+        let request = request.number;
         let (code, body): (i32, Cow<'_, [u8]>) = match outcome {
             Ok(reply) if reply.len() > REPLY_BYTES_KEPT_MAX => (NOT_KEPT, Cow::default()),
             Ok(reply) => (REPLY, Cow::Borrowed(reply)),
@@ -426,7 +429,8 @@ mod tests {
 
     #[test]
     fn answers_shrink_to_a_lowered_limit_in_steps() {
-        let (conn, mut sessions) = (table(), Sessions::default());
+        let conn = table();
+        let mut sessions = Sessions::default();
         (1..=60).for_each(|at| record_long(&mut sessions, &conn, at, u64::MAX));
         for (at, oldest) in [(61, 18), (62, 35), (63, 48), (64, 49)] {
             record_long(&mut sessions, &conn, at, 1);
@@ -436,7 +440,8 @@ mod tests {
 
     #[test]
     fn forgotten_answers_take_no_room_whether_or_not_a_transaction_has_ended() {
-        let (conn, mut sessions) = (table(), Sessions::default());
+        let conn = table();
+        let mut sessions = Sessions::default();
         (1..=16).chain(REMEMBERED + 1..=REMEMBERED + 16).for_each(|at| record_long(&mut sessions, &conn, at, 1));
         assert_eq!(with_content(&conn).len(), 32);
         assert_eq!(sessions.long.kept, Sessions::load(&conn, REMEMBERED + 16).unwrap().long.kept);

@@ -60,7 +60,8 @@ fn try_on(database: &mut Database, text: &str, meta: &Meta) -> Result<Result<Tri
         let mut select = database.host().prepare("SELECT name FROM sqlite_schema WHERE type = 'table'")?;
         select.query_map([], |row| row.get(0))?.collect()
     })?;
-    let (effects, room) = (database.effects(), limits.database_bytes.saturating_sub(meta.data_bytes));
+    let effects = database.effects();
+    let room = limits.database_bytes.saturating_sub(meta.data_bytes);
     effects.begin(i64::try_from(room).unwrap_or(i64::MAX));
     effects.sample(tables.into(), ROWS_SHOWN_MAX);
     effects.count_tables(true);

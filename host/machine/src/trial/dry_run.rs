@@ -49,7 +49,8 @@ pub fn dry_run_on_empty(
     let _span = tracing::info_span!("trial").entered();
     let begun = Instant::now();
     let inspection = compiler.inspect(&candidate.bytes)?;
-    let (compile_time, copy_time) = (begun.elapsed(), Duration::ZERO);
+    let compile_time = begun.elapsed();
+    let copy_time = Duration::ZERO;
     let folder = TrialFolder::new(parent)?;
     let options = MachineOptions { forgets_modules: false, ..MachineOptions::default() };
     let (mut machine, _) = open_unsynced(compiler, folder.path(), options)?;
@@ -73,8 +74,10 @@ impl Trial<'_> {
         // Declared first, so that it is dropped after the machine that uses it.
         let folder = TrialFolder::new(self.folder)?;
         let edited = if candidate.returns { None } else { self.edited(candidate, &inspection, &folder)? };
-        let (begun, live) = (Instant::now(), self.live_database()?);
-        let (index, database_bytes) = (live.index, live.database.bytes());
+        let begun = Instant::now();
+        let live = self.live_database()?;
+        let index = live.index;
+        let database_bytes = live.database.bytes();
         let (mut machine, _) = self.open(self.copy(Some(live), folder.path())?)?;
         let copy_time = begun.elapsed();
         give_up_if(self.stop)?;

@@ -36,7 +36,8 @@ pub(super) struct Comparison<'a> {
 impl Comparison<'_> {
     /// The first migration of the active module that differs in a candidate with the same name, whose schema version is no lower.
     pub fn edited(&self, candidate: &Prepared, schema: u32) -> Result<Option<EditedMigration>, TrialError> {
-        let (old, applied) = (&self.active.prepared, self.active.record.schema);
+        let old = &self.active.prepared;
+        let applied = self.active.record.schema;
         let (database, mut was) = self.init(self.empty()?, old, None)?;
         if let Some(database) = database.filter(|_| was.are_complete && schema > applied) {
             let (_, rest) = self.init(database, candidate, Some(applied))?;
@@ -65,7 +66,8 @@ impl Comparison<'_> {
     /// The number of the migration that has the statement at `place`. Each begins with the first statement of an `init` from the
     /// version before it, even where that fails for lack of the tables.
     fn migration_of(&self, module: &Prepared, all: &Statements, place: usize) -> Result<u32, TrialError> {
-        let (mut number, mut after) = (1, 0);
+        let mut number = 1;
+        let mut after = 0;
         for from in 1..=self.active.record.schema.min(MIGRATIONS_MAX) {
             let (_, later) = self.init(self.empty()?, module, Some(from))?;
             let begin =
@@ -93,7 +95,8 @@ impl Comparison<'_> {
         module: &Prepared,
         from_schema: Option<u32>,
     ) -> Result<(Option<Box<Database>>, Statements), MachineFault> {
-        let (limits, context) = (self.active.limits, Context { index: 1, time_us: 1, entropy: (1, 1) });
+        let limits = self.active.limits;
+        let context = Context { index: 1, time_us: 1, entropy: (1, 1) };
         let mut guest = match Guest::instantiate(module, limits.into(), self.active.label.clone(), None) {
             Ok(guest) => guest,
             Err(ended) => return ended.rejected().map(|_| (None, Statements::default())),

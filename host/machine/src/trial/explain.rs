@@ -55,7 +55,8 @@ impl Trial<'_> {
 
     fn explain_once(&self, log: &dyn Storage, index: Index) -> Result<Explained, TrialError> {
         let reach = self.reach(log)?;
-        let (oldest, newest) = (reach.oldest + 1, reach.newest);
+        let oldest = reach.oldest + 1;
+        let newest = reach.newest;
         if !(oldest..=newest).contains(&index) {
             return Err(TrialError::EntryNotKept { index, oldest, newest });
         }
@@ -63,7 +64,9 @@ impl Trial<'_> {
         // The folder is declared first, so that it is dropped after the machine that uses it.
         let (_folder, mut machine, reader) = self.rebuild(log, reach, index - 1)?;
         give_up_if(self.stop)?;
-        let (module, repeats, alarm) = (reader.active(), machine.repeated_by(&entry), machine.alarm_of(&entry)?);
+        let module = reader.active();
+        let repeats = machine.repeated_by(&entry);
+        let alarm = machine.alarm_of(&entry)?;
         let result = machine.result_of(&entry)?;
         let (tell, told) = mpsc::channel();
         reader.listen(Some(Box::new(move |range| drop(tell.send(range.entries.clone())))));
@@ -80,7 +83,8 @@ impl Trial<'_> {
         }
         // The last run counts.
         let cost = machine.take_costs().pop().map(|(_, cost)| cost);
-        let (reach, lines) = ((oldest, newest), seen.lines.into());
+        let reach = (oldest, newest);
+        let lines = seen.lines.into();
         Ok(Explained { entry, reach, module, repeats, alarm, result, trace, lines, cost, outcome })
     }
 }

@@ -100,7 +100,9 @@ impl RollForward {
     ///
     /// If its database or its active module cannot be used.
     pub fn open(compiler: &Compiler, folder: &Path, backup: BackupInfo) -> Result<Self, MachineFault> {
-        let (compiler, unpacked, confirmed) = (compiler.clone(), folder.to_owned(), backup.index);
+        let compiler = compiler.clone();
+        let unpacked = folder.to_owned();
+        let confirmed = backup.index;
         let progress = Progress { compiler, backup, unpacked, newest: None, confirmed, unconfirmed: None };
         Self::open_as(engine_name().to_owned(), folder.to_owned(), progress)
     }
@@ -251,7 +253,8 @@ impl RollForward {
                 "a checkpoint before entry {index} does not confirm the replayed state: no majority of the replicas had its effects"
             ));
         }
-        let (next, why) = (self.index() + 1, why_halted(&self.machine));
+        let next = self.index() + 1;
+        let why = why_halted(&self.machine);
         self.progress.failed(MachineFault::new(format!("a copy of the machine halts before entry {next}: {why}")))
     }
 

@@ -95,9 +95,11 @@ impl Moment {
     pub fn settle(&mut self) -> Vec<Disagreement> {
         let mut hopeless = BTreeSet::new();
         loop {
-            let (found, mut has_changed) = (self.disagreements(), false);
+            let found = self.disagreements();
+            let mut has_changed = false;
             for one in found.iter().filter(|one| one.discord != Discord::MaybeNotGiven) {
-                let ((ahead, behind), (fact, allowed)) = (one.ahead_and_behind(), one.excess);
+                let (ahead, behind) = one.ahead_and_behind();
+                let (fact, allowed) = one.excess;
                 let Party { timeline, complete_us, .. } = &self.parties[behind];
                 let since_us = timeline.time_us.max(*complete_us).saturating_sub(GUESSED_AGE_MAX_US);
                 let timeline = &mut self.parties[ahead].timeline;
@@ -181,8 +183,10 @@ impl Moment {
 
     /// Compares the results that a sender has of a stream with the machine that gave them.
     fn of_answered(&self, sender: usize, receiver: usize, fact: Fact, stream: u64) -> Option<Disagreement> {
-        let (answered, given) = (self.ledger(sender).get(fact), self.ledger(receiver).get(Fact::Received(stream)));
-        let (discord, is_guessed) = (Discord::NotGiven, self.parties[receiver].is_missing);
+        let answered = self.ledger(sender).get(fact);
+        let given = self.ledger(receiver).get(Fact::Received(stream));
+        let discord = Discord::NotGiven;
+        let is_guessed = self.parties[receiver].is_missing;
         let calls = given.saturating_add(1)..=answered;
         (answered > given).then_some(Disagreement {
             sender,
@@ -196,7 +200,8 @@ impl Moment {
 
     /// Compares a stream of which the sender has noted no results with the group to which it goes.
     fn of_route(&self, places: &Places<'_>, sender: usize, stream: u64, group: u64) -> Option<Disagreement> {
-        let (party, ledger) = (&self.parties[sender], self.ledger(sender));
+        let party = &self.parties[sender];
+        let ledger = self.ledger(sender);
         let receiver = *places.by_origin.get(&origin_beside(*party.origins.first()?, group))?;
         let given = self.ledger(receiver).get(Fact::Received(stream));
         let ended = ledger.get(Fact::Pending(stream)).checked_sub(1).unwrap_or(ledger.get(Fact::Made));

@@ -67,7 +67,8 @@ impl Trial<'_> {
         // The folder is declared first, so that it is dropped after the machine that uses it.
         let (_folder, _machine, reader) = despite_compaction(|| {
             let reach = self.reach(log)?;
-            let (oldest, newest) = (reach.oldest.max(1), reach.newest);
+            let oldest = reach.oldest.max(1);
+            let newest = reach.newest;
             if !(oldest..=newest).contains(&index) {
                 return Err(TrialError::NotKept { index, oldest, newest });
             }
@@ -89,7 +90,8 @@ impl Trial<'_> {
         to: impl Write,
     ) -> Result<BackupInfo, TrialError> {
         let folder = TrialFolder::new(self.folder)?;
-        let (state, copy) = (folder.part("state")?, folder.part("copy")?);
+        let state = folder.part("state")?;
+        let copy = folder.part("copy")?;
         let (mut machine, reader) = self.begin_over(Some(Images::pinned(self.live)?), &state)?;
         advance(&mut machine, log, through, self.stop, &mut |_| ())?;
         Ok(back_up(&reader, (&copy, left), names, to, self.stop)?)
@@ -97,7 +99,8 @@ impl Trial<'_> {
 
     /// The states that can be rebuilt now.
     pub(super) fn reach(&self, log: &dyn Storage) -> Result<Reach, TrialError> {
-        let (first, newest) = (log.first_index(), self.live.applied_index());
+        let first = log.first_index();
+        let newest = self.live.applied_index();
         let mut bases =
             self.live.folder().map(|folder| SnapshotFolder::of(folder).list()).transpose()?.unwrap_or_default();
         bases.retain(|info| info.index + 1 >= first);

@@ -298,7 +298,10 @@ fn replay(
     let mut notes = Vec::new();
     tell_module(&both, on);
     let total = window.last + 1 - first;
-    let (mut low, mut step, mut told, mut switches) = (first, 1, 0, 0);
+    let mut low = first;
+    let mut step = 1;
+    let mut told = 0;
+    let mut switches = 0;
     while low <= window.last {
         on(RehearsalEvent::Progress { stage: RehearsalStage::Replaying, done: low - first, total });
         give_up_if(stop)?;

@@ -89,7 +89,8 @@ impl Trial<'_> {
         // The database cannot be replaced while it has a kept state that is unwritten.
         self.live.connections().keeper().wait()?;
         let folder = TrialFolder::new(self.folder)?;
-        let (dir, copies) = (folder.part("state")?, folder.part("kept")?);
+        let dir = folder.part("state")?;
+        let copies = folder.part("kept")?;
         done(copy_image(self.live, self.live.connections().pin()?, (&dir.join(DATABASE_FILE), left), self.stop)?)?;
         let (machine, _) = self.begin_at(None, &dir)?;
         let mut kept_at = Vec::new();
@@ -133,7 +134,9 @@ impl Shrunk {
     /// If the copy does not reach the live machine's state, or a file cannot be written. The machine can continue in any case.
     pub fn replace(&mut self, trial: &Trial<'_>, log: &dyn Storage) -> Result<Option<Replaced>, TrialError> {
         let connections = trial.live.connections();
-        let (from, to, dir) = (self.path(), connections.path(), live_folder(trial.live));
+        let from = self.path();
+        let to = connections.path();
+        let dir = live_folder(trial.live);
         self.follow(trial, log)?;
         self.machine.close()?;
         sync(&from)?;
@@ -144,7 +147,8 @@ impl Shrunk {
             return Ok(None);
         }
         sync_dir(dir)?;
-        let (file, store) = (File::open(to).ok(), connections.keeper().store());
+        let file = File::open(to).ok();
+        let store = connections.keeper().store();
         fs::rename(&from, to).map_err(|error| file_fault("rename", &from, error))?;
         sync_dir(dir)?;
         for at in self.kept_at.iter().filter(|at| kept_files::in_either_form(kept_files::path(dir, **at)).exists()) {
@@ -172,7 +176,8 @@ impl Shrunk {
 
     /// Checks that the database at `live` has the state of the copy, and leaves it complete in its one file.
     fn compare(&self, live: &Path) -> Result<(), MachineFault> {
-        let (database, copy) = (Database::open_writer(live)?, self.machine.core());
+        let database = Database::open_writer(live)?;
+        let copy = self.machine.core();
         let conn = database.host();
         let is_same = schema::read_meta(conn)? == copy.committed().meta
             && restored_from(conn)?.as_ref() == copy.restored_from()

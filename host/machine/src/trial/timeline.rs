@@ -83,7 +83,8 @@ impl Timeline {
 
     pub(super) fn of_state(conn: &Connection, origin: u64) -> Result<Self, MachineFault> {
         let meta = read_meta(conn)?;
-        let (index, first) = (meta.applied, meta.applied);
+        let index = meta.applied;
+        let first = meta.applied;
         let mut timeline = Self { index, first, origin, ..Self::of_ledger(Ledger::read(conn)?, meta.time_us) };
         Calls::read(conn)?.each_head(conn, |call| timeline.add(call))?;
         Ok(timeline)

@@ -58,7 +58,8 @@ impl Window {
     ) -> Result<Window, TrialError> {
         let (active, (last, effects)) = loop {
             let generation = live.generation();
-            let (active, effects) = (live.active(), live.effect_digest());
+            let active = live.active();
+            let effects = live.effect_digest();
             // The generation is unchanged, and a module is published before its index, so no later activation is at or
             // below this index.
             if live.generation() == generation {

@@ -108,7 +108,8 @@ fn run(before: &[Body], bodies: &[Body], size: usize, reuse: bool, between: Betw
         outcome.unwrap();
     }
     rig.machine.measure(true);
-    let (mut outcomes, mut steps) = (Vec::new(), BTreeMap::new());
+    let mut outcomes = Vec::new();
+    let mut steps = BTreeMap::new();
     for part in bodies.chunks(size) {
         outcomes.extend(rig.ahead(part.to_vec()));
         // If an entry ran more than once, its last run counts.

@@ -44,7 +44,8 @@ fn long_rejections_stay_near_the_limit_and_a_retry_is_still_rejected_with_its_co
         let pages: u32 = database(rig).pragma_query_value(None, "page_count", |row| row.get(0)).unwrap();
         u64::from(pages) * 4_096
     };
-    let (before, first) = (file_bytes(&rig), rig.next());
+    let before = file_bytes(&rig);
+    let first = rig.next();
     let answers = rig.machine.apply(&requests(&rig, (1..=3_000).map(|number| (number, fail.clone())))).unwrap();
     assert!(file_bytes(&rig) - before < 2 * MIB, "{} bytes more", file_bytes(&rig) - before);
 

@@ -63,7 +63,8 @@ impl Logged {
             entropy: (1, 2),
             ..Candidate::default()
         };
-        let (folder, compiler) = (self.rig.dir.join("trials"), compiler());
+        let folder = self.rig.dir.join("trials");
+        let compiler = compiler();
         let trial = Trial { compiler: &compiler, live: &self.rig.reader, folder: &folder, stop: &|| false };
         trial.rehearse(&candidate, &self.log, 100, &mut |_| ()).unwrap()
     }

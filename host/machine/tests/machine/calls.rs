@@ -88,7 +88,8 @@ impl Leader {
 
     /// Sends all HTTP calls to a server that answers at once. Returns the times of the attempts, from the first one on.
     fn run(&mut self, rig: &mut Rig, mut server: impl FnMut(&Slot) -> Attempt) -> Vec<u64> {
-        let (mut now_us, mut attempts) = (SECOND_US, Vec::new());
+        let mut now_us = SECOND_US;
+        let mut attempts = Vec::new();
         loop {
             self.observe(now_us);
             match (self.sender.next_task(now_us), self.sender.next_us()) {
@@ -165,7 +166,8 @@ fn a_result_whose_handler_fails_is_retried_and_parked_and_applied_once() {
 fn a_rollback_that_discards_writes_brings_back_their_calls_and_reuses_no_number() {
     let mut rig = Rig::teller(false);
     rig.one(request(HttpCall { without_callback: true, ..HttpCall::default() })).unwrap();
-    let (calls, bytes) = (rig.calls(), rig.data_bytes());
+    let calls = rig.calls();
+    let bytes = rig.data_bytes();
     rig.install(KV, false);
     rig.one(end(1)).unwrap();
     let digest = Digest::of(TELLER).0.to_vec().into();
@@ -177,10 +179,8 @@ fn a_rollback_that_discards_writes_brings_back_their_calls_and_reuses_no_number(
 
 #[test]
 fn a_request_is_retried_by_its_own_policy_and_its_failure_says_whether_it_may_have_arrived() {
-    let (answered, down) = (
-        |status, asked_us| Attempt::Responded(response(status), asked_us),
-        || Attempt::NotConnected("down".to_owned()),
-    );
+    let answered = |status, asked_us| Attempt::Responded(response(status), asked_us);
+    let down = || Attempt::NotConnected("down".to_owned());
     let policy = |attempts, give_up_after_ms| HttpCall {
         attempts,
         give_up_after_ms,
@@ -207,7 +207,8 @@ fn a_request_is_retried_by_its_own_policy_and_its_failure_says_whether_it_may_ha
             (0, 7, false),
         ),
     ] {
-        let (mut leader, mut script) = (Leader::new(&mut rig, SECOND_US), script.into_iter());
+        let mut leader = Leader::new(&mut rig, SECOND_US);
+        let mut script = script.into_iter();
         rig.ahead([request(asked)]);
         let server = |slot: &Slot| slot.call.as_ref().and_then(|_| script.next()).expect("the call is at hand");
         assert_eq!(leader.run(&mut rig, server), times);
@@ -221,7 +222,8 @@ fn a_request_is_retried_by_its_own_policy_and_its_failure_says_whether_it_may_ha
 
 #[test]
 fn a_snapshot_that_a_new_leader_has_read_does_not_make_later_calls_of_others_its_own() {
-    let (mut former, mut rig) = (Rig::teller(false), Rig::empty());
+    let mut former = Rig::teller(false);
+    let mut rig = Rig::empty();
     let (tell, changes) = mpsc::channel();
     rig.reader.listen_to_calls(Some(Box::new(move |changes| drop(tell.send(changes)))));
     former.machine.make_visible().unwrap();
@@ -252,7 +254,8 @@ fn the_calls_of_a_dead_server_share_a_few_attempts_and_end_by_their_own_policy()
 
 #[test]
 fn a_conflict_with_an_earlier_attempt_is_retried_and_the_response_says_that_there_was_one() {
-    let (answered, late) = (|status| Attempt::Responded(response(status), 0), || Attempt::TimedOut("late".to_owned()));
+    let answered = |status| Attempt::Responded(response(status), 0);
+    let late = || Attempt::TimedOut("late".to_owned());
     let mut rig = Rig::teller(false);
     for (attempts, script, expected) in [
         (0, vec![answered(409)], (409, false)),
@@ -262,7 +265,9 @@ fn a_conflict_with_an_earlier_attempt_is_retried_and_the_response_says_that_ther
         // After ten minutes, the conflict is the application's.
         (0, [vec![late()], vec![answered(409); 10]].concat(), (409, true)),
     ] {
-        let (mut leader, count, mut script) = (Leader::new(&mut rig, SECOND_US), script.len(), script.into_iter());
+        let mut leader = Leader::new(&mut rig, SECOND_US);
+        let count = script.len();
+        let mut script = script.into_iter();
         rig.ahead([request(HttpCall { attempts, ..HttpCall::default() })]);
         assert_eq!(leader.run(&mut rig, |_| script.next().expect("no further attempt")).len(), count);
         let last = rig.results().pop().unwrap();

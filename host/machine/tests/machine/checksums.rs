@@ -44,7 +44,8 @@ fn a_changed_byte_in_a_value_is_damage_for_writes_and_snapshots() {
         let mut rig = Rig::at(folder.path());
         let fault = SnapshotFolder::of(folder.path()).take(&rig.reader, 0).unwrap_err();
         assert_eq!(fault.kind, FaultKind::Damaged, "{}", chain(&fault));
-        let (index, copy) = (rig.next(), call("exec", "INSERT INTO t(v) SELECT v FROM t WHERE k <= 2"));
+        let index = rig.next();
+        let copy = call("exec", "INSERT INTO t(v) SELECT v FROM t WHERE k <= 2");
         let fault = rig.machine.apply(&[entry(index, command(index, copy))]).unwrap_err();
         assert!(fault.kind == FaultKind::Damaged && chain(&fault).contains("checksum"), "{}", chain(&fault));
     }
@@ -52,10 +53,12 @@ fn a_changed_byte_in_a_value_is_damage_for_writes_and_snapshots() {
 
 #[test]
 fn a_short_read_that_meets_damage_leaves_it_to_a_reader_and_loses_no_write() {
-    let (folder, part) = (tempfile::tempdir().unwrap(), "a long value");
+    let folder = tempfile::tempdir().unwrap();
+    let part = "a long value";
     write(folder.path());
     flip_last(&folder.path().join("machine.db"), part);
-    let (mut rig, sql) = (Rig::at(folder.path()), b"SELECT v FROM t WHERE k = 2");
+    let mut rig = Rig::at(folder.path());
+    let sql = b"SELECT v FROM t WHERE k = 2";
     rig.ahead([call("exec", "INSERT INTO t(v) VALUES (1)")]).remove(0).unwrap();
     assert_eq!(rig.machine.query_ahead("q", sql, None).unwrap(), None);
     rig.one(call("exec", "INSERT INTO t(v) VALUES (2)")).unwrap();
@@ -91,7 +94,8 @@ fn a_changed_byte_in_the_wal_is_damage_for_reads() {
 #[test]
 fn a_wal_that_ends_before_what_was_copied_from_it_is_damage() {
     for is_copied in [false, true] {
-        let (mut rig, crashed) = (with_wal(), tempfile::tempdir().unwrap());
+        let mut rig = with_wal();
+        let crashed = tempfile::tempdir().unwrap();
         if is_copied {
             rig.machine.make_durable().unwrap();
         }
@@ -129,7 +133,8 @@ fn damage_to_the_header_does_not_turn_the_checksums_off() {
 
 #[test]
 fn a_file_from_before_the_checksums_has_the_same_state() {
-    let (mut new, folder) = (Rig::empty(), tempfile::tempdir().unwrap());
+    let mut new = Rig::empty();
+    let folder = tempfile::tempdir().unwrap();
     let tables = "SELECT group_concat(sql, ';') FROM sqlite_schema";
     let of_new = Connection::open(new.dir.join("machine.db")).unwrap();
     let tables: String = of_new.query_row(tables, [], |row| row.get(0)).unwrap();

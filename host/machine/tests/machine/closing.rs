@@ -44,7 +44,8 @@ fn answers_are_remembered_while_a_machine_is_closed() {
 
 #[test]
 fn a_closed_machine_can_be_saved_and_replaced() {
-    let (mut rig, mut other) = (Rig::probe(), Rig::probe());
+    let mut rig = Rig::probe();
+    let mut other = Rig::probe();
     rig.one(call("exec", INSERT)).unwrap();
     rig.machine.close().unwrap();
     rig.machine.make_durable().unwrap();

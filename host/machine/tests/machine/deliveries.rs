@@ -64,7 +64,8 @@ struct World {
 }
 
 fn backup_of(rig: &mut Rig) -> Vec<u8> {
-    let (folder, mut bytes) = (tempfile::tempdir().unwrap(), Vec::new());
+    let folder = tempfile::tempdir().unwrap();
+    let mut bytes = Vec::new();
     rig.machine.make_visible().unwrap();
     back_up(&rig.reader, (folder.path(), 0), ("c", "m"), &mut bytes, &|| false).unwrap();
     bytes
@@ -86,8 +87,12 @@ fn ahead(rig: &mut Rig, command: Command) -> Outcome {
 impl World {
     fn new(seed: u64) -> World {
         let mut sender = Rig::teller(seed.is_multiple_of(2));
-        let (leader, (transfers, backup, banks, groups, stale)) = (Leader::new(&mut sender, 0), Default::default());
-        let (now_us, is_healed, origin, is_granted) = (0, false, 1, true);
+        let leader = Leader::new(&mut sender, 0);
+        let (transfers, backup, banks, groups, stale) = Default::default();
+        let now_us = 0;
+        let is_healed = false;
+        let origin = 1;
+        let is_granted = true;
         let mut world = World {
             random: seed,
             now_us,
@@ -135,7 +140,9 @@ impl World {
     }
 
     fn transfer(&mut self) {
-        let (to, amount, reject) = (NAMES[self.below(2)], self.next_number() as i64, self.below(8) == 0);
+        let to = NAMES[self.below(2)];
+        let amount = self.next_number() as i64;
+        let reject = self.below(8) == 0;
         self.apply(teller(
             "Transfer",
             &TransferRequest { to: to.to_owned(), amount, reject, ..TransferRequest::default() },
@@ -145,7 +152,8 @@ impl World {
 
     /// Has a receiver apply the entries of a request, of which some are lost.
     fn deliver(&mut self, request: &DeliverRequest) -> DeliverReply {
-        let (mut reply, mut is_answering) = (DeliverReply::default(), true);
+        let mut reply = DeliverReply::default();
+        let mut is_answering = true;
         for delivery in &request.calls {
             let is_lost = self.is_lost();
             let Some(bank) = self.banks.get_mut(&request.group).filter(|_| !is_lost) else {
@@ -225,7 +233,8 @@ impl World {
     }
 
     fn upset(&mut self, upset: Upset, folder: &std::path::Path) {
-        let (name, number) = (NAMES[self.below(2)], self.next_number());
+        let name = NAMES[self.below(2)];
+        let number = self.next_number();
         match (upset, self.backup.take()) {
             (Upset::Renames, _) => {}
             (Upset::RenamesAndDrops | Upset::ReceiversAreRestored, _) => {
@@ -316,7 +325,8 @@ fn calls_between_machines_are_applied_once_and_in_order_and_their_results_are_tr
             .cycle(),
     ) {
         println!("seed {seed}: {upset:?}");
-        let (folder, mut world) = (tempfile::tempdir().unwrap(), World::new(seed));
+        let folder = tempfile::tempdir().unwrap();
+        let mut world = World::new(seed);
         world.run(upset, folder.path());
         seen.append(&mut world.check(upset));
     }

@@ -98,9 +98,11 @@ fn back() -> Body {
 
 #[test]
 fn the_kept_state_comes_back_whatever_has_changed() {
-    let (two, back) = (risen().build(), back());
+    let two = risen().build();
+    let back = back();
     for number in 0..12 {
-        let (mut rig, mut seed) = (Rig::probe(), number);
+        let mut rig = Rig::probe();
+        let mut seed = number;
         rig.one(whole(&two)).unwrap();
         rig.one(call("exec", "INSERT INTO t VALUES (1, 'parent')")).unwrap();
         for (table, columns) in TABLES.iter().enumerate() {

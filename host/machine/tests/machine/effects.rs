@@ -64,12 +64,14 @@ fn every_kind_of_effect_moves_the_digest_and_equal_ones_move_it_alike() {
 
 #[test]
 fn replies_and_refusals_are_effects_and_undone_rows_are_not() {
-    let (mut one, mut two) = (Rig::probe(), Rig::probe());
+    let mut one = Rig::probe();
+    let mut two = Rig::probe();
     one.one(call("query", "SELECT 1")).unwrap();
     two.one(call("query", "SELECT 2")).unwrap();
     assert_ne!(effects(&one), effects(&two));
 
-    let (mut one, mut two) = (Rig::probe(), Rig::probe());
+    let mut one = Rig::probe();
+    let mut two = Rig::probe();
     // Both calls are rejected with the same text. The write of the first is undone.
     one.one(call("fail", "INSERT INTO t VALUES (1, 'x')")).unwrap_err();
     two.one(call("fail", "SELECT 1")).unwrap_err();
@@ -259,7 +261,8 @@ fn a_reused_instance_that_remembers_is_found_and_reuse_ends_through_the_log() {
 
 #[test]
 fn a_module_that_remembers_nothing_passes_all_audits() {
-    let (mut reused, mut fresh) = (Rig::empty(), Rig::empty());
+    let mut reused = Rig::empty();
+    let mut fresh = Rig::empty();
     reused.install(&PROBE.build(), true);
     fresh.install(&PROBE.build(), false);
     for k in 0..400 {
@@ -279,7 +282,8 @@ const WRONG: [u8; 32] = [9; 32];
 /// right reports this replica's digest.
 fn reported(voter_ids: &[u64], reports: &[(u64, bool)]) -> Rig {
     let mut rig = Rig::probe();
-    let (index, own) = (rig.next(), effects(&rig));
+    let index = rig.next();
+    let own = effects(&rig);
     rig.one(Body::Checkpoint(Checkpoint { voters: 3, voter_ids: voter_ids.to_vec() })).unwrap();
     for &(host_id, is_right) in reports {
         rig = rig.reopen();

@@ -47,7 +47,8 @@ fn replicas_of_two_engines_reach_the_same_state_by_way_of_the_last_one_of_the_ol
     let mut bodies = vec![whole(&module), activation(&module, false)];
     bodies.extend((1..5).map(insert));
     let before = log(bodies.clone());
-    let (mut first, mut last) = (Rig::empty(), Rig::empty());
+    let mut first = Rig::empty();
+    let mut last = Rig::empty();
     first.follow(&before[..4]);
     last.follow(&before);
 

@@ -77,7 +77,8 @@ fn attach_new(rig: &mut Rig, id: &str) {
 
 /// The states of all files, by their ids. Also checks their totals.
 fn states(rig: &Rig) -> Vec<FileState> {
-    let (files, totals) = (rig.reader.files("", 100).unwrap(), rig.reader.file_totals());
+    let files = rig.reader.files("", 100).unwrap();
+    let totals = rig.reader.file_totals();
     for state in FileState::ALL {
         let sizes = Vec::from_iter(files.iter().filter(|file| file.state == state).map(|file| file.size));
         assert_eq!((totals.count(state), totals.bytes(state)), (sizes.len() as u64, sizes.iter().sum::<u64>()));
@@ -144,7 +145,8 @@ fn the_rows_of_empty_files_end_at_the_limit_of_the_data_in_any_batches() {
 
 #[test]
 fn a_deleted_file_stays_while_a_rollback_can_bring_back_its_row() {
-    let (mut rig, probe) = (papers(), PROBE.build());
+    let mut rig = papers();
+    let probe = PROBE.build();
     // A module with another name makes the machine keep its state.
     let keep_state = |rig: &mut Rig| {
         rig.install(&probe, false);
@@ -170,7 +172,8 @@ fn a_deleted_file_stays_while_a_rollback_can_bring_back_its_row() {
 
 #[test]
 fn a_snapshot_and_a_backup_have_files_of_all_states_and_roll_back_like_their_original() {
-    let (mut rig, probe) = (papers(), PROBE.build());
+    let mut rig = papers();
+    let probe = PROBE.build();
     attach_new(&mut rig, "a");
     rig.install(&probe, false);
     rig.one(activation(ORDERS, false)).unwrap();
@@ -183,7 +186,8 @@ fn a_snapshot_and_a_backup_have_files_of_all_states_and_roll_back_like_their_ori
     let mut follower = papers();
     assert_eq!(code(&follower.one(write("Attach", "c", false))), Some(Code::NotFound));
     follower.restore(&rig.take()).unwrap();
-    let ([scratch, folder], mut bytes) = ([(); 2].map(|()| tempfile::tempdir().unwrap()), Vec::new());
+    let [scratch, folder] = [(); 2].map(|()| tempfile::tempdir().unwrap());
+    let mut bytes = Vec::new();
     back_up(&rig.reader, (scratch.path(), 0), ("c", "m"), &mut bytes, &|| false).unwrap();
     found(folder.path(), &read_backup(&*bytes, Some((folder.path(), 0))).unwrap(), 1, 0).unwrap();
 
@@ -213,7 +217,9 @@ impl Linker for Periods {
 
 #[test]
 fn a_live_read_gets_new_links_without_a_write_and_no_short_read_makes_one() {
-    let (mut rig, periods, (wake, woken)) = (papers(), Arc::new(Periods::default()), mpsc::channel());
+    let mut rig = papers();
+    let periods = Arc::new(Periods::default());
+    let (wake, woken) = mpsc::channel();
     rig.reader.set_linker(periods.clone());
     attach_new(&mut rig, "a");
     let live = LiveReads::new(rig.reader.clone(), move |lane| wake.send(lane).unwrap());

@@ -72,7 +72,8 @@ fn refusal(results: &str, line: &str) -> Option<String> {
 
 /// Adds the line for the current results to `results.txt`, unless it is there.
 pub fn add_line() {
-    let (results, line) = (read("tests/machine/results.txt"), line());
+    let results = read("tests/machine/results.txt");
+    let line = line();
     if results.lines().last() == Some(&line) {
         return;
     }
@@ -84,7 +85,8 @@ pub fn add_line() {
 
 #[test]
 fn results_change_only_together_with_the_settings_number() {
-    let (results, line) = (read("tests/machine/results.txt"), line());
+    let results = read("tests/machine/results.txt");
+    let line = line();
     if results.lines().last() != Some(&line) {
         panic!(
             "{}",

@@ -101,7 +101,8 @@ impl Twins {
 }
 
 fn with_trial<T>(logged: &Logged, run: impl FnOnce(&Trial<'_>) -> T) -> T {
-    let (folder, compiler) = (logged.rig.dir.join("trials"), compiler());
+    let folder = logged.rig.dir.join("trials");
+    let compiler = compiler();
     run(&Trial { compiler: &compiler, live: &logged.rig.reader, folder: &folder, stop: &|| false })
 }
 
@@ -161,14 +162,16 @@ fn a_shrunk_replica_and_an_unshrunk_one_keep_equal_results_charges_and_digests()
     twins.one(&whole(&second().build())).unwrap();
     twins.one(&activation(&second().build(), false)).unwrap();
     twins.0[0].rig.machine.make_durable().unwrap();
-    let (before, mut copy) = (file_bytes(&twins.0[0].rig.reader), begin_shrinking(&twins.0[0]));
+    let before = file_bytes(&twins.0[0].rig.reader);
+    let mut copy = begin_shrinking(&twins.0[0]);
     twins.run(&["INSERT INTO keyless VALUES ('while it is copied', 'new', 1)"]);
     with_trial(&twins.0[0], |trial| copy.catch_up(trial, &twins.0[0].log)).unwrap();
     twins.run(&["INSERT INTO keyless VALUES ('at the end', 'new', 2)"]);
     assert_eq!(replace(&mut twins.0[0], &mut copy), Ok(true));
     drop(copy);
 
-    let (dir, after) = (twins.0[0].rig.dir.clone(), file_bytes(&twins.0[0].rig.reader));
+    let dir = twins.0[0].rig.dir.clone();
+    let after = file_bytes(&twins.0[0].rig.reader);
     assert!(after.0 < before.0 / 4 * 3 && after.1 < before.0 / 4 * 3, "{before:?}, {after:?}");
     assert_eq!(definitions(&dir.join("machine.db")), definitions(&twins.0[1].rig.dir.join("machine.db")));
     for file in fs::read_dir(&dir).unwrap().map(|file| file.unwrap().path()) {
@@ -225,7 +228,8 @@ fn a_shrink_that_fails_or_is_interrupted_loses_nothing() {
     logged.install(&second());
     let full = with_trial(&logged, |trial| trial.shrink(u64::MAX)).err().unwrap();
     assert!(chain(&full).contains("free disk space"), "{full}");
-    let (folder, compiler) = (logged.rig.dir.join("trials"), compiler());
+    let folder = logged.rig.dir.join("trials");
+    let compiler = compiler();
     assert!(
         Trial { compiler: &compiler, live: &logged.rig.reader, folder: &folder, stop: &|| true }.shrink(0).is_err()
     );
@@ -235,7 +239,8 @@ fn a_shrink_that_fails_or_is_interrupted_loses_nothing() {
     logged.one(back_to(&PROBE, Way::KeptState, true)).unwrap();
     assert!(replace(&mut logged, &mut copy).unwrap_err().contains("try again"));
 
-    let (mut copy, other) = (begin_shrinking(&logged), Connection::open(logged.rig.dir.join("machine.db")).unwrap());
+    let mut copy = begin_shrinking(&logged);
+    let other = Connection::open(logged.rig.dir.join("machine.db")).unwrap();
     other.execute_batch("SELECT count(*) FROM t").unwrap();
     assert_eq!(replace(&mut logged, &mut copy), Ok(false), "another connection has the file open");
     drop(other);
@@ -258,7 +263,8 @@ fn a_shrink_that_fails_or_is_interrupted_loses_nothing() {
 #[test]
 fn a_database_without_checksums_stays_without_them() {
     let folder = tempfile::tempdir().unwrap();
-    let (new, file) = (Rig::empty(), folder.path().join("machine.db"));
+    let new = Rig::empty();
+    let file = folder.path().join("machine.db");
     let conn = Connection::open(&file).unwrap();
     for sql in definitions(&new.dir.join("machine.db")).into_iter().filter_map(|(_, _, sql)| sql) {
         conn.execute_batch(&sql).unwrap();
@@ -270,7 +276,8 @@ fn a_database_without_checksums_stays_without_them() {
     .unwrap();
     drop(conn);
     let mut logged = after_deletions(Logged { rig: Rig::at(folder.path()), ..Logged::empty() });
-    let (state, mut copy) = (logged.fingerprint(), begin_shrinking(&logged));
+    let state = logged.fingerprint();
+    let mut copy = begin_shrinking(&logged);
     assert_eq!(replace(&mut logged, &mut copy), Ok(true));
     let bytes = fs::read(&file).unwrap();
     assert!(bytes[20] == 0 && bytes[63] == 3 && !has(&bytes, "ERASED"));
@@ -281,7 +288,8 @@ fn a_database_without_checksums_stays_without_them() {
 fn a_backup_has_no_deleted_bytes_also_in_its_kept_states() {
     let mut logged = after_deletions(Logged::empty());
     logged.install(&second());
-    let ([scratch, folder], mut bytes) = ([(); 2].map(|()| tempfile::tempdir().unwrap()), Vec::new());
+    let [scratch, folder] = [(); 2].map(|()| tempfile::tempdir().unwrap());
+    let mut bytes = Vec::new();
     back_up(&logged.rig.reader, (scratch.path(), 0), ("c", "m"), &mut bytes, &|| false).unwrap();
     assert!(has(&bytes, "left50") && !has(&bytes, "ERASED"));
 

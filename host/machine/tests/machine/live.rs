@@ -111,7 +111,8 @@ fn only_entries_that_succeed_have_events_and_the_listener_hears_each_once() {
         rig.reader.listen(Some(Box::new(move |range| told.lock().unwrap().push(range.clone()))));
         mixed().chunks(size).for_each(|bodies| drop(rig.ahead(bodies.to_vec())));
         rig.machine.make_visible().unwrap();
-        let (heard, stored) = (heard.lock().unwrap().clone(), rig.all_events(0));
+        let heard = heard.lock().unwrap().clone();
+        let stored = rig.all_events(0);
         assert_eq!(topics(&heard), ["a", "b", "c", "d", "fired", "rang", "e"], "batches of {size}");
         assert!(heard.windows(2).all(|pair| pair[0].through == pair[1].after));
         assert_eq!(heard.iter().flat_map(|range| range.entries.clone()).collect::<Vec<_>>(), stored.entries);
@@ -140,7 +141,8 @@ fn a_snapshot_and_a_restart_keep_events_and_alarms() {
     rig.one(run([alarm("later", 9 * SECOND, [])])).unwrap();
     let mut restored = Rig::empty();
     restored.restore(&rig.take()).unwrap();
-    let (events, digest) = (rig.all_events(0), rig.digest());
+    let events = rig.all_events(0);
+    let digest = rig.digest();
     for mut rig in [restored, rig.reopen()] {
         assert_eq!((rig.all_events(0), rig.digest()), (events.clone(), digest.clone()));
         assert_eq!(rig.reader.alarm_summary().next_us, Some(9 * SECOND));

@@ -26,7 +26,8 @@ fn module(end: &str) -> Vec<u8> {
           (func (export "telegraft:machine/machine@0.2.0#apply") {context} (param i32 i32 i32 i32) (result i32) (i32.const 0))
           (func (export "telegraft:machine/machine@0.2.0#query") {context} (param i32 i32 i32 i32) (result i32) (i32.const 0)))"#
     );
-    let (mut core, mut resolve) = (wat::parse_str(text).unwrap(), Resolve::default());
+    let mut core = wat::parse_str(text).unwrap();
+    let mut resolve = Resolve::default();
     let package = resolve.push_source("machine.wit", include_str!("../../../../wit/machine.wit")).unwrap();
     let world = resolve.select_world(&[package], Some("state-machine")).unwrap();
     embed_component_metadata(&mut core, &resolve, world, StringEncoding::UTF8).unwrap();

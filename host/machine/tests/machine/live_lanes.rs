@@ -158,7 +158,8 @@ fn a_read_that_shares_with_a_slow_one_is_slow_only_if_the_statement_is_costly() 
 fn a_client_keeps_its_stream_and_its_lane_if_another_has_used_up_the_turn() {
     let rig = Rig::probe();
     for lane in [Quick, Slow] {
-        let (live, cancellation) = (LiveReads::new(rig.reader.clone(), |_| ()), Cancellation::default());
+        let live = LiveReads::new(rig.reader.clone(), |_| ());
+        let cancellation = Cancellation::default();
         let [mut ada, mut bob] = two_pages(&live, lane, CHEAP);
         // The times until the second run begins.
         let mut times_ms = [0, 0, 90, 90].into_iter();
@@ -184,7 +185,8 @@ fn with_wakes(rig: &Rig) -> (Arc<LiveReads>, mpsc::Receiver<LiveLane>) {
 #[test]
 fn a_change_during_a_canceled_turn_wakes_the_lane_after_it() {
     let mut rig = Rig::probe();
-    let ((live, wakes), cancellation) = (with_wakes(&rig), Cancellation::default());
+    let (live, wakes) = with_wakes(&rig);
+    let cancellation = Cancellation::default();
     let mut ada = Page::open(&live, &read_as("ada", CHEAP));
     turn(&live, Quick, 0);
     assert!(ada.refresh(&live));
@@ -273,9 +275,12 @@ impl Chats {
 
     /// Applies a write, which the module may reject, and notes what each page may show then.
     fn change(&mut self) {
-        let (rig, dice) = (&mut self.rig, &mut self.dice);
+        let rig = &mut self.rig;
+        let dice = &mut self.dice;
         let user = dice.below(USERS.len());
-        let (name, user_id, chat_id) = (USERS[user], self.users[user].clone(), self.chats[dice.below(2)].clone());
+        let name = USERS[user];
+        let user_id = self.users[user].clone();
+        let chat_id = self.chats[dice.below(2)].clone();
         let _ = match dice.below(8) {
             0 => write(rig, "root", "SetMode", &chat::SetModeRequest { self_only: dice.below(2) == 0 }),
             1 => {
@@ -293,7 +298,9 @@ impl Chats {
 
     /// Takes a turn, within which time jumps, entries are applied, and the quick lane takes turns or is canceled.
     fn disturbed_turn(&mut self, lane: LiveLane) {
-        let (live, cancellation, mut now) = (self.live.clone(), Cancellation::default(), Duration::ZERO);
+        let live = self.live.clone();
+        let cancellation = Cancellation::default();
+        let mut now = Duration::ZERO;
         let clock = || {
             match (self.dice.below(24), lane) {
                 (0..=2, _) => now += Duration::from_millis(30),
@@ -312,7 +319,8 @@ impl Chats {
     fn check_news(&mut self) {
         for (place, (_, page)) in self.pages.iter_mut().enumerate() {
             if page.refresh(&self.live) {
-                let (seed, index) = (self.seed, page.index);
+                let seed = self.seed;
+                let index = page.index;
                 assert!(page.shown.values().eq(&self.plain[&index][place]), "seed {seed}: page {place} at {index}");
             }
         }
@@ -335,7 +343,8 @@ impl Chats {
 #[test]
 fn shared_results_equal_plain_reads_across_users_and_changing_permissions() {
     let seeds: u64 = std::env::var("LIVE_SEEDS").map_or(4, |seeds| seeds.parse().unwrap());
-    let (mut has_shared, mut has_refused_eve) = (false, false);
+    let mut has_shared = false;
+    let mut has_refused_eve = false;
     for seed in 0..seeds {
         let mut chats = Chats::new(seed);
         for round in 1..=30_u32 {

@@ -111,7 +111,8 @@ impl ChangeListener for Deaf {
 /// Plays a seed. Returns the first stale read, and the share of the comparisons for which a read has run.
 fn play(seed: u64, missed_one_in: u64) -> (Option<Stale>, f64) {
     const ROUNDS: u32 = 50;
-    let (mut dice, mut rig) = (Dice(seed), Rig::probe());
+    let mut dice = Dice(seed);
+    let mut rig = Rig::probe();
     for statement in SCHEMA {
         rig.one(call("ignore", dice.fill(statement, &FORMS))).unwrap();
     }
@@ -196,7 +197,8 @@ fn a_client_gets_its_results_together_and_misses_no_change_of_an_open_transactio
         let LiveUpdate { index, results, .. } = updates.try_recv().ok()?;
         Some((index, results.iter().map(|(.., outcome)| number(outcome)).collect::<Vec<_>>()))
     };
-    let (first, insert) = (rig.next(), || call("ignore", "INSERT INTO t (v) VALUES (NULL)"));
+    let first = rig.next();
+    let insert = || call("ignore", "INSERT INTO t (v) VALUES (NULL)");
     // The reads first run in the state before a change that was told already.
     rig.ahead([insert()]);
     assert_eq!(turn(), Some((first - 1, vec![0, 0])));

@@ -148,7 +148,9 @@ fn a_module_over_the_hosts_limit_is_refused() {
 #[test]
 fn parts_come_in_order_and_a_restart_from_the_beginning_is_welcome() {
     let module = PROBE.build();
-    let (a, b, end) = (module.len() / 3, module.len() / 2, module.len());
+    let a = module.len() / 3;
+    let b = module.len() / 2;
+    let end = module.len();
     let mut rig = Rig::empty();
     let refused = rig.one(chunk(&module, a, b));
     assert_eq!(code(&refused), Some(Code::FailedPrecondition));
@@ -434,7 +436,9 @@ impl ModuleStore for Files {
 #[test]
 fn a_machine_waits_for_a_module_that_this_host_has_lost() {
     let module = Probe { version: "lost", ..PROBE }.build();
-    let (folder, files, digest) = (tempfile::tempdir().unwrap(), Arc::<Files>::default(), Digest::of(&module));
+    let folder = tempfile::tempdir().unwrap();
+    let files = Arc::<Files>::default();
+    let digest = Digest::of(&module);
     let options = MachineOptions { modules: Some(files.clone()), ..MachineOptions::default() };
     let mut rig = Rig::with(options, folder.path());
     let Body::ModuleChunk(head) = whole(&module) else { unreachable!() };

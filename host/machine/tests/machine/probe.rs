@@ -171,7 +171,9 @@ impl Rig {
 
     /// Applies entries with no time for more than the first, again and again. Also returns the number of batches.
     pub fn in_slices(&mut self, bodies: impl IntoIterator<Item = Body>) -> (Vec<Outcome>, usize) {
-        let (entries, mut outcomes, mut batches) = (self.entries(bodies), Vec::new(), 0);
+        let entries = self.entries(bodies);
+        let mut outcomes = Vec::new();
+        let mut batches = 0;
         while outcomes.len() < entries.len() {
             let (more, is_cut) =
                 self.machine.apply_until(&entries[outcomes.len()..], std::time::Instant::now()).unwrap();

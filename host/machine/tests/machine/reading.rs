@@ -82,7 +82,8 @@ const ENDLESS: &str = "WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 F
 
 /// Begins a read that would run for a minute, and cancels it after a while if it is still running.
 fn cancel_while_it_runs(rig: &Rig, method: &'static str, sql: &'static str) {
-    let (reader, cancellation) = (rig.reader.clone(), Cancellation::default());
+    let reader = rig.reader.clone();
+    let cancellation = Cancellation::default();
     let (send, ended) = mpsc::channel();
     let canceled = cancellation.clone();
     let thread =
@@ -166,7 +167,8 @@ fn index_and_data_agree_while_entries_are_applied_and_modules_swapped() {
     let done = Arc::new(AtomicBool::new(false));
     let readers: Vec<_> = (0..3)
         .map(|_| {
-            let (reader, done) = (rig.reader.clone(), Arc::clone(&done));
+            let reader = rig.reader.clone();
+            let done = Arc::clone(&done);
             std::thread::spawn(move || {
                 let mut seen = 0;
                 let mut reads = 0;

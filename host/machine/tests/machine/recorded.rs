@@ -186,7 +186,8 @@ impl Recorder {
     /// Applies items, cut into batches, and records their outcomes.
     pub fn apply<I: Into<Item>>(&mut self, items: impl IntoIterator<Item = I>) -> Vec<Outcome> {
         let items: Vec<Item> = items.into_iter().map(Into::into).collect();
-        let (mut rest, mut outcomes) = (items.as_slice(), Vec::new());
+        let mut rest = items.as_slice();
+        let mut outcomes = Vec::new();
         while !rest.is_empty() {
             let next = self.next();
             let to_milestone = (EVERY - (next - 1) % EVERY) as usize;
@@ -248,7 +249,8 @@ impl Recorder {
         self.words.extend_from_slice(&tables.words);
         let effects = if self.depends { "-".to_owned() } else { head(Digest(effects)) };
         let mut line = format!("{index:>5}  {effects:<16}");
-        let (results, words) = (std::mem::take(&mut self.results), std::mem::take(&mut self.words));
+        let results = std::mem::take(&mut self.results);
+        let words = std::mem::take(&mut self.words);
         for bytes in [&tables.data, &tables.host, &results, &words] {
             let _ = write!(line, "  {}", head(Digest::of(bytes)));
         }
@@ -273,7 +275,8 @@ fn recorded_by(cuts: Cuts) -> Vec<String> {
 fn differing(expected: &[String], found: &[String]) -> Option<String> {
     let at = (0..expected.len().max(found.len())).find(|at| expected.get(*at) != found.get(*at))?;
     let line = |lines: &[String]| lines.get(at).map_or("(no line)", String::as_str).to_owned();
-    let (expected, found) = (line(expected), line(found));
+    let expected = line(expected);
+    let found = line(found);
     let names = ["index", "effects", "data", "host", "results", "words", "phase"];
     let columns = names.iter().zip(expected.split_whitespace().zip(found.split_whitespace()));
     let columns: Vec<&str> = columns.filter(|(_, (one, other))| one != other).map(|(name, _)| *name).collect();

@@ -244,7 +244,8 @@ proptest! {
         let entries = entries(&steps);
         let mut one_by_one = Rig::empty();
         let (outcomes, reports) = apply_in(&mut one_by_one, &entries, &[1]);
-        let (digest, effects) = (one_by_one.digest(), one_by_one.reader.effect_digest());
+        let digest = one_by_one.digest();
+        let effects = one_by_one.reader.effect_digest();
 
         let mut all_at_once = Rig::empty();
         let (together, asked) = apply_in(&mut all_at_once, &entries, &[usize::MAX]);

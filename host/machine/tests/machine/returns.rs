@@ -88,7 +88,8 @@ fn an_activation_that_expects_another_one_may_be_repeated_but_not_come_late() {
 
 #[test]
 fn the_dry_run_of_a_return_downgrades_and_finds_no_edited_migration() {
-    let (rig, edited) = (with(&[THREE]), version("edited", 3, "CREATE TABLE other(k)", ""));
+    let rig = with(&[THREE]);
+    let edited = version("edited", 3, "CREATE TABLE other(k)", "");
     let tried = |probe: &Probe, returns| dry_run(&rig, &Candidate { returns, ..candidate(probe) }).unwrap();
     assert!(tried(&edited, false).edited.is_some() && tried(&edited, true).edited.is_none());
     let back = tried(&TWO, true).activation;
@@ -98,7 +99,8 @@ fn the_dry_run_of_a_return_downgrades_and_finds_no_edited_migration() {
 
 #[test]
 fn a_dry_run_on_an_empty_database_has_the_limits_that_it_is_given() {
-    let (folder, compiler) = (tempfile::tempdir().unwrap(), compiler());
+    let folder = tempfile::tempdir().unwrap();
+    let compiler = compiler();
     let tried = |candidate| dry_run_on_empty(&compiler, (folder.path(), 0), &candidate).unwrap().activation;
     let first = tried(Candidate { settings: [("a".to_owned(), "b".to_owned())].into(), ..candidate(&TWO) });
     assert_eq!((first.refused, first.from_schema, first.schema_changes.len()), (None, None, 1));

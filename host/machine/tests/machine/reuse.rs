@@ -89,7 +89,9 @@ fn proposals(rig: &mut Rig) -> Vec<EndReuse> {
 /// number of calls to the module.
 fn apply(rig: &mut Rig, bodies: &[Body], cuts: &[usize]) -> (Vec<Outcome>, usize) {
     rig.machine.measure(true);
-    let (mut outcomes, mut rest, mut cuts) = (Vec::new(), bodies, cuts.iter());
+    let mut outcomes = Vec::new();
+    let mut rest = bodies;
+    let mut cuts = cuts.iter();
     let mut cut = 1;
     while !rest.is_empty() {
         cut = cuts.next().copied().unwrap_or(cut).clamp(1, rest.len());
@@ -260,7 +262,8 @@ fn a_reused_instance_that_dies_or_comes_near_its_limit_does_not_decide() {
             while round == 3 && !is_audited(warm.next()) {
                 assert_eq!(warm.one(call("i", "SELECT 1")), cold.one(call("i", "SELECT 1")));
             }
-            let (one, other) = (warm.one(call("z", "")), cold.one(call("z", "")));
+            let one = warm.one(call("z", ""));
+            let other = cold.one(call("z", ""));
             assert_eq!(one, other, "fuel {fuel}");
             assert_eq!(code(&one), ends, "{one:?}");
         }

@@ -28,7 +28,8 @@ fn happened(rig: &Rig) -> Vec<String> {
 
 #[test]
 fn a_damaged_kept_state_halts_the_host_that_has_it() {
-    let (one, two) = (PROBE.build(), risen().build());
+    let one = PROBE.build();
+    let two = risen().build();
     let mut rig = Rig::empty();
     rig.install(&one, false);
     rig.one(call("exec", "INSERT INTO t VALUES (1, 'x')")).unwrap();
@@ -56,7 +57,8 @@ fn a_snapshot_does_not_hide_the_damage_of_a_kept_state() {
         let mut rig = Rig::probe().reopen_with(crate::states::on_host(false));
         rig.one(call("exec", "INSERT INTO t VALUES (1, 'a value')")).unwrap();
         rig.install(&risen().build(), false);
-        let (folder, name) = (SnapshotFolder::of(&rig.dir), format!("kept-{}.db", rig.machine.applied_index()));
+        let folder = SnapshotFolder::of(&rig.dir);
+        let name = format!("kept-{}.db", rig.machine.applied_index());
         assert!(folder.take(&rig.reader, 0).unwrap().is_some() && !rig.reader.lacks_kept_state().unwrap());
         let kept = rig.dir.join(&name);
         damage(&kept, std::fs::read(&kept).unwrap());
@@ -84,7 +86,8 @@ fn a_refused_activation_leaves_no_state_behind() {
 
 #[test]
 fn a_kept_state_comes_back_though_its_checks_would_fail_by_now() {
-    let (one, two) = (PROBE.build(), risen().build());
+    let one = PROBE.build();
+    let two = risen().build();
     let mut rig = Rig::empty();
     rig.install(&one, false);
     rig.one(call("exec", "CREATE TABLE offers(until INTEGER CHECK (until > unixepoch()))")).unwrap();
@@ -101,7 +104,8 @@ fn a_kept_state_comes_back_though_its_checks_would_fail_by_now() {
 
 #[test]
 fn a_swap_is_rolled_back_with_the_data_unchanged() {
-    let (one, two) = (PROBE.build(), Probe { version: "2", ..PROBE }.build());
+    let one = PROBE.build();
+    let two = Probe { version: "2", ..PROBE }.build();
     let mut rig = Rig::empty();
     rig.install(&one, true);
     let nothing = rig.one(back_to(&one, Way::Unspecified));
@@ -145,7 +149,8 @@ fn a_rollback_leaves_only_the_module_that_it_names() {
     for way in [Way::Unspecified, Way::KeptState] {
         let refused = rig.one(back_from(&digest(&three), &one, way));
         assert_eq!(code(&refused), Some(Code::FailedPrecondition));
-        let (present, meant) = (Digest::of(&two).to_string(), Digest::of(&three).to_string());
+        let present = Digest::of(&two).to_string();
+        let meant = Digest::of(&three).to_string();
         assert!([&present, &meant].iter().all(|digest| message(&refused).contains(*digest)), "{}", message(&refused));
         assert!(message(&refused).contains("the rollback has already happened"), "{}", message(&refused));
         assert_eq!(version(&rig), "2");
@@ -159,7 +164,8 @@ fn a_rollback_leaves_only_the_module_that_it_names() {
 
 #[test]
 fn a_host_without_the_kept_state_refuses_what_all_refuse() {
-    let (one, two) = (PROBE.build(), risen().build());
+    let one = PROBE.build();
+    let two = risen().build();
     let mut rig = Rig::empty();
     rig.install(&one, false);
     rig.install(&two, false);
@@ -225,7 +231,8 @@ pub fn risen() -> Probe {
 
 #[test]
 fn a_risen_schema_is_rolled_back_only_by_a_downgrade_or_explicitly() {
-    let (one, two) = (PROBE.build(), risen().build());
+    let one = PROBE.build();
+    let two = risen().build();
     let mut rig = Rig::empty();
     rig.install(&one, false);
     for sql in [
@@ -254,7 +261,8 @@ fn a_risen_schema_is_rolled_back_only_by_a_downgrade_or_explicitly() {
         ]
         .map(|sql| rig.text(sql))
     };
-    let (before, used) = (walk(&rig), rig.reader.limits().unwrap().2);
+    let before = walk(&rig);
+    let used = rig.reader.limits().unwrap().2;
     rig.install(&two, false);
     rig.one(call("exec", "INSERT INTO t VALUES (2, 'lost', 8)")).unwrap();
     rig.one(call("exec", "DELETE FROM plain")).unwrap();
@@ -305,7 +313,8 @@ fn a_downgrade_that_fails_changes_nothing() {
 
 #[test]
 fn replicas_that_batch_otherwise_or_start_again_go_the_same_way_back() {
-    let (one, two) = (PROBE.build(), risen().build());
+    let one = PROBE.build();
+    let two = risen().build();
     let bodies = || {
         vec![
             whole(&one),
@@ -334,7 +343,8 @@ fn replicas_that_batch_otherwise_or_start_again_go_the_same_way_back() {
 
 #[test]
 fn a_host_without_the_kept_state_halts_and_says_so() {
-    let (one, two) = (PROBE.build(), risen().build());
+    let one = PROBE.build();
+    let two = risen().build();
     let mut rig = Rig::empty();
     rig.install(&one, false);
     rig.install(&two, false);
@@ -364,7 +374,8 @@ fn with_free(free_bytes: fn(&Path) -> std::io::Result<u64>) -> MachineOptions {
 
 #[test]
 fn a_host_without_room_for_the_kept_state_halts_until_there_is_some() {
-    let (one, two) = (PROBE.build(), risen().build());
+    let one = PROBE.build();
+    let two = risen().build();
     let full = || with_free(|_| Ok(5 << 20));
     let uploaded = || {
         let mut rig = Rig::empty();

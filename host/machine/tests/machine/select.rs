@@ -99,7 +99,8 @@ fn a_result_that_is_too_large_ends_with_its_last_whole_row() {
 fn a_statement_ends_with_its_caller() {
     let rig = Rig::probe();
     let endless = "WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n) SELECT count(*) FROM n";
-    let (reader, cancellation) = (rig.reader.clone(), Cancellation::default());
+    let reader = rig.reader.clone();
+    let cancellation = Cancellation::default();
     let canceled = cancellation.clone();
     let (send, ended) = mpsc::channel();
     let thread = std::thread::spawn(move || send.send(reader.select(endless, &canceled)).unwrap());
@@ -137,7 +138,8 @@ fn the_schema_has_the_columns_of_the_modules_tables_and_its_views() {
 
 impl Logged {
     fn at<T>(&self, index: Index, on: impl FnOnce(&MachineReader) -> Result<T, MachineFault>) -> Result<T, TrialError> {
-        let (folder, compiler) = (self.rig.dir.join("trials"), compiler());
+        let folder = self.rig.dir.join("trials");
+        let compiler = compiler();
         Trial { compiler: &compiler, live: &self.rig.reader, folder: &folder, stop: &|| false }.at(&self.log, index, on)
     }
 
@@ -198,7 +200,8 @@ fn statements_have_the_results_of_native_tests() {
     rig.install(&PROBE.build(), false);
     let listed = include_str!("../../../tools/author/tests/statements.json").lines();
     for (sql, expected) in listed.filter_map(|line| line.strip_prefix("  \"")?.rsplit_once("\": ")) {
-        let (sql, expected) = (sql.replace('\\', ""), expected.trim_end_matches(','));
+        let sql = sql.replace('\\', "");
+        let expected = expected.trim_end_matches(',');
         let outcome = rig.one(call(if sql.starts_with("SELECT") { "query" } else { "exec" }, &sql));
         match expected.parse::<i64>() {
             Ok(number) => assert_eq!(crate::probe::number(&outcome), number, "{sql}"),

@@ -107,7 +107,8 @@ fn a_restored_machine_is_the_same_and_continues_the_same_way() {
     assert_eq!(code(&outcomes[2]), Some(Code::InvalidArgument));
     assert_eq!(other.digest(), one.digest());
 
-    let (one, other) = (one.reopen(), other.reopen());
+    let one = one.reopen();
+    let other = other.reopen();
     assert_eq!(other.digest(), one.digest());
     assert_eq!(other.machine.restored_from().as_ref(), Some(&snapshot.meta));
     // A restored state can be passed on: its origin concerns only this host.
@@ -295,9 +296,11 @@ fn readers_see_one_state_or_the_other() {
     let done = Arc::new(AtomicBool::new(false));
     let readers: Vec<_> = (0..3)
         .map(|_| {
-            let (reader, done) = (rig.reader.clone(), Arc::clone(&done));
+            let reader = rig.reader.clone();
+            let done = Arc::clone(&done);
             std::thread::spawn(move || {
-                let (mut seen, mut reads) = (0, 0);
+                let mut seen = 0;
+                let mut reads = 0;
                 let sql = "SELECT count(*) * 1000 + count(DISTINCT substr(v, 1, 3)) FROM t";
                 while !done.load(Ordering::Acquire) || reads == 0 {
                     let (index, outcome) = reader.query("q", sql.as_bytes()).unwrap();

@@ -64,7 +64,8 @@ fn a_replica_gets_the_data_once_with_its_kept_state_and_goes_on_sharing_it() {
         let mut rig = filled(!was_whole);
         migrate(&mut rig);
         let mut rig = rig.reopen_with(on_host(true));
-        let (taken, mut other) = (rig.take_as_sent(), Rig::empty());
+        let taken = rig.take_as_sent();
+        let mut other = Rig::empty();
         other.restore(&taken).unwrap();
         other.take();
         let sent = taken.files.iter().map(|(_, content)| content.len() as u64).sum();
@@ -79,7 +80,8 @@ fn a_replica_gets_the_data_once_with_its_kept_state_and_goes_on_sharing_it() {
 #[test]
 fn entries_go_on_while_a_state_is_unwritten_and_a_crash_does_not_lose_it() {
     for is_checkpointed in [false, true] {
-        let (mut rig, crashed) = (filled(true), tempfile::tempdir().unwrap());
+        let mut rig = filled(true);
+        let crashed = tempfile::tempdir().unwrap();
         rig.one(crate::probe::whole(&risen().build())).unwrap();
         if is_checkpointed {
             rig.machine.make_durable().unwrap();
@@ -127,7 +129,8 @@ fn a_rollback_does_not_wait_for_the_thread_that_writes_its_state() {
 fn a_damaged_chunk_is_mended_from_the_database_as_long_as_that_has_it() {
     let mut rig = filled(true);
     migrate(&mut rig);
-    let (folder, chunks) = (SnapshotFolder::of(&rig.dir), rig.dir.join("states/chunks-1"));
+    let folder = SnapshotFolder::of(&rig.dir);
+    let chunks = rig.dir.join("states/chunks-1");
     let info = folder.take(&rig.reader, 0).unwrap().unwrap();
     folder.complete(&info).unwrap();
     let damage = || {
@@ -157,7 +160,8 @@ fn a_damaged_chunk_is_mended_from_the_database_as_long_as_that_has_it() {
 
 #[test]
 fn a_rebuilt_machine_shares_no_chunk_that_was_not_checked() {
-    let (rig, same) = (filled(true), filled(true));
+    let rig = filled(true);
+    let same = filled(true);
     rig.take();
     let folder = SnapshotFolder::of(&rig.dir);
     fs::write(rig.dir.join("states/chunks-1"), vec![1; 4 << 20]).unwrap();
@@ -173,7 +177,8 @@ fn an_activation_needs_room_only_for_the_changes_also_after_a_start() {
     let all = need(&rig, 2);
     rig.take();
     rig.one(call("exec", "DELETE FROM t WHERE k = 250")).unwrap();
-    let (rig, mut other) = (rig.reopen_with(on_host(true)), Rig::empty());
+    let rig = rig.reopen_with(on_host(true));
+    let mut other = Rig::empty();
     assert_eq!(rig.reader.changed_bytes(), None);
     assert!(need(&rig, 2) + 2_000_000 < all && need(&rig, 1) == 0, "{} of {all}", need(&rig, 2));
     // The activation does not compare all of it again, and misses nothing.

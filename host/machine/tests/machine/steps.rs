@@ -11,7 +11,8 @@ use crate::probe::{PROBE, Probe, Rig, activation, call, command, set, whole};
 
 /// A machine on which the first of three modules is active, and these.
 fn with_three() -> (Rig, [Vec<u8>; 3]) {
-    let (mut rig, modules) = (Rig::empty(), ["1", "2", "3"].map(|version| Probe { version, ..PROBE }.build()));
+    let mut rig = Rig::empty();
+    let modules = ["1", "2", "3"].map(|version| Probe { version, ..PROBE }.build());
     rig.batch(modules.iter().map(|module| whole(module)));
     rig.one(activation(&modules[0], false)).unwrap();
     (rig, modules)
@@ -64,10 +65,12 @@ fn a_repeated_step_changes_nothing_and_a_late_one_undoes_no_rollback() {
 #[test]
 fn a_step_that_changes_nothing_still_fences_earlier_ones() {
     let (mut rig, [one, two, three]) = with_three();
-    let (late, rollback) = (forth(&two, step(&rig, 1, 10)), back(&two, &one, step(&rig, 1, 11)));
+    let late = forth(&two, step(&rig, 1, 10));
+    let rollback = back(&two, &one, step(&rig, 1, 11));
     assert_eq!(take(&mut rig, rollback), (Outcome::Unchanged, "1".into()));
     assert_eq!(take(&mut rig, late), (Outcome::Late, "1".into()));
-    let (late, later) = (forth(&two, step(&rig, 2, 12)), forth(&one, step(&rig, 3, 13)));
+    let late = forth(&two, step(&rig, 2, 12));
+    let later = forth(&one, step(&rig, 3, 13));
     assert_eq!(take(&mut rig, later), (Outcome::Unchanged, "1".into()));
     assert_eq!(take(&mut rig, late), (Outcome::Late, "1".into()));
 

@@ -76,7 +76,8 @@ impl Rig {
 
     /// Lets the files of a snapshot arrive, and the machine check them.
     pub fn receive(&self, taken: &Taken) -> Result<(), MachineFault> {
-        let (folder, mut paths) = (SnapshotFolder::of(&self.dir), Vec::new());
+        let folder = SnapshotFolder::of(&self.dir);
+        let mut paths = Vec::new();
         for (name, content) in &taken.files {
             let path = folder.incoming(name).ok_or_else(|| MachineFault::new("no snapshot has such a file"))?;
             fs::create_dir_all(path.parent().expect("a folder")).expect("room for a folder");

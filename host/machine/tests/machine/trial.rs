@@ -79,7 +79,8 @@ impl Logged {
 
     pub fn rehearse_seen(&self, probe: &Probe, last: u64) -> Result<(Rehearsal, Vec<RehearsalEvent>), TrialError> {
         let mut seen = Vec::new();
-        let (folder, compiler) = (self.folder(), compiler());
+        let folder = self.folder();
+        let compiler = compiler();
         let trial = Trial { compiler: &compiler, live: &self.rig.reader, folder: &folder, stop: &|| false };
         let report = trial.rehearse(&candidate(probe), &self.log, last, &mut |event| {
             if !matches!(event, RehearsalEvent::Progress { .. }) {
@@ -109,7 +110,8 @@ pub fn differences(seen: Vec<RehearsalEvent>) -> Vec<Difference> {
 }
 
 pub fn dry_run(rig: &Rig, candidate: &Candidate) -> Result<DryRun, TrialError> {
-    let (folder, compiler) = (rig.dir.join("trials"), compiler());
+    let folder = rig.dir.join("trials");
+    let compiler = compiler();
     Trial { compiler: &compiler, live: &rig.reader, folder: &folder, stop: &|| false }.dry_run(candidate)
 }
 
@@ -360,11 +362,13 @@ fn a_rehearsal_that_cannot_be_says_why() {
 fn a_trial_whose_caller_is_gone_ends_and_leaves_nothing() {
     let mut logged = Logged::probe();
     (1..=200).for_each(|k| logged.insert(k));
-    let (folder, compiler) = (logged.folder(), compiler());
+    let folder = logged.folder();
+    let compiler = compiler();
     // Let the n-th check be the one that cancels, until a rehearsal completes.
     let mut stages = Vec::new();
     for patience in 0.. {
-        let (looks, stage) = (AtomicUsize::new(0), std::cell::Cell::new(RehearsalStage::Compiling));
+        let looks = AtomicUsize::new(0);
+        let stage = std::cell::Cell::new(RehearsalStage::Compiling);
         let stop = || looks.fetch_add(1, Relaxed) >= patience;
         let trial = Trial { compiler: &compiler, live: &logged.rig.reader, folder: &folder, stop: &stop };
         let ended = trial.rehearse(&candidate(&other()), &logged.log, 150, &mut |event| {
@@ -397,7 +401,8 @@ fn apply_continues_beside_trials() {
     }
     let Rig { dir, mut machine, reader, .. } = logged.rig;
     let over = Arc::new(AtomicBool::new(false));
-    let (first, done) = (machine.applied_index() + 1, Arc::clone(&over));
+    let first = machine.applied_index() + 1;
+    let done = Arc::clone(&over);
     let writer = std::thread::spawn(move || {
         let mut slowest = Duration::ZERO;
         for index in first.. {
@@ -415,14 +420,16 @@ fn apply_continues_beside_trials() {
     let looks = AtomicUsize::new(0);
     let stop = || {
         looks.fetch_add(1, Relaxed);
-        let (before, begun) = (reader.applied_index(), Instant::now());
+        let before = reader.applied_index();
+        let begun = Instant::now();
         while reader.applied_index() == before {
             assert!(begun.elapsed() < Duration::from_secs(30), "apply has stopped");
             std::thread::yield_now();
         }
         false
     };
-    let (folder, compiler) = (dir.join("trials"), compiler());
+    let folder = dir.join("trials");
+    let compiler = compiler();
     let trial = Trial { compiler: &compiler, live: &reader, folder: &folder, stop: &stop };
     for _ in 0..5 {
         let before = reader.applied_index();

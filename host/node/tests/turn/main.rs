@@ -559,7 +559,8 @@ fn a_follower_acknowledges_entries_and_not_their_commit() {
 fn a_follower_responds_once_to_entries_that_arrive_with_their_commit_and_again_to_a_probe() {
     let mut world = World::new(100);
     let leader = world.elect(&[1, 2, 3]);
-    let (follower, term) = (leader % 3 + 1, world.nodes[&leader].0.raft().term());
+    let follower = leader % 3 + 1;
+    let term = world.nodes[&leader].0.raft().term();
     let append = Message { term, log_term: term, ..Message::new(MessageKind::Append, leader, follower) };
     let entries = vec![Entry { term, index: 2, kind: EntryKind::Normal, data: Bytes::new() }];
     let empty = Message { index: 2, commit: 2, ..append.clone() };

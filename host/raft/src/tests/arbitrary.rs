@@ -130,7 +130,8 @@ proptest! {
         for event in events {
             match event {
                 Event::Step(message) => {
-                    let (status, ready) = (raft.status(), raft.has_ready());
+                    let status = raft.status();
+                    let ready = raft.has_ready();
                     if raft.step(*message).is_err() {
                         prop_assert_eq!((raft.status(), raft.has_ready()), (status, ready), "a refused message changed something");
                     }

@@ -283,7 +283,8 @@ impl Cluster {
     /// Takes a snapshot of the state machine, and drops the log before it.
     fn compact(&mut self, id: NodeId) {
         let node = self.nodes.get_mut(&id).unwrap();
-        let (index, conf_state) = (node.applied, node.raft.conf_state());
+        let index = node.applied;
+        let conf_state = node.raft.conf_state();
         let storage = node.raft.storage_mut();
         if index < storage.first_index() || index > storage.last_index() {
             return;
@@ -337,11 +338,13 @@ impl Cluster {
     pub fn check_log_matching(&self) {
         for (a, one) in &self.nodes {
             for (b, two) in self.nodes.range(a + 1..) {
-                let (one, two) = (&one.raft.log, &two.raft.log);
+                let one = &one.raft.log;
+                let two = &two.raft.log;
                 let low = one.first_index().max(two.first_index());
                 let high = one.last_index().min(two.last_index());
                 let Some(top) = (low..=high).rev().find(|i| one.term(*i) == two.term(*i)) else { continue };
-                let (left, right) = (one.slice(low, top + 1, u64::MAX), two.slice(low, top + 1, u64::MAX));
+                let left = one.slice(low, top + 1, u64::MAX);
+                let right = two.slice(low, top + 1, u64::MAX);
                 assert_eq!(left, right, "log matching of {a} and {b} up to {top}");
             }
         }

@@ -17,7 +17,8 @@ fn run(name: &str, seeds: std::ops::Range<u64>, events: usize, options: fn() -> 
             }
             cluster.converge();
             let snapshots = cluster.snapshots_installed;
-            let (reads, changes) = (cluster.reads_answered, cluster.conf_changes_applied);
+            let reads = cluster.reads_answered;
+            let changes = cluster.conf_changes_applied;
             [cluster.elections, cluster.committed.len(), snapshots, reads, changes]
         });
         match result {

@@ -425,7 +425,8 @@ impl Environment {
     }
 
     fn transfer_leadership(&mut self, directive: &Directive) -> Result<(), ScriptError> {
-        let (mut from, mut to) = (None, None);
+        let mut from = None;
+        let mut to = None;
         for argument in &directive.arguments {
             match argument.key.as_str() {
                 "from" => from = Some(self.position(directive, &directive.only::<String>(argument)?)?),

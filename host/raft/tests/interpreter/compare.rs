@@ -25,7 +25,8 @@ pub fn significant(output: &str) -> Vec<String> {
 
 /// `None` if the two outputs are equal, otherwise the significant lines of both.
 pub fn difference(expected: &str, actual: &str) -> Option<(Vec<String>, Vec<String>)> {
-    let (expected, actual) = (significant(expected), significant(actual));
+    let expected = significant(expected);
+    let actual = significant(actual);
     (expected != actual).then_some((expected, actual))
 }
 
@@ -38,7 +39,8 @@ pub fn side_by_side(expected: &[String], actual: &[String]) -> String {
             table[i][j] = if left == right { table[i + 1][j + 1] + 1 } else { table[i + 1][j].max(table[i][j + 1]) };
         }
     }
-    let (mut i, mut j) = (0, 0);
+    let mut i = 0;
+    let mut j = 0;
     let mut text = String::from("    (- expected, + actual)\n");
     while i < expected.len() || j < actual.len() {
         let (mark, line) = if i < expected.len() && j < actual.len() && expected[i] == actual[j] {

@@ -134,7 +134,8 @@ fn parse_directive(lines: &[&str], start: usize) -> Result<(Directive, usize), S
     let mut words = split_words(&command_line).map_err(|reason| bad(&reason))?.into_iter();
     let command = words.next().ok_or_else(|| bad("the command line is empty"))?;
     let arguments = words.map(|word| argument(&word)).collect::<Result<_, _>>().map_err(|reason| bad(&reason))?;
-    let (input, expected) = (input.join("\n"), expected.join("\n"));
+    let input = input.join("\n");
+    let expected = expected.join("\n");
     Ok((Directive { line: start + 1, command, arguments, input, expected, head }, at))
 }
 

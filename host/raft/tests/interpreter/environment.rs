@@ -82,7 +82,8 @@ impl Environment {
     pub fn add_node(&mut self, mut config: Config, snapshot: Snapshot) -> Result<(), String> {
         config.id = self.nodes.len() as NodeId + 1;
         config.seed = config.id;
-        let (election_ticks, heartbeat_ticks) = (config.election_ticks, config.heartbeat_ticks);
+        let election_ticks = config.election_ticks;
+        let heartbeat_ticks = config.heartbeat_ticks;
         let asynchronous = config.async_storage_writes;
         let raft = Raft::new(config.clone(), Store::new(snapshot)).map_err(|error| error.to_string())?;
         self.nodes.push(Node {
@@ -189,7 +190,9 @@ impl Environment {
         self.output.print(&print::ready(&ready, &printed));
         if let Some((request, ticket, responses)) = work {
             let Ready { hard_state, entries, snapshot, .. } = &mut ready;
-            let (hard_state, entries, snapshot) = (*hard_state, std::mem::take(entries), snapshot.take());
+            let hard_state = *hard_state;
+            let entries = std::mem::take(entries);
+            let snapshot = snapshot.take();
             node.appends.push_back(AppendWork { request, hard_state, entries, snapshot, ticket, responses });
         }
         if !ready.committed_entries.is_empty() {

@@ -142,7 +142,8 @@ impl Node {
             after.into_iter().map(|message| (message.term, Envelope::peer(message))).collect();
         for message in ticket.self_messages() {
             let effect = Effect::Durable { sequence, own: true };
-            let (kind, printed) = (print::message_kind(message.kind), print::message(message));
+            let kind = print::message_kind(message.kind);
+            let printed = print::message(message);
             responses.push((message.term, Envelope { to: message.to, kind, printed, effect }));
         }
         responses.sort_by_key(|(term, _)| *term);

@@ -22,8 +22,10 @@ type Voters = BTreeSet<NodeId>;
 
 impl Machine for Quorums {
     fn run(&mut self, directive: &Directive) -> Result<String, ScriptError> {
-        let (mut first, mut second) = (Vec::new(), None);
-        let (mut votes, mut indexes) = (Vec::new(), Vec::new());
+        let mut first = Vec::new();
+        let mut second = None;
+        let mut votes = Vec::new();
+        let mut indexes = Vec::new();
         for argument in &directive.arguments {
             match argument.key.as_str() {
                 "cfg" => first = directive.all::<NodeId>(argument)?,

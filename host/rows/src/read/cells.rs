@@ -60,7 +60,8 @@ impl Cells {
         let is_this = |name: &String| names::find(columns, name) == Some(index);
         let orders = options.dates.iter().filter(|(name, _)| name.as_ref().is_none_or(is_this));
         let order = orders.map(|(name, order)| (*order, name.is_some())).max_by_key(|(_, is_named)| *is_named);
-        let (column, options) = (columns[index].clone(), options.clone());
+        let column = columns[index].clone();
+        let options = options.clone();
         Self {
             column,
             options,
@@ -130,7 +131,8 @@ impl Cells {
     }
 
     fn convert(&mut self, cell: Cell<'_>) -> Checked<Option<Value>> {
-        let (kind, text) = (self.column.kind, cell.text);
+        let kind = self.column.kind;
+        let text = cell.text;
         if self.is_null(cell) {
             if kind.takes_texts() && !cell.is_typed && !text.is_empty() {
                 self.notes.add(Note::Null, text);
@@ -385,7 +387,8 @@ impl Cells {
     /// A number as programs write it.
     fn plain(&mut self, text: &str) -> Checked<String> {
         const ADVICE: &str = "decide with --decimal point or --decimal comma";
-        let (point, comma) = (numbers::plain(text, Decimal::Point), numbers::plain(text, Decimal::Comma));
+        let point = numbers::plain(text, Decimal::Point);
+        let comma = numbers::plain(text, Decimal::Comma);
         if point.is_some() != comma.is_some() {
             self.seen_decimal.get_or_insert(if point.is_some() || self.has_assumed_point {
                 Decimal::Point

@@ -56,21 +56,24 @@ impl<R: Read> CsvReader<R> {
         options: &Options,
     ) -> Result<(Self, Vec<Filled>), ReadError> {
         lines.keeps_returns = options.quoting.is_some_and(|quoting| quoting.has_escapes);
-        let (mut head, mut bytes) = (Vec::new(), 0);
+        let mut head = Vec::new();
+        let mut bytes = 0;
         while head.len() < HEAD_LINES_MAX && bytes < AHEAD_BYTES_MAX {
             let Some(line) = lines.next()? else { break };
             bytes += line.text.len();
             head.push(line);
         }
         let header = header::find(&head, columns, options)?;
-        let (mut filled, mut cells) = (Vec::new(), Vec::new());
+        let mut filled = Vec::new();
+        let mut cells = Vec::new();
         for (field, (_, meaning)) in header.fields.iter().enumerate() {
             let Meaning::Column(column) = *meaning else { continue };
             filled.push(Filled { column, place: Some(field + 1) });
             cells.push((field, Cells::new(columns, column, options, header.dialect.delimiter == ',')));
         }
         let lines_ahead = head.into_iter().filter(|line| line.number > header.last_line).collect();
-        let (records_ahead, options) = (VecDeque::new(), options.clone());
+        let records_ahead = VecDeque::new();
+        let options = options.clone();
         let mut reader = Self {
             lines,
             lines_ahead,
@@ -88,7 +91,8 @@ impl<R: Read> CsvReader<R> {
     }
 
     fn preview(&mut self) -> io::Result<()> {
-        let (mut records, mut bytes) = (VecDeque::new(), 0);
+        let mut records = VecDeque::new();
+        let mut bytes = 0;
         while records.len() < PREVIEW_RECORDS_MAX && bytes < AHEAD_BYTES_MAX {
             let Some(record) = self.next_record()? else { break };
             bytes += record.bytes();
@@ -218,7 +222,8 @@ impl<R: Read> CsvReader<R> {
 
     /// Checks that a record has a field for each name of the header, and no other value.
     fn check_shape(&self, record: &Record) -> Checked<()> {
-        let (names, count) = (&self.header.fields, record.fields().len());
+        let names = &self.header.fields;
+        let count = record.fields().len();
         for (index, field) in record.fields().enumerate() {
             if names.get(index).is_none_or(|(_, meaning)| *meaning == Meaning::Unknown) && !field.text.trim().is_empty()
             {

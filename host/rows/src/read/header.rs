@@ -115,7 +115,8 @@ fn missing(lines: &[Line], columns: &[Column]) -> Box<BadInput> {
     let Some(first) = lines.iter().find(|line| !line.text.trim_start_matches('\u{feff}').trim().is_empty()) else {
         return BadInput::new("the file is empty", "give a file with a header and rows").at(1, None, None);
     };
-    let (names, text) = (names::listed(columns), shown(&first.text));
+    let names = names::listed(columns);
+    let text = shown(&first.text);
     let bad = BadInput::new(
         format!("there is no header with the table's columns ({names}): the file begins with {text}"),
         "add a header, give the columns of its names with --column 'NAME=COLUMN', or give its delimiter with --delimiter. \

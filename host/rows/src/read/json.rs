@@ -31,7 +31,8 @@ pub(super) struct Unexpected {
 
 /// The members of the object that a text consists of.
 pub(super) fn object(text: &str) -> Result<Vec<Member<'_>>, Unexpected> {
-    let (mut parser, mut members) = (Parser { rest: text }, Vec::new());
+    let mut parser = Parser { rest: text };
+    let mut members = Vec::new();
     let parsed = parser.members(0, &mut |member| members.push(member)).and_then(|()| {
         parser.skip_spaces();
         if parser.rest.is_empty() { Ok(members) } else { Err("the end of the line") }

@@ -79,7 +79,8 @@ impl<R: Read> JsonReader<R> {
             return Err(bad.at(line, None, Some(&key)));
         }
         let filled = self.cells.iter_mut().zip(given).filter(|(cells, _)| !cells.column.is_generated);
-        let (mut values, mut cleared) = (Vec::new(), Vec::new());
+        let mut values = Vec::new();
+        let mut cleared = Vec::new();
         for (cells, given) in filled {
             let is_given = given.is_some();
             let value =

@@ -191,7 +191,8 @@ impl Authenticator {
 
     /// `None` if the token is of no kind that this host accepts.
     fn identify_token(&self, token: &str, records: &Records) -> Result<Option<Arc<Identity>>, Refusal> {
-        let (hash, refuse) = (hash(token), |message: &str| Refusal::new(Cause::Unauthenticated, message));
+        let hash = hash(token);
+        let refuse = |message: &str| Refusal::new(Cause::Unauthenticated, message);
         if self.admin_token.as_ref().is_some_and(|admin| admin.with(|admin| *admin == hash)) {
             return Ok(Some(identity(ADMIN_ROLE, "admin-token", vec![ADMIN_ROLE.to_owned()], 0)));
         }

@@ -76,7 +76,8 @@ impl Fetched {
         if !self.keys().lack_key_of(claimed) {
             return;
         }
-        let (now, mut asked) = (Instant::now(), None);
+        let now = Instant::now();
+        let mut asked = None;
         self.state.send_if_modified(|state| {
             // A fetch that has begun may have missed the key.
             let is_new = state.asked.is_none_or(|(number, _)| number <= state.begun);
@@ -102,7 +103,8 @@ impl Fetched {
 
     /// What is wrong with the issuer's answers, for an operator.
     pub fn failure(&self) -> Option<String> {
-        let (state, issuer) = (self.state.borrow(), &self.issuer);
+        let state = self.state.borrow();
+        let issuer = &self.issuer;
         match (&state.failure, state.keys.is_empty()) {
             (Some(why), true) => {
                 Some(format!("JWTs of {issuer} are refused, because its keys cannot be fetched: {why}"))
@@ -117,7 +119,8 @@ impl Fetched {
 
     /// Starts the task that writes each new set to the data folder.
     pub fn store(&self) {
-        let (file, mut changes) = (self.file.clone(), self.state.subscribe());
+        let file = self.file.clone();
+        let mut changes = self.state.subscribe();
         tokio::spawn(async move {
             let mut stored: Arc<str> = Arc::default();
             while let Ok(text) = changes.wait_for(|state| state.text != stored).await.map(|state| state.text.clone()) {
@@ -135,7 +138,8 @@ impl Fetched {
     }
 
     async fn follow(self: Arc<Self>, discovery: Discovery, interval: Duration) {
-        let (mut changes, mut pauses) = (self.state.subscribe(), RETRY_PAUSES);
+        let mut changes = self.state.subscribe();
+        let mut pauses = RETRY_PAUSES;
         loop {
             let pause = if self.fetch(&discovery).await {
                 pauses.reset();

@@ -138,7 +138,8 @@ impl Guard {
 
     /// Waits until the credentials of a subscription are no longer valid, or its caller's roles have changed.
     pub fn until_changed(&self, proven: Proven) -> impl Future<Output = Refusal> + use<> {
-        let (mut guard, Proven { credentials, who, directory }) = (self.clone(), proven);
+        let mut guard = self.clone();
+        let Proven { credentials, who, directory } = proven;
         let allowed = guard.allowed(&who, &directory);
         async move {
             loop {
@@ -242,7 +243,8 @@ impl Guard {
         records: Records,
     ) -> Result<Option<Arc<Identity>>, Refusal> {
         static TURN: Semaphore = Semaphore::const_new(1);
-        let (turn, authenticator) = (TURN.acquire().await, self.authenticator.clone());
+        let turn = TURN.acquire().await;
+        let authenticator = self.authenticator.clone();
         let identify = move || {
             let _turn = turn;
             authenticator.identify(&credentials, &records)

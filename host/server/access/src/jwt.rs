@@ -182,7 +182,8 @@ pub fn claim<'c>(claims: &'c Map<String, Value>, path: &str) -> Option<&'c Value
 /// Checks that a JWT is meant as a credential. An issuer signs other kinds with the same keys (RFC 8725, 3.11).
 fn check_type(header: &Header, claims: &Map<String, Value>, settings: &IssuerSettings) -> Result<(), String> {
     let normal = |name: &str| name.to_ascii_lowercase().trim_start_matches("application/").to_owned();
-    let (typ, key) = (normal(header.typ.as_deref().unwrap_or_default()), settings.key("token_type"));
+    let typ = normal(header.typ.as_deref().unwrap_or_default());
+    let key = settings.key("token_type");
     // Keycloak and Cognito say it in a claim.
     let mut named =
         ["typ", "token_use"].into_iter().filter_map(|name| claims.get(name)?.as_str()).map(normal).chain([typ.clone()]);

@@ -134,7 +134,8 @@ mod tests {
 
     #[test]
     fn a_login_expires_with_its_token_or_after_the_present_days() {
-        let (day, week) = (5 + DAY_US, 5 + 7 * DAY_US);
+        let day = 5 + DAY_US;
+        let week = 5 + 7 * DAY_US;
         let login = Login { began_us: 5, expires_us: week, ..Login::default() };
         assert_eq!([day - 1, day].map(|now_us| lasts_until(&login, 1, now_us)), [Some(day), None]);
         assert_eq!([week - 1, week].map(|now_us| lasts_until(&login, 30, now_us)), [Some(week), None]);

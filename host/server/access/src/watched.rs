@@ -33,7 +33,8 @@ impl<T: Send + Sync + 'static> Watched<T> {
         }
         let read = input::text(path).map_err(anyhow::Error::from).and_then(|text| Ok((parse(&text)?, text)));
         let (content, text) = read.with_context(|| format!("cannot use {} ({key})", path.display()))?;
-        let (current, unusable) = (ArcSwap::from_pointee((text, content)), Unusable::default());
+        let current = ArcSwap::from_pointee((text, content));
+        let unusable = Unusable::default();
         let watched = Arc::new(Self { path: path.to_owned(), key, parse, current, unusable });
         tokio::spawn(watch(watched.clone(), Self::follow));
         Ok(Some(watched))

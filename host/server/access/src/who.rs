@@ -233,7 +233,8 @@ impl Who {
         roles.dedup();
         let Some(identity) = identity else { return Ok(Some(Caller { roles, route, ..Caller::default() })) };
         let kind = if proof(identity) == CERTIFICATE_PROOF { Kind::Certificate } else { Kind::Token };
-        let (principal, claims) = (principal(identity).to_owned(), identity.claims.clone());
+        let principal = principal(identity).to_owned();
+        let claims = identity.claims.clone();
         Ok(Some(Caller { principal, kind: kind.into(), roles, claims, route }))
     }
 

@@ -150,7 +150,8 @@ impl Services {
             PeerServer::new(self.clone()).max_encoding_message_size(usize::MAX).max_decoding_message_size(usize::MAX);
         let limit = axum::middleware::map_request_with_state(self.host.ports.bounds.clone(), message_size::limit);
         let router = Routes::new(server).into_axum_router().layer(limit);
-        let (for_others, host) = (self.for_others.clone(), self.host.clone());
+        let for_others = self.for_others.clone();
+        let host = self.host.clone();
         let forwarded = move |request| for_others.clone().answer(host.clone(), request);
         Routes::from(certificate::checked(router.fallback(forwarded), &self.host))
     }

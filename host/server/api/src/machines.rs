@@ -86,7 +86,8 @@ impl MachinesApi for Service {
     async fn list(&self, request: Request<ListMachines>) -> Result<Response<MachineList>, Status> {
         let is_linearizable = consistency(request.metadata())?.0 == Consistency::Linearizable;
         let (by, ListMachines { prefix, limit, page_token }) = self.open(request);
-        let (who, host) = (&by.who, by.host);
+        let who = &by.who;
+        let host = by.host;
         if is_linearizable {
             // A backup of the cluster relies on the whole list.
             if prefix.is_empty() && !who.may_everywhere(host, Permission::Inspect) {
@@ -196,7 +197,8 @@ impl MachinesApi for Service {
     async fn snapshot(&self, request: Request<TakeSnapshot>) -> Result<Response<TakenSnapshot>, Status> {
         let (by, asked) = self.open(request);
         let machine = self.named(&by, Permission::Machines, &asked.machine).await?;
-        let (begun, host_id) = (Instant::now(), machine.host.id());
+        let begun = Instant::now();
+        let host_id = machine.host.id();
         let (info, existed) = take::take_now(&self.machines, machine.machine).await?;
         let bytes = info.files.iter().map(|file| file.bytes).sum();
         let duration_ms = u64::try_from(begun.elapsed().as_millis()).unwrap_or(u64::MAX);

@@ -59,7 +59,8 @@ impl Projects for Service {
         if project.current.iter().chain(&project.previous).any(|one| one.files.is_some()) {
             by.check_level(telegraft_server_cluster::levels::FILES_LEVEL, "files").await?;
         }
-        let (kind, name) = (RuleKind::Project.into(), project.name.clone());
+        let kind = RuleKind::Project.into();
+        let name = project.name.clone();
         let mut change = ChangeRules { kind, machines: "*".to_owned(), ..ChangeRules::default() };
         if project == (Project { name: name.clone(), ..Project::default() }) {
             change.remove.push(name);
@@ -72,7 +73,8 @@ impl Projects for Service {
 
     async fn upload_page(&self, request: Request<Streaming<PagePart>>) -> Result<Response<UploadedPage>, Status> {
         let _upload = self.host.ports.bounds.begin_upload()?;
-        let ((by, mut parts), mut bytes) = (self.open(request), BytesMut::new());
+        let (by, mut parts) = self.open(request);
+        let mut bytes = BytesMut::new();
         by.check_level(RESTORES_LEVEL, "projects").await?;
         while let Some(PagePart { data }) = parts.message().await? {
             if bytes.len() + data.len() > page::BYTES_MAX {
@@ -97,13 +99,15 @@ impl Projects for Service {
 
     /// The checks run within the stream, so they end when their caller is gone.
     async fn deploy(&self, request: Request<DeployProject>) -> Result<Response<Self::DeployStream>, Status> {
-        let (service, (events, received)) = (self.clone(), mpsc::channel(1));
+        let service = self.clone();
+        let (events, received) = mpsc::channel(1);
         let work = async move {
             let (mut by, asked) = service.open(request);
             by.timeout = Some(DIRECTORY_TIMEOUT);
             // A caller that reads slowly misses some progress.
             let tell = |progress| _ = events.try_send(Ok(DeployEvent { progress, plan: None }));
-            let (deployments, machines) = (&*service.features.deployments, &*service.machines);
+            let deployments = &*service.features.deployments;
+            let machines = &*service.machines;
             let plan =
                 Submission { deployments, machines, by, check_record: check_project, tell: &tell }.run(asked).await;
             let last = plan.map(|plan| DeployEvent { progress: String::new(), plan: Some(plan) });
@@ -147,7 +151,8 @@ fn never_silent(
 pub fn own_api(host: &HostState, front: Front) -> OwnApi {
     let bounds = host.ports.bounds.clone();
     Box::new(move |who| {
-        let (front, remote) = (front.clone(), Remote::of_this_host(Account::new(bounds.clone(), true)));
+        let front = front.clone();
+        let remote = Remote::of_this_host(Account::new(bounds.clone(), true));
         Api::new(move |mut request| {
             request.extensions_mut().insert(who.clone());
             request.extensions_mut().insert(remote.clone());

@@ -315,7 +315,9 @@ impl Eq for Refusal {}
 impl Refusal {
     /// Creates the refusal of a call that was not applied.
     pub fn new(cause: Cause, message: impl Into<String>) -> Self {
-        let (applied, leader, metadata) = (Applied::No, String::new(), BTreeMap::new());
+        let applied = Applied::No;
+        let leader = String::new();
+        let metadata = BTreeMap::new();
         Self { cause, applied, retry_ms: 0, leader, message: message.into(), metadata, source: None }
     }
 

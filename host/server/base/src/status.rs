@@ -97,7 +97,8 @@ fn fitting(message: &str, bytes_max: usize, status: impl Fn(String) -> Status) -
         }
     }
     let beginning = |bytes: usize| status(format!("{}…", cut(message, bytes)));
-    let (mut short, mut long) = (0, message.len().min(bytes_max));
+    let mut short = 0;
+    let mut long = message.len().min(bytes_max);
     while long - short > 1 {
         let middle = short.midpoint(long);
         if fits(&beginning(middle)) {

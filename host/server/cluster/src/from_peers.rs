@@ -63,7 +63,8 @@ impl FromPeer {
         reply: impl FnOnce(Answer) -> F + Send + 'static,
     ) {
         let Some(permit) = self.room().await else { return };
-        let (group, deadline) = (request.group, deadline_in(request.timeout_ms));
+        let group = request.group;
+        let deadline = deadline_in(request.timeout_ms);
         let context = Context { id: None, trace: Parent::of_bytes(&request.parent).map_or(Trace::Off, Trace::Below) };
         let bytes = CALL_BYTES + request.command.len() as u64;
         let command = command_of(&self.machines.shared().host, self.from, request);

@@ -117,7 +117,8 @@ impl Requester<'_> {
         let expires_us = if valid_s == 0 { 0 } else { now_us.saturating_add(valid_s.saturating_mul(1_000_000)) };
         let issued_us = if self.host.directory.current().level >= ROTATION_LEVEL { now_us } else { 0 };
         let token = new_token();
-        let (kind, key) = (AccessKind::Token.into(), Bytes::copy_from_slice(&hash(&token)));
+        let kind = AccessKind::Token.into();
+        let key = Bytes::copy_from_slice(&hash(&token));
         let record = AccessRecord { kind, name, grants, key, expires_us, issued_us, ..AccessRecord::default() };
         self.change_directory(Body::PutAccess(record.clone())).await?;
         Ok((token, record))
@@ -130,7 +131,8 @@ impl Requester<'_> {
                            another name, or revoke it and create it again";
             return Err(Refusal::new(Cause::NotChanged, message));
         }
-        let (TokenRotation { name, valid_s, overlap_s, keeps_older }, token) = (asked, new_token());
+        let TokenRotation { name, valid_s, overlap_s, keeps_older } = asked;
+        let token = new_token();
         let key = Bytes::copy_from_slice(&hash(&token));
         let rotation = RotateToken { name, key, issued_us: now_us(), valid_s, overlap_s, keeps_older };
         let (_, reply) = self.change_directory(Body::RotateToken(rotation)).await?;

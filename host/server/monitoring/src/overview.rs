@@ -53,12 +53,15 @@ pub struct Overview {
 impl Overview {
     /// Looks at all machines, and chooses at most `shown_max` of them.
     pub fn of(machines: &Machines, shown_max: usize) -> Self {
-        let (main, failed) = (machines.main_group(), machines.all_failed().len() as u64);
-        let (mut all, mut ranked) = (Self { failed, ..Self::default() }, Vec::new());
+        let main = machines.main_group();
+        let failed = machines.all_failed().len() as u64;
+        let mut all = Self { failed, ..Self::default() };
+        let mut ranked = Vec::new();
         all.contradicted = machines.replicas().iter().filter(|replica| replica.group.doubts.count() > 0).count() as u64;
         for machine in machines.all() {
             let group = &machine.group;
-            let (is_open, lag) = (group.files.are_open(), group.apply_lag());
+            let is_open = group.files.are_open();
+            let lag = group.apply_lag();
             let not_ready = group.failed_check(&machine.host).is_some();
             let (bytes, bytes_max) = machine.database_usage();
             let usage = if bytes_max == 0 { 0.0 } else { bytes as f64 / bytes_max as f64 };
@@ -90,7 +93,8 @@ impl Overview {
 
 /// What this host and its most notable machines have done so far.
 pub fn activity(machines: &Machines) -> HostActivity {
-    let (host, overview) = (&machines.shared().host, Overview::of(machines, MACHINES_MAX));
+    let host = &machines.shared().host;
+    let overview = Overview::of(machines, MACHINES_MAX);
     HostActivity {
         host_id: host.id(),
         uptime_us: micros(host.started.elapsed()),
@@ -117,7 +121,8 @@ pub fn reported(machines: &Machines, machine: &Machine) -> Problems {
 
 /// What a machine has done so far.
 pub fn of_machine(machines: &Machines, machine: &Machine) -> MachineActivity {
-    let (group, positions) = (&machine.group, &machine.group.positions);
+    let group = &machine.group;
+    let positions = &machine.group.positions;
     let (database_bytes, database_bytes_max) = machine.database_usage();
     let module = machine.reader.active().map(|active| format!("{} {}", active.record.name, active.record.version));
     MachineActivity {

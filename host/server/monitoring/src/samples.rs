@@ -127,7 +127,9 @@ fn durations(before: &[u64], now: &[u64]) -> Durations {
     let cumulative: Vec<u64> = now.iter().zip(before).map(|(now, before)| now.saturating_sub(*before)).collect();
     let count = cumulative.last().copied().unwrap_or_default();
     let percentile = |percent: u64| {
-        let (rank, mut lower_us, mut below) = (count * percent, 0, 0);
+        let rank = count * percent;
+        let mut lower_us = 0;
+        let mut below = 0;
         for (upper_us, within) in BOUNDS_US.into_iter().zip(cumulative.iter().map(|count| count * 100)) {
             if within >= rank {
                 return lower_us + (upper_us - lower_us) * (rank - below) / (within - below).max(1);

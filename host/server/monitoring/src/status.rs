@@ -110,8 +110,10 @@ impl<'m> Report<'m> {
 
     /// The status of a machine. `digest` is its state digest with the index at which it holds, if it was asked for.
     fn machine_status(&self, machine: &Machine, digest: Option<(Index, String)>) -> MachineStatus {
-        let (group, reader) = (&machine.group, &machine.reader);
-        let (leadership, reported) = (group.leadership(), reported(self.machines, machine));
+        let group = &machine.group;
+        let reader = &machine.reader;
+        let leadership = group.leadership();
+        let reported = reported(self.machines, machine);
         // The two indexes are equal unless entries were applied between the two reads. A digest means nothing without
         // its index.
         let (effects_index, effects) = reader.effect_digest();
@@ -214,7 +216,8 @@ async fn state_digest(machine: &Machine) -> Result<(Index, String), Refusal> {
 
 /// The hosts of the cluster, as this one knows them.
 pub fn host_infos(machines: &Machines, directory: &State) -> Vec<HostInfo> {
-    let (mut groups, mut counts) = (machines.members(), BTreeMap::<NodeId, (u32, u32)>::new());
+    let mut groups = machines.members();
+    let mut counts = BTreeMap::<NodeId, (u32, u32)>::new();
     for GroupMembers { members, .. } in &groups {
         let all = [&members.voters, &members.voters_outgoing, &members.learners, &members.learners_next];
         for id in all.into_iter().flatten().collect::<BTreeSet<_>>() {
@@ -224,7 +227,8 @@ pub fn host_infos(machines: &Machines, directory: &State) -> Vec<HostInfo> {
     }
     groups.retain(|one| directory.machines.get(&one.group).is_some_and(|record| is_everywhere(record)));
     let hosts = directory.present().map(|host| {
-        let (id, (replicas, votes)) = (host.id, counts.get(&host.id).copied().unwrap_or_default());
+        let id = host.id;
+        let (replicas, votes) = counts.get(&host.id).copied().unwrap_or_default();
         HostInfo {
             host_id: id,
             client_address: host.client_address.clone(),

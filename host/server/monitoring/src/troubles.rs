@@ -96,7 +96,8 @@ mod tests {
         drop((machine, reader));
         let (_machine, reader) = telegraft_machine::open(compiler, folder.path()).unwrap();
         let expected = "the machine's time is 23h 59m";
-        let (host, group) = (HostState::alone(Settings::default()), GroupState::new(1, 3));
+        let host = HostState::alone(Settings::default());
+        let group = GroupState::new(1, 3);
         let reported = troubles((&host, &Damage::default()), &group, &reader, Vec::new());
         assert!(reported.iter().any(|trouble| trouble.starts_with(expected)), "{reported:?}");
         let log = folder.path().join("log");

@@ -187,7 +187,8 @@ impl Client {
         let end = Instant::now() + timeout;
         let sent = pool.request(method, url).headers(headers).body(body).send();
         let mut reply = until((end, timeout), sent).await?;
-        let (status, retry_after) = (reply.status(), asked_pause(reply.headers(), SystemTime::now()));
+        let status = reply.status();
+        let retry_after = asked_pause(reply.headers(), SystemTime::now());
         let mut response = Response { status, headers: Vec::new(), body: Bytes::new(), retry_after };
         if !wants_content {
             let mut bytes = 0;
@@ -278,7 +279,8 @@ async fn read_body<F: Future<Output = ()>>(
     if announced > Some(BODY_BYTES_MAX as u64) {
         return Err(too_large);
     }
-    let (mut body, mut has_room) = (Vec::new(), false);
+    let mut body = Vec::new();
+    let mut has_room = false;
     loop {
         if !has_room && announced.unwrap_or(body.len() as u64) > SMALL_BYTES {
             let begun = Instant::now();
@@ -327,7 +329,8 @@ struct Resolver(Reach, Arc<Lookups>);
 
 impl Resolve for Resolver {
     fn resolve(&self, name: Name) -> Resolving {
-        let (reach, all) = (self.0.clone(), self.1.clone());
+        let reach = self.0.clone();
+        let all = self.1.clone();
         Box::pin(async move {
             let addresses: Vec<IpAddr> = if is_localhost(name.as_str()) {
                 vec![Ipv4Addr::LOCALHOST.into(), Ipv6Addr::LOCALHOST.into()]

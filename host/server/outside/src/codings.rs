@@ -67,7 +67,8 @@ mod tests {
             let mut bytes = Vec::new();
             packed.read_to_end(&mut bytes).map(|_| bytes).unwrap()
         };
-        let (plain, level) = (&[b'x'; 1_000][..], Compression::default());
+        let plain = &[b'x'; 1_000][..];
+        let level = Compression::default();
         let gzip = all(Box::new(GzEncoder::new(plain, level)));
         for (header, packed) in [
             ("GZIP", gzip.clone()),

@@ -116,9 +116,11 @@ impl Allowed {
         (client, tokens): (&Client, &Tokens),
         room: impl Fn(u64) -> F,
     ) -> Result<Response, Failure> {
-        let (Self { attempt, mut redaction, logins }, mut refused) = (self, Vec::new());
+        let Self { attempt, mut redaction, logins } = self;
+        let mut refused = Vec::new();
         let outcome = loop {
-            let (mut attempt, mut older) = (attempt.clone(), Vec::new());
+            let mut attempt = attempt.clone();
+            let mut older = Vec::new();
             for (place, login) in &logins {
                 let (token, is_new) = tokens.get(client, login, &refused).await?;
                 place.fill(&mut attempt, Some(&token))?;
@@ -147,7 +149,9 @@ impl Guard<'_> {
         let method = request.method.parse().ok().filter(|method| ![Method::CONNECT, Method::TRACE].contains(method));
         let method = method.ok_or_else(|| invalid("method"))?;
         let reach = self.reach(&url)?;
-        let (headers, body, timeout) = (HeaderMap::new(), request.body.clone(), request.timeout);
+        let headers = HeaderMap::new();
+        let body = request.body.clone();
+        let timeout = request.timeout;
         let mut allowed =
             Allowed::of_operator(Attempt { method, url, headers, body, timeout, reach, wants_content: true });
         let Allowed { attempt, redaction, logins } = &mut allowed;
@@ -198,7 +202,8 @@ impl Guard<'_> {
             }
         }
         let Some(mut networks) = networks else {
-            let (machine, origin) = (self.machine, origin(url));
+            let machine = self.machine;
+            let origin = origin(url);
             return Err(Failure::Refused(format!(
                 "the machine {machine} may not call {origin}: if it should, an operator runs `telegraft destination allow \
                  '{origin}' --machine {machine}`"
@@ -211,7 +216,8 @@ impl Guard<'_> {
 
     /// A secret, for a request to this URL.
     fn secret(&self, name: &str, url: &Url) -> Result<Secret, Failure> {
-        let (machine, shown) = (self.machine, cut(name, NAME_BYTES_SHOWN_MAX));
+        let machine = self.machine;
+        let shown = cut(name, NAME_BYTES_SHOWN_MAX);
         let Some(secret) = self.rules.nearest(RuleKind::Secret, machine, name) else {
             return Err(Failure::Refused(format!(
                 "the machine {machine} has no secret {shown:?}: an operator sets it with `telegraft secret set NAME --machine {machine}`"

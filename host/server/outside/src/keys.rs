@@ -94,7 +94,9 @@ impl Keys {
     }
 
     fn encrypt_one(&self, secret: Rule, value: &str) -> Option<Rule> {
-        let ((id, key, _), mut nonce, mut bytes) = (self.0.first()?, [0; NONCE_LEN], value.as_bytes().to_vec());
+        let (id, key, _) = self.0.first()?;
+        let mut nonce = [0; NONCE_LEN];
+        let mut bytes = value.as_bytes().to_vec();
         SystemRandom::new().fill(&mut nonce).ok()?;
         key.seal_in_place_append_tag(Nonce::assume_unique_for_key(nonce), binding(&secret), &mut bytes).ok()?;
         Some(Rule { key_id: id.clone(), encrypted: [&nonce[..], &bytes].concat().into(), ..secret })
@@ -115,7 +117,8 @@ impl Keys {
 
     /// Encrypts bytes that a client is to bring back. Fails like [`Self::encrypt`].
     pub fn protect(&self, purpose: &str, bytes: &[u8]) -> Option<String> {
-        let (mut salt, mut bytes) = ([0; SALT_BYTES], bytes.to_vec());
+        let mut salt = [0; SALT_BYTES];
+        let mut bytes = bytes.to_vec();
         SystemRandom::new().fill(&mut salt).ok()?;
         let (key, nonce) = single_use(&self.0.first()?.2, &salt, purpose)?;
         key.seal_in_place_append_tag(nonce, Aad::empty(), &mut bytes).ok()?;
@@ -127,7 +130,8 @@ impl Keys {
         let bytes = URL_SAFE_NO_PAD.decode(text).ok()?;
         let (salt, encrypted) = bytes.split_first_chunk()?;
         self.0.iter().find_map(|(.., for_hashes)| {
-            let ((key, nonce), mut bytes) = (single_use(for_hashes, salt, purpose)?, encrypted.to_vec());
+            let (key, nonce) = single_use(for_hashes, salt, purpose)?;
+            let mut bytes = encrypted.to_vec();
             Some(key.open_in_place(nonce, Aad::empty(), &mut bytes).ok()?.to_vec())
         })
     }
@@ -202,7 +206,8 @@ pub struct KeyFile {
 impl KeyFile {
     /// The file that the settings name. It has no keys until it is [read](Self::reload).
     pub fn of(settings: &Settings) -> Arc<Self> {
-        let (path, data_dir) = (settings.secrets.key_file.clone(), settings.data_dir.clone());
+        let path = settings.secrets.key_file.clone();
+        let data_dir = settings.data_dir.clone();
         Arc::new(Self { path, data_dir, keys: ArcSwap::default(), unusable: Unusable::default() })
     }
 
@@ -228,7 +233,8 @@ impl KeyFile {
         }
         // A read that hangs keeps its thread, also after its caller has left.
         static TURN: Semaphore = Semaphore::const_new(1);
-        let (turn, file) = (TURN.acquire().await, self.clone());
+        let turn = TURN.acquire().await;
+        let file = self.clone();
         let read = move || {
             let _turn = turn;
             file.read()
@@ -316,7 +322,8 @@ mod tests {
     #[test]
     fn a_bad_file_is_refused_without_its_text() {
         let folder = tempfile::tempdir().unwrap();
-        let (file, elsewhere) = (folder.path().join("key"), folder.path().join("data"));
+        let file = folder.path().join("key");
+        let elsewhere = folder.path().join("data");
         let error = |text: &str, data_dir: &Path| {
             std::fs::write(&file, text).unwrap();
             read(&file, data_dir).err().map(|error| chain(&*error)).unwrap_or_default()

@@ -52,7 +52,8 @@ impl Lookups {
             return lookup.await;
         }
         let turn = self.turns.clone().acquire_owned().await;
-        let (all, own) = (self.clone(), name.to_owned());
+        let all = self.clone();
+        let own = name.to_owned();
         let look_up = move || {
             let found = ask(&own).map_err(|error| error.to_string());
             all.running.lock().remove(&own);
@@ -75,10 +76,12 @@ mod tests {
 
     #[tokio::test]
     async fn abandoned_lookups_keep_their_turns_and_one_name_takes_one() {
-        let (lookups, gate) = (Arc::new(Lookups::default()), Arc::new(RwLock::new(())));
+        let lookups = Arc::new(Lookups::default());
+        let gate = Arc::new(RwLock::new(()));
         let closed = gate.write().await;
         let find = |name: String| {
-            let (lookups, gate) = (lookups.clone(), gate.clone());
+            let lookups = lookups.clone();
+            let gate = gate.clone();
             let ask = move |_: &str| {
                 drop(gate.blocking_read());
                 Ok(vec![Ipv4Addr::LOCALHOST.into()])

@@ -96,7 +96,9 @@ impl Login {
             let mut form = form_urlencoded::Serializer::new(String::new());
             form.append_pair("grant_type", "client_credentials");
             form.extend_pairs(given.filter(|(name, _)| own.iter().all(|(other, _)| other != name)));
-            let (url, headers, body) = (url.clone(), headers.clone(), form.extend_pairs(own).finish().into());
+            let url = url.clone();
+            let headers = headers.clone();
+            let body = form.extend_pairs(own).finish().into();
             Attempt {
                 method: Method::POST,
                 url,
@@ -107,8 +109,8 @@ impl Login {
                 wants_content: true,
             }
         };
-        let (mut basic, in_body) =
-            (request(&[]), request(&[("client_id", &scheme.client_id), ("client_secret", secret)]));
+        let mut basic = request(&[]);
+        let in_body = request(&[("client_id", &scheme.client_id), ("client_secret", secret)]);
         if let Ok(mut value) = HeaderValue::try_from(format!("Basic {credentials}")) {
             value.set_sensitive(true);
             basic.headers.insert(AUTHORIZATION, value);
@@ -148,7 +150,8 @@ impl Login {
             Failure::NotNow(why) => Failure::NotNow(self.told(&why)),
             other => Failure::NotConnected(self.told(&other)),
         })?;
-        let (status, answer) = (response.status, serde_json::from_slice::<Value>(&response.body).unwrap_or_default());
+        let status = response.status;
+        let answer = serde_json::from_slice::<Value>(&response.body).unwrap_or_default();
         let is_valid = |token: &&str| {
             (MARK.len()..=TOKEN_BYTES_MAX).contains(&token.len()) && token.bytes().all(|byte| byte.is_ascii_graphic())
         };

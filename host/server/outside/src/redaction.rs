@@ -113,7 +113,8 @@ impl Redaction {
         let mut found = Vec::new();
         self.find(&text.to_ascii_lowercase(), &|at| at, DEPTH_MAX, &mut found);
         found.sort_unstable_by_key(|range| range.start);
-        let (mut redacted, mut done) = (Vec::with_capacity(text.len()), 0);
+        let mut redacted = Vec::with_capacity(text.len());
+        let mut done = 0;
         for Range { start, end } in found {
             if let Some(before) = text.get(done..start) {
                 redacted.extend([before, MARK.as_bytes()].concat());
@@ -142,7 +143,9 @@ impl Redaction {
 
 /// Undoes the escapes of one kind. Also returns the place of each in the result, with the bytes that were saved up to and with it.
 fn unescape(mut rest: &[u8], first: u8, escape: Escape) -> (Vec<u8>, Vec<(usize, usize)>) {
-    let (mut plain, mut skipped, mut saved) = (Vec::new(), Vec::new(), 0);
+    let mut plain = Vec::new();
+    let mut skipped = Vec::new();
+    let mut saved = 0;
     while let Some(at) = memchr(first, rest) {
         plain.extend_from_slice(&rest[..at]);
         let (byte, length) = escape(&rest[at + 1..]).unwrap_or((first, 0));
@@ -257,7 +260,8 @@ mod tests {
 
     #[test]
     fn a_secret_is_found_in_lines_of_base64_in_utf16_and_in_an_encoded_url_but_not_in_a_packed_body() {
-        let (secret, mut redaction) = ("a/long+key&0123456789", Redaction::default());
+        let secret = "a/long+key&0123456789";
+        let mut redaction = Redaction::default();
         redaction.add(secret);
         redaction.add(&STANDARD.encode("the-key-as-a-user:api_token"));
         let mut lines = STANDARD.encode(secret);

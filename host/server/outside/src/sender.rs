@@ -85,7 +85,9 @@ impl Sender {
         let room = |bytes| {
             // That of an earlier response, which a new access token has made obsolete.
             *memory.lock() = None;
-            let (responses, machine, memory) = (&self.responses, &turn.machine, &memory);
+            let responses = &self.responses;
+            let machine = &turn.machine;
+            let memory = &memory;
             async move {
                 let share = responses.take(machine, bytes).await;
                 *memory.lock() = share;

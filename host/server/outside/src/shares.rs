@@ -103,7 +103,9 @@ impl Shares {
 
     fn release(self: &Arc<Self>, machine: &str, amount: u64) {
         self.holder.inspect(|holder| HOST.release(*holder, amount));
-        let (mut state, mut given, mut left) = (self.state.lock(), Vec::new(), amount);
+        let mut state = self.state.lock();
+        let mut given = Vec::new();
+        let mut left = amount;
         state.change(machine, |held| held - amount);
         let mut passed = 0;
         while left > 0

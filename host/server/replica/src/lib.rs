@@ -183,7 +183,8 @@ impl Replica {
             spawn_task("forks", faults.clone(), forks.clone().examine_in_doubt()),
         ];
         let behind_until = given_up.map_or(0, |old| old.log_index);
-        let (running, tasks) = (Mutex::new(Some(running)), Mutex::new(tasks));
+        let running = Mutex::new(Some(running));
+        let tasks = Mutex::new(tasks);
         let replica =
             Self { group, node, writes, transfers, forks, observers, behind_until, log_reader, running, tasks };
         if id != DIRECTORY_GROUP && !is_new {

@@ -245,7 +245,8 @@ fn next_step(
     let learners = group.members().learners;
     let counted = |id| Some(group.match_index(id)).filter(|has| *has >= needed || !learners.contains(&id));
     let match_index = |id| host.peer(id).filter(|_| !host.is_missed(id)).map(|_| counted(id).unwrap_or(0));
-    let (members, last_index) = (&group.members(), group.positions.last.get());
+    let members = &group.members();
+    let last_index = group.positions.last.get();
     let step = Leader { id: host.id(), members, last_index, match_index: &match_index, applied }
         .next_step(&wanted(host, group)?)?;
     // Such a move would begin without a permit, together with all others, when that host is back.

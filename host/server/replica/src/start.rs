@@ -202,7 +202,8 @@ mod tests {
     #[test]
     fn machines_are_removed_only_where_their_log_was_in_memory() {
         let folder = tempfile::tempdir().unwrap();
-        let (machines, log) = (folder.path().join(MACHINES_FOLDER), folder.path().join(LOG_FOLDER));
+        let machines = folder.path().join(MACHINES_FOLDER);
+        let log = folder.path().join(LOG_FOLDER);
         fs::create_dir(&machines).unwrap();
         fs::create_dir(&log).unwrap();
         assert!(forget(folder.path()).is_err() && machines.exists());

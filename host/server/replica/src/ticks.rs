@@ -123,8 +123,11 @@ async fn run(
     is_busy: Arc<AtomicBool>,
 ) {
     let mut window = (Instant::now(), worked().0);
-    let (tick, mut own) = (host.settings.raft.tick, Stretch { factor: 1, since: Instant::now() });
-    let (mut round, mut blocked, mut checked) = (0_u64, Blocked::default(), Instant::now());
+    let tick = host.settings.raft.tick;
+    let mut own = Stretch { factor: 1, since: Instant::now() };
+    let mut round = 0_u64;
+    let mut blocked = Blocked::default();
+    let mut checked = Instant::now();
     while let Some(first) = newly_awake.recv().await {
         let mut awake = BTreeMap::from([(first.group.id, first)]);
         while !awake.is_empty() || own.factor > 1 || blocked.is_busy() {

@@ -218,13 +218,15 @@ impl PortTls {
             return Ok(());
         }
         let new = Credentials::new(files, self.audience)?;
-        let (cert, now) = (self.settings.cert.display(), SystemTime::now());
+        let cert = self.settings.cert.display();
+        let now = SystemTime::now();
         // A change of the CAs alone must take effect, whatever the state of the port's own certificate.
         for ((path, facts), _) in presented(&new).zip(presented(&old)).filter(|(new, old)| new != old) {
             ensure!(facts.begins <= now, "{} is not valid before {}", path.display(), date(facts.begins));
             ensure!(facts.expires > now, "{} expired at {}", path.display(), date(facts.expires));
         }
-        let (name, known) = (new.own.name.as_deref().unwrap_or_default(), old.own.name.as_deref().unwrap_or_default());
+        let name = new.own.name.as_deref().unwrap_or_default();
+        let known = old.own.name.as_deref().unwrap_or_default();
         ensure!(
             self.audience != Audience::Peers || name == known,
             "{cert} has the name `{name}`, but the other hosts know this one as `{known}`"
@@ -269,7 +271,8 @@ impl PortTls {
 
     /// Logs the certificates that expire soon or have expired: when that begins, and then once a day.
     fn warn_of_expiry(&self) {
-        let (current, now) = (self.current(), SystemTime::now());
+        let current = self.current();
+        let now = SystemTime::now();
         let all = presented(&current).map(|(_, facts)| facts).chain(&current.authorities);
         let due = all.filter(|facts| self.expiry(facts).is_some());
         let due: Vec<Expiry> = due.map(|facts| (facts.expires, facts.expires <= now)).collect();
@@ -283,7 +286,8 @@ impl PortTls {
 
     /// Describes each certificate and CA that has expired, or is due for a warning by `tls.expiry_alarm` and by its life.
     pub fn expiring(&self) -> Vec<String> {
-        let (current, port) = (self.current(), self.port);
+        let current = self.current();
+        let port = self.port;
         let own = self.expiry(&current.own).map(|when| {
             format!(
                 "the certificate of the {port} port {when}: replace {}, for example with `telegraft certs renew` \
@@ -292,7 +296,8 @@ impl PortTls {
             )
         });
         let authorities = current.authorities.iter().filter_map(|ca| {
-            let (when, name) = (self.expiry(ca)?, ca.name.as_deref().unwrap_or_default());
+            let when = self.expiry(ca)?;
+            let name = ca.name.as_deref().unwrap_or_default();
             Some(format!(
                 "the CA `{name}` in {} {when}: replace it (docs/operating/tls.md)",
                 self.settings.ca.display()

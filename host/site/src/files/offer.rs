@@ -40,7 +40,8 @@ impl Offer {
         let query = head.uri.query().unwrap_or_default().as_bytes();
         let value = |name: &str| form_urlencoded::parse(query).find(|(key, _)| key == name).map(|(_, value)| value);
         let text = |name: header::HeaderName| head.headers.get(name).and_then(|value| value.to_str().ok());
-        let (machine, check) = (value("machine").filter(|name| !name.is_empty()), value("check"));
+        let machine = value("machine").filter(|name| !name.is_empty());
+        let check = value("check");
         let size = check.as_deref().or(text(header::CONTENT_LENGTH)).and_then(|size| size.parse().ok());
         let content_type = plain_type(text(header::CONTENT_TYPE).unwrap_or_default());
         let is_encoded = text(header::CONTENT_ENCODING).is_some_and(|coding| !coding.eq_ignore_ascii_case("identity"));

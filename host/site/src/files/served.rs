@@ -28,7 +28,9 @@ impl Served<'_> {
     /// The response to a request, with the offsets of the bytes that a GET gets.
     #[must_use]
     pub fn response(&self, request: &Parts) -> Response<Range<u64>> {
-        let (tag, size, mut response) = (format!("\"{}\"", self.sha256), self.size, Response::new(0..0));
+        let tag = format!("\"{}\"", self.sha256);
+        let size = self.size;
+        let mut response = Response::new(0..0);
         let mut set = |name: HeaderName, value: &str| {
             response.headers_mut().extend(HeaderValue::try_from(value).map(|value| (name, value)));
         };

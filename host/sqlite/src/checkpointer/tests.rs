@@ -40,7 +40,8 @@ fn dawdle(_: &Path, job: &Job) -> Copied {
 
 impl Rig {
     fn new(run_job: RunJob) -> Rig {
-        let (turn, folder) = (TURN.lock(), tempfile::tempdir().unwrap());
+        let turn = TURN.lock();
+        let folder = tempfile::tempdir().unwrap();
         crate::checksums::register();
         let conn = Connection::open(folder.path().join("machine.db")).unwrap();
         conn.execute_batch("PRAGMA journal_mode = WAL; PRAGMA synchronous = NORMAL; CREATE TABLE t (data)").unwrap();
@@ -115,7 +116,9 @@ fn a_thread_copies_most_pages_and_the_writer_the_rest_and_the_wal_begins_from_it
 
 #[test]
 fn a_large_last_transaction_is_left_to_a_second_thread_but_not_to_a_third_or_beyond_the_limit() {
-    let (small, large, beyond) = (1, 100_000, 2 * CHECKPOINT_BYTES as i64);
+    let small = 1;
+    let large = 100_000;
+    let beyond = 2 * CHECKPOINT_BYTES as i64;
     for transactions in [&[small][..], &[large, small], &[large, large], &[beyond]] {
         // It only claims to have copied all pages, so the WAL cannot begin from its start before the writer finishes.
         let mut rig = Rig::new(|_, job| Ok(Some(job.length.pages())));
@@ -213,7 +216,8 @@ fn the_writer_waits_for_a_thread_at_the_limit_and_later_for_one_with_the_pages_b
             rig.conn.execute("INSERT INTO t VALUES (zeroblob(40000))", []).unwrap();
         }
         // The thread ends only when the writer has the pages at which it must wait.
-        let (pages, length) = (rig.checkpointer.length.pages(), rig.checkpointer.length.clone());
+        let pages = rig.checkpointer.length.pages();
+        let length = rig.checkpointer.length.clone();
         let thread = thread::spawn(move || {
             let end = Instant::now() + Duration::from_secs(30);
             while length.pages() - pages < new_max && Instant::now() < end {

@@ -101,7 +101,8 @@ mod tests {
 
     /// Writes 40 frames to a new WAL, until the write with the number `failing`. Returns the last code and the writes.
     fn commit(failing: usize) -> (c_int, Vec<(i64, usize)>) {
-        let (writes, _gathering) = (RefCell::new(Vec::new()), Gathering::begin());
+        let writes = RefCell::new(Vec::new());
+        let _gathering = Gathering::begin();
         let to_file = |bytes: &[u8], offset: i64| {
             writes.borrow_mut().push((offset, bytes.len()));
             if writes.borrow().len() == failing { SQLITE_FULL } else { SQLITE_OK }

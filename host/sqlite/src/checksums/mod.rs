@@ -301,7 +301,8 @@ unsafe extern "C" fn read(file: *mut sqlite3_file, to: *mut c_void, amount: c_in
     let _wait = overdue::begin_for_database();
     // SAFETY: the arguments are SQLite's, passed on unchanged. The system fills the whole buffer, after a short read with zeros.
     let (code, bytes, number) = unsafe {
-        let (watched, start) = ((*place::<Known>(file)).watched.as_deref(), offset.unsigned_abs());
+        let watched = (*place::<Known>(file)).watched.as_deref();
+        let start = offset.unsigned_abs();
         let code = match watched.and_then(|watched| watched.below(chunks_of(start, 0).start)) {
             Some(base) => {
                 let length = usize::try_from(amount).unwrap_or(0);

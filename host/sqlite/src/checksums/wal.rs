@@ -71,7 +71,8 @@ fn frame_of_header(bytes: &[u8], offset: i64) -> Option<Frame> {
 
 impl Sums {
     fn record(&self, frame: usize, page: &[u8]) {
-        let (sum, mut all) = (sum(page), self.of_frames.lock());
+        let sum = sum(page);
+        let mut all = self.of_frames.lock();
         if all.len() <= frame {
             all.resize(frame + 1, None);
         }

@@ -38,7 +38,9 @@ const CLAUSES: &[(&str, Clause)] = &[
 
 /// Splits the parts of a SELECT into items, at its keywords and commas. The first item belongs to `clause`.
 pub(super) fn items<'p>(parts: &[&'p Part<'p>], mut clause: Clause) -> Vec<(Clause, Vec<&'p Part<'p>>)> {
-    let (mut found, mut item, mut reads) = (Vec::new(), Vec::new(), clause == Clause::Tables);
+    let mut found = Vec::new();
+    let mut item = Vec::new();
+    let mut reads = clause == Clause::Tables;
     for part in parts {
         // The FROM in IS DISTINCT FROM does not begin a clause.
         let is_operator = part.is("from") && item.last().is_some_and(|last: &&Part<'_>| last.is("distinct"));

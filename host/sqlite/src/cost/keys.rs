@@ -48,7 +48,8 @@ impl Keys {
         )?;
         let mut rows = statement.query([])?;
         while let Some(row) = rows.next()? {
-            let (name, has_virtual): (String, bool) = (row.get(0)?, row.get(1)?);
+            let name: String = row.get(0)?;
+            let has_virtual: bool = row.get(1)?;
             let mut table = Table { is_index: is_without_rowid(conn, &name)?, ..Table::default() };
             let mut statement = conn.prepare_cached(
                 "SELECT l.name, x.cid FROM pragma_index_list(?1) AS l, pragma_index_xinfo(l.name) AS x \
@@ -56,7 +57,8 @@ impl Keys {
             )?;
             let mut columns = statement.query([&name])?;
             while let Some(row) = columns.next()? {
-                let (index, column): (String, i64) = (row.get(0)?, row.get(1)?);
+                let index: String = row.get(0)?;
+                let column: i64 = row.get(1)?;
                 if has_virtual || column < -1 {
                     if table.untold.last() != Some(&index) {
                         table.untold.push(index);
@@ -107,7 +109,8 @@ impl Keys {
         value: impl Fn(i32) -> rusqlite::Result<ValueRef<'v>>,
     ) -> Option<LongKey> {
         let known = self.tables.get(table)?;
-        let (name, max) = (|| table.to_owned(), KEY_BYTES_MAX.unsigned_abs().into());
+        let name = || table.to_owned();
+        let max = KEY_BYTES_MAX.unsigned_abs().into();
         if let Some(index) = known.untold.first() {
             return Some(LongKey::Computed { table: name(), index: index.clone(), max });
         }

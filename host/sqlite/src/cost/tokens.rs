@@ -58,7 +58,8 @@ pub(crate) enum Part<'s> {
 impl<'s> Part<'s> {
     /// The parts of a text; `None` if its parentheses are too deep.
     pub(crate) fn all(sql: &'s str) -> Option<Vec<Part<'s>>> {
-        let (mut level, mut outer) = (Vec::new(), Vec::new());
+        let mut level = Vec::new();
+        let mut outer = Vec::new();
         for token in Tokens::of(sql) {
             match token {
                 Token::Sign(b'(') if outer.len() == LEVELS_MAX => return None,

@@ -252,7 +252,9 @@ impl Reader<'_> {
 
     /// Measures a table, from the text in its definition's parentheses.
     fn table(&mut self, definitions: &[&Part<'_>]) -> Relation {
-        let (mut generated, mut uses, mut width) = (BTreeMap::new(), BTreeMap::new(), 0);
+        let mut generated = BTreeMap::new();
+        let mut uses = BTreeMap::new();
+        let mut width = 0;
         for definition in definitions.split(|part| part.is_sign(b',')) {
             width += 1;
             let expression = definition.iter().skip_while(|part| !part.is("as")).find_map(|part| part.group());
@@ -271,7 +273,8 @@ impl Reader<'_> {
 
     /// Measures a statement, or a query in parentheses.
     fn query(&mut self, parts: &[&Part<'_>]) -> Relation {
-        let (begun, mut parts) = (self.work, parts.to_vec());
+        let begun = self.work;
+        let mut parts = parts.to_vec();
         self.work.levels = 0;
         let with = parts.iter().position(|part| part.is("with"));
         let outer = with.map(|with| self.with(&mut parts, with));
@@ -293,7 +296,8 @@ impl Reader<'_> {
         let outer = self.ctes.clone();
         self.left = self.left.saturating_sub(outer.len() as u64 * TOKEN_BYTES);
         let mut end = with + 1 + usize::from(parts.get(with + 1).is_some_and(|part| part.is("recursive")));
-        let (mut ctes, mut uses) = (BTreeMap::new(), BTreeMap::new());
+        let mut ctes = BTreeMap::new();
+        let mut uses = BTreeMap::new();
         while let Some(cte) = parts.get(end..).and_then(Cte::first) {
             end += cte.parts;
             uses.insert(cte.name.clone(), self.names_in(&cte.query));
@@ -319,16 +323,20 @@ impl Reader<'_> {
         let (windows, parts) = take_windows(parts);
         self.work.add(Work::of_steps(self.scope.seen.0.len() as u64 / SEEN_PER_STEP));
         let inner = Scope { seen: self.scope.seen.clone(), ..Scope::default() };
-        let (outer, begun) = (mem::replace(&mut self.scope, inner), self.work.bytes);
-        let (mut tables, mut others) = (Vec::new(), Vec::new());
+        let outer = mem::replace(&mut self.scope, inner);
+        let begun = self.work.bytes;
+        let mut tables = Vec::new();
+        let mut others = Vec::new();
         for (clause, mut item) in items(&parts, Clause::Other) {
             if clause == Clause::Tables {
                 item = self.table_first(item, &mut tables);
             }
             others.push((clause, item));
         }
-        let (mut select, mut sources) = (Relation { terms: 1, ..Relation::default() }, Columns::default());
-        let (mut conditions, mut of_tables) = (Conditions::default(), 0_u64);
+        let mut select = Relation { terms: 1, ..Relation::default() };
+        let mut sources = Columns::default();
+        let mut conditions = Conditions::default();
+        let mut of_tables = 0_u64;
         for table in &tables {
             sources.add_all(&table.columns);
             select.width = select.width.saturating_add(table.width);
@@ -428,7 +436,9 @@ impl Reader<'_> {
 
     /// The size of an expression, and the number of its branches.
     fn measure(&mut self, parts: &[&Part<'_>]) -> (Size, u64) {
-        let (begun, tokens, around) = (self.work.bytes, self.tokens, mem::take(&mut self.below));
+        let begun = self.work.bytes;
+        let tokens = self.tokens;
+        let around = mem::take(&mut self.below);
         let branches = self.expression(parts);
         // Each level of the expression itself has a token, and a plain name has no levels.
         let own = (self.tokens - tokens).saturating_sub(1).min(LEVELS_MAX);
@@ -449,7 +459,9 @@ impl Reader<'_> {
         }
         let mut conditions = Conditions::default();
         for condition in split_conditions(parts) {
-            let (begun, mut branches, mut cases) = (self.work.bytes, 0, 0);
+            let begun = self.work.bytes;
+            let mut branches = 0;
+            let mut cases = 0;
             let mut before: Option<&Part<'_>> = None;
             for (i, part) in condition.iter().enumerate() {
                 let after = condition.get(i + 1);
@@ -527,7 +539,8 @@ impl Reader<'_> {
 /// Splits the definitions of the WINDOW clause, with their names, from a SELECT. SQLite copies a definition to each
 /// place that names it.
 fn take_windows<'a, 'p>(parts: &[&'a Part<'p>]) -> (Vec<(String, &'a Part<'p>)>, Vec<&'a Part<'p>>) {
-    let (mut windows, mut others): (_, Vec<&Part<'_>>) = (Vec::new(), Vec::new());
+    let mut windows = Vec::new();
+    let mut others: Vec<&Part<'_>> = Vec::new();
     for part in parts {
         match others.as_slice() {
             [.., name, word] if word.is("as") && matches!(part, Part::Group(_)) => {
@@ -562,7 +575,9 @@ impl Conditions {
 
 /// The keys of `uses`, each after the names that it uses. In a cycle, any of them may be the first.
 pub(super) fn in_order(uses: &BTreeMap<String, BTreeSet<String>>) -> Vec<&str> {
-    let (mut begun, mut ended, mut order) = (BTreeSet::new(), BTreeSet::new(), Vec::new());
+    let mut begun = BTreeSet::new();
+    let mut ended = BTreeSet::new();
+    let mut order = Vec::new();
     for first in uses.keys() {
         let mut pending = vec![first];
         while let Some(name) = pending.pop() {

@@ -21,7 +21,8 @@ const PLACES_PER_STEP: u64 = 16;
 pub(super) const FUNCTIONS: &[&str] = &["char", "format", "printf"];
 
 pub(super) fn register(conn: &Connection, call: &Arc<GuestCall>, name: &str, arguments: i32) -> rusqlite::Result<()> {
-    let (call, called) = (Arc::clone(call), name.to_owned());
+    let call = Arc::clone(call);
+    let called = name.to_owned();
     let flags = FunctionFlags::SQLITE_UTF8 | FunctionFlags::SQLITE_INNOCUOUS | FunctionFlags::SQLITE_DETERMINISTIC;
     scalar(conn, name, arguments, flags, move |ctx| answer(&call, &called, ctx))
 }

@@ -151,7 +151,9 @@ fn indented(json: &[u8], indent: &[u8], bytes_max: u64) -> rusqlite::Result<Vec<
         }
         Ok(())
     };
-    let (mut level, mut in_text, mut escaped) = (0_usize, false, false);
+    let mut level = 0_usize;
+    let mut in_text = false;
+    let mut escaped = false;
     let mut rest = json.iter().copied().peekable();
     while let Some(byte) = rest.next() {
         if in_text {

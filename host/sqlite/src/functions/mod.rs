@@ -290,7 +290,8 @@ pub(crate) fn install(conn: &Connection, call: &Arc<GuestCall>) -> rusqlite::Res
 }
 
 fn register_refused(conn: &Connection, call: &Arc<GuestCall>, name: String, arguments: i32) -> rusqlite::Result<()> {
-    let (p, called) = (Arc::clone(call), name.clone());
+    let p = Arc::clone(call);
+    let called = name.clone();
     conn.create_scalar_function(
         name.as_str(),
         arguments,

@@ -75,7 +75,8 @@ impl Pattern {
         let Some(tokens) = &self.tokens else { return Ok(false) };
         let text = until_nul(text);
         let mut work: u64 = 0;
-        let (mut token, mut rest) = (0, text);
+        let mut token = 0;
+        let mut rest = text;
         // Where to continue after a mismatch: at the newest `Any`, which then takes one more character.
         let mut retry: Option<(usize, &[u8])> = None;
         let matched = loop {

@@ -21,9 +21,11 @@ pub(super) fn register(conn: &Connection, call: &Arc<GuestCall>) -> rusqlite::Re
     let flags = FunctionFlags::SQLITE_UTF8 | FunctionFlags::SQLITE_INNOCUOUS | FunctionFlags::SQLITE_DETERMINISTIC;
     let is_lifted = Arc::new(AtomicBool::new(false));
     for function in &FUNCTIONS {
-        let (call, is_lifted) = (Arc::clone(call), Arc::clone(&is_lifted));
+        let call = Arc::clone(call);
+        let is_lifted = Arc::clone(&is_lifted);
         scalar(conn, function.name, -1, flags, move |ctx| {
-            let (rules, reach) = (call.text_rules(), call.meter.value_bytes());
+            let rules = call.text_rules();
+            let reach = call.meter.value_bytes();
             if is_lifted.swap(false, Relaxed) {
                 limit_values(ctx, reach)?;
             }

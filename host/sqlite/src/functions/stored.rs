@@ -34,7 +34,8 @@ type Function = Box<dyn Fn(&[ValueRef<'_>], bool) -> rusqlite::Result<Answer> + 
 
 /// Registers a function that SQLite allows in indexes and generated columns.
 pub(super) fn register(conn: &Connection, name: &str, arguments: i32, function: Function) -> rusqlite::Result<()> {
-    let (name, flags) = (CString::new(name)?, ffi::SQLITE_UTF8 | ffi::SQLITE_INNOCUOUS | ffi::SQLITE_DETERMINISTIC);
+    let name = CString::new(name)?;
+    let flags = ffi::SQLITE_UTF8 | ffi::SQLITE_INNOCUOUS | ffi::SQLITE_DETERMINISTIC;
     let data = Box::into_raw(Box::new(function)).cast();
     // SAFETY: the connection is open. SQLite owns `data` from here on, also if this fails, and passes it to `forget` once.
     let code = unsafe {
@@ -116,7 +117,8 @@ unsafe fn give(context: *mut ffi::sqlite3_context, answer: rusqlite::Result<Answ
             Ok(Answer::Integer(integer)) => ffi::sqlite3_result_int64(context, integer),
             Ok(Answer::Real(real)) => ffi::sqlite3_result_double(context, real),
             Ok(Answer::Text(text)) => {
-                let (length, encoding) = (text.len() as u64, ffi::SQLITE_UTF8 as u8);
+                let length = text.len() as u64;
+                let encoding = ffi::SQLITE_UTF8 as u8;
                 ffi::sqlite3_result_text64(context, text.as_ptr().cast(), length, ffi::SQLITE_TRANSIENT(), encoding);
             }
             Ok(_) => ffi::sqlite3_result_null(context),

@@ -43,7 +43,8 @@ pub(super) fn register(conn: &Connection, call: &Arc<GuestCall>, name: &str, arg
         "like" => scalar(conn, name, arguments, flags, move |ctx| like(&call, ctx)),
         "glob" => scalar(conn, name, arguments, flags, move |ctx| glob(&call, ctx)),
         _ => {
-            let (left, right) = (name != "rtrim", name != "ltrim");
+            let left = name != "rtrim";
+            let right = name != "ltrim";
             scalar(conn, name, arguments, flags, move |ctx| trim(&call, ctx, left, right))
         }
     }
@@ -72,7 +73,8 @@ fn charge_comparisons(call: &GuestCall, comparisons: u64) -> rusqlite::Result<()
 }
 
 fn instr(call: &GuestCall, ctx: &Context<'_>) -> rusqlite::Result<Answer> {
-    let (hay, needle) = (ctx.get_raw(0), ctx.get_raw(1));
+    let hay = ctx.get_raw(0);
+    let needle = ctx.get_raw(1);
     let as_bytes = matches!((hay, needle), (ValueRef::Blob(_), ValueRef::Blob(_)));
     let (Some(hay), Some(needle)) = (text(call, hay)?, text(call, needle)?) else { return Ok(Answer::Null) };
     charge_bytes(call, hay.len() + needle.len())?;

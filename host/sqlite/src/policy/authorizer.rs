@@ -286,7 +286,8 @@ impl Policy {
             }
             AuthAction::DropIndex { index_name, table_name } => self.authorize_ddl(&[index_name, table_name]),
             AuthAction::CreateTrigger { trigger_name, table_name } => {
-                let (name, table) = (trigger_name.to_owned(), table_name.to_owned());
+                let name = trigger_name.to_owned();
+                let table = table_name.to_owned();
                 self.create(Some(Created::Trigger { name, table }));
                 self.authorize_ddl(&[trigger_name, table_name])
             }

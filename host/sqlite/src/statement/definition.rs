@@ -25,7 +25,8 @@ pub(super) fn check(context: &Context<'_>, sql: &str) -> Result<(), SqlEnd> {
     let is_copy = parts.get(1).is_some_and(|kind| kind.is("table"))
         && !context.policy.alters()
         && parts.iter().any(|part| part.is("as"));
-    let (refusal, defaults) = (refused_call(&parts, context.policy.makes_index()), defaults(sql));
+    let refusal = refused_call(&parts, context.policy.makes_index());
+    let defaults = defaults(sql);
     if is_copy || (refusal.is_none() && defaults.is_empty()) || exists(context)? {
         return Ok(());
     }
@@ -73,7 +74,8 @@ fn literal<'p>(mut argument: &'p [Part<'_>]) -> ValueRef<'p> {
 
 /// The defaults that are in parentheses, with these. All others are literals.
 fn defaults(sql: &str) -> Vec<&str> {
-    let (mut tokens, mut found) = (Tokens::of(sql), Vec::new());
+    let mut tokens = Tokens::of(sql);
+    let mut found = Vec::new();
     while tokens.any(|token| token.is("default")) {
         let from = tokens.rest();
         if Tokens::of(from).next() != Some(Token::Sign(b'(')) {

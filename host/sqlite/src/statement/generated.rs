@@ -28,7 +28,8 @@ impl Database {
         let sql = format!("SELECT count(typeof({})) FROM {}", quote(&column), quote(table));
         match self.run(&sql, &[], &mut SteppedOver) {
             Err(SqlEnd::Guest(error)) => {
-                let (table, sqlite) = (table.to_owned(), error.into_message());
+                let table = table.to_owned();
+                let sqlite = error.into_message();
                 Err(ends(Cause::ColumnNotComputable { table, column, sqlite }))
             }
             ended => ended.map(drop),

@@ -133,7 +133,8 @@ fn step(
         let keys = context.keys()?;
         context.policy.effects().keep_to(Some((keys, reach > KEY_BYTES_MAX)));
     }
-    let (offset, allowance) = (prepared.offset, if prepared.searches { context.allowance() } else { 0 });
+    let offset = prepared.offset;
+    let allowance = if prepared.searches { context.allowance() } else { 0 };
     let has_frames = context.bound.counts_programs() && (kind.ddl || prepared.reserve.has_subprograms());
     let statement = prepared.statement();
     sink.begin(statement);

@@ -35,7 +35,8 @@ impl Database {
             self.used.iter_mut().for_each(|all| all.add_all(&spent.used));
             return Ok(rows.clone());
         }
-        let (steps_before, drawn) = (self.steps_left(), self.policy.call.entry.drawn());
+        let steps_before = self.steps_left();
+        let drawn = self.policy.call.entry.drawn();
         let earlier = self.used.replace(Used::default());
         let ended = self.query_alone(sql, params);
         let used = std::mem::replace(&mut self.used, earlier).unwrap_or_default();

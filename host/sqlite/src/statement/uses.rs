@@ -40,7 +40,8 @@ impl Database {
         if self.used.is_none() {
             return Ok(());
         }
-        let (uses, used) = (self.uses(sql)?, self.used.get_or_insert_default());
+        let uses = self.uses(sql)?;
+        let used = self.used.get_or_insert_default();
         for (table, key) in uses.iter() {
             let value = key.as_ref().filter(|_| has_succeeded).and_then(|key| match key {
                 Key::Parameter(place) => params.get(*place),
@@ -56,8 +57,11 @@ impl Database {
             return Ok(Arc::clone(uses));
         }
         let mut context = Context::of(self)?;
-        let (conn, policy, definitions) = (context.conn, context.policy, context.definitions()?);
-        let (mut tables, mut whole) = (Tables::new(), Vec::new());
+        let conn = context.conn;
+        let policy = context.policy;
+        let definitions = context.definitions()?;
+        let mut tables = Tables::new();
+        let mut whole = Vec::new();
         for name in names(sql).into_iter().filter(|name| definitions.has(name)) {
             let columns = policy.as_host(|| columns(conn, &name));
             match columns.map_err(|e| SqlEnd::Ended(fault("cannot read the columns of a table", e).into()))? {

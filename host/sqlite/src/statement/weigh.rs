@@ -30,7 +30,8 @@ pub(super) fn weigh(
     definition_bytes: usize,
     least: i32,
 ) -> Result<i32, SqlEnd> {
-    let (kind, passed) = (prepared.kind, params.iter().map(bytes).sum::<usize>());
+    let kind = prepared.kind;
+    let passed = params.iter().map(bytes).sum::<usize>();
     let reserve = prepared.reserve;
     if reserve.is_large() {
         context.read_program(sql, |program| prepared.reserve.narrow(program, &lengths(params)))?;

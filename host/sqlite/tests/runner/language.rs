@@ -83,7 +83,9 @@ fn expand(sql: &str, number: Option<u64>) -> Result<String, String> {
 
 /// Splits parameters at commas outside of quotes.
 fn split(params: &str) -> Vec<&str> {
-    let (mut parts, mut from, mut quoted) = (Vec::new(), 0, false);
+    let mut parts = Vec::new();
+    let mut from = 0;
+    let mut quoted = false;
     for (at, c) in params.char_indices() {
         match c {
             '\'' => quoted = !quoted,

@@ -223,7 +223,8 @@ impl World {
         let effects = writer.effects();
         let mut hasher = blake3::Hasher::new();
         let ddl = effects.hash_rows(&mut hasher);
-        let (grown, tables) = (effects.grown(), effects.take_tables());
+        let grown = effects.grown();
+        let tables = effects.take_tables();
         if end == End::Done {
             self.host("RELEASE _telegraft_entry")?;
             self.data_bytes = self.data_bytes.saturating_add_signed(grown);
@@ -283,7 +284,8 @@ impl World {
             cancellation.cancel();
         }
         let outcomes = run(database, &entry.statements, entry.reply == Reply::AsTheStatements);
-        let (steps, was_canceled) = (database.leave_guest().sql_steps, database.is_canceled());
+        let steps = database.leave_guest().sql_steps;
+        let was_canceled = database.is_canceled();
         database.host().execute_batch("COMMIT -- _telegraft_")?;
         // The outcomes of a canceled read depend on the moment.
         let outcomes = if was_canceled { vec![Outcome::Canceled] } else { outcomes? };

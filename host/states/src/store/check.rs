@@ -56,7 +56,8 @@ impl Store {
         let base = live.map(|live| self.base_of(live)).transpose()?.flatten();
         let all: Vec<&State> = states.iter().chain(base.as_ref().map(|base| &base.state)).map(Arc::as_ref).collect();
         let end = all.iter().map(|state| state.chunks()).chain(live.map(Image::chunks)).max().unwrap_or(0);
-        let (mut checked, mut would_spread) = (Checked::default(), false);
+        let mut checked = Checked::default();
+        let mut would_spread = false;
         let mut live_fault = None;
         for number in chunks.start..end {
             if number >= chunks.end && live_fault.is_none() {

@@ -106,7 +106,8 @@ impl Store {
 
     fn register(self: &Arc<Self>, list: (List, Id)) -> Result<Arc<State>, MachineFault> {
         let path = self.chunks_path(list.0.file);
-        let (state, mut open) = (Arc::new(State::new(list, path, self.clone())?), self.open.lock());
+        let state = Arc::new(State::new(list, path, self.clone())?);
+        let mut open = self.open.lock();
         open.retain(|state| state.strong_count() > 0);
         open.push(Arc::downgrade(&state));
         Ok(state)

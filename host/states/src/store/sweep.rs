@@ -77,7 +77,8 @@ impl Found {
 
 /// The checksum at the end of a list. Most lists have several names.
 fn id_of(path: &Path) -> Option<Id> {
-    let (file, mut id) = (File::open(path).ok()?, Id::default());
+    let file = File::open(path).ok()?;
+    let mut id = Id::default();
     file.read_exact_at(&mut id, file.metadata().ok()?.size().checked_sub(size_of::<Id>() as u64)?).ok()?;
     Some(id)
 }
@@ -126,7 +127,8 @@ impl Store {
     }
 
     fn find(&self) -> Result<Found, MachineFault> {
-        let (_nothing_moves, mut found) = (self.names.write(), Found::default());
+        let _nothing_moves = self.names.write();
+        let mut found = Found::default();
         found.add_folder(&self.machine)?;
         let open: Vec<_> = self.open.lock().iter().filter_map(Weak::upgrade).collect();
         for state in open.iter().filter(|state| !found.lists.contains(&state.id)) {

@@ -149,10 +149,12 @@ impl Store {
         self.create_folder()?;
         self.note_garbage();
         let number = base.as_ref().map_or_else(|| unused(files), |base| base.state.list.file);
-        let (path, gaps) = (self.chunks_path(number), files.entry(number).or_default());
+        let path = self.chunks_path(number);
+        let gaps = files.entry(number).or_default();
         let failed = |error| file_fault("write", &path, error);
         let file = File::options().write(true).create(true).truncate(false).open(&path).map_err(failed)?;
-        let (end, mut places) = (file.metadata().map_err(failed)?.len(), Vec::with_capacity(image.chunks()));
+        let end = file.metadata().map_err(failed)?.len();
+        let mut places = Vec::with_capacity(image.chunks());
         for number in 0..image.chunks() {
             let earlier = base.as_ref().and_then(|base| base.state.list.places.get(number));
             let earlier = earlier.filter(|place| place.range().end <= end);

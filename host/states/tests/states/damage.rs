@@ -12,7 +12,8 @@ const CHUNKS: &str = "states/chunks-1";
 
 /// A database with a value that fills some chunks, and a part of that value. No compression changes it.
 fn with_secret(rng: &mut Rng) -> (Live, Vec<u8>) {
-    let (live, value) = (Live::new(rng), noise(rng, 100_000));
+    let live = Live::new(rng);
+    let value = noise(rng, 100_000);
     put(&live.writer, KEYS, &value);
     put(&live.writer, KEYS + 1, &noise(rng, 100_000));
     (live, value[50_000..50_016].to_vec())
@@ -55,9 +56,11 @@ fn a_deleted_row_is_erased_with_its_last_state() {
 #[test]
 fn a_damaged_chunk_is_mended_for_all_its_states_while_the_database_has_it() {
     let (live, secret) = with_secret(&mut Rng::with_seed(2));
-    let (first, copy) = (live.take("1.state"), live.copy());
+    let first = live.take("1.state");
+    let copy = live.copy();
     put(&live.writer, 0, b"other");
-    let (mut states, at) = (vec![first, live.take("2.state")], find(&live, &secret).unwrap());
+    let mut states = vec![first, live.take("2.state")];
+    let at = find(&live, &secret).unwrap();
     flip(&live, CHUNKS, at);
     assert!(compare(&*states[0], &copy).unwrap_err().contains("is damaged"));
     assert_eq!(check(&live, &states), Checked { mended: 1, ..Checked::default() });
@@ -123,7 +126,8 @@ fn check_with_old(live: &Live, state: &Arc<State>) -> Checked {
 #[test]
 fn a_check_mends_all_later_chunks_before_it_reports_a_damaged_page() {
     let (mut live, secret) = with_secret(&mut Rng::with_seed(6));
-    let (state, copy) = (live.take("1.state"), live.copy());
+    let state = live.take("1.state");
+    let copy = live.copy();
     live.while_closed(|_| {});
     flip(&live, DATABASE, 50_000);
     flip_part(&live, CHUNKS, &secret);
@@ -136,7 +140,8 @@ fn a_check_mends_all_later_chunks_before_it_reports_a_damaged_page() {
 #[test]
 fn a_chunk_is_mended_from_a_state_that_has_its_own_copy() {
     let (live, secret) = with_secret(&mut Rng::with_seed(7));
-    let (first, copy) = (live.take("1.state"), live.copy());
+    let first = live.take("1.state");
+    let copy = live.copy();
     live.store.begin_anew().unwrap();
     live.take("2.state");
     delete_secret(&live);
@@ -148,7 +153,8 @@ fn a_chunk_is_mended_from_a_state_that_has_its_own_copy() {
 #[test]
 fn a_chunk_is_mended_from_a_database_that_is_damaged_in_another_of_its_pages() {
     let (live, secret) = with_secret(&mut Rng::with_seed(8));
-    let (state, copy) = (live.take("1.state"), live.copy());
+    let state = live.take("1.state");
+    let copy = live.copy();
     let at = copy.windows(secret.len()).position(|window| window == secret).unwrap();
     fs::write(live.path("old.db"), &copy).unwrap();
     flip_part(&live, CHUNKS, &secret);
@@ -164,7 +170,8 @@ fn a_chunk_is_mended_from_a_database_that_is_damaged_in_another_of_its_pages() {
 #[test]
 fn a_chunk_is_mended_from_an_old_frame_of_a_wal() {
     let (live, secret) = with_secret(&mut Rng::with_seed(9));
-    let (state, copy) = (live.take("1.state"), live.copy());
+    let state = live.take("1.state");
+    let copy = live.copy();
     delete_secret(&live);
     fs::copy(live.path(DATABASE), live.path("old.db")).unwrap();
     fs::copy(live.path(WAL), live.path("old.db-wal")).unwrap();

@@ -48,7 +48,8 @@ pub fn put(writer: &Connection, key: u32, value: &[u8]) {
 pub fn write(writer: &Connection, rng: &mut Rng) {
     writer.execute_batch("BEGIN; SAVEPOINT part").unwrap();
     for _ in 0..rng.choice([1, 1, 3, 40]).unwrap() {
-        let (key, bytes) = (rng.u32(..KEYS), rng.usize(..6_000));
+        let key = rng.u32(..KEYS);
+        let bytes = rng.usize(..6_000);
         match rng.u8(..20) {
             0 => writer.execute_batch(&format!("DELETE FROM t WHERE k BETWEEN {key} AND {key} + 5")).unwrap(),
             1 => writer.execute_batch("ROLLBACK TO part").unwrap(),

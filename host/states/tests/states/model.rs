@@ -67,7 +67,8 @@ fn spoil(name: &Path, synced: &[u8], bytes: &mut Vec<u8>, rng: &mut Rng) {
         changed.into_iter().for_each(|at| bytes[at] = 0xa5);
     } else if let Some((first, last)) = changed.first().zip(changed.last()) {
         // The WAL's salts are random, and must not decide how many numbers are drawn.
-        let (share, garbage) = (rng.f64(), rng.usize(..9_000));
+        let share = rng.f64();
+        let garbage = rng.usize(..9_000);
         bytes.truncate(first + ((last - first) as f64 * share) as usize);
         bytes.extend(noise(rng, garbage));
     }
@@ -77,7 +78,8 @@ impl Model {
     /// Returns the rare cases that have occurred, or the first difference.
     fn run(seed: u64, bug: Option<Bug>) -> Result<BTreeSet<&'static str>, String> {
         let mut rng = Rng::with_seed(seed);
-        let (live, (pins, lists, unlisted, seen)) = (Live::new(&mut rng), Default::default());
+        let live = Live::new(&mut rng);
+        let (pins, lists, unlisted, seen) = Default::default();
         let mut model = Model { rng, bug, pins, lists, unlisted, live, seen };
         model.take()?;
         (0..STEPS).try_for_each(|step| model.step().map_err(|why| format!("seed {seed}, step {step}: {why}")))?;
@@ -126,7 +128,8 @@ impl Model {
 
     /// Takes the state of the newest commit or of an earlier one, and may remove another state.
     fn take(&mut self) -> Outcome {
-        let (at, name) = (self.rng.usize(..=self.pins.len()), format!("{}.state", self.rng.u64(..)));
+        let at = self.rng.usize(..=self.pins.len());
+        let name = format!("{}.state", self.rng.u64(..));
         let (pinned, copy) =
             if at < self.pins.len() { self.pins.remove(at) } else { (self.live.pin(), self.live.copy()) };
         let state = self.live.store.take(&pinned, Some(&self.live.path(&name)), &mut Effort::at_once()).unwrap();
@@ -168,7 +171,8 @@ impl Model {
 
     /// Replaces the database by an earlier state, which may be shrunk.
     fn replace(&mut self) -> Outcome {
-        let ((state, _), new) = (self.draw()?, self.live.path("new.db"));
+        let (state, _) = self.draw()?;
+        let new = self.live.path("new.db");
         if self.rng.bool() {
             let opened = Opened::new(state, &self.live.path("opened")).unwrap();
             assert!(compact(opened.path(), &new, &|| false).unwrap() == Compacted::Done);
@@ -186,8 +190,10 @@ impl Model {
     fn send(&mut self) -> Outcome {
         self.compare_all()?;
         let states: Vec<_> = (0..).zip(self.lists.iter().map(|(name, _)| self.open(name).unwrap())).collect();
-        let (folder, (id, bytes)) = (tempfile::tempdir().unwrap(), Bundle::describe(&states));
-        let (store, path) = (Store::of(folder.path()), |name: &str| folder.path().join(name));
+        let folder = tempfile::tempdir().unwrap();
+        let (id, bytes) = Bundle::describe(&states);
+        let store = Store::of(folder.path());
+        let path = |name: &str| folder.path().join(name);
         Plain::write(&Bundle::new(&states), &path("bundle"), &mut Effort::at_once()).unwrap();
         assert_eq!(fs::metadata(path("bundle")).unwrap().len(), bytes);
         assert!(Bundle::is_intact(&path("bundle"), &id).unwrap());
@@ -214,7 +220,8 @@ impl Model {
         let writers = [connect(overlay.path()), connect(&folder.path().join(DATABASE))];
         let mut images = vec![(base, copy)];
         for _ in 0..3 {
-            let (seed, copies) = (self.rng.u64(..), self.rng.bool());
+            let seed = self.rng.u64(..);
+            let copies = self.rng.bool();
             writers.iter().for_each(|writer| write(writer, &mut Rng::with_seed(seed)));
             writers.iter().filter(|_| copies).for_each(|writer| checkpoint(writer, "PASSIVE"));
             let forked = fork(&Pinned::newest(&overlay).unwrap(), &mut Effort::at_once()).unwrap();
@@ -227,7 +234,8 @@ impl Model {
 
     /// Commits twice and begins a state, and continues with what a disk may have kept of that.
     fn lose_power(&mut self) -> Outcome {
-        let (like, synced) = (self.draw()?.0, files_in(self.live.folder.path()));
+        let like = self.draw()?.0;
+        let synced = files_in(self.live.folder.path());
         let mut commits = vec![self.live.copy()];
         for is_pinned in [true, false] {
             write(&self.live.writer, &mut self.rng);
@@ -243,7 +251,8 @@ impl Model {
             spoil(&name, synced.get(&name).map_or(&[], Vec::as_slice), &mut bytes, &mut self.rng);
             fs::write(folder.path().join(name), bytes).unwrap();
         }
-        let (file, recovered) = (Watched::new(&folder.path().join(DATABASE)).unwrap(), plain_copy(folder.path()));
+        let file = Watched::new(&folder.path().join(DATABASE)).unwrap();
+        let recovered = plain_copy(folder.path());
         let newest = commits.iter().position(|commit| *commit == recovered).expect("SQLite has lost a synced commit");
         for (pinned, copy) in std::mem::take(&mut self.pins) {
             if let Some(again) = Pinned::again(&file, pinned.position()).unwrap() {

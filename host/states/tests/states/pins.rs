@@ -10,7 +10,8 @@ use crate::live::{Live, WAL, checkpoint, compare, connect, put, write};
 
 #[test]
 fn pages_are_found_in_each_region_of_the_index_of_a_long_wal() {
-    let (live, mut pins) = (Live::new(&mut Rng::with_seed(1)), Vec::new());
+    let live = Live::new(&mut Rng::with_seed(1));
+    let mut pins = Vec::new();
     let frames = || fs::metadata(live.path(WAL)).unwrap().len() / (24 + 4_096);
     put(&live.writer, 7, &[0; 8]);
     // The first region ends with frame 4,062, and the second one 4,096 later. Each of these commits has one frame.
@@ -36,7 +37,9 @@ fn rows(reader: &Connection) -> Vec<(u32, Vec<u8>)> {
 fn a_state_has_the_rows_of_its_commit_while_another_thread_commits_and_restarts_the_wal() {
     let mut rng = Rng::with_seed(2);
     let live = Live::new(&mut rng);
-    let (file, store, folder) = (live.file.clone(), live.store.clone(), live.path("opened"));
+    let file = live.file.clone();
+    let store = live.store.clone();
+    let folder = live.path("opened");
     let taker = thread::spawn(move || {
         for _ in 0..25 {
             let pinned = Pinned::newest(&file).unwrap();

@@ -80,7 +80,8 @@ pub fn check(file: &Path) -> Result<Built, BuildError> {
     let is_imported = |version: &&str| imports.contains(&interface("store", version));
     let version = VERSIONS.into_iter().find(is_exported).or_else(|| VERSIONS.into_iter().find(is_imported));
     let version = version.unwrap_or(VERSIONS[0]);
-    let (machine, downgrade) = (interface("machine", version), interface("downgrade", version));
+    let machine = interface("machine", version);
+    let downgrade = interface("downgrade", version);
     let offered = OFFERED.map(|name| interface(name, version));
     if let Some(foreign) = imports.iter().find(|name| !offered.contains(name)) {
         return Err(wrong(format!(

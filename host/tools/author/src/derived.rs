@@ -109,10 +109,12 @@ fn written(project: &Path, manifest: &Manifest) -> Result<Option<PathBuf>, Build
     let real = |place: &PathBuf| project.join(place).canonicalize().ok();
     let has_service =
         |text: String| text.split(['\n', ';']).any(|part| part.split_whitespace().next() == Some("service"));
-    let (mut waiting, mut found) = (vec![manifest.proto_root.clone()], Vec::new());
+    let mut waiting = vec![manifest.proto_root.clone()];
+    let mut found = Vec::new();
     while let Some(folder) = waiting.pop() {
         for entry in fs::read_dir(project.join(&folder)).into_iter().flatten().flatten() {
-            let (name, place) = (entry.file_name(), folder.join(entry.file_name()));
+            let name = entry.file_name();
+            let place = folder.join(entry.file_name());
             if name.to_string_lossy().starts_with('.') || name == "node_modules" {
                 continue;
             }

@@ -58,7 +58,8 @@ impl Generated {
 
     /// A digest of the files in a folder of `.telegraft`, wherever the project is. `counts` gets paths relative to that folder.
     pub(crate) fn digest_of(&self, name: &str, counts: fn(&Path) -> bool) -> Result<String, BuildError> {
-        let (mut waiting, mut lines) = (vec![PathBuf::new()], Vec::new());
+        let mut waiting = vec![PathBuf::new()];
+        let mut lines = Vec::new();
         while let Some(place) = waiting.pop() {
             let path = self.path(name).join(&place);
             if path.is_dir() {
@@ -104,7 +105,8 @@ fn copy(from: &Path, to: &Path) -> Result<(), BuildError> {
     fs::create_dir_all(to).map_err(BuildError::at(to))?;
     for entry in fs::read_dir(from).map_err(BuildError::at(from))? {
         let entry = entry.map_err(BuildError::at(from))?;
-        let (path, name) = (entry.path(), entry.file_name());
+        let path = entry.path();
+        let name = entry.file_name();
         let shown = name.to_string_lossy();
         if shown.starts_with('.') || shown.ends_with(".wasm") || NO_SOURCES.contains(&shown.as_ref()) {
             continue;

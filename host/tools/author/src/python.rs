@@ -99,7 +99,8 @@ pub fn build(project: &Path, manifest: &Manifest, out: &Path, say: &mut dyn FnMu
         made.write("generated/telegraft_program.py", &format!("PROGRAM = {}\n", library::program()))?;
     }
     // No two builds give the same bytes, and a deployment would take each for a new module.
-    let (sources, kept) = (made.digest_of("sources", |_| true)?, made.path(COMPONENT));
+    let sources = made.digest_of("sources", |_| true)?;
+    let kept = made.path(COMPONENT);
     // `requirements.txt` need not pin their versions.
     let packages = made.digest_of(GUEST_PACKAGES, is_of_package)?;
     let callees = Digest::of(&service::with_callees(project, manifest)?).to_string();
@@ -266,7 +267,8 @@ fn prepare(project: &Path, made: &Generated, say: &mut dyn FnMut(&str)) -> Resul
     } else {
         format!("{}\n{IMPORT_LIBRARY}", made.path("library").display())
     };
-    let (build, guest) = (build + &named_files(&build_file), guest + &named_files(&guest_file));
+    let build = build + &named_files(&build_file);
+    let guest = guest + &named_files(&guest_file);
     let texts = [&*interpreter.to_string_lossy(), &build, &guest, &start, PREPARE_PACKAGES];
     let python = made.path("venv/bin/python");
     if made.is_made_from("python", &texts) && python.exists() {
@@ -283,7 +285,8 @@ fn prepare(project: &Path, made: &Generated, say: &mut dyn FnMut(&str)) -> Resul
 
     // Makes the packages visible to native tests.
     let site = site_packages(&python)?.join("telegraft.pth");
-    let (packages, generated) = (made.path(GUEST_PACKAGES), made.path("generated"));
+    let packages = made.path(GUEST_PACKAGES);
+    let generated = made.path("generated");
     let lines = format!("{}\n{}\n{start}\n", packages.display(), generated.display());
     fs::write(&site, lines).map_err(BuildError::at(&site))?;
     made.made_from("python", &texts)
@@ -296,7 +299,8 @@ fn named_files(requirements: &Path) -> String {
 
 /// The files that requirements name at any depth, with their digests: further requirements, constraints and wheels.
 pub(crate) fn files_named_in(requirements: &Path) -> BTreeMap<PathBuf, String> {
-    let (mut waiting, mut found) = (vec![requirements.to_owned()], BTreeMap::new());
+    let mut waiting = vec![requirements.to_owned()];
+    let mut found = BTreeMap::new();
     while let Some(file) = waiting.pop() {
         let text = telegraft_ports::input::text(&file).unwrap_or_default();
         let lines = text.lines().filter_map(|line| line.split('#').next());
@@ -321,7 +325,8 @@ fn install_packages(
     requirements: &Path,
     say: &mut dyn FnMut(&str),
 ) -> Result<(), BuildError> {
-    let (python, packages) = (made.path("venv/bin/python"), made.clear(GUEST_PACKAGES)?);
+    let python = made.path("venv/bin/python");
+    let packages = made.clear(GUEST_PACKAGES)?;
     fs::create_dir_all(&packages).map_err(BuildError::at(&packages))?;
     let mut command = pip(&python);
     command.args(["--only-binary=:all:", "--no-compile", "--python-version", GUEST_PYTHON]);

@@ -155,13 +155,15 @@ fn ask_tools(module: &Path, manifest: &Manifest) -> Option<Vec<PathBuf>> {
 pub fn with_node_settings(project: &Path, sources: &[PathBuf]) -> Vec<PathBuf> {
     let project = project.canonicalize().unwrap_or_else(|_| project.to_owned());
     let sources = own(&project, sources);
-    let (mut waiting, mut found) = (around(&sources, &TYPESCRIPT_SETTINGS), BTreeSet::new());
+    let mut waiting = around(&sources, &TYPESCRIPT_SETTINGS);
+    let mut found = BTreeSet::new();
     while let Some(file) = waiting.pop() {
         if !found.insert(file.clone()) {
             continue;
         }
         // The file may have comments, so it is not parsed. The key has a string, or a list of them.
-        let (settings, folder) = (text(&file), file.parent().unwrap_or(&project));
+        let settings = text(&file);
+        let folder = file.parent().unwrap_or(&project);
         let values = settings.split("\"extends\"").skip(1).filter_map(|rest| rest.split("\":").next());
         for base in values.flat_map(|value| value.split('"')) {
             let names = ["", ".json", "/tsconfig.json"].map(|ending| format!("{base}{ending}"));

@@ -74,7 +74,8 @@ fn builder(project: &Path, manifest: &Manifest) -> Result<Builder, BuildError> {
         if let Some(other) =
             other.filter(|other| other.canonicalize().is_ok_and(|other| Some(other) != file.canonicalize().ok()))
         {
-            let (name, other) = (name.display(), other.display());
+            let name = name.display();
+            let other = other.display();
             return Err(wrong(&format!(
                 "whose file {name} has the same name as {other}. Protobuf tells files apart by their names, so rename \
                  one of them, also in `proto` of its {MANIFEST_FILE}"

@@ -111,7 +111,8 @@ fn scan_folder(
     let Ok(entries) = fs::read_dir(folder) else { return };
     let out = Manifest::load(folder).ok().map(|manifest| manifest.out(folder));
     for entry in entries.flatten() {
-        let (path, name) = (entry.path(), entry.file_name());
+        let path = entry.path();
+        let name = entry.file_name();
         let Some(name) = name.to_str() else { continue };
         let generated =
             GENERATED.contains(&name) || name.starts_with('.') || WRITTEN.iter().any(|ending| name.ends_with(ending));

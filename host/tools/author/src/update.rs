@@ -72,7 +72,8 @@ pub(crate) fn complete(project: &Path, manifest: &Manifest, say: &mut dyn FnMut(
     if has_copied_library(project) {
         return Ok(());
     }
-    let (uses_node, updated) = (manifest.language.uses_node(), &mut Updated::default());
+    let uses_node = manifest.language.uses_node();
+    let updated = &mut Updated::default();
     // An installation supplies the library of Node.js.
     if !uses_node || packages::root_of(project).is_none() {
         depend_on_library(project, manifest, updated, say)?;
@@ -87,7 +88,8 @@ pub(crate) fn complete(project: &Path, manifest: &Manifest, say: &mut dyn FnMut(
 /// Fails if the folder is no project, or if a file operation or npm fails. The update can then be repeated.
 pub fn update(project: &Path, say: &mut dyn FnMut(&str)) -> Result<Updated, BuildError> {
     let manifest = Manifest::load(project)?;
-    let (has_copy, mut updated) = (has_copied_library(project), Updated::default());
+    let has_copy = has_copied_library(project);
+    let mut updated = Updated::default();
     depend_on_library(project, &manifest, &mut updated, say)?;
     if manifest.language == Language::Python {
         let template = files_of(&manifest.name, manifest.language)?.remove(Path::new(PYTHON_TOOLS)).unwrap_or_default();
@@ -154,7 +156,8 @@ fn lacks_forwarders(project: &Path, manifest: &Manifest) -> bool {
 
 /// Removes the files of a copy that are as they were written. The others move to a hidden folder, which no build reads.
 fn remove_copy(project: &Path, updated: &mut Updated) -> Result<(), BuildError> {
-    let (record, mut aside) = (text(&project.join(RECORD)), PathBuf::from(".telegraft.old"));
+    let record = text(&project.join(RECORD));
+    let mut aside = PathBuf::from(".telegraft.old");
     while fs::symlink_metadata(project.join(&aside)).is_ok() {
         aside.as_mut_os_string().push(".old");
     }

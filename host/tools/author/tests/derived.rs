@@ -21,7 +21,8 @@ pub fn check_derived(project: &Path) -> Result<()> {
         fs::write(folder.join("telegraft.toml"), manifest)?;
         fs::write(folder.join("module.ts"), source)?;
     }
-    let (desk, mut said) = (both.path().join("desk"), String::new());
+    let desk = both.path().join("desk");
+    let mut said = String::new();
     fs::write(desk.join("proto/desk.proto"), include_str!("derived/desk.proto"))?;
     let built = build(&desk, &mut |line| said.push_str(line)).map_err(|error| anyhow!("{error:?}"))?;
     ensure!(said.contains("the written service has Purge"), "{said}");

@@ -144,7 +144,8 @@ fn code_of(name: &str) -> Result<Code> {
 fn check(language: Language, tests: &[&str], main: &str, (named, unnamed): (&str, &str)) -> Result<()> {
     let (_folder, project) = project(language)?;
     let module = std::fs::read(project.folder.join("poll.wasm"))?;
-    let (ours, theirs) = (play(telegraft_modules::POLL)?, play(&module)?);
+    let ours = play(telegraft_modules::POLL)?;
+    let theirs = play(&module)?;
     ensure!(ours == theirs, "Rust: {ours:#?}\n{language}: {theirs:#?}");
 
     run_tests(&project.folder, tests, 5)?;
@@ -166,9 +167,10 @@ fn check_replies(rig: &mut Rig, requests: &str) -> Result<()> {
         let payload = json_to_bytes(method.input(), &request.to_string())?;
         let reply = rig.ask_by_path(path.clone(), is_read(&method), payload.clone())?;
         let reply = reply.map_err(|refusal| anyhow!("{path} {request}: {refusal:?}"))?;
-        let (sent, got) = (payload.as_slice(), reply.as_ref());
-        let (sent, got) =
-            (DynamicMessage::decode(method.input(), sent)?, DynamicMessage::decode(method.output(), got)?);
+        let sent = payload.as_slice();
+        let got = reply.as_ref();
+        let sent = DynamicMessage::decode(method.input(), sent)?;
+        let got = DynamicMessage::decode(method.output(), got)?;
         ensure!(sent == got, "{path}\n{}\n{}", shown(&sent)?, shown(&got)?);
     }
     Ok(())
@@ -210,7 +212,8 @@ fn visits(rig: &mut Rig) -> Result<Vec<Outcome>> {
 fn check_bell(rig: &mut Rig) -> Result<()> {
     const HEAR: &str = "Odd_Names.V1.Users/Hear";
     let message = |name: &str| rig.pool.get_message_by_name(name).with_context(|| format!("no {name}"));
-    let (bell, peal) = (message("shop.extended.Bell")?, message("shop.extended.Peal")?);
+    let bell = message("shop.extended.Bell")?;
+    let peal = message("shop.extended.Peal")?;
     let bell = json_to_bytes(bell, r#"{"key": "tower"}"#)?;
     let selection = rig.ask_by_path(HEAR.to_owned(), true, bell.clone())?.map_err(|refusal| anyhow!("{refusal:?}"))?;
     let expected = TopicSelection { topics: vec!["tower".into()], prefixes: vec!["all/".into()] };
@@ -227,7 +230,8 @@ fn check_bell(rig: &mut Rig) -> Result<()> {
     let range = rig.reader.events(before, usize::MAX)?.map_err(|outside| anyhow!("{outside:?}"))?;
     let events = range.entries.iter().flat_map(|entry| &entry.events);
     let found: Vec<_> = events.map(|event| (event.kind(), &*event.topic, &*event.other, &event.payload[..])).collect();
-    let (door, tower) = (&*format!("{HEAR}/door"), &*format!("{HEAR}/tower"));
+    let door = &*format!("{HEAR}/door");
+    let tower = &*format!("{HEAR}/tower");
     let peal = json_to_bytes(peal, &format!(r#"{{"key": "tower", "atUs": "{at_us}"}}"#))?;
     let expected: [(_, _, _, &[u8]); 4] = [
         (stored_event::Kind::Follow, door, tower, &[]),
@@ -339,7 +343,8 @@ fn a_module_in_rust_returns_every_form_of_message() -> Result<()> {
 fn the_same_sources_in_another_folder_have_the_same_inputs_until_they_are_edited() -> Result<()> {
     let inputs = |project: &Scaffolded| build(&project.folder, &mut |_| {}).map(|built| built.inputs);
     for (language, main) in [(Language::Typescript, "module.ts"), (Language::Python, "module.py")] {
-        let ((_folder, used), other) = (project(language)?, tempfile::tempdir()?);
+        let (_folder, used) = project(language)?;
+        let other = tempfile::tempdir()?;
         let fresh = telegraft_author::new("poll", language, &other.path().join("clone"))?;
         std::fs::remove_dir_all(fresh.folder.join(".telegraft"))?;
         if language == Language::Typescript {
@@ -364,14 +369,17 @@ fn the_same_sources_in_another_folder_have_the_same_inputs_until_they_are_edited
                 let arguments = ["-xf", archive, "--strip-components=2", "projects/typescript"];
                 ensure!(Command::new("tar").args(arguments).current_dir(&project.folder).status()?.success());
             }
-            let (right, wrong, mut warned) = ("INSERT INTO polls ", "INSERT INTO pols ", String::new());
+            let right = "INSERT INTO polls ";
+            let wrong = "INSERT INTO pols ";
+            let mut warned = String::new();
             edit(&used, main, right, wrong)?;
             let edited = build(&used.folder, &mut |line| warned.push_str(line))?.inputs;
             ensure!(warned.contains("warning: module.ts:41: no such table: pols"), "{warned}");
             ensure!(edited.len() == 64 && inputs(&fresh)? != edited, "an older library: {edited}");
             edit(&fresh, main, right, wrong)?;
             ensure!(inputs(&fresh)? == edited, "an older library");
-            let (read, folder) = (telegraft_author::read_by(&fresh.folder), fresh.folder.canonicalize()?);
+            let read = telegraft_author::read_by(&fresh.folder);
+            let folder = fresh.folder.canonicalize()?;
             ensure!(read.contains(&folder.join(main)) && !read.contains(&folder), "{read:?}");
             edit(&fresh, main, wrong, right)?;
 

@@ -189,7 +189,8 @@ fn scaffold_with_compiled_dependencies(name: &str) -> Result<(File, Scaffolded)>
     fs::create_dir_all(&root)?;
     let lock = File::create(root.join("lock"))?;
     lock.lock()?;
-    let (project, kept) = (root.join("project"), root.join("kept"));
+    let project = root.join("project");
+    let kept = root.join("kept");
     if project.join("target").exists() {
         fs::rename(project.join("target"), &kept)?;
     }

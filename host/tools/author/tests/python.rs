@@ -93,7 +93,8 @@ fn check_time_and_entropy(rig: &mut Rig, project: &Path) -> Result<()> {
 
     // Another interpreter in another time zone gives the same, so every replica does.
     for case in ["clocks", "draws"] {
-        let (on_host, index) = (text(rig, "Write", case)?, rig.machine.applied_index());
+        let on_host = text(rig, "Write", case)?;
+        let index = rig.machine.applied_index();
         let native = python(project, &["-c", NATIVE_WRITE, &index.to_string(), &(EPOCH_US + index).to_string(), case])?;
         ensure!(native.1 == on_host, "{on_host}\n{}", native.1);
     }
@@ -202,7 +203,8 @@ fn check_settings_and_calling_machine(rig: &mut Rig) -> Result<()> {
     rig.succeed(Body::ChangeSettings(ChangeSettings { set, ..ChangeSettings::default() }))?;
     ensure!(text(rig, "GetSetting", "provider")? == "'https://a.invalid'");
 
-    let (principal, roles) = ("machine:venue/1".to_owned(), vec!["venue".to_owned()]);
+    let principal = "machine:venue/1".to_owned();
+    let roles = vec!["venue".to_owned()];
     rig.caller = Some(Caller { principal, roles, ..Caller::default() });
     text(rig, "Note", "a")?;
     rig.caller = None;

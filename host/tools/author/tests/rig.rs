@@ -91,7 +91,9 @@ impl Rig {
 
     /// Uploads 3 bytes of `text/plain`.
     pub fn upload(&mut self, id: &str) -> Result<()> {
-        let (size, lasts_us, content_type) = (3, u64::MAX, "text/plain".to_owned());
+        let size = 3;
+        let lasts_us = u64::MAX;
+        let content_type = "text/plain".to_owned();
         let changes = [
             Change::Reserve(ReserveFile { id: id.into(), size, lasts_us, quota_bytes: 100, ..Default::default() }),
             Change::Commit(CommitFile { id: id.into(), size, lasts_us, content_type, ..Default::default() }),

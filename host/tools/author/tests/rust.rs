@@ -50,7 +50,8 @@ fn project() -> Result<(File, Scaffolded)> {
     fs::create_dir_all(&root)?;
     let lock = File::create(root.join("lock"))?;
     lock.lock()?;
-    let (folder, kept) = (root.join("project"), root.join("kept"));
+    let folder = root.join("project");
+    let kept = root.join("kept");
     if folder.join("target").exists() {
         fs::rename(folder.join("target"), &kept)?;
     }

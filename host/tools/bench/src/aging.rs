@@ -55,10 +55,13 @@ pub async fn snapshot(
     for address in &cluster.addresses {
         take_snapshot(address).await?;
     }
-    let (mut runs, mut taken, mut p99_ms) = (Vec::new(), Vec::new(), [Vec::new(), Vec::new()]);
+    let mut runs = Vec::new();
+    let mut taken = Vec::new();
+    let mut p99_ms = [Vec::new(), Vec::new()];
     for takes in (0..rounds).flat_map(|_| [false, true]) {
         let leader = cluster.find(true).await?;
-        let (leader, is_over) = (cluster.addresses[leader].clone(), AtomicBool::new(!takes));
+        let leader = cluster.addresses[leader].clone();
+        let is_over = AtomicBool::new(!takes);
         let load = async {
             let run = measure::load(cluster, &workload, plan).await;
             is_over.store(true, Relaxed);
@@ -90,7 +93,8 @@ pub async fn snapshot(
 /// Writes `megabytes` of large values, each to the machine that `machine_of` names for its number.
 pub async fn fill(hosts: &[String], megabytes: u32, machine_of: &dyn Fn(usize) -> String) -> Result<(), Failure> {
     let values = megabytes as usize * 1_000_000 / VALUE_BYTES;
-    let (links, bar) = (Link::to_each(hosts, false, FILL_TIMEOUT)?, &progress(values as u64, "values"));
+    let links = Link::to_each(hosts, false, FILL_TIMEOUT)?;
+    let bar = &progress(values as u64, "values");
     let put = |(number, link): (usize, _)| async move {
         let mut value = vec![0_u8; VALUE_BYTES];
         rand::fill(&mut value[..]);
@@ -115,7 +119,8 @@ pub async fn restart(
     timeout: Timeout,
 ) -> Result<Value, Failure> {
     many::create(&cluster.addresses, machines - 1, cluster.addresses.len() as u32, timeout).await?;
-    let (share, mut workloads) = (Data { preload: data.preload / machines as usize, ..data }, Vec::new());
+    let share = Data { preload: data.preload / machines as usize, ..data };
+    let mut workloads = Vec::new();
     for machine in (0..machines as usize - 1).map(machine_name).chain([String::new()]) {
         workloads.push(Workload::set_up_in(machine, api, share, &cluster.addresses).await?);
     }
@@ -128,7 +133,8 @@ pub async fn restart(
         try_join_all(workloads.iter().map(|workload| workload.until_served(address, measure::PROBE_TIMEOUT))).await?;
         ready_ms.push(milliseconds(begun.elapsed()));
     }
-    let (entries, ready) = (workloads.iter().map(|workload| workload.index).sum::<u64>(), median(ready_ms.clone()));
+    let entries = workloads.iter().map(|workload| workload.index).sum::<u64>();
+    let ready = median(ready_ms.clone());
     stderr_line(format_args!(
         "a host with {} entries in {} served all of them {ready:.0} ms after its start",
         grouped(entries),
@@ -146,7 +152,9 @@ pub async fn catch_up(cluster: &mut Cluster, api: Api, data: Data) -> Result<Val
     let mut others = cluster.addresses.clone();
     let address = others.remove(follower);
     let newest = Workload::set_up(api, data, &others).await?.index;
-    let (begun, mut connection, mut logged) = (Instant::now(), None, None);
+    let begun = Instant::now();
+    let mut connection = None;
+    let mut logged = None;
     cluster.start()?;
     loop {
         let status = main_at(&address, &mut connection).await.unwrap_or_default();
@@ -160,7 +168,8 @@ pub async fn catch_up(cluster: &mut Cluster, api: Api, data: Data) -> Result<Val
         }
         tokio::time::sleep(POLL).await;
     }
-    let (entries, applied) = (newest - before, begun.elapsed());
+    let entries = newest - before;
+    let applied = begun.elapsed();
     let [logged_rate, applied_rate] =
         [logged.unwrap_or(applied), applied].map(|time| (entries as f64 / time.as_secs_f64()).round() as u64);
     stderr_line(format_args!(

@@ -265,7 +265,8 @@ impl BenchArgs {
 
     /// The mistakes in the options for many hosts and slow networks, each with whether it is made.
     fn mistakes_of_size(&self) -> [(bool, &'static str); 2] {
-        let (scenario, loses) = (self.scenario(), self.loss().is_some());
+        let scenario = self.scenario();
+        let loses = self.loss().is_some();
         [
             (
                 scenario == Scenario::Scale
@@ -285,7 +286,8 @@ impl BenchArgs {
     /// Refuses options that contradict each other.
     fn check(&self) -> Result<(), Failure> {
         use Scenario::*;
-        let (scenario, loses) = (self.scenario(), self.loss().is_some());
+        let scenario = self.scenario();
+        let loses = self.loss().is_some();
         let has_subscribers = matches!(scenario, Subscribers | Scenario::Live);
         let has_lists = self.clients.len() > 1 || self.cluster_size.len() > 1;
         let mistakes = [
@@ -356,7 +358,8 @@ impl BenchArgs {
     /// The runs on each cluster, at least one: every combination of clients, rate and consistency.
     pub(crate) fn plans(&self, timeout: Timeout) -> Result<Vec<Plan>, Failure> {
         self.check()?;
-        let (scenario, loss) = (self.scenario(), self.loss());
+        let scenario = self.scenario();
+        let loss = self.loss();
         let cold = |seconds| Plan { warmup: Duration::ZERO, measured: Duration::from_secs(seconds), ..Plan::STRESS };
         let usual = match scenario {
             Scenario::Stress | Scenario::Throttle | Scenario::Failover | Scenario::Scale => Plan::STRESS,

@@ -140,7 +140,9 @@ impl Receipts {
         if let Some(wrong) = self.wrong.get() {
             return Err(Failure::refused(format!("Telegraft gave a wrong reply: {wrong}")));
         }
-        let (link, mut books, mut from) = (Link::new(host, false, AUDIT_TIMEOUT)?, Books::default(), 0_i64);
+        let link = Link::new(host, false, AUDIT_TIMEOUT)?;
+        let mut books = Books::default();
+        let mut from = 0_i64;
         loop {
             let call = Call { read: Some((Level::Linearizable, 0)), ..Call::new("/bank.v1.Bank/Audit", &from) };
             let page = AuditReply::decode(link.insist(&call).await?.payload).map_err(anyhow::Error::from)?;

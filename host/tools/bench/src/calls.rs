@@ -151,7 +151,8 @@ impl Sender {
 
     /// Waits until at most so many calls have not ended, at `index` or later. Returns their number.
     async fn until_pending(&self, at_most: u64, index: u64) -> Result<u64, Failure> {
-        let (mut client, begun) = (CallsClient::new(self.connection.channel.clone()), Instant::now());
+        let mut client = CallsClient::new(self.connection.channel.clone());
+        let begun = Instant::now();
         loop {
             let asked = ListCalls { machine: machine_name(0), limit: 1, ..ListCalls::default() };
             let list = client.list(self.connection.request(asked)).await;
@@ -177,8 +178,12 @@ impl Sender {
             repeats: CALLS_PER_WRITE - 1,
             without_callback: !has_handler,
         };
-        let (before, bar, begun) = (self.received().await?, progress(time.as_secs(), "s of calls"), Instant::now());
-        let (mut made, mut pending, mut index) = (0, 0, 0);
+        let before = self.received().await?;
+        let bar = progress(time.as_secs(), "s of calls");
+        let begun = Instant::now();
+        let mut made = 0;
+        let mut pending = 0;
+        let mut index = 0;
         while begun.elapsed() < time {
             index = self.write("/teller.v1.Teller/Call", &calls).await?;
             made += u64::from(CALLS_PER_WRITE);
@@ -189,7 +194,8 @@ impl Sender {
             }
         }
         self.until_pending(0, index).await?;
-        let (rate, applied) = (made as f64 / begun.elapsed().as_secs_f64(), self.received().await? - before);
+        let rate = made as f64 / begun.elapsed().as_secs_f64();
+        let applied = self.received().await? - before;
         if applied != made.cast_signed() {
             return Err(Failure::refused(format!("of {made} calls, {MAIN_NAME} has applied {applied}")));
         }
@@ -207,9 +213,12 @@ impl Sender {
     async fn delays_ms(&self, time: Duration) -> Result<[f64; 2], Failure> {
         let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await.map_err(no_server)?;
         let url = format!("http://{}/", listener.local_addr().map_err(no_server)?);
-        let (request, (arrived, mut arrivals)) = (HttpCall { url, ..HttpCall::default() }, mpsc::channel(1));
+        let request = HttpCall { url, ..HttpCall::default() };
+        let (arrived, mut arrivals) = mpsc::channel(1);
         let _server = JoinSet::from_iter([serve(listener, arrived)]);
-        let (mut times, begun, mut index) = ([Vec::new(), Vec::new()], Instant::now(), 0);
+        let mut times = [Vec::new(), Vec::new()];
+        let begun = Instant::now();
+        let mut index = 0;
         while begun.elapsed() < time {
             sleep(PAUSE).await;
             let sent = Instant::now();

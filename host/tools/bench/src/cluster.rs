@@ -259,7 +259,8 @@ pub async fn led_by(address: &str) -> Option<Vec<String>> {
 }
 
 async fn metrics(address: SocketAddr) -> std::io::Result<String> {
-    let (mut socket, mut page) = (TcpStream::connect(address).await?, String::new());
+    let mut socket = TcpStream::connect(address).await?;
+    let mut page = String::new();
     socket.write_all(b"GET /metrics HTTP/1.0\r\n\r\n").await?;
     socket.read_to_string(&mut page).await?;
     Ok(page)

@@ -28,8 +28,8 @@ pub struct Network {
 impl Network {
     /// Starts a proxy for the peer port of each host, unless a round trip is to take no time.
     pub async fn start(ports: &[Ports], round_trip: Duration) -> Result<Self, Failure> {
-        let (mut peers, mut proxies) =
-            (Vec::from_iter(ports.iter().map(|ports| format!("127.0.0.1:{}", ports.peer))), JoinSet::new());
+        let mut peers = Vec::from_iter(ports.iter().map(|ports| format!("127.0.0.1:{}", ports.peer)));
+        let mut proxies = JoinSet::new();
         let failed = |error| Failure::refused(format!("cannot start a proxy: {error}"));
         for peer in peers.iter_mut().filter(|_| !round_trip.is_zero()) {
             let listener = TcpListener::bind("127.0.0.1:0").await.map_err(failed)?;
@@ -47,7 +47,8 @@ impl Network {
 async fn relay(near: TcpStream, target: String, delay: Duration) -> io::Result<()> {
     let far = TcpStream::connect(target).await?;
     near.set_nodelay(true).and(far.set_nodelay(true))?;
-    let ((from_near, to_near), (from_far, to_far)) = (near.into_split(), far.into_split());
+    let (from_near, to_near) = near.into_split();
+    let (from_far, to_far) = far.into_split();
     tokio::try_join!(carry(from_near, to_far, delay), carry(from_far, to_near, delay)).map(drop)
 }
 

@@ -109,7 +109,9 @@ impl EtcdHost {
         let named: Vec<_> = (1..).map(|id| format!("host-{id}")).zip(ports).zip(peers).collect();
         let peers: Vec<String> = named.iter().map(|((name, _), peer)| format!("{name}=http://{peer}")).collect();
         let hosts = named.iter().map(|((name, ports), announced)| {
-            let (address, peer, mut command) = (url(ports.client), url(ports.peer), command(program));
+            let address = url(ports.client);
+            let peer = url(ports.peer);
+            let mut command = command(program);
             command.args(["--name", name, "--initial-cluster", &peers.join(",")]);
             command.args(["--listen-client-urls", &address, "--advertise-client-urls", &address]);
             command.args([

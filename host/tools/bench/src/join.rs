@@ -40,7 +40,8 @@ pub async fn run(
     (plan, rounds): (Plan, u32),
     timeout: Timeout,
 ) -> Result<(Value, Vec<Run>), Failure> {
-    let (hosts, count) = (cluster.addresses.len(), machines as usize);
+    let hosts = cluster.addresses.len();
+    let count = machines as usize;
     many::create(&cluster.addresses, machines, hosts as u32, timeout).await?;
     aging::fill(&cluster.addresses, megabytes, &|number| machine_name(number % count)).await?;
     let workload = Workload::set_up(Api::Stores(count), data, &cluster.addresses).await?;
@@ -49,7 +50,8 @@ pub async fn run(
     for _ in 0..rounds {
         before.push(measure::load(cluster, &workload, plan).await?.named("before the join"));
     }
-    let (connection, is_done) = (Connection::to_any(&cluster.addresses, timeout).await?, AtomicBool::new(false));
+    let connection = Connection::to_any(&cluster.addresses, timeout).await?;
+    let is_done = AtomicBool::new(false);
     cluster.add_host()?;
     let load = async {
         let mut during = Vec::new();
@@ -64,7 +66,8 @@ pub async fn run(
     };
     let join = async { balance(&connection, hosts + 1).await.inspect(|_| is_done.store(true, Relaxed)) };
     let (mut during, (took, replicas)) = tokio::try_join!(load, join)?;
-    let (without, with) = (p99_ms(&before), p99_ms(&during));
+    let without = p99_ms(&before);
+    let with = p99_ms(&during);
     let ratio = rounded(with / without, 2);
     stderr_line(format_args!(
         "the new host had {replicas} replicas after {took:.1?}; p99 was {with:.2} ms meanwhile, and {without:.2} ms before: \
@@ -101,7 +104,8 @@ pub fn p99_ms(runs: &[Run]) -> f64 {
 /// Waits until the cluster has so many hosts, and balances its machines. Returns how long that took, and the number of the last
 /// host's replicas.
 async fn balance(connection: &Connection, hosts: usize) -> Result<(Duration, u32), Failure> {
-    let (mut client, begun) = (ClusterClient::new(connection.channel.clone()), Instant::now());
+    let mut client = ClusterClient::new(connection.channel.clone());
+    let begun = Instant::now();
     while begun.elapsed() < JOIN_LIMIT {
         tokio::time::sleep(POLL).await;
         let listed = client.hosts(connection.request(ListHosts {})).await;

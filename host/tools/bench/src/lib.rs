@@ -122,7 +122,8 @@ async fn scenario(
     output: Output,
     created: &Cell<Option<Created>>,
 ) -> Result<(), Failure> {
-    let (plans, module) = (args.plans(timeout)?, args.module.as_deref().map(read).transpose()?);
+    let plans = args.plans(timeout)?;
+    let module = args.module.as_deref().map(read).transpose()?;
     let report = args.report();
     if let Some(folder) =
         report.as_deref().and_then(Path::parent).filter(|folder| !Path::new(".").join(folder).is_dir())
@@ -206,7 +207,8 @@ impl Bench<'_> {
             return Ok(());
         }
         if matches!(args.scenario(), Scenario::Subscribers | Scenario::Live) {
-            let (count, plan) = (|usual| args.subscribers.unwrap_or(usual) as usize, self.plans[0]);
+            let count = |usual| args.subscribers.unwrap_or(usual) as usize;
+            let plan = self.plans[0];
             let (facts, runs) = match args.scenario() {
                 Scenario::Live => live::run(cluster, &workload, count(1_000), plan, self.timeout).await?,
                 _ => subscribers::run(cluster, &workload, count(10_000), plan, self.timeout).await?,
@@ -243,8 +245,11 @@ impl Bench<'_> {
 
     /// Runs the scenario if it is one that creates its data itself. Returns its results, and its runs.
     async fn with_own_data(&self, cluster: &mut Cluster, api: Api) -> Result<Option<(Value, Vec<Run>)>, Failure> {
-        let (args, plan, timeout) = (self.args, self.plans[0], self.timeout);
-        let (data, rounds) = (args.data(&self.plans), args.rounds());
+        let args = self.args;
+        let plan = self.plans[0];
+        let timeout = self.timeout;
+        let data = args.data(&self.plans);
+        let rounds = args.rounds();
         Ok(Some(match args.scenario() {
             Scenario::Many | Scenario::Rollout | Scenario::Scale if api != Api::Chat => {
                 return Err(Failure::usage(format!(

@@ -273,7 +273,8 @@ impl Link {
         let (queue, queued) = mpsc::channel::<Queued>(QUEUE_MAX);
         // Bounded by the calls that the host's flow control lets through.
         let (sent, mut newly_sent) = mpsc::unbounded_channel();
-        let (mut id, timeout_ms) = (0, self.timeout_ms);
+        let mut id = 0;
+        let timeout_ms = self.timeout_ms;
         let calls = ReceiverStream::new(queued).map_while(move |(call, answer)| {
             id += 1;
             sent.send((id, answer)).ok().map(|()| StreamCall { id, timeout_ms, call: Some(call) })

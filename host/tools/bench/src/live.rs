@@ -77,7 +77,8 @@ impl Point {
         plan: Plan,
         timeout: Timeout,
     ) -> Result<Self, Failure> {
-        let (hosts, rate) = (&cluster.addresses, rounded(pause.as_secs_f64().recip(), 1));
+        let hosts = &cluster.addresses;
+        let rate = rounded(pause.as_secs_f64().recip(), 1);
         let (events, _) = deliver(chat, hosts, watch(chat, hosts, 0, timeout).await?, pause, plan).await?;
         let streams = watch(chat, hosts, 1, timeout).await?;
         let runs_before = cluster.counted(RUNS).await?;
@@ -124,11 +125,13 @@ pub async fn run(
     };
     let before = memory(cluster).await?;
     let idle = watch(&chat, &hosts[..1], IDLE_READS, timeout).await?;
-    let (memory_mb, idle_reads) = (memory(cluster).await?.saturating_sub(before), idle.len() * IDLE_READS as usize);
+    let memory_mb = memory(cluster).await?.saturating_sub(before);
+    let idle_reads = idle.len() * IDLE_READS as usize;
     drop(idle);
     stderr_line(format_args!("{idle_reads} idle live reads took {memory_mb} MB of their host"));
 
-    let (mut curve, mut usual) = (Vec::<Point>::new(), Point::default());
+    let mut curve = Vec::<Point>::new();
+    let mut usual = Point::default();
     for percent in LOAD_PERCENTS {
         let point = Point::measure(cluster, &chat, WRITE_PAUSE * 100 / percent / chats as u32, plan, timeout).await?;
         curve.push(point);
@@ -143,7 +146,8 @@ pub async fn run(
     stderr_line(format_args!("up to {bend} writes a second, that p99 was at most {BEND} times that of events"));
     let Point { live: [p50, p99], events: [events_p50, events_p99], writes, reruns, .. } = usual;
 
-    let (mut rates, mut runs) = ([0.0; 2], Vec::new());
+    let mut rates = [0.0; 2];
+    let mut runs = Vec::new();
     // Without, with, with, without: the growing database slows both alike.
     for is_watched in [false, true, true, false] {
         let streams = if is_watched { watch(&chat, &hosts, 1, timeout).await? } else { Vec::new() };
@@ -174,7 +178,8 @@ async fn watch(chat: &Workload, hosts: &[String], reads: u32, timeout: Timeout) 
     let open = async |user: usize| {
         // The members of a chat are spread over the connections.
         let mut events = connections[(user + user / chat.data.chats) % connections.len()].events();
-        let (user_id, chat_id) = (chat.user_id(user), chat.chat_id(user, 0));
+        let user_id = chat.user_id(user);
+        let chat_id = chat.chat_id(user, 0);
         let mut indexes: Indexes = if reads == 0 {
             let request = SubscribeRequest { user_id, ..Default::default() }.encode_to_vec().into();
             let asked = WatchEvents { method: "chat.v1.Chat/Subscribe".to_owned(), request, ..WatchEvents::default() };
@@ -182,7 +187,9 @@ async fn watch(chat: &Workload, hosts: &[String], reads: u32, timeout: Timeout) 
             stream.filter_map(async |event| event.ok()?.position.split('.').next()?.parse().ok()).boxed()
         } else {
             let read = |number| {
-                let (user_id, chat_id, limit) = (user_id.clone(), chat_id.clone(), MESSAGES + number);
+                let user_id = user_id.clone();
+                let chat_id = chat_id.clone();
+                let limit = MESSAGES + number;
                 let payload =
                     GetChatMessagesRequest { user_id, chat_id, limit, ..Default::default() }.encode_to_vec().into();
                 LiveRead { method: "chat.v1.Chat/GetChatMessages".to_owned(), payload, ..LiveRead::default() }
@@ -212,23 +219,28 @@ async fn deliver(
     pause: Duration,
     plan: Plan,
 ) -> Result<([f64; 2], usize), Failure> {
-    let (Data { users, chats, .. }, (sender, mut arrivals)) = (chat.data, mpsc::unbounded_channel());
+    let Data { users, chats, .. } = chat.data;
+    let (sender, mut arrivals) = mpsc::unbounded_channel();
     let read = |(user, indexes): (usize, Indexes)| {
         let sender = sender.clone();
         indexes.map(move |index| sender.send((user, index, Instant::now()))).count()
     };
     let _readers: JoinSet<usize> = streams.into_iter().enumerate().map(read).collect();
-    let (links, mut pace) = (Arc::new(Link::to_each(hosts, false, DELIVERY_LIMIT)?), tokio::time::interval(pause));
-    let (count, mut writes) = (plan.measured.div_duration_f64(pace.period()).ceil() as usize, JoinSet::new());
+    let links = Arc::new(Link::to_each(hosts, false, DELIVERY_LIMIT)?);
+    let mut pace = tokio::time::interval(pause);
+    let count = plan.measured.div_duration_f64(pace.period()).ceil() as usize;
+    let mut writes = JoinSet::new();
     for number in 0..count {
         pace.tick().await;
-        let (links, write) = (links.clone(), chat.write(number % chats, 0));
+        let links = links.clone();
+        let write = chat.write(number % chats, 0);
         writes.spawn(async move {
             let sent = Instant::now();
             links[number % links.len()].call(&write).await.map(|reply| (number % chats, reply.index, sent))
         });
     }
-    let (mut arrived, mut times) = (vec![Vec::<(u64, Instant)>::new(); users], Vec::new());
+    let mut arrived = vec![Vec::<(u64, Instant)>::new(); users];
+    let mut times = Vec::new();
     for write in writes.join_all().await {
         let (first, index, sent) = write.map_err(|status| Failure::of_status("writing", &status))?;
         let mut last = sent;

@@ -86,7 +86,9 @@ impl Load {
             links.extend(Link::to_each(hosts, plan.streams, plan.timeout)?);
         }
         let begin = Instant::now();
-        let (tally, users, next_call) = (Mutex::new(Tally::new(begin)), AtomicUsize::new(0), Mutex::new(begin));
+        let tally = Mutex::new(Tally::new(begin));
+        let users = AtomicUsize::new(0);
+        let next_call = Mutex::new(begin);
         let end = begin + plan.warmup + plan.measured;
         let pauses = links.iter().map(|_| Mutex::new(begin)).collect();
         let shared = Arc::new(Shared { plan, workload, links, pauses, tally, users, next_call, begin, end });
@@ -210,7 +212,8 @@ impl Client {
     }
 
     async fn send(&mut self, mut call: Call, begun: Instant) {
-        let (shared, is_read) = (&*self.shared, call.read.is_some());
+        let shared = &*self.shared;
+        let is_read = call.read.is_some();
         if let Some((_, request_id)) = self.session.as_mut().filter(|_| !is_read) {
             *request_id += 1;
             call.session.clone_from(&self.session);
@@ -220,7 +223,8 @@ impl Client {
             shared.workload.note(&call, outcome.as_ref().ok().map(|reply| &*reply.payload));
             let status = match outcome {
                 Ok(reply) => {
-                    let (mut tally, now) = (shared.tally(), Instant::now());
+                    let mut tally = shared.tally();
+                    let now = Instant::now();
                     tally.answered(is_read, begun, now);
                     tally.under_load += u64::from(now < shared.end);
                     if !is_read {

@@ -154,7 +154,8 @@ async fn create_and_measure(
 
 /// Measures the writes to one, to a few and to all `active` machines, in turns.
 async fn write(cluster: &mut Cluster, active: usize, plan: Plan) -> Result<(Value, Vec<Run>), Failure> {
-    let (mut rates, mut runs) = (BTreeMap::from([1, 8.min(active), active].map(|spread| (spread, 0.0))), Vec::new());
+    let mut rates = BTreeMap::from([1, 8.min(active), active].map(|spread| (spread, 0.0)));
+    let mut runs = Vec::new();
     let opened = open(&cluster.addresses, active).await?;
     stderr_line(format_args!("all hosts had applied a first write to {active} idle machines after {opened:.1?}"));
     for _ in 0..ROUNDS {
@@ -221,7 +222,8 @@ async fn status(connection: &Connection) -> Result<HostStatus, Failure> {
 /// Has a host lead half of these machines, or somewhat more: it soon hands some back.
 async fn lead_half(address: &String, names: &[String]) -> Result<(), Failure> {
     let connection = Connection::to_any(std::slice::from_ref(address), Timeout::default()).await?;
-    let (to, led) = (status(&connection).await?.host_id, led_by(address).await.unwrap_or_default());
+    let to = status(&connection).await?.host_id;
+    let led = led_by(address).await.unwrap_or_default();
     let (own, others): (Vec<_>, Vec<_>) = names.iter().partition(|name| led.contains(name));
     let transfers = others.into_iter().take((names.len() * LED_PERCENT / 100).saturating_sub(own.len())).map(|name| {
         let request = connection.request(TransferLeadership { machine: name.clone(), to });
@@ -268,7 +270,9 @@ async fn fail_over(cluster: &mut Cluster, active: usize) -> Result<(usize, Value
 pub async fn create(addresses: &[String], count: u32, replicas: u32, timeout: Timeout) -> Result<f64, Failure> {
     let connect = addresses.iter().map(|address| Connection::to_any(std::slice::from_ref(address), timeout));
     let connections = try_join_all(connect).await?;
-    let (next, bar, begin) = (AtomicU32::new(0), progress(count.into(), "machines"), Instant::now());
+    let next = AtomicU32::new(0);
+    let bar = progress(count.into(), "machines");
+    let begin = Instant::now();
     let creator = async |number: usize| {
         let connection = &connections[number % connections.len()];
         loop {

@@ -55,7 +55,9 @@ pub async fn load(cluster: &mut Cluster, workload: &Arc<Workload>, plan: Plan) -
         first = Reading::now(cluster, 0);
         *load.tally() = Tally::new(first.at);
     }
-    let (mut last, mut samples, mut lost) = (first.clone(), Vec::new(), None);
+    let mut last = first.clone();
+    let mut samples = Vec::new();
+    let mut lost = None;
     while timeout(SAMPLE_TIME_MIN.max(plan.measured / SAMPLES_MAX), load.finish()).await.is_err() {
         cluster.check()?;
         let sample = sample(cluster, &load, first.at, &mut last);
@@ -79,7 +81,8 @@ pub async fn load(cluster: &mut Cluster, workload: &Arc<Workload>, plan: Plan) -
     let end = Reading::now(cluster, 0);
     let tally = std::mem::replace(&mut *load.tally(), Tally::new(end.at));
     drop(load);
-    let (seconds, all) = ((end.at - first.at).as_secs_f64(), tally.all());
+    let seconds = (end.at - first.at).as_secs_f64();
+    let all = tally.all();
     let clients = end.clients.zip(first.clients).map(|(end, first)| end.since(first));
     merge(&mut figures, report::answers(&tally, seconds));
     for (why, count) in &tally.reasons {
@@ -130,7 +133,8 @@ pub async fn idle(cluster: &mut Cluster, pause: Duration, measured: Duration) ->
     let before = Reading::now(cluster, 0);
     sleep(measured).await;
     cluster.check()?;
-    let (mut percents, mut memory) = (Vec::new(), Vec::new());
+    let mut percents = Vec::new();
+    let mut memory = Vec::new();
     for (id, used) in (1..).zip(between(&before.hosts, &cluster.usage())) {
         let used = used.ok_or_else(|| Failure::refused(format!("cannot read the CPU time of host {id} from /proc")))?;
         let percent = used.cpu_percent(before.at.elapsed().as_secs_f64());

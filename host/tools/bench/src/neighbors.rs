@@ -59,7 +59,8 @@ pub async fn run(
         connection.machine = name;
         activate(&connection, &upload(&connection, greedy.clone(), false).await?.digest, false).await?;
     }
-    let (link, mut runs) = (Link::new(&cluster.addresses[0], true, CALL_TIMEOUT)?, Vec::new());
+    let link = Link::new(&cluster.addresses[0], true, CALL_TIMEOUT)?;
+    let mut runs = Vec::new();
     for count in (0..rounds).flat_map(|_| 0..=NEIGHBORS) {
         let is_over = AtomicBool::new(false);
         let load = async { measure::load(cluster, workload, plan).await.inspect(|_| is_over.store(true, Relaxed)) };

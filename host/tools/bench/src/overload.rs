@@ -46,7 +46,8 @@ async fn round(
 ) -> Result<Vec<Run>, Failure> {
     let mut first = measure::load(cluster, workload, closed).await?;
     add_share(&mut first);
-    let (cost, capacity) = (first.figure(HOSTS_CPU), first.figure(GOODPUT).unwrap_or_default());
+    let cost = first.figure(HOSTS_CPU);
+    let capacity = first.figure(GOODPUT).unwrap_or_default();
     done(&first);
     if capacity < 1.0 {
         return Err(Failure::refused("the cluster has answered less than one call a second without overload"));

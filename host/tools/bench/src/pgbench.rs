@@ -53,7 +53,8 @@ impl StoredBank {
     /// Starts so many servers, and waits until all have the bank.
     pub async fn open(site: &Site, programs: &Programs, size: usize, bank: Bank) -> Result<Self, Failure> {
         let mut postgres = Postgres::start(site, programs, size, bank.clients_max).await?;
-        let (accounts, branches) = (bank.accounts, bank.branches());
+        let accounts = bank.accounts;
+        let branches = bank.branches();
         let tellers = branches * TELLERS_PER_BRANCH;
         let sizes = format!("\\set accounts {accounts}\n\\set branches {branches}\n\\set tellers {tellers}\n");
         postgres.write("bank.sql", &(sizes + include_str!("bank.sql")))?;
@@ -91,9 +92,11 @@ impl StoredBank {
         let mut pgbench = self.postgres.spawn("pgbench", "pgbench", &options.split(' ').collect::<Vec<_>>())?;
         self.until_connected(&mut pgbench, plan.clients).await?;
         self.watch(&mut pgbench, plan.warmup, "warming up").await?;
-        let (begin, before) = (since_epoch(), self.postgres.usage());
+        let begin = since_epoch();
+        let before = self.postgres.usage();
         self.watch(&mut pgbench, plan.measured, "").await?;
-        let (end, after) = (since_epoch(), self.postgres.usage());
+        let end = since_epoch();
+        let after = self.postgres.usage();
         // The signal of pgbench's own timer: its clients finish their calls, and it completes its logs.
         pgbench.signal(Signal::SIGALRM);
         pgbench.output().await?;
@@ -103,7 +106,8 @@ impl StoredBank {
         log.take_from(self.postgres.folder())
             .map_err(|error| Failure::refused(format!("cannot read the log of pgbench: {error}")))?;
         self.confirmed += log.deposits;
-        let (calls, seconds) = (log.tally.all().len(), end.saturating_sub(begin).as_secs_f64());
+        let calls = log.tally.all().len();
+        let seconds = end.saturating_sub(begin).as_secs_f64();
         let mut figures = json!({ "clients": plan.clients });
         merge(&mut figures, report::answers(&log.tally, seconds));
         merge(&mut figures, report::costs(&between(&before, &after), None, calls, seconds));
@@ -125,7 +129,8 @@ impl StoredBank {
 
     /// Shows the progress for some time. Fails as soon as pgbench or a server does.
     async fn watch(&mut self, pgbench: &mut Process, time: Duration, what: &'static str) -> Result<(), Failure> {
-        let (begun, bar) = (Instant::now(), progress(time.as_secs(), "s").with_message(what));
+        let begun = Instant::now();
+        let bar = progress(time.as_secs(), "s").with_message(what);
         let until = begun + time;
         while Instant::now() < until {
             self.postgres.check()?;
@@ -189,7 +194,8 @@ impl Log {
     fn add(&mut self, line: &str) -> Option<()> {
         let fields: Vec<u64> = line.split(' ').map(|field| field.parse().ok()).collect::<Option<_>>()?;
         let [_, _, latency_us, script, seconds, micros] = fields[..] else { return None };
-        let (latency, is_read) = (Duration::from_micros(latency_us), script == 1);
+        let latency = Duration::from_micros(latency_us);
+        let is_read = script == 1;
         let ended = Duration::from_secs(seconds) + Duration::from_micros(micros);
         self.deposits += u64::from(!is_read);
         if self.measured.contains(&ended) {

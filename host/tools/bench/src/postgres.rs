@@ -189,7 +189,8 @@ impl Postgres {
     pub async fn until_replayed(&mut self) -> Result<(), Failure> {
         const READY: &str = "SELECT count(*) FROM pg_stat_replication \
                              WHERE sync_state = 'quorum' AND replay_lsn >= pg_current_wal_flush_lsn()";
-        let (begun, standbys) = (Instant::now(), (self.servers.len() - 1).to_string());
+        let begun = Instant::now();
+        let standbys = (self.servers.len() - 1).to_string();
         loop {
             self.check()?;
             match self.psql(&["--command", READY]).await {
@@ -242,7 +243,8 @@ impl Postgres {
 
     /// Starts a program, whose output goes to `NAME.log`. If it is a client, it connects to the primary.
     pub fn spawn(&self, program: &'static str, name: &str, arguments: &[&str]) -> Result<Process, Failure> {
-        let (mut command, log) = (self.programs.command(program), self.folder().join(format!("{name}.log")));
+        let mut command = self.programs.command(program);
+        let log = self.folder().join(format!("{name}.log"));
         // In a process group of its own, it does not get Ctrl-C, and can be ended together with its children.
         command.args(arguments).current_dir(self.folder()).process_group(0);
         command.env("PGHOST", "127.0.0.1").env("PGPORT", self.port.to_string());

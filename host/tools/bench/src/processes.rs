@@ -36,8 +36,8 @@ impl Usage {
 
     /// The CPU time of a process and its children, without the other figures. `None` like [`Self::of`].
     pub fn of_family(pid: u32) -> Option<Self> {
-        let (own, parent) =
-            (cpu_time(&fs::read_to_string(format!("/proc/{pid}/stat")).ok()?, WITH_ENDED)?, pid.to_string());
+        let own = cpu_time(&fs::read_to_string(format!("/proc/{pid}/stat")).ok()?, WITH_ENDED)?;
+        let parent = pid.to_string();
         let stats =
             fs::read_dir("/proc").ok()?.filter_map(|entry| fs::read_to_string(entry.ok()?.path().join("stat")).ok());
         let children =

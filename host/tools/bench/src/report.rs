@@ -102,7 +102,8 @@ pub fn shown(figure: Option<f64>) -> String {
 
 /// The conditions of a run that calls `hosts` of a cluster of `size`.
 pub fn conditions(plan: &Plan, workload: &Workload, hosts: &[String], size: usize) -> Value {
-    let (clients, consistency) = (counted(plan.clients as u64, "client"), name_of(&plan.consistency));
+    let clients = counted(plan.clients as u64, "client");
+    let consistency = name_of(&plan.consistency);
     let mut name = vec![counted(size as u64, "host")];
     name.extend((!matches!(plan.pace, Pace::Open(_) | Pace::Overload { .. })).then_some(clients));
     name.extend(plan.rate().map(|rate| format!("{}/s", grouped(rate.into()))));

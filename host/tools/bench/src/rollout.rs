@@ -65,8 +65,10 @@ pub async fn run(
     let ((), (rollout, took)) = tokio::try_join!(load, upgrade)?;
     let (before, during) = runs.split_at(1);
     let sum = |runs: &[Run], key: &str| runs.iter().filter_map(|run| run.figures[key].as_u64()).sum::<u64>();
-    let (writes, failed, without, with) =
-        (sum(during, "operations"), sum(during, "errors"), p99_ms(before), p99_ms(during));
+    let writes = sum(during, "operations");
+    let failed = sum(during, "errors");
+    let without = p99_ms(before);
+    let with = p99_ms(during);
     stderr_line(format_args!(
         "{} upgraded in {took:.1?}; {writes} writes succeeded meanwhile, and {failed} failed; p99 was {with:.2} ms, and \
          {without:.2} ms before",
@@ -83,7 +85,8 @@ pub async fn run(
 
 /// Uploads a module for the connection's prefix, and rolls it out. Returns the rollout, and how long both took.
 async fn roll_out(connection: &Connection, module: Bytes) -> Result<(Rollout, Duration), Failure> {
-    let (begun, mut client) = (Instant::now(), connection.rollouts());
+    let begun = Instant::now();
+    let mut client = connection.rollouts();
     let digest = upload(connection, module, false).await?.digest;
     let asked = StartRollout { machines: connection.machine.clone(), digest, ..StartRollout::default() };
     let started = client.start(connection.request_within(asked, UPLOAD_TIMEOUT)).await;

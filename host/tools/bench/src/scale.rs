@@ -35,7 +35,8 @@ pub async fn run(
     let idle = results["idle_cpu_percent"].as_array().into_iter().flatten().filter_map(Value::as_f64).sum::<f64>()
         / hosts as f64;
     let workload = Workload::set_up(Api::Machines(count as usize), Data::default(), &cluster.addresses).await?;
-    let (elections, mut runs) = (cluster.counted(ELECTIONS).await?, Vec::new());
+    let elections = cluster.counted(ELECTIONS).await?;
+    let mut runs = Vec::new();
     for plan in plans {
         runs.push(measure::load(cluster, &workload, *plan).await?);
     }
@@ -76,7 +77,8 @@ pub async fn run(
 /// plan's clients are those of one core. They run on any core, which favors a cluster that leaves one free.
 /// Returns `None` if the hosts do not fill whole cores, or need more than there are.
 async fn capacity(cluster: &mut Cluster, workload: &Arc<Workload>, plan: Plan) -> Result<Option<Run>, Failure> {
-    let (processes, allowed) = (cluster.processes(), cores::allowed());
+    let processes = cluster.processes();
+    let allowed = cores::allowed();
     let needed = processes.len() / HOSTS_PER_CORE;
     if !processes.len().is_multiple_of(HOSTS_PER_CORE) || needed > allowed.len() {
         stderr_line(format_args!("the capacity is not measured: that needs a core for each {HOSTS_PER_CORE} hosts"));

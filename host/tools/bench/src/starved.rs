@@ -28,7 +28,9 @@ pub async fn run(
 ) -> Result<Run, Failure> {
     let cores = thread::available_parallelism().map_or(1, usize::from);
     let busy = busy.map_or(BUSY_PER_CORE * cores, usize::from);
-    let (before, begun, running) = (cluster.counted(ELECTIONS).await?, Instant::now(), Arc::new(()));
+    let before = cluster.counted(ELECTIONS).await?;
+    let begun = Instant::now();
+    let running = Arc::new(());
     for _ in 0..busy {
         let running = Arc::downgrade(&running);
         // Without the hint for spinning, with which a virtual machine would give its core away.

@@ -61,7 +61,8 @@ pub async fn run(
     plan: Plan,
     timeout: Timeout,
 ) -> Result<(Value, Vec<Run>), Failure> {
-    let (reached, quiet) = (idle.div_ceil(10), idle.div_ceil(100));
+    let reached = idle.div_ceil(10);
+    let quiet = idle.div_ceil(100);
     let service = Service::active(&Connection::to_any(&cluster.addresses, timeout).await?).await?;
     let service = service.ok_or_else(|| Failure::usage("the scenario subscribers needs the chat module"))?;
     let data = Data { users: reached, chats: 1, chats_per_user: 1, preload: 0, ..workload.data };
@@ -87,7 +88,8 @@ pub async fn run(
     let all = counted(reached as u64, "subscriber");
     stderr_line(format_args!("a write reached the last of {all} in {p50} ms (median), and {p99} ms (p99)"));
 
-    let (mut rates, mut runs) = ([0.0; 2], Vec::new());
+    let mut rates = [0.0; 2];
+    let mut runs = Vec::new();
     // Without, with, with, without: the growing database slows both alike.
     for has_subscribers in [false, true, true, false].into_iter().cycle().take(2 * ROUNDS) {
         let _streams = members.subscribe(&cluster.addresses, if has_subscribers { quiet } else { 0 }).await?;
@@ -95,7 +97,8 @@ pub async fn run(
         rates[usize::from(has_subscribers)] += run.figure("operations_per_second").unwrap_or(0.0) / ROUNDS as f64;
         runs.push(run);
     }
-    let (ratio, all) = (rounded(rates[1] / rates[0], 3), counted(quiet as u64, "quiet subscriber"));
+    let ratio = rounded(rates[1] / rates[0], 3);
+    let all = counted(quiet as u64, "quiet subscriber");
     stderr_line(format_args!("with {all}, the writes a second were {ratio} times those without"));
     let results = json!({
         "idle_subscribers": idle, "subscribers_per_connection": PER_CONNECTION, "idle_subscribers_memory_mb": memory_mb,
@@ -111,7 +114,8 @@ impl Members {
     async fn subscribe(&self, hosts: &[String], count: usize) -> Result<Vec<Streaming<Event>>, Failure> {
         let addresses = hosts.iter().cycle().take(count.div_ceil(PER_CONNECTION).max(hosts.len()));
         let connect = addresses.map(|address| Connection::to_any(std::slice::from_ref(address), self.timeout));
-        let (connections, bar) = (try_join_all(connect).await?, progress(count as u64, "subscribers"));
+        let connections = try_join_all(connect).await?;
+        let bar = progress(count as u64, "subscribers");
         let subscribe = async |number: usize| {
             let request = self.method.encode(&json!({ "userId": self.chat.user_id(number) }).to_string())?;
             let asked = WatchEvents { method: SUBSCRIBE.to_owned(), request, ..WatchEvents::default() };
@@ -125,7 +129,8 @@ impl Members {
     /// Sends messages to the chat, one after the other. Returns the times from sending each until the last of `count` subscribers
     /// had it, sorted.
     async fn deliver(&self, hosts: &[String; 1], count: usize, messages: u64) -> Result<Vec<Duration>, Failure> {
-        let ((sender, mut arrivals), mut readers) = (mpsc::unbounded_channel(), JoinSet::new());
+        let (sender, mut arrivals) = mpsc::unbounded_channel();
+        let mut readers = JoinSet::new();
         for mut events in self.subscribe(hosts, count).await? {
             let sender = sender.clone();
             readers.spawn(async move {
@@ -137,10 +142,12 @@ impl Members {
             });
         }
         let link = Link::new(&hosts[0], false, DELIVERY_LIMIT)?;
-        let (bar, mut times) = (progress(messages, "messages"), Vec::new());
+        let bar = progress(messages, "messages");
+        let mut times = Vec::new();
         for number in 0..messages as usize {
             sleep(MESSAGE_PAUSE).await;
-            let (sent, mut arrived) = (Instant::now(), Vec::new());
+            let sent = Instant::now();
+            let mut arrived = Vec::new();
             link.call(&self.chat.write(number, 0)).await.map_err(|status| Failure::of_status("writing", &status))?;
             while arrived.len() < count {
                 let more = tokio::time::timeout(DELIVERY_LIMIT, arrivals.recv_many(&mut arrived, count)).await;

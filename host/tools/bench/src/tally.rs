@@ -38,7 +38,9 @@ impl Tally {
     pub fn new(now: Instant) -> Self {
         let empty = Histogram::new_with_bounds(1, LATENCY_US_MAX, DIGITS)
             .unwrap_or_else(|_| unreachable!("bounds and digits are valid constants"));
-        let (writes, reads, errors) = (empty.clone(), empty.clone(), BTreeMap::new());
+        let writes = empty.clone();
+        let reads = empty.clone();
+        let errors = BTreeMap::new();
         Self {
             writes,
             reads,

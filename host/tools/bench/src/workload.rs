@@ -118,7 +118,8 @@ impl Workload {
 
     /// Like [`Self::set_up`], in the machine with this name.
     pub async fn set_up_in(machine: String, api: Api, data: Data, hosts: &[String]) -> Result<Arc<Self>, Failure> {
-        let (name, receipts) = (unique_name(), Receipts::default());
+        let name = unique_name();
+        let receipts = Receipts::default();
         let mut this =
             Self { api, data, index: 0, receipts, name, machine, user_ids: Vec::new(), chat_ids: Vec::new() };
         let links = Link::to_each(hosts, false, SET_UP_TIMEOUT)?;
@@ -164,7 +165,8 @@ impl Workload {
 
     /// Waits until every host answers a linearizable read: it then knows a leader, and has all data. Returns the index.
     pub async fn until_served(&self, hosts: &[String], attempt: Duration) -> Result<u64, Failure> {
-        let (links, read) = (Link::to_each(hosts, false, attempt)?, self.read(0, (Level::Linearizable, 0), &[]));
+        let links = Link::to_each(hosts, false, attempt)?;
+        let read = self.read(0, (Level::Linearizable, 0), &[]);
         let replies = try_join_all(links.iter().map(|link| link.insist(&read))).await?;
         Ok(replies.iter().map(|reply| reply.index).max().unwrap_or(0))
     }
@@ -202,7 +204,8 @@ impl Workload {
         let content = self.content();
         match self.api {
             Api::Chat => {
-                let (user_id, chat_id) = (self.user_id(user), self.chat_id(user, choice));
+                let user_id = self.user_id(user);
+                let chat_id = self.chat_id(user, choice);
                 self.addressed(Call::new(SEND_MESSAGE, &SendMessageRequest { user_id, chat_id, content }))
             }
             Api::Kv => self.addressed(Call::new(PUT, &PutRequest { key: self.name_of(user), value: content.into() })),
@@ -228,7 +231,8 @@ impl Workload {
         let call = match self.api {
             Api::Chat => {
                 let after_us = SendMessageReply::decode(written).map_or(0, |reply| reply.time_us.saturating_sub(1));
-                let (user_id, page_token) = (self.user_id(user), String::new());
+                let user_id = self.user_id(user);
+                let page_token = String::new();
                 let request = GetMessagesRequest { user_id, after_us, limit: READ_LIMIT, page_token };
                 Call::new("/chat.v1.Chat/GetMessages", &request)
             }
@@ -283,7 +287,8 @@ async fn send_all<T: Message + Default>(
     let bar = progress(count as u64, what);
     let calls =
         (0..count).zip(links.iter().cycle()).map(|(number, link)| async move { link.insist(&call(number)).await });
-    let (mut replies, mut all) = (stream::iter(calls).buffered(SET_UP_CONCURRENCY), Vec::new());
+    let mut replies = stream::iter(calls).buffered(SET_UP_CONCURRENCY);
+    let mut all = Vec::new();
     while let Some(reply) = replies.next().await {
         all.push(T::decode(reply?.payload).map_err(anyhow::Error::from)?);
         bar.inc(1);

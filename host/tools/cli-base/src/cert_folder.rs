@@ -85,7 +85,8 @@ pub fn for_local_cluster(
     hosts: usize,
     domains: &[String],
 ) -> Result<(Vec<PathBuf>, ClientFiles), Failure> {
-    let (authorities, mut holders) = (Authorities::open_or_create(root)?, for_trying(hosts));
+    let authorities = Authorities::open_or_create(root)?;
+    let mut holders = for_trying(hosts);
     holders.iter_mut().filter(|holder| holder.is_host()).for_each(|host| host.addresses.extend_from_slice(domains));
     for holder in holders.iter().filter(|holder| !holder.folder(root).exists()) {
         authorities.issue(holder, root, CA_LIFE)?;

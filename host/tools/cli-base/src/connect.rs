@@ -175,7 +175,9 @@ impl Connection {
     ///
     /// Fails if none accepts it. The message lists each address with the reason.
     pub async fn to_any(addresses: &[String], timeout: Timeout) -> Result<Self, Failure> {
-        let (mut tried, mut is_advised, mut silent) = (Vec::new(), false, None);
+        let mut tried = Vec::new();
+        let mut is_advised = false;
+        let mut silent = None;
         for address in addresses {
             match Self::open(address, timeout).await {
                 Ok(connection) if addresses.len() == 1 || connection.answers().await => return Ok(connection),

@@ -136,14 +136,17 @@ impl Failure {
     /// `if_unknown` is `None` for a call that cannot write.
     fn of_call(doing: &str, status: &Status, if_unknown: Option<&str>) -> Self {
         let (code, text) = code_and_text(status);
-        let (may_write, if_unknown) = (if_unknown.is_some(), if_unknown.filter(|_| may_have_been_done(status)));
+        let may_write = if_unknown.is_some();
+        let if_unknown = if_unknown.filter(|_| may_have_been_done(status));
         let code_name = code_name(code);
         let info = status.get_details_error_info();
         let reason = info.as_ref().map(|info| info.reason.clone()).unwrap_or_default();
         let of_metadata =
             |key: &str| info.as_ref().and_then(|info| info.metadata.get(key)).cloned().unwrap_or_default();
         let applied = if if_unknown.is_some() { "unknown".to_owned() } else { of_metadata("applied") };
-        let (leader, cause, limit) = (of_metadata("leader"), of_metadata("cause"), of_metadata("limit"));
+        let leader = of_metadata("leader");
+        let cause = of_metadata("cause");
+        let limit = of_metadata("limit");
 
         let told = marked_lines(text);
         let mut message = match if_unknown {

@@ -86,7 +86,8 @@ impl LocalHost {
             http_listen: listen(ports.http),
             ..base
         };
-        let (config, log) = (own.join("host.toml"), own.join("host.log"));
+        let config = own.join("host.toml");
+        let log = own.join("host.log");
         let host = Self { id, settings, config, log, process: Process::default() };
         host.write_config()?;
         let data = &host.settings.data_dir;
@@ -584,7 +585,8 @@ const TEMPORARY_PORTS: Range<u16> = 10_000..18_000;
 ///
 /// Fails if the system has no free port.
 pub fn free_ports(hosts: usize) -> Result<Vec<Ports>, Failure> {
-    let (Range { start, end }, first) = (TEMPORARY_PORTS, rand::random_range(TEMPORARY_PORTS));
+    let Range { start, end } = TEMPORARY_PORTS;
+    let first = rand::random_range(TEMPORARY_PORTS);
     let mut free =
         (first..end).chain(start..first).filter(|port| TcpListener::bind((Ipv4Addr::LOCALHOST, *port)).is_ok());
     let ports = (0..hosts).map(|_| Some(Ports { client: free.next()?, peer: free.next()?, http: free.next()? }));

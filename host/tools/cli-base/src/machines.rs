@@ -34,7 +34,8 @@ pub async fn standing(connection: &Connection) -> Result<MachineList, Failure> {
 }
 
 async fn pages(connection: &Connection, prefix: &str, consistency: &'static str) -> Result<Vec<MachineInfo>, Failure> {
-    let (mut machines, mut page_token) = (Vec::new(), String::new());
+    let mut machines = Vec::new();
+    let mut page_token = String::new();
     loop {
         let mut request = connection.request(ListMachines { prefix: prefix.to_owned(), limit: PAGE, page_token });
         request.metadata_mut().insert("telegraft-consistency", MetadataValue::from_static(consistency));

@@ -136,7 +136,8 @@ fn unless_refused<M>((entry, module): (HistoryEntry, M), what: &str) -> Result<(
     if matches!(&*entry.what, "activated" | "rolled-back") {
         return Ok((entry, module));
     }
-    let (index, why) = (entry.index, marked_lines(&entry.detail));
+    let index = entry.index;
+    let why = marked_lines(&entry.detail);
     let mut failure = Failure::refused(format!(
         "{what} was refused at log index {index}: {why}\n  If an earlier command was still under way, this may be its result, \
          and this one may follow: see `telegraft machine history`"

@@ -43,7 +43,8 @@ pub(super) fn explain<M: Model>(operations: &[Operation<M::Op, M::Ret>], model: 
     let mut returns: Vec<Moment> = operations.iter().filter_map(Operation::returned_at).collect();
     returns.sort_unstable();
     // The first `fits` responses are linearizable, the first `fails` are not; no response at all always is.
-    let (mut fits, mut fails) = (0, returns.len());
+    let mut fits = 0;
+    let mut fails = returns.len();
     while fails - fits > 1 {
         let middle = fits.midpoint(fails);
         match judge(&cut::<M>(operations, returns[middle - 1]), model, steps_max) {
@@ -52,7 +53,8 @@ pub(super) fn explain<M: Model>(operations: &[Operation<M::Op, M::Ret>], model: 
             Found::OutOfSteps { .. } => break,
         }
     }
-    let (is_first, end) = (fails - fits == 1, returns[fails - 1]);
+    let is_first = fails - fits == 1;
+    let end = returns[fails - 1];
     let operations = cut::<M>(operations, end);
     let longest = match judge(&operations, model, steps_max) {
         Found::Stuck { longest } | Found::OutOfSteps { longest, .. } => longest,

@@ -120,7 +120,8 @@ mod tests {
 
     #[test]
     fn a_write_follows_its_machine_and_not_an_old_name() {
-        let (put, rename) = (Op::Put(0, 7), (Op::Rename(0, 1), Some(0)));
+        let put = Op::Put(0, 7);
+        let rename = (Op::Rename(0, 1), Some(0));
         assert!(is_allowed(&[(put, Some(1)), rename, (Op::Get(1), Some(1))]));
         assert!(is_allowed(&[(put, None), rename, (Op::Get(1), Some(1))]));
         assert!(!is_allowed(&[rename, (put, Some(1))]));
@@ -130,7 +131,8 @@ mod tests {
     #[test]
     fn a_machine_that_takes_the_place_of_another_has_its_own_writes_and_no_others() {
         let second = (Op::Bind(1, Some(Content::default())), Some(0));
-        let (own, old) = ((Op::Put(0, 7), Some(1)), (Op::Put(1, 7), Some(1)));
+        let own = (Op::Put(0, 7), Some(1));
+        let old = (Op::Put(1, 7), Some(1));
         let then = |last| [second, own, old, (Op::Put(1, 7), Some(2)), (Op::Rename(0, 1), Some(0)), last];
         assert!(is_allowed(&then((Op::Put(1, 7), Some(2)))));
         assert!(!is_allowed(&then((Op::Put(1, 7), Some(1)))), "its write is lost");
@@ -141,7 +143,8 @@ mod tests {
 
     #[test]
     fn a_replaced_machine_answers_no_more_and_a_write_counts_once() {
-        let (put, replace) = (Op::Put(0, 7), (Op::Bind(0, Some(Content::default())), Some(0)));
+        let put = Op::Put(0, 7);
+        let replace = (Op::Bind(0, Some(Content::default())), Some(0));
         assert!(is_allowed(&[(put, Some(1)), replace, (put, Some(1))]));
         assert!(!is_allowed(&[(put, Some(1)), replace, (Op::Get(0), Some(1))]));
         assert!(!is_allowed(&[(put, None), (Op::Get(0), Some(2))]));

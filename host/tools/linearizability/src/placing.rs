@@ -79,13 +79,15 @@ impl OpenList {
     }
 
     fn unlink(&mut self, entry: usize) {
-        let (prev, next) = (self.prev[entry], self.next[entry]);
+        let prev = self.prev[entry];
+        let next = self.next[entry];
         self.next[prev as usize] = next;
         self.prev[next as usize] = prev;
     }
 
     fn relink(&mut self, entry: usize) {
-        let (prev, next) = (self.prev[entry], self.next[entry]);
+        let prev = self.prev[entry];
+        let next = self.next[entry];
         self.next[prev as usize] = entry as u32;
         self.prev[next as usize] = entry as u32;
     }

@@ -186,7 +186,8 @@ impl<'a, M: Model> Search<'a, M> {
 
     /// Runs the search. Returns whether there is an order; if so, `longest` is its end.
     fn run(&mut self) -> Result<bool, OutOfSteps> {
-        let (before, state) = (self.mark(), self.model.init());
+        let before = self.mark();
+        let state = self.model.init();
         self.add(before, state)?;
         loop {
             if self.configs[self.longest].known == self.known.len() {

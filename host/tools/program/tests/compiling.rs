@@ -18,7 +18,8 @@ fn compiler(folder: &Path, memory_bytes_max: u64) -> Compiler {
 
 #[test]
 fn a_module_is_the_same_wherever_it_is_compiled() {
-    let (here, there) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+    let here = tempfile::tempdir().unwrap();
+    let there = tempfile::tempdir().unwrap();
     let own = Compiler::new(CompilerOptions::new(here.path())).unwrap();
     let other = compiler(there.path(), 4 << 30);
     assert_eq!(other.inspect(CHAT).unwrap(), own.inspect(CHAT).unwrap());

@@ -47,6 +47,7 @@ pub(crate) fn described(value: &Value) -> Result<Option<Caller>, String> {
         Value::String(value) => Claim { name, value },
         other => Claim { name, value: other.to_string() },
     };
-    let (roles, claims) = (roles.into_iter().collect(), claims.into_iter().map(claim).collect());
+    let roles = roles.into_iter().collect();
+    let claims = claims.into_iter().map(claim).collect();
     Ok(Some(Caller { principal, kind: kind.into(), roles, claims, route: None }))
 }

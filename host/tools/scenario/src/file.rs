@@ -180,7 +180,8 @@ impl Reader<'_> {
     }
 
     fn chaos(&self, raw: &Spanned<RawChaos>) -> Result<Chaos, Mistake> {
-        let (given, usual) = (raw.get_ref(), Chaos::default());
+        let given = raw.get_ref();
+        let usual = Chaos::default();
         let rate = |name: &str, given, usual| self.rate(&raw.span(), &format!("chaos.{name}"), given, usual);
         Ok(Chaos {
             kill: rate("kill", given.kill, usual.kill)?,
@@ -196,7 +197,8 @@ impl Reader<'_> {
     }
 
     fn step(&mut self, raw: &Spanned<RawStep>) -> Result<Step, Mistake> {
-        let (step, span) = (raw.get_ref(), raw.span());
+        let step = raw.get_ref();
+        let span = raw.span();
         let Some(parallel) = &step.parallel else {
             let action = self.action(raw, &[])?;
             return Ok(Step { branches: vec![Branch { clients: 1, times: 1, after: None, actions: vec![action] }] });
@@ -229,12 +231,14 @@ impl Reader<'_> {
 
     fn branch(&mut self, raw: &Spanned<RawStep>) -> Result<Branch, Mistake> {
         const OWN: [&str; 3] = ["clients", "times", "after"];
-        let (step, span) = (raw.get_ref(), raw.span());
+        let step = raw.get_ref();
+        let span = raw.span();
         let within = |what: &str, number: Option<u64>| match number.unwrap_or(1) {
             number if (1..=MANY).contains(&number) => Ok(number),
             number => self.wrong(&span, format!("{what} is a number from 1 to {MANY}, not {number}")),
         };
-        let (clients, times) = (within("clients", step.clients)?, within("times", step.times)?);
+        let clients = within("clients", step.clients)?;
+        let times = within("times", step.times)?;
         let after = step.after.as_deref().map(duration).transpose().or_else(|why| self.wrong(&span, why))?;
         let actions = match &step.steps {
             None => vec![self.action(raw, &OWN)?],
@@ -249,7 +253,8 @@ impl Reader<'_> {
 
     /// Reads one call, read or event. `more` lists further keys that are allowed.
     fn action(&mut self, raw: &Spanned<RawStep>, more: &[&str]) -> Result<Action, Mistake> {
-        let (step, span) = (raw.get_ref(), raw.span());
+        let step = raw.get_ref();
+        let span = raw.span();
         let line = line_of(self.text, &span);
         self.machine = self.machine_named(step.machine.as_deref()).or_else(|why| self.wrong(&span, why))?;
         let of_machine = &[more, &["machine"]].concat();

@@ -79,7 +79,8 @@ impl Cluster {
             }
             Event::Partition { hosts, lasting } => self.split(machine, hosts, *lasting)?,
             Event::BadNetwork { percent, lasting } => {
-                let (loss_percent, repeat_percent) = (*percent, *percent);
+                let loss_percent = *percent;
+                let repeat_percent = *percent;
                 let lasting_us = lasting.map_or(FOREVER, micros);
                 let fault = Fault::BadNetwork { loss_percent, repeat_percent, delay_max: 50_000, lasting: lasting_us };
                 self.inject_everywhere(&fault)?;

@@ -82,7 +82,8 @@ impl Machine {
         let Declared { name, roles, .. } = &all[number];
         let disk = || -> anyhow::Result<Box<dyn MachineDisk>> { Ok(Box::new(WasmDisk::new()?)) };
         let settings = Settings::of_hosts(seed ^ ((number as u64) << 56), hosts);
-        let (principal, roles) = (format!("machine:{name}"), roles.iter().cloned().collect());
+        let principal = format!("machine:{name}");
+        let roles = roles.iter().cloned().collect();
         Ok(Machine {
             name: name.clone(),
             prefix: if all.len() > 1 { format!("{name}: ") } else { String::new() },

@@ -189,7 +189,8 @@ impl Outgoing {
 
     /// Draws what happens to an attempt of a call.
     pub fn fate(&mut self, call: CallId) -> Fate {
-        let (rng, losses) = (&mut self.rng, self.losses.entry(call).or_default());
+        let rng = &mut self.rng;
+        let losses = self.losses.entry(call).or_default();
         let is_lost = *losses < LOSSES_MAX && rng.f64() < self.mishaps.lose;
         *losses += u32::from(is_lost);
         let loss = is_lost.then(|| [Loss::Connection, Loss::Request, Loss::Response, Loss::Response][rng.usize(..4)]);
@@ -223,7 +224,8 @@ impl Outgoing {
 
     /// Begins a round of at least one entry. Returns the number of the first one, which the others follow.
     pub fn begin_round(&mut self, of: Tenure, purpose: Purpose, entries: usize, now_us: u64) -> u64 {
-        let (first, deadline_us) = (self.number + 1, now_us + ROUND_MAX_US);
+        let first = self.number + 1;
+        let deadline_us = now_us + ROUND_MAX_US;
         self.number += entries as u64;
         self.rounds.insert(first, Round { of, purpose, outcomes: vec![None; entries], open: entries, deadline_us });
         first

@@ -86,7 +86,8 @@ impl Pending {
             None if self.needs_step => "nothing answers it".to_owned(),
             None => "it is being sent".to_owned(),
         };
-        let (from, method) = (text("from").unwrap_or_default(), text("method").unwrap_or_default());
+        let from = text("from").unwrap_or_default();
+        let method = text("method").unwrap_or_default();
         format!("call {} of {from}, {method} {to}: {state}", self.id)
     }
 }
@@ -168,7 +169,8 @@ impl Cluster {
             let Some(newest) = newest.filter(|newest| newest.applied_index() >= least) else { return Ok(None) };
             newest.make_visible()?;
             let Some(reader) = newest.reader() else { continue };
-            let (mut listed, mut after) = (Vec::new(), Some(0));
+            let mut listed = Vec::new();
+            let mut after = Some(0);
             while let Some(id) = after {
                 let page = reader.list_calls(&CallFilter::default(), id, usize::from(u16::MAX))?;
                 after = page.next_page_token.parse().ok();
@@ -189,7 +191,8 @@ impl Cluster {
 
     fn shown(&self, machine: usize, listed: ListedCall, types: Option<&Method>) -> Option<Pending> {
         let is_pending = listed.state() == CallState::Pending;
-        let (call, from) = (listed.call?, &*self.machines[machine].name);
+        let call = listed.call?;
+        let from = &*self.machines[machine].name;
         let (shown, method, is_served) = match call.target.as_ref()? {
             Target::Request(request) => {
                 let Sent { shown, .. } = Sent::new((machine, from), &call, request);

@@ -111,7 +111,9 @@ impl Scenario {
         if let Some(wrong) = &wrong {
             cluster.tell(|| format!("WRONG in {}: {}", wrong.step, wrong.what));
         }
-        let (tally, digest, story) = (cluster.tally(), cluster.digest(), cluster.story().to_vec());
+        let tally = cluster.tally();
+        let digest = cluster.digest();
+        let story = cluster.story().to_vec();
         Played { seed, wrong, tally, digest, story }
     }
 
@@ -247,7 +249,8 @@ impl Scenario {
 
     /// Handles the reply to the current action of a task.
     fn answered<'a>(&'a self, cluster: &mut Cluster, task: &mut Task<'a>, answer: Answer) -> Result<(), Wrong> {
-        let (action, machine) = (task.action(), task.machine());
+        let action = task.action();
+        let machine = task.machine();
         match std::mem::replace(&mut task.now, Now::Ready) {
             Now::Asks { asking, method, ask, since } => {
                 let answer = task.result(match &asking.stream {
@@ -335,7 +338,8 @@ impl<'a> Task<'a> {
             messages
         });
         let Some(messages) = messages.transpose() else { return Ok(false) };
-        let (action, answer) = (self.action(), self.result(messages.map(Value::from))?);
+        let action = self.action();
+        let answer = self.result(messages.map(Value::from))?;
         let expect = receive.expect.filled(&self.variables).map_err(|what| wrong(action, &Failure::bad_call(what)))?;
         expect.judge(&answer).map_err(|why| not_as_expected(action, why))?;
         self.save(&receive.save, &answer).map(|()| true)

@@ -28,8 +28,10 @@ impl Cluster {
         let client = &mut self.clients[number];
         let command = if let Ask::Write(_, body, caller) = &ask {
             client.requests += 1;
-            let (client_id, request_id) = (client.name.clone(), client.requests);
-            let (body, caller) = (Some(body.clone()), caller.as_deref().cloned());
+            let client_id = client.name.clone();
+            let request_id = client.requests;
+            let body = Some(body.clone());
+            let caller = caller.as_deref().cloned();
             Some(Box::new(Command { body, client_id, request_id, caller, ..Command::default() }))
         } else {
             None
@@ -59,7 +61,8 @@ impl Cluster {
         current.pausing = false;
         self.tally.retries += u64::from(current.tries > 1);
         let attempt = client.attempt;
-        let (machine, known) = (current.machine, client.leader);
+        let machine = current.machine;
+        let known = client.leader;
         let (request, at) = match (&current.ask, &current.command) {
             (Ask::Local(host, call), _) => (Request::Query(Consistency::Local, call.clone()), Some(*host)),
             (Ask::Linearizable(call), _) => (Request::Query(Consistency::Linearizable, call.clone()), None),

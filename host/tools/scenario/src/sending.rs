@@ -187,7 +187,8 @@ impl Cluster {
             return self.hold(of, slot.id, &request.url, ends(Attempt::Postponed(BY_HAND.to_owned())));
         }
         let fate = self.fate(of, slot.id, || format!("call {}, {} {}", slot.id, request.method, request.url));
-        let (way_us, timeout_us) = (self.outgoing.way_us(), u64::from(request.timeout_ms) * 1_000);
+        let way_us = self.outgoing.way_us();
+        let timeout_us = u64::from(request.timeout_ms) * 1_000;
         if let Some(copy_us) = fate.copy_us {
             self.outgoing.travel(now_us + copy_us, Arrival::Request(sent.clone(), None));
         }
@@ -210,7 +211,8 @@ impl Cluster {
 
     /// Takes the next step with calls of a machine. Its group is its number plus 1, and it keeps its name.
     fn ship(&mut self, of: Tenure, shipment: Box<Shipment>, now_us: u64) -> Result<(), Failure> {
-        let (name, first) = (shipment.name.clone(), shipment.slots.first().map_or(0, |slot| slot.id));
+        let name = shipment.name.clone();
+        let first = shipment.slots.first().map_or(0, |slot| slot.id);
         let Some(to) = self.machines.iter().position(|machine| machine.name == *name && !shipment.is_drop) else {
             self.hold(of, first, &name, Report::Shipped(shipment, Shipped::Postponed(BY_HAND.to_owned())));
             return Ok(());
@@ -273,7 +275,8 @@ impl Cluster {
 
     /// Lets a server answer a request.
     fn serve(&mut self, sent: &Sent, waiting: Option<(Tenure, u64)>, now_us: u64) -> Result<(), Failure> {
-        let ((machine, id), served) = (sent.call, self.outgoing.servers.arrive(sent, waiting.is_some())?);
+        let (machine, id) = sent.call;
+        let served = self.outgoing.servers.arrive(sent, waiting.is_some())?;
         self.tell_of(machine, || match &served {
             Served::Down => format!("call {id} finds its server down"),
             _ if waiting.is_none() => format!("call {id} arrives at its server, and nobody waits for the response"),

@@ -162,7 +162,9 @@ impl Sent {
             let value = format!("{}{}{secret}", before.unwrap_or_default(), header.value);
             headers.insert(header.name.clone(), value.into());
         }
-        let (method, url, text) = (request.method.clone(), request.url.clone(), String::from_utf8_lossy(&call.body));
+        let method = request.method.clone();
+        let url = request.url.clone();
+        let text = String::from_utf8_lossy(&call.body);
         let json = telegraft_json::to_value(&text).unwrap_or_default();
         let shown = json!({ "from": from, "method": method, "url": url, "key": key, "headers": headers, "body": text, "json": json });
         Sent { call: (machine, call.id), shown, identity: Identity { key, method, url, body: call.body.clone() } }
@@ -202,8 +204,8 @@ impl Servers {
         let served = server.and_then(|server| server.answers.get(*attempts).or_else(|| server.answers.last()));
         *attempts += usize::from(is_awaited);
         let Some(served) = served.filter(|served| !matches!(served, Served::Down)) else { return Ok(Served::Down) };
-        let (key, first) =
-            (&sent.identity.key, self.keys.entry(sent.call).or_insert_with(|| sent.identity.key.clone()));
+        let key = &sent.identity.key;
+        let first = self.keys.entry(sent.call).or_insert_with(|| sent.identity.key.clone());
         if first != key {
             return violation('K', format!("{first} and {key}, to {}", sent.identity.url));
         }

@@ -88,7 +88,8 @@ impl Cluster {
             return Err(Failure::bad_call("the stream belongs to another cluster"));
         };
         check_not_ended(seen, method)?;
-        let (new, waited) = (seen.received.get(*taken..).unwrap_or_default(), self.now() - wait.since);
+        let new = seen.received.get(*taken..).unwrap_or_default();
+        let waited = self.now() - wait.since;
         if seen.position.complete_through() < through && waited > ANSWER_WITHIN {
             let what = format!("the stream of {}", method.name);
             return Err(Failure::NoAnswer { what, within: Duration::from_micros(ANSWER_WITHIN) });
@@ -105,7 +106,9 @@ impl Cluster {
             messages.push(message);
         }
         *taken += messages.len();
-        let (count, position, streams) = (messages.len(), seen.position, seen.streams);
+        let count = messages.len();
+        let position = seen.position;
+        let streams = seen.streams;
         self.tell(|| format!("{}: {count} messages up to {position}, in stream number {streams}", method.name));
         Ok(Some(messages))
     }

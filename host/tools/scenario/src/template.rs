@@ -58,7 +58,8 @@ fn replace(text: &str, value_of: &mut dyn FnMut(&str) -> Option<Value>) -> Resul
     if let Some(name) = text.strip_prefix('$').filter(|name| is_name(name)) {
         return value_of(name).ok_or_else(|| missing(name));
     }
-    let (mut done, mut rest) = (String::new(), text);
+    let mut done = String::new();
+    let mut rest = text;
     while let Some((before, after)) = rest.split_once("{{") {
         let Some((name, behind)) = after.split_once("}}") else { break };
         let name = name.trim();

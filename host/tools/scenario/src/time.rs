@@ -93,7 +93,8 @@ impl Cluster {
             (None, None) => return Err(self.unsettled("calls are stuck", STUCK_ADVICE)),
         };
         let next_us = alarm_us.into_iter().chain(call_us).min().filter(|due_us| *due_us <= until_us);
-        let (now_us, to_us) = (self.clock_us(), next_us.unwrap_or(until_us));
+        let now_us = self.clock_us();
+        let to_us = next_us.unwrap_or(until_us);
         if to_us <= now_us {
             advance.delivered = None;
             return Ok(next_us.is_none());
@@ -125,8 +126,10 @@ impl Cluster {
         let mut due = Due { alarm_us: None, call_us: self.outgoing.next_us(), calls: 0 };
         for (machine, committed) in committed.iter_mut().enumerate() {
             let newest = self.machines[machine].world.newest_machine()?;
-            let (index, reader) = (newest.applied_index(), newest.reader()?);
-            let (alarms, calls) = (reader.alarm_summary(), reader.call_totals());
+            let index = newest.applied_index();
+            let reader = newest.reader()?;
+            let alarms = reader.alarm_summary();
+            let calls = reader.call_totals();
             *committed = Some(index).filter(|index| index >= committed)?;
             if calls.pending > 0 && !self.has_sender(machine, index) {
                 return None;

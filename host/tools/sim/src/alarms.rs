@@ -27,7 +27,8 @@ impl World {
         let Some(running) = self.processes.get(&node).and_then(|process| process.running.as_ref()) else { return };
         let leads = running.node.raft().role() == Role::Leader;
         let Some(reader) = running.machine.reader().filter(|_| leads && !running.is_halted()) else { return };
-        let (alarms, calls) = (reader.alarm_summary(), reader.call_totals());
+        let alarms = reader.alarm_summary();
+        let calls = reader.call_totals();
         let alarm = alarms.next_us.map(|due_us| (due_us, alarms.count, Body::FireAlarm(FireAlarm {})));
         let result = calls.next_us.map(|due_us| (due_us, calls.results, Body::HandleResult(HandleResult {})));
         let Some((due_us, count, body)) = alarm.into_iter().chain(result).min_by_key(|(due_us, ..)| *due_us) else {

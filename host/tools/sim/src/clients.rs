@@ -262,8 +262,8 @@ impl Client {
             None if rest => Step::Done,
             None if self.live => {
                 let call = Body::Call(scripts::draw(&mut self.rng));
-                let (command, give_up_at) =
-                    (Box::new(self.command(call, true)), now + self.rng.u64(500_000..4_000_000));
+                let command = Box::new(self.command(call, true));
+                let give_up_at = now + self.rng.u64(500_000..4_000_000);
                 self.send(nodes, Current { work: Work::Script, command: Some(command), give_up_at, in_doubt: false })
             }
             None => self.begin(now, nodes, seen),

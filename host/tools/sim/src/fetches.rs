@@ -126,7 +126,8 @@ impl World {
 
     /// Appends a chunk to the next file, or checks that file. Returns the time until the next step; `None` if the fetch fails.
     fn fetch_file(&mut self, node: NodeId, fetch: &mut Fetch) -> Result<Option<Micros>, MachineFault> {
-        let (file, partial) = (&fetch.info.files[fetch.checked], &fetch.partials[fetch.checked]);
+        let file = &fetch.info.files[fetch.checked];
+        let partial = &fetch.partials[fetch.checked];
         let offset = fs::metadata(partial).map_or(0, |file| file.len());
         if offset >= file.bytes {
             if has_arrived_intact(file, partial)? {
@@ -205,7 +206,8 @@ impl World {
         fetch.passed_at = Some(self.now);
         if let Some(mut message) = fetch.message.clone() {
             // It is committed, so it is valid whoever leads now.
-            let (leader, term) = (running.node.raft().leader(), running.node.raft().term());
+            let leader = running.node.raft().leader();
+            let term = running.node.raft().term();
             if leader != 0 && leader != node && term >= message.term {
                 (message.from, message.term) = (leader, term);
             }

@@ -60,8 +60,9 @@ impl World {
         // The subscriber tries again until the operator has rolled the foreign module back.
         let is_foreign = |it: &mut Refused| matches!(it, Refused::Rejected(why) if why.code() == Code::Unimplemented);
         subscriber.seen.refused.take_if(|refused| self.focus.is_some() && is_foreign(refused));
-        let (position, events, streams) =
-            (subscriber.seen.position, subscriber.seen.received.len(), subscriber.seen.streams);
+        let position = subscriber.seen.position;
+        let events = subscriber.seen.received.len();
+        let streams = subscriber.seen.streams;
         let pause = subscriber.pause();
         if position != before {
             self.trace.event(&[16, self.now, number as u64, position.index, events as u64]);

@@ -137,7 +137,8 @@ impl World {
             let raft = running.node.raft();
             let applied = running.machine.applied_index();
             if (raft.last_index(), raft.commit_index(), applied) != (commit, commit, commit) {
-                let (last, own) = (raft.last_index(), raft.commit_index());
+                let last = raft.last_index();
+                let own = raft.commit_index();
                 return Some(format!(
                     "node {id} has {last} entries, {own} committed, {applied} applied, of {commit}; n{leader} leads"
                 ));

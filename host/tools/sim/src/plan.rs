@@ -216,7 +216,8 @@ impl Drawing<'_> {
     }
 
     fn process_faults(&mut self) {
-        let (rates, target) = (&self.settings.rates, self.targets());
+        let rates = &self.settings.rates;
+        let target = self.targets();
         self.add(1, rates.crashes, |rng| match rng.u8(..10) {
             0..3 => Fault::Kill { target: target(rng), down_for: down(rng) },
             3..6 => Fault::LosePower { target: target(rng), down_for: down(rng) },
@@ -234,7 +235,8 @@ impl Drawing<'_> {
     }
 
     fn network_faults(&mut self) {
-        let (rates, target) = (&self.settings.rates, self.targets());
+        let rates = &self.settings.rates;
+        let target = self.targets();
         let ids = self.settings.voters + self.settings.spares;
         self.add(3, rates.partitions, |rng| {
             let cut = match rng.u8(..8) {
@@ -255,9 +257,12 @@ impl Drawing<'_> {
     }
 
     fn disk_faults(&mut self) {
-        let (rates, target) = (&self.settings.rates, self.targets());
+        let rates = &self.settings.rates;
+        let target = self.targets();
         self.add(5, rates.slowness, |rng| {
-            let (target, delay_max, lasting) = (target(rng), [10_000, 100_000, 1_000_000][rng.usize(..3)], long(rng));
+            let target = target(rng);
+            let delay_max = [10_000, 100_000, 1_000_000][rng.usize(..3)];
+            let lasting = long(rng);
             if rng.bool() {
                 Fault::SlowDisk { target, delay_max, lasting }
             } else {
@@ -275,7 +280,8 @@ impl Drawing<'_> {
     }
 
     fn operations(&mut self) {
-        let (rates, target) = (&self.settings.rates, self.targets());
+        let rates = &self.settings.rates;
+        let target = self.targets();
         self.add(8, rates.membership, |rng| {
             let leave = [Leave::Auto, Leave::Auto, Leave::Implicit, Leave::Explicit][rng.usize(..4)];
             Fault::ChangeMembers(match rng.u8(..12) {

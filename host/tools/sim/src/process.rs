@@ -273,7 +273,8 @@ impl Process {
             true => self.machine_disk.open_or_rebuild(self.disk.first_index())?,
             false => (self.machine_disk.open()?, false),
         };
-        let (applied, restored_from) = (machine.applied_index(), machine.restored_from());
+        let applied = machine.applied_index();
+        let restored_from = machine.restored_from();
         // The disk was created with the first voters.
         let beginning = Beginning { first_voters: &[], applied, restored_from, promised: None };
         for write in prepare_log(&self.disk, beginning)? {

@@ -75,7 +75,8 @@ impl World {
             Ok(_) => return violation('S', format!("node {node} continues with a damaged database ({harm:?})")),
         }
         process.abandon_callers();
-        let (incarnation, delay) = (process.incarnation, self.rng.u64(10_000..1_500_000));
+        let incarnation = process.incarnation;
+        let delay = self.rng.u64(10_000..1_500_000);
         self.note(node, Counted::Quarantine);
         self.after(delay, Event::Repair(node, incarnation));
         Ok(())

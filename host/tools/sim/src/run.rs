@@ -97,7 +97,8 @@ impl Run {
     pub fn report(&self) -> anyhow::Result<Report> {
         let mut world = self.world()?;
         let ended = caught(|| world.run());
-        let (tally, mut trace) = (world.tally(), world.trace);
+        let tally = world.tally();
+        let mut trace = world.trace;
         let violation = match ended {
             Ok(ended) => ended.err(),
             Err(what) => Some(Violation { checker: 'P', what: format!("panic: {what}") }),

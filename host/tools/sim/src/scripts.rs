@@ -43,7 +43,8 @@ fn script(actions: Vec<Action>) -> Script {
 fn action(rng: &mut Rng) -> Action {
     let link =
         Link { key: USERS[rng.usize(..USERS.len())].to_owned(), other: ROOMS[rng.usize(..ROOMS.len())].to_owned() };
-    let (name, text) = (format!("alarm-{}", rng.u8(..ALARM_NAMES)), rng.u64(..).to_string());
+    let name = format!("alarm-{}", rng.u8(..ALARM_NAMES));
+    let text = rng.u64(..).to_string();
     match rng.u8(..12) {
         0 => Action::Emit(Emit { topic: "plain".to_owned(), payload: Bytes::from(text) }),
         1 => Action::Send(beacon::Send { key: link.key, text }),

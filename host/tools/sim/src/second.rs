@@ -24,7 +24,11 @@ pub fn draw(settings: &Settings) -> Vec<Planned> {
     let mut drawing =
         Drawing { rng: Rng::with_seed(seed), ids: settings.ids().count() as u64, lasting, plan: Vec::new() };
     let mut rate = |often: u32| if drawing.rng.bool() { 0 } else { drawing.rng.u32(1..=often) };
-    let (crashes, pauses, partitions, bad_network, slowness) = (rate(6), rate(3), rate(4), rate(5), rate(4));
+    let crashes = rate(6);
+    let pauses = rate(3);
+    let partitions = rate(4);
+    let bad_network = rate(5);
+    let slowness = rate(4);
     let usual = Rates { crashes, pauses, partitions, bad_network, slowness, transfers: rate(4), ..Rates::default() };
     let rates = match focus {
         Focus::Elections => Rates { churn: rate(8), ..usual },
@@ -41,11 +45,14 @@ pub fn draw(settings: &Settings) -> Vec<Planned> {
         }
     }
     if focus == Focus::Upgrade {
-        let (at, is_hasty) = (drawing.rng.u64(..lasting / 3), drawing.rng.u8(..3) == 0);
+        let at = drawing.rng.u64(..lasting / 3);
+        let is_hasty = drawing.rng.u8(..3) == 0;
         drawing.add(at, Fault::Upgrade { is_hasty });
     }
     if matches!(focus, Focus::Repair | Focus::Upgrade) && drawing.rng.bool() {
-        let (at, to_kept_state, after) = (drawing.time(), drawing.rng.bool(), drawing.rng.u64(1..1_500_000));
+        let at = drawing.time();
+        let to_kept_state = drawing.rng.bool();
+        let after = drawing.rng.u64(1..1_500_000);
         drawing.add(at, Fault::RollBack { to_kept_state, after });
     }
     if settings.live && drawing.rng.bool() {
@@ -83,7 +90,9 @@ impl Drawing {
 
     /// An election, after which leaders are isolated before others have their entries. So the logs come to differ.
     fn elections(&mut self) {
-        let (at, elections, lasting) = (self.time(), self.rng.u32(1..=4), self.rng.u64(800_000..3_000_000));
+        let at = self.time();
+        let elections = self.rng.u32(1..=4);
+        let lasting = self.rng.u64(800_000..3_000_000);
         self.add(at, Fault::IsolateLeaders { elections, lasting });
         let cause = match self.rng.bool() {
             true => Fault::Transfer { to: Target::Follower(self.rng.u64(..)), lost: false },
@@ -94,7 +103,8 @@ impl Drawing {
 
     /// An isolated leader appends entries, which the next leader's snapshot replaces.
     fn deposed_leader(&mut self) {
-        let (at, later) = (self.rng.u64(..self.lasting - 2_000_000), self.rng.u64(550_000..1_200_000));
+        let at = self.rng.u64(..self.lasting - 2_000_000);
+        let later = self.rng.u64(550_000..1_200_000);
         self.add(at, Fault::Cut { cut: Cut::Isolate(Target::Leader), lasting: 1_500_000 });
         self.add(at + later, Fault::Snapshot { target: Target::Leader, compact_behind: 0 });
         self.add(at + later, Fault::SnapshotWhenRestored);
@@ -102,8 +112,10 @@ impl Drawing {
 
     /// Changes of members in quick succession, while one node may apply slowly and then campaign.
     fn changes(&mut self) {
-        let (begin, node) = (self.time(), Target::Node(self.rng.u64(1..=self.ids)));
-        let (mut at, pause_max) = (begin, [3_000, 150_000][self.rng.usize(..2)]);
+        let begin = self.time();
+        let node = Target::Node(self.rng.u64(1..=self.ids));
+        let mut at = begin;
+        let pause_max = [3_000, 150_000][self.rng.usize(..2)];
         for _ in 0..self.rng.u8(2..=3) {
             at += self.rng.u64(1..pause_max);
             let target = self.target();
@@ -127,7 +139,9 @@ impl Drawing {
 
     /// A follower misses entries that the leader compacts away. It may apply slowly while the leader takes further snapshots.
     fn falling_behind(&mut self) {
-        let (at, lasting, target) = (self.time(), self.rng.u64(300_000..1_000_000), Target::Follower(self.rng.u64(..)));
+        let at = self.time();
+        let lasting = self.rng.u64(300_000..1_000_000);
+        let target = Target::Follower(self.rng.u64(..));
         let snapshot = Fault::Snapshot { target: Target::Leader, compact_behind: 0 };
         self.add(at, Fault::Cut { cut: Cut::Isolate(target), lasting });
         self.add(at + lasting - 50_000, snapshot.clone());
@@ -144,11 +158,15 @@ impl Drawing {
     /// A follower falls behind, a backup is taken, and a machine's data is damaged some time after a snapshot.
     fn repair(&mut self) {
         self.falling_behind();
-        let (at, target) = (self.time(), self.target());
+        let at = self.time();
+        let target = self.target();
         self.add(at, Fault::BackUp { target });
-        let (at, target, later) = (self.time(), self.target(), self.rng.u64(50_000..500_000));
+        let at = self.time();
+        let target = self.target();
+        let later = self.rng.u64(50_000..500_000);
         let harm = [Harm::Missing, Harm::Truncated, Harm::Flipped][self.rng.usize(..3)];
-        let (while_running, snapshots_too) = (self.rng.bool(), self.rng.bool());
+        let while_running = self.rng.bool();
+        let snapshots_too = self.rng.bool();
         self.add(at, Fault::Snapshot { target, compact_behind: 1 });
         self.add(at + later, Fault::DamageData { target, harm, while_running, snapshots_too });
     }
@@ -210,7 +228,8 @@ impl World {
         let Some(isolation) = self.isolation.as_mut().filter(|it| it.elections > 0 && !self.healed) else { return };
         isolation.elections -= 1;
         isolation.until = self.now + isolation.lasting;
-        let (number, until) = (isolation.number, isolation.until);
+        let number = isolation.number;
+        let until = isolation.until;
         let links = self.links(&Cut::Isolate(Target::Node(node)));
         self.network.cut(number, links);
         self.at(until, Event::EndFault(number));

@@ -17,7 +17,8 @@ pub fn shrink(failed: Report, mut progress: impl FnMut(usize, usize)) -> anyhow:
         None => (0..failed.run.plan().len()).collect(),
     };
     let mut best = failed;
-    let (mut runs, mut piece) = (0, kept.len().div_ceil(2));
+    let mut runs = 0;
+    let mut piece = kept.len().div_ceil(2);
     while piece > 0 && runs < RUNS_MAX {
         let mut smaller = false;
         let mut at = 0;

@@ -35,7 +35,8 @@ impl World {
         for write in &asked.writes {
             self.judge.written(process, &write.entries)?;
         }
-        let (disks, committed) = (&self.disks, self.judge.commit_index());
+        let disks = &self.disks;
+        let committed = self.judge.commit_index();
         self.judge.after_turn(process, |id, index, term| disks.get(&id).is_some_and(|disk| disk.holds(index, term)))?;
         if self.judge.commit_index() > committed {
             self.judge.cannot_be_lost(disks)?;
@@ -75,7 +76,8 @@ impl World {
     }
 
     pub(crate) fn send(&mut self, message: Message) {
-        let (from, to) = (message.from, message.to);
+        let from = message.from;
+        let to = message.to;
         let mut copies = self.network.send(from, to);
         if message.kind == MessageKind::TimeoutNow && self.transfers_lost > 0 {
             self.transfers_lost -= 1;
@@ -120,7 +122,8 @@ impl World {
     }
 
     pub(crate) fn deliver(&mut self, message: Message) -> Result<(), Violation> {
-        let (from, to) = (message.from, message.to);
+        let from = message.from;
+        let to = message.to;
         // If the link was cut meanwhile, the message is lost.
         if !self.network.carries(from, to) {
             return Ok(());
@@ -271,7 +274,8 @@ impl World {
             self.judge.computed(node, entry.index, &process.engine)?;
         }
         if running.machine.halted().is_some() {
-            let (wait, at) = (running.machine.waits_for(), running.machine.applied_index());
+            let wait = running.machine.waits_for();
+            let at = running.machine.applied_index();
             self.trace.line(self.now, || format!("n{node} waits at {at} for {wait:?}"));
             process.abandon_callers();
         }

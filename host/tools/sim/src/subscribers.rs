@@ -91,7 +91,8 @@ impl Stream {
         }
         for entry in &range.entries {
             self.subscription.take(entry, |position, event| {
-                let (topic, payload) = (event.topic.clone(), event.payload.clone());
+                let topic = event.topic.clone();
+                let payload = event.payload.clone();
                 self.on_the_way.push_back(Ok(Received { position, topic, payload }));
             });
         }
@@ -102,7 +103,8 @@ impl Stream {
 
 impl Subscriber {
     pub(crate) fn new(wanted: Wanted, after: Position, seed: u64) -> Self {
-        let (received, skipped) = (Vec::new(), Vec::new());
+        let received = Vec::new();
+        let skipped = Vec::new();
         let seen = Subscribed { wanted, begun: after, position: after, received, skipped, streams: 0, refused: None };
         Self { seen, rng: Rng::with_seed(seed), stream: None }
     }

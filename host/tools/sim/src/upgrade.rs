@@ -74,7 +74,8 @@ impl World {
     /// Asks the other hosts for a state with which a node's machine can continue, and fetches the first one.
     fn seek_state(&mut self, node: NodeId) -> Result<(), Violation> {
         for other in self.judge.newest_members().all() {
-            let (own, process) = (&self.processes[&node], &self.processes[&other]);
+            let own = &self.processes[&node];
+            let process = &self.processes[&other];
             let oldest = decide(process, |replica| replica.oldest_state_for(&own.engine)).flatten();
             let Some(oldest) = oldest.filter(|_| other != node && self.answers(other, node)) else { continue };
             match offered_files(process).filter(|info| info.index >= oldest && info.index + 1 >= own.disk.first_index())

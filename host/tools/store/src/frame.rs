@@ -23,7 +23,8 @@ pub(crate) fn read(input: &mut impl BufRead) -> Result<Option<Vec<u8>>> {
     if input.fill_buf()?.is_empty() {
         return Ok(None);
     }
-    let (mut head, mut bytes) = ([0; 4], Vec::new());
+    let mut head = [0; 4];
+    let mut bytes = Vec::new();
     input.read_exact(&mut head).context(CUT)?;
     let length = u64::from(u32::from_be_bytes(head));
     ensure!(length <= REQUEST_BYTES_MAX, "the input is not a request of at most {REQUEST_BYTES_MAX} bytes");

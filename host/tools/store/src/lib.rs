@@ -70,7 +70,8 @@ pub fn serve_parent() -> Result<()> {
     let _ = setpgid(Pid::from_raw(0), Pid::from_raw(0));
     let folder = tempfile::Builder::new().prefix("telegraft-store-").tempdir();
     let folder = folder.context("cannot create a temporary folder; check TMPDIR")?;
-    let (parent, path) = (parent_id(), folder.path().to_owned());
+    let parent = parent_id();
+    let path = folder.path().to_owned();
     // The end of the input is not enough: a statement may be running, or another process may have inherited the pipe.
     thread::spawn(move || {
         while parent_id() == parent {

@@ -42,7 +42,8 @@ impl Step {
             "delete-file" => Step::File(given.text()?, FileUse::Delete),
             "link-file" => Step::Link(given.text()?, given.number()? != 0),
             "http" | "write" => {
-                let (handler, value) = (given.text_or_null()?, given.bytes()?);
+                let handler = given.text_or_null()?;
+                let value = given.bytes()?;
                 let callback = handler.map(|handler| Callback { handler, value });
                 let checked = if name == "http" {
                     outgoing::request(http_request(given)?, callback)
@@ -91,7 +92,9 @@ fn described(StoredFile { id, name, content_type, size, sha256, uploader, .. }: 
 }
 
 fn http_request(mut given: Arguments) -> Result<HttpRequest> {
-    let (method, url, body) = (given.text()?, given.text()?, given.bytes()?);
+    let method = given.text()?;
+    let url = given.text()?;
+    let body = given.bytes()?;
     let timeout_ms = u32::try_from(given.number()?).unwrap_or(u32::MAX);
     let mut headers = Vec::new();
     while !given.0.as_slice().is_empty() {

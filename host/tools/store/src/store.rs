@@ -48,7 +48,8 @@ struct Inner {
 
 impl Store {
     pub(crate) fn new(path: PathBuf) -> Store {
-        let (limits, stamp) = (Limits::DEFAULT, Stamp::default());
+        let limits = Limits::DEFAULT;
+        let stamp = Stamp::default();
         Store {
             path,
             limits,

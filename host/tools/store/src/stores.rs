@@ -46,7 +46,8 @@ pub(crate) fn serve(folder: &Path, mut input: impl BufRead, mut output: impl Wri
 impl Stores<'_> {
     fn answer(&mut self, request: &[u8]) -> Result<Answer> {
         let mut given = Arguments(frame::decode(request)?.into_iter());
-        let (name, number) = (given.text()?, given.number()?);
+        let name = given.text()?;
+        let number = given.number()?;
         match name.as_str() {
             "open" => return self.open(number).map(Ok),
             "close" => {
@@ -87,7 +88,8 @@ impl Stores<'_> {
 fn ask(store: &mut Store, name: &str, mut given: Arguments) -> Result<Answer> {
     let done = match name {
         "limit" => {
-            let (name, limits) = (given.text()?, by_name(&mut store.limits));
+            let name = given.text()?;
+            let limits = by_name(&mut store.limits);
             let names = limits.each_ref().map(|limit| limit.0).join(", ");
             let found = limits.into_iter().find(|limit| limit.0 == name);
             let (_, limit) = found.with_context(|| format!("a store has no limit {name:?}; it has {names}"))?;
@@ -104,8 +106,12 @@ fn ask(store: &mut Store, name: &str, mut given: Arguments) -> Result<Answer> {
         },
         "end" => store.end(given.number()? != 0),
         "upload" => {
-            let (name, content_type, content, uploader) = (given.text()?, given.text()?, given.bytes()?, given.text()?);
-            let (size, sha256) = (content.len() as u64, Digest::of(&content).to_string());
+            let name = given.text()?;
+            let content_type = given.text()?;
+            let content = given.bytes()?;
+            let uploader = given.text()?;
+            let size = content.len() as u64;
+            let sha256 = Digest::of(&content).to_string();
             return Ok(store.upload(StoredFile {
                 size,
                 name,

@@ -13,7 +13,9 @@ fn request(name: &str, texts: &[&str]) -> Vec<u8> {
 
 /// The first value of each reply.
 fn statuses(input: &[u8]) -> Result<Vec<Value>> {
-    let (folder, mut output, mut statuses) = (tempfile::tempdir()?, Vec::new(), Vec::new());
+    let folder = tempfile::tempdir()?;
+    let mut output = Vec::new();
+    let mut statuses = Vec::new();
     serve(folder.path(), input, &mut output)?;
     let mut output = output.as_slice();
     while let Some(reply) = frame::read(&mut output)? {

@@ -202,8 +202,8 @@ mod tests {
         let digest = Digest([7; 32]);
         drop(taken(modules.slot(&digest).claim(PATIENCE)));
         assert!(!modules.is_compiling(&digest), "no thread is compiling it");
-        let (first, second) =
-            (taken(modules.slot(&digest).claim(PATIENCE)), modules.slot(&digest).claim(Duration::ZERO));
+        let first = taken(modules.slot(&digest).claim(PATIENCE));
+        let second = modules.slot(&digest).claim(Duration::ZERO);
         drop(first);
         assert!(modules.is_compiling(&digest), "the other thread is still compiling it");
         drop(second);
@@ -227,7 +227,8 @@ mod tests {
     #[test]
     fn further_threads_wait_for_the_two_that_compile_however_long_it_takes() {
         let slot = Modules::default().slot(&Digest([7; 32]));
-        let (_slow, urgent) = (taken(slot.claim(PATIENCE)), taken(slot.claim(Duration::ZERO)));
+        let _slow = taken(slot.claim(PATIENCE));
+        let urgent = taken(slot.claim(Duration::ZERO));
         let waiting = thread::spawn(move || done(slot.claim(Duration::ZERO)));
         thread::sleep(Duration::from_millis(50));
         let _ = urgent.fill(1);

@@ -109,7 +109,8 @@ impl Complexity {
         let mut reader = body.get_binary_reader();
         function.read_locals(&mut reader)?;
         let locals = u64::from(function.len_locals());
-        let (mut live, mut carried) = (locals, locals);
+        let mut live = locals;
+        let mut carried = locals;
         let mut operators = OperatorsReader::new(reader);
         while !operators.eof() && live <= LIVE_MAX && carried <= CARRIED_MAX && self.nesting <= NESTING_MAX {
             let (operator, offset) = operators.read_with_offset()?;

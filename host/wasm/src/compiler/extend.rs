@@ -71,9 +71,12 @@ struct State<'a> {
 /// refer to anything that is added.
 pub(super) fn extend(bytes: &[u8]) -> Option<Vec<u8>> {
     let types = types(bytes)?;
-    let (mut component, sections) = (Component::new(), sections(bytes)?);
+    let mut component = Component::new();
+    let sections = sections(bytes)?;
     // The state of each core module, and the module of each core instance that has one.
-    let (mut states, mut instances, mut globals) = (Vec::new(), Vec::new(), 0);
+    let mut states = Vec::new();
+    let mut instances = Vec::new();
+    let mut globals = 0;
     let mut core_types = HashSet::new();
     for (id, content) in &sections {
         let mut extended = None;
@@ -125,7 +128,8 @@ pub(super) fn extend(bytes: &[u8]) -> Option<Vec<u8>> {
 
 /// The index spaces of a component or a core module.
 fn types(bytes: &[u8]) -> Option<Types> {
-    let (mut validator, mut last) = (Validator::new_with_features(PROPOSALS), None);
+    let mut validator = Validator::new_with_features(PROPOSALS);
+    let mut last = None;
     for payload in Parser::new(0).parse_all(bytes) {
         if let ValidPayload::End(types) = validator.payload(&payload.ok()?).ok()? {
             last = Some(types);
@@ -136,9 +140,11 @@ fn types(bytes: &[u8]) -> Option<Types> {
 
 /// Splits a component or a core module, after its preamble of 8 bytes.
 fn sections(bytes: &[u8]) -> Option<Sections<'_>> {
-    let (mut reader, mut sections) = (BinaryReader::new(bytes.get(8..)?, 0), Vec::new());
+    let mut reader = BinaryReader::new(bytes.get(8..)?, 0);
+    let mut sections = Vec::new();
     while !reader.eof() {
-        let (id, size) = (reader.read_u8().ok()?, reader.read_var_u32().ok()?);
+        let id = reader.read_u8().ok()?;
+        let size = reader.read_var_u32().ok()?;
         sections.push((id, reader.read_bytes(size as usize).ok()?.into()));
     }
     Some(sections)
@@ -161,7 +167,9 @@ fn makes_no_handles(section: &[u8]) -> Option<bool> {
 fn state<'a>(module: &'a [u8], types: &Types) -> Option<State<'a>> {
     let types = types.as_ref();
     // Imports have the first indexes.
-    let (mut globals, mut memories, mut exported) = (0..0, 0..0, Vec::new());
+    let mut globals = 0..0;
+    let mut memories = 0..0;
+    let mut exported = Vec::new();
     for payload in Parser::new(0).parse_all(module) {
         match payload.ok()? {
             Payload::GlobalSection(section) => globals = types.global_count() - section.count()..types.global_count(),
@@ -219,7 +227,8 @@ fn extend_module(module: &[u8], types: &Types, state: &State<'_>) -> Option<Vec<
         body.global_get(copy).global_set(global);
     }
     body.end().end();
-    let (mut signature, mut copies) = (TypeSection::new(), GlobalSection::new());
+    let mut signature = TypeSection::new();
+    let mut copies = GlobalSection::new();
     signature.ty().function([ValType::I32], []);
     for &(_, val_type) in &state.globals {
         let zero = match val_type {
@@ -257,10 +266,12 @@ fn append(sections: &mut Sections<'_>, more: &impl Section) -> Option<()> {
     if sections.get(at).is_none_or(|(id, _)| *id != more.id()) {
         sections.insert(at, (more.id(), Cow::Borrowed(&[0])));
     }
-    let (mut encoded, mut joined) = (Vec::new(), Vec::new());
+    let mut encoded = Vec::new();
+    let mut joined = Vec::new();
     more.encode(&mut encoded);
     let (_size, added) = split(&encoded)?;
-    let ((old_count, old), (new_count, new)) = (split(&sections[at].1)?, split(added)?);
+    let (old_count, old) = split(&sections[at].1)?;
+    let (new_count, new) = split(added)?;
     (old_count + new_count).encode(&mut joined);
     joined.extend_from_slice(old);
     joined.extend_from_slice(new);
@@ -273,8 +284,10 @@ fn add_parts(component: &mut Component, types: &Types, parts: &[(u32, Option<&st
     let types = types.as_ref();
     let mut signature = ComponentTypeSection::new();
     signature.function().params([("save", PrimitiveValType::Bool)]).result(None);
-    let (mut aliases, mut lifts) = (ComponentAliasSection::new(), CanonicalFunctionSection::new());
-    let (mut exports, mut memories) = (ComponentExportSection::new(), types.memory_count()..);
+    let mut aliases = ComponentAliasSection::new();
+    let mut lifts = CanonicalFunctionSection::new();
+    let mut exports = ComponentExportSection::new();
+    let mut memories = types.memory_count()..;
     for (number, &(instance, memory)) in (0..).zip(parts) {
         aliases.alias(Alias::CoreInstanceExport { instance, kind: ExportKind::Func, name: EXPORT });
         let option = memory.and_then(|name| {
@@ -282,7 +295,8 @@ fn add_parts(component: &mut Component, types: &Types, parts: &[(u32, Option<&st
             memories.next().map(CanonicalOption::Memory)
         });
         lifts.lift(types.function_count() + number, types.component_type_count(), option);
-        let (name, index) = (format!("{prefix}{number}"), types.component_function_count() + number);
+        let name = format!("{prefix}{number}");
+        let index = types.component_function_count() + number;
         exports.export(name.as_str(), ComponentExportKind::Func, index, None);
     }
     component.section(&signature).section(&aliases).section(&lifts).section(&exports);

@@ -64,7 +64,9 @@ pub(super) fn checksum(key: &[u8], content: &[u8]) -> [u8; 32] {
 
 impl CacheStore for Functions {
     fn get(&self, key: &[u8]) -> Option<Cow<'_, [u8]>> {
-        let (mut file, mut sum, mut content) = (File::open(self.path(key)).ok()?, [0; 32], Vec::new());
+        let mut file = File::open(self.path(key)).ok()?;
+        let mut sum = [0; 32];
+        let mut content = Vec::new();
         file.read_exact(&mut sum).and_then(|()| file.read_to_end(&mut content)).ok()?;
         let _ = file.set_modified(SystemTime::now());
         (checksum(key, &content) == sum).then_some(content.into())

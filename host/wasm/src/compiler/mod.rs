@@ -391,7 +391,8 @@ mod tests {
     #[test]
     fn few_modules_are_compiled_ahead_at_one_time() {
         let folder = tempfile::tempdir().unwrap();
-        let (program, arguments) = ("sleep".into(), vec!["10".into()]);
+        let program = "sleep".into();
+        let arguments = vec!["10".into()];
         let process =
             CompilerProcess { program, arguments, memory_bytes_max: 1 << 30, time_max: Duration::from_secs(60) };
         let options = CompilerOptions { process: Some(process), ..CompilerOptions::new(folder.path()) };

@@ -119,7 +119,8 @@ impl CompilerProcess {
             restorable,
         };
         // Use files instead of pipes, so that this thread never blocks while it writes or reads.
-        let (mut input, output) = (cache.scratch()?, cache.draft()?);
+        let mut input = cache.scratch()?;
+        let output = cache.draft()?;
         task.write(&mut input)?;
         input.write_all(wasm)?;
         input.rewind()?;

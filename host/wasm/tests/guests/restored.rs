@@ -56,7 +56,8 @@ impl Host {
 
     /// Makes calls with long and empty payloads in turn, which must succeed. Returns whether the last had a restored instance.
     fn restores(&mut self, bytes: &[u8]) -> bool {
-        let (module, mut restored) = (self.prepare(bytes), false);
+        let module = self.prepare(bytes);
+        let mut restored = false;
         for call in 0..CALLS {
             let answer;
             ((answer, _), restored) = self.call(&module, "", &"x".repeat(call % 2 * 40_000));
@@ -103,10 +104,8 @@ fn memory_carries_nothing_to_the_next_call() {
         (LARGE, far, 0x3f_fffc),
     ] {
         for value in [0, 1] {
-            let (read, write) = (
-                format!("(i32.load (i32.const {address}))"),
-                format!("(i32.store (i32.const {address}) (i32.const {value}))"),
-            );
+            let read = format!("(i32.load (i32.const {address}))");
+            let write = format!("(i32.store (i32.const {address}) (i32.const {value}))");
             let restored = host.restores(&carrying(memory, fields, &read, &write));
             assert_eq!(restored, memory != LARGE || Host::tells_written_pages(), "{address:#x}");
         }
@@ -132,7 +131,8 @@ fn a_page_that_only_the_host_has_written_carries_nothing() {
 fn a_page_that_no_earlier_call_has_written_is_restored_too() {
     let mut host = Host::new();
     let page = "(i32.add (i32.const 0x100000) (i32.shl (local.get $len) (i32.const 14)))";
-    let (read, write) = (format!("(i32.load {page})"), format!("(i32.store {page} (i32.const 1))"));
+    let read = format!("(i32.load {page})");
+    let write = format!("(i32.store {page} (i32.const 1))");
     let module = host.prepare(&carrying(LARGE, "", &read, &write));
     for call in 0..4 * CALLS {
         host.call(&module, "", &"x".repeat(call / 2)).0.0.unwrap();
@@ -169,8 +169,8 @@ fn a_module_that_could_change_a_table_or_a_segment_gets_new_instances() {
     let mut host = Host::new();
     let fields =
         "(table $t 2 funcref) (func $f) (elem (table $t) (i32.const 1) func $f) (elem $e func $f) (data $d \"x\")";
-    let (is_null, zero_one) =
-        ("(ref.is_null (table.get $t (i32.const 0)))", "(i32.const 0) (i32.const 0) (i32.const 1)");
+    let is_null = "(ref.is_null (table.get $t (i32.const 0)))";
+    let zero_one = "(i32.const 0) (i32.const 0) (i32.const 1)";
     for (read, write) in [
         (is_null, "(table.set $t (i32.const 0) (ref.func $f))".to_owned()),
         (is_null, "(table.fill $t (i32.const 0) (ref.func $f) (i32.const 1))".to_owned()),
@@ -299,7 +299,8 @@ fn restored_instances_are_bounded_and_idle_ones_are_dropped() {
     let mut host = Host::new();
     let bytes = IDLE.build();
     assert!(host.restores(&bytes));
-    let (module, one) = (host.prepare(&bytes), host.compiler.restored_bytes());
+    let module = host.prepare(&bytes);
+    let one = host.compiler.restored_bytes();
     // Each round adds as many as are made restorable in a row.
     for _ in 0..10 {
         let guests: Vec<_> = (0..100).map(|_| host.fresh(&module).unwrap()).collect();

@@ -27,7 +27,8 @@ pub fn until_found(timeout_ms: c_int, look: impl Fn() -> c_int) -> c_int {
 
 /// The id of the process at the other end of a socket.
 fn peer(fd: c_int) -> Option<i32> {
-    let (mut peer, mut bytes) = (ucred { pid: 0, uid: 0, gid: 0 }, size_of::<ucred>() as socklen_t);
+    let mut peer = ucred { pid: 0, uid: 0, gid: 0 };
+    let mut bytes = size_of::<ucred>() as socklen_t;
     let result =
         unsafe { libc::getsockopt(fd, libc::SOL_SOCKET, libc::SO_PEERCRED, (&raw mut peer).cast(), &raw mut bytes) };
     (result == 0).then_some(peer.pid)

@@ -49,7 +49,8 @@ unsafe fn as_address(
     space: *mut socklen_t,
     call: impl FnOnce(*mut sockaddr, *mut socklen_t) -> c_int,
 ) -> c_int {
-    let (mut name, mut bytes) = (unsafe { mem::zeroed::<sockaddr_un>() }, size_of::<sockaddr_un>() as socklen_t);
+    let mut name = unsafe { mem::zeroed::<sockaddr_un>() };
+    let mut bytes = size_of::<sockaddr_un>() as socklen_t;
     let result = call((&raw mut name).cast(), &raw mut bytes);
     if result < 0 || to.is_null() {
         return result;

@@ -97,7 +97,8 @@ impl Conversation {
     /// applied only once.
     fn request<T: Clone>(&mut self, message: &T) -> impl Fn() -> Request<T> + use<T> {
         self.request += 1;
-        let (message, number) = (message.clone(), self.request);
+        let message = message.clone();
+        let number = self.request;
         move || {
             let mut request = Request::new(message.clone());
             let client = tonic::metadata::MetadataValue::from_static("demo");
@@ -227,7 +228,8 @@ async fn talk(stage: &Stage, cluster: &Cluster, conversation: &mut Conversation)
 async fn send_many(stage: &Stage, cluster: &Cluster) -> Result<()> {
     stage.act(&format!("A sensor sends {STREAMED} messages to a chat of its own, in one stream"));
     let sensor = chat::user_in_chat(cluster.clients(), "sensor").await?;
-    let (mut calls, begun) = (CallStream::open(cluster.client(2)?).await?, Instant::now());
+    let mut calls = CallStream::open(cluster.client(2)?).await?;
+    let begun = Instant::now();
     for number in 1..=STREAMED {
         let message = chat::message(&sensor, &format!("reading {number}"));
         calls.send(stream::write("", chat::SEND_MESSAGE, &message, number), PATIENCE);

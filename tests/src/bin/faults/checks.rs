@@ -131,7 +131,8 @@ pub async fn history_is_linearizable<O: Debug + Send + 'static, R: Debug + Send 
 ) -> Result<()> {
     let judged = Arc::clone(&record);
     let Err(why) = tokio::task::spawn_blocking(move || judge(&judged.history())).await? else { return Ok(()) };
-    let (file, history) = (cluster.folder()?.join(file), format!("{:?}", record.history()));
+    let file = cluster.folder()?.join(file);
+    let history = format!("{:?}", record.history());
     std::fs::write(&file, history).with_context(|| format!("writing {}", file.display()))?;
     Err(anyhow!("{why}\nthe whole history is in {}", file.display()))
 }

@@ -149,7 +149,8 @@ fn directory_record(path: &Path, rng: &mut Rng) -> Result<Vec<u8>> {
 /// Flips a bit in a record of the directory, and in its old copies: a flip in unused bytes is harmless, and not noticed.
 fn flip_in_record(path: &Path, mut bytes: Vec<u8>, rng: &mut Rng) -> Result<usize> {
     let record = directory_record(path, rng)?;
-    let (offset, bit) = (rng.usize(..record.len()), 1 << rng.u8(..8));
+    let offset = rng.usize(..record.len());
+    let bit = 1 << rng.u8(..8);
     let places: Vec<usize> = (0..bytes.len()).filter(|at| bytes[*at..].starts_with(&record)).collect();
     places.iter().for_each(|at| bytes[at + offset] ^= bit);
     fs::write(path, bytes)?;

@@ -36,8 +36,10 @@ const REACH: Duration = Duration::from_secs(90);
 ///
 /// If the host does not reach the failpoint, does not stop as it promises, or does not recover.
 pub async fn hit(cluster: &mut Cluster, point: Point, failure: Failure, host: u64, rng: &mut Rng) -> Result<()> {
-    let (disk, failpoint) = (cluster.host(host)?.disk()?, point.with(failure));
-    let (spared, loss) = (rng.u32(..point.calls), LOSSES[rng.usize(..LOSSES.len())]);
+    let disk = cluster.host(host)?.disk()?;
+    let failpoint = point.with(failure);
+    let spared = rng.u32(..point.calls);
+    let loss = LOSSES[rng.usize(..LOSSES.len())];
     cluster.host(host)?.note(&format!("{failpoint} after {spared} calls, then a power loss: {loss:?}"))?;
     disk.set(failpoint, spared)?;
     let joining = match point.occasion {

@@ -83,7 +83,9 @@ pub struct Live {
 impl Live {
     /// Starts the writer and the subscribers. What they do is drawn from the seed.
     pub fn start(hosts: &[HostClient], seed: u64) -> Self {
-        let (mut rng, mut writer, mut subscribers) = (Rng::with_seed(seed ^ 0x11fe), JoinSet::new(), JoinSet::new());
+        let mut rng = Rng::with_seed(seed ^ 0x11fe);
+        let mut writer = JoinSet::new();
+        let mut subscribers = JoinSet::new();
         let (stop, stopped) = watch::channel(false);
         writer.spawn(write(hosts.to_vec(), rng.fork(), stopped));
         let seen = LISTENS.map(|listens| {
@@ -149,14 +151,17 @@ fn compare(seen: &Seen, owed: &[Heard]) -> Result<()> {
 
 /// Writes until it is stopped. Each write is repeated until it is acknowledged, so that all events and alarms are known.
 async fn write(hosts: Vec<HostClient>, mut rng: Rng, stopped: watch::Receiver<bool>) -> Vec<Written> {
-    let (mut written, mut is_followed) = (Vec::new(), false);
+    let mut written = Vec::new();
+    let mut is_followed = false;
     while !*stopped.borrow() {
         let request_id = written.len() as u64 + 1;
-        let (name, will_follow) = (format!("write {request_id}"), is_followed != (rng.u8(..8) == 0));
+        let name = format!("write {request_id}");
+        let will_follow = is_followed != (rng.u8(..8) == 0);
         let link = Link { key: LISTENER.to_owned(), other: ROOM.to_owned() };
         // Not relative to the machine's time, which a wrong clock may have set far ahead.
         let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
-        let (at_us, in_us) = (u64::try_from(now.as_micros()).unwrap_or_default(), rng.u64(..ALARM_IN_US_MAX));
+        let at_us = u64::try_from(now.as_micros()).unwrap_or_default();
+        let in_us = rng.u64(..ALARM_IN_US_MAX);
         let actions = [
             Action::Send(beacon::Send { key: ROOM.to_owned(), text: name.clone() }),
             Action::SetAlarm(SetAlarm { name: name.clone(), at_us, in_us, then: None }),

@@ -73,7 +73,8 @@ pub struct Load {
 impl Load {
     /// Starts the clients. What they request is drawn from the seed.
     pub fn start(hosts: &[HostClient], seed: u64) -> Self {
-        let (record, mut clients) = (Arc::new(Record::new(Instant::now())), JoinSet::new());
+        let record = Arc::new(Record::new(Instant::now()));
+        let mut clients = JoinSet::new();
         let (stop, answers) = <(Arc<AtomicBool>, Arc<AtomicU64>)>::default();
         for number in 0..CLIENTS {
             let client = Client {
@@ -165,7 +166,8 @@ impl Client {
             if stop.load(Relaxed) {
                 break;
             }
-            let (machine, key) = (self.rng.usize(..MACHINES.len()), name(self.rng.u64(..KEYS)));
+            let machine = self.rng.usize(..MACHINES.len());
+            let key = name(self.rng.u64(..KEYS));
             let value = Bytes::from(format!("{}.{count}", self.number));
             match self.rng.u8(..10) {
                 0..4 => {
@@ -292,7 +294,8 @@ pub async fn put_plainly(
     request: &PutRequest,
     within: Duration,
 ) -> Result<Option<u64>, Status> {
-    let (machine, payload) = (machine.to_owned(), request.encode_to_vec().into());
+    let machine = machine.to_owned();
+    let payload = request.encode_to_vec().into();
     let call = WriteCall { machine, method: PUT.to_owned(), payload, ..WriteCall::default() };
     match host.request(call, within).await.and_then(decoded::<PutReply>) {
         Ok(answer) => Ok(Some(answer.message.version)),

@@ -140,7 +140,8 @@ async fn main() -> ExitCode {
 async fn campaign(arguments: &Arguments) -> bool {
     let mut report = Report::new(arguments.json);
     for round in 0..arguments.rounds {
-        let (seed, begun) = (arguments.seed.wrapping_add(round), Instant::now());
+        let seed = arguments.seed.wrapping_add(round);
+        let begun = Instant::now();
         let mut plan = Plan::of(seed);
         plan.namespaces &= arguments.namespaces;
         if let Some(steps) = &arguments.steps {

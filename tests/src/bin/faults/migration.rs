@@ -20,7 +20,8 @@ async fn run(hosts: &[HostClient], words: &[&str]) -> Result<()> {
 
 /// Creates the machine, and migrates it.
 pub async fn begin(cluster: &Cluster) -> Result<()> {
-    let (hosts, file) = (cluster.clients(), cluster.folder()?.join("migrated.wasm"));
+    let hosts = cluster.clients();
+    let file = cluster.folder()?.join("migrated.wasm");
     run(hosts, &["machine", "create", MACHINE, "--replicas", &hosts.len().to_string()]).await?;
     for module in [PROBE, NEXT] {
         fs::write(&file, module.build()?)?;

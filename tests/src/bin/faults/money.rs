@@ -47,7 +47,8 @@ impl Money {
     ///
     /// If a command does not succeed.
     pub async fn start(cluster: &Cluster, has_namespaces: bool, seed: u64) -> Result<Self> {
-        let (hosts, mut rng) = (cluster.clients().to_vec(), Rng::with_seed(seed ^ 0x7e11));
+        let hosts = cluster.clients().to_vec();
+        let mut rng = Rng::with_seed(seed ^ 0x7e11);
         let options = Options { timeout: ATTEMPT, attempt_timeout: ATTEMPT / 3, ..Options::default() };
         let client = Client::new(hosts.iter().map(|host| host.address().to_string()), options)?;
         let address = if has_namespaces { namespaces::router() } else { Ipv4Addr::LOCALHOST };
@@ -63,7 +64,8 @@ impl Money {
 
     /// Begins to rename two of the machines, one after the other.
     pub async fn begin_renames(&mut self) {
-        let (mut hosts, mut rng) = (self.hosts.clone(), self.rng.fork());
+        let mut hosts = self.hosts.clone();
+        let mut rng = self.rng.fork();
         rng.shuffle(&mut hosts);
         // Without a fault yet, so that the commands are not delayed.
         let before = listed(&hosts).await;

@@ -62,7 +62,8 @@ impl Named {
     ///
     /// If a command does not succeed.
     pub async fn start(cluster: &Cluster, seed: u64) -> Result<Self> {
-        let (hosts, record) = (cluster.clients().to_vec(), Arc::new(Record::new(Instant::now())));
+        let hosts = cluster.clients().to_vec();
+        let record = Arc::new(Record::new(Instant::now()));
         for name in FIRST_NAMES {
             let created = record.begin(OPERATOR, Op::Bind(name, Some(Content::default())));
             succeed(&hosts, &["machine", "create", NAMES[name], "--from", MAIN].map(str::to_owned)).await?;
@@ -70,12 +71,14 @@ impl Named {
         }
         let backup = cluster.folder()?.join(BACKUP_FILE).to_string_lossy().into_owned();
         succeed(&hosts, &["backup", "--machine", MAIN, &backup].map(str::to_owned)).await?;
-        let (mut rng, mut clients) = (Rng::with_seed(seed ^ 0x4a3e), JoinSet::new());
+        let mut rng = Rng::with_seed(seed ^ 0x4a3e);
+        let mut clients = JoinSet::new();
         let (stop, stopped) = watch::channel(false);
         for (number, host) in (1..).zip(&hosts) {
             clients.spawn(call(number, host.clone(), Arc::clone(&record), rng.fork(), stopped.clone()));
         }
-        let (names, change) = (FIRST_NAMES.to_vec(), JoinSet::new());
+        let names = FIRST_NAMES.to_vec();
+        let change = JoinSet::new();
         Ok(Self { hosts, backup, rng, names, record, stop, clients, change })
     }
 
@@ -96,8 +99,9 @@ impl Named {
         self.rng.shuffle(&mut hosts);
         // Without a fault yet, so that the command is not delayed.
         let before = listed(&hosts).await;
-        let (backup, record, delay) =
-            (self.backup.clone(), Arc::clone(&self.record), self.rng.u64(..EARLY_MS + LATE_MS));
+        let backup = self.backup.clone();
+        let record = Arc::clone(&self.record);
+        let delay = self.rng.u64(..EARLY_MS + LATE_MS);
         self.change.spawn(async move {
             sleep(Duration::from_millis(delay)).await;
             let begun = record.begin(OPERATOR, op);
@@ -171,7 +175,8 @@ pub async fn listed(hosts: &[HostClient]) -> Result<BTreeMap<String, u64>> {
 /// Carries out a change exactly once, on one host after the other. After a command has failed, finds out whether the name has
 /// another machine than `before`, and otherwise continues as docs/operating says. Returns how many commands have failed.
 async fn carry_out(op: Op, before: &BTreeMap<String, u64>, hosts: &[HostClient], backup: &str) -> Result<usize> {
-    let (begun, mut now) = (Instant::now(), before.clone());
+    let begun = Instant::now();
+    let mut now = before.clone();
     for (failed, host) in hosts.iter().cycle().enumerate() {
         let (mut command, to) = match op {
             Op::Rename(from, to) => (["machine", "rename", NAMES[from]].map(str::to_owned).to_vec(), NAMES[to]),

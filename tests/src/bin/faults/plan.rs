@@ -290,7 +290,8 @@ pub struct Step {
 impl Step {
     /// A step with only this fault.
     pub fn of(fault: Fault) -> Self {
-        let (pause, lasts) = (Duration::from_millis(PAUSE_MS.end), Duration::from_millis(FAULT_MS.end / 2));
+        let pause = Duration::from_millis(PAUSE_MS.end);
+        let lasts = Duration::from_millis(FAULT_MS.end / 2);
         Self { pause, faults: vec![fault], lasts, ..Self::default() }
     }
 

@@ -51,7 +51,8 @@ async fn prepare(plan: &Plan) -> Result<Cluster> {
         "[raft]\nread = \"{read}\"\n[snapshots]\nentries = {snapshot_entries}\n[machine]\ndigest_interval = \"1s\"\n\
          [telemetry]\nlog_level = \"info\"\n"
     );
-    let (network, namespaces) = (!namespaces, *namespaces);
+    let network = !namespaces;
+    let namespaces = *namespaces;
     let plan =
         ClusterPlan { name: "faults".to_owned(), hosts: *hosts, tables, network, namespaces, ..ClusterPlan::default() };
     let mut cluster = Cluster::prepare(plan).await?;
@@ -84,7 +85,8 @@ async fn steps(cluster: &mut Cluster, plan: &Plan, seed: u64, report: &mut Repor
     if has_calls(&binary()?)? {
         money = Some(Money::start(cluster, plan.namespaces, seed).await.context("creating the tellers")?);
     }
-    let (load, live) = (Load::start(cluster.clients(), seed), Live::start(cluster.clients(), seed));
+    let load = Load::start(cluster.clients(), seed);
+    let live = Live::start(cluster.clients(), seed);
     let mut rng = Rng::with_seed(seed);
     for step in &plan.steps {
         tokio::time::sleep(step.pause).await;

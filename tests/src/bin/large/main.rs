@@ -45,7 +45,8 @@ async fn main() -> Result<()> {
         std::env::args().nth(1).map_or(Ok(1_000_000), |rows| rows.replace(',', "").parse()).context(USAGE)?;
     let mut cluster = Cluster::start_with(Plan::default()).await?;
     cluster.install(&PROBE.build()?).await?;
-    let (host, file) = (cluster.client(1)?.clone(), cluster.folder()?.join("module.wasm").display().to_string());
+    let host = cluster.client(1)?.clone();
+    let file = cluster.folder()?.join("module.wasm").display().to_string();
     fs::write(&file, Probe { init: TABLE, ..PROBE }.build()?)?;
     command(&host, &["machine", "create", LARGE, "--module", &file]).await?;
     let starts = || (0..rows).step_by(ROWS_PER_WRITE as usize);
@@ -81,7 +82,8 @@ async fn main() -> Result<()> {
 
 /// Does `work` while both machines get writes, and prints what was measured.
 async fn phase(name: &str, host: &HostClient, work: impl Future<Output = Result<Value>>) -> Result<()> {
-    let (is_over, begun) = (Cell::new(false), Instant::now());
+    let is_over = Cell::new(false);
+    let begun = Instant::now();
     let work = async { work.await.map(|result| (result, begun.elapsed())).inspect(|_| is_over.set(true)) };
     let ((result, time), own, other) =
         tokio::try_join!(work, latencies(host, LARGE, &is_over), latencies(host, "main", &is_over))?;
@@ -105,7 +107,9 @@ async fn latencies(host: &HostClient, machine: &str, is_over: &Cell<bool>) -> Re
 }
 
 async fn write(host: &HostClient, machine: &str, sql: &str) -> Result<()> {
-    let (machine, method, payload) = (machine.to_owned(), RUN.to_owned(), sql.to_owned().into());
+    let machine = machine.to_owned();
+    let method = RUN.to_owned();
+    let payload = sql.to_owned().into();
     host.request(WriteCall { machine, method, payload, ..WriteCall::default() }, LIMIT).await?;
     Ok(())
 }

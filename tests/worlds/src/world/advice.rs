@@ -63,7 +63,8 @@ impl Operator {
             }
             // What has failed has some seconds to take effect.
             self.stage.pause(3_000..3_001).await;
-            let (groups, left) = (self.groups().await?, format!("{name}.restored"));
+            let groups = self.groups().await?;
+            let left = format!("{name}.restored");
             let force = if line.contains("--force") || line.contains("recover") { " --force" } else { "" };
             let next = match (groups.get(name).copied() != before, groups.contains_key(&left)) {
                 (true, _) => return Ok(()),

@@ -31,7 +31,8 @@ pub struct Attachments<'a> {
 impl<'a> Attachments<'a> {
     /// Creates a machine with a new name.
     pub async fn prepare(episode: &'a Episode<'a>, operator: &'a Operator) -> Result<Self> {
-        let (stage, earlier) = (episode.stage, stored()?);
+        let stage = episode.stage;
+        let earlier = stored()?;
         cabinet::deploy(operator).await?;
         let name = format!("cabinet/{}", stage.now().as_secs());
         operator.run(&format!("machine create {name}")).await?;
@@ -42,9 +43,12 @@ impl<'a> Attachments<'a> {
 
     /// Uploads, attaches and deletes during the fault. Only the attached files may stay, and those of scheduled backups.
     pub async fn attach(&self) -> Result<()> {
-        let (Self { episode, original, first: [kept, deleted], .. }, stage) = (self, self.episode.stage);
-        let ((_, index), half) = (original.list().await?, original.upload_half().await?);
-        let (mut due, mut spared) = (vec![kept.clone()], stored()?);
+        let Self { episode, original, first: [kept, deleted], .. } = self;
+        let stage = self.episode.stage;
+        let (_, index) = original.list().await?;
+        let half = original.upload_half().await?;
+        let mut due = vec![kept.clone()];
+        let mut spared = stored()?;
         let work = async {
             let _ = original.try_delete(deleted).await;
             // The last write meets the end of its upload's time.
@@ -79,7 +83,9 @@ impl<'a> Attachments<'a> {
 
     /// Restores the state at an index, or the nearest that the backups still have. It must have all of its files.
     async fn check_archive(&self, folder: &str, index: u64) -> Result<()> {
-        let (operator, name, copy) = (self.operator, &self.original.name, self.neighbor());
+        let operator = self.operator;
+        let name = &self.original.name;
+        let copy = self.neighbor();
         let restore = async || {
             let listed = operator.run(&format!("backup list {folder}")).await?;
             let machine = objects(&listed["clusters"][0]["machines"]).find(|one| one["name"] == *name);
@@ -98,10 +104,13 @@ impl<'a> Attachments<'a> {
 
     /// Replaces the machine by its backup, which has an attached file and an upload that were both deleted since.
     pub async fn restore(&self) -> Result<()> {
-        let (Self { episode, operator, original, first, .. }, stage) = (self, self.episode.stage);
-        let (name, waiting) = (&original.name, stage.until("uploads fail", async || original.upload().await).await?);
+        let Self { episode, operator, original, first, .. } = self;
+        let stage = self.episode.stage;
+        let name = &original.name;
+        let waiting = stage.until("uploads fail", async || original.upload().await).await?;
         operator.insist(&format!("backup cabinet.tar --machine {name}")).await?;
-        let (later, deleted_at) = (original.add().await?, stage.now());
+        let later = original.add().await?;
+        let deleted_at = stage.now();
         original.delete(&first[1]).await?;
         original.delete(&waiting).await?;
         stage.pause(0..stage.pick(&[1, 4_000])).await;
@@ -126,8 +135,10 @@ impl<'a> Attachments<'a> {
 
     /// Copies the machine or the cluster. Each side deletes a file that the other has, or the original is dropped.
     pub async fn copy(&self, outside: &Outside) -> Result<()> {
-        let (Self { episode, operator, original, first, .. }, stage) = (self, self.episode.stage);
-        let (is_apart, drops) = (stage.one_in(3), stage.one_in(2));
+        let Self { episode, operator, original, first, .. } = self;
+        let stage = self.episode.stage;
+        let is_apart = stage.one_in(3);
+        let drops = stage.one_in(2);
         let mut copy = self.neighbor();
         if is_apart {
             operator.insist("backup cabinet.tar").await?;
@@ -138,7 +149,8 @@ impl<'a> Attachments<'a> {
             operator.run(&format!("restore cabinet.tar --into {}", copy.name)).await?;
         }
         // The copy does not know these two.
-        let (newer, witness) = (original.add().await?, original.add().await?);
+        let newer = original.add().await?;
+        let witness = original.add().await?;
         let own = copy.add().await?;
         copy.delete(&own).await?;
         copy.delete(&first[0]).await?;

@@ -92,7 +92,8 @@ impl Authority {
             orders: RefCell::default(),
             issuer: Issuer::new(CertificateParams::default(), KeyPair::generate()?),
         });
-        let (this, listener) = (authority.clone(), TcpListener::bind(CA_ADDRESS).await?);
+        let this = authority.clone();
+        let listener = TcpListener::bind(CA_ADDRESS).await?;
         stage.spawn(async move {
             loop {
                 let (socket, from) = listener.accept().await?;
@@ -168,7 +169,8 @@ impl Authority {
     }
 
     fn order(&self, number: usize) -> Value {
-        let (status, of) = (self.orders.borrow()[number].status, |kind: &str| url(&format!("{kind}/{number}")));
+        let status = self.orders.borrow()[number].status;
+        let of = |kind: &str| url(&format!("{kind}/{number}"));
         json!({ "status": status, "authorizations": [of("authorization")], "finalize": of("finalize"), "certificate": of("certificate") })
     }
 
@@ -176,7 +178,8 @@ impl Authority {
     async fn verify(&self, number: usize, request: &Request) -> Result<()> {
         let header = part(request, "protected")?;
         let thumbprint = header["kid"].as_str().and_then(|account| account.rsplit('/').next()).context("no account")?;
-        let (expected, mut answers) = (digest(&SHA256, format!("{number}.{thumbprint}").as_bytes()), Vec::new());
+        let expected = digest(&SHA256, format!("{number}.{thumbprint}").as_bytes());
+        let mut answers = Vec::new();
         for host in self.hosts.members() {
             let seen = timeout(CHALLENGE_TIME_MAX, Handshake::with(address(host), DOMAIN, "acme-tls/1")).await;
             answers.push(matches!(seen, Ok(Ok(seen)) if seen.has(expected.as_ref())));
@@ -191,7 +194,8 @@ impl Authority {
         let mut asked = CertificateSigningRequestParams::from_der(&bytes(&part(request, "payload")?["csr"])?.into())?;
         let now = date_time_ymd(1970, 1, 1) + SystemTime::now().duration_since(UNIX_EPOCH)?;
         (asked.params.not_before, asked.params.not_after) = (now, now + LIFE);
-        let (signed, mut orders) = (asked.signed_by(&self.issuer)?, self.orders.borrow_mut());
+        let signed = asked.signed_by(&self.issuer)?;
+        let mut orders = self.orders.borrow_mut();
         let order = &mut orders[number];
         ensure!(order.status == "ready", "an order is finalized while it is {}", order.status);
         (order.status, order.der, order.pem) = ("valid", signed.der().to_vec(), signed.pem());

@@ -56,7 +56,8 @@ pub fn stored() -> Result<Ids> {
 
 /// Calls a method of the module, which other projects have too.
 pub async fn call(host: u8, token: &str, machine: &str, method: &str, request: &Value) -> Result<Page> {
-    let (address, bearer) = (address(host), format!("Bearer {token}"));
+    let address = address(host);
+    let bearer = format!("Bearer {token}");
     let headers = [
         ("host", address.as_str()),
         ("authorization", bearer.as_str()),
@@ -93,7 +94,8 @@ impl Drawer<'_> {
     }
 
     async fn send(&self, what: &str, headers: &[(&str, &str)], body: &str) -> Result<Page> {
-        let (host, headers) = (address(self.stage.pick(&self.hosts)), [&[("host", DOMAIN)], headers].concat());
+        let host = address(self.stage.pick(&self.hosts));
+        let headers = [&[("host", DOMAIN)], headers].concat();
         Ok(self.noted(what, http::send(host.parse()?, what, &headers, body).await?))
     }
 
@@ -103,7 +105,8 @@ impl Drawer<'_> {
 
     /// Tries to upload a new file, and returns its id.
     pub async fn upload(&self) -> Result<String> {
-        let (name, bearer) = (self.stage.draw(|rng| rng.u64(..)).to_string(), format!("Bearer {ADMIN_TOKEN}"));
+        let name = self.stage.draw(|rng| rng.u64(..)).to_string();
+        let bearer = format!("Bearer {ADMIN_TOKEN}");
         let headers = [("authorization", bearer.as_str()), ("content-type", "text/plain")];
         Ok(text(&document(&self.send(&self.upload_of(&name), &headers, &name).await?)?["id"]))
     }

@@ -19,7 +19,8 @@ const SKEW: Duration = Duration::from_secs(5);
 const RENEWAL_TIME_MAX: Duration = RETRY_TIME.saturating_mul(70);
 
 pub async fn certify(episode: &Episode<'_>, operator: &Operator, ca: &Authority) -> Result<()> {
-    let (stage, mood) = (episode.stage, episode.stage.pick(&[Mood::Works, Mood::Hangs, Mood::Limits]));
+    let stage = episode.stage;
+    let mood = episode.stage.pick(&[Mood::Works, Mood::Hangs, Mood::Limits]);
     if mood != Mood::Works {
         until_renewed(ca).await?;
     }

@@ -57,7 +57,8 @@ pub struct Clients {
 
 /// Creates a client with short time limits, so that it calls often during a fault.
 pub fn connect(stage: &Stage, hosts: &[u8], token: &str) -> Result<Client> {
-    let (timeout, attempt_timeout) = (Duration::from_millis(stage.pick(&[700, 3_000])), Duration::from_millis(400));
+    let timeout = Duration::from_millis(stage.pick(&[700, 3_000]));
+    let attempt_timeout = Duration::from_millis(400);
     let options =
         Options { token: Some(token.to_owned()), timeout, attempt_timeout, stream: stage.one_in(3), tls: None };
     Ok(Client::new(hosts.iter().copied().map(address), options)?.with_expiry(SESSION_ENTRIES / 2))
@@ -112,7 +113,8 @@ impl Clients {
         let admin = connect(&self.stage, &hosts, ADMIN_TOKEN)?;
         let lasting = NAMES.map(|name| admin.machine(name));
         self.lasting.borrow_mut().insert(number, lasting.clone());
-        let (this, mut busy_until) = (self.clone(), self.busy_until.subscribe());
+        let this = self.clone();
+        let mut busy_until = self.busy_until.subscribe();
         self.stage.spawn(async move {
             while !this.is_over.get() {
                 let name = this.stage.draw(|rng| rng.usize(..NAMES.len()));
@@ -142,7 +144,8 @@ impl Clients {
     /// Has every client call a name at once, while some hosts may not know yet that it has changed.
     pub fn rush(self: &Rc<Self>, name: Name) {
         for (number, clients) in self.lasting.borrow().clone() {
-            let (this, writes) = (self.clone(), self.stage.one_in(2));
+            let this = self.clone();
+            let writes = self.stage.one_in(2);
             self.stage.spawn(async move { this.call(number, &clients[name], name, writes, None).await.map(drop) });
         }
     }
@@ -156,7 +159,9 @@ impl Clients {
     /// Sends one write with a session to each name, once. The host retries it by itself for as long as it may.
     pub fn write_patiently(self: &Rc<Self>, host: u8, connection: &TelegraftClient<Channel>) {
         for (name, machine) in NAMES.into_iter().enumerate() {
-            let (this, mut connection, value) = (self.clone(), connection.clone(), self.next_value());
+            let this = self.clone();
+            let mut connection = connection.clone();
+            let value = self.next_value();
             let mut request = Request::new(WriteCall {
                 machine: machine.to_owned(),
                 method: PUT.to_owned(),
@@ -214,7 +219,8 @@ impl Clients {
         guest: Option<&Guest>,
     ) -> Result<Result<Content, Error>> {
         let value = self.next_value();
-        let (op, began) = (if writes { Op::Put(name, value) } else { Op::Get(name) }, self.stage.now());
+        let op = if writes { Op::Put(name, value) } else { Op::Get(name) };
+        let began = self.stage.now();
         let call = self.record.begin(number, op);
         let result = if writes {
             client.write(PUT, &put(value)).await.map(|PutReply { version }| Content { value, version })
@@ -247,7 +253,8 @@ impl Clients {
     }
 
     async fn call_as_guest(&self, number: u8, hosts: &[u8], name: Name, guest: &Guest) -> Result<()> {
-        let (client, began) = (connect(&self.stage, hosts, &guest.token)?.machine(NAMES[name]), self.stage.now());
+        let client = connect(&self.stage, hosts, &guest.token)?.machine(NAMES[name]);
+        let began = self.stage.now();
         let is_served = self.call(number, &client, name, self.stage.one_in(2), Some(guest)).await?.is_ok();
         let since = guest.revoked.get().map(|revoked| began.saturating_sub(revoked)).unwrap_or_default();
         ensure!(

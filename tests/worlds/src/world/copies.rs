@@ -19,7 +19,8 @@ const NEW_SHOP: &str = "shop/new";
 impl Trade<'_> {
     /// Restores the venue under another name of its webhook's prefix. After a release, only its new tickets are mailed.
     pub async fn copy_machine(&self) -> Result<()> {
-        let (Self { episode, operator, shops, outside }, stage) = (self, self.episode.stage);
+        let Self { episode, operator, shops, outside } = self;
+        let stage = self.episode.stage;
         shops.sell_and_mail(VENUE).await?;
         operator.insist(&format!("backup venue.tar --machine {VENUE}")).await?;
         outside.copied_machines.borrow_mut().insert(VENUE_COPY);
@@ -61,7 +62,8 @@ impl Trade<'_> {
 
     /// Has a copy's old and new machines charge cards and sell tickets, and ends it. It may lack some of them.
     async fn use_copy(&self, copy: u8) -> Result<()> {
-        let (Self { episode, operator, shops, outside }, stage) = (self, self.episode.stage);
+        let Self { episode, operator, shops, outside } = self;
+        let stage = self.episode.stage;
         let client = connect(stage, &[copy], ADMIN_TOKEN)?;
         stage.until("a copy does not start", async || operator.at(copy, "module activate kv.wasm").await).await?;
         for (name, module) in [(NEW_SHOP, "teller.wasm"), ("venue/new", "beacon.wasm")] {

@@ -85,7 +85,8 @@ impl Crowd<'_> {
         let send = |client: Client| async move {
             client.write::<PutReply>(PUT, &put(0)).await.map(|reply| (reply.version, client.index()))
         };
-        let (mut writes, mut unanswered) = (Vec::new(), Vec::new());
+        let mut writes = Vec::new();
+        let mut unanswered = Vec::new();
         for number in numbers {
             writes.push((number, spawn_local(send(client.machine(&self.counters[number].name)))));
         }

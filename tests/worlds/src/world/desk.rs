@@ -155,21 +155,23 @@ impl Desk {
 
     /// Checks that the cluster has all of the newest deployment and nothing of older ones, and each webhook once.
     async fn check(&self, Episode { stage, hosts, .. }: &Episode<'_>, operator: &Operator) -> Result<()> {
-        let (number, plan) = (self.number.get(), operator.insist("deploy desk --dry-run").await?);
+        let number = self.number.get();
+        let plan = operator.insist("deploy desk --dry-run").await?;
         ensure!(plan["steps"].as_array().is_some_and(Vec::is_empty), "a deployment has left steps: {plan}");
         let allowed = operator.insist("destination list --machine desk/*").await?;
         ensure!(objects(&allowed["destinations"]).count() == 1, "a deployment has left a destination: {allowed}");
         for host in hosts.members() {
             let is_current = async || {
-                let (page, shown) =
-                    (send(host, DOMAIN, "GET /", &[], "").await?, send(host, DOMAIN, "GET /show", &[], "").await?);
+                let page = send(host, DOMAIN, "GET /", &[], "").await?;
+                let shown = send(host, DOMAIN, "GET /show", &[], "").await?;
                 let version = format!("version {}", char::from(letter(number)));
                 ensure!(page == number.to_string() && shown.contains(&version), "host {host}: {page}, {shown}");
                 Ok(())
             };
             stage.until("a host does not serve the deployment", is_current).await?;
         }
-        let (ids, any) = (self.sent.borrow().keys().cloned().collect::<Vec<_>>(), || stage.pick(&hosts.members()));
+        let ids = self.sent.borrow().keys().cloned().collect::<Vec<_>>();
+        let any = || stage.pick(&hosts.members());
         for id in &ids {
             let deliver =
                 async || self.deliver(any(), id).await.map_or_else(|twice| Ok(Err(twice)), |sent| sent.map(Ok));

@@ -43,7 +43,8 @@ pub async fn play(episode: &Episode<'_>, operator: &Operator) -> Result<()> {
     // A move could remove the wrong replica, or copy it.
     operator.insist("cluster healing pause").await?;
     operator.run(&format!("machine create {ODD} --module kv.wasm --replicas 3")).await?;
-    let (ids, all) = (operator.ids().await?, operator.settled_voters().await?);
+    let ids = operator.ids().await?;
+    let all = operator.settled_voters().await?;
     let of_odd = all.get(ODD).context("the machine has no voters")?;
     let voters: Vec<u8> = hosts.members().into_iter().filter(|host| of_odd.contains(&ids[host])).collect();
     let client = connect(stage, &hosts.members(), ADMIN_TOKEN)?.machine(ODD);
@@ -51,7 +52,8 @@ pub async fn play(episode: &Episode<'_>, operator: &Operator) -> Result<()> {
     stage.until("a machine takes no write", async || write().await).await?;
     stage.until("replicas are not compared", async || check_verified(&voters, client.index()).await).await?;
 
-    let (wrong, group) = (stage.pick(&voters), operator.groups().await?[ODD]);
+    let wrong = stage.pick(&voters);
+    let group = operator.groups().await?[ODD];
     stage.note(format_args!("the replica of host {wrong} gets another row"));
     tamper(hosts, wrong, group).await?;
     operator.until_healthy().await?;

@@ -14,7 +14,8 @@ use crate::plan::Feature;
 impl Trade<'_> {
     /// Loses all hosts with their disks, and restores the cluster during the fault.
     pub async fn lose_cluster(&self) -> Result<()> {
-        let (Self { episode, operator, shops, .. }, stage) = (self, self.episode.stage);
+        let Self { episode, operator, shops, .. } = self;
+        let stage = self.episode.stage;
         let permissions = Permissions::give(stage, operator).await?;
         shops.sell_and_mail(VENUE).await?;
         let place = self.save("").await?;
@@ -44,7 +45,8 @@ impl Trade<'_> {
 
     /// Loses all hosts but one during the fault, and continues with that one's data.
     pub async fn recover_cluster(&self) -> Result<()> {
-        let (Self { episode, operator, shops, .. }, stage) = (self, self.episode.stage);
+        let Self { episode, operator, shops, .. } = self;
+        let stage = self.episode.stage;
         let survivor = episode.cast.subject;
         episode.with_fault(shops.in_a_rush(stage.pause(200..1_000), Pace::Busy)).await?;
         self.lose_all_but(Some(survivor)).await?;

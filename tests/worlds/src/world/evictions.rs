@@ -61,7 +61,8 @@ impl Eviction<'_> {
         };
         let (is_asked, has_successor) = episode.during_fault(work).await?;
         if is_asked || has_successor {
-            let (code, now) = (self.result(LANDLORD).await?, self.flat().await?);
+            let code = self.result(LANDLORD).await?;
+            let now = self.flat().await?;
             // By a wrong clock, the successor looks older than the write, and then a repetition is in doubt.
             let is_doubted = code == Code::Aborted as u32 && now.is_some();
             ensure!(
@@ -99,7 +100,8 @@ impl Eviction<'_> {
     }
 
     async fn ask(&self, sender: &str) -> Result<()> {
-        let (machine, method) = (FLAT.to_owned(), "telegraft.v1.Machines/Drop".to_owned());
+        let machine = FLAT.to_owned();
+        let method = "telegraft.v1.Machines/Drop".to_owned();
         let call = MachineCall { machine, method, ..MachineCall::default() };
         self.client.machine(sender).write::<Done>("teller.v1.Teller/Call", &call).await?;
         Ok(())

@@ -76,7 +76,8 @@ impl Faults {
             self.stage.pause(900..1_200).await;
         }
         self.money.rush().await;
-        let (hosts, victim) = (&self.hosts, members[0]);
+        let hosts = &self.hosts;
+        let victim = members[0];
         let minority = if self.stage.one_in(4) { 1 } else { members.len() / 2 };
         let (few, many) = members.split_at(if fault == Fault::Split { minority } else { 1 });
         self.stage.note(format_args!("FAULT: {fault:?}, for the hosts {few:?}"));

@@ -51,12 +51,14 @@ async fn flood(stage: &Stage, host: u8) -> Result<()> {
     };
     let is_limited =
         |answer: &Result<String>| answer.as_ref().is_err_and(|error| error.to_string().contains("requests per second"));
-    let (mut requests, began) = (JoinSet::new(), stage.now());
+    let mut requests = JoinSet::new();
+    let began = stage.now();
     for _ in 0..5 * RATE {
         requests.spawn_local(ask("192.0.2.1"));
     }
     let answers = requests.join_all().await;
-    let (served, taken) = (answers.iter().flatten().count() as u64, stage.now().saturating_sub(began));
+    let served = answers.iter().flatten().count() as u64;
+    let taken = stage.now().saturating_sub(began);
     // A route may be two seconds ahead of its rate.
     ensure!(served <= RATE * (taken.as_secs() + 3), "host {host} has served {served} of a flood in {taken:.1?}");
     let other = ask("192.0.2.2").await;
@@ -110,7 +112,8 @@ async fn close(episode: &Episode<'_>, operator: &Operator) -> Result<()> {
     let is_closed = operator.attempt(cast.terminal, "deploy gate").await?.is_done;
     let is_rotated = operator.attempt(cast.terminal, SET_SECRET).await?.is_done;
     sleep(REVOCATION_TIME).await;
-    let (mut knocks, now) = (JoinSet::new(), stage.now());
+    let mut knocks = JoinSet::new();
+    let now = stage.now();
     for host in hosts.members() {
         knocks.spawn_local(async move { (host, knock(host, now).await) });
     }

@@ -46,8 +46,10 @@ impl<'a> Healing<'a> {
     /// Hosts die for good, one after another, and nobody acts. Only after all checks do new hosts take their places.
     pub async fn abandon(&self, operations: &Operations) -> Result<()> {
         let Episode { stage, hosts, .. } = self.episode;
-        let (ids, deaths) = (self.operator.ids().await?, hosts.members().len().saturating_sub(3).clamp(1, 3));
-        let (with_fault, mut dead) = (stage.draw(|rng| rng.usize(..deaths)), Vec::new());
+        let ids = self.operator.ids().await?;
+        let deaths = hosts.members().len().saturating_sub(3).clamp(1, 3);
+        let with_fault = stage.draw(|rng| rng.usize(..deaths));
+        let mut dead = Vec::new();
         for death in 0..deaths {
             let host = stage.pick(&hosts.members());
             hosts.take_out(host)?;
@@ -74,12 +76,14 @@ impl<'a> Healing<'a> {
 
     /// A host is away until its replicas are elsewhere, and returns with its disk. A pause must keep them where they are.
     pub async fn return_host(&self, is_paused: bool) -> Result<()> {
-        let (Episode { stage, hosts, cast, .. }, operator) = (self.episode, self.operator);
+        let Episode { stage, hosts, cast, .. } = self.episode;
+        let operator = self.operator;
         let id = operator.ids().await?[&cast.subject];
         if is_paused {
             operator.insist("cluster healing pause").await?;
         }
-        let (before, is_disturbed_away) = (operator.settled_voters().await?, is_paused || stage.one_in(2));
+        let before = operator.settled_voters().await?;
+        let is_disturbed_away = is_paused || stage.one_in(2);
         hosts.take_out(cast.subject)?;
         if is_disturbed_away {
             self.disturb().await?;
@@ -107,8 +111,10 @@ impl<'a> Healing<'a> {
 
     /// A host starts with a log that is damaged or missing. It must become a new member by itself.
     pub async fn damage_log(&self) -> Result<()> {
-        let (Episode { stage, hosts, cast, .. }, operator) = (self.episode, self.operator);
-        let (host, log) = (cast.subject, data(cast.subject).join("log"));
+        let Episode { stage, hosts, cast, .. } = self.episode;
+        let operator = self.operator;
+        let host = cast.subject;
+        let log = data(cast.subject).join("log");
         let id = operator.ids().await?[&host];
         hosts.kill(host)?;
         hosts.expect_damage(host)?;
@@ -136,7 +142,8 @@ impl<'a> Healing<'a> {
 
     /// Gives one idler or all of them another number of replicas, and then three again. May restore one in between.
     pub async fn change_replicas(&self) -> Result<()> {
-        let (Episode { stage, hosts, cast, .. }, operator) = (self.episode, self.operator);
+        let Episode { stage, hosts, cast, .. } = self.episode;
+        let operator = self.operator;
         let (pattern, names) = stage.pick(&[(IDLERS[0], &IDLERS[..1]), ("idle/*", &IDLERS[..])]);
         let other = stage.pick(&[1, 5]);
         let with_fault = stage.pick(&[other, 3]);
@@ -161,7 +168,8 @@ impl<'a> Healing<'a> {
 
     /// A host runs short of space. It must shed replicas, if there are three other hosts.
     pub async fn fill(&self) -> Result<()> {
-        let (Episode { stage, hosts, cast, .. }, operator) = (self.episode, self.operator);
+        let Episode { stage, hosts, cast, .. } = self.episode;
+        let operator = self.operator;
         let id = operator.ids().await?[&cast.subject];
         hosts.set_filling(cast.subject, true)?;
         self.disturb().await?;

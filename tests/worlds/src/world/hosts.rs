@@ -174,7 +174,8 @@ fn copy(from: &Path, to: &Path) -> Result<()> {
     fs::create_dir_all(to)?;
     for entry in fs::read_dir(from)? {
         let entry = entry?;
-        let (from, to) = (entry.path(), to.join(entry.file_name()));
+        let from = entry.path();
+        let to = to.join(entry.file_name());
         if entry.file_type()?.is_dir() {
             copy(&from, &to)?;
         } else if !from.is_symlink() {
@@ -188,7 +189,9 @@ impl Hosts {
     /// Starts the first hosts, which belong to no cluster yet.
     pub async fn start(stage: &Rc<Stage>, plan: &Plan, script: &Script) -> Result<Rc<Self>> {
         fs::write("admin.token", ADMIN_TOKEN)?;
-        let (wires, mut settings, size) = (Wires::new(stage), settings(stage), script.hosts);
+        let wires = Wires::new(stage);
+        let mut settings = settings(stage);
+        let size = script.hosts;
         if !plan.no_calls {
             fs::write("secrets.key", "ab".repeat(32))?;
             settings.push(("TELEGRAFT_SECRETS_KEY_FILE", "secrets.key".to_owned()));
@@ -210,8 +213,8 @@ impl Hosts {
         if script.heals_soon() {
             settings.push(("TELEGRAFT_HEAL_AFTER", format!("{}s", HEAL_AFTER.as_secs())));
         }
-        let (simulates_disks, has_backups) =
-            (script.simulates_disks(), stage.one_in(if script.restores_archives() { 2 } else { 10 }));
+        let simulates_disks = script.simulates_disks();
+        let has_backups = stage.one_in(if script.restores_archives() { 2 } else { 10 });
         if has_backups {
             // That operation waits until backups are removed.
             let intervals: &[&str] = if script.plays(Operation::RollBack) { &["5s"] } else { &["5s", "20s"] };
@@ -219,11 +222,13 @@ impl Hosts {
             settings.push(("TELEGRAFT_BACKUPS_KEPT", "2".to_owned()));
             settings.push(("TELEGRAFT_BACKUPS_LOG_INTERVAL", stage.pick(&["500ms", "1s"]).to_owned()));
         }
-        let (program, expiry_entries) = (plan.program()?, if plan.no_expiry { 1 << 20 } else { SESSION_ENTRIES / 2 });
+        let program = plan.program()?;
+        let expiry_entries = if plan.no_expiry { 1 << 20 } else { SESSION_ENTRIES / 2 };
         let zones = stage.pick(script.zones());
         stage.note(format_args!("{size} hosts in {zones} zones with {settings:?}"));
-        let (stage, backups, (all, members, engine, founder)) =
-            (stage.clone(), Cell::new(has_backups.then_some(0)), Default::default());
+        let stage = stage.clone();
+        let backups = Cell::new(has_backups.then_some(0));
+        let (all, members, engine, founder) = Default::default();
         let hosts = Rc::new(Self {
             stage,
             wires,
@@ -487,7 +492,8 @@ impl Hosts {
     /// Kills a host, and drops what it has not synced.
     pub fn cut_power(&self, host: u8) -> Result<()> {
         self.kill(host)?;
-        let (disk, loss) = (disk(host)?, self.stage.pick(&[Loss::All, Loss::Part, Loss::Sectors]));
+        let disk = disk(host)?;
+        let loss = self.stage.pick(&[Loss::All, Loss::Part, Loss::Sectors]);
         Ok(self.stage.draw(|rng| disk.lose_power(loss, rng))?)
     }
 

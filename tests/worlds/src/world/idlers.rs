@@ -75,7 +75,8 @@ async fn shows(mut stream: Streaming<impl Message>, mark: String) -> bool {
 
 /// Opens a stream of either kind for each idler, where the host accepts it.
 async fn open_streams(stage: &Stage, host: u8, mark: &str) -> Result<Vec<Stream>> {
-    let (mut events, mut streams) = (EventsClient::new(channel(host).await?), Vec::new());
+    let mut events = EventsClient::new(channel(host).await?);
+    let mut streams = Vec::new();
     for machine in IDLERS {
         let (kind, task) = if stage.one_in(2) {
             let reads = vec![LiveRead { method: FIRED.to_owned(), ..LiveRead::default() }];
@@ -178,7 +179,9 @@ impl Idlers {
     pub async fn endure(&self, episode: &Episode<'_>, operator: &Operator) -> Result<()> {
         let Episode { stage, faults, .. } = episode;
         self.create(episode, operator).await?;
-        let (voters, mark, mut streams) = (operator.settled_voters().await?, new_mark(stage), Vec::new());
+        let voters = operator.settled_voters().await?;
+        let mark = new_mark(stage);
+        let mut streams = Vec::new();
         let ids = operator.ids().await?;
         // A frozen host cannot end its streams. Clients notice that it answers no pings.
         for host in episode.cast.victims.iter().copied().skip((episode.fault == Fault::Pause).into()) {

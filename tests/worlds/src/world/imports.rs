@@ -20,7 +20,8 @@ pub struct Import {
 impl Import {
     /// Writes the file.
     pub fn new(stage: &Stage, machine: &'static str) -> Result<Self> {
-        let (prefix, mut rows) = (format!("i{}-", stage.now().as_secs()), "key,version,value\n".to_owned());
+        let prefix = format!("i{}-", stage.now().as_secs());
+        let mut rows = "key,version,value\n".to_owned();
         for row in 0..ROWS {
             let key: Vec<String> = format!("{prefix}{row}").bytes().map(|byte| format!("{byte:02x}")).collect();
             writeln!(rows, "x'{}',1,x'00'", key.concat())?;

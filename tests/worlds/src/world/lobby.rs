@@ -74,8 +74,10 @@ impl Lobby<'_> {
         let Episode { stage, hosts, cast, .. } = self.episode;
         self.deploy().await?;
         let [ada, bob] = ["ada", "bob"].map(|name| json!({ "sub": format!("{name}-{}", stage.now().as_secs()) }));
-        let (first, second) = (self.sign_in(&ada).await?, self.sign_in(&ada).await?);
-        let (mut ended, mut living) = (vec![first], vec![self.sign_in(&bob).await?]);
+        let first = self.sign_in(&ada).await?;
+        let second = self.sign_in(&ada).await?;
+        let mut ended = vec![first];
+        let mut living = vec![self.sign_in(&bob).await?];
         ensure!(ended[0].user == second.user && second.user != living[0].user, "ids do not follow the subjects");
         let ender = stage.pick(&[Ender::User, Ender::Operator, Ender::Module]);
         let fate = if ender == Ender::User { &mut living } else { &mut ended };
@@ -84,7 +86,8 @@ impl Lobby<'_> {
 
         let mut late = Browser::new(DOMAIN);
         let url = stage.until("no sign-in begins", async || late.begin(socket(cast.victims[0])?, "").await).await?;
-        let (callback, terminal) = (format!("GET {}", self.provider.consent(&url, bob)?), socket(cast.terminal)?);
+        let callback = format!("GET {}", self.provider.consent(&url, bob)?);
+        let terminal = socket(cast.terminal)?;
         let work = async { tokio::join!(self.end(ender, &ended[0]), late.send(terminal, &callback)) };
         let (ending, finished) = self.episode.with_fault(work).await?;
         let status = finished.as_ref().map_or(0, |page| page.status);
@@ -143,7 +146,8 @@ impl Lobby<'_> {
     }
 
     async fn end(&self, ender: Ender, Login { browser, user, .. }: &Login) -> Result<()> {
-        let (host, mut browser) = (self.episode.cast.terminal, browser.clone());
+        let host = self.episode.cast.terminal;
+        let mut browser = browser.clone();
         self.episode.stage.note(format_args!("{ender:?} ends a login of {user} at host {host}"));
         let answer = match ender {
             Ender::User => document(&browser.send(socket(host)?, "POST /_telegraft/sign-out").await?),
@@ -167,7 +171,8 @@ impl Lobby<'_> {
 
     /// Shows all logins to these hosts. A wrong answer fails the world, and a missing one only this attempt.
     async fn check(&self, hosts: &[u8], living: &[Login], ended: &[Login]) -> Result<()> {
-        let (mut visits, mut outcome) = (JoinSet::new(), Ok(()));
+        let mut visits = JoinSet::new();
+        let mut outcome = Ok(());
         for (login, lives) in living.iter().map(|one| (one, true)).chain(ended.iter().map(|one| (one, false))) {
             for &host in hosts {
                 let login = login.clone();
@@ -189,10 +194,12 @@ impl Lobby<'_> {
 
     /// Restores the project, or creates a second cluster, which must take no login at all.
     async fn use_backup(&self, outside: &Outside, living: &[Login], ended: &[Login]) -> Result<()> {
-        let (Episode { stage, hosts, cast, .. }, operator) = (self.episode, self.operator);
+        let Episode { stage, hosts, cast, .. } = self.episode;
+        let operator = self.operator;
         operator.until_healthy().await?;
         if stage.one_in(3) {
-            let (copy, all) = (operator.start_copy(hosts, outside, BACKUP).await?, [living, ended].concat());
+            let copy = operator.start_copy(hosts, outside, BACKUP).await?;
+            let all = [living, ended].concat();
             stage.until("a copy checks no logins", async || self.check(&[copy], &[], &all).await).await?;
             return hosts.kill(copy);
         }

@@ -211,7 +211,8 @@ impl World {
         let hosts = Hosts::start(&stage, plan, script).await?;
         let operator = Operator::new(&stage, &hosts, plan.program()?);
         operator.create_cluster().await.context("creating the cluster")?;
-        let (clients, outside) = (Clients::new(&stage, &hosts), Outside::start(&stage).await?);
+        let clients = Clients::new(&stage, &hosts);
+        let outside = Outside::start(&stage).await?;
         let authority = match script.plays(Operation::Certify) {
             true => Some(Authority::start(&stage, &hosts, &outside).await?),
             false => None,
@@ -234,7 +235,9 @@ impl World {
         let get = GetRequest { key: clients::KEY.to_owned() }.encode_to_vec();
         let watch = |name: &&str| Watcher::start(&stage, (&admin, name), "kv.v1.Kv/Get", get.clone().into());
         let watchers = NAMES.iter().filter(|_| script.has(Load::Names)).map(watch).collect();
-        let (faults, till, desk) = (Faults::new(&stage, &hosts, &clients, &money), Till::default(), Desk::default());
+        let faults = Faults::new(&stage, &hosts, &clients, &money);
+        let till = Till::default();
+        let desk = Desk::default();
         Ok(Self {
             stage,
             hosts,

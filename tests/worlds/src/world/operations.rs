@@ -82,8 +82,12 @@ impl Operations {
     ) -> Result<Self> {
         let backup = if has_names { Some(Self::create_names(stage, hosts, operator, clients).await?) } else { None };
         let (machines, ids, terminal) = Default::default();
-        let (stage, hosts, operator, clients) = (stage.clone(), hosts.clone(), operator.clone(), clients.clone());
-        let (money, tenants) = (money.clone(), Tenants::new(&stage, &hosts, &operator));
+        let stage = stage.clone();
+        let hosts = hosts.clone();
+        let operator = operator.clone();
+        let clients = clients.clone();
+        let money = money.clone();
+        let tenants = Tenants::new(&stage, &hosts, &operator);
         let rollouts = Rollouts::new(&stage, &operator, &tenants)?;
         let operations =
             Self { stage, hosts, operator, clients, money, tenants, rollouts, machines, ids, terminal, backup };
@@ -182,7 +186,9 @@ impl Operations {
     }
 
     async fn begin(&self, operation: Operation, cast: &Cast) -> Result<Option<Rest>> {
-        let (name, other, id) = (cast.name, cast.subject, self.ids.borrow()[&cast.subject]);
+        let name = cast.name;
+        let other = cast.subject;
+        let id = self.ids.borrow()[&cast.subject];
         self.terminal.set(cast.terminal);
         let replace = |name| if self.exists(name) { " --replace --yes" } else { "" };
         let (op, line) = match operation {

@@ -103,7 +103,8 @@ pub async fn replicas_at(host: u8) -> Result<Vec<MachineStatus>> {
 }
 
 async fn groups_at(host: u8) -> Result<BTreeMap<String, u64>> {
-    let (mut machines, request) = (MachinesClient::new(channel(host).await?), as_admin(ListMachines::default())?);
+    let mut machines = MachinesClient::new(channel(host).await?);
+    let request = as_admin(ListMachines::default())?;
     Ok(machines.list(request).await?.into_inner().machines.into_iter().map(|one| (one.name, one.group)).collect())
 }
 
@@ -148,17 +149,20 @@ impl Operator {
     ) -> Result<Ran> {
         self.stage.note(format_args!("$ telegraft {line} --host {}", address(host)));
         self.hosts.supply_modules()?;
-        let (output, errors) = (tempfile::tempfile_in(".")?, tempfile::tempfile_in(".")?);
+        let output = tempfile::tempfile_in(".")?;
+        let errors = tempfile::tempfile_in(".")?;
         command.arg("--json").env("TMPDIR", ".");
         let mut process =
             command.stdin(Stdio::null()).stdout(output.try_clone()?).stderr(errors.try_clone()?).spawn()?;
-        let (began, mut pause) = (Instant::now(), Duration::from_millis(1));
+        let began = Instant::now();
+        let mut pause = Duration::from_millis(1);
         while process.try_wait()?.is_none() && began.elapsed() < COMMAND_TIME_MAX && !is_due(began.elapsed()) {
             sleep(pause).await;
             pause = (began.elapsed() / 16).max(Duration::from_millis(1));
         }
         let status = process.kill().and_then(|()| process.wait())?;
-        let (output, errors) = (text(output)?, text(errors)?);
+        let output = text(output)?;
+        let errors = text(errors)?;
         self.stage.note(format_args!("telegraft {line}: {status} {}", errors.trim_end()));
         let document = serde_json::Deserializer::from_str(&output).into_iter().flatten().last().unwrap_or(Value::Null);
         if errors.contains("leave out their last entries") {
@@ -216,7 +220,9 @@ impl Operator {
         for host in self.hosts.members() {
             for mut one in replicas_at(host).await? {
                 one.voters.sort_unstable();
-                let (name, has, wants) = (one.machine, one.voters, one.wanted_voters);
+                let name = one.machine;
+                let has = one.voters;
+                let wants = one.wanted_voters;
                 let known = all.entry(name.clone()).or_insert_with(|| has.clone());
                 ensure!(
                     has == wants && has == *known,
@@ -242,7 +248,8 @@ impl Operator {
     /// Waits until the hosts that an earlier episode has lost have their shares, for an operation that relies on the placement.
     pub async fn until_healed(&self) -> Result<()> {
         let is_healed = async || {
-            let (status, before) = (self.run("status").await?, self.voters().await?);
+            let status = self.run("status").await?;
+            let before = self.voters().await?;
             ensure!(!status.to_string().contains("was lost, and is back"), "{}", status["notes"]);
             // A new host gets its share when it has stayed for so long.
             sleep(HEAL_AFTER + Duration::from_secs(2)).await;
@@ -281,7 +288,8 @@ impl Operator {
     /// The list of machines, once all members have the same names for the same Raft groups.
     pub async fn machines(&self) -> Result<Vec<Value>> {
         let agreed = async || {
-            let (groups, listed) = (self.groups().await?, self.run("machine list").await?["machines"].take());
+            let groups = self.groups().await?;
+            let listed = self.run("machine list").await?["machines"].take();
             ensure!(by_name(&listed, "name", "group")? == groups, "the machines still change");
             Ok(objects(&listed).cloned().collect())
         };

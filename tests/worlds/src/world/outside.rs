@@ -63,7 +63,8 @@ impl Outside {
             mailed,
             labels,
         });
-        let (this, listener) = (outside.clone(), TcpListener::bind(ADDRESS).await?);
+        let this = outside.clone();
+        let listener = TcpListener::bind(ADDRESS).await?;
         outside.stage.spawn(async move {
             loop {
                 let (socket, from) = listener.accept().await?;
@@ -117,7 +118,9 @@ impl Outside {
     }
 
     fn charged(&self, request: &Request) -> Result<()> {
-        let (label, key, secret) = (&request.body, request.header("idempotency-key"), request.header("authorization"));
+        let label = &request.body;
+        let key = request.header("idempotency-key");
+        let secret = request.header("authorization");
         let secret = secret.trim_start_matches(SECRET_PREFIX);
         let machine = label.split(' ').next().unwrap_or_default();
         ensure!(!self.copied_machines.borrow().contains(machine), "a copy of a machine sends the charge {label}");

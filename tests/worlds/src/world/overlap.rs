@@ -60,7 +60,8 @@ impl<'a> Overlap<'a> {
     /// Signs with the former value, and returns whether the host has refused that. A fault excuses any other failure.
     async fn try_former(&self, host: u8) -> Result<bool> {
         let stage = self.episode.stage;
-        let (began, sent) = (stage.now(), self.send(host, FORMER).await);
+        let began = stage.now();
+        let sent = self.send(host, FORMER).await;
         let is_refused = sent.as_ref().is_err_and(|error| error.to_string().contains("HTTP/1.1 401"));
         ensure!(!is_refused || stage.now() >= self.earliest_end, "an overlap has ended early at host {host}: {sent:?}");
         ensure!(sent.is_err() || began <= self.latest_end, "a secret works after its overlap at host {host}");
@@ -72,7 +73,8 @@ impl<'a> Overlap<'a> {
 
     /// Tries the former value now and then, and once more after the end.
     pub async fn watch(&self) -> Result<()> {
-        let (stage, mut has_ended) = (self.episode.stage, false);
+        let stage = self.episode.stage;
+        let mut has_ended = false;
         while !has_ended {
             stage.pause(500..2_000).await;
             has_ended = stage.now() > self.latest_end;
@@ -83,7 +85,8 @@ impl<'a> Overlap<'a> {
 
     /// After the end and the fault, restores the backup if there is one. All hosts must take only the present value.
     pub async fn finish(&self, operator: &Operator) -> Result<()> {
-        let (stage, hosts) = (self.episode.stage, self.episode.hosts);
+        let stage = self.episode.stage;
+        let hosts = self.episode.hosts;
         if self.copy.is_some() {
             operator.until_healthy().await?;
             operator.insist("restore overlap.tar --records --replace --yes").await?;

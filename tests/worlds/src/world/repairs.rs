@@ -46,7 +46,8 @@ pub async fn lose_majority(episode: &Episode<'_>, operator: &Operator, recovers:
     lost.iter().try_for_each(|host| hosts.kill(*host))?;
     hosts.members.borrow_mut().retain(|host| !lost.contains(host));
 
-    let (recovers, drop) = (recovers && replicas > 1, format!("machine drop {FRAIL} --force --yes"));
+    let recovers = recovers && replicas > 1;
+    let drop = format!("machine drop {FRAIL} --force --yes");
     let is_kept = recovers || stage.one_in(2);
     if is_kept {
         let line = match recovers {
@@ -73,7 +74,8 @@ pub async fn lose_majority(episode: &Episode<'_>, operator: &Operator, recovers:
 
 /// Counts a row of `main` up with `sql --write`, which must be applied at most once.
 pub async fn write_sql(episode: &Episode<'_>, operator: &Operator) -> Result<()> {
-    let (stage, key) = (episode.stage, format!("{:012}", 100_000_000_000 + episode.stage.now().as_millis()));
+    let stage = episode.stage;
+    let key = format!("{:012}", 100_000_000_000 + episode.stage.now().as_millis());
     let statement = format!(
         "INSERT INTO pairs VALUES (CAST({key} AS BLOB), 1, x'00') ON CONFLICT DO UPDATE SET version = version + 1"
     );

@@ -23,7 +23,8 @@ const COPY: &str = "shop/copy";
 impl Trade<'_> {
     /// Replaces all shops by their backups, while their clients write.
     pub async fn restore_shops(&self) -> Result<()> {
-        let (Self { episode, operator, shops, outside }, stage) = (self, self.episode.stage);
+        let Self { episode, operator, shops, outside } = self;
+        let stage = self.episode.stage;
         let mut extras = Vec::new();
         if stage.one_in(2) {
             operator.run(&format!("machine create {SOLO} --module kv.wasm --replicas 1")).await?;
@@ -42,8 +43,8 @@ impl Trade<'_> {
                 .await?;
             extras.push(COPY);
         }
-        let (before, line) =
-            (operator.groups().await?, format!("restore {place} --all --machine shop/* --replace --yes"));
+        let before = operator.groups().await?;
+        let line = format!("restore {place} --all --machine shop/* --replace --yes");
         let restore = async {
             let first = operator.attempt(episode.cast.terminal, &line).await;
             shops.set_pace(Pace::Calm);
@@ -111,7 +112,8 @@ impl Trade<'_> {
 
     /// Replaces one shop by its backup. The money must be right, unless the command has warned.
     pub async fn restore_shop(&self) -> Result<()> {
-        let (Self { episode, operator, shops, .. }, stage) = (self, self.episode.stage);
+        let Self { episode, operator, shops, .. } = self;
+        let stage = self.episode.stage;
         let shop = stage.pick(&SHOPS);
         let line = format!("backup shop.tar --machine {shop}");
         if stage.one_in(3) {
@@ -178,7 +180,8 @@ impl Permissions {
 impl Trade<'_> {
     /// Restores the records of a backup from before some were taken back.
     pub async fn restore_records(&self) -> Result<()> {
-        let (Self { episode, operator, .. }, stage) = (self, self.episode.stage);
+        let Self { episode, operator, .. } = self;
+        let stage = self.episode.stage;
         let permissions = Permissions::give(stage, operator).await?;
         operator.insist(&format!("backup {CLUSTER_FILE}")).await?;
         permissions.take_back(operator).await?;

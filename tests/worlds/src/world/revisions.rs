@@ -76,7 +76,8 @@ impl<'a> Revisions<'a> {
 
     /// Deploys a version, which may fail, and returns to the one before. Hotfixes and a new machine may come between.
     pub async fn undo(&self) -> Result<()> {
-        let (Episode { stage, cast, .. }, Self { operator, studio, base, .. }) = (self.episode, self);
+        let Episode { stage, cast, .. } = self.episode;
+        let Self { operator, studio, base, .. } = self;
         self.may_hotfix().await?;
         let next = studio.edit()?;
         if stage.one_in(2) && self.let_fail(next).await? {
@@ -92,7 +93,8 @@ impl<'a> Revisions<'a> {
             true => (format!("--revision {}", self.base_number), Due::all_of(*base)),
             false => ("--rollback".to_owned(), Due { setting: next, ..Due::all_of(*base) }),
         };
-        let (line, before) = (format!("{} {flags}", deploy(next)), self.at_rest().await?);
+        let line = format!("{} {flags}", deploy(next));
+        let before = self.at_rest().await?;
         let go_back = async {
             let ran = self.may_interrupt(cast.terminal, &line).await?;
             if ran.is_done {
@@ -139,7 +141,8 @@ impl<'a> Revisions<'a> {
     /// Kills a command as soon as the cluster has its revision. Then the fault begins.
     pub async fn leave(&self) -> Result<()> {
         let Episode { stage, cast, .. } = self.episode;
-        let (version, is_stored) = (self.studio.edit()?, Cell::new(false));
+        let version = self.studio.edit()?;
+        let is_stored = Cell::new(false);
         let notice = async || {
             let newest = revisions(cast.terminal).await?.swap_remove(0);
             ensure!(newest.version == version, "the revision is not stored yet");
@@ -157,7 +160,8 @@ impl<'a> Revisions<'a> {
 
     /// Restores the machines and the records from before a deployment, which has closed a route. May then deploy and roll back.
     pub async fn restore(&self) -> Result<()> {
-        let (Episode { stage, cast, .. }, Self { operator, studio, .. }) = (self.episode, self);
+        let Episode { stage, cast, .. } = self.episode;
+        let Self { operator, studio, .. } = self;
         operator.insist("backup studio.tar").await?;
         operator.insist(&deploy(studio.edit()?)).await?;
         let parts = ["--all --machine studio/*", "--records"];
@@ -175,7 +179,8 @@ impl<'a> Revisions<'a> {
         let restored = Due { is_open: false, ..Due::all_of(self.base) };
         studio.check(self.episode, restored).await?;
         if stage.one_in(3) {
-            let (number, next) = (self.at_rest().await?[0].number, studio.edit()?);
+            let number = self.at_rest().await?[0].number;
+            let next = studio.edit()?;
             operator.insist(&deploy(next)).await?;
             operator.insist(&format!("{} --revision {number}", deploy(next))).await?;
             studio.check(self.episode, restored).await?;
@@ -364,7 +369,9 @@ impl<'a> Revisions<'a> {
 
     /// Deploys a version, and tries to cancel its rollout. Returns whether that has made its revision fail.
     async fn let_fail(&self, version: usize) -> Result<bool> {
-        let (host, line, is_canceled) = (self.episode.cast.terminal, deploy(version), Cell::new(false));
+        let host = self.episode.cast.terminal;
+        let line = deploy(version);
+        let is_canceled = Cell::new(false);
         let cancel = async || cancel_rollout(host).await.map(|()| is_canceled.set(true));
         let ran = self.beside(self.operator.attempt(host, &line), cancel).await?;
         let kept = self.at_rest().await?;
@@ -378,7 +385,8 @@ impl<'a> Revisions<'a> {
         command: impl Future<Output = Result<Ran>>,
         mut attempt: impl AsyncFnMut() -> Result<()>,
     ) -> Result<Ran> {
-        let (stage, began) = (self.episode.stage, self.episode.stage.now());
+        let stage = self.episode.stage;
+        let began = self.episode.stage.now();
         let attempts = async {
             while attempt().await.is_err() {
                 sleep(Duration::from_millis(2) + (stage.now() - began) / 16).await;

@@ -62,7 +62,9 @@ impl Rollouts {
     pub fn new(stage: &Rc<Stage>, operator: &Operator, tenants: &Rc<Tenants>) -> Result<Self> {
         fs::write(MODULES[1], [telegraft_modules::KV, SECTION].concat())?;
         let (module, digests, ended, known, returned) = Default::default();
-        let (stage, operator, tenants) = (stage.clone(), operator.clone(), tenants.clone());
+        let stage = stage.clone();
+        let operator = operator.clone();
+        let tenants = tenants.clone();
         Ok(Self { stage, operator, tenants, module, digests, ended, known, returned })
     }
 
@@ -81,13 +83,15 @@ impl Rollouts {
     }
 
     fn start_line(&self, digest: &str) -> String {
-        let (at_once, pause) = (self.stage.pick(&[1, 8]), self.stage.pick(&["", " --pause-after-first"]));
+        let at_once = self.stage.pick(&[1, 8]);
+        let pause = self.stage.pick(&["", " --pause-after-first"]);
         format!("module activate {digest} --machine {TENANTS} --detach --at-once {at_once}{pause}")
     }
 
     /// Starts a rollout at a host, and may pause, resume and roll it back while it runs. Stops at the first command that fails.
     pub async fn begin(&self, terminal: u8) -> Intent {
-        let (digest, goes_back) = (self.digests.borrow()[1 - self.module.get()].clone(), self.stage.one_in(2));
+        let digest = self.digests.borrow()[1 - self.module.get()].clone();
+        let goes_back = self.stage.one_in(2);
         let started = self.operator.at(terminal, &self.start_line(&digest)).await;
         let number = started.ok().and_then(|started| started["rollout"].as_u64());
         if let Some(number) = number {

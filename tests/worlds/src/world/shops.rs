@@ -75,8 +75,12 @@ impl Shops {
         operator: &Operator,
         outside: &Rc<Outside>,
     ) -> Result<Rc<Self>> {
-        let (stage, hosts, operator, outside) = (stage.clone(), hosts.clone(), operator.clone(), outside.clone());
-        let (pace, (writing, known)) = (watch::Sender::new(Pace::Calm), Default::default());
+        let stage = stage.clone();
+        let hosts = hosts.clone();
+        let operator = operator.clone();
+        let outside = outside.clone();
+        let pace = watch::Sender::new(Pace::Calm);
+        let (writing, known) = Default::default();
         let shops = Rc::new(Self { stage, hosts, operator, outside, pace, writing, known });
         shops.operator.let_charge("shop").await?;
         shops.operator.at(1, "grant set --from-machine shop/* --role write --machine shop/*").await?;
@@ -128,7 +132,8 @@ impl Shops {
     }
 
     async fn write(self: Rc<Self>, shop: &'static str) -> Result<()> {
-        let (client, mut pace) = (self.client(shop)?, self.pace.subscribe());
+        let client = self.client(shop)?;
+        let mut pace = self.pace.subscribe();
         loop {
             let pause_max = *pace.wait_for(|pace| *pace != Pace::Closed).await? as u64;
             self.writing.set(self.writing.get() + 1);
@@ -137,7 +142,8 @@ impl Shops {
                 client.without_retries().write::<Done>(CHARGE, &self.outside.charge(shop)).await
             } else {
                 let others: Vec<&str> = SHOPS.into_iter().filter(|other| *other != shop).collect();
-                let (to, amount) = (self.stage.pick(&others).to_owned(), self.stage.draw(|rng| rng.i64(1..1_000_000)));
+                let to = self.stage.pick(&others).to_owned();
+                let amount = self.stage.draw(|rng| rng.i64(1..1_000_000));
                 let transfer =
                     TransferRequest { to, amount, reject: self.stage.one_in(8), ..TransferRequest::default() };
                 client.write("teller.v1.Teller/Transfer", &transfer).await
@@ -195,7 +201,8 @@ impl Shops {
         let all = self.settle(&SHOPS).await?;
         let now = (all.iter().map(|one| one.balance).sum(), all.iter().map(|one| one.in_doubt).sum());
         let before = self.known.replace(now);
-        let (change, doubt) = (now.0 - before.0, now.1 - before.1);
+        let change = now.0 - before.0;
+        let doubt = now.1 - before.1;
         let is_right = match expected {
             Expected::Exact => change == 0 && doubt == 0,
             Expected::SomeInDoubt => (-doubt..=0).contains(&change),

@@ -65,7 +65,8 @@ impl Signals {
             Rc::new(Self { stage: stage.clone(), acknowledged, subscribed, posted, is_over, is_checked, fired });
         stage.spawn(signals.clone().subscribe(client.with_timeout(Duration::from_secs(600))));
         stage.spawn(signals.clone().set_alarms(client));
-        let (endpoint, listener) = (signals.clone(), TcpListener::bind(ENDPOINT).await?);
+        let endpoint = signals.clone();
+        let listener = TcpListener::bind(ENDPOINT).await?;
         stage.spawn(async move {
             loop {
                 spawn_local(endpoint.clone().answer(listener.accept().await?.0));
@@ -76,7 +77,8 @@ impl Signals {
 
     async fn set_alarms(self: Rc<Self>, client: Client) -> Result<()> {
         for number in (1..).take_while(|_| !self.is_over.get()) {
-            let (name, in_us) = (format!("{PREFIX}{number}"), self.stage.draw(|rng| rng.u64(1..2_000_000)));
+            let name = format!("{PREFIX}{number}");
+            let in_us = self.stage.draw(|rng| rng.u64(1..2_000_000));
             let then = Some(script(Action::Emit(Emit { topic: name.clone(), ..Emit::default() })));
             let set = script(Action::SetAlarm(SetAlarm { name: name.clone(), at_us: 0, in_us, then }));
             if client.write::<Done>("beacon.v1.Beacon/Run", &set).await.is_ok() {
@@ -120,7 +122,8 @@ impl Signals {
     pub async fn finish(&self) -> Result<()> {
         self.is_over.set(true);
         let has_all = async || {
-            let (subscribed, posted) = (self.subscribed.borrow(), self.posted.borrow());
+            let subscribed = self.subscribed.borrow();
+            let posted = self.posted.borrow();
             let has_come = |name: &&String| subscribed.iter().any(|(_, topic)| topic == *name);
             let missing = self.acknowledged.borrow().iter().find(|name| !has_come(name)).cloned();
             ensure!(missing.is_none(), "the subscriber lacks {}", missing.unwrap_or_default());

@@ -93,7 +93,8 @@ impl Stage {
         otherwise: &str,
         mut attempt: impl AsyncFnMut() -> Result<T>,
     ) -> Result<T> {
-        let (deadline, mut pause) = (Instant::now() + time, Duration::from_millis(100));
+        let deadline = Instant::now() + time;
+        let mut pause = Duration::from_millis(100);
         loop {
             match attempt().await {
                 Err(_) if Instant::now() < deadline => sleep(pause).await,

@@ -95,8 +95,8 @@ pub async fn revisions(host: u8) -> Result<Vec<Kept>> {
 }
 
 async fn setting(host: u8) -> Result<String> {
-    let (mut settings, request) =
-        (SettingsClient::new(channel(host).await?), as_admin(GetSettings { machine: FRONT.to_owned() })?);
+    let mut settings = SettingsClient::new(channel(host).await?);
+    let request = as_admin(GetSettings { machine: FRONT.to_owned() })?;
     let all = timeout(ANSWER_TIME_MAX, settings.get(request)).await??.into_inner().settings;
     Ok(all.into_iter().find(|one| one.name == "number").context("there is no setting")?.value)
 }

@@ -42,7 +42,8 @@ const PONG: u8 = 0x8a;
 /// Opens one tab after the other, for as long as the clients call. No world waits for the idle ones.
 pub async fn browse(stage: Rc<Stage>, hosts: Rc<Hosts>, clients: Rc<Clients>) -> Result<()> {
     while !clients.is_over() {
-        let (host, name) = (stage.pick(&hosts.members()), stage.draw(|rng| rng.usize(..NAMES.len())));
+        let host = stage.pick(&hosts.members());
+        let name = stage.draw(|rng| rng.usize(..NAMES.len()));
         let visit = async {
             let mut tab = timeout(PATIENCE, Tab::open(stage.clone(), host, name)).await??;
             // A fault or a change of the name may meet the open socket.
@@ -70,7 +71,8 @@ struct Tab {
 
 impl Tab {
     async fn open(stage: Rc<Stage>, host: u8, name: Name) -> Result<Self> {
-        let (mut stream, mut head) = (BufReader::new(TcpStream::connect(address(host)).await?), String::new());
+        let mut stream = BufReader::new(TcpStream::connect(address(host)).await?);
+        let mut head = String::new();
         let handshake = format!(
             "GET /socket HTTP/1.1\r\nhost: {}\r\nupgrade: websocket\r\nconnection: upgrade\r\nsec-websocket-version: 13\r\n\
              sec-websocket-key: AAAAAAAAAAAAAAAAAAAAAA==\r\n{MACHINE_METADATA}: {}\r\n\r\n",
@@ -117,10 +119,13 @@ impl Tab {
             (MACHINE_METADATA, NAMES[(self.name + 1) % NAMES.len()]),
         ];
         let headers = headers.map(|(name, value)| SocketHeader { name: name.into(), value: value.into() }).to_vec();
-        let (path, body) = (format!("/{method}"), request.encode_to_vec().into());
+        let path = format!("/{method}");
+        let body = request.encode_to_vec().into();
         self.called = self.stage.now();
         self.send(BINARY, &SocketRequest { id, path, headers, body, end: true, cancel: false }.encode_to_vec()).await?;
-        let (mut status, mut reply, mut has_ended) = (0_u32, Vec::<u8>::new(), false);
+        let mut status = 0_u32;
+        let mut reply = Vec::<u8>::new();
+        let mut has_ended = false;
         while !has_ended {
             if let (BINARY, message) = timeout(PATIENCE, self.receive()).await?? {
                 let part = SocketResponse::decode(&message[..])?;
@@ -140,7 +145,8 @@ impl Tab {
             .await
             .map(|reply| content(&reply));
         clients.record.end(call, read.as_ref().ok().copied());
-        let (read, value) = (read?, clients.next_value());
+        let read = read?;
+        let value = clients.next_value();
         self.stage.note(format_args!("a tab at host {}: get {}: {read:?}, put {value}", self.host, NAMES[self.name]));
         ensure!(!clients.is_over(), "the clients have finished");
         let call = clients.record.begin(TAB, Op::Put(self.name, value));
@@ -163,7 +169,8 @@ impl Tab {
 
     /// A socket must stay open if its tab answers pings, and otherwise be closed in time.
     async fn idle(mut self, hosts: Rc<Hosts>) -> Result<()> {
-        let (host, answers_pings) = (self.host, self.stage.one_in(2));
+        let host = self.host;
+        let answers_pings = self.stage.one_in(2);
         let end = timeout(SILENCE + LATENESS, self.until_closed(answers_pings)).await;
         if hosts.delayed_until.get() >= self.called {
             return Ok(());

@@ -45,7 +45,9 @@ pub struct Tenants {
 impl Tenants {
     pub fn new(stage: &Rc<Stage>, hosts: &Rc<Hosts>, operator: &Operator) -> Rc<Self> {
         let (quota, names, writes, groups) = Default::default();
-        let (stage, hosts, operator) = (stage.clone(), hosts.clone(), operator.clone());
+        let stage = stage.clone();
+        let hosts = hosts.clone();
+        let operator = operator.clone();
         Rc::new(Self { stage, hosts, operator, quota, names, writes, groups })
     }
 
@@ -85,7 +87,8 @@ impl Tenants {
             let one_of = |names: &[String]| names[self.stage.draw(|rng| rng.usize(..names.len()))].clone();
             let writes = new.iter().cloned().chain([one_of(&old)]).map(|name| (name, true));
             for (name, writes) in writes.chain([(UNWRITTEN.to_owned(), false), (one_of(&new), false)]) {
-                let (this, client) = (self.clone(), client.clone());
+                let this = self.clone();
+                let client = client.clone();
                 self.stage.spawn(async move {
                     this.stage.pause(0..moment_ms).await;
                     if writes { this.write(&client, &name).await.map(drop) } else { this.read(&client, &name).await }
@@ -108,7 +111,8 @@ impl Tenants {
 
     /// Reads a key that nobody writes.
     async fn read(&self, client: &Client, name: &str) -> Result<()> {
-        let (client, request) = (client.machine(name), GetRequest { key: "none".to_owned() });
+        let client = client.machine(name);
+        let request = GetRequest { key: "none".to_owned() };
         self.judge(&format!("read of {name}"), &client.read::<GetReply>("kv.v1.Kv/Get", &request).await.map(drop))
     }
 
@@ -145,7 +149,8 @@ impl Tenants {
         if self.quota.get() == 0 {
             return Ok(false);
         }
-        let (client, mut listed) = (self.roaming()?, self.listed().await?);
+        let client = self.roaming()?;
+        let mut listed = self.listed().await?;
         while listed.len() < self.quota.get() {
             let name = self.new_name();
             let write = async || match self.write(&client, &name).await {
@@ -160,7 +165,8 @@ impl Tenants {
             listed = self.listed().await?;
         }
         ensure!(!listed.contains_key(UNWRITTEN), "a read has created a machine");
-        let (quota, names) = (self.quota.get(), listed.keys());
+        let quota = self.quota.get();
+        let names = listed.keys();
         ensure!(listed.len() == quota, "first writes have exceeded the quota of {quota}: {names:?}");
         let groups: BTreeMap<_, _> = listed.into_iter().map(|(name, mut one)| (name, one["group"].take())).collect();
         let before = self.groups.replace(groups.clone());
@@ -176,7 +182,8 @@ impl Tenants {
 
     /// Checks that each acknowledged write was applied once, each refused one never, and no other one twice.
     async fn check_writes(&self, client: &Client, tenants: impl Iterator<Item = &String>) -> Result<()> {
-        let (writes, mut stored) = (self.writes.borrow().clone(), BTreeMap::new());
+        let writes = self.writes.borrow().clone();
+        let mut stored = BTreeMap::new();
         for name in tenants {
             let client = client.machine(name);
             let keys = self.stage.until("a tenant cannot be read", async || versions(&client, "").await).await;

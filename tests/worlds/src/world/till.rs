@@ -32,7 +32,8 @@ impl Till {
             Some(place) => place,
             None => create(operator).await.map(|()| 0)?,
         };
-        let (from, to) = (NAMES[place], NAMES[1 - place]);
+        let from = NAMES[place];
+        let to = NAMES[1 - place];
         outside.handover.set(Some((owner(from), owner(to))));
         let line = format!("machine rename {from} {to}");
         let renamed = async {

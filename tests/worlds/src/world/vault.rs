@@ -60,7 +60,8 @@ pub async fn create(operator: &Operator, replicas: u8) -> Result<String> {
 /// The operations.
 impl<'a> Vault<'a> {
     pub async fn prepare(episode: &'a Episode<'a>, operator: &'a Operator, replicas: u8) -> Result<Self> {
-        let (next, stage) = (create(operator, replicas).await?, episode.stage);
+        let next = create(operator, replicas).await?;
+        let stage = episode.stage;
         let client = connect(stage, &episode.hosts.members(), ADMIN_TOKEN)?.machine(VAULT);
         let client = client.with_consistency(Consistency::Linearizable);
         let vault = Self { episode, operator, client, next, rows: Vec::new() };
@@ -70,7 +71,8 @@ impl<'a> Vault<'a> {
 
     /// Migrates, changes rows, and returns to the kept state.
     pub async fn roll_back(&self) -> Result<()> {
-        let (episode, stage) = (self.episode, self.episode.stage);
+        let episode = self.episode;
+        let stage = self.episode.stage;
         let moment =
             stage.pick(&[Moment::Activation, Moment::Pinned, Moment::Detour, Moment::Detour, Moment::Rollback]);
         stage.note(format_args!("the moment of the fault: {moment:?}"));
@@ -112,20 +114,22 @@ impl<'a> Vault<'a> {
             self.compact().await?;
         }
         // Often that of the fault, which may then find the damage while it reaches no other replica.
-        let (voters, victim) = (self.voters().await?, self.episode.cast.victims[0]);
+        let voters = self.voters().await?;
+        let victim = self.episode.cast.victims[0];
         let host = if voters.contains(&victim) && stage.one_in(2) { victim } else { stage.pick(&voters) };
         // This waits until the state is written.
         stage.until("no snapshot is taken", async || self.operator.at(host, &of("machine snapshot")).await).await?;
         let path = data(host).join(format!("machines/{}/states/chunks-1", self.group().await?));
         // The rows of the first state are there.
-        let (at, logged) = (stage.draw(|rng| rng.usize(20_000..100_000)), output(host)?.len());
+        let at = stage.draw(|rng| rng.usize(20_000..100_000));
+        let logged = output(host)?.len();
         let wrong = !*fs::read(&path)?.get(at).context("the file of chunks is too short")?;
         hosts.expect_damage(host)?;
         fs::File::options().write(true).open(&path)?.write_all_at(&[wrong], at as u64)?;
         self.episode.during_fault(stage.pause(0..8_000)).await?;
         let is_found = async || {
-            let (said, remains) =
-                (output(host)?.split_off(logged), fs::read(&path).is_ok_and(|now| now.get(at) == Some(&wrong)));
+            let said = output(host)?.split_off(logged);
+            let remains = fs::read(&path).is_ok_and(|now| now.get(at) == Some(&wrong));
             ensure!(!remains || said.contains("rebuilt"), "it is still at byte {at} of {}", path.display());
             Ok(if said.contains("mended=1") { Feature::MendedChunk } else { Feature::RebuiltKeptState })
         };
@@ -162,8 +166,10 @@ impl<'a> Vault<'a> {
     /// Activates so many builds that the first ones are removed, while the machine gets new replicas. Begins with one replica,
     /// because each of them compiles each build.
     pub async fn outdate_modules(&self) -> Result<()> {
-        let (stage, host) = (self.episode.stage, self.voters().await?[0]);
-        let (module, mut lines) = (fs::read("vault.wasm")?, Vec::new());
+        let stage = self.episode.stage;
+        let host = self.voters().await?[0];
+        let module = fs::read("vault.wasm")?;
+        let mut lines = Vec::new();
         for number in 0..MODULES_KEPT + REMOVALS {
             // A custom section without a name.
             fs::write(format!("build-{number}.wasm"), [&module[..], &[0, 2, 0, number as u8]].concat())?;
@@ -272,7 +278,8 @@ impl Vault<'_> {
 
     /// Has the kept state shrunk, rebuilt, sent or restored during the fault.
     async fn take_detour(&self) -> Result<()> {
-        let (Self { episode, operator, .. }, stage) = (self, self.episode.stage);
+        let Self { episode, operator, .. } = self;
+        let stage = self.episode.stage;
         let restore = async |from: &str| {
             operator.replace(episode, VAULT, &format!("restore {from} --into {VAULT} --replace --yes")).await?;
             stage.occurs(Feature::RestoredKeptState);
@@ -303,7 +310,8 @@ impl Vault<'_> {
     /// Changes rows until the scheduled backups that have first stored the kept state's chunks are removed. Returns the arguments
     /// that restore a later one.
     async fn outlive_backups(&self, folder: &str) -> Result<String> {
-        let (stage, group) = (self.episode.stage, format!(".{}", self.group().await?));
+        let stage = self.episode.stage;
+        let group = format!(".{}", self.group().await?);
         let migrated =
             self.operator.insist(&of("sql \"SELECT 1\" --consistency linearizable")).await?["index"].as_u64();
         let is_outlived = async || {

@@ -56,7 +56,8 @@ impl Wires {
 
     /// Lays the links to a host.
     pub async fn lay(self: &Rc<Self>, to: u8) -> Result<()> {
-        let (wires, mut listener) = (self.clone(), TcpListener::bind(announced(to)).await?);
+        let wires = self.clone();
+        let mut listener = TcpListener::bind(announced(to)).await?;
         self.stage.spawn(async move {
             let mut is_unplugged = wires.is_unplugged.subscribe();
             loop {
@@ -80,7 +81,8 @@ impl Wires {
     async fn carry(self: Rc<Self>, near: TcpStream, from: u8, to: u8) {
         self.travel(from, to).await;
         let Ok(far) = TcpStream::connect(listening(to)).await else { return };
-        let ((near_in, near_out), (far_in, far_out)) = (near.into_split(), far.into_split());
+        let (near_in, near_out) = near.into_split();
+        let (far_in, far_out) = far.into_split();
         tokio::select! {
             _ = self.pass(near_in, far_out, from, to) => {}
             _ = self.pass(far_in, near_out, to, from) => {}

@@ -78,7 +78,8 @@ pub(crate) fn exchanges_calls(conn: &Connection) -> Result<bool, MachineFault> {
 
 impl Ledger {
     pub(crate) fn read(conn: &Connection) -> Result<Self, MachineFault> {
-        let (calls, mut ledger) = (Calls::read(conn)?, Self::default());
+        let calls = Calls::read(conn)?;
+        let mut ledger = Self::default();
         ledger.set(Fact::Made, calls.last_id);
         let of_calls = OF_CALL_TABLES.iter().filter(|_| calls.has_tables);
         for (query, fact) in of_calls.chain(OF_PEER_TABLES.iter().filter(|_| calls.has_peer_tables)) {
@@ -97,7 +98,8 @@ impl Ledger {
     /// Like [`Self::read`], for a machine that has been held ever since it got this origin. The calls that it has made meanwhile do not
     /// count: they have the numbers of its original's later calls, and nobody has got them.
     pub(crate) fn read_held(conn: &Connection, origin: u64) -> Result<Self, MachineFault> {
-        let (calls, mut ledger) = (Calls::read(conn)?, Self::read(conn)?);
+        let calls = Calls::read(conn)?;
+        let mut ledger = Self::read(conn)?;
         if calls.origin == origin {
             ledger.set(Fact::Made, calls.inherited_through);
         }

@@ -45,8 +45,8 @@ impl Calls {
             if filter.id == 0 { [after, u64::MAX, limit as u64] } else { [after.max(filter.id - 1), filter.id, 1] };
         let [after, last, limit] = bounds.map(|bound| i64::try_from(bound).unwrap_or(i64::MAX));
         sql("calls", || {
-            let (mut select, values) =
-                (conn.prepare_cached(&select)?, params![after, last, filter.destination, filter.state as i32, limit]);
+            let mut select = conn.prepare_cached(&select)?;
+            let values = params![after, last, filter.destination, filter.state as i32, limit];
             select
                 .query_map(values, |row| {
                     Ok((number(row, 0)?, CallState::try_from(row.get::<_, i32>(1)?).unwrap_or_default()))

@@ -87,11 +87,16 @@ impl Calls {
             if !has_call_tables(conn)? {
                 return Ok(Self::default());
             }
-            let (oldest_us, next_us, has_peer_tables) = (oldest_us(conn)?, next_us(conn)?, has_peer_tables(conn)?);
+            let oldest_us = oldest_us(conn)?;
+            let next_us = next_us(conn)?;
+            let has_peer_tables = has_peer_tables(conn)?;
             conn.prepare_cached("SELECT * FROM _telegraft_outbox")?.query_row([], |row| {
                 let at = |column| number(row, column);
-                let (first_origin, released_origin, pending, results, parked) =
-                    (at(3)?, at(4)?, at(7)?, at(8)?, at(9)?);
+                let first_origin = at(3)?;
+                let released_origin = at(4)?;
+                let pending = at(7)?;
+                let results = at(8)?;
+                let parked = at(9)?;
                 Ok(Self {
                     has_tables: true,
                     has_peer_tables,

@@ -36,7 +36,8 @@ pub(crate) fn bytes_of(call: &OutgoingCall) -> i64 {
 
 /// A key in the form of a random UUID, which every server accepts.
 fn key([high, low]: [u64; 2]) -> String {
-    let (high, low) = (high & !0xf000 | 0x4000, low >> 2 | 1 << 63);
+    let high = high & !0xf000 | 0x4000;
+    let low = low >> 2 | 1 << 63;
     format!(
         "{:08x}-{:04x}-{:04x}-{:04x}-{:012x}",
         high >> 32,

@@ -42,8 +42,8 @@ impl Calls {
         attempts: &Attempts,
     ) -> Result<i64, MachineFault> {
         let Unhandled { call, outcome, .. } = ended;
-        let (head, result) =
-            (call.encode_to_vec(), CallResult { outcome: Some(outcome), ..CallResult::default() }.encode_to_vec());
+        let head = call.encode_to_vec();
+        let result = CallResult { outcome: Some(outcome), ..CallResult::default() }.encode_to_vec();
         let Attempts { failures, failure, due_us } = attempts;
         self.totals.results += 1;
         self.totals.parked += u64::from(attempts.is_parked());

@@ -54,7 +54,8 @@ impl Calls {
         if !self.has_tables {
             return Ok(None);
         }
-        let (before, stream) = (Self::route(conn, set.stream)?, set.stream.cast_signed());
+        let before = Self::route(conn, set.stream)?;
+        let stream = set.stream.cast_signed();
         sql("routes", || {
             let mut earlier = conn.prepare_cached("SELECT 1 FROM _telegraft_calls WHERE id < ?1 AND stream = ?2")?;
             if before.generation.checked_add(1) != Some(set.generation)

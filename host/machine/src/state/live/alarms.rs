@@ -48,7 +48,8 @@ impl Live {
         (at_us, now_us): (u64, u64),
         payload: &[u8],
     ) -> Result<i64, MachineFault> {
-        let (freed, due_us) = (self.remove_alarm(conn, name)?, due(at_us.max(now_us)));
+        let freed = self.remove_alarm(conn, name)?;
+        let due_us = due(at_us.max(now_us));
         sql("alarms", || {
             let mut insert = conn.prepare_cached("INSERT INTO _telegraft_alarms VALUES (?1, ?2, ?3, 0, '', ?4)")?;
             insert.execute(params![name, due_us, at_us as i64, payload])

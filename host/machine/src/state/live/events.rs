@@ -135,9 +135,12 @@ pub(crate) fn read(
         let mut select =
             conn.prepare_cached("SELECT at, time_us, body FROM _telegraft_events WHERE at > ?1 ORDER BY at")?;
         let mut rows = select.query([i64::try_from(after).unwrap_or(i64::MAX)])?;
-        let (mut found, mut bytes) = (Vec::new(), 0);
+        let mut found = Vec::new();
+        let mut bytes = 0;
         while let Some(row) = rows.next()? {
-            let (index, time_us, body) = (row.get::<_, i64>(0)?, row.get::<_, i64>(1)?, row.get::<_, Vec<u8>>(2)?);
+            let index = row.get::<_, i64>(0)?;
+            let time_us = row.get::<_, i64>(1)?;
+            let body = row.get::<_, Vec<u8>>(2)?;
             bytes += body.len();
             found.push((index as u64, time_us as u64, Bytes::from(body)));
             if bytes >= bytes_max {

@@ -39,7 +39,8 @@ impl Window {
 
     /// The nearest window that a machine may have.
     pub(crate) fn effective(self) -> Self {
-        let (min, max) = (Self::MIN, Self::MAX);
+        let min = Self::MIN;
+        let max = Self::MAX;
         Self { bytes: self.bytes.clamp(min.bytes, max.bytes), age_us: self.age_us.clamp(min.age_us, max.age_us) }
     }
 

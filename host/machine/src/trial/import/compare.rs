@@ -58,7 +58,9 @@ fn compare_columns(
     report: &mut ImportReport,
 ) -> Result<(), ImportError> {
     let unread = |error| fault("cannot read the new database", error);
-    let (name, keys, decode) = (quote(table), source.key(table)?, source.utf16()?);
+    let name = quote(table);
+    let keys = source.key(table)?;
+    let decode = source.utf16()?;
     let quoted: Vec<String> = columns.iter().map(|column| quote(column)).collect();
     let unconverted = quoted.iter().map(|column| match decode {
         Some(_) => format!("iif(typeof({column}) = 'text', CAST({column} AS BLOB), {column})"),
@@ -70,9 +72,12 @@ fn compare_columns(
     let conditions: String = keys.iter().map(|key| format!(" AND {key} = ?")).collect();
     let mut by_key = copy.prepare(&format!("{select} WHERE 1{conditions}")).map_err(unread)?;
     let mut in_order = copy.prepare(&format!("{select} NOT INDEXED")).map_err(unread)?;
-    let (mut rows, mut copies) = (scan.raw_query(), in_order.raw_query());
+    let mut rows = scan.raw_query();
+    let mut copies = in_order.raw_query();
 
-    let (mut number, mut lost, mut changed) = (0_u64, Found::default(), BTreeMap::<usize, Found>::new());
+    let mut number = 0_u64;
+    let mut lost = Found::default();
+    let mut changed = BTreeMap::<usize, Found>::new();
     while let Some(row) = rows.next()? {
         number += 1;
         let key = (columns.len()..listed.len()).map(|at| row.get_ref(at)).collect::<Result<Vec<_>, _>>()?;
@@ -88,7 +93,8 @@ fn compare_columns(
             continue;
         };
         for at in 0..columns.len() {
-            let (old, new) = (row.get_ref(at)?, copied.get_ref(at).map_err(unread)?);
+            let old = row.get_ref(at)?;
+            let new = copied.get_ref(at).map_err(unread)?;
             let text = match (decode, old, new) {
                 (Some(decode), ValueRef::Blob(bytes), ValueRef::Text(_)) => decoded(bytes, decode),
                 _ => None,

@@ -42,7 +42,8 @@ impl Filler<'_> {
     /// Copies everything. Returns the logical bytes of the rows.
     pub(super) fn fill(&mut self) -> Result<u64, ImportError> {
         let of_kind = |kind: &'static str| self.source.objects.iter().filter(move |one| one.kind == kind);
-        let (mut tables, views): (Vec<_>, Vec<_>) = (of_kind("table").collect(), of_kind("view").collect());
+        let mut tables: Vec<_> = of_kind("table").collect();
+        let views: Vec<_> = of_kind("view").collect();
         let mut triggers: Vec<_> = of_kind("trigger").collect();
         // No index can be made once the schema has a longer definition.
         tables.sort_by_key(|table| i32::try_from(table.sql.len()).map_or(true, |bytes| bytes > KEY_BYTES_MAX));
@@ -156,15 +157,19 @@ impl Filler<'_> {
     }
 
     fn copy_rows(&mut self, table: &Object) -> Result<(), ImportError> {
-        let (source, name) = (self.source, quote(&table.name));
+        let source = self.source;
+        let name = quote(&table.name);
         let (columns, has_rowid) = source.columns(&table.name)?;
         let names = columns.join(",");
         let insertion = |places: &[&str]| format!("INSERT INTO {name}({names}) VALUES ({})", places.join(","));
-        let (mut places, mut values) = (vec!["?"; columns.len()], Vec::with_capacity(columns.len()));
+        let mut places = vec!["?"; columns.len()];
+        let mut values = Vec::with_capacity(columns.len());
         let usual = insertion(&places);
         let mut select = source.conn.prepare(&format!("SELECT {names} FROM {name} NOT INDEXED"))?;
         let mut rows = select.query([])?;
-        let (mut count, mut unreadable, mut refused) = (0, 0, BTreeMap::<Remedy, Refused>::new());
+        let mut count = 0;
+        let mut unreadable = 0;
+        let mut refused = BTreeMap::<Remedy, Refused>::new();
         while let Some(row) = rows.next()? {
             count += 1;
             let has_bad_text = read_row(row, &mut values, &mut places)?;
@@ -270,7 +275,8 @@ impl Filler<'_> {
         // A view may have no columns, because it cannot be used.
         let columns = self.names("SELECT name FROM pragma_table_xinfo(?1) WHERE hidden = 0", table).unwrap_or_default();
         let set: Vec<String> = columns.iter().map(|column| format!("{} = NULL", quote(column))).collect();
-        let (table, mut mistakes) = (quote(table), Vec::new());
+        let table = quote(table);
+        let mut mistakes = Vec::new();
         let update = format!("UPDATE {table} SET {}", set.join(", "));
         for change in [format!("INSERT INTO {table} DEFAULT VALUES"), update, format!("DELETE FROM {table}")] {
             mistakes.extend(self.as_guest(|to| to.check_change(&change, 0))?.err().map(StoreError::into_message));
@@ -319,11 +325,14 @@ mod tests {
         let conn = Connection::open(&path).unwrap();
         conn.execute_batch(&format!("PRAGMA synchronous = OFF; {script}; PRAGMA writable_schema = ON")).unwrap();
         conn.execute("UPDATE sqlite_schema SET sql = replace(sql, ?1, ?2)", [old, new]).unwrap();
-        let (source, mut found) = (&Source::open(&path, &[]).unwrap(), ImportReport::default());
+        let source = &Source::open(&path, &[]).unwrap();
+        let mut found = ImportReport::default();
         let to = &mut Database::open_writer(&folder.path().join("new.db")).unwrap();
         to.host().execute_batch("CREATE TABLE _telegraft_meta(x)").unwrap();
         to.begin().unwrap();
-        let (limits, stamp, report) = (Limits::DEFAULT, Stamp::default(), &mut found);
+        let limits = Limits::DEFAULT;
+        let stamp = Stamp::default();
+        let report = &mut found;
         Filler { source, to, limits, stamp, allows_orphans: false, progress: &|_, _| (), report }.fill().unwrap();
         found.notes.into_iter().chain(found.problems.into_iter().map(|problem| problem.why)).collect()
     }

@@ -96,7 +96,8 @@ impl SqliteImport<'_> {
         on_large_stack(|| {
             let source = Source::open(self.file, self.skipped)?;
             let probed = self.module.clone().map(|bytes| self.probe(bytes)).transpose()?;
-            let (state, mut report) = (self.part("state")?, ImportReport::default());
+            let state = self.part("state")?;
+            let mut report = ImportReport::default();
             let exported =
                 probed.as_ref().map(|probed| source.exported_version(&probed.inspection.name)).transpose()?.flatten();
             report.notes = source.left_out(exported.is_some())?;
@@ -125,11 +126,14 @@ impl SqliteImport<'_> {
     /// Activates the module in an empty machine.
     fn probe(&self, bytes: Bytes) -> Result<Probed, ImportError> {
         let inspection = self.compiler.inspect(&bytes).map_err(TrialError::from)?;
-        let (limits, time_us, entropy) = (Some(self.limits.into()), self.time_us, self.entropy);
+        let limits = Some(self.limits.into());
+        let time_us = self.time_us;
+        let entropy = self.entropy;
         let candidate = Candidate { bytes, limits, limits_grow: true, time_us, entropy, ..Candidate::default() };
         let (mut machine, _) = open_unsynced(self.compiler, &self.part("probe")?, MachineOptions::default())?;
         activate(&mut machine, &candidate, &inspection)?;
-        let (shape, adds_data) = (Shape::read(machine.core().conn()?)?, machine.core().committed().meta.data_bytes > 0);
+        let shape = Shape::read(machine.core().conn()?)?;
+        let adds_data = machine.core().committed().meta.data_bytes > 0;
         Ok(Probed { candidate, inspection, shape, adds_data })
     }
 
@@ -138,7 +142,9 @@ impl SqliteImport<'_> {
         schema::open(path)?.close()?;
         // Its journal has only the pages of the empty database, so one transaction of any size needs little memory.
         let mut to = Database::open_aside(path).map_err(|error| fault("cannot open the new database", error))?;
-        let (limits, progress, allows_orphans) = (self.limits, self.progress, self.allows_orphans);
+        let limits = self.limits;
+        let progress = self.progress;
+        let allows_orphans = self.allows_orphans;
         let mut meta = Meta { applied: 1, time_us: self.time_us, entropy: self.entropy, ..Meta::default() };
         to.begin()?;
         let stamp = context(&meta).stamp();

@@ -42,7 +42,8 @@ impl Shape {
     /// Reads the schema of a machine's database.
     pub(super) fn read(conn: &Connection) -> Result<Self, MachineFault> {
         sql("the schema", || {
-            let (mut shape, mut select) = (BTreeMap::new(), conn.prepare(PARTS)?);
+            let mut shape = BTreeMap::new();
+            let mut select = conn.prepare(PARTS)?;
             for object in objects(conn)?.into_iter().filter(|object| !object.table.starts_with("_telegraft_")) {
                 let parts = if object.kind == "table" {
                     let part = |row: &rusqlite::Row<'_>| Ok((normalized(&row.get::<_, String>(0)?), row.get(1)?));

@@ -57,7 +57,8 @@ impl People {
                 send("chat.v1.Chat/CreateChat", &chat::CreateChatRequest { creator_id: self.user(random), title })
             }
             4..=6 => {
-                let (user_id, chat_id) = (self.user(random), self.chat(random));
+                let user_id = self.user(random);
+                let chat_id = self.chat(random);
                 send("chat.v1.Chat/JoinChat", &chat::JoinChatRequest { user_id, chat_id })
             }
             7..=13 => {
@@ -67,7 +68,8 @@ impl People {
                     2 => "\u{1f600}\0\n".to_owned(),
                     _ => format!("message {}", "word ".repeat(random.below(30))),
                 };
-                let (user_id, chat_id) = (self.user(random), self.chat(random));
+                let user_id = self.user(random);
+                let chat_id = self.chat(random);
                 send("chat.v1.Chat/SendMessage", &chat::SendMessageRequest { user_id, chat_id, content })
             }
             14 => call(random.pick(&["chat.v1.Chat/SendMessage", "chat.v1.Chat/CreateUser"]), MALFORMED),

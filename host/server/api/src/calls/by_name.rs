@@ -80,7 +80,8 @@ impl Telegraft for ClientService {
     type ClientStreamStream = Replies;
 
     async fn client_stream(&self, request: Request<Streaming<StreamCall>>) -> Result<Response<Replies>, Status> {
-        let (renewal, held) = (request.extensions().get().cloned(), Held::of(&request)?);
+        let renewal = request.extensions().get().cloned();
+        let held = Held::of(&request)?;
         let named = naming::in_metadata(request.metadata().as_ref())?.to_owned();
         Ok(Response::new(stream::serve(
             (self.machines.clone(), named),

@@ -46,7 +46,8 @@ pub fn may_be_first(machines: &Machines, name: &str) -> bool {
 /// Has a first write applied. Any other one gets its refusal.
 pub async fn write(machines: &Machines, missed: Missed) -> Result<CallReply, Status> {
     let Missed { call, refusal, who, is_forwarded, timeout, weight } = missed;
-    let (host, name) = (&machines.shared().host, &call.machine);
+    let host = &machines.shared().host;
+    let name = &call.machine;
     if !may_be_first(machines, name) {
         return Err(refusal.into());
     }

@@ -52,7 +52,8 @@ async fn send_once(
     request.extensions_mut().insert(weight);
     request.set_timeout(timeout.unwrap_or(host.settings.requests.timeout).min(host.settings.requests.timeout_max));
     let relay = tower::service_fn(move |request: http::Request<tonic::body::Body>| {
-        let (host, peer) = (host.clone(), peer.clone());
+        let host = host.clone();
+        let peer = peer.clone();
         async move { Ok::<_, Infallible>(outgoing::send(request.map(Body::new), &peer, &host).await) }
     });
     let mut client = TelegraftClient::new(relay).max_decoding_message_size(usize::MAX);

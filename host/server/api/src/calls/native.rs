@@ -59,7 +59,8 @@ impl NativeService {
     async fn answer(&self, method: String, mut request: Request<Bytes>) -> Result<Response<Bytes>, Status> {
         let weight = arrived(&mut request, |payload| payload)?;
         let timeout = timeout(request.metadata().as_ref());
-        let (who, host) = (Who::of(request.extensions()), &self.machines.shared().host);
+        let who = Who::of(request.extensions());
+        let host = &self.machines.shared().host;
         let machine = text(request.metadata(), MACHINE_METADATA)?.unwrap_or_default();
         let must_be_read = request.metadata().contains_key(MUST_BE_READ);
         let calls = match self.machines.named_for_calls(machine).await {
@@ -85,7 +86,8 @@ impl NativeService {
         let machine = machine.to_owned();
         let reply = if is_query {
             let (consistency, min_index, origin) = consistency(request.metadata())?;
-            let (origin, payload) = (origin.to_owned(), request.into_inner());
+            let origin = origin.to_owned();
+            let payload = request.into_inner();
             let call = ReadCall { machine, method, payload, consistency: consistency.into(), min_index, origin };
             calls.query(call, caller, timeout, weight).await?
         } else {
@@ -109,8 +111,10 @@ impl NativeService {
         if awaited.is_none_or(|awaited| awaited.service.is_query(&method) != Some(false)) {
             return Err(refusal.into());
         }
-        let (who, headers) = (Who::of(request.extensions()), request.metadata().as_ref());
-        let (is_forwarded, timeout) = (is_introduced(headers), timeout(headers));
+        let who = Who::of(request.extensions());
+        let headers = request.metadata().as_ref();
+        let is_forwarded = is_introduced(headers);
+        let timeout = timeout(headers);
         let call = write_call((machine, method), request.metadata(), request.get_ref().clone())?;
         first::write(machines, Missed { call, refusal, who, is_forwarded, timeout, weight }).await
     }

@@ -76,7 +76,9 @@ pub fn serve(
     let (replies, batches) = mpsc::channel(1);
     let outbox =
         Outbox::new(ReceiverStream::new(batches).flat_map(stream::iter).boxed(), held.account().empty_charge());
-    let (filled, watched, mut tasks) = (outbox.clone(), outbox.clone(), JoinSet::new());
+    let filled = outbox.clone();
+    let watched = outbox.clone();
+    let mut tasks = JoinSet::new();
     tasks.spawn(Context::current().around(async move {
         let answer = |call| answer((&machines, &named), renewal.as_ref(), &held, call).map(|reply| filled.add(reply));
         run(calls, answer, replies, stopped, TURN_MAX).await;
@@ -111,7 +113,8 @@ impl Outbox {
 
     /// Counts a reply that is to be sent. Returns it, or a refusal in its place if the connection has no room for it.
     fn add(&self, mut reply: StreamReply) -> StreamReply {
-        let (mut waiting, bytes) = (self.0.lock(), reply.encoded_len() as u64);
+        let mut waiting = self.0.lock();
+        let bytes = reply.encoded_len() as u64;
         waiting.answered += 1;
         if bytes <= CALL_BYTES {
             waiting.charge.force(bytes);
@@ -137,7 +140,8 @@ impl Outbox {
     /// The stream for the transport. `tasks` end when it is dropped.
     fn into_replies(self, tasks: JoinSet<()>) -> Replies {
         Box::pin(stream::poll_fn(move |context| {
-            let (_owned, mut waiting) = (&tasks, self.0.lock());
+            let _owned = &tasks;
+            let mut waiting = self.0.lock();
             let reply = std::task::ready!(waiting.replies.poll_next_unpin(context));
             if let Some(Ok(reply)) = &reply {
                 waiting.charge.shrink(reply.encoded_len() as u64);
@@ -157,9 +161,12 @@ async fn run<F: Future<Output = StreamReply>>(
     mut stopped: Stopped,
     turn_max: Duration,
 ) {
-    let (mut running, mut running_bytes) = (FuturesUnordered::new(), 0);
-    let (mut ready, mut ready_bytes) = (Batch::new(), 0);
-    let (mut stopped, mut gone) = (pin!(stopped.changed()), pin!(replies.closed()));
+    let mut running = FuturesUnordered::new();
+    let mut running_bytes = 0;
+    let mut ready = Batch::new();
+    let mut ready_bytes = 0;
+    let mut stopped = pin!(stopped.changed());
+    let mut gone = pin!(replies.closed());
     let mut end: Option<Result<(), Status>> = None;
     let mut turn: Option<Instant> = None;
     while end.is_none() || !running.is_empty() || !ready.is_empty() {
@@ -279,8 +286,10 @@ mod tests {
     /// Offers endless copies of a call, and reads no replies. Returns how many calls begin while none finishes, and how many
     /// have begun when all finish.
     fn begun_without_reading(call: Call, reply_bytes: usize) -> (usize, usize) {
-        let (begun, finished) = (Cell::new(0), Cell::new(0));
-        let (may_finish, stop) = (watch::Sender::new(false), watch::Sender::new(()));
+        let begun = Cell::new(0);
+        let finished = Cell::new(0);
+        let may_finish = watch::Sender::new(false);
+        let stop = watch::Sender::new(());
         let reply = CallReply { payload: vec![0; reply_bytes].into(), ..CallReply::default() };
         let answer = |_| async {
             begun.set(begun.get() + 1);
@@ -312,7 +321,9 @@ mod tests {
 
     #[test]
     fn reading_pauses_when_the_turn_is_over() {
-        let (read, stop, (replies, _unread)) = (Cell::new(0), watch::Sender::new(()), mpsc::channel(1));
+        let read = Cell::new(0);
+        let stop = watch::Sender::new(());
+        let (replies, _unread) = mpsc::channel(1);
         let calls = stream::repeat(Ok(StreamCall::default())).inspect(|_| read.set(read.get() + 1));
         run(calls, |_| std::future::pending(), replies, stop.subscribe(), Duration::ZERO).now_or_never();
         assert_eq!(read.get(), 1);

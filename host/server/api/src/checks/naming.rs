@@ -143,7 +143,8 @@ fn completed(message: Bytes, (field, used): (u32, Use), named: &str) -> Result<(
         return Err(Refusal::bad_call(message));
     }
     // Hosts of earlier releases look for the name at the beginning, and of a field that occurs twice, the last counts.
-    let (mut encoded, mut frame) = (Vec::new(), BytesMut::new());
+    let mut encoded = Vec::new();
+    let mut frame = BytesMut::new();
     prost::encoding::string::encode(field, &name, &mut encoded);
     put_frame(&mut frame, PLAIN, &[&encoded, &message, &encoded]);
     Ok((frame.freeze(), name))
@@ -159,7 +160,9 @@ mod tests {
 
     #[test]
     fn the_name_is_found_and_set_however_the_message_is_encoded() {
-        let (method, empty, orders) = (&b"\x12\x03a/b"[..], &b"\x0a\x00"[..], &b"\x0a\x06orders"[..]);
+        let method = &b"\x12\x03a/b"[..];
+        let empty = &b"\x0a\x00"[..];
+        let orders = &b"\x0a\x06orders"[..];
         let complete = |parts: &[&[u8]], named| completed(parts.concat().into(), (1, Use::Replica), named);
         for (parts, named) in [
             (&[method][..], "orders"),

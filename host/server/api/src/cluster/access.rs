@@ -27,9 +27,11 @@ pub const REQUEST_BYTES_MAX: usize = 16 << 10;
 #[tonic::async_trait]
 impl Access for Service {
     async fn who_am_i(&self, request: Request<GetIdentity>) -> Result<Response<CallerIdentity>, Status> {
-        let (who, settings) = (Who::of(request.extensions()), &self.host.settings.access);
+        let who = Who::of(request.extensions());
+        let settings = &self.host.settings.access;
         let Actor { principal, proof, .. } = who.actor().unwrap_or_default();
-        let (grants, open) = (who.grants(settings).cloned().collect(), !settings.required);
+        let grants = who.grants(settings).cloned().collect();
+        let open = !settings.required;
         let expires_us = who.identity().map_or(0, |identity| identity.expires_us);
         Ok(Response::new(CallerIdentity {
             principal,
@@ -88,7 +90,8 @@ impl Access for Service {
     }
 
     async fn list(&self, request: Request<ListAccessEntries>) -> Result<Response<AccessEntries>, Status> {
-        let (kind, directory) = (kind(request.get_ref().kind())?, self.host.directory.current());
+        let kind = kind(request.get_ref().kind())?;
+        let directory = self.host.directory.current();
         let built_in =
             BUILT_IN_ROLES.iter().filter(|_| kind == AccessKind::Role).map(|(name, permissions)| AccessEntry {
                 kind: Kind::Role.into(),
@@ -104,7 +107,8 @@ impl Access for Service {
 
     async fn audit(&self, request: Request<GetAuditLog>) -> Result<Response<AuditLog>, Status> {
         let GetAuditLog { after, limit } = request.into_inner();
-        let (limit, directory) = (page_size(limit, PAGE, PAGE_MAX)?, self.host.directory.current());
+        let limit = page_size(limit, PAGE, PAGE_MAX)?;
+        let directory = self.host.directory.current();
         let after = after.unwrap_or_else(|| directory.audit.last().saturating_sub(limit as u64));
         Ok(Response::new(AuditLog { entries: directory.audit.after(after).take(limit).map(audit_entry).collect() }))
     }

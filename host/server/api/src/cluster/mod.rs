@@ -65,7 +65,8 @@ impl Cluster for Service {
 
     async fn change_host(&self, request: Request<ChangeHost>) -> Result<Response<ChangedHost>, Status> {
         let (by, ChangeHost { host_id, change, continues }) = self.open(request);
-        let (hosts, deadline) = (self.hosts.by(by.who.actor()), by.deadline());
+        let hosts = self.hosts.by(by.who.actor());
+        let deadline = by.deadline();
         let change = match WireChange::try_from(change) {
             Ok(WireChange::Drain) => Change::Drain,
             Ok(WireChange::Resume) => Change::Resume,
@@ -80,7 +81,8 @@ impl Cluster for Service {
         };
         let left = hosts.change(host_id, change, continues, deadline).await?;
         let [votes_left, groups_short] = [left.votes, left.short].map(|count| u32::try_from(count).unwrap_or(u32::MAX));
-        let (waits_for, awaits_host) = (left.down.into_iter().collect(), left.awaits_host);
+        let waits_for = left.down.into_iter().collect();
+        let awaits_host = left.awaits_host;
         Ok(Response::new(ChangedHost { votes_left, waits_for, groups_short, awaits_host }))
     }
 

@@ -53,7 +53,8 @@ impl Monitor for Service {
     }
 
     async fn replicas(&self, request: Request<GetReplicas>) -> Result<Response<ReplicaList>, Status> {
-        let (who, names) = (Who::of(request.extensions()), &request.get_ref().machines);
+        let who = Who::of(request.extensions());
+        let names = &request.get_ref().machines;
         if names.len() > NAMES_MAX {
             let message = format!("`machines` has {} names, at most {NAMES_MAX} are allowed", names.len());
             return Err(Refusal::bad_call(message).into());
@@ -77,7 +78,8 @@ impl Monitor for Service {
     }
 
     async fn journal(&self, request: Request<GetJournal>) -> Result<Response<JournalPage>, Status> {
-        let (who, GetJournal { cursor, machines, only_errors }) = (Who::of(request.extensions()), request.get_ref());
+        let who = Who::of(request.extensions());
+        let GetJournal { cursor, machines, only_errors } = request.get_ref();
         if machines.is_empty() && !who.may_everywhere(&self.host, Permission::Sql) {
             return Err(who.refusal(Permission::Sql, Scope::Cluster).into());
         }

@@ -50,7 +50,8 @@ pub async fn messages(
     body: Body,
     bytes_max: usize,
 ) -> Result<Streaming<Bytes>, http::Response<Body>> {
-    let (mut request, mut messages) = (http::Request::new(body), None);
+    let mut request = http::Request::new(body);
+    let mut messages = None;
     if let Some(encoding) = encoding {
         request.headers_mut().insert(GRPC_ENCODING, encoding);
     }

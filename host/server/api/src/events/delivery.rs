@@ -84,7 +84,8 @@ fn relayed(
     mut position: Position,
     mut stopped: Stopped,
 ) -> Body {
-    let ((sender, mut receiver), mut task) = (mpsc::channel(1), JoinSet::new());
+    let (sender, mut receiver) = mpsc::channel(1);
+    let mut task = JoinSet::new();
     task.spawn(async move {
         let frames = Frames::new(tonic::body::Body::new(body), usize::MAX);
         let end = tokio::select! {
@@ -121,7 +122,9 @@ async fn pass_on(
     (host, account): (&HostState, Option<&Arc<Account>>),
 ) -> Result<Frame<Bytes>, Refusal> {
     loop {
-        let (mut next, mut joined, mut last) = (Some(frames.next().await), BytesMut::new(), *position);
+        let mut next = Some(frames.next().await);
+        let mut joined = BytesMut::new();
+        let mut last = *position;
         while let Some(Ok(Some((flags, message)))) = &next {
             put_frame(&mut joined, *flags, &[message]);
             last = position_in(message).unwrap_or(last);

@@ -48,7 +48,8 @@ impl Events for Service {
     async fn live(&self, request: Request<LiveReads>) -> Result<Response<Self::LiveStream>, Status> {
         let (who, timeout, asked) = parts(request);
         let end = timeout.and_then(|time| Instant::now().checked_add(time));
-        let (caller, index) = (who.calling(&self.host, Permission::Read, &asked.machine)?, asked.min_index);
+        let caller = who.calling(&self.host, Permission::Read, &asked.machine)?;
+        let index = asked.min_index;
         let stream = LiveStream::begin((&self.machines, &self.features.subscriptions), asked, caller, timeout).await?;
         Ok(live::respond(stream, index, end).map(|()| tokio_stream::empty()))
     }

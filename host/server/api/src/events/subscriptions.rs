@@ -55,7 +55,8 @@ impl Streamed {
 
 /// The response to a subscription. `end` is the client's deadline.
 pub fn respond<T: Default>(subscriber: Subscriber, form: Form, end: Option<Instant>) -> Response<T> {
-    let (mut response, position) = (Response::new(T::default()), subscriber.position());
+    let mut response = Response::new(T::default());
+    let position = subscriber.position();
     let first = v1::Event { origin: subscriber.origin(), ..v1::Event::default() };
     for (key, value) in [(POSITION_METADATA, &position.to_string()), (ORIGIN_METADATA, &first.origin)] {
         if let Ok(value) = value.parse() {
@@ -107,13 +108,16 @@ fn frames(events: &[Event], form: Form, position: Position) -> Vec<Frame<Bytes>>
     if events.is_empty() && form == Form::Events {
         return vec![Frame::data(message(&[], EVENT_POSITION, position))];
     }
-    let (mut frames, mut joined) = (Vec::new(), BytesMut::new());
+    let mut frames = Vec::new();
+    let mut joined = BytesMut::new();
     for event in events {
         let message = match form {
             Form::Payloads(field) => event.encoded(field, |event| message(event.payload(), field, event.position())),
             // No field has the number 0.
             Form::Events => event.encoded(0, |event| {
-                let (topic, payload, time_us) = (event.topic().to_owned(), event.payload().clone(), event.time_us());
+                let topic = event.topic().to_owned();
+                let payload = event.payload().clone();
+                let time_us = event.time_us();
                 let rest = v1::Event { topic, payload, time_us, ..v1::Event::default() };
                 message(&rest.encode_to_vec(), EVENT_POSITION, event.position())
             }),
@@ -133,7 +137,8 @@ fn frames(events: &[Event], form: Form, position: Position) -> Vec<Frame<Bytes>>
 
 /// A framed message: `rest`, and then the position as the field with this number. Of a field that occurs twice, the last counts.
 fn message(rest: &[u8], field: u32, position: Position) -> Bytes {
-    let (mut last, mut frame) = (Vec::new(), BytesMut::new());
+    let mut last = Vec::new();
+    let mut frame = BytesMut::new();
     encoding::string::encode(field, &position.to_string(), &mut last);
     put_frame(&mut frame, PLAIN, &[rest, &last]);
     frame.freeze()

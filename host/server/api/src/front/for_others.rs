@@ -78,7 +78,8 @@ impl ForOthers {
 /// Waits for the directory's entry `index`: the other host may know of a machine that was just created. A host that is cut off from
 /// the directory's leader waits in vain, so the call keeps at least half of its time, and is answered within the rest.
 async fn await_directory(host: &HostState, index: u64, headers: &mut HeaderMap) {
-    let (begun, limit) = (Instant::now(), timeout(headers));
+    let begun = Instant::now();
+    let limit = timeout(headers);
     let patience = limit.map_or(DIRECTORY_PATIENCE, |limit| DIRECTORY_PATIENCE.min(limit / 2));
     host.directory.until(begun + patience, |state| state.index >= index).await;
     if let Some(limit) = limit {

@@ -52,7 +52,8 @@ impl Front {
         let own = Routes::from(own.into_axum_router().fallback(of_modules)).prepare();
         let steps = Arc::new(Steps { own, native, guard, machines, stopped });
         Self(Arc::new(move |request| {
-            let (steps, request) = (steps.clone(), request.map(axum::body::Body::new));
+            let steps = steps.clone();
+            let request = request.map(axum::body::Body::new);
             let call = observed::Call::begin(&steps.machines, &request);
             async move {
                 let answer = pin!(steps.admit(request));

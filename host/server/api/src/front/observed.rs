@@ -46,7 +46,8 @@ pub struct Call {
 impl Call {
     /// Begins to record the call of a request.
     pub fn begin(machines: &Machines, request: &Request) -> Self {
-        let (name, headers) = (request.uri().path().trim_start_matches('/'), request.headers());
+        let name = request.uri().path().trim_start_matches('/');
+        let headers = request.headers();
         let machine = headers.get(MACHINE_METADATA).and_then(|name| name.to_str().ok()).unwrap_or_default();
         Self::of(machines, (machine, name), RequestId::of(headers), || Trace::of(headers))
     }
@@ -125,7 +126,8 @@ fn code_in(headers: &HeaderMap) -> Option<Code> {
 
 impl Drop for Call {
     fn drop(&mut self) {
-        let (time, number) = (self.begun.elapsed(), self.code as usize);
+        let time = self.begun.elapsed();
+        let number = self.code as usize;
         let (Some(handled), Some(&code)) = (self.method.handled.get(number), CODES.get(number)) else { return };
         handled.add(1);
         self.method.time.record(time);

@@ -45,7 +45,8 @@ pub async fn submit<F: Future<Output = ()> + Send>(
         Ok(charge) => charge,
         Err(refusal) => return reply(Some(Err(refusal))).await,
     };
-    let (machines, timeout) = (peer.machines.clone(), Duration::from_millis(request.timeout_ms));
+    let machines = peer.machines.clone();
+    let timeout = Duration::from_millis(request.timeout_ms);
     let untraced = if write.is_undecided { Trace::Undecided } else { Trace::Off };
     let trace = || Parent::of_bytes(&request.parent).map_or(untraced, Trace::Below);
     let id = RequestId::Given(Short::of(&write.request_id));

@@ -142,7 +142,8 @@ impl Comparison {
             return;
         }
         for value in was.values() {
-            let (name, before) = (value.name(), value.number());
+            let name = value.name();
+            let before = value.number();
             match is.get_value_by_name(name).map(|value| value.number()) {
                 None => self.note(&format!("the value {name} is removed")),
                 Some(now) if now != before => self.note(&format!("the value {name} changes from {before} to {now}")),
@@ -187,7 +188,8 @@ mod tests {
     type Edit = fn(&mut FileDescriptorProto);
 
     fn field(name: &str, number: i32, kind: Type, of: Option<&str>) -> FieldDescriptorProto {
-        let (name, type_name) = (Some(name.to_owned()), of.map(str::to_owned));
+        let name = Some(name.to_owned());
+        let type_name = of.map(str::to_owned);
         FieldDescriptorProto { name, number: Some(number), r#type: Some(kind.into()), type_name, ..Default::default() }
     }
 
@@ -204,7 +206,8 @@ mod tests {
             number: Some(number),
             options: None,
         });
-        let (input_type, output_type) = (text(message), text(message));
+        let input_type = text(message);
+        let output_type = text(message);
         let method = vec![MethodDescriptorProto { name: text("Put"), input_type, output_type, ..Default::default() }];
         let mut file = FileDescriptorProto {
             name: text("desk.proto"),

@@ -116,7 +116,8 @@ impl Modules for Service {
         }
         requests::prepare_rehearsal(&of).await?;
         let asked = async {
-            let (last, reuse) = (first.last, first.reuse);
+            let last = first.last;
+            let reuse = first.reuse;
             let candidate = requests::candidate(&self.host, self.tried_module(&by.who, first, stream).await?, reuse);
             if last == 0 {
                 let message = "`last`, the number of the newest writes to replay, must be at least 1";
@@ -143,7 +144,8 @@ impl Modules for Service {
         let (by, asked) = self.open(request);
         by.permit(Permission::Describe, &asked.machine)?;
         if let Some(Awaited { module, service }) = self.machines.awaited(&asked.machine).await? {
-            let (module, service) = (Some(cluster_module_info(&module)), Bytes::copy_from_slice(&service.bytes));
+            let module = Some(cluster_module_info(&module));
+            let service = Bytes::copy_from_slice(&service.bytes);
             return Ok(Response::new(ModuleDescription { module, service, downgrades: false }));
         }
         let of = self.named(&by, Permission::Describe, &asked.machine).await?;

@@ -91,7 +91,8 @@ fn rehearsal_event(event: trial::RehearsalEvent) -> Event {
         }),
         trial::RehearsalEvent::Difference(difference) => {
             let Difference { index, method, payload, before, after } = *difference;
-            let (before, after) = (Some(answer(before)), Some(answer(after)));
+            let before = Some(answer(before));
+            let after = Some(answer(after));
             Event::Difference(RehearsalDifference { index, method, payload, before, after })
         }
     }

@@ -29,7 +29,8 @@ pub fn serve(peer: FromPeer, mut stream: Streaming<ForwardRequest>) -> Replies {
                 }
                 Err(_) => return,
             };
-            let (id, replies) = (request.id, replies.clone());
+            let id = request.id;
+            let replies = replies.clone();
             let send = move |answer| async move {
                 let _ = replies.send(Ok(reply(id, answer))).await;
             };

@@ -28,7 +28,8 @@ fn bytes_max(path: &str) -> u64 {
 
 /// Makes the body of a peer's request fail at the head of a message that is too large, before any memory is reserved for it.
 pub async fn limit(State(bounds): State<Arc<Bounds>>, request: Request) -> Request {
-    let (max, mut messages) = (bytes_max(request.uri().path()), Messages::default());
+    let max = bytes_max(request.uri().path());
+    let mut messages = Messages::default();
     let check = move |part: Result<bytes::Bytes, axum::Error>| -> Result<_, axum::BoxError> {
         let part = part.map_err(axum::Error::into_inner)?;
         let bytes = messages.announced_with(&part);

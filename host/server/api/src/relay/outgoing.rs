@@ -90,7 +90,8 @@ pub async fn forward<F: Future<Output = Response>>(
     let response = if is_plain { next(request).await } else { Box::pin(answer(machines, request, next)).await };
     let revoked = |proven| {
         let permit = guard.permit(&proven);
-        let (changed, quarantined) = (guard.until_changed(proven), machines.until_quarantined());
+        let changed = guard.until_changed(proven);
+        let quarantined = machines.until_quarantined();
         let revoked = async move {
             tokio::select! { refusal = changed => refusal, refusal = quarantined => refusal }
         };
@@ -111,7 +112,8 @@ async fn answer<F: Future<Output = Response>>(
         Err(refused) => return refused,
     };
     let Some(name) = name else { return next(request).await };
-    let (host, uri) = (&machines.shared().host, request.uri().clone());
+    let host = &machines.shared().host;
+    let uri = request.uri().clone();
     let may_write = may_write(host, uri.path());
     let mut hop = machines.next_hop(&name, hops, may_write).await;
     // A deployment passes any halt, because it cannot ask another host.
@@ -258,7 +260,8 @@ pub async fn send(request: Request, peer: &PeerState, host: &HostState) -> Respo
         let refusal = Refusal::new(Cause::NotServed, "this service is for hosts, on their peer ports");
         return Status::from(refusal).into_http();
     }
-    let (mut channel, uri) = (peer.for_clients.clone(), request.uri().clone());
+    let mut channel = peer.for_clients.clone();
+    let uri = request.uri().clone();
     let (mut parts, body) = request.into_parts();
     let mut metadata = MetadataMap::from_headers(std::mem::take(&mut parts.headers));
     add_identity(&mut metadata, host);

@@ -48,7 +48,10 @@ pub async fn receive(
 
 /// Reads a body to its end. Returns it in one part, which counts as a whole as soon as the transport has it.
 async fn whole(mut body: Body, account: &Arc<Account>) -> Result<Body, Refusal> {
-    let (charge, mut parts, mut bytes, mut trailers) = (account.empty_charge(), Vec::new(), 0, None);
+    let charge = account.empty_charge();
+    let mut parts = Vec::new();
+    let mut bytes = 0;
+    let mut trailers = None;
     while let Some(frame) = body.frame().await {
         match frame.map_err(broken)?.into_data() {
             Ok(part) => {

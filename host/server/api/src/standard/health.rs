@@ -142,7 +142,8 @@ impl HealthService {
         let Some(machine) = name.strip_prefix(MACHINE_PREFIX).map(str::to_owned) else {
             return Box::pin(WatchStream::new(self.known.clone()).map(move |known| known.get(&name).copied()));
         };
-        let (of_machine, mut ticks) = (self.of_machine.clone(), tokio::time::interval(HEALTH_INTERVAL));
+        let of_machine = self.of_machine.clone();
+        let mut ticks = tokio::time::interval(HEALTH_INTERVAL);
         ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
         Box::pin(IntervalStream::new(ticks).map(move |_| of_machine(&machine)))
     }
@@ -194,7 +195,8 @@ mod tests {
 
     #[test]
     fn a_service_is_served_where_one_machine_serves_it() {
-        let (serving, not_serving) = (ServingStatus::Serving, ServingStatus::NotServing);
+        let serving = ServingStatus::Serving;
+        let not_serving = ServingStatus::NotServing;
         for statuses in [[serving, not_serving], [not_serving, serving], [not_serving, not_serving]] {
             let expected = if statuses.contains(&serving) { serving } else { not_serving };
             let found = statuses.map(|status| ("a.v1.A".to_owned(), status));

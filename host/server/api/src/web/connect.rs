@@ -50,7 +50,8 @@ pub async fn answer(inside: Inside, methods: Arc<Methods>, request: Request<Body
     let found = methods.find(&head, &request, &inside).await;
     let bytes_max = methods.bytes_max(&head.method);
     let call = Arc::new(Call { head, account, bytes_max, method: OnceLock::new(), failure: OnceLock::new() });
-    let (deadline, is_stream) = (inside.deadline(), call.head.form.is_stream);
+    let deadline = inside.deadline();
+    let is_stream = call.head.form.is_stream;
     let answered = match found {
         Err(refusal) => Status::from(refusal).into_http(),
         Ok(found) => {
@@ -201,7 +202,8 @@ impl Call {
         is_compressed: bool,
         module: Option<&Module>,
     ) -> Result<Bytes, Failure> {
-        let (compression, bytes_max) = (self.head.compression.filter(|_| is_compressed), self.bytes_max);
+        let compression = self.head.compression.filter(|_| is_compressed);
+        let bytes_max = self.bytes_max;
         let input = self.for_json().map(MethodDescriptor::input);
         let bytes = match (compression, &input) {
             (None, None) => return Ok(framed(PLAIN, &message)),
@@ -230,7 +232,8 @@ impl Call {
 
     /// A reply as the client wants it, with the flags of its frame.
     async fn for_client(&self, mut reply: Bytes) -> Result<(u8, Bytes), Failure> {
-        let (compression, output) = (self.head.accepted, self.for_json().map(MethodDescriptor::output));
+        let compression = self.head.accepted;
+        let output = self.for_json().map(MethodDescriptor::output);
         if compression.is_none() && output.is_none() {
             return Ok((PLAIN, reply));
         }
@@ -303,7 +306,8 @@ impl Replies {
 
     /// The response to a streaming request. Its last message has the call's status.
     fn stream(self) -> Response<Body> {
-        let (form, accepted) = (self.call.head.form, self.call.head.accepted);
+        let form = self.call.head.form;
+        let accepted = self.call.head.accepted;
         let next = |replies: Option<Self>| async move {
             let mut replies = replies?;
             let end = match replies.next().await {

@@ -116,7 +116,8 @@ impl Transfer<'_> {
         let verdict = connect::answer(self.inside.clone(), self.methods.clone(), question).await;
         let actor = who.identity().and_then(|identity| identity.actor.as_ref());
         let uploader = actor.map(|actor| actor.principal.clone()).unwrap_or_default();
-        let (files, machines) = (features.files.clone(), machines.clone());
+        let files = features.files.clone();
+        let machines = machines.clone();
         Ok((Upload { files, machines, project, storage, record, uploader, offer }, verdict))
     }
 }

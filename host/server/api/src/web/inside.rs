@@ -66,7 +66,8 @@ impl Inside {
 
     /// A body that fails if it is not complete in time. Over HTTP/1.1, nothing else would notice a client that is gone.
     pub fn timed(&self, body: Body) -> Body {
-        let (end, most) = (self.arrived + self.body_time_max, self.body_time_max);
+        let end = self.arrived + self.body_time_max;
+        let most = self.body_time_max;
         let next = move |mut body: Body| async move {
             let frame = timeout_at(end, body.frame()).await.map_err(|_| {
                 let most = format_duration(most);

@@ -70,13 +70,15 @@ impl Pages {
         if found.is_some() || !page::asks_for_asset(request) {
             return Ok(found);
         }
-        let (directory, mut newer) = (machines.shared().host.directory.current(), Vec::new());
+        let directory = machines.shared().host.directory.current();
+        let mut newer = Vec::new();
         for stored in self.earlier.get_or_init(|| earlier(&self.project, &directory)) {
             // Its revision may be gone by now, and a backup may have lacked it.
             if !directory.has_module(&stored.digest) {
                 continue;
             }
-            let (current, known) = (current.clone(), newer.clone());
+            let current = current.clone();
+            let known = newer.clone();
             let page = stored.read(machines, &self.project.name, move |files| current.earlier(files, &known)).await?;
             if let Some(found) = page.get(request, "", &self.headers) {
                 return Ok(Some(found));
@@ -89,10 +91,12 @@ impl Pages {
 
 /// The other pages that a project has served under one of its present domains, the newest first.
 fn earlier(project: &Project, directory: &State) -> Vec<Stored> {
-    let (current, mut revisions) = (project.current.clone().unwrap_or_default(), directory.revisions(&project.name));
+    let current = project.current.clone().unwrap_or_default();
+    let mut revisions = directory.revisions(&project.name);
     // The page of a failed revision may never have been public.
     revisions.retain(|one| one.progress.as_ref().is_some_and(|progress| progress.state() == Progress::Done));
-    let (served, mut pages) = (revisions.into_iter().filter_map(|one| one.manifest?.deployment), Vec::new());
+    let served = revisions.into_iter().filter_map(|one| one.manifest?.deployment);
+    let mut pages = Vec::new();
     // Without revisions there is only the previous page. After a restore it may be older than one that withdraws a file.
     for one in served.chain(project.previous.clone()) {
         let shares_domain = one.domains.iter().any(|domain| current.domains.contains(domain));
@@ -114,7 +118,9 @@ impl Stored {
         project: &str,
         prepare: impl FnOnce(Vec<PageFile>) -> Page + Send + 'static,
     ) -> Result<Arc<Page>, Refusal> {
-        let (files, project, digest) = (machines.module_files().clone(), project.to_owned(), self.digest);
+        let files = machines.module_files().clone();
+        let project = project.to_owned();
+        let digest = self.digest;
         let read = move || {
             let read = files.bytes(&digest).map_err(|fault| chain(&fault)).and_then(|bytes| page::decode(bytes.into()));
             read.map(prepare).map(Arc::new).map_err(|why| {

@@ -53,12 +53,13 @@ impl Used {
         if now >= self.began + SECOND {
             (self.previous, self.began) = (take(&mut self.present), now);
         }
-        let (had, senders) =
-            (self.present.get(&sender).copied().unwrap_or(0), self.present.len().max(self.previous.len()));
+        let had = self.present.get(&sender).copied().unwrap_or(0);
+        let senders = self.present.len().max(self.previous.len());
         let is_new = had == 0 && !self.previous.contains_key(&sender);
         // One share stays free for new callers.
         let is_owed = is_new || (senders > 1 && had < rate as usize / (senders + 1));
-        let (next, ahead_max) = (now.max(self.paid_at) + SECOND / rate, if is_owed { 2 * SECOND } else { SECOND });
+        let next = now.max(self.paid_at) + SECOND / rate;
+        let ahead_max = if is_owed { 2 * SECOND } else { SECOND };
         if next > now + ahead_max {
             return false;
         }
@@ -93,7 +94,8 @@ mod tests {
     /// What callers get in a minute, each of which sends a request every so many milliseconds.
     fn admitted<const N: usize>(rate: u32, pauses_ms: [u64; N]) -> [u32; N] {
         let start = Instant::now();
-        let (mut used, mut counts) = (Used::new(start), [0; N]);
+        let mut used = Used::new(start);
+        let mut counts = [0; N];
         for ms in 0..60_000_u64 {
             for (caller, _) in pauses_ms.iter().enumerate().filter(|(_, pause)| ms.is_multiple_of(**pause)) {
                 let sender = Sender::new(&caller.to_string(), None);

@@ -150,8 +150,9 @@ pub struct Routes {
 impl Routes {
     /// Takes these parts from a host's services.
     pub fn new(services: &Services) -> Self {
-        let (machines, guard, features) =
-            (services.machines.clone(), services.guard.clone(), services.features.clone());
+        let machines = services.machines.clone();
+        let guard = services.guard.clone();
+        let features = services.features.clone();
         let proxies =
             machines.shared().host.settings.web.trusted_proxies.iter().filter_map(|one| one.parse().ok()).collect();
         Self { machines, guard, features, proxies, session: (rand::random(), AtomicU64::new(0)) }
@@ -179,7 +180,9 @@ impl Routes {
         check_page: PageCheck<'_>,
         request: Request<Body>,
     ) -> Response<Body> {
-        let (project, route, method) = (&found.project, &found.limited.route, request.method().clone());
+        let project = &found.project;
+        let route = &found.limited.route;
+        let method = request.method().clone();
         let (head, body) = request.into_parts();
         let has_cookie = !route.of.public && browser::login_for_route(&head).is_some();
         let request = Request::from_parts(head, body);
@@ -187,7 +190,8 @@ impl Routes {
             Ok(admitted) => admitted,
             Err(Refused(bound, failure)) => return self.refuse(bound, project, route, failure),
         };
-        let (is_head, is_shared) = (method == Method::HEAD, is_for_any_page(&found, &admitted.who));
+        let is_head = method == Method::HEAD;
+        let is_shared = is_for_any_page(&found, &admitted.who);
         let wrong = |why| Status::internal(format!("the module has run, but its reply is no HTTP response: {why}"));
         let answer = match self.call(inside, route, admitted, is_head).await.map(RouteResponse::decode) {
             Ok(Ok(reply)) if reply == reused_id() => {
@@ -216,7 +220,8 @@ impl Routes {
     fn failed(&self, project: &str, route: &Route, status: Status) -> Response<Body> {
         let (reason, mut metadata) =
             status.get_details_error_info().map(|info| (info.reason, info.metadata)).unwrap_or_default();
-        let (code, cause) = (status.code(), metadata.remove(CAUSE_KEY).unwrap_or_default());
+        let code = status.code();
+        let cause = metadata.remove(CAUSE_KEY).unwrap_or_default();
         let mut response = Failure::from(status).without_details().into_response();
         if cause != "MODULE" {
             let bound = if code == Code::PermissionDenied { Bound::RouteAccess } else { Bound::RouteFailed };
@@ -236,8 +241,10 @@ impl Routes {
         check_page: PageCheck<'_>,
         request: Request<Body>,
     ) -> Result<Admitted, Refused> {
-        let ((mut head, body), limited) = (request.into_parts(), &found.limited);
-        let (route, remote) = (&limited.route, head.extensions.get::<Remote>().cloned());
+        let (mut head, body) = request.into_parts();
+        let limited = &found.limited;
+        let route = &limited.route;
+        let remote = head.extensions.get::<Remote>().cloned();
         let unknown = || Refused::new(Bound::RouteUnknown, Status::not_found("the path names no machine"));
         let machine = route.machine(&found.params).ok_or_else(unknown)?;
         let who = self.caller(&head, found, &machine).await.map_err(|why| Refused::new(Bound::RouteAccess, why))?;
@@ -281,7 +288,9 @@ impl Routes {
         head: Parts,
         body: Bytes,
     ) -> Result<(Who, Bytes), Refusal> {
-        let (limited, project, params) = (found.limited.clone(), found.project.clone(), found.params.clone());
+        let limited = found.limited.clone();
+        let project = found.project.clone();
+        let params = found.params.clone();
         // The body may have taken long.
         let directory = self.machines.shared().host.confirmations.recent().await?;
         let now_us = self.machines.shared().host.clock.now_us();
@@ -313,7 +322,8 @@ impl Routes {
 
     /// Calls the route's method. A call that `only_reads` fails with UNIMPLEMENTED if that is a write.
     async fn call(&self, inside: Inside, route: &Route, admitted: Admitted, only_reads: bool) -> Result<Bytes, Status> {
-        let (Admitted { who, machine, remote, payload }, method) = (admitted, route.of.method.clone());
+        let Admitted { who, machine, remote, payload } = admitted;
+        let method = route.of.method.clone();
         let call = Request::builder().header(MACHINE_METADATA, machine.as_str()).extension(who);
         let (call, message) = if only_reads {
             let read = ReadCall {

@@ -68,9 +68,11 @@ impl Sites {
 
     /// The site at an address, which may have a port.
     pub fn at(&self, address: &str) -> Option<Arc<Site>> {
-        let (directory, (rules, sites)) = (self.host.directory.current(), &mut *self.known.lock());
+        let directory = self.host.directory.current();
+        let (rules, sites) = &mut *self.known.lock();
         if !rules.has_rules_of(&directory) {
-            let (before, own): (_, Vec<String>) = (std::mem::take(sites), own_names(&self.host).collect());
+            let before = std::mem::take(sites);
+            let own: Vec<String> = own_names(&self.host).collect();
             for site in directory.projects().filter_map(|project| Site::of(project, &before)) {
                 for domain in &site.deployment.domains {
                     if own.contains(domain) {
@@ -95,7 +97,8 @@ impl Sites {
 
 /// The names under which a host has its console. No project is served there. An allowed name is none of them if a project had it first.
 pub fn own_names(host: &HostState) -> impl Iterator<Item = String> + use<> {
-    let (directory, mut names) = (host.directory.current(), host.settings.web.allowed_names.clone());
+    let directory = host.directory.current();
+    let mut names = host.settings.web.allowed_names.clone();
     for domain in directory.projects().filter_map(|project| project.current).flat_map(|served| served.domains) {
         names.retain(|name| !name.eq_ignore_ascii_case(&domain));
     }
@@ -106,7 +109,8 @@ pub fn own_names(host: &HostState) -> impl Iterator<Item = String> + use<> {
 impl Site {
     /// A project's site. One that has not changed keeps its page, and what its routes have used of their rates.
     fn of(project: Project, before: &HashMap<String, Arc<Self>>) -> Option<Arc<Self>> {
-        let (name, deployment) = (project.name.clone(), project.current.clone()?);
+        let name = project.name.clone();
+        let deployment = project.current.clone()?;
         if let Some(same) = before.get(deployment.domains.first()?).filter(|site| site.pages.are_of(&project)) {
             return Some(same.clone());
         }
@@ -125,7 +129,8 @@ impl Site {
 
     /// What a request asks for; `None` for a call of a method.
     pub fn asked<B>(&self, request: &Request<B>) -> Option<Asked> {
-        let (path, query) = (request.uri().path(), request.uri().query().unwrap_or_default());
+        let path = request.uri().path();
+        let query = request.uri().query().unwrap_or_default();
         let is_get = matches!(*request.method(), Method::GET | Method::HEAD);
         let may_be_call = has_service(path) && (!is_get || query.split('&').any(|pair| pair.starts_with("encoding=")));
         let is_call = may_be_call && (is_get || looks_like_call(request));
@@ -146,7 +151,8 @@ impl Site {
         {
             return Some(Asked::Transfer);
         }
-        let (method, mut others) = (if is_get { "GET" } else { request.method().as_str() }, Vec::new());
+        let method = if is_get { "GET" } else { request.method().as_str() };
+        let mut others = Vec::new();
         // A route that begins with a name would hide all methods.
         for one in self.routes.iter().filter(|one| !is_call || !one.route.of.path.starts_with("/{")) {
             match one.route.matches(path) {

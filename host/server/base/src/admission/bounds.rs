@@ -134,7 +134,8 @@ pub struct Bounds {
 impl Bounds {
     /// Creates the bounds of a host on which nothing waits.
     pub fn new(settings: OverloadSettings) -> Arc<Self> {
-        let (uploads, inspections) = (Semaphore::new(settings.uploads_max), Semaphore::new(INSPECTIONS_MAX));
+        let uploads = Semaphore::new(settings.uploads_max);
+        let inspections = Semaphore::new(INSPECTIONS_MAX);
         let (waiting, streams_full, refusals) = Default::default();
         Arc::new(Self { settings, waiting, streams_full, uploads, inspections, refusals })
     }

@@ -138,7 +138,8 @@ impl Account {
 
     fn take(&self, bytes: u64) -> Result<(), Refusal> {
         let (held, before) = self.add(bytes);
-        let (max, own_max) = (self.bounds.settings.memory_max, self.bounds.settings.connection_memory_max);
+        let max = self.bounds.settings.memory_max;
+        let own_max = self.bounds.settings.connection_memory_max;
         let is_over_own = held > own_max && !self.is_peer;
         let has_room =
             if held <= LIGHT_BYTES_MAX { before + bytes <= max } else { !is_over_own && before + held <= max / 4 * 3 };

@@ -36,7 +36,8 @@ pub fn warning() -> Option<String> {
         Pressure::Wait => "large calls and outgoing requests wait",
         Pressure::Refuse => "large calls and outgoing requests wait, and busy connections are refused",
     };
-    let (used, total) = (HOST.used() >> 20, format_size(HOST.total() >> 20 << 20));
+    let used = HOST.used() >> 20;
+    let total = format_size(HOST.total() >> 20 << 20);
     Some(format!(
         "this host uses {used}MiB of its {total} (memory_max), so {effect}: if that lasts, give it more memory, or add hosts"
     ))

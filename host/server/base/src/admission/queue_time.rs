@@ -160,7 +160,8 @@ impl Admitted<'_> {
     }
 
     fn learn(&self, time: Duration, is_late: bool) {
-        let (queue, now) = (self.queue, self.since + time);
+        let queue = self.queue;
+        let now = self.since + time;
         let each_ns = if time < WAITED_MIN { 0 } else { nanoseconds(time) / (self.ahead + 1) };
         let before = queue.each_ns(now);
         // A late call would have taken longer. One with few others ahead has mostly waited for disks and the network.
@@ -198,7 +199,8 @@ mod tests {
 
     /// The number of calls with this time limit that are admitted after these samples: calls ahead, time, whether it was late.
     fn admitted(samples: &[(u64, u64, bool)], weight: Weight, seconds: u64) -> usize {
-        let (queue, bounds) = (QueueTime::of_writes(), Bounds::new(OverloadSettings::default()));
+        let queue = QueueTime::of_writes();
+        let bounds = Bounds::new(OverloadSettings::default());
         let admit = |now| queue.admit_at(now, &bounds, weight, now + Duration::from_secs(seconds)).ok();
         let mut now = Instant::now();
         for (ahead, seconds, is_late) in samples {
@@ -213,9 +215,11 @@ mod tests {
     #[test]
     fn a_pause_of_the_machine_refuses_no_call_but_a_slow_machine_does() {
         for (answers, is_refused) in [(80, false), (5, true)] {
-            let (queue, bounds) = (QueueTime::of_writes(), Bounds::new(OverloadSettings::default()));
+            let queue = QueueTime::of_writes();
+            let bounds = Bounds::new(OverloadSettings::default());
             let admit = |now| queue.admit_at(now, &bounds, Weight::Light, now + Duration::from_secs(5));
-            let (begun, pause) = (Instant::now(), Duration::from_millis(500));
+            let begun = Instant::now();
+            let pause = Duration::from_millis(500);
             let mut calls: Vec<_> = (0..80).map(|_| admit(begun).unwrap()).collect();
             // Each client calls again when it has its answer.
             for (call, ms) in calls.iter_mut().take(answers).zip(0..) {
@@ -231,7 +235,8 @@ mod tests {
     fn a_few_fast_answers_among_slow_ones_do_not_end_the_refusals() {
         // The second wait is too long only when it is extrapolated, and that pauses for 100 ms about once a second.
         for (seconds, waiting, refused_min) in [(3, 100, 9_000), (1, 1_000, 8_000)] {
-            let (queue, bounds) = (QueueTime::of_reads(), Bounds::new(OverloadSettings::default()));
+            let queue = QueueTime::of_reads();
+            let bounds = Bounds::new(OverloadSettings::default());
             queue.waiting.store(waiting, Relaxed);
             let slow = Duration::from_secs(seconds);
             let begun = Instant::now() + slow;
@@ -258,7 +263,8 @@ mod tests {
 
     #[test]
     fn a_migration_keeps_heavy_connections_from_filling_the_host_with_its_calls() {
-        let (queue, bounds) = (QueueTime::of_writes(), Bounds::new(OverloadSettings::default()));
+        let queue = QueueTime::of_writes();
+        let bounds = Bounds::new(OverloadSettings::default());
         let admit = |weight| queue.admit(&bounds, weight, Instant::now() + Duration::from_secs(60)).ok();
         queue.set_stalled(true);
         let waiting: Vec<_> = std::iter::from_fn(|| admit(Weight::Heavy)).take(5_000).collect();
@@ -282,8 +288,9 @@ mod tests {
     #[test]
     fn a_write_whose_client_has_given_up_counts_as_late() {
         for (is_ended, expected) in [(false, 16), (true, 100)] {
-            let (queue, bounds, now) =
-                (QueueTime::of_writes(), Bounds::new(OverloadSettings::default()), Instant::now());
+            let queue = QueueTime::of_writes();
+            let bounds = Bounds::new(OverloadSettings::default());
+            let now = Instant::now();
             let admit = |now| queue.admit_at(now, &bounds, Weight::Light, now + Duration::from_secs(5)).ok();
             let mut call = admit(now.checked_sub(Duration::from_secs(5)).unwrap()).unwrap();
             call.ahead = AHEAD_MIN;

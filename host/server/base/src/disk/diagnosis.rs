@@ -33,7 +33,8 @@ pub async fn diagnose(folder: &Path) -> Option<String> {
 
 /// The time that a small write with its sync takes in a folder. Leaves no file.
 pub fn time_a_sync(folder: &Path) -> io::Result<Duration> {
-    let (mut file, begun) = (tempfile::tempfile_in(folder)?, Instant::now());
+    let mut file = tempfile::tempfile_in(folder)?;
+    let begun = Instant::now();
     file.write_all(&[0x55])?;
     file.sync_data().map(|()| begun.elapsed())
 }

@@ -78,7 +78,8 @@ impl Space {
 
     /// The free space that is left before a level begins, in bytes. If it has begun, minus the space that would end it.
     pub fn beyond(&self, level: Level, settings: &DiskSettings) -> i64 {
-        let (limit, signed) = (level.limit(settings), |bytes| i64::try_from(bytes).unwrap_or(i64::MAX));
+        let limit = level.limit(settings);
+        let signed = |bytes| i64::try_from(bytes).unwrap_or(i64::MAX);
         let margin = if self.level() >= level { limit / RECOVERY_PART } else { 0 };
         signed(self.free_bytes()) - signed(limit.saturating_add(margin))
     }
@@ -127,7 +128,8 @@ impl Space {
 
     /// Describes the level and what follows from it, with what to do. `None` if there is enough space.
     pub fn describe(&self, settings: &DiskSettings) -> Option<String> {
-        let (alarm, min) = (format_size(settings.free_alarm), format_size(settings.free_min));
+        let alarm = format_size(settings.free_alarm);
+        let min = format_size(settings.free_min);
         let limit = match self.level() {
             Level::Enough => return None,
             Level::Low => format!(

@@ -17,7 +17,8 @@ static ORIGIN: LazyLock<(Instant, Duration)> =
 
 /// The next multiple of `interval`, which is at most that far away.
 pub fn next(interval: Duration) -> Instant {
-    let ((origin, since_epoch), now) = (*ORIGIN, Instant::now());
+    let (origin, since_epoch) = *ORIGIN;
+    let now = Instant::now();
     now + until_multiple(since_epoch + now.saturating_duration_since(origin), interval)
 }
 

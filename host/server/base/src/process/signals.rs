@@ -21,7 +21,8 @@ pub struct Stop {
 impl Stop {
     /// Starts listening for the signals. Must be called within the runtime.
     pub fn listen() -> io::Result<Self> {
-        let (mut terminate, mut interrupt) = (signal(SignalKind::terminate())?, signal(SignalKind::interrupt())?);
+        let mut terminate = signal(SignalKind::terminate())?;
+        let mut interrupt = signal(SignalKind::interrupt())?;
         let (told, stop) = watch::channel(false);
         let stop = Self { told: stop, listener: Arc::default() };
         let listener = stop.listener.clone();

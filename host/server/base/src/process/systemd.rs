@@ -44,7 +44,8 @@ pub async fn report_serving(id: u64, cluster: &str, not_ready: impl Fn() -> Opti
     if !is_listening() {
         return pending().await;
     }
-    let (mut state, mut reported) = (Some(NotifyState::Ready), String::new());
+    let mut state = Some(NotifyState::Ready);
+    let mut reported = String::new();
     loop {
         let status = match not_ready() {
             None => format!("host {id} of the cluster {cluster} is ready"),

@@ -27,7 +27,8 @@ pub struct Short<const N: usize>([u8; N], u8);
 impl<const N: usize> Short<N> {
     /// Copies the beginning of `text`.
     pub fn of(text: &str) -> Self {
-        let (text, mut bytes) = (cut(text, N), [0; N]);
+        let text = cut(text, N);
+        let mut bytes = [0; N];
         bytes[..text.len()].copy_from_slice(text.as_bytes());
         Self(bytes, u8::try_from(text.len()).unwrap_or_default())
     }
@@ -196,7 +197,8 @@ mod tests {
         Context { id: None, trace: Trace::Below(parent) }.add_to(&mut forwarded);
         assert_eq!(Trace::of(&forwarded), Trace::Below(parent));
         assert_eq!((Parent::of_bytes(&parent.to_bytes()), Parent::of_bytes(&[1; 25])), (Some(parent), None));
-        let (trace, span) = ("01".repeat(16), "02".repeat(8));
+        let trace = "01".repeat(16);
+        let span = "02".repeat(8);
         assert_eq!(Trace::of(&headers(TRACEPARENT, &format!("00-{trace}-{span}-00"))), Trace::Off);
         for text in ["", "00-1-2-01", &format!("ff-{trace}-{span}-01"), &format!("00-{:032}-{span}-01", 0)] {
             assert_eq!(Trace::of(&headers(TRACEPARENT, text)), Trace::Undecided, "{text}");

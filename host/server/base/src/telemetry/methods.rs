@@ -124,7 +124,8 @@ mod tests {
 
     #[test]
     fn only_a_bounded_number_of_methods_that_exist_get_meters() {
-        let (methods, exists) = (Methods::default(), || Some(Streams::default()));
+        let methods = Methods::default();
+        let exists = || Some(Streams::default());
         assert_eq!(methods.get("a/Missing", || None).name, "other/other");
         assert_eq!(methods.get(&"a".repeat(NAME_BYTES_MAX + 1), exists).name, "other/other");
         (0..2 * METHODS_MAX).for_each(|number| drop(methods.get(&format!("a/M{number}"), exists)));

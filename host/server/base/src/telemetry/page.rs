@@ -55,7 +55,8 @@ impl Page {
         let kind = if name.ends_with("_total") { MetricType::COUNTER } else { MetricType::GAUGE };
         let samples = values.into_iter().map(|(labels, value)| {
             // The encoder takes the one that fits the kind.
-            let (mut counter, mut gauge) = (proto::Counter::default(), Gauge::default());
+            let mut counter = proto::Counter::default();
+            let mut gauge = Gauge::default();
             counter.set_value(value.into_f64());
             gauge.set_value(value.into_f64());
             let mut metric = Metric::from_gauge(gauge);
@@ -92,7 +93,8 @@ mod tests {
 
     #[test]
     fn a_metric_without_samples_is_left_out_and_a_bucket_includes_its_bound() {
-        let (mut page, times) = (Page::default(), Histogram::default());
+        let mut page = Page::default();
+        let times = Histogram::default();
         times.record(Duration::from_micros(100));
         page.histograms("none", "None.", []);
         page.many("a_total", "A.", [(labels(&[("z", "\""), ("b", "")]), 1_u64 << 40)]);

@@ -76,7 +76,8 @@ pub fn start(
 }
 
 async fn export(exporter: SpanExporter, mut queue: mpsc::Receiver<Box<SpanData>>) {
-    let (mut batch, mut failed_before) = (Vec::new(), false);
+    let mut batch = Vec::new();
+    let mut failed_before = false;
     while queue.recv_many(&mut batch, BATCH_MAX).await > 0 {
         let count = batch.len();
         let exported = exporter.export(batch.drain(..).map(|span| *span).collect()).await;
@@ -109,7 +110,8 @@ impl Span {
             }
             Trace::Undecided | Trace::Off => return Self(None),
         };
-        let (trace, own) = (TraceId::from_bytes(parent.trace), SpanId::from_bytes(rand::random()));
+        let trace = TraceId::from_bytes(parent.trace);
+        let own = SpanId::from_bytes(rand::random());
         let now = SystemTime::now();
         Self(Some(Box::new(SpanData {
             span_context: SpanContext::new(trace, own, TraceFlags::SAMPLED, false, TraceState::default()),

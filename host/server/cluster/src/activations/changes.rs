@@ -101,7 +101,8 @@ fn chunks_of(bytes: &Bytes) -> impl Iterator<Item = (u64, Bytes)> {
 
 /// Whether machines can get a module without storing it again. A file that is lost on this host is replaced by storing it.
 fn is_stored(host: &HostState, digest: &Digest) -> bool {
-    let (state, files) = (host.directory.current(), module_files(&host.settings.data_dir));
+    let state = host.directory.current();
+    let files = module_files(&host.settings.data_dir);
     state.offers_module(digest) && state.modules.get(digest).is_some_and(|module| files.has(digest, module))
 }
 
@@ -117,7 +118,8 @@ pub async fn store_in_directory(
         return Ok(());
     }
     for (offset, data) in chunks_of(&bytes) {
-        let (digest, size) = (Bytes::copy_from_slice(&digest.0), bytes.len() as u64);
+        let digest = Bytes::copy_from_slice(&digest.0);
+        let size = bytes.len() as u64;
         let chunk = StoreModule { digest, size, offset, data };
         directory.submit(command(Change::StoreModule(chunk)), directory.deadline(timeout)).await?;
     }

@@ -48,7 +48,8 @@ pub async fn receive<E: From<Refusal>>(
     first: Bytes,
     mut rest: impl Stream<Item = Result<Bytes, E>> + Unpin,
 ) -> Result<Bytes, E> {
-    let (limit, mut bytes) = (host.settings.machine.module_bytes_max, BytesMut::from(first));
+    let limit = host.settings.machine.module_bytes_max;
+    let mut bytes = BytesMut::from(first);
     while bytes.len() as u64 <= limit {
         let Some(data) = rest.next().await else { return Ok(bytes.freeze()) };
         bytes.extend_from_slice(&data?);
@@ -82,7 +83,9 @@ pub async fn upload(
     } else {
         let signed = signer.map(|signer| format!(", signed by {signer}")).unwrap_or_default();
         let detail = format!("{}{signed}", label(&name, &version, &digest));
-        let (digest, name, version) = (Bytes::copy_from_slice(&digest.0), name.clone(), version.clone());
+        let digest = Bytes::copy_from_slice(&digest.0);
+        let name = name.clone();
+        let version = version.clone();
         let head = ModuleChunk { digest, size, name, version, schema, ..ModuleChunk::default() };
         let limits = beginning::limits_of(of)?.1;
         let replicated = of.replicate_module(by.directory, (&head, limits), || Ok(bytes), by.timeout);
@@ -144,8 +147,8 @@ pub async fn roll_back(of: &Named, by: &Requester<'_>, asked: RollbackModule) ->
 pub async fn remove(of: &Named, by: &Requester<'_>, asked: RemoveModule) -> Result<RemovedModules, Refusal> {
     of.check_not_halted()?;
     let digest = of.find(by.timeout, || of.module_by_name(&asked.module)).await?;
-    let (remove, detail) =
-        (Remove { digest: Bytes::copy_from_slice(&digest.0), ..Remove::default() }, of.module_label(digest)?);
+    let remove = Remove { digest: Bytes::copy_from_slice(&digest.0), ..Remove::default() };
+    let detail = of.module_label(digest)?;
     by.audited("module.remove", &asked.machine, &detail, of.remove_modules(remove, by.deadline())).await
 }
 
@@ -168,7 +171,8 @@ pub async fn prune(of: &Named, by: &Requester<'_>, asked: PruneModules) -> Resul
 
 /// A module for a trial, with the limits, the time and the entropy of an activation now.
 pub fn candidate(host: &HostState, bytes: Bytes, reuse: bool) -> Candidate {
-    let (limits, time_us) = (Some(host.initial_limits().into()), host.clock.now_us());
+    let limits = Some(host.initial_limits().into());
+    let time_us = host.clock.now_us();
     let limits_grow = host.directory.current().level >= CALLS_LEVEL;
     Candidate {
         bytes,

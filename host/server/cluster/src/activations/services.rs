@@ -15,7 +15,8 @@ const MODULES_MAX: usize = 64;
 
 /// The service of a module.
 pub fn of(module: &ActiveModule) -> ModuleService {
-    let (digest, descriptors) = (&module.record.digest.0, &module.service.bytes);
+    let digest = &module.record.digest.0;
+    let descriptors = &module.service.bytes;
     ModuleService { digest: Bytes::copy_from_slice(digest), descriptors: Bytes::copy_from_slice(descriptors) }
 }
 
@@ -28,7 +29,8 @@ pub fn of_groups(machines: &Machines, groups: &BTreeSet<u64>) -> Vec<ModuleServi
 /// The services of all machines whose names are `visible`, each once, with those of this host's replicas first. The
 /// machines of a host that does not answer are left out.
 pub async fn of_cluster(machines: &Machines, visible: impl Fn(&str) -> bool) -> Vec<ModuleService> {
-    let (host, directory) = (&machines.shared().host, machines.shared().host.directory.current());
+    let host = &machines.shared().host;
+    let directory = machines.shared().host.directory.current();
     let records = directory.machines.values().filter(|record| record.group != DIRECTORY_GROUP && visible(&record.name));
     let (here, elsewhere): (Vec<_>, Vec<_>) = records.partition(|record| has_replica(record, host.id()));
     let mut services = of_groups(machines, &here.iter().map(|record| record.group).collect());

@@ -80,7 +80,8 @@ pub async fn remove_from_directory(machines: Arc<Machines>) {
     let host = machines.shared().host.clone();
     // No write takes longer, and each of a host's calls may begin with another one.
     let in_flight = host.settings.requests.timeout_max * 2;
-    let (mut known, mut told) = (Known::new(), None);
+    let mut known = Known::new();
+    let mut told = None;
     loop {
         tokio::time::sleep(host.settings.requests.timeout_max).await;
         if !machines.directory().group.leads() {
@@ -96,7 +97,8 @@ pub async fn remove_from_directory(machines: Arc<Machines>) {
 }
 
 async fn remove(machines: &Machines, known: &mut Known, in_flight: Duration) -> anyhow::Result<()> {
-    let (state, directory) = (machines.shared().host.directory.current(), &machines.directory().writes);
+    let state = machines.shared().host.directory.current();
+    let directory = &machines.directory().writes;
     let mut unneeded: BTreeSet<Digest> = state.modules.keys().copied().filter(|one| !state.keeps_module(one)).collect();
     for machine in machines.all() {
         let needed = needed_by(&machine);
@@ -128,7 +130,8 @@ async fn remove(machines: &Machines, known: &mut Known, in_flight: Duration) -> 
 }
 
 async fn needed_on(machines: &Machines, id: NodeId, asked: &BTreeSet<Digest>) -> anyhow::Result<NeededModulesReply> {
-    let (host, request) = (&machines.shared().host, NeededModulesRequest { digests: encoded(asked) });
+    let host = &machines.shared().host;
+    let request = NeededModulesRequest { digests: encoded(asked) };
     if id == host.id() {
         return Ok(needed_here(machines, request).await?);
     }
@@ -139,7 +142,8 @@ async fn needed_on(machines: &Machines, id: NodeId, asked: &BTreeSet<Digest>) ->
 /// Which of these modules the machines on this host need, or may need: if a machine does not run, or may apply entries again
 /// from a time when it had other modules, it may need any.
 pub async fn needed_here(machines: &Machines, request: NeededModulesRequest) -> Result<NeededModulesReply, Refusal> {
-    let (host, asked) = (&machines.shared().host, decoded(&request.digests)?);
+    let host = &machines.shared().host;
+    let asked = decoded(&request.digests)?;
     let state = host.directory.current();
     let size = |digest| state.modules.get(digest).map_or(0, |module| module.size);
     let bytes: u64 = asked.iter().map(size).sum();

@@ -37,8 +37,8 @@ impl Round {
         led.sort_by_key(|(rate, _)| *rate < BUSY);
         self.others.shuffle(rng);
 
-        let (mut transfers, moves_busy) =
-            (Vec::new(), self.moves_busy && led.first().is_some_and(|(rate, _)| *rate >= BUSY));
+        let mut transfers = Vec::new();
+        let moves_busy = self.moves_busy && led.first().is_some_and(|(rate, _)| *rate >= BUSY);
         for (id, theirs) in self.others {
             let shared = || led.iter().filter(|(_, group)| votes(group, id)).count();
             let surplus = surplus(self.own.groups, theirs.groups, shared, rng);
@@ -126,7 +126,8 @@ mod tests {
 
     #[test]
     fn many_hosts_together_give_a_returning_one_no_more_than_they_keep() {
-        let (rng, led) = (&mut StdRng::seed_from_u64(1), |groups| Led { groups, load: 0 });
+        let rng = &mut StdRng::seed_from_u64(1);
+        let led = |groups| Led { groups, load: 0 };
         for (hosts, each) in [(3, 100), (30, 10), (64, 150)] {
             let others = || (2..hosts).map(|id| (id, led(each))).chain([(1, led(0))]).collect();
             let round = || Round { own: led(each), others: others(), moves_busy: false };

@@ -41,7 +41,8 @@ impl Rates {
             return false;
         }
         let measure = |replica: &Arc<Replica>| {
-            let (id, last) = (replica.group.id, replica.group.positions.last.get());
+            let id = replica.group.id;
+            let last = replica.group.positions.last.get();
             let entries = self.of_group.get(&id).map_or(0, |(before, _)| last.saturating_sub(*before));
             (id, (last, (entries as f64 / time.as_secs_f64()) as u32))
         };
@@ -74,7 +75,8 @@ pub async fn spread(machines: Arc<Machines>) {
             // Each transfer would wake another group.
             continue;
         }
-        let (peers, directory) = (host.peers.all(), host.directory.current());
+        let peers = host.peers.all();
+        let directory = host.directory.current();
         let fit = peers.values().filter(|peer| condition::is_fit(host, peer) && peer.has_same_engine());
         let others = fit.map(|peer| (peer.address.id, Led::of(&peer.condition()))).collect();
         let votes = |replica: &Arc<Replica>, id: NodeId| {

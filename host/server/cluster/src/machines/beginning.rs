@@ -182,7 +182,8 @@ impl Beginning {
         });
         let mut modules = ModulesClient::new(channel);
         modules.upload(introduced(host, tokio_stream::iter(parts), timeout)).await?;
-        let (digest, reuse) = (record.digest.to_string(), record.reuse);
+        let digest = record.digest.to_string();
+        let reuse = record.reuse;
         let activate = ActivateModule { machine: name.to_owned(), digest, reuse, ..ActivateModule::default() };
         modules.activate(introduced(host, activate, timeout)).await.map(drop)
     }

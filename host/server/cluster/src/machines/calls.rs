@@ -103,7 +103,8 @@ impl Named {
         weight: Weight,
     ) -> Result<CallReply, Refusal> {
         self.check_unary(&call.method)?;
-        let (generation, is_current) = (self.reader.generation(), call.consistency() == Consistency::Linearizable);
+        let generation = self.reader.generation();
+        let is_current = call.consistency() == Consistency::Linearizable;
         let answer = self.query(call, caller, timeout, weight).await;
         // If this host waits for another engine, the answer is that of another host.
         if !is_current && answer.as_ref().is_err_and(lacks_method) && self.group.status.waits_for().is_none() {
@@ -151,7 +152,8 @@ impl Named {
     /// Origins have no order, so either the client or this host may be behind. A client starts over at `OTHER_ORIGIN`, so this
     /// host says it only after majorities have confirmed that the name is this machine's, and how far its log is.
     async fn refuse_origin(&self, name: &str, deadline: Instant) -> Refusal {
-        let (host, deadline) = (&self.host, deadline.min(Instant::now() + CATCH_UP_TIMEOUT));
+        let host = &self.host;
+        let deadline = deadline.min(Instant::now() + CATCH_UP_TIMEOUT);
         let is_confirmed = tokio::time::timeout_at(deadline.into(), host.confirmations.confirm()).await;
         let is_current = is_confirmed.is_ok_and(|confirmed| confirmed.is_some())
             && host.directory.current().machine(name).is_some_and(|record| record.group == self.group.id)

@@ -22,7 +22,8 @@ const STALL_TIME_MAX: Duration = Duration::from_secs(10);
 /// Runs as long as the host, and sleeps while no restored machine lacks voters.
 pub async fn report_voters(machines: Arc<Machines>) {
     let directory = &machines.directory.writes;
-    let (mut states, mut known) = (machines.shared.host.directory.subscribe(), Arc::<State>::default());
+    let mut states = machines.shared.host.directory.subscribe();
+    let mut known = Arc::<State>::default();
     // By group: when it last made progress toward its voters.
     let mut lacking = BTreeMap::new();
     loop {

@@ -48,11 +48,13 @@ impl Machines {
         let folder = anchor::resolve(&host.settings.data_dir.join(DIRECTORY_FOLDER));
         fs::create_dir_all(&folder).with_context(|| format!("cannot create {}", folder.display()))?;
         let open = || {
-            let (host, withheld) = (host.clone(), withheld.clone());
+            let host = host.clone();
+            let withheld = withheld.clone();
             Directory::open(&folder, move |state| withheld.take_in(&host, state))
         };
         withheld.begin(Until::Confirmed);
-        let (is_compacted, is_rebuilding) = (log.first_index() > 1, folder.join(REBUILDING).exists());
+        let is_compacted = log.first_index() > 1;
+        let is_rebuilding = folder.join(REBUILDING).exists();
         let is_behind = |directory: &Directory| directory.applied_index() + 1 < log.first_index();
         let path = Directory::file(&folder);
         let opened = match fs::metadata(&path).map(|file| file.len()) {
@@ -96,7 +98,8 @@ impl Machines {
         if is_behind(&directory) {
             directory.await_data();
         }
-        let (applied, commit) = (directory.applied_index(), hard_state.commit);
+        let applied = directory.applied_index();
+        let commit = hard_state.commit;
         if folder.join(REBUILDING).exists() || (applied == 0 && commit > 0) {
             return Ok(directory);
         }
@@ -143,7 +146,8 @@ fn mark(folder: &Path) -> std::io::Result<()> {
 /// Brings a directory that is withheld up to date, and then publishes it.
 pub async fn catch_up(machines: Arc<Machines>) {
     let Some(until) = machines.withheld.until() else { return };
-    let (host, group) = (&machines.shared.host, &machines.directory.group);
+    let host = &machines.shared.host;
+    let group = &machines.directory.group;
     loop {
         let is_done = match until {
             Until::Applied(index) => group.applied_index() >= index || group.status.halted().is_some(),

@@ -29,8 +29,10 @@ pub async fn keep_short(machines: Arc<Machines>) {
 }
 
 async fn compact(machines: &Machines) {
-    let (state, group) = (machines.shared.host.directory.current(), &machines.directory.group);
-    let (snapshots, positions) = (&group.snapshots, &group.positions);
+    let state = machines.shared.host.directory.current();
+    let group = &machines.directory.group;
+    let snapshots = &group.snapshots;
+    let positions = &group.positions;
     let before = snapshots.index();
     let applied_bytes = positions.applied_bytes.get();
     let entries = state.index.saturating_sub(before.max(positions.first.get()));

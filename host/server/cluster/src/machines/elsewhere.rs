@@ -53,7 +53,8 @@ impl Machines {
 
     /// Whether some machines have no replica on this host.
     pub fn some_are_elsewhere(&self) -> bool {
-        let (host, noted) = (&self.shared.host, self.last_noted.load(SeqCst));
+        let host = &self.shared.host;
+        let noted = self.last_noted.load(SeqCst);
         // The first call of a new machine may come before `follow` has seen it.
         let is_new_one = |state: Arc<State>| {
             state.last_group > noted && state.machines.range(noted + 1..).any(|(_, one)| !has_replica(one, host.id()))
@@ -150,7 +151,8 @@ impl Machines {
 
     /// Like [`Self::elsewhere`], for a call that may be a write: it goes straight to the host that probably leads.
     pub fn toward_leader(&self, name: &str, comes_from_host: bool) -> Option<Arc<PeerState>> {
-        let (host, any) = (&self.shared.host, self.elsewhere(name, comes_from_host)?);
+        let host = &self.shared.host;
+        let any = self.elsewhere(name, comes_from_host)?;
         let directory = host.directory.current();
         // With a replica, this host knows better.
         let record = directory.machine(name).filter(|record| self.replica(record.group).is_none());
@@ -172,7 +174,8 @@ impl Machines {
 
     /// A warning that names a machine whose voters this host cannot reach, if there is one. No host reports its status then.
     pub fn out_of_reach(&self) -> Option<String> {
-        let (host, directory) = (&self.shared.host, self.shared.host.directory.current());
+        let host = &self.shared.host;
+        let directory = self.shared.host.directory.current();
         let is_down = |id: &u64| host.is_down(*id);
         let mut down =
             directory.machines.values().filter(|record| !is_everywhere(record) && record.voters.iter().all(is_down));
@@ -225,8 +228,10 @@ impl Machines {
         is_asked: &(dyn Fn(&MachineRecord) -> bool + Sync),
         deadline: Instant,
     ) -> Result<Vec<GroupMembers>, Refusal> {
-        let (host, state) = (&self.shared.host, self.current_directory(deadline).await?);
-        let (mut replicas, mut elsewhere) = (Vec::new(), Vec::new());
+        let host = &self.shared.host;
+        let state = self.current_directory(deadline).await?;
+        let mut replicas = Vec::new();
+        let mut elsewhere = Vec::new();
         for record in state.machines.values().filter(|record| is_asked(record)) {
             // A replica that is catching up, or that was replaced, would not learn the members in time.
             let knows = |one: &Arc<Replica>| {

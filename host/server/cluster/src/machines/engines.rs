@@ -43,7 +43,8 @@ pub async fn follow_versions(machines: Arc<Machines>, fetches: Fetches) {
             machines.all().into_iter().filter(|machine| differ || machine.group.status.waits_for().is_some());
         futures::stream::iter(concerned)
             .for_each_concurrent(JOBS_MAX, |machine| {
-                let (fetches, machines) = (fetches.clone(), machines.clone());
+                let fetches = fetches.clone();
+                let machines = machines.clone();
                 async move {
                     if decide(&machine, |replica| replica.seeks_state()) {
                         seek_state(&machine, &fetches).await;
@@ -73,7 +74,8 @@ fn decide<T>(Machine { group, reader, .. }: &Machine, by: impl FnOnce(&Standing<
 
 /// Proposes the entry that names another engine, if this host leads and it is time.
 async fn set_engine(machine: &Machine) {
-    let (host, group) = (&machine.host, &machine.group);
+    let host = &machine.host;
+    let group = &machine.group;
     // While replicas differ, it is unknown whose state is right.
     if !group.leads() || group.status.unsettled().is_some() {
         return;
@@ -117,7 +119,8 @@ async fn leave_first_engine(machines: &Arc<Machines>, Machine { host, group, rea
 async fn seek_state(machine: &Machine, fetches: &Fetches) {
     let group = &machine.group;
     for id in machine.host.peer_ids() {
-        let (engine, first_index) = (engine_name().to_owned(), group.positions.first.get());
+        let engine = engine_name().to_owned();
+        let first_index = group.positions.first.get();
         let request = StateForRequest { group: group.id, engine, first_index };
         let Ok(info) = Call::to(&machine.host, id).state_for(request).await else { continue };
         if !decide(machine, |replica| replica.can_use(info.index)) {

@@ -73,7 +73,8 @@ struct Follower {
 
 impl Follower {
     async fn run(mut self) {
-        let (host, damage) = (self.machines.shared.host.clone(), self.machines.shared.damage.clone());
+        let host = self.machines.shared.host.clone();
+        let damage = self.machines.shared.damage.clone();
         let mut directory = host.directory.subscribe();
         self.note(host.directory.current());
         // Hosts that come back together must not revive a machine that was replaced without them.
@@ -128,7 +129,8 @@ impl Follower {
     fn consider(&mut self, group: u64) {
         self.failed.remove(&group);
         self.elsewhere.remove(&group);
-        let (host, runs) = (&self.machines.shared.host, self.machines.replica(group).is_some());
+        let host = &self.machines.shared.host;
+        let runs = self.machines.replica(group).is_some();
         let job = match self.known.machines.get(&group).filter(|_| group != DIRECTORY_GROUP) {
             Some(_) if self.machines.shared.damage.concerns(group) => Some(Job::Rebuild),
             Some(record) if has_replica(record, host.id()) && self.machines.is_to_resume(record) => Some(Job::Resume),

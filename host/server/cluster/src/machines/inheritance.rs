@@ -41,7 +41,8 @@ fn lacking(host: &HostState, directory: &State, group: u64, machine: &MachineRea
         after: record.limits_after,
         defaults: Some(host.initial_limits().into()),
     });
-    let (origin, version) = (host.origin(group), directory.settings_version());
+    let origin = host.origin(group);
+    let version = directory.settings_version();
     let entry = InheritSettings { origin, version, settings, limits: limits.map(Box::new) };
     // Calls by a new name wait for the version, even if the values turn out to be the same.
     let known = machine.inherited();
@@ -81,7 +82,8 @@ pub async fn until_inherited(
     machine: &MachineReader,
     deadline: Instant,
 ) -> Result<(), Refusal> {
-    let (mut applied, mut rules) = (group.watch_applied(), host.directory.watch_settings());
+    let mut applied = group.watch_applied();
+    let mut rules = host.directory.watch_settings();
     while !has_inherited(host, group, machine) {
         tokio::select! {
             _ = applied.changed() => {}
@@ -117,10 +119,12 @@ pub struct Heir {
 impl Heir {
     /// Looks at the settings whenever they or the leader have changed. Runs as long as the machine's task.
     pub async fn run(self) {
-        let (mut leadership, mut rules) = (self.group.watch_leadership(), self.host.directory.watch_settings());
+        let mut leadership = self.group.watch_leadership();
+        let mut rules = self.host.directory.watch_settings();
         let mut current_in = None;
         loop {
-            let (term, mut pauses) = (self.group.leadership().term, PAUSES);
+            let term = self.group.leadership().term;
+            let mut pauses = PAUSES;
             // Most machines have no such settings, so their task stays small.
             while self.group.leads()
                 && let Err(refusal) = Box::pin(self.take_all(term, &mut current_in)).await
@@ -157,13 +161,15 @@ impl Heir {
         if lacks().is_none() {
             return Ok(());
         }
-        let (_turn, not_now) = (TURNS.acquire().await, |why| Refusal::new(Cause::NotCaughtUp, why));
+        let _turn = TURNS.acquire().await;
+        let not_now = |why| Refusal::new(Cause::NotCaughtUp, why);
         // A directory that is behind would bring back values that an operator has seen go.
         host.confirmations.confirm().await.ok_or_else(|| not_now("the directory is not confirmed"))?;
         let Some(entry) = lacks() else { return Ok(()) };
         let command = Command { body: Some(Body::InheritSettings(entry)), ..Command::default() };
         // If the outcome is not learned, the entry may still be applied.
-        let (before, deadline) = (current_in.take(), writes.deadline(None));
+        let before = current_in.take();
+        let deadline = writes.deadline(None);
         let (index, _) =
             writes.submit_here(command, deadline).await.ok_or_else(|| not_now("this host does not lead"))??;
         if !group.until_visible(index, deadline).await {

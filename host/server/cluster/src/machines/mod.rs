@@ -258,7 +258,8 @@ impl Machines {
         record: Arc<MachineRecord>,
         prepare: impl FnOnce(&Self, &MachineRecord) -> anyhow::Result<()> + Send + 'static,
     ) -> bool {
-        let (machines, of) = (self.clone(), record.clone());
+        let machines = self.clone();
+        let of = record.clone();
         let started = spawn_blocking(move || prepare(&machines, &of).and_then(|()| machines.start_one(&of)));
         let Err(error) = started.await.unwrap_or_else(|panic| Err(panic.into())) else { return true };
         self.set_failed(&record, chain(&*error));
@@ -298,7 +299,8 @@ impl Machines {
         given_up: Option<GivenUp>,
         log: S,
     ) -> anyhow::Result<()> {
-        let (host, faults) = (&self.shared.host, &self.shared.faults);
+        let host = &self.shared.host;
+        let faults = &self.shared.faults;
         let folder = self.machine_folder(record.group);
         if given_up.is_some() && log.last_index() == 0 {
             // A snapshot may have arrived while the earlier replica stopped.
@@ -316,7 +318,9 @@ impl Machines {
         let begins = (&*record.first_voters, given_up, record.resumption.clone());
         let replica = Replica::start(&self.shared, record.group, begins, log.clone(), Box::new(machine))?;
         let replica = Arc::new(replica);
-        let (group, node, writes) = (replica.group.clone(), replica.node.clone(), replica.writes.clone());
+        let group = replica.group.clone();
+        let node = replica.node.clone();
+        let writes = replica.writes.clone();
         let reads = Reads::new(host.clone(), group.clone(), node.clone(), reader.clone(), self.read_threads.clone());
         let log = Arc::new(applied_log::AppliedLog(log, group.clone()));
         let readiness = Readiness::new(host.clone(), group.clone(), self.compiler.clone());
@@ -579,7 +583,8 @@ impl Machines {
 
     /// Whether this host has a replica of another machine than `main`.
     pub fn has_others_than_main(&self) -> bool {
-        let (directory, own) = (self.shared.host.directory.current(), self.shared.host.id());
+        let directory = self.shared.host.directory.current();
+        let own = self.shared.host.id();
         let is_other = |record: &MachineRecord| record.group != DIRECTORY_GROUP && record.name != MAIN_NAME;
         directory.machines.values().any(|record| is_other(record) && has_replica(record, own))
     }
@@ -607,7 +612,8 @@ impl Machines {
     /// Whether a group runs on this host, or is about to.
     pub fn will_run(&self, group: u64) -> bool {
         let has_failed = self.failed.lock().contains_key(&group);
-        let (directory, own) = (self.shared.host.directory.current(), self.shared.host.id());
+        let directory = self.shared.host.directory.current();
+        let own = self.shared.host.id();
         !has_failed && directory.machines.get(&group).is_some_and(|record| has_replica(record, own))
     }
 

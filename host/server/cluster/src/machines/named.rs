@@ -127,7 +127,8 @@ impl Machines {
     /// See [`Self::named_for_calls`]. Also fails if the machine's state must not be copied, or if no majority confirms it.
     pub async fn ready_for_backup(&self, name: &str, timeout: Option<Duration>) -> Result<Named, Refusal> {
         let machine = self.named_for_backup(name).await?;
-        let (group, members) = (&machine.group, machine.group.members());
+        let group = &machine.group;
+        let members = machine.group.members();
         let is_only_voter = members.voters == [machine.host.id()] && members.voters_outgoing.is_empty();
         // If the log of the only voter is damaged, its database is all that can be saved.
         if !(group.status.has_forked() && is_only_voter) {
@@ -151,7 +152,9 @@ impl Machines {
 
     /// Resolves a name again when the directory has ended the epoch of `old`.
     async fn after_seal(&self, name: &str, old: Named) -> Result<Named, Refusal> {
-        let (host, group, fence) = (&self.shared.host, old.group.id, old.reader.fence());
+        let host = &self.shared.host;
+        let group = old.group.id;
+        let fence = old.reader.fence();
         let has_ended = until_record(host, group, CHANGE_PATIENCE, |record| record.epoch > old.epoch).await;
         if !has_ended && fence > old.epoch {
             self.end_lost_intent(Fence { group, epoch: fence }).await;
@@ -163,7 +166,8 @@ impl Machines {
     /// Opens a machine with a fence of which the directory knows nothing. A cluster has such a one if it was recovered from a
     /// host whose directory was behind.
     async fn end_lost_intent(&self, fence: Fence) {
-        let (host, deadline) = (&self.shared.host, Instant::now() + CHANGE_PATIENCE);
+        let host = &self.shared.host;
+        let deadline = Instant::now() + CHANGE_PATIENCE;
         let is_lost = || {
             let state = host.directory.current();
             state.machines.get(&fence.group).is_some_and(|record| !record.sealing && record.epoch < fence.epoch)

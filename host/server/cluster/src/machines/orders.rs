@@ -64,7 +64,8 @@ impl Machines {
     /// its way to the entry.
     pub(super) fn is_to_resume(&self, record: &MachineRecord) -> bool {
         let (Some(replica), Some(newest)) = (self.replica(record.group), &record.resumption) else { return false };
-        let (group, own) = (&replica.group, &replica.group.resumption);
+        let group = &replica.group;
+        let own = &replica.group.resumption;
         let may_halt = group.status.halted().is_some() || self.shared.crashes.repeated(group.id, own.count).is_some();
         own.count < newest.count && (may_halt || own.skipped != newest.skipped || own.stand_in != newest.stand_in)
     }

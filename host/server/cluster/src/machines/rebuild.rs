@@ -91,7 +91,8 @@ impl Machines {
             return Some("a table of its log is damaged".to_owned());
         }
         let quarantined = self.replicas().into_iter().filter(|replica| replica.group.status.has_forked());
-        let (quarantined, failed): (Vec<u64>, _) = (quarantined.map(|it| it.group.id).collect(), self.all_failed());
+        let quarantined: Vec<u64> = quarantined.map(|it| it.group.id).collect();
+        let failed = self.all_failed();
         if quarantined.is_empty() && failed.is_empty() {
             return None;
         }
@@ -135,7 +136,8 @@ pub async fn rebuild_now(machines: &Arc<Machines>, name: &str, timeout: Option<D
         return Err(machines.refuse_elsewhere(record));
     }
     let before = machines.of_group(group).map(|machine| machine.group.clone());
-    let (checking, of) = (machines.clone(), record.clone());
+    let checking = machines.clone();
+    let of = record.clone();
     let trusted = spawn_blocking(move || check(&checking, &of)).await;
     let trusted = trusted.map_err(|e| Refusal::defect("the check of the snapshots panicked").caused_by(e))??;
     if let Some(machine) = machines.of_group(group)

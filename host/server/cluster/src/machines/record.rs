@@ -60,10 +60,12 @@ pub struct Recording<'a> {
 impl<'a> Recording<'a> {
     /// Begins to record a call of a machine.
     pub fn begin(machine: &'a Machine, kind: Kind, method: &str) -> Self {
-        let (host, group) = (&*machine.host, machine.group.id);
+        let host = &*machine.host;
+        let group = machine.group.id;
         let meters =
             OF_MODULES.get(method, || machine.reader.active()?.service.method(method).map(|_| Streams::default()));
-        let (context, method) = (Context::current(), Short::of(method));
+        let context = Context::current();
+        let method = Short::of(method);
         let mut span = Span::begin(context.trace, SpanKind::Internal, || kind.name().into());
         span.set("telegraft.machine", || host.machine_name(group));
         span.set("telegraft.method", || method.as_str().to_owned());

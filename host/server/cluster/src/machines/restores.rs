@@ -163,15 +163,17 @@ impl Restored {
         mut stream: impl Stream<Item = Result<RestoreMachine, E>> + Unpin,
     ) -> Result<Self, E> {
         let name = format!("{:032x}", rand::random::<u128>());
-        let (folder, (modules, source, former_name)) =
-            (host.settings.data_dir.join(RESTORES_FOLDER).join(name), Default::default());
+        let folder = host.settings.data_dir.join(RESTORES_FOLDER).join(name);
+        let (modules, source, former_name) = Default::default();
         let restored = Self { folder, modules, source, former_name, was_held: false };
         tokio::fs::create_dir_all(&restored.folder).await.map_err(not_stored)?;
         let path = restored.folder.join("backup.tar");
         let mut file = tokio::fs::File::create(&path).await.map_err(not_stored)?;
-        let (mut part, left) = (first, host.left_by_copies());
+        let mut part = first;
+        let left = host.left_by_copies();
         loop {
-            let (folder, bytes) = (restored.folder.clone(), part.len() as u64);
+            let folder = restored.folder.clone();
+            let bytes = part.len() as u64;
             let checked = spawn_blocking(move || check_space(&folder, bytes, left)).await;
             checked.map_err(not_stored)?.map_err(not_stored)?;
             file.write_all(&part).await.map_err(not_stored)?;
@@ -200,7 +202,8 @@ impl Restored {
     ///
     /// Refuses a state that cannot be read or written.
     pub async fn mark(&self, host: Arc<HostState>) -> Result<u64, Refusal> {
-        let (folder, held_as) = (self.folder.clone(), self.was_held.then(|| self.source.origin.clone()));
+        let folder = self.folder.clone();
+        let held_as = self.was_held.then(|| self.source.origin.clone());
         let marking = spawn_blocking(move || {
             let mark = hold::mark(&host, calls_in_folder(&folder)?.released_origin, held_as.as_deref());
             mark_unreleased(&folder, mark).map(|()| mark)

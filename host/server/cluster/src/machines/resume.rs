@@ -54,7 +54,8 @@ impl Machines {
             return Some(ReplicaStanding { halt: Halt::Unopened.into(), resumed, ..known });
         };
         let group = &replica.group;
-        let (resumed, applied_index) = (group.resumption.count, group.applied_ahead());
+        let resumed = group.resumption.count;
+        let applied_index = group.applied_ahead();
         let crash = crashes.repeated(group.id, resumed).filter(|it| it.entry == 0 || it.entry == applied_index + 1);
         let halt = match group.status.now() {
             ReplicaStatus::Runs | ReplicaStatus::Unsettled(_) => Halt::None,
@@ -79,7 +80,8 @@ impl Machines {
 
     /// Asks all hosts that have a replica of a machine, or are about to give theirs up.
     async fn standings(&self, record: &MachineRecord) -> Standings {
-        let (host, group) = (&self.shared.host, record.group);
+        let host = &self.shared.host;
+        let group = record.group;
         let members = self.replica(group).map(|replica| replica.group.members()).unwrap_or_default();
         let directory = host.directory.current();
         let leaving = members.voters.iter().chain(&members.learners).filter(|id| directory.host(**id).is_some());
@@ -133,7 +135,9 @@ pub async fn resume(
 
 /// The order for a machine, or why there must be none.
 fn order(record: &MachineRecord, way: Way, standings: &Standings) -> Result<ResumeMachine, String> {
-    let (group, count, name) = (record.group, record.resumed(), &record.name);
+    let group = record.group;
+    let count = record.resumed();
+    let name = &record.name;
     let order = ResumeMachine { group, count, hosts: standings.keys().copied().collect(), ..ResumeMachine::default() };
     let answered = || standings.values().flatten();
     let runs = |it: &Option<ReplicaStanding>| it.as_ref().is_some_and(|it| it.halt() == Halt::None);
@@ -188,7 +192,8 @@ fn all_halted<'s>(
     record: &MachineRecord,
     reasons: &[Halt],
 ) -> Result<Vec<(NodeId, &'s ReplicaStanding)>, String> {
-    let (count, name) = (record.resumed(), &record.name);
+    let count = record.resumed();
+    let name = &record.name;
     let check = |(id, standing): (&NodeId, &'s Option<ReplicaStanding>)| match standing {
         None => Err(format!(
             "host {id} has a replica and does not answer, so it may have applied more than the others: start it, or replace \
@@ -209,7 +214,8 @@ mod tests {
 
     fn replica(halt: Halt, applied_index: Index) -> Option<ReplicaStanding> {
         let crashed_at = if halt == Halt::Crashes { applied_index + 1 } else { 0 };
-        let (engine, last_index) = (engine_name().to_owned(), applied_index + 10);
+        let engine = engine_name().to_owned();
+        let last_index = applied_index + 10;
         Some(ReplicaStanding { halt: halt.into(), crashed_at, applied_index, last_index, resumed: 0, engine })
     }
 

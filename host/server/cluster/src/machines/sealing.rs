@@ -50,7 +50,8 @@ impl Machines {
     ///
     /// Fails if the directory would refuse the change, or if a machine cannot be sealed. Then all names stay.
     pub(crate) async fn seal(&self, change: Change, force: bool, deadline: Instant) -> Result<Sealed, Refusal> {
-        let (host, begun) = (&self.shared.host, Instant::now());
+        let host = &self.shared.host;
+        let begun = Instant::now();
         let knows_fences = |state: Arc<State>| state.level >= SEALING_LEVEL;
         if !knows_fences(host.directory.current()) && !knows_fences(self.current_directory(deadline).await?) {
             return Ok(Sealed::default());
@@ -128,7 +129,8 @@ pub async fn undo(directory: &Writes, fences: Vec<Fence>) {
 
 /// Undoes the intents that stay for too long. Runs on every host, as long as that does.
 pub async fn undo_abandoned(host: Arc<HostState>, directory: Writes) {
-    let (mut states, mut known) = (host.directory.subscribe(), Arc::<State>::default());
+    let mut states = host.directory.subscribe();
+    let mut known = Arc::<State>::default();
     // By group: the epoch of the fence, and when this host has first seen the intent.
     let mut intents = BTreeMap::<u64, (u64, Instant)>::new();
     loop {

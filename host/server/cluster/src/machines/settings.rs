@@ -113,7 +113,8 @@ fn given(directory: &State, pattern: &str) -> Vec<Setting> {
 
 fn check_change(set: &[Setting], unset: &[String]) -> Result<(), Refusal> {
     let set = || set.iter().map(|setting| (&*setting.name, &*setting.value));
-    let (unset, mut names) = (|| unset.iter().map(|name| (&**name, "")), BTreeSet::new());
+    let unset = || unset.iter().map(|name| (&**name, ""));
+    let mut names = BTreeSet::new();
     for (name, value) in set().chain(unset()) {
         check(name, value).map_err(Refusal::bad_call)?;
         if !names.insert(name) {

@@ -75,7 +75,8 @@ pub async fn until_set_up(
     has_inherited: impl Fn() -> bool,
     deadline: Instant,
 ) -> Result<(), Refusal> {
-    let (mut applied, mut templates) = (group.watch_applied(), host.directory.watch_settings());
+    let mut applied = group.watch_applied();
+    let mut templates = host.directory.watch_settings();
     loop {
         let directory = host.directory.current();
         // A halted replica learns nothing more, but passes writes to the leader.
@@ -108,7 +109,8 @@ pub async fn until_set_up(
 fn refusal_of(module: &ClusterModule, machine: &MachineReader, has_inherited: bool) -> Result<Option<String>, Refusal> {
     // A refused upload has no line in the history.
     if has_inherited && read_blocking(|| machine.has_limits())? {
-        let (size, max) = (module.size, read_blocking(|| machine.limits())?.1.module_bytes);
+        let size = module.size;
+        let max = read_blocking(|| machine.limits())?.1.module_bytes;
         if size > max {
             return Ok(Some(format!("it has {size} bytes, but the machine's limit module_bytes is {max}")));
         }

@@ -30,7 +30,8 @@ impl TemplateServices {
         if let Some(service) = known() {
             return Ok(service);
         }
-        let (compiler, files) = (compiler.clone(), files.clone());
+        let compiler = compiler.clone();
+        let files = files.clone();
         let described = spawn_blocking(move || {
             let unusable =
                 |bad| Refusal::new(Cause::ReadFailed, "this host cannot run a template's module").caused_by(bad);

@@ -124,8 +124,10 @@ fn is_replaceable(state: &State, old: &HostRecord, caller: &HostRecord) -> bool 
 
 /// Takes the claim of a host that has proven to be member `id`, and acts on it in due time. The error says what it waits for.
 fn hear(machines: &Arc<Machines>, id: NodeId, folder_id: &str, claim: HostClaim) -> Result<Verdict, String> {
-    let (host, now) = (&machines.shared().host, Instant::now());
-    let (after, is_paused) = (host.settings.heal.after, host.directory.current().is_healing_paused);
+    let host = &machines.shared().host;
+    let now = Instant::now();
+    let after = host.settings.heal.after;
+    let is_paused = host.directory.current().is_healing_paused;
     let is_up_elsewhere = !claim.runs && !host.is_down(id);
     let mut all = CLAIMS.lock();
     let lasts = |heard: &Heard| if heard.stage == Stage::Passed && !claim.runs { RESTART_MAX } else { CLAIM_LASTS };
@@ -151,7 +153,8 @@ fn hear(machines: &Arc<Machines>, id: NodeId, folder_id: &str, claim: HostClaim)
         Stage::Checking(_) => {}
         Stage::Waits(_) | Stage::Passed => {
             heard.stage = Stage::Checking(failure.clone());
-            let (machines, deadline) = (machines.clone(), now + CHECK_TIMEOUT);
+            let machines = machines.clone();
+            let deadline = now + CHECK_TIMEOUT;
             spawn_task("claim", machines.shared().faults.clone(), async move {
                 let done = match check(&machines, id, claim.runs, deadline).await {
                     Ok(_) if claim.runs => Ok(Stage::Passed),
@@ -224,7 +227,8 @@ async fn remove(
 
 /// A group whose other replicas with an intact log are no majority. A host that runs has helped to confirm the members.
 async fn relying_on(machines: &Machines, id: NodeId, groups: &[GroupMembers]) -> Option<u64> {
-    let (host, mut intact) = (&machines.shared().host, BTreeMap::<u64, usize>::new());
+    let host = &machines.shared().host;
+    let mut intact = BTreeMap::<u64, usize>::new();
     let own = || groups.iter().filter(|group| group.has_vote(id));
     for other in host.peer_ids().into_iter().chain([host.id()]).filter(|other| *other != id) {
         let asked: Vec<u64> = own().filter(|one| one.members.voters.contains(&other)).map(|one| one.group).collect();
@@ -266,7 +270,8 @@ mod tests {
             let emptied = HostRecord { folder_id: "new".to_owned(), ..caller.clone() };
             (proven_by_certificate(&state, &emptied), proven_by_folder(&state, &caller))
         };
-        let (both, none) = (|| [member(1), member(2)], (None, Err(Verdict::NeedsOperator)));
+        let both = || [member(1), member(2)];
+        let none = (None, Err(Verdict::NeedsOperator));
         assert_eq!(proofs(HEALING_LEVEL, both(), member(2)), (Some(2), Ok(2)));
         assert_eq!(proofs(HEALING_LEVEL - 1, both(), member(2)), none);
         let unnamed = |id| HostRecord { certificate_name: String::new(), ..member(id) };

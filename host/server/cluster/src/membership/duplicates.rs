@@ -36,7 +36,8 @@ const REMINDER_INTERVAL: Duration = Duration::from_secs(10);
 
 /// The address of the original, if this process is a duplicate and must not start. Otherwise records the host's address.
 pub async fn find_original(host: &HostState, identity: &Identity) -> anyhow::Result<Option<String>> {
-    let (settings, own) = (&host.settings, &host.address.peer);
+    let settings = &host.settings;
+    let own = &host.address.peer;
     let path = settings.data_dir.join(FILE);
     match fs::read(&path) {
         Ok(bytes) => return Ok(Some(serde_json::from_slice(&bytes).unwrap_or_default())),

@@ -156,7 +156,8 @@ impl Hosts {
     pub async fn keep_known(self, own: HostRecord, creation: Option<Body>) {
         let mut directory = self.host.directory.subscribe();
         loop {
-            let (state, deadline) = (directory.borrow_and_update().clone(), Instant::now() + KNOWN_TIMEOUT);
+            let state = directory.borrow_and_update().clone();
+            let deadline = Instant::now() + KNOWN_TIMEOUT;
             let own = HostRecord { certificate_name: certificate_names::to_record(&self.host, &state), ..own.clone() };
             let done = match (&creation, state.hosts.get(&own.id)) {
                 (Some(creation), None) if state.cluster_id.is_empty() => {
@@ -188,7 +189,8 @@ impl Hosts {
     /// Sends this host's record to the other hosts, for the case that the directory's leader cannot reach this host at
     /// its new address.
     async fn announce_through_others(&self, own: &HostRecord) {
-        let (settings, cluster_id) = (&self.host.settings, self.host.member.cluster_id.to_string());
+        let settings = &self.host.settings;
+        let cluster_id = self.host.member.cluster_id.to_string();
         let request = JoinRequest { host: Some(own.clone()), timing: timing(settings), cluster_id, claim: None };
         let peers = self.host.peers.all();
         if peers.is_empty() {
@@ -308,7 +310,8 @@ impl Hosts {
     }
 
     fn left(&self, id: NodeId, groups: &[GroupMembers]) -> Left {
-        let (state, mut left) = (self.host.directory.current(), Left::default());
+        let state = self.host.directory.current();
+        let mut left = Left::default();
         for group in groups.iter().filter(|group| group.has_vote(id)) {
             left.votes += 1;
             left.down.extend(state.machines.get(&group.group).into_iter().flat_map(|record| &record.voters));

@@ -107,7 +107,8 @@ fn create_empty(folder: &Path) -> anyhow::Result<()> {
 }
 
 fn check_in(settings: &Settings, folder: &Path) -> anyhow::Result<Option<Vec<NodeId>>> {
-    let (path, file) = (settings.data_dir.join(LOG_FOLDER), settings.data_dir.join(LOG_FILE));
+    let path = settings.data_dir.join(LOG_FOLDER);
+    let file = settings.data_dir.join(LOG_FILE);
     if !file.exists() {
         let missing = format!("{} is missing", file.display());
         return Err(damaged(settings, &*anyhow!(missing), ""));
@@ -150,7 +151,8 @@ fn check_machine(settings: &Settings, folder: &Path, must_exist: bool) -> anyhow
     }
     // Even a reader writes files beside the database.
     for name in [DATABASE_FILE, "machine.db-wal"].into_iter().filter(|name| old.join(name).exists()) {
-        let (file, link) = (old.join(name), folder.join(name));
+        let file = old.join(name);
+        let link = folder.join(name);
         let linked = fs::hard_link(&file, &link).or_else(|_| fs::copy(&file, &link).map(drop));
         linked.with_context(|| format!("cannot copy {} for a check", file.display()))?;
     }
@@ -165,7 +167,8 @@ fn check_machine(settings: &Settings, folder: &Path, must_exist: bool) -> anyhow
                 .context("cannot find this program, which compiles modules")?;
         let options = CompilerOptions::new(settings.data_dir.join("modules"));
         let compiler = Compiler::new(CompilerOptions { process: Some(process), ..options })?;
-        let (files, directory) = (module_files(&settings.data_dir), watch::channel(Default::default()).1);
+        let files = module_files(&settings.data_dir);
+        let directory = watch::channel(Default::default()).1;
         telegraft_machine::check_folder(&compiler, &DirectoryModules { files, directory }, folder).map_err(refuse)?;
     }
     Ok(applied)
@@ -201,7 +204,8 @@ fn own_id(settings: &Settings) -> NodeId {
 
 /// The identity of this host in the cluster of the hosts `voters`, which are sorted.
 fn identity_of(settings: &Settings, voters: &[NodeId]) -> anyhow::Result<Identity> {
-    let (host_id, name) = (own_id(settings), &settings.cluster);
+    let host_id = own_id(settings);
+    let name = &settings.cluster;
     let ids: Vec<String> = voters.iter().map(ToString::to_string).collect();
     let cluster_id =
         if voters == [host_id] { Id::random() } else { Id::derived(&format!("cluster {name} {}", ids.join(","))) };
@@ -260,7 +264,8 @@ fn first_directory(member: &Membership) -> Snapshot {
 
 /// Carries out the steps after the identity was written.
 fn convert(data_dir: &Path, member: &Membership) -> anyhow::Result<()> {
-    let (path, first) = (data_dir.join(LOG_FOLDER), first_directory(member));
+    let path = data_dir.join(LOG_FOLDER);
+    let first = first_directory(member);
     format_2::convert(&path)?;
     let (logs, mut writer) = telegraft_log::open(&path, telegraft_log::Options::default())?;
     if logs.group(DIRECTORY_GROUP)?.last_index() == 0 {
@@ -280,7 +285,8 @@ fn convert(data_dir: &Path, member: &Membership) -> anyhow::Result<()> {
 
 fn move_files(data_dir: &Path) -> io::Result<()> {
     let sync = |folder: &Path| File::open(folder)?.sync_all();
-    let (old, machines) = (data_dir.join(OLD_MACHINE_FOLDER), data_dir.join(MACHINES_FOLDER));
+    let old = data_dir.join(OLD_MACHINE_FOLDER);
+    let machines = data_dir.join(MACHINES_FOLDER);
     fs::create_dir_all(&machines)?;
     sync(&data_dir.join(DIRECTORY_FOLDER))?;
     sync(data_dir)?;
@@ -309,7 +315,8 @@ mod tests {
     /// The constants must never change: hosts that migrate with different versions must agree.
     #[test]
     fn all_hosts_derive_the_same_cluster_whatever_addresses_they_list() {
-        let (one, other) = (identity(1, [1, 2, 7], "inner"), identity(7, [7, 2, 1], "outer"));
+        let one = identity(1, [1, 2, 7], "inner");
+        let other = identity(7, [7, 2, 1], "outer");
         assert_eq!(other.folder_id.to_string(), "cea1383d0479ce76dc4a74be1c534c5e");
         let [one, other] = [one, other].map(|identity| identity.member.unwrap());
         assert_eq!((one.cluster_id, one.founder), (other.cluster_id, other.founder));

@@ -91,7 +91,8 @@ pub struct Found {
 
 impl Found {
     fn beginning(&self) -> Beginning<'_> {
-        let (first_voters, restored_from) = (&*self.record.first_voters, self.restored_from.clone());
+        let first_voters = &*self.record.first_voters;
+        let restored_from = self.restored_from.clone();
         Beginning { first_voters, applied: self.applied, restored_from, promised: None }
     }
 }
@@ -155,7 +156,8 @@ impl Survivor {
         self.identity.write(&self.settings.data_dir)?;
         let mut writes = Vec::new();
         for found in std::iter::once(&self.directory).chain(&self.machines).filter(|found| found.last.is_some()) {
-            let (group, log) = (found.record.group, self.logs.group(found.record.group)?);
+            let group = found.record.group;
+            let log = self.logs.group(found.record.group)?;
             let writer = &mut self.writer;
             let mut write = |write| Ok(writer.write(&[LogWrite { group, ..write }])?);
             if let Err(error) = prepare_log(&log, found.beginning(), &mut write) {
@@ -280,7 +282,8 @@ impl OldData {
 fn read_directory(settings: &Settings, logs: &Store) -> anyhow::Result<(Arc<State>, Found)> {
     let seen = Arc::<Mutex<Arc<State>>>::default();
     let told = seen.clone();
-    let (folder, log) = (settings.data_dir.join(DIRECTORY_FOLDER), logs.group(DIRECTORY_GROUP)?);
+    let folder = settings.data_dir.join(DIRECTORY_FOLDER);
+    let log = logs.group(DIRECTORY_GROUP)?;
     let opened = Directory::open(&folder, move |state| {
         *told.lock() = Arc::new(state.clone());
     });
@@ -393,7 +396,8 @@ fn hold_all(write: &mut LogWrite) -> Index {
 /// The write after which `own` is the only member of a group. The change is in the log, too, because hosts that join later
 /// compute the members from there.
 fn leave_alone(log: &RocksReader, own: NodeId, others: &BTreeSet<NodeId>) -> anyhow::Result<LogWrite> {
-    let (before, last) = (log.initial_state()?.0, log.last_index());
+    let before = log.initial_state()?.0;
+    let last = log.last_index();
     let term = before.term + 1;
     let one = |kind, node| ConfChangeSingle { kind, node };
     let removed = others.iter().map(|id| one(ConfChangeKind::RemoveNode, *id));

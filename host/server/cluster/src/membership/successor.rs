@@ -80,7 +80,8 @@ pub fn after_failed_start(host: &HostState, identity: &Identity, error: anyhow::
 /// Waits until the log of this running host is damaged or its member is removed, and the cluster lets it join as a new host. Then it
 /// must stop, and start again.
 pub async fn until_due(machines: &Arc<Machines>) {
-    let (host, mut said) = (&machines.shared().host, String::new());
+    let host = &machines.shared().host;
+    let mut said = String::new();
     loop {
         beat::wait(if said.is_empty() { machines.scan_interval(INTERVAL) } else { INTERVAL }).await;
         let removal = host.removal();
@@ -88,7 +89,8 @@ pub async fn until_due(machines: &Arc<Machines>) {
         let Some(reason) = reason else { continue };
         let found = FoundDamage { reason, start_error: None, hosts: others(host, Some(&host.directory.current())) };
         let attempt = async {
-            let (checked, data_dir) = (host.clone(), host.settings.data_dir.clone());
+            let checked = host.clone();
+            let data_dir = host.settings.data_dir.clone();
             spawn_blocking(move || check_folder(&checked)).await??;
             // The old data stays on this disk, and a successor without space would have fewer replicas than this host.
             let bytes: u64 = machines.all().iter().map(|machine| machine.reader.data_bytes()).sum();
@@ -119,10 +121,12 @@ pub async fn until_due(machines: &Arc<Machines>) {
 ///
 /// Fails if the host cannot start and needs an operator, or if its data folder cannot be changed.
 pub async fn give_way(host: &HostState, found: FoundDamage, newcomer: &Newcomer) -> anyhow::Result<()> {
-    let (data_dir, begun) = (&host.settings.data_dir, Instant::now());
+    let data_dir = &host.settings.data_dir;
+    let begun = Instant::now();
     note(data_dir, None)?;
     let has_log = || !subfolders::is_absent(data_dir, LOG_FOLDER);
-    let (had_log, what) = (has_log(), found.start_error.as_ref().unwrap_or(&found.reason));
+    let had_log = has_log();
+    let what = found.start_error.as_ref().unwrap_or(&found.reason);
     let say = |why: &str| {
         let text = format!("this host waits to be replaced ({why}): {what}");
         if newcomer.waits_because(text.clone()) {
@@ -195,7 +199,8 @@ fn others(host: &HostState, directory: Option<&State>) -> Vec<String> {
 
 /// The state in the directory's file, if that is intact.
 fn stored_directory(data_dir: &Path) -> Option<Arc<State>> {
-    let (folder, (tell, told)) = (data_dir.join(DIRECTORY_FOLDER), std::sync::mpsc::channel());
+    let folder = data_dir.join(DIRECTORY_FOLDER);
+    let (tell, told) = std::sync::mpsc::channel();
     fs::metadata(Directory::file(&folder)).ok().filter(|file| file.len() > 0)?;
     Directory::open(&folder, move |state| drop(tell.send(Arc::new(state.clone())))).ok()?;
     told.try_recv().ok().filter(|state| !state.hosts.is_empty())
@@ -208,7 +213,8 @@ fn check_folder(host: &HostState) -> anyhow::Result<()> {
     let own = format!("{ASIDE}{}", host.id());
     for file in fs::read_dir(data_dir)? {
         let file = file?;
-        let (name, path) = (file.file_name().to_string_lossy().into_owned(), file.path());
+        let name = file.file_name().to_string_lossy().into_owned();
+        let path = file.path();
         ensure!(
             !name.starts_with(ASIDE) || name == own,
             "it was replaced before, so its disk may be faulty. If it is not, remove {}",

@@ -50,7 +50,9 @@ pub async fn begin(compiler: &Compiler, machine: &MachineReader, digest: Digest)
     if has_begun() {
         return;
     }
-    let (compiler, machine, (beginning, begun)) = (compiler.clone(), machine.clone(), oneshot::channel::<()>());
+    let compiler = compiler.clone();
+    let machine = machine.clone();
+    let (beginning, begun) = oneshot::channel::<()>();
     spawn_blocking(move || {
         let mut compiling = None;
         // Not called if the code is in the cache.

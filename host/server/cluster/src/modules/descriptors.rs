@@ -200,7 +200,8 @@ mod tests {
     #[test]
     fn modules_that_contradict_each_other_are_not_described_together() {
         let set = |files: &[&FileDescriptorProto]| FileDescriptorSet { file: files.iter().copied().cloned().collect() };
-        let (shared, chat) = (file("shared.proto"), file("chat"));
+        let shared = file("shared.proto");
+        let chat = file("chat");
         let mut files = set(&[&shared]);
         assert!(add_files(&mut files, set(&[&shared, &chat])));
         assert_eq!(files, set(&[&shared, &chat]));

@@ -263,7 +263,8 @@ impl Readiness {
         patience: Duration,
         timeout: Option<Duration>,
     ) -> Vec<(NodeId, ConditionReply)> {
-        let (request, members) = (ConditionRequest { group: self.group.id, ..request }, self.group.members());
+        let request = ConditionRequest { group: self.group.id, ..request };
+        let members = self.group.members();
         let time = timeout.map_or(patience, |timeout| patience.min(timeout / 3));
         let ids: BTreeSet<NodeId> =
             members.voters.iter().chain(&members.voters_outgoing).chain(&members.learners).copied().collect();
@@ -567,7 +568,8 @@ mod tests {
         // work.
         for name in b'a'..=b'z' {
             let bytes = [CHAT, &[0, 2, 1, name]].concat();
-            let (compiler, module) = (readiness.compiler.clone(), Digest::of(&bytes));
+            let compiler = readiness.compiler.clone();
+            let module = Digest::of(&bytes);
             let compiling = std::thread::spawn(move || compiler.inspect(&bytes).map(drop));
             while !readiness.compiler.is_compiling(&module) && !compiling.is_finished() {
                 std::thread::yield_now();

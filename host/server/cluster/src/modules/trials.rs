@@ -147,7 +147,8 @@ impl TrialRoom {
         host: Arc<HostState>,
         candidate: impl Future<Output = Result<Candidate, E>>,
     ) -> Result<DryRun, E> {
-        let (slot, room) = (self.slot.clone().try_acquire_owned().map_err(|_| busy())?, self.clone());
+        let slot = self.slot.clone().try_acquire_owned().map_err(|_| busy())?;
+        let room = self.clone();
         let candidate = receive(candidate).await?;
         let run = move || {
             let _slot = slot;
@@ -211,16 +212,19 @@ impl Trials {
         self: &Arc<Self>,
         candidate: impl Future<Output = Result<Candidate, E>>,
     ) -> Result<DryRun, E> {
-        let (slot, candidate) = (self.admit().await?, receive(candidate).await?);
+        let slot = self.admit().await?;
+        let candidate = receive(candidate).await?;
         let run = move |trials: &Self, gone: &Cancellation| trials.trial(&|| gone.is_canceled()).dry_run(&candidate);
         Ok(self.run(slot, run).await?)
     }
 
     /// Tries an operator's statement. It waits for the slot, since a command may try one on many machines.
     pub async fn change(self: &Arc<Self>, sql: String) -> Result<Result<TriedRows, Rejection>, Refusal> {
-        let (slot, trials) = (self.room.slot.clone().acquire_owned().await.map_err(|_| busy())?, self.clone());
+        let slot = self.room.slot.clone().acquire_owned().await.map_err(|_| busy())?;
+        let trials = self.clone();
         tokio::task::spawn_blocking(move || check_space(&trials.host)).await.map_err(panicked)??;
-        let (time_us, entropy) = (self.host.clock.now_us(), rand::random());
+        let time_us = self.host.clock.now_us();
+        let entropy = rand::random();
         let run = move |trials: &Self, gone: &Cancellation| {
             trials.trial(&|| gone.is_canceled()).change(&sql, time_us, entropy)
         };
@@ -259,7 +263,8 @@ impl Trials {
         is_gone: impl Fn() -> bool + Send + Sync + 'static,
     ) -> Result<(), Refusal> {
         let run = move |trials: &Self, _: &Cancellation| {
-            let (names, left) = ((&*trials.host.member.cluster, &*name), trials.host.left_by_copies());
+            let names = (&*trials.host.member.cluster, &*name);
+            let left = trials.host.left_by_copies();
             trials.trial(&is_gone).salvage((&*trials.log, through), left, names, to).map(drop)
         };
         self.run(self.admit().await?, run).await
@@ -274,9 +279,12 @@ impl Trials {
         asked: impl Future<Output = Result<(Candidate, u64), E>>,
         render: impl Fn(Result<Report, Refusal>) -> T + Clone + Send + 'static,
     ) -> Result<mpsc::Receiver<T>, E> {
-        let (slot, (candidate, last)) = (self.admit().await?, receive(asked).await?);
+        let slot = self.admit().await?;
+        let (candidate, last) = receive(asked).await?;
         let (reports, queue) = mpsc::channel(REPORTS_WAITING_MAX);
-        let (trials, last_word, end) = (self.clone(), reports.clone(), render.clone());
+        let trials = self.clone();
+        let last_word = reports.clone();
+        let end = render.clone();
         let listener = Listener::new(reports, READ_TIME_MAX);
         let run = move || {
             let _slot = slot;
@@ -304,7 +312,8 @@ impl Trials {
 
     /// Takes the host's slot for a trial.
     async fn admit(self: &Arc<Self>) -> Result<OwnedSemaphorePermit, Refusal> {
-        let (slot, trials) = (self.room.slot.clone().try_acquire_owned().map_err(|_| busy())?, self.clone());
+        let slot = self.room.slot.clone().try_acquire_owned().map_err(|_| busy())?;
+        let trials = self.clone();
         tokio::task::spawn_blocking(move || check_space(&trials.host)).await.map_err(panicked)??;
         Ok(slot)
     }
@@ -315,7 +324,8 @@ impl Trials {
         slot: OwnedSemaphorePermit,
         trial: impl FnOnce(&Self, &Cancellation) -> Result<T, TrialError> + Send + 'static,
     ) -> Result<T, Refusal> {
-        let (trials, gone) = (self.clone(), Cancellation::default());
+        let trials = self.clone();
+        let gone = Cancellation::default();
         let _caller = CancelOnDrop(gone.clone());
         let run = move || {
             let _slot = slot;

@@ -43,7 +43,8 @@ impl TriedModule {
             return Err(Refusal::bad_call("`digest` is not the SHA-256 of the module, in lowercase hexadecimal"));
         }
         let kept = Arc::new(Kept { sender, digest: own_digest, bytes: bytes.clone() });
-        let (place, this_use) = (self.0.clone(), Arc::downgrade(&kept));
+        let place = self.0.clone();
+        let this_use = Arc::downgrade(&kept);
         *place.lock() = Some(kept);
         tokio::spawn(async move {
             tokio::time::sleep(KEPT_TIME).await;

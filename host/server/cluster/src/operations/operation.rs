@@ -88,7 +88,8 @@ impl Operation {
     /// Otherwise it gets what its templates have.
     pub async fn create(&self, asked: v1::CreateMachine) -> Result<MachineRecord, Refusal> {
         let v1::CreateMachine { name, replicas, from, own_module } = asked;
-        let (host, timeout) = (&self.machines.shared.host, self.timeout);
+        let host = &self.machines.shared.host;
+        let timeout = self.timeout;
         // Read this first, so that nothing is created if the other machine does not exist.
         let copied = if from.is_empty() {
             None
@@ -120,7 +121,8 @@ impl Operation {
         };
         if let Err(refusal) = done {
             // Another client may already have written to it, so it is not dropped here.
-            let (name, why) = (&created.name, &refusal.message);
+            let name = &created.name;
+            let why = &refusal.message;
             let message = format!("the machine {name} was created, but it could not be set up {setup}: {why}");
             return Err(Refusal { message, applied: Applied::Unknown, ..refusal });
         }
@@ -170,7 +172,8 @@ impl Operation {
     }
 
     async fn create_restored(&self, restored: Restored, asked: CreateMachine) -> Result<MachineRecord, Refusal> {
-        let (host, timeout) = (&self.machines.shared.host, self.timeout);
+        let host = &self.machines.shared.host;
+        let timeout = self.timeout;
         let unreadable = |e: std::io::Error| Refusal::defect("a module of the backup cannot be read").caused_by(e);
         for (digest, file) in &restored.modules {
             let bytes = tokio::fs::read(file).await.map_err(unreadable)?;
@@ -180,7 +183,8 @@ impl Operation {
             let _ = host.directory.subscribe().wait_for(|state| state.offers_module(digest)).await;
             tokio::fs::remove_file(file).await.map_err(unreadable)?;
         }
-        let (machines, folder) = (self.machines.clone(), restored.folder().to_owned());
+        let machines = self.machines.clone();
+        let folder = restored.folder().to_owned();
         let check = move || telegraft_machine::check_folder(machines.compiler(), &*machines.modules, &folder);
         let checked = tokio::task::spawn_blocking(check).await;
         let checked = checked.map_err(|e| Refusal::defect("the check of the backup panicked").caused_by(e))?;
@@ -340,10 +344,11 @@ async fn until_followed(
     created: &MachineRecord,
     timeout: Option<Duration>,
 ) -> Result<(), Refusal> {
-    let (host, machine) = (&machines.shared().host, created.name.clone());
+    let host = &machines.shared().host;
+    let machine = created.name.clone();
     let Some(peer) = machines.elsewhere(&machine, false) else {
-        let (machine, deadline) =
-            (machines.named_for_calls(&machine).await?, machines.directory.writes.deadline(timeout));
+        let machine = machines.named_for_calls(&machine).await?;
+        let deadline = machines.directory.writes.deadline(timeout);
         until_inherited(host, &machine.group, &machine.reader, deadline).await?;
         return machine.until_set_up(deadline).await;
     };

@@ -63,7 +63,8 @@ pub fn page(by: &Requester<'_>, prefix: &str, token: &str, limit: usize) -> (Vec
 /// Changes limits of a machine. Returns all that hold afterwards.
 pub async fn set_limits(calls: &Named, by: &Requester<'_>, asked: SetMachineLimits) -> Result<MachineLimits, Refusal> {
     calls.check_not_halted()?;
-    let (limits, deadline) = (checked(asked.limits)?, by.deadline());
+    let limits = checked(asked.limits)?;
+    let deadline = by.deadline();
     let calls = &calls.in_turn(&by.who).await?;
     let submitted = calls.change(Body::SetLimits(beginning::setting(calls, limits, deadline).await?), deadline);
     let (index, reply) = by.audited("machine.limits", &asked.machine, &limits_detail(&limits), submitted).await?;

@@ -45,20 +45,28 @@ pub async fn shrink(machines: &Arc<Machines>, machine: Named, deadline: Instant)
     // So the log keeps the entries that the copy needs.
     let turn = machines.snapshot_turn().await;
     machine.group.status.check_sound()?;
-    let (machines, gone, runtime) = (machines.clone(), Cancellation::default(), Handle::current());
+    let machines = machines.clone();
+    let gone = Cancellation::default();
+    let runtime = Handle::current();
     let _caller = CancelOnDrop(gone.clone());
     let run = move || {
-        let (_slot, _turn, begun, before) = (slot, turn, Instant::now(), files_of(&machine));
+        let _slot = slot;
+        let _turn = turn;
+        let begun = Instant::now();
+        let before = files_of(&machine);
         let (index, pause) = replace(&machines, &machine, folder.path(), &gone)?;
         let no_snapshot =
             || Refusal::new(Cause::ReadFailed, "the database is shrunk, but not its snapshots: try again");
         if !runtime.block_on(take::replace_all(&machines, &machine)).map_err(|fault| no_snapshot().caused_by(fault))? {
             return Err(no_snapshot());
         }
-        let (after, pause_us) = (files_of(&machine), micros(pause));
-        let (from_bytes, to_bytes) = (before.database_bytes, after.database_bytes);
+        let after = files_of(&machine);
+        let pause_us = micros(pause);
+        let from_bytes = before.database_bytes;
+        let to_bytes = after.database_bytes;
         tracing::info!(group = machine.group.id, index, from_bytes, to_bytes, pause_us, "the machine was shrunk");
-        let (host_id, duration_ms) = (machine.host.id(), micros(begun.elapsed()) / 1_000);
+        let host_id = machine.host.id();
+        let duration_ms = micros(begun.elapsed()) / 1_000;
         Ok(ShrunkMachine { host_id, index, before: Some(before), after: Some(after), pause_us, duration_ms })
     };
     spawn_blocking(run).await.map_err(|error| Refusal::panicked("shrinking the machine", error))?
@@ -71,10 +79,12 @@ fn replace(
     folder: &Path,
     gone: &Cancellation,
 ) -> Result<(Index, Duration), Refusal> {
-    let (host, group) = (&machine.host, &machine.group);
+    let host = &machine.host;
+    let group = &machine.group;
     let stop = &|| gone.is_canceled() || host.leading.is_stopping() || group.folder.is_closed();
     let trial = Trial { compiler: machines.compiler(), live: &machine.reader, folder, stop };
-    let (mut copy, mut longest) = (trial.shrink(host.left_by_copies()).map_err(refused)?, Duration::ZERO);
+    let mut copy = trial.shrink(host.left_by_copies()).map_err(refused)?;
+    let mut longest = Duration::ZERO;
     for wait in WAITS_MS {
         thread::sleep(Duration::from_millis(wait));
         if stop() {

@@ -45,7 +45,8 @@ pub async fn describe(machines: &Machines, name: &str) -> Result<SurvivingReplic
     let has_majority = machine.until_current(Instant::now() + MAJORITY_TIMEOUT).await.is_ok();
     // Clients may have seen the entries of the open transaction.
     machine.group.refresh().await;
-    let (members, last_index) = (machine.group.members(), machine.log.last_index());
+    let members = machine.group.members();
+    let last_index = machine.log.last_index();
     let last_term = tokio::task::block_in_place(|| machine.log.term(last_index));
     Ok(SurvivingReplica {
         group: machine.group.id,

@@ -38,7 +38,8 @@ pub async fn keep_sound(machines: Arc<Machines>) {
 
 /// Checks all of a machine, as long as it runs, at a rate in bytes per second.
 pub async fn check(machine: Arc<Machine>, rate: u64) {
-    let (running, mut part) = (Arc::downgrade(&machine), 0..PART_CHUNKS_MIN);
+    let running = Arc::downgrade(&machine);
+    let mut part = 0..PART_CHUNKS_MIN;
     drop(machine);
     while !part.is_empty()
         && let Some(machine) = running.upgrade().filter(|it| it.group.status.now() == ReplicaStatus::Runs)
@@ -53,7 +54,8 @@ pub async fn check(machine: Arc<Machine>, rate: u64) {
 /// Checks some chunks of a machine. Returns how many it has; 0 if it has no stored state, or cannot be checked now.
 async fn check_part(machine: Arc<Machine>, chunks: Range<usize>) -> usize {
     let check = move || {
-        let (group, store) = (&machine.group, machine.snapshots.store());
+        let group = &machine.group;
+        let store = machine.snapshots.store();
         if group.snapshots.index() == 0 && store.disk_bytes() == 0 {
             return 0;
         }

@@ -75,9 +75,11 @@ fn send(
 ) -> Parts {
     group.snapshots.sending(index, to);
     let (parts, queue) = mpsc::channel(PARTS_WAITING_MAX);
-    let (moves, rate) = (shared.moves.clone(), shared.host.settings.snapshots.send_rate_max);
+    let moves = shared.moves.clone();
+    let rate = shared.host.settings.snapshots.send_rate_max;
     tokio::spawn(async move {
-        let (begun, mut sent) = (Instant::now(), 0_u64);
+        let begun = Instant::now();
+        let mut sent = 0_u64;
         loop {
             let part = match read(file.clone(), offset.saturating_add(sent)).await {
                 Ok(part) if part.is_empty() => break,
@@ -127,7 +129,8 @@ fn send_bytes(bytes: &Bytes) -> Parts {
 async fn repair(machine: Arc<Machine>, index: Index, name: &str) {
     static TURN: Mutex<()> = Mutex::const_new(());
     let _turn = TURN.lock().await;
-    let (group, folder) = (machine.group.clone(), machine.snapshots.clone());
+    let group = machine.group.clone();
+    let folder = machine.snapshots.clone();
     let mut info = group.snapshots.offered(index).and_then(|snapshot| files_of(&snapshot.data));
     info.iter_mut().for_each(|info| info.files.retain(|file| file.name == name));
     // It may have been removed since it was sent.

@@ -55,7 +55,8 @@ const REPLACED_DATA_KEPT: Duration = Duration::from_secs(24 * 3_600);
 
 /// Takes snapshots when they are due, as long as the host runs.
 pub async fn keep_logs_short(machines: Arc<Machines>) {
-    let (mut failed, mut published) = (BTreeMap::<u64, Instant>::new(), BTreeMap::new());
+    let mut failed = BTreeMap::<u64, Instant>::new();
+    let mut published = BTreeMap::new();
     let mut cleared_at = Instant::now();
     // The groups that may have data which a rebuild has replaced. A rebuild always starts its machine again.
     let mut rebuilt = BTreeSet::new();
@@ -257,14 +258,16 @@ fn releases_modules(machine: &Machine) -> bool {
 }
 
 fn is_due(machines: &Machines, machine: &Machine) -> bool {
-    let (host, group) = (&machine.host, &machine.group);
+    let host = &machine.host;
+    let group = &machine.group;
     match group.status.now() {
         ReplicaStatus::Runs => {}
         // Hosts of the next engine continue from the last state of this one.
         ReplicaStatus::Waits(WaitsFor::Named(_), _) => return group.snapshots.is_wanted(),
         _ => return false,
     }
-    let (settings, snapshots) = (&host.settings.snapshots, &group.snapshots);
+    let settings = &host.settings.snapshots;
+    let snapshots = &group.snapshots;
     let entries = group.applied_index().saturating_sub(snapshots.index());
     let applied_bytes = group.positions.applied_bytes.get();
     let earlier = earlier_bytes(entries, group.positions.entries_applied.get(), applied_bytes);
@@ -305,7 +308,8 @@ fn bytes_of(info: &SnapshotInfo) -> u64 {
 
 /// Takes a snapshot and publishes it. Returns `None` if that was not possible at this moment.
 async fn take(machine: &Machine, database_bytes: u64) -> Result<Option<SnapshotInfo>, MachineFault> {
-    let (reader, group) = (machine.reader.clone(), machine.group.clone());
+    let reader = machine.reader.clone();
+    let group = machine.group.clone();
     let left = machine.host.left_by_copies();
     let applied_bytes = machine.group.positions.applied_bytes.get();
     let begun = Instant::now();
@@ -342,7 +346,8 @@ async fn take(machine: &Machine, database_bytes: u64) -> Result<Option<SnapshotI
         ..info
     };
     let info = in_folder(machine, move |folder| folder.complete(&info).map(|()| info)).await?;
-    let (bytes, milliseconds) = (bytes_of(&info), begun.elapsed().as_millis());
+    let bytes = bytes_of(&info);
+    let milliseconds = begun.elapsed().as_millis();
     tracing::info!(group = machine.group.id, index = info.index, bytes, milliseconds, "a snapshot was taken");
     machine.group.snapshots.publish(snapshot_of(&info), applied_bytes);
     Ok(Some(info))
@@ -372,7 +377,8 @@ async fn compact(machines: &Machines, machine: &Machine, kept: usize) -> Result<
 
 /// Removes the entries that snapshots have replaced, unless they can wait for an archive that lacks them.
 fn compact_archived(machines: &Machines, machine: &Machine) {
-    let (host, group) = (&machine.host, &machine.group);
+    let host = &machine.host;
+    let group = &machine.group;
     let compactions = &group.snapshots.compactions;
     if !compactions.are_waiting() {
         return;
@@ -415,7 +421,8 @@ async fn in_folder<T: Send + 'static>(
     machine: &Machine,
     run: impl FnOnce(&SnapshotFolder) -> Result<T, MachineFault> + Send + 'static,
 ) -> Result<T, MachineFault> {
-    let (group, folder) = (machine.group.clone(), machine.snapshots.clone());
+    let group = machine.group.clone();
+    let folder = machine.snapshots.clone();
     let ended = spawn_blocking(move || group.folder.run(|| run(&folder))).await;
     ended.map_err(|error| MachineFault::new("the thread for a snapshot has ended").caused_by(error))?
 }

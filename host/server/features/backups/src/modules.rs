@@ -41,7 +41,8 @@ pub struct Modules<'a> {
 impl<'a> Modules<'a> {
     /// Lists them, in the location of all machines.
     pub async fn list(location: &Location, host: &'a HostState) -> anyhow::Result<Self> {
-        let (place, cluster) = (records_in(location), host.cluster_prefix());
+        let place = records_in(location);
+        let cluster = host.cluster_prefix();
         let listed = place.list_after(&cluster).await?;
         let files = listed.into_iter().filter_map(|file| Some((module_in(&cluster, &file.name)?, file))).collect();
         Ok(Self { place, host, files })
@@ -59,7 +60,8 @@ impl<'a> Modules<'a> {
 
     /// Writes a module whose file is missing or damaged. Reads each file once in `backups.interval`.
     pub async fn provide(&self, compared: &Compared, digest: Digest, module: Bytes) -> anyhow::Result<()> {
-        let (mut compared, bytes) = (compared.0.lock().await, module.len() as u64);
+        let mut compared = compared.0.lock().await;
+        let bytes = module.len() as u64;
         compared.retain(|_, at| at.elapsed() < self.host.settings.backups.interval);
         if compared.contains_key(&digest) && self.files.get(&digest).is_some_and(|file| file.bytes == bytes) {
             return Ok(());
@@ -109,7 +111,9 @@ pub async fn remove_at_intervals(location: &Location, machines: &Machines) {
 
 /// Whether this host searches now, because no other has within `backups.interval`. A search may read all recipes.
 async fn takes_turn(location: &Location, host: &HostState) -> anyhow::Result<bool> {
-    let (place, cluster, own) = (records_in(location), host.cluster_prefix(), host.id().to_string());
+    let place = records_in(location);
+    let cluster = host.cluster_prefix();
+    let own = host.id().to_string();
     let name = format!("{cluster}.searched");
     let last = place.list_after(&cluster).await?.into_iter().find(|file| file.name == name);
     let is_recent =
@@ -122,7 +126,8 @@ async fn takes_turn(location: &Location, host: &HostState) -> anyhow::Result<boo
 }
 
 async fn remove_unused(location: &Location, host: &HostState) -> anyhow::Result<()> {
-    let (cluster, given_up) = (host.cluster_prefix(), Modules::list(location, host).await?.given_up());
+    let cluster = host.cluster_prefix();
+    let given_up = Modules::list(location, host).await?.given_up();
     if given_up.is_empty() || !takes_turn(location, host).await? {
         return Ok(());
     }
@@ -188,7 +193,8 @@ mod tests {
     #[tokio::test]
     async fn no_module_is_unused_while_a_linked_folder_cannot_be_reached() {
         let folder = tempfile::tempdir().unwrap();
-        let (location, modules) = (Location::Folder(folder.path().to_owned()), BTreeSet::from([Digest::of(b"a")]));
+        let location = Location::Folder(folder.path().to_owned());
+        let modules = BTreeSet::from([Digest::of(b"a")]);
         assert_eq!(unused_of(modules.clone(), &location, "a").await.unwrap(), modules);
         std::os::unix::fs::symlink("not-mounted", folder.path().join("main")).unwrap();
         assert!(unused_of(modules, &location, "a").await.is_err());

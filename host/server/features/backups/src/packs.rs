@@ -102,7 +102,8 @@ impl Packs {
         let mut left =
             last.packs.iter().map(cost).sum::<u64>().div_ceil(kept.clamp(1, CHECKED_ONE_IN)).max(CHECKED_BYTES_MIN);
         let mut is_any_lost = !last.packs.iter().all(|pack| self.has(pack));
-        let (mut unchecked, mut checked) = (Vec::new(), Vec::new());
+        let mut unchecked = Vec::new();
+        let mut checked = Vec::new();
         for (at, pack) in last.packs.iter().enumerate() {
             if left == 0 && !is_any_lost {
                 unchecked.push(at);
@@ -140,7 +141,8 @@ mod tests {
     async fn a_pack_stays_while_a_backup_names_it_or_another_host_writes() {
         let folder = tempfile::tempdir().unwrap();
         let place = Place { location: Location::Folder(folder.path().to_owned()), origin: "a.7".to_owned() };
-        let (mut recipe, path) = (Recipe::default(), |name: String| folder.path().join(name));
+        let mut recipe = Recipe::default();
+        let path = |name: String| folder.path().join(name);
         recipe.packs.push(Pack::of(b"named"));
         recipe.write(fs::File::create(path(place.file_name(SystemTime::UNIX_EPOCH, 1))).unwrap()).unwrap();
         fs::create_dir(path("chunks-a.7".to_owned())).unwrap();
@@ -166,7 +168,9 @@ mod tests {
         let folder = tempfile::tempdir().unwrap();
         let place = Place { location: Location::Folder(folder.path().to_owned()), origin: "a.7".to_owned() };
         fs::create_dir(folder.path().join("chunks-a.7")).unwrap();
-        let (now, hour, spared) = (SystemTime::now(), Duration::from_hours(1), Spared::default());
+        let now = SystemTime::now();
+        let hour = Duration::from_hours(1);
+        let spared = Spared::default();
         let newest = place.file_name(now, 1);
         let files = [("chunks-a.7/a.pack", 3), (&*newest, 2), ("chunks-a.7/b.pack", 1)].map(|(name, age)| {
             fs::File::create(folder.path().join(name)).unwrap().set_modified(now - hour * age).unwrap();

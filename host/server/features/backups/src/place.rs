@@ -80,7 +80,8 @@ impl Place {
 
     /// The names of the backups, the oldest first; `None` while there is a draft other than `own`.
     pub async fn settled(&self, own: &str) -> anyhow::Result<Option<Vec<String>>> {
-        let (listed, prefix) = (self.location.list().await?, self.draft_prefix());
+        let listed = self.location.list().await?;
+        let prefix = self.draft_prefix();
         let is_settled = listed.iter().all(|file| file.name == own || !file.name.starts_with(&prefix));
         Ok(is_settled.then(|| self.kept(listed).iter().map(Kept::name).collect()))
     }
@@ -108,7 +109,8 @@ impl Place {
 
     /// Removes the segments that end before the oldest backup, and leftovers. Returns whether the archive had any files.
     pub async fn prune_archive(&self) -> anyhow::Result<bool> {
-        let (archive, beside) = (&self.archive(), self.location.list().await?);
+        let archive = &self.archive();
+        let beside = self.location.list().await?;
         let mut uses: Vec<Use> = beside.iter().filter_map(|file| Use::named(&file.name)).collect();
         let oldest = self.kept(beside).iter().map(|kept| kept.index).min().unwrap_or(0);
         let listed = archive.list_after("0").await?;
@@ -146,7 +148,8 @@ impl Place {
 /// The backups to remove, of `all` with the oldest first. Those that follow a regular one within `interval` are counted
 /// separately: the archive may ask for many, and they must not shorten the time that can be restored.
 fn surplus(all: &[Kept], interval: Duration, kept: usize) -> impl Iterator<Item = &Kept> {
-    let (mut regular, mut early) = (Vec::<usize>::new(), Vec::new());
+    let mut regular = Vec::<usize>::new();
+    let mut early = Vec::new();
     for (at, backup) in all.iter().enumerate() {
         let since = regular.last().and_then(|last| backup.taken.duration_since(all[*last].taken).ok());
         // Names have whole seconds.
@@ -205,7 +208,8 @@ mod tests {
     async fn backups_are_found_by_their_names() {
         let folder = tempfile::tempdir().unwrap();
         let at = |seconds| SystemTime::UNIX_EPOCH + Duration::from_secs(seconds);
-        let (orders, root) = (folder.path().join("orders"), Location::Folder(folder.path().to_owned()));
+        let orders = folder.path().join("orders");
+        let root = Location::Folder(folder.path().to_owned());
         let place = Place { location: root.within("orders"), origin: "0a1b2c3d.7".to_owned() };
         let [one, two] = [1, 2].map(|host| place.draft(host));
         assert!(place.look(&one).await.unwrap().0.is_none());

@@ -44,7 +44,9 @@ pub(super) async fn write_to(all: &Backups, location: &Location, machines: &Mach
     let backups = &host.settings.backups;
     let slowly = if backups.archives() { backups.log_interval.min(backups.interval) } else { backups.interval };
     // The directory's index and the key at the last comparison; the gist that the location has, with when and at which index.
-    let (mut compared, mut found, mut failures) = (None, None::<(ClusterRecords, Instant, u64)>, 0);
+    let mut compared = None;
+    let mut found = None::<(ClusterRecords, Instant, u64)>;
+    let mut failures = 0;
     loop {
         // Hosts should not write the same records at the same moment.
         tokio::time::sleep(rand::random_range(INTERVAL / 2..INTERVAL)).await;
@@ -107,8 +109,11 @@ async fn write(
     if state.level < RECORDS_LEVEL || machines.check_directory().is_err() {
         return Ok(None);
     }
-    let (host, place) = (machines.shared().host.clone(), records_in(location));
-    let (own, of, keys) = (host.clone(), state.clone(), keys.current());
+    let host = machines.shared().host.clone();
+    let place = records_in(location);
+    let own = host.clone();
+    let of = state.clone();
+    let keys = keys.current();
     let mut now = spawn_blocking(move || {
         saved(&own, &keys, &of).map(|saved| ClusterRecords { tenures: tenures::continued(None, &of, 0).0, ..saved })
     })
@@ -118,7 +123,8 @@ async fn write(
         return Ok(None);
     }
     place.create().await?;
-    let (listed, cluster) = (place.list().await?, host.cluster_prefix());
+    let listed = place.list().await?;
+    let cluster = host.cluster_prefix();
     let mut files = Recorded::all_of(&listed, &cluster);
     let before = newest(&place, &files).await?;
     let is_there = |found: &ClusterRecords| {

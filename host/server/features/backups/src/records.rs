@@ -85,7 +85,9 @@ pub async fn file(
     let SaveRecords { survivor, with_revisions } = asked;
     let state = if survivor { by.host.directory.current() } else { machines.current_directory(by.deadline()).await? };
     check_level(state.level, "a backup of the cluster's records")?;
-    let (host, files, keys) = (machines.shared().host.clone(), machines.module_files().clone(), keys.current());
+    let host = machines.shared().host.clone();
+    let files = machines.module_files().clone();
+    let keys = keys.current();
     let write = move || {
         let mut saved = saved(&host, &keys, &state)?;
         if !with_revisions {
@@ -133,7 +135,8 @@ pub async fn restore(
     for (digest, bytes) in digests.iter().zip(&saved.modules) {
         store_in_directory(by.host, by.directory, digest, bytes.clone(), by.timeout).await?;
     }
-    let (keys, mut restored) = (keys.current(), RestoredRecords::default());
+    let keys = keys.current();
+    let mut restored = RestoredRecords::default();
     let is_own = saved.cluster_id == by.host.member.cluster_id.to_string();
     let knows_endings = state.level >= RESTORES_LEVEL;
     if !knows_endings {

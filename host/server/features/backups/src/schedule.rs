@@ -32,8 +32,8 @@ const FAILURES_MAX: u32 = 3;
 /// Writes the backups that are due and the records, and archives the logs, as long as the host runs.
 pub async fn write_at_intervals(all: Arc<Backups>, machines: Arc<Machines>) {
     if let Some(location) = &all.location {
-        let (archives, records) =
-            (archive::write_to(&all, location, &machines), recorder::write_to(&all, location, &machines));
+        let archives = archive::write_to(&all, location, &machines);
+        let records = recorder::write_to(&all, location, &machines);
         tokio::join!(
             write_to(&all, location, &machines),
             archives,
@@ -47,7 +47,8 @@ async fn write_to(all: &Backups, location: &Location, machines: &Machines) {
     let host = machines.shared().host.clone();
     let interval = host.settings.backups.interval;
     let pause = if matches!(location, Location::Bucket(_)) { BUCKET_INTERVAL.min(interval) } else { Duration::ZERO };
-    let (mut looked, mut ended) = (BTreeMap::new(), Instant::now());
+    let mut looked = BTreeMap::new();
+    let mut ended = Instant::now();
     loop {
         // Hosts that were started together would write the same backup, and each copy takes the place of an older one.
         tokio::time::sleep(rand::random_range(REQUESTS_INTERVAL / 2..REQUESTS_INTERVAL)).await;

@@ -132,11 +132,14 @@ fn begin(machine: Arc<Machine>, room: (TrialFolder, OwnedSemaphorePermit), kind:
     let name = machine.host.machine_name(machine.group.id);
     let (parts, queue) = mpsc::channel(PARTS_WAITING_MAX);
     spawn_blocking(move || {
-        let (cluster, left) = (&machine.host.member.cluster, machine.host.left_by_copies());
+        let cluster = &machine.host.member.cluster;
+        let left = machine.host.left_by_copies();
         let to = |patience| BufWriter::with_capacity(PART_BYTES, ToClient(parts.clone(), Handle::current(), patience));
-        let (held, possibly_old) = (machine.call_summary().held, matches!(kind, Kind::PossiblyOld));
+        let held = machine.call_summary().held;
+        let possibly_old = matches!(kind, Kind::PossiblyOld);
         let label = Label { cluster, machine: &name, origin: &machine.origin, possibly_old, held };
-        let (live, stop) = (&machine.reader, &|| parts.is_closed());
+        let live = &machine.reader;
+        let stop = &|| parts.is_closed();
         let made = if let Kind::WithPages(_slot) = kind {
             let effort = &mut Effort::in_background(left, stop);
             let images = machine.group.folder.run(|| Images::stored(live, effort));
@@ -164,10 +167,8 @@ pub fn salvaged(machines: &Machines, name: &str, through: u64) -> Result<Parts, 
     let machine = usable(machines, name)?;
     let name = machine.host.machine_name(machine.group.id);
     let (parts, queue) = mpsc::channel(PARTS_WAITING_MAX);
-    let (to, client) = (
-        BufWriter::with_capacity(PART_BYTES, ToClient(parts.clone(), Handle::current(), READ_TIME_MAX)),
-        parts.clone(),
-    );
+    let to = BufWriter::with_capacity(PART_BYTES, ToClient(parts.clone(), Handle::current(), READ_TIME_MAX));
+    let client = parts.clone();
     tokio::spawn(async move {
         if let Err(refusal) = machine.trials.salvage((name, through), to, move || client.is_closed()).await {
             // The client may be gone.

@@ -138,7 +138,8 @@ impl Opened {
                 return Ok(info);
             }
         };
-        let (cluster, left) = (&machine.host.member.cluster, machine.host.left_by_copies());
+        let cluster = &machine.host.member.cluster;
+        let left = machine.host.left_by_copies();
         let held = machine.call_summary().held;
         let label = Label { cluster, machine: &asked.machine, origin: &machine.origin, possibly_old: false, held };
         if !asked.keeps_pages {

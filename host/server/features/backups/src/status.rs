@@ -132,7 +132,8 @@ impl Written {
     /// Describes a round that takes too long. `None` if there is none.
     pub fn overdue(&self) -> Option<String> {
         let age = self.round.lock().as_ref()?.elapsed();
-        let (what, minutes) = (self.what, age.as_secs() / 60);
+        let what = self.what;
+        let minutes = age.as_secs() / 60;
         (age >= ROUND_TIME_MAX).then(|| {
             format!(
                 "the {what} is {minutes} minutes behind: backups.folder does not answer, or is too slow; see \
@@ -175,7 +176,8 @@ impl Written {
 
     /// Logs the failures if they have changed.
     pub fn log_failures(&self) {
-        let (now, mut logged) = (self.describe(), self.logged.lock());
+        let now = self.describe();
+        let mut logged = self.logged.lock();
         if let Some(why) = now.as_ref().filter(|_| now != *logged) {
             tracing::error!("{why}");
         }
@@ -205,7 +207,8 @@ mod tests {
 
     #[test]
     fn a_backup_is_late_half_an_hour_after_its_interval_although_nothing_has_failed() {
-        let (backups, minutes) = (Written::new("backup"), |count: u64| Duration::from_secs(60 * count));
+        let backups = Written::new("backup");
+        let minutes = |count: u64| Duration::from_secs(60 * count);
         let late_at = |age| {
             backups.set(1, "main", Some(SystemTime::now() - minutes(age)), None);
             backups.late(minutes(60))

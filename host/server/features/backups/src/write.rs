@@ -114,7 +114,8 @@ impl Writing<'_> {
     }
 
     async fn write_whole(&self, draft: &Arc<Draft>, source: Source) -> anyhow::Result<Index> {
-        let (opened, to) = (source.open(self.machines, self.name, false).await?, draft.clone());
+        let opened = source.open(self.machines, self.name, false).await?;
+        let to = draft.clone();
         let write = move || {
             let mut buffered = BufWriter::with_capacity(WRITE_BYTES, &*to);
             opened.write(&mut buffered, &|| false)?;
@@ -136,12 +137,15 @@ impl Writing<'_> {
         last: Arc<(Last, Vec<usize>)>,
         packs: &Location,
     ) -> anyhow::Result<anyhow::Result<(Recipe, Index)>> {
-        let (modules, from) = (&Modules::list(&self.place.location.outer(), self.host()).await?, source.host());
+        let modules = &Modules::list(&self.place.location.outer(), self.host()).await?;
+        let from = source.host();
         let opened = match source.open(self.machines, self.name, true).await {
             Ok(opened) => opened,
             Err(error) => return Ok(Err(error)),
         };
-        let ((files, queue), host, origin) = (mpsc::channel(1), self.host().clone(), self.place.origin.clone());
+        let (files, queue) = mpsc::channel(1);
+        let host = self.host().clone();
+        let origin = self.place.origin.clone();
         let packing = spawn_blocking(move || {
             let is_shared = |digest: &Digest| host.directory.current().has_module(digest);
             let upload = |file| files.blocking_send(file).map_err(|_| anyhow!("the upload has ended"));

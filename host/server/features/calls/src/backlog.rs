@@ -27,7 +27,8 @@ pub struct Backlog {
 impl Backlog {
     /// The calls of a machine now. Cheap.
     pub fn of(machine: &Machine) -> Self {
-        let (calls, now_us) = (machine.call_summary(), machine.host.clock.now_us());
+        let calls = machine.call_summary();
+        let now_us = machine.host.clock.now_us();
         let waited = Duration::from_micros(if calls.pending == 0 { 0 } else { now_us.saturating_sub(calls.oldest_us) });
         Self { calls, waited, lacks_room: machine.reader.lacks_room_for_results(), is_marked: machine.hold.is_marked() }
     }
@@ -72,7 +73,8 @@ impl Backlog {
             (_, true) => format!("it is stuck: `telegraft machine calls --machine {}` says why", name()),
             _ => return None,
         };
-        let (pending, waited) = (self.calls.pending, format_roughly(Duration::from_secs(self.waited.as_secs())));
+        let pending = self.calls.pending;
+        let waited = format_roughly(Duration::from_secs(self.waited.as_secs()));
         Some(format!(
             "the oldest of the module's calls ({pending} pending) has waited for {waited}, and {advice}; see \
              docs/operating/outgoing-calls.md"

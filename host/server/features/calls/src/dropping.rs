@@ -17,7 +17,8 @@ const TOO_EARLY: &str = "a module can drop machines only when all hosts run this
 
 /// Takes the next step with a drop by the machine `from`, whose slot is filled.
 pub async fn step(machines: Arc<Machines>, from: &Machine, shipment: &Shipment) -> Result<Shipped, Refusal> {
-    let (name, deadline) = (&*shipment.name, from.writes.deadline(None));
+    let name = &*shipment.name;
+    let deadline = from.writes.deadline(None);
     let directory = machines.current_directory(deadline).await?;
     let who = dropper(from, name).await?;
     let holder = match &who {

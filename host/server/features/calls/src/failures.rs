@@ -88,7 +88,9 @@ fn rejected(logger: &Logger, shipment: &Shipment, reply: &DeliverReply) {
             && let (Some(Target::Write(write)), "") = (&call.target, &*call.handler)
         {
             call_failed(logger, call.index, || {
-                let (method, machine, code) = (&write.method, &write.machine, code_name(error.code));
+                let method = &write.method;
+                let machine = &write.machine;
+                let code = code_name(error.code);
                 let why = if shipment.is_drop { format!(": {}", error.message) } else { String::new() };
                 format!(
                     "call {} ({method} of the machine {machine}) is rejected with {code}, and has no handler{why}",
@@ -102,7 +104,9 @@ fn rejected(logger: &Logger, shipment: &Shipment, reply: &DeliverReply) {
 /// Tells whose handler has failed in the entry at `index`, which has brought the call's result.
 pub fn unhandled(logger: &Logger, index: u64, call: &OutgoingCall) {
     call_failed(logger, index, || {
-        let (handler, id, destination) = (&call.handler, call.id, call.destination());
+        let handler = &call.handler;
+        let id = call.id;
+        let destination = call.destination();
         format!("the handler {handler} has failed for call {id} ({destination}), and is retried")
     });
 }

@@ -74,7 +74,8 @@ impl Feature for Calls {
             Subject::Host => problems.warnings.extend(self.keys.current().lacking(&host.directory.current())),
             Subject::Cluster => problems.warnings.extend(hold::warning(&host.directory.current())),
             Subject::Machine(machine) => {
-                let (backlog, name) = (Backlog::of(machine), || host.machine_name(machine.group.id));
+                let backlog = Backlog::of(machine);
+                let name = || host.machine_name(machine.group.id);
                 problems.troubles.extend(backlog.trouble(name));
                 problems.warnings.extend(backlog.warning(name));
             }

@@ -31,7 +31,8 @@ const UNNAMED: &str = "the machine is getting another name";
 /// If it is not allowed, or that cannot be decided now.
 pub async fn allow(of: &Machine, keys: &KeyFile, request: &Request) -> Result<Allowed, Failure> {
     let allow = |directory: &Confirmed, machine: &str| {
-        let (keys, allows_loopback) = (keys.current(), of.host.settings.destinations.loopback);
+        let keys = keys.current();
+        let allows_loopback = of.host.settings.destinations.loopback;
         Guard { machine, rules: &directory.rules, keys: &keys, allows_loopback }.allow(request)
     };
     decide(of, allow).await.map_err(|why| Failure::NotNow(why.message))?
@@ -44,7 +45,8 @@ pub async fn allow(of: &Machine, keys: &KeyFile, request: &Request) -> Result<Al
 /// If that cannot be decided now.
 pub async fn lacking(of: &Machine, keys: &KeyFile, url: &str, secrets: &[String]) -> Result<Vec<String>, Refusal> {
     let check = |directory: &Confirmed, machine: &str| {
-        let (keys, allows_loopback) = (keys.current(), of.host.settings.destinations.loopback);
+        let keys = keys.current();
+        let allows_loopback = of.host.settings.destinations.loopback;
         let causes = Guard { machine, rules: &directory.rules, keys: &keys, allows_loopback }.lacking(url, secrets);
         if causes.is_empty() { Ok(()) } else { Err(causes) }
     };
@@ -104,7 +106,8 @@ pub fn machine_as_client(directory: &Confirmed, name: &str) -> Who {
 
 fn with_grants(name: &str, directory: Option<&Confirmed>) -> Who {
     let grants = directory.map(|directory| directory.access.of_machine(name)).unwrap_or_default();
-    let (principal, proof) = (format!("{PRINCIPAL_PREFIX}{name}"), PROOF.to_owned());
+    let principal = format!("{PRINCIPAL_PREFIX}{name}");
+    let proof = PROOF.to_owned();
     let actor = Some(Actor { principal, proof, address: String::new() });
     let identity = Identity { actor, grants, ..Identity::default() };
     Who::Client {

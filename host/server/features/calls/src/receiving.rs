@@ -49,7 +49,8 @@ pub async fn receive(machines: &Machines, calls: &Calls, request: &DeliverReques
 }
 
 async fn apply(machine: &Machine, outgoing: &Outgoing, request: &DeliverRequest) -> DeliverReply {
-    let (mut reply, begun) = (DeliverReply::default(), Instant::now());
+    let mut reply = DeliverReply::default();
+    let begun = Instant::now();
     let mut rest = request.calls.get(..SHIPMENT_CALLS_MAX).unwrap_or(&request.calls).iter();
     while !rest.as_slice().is_empty() && begun.elapsed() < TIME_MAX {
         let commands = rest.clone().map(|delivery| delivery_command(request, delivery));

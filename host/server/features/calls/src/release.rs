@@ -83,7 +83,9 @@ pub async fn check(of: &Named, keys: &KeyFile, deadline: Instant) -> Result<(), 
 
 /// The first causes for which pending calls would be refused.
 async fn causes(of: &Named, keys: &KeyFile, name: &str, deadline: Instant) -> Result<Vec<String>, Refusal> {
-    let (mut checked, mut causes, mut after) = (BTreeSet::new(), Vec::new(), Some(0));
+    let mut checked = BTreeSet::new();
+    let mut causes = Vec::new();
+    let mut after = Some(0);
     while let Some(last) = after {
         let turn = of.host.ports.bounds.begin_inspection().await?;
         // With a state in the filter, each page would visit all later calls of other states.

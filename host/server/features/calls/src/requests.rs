@@ -50,7 +50,8 @@ pub async fn list(
     list.held_before = is_held_before(by.host, &of.reader.call_totals());
     if asked.with_exchanges {
         let source = by.host.directory.current().machines.get(&of.group.id).and_then(|record| record.source.clone());
-        let (origin, source) = (of.origin.clone(), source.unwrap_or_default().origin);
+        let origin = of.origin.clone();
+        let source = source.unwrap_or_default().origin;
         let ledger = read_blocking(|| of.reader.ledger(held.then(|| by.host.origin_number(of.group.id))))?;
         list.exchanges = Exchanges { origin, source, ledger }.encode().into();
     }

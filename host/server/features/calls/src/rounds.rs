@@ -43,7 +43,8 @@ impl Rounds {
         let weight = self.weight.load(Relaxed);
         let count = u32::try_from(commands.len()).unwrap_or(u32::MAX).min(ENTRIES_MAX / weight);
         let Ok(_turn) = self.room.acquire_many(count * weight).await else { return vec![None] };
-        let (before_us, deadline) = (group.positions.apply_us.get(), writes.deadline(None));
+        let before_us = group.positions.apply_us.get();
+        let deadline = writes.deadline(None);
         let answers =
             join_all(commands.take(count as usize).map(|command| writes.submit_here(command, deadline))).await;
         // The rounds of other senders were applied in the same time.

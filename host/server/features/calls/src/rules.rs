@@ -61,7 +61,8 @@ pub async fn set_secret(
     let mut destinations = forms::secret_destinations(&destinations)?;
     let directory = all.current_directory(by.deadline()).await?;
     let secrets = directory.rules_for_operators(RuleKind::Secret, None);
-    let (known, mut replaces) = (secrets.into_iter().find(|one| one.machines == machines && one.name == name), None);
+    let known = secrets.into_iter().find(|one| one.machines == machines && one.name == name);
+    let mut replaces = None;
     let asked = |v1::SecretScheme { basic, token_url, client_id, parameters }| SecretScheme {
         basic,
         token_url,
@@ -109,7 +110,8 @@ fn overlapping(keys: &Keys, new: Rule, value: &str, before: Option<&Rule>, overl
             "the secret already has this value, and any former one has ended: to accept both, first set the former one again",
         ));
     }
-    let (old, old_expires_us) = (running.unwrap_or(present), new.set_us + overlap_s * 1_000_000);
+    let old = running.unwrap_or(present);
+    let old_expires_us = new.set_us + overlap_s * 1_000_000;
     keys.with_old(Rule { old_expires_us, ..new }, Some(&old))
         .ok_or_else(|| Refusal::defect("the system has no random numbers"))
 }
@@ -149,7 +151,9 @@ pub async fn remove_secret(by: &Requester<'_>, machines: String, name: String) -
 
 /// Encrypts all secrets with this host's first key. Returns those that had another one.
 pub async fn reencrypt(all: &Machines, keys: &Arc<KeyFile>, by: &Requester<'_>) -> Result<Vec<Secret>, Refusal> {
-    let (directory, keys, mut changed) = (all.current_directory(by.deadline()).await?, keys.fresh().await?, Vec::new());
+    let directory = all.current_directory(by.deadline()).await?;
+    let keys = keys.fresh().await?;
+    let mut changed = Vec::new();
     let mut secrets = directory.rules_for_operators(RuleKind::Secret, None);
     secrets.retain(|old| Some(&*old.key_id) != keys.first_id());
     for old in secrets {

@@ -181,12 +181,17 @@ impl Sending {
 
     /// Carries out the sender's tasks until the machine's calls are replaced. Returns the index at which they are.
     async fn send(&self, mut changes: Changes) -> Index {
-        let (host, outgoing) = (&self.machine.host, &self.outgoing);
-        let (mut work, mut clock_set) = (FuturesUnordered::new(), host.clock.when_set());
-        let (mut told, mut done, mut responses) = (Vec::new(), None, Responses::default());
+        let host = &self.machine.host;
+        let outgoing = &self.outgoing;
+        let mut work = FuturesUnordered::new();
+        let mut clock_set = host.clock.when_set();
+        let mut told = Vec::new();
+        let mut done = None;
+        let mut responses = Responses::default();
         outgoing.queued.lock().clear();
         loop {
-            let (now_us, is_paused) = (host.clock.now_us(), !self.may_send());
+            let now_us = host.clock.now_us();
+            let is_paused = !self.may_send();
             let next_us = {
                 let mut sender = outgoing.sender.lock();
                 let Some(sender) = sender.as_mut() else { return self.machine.group.applied_ahead() };
@@ -245,7 +250,8 @@ impl Sending {
     async fn carry_out(&self, task: Task) -> Done {
         match task {
             Task::Request(slot, destination) => {
-                let (id, turn) = (slot.id, self.turn(slot.id, &destination).await);
+                let id = slot.id;
+                let turn = self.turn(slot.id, &destination).await;
                 let attempted = Box::pin(self.request(slot, turn)).await;
                 let (attempt, memory) = attempted.unwrap_or_else(|refusal| (Attempt::Postponed(refusal.told()), None));
                 Done::Attempted(id, attempt, memory)
@@ -354,7 +360,8 @@ impl Sending {
 
 /// The first index from which on the log certainly has only entries of `term`, which is its newest.
 fn first_of_term(log: &dyn Storage, term: Term) -> Index {
-    let (mut low, mut high) = (log.first_index(), log.last_index() + 1);
+    let mut low = log.first_index();
+    let mut high = log.last_index() + 1;
     while low < high {
         let middle = low.midpoint(high);
         if log.term(middle).is_ok_and(|found| found == term) { high = middle } else { low = middle + 1 }

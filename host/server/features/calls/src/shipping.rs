@@ -80,7 +80,8 @@ async fn create_receiver(
     shipment: &Shipment,
     why: String,
 ) -> Result<Step, Refusal> {
-    let (host, name) = (&from.host, &*shipment.name);
+    let host = &from.host;
+    let name = &*shipment.name;
     let directory = host.confirmations.recent().await?;
     let who = machine_as_client(&directory, name_in(from, &directory)?);
     let mut refusal = Refusal::new(Cause::NoSuchTarget, why);
@@ -119,7 +120,8 @@ async fn step(from: &Machine, directory: &State, shipment: &Shipment) -> Result<
 
 /// Takes a request to the leader of its group, wherever that is.
 async fn deliver(machines: &Machines, calls: &Calls, leaders: &Leaders, request: DeliverRequest) -> DeliverReply {
-    let (host, group) = (&machines.shared().host, request.group);
+    let host = &machines.shared().host;
+    let group = request.group;
     let any_voter = || {
         let mut voters = host.directory.current().machines.get(&group)?.voters.clone();
         voters.retain(|id| !host.is_down(*id));

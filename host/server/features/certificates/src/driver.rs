@@ -67,7 +67,8 @@ fn wanted(store: &Store, state: &State, domain: &str) -> Option<Record> {
 
 /// Records that an attempt begins. Returns the time until the next one.
 async fn begin(store: &Store, domain: &str) -> Result<(Record, Duration)> {
-    let (state, writes) = (store.current().await?, &store.machines.directory().writes);
+    let state = store.current().await?;
+    let writes = &store.machines.directory().writes;
     let mut record = wanted(store, &state, domain).context("it is no longer wanted")?;
     if record.account.is_empty() {
         // CAs limit new accounts too.

@@ -45,8 +45,8 @@ impl Certificates {
 
 impl Feature for Certificates {
     fn start(self: Arc<Self>, machines: &Arc<Machines>) {
-        let (store, faults) =
-            (Store { machines: machines.clone(), keys: self.keys.clone() }, &machines.shared().faults);
+        let store = Store { machines: machines.clone(), keys: self.keys.clone() };
+        let faults = &machines.shared().faults;
         if !store.settings().domains.is_empty() {
             spawn_task("certificates", faults.clone(), self.served.clone().follow(store.clone()));
             spawn_task("orders of certificates", faults.clone(), driver::drive(store));

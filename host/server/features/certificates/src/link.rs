@@ -44,7 +44,8 @@ impl Link {
 
     async fn send(self, request: Request<BodyWrapper<Bytes>>) -> Result<BytesResponse> {
         let (head, body) = request.into_parts();
-        let (url, body) = (head.uri.to_string(), body.collect().await?.to_bytes());
+        let url = head.uri.to_string();
+        let body = body.collect().await?.to_bytes();
         ensure!(KeysRoute::of(&url) == self.route, "the CA names a URL of another scheme");
         let attempt = Attempt {
             method: head.method,

@@ -19,7 +19,8 @@ const POLLS: RetryPolicy = RetryPolicy::new().backoff(1.5).timeout(Duration::fro
 
 /// Orders a certificate with a new key.
 pub async fn order(store: &Store, link: Link, domain: &str, record: &Record) -> Result<Certificate> {
-    let (url, der) = (&store.settings().url, PrivatePkcs8KeyDer::from(record.account.clone()));
+    let url = &store.settings().url;
+    let der = PrivatePkcs8KeyDer::from(record.account.clone());
     let key = Key::from_pkcs8_der(der.clone_key())?;
     // A CA that knows the key returns its account.
     let account = Account::builder_with_http(Box::new(link)).create_from_key((key, der.into()), url.clone()).await;

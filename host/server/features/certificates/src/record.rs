@@ -126,7 +126,8 @@ mod tests {
 
     /// The minutes in which the first attempts begin, if each has this end.
     fn minutes(count: usize, end: impl Fn(&mut Record, u64)) -> Vec<u64> {
-        let (mut record, mut begun) = (Record::default(), Vec::new());
+        let mut record = Record::default();
+        let mut begun = Vec::new();
         for now_s in (DAY..200 * DAY).step_by(60) {
             if begun.len() < count && record.wants_attempt("a", now_s) {
                 record.begin(&settings(), now_s);

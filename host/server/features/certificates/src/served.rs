@@ -44,7 +44,8 @@ impl Served {
     pub async fn follow(self: Arc<Self>, store: Store) {
         let host = &store.machines.shared().host;
         let Some(tls) = host.ports.client.tls() else { return };
-        let (mut states, mut quiet_since) = (host.directory.subscribe(), Instant::now());
+        let mut states = host.directory.subscribe();
+        let mut quiet_since = Instant::now();
         let mut all: BTreeMap<String, Known> =
             store.settings().domains.iter().map(|domain| (domain.clone(), Known::default())).collect();
         loop {

@@ -77,7 +77,8 @@ impl Store {
     /// Stores the progress of an attempt, through whichever host leads. Returns `false` if a later attempt has begun, or if the
     /// secret was removed.
     pub async fn update(&self, domain: &str, record: &Record) -> Result<bool> {
-        let (state, writes) = (self.current().await?, &self.machines.directory().writes);
+        let state = self.current().await?;
+        let writes = &self.machines.directory().writes;
         if self.open(secret(&state, domain))?.began_s != record.began_s {
             return Ok(false);
         }

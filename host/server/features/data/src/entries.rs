@@ -42,9 +42,11 @@ pub async fn read(machine: Arc<Machine>, before: Index, limit: usize) -> Result<
 }
 
 fn newest(machine: &Machine, before: Index, limit: usize) -> Result<LogEntries, StorageError> {
-    let (first_index, applied_index) = (machine.log.first_index(), machine.group.applied_index());
+    let first_index = machine.log.first_index();
+    let applied_index = machine.group.applied_index();
     let last = applied_index.min(machine.log.last_index()).min(before.checked_sub(1).unwrap_or(Index::MAX));
-    let (mut entries, mut bytes) = (Vec::new(), 0);
+    let mut entries = Vec::new();
+    let mut bytes = 0;
     for index in (first_index..=last).rev().take(limit) {
         let read = match machine.log.entries(index, index + 1, u64::MAX) {
             Err(StorageError::Compacted) => break,
@@ -64,7 +66,8 @@ fn newest(machine: &Machine, before: Index, limit: usize) -> Result<LogEntries, 
 fn add_records(group: u64, entries: &mut [LogEntry]) {
     let (Some(newest), Some(oldest)) = (entries.first(), entries.last()) else { return };
     let indexes = oldest.index..=newest.index;
-    let (mut outcomes, mut lines) = (outcomes::of_entries(group, &indexes), guests::of_entries(group, &indexes));
+    let mut outcomes = outcomes::of_entries(group, &indexes);
+    let mut lines = guests::of_entries(group, &indexes);
     let mut room = LINES_BYTES_MAX;
     for entry in entries {
         entry.outcome = outcomes.remove(&entry.index);

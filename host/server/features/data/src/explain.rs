@@ -64,7 +64,8 @@ fn message(explained: Explained, recorded: Option<&CallOutcome>) -> Explanation 
         cost,
         outcome,
     } = explained;
-    let (cost, caller) = (cost.unwrap_or_default(), command.caller.unwrap_or_default());
+    let cost = cost.unwrap_or_default();
+    let caller = command.caller.unwrap_or_default();
     let ended = outcome.as_ref().err().map(outcomes::rejected).unwrap_or_default();
     let entry = LogEntry {
         outcome: Some(CallOutcome { fuel: cost.fuel, time_ns: recorded.map_or(0, |own| own.time_ns), ..ended }),
@@ -167,7 +168,8 @@ fn output(output: Output) -> ExplainedOutput {
             ("call", called, body.into(), handler, 0)
         }
     };
-    let (payload_bytes, payload) = (payload.len() as u64, beginning(&payload, OUTPUT_BYTES_MAX));
+    let payload_bytes = payload.len() as u64;
+    let payload = beginning(&payload, OUTPUT_BYTES_MAX);
     ExplainedOutput { kind: kind.to_owned(), name, payload, payload_bytes, other, at_us }
 }
 
@@ -179,7 +181,8 @@ fn handled(result: CallResult) -> ExplainedResult {
         Some(call_result::Outcome::Reply(reply)) => reply,
         _ => Bytes::new(),
     };
-    let (payload_bytes, payload) = (payload.len() as u64, beginning(&payload, OUTPUT_BYTES_MAX));
+    let payload_bytes = payload.len() as u64;
+    let payload = beginning(&payload, OUTPUT_BYTES_MAX);
     ExplainedResult { id, handler, value, failures, outcome, payload, payload_bytes }
 }
 

@@ -45,7 +45,8 @@ pub async fn export(
     asked: ExportMachine,
     timeout: Option<Duration>,
 ) -> Result<Parts, Refusal> {
-    let (deadline, min_index) = (machine.writes.deadline(timeout), asked.min_index);
+    let deadline = machine.writes.deadline(timeout);
+    let min_index = asked.min_index;
     let consistency = match Consistency::try_from(asked.consistency) {
         Ok(Consistency::Unspecified) => Consistency::Linearizable,
         known => known.map_err(|e| Refusal::bad_call("`consistency` cannot be read").caused_by(e))?,
@@ -95,7 +96,8 @@ impl Drop for CancelOnDrop {
 
 /// Writes the file. The thread that does so has ended when this returns.
 async fn write(machine: &Named, what: Export, path: &Path, client: &Client) -> Result<ExportedFile, Refusal> {
-    let ((free, _), left) = (measure(path).await?, machine.host.left_by_copies());
+    let (free, _) = measure(path).await?;
+    let left = machine.host.left_by_copies();
     // The file, its sorts and the WAL that it holds back share this. The rest is for the machines.
     let allowed = free.min(machine.host.space.free_bytes()).saturating_sub(left) / 2;
     let no_space = || {
@@ -110,7 +112,9 @@ async fn write(machine: &Named, what: Export, path: &Path, client: &Client) -> R
         return Err(no_space());
     }
     let cancel = CancelOnDrop(Cancellation::default());
-    let (own, file, cancellation) = (machine.clone(), path.to_owned(), cancel.0.clone());
+    let own = machine.clone();
+    let file = path.to_owned();
+    let cancellation = cancel.0.clone();
     let mut writing = spawn_blocking(move || own.group.run_read(|| own.reader.export(&what, &file, &cancellation)));
     let watch = async {
         loop {
@@ -152,7 +156,8 @@ async fn measure(path: &Path) -> Result<(u64, u64), Refusal> {
 
 async fn send(exported: ExportedFile, path: &Path, client: &Client) -> Result<(), Refusal> {
     let path = PathBuf::from(path);
-    let (mut file, mut part) = (on_disk(move || File::open(path)).await?, Part::File(exported));
+    let mut file = on_disk(move || File::open(path)).await?;
+    let mut part = Part::File(exported);
     loop {
         client.send_timeout(Ok(ExportPart { part: Some(part) }), READ_TIME_MAX).await.map_err(|_| {
             let message = format!("the export was canceled: its client read nothing for {} s", READ_TIME_MAX.as_secs());

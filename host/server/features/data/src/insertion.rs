@@ -24,7 +24,8 @@ pub struct Insertion {
 impl Insertion {
     /// Takes the values of a batch that has whole rows. `table` is needed only if it has gaps.
     pub fn of(asked: &mut ImportRows, table: &[TableColumn]) -> Result<Self, Refusal> {
-        let (width, mut gaps) = (asked.columns.len().max(1), vec![None; asked.values.len()]);
+        let width = asked.columns.len().max(1);
+        let mut gaps = vec![None; asked.values.len()];
         let mut optional = BTreeSet::new();
         for (places, gap) in [(&asked.defaults, DEFAULT), (&asked.missing, MISSING)] {
             for place in places.iter().map(|place| *place as usize) {
@@ -34,7 +35,8 @@ impl Insertion {
             }
         }
         let sql = statement(asked, &optional, table)?;
-        let (mut given, mut values) = (std::mem::take(&mut asked.values).into_iter(), Vec::new());
+        let mut given = std::mem::take(&mut asked.values).into_iter();
+        let mut values = Vec::new();
         for gaps in gaps.chunks(width) {
             values.extend(given.by_ref().take(width));
             values.extend(optional.iter().map(|column| SqlValue { value: gaps[*column].clone() }));
@@ -44,9 +46,13 @@ impl Insertion {
 }
 
 fn statement(asked: &ImportRows, optional: &BTreeSet<usize>, table: &[TableColumn]) -> Result<String, Refusal> {
-    let (mut names, mut places, mut set, mut gap) = (Vec::new(), Vec::new(), Vec::new(), asked.columns.len());
+    let mut names = Vec::new();
+    let mut places = Vec::new();
+    let mut set = Vec::new();
+    let mut gap = asked.columns.len();
     for (index, column) in asked.columns.iter().enumerate() {
-        let (name, place) = (quote(column), index + 1);
+        let name = quote(column);
+        let place = index + 1;
         if optional.contains(&index) {
             gap += 1;
             let default = table.iter().find(|known| known.name.eq_ignore_ascii_case(column)).map(default_of);

@@ -41,7 +41,8 @@ pub async fn change(machine: &Named, by: &Requester<'_>, asked: ChangeRows) -> R
     check_session(&client_id, request_id)?;
     machine.check_origin(&name, &origin, by.deadline()).await?;
     check_possible(machine, by).await?;
-    let (detail, caller) = (audited(&sql), by.who.calling(by.host, Permission::Repair, &name)?);
+    let detail = audited(&sql);
+    let caller = by.who.calling(by.host, Permission::Repair, &name)?;
     let body = Some(Body::RunSql(RunSql { sql, rows: 1, ..RunSql::default() }));
     let command = Command { client_id, request_id, expires_index, caller, body, ..Command::default() };
     let ran = by.always_audited("sql.write", &name, &detail, submit(machine, command, by.deadline())).await?;
@@ -95,7 +96,8 @@ pub async fn import(machine: &Named, by: &Requester<'_>, mut asked: ImportRows) 
     if allow_orphans {
         by.check_level(RESTORES_LEVEL, "imports of rows with --allow-orphans").await?;
     }
-    let (values, bytes_max) = (SqlValues { values }.encode_to_vec(), by.host.settings.requests.payload_bytes_max);
+    let values = SqlValues { values }.encode_to_vec();
+    let bytes_max = by.host.settings.requests.payload_bytes_max;
     if values.len() as u64 > bytes_max {
         return Err(Refusal::bad_call(format!(
             "the batch has {} bytes, and this host accepts {bytes_max} (requests.payload_bytes_max)",
@@ -103,7 +105,8 @@ pub async fn import(machine: &Named, by: &Requester<'_>, mut asked: ImportRows) 
         )));
     }
     check_possible(machine, by).await?;
-    let (to, source) = (to.unwrap_or_default(), cut(&source, ID_BYTES_MAX).to_owned());
+    let to = to.unwrap_or_default();
+    let source = cut(&source, ID_BYTES_MAX).to_owned();
     let detail = format!("into {table} from {source}");
     let mark = MoveMark { table: table.to_ascii_lowercase(), id, from, to: to.position, state: to.state, source };
     let body = Some(Body::RunSql(RunSql {
@@ -187,7 +190,8 @@ fn named_in(message: &str, table: &str, mut columns: Vec<String>) -> Vec<String>
 
 /// A statement for the audit log. Of a long one, that has the beginning, and a digest by which the whole is recognized.
 fn audited(sql: &str) -> String {
-    let (text, (whole_max, beginning)) = (sql.trim(), AUDITED_BYTES);
+    let text = sql.trim();
+    let (whole_max, beginning) = AUDITED_BYTES;
     if text.len() <= whole_max {
         return text.to_owned();
     }

@@ -43,7 +43,8 @@ const WHY_BYTES_MAX: usize = 8 << 10;
 pub async fn drive_revisions(deployments: &Deployments, machines: &Machines) {
     let mut states = machines.shared().host.directory.subscribe();
     let mut leadership = machines.directory().group.watch_leadership();
-    let (mut driven, mut drivers) = (BTreeSet::new(), FuturesUnordered::new());
+    let mut driven = BTreeSet::new();
+    let mut drivers = FuturesUnordered::new();
     loop {
         let state = states.borrow_and_update().clone();
         if machines.directory().group.leads() {
@@ -119,7 +120,8 @@ impl<'a> Run<'a> {
         project: &'a str,
         number: u64,
     ) -> Option<Self> {
-        let (host, directory) = (&*machines.shared().host, &machines.directory().writes);
+        let host = &*machines.shared().host;
+        let directory = &machines.directory().writes;
         // A new leader may not have applied the last reports of the one before.
         let state = machines.current_directory(directory.deadline(None)).await.ok()?;
         let record = state.running_revisions().find(|one| one.project == project && one.number == number)?;
@@ -142,9 +144,11 @@ impl<'a> Run<'a> {
 
     /// Deploys the revision, and reports its end until this is dropped.
     async fn finish(&self) -> Infallible {
-        let (project, number) = (self.project, self.revision.number);
+        let project = self.project;
+        let number = self.revision.number;
         tracing::info!(project, number, "this host drives a revision");
-        let (changes, begun) = (self.progress.subscribe(), self.revision.progress.clone().unwrap_or_default());
+        let changes = self.progress.subscribe();
+        let begun = self.revision.progress.clone().unwrap_or_default();
         // One call may take that long, as when it waits for a migration.
         let patience = self.by.host.settings.requests.timeout_max.saturating_mul(2);
         let mut end = tokio::select! {
@@ -197,8 +201,9 @@ impl<'a> Run<'a> {
             why: cut(&progress.why, WHY_BYTES_MAX).to_owned(),
             ..progress
         };
-        let (project, number, progress) =
-            (self.project.to_owned(), self.revision.number, progress.encode_to_vec().into());
+        let project = self.project.to_owned();
+        let number = self.revision.number;
+        let progress = progress.encode_to_vec().into();
         self.by.change_directory(Body::ReportRevision(ReportRevision { project, number, progress })).await.is_ok()
     }
 
@@ -244,8 +249,9 @@ impl Driver for Run<'_> {
         let Change::SecretDestinations(name, destinations) = change else {
             return self.api.make(&target, change).await;
         };
-        let (given, state, keys) =
-            (self.values().await?, self.by.host.directory.current(), self.deployments.keys.current());
+        let given = self.values().await?;
+        let state = self.by.host.directory.current();
+        let keys = self.deployments.keys.current();
         self.by.change_rules(rebinding((&state, &keys), (&target, &name), destinations, &given)?).await?;
         Ok(None)
     }

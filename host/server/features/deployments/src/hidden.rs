@@ -175,7 +175,8 @@ mod tests {
             let machines = vec![WantedMachines { webhooks, ..WantedMachines::default() }];
             Revision { manifest: Some(Manifest { machines, ..Manifest::default() }), ..Revision::default() }
         };
-        let (keyed, keyless) = (with(hash(keys(&["0a"]), None)), with(hash(Arc::default(), None)));
+        let keyed = with(hash(keys(&["0a"]), None));
+        let keyless = with(hash(Arc::default(), None));
         assert_eq!(with(hash(keys(&["0b", "0a"]), Some(&keyed))), keyed);
         assert_eq!(hash(keys(&["0b"]), Some(&keyed)), "");
         assert_eq!(for_reply(keyed.clone()), keyed);
@@ -193,7 +194,8 @@ mod tests {
 
     #[test]
     fn only_who_knows_a_secret_gives_it_a_further_destination() {
-        let (keys, mut state) = (keys(&["0a"]), State::default());
+        let keys = keys(&["0a"]);
+        let mut state = State::default();
         state.cluster_id = "c".into();
         let destinations = vec!["https://a".to_owned(), "https://b".to_owned()];
         let rule = Rule { machines: "shop".into(), name: "pay".into(), destinations, ..Rule::default() };

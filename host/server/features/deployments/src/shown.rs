@@ -28,7 +28,8 @@ const NAME_BYTES_SHOWN_MAX: usize = 128;
 
 /// Lists the revisions of a project.
 pub async fn list(machines: &Machines, by: &Requester<'_>, asked: ListRevisions) -> Result<RevisionList, Refusal> {
-    let (ListRevisions { project, number, known, since }, deadline) = (asked, by.deadline());
+    let ListRevisions { project, number, known, since } = asked;
+    let deadline = by.deadline();
     by.check_level(REVISIONS_LEVEL, "revisions").await?;
     machines.current_directory(deadline).await?;
     let has_news = |state: &State| {
@@ -80,7 +81,8 @@ pub async fn drift(
     let history = state.revisions(project);
     let newest = history.first().ok_or_else(|| missing("revision", project))?;
     // The caller need not be allowed to list roles and grants: the steps name only those of the project.
-    let (api, hasher) = (deployments.api(Who::Host)?, Hasher::new(deployments.keys.current(), project, Some(newest)));
+    let api = deployments.api(Who::Host)?;
+    let hasher = Hasher::new(deployments.keys.current(), project, Some(newest));
     let is_owing = state.is_owing(project, newest.number);
     let api = if is_owing { api.deferring(owed_machines(newest).map(str::to_owned)) } else { api };
     let observation = api.observe_reachable(project, &machines_of(newest)).await;
@@ -118,7 +120,9 @@ pub(crate) fn warnings(state: &State) -> Vec<String> {
             Standing::Failed => "has failed",
             Standing::Done | Standing::Unspecified => return None,
         };
-        let (done, all, why) = (progress.steps_done, progress.steps, progress.why.lines().next()?);
+        let done = progress.steps_done;
+        let all = progress.steps;
+        let why = progress.why.lines().next()?;
         Some(format!(
             "revision {number} of the project {project} {what} after {done} of {all} steps: {why}. See `telegraft deploy --status`"
         ))

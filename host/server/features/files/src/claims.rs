@@ -52,7 +52,8 @@ impl Claims {
 
     /// Replaces a claim by these sorted ids.
     pub async fn set(&mut self, uploader: &str, heir: &str, ids: &[FileId]) -> Result<()> {
-        let (name, heirs) = (format!("{uploader}-{heir}"), self.all.entry(uploader.to_owned()).or_default());
+        let name = format!("{uploader}-{heir}");
+        let heirs = self.all.entry(uploader.to_owned()).or_default();
         let ids: Vec<u8> = ids.iter().flat_map(|id| id.0.to_be_bytes()).collect();
         if ids.is_empty() {
             timed(self.location.remove(&name)).await?;

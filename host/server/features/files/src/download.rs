@@ -116,7 +116,8 @@ impl Sending {
         }
         // This thread also carries consensus, and looks at its sockets only now and then while a task is ready.
         yield_now().await;
-        let (left, next) = (self.left, timed(self.chunks.try_next()).await);
+        let left = self.left;
+        let next = timed(self.chunks.try_next()).await;
         let fitting =
             next.and_then(|next| next.filter(|chunk| chunk.len() as u64 <= left).context("an object has another size"));
         let chunk = fitting.map_err(|error| self.files.failed(&self.project, Work::Download, &error))?;

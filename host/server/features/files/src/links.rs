@@ -61,7 +61,8 @@ fn sign(keys: &Keys, cluster: &str, link: &Link) -> Option<String> {
 /// The link that a request asks for, if this cluster has made it and it has not expired.
 pub fn verify(keys: &Keys, cluster: &str, uri: &Uri, now_s: u64) -> Option<Link> {
     // A page may add parameters of its own.
-    let (link, given) = (Link::parse(uri.path())?, uri.query()?.split(['&', '=']).next()?);
+    let link = Link::parse(uri.path())?;
+    let given = uri.query()?.split(['&', '=']).next()?;
     let expected = proof(keys, given.split_once('.')?.0, cluster, &link)?;
     // The time that comparing digests takes says nothing about the proof.
     (Digest::of(given.as_bytes()) == Digest::of(expected.as_bytes()) && now_s < link.until_s).then_some(link)
@@ -78,7 +79,8 @@ mod tests {
         };
         let link = Link { group: 7, id: FileId(9), until_s: 100, is_download: false };
         let text = sign(&keys(&["a"]), "own", &link).unwrap();
-        let (uri, rotated): (Uri, _) = (text.parse().unwrap(), keys(&["b", "a"]));
+        let uri: Uri = text.parse().unwrap();
+        let rotated = keys(&["b", "a"]);
         assert_eq!(verify(&rotated, "own", &uri, 99), Some(link));
         assert_eq!(verify(&rotated, "own", &uri, 100), None);
         assert_eq!(verify(&rotated, "copy", &uri, 99), None);

@@ -62,7 +62,8 @@ pub struct Round<'r> {
 impl Round<'_> {
     /// Records the claims of the heirs after a group. Fails at the end if one has not answered, which may need any object.
     pub async fn claim(&self, after: u64) -> Result<Claims> {
-        let (mut claims, mut outcome) = (Claims::read(&self.location, after).await?, Ok(()));
+        let mut claims = Claims::read(&self.location, after).await?;
+        let mut outcome = Ok(());
         let mut before: BTreeMap<String, Ids> = BTreeMap::new();
         for (uploader, heir) in claims.pairs() {
             before.entry(heir).or_default().insert(uploader, Vec::new());
@@ -133,7 +134,9 @@ impl Round<'_> {
 
     /// Reads a machine's rows. Without the spans of its backups, it is done with none.
     async fn survey(&self, record: &MachineRecord, spans: Option<&[BackupSpan]>) -> Result<Rows> {
-        let (own, mut rows, mut after) = (self.origin(record), Rows::default(), String::new());
+        let own = self.origin(record);
+        let mut rows = Rows::default();
+        let mut after = String::new();
         loop {
             let reply = tasks::ask(self.machines, record, Task::SurveyAfter(after)).await;
             let reply = reply.with_context(|| format!("the machine {} does not say which it needs", record.name))?;
@@ -171,13 +174,15 @@ impl Round<'_> {
 
     /// The machines that have been gone for long enough, with their backups. Ends their claims.
     async fn ended(&self, claims: &mut Claims, spans: &Spans) -> Result<BTreeSet<String>> {
-        let (marks, pairs) = (self.location.within("_dropped"), claims.pairs());
+        let marks = self.location.within("_dropped");
+        let pairs = claims.pairs();
         let cluster = self.machines.shared().host.cluster_prefix();
         let is_gone = |origin: &str| is_dropped(origin, &cluster, self.directory, &self.storage.former_clusters);
         let mut gone: BTreeSet<String> = timed(self.location.inner()).await?.into_iter().collect();
         gone.extend(pairs.iter().map(|(_, heir)| heir.clone()));
         gone.retain(|origin| is_gone(origin) && !spans.contains_key(origin));
-        let (mut unmarked, mut ended) = (gone.clone(), BTreeSet::new());
+        let mut unmarked = gone.clone();
+        let mut ended = BTreeSet::new();
         for name in names(&marks, usize::MAX, Some).await? {
             let Some((origin, since)) = name.split_once('-').filter(|(origin, _)| is_gone(origin)) else { continue };
             unmarked.remove(origin);

@@ -31,7 +31,8 @@ const RETRY_PAUSE_MAX: Duration = Duration::from_mins(30);
 
 /// Starts and ends the projects' tasks, as long as the host runs.
 pub async fn drive(files: Arc<Files>, machines: Arc<Machines>) {
-    let (mut rules, mut wanted) = (Edition::default(), BTreeMap::<String, FileStorage>::new());
+    let mut rules = Edition::default();
+    let mut wanted = BTreeMap::<String, FileStorage>::new();
     let mut running: BTreeMap<String, (FileStorage, AbortHandle)> = BTreeMap::new();
     loop {
         beat::wait(INTERVAL).await;
@@ -51,7 +52,8 @@ pub async fn drive(files: Arc<Files>, machines: Arc<Machines>) {
         });
         for (project, storage) in wanted.iter().filter(|_| leads) {
             running.entry(project.clone()).or_insert_with(|| {
-                let (files, faults) = (files.clone(), machines.shared().faults.clone());
+                let files = files.clone();
+                let faults = machines.shared().faults.clone();
                 let rounds = Rounds {
                     files,
                     machines: machines.clone(),
@@ -78,7 +80,8 @@ struct Rounds {
 
 impl Rounds {
     async fn run(mut self, pause: Duration) {
-        let (mut due, mut retry_pause) = (Instant::now(), INTERVAL);
+        let mut due = Instant::now();
+        let mut retry_pause = INTERVAL;
         loop {
             let removes = Instant::now() >= due;
             let known = self.machines.shared().host.directory.current().last_group;
@@ -116,7 +119,8 @@ impl Rounds {
     }
 
     async fn round(&mut self, removes: bool) -> Result<()> {
-        let (machines, host) = (&*self.machines, &self.machines.shared().host);
+        let machines = &*self.machines;
+        let host = &self.machines.shared().host;
         let directory = machines.current_directory(machines.directory().writes.deadline(None)).await?;
         let project = directory.project(&self.project).context("it was removed")?;
         let confirmed = host.confirmations.recent().await?;

@@ -74,7 +74,9 @@ pub async fn open(files: &Files, host: &HostState, directory: &Confirmed, projec
     if storage.bucket.is_empty() {
         return Ok(Location::Folder(folders(host).context(ONE_HOST)?.join(&storage.folder)));
     }
-    let (url, keys, rules) = (Url::parse(&storage.endpoint)?, files.keys.current(), &directory.rules);
+    let url = Url::parse(&storage.endpoint)?;
+    let keys = files.keys.current();
+    let rules = &directory.rules;
     let owner = project.machines.iter().find(|one| rules.nearest(RuleKind::Secret, one, &storage.secret).is_some());
     let machine = owner.with_context(|| format!("none of its machines has the secret {:?}", storage.secret))?;
     let guard = Guard { machine, rules, keys: &keys, allows_loopback: host.settings.destinations.loopback };
@@ -103,7 +105,8 @@ pub async fn timed<T>(step: impl Future<Output = Result<T>>) -> Result<T> {
 
 /// What `pick` makes of the names in a location, which may be missing. Stops at `max` results.
 pub async fn names<T>(location: &Location, max: usize, pick: impl Fn(String) -> Option<T>) -> Result<Vec<T>> {
-    let (mut all, mut picked) = (timed(streams::names(location)).await?, Vec::new());
+    let mut all = timed(streams::names(location)).await?;
+    let mut picked = Vec::new();
     while picked.len() < max {
         let Some(name) = timed(all.try_next()).await? else { break };
         picked.extend(pick(name));

@@ -97,7 +97,8 @@ pub async fn carry_out(
     machines: &Machines,
     FileTask { group, epoch, task }: FileTask,
 ) -> Result<FileTaskReply, Refusal> {
-    let (host, mut reply) = (&machines.shared().host, FileTaskReply::default());
+    let host = &machines.shared().host;
+    let mut reply = FileTaskReply::default();
     let directory = host.directory.current();
     let found = machines.of_group(group).zip(directory.machines.get(&group)).filter(|_| directory.level >= FILES_LEVEL);
     let not_ready = || Refusal::new(Cause::NotCaughtUp, "the machine is not ready for files: try again soon");

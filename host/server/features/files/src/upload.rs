@@ -126,9 +126,11 @@ impl Upload {
     }
 
     async fn store(&self, body: &mut Incoming) -> Result<CommitFile, Failed> {
-        let (host, size) = (&self.machines.shared().host, self.offer.size);
+        let host = &self.machines.shared().host;
+        let size = self.offer.size;
         let _memory = self.files.room(Work::Upload, &self.record.name, size).await?;
-        let (id, origin) = (FileId(rand::random()).to_string(), host.origin(self.record.group));
+        let id = FileId(rand::random()).to_string();
+        let origin = host.origin(self.record.group);
         let place = self.open().await.map_err(|error| self.failed(&error))?.within(&self.project.name).within(&origin);
         let time = (host.ports.bounds.transfer_time(size) + 2 * STEP_TIME_MAX).min(self.attach_within());
         let reserve = ReserveFile {
@@ -166,9 +168,12 @@ impl Upload {
     }
 
     async fn send(&self, place: &Location, id: &str, body: &mut Incoming) -> Result<CommitFile, Failed> {
-        let (size, failed) = (self.offer.size, |error: anyhow::Error| self.failed(&error));
+        let size = self.offer.size;
+        let failed = |error: anyhow::Error| self.failed(&error);
         let mut writer = timed(Writer::begin(place, id, &format!("{id}{DRAFT}"))).await.map_err(failed)?;
-        let (mut left, mut hash, mut content_type) = (size, Context::new(&SHA256), String::new());
+        let mut left = size;
+        let mut hash = Context::new(&SHA256);
+        let mut content_type = String::new();
         let last = loop {
             timed(self.check_space(place, left)).await.map_err(failed)?;
             let bytes = left.min(PART_BYTES);

@@ -102,10 +102,14 @@ impl Turn {
     /// Has `task` carried out for machines, and reports their outcomes. Begins no further task when the turn is over, or when
     /// too many machines have refused. Returns those that have passed.
     pub async fn work(&self, groups: &[u64], at_once: usize, task: fn(u64) -> Task) -> Vec<u64> {
-        let (begun, mut refusals_left) = (Instant::now(), self.refusals_allowed());
+        let begun = Instant::now();
+        let mut refusals_left = self.refusals_allowed();
         let new = |&group| Waiting { group, due: begun, first_tried: None, failures: 0, failing_since: None };
-        let (mut queue, mut under_way) = (groups.iter().map(new).collect::<VecDeque<_>>(), FuturesUnordered::new());
-        let (mut passed, mut outcomes, mut next_report) = (Vec::new(), RolloutOutcomes::default(), begun + INTERVAL);
+        let mut queue = groups.iter().map(new).collect::<VecDeque<_>>();
+        let mut under_way = FuturesUnordered::new();
+        let mut passed = Vec::new();
+        let mut outcomes = RolloutOutcomes::default();
+        let mut next_report = begun + INTERVAL;
         loop {
             if refusals_left.is_none() || self.record().is_none() {
                 queue.clear();
@@ -195,7 +199,8 @@ impl Turn {
 
     /// Reports to the directory. Returns whether this host has applied the report.
     pub async fn report(&self, report: ReportRollout) -> bool {
-        let ((number, turn), directory) = (self.id, &self.worker.machines.directory().writes);
+        let (number, turn) = self.id;
+        let directory = &self.worker.machines.directory().writes;
         let report = ReportRollout { number, turn, time_us: self.host().clock.now_us(), ..report };
         let deadline = directory.deadline(None);
         match directory.submit(command(Body::ReportRollout(report)), deadline).await {

@@ -19,7 +19,8 @@ use crate::{
 pub async fn drive_rollouts(worker: Worker) {
     let mut states = worker.machines.shared().host.directory.subscribe();
     let mut leadership = worker.machines.directory().group.watch_leadership();
-    let (mut driven, mut drivers) = (BTreeSet::new(), FuturesUnordered::new());
+    let mut driven = BTreeSet::new();
+    let mut drivers = FuturesUnordered::new();
     loop {
         let state = states.borrow_and_update().clone();
         for rollout in state.rollouts.values() {
@@ -40,7 +41,8 @@ pub async fn drive_rollouts(worker: Worker) {
 
 /// Works until the turn is over, or this host no longer leads. Returns the turn's id.
 async fn drive(turn: Turn) -> (u64, u64) {
-    let (number, mut is_compiled) = (turn.id.0, false);
+    let number = turn.id.0;
+    let mut is_compiled = false;
     tracing::info!(number, "this host drives a rollout");
     while let Some(rollout) = turn.record() {
         let state = turn.host().directory.current();
@@ -103,8 +105,8 @@ async fn try_first(turn: &Turn, rollout: &RolloutRecord, pending: &[u64]) -> boo
         turn.record().is_some()
             && turn.report(ReportRollout { stage: stage.into(), first, ..ReportRollout::default() }).await
     };
-    let (surveyed, module) =
-        (turn.worker.survey_all(&rollout.machines).await, rollout.module.clone().unwrap_or_default());
+    let surveyed = turn.worker.survey_all(&rollout.machines).await;
+    let module = rollout.module.clone().unwrap_or_default();
     let first = first::choose(pending, &surveyed, &module.digest);
     if !first.is_empty() {
         if !enter(Stage::Trying, first.clone()).await {

@@ -105,7 +105,9 @@ pub async fn revert(worker: &Worker, by: &Requester<'_>, asked: RevertMachines) 
     let Some(rollout) = newest.filter(is_its) else {
         return begin(by, RolloutRecord { back, ..record(by, machines, module) }).await;
     };
-    let (number, state, time_us) = (rollout.number, Standing::Running.into(), by.host.clock.now_us());
+    let number = rollout.number;
+    let state = Standing::Running.into();
+    let time_us = by.host.clock.now_us();
     submit(by, Body::ChangeRollout(internal::ChangeRollout { number, state, back, max_failures: None, time_us })).await
 }
 
@@ -163,7 +165,9 @@ pub async fn change(by: &Requester<'_>, asked: ChangeRollout) -> Result<Rollout,
         permit_all(by, &state, &rollout)?;
     }
     let max_failures = asked.max_failures.filter(|_| asked.change() == Change::Resume);
-    let (number, state, time_us) = (asked.number, to.into(), by.host.clock.now_us());
+    let number = asked.number;
+    let state = to.into();
+    let time_us = by.host.clock.now_us();
     submit(by, Body::ChangeRollout(internal::ChangeRollout { number, state, back, max_failures, time_us })).await
 }
 

@@ -11,7 +11,8 @@ use telegraft_proto::{
 
 /// Describes a rollout, without the outcomes of single machines.
 pub fn summary(state: &State, rollout: &RolloutRecord) -> Rollout {
-    let (module, tally) = (rollout.module.clone().unwrap_or_default(), state.tally(rollout));
+    let module = rollout.module.clone().unwrap_or_default();
+    let tally = state.tally(rollout);
     Rollout {
         number: rollout.number,
         machines: rollout.machines.clone(),

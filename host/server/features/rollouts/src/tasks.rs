@@ -102,7 +102,8 @@ impl Worker {
 
     /// Compiles a module, unless that has been done. Each replica on a host that cannot would halt at the activation.
     async fn compile(&self, module: &ClusterModule) -> Result<RolloutTaskReply, Refusal> {
-        let (digest, compiler) = (digest_of(module)?, self.compiler.clone());
+        let digest = digest_of(module)?;
+        let compiler = self.compiler.clone();
         let files = self.machines.module_files().clone();
         let compiled = spawn_blocking(move || compiler.prepare(&digest, || files.bytes(&digest))).await;
         let compiled = compiled.map_err(|e| Refusal::panicked("the compiler", e))?.map_err(Refusal::unread)?;
@@ -127,7 +128,8 @@ impl Worker {
 
     /// Proposes a machine's step. The machine decides whether there is anything to do.
     async fn step(&self, of: &Named, rollout: &RolloutRecord) -> Result<RolloutTaskReply, Refusal> {
-        let (module, timeout) = (module_of(rollout), Some(of.host.settings.requests.timeout_max));
+        let module = module_of(rollout);
+        let timeout = Some(of.host.settings.requests.timeout_max);
         let step = RolloutStep {
             rollout: rollout.number,
             turn: rollout.turn,

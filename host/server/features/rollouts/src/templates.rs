@@ -69,7 +69,8 @@ fn named_limits(names: &[String], set: internal::Limits) -> Result<Option<intern
 
 /// Refuses a module or a `module_bytes` with which each new machine would refuse its module.
 fn check_module_size(directory: &State, by: &Requester<'_>, change: &ChangeTemplate) -> Result<(), Refusal> {
-    let (asked, pattern) = (change.limits.unwrap_or_default(), &change.machines);
+    let asked = change.limits.unwrap_or_default();
+    let pattern = &change.machines;
     let present = directory.template_module(pattern).filter(|_| asked.module_bytes > 0);
     let Some(module) = change.module.as_ref().or(present) else { return Ok(()) };
     let (before, _) = directory.template_limits(pattern).unwrap_or_default();

@@ -34,7 +34,8 @@ fn protection(head: &Parts) -> (&'static str, &'static str) {
 
 /// The names and values of our cookies, the oldest first. Other cookies may have any bytes.
 pub(crate) fn cookies(head: &Parts) -> impl DoubleEndedIterator<Item = (&str, &str)> {
-    let (lines, prefix) = (head.headers.get_all(header::COOKIE).into_iter(), protection(head).0);
+    let lines = head.headers.get_all(header::COOKIE).into_iter();
+    let prefix = protection(head).0;
     let pairs = lines.flat_map(|line| line.as_bytes().split(|byte| *byte == b';'));
     pairs.filter_map(move |pair| str::from_utf8(pair.trim_ascii()).ok()?.strip_prefix(prefix)?.split_once('='))
 }

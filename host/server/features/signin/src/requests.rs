@@ -74,7 +74,8 @@ pub(crate) struct Trade<'a> {
 impl Trade<'_> {
     /// The header `Authorization` and the body of the request for tokens (RFC 6749, 2.3.1 and 4.1.3).
     fn request(&self) -> (Option<String>, String) {
-        let (mut form, id) = (form_urlencoded::Serializer::new(String::new()), &self.provider.client_id);
+        let mut form = form_urlencoded::Serializer::new(String::new());
+        let id = &self.provider.client_id;
         form.append_pair("grant_type", "authorization_code")
             .append_pair("code", &self.code)
             .append_pair("redirect_uri", &self.flow.redirect_uri())
@@ -160,7 +161,8 @@ impl SignIn {
         form: Option<String>,
     ) -> Result<(u32, Result<Value>)> {
         let is_trade = form.is_some();
-        let (attempt, server) = (attempt(url, authorization, form)?, url.origin().ascii_serialization());
+        let attempt = attempt(url, authorization, form)?;
+        let server = url.origin().ascii_serialization();
         let turn = timeout(TIME_MAX, self.http.turn(SENDER.into(), &server, 0)).await;
         let turn = turn.ok().context("too many requests wait for it")?;
         let (ended, _memory) = self.http.send(turn, Ok(Allowed::of_operator(attempt))).await;
@@ -176,7 +178,8 @@ impl SignIn {
                 bail!(why)
             }
         };
-        let (status, body) = (response.status, response.body);
+        let status = response.status;
+        let body = response.body;
         let json = spawn_blocking(move || serde_json::from_slice::<Value>(&body).unwrap_or_default()).await?;
         // RFC 6749, 5.2, and GitHub's name for it. Other refusals may be about a code, which anyone can make up.
         let refuses_client =
@@ -281,7 +284,8 @@ mod tests {
 
         /// Answers one request, and returns it.
         async fn answer(&self, status: u16, body: &str) -> String {
-            let (mut stream, mut head) = (BufReader::new(self.listener.accept().await.unwrap().0), String::new());
+            let mut stream = BufReader::new(self.listener.accept().await.unwrap().0);
+            let mut head = String::new();
             while !head.ends_with("\r\n\r\n") {
                 assert_ne!(stream.read_line(&mut head).await.unwrap(), 0);
             }
@@ -328,7 +332,8 @@ mod tests {
                 {"email": "old@a.test", "primary": false, "verified": true},
                 {"email": "ada@a.test", "primary": true, "verified": verified},
             ]);
-            let (tokens, profile) = (r#"{"access_token": "the-token"}"#, r#"{"id": 7, "email": "shown@a.test"}"#);
+            let tokens = r#"{"access_token": "the-token"}"#;
+            let profile = r#"{"id": 7, "email": "shown@a.test"}"#;
             let emails = emails.to_string();
             let (user, requests) = github.trade(&[(200, tokens), (200, profile), (200, emails.as_str())]).await;
             let user = user.unwrap();

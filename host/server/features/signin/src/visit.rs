@@ -222,7 +222,8 @@ impl Visit<'_> {
 
     /// The secret of a provider's client. It must be bound to the issuer, or a deployment could send it anywhere.
     fn secret(&self, provider: &SignInProvider, secrets: &Rules) -> Result<Option<String>, Refusal> {
-        let (machines, name) = (&provider.secret_machines, secret_name(&provider.name));
+        let machines = &provider.secret_machines;
+        let name = secret_name(&provider.name);
         if machines.is_empty() {
             return Ok(None);
         }

@@ -120,7 +120,8 @@ pub fn timing(settings: &Settings) -> String {
     match raft.lease() {
         None => "raft.read=read-index".to_owned(),
         Some(_) => {
-            let (election, tick) = (format_duration(raft.election_min), format_duration(raft.tick));
+            let election = format_duration(raft.election_min);
+            let tick = format_duration(raft.tick);
             format!("raft.read=lease raft.election_min={election} raft.tick={tick}")
         }
     }
@@ -225,7 +226,8 @@ pub fn identify(metadata: &MetadataMap, host: &HostState) -> Result<Caller, Refu
         }
     })?;
     check_version(metadata, id, host.directory.current().level)?;
-    let (timing_theirs, timing_ours) = (text(TIMING_KEY)?, timing(&host.settings));
+    let timing_theirs = text(TIMING_KEY)?;
+    let timing_ours = timing(&host.settings);
     if timing_theirs != timing_ours {
         let message = format!(
             "hosts of one cluster must have the same timing, or leases are not safe: host {id} has {timing_theirs}, host {} \
@@ -234,7 +236,8 @@ pub fn identify(metadata: &MetadataMap, host: &HostState) -> Result<Caller, Refu
         );
         return Err(Refusal::new(Cause::NoMember, message));
     }
-    let (client, peer) = (text(CLIENT_ADDRESS_KEY)?.to_owned(), text(PEER_ADDRESS_KEY)?.to_owned());
+    let client = text(CLIENT_ADDRESS_KEY)?.to_owned();
+    let peer = text(PEER_ADDRESS_KEY)?.to_owned();
     Ok(Caller { address: HostAddress { id, client, peer }, as_of: number(DIRECTORY_KEY)? })
 }
 

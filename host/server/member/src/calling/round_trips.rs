@@ -38,7 +38,8 @@ pub async fn measure(host: Arc<HostState>) {
 
 async fn measure_one(host: &HostState, id: NodeId) {
     let request = ConditionRequest { group: DIRECTORY_GROUP, ..ConditionRequest::default() };
-    let (call, begun) = (Call::to(host, id).within(TIMEOUT), Instant::now());
+    let call = Call::to(host, id).within(TIMEOUT);
+    let begun = Instant::now();
     let answer = call.condition(request).await;
     let round_trip = begun.elapsed();
     if matches!(answer, Ok(_) | Err(Failure::TimedOut)) {

@@ -58,8 +58,10 @@ async fn watch_disk(host: &Arc<HostState>) {
 
 /// The time of a sync in the folder of the machines, if that may be on another disk than the log.
 fn time_databases(data_dir: &Path) -> Option<Duration> {
-    let (_wait, folder) = (overdue::begin(Work::DataFolder), data_dir.join(MACHINES_FOLDER));
-    let (machines, log) = (fs::symlink_metadata(&folder).ok()?, fs::metadata(data_dir.join(LOG_FOLDER)).ok()?);
+    let _wait = overdue::begin(Work::DataFolder);
+    let folder = data_dir.join(MACHINES_FOLDER);
+    let machines = fs::symlink_metadata(&folder).ok()?;
+    let log = fs::metadata(data_dir.join(LOG_FOLDER)).ok()?;
     (machines.is_symlink() || machines.dev() != log.dev()).then(|| diagnosis::time_a_sync(&folder).ok())?
 }
 
@@ -96,7 +98,8 @@ fn judge(host: &HostState) {
 }
 
 fn examine_space(host: &HostState, simulated: Option<u64>) {
-    let (settings, data_dir) = (&host.settings.disk, &host.settings.data_dir);
+    let settings = &host.settings.disk;
+    let data_dir = &host.settings.data_dir;
     // If the disk does not tell, the next write will.
     if let Some(free) = simulated.or_else(|| free_in_all(data_dir))
         && let Some(level) = host.space.measured(free, settings)

@@ -201,7 +201,8 @@ mod tests {
 
     #[tokio::test]
     async fn a_call_that_waits_asks_again_after_a_failure() {
-        let (confirmations, reads) = (lasting_for(Duration::from_secs(10)), AtomicU64::new(0));
+        let confirmations = lasting_for(Duration::from_secs(10));
+        let reads = AtomicU64::new(0);
         tokio::select! {
             () = confirmations.serve(|_| std::future::ready(reads.fetch_add(1, SeqCst) > 0)) => {}
             confirmed = confirmations.confirm() => assert!(confirmed.is_some()),

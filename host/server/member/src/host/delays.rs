@@ -76,7 +76,8 @@ impl Seen {
     /// The problems, by their labels.
     fn problems(&self) -> BTreeMap<&'static str, String> {
         let slow = self.slow.map(|(disk, own, others)| {
-            let (own, others) = (own.as_millis(), others.as_millis());
+            let own = own.as_millis();
+            let others = others.as_millis();
             ("slow_disk", format!("{disk} is slow: a sync takes {own} ms, and {others} ms on the other hosts, which lead instead. Check the disk; see {MANUAL}"))
         });
         let blocked = (!self.blocked_left.is_zero()).then(|| {
@@ -88,7 +89,8 @@ impl Seen {
 
 /// Names the limit and not the age, so that all machines of a host report the same text.
 fn describe((work, _): (Work, Duration)) -> String {
-    let (name, seconds) = (work.name(), work.limit().as_secs());
+    let name = work.name();
+    let seconds = work.limit().as_secs();
     if work.is_of_disk() {
         format!(
             "the disk has stalled: {name} has been under way for more than {seconds}s. Other hosts lead instead, if they can. Check the disk; see {MANUAL}"

@@ -103,7 +103,8 @@ struct Callers<K>(Mutex<BTreeMap<K, (Instant, Instant)>>);
 impl<K: Clone + Ord> Callers<K> {
     /// Records a call. Returns for how long that caller has been calling, without a pause as long as `lasts`.
     fn note(&self, caller: K, lasts: Duration) -> Duration {
-        let (mut all, now) = (self.0.lock(), Instant::now());
+        let mut all = self.0.lock();
+        let now = Instant::now();
         all.retain(|_, (_, last)| now - *last < lasts);
         let first = all.remove(&caller).map_or(now, |(first, _)| first);
         if all.len() < REMEMBERED_MAX {

@@ -28,7 +28,8 @@ impl Carried {
             if message.entries.iter().map(|entry| entry.data.len()).sum::<usize>() < LARGE_BYTES {
                 return true;
             }
-            let (place, now) = ((*group, message.term, message.index), Instant::now());
+            let place = (*group, message.term, message.index);
+            let now = Instant::now();
             self.0.retain(|(_, at)| now - *at < REPEATED_AFTER);
             let is_new = self.0.iter().all(|(known, _)| *known != place);
             self.0.extend(is_new.then_some((place, now)));

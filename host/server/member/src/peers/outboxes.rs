@@ -33,7 +33,8 @@ pub struct Queued {
 impl Outboxes {
     /// Creates the queues.
     pub fn new() -> (Self, Queued) {
-        let (urgent, appends) = (mpsc::channel(OUTBOX_MAX), mpsc::channel(OUTBOX_MAX));
+        let urgent = mpsc::channel(OUTBOX_MAX);
+        let appends = mpsc::channel(OUTBOX_MAX);
         let first = Arc::<SetOnce<()>>::default();
         (
             Self { urgent: urgent.0, appends: appends.0, first: first.clone() },

@@ -12,7 +12,8 @@ use telegraft_server_cluster::machines::Machines;
 /// Redirects to the console. Behind a port mapping, the host cannot know its address, and says how to find it.
 pub async fn lead_to(State(machines): State<Arc<Machines>>, uri: Uri, headers: HeaderMap) -> Response {
     let host = &machines.shared().host;
-    let (settings, listen) = (&host.settings, host.settings.client_listen);
+    let settings = &host.settings;
+    let listen = host.settings.client_listen;
     let [client, ..] = settings.tls.ports();
     let scheme = if client.is_on() { "https" } else { "http" };
     let called = headers.get(HOST).and_then(|called| Authority::try_from(called.as_bytes()).ok());

@@ -16,11 +16,13 @@ use crate::{overview::Overview, process};
 
 /// Renders the metrics of the host, and those of a bounded number of its machines. There may be thousands of others.
 pub fn render(all: &Machines) -> String {
-    let (host, directory) = (&*all.shared().host, all.replica(DIRECTORY_GROUP));
+    let host = &*all.shared().host;
+    let directory = all.replica(DIRECTORY_GROUP);
     let directory = directory.as_ref().map(|replica| &*replica.group);
     let overview = Overview::of(all, host.settings.telemetry.metrics_machines_max);
     let rows = |machine: &Arc<Machine>| {
-        let (group, reader) = (&machine.group, &machine.reader);
+        let group = &machine.group;
+        let reader = &machine.reader;
         let rows = consensus(group).into_iter().chain(work(group)).chain(verification(group, reader));
         let rows = rows
             .chain(sizes(all, machine))
@@ -174,7 +176,8 @@ fn work(group: &GroupState) -> [Row; 9] {
 
 /// Metrics of the machine's data, and of its log since the newest snapshot.
 fn sizes(all: &Machines, machine: &Machine) -> [Row; 6] {
-    let (group, (bytes, bytes_max)) = (&machine.group, machine.database_usage());
+    let group = &machine.group;
+    let (bytes, bytes_max) = machine.database_usage();
     let age = machine.snapshots.taken_at(group.snapshots.index()).and_then(|at| at.elapsed().ok()).unwrap_or_default();
     [
         ("database_bytes", "Logical size of the machine's data.", bytes),

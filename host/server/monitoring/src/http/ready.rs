@@ -143,7 +143,8 @@ async fn sync(machines: &Machines, asked: &Parameters) -> Result<(), String> {
             return Ok(());
         }
         replica.until_current(host, deadline).await.map_err(|refusal| {
-            let (applied, reason) = (replica.group.applied_index(), refusal.cause.reason().unwrap_or_default());
+            let applied = replica.group.applied_index();
+            let reason = refusal.cause.reason().unwrap_or_default();
             format!(
                 "no majority has confirmed within {} that {what} is up to date here, at index {applied} ({reason})",
                 format_duration(timeout)

@@ -27,9 +27,11 @@ struct Server {
 impl Server {
     async fn start() -> Self {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-        let (port, heads) = (listener.local_addr().unwrap().port(), Arc::default());
+        let port = listener.local_addr().unwrap().port();
+        let heads = Arc::default();
         let connections = Arc::new(AtomicUsize::new(0));
-        let (seen, accepted) = (Arc::clone(&heads), Arc::clone(&connections));
+        let seen = Arc::clone(&heads);
+        let accepted = Arc::clone(&connections);
         tokio::spawn(async move {
             while let Ok((socket, _)) = listener.accept().await {
                 accepted.fetch_add(1, SeqCst);
@@ -61,7 +63,8 @@ async fn serve(mut socket: BufReader<TcpStream>, heads: Arc<Mutex<Vec<String>>>)
         let mut sent = vec![0; length.unwrap_or(0)];
         socket.read_exact(&mut sent).await.ok()?;
         let headers = |count| format!("200 OK{}", "\r\nset-cookie: a=b".repeat(count));
-        let (many, too_many) = (headers(999), headers(1_000));
+        let many = headers(999);
+        let too_many = headers(1_000);
         let (status, body) = match head.split(' ').nth(1)? {
             "/token" if sent == b"grant_type=client_credentials&scope=a+b" => {
                 ("200 OK", format!(r#"{{"access_token": "the-token-{}", "expires_in": 3600}}"#, count("POST /token")))
@@ -106,8 +109,9 @@ struct Host {
 
 impl Host {
     fn allow(&mut self, machines: &str, pattern: &str, networks: &[&str]) {
-        let (machines, name, networks) =
-            (machines.into(), pattern.into(), networks.iter().map(|&one| one.into()).collect());
+        let machines = machines.into();
+        let name = pattern.into();
+        let networks = networks.iter().map(|&one| one.into()).collect();
         self.rules.push(Rule { kind: RuleKind::Destination.into(), machines, name, networks, ..Rule::default() });
     }
 
@@ -130,8 +134,10 @@ impl Host {
 
 #[tokio::test]
 async fn a_request_needs_a_destination_that_has_its_name_and_its_address() {
-    let (server, mut host) = (Server::start().await, Host::default());
-    let (by_name, by_address) = (server.get("localhost", "/"), server.get("127.0.0.1", "/"));
+    let server = Server::start().await;
+    let mut host = Host::default();
+    let by_name = server.get("localhost", "/");
+    let by_address = server.get("127.0.0.1", "/");
     assert!(host.refusal("a/1", &by_name).await.contains("telegraft destination allow 'http://localhost:"));
     host.allow("a/*", "http://*:*", &["127.0.0.1/32"]);
     host.allow("b", "http://*:*", &[]);
@@ -167,7 +173,8 @@ fn the_setting_for_loopback_allows_nothing_else_and_no_header_changes_the_server
 
 #[tokio::test]
 async fn a_response_is_bounded_and_not_followed_and_a_failure_says_how_far_it_came() {
-    let (server, host) = (Server::start().await, Host { allows_loopback: true, ..Host::default() });
+    let server = Server::start().await;
+    let host = Host { allows_loopback: true, ..Host::default() };
     let send = async |path| host.send("a", &server.get("127.0.0.1", path)).await;
     let moved = send("/moved").await.unwrap();
     assert_eq!((moved.status.as_u16(), moved.retry_after, server.requests()), (307, Some(Duration::from_secs(7)), 1));
@@ -186,7 +193,8 @@ async fn a_response_is_bounded_and_not_followed_and_a_failure_says_how_far_it_ca
 
 #[tokio::test]
 async fn connections_stay_open_only_to_so_many_servers() {
-    let (server, host) = (Server::start().await, Host { allows_loopback: true, ..Host::default() });
+    let server = Server::start().await;
+    let host = Host { allows_loopback: true, ..Host::default() };
     for number in (0..KEPT_SERVERS_MAX).chain([KEPT_SERVERS_MAX; 10]) {
         host.send("a", &server.get(&format!("s{number}.localhost"), "/")).await.unwrap();
     }
@@ -195,9 +203,11 @@ async fn connections_stay_open_only_to_so_many_servers() {
 
 #[tokio::test]
 async fn a_secret_reaches_only_its_destinations_and_does_not_come_back() {
-    let (bound, other) = (Server::start().await, Server::start().await);
+    let bound = Server::start().await;
+    let other = Server::start().await;
     let mut host = Host { allows_loopback: true, keys: Keys::parse(&"1f".repeat(32)).unwrap(), ..Host::default() };
-    let (kind, destinations) = (RuleKind::Secret.into(), vec![format!("http://127.0.0.1:{}", bound.port)]);
+    let kind = RuleKind::Secret.into();
+    let destinations = vec![format!("http://127.0.0.1:{}", bound.port)];
     let secret = Rule { kind, machines: "a/*".into(), name: "pay".into(), destinations, ..Rule::default() };
     host.rules.extend(host.keys.encrypt(secret, VALUE));
     let request = |server: &Server| {
@@ -217,7 +227,8 @@ async fn a_secret_reaches_only_its_destinations_and_does_not_come_back() {
 
 #[tokio::test]
 async fn an_empty_post_has_a_length_and_a_response_that_has_arrived_is_no_broken_connection() {
-    let (server, host) = (Server::start().await, Host { allows_loopback: true, ..Host::default() });
+    let server = Server::start().await;
+    let host = Host { allows_loopback: true, ..Host::default() };
     let send = async |method: &str, path| {
         host.send("a", &Request { method: method.into(), ..server.get("127.0.0.1", path) }).await
     };
@@ -235,7 +246,8 @@ async fn an_empty_post_has_a_length_and_a_response_that_has_arrived_is_no_broken
 fn with_secrets(server: &Server, secrets: &[(&str, &str, Option<SecretScheme>)]) -> Host {
     let mut host = Host { allows_loopback: true, keys: Keys::parse(&"1f".repeat(32)).unwrap(), ..Host::default() };
     for (name, value, scheme) in secrets.iter().cloned() {
-        let (kind, destinations) = (RuleKind::Secret.into(), vec![format!("http://127.0.0.1:{}", server.port)]);
+        let kind = RuleKind::Secret.into();
+        let destinations = vec![format!("http://127.0.0.1:{}", server.port)];
         let secret = Rule { kind, machines: "a".into(), name: name.into(), destinations, scheme, ..Rule::default() };
         host.rules.extend(host.keys.encrypt(secret, value));
     }
@@ -250,7 +262,8 @@ async fn echoed(host: &Host, request: Request, (name, value, secret): (&str, &st
 
 #[tokio::test]
 async fn a_secret_can_be_a_password_or_a_part_of_the_query() {
-    let (server, basic) = (Server::start().await, SecretScheme { basic: true, ..SecretScheme::default() });
+    let server = Server::start().await;
+    let basic = SecretScheme { basic: true, ..SecretScheme::default() };
     let host = with_secrets(&server, &[("login", "ada:open sesame", Some(basic)), ("key", "a+b/c&d=e 1", None)]);
     let get = |path| server.get("127.0.0.1", path);
     let echo = echoed(&host, get("/"), ("authorization", "Basic ", "login")).await.unwrap();
@@ -288,7 +301,8 @@ async fn an_oauth_client_shares_its_token_hides_it_and_replaces_one_that_is_refu
 async fn an_oauth_client_moves_its_credentials_to_the_body_if_basic_is_refused() {
     let server = Server::start().await;
     let client = |path: &str| {
-        let (token_url, parameters) = (server.get("127.0.0.1", path).url, vec!["client_id=shop".to_owned()]);
+        let token_url = server.get("127.0.0.1", path).url;
+        let parameters = vec!["client_id=shop".to_owned()];
         Some(SecretScheme { token_url, client_id: "shop".into(), parameters, basic: false })
     };
     let secrets = [

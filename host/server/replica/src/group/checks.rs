@@ -83,7 +83,8 @@ impl GroupState {
         if self.is_served_elsewhere(host) {
             return vec![("upgrade", self.moves_here(host))];
         }
-        let (leader, lag) = (if self.is_cut_off(host) { 0 } else { self.leader() }, self.apply_lag());
+        let leader = if self.is_cut_off(host) { 0 } else { self.leader() };
+        let lag = self.apply_lag();
         let cannot_follow = |doubt: &Contradiction| doubt.by_leader && (leader == 0 || leader == doubt.from);
         let lacks_leader = leader == 0 && !self.expects_leader_soon(host);
         let no_leader = || lacks_leader.then(|| host.peers.refused().unwrap_or_else(|| "no leader is known".into()));

@@ -25,7 +25,8 @@ impl Compactions {
 
     /// Takes the index up to which the log is to be compacted now. It spares the entries after `needed_after`, within the bound.
     pub fn take(&self, needed_after: Option<Index>) -> Option<Index> {
-        let (mut waiting, mut due) = (self.0.lock(), None);
+        let mut waiting = self.0.lock();
+        let mut due = None;
         while let Some(&oldest) = waiting.first()
             && (needed_after.is_none_or(|after| oldest <= after) || waiting.len() > WAITING_MAX)
         {

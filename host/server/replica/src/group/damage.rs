@@ -36,7 +36,8 @@ struct State {
 impl Damage {
     /// Has damaged data rebuilt, unless that did not help before. Returns why the machine halts.
     pub fn report(&self, group: u64, fault: &MachineFault) -> String {
-        let (mut state, why) = (self.state.lock(), chain(fault));
+        let mut state = self.state.lock();
+        let why = chain(fault);
         let trusted = match state.count(group) {
             1 => Index::MAX,
             2 => 0,
@@ -143,7 +144,8 @@ mod tests {
 
     #[test]
     fn damage_is_repaired_from_here_then_from_others_and_then_left_to_the_operator() {
-        let (damage, fault) = (Damage::default(), MachineFault::new("bad page"));
+        let damage = Damage::default();
+        let fault = MachineFault::new("bad page");
         for trusted in [Index::MAX, 0] {
             let why = damage.report(3, &fault);
             assert!(why.contains("being rebuilt") && why.contains("bad page"), "{why}");

@@ -157,7 +157,8 @@ mod tests {
 
     #[test]
     fn moves_are_sending_only_while_they_use_the_rate() {
-        let (moves, mut share) = (Moves::new(1_000), Share::default());
+        let moves = Moves::new(1_000);
+        let mut share = Share::default();
         let now = Instant::now() + STALLED_AFTER;
         share.spend(&moves.pace, 0, 0, now);
         assert!(!moves.are_sending(now), "a turn that sends nothing");
@@ -187,7 +188,8 @@ mod tests {
 
     #[test]
     fn a_busy_machine_may_also_send_what_it_has_applied_since_the_move_began() {
-        let (pace, mut share) = (Pace::new(10_000), Share::default());
+        let pace = Pace::new(10_000);
+        let mut share = Share::default();
         let now = Instant::now() + Duration::from_secs(60);
         assert_eq!(share.available(&pace, 70_000, now), 1_000);
         assert_eq!(share.available(&pace, 75_000, now), 6_000);

@@ -185,7 +185,8 @@ impl StatusWatch {
             if now.has_unusable_data || now.has_stopped {
                 return false;
             }
-            let (group, why) = (self.group, why());
+            let group = self.group;
+            let why = why();
             tracing::error!(group, why, "the machine has halted: its data on this host is not used any more");
             (now.has_unusable_data, now.found) = (true, Some(why.into()));
             true

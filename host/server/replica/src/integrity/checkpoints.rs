@@ -58,9 +58,11 @@ pub async fn propose_checkpoints(
     if interval.is_zero() {
         return;
     }
-    let (pause, backups) = ((interval / 4).clamp(LOOK_INTERVAL_MIN, LOOK_INTERVAL_MAX), &host.settings.backups);
+    let pause = (interval / 4).clamp(LOOK_INTERVAL_MIN, LOOK_INTERVAL_MAX);
+    let backups = &host.settings.backups;
     let mut schedule = Schedule::new(interval, backups.archives().then_some(backups.log_interval), Instant::now());
-    let (mut applied, mut leadership) = (group.watch_applied(), group.watch_leadership());
+    let mut applied = group.watch_applied();
+    let mut leadership = group.watch_leadership();
     let mut next_look = Instant::now();
     loop {
         if Instant::now() < next_look {
@@ -151,7 +153,8 @@ pub async fn carry_proposals(host: Arc<HostState>, writes: Writes, mut proposals
 /// Selects the proposals to submit: of the answers to checkpoints only the newest (a host that catches up has one for
 /// each checkpoint that it passes), and all others. Adds the host's id, which the machine does not know.
 fn worth_proposing(proposals: Vec<Bytes>, host_id: u64) -> Vec<Command> {
-    let (mut others, mut newest): (Vec<Command>, Option<Command>) = (Vec::new(), None);
+    let mut others: Vec<Command> = Vec::new();
+    let mut newest: Option<Command> = None;
     for data in proposals {
         let mut command = match Command::decode(data) {
             Ok(command) => command,

@@ -51,7 +51,8 @@ pub fn trouble(damage: &Damage) -> Option<String> {
 /// Quarantines a replica whose log cannot be read.
 pub async fn quarantine(host: &HostState, group: &GroupState, error: &StorageError) {
     halt(group, error);
-    let (file, folder) = (record_file(&host.settings.data_dir, group.id), host.settings.data_dir.clone());
+    let file = record_file(&host.settings.data_dir, group.id);
+    let folder = host.settings.data_dir.clone();
     let recorded = spawn_blocking(move || File::create(file).and_then(|_| File::open(folder)?.sync_all())).await;
     if let Err(error) = recorded.unwrap_or_else(|ended| Err(ended.into())) {
         tracing::error!(%error, "damage to the log cannot be recorded: do not start this host again");
@@ -97,7 +98,8 @@ pub fn confirm_record(data_dir: &Path, group: u64, log: &dyn Storage) -> Result<
 
 /// Reads all entries that a replica has now, slowly, and quarantines it if one is damaged.
 pub async fn check_later(host: Arc<HostState>, group: Arc<GroupState>, log: Arc<dyn Storage + Send + Sync>) {
-    let (end, mut from) = (log.last_index().saturating_add(1), 0);
+    let end = log.last_index().saturating_add(1);
+    let mut from = 0;
     sleep(DELAY).await;
     let _turn = TURN.acquire().await;
     while !group.status.has_forked() {
@@ -113,7 +115,8 @@ pub async fn check_later(host: Arc<HostState>, group: Arc<GroupState>, log: Arc<
 
 /// Reads some of the entries from `from` on and before `end`. Returns where to continue; `None` if all are read.
 fn check_step(log: &dyn Storage, from: Index, end: Index) -> Result<Option<Index>, StorageError> {
-    let (from, end) = (from.max(log.first_index()), end.min(log.last_index().saturating_add(1)));
+    let from = from.max(log.first_index());
+    let end = end.min(log.last_index().saturating_add(1));
     if from >= end {
         return Ok(None);
     }

@@ -31,12 +31,14 @@ pub async fn share_digests(host: Arc<HostState>, group: Arc<GroupState>, machine
     if host.settings.machine.digest_interval.is_zero() {
         return;
     }
-    let (mut applied, mut leadership) = (group.watch_applied(), group.watch_leadership());
+    let mut applied = group.watch_applied();
+    let mut leadership = group.watch_leadership();
     let tell_leader = |point: Point| tell(&host, group.leader(), group.id, point, 0);
     loop {
         applied.mark_unchanged();
         leadership.mark_unchanged();
-        let (runs, leads) = (group.status.halted().is_none(), group.leads());
+        let runs = group.status.halted().is_none();
+        let leads = group.leads();
         if runs {
             let point = machine.effect_digest();
             group.digests.note_own(point);
@@ -75,7 +77,8 @@ async fn repeat(digests: &Digests, mut pauses: Backoff, mut send: impl FnMut(Poi
 pub(crate) fn heard(host: &HostState, groups: &Groups, from: NodeId, digests: &[GroupDigest]) {
     for told in digests {
         let (Some(node), Ok(digest)) = (groups.get(told.group), <[u8; 32]>::try_from(&*told.digest)) else { continue };
-        let (group, point) = (node.group(), (told.index, digest));
+        let group = node.group();
+        let point = (told.index, digest);
         if told.agreed > 0 {
             group.digests.note_agreement(point, told.agreed);
         } else {
@@ -109,7 +112,8 @@ mod tests {
 
     #[tokio::test]
     async fn a_digest_is_repeated_to_each_leader_until_the_agreement_arrives() {
-        let (follower, point): (Digests, Point) = (Digests::default(), (5, [5; 32]));
+        let follower: Digests = Digests::default();
+        let point: Point = (5, [5; 32]);
         for leader in [Digests::default(), Digests::default()] {
             leader.note_own(point);
             follower.note_own(point);

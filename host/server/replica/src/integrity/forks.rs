@@ -152,7 +152,8 @@ impl Forks {
 
     /// Keeps the replica out of its group after a restart too.
     async fn record(&self, why: String) {
-        let (host, group) = (self.host.clone(), self.group.id);
+        let host = self.host.clone();
+        let group = self.group.id;
         let recorded = spawn_blocking(move || record(&host.settings.data_dir, group, &why)).await;
         if let Err(error) = recorded.unwrap_or_else(|ended| Err(ended.into())) {
             tracing::error!(%error, "the log cannot be used, and this cannot be recorded: do not start this host again");

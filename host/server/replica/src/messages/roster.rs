@@ -157,7 +157,8 @@ impl Roster {
         if known.as_ref().is_some_and(|known| known.address == *address || known.as_of > as_of) {
             return;
         }
-        let (at, callee) = (&address.peer, || Callee::member(&self.host, address.id));
+        let at = &address.peer;
+        let callee = || Callee::member(&self.host, address.id);
         let connect = || anyhow::Ok((channel(at, callee())?, channel(at, callee())?, relay_channel(at, callee())?));
         let (of_calls, of_messages, for_clients) = match connect() {
             Ok(channels) => channels,

@@ -129,7 +129,8 @@ impl Loss {
 
     /// Wakes as many nodes as have become quiescent again. While the host is lost, only those that could elect its successor.
     async fn wake_next(&mut self, host: &HostState) {
-        let (peer, now) = (self.peer, Instant::now());
+        let peer = self.peer;
+        let now = Instant::now();
         self.woken.retain(|(node, begun)| !node.is_quiescent() && now - *begun < TURN_MAX);
         let is_due = |node: &mut NodeHandle| match self.is_over {
             true => self.missed_messages,

@@ -81,9 +81,12 @@ impl Sender {
 
     /// Sends messages until the host stops, or the peer leaves or moves.
     pub async fn run(self, Queued { mut urgent, mut appends, first }: Queued) {
-        let (mut pauses, mut unanswered) = (RECONNECT_PAUSES, 0_u32);
+        let mut pauses = RECONNECT_PAUSES;
+        let mut unanswered = 0_u32;
         while !urgent.is_closed() {
-            let (begun, mut lost, returned) = (Instant::now(), Lost::new(), self.peer.next_return());
+            let begun = Instant::now();
+            let mut lost = Lost::new();
+            let returned = self.peer.next_return();
             // The address was checked when the other channel was created.
             let Ok(channel) = append_channel(&self.peer.address.peer, Callee::member(&self.host, self.id())) else {
                 return;
@@ -105,7 +108,8 @@ impl Sender {
             }
             unanswered = if lasted || !self.peer.connected() { 0 } else { unanswered.saturating_add(1) };
             if unanswered == ONE_WAY_ATTEMPTS {
-                let (peer, address) = (self.id(), &self.peer.address.peer);
+                let peer = self.id();
+                let address = &self.peer.address.peer;
                 tracing::warn!(
                     peer,
                     address,
@@ -136,7 +140,8 @@ impl Sender {
         // Send an empty frame to open the stream, so that the peer learns that this host is up.
         let _ = frames.try_send(self.in_frames(std::iter::empty(), Duration::ZERO));
         let mut call = Call::over(&self.host, channel).raft(ReceiverStream::new(stream));
-        let (mut messages, mut carried) = (Vec::with_capacity(FRAME_MESSAGES_MAX), frame::Carried::default());
+        let mut messages = Vec::with_capacity(FRAME_MESSAGES_MAX);
+        let mut carried = frame::Carried::default();
         let mut heartbeats = Heartbeats::new(self.host.settings.raft.host_heartbeat());
         loop {
             let count = tokio::select! {

@@ -59,7 +59,8 @@ impl Traced {
 /// Records that an entry with this data is proposed within `span`. `peers` returns the other members of its group.
 pub fn proposed(data: &[u8], span: &Span, peers: impl FnOnce() -> Vec<NodeId>) {
     let (Some(parent), Some(key)) = (span.as_parent(), data.first_chunk()) else { return };
-    let (peers, told) = (peers(), TracedEntry { beginning: Bytes::copy_from_slice(key), parent: parent.to_bytes() });
+    let peers = peers();
+    let told = TracedEntry { beginning: Bytes::copy_from_slice(key), parent: parent.to_bytes() };
     let Some(mut traced) = traced() else { return };
     traced.add(*key, parent);
     for peer in peers {

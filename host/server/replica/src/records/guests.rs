@@ -85,7 +85,8 @@ pub fn watched<T>(logger: &Logger, source: Source, work: impl FnOnce() -> T) -> 
 pub fn call_failed(logger: &Logger, index: u64, text: impl FnOnce() -> String) {
     if CALL_LINES.allows() {
         let time_us = micros(SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default());
-        let (level, text) = ("warn".to_owned(), cut(&text(), CALL_LINE_BYTES_MAX).replace(char::is_control, " "));
+        let level = "warn".to_owned();
+        let text = cut(&text(), CALL_LINE_BYTES_MAX).replace(char::is_control, " ");
         KEPT.lock()
             .add(logger, LogLine { time_us, level, text, index, source: Source::Call.into(), ..LogLine::default() });
     }
@@ -93,7 +94,8 @@ pub fn call_failed(logger: &Logger, index: u64, text: impl FnOnce() -> String) {
 
 /// A guest's line as the API has it.
 pub fn shown(Line { index, position, level, module, text }: Line, source: Source, time_us: u64) -> LogLine {
-    let (level, module) = (level.to_owned(), module.to_string());
+    let level = level.to_owned();
+    let module = module.to_string();
     LogLine { time_us, level, module, text, index, source: source.into(), position }
 }
 
@@ -104,7 +106,8 @@ fn report(group: u64, source: Source, SlowCall { index, module, method, time, fu
         return None;
     }
     let name = |directory: &watch::Receiver<Arc<State>>| Some(directory.borrow().machines.get(&group)?.name.clone());
-    let (machine, milliseconds) = (DIRECTORY.get().and_then(name), millis(*time));
+    let machine = DIRECTORY.get().and_then(name);
+    let milliseconds = millis(*time);
     let what = if source == Source::Read { "slow read" } else { "slow command" };
     tracing::warn!(target: slow::TARGET, machine, module = &**module, method, index, fuel, milliseconds, "{what}");
     Some(LogLine {
@@ -183,7 +186,8 @@ mod tests {
     #[test]
     fn a_reader_gets_each_line_of_its_machine_once_or_hears_that_it_is_lost() {
         let mut kept = Kept { process: 7, ..Kept::default() };
-        let (ours, other) = (&Logger::of(1), &Logger::of(2));
+        let ours = &Logger::of(1);
+        let other = &Logger::of(2);
         let add = |kept: &mut Kept, indexes: std::ops::Range<u64>| {
             for index in indexes {
                 kept.add(ours, LogLine { index, ..LogLine::default() });

@@ -141,7 +141,8 @@ impl Needed {
         if group.until_visible(self.index, self.until).await || self.may_be_stale {
             return Ok(());
         }
-        let (applied, index) = (group.applied_index(), self.index);
+        let applied = group.applied_index();
+        let index = self.index;
         let message = format!(
             "this host has applied up to index {applied}, and did not reach {index} before the deadline: ask another host"
         );
@@ -196,7 +197,8 @@ impl Reads {
             };
             return Box::pin(remote_reads::read(&self.host, &self.group, asked, deadline)).await;
         }
-        let (machine, read) = (self.machine.clone(), Arc::new(Read { method, payload, caller }));
+        let machine = self.machine.clone();
+        let read = Arc::new(Read { method, payload, caller });
         let answer = async {
             let needed = self.needed(consistency, min_index, deadline).await?;
             let may_be_short = machine.may_be_short(&read);
@@ -211,7 +213,8 @@ impl Reads {
             if !may_be_short || is_ahead() {
                 needed.until_visible(&self.group).await?;
             }
-            let (name, read) = (read.method.clone(), read.clone());
+            let name = read.method.clone();
+            let read = read.clone();
             let query =
                 move |canceled: &_| machine.query_until(&read.method, &read.payload, read.caller.as_ref(), canceled);
             self.run_here(name, Box::new(query), deadline).await
@@ -299,9 +302,11 @@ impl Reads {
         let (answer, mut receiver) = oneshot::channel();
         let waiting = Mutex::new(Some((Job { name, query, answer }, place)));
         let ticket = Arc::new(Ticket { waiting, cancellation: Cancellation::default(), begun: OnceLock::new() });
-        let (group, asked) = (self.group.clone(), CancelOnDrop(ticket.clone()));
+        let group = self.group.clone();
+        let asked = CancelOnDrop(ticket.clone());
         self.threads.jobs.push(Box::new(move || {
-            let (job, now) = (ticket.waiting.lock().take().map(|(job, _place)| job), Instant::now());
+            let job = ticket.waiting.lock().take().map(|(job, _place)| job);
+            let now = Instant::now();
             let Some(job) = job.filter(|_| now < deadline) else { return };
             let _ = ticket.begun.set(now);
             if let Some(fault) = job.run(&group, &ticket.cancellation) {
@@ -405,7 +410,8 @@ fn end_of(begun: Instant, deadline: Instant, settings: &Settings) -> Instant {
 /// The refusal of a read that ran out of time: before it had begun, at its deadline, or at this host's time limit
 /// (`overran`).
 fn out_of_time(begun: bool, overran: bool, settings: &Settings) -> Refusal {
-    let (requests, machine) = (&settings.requests, &settings.machine);
+    let requests = &settings.requests;
+    let machine = &settings.machine;
     let message = match (begun, overran) {
         (true, true) => format!(
             "the read was canceled after {}, the time limit of this host (machine.query_time_max): have the method \

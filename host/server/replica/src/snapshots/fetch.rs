@@ -106,7 +106,8 @@ impl Fetches {
     pub async fn continue_from(&self, group: u64, from: NodeId, info: SnapshotInfo) -> anyhow::Result<()> {
         let Some(running) = self.enter(group) else { return Ok(()) };
         let state = self.groups.get(group).context("the group has stopped")?.group().clone();
-        let (entered, folder) = (state.folder.enter()?, self.folder(group));
+        let entered = state.folder.enter()?;
+        let folder = self.folder(group);
         let files = self.fetch_files(&state, from, &folder, &info).await?;
         self.accept(&state, &info, files).await?;
         drop(entered);
@@ -129,7 +130,9 @@ impl Fetches {
         let mut directory = self.host.directory.subscribe();
         let has_modules = async { directory.wait_for(|state| state.index >= info.directory_index).await.map(drop) };
         group.folder.unless_closed(has_modules).await??;
-        let (accept, id, sent) = (self.accept.clone(), group.id, info.clone());
+        let accept = self.accept.clone();
+        let id = group.id;
+        let sent = info.clone();
         Ok(spawn_blocking(move || accept(id, &sent, &files)).await?.map_err(|fault| group.folder.explain(fault))?)
     }
 
@@ -152,7 +155,8 @@ impl Fetches {
     }
 
     async fn fetch(&self, node: &NodeHandle, mut message: Message) -> anyhow::Result<()> {
-        let (state, group) = (node.group(), node.group().id);
+        let state = node.group();
+        let group = node.group().id;
         let Some(info) = message.snapshot.as_ref().and_then(|snapshot| files_of(&snapshot.data)) else {
             self.fetch_modules_of(&message).await;
             return pass(node, message).await;
@@ -160,7 +164,8 @@ impl Fetches {
         // The node only confirms a snapshot that it does not need.
         let has_it = || node.group().positions.commit.get() >= info.index;
         if !has_it() {
-            let (entered, folder) = (state.folder.enter()?, self.folder(group));
+            let entered = state.folder.enter()?;
+            let folder = self.folder(group);
             let files = self.fetch_files(state, message.from, &folder, &info).await?;
             if has_it() {
                 // Another leader's log has brought the machine up to date meanwhile.
@@ -216,7 +221,8 @@ impl Fetches {
         for (file, partial) in info.files.iter().zip(&partials) {
             let request = SnapshotRequest { group: group.id, index: info.index, name: file.name.clone(), offset: 0 };
             self.fetch_file(&group.folder, from, &request, file.bytes, partial).await?;
-            let (described, arrived) = (file.clone(), partial.clone());
+            let described = file.clone();
+            let arrived = partial.clone();
             if !group.folder.unless_closed(spawn_blocking(move || has_arrived_intact(&described, &arrived))).await??? {
                 fs::remove_file(partial).await?;
                 anyhow::bail!("{} arrived damaged", file.name);

@@ -84,7 +84,8 @@ impl Fetches {
         let request = SnapshotRequest { group: DIRECTORY_GROUP, index, name: digest.to_string(), offset: 0 };
         // The modules stay as long as the host runs.
         self.fetch_rest(&Folder::default(), from, request, module.stored, &partial).await?;
-        let (is_complete, files) = (module.is_complete(), files.clone());
+        let is_complete = module.is_complete();
+        let files = files.clone();
         spawn_blocking(move || {
             if is_complete && Digest::of(&std::fs::read(&partial)?) != digest {
                 std::fs::remove_file(&partial)?;

@@ -410,14 +410,16 @@ impl Applier {
 }
 
 fn apply(machine: &mut dyn Machine, entries: &[Entry], group: &GroupState) -> Result<(Vec<AppliedEntry>, bool), Fault> {
-    let (begun, before) = (Instant::now(), machine.applied_index());
+    let begun = Instant::now();
+    let before = machine.applied_index();
     let (outcomes, is_cut) =
         guests::watched(group.logger(), Source::Command, || machine.apply_until(entries, begun + SLICE))?;
     let time = begun.elapsed();
     METERS.apply.record(time);
     METERS.apply_us.add(micros(time));
     METERS.entries_applied.add(outcomes.len() as u64);
-    let (positions, applied) = (&group.positions, entries.iter().take(outcomes.len()));
+    let positions = &group.positions;
+    let applied = entries.iter().take(outcomes.len());
     positions.apply_us.add(micros(time));
     records::entries::applied(applied.clone(), time);
     let waits = is_cut || machine.halted().is_some() || machine.missing().is_some();

@@ -19,7 +19,9 @@ static THREADS: Semaphore = Semaphore::const_new(THREADS_MAX);
 /// Runs `work` on a thread of its own, with a low priority; on this one if the system has none.
 pub async fn aside<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> Result<T, Fault> {
     let _place = THREADS.acquire().await;
-    let ((give, given), (tell, told), runtime) = (bounded(1), oneshot::channel(), Handle::try_current());
+    let (give, given) = bounded(1);
+    let (tell, told) = oneshot::channel();
+    let runtime = Handle::try_current();
     let taken = given.clone();
     let _ = give.send(work);
     let started =

@@ -141,8 +141,12 @@ impl GroupLog {
 }
 
 fn run(mut writer: Box<dyn LogWriter>, inbox: &Receiver<Job>, synced: &dyn Fn(Duration)) -> Result<(), Fault> {
-    let (mut writes, mut origins): (Vec<LogWrite>, Vec<(Arc<Origin>, usize)>) = (Vec::new(), Vec::new());
-    let (mut compacted, mut removed, mut flushes, mut stops) = (Vec::new(), Vec::new(), Vec::new(), false);
+    let mut writes: Vec<LogWrite> = Vec::new();
+    let mut origins: Vec<(Arc<Origin>, usize)> = Vec::new();
+    let mut compacted = Vec::new();
+    let mut removed = Vec::new();
+    let mut flushes = Vec::new();
+    let mut stops = false;
     while !stops && let Ok(first) = inbox.recv() {
         for job in std::iter::once(first).chain(inbox.try_iter().take(APPENDS_PER_WRITE_MAX - 1)) {
             let (write, from) = match job {
@@ -171,7 +175,8 @@ fn run(mut writer: Box<dyn LogWriter>, inbox: &Receiver<Job>, synced: &dyn Fn(Du
             }
         }
         if !writes.is_empty() {
-            let (begun, _wait) = (Instant::now(), overdue::begin(Work::Log));
+            let begun = Instant::now();
+            let _wait = overdue::begin(Work::Log);
             writer.write(&writes)?;
             let time = begun.elapsed();
             telegraft_machine::Background::competes_with(time);
@@ -240,7 +245,8 @@ mod tests {
 
     #[test]
     fn a_flush_waits_for_the_writes_of_a_group_that_has_stopped() {
-        let (batches, (faults, _)) = (Arc::<Mutex<Vec<Vec<u64>>>>::default(), mpsc::unbounded_channel());
+        let batches = Arc::<Mutex<Vec<Vec<u64>>>>::default();
+        let (faults, _) = mpsc::unbounded_channel();
         let (log, thread) = LogThread::start(Box::new(Noting(batches.clone())), faults, |_| ()).unwrap();
         for written in 1..=100 {
             log.of_group(GroupState::new(3, 0), done_channel(Bell::default()).0).write(LogWrite::default());

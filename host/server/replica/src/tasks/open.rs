@@ -212,7 +212,8 @@ mod tests {
         groups[0].files.used();
 
         let third = tokio::spawn({
-            let (machines, group) = (machines.clone(), groups[2].clone());
+            let machines = machines.clone();
+            let group = groups[2].clone();
             async move { machines.enter(&group).await }
         });
         groups[1].files.asked().await;
@@ -232,7 +233,8 @@ mod tests {
         let machines = OpenMachines::new(2);
         let mut tasks = tokio::task::JoinSet::new();
         for id in 0..20 {
-            let (machines, group) = (machines.clone(), GroupState::new(id, 0));
+            let machines = machines.clone();
+            let group = GroupState::new(id, 0);
             tasks.spawn(async move {
                 let place = machines.enter(&group).await;
                 while group.files.asked().await != Asked::Close {}

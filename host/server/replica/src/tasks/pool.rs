@@ -96,7 +96,9 @@ impl Pool {
         let runtime = Handle::try_current().ok();
         let spares = Arc::<Spares>::default();
         for number in 0..threads * ready.len() + (threads - 1).min(1) * SPARES {
-            let (queues, spares, runtime) = (ready.clone(), spares.clone(), runtime.clone());
+            let queues = ready.clone();
+            let spares = spares.clone();
+            let runtime = runtime.clone();
             spawn(name, faults.clone(), move || {
                 let _entered = runtime.as_ref().map(Handle::enter);
                 telegraft_ports::overdue::watch_databases_of_this_thread();
@@ -114,11 +116,15 @@ impl Pool {
     /// Runs a task to its end. If the task fails or panics, the host stops.
     pub fn run(&self, body: impl Future<Output = Result<(), Fault>> + Send + 'static) -> Task {
         let (task, body) = Task::watch(self.name, self.faults.clone(), Box::pin(body));
-        let (ready, is_slow, was_slow) = (self.ready.clone(), Arc::<AtomicBool>::default(), AtomicBool::default());
-        let (body, spares) = (timed(body, is_slow.clone()), self.spares.clone());
+        let ready = self.ready.clone();
+        let is_slow = Arc::<AtomicBool>::default();
+        let was_slow = AtomicBool::default();
+        let body = timed(body, is_slow.clone());
+        let spares = self.spares.clone();
         let schedule = move |runnable, info: ScheduleInfo| {
             let is_slow = is_slow.load(Relaxed);
-            let (queue, stays) = (&ready[usize::from(is_slow)], was_slow.swap(is_slow, Relaxed) == is_slow);
+            let queue = &ready[usize::from(is_slow)];
+            let stays = was_slow.swap(is_slow, Relaxed) == is_slow;
             if stays && info.woken_while_running {
                 queue.push_own(runnable);
             } else {
@@ -135,7 +141,8 @@ impl Pool {
 
 /// Runs `body`, and publishes after each run whether it is slow.
 async fn timed(body: impl Future<Output = ()>, is_slow: Arc<AtomicBool>) {
-    let (mut body, mut mean) = (std::pin::pin!(body), Duration::ZERO);
+    let mut body = std::pin::pin!(body);
+    let mut mean = Duration::ZERO;
     poll_fn(|context| {
         let begun = cpu_time();
         let polled = body.as_mut().poll(context);
@@ -217,7 +224,9 @@ mod tests {
     fn a_slow_task_leaves_its_thread_to_the_quick_ones() {
         let (faults, _failed) = mpsc::unbounded_channel();
         let pool = Pool::start("test", 1, &faults).unwrap();
-        let ((blocks, is_blocking), (release, released), (told, ran)) = (bounded(1), bounded(1), bounded(1));
+        let (blocks, is_blocking) = bounded(1);
+        let (release, released) = bounded(1);
+        let (told, ran) = bounded(1);
         pool.run(async move {
             let end = cpu_time() + RECENT;
             while cpu_time() < end {}

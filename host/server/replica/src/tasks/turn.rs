@@ -100,7 +100,8 @@ impl Ports for HostPorts {
         if self.silent || self.gives_way && matches!(message.kind, Append | Heartbeat | PreVote | Vote) {
             return;
         }
-        let (to, is_snapshot) = (message.to, message.kind == MessageKind::Snapshot);
+        let to = message.to;
+        let is_snapshot = message.kind == MessageKind::Snapshot;
         if !self.host.peers.send(self.group, message) {
             self.was_full(to, is_snapshot);
         }
@@ -239,7 +240,8 @@ impl<S: LogReader> Turn<S> {
             self.share = Share::default();
             return self.node.turn(lease_now, self.inbox.drain(..), &mut self.ports);
         };
-        let (pace, applied) = (self.moves.pace(), self.group.positions.applied_bytes.get());
+        let pace = self.moves.pace();
+        let applied = self.group.positions.applied_bytes.get();
         let bytes_max = pace.map_or(u64::MAX, |pace| self.share.available(pace, applied, now));
         self.node.limit_catch_up(Some(CatchUp { bytes_max, by_snapshot, is_paused }));
         let turned = self.node.turn(lease_now, self.inbox.drain(..), &mut self.ports);
@@ -311,7 +313,8 @@ impl<S: LogReader> Turn<S> {
     /// The factor by which this node's ticks are longer ([`crate::ticks`]). Writes must not wait longer for the successor of a host
     /// that is gone.
     fn stretch(&self) -> u32 {
-        let (stretch, leader) = (self.host.peers.stretch(), self.node.raft().leader());
+        let stretch = self.host.peers.stretch();
+        let leader = self.node.raft().leader();
         let is_gone = |id: &NodeId| self.host.peer(*id).is_some_and(|peer| !peer.connected());
         let has_lost =
             || if leader == 0 { self.node.raft().configuration().voters.iter().any(is_gone) } else { is_gone(&leader) };

@@ -106,7 +106,8 @@ impl Handshakes {
     /// Begins the handshake of a new connection.
     pub fn begin(&mut self, socket: (TcpStream, SocketAddr), place: Place, port: &Arc<Port>, tls: &Arc<PortTls>) {
         self.begun += 1;
-        let (number, handshake) = (self.begun, Handshake { port: port.clone(), tls: tls.clone(), address: socket.1 });
+        let number = self.begun;
+        let handshake = Handshake { port: port.clone(), tls: tls.clone(), address: socket.1 };
         let task = self.tasks.spawn_on(async move { (number, handshake.run(socket.0, place).await) }, &tls.threads);
         self.under_way.insert(number, task);
         if self.under_way.len() as u64 > most(port)

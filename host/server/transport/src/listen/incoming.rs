@@ -294,9 +294,10 @@ mod tests {
         let address = listener.local_addr().unwrap();
         let port = Port::new("client", 2);
         let mut incoming = Incoming::new(listener, port.clone(), Silence::AtFirst(Duration::from_millis(50)));
-        let (_silent, mut speaks) =
-            (TcpStream::connect(address).await.unwrap(), TcpStream::connect(address).await.unwrap());
-        let ((mut first, _), (mut second, _)) = (incoming.next().await, incoming.next().await);
+        let _silent = TcpStream::connect(address).await.unwrap();
+        let mut speaks = TcpStream::connect(address).await.unwrap();
+        let (mut first, _) = incoming.next().await;
+        let (mut second, _) = incoming.next().await;
         assert_eq!(first.read_u8().await.unwrap_err().kind(), io::ErrorKind::TimedOut);
         drop(first);
         assert_eq!(port.open(), 1);

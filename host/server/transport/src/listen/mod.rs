@@ -93,7 +93,8 @@ pub async fn serve_clients<S>(incoming: Incoming, routes: S, stopped: Stopped) -
 where
     S: Service<Request<Body>, Response = Response<Body>, Error = Infallible, Future: Send> + Clone + Send + 'static,
 {
-    let (builder, closing) = (client_transport(&incoming), watch::Sender::new(()));
+    let builder = client_transport(&incoming);
+    let closing = watch::Sender::new(());
     let port = incoming.port.clone();
     // The port is closed at the end of this block.
     {
@@ -109,7 +110,8 @@ where
 }
 
 fn client_transport(incoming: &Incoming) -> Builder<TokioExecutor> {
-    let (mut builder, settings) = (Builder::new(TokioExecutor::new()), &incoming.port.bounds.settings);
+    let mut builder = Builder::new(TokioExecutor::new());
+    let settings = &incoming.port.bounds.settings;
     // This time begins when the previous response has been sent.
     builder.http1().timer(TokioTimer::new()).header_read_timeout(settings.idle_time);
     builder
@@ -139,7 +141,8 @@ async fn serve_client<S>(
 ) where
     S: Service<Request<Body>, Response = Response<Body>, Error = Infallible, Future: Send> + Clone + Send + 'static,
 {
-    let (remote, for_upgrades) = (connection.connect_info(), closing.clone());
+    let remote = connection.connect_info();
+    let for_upgrades = closing.clone();
     let answer = service_fn(move |mut request: Request<hyper::body::Incoming>| {
         request.extensions_mut().insert(remote.clone());
         // A WebSocket outlasts this function. With this, it learns of the host's stop, and the host waits for it.

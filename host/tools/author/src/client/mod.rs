@@ -141,8 +141,8 @@ mod tests {
             |file| file.message_type[0].field[0].name = Some("key: u8 } fn f() {".to_owned()),
         ];
         for change in changes {
-            let (mut set, out) =
-                (FileDescriptorSet::decode(FILE_DESCRIPTOR_SET).unwrap(), tempfile::tempdir().unwrap());
+            let mut set = FileDescriptorSet::decode(FILE_DESCRIPTOR_SET).unwrap();
+            let out = tempfile::tempdir().unwrap();
             change(&mut set.file[0]);
             let error = generate(&set.encode_to_vec(), Language::Rust, out.path(), out.path()).unwrap_err();
             assert!(telegraft_ports::chain(&error).contains(" is not a "), "{error:?}");

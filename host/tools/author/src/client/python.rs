@@ -33,7 +33,8 @@ fn messages(descriptors: &[u8], files: &[FileDescriptorProto]) -> Result<Files, 
         return Err(BuildError::not_run("Python with grpcio-tools", std::io::ErrorKind::NotFound.into(), GET_PROTOC));
     }
     let folder = tempfile::tempdir().map_err(BuildError::at(std::env::temp_dir()))?;
-    let (set, out) = (folder.path().join("descriptors"), folder.path().display());
+    let set = folder.path().join("descriptors");
+    let out = folder.path().display();
     fs::write(&set, descriptors).map_err(BuildError::at(&set))?;
     let mut protoc = Command::new(interpreter());
     // Run as a program, it would prefer its own copies of files to the module's.
@@ -62,18 +63,21 @@ fn services(file: &FileDescriptorProto, files: &[FileDescriptorProto]) -> Result
     };
     let mut classes = String::new();
     for service in &file.service {
-        let (name, path) = (service.name(), full_name(file.package(), service.name()));
+        let name = service.name();
+        let path = full_name(file.package(), service.name());
         let _ = writeln!(classes, "\n\nclass {name}Client:\n    \"\"\"Calls the service {path}.\"\"\"\n");
         classes.push_str("    def __init__(self, client: _Client) -> None:\n        self._client = client\n");
         let mut live = String::new();
         for method in &service.method {
-            let (request, reply) = (class_of(method.input_type())?, class_of(method.output_type())?);
+            let request = class_of(method.input_type())?;
+            let reply = class_of(method.output_type())?;
             let (kind, result) = match (method.server_streaming(), is_read(method.options.as_ref())) {
                 (true, _) => ("subscribe", format!("_Subscription[{reply}]")),
                 (false, true) => ("read", reply.clone()),
                 (false, false) => ("write", reply.clone()),
             };
-            let (function, name) = (function_name(method.name()), method.name());
+            let function = function_name(method.name());
+            let name = method.name();
             let _ = writeln!(classes, "\n    def {function}(self, request: {request}) -> {result}:");
             let _ = writeln!(classes, "        return self._client.{kind}(\"{path}/{name}\", request, {reply})");
             if kind == "read" {

@@ -66,7 +66,8 @@ struct Stubs;
 
 impl ServiceGenerator for Stubs {
     fn generate(&mut self, service: Service, text: &mut String) {
-        let (name, path) = (&service.name, full_name(&service.package, &service.proto_name));
+        let name = &service.name;
+        let path = full_name(&service.package, &service.proto_name);
         let _ = writeln!(text, "/// Calls the service `{path}`.\n#[derive(Clone, Debug)]");
         let _ = writeln!(text, "pub struct {name}Client(pub ::telegraft_client::Client);\nimpl {name}Client {{");
         for method in &service.methods {

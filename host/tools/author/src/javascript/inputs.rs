@@ -56,7 +56,8 @@ mod tests {
     fn inputs_follow_the_sources_and_are_unknown_after_an_edit_during_the_build() {
         let inputs = |before: &str, after: &str, component: &str| {
             let folder = tempfile::tempdir().unwrap();
-            let (source, out) = (folder.path().join("source"), folder.path().join("out"));
+            let source = folder.path().join("source");
+            let out = folder.path().join("out");
             fs::write(&source, before).unwrap();
             let build = || fs::write(&source, after).and(fs::write(&out, component)).map_err(BuildError::at(&out));
             note(&Generated::of(folder.path()).unwrap(), &[&source], &out, build).unwrap();

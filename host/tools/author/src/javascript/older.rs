@@ -36,7 +36,8 @@ pub(super) fn build(
         command
     };
     say("Bundling the sources");
-    let (bundle, alone) = (made.path("bundle.js"), made.path("main.mjs"));
+    let bundle = made.path("bundle.js");
+    let alone = made.path("main.mjs");
     let entry = project.join("telegraft").join("component.js");
     tool::run(esbuild(&entry, &bundle).arg("--log-level=warning"), "esbuild", AGAIN, say)?;
     tool::run(esbuild(main, &alone).arg("--log-level=error"), "esbuild", AGAIN, say)?;
@@ -52,6 +53,7 @@ pub(super) fn build(
     command.arg(&bundle).arg("--wit").arg(wit_folder(project)).args(["--world-name", world]);
     // The component would import every interface that is not disabled, and hosts provide none of them.
     command.args(["--disable", "stdio", "random", "clocks", "http", "fetch-event", "--out"]).arg(out);
-    let (wit, lock) = (wit_folder(project).join("machine.wit"), project.join("package-lock.json"));
+    let wit = wit_folder(project).join("machine.wit");
+    let lock = project.join("package-lock.json");
     inputs::note(made, &[&bundle, &alone, &wit, &lock], out, || tool::run(&mut command, "componentize-js", AGAIN, say))
 }

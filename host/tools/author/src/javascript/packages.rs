@@ -71,7 +71,8 @@ pub(crate) fn root_of(module: &Path) -> Option<PathBuf> {
 
 /// Whether pnpm has installed a folder's packages, or will do so because the folder is in its workspace and has no lock file of npm.
 pub(crate) fn uses_pnpm(folder: &Path) -> bool {
-    let (folders, has_other) = (upward(folder), folder.join("package-lock.json").exists());
+    let folders = upward(folder);
+    let has_other = folder.join("package-lock.json").exists();
     folders.iter().any(|above| {
         let member = folders[0].strip_prefix(above).unwrap_or(folder).display().to_string();
         let importer = format!("\n  {}:", if member.is_empty() { "." } else { member.as_str() });
@@ -83,7 +84,8 @@ pub(crate) fn uses_pnpm(folder: &Path) -> bool {
 /// The file that defines the nearest workspace around a folder.
 fn workspace_of(folder: &Path) -> Option<PathBuf> {
     upward(folder).into_iter().find_map(|above| {
-        let (pnpm, npm) = (above.join("pnpm-workspace.yaml"), above.join("package.json"));
+        let pnpm = above.join("pnpm-workspace.yaml");
+        let npm = above.join("package.json");
         if pnpm.exists() { Some(pnpm) } else { text(&npm).contains("\"workspaces\":").then_some(npm) }
     })
 }
@@ -115,7 +117,8 @@ pub(crate) fn supply(root: &Path) -> Result<(), BuildError> {
 ///
 /// Fails if Node.js is missing, or if npm or pnpm fails.
 pub fn prepare(root: &Path, say: &mut dyn FnMut(&str)) -> Result<String, BuildError> {
-    let (made, file) = (Generated::of(root)?, root.join("package.json"));
+    let made = Generated::of(root)?;
+    let file = root.join("package.json");
     let package = fs::read_to_string(&file).map_err(BuildError::at(&file))?;
     let parsed: Value = serde_json::from_str(&package).unwrap_or_default();
     let digests = if has_library(root) { LIBRARY_DIGESTS.as_str() } else { "" };
@@ -201,7 +204,8 @@ pub(crate) fn add_library(project: &Path, say: &mut dyn FnMut(&str)) -> Result<(
 
 /// The arguments of `npm pkg set` and of `npm pkg delete`.
 fn changes(ours: &Value) -> (Vec<String>, Vec<String>) {
-    let (mut set, mut deleted) = (vec![format!("dependencies[{LIBRARY}]=file:{FOLDER}")], Vec::new());
+    let mut set = vec![format!("dependencies[{LIBRARY}]=file:{FOLDER}")];
+    let mut deleted = Vec::new();
     for section in ["devDependencies", "overrides"] {
         let dropped = DROPPED.into_iter().filter(|name| ours[section].get(name).is_some());
         deleted.extend(dropped.map(|name| format!("{section}[{name}]")));

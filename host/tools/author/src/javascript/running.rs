@@ -64,7 +64,8 @@ impl Running {
         };
         // If it has ended, its output says why.
         let _ = running.child.stdin.as_ref().map(|mut input| writeln!(input, "{arguments}"));
-        let (mut lines, mut line) = (Vec::new(), Vec::new());
+        let mut lines = Vec::new();
+        let mut line = Vec::new();
         let failed = |status: String, lines: Vec<String>| BuildError::ToolFailed {
             tool: TOOL.to_owned(),
             status,

@@ -15,7 +15,8 @@ const EXPLAINED: (&str, &str) = ("A module has no files, sockets or processes.",
 /// The module with these texts. One with an older library stays as it is.
 pub(super) fn completed(module: &[u8], linked: &Linked<'_>) -> Result<Vec<u8>, gimli::Error> {
     let mut changed = module.to_vec();
-    let (places, (start, blanks)) = (places::of_methods(linked)?, HANDLER_LINE);
+    let places = places::of_methods(linked)?;
+    let (start, blanks) = HANDLER_LINE;
     for (at, _) in find(module, linked, start.as_bytes()) {
         let rest = &mut changed[at + start.len()..];
         let (name, rest) = rest.split_at_mut(rest.iter().position(|byte| *byte == b' ').unwrap_or(0));

@@ -33,7 +33,8 @@ const LOOP_HEAD_MAX: usize = 64;
 /// If the module calls a function that no host has. The message names the caller.
 pub(super) fn finish(bytes: &[u8]) -> Result<Vec<u8>, Failure> {
     let linked = Linked::read(bytes)?;
-    let (places, stand_ins) = (Places::of(&linked)?, stand_ins::find(&linked));
+    let places = Places::of(&linked)?;
+    let stand_ins = stand_ins::find(&linked);
     let used = used(&linked, &stand_ins, &places)?;
     // An import of JavaScript gets a body, and imports must have the first indexes.
     let stays_import = |index: &u32| {
@@ -138,12 +139,14 @@ impl Writer<'_> {
 
     /// Copies a function, and returns it with its name and line table.
     fn copy(&mut self, body: &FunctionBody<'_>, places: &Places<'_>) -> Result<(Function, String), Failure> {
-        let (mut function, mut table) =
-            (self.new_function_with_parsed_locals(body)?, places.table(body.range().start)?);
+        let mut function = self.new_function_with_parsed_locals(body)?;
+        let mut table = places.table(body.range().start)?;
         // The loops that have no place yet, and the number of instructions since the newest.
-        let (mut loops, mut head) = (Vec::new(), 0);
+        let mut loops = Vec::new();
+        let mut head = 0;
         for operator in body.get_operators_reader()?.into_iter_with_offsets() {
-            let ((operator, at), offset) = (operator?, function.byte_len());
+            let (operator, at) = operator?;
+            let offset = function.byte_len();
             match operator {
                 Operator::Loop { .. } => {
                     loops.push(offset);

@@ -41,7 +41,8 @@ pub(super) struct Linked<'a> {
 impl<'a> Linked<'a> {
     /// Reads a valid module.
     pub(super) fn read(bytes: &'a [u8]) -> Result<Self> {
-        let (mut linked, mut type_indexes) = (Self::default(), Vec::new().into_iter());
+        let mut linked = Self::default();
+        let mut type_indexes = Vec::new().into_iter();
         for payload in Parser::new(0).parse_all(bytes) {
             match payload? {
                 Payload::TypeSection(types) => {

@@ -136,7 +136,8 @@ fn require_target(project: &Path) -> Result<(), BuildError> {
         let advice = format!(
             "rustup target add {TARGET}\n  (if Rust is not from rustup: install the distribution's package of the standard library for {TARGET})"
         );
-        let (tool, problem) = (format!("Rust's target {TARGET}"), "it is not installed".to_owned());
+        let tool = format!("Rust's target {TARGET}");
+        let problem = "it is not installed".to_owned();
         return Err(BuildError::MissingTool { tool, problem, advice, source: None });
     }
     Ok(())

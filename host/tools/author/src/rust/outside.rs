@@ -51,7 +51,8 @@ mod tests {
     #[test]
     fn a_wrapper_of_the_user_gets_the_compiler_in_any_folder() {
         for (own, expected) in [("", "a\n"), ("echo", "echo a\n"), ("./echo", "echo a\n")] {
-            let (folder, mut cargo) = (tempfile::tempdir().unwrap(), Command::new("sh"));
+            let folder = tempfile::tempdir().unwrap();
+            let mut cargo = Command::new("sh");
             cargo.current_dir("/bin").args(["-c", "cd / && sh \"$RUSTC_WRAPPER\" echo a"]);
             wrap_compiler(&mut cargo, folder.path(), Path::new(own)).unwrap();
             assert_eq!(cargo.output().unwrap().stdout, expected.as_bytes(), "{own}");

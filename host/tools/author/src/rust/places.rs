@@ -89,7 +89,8 @@ fn dwarf<'a>(linked: &Linked<'a>) -> Result<Dwarf<EndianSlice<'a, LittleEndian>>
 
 /// Where the author's methods of traits begin, such as `src/lib.rs:33`, by trait and method: `Polls::vote`.
 pub(super) fn of_methods(linked: &Linked<'_>) -> Result<HashMap<String, BTreeSet<String>>, gimli::Error> {
-    let (dwarf, mut places) = (dwarf(linked)?, HashMap::<_, BTreeSet<_>>::new());
+    let dwarf = dwarf(linked)?;
+    let mut places = HashMap::<_, BTreeSet<_>>::new();
     let mut headers = dwarf.units();
     while let Some(header) = headers.next()? {
         let unit = dwarf.unit(header)?;

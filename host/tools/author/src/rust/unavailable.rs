@@ -39,7 +39,8 @@ pub(super) fn warn(project: &Path, dependencies: &Path, say: &mut dyn FnMut(&str
 /// The line, the function and the advice for each use in a file, except in items that are only for tests or for other targets.
 fn uses(source: &str) -> Vec<(usize, String, &'static str)> {
     let (lines, tokens): (Vec<usize>, Vec<&str>) = tokens(source).into_iter().unzip();
-    let (mut found, mut at) = (Vec::new(), 0);
+    let mut found = Vec::new();
+    let mut at = 0;
     while let Some(rest) = tokens.get(at..).filter(|rest| !rest.is_empty()) {
         match rest {
             ["#", "[", "test", ..]
@@ -72,7 +73,9 @@ fn item_length(tokens: &[&str]) -> usize {
 
 /// The words and the other characters of a file, with their lines, without comments and literals.
 fn tokens(source: &str) -> Vec<(usize, &str)> {
-    let (mut tokens, mut rest, mut line) = (Vec::new(), source, 1);
+    let mut tokens = Vec::new();
+    let mut rest = source;
+    let mut line = 1;
     while let Some(first) = rest.chars().next() {
         let word = rest.find(|it: char| !it.is_alphanumeric() && it != '_').unwrap_or(rest.len());
         let skipped = skipped(rest, word);

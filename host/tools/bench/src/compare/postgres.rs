@@ -87,7 +87,8 @@ pub struct PostgresArgs {
 
 /// Runs the comparison, and prints its table and its JSON line.
 pub async fn run(args: &PostgresArgs, timeout: Timeout, output: Output) -> Result<(), Failure> {
-    let (module, site) = (read(&args.module)?, &args.turns.site);
+    let module = read(&args.module)?;
+    let site = &args.turns.site;
     let programs = postgres::Programs::in_folder(args.postgres.as_deref())?;
     let version = args.systems.contains(&System::Postgres).then(|| programs.version()).transpose()?;
     let of_row = |&row: &Row| in_rounds(&args.systems, args.turns.rounds).map(move |system| (row, system));

@@ -94,7 +94,9 @@ fn explanations_name_the_first_wrong_response() {
 #[test]
 fn recordings_are_read_completely() {
     let folder = recordings();
-    let (mut answered, mut unknown, mut dropped) = (0, 0, 0);
+    let mut answered = 0;
+    let mut unknown = 0;
+    let mut dropped = 0;
     for number in 0..RECORDINGS {
         for operation in read(&folder.join(format!("etcd_{number:03}.log"))).operations() {
             match operation.outcome {

@@ -186,7 +186,8 @@ fn compare<O: Object, M>(
 where
     M: Model<Op = O::Op, Ret = O::Ret>,
 {
-    let (mut linearizable, mut not) = (0, 0);
+    let mut linearizable = 0;
+    let mut not = 0;
     for seed in seeds {
         let mut rng = Rng::with_seed(seed);
         let operations = rng.usize(2..=7);

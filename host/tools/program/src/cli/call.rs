@@ -310,7 +310,8 @@ async fn write(
     payload: Bytes,
     session: &Session,
 ) -> Result<CallReply, Failure> {
-    let (client, operation) = (client(connection, &others(target, connection))?, session.operation(method));
+    let client = client(connection, &others(target, connection))?;
+    let operation = session.operation(method);
     let reply = operation.wait(client.write_bytes(method, payload, session.id())).await;
     reply.map_err(|error| operation.failure(&status(error)).with_entry(&connection.machine))
 }

@@ -72,7 +72,8 @@ struct Printer {
 /// Prints events until there were enough, the output is closed, or the subscription cannot be resumed.
 pub async fn run(target: &Target, args: &WatchArgs, output: Output) -> Result<(), Failure> {
     let connection = target.connect().await?;
-    let (asked, hosts) = (args.asked(&connection).await?, hosts(target, &connection).await?);
+    let asked = args.asked(&connection).await?;
+    let hosts = hosts(target, &connection).await?;
     // Hosts that do not answer leave time for others.
     let attempt_timeout = target.timeout.usual();
     let timeout = attempt_timeout.saturating_mul(hosts.len().min(3) as u32);
@@ -81,7 +82,8 @@ pub async fn run(target: &Target, args: &WatchArgs, output: Output) -> Result<()
     let client = Client::with_channels(channels, options).map_err(anyhow::Error::from)?;
     let mut events = client.machine(&target.machine).events(asked).await.map_err(failure)?;
     let mut printer = Printer { origin: String::new(), methods: Vec::new(), output };
-    let (mut step, mut left) = (Ok::<_, Error>(Step::Resumed), args.count.unwrap_or(u64::MAX));
+    let mut step = Ok::<_, Error>(Step::Resumed);
+    let mut left = args.count.unwrap_or(u64::MAX);
     loop {
         match step {
             Ok(Step::Resumed) => {
@@ -134,8 +136,9 @@ fn failure(error: Error) -> Failure {
 
 impl WatchArgs {
     async fn asked(&self, connection: &Connection) -> Result<WatchEvents, Failure> {
-        let (topics, prefixes, after) =
-            (self.topics.clone(), self.prefix.clone(), self.after.clone().unwrap_or_default());
+        let topics = self.topics.clone();
+        let prefixes = self.prefix.clone();
+        let after = self.after.clone().unwrap_or_default();
         let mut asked = WatchEvents { topics, prefixes, after, ..WatchEvents::default() };
         if let Some(name) = &self.method {
             let method = typed(connection, name).await?;
@@ -148,7 +151,8 @@ impl WatchArgs {
 
 impl Printer {
     fn line(&self, event: &Event) -> String {
-        let (Event { position, topic, .. }, time) = (event, time_text(event.time_us));
+        let Event { position, topic, .. } = event;
+        let time = time_text(event.time_us);
         let (kind, payload) = decoded(&self.methods, topic, &event.payload);
         if self.output.json {
             return json!({ "position": position, "origin": self.origin, "time": time, "topic": topic, kind: payload })

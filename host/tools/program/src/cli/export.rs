@@ -250,7 +250,8 @@ async fn receive(
     let request = connection.request_within(request, TIMEOUT);
     let mut parts = ExportsClient::new(connection.channel.clone()).export(request).await.map_err(failed)?.into_inner();
     show("{spinner} reading the machine: {bytes}");
-    let (mut exported, mut received) = (None, 0);
+    let mut exported = None;
+    let mut received = 0;
     loop {
         let part = tokio::time::timeout(target.timeout.or(TIMEOUT), parts.message()).await;
         let part = part.map_err(|_| Failure::refused("the export is incomplete: the host sends nothing"))?;

@@ -207,8 +207,10 @@ pub async fn replace(connection: &Connection, name: &str, to: &str, force: bool)
 }
 
 async fn take_place(connection: &Connection, name: &str, to: &str, force: bool) -> Result<MachineInfo, Failure> {
-    let (begun, group) = (Instant::now(), find(connection, name).await?.map(|machine| machine.group));
-    let (mut reported, mut in_doubt) = (begun, None);
+    let begun = Instant::now();
+    let group = find(connection, name).await?.map(|machine| machine.group);
+    let mut reported = begun;
+    let mut in_doubt = None;
     loop {
         let request =
             connection.request(RenameMachine { name: name.to_owned(), to: to.to_owned(), replace: true, force });
@@ -238,8 +240,10 @@ async fn take_place(connection: &Connection, name: &str, to: &str, force: bool) 
 
 /// Waits until a restored machine has been copied to its voters, so that it takes writes. Returns it as it is then.
 pub async fn until_copied(connection: &Connection, mut machine: MachineInfo) -> Result<MachineInfo, Failure> {
-    let (begun, name) = (Instant::now(), machine.name.clone());
-    let (mut reported, mut answered) = (begun, begun);
+    let begun = Instant::now();
+    let name = machine.name.clone();
+    let mut reported = begun;
+    let mut answered = begun;
     while machine.awaits_copies {
         let has = format!("the data of {name} is on {} of {} hosts", machine.voters.len(), machine.replicas);
         if begun.elapsed() >= connection.timeout.or(COPY_TIMEOUT) {
@@ -353,7 +357,8 @@ pub async fn snapshot(target: &Target, args: &SnapshotArgs, output: Output) -> R
         let taken = Operation::repeatable("taking a snapshot").run(own.machines().snapshot(request)).await?;
         let TakenSnapshot { host_id, index, bytes, duration_ms, existed } = taken;
         let name = if own.machine.is_empty() { MAIN_NAME } else { &own.machine };
-        let (at, size) = (grouped(index), HumanBytes(bytes));
+        let at = grouped(index);
+        let size = HumanBytes(bytes);
         let text = match (many::is_prefix(machine), existed) {
             (true, true) => format!("host {host_id} has a snapshot already, and no entry since"),
             (true, false) => format!("host {host_id} took a snapshot"),

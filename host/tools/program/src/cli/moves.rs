@@ -21,8 +21,10 @@ pub async fn until_done(
     step: impl AsyncFn(bool) -> Result<Option<String>, Status>,
     output: Output,
 ) -> Result<(), Failure> {
-    let (mut answered, mut reported) = (Instant::now(), Instant::now());
-    let (mut is_first, mut continues) = (true, false);
+    let mut answered = Instant::now();
+    let mut reported = Instant::now();
+    let mut is_first = true;
+    let mut continues = false;
     loop {
         match step(continues).await {
             Ok(None) => return Ok(()),

@@ -172,7 +172,8 @@ pub fn config(args: &SettingArgs, output: Output) -> Result<(), Failure> {
 
 /// Adds each key's description to a settings file, as a comment above the key.
 fn described(text: &str) -> String {
-    let (mut table, mut described) = (String::new(), String::new());
+    let mut table = String::new();
+    let mut described = String::new();
     for line in text.lines() {
         if let Some(name) = line.strip_prefix('[').and_then(|rest| rest.strip_suffix(']')) {
             table = format!("{name}.");

@@ -115,8 +115,8 @@ async fn run_for_prefix(target: &Target, args: &SqlArgs, asked: &SelectRows, out
     }
     let (selected, parts) = select_all(target, async |own: &Connection| select(own, asked).await).await?;
     if output.json {
-        let (mut report, mut result) =
-            (parts.to_json(|part| json!({ "index": part.index, "rows": part.rows })), as_json(&selected));
+        let mut report = parts.to_json(|part| json!({ "index": part.index, "rows": part.rows }));
+        let mut result = as_json(&selected);
         for key in ["columns", "rows", "truncated"] {
             report[key] = result[key].take();
         }

@@ -61,7 +61,8 @@ pub async fn run(target: &Target, command: &SqlCommand, output: Output) -> Resul
     if !command.write {
         return sql::run(target, &command.read, output).await;
     }
-    let (sql, is_one) = (command.read.text()?, !many::is_prefix(&target.machine));
+    let sql = command.read.text()?;
+    let is_one = !many::is_prefix(&target.machine);
     if command.dry_run {
         let work = async |own: Connection| dry_run(&own, &sql).await.map(|tried| report(&tried, is_one));
         let tried = many::run_or_one(target, "trying the statement", output, work).await;
@@ -83,7 +84,8 @@ async fn change_all(
     work: impl AsyncFn(Connection) -> Result<Done, Failure>,
 ) -> Result<(), Failure> {
     let selection = Selection::of(target, &target.machine).await?;
-    let (mut signals, is_interrupted) = (StopSignals::without_hangup()?, Cell::new(false));
+    let mut signals = StopSignals::without_hangup()?;
+    let is_interrupted = Cell::new(false);
     let unless_interrupted = async |own: Connection| match is_interrupted.get() {
         true => Err(Failure::refused("interrupted: the statement was not sent")),
         false => work(own).await,
@@ -130,7 +132,8 @@ async fn change(target: &Target, mut connection: Connection, sql: &str) -> Resul
         origin: located.origin,
     };
     let attempts = async {
-        let (begun, mut doubt) = (Instant::now(), None);
+        let begun = Instant::now();
+        let mut doubt = None;
         loop {
             let status = match connection.data().change(connection.request_within(request.clone(), TIMEOUT)).await {
                 Ok(reply) => return Ok(reply.into_inner()),
@@ -138,7 +141,8 @@ async fn change(target: &Target, mut connection: Connection, sql: &str) -> Resul
                 Err(status) if was_rejected(&status) => return Err(status),
                 Err(status) => status,
             };
-            let (is_doubtful, is_passing) = (may_have_been_done(&status), status.code() == Code::Unavailable);
+            let is_doubtful = may_have_been_done(&status);
+            let is_passing = status.code() == Code::Unavailable;
             let patience =
                 connection.timeout.or(if is_doubtful || doubt.is_some() { PATIENCE_IN_DOUBT } else { PATIENCE });
             if !(is_doubtful || is_passing) || begun.elapsed() >= patience {
@@ -157,7 +161,8 @@ async fn change(target: &Target, mut connection: Connection, sql: &str) -> Resul
 
 async fn dry_run(connection: &Connection, sql: &str) -> Result<TriedRows, Failure> {
     let asked = ChangeRows { machine: connection.machine.clone(), sql: sql.to_owned(), ..ChangeRows::default() };
-    let (mut client, doing) = (connection.data(), "trying the statement");
+    let mut client = connection.data();
+    let doing = "trying the statement";
     let tried =
         Operation::repeatable(doing).wait(client.dry_run(connection.request_within(asked, REBUILD_TIMEOUT))).await;
     tried.map(tonic::Response::into_inner).map_err(|status| advised(Failure::of_read(doing, &status), &status))
@@ -193,7 +198,8 @@ fn report(tried: &TriedRows, is_one: bool) -> Done {
         lines.push(format!("{} in all, with those that triggers, foreign keys or REPLACE change", counted(all, "row")));
     }
     let cost = format!(" of the state at index {}; writes would wait {}", grouped(tried.index), elapsed(tried.time_ns));
-    let (changed, cost) = (counted(tried.changed, "row"), if is_one { &*cost } else { "" });
+    let changed = counted(tried.changed, "row");
+    let cost = if is_one { &*cost } else { "" };
     lines.push(format!("dry run: the statement would change {changed}{cost}. Nothing was changed"));
     let tables: Vec<Value> = tried.tables.iter().map(table_json).collect();
     let json = json!({ "dry_run": true, "changed": tried.changed, "index": tried.index, "time_ns": tried.time_ns, "tables": tables });

@@ -136,7 +136,8 @@ pub async fn run(target: &Target, command: &WebhookCommand, output: Output) -> R
     let (webhook, told) = match command {
         WebhookCommand::List => return list(target, output).await,
         WebhookCommand::Create(args) => {
-            let (new, connection) = (args.request(&target.machine)?, connect(target).await?);
+            let new = args.request(&target.machine)?;
+            let connection = connect(target).await?;
             let has_options = new.request_bytes > 0 || new.omit_oversized;
             let operation = Operation::new("creating the webhook", "webhook list");
             let created = operation.wait(connection.webhooks().create(connection.request(new))).await;
@@ -326,7 +327,8 @@ pub fn print(webhooks: &[Webhook], output: Output) {
 
 /// Says for which machines a prefix's webhook does not work, and introduces the failure of the first.
 fn troubles(WebhookMachines { count, failing, stopped, troubled }: &WebhookMachines) -> String {
-    let (all, first) = (counted((*count).into(), "machine"), troubled.first().map_or("", String::as_str));
+    let all = counted((*count).into(), "machine");
+    let first = troubled.first().map_or("", String::as_str);
     let more = if troubled.len() as u64 == u64::from(*failing) + u64::from(*stopped) { "" } else { " and others" };
     format!(
         "of {all}, it fails for {failing} and has stopped for {stopped}: {}{more}\n  {first}: ",

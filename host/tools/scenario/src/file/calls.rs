@@ -75,7 +75,8 @@ impl Reader<'_> {
     pub(super) fn outside(&self, raw: &RawFile) -> Result<Outside, Mistake> {
         let mut mishaps = Mishaps::default();
         if let Some(raw) = &raw.calls {
-            let (given, span) = (raw.get_ref(), raw.span());
+            let given = raw.get_ref();
+            let span = raw.span();
             mishaps = Mishaps {
                 lose: self.rate(&span, "calls.lose", given.lose, mishaps.lose)?,
                 repeat: self.rate(&span, "calls.repeat", given.repeat, mishaps.repeat)?,
@@ -89,7 +90,8 @@ impl Reader<'_> {
     }
 
     fn server(&self, raw: &Spanned<RawServer>) -> Result<Server, Mistake> {
-        let (RawServer { url, method, when, answers }, span) = (raw.get_ref(), raw.span());
+        let RawServer { url, method, when, answers } = raw.get_ref();
+        let span = raw.span();
         let when = json(when.as_ref()).or_else(|why| self.wrong(&span, why))?;
         let checked = when.iter().try_for_each(|when| check_fields("when", when, REQUEST_FIELDS));
         check_url(url).and(checked).or_else(|why| self.wrong(&span, why))?;
@@ -162,7 +164,8 @@ impl Reader<'_> {
                 Given::Reply(value)
             }
             (None, None, Some(RawCallError { code, message, may_have_arrived })) => {
-                let (code, message) = (code_of_a_call(code)?, message.clone());
+                let code = code_of_a_call(code)?;
+                let message = message.clone();
                 Given::Error(CallError { code, message, may_have_arrived: *may_have_arrived })
             }
             _ => {
@@ -175,7 +178,8 @@ impl Reader<'_> {
 
     /// Reads which calls of `to` a step selects, and what it expects and saves. Such calls have these fields.
     fn looking(&mut self, step: &RawStep, to: &str, fields: &[&str]) -> Result<Looking, Why> {
-        let (when, expect) = (json(step.when.as_ref())?, json(step.expect.as_ref())?);
+        let when = json(step.when.as_ref())?;
+        let expect = json(step.expect.as_ref())?;
         when.iter().try_for_each(|when| check_fields("when", when, fields))?;
         self.check_known(when.iter().chain(&expect).chain([&Value::from(to)]).flat_map(uses))?;
         let filter = Filter { to: to.to_owned(), method: step.method.clone(), from: step.machine.clone(), when };

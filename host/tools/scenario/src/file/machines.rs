@@ -47,11 +47,13 @@ impl Reader<'_> {
         let named = |name: &Spanned<String>| check_name(name.get_ref()).or_else(|why| self.wrong(&name.span(), why));
         raw.machine.as_ref().map(named).transpose()?;
         let first = Declared::new(raw.machine.as_ref().map_or(MAIN, |name| name.get_ref()), module);
-        let (settings, uploads) = (self.settings(&raw.settings)?, self.uploads(&raw.files)?);
+        let settings = self.settings(&raw.settings)?;
+        let uploads = self.uploads(&raw.files)?;
         let mut all = vec![Declared { settings, uploads, roles: raw.roles.clone(), ..first }];
         for (name, machine) in &raw.machines {
             named(name)?;
-            let (span, name) = (name.span(), name.get_ref());
+            let span = name.span();
+            let name = name.get_ref();
             if *name == all[FIRST].name {
                 let why =
                     format!("{name} has the module under test: put its settings and roles at the top of the file");
@@ -67,7 +69,8 @@ impl Reader<'_> {
                     made.with_context(|| format!("machine {name}")).or_else(|error| self.wrong(&file.span(), error))?
                 }
             };
-            let (settings, roles) = (self.settings(&machine.settings)?, machine.roles.clone());
+            let settings = self.settings(&machine.settings)?;
+            let roles = machine.roles.clone();
             all.push(Declared { name: name.clone(), module, settings, roles, uploads: self.uploads(&machine.files)? });
         }
         Ok(all)
@@ -76,7 +79,8 @@ impl Reader<'_> {
     fn settings(&self, raw: &RawSettings) -> Result<BTreeMap<String, String>, Mistake> {
         let mut all = BTreeMap::new();
         for (name, value) in raw {
-            let (span, name): (Range<usize>, _) = (name.span(), name.get_ref());
+            let span: Range<usize> = name.span();
+            let name = name.get_ref();
             let value = match value {
                 Value::String(text) => text.clone(),
                 Value::Integer(number) => number.to_string(),
@@ -99,8 +103,10 @@ impl Reader<'_> {
     fn uploads(&self, raw: &RawUploads) -> Result<Vec<Body>, Mistake> {
         let mut all = Vec::new();
         for (key, file) in raw {
-            let (id, lasts_us) = (key.get_ref().clone(), u64::MAX);
-            let (name, uploader) = (file.name.clone().unwrap_or_else(|| id.clone()), file.uploader.clone());
+            let id = key.get_ref().clone();
+            let lasts_us = u64::MAX;
+            let name = file.name.clone().unwrap_or_else(|| id.clone());
+            let uploader = file.uploader.clone();
             let content_type = file.r#type.as_deref().unwrap_or("application/octet-stream").to_owned();
             if !(1..=64).contains(&id.len()) || [&name, &content_type, &uploader].iter().any(|text| text.len() > 255) {
                 return self.wrong(&key.span(), "the id of a file has 1 to 64 bytes, and its other texts at most 255");

@@ -56,7 +56,8 @@ fn machines_get_each_call_once_and_in_order_during_faults() {
     );
     let events = passes(&scenario, 6).tally.events;
     assert!(["lose-call", "repeat-call", "delay-call"].iter().all(|name| events[name] >= 3), "{events:?}");
-    let (told, silent) = (scenario.play(1, true), scenario.play(1, false));
+    let told = scenario.play(1, true);
+    let silent = scenario.play(1, false);
     assert_eq!(told.digest, silent.digest);
     assert!(told.story.iter().any(|line| line.contains("bank/b: HOST")), "{:#?}", told.story);
 }

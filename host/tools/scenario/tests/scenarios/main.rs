@@ -120,7 +120,8 @@ fn the_lowest_seed_that_fails_is_reported() {
 #[test]
 fn a_replayed_seed_gives_exactly_the_same_events() {
     let scenario = kv(&format!("[chaos]\n{PUTS}"));
-    let (mut digests, mut stories) = (Vec::new(), Vec::new());
+    let mut digests = Vec::new();
+    let mut stories = Vec::new();
     for seed in [3, 4, 3] {
         let played = scenario.play(seed, true);
         assert!(played.wrong.is_none(), "{:?}", played.wrong);

@@ -122,7 +122,8 @@ fn steps_about_calls_that_are_not_possible() {
 #[test]
 fn a_module_whose_check_of_a_write_is_no_read_is_refused() {
     // The option `telegraft_check` of `RunChecked`, as it is encoded.
-    let (mut module, option) = (telegraft_modules::BEACON.to_vec(), b"\xa2\xe0\x19\x05Admit");
+    let mut module = telegraft_modules::BEACON.to_vec();
+    let option = b"\xa2\xe0\x19\x05Admit";
     let at = module.windows(option.len()).position(|bytes| bytes == option).unwrap();
     module[at + 4..][..5].copy_from_slice(b"Other");
     let said = chain(&telegraft_scenario::Module::new(bytes::Bytes::from(module)).err().unwrap());

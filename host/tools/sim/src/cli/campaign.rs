@@ -120,7 +120,8 @@ fn all(arguments: &Arguments, first: u64, machine: MachineKind) -> Result<(Tally
     let cores = std::thread::available_parallelism().map_or(1, usize::from);
     let jobs = if arguments.jobs == 0 { cores } else { arguments.jobs };
     let bar = bar(arguments.seeds, "seeds");
-    let (next, ran) = (AtomicU64::new(0), AtomicU64::new(0));
+    let next = AtomicU64::new(0);
+    let ran = AtomicU64::new(0);
     let collected = Mutex::new((Tally::default(), Vec::new()));
     let worker = || -> Result<()> {
         loop {

@@ -50,7 +50,8 @@ pub fn run(arguments: &Arguments) -> Result<bool> {
     let shipped = classes.iter().filter(|class| !is_ours(class)).count();
     let hunts = hunt_all(&classes, arguments)?;
 
-    let (mut found, mut ours_found) = (0, 0);
+    let mut found = 0;
+    let mut ours_found = 0;
     let mut sound = true;
     if !arguments.json {
         println!(

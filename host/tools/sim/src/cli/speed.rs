@@ -19,7 +19,9 @@ pub fn run(arguments: &Arguments) -> Result<bool> {
     for (machine, name) in [(MachineKind::Wasm, "with the Wasm guest"), (MachineKind::Plain, "with a plain machine")] {
         // The first run compiles the modules.
         Run { voters: 3, ..Run::of(arguments.first, machine) }.report()?;
-        let (begun, mut simulated, mut operations) = (Instant::now(), 0, 0);
+        let begun = Instant::now();
+        let mut simulated = 0;
+        let mut operations = 0;
         for seed in arguments.first..arguments.first + arguments.seeds {
             let report = Run { voters: 3, ..Run::of(seed, machine) }.report()?;
             if let Some(violation) = report.violation {
@@ -28,7 +30,8 @@ pub fn run(arguments: &Arguments) -> Result<bool> {
             simulated += report.tally.simulated;
             operations += report.tally.operations;
         }
-        let (seconds, simulated) = (begun.elapsed().as_secs_f64(), simulated as f64 / 1e6);
+        let seconds = begun.elapsed().as_secs_f64();
+        let simulated = simulated as f64 / 1e6;
         println!(
             "three nodes {name}: {:.0} simulated seconds per second on one core ({simulated:.0} s in {seconds:.2} s, {:.1} operations per simulated second)",
             simulated / seconds,

@@ -401,7 +401,8 @@ impl Storage for LogDisk {
 
 /// The terms of all entries that a reader sees, by index. For tests and traces.
 pub fn terms(disk: &LogDisk) -> BTreeMap<Index, Term> {
-    let (low, high) = (disk.first_index(), disk.last_index());
+    let low = disk.first_index();
+    let high = disk.last_index();
     (low..=high).filter_map(|index| Some((index, disk.term(index).ok()?))).collect()
 }
 

@@ -51,8 +51,10 @@ pub fn read(file: &[u8], mut take: impl FnMut(Record)) -> usize {
 
 fn read_one(rest: &[u8]) -> Option<(Record, usize)> {
     let mut head = rest.get(..HEAD_BYTES)?;
-    let (magic, length, head_crc, body_crc) =
-        (head.get_u32_le(), head.get_u32_le(), head.get_u32_le(), head.get_u32_le());
+    let magic = head.get_u32_le();
+    let length = head.get_u32_le();
+    let head_crc = head.get_u32_le();
+    let body_crc = head.get_u32_le();
     if magic != MAGIC || crc32c::crc32c(&rest[..8]) != head_crc {
         return None;
     }
@@ -135,14 +137,16 @@ fn get_body(mut body: &[u8]) -> Option<Record> {
         record.base = Some((number(body)?, number(body)?));
     }
     if has(HAS_SNAPSHOT) {
-        let (index, term) = (number(body)?, number(body)?);
+        let index = number(body)?;
+        let term = number(body)?;
         record.write.snapshot = Some(SnapshotMeta { index, term, conf_state: get_conf(body)? });
     }
     if has(HAS_CONF) {
         record.write.conf_state = Some(ConfAt { index: number(body)?, conf_state: get_conf(body)? });
     }
     for _ in 0..body.try_get_u32_le().ok()? {
-        let (term, index) = (number(body)?, number(body)?);
+        let term = number(body)?;
+        let index = number(body)?;
         let kind = match body.try_get_u8().ok()? {
             0 => EntryKind::Normal,
             1 => EntryKind::ConfChange,

@@ -63,9 +63,11 @@ impl Judge {
         let newest = changes.fold(committed.clone(), |members, entry| members.after(entry).unwrap_or(members));
         let apart = if used.index == newest.index { None } else { used.quorum_apart_from(&newest) };
         if let Some(quorum) = apart {
-            let (id, role) = (process.id, raft.role());
+            let id = process.id;
+            let role = raft.role();
             let voters = |members: &Members| format!("{:?} of entry {}", members.voters, members.index);
-            let (used, newest) = (voters(used), voters(&newest));
+            let used = voters(used);
+            let newest = voters(&newest);
             let what = format!(
                 "node {id} is {role:?} with the voters {used}, and its log has the voters {newest}: these have a quorum \
                  without any node of its quorum {quorum:?}"
@@ -79,7 +81,9 @@ impl Judge {
     /// Checks that a voter does not refuse the candidate for which it has voted in this term: the first response may have been
     /// lost (Raft, figure 2). It may refuse once a leader of this term has made its log longer than the request says.
     pub(super) fn keeps_its_vote(&mut self, message: &Message) -> Result<(), Violation> {
-        let (voter, candidate, term): (NodeId, NodeId, Term) = (message.from, message.to, message.term);
+        let voter: NodeId = message.from;
+        let candidate: NodeId = message.to;
+        let term: Term = message.term;
         match message.kind {
             MessageKind::Append | MessageKind::Snapshot => drop(self.replicated.insert(term)),
             MessageKind::VoteResponse if message.reject && !self.replicated.contains(&term) => {

@@ -189,7 +189,8 @@ impl Model {
                 Action::Follow(link) => self.change_link(Kind::Insert, link),
                 Action::Unfollow(link) => self.change_link(Kind::Delete, link),
                 Action::SetAlarm(set) => {
-                    let (at_us, then) = (self.time_us + set.in_us, set.then.unwrap_or_default());
+                    let at_us = self.time_us + set.in_us;
+                    let then = set.then.unwrap_or_default();
                     self.pending.insert(set.name, Pending { at_us, due_us: at_us, failures: 0, then });
                 }
                 Action::CancelAlarm(name) => drop(self.pending.remove(&name)),

@@ -150,7 +150,8 @@ impl Judge {
     /// Violation of **M**, if the node forgot a promise.
     pub fn started(&mut self, process: &Process) -> Result<(), Violation> {
         let Some(running) = &process.running else { return Ok(()) };
-        let (id, raft) = (process.id, running.node.raft());
+        let id = process.id;
+        let raft = running.node.raft();
         let promised = self.promised.get(&id).copied().unwrap_or(0);
         if raft.term() < promised {
             return violation(
@@ -224,7 +225,8 @@ impl Judge {
         self.checks += 1;
         let first = *self.votes.entry((message.from, message.term)).or_insert(candidate);
         if first != candidate {
-            let (node, term) = (message.from, message.term);
+            let node = message.from;
+            let term = message.term;
             return violation('E', format!("node {node} voted for {first} and for {candidate} in term {term}"));
         }
         Ok(())
@@ -290,7 +292,8 @@ impl Judge {
         let newest = self.committed.iter().rposition(|committed| committed.by < term);
         let Some(newest) = newest else { return Ok(()) };
         self.checks += 1;
-        let (index, expected) = (newest as Index + 1, self.committed[newest].entry.term);
+        let index = newest as Index + 1;
+        let expected = self.committed[newest].entry.term;
         match at(index) {
             Ok(found) if found == expected => Ok(()),
             // The entry was compacted away, so it was committed and applied here.

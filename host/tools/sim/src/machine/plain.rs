@@ -147,7 +147,8 @@ impl Machine for PlainMachine {
         let mut new = State::decode(&snapshot.data)
             .ok_or_else(|| MachineFault::new("the snapshot's bytes are not a plain machine's state"))?;
         if new.applied != snapshot.meta.index {
-            let (says, is) = (snapshot.meta.index, new.applied);
+            let says = snapshot.meta.index;
+            let is = new.applied;
             return Err(MachineFault::new(format!("the snapshot at index {says} holds a state at index {is}")));
         }
         new.restored_from = Some(snapshot.meta.clone());
@@ -212,12 +213,14 @@ impl State {
         let Some(body) = command.body else {
             return Err(Cause::EmptyCommand.into());
         };
-        let (client, request) = (command.client_id.as_str(), command.request_id);
+        let client = command.client_id.as_str();
+        let request = command.request_id;
         if client.is_empty() {
             return self.run(body);
         }
         if client.len() > CLIENT_ID_BYTES_MAX {
-            let (bytes, max) = (client.len() as u64, CLIENT_ID_BYTES_MAX as u64);
+            let bytes = client.len() as u64;
+            let max = CLIENT_ID_BYTES_MAX as u64;
             return Err(Cause::ClientIdTooLong { bytes, max }.into());
         }
         let call = body_hash(&body);

@@ -229,7 +229,8 @@ fn a_restored_machine_has_the_same_digest_and_continues_identically() {
             let mut rng = fastrand::Rng::with_seed(seed);
             let entries = history(seed, 300);
             let (first, later) = entries.split_at(200);
-            let (mut one_disk, mut other_disk) = (disk(), disk());
+            let mut one_disk = disk();
+            let mut other_disk = disk();
             let mut one = one_disk.open().unwrap();
             apply(&mut *one, &mut rng, first);
             let snapshot = snapshot(&mut *one);

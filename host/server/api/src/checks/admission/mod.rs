@@ -135,7 +135,8 @@ pub fn translated<E: 'static>(
     answer: impl FnOnce(http::Request<tonic::body::Body>) -> Translated<E>,
 ) -> Translated<E> {
     let Ok(account) = account_of(request.extensions()) else { return answer(request) };
-    let (arriving, leaving) = (Arc::new(account.empty_charge()), Arc::new(account.empty_charge()));
+    let arriving = Arc::new(account.empty_charge());
+    let leaving = Arc::new(account.empty_charge());
     let is_stream = request.headers().get(CONTENT_TYPE).is_some_and(|kind| kind.as_bytes().starts_with(CONNECT_STREAM));
     let counted = |body| tonic::body::Body::new(Arriving::new(Body::new(body), arriving, is_stream.then_some(0), true));
     let count = |body| tonic::body::Body::new(Leaving::new(Body::new(body), leaving, false));

@@ -60,7 +60,8 @@ impl Leaving {
     }
 
     fn count(&mut self, data: Bytes) -> Result<Bytes, Refusal> {
-        let (account, bytes) = (self.call.account(), data.len() as u64);
+        let account = self.call.account();
+        let bytes = data.len() as u64;
         self.sent += bytes;
         if self.sent <= COVERED_BYTES {
             return Ok(data);

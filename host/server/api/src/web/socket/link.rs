@@ -74,7 +74,8 @@ pub async fn serve(connection: impl AsyncRead + AsyncWrite, requests: Requests, 
 
 /// Sends messages, and pings between them, until there are no more or the socket fails.
 async fn write<S: Sink<Message> + Unpin>(mut sink: S, mut waiting: mpsc::Receiver<Message>) -> S {
-    let (mut pings, mut bytes) = (interval_at(Instant::now() + PING_INTERVAL, PING_INTERVAL), 0);
+    let mut pings = interval_at(Instant::now() + PING_INTERVAL, PING_INTERVAL);
+    let mut bytes = 0;
     loop {
         let next = tokio::select! {
             biased;

@@ -99,7 +99,8 @@ impl Requests {
             headers.iter().map(|header| PART_BYTES + header.encoded_len() as u64).sum::<u64>() + path.len() as u64;
         request.headers_mut().clone_from(&self.inherited);
         for SocketHeader { name, value } in headers {
-            let (name, value) = (HeaderName::try_from(name).ok()?, HeaderValue::try_from(value).ok()?);
+            let name = HeaderName::try_from(name).ok()?;
+            let value = HeaderValue::try_from(value).ok()?;
             if !self.inherited.contains_key(&name) {
                 request.headers_mut().try_append(name, value).ok()?;
             }
@@ -114,7 +115,8 @@ impl Requests {
         };
         let responses = match admitted.map(|charge| ((self.answer)(request), charge)) {
             Ok((answer, charge)) => stream::once(async move {
-                let (Ok(response), _counted) = (answer.await, charge);
+                let Ok(response) = answer.await;
+                let _counted = charge;
                 response
             })
             .boxed(),

@@ -107,7 +107,8 @@ impl Progress {
         machines: &Machines,
         (machine, archive): Entry<Archive>,
     ) -> (u64, Self) {
-        let (host, group) = (&machine.host, machine.group.id);
+        let host = &machine.host;
+        let group = machine.group.id;
         let Some(record) = host.directory.current().machines.get(&group).cloned() else { return (group, self) };
         let replica = Arc::downgrade(&machine);
         if !self.of.0.ptr_eq(&replica) || self.of.1 != record.name {
@@ -117,7 +118,8 @@ impl Progress {
             self = Self { of: (replica, record.name.clone()), ..Self::default() };
             archive.through.store(0, Relaxed);
         }
-        let (begun, now) = (Instant::now(), SystemTime::now());
+        let begun = Instant::now();
+        let now = SystemTime::now();
         let outcome = self.catch_up(&Place::of(location, host, &record), (all, machines), &machine, &archive).await;
         // What it has applied is archived, but later entries will not be. Waiting for another host's state is no failure.
         let outcome = match machine.group.status.now() {
@@ -145,7 +147,8 @@ impl Progress {
         let group = &machine.group;
         ensure!(!group.status.has_forked(), "this host's log has forked or is damaged");
         group.refresh().await;
-        let (applied, through) = (group.applied_index(), archive.through());
+        let applied = group.applied_index();
+        let through = archive.through();
         if through.min(self.restorable) >= applied {
             return Ok(true);
         }
@@ -223,14 +226,18 @@ async fn write(
     machine: &Arc<Machine>,
     wanted: RangeInclusive<Index>,
 ) -> anyhow::Result<Archived> {
-    let (host, archive) = (&machine.host, place.archive());
+    let host = &machine.host;
+    let archive = place.archive();
     let is_sharing = shares(all, host).await?;
     let scratch = (&*host.settings.data_dir, host.left_by_copies());
     let draft = Arc::new(archive.begin_unseen(draft, scratch).await?);
-    let (to, origin, machine, files) =
-        (draft.clone(), place.origin.clone(), machine.clone(), machines.module_files().clone());
+    let to = draft.clone();
+    let origin = place.origin.clone();
+    let machine = machine.clone();
+    let files = machines.module_files().clone();
     let fill = move || {
-        let (mut segment, host) = (segment_of(&machine, &files, wanted)?, &machine.host);
+        let mut segment = segment_of(&machine, &files, wanted)?;
+        let host = &machine.host;
         let shared = segment.share_modules(|digest| is_sharing && host.directory.current().has_module(digest));
         (&*to).write_all(&segment.encode(&origin))?;
         ensure!(Segment::read(to.written()?, &origin).is_ok(), "a segment that was just written cannot be read");

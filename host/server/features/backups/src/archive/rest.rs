@@ -52,7 +52,8 @@ impl<'a> Archiver<'a> {
 
     /// Archives the rest of all logs, and writes the cluster's records. The host must not take writes from clients any more.
     pub async fn before_stop(&self) {
-        let (directory, deadline) = (self.machines.shared().host.directory.current(), Instant::now() + STOP_TIME_MAX);
+        let directory = self.machines.shared().host.directory.current();
+        let deadline = Instant::now() + STOP_TIME_MAX;
         let records: Vec<_> = directory.machines.values().cloned().collect();
         let archive = |record: Arc<MachineRecord>| async move { self.archive_rest(&record, deadline).await };
         tokio::join!(
@@ -81,7 +82,8 @@ impl<'a> Archiver<'a> {
         else {
             return;
         };
-        let (group, place) = (&machine.group, Place::of(location, &machine.host, record));
+        let group = &machine.group;
+        let place = Place::of(location, &machine.host, record);
         let committed = || group.positions.commit.get().max(group.applied_ahead());
         let mut progress = Progress { draft_suffix: format!("-{:08x}", rand::random::<u32>()), ..Progress::default() };
         let mut last = committed();
@@ -101,7 +103,8 @@ impl<'a> Archiver<'a> {
         };
         let ended = timeout_at(deadline.into(), archive).await.unwrap_or_else(|_| Err(anyhow!(TOO_SLOW)));
         if let Err(error) = ended {
-            let (name, first) = (&record.name, archived.through() + 1);
+            let name = &record.name;
+            let first = archived.through() + 1;
             let why = chain(&*error);
             tracing::warn!("this host has not archived the entries {first} to {last} of the machine {name}: {why}");
         }
@@ -114,7 +117,8 @@ impl<'a> Archiver<'a> {
         change: Unnaming,
         force: bool,
     ) -> Result<(MachineRecord, Option<String>), Refusal> {
-        let (dropped, timeout) = (operation.check_unnaming(&change).await?, operation.timeout);
+        let dropped = operation.check_unnaming(&change).await?;
+        let timeout = operation.timeout;
         let ((record, forced), unarchived) =
             self.check_after(operation.unname(change, force), dropped.as_deref(), timeout).await?;
         Ok((record, forced.into_iter().chain(unarchived).reduce(|one, other| format!("{one}; {other}"))))
@@ -128,7 +132,9 @@ impl<'a> Archiver<'a> {
         name: Option<&str>,
         timeout: Option<Duration>,
     ) -> Result<(T, Option<String>), Refusal> {
-        let (host, begun, timeout) = (&self.machines.shared().host, Instant::now(), timeout.unwrap_or(Duration::MAX));
+        let host = &self.machines.shared().host;
+        let begun = Instant::now();
+        let timeout = timeout.unwrap_or(Duration::MAX);
         let record = name.and_then(|name| host.directory.current().machine(name).cloned());
         let (Some(location), Some(record)) = (&self.all.archives_in, record) else { return Ok((change.await?, None)) };
         let here = self.machines.of_group(record.group);
@@ -163,7 +169,8 @@ async fn newest_write(machines: &Machines, record: &MachineRecord, deadline: Ins
 
 /// Waits until the state after the entry `wanted` can be restored. Otherwise says how far the archive goes.
 async fn until_archived(place: &Place, wanted: Option<Index>, deadline: Instant) -> anyhow::Result<()> {
-    let (mut pauses, mut reached) = (LOOK_PAUSES, None);
+    let mut pauses = LOOK_PAUSES;
+    let mut reached = None;
     let look = async {
         loop {
             let Some((_, newest)) = place.backed_up().await? else { bail!(NO_BACKUP) };

@@ -56,7 +56,8 @@ impl Firing {
 
     /// Fires the alarms that are due, or waits until something has changed.
     async fn fire_next(&self, next_us: &mut watch::Receiver<Option<u64>>) {
-        let (mut leadership, mut status) = (self.group.watch_leadership(), self.group.status.subscribe());
+        let mut leadership = self.group.watch_leadership();
+        let mut status = self.group.status.subscribe();
         if !self.can_propose() {
             tokio::select! {
                 _ = leadership.changed() => {}
@@ -88,7 +89,8 @@ impl Firing {
 
     /// Proposes rounds of entries until no alarm is due, or this host cannot propose.
     async fn fire_due(&self) {
-        let (mut entries, mut pauses) = (1, PAUSES);
+        let mut entries = 1;
+        let mut pauses = PAUSES;
         loop {
             let Some(due) =
                 Due::of(&self.machine, self.hold).filter(|due| self.can_propose() && due.at_us <= self.now_us())
@@ -148,7 +150,8 @@ mod tests {
 
     /// The sizes of the rounds that fire `due` alarms, each of which takes `each` to apply.
     fn rounds(mut due: u64, each: Duration) -> Vec<u64> {
-        let (mut all, mut entries) = (Vec::new(), 1);
+        let mut all = Vec::new();
+        let mut entries = 1;
         while due > 0 {
             let attempts = entries.min(due);
             all.push(entries);

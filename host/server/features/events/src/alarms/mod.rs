@@ -45,7 +45,8 @@ impl Feature for Alarms {
 
     fn report(&self, _: &Machines, subject: Subject<'_>, problems: &mut Problems) {
         let Subject::Machine(machine) = subject else { return };
-        let (parked, held) = (machine.reader.alarm_summary().parked, held(machine));
+        let parked = machine.reader.alarm_summary().parked;
+        let held = held(machine);
         let name = || machine.host.machine_name(machine.group.id);
         if parked > 0 {
             problems.troubles.push(format!(
@@ -68,8 +69,8 @@ impl Feature for Alarms {
     fn metrics(&self, machines: &Machines, page: &mut Page) {
         let all = machines.all();
         let count = |has: fn(&Machine) -> bool| all.iter().filter(|machine| has(machine)).count() as u64;
-        let (parked, held) =
-            (count(|machine| machine.reader.alarm_summary().parked > 0), count(|machine| held(machine) > 0));
+        let parked = count(|machine| machine.reader.alarm_summary().parked > 0);
+        let held = count(|machine| held(machine) > 0);
         page.rows([
             ("machines_with_parked_alarms", "Machines with alarms that have failed too often.", parked),
             ("machines_with_held_alarms", "Machines whose alarms wait for a release.", held),

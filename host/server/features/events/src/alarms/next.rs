@@ -19,7 +19,8 @@ pub struct Due {
 impl Due {
     /// The earliest one; `None` if there is none. Held alarms are not due.
     pub fn of(machine: &MachineReader, hold: Hold) -> Option<Self> {
-        let (alarms, calls) = (machine.alarm_summary(), machine.call_totals());
+        let alarms = machine.alarm_summary();
+        let calls = machine.call_totals();
         let alarm = alarms.next_us.filter(|_| !hold.stops(Activity::Alarms, &calls)).map(|at_us| Self {
             at_us,
             is_result: false,

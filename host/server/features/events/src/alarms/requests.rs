@@ -55,7 +55,8 @@ pub async fn change(calls: &Named, by: &Requester<'_>, asked: ChangeAlarm) -> Re
 
 /// Reads the alarms after `after`, until the page is full.
 fn page(machine: &MachineReader, mut after: AlarmKey, limit: usize) -> Result<AlarmList, MachineFault> {
-    let (mut list, mut bytes) = (AlarmList::default(), 0);
+    let mut list = AlarmList::default();
+    let mut bytes = 0;
     loop {
         // One more alarm shows whether there is another page.
         let asked = (limit - list.alarms.len()).min(PAGE) + 1;

@@ -119,7 +119,8 @@ impl Subscribers {
 
     /// Admits a subscriber, or refuses it at `events.subscribers_max`.
     pub fn seat(self: &Arc<Self>, bounds: &Bounds) -> Result<Seat, Refusal> {
-        let (seat, max) = (Seat { of: self.clone(), selected_bytes: 0 }, self.settings.subscribers_max);
+        let seat = Seat { of: self.clone(), selected_bytes: 0 };
+        let max = self.settings.subscribers_max;
         if self.count.fetch_add(1, Relaxed) >= max {
             return Err(full(bounds, &format!("has {max} subscribers already (events.subscribers_max)")));
         }

@@ -30,7 +30,8 @@ pub fn bytes_of(entry: &EntryEvents) -> u64 {
 impl SharedEntry {
     /// Wraps an entry for so many subscribers.
     pub fn new(entry: Arc<EntryEvents>, subscribers: usize, queued: Option<Queued>) -> Arc<Self> {
-        let (bytes, encoded) = (bytes_of(&entry), (subscribers > 1).then(Mutex::default));
+        let bytes = bytes_of(&entry);
+        let encoded = (subscribers > 1).then(Mutex::default);
         Arc::new(Self { entry, bytes, encoded, _queued: queued })
     }
 
@@ -71,7 +72,8 @@ impl Event {
     /// The result of `encode`, which runs once for all subscribers that pass the same `form`.
     pub fn encoded(&self, form: u32, encode: impl FnOnce(&Self) -> Bytes) -> Bytes {
         let Some(encoded) = &self.of.encoded else { return encode(self) };
-        let (key, lock) = ((self.position.number, form), || encoded.lock());
+        let key = (self.position.number, form);
+        let lock = || encoded.lock();
         let known = lock().get(&key).cloned();
         known.unwrap_or_else(|| {
             let new = encode(self);

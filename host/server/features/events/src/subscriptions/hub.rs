@@ -88,7 +88,8 @@ impl Hub {
     /// Begins to listen to the machine. Returns the hub, and the id of its first subscriber.
     pub fn open(stored: Arc<Stored>) -> (Arc<Self>, usize) {
         let hub = Arc::new(Self { stored, state: Mutex::default() });
-        let (listening, mut state) = (Arc::downgrade(&hub), hub.state.lock());
+        let listening = Arc::downgrade(&hub);
+        let mut state = hub.state.lock();
         let fence = hub.stored.reader.fence();
         hub.stored.reader.listen(Some(Box::new(move |range| match listening.upgrade() {
             Some(hub) if hub.stored.reader.fence() == fence => hub.hear(range),
@@ -175,7 +176,8 @@ impl Hub {
             slot.waker = Some(context.waker().clone());
             return Poll::Pending;
         }
-        let (mut entries, mut bytes) = (Vec::new(), 0);
+        let mut entries = Vec::new();
+        let mut bytes = 0;
         while bytes < TAKEN_BYTES
             && let Some(entry) = slot.queue.pop_front()
         {
@@ -228,8 +230,10 @@ impl Hub {
 
     /// Wakes the subscribers for which `is_due` holds, and ends the subscriptions of those that are too slow.
     pub fn sweep(&self, is_due: impl Fn(usize) -> bool) {
-        let (host, mut slow) = (&self.stored.host, 0);
-        let (now, slow_time) = (Instant::now(), host.settings.events.slow_time);
+        let host = &self.stored.host;
+        let mut slow = 0;
+        let now = Instant::now();
+        let slow_time = host.settings.events.slow_time;
         self.change(|state, woken| {
             for (id, slot) in state.slots.iter_mut().enumerate() {
                 let Some(slot) = slot.as_mut().filter(|slot| !slot.is_too_slow) else { continue };
@@ -290,7 +294,9 @@ impl State {
         }
         sets.sort_unstable_by_key(|set| ptr::from_ref(*set));
         sets.dedup_by_key(|set| ptr::from_ref(*set));
-        let (host, now, count) = (&stored.host, Instant::now(), sets.iter().map(|set| set.len()).sum());
+        let host = &stored.host;
+        let now = Instant::now();
+        let count = sets.iter().map(|set| set.len()).sum();
         // The entry counts twice, for its encodings.
         let queued = stored.subscribers.queue(2 * bytes_of(entry) + PLACE_BYTES * count as u64);
         let shared = queued.map(|queued| SharedEntry::new(entry.clone(), count, Some(queued)));

@@ -65,7 +65,8 @@ impl LiveStream {
         if !(1..=READS_MAX).contains(&reads.len()) {
             return Err(Refusal::bad_call(format!("a stream has 1 to {READS_MAX} live reads, not {}", reads.len())));
         }
-        let (bounds, deadline) = (&machine.host.ports.bounds, machine.writes.deadline(timeout));
+        let bounds = &machine.host.ports.bounds;
+        let deadline = machine.writes.deadline(timeout);
         for LiveRead { method, payload, .. } in &reads {
             check_form(&machine.host, method, payload.len())?;
             machine.check_unary(method)?;
@@ -112,7 +113,8 @@ impl LiveStream {
     /// Returns the refusal that ends the stream.
     pub async fn next(&mut self) -> Result<Results, Refusal> {
         let asked = self.asked.get_or_insert_with(|| {
-            let ((sender, receiver), stored) = (oneshot::channel(), self.hub.stored.clone());
+            let (sender, receiver) = oneshot::channel();
+            let stored = self.hub.stored.clone();
             self.hub.reads.ask(self.client, move |update| drop(sender.send(counted(&stored, update))));
             receiver
         });

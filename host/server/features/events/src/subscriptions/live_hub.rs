@@ -73,7 +73,8 @@ impl LiveHub {
     }
 
     async fn take_turns(&self, lane: LiveLane, due: &Notify) {
-        let (mut earliest, share) = (Instant::now(), &self.stored.subscribers.live_shares[lane as usize]);
+        let mut earliest = Instant::now();
+        let share = &self.stored.subscribers.live_shares[lane as usize];
         loop {
             if self.reads.needed(lane).is_none() {
                 self.due_since.lock()[lane as usize] = None;
@@ -99,9 +100,12 @@ impl LiveHub {
     /// Runs a turn on a thread for reads, in a state with the entry `needed`. Returns its CPU time.
     async fn turn(&self, lane: LiveLane, needed: Index) -> Result<Duration, Refusal> {
         let Stored { host, reads, subscribers, .. } = &*self.stored;
-        let (live, deadline) = (self.reads.clone(), Instant::now() + host.settings.requests.timeout_max);
+        let live = self.reads.clone();
+        let deadline = Instant::now() + host.settings.requests.timeout_max;
         let serving = Arc::new(Serving::new());
-        let (told, subscribers, due_since) = (serving.clone(), subscribers.clone(), self.due_since.clone());
+        let told = serving.clone();
+        let subscribers = subscribers.clone();
+        let due_since = self.due_since.clone();
         let turn = Box::new(move |canceled: &Cancellation| {
             let before = cpu_time();
             let stall_ms = Simulated::at_start().live_stall_ms;

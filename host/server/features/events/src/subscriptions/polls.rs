@@ -41,7 +41,8 @@ pub struct Polls {
 impl Polls {
     /// Waits for the next poll. Returns an index after which nothing was committed before it; `None` if no majority answers.
     pub async fn next(&self, group: &GroupState) -> Option<Index> {
-        let ((answer, answered), members) = (oneshot::channel(), group.members());
+        let (answer, answered) = oneshot::channel();
+        let members = group.members();
         self.questions.lock().push(Question { group: group.id, members, answer });
         self.asked.notify_one();
         answered.await.ok()?

@@ -15,7 +15,8 @@ use telegraft_server_cluster::{machines::named::Named, requester::Requester};
 /// Changes the settings. Returns those that hold afterwards.
 pub async fn configure(calls: &Named, by: &Requester<'_>, asked: ConfigureEvents) -> Result<EventSettings, Refusal> {
     let ConfigureEvents { machine, events_bytes, events_age_us, add_tables, remove_tables } = asked;
-    let (set, deadline) = (SetEvents { events_bytes, events_age_us, add_tables, remove_tables }, by.deadline());
+    let set = SetEvents { events_bytes, events_age_us, add_tables, remove_tables };
+    let deadline = by.deadline();
     check_settings(&set, &read(calls, Consistency::Linearizable, 0, deadline).await?.tables)?;
     check_tables(calls, &set.add_tables, deadline).await?;
     let detail = detail(&set);
@@ -26,11 +27,13 @@ pub async fn configure(calls: &Named, by: &Requester<'_>, asked: ConfigureEvents
 
 /// Checks a change of the settings of a machine that has the tables `watched`.
 fn check_settings(set: &SetEvents, watched: &[String]) -> Result<(), Refusal> {
-    let (min, max) = (Window::MIN, Window::MAX);
+    let min = Window::MIN;
+    let max = Window::MAX;
     let time = |us| format_duration(std::time::Duration::from_micros(us));
     let too_many = || Refusal::bad_call(format!("the changes of at most {WATCHED_TABLES_MAX} tables can be events"));
     if set.events_bytes != 0 && !(min.bytes..=max.bytes).contains(&set.events_bytes) {
-        let (min, max) = (format_size(min.bytes), format_size(max.bytes));
+        let min = format_size(min.bytes);
+        let max = format_size(max.bytes);
         return Err(Refusal::bad_call(format!("`events_bytes` must be {min} to {max}")));
     }
     if set.events_age_us != 0 && !(min.age_us..=max.age_us).contains(&set.events_age_us) {
@@ -54,7 +57,8 @@ async fn check_tables(calls: &Named, added: &[String], deadline: Instant) -> Res
     if added.is_empty() {
         return Ok(());
     }
-    let (reader, added) = (calls.reader.clone(), added.to_vec());
+    let reader = calls.reader.clone();
+    let added = added.to_vec();
     let query = Box::new(move |_: &_| {
         let (index, Selected { rows, complete }) = reader.columns()?;
         // A view has a row without a column.

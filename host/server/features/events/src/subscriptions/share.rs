@@ -67,7 +67,8 @@ impl Account {
 
 impl Share {
     pub fn new(threads: usize) -> Self {
-        let (threads, now) = (threads.max(1), Instant::now());
+        let threads = threads.max(1);
+        let now = Instant::now();
         let account = Account { threads: threads as u32, even: now, load: 0, sample: (now, demand_us()) };
         Self { turns: Semaphore::new(threads), account: Mutex::new(account) }
     }
@@ -90,7 +91,8 @@ impl Share {
     /// Counts a turn that has asked for a thread at `asked`, and has just ended. Returns the earliest time for the machine's next
     /// one: each turn makes the writer commit, which under load should be for many entries at once.
     pub fn spend(&self, asked: Instant, cpu_time: Duration) -> Instant {
-        let (mut account, now) = (self.account.lock(), Instant::now());
+        let mut account = self.account.lock();
+        let now = Instant::now();
         account.spend((now, demand_us()), now - asked, cpu_time);
         asked + Duration::from_millis(account.load.into()).min(INTERVAL_MAX)
     }
@@ -103,10 +105,13 @@ mod tests {
     /// Takes turns of 5 ms on one of two threads, for 100 s in each phase. A phase has a load, and the milliseconds that each turn
     /// waits. Returns the percentages of the time in which turns ran.
     fn percentages<const N: usize>(phases: [(u64, u64); N]) -> [u64; N] {
-        let (mut now, mut demand, cpu_time) = (Instant::now(), 0, Duration::from_millis(5));
+        let mut now = Instant::now();
+        let mut demand = 0;
+        let cpu_time = Duration::from_millis(5);
         let mut account = Account { threads: 2, even: now, load: 0, sample: (now, 0) };
         phases.map(|(load, waited_ms)| {
-            let (end, elapsed) = (now + Duration::from_secs(100), cpu_time + Duration::from_millis(waited_ms));
+            let end = now + Duration::from_secs(100);
+            let elapsed = cpu_time + Duration::from_millis(waited_ms);
             let mut ran = Duration::ZERO;
             while now < end {
                 let ended = now.max(account.even) + elapsed;

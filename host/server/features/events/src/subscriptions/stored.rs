@@ -66,10 +66,12 @@ impl Stored {
         deadline: Instant,
     ) -> Result<Page, Refusal> {
         let after = subscription.position();
-        let (host, subscribers) = (self.host.clone(), self.subscribers.clone());
+        let host = self.host.clone();
+        let subscribers = self.subscribers.clone();
         let read = move |reader: &MachineReader, _: &Cancellation| {
             Ok(Some(reader.events(after.complete_through(), PAGE_BYTES)?.map(|range| {
-                let (mut events, mut has_changed) = (Vec::new(), false);
+                let mut events = Vec::new();
+                let mut has_changed = false;
                 for entry in range.entries {
                     // The entry counts twice, for its encoding.
                     let queued = subscribers.hold(2 * bytes_of(&entry), &host.ports.bounds)?;
@@ -90,7 +92,8 @@ impl Stored {
         deadline: Instant,
         read: impl FnOnce(&MachineReader, &Cancellation) -> Found<T> + Send + 'static,
     ) -> Result<T, Refusal> {
-        let (stored, mut task) = (self.clone(), JoinSet::new());
+        let stored = self.clone();
+        let mut task = JoinSet::new();
         task.spawn(async move {
             // Without the turn, because the machine may be busy with a long write.
             stored.group.until_visible(needed, deadline).await;

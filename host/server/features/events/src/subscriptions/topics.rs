@@ -83,7 +83,9 @@ mod tests {
             all in vec((vec("[aé]{0,3}", 0..3), vec("[aé]{0,3}", 0..3), any::<bool>()), 0..8),
             topic in "[aé]{1,3}",
         ) {
-            let (mut topics, mut expected, mut added) = (Topics::default(), BTreeSet::new(), Vec::new());
+            let mut topics = Topics::default();
+            let mut expected = BTreeSet::new();
+            let mut added = Vec::new();
             for (id, (exact, prefixes, stays)) in all.into_iter().enumerate() {
                 let subscription = Subscription::of_topics(exact, prefixes, Position::end_of(0));
                 expected.extend((stays && subscription.selects(&topic)).then_some(id));

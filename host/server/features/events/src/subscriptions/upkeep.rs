@@ -24,7 +24,8 @@ pub async fn run(hub: Arc<Hub>) {
 
 async fn tick(hub: &Hub) {
     let reader = &hub.stored.reader;
-    let (mut generation, mut turn) = (reader.generation(), 0);
+    let mut generation = reader.generation();
+    let mut turn = 0;
     loop {
         tokio::time::sleep(TICK).await;
         if hub.close_if_unused() {

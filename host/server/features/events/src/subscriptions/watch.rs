@@ -37,7 +37,8 @@ pub async fn begin(
     all.subscribers.check_topics(asked.topics.len(), asked.prefixes.len(), &host.ports.bounds)?;
     let WatchEvents { machine, topics, after, prefixes, method, request } = asked;
     let calls = machines.named_for_calls(&machine).await?;
-    let (events, deadline) = (all.of(&calls)?, calls.writes.deadline(timeout));
+    let events = all.of(&calls)?;
+    let deadline = calls.writes.deadline(timeout);
     let after = events.position(&after, deadline).await?;
     let subscriber = if method.is_empty() {
         let after = match after {
@@ -87,7 +88,8 @@ impl OfMethod {
         timeout: Option<Duration>,
         weight: Weight,
     ) -> Result<(Subscriber, u32), Refusal> {
-        let (Self { method, request, after, caller }, deadline) = (self, calls.writes.deadline(timeout));
+        let Self { method, request, after, caller } = self;
+        let deadline = calls.writes.deadline(timeout);
         calls.check_not_halted()?;
         let (fields, _) = calls.find(timeout, || stream_fields(calls, &method)).await?;
         let events = all.of(calls)?;
@@ -133,7 +135,8 @@ impl Selector {
         replaced: Option<&Subscription>,
         timeout: Option<Duration>,
     ) -> Result<Subscription, Refusal> {
-        let (Self { events, calls, method, .. }, deadline) = (self, self.calls.writes.deadline(timeout));
+        let Self { events, calls, method, .. } = self;
+        let deadline = self.calls.writes.deadline(timeout);
         let (consistency, min_index) = match after {
             Some(after) => (Consistency::AtLeast.into(), after.index.max(1)),
             None => (Consistency::Linearizable.into(), 0),

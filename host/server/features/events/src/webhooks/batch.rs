@@ -83,7 +83,8 @@ impl Batch {
         let active = reader.active().filter(|_| !selected.is_empty());
         let service = active.as_ref().map(|active| &*active.service);
         let service = service.filter(|service| json::check_maps(&service.pool).is_ok());
-        let (mut events, mut json_bytes) = (Vec::new(), 0);
+        let mut events = Vec::new();
+        let mut json_bytes = 0;
         for &(position, time_us, event) in &selected {
             let json = event_json(service, position, time_us, event);
             json_bytes += json.len();
@@ -114,7 +115,9 @@ impl Batch {
     pub fn request(&self, first: &Event, after: &[Event], bytes_max: usize) -> Request {
         // No position is longer than this one.
         let frame_bytes = self.body(Position { index: self.position.index, number: u32::MAX - 1 }, b"").len();
-        let (mut json, mut events, mut last) = (first.json.clone(), 1, first.position);
+        let mut json = first.json.clone();
+        let mut events = 1;
+        let mut last = first.position;
         for event in after {
             if frame_bytes + json.len() + 1 + event.json.len() > bytes_max {
                 break;

@@ -62,13 +62,15 @@ impl Deliveries {
         let Machine { group, reader, reads, writes, .. } = machine;
         let reader = reader.clone();
         let query = Box::new(move |_: &_| read(&reader).map(|found| Some((0, found))));
-        let (visible, deadline) = (group.applied_index(), writes.deadline(None));
+        let visible = group.applied_index();
+        let deadline = writes.deadline(None);
         Ok(reads.run("webhook".to_owned(), query, Consistency::AtLeast, visible, deadline).await?.1)
     }
 
     /// Waits until events after a position have left the window. Only an entry removes events, so an idle machine is not read.
     async fn until_outside(&self, machine: &Machine, position: Position) -> OutsideWindow {
-        let (mut applied, mut seen) = (machine.group.watch_applied(), position.complete_through());
+        let mut applied = machine.group.watch_applied();
+        let mut seen = position.complete_through();
         loop {
             sleep(WINDOW_INTERVAL).await;
             let _ = applied.wait_for(|index| *index > seen).await.map(drop);
@@ -144,7 +146,8 @@ impl Delivery {
         webhook: Arc<WebhookRecord>,
         term: Term,
     ) -> Self {
-        let (known, id) = (progress_in(&webhook, record), webhook.progress.as_ref().map_or(0, |progress| progress.id));
+        let known = progress_in(&webhook, record);
+        let id = webhook.progress.as_ref().map_or(0, |progress| progress.id);
         // The time of the webhook's creation is that of another host's clock, so it must not decide alone.
         let is_younger = record.group > webhook.last_group && record.restored.is_empty();
         // The events in the backup of a machine that is restored beside this webhook were the original's to send.
@@ -211,7 +214,8 @@ impl Delivery {
     }
 
     async fn deliver(&mut self) -> Stop {
-        let (machine, turns) = (self.machine.clone(), self.turns.clone());
+        let machine = self.machine.clone();
+        let turns = self.turns.clone();
         let mut applied = machine.group.watch_applied();
         loop {
             let after = self.position();
@@ -227,7 +231,8 @@ impl Delivery {
                 Ok(true) => sleep(BATCH_PAUSE).await,
                 Err(Break::Pause(pause)) => sleep(pause).await,
                 Err(Break::Stop(Stop::Gap(OutsideWindow { oldest }))) if self.progress.skips_gap => {
-                    let (webhook, machine) = (&self.webhook.name, self.machine_name());
+                    let webhook = &self.webhook.name;
+                    let machine = self.machine_name();
                     tracing::warn!(webhook, machine, from = %after, to = %oldest, "a webhook passes over missed events");
                     self.move_to(oldest);
                     self.progress.skips_gap = true;
@@ -239,7 +244,8 @@ impl Delivery {
 
     /// Reads a batch and sends it. Returns whether it has reached the newest entry.
     async fn send_next(&mut self) -> Result<bool, Break> {
-        let (all, machine) = (self.all.clone(), self.machine.clone());
+        let all = self.all.clone();
+        let machine = self.machine.clone();
         let name = self.settled_name().ok_or(Break::Pause(NAME_PAUSE))?;
         match self.read(name.clone()).await {
             // The batch may have events of the next name, which may belong to another webhook.
@@ -278,7 +284,8 @@ impl Delivery {
             let Position { index, number } = Position::end_of(after.max(self.begins_after));
             (self.progress.index, self.progress.number, self.begins_by) = (index, number, None);
         }
-        let (webhook, after) = (self.webhook.clone(), self.position());
+        let webhook = self.webhook.clone();
+        let after = self.position();
         // The original may have sent the events of the backup. With its origin, the endpoint recognizes them.
         let (origin, through) = match after.complete_through() < self.source.index && !self.source.origin.is_empty() {
             true => (self.source.origin.clone(), self.source.index),
@@ -319,13 +326,15 @@ impl Delivery {
             let Err(mut failure) = self.post(&request).await else { return Ok(request) };
             self.attempts = self.attempts.saturating_add(1);
             let is_too_large = |failure: &Failure| failure.status() == Some(StatusCode::PAYLOAD_TOO_LARGE);
-            let (bytes, is_single) = (request.body.len(), request.events == 1);
+            let bytes = request.body.len();
+            let is_single = request.events == 1;
             // A 413 with a pause is temporary (RFC 9110, 15.5.14).
             let is_final = is_too_large(&failure) && failure.pause().is_zero();
             if is_final && is_single && self.webhook.omit_oversized {
                 let short = batch.request_without_payload(first);
                 let Err(of_short) = self.post(&short).await else {
-                    let (webhook, position) = (&self.webhook.name, first.position);
+                    let webhook = &self.webhook.name;
+                    let position = first.position;
                     tracing::warn!(webhook, %position, bytes, "a webhook has sent an event without its payload");
                     return Ok(short);
                 };

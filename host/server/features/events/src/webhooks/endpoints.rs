@@ -91,7 +91,9 @@ pub async fn post(
     let headers = headers.into_iter().chain([("content-type", "application/json".to_owned())]);
     let headers = headers.map(|(name, value)| name.parse::<HeaderName>().ok().zip(value.parse::<HeaderValue>().ok()));
     let headers = headers.collect::<Option<HeaderMap>>().ok_or_else(invalid)?;
-    let (method, timeout, reach) = (Method::POST, ATTEMPT_TIME_MAX, Reach::Everything);
+    let method = Method::POST;
+    let timeout = ATTEMPT_TIME_MAX;
+    let reach = Reach::Everything;
     let request = client::Attempt { method, url, headers, body, timeout, reach, wants_content: false };
     match sender.send(turn, Ok(Allowed::of_operator(request))).await.0 {
         Attempt::Responded(response, _) if (200..300).contains(&response.status) => Ok(()),

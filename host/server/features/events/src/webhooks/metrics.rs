@@ -10,7 +10,8 @@ use telegraft_server_member::host::state::HostState;
 
 /// Renders the metrics of all webhooks of the cluster.
 pub fn render(host: &HostState, page: &mut Page) {
-    let (directory, now_us) = (host.directory.current(), host.clock.now_us());
+    let directory = host.directory.current();
+    let now_us = host.clock.now_us();
     // That of a prefix has the highest value of its machines.
     let all = |value: &dyn Fn(&WebhookProgress) -> u64| {
         let highest = |webhook| directory.webhook_progress(webhook).map(|(_, progress)| value(progress)).max();

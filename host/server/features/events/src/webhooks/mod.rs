@@ -104,7 +104,8 @@ impl Webhooks {
 
 impl Feature for Webhooks {
     fn start(self: Arc<Self>, machines: &Arc<Machines>) {
-        let (faults, machines) = (machines.shared().faults.clone(), machines.clone());
+        let faults = machines.shared().faults.clone();
+        let machines = machines.clone();
         spawn_task("webhooks", faults, async move {
             tokio::join!(follow_leadership(&machines, &self.0), report(&self.0, &machines.directory().writes));
         });
@@ -125,9 +126,11 @@ impl Feature for Webhooks {
 }
 
 async fn follow_leadership(machines: &Machines, deliveries: &Arc<Deliveries>) {
-    let (mut directory, mut running) = (machines.shared().host.directory.subscribe(), BTreeMap::new());
+    let mut directory = machines.shared().host.directory.subscribe();
+    let mut running = BTreeMap::new();
     loop {
-        let (state, confirmations) = (directory.borrow_and_update().clone(), &machines.shared().host.confirmations);
+        let state = directory.borrow_and_update().clone();
+        let confirmations = &machines.shared().host.confirmations;
         // A copy of a disk that reaches no other host leads the machines of which it has the only replica.
         let needs_majority =
             !state.webhooks.is_empty() && !confirmations.has_any() && machines.check_directory().is_ok();
@@ -162,7 +165,8 @@ fn start_and_stop(
         let mut earlier = std::mem::take(&mut tasks.running);
         for record in state.webhook_machines(webhook) {
             let Some(machine) = machines.of_group(record.group) else { continue };
-            let (leadership, replica) = (machine.group.leadership(), Arc::downgrade(&machine));
+            let leadership = machine.group.leadership();
+            let replica = Arc::downgrade(&machine);
             if leadership.role != Role::Leader || is_held(machines, &machine, webhook) {
                 continue;
             }

@@ -118,7 +118,8 @@ async fn check_level(machines: &Machines, by: &Requester<'_>) -> Result<(), Refu
 /// A webhook for clients, with a summary of its machines if it is for a prefix.
 fn shown(machines: &Machines, record: &WebhookRecord) -> Webhook {
     let host = &machines.shared().host;
-    let (directory, number) = (host.directory.current(), |count: usize| u32::try_from(count).unwrap_or(u32::MAX));
+    let directory = host.directory.current();
+    let number = |count: usize| u32::try_from(count).unwrap_or(u32::MAX);
     let held = number(directory.webhook_machines(record).filter(|machine| waits(machines, machine, record)).count());
     if record.machines.is_empty() {
         return Webhook { held, ..described(host, &directory, record, record.progress.as_ref()) };

@@ -10,10 +10,12 @@ use telegraft_proto::internal::WebhookRecord;
 /// The headers of one attempt to send `body`.
 pub fn headers(webhook: &WebhookRecord, body: &[u8], now_us: u64) -> Vec<(&'static str, String)> {
     // Endpoints drop a request whose id they know, so only equal bodies may share one, whichever host sends them.
-    let (id, timestamp) = (format!("msg_{}", hex(&Sha256::digest(body)[..16])), (now_us / 1_000_000).to_string());
+    let id = format!("msg_{}", hex(&Sha256::digest(body)[..16]));
+    let timestamp = (now_us / 1_000_000).to_string();
     let mut headers = Vec::new();
     if !webhook.secret.is_empty() {
-        let (secret, old) = (&webhook.secret[..], old_secret(webhook, now_us));
+        let secret = &webhook.secret[..];
+        let old = old_secret(webhook, now_us);
         let signatures: Vec<_> =
             [secret].into_iter().chain(old).map(|one| standard(one, &id, &timestamp, body)).collect();
         headers.push(("webhook-signature", signatures.join(" ")));

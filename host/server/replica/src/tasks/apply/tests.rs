@@ -277,8 +277,10 @@ impl Machine for Migrating {
 
 #[tokio::test]
 async fn a_long_entry_leaves_the_thread_to_other_tasks() {
-    let (group, (has_run, other_has_run)) = (GroupState::new(1, 0), crossbeam_channel::bounded(1));
-    let ((done, _done), (proposals, _proposed)) = (done_channel(Bell::default()), mpsc::channel(8));
+    let group = GroupState::new(1, 0);
+    let (has_run, other_has_run) = crossbeam_channel::bounded(1);
+    let (done, _done) = done_channel(Bell::default());
+    let (proposals, _proposed) = mpsc::channel(8);
     let (to_machine, inbox) = mpsc::unbounded_channel();
     to_machine.send(entries(1..=1)).unwrap();
     drop(to_machine);

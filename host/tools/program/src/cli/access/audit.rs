@@ -31,7 +31,8 @@ pub struct AuditArgs {
 /// Runs `audit`. With `--json`, prints one record per line, so that an export can be appended to a file.
 pub async fn run(target: &Target, args: &AuditArgs, output: Output) -> Result<(), Failure> {
     let connection = target.connect().await?;
-    let (mut after, mut entries) = (args.after, Vec::<AuditEntry>::new());
+    let mut after = args.after;
+    let mut entries = Vec::<AuditEntry>::new();
     loop {
         let request = connection.request(GetAuditLog { after, limit: if after.is_some() { PAGE } else { args.last } });
         let page = connection.access().audit(request).await;

@@ -210,12 +210,14 @@ fn revoke(args: &RevokeArgs, output: Output) -> Result<(), Failure> {
     let root = &args.folder;
     let _lock = lock(root)?;
     let authorities = Authorities::open(root)?;
-    let (mut revoked, mut certificates) = (Vec::new(), Vec::new());
+    let mut revoked = Vec::new();
+    let mut certificates = Vec::new();
     for file in &args.files {
         let (certificate, facts) = Pem::read(file)?.first()?;
         let Some(ca) = [&authorities.clients, &authorities.peers].into_iter().find(|ca| ca.has_signed(&certificate))
         else {
-            let (file, root) = (file.display(), root.display());
+            let file = file.display();
+            let root = root.display();
             return Err(Failure::usage(format!("{file} is not a certificate that a CA in {root} has issued")));
         };
         certificates.extend(with_renewals(root, &certificate)?.into_iter().map(|one| (one, &ca.file.path)));

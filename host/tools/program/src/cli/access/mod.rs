@@ -234,7 +234,9 @@ fn print_token(created: CreatedToken, made: &str, output: Output) -> Result<(), 
         return output.json(&described);
     }
     // Only the token goes to standard output, so that a script can keep it.
-    let (name, grants, expires) = (&entry.name, entry.grants.join(", "), expiry(entry.expires_us));
+    let name = &entry.name;
+    let grants = entry.grants.join(", ");
+    let expires = expiry(entry.expires_us);
     let overlap = overlap(&entry);
     stderr_line(format_args!(
         "{made} the token {name} ({grants}; expires: {expires}{overlap}). It cannot be shown again:"
@@ -249,7 +251,8 @@ pub async fn grant(target: &Target, command: &GrantCommand, output: Output) -> R
     match command {
         GrantCommand::List => print_grants(&connection, output).await,
         GrantCommand::Set { holder, roles } => {
-            let ((kind, name, who), grants) = (holder.parts(), roles.grants(&target.machine));
+            let (kind, name, who) = holder.parts();
+            let grants = roles.grants(&target.machine);
             let told = format!("{who} have: {}", grants.join(", "));
             set(&connection, AccessEntry { kind: kind.into(), name: name.to_owned(), grants, ..Default::default() })
                 .await?;
@@ -286,12 +289,14 @@ async fn print_grants(connection: &Connection, output: Output) -> Result<(), Fai
 
 /// Runs a `role` command.
 pub async fn role(target: &Target, command: &RoleCommand, output: Output) -> Result<(), Failure> {
-    let (connection, kind) = (target.connect().await?, Kind::Role);
+    let connection = target.connect().await?;
+    let kind = Kind::Role;
     match command {
         RoleCommand::List => print_list(&connection, kind, output).await,
         RoleCommand::Set { name, permissions } => {
             let told = format!("the role {name} has the permissions: {}", listed(permissions));
-            let (kind, permissions) = (kind.into(), permissions.clone());
+            let kind = kind.into();
+            let permissions = permissions.clone();
             set(&connection, AccessEntry { kind, name: name.clone(), permissions, ..Default::default() }).await?;
             done(output, name, &told)
         }

@@ -94,7 +94,8 @@ fn list(root: &Path) -> io::Result<Vec<Folder>> {
     for kind in [HOSTS, CLIENTS].into_iter().filter(|kind| root.join(kind).exists()) {
         for entry in fs::read_dir(root.join(kind))? {
             let entry = entry?;
-            let (name, path) = (entry.file_name().to_string_lossy().into_owned(), entry.path());
+            let name = entry.file_name().to_string_lossy().into_owned();
+            let path = entry.path();
             if path.is_dir() && !name.starts_with('.') {
                 folders.push(Folder { name, is_host: kind == HOSTS, path, renewed: Vec::new(), left_out: Vec::new() });
             }
@@ -140,11 +141,16 @@ impl Folder {
 }
 
 fn print(folders: &[Folder], output: Output) -> Result<(), Failure> {
-    let (mut renewed, mut left_out, mut lines) = (Vec::<Value>::new(), Vec::<Value>::new(), Vec::new());
+    let mut renewed = Vec::<Value>::new();
+    let mut left_out = Vec::<Value>::new();
+    let mut lines = Vec::new();
     for folder in folders {
-        let (name, path) = (&folder.name, |file: &str| folder.path.join(file).display().to_string());
+        let name = &folder.name;
+        let path = |file: &str| folder.path.join(file).display().to_string();
         for one in &folder.renewed {
-            let (file, expires, with_ca) = (path(one.file), date(one.expires), one.expires_with_ca);
+            let file = path(one.file);
+            let expires = date(one.expires);
+            let with_ca = one.expires_with_ca;
             let note = if with_ca { ", when its CA expires (docs/operating/tls.md)" } else { "" };
             lines.push(format!("renewed {file} until {expires}{note}"));
             renewed.push(json!({ "name": name, "file": file, "expires": expires, "expires_with_ca": with_ca }));

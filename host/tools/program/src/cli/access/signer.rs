@@ -106,7 +106,8 @@ pub fn sign_module(SignArgs { file, signing_key }: &SignArgs, output: Output) ->
     if !module.starts_with(WASM_MAGIC) {
         return Err(Failure::usage(format!("{} is not a WebAssembly component", file.display())));
     }
-    let (signed, failed) = (sign(&module, &key), |error| not_written(file, &error));
+    let signed = sign(&module, &key);
+    let failed = |error| not_written(file, &error);
     if files::is_stream(file) {
         // What it was read from cannot be replaced.
         let written = files::binary_stdout().and_then(|mut stdout| stdout.write_all(&signed));

@@ -22,7 +22,8 @@ pub async fn note(connection: &Connection, restored: &[MachineInfo]) {
     let covered: Vec<_> = restored.iter().filter(|machine| wanted(&machine.name).is_some()).cloned().collect();
     let details = details(connection, &covered).await;
     let mut behind = covered.iter().filter_map(|MachineInfo { name, .. }| {
-        let ((prefix, wanted), own) = (wanted(name)?, details.get(name)?.module.as_ref()?);
+        let (prefix, wanted) = wanted(name)?;
+        let own = details.get(name)?.module.as_ref()?;
         (own.digest != wanted.digest).then_some((name, prefix, own, wanted))
     });
     for (name, prefix, own, wanted) in behind.by_ref().take(NAMED_MAX) {

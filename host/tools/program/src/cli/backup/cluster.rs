@@ -86,7 +86,8 @@ pub async fn receive(
     (selector, survivor): (&str, bool),
     to: impl Write,
 ) -> Result<Vec<String>, Failure> {
-    let (began, prefix) = (SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default(), Selector(selector).stem());
+    let began = SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default();
+    let prefix = Selector(selector).stem();
     let first = first_list(connection, prefix, survivor).await?;
     let (file, records) = if prefix.is_empty() { records::fetch(connection, survivor).await? } else { None }.unzip();
     let adds_logs = !survivor && machines::standing(connection).await?.feature_level >= RESTORES_LEVEL;
@@ -110,7 +111,8 @@ pub async fn receive(
     let lacks_log = |(name, why)| {
         format!("the log of {name} is missing, so a restore may not reach one moment. Repeat the backup: {why}")
     };
-    let (mut machines, mut lacking) = (Vec::new(), behind.into_values().map(lacks_log).collect::<Vec<_>>());
+    let mut machines = Vec::new();
+    let mut lacking = behind.into_values().map(lacks_log).collect::<Vec<_>>();
     for MachineInfo { name, group, replicas, .. } in listed {
         match saved.remove(&group) {
             Some((machine, info)) => {
@@ -231,7 +233,8 @@ impl<W: Write> Saving<'_, W> {
     async fn save_log(&mut self, machine: &MachineInfo) -> Result<Result<(), String>, Failure> {
         let Some((saved, _)) = self.saved.get(&machine.group) else { return Ok(Ok(())) };
         let mut after = self.logged.get(&machine.group).copied().unwrap_or(saved.index);
-        let (origin, doing) = (saved.origin.clone(), format!("the log of {}", machine.name));
+        let origin = saved.origin.clone();
+        let doing = format!("the log of {}", machine.name);
         let Some(mut parts) = self.begin(machine, Some(after), &doing).await? else { return Ok(Ok(())) };
         let mut received = BytesMut::new();
         loop {
@@ -302,9 +305,11 @@ impl<W: Write> Saving<'_, W> {
     ) -> Result<Option<Streaming<BackupPart>>, Failure> {
         // With the machine's name in the metadata, a host without a replica forwards the call.
         let own = self.connection.to_machine(&machine.name);
-        let (begun, mut is_reported) = (Instant::now(), false);
+        let begun = Instant::now();
+        let mut is_reported = false;
         loop {
-            let (survivor, keeps_log) = (self.survivor, self.adds_logs);
+            let survivor = self.survivor;
+            let keeps_log = self.adds_logs;
             let request = own.request_within(
                 BackupMachine { machine: machine.name.clone(), survivor, keeps_log, log_after, keeps_pages: false },
                 TIMEOUT,

@@ -55,7 +55,8 @@ fn unreachable(lost: &[(String, Error)]) -> Failure {
     let reason = |(name, why): &(String, Error)| {
         format!("\n  {}: {}", plain(name), failure_of(why).message.replace('\n', "\n  "))
     };
-    let (names, reasons) = (lost.iter().map(|(name, _)| name.as_str()), lost.iter().take(REASONS_MAX).map(reason));
+    let names = lost.iter().map(|(name, _)| name.as_str());
+    let reasons = lost.iter().take(REASONS_MAX).map(reason);
     let mut failure = Failure::refused(format!(
         "nothing was restored, because of {}: {}{}\n  what to do: choose another point, or restore the others with --partial",
         counted(lost.len() as u64, "machine"),

@@ -63,8 +63,8 @@ impl<'a> Beginning<'a> {
     ///
     /// If they cannot be restored.
     pub async fn of(place: &Path, args: &'a FromArgs) -> Result<Self, Failure> {
-        let (mut found, compiler) =
-            (Plan::find(place, &args.choice.chosen(), "", warn).await.map_err(failure_of)?, temporary_compiler()?);
+        let mut found = Plan::find(place, &args.choice.chosen(), "", warn).await.map_err(failure_of)?;
+        let compiler = temporary_compiler()?;
         if let Found::Cluster(plan) = &mut found {
             moment::align(plan, &compiler.1, BTreeMap::new()).await;
         }

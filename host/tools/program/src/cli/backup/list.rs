@@ -38,7 +38,8 @@ pub async fn run(place: &Path, output: Output) -> Result<(), Failure> {
 }
 
 async fn of_machine(folder: &Path, output: Output) -> Result<(), Failure> {
-    let (mut table, mut ranges) = (output.table(&["origin", "from", "to", "backups"]), Vec::new());
+    let mut table = output.table(&["origin", "from", "to", "backups"]);
+    let mut ranges = Vec::new();
     let mut unreadable = Vec::new();
     for past in Past::all_in(folder).await.map_err(|why| unusable(&why))? {
         let (found, errors) = past.ranges().await;
@@ -90,15 +91,18 @@ fn end_of(tenure: &Tenure, all: &[Tenure]) -> String {
 
 /// Prints one cluster for people. Returns it for programs.
 async fn of_cluster(written: &Written<'_>, output: Output) -> anyhow::Result<Value> {
-    let (present, records) = (written.machines(None), written.records.as_ref());
+    let present = written.machines(None);
+    let records = written.records.as_ref();
     let count = counted(present.len() as u64, "machine");
     let ended = records.iter().flat_map(|records| &records.tenures).filter(|tenure| tenure.until_us > 0).cloned();
     let lines = stream::iter(present.into_iter().chain(ended)).map(|tenure| line(written, tenure));
     let lines: Vec<Line> = lines.buffered(LISTED_AT_ONCE).try_collect().await?;
-    let (mut table, mut machines) = (output.table(&["machine", "origin", "from", "to", "note"]), Vec::new());
+    let mut table = output.table(&["machine", "origin", "from", "to", "note"]);
+    let mut machines = Vec::new();
     for Line { tenure, ranges, unreadable } in &lines {
         let Tenure { name, group, from_us, until_us, .. } = tenure;
-        let (origin, known) = (format!("{}.{group}", written.cluster), |at: u64| (at > 0).then(|| time(at)));
+        let origin = format!("{}.{group}", written.cluster);
+        let known = |at: u64| (at > 0).then(|| time(at));
         let end = records.map(|records| end_of(tenure, &records.tenures)).unwrap_or_default();
         let spans = ranges.iter().map(|(from, to)| [from.to_string(), to.to_string()]);
         for [from, to] in spans.chain(ranges.is_empty().then(|| ["no backup".to_owned(), String::new()])) {
@@ -110,7 +114,8 @@ async fn of_cluster(written: &Written<'_>, output: Output) -> anyhow::Result<Val
             "unreadable": unreadable,
         }));
     }
-    let (name, saved) = (records.map(|records| &records.name), written.files.last().map(|file| time(file.time_us)));
+    let name = records.map(|records| &records.name);
+    let saved = written.files.last().map(|file| time(file.time_us));
     if !output.json {
         let named = name.map(|name| format!(" ({})", plain(name))).unwrap_or_default();
         output.line(&format!("the cluster {}{named} has {count}", plain(written.cluster)));
@@ -139,7 +144,8 @@ mod tests {
             until_us,
             ..Tenure::default()
         });
-        let (ends, at) = (all.each_ref().map(|tenure| end_of(tenure, &all)), time(5));
+        let ends = all.each_ref().map(|tenure| end_of(tenure, &all));
+        let at = time(5);
         assert_eq!(ends, [format!("dropped or replaced at {at}"), format!("renamed to main at {at}"), String::new()]);
     }
 }

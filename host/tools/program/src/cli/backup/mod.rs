@@ -256,7 +256,8 @@ async fn restore_point(
     let folder = folder_of(&args.file, &target.machine).await;
     let replay = Replay::plan(&folder, args.choice.origin.as_deref(), point).await.map_err(failure_of)?;
     // Clients may hold the indexes of the entries that are left out. Their reads must not wait for these.
-    let (connection, newest) = (target.connect().await?.to_machine(""), replay.newest_index());
+    let connection = target.connect().await?.to_machine("");
+    let newest = replay.newest_index();
     if args.replace {
         warn_of_unarchived(&connection, into, newest).await;
     }
@@ -267,13 +268,15 @@ async fn restore_point(
     if !args.replace && lifecycle::find(&connection, into).await?.is_some() {
         return Err(Failure::refused(format!("the machine {into:?} already exists: name another one")));
     }
-    let ((_cache, compiler), scratch, origin) =
-        (temporary_compiler()?, scratch().map_err(failure_of)?, &replay.origin().to_owned());
+    let (_cache, compiler) = temporary_compiler()?;
+    let scratch = scratch().map_err(failure_of)?;
+    let origin = &replay.origin().to_owned();
     let wanted = Wanted { origin, ..Wanted::new(into, args.replicas.unwrap_or(REPLICAS), args.hold) };
     let original = folder.file_name().map(|name| machine_of(&name.to_string_lossy())).unwrap_or_default();
     let mut state = replayed(replay, compiler, &scratch, true).await?;
     state.follow_calls(0).map_err(|why| Failure::refused(chain(&why)))?;
-    let (replaces, timeline) = (if args.replace { into } else { &original }, &state.take_timeline());
+    let replaces = if args.replace { into } else { &original };
+    let timeline = &state.take_timeline();
     let disagreements =
         moment::compare(&connection, &[Arriving { name: into, replaces, origin: origin_id(origin), timeline }]).await;
     if !disagreements.is_empty() && args.replace && !args.yes {
@@ -299,7 +302,8 @@ async fn print(
     let machines = [restored];
     behind::note(connection, &machines).await;
     let name = &*machines[0].name;
-    let (held, mismatches) = (Held::One(name), projects::compare(connection, &[name], Selector(name)).await);
+    let held = Held::One(name);
+    let mismatches = projects::compare(connection, &[name], Selector(name)).await;
     if output.json {
         result["differing_modules"] = json!(mismatches);
         result["machines"] = machines.iter().map(lifecycle::json_of).collect();
@@ -313,7 +317,8 @@ async fn print(
 
 /// `telegraft restore --all`, and `--records`
 async fn restore_all(target: &Target, args: &RestoreArgs, output: Output) -> Result<(), Failure> {
-    let (selector, place) = (&*target.machine, input::name(&args.file));
+    let selector = &*target.machine;
+    let place = input::name(&args.file);
     if !selector.is_empty() && !args.all {
         return Err(Failure::usage("the records are those of the whole cluster: leave out --machine"));
     }
@@ -338,14 +343,16 @@ async fn restore_all(target: &Target, args: &RestoreArgs, output: Output) -> Res
     let RestoreArgs { all: machines, records, replace, yes, force, hold, continues, .. } = *args;
     let options = Options { selector, machines, records, replace, yes, force, hold, continues };
     // All replays share it, so that each module is compiled once.
-    let ((_cache, compiler), connection) = (temporary_compiler()?, target.connect().await?.to_machine(""));
+    let (_cache, compiler) = temporary_compiler()?;
+    let connection = target.connect().await?.to_machine("");
     if machines {
         let restored = moment::restored_before(&connection, &plan, if replace { continues } else { Some(0) }).await;
         moment::align(&mut plan, &compiler, restored).await;
     }
     let restored = whole::run(&connection, (&plan, &compiler), options).await?;
     // This asks about each machine. A signal must not cost the report.
-    let (machines, mut signals) = (restored.machines(), StopSignals::without_hangup()?);
+    let machines = restored.machines();
+    let mut signals = StopSignals::without_hangup()?;
     tokio::select! { biased; () = behind::note(&connection, &machines) => {}, () = signals.wait() => {} }
     restored.report(json!({}), true, output)
 }

@@ -152,7 +152,8 @@ async fn ask(connection: &Connection, names: Vec<String>) -> (Vec<Told>, Vec<Str
 
 /// Warns of disagreements, which have this cause. Returns them for programs.
 fn report(moment: &Moment, found: &[Disagreement], cause: &str) -> Vec<Value> {
-    let (mut texts, mut values) = (Vec::new(), Vec::new());
+    let mut texts = Vec::new();
+    let mut values = Vec::new();
     for Disagreement { sender, receiver, discord, calls, .. } in found {
         let [sender, receiver] = [sender, receiver].map(|at| &moment.parties[*at].name);
         let (kind, text) = match discord {
@@ -163,7 +164,8 @@ fn report(moment: &Moment, found: &[Disagreement], cause: &str) -> Vec<Value> {
             }
             Discord::NotKept => ("not-kept", format!("{sender} waits for results that {receiver} no longer has")),
         };
-        let (first, last) = (*calls.start(), *calls.end());
+        let first = *calls.start();
+        let last = *calls.end();
         texts.push(match first == last {
             true => format!("{text}: the call {first} of {sender}"),
             false => format!("{text}, among the calls {first} to {last} of {sender}"),

@@ -69,7 +69,8 @@ impl<'a> Wanted<'a> {
 
 /// The applied index of a machine.
 pub fn live_index(connection: &Connection, name: &str) -> impl Future<Output = Result<u64, tonic::Status>> + use<> {
-    let (mut machines, request) = (connection.machines(), connection.request(GetLimits { machine: name.to_owned() }));
+    let mut machines = connection.machines();
+    let request = connection.request(GetLimits { machine: name.to_owned() });
     async move { Ok(machines.limits(request).await?.get_ref().index) }
 }
 
@@ -179,19 +180,19 @@ pub async fn send(
     }
     let operation = Operation::new("restoring the machine", &format!("machine list {name}")).with_bar(bar.clone());
     let operation = if shows_progress { operation.counting("bytes") } else { operation };
-    let (name, origin, former_names) = (name.to_owned(), origin.to_owned(), former_names.to_vec());
-    let (seen, head) = (
-        bar,
-        RestoreMachine {
-            name,
-            replicas,
-            hold_alarms: hold.hold_alarms,
-            origin,
-            former_names,
-            holds_incoming,
-            ..RestoreMachine::default()
-        },
-    );
+    let name = name.to_owned();
+    let origin = origin.to_owned();
+    let former_names = former_names.to_vec();
+    let seen = bar;
+    let head = RestoreMachine {
+        name,
+        replicas,
+        hold_alarms: hold.hold_alarms,
+        origin,
+        former_names,
+        holds_incoming,
+        ..RestoreMachine::default()
+    };
     // If the file cannot be read to its end, the host finds that the backup is incomplete, and this is why.
     let not_read = Arc::new(OnceLock::new());
     let parts = futures::stream::unfold((content, not_read.clone()), |(mut content, not_read)| async move {

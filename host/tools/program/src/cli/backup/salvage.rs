@@ -78,7 +78,8 @@ type Survivor = (HostInfo, SurvivingReplica);
 ///
 /// Fails if the machine has a majority, if its newest replica may be unusable, without a confirmation, or with the cluster's refusal.
 pub async fn recover(target: &Target, args: &RecoverArgs, output: Output) -> Result<(), Failure> {
-    let (name, connection) = (&args.name, Connection { machine: String::new(), ..target.connect().await? });
+    let name = &args.name;
+    let connection = Connection { machine: String::new(), ..target.connect().await? };
     let old = lifecycle::find(&connection, name).await?;
     let old =
         old.ok_or_else(|| Failure::refused(format!("there is no machine {name}: see `telegraft machine list`")))?;
@@ -87,7 +88,8 @@ pub async fn recover(target: &Target, args: &RecoverArgs, output: Output) -> Res
         print(&survivors, output);
     }
     let best = choose(name, &survivors).map_err(Failure::refused)?;
-    let (id, index) = (best.0.host_id, if args.applied_only { best.1.applied_index } else { best.1.last_index });
+    let id = best.0.host_id;
+    let index = if args.applied_only { best.1.applied_index } else { best.1.last_index };
     if !output.json {
         output.line(&format!("\n{name} would continue from host {id}, at index {}. {LOSS}", grouped(index)));
     }
@@ -182,7 +184,8 @@ async fn continue_from(
     index: u64,
     hold: AlarmHold,
 ) -> Result<MachineInfo, Failure> {
-    let (name, new) = (&old.name, free_name(connection, &old.name).await?);
+    let name = &old.name;
+    let new = free_name(connection, &old.name).await?;
     let backup = salvage(connection, &best.0, SalvageMachine { name: name.clone(), through_index: index }).await?;
     compare_backup(connection, backup.content_of(None), (name, Some(name)), "").await;
     let wanted = Wanted::new(&new, old.replicas, hold);
@@ -190,7 +193,8 @@ async fn continue_from(
     let replace = async {
         // The copy may have taken long, and a lost host may have come back meanwhile.
         let survivors = survey(connection, old).await?;
-        let (now, then) = (&choose(name, &survivors).map_err(Failure::refused)?.1, &best.1);
+        let now = &choose(name, &survivors).map_err(Failure::refused)?.1;
+        let then = &best.1;
         if (now.last_term, now.last_index) != (then.last_term, then.last_index) {
             return Err(Failure::refused(format!("{name} was not replaced: its best replica has changed meanwhile")));
         }
@@ -266,7 +270,8 @@ mod tests {
     #[test]
     fn an_unusable_replica_with_a_newer_log_is_not_given_up() {
         for (last_term, last_index, lost) in [(3, 12, "entries 10 to 12"), (4, 8, "entries 6 to 8")] {
-            let (mut usable, mut halted) = (survivor(1, 3, 9), survivor(2, last_term, last_index));
+            let mut usable = survivor(1, 3, 9);
+            let mut halted = survivor(2, last_term, last_index);
             usable.1.applied_index = 5;
             halted.1.unusable = "it has halted".to_owned();
             let why = choose("m", &[usable, halted]).unwrap_err();

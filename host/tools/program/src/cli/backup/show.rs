@@ -45,7 +45,8 @@ pub fn choose<'b>(backup: &'b Backup, named: &str, usual: &str) -> Result<Option
         names.push("and more, which `telegraft backup inspect` lists".to_owned());
     }
     let what = if named.is_empty() { "several machines".to_owned() } else { format!("no machine {named}") };
-    let (file, names) = (input::name(&backup.file), names.join(", "));
+    let file = input::name(&backup.file);
+    let names = names.join(", ");
     Err(Failure::usage(format!("{file} has {what}\n  what to do: choose one with --machine NAME: {names}")))
 }
 
@@ -108,7 +109,9 @@ pub fn show(contents: &Contents, verdict: &str, output: Output) -> Result<(), Fa
         Contents::Machine(info) => output.line(&format!("{verdict}{}", summary(info))),
         Contents::Cluster(ClusterInfo { cluster, time_us, machines, selector, records, has_one_moment, .. }) => {
             let bytes = HumanBytes(machines.iter().fold(0, |sum, machine| machine.bytes.saturating_add(sum)));
-            let (count, cluster, began) = (counted(machines.len() as u64, "machine"), plain(cluster), time(*time_us));
+            let count = counted(machines.len() as u64, "machine");
+            let cluster = plain(cluster);
+            let began = time(*time_us);
             let which = selector.as_ref().map(|selector| format!(" ({})", plain(selector))).unwrap_or_default();
             output.line(&format!("{verdict}{count}{which} of the cluster {cluster} ({bytes}), begun at {began}\n"));
             let mut table = output.table(&["machine", "replicas", "index", "module", "size"]);
@@ -138,7 +141,8 @@ pub fn show(contents: &Contents, verdict: &str, output: Output) -> Result<(), Fa
 
 fn summary(BackupInfo { cluster, machine, index, module, files, .. }: &BackupInfo) -> String {
     let bytes = HumanBytes(files.iter().fold(0, |sum, file| file.bytes.saturating_add(sum)));
-    let (module, index) = (if module.is_empty() { "no module" } else { module }, grouped(*index));
+    let module = if module.is_empty() { "no module" } else { module };
+    let index = grouped(*index);
     plain(format_args!("the machine {machine} of the cluster {cluster} at index {index}, with {module} ({bytes})"))
 }
 
@@ -161,7 +165,8 @@ fn show_details(info: &BackupInfo, output: Output) -> Result<(), Failure> {
             field("sessions", &counted(*remembered_answers, "remembered answer"));
             field("history", &counted(*history_lines, "line"));
             for line in history {
-                let (at, index) = (time(line.time_us), grouped(line.index));
+                let at = time(line.time_us);
+                let index = grouped(line.index);
                 field("", format!("{at}, index {index}: {} {}", line.what, line.module).trim_end());
             }
             if limits.is_empty() {

@@ -75,8 +75,8 @@ pub struct Options<'a> {
 impl Options<'_> {
     /// The advice for a restore that has not ended.
     pub fn how_to_continue(&self, plan: &Plan) -> String {
-        let (selector, continues) =
-            (format!(" --machine '{}'", self.selector), format!(" --continue {}", self.continues.unwrap_or(0)));
+        let selector = format!(" --machine '{}'", self.selector);
+        let continues = format!(" --continue {}", self.continues.unwrap_or(0));
         let flags = [
             (self.machines, " --all"),
             (!self.selector.is_empty(), &selector),
@@ -191,14 +191,16 @@ pub async fn run<'p>(
     let holds_new_machines = machines::standing(connection).await.is_ok_and(|cluster| cluster.holds_new_machines);
     let names: Vec<&str> = plan.machines.iter().map(|one| &*one.name).collect();
     let among = Selector(if options.selector.is_empty() { "*" } else { options.selector });
-    let (mismatches, records) = (projects::compare(connection, &names, among).await, steps.map(|_| report));
+    let mismatches = projects::compare(connection, &names, among).await;
+    let records = steps.map(|_| report);
     Ok(Restored { plan, options, outcomes, before, disagreements, mismatches, holds_new_machines, records, rest })
 }
 
 /// Asks before these machines are replaced, and before records are.
 async fn confirm(replaced: Vec<&str>, options: Options<'_>) -> Result<(), Failure> {
     let machines = (!replaced.is_empty()).then(|| {
-        let (count, names) = (counted(replaced.len() as u64, "machine"), some_of(replaced.into_iter()));
+        let count = counted(replaced.len() as u64, "machine");
+        let names = some_of(replaced.into_iter());
         format!("This permanently removes the present data of {count}: {names}.\n")
     });
     let records =

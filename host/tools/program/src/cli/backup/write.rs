@@ -119,7 +119,8 @@ async fn write(source: Source<'_>, how: Compression, file: PathBuf) -> Result<(C
     };
     let write = async {
         let lacking = receive(source, how, &draft).await?;
-        let (written, shown) = (draft.written().map_err(|e| failed(e.into()))?, file.clone());
+        let written = draft.written().map_err(|e| failed(e.into()))?;
+        let shown = file.clone();
         let verified = spawn_blocking(move || stream::verify(&shown, written, None));
         let verified = Operation::repeatable("checking the backup").wait(verified).await;
         let contents = verified.map_err(|e| failed(e.into()))?.map_err(failure_of)?;

@@ -37,7 +37,8 @@ pub async fn init_once(target: &Target, name: Option<&str>, output: Output) -> R
     for address in &target.hosts {
         endpoint(address).map_err(Failure::usage)?;
     }
-    let (begun, mut reported) = (Instant::now(), String::new());
+    let begun = Instant::now();
+    let mut reported = String::new();
     loop {
         let missing = match round(&target.hosts, name).await {
             Ok(done) => return Ok(done),
@@ -62,7 +63,8 @@ async fn round(hosts: &[String], name: Option<&str>) -> Result<Once, String> {
         let status = connection.status(false).await.map_err(|status| in_one_line(&status))?;
         Ok::<_, String>((connection, status))
     };
-    let (mut first, mut silent) = (None, Vec::new());
+    let mut first = None;
+    let mut silent = Vec::new();
     for (address, answer) in hosts.iter().zip(futures::future::join_all(hosts.iter().map(ask)).await) {
         match answer {
             Ok((_, status)) if !status.cluster_id.is_empty() => return Ok(Once::Found(Box::new(status))),

@@ -355,7 +355,9 @@ fn print_once(done: Once, output: Output) -> Result<(), Failure> {
         Once::Created(created) => return print_init(&created, output),
         Once::Found(status) => status,
     };
-    let (id, name, host) = (&status.cluster_id, &status.cluster, status.host_id);
+    let id = &status.cluster_id;
+    let name = &status.cluster;
+    let host = status.host_id;
     if output.json {
         return output.json(&json!({ "cluster_id": id, "name": name, "host_id": host, "created": false }));
     }

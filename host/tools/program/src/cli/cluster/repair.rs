@@ -63,7 +63,9 @@ async fn rebuild_halted(target: &Target, output: Output) -> Result<(), Failure> 
     }
     let is_meant = |machine: &&MachineStatus| target.machine.is_empty() || machine.machine == target.machine;
     let halted = status.machines.iter().filter(|machine| !machine.halted.is_empty() && !machine.changes_engine);
-    let (host_id, mut rebuilt, mut failures) = (status.host_id, Vec::new(), Vec::new());
+    let host_id = status.host_id;
+    let mut rebuilt = Vec::new();
+    let mut failures = Vec::new();
     for MachineStatus { machine, .. } in halted.filter(is_meant) {
         let request = connection.request_within(RebuildMachine { name: machine.clone() }, COPY_TIMEOUT);
         let operation = Operation::within(machine, &format!("rebuilding {machine}"), "status");
@@ -95,7 +97,8 @@ async fn rebuild_halted(target: &Target, output: Output) -> Result<(), Failure> 
 async fn replace(target: &Target, args: &RepairArgs, output: Output) -> Result<(), Failure> {
     let failed = |error: anyhow::Error| Failure::refused(chain(&*error));
     let old = OldData::inspect(&args.settings.load()?.settings.data_dir).map_err(failed)?;
-    let (id, connection) = (old.host_id, target.connect().await?);
+    let id = old.host_id;
+    let connection = target.connect().await?;
     let status = connection.status(false).await.map_err(|status| Failure::of_read("asking the host", &status))?;
     if status.cluster_id != old.cluster_id || status.host_id == id {
         return Err(Failure::usage(format!("name another host of the cluster of host {id} with --host")));

@@ -43,7 +43,8 @@ use crate::cli::project::{
 
 /// Writes the grants of the test users, which the hosts read again when they change.
 pub fn write_test_users(data: &Path, users: &BTreeMap<&str, Vec<String>>) -> Result<(), Failure> {
-    let (file, new) = (data.join(TEST_USERS_FILE), data.join("test-users.new"));
+    let file = data.join(TEST_USERS_FILE);
+    let new = data.join("test-users.new");
     fs::write(&new, json!(users).to_string())
         .and_then(|()| fs::rename(&new, &file))
         .map_err(|error| files::not_written(&file, &error))
@@ -69,7 +70,8 @@ pub struct Application {
 
 impl Application {
     pub fn new(folder: &Path, data: &Path, target: Target, vite: Option<Vite>, output: Output) -> Self {
-        let (changes, builder) = (Changes::of(folder, data), Arc::default());
+        let changes = Changes::of(folder, data);
+        let builder = Arc::default();
         Self {
             folder: folder.to_owned(),
             data: data.to_owned(),
@@ -111,7 +113,9 @@ impl Application {
     /// Waits for a change that needs a deployment. The page is checked meanwhile, so that no deployment waits for that.
     async fn until_outdated(&mut self, has_failed: bool) {
         loop {
-            let (folder, command, output) = (&self.folder, self.check.as_ref(), self.output);
+            let folder = &self.folder;
+            let command = self.check.as_ref();
+            let output = self.output;
             let check = async move {
                 if let Some(command) = command.filter(|_| !has_failed) {
                     page_check::run(folder, command, output).await;
@@ -131,7 +135,9 @@ impl Application {
 
     /// Builds the project, and from then on watches what that has read, also if it fails.
     async fn build(&mut self, file: &Arc<ProjectFile>, vite_port: Option<u16>) -> Result<(Wanted, Files), Failure> {
-        let (builder, own, output) = (self.builder.clone(), file.clone(), self.output);
+        let builder = self.builder.clone();
+        let own = file.clone();
+        let output = self.output;
         let build = move || {
             let mut builder = builder.lock().unwrap_or_else(PoisonError::into_inner);
             builder.page.served_at = vite_port;
@@ -149,10 +155,12 @@ impl Application {
     }
 
     async fn deploy(&mut self) -> Result<(), Failure> {
-        let (begun, output) = (Instant::now(), self.output);
+        let begun = Instant::now();
+        let output = self.output;
         let file = Arc::new(load(&self.folder, Some(DEV))?);
         write_test_users(&self.data, &file.test_users().map_err(mistake)?)?;
-        let (name, vite_port) = (file.name.clone(), self.vite.as_ref().and_then(|vite| vite.port_for(&file)));
+        let name = file.name.clone();
+        let vite_port = self.vite.as_ref().and_then(|vite| vite.port_for(&file));
         self.check = file.page.as_ref().and_then(|page| page.get_ref().check.clone());
         let (wanted, files) = self.build(&file, vite_port).await?;
         for note in wanted.left_out.iter().filter(|note| !output.json && !self.left_out.contains(note)) {

@@ -81,7 +81,8 @@ impl Changes {
 
     /// Passes over what the page's build, which `ran` at that time, has written outside of the `generated` folders.
     pub fn skip_outputs(&mut self, ran: &Range<SystemTime>, generated: &[PathBuf], output: Output) {
-        let (now, earlier) = (self.look(), std::mem::take(&mut self.rewritten));
+        let now = self.look();
+        let earlier = std::mem::take(&mut self.rewritten);
         for file in now.changed_since(&self.seen) {
             let is_known = generated.iter().any(|folder| file.starts_with(folder));
             if is_known || !now.modified(&file).is_some_and(|time| ran.contains(&time)) {

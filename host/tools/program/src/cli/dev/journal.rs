@@ -86,7 +86,9 @@ impl Journal {
             *cursor = page.cursor;
             Some(page)
         }));
-        let (mut items, mut has_more, mut lost) = (Vec::new(), false, 0);
+        let mut items = Vec::new();
+        let mut has_more = false;
+        let mut lost = 0;
         for page in pages.await.into_iter().flatten() {
             (has_more, lost) = (has_more || page.more, lost.max(page.lost));
             items.extend(page.items);
@@ -134,8 +136,8 @@ impl Journal {
 
     fn failure_text(&self, machine: &str, call: &FailedCall) -> Shown {
         let outcome = call.outcome.clone().unwrap_or_default();
-        let (code, why) =
-            (code_name(Code::from_i32(outcome.code)), marked_lines(&for_machine(&outcome.message, machine)));
+        let code = code_name(Code::from_i32(outcome.code));
+        let why = marked_lines(&for_machine(&outcome.message, machine));
         let command = self.command(machine, call).map(|command| format!("\n  see: {command}")).unwrap_or_default();
         let text = format!("{}: {code}: {why}{command}", one_line(&call.method));
         self.text((machine, call.index, call.is_read), ("FAILED", true), &text)

@@ -138,9 +138,12 @@ pub async fn run(args: &DevArgs, timeout: Timeout, output: Output) -> Result<(),
     variables::announce(output);
     // Install the handlers before the first child starts, so that a signal always stops all of them.
     let mut stop = StopSignals::new()?;
-    let (source, ports, project) = (args.module.as_deref().map(Source::of), args.ports(), args.project()?);
+    let source = args.module.as_deref().map(Source::of);
+    let ports = args.ports();
+    let project = args.project()?;
     let addresses: Vec<String> = ports.iter().map(|ports| format!("127.0.0.1:{}", ports.client)).collect();
-    let (watched, tools) = (source.clone().filter(|_| args.watch), SharedTools::default());
+    let watched = source.clone().filter(|_| args.watch);
+    let tools = SharedTools::default();
     let target = Target { hosts: addresses.clone(), timeout, machine: String::new() };
     let flags = (args.activate_reuse, args.start_over);
     let mut watcher =
@@ -212,7 +215,8 @@ async fn stop_hosts(cluster: &mut LocalCluster) {
 
 /// Starts the hosts.
 fn start(args: &DevArgs, ports: &[Ports], project: Option<&ProjectFile>) -> Result<LocalCluster, Failure> {
-    let (mut cluster, data) = (LocalCluster::prepare(&args.data, ports)?, absolute(&args.data));
+    let mut cluster = LocalCluster::prepare(&args.data, ports)?;
+    let data = absolute(&args.data);
     write_test_users(&data, &project.map(ProjectFile::test_users).transpose().map_err(mistake)?.unwrap_or_default())?;
     changes::forget_compiled(&data);
     let compiled = Some(data.join(changes::COMPILED)).filter(|_| telegraft_wasm::folder_of_tests().is_none());

@@ -135,7 +135,8 @@ pub fn relative(project: &Path, path: &Path) -> PathBuf {
         let found = folders.find_map(|above| Some(above.canonicalize().ok()?.join(path.strip_prefix(above).ok()?)));
         found.unwrap_or_else(|| path.to_owned())
     };
-    let (project, path) = (real(project), real(path));
+    let project = real(project);
+    let path = real(path);
     let shared = project.components().zip(path.components()).take_while(|(one, other)| one == other).count();
     project.components().skip(shared).map(|_| Component::ParentDir).chain(path.components().skip(shared)).collect()
 }

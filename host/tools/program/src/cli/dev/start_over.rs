@@ -73,7 +73,8 @@ pub async fn accepted(names: &[String], always: bool, output: Output) {
 
 /// Replaces machines by empty ones without a module.
 pub async fn run(target: &Target, names: &[String], output: Output) -> Result<(), Failure> {
-    let (connection, operation): (Connection, _) = (target.connect().await?, Operation::repeatable("starting over"));
+    let connection: Connection = target.connect().await?;
+    let operation = Operation::repeatable("starting over");
     let all = machines::confirmed_list(&connection).await?;
     let mut is_there = all.iter().any(|machine| machine.name == EMPTY);
     for machine in all.into_iter().filter(|machine| names.contains(&machine.name)) {

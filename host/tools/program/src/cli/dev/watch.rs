@@ -84,7 +84,8 @@ impl Source {
         match self {
             Self::Component(file) => read(file),
             Self::Project(folder) => {
-                let (folder, tools) = (folder.clone(), tools.clone());
+                let folder = folder.clone();
+                let tools = tools.clone();
                 let built = tokio::task::spawn_blocking(move || {
                     build_with_progress(&folder, &mut tools.lock().unwrap_or_else(PoisonError::into_inner), output)
                 })
@@ -140,7 +141,9 @@ pub async fn prune(connection: &Connection, name: String, output: Output) {
 pub async fn take_snapshots(target: &Target, machine: &str) {
     let take = async |host: &String| {
         let connection = Connection::to(host, target.timeout).await.ok()?;
-        let (machine, sql, consistency) = (machine.to_owned(), "SELECT 1".to_owned(), Consistency::Linearizable.into());
+        let machine = machine.to_owned();
+        let sql = "SELECT 1".to_owned();
+        let consistency = Consistency::Linearizable.into();
         // After this read the host has applied the removal.
         let read = SelectRows { machine: machine.clone(), sql, consistency, ..SelectRows::default() };
         connection.machines().select(connection.request(read)).await.ok()?;

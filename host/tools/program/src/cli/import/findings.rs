@@ -28,7 +28,8 @@ pub fn not_written(error: &(dyn Error + 'static)) -> Failure {
 
 /// The failure of an import that has no report.
 pub fn failure(file: &Path, error: &ImportError) -> Failure {
-    let (name, why) = (file.display(), one_line(&chain(error)).into_owned());
+    let name = file.display();
+    let why = one_line(&chain(error)).into_owned();
     match error {
         ImportError::Unreadable(_) | ImportError::Damaged(_) => Failure::usage(format!(
             "nothing was imported from {name}: {why}\n  what to do: copy it again with SQLite's `.backup`, to a folder that you may \

@@ -47,7 +47,8 @@ pub struct ImportArgs {
 ///
 /// Says what is wrong with the file, or returns the cluster's refusal.
 pub async fn run(target: &Target, args: &ImportArgs, output: Output) -> Result<(), Failure> {
-    let (mut of_file, mut of_rows) = (args.sqlite.clone(), args.rows.clone());
+    let mut of_file = args.sqlite.clone();
+    let mut of_rows = args.rows.clone();
     (of_file.allow_orphans, of_rows.allow_orphans) = (args.allow_orphans, args.allow_orphans);
     let name = input::name(&args.file);
     match is_sqlite(&args.file)? {
@@ -68,7 +69,8 @@ fn is_sqlite(file: &Path) -> Result<bool, Failure> {
     if files::is_stream(file) {
         return Ok(false);
     }
-    let (content, name) = (Content::of(file).map_err(|error| files::not_read(file, &error))?, input::name(file));
+    let content = Content::of(file).map_err(|error| files::not_read(file, &error))?;
+    let name = input::name(file);
     let is_named = |usual: &str| file.extension().is_some_and(|own| own.eq_ignore_ascii_case(usual));
     let mistake = match content {
         Content::Sqlite => return Ok(true),

@@ -98,7 +98,8 @@ pub async fn run(target: &Target, file: &Path, args: &SqliteArgs, is_dry: bool, 
         Err(_) if is_dry => None,
         connected => Some(connected?),
     };
-    let (limits, connection) = (limits(connection.as_ref(), &args.limit).await?, connection.filter(|_| !is_dry));
+    let limits = limits(connection.as_ref(), &args.limit).await?;
+    let connection = connection.filter(|_| !is_dry);
     let replaces = match &connection {
         Some(connection) => must_replace(connection, name, args).await?,
         None => false,
@@ -210,7 +211,8 @@ async fn build(
         bar.set_style(style);
     }
     let operation = Operation::repeatable("checking and copying the file").with_bar(bar.clone());
-    let (path, name) = (file.to_owned(), name.to_owned());
+    let path = file.to_owned();
+    let name = name.to_owned();
     let since_epoch = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
     let copy = move || {
         let import = SqliteImport {

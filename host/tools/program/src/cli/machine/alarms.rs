@@ -122,7 +122,8 @@ async fn change(target: &Target, which: &Which, cancel: bool, output: Output) ->
 
 /// Changes the alarms of one machine. Among many machines, one may well lack the alarm that is named.
 async fn change_in(connection: Connection, which: &Which, cancel: bool, is_one: bool) -> Result<Done, Failure> {
-    let (name, mut changed) = (which.name.clone().unwrap_or_default(), 0);
+    let name = which.name.clone().unwrap_or_default();
+    let mut changed = 0;
     let doing = if cancel { "canceling alarms" } else { "retrying alarms" };
     let operation = Operation::within(&connection.machine, doing, "machine alarms");
     let index = loop {

@@ -181,7 +181,8 @@ async fn look(connection: Connection) -> Result<Vec<Backfill>, Failure> {
 }
 
 async fn select(connection: &Connection, sql: &str) -> Result<Vec<SqlValue>, Failure> {
-    let (machine, consistency) = (connection.machine.clone(), Consistency::Linearizable.into());
+    let machine = connection.machine.clone();
+    let consistency = Consistency::Linearizable.into();
     let request = SelectRows { machine, sql: sql.to_owned(), consistency, ..SelectRows::default() };
     match connection.machines().select(connection.request(request)).await {
         Ok(selected) => Ok(selected.into_inner().values),
@@ -232,7 +233,8 @@ fn check_progress(machines: &[(String, Vec<Backfill>)]) -> Result<(), Failure> {
         0 => String::new(),
         others => format!(", and those of {} do not continue either", counted(others, "other machine")),
     };
-    let (name, state) = (name.escape_debug(), state.name());
+    let name = name.escape_debug();
+    let state = state.name();
     Err(Failure::refused(format!("the backfill {name} of {machine} is {state}{others}\n  what to do: {advice}")))
 }
 

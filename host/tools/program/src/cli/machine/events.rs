@@ -83,7 +83,8 @@ fn as_json(settings: &EventSettings) -> Value {
 /// The settings for people. Which events are kept differs between any two machines, so it is told only of one.
 fn as_text(settings: &EventSettings, is_one: bool) -> String {
     let EventSettings { events_bytes, events_age_us, tables, bytes_used, oldest, index } = settings;
-    let (bytes, age) = (format_size(*events_bytes), format_duration(Duration::from_micros(*events_age_us)));
+    let bytes = format_size(*events_bytes);
+    let age = format_duration(Duration::from_micros(*events_age_us));
     let tables: Vec<String> = tables.iter().map(|table| printable(table)).collect();
     let mut lines = vec![format!("window    at most {bytes}, for {age}; less near the limit database_bytes")];
     if is_one {

@@ -91,7 +91,8 @@ fn callee(ExplainedOutput { kind, name, .. }: &ExplainedOutput) -> Option<(&str,
 async fn called_methods(connection: &Connection, outputs: &[ExplainedOutput], own: &[Method]) -> Vec<Method> {
     let unknown = outputs.iter().filter_map(callee).filter(|(_, name)| own.iter().all(|method| method.name != *name));
     let ask = async |machine: &str| {
-        let (address, channel) = (connection.address.clone(), connection.channel.clone());
+        let address = connection.address.clone();
+        let channel = connection.channel.clone();
         Service::active(&Connection { address, channel, timeout: connection.timeout, machine: machine.to_owned() })
             .await
     };
@@ -229,7 +230,8 @@ impl Report {
     }
 
     fn output_json(&self, one: &ExplainedOutput) -> Value {
-        let (ExplainedOutput { kind, name, other, .. }, payload) = (one, self.payload_of(one).json());
+        let ExplainedOutput { kind, name, other, .. } = one;
+        let payload = self.payload_of(one).json();
         match kind.as_str() {
             "event" => json!({ "kind": kind, "topic": name, "payload": payload }),
             "set-alarm" => json!({ "kind": kind, "name": name, "at": time_text(one.at_us), "payload": payload }),
@@ -333,12 +335,15 @@ impl Report {
             fact(output, "request", &request.text());
         }
         if let Some(alarm) = &told.alarm {
-            let (name, at, attempt) = (printable(&alarm.name), time_text(alarm.at_us), u64::from(alarm.failures) + 1);
+            let name = printable(&alarm.name);
+            let at = time_text(alarm.at_us);
+            let attempt = u64::from(alarm.failures) + 1;
             fact(output, "alarm", &format!("{name}, set for {at}, attempt {attempt}"));
             fact(output, "payload", &Payload::new(None, &alarm.payload, true).text());
         }
         if let Some(result) = &told.result {
-            let ([value, payload], attempt) = (payloads_of(result), u64::from(result.failures) + 1);
+            let [value, payload] = payloads_of(result);
+            let attempt = u64::from(result.failures) + 1;
             fact(
                 output,
                 "handler",
@@ -353,7 +358,8 @@ impl Report {
     }
 
     fn output_text(&self, one: &ExplainedOutput) -> String {
-        let (name, payload) = (printable(&one.name), self.payload_of(one).text());
+        let name = printable(&one.name);
+        let payload = self.payload_of(one).text();
         match &*one.kind {
             "event" => format!("event {name}  {payload}"),
             "set-alarm" => format!("alarm {name} is set for {}  {payload}", time_text(one.at_us)),
@@ -399,7 +405,8 @@ fn print_statement(statement: &ExplainedStatement, output: Output) {
         let numbered: Vec<_> = (1..).zip(parameters).map(|(at, value)| format!("?{at} = {}", shown(value))).collect();
         detail(&numbered.join(", "));
     }
-    let (steps, cut) = (counted(*steps, "step"), if *truncated { " (long texts and values are cut here)" } else { "" });
+    let steps = counted(*steps, "step");
+    let cut = if *truncated { " (long texts and values are cut here)" } else { "" };
     if !error.is_empty() {
         let why = Shown::new(format_args!(" after {steps}: {}{cut}", one_line(error)));
         return output.print(&Shown::new("       ").and(&output.verdict("failed", false)).and(&why));

@@ -261,7 +261,9 @@ async fn change_limits(
     args: &LimitsArgs,
     wanted: Limits,
 ) -> Result<(MachineLimits, Option<MachineLimits>), Failure> {
-    let (mut client, machine, limits) = (connection.machines(), connection.machine.clone(), Some(wanted));
+    let mut client = connection.machines();
+    let machine = connection.machine.clone();
+    let limits = Some(wanted);
     let before = match args.defaults {
         true => client.default_limits(connection.request(GetDefaultLimits {})).await,
         false => client.limits(connection.request(GetLimits { machine: machine.clone() })).await,
@@ -286,7 +288,8 @@ async fn change_limits(
 
 /// A line for each limit that was set. `scope` follows its new value.
 fn changes(set: &[Setting], before: &MachineLimits, after: &MachineLimits, scope: &str) -> Vec<String> {
-    let (was, is) = (before.limits.unwrap_or_default(), after.limits.unwrap_or_default());
+    let was = before.limits.unwrap_or_default();
+    let is = after.limits.unwrap_or_default();
     let line = |Setting { limit, .. }: &Setting| {
         format!("{} is {}{scope}; it was {}", limit.name, limit.text((limit.of)(&is)), limit.text((limit.of)(&was)))
     };
@@ -323,7 +326,8 @@ fn print_limits(limits: &MachineLimits, are_defaults: bool, output: Output) -> R
         return output.json(&limits_json(limits));
     }
     let now = limits.limits.unwrap_or_default();
-    let (default, max) = (limits.default.unwrap_or_default(), limits.max.unwrap_or_default());
+    let default = limits.default.unwrap_or_default();
+    let max = limits.max.unwrap_or_default();
     let [value, default_heading] = if are_defaults { ["for new machines", "built in"] } else { ["value", "default"] };
     let mut table = output.table(&["limit", value, default_heading, "maximum", "applies to"]);
     for limit in LIMITS {

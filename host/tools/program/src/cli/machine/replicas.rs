@@ -36,7 +36,8 @@ pub async fn set(
     replicas: u32,
     output: Output,
 ) -> Result<MachineReplicas, Failure> {
-    let (connection, last) = (connection.to_machine(""), Cell::<MachineReplicas>::default());
+    let connection = connection.to_machine("");
+    let last = Cell::<MachineReplicas>::default();
     let step = async |continues: bool| {
         // Asking for the number again would undo a later change.
         let asked =
@@ -56,7 +57,8 @@ pub async fn set(
 
 /// Runs the command.
 pub async fn run(target: &Target, &ReplicasArgs { replicas }: &ReplicasArgs, output: Output) -> Result<(), Failure> {
-    let (connection, selector) = (Connection::to_any(&target.hosts, target.timeout).await?, &target.machine);
+    let connection = Connection::to_any(&target.hosts, target.timeout).await?;
+    let selector = &target.machine;
     let MachineReplicas { machines, voters, .. } = set(&connection, selector, replicas, output).await?;
     if machines == 0 {
         return Err(Failure::refused(format!(

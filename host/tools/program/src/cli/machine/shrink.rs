@@ -80,7 +80,8 @@ impl Places {
 /// Shrinks the replicas of the connection's machine; without `places`, only that of its host. One that fails does not stop the
 /// others.
 async fn shrink(connection: &Connection, places: Option<&Places>) -> Result<Done, Failure> {
-    let (mut done, mut failed) = (Vec::new(), Vec::new());
+    let mut done = Vec::new();
+    let mut failed = Vec::new();
     // The host explains an unknown name. The only host of a cluster may be known to it by another address.
     match places
         .filter(|places| places.addresses.len() > 1)
@@ -127,7 +128,8 @@ async fn ask(connection: &Connection) -> Result<ShrunkMachine, Failure> {
 }
 
 fn line(shrunk: &ShrunkMachine) -> String {
-    let (before, after) = (shrunk.before.unwrap_or_default(), shrunk.after.unwrap_or_default());
+    let before = shrunk.before.unwrap_or_default();
+    let after = shrunk.after.unwrap_or_default();
     let sizes = [
         ("database", before.database_bytes, after.database_bytes),
         ("snapshots", before.snapshot_bytes, after.snapshot_bytes),

@@ -138,7 +138,8 @@ pub async fn run(target: &Target, command: &TemplateCommand, output: Output) -> 
         }
         TemplateCommand::List => {
             let mut all = list(&Connection::to_any(&target.hosts, target.timeout).await?).await?;
-            let (wanted, is_wide) = (Selector(&target.machine).stem(), is_prefix(&target.machine));
+            let wanted = Selector(&target.machine).stem();
+            let is_wide = is_prefix(&target.machine);
             all.retain(|one| {
                 let prefix = Selector(&one.machines).stem();
                 target.machine.is_empty() || wanted.starts_with(prefix) || (is_wide && prefix.starts_with(wanted))
@@ -222,7 +223,8 @@ async fn set(target: &Target, args: &SetArgs, output: Output) -> Result<(), Fail
     let sets_module = !asked.module.is_empty();
     let has_settings = !args.settings.is_empty() || !args.unset_settings.is_empty();
     if has_settings {
-        let (set, unset) = (args.settings.clone(), args.unset_settings.clone());
+        let set = args.settings.clone();
+        let unset = args.unset_settings.clone();
         let request = connection.request(ChangePrefixSettings { machines: machines.clone(), set, unset });
         Operation::repeatable("changing the settings").run(connection.settings().change_of_prefix(request)).await?;
     }
@@ -365,7 +367,8 @@ fn print(template: &Template, known: &[Template], output: Output) {
         (0, Some(wider)) => format!("creation   by the first write, as the template of {} says", wider.machines),
         (0, None) => "creation   not by writes, unless the template of a shorter prefix says so".to_owned(),
         _ => {
-            let (quota, replicas) = (counted((*quota).into(), "machine"), counted((*replicas).into(), "replica"));
+            let quota = counted((*quota).into(), "machine");
+            let replicas = counted((*replicas).into(), "replica");
             format!("creation   by the first write, up to {quota} with {replicas} each")
         }
     });

@@ -36,7 +36,8 @@ const WITH_PREFIX: &[&str] = &[
 
 /// The words of a parsed command line's command, and the arguments of the last one.
 pub fn command_of(matches: &ArgMatches) -> (Vec<&str>, &ArgMatches) {
-    let (mut words, mut innermost) = (Vec::new(), matches);
+    let mut words = Vec::new();
+    let mut innermost = matches;
     while let Some((word, inner)) = innermost.subcommand() {
         words.push(word);
         innermost = inner;

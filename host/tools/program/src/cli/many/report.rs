@@ -47,7 +47,8 @@ impl<T> Outcomes<T> {
     /// Sorts the outcomes of a selector's machines.
     pub fn new(selector: &str, mut all: Vec<(String, Result<T, Failure>)>) -> Self {
         all.sort_by(|(one, _), (other, _)| one.cmp(other));
-        let (mut done, mut failed) = (Vec::new(), Vec::new());
+        let mut done = Vec::new();
+        let mut failed = Vec::new();
         for (name, outcome) in all {
             match outcome {
                 Ok(value) => done.push((name, value)),

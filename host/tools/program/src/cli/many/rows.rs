@@ -35,7 +35,8 @@ pub async fn select_all(
     target: &Target,
     select: impl AsyncFn(&Connection) -> Result<SelectedRows, Failure>,
 ) -> Result<(SelectedRows, Outcomes<Part>), Failure> {
-    let (selection, bytes) = (Selection::of(target, &target.machine).await?.at_once(AT_ONCE), Cell::new(0));
+    let selection = Selection::of(target, &target.machine).await?.at_once(AT_ONCE);
+    let bytes = Cell::new(0);
     let read = async |own: Connection| {
         if bytes.get() >= BYTES_MAX {
             return Err(Failure::refused(format!(
@@ -70,7 +71,8 @@ fn joined(results: Outcomes<SelectedRows>) -> (SelectedRows, Outcomes<Part>) {
                 one_line(&usual.join(", "))
             )));
         }
-        let (width, mut values) = (columns.len().max(1), values.into_iter());
+        let width = columns.len().max(1);
+        let mut values = values.into_iter();
         let rows = (values.len() / width) as u64;
         for _ in 0..rows {
             all.values.push(SqlValue { value: Some(Value::Text(name.to_owned())) });

@@ -77,7 +77,8 @@ impl Module {
     /// Tries it on the machine of a connection.
     pub async fn try_on(&self, own: &Connection) -> Result<DryRunReport, Failure> {
         let head = TryModule { reuse: self.reuse, digest: self.digest.clone(), ..TryModule::default() };
-        let (begun, mut bytes) = (Instant::now(), Bytes::new());
+        let begun = Instant::now();
+        let mut bytes = Bytes::new();
         while self.refusal.borrow().is_none() {
             let failure = match request_dry_run(own, bytes.clone(), head.clone()).await {
                 Ok(report) => return Ok(report),

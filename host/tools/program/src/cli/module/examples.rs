@@ -75,7 +75,8 @@ pub struct ExampleArgs {
 
 /// Writes an example's component.
 pub fn write(args: &ExampleArgs, output: Output) -> Result<(), Failure> {
-    let (name, bytes) = (args.out.clone().unwrap_or_else(|| args.example.file_name()), args.example.bytes());
+    let name = args.out.clone().unwrap_or_else(|| args.example.file_name());
+    let bytes = args.example.bytes();
     let not_written = |error: io::Error| files::not_written(&name, &error);
     let file = match Destination::of(&name).map_err(not_written)? {
         Destination::Stream(mut stream) => return stream.write_all(bytes).map_err(not_written),

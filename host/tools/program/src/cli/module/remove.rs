@@ -83,7 +83,8 @@ pub async fn prune(target: &Target, args: &PruneArgs, output: Output) -> Result<
 ///
 /// Returns the cluster's refusal.
 pub async fn prune_modules(connection: &Connection, message: PruneModules) -> Result<RemovedModules, Failure> {
-    let (is_dry_run, request) = (message.dry_run, connection.request_within(message, TIMEOUT));
+    let is_dry_run = message.dry_run;
+    let request = connection.request_within(message, TIMEOUT);
     if is_dry_run {
         let listed = connection.modules().prune(request).await;
         return Ok(listed.map_err(|status| Failure::of_read("listing the unneeded modules", &status))?.into_inner());
@@ -95,7 +96,8 @@ pub async fn prune_modules(connection: &Connection, message: PruneModules) -> Re
 fn described(removed: &RemovedModules, dry_run: bool) -> Done {
     let RemovedModules { modules, rollbacks, index } = removed;
     let bytes: u64 = modules.iter().map(|module| module.size).sum();
-    let (mut lines, mut objects) = (Vec::new(), Vec::<Value>::new());
+    let mut lines = Vec::new();
+    let mut objects = Vec::<Value>::new();
     for RemovedModule { digest, name, version, size } in modules {
         lines.push(format!("{name} {version} ({}), {} bytes", short_digest(digest), grouped(*size)));
         objects.push(json!({ "digest": digest, "name": name, "version": version, "size": size }));

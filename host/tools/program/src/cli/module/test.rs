@@ -118,7 +118,10 @@ async fn run_many(args: &TestArgs, scenario: Scenario, output: Output) -> Result
     let mut signals = StopSignals::new()?;
     let stop = Arc::new(AtomicBool::new(false));
     let bar = bar(args.seeds, output.json);
-    let (shown, stopped, jobs, first) = (bar.clone(), Arc::clone(&stop), args.jobs, args.first);
+    let shown = bar.clone();
+    let stopped = Arc::clone(&stop);
+    let jobs = args.jobs;
+    let first = args.first;
     let mut running = tokio::task::spawn_blocking(move || {
         let progress = |played: &Played| {
             shown.inc(1);

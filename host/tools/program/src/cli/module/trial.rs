@@ -85,7 +85,9 @@ pub async fn rehearse(
     args: &RehearseArgs,
     output: Output,
 ) -> Result<(), Failure> {
-    let (machine, reuse, last) = (connection.machine.clone(), args.reuse, args.last);
+    let machine = connection.machine.clone();
+    let reuse = args.reuse;
+    let last = args.last;
     let head = TryModule { machine, reuse, last, ..TryModule::default() };
     // There is no deadline, because the time to rebuild the state grows with the log. The host ends the rehearsal when
     // this process ends.
@@ -128,7 +130,8 @@ struct Received {
 }
 
 async fn receive(mut events: Streaming<RehearsalEvent>, bar: &ProgressBar) -> Result<Received, Failure> {
-    let (mut modules, mut differences) = (Vec::new(), Vec::new());
+    let mut modules = Vec::new();
+    let mut differences = Vec::new();
     loop {
         let event = events.message().await.map_err(|status| Failure::of_read("the rehearsal failed", &status))?;
         match event {
@@ -455,7 +458,8 @@ fn verdict(report: &RehearsalReport, output: Output) -> Shown {
 
 /// Prints the costs of the writes on both sides.
 fn print_costs(report: &RehearsalReport, old: &str, new: &str, output: Output) {
-    let (before, after) = (report.before.unwrap_or_default(), report.after.unwrap_or_default());
+    let before = report.before.unwrap_or_default();
+    let after = report.after.unwrap_or_default();
     let mut table = output.table(&["", old, new]);
     // An increase of rejections is highlighted. Small increases of fuel and time are normal.
     let count = |name: &str, before: u64, after: u64, worse: bool| {

@@ -60,7 +60,9 @@ pub async fn run(target: &Target, command: &DebugCommand, output: Output) -> Res
     let replies =
         all.ask("cannot get the host's part", async |connection: &Connection, (): &()| part(connection).await);
     let replies = unless_all_failed(replies.await)?;
-    let (mut files, mut answered, mut missing) = (Files::new(), Vec::new(), Vec::new());
+    let mut files = Files::new();
+    let mut answered = Vec::new();
+    let mut missing = Vec::new();
     for (host, reply) in all.hosts.iter().zip(replies) {
         match reply {
             Ok((id, own)) => {

@@ -90,7 +90,8 @@ impl<'a, T: Default> EachHost<'a, T> {
         {
             self.set(listed);
         }
-        let (target, call) = (self.target, &call);
+        let target = self.target;
+        let call = &call;
         join_all(self.hosts.iter_mut().map(|host| async move {
             let connection = match host.connection.take() {
                 Some(connection) => connection,

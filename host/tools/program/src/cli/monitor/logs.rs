@@ -92,7 +92,9 @@ struct Fetched {
 /// Prints the newest lines, and with `--follow` all later ones.
 pub async fn run(target: &Target, args: &LogsArgs, output: Output) -> Result<(), Failure> {
     let mut all = EachHost::<Known>::find(target, &args.which).await?;
-    let (mut shown, mut order, mut is_first) = (BTreeSet::new(), VecDeque::new(), true);
+    let mut shown = BTreeSet::new();
+    let mut order = VecDeque::new();
+    let mut is_first = true;
     let prefix = Selector(&target.machine).prefix();
     if let Some(prefix) = prefix {
         let list = async |connection: &Connection, _: &Known| Ok(machines::all(connection, prefix).await);
@@ -143,7 +145,8 @@ async fn of_machine(connection: &Connection, machine: &str, cursor: Option<LogCu
     let asked = GetLogs { machine: machine.to_owned(), cursor, limit: LINES_MAX };
     let LogLines { host_id, lines, cursor, lost } =
         monitor(connection).logs(connection.request_within(asked, TIMEOUT)).await?.into_inner();
-    let (has_more, machine) = (lines.len() == LINES_MAX as usize, if machine.is_empty() { MAIN_NAME } else { machine });
+    let has_more = lines.len() == LINES_MAX as usize;
+    let machine = if machine.is_empty() { MAIN_NAME } else { machine };
     let lines = lines.into_iter().map(|logged| Line { host: host_id, machine: machine.to_owned(), logged }).collect();
     Ok(Fetched { host_id, lines, known: Known { cursor, ..Known::default() }, lost, has_more })
 }
@@ -207,7 +210,8 @@ fn take_in(host: &mut Asked<Known>, reply: Result<Fetched, Failure>) -> Vec<Line
     }
     if lost > 0 {
         // A journal counts those of all machines.
-        let (bound, lost) = (if host.known.journal.is_some() { "up to " } else { "" }, counted(lost, "line"));
+        let bound = if host.known.journal.is_some() { "up to " } else { "" };
+        let lost = counted(lost, "line");
         stderr_line(format_args!("warning: host {host_id} has dropped {bound}{lost} before they were fetched"));
     }
     lines

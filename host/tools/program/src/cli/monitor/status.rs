@@ -196,7 +196,8 @@ async fn add_digests(seen: &mut Seen, target: &Target) -> Result<(), String> {
     if problems.any(|problem| problem.starts_with(STALLED)) {
         return Err(format!("host {} was not asked for its digests: {STALLED}", status.host_id));
     }
-    let (id, answer) = (status.host_id, Connection::lasting(&seen.address, target)?.status(true).await);
+    let id = status.host_id;
+    let answer = Connection::lasting(&seen.address, target)?.status(true).await;
     *status = in_order(answer.map_err(|why| format!("host {id} has not computed its digests: {}", in_one_line(&why)))?);
     Ok(())
 }
@@ -384,7 +385,9 @@ impl Verdict {
 
     /// Names the other machines that have problems.
     fn look_at_others(&mut self, seen: &[Seen]) {
-        let (mut may_pass, mut others, mut leaderless) = (true, Vec::new(), Vec::new());
+        let mut may_pass = true;
+        let mut others = Vec::new();
+        let mut leaderless = Vec::new();
         for name in names(seen).filter(|name| *name != self.machine).collect::<BTreeSet<&str>>() {
             let mut other = Self::default();
             other.look_at_machine(seen, name);

@@ -92,7 +92,9 @@ impl Builder {
             return Ok(module.clone());
         }
         let mut place = plain(&file.folder.join(&source));
-        let (mut descriptors, mut own_build, mut takes_all_files) = (Bytes::new(), None, false);
+        let mut descriptors = Bytes::new();
+        let mut own_build = None;
+        let mut takes_all_files = false;
         if file.folder.join(&source).is_dir() {
             let folder = if place.as_os_str().is_empty() { PathBuf::from(".") } else { place };
             let manifest = Manifest::load(&folder).map_err(|error| failure(error, false))?;

@@ -47,7 +47,8 @@ pub fn remove_outdated(project: &Path, folder: &Path) -> Result<(), Failure> {
     let (Some(written), Ok(folder)) = (listed(project, "outputs"), project.join(folder).canonicalize()) else {
         return Ok(());
     };
-    let (record, read) = (project.join(RECORD), listed(project, "inputs").unwrap_or_default());
+    let record = project.join(RECORD);
+    let read = listed(project, "inputs").unwrap_or_default();
     let earlier: BTreeMap<String, String> =
         serde_json::from_slice(&fs::read(&record).unwrap_or_default()).unwrap_or_default();
     let digest = |name: &str| fs::read(project.join(name)).ok().map(|bytes| digest_of(&bytes));

@@ -134,10 +134,8 @@ pub fn new(args: &NewArgs, output: Output) -> Result<(), Failure> {
         Starter::Teams => telegraft_author::new_teams(&args.name, &folder),
     };
     let made = made.map_err(|error| author::failure(error, false))?;
-    let (next, folder) = (
-        [format!("cd {}", quoted(&folder)), "telegraft dev".to_owned()],
-        std::path::absolute(&folder).unwrap_or(folder),
-    );
+    let next = [format!("cd {}", quoted(&folder)), "telegraft dev".to_owned()];
+    let folder = std::path::absolute(&folder).unwrap_or(folder);
     if output.json {
         return output.json(&json!({ "name": args.name, "folder": folder, "files": made.files, "next": next }));
     }
@@ -162,7 +160,8 @@ pub async fn deploy(target: &Target, has_host_flag: bool, args: &DeployArgs, out
     if args.environment.is_none() && !output.json {
         note_environments(&file);
     }
-    let (mut target, mut flags) = (target.clone(), ClusterFlags::default());
+    let mut target = target.clone();
+    let mut flags = ClusterFlags::default();
     if !has_host_flag && !file.hosts.is_empty() {
         target.hosts = file::hosts(&file)?;
         flags = ClusterFlags::new(&target.hosts, args.environment.as_deref());
@@ -286,7 +285,8 @@ async fn until_done(
     flags: &ClusterFlags,
     output: Output,
 ) -> Result<(Submitted, u64), Failure> {
-    let (mut signals, is_dry_run) = (StopSignals::without_hangup()?, asked.dry_run);
+    let mut signals = StopSignals::without_hangup()?;
+    let is_dry_run = asked.dry_run;
     let stopped = |then: &str| Failure::refused(format!("stopped by a signal; {then}"));
     let if_left = if is_dry_run {
         "nothing was changed"
@@ -303,7 +303,8 @@ async fn until_done(
     if !output.json {
         shown::print(&submitted.plan, output);
     }
-    let (mut steps, if_left) = (submitted.plan.steps.len() as u64, submitted.if_left());
+    let mut steps = submitted.plan.steps.len() as u64;
+    let if_left = submitted.if_left();
     if !is_dry_run {
         steps = tokio::select! {
             steps = submitted.finish(flags, output) => steps?,

@@ -80,7 +80,8 @@ pub fn shell(project: &Path, script: &str) -> Command {
 
 /// Whether a page's folder, which need not exist, has no project in it.
 fn is_apart(project: &Path, folder: &Path) -> bool {
-    let (root, project) = (project.join(folder), project.canonicalize().unwrap_or_default());
+    let root = project.join(folder);
+    let project = project.canonicalize().unwrap_or_default();
     !root.join(MANIFEST_FILE).exists() && !root.canonicalize().is_ok_and(|real| project.starts_with(real))
 }
 
@@ -117,7 +118,8 @@ fn encode(files: BTreeMap<String, Bytes>) -> Bytes {
 
 /// Encodes the files of a page's folder.
 fn read(file: &ProjectFile, spanned: &toml::Spanned<Page>) -> Result<Bytes, Failure> {
-    let (folder, wrong) = (&spanned.get_ref().folder, |why: String| mistake(file.error(spanned.span(), why)));
+    let folder = &spanned.get_ref().folder;
+    let wrong = |why: String| mistake(file.error(spanned.span(), why));
     let root = file.folder.join(folder);
     root.canonicalize()
         .map_err(|error| wrong(format!("the page's `folder`, {}, cannot be read: {error}", folder.display())))?;
@@ -127,7 +129,9 @@ fn read(file: &ProjectFile, spanned: &toml::Spanned<Page>) -> Result<Bytes, Fail
             folder.display()
         )));
     }
-    let (mut waiting, mut found, mut bytes) = (vec![root.clone()], BTreeMap::new(), 0);
+    let mut waiting = vec![root.clone()];
+    let mut found = BTreeMap::new();
+    let mut bytes = 0;
     while let Some(folder) = waiting.pop() {
         for entry in fs::read_dir(&folder).map_err(|error| files::not_read(&folder, &error))? {
             let (path, about) = entry
@@ -153,7 +157,8 @@ fn read(file: &ProjectFile, spanned: &toml::Spanned<Page>) -> Result<Bytes, Fail
             }
             bytes += about.len() + name.len() as u64 + 16;
             if bytes > page::BYTES_MAX as u64 || found.len() == page::FILES_MAX {
-                let (most, size) = (page::FILES_MAX, page::BYTES_MAX >> 20);
+                let most = page::FILES_MAX;
+                let size = page::BYTES_MAX >> 20;
                 return Err(wrong(format!(
                     "a page has at most {most} files and {size} MiB: large files belong in object storage"
                 )));
@@ -200,7 +205,8 @@ mod tests {
         let build = "mkdir -p d; touch d/index.html; test -e runs || touch d/robots.txt; echo >> runs";
         let text = format!("name = 'shop'\nmachines.shop.module = 'm.wasm'\n[page]\nfolder = 'd'\nbuild = '{build}'");
         fs::write(project.path().join(MANIFEST_FILE), text).unwrap();
-        let (file, output) = (load(project.path(), None).unwrap(), Output { json: true, color: false });
+        let file = load(project.path(), None).unwrap();
+        let output = Output { json: true, color: false };
         let whole = encode(["index.html", "robots.txt"].map(|name| (name.to_owned(), Bytes::new())).into());
         for runs in 1..=2 {
             assert_eq!(PageBuilder::default().build(&file, false, output).unwrap().unwrap(), whole);

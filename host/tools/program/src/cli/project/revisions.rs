@@ -99,7 +99,8 @@ impl Revisions {
         mut known: RevisionProgress,
         steps: &Steps,
     ) -> Result<RevisionProgress, Failure> {
-        let (mut answered, mut trouble) = (Instant::now(), None);
+        let mut answered = Instant::now();
+        let mut trouble = None;
         while known.state() == State::Running {
             steps.show(&known);
             match self.ask(ListRevisions { number, known: Some(known.clone()), ..ListRevisions::default() }).await {

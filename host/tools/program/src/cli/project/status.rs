@@ -100,7 +100,8 @@ fn print_drift(mut plan: DeployPlan, number: u64, flags: &ClusterFlags, output: 
 }
 
 fn print(revision: &Revision, list: &RevisionList, most: usize, flags: &ClusterFlags, output: Output) {
-    let (Revision { number, origin, author, differences, .. }, progress) = (revision, progress_of(revision));
+    let Revision { number, origin, author, differences, .. } = revision;
+    let progress = progress_of(revision);
     let mut parts = vec![match revision.kind() {
         Kind::Deployment | Kind::Unspecified => "deployment".to_owned(),
         Kind::Rollback => format!("rollback to {origin}"),
@@ -175,7 +176,8 @@ fn owed_json(progress: &RevisionProgress) -> Vec<Value> {
 
 /// A revision for programs.
 pub fn to_json(revision: &Revision) -> Value {
-    let (progress, deployment) = (progress_of(revision), shown::deployment_of(revision).cloned().unwrap_or_default());
+    let progress = progress_of(revision);
+    let deployment = shown::deployment_of(revision).cloned().unwrap_or_default();
     let modules: Map<_, _> = deployment.modules.into_iter().map(|one| (one.machines, one.digest.into())).collect();
     json!({
         "revision": revision.number, "kind": key(revision.kind().as_str_name()), "origin": unless_zero(revision.origin),

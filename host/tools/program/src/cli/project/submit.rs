@@ -364,7 +364,8 @@ mod tests {
 
     #[test]
     fn a_failed_step_has_the_keys_of_a_refused_call_and_names_its_machine() {
-        let (step, why) = ("shop: activate".to_owned(), "see `telegraft logs`".to_owned());
+        let step = "shop: activate".to_owned();
+        let why = "see `telegraft logs`".to_owned();
         let failure = failure_of(Some(2), &RevisionProgress { step, why, ..RevisionProgress::default() });
         assert_eq!(failure.kind.exit_code(), 1);
         assert_eq!(failure.details["message"], "revision 2 has failed: see `telegraft logs --machine shop`");
@@ -381,7 +382,8 @@ mod tests {
         let metadata = values.map(|(key, value)| (key.to_owned(), value.to_owned()));
         let info = ErrorDetails::with_error_info("REJECTED", "telegraft", metadata);
         let status = Status::with_error_details(Code::ResourceExhausted, "", info);
-        let (code, details) = (status.code().into(), status.details().to_vec().into());
+        let code = status.code().into();
+        let details = status.details().to_vec().into();
         let failure = failure_of(Some(2), &RevisionProgress { code, details, ..RevisionProgress::default() });
         for (key, value) in values.into_iter().chain([("code", "RESOURCE_EXHAUSTED"), ("reason", "REJECTED")]) {
             assert_eq!(failure.details[key], value);

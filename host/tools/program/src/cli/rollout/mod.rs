@@ -128,7 +128,8 @@ impl WayBack {
             "This restores {data} as it was when {module} was activated; everything written since is lost. (Without \
              --discard-since-activation nothing can be lost: if a rollback needs it, the error says how many writes are lost.)"
         );
-        let (input, mut prompt) = (std::io::stdin(), std::io::stderr());
+        let input = std::io::stdin();
+        let mut prompt = std::io::stderr();
         let _ = write!(prompt, "{}\nRoll back and lose that data? [y/N] ", Shown::new(what));
         let _ = prompt.flush();
         let mut answer = String::new();

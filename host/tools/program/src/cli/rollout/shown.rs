@@ -51,7 +51,8 @@ fn module(rollout: &Rollout) -> String {
 
 /// A rollout without its machines. The counts have the keys of other reports about many machines.
 pub fn summary_json(rollout: &Rollout) -> Value {
-    let (succeeded, failed) = (rollout.changed + rollout.unchanged, rollout.refused + rollout.unavailable);
+    let succeeded = rollout.changed + rollout.unchanged;
+    let failed = rollout.refused + rollout.unavailable;
     json!({
         "rollout": rollout.number, "selector": rollout.machines,
         "module": { "digest": rollout.digest, "name": rollout.name, "version": rollout.version, "schema": rollout.schema },
@@ -159,7 +160,9 @@ fn print_left(rollout: &Rollout, line: &dyn Fn(&str)) {
 
 fn advice(rollout: &Rollout) -> Option<String> {
     let command = |verb: &str| format!("`telegraft rollout {verb} {}`", rollout.number);
-    let (resume, rollback, cancel) = (command("resume"), command("rollback"), command("cancel"));
+    let resume = command("resume");
+    let rollback = command("rollback");
+    let cancel = command("cancel");
     Some(match rollout.state() {
         State::Running => format!("{} follows it", command("watch")),
         State::Paused if rollout.rolls_back => format!("{resume} continues it"),

@@ -30,7 +30,8 @@ pub async fn get(connection: &Connection, number: u64, with_outcomes: bool) -> R
 
 /// Waits until a rollout no longer runs, and returns it with its outcomes.
 pub async fn until_over(target: &Target, rollout: Rollout) -> Result<Rollout, Failure> {
-    let (number, mut signals) = (rollout.number, StopSignals::new()?);
+    let number = rollout.number;
+    let mut signals = StopSignals::new()?;
     let goes_on = format!(
         "the cluster goes on with rollout {number}: `telegraft rollout watch {number}` follows it, and `telegraft rollout pause \
          {number}` pauses it"
@@ -48,7 +49,8 @@ pub async fn until_over(target: &Target, rollout: Rollout) -> Result<Rollout, Fa
 
 async fn poll(target: &Target, mut known: Rollout, bar: &ProgressBar) -> Result<Rollout, Failure> {
     let mut hosts = connections(target).await?;
-    let (mut answered, mut progressed) = (Instant::now(), Instant::now());
+    let mut answered = Instant::now();
+    let mut progressed = Instant::now();
     loop {
         let is_over = known.state() != State::Running;
         match get(&hosts[0], known.number, is_over).await {

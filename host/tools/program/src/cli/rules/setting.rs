@@ -61,7 +61,8 @@ pub fn setting(text: &str) -> Result<Setting, String> {
 /// Runs a `setting` command.
 pub async fn run(target: &Target, command: &SettingCommand, output: Output) -> Result<(), Failure> {
     let (machines, connection) = connect(target).await?;
-    let (is_prefix, mut client) = (many::is_prefix(&machines), connection.settings());
+    let is_prefix = many::is_prefix(&machines);
+    let mut client = connection.settings();
     let (set, unset) = match command {
         SettingCommand::Set { settings } => (settings.clone(), Vec::new()),
         SettingCommand::Unset { names } => (Vec::new(), names.clone()),

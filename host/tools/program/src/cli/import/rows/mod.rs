@@ -71,7 +71,8 @@ async fn import(
 ) -> Result<(), Failure> {
     let connection = target.connect().await?;
     let (mut source, id, table) = open(&connection, file, args, bar).await?;
-    let (before, places) = (table.mark.clone().unwrap_or_default(), source.places());
+    let before = table.mark.clone().unwrap_or_default();
+    let places = source.places();
     let report = Report { file, table: table.table.clone(), id: id.clone(), before: before.clone(), output };
     let mut reached = Reached { mark: before.clone(), ..Reached::default() };
     if before.position > 0 {
@@ -116,7 +117,8 @@ async fn orphans(connection: &Connection, table: &str) -> Vec<String> {
         ..GetImport::default()
     };
     let told = |Orphans { table, parent, rows }| {
-        let (table, parent) = (one_line(&table), one_line(&parent));
+        let table = one_line(&table);
+        let parent = one_line(&parent);
         format!(
             "in {table}, a foreign key refers to rows of {parent} that do not exist (rows: {rows}): import or repair them"
         )
@@ -158,7 +160,10 @@ async fn open(
     if let Some(column) = args.options().unknown_column(&source::columns(&table)) {
         return Err(Failure::usage(format!("the table {} has no column {column:?}", table.table)));
     }
-    let (path, own_args, own_table, own_bar) = (file.to_owned(), args.clone(), table.clone(), bar.clone());
+    let path = file.to_owned();
+    let own_args = args.clone();
+    let own_table = table.clone();
+    let own_bar = bar.clone();
     let opened = blocking(move || {
         let from = input::open(&path)?;
         let bytes = from.metadata().ok().filter(|found| found.is_file()).map(|found| found.len());
@@ -212,7 +217,8 @@ fn check(source: &mut Source) -> Result<Checked, ReadError> {
 
 /// Sends the rest of a file, while the next batch is read. Returns the reader's notes.
 async fn send_all(mut source: Source, sender: &mut Sender<'_>, bar: &ProgressBar) -> Result<Vec<String>, Stop> {
-    let (mut signals, is_interrupted) = (StopSignals::without_hangup().map_err(Stop::Other)?, Cell::new(false));
+    let mut signals = StopSignals::without_hangup().map_err(Stop::Other)?;
+    let is_interrupted = Cell::new(false);
     let (read, mut batches) = mpsc::channel(1);
     let reading = spawn_blocking(move || {
         loop {

@@ -69,7 +69,8 @@ impl Report<'_> {
 
     /// Prints the result of a complete import.
     pub fn done(&self, reached: &Reached, notes: &[String]) -> Result<(), Failure> {
-        let ((read, changed, before), table) = (self.counts(&reached.mark), &self.table);
+        let (read, changed, before) = self.counts(&reached.mark);
+        let table = &self.table;
         let mut text = format!("imported {} into {table}", counted(changed, "row"));
         if read > changed {
             text += &format!(", and skipped {}", grouped(read - changed));
@@ -77,7 +78,8 @@ impl Report<'_> {
         if before > 0 && read > 0 {
             text += &format!(", after the {} of an earlier run", grouped(before));
         } else if before > 0 {
-            let (rows, when) = (counted(before, "row"), time(self.before.time_us));
+            let rows = counted(before, "row");
+            let when = time(self.before.time_us);
             text += &format!(
                 ": the import of this file, with {rows}, has ended at {when}. To repeat it, give another --id"
             );
@@ -124,7 +126,8 @@ impl Report<'_> {
 
     /// The failure of a file whose first rows are not those that were imported.
     pub fn changed(&self) -> Failure {
-        let (rows, when) = (counted(self.before.position, "row"), time(self.before.time_us));
+        let rows = counted(self.before.position, "row");
+        let when = time(self.before.time_us);
         Failure::refused(format!(
             "{} does not begin with the {rows} that the import {:?} has put into {} until {when}: the file or the options have \
              changed, so nothing was imported now\n  what to do: to continue that import, undo the change. To import all rows \
@@ -137,7 +140,8 @@ impl Report<'_> {
 
     /// Prints the result of a dry run, and fails if it has found bad rows.
     pub fn checked(&self, Checked { good, bad, listed }: &Checked, notes: &[String]) -> Result<(), Failure> {
-        let (table, before) = (&self.table, self.before.position);
+        let table = &self.table;
+        let before = self.before.position;
         let mut lines = Vec::new();
         for (at, one) in listed.iter().enumerate() {
             lines.push(one.to_string());

@@ -92,7 +92,9 @@ impl Sender<'_> {
         // A statement needs a column, even for rows that have only defaults.
         let any = self.table.columns.iter().position(|column| !column.generated).filter(|_| named.is_empty());
         let columns: Vec<usize> = named.into_iter().chain(any).collect();
-        let (mut values, mut missing, mut defaults) = (Vec::new(), Vec::new(), Vec::new());
+        let mut values = Vec::new();
+        let mut missing = Vec::new();
+        let mut defaults = Vec::new();
         for row in rows {
             let mut given = vec![None; self.table.columns.len()];
             row.columns.iter().zip(&row.values).for_each(|(column, value)| given[*column] = Some(value));
@@ -124,7 +126,8 @@ impl Sender<'_> {
 
     /// Sends a batch until a host answers it. Its mark keeps it from being applied twice.
     async fn insist(&mut self, request: &ImportRows, rows: u64) -> Result<ImportedRows, Status> {
-        let (begun, mut is_unsure) = (Instant::now(), false);
+        let begun = Instant::now();
+        let mut is_unsure = false;
         loop {
             self.reached.unsure = rows;
             let answer = self.connection.data().import(self.connection.request_within(request.clone(), TIMEOUT)).await;
@@ -158,8 +161,8 @@ impl Sender<'_> {
     fn refused(&self, row: &Numbered, BadRow { columns, message, .. }: BadRow) -> Box<BadInput> {
         let all = || row.columns.iter().map(|index| (*index, &self.table.columns[*index]));
         // SQLite tells the kind of a constraint only in its text, and does not name a foreign key's columns.
-        let (is_key, is_reference) =
-            (message.contains("UNIQUE constraint"), message.contains("FOREIGN KEY constraint"));
+        let is_key = message.contains("UNIQUE constraint");
+        let is_reference = message.contains("FOREIGN KEY constraint");
         let named =
             all().filter(|(_, column)| columns.contains(&column.name) || is_reference && !column.references.is_empty());
         let (indexes, names): (Vec<_>, Vec<_>) = named.map(|(index, column)| (index, &*column.name)).unzip();

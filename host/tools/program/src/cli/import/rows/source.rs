@@ -110,9 +110,11 @@ impl Source {
 
     /// The next rows; none at the end. An error comes after all rows before it.
     pub fn batch(&mut self) -> Result<Vec<Numbered>, ReadError> {
-        let (rows_max, bytes_max) = (BATCH_MAX.0, BATCH_MAX.1.min(self.table.request_bytes_max as usize));
+        let rows_max = BATCH_MAX.0;
+        let bytes_max = BATCH_MAX.1.min(self.table.request_bytes_max as usize);
         let Some(first) = self.next()? else { return Ok(Vec::new()) };
-        let (mut bytes, mut rows) = (first.bytes, vec![first]);
+        let mut bytes = first.bytes;
+        let mut rows = vec![first];
         while rows.len() < rows_max {
             match self.next().transpose() {
                 Some(Ok(row)) if bytes + row.bytes <= bytes_max => {
@@ -133,8 +135,11 @@ impl Source {
             return ahead.map(Some);
         }
         let Some(row) = self.reader.next_row()? else { return Ok(None) };
-        let (mut digested, count) = (self.last.1.to_vec(), row.values.len());
-        let (mut columns, mut values, mut cleared) = (Vec::with_capacity(count), Vec::with_capacity(count), Vec::new());
+        let mut digested = self.last.1.to_vec();
+        let count = row.values.len();
+        let mut columns = Vec::with_capacity(count);
+        let mut values = Vec::with_capacity(count);
+        let mut cleared = Vec::new();
         let mut bytes = count * GAP_BYTES;
         for (place, (filled, value)) in self.reader.filled().iter().zip(row.values).enumerate() {
             cleared.extend(row.cleared.binary_search(&place).is_ok().then_some(filled.column));

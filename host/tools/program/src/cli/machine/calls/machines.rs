@@ -142,14 +142,16 @@ async fn created_since(
     surveyed: &Outcomes<CallList>,
 ) -> Result<Outcomes<CallList>, Failure> {
     let known = surveyed.done.iter().map(|(name, _)| name).chain(surveyed.failed.iter().map(|(name, _)| name));
-    let (known, mut selection) = (known.collect::<BTreeSet<_>>(), Selection::of(target, pattern).await?);
+    let known = known.collect::<BTreeSet<_>>();
+    let mut selection = Selection::of(target, pattern).await?;
     selection.names.retain(|name| !known.contains(name));
     Ok(survey(&selection).await)
 }
 
 /// Has the user confirm the release of these machines, which have this many pending calls.
 fn confirm(held: &[String], pending: u64) -> Result<(), Failure> {
-    let (names, pending) = (some_of(held.iter().map(String::as_str)), counted(pending, "pending call"));
+    let names = some_of(held.iter().map(String::as_str));
+    let pending = counted(pending, "pending call");
     let question = format!(
         "This lets these machines fire their held alarms, and send their webhooks and their {pending}: {names}.\nFirst {BEFORE_RELEASE}.\nType `release`"
     );

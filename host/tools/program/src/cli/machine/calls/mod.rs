@@ -167,7 +167,8 @@ async fn list(connection: &Connection, asked: ListCalls, limit: u32) -> Result<C
     let mut list = CallList::default();
     loop {
         let missing = limit.saturating_sub(u32::try_from(list.calls.len()).unwrap_or(u32::MAX));
-        let (machine, page_token) = (connection.machine.clone(), list.next_page_token);
+        let machine = connection.machine.clone();
+        let page_token = list.next_page_token;
         let request = connection.request(ListCalls { machine, limit: missing.min(PAGE), page_token, ..asked.clone() });
         let page = client.list(request).await;
         let mut page = page.map_err(|status| Failure::of_read("listing the calls", &status))?.into_inner();
@@ -215,9 +216,11 @@ async fn change_in(connection: &Connection, selection: &Selection, cancel: bool)
     };
     let before = list(connection, ListCalls { id: asked.id, ..ListCalls::default() }, 1).await?;
     let in_flight = id.is_some() && before.calls.iter().any(|listed| listed.in_flight);
-    let (doing, noun) = (if cancel { "canceling calls" } else { "retrying calls" }, selection.which.noun());
+    let doing = if cancel { "canceling calls" } else { "retrying calls" };
+    let noun = selection.which.noun();
     let operation = Operation::within(&connection.machine, doing, "machine calls");
-    let (mut client, mut changed) = (CallsClient::new(connection.channel.clone()), 0);
+    let mut client = CallsClient::new(connection.channel.clone());
+    let mut changed = 0;
     let index = loop {
         let request = connection.request(asked.clone());
         let reply = match cancel {
@@ -257,7 +260,8 @@ async fn change(
     output: Output,
 ) -> Result<(), Failure> {
     let done = change_in(&target.connect().await?, selection, cancel).await?;
-    let (Changed { changed, index, held, in_flight }, which) = (&done, &selection.which);
+    let Changed { changed, index, held, in_flight } = &done;
+    let which = &selection.which;
     if let (0, Some(id)) = (changed, which.id) {
         return Err(no_call(name, id));
     }

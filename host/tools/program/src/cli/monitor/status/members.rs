@@ -23,7 +23,8 @@ pub fn is_connected(answers: &[&HostStatus], id: u64) -> bool {
 pub fn missing_hosts(answers: &[&HostStatus]) -> Vec<String> {
     let Some(best) = best_informed(answers) else { return Vec::new() };
     let of_host = |host: &HostInfo| {
-        let (id, address) = (host.host_id, &host.client_address);
+        let id = host.host_id;
+        let address = &host.client_address;
         let answering = answers.iter().find(|status| status.client_address == *address).map(|status| status.host_id);
         let has_answered = answers.iter().any(|status| status.host_id == id);
         match (host.state(), answering) {

@@ -34,7 +34,8 @@ fn with_digest(mut seen: Seen, digest: &str) -> Seen {
 #[test]
 fn a_cluster_with_all_hosts_and_a_leader_is_healthy() {
     let verdict = Verdict::of(&[host(1, Role::Leader, 3, 10), host(2, Role::Follower, 3, 9)], MAIN_NAME);
-    let (machine, replicas) = (MAIN_NAME.into(), [1, 2].into());
+    let machine = MAIN_NAME.into();
+    let replicas = [1, 2].into();
     assert_eq!(verdict, Verdict { machine, leader: Some(1), commit: 10, replicas, ..Verdict::default() });
 }
 
@@ -85,7 +86,8 @@ fn a_leader_that_only_the_command_cannot_reach_is_the_leader() {
         let follower = with(host(2, Role::Follower, 3, 10), |machine| machine.peers = vec![leader]);
         Verdict::of(&[unreachable("a:1"), follower], MAIN_NAME)
     };
-    let (alive, lost) = (verdict(true), verdict(false));
+    let alive = verdict(true);
+    let lost = verdict(false);
     assert_eq!(
         (alive.leader, &*alive.troubles),
         (Some(1), &["a:1 cannot be reached (docs/operating/repair/host-stops.md): connection refused".to_owned()][..])

@@ -80,7 +80,8 @@ pub async fn run(target: &Target, args: &TopArgs, output: Output) -> Result<(), 
         output.print(&view.text(output));
         return Ok(());
     }
-    let (mut signals, mut order) = (StopSignals::new()?, args.sort);
+    let mut signals = StopSignals::new()?;
+    let mut order = args.sort;
     let failed = |error| Failure::refused(format!("cannot use the terminal: {error}"));
     let mut screen = Screen::enter().map_err(failed)?;
     loop {

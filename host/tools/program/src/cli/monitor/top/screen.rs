@@ -47,7 +47,8 @@ impl Screen {
     pub fn show(&mut self, text: &Shown, footer: &str) -> io::Result<()> {
         let rows = terminal::size().ok().map(|(_, rows)| rows).filter(|rows| *rows > 0).unwrap_or(ROWS_DEFAULT);
         // One write, so that the screen does not flicker.
-        let (mut frame, mut lines) = (Vec::new(), text.lines());
+        let mut frame = Vec::new();
+        let mut lines = text.lines();
         for row in 0..rows {
             let line = if row + 1 == rows { footer } else { lines.next().unwrap_or_default() };
             queue!(frame, MoveTo(0, row), Clear(ClearType::CurrentLine), Print(line))?;
