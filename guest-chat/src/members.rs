@@ -196,9 +196,10 @@ pub fn remove_member(cx: &Command<'_>, request: RemoveMemberRequest) -> Result<D
             known.ok_or_else(|| unknown_user(&user))?;
         }
     }
-    let sql = match request.ban {
-        true => "INSERT INTO bans VALUES (?1, ?2) ON CONFLICT DO NOTHING",
-        false => "DELETE FROM bans WHERE chat = ?1 AND user = ?2",
+    let sql = if request.ban {
+        "INSERT INTO bans VALUES (?1, ?2) ON CONFLICT DO NOTHING"
+    } else {
+        "DELETE FROM bans WHERE chat = ?1 AND user = ?2"
     };
     let has_changed_ban = cx.execute(sql, params![acting.chat, user])? > 0;
     if has_changed_ban && !request.ban {

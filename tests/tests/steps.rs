@@ -65,7 +65,7 @@ async fn insist(host: &HostClient, command: &[&str]) -> Result<()> {
 }
 
 /// Runs a command while `victim` has a failpoint, and starts that host again. Returns whether the failpoint was hit.
-async fn run_with_kill(cluster: &mut Cluster, (operator, command): (u64, &[&str]), victim: u64) -> Result<bool> {
+async fn run_with_kill(cluster: &mut Cluster, operator: u64, command: &[&str], victim: u64) -> Result<bool> {
     let client = cluster.client(operator)?.clone();
     let disk = cluster.host(victim)?.disk()?;
     let mut run = std::pin::pin!(insist(&client, command));
@@ -99,7 +99,7 @@ fn wipe(cluster: &mut Cluster, id: u64) -> Result<()> {
 }
 
 /// Prepares what a verb needs, runs it with a kill, and restores three voters. Returns whether the failpoint was hit.
-async fn try_step(cluster: &mut Cluster, verb: Verb, victim: u64, (kill, spared): (Failpoint, u32)) -> Result<bool> {
+async fn try_step(cluster: &mut Cluster, verb: Verb, victim: u64, kill: Failpoint, spared: u32) -> Result<bool> {
     let operator = cluster.client(OPERATOR)?.clone();
     let id = &*cluster.client(SUBJECT)?.status(false).await?.host_id.to_string();
     let create = ["machine", "create", "new"];
@@ -127,7 +127,7 @@ async fn try_step(cluster: &mut Cluster, verb: Verb, victim: u64, (kill, spared)
     if is_new {
         cluster.host_mut(SUBJECT)?.start()?;
     }
-    let was_hit = run_with_kill(cluster, (if verb == Join { SUBJECT } else { OPERATOR }, command), victim).await?;
+    let was_hit = run_with_kill(cluster, if verb == Join { SUBJECT } else { OPERATOR }, command, victim).await?;
     if matches!(verb, Create | Rename | Drop) {
         let expected = if verb == Drop { ["main", "orders"].as_slice() } else { &["main", "new", "orders"] };
         until("the machines on the host that was killed", PATIENCE, async || {
@@ -208,7 +208,7 @@ async fn try_steps(victim: u64, verbs: &[Verb]) -> Result<()> {
         let mut hits = 0;
         for kill in &failpoints {
             for spared in 0..steps {
-                if !try_step(&mut cluster, verb, victim, (*kill, spared)).await? {
+                if !try_step(&mut cluster, verb, victim, *kill, spared).await? {
                     break;
                 }
                 hits += 1;
@@ -259,7 +259,7 @@ async fn a_move_survives_a_kill_of_its_receiver_at_each_of_its_steps() -> Result
         for spared in 0..steps {
             let id = cluster.client(from)?.status(false).await?.host_id.to_string();
             cluster.host(to)?.disk()?.set(kill, spared)?;
-            let was_hit = run_with_kill(&mut cluster, (OPERATOR, &["cluster", "remove", &id]), to).await?;
+            let was_hit = run_with_kill(&mut cluster, OPERATOR, &["cluster", "remove", &id], to).await?;
             insist(cluster.client(to)?, &["cluster", "hosts"]).await?;
             ensure!(cluster.host(to)?.data_dir().join("machines/2").exists(), "host {to} has no replica");
             wipe(&mut cluster, from)?;
@@ -290,7 +290,7 @@ async fn the_creation_of_a_cluster_survives_a_kill_at_each_of_its_steps() -> Res
             fs::remove_dir_all(host.data_dir())?;
             host.disk()?.set(kill, spared)?;
             host.start()?;
-            let was_hit = run_with_kill(&mut cluster, (1, &["cluster", "init"]), 1).await?;
+            let was_hit = run_with_kill(&mut cluster, 1, &["cluster", "init"], 1).await?;
             cluster.wait_for_members(1).await?;
             ensure!(was_hit || spared > 0, "{kill} is no step");
             if !was_hit {

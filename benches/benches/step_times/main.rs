@@ -85,9 +85,10 @@ fn main() -> Result<(), Box<dyn Error>> {
         };
         let with_defaults = |seconds: f64| seconds * Limits::DEFAULT.sql_steps as f64;
         // SQLite counts no steps for compiling.
-        let simpler = match name.starts_with("compile") {
-            true => ["no limit".to_owned(), "no limit".to_owned()],
-            false => plain::seconds_per_unit(&path, &sql)?.map(|seconds| format!("{:.2}", with_defaults(seconds))),
+        let simpler = if name.starts_with("compile") {
+            ["no limit".to_owned(), "no limit".to_owned()]
+        } else {
+            plain::seconds_per_unit(&path, &sql)?.map(|seconds| format!("{:.2}", with_defaults(seconds)))
         };
         println!(
             "{name:<18} {:>12.3} {:>16.2} {:>14} {:>14}   {end:.100}",

@@ -289,9 +289,10 @@ impl TestNetwork {
         {
             return wait_us;
         }
-        let (code, message) = match is_lost {
-            true => (Code::Unavailable, "the server cannot be reached"),
-            false => (Code::DeadlineExceeded, "the server has not answered in time"),
+        let (code, message) = if is_lost {
+            (Code::Unavailable, "the server cannot be reached")
+        } else {
+            (Code::DeadlineExceeded, "the server has not answered in time")
         };
         let error = CallError { may_have_arrived: flight.has_arrived, ..CallError::new(code, message) };
         flight.outcome = Some(response.map_or_else(|| error.into(), Outcome::from));

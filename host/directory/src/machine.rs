@@ -115,9 +115,12 @@ impl Directory {
         let path = Self::file(folder);
         let damaged =
             |how: &str| MachineFault::new(format!("{} is damaged{how}", path.display())).of_kind(FaultKind::Damaged);
-        let fault = |error: rusqlite::Error| match is_damage(&error) {
-            true => damaged("").caused_by(Root(error)),
-            false => fault(&format!("cannot open {}", path.display()), error),
+        let fault = |error: rusqlite::Error| {
+            if is_damage(&error) {
+                damaged("").caused_by(Root(error))
+            } else {
+                fault(&format!("cannot open {}", path.display()), error)
+            }
         };
         if has_bad_header(&path) {
             return Err(damaged(": its header is invalid"));

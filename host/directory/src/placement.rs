@@ -64,7 +64,7 @@ fn place(state: &mut State, group: u64, hosts: &mut Candidates, down: &[NodeId])
     // All hosts have these replicas, so their votes move without a copy.
     while is_everywhere(machine)
         && let Some((from, to)) =
-            Candidates::of(state).best_move(&voters, &lost).filter(|(from, to)| spreads(state, &voters, (*from, *to)))
+            Candidates::of(state).best_move(&voters, &lost).filter(|(from, to)| spreads(state, &voters, *from, *to))
     {
         voters.retain(|voter| *voter != from);
         voters.push(to);
@@ -129,7 +129,7 @@ fn balance_one(state: &mut State, group: u64, hosts: &mut Candidates) -> usize {
 }
 
 /// Whether fewer of these voters share a zone after a move.
-fn spreads(state: &State, voters: &[NodeId], (from, to): (NodeId, NodeId)) -> bool {
+fn spreads(state: &State, voters: &[NodeId], from: NodeId, to: NodeId) -> bool {
     let zone = |id: &NodeId| state.hosts.get(id).map(|host| &host.zone);
     let others_in_zone_of = |host| voters.iter().filter(|voter| **voter != from && zone(voter) == zone(&host)).count();
     others_in_zone_of(to) < others_in_zone_of(from)

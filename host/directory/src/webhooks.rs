@@ -58,9 +58,10 @@ pub fn old_secret(webhook: &WebhookRecord, now_us: u64) -> Option<&[u8]> {
 /// How far a webhook has come with one of its machines. `None` if it is for a prefix, and has not begun with this one.
 #[must_use]
 pub fn progress_in<'r>(webhook: &'r WebhookRecord, machine: &'r MachineRecord) -> Option<&'r WebhookProgress> {
-    match webhook.machines.is_empty() {
-        true => webhook.progress.as_ref(),
-        false => machine.webhooks.iter().find(|progress| progress.id == id_of(webhook)),
+    if webhook.machines.is_empty() {
+        webhook.progress.as_ref()
+    } else {
+        machine.webhooks.iter().find(|progress| progress.id == id_of(webhook))
     }
 }
 

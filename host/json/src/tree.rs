@@ -76,9 +76,10 @@ impl<'j> Reader<'j> {
         let mut elements = Vec::new();
         let mut members = Vec::new();
         while !self.takes(if is_list { "]" } else { "}" }) {
-            match is_list {
-                true => elements.push(self.value(depth + 1)?),
-                false => members.push((self.text()?, self.value(depth + 1)?)),
+            if is_list {
+                elements.push(self.value(depth + 1)?)
+            } else {
+                members.push((self.text()?, self.value(depth + 1)?))
             }
         }
         Ok(if is_list { Json::List(elements) } else { Json::Object(members) })

@@ -41,7 +41,7 @@ pub(crate) fn load(
     let limits = limits::read(conn)?;
     let active = match catalog::active(conn)? {
         Some(row) => {
-            Some(Arc::new(restore_active((compiler, modules), database, row, limits.unwrap_or(Limits::DEFAULT))?))
+            Some(Arc::new(restore_active(compiler, modules, database, row, limits.unwrap_or(Limits::DEFAULT))?))
         }
         None => None,
     };
@@ -64,7 +64,8 @@ fn check_published(conn: &Connection) -> Result<(), MachineFault> {
 }
 
 fn restore_active(
-    (compiler, modules): (&Compiler, Option<&dyn ModuleStore>),
+    compiler: &Compiler,
+    modules: Option<&dyn ModuleStore>,
     database: &Database,
     row: ActiveRow,
     limits: Limits,

@@ -26,9 +26,10 @@ impl Contents {
 
     /// Reads and checks all of a backup, which is a cluster's or a machine's.
     pub fn verify(backup: impl Read, of_cluster: bool) -> Result<Self, BadBackup> {
-        match of_cluster {
-            true => verify_cluster_backup(backup).map(Self::Cluster),
-            false => read_backup(backup, None).map(|info| Self::Machine(Box::new(info))),
+        if of_cluster {
+            verify_cluster_backup(backup).map(Self::Cluster)
+        } else {
+            read_backup(backup, None).map(|info| Self::Machine(Box::new(info)))
         }
     }
 }

@@ -116,7 +116,7 @@ impl<W: Write> Writer<W> {
             // A spreadsheet would take -inf for a formula.
             ValueRef::Real(real) => self.to.write_all(if real < 0.0 { b"-9e999" } else { b"9e999" }),
             ValueRef::Text(text) => self.csv_text(kind, text),
-            ValueRef::Blob(blob) => hex(&mut self.to, ("x'", "'"), blob),
+            ValueRef::Blob(blob) => hex(&mut self.to, "x'", "'", blob),
             ValueRef::Null | ValueRef::Integer(_) => Ok(()),
         }
     }
@@ -145,15 +145,15 @@ impl<W: Write> Writer<W> {
             }
             ValueRef::Text(text) => json_string(&mut self.to, text),
             ValueRef::Blob(blob) if kind == Kind::Text => {
-                hex(&mut self.to, (&format!("{{\"{BLOB_IN_TEXTS}\":\""), "\"}"), blob)
+                hex(&mut self.to, &format!("{{\"{BLOB_IN_TEXTS}\":\""), "\"}", blob)
             }
-            ValueRef::Blob(blob) => hex(&mut self.to, ("{\"blob\":\"", "\"}"), blob),
+            ValueRef::Blob(blob) => hex(&mut self.to, "{\"blob\":\"", "\"}", blob),
             ValueRef::Null | ValueRef::Integer(_) => self.to.write_all(b"null"),
         }
     }
 }
 
-fn hex(to: &mut impl Write, (before, after): (&str, &str), bytes: &[u8]) -> io::Result<()> {
+fn hex(to: &mut impl Write, before: &str, after: &str, bytes: &[u8]) -> io::Result<()> {
     let digit = |half: u8| if half < 10 { b'0' + half } else { b'a' + half - 10 };
     to.write_all(before.as_bytes())?;
     bytes.iter().try_for_each(|byte| to.write_all(&[digit(byte >> 4), digit(byte & 15)]))?;

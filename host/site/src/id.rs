@@ -42,9 +42,10 @@ impl<'de> Visitor<'de> for FieldOf<'_> {
     fn visit_map<A: MapAccess<'de>>(self, mut object: A) -> Result<Self::Value, A::Error> {
         let mut id = None;
         while let Some(key) = object.next_key::<String>()? {
-            match self.0 == Some(&key) {
-                true => id = object.next_value_seed(FieldOf(None))?,
-                false => _ = object.next_value::<IgnoredAny>()?,
+            if self.0 == Some(&key) {
+                id = object.next_value_seed(FieldOf(None))?
+            } else {
+                _ = object.next_value::<IgnoredAny>()?
             }
         }
         Ok(id)

@@ -62,9 +62,12 @@ impl Output {
     }
 
     fn check(&self) -> Result<(), BadOutput> {
-        let size = |payload: &[u8], max: usize| match payload.len() <= max {
-            true => Ok(()),
-            false => Err(BadOutput::Payload { bytes: payload.len() as u64, max: max as u64 }),
+        let size = |payload: &[u8], max: usize| {
+            if payload.len() <= max {
+                Ok(())
+            } else {
+                Err(BadOutput::Payload { bytes: payload.len() as u64, max: max as u64 })
+            }
         };
         match self {
             Self::Emit { topic, payload } => check_topic(topic).and_then(|()| size(payload, EVENT_BYTES_MAX)),

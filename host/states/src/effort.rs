@@ -56,7 +56,7 @@ impl<'a> Effort<'a> {
     }
 
     /// Counts bytes that were written. One sync of all would keep the disk from the log's syncs for long.
-    pub(crate) fn has_written(&mut self, (file, path): (&File, &Path), bytes: usize) -> Result<(), MachineFault> {
+    pub(crate) fn has_written(&mut self, file: &File, path: &Path, bytes: usize) -> Result<(), MachineFault> {
         self.written += bytes;
         if self.written < STEP_BYTES {
             return Ok(());
@@ -109,7 +109,7 @@ mod tests {
     fn work_that_runs_out_of_space_halfway_names_no_need() {
         let file = tempfile::NamedTempFile::new().unwrap();
         let mut effort = Effort::at_once().leaving(1 << 60);
-        let fault = effort.has_written((file.as_file(), file.path()), STEP_BYTES).unwrap_err();
+        let fault = effort.has_written(file.as_file(), file.path(), STEP_BYTES).unwrap_err();
         assert_eq!(fault.kind, FaultKind::NoSpace);
         assert!(fault.to_string().contains("has used up the free disk space"), "{fault}");
     }

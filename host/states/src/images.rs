@@ -51,7 +51,7 @@ impl Plain {
             effort.check_space(folder, image.bytes())?;
             for number in 0..image.chunks() {
                 file.write_all(&image.chunk(number)?).map_err(failed)?;
-                effort.has_written((&file, &new), CHUNK_BYTES)?;
+                effort.has_written(&file, &new, CHUNK_BYTES)?;
                 effort.has_read(CHUNK_BYTES)?;
             }
             file.sync_all().and_then(|()| fs::rename(&new, path)).map_err(failed)
@@ -107,7 +107,7 @@ pub fn fork(pinned: &Pinned, effort: &mut Effort<'_>) -> Result<Arc<dyn Image>, 
     let file = File::create_new(&path).and_then(|file| fs::remove_file(&path).map(|()| file)).map_err(failed)?;
     for number in (0..changed.len()).filter(|number| changed[*number]) {
         file.write_all_at(&pinned.chunk(number)?, number as u64 * CHUNK_BYTES as u64).map_err(failed)?;
-        effort.has_written((&file, pinned.file().path()), CHUNK_BYTES)?;
+        effort.has_written(&file, pinned.file().path(), CHUNK_BYTES)?;
         effort.has_read(CHUNK_BYTES)?;
     }
     Ok(Arc::new(Fork {

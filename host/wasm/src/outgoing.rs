@@ -156,17 +156,19 @@ fn is_url(url: &str) -> bool {
 
 /// The beginning of a text that is not a URL, without what may be a user, a password or a query. `None` for a URL.
 pub(crate) fn bad_beginning(url: &str) -> Option<&str> {
-    let end = match url.contains('@') {
-        true => ["http://", "https://"].into_iter().find(|scheme| url.starts_with(scheme)).map_or(0, str::len),
-        false => url.find(['?', '#']).unwrap_or(url.len()),
+    let end = if url.contains('@') {
+        ["http://", "https://"].into_iter().find(|scheme| url.starts_with(scheme)).map_or(0, str::len)
+    } else {
+        url.find(['?', '#']).unwrap_or(url.len())
     };
     (!is_url(url)).then(|| cut(url, end.min(URL_SHOWN_BYTES_MAX)))
 }
 
 fn check_size(part: &str, bytes: usize, max: usize) -> Result<(), BadOutgoing> {
-    match bytes <= max {
-        true => Ok(()),
-        false => Err(BadOutgoing::TooLarge { part: part.to_owned(), bytes: bytes as u64, max: max as u64 }),
+    if bytes <= max {
+        Ok(())
+    } else {
+        Err(BadOutgoing::TooLarge { part: part.to_owned(), bytes: bytes as u64, max: max as u64 })
     }
 }
 

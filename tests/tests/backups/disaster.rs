@@ -46,7 +46,7 @@ fn by<T>(token: &str, machine: &str, message: T) -> Result<tonic::Request<T>> {
 }
 
 /// Has a client write a value to a machine. Returns the one that was there, if it `reads`.
-async fn swap(cluster: &Cluster, (token, machine): (&str, &str), value: &str, reads: bool) -> Result<String> {
+async fn swap(cluster: &Cluster, token: &str, machine: &str, value: &str, reads: bool) -> Result<String> {
     let mut client = KvClient::new(cluster.client(1)?.channel());
     let get = by(token, machine, GetRequest { key: "k".into() })?;
     let old = if reads { client.get(get).await?.into_inner().value } else { Bytes::new() };
@@ -60,7 +60,7 @@ async fn write_to_venues(cluster: &Cluster, token: &str, round: u32) -> Result<(
     let client = async |first| {
         for number in (first..VENUES).step_by(4) {
             let name = format!("venue/{number}");
-            let old = swap(cluster, (token, &name), &format!("{round} {name}"), round > 0).await?;
+            let old = swap(cluster, token, &name, &format!("{round} {name}"), round > 0).await?;
             ensure!(round == 0 || old == format!("{} {name}", round - 1), "{name} has {old:?}");
         }
         Ok(())
@@ -149,12 +149,12 @@ async fn a_cluster_with_a_hundred_machines_comes_back_by_the_runbook() -> Result
     write_to_venues(&cluster, &shop, 2).await?;
     let restored = site.sh(&cluster, RECORDS).await?;
     ensure!(restored == records, "{restored}\ninstead of\n{records}");
-    ensure!(swap(&cluster, (&leaked, "venue/0"), "", true).await.is_err(), "a revoked token is valid again");
+    ensure!(swap(&cluster, &leaked, "venue/0", "", true).await.is_err(), "a revoked token is valid again");
     let listed = site.json(&cluster, "telegraft machine list").await?;
     let machines = listed["machines"].as_array().context("no machines")?;
     let others: Vec<_> = machines.iter().take(2).map(|machine| json!([machine["name"], machine["replicas"]])).collect();
     ensure!(machines.len() == VENUES + 2 && others == [json!(["main", null]), json!(["new", 1])], "{listed}");
-    swap(&cluster, (&shop, "venue/next"), "by the restored template", false).await?;
+    swap(&cluster, &shop, "venue/next", "by the restored template", false).await?;
     site.until_had(&["own held", "all held"]).await?;
     cluster.passed()
 }
@@ -198,12 +198,12 @@ async fn an_earlier_time_has_its_machines_and_settings_but_no_revoked_token() ->
     let lost = site.first_host(1, true).await?;
     site.sh(&lost, &format!("telegraft cluster init\nURL={}\n{SETUP}", site.url)).await?;
     let shop = fs::read_to_string(site.file("shop.token"))?;
-    swap(&lost, (&shop, "venue/0"), "then", false).await?;
+    swap(&lost, &shop, "venue/0", "then", false).await?;
     check_files(&site, &lost).await?;
     site.until_saved(&lost, 2).await?;
     let then = site.sh(&lost, "printf %s $(date -u +%FT%T.%6NZ)").await?;
-    swap(&lost, (&shop, "venue/0"), "later", false).await?;
-    swap(&lost, (&shop, "venue/later"), "later", false).await?;
+    swap(&lost, &shop, "venue/0", "later", false).await?;
+    swap(&lost, &shop, "venue/later", "later", false).await?;
     let changes = "telegraft machine drop gone --yes; telegraft machine rename old new
         telegraft setting set --machine 'venue/*' currency=USD; telegraft token revoke leaked";
     site.sh(&lost, changes).await?;
@@ -232,7 +232,7 @@ async fn an_earlier_time_has_its_machines_and_settings_but_no_revoked_token() ->
     let result: Value = serde_json::from_str(&ended.stdout).with_context(|| format!("{ended:?}"))?;
     ensure!(names(&result["machines"]) == ["gone"] && result["kept"] == json!(["main", "old", "venue/0"]), "{result}");
     ensure!(ended.code == 1 && ended.stderr.contains("the webhook own: this host lacks the key"), "{ended:?}");
-    ensure!(swap(&cluster, (&shop, "venue/0"), "", true).await? == "then");
+    ensure!(swap(&cluster, &shop, "venue/0", "", true).await? == "then");
     let records = site.sh(&cluster, RECORDS).await?;
     ensure!(records.contains("EUR") && records.contains("kv") && !records.contains("leaked"), "{records}");
     until("the new cluster's own backups", PATIENCE, async || {
@@ -244,7 +244,7 @@ async fn an_earlier_time_has_its_machines_and_settings_but_no_revoked_token() ->
     let origin = again.split(' ').skip_while(|word| *word != "--origin").nth(1).context("no origin")?;
     let one = format!("telegraft restore backups --origin {origin} --machine venue/0 --at latest --into venue/copy");
     site.sh(&cluster, &one).await?;
-    ensure!(swap(&cluster, (&shop, "venue/copy"), "", true).await? == "later");
+    ensure!(swap(&cluster, &shop, "venue/copy", "", true).await? == "later");
     cluster.passed()
 }
 

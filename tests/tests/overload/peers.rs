@@ -71,9 +71,10 @@ async fn send_oversized(cluster: &Cluster) -> Result<()> {
         let (response, mut stream) = sender.clone().ready().await?.send_request(head, false)?;
         stream.send_data([&[0], &((mebibytes << 20) + 1).to_be_bytes()[..]].concat().into(), false)?;
         let (head, mut body) = timeout(PATIENCE, response).await??.into_parts();
-        let end = match head.headers.contains_key("grpc-status") {
-            true => head.headers,
-            false => timeout(PATIENCE, body.trailers()).await??.context("no trailers")?,
+        let end = if head.headers.contains_key("grpc-status") {
+            head.headers
+        } else {
+            timeout(PATIENCE, body.trailers()).await??.context("no trailers")?
         };
         let status = Status::from_header_map(&end).context("no status")?;
         let says_why = status.message().contains(&format!("more than {mebibytes}MiB"));

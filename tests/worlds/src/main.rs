@@ -21,10 +21,7 @@ use clap::Parser as _;
 
 fn main() -> ExitCode {
     let plan = plan::Plan::parse();
-    let result = match plan.inside {
-        true => world::run(&plan),
-        false => campaign::run(&plan),
-    };
+    let result = if plan.inside { world::run(&plan) } else { campaign::run(&plan) };
     result.map_or_else(
         |error| {
             eprintln!("{error:#}");

@@ -180,7 +180,7 @@ impl<'a> Planner<'a> {
                 short(&earlier.digest)
             );
             self.step(name, text, Change::Activate(activation));
-            self.trial((name, name), earlier, vec![name.to_owned()], Some(machine));
+            self.trial(name, name, earlier, vec![name.to_owned()], Some(machine));
             if let Some(trial) = self.plan.trials.last_mut() {
                 trial.request.returns = true;
             }
@@ -229,7 +229,7 @@ impl<'a> Planner<'a> {
             ..ActivateModule::default()
         };
         self.step(name, self.text("activate", module, [digest_of(active)]), Change::Activate(activation));
-        self.trial((name, name), module, vec![name.to_owned()], found);
+        self.trial(name, name, module, vec![name.to_owned()], found);
     }
 
     fn roll_out(&mut self, module: &'a DeployedModule, is_open: bool) {
@@ -262,17 +262,17 @@ impl<'a> Planner<'a> {
         // `telegraft dev` shows a failure of the next new machine soon enough.
         let tries_future = is_new && (behind.is_empty() || !self.revision.for_dev);
         for ((owner, _), (first, names)) in behind {
-            self.trial((machines, owner), module, names, Some(first));
+            self.trial(machines, owner, module, names, Some(first));
         }
         for name in &created {
             if rolls_out {
-                self.trial((machines, name), module, vec![(*name).to_owned()], None)
+                self.trial(machines, name, module, vec![(*name).to_owned()], None)
             } else {
                 self.activate(name, module)
             }
         }
         if tries_future {
-            self.trial((machines, machines), module, vec![machines.clone()], None);
+            self.trial(machines, machines, module, vec![machines.clone()], None);
         }
         // A rollout that has machines changes the templates of longer prefixes too.
         if !rolls_out || (created.is_empty() && observed.covered(machines).next().is_none()) {
@@ -296,7 +296,8 @@ impl<'a> Planner<'a> {
     /// have no `first`.
     fn trial(
         &mut self,
-        (target, owner): (&str, &str),
+        target: &str,
+        owner: &str,
         module: &DeployedModule,
         mut machines: Vec<String>,
         first: Option<&Machine>,

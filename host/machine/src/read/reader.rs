@@ -201,7 +201,7 @@ impl MachineReader {
     /// # Errors
     ///
     /// Only for failures of the host.
-    pub fn bytes_to_activate(&self, (name, schema): (&str, u32), room: u64) -> Result<u64, MachineFault> {
+    pub fn bytes_to_activate(&self, name: &str, schema: u32, room: u64) -> Result<u64, MachineFault> {
         let last = self.read(|database, _| catalog::schema_version(database.host(), name))?;
         if self.active().is_none() || last.is_some_and(|last| last >= schema) {
             return Ok(0);

@@ -22,7 +22,8 @@ use crate::{
 pub(crate) fn copy_image(
     live: &MachineReader,
     image: Arc<dyn Image>,
-    (to, left): (&Path, u64),
+    to: &Path,
+    left: u64,
     stop: &dyn Fn() -> bool,
 ) -> Result<Compacted, MachineFault> {
     let from = live.connections().keeper().open(image)?;
@@ -43,7 +44,7 @@ pub(super) fn copy_for_backup(
     left: u64,
     stop: &dyn Fn() -> bool,
 ) -> Result<Option<(Index, Vec<SnapshotFile>)>, MachineFault> {
-    let copy = |image: Arc<dyn Image>, to: &Path| match copy_image(live, image.clone(), (to, left), stop)? {
+    let copy = |image: Arc<dyn Image>, to: &Path| match copy_image(live, image.clone(), to, left, stop)? {
         Compacted::Impossible(why) => {
             // Such a backup is better than none.
             tracing::warn!(

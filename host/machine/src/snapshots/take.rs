@@ -87,9 +87,10 @@ impl SnapshotFolder {
         keeper.wait()?;
         let pinned = live.connections().pin()?;
         let mut write = || {
-            let state = match live.options().shares_chunks() {
-                true => Some(self.store().take(&pinned, Some(&list_in(to, 0)), effort)?),
-                false => Plain::write(&*pinned, &to.join(DATABASE_FILE), effort).map(|()| None)?,
+            let state = if live.options().shares_chunks() {
+                Some(self.store().take(&pinned, Some(&list_in(to, 0)), effort)?)
+            } else {
+                Plain::write(&*pinned, &to.join(DATABASE_FILE), effort).map(|()| None)?
             };
             Ok::<_, MachineFault>((indexes_of(&pinned)?, state))
         };
@@ -102,7 +103,7 @@ impl SnapshotFolder {
         keeper.wait()?;
         let mut lost = None;
         for &at in &kept_at {
-            match self.add_kept(live, (at, to), &mut newer, effort) {
+            match self.add_kept(live, at, to, &mut newer, effort) {
                 Err(_) if !is_still_kept(live, at)? => return Ok(None),
                 Err(fault) if fault.kind == FaultKind::Damaged && if_damaged == DamagedKept::GiveUp => {
                     tracing::error!(error = %chain(&fault), "the state is copied without it, and cannot be rolled back to it");
@@ -127,7 +128,8 @@ impl SnapshotFolder {
     fn add_kept(
         &self,
         live: &MachineReader,
-        (at, to): (Index, &Path),
+        at: Index,
+        to: &Path,
         newer: &mut Option<Arc<State>>,
         effort: &mut Effort<'_>,
     ) -> Result<(), MachineFault> {

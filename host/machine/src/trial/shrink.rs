@@ -91,14 +91,14 @@ impl Trial<'_> {
         let folder = TrialFolder::new(self.folder)?;
         let dir = folder.part("state")?;
         let copies = folder.part("kept")?;
-        done(copy_image(self.live, self.live.connections().pin()?, (&dir.join(DATABASE_FILE), left), self.stop)?)?;
+        done(copy_image(self.live, self.live.connections().pin()?, &dir.join(DATABASE_FILE), left, self.stop)?)?;
         let (machine, _) = self.begin_at(None, &dir)?;
         let mut kept_at = Vec::new();
         for at in activations::kept(machine.core().conn()?)? {
             let to = kept_files::path(&copies, at);
             // A rollback may have removed it. Damage is left to the next check, which reports it.
             if let Ok(image) = self.live.connections().kept_state(at) {
-                done(copy_image(self.live, image, (&to, left), self.stop)?)?;
+                done(copy_image(self.live, image, &to, left, self.stop)?)?;
                 sync(&to)?;
                 kept_at.push(at);
             }

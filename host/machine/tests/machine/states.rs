@@ -173,7 +173,7 @@ fn a_rebuilt_machine_shares_no_chunk_that_was_not_checked() {
 #[test]
 fn an_activation_needs_room_only_for_the_changes_also_after_a_start() {
     let mut rig = filled(true);
-    let need = |rig: &Rig, schema| rig.reader.bytes_to_activate(("probe", schema), 0).unwrap();
+    let need = |rig: &Rig, schema| rig.reader.bytes_to_activate("probe", schema, 0).unwrap();
     let all = need(&rig, 2);
     rig.take();
     rig.one(call("exec", "DELETE FROM t WHERE k = 250")).unwrap();

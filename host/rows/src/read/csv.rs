@@ -113,7 +113,7 @@ impl<R: Read> CsvReader<R> {
         for record in records.iter().filter(|record| record.bad.is_none()) {
             for (index, cells) in &mut self.cells {
                 if let Some(field) = record.field(*index) {
-                    cells.preview(cell((record, *index), field, &self.header, self.quotes_all));
+                    cells.preview(cell(record, *index, field, &self.header, self.quotes_all));
                     self.has_null_mark |= field.text == "\\N" && !field.is_quoted;
                 }
             }
@@ -141,7 +141,7 @@ impl<R: Read> CsvReader<R> {
             let has_text = || {
                 record
                     .fields()
-                    .any(|field| field.is_quoted && cell((&record, 0), field, &self.header, self.quotes_all).is_text)
+                    .any(|field| field.is_quoted && cell(&record, 0, field, &self.header, self.quotes_all).is_text)
             };
             let is_whole = record.fields().len() == self.header.fields.len();
             // A database writes no line that is not a row.
@@ -164,7 +164,7 @@ impl<R: Read> CsvReader<R> {
         let mut values = Vec::with_capacity(self.cells.len());
         for (index, cells) in &mut self.cells {
             let field = record.field(*index).unwrap_or(Field { text: "", is_quoted: false, line: record.lines.1 });
-            let value = cells.read(cell((record, *index), field, &self.header, self.quotes_all));
+            let value = cells.read(cell(record, *index, field, &self.header, self.quotes_all));
             values.push(value.map_err(|bad| bad.at(field.line, Some(*index + 1), Some(&cells.column.name)))?);
             if self.quotes_all && field.text.is_empty() && cells.column.kind == Kind::Text && !cells.column.refuses_null
             {
@@ -227,13 +227,13 @@ impl<R: Read> CsvReader<R> {
         for (index, field) in record.fields().enumerate() {
             if names.get(index).is_none_or(|(_, meaning)| *meaning == Meaning::Unknown) && !field.text.trim().is_empty()
             {
-                let advice = match index < names.len() {
-                    true => "name its column in the header, or leave out the columns without a name with --column ="
-                        .to_owned(),
-                    false => format!(
+                let advice = if index < names.len() {
+                    "name its column in the header, or leave out the columns without a name with --column =".to_owned()
+                } else {
+                    format!(
                         "put values that contain {:?} in quotes; if that is not the file's delimiter, give it with --delimiter",
                         self.header.dialect.delimiter
-                    ),
+                    )
                 };
                 let bad = BadInput::new(format!("the value {} has no column", shown(field.text)), advice);
                 return Err(bad.at(field.line, Some(index + 1), None));
@@ -276,7 +276,7 @@ impl<R: Read> CsvReader<R> {
 }
 
 /// What a field's quotes say: nothing if all fields have them, or if it would be split without them.
-fn cell<'a>((record, index): (&Record, usize), field: Field<'a>, header: &Header, quotes_all: bool) -> Cell<'a> {
+fn cell<'a>(record: &Record, index: usize, field: Field<'a>, header: &Header, quotes_all: bool) -> Cell<'a> {
     // Such a file has one mark for NULL, so whatever else could be taken for that is a text.
     if header.dialect.quoting.has_escapes && !field.is_quoted {
         let is_null = record.is_null(index);

@@ -178,7 +178,7 @@ impl<R: Read> Lines<R> {
                 }
             }
             Units::Wide { bytes, is_big_endian } => {
-                let used = decode_wide(&self.raw, (*bytes, *is_big_endian), &mut self.decoded);
+                let used = decode_wide(&self.raw, *bytes, *is_big_endian, &mut self.decoded);
                 self.raw.drain(..used);
             }
         }
@@ -190,7 +190,7 @@ impl<R: Read> Lines<R> {
 }
 
 /// Decodes UTF-16 or UTF-32. Returns the number of bytes that it has used: the last character may be incomplete.
-fn decode_wide(raw: &[u8], (bytes, is_big_endian): (usize, bool), to: &mut Vec<u8>) -> usize {
+fn decode_wide(raw: &[u8], bytes: usize, is_big_endian: bool, to: &mut Vec<u8>) -> usize {
     let unit_at = |at: usize| {
         let (unit, join) = (raw.get(at..at + bytes)?.iter(), |unit, byte: &u8| (unit << 8) | u32::from(*byte));
         Some(if is_big_endian { unit.fold(0, join) } else { unit.rfold(0, join) })

@@ -135,9 +135,12 @@ impl Authenticator {
     /// Whether [`Self::identify`] may need the directory's records. A `copy` that is outdated gives the caller nothing.
     pub fn may_be_stored(&self, credentials: &Credentials, copy: &State) -> bool {
         let is_granted = |name: &str| copy.needs_confirmation(AccessKind::Certificate, name);
-        let by_certificate = |name: &str| match self.settings.required {
-            true => credentials.authorization.is_none() && (!self.is_admin_certificate(name) || is_granted(name)),
-            false => is_granted(name),
+        let by_certificate = |name: &str| {
+            if self.settings.required {
+                credentials.authorization.is_none() && (!self.is_admin_certificate(name) || is_granted(name))
+            } else {
+                is_granted(name)
+            }
         };
         credentials.has_created_token() || credentials.certificate.as_deref().is_some_and(by_certificate)
     }

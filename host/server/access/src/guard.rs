@@ -59,7 +59,7 @@ impl Permit {
         self.confirmed = Some(now.by);
         let Proven { credentials, who, directory } = &self.proven;
         let allowed = self.guard.allowed(who, directory);
-        Box::pin(self.guard.check_unchanged(credentials, (who, &allowed), &now)).await.map(drop)
+        Box::pin(self.guard.check_unchanged(credentials, who, &allowed, &now)).await.map(drop)
     }
 }
 
@@ -144,7 +144,7 @@ impl Guard {
         async move {
             loop {
                 let state = guard.directory.borrow_and_update().clone();
-                let now = match guard.check_unchanged(&credentials, (&who, &allowed), &state).await {
+                let now = match guard.check_unchanged(&credentials, &who, &allowed, &state).await {
                     Ok(now) => now,
                     // Meanwhile the stream's permit lets nothing pass.
                     Err(refusal) if refusal.cause == Cause::NotCaughtUp => {
@@ -181,7 +181,8 @@ impl Guard {
     async fn check_unchanged(
         &self,
         credentials: &Credentials,
-        (who, allowed): (&Who, &Allowance),
+        who: &Who,
+        allowed: &Allowance,
         directory: &State,
     ) -> Result<Who, Refusal> {
         let now = self.authenticate(credentials, None).await?;
@@ -198,9 +199,10 @@ impl Guard {
             return Ok(Who::Client { identity: Some(identity), address, confirmation: Some(confirmation) });
         }
         let is_stored = self.authenticator.may_be_stored(credentials, &self.directory.borrow());
-        let records = match is_stored {
-            true => self.confirmations.recent().await.map_or(Records::Unconfirmed, Records::Of),
-            false => Records::Unneeded,
+        let records = if is_stored {
+            self.confirmations.recent().await.map_or(Records::Unconfirmed, Records::Of)
+        } else {
+            Records::Unneeded
         };
         let has_records = matches!(records, Records::Of(_));
         let identity = match self.verify(credentials, records).await {

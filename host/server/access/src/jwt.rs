@@ -208,9 +208,10 @@ fn check_audience(claims: &Map<String, Value>, settings: &IssuerSettings) -> Res
         Some(one @ Value::String(_)) => std::slice::from_ref(one),
         _ => return Err(format!("its `{name}` is missing or malformed ({})", settings.key("audience_claim"))),
     };
-    match named.iter().any(|one| *one == settings.audience) {
-        true => Ok(()),
-        false => Err(format!("its `{name}` is not {:?}", settings.audience)),
+    if named.iter().any(|one| *one == settings.audience) {
+        Ok(())
+    } else {
+        Err(format!("its `{name}` is not {:?}", settings.audience))
     }
 }
 

@@ -165,9 +165,10 @@ impl MachinesApi for Service {
     async fn backup(&self, request: Request<BackupMachine>) -> Result<Response<Self::BackupStream>, Status> {
         let (by, asked) = self.open(request);
         by.permit(Permission::Backup, &asked.machine)?;
-        let parts = match asked.survivor {
-            true => send::of_survivor(&self.machines, &asked.machine).await?,
-            false => send::current((&self.machines, &self.features.backups), &asked, by.timeout).await?,
+        let parts = if asked.survivor {
+            send::of_survivor(&self.machines, &asked.machine).await?
+        } else {
+            send::current((&self.machines, &self.features.backups), &asked, by.timeout).await?
         };
         Ok(Response::new(parts.err_into()))
     }

@@ -183,7 +183,7 @@ impl Requester<'_> {
         // The audit log is bounded, and this line outlasts a caller that floods it.
         let Actor { principal, address, .. } = actor.clone().unwrap_or_default();
         tracing::info!(principal, address, action, machine, detail, "audit");
-        self.recorded(actor, (action, machine, detail), work).await
+        self.recorded(actor, action, machine, detail, work).await
     }
 
     /// Like [`Self::audited`], for an action whose `detail` may have a machine's data. The machine's history and the host's own
@@ -197,13 +197,15 @@ impl Requester<'_> {
     ) -> Result<T, Refusal> {
         let Actor { principal, address, .. } = self.who.actor().unwrap_or_default();
         tracing::info!(principal, address, action, machine, "audit");
-        self.recorded(self.who.actor(), (action, machine, detail), work).await
+        self.recorded(self.who.actor(), action, machine, detail, work).await
     }
 
     async fn recorded<T>(
         &self,
         actor: Option<Actor>,
-        (action, machine, detail): (&str, &str, &str),
+        action: &str,
+        machine: &str,
+        detail: &str,
         work: impl Future<Output = Result<T, Refusal>>,
     ) -> Result<T, Refusal> {
         let target = if machine.is_empty() { MAIN_NAME } else { machine }.to_owned();

@@ -95,14 +95,15 @@ impl<'m> Report<'m> {
             memory: Some(crate::process::memory()),
             test_switches: switches::in_use(),
             // They may name any machine.
-            alarms: match who.may_everywhere(host, Permission::Inspect) {
-                true => alarms(self.machines.shared(), self.machines.problems(Subject::Host).all())
+            alarms: if who.may_everywhere(host, Permission::Inspect) {
+                alarms(self.machines.shared(), self.machines.problems(Subject::Host).all())
                     .into_iter()
                     .chain(not_started)
                     .chain(self.machines.out_of_reach())
                     .chain(of_cluster.flat_map(|cluster| self.machines.problems(cluster).all()))
-                    .collect(),
-                false => Vec::new(),
+                    .collect()
+            } else {
+                Vec::new()
             },
             ..HostStatus::default()
         }

@@ -186,14 +186,14 @@ impl Client {
         let pool = self.connections(&url, reach).await?;
         let end = Instant::now() + timeout;
         let sent = pool.request(method, url).headers(headers).body(body).send();
-        let mut reply = until((end, timeout), sent).await?;
+        let mut reply = until(end, timeout, sent).await?;
         let status = reply.status();
         let retry_after = asked_pause(reply.headers(), SystemTime::now());
         let mut response = Response { status, headers: Vec::new(), body: Bytes::new(), retry_after };
         if !wants_content {
             let mut bytes = 0;
             while bytes < SKIPPED_BYTES_MAX
-                && let Ok(Some(chunk)) = until((end, timeout), reply.chunk()).await
+                && let Ok(Some(chunk)) = until(end, timeout, reply.chunk()).await
             {
                 bytes += chunk.len();
             }
@@ -206,7 +206,7 @@ impl Client {
             return Err(Failure::TooLarge(Some(status)));
         }
         let has_room;
-        (response.body, has_room) = read_body(reply, !response.codings().is_empty(), (end, timeout), &room).await?;
+        (response.body, has_room) = read_body(reply, !response.codings().is_empty(), end, timeout, &room).await?;
         if !response.is_packed() {
             return Ok(response);
         }
@@ -261,7 +261,8 @@ impl Client {
 
 /// Waits for a step of an attempt, which ends at `end`, when its `timeout` has passed.
 async fn until<T>(
-    (end, timeout): (Instant, Duration),
+    end: Instant,
+    timeout: Duration,
     step: impl Future<Output = reqwest::Result<T>>,
 ) -> Result<T, Failure> {
     timeout_at(end.into(), step).await.map_err(|_| Failure::TimedOut(timeout))?.map_err(failure)
@@ -271,7 +272,8 @@ async fn until<T>(
 async fn read_body<F: Future<Output = ()>>(
     mut reply: reqwest::Response,
     is_packed: bool,
-    (mut end, timeout): (Instant, Duration),
+    mut end: Instant,
+    timeout: Duration,
     room: impl Fn(u64) -> F,
 ) -> Result<(Bytes, bool), Failure> {
     let too_large = Failure::TooLarge(Some(reply.status()));
@@ -287,7 +289,7 @@ async fn read_body<F: Future<Output = ()>>(
             room(announced.filter(|_| !is_packed).unwrap_or(BODY_BYTES_MAX as u64)).await;
             (end, has_room) = (end + begun.elapsed(), true);
         }
-        let Some(chunk) = until((end, timeout), reply.chunk()).await? else { return Ok((body.into(), has_room)) };
+        let Some(chunk) = until(end, timeout, reply.chunk()).await? else { return Ok((body.into(), has_room)) };
         if body.len() + chunk.len() > BODY_BYTES_MAX {
             return Err(too_large);
         }

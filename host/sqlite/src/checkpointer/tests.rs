@@ -149,9 +149,12 @@ fn the_pages_of_one_large_transaction_are_left_to_a_thread_that_pauses() {
 #[test]
 fn the_failure_of_a_second_thread_is_reported_instead_of_durability() {
     static IS_SECOND: AtomicBool = AtomicBool::new(false);
-    let mut rig = Rig::new(|_, job| match IS_SECOND.swap(true, Relaxed) {
-        false => Ok(Some(job.length.pages())),
-        true => Err(MachineFault::new("the sync has failed")),
+    let mut rig = Rig::new(|_, job| {
+        if IS_SECOND.swap(true, Relaxed) {
+            Err(MachineFault::new("the sync has failed"))
+        } else {
+            Ok(Some(job.length.pages()))
+        }
     });
     rig.next_states::<1>();
     assert!(rig.next_state().is_err());

@@ -267,7 +267,7 @@ fn code_of(fault: &MachineFault) -> c_int {
 }
 
 /// Records a write that is about to be made. In an overlay, first copies the rest of its chunk with `write`.
-fn before_write(watched: &Watched, (offset, bytes): (u64, usize), write: impl Fn(&[u8], i64) -> c_int) -> c_int {
+fn before_write(watched: &Watched, offset: u64, bytes: usize, write: impl Fn(&[u8], i64) -> c_int) -> c_int {
     if !watched.room().admits_page(offset, bytes as u64, watched.base().is_some()) {
         return ffi::SQLITE_FULL;
     }
@@ -343,7 +343,7 @@ unsafe extern "C" fn write(
             quota::code_of_write(file, writes(file, bytes.as_ptr().cast(), bytes.len() as c_int, at))
         };
         if let Some(watched) = &(*place::<Known>(file)).watched {
-            let code = before_write(watched, (offset.unsigned_abs(), bytes.len()), write);
+            let code = before_write(watched, offset.unsigned_abs(), bytes.len(), write);
             if code != ffi::SQLITE_OK {
                 return code;
             }

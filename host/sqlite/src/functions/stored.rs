@@ -91,9 +91,12 @@ unsafe fn is_stored(context: *const ffi::sqlite3_context) -> bool {
 unsafe fn value<'v>(value: *mut ffi::sqlite3_value) -> ValueRef<'v> {
     // SAFETY: the length is asked for after the bytes, as <https://www.sqlite.org/c3ref/value_blob.html> requires.
     unsafe {
-        let bytes = |first: *const u8| match first.is_null() {
-            true => &[][..],
-            false => slice::from_raw_parts(first, ffi::sqlite3_value_bytes(value).unsigned_abs() as usize),
+        let bytes = |first: *const u8| {
+            if first.is_null() {
+                &[][..]
+            } else {
+                slice::from_raw_parts(first, ffi::sqlite3_value_bytes(value).unsigned_abs() as usize)
+            }
         };
         match ffi::sqlite3_value_type(value) {
             ffi::SQLITE_INTEGER => ValueRef::Integer(ffi::sqlite3_value_int64(value)),

@@ -172,7 +172,7 @@ impl Store {
             let stored = chunk::pack(&content)?;
             let offset = gaps.take(stored.len() as u64);
             file.write_all_at(&stored, offset).map_err(failed)?;
-            effort.has_written((&file, &path), stored.len())?;
+            effort.has_written(&file, &path, stored.len())?;
             places.push(Place { hash, offset, bytes: stored.len() as u32 });
         }
         file.sync_all().map_err(failed)?;

@@ -134,12 +134,12 @@ impl<M: Model> Timeline<'_, M> {
             text.push_str(&format!("; its last {}", placed.len()));
         }
         text.push_str(":\n");
-        self.rows(&mut text, placed, (from, to), width);
+        self.rows(&mut text, placed, from, to, width);
         text.push_str("  none of these fits next:\n");
-        self.rows(&mut text, &open, (from, to), width);
+        self.rows(&mut text, &open, from, to, width);
         if !silent.is_empty() {
             text.push_str("  not needed or not usable, as their outcome was not known at that time:\n");
-            self.rows(&mut text, &silent, (from, to), width);
+            self.rows(&mut text, &silent, from, to, width);
         }
         text
     }
@@ -187,7 +187,7 @@ impl<M: Model> Timeline<'_, M> {
         }
     }
 
-    fn rows(&self, text: &mut String, places: &[usize], (from, to): (u64, u64), width: usize) {
+    fn rows(&self, text: &mut String, places: &[usize], from: u64, to: u64, width: usize) {
         for &place in places {
             let operation = &self.operations[place];
             let called = operation.called.time();

@@ -83,7 +83,7 @@ impl World {
             }
             Fault::DamageData { target, harm, while_running, snapshots_too } => {
                 let node = self.resolve(target);
-                self.damage_data(node, harm, (while_running, snapshots_too))?;
+                self.damage_data(node, harm, while_running, snapshots_too)?;
             }
             Fault::DamageSnapshots { target } => {
                 let node = self.resolve(target);

@@ -63,7 +63,8 @@ impl World {
     /// Begins to fetch the files of a snapshot, unless the process is fetching one.
     pub(crate) fn begin_fetch(
         &mut self,
-        (node, from): (NodeId, NodeId),
+        node: NodeId,
+        from: NodeId,
         info: SnapshotInfo,
         message: Option<Message>,
     ) -> Result<(), Violation> {
@@ -139,7 +140,7 @@ impl World {
             self.withdraw_if_damaged(fetch.from);
             return Ok(None);
         }
-        let Some((chunk, delay)) = self.send_chunk((fetch.from, node), (fetch.info.index, file), offset) else {
+        let Some((chunk, delay)) = self.send_chunk(fetch.from, node, fetch.info.index, file, offset) else {
             (fetch.attempts, fetch.is_connected) = (fetch.attempts + 1, false);
             return Ok((fetch.attempts < ATTEMPTS_MAX).then_some(ATTEMPT_PAUSE));
         };
@@ -158,8 +159,10 @@ impl World {
     /// The chunk at `offset` of a snapshot's file as it arrives, and the time that it takes. `None` if the stream breaks.
     fn send_chunk(
         &mut self,
-        (from, to): (NodeId, NodeId),
-        (index, file): (Index, &SnapshotFile),
+        from: NodeId,
+        to: NodeId,
+        index: Index,
+        file: &SnapshotFile,
         offset: u64,
     ) -> Option<(Vec<u8>, Micros)> {
         let sender = self.processes.get(&from).filter(|_| self.answers(from, to))?;

@@ -269,9 +269,10 @@ impl Process {
     /// Returns why the process cannot start.
     pub fn start(&mut self, settings: &Settings) -> Result<(), StartError> {
         self.disk.open()?;
-        let (machine, is_rebuilt) = match self.may_rebuild {
-            true => self.machine_disk.open_or_rebuild(self.disk.first_index())?,
-            false => (self.machine_disk.open()?, false),
+        let (machine, is_rebuilt) = if self.may_rebuild {
+            self.machine_disk.open_or_rebuild(self.disk.first_index())?
+        } else {
+            (self.machine_disk.open()?, false)
         };
         let applied = machine.applied_index();
         let restored_from = machine.restored_from();

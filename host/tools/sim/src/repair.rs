@@ -47,7 +47,8 @@ impl World {
         &mut self,
         node: NodeId,
         harm: Harm,
-        (while_running, snapshots_too): (bool, bool),
+        while_running: bool,
+        snapshots_too: bool,
     ) -> Result<(), Violation> {
         let node = self.processes.values().find(|process| process.may_rebuild).map_or(node, |process| process.id);
         let members = self.judge.newest_members();

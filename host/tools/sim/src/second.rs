@@ -94,9 +94,10 @@ impl Drawing {
         let elections = self.rng.u32(1..=4);
         let lasting = self.rng.u64(800_000..3_000_000);
         self.add(at, Fault::IsolateLeaders { elections, lasting });
-        let cause = match self.rng.bool() {
-            true => Fault::Transfer { to: Target::Follower(self.rng.u64(..)), lost: false },
-            false => Fault::Kill { target: Target::Leader, down_for: self.rng.u64(1_000..500_000) },
+        let cause = if self.rng.bool() {
+            Fault::Transfer { to: Target::Follower(self.rng.u64(..)), lost: false }
+        } else {
+            Fault::Kill { target: Target::Leader, down_for: self.rng.u64(1_000..500_000) }
         };
         self.add(at + 1, cause);
     }
@@ -128,9 +129,10 @@ impl Drawing {
                 begin.saturating_sub(200_000),
                 Fault::SlowMachine { target: node, delay_max: 1_000_000, lasting: 1_500_000 },
             );
-            let cause = match self.rng.bool() {
-                true => Fault::Transfer { to: node, lost: false },
-                false => Fault::Cut { cut: Cut::Isolate(node), lasting: 1_500_000 },
+            let cause = if self.rng.bool() {
+                Fault::Transfer { to: node, lost: false }
+            } else {
+                Fault::Cut { cut: Cut::Isolate(node), lasting: 1_500_000 }
             };
             let later = self.rng.u64(10_000..300_000);
             self.add(at + later, cause);

@@ -132,7 +132,7 @@ impl World {
         let runs = self.processes.get(&to).is_some_and(|process| process.running.is_some());
         if let Some(info) = message.snapshot.as_ref().filter(|_| runs).and_then(|snapshot| files_of(&snapshot.data)) {
             // The node gets the message when the files have arrived.
-            return self.begin_fetch((to, from), info, Some(message));
+            return self.begin_fetch(to, from, info, Some(message));
         }
         if runs {
             self.input(to, Input::Peer(message));

@@ -81,7 +81,7 @@ impl World {
             match offered_files(process).filter(|info| info.index >= oldest && info.index + 1 >= own.disk.first_index())
             {
                 Some(info) if decide(own, |replica| replica.can_use(info.index)) == Some(true) => {
-                    return self.begin_fetch((node, other), info, None);
+                    return self.begin_fetch(node, other, info, None);
                 }
                 Some(_) => {}
                 None => {

@@ -213,15 +213,17 @@ impl World {
         operator.create_cluster().await.context("creating the cluster")?;
         let clients = Clients::new(&stage, &hosts);
         let outside = Outside::start(&stage).await?;
-        let authority = match script.plays(Operation::Certify) {
-            true => Some(Authority::start(&stage, &hosts, &outside).await?),
-            false => None,
+        let authority = if script.plays(Operation::Certify) {
+            Some(Authority::start(&stage, &hosts, &outside).await?)
+        } else {
+            None
         };
         let money =
             Money::start(&stage, &hosts, &operator, script.has(Load::Tellers)).await.context("creating the tellers")?;
-        let shops = match script.has(Load::Shops) {
-            true => Some(Shops::start(&stage, &hosts, &operator, &outside).await.context("creating the shops")?),
-            false => None,
+        let shops = if script.has(Load::Shops) {
+            Some(Shops::start(&stage, &hosts, &operator, &outside).await.context("creating the shops")?)
+        } else {
+            None
         };
         let operations =
             Operations::prepare(&stage, &hosts, &operator, &clients, &money, script.has(Load::Names)).await;

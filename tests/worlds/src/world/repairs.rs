@@ -50,9 +50,10 @@ pub async fn lose_majority(episode: &Episode<'_>, operator: &Operator, recovers:
     let drop = format!("machine drop {FRAIL} --force --yes");
     let is_kept = recovers || stage.one_in(2);
     if is_kept {
-        let line = match recovers {
-            true => format!("machine recover {FRAIL} --yes"),
-            false => format!("restore frail.tar --into {FRAIL} --replace --force --yes"),
+        let line = if recovers {
+            format!("machine recover {FRAIL} --yes")
+        } else {
+            format!("restore frail.tar --into {FRAIL} --replace --force --yes")
         };
         operator.replace(episode, FRAIL, &line).await?;
         write("after").await?;

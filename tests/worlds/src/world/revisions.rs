@@ -89,9 +89,10 @@ impl<'a> Revisions<'a> {
             studio.add_team(self.episode).await?;
         }
         self.may_hotfix().await?;
-        let (flags, due) = match stage.one_in(3) {
-            true => (format!("--revision {}", self.base_number), Due::all_of(*base)),
-            false => ("--rollback".to_owned(), Due { setting: next, ..Due::all_of(*base) }),
+        let (flags, due) = if stage.one_in(3) {
+            (format!("--revision {}", self.base_number), Due::all_of(*base))
+        } else {
+            ("--rollback".to_owned(), Due { setting: next, ..Due::all_of(*base) })
         };
         let line = format!("{} {flags}", deploy(next));
         let before = self.at_rest().await?;

@@ -46,9 +46,8 @@ impl Till {
             anyhow::Ok(())
         };
         episode.during_fault(renamed).await??;
-        let is_renamed = async || match operator.groups().await?.contains_key(to) {
-            true => Ok(()),
-            false => operator.run(&line).await.map(drop),
+        let is_renamed = async || {
+            if operator.groups().await?.contains_key(to) { Ok(()) } else { operator.run(&line).await.map(drop) }
         };
         stage.until("a machine cannot be renamed", is_renamed).await?;
         self.name.set(Some(1 - place));

@@ -253,9 +253,12 @@ impl Vault<'_> {
 
     /// Repeats a command while another module is active.
     async fn switch_to(&self, module: Probe, line: &str) -> Result<()> {
-        let switch = async || match self.write(VERSION, "").await? == module.version.as_bytes() {
-            true => Ok(()),
-            false => self.operator.run(&of(line)).await.map(drop),
+        let switch = async || {
+            if self.write(VERSION, "").await? == module.version.as_bytes() {
+                Ok(())
+            } else {
+                self.operator.run(&of(line)).await.map(drop)
+            }
         };
         self.episode.stage.until("the vault keeps its module", switch).await
     }

@@ -40,9 +40,8 @@ impl Mark {
                 conn.prepare_cached("SELECT is_rejection, body FROM _telegraft_replies WHERE stream = ?1 AND id = ?2")?;
             select.query_row([self.stream, id].map(u64::cast_signed), |row| Ok((row.get(0)?, row.get(1)?))).optional()
         })?;
-        Ok(found.and_then(|(is_rejection, body)| match is_rejection {
-            true => Cause::decode(&body).map(|cause| Err(cause.into())),
-            false => Some(Ok(body.into())),
+        Ok(found.and_then(|(is_rejection, body)| {
+            if is_rejection { Cause::decode(&body).map(|cause| Err(cause.into())) } else { Some(Ok(body.into())) }
         }))
     }
 }

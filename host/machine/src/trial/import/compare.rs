@@ -48,13 +48,14 @@ pub(super) fn compare(
     report: &mut ImportReport,
 ) -> Result<(), ImportError> {
     let columns = source.stored_columns(table)?;
-    columns.chunks(COLUMNS_PER_PASS).try_for_each(|columns| compare_columns(source, copy, (table, columns), report))
+    columns.chunks(COLUMNS_PER_PASS).try_for_each(|columns| compare_columns(source, copy, table, columns, report))
 }
 
 fn compare_columns(
     source: &Source,
     copy: &Connection,
-    (table, columns): (&str, &[String]),
+    table: &str,
+    columns: &[String],
     report: &mut ImportReport,
 ) -> Result<(), ImportError> {
     let unread = |error| fault("cannot read the new database", error);

@@ -319,7 +319,7 @@ mod tests {
     use super::*;
 
     /// The notes and problems of a file. Its schema then says `new` for `old`, as if another SQLite had computed its values.
-    fn findings(script: &str, (old, new): (&str, &str)) -> Vec<String> {
+    fn findings(script: &str, old: &str, new: &str) -> Vec<String> {
         let folder = tempfile::tempdir().unwrap();
         let path = folder.path().join("app.db");
         let conn = Connection::open(&path).unwrap();
@@ -348,7 +348,7 @@ mod tests {
             );
             let change = r#""23.681 EUR" becomes "23.680999999999997 EUR""#;
             assert_eq!(
-                findings(&script, ("round(net * 1.19, 9)", "(net * 1.19)")),
+                findings(&script, "round(net * 1.19, 9)", "(net * 1.19)"),
                 [format!("the import changes values of prices.label (rows: 1): {change} at {row}")]
             );
         }
@@ -361,7 +361,7 @@ mod tests {
                 "CREATE TABLE t(a, b AS (a * 1) STORED UNIQUE ON CONFLICT {clause});
                  INSERT INTO t SELECT value FROM json_each('[0, 1, 2, 3, 4, 5, 6]')"
             );
-            let why = findings(&script, ("* 1", "* 0")).pop().unwrap();
+            let why = findings(&script, "* 1", "* 0").pop().unwrap();
             assert!(
                 why.contains("would drop rows")
                     && why.contains(&format!("(rows: 6): key {first};"))
@@ -382,7 +382,7 @@ mod tests {
                  CREATE INDEX by_v ON u(v); ALTER TABLE u ADD COLUMN later REAL DEFAULT 1",
                 half.unwrap_or("41")
             );
-            let found = findings(&script, ("", ""));
+            let found = findings(&script, "", "");
             assert_eq!(found.len(), usize::from(half.is_some()), "{found:?}");
             assert!(
                 half.is_none_or(|half| found[0].contains(&format!("u.v (rows: 1): x'{half}' becomes"))),

@@ -68,7 +68,7 @@ impl NativeService {
             Err(refusal) if must_be_read => return Err(refusal.into()),
             Err(refusal) => {
                 let machine = machine.to_owned();
-                return Box::pin(self.answer_missed((machine, method), request, refusal, weight)).await.map(response);
+                return Box::pin(self.answer_missed(machine, method, request, refusal, weight)).await.map(response);
             }
         };
         let is_query = calls.is_query(&method, timeout).await?;
@@ -101,7 +101,8 @@ impl NativeService {
     /// Answers a call whose machine was not found, with the `refusal` unless it is a first write.
     async fn answer_missed(
         &self,
-        (machine, method): (String, String),
+        machine: String,
+        method: String,
         request: Request<Bytes>,
         refusal: Refusal,
         weight: Weight,

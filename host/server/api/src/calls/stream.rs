@@ -80,7 +80,7 @@ pub fn serve(
     let watched = outbox.clone();
     let mut tasks = JoinSet::new();
     tasks.spawn(Context::current().around(async move {
-        let answer = |call| answer((&machines, &named), renewal.as_ref(), &held, call).map(|reply| filled.add(reply));
+        let answer = |call| answer(&machines, &named, renewal.as_ref(), &held, call).map(|reply| filled.add(reply));
         run(calls, answer, replies, stopped, TURN_MAX).await;
     }));
     tasks.spawn(async move {
@@ -216,7 +216,8 @@ fn counted_bytes(call: &StreamCall) -> usize {
 }
 
 async fn answer(
-    (machines, named): (&Machines, &str),
+    machines: &Machines,
+    named: &str,
     renewal: Option<&Renewal>,
     held: &Held,
     StreamCall { id, timeout_ms, call }: StreamCall,

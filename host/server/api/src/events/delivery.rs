@@ -89,7 +89,7 @@ fn relayed(
     task.spawn(async move {
         let frames = Frames::new(tonic::body::Body::new(body), usize::MAX);
         let end = tokio::select! {
-            end = pass_on(frames, &sender, &mut position, (&host, account.as_ref())) => end,
+            end = pass_on(frames, &sender, &mut position, &host, account.as_ref()) => end,
             _ = stopped.changed() => Err(ended(Cause::Stopping, "this host is stopping")),
         };
         drop(seat);
@@ -119,7 +119,8 @@ async fn pass_on(
     mut frames: Frames,
     client: &mpsc::Sender<Frame<Bytes>>,
     position: &mut Position,
-    (host, account): (&HostState, Option<&Arc<Account>>),
+    host: &HostState,
+    account: Option<&Arc<Account>>,
 ) -> Result<Frame<Bytes>, Refusal> {
     loop {
         let mut next = Some(frames.next().await);

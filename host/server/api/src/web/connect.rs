@@ -67,9 +67,10 @@ pub async fn answer(inside: Inside, methods: Arc<Methods>, request: Request<Body
     };
     let (answered, body) = answered.into_parts();
     // The form of a call to a module may be checked only now.
-    let wrong_form = match answered.headers.contains_key(POSITION_METADATA) {
-        true => call.check_form(true).err(),
-        false => call.failure.get().filter(|failure| failure.is_of_form()).cloned(),
+    let wrong_form = if answered.headers.contains_key(POSITION_METADATA) {
+        call.check_form(true).err()
+    } else {
+        call.failure.get().filter(|failure| failure.is_of_form()).cloned()
     };
     if let Some(failure) = wrong_form {
         return failure.into_response();

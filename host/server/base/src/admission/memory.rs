@@ -152,9 +152,10 @@ impl Account {
             let message = "this host is short of memory (memory_max): send fewer calls at once, and try again later";
             return Err(self.bounds.refuse(Bound::Memory, Cause::Overloaded, message.to_owned()));
         }
-        let (bound, whose, key, max) = match is_over_own {
-            true => (Bound::ConnectionMemory, "connection", "connection_memory_max", own_max),
-            false => (Bound::Memory, "host", "memory_max", max),
+        let (bound, whose, key, max) = if is_over_own {
+            (Bound::ConnectionMemory, "connection", "connection_memory_max", own_max)
+        } else {
+            (Bound::Memory, "host", "memory_max", max)
         };
         let message = format!(
             "too many requests and replies wait on this {whose} (overload.{key}, {}): read the replies, send fewer calls at \

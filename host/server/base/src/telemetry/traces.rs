@@ -175,9 +175,10 @@ impl Span {
     /// Makes this span the parent of those that a future begins.
     pub fn around<F: Future>(&self, future: F) -> impl Future<Output = F::Output> + use<F> {
         // With an empty span the future must not decide again.
-        match are_on() {
-            true => Either::Left(Context { trace: self.trace(), ..Context::current() }.around(future)),
-            false => Either::Right(future),
+        if are_on() {
+            Either::Left(Context { trace: self.trace(), ..Context::current() }.around(future))
+        } else {
+            Either::Right(future)
         }
     }
 }

@@ -161,7 +161,8 @@ impl Named {
     pub async fn replicate_module(
         &self,
         directory: &Writes,
-        (head, limits): (&ModuleChunk, Limits),
+        head: &ModuleChunk,
+        limits: Limits,
         bytes: impl FnOnce() -> Result<Bytes, Refusal>,
         timeout: Option<Duration>,
     ) -> Result<Index, Refusal> {

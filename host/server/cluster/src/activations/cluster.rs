@@ -57,9 +57,10 @@ pub async fn upload(
     // Whether others have the module is not the caller's business.
     let existed = by.host.directory.current().prefixes_with(&digest).any(|known| known == machines);
     let store = async {
-        match by.host.directory.current().has_module(&digest) {
-            true => store_again(by.host, by.directory, digest, bytes, by.timeout).await?,
-            false => store_in_directory(by.host, by.directory, &digest, bytes, by.timeout).await?,
+        if by.host.directory.current().has_module(&digest) {
+            store_again(by.host, by.directory, digest, bytes, by.timeout).await?
+        } else {
+            store_in_directory(by.host, by.directory, &digest, bytes, by.timeout).await?
         }
         let upload = PrefixUpload { machines: machines.to_owned(), digest: Bytes::copy_from_slice(&digest.0) };
         by.change_directory(Body::NoteUpload(upload)).await
@@ -78,7 +79,7 @@ pub async fn find(
     by: &Requester<'_>,
     (text, target): (&str, &str),
 ) -> Result<ClusterModule, Refusal> {
-    let (digest, bytes) = find_bytes(machines, by, (text, target)).await?;
+    let (digest, bytes) = find_bytes(machines, by, text, target).await?;
     if !by.host.directory.current().has_module(&digest) {
         store_in_directory(by.host, by.directory, &digest, bytes.clone(), by.timeout).await?;
         // The caller goes on with this host's copy.
@@ -94,7 +95,8 @@ pub async fn find(
 pub(super) async fn find_bytes(
     machines: &Machines,
     by: &Requester<'_>,
-    (text, target): (&str, &str),
+    text: &str,
+    target: &str,
 ) -> Result<(Digest, Bytes), Refusal> {
     let digits = text.to_ascii_lowercase();
     if digits.len() < PREFIX_DIGITS_MIN || !digits.bytes().all(|byte| byte.is_ascii_hexdigit()) {
@@ -176,7 +178,8 @@ impl Named {
     pub async fn give_module(
         &self,
         directory: &Writes,
-        (module, limits): (&ClusterModule, Limits),
+        module: &ClusterModule,
+        limits: Limits,
         timeout: Option<Duration>,
     ) -> Result<Digest, Refusal> {
         let digest = digest_of(module)?;
@@ -185,7 +188,7 @@ impl Named {
             let head = ModuleChunk { digest: encoded, size, name, version, schema, ..ModuleChunk::default() };
             let files = module_files(&self.host.settings.data_dir);
             let bytes = || block_in_place(|| files.bytes(&digest)).map(Bytes::from).map_err(unreadable);
-            self.replicate_module(directory, (&head, limits), bytes, timeout).await?;
+            self.replicate_module(directory, &head, limits, bytes, timeout).await?;
         }
         Ok(digest)
     }

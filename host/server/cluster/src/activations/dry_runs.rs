@@ -58,7 +58,7 @@ pub async fn prepare(
     if limits.is_some_and(|limits| limits != present) {
         by.permit(Permission::Machines, name)?;
     }
-    let bytes = if asked.stored { stored(machines, by, of, (&asked.digest, name)).await? } else { Bytes::new() };
+    let bytes = if asked.stored { stored(machines, by, of, &asked.digest, name).await? } else { Bytes::new() };
     Ok(Candidate { bytes, returns: asked.returns, settings, other_limits: limits, ..plain })
 }
 
@@ -76,7 +76,8 @@ async fn stored(
     machines: &Machines,
     by: &Requester<'_>,
     of: Option<&Named>,
-    (digest, name): (&str, &str),
+    digest: &str,
+    name: &str,
 ) -> Result<Bytes, Refusal> {
     if let Some(of) = of
         && let Ok(digest) = of.module_by_digest(digest, "digest")
@@ -84,5 +85,5 @@ async fn stored(
     {
         return read_blocking(|| of.reader.module_bytes(&digest)).map(Bytes::from);
     }
-    Ok(cluster::find_bytes(machines, by, (digest, name)).await?.1)
+    Ok(cluster::find_bytes(machines, by, digest, name).await?.1)
 }

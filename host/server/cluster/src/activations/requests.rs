@@ -88,7 +88,7 @@ pub async fn upload(
         let version = version.clone();
         let head = ModuleChunk { digest, size, name, version, schema, ..ModuleChunk::default() };
         let limits = beginning::limits_of(of)?.1;
-        let replicated = of.replicate_module(by.directory, (&head, limits), || Ok(bytes), by.timeout);
+        let replicated = of.replicate_module(by.directory, &head, limits, || Ok(bytes), by.timeout);
         by.audited("module.upload", machine, &detail, replicated).await?
     };
     Ok(UploadedModule { digest: digest.to_string(), size, name, version, schema, existed: known.is_some(), index })
@@ -117,7 +117,7 @@ pub async fn activate(
         Some(module) => {
             let module = module?;
             let detail = label(&module.name, &module.version, &cluster::digest_of(&module)?);
-            let given = of.give_module(by.directory, (&module, beginning::limits_of(of)?.1), by.timeout);
+            let given = of.give_module(by.directory, &module, beginning::limits_of(of)?.1, by.timeout);
             let digest = by.audited("module.upload", &asked.machine, &detail, given).await?;
             // The wait for the compilers begins when this host has applied that.
             of.until_current(by.deadline()).await.map(|()| digest)?

@@ -117,7 +117,7 @@ mod tests {
     }
 
     /// The rates of the groups that move from a host that leads these.
-    fn moved(rates: &[u32], (groups, load): (u32, u32)) -> Vec<u32> {
+    fn moved(rates: &[u32], groups: u32, load: u32) -> Vec<u32> {
         let own = Led { groups: rates.len() as u32, load: rates.iter().sum() };
         let round = Round { own, others: vec![(2, Led { groups, load })], moves_busy: true };
         let led = rates.iter().map(|rate| (*rate, *rate)).collect();
@@ -141,12 +141,12 @@ mod tests {
 
     #[test]
     fn busy_groups_move_only_if_that_evens_out_the_load() {
-        assert_eq!(moved(&[900, 900, 0], (3, 0)), [900]);
-        assert_eq!(moved(&[500, 500, 500, 500], (100, 0)), [500, 500]);
-        assert!(moved(&[5_000, 0], (2, 0)).is_empty(), "it would move back");
-        assert!(moved(&[90, 90], (2, 0)).is_empty(), "the load is small");
-        assert!(moved(&[500, 500], (u32::MAX, 0)).is_empty(), "the other host is stopping");
-        assert!(moved(&[500, 500], (2, u32::MAX)).is_empty(), "it has an older version");
-        assert_eq!(moved(&[500, 0, 0, 0, 0, 0], (1, 500)), [0], "an idle one evens out the numbers");
+        assert_eq!(moved(&[900, 900, 0], 3, 0), [900]);
+        assert_eq!(moved(&[500, 500, 500, 500], 100, 0), [500, 500]);
+        assert!(moved(&[5_000, 0], 2, 0).is_empty(), "it would move back");
+        assert!(moved(&[90, 90], 2, 0).is_empty(), "the load is small");
+        assert!(moved(&[500, 500], u32::MAX, 0).is_empty(), "the other host is stopping");
+        assert!(moved(&[500, 500], 2, u32::MAX).is_empty(), "it has an older version");
+        assert_eq!(moved(&[500, 0, 0, 0, 0, 0], 1, 500), [0], "an idle one evens out the numbers");
     }
 }

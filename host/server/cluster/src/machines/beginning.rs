@@ -143,7 +143,7 @@ impl Beginning {
             ..ModuleChunk::default()
         };
         let bytes = || read_blocking(|| reader.module_bytes(&record.digest)).map(Bytes::from);
-        calls.replicate_module(&machines.directory.writes, (&head, self.limits), bytes, timeout).await?;
+        calls.replicate_module(&machines.directory.writes, &head, self.limits, bytes, timeout).await?;
         let options = ActivateModule { reuse: record.reuse, ..ActivateModule::default() };
         calls.activate_module(record.digest, &options, self.limits, timeout).await.map(drop)
     }

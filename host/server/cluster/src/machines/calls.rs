@@ -39,7 +39,7 @@ impl Named {
         weight: Weight,
     ) -> Result<CallReply, Refusal> {
         let deadline = self.writes.deadline(timeout);
-        self.check((&call.machine, &call.origin), &call.method, call.payload.len(), deadline).await?;
+        self.check(&call.machine, &call.origin, &call.method, call.payload.len(), deadline).await?;
         self.check_unary(&call.method)?;
         check_session(&call.client_id, call.request_id)?;
         self.check_route(&call.method, caller.as_ref())?;
@@ -178,9 +178,10 @@ impl Named {
     /// Refuses a direct call of a method that answers a route. Its module relies on the host's check of the signature.
     pub fn check_route(&self, method: &str, caller: Option<&Caller>) -> Result<(), Refusal> {
         let is_direct = caller.is_none_or(|caller| caller.route.is_none());
-        match is_direct && self.reader.active().is_some_and(|active| active.answers_route(method)) {
-            true => Err(Refusal::bad_call(route::only_by_route(method))),
-            false => Ok(()),
+        if is_direct && self.reader.active().is_some_and(|active| active.answers_route(method)) {
+            Err(Refusal::bad_call(route::only_by_route(method)))
+        } else {
+            Ok(())
         }
     }
 
@@ -208,7 +209,7 @@ impl Named {
         weight: Weight,
     ) -> Result<CallReply, Refusal> {
         let deadline = self.writes.deadline(timeout);
-        self.check((&call.machine, &call.origin), &call.method, call.payload.len(), deadline).await?;
+        self.check(&call.machine, &call.origin, &call.method, call.payload.len(), deadline).await?;
         self.check_route(&call.method, caller.as_ref())?;
         let is_unknown = caller.as_ref().is_none_or(|caller| caller.route.is_none())
             && self.reader.active().is_none_or(|active| active.is_query(&call.method).is_none());
@@ -257,7 +258,8 @@ impl Named {
     /// machine has the module of its template.
     async fn check(
         &self,
-        (name, origin): (&str, &str),
+        name: &str,
+        origin: &str,
         method: &str,
         payload_bytes: usize,
         deadline: Instant,

@@ -145,7 +145,7 @@ impl Heir {
     /// The module comes last, because its `init` may read the settings.
     async fn take_all(&self, term: u64, current_in: &mut Option<u64>) -> Result<(), Refusal> {
         self.inherit(term, current_in).await?;
-        setup::activate_owed((&self.host, &self.group), &self.machine, (&self.writes, &self.readiness)).await
+        setup::activate_owed(&self.host, &self.group, &self.machine, &self.writes, &self.readiness).await
     }
 
     /// Proposes the entry that the machine lacks, if any. `current_in` is the term in which this replica is known to have applied

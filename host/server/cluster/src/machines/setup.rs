@@ -25,9 +25,11 @@ fn owed<'d>(directory: &'d State, group: u64, machine: &MachineReader) -> Option
 /// Activates the module that a machine is owed, if this host leads it. If the machine refuses the module, only a change of its
 /// template or its settings can help, so that is no failure here.
 pub(super) async fn activate_owed(
-    (host, group): (&HostState, &GroupState),
+    host: &HostState,
+    group: &GroupState,
     machine: &MachineReader,
-    (writes, readiness): (&Writes, &Readiness),
+    writes: &Writes,
+    readiness: &Readiness,
 ) -> Result<(), Refusal> {
     let directory = host.directory.current();
     let Some((module, epoch)) = owed(&directory, group.id, machine) else { return Ok(()) };

@@ -232,9 +232,10 @@ async fn relying_on(machines: &Machines, id: NodeId, groups: &[GroupMembers]) ->
     let own = || groups.iter().filter(|group| group.has_vote(id));
     for other in host.peer_ids().into_iter().chain([host.id()]).filter(|other| *other != id) {
         let asked: Vec<u64> = own().filter(|one| one.members.voters.contains(&other)).map(|one| one.group).collect();
-        let reply = match other == host.id() {
-            true => log_ends(machines, &asked),
-            false => Call::to(host, other).log_ends(LogEndsRequest { groups: asked.clone() }).await.unwrap_or_default(),
+        let reply = if other == host.id() {
+            log_ends(machines, &asked)
+        } else {
+            Call::to(host, other).log_ends(LogEndsRequest { groups: asked.clone() }).await.unwrap_or_default()
         };
         for (group, last) in asked.into_iter().zip(reply.last_indexes) {
             *intact.entry(group).or_default() += usize::from(last > 0);

@@ -241,7 +241,7 @@ impl Hosts {
                 (if change == Change::Drain { Standing::Draining } else { Standing::Removed }, Some(checked))
             }
         };
-        self.set((id, to, false), checked.as_deref(), deadline).await.map(|()| Left::default())
+        self.set(id, to, false, checked.as_deref(), deadline).await.map(|()| Left::default())
     }
 
     /// Removes a host whose data is lost, unless it is removed already. Returns what is left until others have its place.
@@ -254,7 +254,7 @@ impl Hosts {
         let groups = self.confirm(None, deadline).await?;
         let checked = self.host.directory.current();
         self.check_lost(id, &groups)?;
-        self.set((id, Standing::Removed, checked.level >= VACANCY_LEVEL), Some(&checked), deadline).await?;
+        self.set(id, Standing::Removed, checked.level >= VACANCY_LEVEL, Some(&checked), deadline).await?;
         Ok(self.left_to_replace(id, &groups))
     }
 
@@ -286,7 +286,7 @@ impl Hosts {
         let mut state = self.host.directory.current();
         if is_active(&state) && !continues {
             state.check_drain(id, |id| !self.host.is_missed(id)).map_err(not_changed)?;
-            self.set((id, Standing::Draining, false), Some(&state), deadline).await?;
+            self.set(id, Standing::Draining, false, Some(&state), deadline).await?;
             // From here on the host gets no new votes.
             groups = self.machines.members_now(None, deadline).await?;
             state = self.host.directory.current();
@@ -385,7 +385,7 @@ impl Hosts {
         let changes =
             std::iter::once((self.host.id(), Standing::Active)).chain(lost.iter().map(|id| (*id, Standing::Removed)));
         for (id, to) in changes {
-            while let Err(refusal) = self.set((id, to, false), None, Instant::now() + KNOWN_TIMEOUT).await {
+            while let Err(refusal) = self.set(id, to, false, None, Instant::now() + KNOWN_TIMEOUT).await {
                 tracing::warn!(refusal = %chain(&refusal), host = id, "the recovery is not complete yet");
                 tokio::time::sleep(KNOWN_PAUSE).await;
             }
@@ -397,7 +397,9 @@ impl Hosts {
     /// operator has changed hosts since the state in which the request was `checked`. With `replaces`, a new host is to follow.
     async fn set(
         &self,
-        (id, to, replaces): (NodeId, Standing, bool),
+        id: NodeId,
+        to: Standing,
+        replaces: bool,
         checked: Option<&State>,
         deadline: Instant,
     ) -> Result<(), Refusal> {

@@ -127,7 +127,7 @@ impl Survivor {
         let modules = DirectoryModules { files: module_files(data_dir), directory: watch::channel(state.clone()).1 };
         let options = MachineOptions { modules: Some(Arc::new(modules)), ..MachineOptions::default() };
         let others = state.machines.values().filter(|record| record.group != DIRECTORY_GROUP);
-        let machines = others.map(|record| look_at(&settings, &logs, (&compiler, &options), record)).collect();
+        let machines = others.map(|record| look_at(&settings, &logs, &compiler, &options, record)).collect();
         let Membership { host_id, cluster, .. } = member;
         let lost_hosts = state.present().map(|host| host.id).filter(|id| *id != host_id).collect();
         Ok(Self { host_id, cluster, lost_hosts, machines, directory, state, settings, identity, logs, writer })
@@ -312,7 +312,8 @@ fn read_directory(settings: &Settings, logs: &Store) -> anyhow::Result<(Arc<Stat
 fn look_at(
     settings: &Settings,
     logs: &Store,
-    (compiler, options): (&Compiler, &MachineOptions),
+    compiler: &Compiler,
+    options: &MachineOptions,
     record: &Arc<MachineRecord>,
 ) -> Found {
     let data_dir = &settings.data_dir;

@@ -104,7 +104,7 @@ impl Disk {
         }
         let room = self.free_bytes.saturating_sub(self.free_min).saturating_sub(reserved_by_others(group));
         // All data counts as changed if it fits. Such an estimate must leave room for the next machine.
-        let state_with_margin = machine.bytes_to_activate((&request.module_name, request.module_schema), room / 2)?;
+        let state_with_margin = machine.bytes_to_activate(&request.module_name, request.module_schema, room / 2)?;
         let Some(state_bytes) = state_with_margin.checked_sub(MARGIN_BYTES) else { return Ok(None) };
         let measured_bytes = request.migration.map_or(0, |size| self.needed_by(size));
         let mut presumed_bytes = 0;

@@ -153,10 +153,7 @@ fn surplus(all: &[Kept], interval: Duration, kept: usize) -> impl Iterator<Item 
     for (at, backup) in all.iter().enumerate() {
         let since = regular.last().and_then(|last| backup.taken.duration_since(all[*last].taken).ok());
         // Names have whole seconds.
-        match since.is_some_and(|since| since.as_secs() < interval.as_secs()) {
-            true => early.push(at),
-            false => regular.push(at),
-        }
+        if since.is_some_and(|since| since.as_secs() < interval.as_secs()) { early.push(at) } else { regular.push(at) }
     }
     let oldest = regular.iter().rev().nth(kept - 1).copied().unwrap_or(0);
     (0..oldest).chain(early.into_iter().rev().skip(kept).filter(move |at| *at > oldest)).map(|at| &all[at])

@@ -158,7 +158,7 @@ pub async fn restore(
     }
     commands.extend(saved.default_limits.map(|limits| RestoreRecords { default_limits: Some(limits), ..blank() }));
     for webhook in &saved.webhooks {
-        match attached(by.host, (&keys, &state), is_own, webhook) {
+        match attached(by.host, &keys, &state, is_own, webhook) {
             Ok((record, positions)) => commands.push(RestoreRecords { webhook: Some(record), positions, ..blank() }),
             Err(reason) => restored.records.push(RestoredRecord {
                 kind: records::WEBHOOK.to_owned(),
@@ -250,7 +250,8 @@ fn leave_out_projects(
 /// `is_own` if it comes from this cluster.
 fn attached(
     host: &HostState,
-    (keys, state): (&Keys, &State),
+    keys: &Keys,
+    state: &State,
     is_own: bool,
     saved: &SavedWebhook,
 ) -> Result<(WebhookRecord, Vec<WebhookProgress>), String> {

@@ -116,7 +116,7 @@ async fn keep_current(
     }
     let may_fail = all.status.scheduled.failures(record.group) < FAILURES_MAX;
     let writing = Writing { all, machines, name: &record.name, place: &place, begun: SystemTime::now(), may_fail };
-    match write_if_changed(&writing, record, (newest, last), is_within(1)).await {
+    match write_if_changed(&writing, record, newest, last, is_within(1)).await {
         Ok(true) => (Some(writing.begun), Ok(())),
         outcome => (current_at, outcome.map(drop)),
     }
@@ -127,7 +127,8 @@ async fn keep_current(
 async fn write_if_changed(
     writing: &Writing<'_>,
     record: &MachineRecord,
-    (newest, last): (Option<Kept>, Option<String>),
+    newest: Option<Kept>,
+    last: Option<String>,
     may_wait: bool,
 ) -> anyhow::Result<bool> {
     let Writing { all, machines, name, place, .. } = *writing;

@@ -58,10 +58,8 @@ pub async fn current(
         let through = if exchanges_calls()? { machine.group.applied_index() } else { after };
         return Ok(log(machine.machine, machines.module_files().clone(), (after, through), archive));
     }
-    let kind = match asked.keeps_pages {
-        true => Kind::WithPages(machines.trial_room.enter_for_export().await?),
-        false => Kind::Compact,
-    };
+    let kind =
+        if asked.keeps_pages { Kind::WithPages(machines.trial_room.enter_for_export().await?) } else { Kind::Compact };
     let room = machines.trial_room.enter().await?;
     machine.check_name()?;
     if let Some(archive) = archive

@@ -222,10 +222,11 @@ impl Sending {
             };
             let wait = next_us.map(|next_us| Duration::from_micros(next_us.saturating_sub(now_us)));
             let look = (is_paused && self.machine.call_summary().pending > 0).then_some(PAUSE);
-            let timer = wait.into_iter().chain(look).min().map(async |time| match time.is_zero() {
-                true => yield_now().await,
-                false => sleep(time).await,
-            });
+            let timer = wait
+                .into_iter()
+                .chain(look)
+                .min()
+                .map(async |time| if time.is_zero() { yield_now().await } else { sleep(time).await });
             tokio::select! {
                 Some(more) = changes.recv() => told = more,
                 Some(ended) = work.next() => done = Some(ended),

@@ -61,7 +61,7 @@ pub fn normalize(asked: &mut DeployProject) -> Result<(), String> {
 pub fn rehearse(plan: &mut Plan, mut state: State, keys: &Keys, given: &[HiddenValue]) {
     plan.obstacles.extend(state.conflict_of(&plan.record).filter(|why| !plan.obstacles.contains(why)));
     for step @ Step { target, text, change, .. } in &plan.steps {
-        let tried = command(step, (&state, keys), given)
+        let tried = command(step, &state, keys, given)
             .and_then(|body| body.map_or(Ok(()), |body| state.try_command(body).map_err(Refusal::rejected)));
         let Err(why) = tried.map_err(|refusal| refusal.told()) else { continue };
         plan.obstacles.push(match change {
@@ -74,7 +74,7 @@ pub fn rehearse(plan: &mut Plan, mut state: State, keys: &Keys, given: &[HiddenV
 }
 
 /// The directory's command for a step, as far as it decides about a refusal.
-fn command(step: &Step, (state, keys): (&State, &Keys), given: &[HiddenValue]) -> Result<Option<Body>, Refusal> {
+fn command(step: &Step, state: &State, keys: &Keys, given: &[HiddenValue]) -> Result<Option<Body>, Refusal> {
     let rules = |kind: RuleKind, put, remove| {
         Body::ChangeRules(ChangeRules { kind: kind.into(), machines: step.target.clone(), put, remove, replaces: None })
     };

@@ -190,9 +190,12 @@ async fn find(by: &Requester<'_>, number: u64) -> Result<(Arc<State>, Arc<Rollou
     let state = by.host.directory.current();
     let rollout = state.rollouts.get(&number).filter(|rollout| may_see(by, &rollout.machines)).cloned();
     // Whether the rollouts of others exist is not the caller's business.
-    let missing = || match may_see(by, "*") {
-        true => Refusal::new(Cause::NoSuchTarget, unknown_rollout(number)),
-        false => Refusal::new(Cause::Denied, format!("there is no rollout {number} for machines that you may inspect")),
+    let missing = || {
+        if may_see(by, "*") {
+            Refusal::new(Cause::NoSuchTarget, unknown_rollout(number))
+        } else {
+            Refusal::new(Cause::Denied, format!("there is no rollout {number} for machines that you may inspect"))
+        }
     };
     Ok((state, rollout.ok_or_else(missing)?))
 }

@@ -158,7 +158,7 @@ impl Worker {
                 Ok(false) => return Ok(RolloutTaskReply { is_busy: true, ..RolloutTaskReply::default() }),
                 Err(refusal) => return Ok(refused(refusal.told())),
             }
-            let digest = of.give_module(&self.machines.directory().writes, (&module, limits_of(of)?.1), None).await?;
+            let digest = of.give_module(&self.machines.directory().writes, &module, limits_of(of)?.1, None).await?;
             Body::Activate(Activate {
                 step: Some(step),
                 returns: rollout.returns,

@@ -45,7 +45,7 @@ pub(crate) fn cookie<'h>(head: &'h Parts, name: &str) -> Option<&'h str> {
 }
 
 /// Sets a cookie for so many seconds. 0 removes it.
-pub(crate) fn set_cookie(response: &mut Response<Bytes>, head: &Parts, (name, value): (&str, &str), life_s: u64) {
+pub(crate) fn set_cookie(response: &mut Response<Bytes>, head: &Parts, name: &str, value: &str, life_s: u64) {
     let (prefix, secure) = protection(head);
     // With `Strict`, the provider's redirect would come without the flow's cookie.
     let line = format!("{prefix}{name}={value}; Path=/; Max-Age={life_s}; HttpOnly; SameSite=Lax{secure}");

@@ -85,15 +85,15 @@ impl Flow {
         for (name, value) in cookies(head).rev().filter(|(name, _)| name.starts_with(COOKIE)) {
             bytes += name.len() + value.len();
             if bytes > EARLIER_BYTES_MAX {
-                set_cookie(response, head, (name, ""), 0);
+                set_cookie(response, head, name, "", 0);
             }
         }
-        set_cookie(response, head, (&format!("{COOKIE}{}", self.state), &text), LIFE_S);
+        set_cookie(response, head, &format!("{COOKIE}{}", self.state), &text, LIFE_S);
         Ok(())
     }
 
     /// Removes its cookie.
     pub fn end(&self, response: &mut Response<Bytes>, head: &Parts) {
-        set_cookie(response, head, (&format!("{COOKIE}{}", self.state), ""), 0);
+        set_cookie(response, head, &format!("{COOKIE}{}", self.state), "", 0);
     }
 }

@@ -265,7 +265,7 @@ impl Visit<'_> {
 
     fn with_login(&self, mut response: Response<Bytes>, login: &Login) -> Answer {
         let life_s = (login.expires_us - login.began_us) / SECOND_US;
-        set_cookie(&mut response, self.head, (LOGIN, &self.logins.token(login)?), life_s);
+        set_cookie(&mut response, self.head, LOGIN, &self.logins.token(login)?, life_s);
         Ok(response)
     }
 
@@ -280,7 +280,7 @@ impl Visit<'_> {
             self.machines.shared().host.directory.until(deadline, |state| state.index >= index).await;
         }
         let mut response = browser::json(&json!({}));
-        set_cookie(&mut response, self.head, (LOGIN, ""), 0);
+        set_cookie(&mut response, self.head, LOGIN, "", 0);
         Ok(response)
     }
 }

@@ -201,9 +201,10 @@ pub fn identify(metadata: &MetadataMap, host: &HostState) -> Result<Caller, Refu
     if metadata.contains_key(STARTING_KEY) {
         let is_copy =
             text(FOLDER_KEY)? == host.folder_id.to_string() && text(CLUSTER_KEY)? == ours.cluster_id.to_string();
-        return Err(match is_copy {
-            true => host.outsiders.refuse_duplicate(host.id(), text(PEER_ADDRESS_KEY)?, &host.address.peer),
-            false => Refusal::new(Cause::NoMember, "this is another host than the caller"),
+        return Err(if is_copy {
+            host.outsiders.refuse_duplicate(host.id(), text(PEER_ADDRESS_KEY)?, &host.address.peer)
+        } else {
+            Refusal::new(Cause::NoMember, "this is another host than the caller")
         });
     }
     let theirs = text(CLUSTER_KEY)?;

@@ -255,7 +255,7 @@ fn with_secrets(server: &Server, secrets: &[(&str, &str, Option<SecretScheme>)])
 }
 
 /// The body of the response to a request with a secret in a header.
-async fn echoed(host: &Host, request: Request, (name, value, secret): (&str, &str, &str)) -> Result<String, Failure> {
+async fn echoed(host: &Host, request: Request, name: &str, value: &str, secret: &str) -> Result<String, Failure> {
     let headers = vec![Header { name: name.into(), value: value.into(), secret: Some(secret.into()) }];
     Ok(String::from_utf8_lossy(&host.send("a", &Request { headers, ..request }).await?.body).into())
 }
@@ -266,12 +266,12 @@ async fn a_secret_can_be_a_password_or_a_part_of_the_query() {
     let basic = SecretScheme { basic: true, ..SecretScheme::default() };
     let host = with_secrets(&server, &[("login", "ada:open sesame", Some(basic)), ("key", "a+b/c&d=e 1", None)]);
     let get = |path| server.get("127.0.0.1", path);
-    let echo = echoed(&host, get("/"), ("authorization", "Basic ", "login")).await.unwrap();
+    let echo = echoed(&host, get("/"), "authorization", "Basic ", "login").await.unwrap();
     assert!(server.heads.lock()[0].contains("Basic YWRhOm9wZW4gc2VzYW1l\r\n") && echo.contains("Basic [secret]\r\n"));
-    let echo = echoed(&host, get("/?q=1"), (QUERY, "api_key=", "key")).await.unwrap();
+    let echo = echoed(&host, get("/?q=1"), QUERY, "api_key=", "key").await.unwrap();
     assert!(server.heads.lock()[1].starts_with("GET /?q=1&api_key=a%2Bb%2Fc%26d%3De+1 "));
     assert!(echo.starts_with("GET /?q=1&api_key=[secret] ") && !echo.contains(QUERY), "{echo}");
-    assert_eq!(echoed(&host, get("/brotli"), ("x-key", "", "key")).await.unwrap(), "unreadable");
+    assert_eq!(echoed(&host, get("/brotli"), "x-key", "", "key").await.unwrap(), "unreadable");
 }
 
 #[tokio::test]
@@ -284,7 +284,7 @@ async fn an_oauth_client_shares_its_token_hides_it_and_replaces_one_that_is_refu
         basic: false,
     };
     let host = with_secrets(&server, &[("api", VALUE, Some(client("a b"))), ("wrong", VALUE, Some(client("c")))]);
-    let call = |path, secret| echoed(&host, server.get("127.0.0.1", path), ("authorization", "Bearer ", secret));
+    let call = |path, secret| echoed(&host, server.get("127.0.0.1", path), "authorization", "Bearer ", secret);
     for echo in futures::future::join_all(["/"; 5].map(|path| call(path, "api"))).await {
         assert!(echo.unwrap().contains("Bearer [secret]\r\n"));
     }
@@ -311,7 +311,7 @@ async fn an_oauth_client_moves_its_credentials_to_the_body_if_basic_is_refused()
         ("busy", VALUE, client("/token/busy")),
     ];
     let host = with_secrets(&server, &secrets);
-    let call = |secret| echoed(&host, server.get("127.0.0.1", "/"), ("authorization", "Bearer ", secret));
+    let call = |secret| echoed(&host, server.get("127.0.0.1", "/"), "authorization", "Bearer ", secret);
     // The token expires at once, and the next one takes a single request.
     for requests in [3, 5] {
         assert!(call("api").await.unwrap().contains("Bearer [secret]\r\n"));

@@ -132,9 +132,12 @@ impl Loss {
         let peer = self.peer;
         let now = Instant::now();
         self.woken.retain(|(node, begun)| !node.is_quiescent() && now - *begun < TURN_MAX);
-        let is_due = |node: &mut NodeHandle| match self.is_over {
-            true => self.missed_messages,
-            false => node.group().leader() == peer && has_quorum(host, node, peer),
+        let is_due = |node: &mut NodeHandle| {
+            if self.is_over {
+                self.missed_messages
+            } else {
+                node.group().leader() == peer && has_quorum(host, node, peer)
+            }
         };
         let next: Vec<_> = self.waiting.extract_if(.., is_due).take(WOKEN_MAX - self.woken.len()).collect();
         if self.is_over {

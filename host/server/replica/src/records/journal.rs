@@ -16,7 +16,7 @@ pub fn after(cursor: Option<JournalCursor>, directory: &State) -> JournalPage {
     // Everything is new to a client that knew an earlier process.
     let known = cursor.filter(|cursor| cursor.process == process).unwrap_or_default();
     // A call's lines are recorded before its failure, so in this order no failure comes in a page before them.
-    let [writes, reads] = outcomes::failures_after((known.writes, known.reads), FAILURES_MAX);
+    let [writes, reads] = outcomes::failures_after(known.writes, known.reads, FAILURES_MAX);
     let lines = guests::all_after(known.lines, LINES_MAX);
     let item = |group, item| {
         let machine = directory.machines.get(&group).map(|record| record.name.clone()).unwrap_or_default();

@@ -105,7 +105,7 @@ pub fn of_entries(group: u64, indexes: &RangeInclusive<Index>) -> BTreeMap<Index
 }
 
 /// At most `limit` failed entries after one position, and as many failed reads after another, each with its group.
-pub fn failures_after((entries, reads): (u64, u64), limit: usize) -> [Page<(u64, FailedCall)>; 2] {
+pub fn failures_after(entries: u64, reads: u64, limit: usize) -> [Page<(u64, FailedCall)>; 2] {
     let entries = FAILED_ENTRIES.lock().after(entries, limit);
     [entries, FAILED_READS.lock().after(reads, limit)]
 }

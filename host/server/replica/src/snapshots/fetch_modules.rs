@@ -56,7 +56,7 @@ impl Fetches {
             let connected = peers.iter().filter(|(id, peer)| Some(**id) != first && peer.connected());
             let mut why = Some(format!("{digest}: no other host is connected"));
             for from in first.into_iter().chain(connected.map(|(id, _)| *id)) {
-                let fetched = self.fetch_module(from, &files, state.index, (*digest, module)).await;
+                let fetched = self.fetch_module(from, &files, state.index, *digest, module).await;
                 why = fetched.err().map(|error| format!("{digest}: {}", chain(&*error)));
                 if why.is_none() {
                     break;
@@ -73,7 +73,8 @@ impl Fetches {
         from: NodeId,
         files: &ModuleFiles,
         index: Index,
-        (digest, module): (Digest, &StoredModule),
+        digest: Digest,
+        module: &StoredModule,
     ) -> anyhow::Result<()> {
         let partial = files.path(&digest).with_extension("part");
         if let Some(folder) = partial.parent() {

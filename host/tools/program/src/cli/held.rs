@@ -135,9 +135,12 @@ impl FromStr for Groups {
 
 impl fmt::Display for Groups {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let shown = |range: &RangeInclusive<u64>| match range.start() == range.end() {
-            true => range.start().to_string(),
-            false => format!("{}-{}", range.start(), range.end()),
+        let shown = |range: &RangeInclusive<u64>| {
+            if range.start() == range.end() {
+                range.start().to_string()
+            } else {
+                format!("{}-{}", range.start(), range.end())
+            }
         };
         f.write_str(&self.0.iter().map(shown).collect::<Vec<_>>().join(","))
     }

@@ -187,9 +187,10 @@ pub async fn rename(target: &Target, args: &RenameArgs, output: Output) -> Resul
 /// Has the user confirm that a machine is replaced by another one.
 pub async fn confirm_replacement(name: &str) -> Result<(), Failure> {
     let question = format!("This permanently removes the data that the machine {name} has now.\nType its name");
-    match confirmed_in_background(question, name.to_owned()).await {
-        true => Ok(()),
-        false => Err(Failure::refused(format!("{name} was not replaced: type its name, or give --yes"))),
+    if confirmed_in_background(question, name.to_owned()).await {
+        Ok(())
+    } else {
+        Err(Failure::refused(format!("{name} was not replaced: type its name, or give --yes")))
     }
 }
 

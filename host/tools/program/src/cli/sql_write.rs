@@ -86,9 +86,12 @@ async fn change_all(
     let selection = Selection::of(target, &target.machine).await?;
     let mut signals = StopSignals::without_hangup()?;
     let is_interrupted = Cell::new(false);
-    let unless_interrupted = async |own: Connection| match is_interrupted.get() {
-        true => Err(Failure::refused("interrupted: the statement was not sent")),
-        false => work(own).await,
+    let unless_interrupted = async |own: Connection| {
+        if is_interrupted.get() {
+            Err(Failure::refused("interrupted: the statement was not sent"))
+        } else {
+            work(own).await
+        }
     };
     let given_up = async {
         signals.wait().await;

@@ -67,9 +67,10 @@ impl Leaving {
             return Ok(data);
         }
         let charge = account.empty_charge();
-        match self.may_refuse {
-            true => charge.grow(bytes)?,
-            false => charge.force(bytes),
+        if self.may_refuse {
+            charge.grow(bytes)?
+        } else {
+            charge.force(bytes)
         }
         let watch = (bytes >= WATCHED_BYTES_MIN && !account.is_peer()).then(|| {
             let account = account.clone();

@@ -287,9 +287,10 @@ impl Delivery {
         let webhook = self.webhook.clone();
         let after = self.position();
         // The original may have sent the events of the backup. With its origin, the endpoint recognizes them.
-        let (origin, through) = match after.complete_through() < self.source.index && !self.source.origin.is_empty() {
-            true => (self.source.origin.clone(), self.source.index),
-            false => (self.machine.origin.clone(), Index::MAX),
+        let (origin, through) = if after.complete_through() < self.source.index && !self.source.origin.is_empty() {
+            (self.source.origin.clone(), self.source.index)
+        } else {
+            (self.machine.origin.clone(), Index::MAX)
         };
         self.all
             .read(&self.machine, move |reader| Batch::read(reader, &webhook, (&name, &origin), after, through))

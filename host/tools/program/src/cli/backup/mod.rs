@@ -199,7 +199,7 @@ async fn restore_chosen(target: &Target, args: &RestoreArgs, output: Output) -> 
             output.line(&format!("{into} was restored before"));
             Ok(())
         }
-        (Some(into), Some(point)) => restore_point(target, (into, point), args, output).await,
+        (Some(into), Some(point)) => restore_point(target, into, point, args, output).await,
         (Some(into), None) => restore_file(target, into, args, output).await,
     }
 }
@@ -234,7 +234,7 @@ async fn restore_file(target: &Target, into: &str, args: &RestoreArgs, output: O
     let records = backup.records().await.ok().flatten();
     let origin = &saved.map(|saved| origin_in(saved, records.as_ref())).unwrap_or_default();
     let replaces = if args.replace { Some(into) } else { saved.map(|saved| &*saved.name) };
-    let disagreements = moment::compare_backup(&connection, backup.content_of(saved), (into, replaces), origin).await;
+    let disagreements = moment::compare_backup(&connection, backup.content_of(saved), into, replaces, origin).await;
     if args.replace && !args.yes {
         lifecycle::confirm_replacement(into).await?;
     }
@@ -249,7 +249,8 @@ async fn restore_file(target: &Target, into: &str, args: &RestoreArgs, output: O
 /// Restores the state of one machine at a point.
 async fn restore_point(
     target: &Target,
-    (into, point): (&str, Point),
+    into: &str,
+    point: Point,
     args: &RestoreArgs,
     output: Output,
 ) -> Result<(), Failure> {

@@ -166,9 +166,10 @@ fn report(moment: &Moment, found: &[Disagreement], cause: &str) -> Vec<Value> {
         };
         let first = *calls.start();
         let last = *calls.end();
-        texts.push(match first == last {
-            true => format!("{text}: the call {first} of {sender}"),
-            false => format!("{text}, among the calls {first} to {last} of {sender}"),
+        texts.push(if first == last {
+            format!("{text}: the call {first} of {sender}")
+        } else {
+            format!("{text}, among the calls {first} to {last} of {sender}")
         });
         values.push(
             json!({ "sender": sender, "receiver": receiver, "kind": kind, "first_call": first, "last_call": last }),
@@ -199,7 +200,8 @@ fn lines(texts: &[String]) -> String {
 pub async fn compare_backup(
     connection: &Connection,
     backup: Content,
-    (name, replaces): (&str, Option<&str>),
+    name: &str,
+    replaces: Option<&str>,
     origin: &str,
 ) -> Vec<Value> {
     let info = backup.clone().read(inspect_backup).await.ok().and_then(Result::ok);

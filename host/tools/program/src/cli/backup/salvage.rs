@@ -187,7 +187,7 @@ async fn continue_from(
     let name = &old.name;
     let new = free_name(connection, &old.name).await?;
     let backup = salvage(connection, &best.0, SalvageMachine { name: name.clone(), through_index: index }).await?;
-    compare_backup(connection, backup.content_of(None), (name, Some(name)), "").await;
+    compare_backup(connection, backup.content_of(None), name, Some(name), "").await;
     let wanted = Wanted::new(&new, old.replicas, hold);
     send(connection, backup.content_of(None), wanted, Some(ready(Ok(replaced_index)).boxed())).await?;
     let replace = async {

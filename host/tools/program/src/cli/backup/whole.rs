@@ -137,10 +137,15 @@ pub async fn run<'p>(
     (plan, compiler): (&'p Plan, &Compiler),
     mut options: Options<'p>,
 ) -> Result<Restored<'p>, Failure> {
-    let advised = |failure: Failure, options: &Options<'_>| match failure.details["reason"] == "NO_CLUSTER" {
-        true => failure
-            .after(&format!("To create a cluster from the backup, run `{}`", init_command(plan, options.hold.flag()))),
-        false => failure.after(&options.how_to_continue(plan)),
+    let advised = |failure: Failure, options: &Options<'_>| {
+        if failure.details["reason"] == "NO_CLUSTER" {
+            failure.after(&format!(
+                "To create a cluster from the backup, run `{}`",
+                init_command(plan, options.hold.flag())
+            ))
+        } else {
+            failure.after(&options.how_to_continue(plan))
+        }
     };
     let before = look(connection, plan).await.map_err(|failure| advised(failure, &options))?;
     let wanted: Vec<&Planned> = plan
@@ -227,9 +232,10 @@ async fn restore_machines(
     let mut names: Vec<String> = wanted.keys().map(|name| (*name).to_owned()).collect();
     names.sort_by_key(|name| name != MAIN_NAME);
     let one = async |own: Connection| {
-        let replace = match before.existing.contains_key(&own.machine) {
-            true => Some(Continues::AfterReplaced),
-            false => (before.has_empty_main && own.machine == MAIN_NAME).then_some(Continues::AfterBackup),
+        let replace = if before.existing.contains_key(&own.machine) {
+            Some(Continues::AfterReplaced)
+        } else {
+            (before.has_empty_main && own.machine == MAIN_NAME).then_some(Continues::AfterBackup)
         };
         if let Some(after) = leftovers_after.filter(|_| replace.is_some()) {
             drop_leftover(connection, &own.machine, after).await?;

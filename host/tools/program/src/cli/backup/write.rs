@@ -82,9 +82,10 @@ pub async fn run(source: Source<'_>, file: &Path, asked: Option<Compression>, ou
             Compression::None
         })
     });
-    let destination = match file.to_string_lossy().contains("://") {
-        true => Destination::File(file.to_owned()),
-        false => Destination::of(file).map_err(|error| Failure::usage(files::not_written(file, &error).message))?,
+    let destination = if file.to_string_lossy().contains("://") {
+        Destination::File(file.to_owned())
+    } else {
+        Destination::of(file).map_err(|error| Failure::usage(files::not_written(file, &error).message))?
     };
     let lacking = match destination {
         Destination::Stream(stream) => receive(source, compression, stream).await?,
@@ -156,9 +157,10 @@ async fn receive(source: Source<'_>, compression: Compression, to: impl Write) -
     };
     let connection = target.connect().await?;
     let mut to = compression.writer(to).map_err(not_written)?;
-    let received = match connection.machine.is_empty() || Selector(&connection.machine).is_prefix() {
-        true => cluster::receive(&connection.to_machine(""), (&connection.machine, survivor), to.plain()).await,
-        false => receive_machine(&connection, survivor, to.plain()).await,
+    let received = if connection.machine.is_empty() || Selector(&connection.machine).is_prefix() {
+        cluster::receive(&connection.to_machine(""), (&connection.machine, survivor), to.plain()).await
+    } else {
+        receive_machine(&connection, survivor, to.plain()).await
     };
     let lacks_majority =
         |failure: &Failure| failure.details["code"] == "UNAVAILABLE" && failure.details["reason"] == "DEADLINE";

@@ -331,9 +331,10 @@ async fn set_healing(connection: &Connection, paused: bool, output: Output) -> R
     if output.json {
         return output.json(&json!({ "paused": paused }));
     }
-    output.line(match paused {
-        true => "healing is paused until you run `telegraft cluster healing resume`",
-        false => "healing is on: the cluster replaces the replicas of lost hosts by itself",
+    output.line(if paused {
+        "healing is paused until you run `telegraft cluster healing resume`"
+    } else {
+        "healing is on: the cluster replaces the replicas of lost hosts by itself"
     });
     Ok(())
 }

@@ -330,7 +330,7 @@ async fn print_introduction(
         output.line(&format!("console {}://{}/ui", if args.tls { "https" } else { "http" }, host.client()));
     }
     output.line(if project.is_some() { "\nwhen it is built and deployed, try:" } else { "\ntry:" });
-    for line in suggestions(cluster, (module.is_some(), project.is_some()), connection).await {
+    for line in suggestions(cluster, module.is_some(), project.is_some(), connection).await {
         output.line(&format!("  {line}"));
     }
     if let Some(module) = args.module.as_deref().filter(|_| args.watch) {
@@ -359,7 +359,8 @@ fn host_flag(cluster: &LocalCluster) -> String {
 
 async fn suggestions(
     cluster: &LocalCluster,
-    (has_module, has_project): (bool, bool),
+    has_module: bool,
+    has_project: bool,
     connection: &Connection,
 ) -> Vec<String> {
     let address = |position: usize| {

@@ -112,7 +112,7 @@ pub async fn run(target: &Target, file: &Path, args: &SqliteArgs, is_dry: bool, 
         let report = build(file, (name, limits), args.clone(), (folder.path(), saved.as_deref())).await?;
         findings::check(file, &report)?;
         let created = match connection.as_ref().zip(saved) {
-            Some((connection, saved)) => Some(create(connection, &saved, name, (args.replicas, replaces)).await?),
+            Some((connection, saved)) => Some(create(connection, &saved, name, args.replicas, replaces).await?),
             None => None,
         };
         findings::print(&report, created.as_ref(), output)
@@ -241,7 +241,8 @@ async fn create(
     connection: &Connection,
     saved: &Path,
     name: &str,
-    (replicas, replaces): (Option<u32>, bool),
+    replicas: Option<u32>,
+    replaces: bool,
 ) -> Result<MachineInfo, Failure> {
     let created = backup::restore_built(connection, saved, name, replicas, replaces).await?;
     if !machines::standing(connection).await.is_ok_and(|cluster| !cluster.holds_new_machines) {

@@ -244,9 +244,10 @@ async fn limits(target: &Target, args: &LimitsArgs, output: Output) -> Result<()
     }
     match change_limits(&target.connect().await?, args, wanted).await? {
         (before, Some(after)) if !output.json => {
-            let scope = match args.defaults {
-                true => " for new machines".to_owned(),
-                false => format!(" on every host since log index {}", after.index),
+            let scope = if args.defaults {
+                " for new machines".to_owned()
+            } else {
+                format!(" on every host since log index {}", after.index)
             };
             output.line(&changes(&args.set, &before, &after, &scope).join("\n"));
             Ok(())
@@ -264,24 +265,22 @@ async fn change_limits(
     let mut client = connection.machines();
     let machine = connection.machine.clone();
     let limits = Some(wanted);
-    let before = match args.defaults {
-        true => client.default_limits(connection.request(GetDefaultLimits {})).await,
-        false => client.limits(connection.request(GetLimits { machine: machine.clone() })).await,
+    let before = if args.defaults {
+        client.default_limits(connection.request(GetDefaultLimits {})).await
+    } else {
+        client.limits(connection.request(GetLimits { machine: machine.clone() })).await
     };
     let before = before.map_err(|status| Failure::of_read("getting the limits", &status))?.into_inner();
     if args.set.is_empty() {
         return Ok((before, None));
     }
     check(&args.set, before.max.as_ref())?;
-    let after = match args.defaults {
-        true => {
-            let operation = Operation::new("setting the limits", "machine limits --defaults");
-            operation.run(client.set_default_limits(connection.request(SetClusterLimits { limits }))).await?
-        }
-        false => {
-            let operation = Operation::within(&machine, "setting the limits", "machine limits");
-            operation.run(client.set_limits(connection.request(SetMachineLimits { machine, limits }))).await?
-        }
+    let after = if args.defaults {
+        let operation = Operation::new("setting the limits", "machine limits --defaults");
+        operation.run(client.set_default_limits(connection.request(SetClusterLimits { limits }))).await?
+    } else {
+        let operation = Operation::within(&machine, "setting the limits", "machine limits");
+        operation.run(client.set_limits(connection.request(SetMachineLimits { machine, limits }))).await?
     };
     Ok((before, Some(after)))
 }

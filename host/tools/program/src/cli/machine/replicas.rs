@@ -70,12 +70,13 @@ pub async fn run(target: &Target, &ReplicasArgs { replicas }: &ReplicasArgs, out
     }
     let has = counted(voters.into(), "replica");
     let later = if voters < replicas { format!(", and {replicas} when there are enough hosts") } else { String::new() };
-    output.line(&match is_prefix(selector) {
-        true => format!(
+    output.line(&if is_prefix(selector) {
+        format!(
             "{selector}: {} with {has}{later}. `telegraft template set` has the number for new ones",
             counted(machines.into(), "machine")
-        ),
-        false => format!("{selector} has {has}{later}"),
+        )
+    } else {
+        format!("{selector} has {has}{later}")
     });
     Ok(())
 }

@@ -58,9 +58,10 @@ pub async fn run_or_one(
     output: Output,
     work: impl AsyncFn(Connection) -> Result<Done, Failure>,
 ) -> Result<(), Failure> {
-    match is_prefix(&target.machine) {
-        true => run(target, doing, output, work).await,
-        false => work(target.connect().await?).await?.print(output),
+    if is_prefix(&target.machine) {
+        run(target, doing, output, work).await
+    } else {
+        work(target.connect().await?).await?.print(output)
     }
 }
 

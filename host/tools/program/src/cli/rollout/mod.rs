@@ -177,13 +177,13 @@ pub async fn run(target: &Target, command: &RolloutCommand, output: Output) -> R
             let asked = ChangeRollout { max_failures: *max_failures, ..asked(number, Change::Resume) };
             let rollout = change("resuming the rollout", asked).await?;
             let aim = if rollout.rolls_back { State::RolledBack } else { State::Done };
-            follow(target, rollout, (*detach, &[aim]), output).await
+            follow(target, rollout, *detach, &[aim], output).await
         }
         RolloutCommand::Rollback { number, way } => {
             way.confirm(&format!("the data of each machine that rollout {number} has changed"), "its module")?;
             let discard_since_activation = way.discard_since_activation;
             let asked = ChangeRollout { discard_since_activation, ..asked(number, Change::RollBack) };
-            follow(target, change("starting the rollback", asked).await?, (way.detach, &[State::RolledBack]), output)
+            follow(target, change("starting the rollback", asked).await?, way.detach, &[State::RolledBack], output)
                 .await
         }
     }
@@ -209,7 +209,7 @@ pub async fn activate(
     let request = connection.request_within(asked, START_TIMEOUT);
     let rollout = Operation::repeatable("starting the rollout").run(connection.rollouts().start(request)).await?;
     let aims: &[State] = if options.pause_after_first { &[State::Done, State::Paused] } else { &[State::Done] };
-    follow(target, rollout, (options.detach, aims), output).await
+    follow(target, rollout, options.detach, aims, output).await
 }
 
 /// Rolls back the machines of the target's prefix, from the module with the digest `from` if there is one. Prints the report.
@@ -223,14 +223,15 @@ pub async fn revert(target: &Target, from: Option<&str>, way: &WayBack, output: 
     };
     let request = connection.request_within(asked, START_TIMEOUT);
     let rollout = Operation::repeatable("starting the rollback").run(connection.rollouts().revert(request)).await?;
-    follow(target, rollout, (way.detach, &[State::RolledBack]), output).await
+    follow(target, rollout, way.detach, &[State::RolledBack], output).await
 }
 
 /// Waits for a rollout unless the command `detaches`, and prints it. Fails unless it ends in one of the `aims`.
 async fn follow(
     target: &Target,
     rollout: Rollout,
-    (detaches, aims): (bool, &[State]),
+    detaches: bool,
+    aims: &[State],
     output: Output,
 ) -> Result<(), Failure> {
     let rollout = if detaches { rollout } else { watch::until_over(target, rollout).await? };

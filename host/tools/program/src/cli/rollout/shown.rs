@@ -121,11 +121,10 @@ pub fn print_lines(rollout: &Rollout, line: &dyn Fn(&str)) {
             (Kind::Unavailable, _) => "did not answer",
             (Kind::Pending | Kind::Unspecified, _) => "not reached",
         };
-        let machines = match has_failed(outcome) {
-            true => {
-                format!("{}\n  {}", outcome.machines.join(", "), marked_lines(&for_machine(&outcome.reason, "NAME")))
-            }
-            false => some_of(outcome.machines.iter().map(String::as_str)),
+        let machines = if has_failed(outcome) {
+            format!("{}\n  {}", outcome.machines.join(", "), marked_lines(&for_machine(&outcome.reason, "NAME")))
+        } else {
+            some_of(outcome.machines.iter().map(String::as_str))
         };
         line(&format!("{} {what}: {machines}", counted(outcome.machines.len() as u64, "machine")));
     }

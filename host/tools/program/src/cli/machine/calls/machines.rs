@@ -155,10 +155,9 @@ fn confirm(held: &[String], pending: u64) -> Result<(), Failure> {
     let question = format!(
         "This lets these machines fire their held alarms, and send their webhooks and their {pending}: {names}.\nFirst {BEFORE_RELEASE}.\nType `release`"
     );
-    match confirmed(&question, "release") {
-        true => Ok(()),
-        false => {
-            Err(Failure::refused(format!("nothing was released: type `release`, or give --yes. Held are: {names}")))
-        }
+    if confirmed(&question, "release") {
+        Ok(())
+    } else {
+        Err(Failure::refused(format!("nothing was released: type `release`, or give --yes. Held are: {names}")))
     }
 }

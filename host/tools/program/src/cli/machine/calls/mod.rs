@@ -143,9 +143,10 @@ pub async fn run(target: &Target, args: &CallsArgs, output: Output) -> Result<()
         Some(Action::Retry(selection)) => change(target, name, selection, false, output).await,
         Some(Action::Cancel { selection, yes }) => {
             let of = selection.destination.as_ref().map(|destination| format!(" of {destination}")).unwrap_or_default();
-            let question = match selection.which.pending {
-                true => format!("This ends all pending calls{of} in {name}. They may have arrived.\nType `cancel`"),
-                false => format!("This permanently removes all parked results{of} in {name}.\nType `cancel`"),
+            let question = if selection.which.pending {
+                format!("This ends all pending calls{of} in {name}. They may have arrived.\nType `cancel`")
+            } else {
+                format!("This permanently removes all parked results{of} in {name}.\nType `cancel`")
             };
             if selection.which.id.is_none() && !yes && !confirmed(&question, "cancel") {
                 return Err(Failure::refused("no call was canceled: type `cancel`, or give --yes"));
@@ -223,9 +224,10 @@ async fn change_in(connection: &Connection, selection: &Selection, cancel: bool)
     let mut changed = 0;
     let index = loop {
         let request = connection.request(asked.clone());
-        let reply = match cancel {
-            true => operation.run(client.cancel(request)).await,
-            false => operation.run(client.retry(request)).await,
+        let reply = if cancel {
+            operation.run(client.cancel(request)).await
+        } else {
+            operation.run(client.retry(request)).await
         };
         let reply = match reply {
             Err(failure) if changed > 0 => {

@@ -215,9 +215,10 @@ impl MachineRow {
             number(grouped(self.apply_lag)),
             number(size(self.database_bytes)),
             number(usage.map_or_else(|| "-".to_owned(), |percent| format!("{percent}%"))),
-            match self.problems.is_empty() {
-                true => output.good(if self.quiescent { "quiescent" } else { "ready" }),
-                false => output.bad(self.problems.join(", ")),
+            if self.problems.is_empty() {
+                output.good(if self.quiescent { "quiescent" } else { "ready" })
+            } else {
+                output.bad(self.problems.join(", "))
             },
         ]
     }
