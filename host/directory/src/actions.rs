@@ -11,8 +11,10 @@ use telegraft_proto::internal::{
 use crate::{
     access::kind_name,
     audit::{DONE, actor_name},
-    deployments, healing, restoration, resumption, rollouts, rotation, rules,
-    state::{RESTORES_LEVEL, State},
+    deployments,
+    features::ClusterFeature,
+    healing, restoration, resumption, rollouts, rotation, rules,
+    state::State,
     templates,
 };
 
@@ -42,7 +44,7 @@ pub(crate) fn record(before: &State, state: &mut State, command: DirectoryComman
         Some(body) => {
             if let Some((action, target, detail)) = describe(before, state, body, reply) {
                 let record = AuditRecord { action, target, detail, outcome: DONE.to_owned(), ..blank };
-                if state.level >= RESTORES_LEVEL {
+                if state.supports(ClusterFeature::Tombstones) {
                     let count =
                         |state: &State| state.access.records.len() + state.rules.records.len() + state.webhooks.len();
                     let has_overwritten = count(state) == count(before);

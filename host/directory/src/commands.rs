@@ -12,25 +12,16 @@ use telegraft_raft::NodeId;
 
 use crate::{
     certificates::name_to_record,
-    cluster_modules, copies, deployments, former_names, healing, holds,
+    cluster_modules, copies, deployments,
+    features::ClusterFeature,
+    former_names, healing, holds,
     placement::{balance, place_all, place_new, place_one, voters_of},
     restoration, resumption,
     roles::Permission,
     rollouts, sealing,
-    state::{DIRECTORY_GROUP, MAIN_GROUP, MAIN_NAME, RESTORES_LEVEL, State, StoredModule},
+    state::{DIRECTORY_GROUP, MAIN_GROUP, MAIN_NAME, State, StoredModule},
     templates, webhooks,
 };
-
-/// The level of the directory's commands and of log entries that this version understands. A cluster uses only what all
-/// of its hosts understand, so that hosts of two versions keep equal replicas. Raise it with each new command or field
-/// that older versions do not know.
-pub const FEATURE_LEVEL: u32 = 13;
-/// The feature level from which on a checkpoint names the voters, so that the reports of learners do not count.
-pub const VOTERS_LEVEL: u32 = 10;
-/// The feature level from which on a replaced host leaves a vacancy.
-pub const VACANCY_LEVEL: u32 = 10;
-/// The feature level from which on modules may make calls and read settings.
-pub const CALLS_LEVEL: u32 = 10;
 
 /// Maximum number of voters of the directory's own group.
 const DIRECTORY_REPLICAS: u32 = 5;
@@ -366,7 +357,7 @@ fn create_machine(state: &mut State, create: CreateMachine) -> Outcome {
     let voters = if founder == 0 { Vec::new() } else { vec![founder] };
     let takes_module = founder == 0 && !own_module && state.template_module(&name).is_some();
     let limits_after = if founder == 0 || state.templates.is_empty() { 0 } else { state.index };
-    let needs_release = state.level >= RESTORES_LEVEL && (founder != 0 || state.holds_new_machines);
+    let needs_release = state.supports(ClusterFeature::Holds) && (founder != 0 || state.holds_new_machines);
     let former_names = former_names::newest(former_names, &name);
     let machine =
         MachineRecord { group, name, replicas, restored, voters, source, former_names, ..MachineRecord::default() };
@@ -375,7 +366,7 @@ fn create_machine(state: &mut State, create: CreateMachine) -> Outcome {
     let Some(placed) = state.machines.get(&group) else { return Ok(Bytes::new()) };
     let first_voters = if founder == 0 { placed.voters.clone() } else { vec![founder] };
     let awaits_copies = !placed.voters_so_far.is_empty();
-    let voters_ever = if state.level >= healing::HEALING_LEVEL { placed.voters.clone() } else { Vec::new() };
+    let voters_ever = if state.supports(ClusterFeature::Healing) { placed.voters.clone() } else { Vec::new() };
     let machine = MachineRecord { first_voters, awaits_copies, voters_ever, ..MachineRecord::clone(placed) };
     let reply = machine.encode_to_vec();
     state.put_machine(machine);
@@ -426,7 +417,7 @@ fn rename_machine(state: &mut State, rename: RenameMachine) -> Outcome {
     let RenameMachine { to, sealed, .. } = rename;
     sealing::finish(state, sealed.as_ref(), &needed)?;
     let mut machine = state.machines.get(&group).map(|machine| MachineRecord::clone(machine)).unwrap_or_default();
-    if state.level >= RESTORES_LEVEL {
+    if state.supports(ClusterFeature::CallPeers) {
         former_names::note_rename(state, &mut machine, &to);
     }
     if let Some(old) = state.machine(&to).map(|machine| machine.group) {

@@ -4,14 +4,12 @@
 use telegraft_proto::internal::{MachineRecord, ReportVoters};
 use telegraft_raft::NodeId;
 
-use crate::state::State;
-
-/// The feature level from which on the directory knows these voters.
-const COPIES_LEVEL: u32 = 10;
+use crate::{features::ClusterFeature, state::State};
 
 /// The `voters_so_far` of a machine that is to have `wanted` voters from now on.
 pub(crate) fn voters_so_far(state: &State, machine: &MachineRecord, wanted: usize) -> Vec<NodeId> {
-    let grows = state.level >= COPIES_LEVEL && !machine.restored.is_empty() && machine.voters.len() < wanted;
+    let grows =
+        state.supports(ClusterFeature::RestoredCopies) && !machine.restored.is_empty() && machine.voters.len() < wanted;
     if grows && machine.voters_so_far.is_empty() { machine.voters.clone() } else { machine.voters_so_far.clone() }
 }
 

@@ -19,10 +19,11 @@ use telegraft_proto::{
 };
 
 use crate::{
+    features::ClusterFeature,
     projects::union,
-    revisions::{self, BYTES_MAX, DEFERRALS_LEVEL, REVISION_BYTES_MAX, decoded, deployment_of},
+    revisions::{self, BYTES_MAX, REVISION_BYTES_MAX, decoded, deployment_of},
     rollouts,
-    state::{REVISIONS_LEVEL, State},
+    state::State,
 };
 
 /// Maximum length of each text of a revision's progress, in bytes. Longer ones are cut.
@@ -42,14 +43,14 @@ pub(crate) fn ended(RevisionFence { project, number }: &RevisionFence) -> Reject
 /// Stores a revision, and claims what it is to change. The reply is the revision.
 pub(crate) fn submit(state: &mut State, submitted: SubmitRevision, actor: Option<Actor>) -> Outcome {
     let SubmitRevision { project: name, expected, revision, owned, sealed } = submitted;
-    if state.level < REVISIONS_LEVEL {
+    if !state.supports(ClusterFeature::Revisions) {
         let message = "revisions need all hosts of the cluster to run this version: finish the upgrade first";
         return refuse(Code::FailedPrecondition, message);
     }
     let Ok(mut revision) = Revision::decode(revision) else {
         return refuse(Code::InvalidArgument, "the revision is malformed");
     };
-    if state.level < DEFERRALS_LEVEL {
+    if !state.supports(ClusterFeature::Deferrals) {
         // An older host drops these fields, and all replicas must store the same.
         revision = Revision { deferred: Vec::new(), allow_edited_migrations: false, ..revision };
     }
@@ -112,7 +113,7 @@ pub(crate) fn report(state: &mut State, ReportRevision { project, number, progre
     for text in [&mut reported.step, &mut reported.why] {
         *text = cut(text, TEXT_BYTES_MAX).to_owned();
     }
-    if state.level < DEFERRALS_LEVEL {
+    if !state.supports(ClusterFeature::Deferrals) {
         // An older host drops these fields, and all replicas must store the same.
         reported = RevisionProgress { made: Vec::new(), owed: Vec::new(), canceled: false, ..reported };
     }

@@ -12,7 +12,8 @@ use telegraft_proto::{
 };
 
 use crate::{
-    state::{REVISIONS_LEVEL, State},
+    features::ClusterFeature,
+    state::State,
     vintages::{Kind, Vintage},
 };
 
@@ -123,7 +124,7 @@ impl State {
         let keeps_newest = match Kind::of_key(key).vintage() {
             Vintage::Newest | Vintage::NewestIfExisted => true,
             Vintage::OfMoment => false,
-            Vintage::Narrowed => self.level < REVISIONS_LEVEL,
+            Vintage::Narrowed => !self.supports(ClusterFeature::Revisions),
         };
         match (self.endings.get(key)?.is_removed, exists) {
             (true, false) => Some("it was revoked or removed, which no restore takes back"),

@@ -3,14 +3,14 @@
 
 use telegraft_proto::internal::{MachineRecord, directory_command::Body};
 
-use crate::{roles::DROPS_LEVEL, state::State};
+use crate::{features::ClusterFeature, state::State};
 
 /// Maximum number of former names in a record.
 pub const FORMER_NAMES_MAX: usize = 8;
 
 /// Notes the time of a command that has changed the state from `before`, if it has given a machine a name.
 pub(crate) fn note_time(before: &State, state: &mut State, body: Option<&Body>, time_us: u64) {
-    let (name, named_us) = match body.filter(|_| state.level >= DROPS_LEVEL) {
+    let (name, named_us) = match body.filter(|_| state.supports(ClusterFeature::MachineDrops)) {
         Some(Body::CreateMachine(create)) if before.machine(&create.name).is_none() => {
             (&create.name, if create.asked_us == 0 { time_us } else { create.asked_us })
         }

@@ -10,12 +10,10 @@ use telegraft_proto::internal::{
 use telegraft_raft::NodeId;
 
 use crate::{
+    features::ClusterFeature,
     placement::{place_one, set_voters},
     state::{DIRECTORY_GROUP, MAIN_NAME, State, is_everywhere},
 };
-
-/// The feature level from which on the cluster moves replicas by itself, and a machine's number of replicas can change.
-pub const HEALING_LEVEL: u32 = 12;
 
 /// The action of a move that no operator has asked for.
 const MOVE_ACTION: &str = "replica.move";
@@ -82,7 +80,7 @@ pub(crate) fn note_join(state: &mut State, id: NodeId) {
     let address = state.hosts.get(&id).map(|host| &host.peer_address);
     let follows =
         state.hosts.values().any(|other| other.id != id && (other.is_vacant || Some(&other.peer_address) == address));
-    if state.level >= HEALING_LEVEL && (follows || !state.lost_hosts.is_empty()) {
+    if state.supports(ClusterFeature::Healing) && (follows || !state.lost_hosts.is_empty()) {
         state.owed_hosts.insert(id);
     }
 }

@@ -4,14 +4,17 @@
 use bytes::Bytes;
 use telegraft_proto::internal::{MachineRecord, SetHold};
 
-use crate::state::{DIRECTORY_GROUP, RESTORES_LEVEL, State};
+use crate::{
+    features::ClusterFeature,
+    state::{DIRECTORY_GROUP, State},
+};
 
 /// Applies the command.
 pub(crate) fn set(state: &mut State, SetHold { holds_new_machines, holds_all }: SetHold) -> Bytes {
     state.holds_new_machines = holds_new_machines;
     if holds_all {
         // The lost hosts may have had a lower level, but none of them comes back.
-        state.raise_level(RESTORES_LEVEL);
+        state.raise_level(ClusterFeature::Holds.level());
         for machine in state.machines.clone().values().filter(|machine| machine.group != DIRECTORY_GROUP) {
             state.put_machine(MachineRecord { needs_release: true, ..MachineRecord::clone(machine) });
         }

@@ -10,8 +10,6 @@ use telegraft_proto::internal::{EndLogins, EndedLogins, LoginId};
 use telegraft_raft::Index;
 use telegraft_site::sign_in::{DAY_US, DAYS_MAX};
 
-/// The feature level from which on users can sign in.
-pub const LOGINS_LEVEL: u32 = 12;
 /// Maximum length of the principal whose logins are ended, in bytes.
 pub const USER_BYTES_MAX: usize = 128;
 

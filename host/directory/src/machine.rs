@@ -25,7 +25,8 @@ use telegraft_raft::{Entry, EntryKind, Index, Snapshot, SnapshotMeta, Storage};
 use crate::{
     actions,
     checksum::Checksum,
-    commands::{self, FEATURE_LEVEL},
+    commands,
+    features::{ClusterFeature, FEATURE_LEVEL},
     former_names,
     modules::ModuleFiles,
     shares,
@@ -60,9 +61,6 @@ const SCHEMA: &str = "
     CREATE TABLE IF NOT EXISTS logins (id TEXT PRIMARY KEY, record BLOB NOT NULL) STRICT, WITHOUT ROWID;
     CREATE TABLE IF NOT EXISTS rules_checksum (id INTEGER PRIMARY KEY CHECK (id = 0), sum BLOB NOT NULL) STRICT;
 ";
-
-/// The feature level of the first release with a directory. Lower ones had other rules, which this version lacks.
-const RELEASED_LEVEL: u32 = 9;
 
 /// Bytes of the log that are read at once to find a module.
 const READ_BYTES: u64 = 4 << 20;
@@ -343,7 +341,7 @@ fn check_level(state: &State) -> Result<(), MachineFault> {
 
 /// Refuses a state to which this version would apply commands differently than the cluster's other hosts have.
 fn check_released(state: &State) -> Result<(), MachineFault> {
-    if !(1..RELEASED_LEVEL).contains(&state.level) {
+    if !(1..ClusterFeature::Directory.level()).contains(&state.level) {
         return Ok(());
     }
     Err(MachineFault::new(

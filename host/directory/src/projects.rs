@@ -12,8 +12,9 @@ use telegraft_proto::{
 };
 
 use crate::{
+    features::ClusterFeature,
     revisions::{decoded, deployment_of},
-    state::{REVISIONS_LEVEL, State},
+    state::State,
 };
 
 /// The project in a rule.
@@ -97,7 +98,7 @@ impl State {
     /// Changes rules of any kind, completely or not at all. What a project serves from then on belongs to the revision of the
     /// `fence`, or else becomes a new one.
     pub(crate) fn change_rules(&mut self, change: ChangeRules, fence: Option<&RevisionFence>) -> Outcome {
-        if change.kind() != RuleKind::Project || self.level < REVISIONS_LEVEL {
+        if change.kind() != RuleKind::Project || !self.supports(ClusterFeature::Revisions) {
             return self.store_rules(change);
         }
         let names = union(&change.remove, change.put.iter().map(|rule| rule.name.clone()));

@@ -24,8 +24,6 @@ use crate::{
     webhooks::progress_in,
 };
 
-/// The feature level from which on backups have records, and they can be restored.
-pub const RECORDS_LEVEL: u32 = 10;
 /// Maximum size of a file, in bytes. It is read into memory, and most of it is modules.
 pub const RECORDS_BYTES_MAX: u64 = 1 << 30;
 

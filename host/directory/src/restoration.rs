@@ -17,10 +17,11 @@ use telegraft_proto::{
 
 use crate::{
     access, endings,
+    features::ClusterFeature,
     projects::project_of,
     records::{LIMIT, TEMPLATE, WEBHOOK, shown_kind},
     rules, saved_projects,
-    state::{REVISIONS_LEVEL, State},
+    state::State,
     templates, webhooks,
 };
 
@@ -62,7 +63,7 @@ impl Restoration<'_> {
         let is_same = self.state.rules.get(rule.kind(), &rule.machines, &rule.name).map(|known| *known == rule);
         let named = (rules::kind_name(rule.kind()), format!("{} of {}", rule.name, rule.machines));
         let project = project_of(&rule).filter(|project| project.name == rule.name && rule.machines == "*");
-        if let Some(project) = project.filter(|_| self.state.level >= REVISIONS_LEVEL) {
+        if let Some(project) = project.filter(|_| self.state.supports(ClusterFeature::Revisions)) {
             return self.project(named, project, revisions);
         }
         let change =

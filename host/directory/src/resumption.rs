@@ -7,9 +7,6 @@ use telegraft_proto::internal::{MachineRecord, ResumeMachine};
 
 use crate::state::State;
 
-/// The feature level from which on a halted machine can be resumed.
-pub const RESUMPTION_LEVEL: u32 = 10;
-
 /// Maximum number of skipped entries that a machine's record lists. A replica needs only those that its log still has.
 const SKIPPED_MAX: usize = 1_000;
 

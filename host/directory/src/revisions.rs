@@ -15,9 +15,6 @@ use crate::state::State;
 /// Maximum size of a revision, in bytes. A restore has two of them and their project in one entry, of at most 1 MiB.
 pub const REVISION_BYTES_MAX: usize = 360 << 10;
 
-/// The feature level from which on a revision can defer machines, lists the steps that it has made, and can be canceled.
-pub const DEFERRALS_LEVEL: u32 = 13;
-
 /// Size of all revisions beyond which a project keeps only those that it needs, in bytes. Each host has them in memory.
 pub(crate) const BYTES_MAX: usize = 32 << 20;
 /// Number of a project's newest revisions that are kept.

@@ -43,11 +43,7 @@ use Permission::{
     Access, Audit, Backup, Create, Describe, Hosts, Inspect, Machines, Modules, Read, Repair, Restore, Sql, Write,
 };
 
-/// The feature level from which rows can be changed without the module, and roles can have that permission.
-pub const REPAIR_LEVEL: u32 = 10;
-
-/// The feature level from which modules can drop machines, and roles can have that permission.
-pub const DROPS_LEVEL: u32 = 12;
+use crate::features::ClusterFeature;
 
 /// The name of the role that has all permissions of clients.
 pub const ADMIN_ROLE: &str = "admin";
@@ -115,8 +111,9 @@ impl Permission {
     #[must_use]
     pub fn level(self) -> u32 {
         match self {
-            Create | Repair => 10,
-            Self::Drop => DROPS_LEVEL,
+            Create => ClusterFeature::Templates.level(),
+            Repair => ClusterFeature::DataRepair.level(),
+            Self::Drop => ClusterFeature::MachineDrops.level(),
             _ => 0,
         }
     }

@@ -3,10 +3,7 @@
 
 use telegraft_proto::internal::{ClusterModule, ReplacedModule, RolloutRecord, TemplateRecord};
 
-use crate::{
-    cluster_modules::prefix_covers,
-    state::{RESTORES_LEVEL, State},
-};
+use crate::{cluster_modules::prefix_covers, features::ClusterFeature, state::State};
 
 /// The templates that follow a rollout: that of its prefix, and those of longer ones that have a module of their own.
 pub(crate) fn following<'s>(state: &'s State, rollout: &'s RolloutRecord) -> impl Iterator<Item = &'s TemplateRecord> {
@@ -43,7 +40,7 @@ pub(crate) fn take_back(state: &mut State, rollout: &mut RolloutRecord) {
         }
     }
     // The rollback of a later rollout may give these the module again.
-    if state.level >= RESTORES_LEVEL {
+    if state.supports(ClusterFeature::RolloutTemplates) {
         rollout.templates = left;
     }
 }

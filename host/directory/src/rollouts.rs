@@ -15,13 +15,12 @@ use telegraft_proto::internal::{
 
 use crate::{
     cluster_modules::{check_prefix, prefix_covers},
+    features::ClusterFeature,
     rollout_outcomes::{REASON_BYTES_MAX, Reached, Tally},
     rollout_templates,
-    state::{RESTORES_LEVEL, State},
+    state::State,
 };
 
-/// The feature level from which on there are rollouts, and uploads for prefixes.
-pub const ROLLOUTS_LEVEL: u32 = 10;
 /// Maximum number of open rollouts. Each one that runs puts load on all hosts.
 pub(crate) const OPEN_MAX: usize = 16;
 /// Number of closed rollouts that are kept.
@@ -182,7 +181,7 @@ fn roll_back(state: &mut State, rollout: &mut RolloutRecord, back: WayBack, time
         replace(state, replaced, rollout.number, time_us);
     }
     let of_all = back.of_all || rollout.back.is_some_and(|before| before.of_all);
-    if state.level >= RESTORES_LEVEL
+    if state.supports(ClusterFeature::RolloutTemplates)
         && let Some(before) = rollout.back
     {
         let stays = |group: &u64| !before.discards || rollout.spared.binary_search(group).is_ok();
@@ -211,7 +210,10 @@ fn resume(state: &mut State, rollout: &mut RolloutRecord, time_us: u64) {
         rollout.set_stage(Stage::Rest);
     } else if !failed.is_empty() || rollout.stage() != Stage::Rest {
         rollout.set_stage(Stage::Compiling);
-    } else if state.level >= RESTORES_LEVEL && rollout.state() == Standing::Paused && rollout.templates.is_empty() {
+    } else if state.supports(ClusterFeature::RolloutTemplates)
+        && rollout.state() == Standing::Paused
+        && rollout.templates.is_empty()
+    {
         rollout_templates::hand_over(state, rollout);
     }
     rollout.turn = state.index;
@@ -246,7 +248,7 @@ pub(crate) fn report(state: &mut State, report: &ReportRollout) -> Bytes {
             enter(&mut rollout, standing, why, report.time_us);
         }
         // While the operator judges the first machines, new ones get the old module.
-        let is_judged = state.level >= RESTORES_LEVEL && rollout.state() == Standing::Paused;
+        let is_judged = state.supports(ClusterFeature::RolloutTemplates) && rollout.state() == Standing::Paused;
         if was_on_trial && !is_judged && (rollout.stage() == Stage::Rest || rollout.state() == Standing::Done) {
             rollout_templates::hand_over(state, &mut rollout);
         }

@@ -4,11 +4,8 @@ use bytes::Bytes;
 use telegraft_ports::{Code, Rejection};
 use telegraft_proto::internal::{AccessRecord, RotateToken};
 
-/// The feature level from which on a token can be rotated, and its record says when it was issued.
-pub const ROTATION_LEVEL: u32 = 10;
-
 /// The time from the creation of a token's secret to its expiry, in microseconds. `None` if it never expires, or if it was
-/// created below [`ROTATION_LEVEL`].
+/// created below the level of [`TokenRotation`](crate::ClusterFeature::TokenRotation).
 #[must_use]
 pub fn token_life_us(token: &AccessRecord) -> Option<u64> {
     (token.expires_us != 0 && token.issued_us != 0).then(|| token.expires_us.saturating_sub(token.issued_us))

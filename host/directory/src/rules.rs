@@ -15,12 +15,6 @@ use telegraft_raft::Index;
 
 use crate::roles::{check_machines, patterns_of};
 
-/// The feature level from which on there are rules, grants of machines, and settings in machines.
-pub const RULES_LEVEL: u32 = 10;
-/// The feature level from which on a secret can keep its former value, routes have further schemes of signatures, and their receipts
-/// know their senders.
-pub const SENDERS_LEVEL: u32 = 12;
-
 /// Maximum number of settings, and their size in bytes; the same for destinations and secrets together. Each host has them in
 /// memory, and they are one message.
 pub(crate) const RULES_MAX: usize = 25_000;

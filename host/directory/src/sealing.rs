@@ -9,9 +9,6 @@ use telegraft_proto::internal::{Fence, Fences, MachineRecord};
 
 use crate::state::State;
 
-/// The feature level from which on machines are sealed before they lose their names.
-pub const SEALING_LEVEL: u32 = 10;
-
 /// The fences that the machines with these names need next.
 pub(crate) fn needed(state: &State, names: &[&str]) -> Fences {
     let machines = names.iter().filter_map(|name| state.machine(name));

@@ -11,11 +11,7 @@ use telegraft_proto::{
     internal::{RuleKind, directory_command::Body},
 };
 
-use crate::{
-    rollouts, rules,
-    state::{RESTORES_LEVEL, State},
-    templates,
-};
+use crate::{features::ClusterFeature, rollouts, rules, state::State, templates};
 
 /// A name up to its first `/`, with that; the whole name if it has none.
 #[must_use]
@@ -64,7 +60,9 @@ fn rooms<'s>(state: &'s State, body: &Body) -> Vec<Room<'s>> {
 
 /// Checks a command that has changed the state. `tenant` is the prefix of its caller, or empty.
 pub(crate) fn check(before: &State, after: &State, body: &Body, tenant: &str) -> Result<(), Rejection> {
-    let Some(machines) = takes_room(body).filter(|_| before.level >= RESTORES_LEVEL) else { return Ok(()) };
+    let Some(machines) = takes_room(body).filter(|_| before.supports(ClusterFeature::PrefixQuotas)) else {
+        return Ok(());
+    };
     let (prefix, parts) = if tenant.is_empty() { (Selector(first_prefix(machines)).stem(), 16) } else { (tenant, 2) };
     let sum = |records: &[(&str, usize)], prefix: &str| -> usize {
         records.iter().filter(|(machines, _)| machines.starts_with(prefix)).map(|(_, size)| size).sum()
@@ -106,10 +104,10 @@ mod tests {
     #[test]
     fn a_prefix_leaves_room_for_others() {
         let new = |level| State { level, ..State::default() };
-        let mut state = new(RESTORES_LEVEL);
+        let mut state = new(ClusterFeature::PrefixQuotas.level());
         assert_eq!(["a/", "b/", "c/"].map(|prefix| fill(&mut state, prefix, prefix)), [500, 250, 125]);
         assert_eq!(fill(&mut state, "a/more/", "a/"), 0);
-        assert_eq!(fill(&mut new(RESTORES_LEVEL), "a/", ""), 938);
-        assert_eq!(fill(&mut new(RESTORES_LEVEL - 1), "a/", ""), templates::TEMPLATES_MAX);
+        assert_eq!(fill(&mut new(ClusterFeature::PrefixQuotas.level()), "a/", ""), 938);
+        assert_eq!(fill(&mut new(ClusterFeature::PrefixQuotas.level() - 1), "a/", ""), templates::TEMPLATES_MAX);
     }
 }

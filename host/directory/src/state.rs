@@ -14,7 +14,7 @@ use telegraft_proto::internal::{
 };
 use telegraft_raft::{Index, NodeId};
 
-use crate::{access::Access, audit::AuditLog, logins::Logins, rules::Rules};
+use crate::{access::Access, audit::AuditLog, features::ClusterFeature, logins::Logins, rules::Rules};
 
 /// The number of the directory's own Raft group.
 pub const DIRECTORY_GROUP: u64 = 0;
@@ -22,12 +22,6 @@ pub const DIRECTORY_GROUP: u64 = 0;
 pub const MAIN_GROUP: u64 = 1;
 /// The name of the machine that every cluster has. In calls, an empty name stands for it.
 pub const MAIN_NAME: &str = "main";
-
-/// The feature level from which on copies are held as a whole, records have endings, and machines know their former names and with
-/// whom they exchange calls.
-pub const RESTORES_LEVEL: u32 = 11;
-/// The feature level from which on projects have revisions.
-pub const REVISIONS_LEVEL: u32 = 12;
 
 /// The records of the directory. Clones share their memory, and what differs between two of them is found in the time
 /// that the differences take, however many machines there are.
@@ -201,10 +195,10 @@ impl State {
 
     /// Raises the feature level, unless it is that high.
     pub(crate) fn raise_level(&mut self, level: u32) {
-        if self.level < RESTORES_LEVEL && level >= RESTORES_LEVEL {
+        if !self.supports(ClusterFeature::Tombstones) && ClusterFeature::Tombstones.is_enabled_at(level) {
             self.recall_endings();
         }
-        if self.level < REVISIONS_LEVEL && level >= REVISIONS_LEVEL {
+        if !self.supports(ClusterFeature::Revisions) && ClusterFeature::Revisions.is_enabled_at(level) {
             self.record_projects();
         }
         self.level = self.level.max(level);

@@ -15,9 +15,6 @@ use crate::{
     state::State,
 };
 
-/// The feature level from which on there are templates, and webhooks of prefixes.
-pub const TEMPLATES_LEVEL: u32 = 10;
-
 /// Maximum number of templates. Each host has them in memory, and they are listed in one message.
 pub(crate) const TEMPLATES_MAX: usize = 1_000;
 

@@ -15,9 +15,6 @@ use crate::{
     state::{DIRECTORY_GROUP, State},
 };
 
-/// The feature level from which on a webhook can be changed, and has options for the size of its requests.
-pub const WEBHOOK_OPTIONS_LEVEL: u32 = 10;
-
 /// Default size of a request, in bytes.
 const REQUEST_BYTES_DEFAULT: u32 = 256 << 10;
 /// Maximum size of a request that a webhook may be given, in bytes. Its delivery keeps about twice as much in memory.

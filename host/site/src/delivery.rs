@@ -18,15 +18,11 @@ use crate::{
     signature::Signature,
 };
 
-/// The feature level from which on machines follow a route's `retry_match`. Older hosts treat every route as `exact`, and would drop
-/// that key from a project.
-pub const RETRY_MATCH_LEVEL: u32 = 13;
-
 /// The headers that may differ between the attempts of one request.
 const OF_ATTEMPT: [&str; 8] =
     [CLIENT_ADDRESS, "date", "forwarded", "traceparent", "user-agent", "x-forwarded-for", "x-real-ip", "x-request-id"];
 
-/// Whether a deployment needs [`RETRY_MATCH_LEVEL`].
+/// Whether a deployment needs the cluster feature `RetryMatch`.
 #[must_use]
 pub fn sets_retry_match(deployment: &v1::Deployment) -> bool {
     deployment.routes.iter().any(|route| !route.retry_match.is_empty())
@@ -135,7 +131,7 @@ pub fn describe(
     }
 }
 
-/// Adds to a request's description what the route's `retry_match` needs. Only for a cluster of [`RETRY_MATCH_LEVEL`].
+/// Adds to a request's description what the route's `retry_match` needs. Only for a cluster that supports `RetryMatch`.
 pub fn add_retry_match(delivery: &mut RouteDelivery, route: &Route, request: &RouteRequest) {
     delivery.set_retry_match(route.retry_match);
     delivery.sibling_routes.clone_from(&route.sibling_marks);

@@ -1,7 +1,7 @@
 //! The part of a plan for secrets and webhooks, whose values a cluster shows only as hashes. Owns that neither is replaced, except
 //! for `telegraft dev`: an operator may have rotated the one, and the other has a position in the events.
 
-use telegraft_directory::REVISIONS_LEVEL;
+use telegraft_directory::ClusterFeature;
 use telegraft_proto::{
     Selector,
     v1::{
@@ -154,7 +154,7 @@ impl Planner<'_> {
         let may_differ = differs.unwrap_or(self.purpose == Purpose::Submission);
         let is_given = self.given(Kind::Secret, machines, name).is_some();
         let is_replaced = is_given && (wider.is_some() || (self.revision.for_dev && may_differ));
-        if is_replaced || !(fits || (is_own && self.observed.level >= REVISIONS_LEVEL)) {
+        if is_replaced || !(fits || (is_own && ClusterFeature::Revisions.is_enabled_at(self.observed.level))) {
             // A stored revision no longer has the values that it spares.
             if !is_own && (is_given || self.purpose == Purpose::Progress) && self.spares_secret(machines, wanted) {
                 return self.plan.notes.push(format!(

@@ -1,7 +1,7 @@
 //! The part of a plan for machines and templates, with their limits and replicas. Owns that a limit which leaves the file returns
 //! to what a new machine would get.
 
-use telegraft_directory::{HEALING_LEVEL, MACHINES_MAX, MAIN_NAME, REPLICAS_DEFAULT};
+use telegraft_directory::{ClusterFeature, MACHINES_MAX, MAIN_NAME, REPLICAS_DEFAULT};
 use telegraft_ports::limit_names::{LIMITS, Limit};
 use telegraft_proto::{
     Selector,
@@ -227,7 +227,7 @@ impl<'a> Planner<'a> {
         if own.is_empty() || self.spares(&differing, |was| was.replicas == entry.replicas) {
             return;
         }
-        if self.observed.level < HEALING_LEVEL {
+        if !ClusterFeature::Healing.is_enabled_at(self.observed.level) {
             return self
                 .plan
                 .notes
@@ -260,6 +260,6 @@ impl<'a> Planner<'a> {
     /// Whether an entry's number of replicas is not one that has been deployed.
     fn changes_replicas(&self, wanted: &WantedMachines) -> bool {
         let has_same = |was: &Revision| entry(was, &wanted.machines).is_some_and(|was| was.replicas == wanted.replicas);
-        self.observed.level >= HEALING_LEVEL && !self.past.always(has_same)
+        ClusterFeature::Healing.is_enabled_at(self.observed.level) && !self.past.always(has_same)
     }
 }

@@ -21,7 +21,7 @@ use std::collections::BTreeSet;
 
 pub use planner::Plan;
 pub(crate) use planner::restoring;
-use telegraft_directory::{REVISIONS_LEVEL, is_whole, project_conflict};
+use telegraft_directory::{ClusterFeature, is_whole, project_conflict};
 use telegraft_proto::{
     Selector,
     v1::{HiddenValue, Project, Revision, revision::Kind},
@@ -118,15 +118,23 @@ fn publish(planner: Planner<'_>, sets_all: bool) -> Plan {
         Project { machines: union(&before.machines, &names), owned: union(&before.owned, &owned), ..before.clone() };
     plan.record = Project { current: deployment(revision).cloned(), ..plan.claim.clone() };
     plan.obstacles.extend(observed.projects.iter().find_map(|other| project_conflict(&plan.record, other)));
-    if observed.level < REVISIONS_LEVEL && deployment(revision).is_some_and(|new| !new.headers.is_empty()) {
-        plan.obstacles
-            .push(format!("a page's `headers` need feature level {REVISIONS_LEVEL}: upgrade all hosts first"));
+    if !ClusterFeature::PageHeaders.is_enabled_at(observed.level)
+        && deployment(revision).is_some_and(|new| !new.headers.is_empty())
+    {
+        let level = ClusterFeature::PageHeaders.level();
+        plan.obstacles.push(format!("a page's `headers` need feature level {level}: upgrade all hosts first"));
     }
-    if observed.level < REVISIONS_LEVEL && deployment(revision).is_some_and(|new| new.sign_in.is_some()) {
-        plan.obstacles.push(format!("sign-in needs feature level {REVISIONS_LEVEL}: upgrade all hosts first"));
+    if !ClusterFeature::Logins.is_enabled_at(observed.level)
+        && deployment(revision).is_some_and(|new| new.sign_in.is_some())
+    {
+        let level = ClusterFeature::Logins.level();
+        plan.obstacles.push(format!("sign-in needs feature level {level}: upgrade all hosts first"));
     }
-    if observed.level < REVISIONS_LEVEL && deployment(revision).is_some_and(|new| new.files.is_some()) {
-        plan.obstacles.push(format!("files need feature level {REVISIONS_LEVEL}: upgrade all hosts first"));
+    if !ClusterFeature::Files.is_enabled_at(observed.level)
+        && deployment(revision).is_some_and(|new| new.files.is_some())
+    {
+        let level = ClusterFeature::Files.level();
+        plan.obstacles.push(format!("files need feature level {level}: upgrade all hosts first"));
     }
     if plan.record.current != before.current {
         plan.record.previous = before.current.clone().filter(|_| revision.kind() != Kind::Rollback);

@@ -3,7 +3,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use telegraft_directory::{Grant, REVISIONS_LEVEL};
+use telegraft_directory::{ClusterFeature, Grant};
 use telegraft_ports::limit_names::LIMITS;
 use telegraft_proto::{
     Selector,
@@ -115,7 +115,7 @@ impl<'a> Planner<'a> {
             };
             let is_in_the_way = wanted.iter().any(|one| Selector(&one.machines).overlaps(machines));
             // Such a cluster does not know which deployment has failed.
-            let gives_way = self.observed.level < REVISIONS_LEVEL
+            let gives_way = !ClusterFeature::Revisions.is_enabled_at(self.observed.level)
                 && rollout.state() == State::Stopped
                 && !leads_to(rollout, wanted)
                 && wanted.iter().any(|one| Selector(&one.machines).covers(machines));

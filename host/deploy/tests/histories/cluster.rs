@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use telegraft_deploy::{Change, Observed, Step, file::place_of};
-use telegraft_directory::REVISIONS_LEVEL;
+use telegraft_directory::ClusterFeature;
 use telegraft_ports::limit_names::LIMITS;
 use telegraft_proto::v1::{
     AccessEntry, Deployment, Destination, DryRunReport, Limits, ModuleInfo, Project, Rollout, Secret, SetTemplate,
@@ -82,7 +82,12 @@ fn show_rule(seen: &mut Observed, key: &str, value: &str) {
 impl Cluster {
     /// What the planner sees for a project with these names and prefixes.
     pub fn observe(&self, project: &str, entries: &[String]) -> Observed {
-        let mut seen = Observed { project: project.into(), level: REVISIONS_LEVEL, hosts: 5, ..Observed::default() };
+        let mut seen = Observed {
+            project: project.into(),
+            level: ClusterFeature::Revisions.level(),
+            hosts: 5,
+            ..Observed::default()
+        };
         let mut template = Template { machines: PREFIX.into(), ..Template::default() };
         for (key, value) in &self.state.facts {
             match parts(key) {

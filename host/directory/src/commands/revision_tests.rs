@@ -12,7 +12,12 @@ use telegraft_proto::{
 };
 
 use super::*;
-use crate::{actions, projects::rule_of, records};
+use crate::{
+    actions,
+    features::{ClusterFeature, FEATURE_LEVEL},
+    projects::rule_of,
+    records,
+};
 
 fn cluster(level: u32) -> State {
     let module = StoredModule { size: 1, stored: 1, first: 1, retired: 0 };
@@ -214,7 +219,7 @@ fn failures_do_not_push_out_the_served_revision_or_its_rollback() {
 
 #[test]
 fn a_record_that_a_command_line_has_set_becomes_revisions() {
-    let state = &mut cluster(RESTORES_LEVEL);
+    let state = &mut cluster(ClusterFeature::Projects.level());
     run(state, 0, set(2)).unwrap();
     assert_eq!(history(state), (0, vec![]));
     let of_release = saved(state);

@@ -12,8 +12,9 @@ use telegraft_proto::internal::{
 
 use super::apply;
 use crate::{
+    features::ClusterFeature,
     rollout_outcomes::{Reached, Tally},
-    rollouts::{CLOSED_MAX, ROLLOUTS_LEVEL},
+    rollouts::CLOSED_MAX,
     state::State,
 };
 
@@ -34,7 +35,7 @@ fn create(state: &mut State, name: &str) {
 /// A cluster with the modules `old` and `new`, and the machines `a/1` to `a/3`.
 fn cluster() -> State {
     let mut state = State::default();
-    let hosts = vec![HostRecord { id: 1, level: ROLLOUTS_LEVEL, ..HostRecord::default() }];
+    let hosts = vec![HostRecord { id: 1, level: ClusterFeature::Rollouts.level(), ..HostRecord::default() }];
     run(&mut state, Body::FoundCluster(FoundCluster { cluster_id: "c".into(), name: "c".into(), hosts, founder: 1 }))
         .unwrap();
     for name in ["old", "new"] {

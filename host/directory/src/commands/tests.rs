@@ -1,6 +1,7 @@
 //! Tests of what the directory's commands change, and of when they are refused.
 
 use super::*;
+use crate::features::FEATURE_LEVEL;
 
 fn host(id: NodeId, folder: &str, port: u16) -> HostRecord {
     HostRecord {

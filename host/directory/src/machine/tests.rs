@@ -177,7 +177,9 @@ fn changes_are_in_the_audit_log_and_refused_ones_are_not() {
 
 #[test]
 fn a_cluster_of_a_level_before_the_first_release_is_refused() {
-    for (level, is_refused) in [(RELEASED_LEVEL - 1, true), (RELEASED_LEVEL, false)] {
+    for (level, is_refused) in
+        [(ClusterFeature::Directory.level() - 1, true), (ClusterFeature::Directory.level(), false)]
+    {
         let folder = tempfile::tempdir().unwrap();
         let hosts = vec![HostRecord { level, ..host(1) }];
         let found = FoundCluster { cluster_id: "c".into(), name: "n".into(), hosts, founder: 1 };

@@ -9,7 +9,7 @@ use futures::{
 };
 use prost::Message as _;
 use telegraft_deployer::Api;
-use telegraft_directory::{RESTORES_LEVEL, SENDERS_LEVEL, check_machines};
+use telegraft_directory::{ClusterFeature, check_machines};
 use telegraft_ports::Digest;
 use telegraft_proto::{
     internal::{ChangeRules, Rule, RuleKind},
@@ -49,15 +49,15 @@ impl Projects for Service {
         let (by, project) = self.open(request);
         let project = Project { revision: 0, ..project };
         check_project(&self.host, &project).map_err(Refusal::bad_call)?;
-        by.check_level(RESTORES_LEVEL, "projects").await?;
+        by.require_feature(ClusterFeature::Projects, "projects").await?;
         if project.current.iter().chain(&project.previous).any(|one| !one.headers.is_empty()) {
-            by.check_level(telegraft_directory::REVISIONS_LEVEL, "a page's headers").await?;
+            by.require_feature(ClusterFeature::PageHeaders, "a page's headers").await?;
         }
         if project.current.iter().chain(&project.previous).any(|one| one.sign_in.is_some()) {
-            by.check_level(telegraft_directory::LOGINS_LEVEL, "logins").await?;
+            by.require_feature(ClusterFeature::Logins, "logins").await?;
         }
         if project.current.iter().chain(&project.previous).any(|one| one.files.is_some()) {
-            by.check_level(telegraft_server_cluster::levels::FILES_LEVEL, "files").await?;
+            by.require_feature(ClusterFeature::Files, "files").await?;
         }
         let kind = RuleKind::Project.into();
         let name = project.name.clone();
@@ -75,7 +75,7 @@ impl Projects for Service {
         let _upload = self.host.ports.bounds.begin_upload()?;
         let (by, mut parts) = self.open(request);
         let mut bytes = BytesMut::new();
-        by.check_level(RESTORES_LEVEL, "projects").await?;
+        by.require_feature(ClusterFeature::Projects, "projects").await?;
         while let Some(PagePart { data }) = parts.message().await? {
             if bytes.len() + data.len() > page::BYTES_MAX {
                 return Err(Refusal::bad_call(format!("a page has at most {} MiB", page::BYTES_MAX >> 20)).into());
@@ -171,7 +171,7 @@ fn check_project(host: &HostState, project: &Project) -> Result<(), String> {
     }
     project.machines.iter().try_for_each(|machines| check_machines(machines))?;
     let has_retry_match = project.current.iter().chain(&project.previous).any(delivery::sets_retry_match);
-    if has_retry_match && host.directory.current().level < delivery::RETRY_MATCH_LEVEL {
+    if has_retry_match && !host.directory.current().supports(ClusterFeature::RetryMatch) {
         return Err("`retry_match` needs all hosts to run this version: finish the upgrade first".to_owned());
     }
     let Some(Deployment { domains, routes, page, values, headers, .. }) = &project.current else { return Ok(()) };
@@ -199,7 +199,7 @@ fn check_project(host: &HostState, project: &Project) -> Result<(), String> {
         route::checked(routes, &project.machines).map_err(|(place, why)| format!("route {}: {why}", place + 1))?;
     // An older host would serve none of the project's routes.
     let is_newer = routes.iter().filter_map(|one| one.signature.as_ref()).any(|one| !one.is_of_level_11());
-    if is_newer && host.directory.current().level < SENDERS_LEVEL {
+    if is_newer && !host.directory.current().supports(ClusterFeature::WebhookSenders) {
         return Err("the schemes svix, slack and twilio need all hosts to run this version: finish the upgrade first"
             .to_owned());
     }

@@ -10,10 +10,7 @@ use std::{
 
 use bytes::Bytes;
 use prost::Message as _;
-use telegraft_directory::{
-    DONE, MAIN_NAME, Permission, RESTORES_LEVEL, ROTATION_LEVEL, RULES_LEVEL, TEMPLATES_LEVEL, command, command_of,
-    takes_room,
-};
+use telegraft_directory::{ClusterFeature, DONE, MAIN_NAME, Permission, command, command_of, takes_room};
 use telegraft_ports::{chain, cut};
 use telegraft_proto::{
     Selector,
@@ -75,7 +72,8 @@ impl Requester<'_> {
     /// The shortest prefix that the caller administers among the machines for which a command takes room. Empty if that is the whole
     /// cluster, or if older hosts would not know the field.
     fn tenant(&self, body: &Body) -> String {
-        let machines = takes_room(body).filter(|_| self.host.directory.current().level >= RESTORES_LEVEL);
+        let machines =
+            takes_room(body).filter(|_| self.host.directory.current().supports(ClusterFeature::PrefixQuotas));
         let name = Selector(machines.unwrap_or_default()).stem();
         let administers = |prefix: &&str| {
             let may = |permission| self.who.may(self.host, permission, &format!("{prefix}*"));
@@ -92,11 +90,16 @@ impl Requester<'_> {
 
     /// Refuses what hosts of an earlier release would halt at, or decide differently.
     pub async fn check_rules_level(&self) -> Result<(), Refusal> {
-        self.check_level(RULES_LEVEL, "settings, destinations, secrets and grants of machines").await
+        self.require_feature(ClusterFeature::Rules, "settings, destinations, secrets and grants of machines").await
     }
 
     /// Refuses `things` in a cluster below a feature level.
-    pub async fn check_level(&self, level: u32, things: &str) -> Result<(), Refusal> {
+    pub async fn require_feature(&self, feature: ClusterFeature, things: &str) -> Result<(), Refusal> {
+        self.require_level(feature.level(), things).await
+    }
+
+    /// Like [`Self::require_feature`], for a feature level.
+    async fn require_level(&self, level: u32, things: &str) -> Result<(), Refusal> {
         let has_level = || self.host.directory.current().level >= level;
         if has_level() || (self.host.confirmations.confirm().await.is_some() && has_level()) {
             return Ok(());
@@ -107,7 +110,7 @@ impl Requester<'_> {
 
     /// The same for templates, and for webhooks of prefixes.
     pub async fn check_templates_level(&self) -> Result<(), Refusal> {
-        self.check_level(TEMPLATES_LEVEL, "templates and webhooks of prefixes").await
+        self.require_feature(ClusterFeature::Templates, "templates and webhooks of prefixes").await
     }
 
     /// Creates a token. Returns its text, and its record, which has only the hash.
@@ -115,7 +118,7 @@ impl Requester<'_> {
         let NewToken { name, grants, valid_s } = asked;
         let now_us = now_us();
         let expires_us = if valid_s == 0 { 0 } else { now_us.saturating_add(valid_s.saturating_mul(1_000_000)) };
-        let issued_us = if self.host.directory.current().level >= ROTATION_LEVEL { now_us } else { 0 };
+        let issued_us = if self.host.directory.current().supports(ClusterFeature::TokenRotation) { now_us } else { 0 };
         let token = new_token();
         let kind = AccessKind::Token.into();
         let key = Bytes::copy_from_slice(&hash(&token));
@@ -126,7 +129,7 @@ impl Requester<'_> {
 
     /// Gives a token a new secret, in a cluster with this feature level. Returns like [`Self::create_token`].
     pub async fn rotate_token(&self, asked: TokenRotation, level: u32) -> Result<(String, AccessRecord), Refusal> {
-        if level < ROTATION_LEVEL {
+        if !ClusterFeature::TokenRotation.is_enabled_at(level) {
             let message = "a token can be rotated when all hosts of the cluster run this version. Until then, create one with \
                            another name, or revoke it and create it again";
             return Err(Refusal::new(Cause::NotChanged, message));
@@ -149,7 +152,7 @@ impl Requester<'_> {
         }
         for permission in Permission::LISTED.into_iter().filter(|one| one.level() > 0) {
             if record.permissions.iter().any(|name| name == permission.name()) {
-                self.check_level(permission.level(), &format!("roles with the permission `{permission}`")).await?;
+                self.require_level(permission.level(), &format!("roles with the permission `{permission}`")).await?;
             }
         }
         // Hosts of an earlier release allow a shorter list, and would decide differently.

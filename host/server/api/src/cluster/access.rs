@@ -2,7 +2,7 @@
 //! the permissions, which are those of the whole cluster.
 
 use bytes::Bytes;
-use telegraft_directory::{BUILT_IN_ROLES, LOGINS_LEVEL, USER_BYTES_MAX};
+use telegraft_directory::{BUILT_IN_ROLES, ClusterFeature, USER_BYTES_MAX};
 use telegraft_proto::{
     internal::{AccessKind, AccessRecord, Actor, AuditRecord, EndLogins, RemoveAccess, directory_command::Body},
     v1::{
@@ -84,7 +84,7 @@ impl Access for Service {
             let rule = "name a user by the id that modules see: sign-in/ and 32 hexadecimal digits";
             return Err(Refusal::bad_call(rule).into());
         }
-        by.check_level(LOGINS_LEVEL, "logins").await?;
+        by.require_feature(ClusterFeature::Logins, "logins").await?;
         by.change_directory(Body::EndLogins(EndLogins { project, principal, only: None, time_us: now_us() })).await?;
         Ok(Response::new(AccessChanged {}))
     }

@@ -8,6 +8,7 @@ use axum::{body::Body, extract::Request, response::Response};
 use futures::{FutureExt as _, future::poll_fn};
 use http::{HeaderMap, HeaderValue};
 use prost_reflect::prost_types::method_options::IdempotencyLevel;
+use telegraft_directory::ClusterFeature;
 use telegraft_proto::MACHINE_METADATA;
 use telegraft_server_access::{guard::Guard, who::Who};
 use telegraft_server_base::{
@@ -58,8 +59,6 @@ const HINT: &str = "telegraft-forwarded-hint";
 const READ: &str = "read";
 /// Metadata of a call of a module's method that another replica may have carried out already. It is refused unless it is a read.
 pub const MUST_BE_READ: &str = "telegraft-forwarded-read";
-/// The feature level from which all hosts obey [`MUST_BE_READ`].
-const REPEATED_READS_LEVEL: u32 = 13;
 
 /// In the extensions of a call that this host makes to itself, for a deployment.
 #[derive(Clone, Copy)]
@@ -199,7 +198,7 @@ fn effect(host: &HostState, path: &str) -> Effect {
                 || options.is_some_and(|options| options.idempotency_level() == IdempotencyLevel::NoSideEffects)
         }
         // The hint may be from another machine or an earlier module, so the receiver has to check it.
-        None => host.hints.is_read(path) && host.directory.current().level >= REPEATED_READS_LEVEL,
+        None => host.hints.is_read(path) && host.directory.current().supports(ClusterFeature::RepeatedReads),
     };
     if is_read { Effect::Read } else { Effect::Change }
 }

@@ -7,7 +7,7 @@ use axum::{body::Body, extract::Request, response::Response};
 use bytes::Bytes;
 use http::request::Parts;
 use prost::Message as _;
-use telegraft_directory::Permission;
+use telegraft_directory::{ClusterFeature, Permission};
 use telegraft_proto::{
     internal::RelayedWrite,
     v1::{CallReply, WriteCall},
@@ -35,8 +35,6 @@ use crate::{
     request::{explain_oversize, message_bytes_max, timeout},
 };
 
-/// The feature level from which all hosts take such writes.
-const LEVEL: u32 = 11;
 /// Size of a call above which it would delay the stream's other writes, in bytes.
 const CALL_BYTES_MAX: usize = 64 << 10;
 const BY_NAME: &str = "/telegraft.v1.Telegraft/ClientRequest";
@@ -51,7 +49,7 @@ pub async fn write(
 ) -> Option<Result<CallReply, Refusal>> {
     let host = &machines.shared().host;
     let directory = host.directory.current();
-    if directory.level < LEVEL || call.encoded_len() > CALL_BYTES_MAX {
+    if !directory.supports(ClusterFeature::SharedRelayStream) || call.encoded_len() > CALL_BYTES_MAX {
         return None;
     }
     let context = Context::current();

@@ -12,7 +12,7 @@ use http_body::Body as _;
 use http_body_util::{BodyExt as _, Full, LengthLimitError};
 use parking_lot::Mutex;
 use prost::Message as _;
-use telegraft_directory::{Permission, SENDERS_LEVEL};
+use telegraft_directory::{ClusterFeature, Permission};
 use telegraft_ports::network::Network;
 use telegraft_proto::{
     MACHINE_METADATA,
@@ -36,7 +36,7 @@ use telegraft_server_outside::keys::lacks_key;
 use telegraft_server_signin::browser;
 use telegraft_server_transport::listen::Remote;
 use telegraft_site::{
-    delivery::{self, RETRY_MATCH_LEVEL},
+    delivery::{self},
     path::Params,
     route::{self, CLIENT_ADDRESS, Route},
 };
@@ -305,11 +305,13 @@ impl Routes {
             let request = route.request(&head, params, body);
             let who = who.through_route(|principal| match &id {
                 None => Vec::new(),
-                Some(id) if directory.level < SENDERS_LEVEL => delivery::old_key(&route.of.method, principal, id),
+                Some(id) if !directory.supports(ClusterFeature::WebhookSenders) => {
+                    delivery::old_key(&route.of.method, principal, id)
+                }
                 Some(id) => {
                     let former = limited.former_methods(&directory, &project);
                     let mut described = delivery::describe(route, former, &request, principal, id);
-                    if directory.level >= RETRY_MATCH_LEVEL {
+                    if directory.supports(ClusterFeature::RetryMatch) {
                         delivery::add_retry_match(&mut described, route, &request);
                     }
                     described.encode_to_vec()

@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use prost::Message as _;
-use telegraft_directory::{CALLS_LEVEL, command};
+use telegraft_directory::{ClusterFeature, command};
 use telegraft_machine::{Limits, ModuleRecord, engine_name};
 use telegraft_ports::{Cause as Rejected, Digest, cause::Limit};
 use telegraft_proto::{
@@ -26,7 +26,7 @@ use telegraft_wasm::{Compiler, Inspection};
 use tokio::task::spawn_blocking;
 
 use crate::{
-    levels::{CHUNKS_LEVEL, FILES_LEVEL, check_at_least},
+    levels::check_at_least,
     machines::{inheritance::until_inherited, named::Named},
     modules::signature::Signed,
 };
@@ -71,8 +71,8 @@ pub async fn check_imports(host: &HostState, module: &Inspection) -> Result<(), 
 
 fn check_imports_at(level: u32, imports: &[String]) -> Result<(), Refusal> {
     let level_of = |import: &str| match import.split_once('@')?.0 {
-        "telegraft:machine/calls" | "telegraft:machine/settings" => Some(CALLS_LEVEL),
-        "telegraft:machine/files" => Some(FILES_LEVEL),
+        "telegraft:machine/calls" | "telegraft:machine/settings" => Some(ClusterFeature::Calls.level()),
+        "telegraft:machine/files" => Some(ClusterFeature::Files.level()),
         _ => None,
     };
     let needs = imports.iter().filter_map(|import| Some((level_of(import)?, import)));
@@ -83,7 +83,7 @@ fn check_imports_at(level: u32, imports: &[String]) -> Result<(), Refusal> {
 
 /// Like [`check_imports`], for a module of a backup.
 pub async fn check_restored_module(host: &HostState, compiler: &Compiler, bytes: &Bytes) -> Result<(), Refusal> {
-    if host.directory.current().level >= FILES_LEVEL {
+    if host.directory.current().supports(ClusterFeature::Files) {
         return Ok(());
     }
     // One that no host can run does no harm, unless it is active. That is checked later.
@@ -150,7 +150,7 @@ pub fn activation(host: &HostState, digest: Digest, reuse: bool, limits: Limits)
         reuse,
         limits: Some(limits.into()),
         engine: engine_name().to_owned(),
-        prunes: host.directory.current().level >= CHUNKS_LEVEL,
+        prunes: host.directory.current().supports(ClusterFeature::ChunkedStates),
         ..Activate::default()
     }
 }
@@ -188,7 +188,7 @@ impl Named {
         let ModuleRecord { digest, size, name, version, schema, uploaded_index, .. } = module.clone();
         // An entry must name no bytes that the directory lacks, as it does those from before there was one.
         let directory = self.host.directory.current();
-        if directory.level < CHUNKS_LEVEL
+        if !directory.supports(ClusterFeature::ChunkedStates)
             || !directory.offers_module(&digest)
             || self.reader.modules_in_use().contains(&digest)
         {

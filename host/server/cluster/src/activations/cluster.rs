@@ -4,7 +4,7 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use telegraft_directory::{Permission, ROLLOUTS_LEVEL, State, check_prefix};
+use telegraft_directory::{ClusterFeature, Permission, State, check_prefix};
 use telegraft_machine::Limits;
 use telegraft_ports::{Digest, cut};
 use telegraft_proto::{
@@ -33,7 +33,7 @@ use crate::{
 pub async fn permit_prefix(by: &Requester<'_>, machines: &str) -> Result<(), Refusal> {
     by.permit(Permission::Modules, machines)?;
     check_prefix(machines).map_err(Refusal::bad_call)?;
-    let has_level = || by.host.directory.current().level >= ROLLOUTS_LEVEL;
+    let has_level = || by.host.directory.current().supports(ClusterFeature::Rollouts);
     if has_level() || (by.host.confirmations.confirm().await.is_some() && has_level()) {
         return Ok(());
     }

@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use telegraft_directory::{MAIN_NAME, Permission, check_machines};
+use telegraft_directory::{ClusterFeature, MAIN_NAME, Permission, check_machines};
 use telegraft_machine::{Limits, trial::Candidate};
 use telegraft_ports::settings;
 use telegraft_proto::v1::{self, TryModule};
@@ -13,7 +13,6 @@ use telegraft_server_replica::routing::reads::read_blocking;
 
 use super::{cluster, requests::candidate};
 use crate::{
-    levels::RETURNS_LEVEL,
     machines::{Machines, beginning::limits_of, limits::checked, named::Named},
     requester::Requester,
 };
@@ -36,7 +35,7 @@ pub async fn prepare(
     if !has_options(asked) {
         return Ok(plain);
     }
-    by.check_level(RETURNS_LEVEL, "these options of a dry run").await?;
+    by.require_feature(ClusterFeature::ModuleReturns, "these options of a dry run").await?;
     check(asked).map_err(Refusal::bad_call)?;
     let (mut settings, present) = if let Some(of) = of {
         of.until_current(by.deadline()).await?;

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use bytes::{Bytes, BytesMut};
 use futures::{Stream, StreamExt as _};
 use prost::Message as _;
-use telegraft_directory::CALLS_LEVEL;
+use telegraft_directory::ClusterFeature;
 use telegraft_machine::{ActiveModule, ModuleRecord, trial::Candidate};
 use telegraft_ports::Digest;
 use telegraft_proto::{
@@ -31,7 +31,6 @@ use super::{
     names::{NAME_BYTES_SHOWN_MAX, label},
 };
 use crate::{
-    levels::RETURNS_LEVEL,
     machines::{Machines, beginning, named::Named},
     requester::Requester,
 };
@@ -103,7 +102,7 @@ pub async fn activate(
 ) -> Result<(Digest, Index), Refusal> {
     of.check_not_halted()?;
     if asked.returns || asked.expected_index.is_some() {
-        by.check_level(RETURNS_LEVEL, "`returns` and `expected_index`").await?;
+        by.require_feature(ClusterFeature::ModuleReturns, "`returns` and `expected_index`").await?;
     }
     let own = of.find(by.timeout, || of.module_by_digest(&asked.digest, "digest")).await;
     let lacks = match &own {
@@ -173,7 +172,7 @@ pub async fn prune(of: &Named, by: &Requester<'_>, asked: PruneModules) -> Resul
 pub fn candidate(host: &HostState, bytes: Bytes, reuse: bool) -> Candidate {
     let limits = Some(host.initial_limits().into());
     let time_us = host.clock.now_us();
-    let limits_grow = host.directory.current().level >= CALLS_LEVEL;
+    let limits_grow = host.directory.current().supports(ClusterFeature::Calls);
     Candidate {
         bytes,
         reuse,

@@ -17,7 +17,7 @@ use std::{
 
 use anyhow::Context as _;
 use bytes::Bytes;
-use telegraft_directory::{DIRECTORY_GROUP, Stored, command, has_replica};
+use telegraft_directory::{ClusterFeature, DIRECTORY_GROUP, Stored, command, has_replica};
 use telegraft_ports::{Digest, chain};
 use telegraft_proto::internal::{
     HostState as Standing, NeededModulesReply, NeededModulesRequest, RemoveModule, directory_command::Body,
@@ -27,7 +27,6 @@ use telegraft_server_base::{process::beat, refusal::Refusal};
 use telegraft_server_member::calling::client::Call;
 
 use crate::{
-    levels::CHUNKS_LEVEL,
     machines::{Machine, Machines, restores::RESTORES_FOLDER},
     modules::compiled::InUse,
 };
@@ -63,7 +62,9 @@ pub async fn remove_compiled(machines: Arc<Machines>) {
         beat::wait(machines.scan_interval(COMPILED_INTERVAL)).await;
         let directory = machines.shared().host.directory.current();
         // Hosts of earlier releases do not have a module compiled again before they propose its entry.
-        let Some(all) = machines.trial_room.all_machines().filter(|_| directory.level >= CHUNKS_LEVEL) else {
+        let Some(all) =
+            machines.trial_room.all_machines().filter(|_| directory.supports(ClusterFeature::ChunkedStates))
+        else {
             continue;
         };
         let compiler = machines.compiler().clone();

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use telegraft_config::settings::{format_duration, format_roughly};
-use telegraft_directory::{DIRECTORY_GROUP, HEALING_LEVEL, State, is_everywhere, planner::goal};
+use telegraft_directory::{ClusterFeature, DIRECTORY_GROUP, State, is_everywhere, planner::goal};
 use telegraft_proto::internal::MachineRecord;
 use telegraft_raft::NodeId;
 use telegraft_server_member::host::state::HostState;
@@ -37,7 +37,7 @@ pub(super) fn of_cluster(host: &HostState) -> Vec<String> {
     // Such a host may be unable to confirm the caller's token, and to say so itself.
     let stalled = host.peer_ids().into_iter().filter(|id| host.is_stalled(*id) && !host.is_down(*id));
     notes.extend(stalled.map(|id| format!("host {id} reports a stalled disk; see docs/operating/healing.md")));
-    if state.level < HEALING_LEVEL && state.active().any(|one| host.is_missed(one.id)) {
+    if !state.supports(ClusterFeature::Healing) && state.active().any(|one| host.is_missed(one.id)) {
         notes.push("the replicas of a missing host are not replaced until all hosts are upgraded".to_owned());
     }
     notes

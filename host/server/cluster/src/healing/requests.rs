@@ -4,7 +4,7 @@ use std::{sync::Arc, time::Instant};
 
 use prost::Message as _;
 use telegraft_directory::{
-    HEALING_LEVEL, MAIN_NAME, State, check_machines, command_by, is_everywhere,
+    ClusterFeature, MAIN_NAME, State, check_machines, command_by, is_everywhere,
     planner::{NotResized, Planner, Survey},
 };
 use telegraft_proto::{
@@ -57,7 +57,7 @@ pub(crate) async fn vacate(
     deadline: Instant,
 ) -> Result<Option<Plan>, Refusal> {
     let state = machines.shared().host.directory.current();
-    if state.level < HEALING_LEVEL || !state.active_ids().contains(&id) {
+    if !state.supports(ClusterFeature::Healing) || !state.active_ids().contains(&id) {
         return Ok(None);
     }
     let (state, survey) = survey_for(machines, actor, deadline).await?;
@@ -79,7 +79,7 @@ pub(crate) async fn balance(machines: &Machines, actor: Option<Actor>, deadline:
 
 /// Pauses healing, or resumes it.
 pub async fn pause(machines: &Machines, by: &Requester<'_>, is_paused: bool) -> Result<(), Refusal> {
-    check_at_least(HEALING_LEVEL, machines.current_directory(by.deadline()).await?.level, "healing")?;
+    check_at_least(ClusterFeature::Healing.level(), machines.current_directory(by.deadline()).await?.level, "healing")?;
     by.change_directory(Body::PauseHealing(PauseHealing { is_paused })).await.map(drop)
 }
 
@@ -100,7 +100,7 @@ pub async fn set_replicas(
     }
     check_machines(&selector).map_err(Refusal::bad_call)?;
     let state = machines.current_directory(by.deadline()).await?;
-    check_at_least(HEALING_LEVEL, state.level, "a change of the number of replicas")?;
+    check_at_least(ClusterFeature::Healing.level(), state.level, "a change of the number of replicas")?;
     if !Selector(&selector).is_prefix() && state.machine(&selector).is_none() {
         return Err(by.host.unknown_machine(&selector));
     }

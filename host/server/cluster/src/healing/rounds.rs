@@ -7,7 +7,7 @@ use std::{
 
 use telegraft_config::settings::{format_duration, format_roughly};
 use telegraft_directory::{
-    HEALING_LEVEL, State,
+    ClusterFeature, State,
     planner::{HostHistory, Planner, Survey, goal},
 };
 use telegraft_ports::chain;
@@ -46,7 +46,8 @@ pub(super) async fn run(machines: Arc<Machines>) {
         presence.advance(time, state.active().map(|record| sighting(host, record.id)));
         host.findings.set_long_missed(presence.long_missed());
 
-        let may_heal = state.level >= HEALING_LEVEL && !state.is_healing_paused && machines.directory().group.leads();
+        let may_heal =
+            state.supports(ClusterFeature::Healing) && !state.is_healing_paused && machines.directory().group.leads();
         if !may_heal || Instant::now() < next_plan {
             continue;
         }

@@ -7,7 +7,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use telegraft_directory::{RULES_LEVEL, State};
+use telegraft_directory::{ClusterFeature, State};
 use telegraft_machine::{Inherited, MachineReader};
 use telegraft_ports::chain;
 use telegraft_proto::internal::{Command, InheritSettings, InheritedLimits, Setting, command::Body};
@@ -32,7 +32,7 @@ const PAUSES: Backoff = Backoff::new(Duration::from_millis(50), Duration::from_s
 
 /// The entry that a machine lacks, by a state of the directory.
 fn lacking(host: &HostState, directory: &State, group: u64, machine: &MachineReader) -> Option<InheritSettings> {
-    let record = directory.machines.get(&group).filter(|_| directory.level >= RULES_LEVEL)?;
+    let record = directory.machines.get(&group).filter(|_| directory.supports(ClusterFeature::Rules))?;
     let settings = directory.settings(&record.name).into_iter();
     let settings = settings.map(|rule| Setting { name: rule.name.clone(), value: rule.value.clone() }).collect();
     let limits = directory.template_limits(&record.name).map(|(values, set_at)| InheritedLimits {

@@ -4,6 +4,7 @@
 use std::{fmt, sync::Arc};
 
 use anyhow::bail;
+use telegraft_directory::ClusterFeature;
 use telegraft_machine::{CHECKPOINT_BYTES, Failpoint, MachineOptions, REMEMBERED, Surroundings, engine_name};
 use telegraft_proto::internal::MachineRecord;
 use telegraft_raft::Index;
@@ -13,13 +14,12 @@ use telegraft_server_replica::process::crashes::Work;
 use telegraft_server_transport::connections;
 
 use super::{Machines, room};
-use crate::levels::CHUNKS_LEVEL;
 
 struct ThisHost(Arc<HostState>);
 
 impl Surroundings for ThisHost {
     fn shares_chunks(&self) -> bool {
-        self.0.directory.current().level >= CHUNKS_LEVEL
+        self.0.directory.current().supports(ClusterFeature::ChunkedStates)
     }
 
     fn left_by_trials(&self) -> u64 {

@@ -12,7 +12,7 @@ use std::{
 };
 
 use futures::future::join_all;
-use telegraft_directory::{RESUMPTION_LEVEL, command_by};
+use telegraft_directory::{ClusterFeature, command_by};
 use telegraft_machine::engine_name;
 use telegraft_ports::WaitsFor;
 use telegraft_proto::internal::{
@@ -117,7 +117,7 @@ pub async fn resume(
     let refuse = |message: String| Refusal::new(Cause::NotChanged, message);
     let state = machines.current_directory(deadline).await?;
     let record = state.machine(name).ok_or_else(|| host.unknown_machine(name))?;
-    if state.level < RESUMPTION_LEVEL {
+    if !state.supports(ClusterFeature::Resumption) {
         return Err(refuse("a machine can be resumed when all hosts of the cluster run this version".to_owned()));
     }
     let order = order(record, way, &machines.standings(record).await).map_err(refuse)?;

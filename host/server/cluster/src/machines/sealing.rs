@@ -9,7 +9,7 @@ use std::{
 
 use futures::future::select_all;
 use imbl::ordmap::DiffItem;
-use telegraft_directory::{SEALING_LEVEL, State, command};
+use telegraft_directory::{ClusterFeature, State, command};
 use telegraft_ports::chain;
 use telegraft_proto::internal::{
     BeginSealing, Command, Fence, Fences, Seal, begin_sealing::Change, command::Body, directory_command,
@@ -52,7 +52,7 @@ impl Machines {
     pub(crate) async fn seal(&self, change: Change, force: bool, deadline: Instant) -> Result<Sealed, Refusal> {
         let host = &self.shared.host;
         let begun = Instant::now();
-        let knows_fences = |state: Arc<State>| state.level >= SEALING_LEVEL;
+        let knows_fences = |state: Arc<State>| state.supports(ClusterFeature::Sealing);
         if !knows_fences(host.directory.current()) && !knows_fences(self.current_directory(deadline).await?) {
             return Ok(Sealed::default());
         }

@@ -13,7 +13,7 @@ use std::{
 
 use parking_lot::Mutex;
 use telegraft_config::settings::format_duration;
-use telegraft_directory::{GroupMembers, HEALING_LEVEL, State, command, may_vote};
+use telegraft_directory::{ClusterFeature, GroupMembers, State, command, may_vote};
 use telegraft_ports::cut;
 use telegraft_proto::internal::{
     HostClaim, HostRecord, HostState as Standing, JoinReply, LogEndsRequest, SetHostState, directory_command::Body,
@@ -117,7 +117,7 @@ fn proven_by_folder(state: &State, caller: &HostRecord) -> Result<NodeId, Verdic
 
 /// A host that an operator has drained would return as an active one.
 fn is_replaceable(state: &State, old: &HostRecord, caller: &HostRecord) -> bool {
-    (HEALING_LEVEL..=caller.level).contains(&state.level)
+    (ClusterFeature::Healing.level()..=caller.level).contains(&state.level)
         && old.peer_address == caller.peer_address
         && old.state() != Standing::Draining
 }
@@ -258,7 +258,7 @@ mod tests {
             folder_id: format!("folder {id}"),
             peer_address: format!("host-{id}:7401"),
             certificate_name: format!("host-{id}"),
-            level: HEALING_LEVEL,
+            level: ClusterFeature::Healing.level(),
             state: Standing::Active.into(),
             ..HostRecord::default()
         }
@@ -273,18 +273,18 @@ mod tests {
         };
         let both = || [member(1), member(2)];
         let none = (None, Err(Verdict::NeedsOperator));
-        assert_eq!(proofs(HEALING_LEVEL, both(), member(2)), (Some(2), Ok(2)));
-        assert_eq!(proofs(HEALING_LEVEL - 1, both(), member(2)), none);
+        assert_eq!(proofs(ClusterFeature::Healing.level(), both(), member(2)), (Some(2), Ok(2)));
+        assert_eq!(proofs(ClusterFeature::Healing.level() - 1, both(), member(2)), none);
         let unnamed = |id| HostRecord { certificate_name: String::new(), ..member(id) };
         for caller in [unnamed(2), HostRecord { peer_address: "copy:7401".to_owned(), ..member(2) }] {
-            assert_eq!(proofs(HEALING_LEVEL, both(), caller), none);
+            assert_eq!(proofs(ClusterFeature::Healing.level(), both(), caller), none);
         }
         for by_operator in [Standing::Draining, Standing::Removed] {
             let hosts = [member(1), HostRecord { state: by_operator.into(), ..member(2) }];
-            assert_eq!(proofs(HEALING_LEVEL, hosts, member(2)), none);
+            assert_eq!(proofs(ClusterFeature::Healing.level(), hosts, member(2)), none);
         }
-        assert_eq!(proofs(HEALING_LEVEL, [unnamed(1), member(2)], member(2)), (None, Ok(2)));
+        assert_eq!(proofs(ClusterFeature::Healing.level(), [unnamed(1), member(2)], member(2)), (None, Ok(2)));
         let only_the_address = HostRecord { folder_id: "other".to_owned(), ..unnamed(2) };
-        assert_eq!(proofs(HEALING_LEVEL, [unnamed(1), unnamed(2)], only_the_address), none);
+        assert_eq!(proofs(ClusterFeature::Healing.level(), [unnamed(1), unnamed(2)], only_the_address), none);
     }
 }

@@ -8,7 +8,7 @@ use std::{
 };
 
 use parking_lot::Mutex;
-use telegraft_directory::{GroupMembers, HEALING_LEVEL, State, VACANCY_LEVEL, command, command_by};
+use telegraft_directory::{ClusterFeature, GroupMembers, State, command, command_by};
 use telegraft_ports::chain;
 use telegraft_proto::internal::{
     Actor, AdmitHost, BalanceReplicas, BalancedReplicas, HostRecord, HostState as Standing, JoinReply, JoinRequest,
@@ -254,7 +254,8 @@ impl Hosts {
         let groups = self.confirm(None, deadline).await?;
         let checked = self.host.directory.current();
         self.check_lost(id, &groups)?;
-        self.set(id, Standing::Removed, checked.level >= VACANCY_LEVEL, Some(&checked), deadline).await?;
+        self.set(id, Standing::Removed, checked.supports(ClusterFeature::HostVacancies), Some(&checked), deadline)
+            .await?;
         Ok(self.left_to_replace(id, &groups))
     }
 
@@ -371,7 +372,7 @@ impl Hosts {
         if moving > 0 {
             return Ok(u32::try_from(moving).unwrap_or(u32::MAX));
         }
-        if state.level >= HEALING_LEVEL {
+        if state.supports(ClusterFeature::Healing) {
             return healing::requests::balance(&self.machines, self.actor.clone(), deadline).await;
         }
         let balance = Body::BalanceReplicas(BalanceReplicas {});

@@ -16,7 +16,7 @@ use std::{
 };
 
 use anyhow::{bail, ensure};
-use telegraft_directory::{Directory, HEALING_LEVEL, State, planner::replica_bytes};
+use telegraft_directory::{ClusterFeature, Directory, State, planner::replica_bytes};
 use telegraft_log::OpenError;
 use telegraft_ports::chain;
 use telegraft_proto::internal::{HostClaim, JoinRequest, join_reply::Verdict};
@@ -185,7 +185,7 @@ async fn ask(host: &HostState, found: &FoundDamage, runs: bool) -> Result<Verdic
 /// The peer addresses of the hosts that could replace this one.
 fn others(host: &HostState, directory: Option<&State>) -> Vec<String> {
     let mut all: Vec<&String> = match directory {
-        Some(state) if state.level < HEALING_LEVEL => Vec::new(),
+        Some(state) if !state.supports(ClusterFeature::Healing) => Vec::new(),
         Some(state) => state.present().filter(|it| it.id != host.id()).map(|it| &it.peer_address).collect(),
         None => {
             let listed = host.member.hosts.iter().chain(&host.settings.hosts);

@@ -7,7 +7,7 @@ use std::{
 };
 
 use bytes::Bytes;
-use telegraft_directory::CALLS_LEVEL;
+use telegraft_directory::ClusterFeature;
 use telegraft_machine::{
     MachineReader,
     trial::{Candidate, Demand, Trial, TrialError},
@@ -110,7 +110,7 @@ impl Measurer {
         let host = &self.host;
         let candidate = Candidate {
             bytes: Bytes::from(machine.module_bytes(&module)?),
-            limits_grow: host.directory.current().level >= CALLS_LEVEL,
+            limits_grow: host.directory.current().supports(ClusterFeature::Calls),
             time_us: host.clock.now_us(),
             entropy: (rand::random(), rand::random()),
             ..Candidate::default()

@@ -7,6 +7,7 @@ use std::{
 };
 
 use parking_lot::Mutex;
+use telegraft_directory::ClusterFeature;
 use telegraft_machine::{MachineReader, trial::Demand};
 use telegraft_ports::{chain, free_bytes};
 use telegraft_proto::internal::{ConditionRequest, MigrationSize};
@@ -14,8 +15,6 @@ use telegraft_server_base::{disk::MACHINES_FOLDER, process::simulated::Simulated
 use telegraft_server_member::host::state::HostState;
 use telegraft_server_replica::start::database_bytes;
 use tokio::task::spawn_blocking;
-
-use crate::levels::CHUNKS_LEVEL;
 
 /// What a machine's need includes besides its state, in bytes.
 const MARGIN_BYTES: u64 = 32 << 20;
@@ -67,7 +66,7 @@ pub async fn shortage(host: &HostState, machine: &MachineReader, request: &Condi
     let group = request.group;
     let folder = host.settings.data_dir.join(MACHINES_FOLDER).join(group.to_string());
     let settings = host.settings.clone();
-    let shares_chunks = host.directory.current().level >= CHUNKS_LEVEL;
+    let shares_chunks = host.directory.current().supports(ClusterFeature::ChunkedStates);
     let machine = machine.clone();
     let request = request.clone();
     let look = move || -> anyhow::Result<Option<Shortage>> {

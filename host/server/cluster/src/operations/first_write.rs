@@ -8,7 +8,7 @@ use std::{
 };
 
 use prost_reflect::DynamicMessage;
-use telegraft_directory::{DROPS_LEVEL, Permission, bad_name, has_replica};
+use telegraft_directory::{ClusterFeature, Permission, bad_name, has_replica};
 use telegraft_proto::internal::{Actor, Call, ClusterModule, CreateMachine, MachineRecord, directory_command::Body};
 use telegraft_server_access::who::Who;
 use telegraft_server_base::refusal::{Applied, Cause, Refusal};
@@ -128,7 +128,7 @@ impl Machines {
             // Writes beyond the quota must not fill the directory's log.
             directory.check_first_write(name).map_err(|rejection| for_writer(Refusal::rejected(rejection)))?;
         }
-        let asked_us = if directory.level >= DROPS_LEVEL { asked_us } else { 0 };
+        let asked_us = if directory.supports(ClusterFeature::MachineDrops) { asked_us } else { 0 };
         let create = CreateMachine {
             name: name.to_owned(),
             down: host.suspects(),

@@ -8,9 +8,7 @@ use std::{
 
 use futures::{FutureExt as _, Stream};
 use prost::Message as _;
-use telegraft_directory::{
-    CALLS_LEVEL, FORMER_NAMES_MAX, Permission, RESTORES_LEVEL, TEMPLATES_LEVEL, bad_name, command_of, has_replica,
-};
+use telegraft_directory::{ClusterFeature, FORMER_NAMES_MAX, Permission, bad_name, command_of, has_replica};
 use telegraft_machine::origin_id;
 use telegraft_proto::{
     internal::{
@@ -96,7 +94,8 @@ impl Operation {
         } else {
             Some(Beginning::of(&self.machines.named(&from).await?.machine, &name)?)
         };
-        let own_module = (own_module || copied.is_some()) && host.directory.current().level >= TEMPLATES_LEVEL;
+        let own_module =
+            (own_module || copied.is_some()) && host.directory.current().supports(ClusterFeature::Templates);
         let create = CreateMachine { name, replicas, down: host.suspects(), own_module, ..CreateMachine::default() };
         let created = self.change(Change::CreateMachine(create)).await?;
         self.until_known(created.group).await;
@@ -140,7 +139,7 @@ impl Operation {
         let host = &self.machines.shared.host;
         check_restore(host, &name)?;
         let mut level = host.directory.current().level;
-        if level < CALLS_LEVEL {
+        if !ClusterFeature::Calls.is_enabled_at(level) {
             level = self.machines.current_directory(self.deadline()).await?.level;
         }
         if hold_alarms {
@@ -156,7 +155,8 @@ impl Operation {
             Source { origin: origin.cloned().unwrap_or_default(), index: restored.source.index, holds_incoming };
         let former_names = former_names.into_iter().take(FORMER_NAMES_MAX).chain([restored.former_name.clone()]);
         let former_names = former_names.filter(|name| bad_name(name).is_none()).collect();
-        let mark = if level < CALLS_LEVEL { None } else { Some(restored.mark(host.clone()).await?) };
+        let mark =
+            if !ClusterFeature::Calls.is_enabled_at(level) { None } else { Some(restored.mark(host.clone()).await?) };
         let alarm_hold = mark.filter(|_| hold_alarms);
         let asked = CreateMachine {
             name,
@@ -191,12 +191,12 @@ impl Operation {
         let needed =
             checked.map_err(|e| Refusal::bad_call("this host cannot run the machine in the backup").caused_by(e))?;
         let mut level = host.directory.current().level;
-        if level < RESTORES_LEVEL.max(needed) {
+        if level < ClusterFeature::CallPeers.level().max(needed) {
             level = self.machines.current_directory(self.deadline()).await?.level;
         }
         // Hosts of an earlier release would have other digests, and halt at a change of these tables.
         check_at_least(needed, level, "a backup of a machine with settings, calls, imports or files")?;
-        let asked = if level < RESTORES_LEVEL {
+        let asked = if !ClusterFeature::CallPeers.is_enabled_at(level) {
             CreateMachine { source: None, former_names: Vec::new(), ..asked }
         } else {
             asked

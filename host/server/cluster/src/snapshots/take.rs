@@ -9,6 +9,7 @@ use std::{
 };
 
 use telegraft_config::settings::SnapshotSettings;
+use telegraft_directory::ClusterFeature;
 use telegraft_machine::{Effort, SnapshotFolder, in_files};
 use telegraft_ports::{FaultKind, MachineFault, WaitsFor, chain, conf_state};
 use telegraft_proto::internal::SnapshotInfo;
@@ -23,7 +24,6 @@ use tokio::task::spawn_blocking;
 
 use crate::{
     activations::unneeded,
-    levels::CHUNKS_LEVEL,
     machines::{Machine, Machines},
 };
 
@@ -278,7 +278,11 @@ fn is_due(machines: &Machines, machine: &Machine) -> bool {
     let is_long = |data_bytes| is_log_long(settings, data_bytes, entries, bytes);
     let data_bytes = || {
         let changed = machine.reader.changed_bytes().unwrap_or_else(|| machines.database_bytes(group.id));
-        if host.directory.current().level >= CHUNKS_LEVEL { changed.min(CHANGED_BYTES_MAX) } else { changed }
+        if host.directory.current().supports(ClusterFeature::ChunkedStates) {
+            changed.min(CHANGED_BYTES_MAX)
+        } else {
+            changed
+        }
     };
     // The first check spares most machines a look at their files.
     snapshots.is_wanted() || is_missing || (is_long(0) && is_long(data_bytes()))

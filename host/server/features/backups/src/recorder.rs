@@ -12,8 +12,8 @@ use telegraft_backup::{
     names::{Recorded, module_file, records_in},
 };
 use telegraft_directory::{
-    State,
-    records::{self, RECORDS_BYTES_MAX, RECORDS_LEVEL},
+    ClusterFeature, State,
+    records::{self, RECORDS_BYTES_MAX},
     tenures,
 };
 use telegraft_ports::chain;
@@ -106,7 +106,7 @@ async fn write(
     state: Arc<State>,
     known: Option<&ClusterRecords>,
 ) -> anyhow::Result<Option<ClusterRecords>> {
-    if state.level < RECORDS_LEVEL || machines.check_directory().is_err() {
+    if !state.supports(ClusterFeature::RecordBackups) || machines.check_directory().is_err() {
         return Ok(None);
     }
     let host = machines.shared().host.clone();

@@ -6,7 +6,7 @@ use std::collections::BTreeSet;
 use base64::{Engine as _, engine::general_purpose::STANDARD};
 use bytes::Bytes;
 use prost::Message as _;
-use telegraft_directory::{RESTORES_LEVEL, REVISIONS_LEVEL, SENDERS_LEVEL, State, kind_name, project_of, records};
+use telegraft_directory::{ClusterFeature, State, kind_name, project_of, records};
 use telegraft_ports::Digest;
 use telegraft_proto::{
     internal::{
@@ -21,10 +21,7 @@ use telegraft_server_cluster::{
 };
 use telegraft_server_member::host::state::HostState;
 use telegraft_server_outside::keys::{KeyFile, Keys};
-use telegraft_site::{
-    delivery::{RETRY_MATCH_LEVEL, sets_retry_match},
-    signature::Signature,
-};
+use telegraft_site::{delivery::sets_retry_match, signature::Signature};
 use tokio::task::spawn_blocking;
 
 /// Maximum number of records in one entry. The directory counts all rules for each that it takes.
@@ -138,7 +135,7 @@ pub async fn restore(
     let keys = keys.current();
     let mut restored = RestoredRecords::default();
     let is_own = saved.cluster_id == by.host.member.cluster_id.to_string();
-    let knows_endings = state.level >= RESTORES_LEVEL;
+    let knows_endings = state.supports(ClusterFeature::Tombstones);
     if !knows_endings {
         restored.records = leave_out_revoked(&mut saved, &state, is_own);
     }
@@ -152,7 +149,10 @@ pub async fn restore(
     let projects: Vec<Rule> = saved.rules.extract_if(.., |rule| rule.kind() == RuleKind::Project).collect();
     commands.extend(saved.rules.chunks(BATCH).map(|some| RestoreRecords { rules: some.to_vec(), ..blank() }));
     for project in projects {
-        let own = saved.revisions.iter().filter(|one| one.project == project.name && state.level >= REVISIONS_LEVEL);
+        let own = saved
+            .revisions
+            .iter()
+            .filter(|one| one.project == project.name && state.supports(ClusterFeature::Revisions));
         let revisions = own.cloned().collect();
         commands.push(RestoreRecords { rules: vec![project], revisions, ..blank() });
     }
@@ -183,7 +183,7 @@ pub async fn restore(
 
 /// Has the cluster hold each machine that is created from now on.
 pub async fn hold_new_machines(by: &Requester<'_>) -> Result<(), Refusal> {
-    by.check_level(RESTORES_LEVEL, "copies that hold their new machines").await?;
+    by.require_feature(ClusterFeature::Holds, "copies that hold their new machines").await?;
     by.change_directory(Body::SetHold(SetHold { holds_new_machines: true, holds_all: false })).await.map(drop)
 }
 
@@ -207,7 +207,7 @@ fn leave_out_revoked(saved: &mut ClusterRecords, state: &State, is_own: bool) ->
 /// Takes out of rules what some hosts of a cluster at this feature level may not know. Returns the refused projects.
 fn leave_out_newer(rules: &mut Vec<Rule>, level: u32) -> Vec<RestoredRecord> {
     let mut refused = Vec::new();
-    if level < SENDERS_LEVEL {
+    if !ClusterFeature::WebhookSenders.is_enabled_at(level) {
         // Older hosts would drop a secret's former value, and so have another directory.
         drop_former_values(rules);
         // They would serve the page without its headers, or none of the routes.
@@ -219,10 +219,15 @@ fn leave_out_newer(rules: &mut Vec<Rule>, level: u32) -> Vec<RestoredRecord> {
                 || schemes.any(|scheme| !scheme.is_of_level_11())
         };
         let features = "sign-in, files, a page's headers and the schemes svix, slack and twilio";
-        refused.extend(leave_out_projects(rules, is_newer, features, SENDERS_LEVEL));
+        refused.extend(leave_out_projects(rules, is_newer, features, ClusterFeature::WebhookSenders.level()));
     }
-    if level < RETRY_MATCH_LEVEL {
-        refused.extend(leave_out_projects(rules, sets_retry_match, "routes with `retry_match`", RETRY_MATCH_LEVEL));
+    if !ClusterFeature::RetryMatch.is_enabled_at(level) {
+        refused.extend(leave_out_projects(
+            rules,
+            sets_retry_match,
+            "routes with `retry_match`",
+            ClusterFeature::RetryMatch.level(),
+        ));
     }
     refused
 }
@@ -308,8 +313,8 @@ mod tests {
         let routes = vec![Route { retry_match: "id".to_owned(), ..Route::default() }];
         let current = Some(Deployment { routes, ..Deployment::default() });
         let mut rules = vec![rule_of(&Project { name: "desk".to_owned(), current, ..Project::default() })];
-        assert!(leave_out_newer(&mut rules, RETRY_MATCH_LEVEL).is_empty());
-        assert_eq!(leave_out_newer(&mut rules, SENDERS_LEVEL)[0].result(), Became::Refused);
+        assert!(leave_out_newer(&mut rules, ClusterFeature::RetryMatch.level()).is_empty());
+        assert_eq!(leave_out_newer(&mut rules, ClusterFeature::WebhookSenders.level())[0].result(), Became::Refused);
         assert!(rules.is_empty());
     }
 
@@ -324,10 +329,10 @@ mod tests {
         for newer in [signed("svix"), signed("slack"), signed("twilio"), with_headers] {
             let all = [known.clone(), project(Some(newer.clone()), None), project(None, Some(newer)), rotated.clone()];
             let mut rules = all.to_vec();
-            assert!(leave_out_newer(&mut rules, SENDERS_LEVEL).is_empty());
+            assert!(leave_out_newer(&mut rules, ClusterFeature::WebhookSenders.level()).is_empty());
             assert_eq!(rules, all);
 
-            let refused = leave_out_newer(&mut rules, RESTORES_LEVEL);
+            let refused = leave_out_newer(&mut rules, ClusterFeature::Projects.level());
             let results: Vec<_> = refused.iter().map(|one| (&*one.name, one.result())).collect();
             assert_eq!(results, [("desk of *", Became::Refused); 2]);
             assert_eq!(rules, [known.clone(), secret.clone()]);

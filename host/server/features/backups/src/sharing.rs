@@ -6,7 +6,7 @@ use telegraft_backup::{
     names::{Kept, records_in},
     shared::has_recipe,
 };
-use telegraft_server_cluster::levels::CHUNKS_LEVEL;
+use telegraft_directory::ClusterFeature;
 use telegraft_server_member::host::state::HostState;
 
 use crate::{place::put, state::Backups};
@@ -24,7 +24,7 @@ pub async fn shares(all: &Backups, host: &HostState) -> anyhow::Result<bool> {
         return Ok(false);
     };
     let shares = *all.shares.get_or_try_init(|| Box::pin(decide(location, host))).await?;
-    Ok(shares && host.directory.current().level >= CHUNKS_LEVEL)
+    Ok(shares && host.directory.current().supports(ClusterFeature::ChunkedStates))
 }
 
 async fn decide(location: &Location, host: &HostState) -> anyhow::Result<bool> {

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use telegraft_directory::{DROPS_LEVEL, MAIN_NAME};
+use telegraft_directory::{ClusterFeature, MAIN_NAME};
 use telegraft_machine::{DropStep, FailureCode, Holder, Shipment, Shipped};
 use telegraft_proto::internal::{DropMachine, begin_sealing::Change};
 use telegraft_server_base::refusal::Refusal;
@@ -23,7 +23,9 @@ pub async fn step(machines: Arc<Machines>, from: &Machine, shipment: &Shipment) 
     let who = dropper(from, name).await?;
     let holder = match &who {
         // A leader of an earlier release delivers the call, and gets this code from the receiver.
-        _ if directory.level < DROPS_LEVEL => Err((FailureCode::Unimplemented, TOO_EARLY.to_owned())),
+        _ if !directory.supports(ClusterFeature::MachineDrops) => {
+            Err((FailureCode::Unimplemented, TOO_EARLY.to_owned()))
+        }
         _ if name == MAIN_NAME => Err((FailureCode::PermissionDenied, format!("the machine {name} cannot be dropped"))),
         Err(why) => Err((FailureCode::PermissionDenied, why.clone())),
         Ok(_) => Ok(directory.machine(name).map(|record| Holder { group: record.group, named_us: record.named_us })),

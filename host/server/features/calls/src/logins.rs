@@ -3,7 +3,7 @@
 
 use std::sync::Weak;
 
-use telegraft_directory::{LOGINS_LEVEL, USER_BYTES_MAX, command};
+use telegraft_directory::{ClusterFeature, USER_BYTES_MAX, command};
 use telegraft_machine::Attempt;
 use telegraft_proto::{
     Selector,
@@ -39,7 +39,7 @@ async fn submit(machines: &Weak<Machines>, from: &Machine, user: &[u8]) -> Resul
     let directory = machines.current_directory(deadline).await?;
     let name = name_in(from, &directory)?;
     let project = directory.projects().find(|project| project.machines.iter().any(|own| Selector(own).covers(name)));
-    let Some(project) = project.filter(|_| directory.level >= LOGINS_LEVEL) else {
+    let Some(project) = project.filter(|_| directory.supports(ClusterFeature::Logins)) else {
         return Err(Refusal::bad_call(format!("the machine {name} belongs to no project with sign-in")));
     };
     let time_us = from.host.clock.now_us();

@@ -4,7 +4,7 @@
 use std::sync::Arc;
 
 use telegraft_config::settings::KeysRoute;
-use telegraft_directory::{RESTORES_LEVEL, SENDERS_LEVEL};
+use telegraft_directory::ClusterFeature;
 use telegraft_proto::{
     internal::{ChangeRules, Rule, RuleKind, SecretScheme},
     v1::{self, Destination, NewSecret, Secret},
@@ -72,7 +72,7 @@ pub async fn set_secret(
     let scheme = scheme.map(asked).or_else(|| known?.scheme.clone());
     if let Some(scheme) = &scheme {
         check_scheme(scheme, &value).map_err(Refusal::bad_call)?;
-        by.check_level(RESTORES_LEVEL, "secrets for Basic authentication and OAuth").await?;
+        by.require_feature(ClusterFeature::SecretSchemes, "secrets for Basic authentication and OAuth").await?;
     }
     if destinations.is_empty() && (known.is_some() || !for_routes) {
         let message =
@@ -84,7 +84,7 @@ pub async fn set_secret(
     let keys = keys.fresh().await?;
     let mut rule = keys.seal(rule, &value)?;
     if overlap_s > 0 {
-        by.check_level(SENDERS_LEVEL, "overlaps of secrets").await?;
+        by.require_feature(ClusterFeature::WebhookSenders, "overlaps of secrets").await?;
         // A machine's first secret of its own follows that of its prefix.
         let covering = directory.rules_for_operators(RuleKind::Secret, Some(&rule.machines));
         let before = covering.into_iter().rfind(|one| one.name == rule.name);

@@ -10,7 +10,7 @@ use std::{
 
 use futures::{StreamExt as _, future::OptionFuture, stream::FuturesUnordered};
 use prost::Message as _;
-use telegraft_directory::{CALLS_LEVEL, RESTORES_LEVEL};
+use telegraft_directory::ClusterFeature;
 use telegraft_machine::{
     Attempt, CallChange, CallFilter, MachineReader, Sender, Shipment, Shipped, Slot, Task, origin_id,
 };
@@ -245,7 +245,7 @@ impl Sending {
             && !reader.lacks_room_for_results()
             && lacks_space(host, || group.members()).is_none()
             && clock_off(host, host.clock.now_us()).is_none()
-            && host.directory.current().level >= CALLS_LEVEL
+            && host.directory.current().supports(ClusterFeature::Calls)
     }
 
     async fn carry_out(&self, task: Task) -> Done {
@@ -302,7 +302,7 @@ impl Sending {
 
     async fn ship(&self, shipment: &mut Shipment) -> Result<Shipped, Refusal> {
         shipment.slots = self.filled(shipment.slots.clone()).await?;
-        if self.machine.host.directory.current().level >= RESTORES_LEVEL {
+        if self.machine.host.directory.current().supports(ClusterFeature::CallPeers) {
             shipment.sender = origin_id(&self.machine.origin);
         }
         let machines = self.machines.upgrade().ok_or_else(|| Refusal::new(Cause::Stopping, "this host is stopping"))?;

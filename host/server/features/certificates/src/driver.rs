@@ -9,7 +9,7 @@ use std::{
 use anyhow::{Context as _, Result, anyhow};
 use futures::FutureExt as _;
 use instant_acme::Key;
-use telegraft_directory::{MAIN_GROUP, State};
+use telegraft_directory::{ClusterFeature, MAIN_GROUP, State};
 use telegraft_ports::chain;
 use telegraft_server_base::process::beat;
 use tokio::time::{sleep, timeout};
@@ -21,8 +21,6 @@ use crate::{
     store::{Store, secret, secrets},
 };
 
-/// The feature level from which on every host answers challenges.
-const CHALLENGES_LEVEL: u32 = 12;
 /// Interval at which the records are looked at, and at which an outcome is stored again.
 pub const INTERVAL: Duration = Duration::from_secs(1);
 /// How long an empty cluster waits. `cluster init --from` creates one, and only then marks it as a copy.
@@ -35,7 +33,8 @@ pub fn hindrance(state: &State) -> Option<&'static str> {
     if state.holds_new_machines {
         return Some("this cluster is a copy, and orders none before its release");
     }
-    (state.level < CHALLENGES_LEVEL).then_some("the cluster orders none before all hosts run this version")
+    (!state.supports(ClusterFeature::AcmeChallenges))
+        .then_some("the cluster orders none before all hosts run this version")
 }
 
 /// Runs as long as the host.

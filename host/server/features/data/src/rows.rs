@@ -4,7 +4,7 @@
 use std::time::Instant;
 
 use prost::Message as _;
-use telegraft_directory::{Permission, REPAIR_LEVEL, RESTORES_LEVEL};
+use telegraft_directory::{ClusterFeature, Permission};
 use telegraft_machine::SQL_BYTES_MAX;
 use telegraft_ports::{Digest, cut};
 use telegraft_proto::{
@@ -94,7 +94,7 @@ pub async fn import(machine: &Named, by: &Requester<'_>, mut asked: ImportRows) 
     check_length(&sql)?;
     let ImportRows { machine: name, table, id, from, to, columns, source, allow_orphans, .. } = asked;
     if allow_orphans {
-        by.check_level(RESTORES_LEVEL, "imports of rows with --allow-orphans").await?;
+        by.require_feature(ClusterFeature::OrphanRows, "imports of rows with --allow-orphans").await?;
     }
     let values = SqlValues { values }.encode_to_vec();
     let bytes_max = by.host.settings.requests.payload_bytes_max;
@@ -138,7 +138,7 @@ async fn columns_of(machine: &Named, by: &Requester<'_>, table: &str) -> Result<
 
 async fn check_possible(machine: &Named, by: &Requester<'_>) -> Result<(), Refusal> {
     machine.check_not_halted()?;
-    by.check_level(REPAIR_LEVEL, "`sql --write` and imports of rows").await
+    by.require_feature(ClusterFeature::DataRepair, "`sql --write` and imports of rows").await
 }
 
 async fn submit(machine: &Named, command: Command, deadline: Instant) -> Result<ImportedRows, Refusal> {

@@ -3,7 +3,7 @@
 
 use prost::Message as _;
 use telegraft_deploy::machines_of;
-use telegraft_directory::{DEFERRALS_LEVEL, Permission};
+use telegraft_directory::{ClusterFeature, Permission};
 use telegraft_ports::cut;
 use telegraft_proto::{
     internal::{ReportRevision, directory_command::Body},
@@ -19,7 +19,7 @@ const NAME_BYTES_SHOWN_MAX: usize = 128;
 
 /// Cancels a revision, unless that has been done. Returns it with the steps that it has made.
 pub async fn cancel(machines: &Machines, by: &Requester<'_>, asked: CancelRevision) -> Result<Revision, Refusal> {
-    by.check_level(DEFERRALS_LEVEL, "cancellations of revisions").await?;
+    by.require_feature(ClusterFeature::Deferrals, "cancellations of revisions").await?;
     let revision = current(machines, by, &asked).await?;
     // The revision's rollout ends with it.
     machines_of(&revision).iter().try_for_each(|own| by.permit(Permission::Modules, own))?;

@@ -11,7 +11,7 @@ use futures::{FutureExt as _, StreamExt as _, stream::FuturesUnordered};
 use prost::Message as _;
 use telegraft_deploy::{Change, Observed, Plan, Step, machines_of, owed_machines, plan};
 use telegraft_deployer::{Api, Driver, drive};
-use telegraft_directory::{DEFERRALS_LEVEL, State};
+use telegraft_directory::{ClusterFeature, State};
 use telegraft_ports::cut;
 use telegraft_proto::{
     Selector,
@@ -208,7 +208,7 @@ impl<'a> Run<'a> {
     }
 
     fn can_be_canceled(&self) -> bool {
-        self.by.host.directory.current().level >= DEFERRALS_LEVEL
+        self.by.host.directory.current().supports(ClusterFeature::Deferrals)
     }
 
     async fn fence(&self) -> Result<(), Status> {

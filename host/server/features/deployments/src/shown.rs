@@ -4,7 +4,7 @@ use std::time::{Duration, Instant};
 
 use telegraft_deploy::{differences, machines_left_behind, machines_of, owed_machines, rollback_target, some_of};
 use telegraft_deployer::Observation;
-use telegraft_directory::{REVISIONS_LEVEL, State};
+use telegraft_directory::{ClusterFeature, State};
 use telegraft_ports::cut;
 use telegraft_proto::{
     internal::RuleKind,
@@ -30,7 +30,7 @@ const NAME_BYTES_SHOWN_MAX: usize = 128;
 pub async fn list(machines: &Machines, by: &Requester<'_>, asked: ListRevisions) -> Result<RevisionList, Refusal> {
     let ListRevisions { project, number, known, since } = asked;
     let deadline = by.deadline();
-    by.check_level(REVISIONS_LEVEL, "revisions").await?;
+    by.require_feature(ClusterFeature::Revisions, "revisions").await?;
     machines.current_directory(deadline).await?;
     let has_news = |state: &State| {
         !state.is_running(&project, number) || state.revision(&project, number).is_none_or(|one| one.progress != known)
@@ -76,7 +76,7 @@ pub async fn drift(
     by: &Requester<'_>,
     project: &str,
 ) -> Result<DeployPlan, Refusal> {
-    by.check_level(REVISIONS_LEVEL, "revisions").await?;
+    by.require_feature(ClusterFeature::Revisions, "revisions").await?;
     let state = machines.current_directory(by.deadline()).await?;
     let history = state.revisions(project);
     let newest = history.first().ok_or_else(|| missing("revision", project))?;

@@ -4,7 +4,7 @@
 use prost::Message as _;
 use telegraft_deploy::{Change, Derived, Observed, Plan, derive, draft, machines_of};
 use telegraft_deployer::Observation;
-use telegraft_directory::{DEFERRALS_LEVEL, Permission, REVISIONS_LEVEL, State};
+use telegraft_directory::{ClusterFeature, Permission, State};
 use telegraft_ports::Rejection;
 use telegraft_proto::{
     Selector,
@@ -56,7 +56,7 @@ fn oversized(project: &Project, bytes_max: u64) -> Vec<String> {
 impl Submission<'_> {
     /// Checks the revision that is asked for, and has the directory store it. Returns its plan.
     pub async fn run(self, mut asked: DeployProject) -> Result<DeployPlan, Refusal> {
-        self.by.check_level(REVISIONS_LEVEL, "revisions").await?;
+        self.by.require_feature(ClusterFeature::Revisions, "revisions").await?;
         if asked.values.iter().map(HiddenValue::encoded_len).sum::<usize>() > VALUES_BYTES_MAX {
             let most = VALUES_BYTES_MAX >> 10;
             return Err(Refusal::bad_call(format!(
@@ -64,7 +64,7 @@ impl Submission<'_> {
             )));
         }
         if !asked.defer.is_empty() {
-            self.by.check_level(DEFERRALS_LEVEL, "deferred machines").await?;
+            self.by.require_feature(ClusterFeature::Deferrals, "deferred machines").await?;
         }
         if let Err(obstacle) = block_in_place(|| checks::normalize(&mut asked)) {
             return Ok(stopped_by(obstacle));
@@ -245,7 +245,7 @@ fn out_of_reach(observation: &Observation) -> Plan {
         1 => "this machine does not answer".to_owned(),
         count => format!("{count} machines do not answer"),
     };
-    plan.obstacles.push(if observed.level < DEFERRALS_LEVEL {
+    plan.obstacles.push(if !ClusterFeature::Deferrals.is_enabled_at(observed.level) {
         format!("{subject}. A deployment can leave machines for later (--defer) when all hosts run this version")
     } else {
         format!("{subject}. To change all others now, and the rest when it is back, add --defer {}", to_defer.join(","))

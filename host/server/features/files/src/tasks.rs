@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use prost::Message as _;
+use telegraft_directory::ClusterFeature;
 use telegraft_machine::{FileState, MachineReader, StoredFile};
 use telegraft_ports::{MachineFault, chain};
 use telegraft_proto::internal::{
@@ -10,10 +11,7 @@ use telegraft_proto::internal::{
     change_files::Change, command::Body, file_task::Task,
 };
 use telegraft_server_base::refusal::{Cause, Refusal};
-use telegraft_server_cluster::{
-    levels::FILES_LEVEL,
-    machines::{Machine, Machines, hold::Activity},
-};
+use telegraft_server_cluster::machines::{Machine, Machines, hold::Activity};
 use telegraft_server_member::calling::{
     client::{Call, Failure},
     refusals,
@@ -100,7 +98,10 @@ pub async fn carry_out(
     let host = &machines.shared().host;
     let mut reply = FileTaskReply::default();
     let directory = host.directory.current();
-    let found = machines.of_group(group).zip(directory.machines.get(&group)).filter(|_| directory.level >= FILES_LEVEL);
+    let found = machines
+        .of_group(group)
+        .zip(directory.machines.get(&group))
+        .filter(|_| directory.supports(ClusterFeature::Files));
     let not_ready = || Refusal::new(Cause::NotCaughtUp, "the machine is not ready for files: try again soon");
     match (task.ok_or_else(|| Refusal::bad_call("this host does not know the task"))?, found) {
         (Task::Backups(_), _) => {

@@ -3,7 +3,7 @@
 use std::{collections::BTreeMap, sync::Arc};
 
 use prost::Message as _;
-use telegraft_directory::{Permission, State, does_the_same, prefixes_overlap, unknown_rollout};
+use telegraft_directory::{ClusterFeature, Permission, State, does_the_same, prefixes_overlap, unknown_rollout};
 use telegraft_ports::cut;
 use telegraft_proto::{
     Selector,
@@ -18,7 +18,6 @@ use telegraft_server_cluster::{
         cluster::{self, digest_of, permit_prefix},
         names::{PREFIX_DIGITS_MIN, label},
     },
-    levels::RETURNS_LEVEL,
     requester::Requester,
 };
 
@@ -35,7 +34,7 @@ pub async fn start(worker: &Worker, by: &Requester<'_>, asked: StartRollout) -> 
     let StartRollout { machines, digest, reuse, max_failures, at_once, pause_after_first, returns } = asked;
     permit_prefix(by, &machines).await?;
     if returns {
-        by.check_level(RETURNS_LEVEL, "rollouts that return to a module").await?;
+        by.require_feature(ClusterFeature::ModuleReturns, "rollouts that return to a module").await?;
     }
     if at_once > AT_ONCE.1 {
         return Err(Refusal::bad_call(format!("`at_once` is {at_once}, at most {} are allowed", AT_ONCE.1)));

@@ -15,7 +15,7 @@ use std::{
 use bytes::Bytes;
 use futures::future::OptionFuture;
 use prost::Message as _;
-use telegraft_directory::VOTERS_LEVEL;
+use telegraft_directory::ClusterFeature;
 use telegraft_machine::MachineReader;
 use telegraft_ports::chain;
 use telegraft_proto::internal::{Checkpoint, Command, command::Body};
@@ -30,8 +30,6 @@ use crate::{group::state::GroupState, routing::writes::Writes};
 
 /// Maximum number of the machine's proposals that wait. Further ones are dropped.
 pub const PROPOSALS_MAX: usize = 64;
-/// The feature level from which on all hosts exchange digests.
-const EXCHANGE_LEVEL: u32 = 12;
 /// Maximum number of checkpoints that a host proposes in one interval because their time has come. A checkpoint with its
 /// answers costs as much as four writes that share no batch, so thousands of machines take turns.
 const PER_INTERVAL_MAX: u32 = 100;
@@ -112,7 +110,7 @@ fn facts_of(host: &HostState, group: &GroupState, machine: &MachineReader) -> Fa
         verified: machine.verified_index(),
         agreed: group.digests.agreed(),
         differs_at: group.digests.differs_at(),
-        lacks_digests: lacks_voter || host.directory.current().level < EXCHANGE_LEVEL,
+        lacks_digests: lacks_voter || !host.directory.current().supports(ClusterFeature::DigestExchange),
         is_unsettled: group.status.unsettled().is_some(),
         has_warning: !machine.alarms().is_empty(),
     }
@@ -121,7 +119,10 @@ fn facts_of(host: &HostState, group: &GroupState, machine: &MachineReader) -> Fa
 /// The checkpoint for these voters, as a cluster at the feature level `level` understands it; `None` for a single one.
 fn checkpoint_of(ids: Vec<NodeId>, level: u32) -> Option<Checkpoint> {
     let voters = u32::try_from(ids.len()).unwrap_or(u32::MAX);
-    (voters > 1).then(|| Checkpoint { voters, voter_ids: if level >= VOTERS_LEVEL { ids } else { Vec::new() } })
+    (voters > 1).then(|| Checkpoint {
+        voters,
+        voter_ids: if ClusterFeature::CheckpointVoters.is_enabled_at(level) { ids } else { Vec::new() },
+    })
 }
 
 /// Waits until the machines before this one have proposed their checkpoints, or until it cannot wait: its replicas differ, or
@@ -207,9 +208,12 @@ mod tests {
     #[test]
     fn a_checkpoint_names_its_voters_only_if_all_hosts_understand_that() {
         let named = Checkpoint { voters: 3, voter_ids: vec![1, 2, 4] };
-        assert_eq!(checkpoint_of(vec![1, 2, 4], VOTERS_LEVEL), Some(named));
-        assert_eq!(checkpoint_of(vec![1, 2, 4], VOTERS_LEVEL - 1).unwrap().encode_to_vec(), [8, 3]);
-        assert_eq!(checkpoint_of(vec![1], VOTERS_LEVEL), None);
+        assert_eq!(checkpoint_of(vec![1, 2, 4], ClusterFeature::CheckpointVoters.level()), Some(named));
+        assert_eq!(
+            checkpoint_of(vec![1, 2, 4], ClusterFeature::CheckpointVoters.level() - 1).unwrap().encode_to_vec(),
+            [8, 3]
+        );
+        assert_eq!(checkpoint_of(vec![1], ClusterFeature::CheckpointVoters.level()), None);
     }
 
     #[test]

@@ -11,6 +11,7 @@ use std::{
 };
 
 use telegraft_config::tls::dial::HandshakeError;
+use telegraft_directory::ClusterFeature;
 use telegraft_node::Input;
 use telegraft_proto::internal::{HostState as Standing, RaftFrame, RaftFrames};
 use telegraft_raft::{MessageKind, NodeId};
@@ -54,8 +55,6 @@ const STREAM_LIFE_MIN: Duration = Duration::from_secs(1);
 
 /// Number of failed attempts to open a stream to a peer that has opened its own, at which that is logged.
 const ONE_WAY_ATTEMPTS: u32 = 8;
-/// The feature level from which on hosts accept pauses beyond [`IDLE_HEARTBEAT`].
-const LONG_PAUSES_LEVEL: u32 = 11;
 
 /// Sends Raft messages to one peer.
 pub struct Sender {
@@ -179,7 +178,10 @@ impl Sender {
         let peers = &self.host.peers;
         if !self.peer.allows_pauses() {
             Duration::ZERO
-        } else if is_partner || peers.own_stretch() > 1 || self.host.directory.current().level < LONG_PAUSES_LEVEL {
+        } else if is_partner
+            || peers.own_stretch() > 1
+            || !self.host.directory.current().supports(ClusterFeature::LongHeartbeatPauses)
+        {
             // All hosts must follow a stretch together.
             IDLE_HEARTBEAT
         } else {

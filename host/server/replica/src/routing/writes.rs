@@ -9,7 +9,7 @@ use std::{
 
 use bytes::Bytes;
 use prost::Message as _;
-use telegraft_directory::{CALLS_LEVEL, DIRECTORY_GROUP};
+use telegraft_directory::{ClusterFeature, DIRECTORY_GROUP};
 use telegraft_machine::engine_name;
 use telegraft_node::{Input, WriteOutcome};
 use telegraft_ports::Cause as Rejected;
@@ -37,9 +37,6 @@ use crate::{
     },
     records::entries,
 };
-
-/// The feature level from which on a rollback writes only what differs from its kept state.
-const COMPARING_LEVEL: u32 = 12;
 
 /// Number of entries after which a write with a session expires: half of those for which the machine remembers it. The
 /// other half is the margin for the leader's inbox.
@@ -275,7 +272,7 @@ impl Writes {
         stamp(&mut command, now_us);
         let has_origin = self.group.id != DIRECTORY_GROUP
             && command.body.as_ref().is_some_and(Body::needs_origin)
-            && self.host.directory.current().level >= CALLS_LEVEL;
+            && self.host.directory.current().supports(ClusterFeature::Calls);
         command.origin = if has_origin { self.origin } else { 0 };
         if let Some(Body::Activate(Activate { limits_grow, .. }) | Body::Rollback(Rollback { limits_grow, .. })) =
             &mut command.body
@@ -284,7 +281,7 @@ impl Writes {
             *limits_grow = has_origin;
         }
         if let Some(Body::Rollback(rollback)) = &mut command.body {
-            rollback.compares = self.host.directory.current().level >= COMPARING_LEVEL;
+            rollback.compares = self.host.directory.current().supports(ClusterFeature::ComparingRollback);
         }
         let data = Bytes::from(command.encode_to_vec());
         let span = Span::here("propose");

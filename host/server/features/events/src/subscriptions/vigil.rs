@@ -8,7 +8,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use telegraft_directory::HEALING_LEVEL;
+use telegraft_directory::ClusterFeature;
 use telegraft_server_base::refusal::{Cause, Refusal, ended};
 use telegraft_server_member::peers::liveness::Verdict;
 use telegraft_server_replica::routing::reads::until_linearizable;
@@ -53,7 +53,8 @@ async fn until_confirmed(Stored { host, group, node, polls, .. }: &Stored, deadl
     let during_upgrade = || {
         let hears_all =
             || group.leader() != 0 && group.members().voters.iter().all(|id| host.verdict(*id) == Verdict::Up);
-        (host.directory.current().level < HEALING_LEVEL && hears_all()).then(|| group.positions.commit.get())
+        (!host.directory.current().supports(ClusterFeature::Healing) && hears_all())
+            .then(|| group.positions.commit.get())
     };
     let by_polls = async {
         loop {

@@ -2,9 +2,7 @@
 
 use std::time::Instant;
 
-use telegraft_directory::{
-    DIRECTORY_GROUP, State, WEBHOOK_OPTIONS_LEVEL, lag_us, old_secret, progress_in, request_bytes,
-};
+use telegraft_directory::{ClusterFeature, DIRECTORY_GROUP, State, lag_us, old_secret, progress_in, request_bytes};
 use telegraft_machine::{Position, Subscription};
 use telegraft_proto::{
     Selector,
@@ -107,7 +105,7 @@ pub async fn remove(machines: &Machines, by: &Requester<'_>, name: String) -> Re
 
 /// Refuses what hosts of an earlier release would halt at.
 async fn check_level(machines: &Machines, by: &Requester<'_>) -> Result<(), Refusal> {
-    if machines.current_directory(by.deadline()).await?.level >= WEBHOOK_OPTIONS_LEVEL {
+    if machines.current_directory(by.deadline()).await?.level >= ClusterFeature::WebhookOptions.level() {
         return Ok(());
     }
     let message = "a webhook can be updated or resumed, and have options for the size of its requests, when all hosts of \

@@ -15,7 +15,7 @@ use telegraft_cli_base::{
     operation::Operation,
     streams::stderr_line,
 };
-use telegraft_directory::{MAIN_NAME, RESTORES_LEVEL, records::counts};
+use telegraft_directory::{ClusterFeature, MAIN_NAME, records::counts};
 use telegraft_machine::{BackupInfo, ClusterInfo, ClusterWriter, SavedMachine, Segment};
 use telegraft_proto::{
     Selector,
@@ -90,7 +90,7 @@ pub async fn receive(
     let prefix = Selector(selector).stem();
     let first = first_list(connection, prefix, survivor).await?;
     let (file, records) = if prefix.is_empty() { records::fetch(connection, survivor).await? } else { None }.unzip();
-    let adds_logs = !survivor && machines::standing(connection).await?.feature_level >= RESTORES_LEVEL;
+    let adds_logs = !survivor && machines::standing(connection).await?.feature_level >= ClusterFeature::Holds.level();
     let writer = ClusterWriter::begin(to, file.as_deref(), adds_logs).map_err(not_written)?;
     let bar = ProgressBar::new(0);
     if let Ok(style) = ProgressStyle::with_template("backing up {wide_bar} {pos}/{len} machines, {msg}") {

@@ -13,7 +13,7 @@ use telegraft_cli_base::{
     shown::one_line,
     streams::stderr_line,
 };
-use telegraft_directory::{RESTORES_LEVEL, records};
+use telegraft_directory::{ClusterFeature, records};
 use telegraft_proto::{
     internal::ClusterRecords,
     v1::{RecordsPart, RestoredRecord, RestoredRecords, SaveRecords, records_client::RecordsClient, restored_record},
@@ -76,7 +76,7 @@ pub async fn fetch(connection: &Connection, survivor: bool) -> Result<Option<(By
 ///
 /// Returns the cluster's refusal.
 pub async fn mark_as_copy(connection: &Connection) -> Result<(), Failure> {
-    if machines::standing(connection).await?.feature_level < RESTORES_LEVEL {
+    if machines::standing(connection).await?.feature_level < ClusterFeature::Holds.level() {
         return Ok(());
     }
     let part = RecordsPart { data: records::encode(&ClusterRecords::default()), replace: false, is_copy: true };

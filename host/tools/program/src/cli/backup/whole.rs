@@ -16,7 +16,7 @@ use telegraft_cli_base::{
     signals::StopSignals,
     streams::stderr_line,
 };
-use telegraft_directory::{MAIN_GROUP, MAIN_NAME, RESTORES_LEVEL, records::counts};
+use telegraft_directory::{ClusterFeature, MAIN_GROUP, MAIN_NAME, records::counts};
 use telegraft_proto::{
     Selector,
     internal::ClusterRecords,
@@ -262,7 +262,7 @@ async fn send_last(
     let has_new_main = outcomes.done.iter().any(|(name, _)| name == MAIN_NAME);
     let is_unguarded = last.webhooks.iter().any(records::is_of_prefix)
         && !has_new_main
-        && machines::standing(connection).await?.feature_level < RESTORES_LEVEL
+        && machines::standing(connection).await?.feature_level < ClusterFeature::Holds.level()
         && !main_is_held(connection).await;
     if is_unguarded && options.machines {
         let reason = format!(

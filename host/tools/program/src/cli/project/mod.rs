@@ -38,7 +38,7 @@ use telegraft_deploy::{
     some_of,
 };
 use telegraft_deployer::Files;
-use telegraft_directory::{DEFERRALS_LEVEL, REVISIONS_LEVEL};
+use telegraft_directory::ClusterFeature;
 use telegraft_proto::v1::{DeployProject, GetIdentity};
 
 use self::{
@@ -170,7 +170,7 @@ pub async fn deploy(target: &Target, has_host_flag: bool, args: &DeployArgs, out
     // Before the build, which may take minutes.
     let level = feature_level(&target.connect().await.map_err(advised)?).await.map_err(advised)?;
     check_level(args, level)?;
-    let has_revisions = level >= REVISIONS_LEVEL;
+    let has_revisions = ClusterFeature::Revisions.is_enabled_at(level);
     if args.cancel {
         return cancel::run(&target, &file.name, &flags, output).await.map_err(advised);
     }
@@ -211,10 +211,10 @@ pub async fn deploy(target: &Target, has_host_flag: bool, args: &DeployArgs, out
 /// Refuses the flags that the cluster's feature level lacks. An older host would ignore some of them.
 fn check_level(args: &DeployArgs, level: u32) -> Result<(), Failure> {
     let flags = [
-        ("--status", args.status, REVISIONS_LEVEL),
-        ("--revision", args.revision.is_some(), REVISIONS_LEVEL),
-        ("--defer", !args.defer.is_empty(), DEFERRALS_LEVEL),
-        ("--cancel", args.cancel, DEFERRALS_LEVEL),
+        ("--status", args.status, ClusterFeature::Revisions.level()),
+        ("--revision", args.revision.is_some(), ClusterFeature::Revisions.level()),
+        ("--defer", !args.defer.is_empty(), ClusterFeature::Deferrals.level()),
+        ("--cancel", args.cancel, ClusterFeature::Deferrals.level()),
     ];
     let lacking = flags.into_iter().find(|(_, is_given, needed_level)| *is_given && level < *needed_level);
     lacking.map_or(Ok(()), |(flag, ..)| Err(needs_upgrade(flag)))

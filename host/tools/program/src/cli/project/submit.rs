@@ -16,7 +16,7 @@ use telegraft_cli_base::{
     token,
 };
 use telegraft_deployer::{Api, Direct, Files};
-use telegraft_directory::{RESTORES_LEVEL, REVISIONS_LEVEL};
+use telegraft_directory::ClusterFeature;
 use telegraft_proto::{
     Selector,
     v1::{
@@ -24,7 +24,7 @@ use telegraft_proto::{
         revision_progress::State,
     },
 };
-use telegraft_site::delivery::{RETRY_MATCH_LEVEL, sets_retry_match};
+use telegraft_site::delivery::sets_retry_match;
 use tonic::{Code, Status};
 
 use super::{
@@ -44,10 +44,8 @@ const UNCHANGED: &str = "nothing was changed:\n";
 
 /// The feature level of a cluster. Fails if that has no projects.
 pub async fn feature_level(connection: &Connection) -> Result<u32, Failure> {
-    match machines::standing(connection).await?.feature_level {
-        ..RESTORES_LEVEL => Err(needs_upgrade("a deployment")),
-        level => Ok(level),
-    }
+    let level = machines::standing(connection).await?.feature_level;
+    if ClusterFeature::Projects.is_enabled_at(level) { Ok(level) } else { Err(needs_upgrade("a deployment")) }
 }
 
 /// The failure of something that a cluster's feature level does not allow.
@@ -80,11 +78,11 @@ pub async fn submit(
     // An older host would deploy the routes without this key, and say nothing.
     let deployment = asked.manifest.as_ref().and_then(|manifest| manifest.deployment.as_ref());
     if deployment.is_some_and(sets_retry_match)
-        && machines::standing(revisions.host()).await?.feature_level < RETRY_MATCH_LEVEL
+        && machines::standing(revisions.host()).await?.feature_level < ClusterFeature::RetryMatch.level()
     {
         return Err(needs_upgrade("`retry_match`"));
     }
-    let (plan, is_new, direct) = if feature_level(revisions.host()).await? >= REVISIONS_LEVEL {
+    let (plan, is_new, direct) = if feature_level(revisions.host()).await? >= ClusterFeature::Revisions.level() {
         let kept = revisions.at_rest().await?;
         asked.expected = kept.first().map_or(0, |newest| newest.number);
         asked.id = rand::random::<u64>().max(1);

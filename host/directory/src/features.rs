@@ -1,0 +1,159 @@
+//! Everything that a cluster enables only at a certain *feature level*.
+//!
+//! During a rolling upgrade, hosts of two releases apply the same entries. A host must therefore not use a command, a
+//! field or a rule that its peers do not know. Each host reports the level that it understands, and the cluster's level
+//! rises once all hosts understand a higher one. It never falls.
+
+use crate::state::State;
+
+/// The highest feature level that this version understands.
+///
+/// Raise it once in each release that adds a command, a field or a rule that older versions do not know.
+pub const FEATURE_LEVEL: u32 = 13;
+
+/// A behavior that hosts of an earlier release lack. [`ClusterFeature::level`] lists the features of each level.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum ClusterFeature {
+    /// The directory itself. Lower levels were never released, and had rules that this version lacks.
+    Directory,
+
+    /// A checkpoint names the voters, so that the reports of learners do not count.
+    CheckpointVoters,
+    /// A replaced host leaves a vacancy for its successor.
+    HostVacancies,
+    /// Modules may make outgoing calls and read settings. Machines have the commands, limits and origins that came with
+    /// that.
+    Calls,
+    /// The directory records which voters have a copy of a restored machine.
+    RestoredCopies,
+    /// Backups contain the cluster's records, and these can be restored.
+    RecordBackups,
+    /// A halted machine can be resumed.
+    Resumption,
+    /// Rows can be changed without the module, and roles can have that permission.
+    DataRepair,
+    /// Rollouts, and uploads of modules for a prefix.
+    Rollouts,
+    /// A token can be rotated, and its record says when it was issued.
+    TokenRotation,
+    /// Settings, destinations, secrets, and grants of machines.
+    Rules,
+    /// A machine is sealed before it loses its name.
+    Sealing,
+    /// Templates, and webhooks of prefixes.
+    Templates,
+    /// A webhook can be changed, and has options for the size of its requests.
+    WebhookOptions,
+
+    /// Projects, with their routes and pages.
+    Projects,
+    /// A restored copy holds back its outgoing calls until an operator releases it.
+    Holds,
+    /// The directory remembers removed records, so that restoring an older backup does not revive them.
+    Tombstones,
+    /// Machines know their former names, and with which machines they exchange calls.
+    CallPeers,
+    /// A prefix may use only a share of the directory's room.
+    PrefixQuotas,
+    /// A rollout keeps track of its templates through pauses and rollbacks.
+    RolloutTemplates,
+    /// Secrets for Basic authentication and OAuth.
+    SecretSchemes,
+    /// An import of rows may leave foreign keys unsatisfied.
+    OrphanRows,
+    /// Hosts forward small writes to each other over one shared stream.
+    SharedRelayStream,
+    /// In a large cluster, hosts accept longer pauses between the heartbeats of their peers.
+    LongHeartbeatPauses,
+
+    /// Projects have revisions, which the cluster deploys by itself.
+    Revisions,
+    /// A project's page can have its own HTTP headers.
+    PageHeaders,
+    /// The cluster moves replicas by itself, and a machine's number of replicas can change.
+    Healing,
+    /// Users can sign in.
+    Logins,
+    /// Machines can have uploaded files.
+    Files,
+    /// Modules can drop machines, and roles can have that permission.
+    MachineDrops,
+    /// A secret can keep its former value, routes have further signature schemes, and receipts know their senders.
+    WebhookSenders,
+    /// Snapshots and kept states share chunks. Earlier releases read only whole databases.
+    ChunkedStates,
+    /// An activation can return to an earlier module or expect a certain one, and dry runs have options.
+    ModuleReturns,
+    /// Every host answers the challenges of a certificate authority.
+    AcmeChallenges,
+    /// Hosts exchange digests in their ordinary messages.
+    DigestExchange,
+    /// A rollback writes only what differs from its kept state.
+    ComparingRollback,
+
+    /// A revision can defer machines, lists the steps that it has made, and can be canceled.
+    Deferrals,
+    /// A host repeats a forwarded call at another replica if the call is a read.
+    RepeatedReads,
+    /// Machines follow a route's `retry_match`. Older hosts treat every route as `exact`, and would drop that key.
+    RetryMatch,
+}
+
+impl ClusterFeature {
+    /// The lowest feature level at which a cluster may use the feature.
+    ///
+    /// The level of a released feature never changes, because it decides how stored entries are applied.
+    pub const fn level(self) -> u32 {
+        match self {
+            Self::Directory => 9,
+            Self::CheckpointVoters
+            | Self::HostVacancies
+            | Self::Calls
+            | Self::RestoredCopies
+            | Self::RecordBackups
+            | Self::Resumption
+            | Self::DataRepair
+            | Self::Rollouts
+            | Self::TokenRotation
+            | Self::Rules
+            | Self::Sealing
+            | Self::Templates
+            | Self::WebhookOptions => 10,
+            Self::Projects
+            | Self::Holds
+            | Self::Tombstones
+            | Self::CallPeers
+            | Self::PrefixQuotas
+            | Self::RolloutTemplates
+            | Self::SecretSchemes
+            | Self::OrphanRows
+            | Self::SharedRelayStream
+            | Self::LongHeartbeatPauses => 11,
+            Self::Revisions
+            | Self::PageHeaders
+            | Self::Healing
+            | Self::Logins
+            | Self::Files
+            | Self::MachineDrops
+            | Self::WebhookSenders
+            | Self::ChunkedStates
+            | Self::ModuleReturns
+            | Self::AcmeChallenges
+            | Self::DigestExchange
+            | Self::ComparingRollback => 12,
+            Self::Deferrals | Self::RepeatedReads | Self::RetryMatch => 13,
+        }
+    }
+
+    /// Whether a cluster of this feature level may use the feature.
+    pub const fn is_enabled_at(self, cluster_level: u32) -> bool {
+        cluster_level >= self.level()
+    }
+}
+
+impl State {
+    /// Whether all hosts of the cluster know the feature, so that it may be used.
+    pub fn supports(&self, feature: ClusterFeature) -> bool {
+        feature.is_enabled_at(self.level)
+    }
+}
