@@ -133,7 +133,9 @@ pub use self::{
     crashes::{Failpoint, Stop, entry_being_applied, mark_skipped, set_entry_being_applied},
     modules::catalog::{MODULES_MAX, NAMES_MAX, UPLOADS_MAX},
     open::{check_database, open, open_or_rebuild, open_with},
-    options::{MachineOptions, Surroundings, engine_name, is_first_engine, keep_temporary_files_in, rename_engine},
+    options::{
+        MachineOptions, REMEMBERED, Surroundings, engine_name, is_first_engine, keep_temporary_files_in, rename_engine,
+    },
     read::{
         export::Export,
         live::OutsideWindow,
@@ -191,7 +193,7 @@ pub use self::{
         },
         published::{CallChange, CallListener, ChangeListener, Listener},
         record::ModuleRecord,
-        sessions::{CLIENT_ID_BYTES_MAX, REMEMBERED, REPLY_BYTES_KEPT_MAX},
+        sessions::{CLIENT_ID_BYTES_MAX, REPLY_BYTES_KEPT_MAX},
         settings::{Inherited, Settings, Source as SettingSource},
     },
 };

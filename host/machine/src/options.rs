@@ -16,6 +16,9 @@ use crate::crashes::{Failpoint, Stop};
 /// Version of this crate's results. Raised with every change that could change a result; see [`engine_name`].
 const SETTINGS: u32 = 6;
 
+/// Number of entries after which a session forgets its answer to a request.
+pub const REMEMBERED: u64 = 65_536;
+
 /// Default maximum number of idle connections that a machine keeps open for reads.
 const IDLE_READERS_MAX: usize = 8;
 
@@ -142,7 +145,7 @@ impl Default for MachineOptions {
             stop: None,
             stands_in: None,
             commits_singly_through: 0,
-            session_entries: crate::state::sessions::REMEMBERED,
+            session_entries: REMEMBERED,
             failpoint: None,
         }
     }

@@ -21,12 +21,12 @@ use sha2::{Digest as _, Sha256};
 use telegraft_ports::MachineFault;
 use telegraft_sqlite::{fault, has_settings, is_without_rowid, quote, stored_files};
 
-use crate::state::{
-    schema::{
+use crate::{
+    options::REMEMBERED,
+    state::schema::{
         Meta, has_call_tables, has_fence_table, has_live_tables, has_marks_table, has_peer_tables, has_receipts_table,
         has_rollouts_table,
     },
-    sessions::REMEMBERED,
 };
 
 /// Computes the state digest, in hexadecimal. Must run in a read transaction.

@@ -30,8 +30,7 @@ use telegraft_raft::{
 };
 use telegraft_sqlite::{REBUILD, fault};
 
-/// Number of entries after which an answer is forgotten.
-pub const REMEMBERED: u64 = 65_536;
+use crate::options::REMEMBERED;
 
 /// Maximum bytes of a reply that is kept. Of a longer reply, only the fact that it was given is kept.
 pub const REPLY_BYTES_KEPT_MAX: usize = 64 << 10;
