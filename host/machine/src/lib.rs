@@ -162,7 +162,7 @@ pub use self::{
         arrival::has_arrived_intact,
         backup::{
             BackupFile, BackupInfo, BackupLine, BackupState, BadBackup, Label, back_up, back_up_images, back_up_marked,
-            found, inspect as inspect_backup, mark_unreleased, read_backup,
+            found, inspect as inspect_backup, mark_unreleased, module_entry, read_backup,
         },
         check::CheckedPart,
         cluster_backup::{
@@ -177,10 +177,10 @@ pub use self::{
         attempts::ALARM_ATTEMPTS_MAX,
         calls::{
             CALLS_MAX, CallTotals,
-            ledger::{Exchanges, Ledger},
+            ledger::{Exchanges, Fact, Ledger, LedgerSnapshot},
             list::CallFilter,
             peers::{origin_beside, origin_id},
-            pending::{DROP_METHOD, IDEMPOTENCY_KEY},
+            pending::{DROP_METHOD, IDEMPOTENCY_KEY, is_drop, stream_of},
             routes::Route,
         },
         detail::{Detail as HistoryDetail, Part as HistoryPart},

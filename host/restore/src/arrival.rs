@@ -3,13 +3,16 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use telegraft_directory::MAIN_NAME;
-use telegraft_machine::{
-    Exchanges, origin_id,
-    trial::{Disagreement, Moment, Party, Timeline},
-};
+use telegraft_machine::{Exchanges, origin_id};
 use telegraft_proto::v1::MachineInfo;
 
-use crate::{moment::running, plan::Plan, scheduled::INTERIM_SUFFIX};
+use crate::{
+    consistent_cut::{Disagreement, Moment, Party},
+    moment::running,
+    plan::Plan,
+    scheduled::INTERIM_SUFFIX,
+    timeline::Timeline,
+};
 
 /// A running machine's name, whether it is held, and the calls that it has exchanged.
 pub type Told = (String, bool, Exchanges);

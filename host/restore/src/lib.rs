@@ -8,13 +8,14 @@
 //! | [`plan`], [`records`] | the machines and the records that a restore begins with |
 //! | [`arrival`] | the machines that the receiving cluster keeps, and whether they fit the restored ones |
 //! | [`projects`] | whether a project's page and routes belong to the active modules |
-//! | [`moment`] | the state at which machines agree about the calls between them |
-//! | [`replay`], [`scratch`] | the state at a point, and its temporary files |
+//! | [`timeline`], [`consistent_cut`], [`moment`] | the states at which machines agree about the calls between them |
+//! | [`roll_forward`], [`replay`], [`scratch`] | the state at a point, and its temporary files |
 
 #![forbid(unsafe_code)]
 
 pub mod arrival;
 pub mod compression;
+pub mod consistent_cut;
 pub mod contents;
 pub mod error;
 pub mod file;
@@ -24,6 +25,8 @@ pub mod points;
 pub mod projects;
 pub mod records;
 pub mod replay;
+pub mod roll_forward;
 pub mod scheduled;
 pub mod scratch;
 pub mod stream;
+pub mod timeline;

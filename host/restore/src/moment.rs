@@ -4,19 +4,18 @@ use std::{collections::BTreeMap, time::SystemTime};
 
 use futures::{StreamExt as _, stream};
 use telegraft_backup::Content;
-use telegraft_machine::{
-    Ledger, inspect_backup, origin_beside, origin_id, read_backup,
-    trial::{Disagreement, Discord, Moment, Party, Timeline},
-};
+use telegraft_machine::{Ledger, inspect_backup, origin_beside, origin_id, read_backup};
 use telegraft_wasm::Compiler;
 
 use crate::{
+    consistent_cut::{Disagreement, Discord, Moment, Party},
     error::{Error, unusable},
     file::Backup,
     plan::{Plan, Planned, Source},
     points::micros,
     replay,
     scratch::scratch,
+    timeline::Timeline,
 };
 
 /// Number of machines that are replayed at a time. Each needs space for a copy of its data.

@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use futures::{StreamExt as _, TryStreamExt as _, stream};
 use serde_json::Value;
 use telegraft_directory::MAIN_NAME;
-use telegraft_machine::{SavedMachine, trial::Timeline};
+use telegraft_machine::SavedMachine;
 use telegraft_ports::input;
 use telegraft_proto::internal::{ClusterRecords, Tenure};
 
@@ -17,6 +17,7 @@ use crate::{
     points::{ARCHIVE_LAG_US, Past, Point, time},
     replay::Replay,
     scheduled::{Folder, LISTED_AT_ONCE},
+    timeline::Timeline,
 };
 
 /// Number of replicas of a restored machine, unless the backup or the user names one. `main` gets more by itself.

@@ -8,10 +8,7 @@ use telegraft_backup::{
     names::{Archived, Kept, archive_in, end_of},
     shared::{open_backup, read_module},
 };
-use telegraft_machine::{
-    BadBackup, SavedMachine, Segment, engine_name, inspect_backup, origin_id, read_backup,
-    trial::{RollForward, Unconfirmed},
-};
+use telegraft_machine::{BadBackup, SavedMachine, Segment, engine_name, inspect_backup, origin_id, read_backup};
 use telegraft_ports::chain;
 use telegraft_raft::Index;
 use telegraft_wasm::Compiler;
@@ -21,6 +18,7 @@ use crate::{
     error::Error,
     file::Backup,
     points::{ARCHIVE_LAG_US, Past, Point, micros},
+    roll_forward::{RollForward, Unconfirmed},
 };
 
 /// What a replay tells its caller.

@@ -8,12 +8,11 @@ use std::{
 };
 
 use telegraft_backup::Content;
-use telegraft_machine::trial::RollForward;
 use telegraft_ports::chain;
 use tempfile::TempDir;
 use tokio::task::spawn_blocking;
 
-use crate::{error::Error, file::Backup};
+use crate::{error::Error, file::Backup, roll_forward::RollForward};
 
 /// Bytes that are written at a time.
 const BUFFER_BYTES: usize = 256 << 10;

@@ -473,8 +473,9 @@ fn is_known(name: &str) -> bool {
     is_a_state(name) || module_of(name).is_some()
 }
 
-/// The name of a module's entry.
-pub(crate) fn module_entry(digest: &Digest) -> String {
+/// The name of a module's entry in a backup, which is also its path in the folder of an unpacked backup.
+#[must_use]
+pub fn module_entry(digest: &Digest) -> String {
     format!("{MODULES}{digest}.wasm")
 }
 

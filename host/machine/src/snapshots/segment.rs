@@ -206,7 +206,8 @@ impl Segment {
 
     /// The digest of the command of an entry, or of the one before the first. Commands have a time and random bytes, so it
     /// tells apart two logs that continue from the same state.
-    pub(crate) fn digest_at(&self, index: Index) -> Option<Digest> {
+    #[must_use]
+    pub fn digest_at(&self, index: Index) -> Option<Digest> {
         match index.checked_sub(self.first) {
             Some(at) => self.commands.get(at as usize).map(|command| Digest::of(command)),
             None => self.previous.filter(|_| index + 1 == self.first),
@@ -214,7 +215,8 @@ impl Segment {
     }
 
     /// The newest of these entries that may change the effect digest.
-    pub(crate) fn last_with_effects(&self, among: RangeInclusive<Index>) -> Option<Index> {
+    #[must_use]
+    pub fn last_with_effects(&self, among: RangeInclusive<Index>) -> Option<Index> {
         among.rev().find(|index| {
             let command = index.checked_sub(self.first).and_then(|at| self.commands.get(at as usize));
             let body = command.and_then(|command| decoded(command).body);
@@ -223,13 +225,14 @@ impl Segment {
     }
 
     /// The entries, for a machine, to which terms mean nothing.
-    pub(crate) fn entries(&self) -> impl Iterator<Item = Entry> {
+    pub fn entries(&self) -> impl Iterator<Item = Entry> {
         let entry = |(index, data)| Entry { term: 1, index, kind: EntryKind::Normal, data };
         self.indexes().zip(self.commands.iter().cloned()).map(entry)
     }
 
     /// The modules that the entries add.
-    pub(crate) fn modules(&self) -> &[Bytes] {
+    #[must_use]
+    pub fn modules(&self) -> &[Bytes] {
         &self.modules
     }
 

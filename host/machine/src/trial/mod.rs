@@ -11,8 +11,7 @@
 //! - [`Trial::explain`]: one entry, applied again to such a state, with a trace.
 //! - [`Trial::salvage`]: a backup with the whole log, also the entries that are not known to be committed.
 //! - [`Trial::shrink`]: a copy without free space, which follows the log and then replaces the live database.
-//! - [`RollForward`]: an older state from a backup and the archived log, without a live machine.
-//! - [`Moment`]: the states of several such machines that belong together.
+//! - [`OfflineMachine`]: a machine on an unpacked backup, without a live machine. Restores replay logs on it.
 //! - [`SqliteImport`]: a new machine from an ordinary SQLite file, also without one.
 //!
 //! Apart from that replacement, the live machine is only read. A [`copy`] takes only the space of what the trial changes.
@@ -28,18 +27,16 @@ mod copy;
 mod dry_run;
 mod edited;
 mod explain;
-mod forward;
 mod import;
 mod live_check;
 mod migration_size;
-mod moment;
+mod offline;
 mod past;
 mod rehearse;
 mod replay;
 mod schema_changes;
 mod setup;
 mod shrink;
-mod timeline;
 mod window;
 
 pub use telegraft_sqlite::Demand;
@@ -48,14 +45,13 @@ pub use self::{
     candidate::{Activation, Candidate},
     dry_run::{DryRun, dry_run_on_empty},
     explain::Explained,
-    forward::{RollForward, Stopped, Unconfirmed},
     import::{ImportError, ImportProblem, ImportReport, Remedy, SqliteImport, TakenSchema},
     live_check::{LiveCheck, Stale},
-    moment::{Disagreement, Discord, Moment, Party},
+    offline::OfflineMachine,
+    past::ENTRIES_PER_TRANSACTION,
     rehearse::{Rehearsal, RehearsalEvent, RehearsalStage},
     replay::{Answer, Difference, ReplayCost},
     schema_changes::{Change, SchemaChange},
     setup::{Stop, Trial, TrialError, TrialFolder},
     shrink::{Replaced, Shrunk, file_bytes},
-    timeline::Timeline,
 };

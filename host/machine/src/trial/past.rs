@@ -25,7 +25,7 @@ use crate::{
 };
 
 /// Entries per transaction while the state is rebuilt.
-pub(super) const ENTRIES_PER_TRANSACTION: u64 = 1_024;
+pub const ENTRIES_PER_TRANSACTION: u64 = 1_024;
 /// Maximum number of attempts to rebuild a state while the log is being compacted.
 const ATTEMPTS_MAX: usize = 5;
 

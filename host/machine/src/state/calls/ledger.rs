@@ -1,18 +1,21 @@
 //! [`Ledger`]: how far a machine's streams have come, in both directions. The ledgers of several machines show whether their states
 //! belong to one moment.
 
-use std::collections::BTreeMap;
+use std::{collections::BTreeMap, path::Path};
 
 use rusqlite::Connection;
 use serde::{Deserialize, Serialize};
 use telegraft_ports::MachineFault;
+use telegraft_proto::v1::OutgoingCall;
+use telegraft_raft::Index;
+use telegraft_sqlite::Database;
 
-use super::{Calls, number};
-use crate::state::schema::{has_call_tables, sql};
+use super::{Calls, number, pending::stream_of};
+use crate::state::schema::{DATABASE_FILE, has_call_tables, read_meta, sql};
 
 /// A number that a machine knows. The first field is a stream.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub(crate) enum Fact {
+pub enum Fact {
     /// Its newest call.
     Made,
     /// 1 if it notes who answers its calls, as it does from feature level 11 on.
@@ -106,21 +109,25 @@ impl Ledger {
         Ok(ledger)
     }
 
-    pub(crate) fn get(&self, fact: Fact) -> u64 {
+    /// The value of a fact; 0 if the ledger lacks it.
+    #[must_use]
+    pub fn get(&self, fact: Fact) -> u64 {
         self.0.get(&fact).copied().unwrap_or(0)
     }
 
-    /// Returns the value before.
-    pub(crate) fn set(&mut self, fact: Fact, value: u64) -> u64 {
+    /// Sets a fact, and returns its previous value.
+    pub fn set(&mut self, fact: Fact, value: u64) -> u64 {
         if value == 0 { self.0.remove(&fact) } else { self.0.insert(fact, value) }.unwrap_or(0)
     }
 
-    pub(crate) fn facts(&self) -> impl Iterator<Item = (Fact, u64)> {
+    /// All facts whose value is not 0, with their values.
+    pub fn facts(&self) -> impl Iterator<Item = (Fact, u64)> {
         self.0.iter().map(|(fact, value)| (*fact, *value))
     }
 
     /// Whether any machine is known to have answered calls of a stream.
-    pub(crate) fn has_answers(&self, stream: u64) -> bool {
+    #[must_use]
+    pub fn has_answers(&self, stream: u64) -> bool {
         self.0.range(Fact::Answered(stream, 0)..=Fact::Answered(stream, u64::MAX)).next().is_some()
     }
 
@@ -128,6 +135,44 @@ impl Ledger {
     #[must_use]
     pub fn is_empty(&self) -> bool {
         !self.facts().any(|(fact, _)| matches!(fact, Fact::Route(_) | Fact::Received(_)))
+    }
+}
+
+/// A machine's ledger at one index, with what a restore needs to follow the ledger through later entries.
+#[derive(Debug)]
+pub struct LedgerSnapshot {
+    /// The machine's applied index.
+    pub index: Index,
+    /// The machine's time, in microseconds since the Unix epoch.
+    pub time_us: u64,
+    /// The ledger at that index.
+    pub ledger: Ledger,
+    /// The pending calls to other machines, in the order of their numbers and without their bodies.
+    pub pending_calls: Vec<OutgoingCall>,
+}
+
+impl LedgerSnapshot {
+    /// Reads the state in the folder of an unpacked backup.
+    ///
+    /// # Errors
+    ///
+    /// If the state cannot be read.
+    pub fn read_folder(folder: &Path) -> Result<Self, MachineFault> {
+        let database = Database::open_reader(&folder.join(DATABASE_FILE))?;
+        let snapshot = Self::read(database.host())?;
+        database.close().map(|()| snapshot)
+    }
+
+    pub(crate) fn read(conn: &Connection) -> Result<Self, MachineFault> {
+        let meta = read_meta(conn)?;
+        let ledger = Ledger::read(conn)?;
+        let mut pending_calls = Vec::new();
+        Calls::read(conn)?.each_head(conn, |call| {
+            if stream_of(call).is_some() {
+                pending_calls.push(call.clone());
+            }
+        })?;
+        Ok(Self { index: meta.applied, time_us: meta.time_us, ledger, pending_calls })
     }
 }
 

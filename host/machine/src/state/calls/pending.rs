@@ -16,12 +16,15 @@ pub const IDEMPOTENCY_KEY: &str = "idempotency-key";
 /// The method of a call that drops its receiver. No module gets it.
 pub const DROP_METHOD: &str = "telegraft.v1.Machines/Drop";
 
-pub(crate) fn is_drop(call: &OutgoingCall) -> bool {
+/// Whether this call drops the machine that receives it.
+#[must_use]
+pub fn is_drop(call: &OutgoingCall) -> bool {
     matches!(&call.target, Some(Target::Write(write)) if write.method == DROP_METHOD)
 }
 
 /// The stream of a call of a machine; `None` for an HTTP call.
-pub(crate) fn stream_of(call: &OutgoingCall) -> Option<u64> {
+#[must_use]
+pub fn stream_of(call: &OutgoingCall) -> Option<u64> {
     match &call.target {
         Some(Target::Write(write)) => Some(write.stream),
         _ => None,

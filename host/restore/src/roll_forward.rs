@@ -12,30 +12,20 @@ use std::{
     sync::{Arc, mpsc},
 };
 
+use telegraft_machine::{
+    BackupInfo, Label, MachineOptions, Segment, back_up_marked, engine_name, module_entry,
+    trial::{ENTRIES_PER_TRANSACTION, OfflineMachine},
+};
 use telegraft_ports::{Digest, Machine as _, MachineFault, ModuleStore, WaitsFor};
 use telegraft_raft::{Entry, Index};
-use telegraft_sqlite::{fault, files::file_fault};
-use telegraft_states::{Effort, Plain};
+use telegraft_sqlite::files::file_fault;
 use telegraft_wasm::Compiler;
 
-use super::{candidate::why_halted, copy::open_unsynced, past::ENTRIES_PER_TRANSACTION, timeline::Timeline};
-use crate::{
-    agree::checkpoints,
-    apply::machine::SqliteMachine,
-    options::{MachineOptions, engine_name},
-    read::reader::MachineReader,
-    snapshots::{
-        backup::{BackupInfo, Label, back_up_marked, module_entry},
-        images::Images,
-        segment::Segment,
-    },
-    state::{kept_files, schema::DATABASE_FILE},
-};
+use crate::timeline::Timeline;
 
 /// A machine that continues from a backup.
 pub struct RollForward {
-    machine: SqliteMachine,
-    reader: MachineReader,
+    machine: OfflineMachine,
     /// The folder of the machine's database.
     folder: PathBuf,
     progress: Progress,
@@ -94,7 +84,7 @@ impl ModuleStore for Unpacked {
 }
 
 impl RollForward {
-    /// Opens a backup that [`read_backup`](crate::read_backup) has unpacked in `folder`.
+    /// Opens a backup that [`read_backup`](telegraft_machine::read_backup) has unpacked in `folder`.
     ///
     /// # Errors
     ///
@@ -110,17 +100,17 @@ impl RollForward {
     fn open_as(engine: String, folder: PathBuf, progress: Progress) -> Result<Self, MachineFault> {
         let modules = Arc::new(Unpacked(progress.unpacked.clone()));
         let options = MachineOptions { engine, modules: Some(modules), ..MachineOptions::default() };
-        let (machine, reader) = open_unsynced(&progress.compiler, &folder, options)?;
-        Ok(Self { machine, reader, folder, progress, timeline: None })
+        let machine = OfflineMachine::open(&progress.compiler, &folder, options)?;
+        Ok(Self { machine, folder, progress, timeline: None })
     }
 
-    /// Notes from now on what each entry does to the calls between machines. `origin` is the machine's [id](crate::origin_id).
+    /// Notes from now on what each entry does to the calls between machines. `origin` is the machine's [id](telegraft_machine::origin_id).
     ///
     /// # Errors
     ///
     /// If the state cannot be read.
     pub fn follow_calls(&mut self, origin: u64) -> Result<(), MachineFault> {
-        self.timeline = Some(Timeline::of_state(self.machine.core().conn()?, origin)?);
+        self.timeline = Some(Timeline::from_snapshot(self.machine.ledger_snapshot()?, origin));
         Ok(())
     }
 
@@ -135,24 +125,20 @@ impl RollForward {
     ///
     /// If the state cannot be copied.
     pub fn copy_to(&self, folder: &Path) -> Result<Self, MachineFault> {
-        let Images { database, kept, .. } = Images::pinned(&self.reader)?;
-        let kept = kept.into_iter().filter_map(|(at, image)| Some((kept_files::path(folder, at), image?)));
-        for (path, image) in kept.chain([(folder.join(DATABASE_FILE), database)]) {
-            Plain::write(&*image, &path, &mut Effort::at_once())?;
-        }
-        Self::open_as(self.engine().to_owned(), folder.to_owned(), self.progress.clone())
+        self.machine.copy_state_to(folder)?;
+        Self::open_as(self.machine.engine().to_owned(), folder.to_owned(), self.progress.clone())
     }
 
     /// The newest applied entry.
     #[must_use]
     pub fn index(&self) -> Index {
-        self.machine.applied_index()
+        self.machine.writer.applied_index()
     }
 
     /// The machine's time, in microseconds since the Unix epoch.
     #[must_use]
     pub fn time_us(&self) -> u64 {
-        self.reader.time_us()
+        self.machine.reader.time_us()
     }
 
     /// The newest index at which the effects are known to be those of the hosts: that of the backup, or of a checkpoint.
@@ -167,11 +153,6 @@ impl RollForward {
         self.progress.unconfirmed.as_ref()
     }
 
-    /// The name under which the machine is open.
-    fn engine(&self) -> &str {
-        &self.reader.options().engine
-    }
-
     /// Applies the new entries of a segment, up to and including `through`. Reports the index after each transaction.
     ///
     /// # Errors
@@ -183,8 +164,8 @@ impl RollForward {
         for entries in entries.chunks(ENTRIES_PER_TRANSACTION as usize) {
             while !self.apply_some(segment, entries).map_err(|why| self.progress.failed(why))? {
                 let engine = self.needed_engine().ok_or_else(|| self.halted())?;
-                let Self { machine, reader, folder, progress, timeline } = self;
-                drop((machine, reader));
+                let Self { machine, folder, progress, timeline } = self;
+                drop(machine);
                 self = Self {
                     timeline,
                     ..Self::open_as(engine, folder, progress.clone()).map_err(|why| progress.failed(why))?
@@ -217,44 +198,44 @@ impl RollForward {
         let first = self.index() + 1;
         let (tell, told) = mpsc::channel();
         if self.timeline.is_some() {
-            self.reader.listen_to_calls(Some(Box::new(move |changes| drop(tell.send(changes)))));
+            self.machine.reader.listen_to_calls(Some(Box::new(move |changes| drop(tell.send(changes)))));
         }
-        let outcomes = self.machine.apply(entries)?;
+        let outcomes = self.machine.writer.apply(entries)?;
         if let Some(timeline) = &mut self.timeline {
             let applied = entries.iter().zip(&outcomes).filter(|(entry, _)| entry.index >= first);
             timeline.observe(applied, told.try_iter().flatten());
         }
-        self.machine.take_proposals();
-        if self.engine() != engine_name()
+        self.machine.writer.take_proposals();
+        if self.machine.engine() != engine_name()
             && let Some(last) = segment.last_with_effects(first..=self.index())
         {
-            self.progress.unconfirmed = Some(Unconfirmed { engine: self.engine().to_owned(), last });
+            self.progress.unconfirmed = Some(Unconfirmed { engine: self.machine.engine().to_owned(), last });
         }
-        let confirmed = self.progress.confirmed.max(self.reader.verified_index());
+        let confirmed = self.progress.confirmed.max(self.machine.reader.verified_index());
         self.progress.confirmed = confirmed;
         self.progress.unconfirmed.take_if(|entries| entries.last <= confirmed);
-        Ok(outcomes.len() == entries.len() && self.machine.halted().is_none())
+        Ok(outcomes.len() == entries.len() && self.machine.writer.halted().is_none())
     }
 
     /// The engine for which the machine has halted; `None` if it has halted for another reason.
     fn needed_engine(&self) -> Option<String> {
-        let engine = match self.machine.waits_for()? {
+        let engine = match self.machine.writer.waits_for()? {
             WaitsFor::Named(engine) => engine,
-            _ => self.reader.active()?.record.engine.clone(),
+            _ => self.machine.reader.active()?.record.engine.clone(),
         };
-        (engine != self.engine()).then_some(engine)
+        (engine != self.machine.engine()).then_some(engine)
     }
 
     fn halted(&self) -> Stopped {
         // The machine's own reason tells the operator to remove the data of hosts.
-        if matches!(self.machine.core().conn().and_then(checkpoints::halted), Ok(Some(_))) {
+        if self.machine.is_halted_by_checkpoint() {
             let index = self.index();
             return self.progress.differs(&format!(
                 "a checkpoint before entry {index} does not confirm the replayed state: no majority of the replicas had its effects"
             ));
         }
         let next = self.index() + 1;
-        let why = why_halted(&self.machine);
+        let why = self.machine.halt_reason();
         self.progress.failed(MachineFault::new(format!("a copy of the machine halts before entry {next}: {why}")))
     }
 
@@ -266,7 +247,7 @@ impl RollForward {
     /// If they differ.
     pub fn compare_with(&self, backup: &BackupInfo) -> Result<bool, Stopped> {
         let Some(recorded) = backup.state.as_ref().filter(|_| backup.index == self.index()) else { return Ok(false) };
-        if recorded.effect_digest == Digest(self.machine.core().committed().meta.effects).to_string() {
+        if recorded.effect_digest == self.machine.effect_digest().to_string() {
             return Ok(true);
         }
         let index = backup.index;
@@ -279,13 +260,12 @@ impl RollForward {
     ///
     /// If the state cannot be copied, or the backup cannot be written.
     pub fn finish(self, index: Index, to: impl Write) -> Result<BackupInfo, MachineFault> {
-        let raise = "UPDATE _telegraft_meta SET applied = ?1 WHERE applied < ?1";
-        self.machine.core().conn()?.execute(raise, [index as i64]).map_err(|e| fault("cannot raise the index", e))?;
+        self.machine.raise_applied_index(index)?;
         let copy = self.folder.join("copy");
         fs::create_dir(&copy).map_err(|e| file_fault("make the folder", &copy, e))?;
         let BackupInfo { cluster, machine, origin, held, .. } = &self.progress.backup;
         let label = Label { cluster, machine, origin, possibly_old: false, held: *held };
-        back_up_marked(&self.reader, (&copy, 0), label, to, &|| false)
+        back_up_marked(&self.machine.reader, (&copy, 0), label, to, &|| false)
     }
 }
 

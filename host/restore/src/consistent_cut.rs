@@ -9,11 +9,9 @@ use std::{
     ops::RangeInclusive,
 };
 
-use super::timeline::Timeline;
-use crate::state::calls::{
-    ledger::{Fact, Ledger},
-    peers::origin_beside,
-};
+use telegraft_machine::{Fact, Ledger, origin_beside};
+
+use crate::timeline::Timeline;
 
 /// How much older than the end of a machine's timeline an entry may be that is only guessed to depend on that machine, in
 /// microseconds. An older one concerns a predecessor, and the cluster has run with it.
@@ -24,7 +22,7 @@ const GUESSED_AGE_MAX_US: u64 = 60_000_000;
 pub struct Party {
     /// Its name.
     pub name: String,
-    /// The [origins](crate::origin_id) by which other machines may know it; its own first. An earlier party has precedence.
+    /// The [origins](telegraft_machine::origin_id) by which other machines may know it; its own first. An earlier party has precedence.
     pub origins: Vec<u64>,
     /// Its calls.
     pub timeline: Timeline,

@@ -6,25 +6,13 @@ use std::{
 };
 
 use prost::Message as _;
-use rusqlite::Connection;
+use telegraft_machine::{CallChange, Fact, Ledger, LedgerSnapshot, is_drop, origin_beside, stream_of};
 use telegraft_ports::{Cause, MachineFault, Outcome};
 use telegraft_proto::{
     internal::{Command, Delivery, EndedCall, command::Body},
     v1::{CallResult, OutgoingCall},
 };
 use telegraft_raft::{Entry, Index};
-use telegraft_sqlite::Database;
-
-use crate::state::{
-    calls::{
-        Calls,
-        ledger::{Fact, Ledger},
-        peers::origin_beside,
-        pending::{is_drop, stream_of},
-    },
-    published::CallChange,
-    schema::{DATABASE_FILE, read_meta},
-};
 
 /// Maximum number of changes that can be undone. They take about 100 MB, and a call makes up to five.
 const CHANGES_MAX: usize = 2_000_000;
@@ -41,13 +29,13 @@ struct Change {
 /// The calls between one machine and others, over a range of its log.
 #[derive(Debug, Default)]
 pub struct Timeline {
-    pub(super) ledger: Ledger,
+    pub(crate) ledger: Ledger,
     /// The entry after which the ledger holds.
     index: Index,
     /// No entry after that one is older than this, in microseconds since the Unix epoch.
-    pub(super) time_us: u64,
+    pub(crate) time_us: u64,
     /// The machine's time in the state with which the range begins.
-    pub(super) began_us: u64,
+    pub(crate) began_us: u64,
     origin: u64,
     /// The changes after the entry `first`, the oldest first.
     changes: VecDeque<Change>,
@@ -58,9 +46,9 @@ pub struct Timeline {
     /// The drops among them. Their results are no answers of a receiver.
     drops: BTreeSet<u64>,
     /// The name that each of its streams calls, as far as it had pending calls.
-    pub(super) called: BTreeMap<u64, String>,
+    pub(crate) called: BTreeMap<u64, String>,
     /// The name of the machine that sends a stream to it, where the entries have no origin.
-    pub(super) callers: BTreeMap<u64, String>,
+    pub(crate) callers: BTreeMap<u64, String>,
 }
 
 impl Timeline {
@@ -76,18 +64,17 @@ impl Timeline {
     ///
     /// If the state cannot be read.
     pub fn of_folder(folder: &Path) -> Result<Self, MachineFault> {
-        let database = Database::open_reader(&folder.join(DATABASE_FILE))?;
-        let timeline = Self::of_state(database.host(), 0)?;
-        database.close().map(|()| timeline)
+        Ok(Self::from_snapshot(LedgerSnapshot::read_folder(folder)?, 0))
     }
 
-    pub(super) fn of_state(conn: &Connection, origin: u64) -> Result<Self, MachineFault> {
-        let meta = read_meta(conn)?;
-        let index = meta.applied;
-        let first = meta.applied;
-        let mut timeline = Self { index, first, origin, ..Self::of_ledger(Ledger::read(conn)?, meta.time_us) };
-        Calls::read(conn)?.each_head(conn, |call| timeline.add(call))?;
-        Ok(timeline)
+    /// A timeline that begins at `snapshot`. `origin` is the machine's own.
+    pub(crate) fn from_snapshot(snapshot: LedgerSnapshot, origin: u64) -> Self {
+        let LedgerSnapshot { index, time_us, ledger, pending_calls } = snapshot;
+        let mut timeline = Self { index, first: index, origin, ..Self::of_ledger(ledger, time_us) };
+        for call in &pending_calls {
+            timeline.add(call);
+        }
+        timeline
     }
 
     /// A copy that stands where this one does, and cannot go back.
@@ -115,7 +102,7 @@ impl Timeline {
     }
 
     /// Takes the next entries with their outcomes, and what the machine has told of them.
-    pub(super) fn observe<'e>(
+    pub(crate) fn observe<'e>(
         &mut self,
         entries: impl Iterator<Item = (&'e Entry, &'e Outcome)>,
         told: impl Iterator<Item = (Index, CallChange)>,
@@ -211,7 +198,7 @@ impl Timeline {
 
     /// Goes back to the newest state in which a fact is at most `allowed`, unless that is outside of the range, or would undo an entry
     /// from before `since_us`. Returns whether it has.
-    pub(super) fn go_back(&mut self, fact: Fact, allowed: u64, since_us: u64) -> bool {
+    pub(crate) fn go_back(&mut self, fact: Fact, allowed: u64, since_us: u64) -> bool {
         let found = self.changes.iter().rev().find(|change| change.fact == fact && change.before <= allowed);
         let Some(&Change { index, time_us, .. }) =
             found.filter(|one| one.index > self.first && one.time_us >= since_us)
