@@ -42,7 +42,7 @@ jobs:
             ~/.cargo/registry/cache
             ~/.cache/telegraft/rocksdb
             ~/.cache/telegraft/tools
-          key: test-${{ runner.arch }}-${{ hashFiles('Cargo.lock', 'Makefile', 'host/log/rocksdb-sys/**') }}
+          key: test-${{ runner.arch }}-${{ hashFiles('Cargo.lock', 'Makefile', 'tools/setup', 'host/log/rocksdb-sys/**') }}
           restore-keys: test-${{ runner.arch }}-
       - run: .ci/run
 
