@@ -235,7 +235,9 @@ impl Loads {
         let mut all = self.counts.lock().unwrap_or_else(PoisonError::into_inner);
         let counts = all.entry(format!("{load:?}").to_lowercase()).or_default();
         counts[usize::from(failure.is_some())] += 1;
-        if let Some(failure) = failure.filter(|_| counts[1] == 1) {
+        if let Some(failure) = failure
+            && counts[1] == 1
+        {
             eprintln!("{load:?}: {failure}");
         }
     }

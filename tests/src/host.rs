@@ -78,7 +78,9 @@ impl HostSettings {
             Some(member) => writeln!(toml, "join = [\"{member}\"]"),
             None => writeln!(toml, "host_id = {}", self.id),
         };
-        for (id, addresses) in self.hosts.iter().filter(|_| self.join.is_none()) {
+        // A host that joins learns of the others from the cluster.
+        let first_hosts = self.join.is_none().then_some(&self.hosts);
+        for (id, addresses) in first_hosts.into_iter().flatten() {
             let _ = write!(
                 toml,
                 "\n[[hosts]]\nid = {id}\nclient = \"{}\"\npeer = \"{}\"\n",

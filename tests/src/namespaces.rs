@@ -42,7 +42,7 @@ pub fn rerun_privately() -> bool {
         return true;
     }
     let is_allowed = run(Command::new("unshare").args(["--net", "sh", "-c", &format!("{ROUTER} && {TRIAL}")])).is_ok();
-    if let Some(program) = env::current_exe().ok().filter(|_| is_allowed) {
+    if is_allowed && let Ok(program) = env::current_exe() {
         let mut again = Command::new("unshare");
         again.args(["--net", "sh", "-c", &format!("({ROUTER}) && exec \"$0\" \"$@\"")]).arg(program);
         // Returns only if it fails.

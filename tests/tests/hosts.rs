@@ -492,7 +492,8 @@ async fn a_second_host_on_the_folder_of_one_that_waits_is_refused() -> Result<()
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn status_fails_while_a_host_announces_a_wrong_address() -> Result<()> {
     let mut cluster = Cluster::start_with(Plan { hosts: 1, ..Plan::default() }).await?;
-    let (_, last) = (cluster.join(1)?, cluster.join(1)?);
+    cluster.join(1)?;
+    let last = cluster.join(1)?;
     cluster.wait_for_members(3).await?;
     let status = async |cluster: &Cluster, code, words| {
         until("the status", PATIENCE, async || {

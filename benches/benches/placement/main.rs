@@ -97,7 +97,9 @@ impl Cluster {
     fn take(&mut self, count: usize, zone: u64, to: HostState) {
         let ids: Vec<_> =
             self.state.active().filter(|host| host.zone == zone.to_string()).map(|host| host.id).take(count).collect();
-        self.lost.extend(ids.iter().filter(|_| to == HostState::Removed));
+        if to == HostState::Removed {
+            self.lost.extend(&ids);
+        }
         for host_id in ids {
             self.change(Body::SetHostState(SetHostState { host_id, state: to.into(), ..SetHostState::default() }));
         }

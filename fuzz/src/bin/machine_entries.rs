@@ -106,8 +106,18 @@ fn body(u: &mut Unstructured<'_>) -> Result<Body> {
         3 => Body::SetLimits(SetLimits { limits: if u.ratio(7, 8)? { Some(limits(u)?) } else { None } }),
         4 | 5 => {
             let way = u.int_in_range(0..=2)?;
-            let (digest, engine, from) = (digest(u)?, engine(u)?, digest(u)?);
-            Body::Rollback(Rollback { digest, way, engine, from, step: step(u)?, limits_grow: true, compares: true })
+            let to = digest(u)?;
+            let engine = engine(u)?;
+            let from = digest(u)?;
+            Body::Rollback(Rollback {
+                digest: to,
+                way,
+                engine,
+                from,
+                step: step(u)?,
+                limits_grow: true,
+                compares: true,
+            })
         }
         6 => Body::EndReuse(EndReuse { digest: digest(u)?, index: u.int_in_range(0..=20)? }),
         7 => Body::Checkpoint(Checkpoint {

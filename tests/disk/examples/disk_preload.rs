@@ -207,7 +207,8 @@ fn change_name(call: Call, folder: c_int, name: &CStr, real: impl FnOnce() -> c_
         let disk = DISK.as_ref()?;
         let path = path.parent()?.canonicalize().ok()?.join(path.file_name()?);
         // The removal of a file that does not exist must not count as a hit.
-        Some((disk, disk.kind(&path).filter(|_| call != Call::Remove || path.exists())?))
+        let kind = disk.kind(&path)?;
+        (call != Call::Remove || path.exists()).then_some((disk, kind))
     };
     let Some((disk, kind)) = find() else { return real() };
     simulate(|| {

@@ -46,7 +46,7 @@ async fn write(closed: &Closed, host: u64, token: &str, call: WriteCall) -> Resu
 }
 
 /// Calls a method of the teller with Connect and JSON. Returns the whole response.
-async fn post(closed: &Closed, host: u64, token: &str, (machine, method): (&str, &str), body: &str) -> Result<String> {
+async fn post(closed: &Closed, host: u64, token: &str, machine: &str, method: &str, body: &str) -> Result<String> {
     let address = closed.cluster.client(host)?.address();
     let request = format!(
         "POST /teller.v1.Teller/{method} HTTP/1.1\r\nhost: {address}\r\nconnection: close\r\nauthorization: Bearer {token}\r\n\
@@ -129,7 +129,7 @@ async fn only_a_valid_write_of_a_permitted_caller_creates(closed: &Closed, signu
     refused(&closed.run(3, signup, "call GetTotals --machine t/none").await?, &["no machine t/none"])?;
     refused(&closed.run(3, &writer, "call Deposit --machine t/none").await?, &["permission `create`"])?;
     for (method, body, status) in [("GetTotals", "{}", 404), ("Deposit", r#"{"amont":1}"#, 400)] {
-        let response = post(closed, 1, signup, ("t/none", method), body).await?;
+        let response = post(closed, 1, signup, "t/none", method, body).await?;
         ensure!(response.starts_with(&format!("HTTP/1.1 {status}")), "{response}");
     }
     ensure!(count(closed, "t/*").await? == 0);
@@ -146,7 +146,7 @@ async fn every_path_creates_a_machine_that_has_everything(closed: &Closed, signu
     writes.join_all().await.into_iter().try_for_each(|answer| answer.map(drop))?;
     let mut teller = TellerClient::new(closed.cluster.client(1)?.channel());
     teller.deposit(patient(signup, "t/own", DepositRequest { amount: 1 })?).await?;
-    let response = post(closed, 1, signup, ("t/http", "Deposit"), r#"{"amount":1}"#).await?;
+    let response = post(closed, 1, signup, "t/http", "Deposit", r#"{"amount":1}"#).await?;
     ensure!(response.starts_with("HTTP/1.1 200"), "{response}");
     closed.json(1, signup, r#"call Deposit {"amount":1} --machine t/call"#).await?;
     closed.json(2, ADMIN, "machine create t/made --replicas 1").await?;

@@ -144,7 +144,8 @@ async fn a_restore_names_the_calls_that_do_not_fit_and_continues_without_replaci
         .try_sh(&cluster, "telegraft machine create bank/c.restored; telegraft restore banks.tar --all --replace --yes")
         .await?;
     let advice = failed.stderr.rsplit("To continue, run `").next().and_then(|rest| rest.split('`').next());
-    let advice = advice.filter(|_| failed.code == 1).with_context(|| format!("{failed:?}"))?;
+    ensure!(failed.code == 1, "{failed:?}");
+    let advice = advice.with_context(|| format!("{failed:?}"))?;
     let deposit = r#"telegraft call teller.v1.Teller/Deposit '{"amount":100}' --machine bank/a"#;
     // The call of a machine that is still to be replaced must not reach one that was restored.
     site.sh(&cluster, &format!("{deposit}; {}; telegraft machine drop bank/c.restored --yes", transfer("c", "a", 1)))

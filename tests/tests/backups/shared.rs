@@ -191,7 +191,8 @@ async fn one_host(folder: &Path, kept: u32) -> Result<Cluster> {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_location_with_earlier_backups_keeps_whole_files_also_when_those_are_gone() -> Result<()> {
     let folder = tempfile::tempdir()?;
-    let (folder, main) = (folder.path(), folder.path().join("main"));
+    let folder = folder.path();
+    let main = folder.join("main");
     fs::create_dir(folder.join("old"))?;
     fs::write(folder.join("old/2023-11-14T22-13-20Z-0a1b2c3d.7-12.tar"), "")?;
     let mut cluster = one_host(folder, 7).await?;

@@ -198,9 +198,11 @@ async fn receive(request: Request<Incoming>, topics: Arc<Mutex<Vec<String>>>) ->
     }
     let is_signed = request.headers().contains_key("webhook-signature");
     let body: Value = serde_json::from_slice(&request.into_body().collect().await?.to_bytes())?;
-    let events = body["events"].as_array().into_iter().flatten().filter(|_| is_signed);
+    let events = body["events"].as_array().into_iter().flatten();
     let new = events.filter_map(|event| Some(format!("{} {}", body["webhook"].as_str()?, event["topic"].as_str()?)));
-    topics.lock().unwrap_or_else(PoisonError::into_inner).extend(new);
+    if is_signed {
+        topics.lock().unwrap_or_else(PoisonError::into_inner).extend(new);
+    }
     Ok(Response::default())
 }
 

@@ -60,7 +60,7 @@ async fn the_reference_has_every_command() -> Result<()> {
         writeln!(page, "\n{level} {}\n\n```text\n{}\n```", words.join(" "), help.trim_end())?;
         let names =
             section(&help, "Commands").0.into_iter().filter_map(|line| line.strip_prefix("  ")?.split(' ').next());
-        let unlisted = UNLISTED.into_iter().filter(|_| words.len() == 1);
+        let unlisted = if words.len() == 1 { UNLISTED.to_vec() } else { Vec::new() };
         for name in names.chain(unlisted).filter(|name| !["", "help"].contains(name)).rev() {
             waiting.push([&words[..], &[name.to_owned()]].concat());
         }

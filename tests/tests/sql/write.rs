@@ -112,7 +112,7 @@ async fn bad_statements_change_nothing(host: &HostClient) -> Result<()> {
 }
 
 /// A batch of users, from and to a position.
-fn users((from, position): (u64, u64), rows: &[(&str, i64)]) -> ImportRows {
+fn users(from: u64, position: u64, rows: &[(&str, i64)]) -> ImportRows {
     let row = |(name, age): &(&str, i64)| [sql_value::Value::Text((*name).to_owned()), sql_value::Value::Integer(*age)];
     ImportRows {
         table: "Users".to_owned(),
@@ -130,27 +130,26 @@ fn users((from, position): (u64, u64), rows: &[(&str, i64)]) -> ImportRows {
 async fn a_batch_is_applied_only_where_its_mark_is_and_the_mark_follows_the_rows() -> Result<()> {
     let mut cluster = started().await?;
     let mut data = DataClient::new(cluster.client(1)?.channel());
-    let first = users((0, 2), &[("cy", 1), ("di", 2)]);
+    let first = users(0, 2, &[("cy", 1), ("di", 2)]);
     ensure!(data.import(first.clone()).await?.get_ref().applied);
     for client in cluster.clients() {
         let mut data = DataClient::new(client.channel());
-        let early = data.import(users((4, 5), &[("early", 1)])).await?.into_inner();
+        let early = data.import(users(4, 5, &[("early", 1)])).await?.into_inner();
         ensure!(!early.applied && early.mark.is_some_and(|mark| (mark.position, mark.changed) == (2, 2)));
         for (bad, column) in [(("cy", 1), "name"), (("fay", 0), "age")] {
-            let bad =
-                data.import(users((2, 4), &[("ed", 1), bad])).await?.into_inner().bad_row.context("no bad row")?;
+            let bad = data.import(users(2, 4, &[("ed", 1), bad])).await?.into_inner().bad_row.context("no bad row")?;
             ensure!(bad.row == 1 && bad.columns == [column], "{bad:?}");
         }
     }
-    ensure!(data.import(users((2, 2), &[("ed", 1)])).await.is_err(), "it could be applied twice");
+    ensure!(data.import(users(2, 2, &[("ed", 1)])).await.is_err(), "it could be applied twice");
     let audit = at(cluster.client(1)?, &["audit"]).await?.stdout;
     ensure!(audit.matches("into Users from users.csv").count() == 1, "{audit}");
     ensure!(!data.import(first).await?.get_ref().applied);
 
     let risen = Probe { version: "2", schema: 2, init: "ALTER TABLE t ADD COLUMN extra", ..PROBE };
     cluster.install(&risen.build()?).await?;
-    for (positions, on_conflict, changed) in [((2, 4), OnConflict::Skip, 1), ((4, 6), OnConflict::Update, 2)] {
-        let batch = ImportRows { on_conflict: on_conflict.into(), ..users(positions, &[("cy", 50), ("ed", 60)]) };
+    for ((from, position), on_conflict, changed) in [((2, 4), OnConflict::Skip, 1), ((4, 6), OnConflict::Update, 2)] {
+        let batch = ImportRows { on_conflict: on_conflict.into(), ..users(from, position, &[("cy", 50), ("ed", 60)]) };
         ensure!(data.import(batch).await?.get_ref().changed == changed);
     }
     let host = cluster.client(3)?;
@@ -169,7 +168,7 @@ async fn a_batch_is_applied_only_where_its_mark_is_and_the_mark_follows_the_rows
         let ran = at(host, &command).await?;
         ensure!(ran.code == 0, "{ran:?}");
     }
-    let again = ImportRows { machine: "copy".to_owned(), ..users((0, 1), &[("again", 1)]) };
+    let again = ImportRows { machine: "copy".to_owned(), ..users(0, 1, &[("again", 1)]) };
     ensure!(!data.import(again.clone()).await?.get_ref().applied);
     // What is meant for `main` does not run in another machine.
     let origin = progress.origin;

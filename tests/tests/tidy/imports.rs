@@ -84,10 +84,10 @@ impl Crate {
         Self { uses }
     }
 
-    /// The cycles that have several folders, each with examples of the files that tie it.
+    /// The cycles that have a folder, each with examples of the files that tie it.
     fn folder_cycles(&self) -> Vec<String> {
         let folders = self.by_folders();
-        let has_folders = |cycle: &Vec<String>| cycle.iter().filter(|item| item.ends_with('/')).count() > 1;
+        let has_folders = |cycle: &Vec<String>| cycle.iter().any(|item| item.ends_with('/'));
         let example = |(item, used): (&String, &String)| {
             let mut within = self.uses.iter().filter(|(file, _)| file.starts_with(item));
             within.find_map(|(file, all)| Some(format!("{file} -> {}", all.iter().find(|one| one.starts_with(used))?)))
@@ -238,13 +238,13 @@ impl Reader {
             UseTree::Name(name) => (with(name.ident.to_string()), Some(name.ident.to_string())),
             UseTree::Rename(rename) => (with(rename.ident.to_string()), Some(rename.rename.to_string())),
         };
-        match name.filter(|_| exported) {
+        match name {
             // A re-exported name is not used.
-            Some(name) => {
+            Some(name) if exported => {
                 let absolute = self.absolute(&path);
                 self.exports.extend(absolute.map(|path| (name, path)));
             }
-            None => self.name(&path),
+            _ => self.name(&path),
         }
     }
 

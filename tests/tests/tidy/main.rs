@@ -6,6 +6,7 @@ mod excerpts;
 mod imports;
 mod layers;
 mod links;
+mod style;
 mod tree;
 
 use std::{fs, path::Path};

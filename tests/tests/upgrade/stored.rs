@@ -156,7 +156,7 @@ fn has(new: &Value, old: &Value, may_grow: bool) -> bool {
 
 /// The JSON of a command, which is repeated while it fails. A list if it prints a document on each of several lines.
 pub async fn ask(host: &HostClient, machine: &str, arguments: &[&str]) -> Result<Value> {
-    let machine = ["--machine", machine].into_iter().filter(|_| !machine.is_empty());
+    let machine = if machine.is_empty() { Vec::new() } else { vec!["--machine", machine] };
     let arguments: Vec<&str> = ["--json"].into_iter().chain(machine).chain(arguments.iter().copied()).collect();
     until(&arguments.join(" "), PATIENCE, async || {
         let ran = at(host, &arguments).await?;
@@ -313,7 +313,7 @@ async fn archives_are_replayed_as_far_as_their_digests_agree() -> Result<()> {
             // The advice can be followed, and gives up only the entries since the last digest.
             let advised = ran.stderr.split("confirmed up to index ").nth(1).and_then(|rest| rest.split(':').next());
             let advised: u64 = advised.with_context(|| format!("{ran:?}"))?.parse()?;
-            let earlier = point(name, 0)["index"].as_u64().filter(|_| number > 0);
+            let earlier = if number > 0 { point(name, 0)["index"].as_u64() } else { None };
             ensure!(earlier < Some(advised) && Some(advised) < index.as_u64(), "{ran:?}");
             let ran = release.restore(name, host, &advised.into(), &format!("{name}-advised")).await?;
             ensure!(ran.code == 0 && !ran.stderr.contains("warning"), "{ran:?}");

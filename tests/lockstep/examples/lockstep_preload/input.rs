@@ -13,7 +13,10 @@ const FREES_SPACE_BYTES: isize = 4_096;
 
 /// Repeats `look` until its result is not 0, for at most so many milliseconds unless that is negative.
 pub fn until_found(timeout_ms: c_int, look: impl Fn() -> c_int) -> c_int {
-    let deadline_ns = u64::try_from(timeout_ms).ok().filter(|_| is_simulated()).map(|ms| after(ms * 1_000_000));
+    let deadline_ns = match u64::try_from(timeout_ms) {
+        Ok(ms) if is_simulated() => Some(after(ms * 1_000_000)),
+        _ => None,
+    };
     loop {
         let found = look();
         if found != 0 || timeout_ms == 0 {

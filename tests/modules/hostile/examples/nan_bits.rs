@@ -12,7 +12,8 @@ impl Attack for NanBits {
 
     #[allow(clippy::eq_op, reason = "the attack needs NaNs")]
     fn attack(_: &dyn Store, _: &Context, _: &[u8]) -> Result<Vec<u8>, Failure> {
-        let (zero, infinite) = (std::hint::black_box(0.0_f64), std::hint::black_box(f64::INFINITY));
+        let zero = std::hint::black_box(0.0_f64);
+        let infinite = std::hint::black_box(f64::INFINITY);
         let odd = std::hint::black_box(f64::from_bits(0xfff4_dead_beef_0001));
         let computed = [zero / zero, infinite - infinite, (zero - 1.0).sqrt(), odd + 1.0, odd * zero];
         let mut bits: Vec<u64> = computed.iter().map(|number| std::hint::black_box(*number).to_bits()).collect();

@@ -53,7 +53,8 @@ impl Inbox for InboxModule {
     }
 
     fn show(cx: &Query<'_>, request: RouteRequest) -> Result<RouteResponse, Failure> {
-        let (RouteRequest { method, params, headers, query, .. }, caller) = (request, &cx.caller().principal);
+        let RouteRequest { method, params, headers, query, .. } = request;
+        let caller = &cx.caller().principal;
         let text = format!("this is the inbox in version A: {method} {params:?} {headers:?} by {caller}");
         Ok(RouteResponse { content_type: "text/x-shown".to_owned(), headers: query, ..answer(0, text) })
     }

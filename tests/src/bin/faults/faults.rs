@@ -82,8 +82,12 @@ impl Struck {
             Fault::DeafenLeader => (false, true),
             _ => (false, false),
         };
-        cluster.cut(out.clone().filter(|_| is_out_cut))?;
-        cluster.cut(out.map(|(from, to)| (to, from)).filter(|_| is_in_cut))?;
+        if is_out_cut {
+            cluster.cut(out.clone())?;
+        }
+        if is_in_cut {
+            cluster.cut(out.map(|(from, to)| (to, from)))?;
+        }
         Ok(Self { fault, hosts: hosts.to_vec() })
     }
 

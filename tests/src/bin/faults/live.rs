@@ -134,8 +134,10 @@ impl Live {
 /// The events that a subscriber must receive. Each is the first one of its entry.
 fn owed(written: &[Written], firings: &[Firing], listens: bool) -> Vec<Heard> {
     let signals = written.iter().filter(|write| write.is_followed || !listens).map(|write| (write.index, &write.name));
-    let alarms = firings.iter().filter(|_| !listens).map(|firing| (firing.index, &firing.name));
-    let mut all: Vec<(u64, &String)> = signals.chain(alarms).collect();
+    let mut all: Vec<(u64, &String)> = signals.collect();
+    if !listens {
+        all.extend(firings.iter().map(|firing| (firing.index, &firing.name)));
+    }
     all.sort();
     all.into_iter().map(|(index, name)| (format!("{index}.0"), name.clone())).collect()
 }

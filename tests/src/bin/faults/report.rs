@@ -104,7 +104,9 @@ impl Report {
                 "; then: "
             };
             text += operation.name();
-            if let Some(host) = host.filter(|_| operation != Operation::Upgrade) {
+            if let Some(host) = host
+                && operation != Operation::Upgrade
+            {
                 text += &format!(" ({host})");
             }
         }

@@ -118,10 +118,10 @@ impl Clients {
         self.stage.spawn(async move {
             while !this.is_over.get() {
                 let name = this.stage.draw(|rng| rng.usize(..NAMES.len()));
-                let guest = this.guest.borrow().clone().filter(|_| this.stage.one_in(4));
+                let guest = this.guest.borrow().clone();
                 match guest {
-                    Some(guest) => this.call_as_guest(number, &hosts, name, &guest).await?,
-                    None => drop(this.call(number, &lasting[name], name, this.stage.one_in(2), None).await?),
+                    Some(guest) if this.stage.one_in(4) => this.call_as_guest(number, &hosts, name, &guest).await?,
+                    _ => drop(this.call(number, &lasting[name], name, this.stage.one_in(2), None).await?),
                 }
                 // Long pauses let groups become quiescent.
                 let is_calm = this.stage.now() > *busy_until.borrow_and_update() || this.stage.one_in(30);

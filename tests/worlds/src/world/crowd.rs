@@ -115,7 +115,12 @@ impl Crowd<'_> {
     async fn write_now_and_then(&mut self) -> Result<()> {
         let stage = self.episode.stage;
         for _ in 0..8 {
-            let some = (0..self.counters.len()).filter(|_| stage.one_in(4)).collect();
+            let mut some = Vec::new();
+            for counter in 0..self.counters.len() {
+                if stage.one_in(4) {
+                    some.push(counter);
+                }
+            }
             self.write(some).await?;
             stage.pause(0..800).await;
         }

@@ -558,9 +558,12 @@ impl Hosts {
     /// Fails if a host has panicked at any time, has not understood its conditions, or has found damage that nobody has caused.
     /// It repairs such damage, so no other check would notice.
     pub fn check_output(&self) -> Result<()> {
-        let texts = NEVER_LOGGED.iter().chain(DAMAGE_LOGGED.iter().filter(|_| !self.has_damage.get()));
+        let mut texts = NEVER_LOGGED.to_vec();
+        if !self.has_damage.get() {
+            texts.extend(DAMAGE_LOGGED);
+        }
         for host in self.all.borrow().keys() {
-            if let Some(line) = output(*host)?.lines().find(|line| texts.clone().any(|text| line.contains(text))) {
+            if let Some(line) = output(*host)?.lines().find(|line| texts.iter().any(|text| line.contains(text))) {
                 bail!("host {host} has logged: {line}");
             }
         }

@@ -175,7 +175,9 @@ async fn play(plan: &Plan, stage: Rc<Stage>) -> Result<()> {
         shops.check(Expected::Exact).await?;
     }
     world.operator.until_healthy().await?;
-    if let Some(authority) = world.authority.as_ref().filter(|_| !losing.is_empty()) {
+    if let Some(authority) = &world.authority
+        && !losing.is_empty()
+    {
         certificates::until_renewed(authority).await?;
     }
     world.hosts.check_output()
@@ -235,8 +237,8 @@ impl World {
             if script.has(Load::Signals) { Some(Signals::start(&stage, &hosts, &operator).await?) } else { None };
         let admin = clients::connect(&stage, &hosts.members(), hosts::ADMIN_TOKEN)?;
         let get = GetRequest { key: clients::KEY.to_owned() }.encode_to_vec();
-        let watch = |name: &&str| Watcher::start(&stage, (&admin, name), "kv.v1.Kv/Get", get.clone().into());
-        let watchers = NAMES.iter().filter(|_| script.has(Load::Names)).map(watch).collect();
+        let watch = |name: &&str| Watcher::start(&stage, &admin, name, "kv.v1.Kv/Get", get.clone().into());
+        let watchers = if script.has(Load::Names) { NAMES.iter().map(watch).collect() } else { Vec::new() };
         let faults = Faults::new(&stage, &hosts, &clients, &money);
         let till = Till::default();
         let desk = Desk::default();

@@ -60,7 +60,7 @@ impl Signals {
         let client = connect(stage, &hosts.members(), ADMIN_TOKEN)?.machine(MACHINE);
         // These requests differ only in how often they encode a default value, so their reads share a statement.
         let fired =
-            [0, 1, 2].map(|times| Watcher::start(stage, (&client, MACHINE), FIRED, [8_u8, 0].repeat(times).into()));
+            [0, 1, 2].map(|times| Watcher::start(stage, &client, MACHINE, FIRED, [8_u8, 0].repeat(times).into()));
         let signals =
             Rc::new(Self { stage: stage.clone(), acknowledged, subscribed, posted, is_over, is_checked, fired });
         stage.spawn(signals.clone().subscribe(client.with_timeout(Duration::from_secs(600))));

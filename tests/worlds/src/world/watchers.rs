@@ -37,7 +37,7 @@ pub struct Watcher {
 }
 
 impl Watcher {
-    pub fn start(stage: &Rc<Stage>, (all, machine): (&Client, &str), method: &'static str, request: Bytes) -> Rc<Self> {
+    pub fn start(stage: &Rc<Stage>, all: &Client, machine: &str, method: &'static str, request: Bytes) -> Rc<Self> {
         // Fresh reads have a client of their own, so that the live one learns nothing from them.
         let client = all.machine(machine);
         let (results, is_unserved, is_checked) = Default::default();
