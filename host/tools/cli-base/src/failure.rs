@@ -7,10 +7,11 @@ use serde_json::{Value, json};
 use telegraft_config::settings::Mistakes;
 use telegraft_ports::chain;
 use tonic::{Code, Status, TimeoutExpired};
-use tonic_types::StatusExt;
 
+pub use crate::error_details::{code_name, was_rejected};
 use crate::{
     advice::for_machine,
+    error_details::{Cause, ErrorDetails, Reason, Refusal, WriteEffect},
     shown::{marked_lines, one_line},
     streams::stderr_line,
 };
@@ -42,17 +43,27 @@ impl Kind {
 pub struct Failure {
     /// The kind of failure, which determines the exit code.
     pub kind: Kind,
-    /// Describes what happened and what to do, for people. Empty if the command's output has already said it.
+    /// Describes what happened and what to do, for people. Empty if the command's output has already said it. No command
+    /// branches on this text.
     pub message: String,
-    /// The same information for programs, as JSON.
-    pub details: Value,
+    /// The same information as typed values, on which commands branch, and which `--json` prints.
+    pub details: Box<ErrorDetails>,
+}
+
+/// The advice that a command has for particular failures of its call.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct CallAdvice<'a> {
+    /// What to do if the outcome is unknown. `None` means that the call cannot write, so that it has no such outcome.
+    pub if_outcome_unknown: Option<&'a str>,
+    /// Replaces the usual advice if the call has reached a limit of the machine. The usual one is meant for a module's call.
+    pub if_limit_reached: Option<&'a str>,
 }
 
 impl Failure {
     /// Creates a failure with a message.
     pub fn new(kind: Kind, message: impl Into<String>) -> Self {
         let message = message.into();
-        let details = json!({ "message": message });
+        let details = Box::new(ErrorDetails::new(message.clone()));
         Self { kind, message, details }
     }
 
@@ -68,7 +79,9 @@ impl Failure {
 
     /// Creates a failure that the command's output has already reported. It only sets the exit code.
     pub fn silent(kind: Kind) -> Self {
-        Self { kind, message: String::new(), details: Value::Null }
+        let mut failure = Self::new(kind, "");
+        failure.details.is_reported = true;
+        failure
     }
 
     /// Creates a failure from a failed call: its status, the reason, and advice. `doing` says what was attempted, and must
@@ -79,30 +92,35 @@ impl Failure {
 
     /// Like [`Self::of_status`], with the advice for an unknown outcome.
     pub fn of_change(doing: &str, status: &Status, if_unknown: &str) -> Self {
-        Self::of_call(doing, status, Some(if_unknown))
+        Self::of_call(doing, status, CallAdvice { if_outcome_unknown: Some(if_unknown), if_limit_reached: None })
     }
 
     /// Like [`Self::of_status`], for a call that cannot write. It does not say whether something was written.
     pub fn of_read(doing: &str, status: &Status) -> Self {
-        Self::of_call(doing, status, None)
+        Self::of_call(doing, status, CallAdvice::default())
     }
 
     /// Adds what earlier calls of the same command have done, and what to do about that.
     pub fn after(mut self, done: &str) -> Self {
+        // "Nothing was written" is true of the last call only, and would contradict the note.
         self.message = format!("{}\n  note: {done}", self.message.replace(NOTHING_WRITTEN, ""));
-        self.details["note"] = done.into();
+        self.details.note = Some(done.to_owned());
         self
     }
 
-    /// Whether the machine lacks a table that the request names.
-    pub fn lacks_table(&self) -> bool {
-        let said = self.details["message"].as_str().unwrap_or_default();
-        said.starts_with("no such table: ") || said.starts_with("the machine has no table ")
+    /// Whether a call has failed with this gRPC code.
+    pub fn has_code(&self, code: Code) -> bool {
+        self.details.code == Some(code)
+    }
+
+    /// Whether a host has refused a call for this reason.
+    pub fn has_reason(&self, reason: Reason) -> bool {
+        self.details.reason == Some(reason)
     }
 
     /// If a table is missing and the command has named no machine, says which one it has asked.
     pub fn with_default_machine(mut self, machine: &str) -> Self {
-        if machine.is_empty() && self.lacks_table() {
+        if machine.is_empty() && self.details.is_table_missing {
             self.message.push_str("\n  note: without --machine NAME, the machine is main");
         }
         self
@@ -116,7 +134,7 @@ impl Failure {
     /// Names the machine in the advice. If it has rejected an entry, adds its index, and the command that explains it.
     pub fn with_entry(mut self, machine: &str) -> Self {
         self = self.for_machine(machine);
-        if let Some(index) = self.details["index"].as_u64() {
+        if let Some(index) = self.details.index {
             let command = explain_command(index, machine);
             self.message.push_str(&format!("\n  index: {index}; `{command}` shows what the module did"));
         }
@@ -129,71 +147,58 @@ impl Failure {
             "the change may have begun, and is not undone: `telegraft cluster hosts` shows its state. To complete it, run the \
              command again, if necessary with another --host",
         );
-        failure.details["applied"] = "unknown".into();
+        failure.details.applied = Some(WriteEffect::Unknown);
         failure
     }
 
-    /// `if_unknown` is `None` for a call that cannot write.
-    fn of_call(doing: &str, status: &Status, if_unknown: Option<&str>) -> Self {
+    /// Creates a failure from a failed call, with the command's own advice for some cases.
+    pub fn of_call(doing: &str, status: &Status, own_advice: CallAdvice<'_>) -> Self {
         let (code, text) = code_and_text(status);
-        let may_write = if_unknown.is_some();
-        let if_unknown = if_unknown.filter(|_| may_have_been_done(status));
-        let code_name = code_name(code);
-        let info = status.get_details_error_info();
-        let reason = info.as_ref().map(|info| info.reason.clone()).unwrap_or_default();
-        let of_metadata =
-            |key: &str| info.as_ref().and_then(|info| info.metadata.get(key)).cloned().unwrap_or_default();
-        let applied = if if_unknown.is_some() { "unknown".to_owned() } else { of_metadata("applied") };
-        let leader = of_metadata("leader");
-        let cause = of_metadata("cause");
-        let limit = of_metadata("limit");
+        let refusal = Refusal::from_status(status);
+        // UNAVAILABLE without error details does not come from a host: the connection failed.
+        let kind = if code == Code::Unavailable && refusal.is_none() { Kind::Unreachable } else { Kind::Refused };
+        let mut refusal = refusal.unwrap_or_else(|| Refusal::new(Reason::Unstated));
+        let may_write = own_advice.if_outcome_unknown.is_some();
+        let is_outcome_unknown = may_write && may_have_been_done(status);
+        if is_outcome_unknown {
+            // A failure of the transport does not state this by itself.
+            refusal.applied = WriteEffect::Unknown;
+        }
 
-        let told = marked_lines(text);
-        let mut message = match if_unknown {
-            Some(_) => format!("the outcome of {doing} is not known yet: {code_name}: {told}"),
-            None => format!("{doing}: {code_name}: {told}"),
+        let description = format!("{}: {}", code_name(code), marked_lines(text));
+        let mut message = if is_outcome_unknown {
+            format!("the outcome of {doing} is not known yet: {description}")
+        } else {
+            format!("{doing}: {description}")
         };
-        if !reason.is_empty() {
-            message.push_str(&format!("\n  reason: {reason}"));
+        if refusal.reason != Reason::Unstated {
+            message.push_str(&format!("\n  reason: {}", refusal.reason.name()));
         }
-        if !leader.is_empty() {
-            message.push_str(&format!("\n  leader: {leader}"));
+        if !refusal.leader.is_empty() {
+            message.push_str(&format!("\n  leader: {}", refusal.leader));
         }
-        match applied.as_str() {
-            _ if !may_write => {}
-            "no" => message.push_str(NOTHING_WRITTEN),
-            "unknown" => message.push_str("\n  applied: unknown, it may have happened, or may still happen"),
-            _ => {}
+        if is_outcome_unknown {
+            message.push_str("\n  applied: unknown, it may have happened, or may still happen");
+        } else if may_write && refusal.applied == WriteEffect::NotApplied {
+            message.push_str(NOTHING_WRITTEN);
         }
-        let advice = match code {
-            _ if wrong_port(status).is_some() => Some(USE_CLIENT_PORT),
-            _ if may_write => if_unknown.or_else(|| advice(code, &reason, &applied, &cause)),
-            Code::DeadlineExceeded if applied != "no" => Some(MORE_TIME),
-            _ => advice(code, &reason, "no", &cause),
-        };
-        let of_module = || advice_for_module(code, &limit, &cause);
-        if let Some(advice) = advice.map(str::to_owned).or_else(|| (reason == "REJECTED").then(of_module)?) {
+        if let Some(advice) = choose_advice(status, code, &refusal, own_advice) {
             message.push_str(&format!("\n  what to do: {advice}"));
         }
         if is_broken(status) {
             message.push_str(&format!("\n  {PORT_MAY_BE_FULL}"));
         }
-        let mut details = json!({
-            "message": text, "code": code_name, "reason": reason, "leader": leader, "applied": applied,
-            "cause": cause, "limit": limit,
-        });
-        if let Some(index) = of_metadata("index").parse::<u64>().ok().filter(|_| reason == "REJECTED") {
-            details["index"] = index.into();
-        }
-        // UNAVAILABLE without error details does not come from a host: the connection failed.
-        let kind = if code == Code::Unavailable && info.is_none() { Kind::Unreachable } else { Kind::Refused };
+
+        let mut details = Box::new(ErrorDetails::new(text));
+        details.set_refusal(code, refusal);
+        details.is_table_missing = text_says_table_is_missing(text);
         Self { kind, message, details }
     }
 
     /// Prints the failure on stderr, with `as_json` as JSON, and returns the exit code.
     pub fn report(&self, as_json: bool) -> ExitCode {
-        if as_json && !self.details.is_null() {
-            stderr_line(json!({ "error": self.details }));
+        if as_json && !self.details.is_reported {
+            stderr_line(json!({ "error": self.details.to_json() }));
         } else if !self.message.is_empty() {
             stderr_line(format_args!("error: {}", self.message));
         }
@@ -211,11 +216,9 @@ impl From<Mistakes> for Failure {
     fn from(mistakes: Mistakes) -> Self {
         let list: Vec<Value> =
             mistakes.0.iter().map(|mistake| json!({ "key": mistake.key, "message": mistake.message })).collect();
-        Self {
-            kind: Kind::Usage,
-            message: mistakes.to_string(),
-            details: json!({ "message": "bad configuration", "mistakes": list }),
-        }
+        let mut details = Box::new(ErrorDetails::new("bad configuration"));
+        details.add("mistakes", list);
+        Self { kind: Kind::Usage, message: mistakes.to_string(), details }
     }
 }
 
@@ -251,15 +254,30 @@ pub const PORT_MAY_BE_FULL: &str = "if the host closes connections at once, its 
 /// What to do about an address that is not a client port.
 pub const USE_CLIENT_PORT: &str = "--host takes a host's client address, by default port 7400";
 
-/// What the address answered as, if that is another port of a host. The HTTP port refuses HTTP/2, which tonic reports only as
-/// text. Only the peer port says `WRONG_CLUSTER`: a host does not pass that on to its clients.
+/// Describes the port that has answered, if that is a host's peer port or HTTP port instead of its client port.
 pub fn wrong_port(status: &Status) -> Option<&'static str> {
-    match status.get_details_error_info() {
-        Some(info) => (info.reason == "WRONG_CLUSTER")
-            .then_some("the address answered as a host's peer port, which is for other hosts"),
-        None => (status.code() == Code::Internal && status.message().ends_with("505 HTTP Version Not Supported"))
-            .then_some("the address answered as a host's HTTP port, which has metrics and health checks"),
+    match Refusal::from_status(status) {
+        // Only the peer port gives this reason: a host does not pass it on to its clients.
+        Some(refusal) if refusal.reason == Reason::WrongCluster => {
+            Some("the address answered as a host's peer port, which is for other hosts")
+        }
+        None if text_says_http2_is_refused(status) => {
+            Some("the address answered as a host's HTTP port, which has metrics and health checks")
+        }
+        _ => None,
     }
+}
+
+/// Whether the server has refused HTTP/2, as a host's HTTP port does. This reads the message, because tonic reports the HTTP
+/// status only as text.
+fn text_says_http2_is_refused(status: &Status) -> bool {
+    status.code() == Code::Internal && status.message().ends_with("505 HTTP Version Not Supported")
+}
+
+/// Whether a host's message says that a table does not exist. This reads the message, because no release has a reason or a
+/// cause that tells a missing table from other mistakes in a statement. The first text is SQLite's, the second a host's.
+fn text_says_table_is_missing(text: &str) -> bool {
+    text.starts_with("no such table: ") || text.starts_with("the machine has no table ")
 }
 
 /// The code and the message to show. The transport reports an exceeded deadline as `CANCELLED`.
@@ -304,16 +322,11 @@ pub fn status_name(status: &Status) -> &'static str {
     code_name(code_and_text(status).0)
 }
 
-/// Whether the machine itself rejected the call, not a host on the path to it.
-pub fn was_rejected(status: &Status) -> bool {
-    status.get_details_error_info().is_some_and(|info| info.domain == "telegraft" && info.reason == "REJECTED")
-}
-
 /// Whether the operation may have been carried out although the call failed. Without details, only a code that is a verdict on
 /// the request rules that out: the others also come from transports and proxies.
 pub fn may_have_been_done(status: &Status) -> bool {
-    match status.get_details_error_info() {
-        Some(info) => info.metadata.get("applied").is_some_and(|applied| applied == "unknown"),
+    match Refusal::from_status(status) {
+        Some(refusal) => refusal.applied == WriteEffect::Unknown,
         None if wrong_port(status).is_some() => false,
         None => matches!(
             status.code(),
@@ -322,81 +335,92 @@ pub fn may_have_been_done(status: &Status) -> bool {
     }
 }
 
-/// The name of a code as the gRPC documentation spells it.
-pub fn code_name(code: Code) -> &'static str {
-    match code {
-        Code::Ok => "OK",
-        Code::Cancelled => "CANCELLED",
-        Code::Unknown => "UNKNOWN",
-        Code::InvalidArgument => "INVALID_ARGUMENT",
-        Code::DeadlineExceeded => "DEADLINE_EXCEEDED",
-        Code::NotFound => "NOT_FOUND",
-        Code::AlreadyExists => "ALREADY_EXISTS",
-        Code::PermissionDenied => "PERMISSION_DENIED",
-        Code::ResourceExhausted => "RESOURCE_EXHAUSTED",
-        Code::FailedPrecondition => "FAILED_PRECONDITION",
-        Code::Aborted => "ABORTED",
-        Code::OutOfRange => "OUT_OF_RANGE",
-        Code::Unimplemented => "UNIMPLEMENTED",
-        Code::Internal => "INTERNAL",
-        Code::Unavailable => "UNAVAILABLE",
-        Code::DataLoss => "DATA_LOSS",
-        Code::Unauthenticated => "UNAUTHENTICATED",
+/// Chooses the line "what to do" of a failed call. `None` if the message already makes it clear.
+fn choose_advice(status: &Status, code: Code, refusal: &Refusal, own_advice: CallAdvice<'_>) -> Option<String> {
+    let is_read = own_advice.if_outcome_unknown.is_none();
+    let was_not_applied = refusal.applied == WriteEffect::NotApplied;
+    let advice = if wrong_port(status).is_some() {
+        Some(USE_CLIENT_PORT)
+    } else if !is_read && refusal.applied == WriteEffect::Unknown {
+        own_advice.if_outcome_unknown
+    } else if is_read && code == Code::DeadlineExceeded && !was_not_applied {
+        Some(MORE_TIME)
+    } else {
+        advice_for_refusal(code, refusal, is_read || was_not_applied)
+    };
+    let advice = match advice {
+        Some(advice) => advice.to_owned(),
+        None if refusal.reason == Reason::Rejected => advice_for_module(code, &refusal.limit, &refusal.cause)?,
+        None => return None,
+    };
+    match own_advice.if_limit_reached {
+        Some(own_advice) if !refusal.limit.is_empty() => Some(own_advice.to_owned()),
+        _ => Some(advice),
     }
 }
 
-/// What the user can do; `None` if the message already makes it clear.
-fn advice(code: Code, reason: &str, applied: &str, cause: &str) -> Option<&'static str> {
-    match (reason, code) {
-        ("NO_MODULE", _) if !["ROLLBACK_NOTHING_BEFORE", "REMOVE_UNKNOWN"].contains(&cause) => Some(
+/// What the user can do about a host's refusal; `None` if the message already makes it clear. `is_safe_to_repeat` says that the
+/// call has certainly changed nothing.
+fn advice_for_refusal(code: Code, refusal: &Refusal, is_safe_to_repeat: bool) -> Option<&'static str> {
+    let cause = &refusal.cause;
+    match refusal.reason {
+        // With these causes the machine may well have an active module. Only another one is missing.
+        Reason::NoModule if !matches!(cause, Cause::RollbackNothingBefore | Cause::RemoveUnknown) => Some(
             "name another machine with --machine (the default is `main`), or upload and activate a module: `telegraft module \
              activate FILE`",
         ),
-        ("NO_LEADER", _) if applied == "no" => Some(
+        Reason::NoLeader if is_safe_to_repeat => Some(
             "try again; `telegraft status` shows whether a majority of the hosts is up. Without one, `telegraft backup --survivor` \
              saves what a host has",
         ),
-        ("LEADER_CHANGED" | "NOT_TRANSFERRED", _) if applied == "no" => {
+        Reason::LeaderChanged | Reason::NotTransferred if is_safe_to_repeat => {
             Some("try again; `telegraft status` shows whether a majority of the hosts is up")
         }
-        _ if cause == "STATEMENT_INVALID" => Some("`telegraft sql --schema` lists the tables and their columns"),
-        _ if cause == "STATEMENT_DENIED" => Some(
+        _ if *cause == Cause::StatementInvalid => Some("`telegraft sql --schema` lists the tables and their columns"),
+        _ if *cause == Cause::StatementDenied => Some(
             "use a statement that reads the machine's own tables (docs/modules/sql.md; `telegraft sql --schema` lists them). To change \
              data, call a method of the module: `telegraft call METHOD`. To repair it, use --write",
         ),
         // The message says what to do.
-        ("DISK_FULL" | "CLOCK_OFF", _) if applied == "no" => None,
-        ("UNAUTHENTICATED", _) => {
+        Reason::DiskFull | Reason::ClockOff if is_safe_to_repeat => None,
+        Reason::Unauthenticated => {
             Some("put a valid token into the variable TELEGRAFT_TOKEN, or name its file with --token-file")
         }
-        ("DENIED", _) => Some("`telegraft whoami` shows your roles; an admin can give you others"),
-        ("OTHER_ORIGIN", _) => Some(
+        Reason::Denied => Some("`telegraft whoami` shows your roles; an admin can give you others"),
+        Reason::OtherOrigin => Some(
             "check that you mean the machine that has this name now; a `watch` without --after begins with its new events",
         ),
-        ("POSITION_TOO_OLD" | "POSITION_AHEAD", _) => Some(
+        Reason::PositionTooOld | Reason::PositionAhead => Some(
             "`telegraft machine events` shows which events are kept; a `watch` without --after begins with the new ones",
         ),
-        ("OVERLOADED", _) => Some("try again in a moment, or with fewer clients at once"),
-        ("HALTED", _) => Some("name another host with --host ADDR; `telegraft status` shows which hosts are ok"),
-        (_, Code::Unavailable) => Some("`telegraft status` shows the hosts; name others with --host ADDR"),
+        Reason::Overloaded => Some("try again in a moment, or with fewer clients at once"),
+        Reason::Halted => Some("name another host with --host ADDR; `telegraft status` shows which hosts are ok"),
+        _ if code == Code::Unavailable => Some("`telegraft status` shows the hosts; name others with --host ADDR"),
         _ => None,
     }
 }
 
-/// How to find out why a module's call failed; `None` if the module has refused it on purpose.
-fn advice_for_module(code: Code, limit: &str, cause: &str) -> Option<String> {
+/// How to find out why a module's call failed; `None` if the module has refused it on purpose. `limit` names the limit that the
+/// call has reached, and is empty if it has reached none.
+fn advice_for_module(code: Code, limit: &str, cause: &Cause) -> Option<String> {
     const LIMITS: &str = "`telegraft machine limits` shows and sets the machine's limits";
-    let find = SEE_LOGS.to_owned();
-    match (limit, cause) {
-        ("fuel", _) => Some(format!(
-            "the call computes too much, such as in a hash, a large input or an endless loop: {find}. If it needs more fuel, {LIMITS}"
+    match limit {
+        "fuel" => Some(format!(
+            "the call computes too much, such as in a hash, a large input or an endless loop: {SEE_LOGS}. If it needs more fuel, {LIMITS}"
         )),
-        ("module_bytes", _) => Some(LIMITS.to_owned()),
-        ("", "TRAPPED" | "HANDED_OVER" | "BAD_OUTPUT" | "BAD_OUTGOING_CALL" | "BAD_FILE_USE") => Some(find),
-        ("", "MODULE" | "MIGRATION_FAILED") if code == Code::Internal => Some(find),
-        ("", "MIGRATION_FAILED") if code == Code::Aborted => Some(find),
-        ("", _) => None,
-        _ => Some(format!("{find}. If the call needs more, {LIMITS}")),
+        "module_bytes" => Some(LIMITS.to_owned()),
+        "" => is_bug_of_module(code, cause).then(|| SEE_LOGS.to_owned()),
+        _ => Some(format!("{SEE_LOGS}. If the call needs more, {LIMITS}")),
+    }
+}
+
+/// Whether a rejection points to a mistake in the module's code, rather than to a request that the module refuses on purpose.
+fn is_bug_of_module(code: Code, cause: &Cause) -> bool {
+    match cause {
+        Cause::Trapped | Cause::HandedOver | Cause::BadOutput | Cause::BadOutgoingCall | Cause::BadFileUse => true,
+        Cause::Module => code == Code::Internal,
+        Cause::MigrationFailed => matches!(code, Code::Internal | Code::Aborted),
+        _ => false,
     }
 }
 
@@ -404,7 +428,7 @@ fn advice_for_module(code: Code, limit: &str, cause: &str) -> Option<String> {
 mod tests {
     use std::collections::HashMap;
 
-    use tonic_types::ErrorDetails;
+    use tonic_types::StatusExt as _;
 
     use super::*;
 
@@ -416,7 +440,8 @@ mod tests {
         let known = [("applied", applied), ("leader", "b:7410")];
         let metadata: HashMap<_, _> =
             known.iter().chain(further).map(|(key, value)| ((*key).to_owned(), (*value).to_owned())).collect();
-        Status::with_error_details(code, "it failed", ErrorDetails::with_error_info(reason, "telegraft", metadata))
+        let details = tonic_types::ErrorDetails::with_error_info(reason, "telegraft", metadata);
+        Status::with_error_details(code, "it failed", details)
     }
 
     #[test]
@@ -436,8 +461,8 @@ mod tests {
         ] {
             assert!(failure.message.contains(part), "{part} is not in {}", failure.message);
         }
-        assert_eq!(failure.details["reason"], "LEADER_CHANGED");
-        assert_eq!(failure.details["code"], "UNAVAILABLE");
+        assert_eq!(failure.details.to_json()["reason"], "LEADER_CHANGED");
+        assert_eq!(failure.details.to_json()["code"], "UNAVAILABLE");
     }
 
     #[test]
@@ -453,7 +478,7 @@ mod tests {
             let Failure { message, details, .. } = Failure::of_change("dropping", &status, "look");
             assert!(message.starts_with("the outcome of dropping is not known yet: "), "{message}");
             assert!(message.contains("what to do: look") && !message.contains("--"), "{message}");
-            assert_eq!(details["applied"], "unknown");
+            assert_eq!(details.to_json()["applied"], "unknown");
             assert!(!Failure::of_read("listing", &status).message.contains("outcome"));
         }
         for status in [refusal(Code::DeadlineExceeded, "DEADLINE", "no"), Status::invalid_argument("too large")] {
@@ -490,6 +515,16 @@ mod tests {
     }
 
     #[test]
+    fn a_command_can_replace_the_advice_for_a_limit() {
+        let advice = CallAdvice { if_outcome_unknown: None, if_limit_reached: Some("change fewer rows") };
+        let message = |further: &[(&str, &str)]| {
+            Failure::of_call("trying", &refusal_with(Code::Aborted, "REJECTED", "no", further), advice).message
+        };
+        assert!(message(&[("limit", "rows")]).ends_with("\n  what to do: change fewer rows"));
+        assert!(message(&[("cause", "TRAPPED")]).ends_with(SEE_LOGS));
+    }
+
+    #[test]
     fn a_mistake_of_a_module_points_to_its_log_and_its_entry() {
         let message = |code, further: &[(&str, &str)]| {
             Failure::of_status("sending", &refusal_with(code, "REJECTED", "no", further)).with_entry("shop").message
@@ -518,20 +553,20 @@ mod tests {
         let by_transport_of_host = Status::cancelled("in whatever words");
         for status in [by_client, by_transport_of_host] {
             let failure = Failure::of_status("asking", &status);
-            assert_eq!((failure.kind, &failure.details["code"]), (Kind::Refused, &json!("DEADLINE_EXCEEDED")));
+            assert_eq!((failure.kind, failure.details.code), (Kind::Refused, Some(Code::DeadlineExceeded)));
             assert!(Failure::of_read("asking", &status).message.contains("--timeout"));
         }
         let by_host = refusal(Code::Cancelled, "TRIAL_FAILED", "no");
-        assert_eq!(Failure::of_status("asking", &by_host).details["code"], "CANCELLED");
+        assert!(Failure::of_status("asking", &by_host).has_code(Code::Cancelled));
     }
 
     #[test]
     fn a_broken_connection_is_reported_as_unavailable() {
         let broken = Status::from_error(Box::new(std::io::Error::from(std::io::ErrorKind::ConnectionReset)));
         let failure = Failure::of_status("asking", &broken);
-        assert_eq!((failure.kind, &failure.details["code"]), (Kind::Unreachable, &json!("UNAVAILABLE")), "{broken:?}");
+        assert_eq!((failure.kind, failure.details.code), (Kind::Unreachable, Some(Code::Unavailable)), "{broken:?}");
         let sent = Failure::of_status("asking", &Status::unknown("sent by a host"));
-        assert_eq!((sent.kind, &sent.details["code"]), (Kind::Refused, &json!("UNKNOWN")));
+        assert_eq!((sent.kind, sent.details.code), (Kind::Refused, Some(Code::Unknown)));
     }
 
     #[test]
@@ -540,6 +575,6 @@ mod tests {
             Mistakes(vec![telegraft_config::settings::Mistake { key: "raft.tick".into(), message: "is odd".into() }]);
         let failure = Failure::from(mistakes);
         assert_eq!(failure.kind, Kind::Usage);
-        assert_eq!(failure.details["mistakes"][0]["key"], "raft.tick");
+        assert_eq!(failure.details.to_json()["mistakes"][0]["key"], "raft.tick");
     }
 }

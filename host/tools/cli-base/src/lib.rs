@@ -2,7 +2,8 @@
 //!
 //! | modules | own |
 //! |---|---|
-//! | [`output`], [`shown`], [`streams`], [`failure`], [`advice`] | what a command prints, and its exit code |
+//! | [`output`], [`shown`], [`streams`] | what a command prints |
+//! | [`failure`], [`error_details`], [`advice`] | its failures, and its exit code |
 //! | [`files`], [`signals`] | its files, and the signals that end it |
 //! | [`connect`], [`secure`], [`token`] | its connections to hosts, their TLS, and who it is |
 //! | [`operation`], [`cluster`], [`machines`], [`modules`], [`switch`], [`descriptors`] | calls that several commands make |
@@ -15,6 +16,7 @@ pub mod cert_folder;
 pub mod cluster;
 pub mod connect;
 pub mod descriptors;
+pub mod error_details;
 pub mod failure;
 pub mod files;
 pub mod local;

@@ -3,7 +3,7 @@
 use telegraft_proto::v1::{ListMachines, MachineInfo, MachineList};
 use tonic::metadata::MetadataValue;
 
-use crate::{connect::Connection, failure::Failure};
+use crate::{connect::Connection, error_details::Reason, failure::Failure};
 
 /// Number of machines in one request of a list.
 const PAGE: u32 = 1_000;
@@ -21,7 +21,7 @@ pub async fn confirmed_list(connection: &Connection) -> Result<Vec<MachineInfo>,
 /// The machines of a prefix that the caller may see. A majority confirms the list, unless the host refuses that to this caller.
 pub async fn selected(connection: &Connection, prefix: &str) -> Result<Vec<MachineInfo>, Failure> {
     match pages(connection, prefix, "linearizable").await {
-        Err(failure) if failure.details["reason"] == "DENIED" => all(connection, prefix).await,
+        Err(failure) if failure.has_reason(Reason::Denied) => all(connection, prefix).await,
         listed => listed,
     }
 }

@@ -13,7 +13,7 @@ use tonic::{Response, Status};
 
 use crate::{
     advice::machine_flag,
-    failure::Failure,
+    failure::{CallAdvice, Failure},
     streams::{is_stderr_json, stderr_line},
 };
 
@@ -40,6 +40,8 @@ pub struct Operation {
     doing: String,
     /// What to do if the outcome is unknown. It names only commands and flags that exist for this change.
     advice: String,
+    /// What to do if the change reaches a limit of the machine; `None` for the usual advice.
+    limit_advice: Option<&'static str>,
     /// Shows the progress on a terminal, instead of a spinner.
     bar: Option<ProgressBar>,
     /// What the bar counts, if the lines of progress tell its position.
@@ -60,7 +62,7 @@ impl Operation {
 
     /// A change with its own advice for an unknown outcome.
     pub fn advised(doing: &str, advice: &str) -> Self {
-        Self { doing: doing.to_owned(), advice: advice.to_owned(), bar: None, unit: None }
+        Self { doing: doing.to_owned(), advice: advice.to_owned(), limit_advice: None, bar: None, unit: None }
     }
 
     /// A change that may be made twice without harm.
@@ -71,6 +73,11 @@ impl Operation {
     /// Adds a sentence to the advice.
     pub fn and(self, advice: &str) -> Self {
         Self { advice: format!("{}. {advice}", self.advice), ..self }
+    }
+
+    /// Replaces the usual advice for a change that reaches a limit of the machine.
+    pub fn with_limit_advice(self, advice: &'static str) -> Self {
+        Self { limit_advice: Some(advice), ..self }
     }
 
     /// Shows this bar on a terminal. The caller advances it.
@@ -104,7 +111,8 @@ impl Operation {
 
     /// The failure of a call that was to make the change.
     pub fn failure(&self, status: &Status) -> Failure {
-        Failure::of_change(&self.doing, status, &self.advice)
+        let advice = CallAdvice { if_outcome_unknown: Some(&self.advice), if_limit_reached: self.limit_advice };
+        Failure::of_call(&self.doing, status, advice)
     }
 
     async fn show_progress(&self) -> Infallible {

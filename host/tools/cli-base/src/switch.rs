@@ -12,6 +12,7 @@ use tonic::{Code, Response, Status};
 
 use crate::{
     connect::Connection,
+    error_details::{Cause, Reason, WriteEffect},
     failure::{Failure, may_have_been_done, was_rejected},
     operation::Operation,
     shown::marked_lines,
@@ -92,7 +93,11 @@ pub async fn roll_back(connection: &Connection, from: &str, discards: bool) -> R
 /// The failure of a switch. That of a migration says how to explain it.
 fn failure_of(operation: &Operation, connection: &Connection, status: &Status) -> Failure {
     let failure = operation.failure(status);
-    if failure.details["cause"] == "MIGRATION_FAILED" { failure.with_entry(&connection.machine) } else { failure }
+    if failure.details.cause == Some(Cause::MigrationFailed) {
+        failure.with_entry(&connection.machine)
+    } else {
+        failure
+    }
 }
 
 /// Makes the call. If the host stops waiting before this command does, waits for a new entry in the history that `is_result`.
@@ -142,7 +147,9 @@ fn unless_refused<M>((entry, module): (HistoryEntry, M), what: &str) -> Result<(
         "{what} was refused at log index {index}: {why}\n  If an earlier command was still under way, this may be its result, \
          and this one may follow: see `telegraft machine history`"
     ));
-    (failure.details["reason"], failure.details["applied"]) = ("REJECTED".into(), "unknown".into());
+    failure.details.reason = Some(Reason::Rejected);
+    // The entry may be the result of an earlier command, in which case this one can still take effect.
+    failure.details.applied = Some(WriteEffect::Unknown);
     Err(failure)
 }
 
@@ -153,9 +160,17 @@ fn rolled_back((entry, module): (HistoryEntry, Option<ModuleInfo>)) -> RolledBac
         match part {
             Part::Digest(digest) => done.from_digest = digest,
             Part::Count(writes) => done.commands_lost = writes,
-            Part::Words(words) => done.data.extend(words.strip_prefix(": data ")),
+            Part::Words(words) => done.data.extend(data_outcome_from_history_text(&words)),
             Part::Bytes(_) => {}
         }
     }
     done
+}
+
+/// What a rollback has done to the data (`unchanged`, `downgraded` or `kept-state`), if this part of its history entry says so.
+///
+/// This reads text, because the history has no field for it in any release. The words are stored in the machine's replicated
+/// state, so entries that earlier releases have written keep them.
+fn data_outcome_from_history_text(words: &str) -> Option<&str> {
+    words.strip_prefix(": data ")
 }

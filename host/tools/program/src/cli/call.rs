@@ -9,6 +9,7 @@ use telegraft_cli_base::{
     advice::for_machine,
     connect::{Connection, Target},
     descriptors::{Method, Service},
+    error_details::Reason,
     failure::{Failure, Kind, code_name},
     files,
     operation::Operation,
@@ -229,7 +230,7 @@ async fn ask_for(target: &Target, name: &str) -> Result<(Connection, Method), Fa
         rest.hosts.retain(|address| *address != connection.address);
         match typed(&connection, name).await {
             Err(failure) if failure.kind == Kind::Unreachable && !rest.hosts.is_empty() => {}
-            Err(failure) if failure.details["reason"] == "NO_MODULE" => {
+            Err(failure) if failure.has_reason(Reason::NoModule) => {
                 return Err(with_projects(&connection, failure).await);
             }
             method => return Ok((connection, method?)),

@@ -8,12 +8,14 @@ use telegraft_author::MANIFEST_FILE;
 use telegraft_cli_base::{
     advice::machine_flag,
     connect::Target,
+    error_details::Reason,
     failure::Failure,
     files,
     streams::{is_stderr_json, stderr_line},
 };
 use telegraft_directory::{MAIN_NAME, check_machines};
 use telegraft_proto::{Selector, v1::DescribeModule};
+use tonic::Code;
 
 use super::many::{
     commands::{command_of, takes_prefix},
@@ -121,16 +123,17 @@ fn the_only(all: &[String], may_be_prefix: bool) -> Option<&str> {
 /// Whether `main` has no module or is closed to the caller, and `machine` exists. The command itself reports any other trouble.
 async fn replaces_main(target: &Target, machine: Option<&str>) -> bool {
     let Ok(connection) = target.connect().await else { return false };
-    let refusal = async |machine: &str| {
+    let describe = async |machine: &str| {
         let request = connection.request(DescribeModule { machine: machine.to_owned() });
-        let status = connection.modules().describe(request).await.err();
-        status.map(|status| Failure::of_read("describing the module", &status).details).unwrap_or_default()
+        let reply = connection.modules().describe(request).await;
+        reply.map_err(|status| Failure::of_read("describing the module", &status))
     };
-    if !matches!(refusal(MAIN_NAME).await["reason"].as_str(), Some("NO_MODULE" | "DENIED")) {
+    let is_unusable = |failure: Failure| failure.has_reason(Reason::NoModule) || failure.has_reason(Reason::Denied);
+    if !describe(MAIN_NAME).await.is_err_and(is_unusable) {
         return false;
     }
     match machine.filter(|machine| !Selector(machine).is_prefix()) {
-        Some(name) => refusal(name).await["code"] != "NOT_FOUND",
+        Some(name) => !describe(name).await.is_err_and(|failure| failure.has_code(Code::NotFound)),
         None => true,
     }
 }

@@ -444,7 +444,7 @@ mod tests {
     fn a_wrong_command_line_is_reported_like_other_failures() {
         let failure = usage(&parse("telegraft module rehearse m.wasm --last 0 --json").unwrap_err());
         assert_eq!(failure.kind.exit_code(), 2);
-        let message = failure.details["message"].as_str().unwrap();
+        let message = &failure.details.message;
         assert!(
             message.starts_with("invalid value '0' for '--last <N>'") && !message.contains('\u{1b}'),
             "{message:?}"

@@ -116,10 +116,10 @@ async fn run_for_prefix(target: &Target, args: &SqlArgs, asked: &SelectRows, out
     let (selected, parts) = select_all(target, async |own: &Connection| select(own, asked).await).await?;
     if output.json {
         let mut report = parts.to_json(|part| json!({ "index": part.index, "rows": part.rows }));
-        let mut result = as_json(&selected);
-        for key in ["columns", "rows", "truncated"] {
-            report[key] = result[key].take();
-        }
+        let names = distinct(&selected.columns);
+        report["rows"] = json_rows(&selected, &names).into();
+        report["columns"] = names.into();
+        report["truncated"] = selected.truncated.into();
         report["note"] = MOMENTS.into();
         output.json(&report)?;
     } else if !parts.done.is_empty() || !selected.values.is_empty() {
@@ -277,10 +277,15 @@ fn as_csv(selected: &SelectedRows, is_exact: bool) -> String {
 
 fn as_json(selected: &SelectedRows) -> Value {
     let names = distinct(&selected.columns);
+    let rows = json_rows(selected, &names);
+    json!({ "index": selected.index, "columns": names, "rows": rows, "truncated": selected.truncated })
+}
+
+/// The rows as objects, whose keys are `names`: one for each column, and all different.
+fn json_rows(selected: &SelectedRows, names: &[String]) -> Vec<Value> {
     let object =
         |row: &[SqlValue]| names.iter().cloned().zip(row.iter().map(json_value)).collect::<Map<String, Value>>();
-    let rows: Vec<Value> = rows(selected).map(|row| object(row).into()).collect();
-    json!({ "index": selected.index, "columns": names, "rows": rows, "truncated": selected.truncated })
+    rows(selected).map(|row| object(row).into()).collect()
 }
 
 /// A value in JSON: a number, a string, null, or an object for what JSON does not have.

@@ -10,7 +10,7 @@ use clap::Args;
 use serde_json::{Map, Value, json};
 use telegraft_cli_base::{
     connect::{Connection, Target},
-    failure::{Failure, may_have_been_done, was_rejected},
+    failure::{CallAdvice, Failure, may_have_been_done, was_rejected},
     operation::Operation,
     output::{Output, counted, elapsed, grouped},
     signals::StopSignals,
@@ -38,6 +38,9 @@ const PATIENCE: Duration = Duration::from_secs(10);
 const PAUSE: Duration = Duration::from_millis(200);
 /// Maximum number of characters of a value in a dry run.
 const VALUE_CHARS_MAX: usize = 100;
+/// What to do about a statement that reaches a limit of the machine. The usual advice is meant for a module's call.
+const LIMIT_ADVICE: &str =
+    "change fewer rows at once, or raise the limit with `telegraft machine limits --set NAME=VALUE`";
 
 /// `telegraft sql`
 #[derive(Args, Debug)]
@@ -113,7 +116,7 @@ async fn change_all(
                 counted(changed, "machine")
             );
             failure.message.push_str(&format!("\n\nnote: {note}"));
-            failure.details["note"] = note.into();
+            failure.details.note = Some(note);
         }
         failure
     })
@@ -158,8 +161,9 @@ async fn change(target: &Target, mut connection: Connection, sql: &str) -> Resul
             }
         }
     };
-    let operation = Operation::within(&machine, "running the statement", "machine history");
-    operation.wait(attempts).await.map_err(|status| advised(operation.failure(&status), &status))
+    let operation =
+        Operation::within(&machine, "running the statement", "machine history").with_limit_advice(LIMIT_ADVICE);
+    operation.wait(attempts).await.map_err(|status| with_upgrade_advice(operation.failure(&status)))
 }
 
 async fn dry_run(connection: &Connection, sql: &str) -> Result<TriedRows, Failure> {
@@ -168,16 +172,15 @@ async fn dry_run(connection: &Connection, sql: &str) -> Result<TriedRows, Failur
     let doing = "trying the statement";
     let tried =
         Operation::repeatable(doing).wait(client.dry_run(connection.request_within(asked, REBUILD_TIMEOUT))).await;
-    tried.map(tonic::Response::into_inner).map_err(|status| advised(Failure::of_read(doing, &status), &status))
+    let advice = CallAdvice { if_outcome_unknown: None, if_limit_reached: Some(LIMIT_ADVICE) };
+    tried
+        .map(tonic::Response::into_inner)
+        .map_err(|status| with_upgrade_advice(Failure::of_call(doing, &status, advice)))
 }
 
-/// Replaces the advice for a limit, which is meant for a module's call.
-fn advised(mut failure: Failure, status: &Status) -> Failure {
-    let is_limit = failure.details["limit"].as_str().is_some_and(|limit| !limit.is_empty());
-    if is_limit && let Some((said, _)) = failure.message.split_once("\n  what to do: ") {
-        let advice = "change fewer rows at once, or raise the limit with `telegraft machine limits --set NAME=VALUE`";
-        failure.message = format!("{said}\n  what to do: {advice}");
-    } else if status.code() == Code::Unimplemented {
+/// Advises an upgrade if the host's release does not know statements that write.
+fn with_upgrade_advice(mut failure: Failure) -> Failure {
+    if failure.has_code(Code::Unimplemented) {
         failure.message.push_str("\n  what to do: upgrade all hosts to this version");
     }
     failure

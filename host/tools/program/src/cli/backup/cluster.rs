@@ -10,6 +10,7 @@ use bytes::BytesMut;
 use indicatif::{HumanBytes, ProgressBar, ProgressStyle};
 use telegraft_cli_base::{
     connect::Connection,
+    error_details::{Reason, Refusal},
     failure::{Failure, in_one_line},
     machines,
     operation::Operation,
@@ -22,7 +23,6 @@ use telegraft_proto::{
     v1::{BackupMachine, BackupPart, GetDefaultLimits, MachineInfo},
 };
 use tonic::{Code, Streaming};
-use tonic_types::StatusExt as _;
 
 use super::{
     failures::{not_written, plain},
@@ -325,7 +325,7 @@ impl<W: Write> Saving<'_, W> {
             let may_pass = status.code() == Code::ResourceExhausted
                 || (!self.survivor && matches!(status.code(), Code::Unavailable | Code::NotFound));
             // A halted replica usually waits for an operator.
-            let is_halted = status.get_details_error_info().is_some_and(|info| info.reason == "HALTED");
+            let is_halted = Refusal::from_status(&status).is_some_and(|refusal| refusal.reason == Reason::Halted);
             if !may_pass || is_halted || begun.elapsed() >= own.timeout.or(PATIENCE) {
                 return Err(Failure::of_read(doing, &status));
             }

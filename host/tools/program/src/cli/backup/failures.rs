@@ -63,7 +63,7 @@ fn unreachable(lost: &[(String, Error)]) -> Failure {
         some_of(names.clone()),
         reasons.collect::<String>()
     ));
-    failure.details["failed"] = names.collect();
+    failure.details.add("failed", names.collect::<Vec<_>>());
     failure
 }
 

@@ -10,6 +10,7 @@ use comfy_table::Cell;
 use serde_json::{Value, json};
 use telegraft_cli_base::{
     connect::Connection,
+    error_details::Reason,
     failure::Failure,
     machines,
     output::{Output, counted, grouped},
@@ -138,7 +139,7 @@ pub async fn run<'p>(
     mut options: Options<'p>,
 ) -> Result<Restored<'p>, Failure> {
     let advised = |failure: Failure, options: &Options<'_>| {
-        if failure.details["reason"] == "NO_CLUSTER" {
+        if failure.has_reason(Reason::NoCluster) {
             failure.after(&format!(
                 "To create a cluster from the backup, run `{}`",
                 init_command(plan, options.hold.flag())
@@ -341,7 +342,7 @@ async fn restore_one(
             },
         };
         match restored {
-            Err(failure) if failure.details["reason"] == "OVERLOADED" && begun.elapsed() < BUSY_PATIENCE => {
+            Err(failure) if failure.has_reason(Reason::Overloaded) && begun.elapsed() < BUSY_PATIENCE => {
                 tokio::time::sleep(BUSY_PAUSE).await;
             }
             ended => return ended,
@@ -389,7 +390,8 @@ impl Restored<'_> {
         let kept = self.before.existing.keys().filter(|name| self.options.machines && self.keeps(name));
         result["machines"] = done.iter().map(|(_, (machine, _))| lifecycle::json_of(machine)).collect();
         (result["replaced"], result["kept"]) = (json!(replaced), kept.map(String::as_str).collect());
-        result["failed"] = failed.iter().map(|(name, why)| json!({ "machine": name, "error": why.details })).collect();
+        result["failed"] =
+            failed.iter().map(|(name, why)| json!({ "machine": name, "error": why.details.to_json() })).collect();
         result["records"] = self.records.as_ref().map(Report::json).into();
         result["possibly_old"] = self.plan.file.as_ref().is_some_and(|file| file.contents.is_possibly_old()).into();
         result["disagreements"] = self.plan.disagreements.iter().chain(&self.disagreements).cloned().collect();

@@ -11,6 +11,7 @@ use indicatif::{ProgressBar, ProgressStyle};
 use telegraft_backup::Draft;
 use telegraft_cli_base::{
     connect::{Connection, Target},
+    error_details::Reason,
     failure::Failure,
     files::{self, Destination},
     operation::Operation,
@@ -27,6 +28,7 @@ use telegraft_restore::{
     stream,
 };
 use tokio::task::spawn_blocking;
+use tonic::Code;
 
 use super::{
     cluster::{self, TIMEOUT},
@@ -102,7 +104,7 @@ pub async fn run(source: Source<'_>, file: &Path, asked: Option<Compression>, ou
         "the backup was written and can be restored, but it leaves something out:\n  {}",
         lacking.join("\n  ")
     ));
-    failure.details["left_out"] = lacking.into();
+    failure.details.add("left_out", lacking);
     Err(failure)
 }
 
@@ -163,7 +165,7 @@ async fn receive(source: Source<'_>, compression: Compression, to: impl Write) -
         receive_machine(&connection, survivor, to.plain()).await
     };
     let lacks_majority =
-        |failure: &Failure| failure.details["code"] == "UNAVAILABLE" && failure.details["reason"] == "DEADLINE";
+        |failure: &Failure| failure.has_code(Code::Unavailable) && failure.has_reason(Reason::Deadline);
     let lacking = received
         .map_err(|failure| if !survivor && lacks_majority(&failure) { failure.after(AS_SURVIVOR) } else { failure })?;
     to.finish().map_err(not_written)?;

@@ -230,7 +230,7 @@ impl Application {
     fn report(&self, failure: &Failure) -> Vec<String> {
         if self.output.json {
             // Printing cannot fail for a value that contains only text and numbers.
-            let _ = self.output.json(&json!({ "event": "failed", "error": failure.details }));
+            let _ = self.output.json(&json!({ "event": "failed", "error": failure.details.to_json() }));
         } else {
             stderr_line(format_args!("error: {failure}"));
         }

@@ -30,9 +30,7 @@ impl Origins {
         let mut new = Vec::new();
         self.logs.iter_mut().for_each(|log| drop(log.read_to_end(&mut new)));
         let new = String::from_utf8_lossy(&new);
-        let origins = new
-            .lines()
-            .filter_map(|line| line.split_once(REFUSED_ORIGIN)?.1.split('"').find(|part| part.contains("://")));
+        let origins = new.lines().filter_map(refused_origin_from_log_line);
         let warning = |origin| {
             format!(
                 "warning: the hosts refuse the web page at {origin}. Open it under a domain of its project, or start again with \
@@ -41,4 +39,10 @@ impl Origins {
         };
         origins.filter(|origin| self.told.insert((*origin).to_owned())).map(one_line).map(warning).collect()
     }
+}
+
+/// The origin in a line of a host's log that reports a refused web page. This reads text, because only the log tells of it.
+fn refused_origin_from_log_line(line: &str) -> Option<&str> {
+    let (_, fields) = line.split_once(REFUSED_ORIGIN)?;
+    fields.split('"').find(|part| part.contains("://"))
 }

@@ -9,6 +9,7 @@ use std::{
 use serde_json::json;
 use telegraft_cli_base::{
     connect::{Connection, Target},
+    error_details::WriteEffect,
     failure::Failure,
     machines,
     operation::Operation,
@@ -17,6 +18,7 @@ use telegraft_cli_base::{
 };
 use telegraft_proto::v1::{CreateMachine, RenameMachine};
 use tokio::sync::{Mutex, mpsc};
+use tonic::Code;
 
 use crate::cli::many::some_of;
 
@@ -34,7 +36,7 @@ static TYPED: LazyLock<Mutex<mpsc::UnboundedReceiver<String>>> = LazyLock::new(|
 
 /// The machines that a failure names for an edited migration.
 pub fn edited_in(failure: &Failure) -> Vec<String> {
-    serde_json::from_value(failure.details["edited"].clone()).unwrap_or_default()
+    failure.details.edited.clone().unwrap_or_default()
 }
 
 /// Tells people why `--start-over` is about to delete data, if a failure leads to that. Returns whether it did; the failure is then no error.
@@ -91,10 +93,9 @@ pub async fn run(target: &Target, names: &[String], output: Output) -> Result<()
             operation.run(connection.machines().rename(connection.request_within(rename.clone(), TIMEOUT))).await
         {
             // A machine replaces another only once most of its replicas have begun.
-            if failure.details["code"] != "UNAVAILABLE"
-                || failure.details["applied"] != "no"
-                || begun.elapsed() > TIMEOUT
-            {
+            let may_retry =
+                failure.has_code(Code::Unavailable) && failure.details.applied == Some(WriteEffect::NotApplied);
+            if !may_retry || begun.elapsed() > TIMEOUT {
                 return Err(failure);
             }
             tokio::time::sleep(PAUSE).await;

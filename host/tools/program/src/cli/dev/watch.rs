@@ -289,7 +289,7 @@ impl Watcher {
                     self.edited.extend(has_it.then_some(machine.name));
                 }
                 let mut failure = Failure::refused(edited);
-                failure.details["edited"] = self.edited.clone().into();
+                failure.details.edited = Some(self.edited.clone());
                 return Err(failure);
             }
         }
@@ -326,7 +326,7 @@ impl Watcher {
             match self.update(&connection, module, bytes, emptied.contains(&name)).await {
                 Ok(is_updated) => updated.extend(is_updated.then_some(name)),
                 Err(failure) if self.output.json => {
-                    self.report_json(json!({ "event": "failed", "machine": name, "error": failure.details }));
+                    self.report_json(json!({ "event": "failed", "machine": name, "error": failure.details.to_json() }));
                 }
                 Err(failure) => stderr_line(format_args!("error: the machine {name} keeps its module: {failure}")),
             }
@@ -412,7 +412,7 @@ impl Watcher {
     /// Reports why the module was not replaced, and which one stays active.
     async fn report_failure(&self, failure: &Failure) {
         if self.output.json {
-            return self.report_json(json!({ "event": "failed", "error": failure.details }));
+            return self.report_json(json!({ "event": "failed", "error": failure.details.to_json() }));
         }
         if self.starts_over && start_over::announces(failure, self.output) {
             return;

@@ -77,7 +77,7 @@ pub fn check(file: &Path, report: &ImportReport) -> Result<(), Failure> {
         failure.message.push_str(&format!("\n  to import the rest without them:{}", String::from_iter(flags)));
     }
     let to_json = |ImportProblem { kind, name, why, remedy }: &ImportProblem| json!({ "kind": kind, "name": name, "message": why, "advice": advice(*remedy) });
-    failure.details["problems"] = problems.iter().map(to_json).collect();
+    failure.details.add("problems", problems.iter().map(to_json).collect::<Vec<_>>());
     Err(failure)
 }
 

@@ -177,7 +177,7 @@ async fn must_replace(connection: &Connection, name: &str, args: &SqliteArgs) ->
     let exists = match lifecycle::find(connection, name).await {
         Ok(found) => found.is_some(),
         // Not every caller may list machines.
-        Err(failure) if failure.details["code"] == "PERMISSION_DENIED" => args.replace,
+        Err(failure) if failure.has_code(Code::PermissionDenied) => args.replace,
         Err(failure) => return Err(failure),
     };
     if exists && !args.replace {

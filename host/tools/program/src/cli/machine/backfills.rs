@@ -7,13 +7,13 @@ use comfy_table::Cell;
 use serde_json::{Value, json};
 use telegraft_cli_base::{
     connect::{Connection, Target},
+    error_details::{Cause, Refusal},
     failure::Failure,
     output::{Output, counted, grouped},
 };
 use telegraft_proto::v1::{
     Alarm, Consistency, ListAlarms, SelectRows, SqlValue, alarms_client::AlarmsClient, sql_value,
 };
-use tonic_types::StatusExt as _;
 
 use crate::cli::{
     many::{Selection, is_prefix},
@@ -199,8 +199,7 @@ async fn progress(connection: &Connection) -> Result<Vec<Backfill>, Failure> {
 }
 
 fn is_invalid(status: &tonic::Status) -> bool {
-    let info = status.get_details_error_info();
-    info.is_some_and(|info| info.metadata.get("cause").is_some_and(|cause| cause == "STATEMENT_INVALID"))
+    Refusal::from_status(status).is_some_and(|refusal| refusal.cause == Cause::StatementInvalid)
 }
 
 /// The alarm of the next step, and whether the machine's alarms are held. Unless it is parked, it is among the earliest.

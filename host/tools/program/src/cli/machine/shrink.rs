@@ -109,8 +109,8 @@ async fn shrink(connection: &Connection, places: Option<&Places>) -> Result<Done
     let all = counted((done.len() + failed.len()) as u64, "replica");
     let mut failure =
         Failure::refused(format!("shrinking failed on {} of {all}\n  {}", failed.len(), lines.join("\n  ")));
-    failure.details["replicas"] = replicas.into();
-    failure.details["failed_hosts"] = failed.iter().map(|(id, _)| *id).collect();
+    failure.details.add("replicas", replicas);
+    failure.details.add("failed_hosts", failed.iter().map(|(id, _)| *id).collect::<Vec<_>>());
     Err(failure)
 }
 

@@ -8,6 +8,7 @@ use comfy_table::Cell;
 use serde_json::{Map, Value, json};
 use telegraft_cli_base::{
     connect::{Connection, Target},
+    error_details::Reason,
     failure::Failure,
     machines,
     modules::{UPLOAD_TIMEOUT, upload},
@@ -248,7 +249,7 @@ async fn set(target: &Target, args: &SetArgs, output: Output) -> Result<(), Fail
 /// Whether a prefix has no machines. False for a caller who may not list them.
 async fn is_known_to_be_empty(connection: &Connection, prefix: &str) -> Result<bool, Failure> {
     match machines::selected(connection, Selector(prefix).stem()).await {
-        Err(failure) if failure.details["reason"] == "DENIED" => Ok(false),
+        Err(failure) if failure.has_reason(Reason::Denied) => Ok(false),
         listed => Ok(listed?.is_empty()),
     }
 }

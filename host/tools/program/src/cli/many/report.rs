@@ -4,7 +4,8 @@ use std::collections::HashMap;
 
 use serde_json::{Value, json};
 use telegraft_cli_base::{
-    failure::Failure,
+    error_details::WriteEffect,
+    failure::{Failure, code_name},
     output::{Output, counted, grouped},
 };
 
@@ -78,7 +79,8 @@ impl<T> Outcomes<T> {
     /// `describe` returns or `error`.
     pub fn to_json(&self, describe: impl Fn(&T) -> Value) -> Value {
         let done = self.done.iter().map(|(name, value)| (name, true, describe(value)));
-        let failed = self.failed.iter().map(|(name, failure)| (name, false, json!({ "error": failure.details })));
+        let failed =
+            self.failed.iter().map(|(name, failure)| (name, false, json!({ "error": failure.details.to_json() })));
         let mut all: Vec<_> = done.chain(failed).collect();
         all.sort_by_key(|(name, ..)| *name);
         let named = |(name, ok, mut object): (&String, bool, Value)| {
@@ -102,7 +104,7 @@ impl<T> Outcomes<T> {
         }
         let all = counted((self.done.len() + self.failed.len()) as u64, "machine");
         let mut failure = Failure::refused(format!("{} of {all} failed", grouped(self.failed.len() as u64)));
-        failure.details["failed"] = self.failed.iter().map(|(name, _)| name.as_str()).collect();
+        failure.details.add("failed", self.failed.iter().map(|(name, _)| name.as_str()).collect::<Vec<_>>());
         for (first, names) in groups(&self.failed, reason) {
             let example = match names.as_slice() {
                 [name, _, ..] => format!("\n  for example, {name}: "),
@@ -164,8 +166,14 @@ fn groups<T>(outcomes: &[(String, T)], key: impl Fn(&str, &T) -> String) -> Vec<
 
 /// What two machines have in common if they have failed for the same reason. Their names, leaders and indexes may differ.
 fn reason(name: &str, failure: &Failure) -> String {
-    let part = |key: &str| failure.details[key].as_str().unwrap_or_default().replace(name, "");
-    ["code", "message", "applied", "note"].map(part).join("\n")
+    let details = &failure.details;
+    let parts = [
+        details.code.map_or("", code_name),
+        details.message.as_str(),
+        details.applied.as_ref().map_or("", WriteEffect::name),
+        details.note.as_deref().unwrap_or_default(),
+    ];
+    parts.map(|part| part.replace(name, "")).join("\n")
 }
 
 /// The first of some names, and the number of the others.

@@ -248,10 +248,12 @@ pub fn failure(error: BuildError, shown: bool) -> Failure {
     let kind = if error.is_usage() { Kind::Usage } else { Kind::Refused };
     match error {
         BuildError::ToolFailed { tool, status, output } => {
-            let message = format!("{tool} failed ({status})");
-            let details = json!({ "message": message, "output": output });
-            let message = if shown { message } else { format!("{message}\n{output}") };
-            Failure { kind, message, details }
+            let mut failure = Failure::new(kind, format!("{tool} failed ({status})"));
+            if !shown {
+                failure.message.push_str(&format!("\n{output}"));
+            }
+            failure.details.add("output", output);
+            failure
         }
         BuildError::MissingTool { ref advice, .. } => {
             Failure::new(kind, format!("{}\n  what to do: {advice}", chain(&error)))
@@ -271,7 +273,7 @@ mod tests {
         for (shown, quoted) in [(false, true), (true, false)] {
             let failure = failure(error(), shown);
             assert_eq!((failure.kind, failure.message.contains("E0308")), (Kind::Refused, quoted));
-            assert_eq!(failure.details["output"], "E0308");
+            assert_eq!(failure.details.to_json()["output"], "E0308");
         }
         assert_eq!(failure(BuildError::Usage("no".into()), false).kind, Kind::Usage);
     }

@@ -9,6 +9,7 @@ use std::{
 use bytes::Bytes;
 use telegraft_cli_base::{
     connect::{Connection, Target},
+    error_details::Reason,
     failure::{Failure, code_name},
     modules::digest_of,
     output::{Output, counted, elapsed, short_digest},
@@ -84,11 +85,13 @@ impl Module {
                 Ok(report) => return Ok(report),
                 Err(failure) => failure,
             };
-            match failure.details["reason"].as_str() {
+            match failure.details.reason {
                 // The host does not have the module. One of an earlier version says the same about the missing bytes.
-                Some("BAD_MODULE") if bytes.len() < self.bytes.len() => bytes = self.bytes.clone(),
-                Some("BAD_MODULE") => *self.refusal.borrow_mut() = Some(failure),
-                Some("OVERLOADED") if begun.elapsed() < own.timeout.or(PATIENCE) => tokio::time::sleep(PAUSE).await,
+                Some(Reason::BadModule) if bytes.len() < self.bytes.len() => bytes = self.bytes.clone(),
+                Some(Reason::BadModule) => *self.refusal.borrow_mut() = Some(failure),
+                Some(Reason::Overloaded) if begun.elapsed() < own.timeout.or(PATIENCE) => {
+                    tokio::time::sleep(PAUSE).await
+                }
                 _ => return Err(failure),
             }
         }
@@ -99,9 +102,11 @@ impl Module {
 /// What a machine would do. A refusal is a failure, which has the whole report for programs.
 fn verdict(report: &DryRunReport) -> Result<Done, Failure> {
     if !report.refused.is_empty() {
-        let code = code_name(Code::from_i32(report.refused_code));
-        let mut failure = Failure::refused(format!("would be refused: {code}: {}", marked_lines(&report.refused)));
-        (failure.details["code"], failure.details["dry_run"]) = (code.into(), dry_run_json(report));
+        let code = Code::from_i32(report.refused_code);
+        let why = marked_lines(&report.refused);
+        let mut failure = Failure::refused(format!("would be refused: {}: {why}", code_name(code)));
+        failure.details.code = Some(code);
+        failure.details.add("dry_run", dry_run_json(report));
         return Err(failure);
     }
     Ok(Done::new(format!("would be activated {}", effects(report).join("\n")), dry_run_json(report)))

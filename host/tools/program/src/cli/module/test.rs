@@ -166,8 +166,12 @@ fn bar(seeds: u64, json: bool) -> ProgressBar {
 }
 
 fn mistake_failure(mistake: &Mistake) -> Failure {
-    let details = json!({ "message": chain(&*mistake.source), "file": mistake.file, "line": mistake.line });
-    Failure { details, ..Failure::usage(chain(mistake)) }
+    let mut failure = Failure::usage(chain(mistake));
+    // Programs get the place in keys of its own, so their message does not repeat it.
+    failure.details.message = chain(&*mistake.source);
+    failure.details.add("file", json!(mistake.file));
+    failure.details.add("line", json!(mistake.line));
+    failure
 }
 
 fn seconds(tally: &Tally) -> f64 {

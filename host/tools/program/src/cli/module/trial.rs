@@ -220,21 +220,26 @@ fn answer_json(answer: &RehearsedAnswer, method: Option<&Method>) -> Value {
     if answer.code != 0 {
         return json!({ "code": code_name(Code::from_i32(answer.code)), "message": answer.message });
     }
-    let whole = answer.reply.len() as u64 == answer.reply_bytes;
-    let decoded = method.filter(|_| whole).and_then(|method| method.decode(answer.reply.clone()).ok());
-    match decoded {
+    match decode_reply(answer, method) {
         Some(reply) => json!({ "reply": reply }),
         None => json!({ "reply_hex": to_hex(&answer.reply), "reply_bytes": answer.reply_bytes }),
     }
 }
 
 fn answer_text(answer: &RehearsedAnswer, method: Option<&Method>) -> String {
-    let value = answer_json(answer, method);
-    match value.get("reply") {
+    if answer.code != 0 {
+        return format!("{}: {}", code_name(Code::from_i32(answer.code)), answer.message);
+    }
+    match decode_reply(answer, method) {
         Some(reply) => reply.to_string(),
-        None if answer.code != 0 => format!("{}: {}", code_name(Code::from_i32(answer.code)), answer.message),
         None => hex_text(&answer.reply, answer.reply_bytes),
     }
+}
+
+/// Decodes the reply of an answer. `None` if the host has truncated it, or if it is no known message.
+fn decode_reply(answer: &RehearsedAnswer, method: Option<&Method>) -> Option<Value> {
+    let is_whole = answer.reply.len() as u64 == answer.reply_bytes;
+    if is_whole { method?.decode(answer.reply.clone()).ok() } else { None }
 }
 
 fn request_text(payload: &Bytes, method: Option<&Method>) -> String {

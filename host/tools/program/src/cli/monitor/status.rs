@@ -192,14 +192,20 @@ async fn ask(address: String, timeout: Timeout) -> (Seen, Option<Failure>) {
 /// Asks a host that has answered again, for digests. That takes as long as its data needs, unless the host vanishes.
 async fn add_digests(seen: &mut Seen, target: &Target) -> Result<(), String> {
     let Ok(status) = &mut seen.answer else { return Ok(()) };
-    let mut problems = status.alarms.iter().chain(status.machines.iter().flat_map(|machine| &machine.troubles));
-    if problems.any(|problem| problem.starts_with(STALLED)) {
+    if text_says_disk_has_stalled(status) {
         return Err(format!("host {} was not asked for its digests: {STALLED}", status.host_id));
     }
     let id = status.host_id;
     let answer = Connection::lasting(&seen.address, target)?.status(true).await;
     *status = in_order(answer.map_err(|why| format!("host {id} has not computed its digests: {}", in_one_line(&why)))?);
     Ok(())
+}
+
+/// Whether a host reports that its disk does not answer. This reads text, because hosts of all releases report their problems
+/// only as sentences.
+fn text_says_disk_has_stalled(status: &HostStatus) -> bool {
+    let mut problems = status.alarms.iter().chain(status.machines.iter().flat_map(|machine| &machine.troubles));
+    problems.any(|problem| problem.starts_with(STALLED))
 }
 
 fn in_order(mut status: HostStatus) -> HostStatus {
@@ -497,7 +503,12 @@ fn first_of(names: &[&str]) -> String {
 
 /// The processors that the hosts' engines name.
 fn processors<'a>(machines: &[(u64, &'a MachineStatus)]) -> BTreeSet<&'a str> {
-    machines.iter().filter_map(|(_, machine)| machine.engine.split(", ").nth(2)).collect()
+    machines.iter().filter_map(|(_, machine)| processor_from_engine_name(&machine.engine)).collect()
+}
+
+/// The processor, which is the third part of an engine's name. Hosts of all releases report it only within that text.
+fn processor_from_engine_name(engine: &str) -> Option<&str> {
+    engine.split(", ").nth(2)
 }
 
 /// What to do about a machine that no host serves during a change of engines.

@@ -49,7 +49,8 @@ pub fn load(project: &Path, environment: Option<&str>) -> Result<ProjectFile, Fa
 pub fn mistake(FileError { place, why }: FileError) -> Failure {
     let Some((file, line)) = place else { return Failure::usage(why) };
     let mut failure = Failure::usage(format!("{}:{line}: {}", file.display(), one_line(&why)));
-    (failure.details["file"], failure.details["line"]) = (file.to_string_lossy().into(), line.into());
+    failure.details.add("file", file.to_string_lossy());
+    failure.details.add("line", line);
     failure
 }
 

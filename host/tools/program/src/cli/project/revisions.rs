@@ -142,7 +142,13 @@ pub fn progress_of(revision: &Revision) -> RevisionProgress {
 
 /// Why a revision has failed or waits, with the machine of its step in the advice.
 pub fn why_of(progress: &RevisionProgress) -> String {
-    for_machine(&progress.why, progress.step.split_once(": ").map_or("", |(target, _)| target))
+    for_machine(&progress.why, target_from_step_text(&progress.step))
+}
+
+/// The machine or prefix of a step; empty if there is no step. The API of all releases has a revision's step only as the text
+/// `TARGET: TEXT` (see `RevisionProgress.step`).
+fn target_from_step_text(step: &str) -> &str {
+    step.split_once(": ").map_or("", |(target, _)| target)
 }
 
 /// What a command says that ends before its revision does.

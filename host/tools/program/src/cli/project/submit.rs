@@ -7,6 +7,7 @@ use bytes::Bytes;
 use indicatif::ProgressBar;
 use telegraft_cli_base::{
     connect::{Connection, Target},
+    error_details::{Reason, Refusal, WriteEffect},
     failure::{Failure, Kind},
     machines,
     modules::{UPLOAD_CHUNK_BYTES, UPLOAD_TIMEOUT, upload},
@@ -39,8 +40,6 @@ pub const CHECKS_TIMEOUT: Duration = Duration::from_secs(24 * 3600);
 const PATIENCE: Duration = Duration::from_secs(30);
 /// Interval at which the host of an upload is asked whether it is ready.
 const READINESS_INTERVAL: Duration = Duration::from_secs(5);
-/// What comes before the obstacles of a deployment.
-const UNCHANGED: &str = "nothing was changed:\n";
 
 /// The feature level of a cluster. Fails if that has no projects.
 pub async fn feature_level(connection: &Connection) -> Result<u32, Failure> {
@@ -154,8 +153,8 @@ impl Submitted {
         if end.rollout > 0
             && let Ok(rollout) = rollout::watch::get(self.revisions.host(), end.rollout, true).await
         {
-            failure.details["rollout"] = end.rollout.into();
-            failure.details["failed"] = rollout::shown::failure(&rollout).details["failed"].take();
+            failure.details.add("rollout", end.rollout);
+            failure.details.add("failed", rollout::shown::failed_machines(&rollout));
             if !output.json {
                 rollout::shown::print_lines(&rollout, &|text| output.line(&flags.add_to(text)));
             }
@@ -175,9 +174,10 @@ fn failure_of(number: Option<u64>, end: &RevisionProgress) -> Failure {
     // The end of a revision comes from a host, so the cluster was reached.
     let kind = if number.is_some() { Kind::Refused } else { refused.kind };
     let mut failure = Failure { kind, message, ..refused };
-    failure.details["message"] = failure.message.as_str().into();
-    (failure.details["steps_done"], failure.details["revision"]) = ((*steps_done).into(), number.into());
-    failure.details["canceled"] = end.canceled.into();
+    failure.details.message.clone_from(&failure.message);
+    failure.details.add("steps_done", *steps_done);
+    failure.details.add("revision", number);
+    failure.details.add("canceled", end.canceled);
     let place = if step.is_empty() { String::new() } else { format!(", up to \"{step}\"") };
     failure.after(&format!("{steps_done} of {steps} steps were made{place}. The same command continues there"))
 }
@@ -283,9 +283,9 @@ async fn send(target: &Target, revisions: &mut Revisions, asked: &DeployProject)
             Err(status) if asked.dry_run => Failure::of_read("checking the deployment", &status),
             Err(status) => operation.failure(&status),
         };
-        let is_open = failure.kind == Kind::Unreachable || failure.details["applied"] == "unknown";
+        let is_open = failure.kind == Kind::Unreachable || failure.details.applied == Some(WriteEffect::Unknown);
         // After an unknown outcome, a host that cannot answer does not show that nothing has happened.
-        if !is_open && (first_failed.is_none() || failure.details["code"] != "UNAVAILABLE") {
+        if !is_open && (first_failed.is_none() || !failure.has_code(Code::Unavailable)) {
             return Err(outcome(first_failed.filter(|_| !asked.dry_run).map(|(_, first)| first), failure));
         }
         let (since, first) = first_failed.unwrap_or((Instant::now(), failure));
@@ -298,24 +298,29 @@ async fn send(target: &Target, revisions: &mut Revisions, asked: &DeployProject)
 }
 
 fn obstructed(plan: DeployPlan) -> Failure {
-    let mut failure = Failure::refused(format!("{UNCHANGED}{}", plan.obstacles.join("\n")));
-    (failure.details["obstacles"], failure.details["edited"]) = (plan.obstacles.into(), plan.edited.into());
+    let mut failure = Failure::refused(format!("nothing was changed:\n{}", plan.obstacles.join("\n")));
+    failure.details.obstacles = Some(plan.obstacles);
+    failure.details.edited = Some(plan.edited);
     if !plan.unreachable.is_empty() {
         // Scripts tell by the keys of a refused call that a later attempt may succeed.
-        let refusal = [("code", "UNAVAILABLE"), ("reason", "NO_LEADER"), ("applied", "no")];
-        for (key, value) in refusal.into_iter().chain(["leader", "cause", "limit"].map(|key| (key, ""))) {
-            failure.details[key] = value.into();
-        }
+        let refusal = Refusal { applied: WriteEffect::NotApplied, ..Refusal::new(Reason::NoLeader) };
+        failure.details.set_refusal(Code::Unavailable, refusal);
     }
-    failure.details["unreachable"] = plan.unreachable.into();
+    failure.details.add("unreachable", plan.unreachable);
     failure
 }
 
 /// What a refusal means after an attempt whose outcome is `open`. That may still be stored, unless another revision has come first.
 fn outcome(open: Option<Failure>, refusal: Failure) -> Failure {
-    let Some(open) = open.filter(|_| refusal.details["code"] != "ABORTED") else { return refusal };
-    let why = refusal.details["message"].as_str().unwrap_or_default().trim_start_matches(UNCHANGED);
-    open.after(&format!("a later attempt was refused: {}", marked_lines(why)))
+    let Some(open) = open else { return refusal };
+    if refusal.has_code(Code::Aborted) {
+        return refusal;
+    }
+    let why = match refusal.details.obstacles {
+        Some(obstacles) => obstacles.join("\n"),
+        None => refusal.details.message,
+    };
+    open.after(&format!("a later attempt was refused: {}", marked_lines(&why)))
 }
 
 async fn plan_of(host: &Connection, asked: &DeployProject, bar: &ProgressBar) -> Result<DeployPlan, Status> {
@@ -354,10 +359,7 @@ mod tests {
         let open = || Some(Failure::refused("not known"));
         assert_eq!(outcome(None, full()).message, "nothing was changed:\nno space");
         assert_eq!(outcome(open(), full()).message, "not known\n  note: a later attempt was refused: no space");
-        assert_eq!(
-            outcome(open(), Failure::of_read("submitting", &Status::aborted("late"))).details["code"],
-            "ABORTED"
-        );
+        assert!(outcome(open(), Failure::of_read("submitting", &Status::aborted("late"))).has_code(Code::Aborted));
     }
 
     #[test]
@@ -366,9 +368,9 @@ mod tests {
         let why = "see `telegraft logs`".to_owned();
         let failure = failure_of(Some(2), &RevisionProgress { step, why, ..RevisionProgress::default() });
         assert_eq!(failure.kind.exit_code(), 1);
-        assert_eq!(failure.details["message"], "revision 2 has failed: see `telegraft logs --machine shop`");
+        assert_eq!(failure.details.message, "revision 2 has failed: see `telegraft logs --machine shop`");
         for key in ["code", "reason", "leader", "applied", "cause", "limit", "steps_done", "note"] {
-            assert!(!failure.details[key].is_null(), "{key}");
+            assert!(!failure.details.to_json()[key].is_null(), "{key}");
         }
     }
 
@@ -384,7 +386,7 @@ mod tests {
         let details = status.details().to_vec().into();
         let failure = failure_of(Some(2), &RevisionProgress { code, details, ..RevisionProgress::default() });
         for (key, value) in values.into_iter().chain([("code", "RESOURCE_EXHAUSTED"), ("reason", "REJECTED")]) {
-            assert_eq!(failure.details[key], value);
+            assert_eq!(failure.details.to_json()[key], value);
         }
     }
 

@@ -182,10 +182,15 @@ pub fn failure(rollout: &Rollout) -> Failure {
     let left =
         if rollout.state() == State::RolledBack { ", but machines or templates still have its module" } else { "" };
     let mut failure = Failure::refused(format!("rollout {} is {}{left}", rollout.number, state(rollout)));
-    let failed = rollout.outcomes.iter().filter(|outcome| has_failed(outcome)).flat_map(|outcome| &outcome.machines);
-    failure.details["failed"] = failed.map(String::as_str).collect();
-    failure.details["rollout"] = rollout.number.into();
+    failure.details.add("failed", failed_machines(rollout));
+    failure.details.add("rollout", rollout.number);
     failure
+}
+
+/// The machines that have refused the rollout's module, or have not answered.
+pub fn failed_machines(rollout: &Rollout) -> Vec<&str> {
+    let failed = rollout.outcomes.iter().filter(|outcome| has_failed(outcome));
+    failed.flat_map(|outcome| &outcome.machines).map(String::as_str).collect()
 }
 
 /// Prints a table of rollouts.

@@ -28,6 +28,7 @@ use telegraft_ports::{cut, input};
 use telegraft_proto::v1::{GetImport, ImportProgress, ImportRows, Orphans};
 use telegraft_rows::ReadError;
 use tokio::{sync::mpsc, task::spawn_blocking};
+use tonic::Code;
 
 pub use self::args::RowsArgs;
 use self::{
@@ -148,11 +149,11 @@ async fn open(
     let mut id = args.id.clone().unwrap_or_else(|| cut(&file_name, ID_BYTES_MAX).to_owned());
     let mut table = progress(connection, &name, &id).await.map_err(|failure| {
         let note = match args.table {
-            None if failure.lacks_table() => {
+            None if failure.details.is_table_missing => {
                 "without --table, the table has the name of the file. An import of rows creates no table"
             }
-            _ if failure.lacks_table() => "an import of rows creates no table, and does not write to a view",
-            _ if failure.details["code"] == "NOT_FOUND" => "only the import of a SQLite file creates a machine",
+            _ if failure.details.is_table_missing => "an import of rows creates no table, and does not write to a view",
+            _ if failure.has_code(Code::NotFound) => "only the import of a SQLite file creates a machine",
             _ => return failure,
         };
         failure.after(note).with_default_machine(&connection.machine)

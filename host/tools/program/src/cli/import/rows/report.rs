@@ -42,7 +42,7 @@ pub fn of_input(file: &Path, error: &ReadError) -> Failure {
         ReadError::Io(error) => files::not_read(file, error),
         ReadError::Bad(bad) => {
             let mut failure = Failure::usage(format!("{}, {bad}\n  what to do: {}", input::name(file), bad.advice));
-            failure.details["bad_row"] = as_json(bad);
+            failure.details.add("bad_row", as_json(bad));
             failure
         }
     }
@@ -120,7 +120,7 @@ impl Report<'_> {
         };
         let mut failure =
             failure.after(&format!("{done}. The same command continues from there, and adds no row twice"));
-        failure.details["imported"] = self.as_json(reached);
+        failure.details.add("imported", self.as_json(reached));
         failure
     }
 

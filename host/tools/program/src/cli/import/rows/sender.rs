@@ -160,19 +160,19 @@ impl Sender<'_> {
     /// The problem of a row that the machine has refused.
     fn refused(&self, row: &Numbered, BadRow { columns, message, .. }: BadRow) -> Box<BadInput> {
         let all = || row.columns.iter().map(|index| (*index, &self.table.columns[*index]));
-        // SQLite tells the kind of a constraint only in its text, and does not name a foreign key's columns.
-        let is_key = message.contains("UNIQUE constraint");
-        let is_reference = message.contains("FOREIGN KEY constraint");
+        let constraint = Constraint::from_sqlite_text(&message);
+        // SQLite does not name the columns of a foreign key, so all columns that have one are named.
+        let is_reference = constraint == Constraint::ForeignKey;
         let named =
             all().filter(|(_, column)| columns.contains(&column.name) || is_reference && !column.references.is_empty());
         let (indexes, names): (Vec<_>, Vec<_>) = named.map(|(index, column)| (index, &*column.name)).unzip();
-        let advice = match (is_key, is_reference) {
-            (true, _) => "correct or remove the row, or give --on-conflict skip or --on-conflict update",
-            (_, true) => {
+        let advice = match constraint {
+            Constraint::Unique => "correct or remove the row, or give --on-conflict skip or --on-conflict update",
+            Constraint::ForeignKey => {
                 "correct the row, or first import the one that it refers to. If that comes later in this file, or if two tables \
                  refer to each other, add --allow-orphans, which checks the keys at the end"
             }
-            _ => "correct or remove the row",
+            Constraint::Other => "correct or remove the row",
         };
         Box::new(BadInput {
             line: row.line,
@@ -181,5 +181,26 @@ impl Sender<'_> {
             problem: message,
             advice: advice.to_owned(),
         })
+    }
+}
+
+/// The kind of constraint that a row violates.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Constraint {
+    Unique,
+    ForeignKey,
+    Other,
+}
+
+impl Constraint {
+    /// Reads the kind from SQLite's message. Hosts of all releases pass on only that text for a bad row.
+    fn from_sqlite_text(message: &str) -> Self {
+        if message.contains("UNIQUE constraint") {
+            Self::Unique
+        } else if message.contains("FOREIGN KEY constraint") {
+            Self::ForeignKey
+        } else {
+            Self::Other
+        }
     }
 }

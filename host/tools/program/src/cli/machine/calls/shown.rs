@@ -47,12 +47,17 @@ pub fn list(list: &CallList, machine: &str, output: Output) -> Result<(), Failur
             None => String::new(),
         };
         let state = state_text(listed, list);
+        let needs_operator = match listed.state() {
+            CallState::Pending => list.held && !listed.in_flight,
+            CallState::Parked => true,
+            CallState::Handling | CallState::Unspecified => false,
+        };
         table.add_row([
             number(call.id),
             Cell::new(time(call.time_us)),
             Cell::new(&listed.destination),
             short(&request),
-            if matches!(state, "held" | "parked") { output.bad(state) } else { Cell::new(state) },
+            if needs_operator { output.bad(state) } else { Cell::new(state) },
             Cell::new(due_us(listed).map(time).unwrap_or_default()),
             number(listed.failures),
             short(&listed.failure),
