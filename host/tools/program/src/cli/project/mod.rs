@@ -83,7 +83,8 @@ Examples:
   telegraft deploy --cancel
 
 The cluster finishes a deployment even if this command ends. It drops no machine and no data, and changes only what the project \
-owns. It needs the role admin. docs/modules/projects.md has the keys of telegraft.toml.")]
+owns. It needs the permissions `access` and `inspect` for the cluster, and `modules` and `machines` for the project's machines. \
+docs/modules/projects.md has the keys of telegraft.toml.")]
 pub struct DeployArgs {
     /// Folder of the project, or its telegraft.toml
     #[arg(value_name = "DIR", default_value = ".")]
