@@ -3,9 +3,9 @@
 import assert from "node:assert/strict";
 import { test } from "node:test";
 
-import { Caller } from "./directory/.telegraft/index.js";
-import { Machine as Directory, Network } from "./directory/.telegraft/testing.js";
-import directoryModule from "./directory/module.js";
+import { Caller } from "./roster/.telegraft/index.js";
+import { Machine as Roster, Network } from "./roster/.telegraft/testing.js";
+import rosterModule from "./roster/module.js";
 import { Machine as Team } from "./team/.telegraft/testing.js";
 import teamModule from "./team/module.js";
 
@@ -16,41 +16,41 @@ const DENIED = { code: "PERMISSION_DENIED" };
 
 function adasTeam() {
   const network = new Network();
-  const directory = network.add("directory", new Directory(directoryModule)).callAs(ada);
-  const team = directory.apply("CreateTeam", { name: "Red" }).id;
+  const roster = network.add("roster", new Roster(rosterModule)).callAs(ada);
+  const team = roster.apply("CreateTeam", { name: "Red" }).id;
   const machine = network.add(`team/${team}`, new Team(teamModule)).callAs(ada);
-  network.grant("directory", `team/${team}`, ["keeper"]);
+  network.grant("roster", `team/${team}`, ["keeper"]);
   network.settle();
-  return { network, directory, team, machine };
+  return { network, roster, team, machine };
 }
 
 test("a user is a member from accepting an invitation until being removed", () => {
-  const { network, directory, team, machine } = adasTeam();
-  const accept = () => directory.callAs(grace).apply("AnswerInvitation", { team, accept: true });
+  const { network, roster, team, machine } = adasTeam();
+  const accept = () => roster.callAs(grace).apply("AnswerInvitation", { team, accept: true });
   assert.throws(accept, { code: "NOT_FOUND" });
-  directory.callAs(ada).apply("Invite", { team, email: "Grace@example.test" });
+  roster.callAs(ada).apply("Invite", { team, email: "Grace@example.test" });
   assert.throws(() => machine.callAs(grace).read("MayUpload", { size: 1n }), DENIED);
   accept();
   network.settle();
   assert.deepEqual(machine.read("ListTasks").tasks, []);
-  assert.throws(() => directory.apply("DeleteTeam", { team }), DENIED);
+  assert.throws(() => roster.apply("DeleteTeam", { team }), DENIED);
 
-  directory.callAs(ada).apply("RemoveMember", { team, user: "grace" });
+  roster.callAs(ada).apply("RemoveMember", { team, user: "grace" });
   network.settle();
   assert.throws(() => machine.read("ListTasks"), DENIED);
   assert.throws(accept, { code: "NOT_FOUND" });
 
-  directory.callAs(ada).apply("Invite", { team, email: "Ülo@Example.test" });
-  assert.deepEqual(directory.read("ListPeople", { team }).invited, ["Ülo@example.test"]);
+  roster.callAs(ada).apply("Invite", { team, email: "Ülo@Example.test" });
+  assert.deepEqual(roster.read("ListPeople", { team }).invited, ["Ülo@example.test"]);
 });
 
 test("nobody joins a team that is being deleted", () => {
-  const { directory, team } = adasTeam();
-  const invite = () => directory.apply("Invite", { team, email: "grace@example.test" });
+  const { roster, team } = adasTeam();
+  const invite = () => roster.apply("Invite", { team, email: "grace@example.test" });
   invite();
-  directory.apply("DeleteTeam", { team });
+  roster.apply("DeleteTeam", { team });
   assert.throws(invite, { code: "FAILED_PRECONDITION" });
-  assert.deepEqual(directory.callAs(grace).read("GetHome").invitations, []);
+  assert.deepEqual(roster.callAs(grace).read("GetHome").invitations, []);
 });
 
 test("a task takes only its author's upload", () => {

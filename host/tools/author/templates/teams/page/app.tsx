@@ -4,14 +4,14 @@ import { createClient } from "@connectrpc/connect";
 import { useSyncExternalStore } from "react";
 
 import { Form, Problem, useAction } from "./action.js";
-import { client, directory, login } from "./cluster.js";
+import { client, login, roster } from "./cluster.js";
 import type { SignedInUser } from "./generated/client/index.js";
 import { useLive, useLogin } from "./generated/client/react.js";
-import { Directory } from "./generated/directory_pb.js";
+import { Roster } from "./generated/roster_pb.js";
 import { People } from "./people.js";
 import { Tasks } from "./tasks.js";
 
-const calls = createClient(Directory, directory);
+const calls = createClient(Roster, roster);
 
 export function App() {
   const { user, providers, testUsers, signIn } = useLogin(login);
@@ -39,7 +39,7 @@ function onHashChange(listener: () => void): () => void {
 }
 
 function Home({ user }: { user: SignedInUser }) {
-  const { value: home, error: readError } = useLive(directory, Directory.method.getHome, {});
+  const { value: home, error: readError } = useLive(roster, Roster.method.getHome, {});
   const { attempt, error } = useAction();
   const chosen = useSyncExternalStore(onHashChange, () => location.hash.slice(1));
   const team = home?.teams.find(({ id }) => id === chosen) ?? home?.teams[0];

@@ -9,4 +9,4 @@ function showFailure(error: Error): never {
 
 export const { client } = await connectPage().catch(showFailure);
 export const login = await connectLogin(client).catch(showFailure);
-export const directory = client.machine("directory");
+export const roster = client.machine("roster");

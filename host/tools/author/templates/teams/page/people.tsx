@@ -3,14 +3,14 @@
 import { createClient } from "@connectrpc/connect";
 
 import { Form, Problem, useAction } from "./action.js";
-import { directory } from "./cluster.js";
+import { roster } from "./cluster.js";
 import { useLive } from "./generated/client/react.js";
-import { Directory } from "./generated/directory_pb.js";
+import { Roster } from "./generated/roster_pb.js";
 
-const calls = createClient(Directory, directory);
+const calls = createClient(Roster, roster);
 
 export function People({ team, owner, me }: { team: string; owner: string; me: string }) {
-  const { value: people, error: readError } = useLive(directory, Directory.method.listPeople, { team });
+  const { value: people, error: readError } = useLive(roster, Roster.method.listPeople, { team });
   const { attempt, error } = useAction();
   const remover = (name: string, call: () => Promise<unknown>) =>
     me === owner && <button className="quiet" aria-label={`Remove ${name}`} onClick={() => attempt(call())}>×</button>;

@@ -1,4 +1,4 @@
-// The directory: who is in which team, and who is invited. It creates and drops the teams' machines, and tells them their members.
+// The roster: who is in which team, and who is invited. It creates and drops the teams' machines, and tells them their members.
 //
 // A call to a team runs after the write that made it has been answered. Until its result arrives, the member is 'busy'.
 
