@@ -5,6 +5,7 @@ A block's language says what to do with it:
 
     sh      Runs in bash. The next block continues with its folder and its variables.
     text    All that the block `sh` before it prints. `…` stands for any text, and white space does not count.
+    console Commands after `$ `, each followed by all that it prints. Times, ids, digests, sizes and log indexes may differ.
     diff    Edits the file that the sentence before it names last, as in "Change `module.ts`:". `@@` begins another place.
     other   Becomes that file, or its end if the sentence has the word "append".
 
@@ -12,11 +13,19 @@ A line `<!-- test: … -->` tells what a reader learns from the prose:
 
     terminal NAME   The next block `sh` keeps running. Or the next block `text` is what that terminal will print.
     stop NAME       Ends that terminal's command.
-    fails           The next block `sh` ends with an error.
-    repeat          The next block `sh` runs until it prints its `text`.
+    fails           The next block `sh` ends with an error, or the last command of the next block `console` does.
+    repeat          The next block `sh` runs until it prints its `text`. So does each command of a block `console`.
+    varies          In the output of the next block `console`, all numbers may differ, and so may the leader.
+    run COMMAND     Runs a command that the page only describes. It can use the functions of setups.sh.
     follow PAGE     Does what another page says.
+    begin, end      If a page has these lines, only the parts between them run. `begin COMMAND` also runs that command.
 
-Blocks within a comment run too, and find the stand-ins of this folder in $STAND_INS. Only the ports differ from the page.
+The tutorial and the recipes run as a whole. A task page marks its examples with `begin` and `end`, because it also has
+fragments and commands for real servers. A block that is marked as an excerpt never runs: tests/tests/tidy checks it.
+
+Blocks within a comment run too, and find the stand-ins of this folder in $STAND_INS. Only the addresses differ from the
+page: it gets ports of its own, and the servers 10.0.0.1 to 10.0.0.4 are four groups of these ports on loopback.
+/mnt/backups is a temporary folder.
 """
 
 import argparse
@@ -24,12 +33,14 @@ import fcntl
 import json
 import os
 import re
+import shlex
 import shutil
 import signal
 import socket
 import subprocess
 import sys
 import tempfile
+import textwrap
 import time
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, suppress
@@ -48,6 +59,20 @@ BLOCK_PORTS = 18
 SAVE = """trap '"$PYTHON" -c "import json, os; print(json.dumps(dict(os.environ)))" >"$SAVED"' EXIT"""
 # After such a line, `telegraft dev` waits for another edit.
 GAVE_UP = re.compile(r"^error\b", re.MULTILINE)
+# The parts of a command's output that differ from run to run. A block `console` shows those of one real run.
+UNSTABLE = re.compile(
+    r"""
+      \d{4}-\d\d-\d\dT[\d:.]+Z                       # a time
+    | \b[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}\b  # a UUID
+    | \b[0-9a-f]{8,}\b                               # a digest, or the id of a cluster
+    | (?<=index\ )\d+                                # a log index
+    | \b[\d.,]+\ (ms|s|B|KiB|MiB|bytes|fuel)\b       # a duration or a size
+    | (?<!\d\.)\b0\.\d+\.\d+\b(?!\.)                 # a version
+    """,
+    re.VERBOSE,
+)
+# What else may differ after the hint `varies`.
+VARYING = re.compile(r"\d+|\b(leader|follower)\b")
 
 
 class Mismatch(Exception):
@@ -67,26 +92,81 @@ class Block:
     prints: str | None = None
 
 
+def is_complete(command: str) -> bool:
+    """Whether a command ends here, and does not continue after a backslash or within quotes."""
+    try:
+        shlex.split(command, comments=True)
+    except ValueError:
+        return False
+    return True
+
+
+def commands_of(console: Block, *, varies: bool) -> list[Block]:
+    """Turns a block `console` into one block `sh` for each command, with the stable parts of its output."""
+    commands = []
+    for part in re.split(r"^\$ ", console.code, flags=re.MULTILINE)[1:]:
+        command, *lines = part.splitlines()
+        while not is_complete(command):
+            command += f"\n{lines.pop(0)}"
+        output = UNSTABLE.sub("…", "\n".join(lines))
+        if varies:
+            output = VARYING.sub("…", output)
+        hint = "repeat" if console.hint == "repeat" else ""
+        commands.append(Block(console.place, "sh", f"{command}\n", hint=hint, prints=output))
+    if not commands:
+        raise Mismatch(f"{console.place}: this block has no command")
+    commands[-1].hint = console.hint
+    return commands
+
+
+def tested_lines(page: Path) -> Iterator[tuple[int, str]]:
+    """The numbered lines of the page's parts between `begin` and `end`, or all lines if it has no such parts."""
+    text = page.read_text()
+    is_tested = "<!-- test: begin" not in text
+    for number, line in enumerate(text.splitlines(), 1):
+        if line.strip().startswith("<!-- test: begin"):
+            is_tested = True
+        if line.strip() == "<!-- test: end -->":
+            is_tested = False
+        elif is_tested:
+            yield number, line
+        elif line.strip().startswith("<!-- test"):
+            raise Mismatch(f"{page}:{number}: this hint is not between `begin` and `end`")
+
+
 def blocks_of(page: Path) -> Iterator[Block]:
     prose, hint, name = "", "", ""
-    lines = enumerate(page.read_text().splitlines(), 1)
+    varies = False
+    lines = tested_lines(page)
     for number, line in lines:
         place = f"{page}:{number}"
-        if comment := re.fullmatch(r"<!-- test: (\w+) ?(\S*) -->", line):
+        if comment := re.fullmatch(r"<!-- test: (\w+) ?(.*) -->", line.strip()):
             if comment[1] == "follow":
                 yield from blocks_of(page.parent / comment[2])
             elif comment[1] == "stop":
                 yield Block(place, "", name=comment[2])
+            elif comment[1] in {"begin", "run"}:
+                if comment[2]:
+                    yield Block(place, "sh", f"{comment[2]}\n", hint="setup")
+            elif comment[1] == "varies":
+                varies = True
             elif comment[1] in {"terminal", "fails", "repeat"}:
                 hint, name = comment[1], comment[2]
             else:
                 raise Mismatch(f"{place}: there is no hint {comment[1]}")
-        elif line.startswith("```") and line != "```":
+        elif fence := re.fullmatch(r" *```(\w+)", line):
             code = ""
-            while (inner := next(lines, (0, "```"))[1]) != "```":
+            while (inner := next(lines, (0, "```"))[1]).strip() != "```":
                 code += f"{inner}\n"
-            yield Block(place, line[3:], code, prose.split(". ")[-1], hint, name)
+            if line.startswith(" "):
+                code = textwrap.dedent(code)
+            block = Block(place, fence[1], code, prose.split(". ")[-1], hint, name)
+            if block.language == "console":
+                yield from commands_of(block, varies=varies)
+            elif "<!-- excerpt of " not in prose:
+                yield block
             prose, hint, name = "", "", ""
+            varies = False
         elif "```" in line or line.startswith(("    ", "<!-- test")):
             raise Mismatch(f"{place}: this line would not be tested")
         else:
@@ -213,35 +293,42 @@ class Reader:
             "PWD": str(self.logs / "home"),
             "PYTHON": sys.executable,
             "SAVED": str(self.logs / "variables"),
+            "SETUP_LOGS": str(self.logs),
             "STAND_INS": str(HERE),
             "TELEGRAFT_HOST": f"127.0.0.1:{self.first_port}",
             "NO_COLOR": "1",
             "no_proxy": "*",
         }
 
-    def with_own_ports(self, text: str) -> str:
+    def with_own_addresses(self, text: str) -> str:
         def own(port: re.Match[str]) -> str:
             return str(self.first_port + PAGE_PORTS.index(int(port[0]))) if int(port[0]) in PAGE_PORTS else port[0]
 
+        def on_loopback(address: re.Match[str]) -> str:
+            return f"127.0.0.1:{int(address[2]) + 10 * (int(address[1]) - 1)}"
+
+        text = text.replace("/mnt/backups", str(self.logs / "backups"))
+        text = re.sub(r"\b10\.0\.0\.([1-4]):(740\d)\b", on_loopback, text)
         return re.sub(r"\b74\d\d\b", own, text)
 
     def start(self, script: str) -> Shell:
         script = re.sub(r"\btelegraft dev\b", f"telegraft dev --base-port {self.first_port}", script)
         self.shells += 1
-        shell = Shell(self.with_own_ports(script), self.variables, self.logs / f"{self.shells}.log")
+        shell = Shell(self.with_own_addresses(script), self.variables, self.logs / f"{self.shells}.log")
         self.held.callback(shell.stop)
         return shell
 
     def run(self, step: Block) -> str | None:
         """Runs a block once, and returns what was wrong."""
-        shell = self.start(f"{SAVE}\n{step.code}")
+        functions = (HERE / "setups.sh").read_text() if step.hint == "setup" else ""
+        shell = self.start(f"{SAVE}\n{functions}\n{step.code}")
         if not until(lambda: shell.status() is not None):
             raise Mismatch(f"the command does not end. It has printed:\n{shell.printed()}")
         self.variables = json.loads(Path(self.variables["SAVED"]).read_text())
         printed = shell.printed()
         if (shell.status() != 0) != (step.hint == "fails"):
             return f"the exit code is {shell.status()}, after:\n{printed}"
-        if step.prints is not None and not matches(self.with_own_ports(step.prints), printed):
+        if step.prints is not None and not matches(self.with_own_addresses(step.prints), printed):
             return f"the page shows:\n{step.prints}\nbut the command has printed:\n{printed}"
         self.tell(step.code + printed)
         return None
@@ -260,7 +347,7 @@ class Reader:
         def has_failed() -> bool:
             return terminal.status() is not None or bool(GAVE_UP.search(news()) and not GAVE_UP.search(text))
 
-        wanted = f"…{self.with_own_ports(text)}…"
+        wanted = f"…{self.with_own_addresses(text)}…"
         until(lambda: matches(wanted, news()) or has_failed())
         if not matches(wanted, news()):
             raise Mismatch(f"the page shows:\n{text}\nbut the terminal has printed:\n{news()}")
@@ -271,7 +358,7 @@ class Reader:
         names = re.findall(r"`([\w./-]+\.\w+)`", step.sentence)
         if not names:
             raise Mismatch("the sentence before this block names no file")
-        file, code = Path(self.variables["PWD"], names[-1]), self.with_own_ports(step.code)
+        file, code = Path(self.variables["PWD"], names[-1]), self.with_own_addresses(step.code)
         if step.language == "diff":
             code = patched(file.read_text(), code)
         elif "append" in step.sentence.lower():
