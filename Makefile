@@ -124,6 +124,10 @@ recipes-check: setup-manual setup-postgres programs ## The same for the recipes 
 	PATH=$$(echo $(or $(POSTGRES),"$(UNPACKED_POSTGRES)"/usr/lib/postgresql/*/bin)):$$PATH \
 	  $(if $(POSTGRES),,LD_LIBRARY_PATH=$$(echo "$(UNPACKED_POSTGRES)"/usr/lib/*-linux-*)) $(FOLLOW) docs/recipes/[a-z]*.md
 
+.PHONY: examples-check
+examples-check: setup-manual programs ## The same for the examples that task pages mark with `test: begin`
+	$(FOLLOW) $$(grep -rl --include='*.md' '<!-- test: begin' docs | sort)
+
 .PHONY: files-check
 files-check: setup-seaweed ## Upload, download and remove files in SeaweedFS, also with faults [WEED=FILE]
 	@$(CARGO) build --workspace $(SIM_HOSTS)
@@ -404,9 +408,9 @@ image: package ## The container image, from the package: make image [ENGINE=podm
 ##@ Check a release
 
 # The checks that .ci/run leaves out, the quick ones first. `call-defects` is last, because builds after it compile most crates again.
-RELEASE_CHECKS := docs lint-docs lint-workflow audit alerts-check test-web test-console tutorial-check recipes-check files-check \
-  sim faults test-slow test-steps upgrade-check sim-defects sim-hosts-defects fuzz macos-check optimized-check dist-check \
-  package-check image-check chart-check install-check call-defects
+RELEASE_CHECKS := docs lint-docs lint-workflow audit alerts-check test-web test-console tutorial-check recipes-check \
+  examples-check files-check sim faults test-slow test-steps upgrade-check sim-defects sim-hosts-defects fuzz macos-check \
+  optimized-check dist-check package-check image-check chart-check install-check call-defects
 
 .PHONY: release-check
 release-check: ## Every check that .ci/run leaves out, with one line for each; continues where it stopped [ONLY="audit fuzz"]
