@@ -141,7 +141,7 @@ fn a_second_module_shares_the_packages_and_the_library_of_another_program_is_rep
 fn the_teams_template_has_two_modules_and_nothing_of_the_poll() -> Result<()> {
     let folder = tempfile::tempdir()?;
     let project = telegraft_author::new_teams("crew", folder.path())?;
-    for module in ["directory", "team"] {
+    for module in ["roster", "team"] {
         ensure!(Manifest::load(&project.folder.join(module))?.name == module);
     }
     for file in project.files.iter().filter(|file| !file.ends_with("package-lock.json")) {
