@@ -1,5 +1,6 @@
-//! Puts a machine or a cluster into the commands that a text advises. Their authors often cannot: a module does not know its
-//! machine, and a rejection is the same under every name.
+//! Completes the commands that a message advises, such as `telegraft logs`, with the flags for the right machine or
+//! cluster. The author of a message often cannot do that: a module does not know the name of its machine, and a
+//! rejection must have the same text under every name.
 
 use telegraft_proto::Selector;
 
@@ -28,7 +29,7 @@ const OF_ONE_MACHINE: &[&str] = &[
     "watch",
 ];
 
-/// The end of a command for a name or a prefix, with a space before it. Empty for the default machine.
+/// The flag `--machine` for a name or a prefix, with a space before it. Empty for the default machine.
 pub fn machine_flag(machines: &str) -> String {
     match machines {
         "" => String::new(),
@@ -37,27 +38,30 @@ pub fn machine_flag(machines: &str) -> String {
     }
 }
 
-/// Names `machine` in each command between backticks that needs a machine and has none. Not all of them take a prefix, so that
-/// becomes `NAME`.
+/// Adds `--machine` to each command between backticks that needs a machine and has none. If `machine` is a prefix, the
+/// placeholder `NAME` is added instead, because not all of these commands take a prefix.
 pub fn for_machine(text: &str, machine: &str) -> String {
     let flag = machine_flag(if Selector(machine).is_prefix() { "NAME" } else { machine });
     with_flags(text, |command| if lacks_machine(command) { flag.as_str() } else { "" })
 }
 
-/// Appends flags to each command between backticks. `flags_of` gets it without the program's name.
+/// Appends flags to each command between backticks. `flags_of` gets the command without the program's name, and returns
+/// the flags with a space before them.
 pub fn with_flags<'f>(text: &str, flags_of: impl Fn(&str) -> &'f str) -> String {
     const BEGINNING: &str = "`telegraft ";
-    let named = |(place, part): (usize, &str)| match part.split_once('`') {
-        Some((command, rest)) if place > 0 => format!("{command}{}`{rest}", flags_of(command)),
+    // Each part but the first begins with a command, which ends at the next backtick.
+    let complete_part = |(position, part): (usize, &str)| match part.split_once('`') {
+        Some((command, rest)) if position > 0 => format!("{command}{}`{rest}", flags_of(command)),
         _ => part.to_owned(),
     };
-    text.split(BEGINNING).enumerate().map(named).collect::<Vec<_>>().join(BEGINNING)
+    text.split(BEGINNING).enumerate().map(complete_part).collect::<Vec<_>>().join(BEGINNING)
 }
 
+/// Whether a command would go to the default machine because it names no other.
 fn lacks_machine(command: &str) -> bool {
-    let is_it =
-        |known: &&str| command.strip_prefix(*known).is_some_and(|rest| rest.is_empty() || rest.starts_with(' '));
-    OF_ONE_MACHINE.iter().any(is_it) && !command.contains("--machine") && !command.contains("--defaults")
+    let begins_command =
+        |words: &&str| command.strip_prefix(*words).is_some_and(|rest| rest.is_empty() || rest.starts_with(' '));
+    OF_ONE_MACHINE.iter().any(begins_command) && !command.contains("--machine") && !command.contains("--defaults")
 }
 
 #[cfg(test)]

@@ -29,16 +29,17 @@ use crate::{failure::Failure, files, secure::ClientFiles};
 
 /// The files of a client's certificate and key.
 const CLIENT: [&str; 2] = ["client.pem", "client.key"];
-/// The folder with those of hosts.
+/// The folder that has a subfolder for each host.
 pub const HOSTS: &str = "hosts";
-/// The folder with those of clients.
+/// The folder that has a subfolder for each client.
 pub const CLIENTS: &str = "clients";
 /// The folder with all certificates of the keys that have several.
 const RENEWED: &str = "renewed";
-/// The client of a cluster for trying.
+/// The name of the client that is created if the user names none.
 const FIRST_CLIENT: &str = "admin";
-/// The permissions of a private key, and of other files.
+/// The permissions of a private key.
 const SECRET: u32 = 0o600;
+/// The permissions of all other files.
 const PUBLIC: u32 = 0o644;
 
 /// A host or a client that gets certificates.
@@ -62,7 +63,7 @@ impl Holder {
     }
 }
 
-/// Hosts on this computer, and one client.
+/// The holders for a cluster on this computer: `hosts` hosts with loopback addresses, and one client.
 pub fn for_trying(hosts: usize) -> Vec<Holder> {
     let addresses = ["localhost", "127.0.0.1", "::1"].map(str::to_owned).to_vec();
     let hosts = (1..=hosts).map(|id| Holder { name: format!("host-{id}"), addresses: addresses.clone() });
@@ -75,7 +76,8 @@ pub fn client_files(folder: &Path) -> ClientFiles {
     ClientFiles { ca: folder.join(host_files::CLIENT_CA), cert, key }
 }
 
-/// Creates the certificates that a cluster on this computer lacks. Returns the folders of its hosts, and a client's files.
+/// Creates the certificates that a cluster on this computer lacks. Returns the folders of its hosts, and a client's
+/// files.
 ///
 /// # Errors
 ///
@@ -93,6 +95,20 @@ pub fn for_local_cluster(
     }
     let hosts = holders.iter().filter(|holder| holder.is_host()).map(|holder| holder.folder(root));
     Ok((hosts.collect(), client_files(&root.join(CLIENTS).join(FIRST_CLIENT))))
+}
+
+/// One of the certificates that a host or a client has in its folder.
+pub struct CertificateSlot<'a> {
+    /// The CA that issues the certificate.
+    pub ca: &'a Authority,
+    /// The name of the holder's copy of that CA's file.
+    pub ca_file: &'static str,
+    /// The name of the certificate's file.
+    pub cert_file: &'static str,
+    /// The name of the private key's file.
+    pub key_file: &'static str,
+    /// What the certificate may be used for.
+    pub usage: Usage,
 }
 
 /// The two CAs of a folder.
@@ -117,7 +133,8 @@ impl Authorities {
         Ok(Self { clients, peers: open_authority(&root.join(host_files::PEER_CA))?, are_new: false })
     }
 
-    /// Creates the CAs only in a folder that has never had any: certificates of new ones would not work with the others.
+    /// Opens the CAs in `root`, and creates them if the folder has never had any. A folder that has certificates but
+    /// has lost its CAs is refused, because certificates from new CAs would not work together with the existing ones.
     pub fn open_or_create(root: &Path) -> anyhow::Result<Self> {
         let files = [host_files::CLIENT_CA, host_files::PEER_CA].map(|name| root.join(name));
         if files.iter().any(|file| file.exists() || file.with_extension("key").exists()) {
@@ -135,14 +152,21 @@ impl Authorities {
         Ok(Self { are_new: true, ..Self::open(root)? })
     }
 
-    /// The certificates of a host or a client: for each its CA, the CA's file, its own file and that of its key, and its usage.
-    pub fn certificates(&self, is_host: bool) -> Vec<(&Authority, &'static str, [&'static str; 2], Usage)> {
+    /// The certificates of a holder. A client has one. A host has two: for its client port, and for its peers.
+    pub fn certificates(&self, is_host: bool) -> Vec<CertificateSlot<'_>> {
+        let slot = |ca, ca_file, [cert_file, key_file]: [&'static str; 2], usage| CertificateSlot {
+            ca,
+            ca_file,
+            cert_file,
+            key_file,
+            usage,
+        };
         if !is_host {
-            return vec![(&self.clients, host_files::CLIENT_CA, CLIENT, Usage::Client)];
+            return vec![slot(&self.clients, host_files::CLIENT_CA, CLIENT, Usage::Client)];
         }
         vec![
-            (&self.clients, host_files::CLIENT_CA, host_files::SERVER, Usage::Server),
-            (&self.peers, host_files::PEER_CA, host_files::PEER, Usage::Peer),
+            slot(&self.clients, host_files::CLIENT_CA, host_files::SERVER, Usage::Server),
+            slot(&self.peers, host_files::PEER_CA, host_files::PEER, Usage::Peer),
         ]
     }
 
@@ -154,10 +178,10 @@ impl Authorities {
         let draft = tempfile::Builder::new().prefix(".new-").tempdir_in(parent);
         let draft = draft.with_context(|| format!("cannot write in {}", parent.display()))?;
         let mut expires = SystemTime::now() + life;
-        for (ca, ca_file, [cert, key], usage) in self.certificates(holder.is_host()) {
+        for CertificateSlot { ca, ca_file, cert_file, key_file, usage } in self.certificates(holder.is_host()) {
             let issued = ca.issue(&holder.name, &holder.addresses, usage, life)?;
-            write_new(&draft.path().join(key), issued.key.as_bytes(), SECRET)?;
-            write_new(&draft.path().join(cert), issued.cert.as_bytes(), PUBLIC)?;
+            write_new(&draft.path().join(key_file), issued.key.as_bytes(), SECRET)?;
+            write_new(&draft.path().join(cert_file), issued.cert.as_bytes(), PUBLIC)?;
             write_new(&draft.path().join(ca_file), ca.file.bytes(), PUBLIC)?;
             expires = expires.min(issued.expires);
         }
@@ -168,7 +192,7 @@ impl Authorities {
     }
 }
 
-/// The file with the certificates that have the key of this one.
+/// The file that lists all certificates with the same key as `certificate`. Its name is made from the end of the key.
 fn renewals_file(root: &Path, certificate: &CertificateDer<'_>) -> anyhow::Result<PathBuf> {
     let key = Facts::of(certificate).context("the certificate is damaged")?.public_key;
     let name: String = key.iter().rev().take(20).map(|byte| format!("{byte:02x}")).collect();
@@ -198,7 +222,8 @@ pub fn record_renewal(root: &Path, old: &CertificateDer<'static>, new: &str) -> 
     replace(&renewals_file(root, old)?, &(text + new))
 }
 
-/// Keeps other renewals and revocations waiting until the result is dropped, so that none overwrites what another records.
+/// Locks the folder until the result is dropped, so that concurrent renewals and revocations do not overwrite each
+/// other's records.
 pub fn lock(root: &Path) -> anyhow::Result<fs::File> {
     let folder = fs::File::open(root).with_context(|| format!("{} cannot be read", root.display()))?;
     // Some network file systems cannot lock a folder, which must not prevent a revocation.
@@ -215,12 +240,13 @@ fn write_new(path: &Path, bytes: &[u8], mode: u32) -> anyhow::Result<()> {
     files::create(path, bytes, mode).with_context(|| format!("cannot write {}", path.display()))
 }
 
-/// Replaces a file in one step. A symbolic link stays one.
+/// Replaces a file atomically. If `path` is a symbolic link, the link stays and its target is replaced.
 pub fn replace(path: &Path, content: &str) -> anyhow::Result<()> {
     let path = &path.canonicalize().unwrap_or_else(|_| path.to_owned());
     let new = path.with_extension(format!("{:08x}.new", rand::random::<u32>()));
     write_new(&new, content.as_bytes(), PUBLIC)?;
-    // Whatever the umask is: a host that reads the file may run as another user. Some file systems have no permissions.
+    // The file must be readable whatever the umask is, because a host may run as another user. A failure is ignored,
+    // because some file systems have no permissions.
     let _ = fs::set_permissions(&new, fs::Permissions::from_mode(PUBLIC));
     fs::rename(&new, path).with_context(|| format!("cannot replace {}", path.display()))
 }

@@ -90,7 +90,8 @@ impl Target {
         Ok(Connection { machine: self.machine.clone(), ..connection })
     }
 
-    /// Connects to another of the hosts that is ready, if the one at `address` is not, as with a stalled disk.
+    /// Finds a replacement for the host at `address` if that host is not ready, as with a stalled disk. `None` if the
+    /// host is ready, or if none of the target's other hosts is.
     pub async fn instead_of(&self, address: &str) -> Option<Connection> {
         if self.hosts.iter().all(|one| one == address) || self.if_ready(address).await.is_some() {
             return None;
@@ -105,13 +106,22 @@ impl Target {
         None
     }
 
-    /// Asks over a new connection, because an upload may fill another.
+    /// Connects to a host if its health check says that it serves. The check uses a new connection, because an upload
+    /// may keep an existing one busy.
     async fn if_ready(&self, address: &str) -> Option<Connection> {
         let connection = Connection::to(address, self.timeout).await.ok()?;
         let mut health = HealthClient::new(connection.channel.clone());
         let answer = tokio::time::timeout(TIMEOUT, health.check(HealthCheckRequest::default())).await.ok()?.ok()?;
         (answer.get_ref().status() == ServingStatus::Serving).then(|| connection.to_machine(&self.machine))
     }
+}
+
+/// Why a connection could not be opened.
+struct ConnectError {
+    /// The reason, without the address.
+    message: String,
+    /// Whether the message already has advice about TLS, so that the general advice would mislead.
+    has_tls_advice: bool,
 }
 
 /// A connection to one host, and the deadline of its calls.
@@ -133,11 +143,11 @@ impl Connection {
     ///
     /// Returns the reason as text, without the address.
     pub async fn to(address: &str, timeout: Timeout) -> Result<Self, String> {
-        Self::open(address, timeout).await.map_err(|(why, _)| why)
+        Self::open(address, timeout).await.map_err(|error| error.message)
     }
 
-    /// A connection for a subscription or for retries, which notices a host that has vanished. It is opened on first use, and again after
-    /// it has broken.
+    /// A connection for a subscription or for retries. It is opened on first use, and again after it has broken. It
+    /// sends keep-alive probes, so that it notices a host that has vanished.
     ///
     /// # Errors
     ///
@@ -148,19 +158,19 @@ impl Connection {
         Ok(Self { address: address.to_owned(), channel, timeout: target.timeout, machine: target.machine.clone() })
     }
 
-    /// A failure comes with whether its text has advice about TLS.
-    async fn open(address: &str, timeout: Timeout) -> Result<Self, (String, bool)> {
-        let endpoint = endpoint(address).map_err(|why| (why, address.starts_with(HTTPS)))?;
+    async fn open(address: &str, timeout: Timeout) -> Result<Self, ConnectError> {
+        let endpoint = endpoint(address)
+            .map_err(|message| ConnectError { message, has_tls_advice: address.starts_with(HTTPS) })?;
         let channel = secure::open_channel(endpoint, timeout.usual().min(CONNECT_TIMEOUT_MAX)).await;
         let channel = channel.map_err(|error| match HandshakeError::within(&error).and_then(secure::advice) {
-            Some(advice) => (format!("{}; {advice}", root_cause(&error)), true),
-            None => (root_cause(&error), false),
+            Some(advice) => ConnectError { message: format!("{}; {advice}", root_cause(&error)), has_tls_advice: true },
+            None => ConnectError { message: root_cause(&error), has_tls_advice: false },
         })?;
         Ok(Self { address: address.to_owned(), channel, timeout, machine: String::new() })
     }
 
-    /// Whether a host's client port answers, and the host is not starting or waiting for a cluster. The kernel of a frozen host still
-    /// accepts connections.
+    /// Whether a host's client port answers, and the host is not starting or waiting for a cluster. An open connection
+    /// does not show that, because the kernel of a frozen host still accepts connections.
     async fn answers(&self) -> bool {
         let mut health = HealthClient::new(self.channel.clone());
         let limit = self.timeout.usual().min(CONNECT_TIMEOUT_MAX);
@@ -175,24 +185,24 @@ impl Connection {
     ///
     /// Fails if none accepts it. The message lists each address with the reason.
     pub async fn to_any(addresses: &[String], timeout: Timeout) -> Result<Self, Failure> {
-        let mut tried = Vec::new();
-        let mut is_advised = false;
-        let mut silent = None;
+        let mut failures = Vec::new();
+        let mut has_tls_advice = false;
+        let mut first_silent = None;
         for address in addresses {
             match Self::open(address, timeout).await {
                 Ok(connection) if addresses.len() == 1 || connection.answers().await => return Ok(connection),
-                Ok(connection) => silent = silent.or(Some(connection)),
-                Err((why, has_advice)) => {
-                    tried.push(format!("{address}: {why}"));
-                    is_advised |= has_advice;
+                Ok(connection) => first_silent = first_silent.or(Some(connection)),
+                Err(error) => {
+                    failures.push(format!("{address}: {}", error.message));
+                    has_tls_advice |= error.has_tls_advice;
                 }
             }
         }
-        if let Some(connection) = silent {
+        if let Some(connection) = first_silent {
             return Ok(connection);
         }
-        let mut message = format!("cannot reach any host: {}", tried.join("; "));
-        if !is_advised {
+        let mut message = format!("cannot reach any host: {}", failures.join("; "));
+        if !has_tls_advice {
             message.push_str(match addresses {
                 [only] if only == DEFAULT_HOST => {
                     "\n  what to do: start a cluster with `telegraft dev`, or name a host with --host ADDR or TELEGRAFT_HOST"
@@ -286,35 +296,42 @@ impl Connection {
         WebhooksClient::new(self.channel.clone()).max_decoding_message_size(ANSWER_BYTES_MAX)
     }
 
-    /// Fetches the host's status; `digest` also requests the digest of the connection's machine, or of all if it names none.
+    /// Fetches the host's status; `digest` also requests the digest of the connection's machine, or of all if it names
+    /// none.
     ///
     /// # Errors
     ///
     /// Returns the gRPC status of a failed call.
     pub async fn status(&self, digest: bool) -> Result<HostStatus, Status> {
         let mut client = ClusterClient::new(self.channel.clone()).max_decoding_message_size(ANSWER_BYTES_MAX);
-        let asked = GetStatus { digest, digest_of: self.machine.clone(), may_stop: None };
-        Ok(client.status(self.request_within(asked, if digest { DIGEST_TIMEOUT } else { TIMEOUT })).await?.into_inner())
+        let request = GetStatus { digest, digest_of: self.machine.clone(), may_stop: None };
+        Ok(client
+            .status(self.request_within(request, if digest { DIGEST_TIMEOUT } else { TIMEOUT }))
+            .await?
+            .into_inner())
     }
 
-    /// Asks whether the host `leaving` may stop now, or with 0 any one host. `None` if the host's version has no such check.
+    /// Asks whether the host with the id `leaving` may stop now; 0 asks about any one host. `None` if the host's
+    /// release has no such check.
     ///
     /// # Errors
     ///
     /// Returns the gRPC status of a failed call.
     pub async fn stop_check(&self, leaving: u64) -> Result<Option<StopCheck>, Status> {
         let mut client = ClusterClient::new(self.channel.clone()).max_decoding_message_size(ANSWER_BYTES_MAX);
-        let asked = GetStatus { may_stop: Some(leaving), ..GetStatus::default() };
-        let status = client.status(self.request_within(asked, STOP_CHECK_TIMEOUT)).await?.into_inner();
+        let request = GetStatus { may_stop: Some(leaving), ..GetStatus::default() };
+        let status = client.status(self.request_within(request, STOP_CHECK_TIMEOUT)).await?.into_inner();
         if status.waiting.is_empty() {
             return Ok(status.stop_check);
         }
+        // The host is not a member yet, and so cannot check anything. What it waits for is the obstacle.
         Ok(Some(StopCheck { may_stop: false, obstacles: vec![status.waiting], notes: Vec::new() }))
     }
 }
 
-/// The addresses to try: those of the flags, otherwise those of the variable. Both may have commas between them. An empty
-/// variable counts as unset. An empty flag does not: a script whose own variable is missing must not reach the default host.
+/// The addresses to try: those of the `--host` flags, otherwise those of the variable. Both may have commas between
+/// them. An empty variable counts as unset. An empty flag does not, because a script that runs `--host "$HOST"` with an
+/// unset variable must fail instead of reaching the default host.
 pub fn hosts_to_try(flags: Vec<String>, variable: &str) -> Vec<String> {
     if !flags.is_empty() {
         return flags.iter().flat_map(|flag| flag.split(',')).map(|address| address.trim().to_owned()).collect();
@@ -324,8 +341,8 @@ pub fn hosts_to_try(flags: Vec<String>, variable: &str) -> Vec<String> {
     if listed.is_empty() { vec![DEFAULT_HOST.to_owned()] } else { listed }
 }
 
-/// Parses an address, `name:port`, with or without `http://` or `https://`. The latter turns on TLS for this process, and
-/// needs no port.
+/// Parses an address, `name:port`, with or without `http://` or `https://`. The latter turns on TLS for this process,
+/// and needs no port.
 ///
 /// # Errors
 ///
@@ -338,7 +355,7 @@ pub fn endpoint(address: &str) -> Result<Endpoint, String> {
     Ok(endpoint)
 }
 
-/// The port of an address, which need not be called.
+/// The port of an address. Unlike [`endpoint`], this never turns on TLS.
 ///
 /// # Errors
 ///
@@ -348,15 +365,15 @@ pub fn port_of(address: &str) -> Result<u16, String> {
 }
 
 fn parse(address: &str) -> Result<Endpoint, String> {
-    let wrong = || format!("{address:?} is not an address: write HOST:PORT, for example 127.0.0.1:7400");
+    let malformed = || format!("{address:?} is not an address: write HOST:PORT, for example 127.0.0.1:7400");
     let bare = address.strip_prefix("http://").or(address.strip_prefix(HTTPS)).unwrap_or(address).trim_end_matches('/');
     let is_https = address.starts_with(HTTPS);
-    let usual = (is_https && !bare.contains('/')).then_some((bare, "443"));
-    let (name, port) = bare.rsplit_once(':').or(usual).ok_or_else(wrong)?;
+    let with_https_port = (is_https && !bare.contains('/')).then_some((bare, "443"));
+    let (name, port) = bare.rsplit_once(':').or(with_https_port).ok_or_else(malformed)?;
     if name.is_empty() || port.parse::<u16>().map_or(true, |port| port == 0) {
-        return Err(wrong());
+        return Err(malformed());
     }
-    Ok(Endpoint::from_shared(format!("http://{name}:{port}")).map_err(|_| wrong())?.tcp_nodelay(true))
+    Ok(Endpoint::from_shared(format!("http://{name}:{port}")).map_err(|_| malformed())?.tcp_nodelay(true))
 }
 
 /// The text of the innermost cause: "Connection refused" is more helpful than "transport error". If the connection was

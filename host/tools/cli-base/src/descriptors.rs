@@ -77,26 +77,26 @@ impl Service {
     /// Fails unless exactly one method matches. The message lists the methods to choose from.
     pub fn method(&self, name: &str) -> Result<Method, Failure> {
         let wanted = name.trim_start_matches('/').replace('/', ".");
-        let end = format!(".{wanted}");
-        let mut found = Vec::new();
+        let suffix = format!(".{wanted}");
+        let mut candidates = Vec::new();
         for method in self.methods() {
             let dotted = method.name.replace('/', ".");
             if dotted == wanted {
                 return Ok(method);
             }
-            if dotted.ends_with(&end) {
-                found.push(method);
+            if dotted.ends_with(&suffix) {
+                candidates.push(method);
             }
         }
-        if found.len() > 1 {
-            let names: Vec<&str> = found.iter().map(|method| method.name.as_str()).collect();
+        if candidates.len() > 1 {
+            let names: Vec<&str> = candidates.iter().map(|method| method.name.as_str()).collect();
             return Err(Failure::usage(format!(
                 "{} methods are called {name}: write {}",
                 names.len(),
                 names.join(" or ")
             )));
         }
-        found.pop().ok_or_else(|| {
+        candidates.pop().ok_or_else(|| {
             Failure::usage(format!("the active module has no method {name:?}; available methods:{}", self.listing()))
         })
     }
@@ -156,7 +156,7 @@ impl Method {
     ///
     /// Fails if the JSON does not match the message. The error lists the message's fields.
     pub fn encode(&self, json: &str) -> Result<Bytes, Failure> {
-        let wrong = |error: telegraft_json::Mismatch| {
+        let mismatch_failure = |error: telegraft_json::Mismatch| {
             let fields: Vec<String> = self.input.fields().map(|field| field.json_name().to_owned()).collect();
             let fields = if fields.is_empty() { "none".to_owned() } else { fields.join(", ") };
             Failure::usage(format!(
@@ -164,7 +164,7 @@ impl Method {
                 self.input.full_name()
             ))
         };
-        telegraft_json::to_binary(&self.input, json.as_bytes()).map(Bytes::from).map_err(wrong)
+        telegraft_json::to_binary(&self.input, json.as_bytes()).map(Bytes::from).map_err(mismatch_failure)
     }
 
     /// Decodes a reply to JSON, including fields with default values.
@@ -186,16 +186,17 @@ impl Method {
     }
 
     fn json(&self, message: &MessageDescriptor, payload: Bytes) -> Result<Value, Failure> {
-        let wrong = |error: String| {
+        let decode_failure = |error: String| {
             Failure::refused(format!(
                 "cannot decode the message as {}: {error}\n  what to do: show its bytes with --raw",
                 message.full_name()
             ))
         };
-        let message = DynamicMessage::decode(message.clone(), payload).map_err(|error| wrong(error.to_string()))?;
+        let message =
+            DynamicMessage::decode(message.clone(), payload).map_err(|error| decode_failure(error.to_string()))?;
         message
             .serialize_with_options(serde_json::value::Serializer, &SerializeOptions::new().skip_default_fields(false))
-            .map_err(|error| wrong(error.to_string()))
+            .map_err(|error| decode_failure(error.to_string()))
     }
 }
 

@@ -215,7 +215,8 @@ impl ErrorDetails {
         Self { message: message.into(), ..Self::default() }
     }
 
-    /// Sets the code and all values of a refusal. The JSON of a failed call has all of these keys, even if they are empty.
+    /// Sets the code and all values of a refusal. The JSON of a failed call has all of these keys, even if they are
+    /// empty.
     pub fn set_refusal(&mut self, code: Code, refusal: Refusal) {
         self.code = Some(code);
         self.reason = Some(refusal.reason);

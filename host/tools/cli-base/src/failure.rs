@@ -43,8 +43,8 @@ impl Kind {
 pub struct Failure {
     /// The kind of failure, which determines the exit code.
     pub kind: Kind,
-    /// Describes what happened and what to do, for people. Empty if the command's output has already said it. No command
-    /// branches on this text.
+    /// Describes what happened and what to do, for people. Empty if the command's output has already said it. No
+    /// command branches on this text.
     pub message: String,
     /// The same information as typed values, on which commands branch, and which `--json` prints.
     pub details: Box<ErrorDetails>,
@@ -55,7 +55,8 @@ pub struct Failure {
 pub struct CallAdvice<'a> {
     /// What to do if the outcome is unknown. `None` means that the call cannot write, so that it has no such outcome.
     pub if_outcome_unknown: Option<&'a str>,
-    /// Replaces the usual advice if the call has reached a limit of the machine. The usual one is meant for a module's call.
+    /// Replaces the usual advice if the call has reached a limit of the machine. The usual one is meant for a module's
+    /// call.
     pub if_limit_reached: Option<&'a str>,
 }
 
@@ -84,8 +85,8 @@ impl Failure {
         failure
     }
 
-    /// Creates a failure from a failed call: its status, the reason, and advice. `doing` says what was attempted, and must
-    /// not state an outcome. Commands use an `Operation`, which has better advice.
+    /// Creates a failure from a failed call: its status, the reason, and advice. `doing` says what was attempted, and
+    /// must not state an outcome. Commands use an `Operation`, which has better advice.
     pub fn of_status(doing: &str, status: &Status) -> Self {
         Self::of_change(doing, status, "check whether it has happened before you repeat it")
     }
@@ -100,7 +101,7 @@ impl Failure {
         Self::of_call(doing, status, CallAdvice::default())
     }
 
-    /// Adds what earlier calls of the same command have done, and what to do about that.
+    /// Adds a note that says what earlier calls of the same command have done, and what to do about that.
     pub fn after(mut self, done: &str) -> Self {
         // "Nothing was written" is true of the last call only, and would contradict the note.
         self.message = format!("{}\n  note: {done}", self.message.replace(NOTHING_WRITTEN, ""));
@@ -118,7 +119,7 @@ impl Failure {
         self.details.reason == Some(reason)
     }
 
-    /// If a table is missing and the command has named no machine, says which one it has asked.
+    /// If a table is missing and `--machine` was not given, adds the note that the command has asked `main`.
     pub fn with_default_machine(mut self, machine: &str) -> Self {
         if machine.is_empty() && self.details.is_table_missing {
             self.message.push_str("\n  note: without --machine NAME, the machine is main");
@@ -131,7 +132,8 @@ impl Failure {
         Self { message: for_machine(&self.message, machine), ..self }
     }
 
-    /// Names the machine in the advice. If it has rejected an entry, adds its index, and the command that explains it.
+    /// Names the machine in the advice. If the machine has rejected an entry, adds the entry's index and the command
+    /// that explains it.
     pub fn with_entry(mut self, machine: &str) -> Self {
         self = self.for_machine(machine);
         if let Some(index) = self.details.index {
@@ -268,14 +270,15 @@ pub fn wrong_port(status: &Status) -> Option<&'static str> {
     }
 }
 
-/// Whether the server has refused HTTP/2, as a host's HTTP port does. This reads the message, because tonic reports the HTTP
-/// status only as text.
+/// Whether the server has refused HTTP/2, as a host's HTTP port does. This reads the message, because tonic reports the
+/// HTTP status only as text.
 fn text_says_http2_is_refused(status: &Status) -> bool {
     status.code() == Code::Internal && status.message().ends_with("505 HTTP Version Not Supported")
 }
 
-/// Whether a host's message says that a table does not exist. This reads the message, because no release has a reason or a
-/// cause that tells a missing table from other mistakes in a statement. The first text is SQLite's, the second a host's.
+/// Whether a host's message says that a table does not exist. This reads the message, because no release has a reason
+/// or a cause that tells a missing table from other mistakes in a statement. The first text is SQLite's, the second a
+/// host's.
 fn text_says_table_is_missing(text: &str) -> bool {
     text.starts_with("no such table: ") || text.starts_with("the machine has no table ")
 }
@@ -322,8 +325,9 @@ pub fn status_name(status: &Status) -> &'static str {
     code_name(code_and_text(status).0)
 }
 
-/// Whether the operation may have been carried out although the call failed. Without details, only a code that is a verdict on
-/// the request rules that out: the others also come from transports and proxies.
+/// Whether the operation may have been carried out although the call failed. A host's refusal states that. A status
+/// without one counts as uncertain if its code may come from a transport or a proxy, which may have delivered the
+/// request.
 pub fn may_have_been_done(status: &Status) -> bool {
     match Refusal::from_status(status) {
         Some(refusal) => refusal.applied == WriteEffect::Unknown,
@@ -359,8 +363,8 @@ fn choose_advice(status: &Status, code: Code, refusal: &Refusal, own_advice: Cal
     }
 }
 
-/// What the user can do about a host's refusal; `None` if the message already makes it clear. `is_safe_to_repeat` says that the
-/// call has certainly changed nothing.
+/// What the user can do about a host's refusal; `None` if the message already makes it clear. `is_safe_to_repeat` says
+/// that the call has certainly changed nothing.
 fn advice_for_refusal(code: Code, refusal: &Refusal, is_safe_to_repeat: bool) -> Option<&'static str> {
     let cause = &refusal.cause;
     match refusal.reason {
@@ -400,8 +404,8 @@ fn advice_for_refusal(code: Code, refusal: &Refusal, is_safe_to_repeat: bool) ->
     }
 }
 
-/// How to find out why a module's call failed; `None` if the module has refused it on purpose. `limit` names the limit that the
-/// call has reached, and is empty if it has reached none.
+/// How to find out why a module's call failed; `None` if the module has refused it on purpose. `limit` names the limit
+/// that the call has reached, and is empty if it has reached none.
 fn advice_for_module(code: Code, limit: &str, cause: &Cause) -> Option<String> {
     const LIMITS: &str = "`telegraft machine limits` shows and sets the machine's limits";
     match limit {
@@ -414,7 +418,8 @@ fn advice_for_module(code: Code, limit: &str, cause: &Cause) -> Option<String> {
     }
 }
 
-/// Whether a rejection points to a mistake in the module's code, rather than to a request that the module refuses on purpose.
+/// Whether a rejection points to a mistake in the module's code, rather than to a request that the module refuses on
+/// purpose.
 fn is_bug_of_module(code: Code, cause: &Cause) -> bool {
     match cause {
         Cause::Trapped | Cause::HandedOver | Cause::BadOutput | Cause::BadOutgoingCall | Cause::BadFileUse => true,

@@ -1,4 +1,5 @@
-//! The files that commands read and write. Owns the failure of one that cannot be read, and where the name of an output leads.
+//! The files that commands read and write. Owns the failure of one that cannot be read, and where the name of an output
+//! leads.
 
 use std::{
     fs::{self, File},
@@ -44,13 +45,14 @@ pub fn not_read(file: &Path, error: &io::Error) -> Failure {
 
 /// Whether an input can be read only once, from its beginning to its end.
 pub fn is_stream(file: &Path) -> bool {
-    input::is_dash(file) || fs::metadata(file).is_ok_and(|found| !found.is_file() && !found.is_dir())
+    input::is_dash(file) || fs::metadata(file).is_ok_and(|metadata| !metadata.is_file() && !metadata.is_dir())
 }
 
 /// Where a command writes binary data.
 #[derive(Debug)]
 pub enum Destination {
-    /// Standard output, a pipe, a device, or a file that the caller has opened. It is written in place, and gets nothing else.
+    /// Standard output, a pipe, a device, or a file that the caller has opened. It is written in place, and gets
+    /// nothing else.
     Stream(File),
     /// A file that may be replaced, or is missing. Its name is no symbolic link.
     File(PathBuf),
@@ -67,10 +69,12 @@ impl Destination {
         let identity = |file: &fs::Metadata| (file.dev(), file.ino());
         let stream = match fs::metadata(name) {
             _ if input::is_dash(name) => stdout,
-            Ok(found) if found.is_dir() => return Err(io::Error::other("it is a folder: name a file in it")),
+            Ok(metadata) if metadata.is_dir() => return Err(io::Error::other("it is a folder: name a file in it")),
             // Standard output may be a socket, which cannot be opened by a name.
-            Ok(found) if stdout.metadata().is_ok_and(|own| identity(&own) == identity(&found)) => stdout,
-            Ok(found) if !found.is_file() => File::options().write(true).open(name)?,
+            Ok(metadata) if stdout.metadata().is_ok_and(|of_stdout| identity(&of_stdout) == identity(&metadata)) => {
+                stdout
+            }
+            Ok(metadata) if !metadata.is_file() => File::options().write(true).open(name)?,
             Err(error) if error.kind() != ErrorKind::NotFound => return Err(error),
             Err(error) if name.as_os_str().as_encoded_bytes().ends_with(b"/") => return Err(error),
             _ => match behind_links(name) {
@@ -82,7 +86,7 @@ impl Destination {
     }
 }
 
-/// What the beginning of a file says that it is.
+/// The kind of a file, as its first bytes show it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Content {
     /// It has no byte.
@@ -107,7 +111,8 @@ impl Content {
         Ok(match start.get(257..263) {
             _ if start.is_empty() => Self::Empty,
             _ if start.starts_with(b"SQLite format 3\0") => Self::Sqlite,
-            // The two forms of tar's mark. A text may have these letters here too, but no zero.
+            // The magic of a tar header, in its POSIX and GNU forms. A text file may have the second one here by
+            // chance, but a text has no zero byte.
             Some(b"ustar\0" | b"ustar ") if start.contains(&0) => Self::Archive,
             _ => Self::Other,
         })
@@ -146,7 +151,8 @@ pub fn create(path: &Path, content: &[u8], mode: u32) -> io::Result<()> {
     file.write_all(content).and_then(|()| file.sync_all()).inspect_err(|_| drop(fs::remove_file(path)))
 }
 
-/// The file at the end of a name's symbolic links, which may be missing. `None` if they lead to an open file descriptor.
+/// Follows symbolic links to the file at their end, which may be missing. `None` if they lead to an open file
+/// descriptor, as `/dev/stdout` does: such a file must be written in place, not replaced.
 fn behind_links(name: &Path) -> Option<PathBuf> {
     let mut file = name.to_owned();
     for _ in 0..LINKS_MAX {

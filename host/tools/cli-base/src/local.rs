@@ -18,7 +18,7 @@ use std::{
 use nix::sys::signal::Signal;
 use telegraft_config::settings::{DEV_LOCK_FILE, HostAddress, KEYS, Key, Settings, Sources, load};
 use telegraft_process::{Process, log_to};
-use telegraft_proto::v1::Role;
+use telegraft_proto::v1::{HostInfo, Role};
 
 use crate::{
     cert_folder, cluster,
@@ -74,20 +74,21 @@ pub struct LocalHost {
 }
 
 impl LocalHost {
-    /// Writes the settings of a host to its own folder in that of the cluster. It gets its id, its data folder and its ports here.
+    /// Creates a host's own folder within the cluster's, and writes its settings there: `base` with the host's id, data
+    /// folder and ports.
     fn create(folder: &Path, id: u64, ports: Ports, base: Settings) -> Result<Self, Failure> {
-        let own = folder.join(format!("host-{id}"));
+        let host_folder = folder.join(format!("host-{id}"));
         let listen = |port| SocketAddr::from((Ipv4Addr::LOCALHOST, port));
         let settings = Settings {
             host_id: id,
-            data_dir: own.join("data"),
+            data_dir: host_folder.join("data"),
             client_listen: listen(ports.client),
             peer_listen: listen(ports.peer),
             http_listen: listen(ports.http),
             ..base
         };
-        let config = own.join("host.toml");
-        let log = own.join("host.log");
+        let config = host_folder.join("host.toml");
+        let log = host_folder.join("host.log");
         let host = Self { id, settings, config, log, process: Process::default() };
         host.write_config()?;
         let data = &host.settings.data_dir;
@@ -173,8 +174,8 @@ impl LocalCluster {
         })
     }
 
-    /// Gives all ports TLS, with certificates in `folder`, which are created if they are missing. From then on this process
-    /// connects with TLS.
+    /// Gives all ports TLS, with certificates in `folder`, which are created if they are missing. From then on this
+    /// process connects with TLS.
     ///
     /// # Errors
     ///
@@ -194,8 +195,8 @@ impl LocalCluster {
     ///
     /// Fails if a file cannot be written.
     pub fn announce(&mut self, peers: &[String]) -> Result<(), Failure> {
-        for (host, own) in self.hosts.iter_mut().zip(peers) {
-            host.settings.peer_address.clone_from(own);
+        for (host, own_address) in self.hosts.iter_mut().zip(peers) {
+            host.settings.peer_address.clone_from(own_address);
             host.settings.hosts.iter_mut().zip(peers).for_each(|(listed, peer)| listed.peer.clone_from(peer));
             host.write_config()?;
         }
@@ -256,9 +257,8 @@ impl LocalCluster {
         )))
     }
 
-    /// Creates the cluster if its hosts do not belong to one yet, and waits until all of them are members. In a new cluster,
-    /// also until each group has all its voters; an older one may have machines that are not on every host, and drained hosts.
-    async fn wait_for_members(&mut self, begin: Instant, limit: Duration) -> Result<(), Failure> {
+    /// Creates the cluster if its hosts do not belong to one yet, and waits until all of them are members.
+    async fn wait_for_members(&mut self, started_at: Instant, limit: Duration) -> Result<(), Failure> {
         let mut is_new = false;
         loop {
             if let Some(death) = self.deaths().into_iter().next() {
@@ -272,25 +272,22 @@ impl LocalCluster {
                 let Ok(status) = connection.status(false).await else { continue };
                 answers.push((connection, status));
             }
-            if let Some((first, _)) = answers.first().filter(|_| answers.len() == self.hosts.len()) {
+            if answers.len() == self.hosts.len()
+                && let Some((first, _)) = answers.first()
+            {
+                // A host has the id 0 until it is a member of a cluster.
                 if answers.iter().all(|(_, status)| status.host_id == 0) {
                     let first = self.hosts.first().map(LocalHost::client);
                     cluster::init(&Connection::to_any(first.as_slice(), Timeout(Some(limit))).await?, None).await?;
                     is_new = true;
-                } else if let Ok(hosts) = cluster::hosts(first).await
-                    && hosts.len() >= self.hosts.len()
-                    && hosts.iter().map(|host| host.replicas).max().is_some_and(|all| {
-                        // The first host has all groups from the beginning, so it has the total number.
-                        let votes: u32 = hosts.iter().map(|host| host.votes).sum();
-                        let voters = if hosts.len() == 4 { 3 } else { hosts.len().min(5) };
-                        hosts.iter().all(|host| host.replicas > 0)
-                            && (!is_new || votes as usize >= all as usize * voters)
-                    })
+                } else if let Ok(members) = cluster::hosts(first).await
+                    && members.len() >= self.hosts.len()
+                    && has_formed(&members, is_new)
                 {
                     return Ok(());
                 }
             }
-            if begin.elapsed() > limit {
+            if started_at.elapsed() > limit {
                 return Err(self.too_late("the hosts did not form a cluster", limit));
             }
             tokio::time::sleep(POLL).await;
@@ -309,8 +306,8 @@ impl LocalCluster {
     ///
     /// Fails if a host dies meanwhile, or if `limit` has passed.
     pub async fn wait_for_leader(&mut self, limit: Duration) -> Result<u64, Failure> {
-        let begin = Instant::now();
-        self.wait_for_members(begin, limit).await?;
+        let started_at = Instant::now();
+        self.wait_for_members(started_at, limit).await?;
         loop {
             if let Some(death) = self.deaths().into_iter().next() {
                 return Err(Failure::refused(death.report));
@@ -320,14 +317,15 @@ impl LocalCluster {
             {
                 return Ok(leader.id);
             }
-            if begin.elapsed() > limit {
+            if started_at.elapsed() > limit {
                 return Err(self.too_late("the hosts elected no leader", limit));
             }
             tokio::time::sleep(POLL).await;
         }
     }
 
-    /// The current leader, according to the running hosts.
+    /// The leader of the first machine in the newest term, according to the running hosts. `None` if no host leads in
+    /// it.
     pub async fn leader(&self) -> Option<Leader> {
         let running = self.hosts.iter().filter(|host| host.pid().is_some());
         let answers = futures::future::join_all(running.map(|host| async move {
@@ -340,9 +338,11 @@ impl LocalCluster {
             Some((status.host_id, status.machines.first()?.clone()))
         };
         let machines: Vec<_> = answers.iter().map(machine).collect();
-        let newest = machines.iter().flatten().map(|(_, machine)| machine.term).max()?;
-        let (id, _) =
-            machines.iter().flatten().find(|(_, machine)| machine.term == newest && machine.role() == Role::Leader)?;
+        let newest_term = machines.iter().flatten().map(|(_, machine)| machine.term).max()?;
+        let (id, _) = machines
+            .iter()
+            .flatten()
+            .find(|(_, machine)| machine.term == newest_term && machine.role() == Role::Leader)?;
         let known_by_all = machines.iter().all(|one| one.as_ref().is_some_and(|(_, machine)| machine.leader_id == *id));
         Some(Leader { id: *id, known_by_all })
     }
@@ -405,19 +405,30 @@ impl LocalCluster {
     }
 }
 
+/// Whether every member has a replica. In a cluster that `is_new`, each group must also have all its voters. That
+/// cannot be expected of an older cluster, which may have drained hosts, and machines with fewer replicas.
+fn has_formed(members: &[HostInfo], is_new: bool) -> bool {
+    // The first host has a replica of every group from the beginning, so the highest count is the number of groups.
+    let Some(groups) = members.iter().map(|host| host.replicas).max() else { return false };
+    let votes: u32 = members.iter().map(|host| host.votes).sum();
+    let voters_per_group = if members.len() == 4 { 3 } else { members.len().min(5) };
+    let has_all_voters = votes as usize >= groups as usize * voters_per_group;
+    members.iter().all(|host| host.replicas > 0) && (has_all_voters || !is_new)
+}
+
 /// Sends SIGTERM to processes. Returns whether all have ended within `grace`.
 async fn stop_all(processes: &mut [&mut Process], grace: Duration) -> bool {
     for process in &*processes {
         // It may have exited meanwhile.
         let _ = process.signal(Signal::SIGTERM);
     }
-    let begin = Instant::now();
+    let started_at = Instant::now();
     loop {
         let mut all_gone = true;
         for process in &mut *processes {
             all_gone &= process.is_gone();
         }
-        if all_gone || begin.elapsed() > grace {
+        if all_gone || started_at.elapsed() > grace {
             return all_gone;
         }
         tokio::time::sleep(POLL / 2).await;
@@ -446,12 +457,12 @@ pub struct Leader {
 
 /// Refuses a folder whose cluster has another number of hosts than `wanted`.
 fn refuse_other_size(folder: &Path, wanted: usize) -> Result<(), Failure> {
-    let found = (1..).take_while(|id| folder.join(format!("host-{id}/data")).is_dir()).count();
-    if found == 0 || found == wanted {
+    let existing = (1..).take_while(|id| folder.join(format!("host-{id}/data")).is_dir()).count();
+    if existing == 0 || existing == wanted {
         return Ok(());
     }
     Err(Failure::usage(format!(
-        "{} holds the data of a cluster of {found} hosts, not {wanted}\n  what to do: run with --hosts {found}, or name another folder with --data",
+        "{} holds the data of a cluster of {existing} hosts, not {wanted}\n  what to do: run with --hosts {existing}, or name another folder with --data",
         folder.display()
     )))
 }
@@ -487,8 +498,8 @@ fn settings_from_environment() -> Result<Settings, Failure> {
     Ok(load(&sources)?.settings)
 }
 
-/// Lets modules call servers on this computer, and gives the hosts a key for secrets beside their data folders, unless the
-/// environment says otherwise.
+/// Lets modules call servers on this computer, and gives the hosts a key for secrets beside their data folders, unless
+/// the environment says otherwise.
 fn allow_calls(folder: &Path, settings: &mut Settings) -> Result<(), Failure> {
     settings.destinations.loopback |= std::env::var_os("TELEGRAFT_DESTINATIONS_LOOPBACK").is_none();
     let file = &mut settings.secrets.key_file;
@@ -504,10 +515,10 @@ fn allow_calls(folder: &Path, settings: &mut Settings) -> Result<(), Failure> {
 
 /// Removes the settings that another program does not know from a host's file. An earlier release would refuse them.
 fn fit_config(config: &Path, program: &Path) -> std::io::Result<()> {
-    fn keep_known(own: &mut toml::Table, known: &toml::Table) {
-        own.retain(|name, value| match (value, known.get(name)) {
-            (toml::Value::Table(own), Some(toml::Value::Table(known))) => {
-                keep_known(own, known);
+    fn keep_known(settings: &mut toml::Table, known: &toml::Table) {
+        settings.retain(|name, value| match (value, known.get(name)) {
+            (toml::Value::Table(settings), Some(toml::Value::Table(known))) => {
+                keep_known(settings, known);
                 true
             }
             (_, known) => known.is_some(),
@@ -518,12 +529,12 @@ fn fit_config(config: &Path, program: &Path) -> std::io::Result<()> {
         .env_clear()
         .envs(std::env::var_os("PATH").map(|path| ("PATH", path)))
         .output()?;
-    let known = String::from_utf8_lossy(&printed.stdout).parse().ok().filter(|_| printed.status.success());
+    let known = if printed.status.success() { String::from_utf8_lossy(&printed.stdout).parse().ok() } else { None };
     let known = known
         .ok_or_else(|| std::io::Error::other(format!("`{} config` prints no configuration", program.display())))?;
-    let mut own = fs::read_to_string(config)?.parse().map_err(std::io::Error::other)?;
-    keep_known(&mut own, &known);
-    fs::write(config, own.to_string())
+    let mut settings = fs::read_to_string(config)?.parse().map_err(std::io::Error::other)?;
+    keep_known(&mut settings, &known);
+    fs::write(config, settings.to_string())
 }
 
 fn spawn(
@@ -574,8 +585,8 @@ pub fn tail(file: &Path) -> Vec<String> {
     lines.iter().skip(lines.len().saturating_sub(LOG_TAIL_LINES)).map(|line| (*line).to_owned()).collect()
 }
 
-/// The ports for temporary clusters. Linux gives those from 32768 on to outgoing connections, so a host that is restarted could
-/// find its own taken there.
+/// The ports for temporary clusters. They are below 32768, because Linux gives the ports from there on to outgoing
+/// connections, and one of those could take the port of a host that is being restarted.
 const TEMPORARY_PORTS: Range<u16> = 10_000..18_000;
 
 /// Finds unused ports for `hosts` hosts. They are not reserved: another process may take them first, so the caller must

@@ -8,7 +8,8 @@ use crate::{connect::Connection, error_details::Reason, failure::Failure};
 /// Number of machines in one request of a list.
 const PAGE: u32 = 1_000;
 
-/// The machines whose names begin with `prefix`, and which the caller may see.
+/// The machines whose names begin with `prefix`, and which the caller may see, as the connected host knows them. The
+/// list may be stale.
 pub async fn all(connection: &Connection, prefix: &str) -> Result<Vec<MachineInfo>, Failure> {
     pages(connection, prefix, "local").await
 }
@@ -18,7 +19,8 @@ pub async fn confirmed_list(connection: &Connection) -> Result<Vec<MachineInfo>,
     pages(connection, "", "linearizable").await
 }
 
-/// The machines of a prefix that the caller may see. A majority confirms the list, unless the host refuses that to this caller.
+/// The machines of a prefix that the caller may see. A majority confirms the list. If the caller lacks the permission
+/// for that, the list is the connected host's own.
 pub async fn selected(connection: &Connection, prefix: &str) -> Result<Vec<MachineInfo>, Failure> {
     match pages(connection, prefix, "linearizable").await {
         Err(failure) if failure.has_reason(Reason::Denied) => all(connection, prefix).await,
@@ -26,7 +28,7 @@ pub async fn selected(connection: &Connection, prefix: &str) -> Result<Vec<Machi
     }
 }
 
-/// What the list says of the cluster itself: its feature level, and whether it holds new machines.
+/// Fetches what a list of machines says about the cluster itself: its feature level, and whether it holds new machines.
 pub async fn standing(connection: &Connection) -> Result<MachineList, Failure> {
     let page =
         connection.machines().list(connection.request(ListMachines { limit: 1, ..ListMachines::default() })).await;

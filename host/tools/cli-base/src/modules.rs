@@ -40,7 +40,7 @@ pub fn digest_of(bytes: &[u8]) -> String {
 /// Returns the cluster's refusal.
 pub async fn upload(connection: &Connection, bytes: Bytes, bar: bool) -> Result<UploadedModule, Failure> {
     let bar = if bar { progress(bytes.len() as u64) } else { ProgressBar::hidden() };
-    let seen = bar.clone();
+    let stream_bar = bar.clone();
     let mut rest = bytes;
     let chunks = std::iter::from_fn(move || {
         let chunk = rest.split_to(rest.len().min(UPLOAD_CHUNK_BYTES));
@@ -48,7 +48,7 @@ pub async fn upload(connection: &Connection, bytes: Bytes, bar: bool) -> Result<
     });
     let machine = connection.machine.clone();
     let chunks = tokio_stream::iter(chunks).map(move |data| {
-        seen.inc(data.len() as u64);
+        stream_bar.inc(data.len() as u64);
         UploadModule { machine: machine.clone(), data }
     });
     let request = connection.request_within(chunks, UPLOAD_TIMEOUT);

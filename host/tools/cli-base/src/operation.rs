@@ -1,5 +1,5 @@
-//! A change that a command asks of the cluster. Owns what the user sees while the command waits for it, and what the user is
-//! told to do if its outcome is unknown.
+//! A change that a command asks of the cluster. Owns what the user sees while the command waits for it, and what the
+//! user is told to do if its outcome is unknown.
 
 use std::{
     convert::Infallible,
@@ -85,7 +85,8 @@ impl Operation {
         Self { bar: Some(bar), ..self }
     }
 
-    /// Tells the bar's position also without a terminal. `unit` is a plural.
+    /// Includes the bar's position in the lines of progress that are printed without a terminal. `unit` is a plural,
+    /// such as "machines".
     pub fn counting(self, unit: &'static str) -> Self {
         Self { unit: Some(unit), ..self }
     }
@@ -101,12 +102,12 @@ impl Operation {
 
     /// Waits for `work`, and shows progress if that takes long.
     pub async fn wait<T>(&self, work: impl Future<Output = T>) -> T {
-        let done = tokio::select! {
-            done = work => done,
+        let result = tokio::select! {
+            result = work => result,
             never = self.show_progress() => match never {},
         };
         self.bar.iter().for_each(ProgressBar::finish_and_clear);
-        done
+        result
     }
 
     /// The failure of a call that was to make the change.
@@ -115,8 +116,9 @@ impl Operation {
         Failure::of_call(&self.doing, status, advice)
     }
 
+    /// Shows progress until the future is dropped: a bar or a spinner on a terminal, and otherwise a line now and then.
     async fn show_progress(&self) -> Infallible {
-        let begun = Instant::now();
+        let started_at = Instant::now();
         sleep(SPINNER_DELAY).await;
         let is_wanted = !is_stderr_json() && IS_QUIET.try_with(|()| ()).is_err();
         let is_terminal = io::stderr().is_terminal();
@@ -130,7 +132,7 @@ impl Operation {
                     Some((bar, unit)) => format!("{} of {} {unit}", bar.position(), bar.length().unwrap_or_default()),
                     None => "still waiting".to_owned(),
                 };
-                stderr_line(format_args!("{}: {state} after {} s", self.doing, begun.elapsed().as_secs()));
+                stderr_line(format_args!("{}: {state} after {} s", self.doing, started_at.elapsed().as_secs()));
             }
         }
     }

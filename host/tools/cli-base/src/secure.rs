@@ -27,11 +27,15 @@ use crate::{
 /// Time limit for connecting if the caller has none.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 
+/// The TLS configuration of all connections. Unset if this process does not use TLS.
 static CONFIG: OnceLock<Arc<ClientConfig>> = OnceLock::new();
 /// Set if that configuration trusts the system's CAs.
 static IS_PUBLIC: OnceLock<()> = OnceLock::new();
-/// The first address with a DNS name that a host has proven. All hosts have the certificate of a public name, so the others can
-/// prove it too, to a caller without the cluster's own CA.
+/// The first address with a DNS name for which a host has presented a valid certificate.
+///
+/// Hosts list each other by internal addresses, for which they have no public certificates. But all hosts have the
+/// certificate of the cluster's public name, so a caller without the cluster's own CA can verify any of them by this
+/// name.
 static PROVEN: OnceLock<String> = OnceLock::new();
 
 /// The files with which the command line uses TLS.
@@ -96,6 +100,7 @@ impl ClientFiles {
     }
 }
 
+/// Turns on TLS with the CAs in the file `ca`. `identity` has the files of the client's certificate and of its key.
 fn trust(ca: &Path, identity: Option<(&Path, &Path)>) -> Result<(), Failure> {
     let load = || {
         let identity = identity.map(|(cert, key)| anyhow::Ok((Pem::read(cert)?, Pem::read(key)?))).transpose()?;
@@ -135,27 +140,36 @@ pub async fn open_stream(address: String) -> Result<Stream, DialError> {
     stream_within(address, CONNECT_TIMEOUT).await
 }
 
+/// Like [`open_stream`], with a time limit for each connection and each handshake.
 async fn stream_within(address: String, timeout: Duration) -> Result<Stream, DialError> {
     let socket = dial::socket(&address, timeout).await?;
     let Some(config) = CONFIG.get() else { return Ok(Stream::Plain(socket)) };
-    let has_name = address.parse::<SocketAddr>().is_err();
-    let name = PROVEN.get().filter(|_| is_public() && !has_name).unwrap_or(&address);
+    let has_dns_name = address.parse::<SocketAddr>().is_err();
+    // A host's public certificate is for a DNS name, so a host at an IP address is verified by the known name at once.
+    let name = if is_public() && !has_dns_name { PROVEN.get().unwrap_or(&address) } else { &address };
     let error = match dial::handshake(socket, name, config.clone(), timeout).await {
         Ok((stream, _)) => {
-            if has_name {
+            if has_dns_name {
                 PROVEN.get_or_init(|| address.clone());
             }
             return Ok(stream);
         }
         Err(error) => error,
     };
-    let is_unknown = matches!(
+    let is_name_unverified = matches!(
         error,
         HandshakeError::Untrusted(CertificateError::UnknownIssuer | CertificateError::NotValidForNameContext { .. })
     );
-    let Some(proven) = PROVEN.get().filter(|proven| is_unknown && *proven != name) else { return Err(error.into()) };
-    let socket = dial::socket(&address, timeout).await?;
-    Ok(dial::handshake(socket, proven, config.clone(), timeout).await.map_err(|_| error)?.0)
+    match PROVEN.get() {
+        // The host may still prove the name that another host has proven. If it does not, the first error is reported.
+        Some(verified_name) if is_name_unverified && verified_name != name => {
+            let socket = dial::socket(&address, timeout).await?;
+            let (stream, _) =
+                dial::handshake(socket, verified_name, config.clone(), timeout).await.map_err(|_| error)?;
+            Ok(stream)
+        }
+        _ => Err(error.into()),
+    }
 }
 
 /// Connects to an endpoint, with TLS if that is on. `timeout` applies to connecting, and again to the handshake.

@@ -1,5 +1,6 @@
-//! Text that is safe to print. Modules, callers and files choose much of what the command line prints, and none of it may
-//! control a terminal. `escaped` is the one function that sees to that, and the streams take only what has passed it.
+//! Text that is safe to print. Modules, callers and files choose much of what the command line prints, and none of it
+//! may control a terminal. The function `escaped` replaces control characters, and the functions of `streams` print
+//! only text that has passed through it.
 
 use std::{
     borrow::Cow,
@@ -21,16 +22,16 @@ impl Shown {
 
     /// A table without its leading empty column and without trailing spaces. Each row has one line.
     pub fn table(table: &Table) -> Self {
-        let safe = |cell: &Cell| match one_line(&cell.content()) {
+        let safe_cell = |cell: &Cell| match one_line(&cell.content()) {
             Cow::Borrowed(_) => cell.clone(),
             Cow::Owned(text) => Cell::new(text),
         };
-        let safe = |row: &Row| row.cell_iter().map(safe).collect::<Vec<_>>();
-        // A table's cells cannot be changed.
+        let safe_row = |row: &Row| row.cell_iter().map(safe_cell).collect::<Vec<_>>();
+        // A table's cells cannot be changed, so the escaped cells go into a copy.
         let mut copy = Table::new();
-        copy.load_style(table.style()).force_no_tty().add_rows(table.row_iter().map(safe));
+        copy.load_style(table.style()).force_no_tty().add_rows(table.row_iter().map(safe_row));
         if let Some(header) = table.header() {
-            copy.set_header(safe(header));
+            copy.set_header(safe_row(header));
         }
         if table.should_style() {
             copy.enforce_styling();
@@ -67,18 +68,19 @@ impl Display for Shown {
     }
 }
 
-/// A text from outside as a part of a line, which it cannot leave.
+/// Escapes an untrusted text, including its line feeds, so that it stays within one line.
 pub fn one_line(text: &str) -> Cow<'_, str> {
     escaped(text, "")
 }
 
-/// A text from outside that may have several lines. The further ones are marked, so that they cannot pass for this program's.
+/// Formats an untrusted text that may have several lines. Each line after the first begins with `|`, so that it cannot
+/// be mistaken for a line of this program, such as "what to do".
 pub fn marked_lines(text: &str) -> String {
     text.lines().collect::<Vec<_>>().join("\n    | ")
 }
 
-/// Replaces the characters that control a terminal, except for those in `kept`. The escapes are JSON's, and serialized JSON
-/// has such characters only within strings, so it stays valid and keeps its value.
+/// Replaces the characters that control a terminal, except for those in `kept`. The escapes are JSON's, and serialized
+/// JSON has such characters only within strings, so it stays valid and keeps its value.
 fn escaped<'a>(text: &'a str, kept: &str) -> Cow<'a, str> {
     let is_unsafe = |letter: char| is_control(letter) && !kept.contains(letter);
     if !text.contains(is_unsafe) {
@@ -95,7 +97,8 @@ fn escaped<'a>(text: &'a str, kept: &str) -> Cow<'a, str> {
     Cow::Owned(safe)
 }
 
-/// Whether this is a C0 or C1 control, DEL, a separator of lines or paragraphs, or has Unicode's property `Bidi_Control`.
+/// Whether this is a C0 or C1 control, DEL, a separator of lines or paragraphs, or has Unicode's property
+/// `Bidi_Control`.
 fn is_control(letter: char) -> bool {
     letter.is_control()
         || matches!(letter, '\u{61c}' | '\u{200e}' | '\u{200f}' | '\u{2028}'..='\u{202e}' | '\u{2066}'..='\u{2069}')

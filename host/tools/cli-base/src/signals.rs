@@ -10,12 +10,18 @@ use tokio::signal::unix::{Signal, SignalKind, signal};
 
 use crate::failure::Failure;
 
-/// How often the temporary files of a command are removed, and how long they must then stay away.
+/// Maximum number of attempts to remove the temporary files of a failed command.
 const REMOVALS_MAX: u32 = 20;
+/// How long the files must stay away after an attempt.
 const REMOVAL_PAUSE: Duration = Duration::from_millis(100);
 
 /// The signals that end a command: SIGINT (Ctrl-C), SIGTERM and SIGHUP.
-pub struct StopSignals([Signal; 2], Option<Signal>);
+pub struct StopSignals {
+    interrupt: Signal,
+    terminate: Signal,
+    /// `None` if SIGHUP keeps the action that the process was started with.
+    hangup: Option<Signal>,
+}
 
 impl StopSignals {
     /// Installs the handlers. From then on these signals no longer end the process by themselves.
@@ -24,21 +30,23 @@ impl StopSignals {
     ///
     /// Fails if the system refuses to install a handler.
     pub fn new() -> Result<Self, Failure> {
-        Ok(Self(Self::without_hangup()?.0, Some(on(SignalKind::hangup())?)))
+        let signals = Self::without_hangup()?;
+        Ok(Self { hangup: Some(on(SignalKind::hangup())?), ..signals })
     }
 
-    /// Like [`Self::new`], for long work. A handler of SIGHUP would undo `nohup`.
+    /// Like [`Self::new`], but leaves SIGHUP alone. This is for long work, because a handler of SIGHUP would undo
+    /// `nohup`.
     ///
     /// # Errors
     ///
     /// Fails if the system refuses to install a handler.
     pub fn without_hangup() -> Result<Self, Failure> {
-        Ok(Self([on(SignalKind::interrupt())?, on(SignalKind::terminate())?], None))
+        Ok(Self { interrupt: on(SignalKind::interrupt())?, terminate: on(SignalKind::terminate())?, hangup: None })
     }
 
     /// Waits for the first of the signals.
     pub async fn wait(&mut self) {
-        let Self([interrupt, terminate], hangup) = self;
+        let Self { interrupt, terminate, hangup } = self;
         tokio::select! {
             _ = interrupt.recv() => {}
             _ = terminate.recv() => {}
@@ -47,9 +55,11 @@ impl StopSignals {
     }
 }
 
-/// Runs the `work` of a command, and ends it at SIGINT or SIGTERM without leaving its temporary files. Fails with `stopped` then,
-/// unless `work` ends at the signal by itself. It must not block its thread, since the signals no longer end the process.
-/// Nothing may follow it in the process, whose folder for temporary files is gone then.
+/// Runs the `work` of a command until it ends or SIGINT or SIGTERM arrives, and leaves none of its temporary files
+/// behind. After a signal the result is the failure from `stopped`, unless `work` has reacted to the signal by itself.
+///
+/// `work` must not block its thread, because the signals no longer end the process. This must be the last thing that
+/// the process does, because its folder for temporary files is gone afterwards.
 ///
 /// # Errors
 ///
@@ -64,12 +74,14 @@ pub async fn unless_stopped<T>(
     if let Some(folder) = &folder {
         let _ = tempfile::env::override_temp_dir(folder.path());
     }
-    let done = tokio::select! {
+    let result = tokio::select! {
         biased;
-        done = work => done,
+        result = work => result,
         () = signals.wait() => Err(stopped()),
     };
-    if let Some(folder) = folder.filter(|_| done.is_err()) {
+    if result.is_err()
+        && let Some(folder) = folder
+    {
         // Threads of the work still run, and may create files and folders again.
         for _ in 0..REMOVALS_MAX {
             let _ = fs::remove_dir_all(folder.path());
@@ -79,7 +91,7 @@ pub async fn unless_stopped<T>(
             }
         }
     }
-    done
+    result
 }
 
 fn on(kind: SignalKind) -> Result<Signal, Failure> {

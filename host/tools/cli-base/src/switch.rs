@@ -1,5 +1,5 @@
-//! Activations and rollbacks. A migration may take longer than a host waits for a write (`requests.timeout_max`). The command
-//! then waits for the result to appear in the machine's history.
+//! Activations and rollbacks. A migration may take longer than a host waits for a write (`requests.timeout_max`). The
+//! command then waits for the result to appear in the machine's history.
 
 use std::time::Duration;
 
@@ -18,19 +18,27 @@ use crate::{
     shown::marked_lines,
 };
 
-/// Default time limit of a switch. An activation waits until every host has compiled the module, and both may migrate all data.
+/// Default time limit of a switch. An activation waits until every host has compiled the module, and both may migrate
+/// all data.
 const TIMEOUT: Duration = Duration::from_secs(3600);
 /// Interval at which the history is read.
 const INTERVAL: Duration = Duration::from_millis(500);
 /// Number of the history's newest entries that are searched for the result.
 const ENTRIES_MAX: u32 = 100;
 
-/// How a switch has succeeded.
+/// How the command has learned the result of a switch.
 enum Done<T> {
-    /// The host has replied.
+    /// The host has replied with success.
     Replied(T),
-    /// The history has this entry, whose module is described if the host lists it.
-    Recorded(Box<(HistoryEntry, Option<ModuleInfo>)>),
+    /// The host stopped waiting, and the result was found in the history later. It may be a refusal.
+    Recorded(Box<RecordedSwitch>),
+}
+
+/// The result of a switch, as the machine's history has it.
+struct RecordedSwitch {
+    entry: HistoryEntry,
+    /// The module that the entry names; `None` if the host does not list it.
+    module: Option<ModuleInfo>,
 }
 
 /// Switches the machine to a module.
@@ -50,12 +58,12 @@ pub async fn activate(connection: &Connection, digest: &str, reuse: bool) -> Res
     let is_result = |entry: &HistoryEntry| {
         matches!(&*entry.what, "activated" | "activation-refused") && entry.digest.starts_with(digest)
     };
-    let done = operation.wait(switch(connection, call, is_result)).await;
-    match done.map_err(|status| failure_of(&operation, connection, &status))? {
+    let outcome = operation.wait(switch(connection, call, is_result)).await;
+    match outcome.map_err(|status| failure_of(&operation, connection, &status))? {
         Done::Replied(activated) => Ok(activated),
-        Done::Recorded(found) => {
-            let (entry, module) = unless_refused(*found, "the activation")?;
-            Ok(ActivatedModule { module, index: entry.index })
+        Done::Recorded(recorded) => {
+            check_not_refused(&recorded.entry, "the activation")?;
+            Ok(ActivatedModule { index: recorded.entry.index, module: recorded.module })
         }
     }
 }
@@ -74,7 +82,7 @@ pub async fn roll_back(connection: &Connection, from: &str, discards: bool) -> R
         operation = operation.and(&format!("Or repeat it with --from {from:.12}, which never rolls back twice"));
     }
     let is_result = |entry: &HistoryEntry| matches!(&*entry.what, "rolled-back" | "rollback-refused");
-    let done = operation.wait(switch(connection, call, is_result)).await.map_err(|status| {
+    let outcome = operation.wait(switch(connection, call, is_result)).await.map_err(|status| {
         let mut failure = failure_of(&operation, connection, &status);
         if discards && was_rejected(&status) {
             failure.message.push_str(
@@ -84,13 +92,16 @@ pub async fn roll_back(connection: &Connection, from: &str, discards: bool) -> R
         }
         failure
     })?;
-    match done {
+    match outcome {
         Done::Replied(rolled_back) => Ok(rolled_back),
-        Done::Recorded(found) => unless_refused(*found, "the rollback").map(rolled_back),
+        Done::Recorded(recorded) => {
+            check_not_refused(&recorded.entry, "the rollback")?;
+            Ok(rollback_reply(*recorded))
+        }
     }
 }
 
-/// The failure of a switch. That of a migration says how to explain it.
+/// The failure of a switch. If a migration has failed, the message also names the command that explains its entry.
 fn failure_of(operation: &Operation, connection: &Connection, status: &Status) -> Failure {
     let failure = operation.failure(status);
     if failure.details.cause == Some(Cause::MigrationFailed) {
@@ -100,46 +111,52 @@ fn failure_of(operation: &Operation, connection: &Connection, status: &Status) -
     }
 }
 
-/// Makes the call. If the host stops waiting before this command does, waits for a new entry in the history that `is_result`.
+/// Makes the call of a switch. If the host stops waiting before this command does, polls the history for the first new
+/// entry that satisfies `is_result`.
 async fn switch<T>(
     connection: &Connection,
     call: impl Future<Output = Result<Response<T>, Status>>,
     is_result: impl Fn(&HistoryEntry) -> bool,
 ) -> Result<Done<T>, Status> {
-    let before = history(connection, 1).await.map(|newest| newest.first().map_or(0, |entry| entry.index));
-    let begun = Instant::now();
+    // Only entries after this index can be the result. Without it, an old entry could be mistaken for one.
+    let index_before = history(connection, 1).await.map(|newest| newest.first().map_or(0, |entry| entry.index));
+    let started_at = Instant::now();
     let status = match call.await {
         Ok(reply) => return Ok(Done::Replied(reply.into_inner())),
         Err(status) => status,
     };
     let is_under_way = status.code() == Code::DeadlineExceeded && may_have_been_done(&status);
-    let Some(before) = before.filter(|_| is_under_way) else { return Err(status) };
+    if !is_under_way {
+        return Err(status);
+    }
+    let Some(index_before) = index_before else { return Err(status) };
     let result = async {
         loop {
             let oldest_first = history(connection, ENTRIES_MAX).await.into_iter().flatten().rev();
-            if let Some(entry) = oldest_first.filter(|entry| entry.index > before).find(&is_result) {
+            if let Some(entry) = oldest_first.filter(|entry| entry.index > index_before).find(&is_result) {
                 return entry;
             }
             sleep(INTERVAL).await;
         }
     };
-    let left = connection.timeout.or(TIMEOUT).saturating_sub(begun.elapsed());
-    let entry = timeout(left, result).await.map_err(|_| status)?;
+    let time_left = connection.timeout.or(TIMEOUT).saturating_sub(started_at.elapsed());
+    let entry = timeout(time_left, result).await.map_err(|_| status)?;
     let listed =
         connection.modules().list(connection.request(ListModules { machine: connection.machine.clone() })).await;
     let module = listed.into_iter().flat_map(|list| list.into_inner().modules).find(|one| one.digest == entry.digest);
-    Ok(Done::Recorded(Box::new((entry, module))))
+    Ok(Done::Recorded(Box::new(RecordedSwitch { entry, module })))
 }
 
-/// The newest entries of the history, if the host tells them.
+/// The newest entries of the history, the newest first. `None` if the call fails.
 async fn history(connection: &Connection, limit: u32) -> Option<Vec<HistoryEntry>> {
     let request = connection.request(GetHistory { machine: connection.machine.clone(), limit });
     Some(connection.machines().history(request).await.ok()?.into_inner().entries)
 }
 
-fn unless_refused<M>((entry, module): (HistoryEntry, M), what: &str) -> Result<(HistoryEntry, M), Failure> {
+/// Fails if an entry of the history records a refusal. `what` is "the activation" or "the rollback".
+fn check_not_refused(entry: &HistoryEntry, what: &str) -> Result<(), Failure> {
     if matches!(&*entry.what, "activated" | "rolled-back") {
-        return Ok((entry, module));
+        return Ok(());
     }
     let index = entry.index;
     let why = marked_lines(&entry.detail);
@@ -153,8 +170,8 @@ fn unless_refused<M>((entry, module): (HistoryEntry, M), what: &str) -> Result<(
     Err(failure)
 }
 
-/// The reply of a rollback, from its entry in the history.
-fn rolled_back((entry, module): (HistoryEntry, Option<ModuleInfo>)) -> RolledBack {
+/// Reconstructs the reply of a rollback from its entry in the history.
+fn rollback_reply(RecordedSwitch { entry, module }: RecordedSwitch) -> RolledBack {
     let mut done = RolledBack { module, index: entry.index, ..RolledBack::default() };
     for part in entry.parts.into_iter().filter_map(|part| part.part) {
         match part {
@@ -167,10 +184,11 @@ fn rolled_back((entry, module): (HistoryEntry, Option<ModuleInfo>)) -> RolledBac
     done
 }
 
-/// What a rollback has done to the data (`unchanged`, `downgraded` or `kept-state`), if this part of its history entry says so.
+/// What a rollback has done to the data (`unchanged`, `downgraded` or `kept-state`), if this part of its history entry
+/// says so.
 ///
-/// This reads text, because the history has no field for it in any release. The words are stored in the machine's replicated
-/// state, so entries that earlier releases have written keep them.
+/// This reads text, because the history has no field for it in any release. The words are stored in the machine's
+/// replicated state, so entries that earlier releases have written keep them.
 fn data_outcome_from_history_text(words: &str) -> Option<&str> {
     words.strip_prefix(": data ")
 }

@@ -1,5 +1,5 @@
-//! The token that this process sends with its calls. It comes from a file or a variable, and never from the command line,
-//! which other users of the computer can see.
+//! The token that this process sends with its calls. It comes from a file or a variable, and never from the command
+//! line, which other users of the computer can see.
 
 use std::{
     fs::File,
@@ -48,6 +48,7 @@ pub fn become_test_user(user: &str) -> Result<(), Failure> {
         .map_err(|_| Failure::usage("--as takes a name in ASCII, without spaces"))
 }
 
+/// Makes `text` the token of this process, unless it has one already. `source` says in an error where the text is from.
 fn set(source: &str, text: &str) -> Result<(), Failure> {
     let token =
         Some(text.trim()).filter(|token| !token.is_empty() && token.bytes().all(|byte| byte.is_ascii_graphic()));
@@ -58,8 +59,8 @@ fn set(source: &str, text: &str) -> Result<(), Failure> {
     Ok(())
 }
 
-/// Makes this process the admin of a cluster that it runs in `folder`, if that requires access. Unless the settings name a file
-/// with an admin token, the folder gets one.
+/// Makes this process the admin of a cluster that it runs in `folder`, if that requires access. Unless the settings
+/// name a file with an admin token, the folder gets one.
 ///
 /// # Errors
 ///

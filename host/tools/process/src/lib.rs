@@ -1,5 +1,5 @@
-//! A host as a child process: its log, its signals and its end. Nothing here sleeps or reads a clock, so it also works in
-//! simulated time.
+//! A host as a child process: its log, its signals and its end. Nothing here sleeps or reads a clock, so it also works
+//! in simulated time.
 
 #![forbid(unsafe_code)]
 
@@ -62,7 +62,7 @@ impl Process {
         Ok(status)
     }
 
-    /// Forgets the process unless it is running. Returns whether there is none now.
+    /// Forgets the process unless it is still running. Returns whether no process is left.
     pub fn is_gone(&mut self) -> bool {
         self.0.take_if(|child| !matches!(child.try_wait(), Ok(None)));
         self.0.is_none()
