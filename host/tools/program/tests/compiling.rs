@@ -33,16 +33,16 @@ fn a_module_is_the_same_wherever_it_is_compiled() {
 #[test]
 fn a_module_that_takes_too_much_memory_is_refused_and_nothing_is_remembered_of_it() {
     let folder = tempfile::tempdir().unwrap();
-    let poor = compiler(folder.path(), 1 << 20);
+    let starved = compiler(folder.path(), 1 << 20);
     for _ in 0..2 {
-        let refusal = poor.inspect(CHAT).unwrap_err();
+        let refusal = starved.inspect(CHAT).unwrap_err();
         assert!(matches!(&refusal, BadModule::TooExpensive(why) if why.contains("1 MiB of memory")), "{refusal}");
     }
-    let prepared = poor.prepare(&Digest::of(KV), || Ok(KV.to_vec())).unwrap();
+    let prepared = starved.prepare(&Digest::of(KV), || Ok(KV.to_vec())).unwrap();
     assert!(prepared.is_err_and(|bad| bad.is_of_this_host()), "it is no property of the bytes");
     // It finds what another compiler leaves in the folder.
     compiler(folder.path(), 4 << 30).inspect(CHAT).unwrap();
-    poor.inspect(CHAT).unwrap();
+    starved.inspect(CHAT).unwrap();
 }
 
 #[test]

@@ -1,4 +1,5 @@
-//! `telegraft request`, `query` and `call`: send one write or read, with JSON in and out. The Rust client makes the attempts.
+//! `telegraft request`, `query` and `call`: send one write or read, with JSON in and out. The Rust client makes the
+//! attempts.
 
 use std::{iter, num::NonZeroU64, path::Path, str::FromStr};
 
@@ -98,18 +99,19 @@ pub struct CallArgs {
     session: Session,
     #[command(flatten)]
     freshness: Freshness,
-    /// Keep a read live: print its result again whenever that differs, until Ctrl-C. With --json, each result is one line
+    /// Keep a read live: print its result again whenever that differs, until Ctrl-C. With --json, each result is one
+    /// line
     #[arg(long, conflicts_with_all = ["consistency", "client_id"])]
     live: bool,
 }
 
 impl Session {
-    /// `None` leaves the session to the client.
+    /// The id that the flags give the write. `None` if they give none, in which case the client chooses a session.
     fn id(&self) -> Option<WriteId> {
         Some(WriteId { client_id: self.client_id.clone()?, request_id: NonZeroU64::new(self.request_id?)? })
     }
 
-    /// A write of the method in this session.
+    /// The operation for a write of `method`. Its advice for an unknown outcome depends on whether a session was given.
     fn operation(&self, method: &str) -> Operation {
         let advice = match self.client_id {
             Some(_) => {
@@ -126,12 +128,12 @@ impl Session {
 }
 
 impl Freshness {
-    /// The fields of a request.
+    /// The consistency and the minimum index of a request. Without the flag, the read is local.
     pub fn fields(&self) -> (Consistency, u64) {
         self.consistency.unwrap_or(Level::Local).fields()
     }
 
-    /// The same, for a command with another default; `None` without the flag.
+    /// Like [`Self::fields`], but `None` without the flag, for a command that has another default.
     pub fn given(&self) -> Option<(Consistency, u64)> {
         self.consistency.map(Level::fields)
     }
@@ -205,31 +207,42 @@ pub fn json_text(argument: &str) -> Result<String, Failure> {
     }
 }
 
+/// A call that is ready to be sent.
+struct PreparedCall {
+    connection: Connection,
+    /// The method's full name.
+    name: String,
+    payload: Bytes,
+    /// The method's descriptor, with which the reply is decoded; `None` with `--raw`.
+    method: Option<Method>,
+}
+
 impl Body {
-    /// A connection, the method's full name, the payload, and the method's descriptor to decode the reply (`None` with `--raw`).
-    async fn prepare(
-        &self,
-        target: &Target,
-        raw: &Raw,
-    ) -> Result<(Connection, String, Bytes, Option<Method>), Failure> {
+    /// Connects, and encodes the request with the active module's descriptors, unless `raw` has its bytes.
+    async fn prepare(&self, target: &Target, raw: &Raw) -> Result<PreparedCall, Failure> {
         if let Some(Hex(bytes)) = &raw.raw {
-            return Ok((target.connect().await?, self.method.trim_start_matches('/').to_owned(), bytes.clone(), None));
+            return Ok(PreparedCall {
+                connection: target.connect().await?,
+                name: self.method.trim_start_matches('/').to_owned(),
+                payload: bytes.clone(),
+                method: None,
+            });
         }
         let (connection, method) = ask_for(target, &self.method).await?;
         check_unary(&method)?;
         let payload = method.encode(&json_text(&self.message)?)?;
-        Ok((connection, method.name.clone(), payload, Some(method)))
+        Ok(PreparedCall { connection, name: method.name.clone(), payload, method: Some(method) })
     }
 }
 
-/// Finds the method at the first host that answers. One that goes away meanwhile is passed over.
+/// Looks the method up at the first host that answers. If that connection breaks, the next host is tried.
 async fn ask_for(target: &Target, name: &str) -> Result<(Connection, Method), Failure> {
-    let mut rest = target.clone();
+    let mut untried = target.clone();
     loop {
-        let connection = rest.connect().await?;
-        rest.hosts.retain(|address| *address != connection.address);
+        let connection = untried.connect().await?;
+        untried.hosts.retain(|address| *address != connection.address);
         match typed(&connection, name).await {
-            Err(failure) if failure.kind == Kind::Unreachable && !rest.hosts.is_empty() => {}
+            Err(failure) if failure.kind == Kind::Unreachable && !untried.hosts.is_empty() => {}
             Err(failure) if failure.has_reason(Reason::NoModule) => {
                 return Err(with_projects(&connection, failure).await);
             }
@@ -238,7 +251,8 @@ async fn ask_for(target: &Target, name: &str) -> Result<(Connection, Method), Fa
     }
 }
 
-/// Names the machines that the user may have meant, if the caller may list projects. A write never goes to a guessed machine.
+/// Adds the machines that the user may have meant to a failure, if the caller may list projects. They are only named
+/// and not tried, because a write must never go to a guessed machine.
 async fn with_projects(connection: &Connection, mut failure: Failure) -> Failure {
     let listed = connection.projects().list(connection.request(ListProjects {})).await;
     let projects = listed.map(|reply| reply.into_inner().projects).unwrap_or_default();
@@ -268,7 +282,7 @@ fn check_unary(Method { name, streams, .. }: &Method) -> Result<(), Failure> {
 
 /// Sends a write.
 pub async fn request(target: &Target, args: &RequestArgs, output: Output) -> Result<(), Failure> {
-    let (connection, name, payload, method) = args.body.prepare(target, &args.raw).await?;
+    let PreparedCall { connection, name, payload, method } = args.body.prepare(target, &args.raw).await?;
     if method.as_ref().is_some_and(|method| method.query) {
         return Err(Failure::usage(format!(
             "{name} is a read: use `telegraft query`, or `telegraft call`, which takes both"
@@ -280,7 +294,7 @@ pub async fn request(target: &Target, args: &RequestArgs, output: Output) -> Res
 
 /// Sends a read.
 pub async fn query(target: &Target, args: &QueryArgs, output: Output) -> Result<(), Failure> {
-    let (connection, name, payload, method) = args.body.prepare(target, &args.raw).await?;
+    let PreparedCall { connection, name, payload, method } = args.body.prepare(target, &args.raw).await?;
     if method.as_ref().is_some_and(|method| !method.query) {
         return Err(Failure::usage(format!(
             "{name} is a write: use `telegraft request`, or `telegraft call`, which takes both"
@@ -291,8 +305,10 @@ pub async fn query(target: &Target, args: &QueryArgs, output: Output) -> Result<
 
 /// Sends a write or a read, whichever the method is.
 pub async fn call(target: &Target, args: &CallArgs, output: Output) -> Result<(), Failure> {
-    let (connection, name, payload, method) = args.body.prepare(target, &Raw { raw: None }).await?;
-    if let Some(method) = method.as_ref().filter(|_| args.live) {
+    let PreparedCall { connection, name, payload, method } = args.body.prepare(target, &Raw { raw: None }).await?;
+    if args.live
+        && let Some(method) = &method
+    {
         return live(target, &connection, method, payload, output).await;
     }
     let reply = if method.as_ref().is_some_and(|method| method.query) {
@@ -303,7 +319,7 @@ pub async fn call(target: &Target, args: &CallArgs, output: Output) -> Result<()
     print_reply(reply, method.as_ref(), output)
 }
 
-/// Has a write applied once. Retries go only to the hosts that the user has named.
+/// Sends a write, with retries that apply it at most once. The retries go only to the hosts that the user has named.
 async fn write(
     target: &Target,
     connection: &Connection,
@@ -317,7 +333,8 @@ async fn write(
     reply.map_err(|error| operation.failure(&status(error)).with_entry(&connection.machine))
 }
 
-/// The hosts that the user has named, without the connected one. Those before it have just failed to answer, so they come last.
+/// Connections to the hosts that the user has named, except the connected one. The hosts that were named before that
+/// one have just failed to answer, so they come last.
 fn others(target: &Target, connection: &Connection) -> Vec<Connection> {
     let next = target.hosts.iter().position(|address| *address == connection.address).map_or(0, |at| at + 1);
     let others = target.hosts[next..].iter().chain(&target.hosts[..next.saturating_sub(1)]);
@@ -344,6 +361,7 @@ async fn live(
     let read = reads.add_bytes(name, payload);
     loop {
         let index = match reads.next().await {
+            // Once the read has had a result, it outlasts an outage.
             Err(error) if reads.index() > 0 && matches!(error.code, Code::Unavailable | Code::DeadlineExceeded) => {
                 stderr_line(Shown::new(format!("no host serves the read, trying again: {}", error.message)));
                 continue;
@@ -367,8 +385,8 @@ async fn live(
     }
 }
 
-/// Has a read answered by the connected host, because `local` means that host's state. That host would refuse it again, so
-/// there is one attempt.
+/// Sends a read to the connected host only, because the consistency `local` means that host's state. There are no
+/// retries, because the same host would refuse the read again.
 async fn read(
     connection: &Connection,
     method: &str,
@@ -383,16 +401,19 @@ async fn read(
 
 /// A client that calls `first`, and the others after a failure.
 fn client(first: &Connection, others: &[Connection]) -> Result<Client, Failure> {
-    // A session does not keep a long reply, so a slow attempt is given up late, and only for another host.
+    // A session does not keep a long reply, so a retry could lose it. A slow attempt is therefore given up late, and
+    // only if there is another host to try.
     let timeout = first.timeout.usual();
     let attempt_timeout = if others.is_empty() { timeout } else { timeout / 2 };
     let options = Options { token: token::text(), timeout, attempt_timeout, ..Options::default() };
-    // The names are not addresses, so the client stays with a host that has answered, and that one forwards to the leader.
+    // The channels get names that are not addresses, so that the client cannot follow a hint to the leader. It stays
+    // with a host that has answered, which forwards the call.
     let channels = iter::once(first).chain(others).map(|host| (format!("host {}", host.address), host.channel.clone()));
     Ok(Client::with_channels(channels, options).map_err(anyhow::Error::from)?.machine(&first.machine))
 }
 
-/// The client's own deadline reads like that of any other command.
+/// Converts an error of the client. Its own deadline becomes a timeout of the transport, so that it is reported as in
+/// any other command.
 fn status(error: Error) -> Status {
     let is_late = error.reason.is_empty() && error.code == Code::DeadlineExceeded;
     if is_late { Status::from_error(Box::new(TimeoutExpired(()))) } else { error.into() }

@@ -1,5 +1,8 @@
-//! The machine of a command without `--machine`. In a project's folder it is the project's while `main` has no module. Owns that
-//! this never redirects an operator's change: a script that prepares `main` must not change a project instead.
+//! Chooses the machine of a command without `--machine`. Usually that is `main`. In a project's folder it is the
+//! project's machine, as long as `main` has no module.
+//!
+//! Only commands that show a machine or call its module are redirected like that. An operator's change never is,
+//! because a script that prepares `main` must not change a project's machine instead.
 
 use std::path::Path;
 
@@ -31,28 +34,29 @@ enum Use {
     Changes,
 }
 
-/// Gives the target the project's machine, where that is the default. Calls a host only in a project's folder.
+/// Returns the target with the project's machine, if that is the default for this command. In a project's folder this
+/// calls a host, and may print a note.
 pub fn chosen(mut target: Target, matches: &ArgMatches) -> Target {
     let (words, arguments) = command_of(matches);
+    let Some(machine_use) = use_of(&words, arguments) else { return target };
     // An empty `--machine` is a choice too.
-    let Some(used) = use_of(&words, arguments).filter(|_| target.machine.is_empty() && !has(arguments, &["machine"]))
-    else {
+    if !target.machine.is_empty() || has(arguments, &["machine"]) {
         return target;
-    };
-    let Some(all) = machines_of_project() else { return target };
-    let only = the_only(&all, takes_prefix(&words)).filter(|_| used == Use::Visits);
+    }
+    let Some(project_machines) = machines_of_project() else { return target };
+    let implied = if machine_use == Use::Visits { the_only(&project_machines, takes_prefix(&words)) } else { None };
     let Ok(runtime) = tokio::runtime::Builder::new_current_thread().enable_all().build() else { return target };
-    let applies = runtime.block_on(replaces_main(&target, only));
+    let is_main_unused = runtime.block_on(replaces_main(&target, implied));
     runtime.shutdown_background();
-    let note = match only {
-        _ if !applies => return target,
+    let note = match implied {
+        _ if !is_main_unused => return target,
         Some(machine) => {
             machine.clone_into(&mut target.machine);
             format!("this project's folder implies{}", machine_flag(machine))
         }
         None => {
-            let own = some_of(all.iter().map(String::as_str));
-            format!("without --machine, the machine is main. This project has {own}")
+            let names = some_of(project_machines.iter().map(String::as_str));
+            format!("without --machine, the machine is main. This project has {names}")
         }
     };
     if !is_stderr_json() {
@@ -72,7 +76,7 @@ pub fn advised(failure: Failure, target: &Target, matches: &ArgMatches) -> Failu
     failure.for_machine(argument.unwrap_or(&target.machine))
 }
 
-/// `None` for a command that is not about the default machine.
+/// What the command with these `words` does with the default machine. `None` if it is not about that machine.
 fn use_of(words: &[&str], arguments: &ArgMatches) -> Option<Use> {
     let changes = has(arguments, &["write", "set", "bytes", "age", "add_table", "remove_table"]);
     match words {
@@ -100,7 +104,8 @@ fn has(arguments: &ArgMatches, names: &[&str]) -> bool {
     known.any(|id| arguments.value_source(id) == Some(ValueSource::CommandLine))
 }
 
-/// The names and prefixes in this folder's project file, unless `main` is among them. `deploy` reports the file's mistakes.
+/// The names and prefixes in the project file of the current folder. `None` if there is no usable file, or if one of
+/// them covers `main`. Mistakes in the file are left for `deploy` to report.
 fn machines_of_project() -> Option<Vec<String>> {
     let file: toml::Table = files::text(Path::new(MANIFEST_FILE)).ok()?.parse().ok()?;
     let all: Vec<String> = file.get("machines")?.as_table()?.keys().cloned().collect();
@@ -108,7 +113,8 @@ fn machines_of_project() -> Option<Vec<String>> {
     (!all.is_empty() && all.iter().all(is_other)).then_some(all)
 }
 
-/// The only machine that is not one of a prefix's many, or else the only prefix.
+/// The project's only machine, not counting those that one of its prefixes covers. If it has only a prefix and the
+/// command takes one, that prefix. Otherwise `None`.
 fn the_only(all: &[String], may_be_prefix: bool) -> Option<&str> {
     let is_outermost = |one: &&str| !all.iter().any(|other| other.as_str() != *one && Selector(other).covers(one));
     let (prefixes, names): (Vec<&str>, Vec<&str>) =
@@ -120,7 +126,8 @@ fn the_only(all: &[String], may_be_prefix: bool) -> Option<&str> {
     }
 }
 
-/// Whether `main` has no module or is closed to the caller, and `machine` exists. The command itself reports any other trouble.
+/// Whether `main` has no module or is closed to the caller, and `machine` exists. If a host cannot be reached, the
+/// answer is false, and the command itself reports that.
 async fn replaces_main(target: &Target, machine: Option<&str>) -> bool {
     let Ok(connection) = target.connect().await else { return false };
     let describe = async |machine: &str| {

@@ -19,17 +19,19 @@ pub struct Details {
     pub bytes: u64,
 }
 
-/// Asks for the details of machines. Those with the same voters are asked for together, and the host forwards each request to
-/// one of these voters unless it is one itself.
+/// Fetches the details of machines, by name. A machine that does not answer or has halted is left out.
+///
+/// A host forwards each request to a voter of its first machine, unless it is one itself. So machines with the same
+/// voters share a request.
 pub async fn details(connection: &Connection, listed: &[MachineInfo]) -> HashMap<String, Details> {
     let mut by_voters = BTreeMap::<_, Vec<String>>::new();
     for MachineInfo { name, voters, .. } in listed {
-        // Every host answers for `main`, so it cannot lead a request to the voters of others.
+        // `main` gets its own request: every host answers for it, so a request that begins with it is never forwarded.
         by_voters.entry((name == MAIN_NAME, voters)).or_default().push(name.clone());
     }
     let ask = async |names: &[String]| {
-        let asked = GetReplicas { machine: names.first().cloned().unwrap_or_default(), machines: names.to_vec() };
-        let reply = MonitorClient::new(connection.channel.clone()).replicas(connection.request(asked)).await;
+        let request = GetReplicas { machine: names.first().cloned().unwrap_or_default(), machines: names.to_vec() };
+        let reply = MonitorClient::new(connection.channel.clone()).replicas(connection.request(request)).await;
         reply.map(tonic::Response::into_inner).unwrap_or_default()
     };
     let batches = by_voters.values().flat_map(|names| names.chunks(BATCH));

@@ -1,4 +1,5 @@
-//! `telegraft watch`: prints a machine's events as they are committed, and resumes at another host when its own one fails.
+//! `telegraft watch`: prints a machine's events as they are committed, and resumes at another host when its own one
+//! fails.
 
 use bytes::Bytes;
 use clap::Args;
@@ -47,8 +48,8 @@ pub struct WatchArgs {
     /// The method's request in JSON, or @FILE, or @- for standard input [default: {}]
     #[arg(long, value_name = "JSON|@FILE", requires = "method")]
     request: Option<String>,
-    /// Begin after this position, such as 4711 or 4711.2; with @ORIGIN, only if it belongs to the machine's log [default: after
-    /// the newest write]
+    /// Begin after this position, such as 4711 or 4711.2; with @ORIGIN, only if it belongs to the machine's log
+    /// [default: after the newest write]
     #[arg(long, value_name = "POSITION[@ORIGIN]", value_parser = position)]
     after: Option<String>,
     /// End after so many events
@@ -72,7 +73,7 @@ struct Printer {
 /// Prints events until there were enough, the output is closed, or the subscription cannot be resumed.
 pub async fn run(target: &Target, args: &WatchArgs, output: Output) -> Result<(), Failure> {
     let connection = target.connect().await?;
-    let asked = args.asked(&connection).await?;
+    let request = args.asked(&connection).await?;
     let hosts = hosts(target, &connection).await?;
     // Hosts that do not answer leave time for others.
     let attempt_timeout = target.timeout.usual();
@@ -80,10 +81,11 @@ pub async fn run(target: &Target, args: &WatchArgs, output: Output) -> Result<()
     let options = Options { token: token::text(), timeout, attempt_timeout, ..Options::default() };
     let channels = hosts.iter().map(|(address, host)| (address.clone(), host.channel.clone()));
     let client = Client::with_channels(channels, options).map_err(anyhow::Error::from)?;
-    let mut events = client.machine(&target.machine).events(asked).await.map_err(failure)?;
+    let mut events = client.machine(&target.machine).events(request).await.map_err(failure)?;
     let mut printer = Printer { origin: String::new(), methods: Vec::new(), output };
+    // The start of the subscription is handled like a resumption.
     let mut step = Ok::<_, Error>(Step::Resumed);
-    let mut left = args.count.unwrap_or(u64::MAX);
+    let mut events_left = args.count.unwrap_or(u64::MAX);
     loop {
         match step {
             Ok(Step::Resumed) => {
@@ -96,9 +98,9 @@ pub async fn run(target: &Target, args: &WatchArgs, output: Output) -> Result<()
                 stderr_line(format_args!("watching after {}", events.position()));
             }
             Ok(Step::Event(event)) => {
-                left -= 1;
+                events_left -= 1;
                 // A closed pipe ends the command too.
-                if !stdout_line(&Shown::new(printer.line(&event))) || left == 0 {
+                if !stdout_line(&Shown::new(printer.line(&event))) || events_left == 0 {
                     return Ok(());
                 }
             }
@@ -118,7 +120,8 @@ pub async fn run(target: &Target, args: &WatchArgs, output: Output) -> Result<()
     }
 }
 
-/// The hosts at which the subscription may be resumed. A caller that may not list them has those of its command line.
+/// The hosts at which the subscription may be resumed, each with its address: those of the command line, and the
+/// cluster's other hosts if the caller may list them.
 async fn hosts(target: &Target, connection: &Connection) -> Result<Vec<(String, Connection)>, Failure> {
     let listed = match list(connection).await {
         Err(status) if wrong_port(&status).is_some() => return Err(Failure::of_read("watching", &status)),
@@ -128,7 +131,7 @@ async fn hosts(target: &Target, connection: &Connection) -> Result<Vec<(String, 
     Ok(all.filter_map(|address| Connection::lasting(&address, target).ok().map(|host| (address, host))).collect())
 }
 
-/// A host that does not begin the stream in time counts as unreachable.
+/// Converts an error of the client. A host that does not begin the stream in time counts as unreachable.
 fn failure(error: Error) -> Failure {
     let is_late = error.reason.is_empty() && error.code == Code::DeadlineExceeded;
     Failure::of_read("watching", &if is_late { Status::unavailable(error.message) } else { error.into() })
@@ -139,13 +142,13 @@ impl WatchArgs {
         let topics = self.topics.clone();
         let prefixes = self.prefix.clone();
         let after = self.after.clone().unwrap_or_default();
-        let mut asked = WatchEvents { topics, prefixes, after, ..WatchEvents::default() };
+        let mut request = WatchEvents { topics, prefixes, after, ..WatchEvents::default() };
         if let Some(name) = &self.method {
             let method = typed(connection, name).await?;
-            asked.request = method.encode(&json_text(self.request.as_deref().unwrap_or("{}"))?)?;
-            asked.method = method.name;
+            request.request = method.encode(&json_text(self.request.as_deref().unwrap_or("{}"))?)?;
+            request.method = method.name;
         }
-        Ok(asked)
+        Ok(request)
     }
 }
 
@@ -153,56 +156,86 @@ impl Printer {
     fn line(&self, event: &Event) -> String {
         let Event { position, topic, .. } = event;
         let time = time_text(event.time_us);
-        let (kind, payload) = decoded(&self.methods, topic, &event.payload);
+        let payload = decoded(&self.methods, topic, &event.payload);
         if self.output.json {
-            return json!({ "position": position, "origin": self.origin, "time": time, "topic": topic, kind: payload })
+            let (key, value) = payload.into_json_entry();
+            return json!({ "position": position, "origin": self.origin, "time": time, "topic": topic, key: value })
                 .to_string();
         }
-        format!("{position}  {time}  {}  {}", printable(topic), payload_text(kind, &payload))
+        format!("{position}  {time}  {}  {}", printable(topic), payload.text())
     }
 }
 
-/// An event's payload, and the name of its form. `methods` are those of the module.
-pub fn decoded(methods: &[Method], topic: &str, payload: &Bytes) -> (&'static str, Value) {
-    let is_of = |method: &&Method| topic.strip_prefix(&method.name).is_some_and(|rest| rest.starts_with('/'));
-    if let Some(Ok(mut message)) = methods.iter().find(is_of).map(|method| method.decode(payload.clone())) {
-        // Only the method's own stream has a value in it.
+/// A payload in the most readable form that is known for it.
+pub enum DecodedPayload {
+    /// A message of the module's service.
+    Message(Value),
+    /// A change of a row, from the row feed.
+    RowChange(Value),
+    /// Other bytes that are UTF-8.
+    Text(String),
+    /// Any other bytes, in hexadecimal.
+    Hex(String),
+}
+
+impl DecodedPayload {
+    /// The form for bytes of no known type.
+    pub fn from_bytes(payload: &[u8]) -> Self {
+        match str::from_utf8(payload) {
+            Ok(text) => Self::Text(text.to_owned()),
+            Err(_) => Self::Hex(to_hex(payload)),
+        }
+    }
+
+    /// The key under which `--json` has this form, and its value.
+    pub fn into_json_entry(self) -> (&'static str, Value) {
+        match self {
+            Self::Message(message) => ("message", message),
+            Self::RowChange(change) => ("change", change),
+            Self::Text(text) => ("text", text.into()),
+            Self::Hex(digits) => ("hex", digits.into()),
+        }
+    }
+
+    /// The payload for people, in one line.
+    pub fn text(&self) -> String {
+        match self {
+            Self::Hex(digits) => format!("x'{digits}'"),
+            // The JSON of a well-known type such as a timestamp is a string.
+            Self::Text(text) | Self::Message(Value::String(text)) => printable(text),
+            Self::Message(value) | Self::RowChange(value) => value.to_string(),
+        }
+    }
+}
+
+/// Decodes an event's payload. If its topic is `METHOD/…` for one of the module's `methods`, the payload is that
+/// method's reply.
+pub fn decoded(methods: &[Method], topic: &str, payload: &Bytes) -> DecodedPayload {
+    let owns_topic = |method: &&Method| topic.strip_prefix(&method.name).is_some_and(|rest| rest.starts_with('/'));
+    if let Some(Ok(mut message)) = methods.iter().find(owns_topic).map(|method| method.decode(payload.clone())) {
+        // This field has a value only in the method's own stream, and would be shown as empty here.
         message.as_object_mut().map(|fields| fields.remove("position"));
-        return ("message", message);
+        return DecodedPayload::Message(message);
     }
-    if let Some(change) = topic.starts_with(CHANGES_PREFIX).then(|| row_change(payload.clone())).flatten() {
-        return ("change", change);
+    if topic.starts_with(CHANGES_PREFIX)
+        && let Some(change) = row_change(payload.clone())
+    {
+        return DecodedPayload::RowChange(change);
     }
-    text_or_hex(payload)
+    DecodedPayload::from_bytes(payload)
 }
 
-/// Like [`decoded`], for bytes of no known type.
-pub fn text_or_hex(payload: &[u8]) -> (&'static str, Value) {
-    match str::from_utf8(payload) {
-        Ok(text) => ("text", text.into()),
-        Err(_) => ("hex", to_hex(payload).into()),
-    }
-}
-
-/// A result of [`decoded`] for people, in one line.
-pub fn payload_text(kind: &str, payload: &Value) -> String {
-    match payload {
-        Value::String(bytes) if kind == "hex" => format!("x'{bytes}'"),
-        Value::String(text) => printable(text),
-        message => message.to_string(),
-    }
-}
-
+/// An event of the row feed as JSON. `None` if the payload is no such event.
 fn row_change(payload: Bytes) -> Option<Value> {
     let change = RowChange::decode(payload).ok()?;
     let kind = change.kind().as_str_name().trim_start_matches("KIND_").to_lowercase();
     let row =
         |values: &[SqlValue]| change.columns.iter().cloned().zip(values.iter().map(json_value)).collect::<Map<_, _>>();
-    let mut shown = json!({ "kind": kind });
+    let mut object = json!({ "kind": kind });
     for (name, values) in [("old", &change.old), ("new", &change.new)] {
         if !values.is_empty() {
-            shown[name] = row(values).into();
+            object[name] = row(values).into();
         }
     }
-    Some(shown)
+    Some(object)
 }

@@ -1,5 +1,5 @@
-//! `telegraft export`: writes a machine as a SQLite file, or a table or a query as CSV or JSON Lines. The host makes the file. This
-//! command receives it, and gives it its name only when it is complete.
+//! `telegraft export`: writes a machine as a SQLite file, or a table or a query as CSV or JSON Lines. The host makes
+//! the file. This command receives it, and gives it its name only when it is complete.
 
 use std::{
     fs::File,
@@ -74,6 +74,7 @@ enum Format {
 }
 
 impl ExportArgs {
+    /// The format that `--format` or the file's name chooses. Fails if the other flags do not fit that format.
     fn format(&self) -> Result<Format, Failure> {
         let has_rows = self.table.is_some() || self.query.is_some();
         let extension = self.file.extension().unwrap_or_default().to_string_lossy().to_ascii_lowercase();
@@ -150,7 +151,7 @@ pub async fn run(target: &Target, args: &ExportArgs, output: Output) -> Result<(
     bar.finish_and_clear();
     let ExportedFile { index, bytes, rows, guarded } = match received {
         Ok(exported) => exported,
-        // Its reader has seen enough.
+        // The reader of the pipe has seen enough, as with `| head`.
         Err(Ended::NotWritten(error)) if error.kind() == ErrorKind::BrokenPipe => return Ok(()),
         Err(Ended::NotWritten(error)) => return Err(not_written(error)),
         Err(Ended::Failed(failure)) => return Err(failure.with_default_machine(&target.machine)),
@@ -207,7 +208,8 @@ impl From<Failure> for Ended {
     }
 }
 
-/// Receives an export beside its file, which only its owner may read, and then replaces that.
+/// Receives an export into a temporary file next to `path`, and then renames that to `path`. Only its owner may read
+/// the file.
 async fn to_file(
     target: &Target,
     request: ExportMachine,
@@ -215,17 +217,17 @@ async fn to_file(
     bar: &ProgressBar,
 ) -> Result<ExportedFile, Ended> {
     for suffix in ["-wal", "-journal"] {
-        let mut beside = path.as_os_str().to_owned();
-        beside.push(suffix);
-        // SQLite would apply it to the new file.
-        if Path::new(&beside).metadata().is_ok_and(|found| found.len() > 0) {
-            let why = format!("a program has it open, or has left {}: choose another name", beside.display());
+        let mut journal = path.as_os_str().to_owned();
+        journal.push(suffix);
+        // SQLite would apply a leftover journal to the new file, and damage it.
+        if Path::new(&journal).metadata().is_ok_and(|metadata| metadata.len() > 0) {
+            let why = format!("a program has it open, or has left {}: choose another name", journal.display());
             return Err(io::Error::other(why).into());
         }
     }
     let mut signals = StopSignals::without_hangup()?;
     let folder = path.parent().filter(|folder| !folder.as_os_str().is_empty()).unwrap_or(Path::new("."));
-    // The error of a draft would have the draft's name.
+    // A missing folder is detected here, because the error of creating the draft would show the draft's random name.
     folder.metadata()?;
     let draft = tempfile::Builder::new().prefix(".export-").suffix(".part").tempfile_in(folder)?;
     let exported = tokio::select! {
@@ -238,6 +240,7 @@ async fn to_file(
     Ok(exported)
 }
 
+/// Requests the export, and writes its bytes to `to`. Fails unless their number is the one that the host has announced.
 async fn receive(
     target: &Target,
     request: ExportMachine,

@@ -12,7 +12,8 @@ const GROUPS: [(&str, &str); 5] = [
     ("Commands for access control", "certs token role grant signer whoami audit"),
 ];
 
-/// Gives the program its help. A command of no group is for scripts and packages: it has its own help, and its man page.
+/// Replaces the program's list of commands by one list for each group. A command that is in no group is meant for
+/// scripts and packages: it is not listed, but still has its own help and its man page.
 pub fn in_help(program: Command) -> Command {
     let mut lists = StyledStr::new();
     for (heading, names) in GROUPS {

@@ -1,4 +1,6 @@
-//! What the commands that restore, clone or recover machines say about their calls, webhooks and alarms, which wait for a release.
+//! A machine that was restored, cloned or recovered is *held*: it sends no calls and no webhooks until an operator
+//! releases it, because its original may still run. This file has what commands print about that, and the flag that
+//! holds alarms too.
 
 use std::{collections::BTreeSet, fmt, ops::RangeInclusive, str::FromStr};
 
@@ -7,14 +9,15 @@ use serde_json::{Value, json};
 use telegraft_cli_base::{connect::Connection, failure::Failure, output::Output};
 use telegraft_proto::v1::{ListCalls, calls_client::CallsClient};
 
-/// What must be true before a release. A call that is refused has failed for good.
+/// What must be true before a release. A call that is refused afterwards has failed permanently.
 pub const BEFORE_RELEASE: &str = "make sure that the original no longer runs, and that the destinations, secrets, grants \
                                   and machines that the calls need are there";
 
 /// The flag of the commands that restore machines.
 #[derive(Args, Clone, Copy, Debug, Default)]
 pub struct AlarmHold {
-    /// Fire none of the module's alarms until `telegraft machine calls release`. Otherwise those that are overdue fire at once
+    /// Fire none of the module's alarms until `telegraft machine calls release`. Otherwise those that are overdue fire
+    /// at once
     #[arg(long)]
     pub hold_alarms: bool,
 }
@@ -25,7 +28,8 @@ impl AlarmHold {
         if self.hold_alarms { " --hold-alarms" } else { "" }
     }
 
-    /// Refuses a host that cannot release machines. It would ignore the flag, and fire the alarms.
+    /// Fails if the flag is given and the host's release cannot hold machines. Such a host would ignore the flag, and
+    /// fire the alarms.
     pub async fn check(self, connection: &Connection) -> Result<(), Failure> {
         if !self.hold_alarms {
             return Ok(());
@@ -58,9 +62,10 @@ impl AlarmHold {
 pub enum Held<'a> {
     /// The machine with this name.
     One(&'a str),
-    /// Those with these groups, in a cluster that has others. These may be copies that must stay held.
+    /// The machines that match this pattern and have these groups. The cluster has other machines too, which may be
+    /// copies that must stay held.
     Some(&'a str, &'a Groups),
-    /// All of a cluster that it has restored or recovered.
+    /// All machines of a cluster that the command has restored or recovered.
     All,
 }
 
@@ -89,7 +94,8 @@ impl Held<'_> {
 
     /// Adds the notice to a command's JSON object.
     pub fn added_to(self, mut result: Value) -> Value {
-        (result["held"], result["release"]) = (json!(true), json!(self.command()));
+        result["held"] = json!(true);
+        result["release"] = json!(self.command());
         result
     }
 }
@@ -102,7 +108,8 @@ pub fn print_new_machines(output: Output) {
     );
 }
 
-/// The numbers of some machines' Raft groups. Unlike a name, a group never stands for another machine. As text: `4-9,12`.
+/// The numbers of some machines' Raft groups. Unlike a name, a group never stands for another machine. As text:
+/// `4-9,12`.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Groups(Vec<RangeInclusive<u64>>);
 

@@ -32,7 +32,8 @@ use tonic::Code;
 
 use crate::cli::many::{self, Done, Selection};
 
-/// Deadline of commands that copy a machine's data, unless `--timeout` sets another. A host copies about 100 MB a second.
+/// Deadline of commands that copy a machine's data, unless `--timeout` sets another. A host copies about 100 MB a
+/// second.
 pub const COPY_TIMEOUT: Duration = Duration::from_secs(3600);
 /// Interval at which to look whether data has been copied.
 const COPY_INTERVAL: Duration = Duration::from_millis(200);
@@ -74,8 +75,8 @@ pub struct RenameArgs {
     /// Do not ask for confirmation
     #[arg(long, requires = "replace")]
     yes: bool,
-    /// Continue even if a machine that loses its name has no majority or is halted. Hosts that are cut off may then still serve
-    /// it by that name, and writes that they acknowledge are lost if it is replaced
+    /// Continue even if a machine that loses its name has no majority or is halted. Hosts that are cut off may then
+    /// still serve it by that name, and writes that they acknowledge are lost if it is replaced
     #[arg(long)]
     force: bool,
 }
@@ -88,8 +89,8 @@ pub struct DropArgs {
     /// Do not ask for confirmation
     #[arg(long)]
     yes: bool,
-    /// Drop it even if it has no majority or is halted. Hosts that are cut off may then still acknowledge writes to it, which
-    /// are lost
+    /// Drop it even if it has no majority or is halted. Hosts that are cut off may then still acknowledge writes to it,
+    /// which are lost
     #[arg(long)]
     force: bool,
 }
@@ -108,6 +109,7 @@ pub struct SnapshotArgs {
     name: Option<String>,
 }
 
+/// Parses a number of replicas.
 pub fn replicas(text: &str) -> Result<u32, String> {
     match text {
         "1" => Ok(1),
@@ -139,8 +141,11 @@ pub async fn create(target: &Target, args: &CreateArgs, output: Output) -> Resul
     }
     let created = operation.run(connection.machines().create(request)).await?;
     if let Some(bytes) = module {
-        let own = Connection { machine: created.name.clone(), ..connection };
-        let installed = async { activate(&own, &upload(&own, bytes, !output.json).await?.digest, false).await }.await;
+        let machine_connection = Connection { machine: created.name.clone(), ..connection };
+        let installed = async {
+            activate(&machine_connection, &upload(&machine_connection, bytes, !output.json).await?.digest, false).await
+        }
+        .await;
         let name = &created.name;
         installed.map_err(|failure| {
             failure.after(&format!(
@@ -152,7 +157,8 @@ pub async fn create(target: &Target, args: &CreateArgs, output: Output) -> Resul
     print(&[created], output)
 }
 
-/// Reads a module, with the checks that need no compiler, so that a wrong file does not leave a machine without a module.
+/// Reads a module, and makes the checks that need no compiler. This comes before a machine is created, so that a wrong
+/// file does not leave a machine without a module.
 pub fn checked(file: &Path) -> Result<Bytes, Failure> {
     let bytes = read(file)?;
     let refused = |bad| Failure::usage(format!("no machine was created: {}: {}", file.display(), chain(&bad)));
@@ -197,7 +203,7 @@ pub async fn confirm_replacement(name: &str) -> Result<(), Failure> {
 /// Gives the machine `name` the place of the machine `to`, as soon as a majority of its voters have its data. Names
 /// the webhooks that this removes.
 pub async fn replace(connection: &Connection, name: &str, to: &str, force: bool) -> Result<MachineInfo, Failure> {
-    // Not every caller may list them.
+    // The webhooks are listed first, because the replacement removes them. Not every caller may list them.
     let webhooks = connection.webhooks().list(connection.request(ListWebhooks::default())).await;
     let webhooks = webhooks.map(|listed| listed.into_inner().webhooks).unwrap_or_default();
     let replaced = take_place(connection, name, to, force).await?;
@@ -207,11 +213,13 @@ pub async fn replace(connection: &Connection, name: &str, to: &str, force: bool)
     Ok(replaced)
 }
 
+/// Renames the machine `name` to `to`, which drops the machine that had that name. Retries while the cluster answers
+/// UNAVAILABLE, as it does until a majority of the new machine's voters have its data.
 async fn take_place(connection: &Connection, name: &str, to: &str, force: bool) -> Result<MachineInfo, Failure> {
-    let begun = Instant::now();
+    let started_at = Instant::now();
     let group = find(connection, name).await?.map(|machine| machine.group);
-    let mut reported = begun;
-    let mut in_doubt = None;
+    let mut reported_at = started_at;
+    let mut uncertain_attempt = None;
     loop {
         let request =
             connection.request(RenameMachine { name: name.to_owned(), to: to.to_owned(), replace: true, force });
@@ -226,13 +234,16 @@ async fn take_place(connection: &Connection, name: &str, to: &str, force: bool) 
             // An earlier attempt has done it, and its answer was lost.
             return Ok(machine);
         }
-        if status.code() != Code::Unavailable || begun.elapsed() >= connection.timeout.or(COPY_TIMEOUT) {
-            // The last attempt says nothing about an earlier one.
-            return Err(Operation::new("replacing the machine", "machine list").failure(&in_doubt.unwrap_or(status)));
+        if status.code() != Code::Unavailable || started_at.elapsed() >= connection.timeout.or(COPY_TIMEOUT) {
+            // If an earlier attempt may have succeeded, that is reported, because the last refusal does not rule it
+            // out.
+            return Err(
+                Operation::new("replacing the machine", "machine list").failure(&uncertain_attempt.unwrap_or(status))
+            );
         }
-        in_doubt = in_doubt.or_else(|| may_have_been_done(&status).then(|| status.clone()));
-        if reported.elapsed() >= REPORT_INTERVAL {
-            reported = Instant::now();
+        uncertain_attempt = uncertain_attempt.or_else(|| may_have_been_done(&status).then(|| status.clone()));
+        if reported_at.elapsed() >= REPORT_INTERVAL {
+            reported_at = Instant::now();
             stderr_line(format_args!("waiting: {}", status.message()));
         }
         tokio::time::sleep(COPY_INTERVAL).await;
@@ -241,31 +252,34 @@ async fn take_place(connection: &Connection, name: &str, to: &str, force: bool) 
 
 /// Waits until a restored machine has been copied to its voters, so that it takes writes. Returns it as it is then.
 pub async fn until_copied(connection: &Connection, mut machine: MachineInfo) -> Result<MachineInfo, Failure> {
-    let begun = Instant::now();
+    let started_at = Instant::now();
     let name = machine.name.clone();
-    let mut reported = begun;
-    let mut answered = begun;
+    let mut reported_at = started_at;
+    let mut answered_at = started_at;
     while machine.awaits_copies {
-        let has = format!("the data of {name} is on {} of {} hosts", machine.voters.len(), machine.replicas);
-        if begun.elapsed() >= connection.timeout.or(COPY_TIMEOUT) {
+        let progress = format!("the data of {name} is on {} of {} hosts", machine.voters.len(), machine.replicas);
+        if started_at.elapsed() >= connection.timeout.or(COPY_TIMEOUT) {
             return Err(Failure::refused(format!(
-                "{has}, and the cluster keeps copying it. The machine exists, and takes writes when that is done: see \
+                "{progress}, and the cluster keeps copying it. The machine exists, and takes writes when that is done: see \
                  `telegraft status --machine {name}`"
             )));
         }
-        if reported.elapsed() >= REPORT_INTERVAL {
-            reported = Instant::now();
-            stderr_line(format_args!("waiting: {has}, and is being copied to the others"));
+        if reported_at.elapsed() >= REPORT_INTERVAL {
+            reported_at = Instant::now();
+            stderr_line(format_args!("waiting: {progress}, and is being copied to the others"));
         }
         tokio::time::sleep(COPY_INTERVAL).await;
         match find(connection, &name).await {
-            Ok(Some(now)) if now.group == machine.group => (machine, answered) = (now, Instant::now()),
+            Ok(Some(current)) if current.group == machine.group => {
+                machine = current;
+                answered_at = Instant::now();
+            }
             Ok(_) => {
                 let message = format!("{name} was restored, but is not listed: see `telegraft machine list`");
                 return Err(Failure::refused(message));
             }
-            Err(_) if answered.elapsed() < SILENCE_MAX => {}
-            Err(failure) => return Err(failure.after(&format!("the machine was restored, and {has}"))),
+            Err(_) if answered_at.elapsed() < SILENCE_MAX => {}
+            Err(failure) => return Err(failure.after(&format!("the machine was restored, and {progress}"))),
         }
     }
     Ok(machine)
@@ -353,11 +367,11 @@ pub async fn drop(target: &Target, args: &DropArgs, output: Output) -> Result<()
 /// Returns the host's refusal.
 pub async fn snapshot(target: &Target, args: &SnapshotArgs, output: Output) -> Result<(), Failure> {
     let machine = name_of(target, args.name.as_ref())?;
-    let take = async |own: Connection| {
-        let request = own.request_within(TakeSnapshot { machine: own.machine.clone() }, COPY_TIMEOUT);
-        let taken = Operation::repeatable("taking a snapshot").run(own.machines().snapshot(request)).await?;
+    let take = async |connection: Connection| {
+        let request = connection.request_within(TakeSnapshot { machine: connection.machine.clone() }, COPY_TIMEOUT);
+        let taken = Operation::repeatable("taking a snapshot").run(connection.machines().snapshot(request)).await?;
         let TakenSnapshot { host_id, index, bytes, duration_ms, existed } = taken;
-        let name = if own.machine.is_empty() { MAIN_NAME } else { &own.machine };
+        let name = if connection.machine.is_empty() { MAIN_NAME } else { &connection.machine };
         let at = grouped(index);
         let size = HumanBytes(bytes);
         let text = match (many::is_prefix(machine), existed) {
@@ -401,6 +415,7 @@ pub async fn confirmed_in_background(question: String, expected: String) -> bool
     tokio::task::spawn_blocking(move || confirmed(&question, &expected)).await.unwrap_or(false)
 }
 
+/// Prints machines as a table, or as JSON.
 pub fn print(machines: &[MachineInfo], output: Output) -> Result<(), Failure> {
     if output.json {
         let machines: Vec<Value> = machines.iter().map(json_of).collect();

@@ -388,7 +388,8 @@ fn asks_for_json(mut arguments: impl Iterator<Item = OsString>) -> bool {
     arguments.by_ref().skip(1).take_while(|argument| argument != "--").any(|argument| argument == "--json")
 }
 
-/// Converts clap's error to a failure.
+/// Converts clap's error to a failure. clap offers its message only as rendered text, whose label is removed here,
+/// because the messages of failures have none.
 fn usage(error: &clap::Error) -> Failure {
     let text = error.render().to_string();
     Failure::usage(text.strip_prefix("error: ").unwrap_or(&text).trim_end())

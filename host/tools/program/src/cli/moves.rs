@@ -12,35 +12,40 @@ pub const STEP_INTERVAL: Duration = Duration::from_millis(200);
 /// Interval at which progress is printed.
 const REPORT_INTERVAL: Duration = Duration::from_secs(2);
 
-/// Repeats a step of a change until nothing is left to do. A step is told whether an earlier one was answered, and describes what
-/// is left. Temporary errors are retried until `connection.timeout` has passed without a reply. The command `check` shows
-/// how far the change is.
+/// Repeats a step of a change until nothing is left to do.
+///
+/// `step` is told whether an earlier step was answered. It returns a description of what is left, or `None` at the end.
+/// Temporary errors are retried until `connection.timeout` has passed without a reply. A failure begins with `doing`,
+/// and advises the command `telegraft {shown_by}`, which shows how far the change is.
 pub async fn until_done(
     connection: &Connection,
-    (doing, check): (&str, &str),
+    doing: &str,
+    shown_by: &str,
     step: impl AsyncFn(bool) -> Result<Option<String>, Status>,
     output: Output,
 ) -> Result<(), Failure> {
-    let mut answered = Instant::now();
-    let mut reported = Instant::now();
+    let mut answered_at = Instant::now();
+    let mut reported_at = Instant::now();
     let mut is_first = true;
-    let mut continues = false;
+    let mut was_answered = false;
     loop {
-        match step(continues).await {
+        match step(was_answered).await {
             Ok(None) => return Ok(()),
-            Ok(Some(left)) => {
-                (answered, continues) = (Instant::now(), true);
-                if !output.json && reported.elapsed() >= REPORT_INTERVAL {
-                    reported = Instant::now();
-                    stderr_line(format_args!("{left}"));
+            Ok(Some(remaining_work)) => {
+                answered_at = Instant::now();
+                was_answered = true;
+                if !output.json && reported_at.elapsed() >= REPORT_INTERVAL {
+                    reported_at = Instant::now();
+                    stderr_line(remaining_work);
                 }
             }
             Err(status) => {
-                let may_pass = may_pass(&status);
-                if !may_pass || answered.elapsed() >= connection.timeout.usual() {
-                    let failure = Operation::new(doing, check).failure(&status);
-                    // A step records the change before it asks the groups, which can fail temporarily.
-                    return Err(if is_first && !may_pass { failure } else { failure.of_begun_change() });
+                let is_temporary = may_pass(&status);
+                if !is_temporary || answered_at.elapsed() >= connection.timeout.usual() {
+                    let failure = Operation::new(doing, shown_by).failure(&status);
+                    // A host records the change before it asks the groups, which can fail temporarily. So only a
+                    // definite refusal of the first step shows that the change has not begun.
+                    return Err(if is_first && !is_temporary { failure } else { failure.of_begun_change() });
                 }
             }
         }

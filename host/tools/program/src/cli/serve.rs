@@ -18,8 +18,15 @@ pub struct SettingFlags {
     given: Vec<(String, String)>,
 }
 
-/// Name and help text of each key's flag. Static, because clap needs text that lives as long as the program.
-static FLAGS: LazyLock<Vec<(&'static Key, String, String)>> = LazyLock::new(|| {
+/// The flag of one setting.
+struct SettingFlag {
+    key: &'static Key,
+    name: String,
+    help: String,
+}
+
+/// The flags of all keys. They are static, because clap needs text that lives as long as the program.
+static FLAGS: LazyLock<Vec<SettingFlag>> = LazyLock::new(|| {
     let defaults = toml::Value::try_from(Settings::default()).ok();
     KEYS.iter()
         .map(|key| {
@@ -30,7 +37,7 @@ static FLAGS: LazyLock<Vec<(&'static Key, String, String)>> = LazyLock::new(|| {
                 Some(toml::Value::String(text)) => format!(" [default: {text}]"),
                 Some(other) => format!(" [default: {other}]"),
             };
-            (key, key.flag(), format!("{}{default} [env: {}]", key.help, key.variable()))
+            SettingFlag { key, name: key.flag(), help: format!("{}{default} [env: {}]", key.help, key.variable()) }
         })
         .collect()
 });
@@ -54,8 +61,8 @@ impl FromArgMatches for SettingFlags {
 
 impl Args for SettingFlags {
     fn augment_args(command: Command) -> Command {
-        FLAGS.iter().fold(command, |command, (key, flag, help)| {
-            let argument = Arg::new(key.path).long(flag.as_str()).value_name(key.shape).help(help.as_str());
+        FLAGS.iter().fold(command, |command, SettingFlag { key, name, help }| {
+            let argument = Arg::new(key.path).long(name.as_str()).value_name(key.shape).help(help.as_str());
             command.arg(argument.help_heading("Configuration (flag > variable > file > default)"))
         })
     }
@@ -96,7 +103,8 @@ pub struct ServeArgs {
     /// End immediately when the parent process, which has this id, ends
     #[arg(long, value_name = "PID", hide = true)]
     end_with: Option<i32>,
-    /// Only for tests of upgrades: adds this text to the engine's name, so that the host behaves like one of another version
+    /// Only for tests of upgrades: adds this text to the engine's name, so that the host behaves like one of another
+    /// version
     #[arg(long, value_name = "TEXT", hide = true)]
     test_engine: Option<String>,
 }
@@ -112,10 +120,12 @@ pub fn serve(args: &ServeArgs) -> Result<(), Failure> {
     }
     let loaded = args.settings.load()?;
     let queue = start_log(&loaded.settings.telemetry)?;
-    // Later the path is not known any more if an upgrade has replaced the file.
+    // The path is needed for a restart. It is determined now, because it is no longer known once an upgrade has
+    // replaced the file.
     let program = std::env::current_exe();
     match telegraft_server::serve(loaded.settings) {
         Err(error) if error.is::<Restart>() => {
+            // This writes the queued log lines, which `exec` would lose.
             drop(queue);
             let error = program.map_or_else(|unknown| unknown, run_again);
             Err(Failure::refused(format!("the host stopped, and must be started again: {error}")))

@@ -1,5 +1,5 @@
-//! `telegraft sql`: reads a machine's data with SQL, and prints it as a table, as JSON or as CSV. In each form, integers, reals,
-//! texts, blobs and NULL can be told apart.
+//! `telegraft sql`: reads a machine's data with SQL, and prints it as a table, as JSON or as CSV. In each form,
+//! integers, reals, texts, blobs and NULL can be told apart.
 
 use std::{
     io::{self, IsTerminal as _},
@@ -50,7 +50,8 @@ pub struct SqlArgs {
     /// Print CSV: texts in quotes, numbers and blobs (x'0aff') without, and nothing for NULL
     #[arg(long)]
     csv: bool,
-    /// Print all texts of the CSV unchanged. Otherwise, one that a spreadsheet would take for a formula gets a ' in front
+    /// Print all texts of the CSV unchanged. Otherwise, one that a spreadsheet would take for a formula gets a ' in
+    /// front
     #[arg(long, requires = "csv")]
     exact: bool,
     #[command(flatten)]
@@ -72,7 +73,7 @@ pub async fn run(target: &Target, args: &SqlArgs, output: Output) -> Result<(), 
     let sql = if args.schema { String::new() } else { args.text()? };
     let (consistency, min_index) = args.freshness.fields();
     let at_index = args.at_index.unwrap_or_default();
-    let asked = SelectRows {
+    let statement = SelectRows {
         machine: String::new(),
         sql,
         schema: args.schema,
@@ -81,14 +82,14 @@ pub async fn run(target: &Target, args: &SqlArgs, output: Output) -> Result<(), 
         at_index,
     };
     if many::is_prefix(&target.machine) {
-        return run_for_prefix(target, args, &asked, output).await;
+        return run_for_prefix(target, args, &statement, output).await;
     }
     let connection = target.connect().await?;
     let doing = match at_index {
         0 => "running the statement".to_owned(),
         _ => format!("rebuilding the state at index {}", grouped(at_index)),
     };
-    let selected = Operation::repeatable(&doing).wait(select(&connection, &asked)).await;
+    let selected = Operation::repeatable(&doing).wait(select(&connection, &statement)).await;
     let selected = selected.map_err(|failure| failure.with_default_machine(&target.machine))?;
     if output.json {
         output.json(&as_json(&selected))?;
@@ -100,20 +101,26 @@ pub async fn run(target: &Target, args: &SqlArgs, output: Output) -> Result<(), 
     if selected.truncated { Err(incomplete(rows(&selected).count() as u64)) } else { Ok(()) }
 }
 
-async fn select(connection: &Connection, asked: &SelectRows) -> Result<SelectedRows, Failure> {
-    let timeout = if asked.at_index == 0 { TIMEOUT } else { REBUILD_TIMEOUT };
+async fn select(connection: &Connection, statement: &SelectRows) -> Result<SelectedRows, Failure> {
+    let timeout = if statement.at_index == 0 { TIMEOUT } else { REBUILD_TIMEOUT };
     let request =
-        connection.request_within(SelectRows { machine: connection.machine.clone(), ..asked.clone() }, timeout);
+        connection.request_within(SelectRows { machine: connection.machine.clone(), ..statement.clone() }, timeout);
     let selected = connection.machines().select(request).await;
     Ok(selected.map_err(|status| Failure::of_read("the statement", &status))?.into_inner())
 }
 
 /// Runs a statement on each machine of a prefix, and prints all rows as one result.
-async fn run_for_prefix(target: &Target, args: &SqlArgs, asked: &SelectRows, output: Output) -> Result<(), Failure> {
-    if asked.at_index > 0 || asked.min_index > 0 {
+async fn run_for_prefix(
+    target: &Target,
+    args: &SqlArgs,
+    statement: &SelectRows,
+    output: Output,
+) -> Result<(), Failure> {
+    if statement.at_index > 0 || statement.min_index > 0 {
         return Err(Failure::usage("each machine has its own log, so an index needs the name of one machine"));
     }
-    let (selected, parts) = select_all(target, async |own: &Connection| select(own, asked).await).await?;
+    let (selected, parts) =
+        select_all(target, async |connection: &Connection| select(connection, statement).await).await?;
     if output.json {
         let mut report = parts.to_json(|part| json!({ "index": part.index, "rows": part.rows }));
         let names = distinct(&selected.columns);
@@ -158,8 +165,8 @@ fn rows(selected: &SelectedRows) -> impl Iterator<Item = &[SqlValue]> {
     selected.values.chunks(selected.columns.len().max(1))
 }
 
-/// Prints a table, or on a terminal that is too narrow for it, each row as a list of its values. Notes that are not data go
-/// to stderr, where `source` follows the number of rows.
+/// Prints a table, or on a terminal that is too narrow for it, each row as a list of its values. Notes that are not
+/// data go to stderr, where `source` follows the number of rows.
 fn print(selected: &SelectedRows, source: &str, output: Output) {
     let names: Vec<String> = selected.columns.iter().map(|name| printable(name)).collect();
     let table = table(selected, &names, output);
@@ -224,8 +231,10 @@ fn text(text: &str) -> String {
     if is_like_another { format!("{text:?}") } else { printable(text) }
 }
 
-/// The text as it is, or in quotes with escapes if it has characters that cannot be seen, so that no two texts look the same.
+/// The text as it is, or in quotes with escapes if it has characters that cannot be seen, so that no two texts look the
+/// same.
 pub fn printable(text: &str) -> String {
+    // Debug formatting escapes quotes and backslashes too, but those alone are no reason for quoting the text.
     let with_quotes_escaped = text.replace('\\', r"\\").replace('"', "\\\"").replace('\'', r"\'");
     if text.escape_debug().eq(with_quotes_escaped.chars()) { text.to_owned() } else { format!("{text:?}") }
 }

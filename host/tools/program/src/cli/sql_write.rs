@@ -1,5 +1,5 @@
-//! `telegraft sql --write`: changes rows with one statement, or shows what it would change. Owns the retries after which it is
-//! applied once.
+//! `telegraft sql --write`: changes rows with one statement, or shows what it would change. The statement is retried in
+//! a session, so that it is applied at most once.
 
 use std::{
     cell::Cell,
@@ -67,20 +67,21 @@ pub async fn run(target: &Target, command: &SqlCommand, output: Output) -> Resul
     let sql = command.read.text()?;
     let is_one = !many::is_prefix(&target.machine);
     if command.dry_run {
-        let work = async |own: Connection| dry_run(&own, &sql).await.map(|tried| report(&tried, is_one));
+        let work = async |connection: Connection| dry_run(&connection, &sql).await.map(|tried| report(&tried, is_one));
         let tried = many::run_or_one(target, "trying the statement", output, work).await;
         return tried.map_err(|failure| failure.with_default_machine(&target.machine));
     }
-    let work = async |own: Connection| {
+    let work = async |connection: Connection| {
         let ChangedRows { changed, index } =
-            change(target, own, &sql).await.map_err(|failure| failure.with_default_machine(&target.machine))?;
+            change(target, connection, &sql).await.map_err(|failure| failure.with_default_machine(&target.machine))?;
         let at = if is_one { format!(" at index {}", grouped(index)) } else { String::new() };
         Ok(Done::new(format!("changed {}{at}", counted(changed, "row")), json!({ "changed": changed, "index": index })))
     };
     if is_one { work(target.connect().await?).await?.print(output) } else { change_all(target, output, work).await }
 }
 
-/// Runs the statement in each machine of a prefix. A second run would change them again, so an interrupted one has a report too.
+/// Runs the statement in each machine of a prefix. A second run would change them again, so an interrupted one has a
+/// report too.
 async fn change_all(
     target: &Target,
     output: Output,
@@ -89,14 +90,14 @@ async fn change_all(
     let selection = Selection::of(target, &target.machine).await?;
     let mut signals = StopSignals::without_hangup()?;
     let is_interrupted = Cell::new(false);
-    let unless_interrupted = async |own: Connection| {
+    let unless_interrupted = async |connection: Connection| {
         if is_interrupted.get() {
             Err(Failure::refused("interrupted: the statement was not sent"))
         } else {
-            work(own).await
+            work(connection).await
         }
     };
-    let given_up = async {
+    let gave_up = async {
         signals.wait().await;
         is_interrupted.set(true);
         stderr_line("interrupted: waiting for the machines that have begun, unless you interrupt again");
@@ -104,7 +105,7 @@ async fn change_all(
     };
     let outcomes = tokio::select! {
         outcomes = selection.each("running the statement", unless_interrupted) => outcomes,
-        () = given_up => {
+        () = gave_up => {
             return Err(Failure::refused("interrupted: `telegraft audit` shows which machines have run the statement"));
         }
     };
@@ -122,8 +123,8 @@ async fn change_all(
     })
 }
 
-/// Has the statement applied once. A session makes it safe to send again, also to another host, and the origin
-/// keeps it from a machine that gets the name meanwhile.
+/// Sends the statement until its outcome is known or the time is up. A session makes it safe to send again, also to
+/// another host. The origin in the request keeps it from being applied to another machine that gets the name meanwhile.
 async fn change(target: &Target, mut connection: Connection, sql: &str) -> Result<ChangedRows, Failure> {
     let machine = connection.machine.clone();
     let request = connection.request(LocateMachine { machine: machine.clone() });
@@ -134,27 +135,34 @@ async fn change(target: &Target, mut connection: Connection, sql: &str) -> Resul
         sql: sql.to_owned(),
         client_id: format!("sql-{:032x}", rand::random::<u128>()),
         request_id: 1,
+        // The request expires while the machine still remembers its session, so that a late copy cannot be applied
+        // again.
         expires_index: located.index + REMEMBERED / 2,
         origin: located.origin,
     };
     let attempts = async {
-        let begun = Instant::now();
-        let mut doubt = None;
+        let started_at = Instant::now();
+        let mut uncertain_attempt = None;
         loop {
             let status = match connection.data().change(connection.request_within(request.clone(), TIMEOUT)).await {
                 Ok(reply) => return Ok(reply.into_inner()),
-                // The machine knows the session, so this is the only outcome.
+                // The machine has seen the session, so a rejection is the final outcome of all attempts.
                 Err(status) if was_rejected(&status) => return Err(status),
                 Err(status) => status,
             };
-            let is_doubtful = may_have_been_done(&status);
-            let is_passing = status.code() == Code::Unavailable;
-            let patience =
-                connection.timeout.or(if is_doubtful || doubt.is_some() { PATIENCE_IN_DOUBT } else { PATIENCE });
-            if !(is_doubtful || is_passing) || begun.elapsed() >= patience {
-                return Err(doubt.unwrap_or(status));
+            let is_uncertain = may_have_been_done(&status);
+            let is_transient = status.code() == Code::Unavailable;
+            let time_limit = connection.timeout.or(if is_uncertain || uncertain_attempt.is_some() {
+                PATIENCE_IN_DOUBT
+            } else {
+                PATIENCE
+            });
+            if !(is_uncertain || is_transient) || started_at.elapsed() >= time_limit {
+                // If an earlier attempt may have been applied, that is reported, because the last refusal does not rule
+                // it out.
+                return Err(uncertain_attempt.unwrap_or(status));
             }
-            doubt = doubt.or(is_doubtful.then_some(status));
+            uncertain_attempt = uncertain_attempt.or(is_uncertain.then_some(status));
             tokio::time::sleep(PAUSE).await;
             if let Ok(other) = Connection::to_any(&target.hosts, target.timeout).await {
                 connection = other.to_machine(&machine);
@@ -167,11 +175,11 @@ async fn change(target: &Target, mut connection: Connection, sql: &str) -> Resul
 }
 
 async fn dry_run(connection: &Connection, sql: &str) -> Result<TriedRows, Failure> {
-    let asked = ChangeRows { machine: connection.machine.clone(), sql: sql.to_owned(), ..ChangeRows::default() };
+    let request = ChangeRows { machine: connection.machine.clone(), sql: sql.to_owned(), ..ChangeRows::default() };
     let mut client = connection.data();
     let doing = "trying the statement";
     let tried =
-        Operation::repeatable(doing).wait(client.dry_run(connection.request_within(asked, REBUILD_TIMEOUT))).await;
+        Operation::repeatable(doing).wait(client.dry_run(connection.request_within(request, REBUILD_TIMEOUT))).await;
     let advice = CallAdvice { if_outcome_unknown: None, if_limit_reached: Some(LIMIT_ADVICE) };
     tried
         .map(tonic::Response::into_inner)
@@ -186,7 +194,8 @@ fn with_upgrade_advice(mut failure: Failure) -> Failure {
     failure
 }
 
-/// The result of a dry run. Rows and times differ between any two machines, so the text has them only for one.
+/// The result of a dry run. The text has the rows and the times only if the command `is_one` machine's, because these
+/// differ between any two machines, which could then not be reported together.
 fn report(tried: &TriedRows, is_one: bool) -> Done {
     let mut lines = Vec::new();
     for table @ TriedTable { name, inserted, updated, deleted, columns, rows } in &tried.tables {

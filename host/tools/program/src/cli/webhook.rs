@@ -99,8 +99,8 @@ pub struct UpdateArgs {
 /// What `create` sets, and `update` changes.
 #[derive(Args, Debug)]
 struct Options {
-    /// File with a secret of 16 to 256 bytes, with which requests are signed; line breaks at its end are ignored. Libraries for
-    /// Standard Webhooks expect whsec_ and base64
+    /// File with a secret of 16 to 256 bytes, with which requests are signed; line breaks at its end are ignored.
+    /// Libraries for Standard Webhooks expect whsec_ and base64
     #[arg(long, value_name = "FILE")]
     secret_file: Option<PathBuf>,
     /// Maximum size of a request with several events, up to 1MiB; with 1, each event is sent alone [at first: 256KiB]
@@ -133,7 +133,7 @@ fn overlap_seconds(text: &str) -> Result<u32, String> {
 
 /// Runs a `webhook` command.
 pub async fn run(target: &Target, command: &WebhookCommand, output: Output) -> Result<(), Failure> {
-    let (webhook, told) = match command {
+    let (webhook, message) = match command {
         WebhookCommand::List => return list(target, output).await,
         WebhookCommand::Create(args) => {
             let new = args.request(&target.machine)?;
@@ -143,18 +143,19 @@ pub async fn run(target: &Target, command: &WebhookCommand, output: Output) -> R
             let created = operation.wait(connection.webhooks().create(connection.request(new))).await;
             let created = created.map_err(|status| operation.failure(&status))?;
             let Webhook { name, machine, url, position, .. } = created.get_ref();
-            let begin =
+            let start =
                 if position.is_empty() { "from now on".to_owned() } else { format!("after position {position}") };
-            let waits =
+            let held_note =
                 if created.get_ref().held > 0 { ", but those of a held machine only after its release" } else { "" };
-            let told = format!("the webhook {name} sends the events of {machine} {begin} to {url}{waits}");
+            let message = format!("the webhook {name} sends the events of {machine} {start} to {url}{held_note}");
+            // A host of an earlier release ignores these options, and reports no request size.
             if has_options && created.get_ref().request_bytes == 0 {
                 return Err(Failure::refused(format!(
-                    "{told}, but without --request-size and --oversized, which the host's version does not have. Upgrade all \
+                    "{message}, but without --request-size and --oversized, which the host's version does not have. Upgrade all \
                      hosts, and set them with `telegraft webhook update`"
                 )));
             }
-            (created.into_inner(), told)
+            (created.into_inner(), message)
         }
         WebhookCommand::Update(args) => update(target, args.request()?).await?,
         WebhookCommand::Resume { name, skip_missed } => {
@@ -167,17 +168,17 @@ pub async fn run(target: &Target, command: &WebhookCommand, output: Output) -> R
             let request = connection.request(RemoveWebhook { name: name.clone() });
             let removed = operation.wait(connection.webhooks().remove(request)).await;
             let removed = removed.map_err(|status| operation.failure(&status))?;
-            let told = match &*removed.get_ref().position {
+            let message = match &*removed.get_ref().position {
                 "" => format!("the webhook {name} is removed"),
                 position => format!("the webhook {name} is removed; its position was {position}"),
             };
-            (removed.into_inner(), told)
+            (removed.into_inner(), message)
         }
     };
     if output.json {
         return output.json(&to_json(&webhook));
     }
-    output.line(&told);
+    output.line(&message);
     Ok(())
 }
 
@@ -190,6 +191,7 @@ async fn connect(target: &Target) -> Result<Connection, Failure> {
     }
 }
 
+/// Updates a webhook. Returns it, and a sentence about it for people.
 async fn update(target: &Target, update: UpdateWebhook) -> Result<(Webhook, String), Failure> {
     let connection = connect(target).await?;
     let operation = Operation::new("updating the webhook", "webhook list");
@@ -199,8 +201,8 @@ async fn update(target: &Target, update: UpdateWebhook) -> Result<(Webhook, Stri
         "" => "at its position in each machine".to_owned(),
         position => format!("after position {position}"),
     };
-    let told = format!("the webhook {} continues {place}{overlap}", webhook.name);
-    Ok((webhook, told))
+    let message = format!("the webhook {} continues {place}{overlap}", webhook.name);
+    Ok((webhook, message))
 }
 
 /// Describes the overlap of two secrets, while it lasts.

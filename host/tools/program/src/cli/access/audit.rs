@@ -15,13 +15,13 @@ use telegraft_proto::v1::{AuditEntry, GetAuditLog, GetIdentity};
 use super::time_text;
 
 /// Number of records that one call fetches.
-const PAGE: u32 = 1_000;
+const PAGE_SIZE: u32 = 1_000;
 
 /// `telegraft audit`
 #[derive(Args, Debug)]
 pub struct AuditArgs {
     /// Show this many of the newest records
-    #[arg(long, value_name = "N", default_value_t = 50, value_parser = clap::value_parser!(u32).range(1..=i64::from(PAGE)))]
+    #[arg(long, value_name = "N", default_value_t = 50, value_parser = clap::value_parser!(u32).range(1..=i64::from(PAGE_SIZE)))]
     last: u32,
     /// Show all records after the one with this number instead; 0 for all that are kept
     #[arg(long, value_name = "NUMBER", conflicts_with = "last")]
@@ -34,15 +34,19 @@ pub async fn run(target: &Target, args: &AuditArgs, output: Output) -> Result<()
     let mut after = args.after;
     let mut entries = Vec::<AuditEntry>::new();
     loop {
-        let request = connection.request(GetAuditLog { after, limit: if after.is_some() { PAGE } else { args.last } });
+        let request =
+            connection.request(GetAuditLog { after, limit: if after.is_some() { PAGE_SIZE } else { args.last } });
         let page = connection.access().audit(request).await;
         let page = page.map_err(|status| Failure::of_read("the audit log was not read", &status))?.into_inner().entries;
-        after = page.last().map(|last| last.number).filter(|_| after.is_some() && page.len() == PAGE as usize);
+        // `--last` needs one page. `--after` continues behind each full page.
+        let has_more = after.is_some() && page.len() == PAGE_SIZE as usize;
+        after = if has_more { page.last().map(|last| last.number) } else { None };
         entries.extend(page);
         if after.is_none() {
             break;
         }
     }
+    // Records are numbered without gaps, so the last number shows how many should have come.
     if let Some((after, last)) = args.after.zip(entries.last())
         && let missing @ 1.. = last.number.saturating_sub(after).saturating_sub(entries.len() as u64)
     {
@@ -81,9 +85,9 @@ fn print_table(entries: &[AuditEntry], output: Output) {
             (proof, _) => format!("{} ({proof})", entry.principal),
         };
         let outcome = if entry.outcome == DONE { output.good(&entry.outcome) } else { output.bad(&entry.outcome) };
-        let begin =
+        let first_cells =
             [number(entry.number), Cell::new(time_text(entry.time_us)), Cell::new(who), Cell::new(&entry.address)];
-        table.add_row(begin.into_iter().chain([
+        table.add_row(first_cells.into_iter().chain([
             Cell::new(&entry.action),
             Cell::new(&entry.target),
             outcome,

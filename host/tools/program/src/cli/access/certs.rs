@@ -91,7 +91,8 @@ pub struct RenewArgs {
     /// How long the certificates are valid from now on
     #[arg(long, value_name = "TIME", default_value = "365d", value_parser = parse_life)]
     valid_for: Duration,
-    /// A shell command that copies the new files to a host. It runs in each host's folder, with the variables NAME and FILES
+    /// A shell command that copies the new files to a host. It runs in each host's folder, with the variables NAME and
+    /// FILES
     #[arg(long, value_name = "COMMAND")]
     deliver: Option<String>,
 }
@@ -148,8 +149,8 @@ pub fn run(command: &CertsCommand, output: Output) -> Result<(), Failure> {
 
 fn create(args: &CreateArgs, output: Output) -> Result<(), Failure> {
     let root = &args.folder;
-    let named = [args.for_host.as_slice(), args.for_client.as_slice()].concat();
-    let holders = if named.is_empty() { for_trying(3) } else { named };
+    let named_holders = [args.for_host.as_slice(), args.for_client.as_slice()].concat();
+    let holders = if named_holders.is_empty() { for_trying(3) } else { named_holders };
     for (position, holder) in holders.iter().enumerate() {
         let folder = holder.folder(root);
         if holders.iter().take(position).any(|earlier| earlier.folder(root) == folder) {
@@ -169,17 +170,22 @@ fn create(args: &CreateArgs, output: Output) -> Result<(), Failure> {
     print_created(root, authorities.are_new, &created, output)
 }
 
-fn print_created(root: &Path, new: bool, created: &[(&Holder, SystemTime)], output: Output) -> Result<(), Failure> {
+fn print_created(
+    root: &Path,
+    are_cas_new: bool,
+    created: &[(&Holder, SystemTime)],
+    output: Output,
+) -> Result<(), Failure> {
     let kind = |holder: &Holder| if holder.is_host() { "host" } else { "client" };
     if output.json {
-        let one = |(holder, expires): &(&Holder, SystemTime)| {
+        let to_json = |(holder, expires): &(&Holder, SystemTime)| {
             json!({
                 "kind": kind(holder), "name": holder.name, "addresses": holder.addresses, "expires": date(*expires),
                 "folder": holder.folder(root).to_string_lossy(),
             })
         };
-        let created: Vec<Value> = created.iter().map(one).collect();
-        return output.json(&json!({ "folder": root.to_string_lossy(), "new_cas": new, "created": created }));
+        let created: Vec<Value> = created.iter().map(to_json).collect();
+        return output.json(&json!({ "folder": root.to_string_lossy(), "new_cas": are_cas_new, "created": created }));
     }
     let mut table = output.table(&["for", "name", "addresses", "expires", "folder"]);
     for (holder, expires) in created {
@@ -188,7 +194,7 @@ fn print_created(root: &Path, new: bool, created: &[(&Holder, SystemTime)], outp
         table.add_row(cells.map(Cell::new));
     }
     output.print_table(&table);
-    if new {
+    if are_cas_new {
         let root = root.display();
         output.line(&format!(
             "\nThe CAs are new. Keep {root}/client-ca.key and {root}/peer-ca.key secret: no host needs them."
@@ -224,7 +230,7 @@ fn revoke(args: &RevokeArgs, output: Output) -> Result<(), Failure> {
         revoked.push((file, facts.name.unwrap_or_default(), ca.file.path.clone()));
     }
     for (certificate, path) in &certificates {
-        // The file may have changed in the round before.
+        // The CA is opened again for each certificate, because the revocation before may have changed its file.
         let ca = open_authority(path)?;
         let content = ca.revoking(certificate)?;
         let holders = [HOSTS, CLIENTS].into_iter().filter_map(|kind| fs::read_dir(root.join(kind)).ok()).flatten();

@@ -45,7 +45,7 @@ Without --machine, a role is for the whole cluster, not only for main.")]
         #[command(flatten)]
         roles: Roles,
         /// Time after which the token is refused, such as 12h or 90d [default: never]
-        #[arg(long, value_name = "TIME", value_parser = lifetime)]
+        #[arg(long, value_name = "TIME", value_parser = parse_lifetime)]
         expires: Option<Duration>,
     },
     /// Give a token a new secret, and print it; the former one works too for a while
@@ -75,7 +75,7 @@ pub struct Rotation {
     /// The token's name
     name: String,
     /// Time after which the new secret is refused, such as 90d, or never [default: the lifetime of the present one]
-    #[arg(long, value_name = "TIME", value_parser = lifetime_or_never)]
+    #[arg(long, value_name = "TIME", value_parser = parse_lifetime_or_never)]
     expires: Option<Duration>,
     /// For how long the former secret works too, unless it expires before
     #[arg(long, value_name = "TIME", value_parser = parse_duration, default_value = "24h")]
@@ -95,7 +95,8 @@ enum Kept {
 /// `telegraft grant`
 #[derive(Subcommand, Debug)]
 pub enum GrantCommand {
-    /// Set the roles of the client certificates with a common name, or of machines that call others; replaces earlier ones
+    /// Set the roles of the client certificates with a common name, or of machines that call others; replaces earlier
+    /// ones
     #[command(after_help = "\
 Examples:
   telegraft grant set billing --role write --machine invoices
@@ -127,13 +128,23 @@ pub struct Holder {
 }
 
 impl Holder {
-    /// The kind and the name of its entry, and its description for people.
-    fn parts(&self) -> (Kind, &str, String) {
+    /// The entry that has the holder's roles.
+    fn entry(&self) -> GrantEntry<'_> {
         match (&self.from_machine, self.name.as_deref().unwrap_or_default()) {
-            (Some(machines), _) => (Kind::Machine, machines, format!("calls from {machines}")),
-            (None, name) => (Kind::Certificate, name, format!("client certificates of {name}")),
+            (Some(machines), _) => {
+                GrantEntry { kind: Kind::Machine, name: machines, who: format!("calls from {machines}") }
+            }
+            (None, name) => GrantEntry { kind: Kind::Certificate, name, who: format!("client certificates of {name}") },
         }
     }
+}
+
+/// Identifies the entry of a grant in the cluster.
+struct GrantEntry<'a> {
+    kind: Kind,
+    name: &'a str,
+    /// Describes the holder for people.
+    who: String,
 }
 
 /// `telegraft role`
@@ -170,6 +181,7 @@ pub struct Roles {
 }
 
 impl Roles {
+    /// The roles as grants. A role without `@` is limited to `machine`, unless that is empty.
     fn grants(&self, machine: &str) -> Vec<String> {
         let grant = |role: &String| {
             if machine.is_empty() || role.contains('@') { role.clone() } else { format!("{role}@{machine}") }
@@ -178,14 +190,14 @@ impl Roles {
     }
 }
 
-fn lifetime(text: &str) -> Result<Duration, String> {
+fn parse_lifetime(text: &str) -> Result<Duration, String> {
     let time = humantime::parse_duration(text).ok().filter(|time| time.as_secs() > 0);
     time.ok_or_else(|| "write a time of at least one second, such as 30m, 12h or 90d".to_owned())
 }
 
-/// Zero stands for never.
-fn lifetime_or_never(text: &str) -> Result<Duration, String> {
-    if text == "never" { Ok(Duration::ZERO) } else { lifetime(text).map_err(|why| format!("{why}, or never")) }
+/// Parses a lifetime, or the word `never`, which becomes zero.
+fn parse_lifetime_or_never(text: &str) -> Result<Duration, String> {
+    if text == "never" { Ok(Duration::ZERO) } else { parse_lifetime(text).map_err(|why| format!("{why}, or never")) }
 }
 
 /// Runs a `token` command.
@@ -214,7 +226,7 @@ pub async fn token(target: &Target, command: &TokenCommand, output: Output) -> R
 }
 
 async fn rotate(connection: &Connection, rotation: &Rotation) -> Result<CreatedToken, Failure> {
-    let asked = TokenRotation {
+    let request = TokenRotation {
         name: rotation.name.clone(),
         valid_s: rotation.expires.map(|time| time.as_secs()),
         overlap_s: rotation.overlap.as_secs(),
@@ -222,16 +234,16 @@ async fn rotate(connection: &Connection, rotation: &Rotation) -> Result<CreatedT
     };
     let operation = Operation::new("rotating the token", "token list")
         .and("If it has, rotate it again with `--keep older`: the new secret cannot be shown any more");
-    operation.run(connection.access().rotate_token(connection.request(asked))).await
+    operation.run(connection.access().rotate_token(connection.request(request))).await
 }
 
-/// Prints a token that was just `made`: created or rotated.
-fn print_token(created: CreatedToken, made: &str, output: Output) -> Result<(), Failure> {
+/// Prints a token with its new secret. `verb` is "created" or "rotated".
+fn print_token(created: CreatedToken, verb: &str, output: Output) -> Result<(), Failure> {
     let entry = created.entry.unwrap_or_default();
     if output.json {
-        let mut described = entry_json(&entry);
-        described["token"] = created.token.into();
-        return output.json(&described);
+        let mut object = entry_json(&entry);
+        object["token"] = created.token.into();
+        return output.json(&object);
     }
     // Only the token goes to standard output, so that a script can keep it.
     let name = &entry.name;
@@ -239,7 +251,7 @@ fn print_token(created: CreatedToken, made: &str, output: Output) -> Result<(), 
     let expires = expiry(entry.expires_us);
     let overlap = overlap(&entry);
     stderr_line(format_args!(
-        "{made} the token {name} ({grants}; expires: {expires}{overlap}). It cannot be shown again:"
+        "{verb} the token {name} ({grants}; expires: {expires}{overlap}). It cannot be shown again:"
     ));
     output.line(&created.token);
     Ok(())
@@ -251,15 +263,15 @@ pub async fn grant(target: &Target, command: &GrantCommand, output: Output) -> R
     match command {
         GrantCommand::List => print_grants(&connection, output).await,
         GrantCommand::Set { holder, roles } => {
-            let (kind, name, who) = holder.parts();
+            let GrantEntry { kind, name, who } = holder.entry();
             let grants = roles.grants(&target.machine);
-            let told = format!("{who} have: {}", grants.join(", "));
+            let message = format!("{who} have: {}", grants.join(", "));
             set(&connection, AccessEntry { kind: kind.into(), name: name.to_owned(), grants, ..Default::default() })
                 .await?;
-            done(output, name, &told)
+            done(output, name, &message)
         }
         GrantCommand::Remove { holder } => {
-            let (kind, name, who) = holder.parts();
+            let GrantEntry { kind, name, who } = holder.entry();
             remove(&connection, kind, name).await?;
             done(output, name, &format!("the grants of {who} are removed"))
         }
@@ -294,11 +306,11 @@ pub async fn role(target: &Target, command: &RoleCommand, output: Output) -> Res
     match command {
         RoleCommand::List => print_list(&connection, kind, output).await,
         RoleCommand::Set { name, permissions } => {
-            let told = format!("the role {name} has the permissions: {}", listed(permissions));
+            let message = format!("the role {name} has the permissions: {}", listed(permissions));
             let kind = kind.into();
             let permissions = permissions.clone();
             set(&connection, AccessEntry { kind, name: name.clone(), permissions, ..Default::default() }).await?;
-            done(output, name, &told)
+            done(output, name, &message)
         }
         RoleCommand::Remove { name } => {
             remove(&connection, kind, name).await?;
@@ -339,6 +351,7 @@ pub async fn set(connection: &Connection, entry: AccessEntry) -> Result<(), Fail
     operation.run(connection.access().set(connection.request(entry))).await.map(drop)
 }
 
+/// The operation that changes an entry of this kind. `doing` is "setting" or "removing".
 fn change_of(kind: Kind, doing: &str) -> Operation {
     let command = match kind {
         Kind::Token => "token",
@@ -361,12 +374,12 @@ pub async fn list(connection: &Connection, kind: Kind) -> Result<Vec<AccessEntry
     Ok(listed.map_err(|status| Failure::of_read("getting the list", &status))?.into_inner().entries)
 }
 
-/// Reports a change of the entry `name`; `told` is for people.
-pub fn done(output: Output, name: &str, told: &str) -> Result<(), Failure> {
+/// Reports that the entry `name` was changed. `message` is for people.
+pub fn done(output: Output, name: &str, message: &str) -> Result<(), Failure> {
     if output.json {
         return output.json(&json!({ "name": name }));
     }
-    output.line(told);
+    output.line(message);
     Ok(())
 }
 

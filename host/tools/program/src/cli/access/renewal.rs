@@ -1,4 +1,5 @@
-//! `telegraft certs renew`. A renewal keeps the key, so no secret travels, and a host's files fit together at every moment.
+//! `telegraft certs renew`. A renewal keeps the key, so no secret travels, and a host's files fit together at every
+//! moment.
 
 use std::{
     fs, io,
@@ -11,7 +12,7 @@ use anyhow::{Context as _, ensure};
 use rustls::pki_types::CertificateDer;
 use serde_json::{Value, json};
 use telegraft_cli_base::{
-    cert_folder::{Authorities, CLIENTS, HOSTS, lock, record_renewal, replace},
+    cert_folder::{Authorities, CLIENTS, CertificateSlot, HOSTS, lock, record_renewal, replace},
     failure::Failure,
     output::Output,
 };
@@ -23,10 +24,16 @@ struct Folder {
     is_host: bool,
     path: PathBuf,
     renewed: Vec<Renewed>,
-    /// Files, each with the reason.
-    left_out: Vec<(&'static str, &'static str)>,
+    /// The certificates that are not renewed.
+    left_out: Vec<SkippedCertificate>,
 }
 
+struct SkippedCertificate {
+    file: &'static str,
+    reason: &'static str,
+}
+
+/// A certificate and its successor, which is in PEM format.
 struct Renewed {
     file: &'static str,
     old: CertificateDer<'static>,
@@ -63,7 +70,7 @@ pub fn run(
     Ok(())
 }
 
-/// Writes nothing unless all certificates can be read.
+/// Renews the certificates of the holders with these names, or of all. Writes nothing unless all of them can be read.
 fn renew(root: &Path, names: &[String], life: Duration) -> Result<Vec<Folder>, Failure> {
     let _lock = lock(root)?;
     let authorities = Authorities::open(root)?;
@@ -81,7 +88,7 @@ fn renew(root: &Path, names: &[String], life: Duration) -> Result<Vec<Folder>, F
     }
     for folder in &folders {
         for Renewed { file, old, new, .. } in &folder.renewed {
-            // First, so that there is never a certificate that a revocation would miss.
+            // The renewal is recorded first, so that there is never a certificate that a revocation would miss.
             record_renewal(root, old, new)?;
             replace(&folder.path.join(file), new)?;
         }
@@ -106,17 +113,18 @@ fn list(root: &Path) -> io::Result<Vec<Folder>> {
 }
 
 impl Folder {
+    /// Signs a successor for each of the holder's certificates, or notes why there is none. Writes no file.
     fn sign(&mut self, authorities: &Authorities, life: Duration) -> anyhow::Result<()> {
-        for (ca, _, [file, _], usage) in authorities.certificates(self.is_host) {
+        for CertificateSlot { ca, cert_file: file, usage, .. } in authorities.certificates(self.is_host) {
             let path = self.path.join(file);
             let (old, facts) = Pem::read(&path)?.first()?;
             if !ca.has_signed(&old) {
-                self.left_out.push((file, "another CA has issued it"));
+                self.left_out.push(SkippedCertificate { file, reason: "another CA has issued it" });
             } else if ca.has_revoked(&old)? {
-                self.left_out.push((file, "it is revoked"));
+                self.left_out.push(SkippedCertificate { file, reason: "it is revoked" });
             } else if facts.name.as_deref() != Some(self.name.as_str()) {
-                // Such as `db1.old`, which was moved away to replace its key.
-                self.left_out.push((file, "it has another name than its folder"));
+                // An example is the folder `db1.old`, which was moved away to replace the key of `db1`.
+                self.left_out.push(SkippedCertificate { file, reason: "it has another name than its folder" });
             } else {
                 let renewed = ca.renew(&old, usage, life);
                 let (new, expires) = renewed.with_context(|| format!("{} cannot be renewed", path.display()))?;
@@ -126,15 +134,16 @@ impl Folder {
         Ok(())
     }
 
-    fn deliver(&self, line: &str) -> anyhow::Result<()> {
+    /// Runs the shell command of `--deliver` in the holder's folder.
+    fn deliver(&self, script: &str) -> anyhow::Result<()> {
         let files: Vec<&str> = self.renewed.iter().map(|one| one.file).collect();
         let mut command = Command::new("sh");
-        command.args(["-c", line]).current_dir(&self.path).env("NAME", &self.name).env("FILES", files.join(" "));
-        let ran = command.stdout(Stdio::null()).output()?;
+        command.args(["-c", script]).current_dir(&self.path).env("NAME", &self.name).env("FILES", files.join(" "));
+        let output = command.stdout(Stdio::null()).output()?;
         ensure!(
-            ran.status.success(),
+            output.status.success(),
             "{}",
-            format!("{} ({})", String::from_utf8_lossy(&ran.stderr).trim(), ran.status).trim()
+            format!("{} ({})", String::from_utf8_lossy(&output.stderr).trim(), output.status).trim()
         );
         Ok(())
     }
@@ -155,7 +164,7 @@ fn print(folders: &[Folder], output: Output) -> Result<(), Failure> {
             lines.push(format!("renewed {file} until {expires}{note}"));
             renewed.push(json!({ "name": name, "file": file, "expires": expires, "expires_with_ca": with_ca }));
         }
-        for &(file, reason) in &folder.left_out {
+        for &SkippedCertificate { file, reason } in &folder.left_out {
             lines.push(format!("left out {}: {reason}", path(file)));
             left_out.push(json!({ "name": name, "file": path(file), "reason": reason }));
         }

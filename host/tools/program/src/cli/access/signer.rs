@@ -1,5 +1,5 @@
-//! `telegraft signer` and `telegraft module sign`: the keys that may sign modules, and their files. These are PEM files, as
-//! `openssl genpkey -algorithm ed25519` and `openssl pkey -pubout` write them (RFC 8410).
+//! `telegraft signer` and `telegraft module sign`: the keys that may sign modules, and their files. These are PEM
+//! files, as `openssl genpkey -algorithm ed25519` and `openssl pkey -pubout` write them (RFC 8410).
 
 use std::{
     fs,
@@ -90,9 +90,10 @@ pub async fn run(target: &Target, command: &SignerCommand, output: Output) -> Re
         SignerCommand::Remove { name } => {
             let connection = target.connect().await?;
             remove(&connection, Kind::Signer, name).await?;
-            let was_last = list(&connection, Kind::Signer).await.is_ok_and(|left| left.is_empty());
-            let now = if was_last { "; it was the last one, so the cluster takes unsigned modules again" } else { "" };
-            done(output, name, &format!("the signer {name} is removed{now}"))
+            let was_last = list(&connection, Kind::Signer).await.is_ok_and(|remaining| remaining.is_empty());
+            let consequence =
+                if was_last { "; it was the last one, so the cluster takes unsigned modules again" } else { "" };
+            done(output, name, &format!("the signer {name} is removed{consequence}"))
         }
     }
 }

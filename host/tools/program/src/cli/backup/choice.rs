@@ -12,8 +12,8 @@ use super::failures::plain;
 /// The flags that choose among scheduled backups.
 #[derive(Args, Clone, Debug)]
 pub struct ChoiceArgs {
-    /// From scheduled backups: the state at a time in UTC (2026-01-31T14:05:00Z), or the `latest` that is archived, which is the
-    /// default for a whole cluster. For one machine, also a log index
+    /// From scheduled backups: the state at a time in UTC (2026-01-31T14:05:00Z), or the `latest` that is archived,
+    /// which is the default for a whole cluster. For one machine, also a log index
     #[arg(long, value_name = "TIME|INDEX")]
     pub at: Option<Point>,
     /// Which cluster or machine to restore, if several have written to the folder; `telegraft backup list` shows them
@@ -25,13 +25,13 @@ pub struct ChoiceArgs {
 }
 
 impl ChoiceArgs {
-    /// What they choose.
+    /// The choice that these flags express.
     pub fn chosen(&self) -> Choice {
         Choice { at: self.at, origin: self.origin.clone(), partial: self.partial, continued: None }
     }
 }
 
-/// The command that restores the same as a plan, with these further flags.
+/// The `restore` command that selects the same backups as `plan`, followed by `flags`.
 pub fn command(plan: &Plan, flags: &str) -> String {
     format!("telegraft restore {}{flags}", arguments(plan))
 }
@@ -41,6 +41,7 @@ pub fn init_command(plan: &Plan, flags: &str) -> String {
     format!("telegraft cluster init --from {}{flags}", arguments(plan))
 }
 
+/// The place of a plan's backups, and the flags that pin its choice, so that a repetition restores the same point.
 fn arguments(Plan { place, again, .. }: &Plan) -> String {
     let at = again.at.map(|time| format!(" --at {time}")).unwrap_or_default();
     let origin = again.origin.as_ref().map(|origin| format!(" --origin {}", plain(origin))).unwrap_or_default();

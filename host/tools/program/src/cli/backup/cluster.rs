@@ -41,12 +41,13 @@ const PATIENCE: Duration = Duration::from_secs(300);
 /// Pause between two such attempts.
 const PAUSE: Duration = Duration::from_millis(250);
 
-/// The notes of a backup that could not begin, and of one that could not be completed.
+/// The note of a backup that could not begin.
 const NEEDS: &str = "a backup of all machines needs a majority of the hosts, and permissions for the whole cluster. \
                      `--machine NAME` backs up a single machine, if that has its own majority";
+/// The note of a backup that could not be completed.
 const INCOMPLETE: &str = "the backup is incomplete and cannot be used. `--machine NAME` backs up a single machine";
 
-/// The machines to save: those whose names begin with `prefix`. For a `survivor`, as this host knows them.
+/// The machines to save: those whose names begin with `prefix`. With `--survivor`, no majority confirms the list.
 async fn list(connection: &Connection, prefix: &str, survivor: bool) -> Result<Vec<MachineInfo>, Failure> {
     match (prefix, survivor) {
         ("", false) => machines::confirmed_list(connection).await,
@@ -55,64 +56,84 @@ async fn list(connection: &Connection, prefix: &str, survivor: bool) -> Result<V
     }
 }
 
-/// Like [`list`], at the beginning. Fails if there are none, or if the caller sees only a part of the whole cluster.
+/// Like [`list`], for the beginning of a backup. Fails if a prefix matches no machine, or if the backup is of the whole
+/// cluster and the caller may see only a part of it.
 async fn first_list(connection: &Connection, prefix: &str, survivor: bool) -> Result<Vec<MachineInfo>, Failure> {
     if !prefix.is_empty() {
-        let none = || Failure::refused(format!("no machine matches {prefix}*: see `telegraft machine list`"));
-        return Some(list(connection, prefix, survivor).await?).filter(|all| !all.is_empty()).ok_or_else(none);
+        let machines = list(connection, prefix, survivor).await?;
+        if machines.is_empty() {
+            return Err(Failure::refused(format!("no machine matches {prefix}*: see `telegraft machine list`")));
+        }
+        return Ok(machines);
     }
     if survivor {
-        // Unlike the list of one host, this needs the permission for the whole cluster.
-        let asked = connection.machines().default_limits(connection.request(GetDefaultLimits {})).await;
-        asked.map_err(|status| Failure::of_read("listing the machines", &status))?;
+        // A host's own list silently leaves out the machines that the caller may not see. This call is made only as a
+        // check, because it needs the permission for the whole cluster.
+        let probe = connection.machines().default_limits(connection.request(GetDefaultLimits {})).await;
+        probe.map_err(|status| Failure::of_read("listing the machines", &status))?;
     }
     let first = list(connection, prefix, survivor).await.map_err(|failure| failure.after(NEEDS))?;
-    // A host of an earlier version does not refuse such a caller.
+    // A host of an earlier release returns a partial list instead of refusing such a caller. Every cluster has `main`.
     if !first.iter().any(|machine| machine.name == MAIN_NAME) {
         return Err(Failure::refused("you may not list all machines").after(NEEDS));
     }
     Ok(first)
 }
 
-/// Receives the cluster's records and the backups of all machines, one after the other; with a `selector`, only the machines of
-/// its prefix. The file lists those that exist at the end, under the names that they have then. A machine is recognized by its
-/// group. Returns what the backup lacks.
+/// Writes the cluster's records and the backups of all machines to `to`, one after the other. With a `selector`, writes
+/// only the machines of that prefix. Returns a sentence for each thing that the backup lacks.
+///
+/// Machines may be created, renamed and dropped meanwhile. So a machine is recognized by its group, and the file lists
+/// the machines that exist at the end, under the names that they have then.
 ///
 /// # Errors
 ///
 /// If a machine cannot be saved, unless this is the backup of a `survivor`. What was written is then no usable backup.
 pub async fn receive(
     connection: &Connection,
-    (selector, survivor): (&str, bool),
+    selector: &str,
+    survivor: bool,
     to: impl Write,
 ) -> Result<Vec<String>, Failure> {
-    let began = SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default();
+    let started_since_epoch = SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default();
     let prefix = Selector(selector).stem();
-    let first = first_list(connection, prefix, survivor).await?;
-    let (file, records) = if prefix.is_empty() { records::fetch(connection, survivor).await? } else { None }.unzip();
-    let adds_logs = !survivor && machines::standing(connection).await?.feature_level >= ClusterFeature::Holds.level();
-    let writer = ClusterWriter::begin(to, file.as_deref(), adds_logs).map_err(not_written)?;
+    let initial_list = first_list(connection, prefix, survivor).await?;
+    let (records_file, records) =
+        if prefix.is_empty() { records::fetch(connection, survivor).await? } else { None }.unzip();
+    let adds_logs =
+        !survivor && ClusterFeature::BackupLogs.is_enabled_at(machines::standing(connection).await?.feature_level);
+    let writer = ClusterWriter::begin(to, records_file.as_deref(), adds_logs).map_err(not_written)?;
     let bar = ProgressBar::new(0);
     if let Ok(style) = ProgressStyle::with_template("backing up {wide_bar} {pos}/{len} machines, {msg}") {
         bar.set_style(style);
     }
-    let (cluster, saved, logged, unreached) = Default::default();
-    let mut saving =
-        Saving { connection, prefix, survivor, adds_logs, writer, bar, bytes: 0, cluster, saved, logged, unreached };
-    let operation = Operation::repeatable("backing up").with_bar(saving.bar.clone()).counting("machines");
-    let (listed, behind) = operation
-        .wait(Box::pin(saving.save_moment(first.clone())))
+    let mut backup = Saving {
+        connection,
+        prefix,
+        survivor,
+        adds_logs,
+        writer,
+        bar,
+        bytes: 0,
+        cluster: String::new(),
+        saved: BTreeMap::new(),
+        logged: BTreeMap::new(),
+        unreached: BTreeMap::new(),
+    };
+    let operation = Operation::repeatable("backing up").with_bar(backup.bar.clone()).counting("machines");
+    let (listed, missing_logs) = operation
+        .wait(Box::pin(backup.save_moment(initial_list.clone())))
         .await
         .map_err(|failure| failure.after(INCOMPLETE))?;
-    let Saving { writer, cluster, mut saved, unreached, .. } = saving;
+    let Saving { writer, cluster, mut saved, unreached, .. } = backup;
     let with_kept_states = saved.values().filter(|(_, info)| info.has_kept_state());
     note_kept_states(&with_kept_states.map(|(_, info)| &*info.machine).collect::<Vec<_>>());
-    let has_one_moment = adds_logs && behind.is_empty();
-    let lacks_log = |(name, why)| {
-        format!("the log of {name} is missing, so a restore may not reach one moment. Repeat the backup: {why}")
+    let has_one_moment = adds_logs && missing_logs.is_empty();
+    let describe_missing_log = |MissingLog { machine, why }| {
+        format!("the log of {machine} is missing, so a restore may not reach one moment. Repeat the backup: {why}")
     };
     let mut machines = Vec::new();
-    let mut lacking = behind.into_values().map(lacks_log).collect::<Vec<_>>();
+    let mut lacking = missing_logs.into_values().map(describe_missing_log).collect::<Vec<_>>();
     for MachineInfo { name, group, replicas, .. } in listed {
         match saved.remove(&group) {
             Some((machine, info)) => {
@@ -123,7 +144,8 @@ pub async fn receive(
                 "the machine {name} is missing. Try another surviving host with --host: {}",
                 unreached[&group]
             )),
-            None if first.iter().any(|old| old.group == group || old.name == name) => {
+            // A machine that existed at the beginning must not be left out.
+            None if initial_list.iter().any(|old| old.group == group || old.name == name) => {
                 let why = format!("the machine {name} was renamed or replaced again and again: repeat the backup");
                 return Err(Failure::refused(why));
             }
@@ -137,7 +159,7 @@ pub async fn receive(
     }
     let info = ClusterInfo {
         cluster,
-        time_us: u64::try_from(began.as_micros()).unwrap_or(u64::MAX),
+        time_us: u64::try_from(started_since_epoch.as_micros()).unwrap_or(u64::MAX),
         machines,
         selector: (!prefix.is_empty()).then(|| selector.to_owned()),
         possibly_old: survivor,
@@ -148,10 +170,16 @@ pub async fn receive(
     writer.finish(&info).map(|()| lacking).map_err(not_written)
 }
 
-/// The machines whose logs could not be saved, by their groups, each with its name and the reason.
-type Behind = BTreeMap<u64, (String, String)>;
+/// The machines whose logs could not be saved, by their groups.
+type MissingLogs = BTreeMap<u64, MissingLog>;
 
-/// Takes the file of a segment from the beginning of what a host has sent, if it is complete.
+struct MissingLog {
+    machine: String,
+    why: String,
+}
+
+/// Removes the first segment from the bytes that a host has sent, and returns its file. `None` if the segment is not
+/// complete yet. Each segment follows its size, which has four bytes.
 fn next_segment(received: &mut BytesMut) -> Option<BytesMut> {
     let (size, rest) = received.split_first_chunk::<4>()?;
     let bytes = u32::from_be_bytes(*size) as usize;
@@ -167,49 +195,56 @@ struct Saving<'a, W> {
     adds_logs: bool,
     writer: ClusterWriter<W>,
     bar: ProgressBar,
+    /// The number of bytes of machines' backups that have been written.
     bytes: u64,
+    /// The cluster, as the backups of its machines name it.
     cluster: String,
     /// The machines in the file, by their groups, each with the description of its backup.
     saved: BTreeMap<u64, (SavedMachine, BackupInfo)>,
     /// The newest entry in the segments of a machine, by its group.
     logged: BTreeMap<u64, u64>,
-    /// Why a survivor has no backup of the others, by their groups.
+    /// With `--survivor`: the machines that this host could not back up, by their groups, each with the reason.
     unreached: BTreeMap<u64, String>,
 }
 
 impl<W: Write> Saving<'_, W> {
-    /// Saves the machines, and then the logs since. Each log reaches the moment at which the last machine was saved, so a restore
-    /// can take all of them there. Returns the machines that exist at the end, and those whose logs are missing.
-    async fn save_moment(&mut self, mut listed: Vec<MachineInfo>) -> Result<(Vec<MachineInfo>, Behind), Failure> {
-        let mut behind = Behind::new();
+    /// Saves the machines, and then each machine's log since its backup. Every log thus reaches the moment at which the
+    /// last machine was saved, so that a restore can take all machines to that moment. A machine whose log could not be
+    /// saved is saved again in the next round.
+    ///
+    /// Returns the machines that exist at the end, and those whose logs are still missing.
+    async fn save_moment(&mut self, mut listed: Vec<MachineInfo>) -> Result<(Vec<MachineInfo>, MissingLogs), Failure> {
+        let mut missing_logs = MissingLogs::new();
         for _ in 0..ROUNDS_MAX {
-            for group in std::mem::take(&mut behind).keys() {
+            for group in std::mem::take(&mut missing_logs).keys() {
                 self.saved.remove(group);
                 self.logged.remove(group);
             }
             listed = self.save_all(listed).await?;
-            // Unless one of them had exchanged calls when it was saved, none depends on another.
+            // If no machine had exchanged calls when it was saved, none depends on another, and no log is needed.
             if !self.adds_logs || self.saved.values().all(|(_, info)| info.exchanges_calls == Some(false)) {
                 break;
             }
             for machine in &listed {
                 if let Err(why) = self.save_log(machine).await? {
-                    behind.insert(machine.group, (machine.name.clone(), why));
+                    missing_logs.insert(machine.group, MissingLog { machine: machine.name.clone(), why });
                 }
             }
-            // Otherwise, the answer may have come from another machine that has got the name.
-            let now = list(self.connection, self.prefix, false).await?;
-            let names: BTreeMap<u64, &String> = now.iter().map(|machine| (machine.group, &machine.name)).collect();
-            for MachineInfo { name, group, .. } in listed.iter().filter(|one| names.get(&one.group) != Some(&&one.name))
-            {
-                behind.insert(*group, (name.clone(), "it was renamed or dropped".to_owned()));
+            // A log is requested by name. If the machine has lost its name, another machine may have answered.
+            let current = list(self.connection, self.prefix, false).await?;
+            let names: BTreeMap<u64, &String> = current.iter().map(|machine| (machine.group, &machine.name)).collect();
+            for MachineInfo { name, group, .. } in &listed {
+                if names.get(group) != Some(&name) {
+                    let why = "it was renamed or dropped".to_owned();
+                    missing_logs.insert(*group, MissingLog { machine: name.clone(), why });
+                }
             }
-            if behind.is_empty() {
+            if missing_logs.is_empty() {
                 break;
             }
-            listed = now;
+            listed = current;
         }
-        Ok((listed, behind))
+        Ok((listed, missing_logs))
     }
 
     /// Saves the machines that are missing, and those that appear meanwhile. Returns the newest list.
@@ -229,7 +264,8 @@ impl<W: Write> Saving<'_, W> {
         Ok(listed)
     }
 
-    /// Adds a machine's log since its backup. The inner error says why the host has not sent it.
+    /// Adds the part of a machine's log that follows what the file already has. The inner error says why the host has
+    /// not sent it, and does not end the backup.
     async fn save_log(&mut self, machine: &MachineInfo) -> Result<Result<(), String>, Failure> {
         let Some((saved, _)) = self.saved.get(&machine.group) else { return Ok(Ok(())) };
         let mut after = self.logged.get(&machine.group).copied().unwrap_or(saved.index);
@@ -289,14 +325,15 @@ impl<W: Write> Saving<'_, W> {
         }
         let (info, saved) = self.writer.end_machine(machine.replicas).map_err(not_written)?;
         self.cluster.clone_from(&info.cluster);
-        // Otherwise, this may be the data of another machine that has got the name.
+        // If the machine has lost its name meanwhile, this may be the data of another machine that has got the name.
         if info.machine == machine.name && self.has_its_name(machine).await? {
             self.saved.insert(machine.group, (saved, info));
         }
         Ok(())
     }
 
-    /// Asks for a machine's backup, or for its log after an index. `None` if the machine no longer has this name.
+    /// Requests a machine's backup, or with `log_after` its log after that index. Retries while the refusal may be
+    /// temporary. `None` if the machine no longer has its name.
     async fn begin(
         &self,
         machine: &MachineInfo,
@@ -304,29 +341,29 @@ impl<W: Write> Saving<'_, W> {
         doing: &str,
     ) -> Result<Option<Streaming<BackupPart>>, Failure> {
         // With the machine's name in the metadata, a host without a replica forwards the call.
-        let own = self.connection.to_machine(&machine.name);
-        let begun = Instant::now();
+        let machine_connection = self.connection.to_machine(&machine.name);
+        let started_at = Instant::now();
         let mut is_reported = false;
         loop {
             let survivor = self.survivor;
             let keeps_log = self.adds_logs;
-            let request = own.request_within(
+            let request = machine_connection.request_within(
                 BackupMachine { machine: machine.name.clone(), survivor, keeps_log, log_after, keeps_pages: false },
                 TIMEOUT,
             );
-            let status = match own.machines().backup(request).await {
+            let status = match machine_connection.machines().backup(request).await {
                 Ok(parts) => return Ok(Some(parts.into_inner())),
                 Err(status) => status,
             };
             if !self.has_its_name(machine).await? {
                 return Ok(None);
             }
-            // NOT_FOUND: the host with the replica has not heard of a new machine yet.
-            let may_pass = status.code() == Code::ResourceExhausted
+            // NOT_FOUND is temporary too: the host with the replica may not have heard of a new machine yet.
+            let is_transient = status.code() == Code::ResourceExhausted
                 || (!self.survivor && matches!(status.code(), Code::Unavailable | Code::NotFound));
             // A halted replica usually waits for an operator.
             let is_halted = Refusal::from_status(&status).is_some_and(|refusal| refusal.reason == Reason::Halted);
-            if !may_pass || is_halted || begun.elapsed() >= own.timeout.or(PATIENCE) {
+            if !is_transient || is_halted || started_at.elapsed() >= machine_connection.timeout.or(PATIENCE) {
                 return Err(Failure::of_read(doing, &status));
             }
             if !std::mem::replace(&mut is_reported, true) {

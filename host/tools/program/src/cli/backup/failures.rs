@@ -77,7 +77,7 @@ pub fn not_written(error: io::Error) -> Failure {
     Failure::refused(format!("the backup cannot be written: {}", telegraft_ports::chain(&error)))
 }
 
-/// A text from a file, as a part of a line.
+/// Escapes a text from a backup, which is untrusted, so that it can be printed within a line.
 pub fn plain(text: impl fmt::Display) -> String {
     one_line(&text.to_string()).into_owned()
 }

@@ -48,11 +48,12 @@ pub struct FromArgs {
     hold: AlarmHold,
 }
 
-/// What a cluster that does not exist yet is to begin with.
+/// The checked backup from which `cluster init --from` fills a new cluster.
 pub struct Beginning<'a> {
     found: Found,
-    /// The folder of compiled modules, and their compiler.
-    compiler: (TempDir, Compiler),
+    /// The folder of the compiled modules, which is removed on drop.
+    _cache: TempDir,
+    compiler: Compiler,
     args: &'a FromArgs,
 }
 
@@ -64,21 +65,22 @@ impl<'a> Beginning<'a> {
     /// If they cannot be restored.
     pub async fn of(place: &Path, args: &'a FromArgs) -> Result<Self, Failure> {
         let mut found = Plan::find(place, &args.choice.chosen(), "", warn).await.map_err(failure_of)?;
-        let compiler = temporary_compiler()?;
+        let (cache, compiler) = temporary_compiler()?;
         if let Found::Cluster(plan) = &mut found {
-            moment::align(plan, &compiler.1, BTreeMap::new()).await;
+            moment::align(plan, &compiler, BTreeMap::new()).await;
         }
-        Ok(Self { found, compiler, args })
+        Ok(Self { found, _cache: cache, compiler, args })
     }
 
-    /// Adds the command that continues to the refusal of a host whose cluster an interrupted `init --from` may have left.
+    /// Takes the `failure` of creating the cluster. If the host has a cluster that an interrupted `init --from` may
+    /// have left, adds the command that continues that restore.
     pub async fn advise(&self, failure: Failure, connection: &Connection) -> Failure {
         let connection = connection.to_machine("");
-        let Ok(standing) = machines::standing(&connection).await else { return failure };
-        let mut all = machines::all(&connection, "").await.unwrap_or_default();
-        all.retain(|machine| machine.name.strip_suffix(INTERIM_SUFFIX) != Some(MAIN_NAME));
-        let is_empty = all.len() == 1 && has_empty_main(&connection, &all).await;
-        if is_empty || (standing.holds_new_machines && matches!(self.found, Found::Cluster(_))) {
+        let Ok(cluster) = machines::standing(&connection).await else { return failure };
+        let mut machines_present = machines::all(&connection, "").await.unwrap_or_default();
+        machines_present.retain(|machine| machine.name.strip_suffix(INTERIM_SUFFIX) != Some(MAIN_NAME));
+        let is_empty = machines_present.len() == 1 && has_empty_main(&connection, &machines_present).await;
+        if is_empty || (cluster.holds_new_machines && matches!(self.found, Found::Cluster(_))) {
             return failure.after(&format!("an interrupted command may have created it. {}", self.how_to_continue()));
         }
         failure
@@ -99,7 +101,8 @@ impl<'a> Beginning<'a> {
         }
     }
 
-    /// Restores it in the cluster that was just created, and prints the report. `result` has the other keys of its JSON.
+    /// Restores the backup in the cluster that was just created, and prints the report. `result` has the other keys of
+    /// the report's JSON. `connection` may be a failure, which then gets the same advice as those of the restore.
     ///
     /// # Errors
     ///
@@ -118,7 +121,7 @@ impl<'a> Beginning<'a> {
         let connection = connection.await.map_err(advised)?;
         match &self.found {
             Found::Cluster(plan) => {
-                whole::run(&connection, (plan, &self.compiler.1), self.options()).await?.report(result, false, output)
+                whole::run(&connection, plan, &self.compiler, self.options()).await?.report(result, false, output)
             }
             Found::Machine(backup) => {
                 let wanted = Wanted::new(MAIN_NAME, REPLICAS, self.args.hold);

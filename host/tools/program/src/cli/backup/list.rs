@@ -59,16 +59,18 @@ async fn of_machine(folder: &Path, output: Output) -> Result<(), Failure> {
     Ok(())
 }
 
-/// One line of a cluster's list.
+/// What can be restored of one machine, for the time in which it had one name.
 struct Line {
     tenure: Tenure,
+    /// The first and the last moment of each range that can be restored.
     ranges: Vec<(Moment, Moment)>,
+    /// Why some files cannot be read.
     unreadable: Vec<String>,
 }
 
 async fn line(written: &Written<'_>, tenure: Tenure) -> anyhow::Result<Line> {
     let mut pasts = written.pasts(tenure.group).await?;
-    // A former name's folder counts only until the present one has a backup.
+    // The folder of the present name comes first. That of a former name counts only until the present one has a backup.
     pasts.sort_by_key(|(name, _)| *name != tenure.name);
     let (ranges, unreadable) = match pasts.first() {
         Some((_, past)) => past.ranges().await,
@@ -77,7 +79,9 @@ async fn line(written: &Written<'_>, tenure: Tenure) -> anyhow::Result<Line> {
     Ok(Line { tenure, ranges, unreadable })
 }
 
-/// How a machine has ceased to have a name; empty if it still has it. `all` are sorted by their end, with those that last behind.
+/// Says how a machine has lost the name of `tenure`; empty if it still has the name. `all` is sorted by the end of each
+/// tenure, with those that have not ended last, so the first later tenure of the same group has the machine's next
+/// name.
 fn end_of(tenure: &Tenure, all: &[Tenure]) -> String {
     if tenure.until_us == 0 {
         return String::new();
@@ -89,7 +93,7 @@ fn end_of(tenure: &Tenure, all: &[Tenure]) -> String {
     }
 }
 
-/// Prints one cluster for people. Returns it for programs.
+/// Returns the JSON of one cluster. Without `--json`, also prints its table.
 async fn of_cluster(written: &Written<'_>, output: Output) -> anyhow::Result<Value> {
     let present = written.machines(None);
     let records = written.records.as_ref();
@@ -102,7 +106,7 @@ async fn of_cluster(written: &Written<'_>, output: Output) -> anyhow::Result<Val
     for Line { tenure, ranges, unreadable } in &lines {
         let Tenure { name, group, from_us, until_us, .. } = tenure;
         let origin = format!("{}.{group}", written.cluster);
-        let known = |at: u64| (at > 0).then(|| time(at));
+        let time_if_known = |at: u64| (at > 0).then(|| time(at));
         let end = records.map(|records| end_of(tenure, &records.tenures)).unwrap_or_default();
         let spans = ranges.iter().map(|(from, to)| [from.to_string(), to.to_string()]);
         for [from, to] in spans.chain(ranges.is_empty().then(|| ["no backup".to_owned(), String::new()])) {
@@ -110,7 +114,7 @@ async fn of_cluster(written: &Written<'_>, output: Output) -> anyhow::Result<Val
         }
         let ranges: Vec<_> = ranges.iter().map(|(from, to)| json!({ "from": from.json(), "to": to.json() })).collect();
         machines.push(json!({
-            "name": name, "origin": origin, "since": known(*from_us), "until": known(*until_us), "ranges": ranges,
+            "name": name, "origin": origin, "since": time_if_known(*from_us), "until": time_if_known(*until_us), "ranges": ranges,
             "unreadable": unreadable,
         }));
     }

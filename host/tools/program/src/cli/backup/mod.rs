@@ -1,16 +1,17 @@
 //! `telegraft backup` and `telegraft restore`. [`telegraft_restore`] reads, plans and replays the backups.
 //!
-//! | file | owns |
+//! | module | content |
 //! |---|---|
-//! | `write`, `cluster` | writing a backup; that of many machines |
-//! | `show`, `list` | what one contains; what scheduled ones can restore |
-//! | `choice`, `failures` | the flags that choose among those; the texts of errors |
-//! | `records` | the cluster's records |
-//! | `put` | the restore of one machine |
-//! | `whole`, `init` | that of a whole cluster: its steps, and a new cluster for it |
-//! | `moment` | the calls about which machines would disagree |
-//! | `behind` | the note about restored machines that lack their templates' modules |
-//! | `projects` | the warning about those that lack their projects' modules |
+//! | `write`, `cluster` | writing a backup, and one of many machines |
+//! | `show`, `list` | what a backup contains, and what scheduled backups can restore |
+//! | `choice` | the flags that choose among scheduled backups |
+//! | `failures` | the texts of errors |
+//! | `records` | saving and restoring the cluster's records, such as its tokens |
+//! | `restore_machine` | the restore of one machine |
+//! | `restore_all`, `init` | the restore of a whole cluster, and `cluster init --from` |
+//! | `moment` | the calls about which restored machines would disagree |
+//! | `template_drift` | the note about restored machines that lack their templates' modules |
+//! | `projects` | the warning about restored machines that lack their projects' modules |
 //! | `salvage` | the recovery of a machine that has lost its majority |
 
 mod behind;
@@ -57,7 +58,7 @@ use telegraft_restore::{
 use self::{
     choice::ChoiceArgs,
     failures::{failure_of, warn},
-    put::{Continues, Wanted, drop_leftover, live_index, put, put_replayed, replayed},
+    put::{Continues, ReplayedMachine, ReplayedState, Wanted, drop_leftover, live_index, put, put_replayed, replayed},
     show::{choose, inspect, show},
     whole::Options,
     write::{Format, Source},
@@ -115,31 +116,34 @@ pub struct RestoreArgs {
     file: PathBuf,
     #[command(flatten)]
     choice: ChoiceArgs,
-    /// Name of the new machine. From a cluster's backup, this restores the machine that --machine names, otherwise the only
-    /// one, otherwise the one with this name
+    /// Name of the new machine. From a cluster's backup, this restores the machine that --machine names, otherwise the
+    /// only one, otherwise the one with this name
     #[arg(long, value_name = "NAME", conflicts_with = "partial")]
     into: Option<String>,
-    /// Restore all machines under their names, or those of --machine 'PREFIX*'. Keeps those that exist, unless --replace is given
+    /// Restore all machines under their names, or those of --machine 'PREFIX*'. Keeps those that exist, unless
+    /// --replace is given
     #[arg(long, conflicts_with_all = ["into", "replicas"])]
     all: bool,
-    /// Restore the cluster's tokens, roles, grants, signers, templates, webhooks, default limits, destinations, secrets and
-    /// settings of prefixes. Keeps those that exist, unless --replace is given
+    /// Restore the cluster's tokens, roles, grants, signers, templates, webhooks, default limits, destinations, secrets
+    /// and settings of prefixes. Keeps those that exist, unless --replace is given
     #[arg(long, conflicts_with_all = ["into", "replicas"])]
     records: bool,
     /// Number of hosts that keep the machine's log and vote on it: 1, 3 or 5 [default: as in a cluster's backup, or 3]
     #[arg(long, value_name = "N", value_parser = replicas)]
     replicas: Option<u32>,
-    /// Replace the machine of this name, for example `main`: drop it with all of its data when the restored one is complete
+    /// Replace the machine of this name, for example `main`: drop it with all of its data when the restored one is
+    /// complete
     #[arg(long)]
     replace: bool,
     /// Do not ask for confirmation
     #[arg(long, requires = "replace")]
     yes: bool,
-    /// Continue an interrupted restore, which prints this number: leave alone the machines that were restored or created since it began
+    /// Continue an interrupted restore, which prints this number: leave alone the machines that were restored or
+    /// created since it began
     #[arg(long = "continue", value_name = "N", requires = "replace")]
     continues: Option<u64>,
-    /// Replace the machine even if it has no majority or is halted. Hosts that are cut off may then still acknowledge writes to
-    /// it, which are lost
+    /// Replace the machine even if it has no majority or is halted. Hosts that are cut off may then still acknowledge
+    /// writes to it, which are lost
     #[arg(long, requires = "replace")]
     force: bool,
     #[command(flatten)]
@@ -183,6 +187,7 @@ pub async fn restore(target: &Target, args: &RestoreArgs, output: Output) -> Res
     unless_stopped(Box::pin(restore_chosen(target, args, output)), stopped).await
 }
 
+/// Chooses the kind of restore by the flags.
 async fn restore_chosen(target: &Target, args: &RestoreArgs, output: Output) -> Result<(), Failure> {
     match (&args.into, args.choice.at) {
         (None, _) if !args.all && !args.records => Err(Failure::usage(
@@ -204,7 +209,9 @@ async fn restore_chosen(target: &Target, args: &RestoreArgs, output: Output) -> 
     }
 }
 
-/// Whether the restore that is continued has replaced a machine. If not, removes what it has left of that.
+/// With `--continue`: whether the interrupted restore has already replaced the machine `name`. Groups are numbered in
+/// the order of their creation, so that is the case if its group is newer than `continues`. If the machine is not
+/// replaced yet, drops the interim machine that the interrupted restore may have left.
 async fn was_restored(target: &Target, name: &str, continues: Option<u64>) -> Result<bool, Failure> {
     let Some(last_group) = continues else { return Ok(false) };
     let connection = target.connect().await?.to_machine("");
@@ -226,13 +233,14 @@ async fn restore_file(target: &Target, into: &str, args: &RestoreArgs, output: O
     if args.choice.chosen().is_given() {
         return Err(Failure::usage("--origin chooses among scheduled backups: add --at"));
     }
-    // A host checks the machine that it gets.
+    // The file is not verified here, because the host verifies the backup that it receives.
     let backup = Backup::open(&args.file, false).await.map_err(failure_of)?;
     let saved = choose(&backup, &target.machine, into)?;
     backup.warn_if_old(warn);
     let connection = target.connect().await?.to_machine("");
     let records = backup.records().await.ok().flatten();
     let origin = &saved.map(|saved| origin_in(saved, records.as_ref())).unwrap_or_default();
+    // A copy under another name is compared as if it took the place of its original.
     let replaces = if args.replace { Some(into) } else { saved.map(|saved| &*saved.name) };
     let disagreements = moment::compare_backup(&connection, backup.content_of(saved), into, replaces, origin).await;
     if args.replace && !args.yes {
@@ -256,8 +264,9 @@ async fn restore_point(
 ) -> Result<(), Failure> {
     let folder = folder_of(&args.file, &target.machine).await;
     let replay = Replay::plan(&folder, args.choice.origin.as_deref(), point).await.map_err(failure_of)?;
-    // Clients may hold the indexes of the entries that are left out. Their reads must not wait for these.
     let connection = target.connect().await?.to_machine("");
+    // The new log continues after the archive's newest index, even if the restored state is older. Clients may hold the
+    // indexes of the entries that are left out, and their reads must not wait for these.
     let newest = replay.newest_index();
     if args.replace {
         warn_of_unarchived(&connection, into, newest).await;
@@ -265,7 +274,7 @@ async fn restore_point(
     if args.replace && !args.yes {
         lifecycle::confirm_replacement(into).await?;
     }
-    // The replay may take long.
+    // The host would refuse a taken name too, but only after the replay, which may take long.
     if !args.replace && lifecycle::find(&connection, into).await?.is_some() {
         return Err(Failure::refused(format!("the machine {into:?} already exists: name another one")));
     }
@@ -280,11 +289,13 @@ async fn restore_point(
     let timeline = &state.take_timeline();
     let disagreements =
         moment::compare(&connection, &[Arriving { name: into, replaces, origin: origin_id(origin), timeline }]).await;
+    // The user confirms a second time, now that the warning about the calls has been printed.
     if !disagreements.is_empty() && args.replace && !args.yes {
         lifecycle::confirm_replacement(into).await?;
     }
-    let (restored, at, index) =
-        put_replayed(&connection, (state, &scratch, newest), wanted, args.replace, args.force).await?;
+    let state = ReplayedState { state, folder: &scratch, newest_index: newest };
+    let ReplayedMachine { machine: restored, at, continues_after: index } =
+        put_replayed(&connection, state, wanted, args.replace, args.force).await?;
     if !output.json {
         output.line(&format!("restored the state at {at}; the log continues after index {index}"));
     }
@@ -329,8 +340,12 @@ async fn restore_all(target: &Target, args: &RestoreArgs, output: Output) -> Res
         ));
     }
     let mut choice = args.choice.chosen();
-    // A file has no backups that the first attempt could have added to it.
-    if let Some(last_group) = args.continues.filter(|_| !args.file.is_file() && !files::is_stream(&args.file)) {
+    // Since the first attempt, the restored machines may have added backups of their own to a folder of scheduled
+    // backups, which the plan must recognize. A file or a stream cannot have grown like that.
+    if let Some(last_group) = args.continues
+        && !args.file.is_file()
+        && !files::is_stream(&args.file)
+    {
         choice.continued = Some((moment::origin_of_main(&target.connect().await?.to_machine("")).await?, last_group));
     }
     let Found::Cluster(mut plan) =
@@ -343,15 +358,17 @@ async fn restore_all(target: &Target, args: &RestoreArgs, output: Output) -> Res
     }
     let RestoreArgs { all: machines, records, replace, yes, force, hold, continues, .. } = *args;
     let options = Options { selector, machines, records, replace, yes, force, hold, continues };
-    // All replays share it, so that each module is compiled once.
+    // All replays share one compiler, so that each module is compiled once.
     let (_cache, compiler) = temporary_compiler()?;
     let connection = target.connect().await?.to_machine("");
     if machines {
+        // Without --replace, every machine that exists may be from an earlier attempt.
         let restored = moment::restored_before(&connection, &plan, if replace { continues } else { Some(0) }).await;
         moment::align(&mut plan, &compiler, restored).await;
     }
-    let restored = whole::run(&connection, (&plan, &compiler), options).await?;
-    // This asks about each machine. A signal must not cost the report.
+    let restored = whole::run(&connection, &plan, &compiler, options).await?;
+    // The notes need a call for each machine, which may take long. A signal skips them, and the report is still
+    // printed.
     let machines = restored.machines();
     let mut signals = StopSignals::without_hangup()?;
     tokio::select! { biased; () = behind::note(&connection, &machines) => {}, () = signals.wait() => {} }

@@ -1,5 +1,6 @@
-//! Names the calls about which the machines of a restore would disagree: with each other, or with those that the cluster keeps.
-//! [`telegraft_restore`] decides; this file gets it the ledgers of running machines.
+//! Finds the calls between machines about which a restore would leave them in disagreement, such as a transfer that the
+//! receiver has applied but the sender has not made. [`telegraft_restore`] decides that from each machine's *ledger* of
+//! calls. This file fetches the ledgers of running machines, and prints the warnings.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -17,13 +18,11 @@ use telegraft_cli_base::{
     streams::stderr_line,
 };
 use telegraft_directory::MAIN_NAME;
-use telegraft_machine::{
-    Exchanges, Ledger, inspect_backup, origin_id,
-    trial::{Disagreement, Discord, Moment},
-};
+use telegraft_machine::{Exchanges, Ledger, inspect_backup, origin_id};
 use telegraft_proto::v1::{ListCalls, calls_client::CallsClient};
 use telegraft_restore::{
     arrival::{Arriving, Told, disagreements, have_calls},
+    consistent_cut::{Disagreement, Discord, Moment},
     moment::{self, Aligned, Progress, Shortened, of_backup},
     plan::Plan,
     points::time,
@@ -45,29 +44,37 @@ const PATIENCE: Duration = Duration::from_secs(3);
 ///
 /// If it does not answer.
 pub async fn origin_of_main(connection: &Connection) -> Result<String, Failure> {
-    let told = ask(connection, vec![MAIN_NAME.to_owned()]).await.0.pop();
-    told.map(|(.., told)| told.origin)
+    let ledger = ask(connection, vec![MAIN_NAME.to_owned()]).await.0.pop();
+    ledger
+        .map(|(.., exchanges)| exchanges.origin)
         .ok_or_else(|| Failure::refused("main does not answer: see `telegraft status`, and repeat this command"))
 }
 
-/// The ledgers of the machines with groups after `last_group` that an earlier attempt has restored from the plan's archives, and that are
-/// still held. The archives may have grown since, but the other machines must fit these.
+/// The ledgers of the machines that an earlier attempt has restored from the plan's archives: those whose groups are
+/// newer than `last_group`, and that are still held. The archives may have grown since that attempt, but the remaining
+/// machines must be restored to a moment that fits these machines.
 pub async fn restored_before(
     connection: &Connection,
     plan: &Plan,
     last_group: Option<u64>,
 ) -> BTreeMap<String, Ledger> {
-    let Some(last_group) = last_group.filter(|_| plan.file.is_none()) else { return BTreeMap::new() };
+    // A file always gives the same moment.
+    if plan.file.is_some() {
+        return BTreeMap::new();
+    }
+    let Some(last_group) = last_group else { return BTreeMap::new() };
     let origins: BTreeMap<&str, &str> = plan.machines.iter().map(|one| (&*one.name, &*one.origin)).collect();
     let running = machines::selected(connection, "").await.unwrap_or_default().into_iter();
     let names = running.filter(|one| one.group > last_group && origins.contains_key(&*one.name)).map(|one| one.name);
-    let told = ask(connection, names.collect()).await.0.into_iter();
-    told.filter(|(name, is_held, told)| *is_held && told.source == origins[&**name])
-        .map(|(name, _, told)| (name, told.ledger))
+    let ledgers = ask(connection, names.collect()).await.0.into_iter();
+    ledgers
+        .filter(|(name, is_held, exchanges)| *is_held && exchanges.source == origins[&**name])
+        .map(|(name, _, exchanges)| (name, exchanges.ledger))
         .collect()
 }
 
-/// [Aligns](moment::align) a plan. Says what that leaves out, and what it cannot mend.
+/// [Aligns](moment::align) a plan, so that its machines agree about the calls between them. Prints which entries that
+/// leaves out, and warns of the disagreements that remain.
 pub async fn align(plan: &mut Plan, compiler: &Compiler, restored: BTreeMap<String, Ledger>) {
     let bar = many::bar("comparing the calls between machines", plan.machines.len() as u64);
     let show = |progress: Progress| match progress {
@@ -96,18 +103,19 @@ pub async fn align(plan: &mut Plan, compiler: &Compiler, restored: BTreeMap<Stri
     plan.disagreements = report(&moment, &left, "no moment in the backups fits all machines");
 }
 
-/// Compares machines that are about to be restored with those that the cluster keeps. Warns of what they disagree about, and returns
-/// that for programs.
+/// Compares machines that are about to be restored with those that the cluster keeps. Warns of the calls about which
+/// they disagree, and returns these as JSON.
 pub async fn compare(connection: &Connection, arriving: &[Arriving<'_>]) -> Vec<Value> {
     let replaced: BTreeSet<&str> = arriving.iter().map(|one| one.replaces).collect();
     let running = async |prefix: &str, is_replaced: bool| {
         let names = machines::all(connection, prefix).await.unwrap_or_default().into_iter().map(|machine| machine.name);
         names.filter(|name| replaced.contains(name.as_str()) == is_replaced).collect::<Vec<_>>()
     };
-    // A machine without calls does not concern the others, of which there may be thousands.
+    // The machines that are replaced are asked first. If neither they nor the arriving ones have exchanged calls, the
+    // other machines, of which there may be thousands, need not be asked.
     let leaving = running(if let [only] = arriving { only.replaces } else { "" }, true).await;
     let leaving: BTreeMap<_, _> =
-        ask(connection, leaving).await.0.into_iter().map(|(name, _, told)| (name, told)).collect();
+        ask(connection, leaving).await.0.into_iter().map(|(name, _, exchanges)| (name, exchanges)).collect();
     if !have_calls(arriving, &leaving) {
         return Vec::new();
     }
@@ -119,42 +127,44 @@ pub async fn compare(connection: &Connection, arriving: &[Arriving<'_>]) -> Vec<
             "warning: these machines do not say which calls they have exchanged, and may disagree: {names}"
         ));
     }
-    let (moment, found) = disagreements(arriving, &leaving, staying);
+    let (moment, conflicts) = disagreements(arriving, &leaving, staying);
     let cause = match arriving {
         [copy] if copy.name != copy.replaces => {
             format!("in the place of {}, the backup would not fit the other machines", plain(copy.replaces))
         }
         _ => "the backup does not fit the machines that the cluster keeps".to_owned(),
     };
-    report(&moment, &found, &cause)
+    report(&moment, &conflicts, &cause)
 }
 
-/// Asks running machines for their ledgers, and whether they are held. Also returns the names of those that do not tell.
+/// Asks running machines for their ledgers, and whether they are held. Also returns the names of those that do not
+/// answer.
 async fn ask(connection: &Connection, names: Vec<String>) -> (Vec<Told>, Vec<String>) {
-    let one = async |own: Connection| {
-        let asked = ListCalls {
-            machine: own.machine.clone(),
+    let fetch_one = async |machine: Connection| {
+        // No call has this id, so the reply has only the totals and the exchanges.
+        let request = ListCalls {
+            machine: machine.machine.clone(),
             limit: 1,
             id: u64::MAX,
             with_exchanges: true,
             ..ListCalls::default()
         };
-        let mut calls = CallsClient::new(own.channel.clone()).max_decoding_message_size(usize::MAX);
-        let list = tokio::time::timeout(PATIENCE, calls.list(own.request(asked))).await.ok().and_then(Result::ok);
-        let told = list.and_then(|list| Some((list.get_ref().held, Exchanges::decode(&list.get_ref().exchanges)?)));
-        told.ok_or_else(|| Failure::refused("it does not tell"))
+        let mut calls = CallsClient::new(machine.channel.clone()).max_decoding_message_size(usize::MAX);
+        let list = tokio::time::timeout(PATIENCE, calls.list(machine.request(request))).await.ok().and_then(Result::ok);
+        let ledger = list.and_then(|list| Some((list.get_ref().held, Exchanges::decode(&list.get_ref().exchanges)?)));
+        ledger.ok_or_else(|| Failure::refused("it does not tell"))
     };
-    let asked =
-        Selection::named(connection.to_machine(""), "*", names).each("comparing the calls between machines", one).await;
-    let told = asked.done.into_iter().map(|(name, (is_held, told))| (name, is_held, told));
-    (told.collect(), asked.failed.into_iter().map(|(name, _)| name).collect())
+    let selection = Selection::named(connection.to_machine(""), "*", names);
+    let outcomes = selection.each("comparing the calls between machines", fetch_one).await;
+    let ledgers = outcomes.done.into_iter().map(|(name, (is_held, exchanges))| (name, is_held, exchanges));
+    (ledgers.collect(), outcomes.failed.into_iter().map(|(name, _)| name).collect())
 }
 
-/// Warns of disagreements, which have this cause. Returns them for programs.
-fn report(moment: &Moment, found: &[Disagreement], cause: &str) -> Vec<Value> {
+/// Prints a warning that begins with `cause` and lists the disagreements, if there are any. Returns them as JSON.
+fn report(moment: &Moment, conflicts: &[Disagreement], cause: &str) -> Vec<Value> {
     let mut texts = Vec::new();
     let mut values = Vec::new();
-    for Disagreement { sender, receiver, discord, calls, .. } in found {
+    for Disagreement { sender, receiver, discord, calls, .. } in conflicts {
         let [sender, receiver] = [sender, receiver].map(|at| &moment.parties[*at].name);
         let (kind, text) = match discord {
             Discord::NotMade => ("not-made", format!("{receiver} has applied calls that {sender} has not made")),
@@ -175,7 +185,7 @@ fn report(moment: &Moment, found: &[Disagreement], cause: &str) -> Vec<Value> {
             json!({ "sender": sender, "receiver": receiver, "kind": kind, "first_call": first, "last_call": last }),
         );
     }
-    if !found.is_empty() {
+    if !conflicts.is_empty() {
         stderr_line(format_args!(
             "warning: {cause}:{}\n  Only one side has the effects of such a call, such as half of a transfer. Correct the data before \
              you release the machines, or restore all that call each other with --all, from one backup or time before \
@@ -186,7 +196,7 @@ fn report(moment: &Moment, found: &[Disagreement], cause: &str) -> Vec<Value> {
     values
 }
 
-/// The first of these texts, each on a further line.
+/// Puts each of the first [`LINES_MAX`] texts on an indented line, and counts the others.
 fn lines(texts: &[String]) -> String {
     let more = texts
         .len()

@@ -1,5 +1,5 @@
-//! Asks a restored cluster for its active modules, and says where they are not those of its projects. Also says what backups
-//! lack of a project.
+//! Asks a restored cluster for its active modules, and says where they are not those of its projects. Also says what
+//! backups lack of a project.
 
 use std::{collections::BTreeSet, time::Duration};
 
@@ -23,14 +23,15 @@ use crate::cli::many::{Selection, some_of};
 /// How long a backup waits for the projects. That of one machine needs no majority of the directory.
 const LOOKUP_TIME_MAX: Duration = Duration::from_secs(2);
 
-/// Says which projects have files in the machines that were backed up, if the cluster tells.
+/// After a backup: prints a note for each project of the saved machines that has uploaded files, because a backup does
+/// not have their bytes. Prints nothing if the projects cannot be listed.
 pub async fn note_unsaved_files(connection: &Connection) {
     let saved = if connection.machine.is_empty() { "*" } else { &*connection.machine };
     let cluster = connection.to_machine("");
     let listed = timeout(LOOKUP_TIME_MAX, cluster.projects().list(cluster.request(ListProjects {}))).await;
     let Ok(Ok(listed)) = listed else { return };
     for Project { name, current, machines, .. } in listed.into_inner().projects {
-        if machines.iter().any(|own| Selector(own).covers(saved) || Selector(saved).covers(own)) {
+        if machines.iter().any(|selector| Selector(selector).covers(saved) || Selector(saved).covers(selector)) {
             note_files(&name, &current.unwrap_or_default());
         }
     }
@@ -41,7 +42,7 @@ pub async fn warn_of_lost_files(connection: &Connection, machine: &str) {
     let cluster = connection.to_machine("");
     let takes_files = |project: &Project| {
         project.current.as_ref().is_some_and(|current| current.files.is_some())
-            && project.machines.iter().any(|own| Selector(own).covers(machine))
+            && project.machines.iter().any(|selector| Selector(selector).covers(machine))
     };
     let may_have_files = match cluster.projects().list(cluster.request(ListProjects {})).await {
         Ok(listed) => listed.into_inner().projects.iter().any(takes_files),
@@ -66,7 +67,9 @@ fn note_files(project: &str, deployment: &Deployment) {
     ));
 }
 
-/// The modules of a deployment's machines `among` these. Those that do not tell are left out, after a warning.
+/// The digests of the active modules of those machines of a deployment that `among` covers. The digest is empty if a
+/// machine has no module, or is named in the deployment but missing. A machine that does not answer is left out, after
+/// a warning.
 async fn active_modules(
     connection: &Connection,
     deployment: &Deployment,
@@ -74,24 +77,35 @@ async fn active_modules(
 ) -> Result<Active, Failure> {
     let all = machines::selected(connection, among.stem()).await?.into_iter().map(|machine| machine.name);
     let names: Vec<String> = all.filter(|name| among.covers(name) && module_of(deployment, name).is_some()).collect();
-    let named = deployment.modules.iter().map(|one| &one.machines).filter(|name| !Selector(name).is_prefix());
+    let named = deployment
+        .modules
+        .iter()
+        .map(|active_digest| &active_digest.machines)
+        .filter(|name| !Selector(name).is_prefix());
     let mut active: Active = named
         .filter(|name| among.covers(name) && !names.contains(name))
         .map(|name| (name.clone(), String::new()))
         .collect();
-    let one = async |own: Connection| {
-        Ok(list(&own).await?.into_iter().find(|module| module.active).map(|module| module.digest).unwrap_or_default())
+    let active_digest = async |machine_connection: Connection| {
+        Ok(list(&machine_connection)
+            .await?
+            .into_iter()
+            .find(|module| module.active)
+            .map(|module| module.digest)
+            .unwrap_or_default())
     };
-    let asked = Selection::named(connection.to_machine(""), "*", names).each("listing the modules", one).await;
-    if let Some((_, why)) = asked.failed.first() {
-        let names = some_of(asked.failed.iter().map(|(name, _)| name.as_str()));
+    let outcomes =
+        Selection::named(connection.to_machine(""), "*", names).each("listing the modules", active_digest).await;
+    if let Some((_, why)) = outcomes.failed.first() {
+        let names = some_of(outcomes.failed.iter().map(|(name, _)| name.as_str()));
         warn(&format!("the modules of {names} cannot be compared with their project: {}", why.message));
     }
-    active.extend(asked.done);
+    active.extend(outcomes.done);
     Ok(active)
 }
 
-/// Takes the saved projects one deployment back whose records are newer than the restored machines.
+/// Adjusts the saved records of projects for a restore to a point in time. A record may describe a deployment that the
+/// restored machines had not got yet, and is then taken back by one deployment.
 pub async fn fit(connection: &Connection, saved: &mut ClusterRecords) -> Result<(), Failure> {
     for rule in &mut saved.rules {
         if let Some(project) = project_of(rule).filter(may_be_newer)
@@ -106,8 +120,9 @@ pub async fn fit(connection: &Connection, saved: &mut ClusterRecords) -> Result<
     Ok(())
 }
 
-/// Warns of the machines that do not have the module of their project's served revision, and lists them for programs. Looks only at
-/// projects that have a `restored` machine, and at their machines `among` these. `None` if the cluster does not tell.
+/// Warns of the machines that do not have the module of their project's served revision, and returns them as JSON.
+/// Looks only at the projects that have a `restored` machine, and only at the machines that `among` covers. `None` if
+/// the comparison is not possible.
 pub async fn compare(connection: &Connection, restored: &[&str], among: Selector<'_>) -> Option<Vec<Value>> {
     let compared = match connection.projects().list(connection.request(ListProjects {})).await {
         Ok(listed) => compare_with(connection, restored, among, listed.into_inner().projects).await,
@@ -130,10 +145,10 @@ async fn compare_with(
         let Some(current) = current.filter(is_restored) else { continue };
         note_files(&name, &current);
         let active = active_modules(connection, &current, among).await?;
-        let found = mismatches(&current, &active);
+        let differing = mismatches(&current, &active);
         let served = if revision == 0 { name.clone() } else { format!("revision {revision} of {name}") };
-        for (active, wanted) in found.iter().map(|one| (one.active, one.wanted)).collect::<BTreeSet<_>>() {
-            let alike = found.iter().filter(|one| (one.active, one.wanted) == (active, wanted));
+        for (active, wanted) in differing.iter().map(|one| (one.active, one.wanted)).collect::<BTreeSet<_>>() {
+            let alike = differing.iter().filter(|one| (one.active, one.wanted) == (active, wanted));
             let names = some_of(alike.map(|one| one.machine).collect::<Vec<_>>().into_iter());
             let active = if active.is_empty() { "none" } else { short_digest(active) };
             warn(&plain(format!(
@@ -142,7 +157,7 @@ async fn compare_with(
                 short_digest(wanted)
             )));
         }
-        all.extend(found.iter().map(|Mismatch { machine, active, wanted }| {
+        all.extend(differing.iter().map(|Mismatch { machine, active, wanted }| {
             json!({ "project": name, "revision": revision, "machine": machine, "active": active, "wanted": wanted })
         }));
     }

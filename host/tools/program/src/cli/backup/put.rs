@@ -9,11 +9,11 @@ use futures::{FutureExt as _, StreamExt as _, future::BoxFuture};
 use indicatif::{ProgressBar, ProgressStyle};
 use telegraft_backup::Content;
 use telegraft_cli_base::{connect::Connection, failure::Failure, operation::Operation};
-use telegraft_machine::trial::RollForward;
 use telegraft_proto::v1::{DropMachine, GetLimits, MachineInfo, RestoreMachine};
 use telegraft_restore::{
     points::Moment,
     replay::{Progress, Replay},
+    roll_forward::RollForward,
     scheduled::INTERIM_SUFFIX,
     scratch::written,
 };
@@ -52,9 +52,9 @@ pub struct Wanted<'a> {
     pub hold: AlarmHold,
     /// Whether it has progress bars of its own. One of many has none.
     pub shows_progress: bool,
-    /// The origin of the machine in the backup, if it is known.
+    /// The origin of the machine in the backup; empty if it is not known.
     pub origin: &'a str,
-    /// The other names by which that has applied calls which are still pending.
+    /// The other names under which the machine in the backup has applied calls that are still pending.
     pub former_names: &'a [String],
     /// Whether the calls of other machines wait for its release.
     pub holds_incoming: bool,
@@ -67,7 +67,8 @@ impl<'a> Wanted<'a> {
     }
 }
 
-/// The applied index of a machine.
+/// Asks a running machine for its applied index. The future borrows nothing, and sends its request when it is first
+/// polled.
 pub fn live_index(connection: &Connection, name: &str) -> impl Future<Output = Result<u64, tonic::Status>> + use<> {
     let mut machines = connection.machines();
     let request = connection.request(GetLimits { machine: name.to_owned() });
@@ -98,26 +99,48 @@ pub async fn replayed(
     state.map_err(failure_of)
 }
 
-/// Creates a machine with a replayed state, whose log continues after the index `newest`. Also returns where that state is, and
-/// after which index the log continues.
+/// The result of a replay, from which a machine is to be created.
+pub struct ReplayedState<'a> {
+    pub state: RollForward,
+    /// The folder in which the replay has run.
+    pub folder: &'a TempDir,
+    /// The new machine's log continues after this index, or after that of the machine that it replaces if that is
+    /// higher.
+    pub newest_index: u64,
+}
+
+/// A machine that was created from a replayed state.
+pub struct ReplayedMachine {
+    pub machine: MachineInfo,
+    /// The index and the time of the state.
+    pub at: Moment,
+    /// The index after which the machine's log continues.
+    pub continues_after: u64,
+}
+
+/// Creates a machine from a replayed state.
 pub async fn put_replayed(
     connection: &Connection,
-    (state, folder, mut newest): (RollForward, &TempDir, u64),
+    ReplayedState { state, folder, mut newest_index }: ReplayedState<'_>,
     wanted: Wanted<'_>,
     replace: bool,
     force: bool,
-) -> Result<(MachineInfo, Moment, u64), Failure> {
+) -> Result<ReplayedMachine, Failure> {
     if replace {
-        // A machine may be replaced because it no longer answers.
-        newest = newest.max(live_index(connection, wanted.name).await.unwrap_or(0));
+        // A failure is ignored, because a machine may be replaced for the very reason that it no longer answers.
+        newest_index = newest_index.max(live_index(connection, wanted.name).await.unwrap_or(0));
     }
     let at = Moment { index: state.index(), time_us: state.time_us() };
-    let (content, index) =
-        Operation::repeatable("copying the state").wait(written(state, folder, newest)).await.map_err(failure_of)?;
-    Ok((put(connection, content, wanted, replace.then_some(Continues::AfterBackup), force).await?, at, index))
+    let (content, continues_after) = Operation::repeatable("copying the state")
+        .wait(written(state, folder, newest_index))
+        .await
+        .map_err(failure_of)?;
+    let machine = put(connection, content, wanted, replace.then_some(Continues::AfterBackup), force).await?;
+    Ok(ReplayedMachine { machine, at, continues_after })
 }
 
-/// Creates a machine from its backup. One that replaces another has a name of its own until it is complete.
+/// Creates a machine from its backup. With `replace`, it takes the place of the machine with the wanted name. It then
+/// has an interim name until it is complete, so that a failed restore leaves the existing machine as it is.
 pub async fn put(
     connection: &Connection,
     content: Content,
@@ -137,10 +160,11 @@ pub async fn put(
     })
 }
 
-/// Drops the machine that an interrupted command has left in the course of replacing `name`, if it has a later group than `after`.
+/// Drops the interim machine that an interrupted restore of `name` has left. A machine with that name whose group is
+/// not newer than `after` existed before that restore, and stays.
 pub async fn drop_leftover(connection: &Connection, name: &str, after: u64) -> Result<(), Failure> {
-    let left = lifecycle::find(connection, &interim_name(name)).await?;
-    let Some(MachineInfo { name, .. }) = left.filter(|left| left.group > after) else { return Ok(()) };
+    let leftover = lifecycle::find(connection, &interim_name(name)).await?;
+    let Some(MachineInfo { name, .. }) = leftover.filter(|leftover| leftover.group > after) else { return Ok(()) };
     let request = connection.request(DropMachine { name, force: false });
     Operation::new("dropping the earlier attempt", "machine list")
         .run(connection.machines().drop(request))
@@ -153,7 +177,8 @@ fn interim_name(name: &str) -> String {
     format!("{name}{INTERIM_SUFFIX}")
 }
 
-/// That name. Fails if it is taken.
+/// The interim name for a machine that is to replace the machine `name`. Fails if a machine already has the interim
+/// name.
 pub async fn free_name(connection: &Connection, name: &str) -> Result<String, Failure> {
     let new = interim_name(name);
     if matches!(lifecycle::find(connection, &new).await, Ok(Some(_))) {
@@ -165,7 +190,8 @@ pub async fn free_name(connection: &Connection, name: &str) -> Result<String, Fa
     Ok(new)
 }
 
-/// Creates a machine from a backup. Its log continues after the index of the machine that it replaces, if `replaced` gives that.
+/// Uploads a backup as a new machine, and waits until its voters have the data. If the future `replaced` gives the
+/// index of the machine that is to be replaced, the new log continues after that index.
 pub async fn send(
     connection: &Connection,
     content: Content,
@@ -183,7 +209,6 @@ pub async fn send(
     let name = name.to_owned();
     let origin = origin.to_owned();
     let former_names = former_names.to_vec();
-    let seen = bar;
     let head = RestoreMachine {
         name,
         replicas,
@@ -193,23 +218,25 @@ pub async fn send(
         holds_incoming,
         ..RestoreMachine::default()
     };
-    // If the file cannot be read to its end, the host finds that the backup is incomplete, and this is why.
-    let not_read = Arc::new(OnceLock::new());
-    let parts = futures::stream::unfold((content, not_read.clone()), |(mut content, not_read)| async move {
-        let part = content.next(PART_BYTES).await.map_err(|error| not_read.set(error)).ok()?;
-        (!part.is_empty()).then_some((part, (content, not_read)))
+    // If the file cannot be read to its end, the host only finds that the backup is incomplete. This keeps the real
+    // cause.
+    let read_error = Arc::new(OnceLock::new());
+    let parts = futures::stream::unfold((content, read_error.clone()), |(mut content, read_error)| async move {
+        let part = content.next(PART_BYTES).await.map_err(|error| read_error.set(error)).ok()?;
+        (!part.is_empty()).then_some((part, (content, read_error)))
     });
     let parts = parts.map(move |data| {
-        seen.inc(data.len() as u64);
+        bar.inc(data.len() as u64);
         RestoreMachine { data, ..head.clone() }
     });
-    // Asked after the upload, during which clients may write. The wait counts against the upload's deadline.
-    let patience = LOOKUP_TIME_MAX.min(connection.timeout.or(TIMEOUT) / 4);
+    // The index is asked for after the upload, because clients may write during the upload. The wait counts against the
+    // upload's deadline, so it gets only a part of that.
+    let lookup_timeout = LOOKUP_TIME_MAX.min(connection.timeout.or(TIMEOUT) / 4);
     let last = futures::stream::iter(replaced).then(move |index| async move {
-        let replaced_index = timeout(patience, index).await.ok().and_then(Result::ok).unwrap_or(0);
+        let replaced_index = timeout(lookup_timeout, index).await.ok().and_then(Result::ok).unwrap_or(0);
         RestoreMachine { replaced_index, ..RestoreMachine::default() }
     });
     let parts = parts.chain(last);
     let restored = operation.run(connection.machines().restore(connection.request_within(parts, TIMEOUT))).await;
-    lifecycle::until_copied(connection, not_read.get().map_or(restored, |why| Err(unusable(why)))?).await
+    lifecycle::until_copied(connection, read_error.get().map_or(restored, |why| Err(unusable(why)))?).await
 }

@@ -36,15 +36,16 @@ fn client(connection: &Connection) -> RecordsClient<Channel> {
     RecordsClient::new(connection.channel.clone()).max_decoding_message_size(usize::MAX)
 }
 
-/// The file with a cluster's records, and what it has. `None`, after a note, if this caller or this cluster can have none.
+/// Fetches the cluster's records, encoded and decoded. `None`, after a note, if the caller lacks the permission or the
+/// hosts' release cannot save records.
 ///
 /// # Errors
 ///
 /// Returns any other refusal.
 pub async fn fetch(connection: &Connection, survivor: bool) -> Result<Option<(Bytes, ClusterRecords)>, Failure> {
     let failed = |status| Failure::of_read("the backup of the cluster's records", &status);
-    let asked = SaveRecords { survivor, with_revisions: true };
-    let mut parts = match client(connection).save(connection.request(asked)).await {
+    let request = SaveRecords { survivor, with_revisions: true };
+    let mut parts = match client(connection).save(connection.request(request)).await {
         Ok(parts) => parts.into_inner(),
         Err(status) => {
             let why = match status.code() {
@@ -70,13 +71,14 @@ pub async fn fetch(connection: &Connection, survivor: bool) -> Result<Option<(By
     Ok(Some((file, saved)))
 }
 
-/// Has a new cluster hold the machines that are created in it. Hosts of an earlier release cannot.
+/// Marks a new cluster as a copy, so that it holds the machines that are created in it. Does nothing if the hosts'
+/// release cannot hold machines.
 ///
 /// # Errors
 ///
 /// Returns the cluster's refusal.
 pub async fn mark_as_copy(connection: &Connection) -> Result<(), Failure> {
-    if machines::standing(connection).await?.feature_level < ClusterFeature::Holds.level() {
+    if !ClusterFeature::Holds.is_enabled_at(machines::standing(connection).await?.feature_level) {
         return Ok(());
     }
     let part = RecordsPart { data: records::encode(&ClusterRecords::default()), replace: false, is_copy: true };
@@ -156,7 +158,10 @@ impl Report {
             if !counts.is_empty() {
                 output.line(&format!("{words} {}", listed(&counts)));
             }
-            for kind in counts.keys().filter(|_| result != Same) {
+            if result == Same {
+                continue;
+            }
+            for kind in counts.keys() {
                 let names: Vec<&str> =
                     self.with(result).filter(|record| record.kind == *kind).map(|record| &*record.name).collect();
                 output.line(&format!("  {}", one_line(&format!("{kind}: {}", some_of(names.into_iter())))));

@@ -1,5 +1,6 @@
-//! `telegraft machine recover`: continues a machine that has lost its majority. Its best replica is restored as a new machine,
-//! which replaces the old one. That has another group, so replicas that come back cannot join it or outvote it.
+//! `telegraft machine recover`: continues a machine that has lost its majority. Its best replica is restored as a new
+//! machine, which replaces the old one. That has another group, so replicas that come back cannot join it or outvote
+//! it.
 
 use std::{
     env,
@@ -59,7 +60,8 @@ pub struct RecoverArgs {
     /// Only show the replicas that are left, and what would be done
     #[arg(long)]
     dry_run: bool,
-    /// Leave out the entries that the replica has not applied, if they cannot be. Some of them may have been acknowledged
+    /// Leave out the entries that the replica has not applied, if they cannot be. Some of them may have been
+    /// acknowledged
     #[arg(long)]
     applied_only: bool,
     /// Do not ask for confirmation
@@ -70,13 +72,18 @@ pub struct RecoverArgs {
 }
 
 /// A replica that is left, and its host.
-type Survivor = (HostInfo, SurvivingReplica);
+#[derive(Clone, Debug)]
+struct Survivor {
+    host: HostInfo,
+    replica: SurvivingReplica,
+}
 
 /// Shows the replicas that are left, and continues with the best one after a confirmation.
 ///
 /// # Errors
 ///
-/// Fails if the machine has a majority, if its newest replica may be unusable, without a confirmation, or with the cluster's refusal.
+/// Fails if the machine has a majority, if its newest replica may be unusable, without a confirmation, or with the
+/// cluster's refusal.
 pub async fn recover(target: &Target, args: &RecoverArgs, output: Output) -> Result<(), Failure> {
     let name = &args.name;
     let connection = Connection { machine: String::new(), ..target.connect().await? };
@@ -88,8 +95,8 @@ pub async fn recover(target: &Target, args: &RecoverArgs, output: Output) -> Res
         print(&survivors, output);
     }
     let best = choose(name, &survivors).map_err(Failure::refused)?;
-    let id = best.0.host_id;
-    let index = if args.applied_only { best.1.applied_index } else { best.1.last_index };
+    let id = best.host.host_id;
+    let index = if args.applied_only { best.replica.applied_index } else { best.replica.last_index };
     if !output.json {
         output.line(&format!("\n{name} would continue from host {id}, at index {}. {LOSS}", grouped(index)));
     }
@@ -99,10 +106,11 @@ pub async fn recover(target: &Target, args: &RecoverArgs, output: Output) -> Res
         if !args.yes && !confirmed(&format!("This cannot be undone.\nType the machine's name ({name})"), name) {
             return Err(Failure::refused("nothing was changed: type the machine's name, or give --yes"));
         }
-        // Clients may hold indexes that only the lost replicas had, so the old log is taken to go beyond every survivor's.
-        let replaced_index = survivors.iter().map(|(_, replica)| replica.last_index + 1).max().unwrap_or(0);
-        let hold = AlarmHold { hold_alarms: args.hold.hold_alarms || best.1.alarms_held };
-        let new = continue_from(&connection, (&old, replaced_index), best, index, hold).await?;
+        // Clients may hold indexes that only the lost replicas had, so the old log is assumed to go beyond every
+        // survivor's.
+        let replaced_index = survivors.iter().map(|survivor| survivor.replica.last_index + 1).max().unwrap_or(0);
+        let hold = AlarmHold { hold_alarms: args.hold.hold_alarms || best.replica.alarms_held };
+        let new = continue_from(&connection, &old, replaced_index, best, index, hold).await?;
         result["machines"] = json!([lifecycle::json_of(&new)]);
         result = hold.added_to(Held::One(name).added_to(result));
         if !output.json {
@@ -114,12 +122,17 @@ pub async fn recover(target: &Target, args: &RecoverArgs, output: Output) -> Res
     if output.json { output.json(&result) } else { Ok(()) }
 }
 
-/// Asks all hosts for their replicas of a machine. Fails if one that is up does not say: it may have the best.
+/// Asks all hosts for their replicas of a machine. Fails if a host that is up does not answer, because it may have the
+/// best replica.
 async fn survey(connection: &Connection, machine: &MachineInfo) -> Result<Vec<Survivor>, Failure> {
     let ask = async |host: HostInfo| {
         let answer = async {
-            let own = Connection::to(&host.client_address, connection.timeout).await?;
-            match own.machines().survivor(own.request(GetSurvivor { name: machine.name.clone() })).await {
+            let host_connection = Connection::to(&host.client_address, connection.timeout).await?;
+            match host_connection
+                .machines()
+                .survivor(host_connection.request(GetSurvivor { name: machine.name.clone() }))
+                .await
+            {
                 Ok(replica) if replica.get_ref().group == machine.group => Ok(Some(replica.into_inner())),
                 Ok(_) => Err("it knows another machine by that name".to_owned()),
                 Err(status) if status.code() == Code::NotFound => Ok(None),
@@ -132,7 +145,7 @@ async fn survey(connection: &Connection, machine: &MachineInfo) -> Result<Vec<Su
                 "{} was not replaced: host {} is up, but does not say what it has of it: {why}\n  {MEND_OR_STOP}",
                 machine.name, host.host_id
             ))),
-            answer => Ok(answer.ok().flatten().map(|replica| (host, replica))),
+            answer => Ok(answer.ok().flatten().map(|replica| Survivor { host, replica })),
         }
     };
     join_all(hosts(connection).await?.into_iter().map(ask)).await.into_iter().filter_map(Result::transpose).collect()
@@ -140,14 +153,20 @@ async fn survey(connection: &Connection, machine: &MachineInfo) -> Result<Vec<Su
 
 /// The usable replica with the newest log (Raft paper, §5.4.1), or why the machine must not be recovered.
 fn choose<'a>(name: &str, survivors: &'a [Survivor]) -> Result<&'a Survivor, String> {
-    let usable = || survivors.iter().filter(|(_, replica)| replica.unusable.is_empty());
-    let best = usable().max_by_key(|(_, replica)| (replica.last_term, replica.last_index, replica.applied_index));
-    let are_enough = |voters: &[u64]| {
-        voters.is_empty() || usable().filter(|(host, _)| voters.contains(&host.host_id)).count() > voters.len() / 2
+    let usable = || survivors.iter().filter(|survivor| survivor.replica.unusable.is_empty());
+    let best =
+        usable().max_by_key(|Survivor { replica, .. }| (replica.last_term, replica.last_index, replica.applied_index));
+    let has_usable_majority = |voters: &[u64]| {
+        let usable_voters = usable().filter(|survivor| voters.contains(&survivor.host.host_id)).count();
+        voters.is_empty() || usable_voters > voters.len() / 2
     };
-    let could_elect =
-        |(_, best): &Survivor| !best.voters.is_empty() && are_enough(&best.voters) && are_enough(&best.former_voters);
-    if survivors.iter().any(|(_, replica)| replica.has_majority) || best.is_some_and(could_elect) {
+    // During a change of members, an election needs a majority of the former voters too. Otherwise that list is empty.
+    let could_elect = |Survivor { replica, .. }: &Survivor| {
+        !replica.voters.is_empty()
+            && has_usable_majority(&replica.voters)
+            && has_usable_majority(&replica.former_voters)
+    };
+    if survivors.iter().any(|survivor| survivor.replica.has_majority) || best.is_some_and(could_elect) {
         return Err(format!(
             "{name} was not replaced: a majority of its voters is up, so it needs no recovery. See `telegraft status --machine \
              {name}`"
@@ -159,42 +178,47 @@ fn choose<'a>(name: &str, survivors: &'a [Survivor]) -> Result<&'a Survivor, Str
              --into {name} --replace --force`"
         )
     })?;
-    let end = |replica: &SurvivingReplica| (replica.last_term, replica.last_index);
-    let newer = survivors.iter().filter(|(_, replica)| end(replica) > end(&best.1));
-    let Some((host, newest)) = newer.max_by_key(|(_, replica)| end(replica)) else { return Ok(best) };
-    // Logs that end in different terms may differ in all that is not committed.
-    let shared = if newest.last_term == best.1.last_term { best.1.last_index } else { best.1.applied_index };
+    // A replica with a newer log than the best usable one is unusable. Its entries must not be given up silently.
+    let log_end = |survivor: &Survivor| (survivor.replica.last_term, survivor.replica.last_index);
+    let newer = survivors.iter().filter(|survivor| log_end(survivor) > log_end(best));
+    let Some(Survivor { host, replica: newest }) = newer.max_by_key(|survivor| log_end(survivor)) else {
+        return Ok(best);
+    };
+    // Logs that end in different terms may differ in all entries that are not committed.
+    let last_shared_index =
+        if newest.last_term == best.replica.last_term { best.replica.last_index } else { best.replica.applied_index };
     Err(format!(
         "{name} was not replaced: the entries {} to {} may be lost if it continues from host {}. Host {} has them, but its \
          replica cannot be used: {}\n  {MEND_OR_STOP}",
-        grouped(shared + 1),
+        grouped(last_shared_index + 1),
         grouped(newest.last_index),
-        best.0.host_id,
+        best.host.host_id,
         host.host_id,
         newest.unusable
     ))
 }
 
-/// Restores a survivor's state at `index` as a new machine, and lets that replace the `old` one. The new log continues after
-/// `replaced_index`.
+/// Restores the state of the survivor `best` at `index` as a new machine, and lets that replace the `old` one. The new
+/// log continues after `replaced_index`.
 async fn continue_from(
     connection: &Connection,
-    (old, replaced_index): (&MachineInfo, u64),
+    old: &MachineInfo,
+    replaced_index: u64,
     best: &Survivor,
     index: u64,
     hold: AlarmHold,
 ) -> Result<MachineInfo, Failure> {
     let name = &old.name;
     let new = free_name(connection, &old.name).await?;
-    let backup = salvage(connection, &best.0, SalvageMachine { name: name.clone(), through_index: index }).await?;
+    let backup = salvage(connection, &best.host, SalvageMachine { name: name.clone(), through_index: index }).await?;
     compare_backup(connection, backup.content_of(None), name, Some(name), "").await;
     let wanted = Wanted::new(&new, old.replicas, hold);
     send(connection, backup.content_of(None), wanted, Some(ready(Ok(replaced_index)).boxed())).await?;
     let replace = async {
         // The copy may have taken long, and a lost host may have come back meanwhile.
         let survivors = survey(connection, old).await?;
-        let now = &choose(name, &survivors).map_err(Failure::refused)?.1;
-        let then = &best.1;
+        let now = &choose(name, &survivors).map_err(Failure::refused)?.replica;
+        let then = &best.replica;
         if (now.last_term, now.last_index) != (then.last_term, then.last_index) {
             return Err(Failure::refused(format!("{name} was not replaced: its best replica has changed meanwhile")));
         }
@@ -210,20 +234,25 @@ async fn salvage(connection: &Connection, host: &HostInfo, request: SalvageMachi
     let not_written =
         |e: io::Error| Failure::refused(format!("cannot write the state in {}: {e}", env::temp_dir().display()));
     let failed = |status| Failure::of_read("copying the replica", &status);
-    let own = Connection::to_any(std::slice::from_ref(&host.client_address), connection.timeout).await?;
+    let host_connection = Connection::to_any(std::slice::from_ref(&host.client_address), connection.timeout).await?;
     let mut file = NamedTempFile::new().map_err(not_written)?;
     stderr_line(format_args!("copying the replica of host {}", host.host_id));
-    let mut parts = own.machines().salvage(own.request_within(request, TIMEOUT)).await.map_err(failed)?.into_inner();
+    let mut parts = host_connection
+        .machines()
+        .salvage(host_connection.request_within(request, TIMEOUT))
+        .await
+        .map_err(failed)?
+        .into_inner();
     while let Some(part) = parts.message().await.map_err(failed)? {
         file.write_all(&part.data).map_err(not_written)?;
     }
-    // The open backup outlasts the file's name.
+    // The temporary file is unlinked when this function returns, but the backup keeps it open.
     Backup::open(file.path(), false).await.map_err(failure_of)
 }
 
 fn print(survivors: &[Survivor], output: Output) {
     let mut table = output.table(&["host", "role", "last term", "last entry", "applied", "state"]);
-    for (host, replica) in survivors {
+    for Survivor { host, replica } in survivors {
         table.add_row([
             number(host.host_id),
             Cell::new(if replica.voters.contains(&host.host_id) { "voter" } else { "learner" }),
@@ -237,7 +266,7 @@ fn print(survivors: &[Survivor], output: Output) {
 }
 
 fn as_json(survivors: &[Survivor]) -> Vec<Value> {
-    let one = |(host, replica): &Survivor| {
+    let one = |Survivor { host, replica }: &Survivor| {
         json!({
             "host_id": host.host_id, "votes": replica.voters.contains(&host.host_id), "last_term": replica.last_term,
             "last_index": replica.last_index, "applied_index": replica.applied_index,
@@ -253,17 +282,17 @@ mod tests {
 
     fn survivor(host_id: u64, last_term: u64, last_index: u64) -> Survivor {
         let replica = SurvivingReplica { last_term, last_index, voters: vec![1, 2, 3], ..SurvivingReplica::default() };
-        (HostInfo { host_id, ..HostInfo::default() }, replica)
+        Survivor { host: HostInfo { host_id, ..HostInfo::default() }, replica }
     }
 
     #[test]
     fn the_newest_usable_log_is_chosen_unless_the_voters_could_elect_a_leader() {
-        let chosen = |survivors: &[Survivor]| choose("m", survivors).map(|(host, _)| host.host_id).ok();
+        let chosen = |survivors: &[Survivor]| choose("m", survivors).map(|best| best.host.host_id).ok();
         assert_eq!(chosen(&[survivor(1, 2, 9), survivor(4, 3, 7)]), Some(4), "a learner with a newer term");
         assert_eq!(chosen(&[survivor(1, 3, 9), survivor(4, 3, 7)]), Some(1));
         assert_eq!(chosen(&[survivor(1, 3, 9), survivor(2, 3, 7)]), None);
         let mut halted = survivor(2, 3, 9);
-        halted.1.unusable = "it has halted".to_owned();
+        halted.replica.unusable = "it has halted".to_owned();
         assert_eq!((chosen(&[survivor(1, 3, 9), halted.clone()]), chosen(&[halted])), (Some(1), None));
     }
 
@@ -272,8 +301,8 @@ mod tests {
         for (last_term, last_index, lost) in [(3, 12, "entries 10 to 12"), (4, 8, "entries 6 to 8")] {
             let mut usable = survivor(1, 3, 9);
             let mut halted = survivor(2, last_term, last_index);
-            usable.1.applied_index = 5;
-            halted.1.unusable = "it has halted".to_owned();
+            usable.replica.applied_index = 5;
+            halted.replica.unusable = "it has halted".to_owned();
             let why = choose("m", &[usable, halted]).unwrap_err();
             assert!([lost, "Host 2", "it has halted", MEND_OR_STOP].iter().all(|part| why.contains(part)), "{why}");
         }

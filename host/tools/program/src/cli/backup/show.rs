@@ -24,17 +24,17 @@ use super::{
 /// Maximum number of machines that an error names.
 const NAMES_MAX: usize = 20;
 
-/// Chooses a machine of a cluster's backup: the one `named` with `--machine`, otherwise the only one, otherwise `usual`.
-/// `None` for a machine's backup.
+/// Chooses a machine of a cluster's backup: the one `named` with `--machine`, otherwise the only one, otherwise the one
+/// called `fallback`. `None` if this is the backup of a single machine.
 ///
 /// # Errors
 ///
 /// Lists the names, if none fits.
-pub fn choose<'b>(backup: &'b Backup, named: &str, usual: &str) -> Result<Option<&'b SavedMachine>, Failure> {
+pub fn choose<'b>(backup: &'b Backup, named: &str, fallback: &str) -> Result<Option<&'b SavedMachine>, Failure> {
     let Contents::Cluster(ClusterInfo { machines, .. }) = &backup.contents else { return Ok(None) };
     let name = match &machines[..] {
         [only] if named.is_empty() => &*only.name,
-        _ if named.is_empty() => usual,
+        _ if named.is_empty() => fallback,
         _ => named,
     };
     if let Some(machine) = machines.iter().find(|machine| machine.name == name) {
@@ -82,7 +82,8 @@ pub fn lacking_in(info: &BackupInfo) -> Vec<String> {
     info.lost_kept_states().map(lacking).collect()
 }
 
-/// Says that the backup has earlier states of these machines, because it may be passed on after data was erased.
+/// Notes that the backup has the states that these machines keep for rollbacks. The user must know, because these
+/// states have rows that were deleted since, and the backup may be passed on in the belief that they are gone.
 pub fn note_kept_states(machines: &[&str]) {
     let (whose, name) = match machines {
         [] => return,

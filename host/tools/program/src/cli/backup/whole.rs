@@ -1,5 +1,6 @@
-//! Carries out the restore of a whole cluster: first the records that machines need, then the machines, several at a time, and
-//! then the other records. The command that continues an interrupted one leaves alone what that has restored.
+//! Carries out the restore of a whole cluster: first the records that machines need, then the machines, several at a
+//! time, and then the other records. An interrupted restore prints a command that continues it, and that command leaves
+//! alone the machines that are already restored.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -37,7 +38,7 @@ use super::{
     choice::{command, init_command},
     failures::{failure_of, plain, unusable},
     moment, projects,
-    put::{Continues, Wanted, drop_leftover, put, put_replayed, replayed},
+    put::{Continues, ReplayedState, Wanted, drop_leftover, put, put_replayed, replayed},
     records::{NOT_SAVED, Report, listed},
 };
 use crate::cli::{
@@ -48,8 +49,9 @@ use crate::cli::{
 
 /// Number of machines that are restored at a time. Each replay needs space for three copies of its data.
 const AT_ONCE: usize = 4;
-/// How long, and at which interval, to ask again a host that receives too many uploads.
+/// How long to keep retrying at a host that receives too many uploads.
 const BUSY_PATIENCE: Duration = Duration::from_secs(600);
+/// Pause between two such attempts.
 const BUSY_PAUSE: Duration = Duration::from_secs(1);
 
 /// What is restored, and how.
@@ -59,17 +61,18 @@ pub struct Options<'a> {
     pub selector: &'a str,
     /// Whether the machines are restored.
     pub machines: bool,
-    /// Whether the records are.
+    /// Whether the cluster's records are restored.
     pub records: bool,
-    /// Whether those that the cluster has are replaced.
+    /// Whether machines and records that the cluster already has are replaced.
     pub replace: bool,
-    /// Whether the user has confirmed that.
+    /// Whether the user has confirmed the replacement in advance.
     pub yes: bool,
     /// Whether a machine is replaced even without a majority.
     pub force: bool,
     /// Whether alarms wait for the release.
     pub hold: AlarmHold,
-    /// Set once a restore that replaces has begun with the machines: the newest group before that. Machines with later ones stay.
+    /// The value of `--continue`: the cluster's newest group before a restore with `--replace` began with the machines.
+    /// Machines with newer groups were restored or created since, and are not replaced again.
     pub continues: Option<u64>,
 }
 
@@ -92,12 +95,28 @@ impl Options<'_> {
     }
 }
 
+/// A machine that this command has restored.
+struct RestoredMachine {
+    machine: MachineInfo,
+    /// The log index of the restored state.
+    index: u64,
+}
+
+/// What the steps of a restore have in common.
+#[derive(Clone, Copy)]
+struct RestoreSteps<'a> {
+    connection: &'a Connection,
+    plan: &'a Plan,
+    compiler: &'a Compiler,
+    options: Options<'a>,
+}
+
 /// What a restore has done.
 pub struct Restored<'p> {
     plan: &'p Plan,
     options: Options<'p>,
-    /// The machines that were restored, each with the index of its state, and those that have failed.
-    outcomes: Outcomes<(MachineInfo, u64)>,
+    /// The machines that were restored, and those that have failed.
+    outcomes: Outcomes<RestoredMachine>,
     /// What the cluster had before.
     before: Before,
     /// What the restored machines disagree about with those that stay, for programs.
@@ -108,7 +127,7 @@ pub struct Restored<'p> {
     holds_new_machines: bool,
     /// `None` unless records were restored.
     records: Option<Report>,
-    /// Why the records that need the machines were not.
+    /// Why the records that need the machines, such as templates and webhooks, were not restored.
     rest: Option<Failure>,
 }
 
@@ -121,7 +140,7 @@ pub async fn has_empty_main(connection: &Connection, all: &[MachineInfo]) -> boo
 
 /// Asks what a cluster has before a restore.
 async fn look(connection: &Connection, plan: &Plan) -> Result<Before, Failure> {
-    // A host that is behind may list a machine that was just replaced.
+    // A majority confirms the list, because a host that is behind may list a machine that was just replaced.
     let all = machines::selected(connection, "").await?;
     let has_empty_main = has_empty_main(connection, &all).await;
     let is_being_filled = has_empty_main && machines::standing(connection).await?.holds_new_machines;
@@ -135,10 +154,11 @@ async fn look(connection: &Connection, plan: &Plan) -> Result<Before, Failure> {
 /// If no machine was tried, or the command was interrupted. Says how to continue.
 pub async fn run<'p>(
     connection: &Connection,
-    (plan, compiler): (&'p Plan, &Compiler),
+    plan: &'p Plan,
+    compiler: &Compiler,
     mut options: Options<'p>,
 ) -> Result<Restored<'p>, Failure> {
-    let advised = |failure: Failure, options: &Options<'_>| {
+    let with_advice = |failure: Failure, options: &Options<'_>| {
         if failure.has_reason(Reason::NoCluster) {
             failure.after(&format!(
                 "To create a cluster from the backup, run `{}`",
@@ -148,7 +168,7 @@ pub async fn run<'p>(
             failure.after(&options.how_to_continue(plan))
         }
     };
-    let before = look(connection, plan).await.map_err(|failure| advised(failure, &options))?;
+    let before = look(connection, plan).await.map_err(|failure| with_advice(failure, &options))?;
     let wanted: Vec<&Planned> = plan
         .machines
         .iter()
@@ -164,25 +184,27 @@ pub async fn run<'p>(
     confirm(wanted.iter().map(|one| &*one.name).filter(|name| before.existing.contains_key(*name)).collect(), options)
         .await?;
 
-    let steps = options.records.then(|| records::steps(plan)).flatten();
+    let record_steps = options.records.then(|| records::steps(plan)).flatten();
     let mut report = Report::default();
-    if let Some([first, _]) = &steps {
+    // The records that machines need come first. A continued restore has replaced these already.
+    if let Some([first, _]) = &record_steps {
         let replace = options.replace && options.continues.is_none();
-        report.send(connection, first, replace).await.map_err(|failure| advised(failure, &options))?;
+        report.send(connection, first, replace).await.map_err(|failure| with_advice(failure, &options))?;
     }
     let mut signals = StopSignals::without_hangup()?;
-    let leftovers_after = options.continues.or((before.is_being_filled && !options.replace).then_some(MAIN_GROUP));
+    // An earlier attempt may have left interim machines with groups after this one. In a cluster that `init --from` has
+    // created, these are all groups after that of the first `main`.
+    let is_filling_new_cluster = before.is_being_filled && !options.replace;
+    let leftovers_after = options.continues.or(is_filling_new_cluster.then_some(MAIN_GROUP));
     if options.replace && options.machines {
         options.continues = options.continues.or(Some(before.last_group));
         stderr_line(format_args!("note: if this is interrupted, do not repeat it. {}", options.how_to_continue(plan)));
     }
     let restore = async {
-        let outcomes =
-            restore_machines(connection, (plan, wanted), (options, &before, leftovers_after), compiler).await;
-        let rest = match &steps {
-            Some([_, last]) => {
-                send_last(connection, (plan, options), (last.clone(), &outcomes), &mut report).await.err()
-            }
+        let restore_steps = RestoreSteps { connection, plan, compiler, options };
+        let outcomes = restore_steps.restore_machines(wanted, &before, leftovers_after).await;
+        let rest = match &record_steps {
+            Some([_, last]) => restore_steps.restore_late_records(last.clone(), &outcomes, &mut report).await.err(),
             None => None,
         };
         (outcomes, rest)
@@ -190,19 +212,22 @@ pub async fn run<'p>(
     let (mut outcomes, rest) = tokio::select! {
         restored = restore => restored,
         // The caller ends at these signals too, but cannot say how to continue.
-        () = signals.wait() => return Err(advised(Failure::refused("interrupted"), &options)),
+        () = signals.wait() => return Err(with_advice(Failure::refused("interrupted"), &options)),
     };
-    let lost = plan.lost.iter().filter(|_| options.machines);
-    outcomes.failed.extend(lost.map(|(name, why)| (name.clone(), Failure::refused(failure_of(why).message))));
+    if options.machines {
+        // With --partial, the machines whose backups do not lead to the point count as failed.
+        let lost = plan.lost.iter().map(|(name, why)| (name.clone(), Failure::refused(failure_of(why).message)));
+        outcomes.failed.extend(lost);
+    }
     let holds_new_machines = machines::standing(connection).await.is_ok_and(|cluster| cluster.holds_new_machines);
     let names: Vec<&str> = plan.machines.iter().map(|one| &*one.name).collect();
     let among = Selector(if options.selector.is_empty() { "*" } else { options.selector });
     let mismatches = projects::compare(connection, &names, among).await;
-    let records = steps.map(|_| report);
+    let records = record_steps.map(|_| report);
     Ok(Restored { plan, options, outcomes, before, disagreements, mismatches, holds_new_machines, records, rest })
 }
 
-/// Asks before these machines are replaced, and before records are.
+/// With `--replace`, has the user confirm that the machines `replaced` and the cluster's records are overwritten.
 async fn confirm(replaced: Vec<&str>, options: Options<'_>) -> Result<(), Failure> {
     let machines = (!replaced.is_empty()).then(|| {
         let count = counted(replaced.len() as u64, "machine");
@@ -222,137 +247,158 @@ async fn confirm(replaced: Vec<&str>, options: Options<'_>) -> Result<(), Failur
     Err(Failure::refused("nothing was replaced: type `all`, or give --yes"))
 }
 
-/// Restores machines, `main` first. With `leftovers_after`, an earlier attempt may have left machines with later groups.
-async fn restore_machines(
-    connection: &Connection,
-    (plan, wanted): (&Plan, Vec<&Planned>),
-    (options, before, leftovers_after): (Options<'_>, &Before, Option<u64>),
-    compiler: &Compiler,
-) -> Outcomes<(MachineInfo, u64)> {
-    let wanted: BTreeMap<&str, &Planned> = wanted.into_iter().map(|one| (&*one.name, one)).collect();
-    let mut names: Vec<String> = wanted.keys().map(|name| (*name).to_owned()).collect();
-    names.sort_by_key(|name| name != MAIN_NAME);
-    let one = async |own: Connection| {
-        let replace = if before.existing.contains_key(&own.machine) {
-            Some(Continues::AfterReplaced)
-        } else {
-            (before.has_empty_main && own.machine == MAIN_NAME).then_some(Continues::AfterBackup)
+impl RestoreSteps<'_> {
+    /// Restores the `wanted` machines, `main` first. With `leftovers_after`, first drops the interim machines with
+    /// newer groups, which an earlier attempt has left.
+    async fn restore_machines(
+        self,
+        wanted: Vec<&Planned>,
+        before: &Before,
+        leftovers_after: Option<u64>,
+    ) -> Outcomes<RestoredMachine> {
+        let connection = self.connection;
+        let wanted: BTreeMap<&str, &Planned> = wanted.into_iter().map(|planned| (&*planned.name, planned)).collect();
+        let mut names: Vec<String> = wanted.keys().map(|name| (*name).to_owned()).collect();
+        names.sort_by_key(|name| name != MAIN_NAME);
+        let restore = async |machine_connection: Connection| {
+            let name = &machine_connection.machine;
+            let replace = if before.existing.contains_key(name) {
+                Some(Continues::AfterReplaced)
+            } else if before.has_empty_main && name == MAIN_NAME {
+                // Every cluster has a `main`, so even an unused one must be replaced.
+                Some(Continues::AfterBackup)
+            } else {
+                None
+            };
+            if replace.is_some()
+                && let Some(after) = leftovers_after
+            {
+                drop_leftover(connection, name, after).await?;
+            }
+            self.restore_one(wanted[name.as_str()], replace).await
         };
-        if let Some(after) = leftovers_after.filter(|_| replace.is_some()) {
-            drop_leftover(connection, &own.machine, after).await?;
+        Selection::named(connection.to_machine(""), "*", names).at_once(AT_ONCE).each("restoring", restore).await
+    }
+
+    /// Restores the records that need the machines, such as templates and webhooks. Fails without restoring them if a
+    /// machine has failed.
+    async fn restore_late_records(
+        self,
+        mut last: ClusterRecords,
+        outcomes: &Outcomes<RestoredMachine>,
+        report: &mut Report,
+    ) -> Result<(), Failure> {
+        let Self { connection, plan, options, .. } = self;
+        if !outcomes.failed.is_empty() && !counts(&last).is_empty() {
+            return Err(Failure::refused(format!(
+                "templates and webhooks wait for the machines that have failed. To do without these machines, run `{}`",
+                command(plan, " --records")
+            )));
         }
-        restore_one(connection, (plan, wanted[&*own.machine]), (options, replace), compiler).await
-    };
-    Selection::named(connection.to_machine(""), "*", names).at_once(AT_ONCE).each("restoring", one).await
+        // A copy must not send events to the endpoints of its original. Without the feature `Holds`, the webhook of a
+        // prefix waits only while `main` is held, which a `main` that was just restored is.
+        let has_new_main = outcomes.done.iter().any(|(name, _)| name == MAIN_NAME);
+        let would_send_at_once = last.webhooks.iter().any(records::is_of_prefix)
+            && !has_new_main
+            && !ClusterFeature::Holds.is_enabled_at(machines::standing(connection).await?.feature_level)
+            && !main_is_held(connection).await;
+        if would_send_at_once && options.machines {
+            let reason = format!(
+                "main is not known to be held, so new machines would send to its endpoint at once. If the original no longer runs, \
+                 add it with `{}`",
+                command(plan, " --records")
+            );
+            report.leave_out_webhooks_of_prefixes(&mut last, &reason);
+        } else if would_send_at_once {
+            stderr_line(
+                "warning: unless main is held, the webhooks of prefixes send the events of machines that were not restored at once. \
+                 If this cluster is a copy, remove them: see `telegraft webhook list`",
+            );
+        }
+        if options.machines && matches!(plan.again.at, Some(Point::Time(_))) {
+            projects::fit(connection, &mut last).await?;
+        }
+        report.send(connection, &last, options.replace).await?;
+        self.warn_of_machines_that_writes_would_create(&last).await
+    }
+
+    /// Warns if the cluster lacks a machine of the backup, and a restored template would let a write create an empty
+    /// machine with that name.
+    async fn warn_of_machines_that_writes_would_create(self, restored: &ClusterRecords) -> Result<(), Failure> {
+        let mut missing: BTreeSet<&str> =
+            self.plan.all_names().filter(|name| records::creates(restored, name)).collect();
+        if !missing.is_empty() {
+            for machine in machines::all(self.connection, "").await? {
+                missing.remove(machine.name.as_str());
+            }
+        }
+        if !missing.is_empty() {
+            stderr_line(format_args!(
+                "warning: the cluster lacks {} of the backup, and a restored template lets the next write create an empty one with \
+                 the same name: {}. To prevent that, run `telegraft template set 'PREFIX*' --no-create-on-write`",
+                counted(missing.len() as u64, "machine"),
+                plain(some_of(missing.iter().copied()))
+            ));
+        }
+        Ok(())
+    }
+
+    /// Restores one machine. Begins again while the host is overloaded by uploads.
+    async fn restore_one(self, machine: &Planned, replace: Option<Continues>) -> Result<RestoredMachine, Failure> {
+        let Self { connection, plan, compiler, options } = self;
+        let Options { force, hold, .. } = options;
+        let Planned { name, replicas, origin, former_names, .. } = machine;
+        // While machines are replaced one after the other, those that are not replaced yet must not call the restored ones.
+        let holds_incoming = options.replace && plan.machines.len() > 1;
+        let wanted =
+            Wanted { name, replicas: *replicas, hold, shows_progress: false, origin, former_names, holds_incoming };
+        let at_planned_index = |restored| RestoredMachine { machine: restored, index: machine.index };
+        let started_at = Instant::now();
+        loop {
+            let folder = scratch().map_err(failure_of)?;
+            let restored = match (&machine.source, &plan.file) {
+                (Source::File(saved), Some(file)) => {
+                    let mut content = file.content_of(Some(saved));
+                    // The common moment is after this machine's backup, so the log in the file is replayed up to there.
+                    if machine.index > saved.index {
+                        let state =
+                            replay::of_file(file, saved, machine.index, compiler.clone(), folder.path(), false).await;
+                        (content, _) =
+                            written(state.map_err(|why| unusable(&why))?, &folder, 0).await.map_err(failure_of)?;
+                    }
+                    put(connection, content, wanted, replace, force).await.map(at_planned_index)
+                }
+                (Source::File(_), None) => Err(Failure::refused("the backup is not open")),
+                (Source::Archive(replay), _) => match replay.backup_alone(machine.index).await.map_err(failure_of)? {
+                    Some(content) => put(connection, content, wanted, replace, force).await.map(at_planned_index),
+                    None => {
+                        let state = replayed(replay.clone(), compiler.clone(), &folder, false).await?;
+                        let state = ReplayedState { state, folder: &folder, newest_index: machine.index };
+                        put_replayed(connection, state, wanted, replace.is_some(), force)
+                            .await
+                            .map(|replayed| RestoredMachine { machine: replayed.machine, index: replayed.at.index })
+                    }
+                },
+            };
+            match restored {
+                Err(failure) if failure.has_reason(Reason::Overloaded) && started_at.elapsed() < BUSY_PATIENCE => {
+                    tokio::time::sleep(BUSY_PAUSE).await;
+                }
+                ended => return ended,
+            }
+        }
+    }
 }
 
-/// Restores the records that need the machines. They wait if some of these have failed.
-async fn send_last(
-    connection: &Connection,
-    (plan, options): (&Plan, Options<'_>),
-    (mut last, outcomes): (ClusterRecords, &Outcomes<(MachineInfo, u64)>),
-    report: &mut Report,
-) -> Result<(), Failure> {
-    if !outcomes.failed.is_empty() && !counts(&last).is_empty() {
-        return Err(Failure::refused(format!(
-            "templates and webhooks wait for the machines that have failed. To do without these machines, run `{}`",
-            command(plan, " --records")
-        )));
-    }
-    // Below feature level 11, only a held `main` keeps a prefix's webhook from the original's endpoint.
-    let has_new_main = outcomes.done.iter().any(|(name, _)| name == MAIN_NAME);
-    let is_unguarded = last.webhooks.iter().any(records::is_of_prefix)
-        && !has_new_main
-        && machines::standing(connection).await?.feature_level < ClusterFeature::Holds.level()
-        && !main_is_held(connection).await;
-    if is_unguarded && options.machines {
-        let reason = format!(
-            "main is not known to be held, so new machines would send to its endpoint at once. If the original no longer runs, \
-             add it with `{}`",
-            command(plan, " --records")
-        );
-        report.leave_out_webhooks_of_prefixes(&mut last, &reason);
-    } else if is_unguarded {
-        stderr_line(
-            "warning: unless main is held, the webhooks of prefixes send the events of machines that were not restored at once. \
-             If this cluster is a copy, remove them: see `telegraft webhook list`",
-        );
-    }
-    if options.machines && matches!(plan.again.at, Some(Point::Time(_))) {
-        projects::fit(connection, &mut last).await?;
-    }
-    report.send(connection, &last, options.replace).await?;
-    let mut missing: BTreeSet<&str> = plan.all_names().filter(|name| records::creates(&last, name)).collect();
-    if !missing.is_empty() {
-        for machine in machines::all(connection, "").await? {
-            missing.remove(machine.name.as_str());
-        }
-    }
-    if !missing.is_empty() {
-        stderr_line(format_args!(
-            "warning: the cluster lacks {} of the backup, and a restored template lets the next write create an empty one with \
-             the same name: {}. To prevent that, run `telegraft template set 'PREFIX*' --no-create-on-write`",
-            counted(missing.len() as u64, "machine"),
-            plain(some_of(missing.iter().copied()))
-        ));
-    }
-    Ok(())
-}
-
-/// Whether `main` waits for a release. False if it does not tell.
+/// Whether `main` waits for a release. False if it does not answer.
 async fn main_is_held(connection: &Connection) -> bool {
     let request = connection.request(ListCalls { machine: MAIN_NAME.to_owned(), limit: 1, ..ListCalls::default() });
     CallsClient::new(connection.channel.clone()).list(request).await.is_ok_and(|list| list.get_ref().held)
 }
 
-/// Restores one machine. Returns it with the index of its state.
-async fn restore_one(
-    connection: &Connection,
-    (plan, machine): (&Plan, &Planned),
-    (Options { force, hold, replace: replaces_all, .. }, replace): (Options<'_>, Option<Continues>),
-    compiler: &Compiler,
-) -> Result<(MachineInfo, u64), Failure> {
-    let Planned { name, replicas, origin, former_names, .. } = machine;
-    let holds_incoming = replaces_all && plan.machines.len() > 1;
-    let wanted =
-        Wanted { name, replicas: *replicas, hold, shows_progress: false, origin, former_names, holds_incoming };
-    let begun = Instant::now();
-    loop {
-        let folder = scratch().map_err(failure_of)?;
-        let restored = match (&machine.source, &plan.file) {
-            (Source::File(saved), Some(file)) => {
-                let mut content = file.content_of(Some(saved));
-                if machine.index > saved.index {
-                    let state =
-                        replay::of_file((file, saved), machine.index, (compiler.clone(), folder.path()), false).await;
-                    (content, _) =
-                        written(state.map_err(|why| unusable(&why))?, &folder, 0).await.map_err(failure_of)?;
-                }
-                put(connection, content, wanted, replace, force).await.map(|new| (new, machine.index))
-            }
-            (Source::File(_), None) => Err(Failure::refused("the backup is not open")),
-            (Source::Archive(replay), _) => match replay.backup_alone(machine.index).await.map_err(failure_of)? {
-                Some(content) => put(connection, content, wanted, replace, force).await.map(|new| (new, machine.index)),
-                None => {
-                    let state = replayed(replay.clone(), compiler.clone(), &folder, false).await?;
-                    put_replayed(connection, (state, &folder, machine.index), wanted, replace.is_some(), force)
-                        .await
-                        .map(|(new, at, _)| (new, at.index))
-                }
-            },
-        };
-        match restored {
-            Err(failure) if failure.has_reason(Reason::Overloaded) && begun.elapsed() < BUSY_PATIENCE => {
-                tokio::time::sleep(BUSY_PAUSE).await;
-            }
-            ended => return ended,
-        }
-    }
-}
-
 impl Restored<'_> {
-    /// Prints the report, and ends the command. `result` has the other keys of its JSON. For people, it has a line for each
-    /// machine if `in_detail`.
+    /// Prints the report, and ends the command. `result` has the other keys of its JSON. With `in_detail`, the text has
+    /// a line for each machine.
     ///
     /// # Errors
     ///
@@ -365,6 +411,7 @@ impl Restored<'_> {
         }
         let Self { plan, options, outcomes, records, rest, .. } = self;
         let refused = records.map(|report| report.refused()).unwrap_or_default();
+        // Another attempt cannot help the machines that the plan has given up, but it may help all other failures.
         let can_continue = rest.is_some() || !refused.is_empty() || outcomes.failed.len() > plan.lost.len();
         let refused = (!refused.is_empty())
             .then(|| Failure::refused(format!("these records were not restored:\n  {}", refused.join("\n  "))));
@@ -376,43 +423,49 @@ impl Restored<'_> {
 
     /// The machines that were restored.
     pub fn machines(&self) -> Vec<MachineInfo> {
-        self.outcomes.done.iter().map(|(_, (machine, _))| machine.clone()).collect()
+        self.outcomes.done.iter().map(|(_, restored)| restored.machine.clone()).collect()
     }
 
+    /// Whether the restore leaves the cluster's own machine with this name as it is.
     fn keeps(&self, name: &str) -> bool {
         self.before.keeps(name, self.options.replace, self.options.continues)
     }
 
+    /// Adds the report's keys to the object `result`.
     fn added_to(&self, mut result: Value) -> Value {
         let Outcomes { done, failed, .. } = &self.outcomes;
         let replaced: Vec<_> =
             done.iter().map(|(name, _)| name).filter(|name| self.before.existing.contains_key(*name)).collect();
         let kept = self.before.existing.keys().filter(|name| self.options.machines && self.keeps(name));
-        result["machines"] = done.iter().map(|(_, (machine, _))| lifecycle::json_of(machine)).collect();
-        (result["replaced"], result["kept"]) = (json!(replaced), kept.map(String::as_str).collect());
+        result["machines"] = done.iter().map(|(_, restored)| lifecycle::json_of(&restored.machine)).collect();
+        result["replaced"] = json!(replaced);
+        result["kept"] = kept.map(String::as_str).collect();
         result["failed"] =
             failed.iter().map(|(name, why)| json!({ "machine": name, "error": why.details.to_json() })).collect();
         result["records"] = self.records.as_ref().map(Report::json).into();
         result["possibly_old"] = self.plan.file.as_ref().is_some_and(|file| file.contents.is_possibly_old()).into();
         result["disagreements"] = self.plan.disagreements.iter().chain(&self.disagreements).cloned().collect();
         result["differing_modules"] = json!(self.mismatches);
-        (result["held"], result["holds_new_machines"]) = (false.into(), self.holds_new_machines.into());
+        result["held"] = false.into();
+        result["holds_new_machines"] = self.holds_new_machines.into();
         match self.groups() {
             Some(groups) => self.options.hold.added_to(self.held(&groups).added_to(result)),
             None => result,
         }
     }
 
-    /// The groups of the machines that this command has restored, or the one that it continues. `None` if there are none.
+    /// The groups of the machines that this command has restored, and those of the interrupted command that it
+    /// continues. `None` if there are none.
     fn groups(&self) -> Option<Groups> {
         let is_earlier = |group: &u64| self.options.continues.is_some_and(|last| *group > last);
         let earlier = self.before.existing.values().copied().filter(is_earlier);
         let all: BTreeSet<u64> =
-            self.outcomes.done.iter().map(|(_, (machine, _))| machine.group).chain(earlier).collect();
+            self.outcomes.done.iter().map(|(_, restored)| restored.machine.group).chain(earlier).collect();
         (!all.is_empty()).then(|| all.into())
     }
 
-    /// Which machines to release. Only a cluster that is nothing but this copy can be released as a whole.
+    /// The machines that the user must release. All machines may be released only if the cluster has nothing but this
+    /// copy: other machines may be copies that must stay held.
     fn held<'s>(&'s self, groups: &'s Groups) -> Held<'s> {
         match self.options.selector {
             "" if !self.options.replace && self.holds_new_machines && !self.before.has_others => Held::All,
@@ -457,7 +510,8 @@ impl Restored<'_> {
     }
 
     fn print_machines(&self, output: Output) {
-        let done: BTreeMap<&str, u64> = self.outcomes.done.iter().map(|(name, (_, index))| (&**name, *index)).collect();
+        let done: BTreeMap<&str, u64> =
+            self.outcomes.done.iter().map(|(name, restored)| (&**name, restored.index)).collect();
         let mut table = output.table(&["machine", "replicas", "result"]);
         for Planned { name, replicas, .. } in &self.plan.machines {
             let result = match (done.get(&**name).copied().map(grouped), self.before.existing.contains_key(name)) {

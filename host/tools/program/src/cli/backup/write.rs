@@ -37,7 +37,8 @@ use super::{
     show::{lacking_in, note_kept_states, show},
 };
 
-/// The note of a backup that no majority has confirmed in time. NO_LEADER has such advice for all commands.
+/// The note of a backup that no majority has confirmed in time. The reason NO_LEADER needs none, because its usual
+/// advice already mentions `--survivor`.
 const AS_SURVIVOR: &str =
     "without a majority, `telegraft backup --survivor` saves what this host has, which may be old";
 /// Number of bytes at the beginning of a machine's backup that have its description, which may have 16 MiB.
@@ -76,9 +77,15 @@ pub enum Source<'a> {
 ///
 /// # Errors
 ///
-/// Returns the cluster's refusal, or why the file cannot be written. Also fails if the backup was written, but lacks something.
-pub async fn run(source: Source<'_>, file: &Path, asked: Option<Compression>, output: Output) -> Result<(), Failure> {
-    let compression = asked.unwrap_or_else(|| {
+/// Returns the cluster's refusal, or why the file cannot be written. Also fails if the backup was written, but lacks
+/// something.
+pub async fn run(
+    source: Source<'_>,
+    file: &Path,
+    chosen_compression: Option<Compression>,
+    output: Output,
+) -> Result<(), Failure> {
+    let compression = chosen_compression.unwrap_or_else(|| {
         Compression::of_name(file).unwrap_or_else(|ending| {
             stderr_line(format_args!("warning: the backup is not compressed as {ending}: use the ending .gz or .zst"));
             Compression::None
@@ -91,8 +98,8 @@ pub async fn run(source: Source<'_>, file: &Path, asked: Option<Compression>, ou
     };
     let lacking = match destination {
         Destination::Stream(stream) => receive(source, compression, stream).await?,
-        Destination::File(real) => {
-            let (contents, lacking) = write(source, compression, real).await?;
+        Destination::File(path) => {
+            let (contents, lacking) = write(source, compression, path).await?;
             show(&contents, &format!("{} has ", quoted(file)), output)?;
             lacking
         }
@@ -108,8 +115,13 @@ pub async fn run(source: Source<'_>, file: &Path, asked: Option<Compression>, ou
     Err(failure)
 }
 
-/// Writes a backup to a file. An existing one is replaced only by a complete one.
-async fn write(source: Source<'_>, how: Compression, file: PathBuf) -> Result<(Contents, Vec<String>), Failure> {
+/// Writes a backup to a file or a bucket. It is written as a draft and verified, so that only a complete backup
+/// replaces an existing file. Returns what the backup contains, and what it lacks.
+async fn write(
+    source: Source<'_>,
+    compression: Compression,
+    file: PathBuf,
+) -> Result<(Contents, Vec<String>), Failure> {
     let failed = |e: anyhow::Error| Failure::usage(format!("cannot write {}: {e:#}", file.display()));
     let mut signals = StopSignals::without_hangup()?;
     let interrupted = || Err(Failure::refused("interrupted before the backup was complete"));
@@ -121,7 +133,7 @@ async fn write(source: Source<'_>, how: Compression, file: PathBuf) -> Result<(C
         () = signals.wait() => return interrupted(),
     };
     let write = async {
-        let lacking = receive(source, how, &draft).await?;
+        let lacking = receive(source, compression, &draft).await?;
         let written = draft.written().map_err(|e| failed(e.into()))?;
         let shown = file.clone();
         let verified = spawn_blocking(move || stream::verify(&shown, written, None));
@@ -148,7 +160,7 @@ async fn finish(draft: &Draft, name: &str) -> anyhow::Result<()> {
     operation.wait(draft.finish(name, &|bytes| bar.inc(bytes))).await
 }
 
-/// Receives a backup. Returns what it lacks.
+/// Writes a backup from `source` to `to`. Returns a sentence for each thing that the backup lacks.
 async fn receive(source: Source<'_>, compression: Compression, to: impl Write) -> Result<Vec<String>, Failure> {
     let (target, survivor) = match source {
         Source::Hosts { target, survivor } => (target, survivor),
@@ -160,7 +172,7 @@ async fn receive(source: Source<'_>, compression: Compression, to: impl Write) -
     let connection = target.connect().await?;
     let mut to = compression.writer(to).map_err(not_written)?;
     let received = if connection.machine.is_empty() || Selector(&connection.machine).is_prefix() {
-        cluster::receive(&connection.to_machine(""), (&connection.machine, survivor), to.plain()).await
+        cluster::receive(&connection.to_machine(""), &connection.machine, survivor, to.plain()).await
     } else {
         receive_machine(&connection, survivor, to.plain()).await
     };
@@ -187,6 +199,7 @@ async fn copy(file: &Path, compression: Compression, to: impl Write) -> Result<(
     }
 }
 
+/// Writes the backup of the connection's machine. Returns a sentence for each thing that the backup lacks.
 async fn receive_machine(connection: &Connection, survivor: bool, to: &mut dyn Write) -> Result<Vec<String>, Failure> {
     let request = connection.request_within(
         BackupMachine { machine: connection.machine.clone(), survivor, ..BackupMachine::default() },

@@ -37,14 +37,14 @@ pub async fn init_once(target: &Target, name: Option<&str>, output: Output) -> R
     for address in &target.hosts {
         endpoint(address).map_err(Failure::usage)?;
     }
-    let begun = Instant::now();
+    let started_at = Instant::now();
     let mut reported = String::new();
     loop {
         let missing = match round(&target.hosts, name).await {
-            Ok(done) => return Ok(done),
+            Ok(outcome) => return Ok(outcome),
             Err(missing) => missing,
         };
-        if begun.elapsed() >= target.timeout.or(WAIT) {
+        if started_at.elapsed() >= target.timeout.or(WAIT) {
             let advice = "start all hosts, and run this command again: a host that does not answer may have the data";
             return Err(Failure::new(Kind::Unreachable, format!("no cluster yet: {missing}\n  what to do: {advice}")));
         }
@@ -56,7 +56,8 @@ pub async fn init_once(target: &Target, name: Option<&str>, output: Output) -> R
     }
 }
 
-/// Asks all hosts, and creates the cluster if all are new. The error names the hosts that keep it from deciding.
+/// Asks all hosts, and creates the cluster if none of them belongs to one. The error names the hosts that have not
+/// answered, or the one that has refused.
 async fn round(hosts: &[String], name: Option<&str>) -> Result<Once, String> {
     let ask = async |address: &String| {
         let connection = Connection::to(address, Timeout::default()).await?;
@@ -72,7 +73,10 @@ async fn round(hosts: &[String], name: Option<&str>) -> Result<Once, String> {
             Err(why) => silent.push(format!("{address}: {why}")),
         }
     }
-    let Some((address, connection)) = first.filter(|_| silent.is_empty()) else { return Err(silent.join("; ")) };
+    let (address, connection) = match first {
+        Some(first) if silent.is_empty() => first,
+        _ => return Err(silent.join("; ")),
+    };
     let request = connection.request_within(InitCluster { name: name.unwrap_or_default().to_owned() }, CREATE_TIMEOUT);
     match ClusterClient::new(connection.channel.clone()).init(request).await {
         Ok(created) => Ok(Once::Created(created.into_inner())),

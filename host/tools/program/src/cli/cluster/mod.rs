@@ -92,7 +92,8 @@ space. Pause that for maintenance which takes longer. Moves that have begun cont
         #[arg(value_name = "pause|resume")]
         switch: Switch,
     },
-    /// Continue with one host if no majority of the hosts can ever start again, or make a separate cluster of a copied disk
+    /// Continue with one host if no majority of the hosts can ever start again, or make a separate cluster of a copied
+    /// disk
     #[command(after_help = "\
 Example:
   telegraft cluster recover --from-survivors --data-dir /var/lib/telegraft --dry-run    on each stopped host that is left
@@ -129,8 +130,8 @@ pub struct InitArgs {
     /// The cluster's name [default: the setting `cluster` of the host]
     #[arg(long, value_name = "NAME")]
     name: Option<String>,
-    /// What to begin with: the machines and records of a cluster's backup or of its `backups.folder`, or a machine's backup as
-    /// `main`
+    /// What to begin with: the machines and records of a cluster's backup or of its `backups.folder`, or a machine's
+    /// backup as `main`
     #[arg(long, value_name = "FILE|FOLDER")]
     from: Option<PathBuf>,
     /// Safe to repeat: name all hosts with --host. Does nothing if one is a member of a cluster; otherwise waits until
@@ -176,15 +177,15 @@ pub async fn run(target: &Target, command: &ClusterCommand, output: Output) -> R
         }
         ClusterCommand::Init(InitArgs { name, from: Some(place), restored, .. }) => {
             let restore = async {
-                let beginning = Beginning::of(place, restored).await?;
+                let initial_restore = Beginning::of(place, restored).await?;
                 let created = match init(&connection, name.clone()).await {
                     Ok(created) => created,
-                    Err(failure) => return Err(beginning.advise(failure, &connection).await),
+                    Err(failure) => return Err(initial_restore.advise(failure, &connection).await),
                 };
                 if !output.json {
                     print_init(&created, output)?;
                 }
-                beginning.fill(until_it_serves(target).await, init_json(&created), output).await
+                initial_restore.fill(until_it_serves(target).await, init_json(&created), output).await
             };
             let stopped =
                 "interrupted: run the command again. If it has created the cluster, it then says how to continue";
@@ -206,55 +207,74 @@ pub async fn run(target: &Target, command: &ClusterCommand, output: Output) -> R
     }
 }
 
-/// Connects to a host that has just created a cluster, when it has begun to serve. It closes its earlier connections then.
+/// Connects to a host that has just created a cluster, as soon as it serves. A new connection is needed, because the
+/// host closes its earlier ones when it begins to serve.
 async fn until_it_serves(target: &Target) -> Result<Connection, Failure> {
-    let begun = Instant::now();
+    let started_at = Instant::now();
     loop {
-        let tried = async {
+        let attempt = async {
             let connection = target.connect().await?;
             hosts(&connection).await.map(|_| connection)
         };
-        match tried.await {
-            Err(_) if begun.elapsed() < START_TIMEOUT => tokio::time::sleep(STEP_INTERVAL).await,
-            ended => return ended,
+        match attempt.await {
+            Err(_) if started_at.elapsed() < START_TIMEOUT => tokio::time::sleep(STEP_INTERVAL).await,
+            result => return result,
         }
     }
 }
 
-/// Changes a host's part in the cluster, and waits until the votes have moved. A replacement or a resumption that needs a
-/// further step of the operator ends after `patience`, and returns what is left to do.
+/// What an operator must do for a change to continue, and since when that has been so.
+struct OperatorAction {
+    /// `None` while the change proceeds by itself.
+    text: Option<String>,
+    since: Instant,
+}
+
+/// Drains, resumes, removes or replaces the host `id`, and waits until the votes have moved.
+///
+/// A replacement or a resumption may need the operator, for example to start a host. If it has needed the same action
+/// for the time `grace`, this returns that action. `None` means that the change is complete.
 pub async fn carry_out(
     connection: &Connection,
-    (id, change): (u64, Change),
-    patience: Duration,
+    id: u64,
+    change: Change,
+    grace: Duration,
     output: Output,
 ) -> Result<Option<String>, Failure> {
-    // What the change waits for, and since when.
-    let waited = RefCell::new((None, Instant::now()));
+    let awaited = RefCell::new(OperatorAction { text: None, since: Instant::now() });
     let step = async |continues: bool| {
         let request = connection.request(ChangeHost { host_id: id, change: change.into(), continues });
-        let asked = Instant::now();
-        let (left, to_do, since) = match client(connection).change_host(request).await {
-            Ok(reply) => (progress(id, reply.get_ref()), left_to_do(id, change, reply.get_ref()), Instant::now()),
+        let sent_at = Instant::now();
+        let (remaining_work, action) = match client(connection).change_host(request).await {
+            Ok(reply) => {
+                let remaining_work = progress(id, reply.get_ref());
+                (
+                    remaining_work,
+                    OperatorAction { text: left_to_do(id, change, reply.get_ref()), since: Instant::now() },
+                )
+            }
             // The resumption is committed, and only its progress is unknown.
             Err(status) if change == Change::Resume && continues && may_pass(&status) => {
-                let to_do = format!("not every group says whether host {id} votes: see `telegraft status`");
-                (Some(in_one_line(&status)), Some(to_do), asked)
+                let text = format!("not every group says whether host {id} votes: see `telegraft status`");
+                (Some(in_one_line(&status)), OperatorAction { text: Some(text), since: sent_at })
             }
             Err(status) => return Err(status),
         };
-        let mut waited = waited.borrow_mut();
-        if waited.0 != to_do {
-            *waited = (to_do, since);
+        let mut awaited = awaited.borrow_mut();
+        if awaited.text != action.text {
+            *awaited = action;
         }
-        if waited.0.is_some() && waited.1.elapsed() >= patience {
+        if awaited.text.is_some() && awaited.since.elapsed() >= grace {
             return Ok(None);
         }
-        let is_unknown = change == Change::Resume && !continues;
-        Ok(left.or_else(|| is_unknown.then(|| format!("host {id} is resumed"))))
+        // The first reply to a resumption does not say whether the host has its votes, so another step must follow.
+        if remaining_work.is_none() && change == Change::Resume && !continues {
+            return Ok(Some(format!("host {id} is resumed")));
+        }
+        Ok(remaining_work)
     };
-    until_done(connection, (&format!("changing host {id}"), "cluster hosts"), step, output).await?;
-    Ok(waited.into_inner().0)
+    until_done(connection, &format!("changing host {id}"), "cluster hosts", step, output).await?;
+    Ok(awaited.into_inner().text)
 }
 
 /// Describes what is left of a change; `None` if nothing is.
@@ -268,7 +288,7 @@ fn progress(id: u64, reply: &ChangedHost) -> Option<String> {
     (!all.is_empty()).then(|| all.join("; "))
 }
 
-/// What the operator must do for a replacement or a resumption to continue. That may be to replace another host too.
+/// What the operator must do for a replacement or a resumption to continue; `None` if the change proceeds by itself.
 fn left_to_do(id: u64, change: Change, reply: &ChangedHost) -> Option<String> {
     match reply.waits_for.first() {
         Some(other) if change == Change::Resume => Some(format!("host {other} is down: start it")),
@@ -282,18 +302,18 @@ fn left_to_do(id: u64, change: Change, reply: &ChangedHost) -> Option<String> {
 
 /// Like [`carry_out`], and prints the result.
 async fn change(connection: &Connection, id: u64, change: Change, output: Output) -> Result<(), Failure> {
-    let left = carry_out(connection, (id, change), HOST_PATIENCE, output).await?;
-    if let Some(left) = &left {
+    let left_for_operator = carry_out(connection, id, change, HOST_PATIENCE, output).await?;
+    if let Some(left_for_operator) = &left_for_operator {
         let what = if change == Change::Resume { "resumption" } else { "replacement" };
         stderr_line(format_args!(
-            "warning: the {what} is not complete, because {left}. The cluster then completes it by itself. Stop no other \
+            "warning: the {what} is not complete, because {left_for_operator}. The cluster then completes it by itself. Stop no other \
              host until `telegraft status` exits with 0"
         ));
     }
     let may_vote = |host: &&HostInfo| matches!(host.state(), HostState::Active | HostState::Joining);
-    let active = |hosts: Vec<HostInfo>| hosts.iter().filter(may_vote).count();
+    let count_voters = |hosts: Vec<HostInfo>| hosts.iter().filter(may_vote).count();
     if matches!(change, Change::Drain | Change::Remove)
-        && hosts(connection).await.map(active).is_ok_and(|left| left == 2)
+        && hosts(connection).await.map(count_voters).is_ok_and(|voters| voters == 2)
     {
         let undo =
             if change == Change::Drain { format!(", or run `telegraft cluster resume {id}`") } else { String::new() };
@@ -301,15 +321,17 @@ async fn change(connection: &Connection, id: u64, change: Change, output: Output
             "warning: only two hosts vote now, so the cluster stops if either fails: add a host{undo}"
         ));
     }
-    let (word, text) = match change {
+    let (state, text) = match change {
         Change::Drain => ("drained", "has no votes any more: it can be stopped for as long as necessary"),
         Change::Resume => ("active", "may vote and lead again"),
-        Change::Replace if left.is_none() => ("removed", "is no longer a member, and other hosts have its votes"),
+        Change::Replace if left_for_operator.is_none() => {
+            ("removed", "is no longer a member, and other hosts have its votes")
+        }
         Change::Replace => ("removed", "is no longer a member: a host that joins with its address takes its place"),
         Change::Remove | Change::Unspecified => ("removed", "is no longer a member: stop it"),
     };
     if output.json {
-        return output.json(&json!({ "host_id": id, "state": word, "left_to_do": left }));
+        return output.json(&json!({ "host_id": id, "state": state, "left_to_do": left_for_operator }));
     }
     output.line(&format!("host {id} {text}"));
     Ok(())
@@ -321,7 +343,7 @@ async fn balance(connection: &Connection, output: Output) -> Result<(), Failure>
         let moving = client(connection).balance(connection.request(BalanceMachines {})).await?.into_inner().moving;
         Ok((moving > 0).then(|| format!("{} still moving", counted(moving.into(), "machine"))))
     };
-    until_done(connection, ("balancing the machines", "cluster hosts"), step, output).await?;
+    until_done(connection, "balancing the machines", "cluster hosts", step, output).await?;
     print_hosts(&hosts(connection).await?, output)
 }
 

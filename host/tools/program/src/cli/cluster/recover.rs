@@ -17,7 +17,8 @@ use crate::cli::{held::Held, lifecycle::confirmed, serve::SettingArgs};
 pub struct RecoverArgs {
     #[command(flatten)]
     settings: SettingArgs,
-    /// Continue with the data of this host. This is the default, and the only source: for a backup, see `cluster init --from`
+    /// Continue with the data of this host. This is the default, and the only source: for a backup, see
+    /// `cluster init --from`
     #[arg(long)]
     from_survivors: bool,
     /// The data folder is a copy, and the original cluster continues: make a separate cluster that cannot disturb it
@@ -54,15 +55,15 @@ pub fn recover(args: &RecoverArgs, output: Output) -> Result<(), Failure> {
         let result = as_json(&survivor, !args.dry_run);
         return output.json(&if args.dry_run { result } else { Held::All.added_to(result) });
     }
-    if !args.dry_run && args.copy {
+    if args.dry_run {
+        return Ok(());
+    }
+    if args.copy {
         output.line("Done. Start this host with addresses of its own, and without `join` and `hosts`. Start no other copied folder.");
-    } else if !args.dry_run {
+        output.line("note: all machines are held, also new ones: they send no calls and no webhooks. Leave them so while the original runs.");
+    } else {
         output.line("Done. Start this host. On each other host, move the data folder away and keep it, and start the host with an \
                      empty one and --join: it joins as a new host.");
-    }
-    if !args.dry_run && args.copy {
-        output.line("note: all machines are held, also new ones: they send no calls and no webhooks. Leave them so while the original runs.");
-    } else if !args.dry_run {
         Held::All.print(output);
     }
     Ok(())

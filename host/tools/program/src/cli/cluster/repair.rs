@@ -1,4 +1,5 @@
-//! `telegraft host repair`: rebuilds the halted replicas of a running host, or replaces a stopped host whose log is damaged.
+//! `telegraft host repair`: rebuilds the halted replicas of a running host, or replaces a stopped host whose log is
+//! damaged.
 
 use std::time::Duration;
 
@@ -93,7 +94,8 @@ async fn rebuild_halted(target: &Target, output: Output) -> Result<(), Failure> 
     Ok(())
 }
 
-/// Removes a stopped host from its cluster, and only then sets its data aside: the cluster refuses if it needs that data.
+/// Removes a stopped host from its cluster, and only then sets its data aside. This order is safe, because the cluster
+/// refuses the removal if it still needs that data.
 async fn replace(target: &Target, args: &RepairArgs, output: Output) -> Result<(), Failure> {
     let failed = |error: anyhow::Error| Failure::refused(chain(&*error));
     let old = OldData::inspect(&args.settings.load()?.settings.data_dir).map_err(failed)?;
@@ -105,40 +107,43 @@ async fn replace(target: &Target, args: &RepairArgs, output: Output) -> Result<(
     }
     let hosts = hosts(&connection).await?;
     let leaving = member_to_remove(&old, &hosts);
-    let named = leaving.unwrap_or(id);
+    let leaving_id = leaving.unwrap_or(id);
     let mut question =
-        format!("Host {named} leaves the cluster {}, and joins again as a new host.\nType its id", status.cluster);
-    if named != id {
-        question
-            .insert_str(0, &format!("This folder has the data of host {id}, whose place host {named} has taken.\n"));
+        format!("Host {leaving_id} leaves the cluster {}, and joins again as a new host.\nType its id", status.cluster);
+    if leaving_id != id {
+        question.insert_str(
+            0,
+            &format!("This folder has the data of host {id}, whose place host {leaving_id} has taken.\n"),
+        );
     }
-    if !args.yes && !confirmed(&question, &named.to_string()) {
+    if !args.yes && !confirmed(&question, &leaving_id.to_string()) {
         return Err(Failure::refused("nothing was changed: type the host's id, or give --yes"));
     }
     if let Some(leaving) = leaving {
-        // The new host cannot have been started yet.
-        carry_out(&connection, (leaving, Change::Replace), Duration::ZERO, output).await?;
+        // There is no point in waiting for the new host, which the operator can start only after this command.
+        carry_out(&connection, leaving, Change::Replace, Duration::ZERO, output).await?;
     }
-    let aside = old.set_aside().map_err(failed)?;
+    let old_data_folder = old.set_aside().map_err(failed)?;
     let join = hosts.iter().find(|host| host.host_id == status.host_id).map_or("", |host| &host.peer_address);
     if output.json {
-        return output.json(&json!({ "host_id": id, "old_data": aside, "join": join }));
+        return output.json(&json!({ "host_id": id, "old_data": old_data_folder, "join": join }));
     }
     output.line(&format!(
         "Host {id} is no longer a member, and its data is in {}: remove that when everything works.\nStart the host, with \
          `--join {join}` unless its configuration names other hosts. It joins under a new id, and copies the data.",
-        aside.display()
+        old_data_folder.display()
     ));
-    if named != id {
+    if leaving_id != id {
         output.line(&format!(
-            "Host {named}, which ran at the same address without this data, is no longer a member either."
+            "Host {leaving_id}, which ran at the same address without this data, is no longer a member either."
         ));
     }
     Ok(())
 }
 
-/// The member whose place the host needs in order to join again. Usually that is the owner of the old data. If the host has run
-/// without its disk, it has become another member meanwhile, at the same address. `None` if an earlier attempt has removed it.
+/// The member that must be removed so that the host can join again. Usually that is the owner of the old data. But if
+/// the host has run without its disk meanwhile, it has joined as another member at the same address, and that member is
+/// the one. `None` if an earlier attempt has already removed the member.
 fn member_to_remove(old: &OldData, hosts: &[HostInfo]) -> Option<u64> {
     let is_stopped_successor =
         |host: &&HostInfo| !host.connected && old.peer_address.as_ref() == Some(&host.peer_address);

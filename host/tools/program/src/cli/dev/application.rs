@@ -1,5 +1,5 @@
-//! `telegraft dev` in the folder of an application: deploys it at the start, and again after each change. A failure is reported, and
-//! what runs stays.
+//! `telegraft dev` in the folder of an application: deploys it at the start, and again after each change. A failure is
+//! reported, and what runs stays.
 
 use std::{
     collections::BTreeMap,
@@ -64,7 +64,8 @@ pub struct Application {
     vite: Option<Vite>,
     /// The command that checks the page.
     check: Option<String>,
-    /// What the last deployment has not taken from the file. People are told each of these once.
+    /// The notes about what the last deployment has left out of the project's file. Each is printed only when it is
+    /// new.
     left_out: Vec<String>,
 }
 
@@ -86,7 +87,8 @@ impl Application {
         }
     }
 
-    /// Deploys forever. With `starts_over`, a machine whose migration was edited loses its data without a question.
+    /// Deploys the application, and again after each change, forever. With `starts_over`, a machine whose migration was
+    /// edited loses its data without a question.
     pub async fn run(&mut self, starts_over: bool) {
         let mut may_start_over = starts_over;
         loop {
@@ -102,6 +104,7 @@ impl Application {
             tokio::select! {
                 biased;
                 () = start_over::accepted(&edited, may_start_over, self.output) => {
+                    // Machines start over by themselves only once for each change, so that a failure cannot loop.
                     may_start_over = false;
                     start_over::run(&self.target, &edited, self.output).await.err().map(|failure| self.report(&failure));
                 }
@@ -117,7 +120,7 @@ impl Application {
             let command = self.check.as_ref();
             let output = self.output;
             let check = async move {
-                if let Some(command) = command.filter(|_| !has_failed) {
+                if !has_failed && let Some(command) = command {
                     page_check::run(folder, command, output).await;
                 }
                 std::future::pending::<Vec<PathBuf>>().await
@@ -136,26 +139,26 @@ impl Application {
     /// Builds the project, and from then on watches what that has read, also if it fails.
     async fn build(&mut self, file: &Arc<ProjectFile>, vite_port: Option<u16>) -> Result<(Wanted, Files), Failure> {
         let builder = self.builder.clone();
-        let own = file.clone();
+        let file_for_thread = file.clone();
         let output = self.output;
         let build = move || {
             let mut builder = builder.lock().unwrap_or_else(PoisonError::into_inner);
             builder.page.served_at = vite_port;
-            (builder.build(&own, true, output), builder.page.ran.take())
+            (builder.build(&file_for_thread, true, output), builder.page.ran.take())
         };
-        let (built, ran) = tokio::task::spawn_blocking(build)
+        let (result, page_build_time) = tokio::task::spawn_blocking(build)
             .await
             .map_err(|error| Failure::refused(format!("the build was aborted: {error}")))?;
         self.reads = Reads::of(file, vite_port.is_some());
-        self.changes.follow(&self.reads.watched, built.is_err());
-        if let Some(ran) = ran {
-            self.changes.skip_outputs(&ran, &self.reads.generated, output);
+        self.changes.follow(&self.reads.watched, result.is_err());
+        if let Some(page_build_time) = page_build_time {
+            self.changes.skip_outputs(&page_build_time, &self.reads.generated, output);
         }
-        built
+        result
     }
 
     async fn deploy(&mut self) -> Result<(), Failure> {
-        let begun = Instant::now();
+        let started_at = Instant::now();
         let output = self.output;
         let file = Arc::new(load(&self.folder, Some(DEV))?);
         write_test_users(&self.data, &file.test_users().map_err(mistake)?)?;
@@ -167,7 +170,7 @@ impl Application {
             output.line(&format!("note: {note}"));
         }
         self.left_out = wanted.left_out;
-        let asked = DeployProject {
+        let request = DeployProject {
             project: name.clone(),
             manifest: Some(wanted.manifest),
             values: wanted.values,
@@ -177,7 +180,7 @@ impl Application {
             for_dev: true,
             ..DeployProject::default()
         };
-        let mut submitted = submit(&self.target, asked, files, output).await?;
+        let mut submitted = submit(&self.target, request, files, output).await?;
         if !output.json {
             shown::print(&submitted.plan, output);
         }
@@ -188,7 +191,7 @@ impl Application {
         if let Some(vite) = &mut self.vite {
             vite.serve(&file).await?;
         }
-        self.announce(&name, &submitted, begun)?;
+        self.announce(&name, &submitted, started_at)?;
         for name in swapped {
             prune(&connection.to_machine(&name), String::new(), output).await;
             take_snapshots(&self.target, &name).await;
@@ -214,11 +217,12 @@ impl Application {
         Ok(swapped)
     }
 
-    fn announce(&self, name: &str, submitted: &Submitted, begun: Instant) -> Result<(), Failure> {
-        let seconds = begun.elapsed().as_secs_f64();
+    fn announce(&self, name: &str, submitted: &Submitted, started_at: Instant) -> Result<(), Failure> {
+        let seconds = started_at.elapsed().as_secs_f64();
         if self.output.json {
             let mut event = shown::to_json(submitted);
-            (event["event"], event["seconds"]) = ("deployed".into(), seconds.into());
+            event["event"] = "deployed".into();
+            event["seconds"] = seconds.into();
             return self.output.json(&event);
         }
         let place = shown::urls(submitted).first().map(|url| format!(" at {url}")).unwrap_or_default();

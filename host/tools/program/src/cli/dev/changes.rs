@@ -17,27 +17,37 @@ use crate::cli::many::some_of;
 
 /// Interval at which the sources are checked for changes.
 const LOOK_INTERVAL: Duration = Duration::from_millis(100);
-/// Time without a change after which the sources count as completely written. Editors and checkouts write many files in a row.
+/// Time without a change after which the sources count as completely written. Editors and checkouts write many files in
+/// a row.
 const SETTLE_TIME: Duration = Duration::from_millis(100);
-/// A file that gets another content during this many builds of the page in a row is their output. Fewer may be an author's edits.
+/// A file whose content changes during this many builds of the page in a row counts as an output of the build. Fewer
+/// changes may be edits that the author has made during the builds.
 const REWRITES_MAX: u32 = 3;
 /// The folder in which the hosts share what they compile, in that of their data.
 pub const COMPILED: &str = "compiled";
 
-/// A file, or the sources in a folder.
+/// Polls a file, or the sources in a folder, for changes.
 pub struct Changes {
     place: PathBuf,
-    /// The hosts' data folder, which may be inside the project.
+    /// The hosts' data folder, which may be inside the project, and is not watched.
     data: PathBuf,
-    /// What builds read, also outside of the folder, relative to it.
+    /// The further files and folders that builds read, relative to `place`. They may be outside of it.
     included: Vec<PathBuf>,
     /// When the last change was reported, and so the last build began.
     reported: SystemTime,
-    /// The files that the page's last build may have written: their digests, and during how many builds in a row they have changed.
-    rewritten: BTreeMap<PathBuf, (String, u32)>,
+    /// The files that have changed during the page's last build, which may have written them.
+    rewritten: BTreeMap<PathBuf, Rewrite>,
+    /// The state of the sources against which the next change is detected.
     seen: Sources,
-    /// What was seen before the last change.
+    /// The value of `seen` before the last change.
     earlier: Sources,
+}
+
+/// A file that has changed during a build of the page.
+struct Rewrite {
+    digest: String,
+    /// The number of builds in a row during which it has changed.
+    builds: u32,
 }
 
 impl Changes {
@@ -54,13 +64,15 @@ impl Changes {
         }
     }
 
-    /// After a build: watches the files and folders that it has read, and passes over the lock files that it has written.
+    /// Updates what is watched after a build, which has `read` these files and folders. The lock files that the build
+    /// has written do not count as changes.
     pub fn follow(&mut self, read: &[PathBuf], has_failed: bool) {
         if !self.place.is_dir() {
             return;
         }
         let before = self.look();
-        // A build cannot list a source that is missing, but waits for its return.
+        // A failed build may not have listed all its inputs, and no build lists a file that is missing. Those stay
+        // watched.
         self.included.retain(|path| has_failed || !self.place.join(path).exists());
         self.included.extend(read.iter().map(|path| relative(&self.place, path)));
         if has_failed {
@@ -69,6 +81,7 @@ impl Changes {
         self.included.sort();
         self.included.dedup();
         let now = self.look();
+        // A file that has only just become watched is no change, unless it was modified after the build began.
         for file in now.changed_since(&before) {
             if now.modified(&file).is_none_or(|time| time < self.reported) {
                 self.seen.accept(&file, &now);
@@ -79,7 +92,9 @@ impl Changes {
         }
     }
 
-    /// Passes over what the page's build, which `ran` at that time, has written outside of the `generated` folders.
+    /// Keeps the outputs of the page's build, which `ran` during that time, from starting another build. A file that
+    /// has changed meanwhile counts as an output if its content is as after the build before, or if it has changed
+    /// during [`REWRITES_MAX`] builds in a row. The `generated` folders are ignored anyway.
     pub fn skip_outputs(&mut self, ran: &Range<SystemTime>, generated: &[PathBuf], output: Output) {
         let now = self.look();
         let earlier = std::mem::take(&mut self.rewritten);
@@ -89,7 +104,7 @@ impl Changes {
                 continue;
             }
             let digest = digest_of(&fs::read(self.place.join(&file)).unwrap_or_default());
-            let (old, times) = earlier.get(&file).map_or(("", 1), |(old, times)| (old.as_str(), times + 1));
+            let (old, times) = earlier.get(&file).map_or(("", 1), |old| (old.digest.as_str(), old.builds + 1));
             if old == digest || times >= REWRITES_MAX {
                 self.seen.accept(&file, &now);
             }
@@ -99,7 +114,7 @@ impl Changes {
                     file.display()
                 ));
             }
-            self.rewritten.insert(file, (digest, times));
+            self.rewritten.insert(file, Rewrite { digest, builds: times });
         }
     }
 
@@ -114,7 +129,8 @@ impl Changes {
         now
     }
 
-    /// Waits until a file outside of the `generated` folders has changed and no more changes follow. Reports and returns the paths.
+    /// Waits until a file outside of the `generated` folders has changed and no more changes follow. Reports and
+    /// returns the paths.
     pub async fn next(&mut self, generated: &[PathBuf], output: Output) -> Vec<PathBuf> {
         loop {
             tokio::time::sleep(LOOK_INTERVAL).await;
@@ -144,7 +160,8 @@ impl Changes {
     }
 }
 
-/// Removes the modules that the hosts have shared, of which each has its own copy by now. Their functions stay.
+/// Removes the compiled modules that the hosts have shared, because each host has its own copy by now. Subfolders,
+/// which have the cache of compiled functions, stay.
 pub fn forget_compiled(data: &Path) {
     fs::read_dir(data.join(COMPILED))
         .into_iter()

@@ -1,4 +1,5 @@
-//! Prints the log lines and the failed calls of all machines of `telegraft dev`. Owns that what every replica has is shown once.
+//! Prints the log lines and the failed calls of all machines of `telegraft dev`. Every replica runs an entry and
+//! reports its lines, but each line is shown once.
 
 use std::{
     collections::{HashSet, VecDeque},
@@ -29,28 +30,52 @@ const TIMEOUT: Duration = Duration::from_secs(1);
 /// Number of items that are remembered as shown: more than a host keeps.
 const SHOWN_MAX: usize = 20_000;
 
-/// What the copies of an entry's item have in common: the group, the index, and a line's position. A failure comes last.
-type Key = (u64, u64, u32);
+/// Identifies an item of a log entry, of which every replica has a copy.
+#[derive(Clone, Copy, PartialEq, Eq, Hash)]
+struct ItemKey {
+    group: u64,
+    index: u64,
+    /// The position of a line among those of its entry. `u32::MAX` for the entry's failure.
+    position: u32,
+}
+
+/// The place of an item in the output. Items are sorted by these fields, in this order.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct ItemOrder {
+    group: u64,
+    index: u64,
+    /// Whether only one host has the item, as with those of a read. They come after the entry whose state was read.
+    is_of_one_host: bool,
+    /// The position among the items of an entry, where its failure comes last. For an item of one host, its time.
+    rank: u64,
+}
+
+/// The items of one round of questions.
+struct NewItems {
+    items: Vec<JournalItem>,
+    /// Whether a host has further items.
+    has_more: bool,
+}
 
 /// Follows the journals of all hosts.
 pub struct Journal {
     hosts: Vec<(Connection, Option<JournalCursor>)>,
-    shown: HashSet<Key>,
+    shown: HashSet<ItemKey>,
     /// The same keys, the oldest first.
-    order: VecDeque<Key>,
+    order: VecDeque<ItemKey>,
     /// What a printed command needs to reach this cluster.
     host_flag: String,
     output: Output,
 }
 
 impl Journal {
-    /// Begins after what the hosts have now: when they start, they apply entries of earlier runs again.
+    /// Skips the items that the hosts have now, because a starting host applies entries of earlier runs again.
     pub async fn begin(addresses: &[String], host_flag: String, output: Output) -> Self {
         let target = Target { hosts: Vec::new(), timeout: Timeout(Some(TIMEOUT)), machine: String::new() };
         let hosts = addresses.iter().filter_map(|address| Some((Connection::lasting(address, &target).ok()?, None)));
         let mut journal =
             Self { hosts: hosts.collect(), shown: HashSet::new(), order: VecDeque::new(), host_flag, output };
-        while journal.fetch().await.1 {}
+        while journal.fetch().await.has_more {}
         journal
     }
 
@@ -65,7 +90,7 @@ impl Journal {
 
     /// Prints one page of each host. Returns whether a host has more.
     pub async fn print_new(&mut self) -> bool {
-        let (items, has_more) = self.fetch().await;
+        let NewItems { items, has_more } = self.fetch().await;
         for JournalItem { machine, item, .. } in items {
             let (json, text) = match &item {
                 Some(Item::Line(line)) => (line_json(&machine, line), self.line_text(&machine, line)),
@@ -77,9 +102,9 @@ impl Journal {
         has_more
     }
 
-    /// The items that no host has returned before, and whether a host has more. One that does not answer is passed over: it
-    /// may have been killed on purpose.
-    async fn fetch(&mut self) -> (Vec<JournalItem>, bool) {
+    /// Fetches a page from each host, and returns the items that are new, in order. A host that does not answer is
+    /// ignored, because it may have been killed on purpose.
+    async fn fetch(&mut self) -> NewItems {
         let pages = join_all(self.hosts.iter_mut().map(|(connection, cursor)| async move {
             let request = connection.request(GetJournal { cursor: *cursor, ..GetJournal::default() });
             let page = monitor(connection).journal(request).await.ok()?.into_inner();
@@ -90,23 +115,25 @@ impl Journal {
         let mut has_more = false;
         let mut lost = 0;
         for page in pages.await.into_iter().flatten() {
-            (has_more, lost) = (has_more || page.more, lost.max(page.lost));
+            has_more |= page.more;
+            lost = lost.max(page.lost);
             items.extend(page.items);
         }
         if lost > 0 && !self.output.json {
             stderr_line(format_args!("warning: up to {} lines and failures came too fast to be shown", grouped(lost)));
         }
-        // Each host says for itself which calls were slow.
+        // Lines that a host writes itself, such as those about slow calls, would appear once for each host.
         items.retain(|item| !matches!(&item.item, Some(Item::Line(line)) if line.source() == Source::Host));
-        items.sort_by_key(place);
-        items.retain(|item| match place(item) {
-            (group, index, false, position) => self.is_new((group, index, u32::try_from(position).unwrap_or(u32::MAX))),
-            _ => true,
+        items.sort_by_key(order_of);
+        items.retain(|item| {
+            let ItemOrder { group, index, is_of_one_host, rank } = order_of(item);
+            is_of_one_host || self.is_new(ItemKey { group, index, position: u32::try_from(rank).unwrap_or(u32::MAX) })
         });
-        (items, has_more)
+        NewItems { items, has_more }
     }
 
-    fn is_new(&mut self, key: Key) -> bool {
+    /// Records that an item is shown. Returns false if it was shown before.
+    fn is_new(&mut self, key: ItemKey) -> bool {
         if !self.shown.insert(key) {
             return false;
         }
@@ -140,33 +167,37 @@ impl Journal {
         let why = marked_lines(&for_machine(&outcome.message, machine));
         let command = self.command(machine, call).map(|command| format!("\n  see: {command}")).unwrap_or_default();
         let text = format!("{}: {code}: {why}{command}", one_line(&call.method));
-        self.text((machine, call.index, call.is_read), ("FAILED", true), &text)
+        self.level_column("FAILED", true).and(&item_text(machine, call.index, call.is_read, &text))
     }
 
     fn line_text(&self, machine: &str, line: &LogLine) -> Shown {
-        let level = (&*line.level.to_uppercase(), matches!(&*line.level, "warn" | "error"));
-        self.text((machine, line.index, line.source() == Source::Read), level, &marked_lines(&line.text))
+        let level = self.level_column(&line.level.to_uppercase(), matches!(&*line.level, "warn" | "error"));
+        level.and(&item_text(machine, line.index, line.source() == Source::Read, &marked_lines(&line.text)))
     }
 
-    fn text(&self, (machine, index, is_read): (&str, u64, bool), (level, is_bad): (&str, bool), text: &str) -> Shown {
+    /// The first column of an item, which is red on a terminal if it `is_bad`.
+    fn level_column(&self, level: &str, is_bad: bool) -> Shown {
         let level = format!("{level:<6}");
-        let level = if is_bad { self.output.verdict(&level, false) } else { Shown::new(level) };
-        let place = if is_read { "read at" } else { "index" };
-        let machine = if machine.is_empty() { "(dropped)" } else { machine };
-        level.and(&Shown::new(format_args!(" {machine}  {place} {index}  {text}")))
+        if is_bad { self.output.verdict(&level, false) } else { Shown::new(level) }
     }
 }
 
-/// The order of items: by group and index, a read after the entry whose state it has read. Then an entry's items by their
-/// position, and those of reads and of its calls, which only one host has, by their time.
-fn place(JournalItem { group, item, .. }: &JournalItem) -> (u64, u64, bool, u64) {
+/// What follows the level of an item: where it is from, and its text.
+fn item_text(machine: &str, index: u64, is_read: bool, text: &str) -> Shown {
+    let place = if is_read { "read at" } else { "index" };
+    let machine = if machine.is_empty() { "(dropped)" } else { machine };
+    Shown::new(format_args!(" {machine}  {place} {index}  {text}"))
+}
+
+fn order_of(JournalItem { group, item, .. }: &JournalItem) -> ItemOrder {
+    let of_entry = |index, rank| ItemOrder { group: *group, index, is_of_one_host: false, rank };
+    let of_one_host = |index, rank| ItemOrder { group: *group, index, is_of_one_host: true, rank };
     match item {
-        Some(Item::Line(line)) if line.source() != Source::Command => (*group, line.index, true, line.time_us),
-        Some(Item::Line(line)) => (*group, line.index, false, line.position.into()),
-        Some(Item::Failure(call)) => {
-            (*group, call.index, call.is_read, if call.is_read { call.time_us } else { u64::MAX })
-        }
-        None => (*group, 0, true, 0),
+        Some(Item::Line(line)) if line.source() == Source::Command => of_entry(line.index, line.position.into()),
+        Some(Item::Line(line)) => of_one_host(line.index, line.time_us),
+        Some(Item::Failure(call)) if call.is_read => of_one_host(call.index, call.time_us),
+        Some(Item::Failure(call)) => of_entry(call.index, u64::MAX),
+        None => of_one_host(0, 0),
     }
 }
 

@@ -42,7 +42,8 @@ use self::{
     origins::Origins,
     vite::Vite,
     watch::{
-        SharedTools, Source, Watcher, active, ensure_active, is_worth_watching, wait_for_engine, wait_until_active,
+        SharedTools, Source, WatchOptions, Watcher, active, ensure_active, is_worth_watching, wait_for_engine,
+        wait_until_active,
     },
 };
 use super::project::file::{is_application, load, mistake};
@@ -86,8 +87,8 @@ pub struct DevArgs {
     /// every machine that runs a module of its name; data is kept
     #[arg(long, requires = "module")]
     watch: bool,
-    /// Folder of an application, which is deployed at the start and after each change [default: the present folder, if its
-    /// telegraft.toml describes more than a module]
+    /// Folder of an application, which is deployed at the start and after each change [default: the present folder, if
+    /// its telegraft.toml describes more than a module]
     #[arg(long, value_name = "DIR", conflicts_with = "source")]
     project: Option<PathBuf>,
     /// Do not ask before a machine loses its data because one of its migrations was edited
@@ -124,17 +125,20 @@ impl DevArgs {
 
     /// The application to deploy, if there is one.
     fn project(&self) -> Result<Option<ProjectFile>, Failure> {
-        let here = || {
-            Some(PathBuf::from("."))
-                .filter(|here| self.module.is_none() && self.example.is_none() && is_application(here))
+        let current_folder = Path::new(".");
+        let has_module = self.module.is_some() || self.example.is_some();
+        let folder = match &self.project {
+            Some(folder) => folder.as_path(),
+            None if !has_module && is_application(current_folder) => current_folder,
+            None => return Ok(None),
         };
-        self.project.clone().or_else(here).map(|place| load(&place, Some(DEV))).transpose()
+        load(folder, Some(DEV)).map(Some)
     }
 }
 
 /// Runs the cluster until a signal arrives.
 pub async fn run(args: &DevArgs, timeout: Timeout, output: Output) -> Result<(), Failure> {
-    // Before the build, which leaves time to stop.
+    // This comes before the build, so that the user has time to stop the command after a warning.
     variables::announce(output);
     // Install the handlers before the first child starts, so that a signal always stops all of them.
     let mut stop = StopSignals::new()?;
@@ -142,12 +146,12 @@ pub async fn run(args: &DevArgs, timeout: Timeout, output: Output) -> Result<(),
     let ports = args.ports();
     let project = args.project()?;
     let addresses: Vec<String> = ports.iter().map(|ports| format!("127.0.0.1:{}", ports.client)).collect();
-    let watched = source.clone().filter(|_| args.watch);
+    let watched = if args.watch { source.clone() } else { None };
     let tools = SharedTools::default();
     let target = Target { hosts: addresses.clone(), timeout, machine: String::new() };
-    let flags = (args.activate_reuse, args.start_over);
+    let options = WatchOptions { reuse: args.activate_reuse, starts_over: args.start_over };
     let mut watcher =
-        watched.map(|from| Watcher::new((from, tools.clone()), &args.data, target.clone(), flags, output));
+        watched.map(|from| Watcher::new(from, tools.clone(), &args.data, target.clone(), options, output));
     let mut application = project.as_ref().map(|file| args.application(file, target, output));
     let module = match &source {
         Some(source) => tokio::select! {
@@ -157,6 +161,7 @@ pub async fn run(args: &DevArgs, timeout: Timeout, output: Output) -> Result<(),
         None => args.example.map(|example| Bytes::from_static(example.bytes())),
     };
     let bytes_before = bytes_in(&args.data);
+    // Without a watcher nothing is built again, so this ends the tools.
     drop(tools);
     let mut cluster = start(args, &ports, project.as_ref())?;
 
@@ -179,8 +184,9 @@ pub async fn run(args: &DevArgs, timeout: Timeout, output: Output) -> Result<(),
             }
         }
         let module = active(&connection).await?;
-        let asked = (args, project.as_ref());
-        print_introduction(&cluster, asked, bytes_before, leader, module.as_ref(), &connection, output).await?;
+        let introduction =
+            Introduction { args, project: project.as_ref(), bytes_before, leader, module: module.as_ref() };
+        print_introduction(&cluster, introduction, &connection, output).await?;
         let swap = async {
             match (&mut watcher, &mut application) {
                 (Some(watcher), _) => watcher.run(running).await,
@@ -219,8 +225,13 @@ fn start(args: &DevArgs, ports: &[Ports], project: Option<&ProjectFile>) -> Resu
     let data = absolute(&args.data);
     write_test_users(&data, &project.map(ProjectFile::test_users).transpose().map_err(mistake)?.unwrap_or_default())?;
     changes::forget_compiled(&data);
-    let compiled = Some(data.join(changes::COMPILED)).filter(|_| telegraft_wasm::folder_of_tests().is_none());
-    cluster.compiled = compiled.filter(|folder| fs::create_dir_all(folder).is_ok());
+    // Tests have their own folder of compiled modules, which all their hosts share.
+    if telegraft_wasm::folder_of_tests().is_none() {
+        let compiled = data.join(changes::COMPILED);
+        if fs::create_dir_all(&compiled).is_ok() {
+            cluster.compiled = Some(compiled);
+        }
+    }
     cluster.domains = project.map(ProjectFile::domains).unwrap_or_default();
     if args.tls {
         cluster.use_tls(&data.join("certs"))?;
@@ -235,7 +246,7 @@ async fn connect_to_leader(
     timeout: Timeout,
 ) -> Result<(u64, Connection), Failure> {
     cluster.wait_for_leader(LEADER_LIMIT).await?;
-    // That may change the leader.
+    // A change of the engine may change the leader, so the leader is determined again afterwards.
     wait_for_engine(addresses).await;
     let leader = cluster.wait_for_leader(LEADER_LIMIT).await?;
     let address = cluster.hosts.iter().find(|host| host.id == leader).map(|host| host.client()).unwrap_or_default();
@@ -270,14 +281,22 @@ fn absolute(path: &Path) -> PathBuf {
     std::path::absolute(path).unwrap_or_else(|_| path.to_owned())
 }
 
-/// Prints the hosts with their addresses, and commands to try. `bytes_before` is the size of the data that earlier runs
-/// left.
+/// What `dev` tells about itself when its cluster runs.
+struct Introduction<'a> {
+    args: &'a DevArgs,
+    project: Option<&'a ProjectFile>,
+    /// The size of the data that earlier runs have left.
+    bytes_before: u64,
+    /// The id of the host that leads `main`.
+    leader: u64,
+    /// The active module of `main`.
+    module: Option<&'a ModuleInfo>,
+}
+
+/// Prints the hosts with their addresses, and commands to try.
 async fn print_introduction(
     cluster: &LocalCluster,
-    (args, project): (&DevArgs, Option<&ProjectFile>),
-    bytes_before: u64,
-    leader: u64,
-    module: Option<&ModuleInfo>,
+    Introduction { args, project, bytes_before, leader, module }: Introduction<'_>,
     connection: &Connection,
     output: Output,
 ) -> Result<(), Failure> {
@@ -333,7 +352,9 @@ async fn print_introduction(
     for line in suggestions(cluster, module.is_some(), project.is_some(), connection).await {
         output.line(&format!("  {line}"));
     }
-    if let Some(module) = args.module.as_deref().filter(|_| args.watch) {
+    if args.watch
+        && let Some(module) = &args.module
+    {
         output.line(&format!("\nwatching {}: the module is swapped when it changes, data is kept", module.display()));
     }
     if let Some(project) = project {
@@ -349,7 +370,8 @@ fn token_file(cluster: &LocalCluster) -> Option<&Path> {
     access.required.then_some(&access.admin_token_file)
 }
 
-/// What a command needs at its end to reach the cluster; empty if it does so by default.
+/// The flag `--host` with which a command reaches this cluster, with a space before it. Empty if a command reaches the
+/// cluster by default.
 fn host_flag(cluster: &LocalCluster) -> String {
     let first = cluster.hosts.first().map(|host| host.client()).unwrap_or_default();
     // The variable may name another cluster.
@@ -357,6 +379,7 @@ fn host_flag(cluster: &LocalCluster) -> String {
     if is_default { String::new() } else { format!(" --host {first}") }
 }
 
+/// The commands that the introduction suggests, after those that set up a shell for this cluster.
 async fn suggestions(
     cluster: &LocalCluster,
     has_module: bool,
@@ -394,13 +417,14 @@ async fn suggestions(
     lines
 }
 
-/// Reports hosts that die, and web pages that they refuse. Returns when none is left.
+/// Reports hosts that die, and web pages that the hosts refuse. Fails when no host is left.
 async fn watch(cluster: &mut LocalCluster, output: Output) -> Result<(), Failure> {
     let mut origins = Origins::of(cluster);
     loop {
         tokio::time::sleep(WATCH_INTERVAL).await;
-        for warning in origins.warnings().into_iter().filter(|_| !output.json) {
-            stderr_line(warning);
+        let warnings = origins.warnings();
+        if !output.json {
+            warnings.into_iter().for_each(stderr_line);
         }
         for death in cluster.deaths() {
             if output.json {

@@ -1,4 +1,5 @@
-//! Tells of the web pages that the hosts of `telegraft dev` refuse. A browser shows a page no reason, so only the hosts' logs have it.
+//! Warns of the web pages whose origins the hosts of `telegraft dev` refuse. A browser does not tell a page why its
+//! call has failed, so only the hosts' logs have the reason.
 
 use std::{
     collections::BTreeSet,
@@ -41,7 +42,8 @@ impl Origins {
     }
 }
 
-/// The origin in a line of a host's log that reports a refused web page. This reads text, because only the log tells of it.
+/// The origin in a line of a host's log that reports a refused web page. This reads text, because only the log tells of
+/// it.
 fn refused_origin_from_log_line(line: &str) -> Option<&str> {
     let (_, fields) = line.split_once(REFUSED_ORIGIN)?;
     fields.split('"').find(|part| part.contains("://"))

@@ -38,12 +38,13 @@ pub async fn run(project: &Path, command: &str, output: Output) {
     }
 }
 
+/// Runs the check. Returns whether it has passed, and what it has printed.
 async fn outcome(project: &Path, command: &str) -> std::io::Result<(bool, String)> {
     let mut command = Command::from(shell(project, command));
     let child = command.process_group(0).stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn()?;
     let mut group = Group(child.id().and_then(|id| i32::try_from(id).ok()).map(Pid::from_raw));
     let ended = child.wait_with_output().await?;
-    // Another process may get the id now.
+    // The group must not be killed any more, because another process may get its id now.
     group.0.take();
     Ok((ended.status.success(), String::from_utf8_lossy(&[ended.stdout, ended.stderr].concat()).into_owned()))
 }

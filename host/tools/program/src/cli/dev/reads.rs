@@ -15,19 +15,22 @@ const IMPLIED: [&str; 6] = ["ts", "tsx", "js", "jsx", "css", "json"];
 /// The files and folders of the last build. All but `watched` are relative to the project.
 #[derive(Default)]
 pub struct Reads {
-    /// What is watched beside the project's folder.
+    /// The files and folders that are watched in addition to the project's folder.
     pub watched: Vec<PathBuf>,
     /// The folders that builds write.
     pub generated: Vec<PathBuf>,
+    /// The files and folders that the build has read.
     read: Vec<PathBuf>,
-    /// The project's folder, if all tools have listed their sources.
+    /// The project's folder, if `read` is complete because all tools have listed their sources. With `None`, any file
+    /// of the project may be a source.
     listed_in: Option<PathBuf>,
     /// The folder of a page that Vite serves.
     served: Option<PathBuf>,
 }
 
 impl Reads {
-    /// Those of a project that was just built. With `has_vite`, its page was not.
+    /// The inputs of a project that was just built. With `has_vite`, Vite serves the page, which was therefore not
+    /// built.
     pub fn of(file: &ProjectFile, has_vite: bool) -> Self {
         let project = &file.folder;
         let modules = file.machines.values().filter_map(|one| Some(project.join(one.module.as_ref()?.get_ref())));
@@ -35,12 +38,15 @@ impl Reads {
         let built: Vec<PathBuf> = watched.iter().map(|at| at.canonicalize().unwrap_or_else(|_| at.clone())).collect();
         let mut read: Vec<PathBuf> = watched.iter().filter(|module| !module.is_dir()).cloned().collect();
         for module in &built {
-            // A called module that is built too tells of its own sources.
+            // A module may read the folder of another module that it calls. If that one is built too, it lists its own
+            // sources.
             read.extend(read_by(module).into_iter().filter(|path| path == module || !built.contains(path)));
         }
         let page = file.page.as_ref().map(toml::Spanned::get_ref);
-        let served = page.and_then(|page| page.vite.as_ref()).filter(|_| has_vite).map(|root| project.join(root));
-        if let Some(page) = page.filter(|_| !has_vite) {
+        let mut served = None;
+        if has_vite {
+            served = page.and_then(|page| page.vite.as_ref()).map(|root| project.join(root));
+        } else if let Some(page) = page {
             match &page.build {
                 Some(command) => {
                     let possible = read_by_command(project, command, &page.folder);
@@ -51,21 +57,25 @@ impl Reads {
             }
         }
         watched.extend(read.iter().chain(&served).cloned());
-        let apart = |path: PathBuf| Some(relative(project, &path)).filter(|path| !has_project(path));
+        // A folder that contains the whole project cannot be ignored.
+        let unless_it_has_project = |path: PathBuf| Some(relative(project, &path)).filter(|path| !has_project(path));
         Self {
             watched,
-            generated: generated(file).map(|folder| project.join(folder)).filter_map(apart).collect(),
-            served: served.and_then(apart),
+            generated: generated(file).map(|folder| project.join(folder)).filter_map(unless_it_has_project).collect(),
+            served: served.and_then(unless_it_has_project),
             ..Self::with(project, &read)
         }
     }
 
-    /// Those of a build that has read these files and folders. A tool without a list names the folder of its manifest.
+    /// The inputs of a build that has read these files and folders. A tool that cannot list its sources is represented
+    /// by the folder of its manifest.
     pub fn with(project: &Path, read: &[PathBuf]) -> Self {
-        // Other languages can import any file of the project.
-        let is_closed = |manifest: Manifest| matches!(manifest.language, Language::Python | Language::Rust);
-        let is_listed =
-            |path: &PathBuf| !path.join(MANIFEST_FILE).exists() || Manifest::load(path).is_ok_and(is_closed);
+        // Such a folder is a complete list only for Python and Rust. The other languages can import any file of the
+        // project.
+        let reads_only_own_folder = |manifest: Manifest| matches!(manifest.language, Language::Python | Language::Rust);
+        let is_listed = |path: &PathBuf| {
+            !path.join(MANIFEST_FILE).exists() || Manifest::load(path).is_ok_and(reads_only_own_folder)
+        };
         Self {
             watched: read.to_vec(),
             read: read.iter().map(|path| relative(project, path)).collect(),
@@ -74,7 +84,8 @@ impl Reads {
         }
     }
 
-    /// Whether the last build has read this file, or the next one may.
+    /// Whether a change of this file may change the result of a build: the last build has read it, or the next one may.
+    /// `is_new` says that the file did not exist before the change.
     pub fn may_have(&self, file: &Path, is_new: bool) -> bool {
         if self.read.iter().any(|place| file.starts_with(place)) {
             return true;
@@ -83,18 +94,20 @@ impl Reads {
             return false;
         }
         let name = file.file_name().unwrap_or_default().to_string_lossy();
-        let is_apart = file.extension().is_some_and(|ending| ending == "md") || name.contains(".test.");
+        let is_doc_or_test = file.extension().is_some_and(|ending| ending == "md") || name.contains(".test.");
         // A pattern or a tool may find a new file, and a.ts hides a.js or a/index.ts from an import.
         let is_like_source = self.read.iter().any(|source| source.extension() == file.extension())
             || file.extension().is_some_and(|ending| IMPLIED.iter().any(|implied| ending == *implied));
         let is_setting = Sources::is_lock(file) || SETTINGS.iter().any(|setting| file == Path::new(setting));
-        // The lists have only the targets of links.
-        let is_unknown = self.listed_in.as_ref().is_none_or(|project| project.join(file).is_symlink());
-        !is_apart && (is_setting || is_unknown || (is_new && is_like_source))
+        // The tools list the target of a symbolic link, not the link itself.
+        let may_be_unlisted = self.listed_in.as_ref().is_none_or(|project| project.join(file).is_symlink());
+        !is_doc_or_test && (is_setting || may_be_unlisted || (is_new && is_like_source))
     }
 }
 
-/// Where a change outside of the project may mend a failed build, whose lists are incomplete: beside its sources, and what they import.
+/// The places outside of the project where a change may repair a failed build. Such a build has not listed all its
+/// inputs, so these are guessed: the folders of the sources that it has `read`, and the relative paths that these
+/// import.
 pub fn remedies(project: &Path, read: &[PathBuf]) -> Vec<PathBuf> {
     let mut places = Vec::new();
     for file in read.iter().filter(|path| path.is_file()) {
@@ -114,7 +127,8 @@ pub fn remedies(project: &Path, read: &[PathBuf]) -> Vec<PathBuf> {
     places.filter(|place| place.starts_with("..") && !has_project(place)).collect()
 }
 
-/// A shell command may read all of the project, the paths outside of it that it names, and the package that it writes into.
+/// A shell command may read all of the project, the paths outside of it that it names, and the package that it writes
+/// into.
 fn read_by_command(project: &Path, command: &str, out: &Path) -> Vec<PathBuf> {
     let words = command.split(|letter: char| letter.is_whitespace() || "\"'=;&|()<>*".contains(letter));
     let named = words.filter(|word| word.starts_with("../")).map(|word| project.join(word));
@@ -128,7 +142,8 @@ fn has_project(path: &Path) -> bool {
     path.components().all(|part| part == Component::ParentDir)
 }
 
-/// The way from a project's folder to a path, which need not exist. A link to a file stays one, since it may get another target.
+/// The path from a project's folder to `path`, which need not exist. Symbolic links to folders are resolved. A link to
+/// a file is not, because it may get another target.
 pub fn relative(project: &Path, path: &Path) -> PathBuf {
     let real = |path: &Path| {
         let mut folders = path.ancestors().filter(|above| above.is_dir());

@@ -22,7 +22,8 @@ use tonic::Code;
 
 use crate::cli::many::some_of;
 
-/// The name of an empty machine until it replaces another. `main` cannot be dropped.
+/// The name of an empty machine until it replaces another. Machines are replaced instead of dropped and created again,
+/// because `main` cannot be dropped.
 const EMPTY: &str = "starting-over";
 const TIMEOUT: Duration = Duration::from_secs(30);
 const PAUSE: Duration = Duration::from_millis(100);
@@ -39,7 +40,8 @@ pub fn edited_in(failure: &Failure) -> Vec<String> {
     failure.details.edited.clone().unwrap_or_default()
 }
 
-/// Tells people why `--start-over` is about to delete data, if a failure leads to that. Returns whether it did; the failure is then no error.
+/// If a failure is about an edited migration, says that `--start-over` is about to delete data. Returns whether it has
+/// printed that, in which case the caller does not report the failure as an error. Prints nothing with `--json`.
 pub fn announces(failure: &Failure, output: Output) -> bool {
     let names = edited_in(failure);
     if output.json || names.is_empty() {
@@ -50,7 +52,8 @@ pub fn announces(failure: &Failure, output: Output) -> bool {
     true
 }
 
-/// Offers to start machines over, and returns when that is accepted: at once with `--start-over`, and never if there are none.
+/// Offers to start the machines `names` over, and returns when the user accepts. With `always`, returns at once. Never
+/// returns if there are no such machines, or if the user cannot be asked.
 pub async fn accepted(names: &[String], always: bool, output: Output) {
     if always && !names.is_empty() {
         return;
@@ -59,6 +62,7 @@ pub async fn accepted(names: &[String], always: bool, output: Output) {
         let offer = format!("To start {} over without the data,", some_of(names.iter().map(String::as_str)));
         if io::stdin().is_terminal() {
             let mut typed = TYPED.lock().await;
+            // What was typed before the question is no answer to it.
             while typed.try_recv().is_ok() {}
             stderr_line(format_args!("{offer} type y and Enter. Or undo the edit."));
             while let Some(line) = typed.recv().await {
@@ -78,24 +82,29 @@ pub async fn run(target: &Target, names: &[String], output: Output) -> Result<()
     let connection: Connection = target.connect().await?;
     let operation = Operation::repeatable("starting over");
     let all = machines::confirmed_list(&connection).await?;
-    let mut is_there = all.iter().any(|machine| machine.name == EMPTY);
+    // An earlier attempt may have left an empty machine, which then serves for the first replacement.
+    let mut has_leftover = all.iter().any(|machine| machine.name == EMPTY);
     for machine in all.into_iter().filter(|machine| names.contains(&machine.name)) {
-        if !std::mem::take(&mut is_there) {
-            let replicas =
-                if machine.replicas == 0 { if target.hosts.len() < 3 { 1 } else { 3 } } else { machine.replicas };
+        if !std::mem::take(&mut has_leftover) {
+            // `main` is on all hosts, and has no number of replicas.
+            let replicas = match machine.replicas {
+                0 if target.hosts.len() < 3 => 1,
+                0 => 3,
+                replicas => replicas,
+            };
             let create =
                 CreateMachine { name: EMPTY.to_owned(), replicas, own_module: true, ..CreateMachine::default() };
             operation.run(connection.machines().create(connection.request_within(create, TIMEOUT))).await?;
         }
         let rename = RenameMachine { name: EMPTY.to_owned(), to: machine.name, replace: true, force: false };
-        let begun = Instant::now();
+        let started_at = Instant::now();
         while let Err(failure) =
             operation.run(connection.machines().rename(connection.request_within(rename.clone(), TIMEOUT))).await
         {
             // A machine replaces another only once most of its replicas have begun.
             let may_retry =
                 failure.has_code(Code::Unavailable) && failure.details.applied == Some(WriteEffect::NotApplied);
-            if !may_retry || begun.elapsed() > TIMEOUT {
+            if !may_retry || started_at.elapsed() > TIMEOUT {
                 return Err(failure);
             }
             tokio::time::sleep(PAUSE).await;

@@ -1,5 +1,5 @@
-//! Tells which configuration the hosts of `dev` take from the shell, which may be set up for another cluster. Owns that no
-//! value is shown, because it could be secret.
+//! Tells which configuration the hosts of `dev` take from the environment, because the shell may be set up for another
+//! cluster. Only the names of the variables are shown, since a value could be secret.
 
 use serde_json::json;
 use telegraft_cli_base::{local::shared_variables, output::Output, streams::stderr_line};
@@ -53,7 +53,7 @@ mod tests {
 
     #[test]
     fn a_backup_location_gets_a_warning_without_its_value() {
-        let said = warning(&taken(&[(BACKUPS, "s3://live/backups")])).unwrap();
-        assert!(said.contains(BACKUPS) && !said.contains("s3://"), "{said}");
+        let text = warning(&taken(&[(BACKUPS, "s3://live/backups")])).unwrap();
+        assert!(text.contains(BACKUPS) && !text.contains("s3://"), "{text}");
     }
 }

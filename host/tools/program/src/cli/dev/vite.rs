@@ -1,4 +1,5 @@
-//! Keeps Vite's server running for the page of `telegraft dev`. It ends with its input, and so also if this process is killed.
+//! Keeps Vite's server running for the page of `telegraft dev`. The server ends when its standard input is closed, and
+//! so also if this process is killed.
 
 use std::{
     fs,
@@ -27,8 +28,16 @@ const STOP_GRACE: Duration = Duration::from_secs(5);
 pub struct Vite {
     host_port: u16,
     data: PathBuf,
-    /// The process, with the settings and the `package.json` that it was started with.
-    running: Option<(Child, [String; 2])>,
+    running: Option<(Child, ServerConfig)>,
+}
+
+/// What the server was started with. A change of either part needs a restart.
+#[derive(PartialEq)]
+struct ServerConfig {
+    /// The argument of `vite.mjs`, in JSON.
+    settings: String,
+    /// The content of the project's `package.json`.
+    package: String,
 }
 
 fn root_of(file: &ProjectFile) -> Option<&Path> {
@@ -36,7 +45,8 @@ fn root_of(file: &ProjectFile) -> Option<&Path> {
 }
 
 impl Vite {
-    /// One in front of the host with this client port. `data` is the absolute path of the hosts' folder.
+    /// A server in front of the host with this client port. It is not started yet. `data` is the absolute path of the
+    /// hosts' folder.
     pub fn new(host_port: u16, data: PathBuf) -> Self {
         Self { host_port, data, running: None }
     }
@@ -58,18 +68,20 @@ impl Vite {
             "root": root_of(file), "port": self.port_for(file), "hostPort": self.host_port, "routes": routes,
             "domains": file.domains(),
         });
-        let wanted = [settings.to_string(), fs::read_to_string(file.folder.join("package.json")).unwrap_or_default()];
+        let package = fs::read_to_string(file.folder.join("package.json")).unwrap_or_default();
+        let wanted = ServerConfig { settings: settings.to_string(), package };
         if !self.has_ended() && self.running.as_ref().is_some_and(|(_, started)| *started == wanted) {
             return Ok(());
         }
-        // Waiting closes its input. The next one needs its port.
+        // `wait` closes the server's standard input, which ends it. It must be gone before the next one can have its
+        // port.
         if let Some((mut child, _)) = self.running.take()
             && timeout(STOP_GRACE, child.wait()).await.is_err()
         {
             drop(child.kill().await);
         }
         if root_of(file).is_some() {
-            self.running = Some((self.start(&file.folder, &wanted[0]).await?, wanted));
+            self.running = Some((self.start(&file.folder, &wanted.settings).await?, wanted));
         }
         Ok(())
     }
@@ -85,7 +97,7 @@ impl Vite {
         if let Some(mut printed) = child.stdout.take().map(BufReader::new)
             && matches!(timeout(START_LIMIT, printed.read_until(1, &mut Vec::new())).await, Ok(Ok(1..)))
         {
-            // A plugin's own processes may write there too.
+            // Further output is discarded, so that the pipe never fills. The processes of a plugin may write there too.
             tokio::spawn(async move { tokio::io::copy(&mut printed, &mut tokio::io::sink()).await });
             return Ok(child);
         }

@@ -1,6 +1,6 @@
 //! The module of `telegraft dev`: a component's file, or a project that is built. With `--watch`, its files are polled
-//! while the cluster runs, and the module is replaced when they change: in `main`, and then in every other machine and template
-//! with a module of its name.
+//! while the cluster runs, and the module is replaced when they change: in `main`, and then in every other machine and
+//! template with a module of its name.
 //!
 //! A failure, such as sources that do not compile or a refusal by the cluster, is reported, and the active module
 //! stays. The next change starts another attempt.
@@ -135,16 +135,17 @@ pub async fn prune(connection: &Connection, name: String, output: Output) {
     }
 }
 
-/// Has each host take a snapshot of a machine whose module was just swapped, so that later entries can be explained without
-/// compiling older modules. Otherwise a host soon takes one by itself, to get rid of the removed modules, and gives up all
-/// entries before that. Nothing else depends on it, so a failure is ignored.
+/// Has each host take a snapshot of a machine whose module was just swapped, so that later entries can be explained
+/// without compiling older modules. Without this, a host would soon take a snapshot by itself to get rid of the removed
+/// modules, and the entries before that one could no longer be explained. Nothing else depends on the snapshots, so
+/// failures are ignored.
 pub async fn take_snapshots(target: &Target, machine: &str) {
     let take = async |host: &String| {
         let connection = Connection::to(host, target.timeout).await.ok()?;
         let machine = machine.to_owned();
         let sql = "SELECT 1".to_owned();
         let consistency = Consistency::Linearizable.into();
-        // After this read the host has applied the removal.
+        // After this linearizable read, the host has applied the removal of the older modules.
         let read = SelectRows { machine: machine.clone(), sql, consistency, ..SelectRows::default() };
         connection.machines().select(connection.request(read)).await.ok()?;
         connection.machines().snapshot(connection.request(TakeSnapshot { machine })).await.ok()
@@ -152,25 +153,26 @@ pub async fn take_snapshots(target: &Target, machine: &str) {
     join_all(target.hosts.iter().map(take)).await;
 }
 
-/// Waits until no host's machine `main` is moving to another engine, as after the first start of a new version on older data.
+/// Waits until no host's machine `main` is moving to another engine, as after the first start of a new version on older
+/// data.
 pub async fn wait_for_engine(hosts: &[String]) {
-    let begin = Instant::now();
+    let started_at = Instant::now();
     for host in hosts {
         let Ok(connection) = Connection::to(host, Timeout(Some(ANSWER_LIMIT))).await else { continue };
-        // A host may start its replica again on the way, and lists none meanwhile.
-        let moves = |status: HostStatus| status.machines.first().is_none_or(|main| main.changes_engine);
-        while begin.elapsed() < SWITCH_LIMIT && connection.status(false).await.is_ok_and(moves) {
+        // A host may restart its replica during the change, and lists no machine meanwhile.
+        let is_changing_engine = |status: HostStatus| status.machines.first().is_none_or(|main| main.changes_engine);
+        while started_at.elapsed() < SWITCH_LIMIT && connection.status(false).await.is_ok_and(is_changing_engine) {
             tokio::time::sleep(ASK_INTERVAL).await;
         }
     }
 }
 
-/// Waits until all reachable hosts have switched a machine to the module, so that the next call uses it on any host. Gives
-/// up after [`SWITCH_LIMIT`]; `telegraft status` shows which hosts are behind.
+/// Waits until all reachable hosts have switched a machine to the module, so that the next call uses it on any host.
+/// Gives up after [`SWITCH_LIMIT`]; `telegraft status` shows which hosts are behind.
 pub async fn wait_until_active(hosts: &[String], machine: &str, digest: &str) {
-    let begin = Instant::now();
+    let started_at = Instant::now();
     for host in hosts {
-        while begin.elapsed() < SWITCH_LIMIT {
+        while started_at.elapsed() < SWITCH_LIMIT {
             // Skip a host that cannot be reached: it may have been killed on purpose.
             let Ok(connection) = Connection::to(host, Timeout(Some(ANSWER_LIMIT))).await else { break };
             let connection = Connection { machine: machine.to_owned(), ..connection };
@@ -191,6 +193,23 @@ pub async fn active(connection: &Connection) -> Result<Option<ModuleInfo>, Failu
     Ok(list(connection).await?.into_iter().find(|module| module.active))
 }
 
+/// How a [`Watcher`] activates modules.
+#[derive(Clone, Copy)]
+pub struct WatchOptions {
+    /// Whether one guest instance serves many entries.
+    pub reuse: bool,
+    /// Whether machines lose their data without a question after a migration was edited.
+    pub starts_over: bool,
+}
+
+/// The module that `main` runs after a build.
+struct SwapResult {
+    module: ModuleInfo,
+    bytes: Bytes,
+    /// Whether it differs from the module that was active before.
+    is_new: bool,
+}
+
 /// Watches a source, and replaces the module when it changes.
 pub struct Watcher {
     source: Source,
@@ -209,10 +228,11 @@ pub struct Watcher {
 impl Watcher {
     /// Watches a source. `data` is the hosts' folder.
     pub fn new(
-        (source, tools): (Source, SharedTools),
+        source: Source,
+        tools: SharedTools,
         data: &Path,
         target: Target,
-        (reuse, starts_over): (bool, bool),
+        WatchOptions { reuse, starts_over }: WatchOptions,
         output: Output,
     ) -> Self {
         Self {
@@ -229,6 +249,7 @@ impl Watcher {
 
     /// Watches the source forever. `running` is the module that `main` got at the start, with its bytes.
     pub async fn run(&mut self, mut running: Option<(ModuleInfo, Bytes)>) {
+        // The machines that have started over, and so have no module until the next swap succeeds.
         let mut emptied = Vec::new();
         loop {
             let has_failed = running.is_none();
@@ -249,11 +270,11 @@ impl Watcher {
                 },
                 () = self.until_outdated(&reads, has_failed) => {}
             }
-            let begin = Instant::now();
+            let started_at = Instant::now();
             match self.swap().await {
-                Ok((module, bytes, is_new)) => {
+                Ok(SwapResult { module, bytes, is_new }) => {
                     if is_new {
-                        self.report_swap(&module, begin.elapsed());
+                        self.report_swap(&module, started_at.elapsed());
                         take_snapshots(&self.target, "").await;
                     } else {
                         self.report_unchanged();
@@ -276,16 +297,17 @@ impl Watcher {
         }
     }
 
-    /// Activates a module in `main`, unless one of its migrations was edited after it ran there.
+    /// Activates a module in `main`. If one of its migrations was edited after it ran there, fails instead, and records
+    /// all machines that run a module of the same name in `self.edited`.
     pub async fn activate(&mut self, connection: &Connection, bytes: &Bytes) -> Result<ModuleInfo, Failure> {
-        if let Some(own) = active(connection).await?.filter(|own| own.digest != digest_of(bytes)) {
-            // If the module is refused, its activation says why.
+        if let Some(running) = active(connection).await?.filter(|running| running.digest != digest_of(bytes)) {
+            // A failed dry run is ignored: if the module is refused, its activation says why.
             let tried = dry_runs::Module::new(bytes.clone(), self.reuse).try_on(connection).await;
             if let Some(edited) = tried.ok().as_ref().and_then(telegraft_deploy::edited) {
                 for machine in machines::all(connection, "").await? {
                     let has_it = active(&connection.to_machine(&machine.name))
                         .await?
-                        .is_some_and(|other| other.name == own.name);
+                        .is_some_and(|other| other.name == running.name);
                     self.edited.extend(has_it.then_some(machine.name));
                 }
                 let mut failure = Failure::refused(edited);
@@ -296,23 +318,23 @@ impl Watcher {
         ensure_active(connection, bytes.clone(), self.reuse, self.output).await
     }
 
-    /// Builds the module, and activates it in `main`. Also returns its bytes, and whether it is another one than before.
-    async fn swap(&mut self) -> Result<(ModuleInfo, Bytes, bool), Failure> {
+    /// Builds the module, and activates it in `main`.
+    async fn swap(&mut self) -> Result<SwapResult, Failure> {
         let bytes = self.source.bytes(&self.tools, self.output).await?;
         let connection = self.target.connect().await?;
         let before = active(&connection).await?;
         let now = self.activate(&connection, &bytes).await?;
         wait_until_active(&self.target.hosts, "", &now.digest).await;
         let is_new = before.is_none_or(|before| before.digest != now.digest);
-        Ok((now, bytes, is_new))
+        Ok(SwapResult { module: now, bytes, is_new })
     }
 
-    /// Activates the module of `main` in the machines that run another one of its name, and in those that were `emptied`. One
-    /// that refuses it keeps its own.
+    /// Activates the module of `main` in the machines that run another module of the same name, and in those that were
+    /// `emptied`. A machine that refuses the module keeps its own.
     async fn update_others(&self, module: &ModuleInfo, bytes: &Bytes, emptied: &[String]) {
         let listed = async {
             let connection = self.target.connect().await?;
-            // These first, so that no machine is created with the older module meanwhile.
+            // The templates come first, so that no machine is created with the older module meanwhile.
             let templates = self.update_templates(&connection, module, bytes).await?;
             Ok((machines::all(&connection, "").await?, templates, connection))
         };
@@ -346,7 +368,8 @@ impl Watcher {
         ));
     }
 
-    /// Updates the machine of a connection, if it runs another module of this name. Returns whether it did.
+    /// Activates the module in the machine of a connection, if that machine `is_empty` or runs another module of the
+    /// same name. Returns whether it did.
     async fn update(
         &self,
         connection: &Connection,
@@ -355,7 +378,9 @@ impl Watcher {
         is_empty: bool,
     ) -> Result<bool, Failure> {
         let is_older = is_empty
-            || active(connection).await?.is_some_and(|own| own.name == module.name && own.digest != module.digest);
+            || active(connection)
+                .await?
+                .is_some_and(|running| running.name == module.name && running.digest != module.digest);
         if is_older {
             ensure_active(connection, bytes.clone(), self.reuse, self.output).await?;
             wait_until_active(&self.target.hosts, &connection.machine, &module.digest).await;
@@ -374,7 +399,9 @@ impl Watcher {
         let all = connection.templates().list(connection.request(ListTemplates {})).await;
         let mut all = all.map_err(|status| Failure::of_read("listing the templates", &status))?.into_inner().templates;
         all.retain(|template| {
-            template.module.as_ref().is_some_and(|own| own.name == module.name && own.digest != module.digest)
+            template.module.as_ref().is_some_and(|module_of_template| {
+                module_of_template.name == module.name && module_of_template.digest != module.digest
+            })
         });
         for Template { machines, .. } in &all {
             let module = upload(&connection.to_machine(machines), bytes.clone(), false).await?.digest;

@@ -1,4 +1,5 @@
-//! What people and programs are told about a SQLite file: its problems with what helps against them, or what was imported.
+//! What people and programs are told about a SQLite file: its problems with what helps against them, or what was
+//! imported.
 
 use std::{collections::BTreeSet, env, error::Error, path::Path};
 

@@ -1,4 +1,4 @@
-//! `telegraft import`: tells what kind of file it has been given.
+//! `telegraft import`: finds out whether it has been given a SQLite file or rows, and runs the import for that kind.
 
 mod findings;
 mod rows;
@@ -47,31 +47,38 @@ pub struct ImportArgs {
 ///
 /// Says what is wrong with the file, or returns the cluster's refusal.
 pub async fn run(target: &Target, args: &ImportArgs, output: Output) -> Result<(), Failure> {
-    let mut of_file = args.sqlite.clone();
-    let mut of_rows = args.rows.clone();
-    (of_file.allow_orphans, of_rows.allow_orphans) = (args.allow_orphans, args.allow_orphans);
     let name = input::name(&args.file);
-    match is_sqlite(&args.file)? {
-        true if args.rows.are_given() => Err(Failure::usage(format!(
-            "{name} is a SQLite file, which becomes a machine as a whole: leave out the options for CSV and JSON Lines"
-        ))),
-        true => sqlite::run(target, &args.file, &of_file, args.dry_run, output).await,
-        false if args.sqlite.are_given() => Err(Failure::usage(format!(
-            "{name} is not a SQLite file, so its rows are added to a table: leave out the options for a SQLite file"
-        ))),
-        false => rows::run(target, &args.file, &of_rows, args.dry_run, output).await,
+    if is_sqlite(&args.file)? {
+        if args.rows.are_given() {
+            return Err(Failure::usage(format!(
+                "{name} is a SQLite file, which becomes a machine as a whole: leave out the options for CSV and JSON Lines"
+            )));
+        }
+        let mut sqlite_args = args.sqlite.clone();
+        sqlite_args.allow_orphans = args.allow_orphans;
+        sqlite::run(target, &args.file, &sqlite_args, args.dry_run, output).await
+    } else {
+        if args.sqlite.are_given() {
+            return Err(Failure::usage(format!(
+                "{name} is not a SQLite file, so its rows are added to a table: leave out the options for a SQLite file"
+            )));
+        }
+        let mut rows_args = args.rows.clone();
+        rows_args.allow_orphans = args.allow_orphans;
+        rows::run(target, &args.file, &rows_args, args.dry_run, output).await
     }
 }
 
-/// Whether a file is a SQLite database. One that only its name calls so is refused, like a backup or a dump. A pipe is none:
-/// SQLite must seek.
+/// Whether a file is a SQLite database; otherwise it is read as rows. Fails for a file that is clearly neither: an
+/// archive, a compressed file, a SQL dump, or a file that only has the name of a database. A pipe never counts as a
+/// database, because SQLite must seek.
 fn is_sqlite(file: &Path) -> Result<bool, Failure> {
     if files::is_stream(file) {
         return Ok(false);
     }
     let content = Content::of(file).map_err(|error| files::not_read(file, &error))?;
     let name = input::name(file);
-    let is_named = |usual: &str| file.extension().is_some_and(|own| own.eq_ignore_ascii_case(usual));
+    let has_extension = |extension: &str| file.extension().is_some_and(|actual| actual.eq_ignore_ascii_case(extension));
     let mistake = match content {
         Content::Sqlite => return Ok(true),
         Content::Archive => {
@@ -80,13 +87,13 @@ fn is_sqlite(file: &Path) -> Result<bool, Failure> {
         Content::Other if is_compressed(file) => {
             "is compressed\n  what to do: unpack it first. Rows may also come through a pipe, with - as the file and --table"
         }
-        Content::Empty if SQLITE_EXTENSIONS.into_iter().any(is_named) => {
+        Content::Empty if SQLITE_EXTENSIONS.into_iter().any(has_extension) => {
             "does not begin like a SQLite file: it is empty"
         }
-        Content::Other if SQLITE_EXTENSIONS.into_iter().any(is_named) => {
+        Content::Other if SQLITE_EXTENSIONS.into_iter().any(has_extension) => {
             "does not begin like a SQLite file: it may be encrypted, compressed or damaged"
         }
-        Content::Other if is_named("sql") => {
+        Content::Other if has_extension("sql") => {
             "is named like a dump of SQL statements\n  what to do: make a SQLite file of it with `sqlite3 app.db < FILE`, and import that"
         }
         Content::Empty | Content::Other => return Ok(false),

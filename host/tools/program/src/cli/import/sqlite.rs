@@ -1,4 +1,5 @@
-//! Creates a machine from a SQLite file. The machine is built on this computer and sent like a backup, so a failure leaves none.
+//! Creates a machine from a SQLite file. The machine is built on this computer and sent like a backup, so a failure
+//! leaves none.
 
 use std::{
     fs::{File, Permissions},
@@ -76,7 +77,7 @@ pub struct SqliteArgs {
 }
 
 impl SqliteArgs {
-    /// Whether any of these options is given. The others require one of those below.
+    /// Whether any of these options is given. The options that are not checked here each require one that is.
     pub fn are_given(&self) -> bool {
         let has_list = !self.leave_out.is_empty() || !self.limit.is_empty();
         self.module.is_some() || self.replicas.is_some() || self.replace || has_list
@@ -99,7 +100,8 @@ pub async fn run(target: &Target, file: &Path, args: &SqliteArgs, is_dry: bool, 
         connected => Some(connected?),
     };
     let limits = limits(connection.as_ref(), &args.limit).await?;
-    let connection = connection.filter(|_| !is_dry);
+    // A dry run needs the cluster only for its default limits.
+    let connection = if is_dry { None } else { connection };
     let replaces = match &connection {
         Some(connection) => must_replace(connection, name, args).await?,
         None => false,
@@ -109,7 +111,7 @@ pub async fn run(target: &Target, file: &Path, args: &SqliteArgs, is_dry: bool, 
     let folder = folder.map_err(|error| findings::not_written(&error))?;
     let import = async {
         let saved = connection.as_ref().map(|_| folder.path().join("machine.tar"));
-        let report = build(file, (name, limits), args.clone(), (folder.path(), saved.as_deref())).await?;
+        let report = build(file, name, limits, args.clone(), folder.path(), saved.as_deref()).await?;
         findings::check(file, &report)?;
         let created = match connection.as_ref().zip(saved) {
             Some((connection, saved)) => Some(create(connection, &saved, name, args.replicas, replaces).await?),
@@ -119,15 +121,15 @@ pub async fn run(target: &Target, file: &Path, args: &SqliteArgs, is_dry: bool, 
     };
     tokio::select! {
         imported = import => imported,
-        // So that the temporary copies of the data are removed.
+        // The signal is handled so that the temporary copies of the data are removed.
         () = signals.wait() => {
             Err(Failure::refused("interrupted: `telegraft machine list` shows whether the machine was created"))
         }
     }
 }
 
-/// The limits of the new machine: the cluster's defaults, and those that were asked for.
-async fn limits(connection: Option<&Connection>, asked: &[Setting]) -> Result<Limits, Failure> {
+/// The limits of the new machine: the cluster's defaults, changed by those of `--limit`. Fails if one is out of range.
+async fn limits(connection: Option<&Connection>, settings: &[Setting]) -> Result<Limits, Failure> {
     let mut wanted = v1::Limits::default();
     if let Some(connection) = connection {
         match connection.machines().default_limits(connection.request(GetDefaultLimits {})).await {
@@ -140,7 +142,7 @@ async fn limits(connection: Option<&Connection>, asked: &[Setting]) -> Result<Li
             Err(status) => return Err(Failure::of_read("getting the default limits", &status)),
         }
     }
-    asked.iter().for_each(|setting| setting.put(&mut wanted));
+    settings.iter().for_each(|setting| setting.put(&mut wanted));
     let v1::Limits {
         fuel,
         memory_bytes,
@@ -163,6 +165,7 @@ async fn limits(connection: Option<&Connection>, asked: &[Setting]) -> Result<Li
         database_bytes,
         module_bytes,
     };
+    // A limit of 0 is not set. Any other must be the same after it has been brought into its range.
     let [given, possible] = [wanted, wanted.effective()].map(|limits| internal::Limits::from(limits).named());
     match given.into_iter().zip(possible).find(|((_, given), (_, possible))| ![0, *possible].contains(given)) {
         Some(((name, given), (_, bound))) => {
@@ -172,7 +175,8 @@ async fn limits(connection: Option<&Connection>, asked: &[Setting]) -> Result<Li
     }
 }
 
-/// Whether a machine has the name already. Fails then, unless it is to be replaced. The copy may take long, so this comes first.
+/// Whether the import replaces an existing machine. Fails if one exists and `--replace` is not given or not confirmed.
+/// This is checked first, because the copy may take long.
 async fn must_replace(connection: &Connection, name: &str, args: &SqliteArgs) -> Result<bool, Failure> {
     let exists = match lifecycle::find(connection, name).await {
         Ok(found) => found.is_some(),
@@ -195,12 +199,15 @@ async fn must_replace(connection: &Connection, name: &str, args: &SqliteArgs) ->
     Ok(exists)
 }
 
-/// Copies the file into a machine in `folder`, and writes its backup to `saved`.
+/// Copies the file into a machine `name` in `folder`, and writes that machine's backup to `saved`. Without `saved`, as
+/// in a dry run, the file is only checked.
 async fn build(
     file: &Path,
-    (name, limits): (&str, Limits),
+    name: &str,
+    limits: Limits,
     args: SqliteArgs,
-    (folder, saved): (&Path, Option<&Path>),
+    folder: &Path,
+    saved: Option<&Path>,
 ) -> Result<ImportReport, Failure> {
     let module = args.module.as_deref().map(lifecycle::checked).transpose()?;
     let backup = saved.map(File::create).transpose().map_err(|error| findings::not_written(&error))?;
@@ -235,8 +242,8 @@ async fn build(
     copied.map_err(|error| findings::not_written(&error))?.map_err(|error| findings::failure(file, &error))
 }
 
-/// Sends the backup. Unlike a restored machine, this one has no original whose calls it could repeat, so it is released at once,
-/// unless the whole cluster is a copy.
+/// Creates the machine from the backup in `saved`. A restored machine is held, because it could repeat the calls of its
+/// original. This one has no original, so it is released at once, unless the whole cluster may be a copy.
 async fn create(
     connection: &Connection,
     saved: &Path,

@@ -82,9 +82,10 @@ pub async fn run(target: &Target, args: &AlarmsArgs, output: Output) -> Result<(
     }
 }
 
-/// Counts the alarms of one of many machines. The text tells only what needs an operator.
-async fn totals(own: Connection) -> Result<Done, Failure> {
-    let AlarmList { index, count, parked, held, .. } = list(&own, 1, false).await?;
+/// Counts the alarms of one of many machines. The text has a number only for parked alarms, so that all machines which
+/// need no operator are reported together.
+async fn totals(connection: Connection) -> Result<Done, Failure> {
+    let AlarmList { index, count, parked, held, .. } = list(&connection, 1, false).await?;
     let text = match parked {
         0 if count == 0 => "no alarms".to_owned(),
         0 => "has alarms, and none is parked".to_owned(),
@@ -117,10 +118,14 @@ async fn list(connection: &Connection, limit: u32, only_parked: bool) -> Result<
 
 async fn change(target: &Target, which: &Which, cancel: bool, output: Output) -> Result<(), Failure> {
     let is_one = !many::is_prefix(&target.machine);
-    many::run_or_one(target, "changing alarms", output, async |own| change_in(own, which, cancel, is_one).await).await
+    many::run_or_one(target, "changing alarms", output, async |connection| {
+        change_in(connection, which, cancel, is_one).await
+    })
+    .await
 }
 
-/// Changes the alarms of one machine. Among many machines, one may well lack the alarm that is named.
+/// Cancels or retries the alarms of one machine. `is_one` says that the command is about this machine alone. Only then
+/// is a missing alarm a failure, because among many machines some may well lack it.
 async fn change_in(connection: Connection, which: &Which, cancel: bool, is_one: bool) -> Result<Done, Failure> {
     let name = which.name.clone().unwrap_or_default();
     let mut changed = 0;
@@ -136,6 +141,7 @@ async fn change_in(connection: Connection, which: &Which, cancel: bool, is_one: 
             reply => reply?,
         };
         changed += reply.changed;
+        // One request changes at most a page of alarms.
         if reply.changed < u64::from(PAGE) {
             break reply.index;
         }

@@ -1,7 +1,7 @@
 //! `telegraft machine backfills`: shows how far the backfills of one machine or of many are.
 //!
-//! Hosts know nothing of backfills. The modules' libraries keep their progress in a table, and take each step in an alarm
-//! (guest/rust/src/backfills.rs), so this reads both.
+//! Hosts know nothing of backfills. The modules' libraries keep their progress in a table, and take each step in an
+//! alarm (guest/rust/src/backfills.rs), so this reads both.
 
 use comfy_table::Cell;
 use serde_json::{Value, json};
@@ -22,21 +22,23 @@ use crate::cli::{
 
 const ALARM: &str = "telegraft/backfill";
 const PROGRESS: &str = "SELECT name, phase, rows_done, rows_total FROM telegraft_backfills ORDER BY position";
-/// The mark's name, then the key of the first row of the next step.
+/// Returns one row: the word `from`, followed by the key of the first row of the next step.
 const NEXT_KEY: &str = "SELECT * FROM telegraft_backfill_keys WHERE mark = 'from'";
 /// Number of alarms that one call lists.
 const PAGE: u32 = 1_000;
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum State {
-    /// An earlier one is not done.
+    /// An earlier backfill of the same migration is not done.
     Waiting,
     Counting,
     Running,
     Done,
     /// Its last step has failed, and is tried again.
     Failing,
+    /// Its alarm has failed too often, and fires again only when an operator retries it.
     Parked,
+    /// Its alarm waits for the machine's release.
     Held,
     /// Its alarm is gone.
     Stopped,
@@ -84,6 +86,7 @@ struct Backfill {
 }
 
 impl Backfill {
+    /// Parses a row of [`PROGRESS`]. `None` if it does not have the expected form.
     fn of(row: &[SqlValue]) -> Option<Self> {
         use sql_value::Value::{Integer, Text};
         let values: Vec<_> = row.iter().map(|value| value.value.as_ref()).collect::<Option<_>>()?;
@@ -111,7 +114,7 @@ impl Backfill {
 
     fn rows(&self) -> String {
         let Some(total) = self.rows_total else { return String::new() };
-        // Clients add and remove rows meanwhile.
+        // Clients add and remove rows meanwhile, so more rows may be done than were counted. Only the end is 100%.
         let share = (self.rows_done.saturating_mul(100) / total.max(1)).min(99);
         let percent = if self.state == State::Done { 100 } else { share };
         format!("{} of {} ({percent}%)", grouped(self.rows_done), grouped(total))
@@ -162,7 +165,8 @@ async fn look(connection: Connection) -> Result<Vec<Backfill>, Failure> {
         return Ok(before);
     }
     let (alarm, is_held) = find_alarm(&connection).await?;
-    // The last step removes both the alarm and the table.
+    // The last step removes both the alarm and the table. So a missing alarm may only mean that the backfills have
+    // ended since the table was read, which a second read shows.
     let mut backfills = if alarm.is_some() { before } else { progress(&connection).await? };
     if let Some(current) = backfills.iter_mut().find(|backfill| backfill.state != State::Done) {
         current.state = match &alarm {
@@ -202,7 +206,8 @@ fn is_invalid(status: &tonic::Status) -> bool {
     Refusal::from_status(status).is_some_and(|refusal| refusal.cause == Cause::StatementInvalid)
 }
 
-/// The alarm of the next step, and whether the machine's alarms are held. Unless it is parked, it is among the earliest.
+/// The alarm of the next step, and whether the machine's alarms are held. The parked alarms are searched first: they
+/// are few, and an alarm that is not parked is among the earliest of the whole list.
 async fn find_alarm(connection: &Connection) -> Result<(Option<Alarm>, bool), Failure> {
     for only_parked in [true, false] {
         let mut next = Some(String::new());

@@ -55,21 +55,23 @@ pub async fn run(target: &Target, args: &EventsArgs, output: Output) -> Result<(
         add_tables: args.add_table.clone(),
         remove_tables: args.remove_table.clone(),
     };
-    let changed = async |own: Connection| {
-        let machine = own.machine.clone();
+    let apply = async |connection: Connection| {
+        let machine = connection.machine.clone();
         if change == ConfigureEvents::default() {
-            let reply = own.events().settings(own.request(GetEventSettings { machine })).await;
+            let reply = connection.events().settings(connection.request(GetEventSettings { machine })).await;
             return Ok(reply
                 .map_err(|status| Failure::of_read("getting the settings of events", &status))?
                 .into_inner());
         }
-        let request = own.request(ConfigureEvents { machine, ..change.clone() });
-        let operation = Operation::within(&own.machine, "changing the settings of events", "machine events");
-        operation.run(own.events().configure(request)).await
+        let request = connection.request(ConfigureEvents { machine, ..change.clone() });
+        let operation = Operation::within(&connection.machine, "changing the settings of events", "machine events");
+        operation.run(connection.events().configure(request)).await
     };
     let is_one = !many::is_prefix(&target.machine);
-    let told = async |own| changed(own).await.map(|settings| Done::new(as_text(&settings, is_one), as_json(&settings)));
-    many::run_or_one(target, "the settings of events", output, told).await
+    let apply_and_describe = async |connection| {
+        apply(connection).await.map(|settings| Done::new(as_text(&settings, is_one), as_json(&settings)))
+    };
+    many::run_or_one(target, "the settings of events", output, apply_and_describe).await
 }
 
 fn as_json(settings: &EventSettings) -> Value {
@@ -80,7 +82,8 @@ fn as_json(settings: &EventSettings) -> Value {
     })
 }
 
-/// The settings for people. Which events are kept differs between any two machines, so it is told only of one.
+/// The settings for people. The line about the kept events is included only if the command `is_one` machine's, because
+/// it differs between any two machines, which could then not be reported together.
 fn as_text(settings: &EventSettings, is_one: bool) -> String {
     let EventSettings { events_bytes, events_age_us, tables, bytes_used, oldest, index } = settings;
     let bytes = format_size(*events_bytes);

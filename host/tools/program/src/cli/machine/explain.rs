@@ -1,4 +1,5 @@
-//! `telegraft machine explain`: has a host apply an entry again on a copy, and prints what happened, as text or as JSON.
+//! `telegraft machine explain`: has a host apply an entry again on a copy, and prints what happened, as text or as
+//! JSON.
 
 use std::collections::BTreeSet;
 
@@ -23,7 +24,7 @@ use telegraft_proto::v1::{
 use tonic::{Code, Status};
 
 use crate::cli::{
-    events::{decoded, payload_text, text_or_hex},
+    events::{DecodedPayload, decoded},
     monitor::{each_host::monitor, logs::time_text},
     sql::{REBUILD_TIMEOUT, json_value, printable, shown},
 };
@@ -51,8 +52,8 @@ struct Report {
 
 /// A payload, decoded as far as that is possible.
 struct Payload {
-    /// The name of its form, and its value in that form.
-    decoded: (&'static str, Value),
+    decoded: DecodedPayload,
+    /// False if the host has sent only the beginning.
     is_whole: bool,
 }
 
@@ -65,15 +66,18 @@ pub async fn run(target: &Target, args: &ExplainArgs, output: Output) -> Result<
     let connection = target.connect().await?;
     let request = ExplainEntry { machine: connection.machine.clone(), index: args.index };
     let operation = Operation::repeatable(&format!("rebuilding the state before entry {}", args.index));
-    let told = operation.wait(monitor(&connection).explain(connection.request_within(request, REBUILD_TIMEOUT))).await;
-    let mut told = match told {
+    let explanation =
+        operation.wait(monitor(&connection).explain(connection.request_within(request, REBUILD_TIMEOUT))).await;
+    let mut explanation = match explanation {
         Ok(reply) => reply.into_inner(),
         Err(status) => return Err(refused(&connection, &status).await),
     };
-    let mut entry = told.entry.take().unwrap_or_default();
-    let methods: Vec<_> = Service::decode(&told.service).map(|service| service.methods().collect()).unwrap_or_default();
-    let called = called_methods(&connection, &told.outputs, &methods).await;
-    let mut report = Report { told, outcome: entry.outcome.take().unwrap_or_default(), entry, methods, called };
+    let mut entry = explanation.entry.take().unwrap_or_default();
+    let methods: Vec<_> =
+        Service::decode(&explanation.service).map(|service| service.methods().collect()).unwrap_or_default();
+    let called = called_methods(&connection, &explanation.outputs, &methods).await;
+    let mut report =
+        Report { told: explanation, outcome: entry.outcome.take().unwrap_or_default(), entry, methods, called };
     if output.json {
         return output.json(&report.json());
     }
@@ -82,14 +86,18 @@ pub async fn run(target: &Target, args: &ExplainArgs, output: Output) -> Result<
     Ok(())
 }
 
-/// The machine and the method of an output that calls a machine. An HTTP call has a URL in the second place.
+/// The machine and the method that an output calls. A host sends both in `name`, as `MACHINE METHOD`. `None` for other
+/// outputs, including HTTP calls, whose name has a URL in the second place.
 fn callee(ExplainedOutput { kind, name, .. }: &ExplainedOutput) -> Option<(&str, &str)> {
     name.split_once(' ').filter(|(_, method)| kind == "call" && !method.contains("://"))
 }
 
-/// A module's descriptors leave out the services that it imports, so their receivers are asked. One that refuses is passed over.
-async fn called_methods(connection: &Connection, outputs: &[ExplainedOutput], own: &[Method]) -> Vec<Method> {
-    let unknown = outputs.iter().filter_map(callee).filter(|(_, name)| own.iter().all(|method| method.name != *name));
+/// Fetches the methods that the entry calls in other machines, so that these requests can be decoded. A module's
+/// descriptors leave out the services that it imports, so the receiving machines are asked. One that refuses is left
+/// out.
+async fn called_methods(connection: &Connection, outputs: &[ExplainedOutput], own_methods: &[Method]) -> Vec<Method> {
+    let unknown =
+        outputs.iter().filter_map(callee).filter(|(_, name)| own_methods.iter().all(|method| method.name != *name));
     let ask = async |machine: &str| {
         let address = connection.address.clone();
         let channel = connection.channel.clone();
@@ -102,8 +110,10 @@ async fn called_methods(connection: &Connection, outputs: &[ExplainedOutput], ow
     services.iter().flat_map(Service::methods).collect()
 }
 
-/// The failure for a host's refusal. A host that does not know the method denies it to all but admins. Such a one still shows
-/// its entries, which need the same permission.
+/// The failure for a host's refusal, which may mean that the host's release cannot explain entries.
+///
+/// Such a host answers PERMISSION_DENIED to all but admins, because it does not know which permission the method needs.
+/// It still lists its entries, which need the same permission. So if that succeeds, the permission was not the cause.
 async fn refused(connection: &Connection, status: &Status) -> Failure {
     let entries = GetEntries { machine: connection.machine.clone(), before: 1, limit: 1 };
     let is_older = match status.code() {
@@ -122,19 +132,22 @@ async fn refused(connection: &Connection, status: &Status) -> Failure {
 }
 
 impl Payload {
-    /// A message, if it was decoded, or else its bytes.
+    /// The decoded `message`, or else the `bytes`. A message that was decoded from truncated bytes would be misleading.
     fn new(message: Option<Value>, bytes: &Bytes, is_whole: bool) -> Self {
-        let message = message.filter(|_| is_whole).map(|message| ("message", message));
-        Self { decoded: message.unwrap_or_else(|| text_or_hex(bytes)), is_whole }
+        let decoded = match message {
+            Some(message) if is_whole => DecodedPayload::Message(message),
+            _ => DecodedPayload::from_bytes(bytes),
+        };
+        Self { decoded, is_whole }
     }
 
     fn json(self) -> Value {
-        let (kind, value) = self.decoded;
+        let (kind, value) = self.decoded.into_json_entry();
         json!({ kind: value, "truncated": !self.is_whole })
     }
 
     fn text(&self) -> String {
-        let text = payload_text(self.decoded.0, &self.decoded.1);
+        let text = self.decoded.text();
         let beginning: String = text.chars().take(PAYLOAD_CHARS_MAX).collect();
         match &*beginning {
             "" => "(empty)".to_owned(),
@@ -145,7 +158,7 @@ impl Payload {
     }
 }
 
-/// The parts of both forms.
+/// What the text and the JSON have in common.
 impl Report {
     fn method(&self) -> Option<&Method> {
         self.methods.iter().find(|method| method.name == self.entry.method)
@@ -181,7 +194,7 @@ impl Report {
         }
         let is_event = kind == "event" && is_whole;
         Payload {
-            decoded: if is_event { decoded(&self.methods, name, payload) } else { text_or_hex(payload) },
+            decoded: if is_event { decoded(&self.methods, name, payload) } else { DecodedPayload::from_bytes(payload) },
             is_whole,
         }
     }
@@ -194,13 +207,13 @@ impl Report {
 /// The JSON.
 impl Report {
     fn json(&self) -> Value {
-        let Self { told, entry, outcome, .. } = self;
+        let Self { told: explanation, entry, outcome, .. } = self;
         let session = json!({ "client_id": entry.client_id, "request_id": entry.request_id });
-        let alarm = told.alarm.as_ref().map(|alarm| {
+        let alarm = explanation.alarm.as_ref().map(|alarm| {
             let payload = Payload::new(None, &alarm.payload, true).json();
             json!({ "name": alarm.name, "at": time_text(alarm.at_us), "failures": alarm.failures, "payload": payload })
         });
-        let result = told.result.as_ref().map(|result| {
+        let result = explanation.result.as_ref().map(|result| {
             let [value, payload] = payloads_of(result).map(Payload::json);
             json!({
                 "call": result.id, "handler": result.handler, "value": value, "failures": result.failures,
@@ -211,21 +224,21 @@ impl Report {
         json!({
             "index": entry.index, "kind": entry.kind, "detail": entry.detail,
             "time": (entry.time_us > 0).then(|| time_text(entry.time_us)),
-            "module": told.module.as_ref().map(info_json),
-            "caller": { "principal": entry.principal, "kind": told.caller_kind, "roles": told.roles, "claims": told.claims },
+            "module": explanation.module.as_ref().map(info_json),
+            "caller": { "principal": entry.principal, "kind": explanation.caller_kind, "roles": explanation.roles, "claims": explanation.claims },
             "session": (!entry.client_id.is_empty()).then_some(session),
-            "repeats_index": (told.repeats_index > 0).then_some(told.repeats_index),
+            "repeats_index": (explanation.repeats_index > 0).then_some(explanation.repeats_index),
             "method": entry.method, "request": self.request().map(Payload::json), "alarm": alarm, "result": result,
-            "statements": told.statements.iter().map(statement_json).collect::<Vec<_>>(),
-            "statement_count": told.statement_count,
+            "statements": explanation.statements.iter().map(statement_json).collect::<Vec<_>>(),
+            "statement_count": explanation.statement_count,
             "lines": lines,
-            "outputs": told.outputs.iter().map(|one| self.output_json(one)).collect::<Vec<_>>(),
-            "output_count": told.output_count,
+            "outputs": explanation.outputs.iter().map(|one| self.output_json(one)).collect::<Vec<_>>(),
+            "output_count": explanation.output_count,
             "outcome": {
                 "code": self.code(), "message": outcome.message, "cause": outcome.cause, "reply": self.reply().map(Payload::json),
-                "fuel": outcome.fuel, "sql_steps": told.sql_steps, "time_ns": (outcome.time_ns > 0).then_some(outcome.time_ns),
+                "fuel": outcome.fuel, "sql_steps": explanation.sql_steps, "time_ns": (outcome.time_ns > 0).then_some(outcome.time_ns),
             },
-            "notes": told.notes, "host_id": told.host_id, "oldest_index": told.oldest_index, "newest_index": told.newest_index,
+            "notes": explanation.notes, "host_id": explanation.host_id, "oldest_index": explanation.oldest_index, "newest_index": explanation.newest_index,
         })
     }
 
@@ -267,13 +280,13 @@ fn first_rows(statement: &ExplainedStatement) -> impl Iterator<Item = &[SqlValue
 /// The text.
 impl Report {
     fn print(&self, output: Output) {
-        let Self { told, entry, .. } = self;
+        let Self { told: explanation, entry, .. } = self;
         self.print_head(output);
-        if told.statement_count > 0 {
-            output.line(&format!("\n{}", counted(told.statement_count, "statement")));
+        if explanation.statement_count > 0 {
+            output.line(&format!("\n{}", counted(explanation.statement_count, "statement")));
         }
         let mut next = 1;
-        for statement in &told.statements {
+        for statement in &explanation.statements {
             if statement.number > next {
                 output.line(&format!("  … {} left out", grouped(statement.number - next)));
             }
@@ -286,44 +299,43 @@ impl Report {
         for line in &entry.lines {
             output.line(&format!("  {:<5} {}", line.level.to_uppercase(), marked_lines(&line.text)));
         }
-        if told.output_count > 0 {
+        if explanation.output_count > 0 {
             let undone = if self.outcome.code == 0 { "" } else { ", undone with the entry" };
-            let has_calls = told.outputs.iter().any(|one| one.kind == "call");
+            let has_calls = explanation.outputs.iter().any(|one| one.kind == "call");
             output.line(&format!(
                 "\n{}{undone}",
                 if has_calls { "events, alarms and calls" } else { "events and alarms" }
             ));
         }
-        told.outputs.iter().for_each(|one| output.line(&format!("  {}", self.output_text(one))));
-        if let more @ 1.. = told.output_count.saturating_sub(told.outputs.len() as u64) {
+        explanation.outputs.iter().for_each(|one| output.line(&format!("  {}", self.output_text(one))));
+        if let more @ 1.. = explanation.output_count.saturating_sub(explanation.outputs.len() as u64) {
             output.line(&format!("  … {} left out", grouped(more)));
         }
         self.print_outcome(output);
-        let Explanation { host_id, oldest_index, newest_index, .. } = told;
+        let Explanation { host_id, oldest_index, newest_index, .. } = explanation;
         output.line(&format!(
             "\nThis ran on a copy, and changed nothing. Host {host_id} can explain the entries {oldest_index} to {newest_index}."
         ));
     }
 
     fn print_head(&self, output: Output) {
-        let Self { told, entry, .. } = self;
+        let Self { told: explanation, entry, .. } = self;
         let what = if self.is_write() { &entry.method } else { &entry.detail };
         fact(output, "entry", format!("{}: {} {}", entry.index, entry.kind, one_line(what)).trim_end());
         if entry.time_us > 0 {
             fact(output, "time", &time_text(entry.time_us));
         }
-        if let Some(module) =
-            told.module.as_ref().filter(|_| self.is_write() || told.alarm.is_some() || told.result.is_some())
-        {
+        let has_run_module = self.is_write() || explanation.alarm.is_some() || explanation.result.is_some();
+        if has_run_module && let Some(module) = &explanation.module {
             fact(output, "module", &format!("{} {} ({})", module.name, module.version, short_digest(&module.digest)));
         }
         if self.is_write() || !entry.principal.is_empty() {
             let mut caller = match &*entry.principal {
-                "" => told.caller_kind.clone(),
-                machine if told.caller_kind == "anonymous" => printable(machine).to_string(),
-                name => format!("{} ({})", printable(name), told.caller_kind),
+                "" => explanation.caller_kind.clone(),
+                machine if explanation.caller_kind == "anonymous" => printable(machine).to_string(),
+                name => format!("{} ({})", printable(name), explanation.caller_kind),
             };
-            for (title, names) in [("roles", &told.roles), ("claims", &told.claims)] {
+            for (title, names) in [("roles", &explanation.roles), ("claims", &explanation.claims)] {
                 caller.extend((!names.is_empty()).then(|| format!("; {title}: {}", names.join(", "))));
             }
             fact(output, "caller", &caller);
@@ -334,14 +346,14 @@ impl Report {
         if let Some(request) = self.request() {
             fact(output, "request", &request.text());
         }
-        if let Some(alarm) = &told.alarm {
+        if let Some(alarm) = &explanation.alarm {
             let name = printable(&alarm.name);
             let at = time_text(alarm.at_us);
             let attempt = u64::from(alarm.failures) + 1;
             fact(output, "alarm", &format!("{name}, set for {at}, attempt {attempt}"));
             fact(output, "payload", &Payload::new(None, &alarm.payload, true).text());
         }
-        if let Some(result) = &told.result {
+        if let Some(result) = &explanation.result {
             let [value, payload] = payloads_of(result);
             let attempt = u64::from(result.failures) + 1;
             fact(

@@ -33,11 +33,11 @@ pub struct ListArgs {
 ///
 /// Returns the cluster's refusal.
 pub async fn run(target: &Target, args: &ListArgs, output: Output) -> Result<(), Failure> {
-    let asked = if args.prefix.is_empty() { &target.machine } else { &args.prefix };
-    let is_name = args.prefix.is_empty() && !asked.is_empty() && !Selector(asked).is_prefix();
+    let selector = if args.prefix.is_empty() { &target.machine } else { &args.prefix };
+    let is_exact_name = args.prefix.is_empty() && !selector.is_empty() && !Selector(selector).is_prefix();
     let connection = Connection::to_any(&target.hosts, target.timeout).await?;
-    let mut listed = machines::all(&connection, Selector(asked).prefix().unwrap_or(asked)).await?;
-    listed.retain(|machine| !is_name || machine.name == *asked);
+    let mut listed = machines::all(&connection, Selector(selector).prefix().unwrap_or(selector)).await?;
+    listed.retain(|machine| !is_exact_name || machine.name == *selector);
     let details = details(&connection, &listed).await;
     if output.json {
         let machines: Vec<Value> =

@@ -1,5 +1,6 @@
-//! `telegraft machine`: shows a machine's limits, sets them through the log, and shows its history. `cli::lifecycle` creates,
-//! renames and drops machines, takes their snapshots, and rebuilds their data. `template` is `telegraft template`.
+//! `telegraft machine`: shows a machine's limits, sets them through the log, and shows its history. `cli::lifecycle`
+//! creates, renames and drops machines, takes their snapshots, and rebuilds their data. `template` is
+//! `telegraft template`.
 
 mod alarms;
 mod backfills;
@@ -232,8 +233,8 @@ async fn limits(target: &Target, args: &LimitsArgs, output: Output) -> Result<()
                 "--defaults is about all new machines: leave --machine out. `telegraft template` is about those of a prefix",
             ));
         }
-        let work = async |own: Connection| {
-            let (before, after) = change_limits(&own, args, wanted).await?;
+        let work = async |connection: Connection| {
+            let (before, after) = change_limits(&connection, args, wanted).await?;
             let lines = match &after {
                 Some(after) => changes(&args.set, &before, after, ""),
                 None => LIMITS.iter().map(|limit| limit_line(limit, &before)).collect(),
@@ -366,8 +367,8 @@ fn print_history(entries: &[HistoryEntry], machine: &str, output: Output) -> Res
             _ => entry.what.as_str().into(),
         };
         let older = entries.get(place + 1..).unwrap_or_default();
-        // After a refused rollback the active module does not change. The entry names the module that would have been
-        // active.
+        // A refused rollback leaves the active module as it is, so the row shows that module. The entry itself names
+        // the module that the rollback would have activated, which goes into the detail.
         let refused = entry.what == "rollback-refused";
         let concerned = if refused { active(older) } else { Some(entry).filter(|entry| !entry.digest.is_empty()) };
         let schema = concerned.map(|entry| entry.schema.to_string()).unwrap_or_default();
@@ -392,8 +393,8 @@ fn module(entry: &HistoryEntry) -> String {
     format!("{} {} ({})", entry.name, entry.version, short_digest(&entry.digest))
 }
 
-/// The entry that activated the module that was active at the newest of these entries, which are sorted newest first.
-/// `None` if the entries do not go back that far.
+/// The newest of these entries that has activated a module. They are sorted newest first. `None` if they do not go back
+/// to an activation or a rollback.
 fn active(entries: &[HistoryEntry]) -> Option<&HistoryEntry> {
     entries.iter().find(|entry| matches!(entry.what.as_str(), "activated" | "rolled-back"))
 }
@@ -457,11 +458,11 @@ mod tests {
     #[test]
     fn a_value_above_the_maximum_is_refused_with_both_values() {
         let max = Limits { value_bytes: 1 << 20, rows: 10, ..Limits::default() };
-        let asked = [setting("value_bytes=2MiB").unwrap(), setting("rows=10").unwrap()];
-        let refused = check(&asked, Some(&max)).unwrap_err();
+        let settings = [setting("value_bytes=2MiB").unwrap(), setting("rows=10").unwrap()];
+        let refused = check(&settings, Some(&max)).unwrap_err();
         assert_eq!(refused.message, "value_bytes can be at most 1MiB, but 2MiB was given");
         assert_eq!(refused.kind.exit_code(), 2);
-        assert!(check(&asked[1..], Some(&max)).is_ok());
+        assert!(check(&settings[1..], Some(&max)).is_ok());
     }
 
     #[test]

@@ -37,13 +37,13 @@ pub async fn set(
     output: Output,
 ) -> Result<MachineReplicas, Failure> {
     let connection = connection.to_machine("");
-    let last = Cell::<MachineReplicas>::default();
+    let last_reply = Cell::<MachineReplicas>::default();
     let step = async |continues: bool| {
-        // Asking for the number again would undo a later change.
-        let asked =
+        // Later steps only ask for the progress. Sending the number again would undo another operator's change.
+        let request =
             SetMachineReplicas { machines: machines.to_owned(), replicas: if continues { 0 } else { replicas } };
-        let reply = connection.machines().set_replicas(connection.request(asked)).await?.into_inner();
-        let before = last.replace(reply);
+        let reply = connection.machines().set_replicas(connection.request(request)).await?.into_inner();
+        let before = last_reply.replace(reply);
         if continues && before.voters != reply.voters && before.machines == reply.machines {
             return Err(Status::aborted(
                 "another operator, or a change of hosts, has changed the number of replicas meanwhile",
@@ -51,8 +51,8 @@ pub async fn set(
         }
         Ok((reply.moving > 0).then(|| format!("{} still changing", counted(reply.moving.into(), "machine"))))
     };
-    until_done(&connection, ("changing the number of replicas", "machine list"), step, output).await?;
-    Ok(last.get())
+    until_done(&connection, "changing the number of replicas", "machine list", step, output).await?;
+    Ok(last_reply.get())
 }
 
 /// Runs the command.

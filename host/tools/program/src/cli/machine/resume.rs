@@ -43,9 +43,9 @@ pub struct ResumeArgs {
 pub async fn resume(target: &Target, args: &ResumeArgs, output: Output) -> Result<(), Failure> {
     let machine = name_of(target, args.name.as_ref())?;
     let connection = target.connect().await?;
-    let asked =
+    let message =
         ResumeMachine { machine: machine.to_owned(), skip: args.skip.unwrap_or(0), new_engine: args.new_engine };
-    let request = connection.request_within(asked, TIMEOUT);
+    let request = connection.request_within(message, TIMEOUT);
     let resumed =
         Operation::within(machine, "resuming the machine", "status").run(connection.machines().resume(request)).await?;
     let ResumedMachine { host_id, first_index, last_index } = resumed;

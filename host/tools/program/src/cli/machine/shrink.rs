@@ -1,4 +1,5 @@
-//! `telegraft machine shrink`: has the hosts of a machine give its free pages back to their disks, one host after the other.
+//! `telegraft machine shrink`: has the hosts of a machine give its free pages back to their disks, one host after the
+//! other.
 
 use std::collections::BTreeMap;
 
@@ -77,12 +78,13 @@ impl Places {
     }
 }
 
-/// Shrinks the replicas of the connection's machine; without `places`, only that of its host. One that fails does not stop the
-/// others.
+/// Shrinks the replicas of the connection's machine, one after the other. Without `places`, shrinks only the replica of
+/// the connected host. A host that fails does not stop the others.
 async fn shrink(connection: &Connection, places: Option<&Places>) -> Result<Done, Failure> {
     let mut done = Vec::new();
     let mut failed = Vec::new();
-    // The host explains an unknown name. The only host of a cluster may be known to it by another address.
+    // In two further cases only the connected host is asked. If the machine is unknown, that host's refusal says so.
+    // And the only host of a cluster may list itself under an address that this command cannot reach.
     match places
         .filter(|places| places.addresses.len() > 1)
         .and_then(|all| Some((all, all.hosts.get(&connection.machine)?)))

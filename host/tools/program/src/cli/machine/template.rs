@@ -1,5 +1,5 @@
-//! `telegraft template`: what the machines of a prefix get (docs/operating/templates.md). Owns the order in which the parts of a
-//! change are made: a machine that is created meanwhile finds its settings and limits before its module.
+//! `telegraft template`: what the machines of a prefix get (docs/operating/templates.md). A change sets the settings
+//! and limits before the module, so that a machine which is created meanwhile never runs the new module without them.
 
 use std::time::Duration;
 
@@ -36,8 +36,10 @@ use crate::cli::{
     webhook,
 };
 
-/// Number of machines that are waited for at once, and the default time limit for each. Those of a large prefix take turns.
+/// Number of machines that are waited for at once.
 const AT_ONCE: usize = 32;
+/// Default time limit for each of them. It is long, because the machines of a large prefix get a change one after the
+/// other.
 const WAIT_TIME: Duration = Duration::from_secs(30);
 
 /// `telegraft template`
@@ -140,10 +142,11 @@ pub async fn run(target: &Target, command: &TemplateCommand, output: Output) -> 
         TemplateCommand::List => {
             let mut all = list(&Connection::to_any(&target.hosts, target.timeout).await?).await?;
             let wanted = Selector(&target.machine).stem();
-            let is_wide = is_prefix(&target.machine);
+            let is_for_prefix = is_prefix(&target.machine);
+            // With --machine, this keeps the templates that apply to that machine, or to any machine of that prefix.
             all.retain(|one| {
                 let prefix = Selector(&one.machines).stem();
-                target.machine.is_empty() || wanted.starts_with(prefix) || (is_wide && prefix.starts_with(wanted))
+                target.machine.is_empty() || wanted.starts_with(prefix) || (is_for_prefix && prefix.starts_with(wanted))
             });
             print_list(&all, output)
         }
@@ -152,11 +155,11 @@ pub async fn run(target: &Target, command: &TemplateCommand, output: Output) -> 
             let request = connection.request(DropTemplate { machines: machines.clone() });
             let operation = Operation::new("dropping the template", "template list");
             let dropped = operation.run(connection.templates().drop(request)).await?;
-            let told = format!(
+            let message = format!(
                 "the template of {machines} is dropped. Its {} stay as they are, and so do the prefix's settings and webhooks",
                 counted(dropped.machine_count.into(), "machine")
             );
-            Done::new(told, to_json(&dropped)).print(output)
+            Done::new(message, to_json(&dropped)).print(output)
         }
     }
 }
@@ -187,7 +190,7 @@ impl SetArgs {
         })
     }
 
-    /// Refuses a quota that would have no effect, or one that the user may not expect.
+    /// Refuses `--quota` if writes would not create machines, or if the machines that they create would have no module.
     async fn check_quota(&self, connection: &Connection, machines: &str) -> Result<(), Failure> {
         if self.quota.is_none() || (self.create_on_write && self.module.is_some()) {
             return Ok(());
@@ -208,20 +211,21 @@ impl SetArgs {
 async fn set(target: &Target, args: &SetArgs, output: Output) -> Result<(), Failure> {
     let wanted = args.module.as_deref().map(Wanted::new).transpose()?;
     let (machines, connection) = args.prefix.connect(target).await?;
-    let mut asked = args.request(&machines)?;
+    let mut change = args.request(&machines)?;
     args.check_quota(&connection, &machines).await?;
     let digest = match wanted {
         None => None,
         Some(Wanted::Digest(digest)) => Some(digest),
         Some(Wanted::File(bytes)) => Some(upload(&connection.to_machine(&machines), bytes, !output.json).await?.digest),
     };
-    // Otherwise the rollout changes the template, when the module has passed the first machines.
+    // The template gets the module directly only if no existing machine is to get it. Otherwise a rollout changes the
+    // template, once the module has succeeded on the first machines.
     if let Some(digest) = &digest
         && (args.only_new || is_known_to_be_empty(&connection, &machines).await?)
     {
-        asked.module.clone_from(digest);
+        change.module.clone_from(digest);
     }
-    let sets_module = !asked.module.is_empty();
+    let sets_module = !change.module.is_empty();
     let has_settings = !args.settings.is_empty() || !args.unset_settings.is_empty();
     if has_settings {
         let set = args.settings.clone();
@@ -229,17 +233,19 @@ async fn set(target: &Target, args: &SetArgs, output: Output) -> Result<(), Fail
         let request = connection.request(ChangePrefixSettings { machines: machines.clone(), set, unset });
         Operation::repeatable("changing the settings").run(connection.settings().change_of_prefix(request)).await?;
     }
-    let request = connection.request_within(asked, UPLOAD_TIMEOUT);
+    let request = connection.request_within(change, UPLOAD_TIMEOUT);
     let changed = Operation::repeatable("setting the template").run(connection.templates().set(request)).await;
     let ChangedTemplate { template, machines: names, version } = changed
         .map_err(|failure| if has_settings { failure.after("the prefix's settings were changed") } else { failure })?;
-    // The first machine may have come meanwhile, or the last one may have gone.
-    match digest.filter(|_| !args.only_new && (!sets_module || !names.is_empty())) {
-        Some(digest) => {
+    // The reply lists the machines that exist now. If a first one was created since the check above, it needs a rollout
+    // too.
+    let needs_rollout = !args.only_new && (!sets_module || !names.is_empty());
+    match digest {
+        Some(digest) if needs_rollout => {
             let start = StartRollout { machines, digest, reuse: args.reuse, ..StartRollout::default() };
             roll_out(target, &connection, start, args.detach, output).await
         }
-        None => {
+        _ => {
             until_taken(Selection::named(connection, &machines, names), &template.unwrap_or_default(), version, output)
                 .await
         }
@@ -266,7 +272,8 @@ async fn roll_out(
     let started = Operation::repeatable("starting the rollout").run(connection.rollouts().start(request)).await;
     let started = started.map_err(|failure| failure.after("the template has the other changes, but not the module"))?;
     let rollout = if detaches { started } else { watch::until_over(target, started).await? };
-    // The first host may have gone meanwhile. The rollout is reported in any case, also to a caller who may not inspect templates.
+    // This connects again, because the first host may have gone during the rollout. A failure is ignored, so that the
+    // rollout is reported in any case, also to a caller who may not inspect templates.
     let all = async { list(&Connection::to_any(&target.hosts, target.timeout).await?).await }.await.unwrap_or_default();
     let template = all.iter().find(|one| one.machines == rollout.machines);
     if output.json {
@@ -283,9 +290,10 @@ async fn roll_out(
 
 /// Waits until machines have taken a change of their template, and reports that.
 async fn until_taken(selection: Selection, template: &Template, version: u64, output: Output) -> Result<(), Failure> {
-    let wait = async |own: Connection| {
-        let request = own.request_within(AwaitSettings { machine: own.machine.clone(), version }, WAIT_TIME);
-        match own.settings().wait(request).await {
+    let wait = async |connection: Connection| {
+        let request =
+            connection.request_within(AwaitSettings { machine: connection.machine.clone(), version }, WAIT_TIME);
+        match connection.settings().wait(request).await {
             Ok(_) => Ok(Done::new("has the change", json!({ "gone": false }))),
             Err(status) if status.code() == Code::NotFound => {
                 Ok(Done::new("was dropped or renamed", json!({ "gone": true })))
@@ -340,11 +348,21 @@ async fn show(connection: &Connection, machines: &str, output: Output) -> Result
     Ok(())
 }
 
-/// The limits that a template sets: their names, values and texts.
-fn limits_of(template: &Template) -> impl Iterator<Item = (&'static str, u64, String)> {
+/// A limit that a template sets.
+struct TemplateLimit {
+    name: &'static str,
+    value: u64,
+    /// The value for people.
+    text: String,
+}
+
+fn limits_of(template: &Template) -> impl Iterator<Item = TemplateLimit> {
     let limits = template.limits.unwrap_or_default();
-    let all = LIMITS.iter().map(move |limit| (limit.name, (limit.of)(&limits), limit.text((limit.of)(&limits))));
-    all.filter(|(_, value, _)| *value > 0)
+    let all = LIMITS.iter().map(move |limit| {
+        let value = (limit.of)(&limits);
+        TemplateLimit { name: limit.name, value, text: limit.text(value) }
+    });
+    all.filter(|limit| limit.value > 0)
 }
 
 fn module_of(template: &Template) -> String {
@@ -353,7 +371,8 @@ fn module_of(template: &Template) -> String {
     template.module.as_ref().map_or_else(|| "none".to_owned(), label)
 }
 
-/// The one of these templates by which writes create the machines of a prefix.
+/// The template under whose quota writes create the machines of a prefix: the one with the longest prefix that covers
+/// `machines` and has a quota.
 fn creating<'t>(machines: &str, all: &'t [Template]) -> Option<&'t Template> {
     let creates = |one: &&Template| one.quota > 0 && machines.starts_with(Selector(&one.machines).stem());
     all.iter().filter(creates).max_by_key(|one| one.machines.len())
@@ -373,7 +392,7 @@ fn print(template: &Template, known: &[Template], output: Output) {
             format!("creation   by the first write, up to {quota} with {replicas} each")
         }
     });
-    limits_of(template).for_each(|(name, _, text)| output.line(&format!("limit      {name}={text}")));
+    limits_of(template).for_each(|limit| output.line(&format!("limit      {}={}", limit.name, limit.text)));
 }
 
 fn print_list(all: &[Template], output: Output) -> Result<(), Failure> {
@@ -386,7 +405,7 @@ fn print_list(all: &[Template], output: Output) -> Result<(), Failure> {
     }
     let mut table = output.table(&["template", "module", "machines", "quota", "limits"]);
     for template in all {
-        let limits: Vec<String> = limits_of(template).map(|(name, _, text)| format!("{name}={text}")).collect();
+        let limits: Vec<String> = limits_of(template).map(|limit| format!("{}={}", limit.name, limit.text)).collect();
         table.add_row([
             Cell::new(&template.machines),
             Cell::new(module_of(template)),
@@ -404,7 +423,7 @@ fn to_json(template: &Template) -> Value {
     let module = module.as_ref().map(|ModuleInfo { digest, name, version, schema, size, reuse, .. }| {
         json!({ "digest": digest, "name": name, "version": version, "schema": schema, "size": size, "reuse": reuse })
     });
-    let limits: Map<_, _> = limits_of(template).map(|(name, value, _)| (name.to_owned(), json!(value))).collect();
+    let limits: Map<_, _> = limits_of(template).map(|limit| (limit.name.to_owned(), json!(limit.value))).collect();
     json!({
         "machines": machines, "module": module, "limits": limits, "create_on_write": *quota > 0,
         "quota": (*quota > 0).then_some(quota), "replicas": replicas, "machine_count": machine_count,

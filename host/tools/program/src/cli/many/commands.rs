@@ -1,4 +1,4 @@
-//! Which commands take a prefix of machines, and what the others say to one.
+//! Lists the commands that take a prefix of machines, and refuses a prefix for all others.
 
 use clap::ArgMatches;
 use telegraft_cli_base::failure::Failure;
@@ -34,7 +34,7 @@ const WITH_PREFIX: &[&str] = &[
     "webhook",
 ];
 
-/// The words of a parsed command line's command, and the arguments of the last one.
+/// The words of a parsed command, such as `["machine", "list"]`, and the arguments of its innermost subcommand.
 pub fn command_of(matches: &ArgMatches) -> (Vec<&str>, &ArgMatches) {
     let mut words = Vec::new();
     let mut innermost = matches;
@@ -59,7 +59,7 @@ pub fn check_prefix(matches: &ArgMatches) -> Result<(), Failure> {
     let (words, innermost) = command_of(matches);
     let starred = |id: &str| innermost.try_get_one::<String>(id).ok().flatten().filter(|value| value.contains('*'));
     // The commands for a machine as a whole also take its name as an argument.
-    let argument = matches!(words[..], ["machine", _]).then(|| starred("name")).flatten();
+    let argument = if matches!(words[..], ["machine", _]) { starred("name") } else { None };
     let Some(selector) = starred("machine").or(argument) else { return Ok(()) };
     if takes_prefix(&words) {
         return check_machines(selector).map_err(Failure::usage);

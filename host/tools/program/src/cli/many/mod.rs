@@ -1,9 +1,9 @@
-//! Commands for all machines of a prefix. Owns which machines `--machine 'PREFIX*'` selects, how many of them are worked on at
-//! once, and the progress bar. `report` owns what is printed afterwards, `rows` the joined result of `sql`, and `commands` which
-//! commands take a prefix.
+//! Runs a command for all machines of a prefix. This file selects the machines of `--machine 'PREFIX*'`, works on
+//! several of them at once, and shows a progress bar. `report` prints the outcomes, `rows` joins the results of `sql`,
+//! and `commands` lists the commands that take a prefix.
 //!
-//! Most commands call [`run`] if [`is_prefix`]. One that asks before it acts, or prints a table, uses a [`Selection`] and its
-//! [`Outcomes`].
+//! Most commands call [`run`] if [`is_prefix`]. A command that asks for a confirmation before it acts, or that prints a
+//! table, uses a [`Selection`] and its [`Outcomes`].
 
 pub mod commands;
 mod report;
@@ -24,8 +24,8 @@ use telegraft_proto::Selector;
 
 pub use self::report::{Done, Outcomes, some_of};
 
-/// Number of machines that are worked on at once, unless a command sets another. Their writes share the hosts' fsyncs, and
-/// leave room for those of clients.
+/// Number of machines that are worked on at once, unless a command sets another. Their writes share the hosts' fsyncs,
+/// and leave room for those of clients.
 const AT_ONCE: usize = 8;
 
 /// Whether a value of `--machine` stands for all machines of a prefix.
@@ -77,7 +77,8 @@ pub struct Selection {
 }
 
 impl Selection {
-    /// Connects, and lists the machines of a prefix that the caller may see. A name selects itself, whether it exists or not.
+    /// Connects, and lists the machines of a prefix that the caller may see. A name selects itself, whether it exists
+    /// or not.
     ///
     /// # Errors
     ///
@@ -108,8 +109,8 @@ impl Selection {
         Self { at_once: at_once.max(1), ..self }
     }
 
-    /// Does `work` for each machine, which gets a connection to it. One that fails does not stop the others. Shows one
-    /// progress bar, instead of the progress of the operations within `work`.
+    /// Runs `work` for each machine, with a connection whose calls name that machine. A machine that fails does not
+    /// stop the others. Shows one progress bar, instead of the progress of the operations within `work`.
     pub async fn each<T>(&self, doing: &str, work: impl AsyncFn(Connection) -> Result<T, Failure>) -> Outcomes<T> {
         let bar = bar(doing, self.names.len() as u64);
         let one = async |name: &String| {

@@ -19,8 +19,8 @@ pub struct Done {
 }
 
 impl Done {
-    /// Machines with the same `text` are reported together, so it has neither the machine's name nor a log index. `json` is an
-    /// object, usually the one that the command prints for a single machine.
+    /// Machines with the same `text` are reported together, so the text should have neither the machine's name nor a
+    /// log index. `json` is an object, usually the one that the command prints for a single machine.
     pub fn new(text: impl Into<String>, json: Value) -> Self {
         Self { text: text.into(), json }
     }
@@ -40,7 +40,7 @@ pub struct Outcomes<T> {
     selector: String,
     /// The machines that have succeeded.
     pub done: Vec<(String, T)>,
-    /// The others.
+    /// The machines that have failed.
     pub failed: Vec<(String, Failure)>,
 }
 
@@ -84,7 +84,8 @@ impl<T> Outcomes<T> {
         let mut all: Vec<_> = done.chain(failed).collect();
         all.sort_by_key(|(name, ..)| *name);
         let named = |(name, ok, mut object): (&String, bool, Value)| {
-            (object["machine"], object["ok"]) = (json!(name), json!(ok));
+            object["machine"] = json!(name);
+            object["ok"] = json!(ok);
             object
         };
         json!({
@@ -153,7 +154,8 @@ impl Outcomes<Done> {
     }
 }
 
-/// The first outcome with each key, and the machines that have this key. The largest group comes first.
+/// Groups the machines whose outcomes have the same key. Returns the first outcome and the machines of each group, the
+/// largest group first.
 fn groups<T>(outcomes: &[(String, T)], key: impl Fn(&str, &T) -> String) -> Vec<(&T, Vec<&str>)> {
     let mut groups = HashMap::new();
     for (name, outcome) in outcomes {
@@ -164,7 +166,8 @@ fn groups<T>(outcomes: &[(String, T)], key: impl Fn(&str, &T) -> String) -> Vec<
     groups
 }
 
-/// What two machines have in common if they have failed for the same reason. Their names, leaders and indexes may differ.
+/// A key that is equal for two machines which have failed for the same reason. It leaves out the machine's name, the
+/// leader and the log index, which may differ.
 fn reason(name: &str, failure: &Failure) -> String {
     let details = &failure.details;
     let parts = [
@@ -176,7 +179,7 @@ fn reason(name: &str, failure: &Failure) -> String {
     parts.map(|part| part.replace(name, "")).join("\n")
 }
 
-/// The first of some names, and the number of the others.
+/// Joins the first [`NAMED_MAX`] names with commas, and adds the number of the others.
 pub fn some_of<'a>(names: impl ExactSizeIterator<Item = &'a str>) -> String {
     let more = names.len().saturating_sub(NAMED_MAX) as u64;
     let first = names.take(NAMED_MAX).collect::<Vec<_>>().join(", ");

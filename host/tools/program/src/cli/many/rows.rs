@@ -1,4 +1,4 @@
-//! One statement that reads, in many machines. Owns how their results become one, with the machine's name in the first column.
+//! Runs one SQL read in many machines, and joins their results into one, with the machine's name in the first column.
 
 use std::{cell::Cell, collections::BTreeMap};
 
@@ -13,9 +13,11 @@ use telegraft_proto::v1::{SelectedRows, SqlValue, sql_value::Value};
 
 use super::{Outcomes, Selection};
 
-/// Number of machines that are read at once. A host runs one statement at a time, and the others wait within their deadlines.
+/// Number of machines that are read at once. A host runs one statement at a time, and the others wait within their
+/// deadlines.
 const AT_ONCE: usize = 2;
-/// Size of all results, in bytes, from which on no further machine is read. They are kept in memory until all have come.
+/// Size of all results, in bytes, from which on no further machine is read. They are kept in memory until all have
+/// come.
 const BYTES_MAX: usize = 256 << 20;
 
 /// What one machine has added to the result.
@@ -37,7 +39,7 @@ pub async fn select_all(
 ) -> Result<(SelectedRows, Outcomes<Part>), Failure> {
     let selection = Selection::of(target, &target.machine).await?.at_once(AT_ONCE);
     let bytes = Cell::new(0);
-    let read = async |own: Connection| {
+    let read = async |connection: Connection| {
         if bytes.get() >= BYTES_MAX {
             return Err(Failure::refused(format!(
                 "not read, because the other machines' results have {} MiB already\n  what to do: select fewer rows, or use a \
@@ -45,30 +47,31 @@ pub async fn select_all(
                 BYTES_MAX >> 20
             )));
         }
-        let selected = select(&own).await?;
+        let selected = select(&connection).await?;
         bytes.set(bytes.get() + selected.encoded_len() + size_of_val(selected.values.as_slice()));
         Ok(selected)
     };
     Ok(joined(selection.each("reading", read).await))
 }
 
-/// Joins the results that have the most common columns. The others, and incomplete ones, count as failures.
+/// Joins the results whose columns are those that most machines have returned. A machine with other columns counts as
+/// failed. So does one whose result is truncated, although its rows are included.
 fn joined(results: Outcomes<SelectedRows>) -> (SelectedRows, Outcomes<Part>) {
     let mut counts = BTreeMap::<_, usize>::new();
     for (_, selected) in &results.done {
         *counts.entry(&selected.columns).or_default() += 1;
     }
-    let usual =
+    let common_columns =
         counts.into_iter().max_by_key(|(_, count)| *count).map(|(columns, _)| columns.clone()).unwrap_or_default();
-    let columns = ["machine".to_owned()].into_iter().chain(usual.clone()).collect();
+    let columns = ["machine".to_owned()].into_iter().chain(common_columns.clone()).collect();
     let mut all = SelectedRows { columns, ..SelectedRows::default() };
     let parts = results.and_then(|name, SelectedRows { columns, values, truncated, index }| {
-        if columns != usual {
+        if columns != common_columns {
             return Err(Failure::refused(format!(
                 "the rows are left out, because their columns are ({}), not ({})\n  what to do: name the columns in the \
                  statement; `telegraft machine list` shows each machine's schema version",
                 one_line(&columns.join(", ")),
-                one_line(&usual.join(", "))
+                one_line(&common_columns.join(", "))
             )));
         }
         let width = columns.len().max(1);

@@ -50,8 +50,10 @@ pub struct BuildArgs {
 
 impl BuildArgs {
     fn folder(&self) -> Result<PathBuf, Failure> {
-        let folder = telegraft_author::project_of(&self.project).filter(|_| self.project.exists());
-        folder.ok_or_else(|| Failure::usage(no_project(&self.project)))
+        match telegraft_author::project_of(&self.project) {
+            Some(folder) if self.project.exists() => Ok(folder),
+            _ => Err(Failure::usage(no_project(&self.project))),
+        }
     }
 }
 
@@ -62,22 +64,22 @@ impl BuildArgs {
 /// Fails if the name is invalid or the folder is not empty.
 pub fn new(args: &NewArgs, output: Output) -> Result<(), Failure> {
     let folder = args.folder.clone().unwrap_or_else(|| PathBuf::from(&args.name));
-    let made = telegraft_author::new(&args.name, args.language, &folder).map_err(|error| failure(error, false))?;
+    let scaffold = telegraft_author::new(&args.name, args.language, &folder).map_err(|error| failure(error, false))?;
     if output.json {
         return output.json(&json!({
-            "name": args.name, "language": args.language.as_str(), "folder": absolute(&made.folder), "files": made.files,
-            "next": next(&made, &args.name, args.language).map(|(command, _)| command),
+            "name": args.name, "language": args.language.as_str(), "folder": absolute(&scaffold.folder), "files": scaffold.files,
+            "next": next(&scaffold, &args.name, args.language).map(|(command, _)| command),
         }));
     }
     output.line(&format!(
         "{}: a module in {}, {} files in {}\n",
         args.name,
         in_words(args.language),
-        made.files.len(),
-        absolute(&made.folder).display()
+        scaffold.files.len(),
+        absolute(&scaffold.folder).display()
     ));
     output.line("next:");
-    let next = next(&made, &args.name, args.language);
+    let next = next(&scaffold, &args.name, args.language);
     let width = next.iter().map(|(command, _)| command.len()).max().unwrap_or(0);
     for (command, what) in next {
         output.line(format!("  {command:<width$}  {what}").trim_end());
@@ -93,9 +95,9 @@ pub fn new(args: &NewArgs, output: Output) -> Result<(), Failure> {
 /// Fails with exit code 2 if a tool or the folder is missing, and with 1 if the sources do not build.
 pub fn build(args: &BuildArgs, output: Output) -> Result<(), Failure> {
     let project = args.folder()?;
-    let begin = Instant::now();
+    let started_at = Instant::now();
     let built = build_with_progress(&project, &mut Tools::default(), output)?;
-    let seconds = begin.elapsed().as_secs_f64();
+    let seconds = started_at.elapsed().as_secs_f64();
     if output.json {
         return output.json(&built_json(&built, seconds));
     }
@@ -163,28 +165,30 @@ pub fn build_with_progress(project: &Path, tools: &mut Tools, output: Output) ->
     with_progress("building", output, |say| telegraft_author::build_with(project, tools, say))
 }
 
-/// Shows the progress of `work`: a spinner and the warnings on a terminal, lines on any other stderr, nothing with `--json`.
+/// Shows the progress of `work`: a spinner and the warnings on a terminal, lines on any other stderr, nothing with
+/// `--json`.
 pub fn with_progress<T>(
     doing: &'static str,
     output: Output,
     work: impl FnOnce(&mut dyn FnMut(&str)) -> Result<T, BuildError>,
 ) -> Result<T, Failure> {
-    let lines = !output.json && !std::io::stderr().is_terminal();
+    let prints_every_line = !output.json && !std::io::stderr().is_terminal();
     let bar = spinner(doing, output);
     let mut follows_warning = false;
-    let mut say = |line: &str| {
+    // The lines come from compilers and other tools, which mark a warning only in their text.
+    let mut show_line = |line: &str| {
         // The Rust compiler names the place of a warning in the next line.
-        let stays = line.starts_with("warning:") || (follows_warning && line.trim_start().starts_with("--> "));
+        let is_warning = line.starts_with("warning:") || (follows_warning && line.trim_start().starts_with("--> "));
         follows_warning = line.starts_with("warning:");
-        if lines || (stays && !output.json) {
+        if prints_every_line || (is_warning && !output.json) {
             bar.suspend(|| stderr_line(line));
         } else {
             bar.set_message(one_line(line.trim()).into_owned());
         }
     };
-    let done = work(&mut say);
+    let result = work(&mut show_line);
     bar.finish_and_clear();
-    done.map_err(|error| failure(error, lines))
+    result.map_err(|error| failure(error, prints_every_line))
 }
 
 /// A built module as JSON.

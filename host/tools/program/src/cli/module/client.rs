@@ -1,5 +1,5 @@
-//! `telegraft module client`: typed stubs for the clients of a module. `telegraft-author` generates them; this file finds
-//! the descriptors, and has the arguments and the output.
+//! `telegraft module client`: typed stubs for the clients of a module. `telegraft-author` generates them; this file
+//! finds the descriptors, and has the arguments and the output.
 
 use std::path::{Path, PathBuf};
 
@@ -73,9 +73,9 @@ pub fn of_file(file: &Path, output: Output) -> Result<Bytes, Failure> {
     let bytes = read(file)?;
     let (_cache, compiler) = temporary_compiler()?;
     let bar = author::spinner("compiling", output);
-    let seen = compiler.inspect(&bytes);
+    let inspection = compiler.inspect(&bytes);
     bar.finish_and_clear();
-    Ok(seen.map_err(|error| Failure::refused(format!("{}: {}", file.display(), chain(&error))))?.service.into())
+    Ok(inspection.map_err(|error| Failure::refused(format!("{}: {}", file.display(), chain(&error))))?.service.into())
 }
 
 async fn of_active(target: &Target) -> Result<Bytes, Failure> {

@@ -1,5 +1,5 @@
-//! `telegraft module activate --dry-run` with a prefix. A host keeps the module from one dry run to the next, so it is sent to
-//! each host and compiled there once.
+//! `telegraft module activate --dry-run` with a prefix. A host keeps the module from one dry run to the next, so it is
+//! sent to each host and compiled there once.
 
 use std::{
     cell::RefCell,
@@ -36,13 +36,14 @@ pub async fn run(target: &Target, bytes: Bytes, reuse: bool, output: Output) -> 
     // A host runs one trial at a time.
     let selection = Selection::of(target, &target.machine).await?.at_once(1);
     let module = Module::new(bytes, reuse);
-    let tried = selection.each("dry runs", async |own| module.try_on(&own).await).await;
+    let tried = selection.each("dry runs", async |connection| module.try_on(&connection).await).await;
     if let Some(refusal) = module.refusal.take() {
         return Err(refusal);
     }
-    // Hosts of earlier releases tell only the time of `init`.
+    // Hosts of earlier releases report only the time of `init`, and leave `wait_us` at 0.
     let wait_us = |report: &DryRunReport| report.wait_us.max(report.init_us);
-    if let Some((name, slowest)) = tried.done.iter().max_by_key(|(_, report)| wait_us(report)).filter(|_| !output.json)
+    if !output.json
+        && let Some((name, slowest)) = tried.done.iter().max_by_key(|(_, report)| wait_us(report))
     {
         let DryRunReport { name: module, version, digest, .. } = slowest;
         let machines = counted(tried.done.len() as u64, "machine");
@@ -75,13 +76,14 @@ impl Module {
         Self { digest: digest_of(&bytes), bytes, reuse, refusal: RefCell::default() }
     }
 
-    /// Tries it on the machine of a connection.
-    pub async fn try_on(&self, own: &Connection) -> Result<DryRunReport, Failure> {
+    /// Makes a dry run of the module on the machine of a connection. The first attempt sends only the module's digest,
+    /// because the host may still have the module from the dry run of another machine.
+    pub async fn try_on(&self, connection: &Connection) -> Result<DryRunReport, Failure> {
         let head = TryModule { reuse: self.reuse, digest: self.digest.clone(), ..TryModule::default() };
-        let begun = Instant::now();
+        let started_at = Instant::now();
         let mut bytes = Bytes::new();
         while self.refusal.borrow().is_none() {
-            let failure = match request_dry_run(own, bytes.clone(), head.clone()).await {
+            let failure = match request_dry_run(connection, bytes.clone(), head.clone()).await {
                 Ok(report) => return Ok(report),
                 Err(failure) => failure,
             };
@@ -89,7 +91,7 @@ impl Module {
                 // The host does not have the module. One of an earlier version says the same about the missing bytes.
                 Some(Reason::BadModule) if bytes.len() < self.bytes.len() => bytes = self.bytes.clone(),
                 Some(Reason::BadModule) => *self.refusal.borrow_mut() = Some(failure),
-                Some(Reason::Overloaded) if begun.elapsed() < own.timeout.or(PATIENCE) => {
+                Some(Reason::Overloaded) if started_at.elapsed() < connection.timeout.or(PATIENCE) => {
                     tokio::time::sleep(PAUSE).await
                 }
                 _ => return Err(failure),

@@ -176,7 +176,7 @@ pub async fn run(target: &Target, command: &ModuleCommand, output: Output) -> Re
                 Wanted::File(bytes) => upload(&connection, bytes, !output.json).await?.digest,
             };
             if many::is_prefix(&target.machine) {
-                return rollout::activate(target, (&digest, args.reuse), &args.rollout, output).await;
+                return rollout::activate(target, &digest, args.reuse, &args.rollout, output).await;
             }
             let activated = activate(&connection, &digest, args.reuse).await?;
             print_activated(&activated, output)
@@ -204,7 +204,7 @@ pub async fn run(target: &Target, command: &ModuleCommand, output: Output) -> Re
     }
 }
 
-/// The module that `activate` should activate.
+/// A module as the command line names it: by the digest of an uploaded one, or by a file.
 #[derive(Debug)]
 pub enum Wanted {
     Digest(String),
@@ -226,7 +226,8 @@ impl Wanted {
     }
 }
 
-/// Rolls back to the previously active module, without or with a loss of data as requested.
+/// Rolls back to the previously active module, after a confirmation if that loses data. The request names the module
+/// that is active in `modules`, so that it is refused if another one has become active since.
 async fn rollback(connection: &Connection, modules: &[ModuleInfo], args: &RollbackArgs) -> Result<RolledBack, Failure> {
     let active = modules.iter().find(|module| module.active);
     let name = active.map_or("the active module".to_owned(), |module| format!("{} {}", module.name, module.version));
@@ -332,39 +333,39 @@ fn inspect(file: &Path, output: Output) -> Result<(), Failure> {
     let (_cache, compiler) = temporary_compiler()?;
     // Compiling takes most of the time: minutes for an interpreter on a slow computer.
     let bar = author::spinner("compiling", output);
-    let seen = compiler.inspect(&bytes);
+    let inspection = compiler.inspect(&bytes);
     bar.finish_and_clear();
-    let seen = seen.map_err(|error| Failure::refused(format!("{}: {}", file.display(), chain(&error))))?;
+    let inspection = inspection.map_err(|error| Failure::refused(format!("{}: {}", file.display(), chain(&error))))?;
     if output.json {
-        let methods: Vec<Value> = seen
+        let methods: Vec<Value> = inspection
             .methods
             .iter()
             .map(|method| json!({ "name": method.name, "input": method.input, "output": method.output, "query": method.query, "streams": method.stream.is_some() }))
             .collect();
         return output.json(&json!({
-            "digest": seen.digest.to_string(), "size": seen.size, "name": seen.name, "version": seen.version, "schema": seen.schema,
-            "world": seen.contract.world(), "imports": seen.imports, "exports": seen.exports, "methods": methods,
+            "digest": inspection.digest.to_string(), "size": inspection.size, "name": inspection.name, "version": inspection.version, "schema": inspection.schema,
+            "world": inspection.contract.world(), "imports": inspection.imports, "exports": inspection.exports, "methods": methods,
         }));
     }
     let names = |list: &[String]| if list.is_empty() { "none".to_owned() } else { list.join(", ") };
     for (label, value) in [
-        ("name", format!("{} {}", seen.name, seen.version)),
-        ("schema", seen.schema.to_string()),
-        ("digest", seen.digest.to_string()),
-        ("size", format!("{} bytes", grouped(seen.size))),
-        ("world", seen.contract.world()),
-        ("imports", names(&seen.imports)),
-        ("exports", names(&seen.exports)),
+        ("name", format!("{} {}", inspection.name, inspection.version)),
+        ("schema", inspection.schema.to_string()),
+        ("digest", inspection.digest.to_string()),
+        ("size", format!("{} bytes", grouped(inspection.size))),
+        ("world", inspection.contract.world()),
+        ("imports", names(&inspection.imports)),
+        ("exports", names(&inspection.exports)),
     ] {
         output.line(&format!("{label:<8} {value}"));
     }
-    if seen.methods.is_empty() {
+    if inspection.methods.is_empty() {
         output.line("methods  none declared; call the module with --raw");
         return Ok(());
     }
     output.line("");
     let mut table = output.table(&["method", "request", "reply", "kind"]);
-    for method in &seen.methods {
+    for method in &inspection.methods {
         let kind = match method {
             _ if method.stream.is_some() => "subscription",
             _ if method.query => "read",

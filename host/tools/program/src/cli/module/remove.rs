@@ -49,10 +49,13 @@ pub struct PruneArgs {
 ///
 /// Returns the cluster's refusal.
 pub async fn remove(target: &Target, args: &RemoveArgs, output: Output) -> Result<(), Failure> {
-    let remove = async |own: Connection| {
-        let message = RemoveModule { machine: own.machine.clone(), module: args.module.clone() };
-        let operation = Operation::within(&own.machine, "removing the module", "module list");
-        Ok(described(&operation.run(own.modules().remove(own.request_within(message, TIMEOUT))).await?, false))
+    let remove = async |connection: Connection| {
+        let message = RemoveModule { machine: connection.machine.clone(), module: args.module.clone() };
+        let operation = Operation::within(&connection.machine, "removing the module", "module list");
+        Ok(described(
+            &operation.run(connection.modules().remove(connection.request_within(message, TIMEOUT))).await?,
+            false,
+        ))
     };
     many::run_or_one(target, "removing the module", output, remove).await
 }
@@ -64,15 +67,15 @@ pub async fn remove(target: &Target, args: &RemoveArgs, output: Output) -> Resul
 /// Returns the cluster's refusal.
 pub async fn prune(target: &Target, args: &PruneArgs, output: Output) -> Result<(), Failure> {
     let PruneArgs { name, keep, rollbacks, dry_run } = args;
-    let prune = async |own: Connection| {
+    let prune = async |connection: Connection| {
         let message = PruneModules {
-            machine: own.machine.clone(),
+            machine: connection.machine.clone(),
             keep: *keep,
             rollbacks: *rollbacks,
             name: name.clone().unwrap_or_default(),
             dry_run: *dry_run,
         };
-        Ok(described(&prune_modules(&own, message).await?, *dry_run))
+        Ok(described(&prune_modules(&connection, message).await?, *dry_run))
     };
     many::run_or_one(target, "pruning modules", output, prune).await
 }

@@ -69,6 +69,7 @@ fn default_cache() -> Option<PathBuf> {
 /// Runs the scenario with one seed or with many.
 pub async fn run(args: &TestArgs, output: Output) -> Result<(), Failure> {
     let bytes = read(&args.file)?;
+    // Only a folder that the user has named must be usable. Without the default one, the module is just compiled again.
     if let Some(folder) = args.cache.clone().or_else(default_cache)
         && let Err(failure) = telegraft_scenario::keep_compiled_in(&folder)
         && args.cache.is_some()
@@ -118,21 +119,21 @@ async fn run_many(args: &TestArgs, scenario: Scenario, output: Output) -> Result
     let mut signals = StopSignals::new()?;
     let stop = Arc::new(AtomicBool::new(false));
     let bar = bar(args.seeds, output.json);
-    let shown = bar.clone();
-    let stopped = Arc::clone(&stop);
+    let thread_bar = bar.clone();
+    let thread_stop = Arc::clone(&stop);
     let jobs = args.jobs;
     let first = args.first;
     let mut running = tokio::task::spawn_blocking(move || {
         let progress = |played: &Played| {
-            shown.inc(1);
+            thread_bar.inc(1);
             if played.wrong.is_some() {
-                shown.set_message("a seed failed");
+                thread_bar.set_message("a seed failed");
             }
         };
-        scenario.run_seeds(&Seeds { seeds: first..end, jobs, progress: &progress, stop: &stopped })
+        scenario.run_seeds(&Seeds { seeds: first..end, jobs, progress: &progress, stop: &thread_stop })
     });
-    let ended = tokio::select! {
-        ended = &mut running => ended,
+    let result = tokio::select! {
+        result = &mut running => result,
         () = signals.wait() => {
             // Let the seeds in progress finish, so that their files are removed.
             stop.store(true, Relaxed);
@@ -140,8 +141,8 @@ async fn run_many(args: &TestArgs, scenario: Scenario, output: Output) -> Result
         }
     };
     bar.finish_and_clear();
-    let ended = ended.map_err(|error| Failure::refused(format!("the simulator itself failed: {error}")))?;
-    match ended {
+    let result = result.map_err(|error| Failure::refused(format!("the simulator itself failed: {error}")))?;
+    match result {
         Ok(report) if report.passed < args.seeds => Err(Failure::refused(format!(
             "stopped by a signal after {} of {}; those passed",
             grouped(report.passed),

@@ -94,18 +94,18 @@ pub async fn rehearse(
     let events = connection.modules().rehearse(token::request(chunks(bytes, head))).await;
     let events = events.map_err(|status| Failure::of_read("the rehearsal", &status))?.into_inner();
     let bar = if output.json { ProgressBar::hidden() } else { progress() };
-    let received = Operation::repeatable("the rehearsal")
+    let rehearsal = Operation::repeatable("the rehearsal")
         .with_bar(bar.clone())
         .counting("steps")
         .wait(receive(events, &bar))
         .await?;
-    let sides = Sides::of(&received);
+    let sides = Sides::of(&rehearsal);
     if output.json {
-        output.json(&rehearsal_json(&received, &sides))?;
+        output.json(&rehearsal_json(&rehearsal, &sides))?;
     } else {
-        print_rehearsal(&received, &sides, output);
+        print_rehearsal(&rehearsal, &sides, output);
     }
-    if is_safe(&received.report) { Ok(()) } else { Err(Failure::silent(Kind::Refused)) }
+    if is_safe(&rehearsal.report) { Ok(()) } else { Err(Failure::silent(Kind::Refused)) }
 }
 
 /// Splits a module into chunks. `head` has everything but the bytes, and is sent with the first chunk.
@@ -125,8 +125,15 @@ struct Received {
     report: RehearsalReport,
     /// The modules that were active during the replayed writes, in order.
     modules: Vec<RehearsedModule>,
-    /// The writes with different answers. Each has the index in `modules` of the module that was active.
-    differences: Vec<(usize, RehearsalDifference)>,
+    /// The writes with different answers.
+    differences: Vec<Difference>,
+}
+
+/// A write that gets different answers from the two modules.
+struct Difference {
+    /// The position in [`Received::modules`] of the module that was active.
+    module_position: usize,
+    write: RehearsalDifference,
 }
 
 async fn receive(mut events: Streaming<RehearsalEvent>, bar: &ProgressBar) -> Result<Received, Failure> {
@@ -142,7 +149,8 @@ async fn receive(mut events: Streaming<RehearsalEvent>, bar: &ProgressBar) -> Re
             }
             Some(RehearsalEvent { event: Some(Event::Module(module)) }) => modules.push(module),
             Some(RehearsalEvent { event: Some(Event::Difference(difference)) }) => {
-                differences.push((modules.len().saturating_sub(1), difference));
+                // A host sends each module before the differences of its writes.
+                differences.push(Difference { module_position: modules.len().saturating_sub(1), write: difference });
             }
             Some(RehearsalEvent { event: Some(Event::Report(report)) }) => {
                 return Ok(Received { report, modules, differences });
@@ -182,13 +190,13 @@ struct Sides {
 }
 
 impl Sides {
-    fn of(received: &Received) -> Self {
-        let decode = |bytes: &[u8]| Service::decode(bytes).ok().filter(|_| !bytes.is_empty());
-        let before = received.modules.iter().map(|RehearsedModule { module, service }| {
+    fn of(rehearsal: &Received) -> Self {
+        let decode = |bytes: &[u8]| if bytes.is_empty() { None } else { Service::decode(bytes).ok() };
+        let before = rehearsal.modules.iter().map(|RehearsedModule { module, service }| {
             let label = module.as_ref().map(|m| format!("{} {}", m.name, m.version)).unwrap_or_default();
             (label, decode(service))
         });
-        let after = received.report.activation.as_ref().and_then(|activation| decode(&activation.service));
+        let after = rehearsal.report.activation.as_ref().and_then(|activation| decode(&activation.service));
         Self { before: before.collect(), after }
     }
 
@@ -205,10 +213,17 @@ impl Sides {
         self.before.get(at).map_or("", |(label, _)| label)
     }
 
-    fn methods(&self, (at, difference): &(usize, RehearsalDifference)) -> (Option<Method>, Option<Method>) {
-        let before = self.before.get(*at).and_then(|(_, service)| service.as_ref());
-        (method(before, &difference.method), method(self.after.as_ref(), &difference.method))
+    /// The descriptors of a write's method on both sides.
+    fn methods(&self, Difference { module_position, write }: &Difference) -> MethodPair {
+        let before = self.before.get(*module_position).and_then(|(_, service)| service.as_ref());
+        MethodPair { old: method(before, &write.method), new: method(self.after.as_ref(), &write.method) }
     }
+}
+
+/// A method in the module that was active, and in the new one. `None` where a module does not declare it.
+struct MethodPair {
+    old: Option<Method>,
+    new: Option<Method>,
 }
 
 fn method(service: Option<&Service>, name: &str) -> Option<Method> {
@@ -314,7 +329,8 @@ fn print_dry_run(report: &DryRunReport, output: Output) {
     }
 }
 
-/// Says how long writes would wait for the activation, even for one that is refused. Hosts of earlier releases do not tell.
+/// Says how long writes would wait for the activation, even for one that is refused. Hosts of earlier releases do not
+/// tell.
 fn wait_text(report: &DryRunReport) -> Option<String> {
     let wait = elapsed(report.wait_us.saturating_mul(1_000));
     let advice = if report.wait_us < LONG_WAIT_US {
@@ -349,6 +365,7 @@ fn print_activation(report: &DryRunReport, output: Output) {
                 (before, "") => format!("before: {before}"),
                 (before, after) => format!("before: {before}\nafter:  {after}"),
             };
+            // A statement may have several lines. Only the first row of the table has the other cells.
             let mut first = [&*change.change, &change.kind, &change.name];
             for line in sql.replace('\t', "    ").split('\n') {
                 table.add_row(std::mem::take(&mut first).into_iter().chain([line.trim_end()]).map(Cell::new));
@@ -370,8 +387,8 @@ fn print_activation(report: &DryRunReport, output: Output) {
     }
 }
 
-fn rehearsal_json(received: &Received, sides: &Sides) -> Value {
-    let report = &received.report;
+fn rehearsal_json(rehearsal: &Received, sides: &Sides) -> Value {
+    let report = &rehearsal.report;
     let cost = |cost: &Option<RehearsalCost>| {
         let c = cost.unwrap_or_default();
         json!({
@@ -379,14 +396,14 @@ fn rehearsal_json(received: &Received, sides: &Sides) -> Value {
             "fuel": c.fuel, "fuel_max": c.fuel_max, "sql_steps": c.sql_steps, "time_ns": c.time_ns, "time_ns_max": c.time_ns_max,
         })
     };
-    let answers: Vec<Value> = received
+    let answers: Vec<Value> = rehearsal
         .differences
         .iter()
         .map(|found| {
-            let (old, new) = sides.methods(found);
-            let (at, difference) = found;
+            let MethodPair { old, new } = sides.methods(found);
+            let Difference { module_position: at, write: difference } = found;
             let request = old.as_ref().or(new.as_ref()).and_then(|m| m.decode_request(difference.payload.clone()).ok());
-            let one = |answer: &Option<RehearsedAnswer>, method: Option<&Method>| {
+            let side_json = |answer: &Option<RehearsedAnswer>, method: Option<&Method>| {
                 let answer = answer.clone().unwrap_or_default();
                 let mut value = answer_json(&answer, method);
                 if let Some(object) = value.as_object_mut() {
@@ -398,11 +415,11 @@ fn rehearsal_json(received: &Received, sides: &Sides) -> Value {
             };
             json!({
                 "index": difference.index, "method": difference.method, "request": request, "module_before": sides.label(*at),
-                "before": one(&difference.before, old.as_ref()), "after": one(&difference.after, new.as_ref()),
+                "before": side_json(&difference.before, old.as_ref()), "after": side_json(&difference.after, new.as_ref()),
             })
         })
         .collect();
-    let modules: Vec<Value> = received
+    let modules: Vec<Value> = rehearsal
         .modules
         .iter()
         .filter_map(|rehearsed| rehearsed.module.as_ref())
@@ -417,8 +434,8 @@ fn rehearsal_json(received: &Received, sides: &Sides) -> Value {
     })
 }
 
-fn print_rehearsal(received: &Received, sides: &Sides, output: Output) {
-    let report = &received.report;
+fn print_rehearsal(rehearsal: &Received, sides: &Sides, output: Output) {
+    let report = &rehearsal.report;
     let activation = report.activation.clone().unwrap_or_default();
     let print_notes = || report.notes.iter().for_each(|note| output.line(&format!("note: {note}")));
     if !activation.refused.is_empty() {
@@ -447,7 +464,7 @@ fn print_rehearsal(received: &Received, sides: &Sides, output: Output) {
     output.line(&format!("{new} was activated first, on the state at log index {}:", grouped(activation.index)));
     print_activation(&activation, output);
 
-    print_differences(received, sides, output);
+    print_differences(rehearsal, sides, output);
 }
 
 /// Summarizes in one line whether the replies differ.
@@ -487,11 +504,11 @@ fn print_costs(report: &RehearsalReport, old: &str, new: &str, output: Output) {
 }
 
 /// Prints the first differences, with the request and both answers.
-fn print_differences(received: &Received, sides: &Sides, output: Output) {
-    let Received { report, differences, .. } = received;
+fn print_differences(rehearsal: &Received, sides: &Sides, output: Output) {
+    let Received { report, differences, .. } = rehearsal;
     for found in differences.iter().take(DIFFERENCES_SHOWN_MAX) {
-        let (old, new) = sides.methods(found);
-        let (at, difference) = found;
+        let MethodPair { old, new } = sides.methods(found);
+        let Difference { module_position: at, write: difference } = found;
         output.line("");
         let module = if sides.only_one().is_some() { String::new() } else { format!("  ({})", sides.label(*at)) };
         output.line(&format!("index {}  {}{module}", grouped(difference.index), one_line(&difference.method)));

@@ -56,17 +56,17 @@ pub async fn run(target: &Target, command: &DebugCommand, output: Output) -> Res
     let now = SystemTime::now();
     let time = humantime::format_rfc3339_seconds(now).to_string();
     let path = args.file.clone().unwrap_or_else(|| format!("{FOLDER}-{}.tar.gz", time.replace([':', '-'], "")).into());
-    let mut all = EachHost::<()>::find(target, &args.which).await?;
+    let mut each_host = EachHost::<()>::find(target, &args.which).await?;
     let replies =
-        all.ask("cannot get the host's part", async |connection: &Connection, (): &()| part(connection).await);
+        each_host.ask("cannot get the host's part", async |connection: &Connection, (): &()| part(connection).await);
     let replies = unless_all_failed(replies.await)?;
     let mut files = Files::new();
     let mut answered = Vec::new();
     let mut missing = Vec::new();
-    for (host, reply) in all.hosts.iter().zip(replies) {
+    for (host, reply) in each_host.hosts.iter().zip(replies) {
         match reply {
-            Ok((id, own)) => {
-                files.extend(own.into_iter().map(|(name, text)| (format!("host-{id}/{name}"), text)));
+            Ok((id, host_files)) => {
+                files.extend(host_files.into_iter().map(|(name, text)| (format!("host-{id}/{name}"), text)));
                 answered.push(id);
             }
             Err(failure) => {
@@ -87,7 +87,7 @@ pub async fn run(target: &Target, command: &DebugCommand, output: Output) -> Res
     if output.json {
         return output.json(&json!({ "file": path.display().to_string(), "hosts": answered, "missing": missing }));
     }
-    let hosts = counted(all.hosts.len() as u64, "host");
+    let hosts = counted(each_host.hosts.len() as u64, "host");
     output.line(&format!("wrote {}, with {} of {hosts}", quoted(&path), answered.len()));
     Ok(())
 }
@@ -123,7 +123,7 @@ fn archive(files: &Files, now: SystemTime) -> io::Result<Vec<u8>> {
         header.set_size(text.len() as u64);
         header.set_mode(0o600);
         header.set_mtime(now.duration_since(UNIX_EPOCH).unwrap_or_default().as_secs());
-        // It refuses a name with `..`.
+        // This refuses a name with `..`, so a host cannot make the archive write outside of its folder.
         archive.append_data(&mut header, format!("{FOLDER}/{name}"), text.as_bytes())?;
     }
     archive.into_inner()?.finish()

@@ -1,5 +1,5 @@
-//! Asks every host of a cluster, for the commands that show what only each host knows. Owns how the hosts are found, and that
-//! one that is down does not hold up the command.
+//! Asks every host of a cluster, for the commands that show what only each host knows. The hosts are asked at the same
+//! time, and one that is down does not keep the command from showing the others.
 
 use std::time::{Duration, Instant};
 
@@ -68,6 +68,8 @@ impl<'a, T: Default> EachHost<'a, T> {
         Ok(all)
     }
 
+    /// Replaces the hosts by those of a new list. A host with the same id and address keeps its connection and its
+    /// state.
     fn set(&mut self, list: HostList) {
         let mut before = std::mem::take(&mut self.hosts);
         for host in list.hosts {
@@ -78,7 +80,8 @@ impl<'a, T: Default> EachHost<'a, T> {
         self.listed = Some(Instant::now());
     }
 
-    /// Calls all hosts at once. Returns the results in the order of [`Self::hosts`]. `doing` is for the failures.
+    /// Calls all hosts at once, and returns the results in the order of [`Self::hosts`]. `doing` begins the message of
+    /// a failure. A host whose call fails gets a new connection the next time.
     pub async fn ask<R>(
         &mut self,
         doing: &str,

@@ -1,5 +1,5 @@
-//! `telegraft logs`: what the modules of a machine or a prefix log, from all hosts. Owns that a line which every replica has is
-//! shown once.
+//! `telegraft logs`: what the modules of a machine or a prefix log, from all hosts. Every replica has the lines of a
+//! command, but they are shown once.
 
 use std::{
     collections::{BTreeSet, VecDeque},
@@ -64,10 +64,12 @@ pub struct LogsArgs {
     which: WhichHosts,
 }
 
-/// What is remembered of a host.
+/// How far the lines of a host have been fetched.
 #[derive(Default)]
 struct Known {
+    /// The position in the lines of a single machine.
     cursor: Option<LogCursor>,
+    /// The position in the host's journal, which is read for a prefix.
     journal: Option<JournalCursor>,
     is_down: bool,
 }
@@ -85,40 +87,41 @@ struct Fetched {
     host_id: u64,
     lines: Vec<Line>,
     known: Known,
+    /// The number of lines that the host had dropped before they were fetched.
     lost: u64,
     has_more: bool,
 }
 
 /// Prints the newest lines, and with `--follow` all later ones.
 pub async fn run(target: &Target, args: &LogsArgs, output: Output) -> Result<(), Failure> {
-    let mut all = EachHost::<Known>::find(target, &args.which).await?;
+    let mut each_host = EachHost::<Known>::find(target, &args.which).await?;
     let mut shown = BTreeSet::new();
     let mut order = VecDeque::new();
     let mut is_first = true;
     let prefix = Selector(&target.machine).prefix();
     if let Some(prefix) = prefix {
         let list = async |connection: &Connection, _: &Known| Ok(machines::all(connection, prefix).await);
-        let lists = all.ask("cannot list the machines", list).await.into_iter().map(|listed| listed?).collect();
+        let lists = each_host.ask("cannot list the machines", list).await.into_iter().map(|listed| listed?).collect();
         // Machines may be created while it follows.
         if unless_all_failed(lists)?.iter().flatten().all(Vec::is_empty) && !args.follow {
             return Err(Failure::refused(format!("no machine matches {prefix}*: see `telegraft machine list`")));
         }
     }
     let ask = async |connection: &Connection, known: &Known| match prefix {
-        Some(_) => of_prefix(connection, &target.machine, known.journal).await,
-        None => of_machine(connection, &target.machine, known.cursor).await,
+        Some(_) => of_prefix(connection, &target.machine, position.journal).await,
+        None => of_machine(connection, &target.machine, position.cursor).await,
     };
     loop {
-        let replies = all.ask("cannot get the lines", &ask).await;
+        let replies = each_host.ask("cannot get the lines", &ask).await;
         let replies = if is_first { unless_all_failed(replies)? } else { replies };
         let has_more = replies.iter().flatten().any(|reply| reply.has_more);
         let mut lines =
-            in_order(all.hosts.iter_mut().zip(replies).flat_map(|(host, reply)| take_in(host, reply)).collect());
+            in_order(each_host.hosts.iter_mut().zip(replies).flat_map(|(host, reply)| take_in(host, reply)).collect());
         lines.retain(|Line { machine, logged, .. }| {
             if args.every_replica || logged.source() != Source::Command {
                 return true;
             }
-            // With the text, because a machine that is replaced uses its indexes again.
+            // The key includes the text, because a machine that is replaced uses its indexes again.
             let key = (logged.index, logged.position, machine.clone(), logged.text.clone());
             let is_new = shown.insert(key.clone());
             order.extend(is_new.then_some(key));
@@ -127,8 +130,9 @@ pub async fn run(target: &Target, args: &LogsArgs, output: Output) -> Result<(),
         for oldest in order.drain(..order.len().saturating_sub(SHOWN_MAX)) {
             shown.remove(&oldest);
         }
-        let old = if is_first { lines.len().saturating_sub(args.lines as usize) } else { 0 };
-        let is_written = lines.iter().skip(old).all(|line| stdout_line(&format_line(line, prefix.is_some(), output)));
+        let skipped = if is_first { lines.len().saturating_sub(args.lines as usize) } else { 0 };
+        let is_written =
+            lines.iter().skip(skipped).all(|line| stdout_line(&format_line(line, prefix.is_some(), output)));
         // A closed pipe ends the command too.
         if !args.follow || !is_written {
             return Ok(());
@@ -141,10 +145,11 @@ pub async fn run(target: &Target, args: &LogsArgs, output: Output) -> Result<(),
 }
 
 async fn of_machine(connection: &Connection, machine: &str, cursor: Option<LogCursor>) -> Result<Fetched, Status> {
-    // Also the first time: lines that one host returns later must be known as old ones.
-    let asked = GetLogs { machine: machine.to_owned(), cursor, limit: LINES_MAX };
+    // The first request also asks for the maximum, although fewer lines are shown. Otherwise an old line that a slower
+    // host returns later would be taken for a new one.
+    let request = GetLogs { machine: machine.to_owned(), cursor, limit: LINES_MAX };
     let LogLines { host_id, lines, cursor, lost } =
-        monitor(connection).logs(connection.request_within(asked, TIMEOUT)).await?.into_inner();
+        monitor(connection).logs(connection.request_within(request, TIMEOUT)).await?.into_inner();
     let has_more = lines.len() == LINES_MAX as usize;
     let machine = if machine.is_empty() { MAIN_NAME } else { machine };
     let lines = lines.into_iter().map(|logged| Line { host: host_id, machine: machine.to_owned(), logged }).collect();
@@ -153,33 +158,39 @@ async fn of_machine(connection: &Connection, machine: &str, cursor: Option<LogCu
 
 /// Reads a host's journal, which wakes no machine.
 async fn of_prefix(connection: &Connection, prefix: &str, journal: Option<JournalCursor>) -> Result<Fetched, Status> {
-    let mut all = Fetched { known: Known { journal, ..Known::default() }, ..Fetched::default() };
+    let mut batch = Fetched { known: Known { journal, ..Known::default() }, ..Fetched::default() };
     for _ in 0..PAGES_MAX {
-        let asked = GetJournal { cursor: all.known.journal, machines: vec![prefix.to_owned()], only_errors: false };
-        let page = monitor(connection).journal(connection.request_within(asked, TIMEOUT)).await?.into_inner();
-        (all.host_id, all.known.journal, all.has_more) = (page.host_id, page.cursor, page.more);
-        all.lost += page.lost;
+        let request = GetJournal { cursor: batch.known.journal, machines: vec![prefix.to_owned()], only_errors: false };
+        let page = monitor(connection).journal(connection.request_within(request, TIMEOUT)).await?.into_inner();
+        batch.host_id = page.host_id;
+        batch.known.journal = page.cursor;
+        batch.has_more = page.more;
+        batch.lost += page.lost;
         for JournalItem { machine, item, .. } in page.items {
             // A host of an earlier release returns the lines of all machines.
-            if let Some(Item::Line(logged)) = item.filter(|_| Selector(prefix).covers(&machine)) {
-                all.lines.push(Line { host: page.host_id, machine, logged });
+            if Selector(prefix).covers(&machine)
+                && let Some(Item::Line(logged)) = item
+            {
+                batch.lines.push(Line { host: page.host_id, machine, logged });
             }
         }
-        if !all.has_more {
+        if !batch.has_more {
             break;
         }
     }
-    Ok(all)
+    Ok(batch)
 }
 
-/// A machine's log orders its lines, whatever the clocks say. Times only interleave the machines.
+/// Sorts lines. Those of one machine are in the order of its log, whatever the hosts' clocks say. Times only decide how
+/// the lines of different machines are interleaved.
 fn in_order(mut lines: Vec<Line>) -> Vec<Line> {
     // A read comes after the command whose state it has read.
     lines.sort_by_cached_key(|Line { machine, logged, .. }| {
         let is_command = logged.source() == Source::Command;
         (machine.clone(), logged.index, !is_command, if is_command { logged.position } else { 0 }, logged.time_us)
     });
-    // From the end, since a replica that catches up gives old lines late times.
+    // Each line gets a time that is no later than that of the machine's next line, so that the stable sort by time
+    // keeps the machine's order. This works from the end, because a replica that catches up gives old lines late times.
     let mut timed: Vec<(u64, Line)> = Vec::with_capacity(lines.len());
     for line in lines.into_iter().rev() {
         let next = timed.last().filter(|(_, next)| next.machine == line.machine);
@@ -191,7 +202,7 @@ fn in_order(mut lines: Vec<Line>) -> Vec<Line> {
     timed.into_iter().map(|(_, line)| line).collect()
 }
 
-/// Returns the lines of a reply. Says on stderr what is missing.
+/// Records a host's new position, and returns the lines of its reply. Warns on stderr of lines that are missing.
 fn take_in(host: &mut Asked<Known>, reply: Result<Fetched, Failure>) -> Vec<Line> {
     let was_down = std::mem::replace(&mut host.known.is_down, reply.is_err());
     let Fetched { host_id, lines, known, lost, .. } = match reply {
@@ -209,7 +220,7 @@ fn take_in(host: &mut Asked<Known>, reply: Result<Fetched, Failure>) -> Vec<Line
         return Vec::new();
     }
     if lost > 0 {
-        // A journal counts those of all machines.
+        // A journal counts the dropped lines of all machines, not only those of the prefix.
         let bound = if host.known.journal.is_some() { "up to " } else { "" };
         let lost = counted(lost, "line");
         stderr_line(format_args!("warning: host {host_id} has dropped {bound}{lost} before they were fetched"));

@@ -31,15 +31,17 @@ const LAG_NOTABLE: u64 = 1_000;
 /// Maximum number of other machines with problems that are named, and of those with warnings.
 const OTHERS_NAMED: usize = 3;
 
-/// The runbook for every reason for which a machine halts. Some reasons are stored in its state, and name none.
+/// The runbook for every reason for which a machine halts. This command adds it, because some reasons are stored in the
+/// machine's state and name no runbook.
 const HALTED: &str = "docs/operating/repair/halted-machine.md";
 
 /// How a host begins to say that its disk does not answer.
 const STALLED: &str = "the disk has stalled";
 
-/// How long the hosts are asked again while only members are missing, and after which pause. A machine that was created a moment ago
-/// is no problem.
+/// How long the hosts are asked again while all problems may pass by themselves. For example, a machine that was
+/// created a moment ago still lacks voters.
 const SETTLE_TIME: Duration = Duration::from_secs(1);
+/// Pause between two such rounds.
 const SETTLE_PAUSE: Duration = Duration::from_millis(200);
 
 /// `telegraft status`
@@ -72,7 +74,7 @@ pub struct StatusArgs {
 #[derive(Debug)]
 struct Seen {
     address: String,
-    /// Its machines are in [`order`].
+    /// The host's machines are sorted by [`order`], so that they can be searched.
     answer: Result<HostStatus, String>,
 }
 
@@ -86,8 +88,8 @@ impl Seen {
 }
 
 /// The replies of the hosts that have answered.
-fn answers(seen: &[Seen]) -> Vec<&HostStatus> {
-    seen.iter().filter_map(|one| one.answer.as_ref().ok()).collect()
+fn answers(replies: &[Seen]) -> Vec<&HostStatus> {
+    replies.iter().filter_map(|reply| reply.answer.as_ref().ok()).collect()
 }
 
 /// The order of machines: `main` first, then by name.
@@ -102,30 +104,31 @@ pub async fn run(target: &Target, args: &StatusArgs, output: Output) -> Result<(
         return may_stop::run(target, addresses, leaving, output).await;
     }
     let machine = if target.machine.is_empty() { MAIN_NAME } else { &target.machine };
-    let begun = Instant::now();
-    let (mut seen, mut verdict) = loop {
-        let seen = ask_all(target, args).await?;
-        let verdict = Verdict::of(&seen, machine);
-        if verdict.exit.is_none() || verdict.troubles.len() > verdict.passing || begun.elapsed() >= SETTLE_TIME {
-            break (seen, verdict);
+    let started_at = Instant::now();
+    let (mut replies, mut verdict) = loop {
+        let replies = ask_all(target, args).await?;
+        let verdict = Verdict::of(&replies, machine);
+        let may_all_pass = verdict.troubles.len() <= verdict.passing;
+        if verdict.exit.is_none() || !may_all_pass || started_at.elapsed() >= SETTLE_TIME {
+            break (replies, verdict);
         }
         tokio::time::sleep(SETTLE_PAUSE).await;
     };
     if args.digest {
-        let asked = join_all(seen.iter_mut().map(|one| add_digests(one, target)));
-        let failures = Operation::repeatable("computing the digests").wait(asked).await;
-        verdict = Verdict::of(&seen, machine);
+        let digest_calls = join_all(replies.iter_mut().map(|one| add_digests(one, target)));
+        let failures = Operation::repeatable("computing the digests").wait(digest_calls).await;
+        verdict = Verdict::of(&replies, machine);
         for failure in failures.into_iter().filter_map(Result::err) {
             verdict.troubles.push(failure);
             verdict.exit = Some(Kind::Refused);
         }
     }
     if output.json {
-        output.json(&as_json(&seen, &verdict))?
+        output.json(&as_json(&replies, &verdict))?
     } else {
-        print(&seen, &verdict, args.digest, output);
+        print(&replies, &verdict, args.digest, output);
         if args.memory {
-            memory::print(&answers(&seen), output);
+            memory::print(&answers(&replies), output);
         }
     }
     match verdict.exit {
@@ -134,47 +137,49 @@ pub async fn run(target: &Target, args: &StatusArgs, output: Output) -> Result<(
     }
 }
 
-/// Asks the given hosts, and all others that they know.
+/// Asks the given hosts, then the hosts that these know, and so on until no new host turns up.
 async fn ask_all(target: &Target, args: &StatusArgs) -> Result<Vec<Seen>, Failure> {
     let Target { hosts, timeout, .. } = target;
     let named = if args.hosts.is_empty() { hosts } else { &args.hosts };
-    let mut known: BTreeMap<u64, String> = BTreeMap::new();
-    let mut asked: BTreeSet<String> = BTreeSet::new();
-    let mut seen: Vec<Seen> = Vec::new();
+    let mut answered_hosts: BTreeMap<u64, String> = BTreeMap::new();
+    let mut asked_addresses: BTreeSet<String> = BTreeSet::new();
+    let mut replies: Vec<Seen> = Vec::new();
     let mut waiting: Vec<String> = named.to_vec();
     let mut denial = None;
     while !waiting.is_empty() {
-        waiting.retain(|address| asked.insert(address.clone()));
-        for (one, denied) in join_all(waiting.drain(..).map(|address| ask(address, *timeout))).await {
+        waiting.retain(|address| asked_addresses.insert(address.clone()));
+        for (reply, denied) in join_all(waiting.drain(..).map(|address| ask(address, *timeout))).await {
             denial = denial.or(denied);
-            if let Ok(status) = &one.answer {
+            if let Ok(status) = &reply.answer {
                 // A host that is known by two addresses, such as an alias and the one it listens on, appears once in
                 // the table.
                 // Hosts that do not belong to a cluster yet all have the id 0.
-                if status.host_id > 0 && known.insert(status.host_id, one.address.clone()).is_some() {
+                if status.host_id > 0 && answered_hosts.insert(status.host_id, reply.address.clone()).is_some() {
                     continue;
                 }
-                asked.insert(status.client_address.clone());
+                asked_addresses.insert(status.client_address.clone());
             }
-            seen.push(one);
+            replies.push(reply);
         }
-        for status in answers(&seen) {
+        for status in answers(&replies) {
             let listed = status.hosts.iter().map(|host| (host.host_id, &host.client_address));
             let peers = status.machines.iter().flat_map(|machine| &machine.peers);
             // A host that was removed from the cluster has no address, but may still be a member of a group.
             let others = listed.chain(peers.map(|peer| (peer.host_id, &peer.client_address)));
             for (id, address) in others.filter(|(_, address)| !address.is_empty()).collect::<BTreeMap<_, _>>() {
-                if !known.contains_key(&id) && !asked.contains(address) {
+                if !answered_hosts.contains_key(&id) && !asked_addresses.contains(address) {
                     waiting.push(address.clone());
                 }
             }
         }
     }
-    // Wrong credentials must not look like an outage.
-    if let Some(denial) = denial.filter(|_| seen.iter().all(|one| one.answer.is_err())) {
+    // If no host has answered and one has refused the credentials, that must not look like an outage.
+    if let Some(denial) = denial
+        && replies.iter().all(|reply| reply.answer.is_err())
+    {
         return Err(denial);
     }
-    Ok(seen)
+    Ok(replies)
 }
 
 /// Asks one host. Also returns its refusal if the caller's credentials do not suffice.
@@ -190,19 +195,19 @@ async fn ask(address: String, timeout: Timeout) -> (Seen, Option<Failure>) {
 }
 
 /// Asks a host that has answered again, for digests. That takes as long as its data needs, unless the host vanishes.
-async fn add_digests(seen: &mut Seen, target: &Target) -> Result<(), String> {
-    let Ok(status) = &mut seen.answer else { return Ok(()) };
+async fn add_digests(reply: &mut Seen, target: &Target) -> Result<(), String> {
+    let Ok(status) = &mut reply.answer else { return Ok(()) };
     if text_says_disk_has_stalled(status) {
         return Err(format!("host {} was not asked for its digests: {STALLED}", status.host_id));
     }
     let id = status.host_id;
-    let answer = Connection::lasting(&seen.address, target)?.status(true).await;
+    let answer = Connection::lasting(&reply.address, target)?.status(true).await;
     *status = in_order(answer.map_err(|why| format!("host {id} has not computed its digests: {}", in_one_line(&why)))?);
     Ok(())
 }
 
-/// Whether a host reports that its disk does not answer. This reads text, because hosts of all releases report their problems
-/// only as sentences.
+/// Whether a host reports that its disk does not answer. This reads text, because hosts of all releases report their
+/// problems only as sentences.
 fn text_says_disk_has_stalled(status: &HostStatus) -> bool {
     let mut problems = status.alarms.iter().chain(status.machines.iter().flat_map(|machine| &machine.troubles));
     problems.any(|problem| problem.starts_with(STALLED))
@@ -218,11 +223,11 @@ fn in_order(mut status: HostStatus) -> HostStatus {
 struct Verdict {
     /// Descriptions of the problems.
     troubles: Vec<String>,
-    /// How many of them are about missing members, and may pass by themselves.
+    /// How many of the problems may pass by themselves, such as a member that is still joining.
     passing: usize,
-    /// The id of each host, and whether it is drained, by its address.
-    listed: BTreeMap<String, (u64, bool)>,
-    /// The hosts that run, and that a caller by a public name cannot reach.
+    /// The cluster's hosts by their addresses, according to the host that knows the cluster best.
+    listed: BTreeMap<String, ListedHost>,
+    /// The hosts that run, but that this command cannot reach because it calls the cluster by a public name.
     unchecked: BTreeSet<u64>,
     /// Descriptions of what an operator should know, although it is not a problem by itself.
     notes: Vec<String>,
@@ -238,15 +243,21 @@ struct Verdict {
     replicas: BTreeSet<u64>,
 }
 
+#[derive(Debug, PartialEq)]
+struct ListedHost {
+    id: u64,
+    is_drained: bool,
+}
+
 impl Verdict {
-    fn of(seen: &[Seen], machine: &str) -> Self {
+    fn of(replies: &[Seen], machine: &str) -> Self {
         let mut verdict = Self::default();
-        verdict.look_at_hosts(seen);
-        verdict.look_at_machine(seen, machine);
-        verdict.look_at_others(seen);
-        verdict.look_at_warnings_of_others(seen);
-        verdict.look_at_switches(seen);
-        verdict.exit = if seen.iter().all(|one| one.answer.is_err()) {
+        verdict.look_at_hosts(replies);
+        verdict.look_at_machine(replies, machine);
+        verdict.look_at_others(replies);
+        verdict.look_at_warnings_of_others(replies);
+        verdict.look_at_switches(replies);
+        verdict.exit = if replies.iter().all(|one| one.answer.is_err()) {
             Some(Kind::Unreachable)
         } else if verdict.troubles.is_empty() {
             None
@@ -256,36 +267,43 @@ impl Verdict {
         verdict
     }
 
-    fn look_at_hosts(&mut self, seen: &[Seen]) {
-        let members = seen.iter().filter_map(|one| one.answer.as_ref().ok()).filter(|status| status.host_id > 0);
-        let clusters: BTreeMap<&str, &str> = members.map(|one| (&*one.cluster_id, &*one.cluster)).collect();
+    /// Finds the problems of the hosts themselves: those that cannot be reached, wait, or lack a link to another host.
+    fn look_at_hosts(&mut self, replies: &[Seen]) {
+        let members = replies.iter().filter_map(|reply| reply.answer.as_ref().ok()).filter(|status| status.host_id > 0);
+        let clusters: BTreeMap<&str, &str> = members.map(|reply| (&*reply.cluster_id, &*reply.cluster)).collect();
         if clusters.len() > 1 {
             let names: Vec<String> = clusters.iter().map(|(id, name)| format!("{name} ({id})")).collect();
             self.troubles.push(format!("these hosts belong to different clusters: {}", names.join(", ")));
         }
-        let answers = answers(seen);
+        let answers = answers(replies);
         let hosts = members::best_informed(&answers).into_iter().flat_map(|status| &status.hosts);
-        self.listed =
-            hosts.map(|host| (host.client_address.clone(), (host.host_id, members::is_drained(host)))).collect();
-        for one in seen {
-            match &one.answer {
-                Err(why) => match self.listed.get(&one.address) {
-                    Some((id, true)) => self.notes.push(format!("host {id} is drained, and does not answer")),
-                    Some((id, _)) if secure::is_public() && members::is_connected(&answers, *id) => {
+        self.listed = hosts
+            .map(|host| {
+                (host.client_address.clone(), ListedHost { id: host.host_id, is_drained: members::is_drained(host) })
+            })
+            .collect();
+        for reply in replies {
+            match &reply.answer {
+                Err(why) => match self.listed.get(&reply.address) {
+                    Some(ListedHost { id, is_drained: true }) => {
+                        self.notes.push(format!("host {id} is drained, and does not answer"))
+                    }
+                    Some(ListedHost { id, .. }) if secure::is_public() && members::is_connected(&answers, *id) => {
                         self.unchecked.insert(*id);
-                        // Only a host itself reports a halted replica, a stalled disk or its digests.
+                        // This is still a problem, because only a host itself reports a halted replica, a stalled disk
+                        // or its digests.
                         self.troubles.push(format!(
                             "host {id} is connected to the cluster, but cannot be checked from here, at {}: {why}",
-                            one.address
+                            reply.address
                         ));
                     }
                     _ => self.troubles.push(format!(
                         "{} cannot be reached (docs/operating/repair/host-stops.md): {why}",
-                        one.address
+                        reply.address
                     )),
                 },
                 Ok(status) if !status.waiting.is_empty() => {
-                    self.troubles.push(format!("{}: {}", one.address, status.waiting));
+                    self.troubles.push(format!("{}: {}", reply.address, status.waiting));
                     // Right after `cluster init`, the other hosts still say that there is no cluster.
                     self.passing += usize::from(!clusters.is_empty());
                 }
@@ -300,9 +318,9 @@ impl Verdict {
     }
 
     /// Names each switch for tests once, with its hosts.
-    fn look_at_switches(&mut self, seen: &[Seen]) {
+    fn look_at_switches(&mut self, replies: &[Seen]) {
         let mut hosts: BTreeMap<&str, BTreeSet<u64>> = BTreeMap::new();
-        for status in answers(seen) {
+        for status in answers(replies) {
             for switch in &status.test_switches {
                 hosts.entry(switch.as_str()).or_default().insert(status.host_id);
             }
@@ -319,11 +337,12 @@ impl Verdict {
         self.troubles.extend(troubles);
     }
 
-    fn look_at_machine(&mut self, seen: &[Seen], name: &str) {
+    /// Makes `name` the machine that is shown, finds its leader and its replicas, and collects its problems.
+    fn look_at_machine(&mut self, replies: &[Seen], name: &str) {
         name.clone_into(&mut self.machine);
-        let machines: Vec<(u64, &MachineStatus)> = seen.iter().filter_map(|one| one.machine(name)).collect();
+        let machines: Vec<(u64, &MachineStatus)> = replies.iter().filter_map(|reply| reply.machine(name)).collect();
         if machines.is_empty() {
-            if names(seen).next().is_some() {
+            if names(replies).next().is_some() {
                 self.troubles.push(format!("no host that answers runs a machine {name}: see `telegraft machine list` for the names, and their hosts"));
             }
             return;
@@ -333,17 +352,17 @@ impl Verdict {
         }
         self.commit = machines.iter().map(|(_, machine)| machine.commit_index).max().unwrap_or(0);
         // A leader of an older term does not know yet that it has been replaced.
-        let newest = machines.iter().map(|(_, machine)| machine.term).max().unwrap_or(0);
-        let leads = |machine: &MachineStatus| machine.term == newest && machine.role() == Role::Leader;
+        let newest_term = machines.iter().map(|(_, machine)| machine.term).max().unwrap_or(0);
+        let leads = |machine: &MachineStatus| machine.term == newest_term && machine.role() == Role::Leader;
         self.leader = machines.iter().find(|(_, machine)| leads(machine)).map(|(id, _)| *id);
         if self.leader.is_none() {
-            self.look_for_unreachable_leader(&machines, newest);
+            self.look_for_unreachable_leader(&machines, newest_term);
         }
         self.compare_digests(&machines);
         self.compare_effects(&machines);
-        self.add_passing(members::missing_votes(&answers(seen), &machines));
+        self.add_passing(members::missing_votes(&answers(replies), &machines));
         if let Some(leader) = self.leader {
-            self.add_passing(members::without_leader(&answers(seen), &machines, leader));
+            self.add_passing(members::without_leader(&answers(replies), &machines, leader));
         }
         if machines.iter().all(|(_, machine)| machine.voters.len() == 2) {
             self.notes.push(format!("{name} has only two voters: it stops if one of them does"));
@@ -369,7 +388,8 @@ impl Verdict {
         }
     }
 
-    /// No host that has answered leads in the newest term. The leader may be one that only this command cannot reach.
+    /// For a machine of which no answering host leads in the newest `term`: looks for a leader that other hosts are
+    /// connected to, and that only this command cannot reach. Without one, records that there is no leader.
     fn look_for_unreachable_leader(&mut self, machines: &[(u64, &MachineStatus)], term: u64) {
         let followed = |machine: &MachineStatus| {
             let is_connected = machine.peers.iter().any(|peer| peer.host_id == machine.leader_id && peer.connected);
@@ -389,14 +409,14 @@ impl Verdict {
         }
     }
 
-    /// Names the other machines that have problems.
-    fn look_at_others(&mut self, seen: &[Seen]) {
+    /// Checks all machines except the one that is shown, and names those with problems in a single sentence.
+    fn look_at_others(&mut self, replies: &[Seen]) {
         let mut may_pass = true;
         let mut others = Vec::new();
         let mut leaderless = Vec::new();
-        for name in names(seen).filter(|name| *name != self.machine).collect::<BTreeSet<&str>>() {
+        for name in names(replies).filter(|name| *name != self.machine).collect::<BTreeSet<&str>>() {
             let mut other = Self::default();
-            other.look_at_machine(seen, name);
+            other.look_at_machine(replies, name);
             may_pass &= other.troubles.len() == other.passing;
             if other.troubles.iter().any(|trouble| !self.troubles.contains(trouble)) {
                 others.push(name);
@@ -412,21 +432,23 @@ impl Verdict {
         }
         // One reason for each is enough to act on.
         for name in others.iter().take(OTHERS_NAMED) {
-            let replicas = || seen.iter().filter_map(|one| one.machine(name));
-            let halted = replicas().find(|(_, it)| !it.halted.is_empty() && !it.changes_engine);
+            let replicas = || replies.iter().filter_map(|reply| reply.machine(name));
+            let halted = replicas().find(|(_, replica)| !replica.halted.is_empty() && !replica.changes_engine);
             let halted =
                 halted.map(|(id, machine)| format!("host {id} has halted {name} ({HALTED}): {}", machine.halted));
-            let mut own =
-                replicas().flat_map(|(id, it)| it.troubles.iter().map(move |why| format!("host {id}: {why}")));
-            let own = own.find(|trouble| !self.troubles.contains(trouble)).map(|trouble| format!("{name}, {trouble}"));
-            self.notes.extend(halted.or(own));
+            let mut own_trouble = replicas()
+                .flat_map(|(id, replica)| replica.troubles.iter().map(move |why| format!("host {id}: {why}")));
+            let own_trouble = own_trouble
+                .find(|trouble| !self.troubles.contains(trouble))
+                .map(|trouble| format!("{name}, {trouble}"));
+            self.notes.extend(halted.or(own_trouble));
         }
     }
 
     /// Shows the warnings of the first other machines that have any, such as stuck calls and failing webhooks.
-    fn look_at_warnings_of_others(&mut self, seen: &[Seen]) {
+    fn look_at_warnings_of_others(&mut self, replies: &[Seen]) {
         let mut warned: BTreeMap<&str, BTreeMap<&str, u64>> = BTreeMap::new();
-        for status in answers(seen) {
+        for status in answers(replies) {
             for machine in status.machines.iter().filter(|machine| machine.machine != self.machine) {
                 for alarm in &machine.alarms {
                     warned.entry(&machine.machine).or_default().entry(alarm).or_insert(status.host_id);
@@ -442,6 +464,7 @@ impl Verdict {
         }
     }
 
+    /// Compares the digests of the replicas' data, which `--digest` has requested.
     fn compare_digests(&mut self, machines: &[(u64, &MachineStatus)]) {
         let mut digests: BTreeMap<u64, BTreeSet<&str>> = BTreeMap::new();
         for (_, machine) in machines.iter().filter(|(_, machine)| !machine.digest.is_empty()) {
@@ -465,10 +488,10 @@ impl Verdict {
     /// Collects the hosts' problems with the machine, and compares their effect digests.
     fn compare_effects(&mut self, machines: &[(u64, &MachineStatus)]) {
         let mut effects: BTreeMap<u64, BTreeSet<&str>> = BTreeMap::new();
-        let notes = self.notes.len();
+        let notes_before = self.notes.len();
         for (id, machine) in machines {
             if machine.changes_engine {
-                // Its advice is an upgrade, which does not change a processor.
+                // The host's text advises an upgrade, which does not help if the hosts have different processors.
                 self.notes.extend((processors(machines).len() < 2).then(|| format!("host {id}: {}", machine.halted)));
             } else if !machine.halted.is_empty() {
                 self.troubles.push(format!("host {id} has halted its machine ({HALTED}): {}", machine.halted));
@@ -478,9 +501,9 @@ impl Verdict {
             self.troubles.extend(machine.troubles.iter().map(|trouble| format!("host {id}: {trouble}")));
         }
         // Hosts of another version wait during an upgrade. This is a problem only if no other host is left.
-        let upgrades = machines.iter().any(|(_, machine)| machine.changes_engine);
-        if upgrades && machines.iter().all(|(_, machine)| !machine.halted.is_empty()) {
-            self.notes.truncate(notes);
+        let is_upgrading = machines.iter().any(|(_, machine)| machine.changes_engine);
+        if is_upgrading && machines.iter().all(|(_, machine)| !machine.halted.is_empty()) {
+            self.notes.truncate(notes_before);
             self.troubles.push(stalled_upgrade(machines));
         }
         for (index, _) in effects.iter().filter(|(_, effects)| effects.len() > 1) {
@@ -514,7 +537,8 @@ fn processor_from_engine_name(engine: &str) -> Option<&str> {
 /// What to do about a machine that no host serves during a change of engines.
 fn stalled_upgrade(machines: &[(u64, &MachineStatus)]) -> String {
     let name = machines.first().map_or(MAIN_NAME, |(_, machine)| &machine.machine);
-    // A replica that is behind may not have applied the report that shows a difference, or the one that settles it.
+    // The replica that has applied most decides. One that is behind may not have applied the report that shows a
+    // difference, or the report that settles it.
     let waiting = machines.iter().filter(|(_, machine)| machine.changes_engine);
     let furthest = waiting.max_by_key(|(_, machine)| (machine.applied_index, machine.unsettled));
     if furthest.is_some_and(|(_, machine)| machine.unsettled) {
@@ -539,8 +563,12 @@ fn stalled_upgrade(machines: &[(u64, &MachineStatus)]) -> String {
 }
 
 /// The names of all machines, repeated for each host that runs them.
-fn names(seen: &[Seen]) -> impl Iterator<Item = &str> {
-    seen.iter().filter_map(|one| one.answer.as_ref().ok()).flat_map(|status| &status.machines).map(|one| &*one.machine)
+fn names(replies: &[Seen]) -> impl Iterator<Item = &str> {
+    replies
+        .iter()
+        .filter_map(|one| one.answer.as_ref().ok())
+        .flat_map(|status| &status.machines)
+        .map(|one| &*one.machine)
 }
 
 fn role_name(role: Role) -> &'static str {
@@ -553,26 +581,26 @@ fn role_name(role: Role) -> &'static str {
     }
 }
 
-fn print(seen: &[Seen], verdict: &Verdict, digest: bool, output: Output) {
+fn print(replies: &[Seen], verdict: &Verdict, digest: bool, output: Output) {
     let mut headings =
         vec!["host", "client address", "role", "term", "commit", "applied", "lag", "verified", "module", "state"];
     if digest {
         headings.insert(9, "digest");
     }
     let mut table = output.table(&headings);
-    let mut rows: Vec<&Seen> = seen.iter().collect();
-    rows.sort_by_key(|one| one.answer.as_ref().map_or(u64::MAX, |status| status.host_id));
-    for one in rows {
-        let mut row = row(one, verdict, output);
+    let mut rows: Vec<&Seen> = replies.iter().collect();
+    rows.sort_by_key(|reply| reply.answer.as_ref().map_or(u64::MAX, |status| status.host_id));
+    for reply in rows {
+        let mut row = row(reply, verdict, output);
         if digest {
             let text =
-                one.machine(&verdict.machine).map(|(_, machine)| short_digest(&machine.digest)).unwrap_or_default();
+                reply.machine(&verdict.machine).map(|(_, machine)| short_digest(&machine.digest)).unwrap_or_default();
             row.insert(9, Cell::new(text));
         }
         table.add_row(row);
     }
     output.print_table(&table);
-    let counts = counts(seen);
+    let counts = counts(replies);
     if !verdict.troubles.is_empty() || !verdict.notes.is_empty() || counts.is_some() {
         output.line("");
     }
@@ -586,8 +614,8 @@ fn print(seen: &[Seen], verdict: &Verdict, digest: bool, output: Output) {
 }
 
 /// The number of machines, and how many each host has and leads. `None` if there is only one machine.
-fn counts(seen: &[Seen]) -> Option<String> {
-    let machines = names(seen).collect::<BTreeSet<_>>().len() as u64;
+fn counts(replies: &[Seen]) -> Option<String> {
+    let machines = names(replies).collect::<BTreeSet<_>>().len() as u64;
     let of_host = |status: &HostStatus| {
         let led = status.machines.iter().filter(|machine| machine.role() == Role::Leader).count() as u64;
         (
@@ -595,28 +623,29 @@ fn counts(seen: &[Seen]) -> Option<String> {
             format!("host {} leads {} of {}", status.host_id, grouped(led), grouped(status.machines.len() as u64)),
         )
     };
-    let members = seen.iter().filter_map(|one| one.answer.as_ref().ok()).filter(|status| status.host_id > 0);
+    let members = replies.iter().filter_map(|reply| reply.answer.as_ref().ok()).filter(|status| status.host_id > 0);
     let hosts: Vec<String> = members.map(of_host).collect::<BTreeMap<_, _>>().into_values().collect();
     (machines > 1).then(|| format!("{} machines: {}", grouped(machines), hosts.join(", ")))
 }
 
-fn row(one: &Seen, verdict: &Verdict, output: Output) -> Vec<Cell> {
+fn row(reply: &Seen, verdict: &Verdict, output: Output) -> Vec<Cell> {
     let empty = || Cell::new("");
-    let status = match &one.answer {
+    let status = match &reply.answer {
         Err(_) => {
-            let listed = verdict.listed.get(&one.address);
-            let mut row = vec![listed.map_or_else(|| Cell::new("?"), |(id, _)| number(*id)), Cell::new(&one.address)];
+            let listed = verdict.listed.get(&reply.address);
+            let mut row =
+                vec![listed.map_or_else(|| Cell::new("?"), |host| number(host.id)), Cell::new(&reply.address)];
             row.extend((0..7).map(|_| empty()));
             row.push(match listed {
-                Some((_, true)) => Cell::new("drained"),
-                Some((id, _)) if verdict.unchecked.contains(id) => Cell::new("not checked"),
+                Some(host) if host.is_drained => Cell::new("drained"),
+                Some(host) if verdict.unchecked.contains(&host.id) => Cell::new("not checked"),
                 _ => output.bad("unreachable"),
             });
             return row;
         }
         Ok(status) => status,
     };
-    let Some((_, machine)) = one.machine(&verdict.machine) else {
+    let Some((_, machine)) = reply.machine(&verdict.machine) else {
         let mut row = vec![number(status.host_id), Cell::new(&status.client_address)];
         row.extend((0..7).map(|_| empty()));
         row.push(match status.host_id {
@@ -658,19 +687,19 @@ fn row(one: &Seen, verdict: &Verdict, output: Output) -> Vec<Cell> {
     ]
 }
 
-fn as_json(seen: &[Seen], verdict: &Verdict) -> Value {
+fn as_json(replies: &[Seen], verdict: &Verdict) -> Value {
     let mut commits: BTreeMap<&str, u64> = BTreeMap::new();
-    for machine in seen.iter().filter_map(|one| one.answer.as_ref().ok()).flat_map(|status| &status.machines) {
+    for machine in replies.iter().filter_map(|reply| reply.answer.as_ref().ok()).flat_map(|status| &status.machines) {
         let commit = commits.entry(&machine.machine).or_default();
         *commit = machine.commit_index.max(*commit);
     }
     let machine_json = |machine: &MachineStatus| machine_json(machine, commits[&*machine.machine]);
-    let hosts: Vec<Value> = seen
+    let hosts: Vec<Value> = replies
         .iter()
-        .map(|one| match &one.answer {
-            Err(why) => json!({ "address": one.address, "reachable": false, "error": why }),
+        .map(|reply| match &reply.answer {
+            Err(why) => json!({ "address": reply.address, "reachable": false, "error": why }),
             Ok(status) => json!({
-                "address": one.address, "reachable": true, "cluster": status.cluster, "host_id": status.host_id,
+                "address": reply.address, "reachable": true, "cluster": status.cluster, "host_id": status.host_id,
                 "client_address": status.client_address, "version": status.version, "uptime_ms": status.uptime_ms,
                 "disk_free_bytes": status.disk_free_bytes, "alarms": status.alarms, "draining": status.draining,
                 "memory": status.memory.as_ref().map(memory::to_json), "test_switches": status.test_switches,

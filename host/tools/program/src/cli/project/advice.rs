@@ -1,4 +1,5 @@
-//! Owns that advice stays in the cluster that a project's file names. Only `deploy` reads the file's `hosts`.
+//! Keeps the commands that `deploy` advises in the cluster that the project's file names. Only `deploy` reads the
+//! file's `hosts`, so any other command needs `--host` to reach the same cluster.
 
 use std::path::Path;
 
@@ -7,7 +8,9 @@ use telegraft_cli_base::{advice::with_flags, output::quoted};
 /// The flags by which commands reach the cluster that a project's file names. By default there are none.
 #[derive(Default)]
 pub struct ClusterFlags {
+    /// The flags for `telegraft deploy`, which finds the hosts through `--env`.
     of_deploy: String,
+    /// The flags for all other commands.
     of_others: String,
 }
 
@@ -19,8 +22,8 @@ impl ClusterFlags {
         Self { of_deploy, of_others: flag("host", &hosts.join(",")) }
     }
 
-    /// Adds them to each command between backticks, which would otherwise go to another cluster. The file's hosts
-    /// override the variable, so advice to set that names them instead.
+    /// Adds the flags to each command between backticks in `text`, which would otherwise go to another cluster. Advice
+    /// to set TELEGRAFT_HOST names the file's `hosts` instead, because these override the variable.
     pub fn add_to(&self, text: &str) -> String {
         if self.of_others.is_empty() {
             return text.to_owned();

@@ -1,4 +1,5 @@
-//! Builds a project: its modules, then their clients, and then the page, which may use these. Keeps what the next build can reuse.
+//! Builds a project: its modules, then their clients, and then the page, which may use these. Keeps what the next build
+//! can reuse.
 
 use std::{
     collections::BTreeMap,
@@ -37,10 +38,10 @@ struct Module {
     takes_all_files: bool,
 }
 
-/// Builds a project again and again.
+/// Builds a project, and keeps what the next build can reuse.
 #[derive(Default)]
 pub struct Builder {
-    /// Those of the newest build, by their sources.
+    /// The modules of the newest build, by the paths of their sources.
     modules: BTreeMap<PathBuf, Module>,
     tools: BTreeMap<PathBuf, Tools>,
     /// The newest stubs, by their language and their descriptors.
@@ -54,7 +55,8 @@ fn plain(path: &Path) -> PathBuf {
 }
 
 impl Builder {
-    /// Checks and builds a project. All modules are built, since they may import any file. One that has not changed keeps its digest.
+    /// Checks and builds a project. All modules are built, since they may import any file. One that has not changed
+    /// keeps its digest.
     pub fn build(&mut self, file: &ProjectFile, for_dev: bool, output: Output) -> Result<(Wanted, Files), Failure> {
         self.modules.clear();
         check(file)?;
@@ -69,7 +71,8 @@ impl Builder {
         self.write_clients(file)?;
         let page = self.page.build(file, for_dev, output)?;
         if !for_dev {
-            // A fresh clone has got these folders only now. Without them, it would have other sources than any later build.
+            // A module that takes all files of its folder also takes the generated ones, which a fresh clone has got
+            // only now. It is built again, so that it has the same sources as in any later build.
             let has_output = |source: &Path| generated(file).any(|folder| folder.starts_with(source));
             self.modules.retain(|source, module| !(module.takes_all_files && has_output(source)));
             modules = self.all_modules(file, output)?;
@@ -87,43 +90,48 @@ impl Builder {
         sources.map(|(name, source)| Ok((name.get_ref().clone(), self.module(file, source, output)?))).collect()
     }
 
+    /// Builds the module whose folder is `source`, or reads it if `source` is a component's file. Several machines may
+    /// have the same source, which is built once.
     fn module(&mut self, file: &ProjectFile, source: PathBuf, output: Output) -> Result<Module, Failure> {
         if let Some(module) = self.modules.get(&source) {
             return Ok(module.clone());
         }
-        let mut place = plain(&file.folder.join(&source));
+        let mut component = plain(&file.folder.join(&source));
         let mut descriptors = Bytes::new();
         let mut own_build = None;
         let mut takes_all_files = false;
         if file.folder.join(&source).is_dir() {
-            let folder = if place.as_os_str().is_empty() { PathBuf::from(".") } else { place };
+            let folder = if component.as_os_str().is_empty() { PathBuf::from(".") } else { component };
             let manifest = Manifest::load(&folder).map_err(|error| failure(error, false))?;
             if !output.json && !source.as_os_str().is_empty() {
                 stderr_line(format_args!("building {}", source.display()));
             }
             let built = build_with_progress(&folder, self.tools.entry(source.clone()).or_default(), output)?;
-            place = built.file.clone();
-            (own_build, takes_all_files) = (Some(built), manifest.language == Language::Python);
+            component = built.file.clone();
+            own_build = Some(built);
+            takes_all_files = manifest.language == Language::Python;
             if manifest.language != Language::Rust {
                 descriptors =
                     service::file_descriptor_set(&folder, &manifest).map_err(|error| failure(error, false))?.into();
             }
         }
-        if descriptors.is_empty() && (!file.routes.is_empty() || file.files.is_some() || clients(file).next().is_some())
-        {
-            descriptors = of_file(&place, output)?;
+        // Reading the descriptors from the component means compiling it, so that is done only if they are needed.
+        let needs_descriptors = !file.routes.is_empty() || file.files.is_some() || clients(file).next().is_some();
+        if descriptors.is_empty() && needs_descriptors {
+            descriptors = of_file(&component, output)?;
         }
-        let bytes = read(&place)?;
+        let bytes = read(&component)?;
         let digest = digest_of(&bytes);
-        // Another process may have replaced the file meanwhile.
+        // The digest of the inputs is dropped if another process has replaced the file since it was built.
         let inputs = own_build.filter(|built| built.digest == digest).map(|built| built.inputs).unwrap_or_default();
-        let shown = if source.as_os_str().is_empty() { file.name.clone() } else { source.display().to_string() };
-        let wanted = WantedModule { digest, source: shown, inputs, ..WantedModule::default() };
+        let label = if source.as_os_str().is_empty() { file.name.clone() } else { source.display().to_string() };
+        let wanted = WantedModule { digest, source: label, inputs, ..WantedModule::default() };
         let module = Module { wanted, bytes, descriptors, takes_all_files };
         self.modules.insert(source, module.clone());
         Ok(module)
     }
 
+    /// Writes the stubs of all modules, in each language for which the project wants a client.
     fn write_clients(&mut self, file: &ProjectFile) -> Result<(), Failure> {
         self.stubs.retain(|(_, from), _| self.modules.values().any(|module| module.descriptors == *from));
         let mut files = Vec::new();

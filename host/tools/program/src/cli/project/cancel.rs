@@ -36,6 +36,7 @@ pub async fn run(target: &Target, name: &str, flags: &ClusterFlags, output: Outp
     Ok(())
 }
 
+/// Prints the result for a revision that was done already. Canceling it has only given up its deferred machines.
 fn print_given_up(revision: &Revision, flags: &ClusterFlags, output: Output) {
     let names: Vec<String> = owed_machines(revision).map(str::to_owned).collect();
     output.line(&format!(

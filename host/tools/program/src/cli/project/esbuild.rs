@@ -1,4 +1,6 @@
-//! A page whose `build` is a single call of esbuild, which can list what it reads and writes, but never removes its earlier output.
+//! Supports a page whose `build` is a single call of esbuild. esbuild can list what it reads, so that `dev` watches the
+//! right files. It also lists what it writes, so that its outdated outputs can be removed, which esbuild itself never
+//! does.
 
 use std::{
     collections::BTreeMap,
@@ -10,9 +12,9 @@ use serde_json::{Value, json};
 use telegraft_author::with_node_settings;
 use telegraft_cli_base::{failure::Failure, files, modules::digest_of};
 
-/// The lists of the last build that has succeeded.
+/// The file in which esbuild has listed the inputs and outputs of the last successful build.
 const METAFILE: &str = ".telegraft/esbuild.json";
-/// The digests of that build's outputs.
+/// The file with the digests of that build's outputs.
 const RECORD: &str = ".telegraft/page.json";
 
 /// The command with the flag that makes it write its lists. `None` if it may do more than to run esbuild.
@@ -26,23 +28,30 @@ pub fn listing(command: &str) -> Option<String> {
     is_plain.then(|| format!("{command} --metafile={METAFILE}"))
 }
 
+/// The names in one list of the metafile, `inputs` or `outputs`. `None` if the file cannot be read.
 fn listed(project: &Path, list: &str) -> Option<Vec<String>> {
     let lists: Value = serde_json::from_slice(&fs::read(project.join(METAFILE)).ok()?).ok()?;
     Some(lists.get(list)?.as_object()?.keys().cloned().collect())
 }
 
-/// The sources that a command has read, without installed packages. `None` if they are unknown, or if a pattern may find more.
+/// The sources that a command has read, without installed packages. `None` if they are unknown, or if a pattern may
+/// find more.
 pub fn read_by(project: &Path, command: &str) -> Option<Vec<PathBuf>> {
-    listing(command).filter(|_| !command.contains(['*', '?', '[']) && !command.contains("--tsconfig="))?;
+    let may_read_unlisted_files = command.contains(['*', '?', '[']) || command.contains("--tsconfig=");
+    if listing(command).is_none() || may_read_unlisted_files {
+        return None;
+    }
     let names = listed(project, "inputs")?;
-    let own = names.iter().filter(|name| !name.contains("node_modules/"));
+    let sources = names.iter().filter(|name| !name.contains("node_modules/"));
     // A name may end with the query or the attributes of its import.
-    let bare = own.flat_map(|name| [Some(name.as_str()), name.split(['?', '#']).next(), name.split(" with {").next()]);
+    let bare =
+        sources.flat_map(|name| [Some(name.as_str()), name.split(['?', '#']).next(), name.split(" with {").next()]);
     let files: Vec<PathBuf> = bare.flatten().map(PathBuf::from).filter(|file| project.join(file).is_file()).collect();
     Some(with_node_settings(project, &files))
 }
 
-/// After a build: removes the files of the page's `folder` that only the build before has written, unless they were edited.
+/// After a build: removes the files in the page's `folder` that the build before has written and this one has not. A
+/// file stays if it was edited since, or if this build has read it.
 pub fn remove_outdated(project: &Path, folder: &Path) -> Result<(), Failure> {
     let (Some(written), Ok(folder)) = (listed(project, "outputs"), project.join(folder).canonicalize()) else {
         return Ok(());

@@ -1,4 +1,5 @@
-//! Reads a project's `telegraft.toml`, and makes the checks of it that need other files. `telegraft_deploy::file` has its rules.
+//! Reads a project's `telegraft.toml`, and makes the checks of it that need other files. `telegraft_deploy::file` has
+//! its rules.
 
 use std::path::Path;
 
@@ -79,7 +80,8 @@ pub fn wanted(file: &ProjectFile, built: Built, for_dev: bool) -> Result<Wanted,
     file.wanted(built, for_dev, |name| std::env::var(name).ok()).map_err(mistake)
 }
 
-/// The full name of the method that answers a route, among a module's descriptors. `name` may lack its package or its service.
+/// The full name of the method that answers a route, among a module's descriptors. `name` may lack its package or its
+/// service.
 pub fn route_method(descriptors: &[u8], name: &str) -> Result<String, String> {
     let (full, method) = find_method(descriptors, name)?;
     if (method.input().full_name(), method.output().full_name()) == (REQUEST, RESPONSE) {
@@ -88,7 +90,7 @@ pub fn route_method(descriptors: &[u8], name: &str) -> Result<String, String> {
     Err(format!("{name} must take {REQUEST} and return {RESPONSE}, from `import \"telegraft_route.proto\";`"))
 }
 
-/// The same for a method that allows uploads.
+/// Like [`route_method`], for a method that allows uploads.
 pub fn upload_method(descriptors: &[u8], name: &str) -> Result<String, String> {
     let (full, method) = find_method(descriptors, name)?;
     if ["name", "type", "size"].iter().all(|field| method.input().get_field_by_name(field).is_some()) {

@@ -1,14 +1,15 @@
-//! `telegraft new` and `deploy`: an application in one folder (docs/modules/projects.md). `telegraft dev` deploys in the same way.
+//! `telegraft new` and `deploy`: an application in one folder (docs/modules/projects.md). `telegraft dev` deploys in
+//! the same way.
 //!
-//! | file | owns |
+//! | module | content |
 //! |---|---|
 //! | `file` | reading `telegraft.toml` |
-//! | `build` | the modules, the clients and the page |
+//! | `build`, `page`, `esbuild` | building the modules, the clients and the page |
 //! | `submit` | the uploads, and the call that begins a deployment |
 //! | `revisions` | following a revision to its end |
 //! | `cancel` | ending a revision early |
-//! | `shown`, `status` | how plans and revisions are printed |
-//! | `advice` | the cluster in the commands that they advise |
+//! | `display`, `status` | printing plans and revisions |
+//! | `advice` | naming the project's cluster in the commands that messages advise |
 
 pub mod advice;
 pub mod build;
@@ -107,10 +108,12 @@ pub struct DeployArgs {
     /// Change nothing: show the revisions, their differences and progress, and what has drifted
     #[arg(long, conflicts_with_all = ["dry_run", "build_only", "rollback", "change_environment", "allow_edited_migrations"])]
     status: bool,
-    /// Leave these machines for later, as when they do not answer. The cluster brings them to the revision when they are back
+    /// Leave these machines for later, as when they do not answer. The cluster brings them to the revision when they
+    /// are back
     #[arg(long, value_name = "MACHINE", value_delimiter = ',', conflicts_with_all = ["status", "build_only"])]
     defer: Vec<String>,
-    /// End the revision that is being deployed, and show what it has changed. If it is done, give up its deferred machines
+    /// End the revision that is being deployed, and show what it has changed. If it is done, give up its deferred
+    /// machines
     #[arg(long, conflicts_with_all = [
         "dry_run", "build_only", "rollback", "revision", "status", "defer", "change_environment", "allow_edited_migrations",
         "allow_breaking_changes",
@@ -149,7 +152,8 @@ pub fn new(args: &NewArgs, output: Output) -> Result<(), Failure> {
     Ok(())
 }
 
-/// Deploys a project. `has_host_flag` says whether the hosts of `target` are from `--host`, which comes before those of the file.
+/// Deploys a project. `has_host_flag` says whether the hosts of `target` are from `--host`, which comes before those of
+/// the file.
 pub async fn deploy(target: &Target, has_host_flag: bool, args: &DeployArgs, output: Output) -> Result<(), Failure> {
     if !target.machine.is_empty() {
         return Err(Failure::usage("telegraft.toml names the machines of a deployment: leave --machine out"));
@@ -167,18 +171,19 @@ pub async fn deploy(target: &Target, has_host_flag: bool, args: &DeployArgs, out
         target.hosts = file::hosts(&file)?;
         flags = ClusterFlags::new(&target.hosts, args.environment.as_deref());
     }
-    let advised = |failure: Failure| Failure { message: flags.add_to(&failure.message), ..failure };
-    // Before the build, which may take minutes.
-    let level = feature_level(&target.connect().await.map_err(advised)?).await.map_err(advised)?;
+    let with_cluster_flags = |failure: Failure| Failure { message: flags.add_to(&failure.message), ..failure };
+    // The cluster is checked before the build, which may take minutes.
+    let level =
+        feature_level(&target.connect().await.map_err(with_cluster_flags)?).await.map_err(with_cluster_flags)?;
     check_level(args, level)?;
     let has_revisions = ClusterFeature::Revisions.is_enabled_at(level);
     if args.cancel {
-        return cancel::run(&target, &file.name, &flags, output).await.map_err(advised);
+        return cancel::run(&target, &file.name, &flags, output).await.map_err(with_cluster_flags);
     }
     if args.status {
-        return status::run(&target, &file.name, args.revision, &flags, output).await.map_err(advised);
+        return status::run(&target, &file.name, args.revision, &flags, output).await.map_err(with_cluster_flags);
     }
-    let mut asked = DeployProject {
+    let mut request = DeployProject {
         project: file.name.clone(),
         rollback: args.rollback,
         revision: args.revision.unwrap_or(0),
@@ -192,33 +197,41 @@ pub async fn deploy(target: &Target, has_host_flag: bool, args: &DeployArgs, out
     };
     let mut files = Files::default();
     if args.revision.is_some() {
-        asked.values = file::wanted(&file, Built::default(), false)?.values;
+        // The revision has its modules and its page already. Only the values that it does not store are sent again.
+        request.values = file::wanted(&file, Built::default(), false)?.values;
     } else if !args.rollback {
-        if has_revisions && !args.change_environment && !args.dry_run && !output.json && std::io::stdin().is_terminal()
-        {
-            asked.changes_environment = confirm_environment(&target, &asked).await?;
+        let can_ask_user = !output.json && std::io::stdin().is_terminal();
+        if has_revisions && !args.change_environment && !args.dry_run && can_ask_user {
+            request.changes_environment = confirm_environment(&target, &request).await?;
         }
         let (wanted, built) = Builder::default().build(&file, false, output)?;
         if wanted.manifest.deployment.as_ref().is_some_and(|deployment| deployment.sign_in.is_some()) {
             warn_if_open(&target).await;
         }
-        (asked.manifest, asked.values, files) = (Some(wanted.manifest), wanted.values, built);
-        asked.refuse_breaking_changes = !args.allow_breaking_changes && derives_a_service(&file);
+        request.manifest = Some(wanted.manifest);
+        request.values = wanted.values;
+        files = built;
+        request.refuse_breaking_changes = !args.allow_breaking_changes && derives_a_service(&file);
     }
-    let (submitted, steps) = until_done(&target, asked, files, has_revisions, &flags, output).await.map_err(advised)?;
+    let (submitted, steps) =
+        until_done(&target, request, files, has_revisions, &flags, output).await.map_err(with_cluster_flags)?;
     report(&file.name, args, &submitted, steps, output)
 }
 
 /// Refuses the flags that the cluster's feature level lacks. An older host would ignore some of them.
 fn check_level(args: &DeployArgs, level: u32) -> Result<(), Failure> {
     let flags = [
-        ("--status", args.status, ClusterFeature::Revisions.level()),
-        ("--revision", args.revision.is_some(), ClusterFeature::Revisions.level()),
-        ("--defer", !args.defer.is_empty(), ClusterFeature::Deferrals.level()),
-        ("--cancel", args.cancel, ClusterFeature::Deferrals.level()),
+        ("--status", args.status, ClusterFeature::Revisions),
+        ("--revision", args.revision.is_some(), ClusterFeature::Revisions),
+        ("--defer", !args.defer.is_empty(), ClusterFeature::Deferrals),
+        ("--cancel", args.cancel, ClusterFeature::Deferrals),
     ];
-    let lacking = flags.into_iter().find(|(_, is_given, needed_level)| *is_given && level < *needed_level);
-    lacking.map_or(Ok(()), |(flag, ..)| Err(needs_upgrade(flag)))
+    for (flag, is_given, feature) in flags {
+        if is_given && !feature.is_enabled_at(level) {
+            return Err(needs_upgrade(flag));
+        }
+    }
+    Ok(())
 }
 
 /// Names the environments that a command without `--env` leaves out.
@@ -229,7 +242,8 @@ fn note_environments(file: &ProjectFile) {
     }
 }
 
-/// Warns if the host lets callers in who have not signed in. One that does not answer is left for the submission to report.
+/// Warns if the host lets callers in who have not signed in. One that does not answer is left for the submission to
+/// report.
 async fn warn_if_open(target: &Target) {
     let Ok(connection) = target.connect().await else { return };
     if connection.access().who_am_i(connection.request(GetIdentity {})).await.is_ok_and(|me| me.get_ref().open) {
@@ -240,7 +254,8 @@ async fn warn_if_open(target: &Target) {
     }
 }
 
-/// Whether an edit of SQL or TypeScript alone can change what the project's clients get.
+/// Whether a module of the project has a derived service, so that an edit of its SQL or TypeScript can break its
+/// clients.
 fn derives_a_service(file: &ProjectFile) -> bool {
     let modules = file.machines.values().filter_map(|machines| machines.module.as_ref());
     modules
@@ -259,17 +274,18 @@ fn build_only(file: &ProjectFile, output: Output) -> Result<(), Failure> {
     Ok(())
 }
 
-/// Asks at the terminal if the cluster has another environment, which it would not replace otherwise. Returns whether it has.
-async fn confirm_environment(target: &Target, asked: &DeployProject) -> Result<bool, Failure> {
-    let newest = Revisions::of(target, &asked.project).await?.list().await?.revisions.into_iter().next();
-    let Some(has) = newest.and_then(|newest| newest.environment).filter(|has| *has != asked.environment) else {
+/// If the cluster has another environment of the project, asks at the terminal whether to replace it. Returns true if
+/// the user agrees, and false if there is no other environment. Fails if the user declines.
+async fn confirm_environment(target: &Target, request: &DeployProject) -> Result<bool, Failure> {
+    let newest = Revisions::of(target, &request.project).await?.list().await?.revisions.into_iter().next();
+    let Some(has) = newest.and_then(|newest| newest.environment).filter(|has| *has != request.environment) else {
         return Ok(false);
     };
-    let [has, gets] = [&has, &asked.environment]
+    let [has, gets] = [&has, &request.environment]
         .map(|name| if name.is_empty() { "without --env".to_owned() } else { format!("with --env {name}") });
     let question = format!(
         "This cluster has {} as deployed {has}. Deploying it {gets} replaces that, on the same data.\nType `yes`",
-        asked.project
+        request.project
     );
     if confirmed(&question, "yes") {
         return Ok(true);
@@ -280,16 +296,16 @@ async fn confirm_environment(target: &Target, asked: &DeployProject) -> Result<b
 /// Submits a deployment, prints its plan, and waits for its end or a signal. Also returns the number of its steps.
 async fn until_done(
     target: &Target,
-    asked: DeployProject,
+    request: DeployProject,
     files: Files,
     has_revisions: bool,
     flags: &ClusterFlags,
     output: Output,
 ) -> Result<(Submitted, u64), Failure> {
     let mut signals = StopSignals::without_hangup()?;
-    let is_dry_run = asked.dry_run;
-    let stopped = |then: &str| Failure::refused(format!("stopped by a signal; {then}"));
-    let if_left = if is_dry_run {
+    let is_dry_run = request.dry_run;
+    let stopped = |consequence: &str| Failure::refused(format!("stopped by a signal; {consequence}"));
+    let if_interrupted = if is_dry_run {
         "nothing was changed"
     } else if !has_revisions {
         "run the command again, which is safe"
@@ -297,19 +313,19 @@ async fn until_done(
         "the cluster continues if it has accepted the deployment: `telegraft deploy --status` shows that"
     };
     let mut submitted = tokio::select! {
-        submitted = submit::submit(target, asked, files, output) => submitted?,
-        () = signals.wait() => return Err(stopped(if_left)),
+        submitted = submit::submit(target, request, files, output) => submitted?,
+        () = signals.wait() => return Err(stopped(if_interrupted)),
     };
     submitted.plan.notes.iter_mut().for_each(|note| *note = flags.add_to(note));
     if !output.json {
         shown::print(&submitted.plan, output);
     }
     let mut steps = submitted.plan.steps.len() as u64;
-    let if_left = submitted.if_left();
+    let if_interrupted = submitted.if_left();
     if !is_dry_run {
         steps = tokio::select! {
             steps = submitted.finish(flags, output) => steps?,
-            () = signals.wait() => return Err(stopped(&if_left)),
+            () = signals.wait() => return Err(stopped(&if_interrupted)),
         };
     }
     Ok((submitted, steps))
@@ -324,21 +340,25 @@ fn report(name: &str, args: &DeployArgs, submitted: &Submitted, steps: u64, outp
         }
         return output.json(&shown);
     }
-    if let Some(number) = submitted.number().filter(|_| !args.dry_run && (submitted.is_new || args.revision.is_some()))
-    {
+    let has_changed_revision = !args.dry_run && (submitted.is_new || args.revision.is_some());
+    if has_changed_revision && let Some(number) = submitted.number() {
         output.line(&format!("the cluster runs revision {number}"));
     }
-    let done = if args.rollback { "rolled back" } else { "deployed" };
+    let verb = if args.rollback { "rolled back" } else { "deployed" };
     output.line(&match (steps, args.dry_run) {
         (_, false) if !submitted.owed.is_empty() => format!(
-            "{name} is {done} except for {}, after {}. The cluster does the rest by itself when it can",
+            "{name} is {verb} except for {}, after {}. The cluster does the rest by itself when it can",
             some_of(&submitted.owed),
             counted(steps, "step")
         ),
         (0, _) => format!("{name} is up to date"),
         (_, true) => format!("{}; nothing was changed", counted(steps, "step")),
-        (_, false) => format!("{name} is {done}, after {}", counted(steps, "step")),
+        (_, false) => format!("{name} is {verb}, after {}", counted(steps, "step")),
     });
-    shown::urls(submitted).iter().filter(|_| !args.dry_run).for_each(|url| output.line(&format!("it is at {url}")));
+    if !args.dry_run {
+        for url in shown::urls(submitted) {
+            output.line(&format!("it is at {url}"));
+        }
+    }
     Ok(())
 }

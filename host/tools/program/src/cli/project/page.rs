@@ -27,7 +27,8 @@ const FILE_CLOCK_LAG: Duration = Duration::from_millis(20);
 /// Builds a page again and again.
 #[derive(Default)]
 pub struct PageBuilder {
-    /// The port of a development server. With one, the hosts get only a page that leads there.
+    /// The port of a development server. With one, the page is not built, and the hosts get a page that redirects
+    /// there.
     pub served_at: Option<u16>,
     /// When the command `build` last ran.
     pub ran: Option<Range<SystemTime>>,
@@ -47,19 +48,19 @@ impl PageBuilder {
             })
         };
         if let Some(build) = build {
-            let begun = SystemTime::now() - FILE_CLOCK_LAG;
+            let started_at = SystemTime::now() - FILE_CLOCK_LAG;
             let listing = esbuild::listing(build);
             let built = run("building the page", "the page's build", listing.as_deref().unwrap_or(build));
-            self.ran = Some(begun..SystemTime::now());
+            self.ran = Some(started_at..SystemTime::now());
             built?;
             if listing.is_some() && is_apart(&file.folder, folder) {
                 esbuild::remove_outdated(&file.folder, folder)?;
             }
             if !for_dev && !output.json {
-                warn_of_leftovers(&file.folder, folder, begun);
+                warn_of_leftovers(&file.folder, folder, started_at);
             }
         }
-        if let Some(check) = check.as_ref().filter(|_| !for_dev) {
+        if !for_dev && let Some(check) = check {
             run("checking the page", "the page's check", check)?;
         }
         read(file, spanned).map(Some)
@@ -78,21 +79,25 @@ pub fn shell(project: &Path, script: &str) -> Command {
     command
 }
 
-/// Whether a page's folder, which need not exist, has no project in it.
+/// Whether a page's folder, which need not exist, is a folder of its own: it neither is a project nor contains this
+/// one.
 fn is_apart(project: &Path, folder: &Path) -> bool {
     let root = project.join(folder);
     let project = project.canonicalize().unwrap_or_default();
     !root.join(MANIFEST_FILE).exists() && !root.canonicalize().is_ok_and(|real| project.starts_with(real))
 }
 
-/// Names the files that git ignores and the build has not written. They stay, because an incremental build would not write them again.
-fn warn_of_leftovers(project: &Path, folder: &Path, begun: SystemTime) {
+/// Warns of the files in the page's folder that git ignores and this build has not written. They are not removed,
+/// because an incremental build would not write them again.
+fn warn_of_leftovers(project: &Path, folder: &Path, build_start: SystemTime) {
     let mut git = Command::new("git");
     git.current_dir(project).args(["ls-files", "-z", "--others", "--ignored", "--exclude-standard", "--"]).arg(folder);
     let listed = git.output().map(|ran| String::from_utf8_lossy(&ran.stdout).into_owned()).unwrap_or_default();
-    let begun = begun.duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default().as_secs();
-    // A copy may keep the time of modification.
-    let is_old = |name: &&str| fs::metadata(project.join(name)).is_ok_and(|about| about.ctime().unsigned_abs() < begun);
+    let build_start = build_start.duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default().as_secs();
+    // This uses the time of the last status change, because a copy may keep the original's time of modification.
+    let is_old = |name: &&str| {
+        fs::metadata(project.join(name)).is_ok_and(|metadata| metadata.ctime().unsigned_abs() < build_start)
+    };
     let old: Vec<&str> = listed.split_terminator('\0').filter(is_old).collect();
     if !old.is_empty() {
         stderr_line(format_args!(
@@ -116,77 +121,80 @@ fn encode(files: BTreeMap<String, Bytes>) -> Bytes {
     v1::Page { files }.encode_to_vec().into()
 }
 
-/// Encodes the files of a page's folder.
+/// Reads and encodes the files of a page's folder. Hidden files are left out, except for `.well-known`.
 fn read(file: &ProjectFile, spanned: &toml::Spanned<Page>) -> Result<Bytes, Failure> {
     let folder = &spanned.get_ref().folder;
-    let wrong = |why: String| mistake(file.error(spanned.span(), why));
+    let page_error = |why: String| mistake(file.error(spanned.span(), why));
     let root = file.folder.join(folder);
     root.canonicalize()
-        .map_err(|error| wrong(format!("the page's `folder`, {}, cannot be read: {error}", folder.display())))?;
+        .map_err(|error| page_error(format!("the page's `folder`, {}, cannot be read: {error}", folder.display())))?;
     if !root.is_dir() || !is_apart(&file.folder, folder) {
-        return Err(wrong(format!(
+        return Err(page_error(format!(
             "the page's `folder`, {}, must be a folder of its own: all of its files become public",
             folder.display()
         )));
     }
-    let mut waiting = vec![root.clone()];
-    let mut found = BTreeMap::new();
+    let mut unread_folders = vec![root.clone()];
+    let mut page_files = BTreeMap::new();
     let mut bytes = 0;
-    while let Some(folder) = waiting.pop() {
+    while let Some(folder) = unread_folders.pop() {
         for entry in fs::read_dir(&folder).map_err(|error| files::not_read(&folder, &error))? {
-            let (path, about) = entry
+            let (path, metadata) = entry
                 .and_then(|entry| Ok((entry.path(), entry.metadata()?)))
                 .map_err(|error| files::not_read(&folder, &error))?;
             let name = path
                 .strip_prefix(&root)
                 .ok()
                 .and_then(Path::to_str)
-                .ok_or_else(|| wrong(format!("the name of {} is not UTF-8", path.display())))?;
+                .ok_or_else(|| page_error(format!("the name of {} is not UTF-8", path.display())))?;
             if name.rsplit('/').next().is_some_and(|last| last.starts_with('.') && last != ".well-known") {
                 continue;
             }
-            if about.is_dir() {
-                waiting.push(path);
+            if metadata.is_dir() {
+                unread_folders.push(path);
                 continue;
             }
-            if !about.is_file() {
-                return Err(wrong(format!(
+            if !metadata.is_file() {
+                return Err(page_error(format!(
                     "{} is a link or a special file, and could make anything public: copy the file",
                     path.display()
                 )));
             }
-            bytes += about.len() + name.len() as u64 + 16;
-            if bytes > page::BYTES_MAX as u64 || found.len() == page::FILES_MAX {
+            bytes += metadata.len() + name.len() as u64 + 16;
+            if bytes > page::BYTES_MAX as u64 || page_files.len() == page::FILES_MAX {
                 let most = page::FILES_MAX;
                 let size = page::BYTES_MAX >> 20;
-                return Err(wrong(format!(
+                return Err(page_error(format!(
                     "a page has at most {most} files and {size} MiB: large files belong in object storage"
                 )));
             }
-            found.insert(name.to_owned(), Bytes::from(files::bytes(&path)?));
+            page_files.insert(name.to_owned(), Bytes::from(files::bytes(&path)?));
         }
     }
-    check_named_files(file, spanned, &found)?;
-    let encoded = encode(found);
-    page::decode(encoded.clone()).map_err(wrong).map(|_| encoded)
+    check_named_files(file, spanned, &page_files)?;
+    let encoded = encode(page_files);
+    page::decode(encoded.clone()).map_err(page_error).map(|_| encoded)
 }
 
 /// Checks that a page has the files that its keys name.
 fn check_named_files(
     file: &ProjectFile,
     page: &toml::Spanned<Page>,
-    found: &BTreeMap<String, Bytes>,
+    page_files: &BTreeMap<String, Bytes>,
 ) -> Result<(), Failure> {
     let Page { folder, fallback, headers, .. } = page.get_ref();
     let lacks = format!("the page's folder {} has no file", folder.display());
-    if let Some(missing) =
-        fallback.as_deref().filter(|name| !found.contains_key(*name)).or(found.is_empty().then_some("at all"))
+    if let Some(fallback) = fallback
+        && !page_files.contains_key(fallback)
     {
-        return Err(mistake(file.error(page.span(), format!("{lacks} {missing}"))));
+        return Err(mistake(file.error(page.span(), format!("{lacks} {fallback}"))));
+    }
+    if page_files.is_empty() {
+        return Err(mistake(file.error(page.span(), format!("{lacks} at all"))));
     }
     for key in headers.keys() {
         let files = key.get_ref().as_str();
-        if !found.keys().any(|path| Selector(files.strip_prefix('/').unwrap_or(files)).covers(path)) {
+        if !page_files.keys().any(|path| Selector(files.strip_prefix('/').unwrap_or(files)).covers(path)) {
             let why = format!("{lacks} {files:?}: `headers` are for files, such as \"/index.html\" or \"/*\"");
             return Err(mistake(file.error(key.span(), why)));
         }

@@ -16,21 +16,22 @@ use tonic::Status;
 
 use crate::cli::rollout::watch::{connections, is_final};
 
-/// Default deadline of a question. A host keeps it for some seconds while there is no news.
+/// Minimum deadline of a request that waits for news. A host holds such a request for some seconds while there is none.
 const TIMEOUT: Duration = Duration::from_secs(20);
 /// Pause before the next host is asked.
 const PAUSE: Duration = Duration::from_millis(200);
 /// Time without any answer after which the command no longer follows a revision.
 const SILENCE_MAX: Duration = Duration::from_secs(60);
 
-/// A project in a cluster.
+/// Reads the revisions of one project, and fails over between the cluster's hosts.
 pub struct Revisions {
     project: String,
-    /// The first is the one to ask.
+    /// The first host is the one to ask. There is always at least one.
     hosts: Vec<Connection>,
 }
 
 impl Revisions {
+    /// Connects to the target's first host, or to another one if that is not ready.
     pub async fn of(target: &Target, project: &str) -> Result<Self, Failure> {
         let mut revisions = Self { project: project.to_owned(), hosts: connections(target).await? };
         let ready = target.instead_of(&revisions.host().address).await;
@@ -56,23 +57,24 @@ impl Revisions {
         tokio::time::sleep(PAUSE).await;
     }
 
-    /// A majority confirms the answer, so that a host which is behind or cut off cannot mislead.
-    async fn ask(&self, asked: ListRevisions) -> Result<RevisionList, Status> {
-        let waits = asked.known.is_some();
-        let mut request = self.host().request(ListRevisions { project: self.project.clone(), ..asked });
+    /// Lists revisions. A majority confirms the answer, so a host that is behind or cut off cannot mislead. If the
+    /// request has the progress that is `known`, the host waits for news before it answers.
+    async fn ask(&self, query: ListRevisions) -> Result<RevisionList, Status> {
+        let waits = query.known.is_some();
+        let mut request = self.host().request(ListRevisions { project: self.project.clone(), ..query });
         if waits {
             request.set_timeout(self.host().timeout.usual().max(TIMEOUT));
         }
         Ok(self.host().projects().revisions(request).await?.into_inner())
     }
 
-    /// Those that the cluster keeps, the newest first.
+    /// The revisions that the cluster keeps, the newest first.
     pub async fn list(&self) -> Result<RevisionList, Failure> {
         let listed = self.ask(ListRevisions::default()).await;
         listed.map_err(|status| Failure::of_read("listing the revisions", &status))
     }
 
-    /// Those that the cluster keeps, the newest first, as soon as none of them runs.
+    /// Like [`Self::list`], but first waits until no revision is being deployed.
     pub async fn at_rest(&mut self) -> Result<Vec<Revision>, Failure> {
         loop {
             let all = self.list().await?.revisions;
@@ -99,8 +101,8 @@ impl Revisions {
         mut known: RevisionProgress,
         steps: &Steps,
     ) -> Result<RevisionProgress, Failure> {
-        let mut answered = Instant::now();
-        let mut trouble = None;
+        let mut answered_at = Instant::now();
+        let mut last_error = None;
         while known.state() == State::Running {
             steps.show(&known);
             match self.ask(ListRevisions { number, known: Some(known.clone()), ..ListRevisions::default() }).await {
@@ -113,14 +115,16 @@ impl Revisions {
                             .bar
                             .suspend(|| stderr_line(format_args!("revision {number} waits: {}", one_line(&now.why))));
                     }
-                    (known, answered, trouble) = (now, Instant::now(), None);
+                    known = now;
+                    answered_at = Instant::now();
+                    last_error = None;
                 }
                 Err(status) => {
-                    let status = most_telling(trouble.take(), status);
-                    if is_final(&status) || answered.elapsed() > SILENCE_MAX {
+                    let status = most_telling(last_error.take(), status);
+                    if is_final(&status) || answered_at.elapsed() > SILENCE_MAX {
                         return Err(Failure::of_read("following the deployment", &status).after(&continues(number)));
                     }
-                    trouble = Some(status);
+                    last_error = Some(status);
                     self.leave_host().await;
                 }
             }
@@ -129,7 +133,8 @@ impl Revisions {
     }
 }
 
-/// A host's reason, such as a lost majority, says more than the silence of the next host.
+/// Chooses which of two errors to report. That is the last one, unless it only says that a host did not answer while
+/// the earlier one has a host's reason, such as a lost majority.
 fn most_telling(earlier: Option<Status>, last: Status) -> Status {
     let is_silence = last.details().is_empty() && !is_final(&last);
     earlier.filter(|earlier| is_silence && !earlier.details().is_empty()).unwrap_or(last)
@@ -145,8 +150,8 @@ pub fn why_of(progress: &RevisionProgress) -> String {
     for_machine(&progress.why, target_from_step_text(&progress.step))
 }
 
-/// The machine or prefix of a step; empty if there is no step. The API of all releases has a revision's step only as the text
-/// `TARGET: TEXT` (see `RevisionProgress.step`).
+/// The machine or prefix of a step; empty if there is no step. The API of all releases has a revision's step only as
+/// the text `TARGET: TEXT` (see `RevisionProgress.step`).
 fn target_from_step_text(step: &str) -> &str {
     step.split_once(": ").map_or("", |(target, _)| target)
 }
@@ -190,13 +195,13 @@ mod tests {
 
     #[test]
     fn a_silent_host_does_not_hide_the_reason_of_another() {
-        let said = |why: &str| Status::with_details(tonic::Code::Unavailable, why, vec![1_u8].into());
-        for (last, told) in [
+        let refusal = |why: &str| Status::with_details(tonic::Code::Unavailable, why, vec![1_u8].into());
+        for (last, expected) in [
             (Status::unavailable("http2 error"), "no leader"),
-            (said("stopping"), "stopping"),
+            (refusal("stopping"), "stopping"),
             (Status::unauthenticated("expired"), "expired"),
         ] {
-            assert_eq!(most_telling(Some(said("no leader")), last).message(), told);
+            assert_eq!(most_telling(Some(refusal("no leader")), last).message(), expected);
         }
     }
 }

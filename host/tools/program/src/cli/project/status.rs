@@ -46,9 +46,9 @@ pub async fn run(
         }
     }
     if !output.json {
-        let most = if only.is_some() { usize::MAX } else { DIFFERENCES_SHOWN_MAX };
+        let differences_max = if only.is_some() { usize::MAX } else { DIFFERENCES_SHOWN_MAX };
         for revision in list.revisions.iter().rev() {
-            print(revision, &list, most, flags, output);
+            print(revision, &list, differences_max, flags, output);
             print_owed(&progress_of(revision), revision.number == newest.number, output);
         }
         if !left_behind.is_empty() {
@@ -59,22 +59,22 @@ pub async fn run(
     let compares = only.is_none() && progress_of(&newest).state() != State::Running;
     let drift = if compares { drift(revisions.host(), name).await.map(Some) } else { Ok(None) };
     // The revisions are printed even if a machine does not answer.
-    let found = drift.as_ref().ok().and_then(Option::as_ref);
+    let drift_plan = drift.as_ref().ok().and_then(Option::as_ref);
     if output.json {
-        let found = found.map(|plan| {
+        let drift_plan = drift_plan.map(|plan| {
             let mut shown = shown::plan_json(plan);
             shown["obstacles"] = plan.obstacles.clone().into();
             shown
         });
         let all: Vec<_> = list.revisions.iter().map(to_json).collect();
-        let [served, back] = [list.served, list.rollback_to].map(unless_zero);
+        let [served, rollback_to] = [list.served, list.rollback_to].map(unless_zero);
         let newest_progress = progress_of(&newest);
         let owed = if newest_progress.canceled { Vec::new() } else { owed_json(&newest_progress) };
         output.json(&json!({
-            "name": name, "revisions": all, "served": served, "rollback_to": back, "drift": found, "owed": owed,
+            "name": name, "revisions": all, "served": served, "rollback_to": rollback_to, "drift": drift_plan, "owed": owed,
             "left_behind": left_behind,
         }))?;
-    } else if let Some(plan) = found {
+    } else if let Some(plan) = drift_plan {
         print_drift(plan.clone(), newest.number, flags, output);
     }
     drift.map(drop)
@@ -99,7 +99,7 @@ fn print_drift(mut plan: DeployPlan, number: u64, flags: &ClusterFlags, output: 
     plan.obstacles.iter().for_each(|obstacle| output.line(&format!("obstacle: {obstacle}")));
 }
 
-fn print(revision: &Revision, list: &RevisionList, most: usize, flags: &ClusterFlags, output: Output) {
+fn print(revision: &Revision, list: &RevisionList, lines_max: usize, flags: &ClusterFlags, output: Output) {
     let Revision { number, origin, author, differences, .. } = revision;
     let progress = progress_of(revision);
     let mut parts = vec![match revision.kind() {
@@ -116,14 +116,14 @@ fn print(revision: &Revision, list: &RevisionList, most: usize, flags: &ClusterF
     marks.extend((*number == list.served).then(|| "served".to_owned()));
     marks.extend((*number == list.rollback_to).then(|| "target of --rollback".to_owned()));
     output.line(&format!("revision {number} ({}): {}", marks.join(", "), one_line(&parts.join(", "))));
-    differences.iter().take(most).for_each(|line| output.line(&format!("    {}", one_line(line))));
-    if let more @ 1.. = differences.len().saturating_sub(most) {
+    differences.iter().take(lines_max).for_each(|line| output.line(&format!("    {}", one_line(line))));
+    if let more @ 1.. = differences.len().saturating_sub(lines_max) {
         output.line(&format!("    and {more} more: add --revision {number}"));
     }
     if progress.state() != State::Done {
         let place = if progress.step.is_empty() { String::new() } else { format!(", up to \"{}\"", progress.step) };
         output.line(&format!("  {} of {} steps were made{place}", progress.steps_done, progress.steps));
-        print_made(&progress, most, output);
+        print_made(&progress, lines_max, output);
         if !progress.why.is_empty() {
             output.line(&format!("  {}", marked_lines(&flags.add_to(&why_of(&progress)))));
         }
@@ -133,9 +133,9 @@ fn print(revision: &Revision, list: &RevisionList, most: usize, flags: &ClusterF
     }
 }
 
-/// Lists up to `most` of the steps that a revision has made.
-pub fn print_made(progress: &RevisionProgress, most: usize, output: Output) {
-    let listed = &progress.made[..progress.made.len().min(most)];
+/// Lists up to `lines_max` of the steps that a revision has made.
+pub fn print_made(progress: &RevisionProgress, lines_max: usize, output: Output) {
+    let listed = &progress.made[..progress.made.len().min(lines_max)];
     listed.iter().for_each(|step| output.line(&format!("    {}", one_line(step))));
     let unlisted = (progress.steps_done as usize).saturating_sub(listed.len());
     if unlisted > 0 && !listed.is_empty() {

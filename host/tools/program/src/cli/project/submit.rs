@@ -1,5 +1,5 @@
-//! Hands a deployment to the cluster: uploads what that lacks, submits a revision, and waits for its end. A cluster that has no
-//! revisions yet gets the same steps from this process.
+//! Hands a deployment to the cluster: uploads what that lacks, submits a revision, and waits for its end. A cluster
+//! that has no revisions yet gets the same steps from this process.
 
 use std::time::{Duration, Instant};
 
@@ -62,48 +62,35 @@ pub struct Submitted {
     /// The deferred machines that it had not reached when it was done.
     pub owed: Vec<String>,
     revisions: Revisions,
+    /// The deployer that runs in this process, if the cluster has no revisions yet.
     direct: Option<Direct>,
 }
 
-/// Checks and begins a deployment. A failure for edited migrations has their machines in the detail `edited`.
+/// Checks and begins a deployment. A failure for edited migrations names their machines in `details.edited`.
 pub async fn submit(
     target: &Target,
-    mut asked: DeployProject,
+    mut request: DeployProject,
     files: Files,
     output: Output,
 ) -> Result<Submitted, Failure> {
-    let mut revisions = Revisions::of(target, &asked.project).await?;
+    let mut revisions = Revisions::of(target, &request.project).await?;
     let address = revisions.host().address.clone();
     // An older host would deploy the routes without this key, and say nothing.
-    let deployment = asked.manifest.as_ref().and_then(|manifest| manifest.deployment.as_ref());
+    let deployment = request.manifest.as_ref().and_then(|manifest| manifest.deployment.as_ref());
     if deployment.is_some_and(sets_retry_match)
-        && machines::standing(revisions.host()).await?.feature_level < ClusterFeature::RetryMatch.level()
+        && !ClusterFeature::RetryMatch.is_enabled_at(machines::standing(revisions.host()).await?.feature_level)
     {
         return Err(needs_upgrade("`retry_match`"));
     }
-    let (plan, is_new, direct) = if feature_level(revisions.host()).await? >= ClusterFeature::Revisions.level() {
-        let kept = revisions.at_rest().await?;
-        asked.expected = kept.first().map_or(0, |newest| newest.number);
-        asked.id = rand::random::<u64>().max(1);
-        if let Some(manifest) = &mut asked.manifest {
-            take_kept_modules(manifest, &kept);
-        }
-        let other = tokio::select! {
-            biased;
-            uploaded = Box::pin(upload_files(revisions.host(), &asked, &kept, &files, output)) => uploaded.map(|()| None)?,
-            other = Box::pin(until_replaced(target, &revisions.host().address)) => Some(other),
-        };
-        if let Some(other) = other {
-            revisions.turn_to(other);
-            Box::pin(upload_files(revisions.host(), &asked, &kept, &files, output)).await?;
-        }
-        let plan = send(target, &mut revisions, &asked).await?;
-        let is_new = !plan.steps.is_empty() || plan.revision.as_ref().is_some_and(|revision| revision.id == asked.id);
+    let (plan, is_new, direct) = if ClusterFeature::Revisions.is_enabled_at(feature_level(revisions.host()).await?) {
+        let plan = submit_revision(target, &mut revisions, &mut request, &files, output).await?;
+        // If an earlier attempt has been stored, the answer has its revision but no steps.
+        let is_new = !plan.steps.is_empty() || plan.revision.as_ref().is_some_and(|revision| revision.id == request.id);
         (plan, is_new, None)
     } else {
         let api = Api::over(revisions.host().channel.clone(), token::request(()).into_parts().0, target.timeout.0);
         let doing = "checking the deployment";
-        let prepared = Operation::repeatable(doing).wait(Box::pin(Direct::prepare(api, asked, files))).await;
+        let prepared = Operation::repeatable(doing).wait(Box::pin(Direct::prepare(api, request, files))).await;
         let direct = prepared.map_err(|status| Failure::of_read(doing, &status))?;
         (direct.plan.clone(), !direct.plan.steps.is_empty(), Some(direct))
     };
@@ -111,6 +98,34 @@ pub async fn submit(
         return Err(obstructed(plan));
     }
     Ok(Submitted { plan, is_new, address, owed: Vec::new(), revisions, direct })
+}
+
+/// Waits until no other revision is being deployed, uploads the files that the cluster lacks, and submits the request
+/// as the next revision. Gives the request its random id.
+async fn submit_revision(
+    target: &Target,
+    revisions: &mut Revisions,
+    request: &mut DeployProject,
+    files: &Files,
+    output: Output,
+) -> Result<DeployPlan, Failure> {
+    let kept = revisions.at_rest().await?;
+    request.expected = kept.first().map_or(0, |newest| newest.number);
+    request.id = rand::random::<u64>().max(1);
+    if let Some(manifest) = &mut request.manifest {
+        take_kept_modules(manifest, &kept);
+    }
+    // If the host stops being ready during the upload, the upload begins again at another host, once.
+    let other_host = tokio::select! {
+        biased;
+        uploaded = Box::pin(upload_files(revisions.host(), request, &kept, files, output)) => uploaded.map(|()| None)?,
+        other_host = Box::pin(until_replaced(target, &revisions.host().address)) => Some(other_host),
+    };
+    if let Some(other_host) = other_host {
+        revisions.turn_to(other_host);
+        Box::pin(upload_files(revisions.host(), request, &kept, files, output)).await?;
+    }
+    send(target, revisions, request).await
 }
 
 impl Submitted {
@@ -123,7 +138,7 @@ impl Submitted {
             .filter(|number| *number > 0 && self.direct.is_none())
     }
 
-    /// What becomes of it without this process.
+    /// Says what becomes of the deployment if this process ends before it does.
     pub fn if_left(&self) -> String {
         self.number().map_or_else(|| "the same command continues the deployment".to_owned(), continues)
     }
@@ -190,8 +205,8 @@ fn page_of(manifest: &Manifest) -> Option<&String> {
     manifest.deployment.as_ref().map(|deployment| &deployment.page)
 }
 
-/// The modules that revisions keep in the cluster, the newest first, each with its machines. A rollback also names those of
-/// machines that it leaves alone, but does not keep them.
+/// The modules that revisions keep in the cluster, the newest first, each with its machines. A rollback also names
+/// those of machines that it leaves alone, but does not keep them.
 fn modules(kept: &[Revision]) -> impl Iterator<Item = (&String, &WantedModule)> {
     manifests(kept).flat_map(|manifest| {
         let named = manifest.machines.iter().filter_map(|one| Some((&one.machines, one.module.as_ref()?)));
@@ -201,20 +216,25 @@ fn modules(kept: &[Revision]) -> impl Iterator<Item = (&String, &WantedModule)> 
     })
 }
 
-/// Replaces each rebuilt module by the one that a revision has from the same sources.
+/// Replaces each module of the manifest by one that a kept revision has from the same sources. Two builds of the same
+/// sources need not have the same bytes, and unchanged sources must not lead to a deployment.
 fn take_kept_modules(manifest: &mut Manifest, kept: &[Revision]) {
     for wanted in &mut manifest.machines {
         let Some(built) = wanted.module.as_mut().filter(|built| !built.inputs.is_empty()) else { continue };
-        let same = modules(kept).filter(|(_, has)| has.inputs == built.inputs || has.digest == built.digest);
-        // That of the same machines comes first.
-        let Some((_, has)) = same.min_by_key(|(machines, _)| **machines != wanted.machines) else { continue };
-        built.digest.clone_from(&has.digest);
+        let same = modules(kept)
+            .filter(|(_, kept_module)| kept_module.inputs == built.inputs || kept_module.digest == built.digest);
+        // A module that the same machines have had is preferred.
+        let Some((_, kept_module)) = same.min_by_key(|(machines, _)| **machines != wanted.machines) else { continue };
+        built.digest.clone_from(&kept_module.digest);
         let deployed = manifest.deployment.iter_mut().flat_map(|deployment| &mut deployment.modules);
-        deployed.filter(|one| one.machines == wanted.machines).for_each(|one| one.digest.clone_from(&has.digest));
+        deployed
+            .filter(|one| one.machines == wanted.machines)
+            .for_each(|one| one.digest.clone_from(&kept_module.digest));
     }
 }
 
-/// Waits until the host at `address` is not ready while another is, and returns that one. An upload's own deadline is long.
+/// Waits until the host at `address` is not ready while another host is, and returns that one. The deadline of an
+/// upload is too long to detect a stalled host.
 async fn until_replaced(target: &Target, address: &str) -> Connection {
     loop {
         tokio::time::sleep(READINESS_INTERVAL).await;
@@ -226,14 +246,14 @@ async fn until_replaced(target: &Target, address: &str) -> Connection {
 
 async fn upload_files(
     host: &Connection,
-    asked: &DeployProject,
+    request: &DeployProject,
     kept: &[Revision],
     files: &Files,
     output: Output,
 ) -> Result<(), Failure> {
-    let Some(manifest) = &asked.manifest else { return Ok(()) };
+    let Some(manifest) = &request.manifest else { return Ok(()) };
     upload_modules(host, manifest, kept, files, output).await?;
-    if !asked.dry_run && !manifests(kept).any(|kept| page_of(kept) == page_of(manifest)) {
+    if !request.dry_run && !manifests(kept).any(|kept| page_of(kept) == page_of(manifest)) {
         upload_page(host, &files.page).await?;
     }
     Ok(())
@@ -247,15 +267,18 @@ async fn upload_modules(
     output: Output,
 ) -> Result<(), Failure> {
     for (digest, bytes) in &files.modules {
-        // A module without a name is from an older command line, and perhaps only its machines have it.
-        let is_there = modules(kept).any(|(_, has)| has.digest == *digest && !has.name.is_empty());
-        let user =
+        // A module without a name was deployed by an older command line. Perhaps only its machines have it, so it is
+        // uploaded again.
+        let is_uploaded =
+            modules(kept).any(|(_, kept_module)| kept_module.digest == *digest && !kept_module.name.is_empty());
+        let machines =
             manifest.machines.iter().find(|one| one.module.as_ref().is_some_and(|module| module.digest == *digest));
-        if let Some(user) = user.filter(|_| !is_there) {
-            let prefix = format!("{}*", Selector(&user.machines).stem());
-            upload(&host.to_machine(&prefix), bytes.clone(), !output.json)
-                .await
-                .map_err(|failure| Failure { message: format!("{}: {}", user.machines, failure.message), ..failure })?;
+        if !is_uploaded && let Some(machines) = machines {
+            let prefix = format!("{}*", Selector(&machines.machines).stem());
+            upload(&host.to_machine(&prefix), bytes.clone(), !output.json).await.map_err(|failure| Failure {
+                message: format!("{}: {}", machines.machines, failure.message),
+                ..failure
+            })?;
         }
     }
     Ok(())
@@ -270,23 +293,28 @@ async fn upload_page(host: &Connection, page: &Bytes) -> Result<(), Failure> {
     Operation::repeatable("uploading the page").run(host.projects().upload_page(request)).await.map(drop)
 }
 
-/// Submits a revision. Its `id` makes it safe to ask the next host if one fails.
-async fn send(target: &Target, revisions: &mut Revisions, asked: &DeployProject) -> Result<DeployPlan, Failure> {
+/// Submits a revision, and returns its plan. If the outcome is unknown, repeats the request at the next host, which the
+/// request's `id` makes safe.
+async fn send(target: &Target, revisions: &mut Revisions, request: &DeployProject) -> Result<DeployPlan, Failure> {
+    // The first attempt whose outcome is unknown, with the time of its failure.
     let mut first_failed: Option<(Instant, Failure)> = None;
     loop {
         let bar = bar("{spinner} checking, {elapsed}: {wide_msg}");
         let operation = Operation::new("submitting the deployment", "deploy --status").with_bar(bar.clone());
         let host = Connection::lasting(&revisions.host().address, target).map_err(Failure::usage)?;
-        let failure = match operation.wait(plan_of(&host, asked, &bar)).await {
+        let failure = match operation.wait(plan_of(&host, request, &bar)).await {
             Ok(plan) if plan.obstacles.is_empty() => return Ok(plan),
             Ok(plan) => obstructed(plan),
-            Err(status) if asked.dry_run => Failure::of_read("checking the deployment", &status),
+            Err(status) if request.dry_run => Failure::of_read("checking the deployment", &status),
             Err(status) => operation.failure(&status),
         };
-        let is_open = failure.kind == Kind::Unreachable || failure.details.applied == Some(WriteEffect::Unknown);
+        let is_outcome_unknown =
+            failure.kind == Kind::Unreachable || failure.details.applied == Some(WriteEffect::Unknown);
         // After an unknown outcome, a host that cannot answer does not show that nothing has happened.
-        if !is_open && (first_failed.is_none() || !failure.has_code(Code::Unavailable)) {
-            return Err(outcome(first_failed.filter(|_| !asked.dry_run).map(|(_, first)| first), failure));
+        if !is_outcome_unknown && (first_failed.is_none() || !failure.has_code(Code::Unavailable)) {
+            // A dry run stores nothing, so an earlier attempt leaves no doubt.
+            let uncertain_attempt = if request.dry_run { None } else { first_failed.map(|(_, first)| first) };
+            return Err(outcome(uncertain_attempt, failure));
         }
         let (since, first) = first_failed.unwrap_or((Instant::now(), failure));
         if since.elapsed() > target.timeout.or(PATIENCE) {
@@ -297,6 +325,7 @@ async fn send(target: &Target, revisions: &mut Revisions, asked: &DeployProject)
     }
 }
 
+/// The failure of a plan that has obstacles.
 fn obstructed(plan: DeployPlan) -> Failure {
     let mut failure = Failure::refused(format!("nothing was changed:\n{}", plan.obstacles.join("\n")));
     failure.details.obstacles = Some(plan.obstacles);
@@ -310,7 +339,9 @@ fn obstructed(plan: DeployPlan) -> Failure {
     failure
 }
 
-/// What a refusal means after an attempt whose outcome is `open`. That may still be stored, unless another revision has come first.
+/// Chooses the failure to report for a `refusal`, which may follow an attempt whose outcome is `open`. That attempt may
+/// still be stored, so it is what the user must hear of. The exception is ABORTED, which says that another revision has
+/// come first.
 fn outcome(open: Option<Failure>, refusal: Failure) -> Failure {
     let Some(open) = open else { return refusal };
     if refusal.has_code(Code::Aborted) {
@@ -323,8 +354,9 @@ fn outcome(open: Option<Failure>, refusal: Failure) -> Failure {
     open.after(&format!("a later attempt was refused: {}", marked_lines(&why)))
 }
 
-async fn plan_of(host: &Connection, asked: &DeployProject, bar: &ProgressBar) -> Result<DeployPlan, Status> {
-    let mut request = host.request(asked.clone());
+/// Sends the request once, and shows the progress of the host's checks until the plan arrives.
+async fn plan_of(host: &Connection, deployment: &DeployProject, bar: &ProgressBar) -> Result<DeployPlan, Status> {
+    let mut request = host.request(deployment.clone());
     // `--timeout` is meant for one reply, and the checks wait for many.
     request.set_timeout(CHECKS_TIMEOUT);
     let mut events = host.projects().deploy(request).await?.into_inner();

@@ -1,5 +1,5 @@
-//! `telegraft rollout`, and the rollouts that `module activate` and `module rollback` start for a prefix. The cluster carries
-//! them out: `watch` only follows one, and `shown` prints it.
+//! `telegraft rollout`, and the rollouts that `module activate` and `module rollback` start for a prefix. The cluster
+//! carries them out: `watch` only follows one, and `display` prints it.
 
 pub mod shown;
 pub mod watch;
@@ -118,8 +118,8 @@ impl WayBack {
         ))
     }
 
-    /// If data would be lost, asks on the terminal whether to restore `data` as it was when `module` was activated. Fails if the
-    /// answer is no.
+    /// If data would be lost, asks on the terminal whether to restore `data` as it was when `module` was activated.
+    /// Fails if the answer is no.
     pub fn confirm(&self, data: &str, module: &str) -> Result<(), Failure> {
         if !self.discard_since_activation || self.yes {
             return Ok(());
@@ -147,11 +147,11 @@ pub async fn run(target: &Target, command: &RolloutCommand, output: Output) -> R
         way.check(output)?;
     }
     let connection = target.connect().await?;
-    let change = async |doing: &str, asked: ChangeRollout| {
-        let operation = Operation::new(doing, &format!("rollout show {}", asked.number));
-        operation.run(connection.rollouts().change(connection.request(asked))).await
+    let change = async |doing: &str, request: ChangeRollout| {
+        let operation = Operation::new(doing, &format!("rollout show {}", request.number));
+        operation.run(connection.rollouts().change(connection.request(request))).await
     };
-    let asked =
+    let request_for =
         |number: &u64, change: Change| ChangeRollout { number: *number, change: change.into(), ..Default::default() };
     match command {
         RolloutCommand::List => {
@@ -168,36 +168,38 @@ pub async fn run(target: &Target, command: &RolloutCommand, output: Output) -> R
             conclude(&watch::until_over(target, rollout).await?, &[State::Done, State::RolledBack], output)
         }
         RolloutCommand::Pause { number } => {
-            shown::print(&change("pausing the rollout", asked(number, Change::Pause)).await?, output)
+            shown::print(&change("pausing the rollout", request_for(number, Change::Pause)).await?, output)
         }
         RolloutCommand::Cancel { number } => {
-            shown::print(&change("canceling the rollout", asked(number, Change::Cancel)).await?, output)
+            shown::print(&change("canceling the rollout", request_for(number, Change::Cancel)).await?, output)
         }
         RolloutCommand::Resume { number, max_failures, detach } => {
-            let asked = ChangeRollout { max_failures: *max_failures, ..asked(number, Change::Resume) };
-            let rollout = change("resuming the rollout", asked).await?;
-            let aim = if rollout.rolls_back { State::RolledBack } else { State::Done };
-            follow(target, rollout, *detach, &[aim], output).await
+            let request = ChangeRollout { max_failures: *max_failures, ..request_for(number, Change::Resume) };
+            let rollout = change("resuming the rollout", request).await?;
+            let goal = if rollout.rolls_back { State::RolledBack } else { State::Done };
+            follow(target, rollout, *detach, &[goal], output).await
         }
         RolloutCommand::Rollback { number, way } => {
             way.confirm(&format!("the data of each machine that rollout {number} has changed"), "its module")?;
             let discard_since_activation = way.discard_since_activation;
-            let asked = ChangeRollout { discard_since_activation, ..asked(number, Change::RollBack) };
-            follow(target, change("starting the rollback", asked).await?, way.detach, &[State::RolledBack], output)
+            let request = ChangeRollout { discard_since_activation, ..request_for(number, Change::RollBack) };
+            follow(target, change("starting the rollback", request).await?, way.detach, &[State::RolledBack], output)
                 .await
         }
     }
 }
 
-/// Rolls a module that the cluster has out to the target's prefix, or joins the open rollout that does. Prints the report.
+/// Rolls a module that the cluster has out to the target's prefix, or joins the open rollout that does. Prints the
+/// report.
 pub async fn activate(
     target: &Target,
-    (digest, reuse): (&str, bool),
+    digest: &str,
+    reuse: bool,
     options: &Options,
     output: Output,
 ) -> Result<(), Failure> {
     let connection = target.connect().await?;
-    let asked = StartRollout {
+    let start = StartRollout {
         machines: target.machine.clone(),
         digest: digest.to_owned(),
         reuse,
@@ -206,41 +208,46 @@ pub async fn activate(
         pause_after_first: options.pause_after_first,
         returns: false,
     };
-    let request = connection.request_within(asked, START_TIMEOUT);
+    let request = connection.request_within(start, START_TIMEOUT);
     let rollout = Operation::repeatable("starting the rollout").run(connection.rollouts().start(request)).await?;
-    let aims: &[State] = if options.pause_after_first { &[State::Done, State::Paused] } else { &[State::Done] };
-    follow(target, rollout, options.detach, aims, output).await
+    let goals: &[State] = if options.pause_after_first { &[State::Done, State::Paused] } else { &[State::Done] };
+    follow(target, rollout, options.detach, goals, output).await
 }
 
-/// Rolls back the machines of the target's prefix, from the module with the digest `from` if there is one. Prints the report.
-pub async fn revert(target: &Target, from: Option<&str>, way: &WayBack, output: Output) -> Result<(), Failure> {
+/// Rolls back the machines of the target's prefix, from the module with the digest `from` if there is one. Prints the
+/// report.
+pub async fn revert(target: &Target, from: Option<&str>, options: &WayBack, output: Output) -> Result<(), Failure> {
     let connection = target.connect().await?;
-    way.confirm(&format!("the data of each machine of {}", target.machine), "its module")?;
-    let asked = RevertMachines {
+    options.confirm(&format!("the data of each machine of {}", target.machine), "its module")?;
+    let revert = RevertMachines {
         machines: target.machine.clone(),
         from_digest: from.unwrap_or_default().to_owned(),
-        discard_since_activation: way.discard_since_activation,
+        discard_since_activation: options.discard_since_activation,
     };
-    let request = connection.request_within(asked, START_TIMEOUT);
+    let request = connection.request_within(revert, START_TIMEOUT);
     let rollout = Operation::repeatable("starting the rollback").run(connection.rollouts().revert(request)).await?;
-    follow(target, rollout, way.detach, &[State::RolledBack], output).await
+    follow(target, rollout, options.detach, &[State::RolledBack], output).await
 }
 
-/// Waits for a rollout unless the command `detaches`, and prints it. Fails unless it ends in one of the `aims`.
+/// Waits for a rollout unless the command `detaches`, and prints it. After waiting, fails unless its state is one of
+/// `goals`.
 async fn follow(
     target: &Target,
     rollout: Rollout,
     detaches: bool,
-    aims: &[State],
+    goals: &[State],
     output: Output,
 ) -> Result<(), Failure> {
-    let rollout = if detaches { rollout } else { watch::until_over(target, rollout).await? };
-    if detaches { shown::print(&rollout, output) } else { conclude(&rollout, aims, output) }
+    if detaches {
+        return shown::print(&rollout, output);
+    }
+    conclude(&watch::until_over(target, rollout).await?, goals, output)
 }
 
-fn conclude(rollout: &Rollout, aims: &[State], output: Output) -> Result<(), Failure> {
+/// Prints a rollout that no longer runs. Fails unless its state is one of `goals`, and it has left nothing behind.
+fn conclude(rollout: &Rollout, goals: &[State], output: Output) -> Result<(), Failure> {
     shown::print(rollout, output)?;
-    if aims.contains(&rollout.state()) && !shown::has_left_some(rollout) {
+    if goals.contains(&rollout.state()) && !shown::has_left_some(rollout) {
         Ok(())
     } else {
         Err(shown::failure(rollout))

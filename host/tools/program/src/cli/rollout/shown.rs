@@ -139,7 +139,8 @@ pub fn has_left_some(rollout: &Rollout) -> bool {
     !rollout.left_machines.is_empty() || !rollout.left_templates.is_empty()
 }
 
-/// Names them. The advice is for one at a time: a command for the prefix would also change those that are right.
+/// Names the machines and templates that still have the module after a rollback. The advice is for one machine at a
+/// time, because a command for the prefix would also change the machines that were rolled back already.
 fn print_left(rollout: &Rollout, line: &dyn Fn(&str)) {
     if !rollout.left_machines.is_empty() && rollout.state() == State::RolledBack {
         line(&format!(
@@ -177,7 +178,7 @@ fn advice(rollout: &Rollout) -> Option<String> {
     })
 }
 
-/// The failure of a command whose rollout has not come to its aim.
+/// The failure of a command whose rollout has not reached its goal.
 pub fn failure(rollout: &Rollout) -> Failure {
     let left =
         if rollout.state() == State::RolledBack { ", but machines or templates still have its module" } else { "" };

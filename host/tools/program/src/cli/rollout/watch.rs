@@ -32,7 +32,7 @@ pub async fn get(connection: &Connection, number: u64, with_outcomes: bool) -> R
 pub async fn until_over(target: &Target, rollout: Rollout) -> Result<Rollout, Failure> {
     let number = rollout.number;
     let mut signals = StopSignals::new()?;
-    let goes_on = format!(
+    let continuation_note = format!(
         "the cluster goes on with rollout {number}: `telegraft rollout watch {number}` follows it, and `telegraft rollout pause \
          {number}` pauses it"
     );
@@ -40,40 +40,43 @@ pub async fn until_over(target: &Target, rollout: Rollout) -> Result<Rollout, Fa
     let operation = Operation::repeatable(&format!("rollout {number}")).with_bar(bar.clone()).counting("machines");
     let watched = async {
         tokio::select! {
-            ended = poll(target, rollout, &bar) => ended.map_err(|failure| failure.after(&goes_on)),
-            () = signals.wait() => Err(Failure::refused(format!("stopped by a signal; {goes_on}"))),
+            ended = poll(target, rollout, &bar) => ended.map_err(|failure| failure.after(&continuation_note)),
+            () = signals.wait() => Err(Failure::refused(format!("stopped by a signal; {continuation_note}"))),
         }
     };
     operation.wait(watched).await
 }
 
+/// Polls a rollout until it no longer runs. The outcomes of its machines may be many, so they are requested only then,
+/// with one more question.
 async fn poll(target: &Target, mut known: Rollout, bar: &ProgressBar) -> Result<Rollout, Failure> {
     let mut hosts = connections(target).await?;
-    let mut answered = Instant::now();
-    let mut progressed = Instant::now();
+    let mut answered_at = Instant::now();
+    let mut progressed_at = Instant::now();
     loop {
         let is_over = known.state() != State::Running;
         match get(&hosts[0], known.number, is_over).await {
-            // A host that is behind may still have the end of an earlier turn.
-            Ok(now) if now.turn >= known.turn => {
-                if is_over && now.state() != State::Running {
-                    return Ok(now);
+            // A rollout gets a new turn when it is resumed. A host that is behind may still report the end of an
+            // earlier turn.
+            Ok(current) if current.turn >= known.turn => {
+                if is_over && current.state() != State::Running {
+                    return Ok(current);
                 }
-                bar.set_length(now.total.into());
-                bar.set_position((now.changed + now.unchanged + now.refused + now.unavailable).into());
-                bar.set_message(doing(&now));
-                answered = Instant::now();
-                progressed = if now == known { progressed } else { answered };
-                known = now;
+                bar.set_length(current.total.into());
+                bar.set_position((current.changed + current.unchanged + current.refused + current.unavailable).into());
+                bar.set_message(doing(&current));
+                answered_at = Instant::now();
+                progressed_at = if current == known { progressed_at } else { answered_at };
+                known = current;
             }
             Ok(_) => hosts.rotate_left(1),
-            Err(status) if is_final(&status) || answered.elapsed() > SILENCE_MAX => {
+            Err(status) if is_final(&status) || answered_at.elapsed() > SILENCE_MAX => {
                 return Err(Failure::of_read("watching the rollout", &status));
             }
             Err(_) => hosts.rotate_left(1),
         }
-        if progressed.elapsed() > STALL_TIME {
-            progressed = Instant::now();
+        if progressed_at.elapsed() > STALL_TIME {
+            progressed_at = Instant::now();
             hosts.rotate_left(1);
         }
         if is_over || known.state() == State::Running {
@@ -82,12 +85,13 @@ async fn poll(target: &Target, mut known: Rollout, bar: &ProgressBar) -> Result<
     }
 }
 
-/// Whether another host would say the same.
+/// Whether another host would give the same refusal, so that failing over is pointless.
 pub fn is_final(status: &Status) -> bool {
     matches!(status.code(), Code::NotFound | Code::PermissionDenied | Code::Unauthenticated)
 }
 
-/// Connections to the target's hosts, and then to the cluster's others if the caller may list them. There is at least one.
+/// Connections to the target's hosts, and then to the cluster's others if the caller may list them. There is at least
+/// one.
 pub async fn connections(target: &Target) -> Result<Vec<Connection>, Failure> {
     let first = target.connect().await?;
     let others = cluster::hosts(&first).await.unwrap_or_default().into_iter().map(|host| host.client_address);

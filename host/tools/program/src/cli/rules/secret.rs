@@ -42,7 +42,8 @@ The value is never an argument, which other users could see. The machines also n
     Set {
         /// The name by which modules ask for it
         name: String,
-        /// A server that may get it, as for `destination allow`; may be given several times [default: those that it has]
+        /// A server that may get it, as for `destination allow`; may be given several times [default: those that it
+        /// has]
         #[arg(long = "destination", value_name = "PATTERN")]
         destinations: Vec<String>,
         /// It checks the signatures of routes, and so needs no destination
@@ -100,7 +101,7 @@ impl SchemeArgs {
 pub async fn run(target: &Target, command: &SecretCommand, output: Output) -> Result<(), Failure> {
     let (machines, connection) = connect(target).await?;
     let mut secrets = connection.secrets();
-    let (described, told) = match command {
+    let (object, message) = match command {
         SecretCommand::Set { name, destinations, for_routes, overlap, file, scheme } => {
             let new = NewSecret {
                 machines,
@@ -112,6 +113,7 @@ pub async fn run(target: &Target, command: &SecretCommand, output: Output) -> Re
                 overlap_s: overlap.as_secs(),
             };
             let set = Operation::repeatable("setting the secret").run(secrets.set(connection.request(new))).await?;
+            // A host of an earlier release ignores the overlap.
             if overlap.as_secs() > 0 && set.old_expires_us == 0 {
                 return Err(Failure::usage(
                     "the secret is set, but this host's release knows no overlap: the former value has ended",
@@ -144,15 +146,15 @@ pub async fn run(target: &Target, command: &SecretCommand, output: Output) -> Re
             let request = connection.request_within(ReencryptSecrets {}, REENCRYPT_TIME);
             let changed =
                 Operation::repeatable("encrypting the secrets").run(secrets.reencrypt(request)).await?.secrets;
-            let told =
+            let message =
                 format!("all secrets have the first key now; {} had another", counted(changed.len() as u64, "secret"));
-            (list_json(&changed), told)
+            (list_json(&changed), message)
         }
     };
     if output.json {
-        return output.json(&described);
+        return output.json(&object);
     }
-    output.line(&told);
+    output.line(&message);
     Ok(())
 }
 

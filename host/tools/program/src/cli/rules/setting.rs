@@ -24,7 +24,8 @@ use crate::cli::{
 
 /// Number of machines that are waited for at once.
 const AT_ONCE: usize = 32;
-/// Default time limit for each of them. The machines of a large prefix take turns.
+/// Default time limit for each of them. It is long, because the machines of a large prefix get a change one after the
+/// other.
 const WAIT_TIME: Duration = Duration::from_secs(30);
 
 /// `telegraft setting`
@@ -94,9 +95,10 @@ pub async fn run(target: &Target, command: &SettingCommand, output: Output) -> R
 
 /// Waits until machines have taken a change of their prefix, after which it has these `settings`, and reports that.
 async fn until_taken(selection: Selection, settings: &[Setting], version: u64, output: Output) -> Result<(), Failure> {
-    let wait = async |own: Connection| {
-        let request = own.request_within(AwaitSettings { machine: own.machine.clone(), version }, WAIT_TIME);
-        match own.settings().wait(request).await {
+    let wait = async |connection: Connection| {
+        let request =
+            connection.request_within(AwaitSettings { machine: connection.machine.clone(), version }, WAIT_TIME);
+        match connection.settings().wait(request).await {
             Ok(_) => Ok(Done::new("has the change", json!({ "gone": false }))),
             Err(status) if status.code() == Code::NotFound => {
                 Ok(Done::new("was dropped or renamed", json!({ "gone": true })))
@@ -120,11 +122,11 @@ fn as_json(settings: &[Setting]) -> Value {
     settings.iter().map(object).collect()
 }
 
-/// Prints settings. With `--json`, they are added to `described`.
-fn print(settings: &[Setting], mut described: Value, output: Output) -> Result<(), Failure> {
+/// Prints settings. With `--json`, they are added to `object`.
+fn print(settings: &[Setting], mut object: Value, output: Output) -> Result<(), Failure> {
     if output.json {
-        described["settings"] = as_json(settings);
-        return output.json(&described);
+        object["settings"] = as_json(settings);
+        return output.json(&object);
     }
     if settings.is_empty() {
         output.line("there are no settings");

@@ -11,8 +11,8 @@ pub struct RowsArgs {
     /// The table that gets the rows [default: the file's name without its extension]
     #[arg(long, value_name = "NAME")]
     pub(super) table: Option<String>,
-    /// The name under which the machine remembers how far this import has come [default: the file's name; for a pipe, its
-    /// first row]
+    /// The name under which the machine remembers how far this import has come [default: the file's name; for a pipe,
+    /// its first row]
     #[arg(long, value_name = "NAME", value_parser = clap::builder::NonEmptyStringValueParser::new())]
     pub(super) id: Option<String>,
     /// What a row does whose key the table has already [default: it is a bad row]
@@ -39,7 +39,8 @@ pub struct RowsArgs {
     /// The decimal sign of numbers
     #[arg(long, value_name = "SIGN")]
     decimal: Option<Sign>,
-    /// How to read dates: day-first or month-first (01/02/2024), serial (45323), or keep them as they are. May be given for each column
+    /// How to read dates: day-first or month-first (01/02/2024), serial (45323), or keep them as they are. May be given
+    /// for each column
     #[arg(long, value_name = "[COLUMN=]ORDER", value_parser = date_order)]
     dates: Vec<(Option<String>, DateOrder)>,
     /// A text that stands for NULL, such as N/A. May be given several times

@@ -1,12 +1,15 @@
-//! Adds the rows of CSV or JSON Lines to a table. They go through the log in batches, each of which moves the import's mark in the
-//! machine. A command that finds a mark reads the rows up to it, checks that they are the same, and sends the rest.
+//! Adds the rows of CSV or JSON Lines to a table, in a way that can be resumed.
 //!
-//! | module | owns |
+//! The rows go through the log in batches. Each batch also advances the import's *mark* in the machine, which has the
+//! number of imported rows and a digest of them. A command that finds a mark reads the file up to that row, checks that
+//! the digest is the same, and sends the rest.
+//!
+//! | module | content |
 //! |---|---|
 //! | `args` | the options |
-//! | `source` | the file's rows, their batches, and what a mark means |
-//! | `sender` | the calls, and what is known to be imported |
-//! | `report` | what the command says |
+//! | `source` | the file's rows, their batches, and their digest |
+//! | `sender` | the calls with their retries, and what is known to be imported |
+//! | `report` | what the command prints |
 
 mod args;
 mod report;
@@ -59,19 +62,21 @@ pub async fn run(
     output: Output,
 ) -> Result<(), Failure> {
     let bar = if output.json { ProgressBar::hidden() } else { ProgressBar::no_length() };
-    let ended = import(target, (file, args), is_dry_run, (output, &bar)).await;
+    let result = import(target, file, args, is_dry_run, output, &bar).await;
     bar.finish_and_clear();
-    ended
+    result
 }
 
 async fn import(
     target: &Target,
-    (file, args): (&Path, &RowsArgs),
+    file: &Path,
+    args: &RowsArgs,
     is_dry_run: bool,
-    (output, bar): (Output, &ProgressBar),
+    output: Output,
+    bar: &ProgressBar,
 ) -> Result<(), Failure> {
     let connection = target.connect().await?;
-    let (mut source, id, table) = open(&connection, file, args, bar).await?;
+    let OpenImport { mut source, id, table } = open(&connection, file, args, bar).await?;
     let before = table.mark.clone().unwrap_or_default();
     let places = source.places();
     let report = Report { file, table: table.table.clone(), id: id.clone(), before: before.clone(), output };
@@ -109,38 +114,43 @@ async fn import(
     report.done(&sender.reached, &notes)
 }
 
-/// Says which rows refer to none, in a table and in those that refer to it.
+/// After an import with `--allow-orphans`: notes about the rows whose foreign keys refer to no row, in the table and in
+/// the tables that refer to it.
 async fn orphans(connection: &Connection, table: &str) -> Vec<String> {
-    let asked = GetImport {
+    let request = GetImport {
         machine: connection.machine.clone(),
         table: table.to_owned(),
         with_orphans: true,
         ..GetImport::default()
     };
-    let told = |Orphans { table, parent, rows }| {
+    let describe = |Orphans { table, parent, rows }| {
         let table = one_line(&table);
         let parent = one_line(&parent);
         format!(
             "in {table}, a foreign key refers to rows of {parent} that do not exist (rows: {rows}): import or repair them"
         )
     };
-    match connection.data().progress(connection.request_within(asked, CHECK_TIME)).await {
-        Ok(answer) => answer.into_inner().orphans.into_iter().map(told).collect(),
+    match connection.data().progress(connection.request_within(request, CHECK_TIME)).await {
+        Ok(answer) => answer.into_inner().orphans.into_iter().map(describe).collect(),
         Err(status) => {
             vec![format!("the foreign keys could not be checked, so repeat this command: {}", in_one_line(&status))]
         }
     }
 }
 
-/// Opens the file for its table. Also returns the import's id, and the table with the import's mark.
-async fn open(
-    connection: &Connection,
-    file: &Path,
-    args: &RowsArgs,
-    bar: &ProgressBar,
-) -> Result<(Source, String, ImportProgress), Failure> {
+/// An import whose file is open.
+struct OpenImport {
+    source: Source,
+    /// The name under which the machine keeps the import's mark.
+    id: String,
+    /// The table's columns and limits, and the import's mark.
+    table: ImportProgress,
+}
+
+/// Finds the table, and opens the file for its columns.
+async fn open(connection: &Connection, file: &Path, args: &RowsArgs, bar: &ProgressBar) -> Result<OpenImport, Failure> {
     let is_stream = files::is_stream(file);
-    let of_name = || file.file_stem().filter(|_| !is_stream).map(|stem| stem.to_string_lossy().into_owned());
+    let of_name = || if is_stream { None } else { file.file_stem().map(|stem| stem.to_string_lossy().into_owned()) };
     let name = args.table.clone().or_else(of_name);
     let name = name.ok_or_else(|| {
         Failure::usage("name the table that gets the rows with --table; a SQLite file cannot come through a pipe")
@@ -178,20 +188,22 @@ async fn open(
     });
     let (first, source) = opened.await?.map_err(|error| of_input(file, &error).after("nothing was imported now"))?;
     if is_stream && args.id.is_none() {
+        // A pipe has no name, so its id is made from the digest of its first row. The mark of that id is fetched only
+        // now.
         id = format!("pipe {}", to_hex(&first.unwrap_or_default()[..8]));
         table.mark = progress(connection, &name, &id).await?.mark;
     }
-    Ok((source, id, table))
+    Ok(OpenImport { source, id, table })
 }
 
 async fn progress(connection: &Connection, table: &str, id: &str) -> Result<ImportProgress, Failure> {
-    let asked = GetImport {
+    let request = GetImport {
         machine: connection.machine.clone(),
         table: table.to_owned(),
         id: id.to_owned(),
         with_orphans: false,
     };
-    let answer = connection.data().progress(connection.request(asked)).await;
+    let answer = connection.data().progress(connection.request(request)).await;
     Ok(answer.map_err(|status| Failure::of_read("the import", &status))?.into_inner())
 }
 
@@ -200,7 +212,7 @@ async fn blocking<T: Send + 'static>(read: impl FnOnce() -> T + Send + 'static) 
     Ok(spawn_blocking(read).await.map_err(anyhow::Error::from)?)
 }
 
-/// Reads the rest of a file.
+/// For a dry run: reads the rest of a file, and counts its good and its bad rows.
 fn check(source: &mut Source) -> Result<Checked, ReadError> {
     let mut checked = Checked::default();
     loop {
@@ -216,15 +228,17 @@ fn check(source: &mut Source) -> Result<Checked, ReadError> {
     }
 }
 
-/// Sends the rest of a file, while the next batch is read. Returns the reader's notes.
+/// Sends the rest of a file. Another thread reads the next batch meanwhile. Returns the reader's notes.
+///
+/// After a signal no further batch is sent, but the one under way gets some time, so that the report knows its outcome.
 async fn send_all(mut source: Source, sender: &mut Sender<'_>, bar: &ProgressBar) -> Result<Vec<String>, Stop> {
     let mut signals = StopSignals::without_hangup().map_err(Stop::Other)?;
     let is_interrupted = Cell::new(false);
-    let (read, mut batches) = mpsc::channel(1);
+    let (batch_sender, mut batches) = mpsc::channel(1);
     let reading = spawn_blocking(move || {
         loop {
             let batch = source.batch()?;
-            if batch.is_empty() || read.blocking_send(batch).is_err() {
+            if batch.is_empty() || batch_sender.blocking_send(batch).is_err() {
                 return Ok(source.notes());
             }
         }
@@ -240,13 +254,13 @@ async fn send_all(mut source: Source, sender: &mut Sender<'_>, bar: &ProgressBar
         }
         reading.await.map_err(|error| Stop::Other(anyhow::Error::from(error).into()))?.map_err(Stop::Input)
     };
-    let given_up = async {
+    let gave_up = async {
         signals.wait().await;
         is_interrupted.set(true);
         tokio::time::sleep(LAST_ANSWER_TIME).await;
     };
     tokio::select! {
         sent = sending => sent,
-        () = given_up => Err(interrupted()),
+        () = gave_up => Err(interrupted()),
     }
 }

@@ -52,15 +52,28 @@ fn as_json(BadInput { line, place, column, problem, advice }: &BadInput) -> Valu
     json!({ "line": line, "place": place, "column": column, "problem": problem, "advice": advice })
 }
 
+/// The numbers of rows in the report of an import.
+struct RowCounts {
+    /// The rows that this command has read.
+    read: u64,
+    /// Those of them that have changed the table. The others were skipped.
+    changed: u64,
+    /// The rows that earlier commands have read.
+    before: u64,
+}
+
 impl Report<'_> {
-    /// The rows that this command has read, those of them that have changed the table, and those of earlier commands.
-    fn counts(&self, mark: &ImportMark) -> (u64, u64, u64) {
-        let before = &self.before;
-        (mark.position.saturating_sub(before.position), mark.changed.saturating_sub(before.changed), before.position)
+    /// Compares the present `mark` with that from before this command.
+    fn counts(&self, mark: &ImportMark) -> RowCounts {
+        RowCounts {
+            read: mark.position.saturating_sub(self.before.position),
+            changed: mark.changed.saturating_sub(self.before.changed),
+            before: self.before.position,
+        }
     }
 
     fn as_json(&self, Reached { mark, line, unsure }: &Reached) -> Value {
-        let (read, changed, before) = self.counts(mark);
+        let RowCounts { read, changed, before } = self.counts(mark);
         json!({
             "table": self.table, "id": self.id, "rows": changed, "skipped": read.saturating_sub(changed), "rows_before": before,
             "rows_unsure": unsure, "last_line": (*line > 0).then_some(line), "index": mark.index,
@@ -69,7 +82,7 @@ impl Report<'_> {
 
     /// Prints the result of a complete import.
     pub fn done(&self, reached: &Reached, notes: &[String]) -> Result<(), Failure> {
-        let (read, changed, before) = self.counts(&reached.mark);
+        let RowCounts { read, changed, before } = self.counts(&reached.mark);
         let table = &self.table;
         let mut text = format!("imported {} into {table}", counted(changed, "row"));
         if read > changed {

@@ -52,6 +52,9 @@ pub struct Sender<'a> {
 
 impl Sender<'_> {
     /// Imports rows, up to the first that the machine refuses.
+    ///
+    /// A batch is applied as a whole or not at all. So if the machine refuses one, a shorter beginning of it is sent,
+    /// until all rows before the bad one are imported and the bad one is the first.
     pub async fn send(&mut self, mut rows: &[Numbered]) -> Result<(), Stop> {
         let mut count = rows.len();
         while let Some(last) = rows.get(..count.min(rows.len())).and_then(<[_]>::last) {
@@ -62,7 +65,8 @@ impl Sender<'_> {
                     return Err(Stop::Input(ReadError::Bad(self.refused(&rows[0], bad))));
                 }
                 Ok(ImportedRows { bad_row: Some(bad), .. }) => count = (bad.row as usize).min(count - 1),
-                // Without `applied`, an earlier attempt has left this mark.
+                // The mark shows that the batch is imported, either by this attempt or by an earlier one without an
+                // answer.
                 Ok(ImportedRows { mark: Some(mark), .. })
                     if mark.position == last.number && mark.state[..] == last.chain =>
                 {
@@ -75,7 +79,7 @@ impl Sender<'_> {
                                    machine was restored or rolled back";
                     return Err(Stop::Other(Failure::refused(message)));
                 }
-                // A deferred foreign key or a limit names no row, so halves find it.
+                // A rejection for a deferred foreign key or for a limit names no row, so the row is found by bisection.
                 Err(status) if was_rejected(&status) && count > 1 => count /= 2,
                 Err(status) => {
                     let doing = format!("importing from line {} on", rows[0].line);
@@ -86,12 +90,16 @@ impl Sender<'_> {
         Ok(())
     }
 
+    /// The request for a batch, whose final row is `last`. Its values form a table with all columns that any of the
+    /// rows names. A row may lack some of these columns, and the request lists the positions of such gaps.
     fn request(&self, rows: &[Numbered], last: &Numbered) -> Result<ImportRows, Failure> {
         let named: BTreeSet<usize> =
             rows.iter().flat_map(|row| row.columns.iter().chain(&row.cleared)).copied().collect();
-        // A statement needs a column, even for rows that have only defaults.
-        let any = self.table.columns.iter().position(|column| !column.generated).filter(|_| named.is_empty());
-        let columns: Vec<usize> = named.into_iter().chain(any).collect();
+        let mut columns: Vec<usize> = named.into_iter().collect();
+        if columns.is_empty() {
+            // A statement needs a column, even for rows that have only defaults.
+            columns.extend(self.table.columns.iter().position(|column| !column.generated));
+        }
         let mut values = Vec::new();
         let mut missing = Vec::new();
         let mut defaults = Vec::new();
@@ -99,8 +107,10 @@ impl Sender<'_> {
             let mut given = vec![None; self.table.columns.len()];
             row.columns.iter().zip(&row.values).for_each(|(column, value)| given[*column] = Some(value));
             for column in &columns {
-                let gaps = if row.cleared.contains(column) { &mut defaults } else { &mut missing };
-                gaps.extend(u32::try_from(values.len()).ok().filter(|_| given[*column].is_none()));
+                if given[*column].is_none() {
+                    let gaps = if row.cleared.contains(column) { &mut defaults } else { &mut missing };
+                    gaps.extend(u32::try_from(values.len()).ok());
+                }
                 values.push(given[*column].cloned().unwrap_or_default());
             }
         }
@@ -124,9 +134,10 @@ impl Sender<'_> {
         })
     }
 
-    /// Sends a batch until a host answers it. Its mark keeps it from being applied twice.
+    /// Sends a batch with this many `rows` until a host answers it. The batch names the mark that it follows, so it is
+    /// never applied twice.
     async fn insist(&mut self, request: &ImportRows, rows: u64) -> Result<ImportedRows, Status> {
-        let begun = Instant::now();
+        let started_at = Instant::now();
         let mut is_unsure = false;
         loop {
             self.reached.unsure = rows;
@@ -138,19 +149,20 @@ impl Sender<'_> {
                 }
                 Err(status) => status,
             };
+            // Once an attempt may have been applied, only an answer of the machine itself settles that.
             is_unsure = !was_rejected(&status) && (is_unsure || may_have_been_done(&status));
             self.reached.unsure = if is_unsure { rows } else { 0 };
-            let is_passing =
+            let is_transient =
                 matches!(status.code(), Code::Unavailable | Code::ResourceExhausted | Code::DeadlineExceeded);
-            let may_succeed = !was_rejected(&status) && (is_passing || may_have_been_done(&status));
-            if !may_succeed || begun.elapsed() > self.target.timeout.or(TIMEOUT) {
+            let may_succeed = !was_rejected(&status) && (is_transient || may_have_been_done(&status));
+            if !may_succeed || started_at.elapsed() > self.target.timeout.or(TIMEOUT) {
                 return Err(status);
             }
             tokio::time::sleep(PAUSE).await;
             // The hosts after this one come first.
             let mut target = self.target.clone();
-            let own = target.hosts.iter().position(|address| *address == self.connection.address);
-            target.hosts.rotate_left(own.map_or(0, |own| own + 1));
+            let current = target.hosts.iter().position(|address| *address == self.connection.address);
+            target.hosts.rotate_left(current.map_or(0, |current| current + 1));
             if let Ok(connection) = target.connect().await {
                 self.connection = connection;
             }

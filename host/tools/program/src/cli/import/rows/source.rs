@@ -1,5 +1,6 @@
-//! The rows of a file, as an import sends them. Owns what a mark means: its position is a number of rows, and its state is a chain
-//! of SHA-256 over their values. So a file is recognized even if it was saved again in another form.
+//! The rows of a file, as an import sends them. This file defines what a mark means: its position is a number of rows,
+//! and its state is a chain of SHA-256 over their values. Since the chain covers values and not bytes, a file is
+//! recognized even if it was saved again in another form.
 
 use std::{
     io::{self, BufRead as _, BufReader, Read},
@@ -14,10 +15,13 @@ use telegraft_rows::{BadInput, Column, Format, Kind, ReadError, Reader, Value};
 
 use super::args::RowsArgs;
 
-/// Maximum number of rows and bytes of a batch, unless one row is larger. Clients' writes wait while a batch is applied.
-const BATCH_MAX: (usize, usize) = (2_000, 256 << 10);
+/// Maximum number of rows of a batch. Clients' writes wait while a batch is applied.
+const BATCH_ROWS_MAX: usize = 2_000;
+/// Maximum size of a batch, in bytes, unless one row is larger.
+const BATCH_BYTES_MAX: usize = 256 << 10;
 
-/// Size of a gap among the values of a batch, with its place, and of what a host adds to a value of a column with gaps, in bytes.
+/// The bytes that are reserved for each column of a row, in addition to its value. They cover a gap with its position
+/// in the request, and what a host adds to each value of a column that has gaps.
 const GAP_BYTES: usize = 6;
 
 /// A row with its place in the file.
@@ -31,7 +35,8 @@ pub struct Numbered {
     /// The indexes of the table's columns for which it has values.
     pub columns: Vec<usize>,
     pub values: Vec<SqlValue>,
-    /// Those that it clears, so that they get their defaults. In all others, an existing row keeps its values.
+    /// The columns that the row clears, so that they get their defaults. An existing row keeps its values in the
+    /// columns that are neither here nor in `columns`.
     pub cleared: Vec<usize>,
     /// The encoded size of the values, and of a gap for each other column.
     bytes: usize,
@@ -59,10 +64,11 @@ pub fn columns(table: &ImportProgress) -> Vec<Column> {
 pub struct Source {
     reader: Reader<Box<dyn Read + Send>>,
     table: ImportProgress,
-
-    /// The number and the chain of the last row that was read.
-    last: (u64, [u8; 32]),
-    /// What was read and not given out yet.
+    /// The number of the last row that was read.
+    last_number: u64,
+    /// The digest of all rows up to that one.
+    last_chain: [u8; 32],
+    /// The next row or error, if it was read but not returned yet.
     ahead: Option<Result<Numbered, ReadError>>,
 }
 
@@ -78,7 +84,7 @@ impl Source {
         let format = format(path, from.fill_buf()?)?;
         let from: Box<dyn Read + Send> = Box::new(from);
         let reader = Reader::new(from, args.format().unwrap_or(format), &columns(&table), &args.options())?;
-        Ok(Self { reader, table, last: (0, [0; 32]), ahead: None })
+        Ok(Self { reader, table, last_number: 0, last_chain: [0; 32], ahead: None })
     }
 
     /// For each of the table's columns, its place in a record of CSV.
@@ -98,7 +104,8 @@ impl Source {
         Some(self.ahead.as_ref()?.as_ref().ok()?.chain)
     }
 
-    /// Reads the rows that an import has sent before. Returns the line of the last one; `None` if the file has other rows.
+    /// Reads the rows that an import has sent before. Returns the line of the last one; `None` if the file has other
+    /// rows.
     pub fn skip(&mut self, mark: &ImportMark) -> Result<Option<u64>, ReadError> {
         while let Some(row) = self.next()? {
             if row.number == mark.position {
@@ -110,12 +117,11 @@ impl Source {
 
     /// The next rows; none at the end. An error comes after all rows before it.
     pub fn batch(&mut self) -> Result<Vec<Numbered>, ReadError> {
-        let rows_max = BATCH_MAX.0;
-        let bytes_max = BATCH_MAX.1.min(self.table.request_bytes_max as usize);
+        let bytes_max = BATCH_BYTES_MAX.min(self.table.request_bytes_max as usize);
         let Some(first) = self.next()? else { return Ok(Vec::new()) };
         let mut bytes = first.bytes;
         let mut rows = vec![first];
-        while rows.len() < rows_max {
+        while rows.len() < BATCH_ROWS_MAX {
             match self.next().transpose() {
                 Some(Ok(row)) if bytes + row.bytes <= bytes_max => {
                     bytes += row.bytes;
@@ -130,12 +136,13 @@ impl Source {
         Ok(rows)
     }
 
+    /// Reads the next row, and extends the chain of digests by the names of its columns and its values.
     fn next(&mut self) -> Result<Option<Numbered>, ReadError> {
         if let Some(ahead) = self.ahead.take() {
             return ahead.map(Some);
         }
         let Some(row) = self.reader.next_row()? else { return Ok(None) };
-        let mut digested = self.last.1.to_vec();
+        let mut digested = self.last_chain.to_vec();
         let count = row.values.len();
         let mut columns = Vec::with_capacity(count);
         let mut values = Vec::with_capacity(count);
@@ -148,7 +155,8 @@ impl Source {
                 prost::encoding::string::encode(1, &self.table.columns[filled.column].name, &mut digested);
                 prost::encoding::message::encode(2, value, &mut digested);
             }
-            // NULL asks for a new row id, which an update would give to the existing row.
+            // NULL for a row id asks for a new one. It is left out, because an update would give the new id to the
+            // existing row.
             let value = value.filter(|value| value.value.is_some() || !self.table.columns[filled.column].rowid);
             let Some(value) = value else { continue };
             bytes += 1 + length_delimiter_len(value.encoded_len()) + value.encoded_len();
@@ -157,9 +165,17 @@ impl Source {
         }
         let mut digest = Context::new(&SHA256);
         digest.update(&digested);
-        self.last.0 += 1;
-        self.last.1.copy_from_slice(digest.finish().as_ref());
-        let row = Numbered { number: self.last.0, line: row.line, chain: self.last.1, columns, values, cleared, bytes };
+        self.last_number += 1;
+        self.last_chain.copy_from_slice(digest.finish().as_ref());
+        let row = Numbered {
+            number: self.last_number,
+            line: row.line,
+            chain: self.last_chain,
+            columns,
+            values,
+            cleared,
+            bytes,
+        };
         self.check(&row).map(|()| Some(row))
     }
 

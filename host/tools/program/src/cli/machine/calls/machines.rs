@@ -14,7 +14,7 @@ use telegraft_cli_base::{
 use telegraft_directory::MAIN_NAME;
 use telegraft_proto::{
     Selector,
-    v1::{CallList, ListCalls, ReleaseCalls, calls_client::CallsClient},
+    v1::{CallList, ChangedCalls, ListCalls, ReleaseCalls, calls_client::CallsClient},
 };
 
 use super::shown::totals_json;
@@ -31,9 +31,10 @@ const STAYS_HELD: &str = "stays held, as it was when it was saved: release it by
 
 /// Asks each machine for its totals.
 async fn survey(selection: &Selection) -> Outcomes<CallList> {
-    let ask = async |own: Connection| {
-        let request = own.request(ListCalls { machine: own.machine.clone(), limit: 1, ..ListCalls::default() });
-        let list = CallsClient::new(own.channel.clone()).list(request).await;
+    let ask = async |connection: Connection| {
+        let request =
+            connection.request(ListCalls { machine: connection.machine.clone(), limit: 1, ..ListCalls::default() });
+        let list = CallsClient::new(connection.channel.clone()).list(request).await;
         Ok(list.map_err(|status| Failure::of_read("listing the calls", &status))?.into_inner())
     };
     selection.each("listing the calls", ask).await
@@ -41,17 +42,17 @@ async fn survey(selection: &Selection) -> Outcomes<CallList> {
 
 /// Lists the machines of a prefix that have calls, or are held.
 pub async fn list(target: &Target, pattern: &str, output: Output) -> Result<(), Failure> {
-    let all = survey(&Selection::of(target, pattern).await?).await;
-    let found: Vec<_> =
-        all.done.iter().filter(|(_, list)| list.held || list.pending + list.handling + list.parked > 0).collect();
+    let outcomes = survey(&Selection::of(target, pattern).await?).await;
+    let notable: Vec<_> =
+        outcomes.done.iter().filter(|(_, list)| list.held || list.pending + list.handling + list.parked > 0).collect();
     if output.json {
-        let machines: Vec<Value> = found.iter().map(|(name, list)| totals_json(name, list)).collect();
+        let machines: Vec<Value> = notable.iter().map(|(name, list)| totals_json(name, list)).collect();
         output.json(&json!({ "machines": machines }))?;
-    } else if found.is_empty() {
+    } else if notable.is_empty() {
         output.line("no machine that has answered has calls, or is held");
     } else {
         let mut table = output.table(&["machine", "pending", "since", "handling", "parked", "state"]);
-        for (name, list) in &found {
+        for (name, list) in &notable {
             table.add_row([
                 Cell::new(name),
                 number(grouped(list.pending)),
@@ -67,75 +68,114 @@ pub async fn list(target: &Target, pattern: &str, output: Output) -> Result<(), 
         }
         output.print_table(&table);
     }
-    all.conclude()
+    outcomes.conclude()
 }
 
-/// Releases the machine with this name, or those of a prefix, if they are held. One that fails does not stop the others. A prefix
-/// leaves out those that were `held_before`, unless that is set.
-pub async fn release(
-    target: &Target,
-    (pattern, groups, held_before): (&str, Option<&Groups>, bool),
-    yes: bool,
-    output: Output,
-) -> Result<(), Failure> {
+/// Which machines a release is for.
+pub struct ReleaseScope<'a> {
+    /// The name of a machine, or a prefix.
+    pub pattern: &'a str,
+    /// If given, only the machines with these groups are released.
+    pub groups: Option<&'a Groups>,
+    /// Whether a prefix also releases the machines that were already held when they were saved, such as clones.
+    pub includes_held_before: bool,
+}
+
+impl ReleaseScope<'_> {
+    /// Whether a machine with these totals is left out. A machine that is named is always released.
+    fn leaves_held(&self, totals: &CallList) -> bool {
+        totals.held_before && !self.includes_held_before && is_prefix(self.pattern)
+    }
+}
+
+/// Releases the held machines of a scope. A machine that fails does not stop the others.
+pub async fn release(target: &Target, scope: ReleaseScope<'_>, yes: bool, output: Output) -> Result<(), Failure> {
+    let ReleaseScope { pattern, groups, .. } = scope;
     let mut selection = Selection::of(target, pattern).await?;
-    // This also has the host catch up. Otherwise it may look at the machine that a restore has just replaced, which is not held.
-    let all = machines::selected(&selection.connection, Selector(pattern).stem()).await?;
+    // This linearizable list also makes the host catch up. Otherwise the host might look at the machine that a restore
+    // has just replaced, which is not held.
+    let listed = machines::selected(&selection.connection, Selector(pattern).stem()).await?;
     if let Some(groups) = groups {
-        let names: BTreeSet<_> = all.into_iter().filter(|one| groups.contains(one.group)).map(|one| one.name).collect();
+        let in_groups = listed.into_iter().filter(|machine| groups.contains(machine.group));
+        let names: BTreeSet<_> = in_groups.map(|machine| machine.name).collect();
         selection.names.retain(|name| names.contains(name));
     }
-    let ends_hold = selection.names.iter().any(|name| name == MAIN_NAME)
+    // The release of `main` also ends the cluster's hold on new machines, so it is needed even if `main` itself is not
+    // held.
+    let ends_cluster_hold = selection.names.iter().any(|name| name == MAIN_NAME)
         && machines::standing(&selection.connection).await?.holds_new_machines;
-    let mut surveyed = survey(&selection).await;
-    let stays = |list: &CallList| list.held_before && !held_before && is_prefix(pattern);
-    let held = surveyed.done.iter().filter(|(name, list)| list.held || (ends_hold && name == MAIN_NAME));
-    let held: Vec<_> = held.filter(|(_, list)| !stays(list)).collect();
+    let mut totals = survey(&selection).await;
+    let held = totals.done.iter().filter(|(name, list)| list.held || (ends_cluster_hold && name == MAIN_NAME));
+    let held: Vec<_> = held.filter(|(_, list)| !scope.leaves_held(list)).collect();
     selection.names = held.iter().map(|(name, _)| name.clone()).collect();
     if is_prefix(pattern) && !yes && !held.is_empty() {
         confirm(&selection.names, held.iter().map(|(_, list)| list.pending).sum())?;
     }
-    let release = async |own: Connection| {
-        let request = own.request_within(ReleaseCalls { machine: own.machine.clone() }, RELEASE_TIMEOUT);
-        Operation::repeatable("releasing the machine").run(CallsClient::new(own.channel.clone()).release(request)).await
+
+    let release_one = async |connection: Connection| {
+        let request = connection.request_within(ReleaseCalls { machine: connection.machine.clone() }, RELEASE_TIMEOUT);
+        let mut client = CallsClient::new(connection.channel.clone());
+        Operation::repeatable("releasing the machine").run(client.release(request)).await
     };
-    let mut answers = selection.each("releasing", &release).await.by_name();
-    if ends_hold && is_prefix(pattern) && groups.is_none() {
-        let late = created_since(target, pattern, &surveyed).await?;
-        selection.names =
-            late.done.iter().filter(|(_, list)| list.held && !stays(list)).map(|(name, _)| name.clone()).collect();
-        answers.extend(selection.each("releasing", &release).await.by_name());
-        surveyed.done.extend(late.done);
-        surveyed.failed.extend(late.failed);
+    let mut answers = selection.each("releasing", &release_one).await.by_name();
+    if ends_cluster_hold && is_prefix(pattern) && groups.is_none() {
+        // Machines that were created while this command ran are held too.
+        let late = created_since(target, pattern, &totals).await?;
+        let late_held = late.done.iter().filter(|(_, list)| list.held && !scope.leaves_held(list));
+        selection.names = late_held.map(|(name, _)| name.clone()).collect();
+        answers.extend(selection.each("releasing", &release_one).await.by_name());
+        totals.done.extend(late.done);
+        totals.failed.extend(late.failed);
     }
-    let kept: BTreeSet<_> =
-        surveyed.done.iter().filter(|(_, list)| stays(list)).map(|(name, _)| name.clone()).collect();
-    let mut all = surveyed.and_then(|name, _| answers.remove(name).transpose());
-    let released = all.done.iter().filter_map(|(name, done)| Some((name, done.as_ref()?)));
-    let released: Vec<Value> =
-        released.map(|(name, done)| json!({ "machine": name, "pending": done.changed, "index": done.index })).collect();
-    let released = json!({ "released": released, "held_before": kept });
+
+    let still_held = totals.done.iter().filter(|(_, list)| scope.leaves_held(list));
+    let still_held: BTreeSet<_> = still_held.map(|(name, _)| name.clone()).collect();
+    let outcomes = totals.and_then(|name, _| answers.remove(name).transpose());
+    report_release(pattern, outcomes, &still_held, output)
+}
+
+/// Prints the result of a release. A machine's outcome is `None` if it was not released: it was not held, or is among
+/// those that are `still_held`.
+fn report_release(
+    pattern: &str,
+    mut outcomes: Outcomes<Option<ChangedCalls>>,
+    still_held: &BTreeSet<String>,
+    output: Output,
+) -> Result<(), Failure> {
+    let released = outcomes.done.iter().filter_map(|(name, reply)| Some((name, reply.as_ref()?)));
+    let released: Vec<Value> = released
+        .map(|(name, reply)| json!({ "machine": name, "pending": reply.changed, "index": reply.index }))
+        .collect();
+    let summary = json!({ "released": released, "held_before": still_held });
     if is_prefix(pattern) {
-        let told = all.and_then(|name, done| {
-            let otherwise = if kept.contains(name) { STAYS_HELD } else { "not held" };
-            let text = if done.is_some() { "released" } else { otherwise };
-            Ok(Done::new(text, json!({ "released": done.is_some() })))
+        let reports = outcomes.and_then(|name, reply| {
+            let text = match reply {
+                Some(_) => "released",
+                None if still_held.contains(name) => STAYS_HELD,
+                None => "not held",
+            };
+            Ok(Done::new(text, json!({ "released": reply.is_some() })))
         });
-        return told.report_with(released, output);
+        return reports.report_with(summary, output);
     }
-    match (all.failed.pop(), all.done.pop().and_then(|(_, done)| done)) {
-        (Some((_, failure)), _) => return Err(failure),
-        _ if output.json => output.json(&released)?,
-        (_, Some(done)) => {
-            let pending = counted(done.changed, "pending call");
-            output.line(&format!("released {pattern} at log index {}, with {pending}", done.index));
+    if let Some((_, failure)) = outcomes.failed.pop() {
+        return Err(failure);
+    }
+    if output.json {
+        return output.json(&summary);
+    }
+    match outcomes.done.pop().and_then(|(_, reply)| reply) {
+        Some(reply) => {
+            let pending = counted(reply.changed, "pending call");
+            output.line(&format!("released {pattern} at log index {}, with {pending}", reply.index));
         }
-        (_, None) => output.line(&format!("nothing is held in {pattern}")),
+        None => output.line(&format!("nothing is held in {pattern}")),
     }
     Ok(())
 }
 
-/// The totals of the machines that were created after a survey. The cluster has held them until `main` was released.
+/// The totals of the machines that are not among those `surveyed`, and so were created since. The cluster has held such
+/// machines until `main` was released.
 async fn created_since(
     target: &Target,
     pattern: &str,

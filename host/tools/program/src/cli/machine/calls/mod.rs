@@ -1,5 +1,5 @@
-//! `telegraft machine calls`: lists the calls that a machine's module has made, and retries or cancels them. `shown` prints them,
-//! and `machines` sums up and releases those of many machines.
+//! `telegraft machine calls`: lists the calls that a machine's module has made, and retries or cancels them. `shown`
+//! prints them, and `machines` sums up and releases those of many machines.
 
 mod machines;
 mod shown;
@@ -65,8 +65,8 @@ enum Action {
         #[arg(long)]
         yes: bool,
     },
-    /// Let a restored, cloned or recovered machine send its calls and webhooks, and fire its held alarms; many with --machine
-    /// 'PREFIX*' or '*'. Releasing `main` also lets a copy of a cluster stop holding new machines
+    /// Let a restored, cloned or recovered machine send its calls and webhooks, and fire its held alarms; many with
+    /// --machine 'PREFIX*' or '*'. Releasing `main` also lets a copy of a cluster stop holding new machines
     Release {
         /// Do not ask for confirmation of a prefix
         #[arg(long)]
@@ -116,25 +116,31 @@ pub async fn run(target: &Target, args: &CallsArgs, output: Output) -> Result<()
     let name = if target.machine.is_empty() { MAIN_NAME } else { &target.machine };
     let is_filtered = args.pending || args.parked || args.destination.is_some();
     match &args.action {
-        // They would be ignored, and more calls would be changed than were meant.
+        // These flags filter only the list. Before a subcommand they would be ignored, and more calls would be changed
+        // than the user has meant.
         Some(_) if is_filtered => {
             Err(Failure::usage("write --pending, --parked and --destination after the subcommand"))
         }
         Some(Action::Release { yes, groups, held_before }) => {
-            machines::release(target, (name, groups.as_ref(), *held_before), *yes, output).await
+            let scope =
+                machines::ReleaseScope { pattern: name, groups: groups.as_ref(), includes_held_before: *held_before };
+            machines::release(target, scope, *yes, output).await
         }
         None if is_prefix(name) && !is_filtered => machines::list(target, name, output).await,
         Some(Action::Retry(selection)) if is_prefix(name) && selection.which.id.is_none() => {
-            many::run(target, "retrying calls", output, async |own| retry_among_many(&own, selection).await).await
+            many::run(target, "retrying calls", output, async |connection| {
+                retry_among_many(&connection, selection).await
+            })
+            .await
         }
         _ if is_prefix(name) => Err(Failure::usage(format!(
             "this needs the name of one machine: `telegraft machine calls --machine '{name}'` lists those that have calls"
         ))),
         None => {
             let destination = args.destination.clone().unwrap_or_default();
-            let asked =
+            let filter =
                 ListCalls { state: state(args.pending, args.parked).into(), destination, ..ListCalls::default() };
-            shown::list(&list(&target.connect().await?, asked, args.limit).await?, name, output)
+            shown::list(&list(&target.connect().await?, filter, args.limit).await?, name, output)
         }
         Some(Action::Show { id }) => {
             let list = list(&target.connect().await?, ListCalls { id: *id, ..ListCalls::default() }, 1).await?;
@@ -163,14 +169,14 @@ fn no_call(machine: &str, id: u64) -> Failure {
 }
 
 /// Fetches pages until the list has `limit` calls.
-async fn list(connection: &Connection, asked: ListCalls, limit: u32) -> Result<CallList, Failure> {
+async fn list(connection: &Connection, filter: ListCalls, limit: u32) -> Result<CallList, Failure> {
     let mut client = CallsClient::new(connection.channel.clone()).max_decoding_message_size(PAGE_BYTES_MAX);
     let mut list = CallList::default();
     loop {
         let missing = limit.saturating_sub(u32::try_from(list.calls.len()).unwrap_or(u32::MAX));
         let machine = connection.machine.clone();
         let page_token = list.next_page_token;
-        let request = connection.request(ListCalls { machine, limit: missing.min(PAGE), page_token, ..asked.clone() });
+        let request = connection.request(ListCalls { machine, limit: missing.min(PAGE), page_token, ..filter.clone() });
         let page = client.list(request).await;
         let mut page = page.map_err(|status| Failure::of_read("listing the calls", &status))?.into_inner();
         list.calls.append(&mut page.calls);
@@ -183,8 +189,11 @@ async fn list(connection: &Connection, asked: ListCalls, limit: u32) -> Result<C
 
 /// What has become of the calls of one machine.
 struct Changed {
+    /// The number of calls that were retried or canceled.
     changed: u64,
+    /// The log index of the last change.
     index: u64,
+    /// Whether the machine is held, so that retried calls are not sent yet.
     held: bool,
     /// Whether the one call that was named was being sent.
     in_flight: bool,
@@ -207,15 +216,16 @@ impl Which {
     }
 }
 
+/// Cancels or retries the selected calls of one machine, with as many requests as that takes.
 async fn change_in(connection: &Connection, selection: &Selection, cancel: bool) -> Result<Changed, Failure> {
     let Which { id, pending, parked } = &selection.which;
-    let asked = ChangeCalls {
+    let change = ChangeCalls {
         machine: connection.machine.clone(),
         id: id.unwrap_or(0),
         state: state(*pending, *parked).into(),
         destination: selection.destination.clone().unwrap_or_default(),
     };
-    let before = list(connection, ListCalls { id: asked.id, ..ListCalls::default() }, 1).await?;
+    let before = list(connection, ListCalls { id: change.id, ..ListCalls::default() }, 1).await?;
     let in_flight = id.is_some() && before.calls.iter().any(|listed| listed.in_flight);
     let doing = if cancel { "canceling calls" } else { "retrying calls" };
     let noun = selection.which.noun();
@@ -223,7 +233,7 @@ async fn change_in(connection: &Connection, selection: &Selection, cancel: bool)
     let mut client = CallsClient::new(connection.channel.clone());
     let mut changed = 0;
     let index = loop {
-        let request = connection.request(asked.clone());
+        let request = connection.request(change.clone());
         let reply = if cancel {
             operation.run(client.cancel(request)).await
         } else {
@@ -236,7 +246,8 @@ async fn change_in(connection: &Connection, selection: &Selection, cancel: bool)
             reply => reply?,
         };
         changed += reply.changed;
-        // One request retries all pending calls. The handlers of canceled ones may make new ones without end.
+        // A single request retries all pending calls. Canceling them stops after as many as there were at the
+        // beginning, because the handlers of canceled calls may make new calls without end.
         let is_done = *pending && (!cancel || changed >= before.pending);
         if is_done || reply.changed < CHANGED_MAX {
             break reply.index;
@@ -245,8 +256,8 @@ async fn change_in(connection: &Connection, selection: &Selection, cancel: bool)
     Ok(Changed { changed, index, held: before.held, in_flight })
 }
 
-async fn retry_among_many(own: &Connection, selection: &Selection) -> Result<Done, Failure> {
-    let done = change_in(own, selection, false).await?;
+async fn retry_among_many(connection: &Connection, selection: &Selection) -> Result<Done, Failure> {
+    let done = change_in(connection, selection, false).await?;
     let text = match done.changed {
         0 => selection.which.none(),
         changed => format!("made {} due now", counted(changed, selection.which.noun())),

@@ -19,10 +19,7 @@ use telegraft_proto::v1::{
 };
 use tonic::Code;
 
-use crate::cli::{
-    events::{payload_text, text_or_hex},
-    held::Held,
-};
+use crate::cli::{events::DecodedPayload, held::Held};
 
 /// Maximum length of a request or a failure in the table, in bytes. `show` has all of it.
 const CELL_BYTES_MAX: usize = 80;
@@ -32,7 +29,8 @@ pub fn list(list: &CallList, machine: &str, output: Output) -> Result<(), Failur
     let has_more = !list.next_page_token.is_empty();
     if output.json {
         let mut all = totals_json(machine, list);
-        (all["calls"], all["truncated"]) = (list.calls.iter().map(call_json).collect(), json!(has_more));
+        all["calls"] = list.calls.iter().map(call_json).collect();
+        all["truncated"] = json!(has_more);
         all["lacks_attempts"] = json!(list.lacks_attempts);
         return output.json(&all);
     }
@@ -125,9 +123,10 @@ fn code(number: u32) -> &'static str {
 /// Prints one call of a list.
 pub fn one(listed: &ListedCall, list: &CallList, machine: &str, output: Output) -> Result<(), Failure> {
     if output.json {
-        let mut one = call_json(listed);
-        (one["held"], one["lacks_attempts"]) = (json!(list.held), json!(list.lacks_attempts));
-        return output.json(&one);
+        let mut object = call_json(listed);
+        object["held"] = json!(list.held);
+        object["lacks_attempts"] = json!(list.lacks_attempts);
+        return output.json(&object);
     }
     let call = listed.call.clone().unwrap_or_default();
     let mut facts = vec![
@@ -150,7 +149,9 @@ pub fn one(listed: &ListedCall, list: &CallList, machine: &str, output: Output) 
     match listed.result.as_ref().and_then(|result| result.outcome.as_ref()) {
         Some(Outcome::Response(response)) => {
             facts.push(("result", format!("the status {}", response.status)));
-            facts.extend(response.headers.iter().map(|one| ("  header", format!("{}: {}", one.name, one.value))));
+            facts.extend(
+                response.headers.iter().map(|object| ("  header", format!("{}: {}", object.name, object.value))),
+            );
             facts.push(("  body", text(&response.body)));
         }
         Some(Outcome::Reply(reply)) => facts.extend([("result", "a reply".to_owned()), ("  body", text(reply))]),
@@ -175,8 +176,7 @@ pub fn one(listed: &ListedCall, list: &CallList, machine: &str, output: Output) 
 }
 
 fn text(bytes: &Bytes) -> String {
-    let (kind, value) = text_or_hex(bytes);
-    payload_text(kind, &value)
+    DecodedPayload::from_bytes(bytes).text()
 }
 
 fn request_facts(request: &OutgoingRequest) -> Vec<(&'static str, String)> {

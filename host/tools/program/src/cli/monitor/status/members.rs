@@ -1,9 +1,10 @@
-//! Which hosts should serve and which replicas should vote, and whether they do. Hosts of release 021b4586 do not say who should,
-//! so nothing is concluded from their replies.
+//! Compares which hosts should serve and which replicas should vote with those that do. Hosts of release 021b4586 do
+//! not report which should, so nothing is concluded from their replies.
 
 use telegraft_proto::v1::{HostInfo, HostState, HostStatus, MachineStatus, Role};
 
-/// The reply of the host that knows the cluster best. It is the same whichever host was asked first.
+/// The reply of the host whose copy of the directory is newest. The id breaks ties, so that the choice does not depend
+/// on which host was asked first.
 pub fn best_informed<'a>(answers: &[&'a HostStatus]) -> Option<&'a HostStatus> {
     let informed = answers.iter().copied().filter(|status| !status.hosts.is_empty());
     informed.max_by_key(|status| (status.directory_index, status.host_id))
@@ -37,7 +38,7 @@ pub fn missing_hosts(answers: &[&HostStatus]) -> Vec<String> {
             _ if has_answered || is_drained(host) => None,
             _ if address.is_empty() => Some(format!("host {id} has not reported its address yet: start it")),
             (_, Some(other @ 1..)) => Some(format!("host {other} answers at {address}, in the place of host {id}")),
-            // It cannot be reached, or says why it waits.
+            // The host cannot be reached, or says why it waits. Both are reported elsewhere.
             _ => None,
         }
     };
@@ -58,7 +59,8 @@ pub fn missing_hosts(answers: &[&HostStatus]) -> Vec<String> {
     best.hosts.iter().filter_map(of_host).chain(vacancies).chain(applicants).collect()
 }
 
-/// Describes the first link that has failed between hosts that both answer. The next leader may need it, even if none does now.
+/// Describes the first link that has failed between hosts that both answer. The next leader may need it, even if none
+/// does now.
 pub fn failed_link(answers: &[&HostStatus]) -> Option<String> {
     let serves = |host: &&HostInfo| {
         !is_drained(host) && answers.iter().any(|status| status.host_id == host.host_id && status.waiting.is_empty())
@@ -74,8 +76,8 @@ pub fn failed_link(answers: &[&HostStatus]) -> Option<String> {
     ))
 }
 
-/// Describes the hosts that should vote for a machine and do not, and those that should not. `replicas` are the machine's on the
-/// hosts of `answers`.
+/// Describes the hosts that should vote for a machine and do not, and those that vote and should not. `replicas` has
+/// the machine's status on each host of `answers` that runs it, with the host's id.
 pub fn missing_votes(answers: &[&HostStatus], replicas: &[(u64, &MachineStatus)]) -> Vec<String> {
     let informed = replicas.iter().filter(|(_, replica)| !replica.wanted_voters.is_empty());
     let best = informed.max_by_key(|(id, one)| (one.term, one.role() == Role::Leader, one.commit_index, *id));
@@ -83,9 +85,9 @@ pub fn missing_votes(answers: &[&HostStatus], replicas: &[(u64, &MachineStatus)]
     let name = &best.machine;
     let of_wanted = |id: &u64| {
         let replica = replicas.iter().find(|(host, _)| host == id).map(|(_, replica)| replica);
-        // One that waits for an upgrade may not have applied its promotion.
-        let learns = replica.is_some_and(|replica| replica.role() == Role::Learner && !replica.changes_engine);
-        if !best.voters.contains(id) || learns {
+        // A replica that waits for an upgrade may not have applied its promotion, so its role does not count.
+        let is_learner = replica.is_some_and(|replica| replica.role() == Role::Learner && !replica.changes_engine);
+        if !best.voters.contains(id) || is_learner {
             return Some(format!(
                 "host {id} does not vote for {name} yet: stop no other host until it has the data; see docs/operating/hosts.md"
             ));
@@ -95,14 +97,15 @@ pub fn missing_votes(answers: &[&HostStatus], replicas: &[(u64, &MachineStatus)]
         if replica.is_none() {
             return Some(format!("host {id} has not started its replica of {name} yet"));
         }
-        // One that has halted has a message of its own.
+        // A replica that has halted is reported elsewhere.
         if replica.is_some_and(|replica| replica.cannot_lead_yet && replica.halted.is_empty()) {
             return Some(format!(
                 "host {id} cannot lead {name} yet, because it is still compiling the module or applying the log: stop no other \
                  host until it can; see docs/operating/hosts.md"
             ));
         }
-        let is_cut_off = best.role() == Role::Leader && best.peers.iter().any(|it| it.host_id == *id && !it.connected);
+        let is_cut_off =
+            best.role() == Role::Leader && best.peers.iter().any(|peer| peer.host_id == *id && !peer.connected);
         is_cut_off.then(|| {
             format!("host {id} is not connected to host {best_id}, which leads; see docs/operating/repair/no-leader.md")
         })
@@ -113,7 +116,8 @@ pub fn missing_votes(answers: &[&HostStatus], replicas: &[(u64, &MachineStatus)]
     best.wanted_voters.iter().filter_map(of_wanted).chain(leaving).collect()
 }
 
-/// Describes the replicas that know no leader, although the host `leader` leads. They serve no write and no linearizable read.
+/// Describes the replicas that know no leader, although the host `leader` leads. They serve no write and no
+/// linearizable read.
 pub fn without_leader(answers: &[&HostStatus], replicas: &[(u64, &MachineStatus)], leader: u64) -> Vec<String> {
     let hosts = best_informed(answers).map_or(&[][..], |status| &status.hosts);
     let of_replica = |(id, replica): &(u64, &MachineStatus)| {
@@ -121,16 +125,16 @@ pub fn without_leader(answers: &[&HostStatus], replicas: &[(u64, &MachineStatus)
         // A replica that was removed from its group waits only for its end.
         let (_, leading) = replicas.iter().find(|(other, _)| *other == leader)?;
         let is_member = leading.peers.iter().any(|peer| peer.host_id == *id);
-        // One that has halted has a message of its own, and may have left its group.
-        (is_member && replica.halted.is_empty() && replica.leader_id == 0 && replica.role() != Role::Unspecified).then(
-            || {
-                format!(
-                    "host {id} does not hear from host {leader}, which leads: check that the other hosts can reach its \
-                 peer address, {}; see docs/operating/repair/no-leader.md",
-                    host.peer_address
-                )
-            },
-        )
+        // A replica that has halted is reported elsewhere, and may have left its group.
+        let is_running = replica.halted.is_empty() && replica.role() != Role::Unspecified;
+        if !is_member || !is_running || replica.leader_id != 0 {
+            return None;
+        }
+        Some(format!(
+            "host {id} does not hear from host {leader}, which leads: check that the other hosts can reach its peer address, \
+             {}; see docs/operating/repair/no-leader.md",
+            host.peer_address
+        ))
     };
     replicas.iter().filter_map(of_replica).collect()
 }

@@ -12,8 +12,8 @@ pub fn print(hosts: &[&HostStatus], output: Output) {
     let mut hosts: Vec<_> = hosts.iter().filter_map(|host| Some((host.host_id, host.memory.as_ref()?))).collect();
     hosts.sort_by_key(|(id, _)| *id);
     for (id, MemoryStatus { budget_bytes, used_bytes, held }) in hosts {
-        let of = |name| held.iter().find(|held| held.holder == name).map_or(0, |held| held.bytes);
-        let sizes = [*budget_bytes, *used_bytes].into_iter().chain(holders.map(of));
+        let held_bytes = |name| held.iter().find(|held| held.holder == name).map_or(0, |held| held.bytes);
+        let sizes = [*budget_bytes, *used_bytes].into_iter().chain(holders.map(held_bytes));
         table
             .add_row([id.to_string()].into_iter().chain(sizes.map(|bytes| format!("{} MiB", bytes.div_ceil(1 << 20)))));
     }

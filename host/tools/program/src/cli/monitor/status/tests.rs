@@ -26,9 +26,9 @@ fn unreachable(address: &str) -> Seen {
     Seen { address: address.into(), answer: Err("connection refused".into()) }
 }
 
-fn with_digest(mut seen: Seen, digest: &str) -> Seen {
-    seen.answer.as_mut().unwrap().machines[0].digest = digest.into();
-    seen
+fn with_digest(mut reply: Seen, digest: &str) -> Seen {
+    reply.answer.as_mut().unwrap().machines[0].digest = digest.into();
+    reply
 }
 
 #[test]
@@ -110,9 +110,9 @@ fn digests_are_compared_at_equal_indexes_only() {
     assert_eq!((none.exit, none.notes), (None, Vec::new()));
 }
 
-fn with(mut seen: Seen, change: impl FnOnce(&mut MachineStatus)) -> Seen {
-    change(&mut seen.answer.as_mut().unwrap().machines[0]);
-    seen
+fn with(mut reply: Seen, change: impl FnOnce(&mut MachineStatus)) -> Seen {
+    change(&mut reply.answer.as_mut().unwrap().machines[0]);
+    reply
 }
 
 #[test]
@@ -162,16 +162,16 @@ fn an_upgrade_that_differing_replicas_hold_up_is_not_blamed_on_the_engine() {
                 (machine.halted, machine.changes_engine, machine.unsettled) = ("it waits".into(), true, unsettled);
             })
         };
-        let seen: Vec<Seen> = (1..).zip(replicas).map(waiting).collect();
-        Verdict::of(&seen, MAIN_NAME).troubles.join("\n")
+        let replies: Vec<Seen> = (1..).zip(replicas).map(waiting).collect();
+        Verdict::of(&replies, MAIN_NAME).troubles.join("\n")
     };
     for replicas in [[(9, true), (9, true), (4, false)], [(9, true), (9, false), (4, false)]] {
-        let said = advice(replicas);
-        assert!(said.contains("replicas-differ.md") && !said.contains("--new-engine"), "{said}");
+        let text = advice(replicas);
+        assert!(text.contains("replicas-differ.md") && !text.contains("--new-engine"), "{text}");
     }
     // The third replica has not applied the report that settled the difference.
-    let said = advice([(9, false), (9, false), (7, true)]);
-    assert!(said.contains("--new-engine") && !said.contains("differ,"), "{said}");
+    let text = advice([(9, false), (9, false), (7, true)]);
+    assert!(text.contains("--new-engine") && !text.contains("differ,"), "{text}");
 }
 
 #[test]
@@ -181,37 +181,37 @@ fn effects_are_compared_at_equal_indexes_of_machines_that_have_not_halted() {
             (machine.effect_digest, machine.halted) = (digest.into(), halted.into());
         })
     };
-    let troubles = |seen: &[Seen]| Verdict::of(seen, MAIN_NAME).troubles.join("\n");
+    let troubles = |replies: &[Seen]| Verdict::of(replies, MAIN_NAME).troubles.join("\n");
     assert!(troubles(&[of(1, "aa", 9, ""), of(2, "bb", 9, "")]).contains("up to log index 9"));
     assert!(!troubles(&[of(1, "aa", 9, ""), of(2, "bb", 8, "")]).contains("differ"));
     assert!(!troubles(&[of(1, "aa", 9, ""), of(2, "bb", 9, "halted")]).contains("differ between hosts"));
 }
 
-fn with_other(mut seen: Seen, name: &str, change: impl FnOnce(&mut MachineStatus)) -> Seen {
-    let machines = &mut seen.answer.as_mut().unwrap().machines;
+fn with_other(mut reply: Seen, name: &str, change: impl FnOnce(&mut MachineStatus)) -> Seen {
+    let machines = &mut reply.answer.as_mut().unwrap().machines;
     let mut other = MachineStatus { machine: name.into(), ..machines[0].clone() };
     change(&mut other);
     machines.push(other);
-    seen
+    reply
 }
 
 #[test]
 fn the_machine_that_is_named_is_shown_and_others_in_trouble_are_mentioned() {
     let halted = |machine: &mut MachineStatus| machine.halted = "another engine".into();
     let two = |id, role| with_other(host(id, role, 3, 10), "orders", |machine| machine.commit_index = 4_000);
-    let seen = [two(1, Role::Leader), with_other(host(2, Role::Follower, 3, 10), "orders", halted)];
-    let main = Verdict::of(&seen, MAIN_NAME);
-    let told = "other machines have problems: orders; see `telegraft status --machine orders`";
-    assert_eq!((main.commit, main.exit, &*main.troubles), (10, Some(Kind::Refused), &[told.to_owned()][..]));
-    let orders = Verdict::of(&seen, "orders");
+    let replies = [two(1, Role::Leader), with_other(host(2, Role::Follower, 3, 10), "orders", halted)];
+    let main = Verdict::of(&replies, MAIN_NAME);
+    let expected = "other machines have problems: orders; see `telegraft status --machine orders`";
+    assert_eq!((main.commit, main.exit, &*main.troubles), (10, Some(Kind::Refused), &[expected.to_owned()][..]));
+    let orders = Verdict::of(&replies, "orders");
     assert_eq!((orders.commit, orders.leader), (4_000, Some(1)));
     assert_eq!(orders.troubles, [format!("host 2 has halted its machine ({HALTED}): another engine")]);
-    assert_eq!(row(&seen[1], &orders, Output { json: false, color: false })[9].content(), "halted");
+    assert_eq!(row(&replies[1], &orders, Output { json: false, color: false })[9].content(), "halted");
     // Each lag is relative to the machine's own commit index.
-    let lags = as_json(&seen, &main);
+    let lags = as_json(&replies, &main);
     let lags = [0, 1].map(|machine| lags["hosts"][0]["machines"][machine]["lag"].as_u64());
     assert_eq!(lags, [Some(0), Some(3_990)]);
-    assert!(Verdict::of(&seen, "bills").troubles[0].contains("no host that answers runs a machine bills"));
+    assert!(Verdict::of(&replies, "bills").troubles[0].contains("no host that answers runs a machine bills"));
 }
 
 #[test]
@@ -227,9 +227,10 @@ fn other_machines_without_a_leader_are_named() {
 
 #[test]
 fn the_warnings_of_other_machines_are_shown_once_and_those_of_many_are_counted() {
-    let warn = |seen, number| with_other(seen, &format!("v{number}"), |machine| machine.alarms = vec!["stuck".into()]);
-    let seen = [(1, Role::Leader), (2, Role::Follower)].map(|(id, role)| (1..=8).fold(host(id, role, 3, 10), warn));
-    let verdict = Verdict::of(&seen, MAIN_NAME);
+    let warn =
+        |replies, number| with_other(replies, &format!("v{number}"), |machine| machine.alarms = vec!["stuck".into()]);
+    let replies = [(1, Role::Leader), (2, Role::Follower)].map(|(id, role)| (1..=8).fold(host(id, role, 3, 10), warn));
+    let verdict = Verdict::of(&replies, MAIN_NAME);
     let further = "further machines have warnings: v4, v5, v6 and 2 more; --json has them all";
     assert_eq!(verdict.notes, ["v1, host 1: stuck", "v2, host 1: stuck", "v3, host 1: stuck", further]);
     assert_eq!(verdict.exit, None);
@@ -237,10 +238,10 @@ fn the_warnings_of_other_machines_are_shown_once_and_those_of_many_are_counted()
 
 #[test]
 fn each_switch_for_tests_is_one_warning() {
-    let mut seen = [host(2, Role::Follower, 3, 10), host(1, Role::Leader, 3, 10)];
-    seen[0].answer.as_mut().unwrap().test_switches = vec!["A".into(), "B".into()];
-    seen[1].answer.as_mut().unwrap().test_switches = vec!["A".into()];
-    let verdict = Verdict::of(&seen, MAIN_NAME);
+    let mut replies = [host(2, Role::Follower, 3, 10), host(1, Role::Leader, 3, 10)];
+    replies[0].answer.as_mut().unwrap().test_switches = vec!["A".into(), "B".into()];
+    replies[1].answer.as_mut().unwrap().test_switches = vec!["A".into()];
+    let verdict = Verdict::of(&replies, MAIN_NAME);
     let expected = ["A is set on hosts 1, 2", "B is set on host 2"];
     assert_eq!(verdict.notes, expected.map(|set| format!("{set}; it is only for tests and development")));
     assert_eq!(verdict.exit, None);
@@ -250,11 +251,11 @@ fn each_switch_for_tests_is_one_warning() {
 fn a_host_without_a_replica_is_told_from_one_that_starts() {
     let second = telegraft_proto::v1::PeerStatus { host_id: 2, ..Default::default() };
     let orders = with_other(host(1, Role::Leader, 3, 10), "orders", |machine| machine.peers = vec![second]);
-    let seen = [orders, host(2, Role::Follower, 3, 10), host(3, Role::Follower, 3, 10)];
-    let verdict = Verdict::of(&seen, "orders");
+    let replies = [orders, host(2, Role::Follower, 3, 10), host(3, Role::Follower, 3, 10)];
+    let verdict = Verdict::of(&replies, "orders");
     assert_eq!(verdict.troubles, [""; 0]);
     let state = |one| row(one, &verdict, Output { json: false, color: false })[9].content();
-    assert_eq!([state(&seen[1]), state(&seen[2])], ["starting", "no replica"]);
+    assert_eq!([state(&replies[1]), state(&replies[2])], ["starting", "no replica"]);
 }
 
 #[test]
@@ -267,9 +268,9 @@ fn an_alarm_is_listed_once_and_is_not_trouble() {
 #[test]
 fn an_alarm_of_a_host_is_listed_for_each_and_is_not_trouble() {
     let low = |id| {
-        let mut seen = host(id, Role::Follower, 3, 10);
-        seen.answer.as_mut().unwrap().alarms.push("1500 MiB are free".into());
-        seen
+        let mut reply = host(id, Role::Follower, 3, 10);
+        reply.answer.as_mut().unwrap().alarms.push("1500 MiB are free".into());
+        reply
     };
     let verdict = Verdict::of(&[host(1, Role::Leader, 3, 10), low(2), low(3)], MAIN_NAME);
     assert_eq!(

@@ -1,4 +1,4 @@
-//! `telegraft top`: a live table of the cluster's hosts and machines. Owns when they are asked, and the keys.
+//! `telegraft top`: a live table of the cluster's hosts and machines. This file polls the hosts and handles the keys.
 
 mod screen;
 mod view;
@@ -68,11 +68,11 @@ pub async fn run(target: &Target, args: &TopArgs, output: Output) -> Result<(), 
     if args.interval < INTERVAL_MIN {
         return Err(Failure::usage("--interval must be at least 100ms"));
     }
-    let mut all = Hosts::find(target, &args.which).await?;
-    let replies = unless_all_failed(ask(&mut all).await)?;
-    let mut view = take_in(&mut all, replies);
+    let mut hosts = Hosts::find(target, &args.which).await?;
+    let replies = unless_all_failed(ask(&mut hosts).await)?;
+    let mut view = take_in(&mut hosts, replies);
     if args.once || output.json || !io::stdout().is_terminal() || !io::stdin().is_terminal() {
-        view = next(&mut all, args.interval).await;
+        view = next(&mut hosts, args.interval).await;
         view.sort(args.sort);
         if output.json {
             return output.json(&json!(view));
@@ -85,13 +85,13 @@ pub async fn run(target: &Target, args: &TopArgs, output: Output) -> Result<(), 
     let failed = |error| Failure::refused(format!("cannot use the terminal: {error}"));
     let mut screen = Screen::enter().map_err(failed)?;
     loop {
-        let mut coming = std::pin::pin!(next(&mut all, args.interval));
+        let mut next_view = std::pin::pin!(next(&mut hosts, args.interval));
         view = loop {
             view.sort(order);
             let keys = format!("sorted by {order}   e entries  r reads  b busy  l lag  d data  n name   q quit");
             screen.show(&view.text(output), &keys).map_err(failed)?;
             tokio::select! {
-                view = &mut coming => break view,
+                view = &mut next_view => break view,
                 () = signals.wait() => return Ok(()),
                 key = screen.key() => match key {
                     Key::Quit => return Ok(()),
@@ -116,6 +116,7 @@ async fn ask(all: &mut Hosts<'_>) -> Vec<Result<HostActivity, Failure>> {
     all.ask("cannot get the host's activity", ask).await
 }
 
+/// Builds the view from the hosts' replies, and keeps each reply for the rates of the next view.
 fn take_in(all: &mut Hosts<'_>, replies: Vec<Result<HostActivity, Failure>>) -> View {
     let mut view = View::default();
     for (host, reply) in all.hosts.iter_mut().zip(replies) {

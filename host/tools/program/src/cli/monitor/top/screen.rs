@@ -1,5 +1,5 @@
-//! The terminal while `telegraft top` has it: keys without Enter, and a screen of its own. Owns that it is given back as it
-//! was.
+//! The terminal while `telegraft top` has it: keys without Enter, and a screen of its own. Dropping the [`Screen`]
+//! restores the terminal.
 
 use std::io::{self, Write as _};
 

@@ -121,10 +121,14 @@ impl View {
                 self.machines.len() - 1
             });
             let row = &mut self.machines[at];
+            // The module and the size are taken from the leader if it answers, and otherwise from another replica.
             if row.leader_id == 0 || machine.leader_id == now.host_id {
-                (row.leader_id, row.module) = (machine.leader_id, machine.module.clone());
-                (row.database_bytes, row.database_bytes_max) = (machine.database_bytes, machine.database_bytes_max);
+                row.leader_id = machine.leader_id;
+                row.module.clone_from(&machine.module);
+                row.database_bytes = machine.database_bytes;
+                row.database_bytes_max = machine.database_bytes_max;
             }
+            // Every replica applies the same entries, but each read runs on one host only.
             row.entries_per_second = row.entries_per_second.max(rate(machine.entries, before.entries));
             row.reads_per_second += rate(machine.reads, before.reads);
             row.busy_percent = row.busy_percent.max(rate(machine.apply_us, before.apply_us) / 1e4);
