@@ -24,18 +24,22 @@ impl<S: Storage> Raft<S> {
         self.campaign_if_allowed(self.first_campaign());
     }
 
+    /// The kind of campaign with which an ordinary election begins: a pre-election, if pre-vote is configured.
     fn first_campaign(&self) -> Campaign {
-        // Class 34: no pre-vote, so the node does not learn that a leader already exists.
-        let asks = self.config.pre_vote && !defects::active(Defect::NoPreVote);
-        if asks { Campaign::PreElection } else { Campaign::Election }
+        // A pre-vote lets the node learn that a leader exists before it raises its term and deposes that leader.
+        // Class 34 skips the pre-vote.
+        let uses_pre_vote = self.config.pre_vote && !defects::active(Defect::NoPreVote);
+        if uses_pre_vote { Campaign::PreElection } else { Campaign::Election }
     }
 
     pub(crate) fn campaign_for_transfer(&mut self) {
         self.campaign_if_allowed(Campaign::Transfer);
     }
 
+    /// Advances the election timer of a node that does not lead, and campaigns when the timeout has expired.
     pub(crate) fn tick_election(&mut self) {
-        // No other node has heard of the vote yet, so the election has had no chance to succeed.
+        // The timer stands still while this node's vote is being stored. No other node has heard of the vote yet, so
+        // the election has had no chance to succeed.
         if self.leader == 0 && self.is_storing_vote() && self.adapts_timeouts() {
             return;
         }
@@ -52,27 +56,29 @@ impl<S: Storage> Raft<S> {
         if self.campaign_if_allowed(self.first_campaign()) {
             self.election_elapsed = 0;
         } else {
-            // The timer keeps running. A new one would renew the silent leader's lease, and this node would ignore candidates.
+            // The timer is not reset. That would renew the lease of the silent leader, and this node would ignore other
+            // candidates. The pause only keeps the node from repeating the check, which reads the log, at every tick.
             self.campaign_pause = self.randomized_election_ticks;
         }
     }
 
     /// Returns whether an election has begun.
     fn campaign_if_allowed(&mut self, campaign: Campaign) -> bool {
-        // A committed change that is not yet applied here could mean a different set of voters than this node would
-        // ask.
-        // Class 14: it asks the voters it knows of.
-        let ahead = || self.log.has_unapplied_conf_change() && !defects::active(Defect::CampaignsWithUnappliedChange);
-        if self.role == Role::Leader || !self.is_promotable() || ahead() {
+        // A node must not campaign while a committed configuration change is not applied here, because it could ask the
+        // wrong set of voters. Class 14 campaigns all the same.
+        let has_unapplied_change =
+            || self.log.has_unapplied_conf_change() && !defects::active(Defect::CampaignsWithUnappliedChange);
+        if self.role == Role::Leader || !self.is_promotable() || has_unapplied_change() {
             return false;
         }
         self.hold_election(campaign);
         true
     }
 
+    /// Becomes a candidate or a pre-candidate, and asks all voters for their votes.
     fn hold_election(&mut self, campaign: Campaign) {
-        let pre = campaign == Campaign::PreElection;
-        let (request, response, term) = if pre {
+        let is_pre_vote = campaign == Campaign::PreElection;
+        let (request_kind, response_kind, term) = if is_pre_vote {
             self.become_pre_candidate();
             (MessageKind::PreVote, MessageKind::PreVoteResponse, self.term + 1)
         } else {
@@ -87,11 +93,11 @@ impl<S: Storage> Raft<S> {
         for id in self.tracker.configuration.all_voters() {
             if id == self.config.id {
                 // The node's own vote counts once it is durable, like any other.
-                let vote = self.message(response, id);
+                let vote = self.message(response_kind, id);
                 self.send(Message { term, ..vote });
                 continue;
             }
-            let mut message = self.with_commit(Message { term, index, log_term, ..self.message(request, id) });
+            let mut message = self.with_commit(Message { term, index, log_term, ..self.message(request_kind, id) });
             if campaign == Campaign::Transfer {
                 message.context = CAMPAIGN_TRANSFER.into();
             }
@@ -117,18 +123,20 @@ impl<S: Storage> Raft<S> {
         self.role = Role::Candidate;
     }
 
-    pub(crate) fn step_candidate(&mut self, m: Message) {
-        match m.kind {
+    /// Handles a message as a candidate or a pre-candidate. Messages of earlier terms do not get here.
+    pub(crate) fn step_candidate(&mut self, message: Message) {
+        match message.kind {
             MessageKind::Append | MessageKind::Heartbeat | MessageKind::Snapshot => {
                 // A message of this term: another node has won.
-                self.become_follower(m.term, m.from);
-                self.hear_leader(m);
+                self.become_follower(message.term, message.from);
+                self.hear_leader(message);
             }
-            MessageKind::PreVoteResponse | MessageKind::VoteResponse if self.learn_of_change(&m) => {}
+            // The response has revealed a committed configuration change, which has ended this campaign.
+            MessageKind::PreVoteResponse | MessageKind::VoteResponse if self.learn_of_change(&message) => {}
             // This pre-vote was granted for a term that has begun since, so it does not count for the next one.
-            MessageKind::PreVoteResponse if !m.reject && m.term != self.term + 1 => {}
-            MessageKind::PreVoteResponse if self.role == Role::PreCandidate => self.count_pre_vote(&m),
-            MessageKind::VoteResponse => self.count_vote(&m),
+            MessageKind::PreVoteResponse if !message.reject && message.term != self.term + 1 => {}
+            MessageKind::PreVoteResponse if self.role == Role::PreCandidate => self.count_pre_vote(&message),
+            MessageKind::VoteResponse => self.count_vote(&message),
             _ => {}
         }
     }
@@ -136,30 +144,37 @@ impl<S: Storage> Raft<S> {
     /// Adds the newest committed entry to a request for a vote, or to its refusal; see
     /// [`Config::commit_in_votes`](crate::Config::commit_in_votes).
     pub(crate) fn with_commit(&self, message: Message) -> Message {
-        let commit = if self.config.commit_in_votes { self.log.committed() } else { return message };
+        if !self.config.commit_in_votes {
+            return message;
+        }
+        let commit = self.log.committed();
         Message { commit, reject_hint: self.log.term(commit).unwrap_or(0), ..message }
     }
 
-    /// Commits the entry that such a message names, if that commits a configuration change. Returns whether it did.
-    pub(crate) fn learn_of_change(&mut self, m: &Message) -> bool {
-        let is_news = self.role != Role::Leader
-            && (self.log.committed() + 1..=self.log.last_index()).contains(&m.commit)
-            && self.log.term(m.commit) == Ok(m.reject_hint)
+    /// Uses the commit index that [`Self::with_commit`] has added to a vote request or to a refusal. If this log has
+    /// that entry, and a configuration change up to it is not applied yet, the entry is committed here too, and a
+    /// candidate gives up its campaign. Returns whether that has happened.
+    pub(crate) fn learn_of_change(&mut self, message: &Message) -> bool {
+        let commits_conf_change = self.role != Role::Leader
+            && (self.log.committed() + 1..=self.log.last_index()).contains(&message.commit)
+            // In these messages, `reject_hint` is the term of the entry at `commit`.
+            && self.log.term(message.commit) == Ok(message.reject_hint)
             // Not while a snapshot is being installed: the entries before it cannot be read.
             && self.log.applied() + 1 >= self.log.first_index()
-            && self.log.has_conf_change_through(m.commit);
-        if is_news {
-            self.log.commit_to(m.commit);
+            && self.log.has_conf_change_through(message.commit);
+        if !commits_conf_change {
+            return false;
         }
-        if is_news && self.role != Role::Follower {
+        self.log.commit_to(message.commit);
+        if self.role != Role::Follower {
             // The next campaign uses the new configuration.
             self.become_follower(self.term, 0);
         }
-        is_news
+        true
     }
 
-    fn count_pre_vote(&mut self, m: &Message) {
-        match self.tracker.count_pre_vote(m.from, !m.reject) {
+    fn count_pre_vote(&mut self, response: &Message) {
+        match self.tracker.count_pre_vote(response.from, !response.reject) {
             VoteResult::Won => self.hold_election(Campaign::Election),
             VoteResult::Lost => self.become_follower(self.term, 0),
             VoteResult::Pending => {}
@@ -169,9 +184,9 @@ impl<S: Storage> Raft<S> {
     /// Counts a vote of the current term, also if the node has become a pre-candidate since. That is safe, because a
     /// pre-candidate has the term, the vote and the log that it had as a candidate. Anything that changes them closes
     /// the election, and so do a victory and a restart.
-    fn count_vote(&mut self, m: &Message) {
+    fn count_vote(&mut self, response: &Message) {
         let Some(election) = &mut self.election else { return };
-        match election.count(m.from, !m.reject, &self.tracker.configuration) {
+        match election.count(response.from, !response.reject, &self.tracker.configuration) {
             VoteResult::Won => {
                 self.quorum_grace = QuorumGrace::after_election(election.voting_ticks, self.config.election_ticks);
                 self.become_leader();

@@ -10,6 +10,7 @@ use crate::progress::Progress;
 use crate::tracker::{Configuration, ProgressMap};
 use crate::types::{ConfState, Entry, EntryKind, Index, NodeId};
 
+/// Size of one encoded [`ConfChangeSingle`]: one byte for the kind, and the node's id as a little-endian `u64`.
 const SINGLE_BYTES: usize = 9;
 
 /// The kind of change for one member.
@@ -153,9 +154,9 @@ fn put_single(bytes: &mut Vec<u8>, change: &ConfChangeSingle) {
 }
 
 fn read_single(bytes: &[u8]) -> Result<ConfChangeSingle, ConfChangeDecodeError> {
-    let short = ConfChangeDecodeError::Truncated { have: bytes.len(), need: SINGLE_BYTES };
-    let (kind, rest) = bytes.split_first().ok_or(short.clone())?;
-    let node = rest.first_chunk::<8>().ok_or(short)?;
+    let truncated = ConfChangeDecodeError::Truncated { have: bytes.len(), need: SINGLE_BYTES };
+    let (kind, rest) = bytes.split_first().ok_or(truncated.clone())?;
+    let node = rest.first_chunk::<8>().ok_or(truncated)?;
     Ok(ConfChangeSingle { kind: ConfChangeKind::from_byte(*kind)?, node: u64::from_le_bytes(*node) })
 }
 
@@ -165,7 +166,8 @@ impl ConfChangeV2 {
         ConfChangeV2 { changes: vec![ConfChangeSingle { kind, node }], ..Default::default() }
     }
 
-    /// Encodes the change as the payload of a `ConfChangeV2` entry.
+    /// Encodes the change as the payload of a `ConfChangeV2` entry: one byte for the transition, the number of changes
+    /// as a little-endian `u32`, the changes, and the context. The zero change has an empty payload.
     pub fn encode(&self) -> Bytes {
         if *self == ConfChangeV2::default() {
             return Bytes::new();
@@ -400,6 +402,8 @@ impl Changer<'_> {
     }
 }
 
+/// Removes a node from the incoming half and from the learners. A voter of the outgoing half keeps its progress,
+/// because it still votes until the joint configuration is left.
 fn remove(next: &mut Configuration, progress: &mut ProgressMap, id: NodeId) {
     next.voters.remove(&id);
     next.learners.remove(&id);
@@ -413,16 +417,16 @@ fn remove(next: &mut Configuration, progress: &mut ProgressMap, id: NodeId) {
 ///
 /// Ids of 0 are dropped. A learner that is also a voter remains a voter, because losing a vote would be worse.
 pub(crate) fn restore(state: &ConfState, last_index: Index) -> Changed {
-    let set = |ids: &[NodeId]| ids.iter().copied().filter(|id| *id != 0).collect::<BTreeSet<_>>();
-    let voters = set(&state.voters);
-    let mut voters_outgoing = set(&state.voters_outgoing);
-    // Class 12: only the incoming half is restored.
+    let id_set = |ids: &[NodeId]| ids.iter().copied().filter(|id| *id != 0).collect::<BTreeSet<_>>();
+    let voters = id_set(&state.voters);
+    let mut voters_outgoing = id_set(&state.voters_outgoing);
+    // A node that restarts in a joint configuration must restore both halves. Class 12 forgets the outgoing half.
     if defects::active(Defect::JointLeftOnRestart) {
         voters_outgoing.clear();
     }
-    let mut learners = set(&state.learners);
+    let mut learners = id_set(&state.learners);
     learners.retain(|id| !voters.contains(id) && !voters_outgoing.contains(id));
-    let mut learners_next = set(&state.learners_next);
+    let mut learners_next = id_set(&state.learners_next);
     learners_next.retain(|id| voters_outgoing.contains(id) && !voters.contains(id));
     let auto_leave = state.auto_leave && !voters_outgoing.is_empty();
     let configuration = Configuration { voters, voters_outgoing, learners, learners_next, auto_leave };

@@ -14,15 +14,15 @@ pub enum ReadOnly {
     LeaseBased,
 }
 
-/// How a leader brings learners up to date, if that is not urgent.
+/// Limits what a leader sends to learners that lack committed entries, for times when their catching up is not urgent.
 #[derive(Clone, Copy, Debug)]
 pub struct CatchUp {
-    /// Maximum bytes of committed entries to send to them. One entry may exceed it. A learner that had to wait gets more when it
-    /// answers a heartbeat.
+    /// Maximum bytes of committed entries to send to all such learners together. One entry may exceed it. A learner
+    /// that had to wait gets more when it answers a heartbeat.
     pub bytes_max: u64,
     /// Whether a learner without any entry gets a snapshot, even if the log has all entries.
     pub by_snapshot: bool,
-    /// Whether they get neither entries nor a snapshot for now.
+    /// Whether such learners get neither entries nor a snapshot for now.
     pub is_paused: bool,
 }
 
@@ -61,19 +61,20 @@ pub struct Config {
     pub proposal_forwarding: bool,
     /// Whether a leader refuses a configuration change that cannot be applied now. Only tests turn this off.
     pub conf_change_validation: bool,
-    /// Whether a node tells the leaders and candidates of earlier terms what the current term is, also without pre-vote and
-    /// check-quorum. Without the answer, the node stays isolated if the others refuse votes while they hear from that leader.
-    /// A candidate that the node does not know as a voter would never reach the node's term.
+    /// Whether a node tells the leaders and candidates of earlier terms what the current term is, also without pre-vote
+    /// and check-quorum. Without the answer, the node stays isolated if the others refuse votes while they hear from
+    /// that leader. A candidate that the node does not know as a voter would never reach the node's term.
     pub answer_stale: bool,
-    /// Whether requests for votes, and their refusals, name the newest committed entry. A node that has restarted or missed a
-    /// message may not know that a configuration change in its log is committed. It may then need the vote of a removed voter
-    /// whose log is longer, or have the longest log and consider itself a learner: no node could win an election.
+    /// Whether requests for votes, and their refusals, name the newest committed entry. A node that has restarted or
+    /// missed a message may not know that a configuration change in its log is committed. It may then need the vote of
+    /// a removed voter whose log is longer, or have the longest log and consider itself a learner: no node could win an
+    /// election.
     pub commit_in_votes: bool,
     /// The index up to which entries were applied before this start; 0 if unknown.
     pub applied: Index,
-    /// Term and index of the last entry that this node had when it gave up an earlier log of the same group; both 0 if it
-    /// never did. It may have acknowledged that entry. So until its log reaches this point again, the node does not stand
-    /// for election; and it never votes for a candidate whose log ends before it.
+    /// Term and index of the last entry that this node had when it gave up an earlier log of the same group; both 0 if
+    /// it never did. It may have acknowledged that entry. So until its log reaches this point again, the node does not
+    /// stand for election; and it never votes for a candidate whose log ends before it.
     pub given_up: (Term, Index),
     /// Seed for the election timeouts. Give every node a different one.
     pub seed: u64,
@@ -162,7 +163,7 @@ mod tests {
         let field = |change: fn(&mut Config)| {
             let mut config = Config::new(1, 1);
             change(&mut config);
-            config.validate().map_err(|e| e.field)
+            config.validate().map_err(|error| error.field)
         };
         assert_eq!(field(|_| ()), Ok(()));
         assert_eq!(field(|c| c.id = 0), Err("id"));

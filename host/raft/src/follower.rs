@@ -15,76 +15,80 @@ impl<S: Storage> Raft<S> {
         self.role = Role::Follower;
     }
 
-    pub(crate) fn step_follower(&mut self, m: Message) {
-        match m.kind {
+    /// Handles a message of the current term as a follower.
+    pub(crate) fn step_follower(&mut self, message: Message) {
+        match message.kind {
             MessageKind::Append | MessageKind::Heartbeat | MessageKind::Snapshot => {
                 self.election_elapsed = 0;
-                self.leader = m.from;
-                self.hear_leader(m);
+                self.leader = message.from;
+                self.hear_leader(message);
             }
             // The leader has chosen this node as its successor: skip the pre-vote, and ignore leases (thesis §3.10).
             MessageKind::TimeoutNow => self.campaign_for_transfer(),
             MessageKind::ReadIndexResponse => {
-                // Class 8: the target assumes that it holds everything the leader reports as committed.
+                // A read index says nothing about this node's log, whose entries up to it may differ from the leader's.
+                // So it must not advance the commit index. Class 8 commits up to the read index.
                 if defects::active(Defect::ReadCommitsUnmatched) {
-                    self.log.commit_to(m.index);
+                    self.log.commit_to(message.index);
                 }
-                self.read_states.push(ReadState { index: m.index, context: m.context });
+                self.read_states.push(ReadState { index: message.index, context: message.context });
             }
             _ => {}
         }
     }
 
     /// Handles a message from the leader of this term, which this node follows.
-    pub(crate) fn hear_leader(&mut self, m: Message) {
+    pub(crate) fn hear_leader(&mut self, message: Message) {
         self.backoff = ElectionBackoff::default();
-        match m.kind {
-            MessageKind::Append => self.handle_append(&m),
+        match message.kind {
+            MessageKind::Append => self.handle_append(&message),
             MessageKind::Heartbeat => {
-                self.log.commit_to(m.commit);
-                let answer = self.message(MessageKind::HeartbeatResponse, m.from);
-                self.send(Message { context: m.context, ..answer });
+                self.log.commit_to(message.commit);
+                let response = self.message(MessageKind::HeartbeatResponse, message.from);
+                self.send(Message { context: message.context, ..response });
             }
             MessageKind::Snapshot => {
-                if let Some(snapshot) = m.snapshot {
-                    self.handle_snapshot(m.from, *snapshot);
+                if let Some(snapshot) = message.snapshot {
+                    self.handle_snapshot(message.from, *snapshot);
                 }
             }
             _ => {}
         }
     }
 
-    fn handle_append(&mut self, m: &Message) {
-        let answer = self.message(MessageKind::AppendResponse, m.from);
+    /// Appends the leader's entries if this log has the entry that precedes them, and refuses them otherwise.
+    fn handle_append(&mut self, append: &Message) {
+        let response = self.message(MessageKind::AppendResponse, append.from);
         let committed = self.log.committed();
-        if m.index < committed {
+        if append.index < committed {
             // Everything up to the commit index matches, so the leader can continue from there.
-            self.send(Message { index: committed, ..answer });
+            self.send(Message { index: committed, ..response });
             return;
         }
-        if self.log.matches(m.index, m.log_term) {
-            let last_new = m.index + m.entries.len() as Index;
-            self.append_missing(&m.entries);
-            self.log.commit_to(m.commit.min(last_new));
-            self.send(Message { index: last_new, ..answer });
+        if self.log.matches(append.index, append.log_term) {
+            let last_new_index = append.index + append.entries.len() as Index;
+            self.append_missing(&append.entries);
+            self.log.commit_to(append.commit.min(last_new_index));
+            self.send(Message { index: last_new_index, ..response });
             return;
         }
-        // Class 38: the leader's commit index is adopted although its append does not match.
+        // After a mismatch, this log's uncommitted entries may differ from the leader's, so they must not be committed.
+        // Class 38 adopts the leader's commit index all the same.
         if defects::active(Defect::RejectionAdvancesCommit) {
-            self.log.commit_to(m.commit);
+            self.log.commit_to(append.commit);
         }
         // Help the leader skip entries that cannot match: nothing can match after the last entry here whose term is at
         // most that of the leader's entry (Raft §5.3, the optimization at its end).
-        let hint = m.index.min(self.log.last_index());
-        let (reject_hint, log_term) = self.log.last_index_within_term(hint, m.log_term);
-        self.send(Message { index: m.index, reject: true, reject_hint, log_term, ..answer });
+        let hint = append.index.min(self.log.last_index());
+        let (reject_hint, log_term) = self.log.last_index_within_term(hint, append.log_term);
+        self.send(Message { index: append.index, reject: true, reject_hint, log_term, ..response });
     }
 
     /// Appends the entries from the first one that differs. Matching entries stay: an old message must not truncate
     /// newer entries.
     fn append_missing(&mut self, entries: &[Entry]) {
         if let Some(from) = self.log.first_difference(entries) {
-            let skip = entries.iter().take_while(|e| e.index < from).count();
+            let skip = entries.iter().take_while(|entry| entry.index < from).count();
             self.log.append(&entries[skip..]);
         }
     }
@@ -108,9 +112,10 @@ impl<S: Storage> Raft<S> {
             self.log.commit_to(meta.index);
             return false;
         }
-        // Class 26: a restored node adopts the term of its snapshot.
+        // A node's term never decreases, and a snapshot's term may be an old one. Class 26 adopts the snapshot's term.
         if defects::active(Defect::TermResetByRestore) {
-            (self.term, self.vote) = (meta.term, 0);
+            self.term = meta.term;
+            self.vote = 0;
         }
         let (configuration, progress) = confchange::restore(&meta.conf_state, meta.index);
         self.log.restore(snapshot);

@@ -63,14 +63,14 @@ fn ensure(holds: bool, node: NodeId, rule: &'static str, detail: impl FnOnce() -
 pub fn check<S: Storage>(raft: &Raft<S>) -> Result<(), Violation> {
     let now = observe(raft);
     let id = raft.id();
-    let numbers = || format!("{now:?}");
-    ensure(now.applied <= now.commit, id, "applied entries are committed", numbers)?;
-    ensure(now.commit <= now.last_index, id, "committed entries are in the log", numbers)?;
-    ensure(now.role != Role::Leader || now.leader == id, id, "a leader knows that it leads", numbers)?;
-    ensure(now.leader != id || now.role == Role::Leader, id, "only a leader considers itself the leader", numbers)?;
+    let detail = || format!("{now:?}");
+    ensure(now.applied <= now.commit, id, "applied entries are committed", detail)?;
+    ensure(now.commit <= now.last_index, id, "committed entries are in the log", detail)?;
+    ensure(now.role != Role::Leader || now.leader == id, id, "a leader knows that it leads", detail)?;
+    ensure(now.leader != id || now.role == Role::Leader, id, "only a leader considers itself the leader", detail)?;
     let campaigns = matches!(now.role, Role::Candidate | Role::PreCandidate);
-    ensure(!campaigns || now.leader == 0, id, "a campaigning node knows no leader", numbers)?;
-    ensure(now.role != Role::Candidate || now.vote == id, id, "a candidate votes for itself", numbers)?;
+    ensure(!campaigns || now.leader == 0, id, "a campaigning node knows no leader", detail)?;
+    ensure(now.role != Role::Candidate || now.vote == id, id, "a candidate votes for itself", detail)?;
     check_configuration(raft)?;
     if now.role == Role::Leader {
         check_progress(raft, &now)?;
@@ -81,16 +81,16 @@ pub fn check<S: Storage>(raft: &Raft<S>) -> Result<(), Violation> {
 fn check_configuration<S: Storage>(raft: &Raft<S>) -> Result<(), Violation> {
     let id = raft.id();
     let configuration = raft.configuration();
-    let numbers = || format!("{configuration:?}");
+    let detail = || format!("{configuration:?}");
     let no_learner_votes = configuration.learners.iter().all(|learner| !configuration.is_voter(*learner));
-    ensure(no_learner_votes, id, "no learner votes", numbers)?;
+    ensure(no_learner_votes, id, "no learner votes", detail)?;
     let next_are_outgoing = configuration.learners_next.iter().all(|next| configuration.voters_outgoing.contains(next));
-    ensure(next_are_outgoing, id, "a voter that becomes a learner on leaving is an outgoing voter", numbers)?;
+    ensure(next_are_outgoing, id, "a voter that becomes a learner on leaving is an outgoing voter", detail)?;
     ensure(
         configuration.is_joint() || !configuration.auto_leave,
         id,
         "only a joint configuration is left automatically",
-        numbers,
+        detail,
     )?;
     let tracked: Vec<NodeId> = raft.tracker.ids();
     let members: Vec<NodeId> = configuration.members().into_iter().collect();
@@ -99,18 +99,18 @@ fn check_configuration<S: Storage>(raft: &Raft<S>) -> Result<(), Violation> {
 
 fn check_progress<S: Storage>(raft: &Raft<S>, now: &Observation) -> Result<(), Violation> {
     for (peer, progress) in &raft.tracker.progress {
-        let numbers = || format!("{peer}: {progress:?}, {now:?}");
-        ensure(progress.match_index() < progress.next_index(), raft.id(), "next is above match", numbers)?;
-        ensure(progress.match_index() <= now.last_index, raft.id(), "no member matches beyond the log", numbers)?;
-        let waits = progress.state() == ProgressState::Snapshot;
+        let detail = || format!("{peer}: {progress:?}, {now:?}");
+        ensure(progress.match_index() < progress.next_index(), raft.id(), "next is above match", detail)?;
+        ensure(progress.match_index() <= now.last_index, raft.id(), "no member matches beyond the log", detail)?;
+        let awaits_snapshot = progress.state() == ProgressState::Snapshot;
         ensure(
-            waits == (progress.pending_snapshot() != 0),
+            awaits_snapshot == (progress.pending_snapshot() != 0),
             raft.id(),
             "a member that waits for a snapshot has one pending",
-            numbers,
+            detail,
         )?;
-        let windowed = progress.state() == ProgressState::Replicate || progress.inflights().count() == 0;
-        ensure(windowed, raft.id(), "only a replicating member has messages in flight", numbers)?;
+        let has_valid_window = progress.state() == ProgressState::Replicate || progress.inflights().count() == 0;
+        ensure(has_valid_window, raft.id(), "only a replicating member has messages in flight", detail)?;
     }
     Ok(())
 }
@@ -120,17 +120,18 @@ fn check_progress<S: Storage>(raft: &Raft<S>, now: &Observation) -> Result<(), V
 /// # Errors
 /// The first rule that is violated.
 pub fn check_across(node: NodeId, before: &Observation, after: &Observation) -> Result<(), Violation> {
-    let numbers = || format!("{before:?} -> {after:?}");
-    ensure(after.term >= before.term, node, "the term never decreases", numbers)?;
-    ensure(after.commit >= before.commit, node, "the commit index never decreases", numbers)?;
-    ensure(after.applied >= before.applied, node, "the applied index never decreases", numbers)?;
+    let detail = || format!("{before:?} -> {after:?}");
+    ensure(after.term >= before.term, node, "the term never decreases", detail)?;
+    ensure(after.commit >= before.commit, node, "the commit index never decreases", detail)?;
+    ensure(after.applied >= before.applied, node, "the applied index never decreases", detail)?;
     if after.term == before.term {
-        let kept = before.vote == 0 || after.vote == before.vote;
-        ensure(kept, node, "a vote is never changed within a term", numbers)?;
-        let same = before.leader == 0 || after.leader == 0 || after.leader == before.leader;
-        ensure(same, node, "a term has one leader", numbers)?;
-        let grows = before.role != Role::Leader || after.role != Role::Leader || after.last_index >= before.last_index;
-        ensure(grows, node, "a leader only appends", numbers)?;
+        let keeps_vote = before.vote == 0 || after.vote == before.vote;
+        ensure(keeps_vote, node, "a vote is never changed within a term", detail)?;
+        let keeps_leader = before.leader == 0 || after.leader == 0 || after.leader == before.leader;
+        ensure(keeps_leader, node, "a term has one leader", detail)?;
+        let only_appends =
+            before.role != Role::Leader || after.role != Role::Leader || after.last_index >= before.last_index;
+        ensure(only_appends, node, "a leader only appends", detail)?;
     }
     Ok(())
 }

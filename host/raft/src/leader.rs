@@ -33,6 +33,8 @@ impl<S: Storage> Raft<S> {
         self.broadcast_append();
     }
 
+    /// Advances a leader's two timers. Once per election timeout, the leader checks its quorum and gives up on overdue
+    /// snapshots and transfers. Once per heartbeat interval, it sends heartbeats.
     pub(crate) fn tick_leader(&mut self) {
         self.heartbeat_elapsed = self.heartbeat_elapsed.saturating_add(1);
         self.election_elapsed = self.election_elapsed.saturating_add(1);
@@ -42,8 +44,8 @@ impl<S: Storage> Raft<S> {
             if self.config.check_quorum {
                 self.check_quorum();
             }
-            // The transferee did not take over within an election timeout: give up, and accept proposals again. Class
-            // 37: the leader waits for the transferee forever.
+            // If the transferee has not taken over within an election timeout, the leader gives up the transfer, and
+            // accepts proposals again. Class 37 waits for the transferee forever.
             if self.lead_transferee != 0 && !defects::active(Defect::TransferNeverTimesOut) {
                 self.lead_transferee = 0;
                 // The transfer may have prevented leaving a joint configuration, and in an idle group nothing else
@@ -69,8 +71,8 @@ impl<S: Storage> Raft<S> {
         if let Some(progress) = self.tracker.progress.get_mut(&me) {
             progress.set_recently_active(true);
         }
-        // Class 34: a leader that hears from no quorum keeps leading, and keeps the nodes that hear it from electing
-        // another one.
+        // A leader that hears from no quorum must step down, because the nodes that still hear it refuse to elect
+        // another one. Class 34 keeps leading.
         if !self.tracker.quorum_active() && !defects::active(Defect::NoPreVote) {
             let may_continue = self.quorum_grace.fail() && self.adapts_timeouts();
             if !may_continue {
@@ -85,10 +87,10 @@ impl<S: Storage> Raft<S> {
         }
     }
 
-    pub(crate) fn step_leader(&mut self, m: Message) {
-        match m.kind {
-            MessageKind::AppendResponse => self.handle_append_response(&m),
-            MessageKind::HeartbeatResponse => self.handle_heartbeat_response(&m),
+    pub(crate) fn step_leader(&mut self, message: Message) {
+        match message.kind {
+            MessageKind::AppendResponse => self.handle_append_response(&message),
+            MessageKind::HeartbeatResponse => self.handle_heartbeat_response(&message),
             _ => {}
         }
     }
@@ -113,6 +115,9 @@ impl<S: Storage> Raft<S> {
         self.propose_entries(self.config.id, vec![(kind, data)])
     }
 
+    /// Appends entries that the node `from` has proposed, or forwards them if this node does not lead. Returns the
+    /// index of the first entry. A configuration change that is refused is replaced by an empty entry. All entries are
+    /// appended even then, but the result is the reason for the refusal.
     pub(crate) fn propose_entries(
         &mut self,
         from: NodeId,
@@ -133,30 +138,32 @@ impl<S: Storage> Raft<S> {
         if self.lead_transferee != 0 {
             return Err(ProposeError::Transferring);
         }
-        let payload: u64 = entries.iter().map(|(_, data)| data.len() as u64).sum();
-        if !self.has_room_for(payload) {
+        let payload_bytes: u64 = entries.iter().map(|(_, data)| data.len() as u64).sum();
+        if !self.has_room_for(payload_bytes) {
             return Err(ProposeError::TooManyUncommitted);
         }
-        let mut refused = None;
-        let mut at = self.log.last_index();
+        let mut refusal = None;
+        let mut index = self.log.last_index();
         for (kind, data) in &mut entries {
-            at += 1;
+            index += 1;
             if *kind == EntryKind::Normal {
                 continue;
             }
             match self.admit_conf_change(*kind, data) {
-                Ok(()) => self.pending_conf_index = at,
+                Ok(()) => self.pending_conf_index = index,
                 Err(error) => {
-                    refused = Some(error);
+                    refusal = Some(error);
                     (*kind, *data) = (EntryKind::Normal, Bytes::new());
                 }
             }
         }
-        let first = self.append_own(entries);
+        let first_index = self.append_own(entries);
         self.broadcast_append();
-        refused.map_or(Ok(first), Err)
+        refusal.map_or(Ok(first_index), Err)
     }
 
+    /// Forwards a proposal to the leader, if that is allowed. Returns what to tell the proposer, which is
+    /// [`ProposeError::Forwarded`] on success.
     fn forward_proposal(&mut self, from: NodeId, entries: Vec<(EntryKind, Bytes)>) -> ProposeError {
         match (self.role, self.leader) {
             (Role::Follower, 0) | (Role::Candidate | Role::PreCandidate, _) => ProposeError::NoLeader,
@@ -179,20 +186,24 @@ impl<S: Storage> Raft<S> {
             return Ok(());
         }
         let configuration = &self.tracker.configuration;
-        let leaves = change.changes.is_empty();
-        // Class 2: the next change is accepted while the last is not applied, perhaps not even committed.
+        let leaves_joint = change.changes.is_empty();
+        // The next change must wait until the last one is applied, or the quorums of the configurations in use might
+        // not overlap. Class 2 does not wait.
         if self.pending_conf_index > self.log.applied() && !defects::active(Defect::ChangesWithoutWaiting) {
             return Err(ProposeError::ConfChangePending);
         }
-        // Class 39: no change is accepted while a member waits for a snapshot, even if it would remove that member.
-        let waits = |p: &Progress| p.state() == ProgressState::Snapshot || p.match_index() + 1 < self.log.first_index();
-        if defects::active(Defect::SnapshotBlocksChange) && self.tracker.progress.values().any(waits) {
+        // A member that needs a snapshot must not block changes, because a change may be what removes that member.
+        // Class 39 refuses all changes meanwhile.
+        let needs_snapshot = |progress: &Progress| {
+            progress.state() == ProgressState::Snapshot || progress.match_index() + 1 < self.log.first_index()
+        };
+        if defects::active(Defect::SnapshotBlocksChange) && self.tracker.progress.values().any(needs_snapshot) {
             return Err(ProposeError::ConfChangePending);
         }
-        if configuration.is_joint() && !leaves {
+        if configuration.is_joint() && !leaves_joint {
             return Err(ProposeError::ConfChangeInJoint);
         }
-        if !configuration.is_joint() && leaves {
+        if !configuration.is_joint() && leaves_joint {
             return Err(ProposeError::ConfChangeNotJoint);
         }
         let progress = &self.tracker.progress;
@@ -202,12 +213,13 @@ impl<S: Storage> Raft<S> {
 
     /// Whether the payload fits within the limit of uncommitted bytes. This limits what may be lost, and held in
     /// memory, if commitment stalls. One proposal always fits.
-    fn has_room_for(&self, payload: u64) -> bool {
-        let wanted = self.uncommitted_bytes.saturating_add(payload);
-        self.uncommitted_bytes == 0 || payload == 0 || wanted <= self.config.uncommitted_bytes_max
+    fn has_room_for(&self, payload_bytes: u64) -> bool {
+        let total_bytes = self.uncommitted_bytes.saturating_add(payload_bytes);
+        self.uncommitted_bytes == 0 || payload_bytes == 0 || total_bytes <= self.config.uncommitted_bytes_max
     }
 
-    /// Appends entries of the current term. The leader acknowledges them itself once they are durable.
+    /// Appends entries of the current term, and returns the index of the first. The leader acknowledges them to itself,
+    /// and that acknowledgement counts once they are durable.
     fn append_own(&mut self, entries: Vec<(EntryKind, Bytes)>) -> Index {
         let first = self.log.last_index() + 1;
         let term = self.term;
@@ -217,7 +229,7 @@ impl<S: Storage> Raft<S> {
         self.log.append(&entries);
         let acknowledgement = self.message(MessageKind::AppendResponse, self.config.id);
         self.send(Message { index: self.log.last_index(), ..acknowledgement });
-        // Class 5: a single voter does not wait for its own disk either.
+        // Even a group's only voter commits an entry only after its fsync. Class 5 commits at once.
         if defects::active(Defect::AloneCommitsBeforeSync) && self.tracker.is_single_voter(self.config.id) {
             let last_index = self.log.last_index();
             self.tracker.progress.get_mut(&self.config.id).map(|me| me.acknowledge(last_index));
@@ -227,21 +239,23 @@ impl<S: Storage> Raft<S> {
     }
 
     /// Commits the entries that a quorum has, if the last of them is of the current term (Raft §5.4.2, figure 8).
+    /// Returns whether the commit index has advanced.
     pub(crate) fn maybe_commit(&mut self) -> bool {
         let mut index = self.tracker.committed_index();
         let me = self.config.id;
-        // Class 16: a removed leader still counts itself among the voters.
+        // Only the voters of the configuration count toward a quorum. In class 16, a removed leader counts itself too.
         if defects::active(Defect::RemovedLeaderCountsItself) && !self.tracker.configuration.is_voter(me) {
             let mut voters = self.tracker.configuration.voters.clone();
             let durable = self.log.unstable.offset() - 1;
             voters.insert(me);
-            let of = |id| self.tracker.progress.get(&id).map(Progress::match_index);
-            index = quorum::majority_committed(&voters, &|id| if id == me { Some(durable) } else { of(id) });
+            let match_index_of = |id| self.tracker.progress.get(&id).map(Progress::match_index);
+            index =
+                quorum::majority_committed(&voters, &|id| if id == me { Some(durable) } else { match_index_of(id) });
         }
-        // Class 1: what a quorum holds counts, whatever its term.
-        let any_term = defects::active(Defect::CommitByCountingEarlierTerms);
-        let counts = index > self.log.committed() && (any_term || self.log.matches(index, self.term));
-        counts && self.log.commit_to(index)
+        // An entry of an earlier term can be overwritten even if a quorum has it. Class 1 commits entries of any term.
+        let accepts_any_term = defects::active(Defect::CommitByCountingEarlierTerms);
+        let may_commit = index > self.log.committed() && (accepts_any_term || self.log.matches(index, self.term));
+        may_commit && self.log.commit_to(index)
     }
 
     /// Whether this leader has committed an entry of its own term, so that its commit index is up to date.
@@ -251,16 +265,17 @@ impl<S: Storage> Raft<S> {
 
     /// Adapts the leader to a changed configuration.
     pub(crate) fn after_own_conf_change(&mut self) {
-        let me = self.tracker.progress.get(&self.config.id);
-        if me.is_none_or(|p| p.is_learner()) {
-            // The leader was needed until now to commit the change (thesis §4.2.2). Class 16: it waits until its tail
-            // is committed.
-            let stays = defects::active(Defect::RemovedLeaderCountsItself);
-            if self.config.step_down_on_removal && !stays {
+        let own_progress = self.tracker.progress.get(&self.config.id);
+        if own_progress.is_none_or(|progress| progress.is_learner()) {
+            // This leader was removed or demoted. It was needed until now to commit the change, and may step down
+            // (thesis §4.2.2). In class 16, it keeps leading.
+            let keeps_leading = defects::active(Defect::RemovedLeaderCountsItself);
+            if self.config.step_down_on_removal && !keeps_leading {
                 self.become_follower(self.term, 0);
             }
             return;
         }
+        // The quorum of the new voters may have more entries than that of the old ones.
         if self.maybe_commit() {
             self.release_postponed_reads();
             self.broadcast_append();
@@ -280,7 +295,8 @@ impl<S: Storage> Raft<S> {
     /// tried again at the next application, here or on the next leader.
     pub(crate) fn leave_joint_when_due(&mut self) {
         let auto_leave = self.tracker.configuration.auto_leave;
-        // Class 11: only the leader that proposed the joint configuration leaves it.
+        // Any leader must leave the joint configuration, because the one that proposed it may be gone. In class 11,
+        // only that leader does.
         if defects::active(Defect::AutoLeaveForgotten) && !self.log.matches(self.pending_conf_index, self.term) {
             return;
         }
@@ -298,11 +314,12 @@ impl<S: Storage> Raft<S> {
             }
             return;
         }
-        let Some(progress) = self.tracker.progress.get(&to).filter(|p| !p.is_learner()) else { return };
-        let level = progress.match_index() == self.log.last_index();
+        let Some(progress) = self.tracker.progress.get(&to).filter(|progress| !progress.is_learner()) else { return };
+        let is_caught_up = progress.match_index() == self.log.last_index();
         if self.lead_transferee == to {
             return;
         }
+        // The request replaces a transfer to another node. A transfer to the leader itself only cancels that.
         self.lead_transferee = 0;
         if to == self.config.id {
             return;
@@ -310,7 +327,7 @@ impl<S: Storage> Raft<S> {
         // The transfer must complete within an election timeout from now.
         self.election_elapsed = 0;
         self.lead_transferee = to;
-        if level {
+        if is_caught_up {
             self.send_timeout_now(to);
         } else {
             self.try_append(to, true);
@@ -328,6 +345,8 @@ impl<S: Storage> Raft<S> {
         self.read_index_for(self.config.id, context);
     }
 
+    /// Handles the request of the node `from` for a read index. A follower forwards it to its leader. The request is
+    /// dropped silently if no leader is known, or too many requests wait.
     pub(crate) fn read_index_for(&mut self, from: NodeId, context: Bytes) {
         if self.role != Role::Leader {
             if self.role == Role::Follower && self.leader != 0 && self.leader != from {
@@ -340,11 +359,11 @@ impl<S: Storage> Raft<S> {
             return;
         }
         let request = ReadRequest { from, context };
-        // Single-voter groups were once assumed to know without asking.
-        let alone = defects::active(Defect::AloneReadsEarly) && self.tracker.is_single_voter(self.config.id);
-        // Class 6: the commit index of a leader that has committed nothing in its term yet is accepted.
-        let early = defects::active(Defect::ReadBeforeCommitInTerm);
-        if self.has_committed_in_term() || alone || early {
+        // A leader serves reads only after it has committed an entry of its own term. The defect `AloneReadsEarly`
+        // exempts a group's only voter from this rule, and class 6 exempts every leader.
+        let is_exempt_alone = defects::active(Defect::AloneReadsEarly) && self.tracker.is_single_voter(self.config.id);
+        let is_exempt = defects::active(Defect::ReadBeforeCommitInTerm);
+        if self.has_committed_in_term() || is_exempt_alone || is_exempt {
             self.open_read(request);
         } else {
             // Until then the leader's commit index may be lower than one at which its predecessor acknowledged entries,
@@ -353,6 +372,7 @@ impl<S: Storage> Raft<S> {
         }
     }
 
+    /// Starts the reads that have waited for this leader's first commit in its term, if that commit has happened.
     pub(crate) fn release_postponed_reads(&mut self) {
         if self.has_committed_in_term() {
             for request in self.rounds.take_postponed() {
@@ -361,6 +381,8 @@ impl<S: Storage> Raft<S> {
         }
     }
 
+    /// Notes the commit index for a read, and starts the round of heartbeats that confirms the leadership. A group's
+    /// only voter and a leader that trusts its lease need no confirmation, and answer at once.
     fn open_read(&mut self, request: ReadRequest) {
         let index = self.log.committed();
         if self.tracker.is_single_voter(self.config.id) || self.reads_by_lease() {
@@ -371,9 +393,11 @@ impl<S: Storage> Raft<S> {
         self.broadcast_heartbeat();
     }
 
+    /// Answers the reads whose rounds a quorum has confirmed.
     pub(crate) fn answer_confirmed_reads(&mut self) {
-        let confirmed = self.tracker.configuration.committed_index(|id| self.rounds.answered_by(id));
-        for (request, index) in self.rounds.confirmed_to(confirmed) {
+        // The highest round that a quorum has answered is computed like the highest index that a quorum has stored.
+        let confirmed_round = self.tracker.configuration.committed_index(|id| self.rounds.answered_by(id));
+        for (request, index) in self.rounds.confirmed_to(confirmed_round) {
             self.answer_read(request.from, request.context, index);
         }
     }

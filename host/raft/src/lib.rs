@@ -25,9 +25,9 @@
 //! from a majority steps down, and in turn nobody votes while it hears from a leader (§4.2.3).
 //!
 //! **Slow disks and links.** The paper assumes that an election takes much less than the election timeout. Here it may
-//! take longer. The timer stands still while a node stores its vote. A candidate whose timeout expires keeps counting the
-//! votes of its term while it asks for pre-votes. Each election that fails doubles the timeout, until a leader is known.
-//! And a new leader waits for a quorum's responses at least twice as long as it has waited for the votes.
+//! take longer. The timer stands still while a node stores its vote. A candidate whose timeout expires keeps counting
+//! the votes of its term while it asks for pre-votes. Each election that fails doubles the timeout, until a leader is
+//! known. And a new leader waits for a quorum's responses at least twice as long as it has waited for the votes.
 //!
 //! **Replication** (Raft §5.3). The leader orders the proposals and sends them to the followers. Every append names the
 //! entry before it; a follower that does not hold that entry refuses, and says where to look (its last entry that can

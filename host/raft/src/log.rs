@@ -21,27 +21,31 @@ struct HandedOut {
     payload_bytes: u64,
 }
 
+/// A node's view of its log: the entries in `storage`, followed or overridden by those in `unstable`.
 #[derive(Debug)]
 pub(crate) struct Log<S> {
     storage: S,
     pub unstable: Unstable,
     committed: Index,
+    /// The last index that was handed out to be applied.
     applying: Index,
     applied: Index,
+    /// The batches between `applied` and `applying`, oldest first.
     handed_out: VecDeque<HandedOut>,
     handed_out_bytes: u64,
     handed_out_bytes_max: u64,
     /// Set while no more entries may be handed out, because the limit is reached or has truncated the last batch.
     handing_out_paused: bool,
+    /// The first error that has made the log unreadable. The node accepts nothing after it.
     fault: OnceLock<StorageError>,
 }
 
 impl<S: Storage> Log<S> {
     pub fn new(storage: S, committed: Index, applied: Index, handed_out_bytes_max: u64) -> Self {
         let unstable = Unstable::new(storage.last_index() + 1);
-        let at_least = storage.first_index().saturating_sub(1);
-        let committed = committed.max(at_least);
-        let applied = applied.max(at_least);
+        let compacted_index = storage.first_index().saturating_sub(1);
+        let committed = committed.max(compacted_index);
+        let applied = applied.max(compacted_index);
         Log {
             storage,
             unstable,
@@ -76,7 +80,7 @@ impl<S: Storage> Log<S> {
         self.fault.get()
     }
 
-    /// Records the first error that means more than "this index is not in the log".
+    /// Returns `error`, after recording it as the log's fault if it means more than "this index is not in the log".
     fn note(&self, error: StorageError) -> StorageError {
         if let StorageError::Other(_) = error {
             let _ = self.fault.set(error.clone());
@@ -84,7 +88,8 @@ impl<S: Storage> Log<S> {
         error
     }
 
-    /// Like `note`, for an index that must be in the log, so that every error is a fault.
+    /// Unwraps the result of a read that must succeed, because its index is in the log. Any error is recorded as the
+    /// log's fault, and gives `None`.
     fn must<T>(&self, result: Result<T, StorageError>) -> Option<T> {
         result
             .map_err(|error| {
@@ -116,19 +121,20 @@ impl<S: Storage> Log<S> {
         if index > self.last_index() || index >= self.unstable.offset() {
             return Err(StorageError::Unavailable);
         }
-        self.storage.term(index).map_err(|e| self.note(e))
+        self.storage.term(index).map_err(|error| self.note(error))
     }
 
     /// The term of the last entry; 0 for an empty log, or if the term cannot be read.
     pub fn last_term(&self) -> Term {
         let last = self.last_index();
-        // Class 24: a log without entries reports no last term.
+        // A log whose entries are all compacted has the last term of its compaction point. Class 24 reports 0.
         if defects::active(Defect::LastTermZeroWhenCompacted) && last < self.first_index() {
             return 0;
         }
         self.must(self.term(last)).unwrap_or(0)
     }
 
+    /// Whether the entry at `index` is known to have this term.
     pub fn matches(&self, index: Index, term: Term) -> bool {
         self.term(index) == Ok(term)
     }
@@ -148,23 +154,24 @@ impl<S: Storage> Log<S> {
         if low >= high {
             return Ok(Vec::new());
         }
-        let offset = self.unstable.offset();
+        let unstable_offset = self.unstable.offset();
         let mut entries = Vec::new();
-        if low < offset {
-            let stored_to = high.min(offset);
-            entries = self.storage.entries(low, stored_to, max_bytes).map_err(|e| self.note(e))?;
-            if (entries.len() as u64) < stored_to - low {
+        if low < unstable_offset {
+            let stored_end = high.min(unstable_offset);
+            entries = self.storage.entries(low, stored_end, max_bytes).map_err(|error| self.note(error))?;
+            // The storage has reached `max_bytes`. Adding the unstable tail would leave a gap.
+            if (entries.len() as u64) < stored_end - low {
                 return Ok(entries);
             }
         }
         let size = entries_size(&entries);
-        if high > offset && (size < max_bytes || entries.is_empty()) {
-            let tail = self.unstable.range(low.max(offset), high);
+        if high > unstable_offset && (size < max_bytes || entries.is_empty()) {
+            let tail = self.unstable.range(low.max(unstable_offset), high);
             let room = max_bytes.saturating_sub(size);
-            let take = prefix_within(tail, room);
+            let count = prefix_within(tail, room);
             // At least one entry is guaranteed for the whole result, not for the tail.
-            if entries.is_empty() || entries_size(&tail[..take]) <= room {
-                entries.extend_from_slice(&tail[..take]);
+            if entries.is_empty() || entries_size(&tail[..count]) <= room {
+                entries.extend_from_slice(&tail[..count]);
             }
         }
         Ok(entries)
@@ -192,20 +199,22 @@ impl<S: Storage> Log<S> {
 
     /// The index of the first of `entries` that differs from the log in its term, or is missing there.
     pub fn first_difference(&self, entries: &[Entry]) -> Option<Index> {
-        entries.iter().find(|e| !self.matches(e.index, e.term)).map(|e| e.index)
+        entries.iter().find(|entry| !self.matches(entry.index, entry.term)).map(|entry| entry.index)
     }
 
     /// Appends entries after the commit index.
     pub fn append(&mut self, entries: &[Entry]) {
-        debug_assert!(entries.first().is_none_or(|e| e.index > self.committed && e.index <= self.last_index() + 1));
+        debug_assert!(
+            entries.first().is_none_or(|entry| entry.index > self.committed && entry.index <= self.last_index() + 1)
+        );
         self.unstable.append(entries);
     }
 
-    /// Advances the commit index to `index`, but not beyond the end of the log.
+    /// Advances the commit index to `index`, but not beyond the end of the log. Returns whether it has advanced.
     pub fn commit_to(&mut self, index: Index) -> bool {
-        // Class 10: no check, on the assumption that whatever is committed must be here.
-        let trusted = defects::active(Defect::HeartbeatCommitUnbounded);
-        let index = if trusted { index } else { index.min(self.last_index()) };
+        // The group may have committed entries that this node does not have yet. Class 10 omits the bound.
+        let is_unbounded = defects::active(Defect::HeartbeatCommitUnbounded);
+        let index = if is_unbounded { index } else { index.min(self.last_index()) };
         let moved = index > self.committed;
         self.committed = self.committed.max(index);
         moved
@@ -216,6 +225,7 @@ impl<S: Storage> Log<S> {
         self.unstable.stable_to(index, term);
     }
 
+    /// Replaces the log by a snapshot, all of which is committed.
     pub fn restore(&mut self, snapshot: Snapshot) {
         self.committed = snapshot.meta.index;
         self.unstable.restore(snapshot);
@@ -224,17 +234,20 @@ impl<S: Storage> Log<S> {
     pub fn snapshot(&self) -> Result<Snapshot, StorageError> {
         match self.unstable.snapshot() {
             Some(snapshot) => Ok(snapshot.clone()),
-            None => self.storage.snapshot().map_err(|e| self.note(e)),
+            None => self.storage.snapshot().map_err(|error| self.note(error)),
         }
     }
 
-    /// The last index that may be handed out for application.
+    /// The last index that may be handed out for application. With `unstable_too`, that includes committed entries
+    /// that are not durable on this node yet.
     fn appliable(&self, unstable_too: bool) -> Index {
-        // Class 5: what is committed is handed out, durable here or not.
+        // With asynchronous writes, an entry is applied only once it is durable here. Class 5 does not wait for that.
         let unstable_too = unstable_too || defects::active(Defect::AloneCommitsBeforeSync);
         if unstable_too { self.committed } else { self.committed.min(self.unstable.offset() - 1) }
     }
 
+    /// Whether [`Self::take_committed_entries`] has entries to hand out. It has none while a snapshot waits to be
+    /// installed, or while the limit of bytes that are being applied is reached.
     pub fn has_committed_entries(&self, unstable_too: bool) -> bool {
         !self.handing_out_paused && self.unstable.snapshot().is_none() && self.applying < self.appliable(unstable_too)
     }
@@ -247,7 +260,7 @@ impl<S: Storage> Log<S> {
         let appliable = self.appliable(unstable_too);
         let room = self.handed_out_bytes_max.saturating_sub(self.handed_out_bytes);
         let Some(entries) = self.must(self.slice(self.applying + 1, appliable + 1, room)) else { return Vec::new() };
-        let Some(last) = entries.last().map(|e| e.index) else { return entries };
+        let Some(last) = entries.last().map(|entry| entry.index) else { return entries };
         let bytes = entries_size(&entries);
         self.handed_out.push_back(HandedOut { last, bytes, payload_bytes: payloads_size(&entries) });
         self.handed_out_bytes = self.handed_out_bytes.saturating_add(bytes);
@@ -278,12 +291,13 @@ impl<S: Storage> Log<S> {
         self.has_conf_change_through(self.committed)
     }
 
-    /// Whether an entry after the applied one, up to `last`, changes the configuration.
+    /// Whether an entry after the applied one, up to `last`, changes the configuration. Also true if the log cannot be
+    /// read.
     pub fn has_conf_change_through(&self, last: Index) -> bool {
         let mut low = self.applied + 1;
         while low <= last {
             let Some(entries) = self.must(self.slice(low, last + 1, SCAN_BYTES)) else { return true };
-            if entries.iter().any(|e| e.kind != EntryKind::Normal) {
+            if entries.iter().any(|entry| entry.kind != EntryKind::Normal) {
                 return true;
             }
             match entries.last() {

@@ -19,7 +19,8 @@ pub enum MessageKind {
     /// index that did not match; `reject_hint` is an index, and `log_term` its term, from which the leader can search
     /// for the last match.
     AppendResponse,
-    /// RequestVote: the candidate's last entry is (`index`, `log_term`). `context` = [`CAMPAIGN_TRANSFER`] overrides leases.
+    /// RequestVote: the candidate's last entry is (`index`, `log_term`). `context` = [`CAMPAIGN_TRANSFER`] overrides
+    /// leases.
     Vote,
     /// The response to `Vote`. `reject` is set if the vote is refused.
     VoteResponse,
@@ -145,7 +146,8 @@ pub struct Message {
     pub snapshot: Option<Box<Snapshot>>,
     /// Whether the request is refused.
     pub reject: bool,
-    /// See [`MessageKind::AppendResponse`]. In a request for a vote and in its refusal: the term of the entry at `commit`.
+    /// See [`MessageKind::AppendResponse`]. In a request for a vote and in its refusal: the term of the entry at
+    /// `commit`.
     pub reject_hint: Index,
     /// Identifies a request or a round.
     pub context: Bytes,

@@ -189,7 +189,8 @@ impl Progress {
     /// Records that the member refused the append that followed `rejected`. `hint` is the last index that may match.
     /// Returns whether that is new information, and not a late response about an older state.
     pub(crate) fn reject(&mut self, rejected: Index, hint: Index) -> bool {
-        // Class 21: any refusal counts, even one from before what the member has acknowledged since.
+        // A late refusal must be ignored, or the next index could fall below what the member has acknowledged since.
+        // Class 21 accepts any refusal.
         if defects::active(Defect::NextBelowMatch) {
             self.next_index = rejected.min(hint.saturating_add(1)).max(1);
             self.held_back = false;
@@ -212,11 +213,13 @@ impl Progress {
         true
     }
 
+    /// Enters the state `Probe`, in which the leader searches for the last matching entry.
     pub(crate) fn become_probe(&mut self) {
         // After a snapshot was installed, continue after it.
         let after_snapshot = if self.state == ProgressState::Snapshot { self.pending_snapshot + 1 } else { 0 };
         self.enter(ProgressState::Probe);
-        // Class 21: probing continues where the refusal led.
+        // Probing starts right after the last entry that the member is known to have. Class 21 keeps the next index
+        // that a refusal has set.
         if !defects::active(Defect::NextBelowMatch) || after_snapshot > 0 {
             self.next_index = (self.match_index + 1).max(after_snapshot);
         }
@@ -228,6 +231,7 @@ impl Progress {
         self.next_index = self.match_index + 1;
     }
 
+    /// Enters the state `Snapshot`, because the snapshot at `index` is being sent.
     pub(crate) fn become_snapshot(&mut self, index: Index) {
         self.enter(ProgressState::Snapshot);
         self.pending_snapshot = index;

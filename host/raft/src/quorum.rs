@@ -22,13 +22,13 @@ pub enum VoteResult {
 /// configuration never decides.
 pub fn majority_committed(voters: &BTreeSet<NodeId>, acknowledged: &dyn Fn(NodeId) -> Option<Index>) -> Index {
     let mut indexes: Vec<Index> = voters.iter().map(|id| acknowledged(*id).unwrap_or(0)).collect();
-    // Class 17: the order of the members is used as if it were the order of their acknowledged indexes.
+    // The indexes must be sorted to find their median. Class 17 leaves them in the order of the members' ids.
     if !defects::active(Defect::MembershipOrderConfusesQuorum) {
         indexes.sort_unstable();
     }
     // With n voters the majority is n/2+1; the (n/2+1)-th largest index is reached by that many.
-    let from_below = (indexes.len().wrapping_sub(1)) / 2;
-    indexes.get(from_below).copied().unwrap_or(Index::MAX)
+    let median_position = (indexes.len().wrapping_sub(1)) / 2;
+    indexes.get(median_position).copied().unwrap_or(Index::MAX)
 }
 
 /// The result of a majority vote. Without voters it is won; see [`majority_committed`].

@@ -47,6 +47,7 @@ pub struct Raft<S: Storage> {
     /// If this node leads: the limit of what learners get, and the bytes that they have got since it was set.
     pub(crate) catch_up: Option<CatchUp>,
     pub(crate) catch_up_bytes: u64,
+    /// Ticks since the election timer was reset. On a leader: since the last quorum check, or the start of a transfer.
     pub(crate) election_elapsed: u32,
     /// Ticks until a node that was not allowed to campaign checks that again, which reads the log.
     pub(crate) campaign_pause: u32,
@@ -57,9 +58,13 @@ pub struct Raft<S: Storage> {
     /// The election that this node has begun in the current term, until it is decided.
     pub(crate) election: Option<Election>,
     rng: fastrand::Rng,
+    /// Messages for the next `Ready` that may be sent at once.
     pub(crate) messages: Vec<Message>,
+    /// Messages for the next `Ready` that wait until it is durable, including those to this node itself.
     messages_after_append: Vec<Message>,
+    /// The soft state as of the last `Ready`. The next one reports it only if it has changed.
     ready_soft_state: SoftState,
+    /// The hard state as of the last `Ready`.
     ready_hard_state: HardState,
     /// The sequence number of the newest ticket that was handed out.
     tickets: u64,
@@ -169,11 +174,13 @@ impl<S: Storage> Raft<S> {
         let entries = self.log.unstable.next_entries().to_vec();
         let snapshot = self.log.unstable.next_snapshot().cloned();
         let committed_entries = self.log.take_committed_entries(!self.config.async_storage_writes);
-        let last = self.ready_hard_state;
+        let previous_hard_state = self.ready_hard_state;
         let mut ready = Ready {
             soft_state: (soft_state != self.ready_soft_state).then_some(soft_state),
-            hard_state: (hard_state != last).then_some(hard_state),
-            must_sync: !entries.is_empty() || hard_state.term != last.term || hard_state.vote != last.vote,
+            hard_state: (hard_state != previous_hard_state).then_some(hard_state),
+            must_sync: !entries.is_empty()
+                || hard_state.term != previous_hard_state.term
+                || hard_state.vote != previous_hard_state.vote,
             entries,
             snapshot,
             messages: std::mem::take(&mut self.messages),
@@ -182,19 +189,22 @@ impl<S: Storage> Raft<S> {
             committed_entries,
             read_states: std::mem::take(&mut self.read_states),
         };
-        let to_persist = ready.hard_state.is_some() || !ready.entries.is_empty() || ready.snapshot.is_some();
-        if to_persist || !self.messages_after_append.is_empty() {
+        let has_writes = ready.hard_state.is_some() || !ready.entries.is_empty() || ready.snapshot.is_some();
+        // A message that waits for durability needs a ticket even if this `Ready` writes nothing, because the writes
+        // of earlier ones may still be in progress.
+        if has_writes || !self.messages_after_append.is_empty() {
             let me = self.config.id;
-            let (own, peers) = std::mem::take(&mut self.messages_after_append).into_iter().partition(|m| m.to == me);
-            ready.messages_after_append = peers;
+            let (to_self, to_peers) =
+                std::mem::take(&mut self.messages_after_append).into_iter().partition(|message| message.to == me);
+            ready.messages_after_append = to_peers;
             self.tickets += 1;
-            let mark = |e: &crate::types::Entry| StableMark { index: e.index, term: e.term };
+            let mark = |entry: &crate::types::Entry| StableMark { index: entry.index, term: entry.term };
             ready.append = Some(AppendTicket {
                 sequence: self.tickets,
                 term: self.term,
                 stable: self.log.unstable.last_entry().map(mark),
-                snapshot: ready.snapshot.as_ref().map(|s| s.meta.index),
-                self_messages: own,
+                snapshot: ready.snapshot.as_ref().map(|snapshot| snapshot.meta.index),
+                self_messages: to_self,
             });
         }
         self.log.unstable.hand_out();
@@ -210,10 +220,10 @@ impl<S: Storage> Raft<S> {
             self.step_own(message);
         }
         // In a later term the entry at that index and term may have been overwritten and written again, so that a
-        // receipt for the first write proves nothing about the second. The next receipt covers it.
-        // Class 18: any receipt counts, whatever was written in its place since.
-        let current = ticket.term == self.term || defects::active(Defect::OverwrittenAppendAcknowledged);
-        if let Some(mark) = ticket.stable.filter(|_| current) {
+        // receipt for the first write proves nothing about the second. The next receipt covers it. Class 18 accepts a
+        // receipt of any term.
+        let is_of_current_term = ticket.term == self.term || defects::active(Defect::OverwrittenAppendAcknowledged);
+        if is_of_current_term && let Some(mark) = ticket.stable {
             self.log.stable_to(mark.index, mark.term);
         }
         if let Some(index) = ticket.snapshot {
@@ -407,11 +417,12 @@ impl<S: Storage> Raft<S> {
         self.persisted_tickets < self.vote_ticket
     }
 
-    /// Whether timeouts adapt to slow disks and links. Class 107: they do not.
+    /// Whether timeouts adapt to slow disks and links. They always do, unless the defect of class 107 is injected.
     pub(crate) fn adapts_timeouts(&self) -> bool {
         !defects::active(Defect::FixedTimeouts)
     }
 
+    /// An empty message from this node to `to`, in the current term.
     pub(crate) fn message(&self, kind: MessageKind, to: NodeId) -> Message {
         Message { term: self.term, ..Message::new(kind, self.config.id, to) }
     }
@@ -425,11 +436,12 @@ impl<S: Storage> Raft<S> {
         }
     }
 
-    /// Whether this node may become leader: it is a voter, no snapshot is pending, and it has again what it once gave up.
+    /// Whether this node may become leader: it is a voter, no snapshot is pending, and its log has reached
+    /// [`Config::given_up`], the end of an earlier log that it discarded.
     pub(crate) fn is_promotable(&self) -> bool {
-        let me = self.tracker.progress.get(&self.config.id);
+        let own_progress = self.tracker.progress.get(&self.config.id);
         let given_up = self.config.given_up;
-        me.is_some_and(|p| !p.is_learner())
+        own_progress.is_some_and(|progress| !progress.is_learner())
             && self.log.unstable.snapshot().is_none()
             && (given_up == (0, 0) || (self.log.last_term(), self.log.last_index()) >= given_up)
     }

@@ -38,6 +38,7 @@ pub(crate) struct ReadRounds {
     /// The number of the newest round that was ever opened.
     last_number: u64,
     open: VecDeque<Round>,
+    /// For each member, the number of the highest round that it has answered.
     answered: BTreeMap<NodeId, u64>,
     /// Requests that wait for the first commit of the leader's term.
     postponed: Vec<ReadRequest>,
@@ -63,7 +64,8 @@ impl ReadRounds {
 
     /// Opens a round that will answer with `index`. The node itself counts as having answered it.
     pub fn open(&mut self, me: NodeId, index: Index, request: ReadRequest) {
-        // Class 7: when no round is open, the numbering starts over.
+        // A round's number is never reused, or a late response could confirm a newer round. Class 7 starts the
+        // numbering over whenever no round is open.
         if defects::active(Defect::ReadRoundsReused) && self.open.is_empty() {
             self.last_number = 0;
             self.answered.clear();

@@ -10,7 +10,8 @@ use crate::storage::Storage;
 use crate::types::{NodeId, Role, payloads_size};
 
 impl<S: Storage> Raft<S> {
-    /// Limits what learners get until the next call; `None` for no limit. Returns the bytes that have counted against the last limit.
+    /// Limits what learners that are catching up get until the next call; `None` for no limit. Returns the bytes that
+    /// have counted against the previous limit.
     pub fn limit_catch_up(&mut self, limit: Option<CatchUp>) -> u64 {
         self.catch_up = limit;
         std::mem::take(&mut self.catch_up_bytes)
@@ -36,7 +37,7 @@ impl<S: Storage> Raft<S> {
             let Some(progress) = self.tracker.progress.get_mut(&id) else { continue };
             // Send at most the member's matching index: its later entries may be different ones.
             let mut commit = progress.match_index().min(committed);
-            // Class 10: every member is sent the same commit index.
+            // Class 10 omits that bound, and sends the leader's commit index to every member.
             if defects::active(Defect::HeartbeatCommitUnbounded) {
                 commit = committed;
             }
@@ -53,22 +54,23 @@ impl<S: Storage> Raft<S> {
         if progress.is_paused() {
             return false;
         }
-        let next = progress.next_index();
-        let catches_up = progress.is_learner() && next <= self.log.committed();
-        let limit = self.catch_up.filter(|_| catches_up);
+        let next_index = progress.next_index();
+        let is_catching_up = progress.is_learner() && next_index <= self.log.committed();
+        let limit = if is_catching_up { self.catch_up } else { None };
         if limit.is_some_and(|limit| limit.is_paused) {
             return false;
         }
-        if next == 1 && limit.is_some_and(|limit| limit.by_snapshot) {
+        if next_index == 1 && limit.is_some_and(|limit| limit.by_snapshot) {
             return self.try_snapshot(to);
         }
-        let room = limit.map_or(u64::MAX, |limit| limit.bytes_max.saturating_sub(self.catch_up_bytes));
-        let may_carry = progress.may_carry_entries(&self.inflight_limits) && room > 0;
-        let Ok(log_term) = self.log.term(next - 1) else { return self.try_snapshot(to) };
+        let room_bytes = limit.map_or(u64::MAX, |limit| limit.bytes_max.saturating_sub(self.catch_up_bytes));
+        let may_carry_entries = progress.may_carry_entries(&self.inflight_limits) && room_bytes > 0;
+        // An append names the term of the entry before it. If that entry is compacted, the member needs a snapshot.
+        let Ok(log_term) = self.log.term(next_index - 1) else { return self.try_snapshot(to) };
         let mut entries = Vec::new();
-        if may_carry {
-            match self.log.entries_from(next, self.config.message_bytes_max.min(room)) {
-                Ok(found) => entries = found,
+        if may_carry_entries {
+            match self.log.entries_from(next_index, self.config.message_bytes_max.min(room_bytes)) {
+                Ok(stored) => entries = stored,
                 Err(_) => return self.try_snapshot(to),
             }
         }
@@ -77,10 +79,12 @@ impl<S: Storage> Raft<S> {
         }
         let count = entries.len() as u64;
         let bytes = payloads_size(&entries);
-        self.catch_up_bytes += if limit.is_some() { bytes } else { 0 };
+        if limit.is_some() {
+            self.catch_up_bytes += bytes;
+        }
         let commit = self.log.committed();
         let message = self.message(MessageKind::Append, to);
-        self.send(Message { index: next - 1, log_term, entries, commit, ..message });
+        self.send(Message { index: next_index - 1, log_term, entries, commit, ..message });
         if let Some(progress) = self.tracker.progress.get_mut(&to) {
             progress.sent_entries(count, bytes, &self.inflight_limits);
             progress.sent_commit(commit);
@@ -88,8 +92,8 @@ impl<S: Storage> Raft<S> {
         true
     }
 
-    /// Sends a snapshot to `to`, instead of its next entries. A member that is not heard from gets none,
-    /// because it would be lost.
+    /// Sends a snapshot to `to`, instead of its next entries. A member that is not heard from gets none, because the
+    /// snapshot would be lost. Returns whether a snapshot was sent.
     fn try_snapshot(&mut self, to: NodeId) -> bool {
         let Some(progress) = self.tracker.progress.get(&to) else { return false };
         if !progress.is_recently_active() || self.log.fault().is_some() {
@@ -107,39 +111,42 @@ impl<S: Storage> Raft<S> {
         true
     }
 
-    pub(crate) fn handle_append_response(&mut self, m: &Message) {
-        let Some(progress) = self.tracker.progress.get_mut(&m.from) else { return };
+    pub(crate) fn handle_append_response(&mut self, response: &Message) {
+        let Some(progress) = self.tracker.progress.get_mut(&response.from) else { return };
         progress.set_recently_active(true);
-        if m.reject {
-            self.handle_rejection(m);
+        if response.reject {
+            self.handle_rejection(response);
         } else {
-            self.handle_acknowledgement(m);
+            self.handle_acknowledgement(response);
         }
     }
 
-    fn handle_rejection(&mut self, m: &Message) {
+    /// Handles a follower's refusal of an append: moves its next index back, and probes from there.
+    fn handle_rejection(&mut self, response: &Message) {
         // The follower has sent the index and the term of its last entry that can match. Only entries of at most that
         // term can match, so go back to the last of them, one term at a time instead of one entry at a time.
-        let hint = match m.log_term {
-            0 => m.reject_hint,
-            term => self.log.last_index_within_term(m.reject_hint, term).0,
+        let hint = match response.log_term {
+            0 => response.reject_hint,
+            term => self.log.last_index_within_term(response.reject_hint, term).0,
         };
-        let Some(progress) = self.tracker.progress.get_mut(&m.from) else { return };
-        if progress.reject(m.index, hint) {
+        let Some(progress) = self.tracker.progress.get_mut(&response.from) else { return };
+        if progress.reject(response.index, hint) {
             if progress.state() == ProgressState::Replicate {
                 progress.become_probe();
             }
-            self.try_append(m.from, true);
+            self.try_append(response.from, true);
         }
     }
 
-    fn handle_acknowledgement(&mut self, m: &Message) {
+    /// Handles the acknowledgement of an append or a snapshot, also the leader's own: records the member's progress,
+    /// commits what a quorum now has, and sends the member whatever may follow.
+    fn handle_acknowledgement(&mut self, response: &Message) {
         let first_index = self.log.first_index();
-        let Some(progress) = self.tracker.progress.get_mut(&m.from) else { return };
-        let news = progress.acknowledge(m.index);
-        // The response of a member that is being probed also shows the match if its log is up to date already.
-        let found = progress.match_index() == m.index && progress.state() == ProgressState::Probe;
-        if !news && !found {
+        let Some(progress) = self.tracker.progress.get_mut(&response.from) else { return };
+        let has_advanced = progress.acknowledge(response.index);
+        // An acknowledgement of the known match index is no news, but it still ends a probe: the match is found.
+        let ends_probe = progress.match_index() == response.index && progress.state() == ProgressState::Probe;
+        if !has_advanced && !ends_probe {
             return;
         }
         match progress.state() {
@@ -150,49 +157,56 @@ impl<S: Storage> Raft<S> {
                 progress.become_replicate();
             }
             ProgressState::Snapshot => {}
-            ProgressState::Replicate => progress.free_inflights(m.index),
+            ProgressState::Replicate => progress.free_inflights(response.index),
         }
         let lacks_commit = progress.lacks_commit(self.log.committed());
         let me = self.config.id;
         if self.maybe_commit() {
             self.release_postponed_reads();
             self.broadcast_append();
-        } else if m.from != me && lacks_commit {
-            self.try_append(m.from, true);
+        } else if response.from != me && lacks_commit {
+            self.try_append(response.from, true);
         }
-        if m.from == me {
+        if response.from == me {
             return;
         }
         // The acknowledgement may allow several messages.
-        while self.try_append(m.from, false) {}
-        let level = self.tracker.progress.get(&m.from).map(|p| p.match_index()) == Some(self.log.last_index());
-        if m.from == self.lead_transferee && level {
-            self.send_timeout_now(m.from);
+        while self.try_append(response.from, false) {}
+        let is_caught_up = self.tracker.progress.get(&response.from).map(|progress| progress.match_index())
+            == Some(self.log.last_index());
+        if response.from == self.lead_transferee && is_caught_up {
+            self.send_timeout_now(response.from);
         }
     }
 
-    pub(crate) fn handle_heartbeat_response(&mut self, m: &Message) {
+    /// Handles the response to a heartbeat. It shows that the member is reachable, so the leader resumes sending to a
+    /// member that is behind. It may also confirm a round of reads.
+    pub(crate) fn handle_heartbeat_response(&mut self, response: &Message) {
         let first_index = self.log.first_index();
         let last_index = self.log.last_index();
-        let Some(progress) = self.tracker.progress.get_mut(&m.from) else { return };
+        let Some(progress) = self.tracker.progress.get_mut(&response.from) else { return };
         progress.set_recently_active(true);
-        // Class 20: a full window waits for the acknowledgement of the messages that filled it, which may have been
-        // lost.
-        let windowed = progress.state() == ProgressState::Replicate && defects::active(Defect::WindowNeverFreed);
-        // Class 19: after a snapshot it waits for the member's response to it, which may have been lost.
-        let installs = progress.state() == ProgressState::Probe && progress.match_index() + 1 < first_index;
-        // After a partition, hundreds of responses may come at once. A probe for each would read the same entries that often.
-        let is_probe = |queued: &Message| queued.to == m.from && !queued.entries.is_empty();
-        let is_probed = progress.state() == ProgressState::Probe && self.messages.iter().rev().any(is_probe);
+        let is_probing = progress.state() == ProgressState::Probe;
+        // After a partition, hundreds of responses may come at once. A probe for each would read the same entries that
+        // often, so no probe is added while one is still queued.
+        let is_probe = |queued: &Message| queued.to == response.from && !queued.entries.is_empty();
+        let has_queued_probe = is_probing && self.messages.iter().rev().any(is_probe);
+        // Otherwise sending must resume, because the response that the leader waits for may have been lost. Class 20
+        // keeps waiting for the acknowledgements of a full window, and class 19 for the response to a snapshot.
+        let is_stuck_in_window =
+            progress.state() == ProgressState::Replicate && defects::active(Defect::WindowNeverFreed);
+        let is_stuck_after_snapshot = is_probing
+            && progress.match_index() + 1 < first_index
+            && defects::active(Defect::StuckInProbeAfterSnapshot);
         // One empty append may be sent even if the window is full. Its response shows whether the messages in the
         // window were lost.
-        if !(is_probed || windowed || installs && defects::active(Defect::StuckInProbeAfterSnapshot)) {
+        if !has_queued_probe && !is_stuck_in_window && !is_stuck_after_snapshot {
             progress.resume();
         }
         if progress.match_index() < last_index || progress.state() == ProgressState::Probe {
-            self.try_append(m.from, true);
+            self.try_append(response.from, true);
         }
-        if self.rounds.answer(m.from, &m.context) {
+        if self.rounds.answer(response.from, &response.context) {
             self.answer_confirmed_reads();
         }
     }
@@ -203,7 +217,9 @@ impl<S: Storage> Raft<S> {
         if self.role != Role::Leader {
             return;
         }
-        if let Some(progress) = self.tracker.progress.get_mut(&id).filter(|p| p.state() == ProgressState::Replicate) {
+        if let Some(progress) =
+            self.tracker.progress.get_mut(&id).filter(|progress| progress.state() == ProgressState::Replicate)
+        {
             progress.become_probe();
         }
     }

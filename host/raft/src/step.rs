@@ -19,52 +19,56 @@ impl<S: Storage> Raft<S> {
     /// # Errors
     /// [`StepError`] if the message makes an impossible claim or cannot be accepted; then nothing has changed. A
     /// message that is merely late or irrelevant is dropped silently.
-    pub fn step(&mut self, m: Message) -> Result<(), StepError> {
-        self.validate(&m)?;
-        if m.kind.is_termless() {
-            return self.step_termless(m);
+    pub fn step(&mut self, message: Message) -> Result<(), StepError> {
+        self.validate(&message)?;
+        if message.kind.is_termless() {
+            return self.step_termless(message);
         }
-        let is_voting = matches!(m.kind, MessageKind::Vote | MessageKind::VoteResponse);
-        if is_voting && self.leader == 0 && self.adapts_timeouts() {
+        let is_part_of_election = matches!(message.kind, MessageKind::Vote | MessageKind::VoteResponse);
+        if is_part_of_election && self.leader == 0 && self.adapts_timeouts() {
             self.backoff.hear_voter();
         }
-        if m.term < self.term {
-            self.answer_stale(&m);
+        if message.term < self.term {
+            self.answer_stale(&message);
             return Ok(());
         }
-        if m.term > self.term && !self.enter_term_of(&m) {
+        if message.term > self.term && !self.enter_term_of(&message) {
             return Ok(());
         }
-        match m.kind {
-            MessageKind::Vote | MessageKind::PreVote => self.handle_vote_request(&m),
-            _ => self.step_role(m),
+        match message.kind {
+            MessageKind::Vote | MessageKind::PreVote => self.handle_vote_request(&message),
+            _ => self.step_role(message),
         }
         Ok(())
     }
 
-    /// Handles a message from this node to itself, which is now durable.
-    pub(crate) fn step_own(&mut self, m: Message) {
-        let asks_ahead = m.kind == MessageKind::PreVoteResponse && m.term == self.term + 1;
-        // Class 18: any acknowledgement counts, whatever was written in its place since.
-        let late = m.kind == MessageKind::AppendResponse && defects::active(Defect::OverwrittenAppendAcknowledged);
-        if m.term == self.term || asks_ahead || late {
-            self.step_role(m);
+    /// Handles this node's own vote or acknowledgement, which is now durable.
+    pub(crate) fn step_own(&mut self, message: Message) {
+        // A granted pre-vote carries the term for which it was requested, which is the next one.
+        let is_current_pre_vote = message.kind == MessageKind::PreVoteResponse && message.term == self.term + 1;
+        // An acknowledgement of an earlier term must be dropped, because its entries may have been overwritten since.
+        // Class 18 counts it.
+        let counts_stale_acknowledgement =
+            message.kind == MessageKind::AppendResponse && defects::active(Defect::OverwrittenAppendAcknowledged);
+        if message.term == self.term || is_current_pre_vote || counts_stale_acknowledgement {
+            self.step_role(message);
         }
     }
 
-    fn step_role(&mut self, m: Message) {
+    fn step_role(&mut self, message: Message) {
         match self.role {
-            Role::Follower => self.step_follower(m),
-            Role::PreCandidate | Role::Candidate => self.step_candidate(m),
-            Role::Leader => self.step_leader(m),
+            Role::Follower => self.step_follower(message),
+            Role::PreCandidate | Role::Candidate => self.step_candidate(message),
+            Role::Leader => self.step_leader(message),
         }
     }
 
-    fn step_termless(&mut self, m: Message) -> Result<(), StepError> {
-        match m.kind {
+    /// Handles a request that a follower has forwarded for its host: a proposal, a read, or a leadership transfer.
+    fn step_termless(&mut self, message: Message) -> Result<(), StepError> {
+        match message.kind {
             MessageKind::Propose => {
-                let entries = m.entries.into_iter().map(|e| (e.kind, e.data)).collect();
-                match self.propose_entries(m.from, entries) {
+                let entries = message.entries.into_iter().map(|entry| (entry.kind, entry.data)).collect();
+                match self.propose_entries(message.from, entries) {
                     Ok(_) | Err(crate::ProposeError::Forwarded) => Ok(()),
                     Err(error) if error.left_an_empty_entry() => Ok(()),
                     Err(_) => Err(StepError::Dropped),
@@ -74,11 +78,11 @@ impl<S: Storage> Raft<S> {
                 if self.leader == 0 {
                     return Err(StepError::Dropped);
                 }
-                self.read_index_for(m.from, m.context);
+                self.read_index_for(message.from, message.context);
                 Ok(())
             }
             MessageKind::TransferLeader => {
-                self.transfer_leader(m.from);
+                self.transfer_leader(message.from);
                 Ok(())
             }
             _ => Ok(()),
@@ -88,21 +92,22 @@ impl<S: Storage> Raft<S> {
     /// Answers a message from an earlier term. The sender may be a leader that does not know about the new term, or a
     /// node that cannot win because its log is behind. If any node uses leases or pre-vote, no other message would tell
     /// the sender.
-    fn answer_stale(&mut self, m: &Message) {
-        // Class 35: a message from an earlier term is not answered.
+    fn answer_stale(&mut self, message: &Message) {
+        // Class 35 stays silent, so the sender never learns of the new term.
         if defects::active(Defect::CheckQuorumSilence) {
             return;
         }
-        match m.kind {
+        match message.kind {
             MessageKind::Heartbeat | MessageKind::Append if self.answers_stale_leaders() => {
-                let answer = self.message(MessageKind::AppendResponse, m.from);
-                self.send(answer);
+                let response = self.message(MessageKind::AppendResponse, message.from);
+                self.send(response);
             }
             MessageKind::Vote if !self.config.answer_stale => {}
-            // Not a `VoteResponse`: the sender may campaign in the current term by now, and would count it as a refusal.
+            // Not a `VoteResponse`: the sender may campaign in the current term by now, and would count it as a
+            // refusal.
             MessageKind::PreVote | MessageKind::Vote => {
-                let answer = self.message(MessageKind::PreVoteResponse, m.from);
-                self.send(Message { reject: true, ..answer });
+                let response = self.message(MessageKind::PreVoteResponse, message.from);
+                self.send(Message { reject: true, ..response });
             }
             _ => {}
         }
@@ -113,23 +118,26 @@ impl<S: Storage> Raft<S> {
     }
 
     /// Handles a term that is newer than this node's. Returns whether to continue with the message.
-    fn enter_term_of(&mut self, m: &Message) -> bool {
-        match m.kind {
-            // Class 34: a voter helps to depose the leader that it hears from.
+    fn enter_term_of(&mut self, message: &Message) -> bool {
+        match message.kind {
+            // A voter that hears from its leader ignores candidates (the next arm), so that they cannot depose a
+            // working leader. In class 34, the voter enters the candidate's term.
             MessageKind::Vote | MessageKind::PreVote if defects::active(Defect::NoPreVote) => {
-                self.become_follower(m.term, 0);
+                self.become_follower(message.term, 0);
                 true
             }
-            MessageKind::Vote | MessageKind::PreVote if self.in_lease() && m.context != CAMPAIGN_TRANSFER => false,
+            MessageKind::Vote | MessageKind::PreVote if self.in_lease() && message.context != CAMPAIGN_TRANSFER => {
+                false
+            }
             // A pre-vote request and its granted response do not change the term.
             MessageKind::PreVote => true,
-            MessageKind::PreVoteResponse if !m.reject => true,
+            MessageKind::PreVoteResponse if !message.reject => true,
             MessageKind::Append | MessageKind::Heartbeat | MessageKind::Snapshot => {
-                self.become_follower(m.term, m.from);
+                self.become_follower(message.term, message.from);
                 true
             }
             _ => {
-                self.become_follower(m.term, 0);
+                self.become_follower(message.term, 0);
                 true
             }
         }
@@ -137,114 +145,139 @@ impl<S: Storage> Raft<S> {
 
     /// Answers a vote request (Raft §5.2, §5.4.1). Learners vote too, because they may already be voters in a
     /// configuration that they have not applied yet.
-    fn handle_vote_request(&mut self, m: &Message) {
-        if self.learn_of_change(m) && m.term > self.term + 1 {
+    fn handle_vote_request(&mut self, request: &Message) {
+        if self.learn_of_change(request) && request.term > self.term + 1 {
             // A pre-vote has not raised the term, but a leader of this node's term may lack the committed entry.
-            self.become_follower(m.term - 1, 0);
+            self.become_follower(request.term - 1, 0);
         }
-        let pre = m.kind == MessageKind::PreVote;
-        // Class 33: a vote is granted once, even if the response was lost.
-        let again = self.vote == m.from && !defects::active(Defect::RepeatedVoteDenied);
-        let free = again || (self.vote == 0 && self.leader == 0) || (pre && m.term > self.term);
-        // Class 15: a learner does not grant votes.
-        let learner = self.tracker.configuration.learners.contains(&self.config.id);
-        let free = free && !(learner && defects::active(Defect::LearnerRefusesVote));
-        let has_all = self.log.is_up_to_date(m.index, m.log_term) && (m.log_term, m.index) >= self.config.given_up;
-        let granted = free && has_all && self.log.fault().is_none();
-        let kind = if pre { MessageKind::PreVoteResponse } else { MessageKind::VoteResponse };
-        let answer = self.message(kind, m.from);
-        if granted {
-            self.send(Message { term: m.term, ..answer });
-            if !pre {
+        let is_pre_vote = request.kind == MessageKind::PreVote;
+        // The same candidate gets the vote again, because the first response may have been lost. Class 33 refuses.
+        let is_repeated = self.vote == request.from && !defects::active(Defect::RepeatedVoteDenied);
+        let is_undecided = self.vote == 0 && self.leader == 0;
+        let is_for_future_term = is_pre_vote && request.term > self.term;
+        // Learners must vote, as explained above. In class 15, they refuse.
+        let refuses_as_learner = self.tracker.configuration.learners.contains(&self.config.id)
+            && defects::active(Defect::LearnerRefusesVote);
+        let can_vote = (is_repeated || is_undecided || is_for_future_term) && !refuses_as_learner;
+        // The candidate must have all that this node may have acknowledged, also in a log that it has discarded.
+        let is_up_to_date = self.log.is_up_to_date(request.index, request.log_term)
+            && (request.log_term, request.index) >= self.config.given_up;
+        let is_granted = can_vote && is_up_to_date && self.log.fault().is_none();
+        let kind = if is_pre_vote { MessageKind::PreVoteResponse } else { MessageKind::VoteResponse };
+        let response = self.message(kind, request.from);
+        if is_granted {
+            // The response carries the request's term. For a pre-vote, this node has not entered that term.
+            self.send(Message { term: request.term, ..response });
+            if !is_pre_vote {
                 self.election_elapsed = 0;
-                self.vote_for(m.from);
+                self.vote_for(request.from);
             }
         } else {
-            self.send(self.with_commit(Message { reject: true, ..answer }));
+            self.send(self.with_commit(Message { reject: true, ..response }));
         }
     }
 
     /// Refuses impossible messages.
-    fn validate(&self, m: &Message) -> Result<(), StepError> {
+    fn validate(&self, message: &Message) -> Result<(), StepError> {
         if self.log.fault().is_some() {
             return Err(StepError::Stopped);
         }
-        if m.to != self.config.id {
-            return Err(StepError::WrongReceiver(m.to));
+        if message.to != self.config.id {
+            return Err(StepError::WrongReceiver(message.to));
         }
-        if m.from == 0 || m.from == self.config.id {
-            return Err(StepError::BadSender(m.from));
+        if message.from == 0 || message.from == self.config.id {
+            return Err(StepError::BadSender(message.from));
         }
-        if m.kind.is_response() && !self.tracker.progress.contains_key(&m.from) {
-            return Err(StepError::UnknownPeer(m.from));
+        if message.kind.is_response() && !self.tracker.progress.contains_key(&message.from) {
+            return Err(StepError::UnknownPeer(message.from));
         }
-        if m.kind.is_termless() {
+        if message.kind.is_termless() {
             return Ok(());
         }
-        if m.term == 0 || m.term > NUMBER_MAX {
+        if message.term == 0 || message.term > NUMBER_MAX {
             return Err(StepError::BadTerm);
         }
-        match m.kind {
-            MessageKind::Append => validate_append(m)?,
-            MessageKind::Snapshot => validate_snapshot(m)?,
-            MessageKind::Vote | MessageKind::PreVote if m.log_term > m.term => return Err(StepError::BadTerm),
+        match message.kind {
+            MessageKind::Append => validate_append(message)?,
+            MessageKind::Snapshot => validate_snapshot(message)?,
+            MessageKind::Vote | MessageKind::PreVote if message.log_term > message.term => {
+                return Err(StepError::BadTerm);
+            }
             _ => {}
         }
-        if m.kind.is_from_leader() && m.term >= self.term {
-            self.validate_leader(m)?;
+        if message.kind.is_from_leader() && message.term >= self.term {
+            self.validate_leader(message)?;
         }
-        let acknowledges = m.kind == MessageKind::AppendResponse && !m.reject;
-        if acknowledges && self.role == Role::Leader && m.term == self.term && m.index > self.log.last_index() {
-            return Err(StepError::BeyondLog(m.index));
+        let acknowledges = message.kind == MessageKind::AppendResponse && !message.reject;
+        if acknowledges
+            && self.role == Role::Leader
+            && message.term == self.term
+            && message.index > self.log.last_index()
+        {
+            return Err(StepError::BeyondLog(message.index));
         }
         Ok(())
     }
 
     /// Refuses claims that no leader of this or a later term can make, given this node's log.
-    fn validate_leader(&self, m: &Message) -> Result<(), StepError> {
-        let known = if self.role == Role::Leader { self.config.id } else { self.leader };
-        if m.term == self.term && known != 0 && known != m.from {
-            return Err(StepError::TwoLeaders(m.from));
+    fn validate_leader(&self, message: &Message) -> Result<(), StepError> {
+        let known_leader = if self.role == Role::Leader { self.config.id } else { self.leader };
+        if message.term == self.term && known_leader != 0 && known_leader != message.from {
+            return Err(StepError::TwoLeaders(message.from));
         }
-        match m.kind {
-            // Class 10: a leader's commit index is not checked.
+        match message.kind {
+            // A heartbeat's commit index is at most what this node has acknowledged, so it cannot be beyond the log
+            // unless the node has lost entries. Class 10 omits the check.
             MessageKind::Heartbeat if defects::active(Defect::HeartbeatCommitUnbounded) => Ok(()),
-            MessageKind::Heartbeat if m.commit > self.log.last_index() => Err(StepError::BeyondLog(m.commit)),
+            MessageKind::Heartbeat if message.commit > self.log.last_index() => {
+                Err(StepError::BeyondLog(message.commit))
+            }
             MessageKind::Append => {
-                self.conflict_with_committed(m).map_or(Ok(()), |at| Err(StepError::CommittedConflict(at)))
+                self.conflict_with_committed(message).map_or(Ok(()), |index| Err(StepError::CommittedConflict(index)))
             }
             _ => Ok(()),
         }
     }
 
     /// The first index at which an append contradicts a committed entry of this log; `None` if there is none.
-    fn conflict_with_committed(&self, m: &Message) -> Option<Index> {
-        let named = std::iter::once((m.index, m.log_term)).chain(m.entries.iter().map(|e| (e.index, e.term)));
-        let mut committed = named.take_while(|(index, _)| *index <= self.log.committed());
+    fn conflict_with_committed(&self, append: &Message) -> Option<Index> {
+        let positions = std::iter::once((append.index, append.log_term))
+            .chain(append.entries.iter().map(|entry| (entry.index, entry.term)));
+        let mut committed = positions.take_while(|(index, _)| *index <= self.log.committed());
         // Compacted entries cannot be compared.
         let differs = |(index, term): &(Index, Term)| self.log.term(*index).is_ok_and(|ours| ours != *term);
         committed.find(differs).map(|(index, _)| index)
     }
 }
 
-fn validate_append(m: &Message) -> Result<(), StepError> {
-    if m.index > NUMBER_MAX || m.log_term > m.term {
+/// Checks that an append's entries follow its preceding entry without gaps, and that their terms neither decrease nor
+/// exceed the sender's.
+fn validate_append(append: &Message) -> Result<(), StepError> {
+    if append.index > NUMBER_MAX || append.log_term > append.term {
         return Err(StepError::BadTerm);
     }
-    let mut last: (Index, Term) = (m.index, m.log_term);
-    for entry in &m.entries {
-        if entry.index != last.0 + 1 || entry.term < last.1 || entry.term > m.term || entry.term == 0 {
+    let mut previous_index = append.index;
+    let mut previous_term = append.log_term;
+    for entry in &append.entries {
+        if entry.index != previous_index + 1
+            || entry.term < previous_term
+            || entry.term > append.term
+            || entry.term == 0
+        {
             return Err(StepError::BadEntries);
         }
-        last = (entry.index, entry.term);
+        previous_index = entry.index;
+        previous_term = entry.term;
     }
     Ok(())
 }
 
-fn validate_snapshot(m: &Message) -> Result<(), StepError> {
-    let Some(meta) = m.snapshot.as_ref().map(|s| &s.meta) else { return Err(StepError::BadSnapshot) };
-    let bad_place = meta.index == 0 || meta.index > NUMBER_MAX || meta.term == 0 || meta.term > m.term;
-    if bad_place || meta.conf_state.voters.is_empty() {
+fn validate_snapshot(message: &Message) -> Result<(), StepError> {
+    let Some(meta) = message.snapshot.as_ref().map(|snapshot| &snapshot.meta) else {
+        return Err(StepError::BadSnapshot);
+    };
+    let has_bad_position = meta.index == 0 || meta.index > NUMBER_MAX || meta.term == 0 || meta.term > message.term;
+    if has_bad_position || meta.conf_state.voters.is_empty() {
         return Err(StepError::BadSnapshot);
     }
     Ok(())

@@ -124,7 +124,7 @@ impl MemStorage {
     /// `Unavailable` if the entries would leave a gap after the log's end.
     pub fn append(&mut self, entries: &[Entry]) -> Result<(), StorageError> {
         let first = self.first_index();
-        let skip = entries.iter().take_while(|e| e.index < first).count();
+        let skip = entries.iter().take_while(|entry| entry.index < first).count();
         let entries = &entries[skip..];
         let Some(head) = entries.first() else { return Ok(()) };
         let keep = (head.index - first) as usize;
@@ -194,7 +194,7 @@ impl Storage for MemStorage {
             return Ok(self.compacted.1);
         }
         let at = (index - self.compacted.0 - 1) as usize;
-        self.entries.get(at).map(|e| e.term).ok_or(StorageError::Unavailable)
+        self.entries.get(at).map(|entry| entry.term).ok_or(StorageError::Unavailable)
     }
 
     fn first_index(&self) -> Index {

@@ -41,7 +41,8 @@ impl ElectionBackoff {
 /// How many quorum checks in a row a leader may fail before it steps down.
 ///
 /// A check runs once in each election timeout. If a round trip takes longer than that, a new leader fails its first
-/// checks although all followers respond. So does a leader that wakes an idle group. With fast links, no check may fail.
+/// checks although all followers respond. So does a leader that wakes an idle group. With fast links, no check may
+/// fail.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct QuorumGrace {
     failures_max: u32,
@@ -51,8 +52,8 @@ pub(crate) struct QuorumGrace {
 }
 
 impl QuorumGrace {
-    /// The grace of a leader whose votes took `voting_ticks` to arrive: twice that time. The votes had to be stored too,
-    /// so it is an upper bound of the round trip.
+    /// The grace of a leader whose votes took `voting_ticks` to arrive: twice that time. The votes had to be stored
+    /// too, so it is an upper bound of the round trip.
     pub fn after_election(voting_ticks: u32, election_ticks: u32) -> Self {
         Self { failures_max: voting_ticks.saturating_mul(2) / election_ticks, ..Self::default() }
     }

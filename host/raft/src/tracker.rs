@@ -125,8 +125,9 @@ impl Tracker {
 
     /// Whether a quorum was heard from in the current check-quorum interval.
     pub fn quorum_active(&self) -> bool {
-        self.configuration
-            .has_quorum(|id| self.progress.get(&id).is_some_and(|p| !p.is_learner() && p.is_recently_active()))
+        self.configuration.has_quorum(|id| {
+            self.progress.get(&id).is_some_and(|progress| !progress.is_learner() && progress.is_recently_active())
+        })
     }
 
     /// The ids of all members.

@@ -45,8 +45,12 @@ impl Unstable {
     /// The term of the entry at `index`; `None` if it is not in the tail.
     pub fn term(&self, index: Index) -> Option<Term> {
         match index.checked_sub(self.offset) {
-            Some(at) => self.entries.get(usize::try_from(at).ok()?).map(|e| e.term),
-            None => self.snapshot.as_ref().filter(|s| s.meta.index == index).map(|s| s.meta.term),
+            Some(at) => self.entries.get(usize::try_from(at).ok()?).map(|entry| entry.term),
+            None => self
+                .snapshot
+                .as_ref()
+                .filter(|snapshot| snapshot.meta.index == index)
+                .map(|snapshot| snapshot.meta.term),
         }
     }
 
@@ -65,7 +69,7 @@ impl Unstable {
 
     /// The snapshot, if it is not handed out yet.
     pub fn next_snapshot(&self) -> Option<&Snapshot> {
-        self.snapshot.as_ref().filter(|_| !self.snapshot_handed_out)
+        if self.snapshot_handed_out { None } else { self.snapshot.as_ref() }
     }
 
     /// The last entry in the tail, handed out or not.
@@ -82,9 +86,10 @@ impl Unstable {
     /// Drops entries up to (`index`, `term`), which are durable. Has no effect unless that entry is in the tail and was
     /// handed out.
     pub fn stable_to(&mut self, index: Index, term: Term) {
-        // Class 18: the entry's index is considered sufficient.
-        let same = self.term(index) == Some(term) || defects::active(Defect::OverwrittenAppendAcknowledged);
-        if index < self.offset || index >= self.handed_out_to || !same {
+        // The term must match too: a new leader may have overwritten the entry at this index while it was being
+        // written, and the new entry is not durable yet. Class 18 compares only the index.
+        let is_same_entry = self.term(index) == Some(term) || defects::active(Defect::OverwrittenAppendAcknowledged);
+        if index < self.offset || index >= self.handed_out_to || !is_same_entry {
             return;
         }
         self.entries.drain(..(index + 1 - self.offset) as usize);
@@ -94,10 +99,10 @@ impl Unstable {
 
     /// Drops the snapshot at `index`, which is installed.
     pub fn stable_snapshot_to(&mut self, index: Index) {
-        // Class 22: the snapshot that is installed is assumed to be the pending one, even if another followed right
-        // after it.
-        let any = defects::active(Defect::SnapshotsOvertakeEachOther);
-        if self.snapshot.as_ref().is_some_and(|s| s.meta.index == index || any) {
+        // A newer snapshot may have arrived while this one was being installed, and must stay pending. Class 22 drops
+        // whichever snapshot is pending.
+        let drops_any = defects::active(Defect::SnapshotsOvertakeEachOther);
+        if self.snapshot.as_ref().is_some_and(|snapshot| snapshot.meta.index == index || drops_any) {
             self.snapshot = None;
             self.snapshot_handed_out = false;
         }
@@ -112,7 +117,7 @@ impl Unstable {
     /// Appends `entries`, which begin at or before the tail's end. They replace all entries from the first one's index
     /// on.
     pub fn append(&mut self, entries: &[Entry]) {
-        let Some(first) = entries.first().map(|e| e.index) else { return };
+        let Some(first) = entries.first().map(|entry| entry.index) else { return };
         if first <= self.offset {
             // The entries in storage from here on are obsolete too, so all entries must be handed out again.
             self.entries.clear();
@@ -170,7 +175,8 @@ mod tests {
     fn a_snapshot_answers_for_its_index_until_it_is_installed() {
         let mut tail = Unstable::new(5);
         let mut snapshot = Snapshot::default();
-        (snapshot.meta.index, snapshot.meta.term) = (9, 3);
+        snapshot.meta.index = 9;
+        snapshot.meta.term = 3;
         tail.restore(snapshot);
         assert_eq!((tail.last_index(), tail.term(9), tail.offset()), (Some(9), Some(3), 10));
         tail.hand_out();

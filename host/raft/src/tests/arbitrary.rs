@@ -110,9 +110,11 @@ fn carry_out(raft: &mut Raft<MemStorage>) {
 fn raft(pre_vote: bool, check_quorum: bool, async_storage_writes: bool, voters: u64) -> Raft<MemStorage> {
     let conf_state = ConfState { voters: (1..=voters).collect(), ..Default::default() };
     let mut config = Config::new(1, 7);
-    (config.pre_vote, config.check_quorum, config.async_storage_writes) =
-        (pre_vote, check_quorum, async_storage_writes);
-    (config.election_ticks, config.proposal_forwarding) = (3, true);
+    config.pre_vote = pre_vote;
+    config.check_quorum = check_quorum;
+    config.async_storage_writes = async_storage_writes;
+    config.election_ticks = 3;
+    config.proposal_forwarding = true;
     Raft::new(config, MemStorage::with_conf_state(conf_state)).expect("an empty log starts")
 }
 

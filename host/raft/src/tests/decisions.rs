@@ -23,7 +23,8 @@ fn storage(voters: u64, terms: &[Term]) -> MemStorage {
 
 fn config() -> Config {
     let mut config = Config::new(1, 3);
-    (config.pre_vote, config.check_quorum) = (false, false);
+    config.pre_vote = false;
+    config.check_quorum = false;
     config
 }
 

@@ -44,7 +44,8 @@ pub fn side_by_side(expected: &[String], actual: &[String]) -> String {
     let mut text = String::from("    (- expected, + actual)\n");
     while i < expected.len() || j < actual.len() {
         let (mark, line) = if i < expected.len() && j < actual.len() && expected[i] == actual[j] {
-            (i, j) = (i + 1, j + 1);
+            i += 1;
+            j += 1;
             (' ', &expected[i - 1])
         } else if j == actual.len() || (i < expected.len() && table[i + 1][j] >= table[i][j + 1]) {
             i += 1;

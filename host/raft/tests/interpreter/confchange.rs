@@ -47,7 +47,8 @@ impl Machine for Changes {
                 lines.extend(
                     progress.iter().map(|(id, progress)| format!("{id}: {}", print::progress(&view(progress)))),
                 );
-                (self.configuration, self.progress) = (configuration, progress);
+                self.configuration = configuration;
+                self.progress = progress;
                 lines.join("\n")
             }
         })

@@ -82,6 +82,7 @@ pub fn parse(text: &str) -> Result<Vec<Piece>, ScriptError> {
     Ok(pieces)
 }
 
+/// Parses the directive that begins at line `start`. Returns it with the position of the first line after it.
 fn parse_directive(lines: &[&str], start: usize) -> Result<(Directive, usize), ScriptError> {
     let bad = |reason: &str| ScriptError { line: start + 1, reason: reason.to_owned() };
     let mut at = start;

@@ -158,6 +158,8 @@ impl Environment {
         node.check()
     }
 
+    /// Handles a `Ready` with asynchronous storage writes: sends its messages, and queues its write and its committed
+    /// entries for the node's two threads.
     fn hand_to_threads(&mut self, at: usize, mut ready: Ready) {
         let node = &mut self.nodes[at];
         let id = node.raft.id();

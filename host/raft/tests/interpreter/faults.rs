@@ -31,9 +31,9 @@ impl Environment {
     /// `duplicate-msgs ID [type=KIND]`: each message in flight to the node will arrive twice, its copy after all
     /// others.
     pub fn duplicate_messages(&mut self, directive: &Directive) -> Result<(), ScriptError> {
-        let chosen = self.chosen(directive)?;
+        let selector = self.chosen(directive)?;
         let copies: Vec<Envelope> =
-            self.network.iter().filter(|envelope| chosen.takes(envelope)).filter_map(copy).collect();
+            self.network.iter().filter(|envelope| selector.takes(envelope)).filter_map(copy).collect();
         self.report("copied", &copies);
         self.network.extend(copies);
         Ok(())
@@ -41,8 +41,9 @@ impl Environment {
 
     /// `hold-msgs ID [type=KIND]`: the messages in flight to the node are delayed until `release-msgs ID`.
     pub fn hold_messages(&mut self, directive: &Directive) -> Result<(), ScriptError> {
-        let chosen = self.chosen(directive)?;
-        let (held, rest) = std::mem::take(&mut self.network).into_iter().partition::<Vec<_>, _>(|it| chosen.takes(it));
+        let selector = self.chosen(directive)?;
+        let (held, rest) =
+            std::mem::take(&mut self.network).into_iter().partition::<Vec<_>, _>(|envelope| selector.takes(envelope));
         self.network = rest;
         self.report("held", &held);
         self.held.extend(held);
@@ -51,8 +52,9 @@ impl Environment {
 
     /// `release-msgs ID`: the held messages for the node are in flight again, after all others.
     pub fn release_messages(&mut self, directive: &Directive) -> Result<(), ScriptError> {
-        let chosen = self.chosen(directive)?;
-        let (released, rest) = std::mem::take(&mut self.held).into_iter().partition::<Vec<_>, _>(|it| chosen.takes(it));
+        let selector = self.chosen(directive)?;
+        let (released, rest) =
+            std::mem::take(&mut self.held).into_iter().partition::<Vec<_>, _>(|envelope| selector.takes(envelope));
         self.held = rest;
         self.report("released", &released);
         self.network.extend(released);
@@ -73,16 +75,17 @@ impl Environment {
         self.output.print(&print::configuration(self.nodes[at].raft.configuration()));
     }
 
+    /// Parses the arguments `ID [type=KIND]`.
     fn chosen(&self, directive: &Directive) -> Result<Chosen, ScriptError> {
-        let mut chosen = Chosen { to: 0, kind: None };
+        let mut selector = Chosen { to: 0, kind: None };
         for argument in &directive.arguments {
             match (argument.key.as_str(), &argument.values) {
-                (word, None) if chosen.to == 0 => chosen.to = self.position(directive, word)? as u64 + 1,
-                ("type", Some(_)) => chosen.kind = Some(directive.message_kind(argument)?),
+                (word, None) if selector.to == 0 => selector.to = self.position(directive, word)? as u64 + 1,
+                ("type", Some(_)) => selector.kind = Some(directive.message_kind(argument)?),
                 _ => return Err(directive.unknown(argument)),
             }
         }
-        if chosen.to == 0 { Err(directive.error("takes the node that the messages are for")) } else { Ok(chosen) }
+        if selector.to == 0 { Err(directive.error("takes the node that the messages are for")) } else { Ok(selector) }
     }
 
     fn report(&mut self, what: &str, envelopes: &[Envelope]) {
