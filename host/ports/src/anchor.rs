@@ -1,14 +1,16 @@
 //! Paths that keep leading to one folder, whatever is mounted, unmounted or renamed afterward.
 //!
-//! The system looks up a path again at each use. If a disk is mounted over the data folder of a running host, the files that
-//! the host has open stay the same, while each file that it opens next comes from the other disk. So a host opens its folders
-//! once, and reaches their files through *anchors*. On Linux, an anchor is the path `/proc/PID/fd/NUMBER`, which the kernel
-//! resolves to the open folder itself (proc_pid_fd(5)). RocksDB, SQLite and the compiler's child process can use it like any
-//! other path. Other systems have no such path, so there a folder's anchor is its ordinary path.
+//! The system looks up a path again at each use. If a disk is mounted over the data folder of a running host, the files
+//! that the host has open stay the same, while each file that it opens next comes from the other disk. So a host opens
+//! its folders once, and reaches their files through *anchors*. On Linux, an anchor is the path `/proc/PID/fd/NUMBER`,
+//! which the kernel resolves to the open folder itself (proc_pid_fd(5)). RocksDB, SQLite and the compiler's child
+//! process can use it like any other path. Other systems have no such path, so there a folder's anchor is its ordinary
+//! path.
 //!
 //! People know a folder by its ordinary path, its *name*. [`with_names`] puts the names back into a text.
 //!
-//! A folder stays open until the process ends. Otherwise another file could get its number while a thread still uses the anchor.
+//! A folder stays open until the process ends. Otherwise another file could get its number while a thread still uses
+//! the anchor.
 
 use std::{
     borrow::Cow,
@@ -24,7 +26,7 @@ use parking_lot::RwLock;
 /// The anchored folders, each after the one that contains it.
 static FOLDERS: RwLock<Vec<Arc<AnchoredFolder>>> = RwLock::new(Vec::new());
 
-/// Tells a folder from all others that exist at the same time.
+/// Distinguishes a folder from all others that exist at the same time.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct FolderId {
     device: u64,
@@ -82,8 +84,8 @@ impl AnchoredFolder {
         &self.opened_as
     }
 
-    /// Whether the path by which the folder was opened now leads to another folder, or to none. A disk that fails to answer
-    /// proves neither.
+    /// Whether the path by which the folder was opened now leads to another folder, or to none. A disk that fails to
+    /// answer proves neither.
     #[must_use]
     pub fn is_displaced(&self) -> bool {
         match (FolderId::at(&self.opened_as), self.handle.metadata()) {
@@ -94,7 +96,8 @@ impl AnchoredFolder {
     }
 }
 
-/// The path that should lead to an open folder. It has the id of this process instead of `self`, so that it also works in a child.
+/// The path that should lead to an open folder. It has the id of this process instead of `self`, so that it also works
+/// in a child.
 fn anchor_of(handle: &File) -> Option<PathBuf> {
     let process = fs::read_link("/proc/self").ok()?;
     Some(Path::new("/proc").join(process).join("fd").join(handle.as_raw_fd().to_string()))

@@ -6,8 +6,8 @@ use std::{borrow::Cow, error::Error, fmt, iter::successors, sync::Arc};
 
 use crate::anchor;
 
-/// An error, and what to do about it: a link between the error and what it causes. [`chain`] puts the advice last, after
-/// all causes.
+/// An error together with advice on what to do about it. It is a link in a chain of errors, whose source is the error
+/// itself. [`chain`] puts the advice last, after all causes.
 #[derive(Debug, thiserror::Error)]
 #[error("{advice}")]
 pub struct Advised {
@@ -42,25 +42,26 @@ pub fn chain(error: &(dyn Error + 'static)) -> String {
     anchor::with_names(&chain_verbatim(error)).into_owned()
 }
 
-/// Like [`chain`], but leaves [anchors](anchor) as they are. For a text that replicas store: it must not depend on the host, even
-/// if a module has put something into it that looks like one host's anchor.
+/// Like [`chain`], but leaves [anchors](anchor) as they are. For a text that replicas store: it must not depend on the
+/// host, even if a module has put something into it that looks like one host's anchor.
 #[must_use]
 pub fn chain_verbatim(error: &(dyn Error + 'static)) -> String {
-    let mut said = String::new();
+    let mut causes = String::new();
     let mut advice = String::new();
     for link in successors(Some(error), |&link| link.source()) {
-        // A source that is shared is a link of its own type, in which the error is.
+        // A source that is shared through an `Arc` has the type of the `Arc`. Unwrap it, or advice in it would be
+        // missed.
         let link: &(dyn Error + 'static) = match link.downcast_ref::<Arc<dyn Error + Send + Sync>>() {
             Some(shared) => &**shared,
             None => link,
         };
         match link.downcast_ref::<Advised>() {
             Some(advised) => advice = format!(". {}{advice}", advised.advice),
-            None if said.is_empty() => said = link.to_string(),
-            None => said.push_str(&format!(": {link}")),
+            None if causes.is_empty() => causes = link.to_string(),
+            None => causes.push_str(&format!(": {link}")),
         }
     }
-    said + &advice
+    causes + &advice
 }
 
 #[cfg(test)]

@@ -8,7 +8,8 @@ use crate::chain::Advised;
 /// The error that caused a fault.
 type Source = Arc<dyn Error + Send + Sync>;
 
-/// The consequence of a machine's fault. While entries are applied, every fault stops the host, except for the last three kinds.
+/// The consequence of a machine's fault. While entries are applied, every fault stops the host, except for the last
+/// three kinds.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum FaultKind {
     /// Only this read fails; others may succeed.
@@ -24,8 +25,8 @@ pub enum FaultKind {
     Damaged,
 }
 
-/// A failure of this host's machine (I/O, damaged data, another engine), which stops the host, or only the machine if its data is
-/// damaged. A guest never causes it.
+/// A failure of this host's machine (I/O, damaged data, another engine), which stops the host, or only the machine if
+/// its data is damaged. A guest never causes it.
 #[derive(Clone, Debug, thiserror::Error)]
 #[error("machine: {message}")]
 pub struct MachineFault {

@@ -1,5 +1,5 @@
-//! Reads the files that people give to Telegraft. `-` is standard input, and a text is accepted as editors on any system
-//! save it: in UTF-8, UTF-16 or UTF-32, with a byte order mark, with CRLF.
+//! Reads the files that people give to Telegraft. `-` is standard input, and a text is accepted as editors on any
+//! system save it: in UTF-8, UTF-16 or UTF-32, with a byte order mark, with CRLF.
 
 use std::{
     fs::File,
@@ -95,10 +95,10 @@ fn utf32(bytes: &[u8], unit: fn([u8; 4]) -> u32) -> io::Result<String> {
 }
 
 /// Collects characters; `None` is an invalid one. `rest` has the bytes after the last whole unit.
-fn collect(letters: impl Iterator<Item = Option<char>>, rest: &[u8], encoding: &str) -> io::Result<String> {
+fn collect(characters: impl Iterator<Item = Option<char>>, rest: &[u8], encoding: &str) -> io::Result<String> {
     let mut text = String::new();
-    for letter in letters.chain(rest.first().map(|_| None)) {
-        text.push(letter.ok_or_else(|| not_in(encoding, text.matches('\n').count()))?);
+    for character in characters.chain(rest.first().map(|_| None)) {
+        text.push(character.ok_or_else(|| not_in(encoding, text.matches('\n').count()))?);
     }
     Ok(text)
 }

@@ -12,7 +12,8 @@ pub const SQL_BYTES_MAX: i32 = 256 << 10;
 /// Maximum bytes of a module, whatever the machine's limits say.
 pub const MODULE_BYTES_MAX: u64 = 256 << 20;
 
-/// Logical bytes of data for which a migration gets the fuel and the steps of a call once more. Decides results.
+/// For each so many logical bytes of a machine's data, a migration gets more fuel and SQL steps; see
+/// [`Limits::of_migration`]. This value decides the results of entries, so all replicas must have the same one.
 pub const MIGRATION_UNIT_BYTES: u64 = 1 << 20;
 
 /// The limits of one call and of the machine's data. A field that is 0 takes its default. A field above its maximum or
@@ -100,15 +101,18 @@ impl Limits {
         }
     }
 
-    /// These limits, with the values of `others` for fields that are 0, and within the minima and maxima.
+    /// These limits, with the values of `others` for fields that are 0, and clamped to the minima and maxima.
     #[must_use]
     pub fn or(self, others: Limits) -> Limits {
-        let all = self.zip(others, |asked, other| if asked == 0 { other } else { asked });
+        let all = self.zip(others, |requested, other| if requested == 0 { other } else { requested });
         all.zip(Limits::MAX, u64::min).zip(Limits::MIN, u64::max)
     }
 
-    /// The limits of `init` and `downgrade` in a machine with `data_bytes`. A limit that was lowered grows more slowly, and one
-    /// that was raised no faster: nothing can end an endless migration but these. For the same reason fuel keeps its maximum.
+    /// The limits of a migration (`init` or `downgrade`) in a machine with `data_bytes` of data.
+    ///
+    /// A migration may have to touch all data, so its fuel and SQL steps grow with each [`MIGRATION_UNIT_BYTES`] of it:
+    /// by the machine's own limit or by the default, whichever is lower. The growth is bounded, and fuel keeps its
+    /// maximum, because nothing but these limits can end a migration that loops forever.
     #[must_use]
     pub fn of_migration(self, data_bytes: u64) -> Limits {
         let units = data_bytes / MIGRATION_UNIT_BYTES;
@@ -132,33 +136,33 @@ impl Default for Limits {
 
 impl From<&internal::Limits> for Limits {
     /// Copies the fields unchanged: 0 still means unset. See [`Limits::effective`] and [`Limits::or`].
-    fn from(l: &internal::Limits) -> Self {
+    fn from(limits: &internal::Limits) -> Self {
         Limits {
-            fuel: l.fuel,
-            memory_bytes: l.memory_bytes,
-            sql_steps: l.sql_steps,
-            rows: l.rows,
-            result_bytes: l.result_bytes,
-            reply_bytes: l.reply_bytes,
-            value_bytes: l.value_bytes,
-            database_bytes: l.database_bytes,
-            module_bytes: l.module_bytes,
+            fuel: limits.fuel,
+            memory_bytes: limits.memory_bytes,
+            sql_steps: limits.sql_steps,
+            rows: limits.rows,
+            result_bytes: limits.result_bytes,
+            reply_bytes: limits.reply_bytes,
+            value_bytes: limits.value_bytes,
+            database_bytes: limits.database_bytes,
+            module_bytes: limits.module_bytes,
         }
     }
 }
 
 impl From<Limits> for internal::Limits {
-    fn from(l: Limits) -> Self {
+    fn from(limits: Limits) -> Self {
         internal::Limits {
-            fuel: l.fuel,
-            memory_bytes: l.memory_bytes,
-            sql_steps: l.sql_steps,
-            rows: l.rows,
-            result_bytes: l.result_bytes,
-            reply_bytes: l.reply_bytes,
-            value_bytes: l.value_bytes,
-            database_bytes: l.database_bytes,
-            module_bytes: l.module_bytes,
+            fuel: limits.fuel,
+            memory_bytes: limits.memory_bytes,
+            sql_steps: limits.sql_steps,
+            rows: limits.rows,
+            result_bytes: limits.result_bytes,
+            reply_bytes: limits.reply_bytes,
+            value_bytes: limits.value_bytes,
+            database_bytes: limits.database_bytes,
+            module_bytes: limits.module_bytes,
         }
     }
 }

@@ -44,9 +44,9 @@ pub trait LogWriter: Send {
     /// Writes all of `writes`, each group's in order, as one atomic batch, with one sync if any of them requires it.
     fn write(&mut self, writes: &[LogWrite]) -> Result<(), LogFault>;
 
-    /// Drops a group's entries up to and including `through`; `first_index` becomes `through + 1`. The term at `through`
-    /// is kept. Does nothing if the group's log is not open, or if its stored commit index, which is written lazily, is
-    /// lower.
+    /// Drops a group's entries up to and including `through`; `first_index` becomes `through + 1`. The term at
+    /// `through` is kept. Does nothing if the group's log is not open, or if its stored commit index, which is written
+    /// lazily, is lower.
     fn compact(&mut self, group: u64, through: Index) -> Result<(), LogFault>;
 
     /// Deletes all data of a group, open or not, durably before it returns. The group is then closed, its readers see
@@ -61,7 +61,7 @@ pub trait LogReader: Storage + Clone + Send + Sync + 'static {
     /// configuration again when they are applied once more after a restart.
     fn conf_index(&self) -> Index;
 
-    /// Whether the entries from `_index` on can be read without waiting for a disk.
+    /// Whether the entries from the given index on can be read without waiting for a disk.
     fn is_cached(&self, _index: Index) -> bool {
         true
     }

@@ -9,8 +9,8 @@ use telegraft_raft::{Entry, Index, Snapshot, SnapshotMeta};
 
 use crate::{cancel::Cancellation, digest::Digest, fault::MachineFault, outcome::Outcome};
 
-/// What a machine waits for before it can continue: an entry, or the state of another host. Meanwhile other hosts answer its
-/// calls. The text says what to do.
+/// What a machine waits for before it can continue: an entry, or the state of another host. Meanwhile other hosts
+/// answer its calls. The text says what to do.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum WaitsFor {
     /// The machine has applied everything so far. It continues when an entry names this host's engine.
@@ -19,22 +19,22 @@ pub enum WaitsFor {
          one after the other"
     )]
     Entry,
-    /// The next entry needs the other engine. The machine continues from another host's state as soon as that is at an entry
-    /// that names this host's engine.
+    /// The next entry needs the other engine. The machine continues from another host's state as soon as that is at an
+    /// entry that names this host's engine.
     #[error(
         "this host waits until most hosts have its version of Telegraft, and the others serve the machine: upgrade them too, \
          one after the other. If all have it and none serves the machine, `telegraft status --machine NAME` says what to do"
     )]
     State,
-    /// The next entry names this engine. Hosts that have it can continue from this machine's state. This host needs that
-    /// engine, or the state of a host that has continued with this host's engine.
+    /// The next entry names this engine. Hosts that have it can continue from this machine's state. This host needs
+    /// that engine, or the state of a host that has continued with this host's engine.
     #[error(
         "this host waits until it has the same version of Telegraft as most hosts: upgrade them all, one after the other. The \
          machine continues on the engine [{0}], which this host does not have"
     )]
     Named(String),
-    /// This host has lost the machine's data, and its log does not have all entries any more. The machine continues from
-    /// another host's state.
+    /// This host has lost the machine's data, and its log does not have all entries any more. The machine continues
+    /// from another host's state.
     #[error(
         "this host has lost the machine's data, and copies it from another host: start the other hosts. If none has the data, \
          restore a backup"
@@ -50,14 +50,14 @@ impl WaitsFor {
     }
 }
 
-/// What the reads that were offered to a machine's writing half need next.
+/// What the reads that were offered to a machine's writing half need next, after [`Machine::answer_reads`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ReadsNeed {
-    /// None of them is left.
+    /// No read is left.
     Nothing,
-    /// Another call of [`Machine::answer_reads`].
+    /// Some reads are left for another call of [`Machine::answer_reads`].
     Turn,
-    /// [`Machine::make_visible`], because some were declined.
+    /// The writing half has declined some reads. They need a commit, by [`Machine::make_visible`].
     Commit,
 }
 
@@ -80,8 +80,8 @@ pub trait Machine: Send {
     fn apply(&mut self, entries: &[Entry]) -> Result<Vec<Outcome>, MachineFault>;
 
     /// Applies entries like [`Machine::apply`], but may leave their transaction open, so that further entries join it.
-    /// Until [`Machine::make_visible`], reads may not see their effects, and a crash undoes them; the log has the entries.
-    /// They get the same outcomes again, unless a module with reuse keeps state in memory.
+    /// Until [`Machine::make_visible`], reads may not see their effects, and a crash undoes them; the log has the
+    /// entries. They get the same outcomes again, unless a module with reuse keeps state in memory.
     ///
     /// # Errors
     ///
@@ -90,8 +90,8 @@ pub trait Machine: Send {
         self.apply(entries)
     }
 
-    /// Applies entries like [`Machine::apply_ahead`], but after the first one only until `_end`. Also returns whether it has
-    /// stopped for that reason: then pass the remaining entries again.
+    /// Applies entries like [`Machine::apply_ahead`], but stops at the deadline `_end`, though not before the first
+    /// entry is applied. The `bool` tells whether it has stopped early: then pass the remaining entries again.
     ///
     /// # Errors
     ///
@@ -100,13 +100,14 @@ pub trait Machine: Send {
         Ok((self.apply_ahead(entries)?, false))
     }
 
-    /// Whether [`Machine::apply_until`] has stopped before the next entry because that may take long, like the migration of
-    /// much data. The next call applies it.
+    /// Whether [`Machine::apply_until`] has stopped before the next entry because that may take long, like the
+    /// migration of much data. The next call applies it.
     fn is_next_long(&self) -> bool {
         false
     }
 
-    /// Answers some of the reads that were offered to the writing half, from all applied entries. Call it between batches.
+    /// Answers some of the reads that were offered to the writing half, from all applied entries. Call it between
+    /// batches.
     ///
     /// # Errors
     ///
@@ -137,8 +138,8 @@ pub trait Machine: Send {
     /// Only for faults of this host.
     fn make_durable(&mut self) -> Result<Index, MachineFault>;
 
-    /// Index up to which the state is known to survive a power loss, or 0. A busy machine advances it by itself, so the log
-    /// can be compacted without a pause for [`Machine::make_durable`].
+    /// Index up to which the state is known to survive a power loss, or 0. A busy machine advances it by itself, so the
+    /// log can be compacted without a pause for [`Machine::make_durable`].
     fn durable_index(&self) -> Index {
         0
     }
@@ -175,8 +176,9 @@ pub trait Machine: Send {
         None
     }
 
-    /// Whether the machine is halted because the disk has no room for its next entries. That may follow a fault of the kind
-    /// [`NoSpace`](crate::FaultKind::NoSpace), which loses the open transaction. It continues when it is opened again.
+    /// Whether the machine is halted because the disk has no room for its next entries. That may follow a fault of the
+    /// kind [`NoSpace`](crate::FaultKind::NoSpace), which loses the open transaction. It continues when it is opened
+    /// again.
     fn lacks_space(&self) -> bool {
         false
     }
@@ -225,8 +227,8 @@ pub trait Machine: Send {
     }
 }
 
-/// The modules that a cluster keeps once for all of its machines. Every host gets them, but not at the same log index as
-/// the machines' entries that name them.
+/// The modules that a cluster keeps once for all of its machines. Every host gets them, but not at the same log index
+/// as the machines' entries that name them.
 pub trait ModuleStore: Debug + Send + Sync {
     /// Whether this host has all bytes of the module. Cheap.
     fn has(&self, digest: &Digest) -> bool;

@@ -25,7 +25,7 @@ pub const fn v6([a, b]: [u16; 2], bits: u32) -> Network {
     Network { first: IpAddr::V6(Ipv6Addr::new(a, b, 0, 0, 0, 0, 0, 0)), bits }
 }
 
-/// An address as a number whose highest bit is its first one, and its number of bits.
+/// Returns an address as a number, shifted so that its first bit is the highest one, and the address's length in bits.
 fn number(address: IpAddr) -> (u128, u32) {
     match address {
         IpAddr::V4(address) => (u128::from(address.to_bits()) << 96, 32),
@@ -41,7 +41,7 @@ impl Network {
         Self { first, bits: if first.is_ipv4() { 32 } else { 128 } }
     }
 
-    /// Whether it has an address, which is in its canonical form.
+    /// Whether the range contains `address`, which must be in its canonical form.
     #[must_use]
     pub fn contains(self, address: IpAddr) -> bool {
         let (first, size) = number(self.first);

@@ -4,8 +4,8 @@ use std::{borrow::Borrow, ops::Deref, sync::Arc};
 
 /// Like `Arc<T>`, but `Send` and `Sync` by its own type. Each access costs an indirect call.
 ///
-/// It only shortens builds. For each asynchronous method of a service, the compiler proves again that all that the method holds
-/// is `Send`, field by field, and through Wasmtime or SQLite these are thousands of types.
+/// It only shortens builds. For each asynchronous method of a service, the compiler proves again that all that the
+/// method holds is `Send`, field by field, and through Wasmtime or SQLite these are thousands of types.
 pub struct Opaque<T>(Arc<dyn Borrow<T> + Send + Sync>);
 
 impl<T: Send + Sync + 'static> Opaque<T> {

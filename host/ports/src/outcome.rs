@@ -40,7 +40,7 @@ impl From<Cause> for Rejection {
 /// The result of one write or read: the encoded reply, or a rejection.
 pub type Outcome = Result<Bytes, Rejection>;
 
-/// How a call ended that has no reply. It is classified once, where it happens.
+/// Why a call has ended without a reply. The reason is classified once, where it occurs.
 #[derive(Debug)]
 pub enum Ended {
     /// The call was rejected, which is a result.

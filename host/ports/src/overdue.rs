@@ -1,5 +1,5 @@
-//! The waits of this process for something outside its memory that have no time limit, such as a sync. Owns how long each kind
-//! may take before it is *overdue*. Nothing is canceled here.
+//! Registers the waits of this process that have no time limit, such as for a sync or a DNS lookup, and defines how
+//! long each kind may take before it is *overdue*. Nothing is canceled here.
 //!
 //! Time passes only by [`advance`]. So a wait reads no clock, and a pause of the whole process makes nothing overdue.
 
@@ -12,7 +12,7 @@ use std::{
 
 use parking_lot::Mutex;
 
-/// Number of lists of waits. Threads rarely share one.
+/// Number of separately locked lists of waits. Each thread uses one, and threads rarely share one.
 const LISTS: usize = 32;
 
 /// What is waited for.
@@ -39,9 +39,8 @@ impl Work {
     pub const ALL: &[Self] =
         &[Self::Log, Self::Database, Self::DataFolder, Self::Backups, Self::KeyFiles, Self::Names, Self::Stderr];
 
-    /// Its label in metrics, its name in messages, and the seconds after which it is overdue.
-    fn row(self) -> (&'static str, &'static str, u64) {
-        match self {
+    fn properties(self) -> WaitProperties {
+        let (label, name, limit_seconds) = match self {
             Self::Log => ("log", "a write of the log", 2),
             Self::Database => ("database", "a read or write of a database", 2),
             Self::DataFolder => ("data_folder", "a check of the data folder", 2),
@@ -49,35 +48,44 @@ impl Work {
             Self::KeyFiles => ("key_files", "a read of a file with tokens, keys or certificates", 5),
             Self::Names => ("names", "a DNS lookup", 60),
             Self::Stderr => ("stderr", "a write to stderr", 5),
-        }
+        };
+        WaitProperties { label, name, limit: Duration::from_secs(limit_seconds) }
     }
 
-    /// Its label in metrics.
+    /// The label of this kind in metrics.
     #[must_use]
     pub fn label(self) -> &'static str {
-        self.row().0
+        self.properties().label
     }
 
-    /// Its name in messages.
+    /// The name of this kind in messages.
     #[must_use]
     pub fn name(self) -> &'static str {
-        self.row().1
+        self.properties().name
     }
 
-    /// The time after which it is overdue.
+    /// The time after which a wait of this kind is overdue.
     #[must_use]
     pub fn limit(self) -> Duration {
-        Duration::from_secs(self.row().2)
+        self.properties().limit
     }
 
-    /// Whether it needs the disk with the host's replicas.
+    /// Whether this kind waits for the disk that holds the host's replicas.
     #[must_use]
     pub fn is_of_disk(self) -> bool {
         matches!(self, Self::Log | Self::Database | Self::DataFolder)
     }
 }
 
-/// A wait, and its age since the first [`advance`] that has seen it.
+/// The constants of one kind of wait. The methods with the same names describe them.
+struct WaitProperties {
+    label: &'static str,
+    name: &'static str,
+    limit: Duration,
+}
+
+/// A slot in a list of waits; `None` if it is free. A wait's age is counted from the first [`advance`] that has seen
+/// the wait, and is `None` before that.
 type Place = Option<(Work, Option<Duration>)>;
 
 static WAITS: [Mutex<Vec<Place>>; LISTS] = [const { Mutex::new(Vec::new()) }; LISTS];
@@ -101,17 +109,18 @@ pub fn begin(work: Work) -> Wait {
     thread_local!(static LIST: usize = THREADS.fetch_add(1, Relaxed) % LISTS);
     let list = LIST.with(|list| *list);
     let mut waits = WAITS[list].lock();
-    let place = waits.iter().position(Option::is_none).unwrap_or_else(|| {
+    let slot = waits.iter().position(Option::is_none).unwrap_or_else(|| {
         waits.push(None);
         waits.len() - 1
     });
-    waits[place] = Some((work, None));
-    Wait { list, place }
+    waits[slot] = Some((work, None));
+    Wait { list, place: slot }
 }
 
 thread_local!(static HOLDS_UP_WRITES: Cell<bool> = const { Cell::new(false) });
 
-/// Declares that writes wait for this thread. Others, such as those that copy a database, may wait long for a healthy disk.
+/// Declares that clients' writes depend on this thread, so that its waits for databases are registered. Those of other
+/// threads are not: a thread that copies a database, for example, may wait long for a healthy disk.
 pub fn watch_databases_of_this_thread() {
     HOLDS_UP_WRITES.set(true);
 }
@@ -122,13 +131,13 @@ pub fn begin_for_database() -> Option<Wait> {
     HOLDS_UP_WRITES.get().then(|| begin(Work::Database))
 }
 
-/// Lets `time` pass. Returns, for each kind with waits, how long the oldest one has lasted at least.
-pub fn advance(time: Duration) -> BTreeMap<Work, Duration> {
+/// Lets `elapsed` pass. Returns, for each kind with waits, how long the oldest one has lasted at least.
+pub fn advance(elapsed: Duration) -> BTreeMap<Work, Duration> {
     let mut oldest = BTreeMap::<Work, Duration>::new();
     for list in &WAITS {
         for (work, age) in list.lock().iter_mut().flatten() {
-            let now = *age.insert(age.map_or(Duration::ZERO, |age| age + time));
-            oldest.entry(*work).and_modify(|known| *known = now.max(*known)).or_insert(now);
+            let new_age = *age.insert(age.map_or(Duration::ZERO, |age| age + elapsed));
+            oldest.entry(*work).and_modify(|longest| *longest = new_age.max(*longest)).or_insert(new_age);
         }
     }
     oldest

@@ -7,7 +7,8 @@ use nix::{
     unistd::{Pid, getppid},
 };
 
-/// Has this process killed when its parent ends. The signal is SIGKILL: no process is left to wait for a clean stop.
+/// Arranges that this process is killed when its parent ends. The signal is SIGKILL, because no process is left that
+/// would wait for a clean stop.
 ///
 /// # Errors
 ///

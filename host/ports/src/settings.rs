@@ -6,9 +6,11 @@ use crate::outcome::cut;
 pub const NAME_BYTES_MAX: usize = 128;
 /// Maximum length of a value, in bytes.
 pub const VALUE_BYTES_MAX: usize = 8 << 10;
-/// Maximum number of a machine's own settings, and of those that prefixes give it. Decides results.
+/// Maximum number of a machine's own settings, and of those that prefixes give it. This value decides the results of
+/// entries, so all replicas must have the same one.
 pub const COUNT_MAX: usize = 256;
-/// Maximum size of the names and values of either, in bytes: they are one entry of a log. Decides results.
+/// Maximum total size of the names and values in each of these two sets, in bytes. A set must fit into one entry of a
+/// log. Like [`COUNT_MAX`], this value decides the results of entries.
 pub const BYTES_MAX: usize = 64 << 10;
 
 /// Checks the name of a setting or a secret.

@@ -9,7 +9,7 @@ const SIZE_UNITS: [(&str, u32); 4] = [("TiB", 40), ("GiB", 30), ("MiB", 20), ("K
 ///
 /// Returns a message for the person who wrote the value.
 pub fn parse_size(text: &str) -> Result<u64, String> {
-    let wrong = || format!("{text:?} is not a size: write bytes (4096), or use KiB, MiB, GiB or TiB (16MiB)");
+    let not_a_size = || format!("{text:?} is not a size: write bytes (4096), or use KiB, MiB, GiB or TiB (16MiB)");
     let trimmed = text.trim();
     let (digits, shift) = SIZE_UNITS
         .iter()
@@ -18,7 +18,7 @@ pub fn parse_size(text: &str) -> Result<u64, String> {
         .unwrap_or((trimmed, 0));
     let digits = digits.replace('_', "");
     if digits.is_empty() || !digits.bytes().all(|byte| byte.is_ascii_digit()) {
-        return Err(wrong());
+        return Err(not_a_size());
     }
     digits
         .parse::<u64>()

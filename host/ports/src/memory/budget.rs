@@ -10,12 +10,12 @@ pub static HOST: Budget = Budget::new();
 
 pub(super) const MIB: u64 = 1 << 20;
 
-/// What holds memory.
+/// A part of the host that holds memory, and has its own share of the budget.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Holder {
     /// The pages and compiled statements of the connections that write.
     Writers,
-    /// Those of the idle connections that read.
+    /// The pages and compiled statements of the idle connections that read.
     Readers,
     /// The instances of modules that wait for a call.
     Instances,
@@ -41,7 +41,7 @@ impl Holder {
         (Self::Subscribers, "subscribers"),
     ];
 
-    /// Its share of a budget, in bytes. Some have a maximum, beyond which more memory gains nothing.
+    /// The holder's share of a budget of `total` bytes. Some shares have a maximum, beyond which more gains nothing.
     #[must_use]
     pub fn share_of(self, total: u64) -> u64 {
         match self {
@@ -58,31 +58,32 @@ impl Holder {
 /// How short of memory a host is. Each level includes those before it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Pressure {
-    /// Not at all.
+    /// The host uses less than half of its budget.
     None,
-    /// It uses half of its budget: caches shrink.
+    /// The host uses half of its budget: caches shrink.
     Shrink,
-    /// It uses three quarters: work that needs memory waits.
+    /// The host uses three quarters of its budget: work that needs memory waits.
     Wait,
-    /// It uses seven eighths: the calls of busy connections are refused.
+    /// The host uses seven eighths of its budget: the calls of busy connections are refused.
     Refuse,
 }
 
-/// What becomes of an entry that takes much memory.
+/// An event in the life of an entry that takes much memory. See [`Budget::watch_entries`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Growth {
-    /// It has so much that the system may kill the process for it.
+    /// The entry has taken so much memory that the system may kill the process for it.
     Large,
-    /// Such an entry's call has ended.
+    /// The call of an entry that was reported as `Large` has ended.
     Ended,
-    /// It needs more than this host gives to one call.
+    /// The entry needs more memory than this host gives to one call.
     Refused,
 }
 
-/// What the calls of a budget share.
+/// The state that all running calls of a budget share.
 pub(super) struct Calls {
-    /// The bytes of the call that may grow beyond the share, if there is one.
+    /// The bytes of the one call that may grow beyond the share of [`Holder::Running`]; `None` if no call does.
     pub(super) beyond: Mutex<Option<u64>>,
+    /// The function that is told about large entries.
     pub(super) watcher: OnceLock<fn(Growth)>,
 }
 
@@ -92,13 +93,13 @@ impl Calls {
     }
 }
 
-/// A budget, and what is drawn on it.
+/// A memory budget: its size, and the bytes that each [`Holder`] has taken from it.
 pub struct Budget {
     total: AtomicU64,
     /// The size of the process when it was last measured.
     used: AtomicU64,
     held: [AtomicU64; Holder::ALL.len()],
-    /// Whether a cache has found no room.
+    /// Whether a cache has found no room since the last call of [`Budget::wants_room`].
     is_wanted: AtomicBool,
     pub(super) calls: Calls,
 }
@@ -114,17 +115,17 @@ impl Budget {
         }
     }
 
-    /// Sets its size, in bytes.
+    /// Sets the budget's size, in bytes.
     pub fn set_total(&self, bytes: u64) {
         self.total.store(bytes, Relaxed);
     }
 
-    /// Its size, in bytes.
+    /// The budget's size, in bytes.
     pub fn total(&self) -> u64 {
         self.total.load(Relaxed)
     }
 
-    /// Takes a measurement of the process, in bytes.
+    /// Records a measurement of the process's size, in bytes.
     pub fn set_used(&self, bytes: u64) {
         self.used.store(bytes, Relaxed);
     }
@@ -134,9 +135,10 @@ impl Budget {
         self.used.load(Relaxed)
     }
 
-    /// How short of memory the host was at that measurement.
+    /// How short of memory the host was at the newest measurement.
     pub fn pressure(&self) -> Pressure {
-        match self.used() / (self.total() / 8).max(1) {
+        let eighths_used = self.used() / (self.total() / 8).max(1);
+        match eighths_used {
             ..4 => Pressure::None,
             4..6 => Pressure::Shrink,
             6 => Pressure::Wait,
@@ -164,18 +166,19 @@ impl Budget {
         self.held[holder as usize].fetch_sub(bytes, Relaxed);
     }
 
-    /// A part of a holder's share, which is empty for now.
+    /// Returns a reservation of 0 bytes in a holder's share, which can be resized later.
     pub fn part(&'static self, holder: Holder) -> Held {
         Held { budget: self, holder, bytes: 0 }
     }
 
-    /// Takes bytes for a cache; `None` if it has no room.
+    /// Reserves bytes for a cache; `None` if the holder has no room for them.
     pub fn cache(&'static self, holder: Holder, bytes: u64) -> Option<Held> {
         let mut held = self.part(holder);
         held.try_set(bytes).then_some(held)
     }
 
-    /// Whether idle caches should make room: for others that have found none since the last call, or for the host.
+    /// Whether idle caches should free their memory: because another cache has found no room since the last call, or
+    /// because the host is short of memory.
     pub fn wants_room(&self) -> bool {
         self.is_wanted.swap(false, Relaxed) || self.pressure() >= Pressure::Shrink
     }
@@ -189,13 +192,14 @@ pub struct Held {
 }
 
 impl Held {
-    /// Counts so many bytes instead, whether or not they fit.
+    /// Resizes the reservation to `bytes`, whether or not they fit into the holder's share.
     pub fn set(&mut self, bytes: u64) {
         self.budget.count(self.holder, bytes);
         self.budget.release(self.holder, std::mem::replace(&mut self.bytes, bytes));
     }
 
-    /// Counts so many bytes of a cache instead, if its holder has room for them.
+    /// Resizes a cache's reservation to `bytes` if its holder has room for them, and returns whether it had. The room
+    /// shrinks as the pressure rises. A failure is recorded, so that [`Budget::wants_room`] asks idle caches for room.
     #[must_use]
     pub fn try_set(&mut self, bytes: u64) -> bool {
         let Self { budget, holder, .. } = *self;

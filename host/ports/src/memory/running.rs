@@ -1,6 +1,6 @@
-//! The memory of the call or statement that a thread is running. Such work cannot give memory back, so it waits before it
-//! takes more. Calls grow within the share of [`Holder::Running`]. One at a time may grow beyond it: that one waits only
-//! once, for the caches to shrink, so all get their turns.
+//! The memory of the call or statement that a thread is running. Such work cannot give memory back, so it waits before
+//! it takes more. Calls grow within the share of [`Holder::Running`]. If all of them waited for that share, none would
+//! ever finish. So one call at a time may *overdraw* the share. That call waits only once, for the caches to shrink.
 
 use std::{
     cell::Cell,
@@ -15,7 +15,8 @@ use super::budget::{Budget, Growth, Holder, MIB, Pressure};
 const SMALL_BYTES: u64 = 8 * MIB;
 /// Bytes from which an entry is suspected if the process is killed, unless the budget is small.
 const SUSPECT_BYTES: u64 = 128 * MIB;
-/// How long a read waits for memory, which keeps a thread from other reads, and how long a call waits for caches to shrink.
+/// How long a read waits for memory before it fails, and how long an overdrawing call waits for caches to shrink. A
+/// read that waits keeps its thread from other reads.
 const PATIENCE: Duration = Duration::from_secs(2);
 /// Interval at which a call that waits looks for memory. Nothing tells it when the process shrinks.
 const INTERVAL: Duration = Duration::from_millis(5);
@@ -29,14 +30,17 @@ pub enum Task {
     Read,
 }
 
+/// The memory accounting of the call that a thread is running.
 #[derive(Clone, Copy)]
 struct Call {
     budget: &'static Budget,
     task: Task,
     bytes: u64,
+    /// Whether this is the one call that may overdraw the share.
     is_beyond: bool,
+    /// Whether the call has grown enough to count as large. For an entry, the watcher has then been told.
     is_large: bool,
-    /// Whether it has waited for the caches to shrink.
+    /// Whether the call has already waited its full time for the caches to shrink.
     has_paused: bool,
 }
 
@@ -44,10 +48,11 @@ thread_local! {
     static CALL: Cell<Option<Call>> = const { Cell::new(None) };
 }
 
-/// While it exists, [`grow`] on this thread counts for one call.
+/// While this guard exists, [`grow`] on this thread counts for one call. Dropping it releases the call's bytes.
 pub struct Running {
-    /// False within another one, which then has all bytes.
+    /// False if the guard is nested in another one. All bytes then count for the outer call.
     is_outermost: bool,
+    /// Keeps the guard on its thread, because the call's state is thread-local.
     of_thread: PhantomData<*const ()>,
 }
 
@@ -66,28 +71,32 @@ impl Budget {
         self.total() / 8 * 5
     }
 
-    /// Has `watcher` told of large entries, on their threads.
+    /// Registers the function that is told about large entries. It is called on the entry's thread. Only the first
+    /// registration counts.
     pub fn watch_entries(&self, watcher: fn(Growth)) {
         self.calls.watcher.get_or_init(|| watcher);
     }
 }
 
 impl Call {
+    /// Passes an event to the budget's watcher, if this call is an entry.
     fn tell(self, growth: Growth) {
         if let (Task::Entry, Some(watcher)) = (self.task, self.budget.calls.watcher.get()) {
             watcher(growth);
         }
     }
 
-    /// Takes more bytes if they fit into the share, or if no other call is beyond it.
+    /// Takes `more` bytes without waiting, and returns whether it could. That succeeds if they fit into the share, or
+    /// if this call may overdraw the share, because it does already or no other call does.
     fn try_take(&mut self, more: u64) -> bool {
         let budget = self.budget;
-        let mut beyond = budget.calls.beyond.lock().unwrap_or_else(PoisonError::into_inner);
-        let shared = budget.held(Holder::Running).saturating_sub(beyond.unwrap_or(0));
-        let fits = shared + more <= budget.share(Holder::Running) && budget.pressure() < Pressure::Wait;
-        self.is_beyond |= !fits && beyond.is_none();
+        let mut overdraft_bytes = budget.calls.beyond.lock().unwrap_or_else(PoisonError::into_inner);
+        // The bytes of the overdrawing call do not count against the share of the others.
+        let bytes_in_share = budget.held(Holder::Running).saturating_sub(overdraft_bytes.unwrap_or(0));
+        let fits = bytes_in_share + more <= budget.share(Holder::Running) && budget.pressure() < Pressure::Wait;
+        self.is_beyond |= !fits && overdraft_bytes.is_none();
         if self.is_beyond {
-            *beyond = Some(self.bytes + more);
+            *overdraft_bytes = Some(self.bytes + more);
         } else if !fits {
             return false;
         }
@@ -95,6 +104,8 @@ impl Call {
         true
     }
 
+    /// Takes `more` bytes, and waits for them if necessary. Returns false if the call would exceed the maximum for one
+    /// call, or if it is a read and has waited too long. An entry waits as long as it must.
     fn take(&mut self, more: u64) -> bool {
         if self.bytes + more <= SMALL_BYTES {
             self.budget.count(Holder::Running, more);
@@ -104,16 +115,18 @@ impl Call {
             self.tell(Growth::Refused);
             return false;
         }
-        let begun = Instant::now();
+        let started_at = Instant::now();
+        // Nothing else holds back the overdrawing call, so under the highest pressure it gives the caches time to
+        // shrink. When that time is up, an entry continues, and a read fails.
         while self.is_beyond && !self.has_paused && self.budget.pressure() == Pressure::Refuse {
-            self.has_paused = begun.elapsed() >= PATIENCE;
+            self.has_paused = started_at.elapsed() >= PATIENCE;
             if self.has_paused && self.task == Task::Read {
                 return false;
             }
             std::thread::sleep(INTERVAL);
         }
         while !self.try_take(more) {
-            if self.task == Task::Read && begun.elapsed() >= PATIENCE {
+            if self.task == Task::Read && started_at.elapsed() >= PATIENCE {
                 return false;
             }
             std::thread::sleep(INTERVAL);
@@ -122,8 +135,8 @@ impl Call {
     }
 }
 
-/// Takes more bytes for this thread's call, and waits for them if it must. Returns false if the host cannot give them: the call
-/// must then end with a fault. Outside of a call, nothing is counted.
+/// Takes more bytes for this thread's call, and waits for them if it must. Returns false if the host cannot give them:
+/// the call must then end with a fault. Outside of a call, nothing is counted.
 #[must_use]
 pub fn grow(more: u64) -> bool {
     let Some(mut call) = CALL.get() else { return true };
@@ -156,7 +169,11 @@ impl Drop for Running {
     fn drop(&mut self) {
         if self.is_outermost {
             shrink(u64::MAX);
-            CALL.take().filter(|call| call.is_large).inspect(|call| call.tell(Growth::Ended));
+            if let Some(call) = CALL.take()
+                && call.is_large
+            {
+                call.tell(Growth::Ended);
+            }
         }
     }
 }
