@@ -1,5 +1,7 @@
-//! The committed entries that a machine cannot apply yet, and another host's state that takes their place. A machine waits
-//! like this while its engine changes, and after it has lost its data. Its node keeps voting and storing the log.
+//! The committed entries that a machine cannot apply yet, and another host's state that takes their place. A machine
+//! waits like this while its engine changes, and after it has lost its data. Its node keeps voting and storing the log.
+//!
+//! The *machine's stage* is the part of the runner that passes the node's committed entries to the machine.
 
 use std::mem;
 
@@ -11,7 +13,8 @@ use crate::input::AppliedEntry;
 /// What a machine's stage has received and not passed to the machine.
 #[derive(Debug, Default)]
 pub struct Backlog {
-    /// Entries that the machine has not applied. The core bounds them: it hands out no more than its limit of unapplied bytes.
+    /// Entries that the machine has not applied. The core bounds them: it hands out no more than its limit of unapplied
+    /// bytes.
     held: Vec<Entry>,
     /// Another host's state that replaces the machine's, as soon as the core has handed out its newest entry.
     replacement: Option<Snapshot>,
@@ -30,10 +33,10 @@ pub struct Due {
 }
 
 impl Backlog {
-    /// Keeps the entries after the first `applied`, which the machine can apply later.
-    pub fn hold(&mut self, mut entries: Vec<Entry>, applied: usize) {
-        if applied < entries.len() {
-            self.held = entries.split_off(applied);
+    /// Keeps the entries that the machine has not applied, for later. It has applied the first `applied_count` ones.
+    pub fn hold(&mut self, mut entries: Vec<Entry>, applied_count: usize) {
+        if applied_count < entries.len() {
+            self.held = entries.split_off(applied_count);
         }
     }
 
@@ -47,31 +50,36 @@ impl Backlog {
         self.replacement.is_some()
     }
 
-    /// Records that the node has had the machine restored at `index`. That state has the effects of all entries that were
-    /// handed out before it. A newer state stays: its sender may be the only host that has the right engine.
+    /// Records that the machine was restored from a leader's snapshot at `index`. That snapshot has the effects of all
+    /// entries that were handed out before it. A replacement with a higher index is kept, because its sender may be the
+    /// only host that has the right engine.
     pub fn restored(&mut self, index: Index) {
         self.held = Vec::new();
         self.replacement.take_if(|state| state.meta.index <= index);
     }
 
-    /// Takes the entries that the node has handed out, and returns the work that is due. The log begins at `first_index`,
-    /// and the machine is at `applied`.
+    /// Takes the entries that the node has handed out, and returns the work that is due. The log begins at
+    /// `first_index`, and the machine is at `applied`.
     pub fn due(&mut self, mut entries: Vec<Entry>, first_index: Index, applied: Index) -> Due {
         if !self.held.is_empty() {
             self.held.append(&mut entries);
             entries = mem::take(&mut self.held);
         }
-        let Some(at) = self.replacement.as_ref().map(|state| state.meta.index) else {
+        let Some(state_index) = self.replacement.as_ref().map(|state| state.meta.index) else {
             return Due { entries, ..Due::default() };
         };
-        let rest = entries.split_off(entries.partition_point(|entry| entry.index <= at));
-        // The machine must not have this state before the core has handed out all of its entries: changes of members take
-        // effect then. The core hands out more when it sees these applied. A machine without data does not get the entries
-        // that the log no longer has.
-        let is_complete = at < first_index || entries.last().is_some_and(|entry| entry.index == at) || applied >= at;
+        let rest = entries.split_off(entries.partition_point(|entry| entry.index <= state_index));
+        // The machine must not get this state before the core has handed out all entries up to it, because a
+        // configuration change takes effect when its entry is handed out. So those entries are reported as applied,
+        // which makes the core hand out more. Entries that the log no longer has are never handed out, so nothing
+        // waits for them.
+        let is_complete = state_index < first_index
+            || entries.last().is_some_and(|entry| entry.index == state_index)
+            || applied >= state_index;
         let skip = |Entry { index, term, .. }| AppliedEntry { index, term, outcome: Ok(Bytes::new()) };
         let skipped = entries.into_iter().map(skip).collect();
-        Due { state: self.replacement.take_if(|_| is_complete), skipped, entries: rest }
+        let state = if is_complete { self.replacement.take() } else { None };
+        Due { state, skipped, entries: rest }
     }
 }
 

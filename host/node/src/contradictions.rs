@@ -1,6 +1,6 @@
 //! Messages from peers that contradict this node's log or leader. The core refuses them, so they change nothing. But
 //! they mean that one of the two logs is wrong: entries were lost, or belong to another group, or a host voted twice.
-//! Owns which refusals mean that.
+//! This module decides which of the core's refusals mean that.
 
 use telegraft_raft::{Index, MessageKind, NodeId, StepError};
 

@@ -1,5 +1,6 @@
-//! The decisions by which a group moves to another engine while its hosts are upgraded one by one, and by which a machine
-//! that waits gets another host's state. Hosts and the simulator both make them here; `docs/operating/upgrade.md` has the steps.
+//! The decisions by which a group moves to another engine while its hosts are upgraded one by one, and by which a
+//! machine that waits gets another host's state. Hosts and the simulator both make them here;
+//! `docs/operating/upgrade.md` has the steps.
 //!
 //! A list of engines has one element for each voter: `None` if the voter's host is not connected.
 
@@ -13,12 +14,15 @@ pub fn of_most<E: AsRef<str>>(engines: &[Option<E>]) -> Option<&E> {
     known().find(|engine| !engine.as_ref().is_empty() && count(engine.as_ref()) > engines.len() / 2)
 }
 
-/// Whether a machine moves to `engine` now. Voters that are not connected may have it. If all have it, no other host is left
+/// Whether a machine should move to `engine` now. That needs a majority of voters that have this engine or might have
+/// it, because they are not connected. If all voters are known to have it, the result is false: no other host is left
 /// to wait for.
 pub fn is_due<E: AsRef<str>>(engines: &[Option<E>], engine: &str) -> bool {
-    let others = engines.iter().flatten().filter(|other| other.as_ref() != engine).count();
-    let known = engines.iter().flatten().count();
-    engines.len() - others > engines.len() / 2 && (others > 0 || known < engines.len())
+    let with_other_engine = engines.iter().flatten().filter(|other| other.as_ref() != engine).count();
+    let connected = engines.iter().flatten().count();
+    let may_have_majority = engines.len() - with_other_engine > engines.len() / 2;
+    let all_have_it = with_other_engine == 0 && connected == engines.len();
+    may_have_majority && !all_have_it
 }
 
 /// A replica, as far as these decisions depend on it.
@@ -41,12 +45,13 @@ pub struct Standing<'a> {
 }
 
 impl Standing<'_> {
-    /// Whether this replica, if it leads, proposes the entry that names `most`, the engine of most voters.
-    pub fn proposes(&self, most: &str) -> bool {
-        // A host that only waits for this entry must not propose it before it has applied all others: they may need the
-        // engine so far.
-        let may = !self.is_halted || (self.waits_for == Some(WaitsFor::Entry) && self.applied >= self.last);
-        may && self.active.is_some_and(|(engine, _)| engine != most)
+    /// Whether this replica, if it leads, should propose the entry that moves the machine to `majority_engine`, the
+    /// engine of most voters.
+    pub fn proposes(&self, majority_engine: &str) -> bool {
+        // A host that only waits for this entry must not propose it before it has applied its whole log, because the
+        // earlier entries may need the previous engine.
+        let may_propose = !self.is_halted || (self.waits_for == Some(WaitsFor::Entry) && self.applied >= self.last);
+        may_propose && self.active.is_some_and(|(engine, _)| engine != majority_engine)
     }
 
     /// Whether this replica needs another host's state.
@@ -54,19 +59,23 @@ impl Standing<'_> {
         matches!(self.waits_for, Some(WaitsFor::State | WaitsFor::Named(_) | WaitsFor::Data))
     }
 
-    /// Whether this replica can continue from a state at `index`. An older one has nothing new, and its log does not reach to
-    /// a newer one yet.
+    /// Whether this replica can continue from another host's state at `index`. The state must be newer than the
+    /// machine's own, the log must continue after it without a gap, and the index must be known to be committed.
     pub fn can_use(&self, index: Index) -> bool {
         index > self.applied && index + 1 >= self.first && index <= self.commit
     }
 
-    /// The index of this replica's oldest state from which a host with `engine` can continue. `None` if it has no such state.
+    /// The index of this replica's oldest state from which a host with `engine` can continue. `None` if it has no such
+    /// state.
     pub fn oldest_state_for(&self, engine: &str) -> Option<Index> {
         match (&self.waits_for, self.active) {
             // The machine has this engine from the next entry on.
             (Some(WaitsFor::Named(named)), _) if named == engine => Some(self.applied),
             _ if self.is_halted || self.waits_for.is_some() => None,
-            (_, Some((active, since))) => since.checked_sub(1).filter(|_| active == engine),
+            // The state right before the entry that named the engine is the oldest one that needs no other engine.
+            (_, Some((active, since))) if active == engine => since.checked_sub(1),
+            (_, Some(_)) => None,
+            // Without an active module, no state depends on an engine.
             (_, None) => Some(0),
         }
     }

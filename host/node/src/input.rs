@@ -6,12 +6,14 @@ use telegraft_raft::{ConfChangeV2, Index, Message, NodeId, Term};
 
 /// Something that happened since the last turn.
 pub enum Input<R> {
-    /// The oldest `count` writes handed to [`Ports::persist`](telegraft_ports::Ports::persist) and not yet reported are durable.
+    /// The oldest `count` writes handed to [`Ports::persist`](telegraft_ports::Ports::persist) and not yet reported are
+    /// durable.
     Persisted {
         /// The number of durable writes.
         count: usize,
     },
-    /// These entries, the oldest handed to [`Ports::apply`](telegraft_ports::Ports::apply) and not yet reported, have been applied.
+    /// These entries, the oldest handed to [`Ports::apply`](telegraft_ports::Ports::apply) and not yet reported, have
+    /// been applied.
     Applied(Vec<AppliedEntry>),
     /// The machine holds the snapshot handed to [`Ports::restore`](telegraft_ports::Ports::restore), durably.
     Restored,

@@ -1,6 +1,6 @@
-//! Lease-based reads: a leader that has recently proven that it leads answers reads without asking again. Owns the rule
-//! for when that is sound, on both sides: the leader's (how long) and the voters' (which candidates they refuse
-//! meanwhile).
+//! Lease-based reads: a leader that has recently proven that it leads answers reads without asking again. This module
+//! has the rules that make this sound, for both sides: how long a leader's lease lasts, and which candidates the voters
+//! refuse meanwhile.
 //!
 //! The leader's lease begins when a read-index round that a quorum then confirms is *started* (thesis §6.4.1), and
 //! lasts for [`NodeConfig::lease`](crate::NodeConfig::lease) of the leader's own clock, including pauses of its
@@ -41,11 +41,13 @@ pub(crate) struct Reign {
 pub(crate) struct Leases {
     /// The duration of a lease; `None`: leases are disabled.
     length: Option<Duration>,
+    /// The newest lease of this node as a leader: what it is valid for, and when it began.
     held: Option<(Reign, Duration)>,
     /// The newest term in which a leadership transfer was started.
     transferred_in: Term,
     /// Ticks since a leader was heard from, or since the start: what happened before a restart is not known.
     silence_ticks: u32,
+    /// Number of ticks without a leader's message for which this node refuses its vote.
     refuse_ticks: u32,
 }
 
@@ -77,32 +79,35 @@ impl Leases {
 
     /// Records that a leadership transfer may be in progress in `term`.
     pub(crate) fn transfer_begun(&mut self, term: Term) {
-        // Class 9: the lease continues although other nodes no longer wait for its end.
+        // A transfer must end the lease, because voters elect the transferee without waiting for it to expire. In class
+        // 9, the lease continues.
         if defects::active(Defect::LeaseSurvivesTransfer) {
             return;
         }
         self.transferred_in = self.transferred_in.max(term);
     }
 
-    /// Records that a quorum confirmed that this node led at `asked_at`, when it asked.
-    pub(crate) fn confirmed(&mut self, reign: Reign, asked_at: Duration) {
-        if self.length.is_some() && self.transferred_in < reign.term {
-            // Class 36: the lease begins with the response, and is measured in ticks only: none pass while the process
-            // is paused.
-            let counted = defects::active(Defect::LeaseIgnoresPauses);
-            let asked_at = if counted { self.tick_clock() } else { asked_at };
-            self.held = Some((reign, asked_at));
+    /// Begins or renews the lease, because a quorum has confirmed that this node led at `asked_at`, when it asked.
+    pub(crate) fn confirmed(&mut self, scope: Reign, asked_at: Duration) {
+        if self.length.is_some() && self.transferred_in < scope.term {
+            // The lease must begin with the request, by a clock that runs while the process is paused. In class 36, it
+            // begins with the response, and is measured in ticks, which do not pass during a pause.
+            let started_at = if defects::active(Defect::LeaseIgnoresPauses) { self.tick_clock() } else { asked_at };
+            self.held = Some((scope, started_at));
         }
     }
 
-    /// Whether this node may answer a read at `now` without asking a quorum. `reign` describes its current leadership.
-    pub(crate) fn holds(&self, reign: Reign, now: Duration) -> bool {
-        let (Some(length), Some((of, since))) = (self.length, self.held) else { return false };
-        // Class 36: see `confirmed`.
-        let counted = defects::active(Defect::LeaseIgnoresPauses);
-        let (now, length) =
-            if counted { (self.tick_clock(), Duration::from_secs(self.refuse_ticks.into())) } else { (now, length) };
-        of == reign && self.transferred_in < reign.term && now.saturating_sub(since) < length
+    /// Whether this node may answer a read at `now` without asking a quorum. `scope` describes its current leadership.
+    pub(crate) fn holds(&self, scope: Reign, now: Duration) -> bool {
+        let (Some(length), Some((lease_scope, started_at))) = (self.length, self.held) else { return false };
+        // Class 36 measures the lease in ticks; see `confirmed`.
+        let counts_ticks = defects::active(Defect::LeaseIgnoresPauses);
+        let (now, length) = if counts_ticks {
+            (self.tick_clock(), Duration::from_secs(self.refuse_ticks.into()))
+        } else {
+            (now, length)
+        };
+        lease_scope == scope && self.transferred_in < scope.term && now.saturating_sub(started_at) < length
     }
 }
 

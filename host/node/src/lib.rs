@@ -23,8 +23,8 @@
 //! applied (and snapshots restored) in the order they were handed over, and completions arrive in that order too.
 //! Between the two, the node itself keeps the order that matters (`order.rs`).
 //!
-//! Runners also share what they do before a node starts ([`prepare_log`]), and for a machine that waits for another engine or
-//! for its data ([`Backlog`] and [`engines`]).
+//! Runners also share what they do before a node starts ([`prepare_log`]), and for a machine that waits for another
+//! engine or for its data ([`Backlog`] and [`engines`]).
 
 #![forbid(unsafe_code)]
 #![warn(missing_docs)]

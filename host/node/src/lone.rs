@@ -1,11 +1,13 @@
-//! A *lone* write finds its group quiescent, long after the last request. Owns the one round for which it wakes the group: each
-//! member gets the entry, acknowledges it, and learns of the commit from the leader's last heartbeat.
+//! A *lone* write is one that finds its group quiescent, long after the last request. It wakes the group for only one
+//! round: each member gets the entry, acknowledges it, and learns of the commit from the leader's *last heartbeat*, the
+//! one that makes the member quiescent again (see `quiescence.rs`).
 //!
-//! That heartbeat replaces the empty append that would announce the commit. It cannot be the other way round: appends may wait
-//! behind large ones of other groups, and followers that hear nothing campaign.
+//! That heartbeat replaces the empty append that would announce the commit. The append could not replace the heartbeat
+//! instead, because appends may wait behind large ones of other groups, and followers that hear nothing campaign.
 //!
-//! Anything else ends the round, and the group stays awake as usual: another request, a lost peer, or a heartbeat that is due
-//! because a member is slow. So the followers of a busy group still notice the loss of their leader by themselves.
+//! Anything else ends the round, and the group stays awake as usual: another request, a lost peer, or a heartbeat that
+//! is due because a member is slow. So the followers of a busy group still notice the loss of their leader by
+//! themselves.
 
 use std::time::Duration;
 
@@ -19,7 +21,8 @@ use crate::{input::Input, quiescence};
 struct Round {
     /// The members that have been sent the last heartbeat.
     told: Vec<NodeId>,
-    /// The core's announcements of the commit to the others. To Raft, this is a network that delays and loses messages.
+    /// The core's empty appends that announce the commit to the other members. They are dropped when the last heartbeat
+    /// replaces them, and sent if the round ends early. To Raft, this is a network that delays and loses messages.
     held: Vec<Message>,
 }
 
@@ -28,6 +31,7 @@ struct Round {
 pub(crate) struct LoneWrites {
     /// The time without requests after which a write is lone; `None`: never.
     after: Option<Duration>,
+    /// When the last input came that woke the node or kept it awake.
     woken_at: Duration,
     round: Option<Round>,
 }
@@ -41,11 +45,18 @@ impl LoneWrites {
         self.round.is_some()
     }
 
-    /// Takes an input that wakes the node, or keeps it awake. `slept` says whether the node is a quiescent leader.
-    pub(crate) fn wake<R>(&mut self, input: &Input<R>, slept: bool, now: Duration, ports: &mut impl Ports) {
+    /// Handles an input that wakes the node, or keeps it awake. A write to a quiescent leader after a long pause begins
+    /// a round. An acknowledgement belongs to the round, and any other input ends it.
+    pub(crate) fn wake<R>(
+        &mut self,
+        input: &Input<R>,
+        is_quiescent_leader: bool,
+        now: Duration,
+        ports: &mut impl Ports,
+    ) {
         let pause = now.saturating_sub(std::mem::replace(&mut self.woken_at, now));
         match input {
-            Input::Write(_) if slept && self.after.is_some_and(|after| pause >= after) => {
+            Input::Write(_) if is_quiescent_leader && self.after.is_some_and(|min_pause| pause >= min_pause) => {
                 self.round = Some(Round::default());
             }
             Input::Peer(message) if message.kind == MessageKind::AppendResponse && !message.reject => {}
@@ -53,7 +64,8 @@ impl LoneWrites {
         }
     }
 
-    /// Sends a message of the core, unless a last heartbeat is to replace it.
+    /// Sends a message of the core. During a round, an append that only announces the commit is held back, and any
+    /// message other than an append ends the round.
     pub(crate) fn send(&mut self, message: Message, ports: &mut impl Ports) {
         if message.kind != MessageKind::Append {
             self.give_up(ports);
@@ -64,8 +76,8 @@ impl LoneWrites {
         }
     }
 
-    /// Sends the last heartbeat to the members that have acknowledged the whole log, which must be committed. Returns whether
-    /// all have had it.
+    /// Sends the last heartbeat to the members that have acknowledged the whole log and have not had it yet. The log
+    /// must be committed. Returns whether all members have had the heartbeat by now.
     pub(crate) fn announce<S: Storage>(&mut self, raft: &Raft<S>, ports: &mut impl Ports) -> bool {
         let Some(Round { told, held }) = &mut self.round else { return false };
         let me = raft.id();
@@ -86,8 +98,11 @@ impl LoneWrites {
         self.round = None;
     }
 
-    /// Ends the round of a group that stays awake.
+    /// Ends the round of a group that stays awake, and sends the appends that were held back.
     fn give_up(&mut self, ports: &mut impl Ports) {
-        self.round.take().into_iter().flat_map(|round| round.held).for_each(|message| ports.send(message));
+        let Some(round) = self.round.take() else { return };
+        for message in round.held {
+            ports.send(message);
+        }
     }
 }

@@ -1,4 +1,5 @@
-//! The node itself: the stages of one turn. Owns the core, and the writes and reads that wait for their results.
+//! [`Node`], and the stages of its turn. A node holds the consensus core, and the writes and reads that wait for their
+//! results.
 
 use std::time::Duration;
 
@@ -78,15 +79,16 @@ pub struct Node<S: Storage, R> {
     lone: LoneWrites,
     order: Order,
     configurations: Configurations,
-    /// A commit index that has not been persisted with any write yet. It makes no promise, so the next necessary write
-    /// includes it. (After a restart, the machine's applied index has the same effect.)
+    /// A hard state that has not been persisted with any write yet, because only its commit index is new. That makes no
+    /// promise, so it waits for the next necessary write. (After a restart, the machine's applied index replaces it.)
     unwritten: Option<HardState>,
     /// Writes of the current turn. They are proposed together, so that each peer gets one append instead of one per
     /// write.
     proposals: Vec<Write<R>>,
     /// Reads of the current turn, which are requested together.
     readers: Vec<R>,
-    /// The index that the core acknowledges for an append of this turn which only announced a commit index.
+    /// Set if an append of this turn has only announced a commit index: the index in the core's acknowledgement of that
+    /// append. [`Self::drop_needless_responses`] drops this acknowledgement.
     announced: Option<Index>,
     contradictions: Contradictions,
 }
@@ -133,13 +135,14 @@ impl<S: Storage, R: Responder> Node<S, R> {
         self.lone.set_after(pause);
     }
 
-    /// Lets the group become quiescent without the learners whose hosts are away, until the next call. The runner must wake this
-    /// node when such a host is back, for example with a read.
+    /// Lets the group become quiescent without the learners whose hosts are away, until the next call. The runner must
+    /// wake this node when such a host is back, for example with a read.
     pub fn excuse_learners(&mut self, is_away: impl Fn(NodeId) -> bool) {
         self.quiescence.excuse(self.raft.configuration().learners.iter().copied().filter(|id| is_away(*id)));
     }
 
-    /// Lets the group become quiescent without the acknowledgements of the members whose disks have stalled, until the next call.
+    /// Lets the group become quiescent without the acknowledgements of the members whose disks have stalled, until the
+    /// next call.
     pub fn excuse_stalled(&mut self, is_stalled: impl Fn(NodeId) -> bool) {
         let members = self.raft.configuration();
         self.quiescence.stalled =
@@ -180,11 +183,14 @@ impl<S: Storage, R: Responder> Node<S, R> {
     /// configuration of that index is no longer known.
     pub fn snapshot_meta(&self, index: Index) -> Option<SnapshotMeta> {
         let conf_state = self.configuration_at(index)?.clone();
-        // Ask the core, not the log: until a restoration has reached the log, the log may have another entry at this
-        // index.
-        let stale = defects::active(Defect::SnapshotOfStaleTerm);
-        let term = if stale { self.raft.storage().term(index) } else { self.raft.term_at(index) };
-        let term = term.ok().filter(|_| (1..=self.raft.commit_index()).contains(&index))?;
+        // The term must come from the core, not from the stored log: until a restoration has reached the log, the log
+        // may have another entry at this index. The defect asks the stored log.
+        let asks_stored_log = defects::active(Defect::SnapshotOfStaleTerm);
+        let term = if asks_stored_log { self.raft.storage().term(index) } else { self.raft.term_at(index) };
+        let term = term.ok()?;
+        if index == 0 || index > self.raft.commit_index() {
+            return None;
+        }
         Some(SnapshotMeta { conf_state, index, term })
     }
 
@@ -233,13 +239,15 @@ impl<S: Storage, R: Responder> Node<S, R> {
         }
     }
 
+    /// Handles one input. Writes and reads are only collected here, so that those of one turn go to the core together.
     fn receive(&mut self, now: Duration, input: Input<R>, ports: &mut impl Ports) -> Result<(), NodeFault> {
+        // Writes are collected only while they follow each other, so that they keep their order with other inputs.
         if !matches!(input, Input::Write(_)) {
             self.propose_collected();
         }
         if self.is_woken_by(&input) {
-            let slept = self.quiescence.holds() && self.leads();
-            self.lone.wake(&input, slept, now, ports);
+            let is_quiescent_leader = self.quiescence.holds() && self.leads();
+            self.lone.wake(&input, is_quiescent_leader, now, ports);
             self.quiescence.wake();
         }
         match input {
@@ -262,6 +270,7 @@ impl<S: Storage, R: Responder> Node<S, R> {
                 self.reads.applied(self.raft.applied_index());
             }
             Input::Restored => self.order.restored(ports),
+            // A wake-up has had its only effect above.
             Input::Peer(message) if quiescence::is_wake_up(&message) => {}
             Input::Peer(message) => self.step(message),
             Input::Unreachable(peer) => {
@@ -291,8 +300,8 @@ impl<S: Storage, R: Responder> Node<S, R> {
         Ok(())
     }
 
-    /// Passes a peer's message to the core. One that the core refuses makes an impossible claim, and has changed nothing: the runner
-    /// reports it.
+    /// Passes a peer's message to the core, unless the rules of leases refuse it. A message that the core refuses has
+    /// changed nothing. If it contradicts this node's log, it is recorded for the runner to report.
     fn step(&mut self, message: Message) {
         self.quiescence.hear(&message);
         if !self.leases.admits(&message, self.raft.term()) {
@@ -302,16 +311,16 @@ impl<S: Storage, R: Responder> Node<S, R> {
             self.leases.transfer_begun(self.raft.term());
         }
         let Message { from, kind, index, .. } = message;
-        let is_last = quiescence::is_last_heartbeat(&message);
-        let is_empty = message.entries.is_empty();
-        let committed = self.raft.commit_index();
+        let is_last_heartbeat = quiescence::is_last_heartbeat(&message);
+        let has_no_entries = message.entries.is_empty();
+        let commit_before = self.raft.commit_index();
         match self.raft.step(message) {
-            Ok(()) if is_last && self.raft.leader() == from && self.is_idle() => self.quiescence.begin(),
-            Ok(()) if kind == MessageKind::Append && is_empty && self.raft.commit_index() > committed => {
+            Ok(()) if is_last_heartbeat && self.raft.leader() == from && self.is_idle() => self.quiescence.begin(),
+            Ok(()) if kind == MessageKind::Append && has_no_entries && self.raft.commit_index() > commit_before => {
                 self.announced = Some(index);
             }
             Ok(()) => {}
-            Err(why) => self.contradictions.refused(from, kind, why),
+            Err(error) => self.contradictions.refused(from, kind, error),
         }
     }
 
@@ -334,7 +343,8 @@ impl<S: Storage, R: Responder> Node<S, R> {
         }
     }
 
-    /// Wakes a quiescent leader when a voter would campaign, if this node is not a voter.
+    /// If this node is not a voter and has not heard from a leader for an election timeout, asks all voters to wake up,
+    /// because one of them may be a quiescent leader. A voter wakes such a leader by campaigning instead.
     fn wake_missed_leader(&mut self, ports: &mut impl Ports) {
         let me = self.raft.id();
         let term = self.raft.term();
@@ -344,44 +354,51 @@ impl<S: Storage, R: Responder> Node<S, R> {
         }
     }
 
-    /// Whether everything in the log is committed, and no read is waiting. A write whose entry was replaced needs no ticks.
+    /// Whether everything in the log is committed, and no read is waiting. A write whose entry was replaced needs no
+    /// ticks.
     fn is_idle(&self) -> bool {
         self.raft.commit_index() == self.raft.last_index() && self.reads.len() == 0
     }
 
     /// Makes the whole group quiescent, if a quorum responds, and each member has the whole log or may be left out.
+    /// Only a leader calls this.
     fn quiesce_the_group(&mut self, ports: &mut impl Ports) {
         let me = self.raft.id();
-        let last = self.raft.last_index();
-        if !self.is_idle() || self.raft.applied_index() < last || self.raft.configuration().is_joint() {
+        let last_index = self.raft.last_index();
+        if !self.is_idle() || self.raft.applied_index() < last_index || self.raft.configuration().is_joint() {
             return;
         }
         let status = self.raft.status();
-        let is_there = |id: NodeId| id == me || status.progress.get(&id).is_some_and(|peer| peer.recent_active);
-        let others = || status.progress.iter().filter(|(id, peer)| **id != me && peer.recent_active);
-        let mut behind = status.progress.iter().filter(|(id, peer)| **id != me && peer.match_index < last);
+        let peers = || status.progress.iter().filter(|(id, _)| **id != me);
         let is_stalled = |id: &NodeId| self.quiescence.stalled.contains(id);
-        let is_ready = behind.all(|(id, peer)| is_stalled(id) || self.quiescence.may_leave_out(*id, peer));
-        // All live nodes have responded within two election timeouts: the core restarts its count after each.
-        let may_be_gone = self.quiescence.is_due(2 * self.config.election_ticks);
-        if !may_be_gone && (self.quiescence.has_lost_peer() || others().count() + 1 < status.progress.len()) {
+
+        // A peer that is silent, or was reported unreachable, gets two more election timeouts. Any live peer responds
+        // within that time, although the core forgets after each timeout which peers have responded.
+        let active_peers = peers().filter(|(_, peer)| peer.recent_active).count();
+        let misses_a_peer = self.quiescence.has_lost_peer() || active_peers + 1 < status.progress.len();
+        let has_waited_for_peers = self.quiescence.is_due(2 * self.config.election_ticks);
+        if misses_a_peer && !has_waited_for_peers {
             return;
         }
-        if status.lead_transferee != 0 || !is_ready || !self.raft.configuration().has_quorum(is_there) {
+
+        let may_leave_out_laggards = peers()
+            .filter(|(_, peer)| peer.match_index < last_index)
+            .all(|(id, peer)| is_stalled(id) || self.quiescence.may_leave_out(*id, peer));
+        let is_active = |id: NodeId| id == me || status.progress.get(&id).is_some_and(|peer| peer.recent_active);
+        if status.lead_transferee != 0 || !may_leave_out_laggards || !self.raft.configuration().has_quorum(is_active) {
             return;
         }
-        for (id, peer) in status
-            .progress
-            .iter()
-            .filter(|(id, peer)| **id != me && (quiescence::is_told(peer, last) || is_stalled(id)))
-        {
-            ports.send(quiescence::last_heartbeat(me, *id, self.raft.term(), peer.match_index));
+
+        for (id, peer) in peers() {
+            if quiescence::is_told(peer, last_index) || is_stalled(id) {
+                ports.send(quiescence::last_heartbeat(me, *id, self.raft.term(), peer.match_index));
+            }
         }
         self.quiesce_as_leader();
     }
 
-    /// Announces the commit of a lone write. The leader stays awake until it has applied the entry: if that takes long, a
-    /// follower that waits for the answer wakes up, and needs heartbeats.
+    /// Announces the commit of a lone write. The leader stays awake until it has applied the entry: if that takes long,
+    /// a follower that waits for the answer wakes up, and needs heartbeats.
     fn complete_round(&mut self, ports: &mut impl Ports) {
         if !self.leads() {
             self.lone.finish();
@@ -399,7 +416,8 @@ impl<S: Storage, R: Responder> Node<S, R> {
         self.quiescence.begin();
     }
 
-    /// Requests all reads of this turn at once from the leader, which may be this node.
+    /// Requests one read index for all reads of this turn from the leader, which may be this node. A leader with a
+    /// valid lease uses its commit index without asking. The newest reads are refused if too many wait.
     fn ask_for_reads(&mut self, now: Duration) {
         let room = self.config.pending_reads_max.saturating_sub(self.reads.len());
         while self.readers.len() > room {
@@ -442,6 +460,7 @@ impl<S: Storage, R: Responder> Node<S, R> {
         }
     }
 
+    /// Proposes the writes that were collected in this turn. The newest ones are refused if too many wait.
     fn propose_collected(&mut self) {
         let room = self.config.pending_writes_max.saturating_sub(self.pending.len());
         while self.proposals.len() > room {
@@ -458,23 +477,23 @@ impl<S: Storage, R: Responder> Node<S, R> {
     /// lack of room, the others are not affected.
     fn propose_some(&mut self) {
         let mut bytes = 0;
-        let fit = self.proposals.iter().take_while(|write| {
+        let fitting = self.proposals.iter().take_while(|write| {
             bytes += write.data.len();
             bytes <= PROPOSAL_BYTES
         });
-        let count = fit.count().max(1);
-        let (data, responders): (Vec<_>, Vec<_>) = self.proposals.drain(..count).map(|w| (w.data, w.responder)).unzip();
+        let count = fitting.count().max(1);
+        let (data, responders): (Vec<_>, Vec<_>) =
+            self.proposals.drain(..count).map(|write| (write.data, write.responder)).unzip();
         match self.raft.propose(data) {
-            Ok(first) => {
+            Ok(first_index) => {
                 let term = self.raft.term();
-                for (index, responder) in (first..).zip(responders) {
+                for (index, responder) in (first_index..).zip(responders) {
                     self.pending.add(index, term, responder);
                 }
             }
             Err(error) => {
-                use telegraft_raft::ProposeError as E;
                 let outcome = match error {
-                    E::TooManyUncommitted => WriteOutcome::Overloaded,
+                    ProposeError::TooManyUncommitted => WriteOutcome::Overloaded,
                     _ => WriteOutcome::NotLeader { leader: self.raft.leader() },
                 };
                 responders.into_iter().for_each(|responder| responder.respond(outcome.clone()));
@@ -488,33 +507,35 @@ impl<S: Storage, R: Responder> Node<S, R> {
     fn would_strand_the_other_voter(&self, change: &ConfChangeV2) -> bool {
         let me = self.raft.id();
         let conf = self.raft.conf_state();
-        let last_word = change.changes.iter().rfind(|single| single.node == me).map(|single| single.kind);
-        let leaves = matches!(last_word, Some(ConfChangeKind::RemoveNode | ConfChangeKind::AddLearnerNode));
-        leaves && conf.voters.len() == 2 && conf.voters.contains(&me)
+        let own_change = change.changes.iter().rfind(|single| single.node == me).map(|single| single.kind);
+        let stops_voting = matches!(own_change, Some(ConfChangeKind::RemoveNode | ConfChangeKind::AddLearnerNode));
+        stops_voting && conf.voters.len() == 2 && conf.voters.contains(&me)
     }
 
-    /// An append that only announces a commit index needs no response: its entries have had theirs. Nor does the last
-    /// heartbeat. To Raft, this is a network that loses messages. If the leader needs a response after all, it repeats the append
-    /// after its next heartbeat.
+    /// Drops two kinds of responses that the leader does not need: that to its last heartbeat, and that to an append
+    /// which only announces a commit index, whose entries were acknowledged before. To Raft, this is a network that
+    /// loses messages. If the leader needs a response after all, it repeats the append after its next heartbeat.
     fn drop_needless_responses(&mut self, ready: &mut Ready) {
         ready.messages.retain(|message| !quiescence::answers_last_heartbeat(message));
-        let announced = self.announced.take();
-        let is_needless =
-            |m: &Message| m.kind == MessageKind::AppendResponse && !m.reject && Some(m.index) == announced;
-        // Only one: the entries may have arrived in this turn too.
-        if let Some(at) = ready.messages_after_append.iter().position(is_needless) {
-            ready.messages_after_append.remove(at);
+        let needless_index = self.announced.take();
+        let is_needless = |message: &Message| {
+            message.kind == MessageKind::AppendResponse && !message.reject && Some(message.index) == needless_index
+        };
+        // Only one is dropped. If the entries have arrived in this turn too, their own acknowledgement looks the same.
+        if let Some(position) = ready.messages_after_append.iter().position(is_needless) {
+            ready.messages_after_append.remove(position);
         }
     }
 
+    /// Hands the work of one [`Ready`] to the ports: messages, the write to the log, and committed entries.
     fn carry_out(&mut self, mut ready: Ready, ports: &mut impl Ports) -> Result<(), NodeFault> {
         self.drop_needless_responses(&mut ready);
         // The core lets a candidate ask for votes before its own vote is durable, since that vote counts only then. But
         // a node that crashed in between could campaign in that term again, on a shorter log, and count the responses
-        // to both requests.
-        let early = defects::active(Defect::AskedBeforeDurable);
-        let (asks, messages): (Vec<_>, Vec<_>) =
-            ready.messages.into_iter().partition(|message| message.kind == MessageKind::Vote && !early);
+        // to both requests. So vote requests wait for the write too, unless the defect is injected.
+        let holds_vote_requests = !defects::active(Defect::AskedBeforeDurable);
+        let (vote_requests, messages): (Vec<_>, Vec<_>) =
+            ready.messages.into_iter().partition(|message| message.kind == MessageKind::Vote && holds_vote_requests);
         messages.into_iter().for_each(|message| self.lone.send(message, ports));
 
         for state in &ready.read_states {
@@ -524,21 +545,18 @@ impl<S: Storage, R: Responder> Node<S, R> {
                 self.leases.confirmed(self.reign(), asked_at);
             }
         }
+        // The leader or the role has changed, so the requests that are still open may never be answered.
         if ready.soft_state.is_some() {
             self.reads.give_up();
         }
         self.reads.applied(self.raft.applied_index());
 
-        let messages = asks.into_iter().chain(ready.messages_after_append).collect();
+        let messages = vote_requests.into_iter().chain(ready.messages_after_append).collect();
         let promises = Promises { tickets: ready.append.into_iter().collect(), messages };
         self.unwritten = ready.hard_state.or(self.unwritten);
         if ready.must_sync || !ready.entries.is_empty() || ready.snapshot.is_some() {
-            // Class 3: the term is written and acknowledged first, the vote in it is written later.
-            let votes = |state: &HardState| state.vote != 0 && ready.entries.is_empty() && ready.snapshot.is_none();
-            let vote = self.unwritten.filter(|state| defects::active(Defect::TermWrittenWithoutVote) && votes(state));
-            if let Some(state) = vote {
-                self.unwritten = Some(HardState { vote: 0, ..state });
-            }
+            let has_only_hard_state = ready.entries.is_empty() && ready.snapshot.is_none();
+            let delayed_vote = if has_only_hard_state { self.split_off_vote_if_defective() } else { None };
             let snapshot = ready.snapshot.map(|snapshot| self.restore(snapshot, ports));
             let write = LogWrite {
                 hard_state: self.unwritten.take(),
@@ -548,11 +566,12 @@ impl<S: Storage, R: Responder> Node<S, R> {
                 ..LogWrite::default()
             };
             self.order.persist(write, promises, ports);
-            if vote.is_some() {
-                let write = LogWrite { hard_state: vote, must_sync: true, ..LogWrite::default() };
+            if delayed_vote.is_some() {
+                let write = LogWrite { hard_state: delayed_vote, must_sync: true, ..LogWrite::default() };
                 self.order.persist(write, Promises::default(), ports);
             }
         } else if let Some(promises) = self.order.join_last(promises) {
+            // There is nothing to write, and no earlier write is in progress.
             self.keep(promises, ports);
         }
 
@@ -560,6 +579,18 @@ impl<S: Storage, R: Responder> Node<S, R> {
             self.apply(ready.committed_entries, ports)?;
         }
         Ok(())
+    }
+
+    /// Term and vote must be written together, before the vote is sent. Class 3 writes the term alone, sends the vote,
+    /// and writes the vote later. With that defect, this removes the vote from the hard state that is written next, and
+    /// returns the complete hard state for the later write. Without it, this does nothing and returns `None`.
+    fn split_off_vote_if_defective(&mut self) -> Option<HardState> {
+        let hard_state = self.unwritten?;
+        if !defects::active(Defect::TermWrittenWithoutVote) || hard_state.vote == 0 {
+            return None;
+        }
+        self.unwritten = Some(HardState { vote: 0, ..hard_state });
+        Some(hard_state)
     }
 
     /// Passes a snapshot to the machine. Returns the metadata that the log must record.
@@ -580,8 +611,9 @@ impl<S: Storage, R: Responder> Node<S, R> {
     /// Passes committed entries to the machine. A configuration change takes effect in the core at once, and is durable
     /// in the log before the machine applies its entry.
     fn apply(&mut self, mut entries: Vec<Entry>, ports: &mut impl Ports) -> Result<(), NodeFault> {
-        while let Some(at) = entries.iter().position(|entry| entry.kind != EntryKind::Normal) {
-            let rest = entries.split_off(at);
+        while let Some(change_position) = entries.iter().position(|entry| entry.kind != EntryKind::Normal) {
+            // The entries before the change need not wait for its write.
+            let rest = entries.split_off(change_position);
             if !entries.is_empty() {
                 self.order.apply(entries, ports);
             }
@@ -598,6 +630,8 @@ impl<S: Storage, R: Responder> Node<S, R> {
         Ok(())
     }
 
+    /// Puts the configuration change in `entry` into effect in the core, and writes the result to the log. All further
+    /// work for the machine waits for that write.
     fn apply_configuration(&mut self, entry: &Entry, ports: &mut impl Ports) -> Result<(), NodeFault> {
         let index = entry.index;
         if index <= self.configurations.newest_index() {

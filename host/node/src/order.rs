@@ -14,7 +14,8 @@ use telegraft_raft::{
     defects::{self, Defect},
 };
 
-/// Messages that may only be sent once a write is durable.
+/// What waits for a write to become durable: the tickets to return to the core, and the votes, vote requests and
+/// acknowledgements to send to peers.
 #[derive(Default)]
 pub(crate) struct Promises {
     pub tickets: Vec<AppendTicket>,
@@ -26,6 +27,7 @@ enum MachineWork {
     Restore(Snapshot),
 }
 
+/// Passes writes to the log and work to the machine, and delays either where the rules above require it.
 #[derive(Default)]
 pub(crate) struct Order {
     /// The promises of all writes that are not durable yet. Those of delayed writes are last.
@@ -48,7 +50,8 @@ impl Order {
     pub(crate) fn persist(&mut self, write: LogWrite, promises: Promises, ports: &mut impl Ports) {
         self.promises.push_back(promises);
         self.writes_taken += 1;
-        // Class 23: the log does not wait for the machine to be restored.
+        // The log must wait until the machine is restored, or a crash could leave it beginning beyond the machine's
+        // state. In class 23, it does not wait.
         if self.restorations > 0 && !defects::active(Defect::InstallationAborted) {
             self.held_writes.push_back(write);
         } else {
@@ -84,12 +87,14 @@ impl Order {
     /// the writes that were accepted before the next one.
     pub(crate) fn restored(&mut self, ports: &mut impl Ports) {
         self.restorations = self.restorations.saturating_sub(1);
-        let next = self.held_writes.iter().skip(1).position(|write| write.snapshot.is_some());
-        let free = match next.map(|at| at + 1) {
-            Some(next) if !defects::active(Defect::SnapshotsOvertakeEachOther) => next,
+        // The first held write records the snapshot that is now restored. The next write with a snapshot must wait for
+        // its own restoration. The defect releases all writes.
+        let next_snapshot = self.held_writes.iter().skip(1).position(|write| write.snapshot.is_some());
+        let released_count = match next_snapshot {
+            Some(position) if !defects::active(Defect::SnapshotsOvertakeEachOther) => position + 1,
             _ => self.held_writes.len(),
         };
-        self.held_writes.drain(..free).for_each(|write| ports.persist(write));
+        self.held_writes.drain(..released_count).for_each(|write| ports.persist(write));
     }
 
     /// Records that the oldest write is durable. Returns the promises that may be sent now, or `None` if no write was
@@ -105,6 +110,7 @@ impl Order {
         Some(promises)
     }
 
+    /// Passes work to the machine now, or queues it if it must wait for a write or behind earlier work.
     fn hand_to_machine(&mut self, work: MachineWork, ports: &mut impl Ports) {
         if self.held_work.is_empty() && self.barrier <= self.writes_durable {
             hand(work, ports);
@@ -143,9 +149,9 @@ impl Configurations {
 
     /// The configuration in effect at `index`, if it is still known.
     pub(crate) fn at(&self, index: Index) -> Option<&ConfAt> {
-        // Class 13: the newest one is used, wherever the machine is.
-        let newest = defects::active(Defect::ConfigurationNotRolledBack);
-        self.known.iter().rev().find(|conf| conf.index <= index || newest)
+        // A snapshot must have the configuration of its own index. Class 13 uses the newest one for any index.
+        let uses_newest = defects::active(Defect::ConfigurationNotRolledBack);
+        self.known.iter().rev().find(|conf| conf.index <= index || uses_newest)
     }
 
     /// Removes the configurations that were replaced at or before `index`, which has been applied.

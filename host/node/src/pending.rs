@@ -1,5 +1,5 @@
-//! The writes that wait for their results: which client waits for which log entry. Owns the rule that decides, for a
-//! proposed entry, between "applied", "certainly not applied" and "unknown".
+//! The writes that wait for their results: which client waits for which log entry. This module decides whether a
+//! proposed entry was applied, was certainly not applied, or has an unknown outcome.
 
 use std::collections::BTreeMap;
 
@@ -68,8 +68,9 @@ pub trait Responder {
 ///
 /// Two writes may wait at one index, if they were proposed in different terms in which this node led. Which of them
 /// takes the index is not known until the index is applied: the log of a newer leader may overwrite the newer entry and
-/// bring the older one back (Raft, figure 8). So no client is told "replaced" before an entry is applied there, or one
-/// of a later term before it: the terms in a log never decrease. On an idle machine, that may be the last entry for long.
+/// bring the older one back (Raft, figure 8). So a client is told "replaced" only when another entry is applied at its
+/// index, or when an entry of a later term is applied before its index. The latter suffices because the terms in a log
+/// never decrease, and it is needed because an idle machine may not reach the write's index for a long time.
 pub(crate) struct Pending<R> {
     waiting: BTreeMap<(Index, Term), R>,
     /// The term of the newest applied entry.
@@ -110,13 +111,17 @@ impl<R: Responder> Pending<R> {
                 break;
             }
             let responder = first.remove();
-            responder.respond(match outcome.take_if(|_| (waiting_index, waiting_term) == (index, term)) {
+            let is_this_entry = waiting_index == index && waiting_term == term;
+            let own_outcome = if is_this_entry { outcome.take() } else { None };
+            responder.respond(match own_outcome {
                 Some(outcome) => WriteOutcome::Applied { index, outcome },
                 None if waiting_index == index => WriteOutcome::Replaced,
                 None => WriteOutcome::Unknown,
             });
         }
-        if std::mem::replace(&mut self.applied_term, term) < term {
+        // The first entry of a new term rules out all later entries of earlier terms.
+        let previous_term = std::mem::replace(&mut self.applied_term, term);
+        if previous_term < term {
             let outdated = self.waiting.extract_if(.., |(_, waiting_term), _| *waiting_term < term);
             outdated.for_each(|(_, responder)| responder.respond(WriteOutcome::Replaced));
         }

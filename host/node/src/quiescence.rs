@@ -1,5 +1,5 @@
-//! Quiescence: the nodes of an idle group ignore ticks, so that the group costs nothing. Owns when a node becomes
-//! quiescent, and what wakes it.
+//! Quiescence: the nodes of an idle group ignore ticks, so that the group costs nothing. This module decides when a
+//! node becomes quiescent, and what wakes it.
 //!
 //! The leader of an idle group announces quiescence in its last heartbeat ([`QUIESCE`]). From then on it ignores ticks,
 //! and so does each follower that has the same log and waits for nothing. Every input that may need ticks wakes a node:
@@ -9,9 +9,9 @@
 //! ignores them refuses its vote for longer (see `lease.rs`). A node that is awake while the others are quiescent,
 //! because it missed the heartbeat or was restarted, soon campaigns, which wakes the leader. A quiescent node cannot
 //! notice that its leader is gone: the runner must report it ([`Input::Unreachable`](crate::Input::Unreachable)).
-//! A node that does not vote, or has not learned of its promotion, never campaigns. It asks the voters to wake up instead
-//! ([`WAKE`]). A new learner knows no voters yet, so the leader stays awake while a learner lacks entries, unless the runner has
-//! promised to wake it ([`Node::excuse_learners`](crate::Node::excuse_learners)).
+//! A node that does not vote, or has not learned of its promotion, never campaigns. It asks the voters to wake up
+//! instead ([`WAKE`]). A new learner knows no voters yet, so the leader stays awake while a learner lacks entries,
+//! unless the runner has promised to wake it ([`Node::excuse_learners`](crate::Node::excuse_learners)).
 
 use telegraft_raft::{
     Index, Message, MessageKind, NodeId, PeerProgress, Term,
@@ -21,8 +21,8 @@ use telegraft_raft::{
 /// The `context` of a leader's last heartbeat. It needs no response, but may get one.
 const QUIESCE: &[u8] = b"quiesce";
 
-/// The `context` of a response to no heartbeat, which wakes a leader and is not passed to its core. Nodes that do not know it
-/// take it for a late response.
+/// The `context` of a wake-up: a heartbeat response that answers no heartbeat. It wakes a leader, and is not passed to
+/// the leader's core. Older versions, which do not know it, take it for a late response.
 const WAKE: &[u8] = b"wake";
 
 /// Whether a node is quiescent, or for how long it has been idle.
@@ -33,7 +33,8 @@ pub(crate) struct Quiescence {
     /// Number of ticks since the last message of a leader, or since the node has last asked for one.
     unled_ticks: u32,
     quiescent: bool,
-    /// Whether a peer was reported unreachable since the node was last quiescent. The core may still count it as active.
+    /// Whether a peer was reported unreachable since the node was last quiescent. The core may still count it as
+    /// active.
     has_lost_peer: bool,
     /// The learners for which the runner will wake this leader.
     excused: Vec<NodeId>,
@@ -70,7 +71,8 @@ impl Quiescence {
     }
 
     pub(crate) fn begin(&mut self) {
-        (self.quiescent, self.has_lost_peer) = (true, false);
+        self.quiescent = true;
+        self.has_lost_peer = false;
     }
 
     pub(crate) fn lose_peer(&mut self) {
@@ -92,13 +94,15 @@ impl Quiescence {
         self.unled_ticks = self.unled_ticks.saturating_add(1);
     }
 
+    /// Restarts the count of ticks without a leader, if the message is a leader's.
     pub(crate) fn hear(&mut self, message: &Message) {
         if matches!(message.kind, MessageKind::Heartbeat | MessageKind::Append | MessageKind::Snapshot) {
             self.unled_ticks = 0;
         }
     }
 
-    /// Whether no leader was heard for so many ticks, although one may be quiescent. If so, the count begins again.
+    /// Whether no leader was heard for `ticks` ticks, in a group whose leader may be quiescent. If so, the count begins
+    /// again, so that the result is true only once per period. With the defect of class 106, it is never true.
     pub(crate) fn misses_leader(&mut self, ticks: u32) -> bool {
         let misses = self.after_ticks.is_some() && self.unled_ticks >= ticks;
         if misses {
@@ -112,10 +116,12 @@ impl Quiescence {
         !self.quiescent && self.after_ticks.is_some_and(|after| self.idle_ticks >= after.saturating_add(more_ticks))
     }
 
-    /// Whether a group may become quiescent although `member` lacks entries: it is silent, and the group is woken when it is back.
-    /// A voter does that itself.
+    /// Whether a group may become quiescent although `member` lacks entries. The member must have been silent in this
+    /// check-quorum interval and in the one before. And something must wake the group when the member is back: a voter
+    /// does that itself by campaigning, and for a learner the runner must have promised it.
     pub(crate) fn may_leave_out(&self, id: NodeId, member: &PeerProgress) -> bool {
-        // Class 106: a member counts as silent as soon as a check-quorum interval begins, and wakes the group only if it campaigns.
+        // Right after an interval has begun, even a live member has not responded in it. Class 106 ignores the interval
+        // before, and so takes such a member for silent.
         let active_before = member.active_before && !defects::active(Defect::QuiescentWithoutMember);
         !member.recent_active && !active_before && (!member.is_learner || self.excused.contains(&id))
     }
@@ -136,7 +142,8 @@ pub(crate) fn is_wake_up(message: &Message) -> bool {
     message.kind == MessageKind::HeartbeatResponse && message.context == WAKE
 }
 
-/// The heartbeat after which its receiver may become quiescent. That must have acknowledged the entry at `commit`.
+/// The heartbeat after which its receiver may become quiescent. The receiver must have acknowledged the entry at
+/// `commit`.
 pub(crate) fn last_heartbeat(from: NodeId, to: NodeId, term: Term, commit: Index) -> Message {
     Message { term, commit, context: QUIESCE.into(), ..Message::new(MessageKind::Heartbeat, from, to) }
 }

@@ -1,5 +1,5 @@
 //! Reads that cannot be answered yet: the leader has not confirmed them, or the machine has not applied their index.
-//! Owns the tokens that distinguish requests to the leader (thesis §6.4).
+//! This module also makes the tokens that distinguish the requests to the leader (thesis §6.4).
 
 use std::{
     collections::{BTreeMap, VecDeque},
@@ -23,12 +23,16 @@ struct Asked<R> {
     readers: Vec<R>,
 }
 
+/// The reads that wait on this node.
 pub(crate) struct Reads<R> {
     /// Distinguishes this run of the node from earlier ones, whose responses may still arrive.
     incarnation: u64,
     last_number: u64,
+    /// The requests that the leader has not confirmed yet, oldest first.
     asked: VecDeque<Asked<R>>,
+    /// The confirmed reads, by the index that the machine must apply before they are answered.
     confirmed: BTreeMap<Index, Vec<R>>,
+    /// Number of reads in both collections.
     waiting: usize,
 }
 
@@ -50,7 +54,8 @@ impl<R: Responder> Reads<R> {
     /// Records a request for all `readers`. Returns its token.
     pub(crate) fn ask(&mut self, now: Duration, readers: Vec<R>) -> Bytes {
         self.waiting += readers.len();
-        // Class 7: a later read joins a pending request, whose response may be older than the read.
+        // A read needs a request that is sent after it arrived, or its index may miss a write that was acknowledged
+        // before. In class 7, a read joins a pending request.
         if defects::active(Defect::ReadRoundsReused)
             && let Some(last) = self.asked.back_mut()
         {
@@ -58,7 +63,7 @@ impl<R: Responder> Reads<R> {
             let number = last.number;
             return self.token(number);
         }
-        // Class 7: when no request is pending, tokens start over.
+        // Tokens must never be reused, or a late response could confirm a newer request. In class 7, they start over.
         if defects::active(Defect::ReadRoundsReused) && self.asked.is_empty() {
             self.last_number = 0;
         }
@@ -71,31 +76,32 @@ impl<R: Responder> Reads<R> {
         [self.incarnation.to_be_bytes(), number.to_be_bytes()].concat().into()
     }
 
-    /// Counts a tick. Once the oldest request is `again_after_ticks` old, it or its response may have been lost. Then this
-    /// returns the token of the newest request, to be sent again: its response confirms all of them.
+    /// Counts a tick. Once the oldest request is `again_after_ticks` old, it or its response may have been lost. Then
+    /// this returns the token of the newest request, to be sent again: its response confirms all of them.
     ///
     /// The token stays the same, because on a slow link the first response may still be on its way.
     pub(crate) fn tick(&mut self, again_after_ticks: u32) -> Option<Bytes> {
-        for asked in &mut self.asked {
-            asked.age_ticks += 1;
+        for request in &mut self.asked {
+            request.age_ticks += 1;
         }
         if self.asked.front()?.age_ticks < again_after_ticks {
             return None;
         }
-        for asked in &mut self.asked {
-            asked.age_ticks = 0;
+        for request in &mut self.asked {
+            request.age_ticks = 0;
         }
         Some(self.token(self.last_number))
     }
 
-    /// Records that the leader confirmed a request. Returns when the request was first made.
+    /// Records that the leader confirmed a request. Returns when the request was first made; `None` if no open request
+    /// has this token.
     ///
     /// That confirms the older requests too: their reads began before this request, so its index covers all writes that
     /// they must see.
     pub(crate) fn confirmed(&mut self, state: &ReadState) -> Option<Duration> {
-        let position = self.asked.iter().position(|asked| self.token(asked.number) == state.context)?;
+        let position = self.asked.iter().position(|request| self.token(request.number) == state.context)?;
         let asked_at = self.asked[position].asked_at;
-        let readers = self.asked.drain(..=position).flat_map(|asked| asked.readers);
+        let readers = self.asked.drain(..=position).flat_map(|request| request.readers);
         self.confirmed.entry(state.index).or_default().extend(readers);
         Some(asked_at)
     }
@@ -120,9 +126,9 @@ impl<R: Responder> Reads<R> {
 
     /// Answers all requested reads with "no leader", because the previous leader may have dropped the requests.
     pub(crate) fn give_up(&mut self) {
-        for asked in self.asked.drain(..) {
-            self.waiting -= asked.readers.len();
-            asked.readers.into_iter().for_each(|reader| reader.respond_read(ReadOutcome::NoLeader));
+        for request in self.asked.drain(..) {
+            self.waiting -= request.readers.len();
+            request.readers.into_iter().for_each(|reader| reader.respond_read(ReadOutcome::NoLeader));
         }
     }
 }

@@ -1,5 +1,6 @@
-//! What a log needs before its node starts: its first members, what a crash kept it from learning about its machine, and the
-//! promises of an earlier replica on the same host. Hosts and the simulator both start their nodes with [`prepare_log`].
+//! Prepares a log before its node starts. A log may need its first members, a record of what its machine did right
+//! before a crash, and the promises of an earlier replica on the same host. Hosts and the simulator both start their
+//! nodes with [`prepare_log`].
 
 use telegraft_ports::{ConfAt, LogWrite};
 use telegraft_raft::{
@@ -68,15 +69,20 @@ pub enum UnusableLog {
 /// # Errors
 ///
 /// Fails if the log cannot be read, or if log and machine do not belong together.
-pub fn prepare_log(log: &impl Storage, beginning: Beginning<'_>) -> Result<Vec<LogWrite>, UnusableLog> {
-    let Beginning { first_voters, applied, restored_from, promised } = beginning;
+pub fn prepare_log(log: &impl Storage, context: Beginning<'_>) -> Result<Vec<LogWrite>, UnusableLog> {
+    let Beginning { first_voters, applied, restored_from, promised } = context;
     let (mut stored, mut members) = log.initial_state()?;
     let mut writes = Vec::new();
-    // Class 27: the log is left as it is.
-    let restored_from = restored_from.filter(|_| !defects::active(Defect::LogBehindSnapshot));
-    if let Some(meta) = restored_from.filter(|meta| meta.index == applied && lacks(log, meta)) {
-        // The node would have written this if the host had not stopped directly after the machine was restored. The term in
-        // which the snapshot arrived may be lost too. This host promised nothing in that term, and did not vote.
+    // The machine is restored before the log records the snapshot, so a crash in between leaves the log behind, and
+    // it must be repaired here. Class 27 omits the repair.
+    if !defects::active(Defect::LogBehindSnapshot)
+        && let Some(meta) = restored_from
+        && meta.index == applied
+        && lacks(log, &meta)
+    {
+        // The node would have written this if the host had not stopped directly after the machine was restored. The
+        // term in which the snapshot arrived may be lost too. This host promised nothing in that term, and did not
+        // vote.
         stored = HardState { commit: stored.commit.max(meta.index), ..at_least(stored, meta.term) };
         members = meta.conf_state.clone();
         writes.push(LogWrite { hard_state: Some(stored), snapshot: Some(meta), ..synced() });
@@ -91,10 +97,13 @@ pub fn prepare_log(log: &impl Storage, beginning: Beginning<'_>) -> Result<Vec<L
     // index may be higher.
     let mut needed = HardState { commit: stored.commit.max(applied), ..stored };
     if let Some(promised) = promised {
-        // So it casts no vote twice, and the current leader, which may count on entries that are gone, is replaced.
+        // The replica starts in a later term than the earlier one knew. So it cannot vote twice in one term, and it
+        // deposes the current leader, which may count on entries that the earlier replica had acknowledged.
         needed = at_least(needed, promised.term + 1);
     }
-    writes.extend((needed != stored).then(|| LogWrite { hard_state: Some(needed), ..synced() }));
+    if needed != stored {
+        writes.push(LogWrite { hard_state: Some(needed), ..synced() });
+    }
     Ok(writes)
 }
 
@@ -102,7 +111,7 @@ fn synced() -> LogWrite {
     LogWrite { must_sync: true, ..LogWrite::default() }
 }
 
-/// The same state in `term`, if that is a later one.
+/// The hard state with its term raised to `term`, and without a vote in that term. Unchanged if `term` is not later.
 fn at_least(state: HardState, term: Term) -> HardState {
     if term > state.term { HardState { term, vote: 0, ..state } } else { state }
 }

@@ -7,7 +7,7 @@ fn asleep(pause: Duration) -> (World, NodeId, NodeId) {
     let mut world = World::new(100);
     let leader = world.elect(&[1, 2, 3]);
     world.tick(20);
-    world.nodes.values_mut().for_each(|(node, ..)| node.take_writes_as_lone_after(pause));
+    world.nodes.values_mut().for_each(|Member { node, .. }| node.take_writes_as_lone_after(pause));
     world.arrived.clear();
     (world, leader, leader % 3 + 1)
 }
@@ -15,7 +15,7 @@ fn asleep(pause: Duration) -> (World, NodeId, NodeId) {
 /// Checks that all nodes are quiescent, have applied the entry at `index`, and still follow this leader.
 fn assert_rests(world: &World, leader: NodeId, index: Index) {
     assert_eq!(world.quiescent(), [1, 2, 3]);
-    for (node, ..) in world.nodes.values() {
+    for Member { node, .. } in world.nodes.values() {
         assert_eq!((node.raft().leader(), node.raft().applied_index()), (leader, index));
     }
 }
@@ -38,8 +38,8 @@ fn a_write_soon_after_a_lone_one_keeps_the_group_awake() {
     let pause = Duration::from_secs(1);
     let (mut world, leader, _) = asleep(pause);
     let write = Write { data: Bytes::from_static(b"1"), responder: Client(1, world.answers.clone()) };
-    let (node, asked, _) = world.nodes.get_mut(&leader).unwrap();
-    node.turn(NOW + pause, [Input::Write(write)], asked).unwrap();
+    let Member { node, work, .. } = world.nodes.get_mut(&leader).unwrap();
+    node.turn(NOW + pause, [Input::Write(write)], work).unwrap();
     world.settle();
     assert_rests(&world, leader, 2);
     world.write(leader, 2);
@@ -58,7 +58,7 @@ fn a_slow_follower_learns_of_the_commit_and_no_election_begins() {
         world.tick(ticks);
         world.disks_work.insert(slow, true);
         world.settle();
-        assert_eq!(world.nodes[&slow].0.raft().applied_index(), 2);
+        assert_eq!(world.nodes[&slow].node.raft().applied_index(), 2);
         world.tick(20);
         assert_rests(&world, leader, 2);
         assert_eq!(world.count(MessageKind::PreVote), 0);
@@ -118,7 +118,7 @@ fn a_leader_that_is_lost_at_any_moment_of_the_round_is_replaced_and_steps_down()
         }
         world.elect(&others);
         world.tick(60);
-        assert_ne!(world.nodes[&leader].0.raft().role(), Role::Leader);
+        assert_ne!(world.nodes[&leader].node.raft().role(), Role::Leader);
     }
 }
 

@@ -21,48 +21,54 @@ use telegraft_raft::{
     MessageKind, NodeId, Raft, Role, Snapshot, SnapshotMeta, StepError, Storage, StorageError, Term,
 };
 
-/// The durable data of one node: hard state, entries, and the index of the configuration.
+/// The durable data of one node. Clones share it.
 #[derive(Clone, Default)]
-struct Disk(Rc<RefCell<Durable>>);
+struct Disk(Rc<RefCell<DiskContents>>);
 
-type Durable = (HardState, Vec<Entry>, Option<Index>);
+#[derive(Default)]
+struct DiskContents {
+    hard_state: HardState,
+    entries: Vec<Entry>,
+    /// The index of the stored configuration.
+    conf_index: Option<Index>,
+}
 
 impl Disk {
     fn write(&self, write: LogWrite) {
         let mut disk = self.0.borrow_mut();
         if let Some(first) = write.entries.first() {
-            disk.1.truncate(first.index as usize - 1);
-            assert_eq!(disk.1.len() as u64 + 1, first.index, "a write must not leave a gap");
-            disk.1.extend(write.entries);
+            disk.entries.truncate(first.index as usize - 1);
+            assert_eq!(disk.entries.len() as u64 + 1, first.index, "a write must not leave a gap");
+            disk.entries.extend(write.entries);
         }
         if let Some(hard_state) = write.hard_state {
-            disk.0 = hard_state;
+            disk.hard_state = hard_state;
         }
         if let Some(conf) = write.conf_state {
-            disk.2 = Some(conf.index);
+            disk.conf_index = Some(conf.index);
         }
     }
 }
 
 impl Storage for Disk {
     fn initial_state(&self) -> Result<(HardState, ConfState), StorageError> {
-        Ok((self.0.borrow().0, ConfState { voters: vec![1, 2, 3], ..ConfState::default() }))
+        Ok((self.0.borrow().hard_state, ConfState { voters: vec![1, 2, 3], ..ConfState::default() }))
     }
     fn entries(&self, low: Index, high: Index, _: u64) -> Result<Vec<Entry>, StorageError> {
         let disk = self.0.borrow();
-        disk.1.get(low as usize - 1..high as usize - 1).map(<[_]>::to_vec).ok_or(StorageError::Unavailable)
+        disk.entries.get(low as usize - 1..high as usize - 1).map(<[_]>::to_vec).ok_or(StorageError::Unavailable)
     }
     fn term(&self, index: Index) -> Result<Term, StorageError> {
         match index {
             0 => Ok(0),
-            _ => self.0.borrow().1.get(index as usize - 1).map(|e| e.term).ok_or(StorageError::Unavailable),
+            _ => self.0.borrow().entries.get(index as usize - 1).map(|e| e.term).ok_or(StorageError::Unavailable),
         }
     }
     fn first_index(&self) -> Index {
         1
     }
     fn last_index(&self) -> Index {
-        self.0.borrow().1.len() as u64
+        self.0.borrow().entries.len() as u64
     }
     fn snapshot(&self) -> Result<Snapshot, StorageError> {
         Err(StorageError::SnapshotTemporarilyUnavailable)
@@ -116,8 +122,15 @@ impl Ports for Asked {
 /// The time that is passed to turns. Only leases and lone writes depend on it.
 const NOW: Duration = Duration::ZERO;
 
+/// A member of the group, with the work that it has requested and its disk.
+struct Member {
+    node: Node<Disk, Client>,
+    work: Asked,
+    disk: Disk,
+}
+
 struct World {
-    nodes: BTreeMap<NodeId, (Node<Disk, Client>, Asked, Disk)>,
+    nodes: BTreeMap<NodeId, Member>,
     /// Whether the log of each node completes its writes.
     disks_work: BTreeMap<NodeId, bool>,
     cut_off: Option<NodeId>,
@@ -148,7 +161,7 @@ impl World {
                 quiesce_after_ticks: Some(5),
                 incarnation: id,
             };
-            (id, (Node::new(raft, 0, config), Asked::default(), disk))
+            (id, Member { node: Node::new(raft, 0, config), work: Asked::default(), disk })
         };
         Self {
             nodes: (1..=3).map(node).collect(),
@@ -161,8 +174,8 @@ impl World {
     }
 
     fn give(&mut self, id: NodeId, input: Input<Client>) {
-        let (node, asked, _) = self.nodes.get_mut(&id).unwrap();
-        node.turn(NOW, [input], asked).unwrap();
+        let Member { node, work, .. } = self.nodes.get_mut(&id).unwrap();
+        node.turn(NOW, [input], work).unwrap();
     }
 
     fn write(&mut self, id: NodeId, number: u32) {
@@ -179,23 +192,23 @@ impl World {
     fn settle_once(&mut self) -> bool {
         let mut worked = false;
         for id in [1, 2, 3] {
-            let (node, asked, disk) = self.nodes.get_mut(&id).unwrap();
+            let Member { node, work, disk } = self.nodes.get_mut(&id).unwrap();
             if self.disks_work[&id]
-                && let Some(write) = asked.writes.pop_front()
+                && let Some(write) = work.writes.pop_front()
             {
                 disk.write(write);
-                node.turn(NOW, [Input::Persisted { count: 1 }], asked).unwrap();
+                node.turn(NOW, [Input::Persisted { count: 1 }], work).unwrap();
                 worked = true;
             }
-            if let Some(entries) = asked.applies.pop_front() {
+            if let Some(entries) = work.applies.pop_front() {
                 let applied = entries
                     .iter()
                     .map(|e| AppliedEntry { index: e.index, term: e.term, outcome: Ok(e.data.clone()) })
                     .collect();
-                node.turn(NOW, [Input::Applied(applied)], asked).unwrap();
+                node.turn(NOW, [Input::Applied(applied)], work).unwrap();
                 worked = true;
             }
-            for message in std::mem::take(&mut asked.messages) {
+            for message in std::mem::take(&mut work.messages) {
                 worked = true;
                 let lost = [message.from, message.to].iter().any(|id| self.cut_off == Some(*id))
                     || (message.kind == MessageKind::Append && self.gets_no_appends == Some(message.to));
@@ -217,7 +230,7 @@ impl World {
     }
 
     fn quiescent(&self) -> Vec<NodeId> {
-        self.nodes.iter().filter(|(_, (node, ..))| node.is_quiescent()).map(|(id, _)| *id).collect()
+        self.nodes.iter().filter(|(_, Member { node, .. })| node.is_quiescent()).map(|(id, _)| *id).collect()
     }
 
     /// Lets time pass, for all nodes alike, until one of `candidates` leads.
@@ -227,7 +240,7 @@ impl World {
                 self.give(id, Input::Tick);
             }
             self.settle();
-            let leads = |id: &&NodeId| self.nodes[*id].0.raft().role() == Role::Leader;
+            let leads = |id: &&NodeId| self.nodes[*id].node.raft().role() == Role::Leader;
             if let Some(leader) = candidates.iter().find(leads) {
                 return *leader;
             }
@@ -283,7 +296,7 @@ fn two_followers_are_a_majority_while_the_leaders_own_disk_hangs() {
     world.settle();
     // The followers have committed the entry, but this node applies it only after it is durable here.
     assert_eq!(world.answers(), []);
-    assert!(world.nodes.values().any(|(node, ..)| node.raft().commit_index() == 2));
+    assert!(world.nodes.values().any(|Member { node, .. }| node.raft().commit_index() == 2));
     world.disks_work.insert(leader, true);
     world.settle();
     assert_eq!(world.answers().len(), 1);
@@ -299,7 +312,7 @@ fn a_disk_that_hangs_everywhere_holds_every_answer_back() {
     world.write(leader, 7);
     world.settle();
     assert_eq!(world.answers(), []);
-    assert!(world.nodes.values().all(|(node, ..)| node.raft().commit_index() == 1));
+    assert!(world.nodes.values().all(|Member { node, .. }| node.raft().commit_index() == 1));
 }
 
 #[test]
@@ -317,15 +330,15 @@ fn a_message_that_contradicts_the_log_is_reported() {
     let leader = world.elect(&[1, 2, 3]);
     world.write(leader, 7);
     world.settle();
-    for (node, ..) in world.nodes.values_mut() {
+    for Member { node, .. } in world.nodes.values_mut() {
         assert_eq!(node.take_contradictions(), [], "nothing is wrong");
     }
     let follower = leader % 3 + 1;
-    let term = world.nodes[&follower].0.raft().term();
+    let term = world.nodes[&follower].node.raft().term();
     let claim = Message { term, commit: 99, ..Message::new(MessageKind::Heartbeat, leader, follower) };
     world.give(follower, Input::Peer(Message { to: 9, ..claim.clone() }));
     world.give(follower, Input::Peer(claim));
-    let (node, ..) = world.nodes.get_mut(&follower).unwrap();
+    let Member { node, .. } = world.nodes.get_mut(&follower).unwrap();
     let reported = Contradiction { from: leader, why: StepError::BeyondLog(99), by_leader: true };
     assert_eq!(node.take_contradictions(), [reported], "a misdirected message claims nothing");
     assert_eq!((node.take_contradictions(), node.raft().commit_index()), (vec![], 2));
@@ -372,10 +385,10 @@ fn writes_of_one_turn_are_sent_in_one_append() {
     let writes: Vec<_> = (1..=10)
         .map(|n| Input::Write(Write { data: Bytes::from(n.to_string()), responder: Client(n, world.answers.clone()) }))
         .collect();
-    let (node, asked, _) = world.nodes.get_mut(&leader).unwrap();
-    node.turn(NOW, writes, asked).unwrap();
-    assert_eq!(asked.writes.len(), 1, "one write to the log");
-    assert_eq!(asked.messages.iter().filter(|m| !m.entries.is_empty()).count(), 2, "one append to each follower");
+    let Member { node, work, .. } = world.nodes.get_mut(&leader).unwrap();
+    node.turn(NOW, writes, work).unwrap();
+    assert_eq!(work.writes.len(), 1, "one write to the log");
+    assert_eq!(work.messages.iter().filter(|m| !m.entries.is_empty()).count(), 2, "one append to each follower");
     world.settle();
     assert_eq!(world.answers().len(), 10);
 }
@@ -392,7 +405,7 @@ fn a_read_on_any_node_sees_what_was_committed_before_it() {
         let reads = world.answers.reads.borrow().clone();
         let (_, outcome) = reads.into_iter().find(|(number, _)| *number == id as u32).expect("the read is answered");
         assert_eq!(outcome, ReadOutcome::At { index: 2 }, "on node {id}");
-        assert_eq!(world.nodes[&id].0.raft().applied_index(), 2);
+        assert_eq!(world.nodes[&id].node.raft().applied_index(), 2);
     }
 }
 
@@ -419,7 +432,7 @@ fn a_read_whose_request_was_lost_is_requested_again() {
     let leader = world.elect(&[1, 2, 3]);
     let follower = [1, 2, 3].into_iter().find(|id| *id != leader).unwrap();
     world.read(follower, 1);
-    world.nodes.get_mut(&follower).unwrap().1.messages.clear();
+    world.nodes.get_mut(&follower).unwrap().work.messages.clear();
     world.settle();
     assert_eq!(*world.answers.reads.borrow(), []);
     for _ in 0..6 {
@@ -461,9 +474,9 @@ fn a_membership_change_is_answered_once_it_is_in_effect() {
     world.give(leader, Input::ChangeMembers { change, responder });
     world.settle();
     assert!(matches!(world.answers()[..], [(1, WriteOutcome::Applied { index: 2, .. })]), "{:?}", world.answers());
-    assert_eq!(world.nodes[&leader].0.raft().conf_state().learners, [4]);
-    assert_eq!(world.nodes[&leader].2.0.borrow().2, Some(2), "the log has the configuration of entry 2");
-    let meta = world.nodes[&leader].0.snapshot_meta(2).expect("the configuration of index 2 is known");
+    assert_eq!(world.nodes[&leader].node.raft().conf_state().learners, [4]);
+    assert_eq!(world.nodes[&leader].disk.0.borrow().conf_index, Some(2), "the log has the configuration of entry 2");
+    let meta = world.nodes[&leader].node.snapshot_meta(2).expect("the configuration of index 2 is known");
     assert_eq!((meta.index, meta.conf_state.learners), (2, vec![4]));
 }
 
@@ -494,7 +507,11 @@ fn a_change_that_the_log_already_has_is_not_applied_again() {
         ..ConfChangeV2::default()
     };
     let entry = Entry { term: 1, index: 1, kind: EntryKind::ConfChangeV2, data: change.encode() };
-    *disk.0.borrow_mut() = (HardState { term: 1, vote: 0, commit: 1 }, vec![entry], Some(1));
+    *disk.0.borrow_mut() = DiskContents {
+        hard_state: HardState { term: 1, vote: 0, commit: 1 },
+        entries: vec![entry],
+        conf_index: Some(1),
+    };
     let raft = Raft::new(Config::new(1, 1), disk).unwrap();
     let config = NodeConfig {
         pending_writes_max: 1,
@@ -506,10 +523,10 @@ fn a_change_that_the_log_already_has_is_not_applied_again() {
         incarnation: 1,
     };
     let mut node: Node<_, Client> = Node::new(raft, 1, config);
-    let mut asked = Asked::default();
-    node.turn(NOW, [], &mut asked).unwrap();
-    assert_eq!(asked.applies.len(), 1, "the machine still gets the entry");
-    assert_eq!(asked.writes.len(), 0);
+    let mut work = Asked::default();
+    node.turn(NOW, [], &mut work).unwrap();
+    assert_eq!(work.applies.len(), 1, "the machine still gets the entry");
+    assert_eq!(work.writes.len(), 0);
     assert_eq!(
         node.raft().conf_state().learners,
         [0; 0],
@@ -531,16 +548,16 @@ fn a_snapshot_is_in_the_machine_before_it_is_in_the_log() {
     let append =
         Message { term: 3, log_term: 3, index: 10, entries: vec![entry], ..Message::new(MessageKind::Append, 2, 1) };
     world.give(1, Input::Peer(append));
-    let (node, asked, _) = world.nodes.get_mut(&1).unwrap();
-    assert_eq!(asked.restores, [snapshot]);
-    assert_eq!(asked.writes.len(), 0, "nothing of it is in the log yet");
-    assert!(asked.messages.iter().all(|m| m.kind != MessageKind::AppendResponse), "nothing is acknowledged");
-    node.turn(NOW, [Input::Restored], asked).unwrap();
-    assert_eq!(asked.writes.len(), 2);
-    assert_eq!((asked.writes[0].snapshot.as_ref(), asked.writes[0].must_sync), (Some(&meta), true));
-    node.turn(NOW, [Input::Persisted { count: 2 }], asked).unwrap();
+    let Member { node, work, .. } = world.nodes.get_mut(&1).unwrap();
+    assert_eq!(work.restores, [snapshot]);
+    assert_eq!(work.writes.len(), 0, "nothing of it is in the log yet");
+    assert!(work.messages.iter().all(|m| m.kind != MessageKind::AppendResponse), "nothing is acknowledged");
+    node.turn(NOW, [Input::Restored], work).unwrap();
+    assert_eq!(work.writes.len(), 2);
+    assert_eq!((work.writes[0].snapshot.as_ref(), work.writes[0].must_sync), (Some(&meta), true));
+    node.turn(NOW, [Input::Persisted { count: 2 }], work).unwrap();
     assert_eq!(node.raft().applied_index(), 10);
-    let acknowledged = asked.messages.iter().filter(|m| m.kind == MessageKind::AppendResponse).map(|m| m.index).max();
+    let acknowledged = work.messages.iter().filter(|m| m.kind == MessageKind::AppendResponse).map(|m| m.index).max();
     assert_eq!(acknowledged, Some(11));
 }
 
@@ -552,7 +569,7 @@ fn a_follower_acknowledges_entries_and_not_their_commit() {
     world.write(leader, 7);
     world.settle();
     assert_eq!([MessageKind::Append, MessageKind::AppendResponse].map(|kind| world.count(kind)), [4, 2]);
-    assert!(world.nodes.values().all(|(node, ..)| node.raft().applied_index() == 2));
+    assert!(world.nodes.values().all(|Member { node, .. }| node.raft().applied_index() == 2));
 }
 
 #[test]
@@ -560,17 +577,17 @@ fn a_follower_responds_once_to_entries_that_arrive_with_their_commit_and_again_t
     let mut world = World::new(100);
     let leader = world.elect(&[1, 2, 3]);
     let follower = leader % 3 + 1;
-    let term = world.nodes[&leader].0.raft().term();
+    let term = world.nodes[&leader].node.raft().term();
     let append = Message { term, log_term: term, ..Message::new(MessageKind::Append, leader, follower) };
     let entries = vec![Entry { term, index: 2, kind: EntryKind::Normal, data: Bytes::new() }];
     let empty = Message { index: 2, commit: 2, ..append.clone() };
     let both = [Message { index: 1, commit: 1, entries, ..append }, empty.clone()];
-    let (node, asked, disk) = world.nodes.get_mut(&follower).unwrap();
-    node.turn(NOW, both.map(Input::Peer), asked).unwrap();
-    disk.write(asked.writes.pop_front().unwrap());
+    let Member { node, work, disk } = world.nodes.get_mut(&follower).unwrap();
+    node.turn(NOW, both.map(Input::Peer), work).unwrap();
+    disk.write(work.writes.pop_front().unwrap());
     for input in [Input::Persisted { count: 1 }, Input::Peer(empty)] {
-        node.turn(NOW, [input], asked).unwrap();
-        let responses: Vec<_> = asked.messages.drain(..).map(|message| (message.kind, message.index)).collect();
+        node.turn(NOW, [input], work).unwrap();
+        let responses: Vec<_> = work.messages.drain(..).map(|message| (message.kind, message.index)).collect();
         assert_eq!(responses, [(MessageKind::AppendResponse, 2)]);
     }
 }

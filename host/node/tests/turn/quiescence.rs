@@ -24,20 +24,20 @@ fn a_group_may_be_quiescent_before_the_first_heartbeat_after_a_write() {
     let mut world = World::new(100);
     let leader = world.elect(&[1, 2, 3]);
     world.tick(20);
-    world.nodes.values_mut().for_each(|(node, ..)| node.quiesce_after(1));
+    world.nodes.values_mut().for_each(|Member { node, .. }| node.quiesce_after(1));
     world.write(leader, 7);
     world.settle();
     world.tick(1);
     assert_eq!(world.quiescent(), [1, 2, 3]);
-    let last = world.nodes[&leader].0.raft().last_index();
-    assert!(world.nodes.values().all(|(node, ..)| node.raft().applied_index() == last));
+    let last = world.nodes[&leader].node.raft().last_index();
+    assert!(world.nodes.values().all(|Member { node, .. }| node.raft().applied_index() == last));
 }
 
 #[test]
 fn a_node_that_is_awake_among_quiescent_ones_joins_them_without_an_election() {
     let mut world = World::new(100);
     let leader = world.elect(&[1, 2, 3]);
-    let term = world.nodes[&leader].0.raft().term();
+    let term = world.nodes[&leader].node.raft().term();
     let follower = leader % 3 + 1;
     // The node misses the last heartbeat, and is told that its leader may be gone.
     world.tick(3);
@@ -47,7 +47,7 @@ fn a_node_that_is_awake_among_quiescent_ones_joins_them_without_an_election() {
     world.cut_off = None;
     world.tick(60);
     assert_eq!(world.quiescent(), [1, 2, 3]);
-    assert_eq!((world.nodes[&follower].0.raft().leader(), world.nodes[&leader].0.raft().term()), (leader, term));
+    assert_eq!((world.nodes[&follower].node.raft().leader(), world.nodes[&leader].node.raft().term()), (leader, term));
 }
 
 #[test]
@@ -69,7 +69,7 @@ fn quiescent_nodes_that_hear_of_a_lost_peer_elect_another_leader_or_step_down() 
         }
         assert!(others.contains(&world.elect(&others)));
         world.tick(60);
-        assert_eq!(world.nodes[&leader].0.raft().role(), Role::PreCandidate, "without a quorum it stays awake");
+        assert_eq!(world.nodes[&leader].node.raft().role(), Role::PreCandidate, "without a quorum it stays awake");
         assert_eq!(world.quiescent(), others, "and these are quiescent, although one is gone");
     }
 }
@@ -106,7 +106,7 @@ fn a_voter_that_has_missed_its_promotion_wakes_the_group() {
     world.cut_off = None;
     world.tick(60);
     assert_eq!(world.quiescent(), [1, 2, 3]);
-    assert_eq!(world.nodes[&member].0.raft().conf_state().voters, [1, 2, 3]);
+    assert_eq!(world.nodes[&member].node.raft().conf_state().voters, [1, 2, 3]);
 }
 
 #[test]
@@ -122,16 +122,16 @@ fn a_silent_learner_that_is_behind_keeps_the_leader_awake_unless_it_is_excused()
     world.write(leader, 7);
     world.tick(100);
     assert!(!world.quiescent().contains(&leader));
-    world.nodes.values_mut().for_each(|(node, ..)| node.excuse_learners(|id| id == learner));
+    world.nodes.values_mut().for_each(|Member { node, .. }| node.excuse_learners(|id| id == learner));
     world.tick(20);
     assert!(world.quiescent().contains(&leader));
 
     world.cut_off = None;
-    world.nodes.values_mut().for_each(|(node, ..)| node.excuse_learners(|_| false));
+    world.nodes.values_mut().for_each(|Member { node, .. }| node.excuse_learners(|_| false));
     world.read(leader, 8);
     world.tick(20);
     assert_eq!(world.quiescent(), [1, 2, 3]);
-    assert_eq!(world.nodes[&learner].0.raft().last_index(), world.nodes[&leader].0.raft().last_index());
+    assert_eq!(world.nodes[&learner].node.raft().last_index(), world.nodes[&leader].node.raft().last_index());
 }
 
 #[test]
@@ -156,9 +156,9 @@ fn a_leader_stays_awake_for_a_follower_that_responds_and_is_behind() {
 fn a_group_that_wakes_for_single_writes_gets_no_responses_to_its_last_heartbeats() {
     let mut world = World::new(100);
     let leader = world.elect(&[1, 2, 3]);
-    let term = world.nodes[&leader].0.raft().term();
+    let term = world.nodes[&leader].node.raft().term();
     world.tick(20);
-    world.nodes.values_mut().for_each(|(node, ..)| node.quiesce_after(0));
+    world.nodes.values_mut().for_each(|Member { node, .. }| node.quiesce_after(0));
     world.arrived.clear();
     for number in 0..30 {
         world.write(leader, number);
@@ -167,5 +167,5 @@ fn a_group_that_wakes_for_single_writes_gets_no_responses_to_its_last_heartbeats
         assert_eq!(world.quiescent(), [1, 2, 3]);
     }
     assert_eq!(world.count(MessageKind::HeartbeatResponse), 0);
-    assert_eq!((world.answers().len(), world.nodes[&leader].0.raft().term()), (30, term));
+    assert_eq!((world.answers().len(), world.nodes[&leader].node.raft().term()), (30, term));
 }
